@@ -28,11 +28,11 @@ from numpy.typing import NDArray
 from PIL import Image, ImageOps
 from torch import Tensor
 
-from demo_t2v.evaluation.measurement import measure
+from demo_t2v.evaluation.measurement import compute_metrics
 from demo_t2v.evaluation.synthetic.benchmark import render_reference
 from demo_t2v.evaluation.synthetic.prompts import list_prompts
 from demo_t2v.evaluation.synthetic.score import SourceScores, compute_accuracies
-from demo_t2v.evaluation.synthetic.scoring import sprite_score
+from demo_t2v.evaluation.synthetic.scoring import make_accuracy_metric
 from demo_t2v.evaluation.videos import VideoSource
 from demo_t2v.loaders.model_folder import BUILT_IN
 from demo_t2v.models.autoencoder import to_pixels
@@ -127,7 +127,7 @@ def main() -> None:
         VideoSource(prompt.id, reconstruct(vae, render_reference(prompt, 16, size)), prompt.prompt)
         for prompt in prompts
     )
-    results = measure([sprite_score(prompts)], clips, subject="real clips")
+    results = compute_metrics([make_accuracy_metric(prompts)], clips, subject="real clips")
     accuracy = compute_accuracies(SourceScores.from_results("model", prompts, results).videos)
     things, motions = accuracy["content"].right, accuracy["motion"].right
     print(f"{args.clips} real clips: object correct in {things}, motion correct in {motions}")

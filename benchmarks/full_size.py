@@ -29,9 +29,9 @@ from demo_t2v.config import InferenceConfig
 from demo_t2v.core.devices import get_peak_memory
 from demo_t2v.inference.jobs import make_jobs
 from demo_t2v.inference.runner import Runner
-from demo_t2v.model_zoo.convert.importer import modelscope_scheduler
+from demo_t2v.model_zoo.convert.importer import make_modelscope_scheduler
 from demo_t2v.model_zoo.convert.key_maps import build_modelscope_vae
-from demo_t2v.model_zoo.convert.openclip import clip_tokenizer
+from demo_t2v.model_zoo.convert.openclip import build_openclip_tokenizer
 from demo_t2v.model_zoo.memory import select_plan
 from demo_t2v.model_zoo.resolve import resolve
 from demo_t2v.models.unet import DemoUNet
@@ -68,7 +68,7 @@ def make_model(folder: Path) -> None:
             "content_encoder": CLIPTextModel(TEXT),
             "motion_encoder": CLIPTextModel(TEXT),
         }
-    others = {"tokenizer": clip_tokenizer(), "scheduler": modelscope_scheduler()}
+    others = {"tokenizer": build_openclip_tokenizer(), "scheduler": make_modelscope_scheduler()}
     DemoPipeline(**networks, **others).save_config(folder)
     for name, component in others.items():
         component.save_pretrained(folder / name)

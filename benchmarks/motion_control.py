@@ -46,7 +46,7 @@ from demo_t2v.evaluation.synthetic.motion_control import (
     CaseResult,
     classify_case,
     make_cases,
-    summarize,
+    summarize_cases,
 )
 from demo_t2v.inference.jobs import make_jobs
 from demo_t2v.inference.runner import Runner
@@ -96,13 +96,13 @@ def run_row(
         runner = Runner(runner.pipeline, runner.config.model_copy(update={"motion_strength": 0.0}))
     cases = make_cases(row, count, seed)
     prompts = [(str(index), case.prompt, case.motion_prompt) for index, case in enumerate(cases)]
-    for case, video in zip(cases, runner.videos(make_jobs(prompts, 1, seed)), strict=True):
+    for case, video in zip(cases, runner.generate_videos(make_jobs(prompts, 1, seed)), strict=True):
         yield classify_case(case, video.frames), video.frames
 
 
 def has_failed(row: str, verdict: CaseResult) -> bool:
     any_action = row in ("branch-off", "seeds")
-    return verdict.defective or not (verdict.recognized if any_action else verdict.correct)
+    return verdict.is_defective or not (verdict.shows_character if any_action else verdict.correct)
 
 
 def describe_prompts(verdict: CaseResult) -> str:
@@ -132,11 +132,14 @@ def save_sheet(strips: list[Image.Image], file: Path) -> None:
 
 
 def to_record(verdict: CaseResult) -> dict[str, Any]:
-    flags = ("recognized", "shows_actions", "correct", "moving", "defective")
     return {
         **asdict(verdict.case),
         "seen": verdict.describe(),
-        **{flag: getattr(verdict, flag) for flag in flags},
+        "recognized": verdict.shows_character,
+        "shows_actions": verdict.shows_actions,
+        "correct": verdict.correct,
+        "moving": verdict.is_moving,
+        "defective": verdict.is_defective,
         **vars(verdict.result.defects),
     }
 
@@ -179,7 +182,7 @@ def run(args: argparse.Namespace) -> None:
             sheet += (strips[True] + strips[False])[:SHEET_VIDEOS]
             seconds = time.monotonic() - started
             print(f"{name}, {row}: {len(verdicts[row])} videos in {seconds:.0f} s", file=sys.stderr)
-        columns[name] = summarize(verdicts)
+        columns[name] = summarize_cases(verdicts)
         reports[name] = {
             "model_hash": model.fingerprint,
             "steps": runner.config.num_inference_steps,

@@ -50,12 +50,12 @@ def measure(path: Path, jobs: list[Job]) -> tuple[float, float]:
     memory, start = getrusage(RUSAGE_SELF).ru_maxrss, time.perf_counter()
     folder = OutputFolder(path, "sprites", SETTINGS)
     if jobs:
-        assert not folder.missing(jobs)
+        assert not folder.find_missing_jobs(jobs)
     else:
-        assert folder.missing([NEW]) == [NEW]
+        assert folder.find_missing_jobs([NEW]) == [NEW]
         folder.prepare()
         folder.with_settings(dtype="float32").save(NEW, FRAMES, 1.0)
-        assert folder.file(NEW).exists()
+        assert folder.get_video_path(NEW).exists()
     seconds = time.perf_counter() - start
     return seconds, (getrusage(RUSAGE_SELF).ru_maxrss - memory) / 1000  # Linux reports kB
 

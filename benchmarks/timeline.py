@@ -167,7 +167,7 @@ def measure(
     jobs = make_jobs([(str(index), *row) for index, row in enumerate(rows)], 1, 0)
     segments: list[bool] = []
     content, flickers = [], []
-    for case, video in zip(cases, runner.videos(jobs), strict=True):
+    for case, video in zip(cases, runner.generate_videos(jobs), strict=True):
         found = recognize_segments(video.frames, starts, clip)
         segments += [motion in seen for motion, seen in zip(case.motions, found, strict=True)]
         result = classify_video(video.frames)

@@ -12,9 +12,9 @@ from collections.abc import Sequence
 from demo_t2v.cli import LazyCommands
 from demo_t2v.cli.flag_names import normalize_flag
 from demo_t2v.cli.terminal import one_line_errors
-from demo_t2v.cli.videos import read_settings
+from demo_t2v.cli.videos import build_inference_config
 from demo_t2v.config import InferenceConfig
-from demo_t2v.core.devices import check_dtype, get_name_and_memory, resolve_device
+from demo_t2v.core.devices import check_dtype, get_device_name_and_memory, resolve_device
 from demo_t2v.core.errors import UserError
 from demo_t2v.core.torch_builds import diagnose_unused_gpu
 
@@ -32,7 +32,7 @@ def parse_options(args: Sequence[str]) -> InferenceConfig:
     for name in ("overwrite", "as_json", "quiet"):
         del options[name]
     config, words, prompt = (options.pop(name) for name in ("config", "words", "prompt"))
-    return read_settings(config, [*(words or ())], prompt, options)
+    return build_inference_config(config, [*(words or ())], prompt, options)
 
 
 def main() -> None:
@@ -44,7 +44,7 @@ def main() -> None:
             raise UserError(f"{diagnose_unused_gpu() or 'No GPU found.'} {CPU_HINT}")
         device, dtype = resolve_device(config.device, config.dtype)
         check_dtype(device, dtype)
-        name, memory = get_name_and_memory(device)
+        name, memory = get_device_name_and_memory(device)
         print(f"Using {name} with {memory / 2**30:.0f} GiB of memory, in {dtype}.")
 
 

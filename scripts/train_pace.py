@@ -28,7 +28,7 @@ from demo_t2v.config import ConfigError, load
 from demo_t2v.core.atomic_io import atomic_write
 from demo_t2v.core.messages import silence_library_logs
 from demo_t2v.training.config import AnyTrainConfig, TrainConfig, resolve_models
-from demo_t2v.training.data.feature_cache import prepare
+from demo_t2v.training.data.feature_cache import prepare_feature_cache
 from demo_t2v.training.tasks import make_task
 from demo_t2v.training.trainer import train
 
@@ -47,7 +47,7 @@ def measure(config: TrainConfig, steps: int, unsaved: bool = False) -> dict[str,
     if torch.cuda.is_available():
         torch.cuda.reset_peak_memory_stats()
     start = time.monotonic()
-    prepare(short)
+    prepare_feature_cache(short)
     training = train(make_task(short), short, "none")
     lines = list(islice(training, steps) if unsaved else training)
     if unsaved:

@@ -18,7 +18,7 @@ import torch
 
 from demo_t2v.models.text import TextConditioner, encode_penultimate_hidden_states
 from demo_t2v.pipeline import DemoPipeline
-from demo_t2v.synthetic.toys.captions import CaptionWriter, load_words
+from demo_t2v.synthetic.toys.captions import CaptionWriter, load_word_lists
 from demo_t2v.synthetic.toys.decomposed import OPEN_SCENES
 from demo_t2v.synthetic.toys.renderer import CHARACTERS, get_default_scene
 from demo_t2v.synthetic.toys.sampling import sample_action_segments, sample_scene
@@ -35,7 +35,7 @@ def sample_caption(rng: np.random.Generator) -> tuple[str, list[str]]:
     default = get_default_scene(character, ())
     scene = ("", default, sample_scene(character, acts, rng))[rng.integers(3)]
     caption = CaptionWriter(rng).write_caption(character, acts, scene, night=rng.random() < 0.2)
-    phrases = [] if scene else [load_words().scenes[name][0] for name in OPEN_SCENES[default]]
+    phrases = [] if scene else [load_word_lists().scenes[name][0] for name in OPEN_SCENES[default]]
     return caption, [f"{caption} {phrase}" for phrase in phrases]
 
 

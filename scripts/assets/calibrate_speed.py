@@ -15,7 +15,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from demo_t2v.config import InferenceConfig
-from demo_t2v.evaluation.synthetic.speed import SPEED_CONTROL_VALUES, calibrate
+from demo_t2v.evaluation.synthetic.speed import SPEED_CONTROL_VALUES, calibrate_speed
 from demo_t2v.inference.runner import Runner
 from demo_t2v.model_zoo.resolve import resolve
 
@@ -41,7 +41,7 @@ def main() -> None:
             f"{model.name} is a LoRA and uses its base model's calibration. Calibrate the base."
         )
     runner = Runner.load(model, InferenceConfig(device=args.device))
-    calibration = calibrate(runner, args.across, args.others, args.knobs, print_speeds)
+    calibration = calibrate_speed(runner, args.across, args.others, args.knobs, print_speeds)
     calibration.write(model.folder)
     print(f"Wrote the calibration to {model.folder}")
 

@@ -52,7 +52,7 @@ from demo_t2v.training.config import (
     MotionEncoderTrainConfig,
     resolve_models,
 )
-from demo_t2v.training.data.feature_cache import prepare
+from demo_t2v.training.data.feature_cache import prepare_feature_cache
 from demo_t2v.training.tasks import make_task
 from demo_t2v.training.tasks.denoiser import DenoiserTask
 from demo_t2v.training.tasks.motion_encoder import MotionEncoderTask
@@ -138,9 +138,9 @@ class SingleEncoderTask(DenoiserTask):
         assert self.condition.motion_encoder is not None
         return encode_penultimate_hidden_states(self.condition.motion_encoder, batch.content_ids)
 
-    def pipeline(self) -> DemoPipeline:
+    def build_pipeline(self) -> DemoPipeline:
         """Build a pipeline that uses the trained encoder for both prompts."""
-        pipeline = super().pipeline()
+        pipeline = super().build_pipeline()
         pipeline.register_modules(content_encoder=pipeline.motion_encoder)
         return pipeline
 
@@ -193,11 +193,11 @@ def train_network(name: str, seed: int, folder: Path, out: Path, steps: int) -> 
             **{loss: 0.1 * (loss in NETWORKS[name]) for loss in LOSSES},
         )
     )
-    prepare(config)
+    prepare_feature_cache(config)
     torch.manual_seed(seed)
     task = (SingleEncoderTask if name == "one encoder" else DenoiserTask)(config)
     log_training(f"{name}, seed {seed}", train(task, config))
-    return task.pipeline()
+    return task.build_pipeline()
 
 
 def measure(pipeline: DemoPipeline) -> dict[str, float]:

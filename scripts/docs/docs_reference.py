@@ -28,7 +28,7 @@ from pydantic import BaseModel
 from demo_t2v.cli import app
 from demo_t2v.cli.help import get_usage_parts, group_parameters
 from demo_t2v.config import Option
-from demo_t2v.config.inference import get_flag, inference_options
+from demo_t2v.config.inference import get_flag, get_inference_options
 from demo_t2v.config.schema import get_aliases
 
 PAGES = Path(__file__).parents[2] / "docs" / "reference"
@@ -174,7 +174,7 @@ def long_name(option: str) -> str:
 def command_options(name: str) -> str:
     """Render a command's help, linking to the generation options instead of repeating them."""
     usage, summary, options = help_records(name)
-    flags = {get_flag(key) for key in inference_options()}
+    flags = {get_flag(key) for key in get_inference_options()}
     shared = {
         long_name(option)
         for option, text in help_records("generate")[2].items()

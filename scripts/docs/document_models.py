@@ -35,14 +35,14 @@ from PIL import Image
 
 from demo_t2v.core.atomic_io import atomic_write
 from demo_t2v.data.video import write_video
-from demo_t2v.evaluation.results import Results, read_results
+from demo_t2v.evaluation.results import EvaluationResults, read_results
 from demo_t2v.evaluation.statistics import Proportion
 from demo_t2v.evaluation.synthetic.benchmark import evaluate, render_reference
 from demo_t2v.evaluation.synthetic.disentanglement import PROMPT_MODES
 from demo_t2v.evaluation.synthetic.prompts import list_prompts
 from demo_t2v.evaluation.synthetic.score import (
     PAIRS,
-    Report,
+    ScoreReport,
     compute_accuracies,
     read_report,
     save_report,
@@ -225,14 +225,14 @@ def replace_block(page: Path, name: str, text: str) -> None:
     print(f"wrote {page}: {name}", flush=True)
 
 
-def score_tables(reports: Iterable[Report]) -> str:
+def score_tables(reports: Iterable[ScoreReport]) -> str:
     """Format Markdown tables of overall accuracy with 95% intervals, and accuracy per motion."""
     headers, pairs, motions = ["motion"], [], {}
     for model in (report.subjects[0] for report in reports):
         name = f"`{model.name}`"
         headers += [name, "classified as"]
         for kind, held_out in PAIRS.items():
-            videos = model.subset(held_out)
+            videos = model.select_split(held_out)
             right = compute_accuracies(videos)
             shares = (percent(right[criterion]) for criterion in CRITERIA)
             pairs.append((name, kind, str(len(videos)), *shares))
@@ -243,7 +243,7 @@ def score_tables(reports: Iterable[Report]) -> str:
     return f"\n{by_pairs}\n\n{table(headers, motions.values())}\n\n"
 
 
-def metrics_table(results: Mapping[str, Results]) -> str:
+def metrics_table(results: Mapping[str, EvaluationResults]) -> str:
     """Format a Markdown table of all computed metrics with 95% intervals."""
     rows: dict[str, list[str]] = {}
     for column, item in enumerate(results.values(), start=1):

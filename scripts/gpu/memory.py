@@ -34,9 +34,9 @@ from demo_t2v.inference.runner import Runner
 from demo_t2v.loaders import pipeline_folder
 from demo_t2v.model_zoo.memory import (
     RESERVE,
-    Plan,
+    MemoryPlan,
     build_batch_spec,
-    describe_networks,
+    collect_component_infos,
     estimate_peak_memory,
     iter_plans,
     select_plan,
@@ -71,14 +71,14 @@ def count_videos(
         model.resolve_config(requested_config),
         make_jobs([("1", "a dog runs")], 1, 0, requested_config),
     )
-    networks, request = describe_networks(model), build_batch_spec(model, config, 1)
-    plans: dict[Plan, list[str]] = {}
+    networks, request = collect_component_infos(model), build_batch_spec(model, config, 1)
+    plans: dict[MemoryPlan, list[str]] = {}
     for budget in budgets:
         config = config.model_copy(update={"max_memory": parse_size(budget)})
         plans.setdefault(select_plan(model, config, 1)[0], []).append(budget)
     for plan in () if budgets else iter_plans(config.decode_chunk_size, KIND, networks):
         if not (plan.vae_tiling or plan.fp8):
-            plans[plan.enable(config.vae_tiling, config.fp8)] = []
+            plans[plan.with_options(config.vae_tiling, config.fp8)] = []
     for plan, selected_by in plans.items():
         gpu.reset_peak_memory_stats()
         runner = Runner.load(model, config, plan, jobs)

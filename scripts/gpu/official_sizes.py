@@ -39,9 +39,9 @@ from transformers import (
 
 from demo_t2v.backbones.specs import get_spec_for_pipeline
 from demo_t2v.loaders.model_folder import BUILT_IN
-from demo_t2v.model_zoo.convert.importer import modelscope_scheduler
+from demo_t2v.model_zoo.convert.importer import make_modelscope_scheduler
 from demo_t2v.model_zoo.convert.key_maps import build_modelscope_vae
-from demo_t2v.model_zoo.convert.openclip import clip_tokenizer
+from demo_t2v.model_zoo.convert.openclip import build_openclip_tokenizer
 from demo_t2v.models.unet import DemoUNet
 from demo_t2v.pipeline import DemoPipeline
 
@@ -60,8 +60,8 @@ def demo() -> DemoPipeline:
         vae=build_modelscope_vae(),
         content_encoder=towers[0],
         motion_encoder=towers[1],
-        tokenizer=clip_tokenizer(),
-        scheduler=modelscope_scheduler(),
+        tokenizer=build_openclip_tokenizer(),
+        scheduler=make_modelscope_scheduler(),
     )
 
 

@@ -80,7 +80,7 @@ def build_task(folder: Path) -> denoiser.DenoiserTask:
     config = load(AnyTrainConfig, CONFIG).model_copy(
         update=paths | {"raft_weights": folder / "raft.pth"}
     )
-    features.load_network = pretrained.load_network = build_empty
+    features.load_component = pretrained.load_component = build_empty
     denoiser.make_denoiser = lambda *_: build_empty(DemoUNet, folder / "unet")
     denoiser.encode_penultimate_hidden_states = partial(
         _encode_on_gpu, denoiser.encode_penultimate_hidden_states

@@ -17,7 +17,7 @@ from demo_t2v.backbones.motion_prompts import (
     check_motion_arguments,
 )
 from demo_t2v.backbones.wan import WanImageToVideoMotionPipeline, WanMotionPipeline
-from demo_t2v.core.lazy_imports import lazy_exports
+from demo_t2v.core.lazy_imports import make_lazy_getattr
 
 if TYPE_CHECKING:
     from demo_t2v.backbones.ltx2 import (
@@ -26,7 +26,7 @@ if TYPE_CHECKING:
     from demo_t2v.backbones.ltx2 import LTX2MotionPipeline as LTX2MotionPipeline
 
 # LTX-2 needs newer versions of diffusers and transformers than the other models.
-__getattr__ = lazy_exports(
+__getattr__ = make_lazy_getattr(
     __name__, {"demo_t2v.backbones.ltx2": ("LTX2ImageToVideoMotionPipeline", "LTX2MotionPipeline")}
 )
 

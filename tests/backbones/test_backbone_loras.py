@@ -14,7 +14,7 @@ from safetensors.torch import load_file, save_file
 
 from demo_t2v.config import ConfigError, InferenceConfig, load
 from demo_t2v.config.inference import LoraOptions
-from demo_t2v.core.messages import log_once
+from demo_t2v.core.messages import warn_once
 from demo_t2v.inference.backends.ray_data import make_paths_absolute
 from demo_t2v.loaders import lora as demo_lora
 from demo_t2v.loaders.model_folder import ModelError
@@ -41,7 +41,7 @@ def root(tmp_path_factory: pytest.TempPathFactory) -> Path:
 
 @pytest.fixture(autouse=True)
 def _repeat_warnings() -> None:
-    log_once.cache_clear()
+    warn_once.cache_clear()
 
 
 def predict(transformer: Any) -> torch.Tensor:

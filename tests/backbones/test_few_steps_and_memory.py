@@ -13,11 +13,11 @@ from PIL import Image
 from safetensors.torch import save_file
 
 from demo_t2v.backbones.activations import BatchSpec, ComponentInfo
-from demo_t2v.core.messages import log_once
+from demo_t2v.core.messages import warn_once
 from demo_t2v.diffusion.schedulers import make_flow_scheduler
 from demo_t2v.model_zoo.memory import (
     build_batch_spec,
-    describe_networks,
+    collect_component_infos,
     estimate_peak_memory,
     find_fastest_plan,
     iter_plans,
@@ -73,7 +73,7 @@ def test_existing_output_folder_keeps_its_euler_schedule(
     root: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
     """Earlier versions used linspace spacing and did not record it."""
-    log_once.cache_clear()
+    warn_once.cache_clear()
     words = (*GENERATE, "--scheduler", "euler", "--format", "png", "--batch-size", 1)
     linspace = ("--timestep-spacing", "linspace", "--repeat", 2)
     assert in_process.run(root, *words, *linspace, "--out", "old").returncode == 0
@@ -172,7 +172,7 @@ def read_png(folder: Path) -> Any:
 def test_planner_reports_and_records_a_plan_that_changes_the_output(root: Path) -> None:
     size = {"height": 16, "width": 512, "num_inference_steps": 1}
     model, config = resolve(str(root / "wan")), load_runner(root / "wan", **size).config
-    networks, request = describe_networks(model), build_batch_spec(model, config, 1)
+    networks, request = collect_component_infos(model), build_batch_spec(model, config, 1)
     exact = estimate_peak_memory(networks, request, next(iter_plans(16, "cpu", networks)), "cpu")
     words = (*GENERATE, "--width", 512, "--steps", 1, "--device", "cpu", "--out", "planned")
     done = in_process.run(root, *words, f"max_memory={exact - 1}")

@@ -22,7 +22,7 @@ from demo_t2v.inference.runner import Runner
 from demo_t2v.model_zoo.memory import read_component_infos
 from demo_t2v.model_zoo.resolve import resolve
 from demo_t2v.motion_pipelines import LTX2MotionPipeline
-from demo_t2v.web.generation import Generation
+from demo_t2v.web.generation import GenerationTask
 from demo_t2v.web.request import FormSpec
 from helpers import in_process
 from helpers.http_server import serve
@@ -85,7 +85,7 @@ def test_defaults_match_the_official_settings(
 
 
 def test_runner_equals_diffusers_bit_for_bit(model: Path, runner: Runner) -> None:
-    (video,) = runner.videos([Job("1", "a dog barks", 0, 7)])
+    (video,) = runner.generate_videos([Job("1", "a dog barks", 0, 7)])
     expected = diffusers.LTX2Pipeline.from_pretrained(model)(
         "a dog barks",
         DEFAULT_NEGATIVE_PROMPT,
@@ -126,7 +126,7 @@ def test_non_finite_audio_fails_the_video(runner: Runner) -> None:
         runner.pipeline.vocoder.register_forward_hook(lambda *call: call[2] * torch.nan),
         pytest.raises(ArithmeticError, match="NaN"),
     ):
-        next(runner.videos([Job("1", "a dog", 0, 0)]))
+        next(runner.generate_videos([Job("1", "a dog", 0, 0)]))
 
 
 def test_generate_writes_audio_and_resumes(tmp_path: Path, model: Path) -> None:
@@ -169,10 +169,12 @@ def test_web_ui_writes_audio_and_hides_motion_guidance(tmp_path: Path, runner: R
     base = InferenceConfig(model=runner.config.model)
     form = FormSpec.from_pipeline(runner.pipeline, base)
     assert {"motion_guidance_scale", "guidance_interval"} <= {*form.hidden}
-    values = form.values(guidance_scale=5, motion_guidance_scale=3)
+    values = form.get_initial_values(guidance_scale=5, motion_guidance_scale=3)
     request = form.read_form("decompose", "a dog", "0: sleeps; 9: barks", *values)
     request = replace(request, options={**request.options, **SETTINGS})
-    generation = Generation(runner.pipeline, base, request, tmp_path, lambda _: None, lambda: False)
+    generation = GenerationTask(
+        runner.pipeline, base, request, tmp_path, lambda _: None, lambda: False
+    )
     (files,) = generation.run().videos
     assert read_audio(files.mp4)[0].any()
 

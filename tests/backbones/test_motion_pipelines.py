@@ -35,7 +35,7 @@ from demo_t2v.diffusion.guidance import NEGATIVES, PROMPTS, Condition, make_guid
 from demo_t2v.inference.pipeline_calls import configure_pipeline, get_pipeline_arguments
 from demo_t2v.model_zoo.memory import (
     BatchSpec,
-    Plan,
+    MemoryPlan,
     estimate_activation_bytes,
     read_component_infos,
 )
@@ -439,8 +439,8 @@ def test_memory_estimate_works_without_vae_scale_factors(folder: Path) -> None:
     factors = ("scale_factor_spatial", "scale_factor_temporal")
     config = {key: value for key, value in networks["vae"].config.items() if key not in factors}
     without = networks | {"vae": replace(networks["vae"], config=config)}
-    assert estimate_activation_bytes(without, request, Plan(1)) == estimate_activation_bytes(
-        networks, request, Plan(1)
+    assert estimate_activation_bytes(without, request, MemoryPlan(1)) == estimate_activation_bytes(
+        networks, request, MemoryPlan(1)
     )
 
 
@@ -530,7 +530,7 @@ def test_a_model_that_is_too_large_is_not_downloaded(
     os.truncate(weights, 8 + len(header) + 20 * 10**9)  # a sparse file
     monkeypatch.setattr(shutil, "disk_usage", lambda _: SimpleNamespace(free=disk * 10**9))
     monkeypatch.setattr(
-        "demo_t2v.model_zoo.hub_download.get_name_and_memory",
+        "demo_t2v.model_zoo.hub_download.get_device_name_and_memory",
         lambda device: (device, memory * 10**9 if device == "cpu" else 0),
     )
     words = ("generate", CONTENT, "--model", "org/wan", "--device", "cpu", "--dtype", dtype)
@@ -570,7 +570,7 @@ def test_web_ui_generates_with_wan(folder: Path, tmp_path: Path) -> None:
     assert {"compare", "attention"}.isdisjoint(limits.tabs)
     assert [limits.fields[name].start for name in ("fps", "width")] == [16, 832]
     assert limits.fields["num_frames"].step == 4
-    values = limits.values(num_inference_steps=1, num_frames=9, width=32, height=32)
+    values = limits.get_initial_values(num_inference_steps=1, num_frames=9, width=32, height=32)
     with pytest.raises(RequestError, match="frames 5 to 8 as one"):
         limits.read_form("decompose", CONTENT, "0: a; 5: b; 6: c", *values)
     request = limits.read_form("decompose", CONTENT, "0: rises; 5: falls", *values)

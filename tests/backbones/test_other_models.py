@@ -259,10 +259,10 @@ def test_web_ui_has_a_flow_shift_field(folder: Path, tmp_path: Path) -> None:
     assert {"flow_shift", "scheduler"}.isdisjoint(limits.hidden)
     base = session.config
     for value, shift, words in ((0, 8.0, ""), (3, None, "--flow-shift 3"), (6.5, 6.5, "6.5")):
-        values = limits.values(flow_shift=value, scheduler="unipc")
+        values = limits.get_initial_values(flow_shift=value, scheduler="unipc")
         request = limits.read_form("generate", "a car", "", *values)
         pipeline = session._pipeline
-        config = get_model_info(pipeline).resolve_config(request.config(base, 1.0))
+        config = get_model_info(pipeline).resolve_config(request.to_config(base, 1.0))
         assert (
             config.flow_shift == get_pipeline_arguments(pipeline, config).get("flow_shift") == shift
         )

@@ -17,7 +17,7 @@ from demo_t2v.core.errors import UserError
 from demo_t2v.loaders.model_folder import ModelError
 from demo_t2v.loaders.single_file import inspect_single_file, load_single_file
 from demo_t2v.model_zoo import custom_weights
-from demo_t2v.model_zoo.memory import describe_networks, get_weight_bytes, iter_plans
+from demo_t2v.model_zoo.memory import collect_component_infos, get_weight_bytes, iter_plans
 from demo_t2v.model_zoo.offloading import enable_group_offload
 from demo_t2v.model_zoo.resolve import resolve, resolve_for_config
 from demo_t2v.models.float8 import Float8Linear
@@ -166,10 +166,10 @@ def test_ltx2_checkpoint_replaces_only_the_transformer(tmp_path: Path, version: 
 
 def test_plans_count_quantized_bytes_and_skip_sequential_offload(root: Path) -> None:
     """Each of the two blocks has ten 32x32 matrices. Q8_0 stores 32 weights in 34 bytes."""
-    plain = describe_networks(resolve(str(root / "wan")))["transformer"]
+    plain = collect_component_infos(resolve(str(root / "wan")))["transformer"]
     for name, size in (("high.gguf", 34 / 32), ("scaled.safetensors", 1)):
         config = InferenceConfig(model=str(root / "wan"), transformer=str(root / name))
-        networks = describe_networks(resolve_for_config(config))
+        networks = collect_component_infos(resolve_for_config(config))
         saved = get_weight_bytes(plain, 2) - get_weight_bytes(networks["transformer"], 2)
         assert saved == 20 * 32 * 32 * (2 - size)
         plans = list(iter_plans(16, "cuda", networks))

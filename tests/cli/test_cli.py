@@ -19,7 +19,7 @@ from typing import Any
 import pytest
 
 from demo_t2v.cli import app, escape_unencodable_output, main
-from demo_t2v.core.launch import world_size
+from demo_t2v.core.launch import get_world_size
 from demo_t2v.data.video import read_video
 from demo_t2v.inference.manifest import MANIFEST, read_manifest
 from helpers import in_process
@@ -185,9 +185,9 @@ def test_every_line_on_stderr_becomes_an_event(tmp_path: Path) -> None:
     """Covers Python warnings, logging, C libraries, subprocesses and progress bars."""
     code = """if True:
         import logging, os, subprocess, sys, warnings
-        from demo_t2v.cli.events import events_on_stderr
+        from demo_t2v.cli.events import convert_stderr_to_json
         warnings.simplefilter("always")
-        with events_on_stderr():
+        with convert_stderr_to_json():
             print('{"event": "made", "id": 1}', file=sys.stderr)
             print('{"half', file=sys.stderr)
             logging.warning("from logging")
@@ -357,7 +357,7 @@ def test_unencodable_characters_are_escaped(monkeypatch: pytest.MonkeyPatch) -> 
 def test_world_size_is_ignored_without_a_launcher(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.delenv("RANK", raising=False)
     monkeypatch.setenv("WORLD_SIZE", "4")
-    assert world_size() == 1
+    assert get_world_size() == 1
 
 
 def test_openmp_spin_count_is_limited_by_default(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -10,7 +10,7 @@ import typer
 
 from demo_t2v.cli import app
 from demo_t2v.config import InferenceConfig
-from demo_t2v.config.inference import get_flag, inference_options
+from demo_t2v.config.inference import get_flag, get_inference_options
 from helpers import in_process
 
 
@@ -76,7 +76,7 @@ def test_generate_lists_every_option_in_exactly_one_group() -> None:
     groups = option_groups("generate")
     listed = [name for options in groups.values() for name in options]
     assert len(listed) == len(set(listed))
-    assert set(map(get_flag, inference_options())) <= set(listed)
+    assert set(map(get_flag, get_inference_options())) <= set(listed)
     assert max(map(len, groups.values())) <= 12
     assert "--max-memory" in groups["Performance and memory"]
 

@@ -26,7 +26,7 @@ from PIL import Image
 from demo_t2v.data.video import read_video
 from demo_t2v.inference.manifest import MANIFEST
 from demo_t2v.pipeline import DemoPipeline
-from demo_t2v.training.tasks.autoencoder import render_stills
+from demo_t2v.training.tasks.autoencoder import render_single_frame_clips
 from helpers import in_process
 from helpers.program import COMMAND, ENVIRONMENT, ROOT, TIMEOUT, assert_one_line
 
@@ -359,7 +359,9 @@ def test_text_encoder_config_trains_with_the_same_losses(
     stored: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     # Importing `helpers.stages` makes the tokenizer train on fewer captions than the release used.
-    monkeypatch.setattr("demo_t2v.training.tasks.clip.render_stills", render_stills)
+    monkeypatch.setattr(
+        "demo_t2v.training.tasks.clip.render_single_frame_clips", render_single_frame_clips
+    )
     done = in_process.run(stored, "train", "--config", "text.yaml")
     assert done.returncode == 0, done.stderr
     log = (stored / "runs/text/metrics.jsonl").read_text().splitlines()

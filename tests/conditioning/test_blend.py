@@ -103,10 +103,10 @@ def test_invalid_blend_arguments_are_rejected(prompts: Any, weights: Any, messag
 
 def test_timeline_segment_can_be_a_blend() -> None:
     timeline = Timeline((0, 3), ("a", "b:1->0 + c:0->1"))
-    texts, weights = timeline.text_weights(6)
+    texts, weights = timeline.compute_text_weights(6)
     assert texts == ["a", "b", "c"]
     assert weights.tolist() == [[1, 0, 0]] * 3 + [[0, 1, 0], [0, 0.5, 0.5], [0, 0, 1]]
-    _, faded = timeline.text_weights(6, crossfade=2)
+    _, faded = timeline.compute_text_weights(6, crossfade=2)
     assert faded[2].tolist() == [0.75, 0.25, 0]
     assert faded[3].tolist() == [0.25, 0.75, 0]
     with pytest.raises(MotionPromptError, match="'b' has no weight"):

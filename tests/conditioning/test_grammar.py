@@ -3,7 +3,7 @@
 import pytest
 
 from demo_t2v.conditioning.grammar import get_grammar
-from demo_t2v.conditioning.lexicon import ASSETS, look_up, read_yaml
+from demo_t2v.conditioning.lexicon import ASSETS, look_up_phrase, read_yaml
 from demo_t2v.conditioning.prompt_parser import Motion, parse_prompt
 from demo_t2v.conditioning.vocabulary import Vocabulary
 from demo_t2v.loaders.model_folder import BUILT_IN
@@ -36,7 +36,7 @@ def test_every_written_prompt_is_in_the_vocabulary(model: str) -> None:
     for character in grammar.characters:
         for action in WORDS["actions"]:
             for direction in ("", "left", "counter-clockwise"):
-                motion = grammar.nearest_motion(character, Motion(action, direction, "slowly"))
+                motion = grammar.find_nearest_motion(character, Motion(action, direction, "slowly"))
                 prompt = grammar.write_caption(character, [motion], "beach", night=True)
                 assert not vocabulary.find_unknown_words(prompt), prompt
                 subject = parse_prompt(prompt).subject
@@ -49,4 +49,4 @@ def test_every_written_prompt_is_in_the_vocabulary(model: str) -> None:
 def test_no_character_word_is_listed_twice() -> None:
     for name, entry in WORDS["characters"].items():
         for phrase in f"{entry['known']}, {entry['similar']}".split(","):
-            assert look_up(tuple(phrase.split()))["character"].concept == name, phrase
+            assert look_up_phrase(tuple(phrase.split()))["character"].concept == name, phrase

@@ -13,7 +13,7 @@ from hypothesis import strategies as st
 
 from demo_t2v import pipeline as pipeline_module
 from demo_t2v.conditioning.blend import Blend, MotionPromptError
-from demo_t2v.conditioning.motion_text import as_motion_prompts, read_motion
+from demo_t2v.conditioning.motion_text import as_motion_prompts, parse_motion_prompt
 from demo_t2v.conditioning.timeline import MotionPrompt, Timeline
 from demo_t2v.config import InferenceConfig, load
 from demo_t2v.core.errors import UserError
@@ -61,7 +61,7 @@ FORMS = {
 def received(config: InferenceConfig, job: Job) -> Any:
     """Return the motion prompt that the pipeline receives for a job."""
     (motion,) = get_prompt_arguments([job], config, {}, None)["motion_prompt"]
-    return read_motion(motion)
+    return parse_motion_prompt(motion)
 
 
 class EntryPoints:
@@ -110,9 +110,9 @@ class EntryPoints:
 
     def page(self, text: str) -> Any:
         limits = FormSpec.from_pipeline(self.pipeline, InferenceConfig())
-        values = limits.values(num_frames=8, fps=4)
+        values = limits.get_initial_values(num_frames=8, fps=4)
         request = limits.read_form("decompose", PROMPT, text, *values)
-        config = request.config(InferenceConfig(), 1.0)
+        config = request.to_config(InferenceConfig(), 1.0)
         return received(config, make_jobs([("1", *request.prompt_texts)], 1, 0, config)[0])
 
     def python(self, text: str) -> Any:
@@ -147,7 +147,7 @@ def test_documented_timeline_formats_are_equivalent() -> None:
     assert len(rows) == 6
     for _, _, there, here, _ in rows:
         first, second = (text.strip(" `").replace("\0", "|") for text in (there, here))
-        assert read_motion(first, 8, 16) == read_motion(second, 8, 16)
+        assert parse_motion_prompt(first, 8, 16) == parse_motion_prompt(second, 8, 16)
 
 
 @pytest.mark.parametrize(
@@ -174,7 +174,7 @@ def test_documented_timeline_formats_are_equivalent() -> None:
     ],
 )
 def test_timeline_spelling_variants_are_parsed(text: str) -> None:
-    assert read_motion(text, 8, 16) == Timeline((0, 8), ("falls, then waits", "moves up"))
+    assert parse_motion_prompt(text, 8, 16) == Timeline((0, 8), ("falls, then waits", "moves up"))
 
 
 @pytest.mark.parametrize(
@@ -211,7 +211,7 @@ def test_timeline_accepts_mappings_and_pairs(entries: Any) -> None:
     ],
 )
 def test_ordinary_text_is_not_a_timeline(text: str) -> None:
-    assert read_motion(text, 8, 16) == text
+    assert parse_motion_prompt(text, 8, 16) == text
 
 
 @pytest.mark.parametrize(
@@ -308,9 +308,9 @@ def test_invalid_timeline_values_are_rejected(value: Any, line: str) -> None:
 
 def test_timestamps_need_fps_and_relative_lengths_need_num_frames() -> None:
     with pytest.raises(MotionPromptError, match="'0s' requires a positive `fps`"):
-        read_motion("0s: a; 1s: b")
+        parse_motion_prompt("0s: a; 1s: b")
     with pytest.raises(MotionPromptError, match="relative lengths requires `num_frames`"):
-        read_motion("a | b")
+        parse_motion_prompt("a | b")
 
 
 @pytest.mark.parametrize(
@@ -337,7 +337,7 @@ def test_ineffective_timing_is_logged_once(
     caplog: pytest.LogCaptureFixture, text: str, motion: MotionPrompt, line: str
 ) -> None:
     for _ in range(2):
-        assert read_motion(text, 8, 16) == motion
+        assert parse_motion_prompt(text, 8, 16) == motion
     assert caplog.messages == [line]
 
 
@@ -354,7 +354,7 @@ texts = st.lists(st.sampled_from(PIECES), max_size=12).map("".join) | st.text(
 def read(motion: Any) -> str:
     """Return the parsed prompt with normalized whitespace, or "refused" for a one-line error."""
     try:
-        found = str(read_motion(motion, 8, 16, PROMPT))
+        found = str(parse_motion_prompt(motion, 8, 16, PROMPT))
     except UserError as error:
         (_,) = str(error).splitlines()
         return "refused"
@@ -377,7 +377,7 @@ SHORT_CLIP = "past the end of the video|shorter than one frame|contains an HTML-
 
 def read_on_page(limits: FormSpec, text: str) -> str:
     """Return the motion prompt of a web request, or the error message."""
-    values = limits.values(num_frames=8)
+    values = limits.get_initial_values(num_frames=8)
     try:
         return read(limits.read_form("decompose", PROMPT, text, *values).motion_prompt)
     except RequestError as error:
@@ -429,7 +429,7 @@ def test_prompt_file_accepts_a_json_timeline(tmp_path: Path) -> None:
     file = tmp_path / "prompts.jsonl"
     file.write_text('{"prompt": "a car", "motion": {"0": "rises", "8": "falls"}}\n')
     ((_, _, motion),) = read_prompts(file)
-    assert read_motion(motion) == Timeline((0, 8), ("rises", "falls"))
+    assert parse_motion_prompt(motion) == Timeline((0, 8), ("rises", "falls"))
 
 
 @pytest.mark.parametrize(
@@ -461,4 +461,6 @@ def test_yaml_config_accepts_every_timeline_format(
 ) -> None:
     (tmp_path / "a.yaml").write_text(text)
     config = load(InferenceConfig, tmp_path / "a.yaml")
-    assert read_motion(config.motion or config.motion_prompt, 8, 16) == Timeline((0, 8), prompts)
+    assert parse_motion_prompt(config.motion or config.motion_prompt, 8, 16) == Timeline(
+        (0, 8), prompts
+    )

@@ -17,13 +17,13 @@ from safetensors.torch import load_file, save_file
 from demo_t2v.conditioning.blend import Blend, parse_blend
 from demo_t2v.conditioning.motion_tokens import MotionTokenError
 from demo_t2v.config import InferenceConfig, load
-from demo_t2v.data.clips.whole_clips import read_whole_clip
+from demo_t2v.data.clips.whole_clips import read_evenly_spaced_frames
 from demo_t2v.data.video import VideoError, write_video
 from demo_t2v.inference.jobs import make_jobs
 from demo_t2v.inference.manifest import read_manifest
 from demo_t2v.inference.runner import Runner
-from demo_t2v.loaders.motion_token_files import MAX_BYTES, MotionToken, null_state
-from demo_t2v.model_zoo.memory import Plan
+from demo_t2v.loaders.motion_token_files import MAX_BYTES, MotionToken, encode_empty_prompt
+from demo_t2v.model_zoo.memory import MemoryPlan
 from demo_t2v.model_zoo.resolve import resolve
 from demo_t2v.models.unet import DemoUNet
 from demo_t2v.pipeline import DemoPipeline
@@ -49,7 +49,7 @@ def word_for(pipeline: DemoPipeline, text: str = "falls", name: str = "hop") -> 
     """Create a motion token from the input embeddings of `text`."""
     ids = pipeline.tokenizer(text, add_special_tokens=False).input_ids
     vectors = pipeline.motion_encoder.embeddings.token_embedding.weight.detach()[ids].clone()
-    return MotionToken(name, vectors, null_state(pipeline.text_conditioner()))
+    return MotionToken(name, vectors, encode_empty_prompt(pipeline.make_text_conditioner()))
 
 
 @pytest.fixture
@@ -234,26 +234,26 @@ def test_generate_command_loads_motion_tokens(
 def test_precomputed_embeddings_include_motion_tokens(file: Path, tiny_folder: Path) -> None:
     config = load(InferenceConfig, None, ["device=cpu", f"motion_word={file}"])
     jobs = make_jobs([("1", "a car", "a fish <hop>"), ("2", "a car", "a fish falls")], 1, 0)
-    runner = Runner.load(resolve(str(tiny_folder)), config, Plan(4, drop_text=True), jobs)
+    runner = Runner.load(resolve(str(tiny_folder)), config, MemoryPlan(4, drop_text=True), jobs)
     word, plain = (runner.prompt_embeds[job.text_inputs][0].motion for job in jobs)
     assert torch.equal(word, plain)
 
 
 def test_frames_are_sampled_across_the_whole_clip(tmp_path: Path) -> None:
     video = write_numbered(tmp_path / "clip.mp4", 31)
-    assert numbers(read_whole_clip(video, 4, 64)) == [0, 10, 20, 30]
-    assert numbers(read_whole_clip(video, 31, 64)) == list(range(31))
+    assert numbers(read_evenly_spaced_frames(video, 4, 64)) == [0, 10, 20, 30]
+    assert numbers(read_evenly_spaced_frames(video, 31, 64)) == list(range(31))
     folder = tmp_path / "frames"
     write_video(np.stack([picture(n, 64, 128) for n in range(7)]), folder, 8, "png")
     (folder / "notes.txt").write_text("none")
-    assert numbers(read_whole_clip(folder, 4, 64)) == [0, 2, 4, 6]
+    assert numbers(read_evenly_spaced_frames(folder, 4, 64)) == [0, 2, 4, 6]
 
 
 def test_invalid_clips_are_rejected(tmp_path: Path) -> None:
     folder, file = tmp_path / "frames", tmp_path / "frames/0.png"
     folder.mkdir()
     with pytest.raises(VideoError, match="The folder contains no images"):
-        read_whole_clip(folder, 4, 64)
+        read_evenly_spaced_frames(folder, 4, 64)
     file.write_text("none")
     for source, frames, message in (
         (folder, 4, "has 1 frame, but a clip needs 4"),
@@ -263,7 +263,7 @@ def test_invalid_clips_are_rejected(tmp_path: Path) -> None:
         (tmp_path / "nowhere.mp4", 4, r"Cannot read .*nowhere\.mp4"),
     ):
         with pytest.raises(VideoError, match=message):
-            read_whole_clip(source, frames, 64)
+            read_evenly_spaced_frames(source, frames, 64)
 
 
 def test_training_lowers_the_loss_and_updates_only_the_token(

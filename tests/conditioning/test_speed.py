@@ -21,14 +21,14 @@ from demo_t2v.data.video import write_video
 from demo_t2v.evaluation.synthetic.speed import (
     NONLINEAR_MOTIONS,
     WORDS,
-    calibrate,
+    calibrate_speed,
     measure_speed,
     sample_cases,
 )
-from demo_t2v.inference.jobs import Job, Video
+from demo_t2v.inference.jobs import GeneratedVideo, Job
 from demo_t2v.inference.manifest import read_manifest
 from demo_t2v.loaders.model_folder import BUILT_IN
-from demo_t2v.model_zoo.fingerprint import fingerprint
+from demo_t2v.model_zoo.fingerprint import compute_fingerprint
 from demo_t2v.model_zoo.resolve import resolve
 from demo_t2v.pipeline import DemoPipeline
 from demo_t2v.synthetic.sprites.captions import write_caption
@@ -151,10 +151,10 @@ def test_calibration_is_saved_with_the_model(
 ) -> None:
     folder = tmp_path / "model"
     shutil.copytree(tiny_folder, folder)
-    before = fingerprint(folder)
+    before = compute_fingerprint(folder)
     assert resolve(str(folder)).speed_calibration is None
     CALIBRATION.write(folder)
-    assert fingerprint(folder) == before
+    assert compute_fingerprint(folder) == before
     assert resolve(str(folder)).speed_calibration == CALIBRATION
     pipeline = DemoPipeline.from_pretrained(folder)
     assert pipeline.speed_calibration == CALIBRATION
@@ -259,7 +259,7 @@ class RenderingRunner:
         + sample_cases(NONLINEAR_MOTIONS, 1, 1)
     }
 
-    def videos(self, jobs: Sequence[Job]) -> Iterator[Video]:
+    def generate_videos(self, jobs: Sequence[Job]) -> Iterator[GeneratedVideo]:
         for job in jobs:
             (thing, motion, background), blend = self.cases[job.prompt], parse_blend(job.motion)
             weight = blend.endpoint_weights[1][0]
@@ -269,13 +269,13 @@ class RenderingRunner:
             moves = motion == "left"
             x = 0.5 - (steps if moves else still)
             path = Trajectory(x, still + 0.5, 0.43 + (still if moves else steps / 2), still)
-            yield Video(job, render(thing, background, path, 64), 0.0)
+            yield GeneratedVideo(job, render(thing, background, path, 64), 0.0)
 
 
 def test_calibration_drops_knobs_that_do_not_increase_speed() -> None:
     runner: Any = RenderingRunner()
     seen = []
-    found = calibrate(runner, 1, 1, (-1, 1), lambda _, speeds: seen.append(speeds))
+    found = calibrate_speed(runner, 1, 1, (-1, 1), lambda _, speeds: seen.append(speeds))
     assert np.isfinite(seen).tolist() == [[True, True]] * 3
     assert found.knobs == (-1, 0)
     assert found.sides_per_frame == pytest.approx((0.01, 0.02), rel=0.05)

@@ -16,7 +16,7 @@ from demo_t2v.config import InferenceConfig
 from demo_t2v.inference.jobs import make_jobs
 from demo_t2v.inference.manifest import read_manifest
 from demo_t2v.inference.runner import Runner
-from demo_t2v.model_zoo.memory import Plan
+from demo_t2v.model_zoo.memory import MemoryPlan
 from demo_t2v.model_zoo.resolve import resolve
 from demo_t2v.pipeline import DemoPipeline
 from helpers import in_process
@@ -39,12 +39,12 @@ def latents(pipeline: DemoPipeline, motion_prompt: Any, **options: Any) -> torch
 
 @pytest.mark.parametrize("crossfade", [0, 1])
 def test_without_a_cross_fade_each_frame_has_one_prompt(crossfade: int) -> None:
-    weights = Timeline((0, 2, 5), ("a", "b", "c")).frame_weights(6, crossfade)
+    weights = Timeline((0, 2, 5), ("a", "b", "c")).compute_frame_weights(6, crossfade)
     assert weights.tolist() == [[1, 0, 0]] * 2 + [[0, 1, 0]] * 3 + [[0, 0, 1]]
 
 
 def test_cross_fade_is_linear_and_centered() -> None:
-    weights = Timeline((0, 4), ("a", "b")).frame_weights(8, crossfade=4)
+    weights = Timeline((0, 4), ("a", "b")).compute_frame_weights(8, crossfade=4)
     second = [0, 0, 0.125, 0.375, 0.625, 0.875, 1, 1]
     assert weights[:, 1].tolist() == second
     assert weights[:, 0].tolist() == [1 - share for share in second]
@@ -54,7 +54,9 @@ def test_cross_fade_is_linear_and_centered() -> None:
 def test_frame_weights_are_nonnegative_and_sum_to_one(lengths: list[int], width: float) -> None:
     starts = [sum(lengths[:number]) for number in range(len(lengths))]
     crossfade = min(width, *lengths) if len(lengths) > 1 else width
-    weights = Timeline(tuple(starts), ("x",) * len(starts)).frame_weights(sum(lengths), crossfade)
+    weights = Timeline(tuple(starts), ("x",) * len(starts)).compute_frame_weights(
+        sum(lengths), crossfade
+    )
     assert weights.shape == (sum(lengths), len(lengths))
     assert torch.allclose(weights.sum(dim=1), torch.ones(sum(lengths)))
     assert weights.min() >= -1e-6
@@ -65,9 +67,9 @@ def test_timeline_must_fit_the_clip() -> None:
     with pytest.raises(
         MotionPromptError, match=r"frame 16 is past the end of the video\. The last"
     ):
-        timeline.frame_weights(16)
+        timeline.compute_frame_weights(16)
     with pytest.raises(MotionPromptError, match="the segment at frame 16 is only 4 frames long"):
-        timeline.frame_weights(20, crossfade=5)
+        timeline.compute_frame_weights(20, crossfade=5)
 
 
 def test_single_prompt_with_weight_1_is_a_plain_prompt(pipeline: DemoPipeline) -> None:
@@ -144,8 +146,10 @@ def test_precomputed_embeddings_keep_their_motion_prompts(tiny_folder: Path) -> 
     prompts = [("a", "a car"), ("b", "a pear", "it grows"), ("c", "a pear:1 + a fish:1", RAMP)]
     jobs = make_jobs(prompts, repeat=1, seed=1)
     complete = Runner.load(model, config)
-    lean = Runner.load(model, config, Plan(16, drop_text=True), jobs)
-    for first, second in zip(complete.videos(jobs), lean.videos(jobs), strict=True):
+    lean = Runner.load(model, config, MemoryPlan(16, drop_text=True), jobs)
+    for first, second in zip(
+        complete.generate_videos(jobs), lean.generate_videos(jobs), strict=True
+    ):
         assert np.abs(first.frames.astype(int) - second.frames).max() <= 1
 
 

@@ -69,14 +69,14 @@ def test_suggestion_keeps_object_direction_speed_and_scene(prompt: str, near: st
 
 
 def test_stored_prompts_are_candidates_alongside_parts() -> None:
-    both = SPRITES.join(SMALL).join(Vocabulary.from_captions(["a dragon sneezes"]))
+    both = SPRITES.merge(SMALL).merge(Vocabulary.from_captions(["a dragon sneezes"]))
     assert both.find_nearest_prompt("two dragons")[0] == "a dragon sneezes"
     assert both.find_nearest_prompt("the pig bounces on sand")[0] == "a pig bounces on the sand"
 
 
 def test_join_keeps_the_second_note() -> None:
     first, second = (Vocabulary(["a"], [], note=note) for note in ("Write.", "Train."))
-    assert first.join(second).note == "Train."
+    assert first.merge(second).note == "Train."
 
 
 def test_warnings_are_capped(caplog: pytest.LogCaptureFixture) -> None:

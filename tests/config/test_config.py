@@ -12,7 +12,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from demo_t2v.config import ConfigError, InferenceConfig, StrictConfig, canonicalize_keys, load
-from demo_t2v.config.inference import InferDataset, get_flag, inference_options
+from demo_t2v.config.inference import InferenceDatasetConfig, get_flag, get_inference_options
 from demo_t2v.core.errors import UserError
 from demo_t2v.training.config import AnyTrainConfig
 from demo_t2v.training.recipe.config import Recipe
@@ -337,7 +337,7 @@ FRAGMENTS = (
     ),
 )
 values = st.lists(st.sampled_from(FRAGMENTS), max_size=8).map("".join) | st.text()
-keys = st.sampled_from([*inference_options(), "resolution", "steps", "fps.a", "xyz", ""])
+keys = st.sampled_from([*get_inference_options(), "resolution", "steps", "fps.a", "xyz", ""])
 
 
 def try_load(kind: Any, file: Path | None, *words: str, **options: str) -> Any:
@@ -426,16 +426,16 @@ def test_quoted_off_values_are_literal(tmp_path: Path) -> None:
 
 
 def test_flag_names_work_as_config_keys(tmp_path: Path) -> None:
-    for key in inference_options():
+    for key in get_inference_options():
         for name in (get_flag(key)[2:], get_flag(key)[2:].replace("-", "_")):
             assert canonicalize_keys({name: 1}, InferenceConfig) == ({key: 1}, {key: name})
     text = "steps: 4\nframes: 8\nguidance: 5\nrepeat: 2\nprompts: a.csv\nprompt: a frog\n"
     config = load(InferenceConfig, write(tmp_path, text + "infer_dataset: {type: csv}\n"))
     assert (config.num_inference_steps, config.num_frames, config.guidance_scale) == (4, 8, 5)
-    assert config.infer_dataset == InferDataset(csv_path=Path("a.csv"), repeat_times=2)
+    assert config.infer_dataset == InferenceDatasetConfig(csv_path=Path("a.csv"), repeat_times=2)
     assert config.prompt == "a frog"
     config = load(InferenceConfig, write(tmp_path, text), ["repeat=3", "prompts=b: c.csv"])
-    assert config.infer_dataset == InferDataset(csv_path=Path("b: c.csv"), repeat_times=3)
+    assert config.infer_dataset == InferenceDatasetConfig(csv_path=Path("b: c.csv"), repeat_times=3)
 
 
 def test_yaml_in_a_code_fence_is_accepted(tmp_path: Path) -> None:

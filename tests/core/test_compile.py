@@ -22,7 +22,7 @@ from demo_t2v.core.build_tools import (
 from demo_t2v.core.errors import UserError
 from demo_t2v.inference.runner import Runner
 from demo_t2v.loaders.lora import add_lora
-from demo_t2v.model_zoo.memory import Plan
+from demo_t2v.model_zoo.memory import MemoryPlan
 from demo_t2v.model_zoo.resolve import resolve
 from demo_t2v.pipeline import DemoPipeline
 from helpers import in_process
@@ -112,7 +112,7 @@ def test_compile_rejects_offloading(tiny_folder: Path, monkeypatch: pytest.Monke
     monkeypatch.setattr("demo_t2v.core.build_tools.check_compiler", lambda _: None)
     config = InferenceConfig(compile=True)
     with pytest.raises(ConfigError, match="--compile cannot be used with CPU offloading"):
-        Runner.load(resolve(str(tiny_folder)), config, Plan(1, offload="model"))
+        Runner.load(resolve(str(tiny_folder)), config, MemoryPlan(1, offload="model"))
 
 
 @pytest.mark.slow

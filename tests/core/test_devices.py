@@ -17,7 +17,7 @@ from demo_t2v.core import devices
 from demo_t2v.core.devices import (
     as_device_error,
     check_dtype,
-    get_name_and_memory,
+    get_device_name_and_memory,
     resolve_device,
     trains_on_cpu,
 )
@@ -149,9 +149,9 @@ def test_shared_memory_devices_do_not_offload(fake_accelerators: Any, tiny_folde
 
 
 def test_device_name_and_memory(monkeypatch: pytest.MonkeyPatch) -> None:
-    assert get_name_and_memory("cpu") == ("CPU", psutil.virtual_memory().total)
+    assert get_device_name_and_memory("cpu") == ("CPU", psutil.virtual_memory().total)
     monkeypatch.setattr(torch.mps, "recommended_max_memory", lambda: 12 << 30)
-    assert get_name_and_memory("mps:0") == ("Apple GPU", 12 << 30)
+    assert get_device_name_and_memory("mps:0") == ("Apple GPU", 12 << 30)
 
 
 @pytest.fixture(scope="module")
@@ -216,7 +216,7 @@ def test_unsupported_operation_stops_the_run(
         call = Mock(side_effect=lambda *_, **__: elsewhere(torch.ones(1)))
         monkeypatch.setattr(owner, step, call)
         with pytest.raises(NotImplementedError) as error:
-            list(runner.videos(jobs))
+            list(runner.generate_videos(jobs))
         assert "not support demo_t2v_test::elsewhere. Use" in str(as_device_error(error.value))
         call.assert_called_once()  # no retry with a smaller batch
 

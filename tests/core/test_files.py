@@ -14,10 +14,10 @@ from safetensors.torch import save_file
 from demo_t2v.core.atomic_io import (
     append_line,
     atomic_write,
-    check_folder,
+    check_folder_writable,
     describe_broken_link,
-    digest,
     file_lock,
+    hash_path,
     make_folder,
     path_exists,
     remove_stale_temp_files,
@@ -170,7 +170,7 @@ def test_suffixes_separate_writers(tmp_path: Path) -> None:
 
 
 def test_read_only_folder_is_rejected(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    check_folder(tmp_path)
+    check_folder_writable(tmp_path)
     assert list(tmp_path.iterdir()) == []
 
     def touch(path: Path) -> None:
@@ -178,7 +178,7 @@ def test_read_only_folder_is_rejected(tmp_path: Path, monkeypatch: pytest.Monkey
 
     monkeypatch.setattr(Path, "touch", touch)  # permissions do not apply to root
     with pytest.raises(UserError, match="Cannot write to this folder"):
-        check_folder(tmp_path)
+        check_folder_writable(tmp_path)
 
 
 def test_folder_digest_covers_all_files(tmp_path: Path) -> None:
@@ -187,8 +187,8 @@ def test_folder_digest_covers_all_files(tmp_path: Path) -> None:
     other.write_bytes(b"c")
     # FIPS 180-2, appendix B.1: the SHA-256 of "abc"
     known = "ba7816bf8f01cfea414140de5dae2223b00361a396177a9cb410ff61f20015ad"
-    assert digest(tmp_path) == known
-    assert digest(one) == hashlib.sha256(b"ab").hexdigest()
+    assert hash_path(tmp_path) == known
+    assert hash_path(one) == hashlib.sha256(b"ab").hexdigest()
 
 
 def test_broken_links(tmp_path: Path) -> None:

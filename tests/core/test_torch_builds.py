@@ -14,7 +14,7 @@ import torch
 
 from demo_t2v.core.devices import resolve_device
 from demo_t2v.core.errors import UserError
-from demo_t2v.core.messages import log_once
+from demo_t2v.core.messages import warn_once
 from demo_t2v.core.torch_builds import diagnose_unsupported_gpu, find_torchvision_mismatch
 
 INDEX = "--index-url https://download.pytorch.org/whl"
@@ -97,7 +97,7 @@ def use_build(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Callable[[str 
     """Return a function that makes torch 2.13.0 report a CUDA version."""
     write_package(tmp_path, "torch", "2.13.0")
     monkeypatch.syspath_prepend(tmp_path)
-    log_once.cache_clear()
+    warn_once.cache_clear()
     return lambda cuda: monkeypatch.setattr(torch.version, "cuda", cuda)
 
 

@@ -10,7 +10,7 @@ from PIL import Image
 
 from demo_t2v.data.clips import ClipError, VideoClips
 from demo_t2v.data.clips.shards import list_shard_files
-from demo_t2v.data.clips.whole_clips import read_whole_clip
+from demo_t2v.data.clips.whole_clips import read_evenly_spaced_frames
 from demo_t2v.data.folder import find_clips, get_media_type, list_files
 from demo_t2v.evaluation.videos import list_videos
 from helpers.numbered_videos import write_numbered
@@ -75,7 +75,7 @@ def test_system_files_are_not_treated_as_frames_or_shards(tmp_path: Path) -> Non
         write_file(tmp_path / f"{number}.TIF", image_bytes("TIFF"))
         write_file(tmp_path / f"._{number}.png", b"\0\5\x16\7")
     write_file(tmp_path / "Thumbs.db", b"\0\1")
-    assert read_whole_clip(tmp_path, 4, 32).shape == (4, 32, 32, 3)
+    assert read_evenly_spaced_frames(tmp_path, 4, 32).shape == (4, 32, 32, 3)
     for name in ("._00000.tar", "00000.TAR"):
         write_file(tmp_path / name, b"")
     assert [file.name for file in list_shard_files(tmp_path)] == ["00000.TAR"]
@@ -198,6 +198,6 @@ def test_only_files_with_ambiguous_extensions_are_opened(
         opened.append(file.name)
         return b""
 
-    monkeypatch.setattr("demo_t2v.data.folder._read_start", record_open)
+    monkeypatch.setattr("demo_t2v.data.folder._read_first_bytes", record_open)
     assert len(find_clips(list_files(tmp_path))) == 4
     assert {*opened} == {"g.xyz"}

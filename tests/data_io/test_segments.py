@@ -16,7 +16,7 @@ from demo_t2v.data.clips import VideoClips
 from demo_t2v.data.clips.segments import SegmentedClips
 from demo_t2v.data.video import Sampling
 from demo_t2v.training.data import feature_cache
-from demo_t2v.training.data.feature_cache import encode_clips
+from demo_t2v.training.data.feature_cache import cache_clip_features
 from demo_t2v.training.data.samples import open_samples
 from helpers.datasets import LATENTS, PARTS, configure
 from helpers.numbered_videos import numbers, write_numbered
@@ -85,7 +85,7 @@ def test_cache_stores_the_clips_of_the_first_epoch(
     world: Path, clips: Path, tmp_path: Path
 ) -> None:
     data: dict[str, Any] = {"type": "folder", "folder": str(clips), "sample_fps": 10}
-    cached = encode_clips(configure(world, tmp_path, data, *LATENTS))
+    cached = cache_clip_features(configure(world, tmp_path, data, *LATENTS))
     computed = open_samples(configure(world, tmp_path, data, *LATENTS, "latents=null"))
     assert len(cached) == 13
     known = {cached[number][1]["latents"].numpy().tobytes() for number in range(13)}
@@ -94,7 +94,7 @@ def test_cache_stores_the_clips_of_the_first_epoch(
     once = configure(
         world, tmp_path, data | {"split_videos": False}, *LATENTS, f"latents={tmp_path}/once"
     )
-    assert len(encode_clips(once)) == 3
+    assert len(cache_clip_features(once)) == 3
 
 
 @pytest.mark.parametrize("latents", ["null", "latents"])
@@ -107,7 +107,7 @@ def test_clips_of_a_held_out_video_are_not_trained_on(
     data: dict[str, Any] = {"type": "folder", "folder": str(good), "sample_fps": 10}
     words = (*LATENTS, f"latents={latents}", "validation_clips=1")
     config = configure(world, tmp_path, data, *words)
-    feature_cache.prepare(config)
+    feature_cache.prepare_feature_cache(config)
     samples = open_samples(config)
     assert [sample.caption for sample in samples.held_out] == ["a long clip"]
     assert "a long clip" not in {samples.sample(number).caption for number in range(8)}
@@ -122,9 +122,9 @@ def test_cache_from_an_earlier_release_keeps_its_clips(
         described = feature_cache.compute_cache_keys
         earlier.setattr(feature_cache, "compute_cache_keys", lambda *given: described(*given)[1:])
         earlier.setattr(VideoClips, "count_segments", lambda *_: 1)
-        before = encode_clips(configure(world, tmp_path, data, *LATENTS))
+        before = cache_clip_features(configure(world, tmp_path, data, *LATENTS))
     files = {file: file.stat().st_mtime_ns for file in (tmp_path / "latents").iterdir()}
-    after = encode_clips(configure(world, tmp_path, data))
+    after = cache_clip_features(configure(world, tmp_path, data))
     assert len(after) == len(before) == 3
     assert {*after[0][1]} == {*PARTS}
     assert {file: file.stat().st_mtime_ns for file in files} == files

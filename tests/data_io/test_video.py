@@ -15,7 +15,7 @@ from hypothesis import strategies as st
 from numpy.typing import NDArray
 from PIL import Image
 
-from demo_t2v.data.clips.whole_clips import StoredFrames, read_frames
+from demo_t2v.data.clips.whole_clips import LazyFrames, read_frames
 from demo_t2v.data.video import (
     Format,
     Sampling,
@@ -40,7 +40,7 @@ def sample(source: Any, frames: int, fps: float, side: int = 64, seed: int = 0) 
 def test_lazy_and_eager_reading_return_the_same_frames(tmp_path: Path, kind: str) -> None:
     textures = np.random.default_rng(0).integers(0, 255, (5, 16, 32, 3), dtype=np.uint8)
     write_video(textures, tmp_path / "a", 8, kind)
-    stored, frames = StoredFrames(tmp_path / "a"), read_frames(tmp_path / "a")
+    stored, frames = LazyFrames(tmp_path / "a"), read_frames(tmp_path / "a")
     assert stored.shape == frames.shape
     for _ in range(2):
         assert (np.stack([*stored]) == frames).all()

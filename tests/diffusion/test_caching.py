@@ -62,7 +62,7 @@ def run(name: CacheName, interval: int, features: list[float]) -> list[float | N
     """Return the value loaded at each step, or None for full steps, which store `features`."""
     cache, loaded = PassCache(CacheConfig(name, interval)), []
     for step, value in enumerate(features):
-        cache.begin(step)
+        cache.start_step(step)
         loaded.append(None if cache.complete else float(cache.load()))
         if cache.complete:
             cache.store(torch.tensor(value))

@@ -10,7 +10,7 @@ import torch
 from torch import Tensor
 
 from demo_t2v.diffusion.guidance import Condition, ContentMotionGuidance, make_guidance
-from demo_t2v.model_zoo.convert.importer import modelscope_scheduler
+from demo_t2v.model_zoo.convert.importer import make_modelscope_scheduler
 from helpers.golden import make_input, recorded, relative_error
 
 
@@ -24,7 +24,7 @@ def toy_predictions(
 
 def sample(steps: int) -> Tensor:
     """Run the official sampler on the reference noise with a guidance scale of 9."""
-    sampler = modelscope_scheduler()
+    sampler = make_modelscope_scheduler()
     sampler.set_timesteps(steps)
     guider = make_guidance(9.0)
     latents = make_input("noise", (2, 4, 8, 16, 16))

@@ -21,7 +21,7 @@ from demo_t2v.diffusion.schedulers import (
     set_timesteps,
 )
 from demo_t2v.loaders.model_folder import BUILT_IN
-from demo_t2v.model_zoo.convert.importer import modelscope_scheduler
+from demo_t2v.model_zoo.convert.importer import make_modelscope_scheduler
 from demo_t2v.pipeline import DemoPipeline
 from helpers.pipelines import changed
 
@@ -41,8 +41,8 @@ def saved(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFacto
         folder = BUILT_IN["sprites"] / "scheduler"
         return diffusers.DPMSolverMultistepScheduler.from_pretrained(folder).config
     folder = tmp_path_factory.mktemp("converted")
-    modelscope_scheduler().save_pretrained(folder)
-    return type(modelscope_scheduler()).from_pretrained(folder).config
+    make_modelscope_scheduler().save_pretrained(folder)
+    return type(make_modelscope_scheduler()).from_pretrained(folder).config
 
 
 def sample(scheduler: Any, steps: int, spread: float, consistent: bool = False) -> Tensor:
@@ -168,7 +168,7 @@ def test_saved_scheduler_config_disables_clipping(
 def test_incompatible_schedulers_are_rejected(
     name: str, options: dict[str, Any], line: str
 ) -> None:
-    scheduler = getattr(diffusers, name).from_config(modelscope_scheduler().config, **options)
+    scheduler = getattr(diffusers, name).from_config(make_modelscope_scheduler().config, **options)
     with pytest.raises(ValueError, match=rf"^Scheduler {name} .*{line}.*\Z"):
         check_scheduler(scheduler)
 

@@ -12,7 +12,12 @@ from hypothesis import strategies as st
 from torch import Tensor
 
 from demo_t2v.data.video import read_video
-from demo_t2v.diffusion.windows import fuse_windows, reschedule_noise, split_windows, window_weights
+from demo_t2v.diffusion.windows import (
+    compute_window_weights,
+    fuse_windows,
+    reschedule_noise,
+    split_windows,
+)
 from demo_t2v.inference.manifest import read_manifest
 from demo_t2v.pipeline import DemoPipeline
 from helpers import in_process
@@ -50,7 +55,7 @@ def test_invalid_windows_are_rejected() -> None:
 @given(st.integers(1, 100), SIZES)
 def test_the_weights_of_a_frame_sum_to_one(num_frames: int, sizes: tuple[int, int]) -> None:
     windows, total = split_windows(num_frames, *sizes), torch.zeros(num_frames)
-    for window, weight in zip(windows, window_weights(windows), strict=True):
+    for window, weight in zip(windows, compute_window_weights(windows), strict=True):
         assert weight.min() > 0
         total[window] += weight
     torch.testing.assert_close(total, torch.ones(num_frames))

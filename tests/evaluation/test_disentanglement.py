@@ -15,13 +15,13 @@ from demo_t2v.evaluation.synthetic.disentanglement import (
     PROMPT_MODES,
     TOY_CONTENTS,
     TOY_MOTIONS,
-    Variant,
-    color_histogram,
+    VariantResult,
+    compute_color_histogram,
+    compute_total_variation_distance,
+    compute_trajectory_distance,
     draw_grids,
     measure_disentanglement,
     plot_accuracy,
-    total_variation,
-    track_distance,
 )
 from demo_t2v.pipeline import DemoPipeline
 from demo_t2v.synthetic.sprites.classifier import VideoClassification
@@ -45,7 +45,7 @@ class FakeRunner:
         self.pipeline = SimpleNamespace(unet=SimpleNamespace(config=SimpleNamespace(motion=motion)))
         self.jobs = []
 
-    def videos(self, jobs):
+    def generate_videos(self, jobs):
         for job in jobs:
             self.jobs.append(job)
             (content,) = [c for c in CONTENTS if c[0] in job.prompt and c[1] in job.prompt]
@@ -58,7 +58,9 @@ class FakeRunner:
 @pytest.fixture(scope="module")
 def base():
     """Return the grid of a model without a motion branch."""
-    return Variant("base", "base", "", {}, measure_disentanglement(FakeRunner(motion=False), 2, 2))
+    return VariantResult(
+        "base", "base", "", {}, measure_disentanglement(FakeRunner(motion=False), 2, 2)
+    )
 
 
 def track(x):
@@ -70,18 +72,25 @@ def list_colors(image):
 
 
 def test_track_distance_ignores_absolute_position():
-    assert track_distance(track(0.2), track(0.7)) == pytest.approx(0)
-    assert track_distance(track([0.1, 0.3, 0.1, 0.3]), track(0.5)) == pytest.approx(0.1)
+    assert compute_trajectory_distance(track(0.2), track(0.7)) == pytest.approx(0)
+    assert compute_trajectory_distance(track([0.1, 0.3, 0.1, 0.3]), track(0.5)) == pytest.approx(
+        0.1
+    )
 
 
 def test_color_distance_ignores_position():
     frames = np.zeros((2, 4, 4, 3), np.uint8)
     frames[:, :2] = 255
-    half = color_histogram(frames)
+    half = compute_color_histogram(frames)
     assert (half[0], half[-1], half.sum()) == (0.5, 0.5, 1)
-    assert total_variation(half, color_histogram(frames[:, ::-1])) == 0
-    assert total_variation(half, color_histogram(frames[:, 2:])) == 0.5
-    assert total_variation(*(color_histogram(frames[:, rows]) for rows in (slice(2), [3]))) == 1
+    assert compute_total_variation_distance(half, compute_color_histogram(frames[:, ::-1])) == 0
+    assert compute_total_variation_distance(half, compute_color_histogram(frames[:, 2:])) == 0.5
+    assert (
+        compute_total_variation_distance(
+            *(compute_color_histogram(frames[:, rows]) for rows in (slice(2), [3]))
+        )
+        == 1
+    )
 
 
 def test_grids_separate_working_motion_prompts_from_an_ignored_prompt(base):
@@ -98,7 +107,7 @@ def test_grids_separate_working_motion_prompts_from_an_ignored_prompt(base):
     counts = [[each.right for each in grid.accuracies.values()] for grid in grids]
     assert counts == [[4, 2, 2], [4, 4, 4], [4, 4, 4]]
     one, two, _ = grids
-    assert one.relative_to_product == two.relative_to_product == 1
+    assert one.joint_accuracy_ratio == two.joint_accuracy_ratio == 1
     # Tracks are identical within a row and differ by tenths of the frame within a column.
     assert two.trajectory_distances.same < 0.02 < 0.1 < two.trajectory_distances.other
     assert two.color_distances.same < 0.1 < two.color_distances.other
@@ -107,10 +116,10 @@ def test_grids_separate_working_motion_prompts_from_an_ignored_prompt(base):
         two.trajectory_distances.ratio
         == two.trajectory_distances.same / two.trajectory_distances.other
     )
-    drawn = list_colors(draw_grids([Variant("world", "world", "", {}, [one, two])]))
+    drawn = list_colors(draw_grids([VariantResult("world", "world", "", {}, [one, two])]))
     assert {GREEN, YELLOW} <= drawn
     assert RED not in drawn
-    chart = plot_accuracy([Variant("demo", "demo", "", {}, grids), base])
+    chart = plot_accuracy([VariantResult("demo", "demo", "", {}, grids), base])
     first, second = (list_colors(chart.crop((left, 100, left + 100, 400))) for left in (95, 225))
     assert {BLUE, RED, GREEN} <= first
     assert BLUE in second
@@ -129,7 +138,7 @@ def test_toys_grid_uses_toys_prompts_and_classifier():
             path = toys.compute_track(character, [toys.ActionSegment(action)], 8)
             yield SimpleNamespace(frames=toys.render(path, scene, False, 64))
 
-    runner.videos = videos
+    runner.generate_videos = videos
     grids = measure_disentanglement(runner, 2, 2, dataset="toys")
     assert [(job.prompt, job.motion) for job in runner.jobs[3::4]] == [
         ("a woman jumps on the beach", None),
@@ -137,7 +146,7 @@ def test_toys_grid_uses_toys_prompts_and_classifier():
         ("a woman on the beach", "a dog jumps in the park"),
     ]
     assert [grid.accuracies["both"].right for grid in grids] == [2, 4, 4]
-    assert GREEN in list_colors(draw_grids([Variant("toys", "toys", "", {}, grids)]))
+    assert GREEN in list_colors(draw_grids([VariantResult("toys", "toys", "", {}, grids)]))
 
 
 @pytest.fixture(scope="module")

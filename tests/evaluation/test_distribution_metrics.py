@@ -17,10 +17,10 @@ from demo_t2v.core.errors import UserError
 from demo_t2v.data.video import write_video
 from demo_t2v.evaluation import distances
 from demo_t2v.evaluation.distances import (
+    compute_jackknife_estimate,
+    compute_video_frechet_distance,
     frechet_distance,
-    frechet_from_videos,
     inception_score,
-    jackknife,
     kernel_distance,
 )
 from demo_t2v.evaluation.errors import EvaluationError, TooFewVideosError
@@ -29,7 +29,7 @@ from demo_t2v.evaluation.extractors.i3d import I3D
 from demo_t2v.evaluation.extractors.inception import InceptionV3
 from demo_t2v.evaluation.extractors.videomae import VideoMAE
 from demo_t2v.evaluation.measured_video import MeasuredVideo, MetricOutput
-from demo_t2v.evaluation.measurement import measure
+from demo_t2v.evaluation.measurement import compute_metrics
 from demo_t2v.evaluation.metrics import fid as fid_file
 from demo_t2v.evaluation.metrics import fvd as fvd_file
 from demo_t2v.evaluation.metrics import kid as kid_file
@@ -79,7 +79,7 @@ def rows(videos, prompts=()):
 
 
 def fid(generated, real):
-    return frechet_from_videos("FID", rows(generated), rows(real))
+    return compute_video_frechet_distance("FID", rows(generated), rows(real))
 
 
 def gaussian_videos(count, width, seed, scale=1.0, shift=0.0):
@@ -92,7 +92,7 @@ def test_values_match_recorded_torch_fidelity_results():
     rng = np.random.default_rng(1)
     videos = rows(rng.normal(0, 1, (61, 1, 24))), rows(rng.normal(0, 1.5, (60, 1, 24)))
     for summary, value in (
-        (frechet_from_videos, 12.2940651),
+        (compute_video_frechet_distance, 12.2940651),
         (kernel_distance, 0.0361682),
         (inception_score, 1.4355869),
     ):
@@ -108,7 +108,7 @@ def test_frechet_distance_handles_singular_covariances():
 
 def test_jackknife_extrapolates_to_infinite_sample_size():
     # d(N) = 7 + 30 / N, evaluated at N = 100 and at N = 90 (one tenth left out).
-    interval, extrapolated = jackknife(7 + 30 / 100, [7 + 30 / 90] * 10)
+    interval, extrapolated = compute_jackknife_estimate(7 + 30 / 100, [7 + 30 / 90] * 10)
     assert extrapolated == pytest.approx(7)
     assert interval == pytest.approx((7.3, 7.3))
 
@@ -212,7 +212,9 @@ def test_repeats_of_a_prompt_do_not_narrow_intervals():
     once = rows(videos, prompts), rows(real)
     twice = rows([*videos, *videos], prompts * 2), rows(real)
     assert kernel_distance("FID", *twice) == replace(kernel_distance("FID", *once), count=80)
-    widths = [np.ptp(frechet_from_videos("FID", *each).interval) for each in (once, twice)]
+    widths = [
+        np.ptp(compute_video_frechet_distance("FID", *each).interval) for each in (once, twice)
+    ]
     assert widths[1] == pytest.approx(widths[0], rel=0.05)
 
 
@@ -221,7 +223,7 @@ def test_metrics_of_one_network_share_its_features():
     metrics = [each.METRIC.with_extractor(network) for each in (fid_file, kid_file)]
     ramp = np.arange(9, dtype=np.uint8)[:, None, None, None] * np.ones((1, 1, 3), np.uint8)
     videos = [VideoSource(str(number), ramp) for number in range(4)]
-    fid, kid = measure(metrics, videos, real=videos, subject="").metrics
+    fid, kid = compute_metrics(metrics, videos, real=videos, subject="").metrics
     assert network.calls == 8
     # Frames 0, 4 and 8 of 9.
     assert network.features(videos[0].read())[:, 0].tolist() == [0, 4, 8]
@@ -236,7 +238,7 @@ def test_memory_does_not_grow_with_the_number_of_videos():
         file = FeatureFile()
         found = [MetricOutput(file.store(features + number)) for number in range(videos)]
         stored = [MeasuredVideo(findings={"FID": finding}) for finding in found]
-        frechet_from_videos("FID", stored, stored)
+        compute_video_frechet_distance("FID", stored, stored)
         _, peak_bytes = tracemalloc.get_traced_memory()
         tracemalloc.stop()
         return peak_bytes
@@ -249,7 +251,7 @@ def test_memory_does_not_grow_with_the_number_of_videos():
 def test_non_finite_features_raise():
     metric = fid_file.METRIC.with_extractor(Pixels(scale=np.nan))
     with pytest.raises(EvaluationError, match="features of mine contain NaN or infinite values"):
-        measure([metric], [source("mine")], subject="")
+        compute_metrics([metric], [source("mine")], subject="")
 
 
 def test_features_are_computed_once(tmp_path):
@@ -297,9 +299,9 @@ def test_fvd_requires_one_size_and_notes_mixed_frame_rates():
     for changes, size in (({"frames": 3}, "3 frames of 2x2"), ({"size": 4}, "2 frames of 4x4")):
         problem = f"same size, but b is {size} and real is 2 frames of 2x2. Pass --frames"
         with pytest.raises(EvaluationError, match=problem):
-            measure([metric], [source("b", **changes)], real=real, subject="")
+            compute_metrics([metric], [source("b", **changes)], real=real, subject="")
     mine = [source("mine", seed=number, fps=8.0 + number) for number in range(3)]
-    (result,) = measure([metric], mine, real=real, subject="").metrics
+    (result,) = compute_metrics([metric], mine, real=real, subject="").metrics
     assert "frame rates range from 8 to 10 fps" in result.figure.notes
 
 

@@ -13,7 +13,7 @@ from demo_t2v.data.folder import strip_media_extension
 from demo_t2v.data.video import Sampling, write_video
 from demo_t2v.evaluation import measurement
 from demo_t2v.evaluation.errors import EvaluationError
-from demo_t2v.evaluation.measurement import measure
+from demo_t2v.evaluation.measurement import compute_metrics
 from demo_t2v.evaluation.metrics.metric import Metric
 from demo_t2v.evaluation.results import read_results
 from demo_t2v.evaluation.videos import VideoSource, list_videos
@@ -222,9 +222,9 @@ def test_real_videos_are_identified_by_content(tmp_path):
     hashes = []
     for name, contents in folders.items():
         real = list_videos(write(tmp_path / name, **contents))
-        hashes.append(measure([LENGTH], videos, subject="v", real=real).real_sha256)
+        hashes.append(compute_metrics([LENGTH], videos, subject="v", real=real).real_sha256)
     assert hashes[0] == hashes[1] != hashes[2]
-    assert measure([LENGTH], videos, subject="v").real_sha256 == ""
+    assert compute_metrics([LENGTH], videos, subject="v").real_sha256 == ""
 
 
 @pytest.mark.parametrize("option", [[], ["--real", "real"]])
@@ -236,7 +236,7 @@ def test_corrupt_file_is_detected_before_evaluation_starts(tmp_path, monkeypatch
     file = tmp_path / (option[-1] if option else "videos") / "torn.mp4"
     write_video(noise, file, 8, "mp4")
     file.write_bytes(file.read_bytes()[: file.stat().st_size // 2])
-    monkeypatch.setattr(measurement, "measure", lambda *_, **__: pytest.fail("measures"))
+    monkeypatch.setattr(measurement, "compute_metrics", lambda *_, **__: pytest.fail("measures"))
     done = run(tmp_path, "evaluate", "videos", "videos", *option)
     assert_one_line(done, 2, "torn.mp4: FFmpeg cannot read this file as a video")
 
@@ -255,7 +255,7 @@ def test_documented_custom_metric_works(tmp_path):
     names = {}
     exec(code, names)
     videos = list_videos(write(tmp_path / "videos", black=BLACK, blinking=BLINKING))
-    results = measure([names["METRIC"]], videos, subject="")
+    results = compute_metrics([names["METRIC"]], videos, subject="")
     assert [row["brightness"] for row in results.videos] == [0, 50]
     assert results.metrics[0].figure.value == 25
 

@@ -19,9 +19,9 @@ from demo_t2v.data.video import write_video
 from demo_t2v.evaluation.charts import compute_ticks
 from demo_t2v.evaluation.distances import KERNEL
 from demo_t2v.evaluation.report.rendering import escape_latex
-from demo_t2v.evaluation.results import MetricResult, Results, read_results, save_results
+from demo_t2v.evaluation.results import EvaluationResults, MetricResult, read_results, save_results
 from demo_t2v.evaluation.statistics import Estimate
-from demo_t2v.evaluation.synthetic.score import Report, SourceScores, VideoScore, save_report
+from demo_t2v.evaluation.synthetic.score import ScoreReport, SourceScores, VideoScore, save_report
 from helpers.browser import chromium, needs_chromium
 from helpers.in_process import run
 from helpers.program import ROOT, assert_one_line
@@ -40,7 +40,7 @@ def results(subject="mine", values=(1.0, 2.0, 4.0), changed=None, metrics=(), **
     mean = Estimate(float(np.mean(values)), (0.5, 5.5), len(values))
     blur = MetricResult("blur", mean, {"kernel": 3}, better="lower")
     defaults = {"real": "", "settings": {}, "versions": {"python": "3.11"}} | fields
-    return Results(subject, metrics=[blur, *metrics], videos=rows, **defaults)
+    return EvaluationResults(subject, metrics=[blur, *metrics], videos=rows, **defaults)
 
 
 def fid(sha256="ab", name="FID"):
@@ -60,7 +60,7 @@ def score(name, right, role="model", share=1.0):
 def report(tmp_path, *files, **contents):
     """Save each keyword argument as a JSON file and run the report on them and on `files`."""
     for name, content in contents.items():
-        save = save_report if isinstance(content, Report) else save_results
+        save = save_report if isinstance(content, ScoreReport) else save_results
         save(content, tmp_path / f"{name}.json")
     names = [f"{name}.json" for name in contents]
     return run(tmp_path, "evaluate", "report", *names, *files)
@@ -159,7 +159,7 @@ def test_sprite_scores_are_tested_by_mcnemar_and_share_their_real_clips(tmp_path
     clips = score("sprite world", [1] * 12, "real clips")
     # differs only in the last digits
     elsewhere = score("sprite world", [1] * 12, "real clips", share=1 - 1e-9)
-    reports = {"a": Report(0, [good, clips]), "b": Report(0, [bad, elsewhere])}
+    reports = {"a": ScoreReport(0, [good, clips]), "b": ScoreReport(0, [bad, elsewhere])}
     done = report(tmp_path, **reports, c=results(), d=results("x"))
     assert (done.returncode, done.stderr) == (0, "")
     assert done.stdout.index("## Videos") < done.stdout.index("## Sprite score, version 1")
@@ -435,7 +435,7 @@ def files(tmp_path_factory):
         ("more", [1, 0], 1),
         ("score9", [1, 0], 9),
     ):
-        save_report(Report(0, [score("good", right)], version), folder / f"{name}.json")
+        save_report(ScoreReport(0, [score("good", right)], version), folder / f"{name}.json")
     return folder
 
 

@@ -12,7 +12,7 @@ from markdown_it import MarkdownIt
 from PIL import Image
 
 from demo_t2v.evaluation.synthetic.score import (
-    Report,
+    ScoreReport,
     SourceScores,
     VideoScore,
     read_report,
@@ -48,7 +48,7 @@ def workspace(tmp_path_factory: pytest.TempPathFactory, tiny_folder: Path) -> Pa
     manifest.write_text(manifest.read_text().replace('"model_hash": "', '"model_hash": "0'))
     videos = [scored(False)] * 3 + [scored(True)] * 2
     subjects = [SourceScores(role, role, videos) for role in ("model", "base", "real clips")]
-    save_report(Report(0, subjects), folder / "score.json")
+    save_report(ScoreReport(0, subjects), folder / "score.json")
     (folder / "train.yaml").write_text(
         "task: denoiser\nlog_dir: /home/somebody/runs\nautoencoder: a\nclip: b\nnum_steps: 7\n"
         "batch_size: 2\nlr: 1.0e-3\nlora: {rank: 4}\nbase: c\n"

@@ -26,10 +26,10 @@ from demo_t2v.evaluation.benchmark_run import (
     read_benchmark_prompts,
 )
 from demo_t2v.evaluation.errors import EvaluationError
-from demo_t2v.evaluation.measurement import measure
+from demo_t2v.evaluation.measurement import compute_metrics
 from demo_t2v.evaluation.results import read_results
 from demo_t2v.evaluation.synthetic.prompts import list_prompts
-from demo_t2v.evaluation.synthetic.scoring import sprite_score
+from demo_t2v.evaluation.synthetic.scoring import make_accuracy_metric
 from demo_t2v.evaluation.videos import VideoClip, VideoSource
 from demo_t2v.inference.jobs import derive_video_seed
 from demo_t2v.inference.manifest import read_manifest
@@ -320,7 +320,7 @@ def test_overrides_are_split_between_benchmark_and_generation() -> None:
 def test_sprite_score_is_the_percentage_of_correct_videos() -> None:
     prompts = list_prompts()
     trained, held_out = prompts[0], prompts[-1]
-    metric, videos = sprite_score(prompts), []
+    metric, videos = make_accuracy_metric(prompts), []
     wrong = "falls" if trained.motion != "falls" else "grows"
     for prompt, motion, value in (
         (trained, trained.motion, 100),
@@ -330,8 +330,8 @@ def test_sprite_score_is_the_percentage_of_correct_videos() -> None:
         path = sample_trajectory(motion, prompt.speed, np.random.default_rng(prompt.seed), 8)
         frames = render(prompt.thing, prompt.background, path, 32)
         videos.append(VideoSource(prompt.id, frames, prompt.prompt))
-        assert measure([metric], videos, subject="").videos[-1]["sprite score"] == value
-    estimate = measure([metric], videos, subject="").metrics[0].figure
+        assert compute_metrics([metric], videos, subject="").videos[-1]["sprite score"] == value
+    estimate = compute_metrics([metric], videos, subject="").metrics[0].figure
     assert estimate
     assert estimate.value == pytest.approx(200 / 3)
     assert estimate.interval == pytest.approx((20.8, 93.9), abs=0.05)  # Wilson interval for 2 of 3

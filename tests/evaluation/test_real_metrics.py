@@ -9,7 +9,7 @@ from numpy.typing import NDArray
 from PIL import Image
 
 from demo_t2v.evaluation.extractors.clip import ClipEmbedder
-from demo_t2v.evaluation.extractors.dino import Dino
+from demo_t2v.evaluation.extractors.dino import DinoEmbedder
 from demo_t2v.evaluation.metrics.clipsim import clipsim
 from demo_t2v.evaluation.metrics.subject_consistency import subject_consistency
 from demo_t2v.evaluation.videos import VideoClip
@@ -35,7 +35,7 @@ def pan(photograph: str) -> NDArray[np.uint8]:
 
 
 def test_ordered_frames_are_more_consistent_than_shuffled_ones() -> None:
-    network, frames = Dino(require_repository("facebook/dinov2-small")), pan("chelsea.png")
+    network, frames = DinoEmbedder(require_repository("facebook/dinov2-small")), pan("chelsea.png")
     shuffled = frames[[0, 5, 2, 7, 1, 6, 3, 4]]
     ordered, other = (
         subject_consistency(VideoClip("cat", each, 8), network) for each in (frames, shuffled)

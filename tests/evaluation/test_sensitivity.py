@@ -10,8 +10,8 @@ import torch
 from PIL import Image
 from transformers import CLIPTextModel
 
-from demo_t2v.evaluation.charts import CHART_COLORS, GROUP_WIDTH, bar_chart
-from demo_t2v.evaluation.sensitivity import mean_pairwise_distances, measure_sensitivity
+from demo_t2v.evaluation.charts import CHART_COLORS, GROUP_WIDTH, draw_bar_chart
+from demo_t2v.evaluation.sensitivity import compute_mean_pairwise_distances, measure_sensitivity
 from demo_t2v.evaluation.statistics import Estimate
 from demo_t2v.evaluation.word_lists import WORD_LISTS, WordLists, read_word_lists
 from demo_t2v.loaders.model_folder import DEFAULT_MODEL
@@ -42,10 +42,12 @@ class OneHot:
 def test_distances_of_known_vectors():
     """The pairs are 90, 180 and 90 degrees apart, and the norms are 1, 2 and 1."""
     states = torch.tensor([[1.0, 0.0], [0.0, 2.0], [-1.0, 0.0]]).double()
-    found = mean_pairwise_distances(states)
+    found = compute_mean_pairwise_distances(states)
     assert found["cosine"] == pytest.approx((1 + 2 + 1) / 3)
     assert found["relative_l2"] == pytest.approx((math.sqrt(5) / 1.5 + 2 + math.sqrt(5) / 1.5) / 3)
-    assert [*mean_pairwise_distances(torch.ones(4, 3).double()).values()] == pytest.approx([0, 0])
+    assert [*compute_mean_pairwise_distances(torch.ones(4, 3).double()).values()] == pytest.approx(
+        [0, 0]
+    )
 
 
 def test_the_prompts_of_a_group_differ_in_one_word():
@@ -134,7 +136,7 @@ def test_a_model_and_a_clip_from_the_command_line(tiny_folder: Path, tmp_path: P
 
 def test_bar_height_is_proportional_to_its_value():
     estimates = [Estimate(0.1, (0.05, 0.2), 9), Estimate(0.05, None, 9), Estimate(0.0, None, 9)]
-    image = np.asarray(bar_chart(["a", "b\n(motion)", "c"], {"one": estimates}, "title"))
+    image = np.asarray(draw_bar_chart(["a", "b\n(motion)", "c"], {"one": estimates}, "title"))
     color = [int(CHART_COLORS[0][start : start + 2], 16) for start in (1, 3, 5)]
     bars = (image == color).all(-1)[60:]  # below the legend
     one, two, three = (

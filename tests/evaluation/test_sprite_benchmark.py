@@ -19,7 +19,7 @@ from PIL import Image
 from demo_t2v.data.video import write_video
 from demo_t2v.evaluation import parallel
 from demo_t2v.evaluation.errors import EvaluationError
-from demo_t2v.evaluation.model_card import CardInfo, build_front_matter
+from demo_t2v.evaluation.model_card import ModelCardInfo, build_front_matter
 from demo_t2v.evaluation.synthetic import prompts, scoring
 from demo_t2v.evaluation.synthetic.benchmark import evaluate
 from demo_t2v.evaluation.synthetic.prompts import list_prompts
@@ -184,7 +184,7 @@ def test_videos_are_subsampled_to_8_fps_but_at_least_16_frames(monkeypatch):
     monkeypatch.setattr(prompts, "classify_video", lambda frames: seen.append(len(frames)) or found)
     for frames, fps in ((10, 8), (16, 8), (49, 8), (16, 24), (48, 24), (81, 16), (30, 30)):
         video = VideoClip("", np.zeros((frames, 1)), fps, FIRST.prompt)
-        scoring.sprite_score([FIRST]).function(video)
+        scoring.make_accuracy_metric([FIRST]).function(video)
     assert seen == [10, 16, 49, 16, 16, 40, 16]
 
 
@@ -203,7 +203,7 @@ def test_generated_videos_are_matched_by_the_manifest(tmp_path):
     assert tree["subjects"][0]["missing"] == ["trained-001", "held-out-000"]
     assert tree["subjects"][0]["trained"]["both"]["count"] == 1
     report = read_report(tmp_path / "r.json")
-    assert "value: 1.0" in build_front_matter(CardInfo(), report)
+    assert "value: 1.0" in build_front_matter(ModelCardInfo(), report)
 
 
 @pytest.mark.usefixtures("forks")

@@ -11,7 +11,7 @@ from demo_t2v.evaluation.measured_video import MeasuredVideo, MetricOutput
 from demo_t2v.evaluation.paired_tests import (
     MCNEMAR,
     SIGN_FLIPS,
-    holm_correction,
+    apply_holm_correction,
     mcnemar_test,
     paired_test,
     run_paired_tests,
@@ -19,9 +19,9 @@ from demo_t2v.evaluation.paired_tests import (
 )
 from demo_t2v.evaluation.statistics import (
     Proportion,
+    compute_mean_interval,
+    compute_student_t_quantile,
     estimate_mean,
-    mean_interval,
-    student_t_quantile,
     summarize_mean,
     summarize_percentage,
 )
@@ -94,23 +94,25 @@ def test_single_or_identical_pairs_are_not_significant():
 
 def test_holm_multiplies_the_smallest_p_by_the_number_of_tests():
     # Sorted: 0.01 0.03 0.04. Times 3 2 1: 0.03 0.06 0.04, then made non-decreasing.
-    assert holm_correction([0.01, 0.04, 0.03]) == pytest.approx([0.03, 0.06, 0.06])
-    assert holm_correction([0.9, 0.8]) == [1, 1]
-    assert holm_correction([]) == []
+    assert apply_holm_correction([0.01, 0.04, 0.03]) == pytest.approx([0.03, 0.06, 0.06])
+    assert apply_holm_correction([0.9, 0.8]) == [1, 1]
+    assert apply_holm_correction([]) == []
 
 
 def test_mean_interval_matches_the_t_interval():
     values = np.random.default_rng(1).normal(5, 1, 400)
-    low, high = mean_interval(values)
+    low, high = compute_mean_interval(values)
     assert high - low == pytest.approx(2 * 1.966 * values.std(ddof=1) / 20, rel=1e-3)
     # The mean is 2, the standard error is 1 / sqrt(3), and the t quantile is 4.3027.
-    assert mean_interval(np.array([1.0, 2, 3])) == pytest.approx((-0.4841, 4.4841), abs=1e-4)
+    assert compute_mean_interval(np.array([1.0, 2, 3])) == pytest.approx(
+        (-0.4841, 4.4841), abs=1e-4
+    )
 
 
 def test_student_quantiles_match_published_tables() -> None:
     table = {1: 12.7062, 2: 4.3027, 3: 3.1824, 4: 2.7764, 9: 2.2622, 30: 2.0423, 1000: 1.9623}
     for degrees, quantile in table.items():
-        assert student_t_quantile(degrees) == pytest.approx(quantile, abs=5e-5)
+        assert compute_student_t_quantile(degrees) == pytest.approx(quantile, abs=5e-5)
 
 
 @pytest.mark.parametrize(
@@ -151,12 +153,12 @@ def coverage(intervals, truth: float) -> float:
 def test_mean_intervals_have_95_percent_coverage(prompts: int) -> None:
     """Covers one video per prompt, and one to four correlated videos per prompt."""
     rng = np.random.default_rng(1)
-    one_each = [mean_interval(rng.normal(3, 1, prompts)) for _ in range(4000)]
+    one_each = [compute_mean_interval(rng.normal(3, 1, prompts)) for _ in range(4000)]
     several = []
     for _ in range(4000):
         owners = np.repeat(np.arange(prompts), rng.integers(1, 5, prompts))
         values = rng.normal(3, 1, prompts)[owners] + rng.normal(0, 0.5, len(owners))
-        several.append(mean_interval(values, [*map(str, owners)]))
+        several.append(compute_mean_interval(values, [*map(str, owners)]))
     for intervals in (one_each, several):
         assert 0.93 < coverage(intervals, 3) < 0.97
 
@@ -209,7 +211,7 @@ def test_intervals_are_adjusted_along_with_p_values() -> None:
     pairs = [(rng.normal(0.7, 1, 12), zeros, names) for _ in range(8)]
     pairs += [(np.repeat([1, 0], (count, 12 - count)), zeros, names) for count in (6, 8, 10)]
     alone, adjusted = [paired_test(*pair) for pair in pairs], run_paired_tests(pairs)
-    assert [test.p for test in adjusted] == holm_correction([test.p for test in alone])
+    assert [test.p for test in adjusted] == apply_holm_correction([test.p for test in alone])
     contradictions = 0
     for one, test in zip(alone, adjusted, strict=True):
         low, high = test.interval
@@ -243,7 +245,7 @@ def test_identical_videos_of_a_prompt_count_as_one() -> None:
         return test.difference, *test.interval, test.p, test.method
 
     texts = repeated(prompts).tolist()
-    assert mean_interval(repeated(one), texts) == pytest.approx(mean_interval(one))
+    assert compute_mean_interval(repeated(one), texts) == pytest.approx(compute_mean_interval(one))
     expected = Proportion.from_flags(correct_a).interval
     assert Proportion.from_flags(repeated(correct_a), texts).interval == pytest.approx(expected)
     assert Proportion.from_flags([True] * 100, texts).interval == pytest.approx(
@@ -271,7 +273,7 @@ def test_uncorrelated_videos_of_a_prompt_count_as_nearly_independent() -> None:
     rng = np.random.default_rng(6)
     values, prompts = rng.normal(size=1000), [str(number // 5) for number in range(1000)]
     intervals = [
-        (mean_interval(values, prompts), mean_interval(values)),
+        (compute_mean_interval(values, prompts), compute_mean_interval(values)),
         (
             Proportion.from_flags(values > 0, prompts).interval,
             Proportion.from_flags(values > 0).interval,
@@ -284,8 +286,8 @@ def test_uncorrelated_videos_of_a_prompt_count_as_nearly_independent() -> None:
 def test_videos_with_empty_or_unique_prompts_are_independent() -> None:
     values = np.random.default_rng(7).normal(size=30)
     for prompts in ([""] * 30, [*map(str, range(30))]):
-        assert mean_interval(values, prompts) == mean_interval(values)
+        assert compute_mean_interval(values, prompts) == compute_mean_interval(values)
         assert Proportion.from_flags(values > 0, prompts) == Proportion.from_flags(values > 0)
         assert paired_test(values, -values, prompts) == paired_test(values, -values)
-    assert mean_interval(values, ["one"] * 30) is None
+    assert compute_mean_interval(values, ["one"] * 30) is None
     assert paired_test(values > -9, values > 0, ["one"] * 30).p == 1

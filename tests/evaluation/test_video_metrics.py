@@ -11,8 +11,8 @@ import numpy as np
 import pytest
 import torch
 from demo_t2v.evaluation.networks.clip import ClipEmbedder
-from demo_t2v.evaluation.networks.dino import Dino
-from demo_t2v.evaluation.networks.flow import VideoFlow, compute_visibility_mask
+from demo_t2v.evaluation.networks.dino import DinoEmbedder
+from demo_t2v.evaluation.networks.flow import FlowStatisticsExtractor, compute_visibility_mask
 from sentencepiece import SentencePieceTrainer
 from torch import nn
 from torch.nn import functional as F
@@ -28,9 +28,9 @@ from transformers import (
     SiglipTokenizer,
 )
 
-from demo_t2v.core.atomic_io import digest
+from demo_t2v.core.atomic_io import hash_path
 from demo_t2v.data.video import write_video
-from demo_t2v.evaluation.measurement import measure
+from demo_t2v.evaluation.measurement import compute_metrics
 from demo_t2v.evaluation.metrics import clipsim as clipsim_file
 from demo_t2v.evaluation.metrics import dynamic_degree as dynamic_degree_file
 from demo_t2v.evaluation.metrics import flow_score as flow_score_file
@@ -82,8 +82,8 @@ def clip(frames: np.ndarray, fps: float = 8, prompt: str = "") -> VideoClip:
 
 
 @pytest.fixture(scope="module")
-def flow() -> VideoFlow:
-    return VideoFlow.lucas_kanade()
+def flow() -> FlowStatisticsExtractor:
+    return FlowStatisticsExtractor.lucas_kanade()
 
 
 @pytest.fixture(scope="module")
@@ -99,7 +99,7 @@ def embedder(clip_folder: Path) -> ClipEmbedder:
 def estimate(metric: Metric, *clips: VideoClip) -> Estimate:
     """Compute a metric's estimate over in-memory clips."""
     videos = [VideoSource(each.name, each.frames, each.prompt, fps=each.fps) for each in clips]
-    (result,) = measure([metric], videos, subject="").metrics
+    (result,) = compute_metrics([metric], videos, subject="").metrics
     assert result.figure, result.not_computed
     return result.figure
 
@@ -125,7 +125,7 @@ def test_a_still_video_has_no_flow_no_motion_and_no_warp_error(flow):
 
 def test_flow_is_estimated_once_in_batches():
     estimator = Mock(side_effect=uniform_flow(1))
-    flow = VideoFlow("uniform", estimator)
+    flow = FlowStatisticsExtractor("uniform", estimator)
     video = clip(np.zeros((5, 512, 256, 3), np.uint8))
     for metric in (flow_score, dynamic_degree, warp_error):
         metric(video, flow)
@@ -149,7 +149,7 @@ def test_flow_is_estimated_once_in_batches():
 )
 def test_dynamic_degree_threshold(pixels, frames, fps, value):
     video = clip(np.zeros((frames, 64, 64, 3), np.uint8), fps)
-    assert dynamic_degree(video, VideoFlow("uniform", uniform_flow(pixels))) == value
+    assert dynamic_degree(video, FlowStatisticsExtractor("uniform", uniform_flow(pixels))) == value
 
 
 def test_a_video_moves_if_a_quarter_of_its_pairs_do():
@@ -162,7 +162,7 @@ def test_a_video_moves_if_a_quarter_of_its_pairs_do():
         levels = np.minimum(np.arange(16), moving_pairs).astype(np.uint8) * 10
         return clip(levels[:, None, None, None] * np.ones((64, 64, 3), np.uint8))
 
-    flow = VideoFlow("levels", estimator)
+    flow = FlowStatisticsExtractor("levels", estimator)
     assert [dynamic_degree(video(pairs), flow) for pairs in (3, 4)] == [0, 100]
     found = estimate(dynamic_degree_file.METRIC.with_extractor(flow), video(3), video(4))
     assert (found.value, found.interval) == (50, pytest.approx((9.45, 90.55), abs=0.01))
@@ -177,7 +177,7 @@ def test_warp_error_is_small_for_translation_and_large_for_shuffled_frames(flow)
     frames[1] = 51  # 0.2
     # With a flow of 20, every pixel leaves the frame, so all pixels are counted.
     for pixels, visible in ((0, 1), (20, 0)):
-        found = warp_error(clip(frames), VideoFlow("uniform", uniform_flow(pixels)))
+        found = warp_error(clip(frames), FlowStatisticsExtractor("uniform", uniform_flow(pixels)))
         assert found == {"error": pytest.approx(0.04), "visible": visible}
 
 
@@ -255,7 +255,7 @@ def test_subject_consistency_uses_the_previous_and_first_frame(tmp_path):
     sizes = {"hidden_size": 16, "num_hidden_layers": 1, "num_attention_heads": 2}
     Dinov2Model(Dinov2Config(**sizes, image_size=32, patch_size=8)).save_pretrained(tmp_path)
     BitImageProcessorPil(size={"shortest_edge": 32}, do_center_crop=False).save_pretrained(tmp_path)
-    network = Dino(str(tmp_path))
+    network = DinoEmbedder(str(tmp_path))
     frames = moving_texture(3, side=32)
     first, second, third, fourth = network.embed_frames(clip(frames)).double()
     cosines = [first @ second, second @ third, third @ fourth, first @ second, first @ third]
@@ -275,7 +275,7 @@ def test_summary_can_access_videos_by_result_key():
 
     found = iter([{"once": 2.0, "twice": 4.0}, None, {"once": 1.0, "twice": math.nan}])
     metric = Metric("size", lambda _: next(found), summary=largest)
-    results = measure(
+    results = compute_metrics(
         [metric], [VideoSource(name, moving_texture(1)) for name in "abc"], subject=""
     )
     assert results.estimates["size"] == Estimate(2, None, 2, notes=[])
@@ -304,10 +304,10 @@ def test_embeddings_of_static_and_non_square_videos(embedder):
 def test_flow_features_are_cached(tmp_path):
     estimator = Mock(side_effect=uniform_flow(1.3))
     video = clip(moving_texture(1))
-    plain = flow_score(video, VideoFlow("uniform", estimator))
+    plain = flow_score(video, FlowStatisticsExtractor("uniform", estimator))
     for weights, forward_and_backward in (("a", 2), ("a", 0), ("b", 2)):
         estimator.reset_mock()
-        cached = VideoFlow("uniform", estimator, {"sha256": weights}, tmp_path)
+        cached = FlowStatisticsExtractor("uniform", estimator, {"sha256": weights}, tmp_path)
         assert flow_score(clip(moving_texture(1)), cached) == plain
         assert estimator.call_count == forward_and_backward
 
@@ -316,9 +316,9 @@ def test_hashes_cover_all_weight_shards(tmp_path, clip_folder):
     shutil.copytree(clip_folder, tmp_path, dirs_exist_ok=True)
     (tmp_path / "model.safetensors").unlink()
     CLIPModel.from_pretrained(clip_folder).save_pretrained(tmp_path, max_shard_size="50KB")
-    hashes = {shard.name: digest(shard) for shard in tmp_path.glob("*.safetensors")}
+    hashes = {shard.name: hash_path(shard) for shard in tmp_path.glob("*.safetensors")}
     assert len(hashes) > 1
-    assert ClipEmbedder(str(tmp_path)).depends_on["sha256"] == hashes
+    assert ClipEmbedder(str(tmp_path)).cache_key_settings["sha256"] == hashes
 
 
 def test_clipsim_counts_videos_with_a_prompt(embedder):
@@ -326,7 +326,7 @@ def test_clipsim_counts_videos_with_a_prompt(embedder):
         clipsim_file.METRIC.with_extractor(embedder),
         [VideoSource("one", moving_texture(1))],
     )
-    (result,) = measure([metric], videos, subject="").metrics
+    (result,) = compute_metrics([metric], videos, subject="").metrics
     assert "requires prompts, but no video has one" in result.not_computed
     found = estimate(metric, clip(moving_texture(1)), clip(moving_texture(1), prompt="a key"))
     notes = [
@@ -391,11 +391,11 @@ def test_raft_variant_is_inferred_from_the_weights(tmp_path, monkeypatch, size, 
     monkeypatch.setitem(sys.modules, "torchvision.models", ModuleType("torchvision.models"))
     monkeypatch.setitem(sys.modules, "torchvision.models.optical_flow", models)
     torch.save(Network(None).state_dict(), tmp_path / "raft.pth")
-    flow = VideoFlow.raft(tmp_path / "raft.pth")
+    flow = FlowStatisticsExtractor.raft(tmp_path / "raft.pth")
     assert flow.name == f"RAFT {size}"
     found = flow_score(clip(np.zeros((2, 128, 128, 3), np.uint8)), flow)
     assert found["pixels"] == pytest.approx(2)
-    assert flow.depends_on["sha256"] == digest(tmp_path / "raft.pth")
+    assert flow.cache_key_settings["sha256"] == hash_path(tmp_path / "raft.pth")
 
 
 @pytest.mark.parametrize(

@@ -11,7 +11,7 @@ import pytest
 from demo_t2v.config import InferenceConfig
 from demo_t2v.web.page import build_page
 from demo_t2v.web.server import open_session
-from demo_t2v.web.theme import launch_options
+from demo_t2v.web.theme import get_launch_options
 
 CHROMIUM = shutil.which("chromium")
 FLAGS = ["--no-sandbox", "--disable-gpu", "--disable-quic", "--no-first-run"]
@@ -47,7 +47,7 @@ def served(folder, model_selector=False, **settings):
             InferenceConfig(device="cpu", **settings), folder, model_selector=model_selector
         )
         page = build_page(session, max_queue=1)
-        _, address, _ = page.launch(quiet=True, prevent_thread_lock=True, **launch_options())
+        _, address, _ = page.launch(quiet=True, prevent_thread_lock=True, **get_launch_options())
         try:
             yield address
         finally:

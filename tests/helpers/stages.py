@@ -13,12 +13,12 @@ from safetensors.torch import load_file
 
 from demo_t2v import config as configs
 from demo_t2v.training.config import AnyTrainConfig
-from demo_t2v.training.data.feature_cache import prepare
+from demo_t2v.training.data.feature_cache import prepare_feature_cache
 from demo_t2v.training.tasks import clip, make_task
-from demo_t2v.training.tasks.autoencoder import render_stills
+from demo_t2v.training.tasks.autoencoder import render_single_frame_clips
 from demo_t2v.training.trainer import train
 
-clip.render_stills = lambda world, seed, numbers, side: render_stills(
+clip.render_single_frame_clips = lambda world, seed, numbers, side: render_single_frame_clips(
     world, seed, numbers[:200], side
 )
 """Train the tokenizer on fewer captions, since generating all 4,000 takes seconds."""
@@ -69,7 +69,7 @@ def load(folder: Path, stage: dict[str, Any], log_dir: str, *overrides: str) -> 
 
 def prepared_task(config: Any) -> Any:
     """Encode the clips and create the training task."""
-    prepare(config)
+    prepare_feature_cache(config)
     return make_task(config)
 
 

@@ -3,7 +3,7 @@
 from diffusers import AutoencoderKL, DDIMScheduler
 from transformers import CLIPTextConfig, CLIPTextModel
 
-from demo_t2v.model_zoo.convert.importer import modelscope_scheduler
+from demo_t2v.model_zoo.convert.importer import make_modelscope_scheduler
 from demo_t2v.pipeline import DemoPipeline
 from demo_t2v.training.tasks.clip import train_tokenizer
 from helpers.tiny_networks import CAPTIONS, shake, tiny_unet
@@ -39,7 +39,7 @@ def make_tiny_pipeline() -> DemoPipeline:
         content_encoder=content.eval(),
         motion_encoder=motion.eval(),
         tokenizer=tokenizer,
-        scheduler=DDIMScheduler.from_config(modelscope_scheduler().config),
+        scheduler=DDIMScheduler.from_config(make_modelscope_scheduler().config),
         num_inference_steps=3,
         guidance_scale=3.0,
     )

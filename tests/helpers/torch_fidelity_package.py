@@ -13,7 +13,7 @@ import numpy as np
 import torch
 
 from demo_t2v.evaluation.extractors.inception import InceptionV3
-from demo_t2v.evaluation.measurement import measure
+from demo_t2v.evaluation.measurement import compute_metrics
 from demo_t2v.evaluation.metrics.fid import METRIC
 from demo_t2v.evaluation.videos import VideoSource
 from helpers.reference_packages import import_references
@@ -54,11 +54,11 @@ def from_frames(weights: Path) -> dict[str, tuple[Any, Any]]:
         features, logits = package(torch.from_numpy(frames).movedim(-1, 1))
         statistics.append(metric_fid.fid_features_to_statistics(features))
     (theirs,) = metric_fid.fid_statistics_to_metric(*statistics, verbose=False).values()
-    (fid,) = measure(
+    (fid,) = compute_metrics(
         [METRIC.with_extractor(network)], videos[0], real=videos[1], subject=""
     ).metrics
     assert fid.figure
-    ours = network.logits(features.double().numpy())
+    ours = network.compute_logits(features.double().numpy())
     return {
         "FID from frames": (fid.figure.value, float(theirs)),
         "logits": (ours[0].tolist(), logits[0].tolist()),

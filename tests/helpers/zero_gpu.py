@@ -44,7 +44,7 @@ def main() -> None:
         page = Page(session)
 
     def status(**settings) -> str:
-        values = session.limits.values(num_inference_steps=1, **settings)
+        values = session.limits.get_initial_values(num_inference_steps=1, **settings)
         *_, last = page.run("generate", "", "a car falls", "", *values)
         return str(last[0])
 

@@ -11,7 +11,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from demo_t2v.conditioning.grammar import get_grammar
-from demo_t2v.conditioning.motion_text import read_motion
+from demo_t2v.conditioning.motion_text import parse_motion_prompt
 from demo_t2v.conditioning.vocabulary import Vocabulary
 from demo_t2v.config import InferenceConfig
 from demo_t2v.inference.default_model import choose_model, select_default_model, substitute_prompt
@@ -185,7 +185,7 @@ def test_any_prompt_ends_up_in_the_vocabulary(prompt: str, motion: str | None) -
     assert not set(VOCABULARIES[model].find_unknown_words(f"{generated} {new_motion or ''}")) - {
         "it"
     }
-    assert new_motion is None or isinstance(read_motion(new_motion), str)
+    assert new_motion is None or isinstance(parse_motion_prompt(new_motion), str)
 
 
 def test_routing_does_not_import_torch() -> None:

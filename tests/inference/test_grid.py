@@ -12,7 +12,7 @@ from demo_t2v.config import InferenceConfig
 from demo_t2v.core.errors import UserError
 from demo_t2v.data.video import read_video
 from demo_t2v.evaluation.videos import list_videos
-from demo_t2v.inference.grid import Grid, read_grid
+from demo_t2v.inference.grid import PromptGrid, read_grid
 from demo_t2v.inference.jobs import make_jobs
 from demo_t2v.inference.manifest import read_manifest
 from demo_t2v.inference.runner import Runner
@@ -27,7 +27,7 @@ MOTIONS = [("up", "a pear moves up"), ("both", "0: a pear falls; 2: a pear grows
 
 
 def test_columns_share_seed_and_content_and_rows_share_motion() -> None:
-    jobs = Grid(CONTENTS, MOTIONS).jobs(seed=3)
+    jobs = PromptGrid(CONTENTS, MOTIONS).make_jobs(seed=3)
     assert [job.id for job in jobs] == [
         "row up, column frog",
         "row up, column car",
@@ -42,7 +42,7 @@ def test_columns_share_seed_and_content_and_rows_share_motion() -> None:
 
 def test_cell_matches_a_separate_run(tiny_pipeline: DemoPipeline) -> None:
     runner = Runner(in_one_step(tiny_pipeline), InferenceConfig(device="cpu"))
-    jobs = Grid(CONTENTS, MOTIONS).jobs(seed=3)
+    jobs = PromptGrid(CONTENTS, MOTIONS).make_jobs(seed=3)
     together = runner.denoise(jobs).latents
     alone = torch.cat([runner.denoise([job]).latents for job in jobs])
     assert (together - alone).abs().max() <= 1e-5

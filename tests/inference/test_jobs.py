@@ -15,7 +15,7 @@ from hypothesis import example, given
 from hypothesis import strategies as st
 from pyarrow import parquet
 
-from demo_t2v.conditioning.motion_text import read_motion
+from demo_t2v.conditioning.motion_text import parse_motion_prompt
 from demo_t2v.config import InferenceConfig
 from demo_t2v.core.errors import UserError
 from demo_t2v.inference.jobs import PromptRow, derive_video_seed, make_jobs
@@ -460,7 +460,7 @@ def test_row_values_override_the_config() -> None:
     config = InferenceConfig(motion=motion, negative_prompt="blur", speed="2px")
     rows = [("1", "a car"), PromptRow(("2", "a car", "grows"), negative_prompt="snow")]
     first, second = make_jobs(rows, 1, 0, config)
-    assert read_motion(first.motion) == read_motion(motion)
+    assert parse_motion_prompt(first.motion) == parse_motion_prompt(motion)
     assert (first.negative_prompt, first.speed) == ("blur", "2px")
     assert second.text_inputs == ("a car", "grows", "snow", "2px")
 

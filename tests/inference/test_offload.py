@@ -15,7 +15,7 @@ from torch import nn
 from demo_t2v.config import InferenceConfig
 from demo_t2v.inference.jobs import make_jobs
 from demo_t2v.inference.runner import Runner
-from demo_t2v.model_zoo.memory import DENOISING_COMPONENTS, TEXT_COMPONENTS, Plan
+from demo_t2v.model_zoo.memory import DENOISING_COMPONENTS, TEXT_COMPONENTS, MemoryPlan
 from demo_t2v.model_zoo.resolve import load_pipeline, resolve
 from demo_t2v.pipeline import DemoPipeline
 from helpers import in_process
@@ -46,9 +46,9 @@ def test_dropping_text_encoders_is_bit_exact(tiny_folder: Path, scale: float) ->
     complete = Runner.load(model, config)
     assert complete.prompt_embeds == {}
     assert isinstance(complete.pipeline.scheduler, DPMSolverMultistepScheduler)
-    lean = Runner.load(model, config, Plan(16, drop_text=True), jobs)
+    lean = Runner.load(model, config, MemoryPlan(16, drop_text=True), jobs)
     assert [getattr(lean.pipeline, name) for name in TEXT_COMPONENTS] == [None, None]
-    first, second = list(complete.videos(jobs)), list(lean.videos(jobs))
+    first, second = list(complete.generate_videos(jobs)), list(lean.generate_videos(jobs))
     assert [video.job for video in second] == jobs
     for one, other in zip(first, second, strict=True):
         assert np.array_equal(one.frames, other.frames)

@@ -65,11 +65,11 @@ def test_different_letters_give_different_slugs(one: str, other: str) -> None:
 
 
 def test_saved_video_is_finished(folder: OutputFolder) -> None:
-    assert folder.missing([ROCKET, FISH]) == [ROCKET, FISH]
+    assert folder.find_missing_jobs([ROCKET, FISH]) == [ROCKET, FISH]
     entry = folder.save(ROCKET, FRAMES, 1.25, "cuda")
-    file = folder.file(ROCKET)
+    file = folder.get_video_path(ROCKET)
     assert read_video(file)[0].shape == FRAMES.shape
-    assert folder.missing([ROCKET, FISH]) == [FISH]
+    assert folder.find_missing_jobs([ROCKET, FISH]) == [FISH]
     assert json.loads((folder.path / MANIFEST).read_text()) == entry
     assert entry == {
         "id": "7",
@@ -91,27 +91,31 @@ def test_saved_video_is_finished(folder: OutputFolder) -> None:
 def test_deleted_or_unrecorded_videos_are_missing(folder: OutputFolder) -> None:
     for job in (ROCKET, FISH):
         folder.save(job, FRAMES, 1.0)
-    folder.file(FISH).unlink()
-    assert folder.missing([ROCKET, FISH]) == [FISH]
+    folder.get_video_path(FISH).unlink()
+    assert folder.find_missing_jobs([ROCKET, FISH]) == [FISH]
     (folder.path / MANIFEST).unlink()
-    assert folder.missing([ROCKET]) == [ROCKET]
+    assert folder.find_missing_jobs([ROCKET]) == [ROCKET]
 
 
 @pytest.mark.parametrize("format", ["mp4", "png"])
 def test_corrupt_videos_are_missing(tmp_path: Path, format: str) -> None:  # noqa: A002
     folder = OutputFolder(tmp_path, "sprites", {**SETTINGS, "format": format})
     folder.save(ROCKET, FRAMES, 1.0)
-    assert folder.missing([ROCKET]) == []
-    file = folder.file(ROCKET) if format == "mp4" else folder.file(ROCKET) / "0001.png"
+    assert folder.find_missing_jobs([ROCKET]) == []
+    file = (
+        folder.get_video_path(ROCKET)
+        if format == "mp4"
+        else folder.get_video_path(ROCKET) / "0001.png"
+    )
     content = bytearray(file.read_bytes())
     content[len(content) // 2] ^= 1
     file.write_bytes(content)
-    assert folder.missing([ROCKET]) == [ROCKET]
+    assert folder.find_missing_jobs([ROCKET]) == [ROCKET]
 
 
 def test_only_stale_temporary_files_are_removed(folder: OutputFolder) -> None:
     """Temporary files of other processes are kept until they are stale."""
-    theirs = folder.path / f".{folder.file(ROCKET).name}.partial"
+    theirs = folder.path / f".{folder.get_video_path(ROCKET).name}.partial"
     theirs.write_bytes(b"half")
     folder.save(ROCKET, FRAMES, 1.0)
     folder.prepare()
@@ -146,44 +150,44 @@ def test_concurrent_commands_share_a_folder(
     ]
     folders = [open_folder(location, "sprites", settings, "12ab") for settings, _, _ in wanted]
     for folder, (_, job, _) in zip(folders, wanted, strict=True):
-        assert folder.missing([job]) == [job]
+        assert folder.find_missing_jobs([job]) == [job]
         folder.prepare()
     names = []
     for folder, (_, job, gray) in zip(folders, wanted, strict=True):
         made = folder.with_settings(dtype="float32").save(job, np.full_like(FRAMES, gray), 1.0)
-        assert made["file"] == folder.file(job).name
+        assert made["file"] == folder.get_video_path(job).name
         names.append(made["file"])
     assert names[0] == names[1] == make_file_name(ROCKET, format)
     assert len(set(names)) == 6
     for settings, job, _ in wanted:
         later = open_folder(location, "sprites", settings, "12ab")
-        assert later.missing([job]) == []
-    assert {entry["file"] for entry in later.entries()} == set(names)
+        assert later.find_missing_jobs([job]) == []
+    assert {entry["file"] for entry in later.read_records()} == set(names)
 
 
 def test_unrecorded_file_of_a_running_command_is_kept(folder: OutputFolder) -> None:
     entry = replace(folder, new={}).write(ROCKET, FRAMES, 1.0, "cpu")
     other = replace(ROCKET, prompt="a rocket moves up quickly")
     for job in (other, FISH):
-        assert folder.missing([job]) == [job]
-    folder.record(entry)
+        assert folder.find_missing_jobs([job]) == [job]
+    folder.append_record(entry)
     assert folder.save(other, FRAMES, 1.0)["file"] != entry["file"]
-    assert replace(folder, names={}).missing([ROCKET, other]) == []
+    assert replace(folder, names={}).find_missing_jobs([ROCKET, other]) == []
 
 
 def test_saving_frames_leaves_other_files_alone(tmp_path: Path) -> None:
     folder = OutputFolder(tmp_path, "sprites", {**SETTINGS, "format": "png"})
     folder.save(ROCKET, FRAMES, 1.0)
-    video = folder.file(ROCKET)
+    video = folder.get_video_path(ROCKET)
     (video / "mine.mp4").write_bytes(b"mine")
     (video / "notes").mkdir()
     (video / "thumb.png").write_bytes(b"thumb")
-    assert folder.missing([ROCKET]) == []
+    assert folder.find_missing_jobs([ROCKET]) == []
     (video / "0099.png").write_bytes(b"of a longer video")
-    assert folder.missing([ROCKET]) == [ROCKET]
+    assert folder.find_missing_jobs([ROCKET]) == [ROCKET]
     folder.save(ROCKET, FRAMES[:2], 1.0)
     assert sorted(os.listdir(video)) == ["0000.png", "0001.png", "mine.mp4", "notes", "thumb.png"]
-    assert folder.missing([ROCKET]) == []
+    assert folder.find_missing_jobs([ROCKET]) == []
 
 
 def test_manifest_with_official_key_names(folder: OutputFolder) -> None:
@@ -191,39 +195,39 @@ def test_manifest_with_official_key_names(folder: OutputFolder) -> None:
     entry = replace(folder, settings=settings).write(ROCKET, FRAMES, 1.0, "cpu")
     entry["settings"] = {"inference_seed": 3, "guide_scale": 7.5, "resolution": [32, 32]}
     entry["settings"] |= {"fps": 8, "format": "mp4", "dtype": "float32"}
-    folder.record(entry)
-    assert replace(folder, settings=settings).missing([ROCKET]) == []
+    folder.append_record(entry)
+    assert replace(folder, settings=settings).find_missing_jobs([ROCKET]) == []
     with pytest.raises(UserError, match="generated with seed 3, not 4"):
-        replace(folder, settings=settings | {"seed": 4}).missing([ROCKET])
+        replace(folder, settings=settings | {"seed": 4}).find_missing_jobs([ROCKET])
 
 
 def test_manifest_with_flat_settings(folder: OutputFolder) -> None:
     asked = replace(folder, settings={**SETTINGS, "negative_prompt": "blur"})
     entry = asked.write(ROCKET, FRAMES, 1.0, "cpu")
-    folder.record(entry | entry.pop("settings"))
-    assert asked.missing([ROCKET]) == []
+    folder.append_record(entry | entry.pop("settings"))
+    assert asked.find_missing_jobs([ROCKET]) == []
 
 
 def test_changed_negative_prompt_is_detected(folder: OutputFolder) -> None:
     own = replace(ROCKET, negative_prompt="blurry")
     folder.save(own, FRAMES, 1.0)
-    assert folder.missing([own]) == []
+    assert folder.find_missing_jobs([own]) == []
     with pytest.raises(UserError, match="generated with negative_prompt 'blurry', not None"):
-        folder.missing([ROCKET])
+        folder.find_missing_jobs([ROCKET])
 
 
 def test_motion_prompt_is_read_from_old_settings(folder: OutputFolder) -> None:
     """Older manifests store the motion prompt only in the settings."""
     asked = replace(folder, settings={**SETTINGS, "motion_prompt": "falls"})
     asked.save(ROCKET, FRAMES, 1.0)
-    assert asked.missing([replace(ROCKET, motion="falls")]) == []
+    assert asked.find_missing_jobs([replace(ROCKET, motion="falls")]) == []
     with pytest.raises(UserError, match="generated with motion 'falls', not 'rises'"):
-        asked.missing([replace(ROCKET, motion="rises")])
+        asked.find_missing_jobs([replace(ROCKET, motion="rises")])
 
 
 def append_lines(folder: OutputFolder, name: str) -> None:
     for number in range(100):
-        folder.record({"file": f"{name}-{number}", "prompt": name * 500})
+        folder.append_record({"file": f"{name}-{number}", "prompt": name * 500})
 
 
 @pytest.mark.usefixtures("forks")
@@ -266,48 +270,48 @@ def test_videos_with_other_settings_are_not_replaced(
     replace(folder, **saved).save(ROCKET, FRAMES, 1.0)
     other = replace(folder, **asked)
     if not difference:
-        assert other.missing([FISH, ROCKET]) == [FISH]
+        assert other.find_missing_jobs([FISH, ROCKET]) == [FISH]
         return
     line = rf"^.* generated with .*{re.escape(difference)}.*--overwrite.*\Z"
     with pytest.raises(UserError, match=line):
-        other.missing([FISH, ROCKET])
-    assert other.missing([FISH, ROCKET], overwrite=True) == [FISH, ROCKET]
+        other.find_missing_jobs([FISH, ROCKET])
+    assert other.find_missing_jobs([FISH, ROCKET], overwrite=True) == [FISH, ROCKET]
     other.save(ROCKET, FRAMES, 2.0)
-    assert other.missing([FISH, ROCKET]) == [FISH]
+    assert other.find_missing_jobs([FISH, ROCKET]) == [FISH]
 
 
 def test_different_seed_gets_a_new_name(folder: OutputFolder) -> None:
     folder.save(ROCKET, FRAMES, 1.0)
     asked = replace(folder, settings=SETTINGS | {"seed": 7})
     other = replace(ROCKET, seed=5)  # the per-video seed derived from 7
-    assert asked.missing([other]) == [other]
+    assert asked.find_missing_jobs([other]) == [other]
     name = asked.save(other, FRAMES, 1.0)["file"]
     assert name == make_file_name(ROCKET, "mp4").replace(".mp4", "-seed-7.mp4")
     for known, job in ((folder, ROCKET), (asked, other)):
-        assert replace(known).missing([job]) == []
+        assert replace(known).find_missing_jobs([job]) == []
 
 
 def test_prompts_with_the_same_slug_get_different_names(folder: OutputFolder) -> None:
     folder.save(ROCKET, FRAMES, 1.0)
     other = replace(ROCKET, prompt="a rocket moves up quickly")
-    assert folder.missing([other]) == [other]
+    assert folder.find_missing_jobs([other]) == [other]
     name = folder.save(other, FRAMES, 1.0)["file"]
     assert re.fullmatch(r"7-a-rocket-moves-up-quickly-0-[0-9a-f]{8}\.mp4", name)
     for jobs in ([other], [ROCKET, other], [other, ROCKET]):
-        assert replace(folder, names={}).missing(jobs) == []
-    folder.file(ROCKET).unlink()
-    assert replace(folder, names={}).missing([other, ROCKET]) == [ROCKET]
+        assert replace(folder, names={}).find_missing_jobs(jobs) == []
+    folder.get_video_path(ROCKET).unlink()
+    assert replace(folder, names={}).find_missing_jobs([other, ROCKET]) == [ROCKET]
 
 
 def test_colliding_jobs_get_different_names(folder: OutputFolder) -> None:
     jobs = [Job("1-a", "b", 0, 1), Job("1", "a b", 0, 2), Job("1 a", "b", 0, 3)]
-    assert folder.missing(jobs) == jobs
+    assert folder.find_missing_jobs(jobs) == jobs
     assert len({folder.save(job, FRAMES, 1.0)["file"] for job in jobs}) == 3
     for order in (jobs, jobs[::-1], jobs[1:]):
-        assert replace(folder, names={}).missing(order) == []
+        assert replace(folder, names={}).find_missing_jobs(order) == []
     asked = replace(folder, settings=SETTINGS | {"seed": 7})
     with pytest.raises(UserError, match=r"IDs '2' and '2' would both be written to 2-a-0"):
-        asked.missing([Job("2", "a", 0, seed) for seed in range(4)])
+        asked.find_missing_jobs([Job("2", "a", 0, seed) for seed in range(4)])
 
 
 def test_moved_rows_warn(folder: OutputFolder, caplog: pytest.LogCaptureFixture) -> None:
@@ -315,10 +319,10 @@ def test_moved_rows_warn(folder: OutputFolder, caplog: pytest.LogCaptureFixture)
     for job in make_jobs(rows, 1, 0):
         folder.save(job, FRAMES, 1.0)
     more = [*rows, ("4", "a car"), ("x", rows[0][1])]
-    assert len(folder.missing(make_jobs(more, 1, 0))) == 2
+    assert len(folder.find_missing_jobs(make_jobs(more, 1, 0))) == 2
     assert not caplog.records
     moved = [("1", "a car"), *((str(int(number) + 1), prompt) for number, prompt in rows)]
-    assert len(folder.missing(make_jobs(moved, 1, 0))) == 4
+    assert len(folder.find_missing_jobs(make_jobs(moved, 1, 0))) == 4
     (record,) = caplog.records
     assert "lists 3 of these videos under different row numbers" in record.getMessage()
 
@@ -329,17 +333,20 @@ def test_videos_with_old_names_are_recognized(folder: OutputFolder) -> None:
     other = replace(ROCKET, prompt="a rocket moves up quickly", seed=5)
     stored = replace(folder, names={other: "7-a-rocket-moves-up-quickly-0-seed-5.mp4"})
     stored.save(other, FRAMES, 1.0)
-    assert replace(folder, names={}).missing([ROCKET, other]) == []
+    assert replace(folder, names={}).find_missing_jobs([ROCKET, other]) == []
 
 
 def test_truncated_line_affects_only_its_video(folder: OutputFolder) -> None:
     folder.save(ROCKET, FRAMES, 1.0)
     manifest = folder.path / MANIFEST
     manifest.write_bytes(manifest.read_bytes() + b'{"id": "8", "file": "8-a-fi')
-    assert folder.missing([ROCKET, FISH]) == [FISH]
+    assert folder.find_missing_jobs([ROCKET, FISH]) == [FISH]
     folder.save(FISH, FRAMES, 1.0)
-    assert folder.missing([ROCKET, FISH]) == []
-    assert set(read_manifest(folder.path)) == {folder.file(ROCKET).name, folder.file(FISH).name}
+    assert folder.find_missing_jobs([ROCKET, FISH]) == []
+    assert set(read_manifest(folder.path)) == {
+        folder.get_video_path(ROCKET).name,
+        folder.get_video_path(FISH).name,
+    }
 
 
 @given(garbage=st.binary())
@@ -357,12 +364,12 @@ def test_limited_file_system_is_supported(
     use_poor_disk(monkeypatch)
     for job in (ROCKET, FISH, ROCKET):
         folder.save(job, FRAMES, 1.0)
-    assert folder.missing([ROCKET, FISH]) == []
+    assert folder.find_missing_jobs([ROCKET, FISH]) == []
 
 
 def test_failed_write_keeps_the_old_video(folder: OutputFolder) -> None:
     folder.save(ROCKET, FRAMES, 1.0)
-    file = folder.file(ROCKET)
+    file = folder.get_video_path(ROCKET)
     whole = file.read_bytes()
     with pytest.raises(VideoError):
         folder.save(ROCKET, FRAMES[:, :31, :31], 1.0)
@@ -406,34 +413,34 @@ def opened(target: str, format: str = "mp4") -> OutputFolder:  # noqa: A002
 def test_folder_at_a_url(tmp_path: Path, format: str) -> None:  # noqa: A002
     url, bucket = f"file://{tmp_path}/made", tmp_path / "made"
     folder = opened(url, format)
-    assert folder.missing([ROCKET, FISH]) == [ROCKET, FISH]
+    assert folder.find_missing_jobs([ROCKET, FISH]) == [ROCKET, FISH]
     for job in (ROCKET, FISH):
         folder.save(job, FRAMES, 1.0)
-    video = bucket / folder.file(ROCKET).name
-    assert folder.get_display_path(folder.file(ROCKET)) == f"{url}/{video.name}"
+    video = bucket / folder.get_video_path(ROCKET).name
+    assert folder.get_display_path(folder.get_video_path(ROCKET)) == f"{url}/{video.name}"
     assert {file.name for file in bucket.iterdir()} == {
         video.name,
-        folder.file(FISH).name,
+        folder.get_video_path(FISH).name,
         MANIFEST,
     }
     later = opened(url, format)
-    assert later.missing([ROCKET, FISH]) == []
-    assert later.missing([ROCKET], overwrite=True) == [ROCKET]
+    assert later.find_missing_jobs([ROCKET, FISH]) == []
+    assert later.find_missing_jobs([ROCKET], overwrite=True) == [ROCKET]
     if format == "mp4":
         assert read_video(video)[0].shape == FRAMES.shape
         video.write_bytes(b"x")
     else:
         (video / "0000.png").write_bytes(b"x")
         (video / "mine.txt").write_text("mine")
-    assert opened(url, format).missing([ROCKET, FISH]) == [ROCKET]
+    assert opened(url, format).find_missing_jobs([ROCKET, FISH]) == [ROCKET]
     later.save(ROCKET, FRAMES, 1.0)
     lines = (bucket / MANIFEST).read_text().splitlines()
     assert [json.loads(line)["id"] for line in lines] == ["7", "8", "7"]
-    assert opened(url, format).missing([ROCKET, FISH]) == []
+    assert opened(url, format).find_missing_jobs([ROCKET, FISH]) == []
     assert format == "mp4" or (video / "mine.txt").is_file()
     other = open_folder(url, "sprites", {**SETTINGS, "format": format}, "34cd")
     with pytest.raises(UserError, match=f"{url}/{video.name} already exists"):
-        other.missing([ROCKET])
+        other.find_missing_jobs([ROCKET])
 
 
 def read_lines(folder: str) -> list[bytes]:
@@ -447,14 +454,14 @@ def test_in_memory_file_system() -> None:
     folder = opened("memory://bucket/videos")
     assert isinstance(folder, RemoteFolder)
     folder.save(ROCKET, FRAMES, 1.0)
-    names = {folder.file(ROCKET).name, MANIFEST}
+    names = {folder.get_video_path(ROCKET).name, MANIFEST}
     found = MemoryFileSystem().ls("/bucket/videos", detail=False)
     assert set(found) == {f"/bucket/videos/{name}" for name in names}
-    assert opened("memory://bucket/videos").missing([ROCKET, FISH]) == [FISH]
+    assert opened("memory://bucket/videos").find_missing_jobs([ROCKET, FISH]) == [FISH]
     opened("memory://bucket/videos").save(FISH, FRAMES, 1.0)
-    assert opened("memory://bucket/videos").missing([ROCKET, FISH]) == []
+    assert opened("memory://bucket/videos").find_missing_jobs([ROCKET, FISH]) == []
     for number in range(100):  # the manifest is not uploaded after each record
-        folder.record({"file": f"{number}.mp4"})
+        folder.append_record({"file": f"{number}.mp4"})
     assert len(read_lines("/bucket/videos")) == 2
     folder.finish()
     assert len(read_lines("/bucket/videos")) == 102

@@ -22,7 +22,7 @@ from torch.distributed import HashStore
 
 from demo_t2v.config import InferenceConfig
 from demo_t2v.config import load as load_config
-from demo_t2v.core.atomic_io import digest
+from demo_t2v.core.atomic_io import hash_path
 from demo_t2v.inference.backends.processes import Coordinator
 from demo_t2v.inference.backends.ray_data import make_paths_absolute
 from demo_t2v.inference.manifest import MANIFEST
@@ -97,7 +97,7 @@ def hashes(folder: Path) -> dict[str, str]:
     entries = {entry["file"]: entry["sha256"] for entry in manifest(folder)}
     assert len(entries) == len(manifest(folder)) == 12
     assert {path.name for path in folder.iterdir()} == {*entries, MANIFEST}
-    assert {name: digest(folder / name) for name in entries} == entries
+    assert {name: hash_path(folder / name) for name in entries} == entries
     return entries
 
 
@@ -251,7 +251,7 @@ def test_early_exit_of_a_rank_is_reported(workdir: Path, monkeypatch: pytest.Mon
     store = HashStore()
     other = Coordinator(store, 1, 2)
     store.set("ready/1", '""')
-    assert next(other.assign(6)) == 0
+    assert next(other.iter_assigned_batches(6)) == 0
     other.finish()
     monkeypatch.setenv("RANK", "0")
     monkeypatch.setenv("WORLD_SIZE", "2")

@@ -7,7 +7,7 @@ from typing import Any
 
 import pytest
 
-from demo_t2v.core.messages import log_once
+from demo_t2v.core.messages import warn_once
 from demo_t2v.inference.manifest import read_manifest
 from demo_t2v.model_zoo.resolve import resolve
 from helpers import in_process
@@ -23,7 +23,7 @@ README_OPTIONS = [
 
 @pytest.fixture(autouse=True)
 def _repeat_warnings() -> None:
-    log_once.cache_clear()
+    warn_once.cache_clear()
 
 
 def generate(folder: Path, options: str, prompt: str = PROMPT) -> dict[str, Any]:

@@ -19,7 +19,7 @@ from demo_t2v.inference.routing import prepare_workload, route_jobs
 from demo_t2v.loaders.base_model import find_built_in_base
 from demo_t2v.loaders.lora import add_lora
 from demo_t2v.loaders.model_folder import BUILT_IN
-from demo_t2v.loaders.motion_token_files import MotionToken, null_state
+from demo_t2v.loaders.motion_token_files import MotionToken, encode_empty_prompt
 from demo_t2v.pipeline import DemoPipeline
 from helpers import in_process, program
 
@@ -115,7 +115,9 @@ def test_a_local_folder_named_tiny_needs_the_model_option(workdir: Path, tiny_fo
 @pytest.mark.parametrize("base", ["toys", "sprites"])
 def test_loras_and_motion_tokens_select_their_base(workdir: Path, base: str) -> None:
     pipeline = DemoPipeline.from_pretrained(base)
-    token = MotionToken("hop", torch.ones(2, 128), null_state(pipeline.text_conditioner()))
+    token = MotionToken(
+        "hop", torch.ones(2, 128), encode_empty_prompt(pipeline.make_text_conditioner())
+    )
     token.save(workdir / "old.safetensors")  # records no base, like files before version 0.6
     replace(token, base_model="tiny").save(workdir / "new.safetensors")
     add_lora(pipeline.unet, pipeline.motion_encoder, "all", rank=1)

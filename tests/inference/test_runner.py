@@ -18,10 +18,17 @@ from torch.utils.hooks import RemovableHandle
 
 from demo_t2v.config import ConfigError, InferenceConfig
 from demo_t2v.diffusion.schedulers import make_scheduler
-from demo_t2v.inference.jobs import Failure, Job, PromptRow, Video, make_jobs, split_batches
+from demo_t2v.inference.jobs import (
+    GeneratedVideo,
+    Job,
+    JobFailure,
+    PromptRow,
+    make_jobs,
+    split_batches,
+)
 from demo_t2v.inference.prompt_embeds import encode_prompts
 from demo_t2v.inference.runner import CancelledError, Runner, StepState, is_out_of_memory
-from demo_t2v.model_zoo.convert.importer import modelscope_scheduler
+from demo_t2v.model_zoo.convert.importer import make_modelscope_scheduler
 from demo_t2v.model_zoo.resolve import resolve
 from demo_t2v.pipeline import DemoPipeline
 from helpers.pipelines import changed, in_one_step
@@ -43,13 +50,19 @@ def runner(tiny_pipeline: DemoPipeline, embeds: dict[tuple[str, str], Any]) -> R
     return Runner(tiny_pipeline, CONFIG, embeds)
 
 
-def run_jobs(runner: Runner, jobs: Sequence[Job] = JOBS) -> tuple[list[Video], list[Failure], int]:
+def run_jobs(
+    runner: Runner, jobs: Sequence[Job] = JOBS
+) -> tuple[list[GeneratedVideo], list[JobFailure], int]:
     """Run the jobs and return the videos, the failures and the number of reported steps."""
     steps: list[int] = []
     batches = split_batches(jobs, runner.config.batch_size)
     results = runner.run(batches, lambda result: result, steps.append)
-    failures = [result for result in results if isinstance(result, Failure)]
-    return [result for result in results if isinstance(result, Video)], failures, sum(steps)
+    failures = [result for result in results if isinstance(result, JobFailure)]
+    return (
+        [result for result in results if isinstance(result, GeneratedVideo)],
+        failures,
+        sum(steps),
+    )
 
 
 def test_videos_are_independent_of_batching_and_overlap(runner: Runner) -> None:
@@ -60,9 +73,9 @@ def test_videos_are_independent_of_batching_and_overlap(runner: Runner) -> None:
     assert videos[0].seconds > 0
     first = videos[0].frames.astype(int)
     assert first.shape == (2, 32, 32, 3)
-    (alone,) = runner.videos(JOBS[:1])
+    (alone,) = runner.generate_videos(JOBS[:1])
     assert np.abs(first - alone.frames).max() <= 1
-    (other,) = runner.videos([replace(JOBS[0], seed=5)])
+    (other,) = runner.generate_videos([replace(JOBS[0], seed=5)])
     assert np.abs(first - other.frames).max() > 1
     one_by_one, _, _ = run_jobs(replace(runner, max_pending=0))
     assert all(np.array_equal(a.frames, b.frames) for a, b in zip(videos, one_by_one, strict=True))
@@ -75,7 +88,7 @@ def test_progress_counts_requested_steps(
     config = CONFIG.model_copy(update={"num_inference_steps": 3})  # a stride of 333: four timesteps
     counted: list[int] = []
     seen: list[StepState] = []
-    runner = Runner(changed(tiny_pipeline, scheduler=modelscope_scheduler()), config)
+    runner = Runner(changed(tiny_pipeline, scheduler=make_modelscope_scheduler()), config)
     runner.denoise(JOBS[:2], counted.append, seen.append)
     assert [(step.number, step.total) for step in seen] == [(n, 4) for n in range(1, 5)]
     assert sum(counted) == 2 * 3
@@ -103,7 +116,7 @@ def test_step_callback_receives_latents_and_can_cancel(
 ) -> None:
     runner.config = runner.config.model_copy(update={"num_inference_steps": 2})
     seen: list[StepState] = []
-    together = list(runner.videos(JOBS[:2], on_step=seen.append))
+    together = list(runner.generate_videos(JOBS[:2], on_step=seen.append))
     assert [(step.number, step.total) for step in seen] == [(1, 2), (2, 2)]
     assert {step.latents.shape for step in seen} == {step.clean.shape for step in seen}
     assert seen[0].latents.shape == (2, 4, 2, 4, 4)
@@ -115,7 +128,7 @@ def test_step_callback_receives_latents_and_can_cancel(
         raise CancelledError(step.number)
 
     with pytest.raises(CancelledError, match="1"):
-        list(runner.videos(JOBS[:2], on_step=end))
+        list(runner.generate_videos(JOBS[:2], on_step=end))
 
 
 @pytest.mark.parametrize("encoded", [False, True])
@@ -129,7 +142,7 @@ def test_motion_and_negative_prompts(tiny_pipeline: DemoPipeline, encoded: bool)
         jobs = make_jobs([("a", JOBS[0].prompt)], 1, 0, runner.config)
         if encoded:
             runner.prompt_embeds = encode_prompts(runner.pipeline, jobs, runner.config)
-        return next(runner.videos(jobs)).frames
+        return next(runner.generate_videos(jobs)).frames
 
     plain, snow = video(), video(negative_prompt="snow")
     assert (video(motion_prompt=JOBS[0].prompt, motion_strength=1.0) == plain).all()
@@ -169,7 +182,7 @@ def test_failed_prompt_does_not_affect_others(runner: Runner) -> None:
     ]
     assert steps == len(JOBS) - 1  # the steps of failed attempts do not count
     with pytest.raises(ArithmeticError, match="float32"):
-        list(runner.videos(JOBS[5:6]))
+        list(runner.generate_videos(JOBS[5:6]))
 
 
 @pytest.mark.parametrize("error", [OSError("gone"), CancelledError("enough")])
@@ -260,7 +273,7 @@ def test_pending_batches_are_bounded(runner: Runner) -> None:
 def test_errors_in_finish_propagate(runner: Runner) -> None:
     finished = []
 
-    def finish(result: Video | Failure) -> None:
+    def finish(result: GeneratedVideo | JobFailure) -> None:
         if result.job == JOBS[1]:
             raise OSError("full")
         finished.append(result.job)

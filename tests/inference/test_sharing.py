@@ -62,7 +62,7 @@ def find_missing(group: Group, *folders: OutputFolder) -> list[Any]:
 
 @pytest.mark.parametrize(("count", "rounds"), [(0, 0), (1, 1), (3, 1), (4, 2), (7, 3)])
 def test_lockstep_runs_equal_rounds_on_all_ranks(group: Group, count: int, rounds: int) -> None:
-    taken = [list(member.assign(count, lockstep=True)) for member in group]
+    taken = [list(member.iter_assigned_batches(count, lockstep=True)) for member in group]
     assert [len(numbers) for numbers in taken] == [rounds] * WORLD
     assert sorted(n for numbers in taken for n in numbers if n is not None) == list(range(count))
 
@@ -101,7 +101,7 @@ def test_all_ranks_agree_on_file_names(group: Group, folder: OutputFolder) -> No
         )
     )
     assert found == [jobs] * WORLD
-    names = {tuple(rank_folder.file(job).name for job in jobs) for rank_folder in folders}
+    names = {tuple(rank_folder.get_video_path(job).name for job in jobs) for rank_folder in folders}
     assert len(names) == 1
     assert len(set(*names)) == 2
 
@@ -115,7 +115,7 @@ def test_error_on_rank_0_stops_all_ranks(group: Group, folder: OutputFolder) -> 
 
 def test_each_job_runs_once_and_is_reported_to_rank_0(group: Group) -> None:
     def work(coordinator: Coordinator) -> None:
-        for number in coordinator.assign(50):
+        for number in coordinator.iter_assigned_batches(50):
             assert number is not None
             coordinator.record("failed" if number % 10 == 0 else "made", {"number": number})
             coordinator.add_steps(4)
@@ -126,10 +126,10 @@ def test_each_job_runs_once_and_is_reported_to_rank_0(group: Group) -> None:
         *(lambda c=member: work(c) for member in group), lambda: first.wait(lambda: None)
     )
     assert ended == [None] * 4
-    assert first.counts() == ProgressCounts(steps=200, made=45, failed=5)
-    made = sorted(entry["number"] for entry in first.records("made"))
+    assert first.get_counts() == ProgressCounts(steps=200, made=45, failed=5)
+    made = sorted(entry["number"] for entry in first.get_records("made"))
     assert made == [number for number in range(50) if number % 10]
-    assert {entry["number"] for entry in first.records("failed")} == {0, 10, 20, 30, 40}
+    assert {entry["number"] for entry in first.get_records("failed")} == {0, 10, 20, 30, 40}
 
 
 def test_waiting_for_a_lost_process_times_out(group: Group) -> None:

@@ -16,13 +16,13 @@ from demo_t2v.loaders.base_model import (
     CUSTOM,
     METADATA_KEY,
     find_built_in_base,
-    get_base_model,
-    identify_folder,
-    read_null_state,
+    get_base_model_name,
+    identify_built_in_model,
+    read_empty_prompt_embedding,
 )
 from demo_t2v.loaders.lora import WEIGHT_NAME, add_lora
-from demo_t2v.loaders.model_folder import BUILT_IN, built_in_folder
-from demo_t2v.loaders.motion_token_files import MotionToken, null_state
+from demo_t2v.loaders.model_folder import BUILT_IN, get_built_in_folder
+from demo_t2v.loaders.motion_token_files import MotionToken, encode_empty_prompt
 from demo_t2v.model_zoo.resolve import resolve
 from demo_t2v.pipeline import DemoPipeline
 from helpers import in_process
@@ -53,9 +53,13 @@ def files(pipelines: dict[str, DemoPipeline], tmp_path_factory: pytest.TempPathF
         pipeline.unload_lora_weights()
         copy_with_base(folder / name / WEIGHT_NAME, folder / f"{name}.old", None)
         if pipeline.motion_encoder is not None:
-            token = MotionToken("hop", torch.ones(2, 128), null_state(pipeline.text_conditioner()))
+            token = MotionToken(
+                "hop", torch.ones(2, 128), encode_empty_prompt(pipeline.make_text_conditioner())
+            )
             token.save(folder / f"{name}.old-token")
-            replace(token, base_model=get_base_model(pipeline.unet)).save(folder / f"{name}.token")
+            replace(token, base_model=get_base_model_name(pipeline.unet)).save(
+                folder / f"{name}.token"
+            )
     copy_with_base(folder / "toys" / WEIGHT_NAME, folder / "custom", CUSTOM)
     return folder
 
@@ -121,8 +125,10 @@ def test_reading_the_base_does_not_import_torch(files: Path) -> None:
 def test_stored_null_states_match_the_weights(
     pipelines: dict[str, DemoPipeline], name: str
 ) -> None:
-    expected = null_state(pipelines[name].text_conditioner())
-    torch.testing.assert_close(torch.tensor(read_null_state(name)), expected, atol=2e-3, rtol=0)
+    expected = encode_empty_prompt(pipelines[name].make_text_conditioner())
+    torch.testing.assert_close(
+        torch.tensor(read_empty_prompt_embedding(name)), expected, atol=2e-3, rtol=0
+    )
 
 
 def load(pipeline: DemoPipeline, file: Path) -> None:
@@ -190,7 +196,7 @@ def test_cached_training_copy_keeps_its_name(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setenv("XDG_CACHE_HOME", str(tmp_path))
-    assert identify_folder(resolve("sprites-fast", to_train=True).folder) == "sprites-fast"
+    assert identify_built_in_model(resolve("sprites-fast", to_train=True).folder) == "sprites-fast"
 
 
 def test_local_model_folder_named_tiny_takes_precedence(
@@ -198,14 +204,14 @@ def test_local_model_folder_named_tiny_takes_precedence(
 ) -> None:
     monkeypatch.chdir(tmp_path)
     Path("tiny").mkdir()  # not a model folder, for example an output folder
-    assert resolve("tiny").folder == built_in_folder("tiny") == BUILT_IN["tiny"]
-    assert get_base_model(DemoPipeline.from_pretrained("tiny").unet) == "tiny"
+    assert resolve("tiny").folder == get_built_in_folder("tiny") == BUILT_IN["tiny"]
+    assert get_base_model_name(DemoPipeline.from_pretrained("tiny").unet) == "tiny"
 
     shutil.copytree(tiny_folder, "tiny", dirs_exist_ok=True)
-    assert built_in_folder("tiny") is None
+    assert get_built_in_folder("tiny") is None
     assert resolve("tiny").folder == Path("tiny")
     pipeline = DemoPipeline.from_pretrained("tiny")
-    assert get_base_model(pipeline.unet) == CUSTOM
+    assert get_base_model_name(pipeline.unet) == CUSTOM
     expected = resolve(str(tiny_folder)).denoiser["block_out_channels"]
     assert list(pipeline.unet.config.block_out_channels) == expected
 

@@ -7,8 +7,13 @@ import pytest
 import torch
 from diffusers import AutoencoderKL, DiffusionPipeline
 
-from demo_t2v.loaders.model_folder import BUILT_IN, component_folder, has_weights, load_network
-from demo_t2v.model_zoo.fingerprint import fingerprint
+from demo_t2v.loaders.model_folder import (
+    BUILT_IN,
+    get_component_folder,
+    has_weights,
+    load_component,
+)
+from demo_t2v.model_zoo.fingerprint import compute_fingerprint
 from demo_t2v.model_zoo.memory import read_component_infos
 from demo_t2v.model_zoo.resolve import load_pipeline, resolve
 from demo_t2v.model_zoo.server_folder import write_server_folder
@@ -33,8 +38,12 @@ def test_vae_weights_are_stored_once() -> None:
 
 
 def test_stored_hashes_and_sizes_are_unchanged(released: Path) -> None:
-    assert resolve("sprites-base").fingerprint == fingerprint(released) == "d67b9124abb4df91"
-    assert hash_model_folder(component_folder(BASE, "vae")) == hash_model_folder(released / "vae")
+    assert (
+        resolve("sprites-base").fingerprint == compute_fingerprint(released) == "d67b9124abb4df91"
+    )
+    assert hash_model_folder(get_component_folder(BASE, "vae")) == hash_model_folder(
+        released / "vae"
+    )
     assert read_component_infos(BASE) == read_component_infos(released)
 
 
@@ -65,4 +74,4 @@ def test_loading_options_apply_to_the_shared_vae() -> None:
     dtypes = {"default": torch.bfloat16, "vae": torch.float32}
     assert DemoPipeline.from_pretrained(BASE, dtype=dtypes).vae.dtype == torch.float32
     assert DemoPipeline.from_pretrained(BASE, vae=None).vae is None
-    assert load_network(AutoencoderKL, BASE / "vae").config.latent_channels == 8
+    assert load_component(AutoencoderKL, BASE / "vae").config.latent_channels == 8

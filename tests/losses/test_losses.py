@@ -12,15 +12,20 @@ from torch import Tensor
 from torch.testing import assert_close
 
 from demo_t2v.diffusion.noise import (
-    min_snr_weights,
-    offset_noise,
+    add_noise_offset,
+    compute_min_snr_weights,
+    compute_shifted_timesteps,
     recover_latents_and_noise,
-    shifted_timesteps,
 )
-from demo_t2v.losses.motion import diffusion, regularization, text_motion, video_motion
+from demo_t2v.losses.motion import (
+    diffusion_loss,
+    regularization_loss,
+    text_motion_loss,
+    video_motion_loss,
+)
 from demo_t2v.losses.objective import DenoiserBatch, DenoiserOutput, Objective
 from demo_t2v.losses.optical_flow import lucas_kanade, video_flow
-from demo_t2v.model_zoo.convert.importer import modelscope_scheduler
+from demo_t2v.model_zoo.convert.importer import make_modelscope_scheduler
 from helpers.golden import make_input, recorded
 
 
@@ -29,13 +34,13 @@ def test_diffusion_and_video_motion_losses_match_the_official_code() -> None:
     expected, shape = recorded("losses.safetensors"), (2, 4, 8, 16, 16)
     latents, noise = make_input("x0", shape), make_input("eps", shape)
     timesteps = torch.tensor([3, 700])
-    noisy = modelscope_scheduler().add_noise(latents, noise, timesteps)
+    noisy = make_modelscope_scheduler().add_noise(latents, noise, timesteps)
     assert_close(noisy, expected["xt"], atol=1e-5, rtol=1e-5)
     prediction = 0.8 * torch.sin(0.7 * noisy + 0.001 * timesteps.view(2, 1, 1, 1, 1))
     for sample in range(2):
         one = prediction[sample : sample + 1], noise[sample : sample + 1]
-        assert_close(diffusion(*one), expected["diffusion_loss"][sample], atol=0, rtol=1e-5)
-        loss = video_motion(*one, space="eps")
+        assert_close(diffusion_loss(*one), expected["diffusion_loss"][sample], atol=0, rtol=1e-5)
+        loss = video_motion_loss(*one, space="eps")
         assert_close(loss, expected["video_motion_loss_eps"][sample], atol=0, rtol=1e-5)
 
 
@@ -43,10 +48,10 @@ def test_diffusion_loss_with_and_without_weights() -> None:
     prediction = torch.tensor([[1.0, 2.0], [0.0, 0.0]])
     target = torch.tensor([[0.0, 0.0], [3.0, 1.0]])
     # The samples' errors are (1 + 4) / 2 = 2.5 and (9 + 1) / 2 = 5.
-    assert diffusion(prediction, target).item() == pytest.approx(3.75)
-    assert diffusion(prediction, target, torch.tensor([2.0, 0.0])).item() == pytest.approx(2.5)
+    assert diffusion_loss(prediction, target).item() == pytest.approx(3.75)
+    assert diffusion_loss(prediction, target, torch.tensor([2.0, 0.0])).item() == pytest.approx(2.5)
     with pytest.raises(ValueError, match=r"\(2, 1\) must match the target shape \(2, 3\)"):
-        diffusion(torch.zeros(2, 1), torch.zeros(2, 3))
+        diffusion_loss(torch.zeros(2, 1), torch.zeros(2, 3))
 
 
 def frames(*values: float) -> Tensor:
@@ -57,20 +62,20 @@ def frames(*values: float) -> Tensor:
 def test_video_motion_loss_matches_the_formula() -> None:
     predicted, real = frames(0.0, 1.0, -1.0), frames(5.0, 4.0, 4.0)
     # The differences (1, -2) and (-1, 0) have squared errors (4, 4), or (0, 4) after abs().
-    assert video_motion(predicted, real).item() == pytest.approx(4.0)
-    assert video_motion(predicted, real, space="eps").item() == pytest.approx(2.0)
+    assert video_motion_loss(predicted, real).item() == pytest.approx(4.0)
+    assert video_motion_loss(predicted, real, space="eps").item() == pytest.approx(2.0)
     # An error shared by all frames is not a motion error.
-    assert video_motion(real + 3, real).item() == 0
+    assert video_motion_loss(real + 3, real).item() == 0
     with pytest.raises(ValueError, match="needs at least 2 frames, but got 1"):
-        video_motion(frames(1.0), frames(2.0))
+        video_motion_loss(frames(1.0), frames(2.0))
 
 
 def test_regularization_is_the_negative_cosine_similarity() -> None:
     motion = torch.tensor([[2.0, 0.0], [1.0, 1.0]])
     image = torch.tensor([[0.0, 3.0], [4.0, 0.0]])
-    assert regularization(motion, image).item() == pytest.approx(-math.sqrt(0.5) / 2)
+    assert regularization_loss(motion, image).item() == pytest.approx(-math.sqrt(0.5) / 2)
     with pytest.raises(ValueError, match=r"image embedding shape \(2, 2\)"):
-        regularization(motion[:, :1], image)
+        regularization_loss(motion[:, :1], image)
 
 
 def moving_blob(step_x: float | Tensor, step_y: float, side: int = 32, count: int = 4) -> Tensor:
@@ -92,29 +97,29 @@ def clip_flow(maps: Tensor) -> Tensor:
 def test_text_motion_loss_is_lowest_when_attention_follows_the_clip() -> None:
     right, left, down = (moving_blob(*step) for step in ((1.5, 0.0), (-1.5, 0.0), (0.0, 1.5)))
     flow = clip_flow(right)
-    assert text_motion([right], lucas_kanade, flow).item() == pytest.approx(-1.0, abs=0.01)
-    assert text_motion([left], lucas_kanade, flow).item() > 0.6
-    assert abs(text_motion([down], lucas_kanade, flow).item()) < 0.3
+    assert text_motion_loss([right], lucas_kanade, flow).item() == pytest.approx(-1.0, abs=0.01)
+    assert text_motion_loss([left], lucas_kanade, flow).item() > 0.6
+    assert abs(text_motion_loss([down], lucas_kanade, flow).item()) < 0.3
 
 
 def test_maps_are_averaged_per_resolution_and_resolutions_weighted_equally() -> None:
     right, left = moving_blob(1.5, 0.0), moving_blob(-1.5, 0.0)
     flow = clip_flow(right)
-    fits = text_motion([right], lucas_kanade, flow)
-    assert_close(text_motion([right, right, right], lucas_kanade, flow), fits)
+    fits = text_motion_loss([right], lucas_kanade, flow)
+    assert_close(text_motion_loss([right, right, right], lucas_kanade, flow), fits)
     small = moving_blob(-0.75, 0.0, side=16)
-    differs = text_motion([small], lucas_kanade, flow)
-    both = text_motion([right, small, right], lucas_kanade, flow)
+    differs = text_motion_loss([small], lucas_kanade, flow)
+    both = text_motion_loss([right, small, right], lucas_kanade, flow)
     assert_close(both, (fits + differs) / 2)
     # Averaging two maps with opposite motions leaves no dominant direction.
-    assert abs(text_motion([right, left], lucas_kanade, flow).item()) < 0.5
+    assert abs(text_motion_loss([right, left], lucas_kanade, flow).item()) < 0.5
 
 
 def test_static_clip_or_map_gives_zero_loss() -> None:
     moving, still = moving_blob(1.5, 0.0), moving_blob(0.0, 0.0)
-    assert abs(text_motion([moving], lucas_kanade, clip_flow(still)).item()) < 0.01
+    assert abs(text_motion_loss([moving], lucas_kanade, clip_flow(still)).item()) < 0.01
     blank = torch.full((1, 32, 32, 4), 0.3, requires_grad=True)
-    loss = text_motion([blank], lucas_kanade, clip_flow(moving))
+    loss = text_motion_loss([blank], lucas_kanade, clip_flow(moving))
     assert abs(loss.item()) < 1e-3
     loss.backward()
     assert blank.grad is not None
@@ -124,7 +129,7 @@ def test_static_clip_or_map_gives_zero_loss() -> None:
 def test_gradient_aligns_attention_motion_with_the_clip() -> None:
     flow = clip_flow(moving_blob(1.5, 0.0)).requires_grad_()
     shift = torch.tensor(0.3, requires_grad=True)
-    text_motion([moving_blob(shift, 0.0)], lucas_kanade, flow).backward()
+    text_motion_loss([moving_blob(shift, 0.0)], lucas_kanade, flow).backward()
     assert shift.grad is not None
     assert shift.grad < 0
     assert flow.grad is None  # the real flow is detached
@@ -139,15 +144,15 @@ def test_upsampling_small_maps_preserves_their_aspect_ratio() -> None:
         return lucas_kanade(first, second)
 
     wide = moving_blob(1.0, 0.0, side=16)[:, 4:12]
-    assert text_motion([wide], estimate, clip_flow(wide)).item() < -0.9
+    assert text_motion_loss([wide], estimate, clip_flow(wide)).item() < -0.9
     assert {*seen} == {(32, 64)}
 
 
 def test_missing_or_mismatched_maps_are_rejected() -> None:
     with pytest.raises(ValueError, match="no attention maps"):
-        text_motion([], lucas_kanade, torch.zeros(1, 3, 2, 8, 8))
+        text_motion_loss([], lucas_kanade, torch.zeros(1, 3, 2, 8, 8))
     with pytest.raises(ValueError, match=r"1 clips of 4 frames, but .* 1 clips of 6"):
-        text_motion([moving_blob(1, 0)], lucas_kanade, torch.zeros(1, 5, 2, 8, 8))
+        text_motion_loss([moving_blob(1, 0)], lucas_kanade, torch.zeros(1, 5, 2, 8, 8))
 
 
 def objective(prediction_type: str = "v_prediction", **keys: Any) -> Objective:
@@ -263,15 +268,15 @@ def test_latents_and_noise_match_the_formula(kind: Any, prediction: float) -> No
 def test_min_snr_weights_match_the_formula() -> None:
     # The signal-to-noise ratios are 24, 16/9, 9/16 and 1/24.
     every = torch.arange(4)
-    epsilon = min_snr_weights(every, SCHEDULE, "epsilon", gamma=5.0)
+    epsilon = compute_min_snr_weights(every, SCHEDULE, "epsilon", gamma=5.0)
     assert_close(epsilon, torch.tensor([5 / 24, 1.0, 1.0, 1.0]))
-    velocity = min_snr_weights(every, SCHEDULE, "v_prediction", gamma=5.0)
+    velocity = compute_min_snr_weights(every, SCHEDULE, "v_prediction", gamma=5.0)
     assert_close(velocity, torch.tensor([5 / 25, 16 / 25, 9 / 25, 1 / 25]))
 
 
 def test_unknown_prediction_type_is_rejected() -> None:
     with pytest.raises(ValueError, match="epsilon or v_prediction, but got 'sample'"):
-        min_snr_weights(torch.tensor([0]), SCHEDULE, "sample")  # type: ignore[arg-type]
+        compute_min_snr_weights(torch.tensor([0]), SCHEDULE, "sample")  # type: ignore[arg-type]
     ones = torch.ones(1, 1)
     with pytest.raises(ValueError, match="epsilon or v_prediction, but got 'sample'"):
         recover_latents_and_noise(ones, ones, torch.tensor([0]), SCHEDULE, "sample")  # type: ignore[arg-type]
@@ -280,14 +285,14 @@ def test_unknown_prediction_type_is_rejected() -> None:
 def test_shifted_timesteps_stay_in_range() -> None:
     """The largest float below 1 rounds up to 1 after the shift and must be clamped."""
     draws = torch.tensor([0.0, 0.5, 1 - 2**-24])
-    assert shifted_timesteps(draws, 4.0, 1000).tolist() == [0, 800, 999]
+    assert compute_shifted_timesteps(draws, 4.0, 1000).tolist() == [0, 800, 999]
 
 
 def test_offset_noise_is_constant_within_a_frame() -> None:
     noise = torch.randn(2, 3, 4, 5, 5, generator=torch.Generator().manual_seed(0))
     offset = torch.arange(24.0).view(2, 3, 4)
-    shift = offset_noise(noise, offset, 0.1) - noise
+    shift = add_noise_offset(noise, offset, 0.1) - noise
     assert_close(shift, (0.1 * offset)[..., None, None].expand_as(noise))
-    per_clip = offset_noise(noise, offset[..., :1], 0.1) - noise
+    per_clip = add_noise_offset(noise, offset[..., :1], 0.1) - noise
     assert_close(per_clip, (0.1 * offset[..., :1])[..., None, None].expand_as(noise))
-    assert offset_noise(noise, offset, 0.0).equal(noise)
+    assert add_noise_offset(noise, offset, 0.0).equal(noise)

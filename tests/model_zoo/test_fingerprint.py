@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 
 from demo_t2v.loaders.model_folder import ModelError
-from demo_t2v.model_zoo.fingerprint import fingerprint, get_cache_root
+from demo_t2v.model_zoo.fingerprint import compute_fingerprint, get_cache_root
 from demo_t2v.model_zoo.resolve import resolve
 
 LARGE = 40 << 20
@@ -34,49 +34,49 @@ def write(folder: Path, content: bytes, mtime_ns: int = LONG_AGO) -> None:
 
 
 def test_fingerprint_covers_config_files(model: Path) -> None:
-    first = fingerprint(model)
+    first = compute_fingerprint(model)
     assert first == resolve(str(model)).fingerprint
     assert len(first) == 16
     with (model / "unet/config.json").open("a") as stream:
         stream.write("\n")
-    assert fingerprint(model) != first
+    assert compute_fingerprint(model) != first
 
 
 def test_large_files_are_hashed_once(model: Path) -> None:
-    first = fingerprint(model)
+    first = compute_fingerprint(model)
     write(model, b"two")  # same size and mtime, so the cached hash is reused
-    assert fingerprint(model) == first
+    assert compute_fingerprint(model) == first
     write(model, b"two", LONG_AGO + 1)
-    assert fingerprint(model) != first
+    assert compute_fingerprint(model) != first
 
 
 def test_files_that_were_just_written_are_hashed_every_time(model: Path) -> None:
     file = model / "unet" / "large.safetensors"
     file.touch()
     mtime_ns = file.stat().st_mtime_ns
-    first = fingerprint(model)
+    first = compute_fingerprint(model)
     write(model, b"two", mtime_ns)
-    assert fingerprint(model) != first
+    assert compute_fingerprint(model) != first
 
 
 @pytest.mark.parametrize("content", [b"", b"[]", b"\xff", b'{"unet/large.safetensors": 1}'])
 def test_corrupt_cache_is_ignored(model: Path, content: bytes) -> None:
-    first = fingerprint(model)
+    first = compute_fingerprint(model)
     (file,) = (get_cache_root() / "fingerprints").iterdir()
     file.write_bytes(content)
-    assert fingerprint(model) == first
+    assert compute_fingerprint(model) == first
 
 
 def test_unwritable_cache_is_ignored(
     model: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    first = fingerprint(model)
+    first = compute_fingerprint(model)
     (tmp_path / "file").touch()
     monkeypatch.setenv("XDG_CACHE_HOME", str(tmp_path / "file"))
-    assert fingerprint(model) == first
+    assert compute_fingerprint(model) == first
 
 
 def test_unreadable_file_is_reported(model: Path) -> None:
     (model / "vae" / "lost.json").symlink_to("nowhere")
     with pytest.raises(ModelError, match=r"lost\.json cannot be read \(broken symlink .*nowhere"):
-        fingerprint(model)
+        compute_fingerprint(model)

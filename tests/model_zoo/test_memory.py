@@ -27,7 +27,7 @@ from demo_t2v.model_zoo.memory import (
     TEXT_COMPONENTS,
     BatchSpec,
     ComponentInfo,
-    Plan,
+    MemoryPlan,
     build_batch_spec,
     estimate_activation_bytes,
     estimate_peak_memory,
@@ -108,7 +108,7 @@ def test_unet_estimate_bounds_actual_memory(
 ) -> None:
     parts, pixels = networks_of(unet=config), factor(SPRITES_VAE)
     request = BatchSpec(batch, frames, height * pixels, width * pixels, predictions=2, item=4)
-    estimate = estimate_activation_bytes(parts, request, Plan(1))["unet"]
+    estimate = estimate_activation_bytes(parts, request, MemoryPlan(1))["unet"]
     with torch.device("meta"):
         unet = DemoUNet.from_config(config).eval()
         with live_bytes() as counted:
@@ -134,7 +134,7 @@ def test_vae_estimate_bounds_actual_memory(
             frames = torch.empty(1, vae.config.latent_channels, *size)
             for part in frames.split(chunk, dim=2):  # as the runner does
                 pipeline.decode_latents(part)
-    estimate = estimate_activation_bytes(parts, request, Plan(chunk))["vae"]
+    estimate = estimate_activation_bytes(parts, request, MemoryPlan(chunk))["vae"]
     finished = batch * 4 * 64 * 128 * 3
     assert within(estimate, counted.peak + finished)
 
@@ -147,7 +147,7 @@ def test_text_encoder_estimate_bounds_actual_memory() -> None:
         with live_bytes() as counted:
             encode_penultimate_hidden_states(encoder, ids)
     request = BatchSpec(4, 4, 32, 32, predictions=2, item=4)
-    estimate = estimate_activation_bytes(networks_of(), request, Plan(1))["content_encoder"]
+    estimate = estimate_activation_bytes(networks_of(), request, MemoryPlan(1))["content_encoder"]
     assert within(estimate, counted.peak)
 
 
@@ -202,7 +202,7 @@ def test_feature_cache_estimate_is_exact(
     model = resolve(str(tiny_folder))
     request = build_batch_spec(model, model.resolve_config(config), 1)
     with_cache, without = (
-        estimate_activation_bytes(read_component_infos(tiny_folder), each, Plan(1))["unet"]
+        estimate_activation_bytes(read_component_infos(tiny_folder), each, MemoryPlan(1))["unet"]
         for each in (request, replace(request, cached=0))
     )
     assert sum(each.nbytes for each in features) == with_cache - without
@@ -290,7 +290,7 @@ def test_plan_depends_on_the_limit_and_the_video_count(tiny_folder: Path) -> Non
     """The stride may exceed a short video, and the batch size may exceed the prompt count."""
     model = resolve(str(tiny_folder))
     config = model.resolve_config(InferenceConfig(device="cpu", decoder_bs=7))
-    assert select_plan(model, config, 3) == (Plan(7), "")
+    assert select_plan(model, config, 3) == (MemoryPlan(7), "")
     config = config.model_copy(update={"max_memory": 10**9, "offload": "model"})
     with pytest.raises(ConfigError, match="cannot be combined with `offload`"):
         select_plan(model, config, 3)
@@ -299,7 +299,7 @@ def test_plan_depends_on_the_limit_and_the_video_count(tiny_folder: Path) -> Non
         InferenceConfig(**given, device="cpu", decoder_bs=1, max_memory=10**9)
     )
     plan, line = select_plan(model, config, 1)
-    assert plan == Plan(1)
+    assert plan == MemoryPlan(1)
     assert line.startswith("max_memory on cpu, float32: all components in memory, 1 frame decoded")
     with pytest.raises(ModelError, match="64 videos of 2 frames at 512x512"):
         select_plan(model, config, 64)
@@ -343,15 +343,15 @@ def test_low_device_memory_sets_max_memory(place: Path, monkeypatch: pytest.Monk
     )
     for memory, limit in ((whole, None), (whole - 1, whole - 1), (least, least), (least - 1, None)):
         monkeypatch.setattr(
-            memory_plans, "get_name_and_memory", lambda _, size=memory: ("CPU", size)
+            memory_plans, "get_device_name_and_memory", lambda _, size=memory: ("CPU", size)
         )
         assert limit_memory_to_device(model, config, 3).max_memory == limit
-    monkeypatch.setattr(memory_plans, "get_name_and_memory", lambda _: ("CPU", whole))
+    monkeypatch.setattr(memory_plans, "get_device_name_and_memory", lambda _: ("CPU", whole))
     assert limit_memory_to_device(model, config, 9).max_memory == whole  # several batches overlap
     for own in ({"lora": "adapter"}, {"max_memory": 1}, {"offload": "model"}, {"compile": True}):
         chosen = config.model_copy(update=own)
         assert limit_memory_to_device(model, chosen, 3) == chosen
-    monkeypatch.setattr(memory_plans, "get_name_and_memory", lambda _: ("CPU", least))
+    monkeypatch.setattr(memory_plans, "get_device_name_and_memory", lambda _: ("CPU", least))
     words = ("--prompts", "three.csv", "--model", "model", "--steps", 1, "--device", "cpu")
     done = in_process.run(place, "generate", *words)
     assert done.returncode == 0, done.stderr

@@ -5,7 +5,7 @@ from pathlib import Path
 
 import pytest
 
-from demo_t2v.conditioning.motion_text import log_once
+from demo_t2v.conditioning.motion_text import warn_once
 from demo_t2v.config import InferenceConfig
 from demo_t2v.inference.jobs import make_jobs
 from demo_t2v.inference.runner import Runner
@@ -36,7 +36,7 @@ def base(tiny_pipeline: DemoPipeline, tmp_path: Path) -> DemoPipeline:
     """A model without a motion branch, also saved to the folder `base`."""
     pipeline = changed(tiny_pipeline, unet=without_motion(tiny_pipeline.unet), motion_encoder=None)
     pipeline.save_pretrained(tmp_path / "base")
-    log_once.cache_clear()
+    warn_once.cache_clear()
     return pipeline
 
 
@@ -57,7 +57,9 @@ def test_option_without_effect_is_logged_once(
             done = in_process.run(tmp_path, "evaluate", "protocol.yaml", *given)
         case "runner":
             config = InferenceConfig(device="cpu", motion_strength=2)
-            assert len([*Runner(base, config).videos(make_jobs([("1", "a car")], 1, 0))]) == 1
+            assert (
+                len([*Runner(base, config).generate_videos(make_jobs([("1", "a car")], 1, 0))]) == 1
+            )
         case _:
             base("a car falls", motion_strength=2, output_type="latent")
     if way in ("flag", "file", "evaluation"):

@@ -13,15 +13,15 @@ from transformers import CLIPConfig, CLIPModel, CLIPTextConfig, CLIPTokenizer
 from demo_t2v.loaders.model_folder import BUILT_IN
 from demo_t2v.model_zoo.convert.key_maps import (
     AUTOENCODER_PREFIX,
+    build_vae_from_state_dict,
     convert_vae_from_official,
-    infer_vae,
 )
 from demo_t2v.model_zoo.convert.openclip import (
-    clip_tokenizer,
+    build_clip_from_state_dict,
+    build_openclip_tokenizer,
+    build_text_encoder_from_state_dict,
     convert_clip_from_openclip,
     convert_text_from_openclip,
-    infer_clip,
-    infer_text_encoder,
     to_openclip,
 )
 from demo_t2v.models.state_dicts import StateDictError
@@ -47,7 +47,10 @@ def openclip_state() -> dict[str, Tensor]:
 @torch.no_grad()
 def test_converted_towers_match_golden_values(openclip_state: dict[str, Tensor]) -> None:
     golden = recorded("openclip_small.safetensors")
-    encoder, both = infer_text_encoder(openclip_state).eval(), infer_clip(openclip_state).eval()
+    encoder, both = (
+        build_text_encoder_from_state_dict(openclip_state).eval(),
+        build_clip_from_state_dict(openclip_state).eval(),
+    )
     encoder.load_state_dict(convert_text_from_openclip(openclip_state, encoder))
     both.load_state_dict(convert_clip_from_openclip(openclip_state, both))
     ids = golden["ids"]
@@ -64,8 +67,8 @@ def test_converted_towers_match_golden_values(openclip_state: dict[str, Tensor])
 
 def test_key_mapping_round_trips(openclip_state: dict[str, Tensor]) -> None:
     old = openclip_state | {"attn_mask": torch.zeros(12, 12)}  # a constant in older files
-    back = to_openclip(convert_clip_from_openclip(old, infer_clip(old)))
-    text = to_openclip(convert_text_from_openclip(old, infer_text_encoder(old)))
+    back = to_openclip(convert_clip_from_openclip(old, build_clip_from_state_dict(old)))
+    text = to_openclip(convert_text_from_openclip(old, build_text_encoder_from_state_dict(old)))
     assert back.keys() == openclip_state.keys()
     left = {name for name in openclip_state if not name.startswith("visual.")} - text.keys()
     assert left == {"text_projection", "logit_scale"}
@@ -80,14 +83,14 @@ def test_mismatched_tensors_are_listed(openclip_state: dict[str, Tensor]) -> Non
     line = r"1 missing: ln_final\.bias; 1 unexpected: extra; "
     line += r"1 mismatched: .* \(3,\) should be \(384,"
     with pytest.raises(StateDictError, match=line):
-        convert_text_from_openclip(state, infer_text_encoder(state))
+        convert_text_from_openclip(state, build_text_encoder_from_state_dict(state))
 
 
 def test_token_ids_match_openclip() -> None:
     """The expected IDs come from SimpleTokenizer in open_clip 3.3.0."""
     tokens = json.loads((DATA / "openclip_tokens.json").read_text(encoding="utf-8"))
     settings = CLIPTextConfig(pad_token_id=0)
-    assert tokenize_prompts(clip_tokenizer(), list(tokens), settings).tolist() == list(
+    assert tokenize_prompts(build_openclip_tokenizer(), list(tokens), settings).tolist() == list(
         tokens.values()
     )
 
@@ -96,7 +99,7 @@ def test_text_is_cleaned_as_in_openclip(tmp_path: Path) -> None:
     """Covers 200 prompts with quotes, HTML, mojibake, full-width characters and special tokens."""
     tokens = json.loads((DATA / "openclip_cleaning.json").read_text(encoding="utf-8"))
     assert len(tokens) == 200
-    tokenizer = clip_tokenizer()
+    tokenizer = build_openclip_tokenizer()
     tokenizer.save_pretrained(tmp_path)
     for each in (tokenizer, OpenCLIPTokenizer.from_pretrained(tmp_path), load_tokenizer(tmp_path)):
         ids = each(list(tokens), max_length=77, truncation=True).input_ids
@@ -125,7 +128,7 @@ def original() -> dict[str, Tensor]:
 @pytest.fixture(scope="module")
 def network(original: dict[str, Tensor]) -> AutoencoderKL:
     with torch.device("meta"):
-        return infer_vae(original)
+        return build_vae_from_state_dict(original)
 
 
 @torch.no_grad()
@@ -136,7 +139,7 @@ def test_converted_vae_matches_golden_values() -> None:
     }
     expected = recorded("vae_full.safetensors")
     with torch.device("meta"):
-        network = infer_vae(state).eval()
+        network = build_vae_from_state_dict(state).eval()
     network.load_state_dict(convert_vae_from_official(state, network), assign=True)
     moments = network.encode(make_input("image", (1, 3, 64, 64))).latent_dist.parameters
     decoded = network.decode(make_input("z", (1, 4, 8, 8))).sample

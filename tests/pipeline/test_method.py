@@ -13,7 +13,7 @@ from demo_t2v.diffusion.guidance import classifier_free_guidance, make_guidance
 from demo_t2v.diffusion.sampling import denoising_loop, sample
 from demo_t2v.models.autoencoder import decode_clips, encode_clips
 from demo_t2v.training.data import videos
-from demo_t2v.training.validation import validation_loss
+from demo_t2v.training.validation import compute_validation_loss
 
 
 class FakeVAE:
@@ -99,7 +99,7 @@ def test_validation_loss_is_the_mean_over_all_clips(world: int) -> None:
             loss=lambda number: (losses[number], {}),
             mean_across_ranks=lambda total: [total.item()],
         )  # fmt: skip
-        totals.append(validation_loss(engine)["validation_loss"])
+        totals.append(compute_validation_loss(engine)["validation_loss"])
     assert sum(totals) / world == pytest.approx(3)
 
 

@@ -30,7 +30,7 @@ from demo_t2v.training.config import (
     ClipTrainConfig,
     DenoiserTrainConfig,
     OneOrMoreDatasets,
-    WebvidDataset,
+    WebvidDatasetConfig,
 )
 from helpers import in_process
 from helpers.processes import compiles
@@ -228,7 +228,7 @@ def test_reference_lists_every_command_and_key() -> None:
     pages = {file.stem: file.read_text("utf-8") for file in (ROOT / "docs/reference").glob("*.md")}
     for words in command_names(PROGRAM):
         assert f"## {words}\n\n<!-- command: {words} -->\n" in pages["command_line"]
-    for model in (InferenceConfig, DenoiserTrainConfig, ClipTrainConfig, WebvidDataset):
+    for model in (InferenceConfig, DenoiserTrainConfig, ClipTrainConfig, WebvidDatasetConfig):
         for name, field in model.model_fields.items():
             assert f"\n| `{field.alias or name}`" in pages["configuration"]
 
@@ -275,6 +275,7 @@ def test_score_tables_match_the_stored_scores() -> None:
     assert block == script["score_tables"](reports.values())
     for model, report in reports.items():
         right = sum(
-            video.criteria_met["motion"] for video in report.subjects[0].subset(held_out=False)
+            video.criteria_met["motion"]
+            for video in report.subjects[0].select_split(held_out=False)
         )
         assert f"| `{model}` | trained | 216 | {right / 216:.0%}"[:-1] in block

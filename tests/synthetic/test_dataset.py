@@ -36,7 +36,9 @@ def test_dataset_implements_the_interface(name):
     channels = dataset.latent_channels
     assert pair.taught.shape == ((channels, 8, 8) if channels else (8, 8, 3))
     assert len(dataset.open_clips(3, seed=0, resolution=16, frames=2)) == 3
-    assert set(dataset.common_words()) <= set(dataset.vocabulary(dataset.characters[:1]).words)
+    assert set(dataset.get_common_words()) <= set(
+        dataset.build_vocabulary(dataset.characters[:1]).words
+    )
 
 
 @pytest.mark.parametrize(
@@ -83,7 +85,7 @@ def test_built_in_models_have_a_dataset(model):
 def test_fine_tune_keeps_the_dataset_of_its_base(name, tmp_path: Path):
     dataset = get_dataset(name)
     own_captions = Vocabulary.from_captions(["my hamster nibbles a cucumber"])
-    dataset.vocabulary(["dog"]).join(own_captions).write(tmp_path)
+    dataset.build_vocabulary(["dog"]).merge(own_captions).write(tmp_path)
     assert find_model_dataset(tmp_path) is dataset
 
 
@@ -96,7 +98,7 @@ def test_model_without_a_vocabulary_is_identified_by_its_tokenizer(name, tmp_pat
 def test_other_models_have_no_dataset(tmp_path: Path):
     assert find_model_dataset(tmp_path / "missing") is None
     Vocabulary.from_captions(["a dog runs in the park"]).write(tmp_path)
-    words = [*get_dataset("toys").common_words(), *map(str, range(40_000))]
+    words = [*get_dataset("toys").get_common_words(), *map(str, range(40_000))]
     (tmp_path / "tokenizer").mkdir()
     tokens = {f"{word}</w>": index for index, word in enumerate(words)}
     (tmp_path / "tokenizer" / "vocab.json").write_text(json.dumps(tokens))

@@ -8,7 +8,7 @@ from collections import Counter, defaultdict
 import numpy as np
 import pytest
 
-from demo_t2v.synthetic.toys.captions import load_words
+from demo_t2v.synthetic.toys.captions import load_word_lists
 from demo_t2v.synthetic.toys.decomposed import OPEN_SCENES, sample_decomposed_clip
 from demo_t2v.synthetic.toys.sampling import is_held_out_pair
 
@@ -27,7 +27,7 @@ def mentions(text: str, phrases) -> bool:
 
 
 def names_action(text: str, action: str) -> bool:
-    verbs = [entry.split() for entry in load_words().actions[action]]
+    verbs = [entry.split() for entry in load_word_lists().actions[action]]
     forms = [" ".join(form) for verb in verbs for form in np.split(np.array(verb), 3)]
     return mentions(text, forms)
 
@@ -61,7 +61,9 @@ def test_open_scene_varies_and_named_scene_is_shown(clips):
     open_scenes, wrong = Counter(), 0
     for clip in clips:
         named = [
-            name for name, phrases in load_words().scenes.items() if mentions(clip.caption, phrases)
+            name
+            for name, phrases in load_word_lists().scenes.items()
+            if mentions(clip.caption, phrases)
         ]
         wrong += bool(named) and clip.scene not in named
         open_scenes[clip.scene] += not named

@@ -10,9 +10,9 @@ from demo_t2v.evaluation.synthetic.motion_control import (
     ROWS,
     BenchmarkCase,
     classify_case,
-    count_distinct,
+    count_distinct_variations,
     make_cases,
-    summarize,
+    summarize_cases,
 )
 from demo_t2v.synthetic.dataset import get_dataset
 from demo_t2v.synthetic.toys.renderer import ActionSegment, compute_track, render
@@ -34,7 +34,7 @@ def test_prompts_cover_the_dataset(row):
     assert {act.direction for _, act in acts} == {"", "left", "right"}
     assert any(is_held_out_pair(character, act.action) for character, act in acts)
     assert {bool(case.scene) for case in cases} == {False, True}
-    vocabulary = toys.vocabulary()
+    vocabulary = toys.build_vocabulary()
     assert not any(vocabulary.find_unknown_words(case.prompt) for case in cases)
 
 
@@ -76,7 +76,9 @@ def test_branch_off_metrics_are_relative_to_the_recognized_videos():
         judge_rendered(case, [ActionSegment("stand")]),
         judge_rendered(case, character="cat"),
     )
-    metrics = summarize({"plain": [correct], "branch-off": [correct, walking, standing, other]})
+    metrics = summarize_cases(
+        {"plain": [correct], "branch-off": [correct, walking, standing, other]}
+    )
     expected = {
         "plain prompt: character and action correct": (1, 1),
         "branch off: character recognized": (3, 4),
@@ -96,5 +98,5 @@ def test_only_recognized_videos_with_another_scene_or_direction_are_distinct():
         judge_rendered(case, scene="beach"),
     )
     wrong = replace(judge_rendered(case, scene="snow"), case=replace(case, character="cat"))
-    assert count_distinct([park, park]) == 1
-    assert count_distinct([park, park, left, beach, wrong]) == 3
+    assert count_distinct_variations([park, park]) == 1
+    assert count_distinct_variations([park, park, left, beach, wrong]) == 3

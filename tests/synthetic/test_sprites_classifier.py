@@ -6,7 +6,7 @@ from PIL import Image, ImageFilter
 
 from demo_t2v.evaluation.errors import EvaluationError
 from demo_t2v.evaluation.synthetic.prompts import list_prompts
-from demo_t2v.synthetic.scene import area_weights
+from demo_t2v.synthetic.scene import compute_area_weights
 from demo_t2v.synthetic.sprites.background import estimate_scene
 from demo_t2v.synthetic.sprites.classifier import classify_video
 from demo_t2v.synthetic.sprites.renderer import (
@@ -154,8 +154,8 @@ def test_invalid_shapes_and_dtypes_are_rejected():
 
 
 def test_frames_are_downscaled_by_area_averaging():
-    assert area_weights(3, 2) * 3 == pytest.approx(np.array([[2, 1, 0], [0, 1, 2]]))
-    assert area_weights(2, 4) == pytest.approx(np.repeat(np.eye(2), 2, axis=0))
+    assert compute_area_weights(3, 2) * 3 == pytest.approx(np.array([[2, 1, 0], [0, 1, 2]]))
+    assert compute_area_weights(2, 4) == pytest.approx(np.repeat(np.eye(2), 2, axis=0))
     frame = np.zeros((48, 80, 3), np.uint8)
     frame[:, 16:17] = 255  # first column of the center crop; each bin is 1.5 pixels wide
     pixels = estimate_scene(frame[None]).pixels

@@ -8,7 +8,7 @@ import numpy as np
 import pytest
 import torch
 
-from demo_t2v.synthetic.toys.captions import CaptionWriter, load_words
+from demo_t2v.synthetic.toys.captions import CaptionWriter, load_word_lists
 from demo_t2v.synthetic.toys.clips import ToyClips
 from demo_t2v.synthetic.toys.renderer import (
     CHARACTERS,
@@ -24,8 +24,8 @@ from demo_t2v.synthetic.toys.renderer import (
     render_scene,
 )
 from demo_t2v.synthetic.toys.sampling import is_held_out_pair, sample_toy_clip
-from demo_t2v.training.config import ToysDataset
-from demo_t2v.training.data.features import motions_feature
+from demo_t2v.training.config import ToysDatasetConfig
+from demo_t2v.training.data.features import make_motion_ids_feature
 from demo_t2v.training.tasks.pretrained import build_vocabulary
 
 
@@ -73,7 +73,7 @@ def test_second_act_starts_where_the_first_ended() -> None:
 
 
 def test_word_lists_match_the_characters_scenes_and_actions() -> None:
-    known = load_words()
+    known = load_word_lists()
     assert known.figures.keys() == CHARACTERS.keys()
     assert known.scenes.keys() == set(SCENES)
     actions = {action for figure in CHARACTERS.values() for action in figure.actions}
@@ -89,7 +89,7 @@ def test_canonical_caption() -> None:
 
 
 def test_trained_vocabulary_covers_the_captions() -> None:
-    config = SimpleNamespace(base=None, datasets=(ToysDataset(type="toys"),))
+    config = SimpleNamespace(base=None, datasets=(ToysDatasetConfig(type="toys"),))
     vocabulary = build_vocabulary(config)
     assert "a dog walks in the park" in vocabulary.prompts
     sampled = [sample_toy_clip(np.random.default_rng([1, number]), 8) for number in range(60)]
@@ -120,7 +120,7 @@ def test_default_scene_is_used_if_the_caption_names_none() -> None:
     assert (
         get_default_scene("man", [ActionSegment("walk"), ActionSegment("swim", start=8)]) == "sea"
     )
-    named = load_words().scenes
+    named = load_word_lists().scenes
     clips = [sample_toy_clip(np.random.default_rng([9, number]), 8) for number in range(300)]
     unexplained = [
         clip
@@ -190,10 +190,12 @@ def test_sheet_has_a_sprite_for_each_phase() -> None:
 def test_each_frame_gets_the_motion_prompt_of_its_act(monkeypatch: pytest.MonkeyPatch) -> None:
     from demo_t2v.training.data import features
 
-    text = features.Feature("tokens", "", lambda: lambda clip: torch.tensor([len(clip.caption)]))
-    monkeypatch.setattr(features, "tokens_feature", lambda _: text)
+    text = features.FeatureSpec(
+        "tokens", "", lambda: lambda clip: torch.tensor([len(clip.caption)])
+    )
+    monkeypatch.setattr(features, "make_token_ids_feature", lambda _: text)
     source = ToyClips(40, resolution=8)
     clip = next(each for each in map(source.clip, range(40), range(40)) if len(each.motions) == 2)
     (_, first), (start, second) = clip.motions
-    rows = motions_feature(None).load()(clip)  # type: ignore[arg-type]
+    rows = make_motion_ids_feature(None).load()(clip)  # type: ignore[arg-type]
     assert rows.flatten().tolist() == [len(first)] * start + [len(second)] * (16 - start)

@@ -9,7 +9,7 @@ import torch
 
 from demo_t2v.config import ConfigError, InferenceConfig
 from demo_t2v.core.errors import UserError
-from demo_t2v.inference.backends.deepspeed import read_settings
+from demo_t2v.inference.backends.deepspeed import read_deepspeed_config
 from demo_t2v.training.distributed.deepspeed_config import (
     apply_deepspeed_config,
     build_deepspeed_settings,
@@ -303,7 +303,7 @@ def test_the_shipped_settings_are_completed(tmp_path: Path, name: str) -> None:
     ("name", "stage"), [("inference", 0), ("inference_zero3", 3), ("inference_zero3_offload", 3)]
 )
 def test_shipped_inference_settings_are_read(name: str, stage: int) -> None:
-    settings = read_settings(ROOT / f"configs/deepspeed/{name}.json", INFERENCE)
+    settings = read_deepspeed_config(ROOT / f"configs/deepspeed/{name}.json", INFERENCE)
     assert settings["zero_optimization"]["stage"] == stage
     assert settings["train_micro_batch_size_per_gpu"] == 3
     assert "bf16" not in settings
@@ -312,7 +312,7 @@ def test_shipped_inference_settings_are_read(name: str, stage: int) -> None:
 def test_inference_uses_the_configured_dtype(tmp_path: Path) -> None:
     file = tmp_path / "plain.json"
     file.write_text('{"bf16": {"enabled": "auto"}, "train_batch_size": "auto"}')
-    settings = read_settings(file, INFERENCE.model_copy(update={"dtype": "bfloat16"}))
+    settings = read_deepspeed_config(file, INFERENCE.model_copy(update={"dtype": "bfloat16"}))
     assert settings["bf16"] == {"enabled": True}
     assert settings["zero_optimization"] == {"stage": 0}
     assert "train_batch_size" not in settings
@@ -335,7 +335,7 @@ def test_invalid_inference_settings_are_rejected(tmp_path: Path, content: Any, l
     file = tmp_path / "bad.json"
     file.write_text(json.dumps(content))
     with pytest.raises(ConfigError, match=f"^{file}.*{line}"):
-        read_settings(file, INFERENCE)
+        read_deepspeed_config(file, INFERENCE)
 
 
 @pytest.mark.parametrize("change", [{"offload": "model"}, {"max_memory": 1}, {"lora": "a"}])
@@ -346,7 +346,7 @@ def test_inference_options_incompatible_with_deepspeed_are_rejected(
     with pytest.raises(
         ConfigError, match="cannot be combined with `lora`, `offload` or `max_memory`"
     ):
-        read_settings(file, INFERENCE.model_copy(update=change))
+        read_deepspeed_config(file, INFERENCE.model_copy(update=change))
 
 
 @compiles

@@ -14,7 +14,7 @@ from pydantic import ValidationError
 from demo_t2v.config import ConfigError
 from demo_t2v.diffusion.schedulers import ModelScopeDDIMScheduler
 from demo_t2v.model_zoo.convert import download
-from demo_t2v.model_zoo.convert.importer import modelscope_scheduler
+from demo_t2v.model_zoo.convert.importer import make_modelscope_scheduler
 from demo_t2v.model_zoo.model import read_defaults
 from demo_t2v.pipeline import DemoPipeline
 from demo_t2v.synthetic.sprites.captions import parse_motion_phrase
@@ -141,7 +141,7 @@ def test_timestep_shift_favors_high_noise(stages: Path) -> None:
     task = prepared_task(load(stages, DENOISER, "base", "timestep_shift=3"))
     # 3 * 0.25 / 1.5 and 3 * 0.5 / 2
     uniform = torch.tensor([0.0, 0.25, 0.5, 0.9999])
-    assert task.timesteps(uniform).tolist() == [0, 500, 750, 999]
+    assert task.compute_timesteps(uniform).tolist() == [0, 500, 750, 999]
 
 
 def test_frozen_parameters_are_not_trained(stages: Path) -> None:
@@ -209,7 +209,7 @@ def test_noise_schedule_is_inherited_from_the_base(stages: Path, tmp_path: Path)
 )
 def test_exported_model_keeps_the_base_scheduler(stages: Path, tmp_path: Path, kind: Any) -> None:
     spacing = {"timestep_spacing": "leading", "steps_offset": 1, "prediction_type": "epsilon"}
-    scheduler = kind.from_config(modelscope_scheduler().config, **spacing)
+    scheduler = kind.from_config(make_modelscope_scheduler().config, **spacing)
     networks = dict.fromkeys(("unet", "vae", "content_encoder", "motion_encoder", "tokenizer"))
     DemoPipeline(**networks, scheduler=scheduler).save_pretrained(tmp_path)
     config = load(stages, DENOISER, "sampler", f"base={tmp_path}", "beta_end=0.02")
@@ -325,7 +325,7 @@ def test_prompt_dropout_matches_the_reported_rates(
 ) -> None:
     """The rates are for the content prompt only, the motion prompt only, and both."""
     config = DenoiserTrainConfig(**NEEDED, **keys)
-    assert config.dropped_prompts() == pytest.approx(rates)
+    assert config.compute_dropout_fractions() == pytest.approx(rates)
     task: Any = SimpleNamespace(config=config)
     content, motion = DenoiserTask._sample_prompt_dropout(task, torch.rand(100_000, 5))
     drawn = [(content & ~motion), (motion & ~content), (content & motion)]

@@ -21,8 +21,8 @@ from demo_t2v.core.errors import UserError
 from demo_t2v.diffusion.distillation import (
     compute_distillation_target,
     distillation_loss,
-    make_student_scheduler,
-    next_alpha_bar,
+    get_next_alpha_bar,
+    make_distilled_scheduler,
     solve_ode,
 )
 from demo_t2v.diffusion.schedulers import check_scheduler, make_scheduler, set_timesteps
@@ -44,23 +44,23 @@ STUDENT = {"num_inference_steps": 2, "guidance_scale": 1, "distillation": {"solv
 
 
 def test_student_timesteps_are_evenly_spaced_below_the_highest_noise_level() -> None:
-    scheduler = make_student_scheduler(NOISE, 0.8, 4)
+    scheduler = make_distilled_scheduler(NOISE, 0.8, 4)
     check_scheduler(scheduler)
     scheduler.set_timesteps(4)
     assert scheduler.timesteps.tolist() == [799, 599, 399, 199]
     whole = DDIMScheduler(**NOISE)
     torch.testing.assert_close(scheduler.alphas_cumprod, whole.alphas_cumprod[:800])
-    assert [next_alpha_bar(scheduler, step).item() for step in range(4)] == [
+    assert [get_next_alpha_bar(scheduler, step).item() for step in range(4)] == [
         *(scheduler.alphas_cumprod[t].item() for t in (599, 399, 199)),
         1,
     ]
-    uneven = make_student_scheduler(NOISE, 0.8, 3)
+    uneven = make_distilled_scheduler(NOISE, 0.8, 3)
     set_timesteps(uneven, 3, None, torch.device("cpu"))
     assert uneven.timesteps.tolist() == [797, 531, 265]
     uneven.set_timesteps(3)  # as in training
     assert uneven.timesteps.tolist() == [797, 531, 265]
     with pytest.raises(ValueError, match=r"requires a linear or scaled_linear.*squaredcos_cap_v2"):
-        make_student_scheduler({**NOISE, "beta_schedule": "squaredcos_cap_v2"}, 0.8, 4)
+        make_distilled_scheduler({**NOISE, "beta_schedule": "squaredcos_cap_v2"}, 0.8, 4)
 
 
 def gaussian_velocity(scheduler: Any, deviation: float) -> Any:
@@ -82,7 +82,7 @@ def gaussian_velocity(scheduler: Any, deviation: float) -> Any:
 def test_target_solves_the_ode_for_gaussian_data(step: int) -> None:
     """The flow of N(0, d^2) scales x by the ratio of the standard deviations at both ends."""
     deviation, solver_steps = 0.7, 50
-    scheduler = make_student_scheduler(NOISE, 0.8, 4)
+    scheduler = make_distilled_scheduler(NOISE, 0.8, 4)
     scheduler.set_timesteps(4)
     solver = make_scheduler("dpm++", scheduler.config)
     solver.set_timesteps(4 * solver_steps)
@@ -90,7 +90,7 @@ def test_target_solves_the_ode_for_gaussian_data(step: int) -> None:
     predict = gaussian_velocity(scheduler, deviation)
     solution = solve_ode(predict, latents, solver, step * solver_steps, solver_steps)
     timestep = scheduler.timesteps[step]
-    alpha_bar, following = scheduler.alphas_cumprod[timestep], next_alpha_bar(scheduler, step)
+    alpha_bar, following = scheduler.alphas_cumprod[timestep], get_next_alpha_bar(scheduler, step)
     spread = [math.sqrt(a * deviation**2 + 1 - a) for a in (alpha_bar.item(), following.item())]
     torch.testing.assert_close(solution, latents * spread[1] / spread[0], rtol=0.01, atol=0)
     # A student that predicts the target lands on the teacher's solution.
@@ -180,7 +180,7 @@ def test_distilled_lora_is_saved_as_a_small_loadable_model(
     }  # fmt: skip
     model = resolve(str(folder))
     assert model.defaults.steps == 2
-    merged, adapted = latents_of(model.load(dtype="float32")), latents_of(task.pipeline())
+    merged, adapted = latents_of(model.load(dtype="float32")), latents_of(task.build_pipeline())
     torch.testing.assert_close(merged, adapted, rtol=1e-3, atol=1e-3)
     assert differ(merged, latents_of(task.teacher, num_inference_steps=2, guidance_scale=1))
     # For training, even a moved copy resolves to an equivalent self-contained folder.

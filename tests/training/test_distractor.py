@@ -2,14 +2,14 @@
 
 import torch
 
-from demo_t2v.training.distractor import distractor_noise
+from demo_t2v.training.distractor import compute_distractor_noise
 
 
 def blend_weights(alpha_bar: float, seed: int) -> torch.Tensor:
     """Noise a clip of 2s with a distractor of 5s, and recover each frame's blend weight."""
     latents, distractor = torch.full((1, 16, 1, 1), 2.0), torch.full((1, 16, 1, 1), 5.0)
     generator = torch.Generator().manual_seed(seed)
-    noise = distractor_noise(latents, distractor, torch.tensor(alpha_bar), generator)
+    noise = compute_distractor_noise(latents, distractor, torch.tensor(alpha_bar), generator)
     noisy = alpha_bar**0.5 * latents + (1 - alpha_bar) ** 0.5 * noise
     return (noisy.flatten() / alpha_bar**0.5 - 2) / 3
 

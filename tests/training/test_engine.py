@@ -12,7 +12,7 @@ from torch import nn
 
 from demo_t2v.config import ConfigError, InferenceConfig
 from demo_t2v.models.unet import DemoUNet
-from demo_t2v.training.distributed.model_weights import repeated_blocks
+from demo_t2v.training.distributed.model_weights import list_repeated_blocks
 from demo_t2v.training.optimizers import compute_lr_multiplier, make_ema
 from demo_t2v.training.trainer import train
 from helpers.processes import compiles
@@ -81,7 +81,7 @@ def test_fsdp_shards_whole_blocks() -> None:
     with torch.device("meta"):
         network = DemoUNet()
     whole = sum(weight.numel() for weight in network.parameters())
-    blocks = [sum(w.numel() for w in block.parameters()) for block in repeated_blocks(network)]
+    blocks = [sum(w.numel() for w in block.parameters()) for block in list_repeated_blocks(network)]
     assert len(blocks) == 93
     assert 0.95 * whole < sum(blocks) < whole
     assert max(blocks) < 0.05 * whole

@@ -15,7 +15,11 @@ from safetensors.torch import load_file
 from demo_t2v.config import ConfigError
 from demo_t2v.training.data import feature_cache
 from demo_t2v.training.data.chunks import SourceChunks
-from demo_t2v.training.data.feature_cache import encode_clips, open_cache, prepare
+from demo_t2v.training.data.feature_cache import (
+    cache_clip_features,
+    open_cache,
+    prepare_feature_cache,
+)
 from demo_t2v.training.data.samples import open_samples
 from helpers.datasets import CLIPS, LATENTS, PARTS, configure, dataset
 from helpers.in_process import run
@@ -29,7 +33,7 @@ pytestmark = pytest.mark.usefixtures("small_chunks")
 def shared_cache(world: Path, tmp_path_factory: pytest.TempPathFactory) -> Path:
     """A shared, read-only feature cache for the default config."""
     folder = tmp_path_factory.mktemp("kept")
-    encode_clips(configure(world, folder))
+    cache_clip_features(configure(world, folder))
     return folder / "latents"
 
 
@@ -47,12 +51,12 @@ def test_changed_videos_and_captions_are_reencoded(
     table = Path(shutil.copy(world / "data/captions.csv", tmp_path / "captions.csv"))
     paths = {"csv_path": str(table), "video_dir": str(videos)}
     config = configure(world, tmp_path, dataset(world, "webvid") | paths)
-    latents = encode_clips(config)[0][1]["latents"]
+    latents = cache_clip_features(config)[0][1]["latents"]
 
     def encode_again() -> set[str]:
         before = times(tmp_path / "latents")
         caplog.clear()
-        encode_clips(config)
+        cache_clip_features(config)
         after = times(tmp_path / "latents")
         return {name.split(".")[0] for name in after if after[name] != before[name]}
 
@@ -74,7 +78,7 @@ def test_changed_videos_and_captions_are_reencoded(
     assert len(open_cache(config)) == 3
     table.write_text("\n".join([lines[0], *lines[4:6]]))
     with pytest.raises(ConfigError, match="computed from different clips"):
-        encode_clips(config)
+        cache_clip_features(config)
     table.write_text("\n".join([lines[0], line, lines[1], lines[2]]))
     shutil.rmtree(videos)
     videos.mkdir()
@@ -93,7 +97,7 @@ def test_cache_depends_on_content_not_location(world: Path, tmp_path: Path) -> N
         latents = tmp_path / "latents"
         before = times(latents) if latents.exists() else {}
         data = {"type": "folder", "folder": str(folder), "sample_fps": 10}
-        encode_clips(configure(world, tmp_path, data))
+        cache_clip_features(configure(world, tmp_path, data))
         return {
             name.split(".")[1] for name, time in times(latents).items() if time != before.get(name)
         }
@@ -122,28 +126,28 @@ def test_features_of_different_clips_are_not_mixed(
 
     Video versions are not recorded here, as in caches from older releases.
     """
-    monkeypatch.setattr(SourceChunks, "versions", lambda *_: {})
+    monkeypatch.setattr(SourceChunks, "get_file_stats", lambda *_: {})
     videos = Path(shutil.copytree(world / "data/videos", tmp_path / "videos"))
     video = min(videos.iterdir())
     later = video.rename(tmp_path / "later.mp4")
     webvid = dataset(world, "webvid") | {"video_dir": str(videos)}
-    encode_clips(configure(world, tmp_path, webvid, *LATENTS))
+    cache_clip_features(configure(world, tmp_path, webvid, *LATENTS))
     later.rename(video)
     with pytest.raises(ConfigError, match="no longer matches the dataset"):
-        encode_clips(configure(world, tmp_path, webvid))
+        cache_clip_features(configure(world, tmp_path, webvid))
 
 
 def test_only_missing_features_are_encoded(world: Path, tmp_path: Path) -> None:
     encoded: list[str] = []
     base, folder = configure(world, tmp_path, "sprites", *LATENTS), tmp_path / "latents"
-    assert len(encode_clips(base, lambda clip: encoded.append(clip.key))) == CLIPS
+    assert len(cache_clip_features(base, lambda clip: encoded.append(clip.key))) == CLIPS
     assert len(encoded) == 10  # full chunks, reusable by larger runs
     names = [f"0000{n}.{part}.safetensors" for n in range(2) for part in ("latents", "tokens")]
     before = times(folder)
     assert sorted(before) == names
     # DEMO needs more features of the same clips, and existing files are reused.
     demo = configure(world, tmp_path, "sprites", "train_dataset.clips=9")
-    clips = encode_clips(demo)
+    clips = cache_clip_features(demo)
     assert (len(clips), sorted(clips[8][1])) == (9, PARTS)
     after = times(folder)
     assert len(after) == 2 * len(PARTS)
@@ -154,7 +158,7 @@ def test_only_missing_features_are_encoded(world: Path, tmp_path: Path) -> None:
     lost.unlink()
     (folder / ".00001.flow.safetensors.1.partial").write_bytes(b"cut short")
     encoded.clear()
-    encode_clips(demo, lambda clip: encoded.append(clip.key))
+    cache_clip_features(demo, lambda clip: encoded.append(clip.key))
     assert encoded == [f"sprite {number}" for number in range(5, 10)]
     assert torch.equal(load_file(lost)["flow"], flows)
     again = times(folder)
@@ -183,7 +187,7 @@ def test_cache_from_other_clips_or_models_is_rejected(
         overrides = [f"autoencoder={tmp_path}", f"clip={tmp_path}"]
     changed = configure(world, tmp_path, "sprites", f"latents={shared_cache}", *overrides)
     with pytest.raises(ConfigError, match=r"computed from different .* Delete .*latents or set"):
-        encode_clips(changed)
+        cache_clip_features(changed)
 
 
 def test_resaving_a_model_keeps_the_cache_valid(
@@ -192,7 +196,7 @@ def test_resaving_a_model_keeps_the_cache_valid(
     AutoencoderKL.from_pretrained(world / "vae").save_pretrained(tmp_path / "vae")
     before = times(shared_cache)
     again = (f"latents={shared_cache}", f"autoencoder={tmp_path}")
-    assert len(encode_clips(configure(world, tmp_path, "sprites", *again))) == CLIPS
+    assert len(cache_clip_features(configure(world, tmp_path, "sprites", *again))) == CLIPS
     assert times(shared_cache) == before
 
 
@@ -205,9 +209,9 @@ def test_missing_and_corrupt_files_are_reported(
     shutil.copytree(shared_cache, tmp_path / "latents")
     (tmp_path / "latents/00001.flow.safetensors").write_bytes(b"x")
     with pytest.raises(ConfigError, match=r"00001\.flow\.safetensors is corrupt. Delete it"):
-        encode_clips(config)
+        cache_clip_features(config)
     with pytest.raises(ConfigError, match="`latents` is not set"):
-        encode_clips(config.model_copy(update={"latents": None}))
+        cache_clip_features(config.model_copy(update={"latents": None}))
 
 
 def test_number_of_open_files_is_limited(
@@ -232,8 +236,8 @@ def test_other_local_ranks_wait_for_rank_0(
     monkeypatch.setenv("LOCAL_RANK", "1")
     monkeypatch.setattr(feature_cache, "POLL_SECONDS", 0.01)
     with ThreadPoolExecutor(1) as pool:
-        waiting = pool.submit(prepare, config, lambda clip: encoded.append(clip.key))
-        encode_clips(config)
+        waiting = pool.submit(prepare_feature_cache, config, lambda clip: encoded.append(clip.key))
+        cache_clip_features(config)
         waiting.result(timeout=60)
     assert encoded == []
     assert len(open_cache(config)) == CLIPS
@@ -298,7 +302,7 @@ def test_cache_samples_the_same_captions_as_uncached_training(world: Path, tmp_p
     source = dataset(world, "webvid") | {"csv_path": str(tmp_path / "a.json")}
     words = "model.motion=false", "batch_size=1"
     cached = configure(world, tmp_path, source, *words, f"latents={tmp_path}/latents")
-    encode_clips(cached)
+    cache_clip_features(cached)
     uncached = configure(world, tmp_path, source, *words, "latents=null")
     sources = open_samples(cached), open_samples(uncached)
     pairs = [[source.sample(number) for source in sources] for number in range(12)]

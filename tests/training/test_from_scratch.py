@@ -24,7 +24,7 @@ from demo_t2v.models.autoencoder import encode_frames, to_pixels
 from demo_t2v.models.linear_autoencoder import LinearAutoencoder
 from demo_t2v.training.base_check import diagnose_base_model
 from demo_t2v.training.config import AnyTrainConfig, resolve_models
-from demo_t2v.training.data.feature_cache import prepare
+from demo_t2v.training.data.feature_cache import prepare_feature_cache
 from demo_t2v.training.recipe.from_scratch import prepare_from_scratch
 from demo_t2v.training.recipe.scratch_stages import choose_size
 from demo_t2v.training.reconstruction import measure_psnr
@@ -232,7 +232,7 @@ def test_separate_captions_are_used_for_a_fraction_of_the_samples(
         config = resolve_models(
             load(AnyTrainConfig, None, [f"p_separate_prompts={fraction}"], keys)
         )
-        prepare(config)
+        prepare_feature_cache(config)
         task = make_task(config)
         batch, tokens = task.batch(range(count)), task.condition.tokenize
         allowed = {False: [[" ".join(row)] * 2 for row in ROWS], True: ROWS}

@@ -82,7 +82,7 @@ def test_previews_are_generated_at_each_interval(
 ) -> None:
     config = denoiser(tmp_path, preview_prompts=("a car falls",), **{"preview_interval": 3} | keys)
     network = nn.ModuleDict({"unet": tiny_pipeline.unet}).train()
-    task = SimpleNamespace(model=network, pipeline=lambda: tiny_pipeline)
+    task = SimpleNamespace(model=network, build_pipeline=lambda: tiny_pipeline)
     state = torch.get_rng_state()
     try:
         events = log(config, ({"step": step, "loss": 1.0} for step in steps), task)
@@ -120,8 +120,8 @@ def test_wandb_receives_metrics_and_previews(
     module = SimpleNamespace(init=lambda **_: run, Video=lambda file, **_: file.read()[:3])
     monkeypatch.setitem(sys.modules, "wandb", module)
     board = WeightsAndBiases(denoiser(tmp_path, wandb="videos"))
-    board.add(4, {"train/loss": 1.0})
-    board.show(2, Preview("a/base", np.zeros((2, 16, 16, 3), np.uint8), 1.0, 2.0))
+    board.log_scalars(4, {"train/loss": 1.0})
+    board.log_video(2, Preview("a/base", np.zeros((2, 16, 16, 3), np.uint8), 1.0, 2.0))
     sample = {"video/a/base": b"GIF", "flow/a/base": 1.0, "flicker/a/base": 2.0}
     assert logged == [(4, {"train/loss": 1.0}), (4, sample)]
 
@@ -182,7 +182,9 @@ def trained(config: DenoiserTrainConfig) -> list[dict[str, float]]:
     """Train with previews and return the log records."""
     task, lines = make_task(config), []
     with RunLogger(task, config) as logger:
-        for line in train(task, config, "auto", logger.begin, logger.seconds_left):
+        for line in train(
+            task, config, "auto", logger.generate_initial_previews, logger.get_remaining_seconds
+        ):
             logger.log(line)
             lines.append(line)
     return lines
@@ -242,9 +244,9 @@ def test_previews_of_repeated_steps_are_moved_aside(tmp_path: Path) -> None:
     folder.mkdir(parents=True)
     for name in ("00000000-a", "00000004-a", "00000008-a", "my-own"):
         (folder / f"{name}.mp4").touch()
-    assert not [*PreviewGenerator(SimpleNamespace(), config).begin(4)]  # type: ignore[arg-type]
+    assert not [*PreviewGenerator(SimpleNamespace(), config).generate_initial_previews(4)]  # type: ignore[arg-type]
     assert {file.stem for file in folder.glob("*.mp4")} == {"00000000-a", "00000004-a", "my-own"}
-    assert not [*PreviewGenerator(SimpleNamespace(), config).begin(0)]  # type: ignore[arg-type]
+    assert not [*PreviewGenerator(SimpleNamespace(), config).generate_initial_previews(0)]  # type: ignore[arg-type]
     assert {file.stem for file in folder.glob("*.mp4")} == {"my-own"}
     assert len([*(folder / "old").iterdir()]) == 3
 

@@ -62,7 +62,7 @@ def test_only_the_lora_is_trained_and_resumes_bit_exactly(base: Path, tmp_path: 
     pipeline = load_saved(base)
     before = latents_of(pipeline)
     pipeline.load_lora_weights(whole.log_dir / "final")
-    assert torch.equal(latents_of(pipeline), latents_of(task.pipeline()))
+    assert torch.equal(latents_of(pipeline), latents_of(task.build_pipeline()))
     assert not torch.equal(latents_of(pipeline), before)
 
 

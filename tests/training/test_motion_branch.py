@@ -11,7 +11,7 @@ from demo_t2v import config as configs
 from demo_t2v.config import ConfigError
 from demo_t2v.synthetic.sprites.captions import parse_motion_phrase
 from demo_t2v.training.config import AnyTrainConfig, resolve_models
-from demo_t2v.training.data.sources import open_source
+from demo_t2v.training.data.sources import open_clip_source
 from demo_t2v.training.tasks import make_task
 from helpers.program import ROOT
 from helpers.stages import DENOISER, load, prepared_task
@@ -113,7 +113,7 @@ def test_motion_phrases_work_with_mixed_datasets(
     expected = {}
     for dataset in task.config.datasets:
         for index in range(3):
-            clip = open_source(task.config, dataset).clip(index, 0)
+            clip = open_clip_source(task.config, dataset).clip(index, 0)
             phrase = (
                 clip.motions[0][1] if dataset.type == "toys" else parse_motion_phrase(clip.caption)
             )
@@ -135,7 +135,7 @@ def test_toys_motion_phrase_falls_back_to_the_caption_without_a_motion_branch(st
 def test_decomposed_captions_do_not_determine_the_motion_prompt() -> None:
     def clips(*overrides: str) -> list[Any]:
         config = tiny_recipe(*overrides)
-        source = open_source(config, config.train_dataset)
+        source = open_clip_source(config, config.train_dataset)
         return [source.clip(index, 0) for index in range(len(source))]
 
     def actions(text: str) -> set[str]:

@@ -62,7 +62,7 @@ def test_flows_are_compared_at_flow_resolution_and_the_cache_is_extended(
         sizes.add(first.shape[2:])
         return torch.cat([first, second], dim=1)
 
-    monkeypatch.setattr(denoiser, "flow_estimator", lambda _: estimate)
+    monkeypatch.setattr(denoiser, "make_flow_estimator", lambda _: estimate)
     task = prepared_task(configure(world, tmp_path, "sprites", *OFFICIAL, "p_zero=0"))
     batch = task.batch(range(2))
     task.loss(batch)

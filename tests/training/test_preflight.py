@@ -11,7 +11,7 @@ import pytest
 
 from demo_t2v.config import ConfigError, load
 from demo_t2v.core.launch import set_default_environment
-from demo_t2v.training.config import AnyTrainConfig, CustomDataset
+from demo_t2v.training.config import AnyTrainConfig, CustomDatasetConfig
 from demo_t2v.training.data.sources import import_dataset_class
 from demo_t2v.training.preflight import prepare_config
 
@@ -71,7 +71,9 @@ def test_options_are_checked_first(override: str, resume: Any, message: str) -> 
 def test_dataset_class_is_found_in_the_working_directory() -> None:
     Path("local_tools/datasets").mkdir(parents=True)
     Path("local_tools/datasets/videos.py").write_text("class Clips: ...\n")
-    dataset = CustomDataset(**{"type": "custom", "class": "local_tools.datasets.videos:Clips"})
+    dataset = CustomDatasetConfig(
+        **{"type": "custom", "class": "local_tools.datasets.videos:Clips"}
+    )
     assert import_dataset_class(dataset).__name__ == "Clips"
 
 

@@ -12,7 +12,7 @@ from demo_t2v.training.config import AnyTrainConfig, resolve_models
 from demo_t2v.training.data import samples
 from demo_t2v.training.optimizers import compute_lr_multiplier
 from demo_t2v.training.recipe import config as recipe_config
-from demo_t2v.training.recipe.budget import TimeBudget, reschedule
+from demo_t2v.training.recipe.budget import TimeBudget, rescale_schedule
 from demo_t2v.training.recipe.config import Recipe
 from demo_t2v.training.tasks import make_task
 from helpers.program import ROOT
@@ -52,7 +52,7 @@ def test_stage_ends_on_time_with_a_decayed_learning_rate(
     recipe, now = read("tiny", tmp_path), [0.0]
     (stage,) = recipe.config.stages
     budget = TimeBudget(recipe, minutes=10, clock=lambda: now[0])
-    config, step, rates = recipe.load_stage(stage, budget.begin(stage)), 0, []
+    config, step, rates = recipe.load_stage(stage, budget.start_stage(stage)), 0, []
     while step < config.num_steps:
         rates.append(compute_lr_multiplier(config, step))
         pace = 0.5 * (slowdown if now[0] > change_at else 1)
@@ -73,7 +73,7 @@ def test_stage_ends_on_time_with_a_decayed_learning_rate(
 
 def test_overdue_stage_without_decay_is_not_extended(tmp_path: Path) -> None:
     config = load_stages(read("tiny", tmp_path, "num_steps=1010", "decay_steps=0"))["demo"]
-    assert reschedule(config, config, step=1000, steps_left=-50).num_steps == 1010
+    assert rescale_schedule(config, config, step=1000, steps_left=-50).num_steps == 1010
 
 
 def test_time_is_divided_among_the_unfinished_stages(tmp_path: Path) -> None:
@@ -81,9 +81,9 @@ def test_time_is_divided_among_the_unfinished_stages(tmp_path: Path) -> None:
     for name in ("decoder", "encoder"):
         (tmp_path / name / "final").mkdir(parents=True)
     budget = TimeBudget(recipe, minutes=505, clock=lambda: 0.0)
-    assert budget.seconds_left() == pytest.approx(60 * 395)
+    assert budget.get_remaining_seconds() == pytest.approx(60 * 395)
     text = recipe.config.stages[2]
-    config = recipe.load_stage(text, budget.begin(text))
+    config = recipe.load_stage(text, budget.start_stage(text))
     for step in (2, 4, 6):
         record = {"step": step, "seconds_per_step": 0.8, "seconds_left": 0}
         plan = budget.update(text, config, record)
@@ -101,7 +101,7 @@ def test_gpu_overrides_apply_to_every_stage(tmp_path: Path, name: str) -> None:
         assert (config.mixed_precision, config.num_workers) == ("bf16", 14)
         # encode_in_step cannot be combined with a feature cache.
         assert not (getattr(config, "encode_in_step", False) and config.latents)
-    assert sum(map(recipe.weight, recipe.config.stages)) == 100
+    assert sum(map(recipe.get_relative_duration, recipe.config.stages)) == 100
 
 
 @pytest.mark.usefixtures("gpu")

@@ -26,11 +26,11 @@ from demo_t2v.models.text import encode_penultimate_hidden_states
 from demo_t2v.synthetic.sprites.clips import SpriteClips
 from demo_t2v.synthetic.sprites.sampling import sample_sprite_clip
 from demo_t2v.training.data import samples as data_samples
-from demo_t2v.training.data.feature_cache import encode_clips, prepare
-from demo_t2v.training.data.features import FeatureExtractor, required_features
+from demo_t2v.training.data.feature_cache import cache_clip_features, prepare_feature_cache
+from demo_t2v.training.data.features import FeatureExtractor, list_required_features
 from demo_t2v.training.data.prefetch import Prefetcher
 from demo_t2v.training.data.samples import Sample, SampleSource, open_samples
-from demo_t2v.training.data.sources import open_source
+from demo_t2v.training.data.sources import open_clip_source
 from demo_t2v.training.distributed.engines import make_engine
 from demo_t2v.training.trainer import train
 from helpers.datasets import CLIPS, LATENTS, PARTS, configure
@@ -63,7 +63,7 @@ def assert_same(ours: Any, theirs: Any) -> None:
 
 
 def test_sample_features_match_the_model_outputs(world: Path, tmp_path: Path) -> None:
-    extractor = FeatureExtractor(required_features(configure(world, tmp_path)))
+    extractor = FeatureExtractor(list_required_features(configure(world, tmp_path)))
     clip = SpriteClips(CLIPS, resolution=32, frames=4).clip(4, 0)
     sample = Sample.from_features(clip.caption, extractor(clip, PARTS))
     pixels = torch.from_numpy(clip.frames).permute(0, 3, 1, 2).float() / 127.5 - 1  # (F, 3, H, W)
@@ -84,7 +84,7 @@ def test_sample_features_match_the_model_outputs(world: Path, tmp_path: Path) ->
 
 def test_flow_is_stored_downscaled(world: Path, tmp_path: Path) -> None:
     config = configure(world, tmp_path, "sprites", "resolution=64")
-    extractor = FeatureExtractor(required_features(config))
+    extractor = FeatureExtractor(list_required_features(config))
     clip = SpriteClips(CLIPS, resolution=64, frames=4).clip(3, 0)
     video = torch.from_numpy(clip.frames).permute(3, 0, 1, 2)[None].float() / 127.5 - 1
     flow = resize_flow(video_flow(lucas_kanade, video)[0], (32, 32))
@@ -127,7 +127,7 @@ def test_preprocessor_sizes_from_all_transformers_versions_are_read(
 
 
 def open_prepared(config: Any) -> SampleSource:
-    prepare(config)
+    prepare_feature_cache(config)
     return open_samples(config)
 
 
@@ -151,9 +151,9 @@ def test_legacy_sample_classes_match_the_current_ones(world: Path, tmp_path: Pat
     config = configure(world, tmp_path, "sprites", *LATENTS)
     expected = epoch(open_prepared(config), 1)
     with warnings.catch_warnings(action="error", category=DeprecationWarning):  # aliases are silent
-        cached = data_samples.CachedSamples(encode_clips(config), config.seed)
-        source = open_source(config, config.train_dataset)
-        extractor = FeatureExtractor(required_features(config))
+        cached = data_samples.CachedSamples(cache_clip_features(config), config.seed)
+        source = open_clip_source(config, config.train_dataset)
+        extractor = FeatureExtractor(list_required_features(config))
         computed = data_samples.ComputedSamples(source, extractor, config.seed, 0)
         order = data_samples.EpochOrder(config.seed, CLIPS)
     assert_same(epoch(cached, 1), expected)
@@ -218,7 +218,11 @@ def batches(task: Any, config: Any, step: int = 0) -> list[Any]:
     """Return all micro-batches of a run from `step` on."""
     engine = make_engine(task, config)
     with Prefetcher(engine, step, step * config.batch_size) as batches:
-        return [batch for _ in range(step, config.num_steps) for batch, _last in batches.step()]
+        return [
+            batch
+            for _ in range(step, config.num_steps)
+            for batch, _last in batches.iter_step_batches()
+        ]
 
 
 def test_interrupted_run_with_workers_matches_a_run_without(tmp_path: Path) -> None:
@@ -358,7 +362,7 @@ def test_encode_in_step_uses_float32_in_a_bf16_run(stages: Path) -> None:
 
 def test_encode_in_step_cannot_be_combined_with_a_cache(stages: Path) -> None:
     config = load(stages, DENOISER, "both", "encode_in_step=true")
-    for use in (prepared_task, encode_clips):
+    for use in (prepared_task, cache_clip_features):
         with pytest.raises(
             ConfigError, match=r"^`encode_in_step` cannot be combined with `latents`"
         ):

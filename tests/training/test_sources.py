@@ -18,8 +18,8 @@ from demo_t2v.config import ConfigError
 from demo_t2v.data.clips import CaptionedClip, ClipError, VideoClips
 from demo_t2v.data.clips.shards import ShardedClips, write_shards
 from demo_t2v.training.data.chunks import compute_cache_keys, open_chunks
-from demo_t2v.training.data.feature_cache import encode_clips
-from demo_t2v.training.data.sources import open_source
+from demo_t2v.training.data.feature_cache import cache_clip_features
+from demo_t2v.training.data.sources import open_clip_source
 from helpers import program
 from helpers.datasets import LATENTS, configure
 from helpers.numbered_videos import damage, numbers, write_numbered
@@ -42,7 +42,7 @@ def test_dataset_without_usable_videos_fails_with_one_line(world: Path, tmp_path
     with pytest.raises(
         ClipError, match=r"^.*Tried 1 video, but none .*has 3 frames, but a clip needs 4\.?\Z"
     ):
-        encode_clips(config)
+        cache_clip_features(config)
 
 
 @pytest.mark.parametrize("kind", ["webvid", "shards"])
@@ -50,9 +50,9 @@ def test_repeat_frames_stretches_short_videos(world: Path, tmp_path: Path, kind:
     """The fixture's videos have 30 frames."""
     config = configure(world, tmp_path, kind, "num_frames=40", *LATENTS)
     with pytest.raises(ClipError, match=r"has 30 frames|no usable clips"):
-        encode_clips(config)
+        cache_clip_features(config)
     asked = configure(world, tmp_path, kind, "num_frames=40", "train_dataset.repeat_frames=true")
-    frames = next(open_chunks(asked).clips(0)).frames
+    frames = next(open_chunks(asked).iter_clips(0)).frames
     assert len(frames) == 40
     assert sum(np.array_equal(one, other) for one, other in pairwise(frames)) == 10
 
@@ -66,7 +66,7 @@ def importable(world: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
 
 def test_custom_dataset_receives_repeat_frames(importable: Path, tmp_path: Path) -> None:
     config = configure(importable, tmp_path, "custom", "train_dataset.repeat_frames=true")
-    source: Any = open_source(config, config.train_dataset)
+    source: Any = open_clip_source(config, config.train_dataset)
     assert source.source.sampling.repeat_frames is True
 
 
@@ -111,7 +111,9 @@ def test_invalid_datasets_are_rejected(
     importable: Path, tmp_path: Path, kind: Any, override: str, message: str
 ) -> None:
     with pytest.raises((ConfigError, ClipError), match=message):
-        encode_clips(configure(importable, tmp_path, kind, f"train_dataset.{override}", *LATENTS))
+        cache_clip_features(
+            configure(importable, tmp_path, kind, f"train_dataset.{override}", *LATENTS)
+        )
 
 
 SMALL = {"frames": 4, "fps": 10.0, "resolution": 32}
@@ -248,7 +250,7 @@ def test_unusable_samples_are_skipped_and_reported(tmp_path: Path) -> None:
         add(tar, "last.mp4", good)
     stream = ShardedClips(tmp_path, **SMALL)
     assert [c.caption for c in stream] == ["c", "c"]
-    assert (stream.bad.tried, stream.bad.failed) == (6, 4)
+    assert (stream.bad.tried, stream.bad.num_failed) == (6, 4)
     assert set(stream.bad.reasons) == {"damaged", "empty", "mute", "lonely"}
     assert stream.bad.reasons["mute"] == "The sample has no `caption` in its JSON."
     assert stream.bad.reasons["lonely"] == "The sample has no .mp4 file."

@@ -22,7 +22,7 @@ from demo_t2v.synthetic.sprites.sampling import sample_sprite_clip
 from demo_t2v.synthetic.toys import renderer as toys
 from demo_t2v.synthetic.toys import sampling as drawing
 from demo_t2v.training.config import AnyTrainConfig
-from demo_t2v.training.data.feature_cache import encode_clips
+from demo_t2v.training.data.feature_cache import cache_clip_features
 from demo_t2v.training.distributed.model_weights import to_device
 from demo_t2v.training.optimizers import compute_lr_multiplier
 from demo_t2v.training.tasks.pretrained import get_sampling_defaults, make_noise_scheduler
@@ -58,7 +58,7 @@ def test_every_stage_writes_its_outputs(stages: Path) -> None:
 def test_vae_scales_latents_to_unit_variance(stages: Path) -> None:
     vae = AutoencoderKL.from_pretrained(stages / "autoencoder/final/vae")
     assert vae.config.sample_size == 32
-    clips = encode_clips(load(stages, DENOISER, "base"))
+    clips = cache_clip_features(load(stages, DENOISER, "base"))
     latents = torch.stack([clips[index][1]["latents"] for index in range(len(clips))])
     assert 0.5 < latents.float().std() < 2
 

@@ -8,7 +8,7 @@ import pytest
 from PIL import Image
 
 from demo_t2v.config import InferenceConfig
-from demo_t2v.data.clips.whole_clips import evenly_spaced_indices
+from demo_t2v.data.clips.whole_clips import get_evenly_spaced_indices
 from demo_t2v.data.video import write_video
 from demo_t2v.inference.jobs import Job
 from demo_t2v.inference.runner import Runner
@@ -38,7 +38,7 @@ def test_frames_match_generate(runner):
     found = explain_prompt(runner, JOB, "a pear grows")
     assert found.other_frames is not None
     for frames, motion in ((found.frames, None), (found.other_frames, "a pear grows")):
-        (video,) = runner.videos([Job("1", JOB.prompt, 0, JOB.seed, motion)])
+        (video,) = runner.generate_videos([Job("1", JOB.prompt, 0, JOB.seed, motion)])
         assert np.abs(frames.astype(int) - video.frames).max() <= 1
     assert found.attention.shape[0] == len(found.frames)
     assert 0 <= found.attention.min() <= found.attention.max() <= 1
@@ -161,6 +161,6 @@ def test_high_attention_is_bright() -> None:
 
 
 def test_frame_indices_are_evenly_spaced() -> None:
-    assert evenly_spaced_indices(2, 2) == [0, 1]
-    assert evenly_spaced_indices(16, 6) == [0, 3, 6, 9, 12, 15]
-    assert evenly_spaced_indices(4, 6) == [0, 1, 1, 2, 2, 3]
+    assert get_evenly_spaced_indices(2, 2) == [0, 1]
+    assert get_evenly_spaced_indices(16, 6) == [0, 3, 6, 9, 12, 15]
+    assert get_evenly_spaced_indices(4, 6) == [0, 1, 1, 2, 2, 3]

@@ -34,7 +34,7 @@ def page(session):
 
 def route(session, prompt, motion="", selection=AUTO, tab="decompose", **settings):
     limits = session.get_model(selection).limits
-    request = limits.read_form(tab, prompt, motion, *limits.values(**settings))
+    request = limits.read_form(tab, prompt, motion, *limits.get_initial_values(**settings))
     return session.route(request, selection)
 
 

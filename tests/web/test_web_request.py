@@ -9,10 +9,10 @@ import pytest
 from demo_t2v.conditioning.speed import SpeedAdverbs, SpeedCalibration
 from demo_t2v.conditioning.vocabulary import Vocabulary
 from demo_t2v.config import InferenceConfig
-from demo_t2v.config.inference import PRESETS, inference_options
+from demo_t2v.config.inference import PRESETS, get_inference_options
 from demo_t2v.core.errors import UserError
 from demo_t2v.core.messages import escape_control_characters
-from demo_t2v.inference.grid import Grid
+from demo_t2v.inference.grid import PromptGrid
 from demo_t2v.inference.jobs import make_jobs
 from demo_t2v.inference.workload import Workload
 from demo_t2v.model_zoo.resolve import resolve
@@ -47,7 +47,9 @@ def test_limits_follow_from_the_model(limits):
 
 
 def test_a_form_becomes_a_request(limits):
-    form = limits.values(seed=7.0, repeat_times=2, motion_strength=0.5, motion_crossfade=0)
+    form = limits.get_initial_values(
+        seed=7.0, repeat_times=2, motion_strength=0.5, motion_crossfade=0
+    )
     request = limits.read_form("decompose", "  a car <3\nfalls > 2 ", "spins", *form)
     assert (request.prompt, request.motion_prompt) == ("a car <3 falls > 2", "spins")
     assert request.changed_motion_controls == {
@@ -68,30 +70,34 @@ def test_a_form_becomes_a_request(limits):
 
 def test_empty_seed_is_randomized_per_request(limits, tiny_pipeline):
     for empty in ({}, {"seed": None}, {"seed": -1}):  # -1 is a common convention
-        values = limits.values(**empty)
+        values = limits.get_initial_values(**empty)
         seeds = {limits.read_form("generate", "a car", "", *values).seed for _ in range(3)}
         assert len(seeds) == 3
         assert all(0 <= seed < 2**32 for seed in seeds)
     given = FormSpec.from_pipeline(tiny_pipeline, InferenceConfig(seed=0))
-    assert given.read_form("generate", "a car", "", *given.values()).seed == 0
+    assert given.read_form("generate", "a car", "", *given.get_initial_values()).seed == 0
 
 
 def test_unchanged_motion_controls_keep_the_config_defaults(limits):
-    assert set(limits.motion_control_names) <= set(inference_options())
+    assert set(limits.motion_control_names) <= set(get_inference_options())
     base = InferenceConfig()
-    untouched = limits.read_form("decompose", "a car", "", *limits.values(guidance_scale=5.0))
-    config = untouched.config(base, 1.0)
+    untouched = limits.read_form(
+        "decompose", "a car", "", *limits.get_initial_values(guidance_scale=5.0)
+    )
+    config = untouched.to_config(base, 1.0)
     assert {name: getattr(config, name) for name in limits.motion_control_names} == {
         name: getattr(base, name) for name in limits.motion_control_names
     }
-    moved = limits.read_form("decompose", "a car", "", *limits.values(content_guidance_scale=0.5))
-    assert moved.config(base, 1.0).content_guidance_scale == 0.5
+    moved = limits.read_form(
+        "decompose", "a car", "", *limits.get_initial_values(content_guidance_scale=0.5)
+    )
+    assert moved.to_config(base, 1.0).content_guidance_scale == 0.5
     assert "--content-guidance 0.5" in moved.format_command(base)
     # A control at its initial value still applies if it differs from the guidance scale.
     start = limits.fields["content_guidance_scale"].start
-    values = limits.values(guidance_scale=5.0, content_guidance_scale=start)
+    values = limits.get_initial_values(guidance_scale=5.0, content_guidance_scale=start)
     kept = limits.read_form("decompose", "a car", "", *values)
-    assert kept.config(base, 1.0).guidance["content_guidance_scale"] == start
+    assert kept.to_config(base, 1.0).guidance_kwargs["content_guidance_scale"] == start
     assert limits.read_form("decompose", *limits.to_form_values(kept)) == kept
 
 
@@ -106,8 +112,8 @@ def test_speed_range_matches_the_calibration(tiny_pipeline, monkeypatch):
     limits = FormSpec.from_pipeline(tiny_pipeline, InferenceConfig())
     bound = limits.fields["speed"]
     assert (bound.low, bound.start, bound.high) == pytest.approx((0.7, 1.0, 1.4))
-    request = limits.read_form("decompose", "a car", "", *limits.values(speed=1.2))
-    assert request.config(InferenceConfig(), 1.0).speed == "1.2x"
+    request = limits.read_form("decompose", "a car", "", *limits.get_initial_values(speed=1.2))
+    assert request.to_config(InferenceConfig(), 1.0).speed == "1.2x"
     assert shlex.split(request.format_command(InferenceConfig()))[-1] == "--speed=1.2x"
 
 
@@ -172,7 +178,7 @@ def test_invalid_forms_are_rejected(limits, form, message):
     """`motion` is the motion prompt of the Motion control tab. `motions` is for the Grid tab."""
     tab = "grid" if "motions" in form else "decompose" if "motion" in form else "generate"
     texts = form.get("prompt", "a car"), form.get("motion", form.get("motions", ""))
-    values = dict(zip(limits.fields, limits.values(), strict=True))
+    values = dict(zip(limits.fields, limits.get_initial_values(), strict=True))
     values |= {name: value for name, value in form.items() if name in values}
     with pytest.raises(RequestError) as error:
         limits.read_form(tab, *texts, *values.values(), motion_words=("hop",))
@@ -187,12 +193,12 @@ def test_advanced_settings_apply_to_all_tabs(limits):
         "cache": "deep",
         "cache_interval": 3,
     }
-    values = limits.values(**settings)
+    values = limits.get_initial_values(**settings)
     base = InferenceConfig(scheduler="heun", cache="forecast")
     for tab in ("generate", "compare", "decompose", "grid"):
         request = limits.read_form(tab, "a car", "it falls" if tab == "grid" else "", *values)
         assert request.options.items() >= settings.items()
-        config = request.config(base, 1.0)
+        config = request.to_config(base, 1.0)
         assert {key: getattr(config, key) for key in settings} == settings
         assert limits.read_form(tab, *limits.to_form_values(request)) == request
         for line in request.format_command(base).splitlines():
@@ -203,34 +209,34 @@ def test_advanced_settings_apply_to_all_tabs(limits):
 def test_server_options_set_the_initial_values(tiny_pipeline):
     base = InferenceConfig(scheduler="ddim", cache="deep", cache_interval=12)
     limits = FormSpec.from_pipeline(tiny_pipeline, base)
-    shown = dict(zip(limits.fields, limits.values(), strict=True))
+    shown = dict(zip(limits.fields, limits.get_initial_values(), strict=True))
     assert (shown["scheduler"], shown["cache"], shown["cache_interval"]) == ("ddim", "deep", 12)
-    unchanged = limits.read_form("generate", "a car", "", *limits.values())
+    unchanged = limits.read_form("generate", "a car", "", *limits.get_initial_values())
     assert set(unchanged.options) == set(SETTINGS)
     assert "--scheduler=ddim --cache=deep --cache-interval 12" in unchanged.format_command(base)
-    values = limits.values(scheduler=None, cache=None)
+    values = limits.get_initial_values(scheduler=None, cache=None)
     without = limits.read_form("generate", "a car", "", *values)
-    assert without.config(base, 1.0).scheduler is None
-    assert without.config(base, 1.0).cache is None
+    assert without.to_config(base, 1.0).scheduler is None
+    assert without.to_config(base, 1.0).cache is None
     assert "--scheduler" not in without.format_command(base)
     assert "--cache=" not in without.format_command(base)
 
 
 @pytest.mark.parametrize("preset", PRESETS)
 def test_presets_match_the_cli(limits, tiny_folder, preset):
-    values = dict(zip(limits.fields, limits.values(), strict=True))
-    values |= zip(SAMPLING, limits.preset_values(preset), strict=True)
+    values = dict(zip(limits.fields, limits.get_initial_values(), strict=True))
+    values |= zip(SAMPLING, limits.get_preset_values(preset), strict=True)
     request = limits.read_form("generate", "a car", "", *values.values())
     model = resolve(str(tiny_folder))
     expected = model.resolve_config(InferenceConfig(preset=preset))
-    assert model.resolve_config(request.config(InferenceConfig(), 1.0)) == expected.model_copy(
+    assert model.resolve_config(request.to_config(InferenceConfig(), 1.0)) == expected.model_copy(
         update={"seed": request.seed}
     )
-    assert limits.find_preset(*limits.preset_values(preset)) == preset
+    assert limits.find_preset(*limits.get_preset_values(preset)) == preset
 
 
 def test_custom_settings_match_no_preset(limits):
-    steps, *others = limits.preset_values("fast")
+    steps, *others = limits.get_preset_values("fast")
     assert limits.find_preset(steps + 1, *others) is None
     assert limits.find_preset(steps, "ddim", "0.") is None
 
@@ -244,7 +250,9 @@ def test_a_model_without_guidance_has_no_presets(tiny_pipeline, monkeypatch):
 
 def test_loaded_motion_tokens_are_not_rejected_as_tags(limits):
     words = {"motion_words": ("hop", "b")}
-    request = limits.read_form("decompose", "a car", "it <hop>", *limits.values(), **words)
+    request = limits.read_form(
+        "decompose", "a car", "it <hop>", *limits.get_initial_values(), **words
+    )
     assert request.motion_prompt == "it <hop>"
     base = InferenceConfig(motion_word=("hop.safetensors",))
     assert "'--motion-prompt=it <hop>'" in request.format_command(base)
@@ -253,15 +261,17 @@ def test_loaded_motion_tokens_are_not_rejected_as_tags(limits):
 
 def test_ignored_start_frame_triggers_a_warning(limits):
     lines = []
-    limits.read_form("decompose", "a car", "[1: falls]", *limits.values(), notify=lines.append)
+    limits.read_form(
+        "decompose", "a car", "[1: falls]", *limits.get_initial_values(), notify=lines.append
+    )
     assert lines == ["The timeline has no motion before frame 1, so 'falls' starts at frame 0."]
 
 
 def test_grid_reads_one_prompt_per_line(limits):
     texts = (" a frog\n\n-a = b  car \n", "0: rises; 0.25s: falls\r\nrises:0.5 + falls:0.5")
-    form = limits.values(seed=7, repeat_times=2, motion_strength=0.5)
+    form = limits.get_initial_values(seed=7, repeat_times=2, motion_strength=0.5)
     request = limits.read_form("grid", *texts, *form)
-    assert request.grid == Grid(
+    assert request.grid == PromptGrid(
         [("1", "a frog"), ("2", "-a = b car")],
         [("1", "0: rises; 0.25s: falls"), ("2", "rises:0.5 + falls:0.5")],
     )
@@ -327,7 +337,8 @@ def test_prompts_survive_shell_and_cli_parsing(limits, tmp_path, monkeypatch):
     forms = [form for text in TEXTS for form in (("decompose", text, text), ("grid", text, text))]
     few = {"seed": 7, "repeat_times": 1}  # fewer options make the CLI parse faster
     requests = [
-        replace(limits.read_form(*form, *limits.values(seed=7)), options=few) for form in forms
+        replace(limits.read_form(*form, *limits.get_initial_values(seed=7)), options=few)
+        for form in forms
     ]
     commands = [request.format_command(InferenceConfig()) for request in requests]
     for request, command, words in zip(
@@ -337,7 +348,7 @@ def test_prompts_survive_shell_and_cli_parsing(limits, tmp_path, monkeypatch):
         done = in_process.run(tmp_path, *words)
         assert done.stderr == "demo-t2v: enough\n", command
         jobs = (
-            request.grid.jobs(7)
+            request.grid.make_jobs(7)
             if request.grid
             else make_jobs([("1", *request.prompt_texts)], 1, 7)
         )

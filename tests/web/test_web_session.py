@@ -302,7 +302,7 @@ def test_a_closed_session_ends_quietly(session, tmp_path):
 
 def final_status(page):
     """Submit a request and return the final status HTML."""
-    values = page.session.limits.values(num_inference_steps=1)
+    values = page.session.limits.get_initial_values(num_inference_steps=1)
     *_, last = page.run("generate", "visitor", "a car falls", "", *values)
     assert not last[1].visible  # the Stop button
     return str(last[0])

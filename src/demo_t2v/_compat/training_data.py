@@ -24,7 +24,7 @@ def describe_clips(config: DenoiserTrainConfig, chunks: Chunks) -> str:
 def clip_shapes(config: DenoiserTrainConfig, source: ClipSource) -> Sequence[ClipShape | None]:
     """Return the clip shape of each video, or None for a missing or corrupt video."""
     if isinstance(source, VideoClips | SegmentedClips):
-        return source.shapes()
+        return source.get_clip_shapes()
     return [ClipShape(config.num_frames, config.resolution, config.resolution)] * len(source)
 
 

@@ -67,7 +67,7 @@ class BatchSpec:
     vae_tiling: bool = False
 
     @property
-    def rows(self) -> int:
+    def effective_batch_size(self) -> int:
         """The effective batch size of a forward pass."""
         return self.batch * self.predictions
 
@@ -88,12 +88,14 @@ def estimate_demo_activations(
             config = networks[name].config
             width, layers = config["hidden_size"], config["num_hidden_layers"]
             per_token = (layers + 6) * width + 3 * config["intermediate_size"]
-            active[name] = request.rows * config["max_position_embeddings"] * per_token
+            active[name] = (
+                request.effective_batch_size * config["max_position_embeddings"] * per_token
+            )
     unet, vae = (networks[name].config for name in DENOISING_COMPONENTS)
     positions = pixels // 4 ** (len(vae["block_out_channels"]) - 1)
-    working = request.frames_per_pass * _count_peak_unet_values(unet)
+    working = request.frames_per_pass * _count_peak_unet_activations(unet)
     cached = request.cached * _get_first_two_widths(unet)[0]
-    active["unet"] = request.rows * positions * (working + cached)
+    active["unet"] = request.effective_batch_size * positions * (working + cached)
     first, second = _get_first_two_widths(vae)
     chunk = min(decode_chunk_size, request.batch * request.frames)
     active["vae"] = chunk * pixels * (4 * first + second + 1)
@@ -115,7 +117,7 @@ def estimate_wan_activations(
     channels = (vae.get("decoder_base_dim") or vae["base_dim"]) / (vae.get("patch_size") or 1) ** 2
     # The VAE decodes one latent frame at a time.
     per_pixel = (84 if vae.get("is_residual") else 51) * channels + 4 * request.frames
-    vae_values = _count_vae_values(request, per_pixel, _WAN_TILES)
+    vae_values = _count_peak_vae_activations(request, per_pixel, _WAN_TILES)
     is_5b = bool(vae.get("is_residual"))
     return _estimate_dit_activations(networks, request, stride, 4, vae_values, is_5b)
 
@@ -124,7 +126,7 @@ def estimate_ltx_activations(
     networks: ComponentInfos, request: BatchSpec, _decode_chunk_size: int
 ) -> dict[str, int]:
     """Estimate the activation memory of each LTX-Video component, in bytes."""
-    vae_values = _count_vae_values(request, 35 * request.frames, _LTX_TILES)
+    vae_values = _count_peak_vae_activations(request, 35 * request.frames, _LTX_TILES)
     return _estimate_dit_activations(networks, request, 32, 8, vae_values)
 
 
@@ -137,17 +139,24 @@ def estimate_ltx2_activations(
     tokens = request.predictions * ((request.frames - 1) // 8 + 1) * (pixels // 32**2)
     width = config["num_attention_heads"] * config["attention_head_dim"]
     # The pipeline keeps the hidden states of all text encoder layers, for 1,024 tokens per prompt.
-    texts = request.rows * 1024 * connectors["caption_channels"] * connectors["text_proj_in_factor"]
+    texts = (
+        request.effective_batch_size
+        * 1024
+        * connectors["caption_channels"]
+        * connectors["text_proj_in_factor"]
+    )
     values = dict.fromkeys(networks, 2 * texts) | {
         "text_encoder": 3 * texts,
         "connectors": 7 * texts,
         "transformer": 2 * texts + tokens * 24 * width,
-        "vae": 2 * texts + _count_vae_values(request, 40 * request.frames, _LTX_TILES),
+        "vae": 2 * texts + _count_peak_vae_activations(request, 40 * request.frames, _LTX_TILES),
     }
     return {name: count * request.item for name, count in values.items()}
 
 
-def _count_vae_values(request: BatchSpec, per_pixel: float, tiles: tuple[int, int]) -> int:
+def _count_peak_vae_activations(
+    request: BatchSpec, per_pixel: float, tiles: tuple[int, int]
+) -> int:
     """Return the peak number of activation values in the VAE decoder.
 
     `per_pixel` is the number of values per pixel when tiling is disabled.
@@ -185,11 +194,11 @@ def _estimate_dit_activations(
     sizes = dict.fromkeys(networks, tokens * token_bytes)
     if "text_encoder" in networks:  # T5 materializes its attention scores for 512 tokens
         heads = networks["text_encoder"].config["num_heads"]
-        sizes["text_encoder"] = request.rows * heads * 512**2 * 8
+        sizes["text_encoder"] = request.effective_batch_size * heads * 512**2 * 8
     return sizes | {"vae": vae_values * ITEM_BYTES["float32"]}
 
 
-def _count_peak_unet_values(config: Mapping[str, Any]) -> int:
+def _count_peak_unet_activations(config: Mapping[str, Any]) -> int:
     """Return the peak number of activation values per latent position in a UNet forward pass.
 
     The peak occurs at full resolution, either in the feed-forward layer of the first transformer or

@@ -373,7 +373,7 @@ def _add_timeline_support(call: Callable[..., Any]) -> Callable[..., Any]:
                         "LTX-2 does not support context parallelism with motion timelines or "
                         "blends. Use a single motion prompt, or run on a single device."
                     )
-                videos = _repeat(videos, kwargs["num_videos_per_prompt"])
+                videos = _repeat_each(videos, kwargs["num_videos_per_prompt"])
                 _expand_batch(kwargs)
                 length = kwargs["max_sequence_length"]
                 if cache_text_projections is None:
@@ -416,7 +416,7 @@ def _select_nonzero(weights: Tensor, device: torch.device) -> tuple[Tensor, Tens
     return indices.to(device), weights[indices, None].to(device)
 
 
-def _repeat(items: Sequence[Any], copies: int) -> list[Any]:
+def _repeat_each(items: Sequence[Any], copies: int) -> list[Any]:
     return [item for item in items for _ in range(copies)]
 
 
@@ -429,7 +429,7 @@ def _expand_batch(kwargs: dict[str, Any]) -> None:
     copies, kwargs["num_videos_per_prompt"] = kwargs["num_videos_per_prompt"], 1
     for name in ("prompt", "negative_prompt", "image"):
         if isinstance(kwargs.get(name), list | tuple):
-            kwargs[name] = _repeat(kwargs[name], copies)
+            kwargs[name] = _repeat_each(kwargs[name], copies)
     for name in ("negative_prompt_embeds", "negative_prompt_attention_mask"):
         if kwargs[name] is not None and len(kwargs[name]) < len(kwargs["prompt"]):
             kwargs[name] = kwargs[name].repeat_interleave(copies, 0)
@@ -445,7 +445,7 @@ def _call_image_to_video(self: LTX2ImageToVideoMotionPipeline, **kwargs: Any) ->
         if crf := resolve_default_image_crf(self.text_encoder) if crf is None else crf:
             arrays = (np.array(image.convert("RGB")) for image in images)
             images = [Image.fromarray(apply_image_conditioning_crf(a, crf)) for a in arrays]
-        kwargs |= {"image": _repeat(images, kwargs["num_videos_per_prompt"]), "image_crf": 0}
+        kwargs |= {"image": _repeat_each(images, kwargs["num_videos_per_prompt"]), "image_crf": 0}
     return LTX2ImageToVideoPipeline.__call__(self, **kwargs)
 
 

@@ -90,7 +90,7 @@ class MotionPromptMixin(DownloadMixin):
         return text
 
     @property
-    def index(self) -> dict[str, Any]:
+    def model_index(self) -> dict[str, Any]:
         """The pipeline config in the format of `model_index.json`."""
         return {**self.config, "_class_name": self.diffusers_class}
 
@@ -280,7 +280,7 @@ class MotionPromptMixin(DownloadMixin):
             return _to_weighted_texts(motion)
         timeline = motion if isinstance(motion, Timeline) else Timeline((0,), (motion,))
         latents = self.count_latent_frames(num_frames)
-        return timeline.latent_weights(latents, self.frames_per_latent, crossfade)
+        return timeline.compute_latent_weights(latents, self.frames_per_latent, crossfade)
 
     def encode_weighted_texts(
         self, videos: Sequence[WeightedTexts], length: int, copies: int
@@ -339,7 +339,7 @@ def add_motion_prompt_support(call: Callable[..., Any]) -> Callable[..., Any]:
         check_arguments(options, full_signature)
         bound = signature.bind(self, *args, **options)
         kwargs = bound.arguments
-        fps = fps or kwargs.get("frame_rate") or get_frame_rate(self.index)
+        fps = fps or kwargs.get("frame_rate") or get_frame_rate(self.model_index)
         if "frame_rate" in signature.parameters:  # LTX-Video
             kwargs["frame_rate"] = fps
         if motion_prompt is None:

@@ -93,7 +93,7 @@ class ModelDefaults:
     flow_shift_480p: float | None = None
     """Flow shift at 480p, if it differs from `flow_shift`."""
 
-    def flow_shift_at(self, height: int, width: int) -> float | None:
+    def get_flow_shift(self, height: int, width: int) -> float | None:
         """Return the flow shift of the closer resolution by pixel count, 480x832 or 720x1280."""
         is_small = height * width < (480 * 832 + 720 * 1280) / 2
         return self.flow_shift_480p if is_small and self.flow_shift_480p else self.flow_shift
@@ -179,7 +179,9 @@ class BackboneSpec:
     """Estimates each component's activation memory in bytes, given the decode chunk size."""
 
 
-def _demo_defaults(index: Config, unet: Config, vae: Config, _scheduler: Config) -> ModelDefaults:
+def _get_demo_defaults(
+    index: Config, unet: Config, vae: Config, _scheduler: Config
+) -> ModelDefaults:
     negative_prompt = index.get("negative_prompt", "")
     if not isinstance(negative_prompt, str):
         raise TypeError(f"`negative_prompt` must be a string, but got {negative_prompt!r}.")
@@ -194,7 +196,7 @@ def _demo_defaults(index: Config, unet: Config, vae: Config, _scheduler: Config)
     )
 
 
-def _demo_size_multiple(unet: Config, vae: Config) -> int:
+def _get_demo_size_multiple(unet: Config, vae: Config) -> int:
     levels = len(unet["block_out_channels"]) + len(vae["block_out_channels"])
     return int(unet.get("patch_size", 1) * 2 ** (levels - 2))
 
@@ -218,13 +220,13 @@ def _is_wan_ti2v(index: Config) -> bool:
     return bool(index.get("expand_timesteps"))
 
 
-def _wan_fps(index: Config) -> int:
+def _get_wan_fps(index: Config) -> int:
     return 24 if _is_wan_ti2v(index) else 16
 
 
-def _wan_defaults(index: Config, transformer: Config, *_configs: Config) -> ModelDefaults:
+def _get_wan_defaults(index: Config, transformer: Config, *_configs: Config) -> ModelDefaults:
     defaults = replace(
-        _WAN_CALL_DEFAULTS, negative_prompt=_WAN_NEGATIVE_PROMPT, fps=_wan_fps(index)
+        _WAN_CALL_DEFAULTS, negative_prompt=_WAN_NEGATIVE_PROMPT, fps=_get_wan_fps(index)
     )
     from_image = get_spec(index).requires_image
     if _is_wan_ti2v(index):
@@ -236,16 +238,16 @@ def _wan_defaults(index: Config, transformer: Config, *_configs: Config) -> Mode
         return replace(defaults, guidance=4.0, guidance_2=3.0, flow_shift=12.0)
     if from_image:
         defaults = replace(defaults, steps=40, negative_prompt=_CAMERA_SHAKE + _WAN_NEGATIVE_PROMPT)
-    elif transformer and _hidden_size(transformer) <= _WAN_1_3B_WIDTH:
+    elif transformer and _get_hidden_size(transformer) <= _WAN_1_3B_WIDTH:
         return replace(defaults, guidance=6.0, flow_shift=8.0)
     return replace(defaults, flow_shift=5.0, flow_shift_480p=3.0)
 
 
-def _hidden_size(transformer: Config) -> int:
+def _get_hidden_size(transformer: Config) -> int:
     return int(transformer["num_attention_heads"] * transformer["attention_head_dim"])
 
 
-def _wan_size_multiple(transformer: Config, vae: Config) -> int:
+def _get_wan_size_multiple(transformer: Config, vae: Config) -> int:
     factor = vae.get("scale_factor_spatial", 8)  # Wan 2.1 does not store it
     return max(16, int(factor * transformer["patch_size"][1]))
 
@@ -263,7 +265,7 @@ def is_ltx_2_0(transformer: Config) -> bool:
     return not transformer.get("cross_attn_mod")
 
 
-def _ltx2_defaults(
+def _get_ltx2_defaults(
     _index: Config, transformer: Config, _vae: Config, scheduler: Config
 ) -> ModelDefaults:
     # For distilled checkpoints, the diffusers conversion script turns LTX-2's dynamic shift off.
@@ -289,9 +291,9 @@ DEMO: Final = BackboneSpec(
     networks=(*activations.TEXT_COMPONENTS, *activations.DENOISING_COMPONENTS),
     has_motion_encoder=True,
     half_dtype="float16",
-    defaults=_demo_defaults,
+    defaults=_get_demo_defaults,
     fps=lambda _index: 8,
-    size_multiple=_demo_size_multiple,
+    size_multiple=_get_demo_size_multiple,
     temporal_ratio=1,
     supports_image=lambda _index: False,
     unsupported_options=(*_SCHEDULE_OPTIONS, *TRANSFORMERS, "lora_expert", "vae_tiling", "fp8"),
@@ -308,10 +310,10 @@ WAN: Final = BackboneSpec(
     denoiser_class="WanTransformer3DModel",
     networks=("text_encoder", "transformer", "transformer_2", "vae"),
     float32_components=("vae",),  # as in the official code; half precision loses detail
-    defaults=_wan_defaults,
+    defaults=_get_wan_defaults,
     call_defaults=_WAN_CALL_DEFAULTS,
-    fps=_wan_fps,
-    size_multiple=_wan_size_multiple,
+    fps=_get_wan_fps,
+    size_multiple=_get_wan_size_multiple,
     temporal_ratio=4,
     supports_image=_is_wan_ti2v,
     unsupported_options=_DEMO_OPTIONS,
@@ -359,7 +361,7 @@ LTX2: Final = BackboneSpec(
     networks=("text_encoder", "connectors", "transformer", "vae", "audio_vae", "vocoder"),
     unused_components=("prompt_enhancer", "processor", "duration_head"),
     has_audio=True,
-    defaults=_ltx2_defaults,
+    defaults=_get_ltx2_defaults,
     fps=lambda _index: 24,
     size_multiple=lambda _transformer, _vae: 32,
     min_size=64,  # the VAE's reflection padding needs at least 2x2 latents

@@ -22,11 +22,11 @@ from typing import Annotated, Any, Final, NoReturn
 import typer
 from typer.core import TyperGroup
 
-from demo_t2v.cli.events import events_on_stderr
+from demo_t2v.cli.events import convert_stderr_to_json
 from demo_t2v.cli.flag_names import normalize_flag
 from demo_t2v.cli.help import format_help
 from demo_t2v.cli.terminal import limit_repeated_warnings, one_line_errors, protect_standard_streams
-from demo_t2v.config.inference import get_flag, inference_options
+from demo_t2v.config.inference import get_flag, get_inference_options
 from demo_t2v.core.errors import UserError
 from demo_t2v.core.launch import exit_process
 from demo_t2v.core.messages import quote_value
@@ -77,7 +77,7 @@ def __getattr__(name: str) -> Any:
     return globals()[name]
 
 
-class _Package(ModuleType):
+class _CommandPackage(ModuleType):
     """A module type that keeps submodules from shadowing the command functions of the same name."""
 
     def __setattr__(self, name: str, value: Any) -> None:
@@ -85,7 +85,7 @@ class _Package(ModuleType):
         super().__setattr__(name, getattr(value, name) if is_command else value)
 
 
-sys.modules[__name__].__class__ = _Package
+sys.modules[__name__].__class__ = _CommandPackage
 
 
 class RootCommandGroup(TyperGroup):
@@ -162,7 +162,7 @@ def _expand_home(arg: str) -> str:
     if not (name.startswith("--") and (value == "~" or value.startswith("~/"))):
         return arg
     # The config expands its own path options, and prompts must stay as typed.
-    if name in ("--prompt", *map(get_flag, inference_options())):
+    if name in ("--prompt", *map(get_flag, get_inference_options())):
         return arg
     return f"{name}{equals}{Path(value).expanduser()}"
 
@@ -194,7 +194,7 @@ def main() -> None:
     events = sys.argv[1:2] in (["generate"], ["grid"]) and "--json" in sys.argv
     context: AbstractContextManager[None] = nullcontext()
     if events:
-        context = events_on_stderr()
+        context = convert_stderr_to_json()
     try:
         with context:
             app(prog_name="demo-t2v")
@@ -227,7 +227,7 @@ def _print_version(requested: bool) -> None:
 
 
 @app.callback()
-def _options(
+def _define_global_options(
     _version: Annotated[
         bool,
         typer.Option(

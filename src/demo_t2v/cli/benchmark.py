@@ -11,7 +11,7 @@ from typer.core import TyperGroup
 from demo_t2v.cli.options import Overwrite, add_config_options, collect_explicit_options
 from demo_t2v.cli.reporting import run_workload
 from demo_t2v.cli.terminal import print_tables, progress_bar
-from demo_t2v.config.inference import inference_options, schema_options
+from demo_t2v.config.inference import get_inference_options, get_schema_options
 from demo_t2v.core.errors import CommandStopped
 from demo_t2v.evaluation.benchmark_config import (
     FIXED,
@@ -26,7 +26,7 @@ from demo_t2v.inference.default_model import FALLBACK_MODEL
 from demo_t2v.loaders.model_folder import DEFAULT_MODEL
 
 _COMMAND: Final = "protocol"
-_OPTIONS: Final = schema_options(BenchmarkConfig)
+_OPTIONS: Final = get_schema_options(BenchmarkConfig)
 
 
 class BenchmarkGroup(TyperGroup):
@@ -49,7 +49,7 @@ class BenchmarkGroup(TyperGroup):
 
 
 @add_config_options(
-    *(key for key in inference_options() if key.partition(".")[0] not in FIXED),
+    *(key for key in get_inference_options() if key.partition(".")[0] not in FIXED),
     more=_OPTIONS,
     default_model=f"{DEFAULT_MODEL}, or {FALLBACK_MODEL} if the benchmark uses the sprite score",
 )
@@ -105,7 +105,7 @@ def protocol(
     run_workload(run.work)
     if not is_main:
         return
-    if problem := run.work.summary().problem:
+    if problem := run.work.summarize().problem:
         raise CommandStopped(f"{problem.rstrip('.')}. No metrics were computed.")
     with progress_bar("videos", len(run.work.jobs) + len(run.real)) as bar:
         results = run.measure(bar.advance)

@@ -43,8 +43,8 @@ def card(
     The card is built from the model's files and the options below, and empty sections are omitted.
     Prints the paths of the written files.
     """
-    from demo_t2v.evaluation.model_card import CardInfo, write_card
+    from demo_t2v.evaluation.model_card import ModelCardInfo, write_model_card
 
-    info = CardInfo(repo, license, base_model, data, config, scores, samples)
-    for file in write_card(folder, info, overwrite):
+    info = ModelCardInfo(repo, license, base_model, data, config, scores, samples)
+    for file in write_model_card(folder, info, overwrite):
         typer.echo(file)

@@ -9,11 +9,16 @@ from typing import Annotated
 
 import typer
 
-from demo_t2v.core.atomic_io import check_new_folder
+from demo_t2v.core.atomic_io import check_path_unused
 from demo_t2v.core.errors import UserError
 from demo_t2v.loaders.model_folder import ModelError
 from demo_t2v.model_zoo.hub_download import download
-from demo_t2v.model_zoo.resolve import HUB_ID, is_official, resolve, resolve_training_output
+from demo_t2v.model_zoo.resolve import (
+    HUB_ID,
+    is_official_checkpoint,
+    resolve,
+    resolve_training_output,
+)
 from demo_t2v.model_zoo.training_runs import Checkpoint, find_latest_weights, is_training_output
 
 
@@ -79,7 +84,7 @@ def convert(
         if value:
             mode = "--for-servers" if for_servers else "--published"
             raise UserError(f"{option} cannot be combined with {mode}. Remove {option}.")
-    check_new_folder(out)  # before anything is downloaded or read
+    check_path_unused(out)  # before anything is downloaded or read
     if for_servers:
         model = resolve(str(source)).folder
         from demo_t2v.model_zoo.server_folder import write_server_folder
@@ -88,7 +93,7 @@ def convert(
     elif published:
         from demo_t2v.model_zoo.convert.exporter import export
 
-        export(_complete_checkpoint(source, base), out, clip, base)
+        export(_resolve_checkpoint(source, base), out, clip, base)
     elif is_lora(source):
         from demo_t2v.model_zoo.convert.lora_export import export_lora
 
@@ -102,28 +107,28 @@ def convert(
                 "Remove --start-motion."
             )
         folder = resolve_training_output(checkpoint.files[-1], base=base)
-        from demo_t2v.model_zoo.checkpoint_pipeline import save_copy
+        from demo_t2v.model_zoo.checkpoint_pipeline import save_model_copy
 
-        save_copy(folder, out, (dtype or Precision.float32).value)
+        save_model_copy(folder, out, (dtype or Precision.float32).value)
     else:
         from demo_t2v.model_zoo.convert.importer import check_convertible
         from demo_t2v.model_zoo.convert.importer import convert as convert_files
 
         name = str(source)
-        if HUB_ID.fullmatch(name) and not source.exists() and not is_official(name):
+        if HUB_ID.fullmatch(name) and not source.exists() and not is_official_checkpoint(name):
             check = partial(check_convertible, name)
             source = download(name, {"model_index.json": check})
         convert_files(source, out, dtype.value if dtype else None, start_motion)
     typer.echo(out)
 
 
-def _complete_checkpoint(source: Path, base: Path | None) -> Path:
+def _resolve_checkpoint(source: Path, base: Path | None) -> Path:
     """Resolve a training checkpoint to a complete model folder, or return `source` unchanged."""
     try:
         found = find_latest_weights(source)
     except ModelError:  # the exporter reports what is missing
         return source
-    if isinstance(found, Checkpoint) and found.is_model:
+    if isinstance(found, Checkpoint) and found.is_complete_model:
         return resolve_training_output(found.files[-1], base=base)
     return source
 

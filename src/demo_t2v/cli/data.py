@@ -103,7 +103,7 @@ def encode(
             f"`demo-t2v data encode` supports only denoiser training configs, but {config} "
             "configures a different task."
         )
-    from demo_t2v.training.data.feature_cache import encode_clips
+    from demo_t2v.training.data.feature_cache import cache_clip_features
 
     silence_library_logs()
     skipped: dict[str, None] = {}
@@ -116,7 +116,9 @@ def encode(
             skipped.update(dict.fromkeys(clip.skipped))
             bar.advance()
 
-        clips = sum(len(encode_clips(dataset, count)) for dataset in settings.for_each_dataset())
+        clips = sum(
+            len(cache_clip_features(dataset, count)) for dataset in settings.split_by_dataset()
+        )
     _print_skipped(list(skipped))
     typer.echo(f"{clips} clips cached ({encoded} newly encoded).", err=True)
     typer.echo(settings.latents)

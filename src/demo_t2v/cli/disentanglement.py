@@ -13,7 +13,7 @@ from rich.table import Table
 from demo_t2v.cli.options import add_config_options, check_png_path, collect_explicit_options
 from demo_t2v.cli.terminal import print_tables, progress_bar
 from demo_t2v.config import ConfigError, InferenceConfig, load
-from demo_t2v.config.inference import IMPLIED_SETTINGS, get_video_settings, inference_options
+from demo_t2v.config.inference import IMPLIED_SETTINGS, get_inference_options, get_video_settings
 from demo_t2v.core.atomic_io import atomic_write, check_writable
 from demo_t2v.evaluation.errors import prefix_errors
 from demo_t2v.inference.default_model import select_default_model
@@ -22,7 +22,7 @@ from demo_t2v.model_zoo.resolve import resolve
 from demo_t2v.synthetic import DEFAULT_DATASET
 
 if TYPE_CHECKING:
-    from demo_t2v.evaluation.synthetic.disentanglement import DistanceSummary, Variant
+    from demo_t2v.evaluation.synthetic.disentanglement import DistanceSummary, VariantResult
 
 _MOTION_KEYS: Final = ("motion", "motion_prompt")
 """Options that the evaluation sets itself for each video in the grid."""
@@ -34,7 +34,7 @@ _HIDDEN_KEYS: Final = {"height", "width", "format", *_MOTION_KEYS, *IMPLIED_SETT
     *("model", "lora_strength", "device", "seed"),
     *(
         key
-        for key, (_, option) in inference_options().items()
+        for key, (_, option) in get_inference_options().items()
         if option.shapes_video and key not in _HIDDEN_KEYS
     ),
     default_model=DEFAULT_MODEL,
@@ -83,7 +83,7 @@ def disentanglement(
 
     from demo_t2v.evaluation.synthetic.disentanglement import (
         PROMPT_MODES,
-        Variant,
+        VariantResult,
         draw_grids,
         measure_disentanglement,
         plot_accuracy,
@@ -112,7 +112,7 @@ def disentanglement(
                     dataset.name if dataset else DEFAULT_DATASET,
                 )
             settings = get_video_settings(runner.config) | {"seed": runner.config.seed}
-            variants.append(Variant(name, model.name, model.fingerprint, settings, grids))
+            variants.append(VariantResult(name, model.name, model.fingerprint, settings, grids))
             if out is not None:  # save now in case a later variant fails
                 save_variants(variants, out)
     for file, draw in ((grid, draw_grids), (plot, plot_accuracy)):
@@ -138,13 +138,13 @@ def _load_variant(variant: str, options: Mapping[str, Any]) -> InferenceConfig:
     return select_default_model(config)
 
 
-def _make_table(variant: Variant) -> Table:
+def _make_table(variant: VariantResult) -> Table:
     grids = variant.grids
     table = Table("", *(grid.handle for grid in grids), title=variant.name)
     for name in grids[0].accuracies:
         table.add_row(f"{name} correct", *(str(grid.accuracies[name]) for grid in grids))
     table.add_row(
-        "both / (content x motion)", *(_format_number(g.relative_to_product) for g in grids)
+        "both / (content x motion)", *(_format_number(g.joint_accuracy_ratio) for g in grids)
     )
     table.add_row(
         "color distance: same / other content",

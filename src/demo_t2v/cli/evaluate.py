@@ -17,20 +17,20 @@ from demo_t2v.cli.sensitivity import sensitivity
 from demo_t2v.cli.terminal import print_tables, progress_bar
 from demo_t2v.cli.vbench import vbench
 from demo_t2v.config import load
-from demo_t2v.config.inference import schema_options
+from demo_t2v.config.inference import get_schema_options
 from demo_t2v.core.atomic_io import check_writable
 from demo_t2v.evaluation.benchmark_config import FeatureExtractorConfig
 from demo_t2v.evaluation.errors import EvaluationError
-from demo_t2v.loaders.model_folder import DEFAULT_MODEL, built_in_folder
+from demo_t2v.loaders.model_folder import DEFAULT_MODEL, get_built_in_folder
 from demo_t2v.model_zoo.resolve import resolve
 from demo_t2v.model_zoo.training_runs import is_training_output
 from demo_t2v.synthetic import DatasetName
 
 if TYPE_CHECKING:
     from demo_t2v.evaluation.synthetic.prompts import SpritePrompt
-    from demo_t2v.evaluation.synthetic.score import Report
+    from demo_t2v.evaluation.synthetic.score import ScoreReport
 
-_NETWORKS: Final = schema_options(FeatureExtractorConfig)
+_NETWORKS: Final = get_schema_options(FeatureExtractorConfig)
 evaluate = typer.Typer(
     cls=BenchmarkGroup,
     no_args_is_help=True,
@@ -147,7 +147,7 @@ def _infer_dataset(model: str, fallback: DatasetName | None, needs_weights: bool
     """Infer the model's training dataset, downloading the model only if `needs_weights` is set."""
     from demo_t2v.synthetic.dataset import find_model_dataset  # imports numpy
 
-    folder = built_in_folder(model) or Path(model)
+    folder = get_built_in_folder(model) or Path(model)
     if needs_weights or is_training_output(folder):
         folder = resolve(model).folder
     if dataset := find_model_dataset(folder):
@@ -160,7 +160,7 @@ def _infer_dataset(model: str, fallback: DatasetName | None, needs_weights: bool
     return fallback
 
 
-def _score_folder(folder: Path, prompts: Sequence[SpritePrompt], processes: int) -> Report:
+def _score_folder(folder: Path, prompts: Sequence[SpritePrompt], processes: int) -> ScoreReport:
     from demo_t2v.evaluation.synthetic.scoring import score_folder
 
     with progress_bar("videos", len(prompts)) as bar:
@@ -176,7 +176,7 @@ def _score_folder(folder: Path, prompts: Sequence[SpritePrompt], processes: int)
 
 def _score_model(
     model: str, dataset: DatasetName, base: str | None, trained: int, held_out: int
-) -> Report:
+) -> ScoreReport:
     from demo_t2v.evaluation.synthetic import benchmark
 
     if base is None and dataset == "sprites":
@@ -237,8 +237,12 @@ def videos(
     from demo_t2v.data.pairing import PairingOptions
     from demo_t2v.data.video import Sampling
     from demo_t2v.evaluation.all_metrics import make_metrics
-    from demo_t2v.evaluation.measurement import check_videos, measure
-    from demo_t2v.evaluation.results import build_results_table, folder_display_name, save_results
+    from demo_t2v.evaluation.measurement import check_videos, compute_metrics
+    from demo_t2v.evaluation.results import (
+        build_results_table,
+        get_folder_display_name,
+        save_results,
+    )
     from demo_t2v.evaluation.video_prompts import attach_prompts
     from demo_t2v.evaluation.videos import find_common_model, list_videos
 
@@ -265,12 +269,12 @@ def videos(
         check_videos(compared, real_files, sampling if compared else None, bar.advance)
         check_videos(metrics, files, sampling, bar.advance)
     with progress_bar("videos", len(files) + len(real_files)) as bar:
-        results = measure(
+        results = compute_metrics(
             metrics,
             files,
-            subject=folder_display_name(folder),
+            subject=get_folder_display_name(folder),
             real=real_files,
-            real_subject=folder_display_name(real) if real else "",
+            real_subject=get_folder_display_name(real) if real else "",
             sampling=sampling,
             settings=settings,
             not_computed=not_computed,

@@ -13,7 +13,7 @@ from demo_t2v.cli.terminal import ERROR_PREFIX
 
 
 @contextmanager
-def events_on_stderr() -> Iterator[None]:
+def convert_stderr_to_json() -> Iterator[None]:
     """Convert every line on stderr, including library output, to a JSON object.
 
     Lines that are already JSON objects pass through. CLI errors become `{"event": "error", "text":
@@ -24,7 +24,7 @@ def events_on_stderr() -> Iterator[None]:
     read, write = os.pipe()
     os.dup2(write, 2)
     os.close(write)
-    reader = Thread(target=_rewrite_lines, args=(read, events), daemon=True)
+    reader = Thread(target=_convert_lines_to_json, args=(read, events), daemon=True)
     reader.start()
     try:
         yield
@@ -36,7 +36,7 @@ def events_on_stderr() -> Iterator[None]:
             os.close(events)
 
 
-def _rewrite_lines(read: int, events: int) -> None:
+def _convert_lines_to_json(read: int, events: int) -> None:
     with os.fdopen(read, encoding="utf-8", errors="replace") as lines:
         for line in lines:
             text = line.strip()

@@ -12,10 +12,10 @@ import typer
 from demo_t2v.cli.options import add_config_options, check_png_path, collect_explicit_options
 from demo_t2v.cli.terminal import progress_bar
 from demo_t2v.config import InferenceConfig, load
-from demo_t2v.config.inference import IMPLIED_SETTINGS, inference_options
+from demo_t2v.config.inference import IMPLIED_SETTINGS, get_inference_options
 from demo_t2v.core.atomic_io import atomic_write
 from demo_t2v.core.errors import UserError
-from demo_t2v.core.messages import log_once
+from demo_t2v.core.messages import warn_once
 from demo_t2v.inference.built_in_limits import convert_speed_to_adverb, warn_about_size
 from demo_t2v.inference.default_model import (
     choose_base_model,
@@ -35,7 +35,7 @@ _UNSUPPORTED: Final = {"height", "width", "format", "cache", *IMPLIED_SETTINGS}
     *("model", "lora_strength", "device", "preset", "guidance_interval"),
     *(
         key
-        for key, (_, option) in inference_options().items()
+        for key, (_, option) in get_inference_options().items()
         if option.shapes_video and key not in _UNSUPPORTED
     ),
 )
@@ -69,7 +69,7 @@ def explain(
     model = resolve(requested.model, demo_only=True)
     config = model.resolve_config(requested)
     jobs = make_jobs([("1", text)], 1, config.seed, config)
-    job = convert_speed_to_adverb(jobs, model, config)[0].effective
+    job = convert_speed_to_adverb(jobs, model, config)[0].with_substitutes_applied
     check_speed([job], model)
 
     from demo_t2v.inference.runner import Runner
@@ -106,7 +106,7 @@ def _choose_model_and_prompts(
     first = substitute_prompt(model.name, prompt, motion, config)
     second = substitute_prompt(model.name, first.prompt, against, config)
     for line in filter(None, (model.reason, first.message, second.message)):
-        log_once(line)
+        warn_once(line)
     changes: dict[str, Any] = {"model": get_built_in_model_option(model.name)}
     if first.motion != motion:
         changes |= {"motion": None, "motion_prompt": first.motion}

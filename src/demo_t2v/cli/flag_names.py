@@ -7,7 +7,7 @@ from functools import cache
 from typing import Final
 
 from demo_t2v.config import InferenceConfig
-from demo_t2v.config.inference import get_flag, inference_options
+from demo_t2v.config.inference import get_flag, get_inference_options
 from demo_t2v.config.schema import build_key_map
 
 _THIRD_PARTY_FLAGS: Final = {
@@ -31,7 +31,7 @@ def normalize_flag(name: str) -> str:
 @cache
 def _build_flag_aliases() -> Mapping[str, str]:
     """Map alternative flag names to canonical ones."""
-    options = inference_options()
+    options = get_inference_options()
     flags = {
         name.rpartition(".")[2].replace("_", "-"): get_flag(keys[0]).removeprefix("--")
         for name, keys in build_key_map(InferenceConfig).items()

@@ -8,8 +8,8 @@ from typing import Annotated, Any, Final
 import typer
 
 from demo_t2v.cli.options import AsJson, ConfigFile, Overwrite, Quiet, add_config_options
-from demo_t2v.cli.videos import generate_videos, read_settings
-from demo_t2v.core.launch import is_launched
+from demo_t2v.cli.videos import build_inference_config, generate_videos
+from demo_t2v.core.launch import is_distributed_launch
 
 _EXAMPLES: Final = """Examples:
 
@@ -46,9 +46,14 @@ def generate(
 
     Existing videos are skipped. Without a prompt, the command runs interactively.
     """
-    settings = read_settings(config, words or [], prompt, options)
+    settings = build_inference_config(config, words or [], prompt, options)
     has_prompt = settings.prompt is not None or settings.infer_dataset.csv_path is not None
-    if has_prompt or as_json or is_launched() or not (sys.stdin.isatty() and sys.stdout.isatty()):
+    if (
+        has_prompt
+        or as_json
+        or is_distributed_launch()
+        or not (sys.stdin.isatty() and sys.stdout.isatty())
+    ):
         generate_videos(settings, overwrite, as_json, quiet)
     else:
         from demo_t2v.cli.prompt_loop import run_interactive

@@ -17,8 +17,8 @@ from demo_t2v.cli.options import (
 )
 from demo_t2v.cli.reporting import report_progress
 from demo_t2v.config import InferenceConfig, load
-from demo_t2v.config.inference import inference_options
-from demo_t2v.inference.grid import Grid, check_grid, read_grid, save_sheet
+from demo_t2v.config.inference import get_inference_options
+from demo_t2v.inference.grid import PromptGrid, check_grid, read_grid, save_contact_sheet
 from demo_t2v.inference.routing import prepare_workload
 from demo_t2v.inference.workload import Workload
 
@@ -31,7 +31,7 @@ _REPLACED_OPTIONS: Final = {
 """Options of `generate` that the grid's rows and columns replace."""
 
 
-@add_config_options(*(key for key in inference_options() if key not in _REPLACED_OPTIONS))
+@add_config_options(*(key for key in get_inference_options() if key not in _REPLACED_OPTIONS))
 def grid(
     content: Annotated[
         list[str],
@@ -63,16 +63,16 @@ def grid(
     )
     videos = read_grid(content, motion)
     check_grid(settings)
-    jobs = videos.jobs(settings.seed, settings)
+    jobs = videos.make_jobs(settings.seed, settings)
     work = prepare_workload(settings, jobs, overwrite, share_model=True)
-    finish = partial(_write_sheet, videos, work, overwrite)
+    finish = partial(_write_contact_sheet, videos, work, overwrite)
     with report_progress(work, as_json, finish, quiet) as display:
         work.run(display)
 
 
-def _write_sheet(grid: Grid, work: Workload, overwrite: bool) -> dict[str, str]:
+def _write_contact_sheet(grid: PromptGrid, work: Workload, overwrite: bool) -> dict[str, str]:
     """Write the contact sheet next to the videos."""
     from demo_t2v.visualization.video_grid import write_grid_video  # imports PyAV
 
-    file = save_sheet(work.folder, work.jobs, partial(write_grid_video, grid), overwrite)
+    file = save_contact_sheet(work.folder, work.jobs, partial(write_grid_video, grid), overwrite)
     return {"grid": str(file)}

@@ -13,12 +13,12 @@ from demo_t2v.cli.options import add_config_options, collect_explicit_options
 from demo_t2v.cli.terminal import print_tables
 from demo_t2v.conditioning.vocabulary import Vocabulary
 from demo_t2v.config import InferenceConfig, load
-from demo_t2v.core.devices import get_name_and_memory, resolve_device
+from demo_t2v.core.devices import get_device_name_and_memory, resolve_device
 from demo_t2v.inference.default_model import select_default_model
 from demo_t2v.loaders.model_folder import DEFAULT_MODEL
 from demo_t2v.model_zoo.memory import (
     build_batch_spec,
-    describe_networks,
+    collect_component_infos,
     estimate_peak_memory,
     format_size,
     get_weight_bytes,
@@ -55,11 +55,11 @@ def info(
 
 def _build_report(model: ModelInfo, config: InferenceConfig) -> dict[str, Any]:
     """Build a JSON-serializable report. Sizes are in bytes."""
-    vocabulary = Vocabulary.read(model.components)
-    networks = describe_networks(model)
+    vocabulary = Vocabulary.read(model.components_folder)
+    networks = collect_component_infos(model)
     request = build_batch_spec(model, model.resolve_config(config), config.batch_size)
     device, dtype = resolve_device(config.device, config.dtype)
-    name, memory = get_name_and_memory(device)
+    name, memory = get_device_name_and_memory(device)
     peaks = [
         (plan, estimate_peak_memory(networks, request, plan, device))
         for plan in iter_plans(config.decode_chunk_size, device, networks)

@@ -10,9 +10,9 @@ import typer
 
 from demo_t2v.cli.options import add_config_options, collect_explicit_options, drop_none
 from demo_t2v.cli.terminal import progress_bar, reserve_stdout
-from demo_t2v.conditioning.motion_tokens import check_name
+from demo_t2v.conditioning.motion_tokens import check_token_name
 from demo_t2v.config import InferenceConfig, load
-from demo_t2v.core.messages import log_once, quote_value
+from demo_t2v.core.messages import quote_value, warn_once
 from demo_t2v.inference.default_model import (
     FALLBACK_MODEL,
     ModelChoice,
@@ -70,7 +70,7 @@ def learn_motion(
         from demo_t2v.training.config import MotionTokenTrainConfig
         from demo_t2v.training.motion_clips import resolve_motion_clips
 
-        check_name(name)
+        check_token_name(name)
         clips, content = resolve_motion_clips(clips, content)
         base: InferenceConfig = load(InferenceConfig, None, (), collect_explicit_options(options))
         settings = drop_none(num_steps=steps, num_vectors=vectors, lr=lr)
@@ -109,11 +109,11 @@ def _choose_model_and_content(
         content = substitute_prompt(model.name, config.content, f"<{config.name}>")
         config = config.model_copy(update={"content": content.prompt})
         if content.message:
-            log_once(
+            warn_once(
                 f"Using {quote_value(content.prompt)} (the closest known prompt) as --content."
             )
     else:
         model = find_video_model(clips[0]) or ModelChoice(DEFAULT_MODEL)
     if model.reason:
-        log_once(model.reason)
+        warn_once(model.reason)
     return base.model_copy(update={"model": get_built_in_model_option(model.name)}), config

@@ -15,7 +15,7 @@ from pydantic.fields import FieldInfo
 from demo_t2v.cli.help import COMMON_OPTIONS
 from demo_t2v.config import Option
 from demo_t2v.config.field_types import UnquotedScalar
-from demo_t2v.config.inference import inference_options
+from demo_t2v.config.inference import get_inference_options
 from demo_t2v.core.atomic_io import check_writable
 from demo_t2v.core.errors import UserError
 
@@ -55,7 +55,7 @@ def add_config_options(
 
     def decorate(command: Command) -> Command:
         extra = dict(more or {})
-        known = extra | inference_options() | extra  # `more` sets both the order and the values
+        known = extra | get_inference_options() | extra  # `more` sets both the order and the values
         if default_model:
             field, option = known["model"]
             known["model"] = field, replace(option, default=default_model)
@@ -87,19 +87,19 @@ def collect_explicit_options(
 
     `more` must be the schema that was passed to `add_config_options`.
     """
-    known = {**inference_options(), **(more or {})}
+    known = {**get_inference_options(), **(more or {})}
     keys = {_get_parameter_name(key, option): key for key, (_, option) in known.items()}
     return {
-        keys[name]: _parse_off(value)
+        keys[name]: _parse_none_or_off(value)
         for name, value in options.items()
         if value not in (None, [], ())
     }
 
 
-def _parse_off(value: Any) -> Any:
+def _parse_none_or_off(value: Any) -> Any:
     """Interpret `none` and `off` in the same way as in a YAML config."""
     if isinstance(value, list | tuple):
-        return [_parse_off(element) for element in value]
+        return [_parse_none_or_off(element) for element in value]
     return UnquotedScalar(value) if value in ("none", "off") else value
 
 
@@ -112,7 +112,7 @@ def _assign_help_groups(common_first: bool) -> dict[str, str | None]:
     """Map each option of `InferenceConfig` to the title of its `--help` group."""
     sections: dict[str, str | None] = {}
     heading = None
-    for key, (_, option) in inference_options().items():
+    for key, (_, option) in get_inference_options().items():
         heading = option.section or heading
         sections[key] = COMMON_OPTIONS if common_first and option.common else heading
     return sections

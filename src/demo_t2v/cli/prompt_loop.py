@@ -15,9 +15,9 @@ from typing import TYPE_CHECKING, Any, Final
 import typer
 
 from demo_t2v.cli.terminal import limit_repeated_warnings, one_line_errors, progress_bar
-from demo_t2v.cli.videos import generate_videos, is_override, read_settings
+from demo_t2v.cli.videos import build_inference_config, generate_videos, is_override
 from demo_t2v.config import InferenceConfig
-from demo_t2v.config.inference import get_flag, inference_options
+from demo_t2v.config.inference import get_flag, get_inference_options
 from demo_t2v.config.schema import resembles_key
 from demo_t2v.core.errors import UserError
 
@@ -80,7 +80,7 @@ def _parse_line(context: Any, line: str, settings: InferenceConfig) -> Inference
         context.params["seed"] = options["seed"]
     elif context.params["seed"] == -1:  # sample a new seed for each line
         options["seed"] = -1
-    return read_settings(Path(config) if config else settings, words, prompt, options)
+    return build_inference_config(Path(config) if config else settings, words, prompt, options)
 
 
 def _generate(
@@ -89,7 +89,7 @@ def _generate(
     """Generate the videos, adding any options that differ from `initial` to the file names."""
     label = "-".join(
         f"{get_flag(key).removeprefix('--')}-{getattr(settings, key)}"
-        for key, (_, option) in inference_options().items()
+        for key, (_, option) in get_inference_options().items()
         if (option.shapes_video or key in _INDIRECT_OPTIONS) and key not in _OPTIONS_IN_FILE_NAMES
         if getattr(settings, key) != getattr(initial, key)
     )
@@ -99,7 +99,7 @@ def _generate(
         loaded.clear()  # the pipeline was interrupted mid-step
         raise
     for job in () if work.missing else work.jobs:
-        typer.echo(work.folder.get_display_path(work.folder.file(job)))
+        typer.echo(work.folder.get_display_path(work.folder.get_video_path(job)))
 
 
 def _split_prompt_and_options(line: str) -> tuple[str, list[str]]:

@@ -22,7 +22,7 @@ from demo_t2v.inference.backends.processes import ProgressCounts
 from demo_t2v.inference.jobs import (
     describe_job,
 )
-from demo_t2v.inference.workload import Observer, Summary, Workload
+from demo_t2v.inference.workload import GenerationObserver, GenerationSummary, Workload
 from demo_t2v.model_zoo.memory import format_size
 
 _VIDEO_EXTENSIONS: Final = (".mp4", ".webm", ".gif", ".mov")
@@ -35,7 +35,7 @@ def report_progress(
     as_json: bool,
     finish: Callable[[], Mapping[str, str]] = dict,
     quiet: bool = False,
-) -> Iterator[Observer]:
+) -> Iterator[GenerationObserver]:
     """Show progress while videos are generated inside the `with` block, then print a report.
 
     `finish` is called on rank 0 once all videos exist. The callback writes any additional files and
@@ -52,7 +52,7 @@ def report_progress(
             yield display
     finally:
         if work.coordinator.is_main:
-            summary = work.summary()
+            summary = work.summarize()
             files: Mapping[str, str] = {}
             try:
                 files = {} if summary.failed else finish()
@@ -70,7 +70,9 @@ def run_workload(work: Workload) -> None:
 
 
 @contextmanager
-def show_progress(work: Workload, as_json: bool = False, quiet: bool = False) -> Iterator[Observer]:
+def show_progress(
+    work: Workload, as_json: bool = False, quiet: bool = False
+) -> Iterator[GenerationObserver]:
     """Show generation progress on stderr, as a progress bar or as JSON events."""
     videos, steps = len(work.missing), work.config.num_inference_steps
     title = f"{videos} video{'s' * (videos != 1)}"
@@ -130,7 +132,7 @@ def _emit_event(name: str, fields: Mapping[str, Any]) -> None:
 
 def _print_report(
     config: InferenceConfig,
-    summary: Summary,
+    summary: GenerationSummary,
     files: Mapping[str, str],
     as_json: bool,
     seconds: float | None,

@@ -61,7 +61,7 @@ def sensitivity(
     name = words or _choose_word_lists(models)
     lists = read_word_lists(name)
 
-    from demo_t2v.evaluation.charts import bar_chart
+    from demo_t2v.evaluation.charts import draw_bar_chart
     from demo_t2v.evaluation.sensitivity import (
         TextEncoders,
         measure_sensitivity,
@@ -84,7 +84,7 @@ def sensitivity(
         series = {encoder: [item.cosine for item in rows] for encoder, rows in by_encoder.items()}
         title = "Cosine distance between [eot] embeddings by part of speech"
         with atomic_write(plot) as partial:
-            bar_chart(parts, series, title).save(partial, "PNG", optimize=True)
+            draw_bar_chart(parts, series, title).save(partial, "PNG", optimize=True)
     print_tables(_make_table(name, by_encoder))
 
 

@@ -22,7 +22,7 @@ from rich.segment import Segment
 from demo_t2v.core.atomic_io import describe_os_error
 from demo_t2v.core.devices import as_device_error
 from demo_t2v.core.errors import CommandStopped, UserError
-from demo_t2v.core.launch import rank
+from demo_t2v.core.launch import get_rank
 from demo_t2v.core.messages import escape_control_characters
 
 ERROR_PREFIX: Final = "demo-t2v: "
@@ -71,7 +71,7 @@ def progress_bar(name: str, total: int | None, quiet: bool = False) -> Iterator[
     is_shown = sys.stderr.isatty() and console.is_terminal  # FORCE_COLOR fools `is_terminal`
     texts = (TextColumn("{task.description}"), TextColumn("{task.fields[note]}"))
     columns = (texts[0], BarColumn(), TimeRemainingColumn(), texts[1])
-    hidden = quiet or not is_shown or rank() != 0
+    hidden = quiet or not is_shown or get_rank() != 0
     with Progress(*columns, console=console, transient=True, disable=hidden) as bar:
         yield ProgressBar(bar, bar.add_task(name, total=total, note=""))
 

@@ -15,7 +15,7 @@ import typer
 from demo_t2v.cli.recipe import train_from_scratch, train_recipe
 from demo_t2v.cli.terminal import progress_bar, reserve_stdout
 from demo_t2v.config import ConfigError, load
-from demo_t2v.core.launch import rank, world_size
+from demo_t2v.core.launch import get_rank, get_world_size
 from demo_t2v.core.messages import silence_library_logs
 
 if TYPE_CHECKING:
@@ -147,7 +147,7 @@ def train(
 
         silence_library_logs()
         diagnosis = None
-        if clips and isinstance(settings, DenoiserTrainConfig) and rank() == 0:
+        if clips and isinstance(settings, DenoiserTrainConfig) and get_rank() == 0:
             from demo_t2v.training.base_check import diagnose_base_model
             from demo_t2v.visualization.training_clips import write_clip_sheet
 
@@ -155,10 +155,10 @@ def train(
             if diagnosis := diagnose_base_model(settings, clips):
                 typer.echo(diagnosis, err=True)
         if isinstance(settings, DenoiserTrainConfig) and settings.latents is not None:
-            from demo_t2v.training.data.feature_cache import prepare
+            from demo_t2v.training.data.feature_cache import prepare_feature_cache
 
             with progress_bar("clips", None) as bar:
-                prepare(settings, lambda _: bar.advance())
+                prepare_feature_cache(settings, lambda _: bar.advance())
         task = make_task(settings)
         with progress_bar("steps", settings.num_steps) as bar, RunLogger(task, settings) as logger:
 
@@ -168,9 +168,11 @@ def train(
                     bar.print_line(f"{settings.log_dir}: Resuming after step {step} of {total}.")
                 if isinstance(settings, DenoiserTrainConfig):
                     bar.print_line(_describe_prompt_dropout(settings))
-                logger.begin(step)
+                logger.generate_initial_previews(step)
 
-            for line in run(task, settings, source, announce, logger.seconds_left, requested):
+            for line in run(
+                task, settings, source, announce, logger.get_remaining_seconds, requested
+            ):
                 if as_json:
                     print(json.dumps(line), file=report, flush=True)
                 else:
@@ -179,7 +181,7 @@ def train(
                 logger.log(line)  # also generates any previews that are due
         if diagnosis:
             typer.echo(diagnosis, err=True)
-        if isinstance(requested, DenoiserTrainConfig) and not requested.stills and rank() == 0:
+        if isinstance(requested, DenoiserTrainConfig) and not requested.stills and get_rank() == 0:
             typer.echo(
                 f"To generate a video, run: {shlex.join(build_generate_command(requested))}",
                 err=True,
@@ -217,7 +219,7 @@ def _check_recipe_options(
             "--from-scratch requires training data. Pass a folder of videos and their captions "
             "with --clips FOLDER."
         )
-    if world_size() > 1:
+    if get_world_size() > 1:
         raise ConfigError(
             f"{mode} supports only single-process training. Run it without a distributed launcher."
         )
@@ -232,5 +234,5 @@ def _format_record(line: Mapping[str, float]) -> str:
 
 def _describe_prompt_dropout(settings: DenoiserTrainConfig) -> str:
     """Describe how often prompts are dropped for classifier-free guidance."""
-    content, motion, both = settings.dropped_prompts()
+    content, motion, both = settings.compute_dropout_fractions()
     return f"Prompt dropout: {content:.1%} content only, {motion:.1%} motion only, {both:.1%} both."

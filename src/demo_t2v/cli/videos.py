@@ -37,7 +37,7 @@ _FILE_OPTIONS: Final = dict.fromkeys(PROMPT_FILE_EXTENSIONS, "--prompts") | dict
 )
 
 
-def read_settings(
+def build_inference_config(
     earlier: Path | InferenceConfig | None,
     words: list[str],
     prompt: str | None,

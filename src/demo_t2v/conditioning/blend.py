@@ -90,7 +90,7 @@ class Blend:
             for prompt, (first, last) in parts
         )
 
-    def weights_at(self, times: Tensor) -> Tensor:
+    def compute_weights(self, times: Tensor) -> Tensor:
         """Return the weights of the P prompts at each of the T `times`, with shape (T, P).
 
         Time runs from 0 at the first frame to 1 at the last frame.

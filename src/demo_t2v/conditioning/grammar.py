@@ -34,18 +34,18 @@ class Grammar:
     night_is_scene: bool = False
     accepts_any_phrase: bool = False
 
-    def nearest_character(self, name: str) -> str | None:
+    def find_nearest_character(self, name: str) -> str | None:
         """Return `name` if it is a known character, otherwise its fallback (or None)."""
         return name if name in self.characters else self.character_fallbacks.get(name)
 
-    def default_character(self, motions: Sequence[Motion], scene: str) -> str:
+    def choose_default_character(self, motions: Sequence[Motion], scene: str) -> str:
         """Choose a character that suits the motions and scene when the prompt does not name one."""
         candidates = [*filter(None, [self.scene_characters.get(scene)]), *self.default_characters]
         actions = {motion.action for motion in motions} - {"move"}
         capable = (name for name in candidates if actions <= self.characters[name].keys())
         return next(capable, candidates[0])
 
-    def nearest_motion(self, character: str, motion: Motion) -> Motion:
+    def find_nearest_motion(self, character: str, motion: Motion) -> Motion:
         """Return the motion closest to `motion` that the character can perform."""
         actions = self.characters[character]
         candidates = (motion.action, *self.action_fallbacks.get(motion.action, ()), *actions)
@@ -61,7 +61,7 @@ class Grammar:
         Locomotion actions are interchangeable, so "a car runs to the left" is supported.
         """
         for motion in motions:
-            nearest = self.nearest_motion(character, motion)
+            nearest = self.find_nearest_motion(character, motion)
             same_action = nearest.action == motion.action or motion.action in TRAVEL_ACTIONS
             if not same_action or nearest.direction != motion.direction:
                 return False
@@ -76,7 +76,7 @@ class Grammar:
     def write_caption(
         self, character: str, motions: Sequence[Motion], scene: str = "", night: bool = False
     ) -> str:
-        """Write a caption in the style of the training data, with motions from `nearest_motion`."""
+        """Write a caption in the training data's style, with motions from `find_nearest_motion`."""
         article = "an" if character[0] in "aeiou" and character != "ufo" else "a"
         actions = ", then ".join(map(self._write_motion, motions))
         on_land = next(iter(self.characters[character])) not in ("swim", "fly")

@@ -21,7 +21,7 @@ Phrase = tuple[str, ...]
 
 
 @dataclass(frozen=True)
-class Meaning:
+class LexiconEntry:
     """The concept that a phrase refers to, such as `horse` for "deer"."""
 
     concept: str
@@ -35,20 +35,20 @@ def read_yaml(file: Path) -> Any:
     return yaml.load(file.read_text(encoding="utf-8"), loader)
 
 
-def look_up(phrase: Phrase) -> Mapping[Role, Meaning]:
+def look_up_phrase(phrase: Phrase) -> Mapping[Role, LexiconEntry]:
     """Look up a lowercase phrase and return its meanings, keyed by role."""
     return _load_phrase_table().get(phrase, {})
 
 
 @lru_cache(maxsize=10_000)
-def correct_typo(word: str, role: Role) -> Meaning | None:
+def correct_typo(word: str, role: Role) -> LexiconEntry | None:
     """Correct a misspelled `word` and return its meaning, or None if there is no close match."""
     if len(word) < _MIN_TYPO_LENGTH:
         return None
     # A typo rarely changes the first or last letter, whereas distinct words often differ there.
     candidates = _build_typo_index().get((role, word[0], word[-1]), [])
     matches = get_close_matches(word, candidates, n=1, cutoff=_MIN_TYPO_SIMILARITY)
-    return Meaning(look_up((matches[0],))[role].concept) if matches else None
+    return LexiconEntry(look_up_phrase((matches[0],))[role].concept) if matches else None
 
 
 @cache
@@ -61,12 +61,15 @@ def _build_typo_index() -> Mapping[tuple[Role, str, str], list[str]]:
 
 
 @cache
-def _load_phrase_table() -> Mapping[Phrase, Mapping[Role, Meaning]]:
+def _load_phrase_table() -> Mapping[Phrase, Mapping[Role, LexiconEntry]]:
     sections = read_yaml(ASSETS / "prompt_words.yaml")
-    table: dict[Phrase, dict[Role, Meaning]] = {}
+    table: dict[Phrase, dict[Role, LexiconEntry]] = {}
 
     def add(
-        role: Role, phrases: str, meaning: Meaning, inflect: Callable[[Phrase], Iterator[Phrase]]
+        role: Role,
+        phrases: str,
+        meaning: LexiconEntry,
+        inflect: Callable[[Phrase], Iterator[Phrase]],
     ) -> None:
         for text in phrases.split(","):
             for phrase in inflect(tuple(text.split())):
@@ -74,13 +77,13 @@ def _load_phrase_table() -> Mapping[Phrase, Mapping[Role, Meaning]]:
 
     for tier in ("known", "similar"):
         for name, entry in sections["characters"].items():
-            add("character", entry[tier], Meaning(name, tier == "known"), _inflect_noun)
+            add("character", entry[tier], LexiconEntry(name, tier == "known"), _inflect_noun)
         for name, entry in sections["actions"].items():
-            add("action", entry[tier], Meaning(name, tier == "known"), _inflect_verb)
+            add("action", entry[tier], LexiconEntry(name, tier == "known"), _inflect_verb)
     for name, phrases in sections["scenes"].items():
-        add("scene", phrases, Meaning(name), _inflect_noun)
+        add("scene", phrases, LexiconEntry(name), _inflect_noun)
     for name, phrases in sections["modifiers"].items():
-        add("modifier", phrases, Meaning(name), lambda phrase: iter([phrase]))
+        add("modifier", phrases, LexiconEntry(name), lambda phrase: iter([phrase]))
     return table
 
 

@@ -19,7 +19,7 @@ def get_segment_texts(motion: MotionPrompt) -> list[str]:
 
 
 def rewrite_segments(motion: MotionPrompt, rewrite: Callable[[str], str]) -> str:
-    """Apply `rewrite` to each prompt in `motion` and return a string for `read_motion`."""
+    """Apply `rewrite` to each prompt in `motion` and return a string for `parse_motion_prompt`."""
     if isinstance(motion, str):
         return rewrite(motion)
     if isinstance(motion, Blend):

@@ -18,8 +18,8 @@ from typing import Any
 
 from demo_t2v.conditioning.blend import Blend
 from demo_t2v.conditioning.timeline import MotionPrompt, Timeline, as_blend
-from demo_t2v.conditioning.timeline_reader import TimelineReader, is_pair
-from demo_t2v.core.messages import log_once as log_once
+from demo_t2v.conditioning.timeline_reader import TimelineReader, is_timeline_entry
+from demo_t2v.core.messages import warn_once as warn_once
 
 Entries = Sequence[tuple[int | str, str | Blend]] | Mapping[Any, Any]
 """A timeline given as (start frame or time, motion prompt) pairs, or as a mapping."""
@@ -39,7 +39,7 @@ def as_motion_prompts(
     motions = split_motion_prompts(motion_prompt, len(prompts) or 1)
     contents = prompts if len(prompts) == len(motions) else [None] * len(motions)
     return [
-        read_motion(motion, fps, num_frames, prompt)
+        parse_motion_prompt(motion, fps, num_frames, prompt)
         for motion, prompt in zip(motions, contents, strict=True)
     ]
 
@@ -52,15 +52,15 @@ def split_motion_prompts(motion_prompt: Any, count: int) -> list[Any]:
     if isinstance(motion_prompt, str | Blend | Timeline | Mapping):
         return [motion_prompt] * count
     motions = list(motion_prompt)
-    return [motions] * count if motions and is_pair(motions[0]) else motions
+    return [motions] * count if motions and is_timeline_entry(motions[0]) else motions
 
 
-def read_motion(
+def parse_motion_prompt(
     motion: Any,
     fps: float | None = None,
     num_frames: int | None = None,
     prompt: str | None = None,
-    notify: Callable[[str], object] = log_once,
+    notify: Callable[[str], object] = warn_once,
 ) -> MotionPrompt:
     """Parse a motion prompt into its simplest representation.
 

@@ -30,7 +30,7 @@ class MotionTokenError(UserError):
     """Raised when a motion token cannot be learned, loaded or used."""
 
 
-def check_name(name: str) -> None:
+def check_token_name(name: str) -> None:
     """Raise MotionTokenError unless `name` is a valid motion token name."""
     if not _NAME.fullmatch(name) or len(name) > MAX_NAME_LENGTH:
         raise MotionTokenError(

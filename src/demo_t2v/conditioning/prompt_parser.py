@@ -13,7 +13,13 @@ from dataclasses import dataclass, replace
 from functools import lru_cache
 from typing import Final
 
-from demo_t2v.conditioning.lexicon import MAX_PHRASE_WORDS, Meaning, Role, correct_typo, look_up
+from demo_t2v.conditioning.lexicon import (
+    MAX_PHRASE_WORDS,
+    LexiconEntry,
+    Role,
+    correct_typo,
+    look_up_phrase,
+)
 
 TRAVEL_ACTIONS: Final = frozenset(("move", "walk", "run", "fly", "swim", "drive", "ride"))
 """Locomotion actions, which move a character across the frame."""
@@ -49,7 +55,7 @@ class Motion:
 class ParsedPrompt:
     """The subject, motions and scene extracted from a prompt. Empty fields are unspecified."""
 
-    subject: Meaning | None
+    subject: LexiconEntry | None
     has_other_characters: bool
     motions: tuple[Motion, ...]
     """Consecutive motions, as in "runs, then jumps"."""
@@ -60,9 +66,9 @@ class ParsedPrompt:
 
 
 @dataclass(frozen=True)
-class _Match:
+class _PhraseMatch:
     role: Role
-    meaning: Meaning
+    meaning: LexiconEntry
     first: int
     last: int
     """Indices of the first and last token."""
@@ -107,13 +113,13 @@ def _tokenize(text: str) -> Iterator[tuple[str, int]]:
             yield token if token == "bird's" else token.removesuffix("'s"), found.end()
 
 
-def _match_phrases(tokens: Sequence[tuple[str, int]]) -> list[_Match]:
+def _match_phrases(tokens: Sequence[tuple[str, int]]) -> list[_PhraseMatch]:
     """Match the longest lexicon phrase at each position, then try to correct typos.
 
     Typos are corrected only for roles, such as character or action, that have no exact match.
     """
     words = [word for word, _ in tokens]
-    matches: list[_Match] = []
+    matches: list[_PhraseMatch] = []
     unlisted: list[tuple[int, bool]] = []
     index, after_preposition, has_subject = 0, False, False
     while index < len(words):
@@ -122,7 +128,9 @@ def _match_phrases(tokens: Sequence[tuple[str, int]]) -> list[_Match]:
         after_article = index > 0 and words[index - 1] in _ARTICLES
         role = _choose_role(meanings, words[index], after_article, after_preposition, has_subject)
         if role is not None:
-            match = _Match(role, meanings[role], index, last, tokens[last][1], after_preposition)
+            match = _PhraseMatch(
+                role, meanings[role], index, last, tokens[last][1], after_preposition
+            )
             matches.append(match)
             has_subject |= role == "character" and not after_preposition
             # A prepositional phrase ends with its noun, which may be a compound: "in a dog park".
@@ -144,21 +152,23 @@ def _match_phrases(tokens: Sequence[tuple[str, int]]) -> list[_Match]:
         for index, after_preposition in unlisted:
             if meaning := correct_typo(words[index], role):
                 end = tokens[index][1]
-                matches.append(_Match(role, meaning, index, index, end, after_preposition))
+                matches.append(_PhraseMatch(role, meaning, index, index, end, after_preposition))
                 unlisted.remove((index, after_preposition))
                 break
     return sorted(matches, key=lambda match: match.first)
 
 
-def _find_longest_phrase(words: Sequence[str], start: int) -> tuple[int, Mapping[Role, Meaning]]:
+def _find_longest_phrase(
+    words: Sequence[str], start: int
+) -> tuple[int, Mapping[Role, LexiconEntry]]:
     for length in range(min(MAX_PHRASE_WORDS, len(words) - start), 0, -1):
-        if meanings := look_up(tuple(words[start : start + length])):
+        if meanings := look_up_phrase(tuple(words[start : start + length])):
             return length, meanings
     return 1, {}
 
 
 def _choose_role(
-    meanings: Mapping[Role, Meaning],
+    meanings: Mapping[Role, LexiconEntry],
     word: str,
     after_article: bool,
     after_preposition: bool,
@@ -180,7 +190,7 @@ def _choose_role(
     return "action" if action else "character" if character else None
 
 
-def _find_head_noun(nouns: Sequence[_Match]) -> Meaning | None:
+def _find_head_noun(nouns: Sequence[_PhraseMatch]) -> LexiconEntry | None:
     """Return the meaning of the first noun, or of a compound's head ("shark" in "tiger shark")."""
     if not nouns:
         return None
@@ -191,8 +201,8 @@ def _find_head_noun(nouns: Sequence[_Match]) -> Meaning | None:
     return head.meaning
 
 
-def _split_at_then(matches: Sequence[_Match]) -> list[list[_Match]]:
-    clauses: list[list[_Match]] = [[]]
+def _split_at_then(matches: Sequence[_PhraseMatch]) -> list[list[_PhraseMatch]]:
+    clauses: list[list[_PhraseMatch]] = [[]]
     for match in matches:
         if match.meaning.concept == "then":
             clauses.append([])
@@ -201,7 +211,7 @@ def _split_at_then(matches: Sequence[_Match]) -> list[list[_Match]]:
     return clauses
 
 
-def _parse_motion(clause: Sequence[_Match]) -> Motion | None:
+def _parse_motion(clause: Sequence[_PhraseMatch]) -> Motion | None:
     """Parse a clause's main action and modifiers. Return None if the clause has no motion."""
     modifiers = {match.meaning.concept: match for match in clause if match.role == "modifier"}
     direction = next((name for name in modifiers if name in _DIRECTIONS), "")

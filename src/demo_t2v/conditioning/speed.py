@@ -74,11 +74,13 @@ class SpeedAdverbs:
             A blend, or a timeline of blends.
         """
         if isinstance(prompt, Timeline):
-            blends = tuple(self._steer_blend(as_blend(part), knob) for part in prompt.prompts)
+            blends = tuple(
+                self._apply_speed_to_blend(as_blend(part), knob) for part in prompt.prompts
+            )
             return replace(prompt, prompts=blends)
-        return self._steer_blend(as_blend(prompt), knob)
+        return self._apply_speed_to_blend(as_blend(prompt), knob)
 
-    def _steer_blend(self, blend: Blend, knob: float) -> Blend:
+    def _apply_speed_to_blend(self, blend: Blend, knob: float) -> Blend:
         amount, word = abs(knob), self.slow if knob < 0 else self.fast
         prompts: list[str] = []
         weights: list[tuple[float, float]] = []

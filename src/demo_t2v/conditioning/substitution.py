@@ -85,14 +85,14 @@ class PromptRewriter:
         self, content: ParsedPrompt, segments: Sequence[ParsedPrompt], reasons: list[str]
     ) -> str:
         subject = next((part.subject for part in (content, *segments) if part.subject), None)
-        if subject and (character := self.grammar.nearest_character(subject.concept)):
+        if subject and (character := self.grammar.find_nearest_character(subject.concept)):
             return character
         reasons.append(
             f"The prompt does not name a character that {self.name} can generate. Write the prompt "
             f"in English and use one of these characters: {', '.join(self.grammar.characters)}."
         )
         motions = [motion for part in segments or [content] for motion in part.motions]
-        return self.grammar.default_character(motions, content.scene)
+        return self.grammar.choose_default_character(motions, content.scene)
 
     def _list_unknown_words(self, text: str) -> list[str]:
         # In "it falls", "it" stands for the character of the content prompt.
@@ -114,7 +114,7 @@ class PromptRewriter:
                 problems.append(
                     f"In {self.name}, the {character} cannot {action} (it can {possible})."
                 )
-            elif grammar.nearest_motion(character, motion).direction != motion.direction:
+            elif grammar.find_nearest_motion(character, motion).direction != motion.direction:
                 problems.append(
                     f"{self.name} cannot combine this action with the direction "
                     f"{quote_value(motion.direction)}."
@@ -129,7 +129,7 @@ class PromptRewriter:
     def _write_caption(
         self, character: str, motions: Sequence[Motion], scene: str = "", night: bool = False
     ) -> str:
-        nearest = [self.grammar.nearest_motion(character, motion) for motion in motions]
+        nearest = [self.grammar.find_nearest_motion(character, motion) for motion in motions]
         nearest = nearest[: self.grammar.max_actions]
         if not self.grammar.supports_sequence(nearest):
             nearest = nearest[:1]

@@ -61,7 +61,7 @@ class Timeline:
                 f"{self.starts[0]}."
             )
 
-    def frame_weights(self, num_frames: int, crossfade: float = 0.0) -> Tensor:
+    def compute_frame_weights(self, num_frames: int, crossfade: float = 0.0) -> Tensor:
         """Return the weight of each prompt in each frame, as a tensor (F, P) whose rows sum to 1.
 
         Cross-fades are linear, `crossfade` frames long, and centered on the segment boundary.
@@ -95,11 +95,14 @@ class Timeline:
         fade_in[:, 0] = 1.0
         return fade_in - torch.cat([fade_in[:, 1:], torch.zeros(num_frames, 1)], dim=1)
 
-    def text_weights(self, num_frames: int, crossfade: float = 0.0) -> tuple[list[str], Tensor]:
+    def compute_text_weights(
+        self, num_frames: int, crossfade: float = 0.0
+    ) -> tuple[list[str], Tensor]:
         """Return the N prompts used across all segments and their per-frame weights (F, N).
 
         Each weight is the product of the prompt's blend weight and the segment weight from
-        `frame_weights`. A ramped blend weight runs from the first to the last frame of its segment.
+        `compute_frame_weights`. A ramped blend weight runs from the first to the last frame of its
+        segment.
         """
         import torch
 
@@ -108,14 +111,14 @@ class Timeline:
         lengths = torch.tensor((*self.starts[1:], num_frames)) - starts
         times = (torch.arange(num_frames)[:, None] - starts) / (lengths - 1).clamp(min=1)
         weights = [
-            fraction[:, None] * blend.weights_at(time.clamp(0, 1))
+            fraction[:, None] * blend.compute_weights(time.clamp(0, 1))
             for blend, time, fraction in zip(
-                blends, times.T, self.frame_weights(num_frames, crossfade).T, strict=True
+                blends, times.T, self.compute_frame_weights(num_frames, crossfade).T, strict=True
             )
         ]
         return [text for blend in blends for text in blend.prompts], torch.cat(weights, dim=1)
 
-    def latent_weights(
+    def compute_latent_weights(
         self, latents: int, frames_per_latent: int, crossfade: float = 0.0
     ) -> tuple[list[str], Tensor]:
         """Return the N prompts and their weights per latent frame, with shape (latents, N).
@@ -128,7 +131,7 @@ class Timeline:
             MotionPromptError: If a segment is too short to cover a latent frame.
         """
         last, size = latents - 1, frames_per_latent
-        texts, weights = self.text_weights(last * size + 1, crossfade)
+        texts, weights = self.compute_text_weights(last * size + 1, crossfade)
         middles = [max(0, latent * size - (size - 1) // 2) for latent in range(latents)]
         firsts = [sum(middle < start for middle in middles) for start in self.starts]
         for start, (first, after) in zip(self.starts, pairwise((*firsts, latents)), strict=True):
@@ -160,9 +163,9 @@ def encode_timelines(
     """Encode B blends or timelines and use the result as the motion embeddings of `states`.
 
     Strings are encoded literally, without parsing blends. The embeddings are summed with the
-    weights from `Timeline.text_weights`, giving shape (B, L, D) if all weights are constant and
-    (B, F, L, D) if they vary by frame. The end-of-text index, of shape (B,) or (B, F), comes from
-    the text with the largest weight.
+    weights from `Timeline.compute_text_weights`, giving shape (B, L, D) if all weights are constant
+    and (B, F, L, D) if they vary by frame. The end-of-text index, of shape (B,) or (B, F), comes
+    from the text with the largest weight.
 
     Raises:
         MotionPromptError: If a timeline does not fit the clip or the model has no motion encoder.
@@ -171,7 +174,7 @@ def encode_timelines(
 
     blends = [Blend((item,), (1.0,)) if isinstance(item, str) else item for item in prompts]
     timelines = [item if isinstance(item, Timeline) else Timeline((0,), (item,)) for item in blends]
-    weighted = [timeline.text_weights(num_frames, crossfade) for timeline in timelines]
+    weighted = [timeline.compute_text_weights(num_frames, crossfade) for timeline in timelines]
     constant = all(torch.equal(weights, weights[:1].expand_as(weights)) for _, weights in weighted)
     texts = list(dict.fromkeys(text for item_texts, _ in weighted for text in item_texts))
     if encode.motion_encoder is None:

@@ -56,7 +56,7 @@ _EXAMPLE: Final = "Use the format `0: falls; 8: grows` or `0s: falls; 0.5s: grow
 
 @dataclass(frozen=True)
 class TimelineReader:
-    """Parses the timeline of one video. See `read_motion` for the arguments."""
+    """Parses the timeline of one video. See `parse_motion_prompt` for the arguments."""
 
     fps: float | None
     num_frames: int | None
@@ -76,17 +76,17 @@ class TimelineReader:
         found = [_ENTRY.fullmatch(entry) for entry in entries]
         if found and found[0]:
             if len(found) > 1 or not found[0]["first"].strip("-0:.,"):
-                return self.build_timeline([*map(_read_entry, entries)])
+                return self.build_timeline([*map(_parse_entry, entries)])
             self.notify(
                 f"Treating {quote_value(text):.60} as a plain prompt, because a timeline must "
                 "begin with `0:`."
             )
         elif "|" in flat:
-            return self.read_pipe_separated(
+            return self.parse_pipe_separated(
                 [part.strip() for part in flat.replace("\n", " ").split("|")]
             )
         elif _BRACKET.search(flat) or _MALFORMED_BRACKET.search(flat):
-            return self.read_brackets(flat.replace("\n", " "))
+            return self.parse_brackets(flat.replace("\n", " "))
         elif any(found):
             raise MotionPromptError(
                 f"Invalid timeline: {quote_value(entries[0]):.60} has no start frame. {_EXAMPLE}"
@@ -115,7 +115,7 @@ class TimelineReader:
     def read_value(self, value: Any) -> str | Timeline:
         """Parse a timeline from a mapping, or from a list of pairs, mappings or strings."""
         if isinstance(value, Mapping) and not value.keys().isdisjoint(_RELAY_KEYS):
-            return self.read_relay(value)
+            return self.parse_prompt_relay(value)
         if isinstance(value, Sequence) and value and all(isinstance(item, str) for item in value):
             motion = self.read_text("; ".join(value))
             if len(value) > 1 and isinstance(motion, str):
@@ -125,7 +125,7 @@ class TimelineReader:
             return motion
         return self.build_timeline(_to_entries(value))
 
-    def read_relay(self, value: Mapping[str, Any]) -> Timeline:
+    def parse_prompt_relay(self, value: Mapping[str, Any]) -> Timeline:
         """Parse a Prompt Relay timeline, whose global prompt must match the content prompt."""
         if unknown := [key for key in value if key not in _RELAY_KEYS]:
             raise MotionPromptError(
@@ -154,7 +154,7 @@ class TimelineReader:
             )
         return self.divide_frames(prompts, shares)
 
-    def read_pipe_separated(self, parts: Sequence[str]) -> Timeline:
+    def parse_pipe_separated(self, parts: Sequence[str]) -> Timeline:
         """Parse `waves | jumps` or `waves [0-50] | jumps [50-150]`."""
         if not any(map(_RANGE_SUFFIX.fullmatch, parts)):
             return self.divide_frames(parts, [1.0] * len(parts))
@@ -178,7 +178,7 @@ class TimelineReader:
             end = last
         return self.divide_frames(prompts, shares)
 
-    def read_brackets(self, text: str) -> Timeline:
+    def parse_brackets(self, text: str) -> Timeline:
         """Parse `stands [1s: waves] [3s: jumps]`."""
         entries = [(found["time"], found["prompt"].strip()) for found in _BRACKET.finditer(text)]
         outside = _BRACKET.sub("\n", text)
@@ -317,7 +317,7 @@ def _make_timeline(starts: Sequence[int], prompts: Sequence[Any]) -> Timeline:
     return Timeline(tuple(starts), tuple(read))
 
 
-def _read_entry(text: str) -> tuple[str, str]:
+def _parse_entry(text: str) -> tuple[str, str]:
     """Split an entry such as `8: grows` into its time and motion prompt."""
     found = _ENTRY.fullmatch(text)
     if not found:
@@ -348,7 +348,7 @@ def _to_entries(value: Any) -> list[tuple[Any, Any]]:
         return list(value.items())
     entries: list[tuple[Any, Any]] = []
     for item in value if isinstance(value, Sequence) else [value]:
-        if not isinstance(item, Mapping) and not is_pair(item):
+        if not isinstance(item, Mapping) and not is_timeline_entry(item):
             raise MotionPromptError(
                 f"Invalid timeline: {quote_value(item):.60} has no start frame. {_EXAMPLE}"
             )
@@ -356,7 +356,7 @@ def _to_entries(value: Any) -> list[tuple[Any, Any]]:
     return entries
 
 
-def is_pair(value: Any) -> bool:
+def is_timeline_entry(value: Any) -> bool:
     """Return True if `value` is a (time, motion prompt) pair."""
     if isinstance(value, str) or not isinstance(value, Sequence) or len(value) != 2:
         return False

@@ -14,7 +14,7 @@ from itertools import chain
 from pathlib import Path
 from typing import Any, Final, Self
 
-from demo_t2v.conditioning.lexicon import look_up
+from demo_t2v.conditioning.lexicon import look_up_phrase
 from demo_t2v.core.atomic_io import atomic_write
 from demo_t2v.core.errors import UserError
 from demo_t2v.core.messages import quote_value
@@ -80,7 +80,7 @@ class Vocabulary:
                 prompts[caption] = None
         return cls(sorted(words), list(prompts), similar or {})
 
-    def join(self, other: Vocabulary) -> Vocabulary:
+    def merge(self, other: Vocabulary) -> Vocabulary:
         """Merge this vocabulary with `other`, whose note and prompts take precedence."""
         prompts = dict.fromkeys([*other.prompts, *self.prompts])
         return replace(
@@ -175,7 +175,7 @@ class Vocabulary:
             singular = name.removesuffix("s")
             if not any(singular in words for words in self._known_texts.values()):
                 singular = self.similar.get(name) or self.similar.get(singular) or singular
-            character = look_up((name,)).get("character")
+            character = look_up_phrase((name,)).get("character")
             if character and self._words.isdisjoint((name, singular)):
                 singular = character.concept
             yield from tokenize(singular)
@@ -213,25 +213,27 @@ class Vocabulary:
         return f"{problem} {suggestion} {quote_value(known)}. {self.note}".rstrip(" ")
 
     @cached_property
-    def _logged(self) -> set[str]:
+    def _reported_words(self) -> set[str]:
         """The unknown words that `warn` has already reported."""
         return set()
 
     def warn(self, prompts: Iterable[str]) -> None:
         """Log a warning for each unfamiliar prompt, up to a limit of `_MAX_WARNINGS`."""
         for prompt in prompts:
-            if len(self._logged) > _MAX_WARNINGS:
+            if len(self._reported_words) > _MAX_WARNINGS:
                 return
             message = self.format_warning(prompt)
             unknown = " ".join(
                 self.find_unknown_words(prompt) or self.find_unseen_combination(prompt)
             )
-            if message and unknown not in self._logged:
-                self._logged.add(unknown)
+            if message and unknown not in self._reported_words:
+                self._reported_words.add(unknown)
                 summary = (
                     "Other prompts also contain unknown words. Further warnings are suppressed."
                 )
-                _log.warning("%s", message if len(self._logged) <= _MAX_WARNINGS else summary)
+                _log.warning(
+                    "%s", message if len(self._reported_words) <= _MAX_WARNINGS else summary
+                )
 
 
 def tokenize(text: str) -> list[str]:

@@ -27,7 +27,7 @@ from demo_t2v.config.values import (
     Interval,
     as_list,
     check_device,
-    check_motion,
+    check_motion_length,
     parse_size,
     resolve_seed,
     serialize_motion_prompt,
@@ -108,7 +108,7 @@ SET_BY_PRESET: Final = (
 """The options that a preset sets, plus the two intervals that override `guidance_interval`."""
 
 
-class InferDataset(StrictConfig):
+class InferenceDatasetConfig(StrictConfig):
     """The prompt file and the number of videos to generate per prompt.
 
     The key names match the official configs.
@@ -137,7 +137,7 @@ class InferenceConfig(StrictConfig):
 
     prompt: str | None = None
     """The prompt to generate a video for. Cannot be combined with a prompt file."""
-    infer_dataset: InferDataset = InferDataset()
+    infer_dataset: InferenceDatasetConfig = InferenceDatasetConfig()
     """Settings for generating videos from a prompt file."""
     image: Annotated[
         PathOrName | None,
@@ -322,7 +322,9 @@ class InferenceConfig(StrictConfig):
     ] = None
     motion: Annotated[
         Annotated[
-            tuple[str, ...], BeforeValidator(split_motion_entries), AfterValidator(check_motion)
+            tuple[str, ...],
+            BeforeValidator(split_motion_entries),
+            AfterValidator(check_motion_length),
         ]
         | None,
         Option(
@@ -540,7 +542,7 @@ class InferenceConfig(StrictConfig):
         return {name: file for name in TRANSFORMERS if (file := getattr(self, name)) is not None}
 
     @property
-    def guidance(self) -> dict[str, Any]:
+    def guidance_kwargs(self) -> dict[str, Any]:
         """The keyword arguments for `make_guidance`, omitting options that are None."""
         keys = (key for key in type(self).model_fields if "guidance_" in key)
         return {key: value for key in keys if (value := getattr(self, key)) is not None}
@@ -563,7 +565,7 @@ class ResolvedConfig(InferenceConfig):
         width: int
 
 
-def schema_options(schema: type[BaseModel]) -> dict[str, tuple[FieldInfo, Option]]:
+def get_schema_options(schema: type[BaseModel]) -> dict[str, tuple[FieldInfo, Option]]:
     """Return the options of a schema, indexed by dotted key, in declaration order."""
     return {
         key: (field, option)
@@ -573,20 +575,20 @@ def schema_options(schema: type[BaseModel]) -> dict[str, tuple[FieldInfo, Option
     }
 
 
-def inference_options() -> dict[str, tuple[FieldInfo, Option]]:
+def get_inference_options() -> dict[str, tuple[FieldInfo, Option]]:
     """Return the options of `InferenceConfig`, indexed by dotted key, in declaration order."""
-    return schema_options(InferenceConfig)
+    return get_schema_options(InferenceConfig)
 
 
 def get_flag(key: str) -> str:
     """Return the CLI flag of an option, such as `--steps` for `num_inference_steps`."""
-    _, option = inference_options()[key]
+    _, option = get_inference_options()[key]
     return f"--{option.flag or key.replace('_', '-')}"
 
 
 def get_label(key: str) -> str:
     """Return the web UI label of an option, such as `Steps` for `num_inference_steps`."""
-    _, option = inference_options()[key]
+    _, option = get_inference_options()[key]
     return option.label or get_flag(key).removeprefix("--").replace("-", " ").capitalize()
 
 
@@ -596,7 +598,7 @@ def get_video_settings(config: InferenceConfig) -> dict[str, Any]:
     Content and motion guidance intervals that are None fall back to `guidance_interval`. The
     options in `IMPLIED_SETTINGS` are omitted unless they are set.
     """
-    keys = {key for key, (_, option) in inference_options().items() if option.shapes_video}
+    keys = {key for key, (_, option) in get_inference_options().items() if option.shapes_video}
     keys -= {key for key in IMPLIED_SETTINGS if not getattr(config, key)}
     if config.lora is not None:
         keys.add("lora_strength")

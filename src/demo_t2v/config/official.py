@@ -16,7 +16,7 @@ from typing import Any, Final
 
 from demo_t2v.config.field_types import ConfigError, none_if_off, resolve_scalars
 from demo_t2v.config.schema import set_dotted_key
-from demo_t2v.core.launch import world_size
+from demo_t2v.core.launch import get_world_size
 from demo_t2v.core.text_files import read_json
 
 Tree = Mapping[str, Any]
@@ -137,7 +137,7 @@ def merge_overrides(
     """Move the overrides that need translation from `overrides` into the official config `tree`.
 
     The moved overrides are treated as if they had been set in the file. The remaining overrides are
-    applied after `translate`.
+    applied after `translate_official_config`.
     """
     is_training = "train_dataset" in fields
     # Drop the shorthand key, which would otherwise take precedence over this override.
@@ -151,7 +151,7 @@ def merge_overrides(
         # that the config names.
         if key == "deepspeed_config":
             is_set = none_if_off(overrides[key]) is not None
-            needs_translation = is_set and (is_training or _expand(value).is_file())
+            needs_translation = is_set and (is_training or _expand_path(value).is_file())
             value = str(value)
         elif key == "train_dataset":
             needs_translation = isinstance(value, dict) and _is_class_name(value.get("type"))
@@ -185,7 +185,7 @@ def _get_square_size(size: Any) -> Any:
     return size[0]
 
 
-def translate(
+def translate_official_config(
     tree: Tree, fields: Collection[str], given: Collection[str]
 ) -> tuple[dict[str, Any], list[str]]:
     """Translate an official config to this project's keys.
@@ -221,7 +221,7 @@ def translate(
                 f"{json.dumps(value)}."
             )
     json_name = flat.get("deepspeed_config")
-    has_json = _expand(json_name).is_file()
+    has_json = _expand_path(json_name).is_file()
     ignored = _IGNORED if command == "train" else {"deepspeed_config"} if not has_json else set()
     if command == "train" and not (has_json and _sets_learning_rate(_read_json(str(json_name)))):
         ignored = ignored - {"lr"}
@@ -243,11 +243,11 @@ def translate(
         else []
     )
     if command == "train" and "deepspeed_config" in given:  # DeepSpeed was turned off
-        notes += _deepspeed_only_warnings(tree.get("deepspeed_config"))
+        notes += _list_deepspeed_only_warnings(tree.get("deepspeed_config"))
     official = {
         key: value for key, value in translated.items() if key not in shared.keys() - _OTHER_KEYS
     }
-    return shared | unknown | official, notes + _step_count_warnings(tree, translated)
+    return shared | unknown | official, notes + _list_step_count_warnings(tree, translated)
 
 
 def _translate_inference(flat: dict[str, Any], given: Collection[str]) -> dict[str, Any]:
@@ -320,7 +320,7 @@ _STEP_COUNT_KEYS: Final = ("num_steps", "save_ckp_interval", "log_interval")
 """Keys that count micro-batches in the official code but optimizer steps in this project."""
 
 
-def _step_count_warnings(tree: Tree, translated: Tree) -> list[str]:
+def _list_step_count_warnings(tree: Tree, translated: Tree) -> list[str]:
     """Return a warning that lists the converted step counts, if any were converted."""
     changed = [
         key for key in _STEP_COUNT_KEYS if key in translated and translated[key] != float(tree[key])
@@ -423,7 +423,7 @@ def _read_deepspeed_settings(name: Any, needed: bool, has_batch_size: bool) -> d
     config, the value from the official recipe is used. Raises UserError if the file is required but
     cannot be read.
     """
-    if not isinstance(name, str) or not (needed or _expand(name).is_file()):
+    if not isinstance(name, str) or not (needed or _expand_path(name).is_file()):
         return {}
     settings = _read_json(name)
     flat = {key: value for key, value in _flatten(settings).items() if value != "auto"}
@@ -441,7 +441,7 @@ def _read_deepspeed_settings(name: Any, needed: bool, has_batch_size: bool) -> d
     }
     translated["weight_decay"] = flat.get("optimizer.params.weight_decay", 0.0)
     if type(size) is int:
-        translated["batch_size"] = size * accumulation * world_size()
+        translated["batch_size"] = size * accumulation * get_world_size()
     elif "train_batch_size" in flat:
         translated["batch_size"] = flat["train_batch_size"]
     if type(clipping := flat.get("gradient_clipping")) in (int, float):
@@ -451,9 +451,9 @@ def _read_deepspeed_settings(name: Any, needed: bool, has_batch_size: bool) -> d
     return translated
 
 
-def _deepspeed_only_warnings(name: Any) -> list[str]:
+def _list_deepspeed_only_warnings(name: Any) -> list[str]:
     """Return a warning about DeepSpeed config keys that are ignored without DeepSpeed."""
-    if not isinstance(name, str) or not _expand(name).is_file():
+    if not isinstance(name, str) or not _expand_path(name).is_file():
         return []
     flat = _flatten(_read_json(name))
     keys = flat.keys() - _USED_WITHOUT_DEEPSPEED
@@ -465,14 +465,14 @@ def _deepspeed_only_warnings(name: Any) -> list[str]:
     )
 
 
-def _expand(name: Any) -> Path:
+def _expand_path(name: Any) -> Path:
     """Expand environment variables and `~` in a path."""
     return Path(os.path.expanduser(os.path.expandvars(str(name))))  # noqa: PTH111 (never raises)
 
 
 def _read_json(name: str) -> dict[str, Any]:
     """Read a JSON object from a file. Return an empty dict if the file holds another JSON type."""
-    settings = read_json(_expand(name))
+    settings = read_json(_expand_path(name))
     return settings if isinstance(settings, dict) else {}
 
 

@@ -149,7 +149,7 @@ def canonicalize_keys(
 def build_key_map(kind: Any) -> dict[str, tuple[str, ...]]:
     """Map every accepted key name, with dashes replaced by underscores, to the fields it sets."""
     names: dict[str, tuple[str, ...]] = {}
-    for model in get_models(kind):
+    for model in get_pydantic_models(kind):
         names |= getattr(model, "pairs", {})
     fields = list(iter_fields(kind))
     for key, field in fields:
@@ -222,15 +222,17 @@ def set_dotted_key(tree: dict[str, Any], dotted: str, value: Any) -> None:
 
 def iter_fields(kind: Any, prefix: str = "") -> Iterator[tuple[str, FieldInfo]]:
     """Yield `(dotted key, field)` for a model or a union of models, parents before children."""
-    for model in get_models(kind):
+    for model in get_pydantic_models(kind):
         for name, field in model.model_fields.items():
             key = f"{prefix}{field.alias or name}"
             yield key, field
             yield from iter_fields(field.annotation, f"{key}.")
 
 
-def get_models(kind: Any) -> list[type[BaseModel]]:
+def get_pydantic_models(kind: Any) -> list[type[BaseModel]]:
     """Return the pydantic models in `kind`, which is a model or a union of models."""
     if isinstance(kind, type):
         return [kind] if issubclass(kind, BaseModel) else []
-    return [*dict.fromkeys(model for member in get_args(kind) for model in get_models(member))]
+    return [
+        *dict.fromkeys(model for member in get_args(kind) for model in get_pydantic_models(member))
+    ]

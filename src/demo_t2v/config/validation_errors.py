@@ -7,7 +7,7 @@ from typing import Any, get_args
 from pydantic_core import ErrorDetails
 
 from demo_t2v.config.field_types import UnquotedScalar
-from demo_t2v.config.schema import build_key_map, get_models, iter_fields
+from demo_t2v.config.schema import build_key_map, get_pydantic_models, iter_fields
 from demo_t2v.core.messages import quote_value, suggest_name
 
 
@@ -51,14 +51,14 @@ def format_validation_error(problem: ErrorDetails, key: str, kind: Any) -> str:
 
 def _suggest_key(key: str, tag: str | int, kind: Any) -> str:
     """Suggest a similar key, or list the valid keys, for the union member that `tag` selects."""
-    models = get_models(kind)
+    models = get_pydantic_models(kind)
     tagged = [
         model
         for model in models
         if any(tag in get_args(field.annotation) for field in model.model_fields.values())
     ]
     fields = dict(pair for model in tagged or models for pair in iter_fields(model))
-    keys = [name for name, field in fields.items() if not get_models(field.annotation)]
+    keys = [name for name, field in fields.items() if not get_pydantic_models(field.annotation)]
     return suggest_name(
         key, keys, [name for model in tagged or models for name in build_key_map(model)]
     )

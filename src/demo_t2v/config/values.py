@@ -12,7 +12,7 @@ from pydantic import AfterValidator, BeforeValidator, Field
 from pydantic_core import PydanticCustomError
 
 from demo_t2v.config.field_types import UnquotedScalar
-from demo_t2v.core.launch import world_size
+from demo_t2v.core.launch import get_world_size
 
 _log = logging.getLogger(__name__)
 _SIZE: Final = re.compile(r"(\d{1,18}(?:\.\d+)?)\s*([KMGT])(?:(i?)B)?", re.ASCII | re.IGNORECASE)
@@ -51,7 +51,7 @@ def check_device(name: str) -> str:
     return name
 
 
-def check_motion(texts: tuple[str, ...]) -> tuple[str, ...]:
+def check_motion_length(texts: tuple[str, ...]) -> tuple[str, ...]:
     """Return `texts` unchanged. Raises ValueError if their total length exceeds the limit."""
     if (length := sum(map(len, texts))) > MAX_MOTION_PROMPT_LENGTH:
         raise ValueError(
@@ -134,7 +134,7 @@ def resolve_seed(value: Any) -> Any:
     """Replace a seed of -1 with a random seed, and log the seed that was chosen."""
     if str(value).strip() != "-1":
         return value
-    if world_size() > 1:
+    if get_world_size() > 1:
         raise ValueError(
             "A random seed (-1) cannot be used with multiple processes. Pass a non-negative seed."
         )

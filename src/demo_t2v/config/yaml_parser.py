@@ -80,7 +80,7 @@ _Loader.add_constructor("tag:yaml.org,2002:str", _Loader.construct_text)
 _Loader.add_implicit_resolver("tag:yaml.org,2002:null", re.compile("None$"), ["N"])
 
 
-def parse(text: str, source: str) -> Any:
+def parse_yaml(text: str, source: str) -> Any:
     """Parse a YAML string. Raises ConfigError with `source` as the message prefix."""
     text = text.expandtabs() if text.lstrip()[:1] in ("{", "[") else _TAB.sub(" ", text)
     try:

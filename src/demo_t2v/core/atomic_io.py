@@ -58,10 +58,10 @@ def make_folder(folder: Path) -> None:
         raise UserError(f"{folder}: Cannot create this folder ({error.strerror}).") from None
 
 
-def check_folder(folder: Path) -> None:
+def check_folder_writable(folder: Path) -> None:
     """Raise UserError if files cannot be created in `folder`."""
     try:
-        with temporary_path(folder / "trial", unique_suffix()) as file:
+        with temporary_path(folder / "trial", make_unique_suffix()) as file:
             file.touch()
     except OSError as error:
         raise UserError(f"{folder}: Cannot write to this folder ({error.strerror}).") from None
@@ -72,7 +72,7 @@ def check_writable(file: Path) -> None:
     make_folder(file.parent)
     if file.is_dir():
         raise UserError(f"{file} is a folder. Specify a file path instead.")
-    check_folder(file.parent)
+    check_folder_writable(file.parent)
 
 
 def path_exists(path: Path) -> bool:
@@ -80,13 +80,13 @@ def path_exists(path: Path) -> bool:
     return os.path.lexists(path)
 
 
-def check_new_folder(path: Path) -> None:
+def check_path_unused(path: Path) -> None:
     """Raise UserError if `path` already exists."""
     if path_exists(path):
         raise UserError(f"{path} already exists. Choose a new folder name.")
 
 
-def unique_suffix() -> str:
+def make_unique_suffix() -> str:
     """Return a random suffix for `temporary_path`.
 
     A process ID is not enough, because containers and machines that share a disk can reuse IDs.
@@ -130,7 +130,7 @@ def _get_write_errno(error: Exception, partial: Path) -> int:
 
 def remove_stale_temp_files(folder: Path) -> None:
     """Delete temporary files that killed processes left behind more than a day ago."""
-    with temporary_path(folder / "now", unique_suffix()) as new:
+    with temporary_path(folder / "now", make_unique_suffix()) as new:
         new.touch()
         now = new.stat().st_mtime  # the file system's clock may differ from the local clock
         for partial in folder.glob(".*.partial"):
@@ -150,24 +150,24 @@ def atomic_write(path: Path, *, new_folder: bool = False, replaced: str = "") ->
         path: The final location.
         new_folder: If True, create the temporary folder in advance and refuse to replace an
             existing path. Only one process may write in this mode.
-        replaced: Passed to `rename`.
+        replaced: Passed to `move_path`.
 
     Raises:
         OSError: If writing or renaming fails.
         UserError: If `new_folder` is set and `path` exists or its parent cannot be created.
     """
     if new_folder:
-        check_new_folder(path)
+        check_path_unused(path)
         make_folder(path.parent)
-    with temporary_path(path, "" if new_folder else unique_suffix()) as partial:
+    with temporary_path(path, "" if new_folder else make_unique_suffix()) as partial:
         if new_folder:
             partial.mkdir()
         yield partial
         sync_tree(partial)
-        rename(partial, path, replaced)
+        move_path(partial, path, replaced)
 
 
-def rename(partial: Path, path: Path, replaced: str = "") -> None:
+def move_path(partial: Path, path: Path, replaced: str = "") -> None:
     """Move a file or folder to `path`, overwriting the destination if it exists.
 
     If both paths are folders, they are merged: entries with the same name are replaced, old files
@@ -180,13 +180,13 @@ def rename(partial: Path, path: Path, replaced: str = "") -> None:
             if (old := path / new.name).is_dir():
                 shutil.rmtree(old)
             _replace(new, old)
-        sync(path)
+        sync_to_disk(path)
     else:
         _replace(partial, path)
-    sync(path.parent)
+    sync_to_disk(path.parent)
 
 
-def rename_to_new(partial: Path, path: Path) -> bool:
+def move_if_absent(partial: Path, path: Path) -> bool:
     """Move a file or non-empty folder to `path`, or return False if `path` already exists.
 
     If several processes try this at once, exactly one succeeds, regardless of the file system. To
@@ -204,7 +204,7 @@ def rename_to_new(partial: Path, path: Path) -> bool:
         raise
     if not is_folder:
         _replace(partial, path)
-    sync(path.parent)
+    sync_to_disk(path.parent)
     return True
 
 
@@ -215,7 +215,7 @@ def _replace(partial: Path, path: Path) -> None:
     except OSError:
         if not (partial.is_file() and path.is_file()):
             raise
-        with temporary_path(path, f"{unique_suffix()}.old") as old:
+        with temporary_path(path, f"{make_unique_suffix()}.old") as old:
             path.rename(old)
             try:
                 partial.rename(path)
@@ -240,7 +240,7 @@ def append_line(file: Path, line: bytes) -> None:
                 line = line if stream.read(1) == b"\n" else b"\n" + line
             if stream.write(line + b"\n") != len(line) + 1:
                 raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
-            _sync(stream.fileno())
+            _fsync(stream.fileno())
     except OSError as error:
         raise OSError(error.errno, error.strerror, str(file)) from None
 
@@ -291,7 +291,7 @@ def sync_tree(path: Path) -> None:
     paths = (*path.rglob("*"), path)
     make_readable(paths)
     for new in paths:
-        sync(new)
+        sync_to_disk(new)
 
 
 def make_readable(new: Iterable[Path]) -> None:
@@ -302,7 +302,7 @@ def make_readable(new: Iterable[Path]) -> None:
     files = [path for path in new if _is_private(path)]
     with suppress(OSError):  # the file system may not support permissions
         if files:
-            with temporary_path(files[0], f"{unique_suffix()}.mode") as probe:
+            with temporary_path(files[0], f"{make_unique_suffix()}.mode") as probe:
                 probe.touch()
                 mode = stat.S_IMODE(probe.stat().st_mode)
             for file in files:
@@ -314,19 +314,19 @@ def _is_private(path: Path) -> bool:
     return stat.S_ISREG(mode) and not mode & (stat.S_IRWXG | stat.S_IRWXO)
 
 
-def sync(path: Path) -> None:
+def sync_to_disk(path: Path) -> None:
     """Flush a file or folder to disk. Folders are flushed only if the file system supports it."""
     is_folder = path.is_dir()
     mode = os.O_RDONLY if is_folder or os.name == "posix" else os.O_RDWR
     with suppress(OSError) if is_folder else nullcontext():  # fails on Windows and some shares
         descriptor = os.open(path, mode)
         try:
-            _sync(descriptor)
+            _fsync(descriptor)
         finally:
             os.close(descriptor)
 
 
-def _sync(descriptor: int) -> None:
+def _fsync(descriptor: int) -> None:
     """Call fsync, ignoring all errors except those that indicate data loss."""
     try:
         os.fsync(descriptor)
@@ -335,7 +335,7 @@ def _sync(descriptor: int) -> None:
             raise
 
 
-def digest(path: Path, frames: str = "*.png") -> str:
+def hash_path(path: Path, frames: str = "*.png") -> str:
     """Return the hex SHA-256 of a file or folder.
 
     For a folder, the files that match the pattern `frames` are hashed in name order.

@@ -26,10 +26,10 @@ def check_compiler(device: str) -> None:
         if find_spec("triton") is None:
             raise UserError(f"--compile requires Triton on {kind}. Run `pip install triton`.")
         if sys.platform != "win32":  # Triton bundles a compiler on Windows
-            _check_tools("C", "CC", ("gcc", "clang"))  # same as triton.runtime.build
+            _check_build_tools("C", "CC", ("gcc", "clang"))  # same as triton.runtime.build
     elif kind == "cpu":
         default = {"win32": "cl", "darwin": "clang++"}.get(sys.platform, "g++")
-        _check_tools("C++", "CXX", (default,))  # same as torch._inductor.cpp_builder
+        _check_build_tools("C++", "CXX", (default,))  # same as torch._inductor.cpp_builder
     else:
         raise UserError(
             f"--compile is not supported on {kind}. Remove the option or use a cpu, cuda or xpu "
@@ -39,7 +39,7 @@ def check_compiler(device: str) -> None:
 
 def check_extension_compiler(what: str) -> None:
     """Raise UserError if torch cannot build C++ extensions. `what` names the feature in errors."""
-    _check_tools("C++", "CXX", ("c++",), what)  # same as torch.utils.cpp_extension
+    _check_build_tools("C++", "CXX", ("c++",), what)  # same as torch.utils.cpp_extension
 
 
 def get_extensions_folder() -> Path:
@@ -92,7 +92,7 @@ def announce_deepspeed_builds() -> None:
     OpBuilder.jit_load = announce_and_load
 
 
-def _check_tools(
+def _check_build_tools(
     language: str, variable: str, defaults: Sequence[str], what: str = "--compile"
 ) -> None:
     """Raise UserError if the compiler or the Python headers are missing."""

@@ -9,8 +9,8 @@ import sys
 from typing import TYPE_CHECKING, Any, Final
 
 from demo_t2v.core.errors import UserError
-from demo_t2v.core.launch import local_rank, world_size
-from demo_t2v.core.messages import log_once
+from demo_t2v.core.launch import get_local_rank, get_world_size
+from demo_t2v.core.messages import warn_once
 from demo_t2v.core.torch_builds import diagnose_unsupported_gpu, diagnose_unused_gpu
 
 if TYPE_CHECKING:
@@ -43,7 +43,7 @@ def resolve_device(device: str, dtype: str) -> tuple[str, str]:
     if device == "auto":
         device = accelerator or "cpu"
         if accelerator is None and (problem := diagnose_unused_gpu()):
-            log_once(f"Running on the CPU. {problem}")
+            warn_once(f"Running on the CPU. {problem}")
     kind, _, index = device.partition(":")
     count = _count_devices(kind)
     if kind == "cuda" and not count and (problem := diagnose_unused_gpu()):
@@ -58,7 +58,7 @@ def resolve_device(device: str, dtype: str) -> tuple[str, str]:
         dtype = "float32" if kind == "cpu" else "float16"
     if kind == "cpu":
         return kind, dtype
-    number = int(index or local_rank() % count)
+    number = int(index or get_local_rank() % count)
     if kind == "cuda" and (problem := diagnose_unsupported_gpu(number)):
         raise UserError(f"{problem} To run on the CPU instead, set CUDA_VISIBLE_DEVICES=-1.")
     return f"{kind}:{number}", dtype
@@ -81,7 +81,7 @@ def set_process_device() -> None:
 def trains_on_cpu() -> bool:
     """Return whether training runs on the CPU. Multi-process runs on MPS fall back to the CPU."""
     kind = process_device().partition(":")[0]
-    return kind == "cpu" or (kind == "mps" and world_size() > 1)
+    return kind == "cpu" or (kind == "mps" and get_world_size() > 1)
 
 
 def check_dtype(device: str, dtype: str) -> None:
@@ -99,7 +99,7 @@ def check_dtype(device: str, dtype: str) -> None:
         ) from None
 
 
-def get_name_and_memory(device: str) -> tuple[str, int]:
+def get_device_name_and_memory(device: str) -> tuple[str, int]:
     """Return a device's name and its total memory in bytes."""
     import torch
 

@@ -20,9 +20,9 @@ def slugify(text: str, length: int) -> str:
     dropped_letters = any(not letter.isascii() for letter in alphanumerics)
     if words and not dropped_letters and len(words) <= length:
         return words
-    return f"{words[: length - 9]}-{short_hash(text)[:8]}".replace("--", "-").lstrip("-")
+    return f"{words[: length - 9]}-{compute_short_hash(text)[:8]}".replace("--", "-").lstrip("-")
 
 
-def short_hash(text: str) -> str:
+def compute_short_hash(text: str) -> str:
     """Return the first 16 hex digits of the SHA-256 of `text`."""
     return hashlib.sha256(text.encode("utf-8", "surrogatepass")).hexdigest()[:16]

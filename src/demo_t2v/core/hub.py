@@ -74,7 +74,7 @@ class Repository:
         options = {**self.options, **options, "revision": self.commit}
         return partial(hub.hf_hub_download, self.name, **options)
 
-    def missing_bytes(self, files: Iterable[str]) -> int:
+    def count_missing_bytes(self, files: Iterable[str]) -> int:
         """Return the total size of the given files that are not cached yet."""
         with ThreadPoolExecutor(_THREADS) as pool:
             downloads = pool.map(self._make_downloader(dry_run=True), files)

@@ -30,27 +30,27 @@ SIGHUP is sent when the terminal closes, and Slurm can send SIGUSR1 ahead of a j
 """
 
 
-def rank() -> int:
+def get_rank() -> int:
     """Return the global rank of this process, or 0 if it was not started by a launcher."""
     return int(os.environ.get("RANK", "0"))
 
 
-def local_rank() -> int:
+def get_local_rank() -> int:
     """Return the rank of this process on its node, or 0 if it was not started by a launcher."""
     return int(os.environ.get("LOCAL_RANK", "0"))
 
 
-def is_launched() -> bool:
+def is_distributed_launch() -> bool:
     """Return whether this process was started by a distributed launcher."""
     return "RANK" in os.environ
 
 
-def world_size() -> int:
+def get_world_size() -> int:
     """Return the number of processes, or 1 if no launcher is in use.
 
     `WORLD_SIZE` alone is not trusted, because some clusters set it even when no launcher is used.
     """
-    return int(os.environ.get("WORLD_SIZE", "1")) if is_launched() else 1
+    return int(os.environ.get("WORLD_SIZE", "1")) if is_distributed_launch() else 1
 
 
 def set_default_environment() -> None:
@@ -58,9 +58,9 @@ def set_default_environment() -> None:
 
     A single-process run is assigned a free port, so that several runs can share a machine.
     """
-    if not is_launched():
+    if not is_distributed_launch():
         os.environ.pop("WORLD_SIZE", None)
-    if world_size() == 1 and "MASTER_PORT" not in os.environ:
+    if get_world_size() == 1 and "MASTER_PORT" not in os.environ:
         with socket.create_server(("127.0.0.1", 0)) as server:
             os.environ["MASTER_PORT"] = str(server.getsockname()[1])
     for name, value in _SINGLE_PROCESS.items():
@@ -73,7 +73,7 @@ def exit_process(code: int) -> NoReturn:
     Process group threads may still hold tensors. Freeing a tensor during interpreter shutdown
     aborts the process (pytorch/pytorch#179291), which the launcher would report as a failure.
     """
-    if world_size() == 1:
+    if get_world_size() == 1:
         gc.freeze()  # skip the slow final garbage collection
         sys.exit(code)
     logging.shutdown()

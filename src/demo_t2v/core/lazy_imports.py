@@ -7,7 +7,7 @@ from importlib import import_module
 from typing import Any
 
 
-def lazy_exports(package: str, exports: Mapping[str, Collection[str]]) -> Callable[[str], Any]:
+def make_lazy_getattr(package: str, exports: Mapping[str, Collection[str]]) -> Callable[[str], Any]:
     """Build a package `__getattr__` that imports each exported name on first use.
 
     Args:

@@ -10,7 +10,7 @@ from functools import lru_cache
 from html import escape
 from typing import Final
 
-from demo_t2v.core.launch import rank
+from demo_t2v.core.launch import get_rank
 
 _log = logging.getLogger(__name__)
 _INVISIBLE: Final = re.compile(
@@ -51,9 +51,9 @@ def escape_html(text: str) -> str:
 
 
 @lru_cache(maxsize=1000)
-def log_once(line: str) -> None:
+def warn_once(line: str) -> None:
     """Log a warning at most once, and only on rank 0."""
-    if rank() == 0:
+    if get_rank() == 0:
         _log.warning("%s", line)
 
 
@@ -63,7 +63,7 @@ def silence_library_logs() -> None:
     The filtered warnings are:
 
     - Unused weights, reported when a text encoder is loaded from a full CLIP checkpoint.
-    - Missing weights, which `DemoPipeline.from_pretrained` and `load_network` report as errors.
+    - Missing weights, which `DemoPipeline.from_pretrained` and `load_component` report as errors.
     - DeepSpeed's warning about a missing GPU, logged when saving a model imports DeepSpeed.
     - The diffusers warning about half precision on the CPU (`check_dtype` already tests support).
     - The transformers notice about falling back to Pillow when torchvision is not installed.

@@ -16,7 +16,7 @@ from typing import Any, BinaryIO, Final, TextIO
 
 from demo_t2v.core.atomic_io import describe_os_error
 from demo_t2v.core.errors import UserError
-from demo_t2v.core.launch import rank
+from demo_t2v.core.launch import get_rank
 
 _BOMS: Final = (
     (codecs.BOM_UTF8, "utf-8-sig"),
@@ -142,7 +142,7 @@ def _detect_code_page(sample: bytes, name: str) -> str:
             _CODE_PAGES.index(match.encoding),
         ),
     )
-    if rank() == 0:
+    if get_rank() == 0:
         _log.warning(
             "%s is not UTF-8 and was read as %s. If any characters look wrong, save it as UTF-8.",
             name,

@@ -11,7 +11,7 @@ from importlib.machinery import PathFinder
 from pathlib import Path
 from typing import Final, NamedTuple
 
-from demo_t2v.core.messages import log_once
+from demo_t2v.core.messages import warn_once
 
 _INDEX: Final = "https://download.pytorch.org/whl"
 _TORCHVISION_MINOR_OFFSET: Final = 15
@@ -91,7 +91,7 @@ def disable_broken_torchvision() -> None:
         for name in [name for name in sys.modules if name.startswith("torchvision.")]:
             del sys.modules[name]
         sys.modules["torchvision"] = None  # type: ignore[assignment]
-        log_once(f"{mismatch} Until then, RAFT and the Inception metrics are unavailable.")
+        warn_once(f"{mismatch} Until then, RAFT and the Inception metrics are unavailable.")
 
 
 def diagnose_unused_gpu() -> str | None:

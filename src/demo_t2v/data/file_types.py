@@ -24,7 +24,7 @@ _ANIMATABLE_EXTENSIONS: Final = (".png", ".webp")
 MediaType = Literal["video", "picture"]
 
 
-def media_type_from_extension(name: str) -> MediaType | None:
+def infer_media_type_from_extension(name: str) -> MediaType | None:
     """Return the media type implied by a file extension, or None if it is ambiguous or unknown."""
     extension = os.path.splitext(name)[1].lower()  # noqa: PTH122 (faster than Path)
     if extension in VIDEO_EXTENSIONS or extension in _RARE_VIDEO_EXTENSIONS:

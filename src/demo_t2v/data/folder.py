@@ -13,12 +13,14 @@ from typing import Final
 
 from PIL import Image
 
-from demo_t2v.core.launch import rank
+from demo_t2v.core.launch import get_rank
 from demo_t2v.data.file_types import IMAGE_EXTENSIONS as IMAGE_EXTENSIONS
 from demo_t2v.data.file_types import TABLE_EXTENSIONS, MediaType
 from demo_t2v.data.file_types import VIDEO_EXTENSIONS as VIDEO_EXTENSIONS
 from demo_t2v.data.file_types import has_common_extension as has_common_extension
-from demo_t2v.data.file_types import media_type_from_extension as media_type_from_extension
+from demo_t2v.data.file_types import (
+    infer_media_type_from_extension as infer_media_type_from_extension,
+)
 from demo_t2v.data.file_types import strip_media_extension as strip_media_extension
 from demo_t2v.data.video.decoding import is_video_file
 from demo_t2v.data.video.images import requires_pillow
@@ -93,12 +95,12 @@ def get_media_type(file: Path) -> MediaType | None:
 
     Animated images count as videos. Returns None for any other file.
     """
-    if media_type := media_type_from_extension(file.name):
+    if media_type := infer_media_type_from_extension(file.name):
         return media_type
     extension = file.suffix.lower()
     if extension in _TEXT_EXTENSIONS or extension in _DATA_EXTENSIONS:
         return None
-    start = _read_start(file)
+    start = _read_first_bytes(file)
     if _is_animated(start):
         return "video"
     if extension in IMAGE_EXTENSIONS:
@@ -147,7 +149,7 @@ def find_frame_folders(folder: Path, files: Iterable[Path], videos: Collection[P
     return {parent for parent, found in images.items() if contains_frames(found)}
 
 
-def _read_start(file: Path) -> bytes:
+def _read_first_bytes(file: Path) -> bytes:
     try:
         if file.is_file():  # opening a named pipe would block
             with file.open("rb") as stream:
@@ -182,15 +184,15 @@ def warn_about_unused_files(folder: Path, files: Sequence[Path]) -> None:
         for file in files
         if file.suffix.lower() not in _TEXT_EXTENSIONS
     ]
-    if names and rank() == 0:
-        _log_once(
+    if names and get_rank() == 0:
+        _warn_once(
             f"Ignoring {len(names):,} unused file{'s' * (len(names) > 1)} in {folder}: "
             f"{format_examples(names)}"
         )
 
 
 @cache
-def _log_once(line: str) -> None:
+def _warn_once(line: str) -> None:
     _log.warning("%s", line)
 
 

@@ -12,7 +12,7 @@ from itertools import chain, islice, pairwise
 from typing import Any, BinaryIO, Final, NamedTuple, TextIO
 
 from demo_t2v.core.errors import UserError
-from demo_t2v.core.launch import rank
+from demo_t2v.core.launch import get_rank
 from demo_t2v.core.messages import quote_value
 from demo_t2v.core.text_files import open_text, strip_code_fence
 from demo_t2v.data.file_types import TABLE_EXTENSIONS as TABLE_EXTENSIONS
@@ -116,26 +116,28 @@ class Table:
     others: Sequence[TableColumn] = ()
     """Alternative names for `columns`, tried if a required column is not found."""
     any_header: bool = False
-    """Accept a header without the required columns, for callers that inspect all `records`."""
+    """Accept a header without the required columns, for callers that inspect all records."""
 
-    def rows(self, stream: BinaryIO) -> Iterator[Row]:
+    def iter_rows(self, stream: BinaryIO) -> Iterator[Row]:
         """Yield the requested columns of each row of a seekable stream.
 
         Rows with a spreadsheet error in a required cell are skipped with a warning. Raises
         UserError if the table is unreadable, lacks a required column, or has a row with too many
         cells.
         """
-        yield from filter(None, map(self.select, self.records(stream)))
+        yield from filter(None, map(self.select, self.iter_records(stream)))
 
     def select(self, record: Record) -> Row | None:
         """Select the requested columns, or return None if a required cell contains an error."""
         cells = _select_cells(record.values, record.indices)
         errors = {
-            index: error for index, cell in enumerate(cells) if (error := get_sheet_error(cell))
+            index: error
+            for index, cell in enumerate(cells)
+            if (error := get_spreadsheet_error(cell))
         }
         for index, error in errors.items():
             if self.columns[index].required:
-                warn_about_sheet_error(record.where, error)
+                warn_about_spreadsheet_error(record.where, error)
                 return None
         for index, error in errors.items():
             if error != "#N/A":
@@ -146,7 +148,7 @@ class Table:
             cells[index] = None
         return Row(record.where, cells, record.number)
 
-    def records(self, stream: BinaryIO) -> Iterator[Record]:
+    def iter_records(self, stream: BinaryIO) -> Iterator[Record]:
         """Iterate over the rows of a seekable stream with all columns. See `rows` for errors."""
         start = stream.read(4)
         stream.seek(0)
@@ -207,7 +209,7 @@ class Table:
                         f"{names:.100}"
                     )
         unused = [_format_cell(cell) for index, cell in enumerate(header) if index not in found]
-        if self.name_unused and any(unused) and rank() == 0:
+        if self.name_unused and any(unused) and get_rank() == 0:
             names = ", ".join(f"`{cell}`" for cell in unused if cell)
             _log.warning("%s: Ignoring unused columns: %s", self.name, names)
 
@@ -234,7 +236,7 @@ class Table:
         rows = chain(following, rows)
         # If a caption table is a single JSON object, its keys may be file names without extensions.
         any_key = self.any_header and not following and self._find_columns(first).count(None) > 1
-        if first and not any(found) and all(_is_named_row(*i, any_key) for i in first.items()):
+        if first and not any(found) and all(_is_table_row(*i, any_key) for i in first.items()):
             for named in chain([first], rows):
                 cells = [{"prompt": v} if _is_text_list(v) else v for v in named.values()]
                 values = as_rows(cells, self.name)
@@ -296,7 +298,7 @@ class Table:
         # A single cell that contains spaces is a sentence rather than a column name.
         is_text = _count_filled(header) == 1 and " " in "".join(header).strip()
         if index is None and (self.listed or (self.free and is_text)):
-            if not self.listed and rank() == 0:
+            if not self.listed and get_rank() == 0:
                 _log.warning("%s has no header, so each line is read as one entry.", self.name)
             yield from self._parse_list([*head, *text])
             return
@@ -345,7 +347,7 @@ class Table:
                     f"{where}: Expected {len(header)} columns, but found {len(cells)}. Quote any "
                     f"cells that contain {_SEPARATORS[delimiter]}."
                 )
-            if was_split and rank() == 0:
+            if was_split and get_rank() == 0:
                 _log.warning(
                     "%s: %s was read as the `%s` column. If it belongs to the previous cell, "
                     "put the whole cell in quotes.",
@@ -358,7 +360,7 @@ class Table:
 
     def _warn_about_comments(self, lines: Sequence[int]) -> None:
         """Warn about the comment lines that were skipped."""
-        if lines and rank() == 0:
+        if lines and get_rank() == 0:
             count = f"{len(lines)} line{'s' * (len(lines) > 1)}"
             kinds = "(comments, headings or code fences)"
             _log.warning(
@@ -466,19 +468,19 @@ class Table:
         self._warn_about_comments([filled[index][0] for index in sorted(comments)])
 
 
-def get_sheet_error(cell: Any) -> str | None:
+def get_spreadsheet_error(cell: Any) -> str | None:
     """Return the spreadsheet error in a cell, such as `#REF!`, or None if there is no error."""
     found = _SHEET_ERROR.fullmatch(cell) if isinstance(cell, str) else None
     return found[1] if found else None
 
 
-def warn_about_sheet_error(where: str, error: str) -> None:
+def warn_about_spreadsheet_error(where: str, error: str) -> None:
     """Warn that a row is skipped because of a spreadsheet error."""
-    if rank() == 0:
+    if get_rank() == 0:
         _log.warning("%s: Skipping this row because a cell contains the error %s.", where, error)
 
 
-def _is_named_row(key: Any, value: Any, any_key: bool) -> bool:
+def _is_table_row(key: Any, value: Any, any_key: bool) -> bool:
     """Return True if a JSON entry is a table row.
 
     An entry is a row if its value is an object, or if it maps a number or file name to text.

@@ -10,7 +10,7 @@ from typing import Any, BinaryIO, Final, TextIO
 
 from demo_t2v.core.errors import UserError
 from demo_t2v.core.extras import get_install_command
-from demo_t2v.core.launch import rank
+from demo_t2v.core.launch import get_rank
 from demo_t2v.core.messages import quote_value
 from demo_t2v.core.text_files import parse_json_values
 
@@ -43,7 +43,7 @@ def read_workbook(stream: BinaryIO, name: str) -> list[list[Any]]:
             cells = book.get_sheet_by_name(sheet.name).to_python(skip_empty_area=False)
             if any(map(any, cells)):
                 break
-        if len(sheets) > 1 and rank() == 0:
+        if len(sheets) > 1 and get_rank() == 0:
             _log.warning("%s has several sheets. Only %s is read.", name, quote_value(sheet.name))
     except (CalamineError, OSError) as error:
         stream.seek(0)
@@ -72,9 +72,9 @@ def as_rows(values: Iterable[Any], name: str) -> Iterator[dict[str, Any]]:
 
 def read_yaml(text: TextIO, name: str) -> Iterator[dict[str, Any]]:
     """Yield rows from a YAML list or a single YAML mapping. Raises UserError on failure."""
-    from demo_t2v.config.yaml_parser import parse  # pydantic is slow to import
+    from demo_t2v.config.yaml_parser import parse_yaml  # pydantic is slow to import
 
-    content = parse(text.read(), name)
+    content = parse_yaml(text.read(), name)
     if content is not None:
         yield from as_rows(content if isinstance(content, list) else [content], name)
 

@@ -88,7 +88,7 @@ class PassCache:
         """True if the current step must run the full model."""
         return not self._history or self._step - self._history[-1][0] >= self._interval
 
-    def begin(self, step: int) -> None:
+    def start_step(self, step: int) -> None:
         """Advance to the given zero-based step."""
         self._step = step
 
@@ -129,11 +129,11 @@ class StepCache:
         self._step += 1
         self._previous, self._passes = self._passes, {}
 
-    def next_pass(self, key: Hashable) -> PassCache:
+    def get_next_pass_cache(self, key: Hashable) -> PassCache:
         """Return the cache for the next forward pass. `key` identifies the pass's conditioning."""
         numbered = (sum(other == key for _, other in self._passes), key)
         cache = self._previous.get(numbered) or PassCache(self._config)
-        cache.begin(self._step)
+        cache.start_step(self._step)
         self._passes[numbered] = cache
         return cache
 

@@ -24,7 +24,7 @@ from demo_t2v.diffusion.guidance import Denoiser
 from demo_t2v.diffusion.sampling import denoising_loop
 
 
-def make_student_scheduler(
+def make_distilled_scheduler(
     config: Mapping[str, Any], highest_noise_level: float, steps: int
 ) -> DDIMScheduler:
     """Create a DDIM scheduler (arXiv 2010.02502) on a truncated copy of the noise schedule.
@@ -93,7 +93,7 @@ def distillation_loss(clean: Tensor, target: Tensor, alpha_bar: Tensor) -> Tenso
     return (clean.float() - target).square().mean() / (1 - alpha_bar)
 
 
-def next_alpha_bar(scheduler: DDIMScheduler, step: int) -> Tensor:
+def get_next_alpha_bar(scheduler: DDIMScheduler, step: int) -> Tensor:
     """Return alpha_bar after the given scheduler step, or 1 after the final step."""
     later = scheduler.timesteps[step + 1 :]
     alphas: Tensor = scheduler.alphas_cumprod

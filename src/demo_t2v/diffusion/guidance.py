@@ -137,7 +137,7 @@ class ContentMotionGuidance:
     @property
     def conditions(self) -> list[Condition]:
         """All conditions that the model may be evaluated on during a denoising step."""
-        return self._required_conditions(
+        return self._list_required_conditions(
             negatives=self.uses_negative,
             one_prompt=self.content != self.motion,
             bypass=self.bypass.value != 0,
@@ -161,7 +161,7 @@ class ContentMotionGuidance:
         bypass = self.bypass.value_at(noise_level, neutral=0.0)
         first, second = (content, motion) if self.first == "content" else (motion, content)
 
-        conditions = self._required_conditions(first != 1, first != second, bypass != 0)
+        conditions = self._list_required_conditions(first != 1, first != second, bypass != 0)
         eps = dict(zip(conditions, predict(conditions), strict=True))
         chain = [condition for condition in conditions if not condition.bypass]
         guided = eps[chain[0]]
@@ -177,7 +177,7 @@ class ContentMotionGuidance:
         """The condition with one negative prompt: (c, nm), or (nc, m) if `first` is "motion"."""
         return Condition(self.first == "content", self.first == "motion")
 
-    def _required_conditions(
+    def _list_required_conditions(
         self, negatives: bool, one_prompt: bool, bypass: bool
     ) -> list[Condition]:
         """List the required conditions in the order of their terms in the guidance formula."""

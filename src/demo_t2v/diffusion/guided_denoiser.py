@@ -73,7 +73,7 @@ class GuidedDenoiser:
         motion_strength: float,
     ) -> list[Tensor]:
         """Run the UNet once, with the conditions stacked along the batch dimension."""
-        states = reduce(TextEmbeddings.join, map(self._select_embeddings, conditions))
+        states = reduce(TextEmbeddings.concatenate, map(self._select_embeddings, conditions))
         attention = self.attention if motion_strength else None
         output = self.unet(
             torch.cat([latents] * len(conditions)).to(self.dtype),
@@ -82,7 +82,7 @@ class GuidedDenoiser:
             None if states.motion is None else states.motion.to(self.dtype),
             motion_strength=motion_strength,
             eot_index=None if attention is None else states.eot_index,
-            cache=self.cache and self.cache.next_pass((conditions, motion_strength)),
+            cache=self.cache and self.cache.get_next_pass_cache((conditions, motion_strength)),
         )
         if attention is not None:
             maps = output.mean_eot_attention.chunk(len(conditions))

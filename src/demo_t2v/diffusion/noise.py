@@ -43,13 +43,13 @@ class NoiseProcess:
         alphas, kind = self.scheduler.alphas_cumprod, self.scheduler.config.prediction_type
         return recover_latents_and_noise(prediction, noisy, timesteps, alphas, kind)
 
-    def min_snr_weights(self, timesteps: Tensor, gamma: float) -> Tensor:
+    def get_min_snr_weights(self, timesteps: Tensor, gamma: float) -> Tensor:
         """Compute per-sample Min-SNR loss weights (B,)."""
         alphas, kind = self.scheduler.alphas_cumprod, self.scheduler.config.prediction_type
-        return min_snr_weights(timesteps, alphas, kind, gamma)
+        return compute_min_snr_weights(timesteps, alphas, kind, gamma)
 
 
-def shifted_timesteps(uniform: Tensor, shift: float, count: int) -> Tensor:
+def compute_shifted_timesteps(uniform: Tensor, shift: float, count: int) -> Tensor:
     """Map uniform samples u (B,) in [0, 1) to shifted integer timesteps in [0, count).
 
     The timestep is count * shift * u / (1 + (shift - 1) * u) (arXiv 2403.03206, eq. 23). A shift
@@ -84,10 +84,10 @@ def recover_latents_and_noise(
         return (noisy - s * prediction) / a, prediction
     if prediction_type == "v_prediction":
         return a * noisy - s * prediction, s * noisy + a * prediction
-    raise _prediction_type_error(prediction_type)
+    raise _make_prediction_type_error(prediction_type)
 
 
-def min_snr_weights(
+def compute_min_snr_weights(
     timesteps: Tensor,
     alphas_cumprod: Tensor,
     prediction_type: PredictionType,
@@ -105,10 +105,10 @@ def min_snr_weights(
         return (gamma / snr).clamp(max=1)
     if prediction_type == "v_prediction":
         return snr.clamp(max=gamma) / (snr + 1)
-    raise _prediction_type_error(prediction_type)
+    raise _make_prediction_type_error(prediction_type)
 
 
-def offset_noise(noise: Tensor, offset: Tensor, strength: float) -> Tensor:
+def add_noise_offset(noise: Tensor, offset: Tensor, strength: float) -> Tensor:
     """Add a spatially constant offset, scaled by `strength`, to noise (B, C, F, H, W).
 
     `offset` is standard normal, with shape (B, C, F) for a per-frame offset, as in DEMO and
@@ -123,7 +123,7 @@ def _get_alpha_bar(timesteps: Tensor, alphas_cumprod: Tensor) -> Tensor:
     return alphas_cumprod.to(timesteps.device)[timesteps]
 
 
-def _prediction_type_error(prediction_type: str) -> ValueError:
+def _make_prediction_type_error(prediction_type: str) -> ValueError:
     return ValueError(
         f"`prediction_type` must be epsilon or v_prediction, but got {prediction_type!r}."
     )

@@ -133,7 +133,7 @@ def make_scheduler(name: str, config: Mapping[str, Any]) -> SchedulerMixin:
             f"Unknown scheduler {name!r}. Choose one of: {', '.join(_SCHEDULER_CLASSES)}."
         )
     if "beta_schedule" not in config:
-        raise _incompatible_process_error(config.get("_class_name", "(unnamed)"))
+        raise _make_incompatible_process_error(config.get("_class_name", "(unnamed)"))
     scheduler_class = _SCHEDULER_CLASSES[name]
     accepted = _get_parameters(scheduler_class.__init__).keys() | config.keys()
     options = {key: value for key, value in _CONFIG_OVERRIDES.items() if key in accepted}
@@ -218,7 +218,7 @@ def check_scheduler(scheduler: Any, noise: Mapping[str, Any] | None = None) -> N
         or not required <= {"model_output", "timestep", "sample"}
         or "Inverse" in name
     ):
-        raise _incompatible_process_error(name)
+        raise _make_incompatible_process_error(name)
     for key, value in (noise or {}).items():
         if config.get(key) != value:
             raise ValueError(
@@ -314,7 +314,7 @@ def get_step_kwargs(
     return {key: value for key, value in options.items() if key in accepted and value is not None}
 
 
-def _incompatible_process_error(name: str) -> ValueError:
+def _make_incompatible_process_error(name: str) -> ValueError:
     return ValueError(
         f"Scheduler {name} is incompatible with this model, which needs epsilon or v-prediction on "
         "a variance-preserving process (not flow matching or EDM). Choose a class from "

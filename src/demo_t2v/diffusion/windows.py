@@ -50,7 +50,7 @@ def split_windows(
     return [slice(start, min(start + window_frames, num_frames)) for start in starts]
 
 
-def window_weights(windows: Sequence[slice]) -> list[Tensor]:
+def compute_window_weights(windows: Sequence[slice]) -> list[Tensor]:
     """Return the per-frame blending weights (N,) of each window.
 
     The weights are triangular, such as 1, 2, 3, 2, 1, and are normalized so that they sum to 1 over
@@ -67,12 +67,12 @@ def window_weights(windows: Sequence[slice]) -> list[Tensor]:
 
 
 def average_windows(parts: Sequence[Tensor], windows: Sequence[slice], dim: int) -> Tensor:
-    """Merge per-window tensors along the frame dimension `dim`, weighted by `window_weights`."""
+    """Merge per-window tensors along the frame axis `dim`, weighted by `compute_window_weights`."""
     shape = list(parts[0].shape)
     shape[dim] = windows[-1].stop
     average = parts[0].new_zeros(shape)
     trailing = [1] * (len(shape) - 1 - dim)
-    for part, window, weight in zip(parts, windows, window_weights(windows), strict=True):
+    for part, window, weight in zip(parts, windows, compute_window_weights(windows), strict=True):
         frames = average.narrow(dim, window.start, part.shape[dim])
         frames += part * weight.to(part).view(-1, *trailing)
     return average

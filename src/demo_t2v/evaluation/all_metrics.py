@@ -8,8 +8,8 @@ from demo_t2v.evaluation.benchmark_config import FeatureExtractorConfig
 from demo_t2v.evaluation.errors import MissingWeightsError
 from demo_t2v.evaluation.extractors.base import VideoFeatureExtractor
 from demo_t2v.evaluation.extractors.clip import ClipEmbedder
-from demo_t2v.evaluation.extractors.dino import Dino
-from demo_t2v.evaluation.extractors.flow import VideoFlow
+from demo_t2v.evaluation.extractors.dino import DinoEmbedder
+from demo_t2v.evaluation.extractors.flow import FlowStatisticsExtractor
 from demo_t2v.evaluation.extractors.i3d import I3D
 from demo_t2v.evaluation.extractors.inception import InceptionV3
 from demo_t2v.evaluation.extractors.videomae import VideoMAE
@@ -69,10 +69,10 @@ def _iter_metric_groups(
     """
     cache = networks.feature_cache
     yield "", lambda: ClipEmbedder(networks.clip, cache), (clipsim.METRIC, clip_consistency.METRIC)
-    yield "", lambda: Dino(networks.dino, cache), (subject_consistency.METRIC,)
+    yield "", lambda: DinoEmbedder(networks.dino, cache), (subject_consistency.METRIC,)
     yield "", lambda: None, (flicker.METRIC,)
-    yield "", VideoFlow.lucas_kanade, _FLOW_METRICS
-    yield "RAFT", lambda: VideoFlow.raft(networks.raft, cache), _FLOW_METRICS
+    yield "", FlowStatisticsExtractor.lucas_kanade, _FLOW_METRICS
+    yield "RAFT", lambda: FlowStatisticsExtractor.raft(networks.raft, cache), _FLOW_METRICS
     yield (
         "",
         lambda: InceptionV3(networks.inception, cache, networks.image_frames),

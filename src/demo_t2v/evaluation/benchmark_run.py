@@ -11,7 +11,7 @@ from typing import Any, Final, Self
 
 import numpy as np
 
-from demo_t2v.conditioning.motion_text import log_once
+from demo_t2v.conditioning.motion_text import warn_once
 from demo_t2v.config import InferenceConfig, load
 from demo_t2v.config.inference import get_video_settings
 from demo_t2v.core.devices import free_memory
@@ -19,11 +19,11 @@ from demo_t2v.data.video import Sampling
 from demo_t2v.evaluation.all_metrics import make_metrics
 from demo_t2v.evaluation.benchmark_config import BenchmarkConfig
 from demo_t2v.evaluation.errors import EvaluationError
-from demo_t2v.evaluation.measurement import check_videos, measure
+from demo_t2v.evaluation.measurement import check_videos, compute_metrics
 from demo_t2v.evaluation.metrics.metric import Metric
-from demo_t2v.evaluation.results import MetricResult, Results, read_results, save_results
+from demo_t2v.evaluation.results import EvaluationResults, MetricResult, read_results, save_results
 from demo_t2v.evaluation.synthetic.prompts import list_prompts
-from demo_t2v.evaluation.synthetic.scoring import sprite_score
+from demo_t2v.evaluation.synthetic.scoring import make_accuracy_metric
 from demo_t2v.evaluation.videos import VideoSource, list_videos
 from demo_t2v.inference.default_model import select_default_model
 from demo_t2v.inference.jobs import PromptRow, make_jobs
@@ -77,17 +77,17 @@ class BenchmarkRun:
             config = select_default_model(config)
         model = resolve_for_config(config)
         defaults: InferenceConfig = load(InferenceConfig, None, (), fixed)
-        subject = _format_subject(*map(model.resolve_config, (config, defaults)))
+        subject = _format_run_label(*map(model.resolve_config, (config, defaults)))
         videos = folder / f"{slugify(subject, _NAME_LENGTH)}-{model.fingerprint[:8]}"
         config = config.model_copy(update={"out": str(videos)})
         rows = prompts if model.has_motion else [row.without_motion for row in prompts]
         if rows != prompts:
-            log_once("Ignoring the motion prompts because this model has no motion branch.")
+            warn_once("Ignoring the motion prompts because this model has no motion branch.")
         jobs = make_jobs(rows, protocol.repeats, protocol.seed, config)
         work = Workload.prepare(config, jobs, overwrite)
         return cls(protocol, changes, subject, prompts, real, work)
 
-    def save(self, results: Results) -> Path:
+    def save(self, results: EvaluationResults) -> Path:
         """Save the results next to the video folder and return the file's path.
 
         The file is named after the folder and any benchmark overrides. An existing file is not
@@ -124,12 +124,12 @@ class BenchmarkRun:
         black = np.zeros(
             (config.num_frames, resolution or config.height, resolution or config.width, 3), "u1"
         )
-        video = VideoSource(self.work.folder.file(first).name, black, first.prompt)
-        measure(self._build_metrics(None)[0], [video], subject="")
+        video = VideoSource(self.work.folder.get_video_path(first).name, black, first.prompt)
+        compute_metrics(self._build_metrics(None)[0], [video], subject="")
         free_memory()
         check_videos((), self.real, self.sampling, on_video)
 
-    def measure(self, on_video: Callable[[], None] | None = None) -> Results:
+    def measure(self, on_video: Callable[[], None] | None = None) -> EvaluationResults:
         """Compute all metrics on the generated videos. Raises EvaluationError on failure.
 
         Only one video is in memory at a time, and cached features are reused.
@@ -139,12 +139,12 @@ class BenchmarkRun:
         metrics, not_computed = self._build_metrics(
             self.protocol.feature_cache or folder.path.with_name("features")
         )
-        files = [(job, folder.file(job)) for job in self.work.jobs]
+        files = [(job, folder.get_video_path(job)) for job in self.work.jobs]
         videos = [
             VideoSource(file.name, file, job.prompt, job.id, job.seed, fps=self.protocol.fps)
             for job, file in files
         ]
-        return measure(
+        return compute_metrics(
             metrics,
             videos,
             subject=self.subject,
@@ -160,7 +160,7 @@ class BenchmarkRun:
         networks = self.protocol.model_copy(update={"feature_cache": feature_cache})
         metrics, missing = make_metrics(networks, with_real=bool(self.real))
         if self.protocol.sprite_score:
-            metrics.insert(0, sprite_score(list_prompts(seed=self.protocol.seed)))
+            metrics.insert(0, make_accuracy_metric(list_prompts(seed=self.protocol.seed)))
         return metrics, missing
 
     def _collect_settings(self, videos: Iterable[VideoSource]) -> dict[str, Any]:
@@ -226,14 +226,14 @@ def read_benchmark_prompts(protocol: BenchmarkConfig) -> Sequence[PromptRow]:
     return prompts[: protocol.max_prompts]
 
 
-def _format_subject(config: InferenceConfig, default: InferenceConfig) -> str:
+def _format_run_label(config: InferenceConfig, default: InferenceConfig) -> str:
     """Format the model name and the generation options that differ from `default`."""
     actual, expected = get_video_settings(config), get_video_settings(default)
     changed = [f"{key}={value}" for key, value in actual.items() if value != expected.get(key)]
     return ", ".join([config.model, *changed])
 
 
-def _describe_conflict(results: Results, file: Path) -> str:
+def _describe_conflict(results: EvaluationResults, file: Path) -> str:
     """Describe why `results` must not overwrite `file`, or return "" if overwriting is safe."""
     if not file.exists():
         return ""

@@ -19,7 +19,7 @@ _PLOT_HEIGHT: Final = 320  # pixels
 _LEFT, _RIGHT, _ROW, _TICK = 80, 20, 24, 6  # pixels
 
 
-def bar_chart(
+def draw_bar_chart(
     groups: Sequence[str], series: Mapping[str, Sequence[Estimate | None]], title: str
 ) -> Image.Image:
     """Draw a grouped bar chart with one bar per series and 95% confidence intervals.

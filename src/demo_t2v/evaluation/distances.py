@@ -17,7 +17,11 @@ from numpy.typing import NDArray
 
 from demo_t2v.evaluation.errors import TooFewVideosError
 from demo_t2v.evaluation.measured_video import MeasuredVideo
-from demo_t2v.evaluation.statistics import Estimate, assign_prompt_indices, student_t_quantile
+from demo_t2v.evaluation.statistics import (
+    Estimate,
+    assign_prompt_indices,
+    compute_student_t_quantile,
+)
 from demo_t2v.evaluation.stored_features import StoredFeatures
 
 GROUPS: Final = 10
@@ -35,7 +39,7 @@ FRECHET: Final = {
     "interval": f"delete-a-group jackknife, {GROUPS} groups of videos",
     "extrapolation": f"line over 1 / N of both sets, {GROUPS} groups of videos",
 }
-"""Settings of `frechet_from_videos` that are recorded in result files."""
+"""Settings of `compute_video_frechet_distance` that are recorded in result files."""
 KERNEL: Final = {"kernel": "(x . y / D + 1)^3", "subsets": f"{SUBSETS}, of whole videos"}
 """Settings of `kernel_distance` that are recorded in result files."""
 SPLITS: Final = {"splits": GROUPS, "interval": "Student's t over the splits"}
@@ -46,7 +50,7 @@ Matrix = NDArray[np.float64]
 Videos = Sequence[StoredFeatures]
 
 
-def frechet_from_videos(
+def compute_video_frechet_distance(
     metric: str, videos: Sequence[MeasuredVideo], real: Sequence[MeasuredVideo]
 ) -> Estimate:
     """Compute the Frechet distance between the features of generated and real videos.
@@ -78,20 +82,20 @@ def frechet_from_videos(
                 "value is biased upward and its extrapolation is unreliable"
             )
     total = [_compute_moments(_get_features(metric, rows)) for rows in (videos, real)]
-    value = _frechet_from_moments(*total)
+    value = _compute_frechet_from_moments(*total)
     interval, extra = None, {"real videos": float(len(real))}
     if min(map(len, video_sets.values())) < 2 * GROUPS:
         notes.append(f"a confidence interval requires at least {2 * GROUPS} distinct prompts")
     else:
         left_out = [
-            _frechet_from_moments(
+            _compute_frechet_from_moments(
                 total[0] - _compute_moments(first_set), total[1] - _compute_moments(second_set)
             )
             for first_set, second_set in zip(
                 *map(_split_into_groups, video_sets.values()), strict=True
             )
         ]
-        interval, extra["extrapolated to infinite N"] = jackknife(value, left_out)
+        interval, extra["extrapolated to infinite N"] = compute_jackknife_estimate(value, left_out)
     return Estimate(value, interval, len(videos), extra, notes)
 
 
@@ -126,7 +130,7 @@ def kernel_distance(
             [prompts[n][repeats.integers(len(prompts[n]))].read() for n in numbers]
             for prompts, numbers in zip(video_sets, chosen, strict=True)
         )
-        value, *contributions = _mmd_with_contributions(first_set, second_set)
+        value, *contributions = _compute_mmd_with_contributions(first_set, second_set)
         values.append(value)
         for total, use, numbers, item in zip(totals, uses, chosen, contributions, strict=True):
             total[numbers] += item
@@ -136,7 +140,7 @@ def kernel_distance(
         variance += np.var(total[use > 0] / use[use > 0], ddof=1) / len(total)
     value, half_width = (
         float(np.mean(values)),
-        student_t_quantile(num_prompts - 1) * float(np.sqrt(variance)),
+        compute_student_t_quantile(num_prompts - 1) * float(np.sqrt(variance)),
     )
     extra = {"real videos": float(len(real)), "videos of a subset": float(size)}
     return Estimate(value, (value - half_width, value + half_width), len(videos), extra)
@@ -195,7 +199,9 @@ def frechet_distance(
     return float(difference @ difference + traces - 2 * root)
 
 
-def jackknife(value: float, left_out: Sequence[float]) -> tuple[tuple[float, float], float]:
+def compute_jackknife_estimate(
+    value: float, left_out: Sequence[float]
+) -> tuple[tuple[float, float], float]:
     """Return a distance's 95% confidence interval and its extrapolation to infinite sample size.
 
     `left_out` holds GROUPS distances, each recomputed with one group of videos removed
@@ -219,10 +225,10 @@ def polynomial_mmd(some: Sequence[Matrix], others: Sequence[Matrix]) -> float:
     The kernel is (x . y / D + 1)^3 (arXiv 1801.01401, eq. 4 and Section 4). Pairs of vectors from
     the same video are excluded because they are not independent.
     """
-    return _mmd_with_contributions(some, others)[0]
+    return _compute_mmd_with_contributions(some, others)[0]
 
 
-def _mmd_with_contributions(
+def _compute_mmd_with_contributions(
     first_set: Sequence[Matrix], second_set: Sequence[Matrix]
 ) -> tuple[float, Matrix, Matrix]:
     """Compute `polynomial_mmd` along with each video's contribution to the estimate."""
@@ -293,12 +299,14 @@ def _compute_moments(videos: Videos) -> Matrix:
     return reduce(np.add, (part.T @ part for part in with_ones))
 
 
-def _frechet_from_moments(first: Matrix, second: Matrix) -> float:
+def _compute_frechet_from_moments(first: Matrix, second: Matrix) -> float:
     """Compute the Frechet distance between two sets from their moment matrices."""
-    return frechet_distance(*_mean_and_covariance(first), *_mean_and_covariance(second))
+    return frechet_distance(
+        *_compute_mean_and_covariance(first), *_compute_mean_and_covariance(second)
+    )
 
 
-def _mean_and_covariance(moments: Matrix) -> tuple[Matrix, Matrix]:
+def _compute_mean_and_covariance(moments: Matrix) -> tuple[Matrix, Matrix]:
     """Return the mean (D,) and the unbiased covariance (D, D)."""
     count, total = moments[0, 0], moments[0, 1:]
     return total / count, (moments[1:, 1:] - np.outer(total, total) / count) / (count - 1)

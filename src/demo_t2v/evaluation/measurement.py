@@ -17,15 +17,15 @@ from demo_t2v.evaluation.errors import EvaluationError, TooFewVideosError
 from demo_t2v.evaluation.measured_video import MeasuredVideo, MetricOutput
 from demo_t2v.evaluation.metrics.metric import Metric
 from demo_t2v.evaluation.parallel import map_in_processes
-from demo_t2v.evaluation.results import MetricResult, Results, package_versions
+from demo_t2v.evaluation.results import EvaluationResults, MetricResult, get_package_versions
 from demo_t2v.evaluation.stored_features import FeatureFile
-from demo_t2v.evaluation.videos import VideoClip, VideoSource, check_frames
+from demo_t2v.evaluation.videos import VideoClip, VideoSource, check_min_frames
 
 _Task = tuple[VideoSource, Sequence[Metric]]
 """A video and the metrics to compute for it."""
 
 
-def measure(
+def compute_metrics(
     metrics: Sequence[Metric],
     videos: Iterable[VideoSource],
     *,
@@ -37,7 +37,7 @@ def measure(
     not_computed: Sequence[MetricResult] = (),
     processes: int = 1,
     on_video: Callable[[], None] | None = None,
-) -> Results:
+) -> EvaluationResults:
     """Compute all metrics on `videos`.
 
     Only one video is in memory at a time, so `videos` may be generated lazily.
@@ -94,13 +94,13 @@ def measure(
         if on_video:
             on_video()
     real_rows, rows = rows[: len(real)], rows[len(real) :]
-    return Results(
+    return EvaluationResults(
         subject,
         real_subject,
         dict(settings or {}),
-        [*(_summarize(metric, rows, real_rows) for metric in metrics), *not_computed],
+        [*(_aggregate_metric(metric, rows, real_rows) for metric in metrics), *not_computed],
         [row.as_json() for row in rows],
-        package_versions(),
+        get_package_versions(),
         folder=os.path.abspath(folder) if folder else "",  # noqa: PTH100 (keeps links)
         real_sha256=_hash_videos(real) if real else "",
     )
@@ -148,7 +148,7 @@ def _read_clip(
 ) -> VideoClip:
     """Read the clip to evaluate. Raises EvaluationError if it is too short for a metric."""
     clip = video.read(sampling)
-    check_frames(clip, max((metric.min_frames for metric in metrics), default=1))
+    check_min_frames(clip, max((metric.min_frames for metric in metrics), default=1))
     return clip
 
 
@@ -156,7 +156,7 @@ def _format_size(row: MeasuredVideo) -> str:
     return f"{row.frames} frames of {row.width}x{row.height}"
 
 
-def _summarize(
+def _aggregate_metric(
     metric: Metric, videos: Sequence[MeasuredVideo], real: Sequence[MeasuredVideo]
 ) -> MetricResult:
     """Aggregate a metric over all videos, or record why the metric cannot be computed."""

@@ -1,6 +1,6 @@
 """Generate a Hugging Face model card (README.md with YAML front matter).
 
-The content comes from the model's files and a `CardInfo`, and empty sections are omitted. The
+The content comes from the model's files and a `ModelCardInfo`, and empty sections are omitted. The
 template is `assets/report/model_card.md`.
 """
 
@@ -19,11 +19,11 @@ from demo_t2v.config import load
 from demo_t2v.core.atomic_io import atomic_write
 from demo_t2v.evaluation.errors import EvaluationError
 from demo_t2v.evaluation.statistics import Proportion
-from demo_t2v.evaluation.synthetic.score import PAIRS, Report, compute_accuracies, read_report
-from demo_t2v.evaluation.templates import render
+from demo_t2v.evaluation.synthetic.score import PAIRS, ScoreReport, compute_accuracies, read_report
+from demo_t2v.evaluation.templates import render_template
 from demo_t2v.inference.manifest import get_record_settings, read_manifest
 from demo_t2v.loaders.model_folder import list_component_weight_files
-from demo_t2v.model_zoo.fingerprint import fingerprint
+from demo_t2v.model_zoo.fingerprint import compute_fingerprint
 from demo_t2v.model_zoo.memory import read_component_infos
 from demo_t2v.model_zoo.model import ModelInfo
 from demo_t2v.model_zoo.resolve import HUB_ID
@@ -38,7 +38,7 @@ MAX_SAMPLES: Final = 8
 
 
 @dataclass(frozen=True)
-class CardInfo:
+class ModelCardInfo:
     """Optional model card details that cannot be read from the model's files."""
 
     repo: str | None = None
@@ -57,7 +57,7 @@ class CardInfo:
     """Output folder of `demo-t2v generate`."""
 
 
-def write_card(folder: Path, info: CardInfo, overwrite: bool = False) -> list[Path]:
+def write_model_card(folder: Path, info: ModelCardInfo, overwrite: bool = False) -> list[Path]:
     """Write a model card into a model folder, along with a contact sheet of any sample videos.
 
     Args:
@@ -88,7 +88,7 @@ def write_card(folder: Path, info: CardInfo, overwrite: bool = False) -> list[Pa
     networks = read_component_infos(folder)
     recipe = load(AnyTrainConfig, info.recipe) if info.recipe else None
     dataset = find_model_dataset(folder) if report else None
-    text = render(
+    text = render_template(
         "model_card.md",
         {"yaml": lambda tree: yaml.safe_dump(tree, sort_keys=False, allow_unicode=True)},
         metadata=build_front_matter(info, report, dataset.name if dataset else DEFAULT_DATASET),
@@ -116,7 +116,7 @@ def write_card(folder: Path, info: CardInfo, overwrite: bool = False) -> list[Pa
 
 
 def build_front_matter(
-    info: CardInfo, report: Report | None, dataset: str = DEFAULT_DATASET
+    info: ModelCardInfo, report: ScoreReport | None, dataset: str = DEFAULT_DATASET
 ) -> str:
     """Build the card's YAML metadata, including the model's scores on the synthetic `dataset`."""
     results = [
@@ -145,7 +145,7 @@ def build_front_matter(
     return str(metadata)
 
 
-def _list_scores(report: Report | None) -> list[tuple[str, str, Mapping[str, Proportion]]]:
+def _list_scores(report: ScoreReport | None) -> list[tuple[str, str, Mapping[str, Proportion]]]:
     """List (model, split, accuracies) for every split that has videos."""
     names = {"model": "this model", "base": "base model"}
     return [
@@ -153,11 +153,11 @@ def _list_scores(report: Report | None) -> list[tuple[str, str, Mapping[str, Pro
         for subject in (report.subjects if report else ())
         if subject.role in names
         for split, held_out in PAIRS.items()
-        if (videos := subject.subset(held_out))
+        if (videos := subject.select_split(held_out))
     ]
 
 
-def _validate_card_info(info: CardInfo) -> None:
+def _validate_card_info(info: ModelCardInfo) -> None:
     for name, value in (("--repo", info.repo), ("--base-model", info.base_model)):
         if value is not None and not HUB_ID.fullmatch(value):
             raise EvaluationError(
@@ -179,7 +179,7 @@ def _find_samples(folder: Path, outputs: Path) -> list[dict[str, Any]]:
             f"{outputs} does not contain a manifest.jsonl file. Pass a folder created by "
             "`demo-t2v generate`."
         )
-    model = fingerprint(folder)
+    model = compute_fingerprint(folder)
     entries = [
         entry | {"path": outputs / file, "settings": get_record_settings(entry)}
         for file, entry in manifest.items()

@@ -26,7 +26,7 @@ PairedValues = tuple[Sequence[float], Sequence[float], Sequence[str]]
 
 
 @dataclass(frozen=True)
-class PairedTest:
+class PairedTestResult:
     """Result of a paired test on the mean difference (first minus second) of `count` pairs.
 
     `p` is two-sided. `interval` is a 95% confidence interval that excludes 0 exactly when p < 0.05.
@@ -42,7 +42,7 @@ class PairedTest:
 
 def paired_test(
     first: Sequence[float], second: Sequence[float], prompts: Sequence[str] = ()
-) -> PairedTest:
+) -> PairedTestResult:
     """Test whether two non-empty sequences of paired values (N,) have the same mean.
 
     The default is a permutation test that flips the signs of the per-prompt differences (Fisher,
@@ -59,14 +59,14 @@ def paired_test(
     return replace(test, interval=interval(ALPHA))
 
 
-def run_paired_tests(pairs: Sequence[PairedValues]) -> list[PairedTest]:
+def run_paired_tests(pairs: Sequence[PairedValues]) -> list[PairedTestResult]:
     """Run `paired_test` on each pair and apply the Holm correction for multiple comparisons.
 
     Intervals are widened to match the adjusted p-values, so an interval excludes 0 only if its
     adjusted p-value is below 0.05.
     """
     comparisons = [_run_paired_test(*pair) for pair in pairs]
-    adjusted = holm_correction([test.p for test, _ in comparisons])
+    adjusted = apply_holm_correction([test.p for test, _ in comparisons])
     return [
         replace(test, p=p, interval=interval(ALPHA * test.p / p))
         for (test, interval), p in zip(comparisons, adjusted, strict=True)
@@ -75,17 +75,17 @@ def run_paired_tests(pairs: Sequence[PairedValues]) -> list[PairedTest]:
 
 def _run_paired_test(
     first: Sequence[float], second: Sequence[float], prompts: Sequence[str]
-) -> tuple[PairedTest, Callable[[float], tuple[float, float] | None]]:
+) -> tuple[PairedTestResult, Callable[[float], tuple[float, float] | None]]:
     """Return the test result and a function that computes its (1 - alpha) interval."""
     values_a, values_b = np.array(first, dtype=np.float64), np.array(second, dtype=np.float64)
-    test = PairedTest(float((values_a - values_b).mean()), None, 1.0, len(values_a), MCNEMAR)
+    test = PairedTestResult(float((values_a - values_b).mean()), None, 1.0, len(values_a), MCNEMAR)
     sums, counts = sum_by_prompt(values_a - values_b, prompts)
     by_prompt = [sum_by_prompt(values, prompts)[0] / counts for values in (values_a, values_b)]
     levels = np.unique(np.concatenate(by_prompt)).tolist()
     if levels in ([0, 1], [0, 100]) and not np.ptp(counts):
         cells = int((sums > 0).sum()), int((sums < 0).sum())
         test = replace(test, p=mcnemar_test(*cells))
-        return test, partial(_proportion_interval, test, levels[1], *cells, len(sums))
+        return test, partial(_compute_agresti_min_interval, test, levels[1], *cells, len(sums))
     flipped = _sum_with_sign_flips(np.stack([sums, counts], axis=1))
     test = replace(test, p=_compute_p_value(sums, flipped[:, 0]), method=SIGN_FLIPS)
     return test, partial(_invert_test, sums, counts, flipped)
@@ -164,7 +164,7 @@ def _invert_test(
     return bounds if is_known else None
 
 
-def holm_correction(p_values: Sequence[float]) -> list[float]:
+def apply_holm_correction(p_values: Sequence[float]) -> list[float]:
     """Adjust p-values to control the family-wise error rate.
 
     See Holm, "A simple sequentially rejective multiple test procedure", 1979.
@@ -177,8 +177,13 @@ def holm_correction(p_values: Sequence[float]) -> list[float]:
     return [float(value) for value in adjusted]
 
 
-def _proportion_interval(
-    test: PairedTest, scale: float, only_first: int, only_second: int, count: int, alpha: float
+def _compute_agresti_min_interval(
+    test: PairedTestResult,
+    scale: float,
+    only_first: int,
+    only_second: int,
+    count: int,
+    alpha: float,
 ) -> tuple[float, float]:
     """Compute the Agresti-Min interval for a McNemar test on values of 0 and `scale`.
 

@@ -47,7 +47,7 @@ class MetricResult:
 
 
 @dataclass(frozen=True)
-class Results:
+class EvaluationResults:
     """The evaluation results for one set of videos."""
 
     subject: str
@@ -77,7 +77,7 @@ class Results:
         return {metric.name: metric.figure for metric in self.metrics if metric.figure is not None}
 
 
-def package_versions() -> dict[str, str]:
+def get_package_versions() -> dict[str, str]:
     """Return the versions of Python and of the installed packages that can affect results."""
     versions = {"python": platform.python_version()}
     for name in _PACKAGES:
@@ -86,7 +86,7 @@ def package_versions() -> dict[str, str]:
     return versions
 
 
-def folder_display_name(folder: Path) -> str:
+def get_folder_display_name(folder: Path) -> str:
     """Return a folder's display name. Absolute paths are shortened to hide any username."""
     return (folder.is_absolute() and folder.name) or str(folder)
 
@@ -109,7 +109,7 @@ def read_json(file: Path) -> Any:
         raise EvaluationError(str(error)) from None
 
 
-def check_format(file: Path, version: Any) -> None:
+def check_format_version(file: Path, version: Any) -> None:
     """Raise EvaluationError if the file's format version is newer than FORMAT."""
     if isinstance(version, int) and version > FORMAT:
         raise EvaluationError(
@@ -118,7 +118,7 @@ def check_format(file: Path, version: Any) -> None:
         )
 
 
-def save_results(results: Results, file: Path) -> None:
+def save_results(results: EvaluationResults, file: Path) -> None:
     """Write the results to a JSON file atomically. Raises OSError on failure."""
     tree = asdict(results)
     if results.folder:
@@ -127,14 +127,14 @@ def save_results(results: Results, file: Path) -> None:
     write_json(tree, file)
 
 
-def read_results(file: Path) -> Results:
+def read_results(file: Path) -> EvaluationResults:
     """Read a file written by any version of `save_results`. Raises EvaluationError if invalid."""
     tree = read_json(file)
     if not isinstance(tree, dict) or not {"format", "metrics"} <= tree.keys():
         raise EvaluationError(f"{file} is not a `demo-t2v evaluate` result file.")
-    check_format(file, tree["format"])
+    check_format_version(file, tree["format"])
     try:
-        results = TypeAdapter(Results).validate_python(tree)
+        results = TypeAdapter(EvaluationResults).validate_python(tree)
     except ValueError:
         results = None
     if results is None or not results.videos:
@@ -164,7 +164,7 @@ def group_notes_by_text(texts: Iterable[tuple[str, str]]) -> list[str]:
     return [f"{', '.join(metrics)}: {text}" for text, metrics in found.items()]
 
 
-def build_results_table(results: Results) -> Group:
+def build_results_table(results: EvaluationResults) -> Group:
     """Build a console table with each metric's value, 95% interval, video count and notes.
 
     Metrics that were not computed are listed below the table, grouped by reason.

@@ -19,16 +19,16 @@ from torch import Tensor
 from torch.nn.functional import cosine_similarity
 from transformers import CLIPTextModel
 
-from demo_t2v.core.atomic_io import digest
+from demo_t2v.core.atomic_io import hash_path
 from demo_t2v.core.messages import silence_library_logs
-from demo_t2v.evaluation.results import package_versions, write_json
+from demo_t2v.evaluation.results import get_package_versions, write_json
 from demo_t2v.evaluation.statistics import Estimate, estimate_mean
 from demo_t2v.evaluation.word_lists import WordLists
 from demo_t2v.loaders.model_folder import (
     TEXT_ENCODER,
-    component_folder,
+    get_component_folder,
     list_component_weight_files,
-    load_network,
+    load_component,
 )
 from demo_t2v.model_zoo.memory import DENOISING_COMPONENTS
 from demo_t2v.model_zoo.resolve import resolve, resolve_component
@@ -49,7 +49,7 @@ class TextEncoders:
         """Load a DEMO model's content and motion encoders. Raises ModelError on failure."""
         model = resolve(name, demo_only=True)
         pipeline = model.load("cpu", "float32", without=DENOISING_COMPONENTS)
-        return cls(name, model.fingerprint, pipeline.text_conditioner())
+        return cls(name, model.fingerprint, pipeline.make_text_conditioner())
 
     @classmethod
     def from_clip(cls, name: str) -> Self:
@@ -60,9 +60,9 @@ class TextEncoders:
         """
         folder = resolve_component(name, *TEXT_ENCODER)
         silence_library_logs()
-        encoder: CLIPTextModel = load_network(CLIPTextModel, folder, dtype=torch.float32)
-        tokenizer = load_tokenizer(component_folder(folder, "tokenizer"))
-        weights = " ".join(digest(file)[:16] for file in list_component_weight_files(folder))
+        encoder: CLIPTextModel = load_component(CLIPTextModel, folder, dtype=torch.float32)
+        tokenizer = load_tokenizer(get_component_folder(folder, "tokenizer"))
+        weights = " ".join(hash_path(file)[:16] for file in list_component_weight_files(folder))
         return cls(name, weights, TextConditioner(tokenizer, encoder, None))
 
     @torch.no_grad()
@@ -111,7 +111,9 @@ def measure_sensitivity(
             distances: dict[str, list[dict[str, float]]] = {}
             for prompts in lists.sample_groups(part, groups, seed):
                 for name, embeddings in model.encode_prompts(prompts).items():
-                    distances.setdefault(name, []).append(mean_pairwise_distances(embeddings))
+                    distances.setdefault(name, []).append(
+                        compute_mean_pairwise_distances(embeddings)
+                    )
                 if on_group:
                     on_group()
             describes = "content" if part in lists.content else "motion"
@@ -144,12 +146,12 @@ def save_sensitivities(
         "fingerprints": {item.name: item.fingerprint for item in encoders},
         "state": "[eot], last but one layer after the final layer norm",
         "sensitivities": [asdict(item) for item in found],
-        "versions": package_versions(),
+        "versions": get_package_versions(),
     }
     write_json(tree, file)
 
 
-def mean_pairwise_distances(states: Tensor) -> dict[str, float]:
+def compute_mean_pairwise_distances(states: Tensor) -> dict[str, float]:
     """Average both `Sensitivity` distances over all pairs of embeddings (P, D), with P > 1."""
     first, second = (states[rows] for rows in torch.triu_indices(len(states), len(states), 1))
     mean_norms = (first.norm(dim=1) + second.norm(dim=1)) / 2

@@ -146,7 +146,7 @@ def _summarize(
 
 def estimate_mean(values: Values, prompts: Sequence[str] = ()) -> Estimate:
     """Estimate the mean of non-empty `values` (N,), adding a note if there is no interval."""
-    interval, notes = mean_interval(values, prompts), []
+    interval, notes = compute_mean_interval(values, prompts), []
     if interval is None:
         unit = "prompt" if len(values) > 1 else "video"
         single_prompt = len(set(assign_prompt_indices(prompts or [""] * len(values)))) == 1
@@ -155,7 +155,9 @@ def estimate_mean(values: Values, prompts: Sequence[str] = ()) -> Estimate:
     return Estimate(float(values.mean()), interval, len(values), notes=notes)
 
 
-def mean_interval(values: Values, prompts: Sequence[str] = ()) -> tuple[float, float] | None:
+def compute_mean_interval(
+    values: Values, prompts: Sequence[str] = ()
+) -> tuple[float, float] | None:
     """Compute the 95% confidence interval of the mean of `values` (N,).
 
     The result is a Student's t interval with a leave-one-prompt-out jackknife standard error
@@ -171,12 +173,12 @@ def mean_interval(values: Values, prompts: Sequence[str] = ()) -> tuple[float, f
     center = float(values.mean())
     if error <= 1e-12 * abs(center):  # zero up to rounding error
         return None
-    half_width = student_t_quantile(len(sums) - 1) * error
+    half_width = compute_student_t_quantile(len(sums) - 1) * error
     return center - half_width, center + half_width
 
 
 @cache
-def student_t_quantile(degrees: int) -> float:
+def compute_student_t_quantile(degrees: int) -> float:
     """Compute the 97.5% quantile of Student's t distribution with `degrees` >= 1.
 
     The finite series for the CDF (Abramowitz & Stegun, 1964, 26.7.3 and 26.7.4) is inverted by

@@ -12,7 +12,7 @@ from jinja2 import Environment, FileSystemLoader, select_autoescape
 _FOLDER: Final = Path(__file__).parents[1] / "assets" / "report"
 
 
-def render(template: str, filters: Mapping[str, Callable[..., str]], **values: Any) -> str:
+def render_template(template: str, filters: Mapping[str, Callable[..., str]], **values: Any) -> str:
     """Render a template with the `markdown` filter and any additional `filters`.
 
     Values are auto-escaped only in HTML templates.

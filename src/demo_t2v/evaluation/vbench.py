@@ -24,8 +24,8 @@ from demo_t2v.core.atomic_io import atomic_write
 from demo_t2v.core.messages import quote_value
 from demo_t2v.evaluation.errors import EvaluationError, convert_read_errors
 from demo_t2v.evaluation.results import read_json, write_json
-from demo_t2v.evaluation.templates import render
-from demo_t2v.evaluation.videos import VideoSource, check_frames
+from demo_t2v.evaluation.templates import render_template
+from demo_t2v.evaluation.videos import VideoSource, check_min_frames
 from demo_t2v.inference.manifest import MANIFEST, read_manifest
 
 VERSION: Final = "0.1.5"
@@ -251,7 +251,7 @@ def _export_video(
         )
     video = VideoSource(name, path, prompt, seed=entry["seed"])
     clip = video.read()
-    check_frames(clip, 2)
+    check_min_frames(clip, 2)
     if entry.get("sha256") not in (None, video.sha256):
         raise EvaluationError(
             f"{path} does not match its checksum in {MANIFEST}. The file has changed since it was "
@@ -311,7 +311,7 @@ def build_vbench_commands(export: VBenchExport, out: Path) -> list[str]:
     `demo-t2v` on the PATH afterward.
     """
     dimensions = [name for name, stats in export.coverage.items() if stats.videos] or [*CUSTOM]
-    return render(
+    return render_template(
         "vbench.sh",
         {},
         version=VERSION,

@@ -13,7 +13,12 @@ import numpy as np
 
 from demo_t2v.core.messages import quote_value
 from demo_t2v.evaluation.errors import EvaluationError
-from demo_t2v.evaluation.results import MetricResult, Results, folder_display_name, read_json
+from demo_t2v.evaluation.results import (
+    EvaluationResults,
+    MetricResult,
+    get_folder_display_name,
+    read_json,
+)
 from demo_t2v.evaluation.statistics import Estimate, Proportion, estimate_mean
 from demo_t2v.evaluation.vbench import (
     DIMENSIONS,
@@ -93,8 +98,8 @@ def read_scores(files: Iterable[Path]) -> dict[str, DimensionScore]:
 
 def import_scores(
     files: Sequence[Path], export: VBenchExport | None = None, vbench_version: str | None = None
-) -> Results:
-    """Convert VBench result files to `Results`, with one row for each video in `export`.
+) -> EvaluationResults:
+    """Convert VBench result files to `EvaluationResults`, with one row for each video in `export`.
 
     VBench's static filter renumbers the videos that it keeps, so the scores of those videos cannot
     be matched to `export` and are omitted from the rows. The files do not record the VBench
@@ -120,11 +125,11 @@ def import_scores(
     in_order = [metrics[dimension] for dimension in DIMENSIONS if dimension in metrics]
     measured = in_order, [*rows.values()], versions
     if export is None:
-        return Results(str(files[0]), "", {}, *measured)
+        return EvaluationResults(str(files[0]), "", {}, *measured)
     provenance = {"model": export.model, "fingerprint": export.model_hash}
     settings = {**provenance, "generation": export.settings}
-    return Results(
-        folder_display_name(Path(export.folder)), "", settings, *measured, folder=export.folder
+    return EvaluationResults(
+        get_folder_display_name(Path(export.folder)), "", settings, *measured, folder=export.folder
     )
 
 

@@ -12,7 +12,13 @@ from demo_t2v.core.errors import UserError
 from demo_t2v.data.errors import ClipError
 from demo_t2v.data.file_types import strip_media_extension
 from demo_t2v.data.folder import format_examples
-from demo_t2v.data.pairing import AmbiguityError, Pair, Pairing, PairingOptions, pair_videos
+from demo_t2v.data.pairing import (
+    AmbiguityError,
+    PairingOptions,
+    PairingResult,
+    VideoCaptionPair,
+    pair_videos,
+)
 from demo_t2v.data.table import Record
 from demo_t2v.evaluation.videos import VideoSource
 from demo_t2v.inference.jobs import STDIN_PATH, PromptRow
@@ -95,8 +101,8 @@ def _read_prompts(
         prompts = {video.name: by_id[video.id] for video in generated if video.id in by_id}
         if prompts:
             name, prompt = next(iter(prompts.items()))
-            pairing = Pairing.from_pairs(
-                f"{file} by the IDs in {MANIFEST}", [Pair(name, (prompt,))]
+            pairing = PairingResult.from_pairs(
+                f"{file} by the IDs in {MANIFEST}", [VideoCaptionPair(name, (prompt,))]
             )
             _log.warning("%s", pairing.describe())
     if not (names := [video.name for video in videos if video.name not in prompts]):
@@ -122,7 +128,7 @@ def _insert_cleaned_cells(row: PromptRow, record: Record) -> Record:
     return record._replace(values=values)
 
 
-def _select_first_prompts(pairing: Pairing) -> dict[str, str]:
+def _select_first_prompts(pairing: PairingResult) -> dict[str, str]:
     """Return the first prompt of each video, and log how the prompts were matched."""
     pairs = [pair for pair in pairing.pairs if pair.captions]
     if pairs:

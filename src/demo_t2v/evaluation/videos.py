@@ -23,7 +23,7 @@ from demo_t2v.data.folder import (
 from demo_t2v.data.video import Sampling, VideoError
 from demo_t2v.evaluation.errors import EvaluationError, convert_read_errors
 from demo_t2v.evaluation.measured_video import MeasuredVideo
-from demo_t2v.inference.grid import is_sheet
+from demo_t2v.inference.grid import is_contact_sheet
 from demo_t2v.inference.manifest import get_record_settings, read_manifest
 
 IMAGE_FOLDER_FPS: Final = 8.0
@@ -101,7 +101,7 @@ def find_common_model(videos: Iterable[VideoSource]) -> str:
     return models.pop() if len(models) == 1 else ""
 
 
-def check_frames(clip: VideoClip, least: int) -> None:
+def check_min_frames(clip: VideoClip, least: int) -> None:
     """Raise EvaluationError if the clip has fewer than `least` frames."""
     if len(clip.frames) < least:
         raise EvaluationError(
@@ -139,14 +139,16 @@ def _scan_folder(folder: Path, prompts: Mapping[str, str]) -> list[VideoSource]:
     if not video_files and not frame_folders:  # single frames are later reported as too short
         frame_folders = {file.parent for file in files if file.suffix.lower() == ".png"} - {folder}
     others = {file for file in files if file.parent not in frame_folders} - video_files
-    warn_about_unused_files(folder, sorted(file for file in others if not is_sheet(file.name)))
+    warn_about_unused_files(
+        folder, sorted(file for file in others if not is_contact_sheet(file.name))
+    )
     manifests: dict[Path, dict[str, dict[str, Any]]] = {}
     videos = []
     for path in sorted(video_files | frame_folders):
         if path.parent not in manifests:
             manifests[path.parent] = read_manifest(path.parent)
         manifest = manifests[path.parent]
-        if manifest and path.name not in manifest and is_sheet(path.name):
+        if manifest and path.name not in manifest and is_contact_sheet(path.name):
             continue
         entry = manifest.get(path.name, {})
         stem = path.name if path.is_dir() else path.stem

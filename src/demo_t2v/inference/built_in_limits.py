@@ -11,13 +11,13 @@ from typing import Final
 
 from demo_t2v.conditioning.grammar import get_grammar
 from demo_t2v.conditioning.motion_segments import rewrite_segments
-from demo_t2v.conditioning.motion_text import read_motion
+from demo_t2v.conditioning.motion_text import parse_motion_prompt
 from demo_t2v.conditioning.prompt_parser import Motion, parse_prompt
 from demo_t2v.conditioning.speed import NAMED_SPEEDS, SpeedError, parse_speed
 from demo_t2v.config.inference import ResolvedConfig
-from demo_t2v.core.messages import log_once, quote_value
+from demo_t2v.core.messages import quote_value, warn_once
 from demo_t2v.inference.jobs import Job
-from demo_t2v.loaders.base_model import identify_folder
+from demo_t2v.loaders.base_model import identify_built_in_model
 from demo_t2v.loaders.model_folder import BUILT_IN
 from demo_t2v.model_zoo.model import ModelInfo
 
@@ -31,23 +31,23 @@ _SPEED_PHRASE: Final = re.compile(
 
 def warn_about_size(model: ModelInfo, config: ResolvedConfig) -> None:
     """Warn if the requested resolution or length differs from a built-in model's training data."""
-    name = identify_folder(model.folder)
+    name = identify_built_in_model(model.folder)
     if name not in BUILT_IN:
         return
     side, frames = model.defaults.side, model.defaults.frames
     if (config.height, config.width) != (side, side):
-        log_once(
+        warn_once(
             f"{name} was trained only at {side}x{side}. At {config.width}x{config.height}, the "
             "video may be unrecognizable. Remove --height and --width for a usable result."
         )
     if config.num_frames > frames:
-        log_once(
+        warn_once(
             f"{name} was trained on {frames} frames. In longer videos the motion restarts or "
             f"stalls, and the character may fade. For best results, use a timeline with one motion "
             f"per {frames} frames."
         )
     elif config.num_frames < frames:
-        log_once(f"{name} was trained on {frames} frames. Shorter videos may end mid-motion.")
+        warn_once(f"{name} was trained on {frames} frames. Shorter videos may end mid-motion.")
 
 
 def convert_speed_to_adverb(
@@ -63,7 +63,7 @@ def convert_speed_to_adverb(
     """
     if all(job.speed is None for job in jobs) or model.speed_calibration is not None:
         return jobs
-    name = identify_folder(model.folder)
+    name = identify_built_in_model(model.folder)
     if name not in BUILT_IN or not model.has_motion:
         return jobs
     grammar = get_grammar(name)
@@ -71,7 +71,7 @@ def convert_speed_to_adverb(
     @cache
     def rewrite(prompt: str, motion: str | None, speed: str) -> tuple[str, str | None]:
         subject = parse_prompt(prompt).subject
-        character = grammar.nearest_character(subject.concept) if subject else None
+        character = grammar.find_nearest_character(subject.concept) if subject else None
         character = character or grammar.default_characters[0]
         adjusted: list[str] = []
 
@@ -79,7 +79,7 @@ def convert_speed_to_adverb(
             plain = _SPEED_PHRASE.sub("", text).strip()
             # Iterate in reverse so that insertions do not shift the remaining offsets.
             for parsed_motion in reversed(parse_prompt(plain).motions or [Motion()]):
-                action = grammar.nearest_motion(character, parsed_motion).action
+                action = grammar.find_nearest_motion(character, parsed_motion).action
                 if base_speed := grammar.characters[character][action]:
                     adverb = _find_nearest_adverb(speed, base_speed, name, config)
                     end = parsed_motion.end or len(plain)
@@ -90,7 +90,7 @@ def convert_speed_to_adverb(
         if motion is None:
             prompt = add_adverb(prompt)
         else:
-            parsed = read_motion(motion, config.fps, config.num_frames, prompt)
+            parsed = parse_motion_prompt(motion, config.fps, config.num_frames, prompt)
             motion = rewrite_segments(parsed, add_adverb)
         if not adjusted:
             raise SpeedError(
@@ -104,7 +104,9 @@ def convert_speed_to_adverb(
         job
         if job.speed is None
         else replace(job, speed=None).with_substitute(
-            *rewrite(job.effective.prompt, job.effective.motion, job.speed)
+            *rewrite(
+                job.with_substitutes_applied.prompt, job.with_substitutes_applied.motion, job.speed
+            )
         )
         for job in jobs
     ]
@@ -124,7 +126,7 @@ def _find_nearest_adverb(speed: str, base_speed: int, model: str, config: Resolv
     adverb = min(pixels, key=lambda key: abs(math.log(pixels[key] / max(target_speed, 1e-3))))
     if not math.isclose(pixels[adverb], target_speed):
         trained = ", ".join(f"{value:g}px" for value in sorted(set(pixels.values())))
-        log_once(
+        warn_once(
             f"Using {pixels[adverb]:g}px per frame for --speed {speed}, the closest of the speeds "
             f"that {model} was trained on for this action ({trained})."
         )

@@ -15,7 +15,7 @@ from typing import Final
 from demo_t2v.conditioning.blend import MotionPromptError
 from demo_t2v.conditioning.grammar import get_grammar
 from demo_t2v.conditioning.motion_segments import get_segment_texts
-from demo_t2v.conditioning.motion_text import read_motion
+from demo_t2v.conditioning.motion_text import parse_motion_prompt
 from demo_t2v.conditioning.prompt_parser import Motion, parse_prompt
 from demo_t2v.conditioning.speed import NAMED_SPEEDS
 from demo_t2v.conditioning.substitution import PromptRewriter
@@ -25,7 +25,7 @@ from demo_t2v.config import InferenceConfig
 from demo_t2v.core.messages import quote_value
 from demo_t2v.inference.jobs import Job
 from demo_t2v.loaders.base_model import find_built_in_base
-from demo_t2v.loaders.model_folder import BUILT_IN, DEFAULT_MODEL, built_in_folder
+from demo_t2v.loaders.model_folder import BUILT_IN, DEFAULT_MODEL, get_built_in_folder
 
 FALLBACK_MODEL: Final = "sprites"
 """The fallback for subjects, motions and options that the default model does not support."""
@@ -162,7 +162,7 @@ def substitute_prompt(
 
 def get_built_in_model_option(name: str) -> str:
     """Return a `model` value that selects the built-in model `name`, not a same-named folder."""
-    return name if built_in_folder(name) else str(BUILT_IN[name])
+    return name if get_built_in_folder(name) else str(BUILT_IN[name])
 
 
 def select_default_model(config: InferenceConfig, jobs: Sequence[Job] = ()) -> InferenceConfig:
@@ -182,7 +182,7 @@ def _needs_fallback_model(limitation: str) -> ModelChoice:
 def _read_motion(text: str, prompt: str, config: InferenceConfig) -> MotionPrompt | None:
     """Parse a motion prompt, or return None if it is invalid."""
     try:
-        return read_motion(text, config.fps, config.num_frames or _DEFAULT_FRAMES, prompt)
+        return parse_motion_prompt(text, config.fps, config.num_frames or _DEFAULT_FRAMES, prompt)
     except MotionPromptError:
         return None
 

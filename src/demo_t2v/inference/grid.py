@@ -16,14 +16,14 @@ from typing import Final
 from demo_t2v.config import ConfigError, InferenceConfig
 from demo_t2v.core.atomic_io import (
     FRAME_PATTERN,
-    digest,
-    rename,
-    rename_to_new,
+    hash_path,
+    make_unique_suffix,
+    move_if_absent,
+    move_path,
     temporary_path,
-    unique_suffix,
 )
 from demo_t2v.core.errors import UserError
-from demo_t2v.core.messages import log_once
+from demo_t2v.core.messages import warn_once
 from demo_t2v.inference.jobs import (
     PROMPT_FILE_EXTENSIONS,
     STDIN_PATH,
@@ -42,7 +42,7 @@ SHEET: Final = "grid"
 
 
 @dataclass(frozen=True)
-class Grid:
+class PromptGrid:
     """The content prompts and motion prompts of a grid, each with an ID.
 
     Raises:
@@ -62,7 +62,7 @@ class Grid:
                 f"{len(self.rows)} motion prompts and {len(self.columns)} content prompts."
             )
 
-    def jobs(self, seed: int, config: InferenceConfig | None = None) -> list[Job]:
+    def make_jobs(self, seed: int, config: InferenceConfig | None = None) -> list[Job]:
         """Return the jobs row by row.
 
         Each column uses the seed that `make_jobs` derives from the column's ID.
@@ -75,7 +75,7 @@ class Grid:
         ]
 
 
-def read_grid(contents: Sequence[str], motions: Sequence[str]) -> Grid:
+def read_grid(contents: Sequence[str], motions: Sequence[str]) -> PromptGrid:
     """Build a grid from two lists, each holding either prompts or the path of one prompt file.
 
     Files are read with `read_prompts`. In a file of motion prompts, the `motion` column is used, or
@@ -84,7 +84,7 @@ def read_grid(contents: Sequence[str], motions: Sequence[str]) -> Grid:
     """
     columns = [row.without_motion for row in _read_rows(contents, "content")]
     rows = [(name, motion[-1]) for name, *motion in _read_rows(motions, "motion")]
-    return Grid(columns, rows)
+    return PromptGrid(columns, rows)
 
 
 def _read_rows(values: Sequence[str], option: str) -> list[PromptRow]:
@@ -111,15 +111,17 @@ def _read_rows(values: Sequence[str], option: str) -> list[PromptRow]:
     ]
 
 
-def get_sheet_path(folder: OutputFolder, jobs: Sequence[Job]) -> Path:
+def get_contact_sheet_path(folder: OutputFolder, jobs: Sequence[Job]) -> Path:
     """Return the contact sheet's path, adding a seed suffix if the video file names have one."""
     video_format, seed_suffix = folder.settings["format"], f"-seed-{folder.settings.get('seed')}"
-    has_seed = folder.file(jobs[0]).name.removesuffix(f".{video_format}").endswith(seed_suffix)
+    has_seed = (
+        folder.get_video_path(jobs[0]).name.removesuffix(f".{video_format}").endswith(seed_suffix)
+    )
     name = SHEET + seed_suffix * has_seed
     return folder.path / (name if video_format == "png" else f"{name}.{video_format}")
 
 
-def save_sheet(
+def save_contact_sheet(
     folder: OutputFolder,
     jobs: Sequence[Job],
     write: Callable[[OutputFolder, Sequence[Job]], Path],
@@ -127,26 +129,26 @@ def save_sheet(
 ) -> Path:
     """Write a grid's contact sheet, keeping any existing sheet unless `overwrite` is set.
 
-    `write` must save the sheet to `get_sheet_path`, as `write_grid_video` does. If a different
-    sheet already has that name, a hash is appended to the new name. Raises OSError if writing
-    fails.
+    `write` must save the sheet to `get_contact_sheet_path`, as `write_grid_video` does. If a
+    different sheet already has that name, a hash is appended to the new name. Raises OSError if
+    writing fails.
     """
-    file = get_sheet_path(folder, jobs)
-    with temporary_path(file, unique_suffix()) as scratch:
+    file = get_contact_sheet_path(folder, jobs)
+    with temporary_path(file, make_unique_suffix()) as scratch:
         scratch.mkdir()
-        videos = {job: f"../{folder.file(job).name}" for job in jobs}
+        videos = {job: f"../{folder.get_video_path(job).name}" for job in jobs}
         sheet = write(replace(folder, path=scratch, names=videos), jobs)
-        sha256 = digest(sheet, FRAME_PATTERN)
+        sha256 = hash_path(sheet, FRAME_PATTERN)
         if overwrite or (file.is_dir() and not any(file.glob(FRAME_PATTERN))):
-            rename(sheet, file, FRAME_PATTERN)
-        elif not rename_to_new(sheet, file) and digest(file, FRAME_PATTERN) != sha256:
+            move_path(sheet, file, FRAME_PATTERN)
+        elif not move_if_absent(sheet, file) and hash_path(file, FRAME_PATTERN) != sha256:
             file = file.with_stem(f"{file.stem}-{sha256[:8]}")
-            rename(sheet, file, FRAME_PATTERN)
+            move_path(sheet, file, FRAME_PATTERN)
     return file
 
 
-def is_sheet(name: str) -> bool:
-    """Return True if `name` is a file name that `save_sheet` can produce."""
+def is_contact_sheet(name: str) -> bool:
+    """Return True if `name` is a file name that `save_contact_sheet` can produce."""
     return re.fullmatch(rf"{SHEET}(-seed-\d+)?(-[0-9a-f]{{8}})?(\.\w+)?", name) is not None
 
 
@@ -165,4 +167,4 @@ def check_grid(config: InferenceConfig) -> None:
         "repeat": config.infer_dataset.repeat_times > 1,
     }
     if ignored := ", ".join(key for key, is_given in unsupported.items() if is_given):
-        log_once(f"Ignoring {ignored}: a grid has one video for each --content and --motion.")
+        warn_once(f"Ignoring {ignored}: a grid has one video for each --content and --motion.")

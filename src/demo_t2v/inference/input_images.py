@@ -12,9 +12,9 @@ from typing import TYPE_CHECKING, Any, Final
 
 from demo_t2v.config import ConfigError, InferenceConfig
 from demo_t2v.config.inference import ResolvedConfig
-from demo_t2v.core.atomic_io import describe_os_error, digest
-from demo_t2v.core.launch import rank
-from demo_t2v.core.messages import log_once, quote_value
+from demo_t2v.core.atomic_io import describe_os_error, hash_path
+from demo_t2v.core.launch import get_rank
+from demo_t2v.core.messages import quote_value, warn_once
 from demo_t2v.data.errors import VideoError
 from demo_t2v.inference.jobs import Job
 from demo_t2v.model_zoo.model import ModelInfo
@@ -39,7 +39,9 @@ def attach_image_metadata(
     """
     if not model.accepts_image:
         if any(job.image for job in jobs):
-            log_once("Ignoring the `image` column because this model does not accept input images.")
+            warn_once(
+                "Ignoring the `image` column because this model does not accept input images."
+            )
         return [replace(job, image=None) if job.image else job for job in jobs]
     for job in jobs if model.needs_image else ():
         if job.image is None:
@@ -59,10 +61,10 @@ def attach_image_metadata(
             cropped[image] = (
                 f"Cropping {fraction:.0%} of its {dimension} to fit a {size[1]}x{size[0]} video"
             )
-        return {"image_hash": digest(Path(image))[:16], "size": size}
+        return {"image_hash": hash_path(Path(image))[:16], "size": size}
 
     found = [replace(job, **read_metadata(job.image)) if job.image else job for job in jobs]
-    if cropped and rank() == 0:
+    if cropped and get_rank() == 0:
         (image, message), num_others = next(iter(cropped.items())), len(cropped) - 1
         suffix = f" ({num_others} other images were also cropped)" if num_others else ""
         _log.warning("%s: %s%s.", image, message, suffix)

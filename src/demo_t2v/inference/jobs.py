@@ -80,7 +80,7 @@ class Job:
         )
 
     @property
-    def effective(self) -> Self:
+    def with_substitutes_applied(self) -> Self:
         """A copy of the job with the original prompts replaced by their substitutes, if any."""
         if self.substitute is None and self.substitute_motion is None:
             return self
@@ -90,7 +90,7 @@ class Job:
     @property
     def text_inputs(self) -> Texts:
         """The prompt, motion prompt, negative prompt and speed that determine the text inputs."""
-        job = self.effective
+        job = self.with_substitutes_applied
         return job.prompt, job.motion, job.negative_prompt, job.speed
 
     @property
@@ -100,7 +100,7 @@ class Job:
 
 
 @dataclass(frozen=True)
-class Video:
+class GeneratedVideo:
     """A generated video with RGB frames of shape (F, H, W, 3).
 
     `seconds` is the generation time of the batch divided by the batch size. `audio` is None unless
@@ -114,7 +114,7 @@ class Video:
 
 
 @dataclass(frozen=True)
-class Failure:
+class JobFailure:
     """A failed job and the exception that it raised."""
 
     job: Job
@@ -139,7 +139,7 @@ def split_batches(items: Sequence[Item], size: int) -> list[Sequence[Item]]:
     return [items[start : start + size] for start in range(0, len(items), size)]
 
 
-def batch_by_size(jobs: Sequence[Job], size: int) -> list[Sequence[Job]]:
+def batch_by_resolution(jobs: Sequence[Job], size: int) -> list[Sequence[Job]]:
     """Split jobs into batches of at most `size` jobs that have the same resolution.
 
     Image-to-video jobs and text-to-video jobs never share a batch.

@@ -10,7 +10,7 @@ from __future__ import annotations
 from demo_t2v.backbones.specs import get_diffusers_defaults
 from demo_t2v.config import InferenceConfig
 from demo_t2v.config.inference import ResolvedConfig
-from demo_t2v.core.messages import log_once
+from demo_t2v.core.messages import warn_once
 from demo_t2v.inference.manifest import get_record_settings
 from demo_t2v.inference.outputs import OutputFolder
 from demo_t2v.model_zoo.model import ModelInfo
@@ -25,14 +25,16 @@ def uses_legacy_defaults(folder: OutputFolder, config: InferenceConfig) -> bool:
         return False
     return any(
         FLOW_SHIFT not in entry["settings"]
-        for entry in folder.entries()
+        for entry in folder.read_records()
         if entry.get("model_hash") == folder.model_hash and isinstance(entry.get("settings"), dict)
     )
 
 
 def keep_timestep_spacing(complete: ResolvedConfig, folder: OutputFolder) -> ResolvedConfig:
     """Keep linspace timestep spacing if the existing videos in the output folder used it."""
-    records = (entry for entry in folder.entries() if entry.get("model_hash") == folder.model_hash)
+    records = (
+        entry for entry in folder.read_records() if entry.get("model_hash") == folder.model_hash
+    )
     spacings = {
         settings["timestep_spacing"]
         for settings in map(get_record_settings, records)
@@ -40,7 +42,7 @@ def keep_timestep_spacing(complete: ResolvedConfig, folder: OutputFolder) -> Res
     }
     if "linspace" not in spacings:
         return complete
-    log_once(
+    warn_once(
         f"{complete.out} contains videos generated with --timestep-spacing linspace, so this run "
         "uses it too. Use a new --out folder to get the noise levels that few-step LoRAs expect."
     )
@@ -58,7 +60,7 @@ def apply_legacy_defaults(
         "negative_prompt": "",
     }
     changes = {key: value for key, value in legacy.items() if getattr(config, key) is None}
-    log_once(
+    warn_once(
         f"{config.out} was created with the defaults of an older version, so its flow shift and "
         "negative prompt are kept. Use a new --out folder to get the official defaults."
     )

@@ -34,7 +34,7 @@ class Manifest:
                 self._positions.setdefault(file[1], []).append(position)
             position += len(line)
 
-    def entry(self, file: str) -> dict[str, Any] | None:
+    def get_record(self, file: str) -> dict[str, Any] | None:
         """Return the last complete record for `file`, or None."""
         for position in reversed(self._positions.get(file.encode(), ())):
             self._stream.seek(position)
@@ -43,9 +43,11 @@ class Manifest:
                 return entry
         return None
 
-    def entries(self) -> Iterator[dict[str, Any]]:
+    def iter_records(self) -> Iterator[dict[str, Any]]:
         """Yield the last complete record for each file."""
-        return filter(None, (self.entry(file.decode(errors="replace")) for file in self._positions))
+        return filter(
+            None, (self.get_record(file.decode(errors="replace")) for file in self._positions)
+        )
 
 
 @contextmanager

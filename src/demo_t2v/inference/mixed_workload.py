@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Any
 from demo_t2v.config import InferenceConfig
 from demo_t2v.inference.backends.processes import Coordinator, ProgressCounts
 from demo_t2v.inference.jobs import Job, Outcome
-from demo_t2v.inference.workload import Observer, Workload
+from demo_t2v.inference.workload import GenerationObserver, Workload
 
 if TYPE_CHECKING:
     from demo_t2v.inference.runner import Runner
@@ -72,7 +72,7 @@ class MixedWorkload(Workload):
         work._collect_names()
         return work
 
-    def run(self, observer: Observer) -> None:
+    def run(self, observer: GenerationObserver) -> None:
         """Generate the missing videos of each model in turn."""
         finished = ProgressCounts(0, 0, 0)
         try:
@@ -81,24 +81,26 @@ class MixedWorkload(Workload):
                 cumulative = _CumulativeObserver(observer, finished, scale)
                 part.run(cumulative)
                 if part.missing:
-                    finished = cumulative.accumulate(part.coordinator.counts())
+                    finished = cumulative.accumulate(part.coordinator.get_counts())
         finally:
             self._collect_names()
 
-    def records(self, kind: Outcome) -> list[Mapping[str, Any]]:
+    def get_records(self, kind: Outcome) -> list[Mapping[str, Any]]:
         """Return the records of all parts."""
-        return [record for part in self.parts for record in part.records(kind)]
+        return [record for part in self.parts for record in part.get_records(kind)]
 
     def _collect_names(self) -> None:
         for part in self.parts:
-            self.folder.names.update({job: part.folder.file(job).name for job in part.jobs})
+            self.folder.names.update(
+                {job: part.folder.get_video_path(job).name for job in part.jobs}
+            )
 
 
 @dataclass(frozen=True)
 class _CumulativeObserver:
     """An observer that reports the combined progress of the current and all finished parts."""
 
-    observer: Observer
+    observer: GenerationObserver
     finished: ProgressCounts
     step_scale: float
     """Steps per video in the first part divided by steps per video in the current part.

@@ -33,18 +33,18 @@ from demo_t2v.config.inference import CHOSEN_BY_PLANNER, IMPLIED_SETTINGS
 from demo_t2v.core.atomic_io import (
     FRAME_PATTERN,
     append_line,
-    check_folder,
-    digest,
+    check_folder_writable,
+    hash_path,
     make_folder,
+    make_unique_suffix,
+    move_if_absent,
+    move_path,
     remove_stale_temp_files,
-    rename,
-    rename_to_new,
     sync_tree,
     temporary_path,
-    unique_suffix,
 )
 from demo_t2v.core.errors import UserError
-from demo_t2v.core.file_names import short_hash
+from demo_t2v.core.file_names import compute_short_hash
 from demo_t2v.core.file_names import slugify as slugify
 from demo_t2v.core.messages import quote_value
 from demo_t2v.inference.jobs import Job, join_motion_options
@@ -107,17 +107,17 @@ class OutputFolder:
         """Return a view of the same folder with these settings changed."""
         return replace(self, settings={**self.settings, **settings})
 
-    def file(self, job: Job) -> Path:
+    def get_video_path(self, job: Job) -> Path:
         """Return the path of the job's video."""
         return self.path / (self.names.get(job) or make_file_name(job, self.settings["format"]))
 
-    def entries(self) -> Iterable[Mapping[str, Any]]:
+    def read_records(self) -> Iterable[Mapping[str, Any]]:
         """Return the latest manifest record for each file."""
         self._fetch_manifest()
         with open_manifest(self.path) as manifest:
-            return [*manifest.entries()]
+            return [*manifest.iter_records()]
 
-    def missing(self, jobs: Sequence[Job], overwrite: bool = False) -> list[Job]:
+    def find_missing_jobs(self, jobs: Sequence[Job], overwrite: bool = False) -> list[Job]:
         """Find the jobs that still need to be generated, and fill in `names` and `new`.
 
         Args:
@@ -133,7 +133,7 @@ class OutputFolder:
         """
         missing: list[Job] = []
         taken: dict[str, Job] = {}
-        files = self._files()  # list before reading the manifest, as other runs may add videos
+        files = self._list_files()  # list before reading the manifest, as other runs may add videos
         self._fetch_manifest()
         with open_manifest(self.path) as manifest:
             for job in dict.fromkeys(jobs):
@@ -167,7 +167,7 @@ class OutputFolder:
         requested_rows = {(job.id, job.prompt) for job in jobs}
         moved = {
             (entry.get("prompt"), entry.get("repeat"))
-            for entry in manifest.entries()
+            for entry in manifest.iter_records()
             if str(entry.get("id")).isdecimal()
             and (entry["id"], entry.get("prompt")) not in requested_rows
         } & numbered
@@ -188,12 +188,12 @@ class OutputFolder:
         affects the video.
         """
         stem, extension = _make_stem(job), _get_extension(self.settings["format"])
-        hashed = f"{stem}-{short_hash(f'{job.id}/{job.prompt}')[:8]}"
+        hashed = f"{stem}-{compute_short_hash(f'{job.id}/{job.prompt}')[:8]}"
         seed = self.settings.get("seed", job.seed) if job.row_seed is None else job.row_seed
         with_seed = f"-seed-{seed}{extension}"
         # The dtype is excluded because it is `auto` until the model is loaded.
         fields = {**self.settings, "dtype": None, "job": job.entry, "model": self.model_hash}
-        unique = short_hash(json.dumps(fields, sort_keys=True))
+        unique = compute_short_hash(json.dumps(fields, sort_keys=True))
         return (
             stem + extension,
             stem + with_seed,
@@ -211,7 +211,7 @@ class OutputFolder:
         names assigned to other jobs.
         """
         names = self._list_candidate_names(job)
-        entries = {name: manifest.entry(name) for name in names}
+        entries = {name: manifest.get_record(name) for name in names}
         default_name, with_seed, *hashed, _ = names
         if (entry := entries[default_name]) and not _has_seed(entry, job):
             default_name = with_seed
@@ -255,7 +255,7 @@ class OutputFolder:
                 f"{quote_value(recorded):.60}, not {quote_value(requested):.60}. Pass --overwrite "
                 "or a different --out."
             )
-        return self._digest(file) == entry.get("sha256")
+        return self._hash_file(file) == entry.get("sha256")
 
     def _find_mismatch(self, job: Job, entry: Mapping[str, Any]) -> tuple[str, Any, Any] | None:
         """Return the first mismatch between a record and the request as (key, old, new)."""
@@ -288,15 +288,15 @@ class OutputFolder:
     def _fetch_manifest(self) -> None:
         """Copy the manifest to `path`. This is a no-op for a local folder."""
 
-    def _files(self) -> set[str]:
+    def _list_files(self) -> set[str]:
         """List the file names in the folder."""
         return {file.name for file in self.path.iterdir()} if self.path.is_dir() else set()
 
     def _exists(self, file: Path) -> bool:
         return file.exists()
 
-    def _digest(self, file: Path) -> str:
-        return digest(file, FRAME_PATTERN)
+    def _hash_file(self, file: Path) -> str:
+        return hash_path(file, FRAME_PATTERN)
 
     def prepare(self) -> None:
         """Create the folder and check the video format before generating.
@@ -312,7 +312,7 @@ class OutputFolder:
             self.settings["width"],
         )
         make_folder(self.path)
-        check_folder(self.path)
+        check_folder_writable(self.path)
         manifest = self.path / MANIFEST
         if manifest.exists() and not os.access(manifest, os.W_OK):  # owned by another user
             raise UserError(f"{manifest} is not writable. Choose a different --out folder.")
@@ -345,7 +345,7 @@ class OutputFolder:
             OSError: If writing fails.
         """
         entry = self.write(job, frames, seconds, device, audio)
-        self.record(entry)
+        self.append_record(entry)
         self.finish()
         return entry
 
@@ -359,15 +359,15 @@ class OutputFolder:
     ) -> dict[str, Any]:
         """Write a video and return its manifest record, without adding it to the manifest.
 
-        If another command has taken the job's file name since `missing` was called, the video gets
-        a different name, which is stored in `names`.
+        If another command has taken the job's file name since `find_missing_jobs` was called, the
+        video gets a different name, which is stored in `names`.
         """
         from demo_t2v.data.video.writing import write_video
 
-        file = self.file(job)
+        file = self.get_video_path(job)
         make_folder(self.path)  # a concurrent command that failed may have removed it
         try:
-            with temporary_path(file, unique_suffix()) as partial:
+            with temporary_path(file, make_unique_suffix()) as partial:
                 write_video(frames, partial, self.settings["fps"], self.settings["format"], audio)
                 file, sha256 = self._finalize_video(job, partial)
         except OSError as error:  # report the final location, not the temporary file
@@ -384,12 +384,12 @@ class OutputFolder:
             "model": self.model,
             "model_hash": self.model_hash,
             "settings": settings,
-            "settings_hash": short_hash(json.dumps(settings, sort_keys=True)),
+            "settings_hash": compute_short_hash(json.dumps(settings, sort_keys=True)),
         }
 
     def _finalize_video(self, job: Job, partial: Path) -> tuple[Path, str]:
         """Move a complete video to its final name, and return the path and hash."""
-        file, sha256 = self.file(job), digest(partial)
+        file, sha256 = self.get_video_path(job), hash_path(partial)
         had_file = self.new.pop(job, None)
         if had_file:  # a file that still has no record was left behind by a killed run
             had_file = self._read_record(file) is None
@@ -397,7 +397,7 @@ class OutputFolder:
             _, with_seed, _, with_both, unique = self._list_candidate_names(job)
             for name in (file.name, with_seed, with_both):
                 file = self.path / name
-                if self._move_to_new(partial, file):
+                if self._move_if_absent(partial, file):
                     break
                 if known := self._get_hash_if_same_video(job, file, sha256):
                     sha256 = known
@@ -414,7 +414,7 @@ class OutputFolder:
         """Return the current manifest record for a file."""
         self._fetch_manifest()
         with open_manifest(self.path) as manifest:
-            return manifest.entry(file.name)
+            return manifest.get_record(file.name)
 
     def _get_hash_if_same_video(self, job: Job, file: Path, sha256: str) -> str:
         """Return the hash of `file` if another process wrote it for the same job, otherwise "".
@@ -425,7 +425,7 @@ class OutputFolder:
         """
         entry = None
         with suppress(FileNotFoundError):
-            found = self._digest(file)
+            found = self._hash_file(file)
             for _ in range(20):
                 if (entry := self._read_record(file)) is not None or found != sha256:
                     break
@@ -438,14 +438,14 @@ class OutputFolder:
     def _move(self, partial: Path, file: Path) -> None:
         """Move a finished video into place, replacing any existing file."""
         sync_tree(partial)
-        rename(partial, file, FRAME_PATTERN)
+        move_path(partial, file, FRAME_PATTERN)
 
-    def _move_to_new(self, partial: Path, file: Path) -> bool:
+    def _move_if_absent(self, partial: Path, file: Path) -> bool:
         """Move a finished video into place, or return False if the name is taken."""
         sync_tree(partial)
-        return rename_to_new(partial, file)
+        return move_if_absent(partial, file)
 
-    def record(self, entry: Mapping[str, Any]) -> None:
+    def append_record(self, entry: Mapping[str, Any]) -> None:
         """Append a record to the manifest. Raises OSError if writing fails."""
         line = json.dumps(entry, ensure_ascii=False).encode("utf-8", "backslashreplace")
         append_line(self.path / MANIFEST, line)

@@ -16,7 +16,7 @@ from demo_t2v.backbones.specs import get_spec_for_pipeline
 from demo_t2v.conditioning.blend import MotionPromptError
 from demo_t2v.config import ConfigError, InferenceConfig
 from demo_t2v.config.inference import ResolvedConfig
-from demo_t2v.core.messages import log_once, quote_value
+from demo_t2v.core.messages import quote_value, warn_once
 from demo_t2v.data.video.audio import Audio
 from demo_t2v.diffusion.caching import CacheConfig
 from demo_t2v.diffusion.guidance import make_guidance
@@ -31,7 +31,7 @@ _MAX_DISTILLED_STEPS: Final = 8
 
 def configure_pipeline(pipeline: Any, config: ResolvedConfig) -> None:
     """Apply the options shared by all videos in a run. Raises UserError for invalid options."""
-    set_sampler(pipeline, config)
+    configure_scheduler_and_cache(pipeline, config)
     if get_spec_for_pipeline(pipeline).has_motion_encoder:
         networks = [pipeline.unet]
         if pipeline.content_encoder is not None:
@@ -46,7 +46,7 @@ def configure_pipeline(pipeline: Any, config: ResolvedConfig) -> None:
             compile_blocks(network)
 
 
-def set_sampler(pipeline: Any, config: InferenceConfig) -> None:
+def configure_scheduler_and_cache(pipeline: Any, config: InferenceConfig) -> None:
     """Apply the scheduler and cache options. If no scheduler is set, keep the current one."""
     if get_spec_for_pipeline(pipeline).flow_matching:  # these models do not support caching
         if config.scheduler is not None:
@@ -84,7 +84,7 @@ def _warn_about_lora_schedule(pipeline: Any, config: ResolvedConfig) -> None:
     steps = config.num_inference_steps
     is_linspace = type(pipeline.scheduler) is FlowMatchEulerDiscreteScheduler
     if is_linspace and config.scheduler is None and steps <= _MAX_DISTILLED_STEPS:
-        log_once(
+        warn_once(
             f"The scheduler of {config.model} does not use the noise levels that few-step LoRAs "
             "expect. Add --scheduler euler or --scheduler unipc."
         )
@@ -93,13 +93,13 @@ def _warn_about_lora_schedule(pipeline: Any, config: ResolvedConfig) -> None:
             scheduler = pipeline.scheduler
             scheduler.set_timesteps(steps)
         if scheduler.timesteps.min() >= boundary * scheduler.config.num_train_timesteps:
-            log_once(
+            warn_once(
                 "The low-noise LoRA has no effect, because every step uses the high-noise expert. "
                 "Increase --steps or lower --flow-shift."
             )
 
 
-def check_prompts(pipeline: Any, jobs: Iterable[Job], config: ResolvedConfig) -> None:
+def check_motion_prompt_lengths(pipeline: Any, jobs: Iterable[Job], config: ResolvedConfig) -> None:
     """Raise MotionPromptError if a motion prompt is too long for a diffusers model."""
     if get_spec_for_pipeline(pipeline).has_motion_encoder:
         return
@@ -135,7 +135,9 @@ def get_pipeline_arguments(pipeline: Any, config: ResolvedConfig) -> dict[str, A
     if config.flow_shift is not None:
         arguments["flow_shift"] = config.flow_shift
     defaults = get_model_info(pipeline).defaults
-    if defaults.guidance_2 and make_guidance(**config.guidance) == make_guidance(defaults.guidance):
+    if defaults.guidance_2 and make_guidance(**config.guidance_kwargs) == make_guidance(
+        defaults.guidance
+    ):
         arguments["guidance_scale_2"] = defaults.guidance_2
     if pipeline.vae.config.get("timestep_conditioning"):  # LTX-Video 0.9.1 and later
         arguments |= {"decode_timestep": 0.05, "decode_noise_scale": 0.025}
@@ -150,7 +152,7 @@ def get_audio(pipeline: Any, output: Any) -> list[Audio]:
     return [Audio(samples, sample_rate) for samples in output.audio.float().cpu().numpy()]
 
 
-def decode(pipeline: Any, output: Any, chunk: int) -> Iterator[NDArray[np.float32]]:
+def iter_output_frames(pipeline: Any, output: Any, chunk: int) -> Iterator[NDArray[np.float32]]:
     """Yield the frames (H, W, 3) in [0, 1] of all videos in a pipeline output, in order.
 
     DEMO latents are decoded `chunk` frames at a time. The output of any other pipeline is already

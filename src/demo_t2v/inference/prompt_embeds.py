@@ -7,7 +7,7 @@ from functools import partial, reduce
 from typing import TYPE_CHECKING, Any
 
 from demo_t2v.conditioning.blend import Blend, MotionPromptError
-from demo_t2v.conditioning.motion_text import read_motion
+from demo_t2v.conditioning.motion_text import parse_motion_prompt
 from demo_t2v.conditioning.motion_tokens import MotionTokenError, check_motion_tokens
 from demo_t2v.conditioning.speed import FILE, SpeedCalibration, SpeedError
 from demo_t2v.conditioning.timeline import MotionPrompt, Timeline
@@ -30,7 +30,7 @@ def encode_prompts(
     pipeline: DemoPipeline, jobs: Iterable[Job], config: ResolvedConfig
 ) -> dict[Texts, PromptEmbeds]:
     """Encode the prompts of all jobs and return CPU embeddings keyed by `Job.text_inputs`."""
-    guided = make_guidance(**config.guidance).uses_negative
+    guided = make_guidance(**config.guidance_kwargs).uses_negative
     embeds: dict[Texts, PromptEmbeds] = {}
     distinct = list({job.text_inputs: job for job in jobs}.values())
     for batch in split_batches(distinct, config.batch_size):
@@ -53,7 +53,7 @@ def get_prompt_arguments(
     """Return the pipeline's prompt arguments for `jobs`, preferring precomputed `embeds`."""
     if embeds:
         positive, negative = zip(*(embeds[job.text_inputs] for job in jobs), strict=True)
-        join = type(positive[0]).join
+        join = type(positive[0]).concatenate
         negatives = [states for states in negative if states is not None]
         return {
             "prompt_embeds": reduce(join, positive),
@@ -61,7 +61,7 @@ def get_prompt_arguments(
         }
     motions = [_build_motion_prompt(job, config, calibration) for job in jobs]
     motion_prompts = [
-        _as_literal(job.prompt if motion is None else motion)
+        _wrap_as_literal_blend(job.prompt if motion is None else motion)
         for job, motion in zip(jobs, motions, strict=True)
     ]
     return {
@@ -75,7 +75,7 @@ def get_prompt_arguments(
     }
 
 
-def check_motion(
+def check_motion_support(
     jobs: Sequence[Job],
     config: ResolvedConfig,
     calibration: SpeedCalibration | None,
@@ -89,7 +89,7 @@ def check_motion(
             motion = _build_motion_prompt(job, config, calibration)
             check_motion_tokens([job.prompt], [] if motion is None else [motion], words)
             if isinstance(motion, Timeline):
-                motion.latent_weights(latents, frames_per_latent, config.motion_crossfade)
+                motion.compute_latent_weights(latents, frames_per_latent, config.motion_crossfade)
         except (MotionPromptError, MotionTokenError) as error:
             if job.motion == join_motion_options(config.motion, config.motion_prompt):
                 raise
@@ -113,7 +113,7 @@ def _build_motion_prompt(
     """Parse a job's motion prompt or timeline and apply the requested speed."""
     motion: MotionPrompt | None = None
     if job.motion is not None:
-        motion = read_motion(job.motion, config.fps, config.num_frames, job.prompt)
+        motion = parse_motion_prompt(job.motion, config.fps, config.num_frames, job.prompt)
     if job.speed is None:
         return motion
     if calibration is None:
@@ -123,11 +123,11 @@ def _build_motion_prompt(
         )
     knob = calibration.speed_to_knob(job.speed, min(config.height, config.width), config.fps)
     return calibration.words.apply_speed(
-        _as_literal(job.prompt if motion is None else motion), knob
+        _wrap_as_literal_blend(job.prompt if motion is None else motion), knob
     )
 
 
-def _as_literal(prompt: MotionPrompt) -> Blend | Timeline:
+def _wrap_as_literal_blend(prompt: MotionPrompt) -> Blend | Timeline:
     """Wrap a string in a `Blend` so that it is not parsed again for blend or timeline syntax."""
     return Blend((prompt,), (1.0,)) if isinstance(prompt, str) else prompt
 

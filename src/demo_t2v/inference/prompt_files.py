@@ -16,7 +16,7 @@ from demo_t2v.config.inference import MAX_PROMPT_LENGTH
 from demo_t2v.config.values import MAX_MOTION_PROMPT_LENGTH
 from demo_t2v.core.atomic_io import describe_os_error
 from demo_t2v.core.errors import UserError
-from demo_t2v.core.launch import rank, world_size
+from demo_t2v.core.launch import get_rank, get_world_size
 from demo_t2v.core.messages import quote_value
 from demo_t2v.data.table import Record, Row, Table, TableColumn
 from demo_t2v.data.video.paths import find_video
@@ -72,18 +72,20 @@ def read_prompts(file: Path) -> list[PromptRow]:
 def read_prompt_records(file: Path, warn_unused: bool = True) -> list[tuple[PromptRow, Record]]:
     """Read a prompt file like `read_prompts`, and return each prompt with its complete row."""
     table = Table(
-        _display_name(file),
+        _get_display_name(file),
         COLUMNS,
         free=True,
         listed=file.suffix.lower() in (".txt", ".md"),
         name_unused=warn_unused,
     )
-    selected = ((table.select(record), record) for record in table.records(_read_into_buffer(file)))
+    selected = (
+        (table.select(record), record) for record in table.iter_records(_read_into_buffer(file))
+    )
     records = [(row, record) for row, record in selected if row]
     rows = [(row, _convert_cells(row.cells, row.where)) for row, _ in records]
     if not rows:
-        raise UserError(f"{_display_name(file)} contains no prompts.")
-    ids = _assign_unique_ids([(row, texts[1]) for row, texts in rows], _display_name(file))
+        raise UserError(f"{_get_display_name(file)} contains no prompts.")
+    ids = _assign_unique_ids([(row, texts[1]) for row, texts in rows], _get_display_name(file))
     prompts = []
     for (row, (prompt, _, motion, seed, negative, image)), name in zip(rows, ids, strict=True):
         where = row.where
@@ -102,7 +104,7 @@ def read_prompt_records(file: Path, warn_unused: bool = True) -> list[tuple[Prom
 def _warn_about_foreign_options(prompts: Sequence[tuple[str, str]]) -> None:
     """Warn if any prompt contains options for another tool. Accepts (location, prompt) pairs."""
     found = [(where, match) for where, text in prompts if (match := _FOREIGN_OPTIONS.search(text))]
-    if found and rank() == 0:
+    if found and get_rank() == 0:
         where, match = found[0]
         _log.warning(
             "%s: %s looks like an option of another tool, but is read as part of the prompt (%d of "
@@ -120,7 +122,7 @@ def _resolve_image(folder: Path, name: str) -> str:
 
 
 def _read_into_buffer(file: Path) -> io.BytesIO:
-    if file == STDIN_PATH and world_size() > 1:
+    if file == STDIN_PATH and get_world_size() > 1:
         raise UserError(
             "Prompts cannot be read from standard input when running multiple processes. Pass a "
             "prompt file instead."
@@ -129,11 +131,11 @@ def _read_into_buffer(file: Path) -> io.BytesIO:
         return io.BytesIO(sys.stdin.buffer.read() if file == STDIN_PATH else file.read_bytes())
     except OSError as error:
         raise UserError(
-            f"Cannot read prompts from {_display_name(file)}: {describe_os_error(error, file)}"
+            f"Cannot read prompts from {_get_display_name(file)}: {describe_os_error(error, file)}"
         ) from None
 
 
-def _display_name(file: Path) -> str:
+def _get_display_name(file: Path) -> str:
     return "standard input" if file == STDIN_PATH else str(file)
 
 
@@ -155,7 +157,7 @@ def _assign_unique_ids(rows: Sequence[tuple[Row, str]], file: str) -> list[str]:
         names[index] = next(new for new in candidates if new.casefold() not in taken)
         taken.add(names[index].casefold())
         changed.append(f"{rows[index][0].where.removeprefix(f'{file}, ')} to {names[index]}")
-    if changed and rank() == 0:
+    if changed and get_rank() == 0:
         more = f" and {len(changed) - 3} more" if len(changed) > 3 else ""
         _log.warning(
             "%s: Column `id` contains duplicates. Renamed %s.", file, "; ".join(changed[:3]) + more

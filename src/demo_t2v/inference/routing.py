@@ -14,7 +14,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final
 
 from demo_t2v.config import InferenceConfig
-from demo_t2v.core.launch import rank
+from demo_t2v.core.launch import get_rank
 from demo_t2v.inference.default_model import (
     ModelChoice,
     SubstitutePrompts,
@@ -43,7 +43,7 @@ _log = logging.getLogger(__name__)
 
 
 @dataclass(frozen=True)
-class Route:
+class RoutedJob:
     """A job with its substitute prompts filled in, and the model assigned to the job."""
 
     job: Job
@@ -71,7 +71,9 @@ def prepare_workload(
     assignments = [(get_built_in_model_option(route.model.name), route.job) for route in routes]
     work = MixedWorkload.prepare_models(config, assignments, overwrite, loaded)
     missing = {_make_video_key(job.entry) for job in work.missing}
-    report_routes([route for route in routes if _make_video_key(route.job.entry) in missing])
+    log_routing_decisions(
+        [route for route in routes if _make_video_key(route.job.entry) in missing]
+    )
     return work
 
 
@@ -81,7 +83,7 @@ def route_jobs(
     records: Iterable[Mapping[str, Any]] = (),
     overwrite: bool = False,
     share_model: bool = False,
-) -> list[Route]:
+) -> list[RoutedJob]:
     """Choose the model and prompts of each job, given the `records` of the output manifest.
 
     If a job's prompt is already in the manifest, the job uses the model recorded there. If the
@@ -121,16 +123,16 @@ def route_jobs(
             )
         else:
             new = substitute(model.name, job.prompt, job.motion)
-        routes.append(Route(job.with_substitute(new.prompt, new.motion), model, new.message))
+        routes.append(RoutedJob(job.with_substitute(new.prompt, new.motion), model, new.message))
     return routes
 
 
-def report_routes(routes: Sequence[Route]) -> None:
+def log_routing_decisions(routes: Sequence[RoutedJob]) -> None:
     """Log the prompt substitutions and any use of a model other than the default."""
-    if rank() != 0:
+    if get_rank() != 0:
         return
     prompts = {route.job.prompt for route in routes}
-    by_model: dict[str, list[Route]] = {}
+    by_model: dict[str, list[RoutedJob]] = {}
     for route in routes:
         if route.model.reason:
             by_model.setdefault(route.model.name, []).append(route)
@@ -159,7 +161,7 @@ def report_routes(routes: Sequence[Route]) -> None:
 def find_video_model(file: Path) -> ModelChoice | None:
     """Return the built-in model that generated a video, according to the manifest next to it."""
     with open_manifest(file.parent) as manifest:
-        record = manifest.entry(file.name) or {}
+        record = manifest.get_record(file.name) or {}
     name = _BUILT_IN_NAMES.get(str(record.get("model")))
     if name is None:
         return None
@@ -167,7 +169,7 @@ def find_video_model(file: Path) -> ModelChoice | None:
 
 
 def _read_records(out: str) -> Iterable[Mapping[str, Any]]:
-    return open_folder(out, model="", settings={}, model_hash="").entries()
+    return open_folder(out, model="", settings={}, model_hash="").read_records()
 
 
 def _get_recorded_model(record: Mapping[str, Any]) -> ModelChoice:

@@ -25,31 +25,38 @@ from torch import Tensor
 
 from demo_t2v.config import ConfigError, InferenceConfig
 from demo_t2v.config.inference import ResolvedConfig
-from demo_t2v.core.devices import as_device_error, free_memory, get_name_and_memory, resolve_device
+from demo_t2v.core.devices import (
+    as_device_error,
+    free_memory,
+    get_device_name_and_memory,
+    resolve_device,
+)
 from demo_t2v.data.video.audio import Audio
 from demo_t2v.diffusion.guidance import make_guidance
 from demo_t2v.inference.jobs import (
-    Failure,
+    GeneratedVideo,
     Job,
+    JobFailure,
     Outcome,
     Texts,
-    Video,
-    batch_by_size,
+    batch_by_resolution,
     split_batches,
 )
 from demo_t2v.inference.outputs import OutputFolder
 from demo_t2v.inference.pipeline_calls import (
-    check_prompts,
+    check_motion_prompt_lengths,
     check_steps,
     configure_pipeline,
-    decode,
     get_audio,
     get_callback_tensor_names,
     get_pipeline_arguments,
+    iter_output_frames,
 )
-from demo_t2v.inference.pipeline_calls import set_sampler as set_sampler
+from demo_t2v.inference.pipeline_calls import (
+    configure_scheduler_and_cache as configure_scheduler_and_cache,
+)
 from demo_t2v.inference.prompt_embeds import PromptEmbeds, encode_prompts, get_prompt_arguments
-from demo_t2v.model_zoo.memory import DENOISING_COMPONENTS, TEXT_COMPONENTS, Plan
+from demo_t2v.model_zoo.memory import DENOISING_COMPONENTS, TEXT_COMPONENTS, MemoryPlan
 from demo_t2v.model_zoo.model import ModelInfo, get_model_info
 from demo_t2v.pipeline import DemoPipeline
 
@@ -63,7 +70,7 @@ class CancelledError(Exception):
     """Raised by a callback to stop the run immediately, without decoding."""
 
 
-# These errors end the run, unless `can_retry_smaller` indicates that a smaller batch may succeed.
+# These errors end the run, unless `can_retry_with_smaller_batch` returns True.
 _FATAL: Final = (OSError, CancelledError, getattr(torch, "AcceleratorError", OSError))
 _OUT_OF_MEMORY_MESSAGES: Final = ("allocate memory", "out of memory")
 _KERNEL_LAUNCH_ERROR: Final = "invalid configuration argument"
@@ -138,7 +145,7 @@ class Runner:
         cls,
         model: ModelInfo,
         config: InferenceConfig,
-        plan: Plan | None = None,
+        plan: MemoryPlan | None = None,
         jobs: Iterable[Job] = (),
     ) -> Self:
         """Load a model according to a memory plan.
@@ -159,8 +166,10 @@ class Runner:
             UserError: If the model cannot be loaded, a DEMO LoRA is combined with a plan that
                 unloads any component, or compilation is combined with offloading.
         """
-        plan = (plan or Plan(config.decode_chunk_size)).enable(config.vae_tiling, config.fp8)
-        jobs = [job.effective for job in jobs]
+        plan = (plan or MemoryPlan(config.decode_chunk_size)).with_options(
+            config.vae_tiling, config.fp8
+        )
+        jobs = [job.with_substitutes_applied for job in jobs]
         changes = {"decode_chunk_size": plan.decode_chunk_size}
         complete = model.resolve_config(config).model_copy(update=changes)
         if config.compile:
@@ -186,7 +195,7 @@ class Runner:
                 config.device, config.dtype, vae_tiling=plan.vae_tiling, fp8=plan.fp8, **options
             )
             configure_pipeline(pipeline, complete)
-            check_prompts(pipeline, jobs, complete)
+            check_motion_prompt_lengths(pipeline, jobs, complete)
             return pipeline
 
         if plan.offload != "none":
@@ -205,7 +214,9 @@ class Runner:
             pipeline.set_adapters(names, [lora.strength for lora in demo_loras])
         return cls(pipeline, complete, max_pending=pending)
 
-    def videos(self, jobs: Sequence[Job], on_step: OnStep | None = None) -> Iterator[Video]:
+    def generate_videos(
+        self, jobs: Sequence[Job], on_step: OnStep | None = None
+    ) -> Iterator[GeneratedVideo]:
         """Generate videos lazily, one batch at a time.
 
         If a job fails, its exception is raised.
@@ -217,13 +228,13 @@ class Runner:
         Yields:
             The video of each job, in order.
         """
-        for batch in batch_by_size(jobs, self.config.batch_size):
+        for batch in batch_by_resolution(jobs, self.config.batch_size):
             yield from self.run([batch], _raise_failure, on_step=on_step)
 
     def run(
         self,
         batches: Iterable[Sequence[Job]],
-        finish: Callable[[Video | Failure], R],
+        finish: Callable[[GeneratedVideo | JobFailure], R],
         on_progress: OnProgress | None = None,
         on_step: OnStep | None = None,
     ) -> list[R]:
@@ -248,14 +259,14 @@ class Runner:
                 attempts = deque([batch])
                 while attempts:
                     jobs = attempts.popleft()
-                    done: DenoisedBatch | Failure
+                    done: DenoisedBatch | JobFailure
                     try:
                         done = self.denoise(jobs, on_progress, on_step)
                     except Exception as error:
                         if self.lockstep or _is_fatal(error):
                             raise
-                        done = Failure(jobs[0], _detach_traceback(error))
-                    if isinstance(done, Failure) and len(jobs) > 1:
+                        done = JobFailure(jobs[0], _detach_traceback(error))
+                    if isinstance(done, JobFailure) and len(jobs) > 1:
                         half = (len(jobs) + 1) // 2
                         attempts.extendleft(reversed(split_batches(jobs, half)))
                         free_memory()
@@ -308,7 +319,7 @@ class Runner:
                 )
             output = call(
                 **get_prompt_arguments(
-                    [job.effective for job in jobs],
+                    [job.with_substitutes_applied for job in jobs],
                     self.config,
                     self.prompt_embeds,
                     self.pipeline.speed_calibration,
@@ -319,7 +330,7 @@ class Runner:
                 height=height,
                 width=width,
                 num_inference_steps=requested,
-                guider=make_guidance(**self.config.guidance),
+                guider=make_guidance(**self.config.guidance_kwargs),
                 generator=[torch.Generator("cpu").manual_seed(job.seed) for job in jobs],
                 callback_on_step_end=after_step,
                 callback_on_step_end_tensor_inputs=inputs,
@@ -333,10 +344,10 @@ class Runner:
         return DenoisedBatch(jobs, output.frames, seconds, attention, audio)
 
     def _finish(
-        self, done: DenoisedBatch | Failure, finish: Callable[[Video | Failure], R]
+        self, done: DenoisedBatch | JobFailure, finish: Callable[[GeneratedVideo | JobFailure], R]
     ) -> list[R]:
         """Decode a batch and call `finish` with each video or failure."""
-        if isinstance(done, Failure):
+        if isinstance(done, JobFailure):
             return [finish(done)]
         started = time.monotonic()
         try:
@@ -345,16 +356,16 @@ class Runner:
             if _is_fatal(error):
                 raise
             error = _detach_traceback(error)
-            return [finish(Failure(job, error)) for job in done.jobs]
+            return [finish(JobFailure(job, error)) for job in done.jobs]
         seconds = (done.seconds + time.monotonic() - started) / len(done.jobs)
         results = []
         for job, video, audio in zip_longest(done.jobs, videos, done.audio):
             if isinstance(video, ArithmeticError):
-                results.append(finish(Failure(job, video)))
+                results.append(finish(JobFailure(job, video)))
             elif audio is not None and not np.isfinite(audio.samples).all():
-                results.append(finish(Failure(job, ArithmeticError(_NON_FINITE_MESSAGE))))
+                results.append(finish(JobFailure(job, ArithmeticError(_NON_FINITE_MESSAGE))))
             else:
-                results.append(finish(Video(job, video, seconds, audio)))
+                results.append(finish(GeneratedVideo(job, video, seconds, audio)))
         return results
 
     @torch.no_grad()  # grad mode is per thread, and decoding runs in a worker thread
@@ -370,11 +381,11 @@ class Runner:
             try:
                 frames = [
                     to_uint8(frame) if np.isfinite(frame).all() else None
-                    for frame in decode(self.pipeline, latents, size)
+                    for frame in iter_output_frames(self.pipeline, latents, size)
                 ]
                 break
             except Exception as error:
-                if size == 1 or not can_retry_smaller(error):
+                if size == 1 or not can_retry_with_smaller_batch(error):
                     raise
             free_memory()
             size //= 2
@@ -387,10 +398,10 @@ class Runner:
         ]
 
     def write(
-        self, result: Video | Failure, folder: OutputFolder
+        self, result: GeneratedVideo | JobFailure, folder: OutputFolder
     ) -> tuple[Outcome, Mapping[str, Any]]:
         """Write `result` if it is a video, and return the outcome and its record."""
-        if isinstance(result, Failure):
+        if isinstance(result, JobFailure):
             return "failed", result.entry
         return "made", folder.write(
             result.job, result.frames, result.seconds, self.device, result.audio
@@ -405,7 +416,7 @@ class Runner:
     def device(self) -> str:
         """The name of the device that the model runs on."""
         device = self.pipeline._execution_device
-        return "cpu" if device.type == "cpu" else get_name_and_memory(str(device))[0]
+        return "cpu" if device.type == "cpu" else get_device_name_and_memory(str(device))[0]
 
 
 def to_uint8(video: NDArray[np.float32]) -> NDArray[np.uint8]:
@@ -423,7 +434,7 @@ def is_out_of_memory(error: Exception) -> bool:
     )
 
 
-def can_retry_smaller(error: Exception) -> bool:
+def can_retry_with_smaller_batch(error: Exception) -> bool:
     """Return True if the device is still usable after `error` and a smaller batch may succeed."""
     if not is_out_of_memory(error) and _KERNEL_LAUNCH_ERROR not in str(error):
         return False
@@ -438,7 +449,7 @@ def can_retry_smaller(error: Exception) -> bool:
 def _is_fatal(error: Exception) -> bool:
     """Return True if `error` should end the run, because later batches would also fail."""
     return as_device_error(error) is not None or (
-        isinstance(error, _FATAL) and not can_retry_smaller(error)
+        isinstance(error, _FATAL) and not can_retry_with_smaller_batch(error)
     )
 
 
@@ -448,7 +459,7 @@ def _detach_traceback(error: Exception) -> Exception:
     return error.with_traceback(None)
 
 
-def _raise_failure(result: Video | Failure) -> Video:
-    if isinstance(result, Failure):
+def _raise_failure(result: GeneratedVideo | JobFailure) -> GeneratedVideo:
+    if isinstance(result, JobFailure):
         raise result.error
     return result

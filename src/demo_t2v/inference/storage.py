@@ -14,7 +14,7 @@ from typing import Any, Final, Self
 
 import fsspec
 
-from demo_t2v.core.atomic_io import FRAME_PATTERN, digest, file_lock
+from demo_t2v.core.atomic_io import FRAME_PATTERN, file_lock, hash_path
 from demo_t2v.core.errors import UserError
 from demo_t2v.inference.manifest import MANIFEST
 from demo_t2v.inference.outputs import OutputFolder
@@ -39,8 +39,8 @@ class RemoteFolder(OutputFolder):
 
     Videos are written to `path` and then uploaded. Buckets do not support appending, so the
     manifest is kept in `path` and uploaded in full once a minute and when `finish` is called. For
-    that reason, only one process of a run may call `record`. Each upload preserves the records that
-    other runs have written to the same folder.
+    that reason, only one process of a run may call `append_record`. Each upload preserves the
+    records that other runs have written to the same folder.
     """
 
     url: str = ""
@@ -89,8 +89,8 @@ class RemoteFolder(OutputFolder):
         super().prepare()
         self.files.makedirs(self.root, exist_ok=True)
 
-    def record(self, entry: Mapping[str, Any]) -> None:
-        super().record(entry)
+    def append_record(self, entry: Mapping[str, Any]) -> None:
+        super().append_record(entry)
         self.sent.complete = False
         if time.monotonic() - self.sent.time > MANIFEST_UPLOAD_INTERVAL:
             self.finish()
@@ -110,7 +110,7 @@ class RemoteFolder(OutputFolder):
             self._move(manifest, manifest)
         self.sent.complete, self.sent.time = True, time.monotonic()
 
-    def _files(self) -> set[str]:
+    def _list_files(self) -> set[str]:
         self.files.invalidate_cache()
         try:
             return {Path(name).name for name in self.files.ls(self.root, detail=False)}
@@ -120,12 +120,12 @@ class RemoteFolder(OutputFolder):
     def _exists(self, file: Path) -> bool:
         return bool(self.files.exists(self._get_remote_path(file)))
 
-    def _digest(self, file: Path) -> str:
+    def _hash_file(self, file: Path) -> str:
         with tempfile.TemporaryDirectory() as scratch:
             copy = Path(scratch) / file.name
             remote = self._get_remote_path(file)
             self.files.get(remote, str(copy), recursive=self.files.isdir(remote))
-            return digest(copy, FRAME_PATTERN)
+            return hash_path(copy, FRAME_PATTERN)
 
     def _move(self, source: Path, file: Path) -> None:
         """Upload a file or folder. A file is uploaded under a temporary name and then renamed."""
@@ -143,7 +143,7 @@ class RemoteFolder(OutputFolder):
             self.files.rm_file(remote)
             self.files.mv(copy, remote)
 
-    def _move_to_new(self, source: Path, file: Path) -> bool:
+    def _move_if_absent(self, source: Path, file: Path) -> bool:
         name = self._get_remote_path(file)
         if source.is_dir():
             self.files.makedirs(name, exist_ok=True)

@@ -17,21 +17,33 @@ from typing import TYPE_CHECKING, Any, Final, Protocol, Self
 from demo_t2v.conditioning.speed import FILE as SPEED_FILE
 from demo_t2v.config import ConfigError, InferenceConfig
 from demo_t2v.config.inference import ResolvedConfig, get_flag, get_video_settings
-from demo_t2v.core.atomic_io import digest
+from demo_t2v.core.atomic_io import hash_path
 from demo_t2v.core.devices import resolve_device
-from demo_t2v.core.launch import is_launched, world_size
-from demo_t2v.core.messages import log_once, quote_value
+from demo_t2v.core.launch import get_world_size, is_distributed_launch
+from demo_t2v.core.messages import quote_value, warn_once
 from demo_t2v.data.video.audio import AUDIO_CODECS
 from demo_t2v.diffusion.guidance import make_guidance
 from demo_t2v.inference import legacy_defaults
 from demo_t2v.inference.backends.processes import Coordinator, ProgressCounts
 from demo_t2v.inference.built_in_limits import convert_speed_to_adverb, warn_about_size
 from demo_t2v.inference.folders import open_folder
-from demo_t2v.inference.jobs import Failure, Job, Outcome, Video, batch_by_size, describe_job
+from demo_t2v.inference.jobs import (
+    GeneratedVideo,
+    Job,
+    JobFailure,
+    Outcome,
+    batch_by_resolution,
+    describe_job,
+)
 from demo_t2v.inference.outputs import OutputFolder
-from demo_t2v.inference.prompt_embeds import check_motion
+from demo_t2v.inference.prompt_embeds import check_motion_support
 from demo_t2v.model_zoo.fingerprint import hash_file
-from demo_t2v.model_zoo.memory import Plan, get_plan_settings, limit_memory_to_device, select_plan
+from demo_t2v.model_zoo.memory import (
+    MemoryPlan,
+    get_plan_settings,
+    limit_memory_to_device,
+    select_plan,
+)
 from demo_t2v.model_zoo.model import ModelInfo
 from demo_t2v.model_zoo.resolve import resolve_for_config
 
@@ -47,7 +59,7 @@ _LOAD_TIME_OPTIONS: Final = (
 """Options that are fixed when a model is loaded. All other options can change between calls."""
 
 
-class Observer(Protocol):
+class GenerationObserver(Protocol):
     """A listener for generation events. Its methods may be called from different threads."""
 
     def message(self, line: str) -> None:
@@ -64,7 +76,7 @@ class Observer(Protocol):
 
 
 @dataclass(frozen=True)
-class Summary:
+class GenerationSummary:
     """A summary of the videos that a command generated, skipped or failed to generate."""
 
     videos: Sequence[Mapping[str, Any]]
@@ -128,8 +140,8 @@ class Workload:
 
             jobs = attach_image_metadata(jobs, model, config, complete)
         jobs = convert_speed_to_adverb(jobs, model, complete)
-        effective = [job.effective for job in jobs]
-        check_motion(effective, complete, model.speed_calibration, model.frames_per_latent)
+        effective = [job.with_substitutes_applied for job in jobs]
+        check_motion_support(effective, complete, model.speed_calibration, model.frames_per_latent)
         check_speed(jobs, model)
         has_motion_prompts = any(job.motion for job in jobs)
         if has_motion_prompts and not model.has_motion:
@@ -137,7 +149,7 @@ class Workload:
                 f"{config.model} has no motion branch and cannot use motion prompts. Remove them "
                 "or use a DEMO model."
             )
-        separates = make_guidance(**complete.guidance).has_separate_scales
+        separates = make_guidance(**complete.guidance_kwargs).has_separate_scales
         if separates and not has_motion_prompts and not model.spec.has_motion_encoder:
             raise ConfigError(
                 f"With {config.model}, --content-guidance and --motion-guidance require a motion "
@@ -159,7 +171,7 @@ class Workload:
             settings = _build_manifest_settings(complete, model)
             del settings[legacy_defaults.FLOW_SHIFT]  # so that the next run also resumes
             folder = replace(folder, settings=settings)
-        if world_size() > 1 and "://" in config.out:  # a remote manifest allows one writer
+        if get_world_size() > 1 and "://" in config.out:  # a remote manifest allows one writer
             raise ConfigError(
                 f"Multiple processes cannot write to the URL {config.out}. Use a shared folder or "
                 "--engine ray."
@@ -170,14 +182,14 @@ class Workload:
         if missing:
             warn_about_size(model, complete)
             if model.spec.has_audio and config.format not in AUDIO_CODECS:
-                log_once(
+                warn_once(
                     f"The {config.format} format cannot store the generated audio, so it is "
                     "discarded. Use --format mp4 or webm to keep it."
                 )
         shared = {} if loaded is None else loaded
         return cls(model, complete, folder, jobs, missing, coordinator, new_folders, shared)
 
-    def run(self, observer: Observer) -> None:
+    def run(self, observer: GenerationObserver) -> None:
         """Generate this process's share of the videos. Rank 0 also waits for the other ranks.
 
         If the run fails, any newly created folders that are still empty are removed.
@@ -199,12 +211,12 @@ class Workload:
                 plan_settings = get_plan_settings(plan, config)
                 folder = self.folder.with_settings(dtype=runner.dtype, **plan_settings)
 
-                def finish(result: Video | Failure) -> None:
+                def finish(result: GeneratedVideo | JobFailure) -> None:
                     self._record_outcome(observer, *runner.write(result, folder))
 
                 runner.run(self._iter_batches(runner), finish, partial(self._add_steps, observer))
         except BaseException:
-            if world_size() == 1:  # other processes may still be writing
+            if get_world_size() == 1:  # other processes may still be writing
                 for path in self.new_folders:
                     with suppress(OSError):  # not empty
                         path.rmdir()
@@ -214,12 +226,14 @@ class Workload:
         if self.coordinator.is_main:
             self.coordinator.wait(partial(self._show_progress, observer))
 
-    def summary(self) -> Summary:
+    def summarize(self) -> GenerationSummary:
         """Summarize the results of all processes. Call this on rank 0 after `run`."""
         if not self.missing:
-            return Summary([], len(self.jobs), 0, "")
-        order = {self.folder.file(job).name: number for number, job in enumerate(self.jobs)}
-        made = sorted(self.records("made"), key=lambda entry: order[entry["file"]])
+            return GenerationSummary([], len(self.jobs), 0, "")
+        order = {
+            self.folder.get_video_path(job).name: number for number, job in enumerate(self.jobs)
+        }
+        made = sorted(self.get_records("made"), key=lambda entry: order[entry["file"]])
         videos = [
             {key: entry[key] for key in ("id", "prompt", "repeat", "seed")}
             | {"file": self.folder.get_display_path(self.folder.path / entry["file"])}
@@ -227,7 +241,7 @@ class Workload:
             for entry in made
         ]
         missing = len(self.missing)
-        lost, failures, problem = missing - len(videos), self.records("failed"), ""
+        lost, failures, problem = missing - len(videos), self.get_records("failed"), ""
         if failures:
             first = describe_job(failures[0])
             problem = f"{len(failures)} of {missing} videos failed. The first failure was {first}."
@@ -235,31 +249,34 @@ class Workload:
             problem = (
                 f"{lost} of {missing} videos were not generated: another process exited early."
             )
-        return Summary(videos, len(self.jobs) - missing, lost, problem)
+        return GenerationSummary(videos, len(self.jobs) - missing, lost, problem)
 
-    def records(self, kind: Outcome) -> list[Mapping[str, Any]]:
+    def get_records(self, kind: Outcome) -> list[Mapping[str, Any]]:
         """Return the records of the generated or failed videos from all processes."""
-        return self.coordinator.records(kind)
+        return self.coordinator.get_records(kind)
 
-    def _run_on_ray(self, observer: Observer) -> None:
+    def _run_on_ray(self, observer: GenerationObserver) -> None:
         from demo_t2v.inference.backends.ray_data import run_on_ray
 
         for kind, entry in run_on_ray(self.folder, self.missing, self.config):
             self._add_steps(observer, self.config.num_inference_steps)
             self._record_outcome(observer, kind, entry)
 
-    def _select_plan(self, observer: Observer) -> tuple[ResolvedConfig, Plan]:
+    def _select_plan(self, observer: GenerationObserver) -> tuple[ResolvedConfig, MemoryPlan]:
         """Select and log the memory plan, and return it along with the updated config."""
         config = limit_memory_to_device(self.model, self.config, len(self.missing))
         plan, line = select_plan(self.model, config, len(self.missing))
         if self.coordinator.is_main:
-            for text in filter(None, (line, _cpu_fallback_warning(self.config))):
+            for text in filter(None, (line, _format_cpu_fallback_warning(self.config))):
                 observer.message(text)
         return config, plan
 
-    def _load(self, config: ResolvedConfig, plan: Plan) -> Runner:
+    def _load(self, config: ResolvedConfig, plan: MemoryPlan) -> Runner:
         """Load the model according to its memory plan, or shard it with DeepSpeed."""
-        from demo_t2v.inference.pipeline_calls import check_prompts, set_sampler
+        from demo_t2v.inference.pipeline_calls import (
+            check_motion_prompt_lengths,
+            configure_scheduler_and_cache,
+        )
         from demo_t2v.inference.runner import Runner
 
         fixed = config.model_dump(mode="json", include=set(_LOAD_TIME_OPTIONS))
@@ -268,8 +285,10 @@ class Workload:
         if not plan.drop_text and (cached := self.loaded.get(key)) is not None:
             sizes = {"decode_chunk_size": plan.decode_chunk_size}
             config = self.model.resolve_config(config).model_copy(update=sizes)
-            set_sampler(cached.pipeline, config.model_copy(update={"scheduler": None}))
-            check_prompts(cached.pipeline, self.missing, config)
+            configure_scheduler_and_cache(
+                cached.pipeline, config.model_copy(update={"scheduler": None})
+            )
+            check_motion_prompt_lengths(cached.pipeline, self.missing, config)
             return replace(cached, config=config)
         self.loaded.clear()  # free the memory before loading another model
         runner = Runner.load(self.model, config, plan, self.missing)
@@ -286,29 +305,31 @@ class Workload:
 
     def _iter_batches(self, runner: Runner) -> Iterator[Sequence[Job]]:
         """Yield the batches assigned to this process."""
-        batches = batch_by_size(self.missing, self.config.batch_size)
-        for number in self.coordinator.assign(len(batches), runner.lockstep):
+        batches = batch_by_resolution(self.missing, self.config.batch_size)
+        for number in self.coordinator.iter_assigned_batches(len(batches), runner.lockstep):
             if number is None:  # the other processes need this rank's shard of the model
                 runner.denoise(batches[0])
             else:
                 yield batches[number]
 
-    def _record_outcome(self, observer: Observer, kind: Outcome, entry: Mapping[str, Any]) -> None:
+    def _record_outcome(
+        self, observer: GenerationObserver, kind: Outcome, entry: Mapping[str, Any]
+    ) -> None:
         """Record a written video or a failure."""
         if kind == "made":
-            self.folder.record(entry)
+            self.folder.append_record(entry)
         self.coordinator.record(kind, entry)
         (observer.made if kind == "made" else observer.failed)(entry)
         self._show_progress(observer)
 
-    def _add_steps(self, observer: Observer, steps: int) -> None:
+    def _add_steps(self, observer: GenerationObserver, steps: int) -> None:
         """Add completed denoising steps to the shared counter."""
         self.coordinator.add_steps(steps)
         self._show_progress(observer)
 
-    def _show_progress(self, observer: Observer) -> None:
+    def _show_progress(self, observer: GenerationObserver) -> None:
         if self.coordinator.is_main:
-            observer.progress(self.coordinator.counts())
+            observer.progress(self.coordinator.get_counts())
 
 
 def _build_manifest_settings(config: InferenceConfig, model: ModelInfo) -> dict[str, Any]:
@@ -316,11 +337,11 @@ def _build_manifest_settings(config: InferenceConfig, model: ModelInfo) -> dict[
     settings = get_video_settings(config)
     # The model's fingerprint does not cover the speed calibration.
     if config.speed is not None and model.speed_calibration is not None:
-        settings["speed_calibration"] = digest(model.components / SPEED_FILE)[:16]
+        settings["speed_calibration"] = hash_path(model.components_folder / SPEED_FILE)[:16]
     if config.motion_word:
         from demo_t2v.loaders.motion_token_files import find_motion_token_file  # imports torch
 
-        hashes = [digest(find_motion_token_file(source))[:16] for source in config.motion_word]
+        hashes = [hash_path(find_motion_token_file(source))[:16] for source in config.motion_word]
         settings["motion_word_hash"] = " ".join(hashes)
     for name, file in model.single_files.items():
         settings[f"{name}_hash"] = hash_file(file.path)[:16]
@@ -356,7 +377,7 @@ def check_speed(jobs: Sequence[Job], model: ModelInfo | None = None) -> None:
     determines which motions stay in place.
     """
     distances = {
-        (job.speed, job.effective.motion or job.effective.prompt)
+        (job.speed, job.with_substitutes_applied.motion or job.with_substitutes_applied.prompt)
         for job in jobs
         if job.speed is not None and job.speed.endswith(("px", "sides/s"))
     }
@@ -382,10 +403,10 @@ def _warn_about_unused_options(config: InferenceConfig) -> None:
         ("workers", "--engine ray", config.engine == "ray"),
     ):
         if not is_set and getattr(config, key) != InferenceConfig.model_fields[key].default:
-            log_once(f"{get_flag(key)} has no effect without {other}.")
+            warn_once(f"{get_flag(key)} has no effect without {other}.")
 
 
-def _cpu_fallback_warning(config: InferenceConfig) -> str:
+def _format_cpu_fallback_warning(config: InferenceConfig) -> str:
     """Return a warning if a distributed launch found no GPU, or "" if no warning is needed."""
     on_cpu = config.device == "auto" and resolve_device(config.device, config.dtype)[0] == "cpu"
-    return "No GPU found. Generating on the CPU." if on_cpu and is_launched() else ""
+    return "No GPU found. Generating on the CPU." if on_cpu and is_distributed_launch() else ""

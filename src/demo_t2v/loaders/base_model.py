@@ -67,11 +67,11 @@ def find_built_in_base(path: Path) -> str | None:
         unreadable. This function never downloads files and leaves it to the loaders to report
         invalid ones.
     """
-    base = read_base(path)
+    base = read_base_model(path)
     return base.name if base is not None and base.name in BUILT_IN else None
 
 
-def read_base(path: Path) -> BaseModelRecord | None:
+def read_base_model(path: Path) -> BaseModelRecord | None:
     """Read or infer the base model of a LoRA or motion token, or return None if it is unknown."""
     with suppress(OSError, ValueError, LookupError, TypeError, AttributeError, struct.error):
         if path.is_dir():
@@ -90,7 +90,7 @@ def read_base(path: Path) -> BaseModelRecord | None:
     return None
 
 
-def identify_folder(folder: Path) -> str:
+def identify_built_in_model(folder: Path) -> str:
     """Return the name of the built-in model in `folder`, or `CUSTOM` for any other model."""
     resolved = folder.resolve()
     for name, built_in in BUILT_IN.items():
@@ -102,17 +102,17 @@ def identify_folder(folder: Path) -> str:
     return CUSTOM
 
 
-def set_base_model(unet: Any, folder: Path) -> None:
+def set_base_model_name(unet: Any, folder: Path) -> None:
     """Tag a UNet with its model's name, so that LoRAs saved from it can record their base model."""
-    setattr(unet, _BASE_MODEL_ATTRIBUTE, identify_folder(folder))
+    setattr(unet, _BASE_MODEL_ATTRIBUTE, identify_built_in_model(folder))
 
 
-def get_base_model(unet: Any) -> str | None:
-    """Return the name set by `set_base_model`, or None for a UNet that was built in Python."""
+def get_base_model_name(unet: Any) -> str | None:
+    """Return the name set by `set_base_model_name`, or None for a UNet that was built in Python."""
     return getattr(unet, _BASE_MODEL_ATTRIBUTE, None)
 
 
-def base_metadata(name: str | None) -> dict[str, str]:
+def build_base_model_metadata(name: str | None) -> dict[str, str]:
     """Return safetensors metadata that records the base model, or `{}` if `name` is None."""
     return {} if name is None else {METADATA_KEY: name}
 
@@ -206,7 +206,7 @@ def _infer_lora_base(header: Mapping[str, Any]) -> str | None:
 def _infer_token_base(file: Path, entry: Mapping[str, Any], data_offset: int) -> str | None:
     """Return the legacy base whose empty-prompt embedding matches a token's `null_state`."""
     for model in _LEGACY_TOKEN_BASES:
-        reference = read_null_state(model)
+        reference = read_empty_prompt_embedding(model)
         if entry["dtype"] != "F32" or entry["shape"] != [len(reference)]:
             continue
         with file.open("rb") as stream:
@@ -218,8 +218,8 @@ def _infer_token_base(file: Path, entry: Mapping[str, Any], data_offset: int) ->
     return None
 
 
-def read_null_state(model: str) -> list[float]:
-    """Return the precomputed `motion_token_files.null_state` of `toys` or `sprites`."""
+def read_empty_prompt_embedding(model: str) -> list[float]:
+    """Return the precomputed `motion_token_files.encode_empty_prompt` of `toys` or `sprites`."""
     file = BUILT_IN[model].parent / "null_state.json"
     state: list[float] = json.loads(file.read_text(encoding="utf-8"))
     return state

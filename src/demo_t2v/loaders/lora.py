@@ -24,10 +24,10 @@ from demo_t2v.core.extras import get_install_command
 from demo_t2v.core.weight_files import save_tensors
 from demo_t2v.loaders.base_model import (
     CUSTOM,
-    base_metadata,
+    build_base_model_metadata,
     describe_mismatch,
-    get_base_model,
-    read_base,
+    get_base_model_name,
+    read_base_model,
     warn_on_base_mismatch,
 )
 from demo_t2v.loaders.lora_files import METADATA, read_lora
@@ -128,7 +128,7 @@ def write_lora(
     `networks` maps component names to the models that contain the LoRA. If `weights` is given,
     those tensors are saved instead of the models' current weights, and each key must start with a
     component name. The file records the base model if the UNet was tagged by
-    `base_model.set_base_model`.
+    `base_model.set_base_model_name`.
     """
     from peft.utils import get_peft_model_state_dict
 
@@ -143,7 +143,7 @@ def write_lora(
     make_folder(folder)
     text = json.dumps(settings, default=sorted, sort_keys=True)  # sets become lists
     metadata = {"format": "pt", METADATA: text}
-    metadata |= base_metadata(get_base_model(networks.get("unet")))
+    metadata |= build_base_model_metadata(get_base_model_name(networks.get("unet")))
     with atomic_write(folder / weight_name) as partial:
         save_tensors(partial, tensors, metadata)
 
@@ -167,8 +167,8 @@ def load_lora(
     from peft.utils import set_peft_model_state_dict
 
     label, tensors, settings = read_lora(source, weight_name, networks["unet"], **options)
-    base = None if isinstance(source, Mapping) else read_base(Path(label))
-    model = get_base_model(networks["unet"])
+    base = None if isinstance(source, Mapping) else read_base_model(Path(label))
+    model = get_base_model_name(networks["unet"])
     adapters, expected = [], dict[str, Shape]()
     try:
         for component, module in networks.items():

@@ -191,12 +191,12 @@ def _read_t2v_turbo_lora(file: Path, unet: DemoUNet) -> tuple[dict[str, Tensor],
     if not isinstance(tensors, list) or not all(isinstance(item, Tensor) for item in tensors):
         raise UserError(f"{file} is not a PyTorch file containing a list of LoRA tensors.")
     try:
-        return _infer_settings(_name_tensors([tensor.detach() for tensor in tensors], unet))
+        return _infer_settings(_assign_layer_names([tensor.detach() for tensor in tensors], unet))
     except StateDictError as error:
         raise UserError(f"{file}: {error}") from None
 
 
-def _name_tensors(tensors: Sequence[Tensor], unet: DemoUNet) -> dict[str, Tensor]:
+def _assign_layer_names(tensors: Sequence[Tensor], unet: DemoUNet) -> dict[str, Tensor]:
     """Assign UNet layer names to a T2V-Turbo tensor list, or raise StateDictError.
 
     T2V-Turbo also adapts a guidance scale embedding layer that DemoUNet does not have. The tensors

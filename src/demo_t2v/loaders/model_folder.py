@@ -69,7 +69,7 @@ DTYPE: Final = "torch_dtype" if OLD_DIFFUSERS else "dtype"
 """The name of the dtype argument of diffusers' `from_pretrained`."""
 
 
-def built_in_folder(name: str) -> Path | None:
+def get_built_in_folder(name: str) -> Path | None:
     """Return the folder of the built-in model `name`, or None if `name` is not a built-in model.
 
     For backward compatibility, a local model folder named `tiny` takes precedence over the built-in
@@ -80,7 +80,7 @@ def built_in_folder(name: str) -> Path | None:
     return BUILT_IN.get(name)
 
 
-def weights_folder(component: Path) -> Path:
+def get_weights_folder(component: Path) -> Path:
     """Return the folder that stores a component's weights, which is normally `component` itself.
 
     `sprites-base` has the same VAE as `sprites`. Wheels cannot contain symlinks, so its `vae`
@@ -96,7 +96,7 @@ class ModelError(UserError):
     """Raised with a one-line message when a model is missing, incomplete or unsupported."""
 
 
-def base_folder(folder: Path, index: Mapping[str, Any]) -> Path | None:
+def get_base_model_folder(folder: Path, index: Mapping[str, Any]) -> Path | None:
     """Return the base model folder of an adapted model, or None for a complete model.
 
     An adapted model stores a DDIM scheduler and, in its `unet` folder, a LoRA (arXiv 2106.09685)
@@ -177,10 +177,10 @@ def check_component(name: str | Path, config: Mapping[str, Any], kinds: Sequence
         )
 
 
-def component_folder(folder: Path, name: str) -> Path:
+def get_component_folder(folder: Path, name: str) -> Path:
     """Return a component's subfolder, or `folder` itself if it holds only that component."""
     is_standalone = (folder / "config.json").is_file() and not (folder / name).exists()
-    return weights_folder(folder if is_standalone else folder / name)
+    return get_weights_folder(folder if is_standalone else folder / name)
 
 
 def check_tokenizer(folder: Path) -> None:
@@ -192,7 +192,7 @@ def check_tokenizer(folder: Path) -> None:
         )
 
 
-def load_network(kind: Any, folder: Path, **options: Any) -> Any:
+def load_component(kind: Any, folder: Path, **options: Any) -> Any:
     """Load a component with `kind.from_pretrained`.
 
     If the weights exist in only one variant, such as `fp16`, that variant is selected. If the
@@ -201,9 +201,9 @@ def load_network(kind: Any, folder: Path, **options: Any) -> Any:
     Raises:
         ModelError: If the folder cannot be loaded or a weight is missing.
     """
-    folder = weights_folder(folder)
+    folder = get_weights_folder(folder)
     variant = _find_sole_variant([_group_weights(folder.glob("*"))])
-    for file in weight_files(folder, variant):
+    for file in list_variant_weight_files(folder, variant):
         check_weight_file(file, ModelError)
     if "dtype" in options and hasattr(kind, "load_config"):  # a diffusers model
         options[DTYPE] = options.pop("dtype")
@@ -218,7 +218,7 @@ def load_network(kind: Any, folder: Path, **options: Any) -> Any:
         ) from None
     except (OSError, ValueError, AttributeError, KeyError, TypeError, RuntimeError) as error:
         raise ModelError(f"{folder} cannot be loaded ({first_line(error)}).") from None
-    check_missing(folder, sorted(found["missing_keys"]))
+    check_no_missing_tensors(folder, sorted(found["missing_keys"]))
     return network
 
 
@@ -249,19 +249,21 @@ def _find_sole_variant(networks: Iterable[_Weights]) -> str | None:
 
 
 def list_component_weight_files(folder: Path) -> list[Path]:
-    """Return the weight file or shards that `load_network` reads."""
-    return weight_files(folder, _find_sole_variant([_group_weights(folder.glob("*"))]))
+    """Return the weight file or shards that `load_component` reads."""
+    return list_variant_weight_files(folder, _find_sole_variant([_group_weights(folder.glob("*"))]))
 
 
-def weight_files(folder: Path, variant: str | None) -> list[Path]:
+def list_variant_weight_files(folder: Path, variant: str | None) -> list[Path]:
     """Return a component's weight files for a variant, preferring safetensors."""
-    return _select_files(_group_weights(weights_folder(folder).glob("*")), variant)
+    return _select_files(_group_weights(get_weights_folder(folder).glob("*")), variant)
 
 
 def check_downloads(folder: Path, variant: str | None, without: Collection[str] = ()) -> None:
     """Raise ModelError if a weight file of a model is truncated or is a Git LFS pointer."""
     for component in sorted(folder.glob("*/")):
-        for file in () if component.name in without else weight_files(component, variant):
+        for file in (
+            () if component.name in without else list_variant_weight_files(component, variant)
+        ):
             check_weight_file(file, ModelError)
 
 
@@ -282,7 +284,7 @@ def has_weights(folder: Path, without: Collection[str] = ()) -> bool:
         return False
     networks = (config.parent for config in folder.glob("*/config.json"))
     return all(
-        _has_all_shards(weight_files(network, variant))
+        _has_all_shards(list_variant_weight_files(network, variant))
         for network in networks
         if network.name not in without
     )
@@ -301,7 +303,7 @@ def _select_files(weights: _Weights, variant: str | None) -> list[Path]:
     return [file for file in files if file.suffix == ".safetensors"] or files
 
 
-def files_to_load(
+def select_files_to_load(
     names: Collection[str], patterns: Iterable[str], variant: str | None = None
 ) -> list[str]:
     """Return the repository files that match `patterns`, excluding unused weight files."""
@@ -343,7 +345,7 @@ def list_unused_weights(names: Iterable[str], variant: str | None = None) -> lis
     ]
 
 
-def check_missing(folder: Path, missing: list[str]) -> None:
+def check_no_missing_tensors(folder: Path, missing: list[str]) -> None:
     """Raise ModelError if `missing`, the list of tensors absent from `folder`, is not empty."""
     if missing:
         raise ModelError(

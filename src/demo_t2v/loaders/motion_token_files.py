@@ -15,7 +15,7 @@ import torch
 from safetensors import SafetensorError, safe_open
 from torch import Tensor
 
-from demo_t2v.conditioning.motion_tokens import WEIGHT_NAME, MotionTokenError, check_name
+from demo_t2v.conditioning.motion_tokens import WEIGHT_NAME, MotionTokenError, check_token_name
 from demo_t2v.core.atomic_io import atomic_write
 from demo_t2v.core.weight_files import find_weight_file, save_tensors
 from demo_t2v.loaders.base_model import (
@@ -23,7 +23,7 @@ from demo_t2v.loaders.base_model import (
     METADATA_KEY,
     MIN_COSINE,
     BaseModelRecord,
-    base_metadata,
+    build_base_model_metadata,
     describe_mismatch,
     have_same_shapes,
     is_base_mismatch,
@@ -53,7 +53,7 @@ class MotionToken:
     """The recorded base model (see `loaders.base_model`), or None if the file records none."""
 
     def __post_init__(self) -> None:
-        check_name(self.name)
+        check_token_name(self.name)
         if self.vectors.ndim != 2 or not self.vectors.numel():
             raise MotionTokenError(
                 f"Motion token {self.name} must have vectors of shape (K, D), but got "
@@ -73,7 +73,7 @@ class MotionToken:
         count, width = self.vectors.shape
         metadata = {"format": "pt", _VERSION_KEY: _VERSION, "name": self.name}
         metadata |= {"width": str(width), "num_vectors": str(count)}
-        metadata |= base_metadata(self.base_model)
+        metadata |= build_base_model_metadata(self.base_model)
         tensors = {"vectors": self.vectors, "null_state": self.null_state}
         tensors = {key: tensor.detach().float().cpu() for key, tensor in tensors.items()}
         with atomic_write(file) as partial:
@@ -126,7 +126,7 @@ def find_motion_token_file(source: str | Path, weight_name: str = WEIGHT_NAME) -
     return find_weight_file(source, weight_name, "motion token", MotionTokenError)
 
 
-def null_state(encode: TextConditioner) -> Tensor:
+def encode_empty_prompt(encode: TextConditioner) -> Tensor:
     """Return the motion encoder's [eot] hidden state (D,) for the empty prompt."""
     ids = encode.tokenize([""])
     with torch.no_grad():
@@ -134,7 +134,7 @@ def null_state(encode: TextConditioner) -> Tensor:
     return states[0, encode.find_eot_index(ids)[0]].float().cpu()
 
 
-def check_model(
+def check_token_compatibility(
     word: MotionToken,
     encode: TextConditioner,
     source: str | Path,
@@ -147,7 +147,7 @@ def check_model(
     different built-in models with identical weight shapes, this function logs a warning instead of
     raising an error.
     """
-    expected = null_state(encode)
+    expected = encode_empty_prompt(encode)
     same_width = expected.shape == word.null_state.shape
     cosine = float(torch.cosine_similarity(expected, word.null_state, dim=0)) if same_width else 0
     fits = cosine >= MIN_COSINE

@@ -6,8 +6,8 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
-from demo_t2v.conditioning.motion_tokens import WEIGHT_NAME, MotionTokenError, check_name
-from demo_t2v.loaders.base_model import get_base_model, read_base
+from demo_t2v.conditioning.motion_tokens import WEIGHT_NAME, MotionTokenError, check_token_name
+from demo_t2v.loaders.base_model import get_base_model_name, read_base_model
 
 if TYPE_CHECKING:
     from torch import Tensor
@@ -42,11 +42,11 @@ class MotionTokenMixin:
         """
         from demo_t2v.loaders.motion_token_files import (
             MotionToken,
-            check_model,
+            check_token_compatibility,
             find_motion_token_file,
         )
 
-        encode = self.text_conditioner()
+        encode = self.make_text_conditioner()
         if encode.motion_encoder is None:
             raise MotionTokenError(
                 f"Cannot load the motion token {source} because this model has no motion branch."
@@ -54,13 +54,13 @@ class MotionTokenMixin:
         file = find_motion_token_file(source, weight_name)
         token = MotionToken.read(file)
         name = token.name if name is None else name
-        check_name(name)
+        check_token_name(name)
         if name in self.motion_words:
             raise MotionTokenError(
                 f"{source}: A motion token named <{name}> is already loaded. Use a different name."
             )
-        model = get_base_model(getattr(self, "unet", None))
-        check_model(token, encode, source, read_base(file), model)
+        model = get_base_model_name(getattr(self, "unet", None))
+        check_token_compatibility(token, encode, source, read_base_model(file), model)
         self.motion_words[name] = token.vectors
 
     def unload_motion_tokens(self, names: Sequence[str] | None = None) -> None:
@@ -75,7 +75,7 @@ class MotionTokenMixin:
         for name in list(self.motion_words) if names is None else names:
             del self.motion_words[name]
 
-    def text_conditioner(self) -> TextConditioner:
+    def make_text_conditioner(self) -> TextConditioner:
         """Return a `TextConditioner` for this pipeline's text encoders and motion tokens."""
         from demo_t2v.models.text import TextConditioner
 

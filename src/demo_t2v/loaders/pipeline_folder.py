@@ -19,7 +19,7 @@ from demo_t2v.conditioning.speed import SpeedCalibration
 from demo_t2v.conditioning.vocabulary import Vocabulary
 from demo_t2v.core.atomic_io import make_readable, path_exists
 from demo_t2v.core.extras import get_repository_url
-from demo_t2v.loaders.base_model import set_base_model
+from demo_t2v.loaders.base_model import set_base_model_name
 from demo_t2v.loaders.model_folder import (
     CUSTOM_CLASSES,
     DTYPE,
@@ -28,21 +28,21 @@ from demo_t2v.loaders.model_folder import (
     MODEL_FILES,
     OLD_DIFFUSERS,
     ModelError,
-    base_folder,
-    built_in_folder,
     check_downloads,
     check_files,
-    check_missing,
+    check_no_missing_tensors,
     drop_unlisted_folders,
-    files_to_load,
     first_line,
+    get_base_model_folder,
+    get_built_in_folder,
+    get_weights_folder,
     has_weights,
     infer_variant,
     iter_components,
-    load_network,
+    list_variant_weight_files,
+    load_component,
     read_adapted_defaults,
-    weight_files,
-    weights_folder,
+    select_files_to_load,
 )
 
 if TYPE_CHECKING:
@@ -88,7 +88,7 @@ class DownloadMixin:
 
         def choose(repository: Repository) -> list[str]:
             patterns = (*MODEL_FILES, "*/*.bin", *EXTRA_FILES)
-            files = files_to_load(repository.files, patterns, options.get("variant"))
+            files = select_files_to_load(repository.files, patterns, options.get("variant"))
             if cls.listed_components_only and "model_index.json" in files:
                 index = cls.load_config(repository.download(["model_index.json"]))  # type: ignore[attr-defined]
                 files = drop_unlisted_folders(files, index)
@@ -148,7 +148,7 @@ class FolderMixin(DownloadMixin):
         diffusers_class: Any = cls  # the mixin does not declare DiffusionPipeline's methods
         folder = Path(name)
         if not (folder / "model_index.json").exists():
-            folder = built_in_folder(str(name)) or folder
+            folder = get_built_in_folder(str(name)) or folder
         if not folder.is_dir():
             if path_exists(folder):
                 raise ModelError(
@@ -163,7 +163,7 @@ class FolderMixin(DownloadMixin):
                 "demo_t2v.model_zoo.resolve.load_pipeline."
             )
         index = diffusers_class.load_config(folder)
-        if (base := base_folder(folder, index)) is not None:
+        if (base := get_base_model_folder(folder, index)) is not None:
             adapted = cls.from_pretrained(base, **options)
             _apply_adapted_model(adapted, folder, index, options.keys())
             return adapted
@@ -178,7 +178,7 @@ class FolderMixin(DownloadMixin):
                 if component not in options and hasattr(network, "state_dict"):
                     check_weights(folder / component, network, options["variant"])
         if "unet" not in options and pipeline.unet is not None:
-            set_base_model(pipeline.unet, folder)
+            set_base_model_name(pipeline.unet, folder)
         loaded: Self = pipeline
         loaded.speed_calibration = SpeedCalibration.read(folder)
         loaded.vocabulary = Vocabulary.read(folder)
@@ -214,10 +214,10 @@ class FolderMixin(DownloadMixin):
         return index
 
     def save_config(self, save_directory: str | Path, **options: Any) -> None:
-        """Save `model_index.json`, `EXTRA_FILES` and the import stubs from `write_imports`."""
+        """Save `model_index.json`, `EXTRA_FILES` and the import stubs from `write_import_stubs`."""
         super().save_config(save_directory, **options)  # type: ignore[misc]
         folder = Path(save_directory)
-        write_imports(folder)
+        write_import_stubs(folder)
         for name in EXTRA_FILES:
             (folder / name).unlink(missing_ok=True)
         for extra in (self.speed_calibration, self.vocabulary):
@@ -225,7 +225,7 @@ class FolderMixin(DownloadMixin):
                 extra.write(folder)
 
 
-def write_imports(folder: Path) -> None:
+def write_import_stubs(folder: Path) -> None:
     """Make this package's classes in a saved model discoverable by `DiffusionPipeline`.
 
     For each class, this function writes a small Python file that imports the class, and updates
@@ -235,15 +235,15 @@ def write_imports(folder: Path) -> None:
     index = json.loads(file.read_text(encoding="utf-8"))
     custom = [(name, kind) for name, _, kind in iter_components(index) if kind in CUSTOM_CLASSES]
     for name, kind in custom:
-        write_import(folder / name / f"demo_{name}.py", CUSTOM_CLASSES[kind], kind)
+        write_import_stub(folder / name / f"demo_{name}.py", CUSTOM_CLASSES[kind], kind)
         index[name] = [f"demo_{name}", kind]
     source = "DemoVideoPipeline as DemoPipeline"
-    write_import(folder / "pipeline.py", "demo_t2v.pipeline", "DemoPipeline", source)
+    write_import_stub(folder / "pipeline.py", "demo_t2v.pipeline", "DemoPipeline", source)
     index["_class_name"] = ["pipeline", "DemoPipeline"]
     file.write_text(json.dumps(index, indent=2, sort_keys=True) + "\n", encoding="utf-8")
 
 
-def write_import(file: Path, module: str, name: str, source: str | None = None) -> None:
+def write_import_stub(file: Path, module: str, name: str, source: str | None = None) -> None:
     """Write a Python file that imports a class from `module` and exposes it as `name`.
 
     `source` is the name of the class in `module`, and defaults to `name`.
@@ -257,14 +257,14 @@ def write_import(file: Path, module: str, name: str, source: str | None = None) 
 
 def _load_shared_vae(folder: Path, options: Mapping[str, Any]) -> dict[str, Any]:
     """Load a VAE stored in another model's folder, where diffusers would not look for it."""
-    source = weights_folder(folder / "vae")
+    source = get_weights_folder(folder / "vae")
     if "vae" in options or source == folder / "vae":
         return {}
     dtype = options[DTYPE]
     if isinstance(dtype, Mapping):
         dtype = dtype.get("vae", dtype.get("default", torch.float32))
     extra = {key: options[key] for key in options.keys() & {"low_cpu_mem_usage"}}
-    return {"vae": load_network(AutoencoderKL, source, dtype=dtype, **extra)}
+    return {"vae": load_component(AutoencoderKL, source, dtype=dtype, **extra)}
 
 
 def _apply_adapted_model(
@@ -280,7 +280,7 @@ def _apply_adapted_model(
         from demo_t2v.loaders.lora import merge_lora
 
         merge_lora(pipeline.unet, folder / "unet", "unet")
-        set_base_model(pipeline.unet, folder)
+        set_base_model_name(pipeline.unet, folder)
     if "scheduler" not in overridden:
         pipeline.register_modules(scheduler=scheduler)
     pipeline.register_to_config(**{key: defaults[key] for key in defaults.keys() - overridden})
@@ -309,7 +309,7 @@ def check_weights(folder: Path, network: Any, variant: str | None = None) -> Non
     """
     stored = _read_tensor_names(folder, variant)
     weights = network.state_dict()
-    check_missing(folder, [name for name in weights if name not in stored])
+    check_no_missing_tensors(folder, [name for name in weights if name not in stored])
     non_finite = [name for name, weight in weights.items() if not weight.isfinite().all()]
     if non_finite:
         raise ModelError(
@@ -321,7 +321,7 @@ def check_weights(folder: Path, network: Any, variant: str | None = None) -> Non
 def _read_tensor_names(folder: Path, variant: str | None) -> set[str]:
     """Return the tensor names in a component's weight files."""
     stored: set[str] = set()
-    for file in weight_files(folder, variant):
+    for file in list_variant_weight_files(folder, variant):
         if file.suffix == ".bin":
             stored |= set(torch.load(file, map_location="meta", weights_only=True, mmap=True))
         else:
@@ -333,7 +333,7 @@ def _read_tensor_names(folder: Path, variant: str | None) -> set[str]:
 def register_classes() -> None:
     """Register `CUSTOM_CLASSES` so that diffusers can load and save them like transformers classes.
 
-    Modular Diffusers looks up these classes by the module names that `write_imports` uses.
+    Modular Diffusers looks up these classes by the module names that `write_import_stubs` uses.
     """
     for component, (name, module) in zip(
         ("unet", "scheduler", "tokenizer", "vae"), CUSTOM_CLASSES.items(), strict=True

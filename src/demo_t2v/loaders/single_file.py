@@ -20,7 +20,7 @@ from safetensors import SafetensorError
 from safetensors.torch import load_file
 from torch import Tensor, nn
 
-from demo_t2v.core.messages import log_once
+from demo_t2v.core.messages import warn_once
 from demo_t2v.loaders.model_folder import DTYPE, ModelError, first_line
 from demo_t2v.loaders.original_keys import convert_keys
 from demo_t2v.models.float8 import FLOAT8_DTYPES, Float8Linear
@@ -36,7 +36,7 @@ _METADATA_KEYS: Final = ("scaled_fp8", ".scale_input", ".input_scale", ".comfy_q
 
 
 @dataclass(frozen=True)
-class SingleFile:
+class TransformerFile:
     """A validated transformer file."""
 
     path: Path
@@ -51,7 +51,7 @@ class SingleFile:
         return self.path.suffix == ".gguf"
 
 
-def inspect_single_file(file: Path, transformer: nn.Module, model_name: str) -> SingleFile:
+def inspect_single_file(file: Path, transformer: nn.Module, model_name: str) -> TransformerFile:
     """Check that a file's header matches `transformer`, which may be on the meta device.
 
     Raises:
@@ -74,11 +74,11 @@ def inspect_single_file(file: Path, transformer: nn.Module, model_name: str) -> 
         elif keys[key] in stored_bytes:
             quantized[key] = stored_bytes[keys[key]]
     sizes = {key: tensors[key].numel() for key in transformer.state_dict()}
-    return SingleFile(file, sizes, quantized)
+    return TransformerFile(file, sizes, quantized)
 
 
 def load_single_file(
-    file: SingleFile, transformer_class: Any, config_folder: Path, dtype: torch.dtype
+    file: TransformerFile, transformer_class: Any, config_folder: Path, dtype: torch.dtype
 ) -> Any:
     """Load a transformer with compute dtype `dtype`, without dequantizing its weights."""
     from accelerate import init_empty_weights  # optional; checked with the other options
@@ -225,7 +225,7 @@ def _check_shapes(
             "to the model that this file is based on."
         )
     if extra:
-        log_once(
+        warn_once(
             f"{file}: Ignoring {len(extra)} tensors that the model does not use, such as "
             f"{extra[0]}."
         )

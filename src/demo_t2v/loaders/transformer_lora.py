@@ -27,7 +27,7 @@ import torch
 from safetensors import SafetensorError, safe_open
 from torch import Tensor, nn
 
-from demo_t2v.core.messages import log_once
+from demo_t2v.core.messages import warn_once
 from demo_t2v.core.text_files import read_json
 from demo_t2v.loaders.file_sources import PEFT_CONFIG
 from demo_t2v.loaders.lora_files import METADATA
@@ -108,7 +108,7 @@ def read_transformer_lora(
     if not any(tensor.count_nonzero() for tensor in applied):
         raise ModelError(f"The LoRA {file} has no effect because it is untrained (all zeros).")
     if skipped := sorted(key for key, tensor in ignored.items() if tensor.float().count_nonzero()):
-        log_once(
+        warn_once(
             f"{file}: Ignoring {len(skipped)} of {len(tensors)} tensors that cannot be applied to "
             f"{model_name}, such as {skipped[0]}."
         )

@@ -22,7 +22,7 @@ MIN_SPAN: Final = 1e-4
 """Added to the value range of the attention maps so that nearly flat maps are not amplified."""
 
 
-def diffusion(prediction: Tensor, target: Tensor, weights: Tensor | None = None) -> Tensor:
+def diffusion_loss(prediction: Tensor, target: Tensor, weights: Tensor | None = None) -> Tensor:
     """Compute the diffusion loss (eq. 1 and 2), the mean squared error of the prediction.
 
     Args:
@@ -37,7 +37,7 @@ def diffusion(prediction: Tensor, target: Tensor, weights: Tensor | None = None)
     return _weighted_mean((prediction - target).square(), weights)
 
 
-def text_motion(
+def text_motion_loss(
     maps: Sequence[Tensor],
     estimator: FlowEstimator,
     real_flow: Tensor,
@@ -69,7 +69,9 @@ def text_motion(
         if not prompted.any():
             return real_flow.new_zeros(())
         chosen = [attention[prompted] for attention in maps]
-        return prompted.float().mean() * text_motion(chosen, estimator, real_flow[prompted], size)
+        return prompted.float().mean() * text_motion_loss(
+            chosen, estimator, real_flow[prompted], size
+        )
     by_resolution: dict[tuple[int, ...], list[Tensor]] = {}
     for attention in maps:
         by_resolution.setdefault(attention.shape, []).append(attention)
@@ -85,7 +87,7 @@ def text_motion(
     return -torch.stack(cosines).mean()
 
 
-def regularization(motion: Tensor, image: Tensor, prompted: Tensor | None = None) -> Tensor:
+def regularization_loss(motion: Tensor, image: Tensor, prompted: Tensor | None = None) -> Tensor:
     """Compute the regularization loss (eq. 6), a negative text-image cosine similarity.
 
     Args:
@@ -101,11 +103,13 @@ def regularization(motion: Tensor, image: Tensor, prompted: Tensor | None = None
     if prompted is not None:
         if not prompted.any():
             return motion.new_zeros(())
-        return prompted.float().mean() * regularization(motion[prompted], image[prompted])
+        return prompted.float().mean() * regularization_loss(motion[prompted], image[prompted])
     return -F.cosine_similarity(motion, image, dim=1).mean()
 
 
-def video_motion(predicted: Tensor, real: Tensor, space: Literal["x0", "eps"] = "x0") -> Tensor:
+def video_motion_loss(
+    predicted: Tensor, real: Tensor, space: Literal["x0", "eps"] = "x0"
+) -> Tensor:
     """Compute the video-motion loss (eq. 7 to 9), the mean squared error of frame differences.
 
     Args:

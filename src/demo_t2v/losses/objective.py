@@ -14,7 +14,12 @@ from diffusers import DDPMScheduler
 from torch import Tensor
 
 from demo_t2v.diffusion.noise import NoiseProcess
-from demo_t2v.losses.motion import diffusion, regularization, text_motion, video_motion
+from demo_t2v.losses.motion import (
+    diffusion_loss,
+    regularization_loss,
+    text_motion_loss,
+    video_motion_loss,
+)
 from demo_t2v.losses.optical_flow import FlowEstimator, lucas_kanade
 
 
@@ -111,11 +116,13 @@ class Objective:
             value = zero
             if is_video:
                 maps, estimator = output.attention_maps, self._flow_estimator
-                value = text_motion(maps, estimator, batch.flow, self._flow_resolution, prompted)
+                value = text_motion_loss(
+                    maps, estimator, batch.flow, self._flow_resolution, prompted
+                )
             terms["text_motion"] = (self.text_motion_weight, value)
         image, state = batch.image, output.motion_state
         if self.regularization_weight and image is not None and state is not None:
-            value = regularization(state, image, prompted)
+            value = regularization_loss(state, image, prompted)
             terms["regularization"] = (self.regularization_weight, value)
         total = sum((weight * value for weight, value in terms.values()), zero)
         return total, {name: value.item() for name, (_, value) in terms.items()}
@@ -125,12 +132,12 @@ class Objective:
         target = self._noise.get_target(batch.latents, batch.noise, batch.timesteps)
         weights = None
         if self._min_snr_gamma is not None:
-            weights = self._noise.min_snr_weights(batch.timesteps, self._min_snr_gamma)
-        return diffusion(prediction, target, weights)
+            weights = self._noise.get_min_snr_weights(batch.timesteps, self._min_snr_gamma)
+        return diffusion_loss(prediction, target, weights)
 
     def _video_motion_loss(self, batch: DenoiserBatch, noisy: Tensor, prediction: Tensor) -> Tensor:
         """Compute the video-motion loss (eq. 7 to 9) on either the clean latents or the noise."""
         clean, noise = self._noise.recover_latents_and_noise(prediction, noisy, batch.timesteps)
         if self._video_motion_space == "eps":
-            return video_motion(noise, batch.noise, "eps")
-        return video_motion(clean, batch.latents, "x0")
+            return video_motion_loss(noise, batch.noise, "eps")
+        return video_motion_loss(clean, batch.latents, "x0")

@@ -1,4 +1,4 @@
-"""Save adapted models (see `loaders.model_folder.base_folder`) and merge them for training."""
+"""Save adapted models (see `get_base_model_folder`) and merge them for training."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ import torch
 
 from demo_t2v.core.atomic_io import atomic_write, make_folder
 from demo_t2v.core.messages import silence_library_logs
-from demo_t2v.loaders.base_model import CUSTOM, NAME_FILE, identify_folder
+from demo_t2v.loaders.base_model import CUSTOM, NAME_FILE, identify_built_in_model
 from demo_t2v.loaders.model_folder import BASE_KEY, DEFAULT_KEYS
 from demo_t2v.model_zoo.fingerprint import FINGERPRINT, get_cached_folder
 from demo_t2v.model_zoo.model import ModelInfo
@@ -44,8 +44,8 @@ def materialize_adapted_model(model: ModelInfo) -> Path:
 
     silence_library_logs()
     folder = get_cached_folder(model.fingerprint, write)
-    name = identify_folder(model.folder)
-    if name != identify_folder(folder) and name != CUSTOM:
+    name = identify_built_in_model(model.folder)
+    if name != identify_built_in_model(folder) and name != CUSTOM:
         # Write this file separately, because folders cached by earlier versions do not have it.
         with suppress(OSError), atomic_write(folder / NAME_FILE) as partial:
             partial.write_text(name, encoding="utf-8")

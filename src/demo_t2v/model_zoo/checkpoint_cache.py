@@ -17,12 +17,12 @@ from demo_t2v.core.errors import UserError
 from demo_t2v.loaders.model_folder import ModelError
 from demo_t2v.model_zoo.fingerprint import (
     FINGERPRINT,
+    compute_short_hash,
     fingerprint_weights,
     get_cache_root,
     get_cached_folder,
-    short_hash,
 )
-from demo_t2v.model_zoo.training_runs import Checkpoint, Source, list_checkpoints, read_sources
+from demo_t2v.model_zoo.training_runs import Checkpoint, SourceModel, list_checkpoints, read_sources
 
 _VERSION: Final = 1  # increment when the conversion output changes
 _PREFIX: Final = "checkpoint-"
@@ -51,7 +51,7 @@ def get_cached_checkpoint(
     sources = read_sources(checkpoint.state)
     hashes = [fingerprint_weights(file, ()) for file in checkpoint.files]
     hashes += [source.fingerprint for source in sources.values()]
-    fingerprint = short_hash(json.dumps([_VERSION, hashes, checkpoint.state["model"]]))
+    fingerprint = compute_short_hash(json.dumps([_VERSION, hashes, checkpoint.state["model"]]))
 
     @cache
     def locate(key: str) -> Path:
@@ -79,7 +79,7 @@ def get_cached_checkpoint(
 def _locate_source(
     checkpoint: Checkpoint,
     key: str,
-    source: Source,
+    source: SourceModel,
     resolve: Callable[[str], Path],
     base: Path | None,
 ) -> Path:

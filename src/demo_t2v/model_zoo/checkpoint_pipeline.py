@@ -22,9 +22,9 @@ from demo_t2v.core.messages import silence_library_logs
 from demo_t2v.loaders.model_folder import (
     CUSTOM_CLASSES,
     ModelError,
-    component_folder,
+    get_component_folder,
     get_init_arguments,
-    load_network,
+    load_component,
 )
 from demo_t2v.model_zoo.readers import read_tensors
 from demo_t2v.model_zoo.training_runs import Checkpoint
@@ -80,12 +80,12 @@ def load_checkpoint(checkpoint: Checkpoint, locate: Callable[[str], Path]) -> De
     model = checkpoint.state["model"]
     trained = {key: value for file in checkpoint.files for key, value in read_tensors(file).items()}
     folders = {
-        name: component_folder(locate(key), subfolder)
+        name: get_component_folder(locate(key), subfolder)
         for name, (key, subfolder) in model["components"].items()
     }
     classes = {"unet": DemoUNet, "vae": AutoencoderKL}
     networks = {
-        name: load_network(classes.get(name, CLIPTextModel), folder, dtype=torch.float32)
+        name: load_component(classes.get(name, CLIPTextModel), folder, dtype=torch.float32)
         for name, folder in folders.items()
         if name != "tokenizer"
     }
@@ -121,7 +121,7 @@ def load_checkpoint(checkpoint: Checkpoint, locate: Callable[[str], Path]) -> De
     return pipeline
 
 
-def save_copy(folder: Path, out: Path, dtype: str) -> None:
+def save_model_copy(folder: Path, out: Path, dtype: str) -> None:
     """Save the model in `folder` to the new folder `out`, in the given dtype."""
     silence_library_logs()
     pipeline = DemoPipeline.from_pretrained(folder, dtype=getattr(torch, dtype))
@@ -131,7 +131,7 @@ def save_copy(folder: Path, out: Path, dtype: str) -> None:
 
 def copy_image_encoder(source: Path, folder: Path) -> None:
     """Copy the CLIP model from `source`, if present, for use by the regularization loss."""
-    clip = component_folder(source, "clip")
+    clip = get_component_folder(source, "clip")
     if (clip / "config.json").is_file():
         shutil.copytree(clip, folder / "clip")
 

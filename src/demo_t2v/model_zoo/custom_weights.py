@@ -21,11 +21,11 @@ from demo_t2v.backbones.specs import get_spec
 from demo_t2v.config import ConfigError, InferenceConfig
 from demo_t2v.config.inference import TRANSFORMERS, LoraOptions, get_flag
 from demo_t2v.core.extras import get_install_command
-from demo_t2v.core.messages import log_once
+from demo_t2v.core.messages import warn_once
 from demo_t2v.loaders.file_sources import find_file
 from demo_t2v.loaders.lora import require_peft
 from demo_t2v.loaders.model_folder import ModelError, iter_components
-from demo_t2v.loaders.single_file import SingleFile, inspect_single_file
+from demo_t2v.loaders.single_file import TransformerFile, inspect_single_file
 from demo_t2v.loaders.transformer_lora import TRANSFORMER, add_lora, read_transformer_lora
 from demo_t2v.model_zoo.readers import read_json_object
 
@@ -33,7 +33,7 @@ _EXPERTS: Final = {"high": TRANSFORMERS[:1], "low": TRANSFORMERS[1:], "both": TR
 
 
 @dataclass(frozen=True)
-class Lora:
+class ValidatedLora:
     """A validated LoRA."""
 
     file: Path
@@ -48,7 +48,7 @@ class Lora:
 
 def find_custom_weights(
     model_name: str, folder: Path, index: Mapping[str, Any], config: InferenceConfig
-) -> tuple[list[Lora], dict[str, SingleFile]]:
+) -> tuple[list[ValidatedLora], dict[str, TransformerFile]]:
     """Return the LoRAs and transformer files of `config`, downloading them if needed.
 
     `folder` holds the model's configs, and `index` is its `model_index.json`.
@@ -58,10 +58,10 @@ def find_custom_weights(
             the requested expert, or if a required package is not installed.
         ConnectionError: If a file is on the Hub and the Hub is unreachable.
     """
-    networks = _build_empty_networks(model_name, folder, index)
+    networks = _build_meta_components(model_name, folder, index)
     _check_options(model_name, networks.keys() >= {*TRANSFORMERS}, config)
     loras = [_read_lora(model_name, options, networks) for options in config.loras]
-    files: dict[str, SingleFile] = {}
+    files: dict[str, TransformerFile] = {}
     for name, source in config.transformer_files.items():
         path = find_file(source, "transformer file", (".gguf", ".safetensors"))
         if path.suffix == ".gguf":
@@ -70,7 +70,7 @@ def find_custom_weights(
     return loras, files
 
 
-def apply_loras(pipeline: Any, loras: Sequence[Lora]) -> None:
+def apply_loras(pipeline: Any, loras: Sequence[ValidatedLora]) -> None:
     """Load LoRAs into a pipeline. Call this before fp8 casting and offloading."""
     strengths: dict[str, dict[str, float]] = defaultdict(dict)
     for number, lora in enumerate(loras):
@@ -94,7 +94,7 @@ def _check_options(model_name: str, has_experts: bool, config: InferenceConfig) 
                     f"low-noise experts. Remove {get_flag(key)} or use a Wan 2.2 A14B model."
                 )
     elif config.loras and config.lora_expert is None:
-        log_once(
+        warn_once(
             f"Each LoRA is applied to both experts of {model_name}. If a LoRA was trained for one "
             "expert, add --lora-expert high or --lora-expert low."
         )
@@ -117,7 +117,7 @@ def _check_gguf_support(config: InferenceConfig) -> None:
         raise ConfigError("GGUF files do not support --offload sequential. Use --offload group.")
 
 
-def _build_empty_networks(
+def _build_meta_components(
     model_name: str, folder: Path, index: Mapping[str, Any]
 ) -> dict[str, Any]:
     """Build the components that accept LoRAs on the meta device."""
@@ -140,10 +140,10 @@ def _build_empty_networks(
     return networks
 
 
-def _read_lora(model_name: str, options: LoraOptions, networks: Mapping[str, Any]) -> Lora:
+def _read_lora(model_name: str, options: LoraOptions, networks: Mapping[str, Any]) -> ValidatedLora:
     file = find_file(options.source, "LoRA", (".safetensors",))
     states: dict[str, Mapping[str, torch.Tensor]] = {}
     for component, state in read_transformer_lora(file, networks, model_name).items():
         names = _EXPERTS[options.expert or "both"] if component == TRANSFORMER else (component,)
         states |= {name: state for name in names if name in networks}
-    return Lora(file, options.strength, states)
+    return ValidatedLora(file, options.strength, states)

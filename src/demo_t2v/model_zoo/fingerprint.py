@@ -13,14 +13,14 @@ from typing import Final
 
 from filelock import FileLock, SoftFileLock
 
-from demo_t2v.core.atomic_io import atomic_write, describe_os_error, digest
-from demo_t2v.core.file_names import short_hash as short_hash
+from demo_t2v.core.atomic_io import atomic_write, describe_os_error, hash_path
+from demo_t2v.core.file_names import compute_short_hash as compute_short_hash
 from demo_t2v.loaders.model_folder import (
     MODEL_FILES,
     ModelError,
-    component_folder,
+    get_component_folder,
+    get_weights_folder,
     list_component_weight_files,
-    weights_folder,
 )
 
 FINGERPRINT: Final = "fingerprint.txt"
@@ -61,7 +61,9 @@ def _acquire_lock(folder: Path) -> AbstractContextManager[object]:
         return SoftFileLock(folder.with_suffix(".busy")).acquire()
 
 
-def fingerprint(folder: Path, base: Path | None = None, replaced: Collection[str] = ()) -> str:
+def compute_fingerprint(
+    folder: Path, base: Path | None = None, replaced: Collection[str] = ()
+) -> str:
     """Return the first 16 hex digits of the SHA-256 hash of a model's files.
 
     For an adapted model, `base` is the folder of its base model. Hashes of large files are cached
@@ -70,13 +72,15 @@ def fingerprint(folder: Path, base: Path | None = None, replaced: Collection[str
     not have been downloaded. Raises ModelError if a file cannot be read.
     """
     if base is not None:
-        return short_hash(f"{_ADAPTED_VERSION} {fingerprint(folder)} {fingerprint(base)}")
+        return compute_short_hash(
+            f"{_ADAPTED_VERSION} {compute_fingerprint(folder)} {compute_fingerprint(base)}"
+        )
     if stored := _read_stored_fingerprint(folder):
         return stored
     combined = hashlib.sha256()
     files = {file: file for pattern in MODEL_FILES for file in folder.glob(pattern)}
     for component in folder.glob("*/"):  # shared weights are hashed as if they were stored here
-        shared = weights_folder(component).glob("*.safetensors")
+        shared = get_weights_folder(component).glob("*.safetensors")
         files |= {component / file.name: file for file in shared}
     for path, file in sorted(files.items()):
         if path.parent.name in replaced and path.name != "config.json":
@@ -88,17 +92,17 @@ def fingerprint(folder: Path, base: Path | None = None, replaced: Collection[str
 def fingerprint_weights(path: Path, components: Sequence[str]) -> str:
     """Return a hash of a weight file, or of the weights of some components in a model folder.
 
-    Unlike `fingerprint`, this function ignores config files, which contain paths and library
-    versions. Raises ModelError if a file cannot be read.
+    Unlike `compute_fingerprint`, this function ignores config files, which contain paths and
+    library versions. Raises ModelError if a file cannot be read.
     """
     if path.is_file():
-        return short_hash(_hash_files([path]))
+        return compute_short_hash(_hash_files([path]))
     files = [
         file
         for name in components
-        for file in list_component_weight_files(component_folder(path, name))
+        for file in list_component_weight_files(get_component_folder(path, name))
     ]
-    return _read_stored_fingerprint(path) or short_hash(_hash_files(files))
+    return _read_stored_fingerprint(path) or compute_short_hash(_hash_files(files))
 
 
 def _read_stored_fingerprint(folder: Path) -> str | None:
@@ -127,14 +131,14 @@ def hash_file(file: Path) -> str:
     """Return a file's SHA-256, using the cache for large files when possible."""
     stat = file.stat()
     if stat.st_size < _MIN_CACHED_BYTES or not stat.st_mtime_ns:  # the file system has no mtimes
-        return digest(file)
+        return hash_path(file)
     key = os.fsencode(f"{file.resolve()} {stat.st_size} {stat.st_mtime_ns}")
     name = hashlib.sha256(key).hexdigest()
     with suppress(OSError, ValueError, RuntimeError):
         cached = (get_cache_root() / "fingerprints" / name).read_text(encoding="ascii")
         if re.fullmatch("[0-9a-f]{64}", cached):
             return cached
-    content = digest(file)
+    content = hash_path(file)
     if time.time() - stat.st_mtime > _MIN_AGE_SECONDS:
         with suppress(OSError, RuntimeError):
             folder = get_cache_root() / "fingerprints"

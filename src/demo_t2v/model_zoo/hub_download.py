@@ -13,7 +13,7 @@ import huggingface_hub as hub
 
 from demo_t2v.backbones.specs import get_spec
 from demo_t2v.core.atomic_io import path_exists
-from demo_t2v.core.devices import get_name_and_memory, process_device, resolve_device
+from demo_t2v.core.devices import get_device_name_and_memory, process_device, resolve_device
 from demo_t2v.core.hub import Repository, RepositoryError
 from demo_t2v.core.hub import download as download_files
 from demo_t2v.loaders.model_folder import (
@@ -22,8 +22,8 @@ from demo_t2v.loaders.model_folder import (
     MODEL_FILES,
     ModelError,
     drop_unlisted_folders,
-    files_to_load,
     has_weights,
+    select_files_to_load,
 )
 from demo_t2v.model_zoo.foreign_layouts import check_repository_layout
 from demo_t2v.model_zoo.memory import ITEM_BYTES
@@ -73,7 +73,7 @@ def download(
         folder = repository.download([config])
         checks[config](index := read_json_object(folder / config))
         patterns = COMPONENT_FILES if config == "config.json" else (*MODEL_FILES, *EXTRA_FILES)
-        files = files_to_load(repository.files, patterns)
+        files = select_files_to_load(repository.files, patterns)
         if unused := _get_unused_components(folder):
             files = drop_unlisted_folders(files, index, unused)
         configs = [file for file in files if file.endswith("config.json")]
@@ -110,7 +110,7 @@ def _get_unused_components(folder: Path) -> Sequence[str]:
 
 def _check_resources(repository: Repository, weights: Sequence[str], precision: str) -> None:
     """Raise ModelError if disk space or memory is insufficient, and log large downloads."""
-    name, missing = repository.name, repository.missing_bytes(weights)
+    name, missing = repository.name, repository.count_missing_bytes(weights)
     folder = Path(hub.constants.HF_HUB_CACHE)
     while not folder.exists():
         folder = folder.parent
@@ -121,7 +121,7 @@ def _check_resources(repository: Repository, weights: Sequence[str], precision: 
         repository.count_parameters(file) for file in weights if file.endswith("safetensors")
     )
     size = values * ITEM_BYTES[precision]
-    capacities = (get_name_and_memory(device)[1] for device in {"cpu", process_device()})
+    capacities = (get_device_name_and_memory(device)[1] for device in {"cpu", process_device()})
     _check_capacity(name, f"memory in {precision}", size, sum(capacities))
     message = "%s: Downloading %.1f GB of weights, which need %.1f GB of memory."
     _log.warning(message, name, missing / 1e9, size / 1e9)

@@ -12,22 +12,22 @@ from diffusers.utils import is_accelerate_available
 
 from demo_t2v.backbones.specs import get_spec
 from demo_t2v.core.devices import SHARED_MEMORY, check_dtype
-from demo_t2v.core.messages import log_once, silence_library_logs
+from demo_t2v.core.messages import silence_library_logs, warn_once
 from demo_t2v.loaders.model_folder import (
     DTYPE,
     ModelError,
     check_downloads,
     first_line,
     infer_variant,
-    weight_files,
+    list_variant_weight_files,
 )
-from demo_t2v.loaders.single_file import SingleFile, load_single_file
-from demo_t2v.model_zoo.custom_weights import Lora, apply_loras
+from demo_t2v.loaders.single_file import TransformerFile, load_single_file
+from demo_t2v.model_zoo.custom_weights import ValidatedLora, apply_loras
 from demo_t2v.model_zoo.offloading import enable_group_offload
 from demo_t2v.pipeline import DemoPipeline
 
 
-def load_folder(
+def load_pipeline_folder(
     folder: Path,
     base: Path | None,
     kind: str,
@@ -87,8 +87,8 @@ def load_backbone(
     offload: str,
     without: Sequence[str],
     *,
-    loras: Sequence[Lora],
-    files: Mapping[str, SingleFile],
+    loras: Sequence[ValidatedLora],
+    files: Mapping[str, TransformerFile],
     vae_tiling: bool,
     fp8: bool,
 ) -> Any:
@@ -106,11 +106,13 @@ def load_backbone(
         name: load_single_file(file, transformer_class, folder / name, getattr(torch, precision))
         for name, file in files.items()
     }
-    pipeline = load_folder(folder, None, kind, device, precision, offload, without, transformers)
+    pipeline = load_pipeline_folder(
+        folder, None, kind, device, precision, offload, without, transformers
+    )
     apply_loras(pipeline, loras)  # before casting, or peft would store the LoRAs in fp8 too
     for name, transformer in pipeline.transformers.items() if fp8 else ():
         if name in files and files[name].quantized_bytes:
-            log_once(f"--fp8 has no effect on {files[name].path}, which is already quantized.")
+            warn_once(f"--fp8 has no effect on {files[name].path}, which is already quantized.")
         else:
             transformer.enable_layerwise_casting(torch.float8_e4m3fn, getattr(torch, precision))
     if vae_tiling:
@@ -148,7 +150,7 @@ def _check_offload(offload: str, device: str) -> None:
 def _check_safetensors(folder: Path, variant: str | None, without: Sequence[str]) -> None:
     """Raise ModelError if any weights are pickled, because fingerprints ignore such files."""
     for part in (part for part in folder.glob("*/") if part.name not in without):
-        files = weight_files(part, variant)
+        files = list_variant_weight_files(part, variant)
         if files and files[0].suffix == ".bin":
             raise ModelError(
                 f"{files[0]}: Only safetensors weights are supported. Convert the model in Python "

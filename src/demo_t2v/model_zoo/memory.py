@@ -27,10 +27,15 @@ from demo_t2v.backbones.specs import SPECS, get_spec_for_components
 from demo_t2v.config import ConfigError, InferenceConfig
 from demo_t2v.config.inference import CHOSEN_BY_PLANNER, TRANSFORMERS, ResolvedConfig
 from demo_t2v.config.inference import Offload as Offload
-from demo_t2v.core.devices import SHARED_MEMORY, get_name_and_memory, resolve_device
+from demo_t2v.core.devices import SHARED_MEMORY, get_device_name_and_memory, resolve_device
 from demo_t2v.core.weight_files import check_weight_file
 from demo_t2v.diffusion.guidance import make_guidance
-from demo_t2v.loaders.model_folder import ModelError, infer_variant, iter_components, weight_files
+from demo_t2v.loaders.model_folder import (
+    ModelError,
+    infer_variant,
+    iter_components,
+    list_variant_weight_files,
+)
 from demo_t2v.model_zoo.model import ModelInfo
 
 NETWORKS: Final = tuple(dict.fromkeys(name for spec in SPECS.values() for name in spec.networks))
@@ -54,7 +59,7 @@ _LOSSY_OPTIONS: Final = {"vae_tiling": "VAE tiling", "fp8": "fp8 weights"}
 
 
 @dataclass(frozen=True)
-class Plan:
+class MemoryPlan:
     """An execution plan, consisting of an offloading strategy and other memory-saving options."""
 
     decode_chunk_size: int
@@ -77,26 +82,26 @@ class Plan:
         frames = "1 frame" if self.decode_chunk_size == 1 else f"{self.decode_chunk_size} frames"
         return f"{description}, {frames} decoded at once"
 
-    def enable(self, vae_tiling: bool, fp8: bool) -> Self:
+    def with_options(self, vae_tiling: bool, fp8: bool) -> Self:
         """Return a copy of the plan that also enables VAE tiling and fp8, if requested."""
         return replace(self, vae_tiling=self.vae_tiling or vae_tiling, fp8=self.fp8 or fp8)
 
 
 def read_component_infos(folder: Path) -> dict[str, ComponentInfo]:
     """Describe the components of the model in `folder` from file headers, or raise ModelError."""
-    return describe_networks(ModelInfo.read(str(folder), folder))
+    return collect_component_infos(ModelInfo.read(str(folder), folder))
 
 
-def describe_networks(model: ModelInfo) -> dict[str, ComponentInfo]:
+def collect_component_infos(model: ModelInfo) -> dict[str, ComponentInfo]:
     """Describe a model's components, including its LoRAs and transformer files."""
     kinds = {name: kind for name, _, kind in iter_components(model.index)}
     names = [name for name in model.spec.networks if name in kinds]
-    return {name: _describe_network(model, name, kinds[name]) for name in names}
+    return {name: _build_component_info(model, name, kinds[name]) for name in names}
 
 
 def iter_plans(
     decode_chunk_size: int, device: str, networks: ComponentInfos | None = None
-) -> Iterator[Plan]:
+) -> Iterator[MemoryPlan]:
     """Yield all plans that decode at most `decode_chunk_size` frames at once, best first.
 
     Plans that leave the output unchanged come first, ordered from fastest to slowest. For
@@ -108,18 +113,18 @@ def iter_plans(
     kind = device.partition(":")[0]
     chunks = [decode_chunk_size, *(size for size in (4, 1) if size < decode_chunk_size)]
     if networks is None or get_spec_for_components(networks).decodes_in_chunks:
-        yield from map(Plan, chunks)
-        yield Plan(chunks[-1], drop_text=True)
+        yield from map(MemoryPlan, chunks)
+        yield MemoryPlan(chunks[-1], drop_text=True)
         if kind not in SHARED_MEMORY:
-            yield Plan(chunks[-1], offload="model")
-            yield Plan(chunks[-1], offload="sequential")
+            yield MemoryPlan(chunks[-1], offload="model")
+            yield MemoryPlan(chunks[-1], offload="sequential")
         return
-    exact, sequential = [Plan(decode_chunk_size, whole_videos=True)], []
+    exact, sequential = [MemoryPlan(decode_chunk_size, whole_videos=True)], []
     if kind not in SHARED_MEMORY:
-        exact.append(Plan(chunks[-1], offload="model", whole_videos=True))
-        exact.append(Plan(chunks[-1], offload="group", whole_videos=True))
+        exact.append(MemoryPlan(chunks[-1], offload="model", whole_videos=True))
+        exact.append(MemoryPlan(chunks[-1], offload="group", whole_videos=True))
         if not any(network.is_gguf for network in networks.values()):
-            sequential.append(Plan(chunks[-1], offload="sequential", whole_videos=True))
+            sequential.append(MemoryPlan(chunks[-1], offload="sequential", whole_videos=True))
     yield from (*exact, *sequential)
     yield from (replace(plan, vae_tiling=True) for plan in exact)
     transformers = [networks[name] for name in TRANSFORMERS if name in networks]
@@ -137,7 +142,7 @@ def get_weight_bytes(network: ComponentInfo, item: int, fp8: bool = False) -> in
     return size + (network.parameters - quantized + network.lora_parameters) * item
 
 
-def _estimate_device_weights(network: ComponentInfo, item: int, plan: Plan) -> int:
+def _estimate_device_weights(network: ComponentInfo, item: int, plan: MemoryPlan) -> int:
     """Estimate the bytes of a component's weights that are on the device while it runs."""
     is_transformer = network.name in TRANSFORMERS
     size = get_weight_bytes(network, item, plan.fp8)
@@ -152,7 +157,7 @@ def _estimate_device_weights(network: ComponentInfo, item: int, plan: Plan) -> i
 
 
 def estimate_peak_memory(
-    networks: ComponentInfos, request: BatchSpec, plan: Plan, device: str
+    networks: ComponentInfos, request: BatchSpec, plan: MemoryPlan, device: str
 ) -> int:
     """Estimate the peak memory of a run in bytes: VRAM on a GPU, process memory on the CPU."""
     kind = "cpu" if device == "cpu" else "gpu"
@@ -183,14 +188,14 @@ def find_fastest_plan(
     *,
     vae_tiling: bool = False,
     fp8: bool = False,
-) -> tuple[Plan, int]:
+) -> tuple[MemoryPlan, int]:
     """Return the first plan from `iter_plans` that fits in `limit` bytes, with its peak memory.
 
     The peak memory is an estimate. If `vae_tiling` or `fp8` is True, that option is enabled in
     every plan. Raises ModelError if no plan fits.
     """
     plans = iter_plans(decode_chunk_size, device, networks)
-    candidates = (plan.enable(vae_tiling, fp8) for plan in plans)
+    candidates = (plan.with_options(vae_tiling, fp8) for plan in plans)
     peaks = [(plan, estimate_peak_memory(networks, request, plan, device)) for plan in candidates]
     for plan, peak in peaks:
         if peak <= limit:
@@ -203,7 +208,7 @@ def find_fastest_plan(
     )
 
 
-def select_plan(model: ModelInfo, config: ResolvedConfig, videos: int) -> tuple[Plan, str]:
+def select_plan(model: ModelInfo, config: ResolvedConfig, videos: int) -> tuple[MemoryPlan, str]:
     """Select an execution plan for generating `videos` videos.
 
     Returns the plan and, if `max_memory` is set, a summary that says whether the plan changes the
@@ -215,14 +220,14 @@ def select_plan(model: ModelInfo, config: ResolvedConfig, videos: int) -> tuple[
     """
     requested = {key: getattr(config, key) for key in _LOSSY_OPTIONS}
     if config.max_memory is None:
-        return Plan(config.decode_chunk_size, offload=config.offload, **requested), ""
+        return MemoryPlan(config.decode_chunk_size, offload=config.offload, **requested), ""
     if config.offload != "none":
         raise ConfigError(
             "`max_memory` cannot be combined with `offload` because it selects the offloading "
             "strategy automatically. Remove one of the two options."
         )
     device, dtype = resolve_device(config.device, config.dtype)
-    networks, request = describe_networks(model), build_batch_spec(model, config, videos)
+    networks, request = collect_component_infos(model), build_batch_spec(model, config, videos)
     plan, peak = find_fastest_plan(
         networks, request, config.decode_chunk_size, device, config.max_memory, **requested
     )
@@ -233,7 +238,7 @@ def select_plan(model: ModelInfo, config: ResolvedConfig, videos: int) -> tuple[
     return plan, f"max_memory on {device}, {dtype}: {summary}"
 
 
-def get_plan_settings(plan: Plan, config: InferenceConfig) -> dict[str, str]:
+def get_plan_settings(plan: MemoryPlan, config: InferenceConfig) -> dict[str, str]:
     """Return manifest entries for lossy options enabled by the planner rather than by the user."""
     added = (key for key in _LOSSY_OPTIONS if getattr(plan, key) and not getattr(config, key))
     return dict.fromkeys(added, CHOSEN_BY_PLANNER)
@@ -249,15 +254,15 @@ def limit_memory_to_device(model: ModelInfo, config: ResolvedConfig, videos: int
     if config.offload != "none" or config.compile or has_demo_lora or is_set:
         return config
     device, _ = resolve_device(config.device, config.dtype)
-    networks, request = describe_networks(model), build_batch_spec(model, config, videos)
+    networks, request = collect_component_infos(model), build_batch_spec(model, config, videos)
     candidates = [
-        plan.enable(config.vae_tiling, config.fp8)
+        plan.with_options(config.vae_tiling, config.fp8)
         for plan in iter_plans(config.decode_chunk_size, device, networks)
         # System memory can be swapped to disk, so skip lossy plans on devices that use it.
         if device.partition(":")[0] not in SHARED_MEMORY or not (plan.vae_tiling or plan.fp8)
     ]
     needs = [estimate_peak_memory(networks, request, plan, device) for plan in candidates]
-    memory, overlap = get_name_and_memory(device)[1], 0.0
+    memory, overlap = get_device_name_and_memory(device)[1], 0.0
     if model.spec.decodes_in_chunks and videos > request.batch:
         # Without a memory limit, one batch is decoded while the next is being denoised.
         active = estimate_activation_bytes(networks, request, candidates[0])
@@ -280,7 +285,7 @@ def build_batch_spec(model: ModelInfo, config: ResolvedConfig, videos: int) -> B
         frames=config.num_frames,
         height=config.height,
         width=config.width,
-        predictions=make_guidance(**config.guidance).max_predictions,
+        predictions=make_guidance(**config.guidance_kwargs).max_predictions,
         item=ITEM_BYTES[resolve_device(config.device, config.dtype)[1]],
         window=window,
         cached=copies * sum(span.stop - span.start for span in windows),
@@ -288,7 +293,7 @@ def build_batch_spec(model: ModelInfo, config: ResolvedConfig, videos: int) -> B
 
 
 def estimate_activation_bytes(
-    networks: ComponentInfos, request: BatchSpec, plan: Plan
+    networks: ComponentInfos, request: BatchSpec, plan: MemoryPlan
 ) -> dict[str, int]:
     """Estimate the activation bytes of each component."""
     request = replace(request, vae_tiling=plan.vae_tiling)
@@ -304,8 +309,8 @@ def format_size(size: int) -> str:
     return f"{math.ceil(size / (1 << 20))}MiB"
 
 
-def _describe_network(model: ModelInfo, name: str, kind: str) -> ComponentInfo:
-    folder, file = model.components / name, model.single_files.get(name)
+def _build_component_info(model: ModelInfo, name: str, kind: str) -> ComponentInfo:
+    folder, file = model.components_folder / name, model.single_files.get(name)
     sizes = _read_tensor_sizes(folder) if file is None else file.sizes
     quantized = {} if file is None else file.quantized_bytes
     blocks = {key: match[0] for key in sizes if (match := _BLOCK.match(key))}
@@ -327,7 +332,7 @@ def _describe_network(model: ModelInfo, name: str, kind: str) -> ComponentInfo:
 def _read_tensor_sizes(folder: Path) -> dict[str, int]:
     """Return the element count of each tensor of a component, reading only the file headers."""
     sizes: dict[str, int] = {}
-    files = weight_files(folder, infer_variant(folder.parent))
+    files = list_variant_weight_files(folder, infer_variant(folder.parent))
     for file in (file for file in files if file.suffix == ".safetensors"):
         check_weight_file(file, ModelError)
         try:

@@ -27,23 +27,23 @@ from demo_t2v.config.inference import (
 )
 from demo_t2v.core.devices import resolve_device
 from demo_t2v.core.extras import check_versions
-from demo_t2v.core.messages import log_once
+from demo_t2v.core.messages import warn_once
 from demo_t2v.diffusion.guidance import (
     NO_MOTION_BRANCH,
     make_guidance,
 )
 from demo_t2v.loaders.model_folder import (
     ModelError,
-    base_folder,
+    get_base_model_folder,
     get_pipeline_class_name,
     read_adapted_defaults,
 )
-from demo_t2v.model_zoo.fingerprint import fingerprint
+from demo_t2v.model_zoo.fingerprint import compute_fingerprint
 from demo_t2v.model_zoo.readers import read_json_object
 
 if TYPE_CHECKING:
-    from demo_t2v.loaders.single_file import SingleFile
-    from demo_t2v.model_zoo.custom_weights import Lora
+    from demo_t2v.loaders.single_file import TransformerFile
+    from demo_t2v.model_zoo.custom_weights import ValidatedLora
     from demo_t2v.pipeline import DemoPipeline
 
 Dtype = Literal["auto", "float32", "bfloat16", "float16"]
@@ -72,9 +72,9 @@ class ModelInfo:
     """For an adapted model, the folder of the base model, which holds the components."""
     scheduler: Mapping[str, Any] = field(default_factory=dict)
     """The scheduler config of a flow-matching model."""
-    loras: Sequence[Lora] = ()
+    loras: Sequence[ValidatedLora] = ()
     """The LoRAs that `load` adds to a third-party backbone."""
-    single_files: Mapping[str, SingleFile] = field(default_factory=dict)
+    single_files: Mapping[str, TransformerFile] = field(default_factory=dict)
     """The files that replace the weights of transformers, by component name."""
 
     @classmethod
@@ -82,7 +82,7 @@ class ModelInfo:
         """Read a model folder's configs. Raises ModelError if `check_pipeline_class` fails."""
         index = read_json_object(folder / "model_index.json")
         check_pipeline_class(name, index, demo_only)
-        if base := base_folder(folder, index):
+        if base := get_base_model_folder(folder, index):
             defaults = read_adapted_defaults(folder, index)
             index = read_json_object(base / "model_index.json") | defaults
         spec = get_spec(index, name)
@@ -111,7 +111,7 @@ class ModelInfo:
         return replace(self, loras=loras, single_files=files)
 
     @property
-    def components(self) -> Path:
+    def components_folder(self) -> Path:
         """The folder that holds the model's components."""
         return self.base or self.folder
 
@@ -179,12 +179,12 @@ class ModelInfo:
     @cached_property
     def fingerprint(self) -> str:
         """A 16-digit hex hash of the model's files. Raises ModelError if a file is unreadable."""
-        return fingerprint(self.folder, self.base, self.single_files)
+        return compute_fingerprint(self.folder, self.base, self.single_files)
 
     @cached_property
     def speed_calibration(self) -> SpeedCalibration | None:
         """The model's speed calibration, if any. Raises SpeedError if the file is invalid."""
-        return SpeedCalibration.read(self.components)
+        return SpeedCalibration.read(self.components_folder)
 
     def resolve_config(self, config: InferenceConfig) -> ResolvedConfig:
         """Fill the unset options of `config` from its preset and the model's defaults.
@@ -200,7 +200,7 @@ class ModelInfo:
         check_options(self.spec, config)
         for key in self.unsupported_options:
             if getattr(config, key) != InferenceConfig.model_fields[key].default:
-                log_once(f"`{key}` has no effect with this model.")
+                warn_once(f"`{key}` has no effect with this model.")
         defaults, preset = self.defaults, self._resolve_preset(config)
         values = {
             "height": defaults.side,
@@ -233,7 +233,7 @@ class ModelInfo:
         key = "shift" if "FlowMatch" in str(self.scheduler.get("_class_name")) else "flow_shift"
         stored, shift = self.scheduler.get(key), config.flow_shift
         if shift is None and stored == _CONVERTER_FLOW_SHIFT:
-            shift = self.defaults.flow_shift_at(config.height, config.width)
+            shift = self.defaults.get_flow_shift(config.height, config.width)
         return None if shift == stored else shift
 
     def _resolve_preset(self, config: InferenceConfig) -> Preset:
@@ -285,7 +285,7 @@ class ModelInfo:
                 f"`window_stride` must not exceed the window size of {window} frames, but got "
                 f"{config.window_stride}."
             )
-        if make_guidance(**config.guidance).has_separate_scales and not self.has_motion:
+        if make_guidance(**config.guidance_kwargs).has_separate_scales and not self.has_motion:
             raise ConfigError(NO_MOTION_BRANCH)
 
     def load(
@@ -321,13 +321,13 @@ class ModelInfo:
             precision = self.spec.half_dtype
         from demo_t2v.model_zoo.loading import (  # imports torch and diffusers
             load_backbone,
-            load_folder,
+            load_pipeline_folder,
             move_to_device,
         )
 
         pipeline: DemoPipeline
         if self.is_demo:
-            pipeline = load_folder(
+            pipeline = load_pipeline_folder(
                 self.folder,
                 self.base,
                 self.pipeline_class_name,
@@ -356,7 +356,9 @@ def get_model_info(pipeline: Any) -> ModelInfo:
         return ModelInfo(index, pipeline.unet.config, pipeline.vae.config)
     (denoiser, *_) = pipeline.transformers.values()
     scheduler = {**pipeline.scheduler.config, "_class_name": type(pipeline.scheduler).__name__}
-    return ModelInfo(pipeline.index, denoiser.config, pipeline.vae.config, scheduler=scheduler)
+    return ModelInfo(
+        pipeline.model_index, denoiser.config, pipeline.vae.config, scheduler=scheduler
+    )
 
 
 def accepts_image(index: Mapping[str, Any]) -> bool:

@@ -21,7 +21,7 @@ so a name such as `models/demo` is treated as a local folder.
 """
 
 
-def is_official(name: str) -> bool:
+def is_official_checkpoint(name: str) -> bool:
     """Return True if `name` refers to official checkpoint files, locally or on the Hub."""
     path, suffix = Path(name), Path(name).suffix
     if suffix == ".pth" or (suffix == ".bin" and "," in name):

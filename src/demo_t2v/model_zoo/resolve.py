@@ -17,16 +17,16 @@ from demo_t2v.core.atomic_io import describe_broken_link, path_exists
 from demo_t2v.loaders.model_folder import (
     DEFAULT_MODEL,
     ModelError,
-    built_in_folder,
     check_component,
+    get_built_in_folder,
 )
 from demo_t2v.model_zoo.checkpoint_cache import get_cached_checkpoint
-from demo_t2v.model_zoo.fingerprint import get_cache_root, get_cached_folder, short_hash
+from demo_t2v.model_zoo.fingerprint import compute_short_hash, get_cache_root, get_cached_folder
 from demo_t2v.model_zoo.foreign_layouts import check_local_layout
 from demo_t2v.model_zoo.model import Dtype, ModelInfo, check_options, check_pipeline_class
 from demo_t2v.model_zoo.readers import HUB_ID as HUB_ID
 from demo_t2v.model_zoo.readers import OFFICIAL_REPOSITORIES, read_json_object
-from demo_t2v.model_zoo.readers import is_official as is_official
+from demo_t2v.model_zoo.readers import is_official_checkpoint as is_official_checkpoint
 from demo_t2v.model_zoo.training_runs import (
     Checkpoint,
     find_latest_weights,
@@ -53,8 +53,8 @@ def resolve(
     """Look up a model by name, downloading or converting it if necessary.
 
     Built-in names take precedence over local folders, so a folder named `sprites` must be written
-    as `./sprites`. The exception is `tiny` (see `built_in_folder`). Official weights and training
-    checkpoints are converted once and stored in `get_cache_root()`.
+    as `./sprites`. The exception is `tiny` (see `get_built_in_folder`). Official weights and
+    training checkpoints are converted once and stored in `get_cache_root()`.
 
     Args:
         name: A built-in name, a model folder, a Hub repository, a training checkpoint, or the
@@ -128,7 +128,7 @@ def _find_folder(
     inspect: Callable[[Path], None] | None = None,
 ) -> Path:
     """Return a model's folder, validating its index with `check`. See also `download`."""
-    folder = built_in_folder(name) or Path(name)
+    folder = get_built_in_folder(name) or Path(name)
     if name and (folder / "model_index.json").is_file():
         check(read_json_object(folder / "model_index.json"))
         return folder
@@ -136,9 +136,9 @@ def _find_folder(
         check({"_class_name": "DemoPipeline"})
         return resolve_training_output(folder, to_train)
     check_local_layout(name, folder)
-    if is_official(name):
+    if is_official_checkpoint(name):
         check({"_class_name": "DemoPipeline"})
-        folder = _convert_cached(name, to_train)
+        folder = _convert_with_cache(name, to_train)
     elif not path_exists(folder) and HUB_ID.fullmatch(name):
         from demo_t2v.model_zoo.hub_download import download
 
@@ -188,7 +188,7 @@ def resolve_training_output(path: Path, to_train: bool = False, base: Path | Non
 def _resolve_source(name: str) -> Path:
     """Resolve the name of a run's base model in the same way as during training."""
     path = Path(name)
-    if path.is_dir() and not (is_official(name) or is_training_output(path)):
+    if path.is_dir() and not (is_official_checkpoint(name) or is_training_output(path)):
         return path  # may hold only some of a model's components
     return resolve(name, to_train=True).folder
 
@@ -207,7 +207,7 @@ def _convert_disk_full_error(name: str) -> Iterator[None]:
         ) from None
 
 
-def _convert_cached(name: str, to_train: bool) -> Path:
+def _convert_with_cache(name: str, to_train: bool) -> Path:
     """Return a converted copy of the official weights, rebuilding it if a source file changed."""
     from demo_t2v.model_zoo.convert.download import find_downloaded_files, resolve_official_paths
     from demo_t2v.model_zoo.convert.files import OfficialFiles
@@ -228,7 +228,7 @@ def _convert_cached(name: str, to_train: bool) -> Path:
     start_motion = to_train and files.motion_encoder is None
     with _convert_disk_full_error(name):
         return get_cached_folder(
-            short_hash(json.dumps(source)),
+            compute_short_hash(json.dumps(source)),
             lambda folder: convert(files, folder, start_motion=start_motion, image_tower=to_train),
         )
 

@@ -22,13 +22,13 @@ from demo_t2v.core.errors import UserError
 from demo_t2v.core.messages import silence_library_logs
 from demo_t2v.loaders.model_folder import (
     EXTRA_FILES,
-    base_folder,
+    get_base_model_folder,
     get_pipeline_class_name,
     infer_variant,
     iter_components,
-    weight_files,
+    list_variant_weight_files,
 )
-from demo_t2v.loaders.pipeline_folder import write_import, write_imports
+from demo_t2v.loaders.pipeline_folder import write_import_stub, write_import_stubs
 from demo_t2v.model_zoo.readers import read_json_object
 from demo_t2v.pipeline import DemoPipeline
 
@@ -62,7 +62,7 @@ def write_server_folder(model: Path, folder: Path) -> None:
         for name in ("model_index.json", *EXTRA_FILES):
             if (model / name).is_file():
                 shutil.copyfile(model / name, partial / name)
-        if base_folder(model, index):
+        if get_base_model_folder(model, index):
             silence_library_logs()
             DemoPipeline.from_pretrained(model, dtype=torch.float32).save_pretrained(partial)
         _write_pipeline_class(partial, get_pipeline_class_name(index))
@@ -78,7 +78,7 @@ def write_server_folder(model: Path, folder: Path) -> None:
 def _write_component(source: Path, target: Path, variant: str | None) -> int:
     """Write a component's files and return the number of weight bytes that had to be copied."""
     copied = 0
-    weights = weight_files(source, variant)
+    weights = list_variant_weight_files(source, variant)
     suffix = f".{variant}" if variant else ""
     for file in weights:
         copied += _link_or_copy(file, target / file.name.replace(suffix, "", 1))
@@ -106,9 +106,9 @@ def _write_pipeline_class(folder: Path, kind: str) -> None:
     """Write `pipeline.py` and store its class in the index as a plain string."""
     if motion_pipeline := get_motion_pipeline_name(kind):
         kind = motion_pipeline
-        write_import(folder / "pipeline.py", "demo_t2v.motion_pipelines", kind)
+        write_import_stub(folder / "pipeline.py", "demo_t2v.motion_pipelines", kind)
     else:
-        write_imports(folder)
+        write_import_stubs(folder)
     file = folder / "model_index.json"
     index = read_json_object(file) | {"_class_name": kind}
     file.write_text(json.dumps(index, indent=2, sort_keys=True) + "\n", encoding="utf-8")

@@ -17,7 +17,7 @@ from typing import Any, Final
 
 from safetensors import SafetensorError, safe_open
 
-from demo_t2v.core.messages import log_once
+from demo_t2v.core.messages import warn_once
 from demo_t2v.loaders.model_folder import WEIGHT_NAME, ModelError
 from demo_t2v.model_zoo.fingerprint import fingerprint_weights
 
@@ -28,7 +28,7 @@ EMA_WEIGHTS: Final = "average.safetensors"
 
 
 @dataclass(frozen=True)
-class Source:
+class SourceModel:
     """A pretrained model that a training run depends on. The fields are stored in `state.json`."""
 
     name: str
@@ -79,13 +79,13 @@ class Checkpoint:
         return cls(folder, files, state)
 
     @property
-    def is_model(self) -> bool:
+    def is_complete_model(self) -> bool:
         """True if the checkpoint describes a complete pipeline."""
         return "model" in self.state
 
     def check_is_model(self) -> None:
         """Raise ModelError if the checkpoint does not describe a complete pipeline."""
-        if self.is_model:
+        if self.is_complete_model:
             return
         if (self.folder / WEIGHT_NAME).is_file():
             raise ModelError(
@@ -104,9 +104,9 @@ class Checkpoint:
         )
 
 
-def read_sources(state: Mapping[str, Any]) -> dict[str, Source]:
+def read_sources(state: Mapping[str, Any]) -> dict[str, SourceModel]:
     """Return the source models recorded in `state.json`, indexed by config key."""
-    return {key: Source(**fields) for key, fields in state.get("sources", {}).items()}
+    return {key: SourceModel(**fields) for key, fields in state.get("sources", {}).items()}
 
 
 def is_checkpoint(path: Path) -> bool:
@@ -152,7 +152,7 @@ def find_latest_weights(path: Path, prefer_checkpoint: bool = False) -> Checkpoi
             errors.append(error)
     final = path / "final"
     if (final / "model_index.json").is_file():
-        if latest is None or not latest.is_model:
+        if latest is None or not latest.is_complete_model:
             return final
         is_current = (final / "model_index.json").stat().st_mtime >= (
             latest.folder / STATE_FILE
@@ -162,6 +162,6 @@ def find_latest_weights(path: Path, prefer_checkpoint: bool = False) -> Checkpoi
     if latest is None:
         raise errors[0] if errors else ModelError(f"{path} contains no checkpoints.")
     for error_ in errors:
-        log_once(str(error_).replace("Use another checkpoint.", "Skipping this checkpoint."))
-    log_once(f"Using the latest checkpoint, {latest.folder}.")
+        warn_once(str(error_).replace("Use another checkpoint.", "Skipping this checkpoint."))
+    warn_once(f"Using the latest checkpoint, {latest.folder}.")
     return latest

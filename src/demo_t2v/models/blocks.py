@@ -20,7 +20,7 @@ from demo_t2v.models.attention import Transformer, TransformerKind, frames_to_cl
 
 
 @dataclass(frozen=True)
-class LayerSizes:
+class LayerConfig:
     """Hyperparameters shared by all layers of a UNet."""
 
     temb_channels: int
@@ -41,7 +41,7 @@ class LayerSizes:
         )
 
 
-class DeepFeatures(Protocol):
+class DeepFeatureCache(Protocol):
     """A cache for the input of the UNet's last layer, reused across forward passes."""
 
     @property
@@ -56,7 +56,7 @@ class DeepFeatures(Protocol):
 
 
 @dataclass(frozen=True)
-class ForwardPass:
+class ForwardContext:
     """Inputs shared by all blocks during a forward pass, and the attention maps they collect."""
 
     num_frames: int
@@ -65,7 +65,7 @@ class ForwardPass:
     motion: Tensor | None  # (B, L, D), or (B, F, L, D) per frame
     motion_strength: float | Tensor  # scalar, or (B,) per sample
     eot_index: Tensor | None  # (B,), or (B, F) with per-frame motion embeddings
-    cache: DeepFeatures | None = None
+    cache: DeepFeatureCache | None = None
     eot_attention: list[Tensor] = field(default_factory=list)  # (B, H, W, F) per layer
 
 
@@ -73,7 +73,7 @@ class Block(nn.Module):
     """A stack of layers, each with a ResNet block, a temporal convolution and transformers."""
 
     def __init__(
-        self, channels: Sequence[tuple[int, int]], sizes: LayerSizes, attention: int
+        self, channels: Sequence[tuple[int, int]], sizes: LayerConfig, attention: int
     ) -> None:
         """Build one layer for each pair of input and output channel counts in `channels`.
 
@@ -90,7 +90,7 @@ class Block(nn.Module):
                 groups=sizes.groups,
                 dropout=sizes.dropout,
                 eps=1e-5,
-                skip_time_act=True,  # SiLU is already applied to `ForwardPass.temb`
+                skip_time_act=True,  # SiLU is already applied to `ForwardContext.temb`
             )
             for width, out in channels
         )
@@ -111,7 +111,7 @@ class Block(nn.Module):
                 sizes.build_transformer("temporal", c) for c in outs[:attention]
             )
 
-    def run_layer(self, index: int, x: Tensor, run: ForwardPass) -> Tensor:
+    def run_layer(self, index: int, x: Tensor, run: ForwardContext) -> Tensor:
         """Apply one layer to x (B*F, C, H, W) and append its motion attention map to `run`."""
         if self.gradient_checkpointing and torch.is_grad_enabled():
             x, eot_map = self._gradient_checkpointing_func(self._forward_layer, index, x, run)  # type: ignore[operator]
@@ -122,7 +122,7 @@ class Block(nn.Module):
         return x
 
     def _forward_layer(
-        self, index: int, x: Tensor, run: ForwardPass
+        self, index: int, x: Tensor, run: ForwardContext
     ) -> tuple[Tensor, Tensor | None]:
         eot_map = None
         x = self.resnets[index](x, run.temb)
@@ -146,7 +146,7 @@ class DownBlock(Block):
     def __init__(
         self,
         channels: Sequence[tuple[int, int]],
-        sizes: LayerSizes,
+        sizes: LayerConfig,
         attention: int,
         downsample: bool,
     ) -> None:
@@ -156,7 +156,7 @@ class DownBlock(Block):
                 [Downsample2D(channels[-1][1], use_conv=True, name="op")]
             )
 
-    def forward(self, x: Tensor, run: ForwardPass) -> list[Tensor]:
+    def forward(self, x: Tensor, run: ForwardContext) -> list[Tensor]:
         """Return the outputs of every layer and the downsampler, for use as skip connections."""
         outputs = []
         for index in range(len(self.resnets)):
@@ -171,7 +171,7 @@ class DownBlock(Block):
 class MidBlock(Block):
     """The bottleneck between the encoder and the decoder."""
 
-    def forward(self, x: Tensor, run: ForwardPass) -> Tensor:
+    def forward(self, x: Tensor, run: ForwardContext) -> Tensor:
         """Apply the block to x (B*F, C, H, W), preserving its shape."""
         for index in range(len(self.resnets)):
             x = self.run_layer(index, x, run)
@@ -184,7 +184,7 @@ class UpBlock(Block):
     def __init__(
         self,
         channels: Sequence[tuple[int, int]],
-        sizes: LayerSizes,
+        sizes: LayerConfig,
         attention: int,
         upsample: bool,
     ) -> None:
@@ -196,7 +196,7 @@ class UpBlock(Block):
         """Return True if layer `index` is the final layer of the UNet."""
         return index == len(self.resnets) - 1 and not hasattr(self, "upsamplers")
 
-    def forward(self, inputs: list[Tensor], run: ForwardPass) -> Tensor:
+    def forward(self, inputs: list[Tensor], run: ForwardContext) -> Tensor:
         """Apply the block and return its output (B*F, C', H', W').
 
         `inputs` holds the block input (B*F, C, H, W), followed by one skip connection per layer.
@@ -264,7 +264,7 @@ class Upsample(nn.Module):
         return self.conv(F.interpolate(x, scale_factor=2.0, mode="nearest"))  # type: ignore[no-any-return]
 
 
-def timestep_embedding(timesteps: Tensor, channels: int) -> Tensor:
+def get_timestep_embedding(timesteps: Tensor, channels: int) -> Tensor:
     """Compute sinusoidal embeddings (B, channels) of timesteps (B,), with the cosines first.
 
     The official weights were trained with frequencies computed by `pow`. The diffusers function

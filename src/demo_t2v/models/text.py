@@ -65,7 +65,7 @@ class TextEmbeddings:
         """Repeat each batch element `count` times, keeping its copies adjacent."""
         return self.map(lambda tensor: tensor.repeat_interleave(count, dim=0))
 
-    def join(self, other: TextEmbeddings) -> TextEmbeddings:
+    def concatenate(self, other: TextEmbeddings) -> TextEmbeddings:
         """Concatenate with `other` along the batch dimension."""
         motion = None
         if self.motion is not None and other.motion is not None:

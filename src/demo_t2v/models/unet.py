@@ -19,13 +19,13 @@ from torch.nn import functional as F
 from demo_t2v.core.compiler import raise_recompile_limit
 from demo_t2v.models.blocks import (
     Block,
-    DeepFeatures,
+    DeepFeatureCache,
     DownBlock,
-    ForwardPass,
-    LayerSizes,
+    ForwardContext,
+    LayerConfig,
     MidBlock,
     UpBlock,
-    timestep_embedding,
+    get_timestep_embedding,
 )
 
 Conditioning = tuple[Tensor, Tensor | None]
@@ -127,7 +127,7 @@ class DemoUNet(ModelMixin, ConfigMixin, PeftAdapterMixin):
         super().__init__()
         widths, depth = list(block_out_channels), layers_per_block
         first, last = widths[0], widths[-1]
-        sizes = LayerSizes(
+        sizes = LayerConfig(
             temb_channels=4 * first,
             head_dim=attention_head_dim,
             cross_attention_dim=cross_attention_dim,
@@ -238,7 +238,7 @@ class DemoUNet(ModelMixin, ConfigMixin, PeftAdapterMixin):
         conditioning: Conditioning | None = None,
         motion_strength: float | Tensor = 1.0,
         eot_index: Tensor | None = None,
-        cache: DeepFeatures | None = None,
+        cache: DeepFeatureCache | None = None,
         places: Tensor | None = None,
     ) -> DemoUNetOutput:
         """Predict the noise in `sample`, or the velocity for a v-prediction model.
@@ -273,7 +273,7 @@ class DemoUNet(ModelMixin, ConfigMixin, PeftAdapterMixin):
             )
         num_frames = sample.shape[2]
         temb = self._embed_timestep_and_frames(timestep, sample, places)
-        run = ForwardPass(num_frames, temb, content, motion, motion_strength, eot_index, cache)
+        run = ForwardContext(num_frames, temb, content, motion, motion_strength, eot_index, cache)
 
         # Down blocks push their outputs and up blocks pop them, so each tensor is freed after use.
         frames = rearrange(sample, "b c f h w -> (b f) c h w")
@@ -314,12 +314,14 @@ class DemoUNet(ModelMixin, ConfigMixin, PeftAdapterMixin):
         batch, num_frames = len(sample), sample.shape[2]
         width = self.config.block_out_channels[0]
         timesteps = torch.as_tensor(timestep, device=sample.device).expand(batch)
-        temb: Tensor = self.time_embedding(timestep_embedding(timesteps, width).to(sample.dtype))
+        temb: Tensor = self.time_embedding(
+            get_timestep_embedding(timesteps, width).to(sample.dtype)
+        )
         temb = temb.repeat_interleave(num_frames, dim=0)
         if self.config.frame_embedding:
             if places is None:
                 places = torch.arange(num_frames, device=sample.device)
-            sinusoids = timestep_embedding(places.flatten(), width).to(sample.dtype)
+            sinusoids = get_timestep_embedding(places.flatten(), width).to(sample.dtype)
             frame_emb = self.place_embedding(sinusoids)
             temb = temb + frame_emb.repeat(len(temb) // len(frame_emb), 1)
         return F.silu(temb)

@@ -138,11 +138,11 @@ class SyntheticDataset(ABC):
         """
 
     @abstractmethod
-    def vocabulary(self, characters: Collection[str] = ()) -> Vocabulary:
+    def build_vocabulary(self, characters: Collection[str] = ()) -> Vocabulary:
         """Return the vocabulary of a model trained on `characters` (default: all of them)."""
 
     @abstractmethod
-    def common_words(self) -> Collection[str]:
+    def get_common_words(self) -> Collection[str]:
         """Return the words that every model trained on this dataset knows."""
 
     @abstractmethod
@@ -215,7 +215,7 @@ def _find_dataset_by_words(words: Sequence[str]) -> SyntheticDataset | None:
     known = set(words)
 
     def coverage(dataset: SyntheticDataset) -> float:
-        common = dataset.common_words()
+        common = dataset.get_common_words()
         return len(known.intersection(common)) / len(common)
 
     best = max(map(get_dataset, DATASET_NAMES), key=coverage)

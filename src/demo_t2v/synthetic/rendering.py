@@ -37,7 +37,7 @@ class Track:
     def __getitem__(self, frames: slice) -> Track:
         return Track(*(getattr(self, field.name)[frames] for field in fields(self)))
 
-    def poses(self) -> Iterator[tuple[int, float, float, float, float, float]]:
+    def iter_poses(self) -> Iterator[tuple[int, float, float, float, float, float]]:
         """Iterate over (cell, x, y, size, angle, width) for each frame."""
         return zip(self.cell, self.x, self.y, self.size, self.angle, self.width, strict=True)
 

@@ -111,14 +111,14 @@ def _crop_and_resize(frame: NDArray[np.uint8]) -> Floats:
     size = min(frame.shape[:2])
     top, left = ((length - size) // 2 for length in frame.shape[:2])
     crop = frame[top : top + size, left : left + size].astype(np.float64)
-    weights = area_weights(size, CLASSIFIER_RESOLUTION)
+    weights = compute_area_weights(size, CLASSIFIER_RESOLUTION)
     rows = np.tensordot(weights, crop, 1)  # (SIDE, W, 3)
     columns = np.tensordot(weights, rows, (1, 1))  # (x, y, 3)
     return (columns.swapaxes(0, 1) / 255).astype(np.float32)
 
 
 @cache
-def area_weights(length: int, cells: int) -> NDArray[np.float64]:
+def compute_area_weights(length: int, cells: int) -> NDArray[np.float64]:
     """Return the matrix (cells, length) that averages `length` pixels into `cells` equal bins."""
     edges = np.arange(cells + 1) * (length / cells)
     pixels = np.arange(length)

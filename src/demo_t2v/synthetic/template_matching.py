@@ -64,13 +64,13 @@ def extract_windows(factors: Floats, centres: NDArray[np.float64], reach: int) -
     """
     size = factors.shape[1]
     padded = np.pad(factors, ((0, 0), (size, size), (size, size), (0, 0)))
-    corners = nearest_pixel(centres, size) + size - size // 2  # (F, 2)
+    corners = to_pixel_coordinates(centres, size) + size - size // 2  # (F, 2)
     top, left = corners.T[..., None] + np.arange(-reach, reach + 1)  # (F, V) each
     views = np.lib.stride_tricks.sliding_window_view(padded, (size, size), (1, 2))
     frames = np.arange(len(factors))[:, None, None]
     return np.moveaxis(views[frames, top[:, :, None], left[:, None]], 3, -1)
 
 
-def nearest_pixel(centres: NDArray[np.float64], side: int) -> NDArray[np.int64]:
+def to_pixel_coordinates(centres: NDArray[np.float64], side: int) -> NDArray[np.int64]:
     """Convert fractional positions to pixel coordinates in a frame of `side` pixels."""
     return np.asarray(np.clip(np.rint(centres * side), 0, side), dtype=np.int64)

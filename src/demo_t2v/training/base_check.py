@@ -9,9 +9,14 @@ from typing import Final
 from demo_t2v.conditioning.vocabulary import Vocabulary, tokenize
 from demo_t2v.core.devices import process_device
 from demo_t2v.models.linear_autoencoder import LinearAutoencoder
-from demo_t2v.training.config import DenoiserTrainConfig, ShardsDataset
-from demo_t2v.training.data.sources import open_source
-from demo_t2v.training.reconstruction import MIN_PSNR, measure_psnr, sample_stills, stack_stills
+from demo_t2v.training.config import DenoiserTrainConfig, ShardsDatasetConfig
+from demo_t2v.training.data.sources import open_clip_source
+from demo_t2v.training.reconstruction import (
+    MIN_PSNR,
+    measure_psnr,
+    sample_single_frame_clips,
+    stack_first_frames,
+)
 from demo_t2v.training.tasks.pretrained import load_vae
 
 NUM_FRAMES: Final = 8
@@ -34,14 +39,14 @@ def diagnose_base_model(config: DenoiserTrainConfig, clips: Path) -> str | None:
     """
     dataset = config.datasets[0]
     vocabulary = Vocabulary.read(config.base) if config.base else None
-    if vocabulary is None or isinstance(dataset, ShardsDataset):
+    if vocabulary is None or isinstance(dataset, ShardsDatasetConfig):
         return None
     square = dataset.model_copy(update={"aspect_ratio_buckets": False, "frame_buckets": ()})
-    source = open_source(config.model_copy(update={"num_frames": 1}), square)
-    stills = sample_stills(source, min(NUM_CAPTIONS, max(NUM_FRAMES, len(source))))
+    source = open_clip_source(config.model_copy(update={"num_frames": 1}), square)
+    stills = sample_single_frame_clips(source, min(NUM_CAPTIONS, max(NUM_FRAMES, len(source))))
     problems = []
 
-    frames = stack_stills(stills[:: len(stills) // NUM_FRAMES][:NUM_FRAMES])
+    frames = stack_first_frames(stills[:: len(stills) // NUM_FRAMES][:NUM_FRAMES])
     vae = load_vae(config).to(process_device())
     psnr = measure_psnr(vae, frames)
     is_distorted = psnr < (MIN_PSNR if isinstance(vae, LinearAutoencoder) else MIN_TRAINED_PSNR)

@@ -9,7 +9,7 @@ from demo_t2v.config import ConfigError, read_json
 from demo_t2v.training.config import TrainConfig
 
 
-def read_settings(file: Path) -> dict[str, Any]:
+def read_deepspeed_config(file: Path) -> dict[str, Any]:
     """Read the settings from a DeepSpeed JSON file. The ZeRO stage defaults to 0.
 
     Raises ConfigError if the file is malformed.
@@ -57,7 +57,7 @@ def uses_cpu_adam(config: TrainConfig) -> bool:
     """
     if config.deepspeed_config is None:
         return False
-    settings = read_settings(config.deepspeed_config)
+    settings = read_deepspeed_config(config.deepspeed_config)
     section = settings.get("optimizer", {})
     return bool(
         settings["zero_optimization"]["stage"]

@@ -16,7 +16,7 @@ KNOTS: Final = 4
 """Number of random values from which the per-frame blend weights are interpolated."""
 
 
-def distractor_noise(
+def compute_distractor_noise(
     latents: Tensor, distractor: Tensor, alpha_bar: Tensor, generator: torch.Generator
 ) -> Tensor:
     """Return the noise offset (C, F, h, w) that blends `distractor` into the noisy `latents`.
@@ -39,7 +39,7 @@ def distractor_noise(
     return scale * weights[:, None, None] * (distractor - latents)
 
 
-def signal_canceling_noise(
+def compute_signal_canceling_noise(
     latents: Tensor, distractor: Tensor, alpha_bar: Tensor, has_motion_prompt: bool
 ) -> Tensor:
     """Return a noise offset (C, F, h, w) that cancels the signal determined by the prompts.

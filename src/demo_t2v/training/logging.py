@@ -54,22 +54,22 @@ class RunLogger:
             self._log_previews(self._samples.finish())
         self._call_backends(lambda backend: backend.close())
 
-    def begin(self, step: int) -> None:
+    def generate_initial_previews(self, step: int) -> None:
         """Generate the initial previews of a new run. `step` is the number of completed steps."""
         if self._samples:
-            self._log_previews(self._samples.begin(step))
+            self._log_previews(self._samples.generate_initial_previews(step))
 
     def log(self, line: Mapping[str, float]) -> None:
         """Log the metrics in a record and generate any previews that are due."""
         self._step = step = int(line["step"])
         figures = {f"train/{name}": value for name, value in line.items() if name != "step"}
-        self._call_backends(lambda backend: backend.add(step, figures))
+        self._call_backends(lambda backend: backend.log_scalars(step, figures))
         if self._samples:
             self._log_previews(self._samples.generate_due_previews(step))
 
-    def seconds_left(self) -> float:
+    def get_remaining_seconds(self) -> float:
         """Estimate the time in seconds that the remaining previews will take."""
-        return self._samples.seconds_left() if self._samples else 0.0
+        return self._samples.get_remaining_seconds() if self._samples else 0.0
 
     def _log_previews(self, samples: Iterable[tuple[int, Preview]]) -> None:
         try:
@@ -79,7 +79,7 @@ class RunLogger:
             _log.warning("Skipping this round of previews: %s", summarize_error(error))
 
     def _log_preview(self, step: int, video: Preview) -> None:
-        self._call_backends(lambda backend: backend.show(step, video))
+        self._call_backends(lambda backend: backend.log_video(step, video))
 
     def _call_backends(self, action: Callable[[LoggingBackend], None]) -> None:
         """Apply `action` to each logging backend, and disable any backend that fails."""
@@ -101,10 +101,10 @@ class RunLogger:
 class LoggingBackend(Protocol):
     """Interface of a logging backend. Backends connect lazily, when the first metrics arrive."""
 
-    def add(self, step: int, figures: Mapping[str, float]) -> None:
+    def log_scalars(self, step: int, figures: Mapping[str, float]) -> None:
         """Log scalar metrics for a step."""
 
-    def show(self, step: int, video: Preview) -> None:
+    def log_video(self, step: int, video: Preview) -> None:
         """Log a preview video and its metrics."""
 
     def close(self) -> None:
@@ -129,11 +129,11 @@ class TensorBoard:
             self._writer = self._module.SummaryWriter(str(folder), purge_step=step)
         return self._writer
 
-    def add(self, step: int, figures: Mapping[str, float]) -> None:
+    def log_scalars(self, step: int, figures: Mapping[str, float]) -> None:
         for name, value in figures.items():
             self._open(step).add_scalar(name, value, step)
 
-    def show(self, step: int, video: Preview) -> None:
+    def log_video(self, step: int, video: Preview) -> None:
         log_previews(self._open(step), [video], step, PREVIEW_FPS)
 
     def close(self) -> None:
@@ -151,7 +151,7 @@ class WeightsAndBiases:
         self._config, self._step = config, 0
         self._run: Any = None
 
-    def add(self, step: int, figures: Mapping[str, Any]) -> None:
+    def log_scalars(self, step: int, figures: Mapping[str, Any]) -> None:
         if self._run is None:
             config = self._config
             settings = config.model_dump(mode="json")
@@ -161,11 +161,11 @@ class WeightsAndBiases:
         self._step = max(self._step, step)  # wandb rejects steps that go backwards
         self._run.log(figures, step=self._step)
 
-    def show(self, step: int, video: Preview) -> None:
+    def log_video(self, step: int, video: Preview) -> None:
         gif = self._module.Video(io.BytesIO(encode_gif(video.frames, PREVIEW_FPS)), format="gif")
         name = video.name
         figures = {f"flow/{name}": video.flow, f"flicker/{name}": video.flicker}
-        self.add(step, {f"video/{name}": gif, **figures})
+        self.log_scalars(step, {f"video/{name}": gif, **figures})
 
     def close(self) -> None:
         if self._run is not None:

@@ -11,13 +11,18 @@ import yaml
 
 from demo_t2v.config import ConfigError, load
 from demo_t2v.core.atomic_io import atomic_write, make_folder
-from demo_t2v.core.devices import get_name_and_memory, process_device, trains_on_cpu
-from demo_t2v.core.launch import world_size
+from demo_t2v.core.devices import get_device_name_and_memory, process_device, trains_on_cpu
+from demo_t2v.core.launch import get_world_size
 from demo_t2v.data.clips.captions import find_video
-from demo_t2v.data.clips.video_clips import VideoClips, read_version
-from demo_t2v.loaders.model_folder import BUILT_IN, DEFAULT_MODEL, built_in_folder
+from demo_t2v.data.clips.video_clips import VideoClips, read_size_and_mtime
+from demo_t2v.loaders.model_folder import BUILT_IN, DEFAULT_MODEL, get_built_in_folder
 from demo_t2v.model_zoo.resolve import resolve
-from demo_t2v.training.config import AnyTrainConfig, FolderDataset, Lora, resolve_models
+from demo_t2v.training.config import (
+    AnyTrainConfig,
+    FolderDatasetConfig,
+    LoraTrainingOptions,
+    resolve_models,
+)
 from demo_t2v.training.data.feature_cache import get_cached_video_sizes
 from demo_t2v.training.data.videos import split_videos
 from demo_t2v.training.networks import check_config
@@ -28,7 +33,7 @@ CHECKPOINT_INTERVAL: Final = 50
 """Number of steps between checkpoints."""
 MIN_EPOCHS: Final = 5
 """Minimum number of passes over all clips when long videos are split."""
-LORA: Final = Lora(target="network", rank=8)
+LORA: Final = LoraTrainingOptions(target="network", rank=8)
 GPU_SETTINGS: Final[dict[int, dict[str, Any]]] = {
     8: {"batch_size": 1, "num_frames": 8, "preview_prompts": []},  # previews do not fit
     24: {"batch_size": 4},
@@ -110,11 +115,11 @@ def choose_run_name(clips: Path, name: str | None) -> str:
 
 def _get_default_model() -> str:
     """Return the default model's name, or its path if a local model folder shadows the name."""
-    return DEFAULT_MODEL if built_in_folder(DEFAULT_MODEL) else str(BUILT_IN[DEFAULT_MODEL])
+    return DEFAULT_MODEL if get_built_in_folder(DEFAULT_MODEL) else str(BUILT_IN[DEFAULT_MODEL])
 
 
 def _is_built_in(model: str) -> bool:
-    return (built_in_folder(model) or Path(model)) in BUILT_IN.values()
+    return (get_built_in_folder(model) or Path(model)) in BUILT_IN.values()
 
 
 def _derive_name(clips: Path) -> str:
@@ -141,7 +146,9 @@ def _matches_clips(config: AnyTrainConfig, clips: Path) -> bool:
         return True
     cached = get_cached_video_sizes(config.latents) if config.latents else {}
     files = {find_video(clips, path): size for path, size in cached.items()}
-    return any(file.exists() and read_version(file)[0] == size for file, size in files.items())
+    return any(
+        file.exists() and read_size_and_mtime(file)[0] == size for file, size in files.items()
+    )
 
 
 def _build_defaults(clips: Path, name: str, model: str, overrides: Sequence[str]) -> dict[str, Any]:
@@ -169,7 +176,7 @@ def _build_defaults(clips: Path, name: str, model: str, overrides: Sequence[str]
         videos.clip(0, 0)  # raises an error explaining why no video is usable
     count = len(split_videos(videos))
     # Every process needs at least one clip per step, even if that repeats a clip.
-    batch_size = -(-min(device["batch_size"], count) // world_size()) * world_size()
+    batch_size = -(-min(device["batch_size"], count) // get_world_size()) * get_world_size()
     # For models that are not built in, use common LoRA settings, which have not been tested.
     epochs, lr = (20, 3e-3) if _is_built_in(model) else (100, 1e-4)
     samples = max(epochs * len(videos), MIN_EPOCHS * count)
@@ -203,10 +210,12 @@ def _build_defaults(clips: Path, name: str, model: str, overrides: Sequence[str]
     }
 
 
-def _load_layout(clips: Path, overrides: Sequence[str]) -> FolderDataset:
+def _load_layout(clips: Path, overrides: Sequence[str]) -> FolderDatasetConfig:
     """Apply the overrides that select the caption table and its columns."""
     selected = [match[1] for item in overrides if (match := _LAYOUT_OVERRIDE.fullmatch(item))]
-    layout: FolderDataset = load(FolderDataset, None, selected, {"type": "folder", "folder": clips})
+    layout: FolderDatasetConfig = load(
+        FolderDatasetConfig, None, selected, {"type": "folder", "folder": clips}
+    )
     return layout
 
 
@@ -214,6 +223,6 @@ def _choose_device_settings(model: str) -> dict[str, Any]:
     """Choose settings that fit the available VRAM. The built-in models fit on any device."""
     if _is_built_in(model) or trains_on_cpu():
         return {"batch_size": 2}
-    memory = get_name_and_memory(process_device())[1] / 1e9
+    memory = get_device_name_and_memory(process_device())[1] / 1e9
     size = max((size for size in GPU_SETTINGS if size <= memory), default=min(GPU_SETTINGS))
     return {"mixed_precision": "bf16", "gradient_checkpointing": True, **GPU_SETTINGS[size]}

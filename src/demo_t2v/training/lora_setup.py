@@ -16,17 +16,19 @@ from demo_t2v.loaders.lora_files import WEIGHT_NAME, read_lora
 from demo_t2v.models.lora_targets import LoraTarget, get_lora_target_patterns
 from demo_t2v.models.state_dicts import StateDictError, check_state_dict, select_component
 from demo_t2v.models.unet import DemoUNet
-from demo_t2v.training.config import Lora
+from demo_t2v.training.config import LoraTrainingOptions
 
 
-def add_trainable_lora(unet: DemoUNet, motion_encoder: CLIPTextModel | None, lora: Lora) -> None:
+def add_trainable_lora(
+    unet: DemoUNet, motion_encoder: CLIPTextModel | None, lora: LoraTrainingOptions
+) -> None:
     """Add the configured LoRA and load the weights from `lora.pretrained`, if set."""
     add_lora(unet, motion_encoder, lora.target, lora.rank, lora.alpha)
     if lora.pretrained is not None:
         _load_pretrained(lora.pretrained, {"unet": unet, "motion_encoder": motion_encoder}, lora)
 
 
-def _load_pretrained(source: Path, networks: Mapping[str, Any], lora: Lora) -> None:
+def _load_pretrained(source: Path, networks: Mapping[str, Any], lora: LoraTrainingOptions) -> None:
     """Copy the weights of an existing LoRA into the newly added LoRA layers.
 
     `networks` maps pipeline component names to the UNet and the motion encoder. Raises UserError if

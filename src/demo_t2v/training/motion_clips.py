@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from pathlib import Path
 
-from demo_t2v.core.messages import log_once, quote_value
+from demo_t2v.core.messages import quote_value, warn_once
 from demo_t2v.data.errors import ClipError
 from demo_t2v.data.folder import (
     find_clips,
@@ -33,10 +33,10 @@ def resolve_motion_clips(
         names = [clip.relative_to(path).as_posix() for clip in found]
         if names:
             count = f"{len(names):,} clip{'s' * (len(names) > 1)}"
-            log_once(f"Using {count} in {path}: {format_examples(names)}")
-        contents |= _read_contents(path, names) if names and content is None else {""}
+            warn_once(f"Using {count} in {path}: {format_examples(names)}")
+        contents |= _read_content_captions(path, names) if names and content is None else {""}
     if content is None and len(contents) == 1 and (shared := contents.pop()):
-        log_once(f"Using {quote_value(shared)} from the `content` column as --content.")
+        warn_once(f"Using {quote_value(shared)} from the `content` column as --content.")
         return clips, shared
     return clips, content
 
@@ -54,17 +54,17 @@ def _list_dataset_clips(folder: Path) -> list[Path]:
     return sorted(videos | find_frame_folders(folder, files, videos))
 
 
-def _read_contents(folder: Path, names: Sequence[str]) -> set[str]:
+def _read_content_captions(folder: Path, names: Sequence[str]) -> set[str]:
     """Return the distinct `content` captions of the clips, with "" for clips that have none."""
     contents = dict.fromkeys(names, "")
     try:
         pairing = pair_videos(folder, clips=names)
         contents |= {pair.key: pair.content for pair in pairing.pairs}
     except AmbiguityError as error:
-        log_once(f"Ignoring the captions. {error}")
+        warn_once(f"Ignoring the captions. {error}")
     except ClipError:
         pass  # captions are optional
     else:
         if any(contents.values()):
-            log_once(pairing.describe())
+            warn_once(pairing.describe())
     return {*contents.values()}

@@ -17,18 +17,18 @@ from demo_t2v.conditioning.motion_tokens import (
     WEIGHT_NAME,
     MotionTokenError,
     check_content_prompt,
-    check_name,
+    check_token_name,
 )
 from demo_t2v.config import ConfigError
 from demo_t2v.core.atomic_io import path_exists
 from demo_t2v.core.devices import process_device, trains_on_cpu
 from demo_t2v.core.errors import UserError
-from demo_t2v.core.launch import world_size
-from demo_t2v.data.clips.whole_clips import read_whole_clip
-from demo_t2v.diffusion.noise import shifted_timesteps
+from demo_t2v.core.launch import get_world_size
+from demo_t2v.data.clips.whole_clips import read_evenly_spaced_frames
+from demo_t2v.diffusion.noise import compute_shifted_timesteps
 from demo_t2v.diffusion.schedulers import make_scheduler
-from demo_t2v.loaders.base_model import get_base_model
-from demo_t2v.loaders.motion_token_files import MotionToken, null_state
+from demo_t2v.loaders.base_model import get_base_model_name
+from demo_t2v.loaders.motion_token_files import MotionToken, encode_empty_prompt
 from demo_t2v.losses.objective import DenoiserBatch, DenoiserOutput, Objective
 from demo_t2v.model_zoo.model import ModelInfo
 from demo_t2v.models.autoencoder import encode_clips
@@ -80,7 +80,7 @@ class MotionTokenTask(SimpleTask):
             encoder,
             motion_words={config.name: self.model.vectors},
         )
-        self.null_state = null_state(self.encode)
+        self.null_state = encode_empty_prompt(self.encode)
         self.motion_ids = self.encode.tokenize_motion([f"<{config.name}>"])  # (1, L)
         self.noise_scheduler = make_scheduler("ddpm", pipeline.scheduler.config)
         self.objective = Objective(self.noise_scheduler)
@@ -103,7 +103,9 @@ class MotionTokenTask(SimpleTask):
         return DenoiserBatch(
             latents=self.clips[rows],
             noise=torch.stack(noises),
-            timesteps=shifted_timesteps(torch.stack(draws), self.config.timestep_shift, count),
+            timesteps=compute_shifted_timesteps(
+                torch.stack(draws), self.config.timestep_shift, count
+            ),
             content_ids=ids,
             motion_ids=ids,
             has_motion_prompt=torch.ones(len(rows), dtype=torch.bool),
@@ -124,7 +126,7 @@ class MotionTokenTask(SimpleTask):
             self.config.name,
             self.model.vectors.detach(),
             self.null_state,
-            get_base_model(self.unet),
+            get_base_model_name(self.unet),
         )
         word.save(folder / WEIGHT_NAME)
 
@@ -155,7 +157,7 @@ def learn_motion_token(
     Args:
         config: Training options, including the token's name.
         model: The DEMO model to learn the token for.
-        sources: Video files or folders of frames (see `read_whole_clip`).
+        sources: Video files or folders of frames (see `read_evenly_spaced_frames`).
         out: Output file.
         overwrite: Replace `out` if it exists.
 
@@ -171,12 +173,12 @@ def learn_motion_token(
         ConfigError: If the config is invalid or several processes were launched.
         ModelError: If the model cannot be loaded.
     """
-    if world_size() > 1:
+    if get_world_size() > 1:
         raise ConfigError(
-            f"Learning a motion token requires a single process, but {world_size()} were launched. "
-            "Run the command without a launcher."
+            f"Learning a motion token requires a single process, but {get_world_size()} were "
+            "launched. Run the command without a launcher."
         )
-    check_name(config.name)
+    check_token_name(config.name)
     check_content_prompt(config.content or "", [config.name])
     if not 1 <= len(sources) <= MAX_CLIPS:
         raise MotionTokenError(f"Expected 1 to {MAX_CLIPS} clips, but got {len(sources)}.")
@@ -185,7 +187,7 @@ def learn_motion_token(
     if path_exists(out) and not overwrite:
         raise UserError(f"{out} already exists. Pass --overwrite or choose a different --out.")
     frames, side = model.defaults.frames, model.defaults.side
-    clips = [read_whole_clip(source, frames, side) for source in sources]
+    clips = [read_evenly_spaced_frames(source, frames, side) for source in sources]
     pipeline = model.load(process_device(), "float32")
     if not trains_on_cpu():
         pipeline.unet.enable_gradient_checkpointing()
@@ -203,7 +205,7 @@ def has_interrupted_run(
     if not 1 <= len(sources) <= MAX_CLIPS or not any(config.log_dir.glob("*")):
         return False
     frames, side = model.defaults.frames, model.defaults.side
-    clips = [read_whole_clip(source, frames, side) for source in sources]
+    clips = [read_evenly_spaced_frames(source, frames, side) for source in sources]
     return (config.log_dir / _compute_run_name(config, model, clips)).is_dir()
 
 

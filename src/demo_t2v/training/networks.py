@@ -11,14 +11,14 @@ from transformers import CLIPTextModel
 
 from demo_t2v.config import ConfigError, read_json
 from demo_t2v.core.atomic_io import describe_broken_link
-from demo_t2v.core.launch import world_size
+from demo_t2v.core.launch import get_world_size
 from demo_t2v.loaders.lora_files import find_lora_file
 from demo_t2v.loaders.model_folder import (
     AUTOENCODER,
     TEXT_ENCODER,
     ModelError,
     check_component,
-    component_folder,
+    get_component_folder,
 )
 from demo_t2v.models.unet import DemoUNet, get_downsampling_factor
 from demo_t2v.synthetic import DATASET_NAMES
@@ -27,7 +27,7 @@ from demo_t2v.training.config import (
     ClipTrainConfig,
     DecoderTrainConfig,
     DenoiserTrainConfig,
-    Distillation,
+    DistillationOptions,
     MotionEncoderTrainConfig,
     VaeDistillationTrainConfig,
 )
@@ -73,14 +73,14 @@ def check_model_component(key: str, folder: Path | None, name: str, kinds: Seque
     """Raise ConfigError unless `folder` provides the component and any tokenizer it needs."""
     if folder is None:
         return
-    file = component_folder(folder, name) / "config.json"
+    file = get_component_folder(folder, name) / "config.json"
     _require_files(key, folder, file.relative_to(folder).as_posix())
     try:
         check_component(folder, read_json(file), kinds)
     except ModelError as error:
         raise ConfigError(f"{key}: {error}") from None
     if kinds == TEXT_ENCODER:
-        file = component_folder(folder, "tokenizer") / "tokenizer_config.json"
+        file = get_component_folder(folder, "tokenizer") / "tokenizer_config.json"
         _require_files(key, folder, file.relative_to(folder).as_posix())
 
 
@@ -178,7 +178,7 @@ def check_crop(crop: int | None, factor: int, resolution: int) -> None:
         )
 
 
-def _check_distillation(config: DenoiserTrainConfig, distillation: Distillation) -> None:
+def _check_distillation(config: DenoiserTrainConfig, distillation: DistillationOptions) -> None:
     """Raise ConfigError if the teacher is incomplete or an option conflicts with distillation."""
     _require_files("base", config.base, "model_index.json", "content_encoder/config.json")
     for key in ("text_motion_weight", "regularization_weight"):
@@ -197,7 +197,7 @@ def _check_distillation(config: DenoiserTrainConfig, distillation: Distillation)
         raise ConfigError(
             f"Distillation requires `lora.target: network`, but got {config.lora.target}."
         )
-    micro_batches = world_size() * config.gradient_accumulation
+    micro_batches = get_world_size() * config.gradient_accumulation
     single_clip = config.batch_size <= micro_batches
     if distillation.p_other_motion and single_clip and has_motion_branch(config):
         raise ConfigError(

@@ -5,25 +5,25 @@ from __future__ import annotations
 from pathlib import Path
 
 from demo_t2v.config import ConfigError
-from demo_t2v.core.launch import world_size
+from demo_t2v.core.launch import get_world_size
 from demo_t2v.model_zoo.training_runs import is_training_output
 from demo_t2v.training.checkpointing import CheckpointManager, Resume, check_resumable
 from demo_t2v.training.config import (
     AnyTrainConfig,
-    CustomDataset,
+    CustomDatasetConfig,
     TrainConfig,
     adapt_config_to_device,
     resolve_models,
 )
 from demo_t2v.training.data.sources import import_dataset_class
-from demo_t2v.training.distributed.base import micro_batch_size
+from demo_t2v.training.distributed.base import get_micro_batch_size
 from demo_t2v.training.distributed.deepspeed_config import (
     apply_deepspeed_config,
     check_deepspeed_config,
 )
 from demo_t2v.training.distributed.engines import check_engine_options
 from demo_t2v.training.networks import check_config
-from demo_t2v.training.provenance import describe_sources
+from demo_t2v.training.provenance import fingerprint_sources
 from demo_t2v.training.requirements import check_raft_weights, check_requirements
 
 
@@ -48,12 +48,12 @@ def prepare_config(
     check_requirements(requested)
     config = check_deepspeed_config(requested)
     if not before_launch:
-        config = apply_deepspeed_config(requested, world_size())
-        micro_batch_size(config, world_size())
+        config = apply_deepspeed_config(requested, get_world_size())
+        get_micro_batch_size(config, get_world_size())
     config = adapt_config_to_device(config)
     check_engine_options(config)
     for dataset in getattr(config, "datasets", ()):
-        if isinstance(dataset, CustomDataset):
+        if isinstance(dataset, CustomDatasetConfig):
             import_dataset_class(dataset)
     _check_base_outside_log_dir(config)
     checkpoint = CheckpointManager(config).find(resume)
@@ -61,7 +61,7 @@ def prepare_config(
     config = resolve_models(config)
     check_config(config)
     if checkpoint is not None:
-        check_resumable(checkpoint, config, describe_sources(config, requested))
+        check_resumable(checkpoint, config, fingerprint_sources(config, requested))
     return config
 
 

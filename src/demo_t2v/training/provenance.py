@@ -7,10 +7,10 @@ from pathlib import Path
 from typing import Final
 
 from demo_t2v.config import ConfigError
-from demo_t2v.loaders.base_model import CUSTOM, identify_folder
+from demo_t2v.loaders.base_model import CUSTOM, identify_built_in_model
 from demo_t2v.loaders.lora_files import find_lora_file
 from demo_t2v.model_zoo.fingerprint import fingerprint_weights
-from demo_t2v.model_zoo.training_runs import Source
+from demo_t2v.model_zoo.training_runs import SourceModel
 from demo_t2v.models.unet import DemoUNet
 from demo_t2v.training.config import DenoiserTrainConfig, TrainConfig
 
@@ -39,9 +39,9 @@ def find_motion_encoder(config: DenoiserTrainConfig) -> tuple[str, str]:
     return "base", "motion_encoder"
 
 
-def describe_sources(
+def fingerprint_sources(
     config: TrainConfig, requested: TrainConfig | None = None
-) -> dict[str, Source]:
+) -> dict[str, SourceModel]:
     """Fingerprint the pretrained models in `config`, by config key.
 
     `requested` is the config before `resolve_models` replaced its model names with folders.
@@ -51,19 +51,19 @@ def describe_sources(
         components["base"] = ("unet", "motion_encoder")  # the others have their own keys
     for key, parts in components.items():
         if (folder := getattr(config, key, None)) is not None:
-            built_in = identify_folder(folder)
+            built_in = identify_built_in_model(folder)
             name = str(getattr(requested or config, key)) if built_in == CUSTOM else built_in
             fingerprint = fingerprint_weights(folder, parts)
-            sources[key] = Source(name, str(folder.resolve()), parts, fingerprint)
+            sources[key] = SourceModel(name, str(folder.resolve()), parts, fingerprint)
     if isinstance(config, DenoiserTrainConfig) and config.lora and config.lora.pretrained:
         file = find_lora_file(config.lora.pretrained)
         name, fingerprint = str(config.lora.pretrained), fingerprint_weights(file, ())
-        sources[_INITIAL_LORA] = Source(name, str(file.resolve()), (), fingerprint)
+        sources[_INITIAL_LORA] = SourceModel(name, str(file.resolve()), (), fingerprint)
     return sources
 
 
 def check_sources(
-    checkpoint: Path, recorded: Mapping[str, Source], current: Mapping[str, Source]
+    checkpoint: Path, recorded: Mapping[str, SourceModel], current: Mapping[str, SourceModel]
 ) -> None:
     """Raise ConfigError if a checkpoint was trained from different pretrained weights.
 

@@ -19,12 +19,12 @@ MIN_PSNR: Final = 22.0
 frames."""
 
 
-def sample_stills(source: ClipSource, count: int, seed: int = 0) -> list[CaptionedClip]:
+def sample_single_frame_clips(source: ClipSource, count: int, seed: int = 0) -> list[CaptionedClip]:
     """Sample `count` evenly spaced clips from a source of single-frame clips."""
     return [source.clip(n * len(source) // count, seed * count + n) for n in range(count)]
 
 
-def stack_stills(stills: Sequence[CaptionedClip]) -> Tensor:
+def stack_first_frames(stills: Sequence[CaptionedClip]) -> Tensor:
     """Stack the first frame of each clip into a uint8 tensor (N, H, W, 3)."""
     return torch.from_numpy(np.stack([still.frames[0] for still in stills]))
 

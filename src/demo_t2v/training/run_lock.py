@@ -11,7 +11,7 @@ from typing import TextIO
 
 from demo_t2v.config import ConfigError
 from demo_t2v.core.atomic_io import make_folder
-from demo_t2v.core.launch import rank
+from demo_t2v.core.launch import get_rank
 
 
 @contextmanager
@@ -25,7 +25,7 @@ def lock_run(log_dir: Path) -> Iterator[None]:
         import fcntl
     except ImportError:  # not available on Windows
         fcntl = None  # type: ignore[assignment]
-    if fcntl is None or rank() != 0:
+    if fcntl is None or get_rank() != 0:
         yield
         return
     is_new = not log_dir.exists()

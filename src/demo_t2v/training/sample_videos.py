@@ -20,14 +20,14 @@ from safetensors.torch import load_file
 from demo_t2v.core.atomic_io import atomic_write, make_folder
 from demo_t2v.core.devices import free_memory, process_device, trains_on_cpu
 from demo_t2v.core.file_names import slugify
-from demo_t2v.core.launch import world_size
+from demo_t2v.core.launch import get_world_size
 from demo_t2v.data.video.writing import write_video
 from demo_t2v.losses.optical_flow import lucas_kanade, video_flow
 from demo_t2v.pipeline import DemoPipeline
 from demo_t2v.training.checkpointing import CheckpointManager, read_weights
-from demo_t2v.training.config import DenoiserTrainConfig, SpritesDataset
+from demo_t2v.training.config import DenoiserTrainConfig, SpritesDatasetConfig
 from demo_t2v.training.distributed.base import PRECISIONS
-from demo_t2v.training.distributed.model_weights import load_weights, named_weights
+from demo_t2v.training.distributed.model_weights import iter_named_weights, load_weights
 from demo_t2v.training.task import Task
 from demo_t2v.training.tasks import make_task
 
@@ -58,7 +58,9 @@ class PreviewGenerator:
 
     def __init__(self, task: Task, config: DenoiserTrainConfig) -> None:
         self._task, self._config = task, config
-        self._sharded = config.deepspeed_config is not None or (config.fsdp and world_size() > 1)
+        self._sharded = config.deepspeed_config is not None or (
+            config.fsdp and get_world_size() > 1
+        )
         self._checked_step: int | None = None
         """The step up to which all due previews have been generated, or None if not yet known."""
         self._last_preview_step = -1
@@ -66,7 +68,7 @@ class PreviewGenerator:
         self._seconds = 0.0
         """Time in seconds that the most recent previews took."""
 
-    def begin(self, step: int) -> Iterator[tuple[int, Preview]]:
+    def generate_initial_previews(self, step: int) -> Iterator[tuple[int, Preview]]:
         """Yield the initial previews, unless the run is resuming from a `step` above 0.
 
         If an earlier run left previews for steps after `step`, they are moved to the `old`
@@ -94,7 +96,7 @@ class PreviewGenerator:
         """Yield the previews of the final model."""
         yield from self._generate(self._config.num_steps)
 
-    def seconds_left(self) -> float:
+    def get_remaining_seconds(self) -> float:
         """Estimate the time for the remaining previews from the duration of the last round."""
         config = self._config
         interval = max(config.preview_interval, config.log_interval)
@@ -135,10 +137,10 @@ class PreviewGenerator:
             "validation_clips": 0,
         }
         # Use a dummy dataset: no clips are needed, and opening the real dataset may take minutes.
-        clips = SpritesDataset(type="sprites", clips=1, data_seed=0)
+        clips = SpritesDatasetConfig(type="sprites", clips=1, data_seed=0)
         task = make_task(self._config.model_copy(update=unsharded | {"train_dataset": clips}))
         if step == self._config.num_steps:
-            load_weights(task.model, dict(named_weights(self._task.model)))
+            load_weights(task.model, dict(iter_named_weights(self._task.model)))
         elif folder := CheckpointManager(self._config).find("auto"):
             average = folder / "average.safetensors"
             averaged = load_file(average) if average.is_file() else {}
@@ -149,7 +151,7 @@ class PreviewGenerator:
         return step, task
 
     def _run_pipeline(self, task: Task) -> Iterator[Preview]:
-        pipeline: DemoPipeline = task.pipeline()  # type: ignore[attr-defined]
+        pipeline: DemoPipeline = task.build_pipeline()  # type: ignore[attr-defined]
         pipeline.set_progress_bar_config(disable=True)
         precision = PRECISIONS[self._config.mixed_precision]
         with torch.autocast(pipeline.device.type, precision, enabled=precision is not None):

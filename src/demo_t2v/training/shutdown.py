@@ -59,7 +59,7 @@ class ShutdownHandler:
         if signum == signal.SIGINT:
             signal.signal(signum, self._previous[signum])
 
-    def micro_batches(self, step: Iterator[tuple[Any, bool]]) -> Iterator[tuple[Any, bool]]:
+    def iter_micro_batches(self, step: Iterator[tuple[Any, bool]]) -> Iterator[tuple[Any, bool]]:
         """Yield `(micro_batch, is_last)` for one step, deferring data errors.
 
         The other ranks wait for this rank's gradients, so this rank must finish the step even if
@@ -77,7 +77,7 @@ class ShutdownHandler:
                 self.error = error
             yield self._batch, number == count
 
-    def fail(self, error: Exception) -> None:
+    def record_error(self, error: Exception) -> None:
         """Record an error so that the last completed step can still be saved.
 
         In distributed training, the error is re-raised instead, because the other ranks are blocked

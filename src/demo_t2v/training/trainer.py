@@ -23,7 +23,7 @@ import torch
 from demo_t2v.config import ConfigError
 from demo_t2v.core.atomic_io import (
     make_folder,
-    rename,
+    move_path,
     sync_tree,
     temporary_path,
 )
@@ -38,7 +38,7 @@ from demo_t2v.training.checkpointing import (
     check_resumable,
     read_state,
     read_weights,
-    restore,
+    restore_training_state,
 )
 from demo_t2v.training.config import TrainConfig
 from demo_t2v.training.data.prefetch import Prefetcher
@@ -46,11 +46,11 @@ from demo_t2v.training.distributed.base import Engine, TrainingStopped
 from demo_t2v.training.distributed.engines import make_engine
 from demo_t2v.training.distributed.model_weights import load_weights
 from demo_t2v.training.metrics_file import append_record, truncate_records
-from demo_t2v.training.provenance import describe_sources
+from demo_t2v.training.provenance import fingerprint_sources
 from demo_t2v.training.run_lock import lock_run
 from demo_t2v.training.shutdown import ShutdownHandler, explain_stop
 from demo_t2v.training.task import Task
-from demo_t2v.training.validation import validation_loss
+from demo_t2v.training.validation import compute_validation_loss
 
 __all__ = ["TrainingStopped", "train"]
 _log = logging.getLogger(__name__)
@@ -109,7 +109,7 @@ def _train(
     if source is not None:
         load_weights(task.model, read_weights(source, task.model))
     engine.wrap()
-    state = restore(source, engine) if source is not None else TrainState()
+    state = restore_training_state(source, engine) if source is not None else TrainState()
     _check_batch_size(task, config, state)
     if state.bad >= config.max_bad_steps:  # reset the streak that stopped the previous run
         state.bad = 0
@@ -139,7 +139,9 @@ def _train(
             ):
                 torch.manual_seed(_derive_step_seed(engine, state.step))
                 rates = engine.set_learning_rates(state.step)
-                batch, metrics = _compute_gradients(engine, shutdown.micro_batches(batches.step()))
+                batch, metrics = _compute_gradients(
+                    engine, shutdown.iter_micro_batches(batches.iter_step_batches())
+                )
                 metrics = shutdown.sync_ranks(metrics)
                 if shutdown.failed:
                     break
@@ -152,11 +154,15 @@ def _train(
                 elif engine.is_rescaling and probe is None:  # save the scaler's progress too
                     loss = engine.evaluate_probe(batch)
                     probe = ProbeBatch(batch, loss) if math.isfinite(loss) else None
-                _count_step(state, None if norm is None else metrics, engine)
+                _update_counters(state, None if norm is None else metrics, engine)
                 data = batches.data_state
                 line, is_last = None, state.step == config.num_steps
                 if is_last or state.step % config.log_interval == 0:
-                    line = _pop_means(state) | validation_loss(engine) | meter.measure(state.step)
+                    line = (
+                        _pop_mean_metrics(state)
+                        | compute_validation_loss(engine)
+                        | meter.measure(state.step)
+                    )
                     if config.mixed_precision == "fp16":
                         line["loss_scale"] = engine.loss_scale
                     line["seconds_left"] += round(pauses()) if pauses else 0
@@ -176,7 +182,7 @@ def _train(
         except GeneratorExit:  # the caller stopped iterating, possibly due to an error
             shutdown.is_closed = engine.any_rank(True)  # the other ranks are waiting for this flag
         except Exception as error:
-            shutdown.fail(error)
+            shutdown.record_error(error)
         if data is not None:
             checkpoints.save(engine, state, data, probe, goes_on=shutdown.error is not None)
     if shutdown.error is not None:
@@ -203,7 +209,7 @@ def _describe_run(
 
     When resuming, also check that the pretrained models match the checkpoint.
     """
-    sources = describe_sources(config, requested)
+    sources = fingerprint_sources(config, requested)
     recorded = {}
     if checkpoint is not None:
         check_resumable(checkpoint, config, sources)
@@ -246,7 +252,7 @@ def _compute_gradients(
     """Accumulate one step's gradients and return its last micro-batch and mean metrics."""
     batch, means = None, dict[str, float]()
     for batch, last in micro_batches:
-        with engine.micro_batch(last):
+        with engine.micro_batch_context(last):
             loss, metrics = engine.loss(batch)
             engine.backward(loss)
         for name, value in {"loss": loss.item(), **metrics}.items():
@@ -285,10 +291,10 @@ def _export(task: Task, final: Path) -> None:
         if old.is_file() and new.is_file() and has_same_weights(old, new):
             new.unlink()
         sync_tree(partial)
-        rename(partial, final)
+        move_path(partial, final)
 
 
-def _count_step(state: TrainState, metrics: dict[str, float] | None, engine: Engine) -> None:
+def _update_counters(state: TrainState, metrics: dict[str, float] | None, engine: Engine) -> None:
     """Update the progress counters after a step. `metrics` is None if the step was skipped."""
     state.step += 1
     state.position += engine.config.batch_size
@@ -302,7 +308,7 @@ def _count_step(state: TrainState, metrics: dict[str, float] | None, engine: Eng
         state.sums[name] = state.sums.get(name, 0.0) + value
 
 
-def _pop_means(state: TrainState) -> dict[str, float]:
+def _pop_mean_metrics(state: TrainState) -> dict[str, float]:
     """Return the mean metrics since the previous log record and reset the sums."""
     line: dict[str, float] = {"step": state.step}
     line |= {name: total / state.taken for name, total in state.sums.items()}

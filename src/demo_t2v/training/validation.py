@@ -27,7 +27,7 @@ class TaskWithValidation(Protocol):
         """Build a deterministic batch for validation clip `number`."""
 
 
-def validation_loss(engine: Engine) -> dict[str, float]:
+def compute_validation_loss(engine: Engine) -> dict[str, float]:
     """Return the mean validation loss, or {} if there are no validation clips (collective)."""
     task = engine.task
     if not isinstance(task, TaskWithValidation) or not task.held_out:

@@ -20,12 +20,12 @@ from torch import Tensor
 from demo_t2v.config import ConfigError
 from demo_t2v.config.inference import ResolvedConfig
 from demo_t2v.data.clips import whole_clips
-from demo_t2v.data.clips.whole_clips import Frames, evenly_spaced_indices
+from demo_t2v.data.clips.whole_clips import Frames, get_evenly_spaced_indices
 from demo_t2v.data.video import Sampling
 from demo_t2v.diffusion.guidance import ContentMotionGuidance, Denoiser
 from demo_t2v.diffusion.noise import NoiseProcess
 from demo_t2v.inference.jobs import Job
-from demo_t2v.inference.prompt_embeds import check_motion, get_prompt_arguments
+from demo_t2v.inference.prompt_embeds import check_motion_support, get_prompt_arguments
 from demo_t2v.inference.runner import OnProgress, Runner
 from demo_t2v.loaders.model_folder import ModelError
 from demo_t2v.model_zoo.model import ModelInfo
@@ -37,7 +37,7 @@ from demo_t2v.visualization.frame_overlays import (
     format_range,
     resize_to_height,
 )
-from demo_t2v.visualization.grids import GAP, draw_labeled_grid, image_grid
+from demo_t2v.visualization.grids import GAP, draw_labeled_grid, make_image_grid
 
 NOISE_LEVELS: Final = (0.25, 0.5, 0.75)
 """Timesteps at which noise is added to an input video, as fractions of the noise schedule."""
@@ -92,7 +92,7 @@ def check_explainable(
             f"{window}."
         )
     second = replace(replace_motion_prompt(job, against), id="--against")
-    check_motion([job, second], config, model.speed_calibration)
+    check_motion_support([job, second], config, model.speed_calibration)
 
 
 def read_clip(file: Path, config: ResolvedConfig) -> Frames:
@@ -173,7 +173,7 @@ def draw_explanation(explanation: Explanation, title: str, against: str) -> Imag
     the motion prompt `against` (if one was generated) and the difference heatmap.
     """
     frames = explanation.frames
-    indices = evenly_spaced_indices(len(frames) - 1, min(COLUMNS, len(frames) - 1))
+    indices = get_evenly_spaced_indices(len(frames) - 1, min(COLUMNS, len(frames) - 1))
     quoted = f"\N{LEFT DOUBLE QUOTATION MARK}{against}\N{RIGHT DOUBLE QUOTATION MARK}"
     other = f"the motion prompt {quoted}" if against else "an empty motion prompt"
     attention, difference = explanation.attention, explanation.difference
@@ -195,7 +195,7 @@ def draw_explanation(explanation: Explanation, title: str, against: str) -> Imag
     rows[f"{change} ({format_range(difference)})"] = draw_heatmap_row(frames, difference, indices)
     headers = [f"Frame {index}" for index in indices]
     grid = draw_labeled_grid(list(rows.items()), headers, title, label_width=240)
-    return image_grid([[grid], [draw_color_bar("Heatmaps: row minimum", "row maximum")]], GAP)
+    return make_image_grid([[grid], [draw_color_bar("Heatmaps: row minimum", "row maximum")]], GAP)
 
 
 def _generate_with_attention(

@@ -13,10 +13,10 @@ from einops import rearrange
 from numpy.typing import NDArray
 from PIL import Image, ImageDraw, ImageFont
 
-from demo_t2v.data.clips.whole_clips import Frames, evenly_spaced_indices
+from demo_t2v.data.clips.whole_clips import Frames, get_evenly_spaced_indices
 from demo_t2v.data.video import encode_gif
 from demo_t2v.losses.optical_flow import lucas_kanade, video_flow
-from demo_t2v.visualization.grids import COLUMNS, GAP, image_grid
+from demo_t2v.visualization.grids import COLUMNS, GAP, make_image_grid
 
 HEIGHT: Final = 160
 """Default height of an enlarged frame, in pixels."""
@@ -42,7 +42,7 @@ _HEATMAP_OPACITY: Final = 0.65
 _PREVIEW_SIZE: Final = 128
 
 
-def gif_data_uri(frames: Frames, fps: float) -> str:
+def encode_gif_data_uri(frames: Frames, fps: float) -> str:
     """Encode the frames as a data URI of a looping GIF, scaled to fit within 128x128 pixels."""
     height, width = frames.shape[1:3]
     scale = min(1.0, _PREVIEW_SIZE / max(height, width))
@@ -136,7 +136,7 @@ def draw_color_bar(low: str, high: str, font_size: int = 16) -> Image.Image:
     gradient = np.tile(np.linspace(0, 1, 12 * font_size, dtype=np.float32), (font_size, 1))
     bar = Image.new("RGB", (gradient.shape[1], left.height), "white")
     bar.paste(_apply_colormap(gradient), (0, (left.height - font_size) // 2))
-    return image_grid([[left, bar, right]])
+    return make_image_grid([[left, bar, right]])
 
 
 def resize_to_height(frame: NDArray[np.uint8], height: int = HEIGHT) -> Image.Image:
@@ -146,11 +146,11 @@ def resize_to_height(frame: NDArray[np.uint8], height: int = HEIGHT) -> Image.Im
 
 
 def _select_frame_indices(num_frames: int, columns: int = COLUMNS) -> list[int]:
-    return evenly_spaced_indices(num_frames, min(columns, num_frames))
+    return get_evenly_spaced_indices(num_frames, min(columns, num_frames))
 
 
 def _draw_transparent_grid(rows: Sequence[Sequence[Image.Image]]) -> Image.Image:
-    return image_grid(rows, GAP, "RGBA", "#0000")
+    return make_image_grid(rows, GAP, "RGBA", "#0000")
 
 
 def _compose_figure(
@@ -165,7 +165,7 @@ def _compose_figure(
         table += [[_render_text(heading)], row]
     width = rows[0][0].width
     table.append([_render_text(f"Frame {index}", width=width) for index in indices])
-    return image_grid([*table, [legend]], GAP)
+    return make_image_grid([*table, [legend]], GAP)
 
 
 def _render_text(

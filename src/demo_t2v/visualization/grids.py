@@ -12,7 +12,7 @@ import numpy as np
 from numpy.typing import NDArray
 from PIL import Image, ImageDraw, ImageFont
 
-from demo_t2v.data.clips.whole_clips import Frames, evenly_spaced_indices, read_frames
+from demo_t2v.data.clips.whole_clips import Frames, get_evenly_spaced_indices, read_frames
 
 COLUMNS: Final = 6
 """Number of frames per row of a contact sheet."""
@@ -28,7 +28,7 @@ _CHAR_WIDTH: Final = 8  # average character width, in pixels
 _MAX_HEADER_LINES: Final = 6
 
 
-def image_grid(
+def make_image_grid(
     rows: Sequence[Sequence[Image.Image]], gap: int = 0, mode: str = "RGB", fill: str = "white"
 ) -> Image.Image:
     """Paste non-empty rows of images into one image, `gap` pixels apart.
@@ -64,11 +64,11 @@ def draw_labeled_grid(
         lines = max(len(wrap_text(head, width, _MAX_HEADER_LINES)) for head in heads)
         corner = draw_label("", label_width, lines * _LINE_HEIGHT + _MARGIN)
         table.insert(0, [corner, *(draw_label(head, width, corner.height, "md") for head in heads)])
-    grid = image_grid(table, gap=GAP)
+    grid = make_image_grid(table, gap=GAP)
     if not title:
         return grid
     lines = len(wrap_text(title, grid.width, _MAX_HEADER_LINES))
-    return image_grid(
+    return make_image_grid(
         [[draw_label(title, grid.width, lines * _LINE_HEIGHT + _MARGIN, "md")], [grid]]
     )
 
@@ -106,7 +106,9 @@ def draw_frame_strip(file: Path) -> Image.Image:
         VideoError: If the video cannot be decoded.
         OSError: If the file cannot be read.
     """
-    return image_grid([sample_thumbnails(read_frames(file))], gap=2, mode="RGBA", fill="#00000000")
+    return make_image_grid(
+        [sample_thumbnails(read_frames(file))], gap=2, mode="RGBA", fill="#00000000"
+    )
 
 
 def draw_contact_sheet(videos: Iterable[tuple[Path, str]]) -> Image.Image:
@@ -126,7 +128,8 @@ def sample_thumbnails(frames: Frames) -> list[Image.Image]:
     """Select `COLUMNS` evenly spaced frames from (F, H, W, 3), resized to `FRAME_HEIGHT`."""
     size = (max(1, round(FRAME_HEIGHT * frames.shape[2] / frames.shape[1])), FRAME_HEIGHT)
     return [
-        resize_frame(frames[index], size) for index in evenly_spaced_indices(len(frames), COLUMNS)
+        resize_frame(frames[index], size)
+        for index in get_evenly_spaced_indices(len(frames), COLUMNS)
     ]
 
 

@@ -6,9 +6,9 @@ from pathlib import Path
 from typing import Final
 
 from demo_t2v.core.atomic_io import atomic_write
-from demo_t2v.data.clips.whole_clips import evenly_spaced_indices
-from demo_t2v.training.config import DenoiserTrainConfig, ShardsDataset
-from demo_t2v.training.data.sources import epoch_seed, open_source
+from demo_t2v.data.clips.whole_clips import get_evenly_spaced_indices
+from demo_t2v.training.config import DenoiserTrainConfig, ShardsDatasetConfig
+from demo_t2v.training.data.sources import derive_epoch_seed, open_clip_source
 from demo_t2v.visualization.grids import CAPTION_WIDTH, draw_labeled_grid, sample_thumbnails
 
 _ROWS: Final = 12
@@ -26,11 +26,11 @@ def write_clip_sheet(config: DenoiserTrainConfig, file: Path) -> None:
         OSError: If the file cannot be written.
     """
     dataset = config.datasets[0]
-    if isinstance(dataset, ShardsDataset):
+    if isinstance(dataset, ShardsDatasetConfig):
         return
-    source = open_source(config, dataset)
-    seed = epoch_seed(dataset.data_seed, 0)
-    indices = evenly_spaced_indices(len(source), min(len(source), _ROWS))
+    source = open_clip_source(config, dataset)
+    seed = derive_epoch_seed(dataset.data_seed, 0)
+    indices = get_evenly_spaced_indices(len(source), min(len(source), _ROWS))
     clips = (source.clip(index, seed) for index in indices)
     # The dataset replaces an unreadable video with another clip, which can produce duplicates.
     unique = {(clip.key, clip.caption): clip for clip in clips}

@@ -13,9 +13,9 @@ from numpy.typing import NDArray
 from PIL import Image, ImageOps
 
 from demo_t2v.core.atomic_io import FRAME_PATTERN, atomic_write
-from demo_t2v.data.clips.whole_clips import StoredFrames
+from demo_t2v.data.clips.whole_clips import LazyFrames
 from demo_t2v.data.video import FrameSequence, write_video
-from demo_t2v.inference.grid import Grid, get_sheet_path
+from demo_t2v.inference.grid import PromptGrid, get_contact_sheet_path
 from demo_t2v.inference.jobs import Job, split_batches
 from demo_t2v.inference.outputs import OutputFolder
 from demo_t2v.visualization.grids import draw_labeled_grid, resize_frame
@@ -25,7 +25,7 @@ MAX_GRID_RESOLUTION: Final = 4096
 _MIN_CELL_HEIGHT: Final = 160  # smaller videos are upscaled by an integer factor
 
 
-def write_grid_video(grid: Grid, folder: OutputFolder, jobs: Sequence[Job]) -> Path:
+def write_grid_video(grid: PromptGrid, folder: OutputFolder, jobs: Sequence[Job]) -> Path:
     """Tile the jobs' videos in `folder` into one grid video and return its path.
 
     The grid has the same format and frame rate as the videos in the folder, and is named `grid.mp4`
@@ -35,10 +35,10 @@ def write_grid_video(grid: Grid, folder: OutputFolder, jobs: Sequence[Job]) -> P
         VideoError: If a video cannot be decoded.
         OSError: If a file cannot be read or written.
     """
-    videos = [StoredFrames(folder.file(job)) for job in jobs]
+    videos = [LazyFrames(folder.get_video_path(job)) for job in jobs]
     rows, columns = ([text for _, text in texts] for texts in (grid.rows, grid.columns))
     sheet = VideoGrid(split_batches(videos, len(columns)), rows, columns)
-    file, settings = get_sheet_path(folder, jobs), folder.settings
+    file, settings = get_contact_sheet_path(folder, jobs), folder.settings
     with atomic_write(file, replaced=FRAME_PATTERN) as partial:
         write_video(sheet, partial, settings["fps"], settings["format"])
     return file

@@ -14,7 +14,7 @@ from typing import Final
 from demo_t2v.conditioning.vocabulary import Vocabulary, tokenize
 from demo_t2v.config import InferenceConfig
 from demo_t2v.inference.outputs import slugify
-from demo_t2v.loaders.model_folder import BUILT_IN, built_in_folder
+from demo_t2v.loaders.model_folder import BUILT_IN, get_built_in_folder
 from demo_t2v.web.request import FormSpec, GenerationRequest, Tab
 
 EXAMPLES_FOLDER: Final = BUILT_IN["sprites"].parent / "examples"
@@ -63,7 +63,7 @@ class Example:
 
     def to_request(self, limits: FormSpec) -> GenerationRequest:
         """Build the request that reproduces this video."""
-        values = limits.values(seed=self.seed, **self.handles)
+        values = limits.get_initial_values(seed=self.seed, **self.handles)
         return limits.read_form(self.tab, self.prompt, self.motion_prompt, *values)
 
 
@@ -169,7 +169,7 @@ _AVOIDED: Final = {"swings", "spins", "stands"}
 
 def get_built_in_name(model: str) -> str | None:
     """Return the name of the built-in model that a `--model` value refers to, if any."""
-    folder = built_in_folder(model) or Path(model)
+    folder = get_built_in_folder(model) or Path(model)
     return next((name for name, path in BUILT_IN.items() if path == folder), None)
 
 

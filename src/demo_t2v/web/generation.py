@@ -15,17 +15,20 @@ from numpy.typing import NDArray
 from torch import Tensor
 
 from demo_t2v.config import InferenceConfig
-from demo_t2v.data.clips.whole_clips import StoredFrames
+from demo_t2v.data.clips.whole_clips import LazyFrames
 from demo_t2v.data.video import write_video
 from demo_t2v.diffusion.guidance import ContentMotionGuidance
 from demo_t2v.diffusion.windows import average_windows, split_windows
-from demo_t2v.inference.grid import Grid
-from demo_t2v.inference.jobs import Job, Video, make_jobs, split_batches
+from demo_t2v.inference.grid import PromptGrid
+from demo_t2v.inference.jobs import GeneratedVideo, Job, make_jobs, split_batches
 from demo_t2v.inference.outputs import OutputFolder, make_file_name
-from demo_t2v.inference.pipeline_calls import get_callback_tensor_names, set_sampler
+from demo_t2v.inference.pipeline_calls import (
+    configure_scheduler_and_cache,
+    get_callback_tensor_names,
+)
 from demo_t2v.inference.runner import CancelledError, Runner, StepState
 from demo_t2v.model_zoo.model import get_model_info
-from demo_t2v.visualization.frame_overlays import draw_attention, draw_flow, gif_data_uri
+from demo_t2v.visualization.frame_overlays import draw_attention, draw_flow, encode_gif_data_uri
 from demo_t2v.visualization.video_grid import write_grid_video
 from demo_t2v.web.history import GenerationResult, VideoFiles
 from demo_t2v.web.request import GenerationRequest
@@ -46,7 +49,7 @@ class StepUpdate:
 
 
 @dataclass
-class Generation:
+class GenerationTask:
     """Generates the videos of one request and writes them to `folder`.
 
     `base` provides the model, device and dtype. `on_update` is called after each denoising step.
@@ -66,7 +69,7 @@ class Generation:
         """Generate the videos and write all files. Raises CancelledError if canceled."""
         self._check_cancelled()
         started = time.monotonic()
-        set_sampler(self.pipeline, self.config)
+        configure_scheduler_and_cache(self.pipeline, self.config)
         batches = self._plan_batches()
         videos = [
             video
@@ -93,7 +96,7 @@ class Generation:
     @cached_property
     def config(self) -> InferenceConfig:
         """The inference config of the request, with the motion strength fixed at 1."""
-        return self.request.config(self.base, 1.0)
+        return self.request.to_config(self.base, 1.0)
 
     def _check_cancelled(self) -> None:
         if self.is_cancelled():
@@ -103,7 +106,7 @@ class Generation:
         """Return the motion strength and jobs of each batch."""
         request = self.request
         if grid := request.grid:
-            jobs = grid.jobs(request.seed, self.config)
+            jobs = grid.make_jobs(request.seed, self.config)
             return [(1.0, batch) for batch in split_batches(jobs, self.base.batch_size)]
         # Per-video seeds depend on the prompt id, and the CLI gives a single prompt the id 1.
         repeat = request.options["repeat_times"]
@@ -112,13 +115,13 @@ class Generation:
 
     def _generate_batch(
         self, jobs: Sequence[Job], strength: float, batch: int, batches: int
-    ) -> Iterator[Video]:
+    ) -> Iterator[GeneratedVideo]:
         """Generate the videos of batch number `batch` out of `batches`."""
         config = get_model_info(self.pipeline).resolve_config(
-            self.request.config(self.base, strength)
+            self.request.to_config(self.base, strength)
         )
         runner = Runner(self.pipeline, config, max_pending=0)
-        return runner.videos(jobs, on_step=partial(self._after_step, batch, batches))
+        return runner.generate_videos(jobs, on_step=partial(self._after_step, batch, batches))
 
     def _after_step(self, batch: int, batches: int, step: StepState) -> None:
         self._check_cancelled()
@@ -167,9 +170,9 @@ class Generation:
             step.clean[:, :, ::stride], self.base.decode_chunk_size
         )
         frames = (videos * 255).round().byte().cpu().numpy()  # (B, F', H, W, 3)
-        return tuple(gif_data_uri(video, self.config.fps / stride) for video in frames)
+        return tuple(encode_gif_data_uri(video, self.config.fps / stride) for video in frames)
 
-    def _write_video_files(self, number: int, video: Video) -> VideoFiles:
+    def _write_video_files(self, number: int, video: GeneratedVideo) -> VideoFiles:
         self._check_cancelled()
         job = Job("demo", self.request.prompt, number, self.request.seed)
         mp4, gif = (self.folder / make_file_name(job, extension) for extension in ("mp4", "gif"))
@@ -177,17 +180,17 @@ class Generation:
         write_video(video.frames, gif, self.config.fps, "gif")
         return VideoFiles(mp4, gif)
 
-    def _write_grid(self, grid: Grid, videos: Sequence[Video]) -> VideoFiles:
+    def _write_grid(self, grid: PromptGrid, videos: Sequence[GeneratedVideo]) -> VideoFiles:
         """Write the videos and tile them into a grid, exactly as `demo-t2v grid` does."""
         fps = self.config.fps
         folder = OutputFolder(self.folder, self.base.model, {"format": "mp4", "fps": fps})
-        jobs = grid.jobs(self.request.seed)
+        jobs = grid.make_jobs(self.request.seed)
         for job, video in zip(jobs, videos, strict=True):
             self._check_cancelled()
-            write_video(video.frames, folder.file(job), fps, "mp4")
+            write_video(video.frames, folder.get_video_path(job), fps, "mp4")
         mp4 = write_grid_video(grid, folder, jobs)
         gif = mp4.with_suffix(".gif")
-        write_video(StoredFrames(mp4), gif, fps, "gif")
+        write_video(LazyFrames(mp4), gif, fps, "gif")
         return VideoFiles(mp4, gif)
 
     def _write_figure(self, videos: list[NDArray[np.uint8]]) -> Path | None:

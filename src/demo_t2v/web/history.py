@@ -77,7 +77,7 @@ class History:
         History(results[HISTORY_LENGTH:]).delete_files()
         return History(results[:HISTORY_LENGTH])
 
-    def last_seed(self) -> int | None:
+    def get_last_seed(self) -> int | None:
         """Return the seed of the newest result, or None if the history is empty."""
         return self.results[0].request.seed if self.results else None
 

@@ -10,7 +10,7 @@ import gradio as gr
 
 from demo_t2v.conditioning.vocabulary import Vocabulary
 from demo_t2v.config import InferenceConfig
-from demo_t2v.config.inference import PRESETS, get_label, inference_options
+from demo_t2v.config.inference import PRESETS, get_inference_options, get_label
 from demo_t2v.core.messages import escape_html
 from demo_t2v.inference.default_model import FALLBACK_MODEL
 from demo_t2v.loaders.model_folder import BUILT_IN
@@ -270,7 +270,7 @@ def _create_submit_button(text: str) -> gr.Button:
 
 def _create_preset_selector(limits: FormSpec) -> gr.Radio:
     """Create the preset selector and preselect the preset that matches the initial settings."""
-    _, option = inference_options()["preset"]
+    _, option = get_inference_options()["preset"]
     fields = limits.fields
     return gr.Radio(
         [(name.capitalize(), name) for name in PRESETS],
@@ -313,7 +313,7 @@ def _create_settings(limits: FormSpec, image: gr.Image) -> tuple[dict[str, Any],
 def _create_field(name: str, limits: FormSpec) -> Any:
     """Create the component for an option, using the label and help from the config schema."""
     field, key = limits.fields[name], get_option_key(name)
-    _, option = inference_options()[key]
+    _, option = get_inference_options()[key]
     kwargs: dict[str, Any] = {
         "value": field.to_form_value(field.start),
         "label": get_label(key),

@@ -12,7 +12,7 @@ from typing import Any, Final
 import gradio as gr
 
 from demo_t2v.conditioning.blend import MotionPromptError
-from demo_t2v.conditioning.motion_text import read_motion
+from demo_t2v.conditioning.motion_text import parse_motion_prompt
 from demo_t2v.conditioning.motion_tokens import extract_plain_text
 from demo_t2v.core.errors import UserError
 from demo_t2v.core.messages import escape_html
@@ -66,7 +66,7 @@ def build_page(session: GenerationSession, max_queue: int = 20) -> gr.Blocks:
         max_queue: The maximum number of waiting requests. Further requests are rejected.
 
     Returns:
-        The app, ready for `launch(**launch_options())`.
+        The app, ready for `launch(**get_launch_options())`.
     """
     blocks = gr.Blocks(
         title="DEMO: text to video",
@@ -166,7 +166,7 @@ class Page:
         )
         self._update_gallery(layout.history_tab.select)
         layout.last_seed.click(
-            lambda key: self.visitors[key].history.last_seed(),
+            lambda key: self.visitors[key].history.get_last_seed(),
             layout.visitor,
             layout.settings["seed"],
             **UNQUEUED,
@@ -237,7 +237,9 @@ class Page:
 
         text, motion = describe(prompt), ""
         with suppress(MotionPromptError):  # the user may still be typing
-            words = extract_plain_text(read_motion(motion_prompt), self.session.motion_words)
+            words = extract_plain_text(
+                parse_motion_prompt(motion_prompt), self.session.motion_words
+            )
             motion = f'<span class="of-motion">{escape_html(describe(words))}</span>'
         return [escape_html(text) or motion, gr.Button(visible=bool(text))]
 
@@ -247,7 +249,7 @@ class Page:
 
         def render(motion: str) -> str:
             try:
-                form = prompt, motion, *limits.values()
+                form = prompt, motion, *limits.get_initial_values()
                 request = limits.read_form("decompose", *form, notify=lambda _: None)
                 return render_notes(self.session.route(request, selection).notes)
             except UserError:  # the user may still be typing
@@ -401,7 +403,7 @@ class Page:
 
         def load_defaults(selection: str, *grid: str) -> list[Any]:
             model = session.get_model(selection)
-            values = dict(zip(model.limits.fields, model.limits.values(), strict=True))
+            values = dict(zip(model.limits.fields, model.limits.get_initial_values(), strict=True))
             return [
                 model.limits.find_preset(*(values[name] for name in SAMPLING)),
                 *(values[name] for name in names),
@@ -436,7 +438,7 @@ class Page:
         """Keep the preset selector and the sampling fields in sync."""
         layout, get_model = self.layout, self.session.get_model
         layout.preset.input(
-            lambda selection, preset: get_model(selection).limits.preset_values(preset),
+            lambda selection, preset: get_model(selection).limits.get_preset_values(preset),
             [layout.model, layout.preset],
             layout.sampling_inputs,
             **UNQUEUED,

@@ -12,7 +12,7 @@ from pathlib import Path
 from typing import Any, Final, Literal, get_args
 
 from demo_t2v.conditioning.blend import MotionPromptError
-from demo_t2v.conditioning.motion_text import log_once, read_motion
+from demo_t2v.conditioning.motion_text import parse_motion_prompt, warn_once
 from demo_t2v.conditioning.speed import SpeedCalibration
 from demo_t2v.conditioning.timeline import MotionPrompt, Timeline
 from demo_t2v.config import InferenceConfig
@@ -25,7 +25,7 @@ from demo_t2v.config.inference import (
 )
 from demo_t2v.core.messages import escape_control_characters
 from demo_t2v.data.video.images import read_rgb_image
-from demo_t2v.inference.grid import Grid
+from demo_t2v.inference.grid import PromptGrid
 from demo_t2v.inference.input_images import fit_size_to_aspect
 from demo_t2v.model_zoo.model import ModelInfo, get_model_info
 from demo_t2v.web.fields import (
@@ -138,7 +138,7 @@ class FormSpec:
         """The names of the fields that appear only in the Motion control tab."""
         return [name for name in self.fields if name not in (*SETTINGS, *ADVANCED)]
 
-    def values(self, **others: Any) -> list[Any]:
+    def get_initial_values(self, **others: Any) -> list[Any]:
         """Return the initial form values of all fields, with the overrides in `others` applied.
 
         Overriding `guidance_scale` also sets the `BRANCH_GUIDANCE_FIELDS` fields.
@@ -152,7 +152,7 @@ class FormSpec:
 
     def to_form_values(self, request: GenerationRequest) -> tuple[Any, ...]:
         """Convert a request back to the form values that `read_form` accepts."""
-        return (request.prompt, request.motion_prompt, *self.values(**request.options))
+        return (request.prompt, request.motion_prompt, *self.get_initial_values(**request.options))
 
     def compute_video_size(self, image: str) -> list[int]:
         """Compute the video width and height for an input image, as `generate --image` does."""
@@ -164,14 +164,16 @@ class FormSpec:
         )
         return [min(dimension, int(width.high)) for dimension in reversed(dimensions)]
 
-    def preset_values(self, preset: PresetName) -> list[Any]:
+    def get_preset_values(self, preset: PresetName) -> list[Any]:
         """Return the form values of the `SAMPLING` fields for a preset."""
         values = zip(SAMPLING, self.presets[preset], strict=True)
         return [self.fields[name].to_form_value(value) for name, value in values]
 
     def find_preset(self, *values: Any) -> PresetName | None:
         """Return the preset that matches these values of the `SAMPLING` fields, if any."""
-        return next((name for name in self.presets if self.preset_values(name) == [*values]), None)
+        return next(
+            (name for name in self.presets if self.get_preset_values(name) == [*values]), None
+        )
 
     def find_request_preset(self, request: GenerationRequest) -> PresetName | None:
         """Return the preset that matches a request, if any."""
@@ -185,7 +187,7 @@ class FormSpec:
         motion_prompt: Any,
         *others: Any,
         motion_words: Collection[str] = (),
-        notify: Callable[[str], object] = log_once,
+        notify: Callable[[str], object] = warn_once,
     ) -> GenerationRequest:
         """Validate the form values and build a request.
 
@@ -218,17 +220,17 @@ class FormSpec:
         }
         motion = ""
         if tab == "grid":
-            content = _read_lines("content prompt", prompt)
-            motion = _read_lines("motion prompt", motion_prompt, motion_words)
+            content = _parse_prompt_lines("content prompt", prompt)
+            motion = _parse_prompt_lines("motion prompt", motion_prompt, motion_words)
         else:
-            content = _read_text("prompt", prompt)
+            content = _validate_text("prompt", prompt)
             if not content:
                 raise RequestError("Enter a prompt or select an example.")
         if tab == "decompose":
-            motion = _read_text("motion prompt", motion_prompt, motion_words)
+            motion = _validate_text("motion prompt", motion_prompt, motion_words)
         for number, text in enumerate(motion.splitlines() if tab == "grid" else [motion], start=1):
             try:
-                motion_prompt = read_motion(
+                motion_prompt = parse_motion_prompt(
                     text,
                     options["fps"],
                     options["num_frames"],
@@ -246,7 +248,7 @@ class FormSpec:
         if isinstance(motion, Timeline):
             latents = (options["num_frames"] - 1) // self.frames_per_latent + 1
             crossfade = options.get("motion_crossfade", 0.0)
-            motion.latent_weights(latents, self.frames_per_latent, crossfade)
+            motion.compute_latent_weights(latents, self.frames_per_latent, crossfade)
 
 
 def _get_supported_tabs(model: ModelInfo) -> Collection[Tab]:
@@ -314,7 +316,7 @@ class GenerationRequest:
         return {name: value for name, value in self.options.items() if name not in others}
 
     @property
-    def grid(self) -> Grid | None:
+    def grid(self) -> PromptGrid | None:
         """The requested grid, or None outside the Grid tab. Prompt IDs match `demo-t2v grid`."""
         if self.tab != "grid":
             return None
@@ -322,7 +324,7 @@ class GenerationRequest:
             [(str(number), line) for number, line in enumerate(text.splitlines(), start=1)]
             for text in (self.prompt, self.motion_prompt)
         )
-        return Grid(columns, rows)
+        return PromptGrid(columns, rows)
 
     @property
     def prompt_texts(self) -> tuple[str, ...]:
@@ -334,7 +336,7 @@ class GenerationRequest:
         """The motion strengths to use: 0 and 1 in the Compare tab, and a single value elsewhere."""
         return [0.0, 1.0] if self.tab == "compare" else [self.options.get("motion_strength", 1.0)]
 
-    def config(self, base: InferenceConfig, strength: float) -> InferenceConfig:
+    def to_config(self, base: InferenceConfig, strength: float) -> InferenceConfig:
         """Apply the request's settings to `base`, which provides the model and device."""
         options = self._get_config_options() | {"motion_strength": strength}
         del options["repeat_times"]
@@ -418,7 +420,7 @@ def _format_option(name: str, value: Any) -> Iterator[str]:
             yield from (f"{option}={text}" for text in value)
 
 
-def _read_lines(name: str, text: Any, motion_words: Collection[str] | None = None) -> str:
+def _parse_prompt_lines(name: str, text: Any, motion_words: Collection[str] | None = None) -> str:
     """Validate 1 to `MAX_GRID_SIZE` prompts, one per line, and drop empty lines."""
     lines = [line for line in str(text or "").splitlines() if line.strip()]
     if not 1 <= len(lines) <= MAX_GRID_SIZE:
@@ -426,12 +428,12 @@ def _read_lines(name: str, text: Any, motion_words: Collection[str] | None = Non
             f"Enter 1 to {MAX_GRID_SIZE} {name}s, one per line. You entered {len(lines)}."
         )
     return "\n".join(
-        _read_text(f"{name} {number}", line, motion_words)
+        _validate_text(f"{name} {number}", line, motion_words)
         for number, line in enumerate(lines, start=1)
     )
 
 
-def _read_text(name: str, text: Any, motion_words: Collection[str] | None = None) -> str:
+def _validate_text(name: str, text: Any, motion_words: Collection[str] | None = None) -> str:
     """Normalize whitespace and reject overlong text, control characters and unknown tags.
 
     For a content prompt, pass `motion_words=None`. The lines of a content prompt are joined into a

@@ -42,7 +42,7 @@ def route_request(
         RequestError: If a setting is invalid for the automatically chosen model.
     """
     submitted = replace(request, model=selection)
-    config = request.config(InferenceConfig(), 1.0)
+    config = request.to_config(InferenceConfig(), 1.0)
     model, notes = selection, list[str]()
     if selection == AUTO:
         model, notes = _choose_request_model(request, config)
@@ -91,7 +91,7 @@ def _transfer_settings(
 ) -> GenerationRequest:
     """Apply the target model's defaults to every setting that the user left unchanged."""
     prompt, motion_prompt, *submitted = source.to_form_values(request)
-    rows = zip(submitted, source.values(), target.values(), strict=True)
+    rows = zip(submitted, source.get_initial_values(), target.get_initial_values(), strict=True)
     values = [new if value == old else value for value, old, new in rows]
     return target.read_form(request.tab, prompt, motion_prompt, *values, notify=lambda _: None)
 

@@ -15,7 +15,7 @@ from gradio import Blocks
 
 from demo_t2v.config import ConfigError, InferenceConfig
 from demo_t2v.inference.default_model import get_built_in_model_option
-from demo_t2v.inference.pipeline_calls import set_sampler
+from demo_t2v.inference.pipeline_calls import configure_scheduler_and_cache
 from demo_t2v.inference.runner import Runner
 from demo_t2v.loaders.model_folder import DEFAULT_MODEL
 from demo_t2v.model_zoo.model import get_model_info
@@ -24,7 +24,7 @@ from demo_t2v.web.page import build_page
 from demo_t2v.web.proxies import bypass_proxies
 from demo_t2v.web.routing import SELECTABLE_MODELS
 from demo_t2v.web.session import GenerateFunction, GenerationSession, ServedModel
-from demo_t2v.web.theme import launch_options
+from demo_t2v.web.theme import get_launch_options
 
 
 def open_session(
@@ -57,7 +57,7 @@ def open_session(
     model = selectable.get(DEFAULT_MODEL) or _load_model(config)
     pipeline, config = model.pipeline, model.config
     session = GenerationSession(pipeline, config, folder, decorate, selectable)
-    set_sampler(pipeline, config)
+    configure_scheduler_and_cache(pipeline, config)
     Runner(pipeline, get_model_info(pipeline).resolve_config(config))  # validates the cache
     return session
 
@@ -145,7 +145,7 @@ def _launch(page: Blocks, server_name: str, share: bool, **options: Any) -> str:
                 prevent_thread_lock=True,
                 _frontend=False,
                 **options,
-                **launch_options(),
+                **get_launch_options(),
             )
     except ImportError as error:
         if "socksio" not in str(error):

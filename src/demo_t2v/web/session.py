@@ -22,7 +22,7 @@ from demo_t2v.core.devices import as_device_error, free_memory
 from demo_t2v.inference.runner import CancelledError, is_out_of_memory
 from demo_t2v.loaders.model_folder import DEFAULT_MODEL, first_line
 from demo_t2v.web.fields import RequestError
-from demo_t2v.web.generation import Generation, StepUpdate
+from demo_t2v.web.generation import GenerationTask, StepUpdate
 from demo_t2v.web.history import GenerationResult
 from demo_t2v.web.request import FormSpec, GenerationRequest
 from demo_t2v.web.routing import AUTO, route_request
@@ -201,7 +201,7 @@ class GenerationSession:
             with self._lock, _create_result_folder(self._folder) as folder:
                 model = self.get_model(request.model)
                 model.pipeline.scheduler = model.scheduler
-                generation = Generation(
+                generation = GenerationTask(
                     model.pipeline, model.config, request, folder, put, is_cancelled
                 )
                 put(generation.run())

@@ -13,7 +13,7 @@ _SYSTEM_FONTS: Final = ("system-ui", "sans-serif")
 _SYSTEM_MONO: Final = ("ui-monospace", "monospace")
 
 
-def launch_options() -> dict[str, Any]:
+def get_launch_options() -> dict[str, Any]:
     """Return the keyword arguments for `gr.Blocks.launch`.
 
     They configure the appearance and upload limit, and prevent requests to third-party hosts.

@@ -11,7 +11,7 @@ from typing import Any, Final
 import gradio as gr
 
 from demo_t2v.conditioning.blend import MotionPromptError
-from demo_t2v.conditioning.motion_text import read_motion
+from demo_t2v.conditioning.motion_text import parse_motion_prompt
 from demo_t2v.conditioning.timeline import Timeline
 from demo_t2v.core.messages import escape_html
 from demo_t2v.web.request import MAX_MOTION_CHARS, MAX_PROMPT_CHARS
@@ -139,10 +139,10 @@ def parse_timeline_rows(motion_prompt: str, num_frames: int, fps: float) -> Rows
     if len(motion_prompt) > MAX_MOTION_CHARS:
         return ()
     with suppress(MotionPromptError):
-        timeline = read_motion(motion_prompt, fps, num_frames)
+        timeline = parse_motion_prompt(motion_prompt, fps, num_frames)
         if isinstance(timeline, Timeline) and len(timeline.starts) <= MAX_ROWS:
             rows = [*zip(timeline.starts, map(str, timeline.prompts), strict=True)]
-            if read_motion(format_rows(rows)) == timeline:
+            if parse_motion_prompt(format_rows(rows)) == timeline:
                 return rows
     return ()
 
@@ -165,7 +165,7 @@ def find_row_error(rows: Rows, num_frames: int, crossfade: float) -> tuple[int, 
             return number, f"Remove `{separator[0]}`, which separates timeline segments."
         starts, motions = (*starts, start), (*motions, motion)
         try:
-            Timeline(starts, motions).frame_weights(num_frames, crossfade)
+            Timeline(starts, motions).compute_frame_weights(num_frames, crossfade)
         except MotionPromptError as error:
             return number, str(error)
     return None

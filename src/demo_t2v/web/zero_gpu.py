@@ -35,10 +35,10 @@ def estimate_gpu_seconds(model: ModelInfo, request: GenerationRequest) -> int:
     """
     if request.model:
         model = ModelInfo.read(request.model, BUILT_IN[request.model])
-    config = model.resolve_config(request.config(InferenceConfig(), 1.0))
+    config = model.resolve_config(request.to_config(InferenceConfig(), 1.0))
     denoiser = read_component_infos(model.folder)[model.spec.denoiser]
     pixels = config.num_frames * config.height * config.width
-    predictions = make_guidance(**config.guidance).max_predictions
+    predictions = make_guidance(**config.guidance_kwargs).max_predictions
     step = _STEP_SECONDS + denoiser.parameters * pixels * predictions / _THROUGHPUT
     videos: int = request.options["repeat_times"] * len(request.strengths)
     if grid := request.grid:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from demo_t2v.core.lazy_imports import lazy_exports
+from demo_t2v.core.lazy_imports import make_lazy_getattr
 
 if TYPE_CHECKING:
     from demo_t2v.data.clips.bad_videos import BadVideoTracker as BadVideoTracker
@@ -14,7 +14,7 @@ if TYPE_CHECKING:
     from demo_t2v.data.clips.video_clips import VideoClips as VideoClips
     from demo_t2v.data.errors import ClipError as ClipError
 
-__getattr__ = lazy_exports(
+__getattr__ = make_lazy_getattr(
     __name__,
     {
         "demo_t2v.data.clips.bad_videos": ("BadVideoTracker",),

@@ -52,7 +52,7 @@ class BadVideoTracker:
             raise ClipError(f"`max_bad_share` must be between 0 and 1, but got {self.max_share:g}.")
 
     @property
-    def failed(self) -> int:
+    def num_failed(self) -> int:
         """The number of unusable videos."""
         return len(self.reasons)
 
@@ -81,7 +81,7 @@ class BadVideoTracker:
         """Raise ClipError if there is clear evidence that too many videos are unusable."""
         if self._exceeds_limit():
             raise ClipError(
-                f"{self.where}: {self.failed} of {self.tried} videos could not be used, which "
+                f"{self.where}: {self.num_failed} of {self.tried} videos could not be used, which "
                 f"exceeds the allowed fraction of {self.max_share:g}. Fix or remove these files: "
                 f"{self.format_examples()}"
             )
@@ -94,9 +94,9 @@ class BadVideoTracker:
         See Hoeffding (1963), Theorem 1 and, for sampling without replacement, Section 6.
         """
         total = self.tried if self._draws > _FULL_COVERAGE_ATTEMPTS * self.tried else self.total
-        if total is not None and self.failed > self.max_share * total:
+        if total is not None and self.num_failed > self.max_share * total:
             return True
-        observed, allowed = self.failed / max(1, self.tried), self.max_share
+        observed, allowed = self.num_failed / max(1, self.tried), self.max_share
         if observed <= allowed:
             return False
         if not allowed:

@@ -33,7 +33,7 @@ class VideoMetadata(NamedTuple):
 
 
 @dataclass(frozen=True)
-class Buckets:
+class ShapeBuckets:
     """The available clip shapes, each with at most `sampling.resolution ** 2` pixels per frame.
 
     Height and width are multiples of `multiple`. If `multiple` is 0, all clips are square.
@@ -86,7 +86,8 @@ class Buckets:
     def select_size(self, aspect: float) -> tuple[int, int]:
         """Return the (height, width) bucket that needs the least cropping for an aspect ratio."""
         return max(
-            self.sizes, key=lambda size: (visible_fraction(aspect, *size), size[0] * size[1])
+            self.sizes,
+            key=lambda size: (compute_visible_fraction(aspect, *size), size[0] * size[1]),
         )
 
     def select_num_frames(self, total: int, rate: Fraction) -> int:
@@ -97,12 +98,12 @@ class Buckets:
         returned.
         """
         lengths = sorted({*self.lengths, self.sampling.frames})
-        rates = {n: replace(self.sampling, frames=n).clip_rate(total, rate) for n in lengths}
+        rates = {n: replace(self.sampling, frames=n).compute_clip_fps(total, rate) for n in lengths}
         fitting = [n for n in lengths if n <= total and rates[n] <= self.sampling.fps]
         return max(fitting, default=lengths[0])
 
 
-def visible_fraction(aspect: float, height: int, width: int) -> float:
+def compute_visible_fraction(aspect: float, height: int, width: int) -> float:
     """Return the fraction of an image that remains after resizing and center-cropping it."""
     ratio = aspect * height / width
     return min(ratio, 1 / ratio)

@@ -145,7 +145,7 @@ def decode_videos(videos: VideoClips, folder: Path, max_seconds: float = math.in
                 row, remaining = opened.popleft()
                 for frames, fps, is_last in remaining:
                     captions = videos.get_captions(row)
-                    content, motion = videos.prompts(row)
+                    content, motion = videos.get_prompts(row)
                     key = videos.get_display_name(row)
                     segments.append(
                         Segment(key, captions, content, motion, count, len(frames), fps)

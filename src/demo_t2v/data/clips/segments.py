@@ -36,7 +36,7 @@ class SegmentedClips:
         row = self._rows[index]
         return range(*np.searchsorted(self._rows, (row, row + 1)).tolist())
 
-    def shapes(self) -> list[ClipShape | None]:
+    def get_clip_shapes(self) -> list[ClipShape | None]:
         """Return the shape of each clip, with None for clips of missing or unusable videos."""
-        shapes = self.videos.shapes()
+        shapes = self.videos.get_clip_shapes()
         return [shapes[row] for row in self._rows.tolist()]

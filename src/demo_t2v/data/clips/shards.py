@@ -109,8 +109,8 @@ def _group_samples(clips: VideoClips, seed: int, limit: int) -> Iterator[list[tu
             # Store the list as JSON, because the `caption` field must always be a string.
             caption = json.dumps(captions, ensure_ascii=False)
         fields = {"key": key, "caption": caption}
-        if any(clips.prompts(row)):
-            fields |= zip(_PROMPT_FIELDS, clips.prompts(row), strict=True)
+        if any(clips.get_prompts(row)):
+            fields |= zip(_PROMPT_FIELDS, clips.get_prompts(row), strict=True)
         text = json.dumps(fields, ensure_ascii=False)
         samples.append((video, text.encode("utf-8")))
         size += len(video)

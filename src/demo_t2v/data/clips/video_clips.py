@@ -14,11 +14,11 @@ import numpy as np
 from numpy.typing import NDArray
 
 from demo_t2v.data.clips.bad_videos import MIN_TRIED, BadVideoTracker, describe_failure
-from demo_t2v.data.clips.buckets import Buckets, ClipShape, VideoMetadata
+from demo_t2v.data.clips.buckets import ClipShape, ShapeBuckets, VideoMetadata
 from demo_t2v.data.clips.source import CaptionedClip
 from demo_t2v.data.clips.whole_clips import sample_frame_folder
 from demo_t2v.data.errors import ClipError, VideoError
-from demo_t2v.data.folder import format_examples, get_media_type, media_type_from_extension
+from demo_t2v.data.folder import format_examples, get_media_type, infer_media_type_from_extension
 from demo_t2v.data.pairing import PairingOptions, pair_videos
 from demo_t2v.data.pairing.pairs import choose_caption
 from demo_t2v.data.video.decoding import is_video_file
@@ -89,7 +89,7 @@ class VideoClips:
         split: bool = False,
     ) -> None:
         self.sampling = Sampling(frames, fps, resolution, repeat_frames)
-        self.buckets = Buckets(self.sampling, multiple, lengths)
+        self.buckets = ShapeBuckets(self.sampling, multiple, lengths)
         self.split = split
         self._metadata: dict[int, VideoMetadata] = {}
         """Cached metadata of the usable videos that `inspect_videos` opened."""
@@ -102,7 +102,7 @@ class VideoClips:
         self.folder = videos
         if not videos.is_dir():
             raise ClipError(f"{videos} is not a folder of videos.")
-        self._keys, self._captions = TextList(), TextList()
+        self._keys, self._captions = PackedStringList(), PackedStringList()
         self._prompts: dict[int, tuple[str, str]] = {}
         folder, table = (captions, None) if captions.is_dir() else (videos, captions)
         pairing = pair_videos(folder, table, PairingOptions(path_column, caption_column))
@@ -131,7 +131,7 @@ class VideoClips:
         """Return all captions of a row, or a single empty string if the row has no caption."""
         return self._captions[index].split(_CAPTION_SEPARATOR)
 
-    def prompts(self, index: int) -> tuple[str, str]:
+    def get_prompts(self, index: int) -> tuple[str, str]:
         """Return the `content` and `motion` captions of a row, using "" for a missing caption."""
         return self._prompts.get(index, ("", ""))
 
@@ -156,13 +156,13 @@ class VideoClips:
         if 2 * len(missing_keys) <= len(rows):
             return message
         tried = self.folder / missing_keys[0]
-        tried = tried if media_type_from_extension(tried.name) else Path(f"{tried}.mp4")
+        tried = tried if infer_media_type_from_extension(tried.name) else Path(f"{tried}.mp4")
         message += f" (tried {tried}). Check the video folder and the path column (--path-column)."
         if len(missing_keys) == sum(map(bool, keys)):
             raise ClipError(message)
         return message
 
-    def versions(self, rows: range) -> dict[str, list[int]]:
+    def get_file_stats(self, rows: range) -> dict[str, list[int]]:
         """Map each existing video in `rows` to its size and modification time in seconds.
 
         For long tables, only an evenly spaced subset of the rows is checked.
@@ -170,15 +170,19 @@ class VideoClips:
         found = {}
         for row in self._select_rows_to_check(rows):
             with suppress(OSError):
-                found[self._keys[row]] = read_version(find_video(self.folder, self._keys[row]))
+                found[self._keys[row]] = read_size_and_mtime(
+                    find_video(self.folder, self._keys[row])
+                )
         return found
 
-    def checksum(self, rows: range, captions: bool = True) -> int:
+    def compute_checksum(self, rows: range, captions: bool = True) -> int:
         """Compute a checksum of the paths in `rows` and, optionally, their captions."""
         columns = (self._keys, self._captions) if captions else (self._keys,)
         texts = [column[row] for row in rows for column in columns]
         if captions:
-            texts += [text for row in rows if any(self.prompts(row)) for text in self.prompts(row)]
+            texts += [
+                text for row in rows if any(self.get_prompts(row)) for text in self.get_prompts(row)
+            ]
         return zlib.crc32("\0".join(texts).encode("utf-8", "surrogatepass"))
 
     def _select_rows_to_check(self, rows: range) -> range:
@@ -248,7 +252,7 @@ class VideoClips:
         whole = replace(self.sampling, frames=frames)
         return whole.count_segments(file.frames, file.rate) if self.split else 1
 
-    def shapes(self) -> list[ClipShape | None]:
+    def get_clip_shapes(self) -> list[ClipShape | None]:
         """Return the clip shape of each row, with None for missing or unusable videos.
 
         With bucketing, this opens every file and raises ClipError if too many videos are unusable.
@@ -277,7 +281,7 @@ class VideoClips:
         There may be millions of rows, so a file is opened only if its extension is ambiguous.
         """
         key = self._keys[row]
-        media_type = media_type_from_extension(key) if "." in key else "video"
+        media_type = infer_media_type_from_extension(key) if "." in key else "video"
         media_type = media_type or get_media_type(find_video(self.folder, key))
         return self._square_shapes[media_type == "picture"]
 
@@ -339,7 +343,7 @@ class VideoClips:
         key, captions, (content, motion) = (
             self._keys[row],
             self.get_captions(row),
-            self.prompts(row),
+            self.get_prompts(row),
         )
         return CaptionedClip(
             frames,
@@ -374,7 +378,7 @@ class VideoClips:
             yield from rng.integers(len(self), size=MIN_TRIED - 1).tolist()
 
 
-def read_version(clip: Path) -> list[int]:
+def read_size_and_mtime(clip: Path) -> list[int]:
     """Return the size and modification time, in seconds, of a file or folder.
 
     For a folder, these are the total size and the latest modification time of its files.
@@ -383,7 +387,7 @@ def read_version(clip: Path) -> list[int]:
     return [sum(stat.st_size for stat in stats), int(max(stat.st_mtime for stat in stats))]
 
 
-class TextList:
+class PackedStringList:
     """A list of strings packed into two buffers, which forked workers share without copying."""
 
     def __init__(self) -> None:

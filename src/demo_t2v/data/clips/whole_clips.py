@@ -15,7 +15,7 @@ import numpy as np
 from numpy.typing import NDArray
 from PIL import Image, ImageOps
 
-from demo_t2v.core.atomic_io import describe_os_error, digest
+from demo_t2v.core.atomic_io import describe_os_error, hash_path
 from demo_t2v.data.errors import VideoError, prefix_errors
 from demo_t2v.data.folder import get_media_type, is_system_file
 from demo_t2v.data.video.images import read_image_aspect, read_rgb_image
@@ -31,7 +31,7 @@ _SPREAD_FPS: Final = 1e-3
 """A frame rate so low that the sampled frames are spread over the whole video."""
 
 
-def read_whole_clip(source: Path, frames: int, resolution: int) -> NDArray[np.uint8]:
+def read_evenly_spaced_frames(source: Path, frames: int, resolution: int) -> NDArray[np.uint8]:
     """Read `frames` evenly spaced frames as a uint8 RGB array (F, resolution, resolution, 3).
 
     The first and last frames are included. Images in a folder are sorted naturally. Frames are
@@ -42,7 +42,7 @@ def read_whole_clip(source: Path, frames: int, resolution: int) -> NDArray[np.ui
     return read_clip(source, sampling, Fraction(1))[0]
 
 
-def evenly_spaced_indices(frames: int, count: int) -> list[int]:
+def get_evenly_spaced_indices(frames: int, count: int) -> list[int]:
     """Return `count` evenly spaced indices from the first frame to the last.
 
     Indices repeat if `count` exceeds `frames`.
@@ -102,7 +102,7 @@ def _sample_images(
     opened = (_load_image(images[index]) for index in indices)
     cropped = [ImageOps.fit(image, (width, height), Image.Resampling.BOX) for image in opened]
     clip = np.stack([np.asarray(image) for image in cropped])
-    return clip, sampling.clip_rate(len(images), rate)
+    return clip, sampling.compute_clip_fps(len(images), rate)
 
 
 def _load_image(image: Path | Frames) -> Image.Image:
@@ -126,7 +126,7 @@ def sample_frame_folder(folder: Path, sampling: Sampling, rng: np.random.Generat
 def hash_clip(source: Path) -> str:
     """Return the SHA-256 of a video file, or of the images that `list_frames` finds in a folder."""
     has_png = source.is_dir() and any(source.glob(_PNG_FILES))
-    return digest(source, _PNG_FILES if has_png else _OTHER_IMAGE_FILES)
+    return hash_path(source, _PNG_FILES if has_png else _OTHER_IMAGE_FILES)
 
 
 def list_frames(folder: Path) -> list[Path]:
@@ -147,7 +147,7 @@ def read_frames(source: Path) -> Frames:
 
 
 @dataclass(frozen=True)
-class StoredFrames:
+class LazyFrames:
     """A lazy, array-like (F, H, W, 3) view of a video file or a folder of images.
 
     Only one decoded frame is in memory at a time. Each iteration restarts from the first frame and

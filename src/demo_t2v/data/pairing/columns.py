@@ -8,7 +8,7 @@ from typing import Any, Final, NamedTuple
 
 from demo_t2v.data.errors import ClipError
 from demo_t2v.data.file_types import strip_media_extension
-from demo_t2v.data.pairing.finder import Match, VideoFinder, is_image
+from demo_t2v.data.pairing.finder import ColumnMatch, VideoFinder, is_image
 from demo_t2v.data.pairing.pairs import AmbiguityError, PairingOptions, parse_captions
 from demo_t2v.data.table import normalize_column_name
 
@@ -39,7 +39,7 @@ class PathColumn(NamedTuple):
     """
 
     names: tuple[str, ...]
-    match: Match
+    match: ColumnMatch
     rivals: tuple[str, ...] = ()
     """Other columns that also refer to existing videos, but disagree with this column."""
 
@@ -84,7 +84,9 @@ def choose_path_column(
         names = tuple(_find_column(table, columns, name) for name in requested.split("/"))
         likely, other = [names], []
 
-    def evaluate(names: tuple[str, ...], find: Callable[[Sequence[str]], Match]) -> PathColumn:
+    def evaluate(
+        names: tuple[str, ...], find: Callable[[Sequence[str]], ColumnMatch]
+    ) -> PathColumn:
         cells = zip(*(paths[name] for name in names), strict=True)
         return PathColumn(names, find(["/".join(filter(None, parts)) for parts in cells]))
 
@@ -97,7 +99,7 @@ def choose_path_column(
             if not found:
                 continue
             preferred = conventional[0] if conventional else None
-            best = _choose_best(table, found, with_extension, preferred, requested)
+            best = _choose_best_column(table, found, with_extension, preferred, requested)
             if _has_duplicates(best, paths):  # another column may name the subfolder
                 joined = (
                     evaluate((name, *best.names), find)
@@ -112,10 +114,10 @@ def choose_path_column(
         likely.sort(key=lambda names: names[-1] not in videos)
     if not likely:
         return None
-    return evaluate(likely[0], finder.search) if finder else PathColumn(likely[0], Match({}))
+    return evaluate(likely[0], finder.search) if finder else PathColumn(likely[0], ColumnMatch({}))
 
 
-def _choose_best(
+def _choose_best_column(
     table: str,
     found: Sequence[PathColumn],
     with_extension: Sequence[str],

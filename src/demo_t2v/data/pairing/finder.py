@@ -25,7 +25,7 @@ _PROBED_ROWS: Final = 50
 _LEADING_ZEROS: Final = re.compile(r"(^|/)0+(?=\d+$)")
 
 
-class Match(NamedTuple):
+class ColumnMatch(NamedTuple):
     """The result of matching a column's values against the video files."""
 
     files: dict[int, str]
@@ -104,7 +104,7 @@ class VideoFinder:
         is_home = normalize_name(folder) in (normalize_name(posixpath.dirname(m)) for m in matches)
         return (is_home or (bool(folder) and self.is_folder(folder))) and self.exists(value)
 
-    def find_used(self, key: str) -> Sequence[str]:
+    def find_referenced_files(self, key: str) -> Sequence[str]:
         """Return the files that a resolved key refers to: a single file or a folder's frames."""
         if key not in self._clip_set:
             key = key if not os.path.isabs(key) else os.path.relpath(key, self.folder)  # noqa: PTH117
@@ -115,15 +115,15 @@ class VideoFinder:
     def _clip_set(self) -> set[str]:
         return {*self.clips, *self.frame_folders}
 
-    def probe(self, values: Sequence[str]) -> Match:
+    def probe(self, values: Sequence[str]) -> ColumnMatch:
         """Look up a few evenly spaced values on disk, without listing the folder."""
         rows = range(0, len(values), -(-len(values) // _PROBED_ROWS))
         found = {
             row: find_video(self.folder, values[row]) for row in rows if self.exists(values[row])
         }
-        return Match({row: os.path.relpath(file, self.folder) for row, file in found.items()})
+        return ColumnMatch({row: os.path.relpath(file, self.folder) for row, file in found.items()})
 
-    def search(self, values: Sequence[str]) -> Match:
+    def search(self, values: Sequence[str]) -> ColumnMatch:
         """Match values to files, using the strictest strategy that finds at least one file.
 
         The values are tried as relative paths, then as names in any subfolder, and finally with
@@ -132,13 +132,13 @@ class VideoFinder:
         for lookup in self._iter_lookups(values):
             files = {row: found[0] for row, value in enumerate(values) if (found := lookup(value))}
             if files:
-                return Match(files, lookup)
+                return ColumnMatch(files, lookup)
             # The folder listing omits files that are reached through symlinks or lie outside the
             # folder.
             may_be_unlisted = lookup == self._find_by_path and not self.is_restricted
             if may_be_unlisted and (files := self.probe(values).files):
-                return Match(files, lookup)
-        return Match({}, self._find_in_subfolders)
+                return ColumnMatch(files, lookup)
+        return ColumnMatch({}, self._find_in_subfolders)
 
     def _iter_lookups(self, values: Sequence[str]) -> Iterator[Lookup]:
         if not self.is_restricted:

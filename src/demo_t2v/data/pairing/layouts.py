@@ -10,7 +10,7 @@ from itertools import chain, islice
 from pathlib import Path
 from typing import Final
 
-from demo_t2v.core.messages import log_once
+from demo_t2v.core.messages import warn_once
 from demo_t2v.data.errors import ClipError
 from demo_t2v.data.file_types import (
     IMAGE_EXTENSIONS,
@@ -21,8 +21,17 @@ from demo_t2v.data.file_types import (
 from demo_t2v.data.folder import format_examples, warn_about_unused_files
 from demo_t2v.data.pairing.columns import CAPTION_WORD, WEBVID_CAPTION, WEBVID_PATH
 from demo_t2v.data.pairing.finder import VideoFinder, is_image, normalize_name
-from demo_t2v.data.pairing.lists import pair_by_file_name, pair_with_path_list, split_lines
-from demo_t2v.data.pairing.pairs import AmbiguityError, Pair, Pairing, PairingOptions
+from demo_t2v.data.pairing.lists import (
+    pair_by_file_name,
+    pair_with_path_list,
+    split_names_and_captions,
+)
+from demo_t2v.data.pairing.pairs import (
+    AmbiguityError,
+    PairingOptions,
+    PairingResult,
+    VideoCaptionPair,
+)
 from demo_t2v.data.pairing.sidecars import (
     JSON_EXTENSIONS,
     TEXT_EXTENSIONS,
@@ -54,7 +63,7 @@ def pair_videos(
     *,
     clips: Sequence[str] | None = None,
     records: Iterable[Record] | None = None,
-) -> Pairing:
+) -> PairingResult:
     """Pair the videos in a folder with their captions or prompts.
 
     The layout is detected automatically. For example, the path column of a table is the column
@@ -92,7 +101,7 @@ def _pair_file(
     options: PairingOptions,
     records: Iterable[Record] | None = None,
     probe: bool = False,
-) -> Pairing:
+) -> PairingResult:
     """Pair videos with a caption file, using its path column or else the videos' file names."""
     rows = iter(read_records(file, options) if records is None else records)
     sample = [*islice(rows, SAMPLE_ROWS)]
@@ -100,7 +109,7 @@ def _pair_file(
         raise ClipError(f"{file} has a header but lists no videos.")
     if _is_list(sample):
         sample += rows
-        if not (split := split_lines(sample)):
+        if not (split := split_names_and_captions(sample)):
             return _pair_list(file, sample, finder, options)
         sample = split
     if finder and finder.is_restricted:
@@ -116,7 +125,7 @@ def _is_list(records: Sequence[Record]) -> bool:
 
 def _pair_list(
     file: Path, lines: Sequence[Record], finder: VideoFinder | None, options: PairingOptions
-) -> Pairing:
+) -> PairingResult:
     """Pair videos with a plain list of captions or prompts."""
     if all(strip_media_extension(line.values[0]) != line.values[0] for line in lines):
         raise ClipError(
@@ -132,7 +141,7 @@ def _pair_list(
 
 def _pair_by_name(
     file: Path, records: Sequence[Record], finder: VideoFinder | None, options: PairingOptions
-) -> Pairing:
+) -> PairingResult:
     """Pair videos with rows that contain no file paths."""
     columns = collect_columns(records[:SAMPLE_ROWS])
     problem = f"{file} has no column of video paths"
@@ -151,7 +160,7 @@ def _pair_by_name(
 
 def _pair_by_path_or_name(
     file: Path, records: Sequence[Record], finder: VideoFinder, options: PairingOptions
-) -> Pairing:
+) -> PairingResult:
     """Pair generated videos by table column or by file name, whichever matches more videos."""
     table = (
         None
@@ -174,10 +183,10 @@ def _pair_by_path_or_name(
                             "--first-number to match by row order."
                         )
                 return pairing
-    return Pairing.from_pairs(table.method, [*by_path.values()])
+    return PairingResult.from_pairs(table.method, [*by_path.values()])
 
 
-def _pair_folder(finder: VideoFinder, options: PairingOptions) -> Pairing:
+def _pair_folder(finder: VideoFinder, options: PairingOptions) -> PairingResult:
     """Find the captions in a folder, trying the most specific layout first."""
     if not finder.clips:
         videos, images = (
@@ -200,7 +209,7 @@ def _pair_folder(finder: VideoFinder, options: PairingOptions) -> Pairing:
             errors.append(error)
     tables = _list_tables(finder)
     top_level = [table for table in tables if "/" not in table and _rank_table(table) < _OTHER_TEXT]
-    unmatched: list[Pairing] = []
+    unmatched: list[PairingResult] = []
     if pairing := _choose_table(finder, top_level, options, errors, unmatched):
         return pairing
     if not adjacent and not unmatched and (parts := _find_splits(finder, tables)):
@@ -273,15 +282,15 @@ def _choose_table(
     tables: Sequence[str],
     options: PairingOptions,
     errors: list[ClipError],
-    unmatched: list[Pairing],
-) -> Pairing | None:
+    unmatched: list[PairingResult],
+) -> PairingResult | None:
     """Return the pairing from the only table that refers to existing files, if there is one.
 
     Errors from likely tables are appended to `errors`. Tables that match no existing file are
     appended to `unmatched`.
     """
     for rank in sorted({*map(_rank_table, tables)}):
-        found: dict[str, Pairing] = {}
+        found: dict[str, PairingResult] = {}
         for table in [table for table in tables if _rank_table(table) == rank][:_MAX_TABLES]:
             file = finder.folder / table
             is_likely = _is_likely_table(table)
@@ -290,7 +299,9 @@ def _choose_table(
                 # A text file that is unlikely to be a table is used only if it lists video names.
                 if not is_likely:
                     lines = [*read_records(file, options)]
-                    if not (records := split_lines(lines) if _is_list(lines) else lines):
+                    if not (
+                        records := split_names_and_captions(lines) if _is_list(lines) else lines
+                    ):
                         continue
                 pairing = _pair_file(file, finder, options, records)
             except AmbiguityError:
@@ -312,20 +323,24 @@ def _choose_table(
             )
         if best:
             pairing = found[best[0]]
-            return replace(pairing, pairs=_report_unused(pairing.pairs, best[0], finder))
+            return replace(
+                pairing, pairs=_warn_about_unpaired_clips(pairing.pairs, best[0], finder)
+            )
         if rank == 0 and unmatched:
             break
     return None
 
 
-def _report_unused(pairs: Iterable[Pair], table: str, finder: VideoFinder) -> Iterator[Pair]:
+def _warn_about_unpaired_clips(
+    pairs: Iterable[VideoCaptionPair], table: str, finder: VideoFinder
+) -> Iterator[VideoCaptionPair]:
     """Yield the pairs, then warn about any clips that were left unpaired."""
     if finder.is_restricted:
         yield from pairs
         return
     unused = dict.fromkeys(finder.clips)
     for pair in pairs:
-        for file in finder.find_used(pair.key):
+        for file in finder.find_referenced_files(pair.key):
             unused.pop(file, None)
         yield pair
     warn_about_unused_files(finder.folder, [finder.folder / clip for clip in unused])
@@ -333,7 +348,7 @@ def _report_unused(pairs: Iterable[Pair], table: str, finder: VideoFinder) -> It
         sum(not is_image(clip) for clip in clips) for clips in (finder.clips, unused)
     )
     if 2 * unlisted > total:
-        log_once(
+        warn_once(
             f"{finder.folder / table} lists only {total - unlisted:,} of the {total:,} videos. Add "
             "rows for the remaining videos, or choose another table with --captions or another "
             "column with --path-column."
@@ -353,8 +368,10 @@ def _find_splits(finder: VideoFinder, tables: Sequence[str]) -> list[str]:
     return [] if "" in parts else sorted(parts, key=lambda part: part.split("/"))
 
 
-def _pair_splits(finder: VideoFinder, parts: Sequence[str], options: PairingOptions) -> Pairing:
-    pairs: list[Pair] = []
+def _pair_splits(
+    finder: VideoFinder, parts: Sequence[str], options: PairingOptions
+) -> PairingResult:
+    pairs: list[VideoCaptionPair] = []
     pairings = []
     for part in parts:
         clips = None
@@ -367,4 +384,4 @@ def _pair_splits(finder: VideoFinder, parts: Sequence[str], options: PairingOpti
     example = pairings[0].example
     example = example and example._replace(key=posixpath.join(parts[0], example.key))
     others = f", and likewise in {len(parts) - 1:,} more subfolder{'s' * (len(parts) > 2)}"
-    return Pairing(pairings[0].method + others * (len(parts) > 1), pairs, example)
+    return PairingResult(pairings[0].method + others * (len(parts) > 1), pairs, example)

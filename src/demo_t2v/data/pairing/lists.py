@@ -14,7 +14,12 @@ from demo_t2v.data.errors import ClipError
 from demo_t2v.data.file_types import IMAGE_EXTENSIONS, VIDEO_EXTENSIONS, strip_media_extension
 from demo_t2v.data.folder import is_system_file
 from demo_t2v.data.pairing.finder import VideoFinder, is_image, normalize_name
-from demo_t2v.data.pairing.pairs import AmbiguityError, Pair, Pairing, PairingOptions
+from demo_t2v.data.pairing.pairs import (
+    AmbiguityError,
+    PairingOptions,
+    PairingResult,
+    VideoCaptionPair,
+)
 from demo_t2v.data.pairing.tables import pair_table, read_records
 from demo_t2v.data.table import Record
 
@@ -29,7 +34,7 @@ _MIN_PREFIX: Final = 20
 """Minimum length in characters for a file name to count as a truncated prompt."""
 
 
-def split_lines(lines: Sequence[Record]) -> list[Record] | None:
+def split_names_and_captions(lines: Sequence[Record]) -> list[Record] | None:
     """Split each line into a file name and a caption, or return None if most lines lack a name."""
     matches = [_FILE_AND_TEXT.fullmatch(line.values[0]) for line in lines]
     if 2 * sum(map(bool, matches)) <= len(lines):
@@ -45,7 +50,9 @@ def split_lines(lines: Sequence[Record]) -> list[Record] | None:
     return records
 
 
-def pair_with_path_list(file: Path, lines: Sequence[Record], finder: VideoFinder) -> Pairing | None:
+def pair_with_path_list(
+    file: Path, lines: Sequence[Record], finder: VideoFinder
+) -> PairingResult | None:
     """Pair the lines of `file` with a neighboring list of paths, as in CogVideoX and finetrainers.
 
     Returns None if there is no such list. Raises ClipError if the lists differ in length.
@@ -93,8 +100,8 @@ def pair_with_path_list(file: Path, lines: Sequence[Record], finder: VideoFinder
 
 
 def pair_by_file_name(
-    name: str, texts: Mapping[int, Pair], finder: VideoFinder, first_number: int | None
-) -> Pairing:
+    name: str, texts: Mapping[int, VideoCaptionPair], finder: VideoFinder, first_number: int | None
+) -> PairingResult:
     """Pair clips with prompts, using file names that contain either the prompt or its index.
 
     Args:
@@ -123,7 +130,9 @@ def pair_by_file_name(
             best = [numbering for numbering in numberings if len(numbering[1]) == max_matches]
             _check_numberings_agree(name, best, len(texts))
             method, rows = best[0]
-    return Pairing.from_pairs(f"{name} by {method}", [pairs[rows[c]]._replace(key=c) for c in rows])
+    return PairingResult.from_pairs(
+        f"{name} by {method}", [pairs[rows[c]]._replace(key=c) for c in rows]
+    )
 
 
 def _check_numberings_agree(
@@ -144,7 +153,7 @@ def _check_numberings_agree(
             )
 
 
-def _match_prompts(texts: Sequence[Pair], stems: dict[str, str]) -> dict[str, int]:
+def _match_prompts(texts: Sequence[VideoCaptionPair], stems: dict[str, str]) -> dict[str, int]:
     """Match names such as VBench's `{prompt}-0`, ignoring punctuation and numbers at either end."""
     prompts = {text.captions[0]: row for row, text in enumerate(texts) if text.captions}
     by_slug: dict[str, list[int]] = {}

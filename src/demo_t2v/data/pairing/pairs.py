@@ -43,7 +43,7 @@ class PairingOptions:
     first_number: int | None = None
 
 
-class Pair(NamedTuple):
+class VideoCaptionPair(NamedTuple):
     """A video and its captions."""
 
     key: str
@@ -57,7 +57,7 @@ class Pair(NamedTuple):
 
 
 @dataclass(frozen=True)
-class Pairing:
+class PairingResult:
     """The result of `pair_videos`.
 
     Attributes:
@@ -68,11 +68,11 @@ class Pairing:
     """
 
     method: str
-    pairs: Iterable[Pair]
-    example: Pair | None
+    pairs: Iterable[VideoCaptionPair]
+    example: VideoCaptionPair | None
 
     @classmethod
-    def from_pairs(cls, method: str, pairs: Sequence[Pair]) -> Pairing:
+    def from_pairs(cls, method: str, pairs: Sequence[VideoCaptionPair]) -> PairingResult:
         """Build a pairing from pairs whose videos all exist."""
         return cls(method, pairs, pairs[0] if pairs else None)
 

@@ -16,9 +16,9 @@ from demo_t2v.data.pairing.columns import CAPTION_WORD
 from demo_t2v.data.pairing.finder import VideoFinder, is_image, normalize_name
 from demo_t2v.data.pairing.pairs import (
     AmbiguityError,
-    Pair,
-    Pairing,
     PairingOptions,
+    PairingResult,
+    VideoCaptionPair,
     parse_captions,
 )
 from demo_t2v.data.pairing.tables import SAMPLE_ROWS, RowReader, collect_columns
@@ -170,7 +170,7 @@ def list_uncaptioned(clips: Iterable[str], captioned: Collection[str]) -> list[s
 
 def pair_sidecars(
     finder: VideoFinder, files: Mapping[str, str | None], options: PairingOptions
-) -> Pairing:
+) -> PairingResult:
     """Read the caption file of each clip. Raises ClipError if a clip has no caption."""
     found = {clip: file for clip, file in files.items() if file}
     first = next(iter(found.values()), "")
@@ -181,10 +181,13 @@ def pair_sidecars(
             reader = RowReader(
                 records[0].where, collect_columns(records[:SAMPLE_ROWS]), (), options
             )
-            texts = [next(reader.read([record]), Pair("", ())) for record in records]
+            texts = [next(reader.read([record]), VideoCaptionPair("", ())) for record in records]
             method += f" ({reader.describe()})"
         else:
-            texts = [Pair("", parse_captions(read_text(finder.folder / f))) for f in found.values()]
+            texts = [
+                VideoCaptionPair("", parse_captions(read_text(finder.folder / f)))
+                for f in found.values()
+            ]
     except UserError as error:
         raise error if isinstance(error, ClipError) else ClipError(str(error)) from None
     pairs = {
@@ -193,7 +196,7 @@ def pair_sidecars(
         if text.captions
     }
     if finder.is_restricted:
-        return Pairing.from_pairs(method, [*pairs.values()])
+        return PairingResult.from_pairs(method, [*pairs.values()])
     if uncaptioned := list_uncaptioned(files, pairs):
         clip = Path(uncaptioned[0])
         hint = f"Add a text file next to each clip, such as {clip.stem}.txt for {clip.name}."
@@ -208,7 +211,7 @@ def pair_sidecars(
     used = {*pairs, *found.values()}
     unused = [f for f in finder.files if f not in used and posixpath.dirname(f) not in used]
     warn_about_unused_files(finder.folder, [finder.folder / file for file in unused])
-    return Pairing.from_pairs(method, [*pairs.values()])
+    return PairingResult.from_pairs(method, [*pairs.values()])
 
 
 def _read_record(file: Path) -> Record:

@@ -9,7 +9,7 @@ from typing import Any, Final
 
 from demo_t2v.core.atomic_io import describe_os_error
 from demo_t2v.core.errors import UserError
-from demo_t2v.core.messages import log_once
+from demo_t2v.core.messages import warn_once
 from demo_t2v.data.errors import ClipError
 from demo_t2v.data.folder import format_examples
 from demo_t2v.data.pairing.columns import (
@@ -28,18 +28,18 @@ from demo_t2v.data.pairing.columns import (
 from demo_t2v.data.pairing.finder import Lookup, VideoFinder
 from demo_t2v.data.pairing.pairs import (
     AmbiguityError,
-    Pair,
-    Pairing,
     PairingOptions,
+    PairingResult,
+    VideoCaptionPair,
     parse_captions,
 )
 from demo_t2v.data.table import (
     Record,
     Table,
     TableColumn,
-    get_sheet_error,
+    get_spreadsheet_error,
     normalize_column_name,
-    warn_about_sheet_error,
+    warn_about_spreadsheet_error,
 )
 
 SAMPLE_ROWS: Final = 1000
@@ -56,7 +56,9 @@ def read_records(file: Path, options: PairingOptions) -> Iterator[Record]:
     others = [TableColumn(PATH_COLUMNS, True), TableColumn(CAPTION_COLUMNS, True)]
     try:
         with file.open("rb") as stream:
-            yield from Table(str(file), columns, others=others, any_header=True).records(stream)
+            yield from Table(str(file), columns, others=others, any_header=True).iter_records(
+                stream
+            )
     except OSError as error:
         raise ClipError(f"Cannot read {file}: {describe_os_error(error, file)}.") from None
     except UserError as error:
@@ -92,7 +94,7 @@ def pair_table(
     finder: VideoFinder | None,
     options: PairingOptions,
     probe: bool = False,
-) -> Pairing | None:
+) -> PairingResult | None:
     """Pair each row with the file it refers to, or return None if there is no path column."""
     records = iter(records)
     sample = [*islice(records, SAMPLE_ROWS)]
@@ -112,16 +114,18 @@ def pair_table(
     if sample[0].header:
         method += f" (paths in `{'/'.join(path.names)}`, {reader.describe()})"
     if path.rivals:
-        log_once(
+        warn_once(
             f"{table}: Using the videos in `{path.names[-1]}` rather than those in "
             f"{format_names(path.rivals)}. Pass --path-column to choose another column."
         )
-    matched = _resolve(table, reader.read(sample[row] for row in path.match.files), path, finder)
+    matched = _resolve_pair_paths(
+        table, reader.read(sample[row] for row in path.match.files), path, finder
+    )
     example = next((pair for pair in matched if pair.captions), None)
     if example is None and path.match.files:
-        example = Pair(next(iter(path.match.files.values())), ())
-    pairs = _resolve(table, reader.read(chain(sample, records), warn=True), path, finder)
-    return Pairing(method, pairs, example)
+        example = VideoCaptionPair(next(iter(path.match.files.values())), ())
+    pairs = _resolve_pair_paths(table, reader.read(chain(sample, records), warn=True), path, finder)
+    return PairingResult(method, pairs, example)
 
 
 def _is_data_row(header: Sequence[str], finder: VideoFinder) -> bool:
@@ -145,7 +149,7 @@ class RowReader:
         ]
         cells = columns.get(self._caption or "", ())
         if "timestamp" in columns and any(len(parse_captions(cell)) > 1 for cell in cells):
-            log_once(
+            warn_once(
                 f"{table}: Each caption in a list seems to describe one `timestamp` range, but the "
                 "captions are sampled for the whole video. Cut the videos into captioned clips, as "
                 "video2dataset does for Panda-70M."
@@ -158,7 +162,7 @@ class RowReader:
         hint = f"; --caption-column selects {others} instead" if others else ""
         return f"captions in {format_names(names)}{hint}"
 
-    def read(self, records: Iterable[Record], warn: bool = False) -> Iterator[Pair]:
+    def read(self, records: Iterable[Record], warn: bool = False) -> Iterator[VideoCaptionPair]:
         """Yield a pair for each record without a spreadsheet error."""
         header, uncaptioned = None, []
         for record in records:  # keep this loop fast: tables can have 10 million rows
@@ -171,10 +175,10 @@ class RowReader:
             key, text = format_path(cells[path]), cells[caption]
             may_be_error = "#" in key or (isinstance(text, str) and len(text) < _MAX_ERROR_LENGTH)
             if (may_be_error or "Err:" in key) and (
-                error := get_sheet_error(key) or get_sheet_error(text)
+                error := get_spreadsheet_error(key) or get_spreadsheet_error(text)
             ):
                 if warn:
-                    warn_about_sheet_error(record.where, error)
+                    warn_about_spreadsheet_error(record.where, error)
                 continue
             captions = parse_captions(text)
             if folders:
@@ -186,9 +190,9 @@ class RowReader:
                     captions = parse_captions(" ".join(parts))
             if not captions:
                 uncaptioned.append(key or record.where)
-            yield Pair(key, captions, *parts)
+            yield VideoCaptionPair(key, captions, *parts)
         if warn and uncaptioned:
-            log_once(
+            warn_once(
                 f"{self._table}: The caption is empty for {format_examples(uncaptioned)} "
                 f"({len(uncaptioned):,} in total). Add captions or remove these rows."
             )
@@ -210,12 +214,12 @@ class RowReader:
 
 
 def _format_part(cell: Any) -> str:
-    return "" if get_sheet_error(cell) else next(iter(parse_captions(cell)), "")
+    return "" if get_spreadsheet_error(cell) else next(iter(parse_captions(cell)), "")
 
 
-def _resolve(
-    table: str, pairs: Iterable[Pair], path: PathColumn, finder: VideoFinder | None
-) -> Iterable[Pair]:
+def _resolve_pair_paths(
+    table: str, pairs: Iterable[VideoCaptionPair], path: PathColumn, finder: VideoFinder | None
+) -> Iterable[VideoCaptionPair]:
     """Replace keys that are not valid paths with the paths of the matching files."""
     lookup = path.match.lookup
     return (
@@ -224,8 +228,8 @@ def _resolve(
 
 
 def _resolve_keys(
-    table: str, pairs: Iterable[Pair], lookup: Lookup, finder: VideoFinder
-) -> Iterator[Pair]:
+    table: str, pairs: Iterable[VideoCaptionPair], lookup: Lookup, finder: VideoFinder
+) -> Iterator[VideoCaptionPair]:
     for pair in pairs:
         found = lookup(pair.key)
         if finder.is_restricted:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from demo_t2v.core.lazy_imports import lazy_exports
+from demo_t2v.core.lazy_imports import make_lazy_getattr
 
 if TYPE_CHECKING:
     from demo_t2v.data.errors import VideoError as VideoError
@@ -22,7 +22,7 @@ if TYPE_CHECKING:
     from demo_t2v.data.video.writing import encode_gif as encode_gif
     from demo_t2v.data.video.writing import write_video as write_video
 
-__getattr__ = lazy_exports(
+__getattr__ = make_lazy_getattr(
     __name__,
     {
         "demo_t2v.data.errors": ("VideoError",),

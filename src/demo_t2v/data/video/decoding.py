@@ -176,7 +176,7 @@ class VideoReader:
         """Decode all frames in order."""
         return chain.from_iterable(map(self._decoder.decode, self._iter_packets()))
 
-    def frames_at(self, ticks: list[int]) -> Iterator[av.VideoFrame]:
+    def iter_frames_at(self, ticks: list[int]) -> Iterator[av.VideoFrame]:
         """Yield the frame shown at each timestamp. `ticks` must be increasing and >= `first`."""
         frames = self._decode_before(ticks)
         (_, shown), count = next(frames), 0

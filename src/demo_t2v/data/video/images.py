@@ -113,9 +113,9 @@ class AnimatedImageReader:
 
     def iter_frames(self) -> Iterator[av.VideoFrame]:
         """Decode all frames in order."""
-        return self.frames_at(self.times)
+        return self.iter_frames_at(self.times)
 
-    def frames_at(self, ticks: list[int]) -> Iterator[av.VideoFrame]:
+    def iter_frames_at(self, ticks: list[int]) -> Iterator[av.VideoFrame]:
         """Yield the frame displayed at each timestamp in `ticks`. Timestamps must be >= `first`."""
         for tick in ticks:
             with _convert_pillow_errors():

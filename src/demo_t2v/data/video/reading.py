@@ -118,10 +118,10 @@ def sample_clip(
         frames = np.stack(
             [
                 _resize_and_crop(frame, size, video.pixel_aspect, scaler)
-                for frame in video.frames_at(ticks)
+                for frame in video.iter_frames_at(ticks)
             ]
         )
-        return frames, sampling.clip_rate(total, rate)
+        return frames, sampling.compute_clip_fps(total, rate)
 
 
 def probe_video_length(source: Path, sampling: Sampling) -> tuple[int, Fraction]:
@@ -136,7 +136,7 @@ def probe_video(source: Path, sampling: Sampling) -> tuple[float, int, Fraction]
     Raises VideoError if the file is not a video, or OSError if it cannot be read.
     """
     with convert_ffmpeg_errors(), closing(_open_reader(source)) as video:
-        frame = next(video.frames_at([video.first]))
+        frame = next(video.iter_frames_at([video.first]))
         aspect = frame.width * video.pixel_aspect / frame.height
         return (
             1 / aspect if _is_rotated_90(frame) else aspect,

@@ -87,7 +87,7 @@ class Sampling:
         length = self.frames * max(rate / Fraction(self.fps), Fraction(1))
         return math.ceil(total / length) + 1 if total > 2 * length else 1
 
-    def clip_rate(self, total: int, rate: Fraction) -> float:
+    def compute_clip_fps(self, total: int, rate: Fraction) -> float:
         """Return the frame rate of a clip sampled from a video of `total` frames at `rate` fps.
 
         The result is `fps` unless the video is too short or has a lower frame rate.

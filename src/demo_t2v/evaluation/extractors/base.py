@@ -20,17 +20,17 @@ from torch.nn import functional as F
 from transformers import AutoImageProcessor
 
 from demo_t2v.config import ConfigError
-from demo_t2v.core.atomic_io import atomic_write, describe_os_error, digest, make_folder
+from demo_t2v.core.atomic_io import atomic_write, describe_os_error, hash_path, make_folder
 from demo_t2v.core.devices import process_device
 from demo_t2v.core.messages import silence_library_logs
-from demo_t2v.data.clips.whole_clips import Frames, evenly_spaced_indices
+from demo_t2v.data.clips.whole_clips import Frames, get_evenly_spaced_indices
 from demo_t2v.evaluation.errors import EvaluationError, MissingWeightsError, prefix_errors
 from demo_t2v.evaluation.videos import VideoClip
 from demo_t2v.loaders.model_folder import (
     ModelError,
     first_line,
     list_component_weight_files,
-    load_network,
+    load_component,
 )
 from demo_t2v.model_zoo.readers import read_json_object
 from demo_t2v.model_zoo.resolve import HUB_ID, resolve_component
@@ -86,7 +86,7 @@ class VideoFeatureExtractor(ABC):
         """
 
     @property
-    def depends_on(self) -> Mapping[str, Any]:
+    def cache_key_settings(self) -> Mapping[str, Any]:
         """The JSON-serializable settings that affect the features."""
         return {
             "extractor": self.name,
@@ -107,7 +107,7 @@ class VideoFeatureExtractor(ABC):
         """Compute a clip's features, prefixing any error with the clip's name."""
         frames = clip.frames
         if self._max_frames is not None and self._max_frames < len(frames):
-            frames = frames[evenly_spaced_indices(len(frames), self._max_frames)]
+            frames = frames[get_evenly_spaced_indices(len(frames), self._max_frames)]
         with prefix_errors(clip.name):
             return self.extract(frames) if self._cache is None else self._extract_with_cache(frames)
 
@@ -137,7 +137,7 @@ class VideoFeatureExtractor(ABC):
         return features
 
 
-def features(clip: VideoClip, network: VideoFeatureExtractor) -> Features:
+def extract_clip_features(clip: VideoClip, network: VideoFeatureExtractor) -> Features:
     """Return a clip's features (N, D). This is the per-video function of FID, KID and FVD."""
     return network.features(clip)
 
@@ -167,7 +167,7 @@ class ImageFeatureExtractor(VideoFeatureExtractor):
         try:
             self.folder = resolve_component(source, *self.kinds)
             kind = self.kinds[read_json_object(self.folder / "config.json")["model_type"]]
-            self.model = load_network(kind, self.folder, dtype=torch.float32).eval()
+            self.model = load_component(kind, self.folder, dtype=torch.float32).eval()
             self.tokenizer = self.load_tokenizer()
             self._processor = AutoImageProcessor.from_pretrained(  # type: ignore[no-untyped-call]
                 self.folder, backend="pil"
@@ -181,7 +181,7 @@ class ImageFeatureExtractor(VideoFeatureExtractor):
         is_repository = HUB_ID.fullmatch(source) and not Path(source).exists()
         self.name = source if is_repository else self.folder.resolve().name
         self._hashes = {
-            file.name: digest(file) for file in list_component_weight_files(self.folder)
+            file.name: hash_path(file) for file in list_component_weight_files(self.folder)
         }
         self.sha256 = " ".join(self._hashes.values())
         self.preprocessing = json.loads(self._processor.to_json_string())
@@ -195,7 +195,7 @@ class ImageFeatureExtractor(VideoFeatureExtractor):
         """Compute embeddings (N, D) from preprocessed images (N, 3, H, W)."""
 
     @property
-    def depends_on(self) -> Mapping[str, Any]:
+    def cache_key_settings(self) -> Mapping[str, Any]:
         return {self.option.removeprefix("--"): self.name, "sha256": self._hashes}
 
     def embed_frames(self, clip: VideoClip) -> Tensor:

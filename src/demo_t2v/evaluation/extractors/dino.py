@@ -11,7 +11,7 @@ from transformers import Dinov2Model
 from demo_t2v.evaluation.extractors.base import ImageFeatureExtractor
 
 
-class Dino(ImageFeatureExtractor):
+class DinoEmbedder(ImageFeatureExtractor):
     """Extracts DINOv2's class token embedding for each frame (arXiv 2304.07193)."""
 
     option = "--dino"

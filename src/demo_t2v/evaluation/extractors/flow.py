@@ -14,7 +14,7 @@ from numpy.typing import NDArray
 from torch import Tensor
 from torch.nn import functional as F
 
-from demo_t2v.core.atomic_io import digest
+from demo_t2v.core.atomic_io import hash_path
 from demo_t2v.core.devices import process_device
 from demo_t2v.data.clips.whole_clips import Frames
 from demo_t2v.evaluation.errors import EvaluationError, MissingWeightsError
@@ -46,7 +46,7 @@ class FlowStatistics:
     """Fraction of the pixels that are visible in both frames."""
 
 
-class VideoFlow(VideoFeatureExtractor):
+class FlowStatisticsExtractor(VideoFeatureExtractor):
     """Estimates optical flow and reduces it to a few statistics per frame pair."""
 
     preprocessing: Mapping[str, Any] = {
@@ -90,14 +90,14 @@ class VideoFlow(VideoFeatureExtractor):
             raft = Raft(weights)
         except ValueError as error:
             raise EvaluationError(f"--raft: {error}") from None
-        depends_on = {"weights": weights.name, "sha256": digest(weights)}
+        depends_on = {"weights": weights.name, "sha256": hash_path(weights)}
         flow = cls(f"RAFT {'large' if raft.large else 'small'}", raft, depends_on, feature_cache)
         if raft.large:
             flow.published = "22a6c225"
         return flow
 
     @property
-    def depends_on(self) -> Mapping[str, Any]:
+    def cache_key_settings(self) -> Mapping[str, Any]:
         return self._depends_on
 
     def compute_statistics(self, clip: VideoClip) -> FlowStatistics:
@@ -120,7 +120,7 @@ class VideoFlow(VideoFeatureExtractor):
                 torch.stack(
                     [
                         magnitude.mean(dim=(1, 2)),
-                        _mean_of_largest(magnitude),
+                        _average_top_fraction(magnitude),
                         mean_error,
                         visible_fraction,
                     ]
@@ -163,7 +163,7 @@ def _iter_frame_pairs(frames: Frames) -> Iterator[tuple[Tensor, Tensor]]:
         yield pixels[:-1], pixels[1:]
 
 
-def _mean_of_largest(length: Tensor) -> Tensor:
+def _average_top_fraction(length: Tensor) -> Tensor:
     """Average the top TOP_FLOW_FRACTION of the values in each map: (N, H, W) -> (N,)."""
     flat = length.flatten(1)
     return flat.topk(max(1, int(TOP_FLOW_FRACTION * flat.shape[1])), dim=1).values.mean(dim=1)

@@ -8,7 +8,7 @@ from typing import Any, Final
 
 import torch
 
-from demo_t2v.core.atomic_io import digest
+from demo_t2v.core.atomic_io import hash_path
 from demo_t2v.core.devices import process_device
 from demo_t2v.core.weight_files import find_weight_file
 from demo_t2v.data.clips.whole_clips import Frames
@@ -51,7 +51,7 @@ class I3D(VideoFeatureExtractor):
         self._file = file = find_weight_file(source, FILE, "TorchScript file", EvaluationError)
         self._device = process_device()
         with convert_read_errors(file):
-            self.sha256 = digest(file)
+            self.sha256 = hash_path(file)
             try:
                 network = torch.jit.load(file, map_location=self._device)  # type: ignore[no-untyped-call]
             except (RuntimeError, ValueError):

@@ -11,7 +11,7 @@ import numpy as np
 import torch
 from numpy.typing import NDArray
 
-from demo_t2v.core.atomic_io import digest
+from demo_t2v.core.atomic_io import hash_path
 from demo_t2v.core.devices import process_device
 from demo_t2v.core.extras import get_install_command
 from demo_t2v.data.clips.whole_clips import Frames
@@ -58,7 +58,7 @@ class InceptionV3(VideoFeatureExtractor):
                 "with --inception."
             )
         _check_weights(weights)
-        self.sha256 = digest(weights)
+        self.sha256 = hash_path(weights)
         self._device = process_device()
         try:
             network = _import_inception_class()(
@@ -83,7 +83,7 @@ class InceptionV3(VideoFeatureExtractor):
         features: Features = torch.cat(batches).numpy()
         return features
 
-    def logits(self, features: NDArray[np.float64]) -> NDArray[np.float64]:
+    def compute_logits(self, features: NDArray[np.float64]) -> NDArray[np.float64]:
         """Project features (N, 2048) to logits (N, 1008), without the bias term.
 
         The Inception Score is computed from these bias-free logits.

@@ -9,13 +9,13 @@ import torch
 from torch import nn
 from torch.nn import functional as F
 
-from demo_t2v.core.atomic_io import digest
+from demo_t2v.core.atomic_io import hash_path
 from demo_t2v.core.devices import process_device
 from demo_t2v.core.messages import silence_library_logs
 from demo_t2v.data.clips.whole_clips import Frames
 from demo_t2v.evaluation.errors import EvaluationError, MissingWeightsError
 from demo_t2v.evaluation.extractors.base import Features, VideoFeatureExtractor
-from demo_t2v.loaders.model_folder import ModelError, list_component_weight_files, load_network
+from demo_t2v.loaders.model_folder import ModelError, list_component_weight_files, load_component
 from demo_t2v.model_zoo.readers import read_json_object
 from demo_t2v.model_zoo.resolve import resolve_component
 
@@ -57,7 +57,7 @@ class VideoMAE(VideoFeatureExtractor):
         self._network = _load_model(folder).to(self._device).eval()
         self._size = self._network.config.image_size
         self._normalization = _read_normalization(folder / "preprocessor_config.json")
-        self.sha256 = " ".join(digest(file) for file in list_component_weight_files(folder))
+        self.sha256 = " ".join(hash_path(file) for file in list_component_weight_files(folder))
         resize = f"{self._size}x{self._size}, bilinear, without antialiasing"
         self.preprocessing = {"resize": resize, **self._normalization}
         super().__init__(feature_cache)
@@ -89,7 +89,7 @@ def _load_model(folder: Path) -> Any:
     has_classifier = "VideoMAEForVideoClassification" in architectures
     silence_library_logs()
     model_class = VideoMAEForVideoClassification if has_classifier else VideoMAEModel
-    network = load_network(model_class, folder, dtype=torch.float32)
+    network = load_component(model_class, folder, dtype=torch.float32)
     if has_classifier:
         network.classifier = nn.Identity()
     return network

@@ -8,7 +8,7 @@ from __future__ import annotations
 from dataclasses import replace
 from typing import Final
 
-from demo_t2v.evaluation.extractors.flow import TOP_FLOW_FRACTION, VideoFlow
+from demo_t2v.evaluation.extractors.flow import TOP_FLOW_FRACTION, FlowStatisticsExtractor
 from demo_t2v.evaluation.metrics.metric import Metric
 from demo_t2v.evaluation.statistics import summarize_percentage
 from demo_t2v.evaluation.videos import VideoClip
@@ -25,7 +25,7 @@ MOVING_PAIRS: Final = 4 / 16
 """Minimum number of moving frame pairs in a dynamic video, as a fraction of the frame count."""
 
 
-def dynamic_degree(clip: VideoClip, network: VideoFlow) -> float:
+def dynamic_degree(clip: VideoClip, network: FlowStatisticsExtractor) -> float:
     """Return 100 if the video is dynamic and 0 otherwise.
 
     Every n-th frame is used, where n = max(1, round(fps / FPS)). A pair of consecutive sampled

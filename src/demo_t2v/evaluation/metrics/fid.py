@@ -5,8 +5,10 @@ Each frame is one sample, represented by the 2,048 features of InceptionV3's fin
 
 from __future__ import annotations
 
-from demo_t2v.evaluation.distances import FRECHET, frechet_from_videos
-from demo_t2v.evaluation.extractors.base import features
+from demo_t2v.evaluation.distances import FRECHET, compute_video_frechet_distance
+from demo_t2v.evaluation.extractors.base import extract_clip_features
 from demo_t2v.evaluation.metrics.metric import Metric
 
-METRIC = Metric("FID", features, "lower", frechet_from_videos, FRECHET, needs_real=True)
+METRIC = Metric(
+    "FID", extract_clip_features, "lower", compute_video_frechet_distance, FRECHET, needs_real=True
+)

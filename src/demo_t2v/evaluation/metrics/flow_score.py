@@ -5,14 +5,14 @@ from __future__ import annotations
 from collections.abc import Sequence
 from dataclasses import replace
 
-from demo_t2v.evaluation.extractors.flow import VideoFlow
+from demo_t2v.evaluation.extractors.flow import FlowStatisticsExtractor
 from demo_t2v.evaluation.measured_video import MeasuredVideo
 from demo_t2v.evaluation.metrics.metric import Metric
 from demo_t2v.evaluation.statistics import Estimate, summarize_mean
 from demo_t2v.evaluation.videos import VideoClip
 
 
-def flow_score(clip: VideoClip, network: VideoFlow) -> dict[str, float]:
+def flow_score(clip: VideoClip, network: FlowStatisticsExtractor) -> dict[str, float]:
     """Compute the mean flow magnitude over all pixels and frame pairs.
 
     The `pixels` output depends on the resolution and frame rate. The normalized output, stored

@@ -9,8 +9,8 @@ from __future__ import annotations
 from collections.abc import Sequence
 from dataclasses import replace
 
-from demo_t2v.evaluation.distances import FRECHET, frechet_from_videos
-from demo_t2v.evaluation.extractors.base import features
+from demo_t2v.evaluation.distances import FRECHET, compute_video_frechet_distance
+from demo_t2v.evaluation.extractors.base import extract_clip_features
 from demo_t2v.evaluation.measured_video import MeasuredVideo
 from demo_t2v.evaluation.metrics.metric import Metric
 from demo_t2v.evaluation.statistics import Estimate
@@ -20,7 +20,7 @@ def summarize_fvd(
     metric: str, videos: Sequence[MeasuredVideo], real: Sequence[MeasuredVideo]
 ) -> Estimate:
     """Compute the Frechet distance, adding a note if frame rates differ."""
-    estimate = frechet_from_videos(metric, videos, real)
+    estimate = compute_video_frechet_distance(metric, videos, real)
     rates = {round(row.fps, 3) for row in (*videos, *real)}
     if len(rates) == 1:
         return estimate
@@ -29,5 +29,11 @@ def summarize_fvd(
 
 
 METRIC = Metric(
-    "FVD", features, "lower", summarize_fvd, FRECHET, needs_real=True, needs_one_size=True
+    "FVD",
+    extract_clip_features,
+    "lower",
+    summarize_fvd,
+    FRECHET,
+    needs_real=True,
+    needs_one_size=True,
 )

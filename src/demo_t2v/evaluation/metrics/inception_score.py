@@ -16,7 +16,7 @@ from demo_t2v.evaluation.videos import VideoClip
 
 def compute_logits(clip: VideoClip, network: InceptionV3) -> NDArray[np.float64]:
     """Compute InceptionV3's logits (F, 1008) for each frame, without the bias term."""
-    return network.logits(network.features(clip).astype(np.float64))
+    return network.compute_logits(network.features(clip).astype(np.float64))
 
 
 METRIC = Metric("Inception Score", compute_logits, "higher", inception_score, SPLITS)

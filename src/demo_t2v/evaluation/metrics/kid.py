@@ -6,7 +6,7 @@ KID uses the same features as FID, but it is unbiased for small sample sizes.
 from __future__ import annotations
 
 from demo_t2v.evaluation.distances import KERNEL, kernel_distance
-from demo_t2v.evaluation.extractors.base import features
+from demo_t2v.evaluation.extractors.base import extract_clip_features
 from demo_t2v.evaluation.metrics.metric import Metric
 
-METRIC = Metric("KID", features, "lower", kernel_distance, KERNEL, needs_real=True)
+METRIC = Metric("KID", extract_clip_features, "lower", kernel_distance, KERNEL, needs_real=True)

@@ -53,7 +53,7 @@ class Metric:
             self,
             name=format_variant_name(self.name, network.variant),
             function=partial(self.function, network=network),
-            depends_on={**network.depends_on, **self.depends_on},
+            depends_on={**network.cache_key_settings, **self.depends_on},
             notes=(*self.notes, *network.notes),
         )
 

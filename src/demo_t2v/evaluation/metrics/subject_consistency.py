@@ -5,12 +5,12 @@ VBench uses DINO ViT-B/16 features. We use DINOv2, so the values are not directl
 
 from __future__ import annotations
 
-from demo_t2v.evaluation.extractors.dino import Dino
+from demo_t2v.evaluation.extractors.dino import DinoEmbedder
 from demo_t2v.evaluation.metrics.metric import Metric
 from demo_t2v.evaluation.videos import VideoClip
 
 
-def subject_consistency(clip: VideoClip, network: Dino) -> float:
+def subject_consistency(clip: VideoClip, network: DinoEmbedder) -> float:
     """Average each frame's cosine similarity to the previous frame and to the first frame.
 
     Negative similarities are clamped to 0, so the result is in [0, 1].

@@ -2,12 +2,12 @@
 
 from __future__ import annotations
 
-from demo_t2v.evaluation.extractors.flow import VideoFlow
+from demo_t2v.evaluation.extractors.flow import FlowStatisticsExtractor
 from demo_t2v.evaluation.metrics.metric import Metric
 from demo_t2v.evaluation.videos import VideoClip
 
 
-def warp_error(clip: VideoClip, network: VideoFlow) -> dict[str, float]:
+def warp_error(clip: VideoClip, network: FlowStatisticsExtractor) -> dict[str, float]:
     """Compute the MSE between each frame and the next frame warped back by the optical flow.
 
     Colors are in [0, 1], and 0 is a perfect score. The error is averaged over the pixels that are

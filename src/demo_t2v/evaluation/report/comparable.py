@@ -8,7 +8,7 @@ from pathlib import Path
 from typing import Any, Final
 
 from demo_t2v.evaluation.errors import EvaluationError
-from demo_t2v.evaluation.results import Results
+from demo_t2v.evaluation.results import EvaluationResults
 
 _SIZES: Final = ("frames", "height", "width", "fps")
 _REMEDIES: Final = {
@@ -22,7 +22,7 @@ _REMEDIES: Final = {
 """Suggested fix for each mismatched setting. Unlisted settings get a generic suggestion."""
 
 
-def collect_comparison_settings(results: Results) -> dict[str, Sequence[Any]]:
+def collect_comparison_settings(results: EvaluationResults) -> dict[str, Sequence[Any]]:
     """Collect the recorded settings that must match for results to be comparable.
 
     Seeds, models and package versions are allowed to differ.
@@ -49,7 +49,7 @@ def collect_comparison_settings(results: Results) -> dict[str, Sequence[Any]]:
     }
 
 
-def find_difference(one: Results, other: Results) -> str:
+def describe_settings_mismatch(one: EvaluationResults, other: EvaluationResults) -> str:
     """Describe the first mismatched setting and how to fix it, or return "" if all match."""
     expected = collect_comparison_settings(one)
     names = [str(row.get("name")).lower() for row in (*one.videos, *other.videos)]
@@ -67,7 +67,9 @@ def find_difference(one: Results, other: Results) -> str:
     return ""
 
 
-def merge_comparable_results(files: Iterable[tuple[Path, Results]]) -> list[Results]:
+def merge_comparable_results(
+    files: Iterable[tuple[Path, EvaluationResults]],
+) -> list[EvaluationResults]:
     """Merge results for the same videos into one column, and give each column a unique name.
 
     For example, `evaluate videos` and VBench results for one folder share a column. If two columns
@@ -75,10 +77,10 @@ def merge_comparable_results(files: Iterable[tuple[Path, Results]]) -> list[Resu
     EvaluationError if the results are not comparable or contain the same metric twice for the same
     videos.
     """
-    columns: list[tuple[Path, Results]] = []
+    columns: list[tuple[Path, EvaluationResults]] = []
     for file, current in files:
         for first, other in columns:
-            if difference := find_difference(other, current):
+            if difference := describe_settings_mismatch(other, current):
                 raise EvaluationError(f"{file} is not comparable with {first}: {difference}")
         for number, (first, other) in enumerate(columns):
             if _get_video_set_key(current) != _get_video_set_key(other):
@@ -97,19 +99,19 @@ def merge_comparable_results(files: Iterable[tuple[Path, Results]]) -> list[Resu
         else:
             columns.append((file, current))
     return [
-        _disambiguate_subject(file, current, [result for _, result in columns])
+        _disambiguate_column_name(file, current, [result for _, result in columns])
         for file, current in columns
     ]
 
 
-def _get_video_set_key(results: Results) -> list[Any]:
+def _get_video_set_key(results: EvaluationResults) -> list[Any]:
     """Return a value that identifies the set of evaluated videos."""
     if all(row.get("sha256") for row in results.videos):
         return sorted((str(row.get("name")), row["sha256"]) for row in results.videos)
     return [results.subject, results.settings.get("fingerprint"), *results.videos]
 
 
-def _merge_results(one: Results, other: Results) -> Results:
+def _merge_results(one: EvaluationResults, other: EvaluationResults) -> EvaluationResults:
     """Combine two results that cover the same videos with different metrics."""
     values = {row.get("name"): row for row in other.videos}
     estimates = one.estimates | other.estimates
@@ -127,7 +129,9 @@ def _merge_results(one: Results, other: Results) -> Results:
     )
 
 
-def _disambiguate_subject(file: Path, results: Results, all_results: Sequence[Results]) -> Results:
+def _disambiguate_column_name(
+    file: Path, results: EvaluationResults, all_results: Sequence[EvaluationResults]
+) -> EvaluationResults:
     """Append a suffix to the results' name if another column has the same name."""
     fingerprints = [
         other.settings.get("fingerprint")

@@ -12,14 +12,14 @@ from io import BytesIO
 from pathlib import Path
 from typing import Any, Final
 
-from demo_t2v.data.clips.whole_clips import evenly_spaced_indices
+from demo_t2v.data.clips.whole_clips import get_evenly_spaced_indices
 from demo_t2v.data.video import VideoError
 from demo_t2v.evaluation.charts import compute_ticks
 from demo_t2v.evaluation.report.comparable import collect_comparison_settings
 from demo_t2v.evaluation.report.sections import Section, pair_videos
-from demo_t2v.evaluation.results import Results
+from demo_t2v.evaluation.results import EvaluationResults
 from demo_t2v.evaluation.statistics import Estimate
-from demo_t2v.evaluation.templates import render
+from demo_t2v.evaluation.templates import render_template
 from demo_t2v.evaluation.videos import VideoSource
 from demo_t2v.visualization.grids import draw_frame_strip
 
@@ -70,7 +70,7 @@ def render_report(
     The HTML version also includes the frames from `render_samples` and all evaluation settings.
     Non-UTF-8 bytes in file names are replaced with question marks.
     """
-    text = render(
+    text = render_template(
         f"report.{ending}",
         {"latex": escape_latex, "latex_cell": format_latex_cell},
         sections=sections,
@@ -137,7 +137,7 @@ def format_latex_cell(text: str) -> str:
 
 
 def render_samples(
-    results: Sequence[Results],
+    results: Sequence[EvaluationResults],
 ) -> tuple[list[tuple[str, dict[str, str]]], list[str]]:
     """Render frame strips for up to `SAMPLES` videos that all results have in common.
 
@@ -152,7 +152,7 @@ def render_samples(
     videos = [(text, [*zip(stored, rows, strict=True)]) for text, rows in pair_videos(stored)]
     if not videos:
         videos = [(pair_videos([item])[0][0], [(item, item.videos[0])]) for item in stored]
-    chosen = [videos[n] for n in evenly_spaced_indices(len(videos), min(SAMPLES, len(videos)))]
+    chosen = [videos[n] for n in get_evenly_spaced_indices(len(videos), min(SAMPLES, len(videos)))]
     strips, problems = [], defaultdict(list)
     for text, rows in chosen:
         found = {}
@@ -181,7 +181,7 @@ def _render_frame_strip(folder: str, row: Mapping[str, Any]) -> str:
     return f"data:image/webp;base64,{b64encode(stream.getvalue()).decode()}"
 
 
-def format_settings(results: Results) -> dict[str, str]:
+def format_settings(results: EvaluationResults) -> dict[str, str]:
     """Format the settings that produced `results` as strings."""
     seeds = [row["seed"] for row in results.videos if "seed" in row]
     known = {
@@ -214,8 +214,8 @@ def _format_setting(value: Any) -> str:
 
 
 def layout_interval_plot(
-    metric: str, columns: Sequence[Results], left: int, right: int
-) -> tuple[list[tuple[int, Results, Estimate]], list[float], Callable[[float], float]]:
+    metric: str, columns: Sequence[EvaluationResults], left: int, right: int
+) -> tuple[list[tuple[int, EvaluationResults, Estimate]], list[float], Callable[[float], float]]:
     """Lay out one metric's interval plot between the pixel positions `left` and `right`.
 
     The axis is 10% wider than the range of the intervals and need not start at 0.

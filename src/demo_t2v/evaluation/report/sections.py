@@ -14,9 +14,14 @@ import yaml
 from demo_t2v.data.folder import strip_media_extension
 from demo_t2v.evaluation.errors import EvaluationError
 from demo_t2v.evaluation.metrics.metric import Better
-from demo_t2v.evaluation.paired_tests import PairedTest, PairedValues, run_paired_tests
+from demo_t2v.evaluation.paired_tests import PairedTestResult, PairedValues, run_paired_tests
 from demo_t2v.evaluation.report.comparable import merge_comparable_results
-from demo_t2v.evaluation.results import MetricResult, Results, group_notes_by_text, read_results
+from demo_t2v.evaluation.results import (
+    EvaluationResults,
+    MetricResult,
+    group_notes_by_text,
+    read_results,
+)
 from demo_t2v.evaluation.statistics import Estimate
 from demo_t2v.evaluation.synthetic.score import (
     BENCHMARK_VERSION,
@@ -36,9 +41,9 @@ class Section:
     """One report table, with comparable measured results and any quoted published results."""
 
     title: str
-    columns: Sequence[Results]
+    columns: Sequence[EvaluationResults]
     """The results in each column. Results quoted from a publication have no per-video values."""
-    tests: Sequence[tuple[str, str, PairedTest]]
+    tests: Sequence[tuple[str, str, PairedTestResult]]
     """A (metric, `A minus B` label, test result) tuple for each pair of measured columns."""
     notes: Sequence[str]
     not_computed: Sequence[str]
@@ -80,7 +85,7 @@ def make_sections(files: Sequence[Path], benchmark: str | None = None) -> list[S
     videos = merge_comparable_results(
         (file, item) for file, item in found if "role" not in item.settings
     )
-    tables: list[tuple[str, list[Results], str | None]] = []
+    tables: list[tuple[str, list[EvaluationResults], str | None]] = []
     if videos:
         tables.append(("Videos", videos, benchmark))
     elif benchmark is not None:
@@ -100,7 +105,7 @@ def make_sections(files: Sequence[Path], benchmark: str | None = None) -> list[S
     ]
 
 
-def read_results_or_scores(file: Path) -> list[Results]:
+def read_results_or_scores(file: Path) -> list[EvaluationResults]:
     """Read a result file or score file written by this or an earlier release.
 
     A score file yields one result for each video source that was scored. Raises EvaluationError if
@@ -111,7 +116,7 @@ def read_results_or_scores(file: Path) -> list[Results]:
     return [read_results(file)]
 
 
-def pair_videos(results: Sequence[Results]) -> list[tuple[str, list[Mapping[str, Any]]]]:
+def pair_videos(results: Sequence[EvaluationResults]) -> list[tuple[str, list[Mapping[str, Any]]]]:
     """Match videos across results and return (key, one row per result) for the shared videos.
 
     The key is the prompt. If any video lacks a prompt, file names without their extensions are used
@@ -132,8 +137,8 @@ def pair_videos(results: Sequence[Results]) -> list[tuple[str, list[Mapping[str,
 
 def _build_section(
     title: str,
-    results: Sequence[Results],
-    tests: Sequence[tuple[str, str, PairedTest]],
+    results: Sequence[EvaluationResults],
+    tests: Sequence[tuple[str, str, PairedTestResult]],
     benchmark: str | None,
 ) -> Section:
     """Build a section from results, tests and the benchmark's published results."""
@@ -159,7 +164,7 @@ def _build_section(
             quoted_metrics = [
                 MetricResult(name, Estimate(values[name], None, 0), {}) for name in values
             ]
-            quoted.append(Results(f"{model} (quoted)", "", {}, quoted_metrics, [], {}))
+            quoted.append(EvaluationResults(f"{model} (quoted)", "", {}, quoted_metrics, [], {}))
         source = f"{published['source']}, {table['table']}"
         warning = "These values were not measured here, and the evaluation setup may differ."
         notes.append(f"Quoted: {source}. {warning}")
@@ -181,7 +186,9 @@ def _build_section(
     )
 
 
-def _collect_paired_values(results: Sequence[Results]) -> list[tuple[str, str, PairedValues]]:
+def _collect_paired_values(
+    results: Sequence[EvaluationResults],
+) -> list[tuple[str, str, PairedValues]]:
     """Collect paired values for each model pair and metric that has two or more matched videos."""
     pairs = [
         (f"{one.subject} minus {other.subject}", pair_videos([one, other]))

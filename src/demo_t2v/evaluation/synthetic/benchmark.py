@@ -14,13 +14,18 @@ from functools import partial
 from demo_t2v.conditioning.vocabulary import Vocabulary
 from demo_t2v.config import InferenceConfig
 from demo_t2v.config.inference import get_video_settings
-from demo_t2v.core.messages import log_once
+from demo_t2v.core.messages import warn_once
 from demo_t2v.data.clips.whole_clips import Frames
 from demo_t2v.evaluation.errors import prefix_errors
-from demo_t2v.evaluation.measurement import measure
+from demo_t2v.evaluation.measurement import compute_metrics
 from demo_t2v.evaluation.synthetic.prompts import HELD_OUT, TRAINED, SpritePrompt, list_prompts
-from demo_t2v.evaluation.synthetic.score import BENCHMARK_VERSION, REAL_CLIPS, Report, SourceScores
-from demo_t2v.evaluation.synthetic.scoring import resolve_scoring_config, sprite_score
+from demo_t2v.evaluation.synthetic.score import (
+    BENCHMARK_VERSION,
+    REAL_CLIPS,
+    ScoreReport,
+    SourceScores,
+)
+from demo_t2v.evaluation.synthetic.scoring import make_accuracy_metric, resolve_scoring_config
 from demo_t2v.evaluation.synthetic.toy_prompts import list_toy_prompts
 from demo_t2v.evaluation.videos import VideoSource
 from demo_t2v.inference.jobs import make_jobs
@@ -57,7 +62,7 @@ def evaluate(
     num_held_out: int = HELD_OUT,
     config: InferenceConfig | None = None,
     on_video: Callable[[], None] | None = None,
-) -> Report:
+) -> ScoreReport:
     """Score a model, an optional baseline, and rendered clips on the same prompts.
 
     Args:
@@ -82,21 +87,21 @@ def evaluate(
     models = {"model": model} | ({"base": base} if base else {})
     resolved = {role: resolve(name) for role, name in models.items()}
     world = _select_dataset(resolved["model"], world)
-    known = Vocabulary.read(resolved["model"].components)
+    known = Vocabulary.read(resolved["model"].components_folder)
     prompts = get_prompts(world, num_trained, num_held_out, config.seed, known)
     configs = {}
     for role, info in resolved.items():
         with prefix_errors(info.name):
             configs[role] = resolve_scoring_config(info, config)
     jobs = make_jobs([(prompt.id, prompt.prompt) for prompt in prompts], 1, config.seed, config)
-    metric = replace(sprite_score(prompts), min_frames=1)
-    score = partial(measure, [metric], on_video=on_video)
+    metric = replace(make_accuracy_metric(prompts), min_frames=1)
+    score = partial(compute_metrics, [metric], on_video=on_video)
     subjects = []
     for role, info in resolved.items():
         runner = Runner.load(info, configs[role])
         videos = (
             VideoSource(video.job.id, video.frames, video.job.prompt, fps=runner.config.fps)
-            for video in runner.videos(jobs)
+            for video in runner.generate_videos(jobs)
         )
         settings = {"model_hash": info.fingerprint, **get_video_settings(runner.config)}
         results = score(videos, subject=info.name, settings=settings)
@@ -111,7 +116,7 @@ def evaluate(
         clips, subject="sprite world" if world == "sprites" else world, settings=settings
     )
     subjects.append(SourceScores.from_results(REAL_CLIPS, prompts, results))
-    return Report(config.seed, subjects, BENCHMARK_VERSION, results.versions)
+    return ScoreReport(config.seed, subjects, BENCHMARK_VERSION, results.versions)
 
 
 def _select_dataset(model: ModelInfo, requested: DatasetName | None) -> DatasetName:
@@ -120,7 +125,7 @@ def _select_dataset(model: ModelInfo, requested: DatasetName | None) -> DatasetN
     if inferred is None:
         return requested or "sprites"
     if requested not in (None, inferred.name):
-        log_once(
+        warn_once(
             f"{model.name} was trained on the {inferred.name} dataset but is being scored on "
             f"{requested}. Remove --dataset to score the model on {inferred.name}."
         )

@@ -70,14 +70,14 @@ class CaseResult:
     result: ToyClassification
 
     @property
-    def recognized(self) -> bool:
+    def shows_character(self) -> bool:
         """True if the video shows the requested character."""
         return self.result.figure == self.case.character
 
     @property
     def shows_actions(self) -> bool:
         """True if the requested character performs every requested action, in any direction."""
-        return self.recognized and all(
+        return self.shows_character and all(
             act.action in seen.alike and self.case.distractor not in seen.alike
             for act, seen in zip(self.case.acts, self.result.acts, strict=True)
         )
@@ -91,12 +91,12 @@ class CaseResult:
         )
 
     @property
-    def moving(self) -> bool:
+    def is_moving(self) -> bool:
         """True if the best-matching action is neither standing nor sitting."""
         return any(seen.act.action not in _STILL_ACTIONS for seen in self.result.acts)
 
     @property
-    def defective(self) -> bool:
+    def is_defective(self) -> bool:
         """True if the character is duplicated or missing in any frame."""
         return bool(self.result.defects)
 
@@ -181,16 +181,20 @@ def classify_case(case: BenchmarkCase, frames: NDArray[np.uint8]) -> CaseResult:
     return CaseResult(case, classify_toys(frames, starts, strict=True))
 
 
-def count_distinct(verdicts: Iterable[CaseResult]) -> int:
+def count_distinct_variations(verdicts: Iterable[CaseResult]) -> int:
     """Count the distinct (scene, time of day, direction) combinations among the usable videos.
 
     A video is usable if the requested character is recognized, moves, and has no defects.
     """
-    results = [v.result for v in verdicts if v.recognized and v.moving and not v.defective]
+    results = [
+        v.result for v in verdicts if v.shows_character and v.is_moving and not v.is_defective
+    ]
     return len({(result.scene, result.night, result.acts[0].act.direction) for result in results})
 
 
-def summarize(verdicts: Mapping[str, Sequence[CaseResult]]) -> dict[str, Proportion | float | int]:
+def summarize_cases(
+    verdicts: Mapping[str, Sequence[CaseResult]],
+) -> dict[str, Proportion | float | int]:
     """Compute the benchmark metrics from the results of each group of test cases."""
     metrics: dict[str, Proportion | float | int] = {}
 
@@ -202,9 +206,9 @@ def summarize(verdicts: Mapping[str, Sequence[CaseResult]]) -> dict[str, Proport
     if contradiction := verdicts.get("contradiction"):
         add("contradicting motion prompt: character and action correct", contradiction, "correct")
     if off := verdicts.get("branch-off"):
-        recognized = [verdict for verdict in off if verdict.recognized]
-        add("branch off: character recognized", off, "recognized")
-        add("branch off, of those: moving", recognized, "moving")
+        recognized = [verdict for verdict in off if verdict.shows_character]
+        add("branch off: character recognized", off, "shows_character")
+        add("branch off, of those: moving", recognized, "is_moving")
         add("branch off, of those: doing the requested action", recognized, "shows_actions")
         if recognized:
             chance = [
@@ -220,10 +224,10 @@ def summarize(verdicts: Mapping[str, Sequence[CaseResult]]) -> dict[str, Proport
     on = [v for row, group in verdicts.items() if row not in ("branch-off", "seeds") for v in group]
     groups = {label: group for label, group in (("branch on", on), ("branch off", off)) if group}
     for label, group in groups.items():
-        add(f"{label}: doubled or missing character", group, "defective")
+        add(f"{label}: doubled or missing character", group, "is_defective")
     for label, group in groups.items():
         add(f"{label}: named scene correct", [v for v in group if v.case.scene], "shows_scene")
     if seeds := verdicts.get("seeds"):
         label = f'clearly different videos among {len(seeds)} seeds of "{SEEDS_PROMPT}"'
-        metrics[label] = count_distinct(seeds)
+        metrics[label] = count_distinct_variations(seeds)
     return metrics

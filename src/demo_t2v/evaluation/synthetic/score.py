@@ -14,9 +14,9 @@ from rich.table import Table
 from demo_t2v.evaluation.errors import EvaluationError
 from demo_t2v.evaluation.results import (
     FORMAT,
+    EvaluationResults,
     MetricResult,
-    Results,
-    check_format,
+    check_format_version,
     read_json,
     write_json,
 )
@@ -89,7 +89,9 @@ class SourceScores:
     """The model hash and the generation settings, if they are known."""
 
     @classmethod
-    def from_results(cls, role: str, prompts: Sequence[SpritePrompt], results: Results) -> Self:
+    def from_results(
+        cls, role: str, prompts: Sequence[SpritePrompt], results: EvaluationResults
+    ) -> Self:
         """Collect the `sprite_score` results in the order of `prompts`."""
         rows = {
             row["prompt"]: {key.removeprefix("sprite score, "): row[key] for key in row}
@@ -100,7 +102,7 @@ class SourceScores:
         missing = [prompt.id for prompt in prompts if prompt.prompt not in rows]
         return cls(role, results.subject, videos, missing, results.settings)
 
-    def subset(self, held_out: bool) -> list[VideoScore]:
+    def select_split(self, held_out: bool) -> list[VideoScore]:
         """Return the videos of the held-out split or the trained split, depending on `held_out`."""
         return [video for video in self.videos if video.held_out == held_out]
 
@@ -113,12 +115,14 @@ class SourceScores:
             results[motion] = Proportion(correct, count), seen
         return results
 
-    def to_results(self) -> Results:
-        """Convert the scores to generic `Results`, with accuracies as percentages.
+    def to_results(self) -> EvaluationResults:
+        """Convert the scores to generic `EvaluationResults`, with accuracies as percentages.
 
         Rendered clips get no per-video values, which excludes them from the paired tests.
         """
-        splits = {"all": self.videos} | {split: self.subset(held) for split, held in PAIRS.items()}
+        splits = {"all": self.videos} | {
+            split: self.select_split(held) for split, held in PAIRS.items()
+        }
         metrics = []
         for split, videos in splits.items():
             for criterion, accuracy in compute_accuracies(videos).items() if videos else ():
@@ -137,7 +141,7 @@ class SourceScores:
         if self.role == REAL_CLIPS:
             notes.append("rendered clips of the same prompts, the upper bound")
         settings = {"role": self.role, "fingerprint": fingerprint, **options}
-        return Results(self.name, "", settings, metrics, rows, {}, notes=notes)
+        return EvaluationResults(self.name, "", settings, metrics, rows, {}, notes=notes)
 
     def as_json(self) -> dict[str, Any]:
         return {
@@ -148,7 +152,7 @@ class SourceScores:
             **{
                 kind: {
                     name: value.as_json()
-                    for name, value in compute_accuracies(self.subset(held)).items()
+                    for name, value in compute_accuracies(self.select_split(held)).items()
                 }
                 for kind, held in PAIRS.items()
             },
@@ -161,7 +165,7 @@ class SourceScores:
 
 
 @dataclass(frozen=True)
-class Report:
+class ScoreReport:
     """The scores of all video sources on the same prompts. The rendered clips come last."""
 
     seed: int | None
@@ -181,13 +185,13 @@ def compute_accuracies(videos: Iterable[VideoScore]) -> dict[str, Proportion]:
     }
 
 
-def make_tables(report: Report) -> list[Table]:
+def make_tables(report: ScoreReport) -> list[Table]:
     """Format a report as an accuracy table followed by one per-motion table per source."""
     summary = Table("", "pairs", "videos", *CRITERIA, title="Accuracy with 95% intervals")
     all_tables = [summary]
     for subject in report.subjects:
         for split, held_out in PAIRS.items():
-            videos = subject.subset(held_out)
+            videos = subject.select_split(held_out)
             cells = map(str, compute_accuracies(videos).values())
             summary.add_row(subject.role, split, str(len(videos)), *cells)
         motions = Table("requested", "correct", "classified as", title=f"Motions: {subject.role}")
@@ -198,7 +202,7 @@ def make_tables(report: Report) -> list[Table]:
     return all_tables
 
 
-def save_report(report: Report, file: Path) -> None:
+def save_report(report: ScoreReport, file: Path) -> None:
     """Write a report to a JSON file atomically."""
     tree = {
         "format": FORMAT,
@@ -216,17 +220,17 @@ def is_report(file: Path) -> bool:
     return isinstance(tree, dict) and "subjects" in tree
 
 
-def read_report(file: Path) -> Report:
+def read_report(file: Path) -> ScoreReport:
     """Read a report written by `save_report` in this or an earlier release.
 
     Raises EvaluationError if the file is not a report or uses another benchmark version.
     """
     tree = read_json(file)
-    check_format(file, tree.get("format") if isinstance(tree, dict) else None)
+    check_format_version(file, tree.get("format") if isinstance(tree, dict) else None)
     try:
-        report = TypeAdapter(Report).validate_python(tree)
+        report = TypeAdapter(ScoreReport).validate_python(tree)
     except ValueError:
-        report = Report(None, [])
+        report = ScoreReport(None, [])
     if all(subject.role != "model" for subject in report.subjects):
         raise EvaluationError(
             f"{file} is not a report written by `demo-t2v evaluate synthetic --out`."

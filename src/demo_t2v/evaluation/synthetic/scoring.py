@@ -15,14 +15,19 @@ from typing import Any, Final
 from demo_t2v.config import InferenceConfig
 from demo_t2v.config.inference import ResolvedConfig
 from demo_t2v.core.messages import quote_value
-from demo_t2v.data.clips.whole_clips import evenly_spaced_indices
+from demo_t2v.data.clips.whole_clips import get_evenly_spaced_indices
 from demo_t2v.evaluation.errors import EvaluationError, prefix_errors
-from demo_t2v.evaluation.measurement import check_videos, measure
+from demo_t2v.evaluation.measurement import check_videos, compute_metrics
 from demo_t2v.evaluation.metrics.metric import Metric
-from demo_t2v.evaluation.results import folder_display_name
+from demo_t2v.evaluation.results import get_folder_display_name
 from demo_t2v.evaluation.statistics import summarize_percentage
 from demo_t2v.evaluation.synthetic.prompts import SpritePrompt
-from demo_t2v.evaluation.synthetic.score import BENCHMARK_VERSION, Report, SourceScores, VideoScore
+from demo_t2v.evaluation.synthetic.score import (
+    BENCHMARK_VERSION,
+    ScoreReport,
+    SourceScores,
+    VideoScore,
+)
 from demo_t2v.evaluation.videos import VideoClip, VideoSource, find_common_model, list_videos
 from demo_t2v.model_zoo.model import ModelInfo
 from demo_t2v.synthetic.scene import CLASSIFIER_RESOLUTION
@@ -55,7 +60,7 @@ def score_folder(
     *,
     processes: int = 1,
     on_video: Callable[[], None] | None = None,
-) -> Report:
+) -> ScoreReport:
     """Score the videos in `folder` and return a report with a single `model` subject.
 
     Videos are matched to prompts by their id in the `demo-t2v generate` manifest, or else by their
@@ -67,19 +72,19 @@ def score_folder(
             differs from the benchmark prompt with that id, or a video is unreadable, too small or
             too short.
     """
-    metrics, videos = [sprite_score(prompts)], _match_videos(folder, prompts)
+    metrics, videos = [make_accuracy_metric(prompts)], _match_videos(folder, prompts)
     check_videos(metrics, videos)
     model = find_common_model(videos)
-    results = measure(
+    results = compute_metrics(
         metrics,
         videos,
-        subject=folder_display_name(folder),
+        subject=get_folder_display_name(folder),
         settings={"model_hash": model} if model else {},
         processes=processes,
         on_video=on_video,
     )
     subject = SourceScores.from_results("model", prompts, results)
-    return Report(None, [subject], BENCHMARK_VERSION, results.versions)
+    return ScoreReport(None, [subject], BENCHMARK_VERSION, results.versions)
 
 
 def _match_videos(folder: Path, prompts: Iterable[SpritePrompt]) -> list[VideoSource]:
@@ -110,7 +115,7 @@ def _match_videos(folder: Path, prompts: Iterable[SpritePrompt]) -> list[VideoSo
     return [replace(video, prompt=requested[key]) for key, video in videos_by_id.items()]
 
 
-def sprite_score(prompts: Iterable[SpritePrompt]) -> Metric:
+def make_accuracy_metric(prompts: Iterable[SpritePrompt]) -> Metric:
     """Create a metric for the percentage of videos that show the requested character and action.
 
     Videos are matched to `prompts` by prompt text, and each video scores either 100 or 0. The
@@ -141,7 +146,7 @@ def _score_video(clip: VideoClip, prompts: Mapping[str, SpritePrompt]) -> dict[s
     length = len(clip.frames)
     count = min(length, max(FRAMES, round(length * FPS / clip.fps)))
     with prefix_errors(clip.name):
-        seen = prompt.classify_video(clip.frames[evenly_spaced_indices(length, count)])
+        seen = prompt.classify_video(clip.frames[get_evenly_spaced_indices(length, count)])
     correct = VideoScore.from_metrics(prompt, seen).criteria_met
     split = "held out" if prompt.held_out else "trained"
     criteria = {f"{name}, {split}": 100.0 * passed for name, passed in correct.items()}

@@ -58,7 +58,7 @@ def measure_speed(path: Trajectory, motion: str) -> float:
     return float(np.hypot(np.diff(path.x), np.diff(path.y)).mean())
 
 
-def calibrate(
+def calibrate_speed(
     runner: Runner,
     num_across: int = 4,
     num_others: int = 4,
@@ -86,7 +86,8 @@ def calibrate(
         for index, (object_name, motion, background) in enumerate(cases):
             prompt = write_caption(object_name, motion, "", background)
             rows.append((str(index), prompt, str(WORDS.apply_speed(prompt, knob))))
-        videos = runner.videos(make_jobs(rows, 1, runner.config.seed))  # same seeds for all knobs
+        # same seeds for all knobs
+        videos = runner.generate_videos(make_jobs(rows, 1, runner.config.seed))
         speeds = np.full(len(cases), np.nan)
         for index, video in enumerate(videos):
             seen, (object_name, motion, background) = classify_video(video.frames), cases[index]
@@ -101,7 +102,9 @@ def calibrate(
 
     def summarize(speeds: NDArray[np.float64]) -> tuple[float, float]:
         """Return the speed of linear motions and the relative speed of nonlinear motions."""
-        return _finite_median(speeds[:num_across]), _finite_median((speeds / baseline)[num_across:])
+        return _compute_finite_median(speeds[:num_across]), _compute_finite_median(
+            (speeds / baseline)[num_across:]
+        )
 
     curves = {0.0: summarize(baseline)}
     for sign in (-1, 1):
@@ -123,7 +126,7 @@ def calibrate(
         raise SpeedError(f"Cannot calibrate the speed of this model: {error}") from None
 
 
-def _finite_median(values: NDArray[np.float64]) -> float:
+def _compute_finite_median(values: NDArray[np.float64]) -> float:
     """Return the median of the finite values to five decimals, or NaN if there are none."""
     finite = values[np.isfinite(values)]
     return round(float(np.median(finite)), 5) if len(finite) else float("nan")

@@ -9,7 +9,7 @@ from demo_t2v.config import ConfigError, InferenceConfig, read_json
 from demo_t2v.core.build_tools import announce_deepspeed_builds, warn_about_build_locks
 from demo_t2v.core.devices import resolve_device
 from demo_t2v.core.extras import get_install_command
-from demo_t2v.core.launch import local_rank, set_default_environment
+from demo_t2v.core.launch import get_local_rank, set_default_environment
 from demo_t2v.pipeline import DemoPipeline
 
 
@@ -20,7 +20,7 @@ def shard_denoiser(pipeline: DemoPipeline, config: InferenceConfig) -> bool:
     if DeepSpeed is not installed or its config is invalid.
     """
     assert config.deepspeed_config is not None
-    settings = read_settings(config.deepspeed_config, config)
+    settings = read_deepspeed_config(config.deepspeed_config, config)
     try:
         import deepspeed
     except ImportError:
@@ -28,7 +28,7 @@ def shard_denoiser(pipeline: DemoPipeline, config: InferenceConfig) -> bool:
             f"`deepspeed_config` requires DeepSpeed. Run `{get_install_command('deepspeed')}`."
         ) from None
     set_default_environment()
-    if local_rank() == 0:
+    if get_local_rank() == 0:
         warn_about_build_locks()
         announce_deepspeed_builds()
     deepspeed.init_distributed(dist_backend=None, verbose=False)
@@ -43,7 +43,7 @@ def shard_denoiser(pipeline: DemoPipeline, config: InferenceConfig) -> bool:
     return sharded
 
 
-def read_settings(file: Path, config: InferenceConfig) -> dict[str, Any]:
+def read_deepspeed_config(file: Path, config: InferenceConfig) -> dict[str, Any]:
     """Read a DeepSpeed config and fill in defaults. Raises ConfigError for unsupported settings."""
     settings = read_json(file)
     if not isinstance(settings, dict):

@@ -26,7 +26,7 @@ from typing import TYPE_CHECKING, Any, Final, Self
 from demo_t2v.core.atomic_io import temporary_path
 from demo_t2v.core.devices import set_process_device
 from demo_t2v.core.errors import UserError
-from demo_t2v.core.launch import world_size
+from demo_t2v.core.launch import get_world_size
 from demo_t2v.inference.jobs import Job, Outcome
 from demo_t2v.inference.outputs import OutputFolder
 
@@ -85,7 +85,7 @@ class Coordinator:
 
         With multiple GPUs, this also selects the GPU that matches the local rank.
         """
-        if world_size() == 1:
+        if get_world_size() == 1:
             return cls()
         from torch.distributed import PrefixStore, rendezvous  # type: ignore[attr-defined]
 
@@ -114,8 +114,8 @@ class Coordinator:
     ) -> Sequence[Job]:
         """Return the jobs whose videos are missing from `folder`, and prepare the folder.
 
-        Rank 0 inspects the folder and broadcasts the result. Errors from `folder.missing` and
-        `folder.prepare` are propagated.
+        Rank 0 inspects the folder and broadcasts the result. Errors from `folder.find_missing_jobs`
+        and `folder.prepare` are propagated.
 
         Raises:
             UserError: If this process has different jobs than rank 0 or cannot access the folder.
@@ -173,7 +173,7 @@ class Coordinator:
         folder.new.update({jobs[index]: had_file for index, had_file in work["new"]})
         return [jobs[index] for index in work["missing"]]
 
-    def assign(self, count: int, lockstep: bool = False) -> Iterator[int | None]:
+    def iter_assigned_batches(self, count: int, lockstep: bool = False) -> Iterator[int | None]:
         """Yield the indices of the batches that this process should run, out of `count` batches.
 
         Each batch is assigned to exactly one process. With `lockstep`, all processes run the same
@@ -191,7 +191,7 @@ class Coordinator:
         """Add this process's denoising steps to the shared total."""
         self.store.add("steps", steps)
 
-    def counts(self) -> ProgressCounts:
+    def get_counts(self) -> ProgressCounts:
         """Return the current totals across all processes."""
         return ProgressCounts(*(int(self.store.add(key, 0)) for key in ("steps", "made", "failed")))
 
@@ -201,7 +201,7 @@ class Coordinator:
         store.append(f"{kind}/entries", json.dumps(entry) + "\n")
         self.store.add(kind, 1)
 
-    def records(self, kind: Outcome) -> list[Mapping[str, Any]]:
+    def get_records(self, kind: Outcome) -> list[Mapping[str, Any]]:
         """Return the records of the given kind from all processes."""
         key = f"{kind}/entries"
         lines = self.store.get(key).splitlines() if self.store.check([key]) else []
@@ -219,15 +219,15 @@ class Coordinator:
     def _collect_names(self) -> None:
         """On rank 0, update the output folders with the file names that each process used."""
         for folder, jobs in self.begun if self.is_main else ():
-            folder.update_names(jobs, self.records("made"))
+            folder.update_names(jobs, self.get_records("made"))
 
     def wait(self, on_poll: Callable[[], None]) -> None:
         """Block rank 0 until all processes finish. Raises LostProcessError if progress stalls."""
-        counts, since = self.counts(), time.monotonic()
+        counts, since = self.get_counts(), time.monotonic()
         while (finished := self.store.add("finished", 0)) < self.world:
             time.sleep(_POLL_INTERVAL)
             on_poll()
-            if (now := self.counts()) != counts:
+            if (now := self.get_counts()) != counts:
                 counts, since = now, time.monotonic()
             elif time.monotonic() - since > self.timeout:
                 raise LostProcessError(
@@ -246,7 +246,7 @@ class Coordinator:
 
 
 def _find_missing(folder: OutputFolder, jobs: Sequence[Job], overwrite: bool) -> list[Job]:
-    missing = folder.missing(jobs, overwrite)
+    missing = folder.find_missing_jobs(jobs, overwrite)
     if missing:
         folder.prepare()
     return missing

@@ -20,20 +20,20 @@ from numpy.typing import NDArray
 from demo_t2v.config import ConfigError, InferenceConfig
 from demo_t2v.core.errors import UserError
 from demo_t2v.core.extras import get_install_command
-from demo_t2v.core.launch import world_size
-from demo_t2v.core.messages import log_once
+from demo_t2v.core.launch import get_world_size
+from demo_t2v.core.messages import warn_once
 from demo_t2v.inference.backends.processes import create_marker_file
 from demo_t2v.inference.folders import open_folder
-from demo_t2v.inference.jobs import Job, Outcome, batch_by_size
+from demo_t2v.inference.jobs import Job, Outcome, batch_by_resolution
 from demo_t2v.inference.outputs import OutputFolder
 from demo_t2v.inference.runner import Runner
 from demo_t2v.loaders.model_folder import BUILT_IN
 from demo_t2v.model_zoo.convert.files import OfficialFiles
 from demo_t2v.model_zoo.memory import get_plan_settings, limit_memory_to_device, select_plan
-from demo_t2v.model_zoo.resolve import is_official, resolve_for_config
+from demo_t2v.model_zoo.resolve import is_official_checkpoint, resolve_for_config
 
 
-class Worker:
+class GenerationActor:
     """A Ray actor that generates batches of videos and returns one outcome per job."""
 
     def __init__(
@@ -59,8 +59,8 @@ class Worker:
         config = limit_memory_to_device(model, model.resolve_config(config), len(jobs))
         plan, summary = select_plan(model, config, len(jobs))
         if plan_settings := get_plan_settings(plan, config):
-            log_once(summary)
-        self.batches = batch_by_size(jobs, config.batch_size)
+            warn_once(summary)
+        self.batches = batch_by_resolution(jobs, config.batch_size)
         self.runner = Runner.load(model, config, plan, jobs)
         self.folder = open_folder(*folder).with_settings(dtype=self.runner.dtype, **plan_settings)
         self.folder.names.update(names)
@@ -92,7 +92,7 @@ def run_on_ray(
     write the records to the manifest. Raises ConfigError if Ray is not installed or the config is
     incompatible with Ray, and re-raises errors from the actors.
     """
-    if config.deepspeed_config is not None or world_size() > 1:
+    if config.deepspeed_config is not None or get_world_size() > 1:
         raise ConfigError(
             "--engine ray starts its own processes and cannot be combined with a launcher or "
             "`deepspeed_config`."
@@ -125,7 +125,7 @@ def _run_actor_pool(
     context = ray.data.DataContext.get_current()
     context.enable_progress_bars = False
     logging.getLogger("ray.data").setLevel(logging.ERROR)
-    batches = len(batch_by_size(jobs, config.batch_size))
+    batches = len(batch_by_resolution(jobs, config.batch_size))
     resources = ray.cluster_resources()
     gpus = int(resources.get("GPU", 0)) if config.device != "cpu" else 0
     if not gpus and config.device == "auto":  # run the actors on CPUs
@@ -143,7 +143,7 @@ def _run_actor_pool(
     pictures = {image: ray.put(Path(image).read_bytes()) for image in images}
     shared_state = (folder.names, folder.new, pictures)
     results = rows.map_batches(
-        Worker,
+        GenerationActor,
         fn_constructor_args=(jobs, make_paths_absolute(config), folder_arguments, *shared_state),
         batch_size=1,
         compute=ray.data.ActorPoolStrategy(size=workers),
@@ -185,7 +185,7 @@ def make_paths_absolute(config: InferenceConfig) -> InferenceConfig:
         for key in ("lora", "image", "motion_word", *config.transformer_files)
         if (names := getattr(config, key))
     }
-    if is_official(config.model) and (files := OfficialFiles.find(Path(config.model))):
+    if is_official_checkpoint(config.model) and (files := OfficialFiles.find(Path(config.model))):
         changes["model"] = ",".join(str(file.resolve()) for file in files)
     elif config.model not in BUILT_IN:  # built-in names take precedence over folders
         changes["model"] = absolute(config.model)

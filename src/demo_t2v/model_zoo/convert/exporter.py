@@ -21,7 +21,7 @@ from demo_t2v.model_zoo.convert.files import (
     read_weights,
 )
 from demo_t2v.model_zoo.convert.importer import check_noise_schedule
-from demo_t2v.model_zoo.convert.key_maps import convert_unet_to_official, infer_denoiser
+from demo_t2v.model_zoo.convert.key_maps import build_unet_from_state_dict, convert_unet_to_official
 from demo_t2v.model_zoo.convert.openclip import HEAD, extract_text_tower, to_openclip
 from demo_t2v.model_zoo.readers import read_tensors
 from demo_t2v.model_zoo.training_runs import Checkpoint, find_latest_weights, is_checkpoint
@@ -60,7 +60,7 @@ def export(source: Path, out: Path, clip: Path | None = None, base: Path | None 
     trained, encoder = _read_source_weights(source, base)
     try:
         with torch.device("meta"):
-            unet = infer_denoiser(trained)
+            unet = build_unet_from_state_dict(trained)
         denoiser = convert_unet_to_official(trained, unet)
     except StateDictError as error:
         raise _make_export_error(source, error) from None

@@ -34,7 +34,7 @@ from torch import Tensor
 
 from demo_t2v.core.weight_files import diagnose_download
 from demo_t2v.loaders.model_folder import ModelError, first_line, list_component_weight_files
-from demo_t2v.model_zoo.convert.key_maps import has_motion
+from demo_t2v.model_zoo.convert.key_maps import has_motion_keys
 from demo_t2v.model_zoo.readers import OFFICIAL_REPOSITORIES, read_tensors
 
 BASE: Final = "text2video_pytorch_model.pth"
@@ -118,7 +118,7 @@ class OfficialFiles:
         `companions` maps official file names to paths. Raises the same errors as `find`.
         """
         state = read_torch_file(denoiser)
-        motion = has_motion(state)
+        motion = has_motion_keys(state)
         is_base = not motion and any(name.startswith("middle_block.") for name in state)
         if motion and denoiser.name == BASE:
             raise ModelError(

@@ -30,7 +30,7 @@ from demo_t2v.loaders.model_folder import (
     get_init_arguments,
     get_pipeline_class_name,
     list_component_weight_files,
-    load_network,
+    load_component,
 )
 from demo_t2v.model_zoo.convert.download import find_downloaded_files
 from demo_t2v.model_zoo.convert.files import (
@@ -47,17 +47,17 @@ from demo_t2v.model_zoo.convert.files import (
     verify_checksums,
 )
 from demo_t2v.model_zoo.convert.key_maps import (
+    build_unet_from_official,
+    build_vae_from_state_dict,
     convert_unet_from_official,
     convert_vae_from_official,
-    infer_unet_from_official,
-    infer_vae,
 )
 from demo_t2v.model_zoo.convert.openclip import (
-    clip_tokenizer,
+    build_clip_from_state_dict,
+    build_openclip_tokenizer,
+    build_text_encoder_from_state_dict,
     convert_clip_from_openclip,
     convert_text_from_openclip,
-    infer_clip,
-    infer_text_encoder,
 )
 from demo_t2v.model_zoo.readers import OFFICIAL_REPOSITORIES, read_json_object
 from demo_t2v.models.state_dicts import StateDictError, check_state_dict, get_shapes
@@ -162,13 +162,15 @@ def _open_official(files: OfficialFiles) -> SourceNetworks:
     denoiser, vae, clip = files.denoiser, files.autoencoder, files.clip
     sources = {
         "unet": _open_file(
-            denoiser, (DEMO, BASE), infer_unet_from_official, convert_unet_from_official
+            denoiser, (DEMO, BASE), build_unet_from_official, convert_unet_from_official
         ),
-        "vae": _open_file(vae, (AUTOENCODER,), infer_vae, convert_vae_from_official),
+        "vae": _open_file(
+            vae, (AUTOENCODER,), build_vae_from_state_dict, convert_vae_from_official
+        ),
         "content_encoder": _open_file(
-            clip, (CLIP,), infer_text_encoder, convert_text_from_openclip
+            clip, (CLIP,), build_text_encoder_from_state_dict, convert_text_from_openclip
         ),
-        "clip": _open_file(clip, (CLIP,), infer_clip, convert_clip_from_openclip),
+        "clip": _open_file(clip, (CLIP,), build_clip_from_state_dict, convert_clip_from_openclip),
     }
     if files.motion_encoder is not None:
         text_encoder = sources["content_encoder"].network
@@ -229,9 +231,9 @@ def _open_diffusers(folder: Path) -> SourceNetworks:
             f"{folder / 'unet'} contains no weights. Expected a .safetensors or .bin file."
         )
     unet = _build_unet_from_diffusers(folder / "unet")
-    vae = load_network(AutoencoderKL, folder / "vae")
+    vae = load_component(AutoencoderKL, folder / "vae")
     encoder, encoder_state = _append_identity_layer(
-        load_network(CLIPTextModel, folder / "text_encoder")
+        load_component(CLIPTextModel, folder / "text_encoder")
     )
 
     def read_denoiser() -> Mapping[str, Tensor]:
@@ -313,8 +315,8 @@ def write_pipeline(
     networks = {name: source.network for name, source in sources.items() if name != "clip"}
     pipeline = DemoPipeline(
         **networks,
-        tokenizer=clip_tokenizer(),
-        scheduler=modelscope_scheduler(),
+        tokenizer=build_openclip_tokenizer(),
+        scheduler=make_modelscope_scheduler(),
         negative_prompt=negative_prompt,
     )
     tensors = (w for source in sources.values() for w in source.network.state_dict().values())
@@ -338,7 +340,7 @@ def write_pipeline(
             preprocessing.save(folder / "clip")
 
 
-def modelscope_scheduler() -> ModelScopeDDIMScheduler:
+def make_modelscope_scheduler() -> ModelScopeDDIMScheduler:
     """Return ModelScopeT2V's DDIM scheduler (50 steps: t = 981, ..., 21, 1, then t = 0)."""
     return ModelScopeDDIMScheduler(
         beta_start=0.00085,
@@ -352,7 +354,7 @@ def modelscope_scheduler() -> ModelScopeDDIMScheduler:
 
 def check_noise_schedule(file: Path) -> None:
     """Raise ModelError unless a `scheduler_config.json` uses ModelScopeT2V's noise schedule."""
-    actual, official = read_json(file), modelscope_scheduler().config
+    actual, official = read_json(file), make_modelscope_scheduler().config
     for key in ("prediction_type", "beta_start", "beta_end", "beta_schedule"):
         if actual.get(key, official[key]) != official[key]:
             raise ModelError(

@@ -31,7 +31,7 @@ def build_modelscope_vae(width: int = 128) -> AutoencoderKL:
     )
 
 
-def infer_vae(state: Mapping[str, Tensor]) -> AutoencoderKL:
+def build_vae_from_state_dict(state: Mapping[str, Tensor]) -> AutoencoderKL:
     """Build an untrained VAE that matches an official state dict, or raise StateDictError."""
     first = state.get(AUTOENCODER_PREFIX + "encoder.conv_in.weight")
     if first is None:
@@ -92,12 +92,12 @@ _LAYER_MODULES: Final = ("resnets", "attentions", "motion_attentions", "temp_att
 """The modules of a layer, in the official order. Only DEMO has motion transformers."""
 
 
-def has_motion(names: Iterable[str]) -> bool:
+def has_motion_keys(names: Iterable[str]) -> bool:
     """Return True if the official keys belong to DEMO, whose mid block has an extra module."""
     return any(name.startswith("middle_block.4.") for name in names)
 
 
-def infer_unet_from_official(state: Mapping[str, Tensor]) -> DemoUNet:
+def build_unet_from_official(state: Mapping[str, Tensor]) -> DemoUNet:
     """Build an untrained UNet with 64-channel heads that matches an official state dict.
 
     Raises StateDictError if the tensors belong to another model.
@@ -107,10 +107,10 @@ def infer_unet_from_official(state: Mapping[str, Tensor]) -> DemoUNet:
         "input_blocks.0.1.proj_in.weight",
         "input_blocks.1.1.transformer_blocks.0.attn2.to_k.weight",
     )
-    return _infer_denoiser(state, names, has_motion(state))
+    return _build_unet_from_shapes(state, names, has_motion_keys(state))
 
 
-def infer_denoiser(state: Mapping[str, Tensor]) -> DemoUNet:
+def build_unet_from_state_dict(state: Mapping[str, Tensor]) -> DemoUNet:
     """Build an untrained UNet with the official architecture that matches a DemoUNet state dict.
 
     The returned UNet always has the four levels of the official architecture. A state dict with a
@@ -121,10 +121,12 @@ def infer_denoiser(state: Mapping[str, Tensor]) -> DemoUNet:
         "transformer_in.proj_in.weight",
         "down_blocks.0.attentions.0.transformer_blocks.0.attn2.to_k.weight",
     )
-    return _infer_denoiser(state, names, any("motion_attentions." in name for name in state))
+    return _build_unet_from_shapes(
+        state, names, any("motion_attentions." in name for name in state)
+    )
 
 
-def _infer_denoiser(
+def _build_unet_from_shapes(
     state: Mapping[str, Tensor], names: tuple[str, str, str], motion: bool
 ) -> DemoUNet:
     """Build a UNet from the shapes of three named weights.

@@ -50,7 +50,7 @@ _BYTE_PAIRS: Final = Path(__file__).parents[2] / "assets/openclip/bpe_simple_voc
 _MERGES: Final = 49_152 - 256 - 2  # CLIP uses only this many of the file's merges
 
 
-def clip_tokenizer() -> OpenCLIPTokenizer:
+def build_openclip_tokenizer() -> OpenCLIPTokenizer:
     """Build OpenCLIP's tokenizer (`clip/simple_tokenizer.py` in github.com/openai/CLIP).
 
     The tokenizer has no padding token, because OpenCLIP pads with ID 0, which is also the ID of
@@ -63,7 +63,7 @@ def clip_tokenizer() -> OpenCLIPTokenizer:
     return OpenCLIPTokenizer(vocabulary, merges, model_max_length=77)
 
 
-def infer_text_encoder(state: Mapping[str, Tensor]) -> CLIPTextModel:
+def build_text_encoder_from_state_dict(state: Mapping[str, Tensor]) -> CLIPTextModel:
     """Build an untrained text encoder that matches a state dict, with ViT-H-14's head size of 64.
 
     Raises StateDictError if the tensors belong to another model.
@@ -71,7 +71,7 @@ def infer_text_encoder(state: Mapping[str, Tensor]) -> CLIPTextModel:
     return CLIPTextModel(CLIPTextConfig(**_infer_text_config(state)))
 
 
-def infer_clip(state: Mapping[str, Tensor]) -> CLIPModel:
+def build_clip_from_state_dict(state: Mapping[str, Tensor]) -> CLIPModel:
     """Build an untrained CLIP that matches a state dict, with ViT-H-14's image head size of 80.
 
     Raises StateDictError if the tensors belong to another model.

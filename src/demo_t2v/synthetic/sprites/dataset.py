@@ -55,14 +55,14 @@ class SyntheticSpritesDataset(SyntheticDataset):
     ) -> SpriteClips:
         return SpriteClips(count, seed=seed, resolution=resolution, frames=frames, **options)
 
-    def vocabulary(self, characters: Collection[str] = ()) -> Vocabulary:  # noqa: ARG002
+    def build_vocabulary(self, characters: Collection[str] = ()) -> Vocabulary:  # noqa: ARG002
         """Return the vocabulary of the built-in model. Training always uses all objects."""
         vocabulary = Vocabulary.read(SHEET.parent / "model")
         assert vocabulary is not None
         return vocabulary
 
-    def common_words(self) -> Collection[str]:
-        return self.vocabulary().words
+    def get_common_words(self) -> Collection[str]:
+        return self.build_vocabulary().words
 
     def classify(self, frames: NDArray[np.uint8]) -> Classification:
         result = classify_video(frames)

@@ -22,7 +22,7 @@ from demo_t2v.synthetic.template_matching import (
     compute_frame_features,
     compute_sprite_features,
     extract_windows,
-    nearest_pixel,
+    to_pixel_coordinates,
 )
 
 COARSE: Final = 16
@@ -56,7 +56,7 @@ class ObjectMatch:
     @cached_property
     def best_path(self) -> MatchedPath:
         """The most likely path, interpolated between grid points."""
-        return self._refine(_viterbi_path(self.shares.max((1, 2)).astype(np.float64)))
+        return self._refine(_find_viterbi_path(self.shares.max((1, 2)).astype(np.float64)))
 
     @cached_property
     def fitted_path(self) -> MatchedPath:
@@ -74,7 +74,7 @@ class ObjectMatch:
                 -1, 4, *residual.shape[1:]
             )  # (F, 4, N, N, 3)
             jacobian = sprites - difference[:, None] + residual[:, None]
-            trial = poses + np.stack([*map(_gauss_newton_step, jacobian, residual)]) @ _DELTAS
+            trial = poses + np.stack([*map(_solve_gauss_newton_step, jacobian, residual)]) @ _DELTAS
             trial_residual = difference - self._render_differences(trial)
             better = _sum_of_squares(trial_residual) < _sum_of_squares(residual)
             poses[better], residual[better] = trial[better], trial_residual[better]
@@ -132,7 +132,8 @@ class ObjectMatch:
             offset[:, axis] = np.where(inside[:, axis], shift, 0)
             peak += 0.5 * curvature * offset[:, axis] ** 2
         y, x = (
-            (nearest_pixel(self.centres, FINE) + index[:, :2] - SHIFTS[FINE] + offset[:, :2]) / FINE
+            (to_pixel_coordinates(self.centres, FINE) + index[:, :2] - SHIFTS[FINE] + offset[:, :2])
+            / FINE
         ).T
         turn = np.unwrap((index[:, 2] + offset[:, 2]) * (360 / angles), period=360)
         turn -= 360 * np.rint(turn[0] / 360)
@@ -180,7 +181,7 @@ def _render_poses(
     return np.stack([render_sprite(thing, *pose, 2 * CLASSIFIER_RESOLUTION) for pose in poses])
 
 
-def _gauss_newton_step(
+def _solve_gauss_newton_step(
     jacobian: NDArray[np.float64], residual: NDArray[np.float64]
 ) -> NDArray[np.float64]:
     """Solve for a step (4,) in units of `_DELTAS`, given a Jacobian of shape (4, N, N, 3)."""
@@ -207,10 +208,10 @@ def _find_best_centers(shares: Floats, centres: NDArray[np.float64]) -> NDArray[
     """Return the center (F, 2) with the highest coarse score (F, V, V) in each frame."""
     best = shares.reshape(len(shares), -1).argmax(1)
     shift = np.stack(np.divmod(best, shares.shape[1]), 1) - SHIFTS[COARSE]
-    return np.asarray((nearest_pixel(centres, COARSE) + shift) / COARSE, dtype=np.float64)
+    return np.asarray((to_pixel_coordinates(centres, COARSE) + shift) / COARSE, dtype=np.float64)
 
 
-def _viterbi_path(shares: NDArray[np.float64]) -> NDArray[np.int64]:
+def _find_viterbi_path(shares: NDArray[np.float64]) -> NDArray[np.int64]:
     """Find the (angle, size) indices (F, 2) that maximize scores (F, A, S) minus step costs."""
     count, angles, sizes = shares.shape
     cost = _compute_transition_costs(angles, sizes)

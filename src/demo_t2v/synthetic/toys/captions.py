@@ -43,7 +43,7 @@ class WordLists:
 
 
 @cache
-def load_words() -> WordLists:
+def load_word_lists() -> WordLists:
     """Load the word lists."""
     content: dict[str, Any] = yaml.safe_load((ASSETS / "words.yaml").read_text(encoding="utf-8"))
     return WordLists(**content)
@@ -51,9 +51,9 @@ def load_words() -> WordLists:
 
 def list_phrases(figures: Iterable[str] = CHARACTERS) -> Iterator[str]:
     """Yield every word and phrase that can occur in a caption for the given characters."""
-    names = [name for character in figures for name in load_words().figures[character]]
+    names = [name for character in figures for name in load_word_lists().figures[character]]
     yield from (*names, *map(_pluralize, names))
-    for key, content in vars(load_words()).items():
+    for key, content in vars(load_word_lists()).items():
         if key not in ("figures", "plurals"):
             yield from chain(*content.values()) if isinstance(content, Mapping) else content
     yield from (*_CONNECTIVES, "a an the one it is")
@@ -75,16 +75,16 @@ def list_caption_parts(figures: Iterable[str] = CHARACTERS) -> list[list[str]]:
         for character, action in _list_pairs(figures)
     ]
     optional = (
-        [*load_words().directions.values()],
-        [*load_words().scenes.values()],
-        [load_words().night],
+        [*load_word_lists().directions.values()],
+        [*load_word_lists().scenes.values()],
+        [load_word_lists().night],
     )
     return [action_text, *(["", *(wordings[0] for wordings in part)] for part in optional)]
 
 
 def get_verb_phrase(action: str) -> str:
     """Return an action's canonical verb phrase, such as "comes nearer"."""
-    return _conjugate(load_words().actions[action][0], "s")
+    return _conjugate(load_word_lists().actions[action][0], "s")
 
 
 def _list_pairs(figures: Iterable[str]) -> Iterator[tuple[str, str]]:
@@ -95,10 +95,10 @@ def _list_pairs(figures: Iterable[str]) -> Iterator[tuple[str, str]]:
 def build_synonyms() -> dict[str, str]:
     """Map synonyms to their canonical words, such as "puppy" to "dog" and "strolls" to "walks"."""
     canonical: dict[str, str] = {}
-    for names in load_words().figures.values():
+    for names in load_word_lists().figures.values():
         canonical |= {name: names[0] for name in names[1:] if " " not in name}
     meanings: dict[str, set[str]] = {}
-    for verbs in load_words().actions.values():
+    for verbs in load_word_lists().actions.values():
         canonical_verb = verbs[0].split()[len(verbs[0].split()) // 3]
         for form in chain(*(verb.split() for verb in verbs if verb.count(" ") == 2)):
             meanings.setdefault(form, set()).add(canonical_verb)
@@ -116,7 +116,7 @@ class CaptionWriter:
 
     def __init__(self, rng: np.random.Generator | None = None) -> None:
         self._rng = rng
-        self._words = load_words()
+        self._words = load_word_lists()
 
     def write_caption(
         self, figure: str, acts: Sequence[ActionSegment], scene: str, night: bool
@@ -215,7 +215,7 @@ class CaptionWriter:
 def _pluralize(name: str) -> str:
     """Pluralize a character name, such as "old man" to "old men"."""
     head, _, noun = name.rpartition(" ")
-    return f"{head} {load_words().plurals.get(noun, f'{noun}s')}".strip()
+    return f"{head} {load_word_lists().plurals.get(noun, f'{noun}s')}".strip()
 
 
 def _conjugate(verb: str, form: str) -> str:

@@ -54,7 +54,7 @@ class SyntheticToysDataset(SyntheticDataset):
     ) -> ToyClips:
         return ToyClips(count, seed, resolution, frames, **options)
 
-    def vocabulary(self, characters: Collection[str] = ()) -> Vocabulary:
+    def build_vocabulary(self, characters: Collection[str] = ()) -> Vocabulary:
         names = [name for name in CHARACTERS if not characters or name in characters]
         vocabulary = Vocabulary.from_captions(captions.list_phrases(names))
         assert vocabulary is not None
@@ -67,7 +67,7 @@ class SyntheticToysDataset(SyntheticDataset):
             parts=captions.list_caption_parts(names),
         )
 
-    def common_words(self) -> Collection[str]:
+    def get_common_words(self) -> Collection[str]:
         return {word for phrase in captions.list_phrases(()) for word in tokenize(phrase)}
 
     def classify(self, frames: NDArray[np.uint8]) -> Classification:

@@ -29,10 +29,10 @@ from demo_t2v.synthetic.toys.renderer import (
 from demo_t2v.synthetic.toys.sampling import (
     ToyClip,
     is_traveling_action,
+    oversample_characters,
     sample_action_segments,
     sample_scene,
     swap_subject,
-    weight_characters,
 )
 
 OPEN_SCENES: Final = {
@@ -71,7 +71,7 @@ def sample_decomposed_clip(
 
     The action in the caption is independent of the clip. Only `motions` names the true action.
     """
-    names = weight_characters(figures, people_weight=4)
+    names = oversample_characters(figures, people_weight=4)
     character = names[rng.integers(len(names))]
     has_action = rng.random() >= P_NO_ACTION
     default_act = ActionSegment(next(iter(CHARACTERS[character].moves)))

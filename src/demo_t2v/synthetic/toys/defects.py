@@ -96,7 +96,7 @@ def _refine_at_edges(
     The tracker searches around the centroid of the visible pixels. If the edge of the frame crops
     the character, this centroid is biased toward the center of the frame.
     """
-    poses, best = list(match.track.poses()), match.share.copy()
+    poses, best = list(match.track.iter_poses()), match.share.copy()
     outward = (scene.centers > 1 - _EDGE_MARGIN).astype(float) - (
         scene.centers < _EDGE_MARGIN
     )  # (F, 2)
@@ -107,7 +107,7 @@ def _refine_at_edges(
     for distance in (0, 4 / CLASSIFIER_RESOLUTION):
         centers = (scene.centers + distance * outward)[indices]
         retry = match_character(match.figure, factors, centers)
-        for index, pose, score in zip(indices, retry.track.poses(), retry.share, strict=True):
+        for index, pose, score in zip(indices, retry.track.iter_poses(), retry.share, strict=True):
             if score > best[index]:
                 poses[index], best[index] = pose, score
     return poses, best

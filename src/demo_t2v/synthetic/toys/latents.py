@@ -28,7 +28,7 @@ def compute_latents(
 ) -> NDArray[np.float32]:
     """Compute the latents (7, F, side, side) of a clip rendered at `resolution`."""
     characters = np.stack(
-        [_encode_character(pose, resolution, side) for pose in track.poses()], axis=1
+        [_encode_character(pose, resolution, side) for pose in track.iter_poses()], axis=1
     )
     backdrop = _encode_scene(scene, night, resolution, side)[:, None]
     return np.concatenate([characters, np.repeat(backdrop, len(track), axis=1)])

@@ -373,6 +373,6 @@ def render(track: Track, scene: str, night: bool, resolution: int) -> NDArray[np
     """Render all frames of a clip: (F, H, W, 3)."""
     sprites = [
         render_pyramid(load_sprite(int(cell)), x, y, size, angle, resolution, width)
-        for cell, x, y, size, angle, width in track.poses()
+        for cell, x, y, size, angle, width in track.iter_poses()
     ]
     return composite_sprites(render_scene(scene, night, resolution), np.stack(sprites))

@@ -92,7 +92,7 @@ def sample_toy_clip(
         figures: Characters to sample from. Defaults to all of them.
     """
     length = 16 if still else frames
-    names = weight_characters(figures, people_weight=5)
+    names = oversample_characters(figures, people_weight=5)
     character = names[rng.integers(len(names))]
     acts = sample_action_segments(character, length, rng, _P_ACT_COUNTS, _P_QUARTERS)
     # A single random number selects which prompts name the action: none (below 0.04), only the
@@ -129,7 +129,7 @@ def sample_toy_clip(
     )
 
 
-def weight_characters(characters: Sequence[str], people_weight: int) -> list[str]:
+def oversample_characters(characters: Sequence[str], people_weight: int) -> list[str]:
     """List `characters` (default: all), oversampling people because they have more poses."""
     names = list(characters or CHARACTERS)
     return names + (people_weight - 1) * [name for name in names if len(CHARACTERS[name].loops) > 4]

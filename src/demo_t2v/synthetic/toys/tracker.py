@@ -22,7 +22,7 @@ from demo_t2v.synthetic.template_matching import (
     compute_frame_features,
     compute_sprite_features,
     extract_windows,
-    nearest_pixel,
+    to_pixel_coordinates,
 )
 from demo_t2v.synthetic.toys.renderer import (
     CHARACTERS,
@@ -123,7 +123,9 @@ def _shift_centers(
     """Move `centers` (F, 2) by `shifts` (F,), which are flat indices into the search window."""
     reach = SEARCH_RADIUS[resolution]
     offsets = np.stack(np.divmod(shifts, 2 * reach + 1), 1) - reach
-    return np.asarray((nearest_pixel(centers, resolution) + offsets) / resolution, dtype=np.float64)
+    return np.asarray(
+        (to_pixel_coordinates(centers, resolution) + offsets) / resolution, dtype=np.float64
+    )
 
 
 def _score_poses(windows: Floats, name: str) -> Floats:

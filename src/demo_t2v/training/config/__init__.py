@@ -15,27 +15,31 @@ from typing import Annotated, Final
 from pydantic import Field
 
 from demo_t2v.core.devices import trains_on_cpu
-from demo_t2v.core.launch import is_launched, rank
+from demo_t2v.core.launch import get_rank, is_distributed_launch
 from demo_t2v.loaders.model_folder import AUTOENCODER, BUILT_IN, TEXT_ENCODER, check_component
-from demo_t2v.model_zoo.readers import HUB_ID, is_official
+from demo_t2v.model_zoo.readers import HUB_ID, is_official_checkpoint
 from demo_t2v.model_zoo.training_runs import is_training_output
 from demo_t2v.training.config.base import TrainConfig
 from demo_t2v.training.config.datasets import (
     AnyDataset,
-    CustomDataset,
-    Dataset,
-    DecodedDataset,
-    FileDataset,
-    FolderDataset,
+    CustomDatasetConfig,
+    DatasetConfig,
+    DecodedDatasetConfig,
+    FileDatasetConfig,
+    FolderDatasetConfig,
     OneOrMoreDatasets,
-    ShardsDataset,
-    SpritesDataset,
-    StoredDataset,
-    ToysDataset,
-    VideoDataset,
-    WebvidDataset,
+    ShardsDatasetConfig,
+    SpritesDatasetConfig,
+    StoredDatasetConfig,
+    ToysDatasetConfig,
+    VideoDatasetConfig,
+    WebvidDatasetConfig,
 )
-from demo_t2v.training.config.denoiser import DenoiserTrainConfig, Distillation, Lora
+from demo_t2v.training.config.denoiser import (
+    DenoiserTrainConfig,
+    DistillationOptions,
+    LoraTrainingOptions,
+)
 from demo_t2v.training.config.encoders import (
     AutoencoderTrainConfig,
     ClipTrainConfig,
@@ -52,28 +56,28 @@ __all__ = [
     "AnyTrainConfig",
     "AutoencoderTrainConfig",
     "ClipTrainConfig",
-    "CustomDataset",
-    "Dataset",
-    "DecodedDataset",
+    "CustomDatasetConfig",
+    "DatasetConfig",
+    "DecodedDatasetConfig",
     "DecoderTrainConfig",
     "DenoiserTrainConfig",
-    "Distillation",
-    "FileDataset",
-    "FolderDataset",
-    "Lora",
+    "DistillationOptions",
+    "FileDatasetConfig",
+    "FolderDatasetConfig",
+    "LoraTrainingOptions",
     "MotionEncoderTrainConfig",
     "MotionTokenTrainConfig",
     "OneOrMoreDatasets",
-    "ShardsDataset",
-    "SpritesDataset",
+    "ShardsDatasetConfig",
+    "SpritesDatasetConfig",
     "StillsTrainConfig",
-    "StoredDataset",
+    "StoredDatasetConfig",
     "SyntheticTrainConfig",
-    "ToysDataset",
+    "ToysDatasetConfig",
     "TrainConfig",
     "VaeDistillationTrainConfig",
-    "VideoDataset",
-    "WebvidDataset",
+    "VideoDatasetConfig",
+    "WebvidDatasetConfig",
     "adapt_config_to_device",
     "resolve_models",
 ]
@@ -133,7 +137,12 @@ def _resolve_folder(name: str, kinds: Sequence[str]) -> Path:
     # As in `from_pretrained`, a local model folder takes precedence over a built-in model.
     is_built_in = name in BUILT_IN and not any(path.rglob("config.json"))
     is_deleted_checkpoint = path.parent.name == "checkpoints" and not path.exists()
-    if is_built_in or is_official(name) or is_training_output(path) or is_deleted_checkpoint:
+    if (
+        is_built_in
+        or is_official_checkpoint(name)
+        or is_training_output(path)
+        or is_deleted_checkpoint
+    ):
         from demo_t2v.model_zoo.resolve import resolve
 
         return resolve(name, to_train=True).folder
@@ -156,7 +165,7 @@ def adapt_config_to_device(config: AnyTrainConfig) -> AnyTrainConfig:
     if not trains_on_cpu():
         return config
     uses_fp16 = config.mixed_precision == "fp16"
-    if rank() == 0 and (uses_fp16 or is_launched()):
+    if get_rank() == 0 and (uses_fp16 or is_distributed_launch()):
         precision = " in float32 instead of float16" if uses_fp16 else ""
         _log.warning("No GPU found. Training on the CPU%s.", precision)
     return config.model_copy(update={"mixed_precision": "no"}) if uses_fp16 else config

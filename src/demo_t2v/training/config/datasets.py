@@ -30,7 +30,7 @@ def _check_character_names(names: tuple[str, ...]) -> tuple[str, ...]:
     return names
 
 
-class Dataset(StrictConfig):
+class DatasetConfig(StrictConfig):
     """Options common to every dataset of captioned clips."""
 
     data_seed: int = Field(0, ge=0)
@@ -40,7 +40,7 @@ class Dataset(StrictConfig):
     """Relative sampling weight when several datasets are mixed."""
 
 
-class SpritesDataset(Dataset):
+class SpritesDatasetConfig(DatasetConfig):
     """The synthetic `sprites` dataset, rendered on the fly."""
 
     type: Literal["sprites"]
@@ -54,7 +54,7 @@ class SpritesDataset(Dataset):
     """Fraction of clips that show a static object at a random angle."""
 
 
-class ToysDataset(Dataset):
+class ToysDatasetConfig(DatasetConfig):
     """The synthetic `toys` dataset of animated characters, rendered on the fly."""
 
     type: Literal["toys"]
@@ -71,7 +71,7 @@ class ToysDataset(Dataset):
     is chosen at random."""
 
 
-class VideoDataset(Dataset):
+class VideoDatasetConfig(DatasetConfig):
     """Options for datasets that sample clips from videos."""
 
     sample_fps: Annotated[float, Field(gt=0)] = 3.0
@@ -81,14 +81,14 @@ class VideoDataset(Dataset):
     count as unusable."""
 
 
-class StoredDataset(VideoDataset):
+class StoredDatasetConfig(VideoDatasetConfig):
     """Options for datasets of captioned videos on disk, some of which may be unusable."""
 
     max_bad_share: Annotated[float, Field(ge=0, le=1)] = 0.1
     """Fail if more than this fraction of the videos is unusable. Missing files are not counted."""
 
 
-class FileDataset(StoredDataset):
+class FileDatasetConfig(StoredDatasetConfig):
     """Options for datasets of video and image files. An image is treated as a single-frame clip."""
 
     aspect_ratio_buckets: bool = False
@@ -102,7 +102,7 @@ class FileDataset(StoredDataset):
     sample one clip per video. Defaults to true for `folder` and false for `webvid`."""
 
 
-class FolderDataset(FileDataset):
+class FolderDatasetConfig(FileDatasetConfig):
     """A folder of captioned videos."""
 
     type: Literal["folder"]
@@ -126,7 +126,7 @@ class FolderDataset(FileDataset):
         return inside if inside.is_file() else self.captions
 
 
-class WebvidDataset(FileDataset):
+class WebvidDatasetConfig(FileDatasetConfig):
     """A caption CSV and a folder of videos. The defaults match the WebVid-10M layout."""
 
     type: Literal["webvid"]
@@ -142,7 +142,7 @@ class WebvidDataset(FileDataset):
     """Column with the caption. If there is no `name` column, the column is detected."""
 
 
-class ShardsDataset(StoredDataset):
+class ShardsDatasetConfig(StoredDatasetConfig):
     """A folder of WebDataset tar files, such as those written by `demo-t2v data shards`."""
 
     type: Literal["shards"]
@@ -152,7 +152,7 @@ class ShardsDataset(StoredDataset):
     """Number of clips to decode in parallel."""
 
 
-class DecodedDataset(VideoDataset):
+class DecodedDatasetConfig(VideoDatasetConfig):
     """Frames that `demo-t2v train --from-scratch` has decoded at the training resolution."""
 
     type: Literal["decoded"]
@@ -166,7 +166,7 @@ def _check_class_path(source: str) -> str:
     return source
 
 
-class CustomDataset(VideoDataset):
+class CustomDatasetConfig(VideoDatasetConfig):
     """A user-defined dataset class (see docs/own_dataset.md)."""
 
     type: Literal["custom"]
@@ -177,13 +177,13 @@ class CustomDataset(VideoDataset):
 
 
 AnyDataset = Annotated[
-    SpritesDataset
-    | ToysDataset
-    | FolderDataset
-    | WebvidDataset
-    | ShardsDataset
-    | CustomDataset
-    | DecodedDataset,
+    SpritesDatasetConfig
+    | ToysDatasetConfig
+    | FolderDatasetConfig
+    | WebvidDatasetConfig
+    | ShardsDatasetConfig
+    | CustomDatasetConfig
+    | DecodedDatasetConfig,
     Field(discriminator="type"),
 ]
 

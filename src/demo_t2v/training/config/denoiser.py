@@ -14,7 +14,7 @@ from demo_t2v.training.config.base import TrainConfig
 from demo_t2v.training.config.datasets import AnyDataset, OneOrMoreDatasets
 
 
-class Lora(StrictConfig):
+class LoraTrainingOptions(StrictConfig):
     """Options for training a LoRA (arXiv 2106.09685) on a frozen base model."""
 
     target: LoraTarget = "motion"
@@ -28,7 +28,7 @@ class Lora(StrictConfig):
     """An existing LoRA to initialize from. It must have the same target, rank and alpha."""
 
 
-class Distillation(StrictConfig):
+class DistillationOptions(StrictConfig):
     """Options for distilling the frozen `base` model into a few-step model that needs no CFG.
 
     The top-level `num_inference_steps` sets the distilled model's step count, and
@@ -74,7 +74,9 @@ def _default_to_base(folder: Any, info: ValidationInfo) -> Any:
 PathDefaultingToBase = Annotated[ExpandedPath, BeforeValidator(_default_to_base)]
 
 
-def _check_lora(lora: Lora | None, info: ValidationInfo) -> Lora | None:
+def _check_lora(
+    lora: LoraTrainingOptions | None, info: ValidationInfo
+) -> LoraTrainingOptions | None:
     if lora is not None:
         if info.data.get("base") is None:
             raise ValueError("LoRA training requires a pretrained model. Set `base` to that model.")
@@ -88,8 +90,8 @@ def _check_lora(lora: Lora | None, info: ValidationInfo) -> Lora | None:
 
 
 def _check_distillation(
-    distillation: Distillation | None, info: ValidationInfo
-) -> Distillation | None:
+    distillation: DistillationOptions | None, info: ValidationInfo
+) -> DistillationOptions | None:
     if distillation is not None:
         if info.data.get("base") is None:
             raise ValueError("Distillation requires a teacher model. Set `base` to that model.")
@@ -212,9 +214,9 @@ class DenoiserTrainConfig(TrainConfig):
     stop_grad_index: Annotated[int, Field(ge=0)] = 0
     """Index of the first trainable layer of the motion encoder. Values above 0 also freeze its
     embeddings and final layer norm."""
-    lora: Annotated[Lora | None, AfterValidator(_check_lora)] = None
+    lora: Annotated[LoraTrainingOptions | None, AfterValidator(_check_lora)] = None
     """Train a LoRA instead of the full model. `final/` then contains only the LoRA file."""
-    distillation: Annotated[Distillation | None, AfterValidator(_check_distillation)] = None
+    distillation: Annotated[DistillationOptions | None, AfterValidator(_check_distillation)] = None
     """Distill `base` into a few-step model that needs no CFG. Can be combined with `lora` if the
     target is `network`."""
     motion_lr: Annotated[float, Field(gt=0)] | None = None
@@ -267,7 +269,7 @@ class DenoiserTrainConfig(TrainConfig):
         datasets = self.train_dataset
         return datasets if isinstance(datasets, tuple) else (datasets,)
 
-    def for_each_dataset(self) -> list[Self]:
+    def split_by_dataset(self) -> list[Self]:
         """Return one config per dataset, each pointing to that dataset's feature cache folder."""
         configs = []
         for number, dataset in enumerate(self.datasets, start=1):
@@ -277,7 +279,7 @@ class DenoiserTrainConfig(TrainConfig):
             configs.append(self.model_copy(update={"train_dataset": dataset, "latents": latents}))
         return configs
 
-    def drop_probabilities(self) -> tuple[float, float | None, float]:
+    def get_dropout_probabilities(self) -> tuple[float, float | None, float]:
         """Return the probabilities of dropping the content prompt, the motion prompt and both.
 
         The second value is None if the motion prompt is dropped together with the content prompt.
@@ -286,13 +288,13 @@ class DenoiserTrainConfig(TrainConfig):
             return self.p_zero, self.p_zero_motion, self.p_zero_both
         return self.p_zero_content, self.p_zero_motion or 0.0, self.p_zero
 
-    def dropped_prompts(self) -> tuple[float, float, float]:
+    def compute_dropout_fractions(self) -> tuple[float, float, float]:
         """Return the fraction of samples affected by each kind of prompt dropout.
 
         The three values are the fractions that drop only the content prompt, only the motion
         prompt, and both prompts.
         """
-        content, motion, both = self.drop_probabilities()
+        content, motion, both = self.get_dropout_probabilities()
         if motion is None:
             return 0.0, 0.0, 1 - (1 - content) * (1 - both)
         others = 1 - both

@@ -14,25 +14,25 @@ from demo_t2v.data.clips.shards import list_shard_files
 from demo_t2v.data.clips.source import CaptionedClip, ClipSource
 from demo_t2v.data.clips.video_clips import VideoClips
 from demo_t2v.training.config import (
-    CustomDataset,
+    CustomDatasetConfig,
     DenoiserTrainConfig,
-    FileDataset,
-    FolderDataset,
-    ShardsDataset,
-    SpritesDataset,
-    ToysDataset,
-    WebvidDataset,
+    FileDatasetConfig,
+    FolderDatasetConfig,
+    ShardsDatasetConfig,
+    SpritesDatasetConfig,
+    ToysDatasetConfig,
+    WebvidDatasetConfig,
 )
 from demo_t2v.training.data.features import get_resolution_multiple
-from demo_t2v.training.data.sources import epoch_seed, open_source
+from demo_t2v.training.data.sources import derive_epoch_seed, open_clip_source
 from demo_t2v.training.data.videos import open_stream, splits_long_videos
 
 CHUNK_SIZE: Final = 500
 """Number of videos per cache chunk. For shards, each tar file is one chunk."""
 CAPTIONS: Final = "captions"
-"""Key in `versions` for the checksum of a chunk's paths and captions."""
+"""Key in `get_file_stats` for the checksum of a chunk's paths and captions."""
 PATHS: Final = "paths"
-"""Key in `versions` for the checksum of a chunk's paths."""
+"""Key in `get_file_stats` for the checksum of a chunk's paths."""
 
 
 @dataclass(frozen=True)
@@ -60,13 +60,13 @@ class SourceChunks:
     def __len__(self) -> int:
         return -(-len(self.source) // CHUNK_SIZE)
 
-    def clips(self, number: int, split: bool = True) -> Iterator[CaptionedClip]:
+    def iter_clips(self, number: int, split: bool = True) -> Iterator[CaptionedClip]:
         """Yield a chunk's first-epoch clips. Each unusable video is replaced by another video.
 
         If `split` is False, every video yields one clip regardless of its length.
         """
         first, last = number * CHUNK_SIZE, (number + 1) * CHUNK_SIZE
-        seed = epoch_seed(self.seed, 0)
+        seed = derive_epoch_seed(self.seed, 0)
         for index in range(first, last if self.endless else min(last, len(self.source))):
             if isinstance(self.source, VideoClips) and split:
                 segments = range(self.source.count_segments(index))
@@ -74,7 +74,7 @@ class SourceChunks:
             else:
                 yield self.source.clip(index, seed)
 
-    def versions(self, number: int) -> dict[str, list[int]]:
+    def get_file_stats(self, number: int) -> dict[str, list[int]]:
         """Return the size and mtime of each video in a chunk, plus path and caption checksums.
 
         The result is empty if the source does not read video files, because `compute_cache_keys`
@@ -84,10 +84,10 @@ class SourceChunks:
             return {}
         rows = range(number * CHUNK_SIZE, min((number + 1) * CHUNK_SIZE, len(self.source)))
         checksums = {
-            CAPTIONS: [self.source.checksum(rows)],
-            PATHS: [self.source.checksum(rows, captions=False)],
+            CAPTIONS: [self.source.compute_checksum(rows)],
+            PATHS: [self.source.compute_checksum(rows, captions=False)],
         }
-        return checksums | self.source.versions(rows)
+        return checksums | self.source.get_file_stats(rows)
 
 
 class ShardChunks:
@@ -96,7 +96,7 @@ class ShardChunks:
     total = None
     """Always None, because all clips are used."""
 
-    def __init__(self, config: DenoiserTrainConfig, dataset: ShardsDataset) -> None:
+    def __init__(self, config: DenoiserTrainConfig, dataset: ShardsDatasetConfig) -> None:
         self._files = list_shard_files(dataset.folder)
         self._config, self._dataset = config, dataset
         self.bad = BadVideoTracker(str(dataset.folder), dataset.max_bad_share)
@@ -104,13 +104,13 @@ class ShardChunks:
     def __len__(self) -> int:
         return len(self._files)
 
-    def clips(self, number: int, split: bool = True) -> Iterator[CaptionedClip]:  # noqa: ARG002
+    def iter_clips(self, number: int, split: bool = True) -> Iterator[CaptionedClip]:  # noqa: ARG002
         """Iterate over the clips of one tar file."""
         stream = open_stream(self._config, self._dataset, self._files[number])
         stream.bad = self.bad
         return iter(stream)
 
-    def versions(self, number: int) -> dict[str, list[int]]:  # noqa: ARG002
+    def get_file_stats(self, number: int) -> dict[str, list[int]]:  # noqa: ARG002
         """Return an empty dict, because `compute_cache_keys` already covers the file sizes."""
         return {}
 
@@ -122,10 +122,10 @@ Chunks = SourceChunks | ShardChunks
 def open_chunks(config: DenoiserTrainConfig) -> Chunks:
     """Open the dataset and split it into chunks. The config must have exactly one dataset."""
     (dataset,) = config.datasets
-    if isinstance(dataset, ShardsDataset):
+    if isinstance(dataset, ShardsDatasetConfig):
         return ShardChunks(config, dataset)
-    endless = isinstance(dataset, SpritesDataset | ToysDataset)
-    return SourceChunks(open_source(config, dataset), dataset.data_seed, endless)
+    endless = isinstance(dataset, SpritesDatasetConfig | ToysDatasetConfig)
+    return SourceChunks(open_clip_source(config, dataset), dataset.data_seed, endless)
 
 
 _ALWAYS_INCLUDED_KEYS: Final = {
@@ -140,38 +140,39 @@ _LOCATION_KEYS: Final = {"folder", "video_dir", "path_column", "caption_column"}
 def compute_cache_keys(config: DenoiserTrainConfig, chunks: Chunks) -> tuple[str, ...]:
     """Return cache keys for the clip sampling settings: the current key, then legacy variants.
 
-    The videos and captions themselves are tracked by `Chunks.versions`. Options that were added in
-    later releases are left out of the key as long as they have their default values, so existing
-    caches stay valid.
+    The videos and captions themselves are tracked by `Chunks.get_file_stats`. Options that were
+    added in later releases are left out of the key as long as they have their default values, so
+    existing caches stay valid.
     """
     (dataset,) = config.datasets
     excluded = {"clips", "csv_path", "max_bad_share", "threads", "weight", "split_videos"}
-    if isinstance(dataset, FolderDataset):  # `Chunks.versions` tracks the effect of these keys
+    if isinstance(dataset, FolderDatasetConfig):
+        # `Chunks.get_file_stats` tracks the effect of these keys.
         excluded |= {"captions", "path_column", "caption_column"}
     settings: dict[str, Any] = dataset.model_dump(mode="json", exclude=excluded)
     changed = dataset.model_dump(mode="json", exclude=excluded, exclude_defaults=True)
     settings = {
         key: settings[key] for key in settings if key in _ALWAYS_INCLUDED_KEYS or key in changed
     }
-    if isinstance(dataset, FileDataset) and dataset.aspect_ratio_buckets:
+    if isinstance(dataset, FileDatasetConfig) and dataset.aspect_ratio_buckets:
         settings["multiple"] = get_resolution_multiple(config)
     match dataset:
-        case ShardsDataset():
+        case ShardsDatasetConfig():
             files = list_shard_files(dataset.folder)
             settings["files"] = [(file.name, file.stat().st_size) for file in files]
-        case CustomDataset():
+        case CustomDatasetConfig():
             settings["videos"] = chunks.total
     legacy = [settings]
-    if isinstance(dataset, SpritesDataset) and not dataset.poses:
+    if isinstance(dataset, SpritesDatasetConfig) and not dataset.poses:
         legacy.append(settings | {"poses": 0.0})  # as written by cache format 2
     for key in ("folder", "video_dir"):
         if key in settings:  # older caches stored the path, which may now be spelled differently
             legacy += [settings | {key: name} for name in _list_path_variants(Path(settings[key]))]
-    if isinstance(dataset, WebvidDataset):  # older caches hashed the whole caption file
+    if isinstance(dataset, WebvidDatasetConfig):  # older caches hashed the whole caption file
         table = hashlib.sha256(dataset.csv_path.read_bytes()).hexdigest()
         legacy.append(settings | {"captions": table})
     current = {key: value for key, value in settings.items() if key not in _LOCATION_KEYS}
-    if isinstance(dataset, FileDataset):
+    if isinstance(dataset, FileDatasetConfig):
         current["split_videos"] = splits_long_videos(dataset)
     shape = [config.resolution, config.num_frames]
     return tuple(json.dumps([variant, *shape], sort_keys=True) for variant in (current, *legacy))

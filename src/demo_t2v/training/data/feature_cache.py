@@ -25,16 +25,16 @@ from torch import Tensor
 
 from demo_t2v.config import ConfigError
 from demo_t2v.core.atomic_io import atomic_write, make_folder
-from demo_t2v.core.launch import local_rank
+from demo_t2v.core.launch import get_local_rank
 from demo_t2v.data.clips.source import CaptionedClip
 from demo_t2v.data.errors import ClipError
 from demo_t2v.data.folder import format_examples
 from demo_t2v.data.pairing.pairs import choose_caption
 from demo_t2v.training.config import AnyTrainConfig, DenoiserTrainConfig
 from demo_t2v.training.data.chunks import CAPTIONS, PATHS, compute_cache_keys, open_chunks
-from demo_t2v.training.data.features import FeatureExtractor, required_features
+from demo_t2v.training.data.features import FeatureExtractor, list_required_features
 from demo_t2v.training.data.overview import log_video_summary
-from demo_t2v.training.data.video_versions import VideoVersions
+from demo_t2v.training.data.video_versions import VideoChangeDetector
 from demo_t2v.training.data.videos import log_bad_videos
 from demo_t2v.training.networks import check_config
 
@@ -165,22 +165,24 @@ class _CacheWriter:
         self.folder, self._base, self._any_videos = config.latents, config.base, any_videos
         self._clip = config.clip
         self.chunks = open_chunks(config)
-        self.extractor = FeatureExtractor(required_features(config))
+        self.extractor = FeatureExtractor(list_required_features(config))
         clips = compute_cache_keys(config, self.chunks)
         self.made_by = {
             name: [_hash(f"{item} {feature.depends_on}") for item in clips]
             for name, feature in self.extractor.features.items()
         }
         """For each feature, the current hash of its inputs, followed by the legacy hashes."""
-        self._videos = VideoVersions(self.chunks)
+        self._videos = VideoChangeDetector(self.chunks)
         self.changed: dict[str, None] = {}
         """The videos that were added or replaced, as an ordered set. The set also contains the
         entry `captions` or `paths` if the captions or the video paths have changed."""
-        self.incomplete = [number for number in range(len(self.chunks)) if self.missing(number)]
+        self.incomplete = [
+            number for number in range(len(self.chunks)) if self.find_missing_features(number)
+        ]
 
-    def missing(self, number: int) -> list[str]:
+    def find_missing_features(self, number: int) -> list[str]:
         """Return the features of a chunk whose files are missing or out of date."""
-        versions = {} if self._any_videos else self.chunks.versions(number)
+        versions = {} if self._any_videos else self.chunks.get_file_stats(number)
         missing = []
         for name in self.made_by:
             file = get_feature_path(self.folder, number, name)
@@ -206,7 +208,7 @@ class _CacheWriter:
             )
         return changes
 
-    def complete(self, on_clip: OnClip | None) -> None:
+    def write_missing_features(self, on_clip: OnClip | None) -> None:
         """Compute and write all missing features."""
         make_folder(self.folder)
         if self.incomplete:  # a complete cache does not need the videos
@@ -218,12 +220,13 @@ class _CacheWriter:
                 format_examples(list(self.changed)),
             )
         for number in random.sample(self.incomplete, len(self.incomplete)):
-            if missing := self.missing(number):  # another process may have encoded the chunk by now
+            # another process may have encoded the chunk by now
+            if missing := self.find_missing_features(number):
                 self.encode(number, missing, on_clip)
 
     def encode(self, number: int, names: list[str], on_clip: OnClip | None) -> None:
         """Compute the features `names` for one chunk and write each file atomically."""
-        source_metadata = self._videos.metadata(number)
+        source_metadata = self._videos.build_metadata(number)
         version = self._find_hash_index(number, names)
         captions: list[str] = []
         prompts: list[tuple[str, str]] = []
@@ -233,7 +236,7 @@ class _CacheWriter:
         alternatives: dict[int, tuple[str, int, Sequence[str]]] = {}
         starts: dict[tuple[str, ...], int] = {}
         text_features: list[dict[str, Tensor]] = []
-        for clip in self.chunks.clips(number, split=version == 0):
+        for clip in self.chunks.iter_clips(number, split=version == 0):
             if clip.alternatives:
                 if clip.alternatives not in starts:  # the segments of a video share their captions
                     starts[clip.alternatives] = len(text_features)
@@ -296,28 +299,28 @@ class _CacheWriter:
         return FeatureCache(self.folder, list(self.made_by), len(self.chunks), self.chunks.total)
 
 
-def prepare(config: AnyTrainConfig, on_clip: OnClip | None = None) -> None:
+def prepare_feature_cache(config: AnyTrainConfig, on_clip: OnClip | None = None) -> None:
     """Compute any features that are missing from the cache.
 
     This function does nothing unless `config` trains a denoiser.
 
     On each machine, local rank 0 encodes while the other ranks wait. Raises the same errors as
-    `encode_clips`.
+    `cache_clip_features`.
     """
     if not isinstance(config, DenoiserTrainConfig) or config.latents is None:
         return
-    for cache in [_CacheWriter(item) for item in config.for_each_dataset()]:
-        if local_rank() == 0:
+    for cache in [_CacheWriter(item) for item in config.split_by_dataset()]:
+        if get_local_rank() == 0:
             if cache.chunks.bad is not None:
                 log_bad_videos(cache.chunks.bad)
-            cache.complete(on_clip)
+            cache.write_missing_features(on_clip)
             continue
         for number in cache.incomplete:
-            while cache.missing(number):  # poll, because a barrier could time out
+            while cache.find_missing_features(number):  # poll, because a barrier could time out
                 time.sleep(POLL_SECONDS)
 
 
-def encode_clips(config: DenoiserTrainConfig, on_clip: OnClip | None = None) -> FeatureCache:
+def cache_clip_features(config: DenoiserTrainConfig, on_clip: OnClip | None = None) -> FeatureCache:
     """Compute the missing features for a single-dataset config and return the cache.
 
     Encoding resumes after an interruption. Several processes can encode at once, because each
@@ -332,7 +335,7 @@ def encode_clips(config: DenoiserTrainConfig, on_clip: OnClip | None = None) -> 
         ClipError: If too many clips are unusable.
     """
     cache = _CacheWriter(config)
-    cache.complete(on_clip)
+    cache.write_missing_features(on_clip)
     return cache.open()
 
 
@@ -340,7 +343,7 @@ def open_cache(config: DenoiserTrainConfig) -> FeatureCache:
     """Open the cache of a single-dataset config. Raises ConfigError if the cache is incomplete."""
     cache = _CacheWriter(config, any_videos=True)
     for number in cache.incomplete:
-        file = get_feature_path(cache.folder, number, cache.missing(number)[0])
+        file = get_feature_path(cache.folder, number, cache.find_missing_features(number)[0])
         raise ConfigError(
             f"The cache file {file} is missing. Run `demo-t2v data encode` to create it."
         )

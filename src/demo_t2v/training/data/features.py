@@ -21,11 +21,11 @@ from torch.nn import functional as F
 from transformers import CLIPConfig, CLIPModel, CLIPTextConfig, CLIPTextModel, CLIPTokenizer
 
 from demo_t2v.config import ConfigError, read_json
-from demo_t2v.core.atomic_io import digest
+from demo_t2v.core.atomic_io import hash_path
 from demo_t2v.core.devices import process_device
 from demo_t2v.data.clips.source import CaptionedClip
 from demo_t2v.data.image_preprocessing import ImagePreprocessing
-from demo_t2v.loaders.model_folder import check_tokenizer, component_folder, load_network
+from demo_t2v.loaders.model_folder import check_tokenizer, get_component_folder, load_component
 from demo_t2v.losses.optical_flow import (
     FlowEstimator,
     Raft,
@@ -48,7 +48,7 @@ _DTYPES: Final = {torch.int64: torch.int32, torch.uint8: torch.uint8}
 
 
 @dataclass(frozen=True)
-class Feature:
+class FeatureSpec:
     """Describes how to compute one tensor from a clip.
 
     Attributes:
@@ -73,7 +73,7 @@ class FeatureExtractor:
     Floating-point features are returned as float16, token ids as int32 and frames as uint8.
     """
 
-    def __init__(self, features: list[Feature]) -> None:
+    def __init__(self, features: list[FeatureSpec]) -> None:
         self.features = {feature.name: feature for feature in features}
         self._loaded: dict[str, Compute] = {}
 
@@ -90,7 +90,7 @@ class FeatureExtractor:
         return tensors
 
 
-def required_features(config: DenoiserTrainConfig) -> list[Feature]:
+def list_required_features(config: DenoiserTrainConfig) -> list[FeatureSpec]:
     """List the features that a config needs, raising ConfigError if a required model is missing."""
     if _uses_rendered_latents(config):
         features = [RENDERED_LATENTS]
@@ -98,26 +98,28 @@ def required_features(config: DenoiserTrainConfig) -> list[Feature]:
         features = [FRAMES]
     else:
         features = (
-            posterior_features(config) if config.sample_latents else [latents_feature(config)]
+            make_posterior_features(config)
+            if config.sample_latents
+            else [make_latents_feature(config)]
         )
-    features.append(tokens_feature(config))
+    features.append(make_token_ids_feature(config))
     if config.p_distractor or config.p_pure_noise:
-        features.append(distractor_feature(config))
+        features.append(make_distractor_feature(config))
     if config.encode_text:
-        features.append(content_feature(config))
+        features.append(make_content_feature(config))
     if has_motion_branch(config) and not config.stills:
         if config.p_motion_phrase and any(dataset.type == "toys" for dataset in config.datasets):
-            features.append(motions_feature(config))
+            features.append(make_motion_ids_feature(config))
         if config.text_motion_weight:
-            features.append(flow_feature(config))
+            features.append(make_flow_feature(config))
         if config.regularization_weight:
-            features.append(image_feature(config))
+            features.append(make_image_feature(config))
     return features
 
 
-def latent_shape(config: DenoiserTrainConfig) -> tuple[int, int, int, int]:
+def get_latent_shape(config: DenoiserTrainConfig) -> tuple[int, int, int, int]:
     """Return the latent shape (C, F, h, w) of a clip."""
-    sizes = AutoencoderKL.load_config(component_folder(config.autoencoder, "vae"))
+    sizes = AutoencoderKL.load_config(get_component_folder(config.autoencoder, "vae"))
     side = config.resolution // get_vae_scale_factor(config)
     return sizes["latent_channels"], config.num_frames, side, side
 
@@ -129,36 +131,38 @@ def get_resolution_multiple(config: DenoiserTrainConfig) -> int:
 
 def get_vae_scale_factor(config: DenoiserTrainConfig) -> int:
     """Return the spatial downsampling factor of the VAE."""
-    sizes = AutoencoderKL.load_config(component_folder(config.autoencoder, "vae"))
+    sizes = AutoencoderKL.load_config(get_component_folder(config.autoencoder, "vae"))
     return int(2 ** (len(sizes["block_out_channels"]) - 1))
 
 
-def latents_feature(config: DenoiserTrainConfig) -> Feature:
+def make_latents_feature(config: DenoiserTrainConfig) -> FeatureSpec:
     """Define a feature for the VAE's scaled posterior mean, shape (C, F, h, w)."""
-    folder = component_folder(config.autoencoder, "vae")
+    folder = get_component_folder(config.autoencoder, "vae")
 
     def load() -> Compute:
-        vae = load_network(AutoencoderKL, folder, dtype=torch.float32).eval().to(process_device())
+        vae = load_component(AutoencoderKL, folder, dtype=torch.float32).eval().to(process_device())
 
         def encode(clip: CaptionedClip) -> Tensor:
             return encode_clips(vae, torch.from_numpy(clip.frames[None]).to(process_device()))[0]
 
         return encode
 
-    return Feature("latents", hash_model_folder(folder), load)
+    return FeatureSpec("latents", hash_model_folder(folder), load)
 
 
-def posterior_features(config: DenoiserTrainConfig) -> list[Feature]:
+def make_posterior_features(config: DenoiserTrainConfig) -> list[FeatureSpec]:
     """Define the VAE's scaled posterior mean and standard deviation, each of shape (C, F, h, w).
 
-    Both features come from one VAE call. The mean has the same cache key as `latents_feature`.
+    Both features come from one VAE call. The mean has the same cache key as `make_latents_feature`.
     """
-    folder = component_folder(config.autoencoder, "vae")
+    folder = get_component_folder(config.autoencoder, "vae")
     last: tuple[CaptionedClip, tuple[Tensor, Tensor]] | None = None
 
     @cache
     def load_vae() -> Any:
-        return load_network(AutoencoderKL, folder, dtype=torch.float32).eval().to(process_device())
+        return (
+            load_component(AutoencoderKL, folder, dtype=torch.float32).eval().to(process_device())
+        )
 
     def encode(clip: CaptionedClip, index: int) -> Tensor:
         nonlocal last
@@ -169,12 +173,12 @@ def posterior_features(config: DenoiserTrainConfig) -> list[Feature]:
 
     cache_key = hash_model_folder(folder)
     return [
-        Feature("latents", cache_key, lambda: partial(encode, index=0)),
-        Feature("latents_std", cache_key, lambda: partial(encode, index=1)),
+        FeatureSpec("latents", cache_key, lambda: partial(encode, index=0)),
+        FeatureSpec("latents_std", cache_key, lambda: partial(encode, index=1)),
     ]
 
 
-FRAMES: Final = Feature(
+FRAMES: Final = FeatureSpec(
     "frames", "", lambda: lambda clip: torch.from_numpy(clip.frames), uses_device=False
 )
 """The raw frames, uint8 (F, H, W, 3)."""
@@ -188,7 +192,7 @@ def _uses_rendered_latents(config: DenoiserTrainConfig) -> bool:
     rendered = {dataset.type == "toys" and dataset.small_pictures for dataset in config.datasets}
     if rendered == {False}:
         return False
-    channels, expected = latent_shape(config)[0], get_dataset("toys").latent_channels
+    channels, expected = get_latent_shape(config)[0], get_dataset("toys").latent_channels
     if len(rendered) > 1:
         problem = (
             "This option must be enabled for all datasets or for none. To mix datasets, set "
@@ -219,12 +223,12 @@ def _get_rendered_latents(clip: CaptionedClip) -> Tensor:
     return torch.from_numpy(clip.latents)
 
 
-RENDERED_LATENTS: Final = Feature(
+RENDERED_LATENTS: Final = FeatureSpec(
     "latents", "small pictures", lambda: _get_rendered_latents, uses_device=False
 )
 
 
-def distractor_feature(config: DenoiserTrainConfig) -> Feature:
+def make_distractor_feature(config: DenoiserTrainConfig) -> FeatureSpec:
     """Define a feature for latents (C, F, h, w) of another clip with the same caption."""
     for dataset in config.datasets:
         if not (dataset.type == "toys" and dataset.decomposed and dataset.small_pictures):
@@ -238,13 +242,13 @@ def distractor_feature(config: DenoiserTrainConfig) -> Feature:
         assert clip.distractor is not None
         return torch.from_numpy(clip.distractor)
 
-    return Feature("distractor", "", lambda: get_distractor, uses_device=False)
+    return FeatureSpec("distractor", "", lambda: get_distractor, uses_device=False)
 
 
-def tokens_feature(config: DenoiserTrainConfig) -> Feature:
+def make_token_ids_feature(config: DenoiserTrainConfig) -> FeatureSpec:
     """Define a feature for the caption's padded or truncated token ids, shape (L,)."""
-    folder = component_folder(config.clip, "tokenizer")
-    encoder = CLIPTextConfig.from_pretrained(component_folder(config.clip, "content_encoder"))
+    folder = get_component_folder(config.clip, "tokenizer")
+    encoder = CLIPTextConfig.from_pretrained(get_component_folder(config.clip, "content_encoder"))
 
     def load() -> Compute:
         tokenizer = load_tokenizer(folder)
@@ -253,19 +257,19 @@ def tokens_feature(config: DenoiserTrainConfig) -> Feature:
     cache_key = (
         f"{hash_model_folder(folder)} {encoder.max_position_embeddings} {encoder.pad_token_id}"
     )
-    return Feature("tokens", cache_key, load, of_caption=True, uses_device=False)
+    return FeatureSpec("tokens", cache_key, load, of_caption=True, uses_device=False)
 
 
-def motions_feature(config: DenoiserTrainConfig) -> Feature:
+def make_motion_ids_feature(config: DenoiserTrainConfig) -> FeatureSpec:
     """Define a feature for the token ids of each frame's motion prompt, shape (F, L)."""
-    text = tokens_feature(config)
+    text = make_token_ids_feature(config)
 
     def load() -> Compute:
         tokens = text.load()
 
         def tokenize_motion_prompts(clip: CaptionedClip) -> Tensor:
             # When datasets are mixed, some clips may have no timeline.
-            motions = clip.motions or ((0, motion_phrase_or_caption(clip.caption)),)
+            motions = clip.motions or ((0, get_motion_phrase_or_caption(clip.caption)),)
             starts = torch.tensor([start for start, _ in motions])
             frames = torch.arange(len(clip.frames))
             rows = torch.stack([tokens(replace(clip, caption=text)) for _, text in motions])
@@ -273,10 +277,10 @@ def motions_feature(config: DenoiserTrainConfig) -> Feature:
 
         return tokenize_motion_prompts
 
-    return Feature("motions", text.depends_on, load, uses_device=False)
+    return FeatureSpec("motions", text.depends_on, load, uses_device=False)
 
 
-def motion_phrase_or_caption(caption: str) -> str:
+def get_motion_phrase_or_caption(caption: str) -> str:
     """Return the motion phrase of a synthetic caption, or the whole caption if parsing fails."""
     phrase = extract_motion_phrase(caption)
     return caption if phrase is None else phrase
@@ -295,23 +299,26 @@ def load_tokenizer(folder: Path) -> CLIPTokenizer:
     return tokenizer
 
 
-def content_feature(config: DenoiserTrainConfig) -> Feature:
+def make_content_feature(config: DenoiserTrainConfig) -> FeatureSpec:
     """Define a feature for the caption's content embeddings, shape (L, D)."""
-    folder, text = component_folder(config.clip, "content_encoder"), tokens_feature(config)
+    folder, text = (
+        get_component_folder(config.clip, "content_encoder"),
+        make_token_ids_feature(config),
+    )
 
     def load() -> Compute:
         tokens = text.load()
-        encoder = load_network(CLIPTextModel, folder, dtype=torch.float32)
+        encoder = load_component(CLIPTextModel, folder, dtype=torch.float32)
         encoder.requires_grad_(False).to(process_device())
         return lambda clip: encode_penultimate_hidden_states(
             encoder, tokens(clip)[None].to(process_device())
         )[0]
 
     cache_key = f"{text.depends_on} {hash_model_folder(folder)}"
-    return Feature("content", cache_key, load, of_caption=True)
+    return FeatureSpec("content", cache_key, load, of_caption=True)
 
 
-def flow_feature(config: DenoiserTrainConfig) -> Feature:
+def make_flow_feature(config: DenoiserTrainConfig) -> FeatureSpec:
     """Define a feature for optical flow between consecutive frames, shape (F-1, 2, h, w).
 
     The flow is downscaled to at most `flow_resolution` pixels per side. For non-square frames, the
@@ -321,7 +328,7 @@ def flow_feature(config: DenoiserTrainConfig) -> Feature:
     side = min(config.flow_resolution, config.resolution)
 
     def load() -> Compute:
-        estimator = flow_estimator(config)
+        estimator = make_flow_estimator(config)
 
         def flow(clip: CaptionedClip) -> Tensor:
             # Name the device explicitly, because a new thread defaults to the first GPU.
@@ -336,25 +343,25 @@ def flow_feature(config: DenoiserTrainConfig) -> Feature:
         return flow
 
     file = config.raft_weights
-    weights = digest(file) if file and file.is_file() else file
+    weights = hash_path(file) if file and file.is_file() else file
     name = "flow" if side == min(MAX_FLOW_RESOLUTION, config.resolution) else f"flow_{side}"
     downscale = f" {config.flow_downscale}" * (config.flow_downscale > 1)
-    return Feature(name, f"{config.flow} {side} {weights}{downscale}", load)
+    return FeatureSpec(name, f"{config.flow} {side} {weights}{downscale}", load)
 
 
-def flow_estimator(config: DenoiserTrainConfig) -> FlowEstimator:
+def make_flow_estimator(config: DenoiserTrainConfig) -> FlowEstimator:
     """Create the configured optical flow estimator. Raises ValueError for invalid RAFT weights."""
     return Raft(config.raft_weights) if config.flow == "raft" else lucas_kanade
 
 
-def image_feature(config: DenoiserTrainConfig) -> Feature:
+def make_image_feature(config: DenoiserTrainConfig) -> FeatureSpec:
     """Define a feature for the CLIP embedding of the middle frame, shape (D,).
 
     Raises:
         ConfigError: If there is no image encoder, or its output size differs from the text
             encoder's hidden size.
     """
-    folder = component_folder(config.clip, "clip")
+    folder = get_component_folder(config.clip, "clip")
     file = folder / "config.json"
     if not file.is_file() or read_json(file).get("model_type") != "clip":
         raise ConfigError(
@@ -371,7 +378,7 @@ def image_feature(config: DenoiserTrainConfig) -> Feature:
         )
 
     def load() -> Compute:
-        clip_model = load_network(CLIPModel, folder, dtype=torch.float32)
+        clip_model = load_component(CLIPModel, folder, dtype=torch.float32)
         # Drop the text encoder, which uses 1.3 GiB in the full-size model.
         vision_model = clip_model.vision_model.requires_grad_(False).to(process_device())
         projection = clip_model.visual_projection.requires_grad_(False).to(process_device())
@@ -385,7 +392,7 @@ def image_feature(config: DenoiserTrainConfig) -> Feature:
 
         return embed
 
-    return Feature("image", cache_key, load)
+    return FeatureSpec("image", cache_key, load)
 
 
 def hash_model_folder(folder: Path) -> str:

@@ -132,9 +132,9 @@ class _Interleaver:
     def _begin_round(self, turn: int) -> None:
         max_rounds = int(turn / sum(self._frequencies)) + 1
         number = bisect_right(
-            range(1, max_rounds + 1), turn, key=lambda n: sum(self._count_turns(n))
+            range(1, max_rounds + 1), turn, key=lambda n: sum(self._count_selections(n))
         )
-        taken, following = self._count_turns(number), self._count_turns(number + 1)
+        taken, following = self._count_selections(number), self._count_selections(number + 1)
         counts = [after - before for before, after in zip(taken, following, strict=True)]
         rng = np.random.default_rng([self._seed, number, self._number, 1])
         self._start = sum(taken)
@@ -143,6 +143,6 @@ class _Interleaver:
         for group, count in enumerate(counts):
             self._prior_turns[self._groups == group] = taken[group] + np.arange(count)
 
-    def _count_turns(self, rounds: int) -> list[int]:
+    def _count_selections(self, rounds: int) -> list[int]:
         """Return how often each group is selected in the first `rounds` rounds."""
         return [math.ceil(rounds * frequency) for frequency in self._frequencies]

@@ -13,14 +13,14 @@ from typing import Final
 from transformers import CLIPTextConfig
 
 from demo_t2v.conditioning.vocabulary import Vocabulary
-from demo_t2v.core.launch import rank
+from demo_t2v.core.launch import get_rank
 from demo_t2v.core.messages import quote_value
 from demo_t2v.data.clips.buckets import VideoMetadata
 from demo_t2v.data.clips.source import ClipSource
 from demo_t2v.data.clips.video_clips import MAX_INSPECTED_VIDEOS, VideoClips
-from demo_t2v.data.file_types import media_type_from_extension
+from demo_t2v.data.file_types import infer_media_type_from_extension
 from demo_t2v.data.folder import format_examples
-from demo_t2v.loaders.model_folder import component_folder
+from demo_t2v.loaders.model_folder import get_component_folder
 from demo_t2v.training.data.chunks import Chunks, SourceChunks
 from demo_t2v.training.data.features import load_tokenizer
 
@@ -55,7 +55,7 @@ def log_video_summary(
     if not isinstance(source, VideoClips):
         return
     missing = source.describe_missing()
-    if rank() != 0:
+    if get_rank() != 0:
         return
     _log.warning("%s", source.pairing)
     if missing:
@@ -74,7 +74,7 @@ def log_video_summary(
 
 
 def _describe_separate_captions(source: VideoClips) -> Iterator[str]:
-    if any(any(source.prompts(row)) for row in range(min(len(source), _MAX_TOKENIZED_ROWS))):
+    if any(any(source.get_prompts(row)) for row in range(min(len(source), _MAX_TOKENIZED_ROWS))):
         yield "Using the content and motion columns as separate prompts (p_separate_prompts)."
 
 
@@ -105,7 +105,7 @@ def _check_captions(captions: Sequence[str], vocabulary: Vocabulary | None) -> I
     names = [
         text
         for text in captions
-        if media_type_from_extension(text) or _FILE_NAME_PATTERN.fullmatch(text)
+        if infer_media_type_from_extension(text) or _FILE_NAME_PATTERN.fullmatch(text)
     ]
     examples = format_examples([*dict.fromkeys(names)])
     if names:
@@ -130,9 +130,9 @@ def _check_caption_lengths(source: VideoClips, clip: Path) -> Iterator[str]:
     """
     rows = range(0, len(source), -(-len(source) // _MAX_TOKENIZED_ROWS))
     captions = [(row, text) for row in rows for text in source.get_captions(row)]
-    encoder = CLIPTextConfig.from_pretrained(component_folder(clip, "content_encoder"))
+    encoder = CLIPTextConfig.from_pretrained(get_component_folder(clip, "content_encoder"))
     limit = encoder.max_position_embeddings
-    tokenizer = load_tokenizer(component_folder(clip, "tokenizer"))
+    tokenizer = load_tokenizer(get_component_folder(clip, "tokenizer"))
     tokens = tokenizer([text for _, text in captions], verbose=False).input_ids
     if long := [
         (row, ids) for (row, _), ids in zip(captions, tokens, strict=True) if len(ids) > limit

@@ -57,7 +57,7 @@ class Prefetcher:
         self._pool.shutdown(cancel_futures=True)
         self._batches = iter(())  # dropping the iterator shuts down the workers
 
-    def step(self) -> Iterator[tuple[Any, bool]]:
+    def iter_step_batches(self) -> Iterator[tuple[Any, bool]]:
         """Yield `(micro_batch, is_last)` for each micro-batch of the next step.
 
         If the previous step was aborted, its remaining micro-batches are discarded first.
@@ -89,9 +89,9 @@ class Prefetcher:
 
 
 def _iter_micro_batches(engine: Engine, step: int, position: int) -> Iterator[tuple[range, bool]]:
-    """Yield the output of `Engine.micro_batches` for `step` and all later steps."""
+    """Yield the output of `Engine.iter_micro_batches` for `step` and all later steps."""
     for start in range(engine.config.num_steps - step):
-        yield from engine.micro_batches(position + start * engine.config.batch_size)
+        yield from engine.iter_micro_batches(position + start * engine.config.batch_size)
 
 
 @dataclass(frozen=True)

@@ -15,26 +15,26 @@ from torch import Tensor
 
 from demo_t2v.config import ConfigError
 from demo_t2v.core.devices import process_device
-from demo_t2v.core.launch import rank, world_size
+from demo_t2v.core.launch import get_rank, get_world_size
 from demo_t2v.data.clips.shards import ShardedClips
 from demo_t2v.data.clips.source import CaptionedClip, ClipSource
 from demo_t2v.data.errors import ClipError
 from demo_t2v.data.video.sampling import ClipShape
 from demo_t2v.training.config import (
     DenoiserTrainConfig,
-    FolderDataset,
-    ShardsDataset,
-    WebvidDataset,
+    FolderDatasetConfig,
+    ShardsDatasetConfig,
+    WebvidDatasetConfig,
 )
 from demo_t2v.training.data.feature_cache import open_cache
 from demo_t2v.training.data.features import (
     FeatureExtractor,
     get_vae_scale_factor,
-    required_features,
+    list_required_features,
 )
 from demo_t2v.training.data.order import ClipOrder
 from demo_t2v.training.data.overview import log_video_summary
-from demo_t2v.training.data.sources import epoch_seed, open_source
+from demo_t2v.training.data.sources import derive_epoch_seed, open_clip_source
 from demo_t2v.training.data.videos import log_bad_videos, open_stream, open_videos, split_videos
 
 _log = logging.getLogger(__name__)
@@ -239,16 +239,16 @@ class StreamedSamples:
 
 
 def stream_samples(
-    config: DenoiserTrainConfig, dataset: ShardsDataset, extractor: FeatureExtractor
+    config: DenoiserTrainConfig, dataset: ShardsDatasetConfig, extractor: FeatureExtractor
 ) -> StreamedSamples:
     """Open this rank's sample stream. Raises ConfigError or ClipError for invalid inputs."""
-    world = world_size()
+    world = get_world_size()
     if config.batch_size % world:
         raise ConfigError(
             f"`batch_size` ({config.batch_size}) must be a multiple of the number of processes "
             f"({world}) when streaming shards."
         )
-    stream = open_stream(config, dataset, dataset.folder, rank(), world)
+    stream = open_stream(config, dataset, dataset.folder, get_rank(), world)
     log_bad_videos(stream.bad)
     return StreamedSamples(stream, extractor, world)
 
@@ -256,21 +256,21 @@ def stream_samples(
 def open_samples(config: DenoiserTrainConfig) -> SampleSource:
     """Open the sample source for a config.
 
-    If the config uses a feature cache, call `feature_cache.prepare` first. Raises ConfigError for
+    If the config uses a feature cache, call `prepare_feature_cache` first. Raises ConfigError for
     unsupported options and ClipError for unusable data.
     """
     if config.latents is None:
-        return open_uncached_samples(config, FeatureExtractor(required_features(config)))
-    return _order_samples(config, [_open_cached(item) for item in config.for_each_dataset()])
+        return open_uncached_samples(config, FeatureExtractor(list_required_features(config)))
+    return _order_samples(config, [_open_cached(item) for item in config.split_by_dataset()])
 
 
 def open_uncached_samples(config: DenoiserTrainConfig, extractor: FeatureExtractor) -> SampleSource:
     """Open a sample source that computes the features of `extractor` on the fly."""
     _check_uncached_options(config, extractor)
     first = config.datasets[0]
-    if isinstance(first, ShardsDataset):
+    if isinstance(first, ShardsDatasetConfig):
         return stream_samples(config, first, extractor)
-    datasets = [_open_uncached(item, extractor) for item in config.for_each_dataset()]
+    datasets = [_open_uncached(item, extractor) for item in config.split_by_dataset()]
     return _order_samples(config, datasets)
 
 
@@ -283,7 +283,7 @@ def _order_samples(config: DenoiserTrainConfig, datasets: Sequence[ClipSamples])
     )
     weights = [dataset.weight for dataset in config.datasets]
     order = ClipOrder(config.seed, config.batch_size, shapes, weights)
-    if order.in_buckets and rank() == 0:
+    if order.in_buckets and get_rank() == 0:
         _log.warning(
             "Clips per bucket (width x height x frames): %s", _format_bucket_counts(shapes)
         )
@@ -347,7 +347,7 @@ def _open_cached(config: DenoiserTrainConfig) -> ClipSamples:
     }
 
     def read_sample(epoch: int, clip: int) -> Sample:
-        seed = epoch_seed(config.datasets[0].data_seed, epoch)
+        seed = derive_epoch_seed(config.datasets[0].data_seed, epoch)
         return Sample.from_features(*cache.sample(clip, seed), *cache.read_prompts(clip))
 
     return ClipSamples(
@@ -358,8 +358,8 @@ def _open_cached(config: DenoiserTrainConfig) -> ClipSamples:
 def _open_uncached(config: DenoiserTrainConfig, extractor: FeatureExtractor) -> ClipSamples:
     """Open the dataset of a single-dataset config, computing features on the fly."""
     (dataset,) = config.datasets
-    assert not isinstance(dataset, ShardsDataset)
-    if isinstance(dataset, FolderDataset | WebvidDataset):
+    assert not isinstance(dataset, ShardsDatasetConfig)
+    if isinstance(dataset, FolderDatasetConfig | WebvidDatasetConfig):
         videos = open_videos(config, dataset)
         log_bad_videos(videos.bad)
         # The VAE and CLIP tasks load only frames and have no text encoder yet.
@@ -367,8 +367,8 @@ def _open_uncached(config: DenoiserTrainConfig, extractor: FeatureExtractor) -> 
         log_video_summary(videos, config.base, config.num_steps * config.batch_size, clip)
         clips = split_videos(videos)
         sample = make_sample_loader(clips, extractor, dataset.data_seed)
-        return ClipSamples(clips.shapes(), sample, clips.get_sibling_indices)
-    source = open_source(config, dataset)
+        return ClipSamples(clips.get_clip_shapes(), sample, clips.get_sibling_indices)
+    source = open_clip_source(config, dataset)
     shape = ClipShape(config.num_frames, config.resolution, config.resolution)
     sample = make_sample_loader(source, extractor, dataset.data_seed)
     return ClipSamples([shape] * len(source), sample)
@@ -383,13 +383,13 @@ def make_sample_loader(
     the clips in the feature cache.
     """
     return lambda epoch, clip: extract_sample(
-        extractor, source.clip(clip, epoch_seed(data_seed, epoch))
+        extractor, source.clip(clip, derive_epoch_seed(data_seed, epoch))
     )
 
 
 def _check_uncached_options(config: DenoiserTrainConfig, extractor: FeatureExtractor) -> None:
     """Raise ConfigError for options that do not work without a feature cache."""
-    streams = any(isinstance(dataset, ShardsDataset) for dataset in config.datasets)
+    streams = any(isinstance(dataset, ShardsDatasetConfig) for dataset in config.datasets)
     if streams and config.validation_clips:
         raise ConfigError(
             "`validation_clips` is not supported when streaming shards. Set it to 0, or set "

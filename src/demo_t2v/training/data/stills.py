@@ -19,7 +19,7 @@ _DENOISER_OPTIONS: Final = ("aspect_ratio_buckets", "frame_buckets", "small_pict
 """Dataset options that depend on a trained VAE or produce clips of several shapes."""
 
 
-def open_stills(config: StillsTrainConfig) -> SampleSource | None:
+def open_frame_samples(config: StillsTrainConfig) -> SampleSource | None:
     """Open `train_dataset` as a source of one-frame samples, or return None if it is not set.
 
     Raises ConfigError for dataset options that only the denoiser task supports.

@@ -13,7 +13,7 @@ from demo_t2v.data.video.paths import find_video
 from demo_t2v.training.data.chunks import CAPTIONS, PATHS, Chunks, SourceChunks
 
 
-class VideoVersions:
+class VideoChangeDetector:
     """Compares a dataset's videos and captions with the metadata of a cache file.
 
     Videos are identified by content, so moving or copying them does not invalidate the cache. A
@@ -27,10 +27,10 @@ class VideoVersions:
         self._folder = source.folder.absolute() if isinstance(source, VideoClips) else Path()
         self._digests: dict[str, str] = {}
 
-    def metadata(self, number: int) -> dict[str, str]:
+    def build_metadata(self, number: int) -> dict[str, str]:
         """Return the metadata that records the current videos and captions of a chunk."""
         self._digests.clear()
-        versions: dict[str, list[Any]] = {**self._chunks.versions(number)}
+        versions: dict[str, list[Any]] = {**self._chunks.get_file_stats(number)}
         for video in versions.keys() - {CAPTIONS, PATHS}:
             versions[video] = [*versions[video], self._digest(video)]
         return {"videos": json.dumps(versions), "folder": str(self._folder)}

@@ -16,10 +16,10 @@ from demo_t2v.data.clips.video_clips import VideoClips
 from demo_t2v.data.pairing import PairingOptions, pair_videos
 from demo_t2v.training.config import (
     DenoiserTrainConfig,
-    FileDataset,
-    FolderDataset,
-    ShardsDataset,
-    WebvidDataset,
+    FileDatasetConfig,
+    FolderDatasetConfig,
+    ShardsDatasetConfig,
+    WebvidDatasetConfig,
 )
 from demo_t2v.training.data.features import get_resolution_multiple
 
@@ -29,9 +29,11 @@ splitting requires probing every video first."""
 _log = logging.getLogger(__name__)
 
 
-def open_videos(config: DenoiserTrainConfig, dataset: FolderDataset | WebvidDataset) -> VideoClips:
+def open_videos(
+    config: DenoiserTrainConfig, dataset: FolderDatasetConfig | WebvidDatasetConfig
+) -> VideoClips:
     """Open a dataset defined by a caption table or by a folder of captioned videos."""
-    videos, captions = get_locations(dataset)
+    videos, captions = get_dataset_paths(dataset)
     return VideoClips(
         captions,
         videos,
@@ -48,19 +50,19 @@ def open_videos(config: DenoiserTrainConfig, dataset: FolderDataset | WebvidData
     )
 
 
-def get_locations(dataset: FolderDataset | WebvidDataset) -> tuple[Path, Path]:
+def get_dataset_paths(dataset: FolderDatasetConfig | WebvidDatasetConfig) -> tuple[Path, Path]:
     """Return the paths of the video folder and the caption table.
 
     If no caption table is configured, both paths are the video folder.
     """
-    if isinstance(dataset, FolderDataset):
+    if isinstance(dataset, FolderDatasetConfig):
         return dataset.folder, dataset.caption_source
     return dataset.video_dir, dataset.csv_path
 
 
-def iter_captions(dataset: FolderDataset | WebvidDataset) -> Iterator[str]:
+def iter_captions(dataset: FolderDatasetConfig | WebvidDatasetConfig) -> Iterator[str]:
     """Yield every caption of a dataset, including those of missing videos."""
-    videos, captions = get_locations(dataset)
+    videos, captions = get_dataset_paths(dataset)
     folder, table = (captions, None) if captions.is_dir() else (videos, captions)
     options = PairingOptions(dataset.path_column, dataset.caption_column)
     for pair in pair_videos(folder, table, options).pairs:
@@ -69,9 +71,9 @@ def iter_captions(dataset: FolderDataset | WebvidDataset) -> Iterator[str]:
             yield f"{pair.content} {pair.motion}".strip()
 
 
-def splits_long_videos(dataset: FileDataset) -> bool:
+def splits_long_videos(dataset: FileDatasetConfig) -> bool:
     """Return True if long videos in this dataset are split into several clips."""
-    by_default = isinstance(dataset, FolderDataset)
+    by_default = isinstance(dataset, FolderDatasetConfig)
     return by_default if dataset.split_videos is None else dataset.split_videos
 
 
@@ -83,7 +85,11 @@ def split_videos(source: VideoClips) -> VideoClips | SegmentedClips:
 
 
 def open_stream(
-    config: DenoiserTrainConfig, dataset: ShardsDataset, shards: Path, rank: int = 0, world: int = 1
+    config: DenoiserTrainConfig,
+    dataset: ShardsDatasetConfig,
+    shards: Path,
+    rank: int = 0,
+    world: int = 1,
 ) -> ShardedClips:
     """Open one rank's portion of a stream. `shards` is a folder of shards or a single shard."""
     return ShardedClips(

@@ -25,14 +25,14 @@ from demo_t2v.core.errors import CommandStopped
 from demo_t2v.training.config import TrainConfig
 from demo_t2v.training.distributed.model_weights import (
     enable_gradient_checkpointing,
-    full_tensor,
+    gather_full_tensor,
+    iter_named_weights,
+    iter_trainable_parameters,
+    list_repeated_blocks,
     load_weights,
     match_layout,
-    materialize,
-    named_weights,
-    repeated_blocks,
+    materialize_parameters,
     to_device,
-    trainable_parameters,
 )
 from demo_t2v.training.optimizers import compute_lr_multiplier, make_ema, make_optimizer
 from demo_t2v.training.task import Task
@@ -50,7 +50,7 @@ Schedule = Callable[[int], tuple[float, tuple[float, float]]]
 
 
 @dataclass(frozen=True)
-class LossScaling:
+class LossScalerConfig:
     """Settings of the fp16 loss scaler. The defaults are the same as in PyTorch."""
 
     initial: float = 2.0**16
@@ -96,17 +96,17 @@ class Engine:
         config: TrainConfig,
         accelerator: Accelerator,
         schedule: Schedule | None = None,
-        scaling: LossScaling | None = None,
+        scaling: LossScalerConfig | None = None,
     ) -> None:
         self.task, self.config, self.accelerator = task, config, accelerator
-        self.schedule, self.scaling = schedule, scaling or LossScaling()
+        self.schedule, self.scaling = schedule, scaling or LossScalerConfig()
         self.is_rescaling = False
         """True if the last step was skipped only because the fp16 loss scale was too high."""
         self.rank: int = accelerator.process_index
         self.world: int = accelerator.num_processes
         self.main: bool = accelerator.is_main_process
         self.device: torch.device = accelerator.device
-        self.micro_batch_size = micro_batch_size(config, self.world)
+        self.micro_batch_size = get_micro_batch_size(config, self.world)
         if config.gradient_checkpointing:
             enable_gradient_checkpointing(task.model)
         self.loss_module = LossModule(task, self.device, PRECISIONS[config.mixed_precision])
@@ -132,7 +132,7 @@ class Engine:
             self.task.model, self.task.parameter_groups(), self.config
         )
         self.base_rates = [group["lr"] for group in self.optimizer.param_groups]
-        self.parameters = dict(trainable_parameters(self.task.model))
+        self.parameters = dict(iter_trainable_parameters(self.task.model))
         self.average = make_ema(self.parameters, self.config)
 
     def set_learning_rates(self, step: int) -> dict[str, float]:
@@ -144,9 +144,9 @@ class Engine:
             group["lr"] = rate * factor
             if betas is not None and "betas" in group:
                 group["betas"] = betas
-        return self.learning_rates()
+        return self.get_learning_rates()
 
-    def learning_rates(self) -> dict[str, float]:
+    def get_learning_rates(self) -> dict[str, float]:
         """Return the current learning rates by name."""
         return {g.get("rate", "lr"): float(g["lr"]) for g in self.optimizer.param_groups}
 
@@ -155,7 +155,7 @@ class Engine:
         """The current loss scale, which is 1 unless training uses fp16."""
         return self.scaler.get_scale()
 
-    def micro_batches(self, position: int) -> Iterator[tuple[range, bool]]:
+    def iter_micro_batches(self, position: int) -> Iterator[tuple[range, bool]]:
         """Yield `(sample_indices, is_last)` for each of this rank's micro-batches in one step.
 
         `position` is the index of the step's first sample.
@@ -166,7 +166,7 @@ class Engine:
             yield numbers[start : start + size], start + size == len(numbers)
 
     @contextmanager
-    def micro_batch(self, last: bool) -> Iterator[None]:
+    def micro_batch_context(self, last: bool) -> Iterator[None]:
         """Wrap one forward and backward pass. Gradients are synced only if `last` is True."""
         with nullcontext() if last else self.accelerator.no_sync(self.module):
             yield
@@ -191,7 +191,9 @@ class Engine:
         if math.isfinite(loss):
             self.scaler.unscale_(self.optimizer)
             weights = list(self.parameters.values())
-            norm = float(full_tensor(nn.utils.clip_grad_norm_(weights, self.config.grad_clip)))
+            norm = float(
+                gather_full_tensor(nn.utils.clip_grad_norm_(weights, self.config.grad_clip))
+            )
             if self.scaler.is_enabled():
                 can_lower = self.loss_scale > self.scaling.minimum
                 self.is_rescaling = can_lower and not math.isfinite(norm)
@@ -215,10 +217,12 @@ class Engine:
 
     def evaluate_probe(self, batch: Any) -> float:
         """Return the loss on `batch`, or NaN if the gradients are not finite (collective)."""
-        with self.micro_batch(last=True):
+        with self.micro_batch_context(last=True):
             loss, _ = self.loss(batch)
             loss.backward()  # type: ignore[no-untyped-call]
-        norm = full_tensor(nn.utils.clip_grad_norm_(list(self.parameters.values()), math.inf))
+        norm = gather_full_tensor(
+            nn.utils.clip_grad_norm_(list(self.parameters.values()), math.inf)
+        )
         self.zero_grad()
         mean, norms = self.mean_across_ranks(loss.detach(), norm)
         return mean if math.isfinite(norms) else math.nan
@@ -242,7 +246,7 @@ class Engine:
 
     def gather_weights(self, frozen: bool = True) -> dict[str, Tensor]:
         """Gather the full weights by name on rank 0. Other ranks get an empty dict (collective)."""
-        return self._gather(named_weights(self.task.model, frozen))
+        return self._gather(iter_named_weights(self.task.model, frozen))
 
     def gather_ema_weights(self) -> dict[str, Tensor]:
         """Gather the EMA weights on rank 0. The result is empty if EMA is disabled (collective)."""
@@ -250,7 +254,7 @@ class Engine:
             return {}
         return self._gather(zip(self.parameters, self.average.shadow_params, strict=True))
 
-    def optimizer_state(self) -> dict[str, Tensor]:
+    def gather_optimizer_state(self) -> dict[str, Tensor]:
         """Gather the optimizer state on rank 0, keyed as `<parameter>.<key>` (collective).
 
         8-bit AdamW stores its step count as an int and shares two small tensors among all
@@ -273,7 +277,7 @@ class Engine:
         """Load the output of `save_extra_state`. The world size must be unchanged (collective)."""
 
     def load_optimizer(self, tensors: Mapping[str, Tensor]) -> None:
-        """Load the output of `optimizer_state`, even if the world size has changed.
+        """Load the output of `gather_optimizer_state`, even if the world size has changed.
 
         Raises ConfigError if the state includes a parameter that is now frozen.
         """
@@ -320,7 +324,7 @@ class Engine:
         """
         tensors = {}
         for name, tensor in named:
-            full = full_tensor(tensor)
+            full = gather_full_tensor(tensor)
             if self.main:
                 tensors[name] = full.cpu()
         return tensors
@@ -340,14 +344,14 @@ class ShardedEngine(Engine):
         warnings.filterwarnings("ignore", "FSDP2-wrapped module .* returned a view tensor")
         model = self.task.model.to(self.device)
         mesh = init_device_mesh(self.device.type, (self.world,))
-        for block in repeated_blocks(model):  # only one block is unsharded at a time
+        for block in list_repeated_blocks(model):  # only one block is unsharded at a time
             fully_shard(block, mesh=mesh)
         fully_shard(self.loss_module.train(), mesh=mesh)
         self.module = self.loss_module
         self._make_optimizer()
 
     @contextmanager
-    def micro_batch(self, last: bool) -> Iterator[None]:  # noqa: ARG002
+    def micro_batch_context(self, last: bool) -> Iterator[None]:  # noqa: ARG002
         yield  # always sync, because unsynced gradients need as much memory as the full model
 
     def _unwrap(self) -> None:
@@ -357,10 +361,10 @@ class ShardedEngine(Engine):
                 module.__class__ = type(module).__bases__[1]  # restore the original class
                 module._forward_pre_hooks.clear()
                 module._forward_hooks.clear()
-        materialize(self.task.model)
+        materialize_parameters(self.task.model)
 
 
-def micro_batch_size(config: TrainConfig, world: int) -> int:
+def get_micro_batch_size(config: TrainConfig, world: int) -> int:
     """Return the micro-batch size. Raises ConfigError if the batch cannot be split evenly."""
     size, rest = divmod(config.batch_size, world * config.gradient_accumulation)
     if rest:

@@ -15,14 +15,14 @@ from torch.distributed import get_default_backend_for_device
 
 from demo_t2v.core.build_tools import announce_deepspeed_builds, warn_about_build_locks
 from demo_t2v.core.devices import process_device
-from demo_t2v.core.launch import local_rank, set_default_environment, world_size
+from demo_t2v.core.launch import get_local_rank, get_world_size, set_default_environment
 from demo_t2v.training.config import TrainConfig
 from demo_t2v.training.distributed.base import COLLECTIVE_TIMEOUT, Engine, Schedule
 from demo_t2v.training.distributed.deepspeed_config import build_deepspeed_settings
 from demo_t2v.training.distributed.model_weights import (
-    materialize,
-    named_weights,
-    trainable_parameters,
+    iter_named_weights,
+    iter_trainable_parameters,
+    materialize_parameters,
 )
 from demo_t2v.training.optimizers import make_ema, make_optimizer
 from demo_t2v.training.task import Task
@@ -37,10 +37,10 @@ def make_deepspeed_engine(task: Task, config: TrainConfig) -> Engine:
     from accelerate.utils import InitProcessGroupKwargs
     from deepspeed.profiling.flops_profiler import profiler
 
-    settings, schedule = build_deepspeed_settings(config, world_size())
+    settings, schedule = build_deepspeed_settings(config, get_world_size())
     stage = settings["zero_optimization"]["stage"]
     set_default_environment()
-    if local_rank() == 0:
+    if get_local_rank() == 0:
         warn_about_build_locks()
         announce_deepspeed_builds()
     os.environ.pop("ACCELERATE_USE_CPU", None)  # this variable disables DeepSpeed
@@ -87,13 +87,13 @@ class DeepSpeedEngine(Engine):
         from transformers.integrations.deepspeed import unset_hf_deepspeed_config
 
         self.task.model.to(self.device)
-        self.parameters = dict(trainable_parameters(self.task.model))
+        self.parameters = dict(iter_trainable_parameters(self.task.model))
         # With mixed precision, DeepSpeed casts all weights to half precision and keeps float32
         # copies of only the trainable weights, so the frozen weights are copied here.
         self.rounds = self.config.mixed_precision != "no"
         self.frozen = {
             name: weight.detach().to("cpu", copy=True)
-            for name, weight in named_weights(self.task.model)
+            for name, weight in iter_named_weights(self.task.model)
             if self.rounds and self.main and name not in self.parameters
         }
         self.average = make_ema(self.parameters, self.config)  # before the half-precision cast
@@ -110,7 +110,7 @@ class DeepSpeedEngine(Engine):
         return float(self.module.optimizer.loss_scaler.cur_scale)
 
     @contextmanager
-    def micro_batch(self, last: bool) -> Iterator[None]:
+    def micro_batch_context(self, last: bool) -> Iterator[None]:
         self.module.set_gradient_accumulation_boundary(last)
         yield
 
@@ -160,7 +160,7 @@ class DeepSpeedEngine(Engine):
         from deepspeed.runtime.zero import GatheredParameters
 
         def full_weights() -> Iterator[tuple[str, Tensor]]:
-            for name, weight in named_weights(self.task.model, frozen):
+            for name, weight in iter_named_weights(self.task.model, frozen):
                 if name in self.parameters:
                     yield name, gather_fp32_weight(weight)
                 elif self.rounds:
@@ -171,7 +171,7 @@ class DeepSpeedEngine(Engine):
 
         return self._gather(full_weights())
 
-    def optimizer_state(self) -> dict[str, Tensor]:
+    def gather_optimizer_state(self) -> dict[str, Tensor]:
         return {}  # see `save_extra_state`
 
     def save_extra_state(self, folder: Path) -> None:
@@ -193,4 +193,4 @@ class DeepSpeedEngine(Engine):
 
     def _unwrap(self) -> None:
         self.module.destroy()
-        materialize(self.task.model)
+        materialize_parameters(self.task.model)

@@ -14,16 +14,16 @@ from pydantic import ValidationError
 
 from demo_t2v.config import ConfigError
 from demo_t2v.core.devices import trains_on_cpu
-from demo_t2v.core.launch import rank
-from demo_t2v.core.messages import log_once, suggest_name
+from demo_t2v.core.launch import get_rank
+from demo_t2v.core.messages import suggest_name, warn_once
 from demo_t2v.training.config import TrainConfig
 from demo_t2v.training.deepspeed_json import (
     drop_auto_values,
     get_offload_device,
-    read_settings,
+    read_deepspeed_config,
     uses_cpu_adam,
 )
-from demo_t2v.training.distributed.base import LossScaling, micro_batch_size
+from demo_t2v.training.distributed.base import LossScalerConfig, get_micro_batch_size
 from demo_t2v.training.distributed.base import Schedule as Schedule
 from demo_t2v.training.optimizers import (
     ELEMENTWISE_OPTIMIZERS,
@@ -64,7 +64,7 @@ def apply_deepspeed_config(config: C, world: int) -> C:
     if config.deepspeed_config is None:
         return config
     file = config.deepspeed_config
-    settings = read_settings(file)
+    settings = read_deepspeed_config(file)
     overrides = _collect_overrides(file, settings, config, world)
     merged = _merge(file, config, overrides)
     changes = [
@@ -80,12 +80,12 @@ def apply_deepspeed_config(config: C, world: int) -> C:
             for key in _SCHEDULE_KEYS
             if key in config.model_fields_set and not (keeps_warmup and key == "warmup_steps")
         ]
-    if rank() == 0 and changes:
+    if get_rank() == 0 and changes:
         _log.warning("%s overrides the YAML: %s", file, ", ".join(changes))
     zero = settings["zero_optimization"]
     if zero["stage"] == 0 and get_offload_device(settings) != "none":
-        log_once(f"{file}: offload_optimizer has no effect with ZeRO stage 0.")
-    if rank() == 0 and _requests_fp16(settings) and trains_on_cpu():
+        warn_once(f"{file}: offload_optimizer has no effect with ZeRO stage 0.")
+    if get_rank() == 0 and _requests_fp16(settings) and trains_on_cpu():
         _log.warning("%s enables fp16, which requires a GPU. Training in float32 instead.", file)
     return merged
 
@@ -100,7 +100,7 @@ def build_deepspeed_settings(
     """
     file = config.deepspeed_config
     assert file is not None
-    settings = read_settings(file)
+    settings = read_deepspeed_config(file)
     for key, value in _collect_overrides(file, settings, config, world).items():
         configured = getattr(config, key)
         if value != (list(configured) if isinstance(configured, tuple) else configured):
@@ -117,7 +117,7 @@ def build_deepspeed_settings(
     settings = drop_auto_values(settings)
     settings |= {
         "train_batch_size": config.batch_size,
-        "train_micro_batch_size_per_gpu": micro_batch_size(config, world),
+        "train_micro_batch_size_per_gpu": get_micro_batch_size(config, world),
         "gradient_accumulation_steps": config.gradient_accumulation,
         "gradient_clipping": config.grad_clip,
     }
@@ -131,18 +131,18 @@ def get_zero_stage(config: TrainConfig) -> int:
     """Return the ZeRO stage, which is 0 without a DeepSpeed config."""
     if config.deepspeed_config is None:
         return 0
-    return int(read_settings(config.deepspeed_config)["zero_optimization"]["stage"])
+    return int(read_deepspeed_config(config.deepspeed_config)["zero_optimization"]["stage"])
 
 
-def get_loss_scaling(settings: dict[str, Any]) -> LossScaling:
-    """Convert the `fp16` section of the full DeepSpeed settings to a `LossScaling`.
+def get_loss_scaling(settings: dict[str, Any]) -> LossScalerConfig:
+    """Convert the `fp16` section of the full DeepSpeed settings to a `LossScalerConfig`.
 
     Missing keys take DeepSpeed's default values.
     """
     fp16 = settings["fp16"]
     if static := float(fp16.get("loss_scale", 0)):
-        return LossScaling(static, static, growth_interval=torch.iinfo(torch.int32).max)
-    return LossScaling(
+        return LossScalerConfig(static, static, growth_interval=torch.iinfo(torch.int32).max)
+    return LossScalerConfig(
         initial=2.0 ** fp16.get("initial_scale_power", 16),
         minimum=float(fp16.get("min_loss_scale", 1)),
         growth_interval=int(fp16.get("loss_scale_window", 1000)),
@@ -157,7 +157,7 @@ def check_deepspeed_config(config: C) -> C:
     """
     if (file := config.deepspeed_config) is None:
         return config
-    settings = read_settings(file)
+    settings = read_deepspeed_config(file)
     settings.pop("train_batch_size", None)
     merged = _merge(file, config, _collect_overrides(file, settings, config, world=1))
     if "scheduler" in settings:

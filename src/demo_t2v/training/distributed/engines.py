@@ -8,7 +8,7 @@ import torch
 
 from demo_t2v.config import ConfigError
 from demo_t2v.core.devices import trains_on_cpu
-from demo_t2v.core.launch import world_size
+from demo_t2v.core.launch import get_world_size
 from demo_t2v.training.config import TrainConfig
 from demo_t2v.training.distributed.base import COLLECTIVE_TIMEOUT, Engine, ShardedEngine
 from demo_t2v.training.distributed.deepspeed import make_deepspeed_engine
@@ -34,7 +34,7 @@ def check_engine_options(config: TrainConfig) -> None:
             "`fsdp` and `deepspeed_config` cannot be combined. Set `fsdp: false` or "
             "`deepspeed_config: null`."
         )
-    stage, uses_fsdp = get_zero_stage(config), config.fsdp and world_size() > 1
+    stage, uses_fsdp = get_zero_stage(config), config.fsdp and get_world_size() > 1
     if (stage or uses_fsdp) and config.optimizer not in ELEMENTWISE_OPTIMIZERS:
         raise ConfigError(
             f"`optimizer: {config.optimizer}` needs full weight matrices, but "
@@ -74,7 +74,7 @@ def make_engine(task: Task, config: TrainConfig) -> Engine:
         kwargs_handlers=[InitProcessGroupKwargs(timeout=COLLECTIVE_TIMEOUT)],
     )
     if config.deepspeed_config is not None:
-        settings, schedule = build_deepspeed_settings(config, world_size())
+        settings, schedule = build_deepspeed_settings(config, get_world_size())
         return Engine(task, config, accelerator, schedule, get_loss_scaling(settings))
     if not config.fsdp or accelerator.num_processes == 1:
         return Engine(task, config, accelerator)

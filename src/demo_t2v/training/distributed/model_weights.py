@@ -13,7 +13,7 @@ from torch.distributed.tensor import DTensor, distribute_tensor
 from demo_t2v.config import ConfigError
 
 
-def named_weights(model: nn.Module, frozen: bool = True) -> Iterator[tuple[str, Tensor]]:
+def iter_named_weights(model: nn.Module, frozen: bool = True) -> Iterator[tuple[str, Tensor]]:
     """Yield each parameter and persistent buffer once, with its name.
 
     Frozen parameters are skipped if `frozen` is False.
@@ -37,12 +37,12 @@ def cast_frozen_weights(layers: Iterable[nn.Module], precision: torch.dtype | No
                 weight.data = weight.data.to(precision)
 
 
-def trainable_parameters(model: nn.Module) -> Iterator[tuple[str, nn.Parameter]]:
+def iter_trainable_parameters(model: nn.Module) -> Iterator[tuple[str, nn.Parameter]]:
     """Yield the trainable parameters with their names."""
     return ((name, p) for name, p in model.named_parameters() if p.requires_grad)
 
 
-def repeated_blocks(model: nn.Module) -> list[nn.Module]:
+def list_repeated_blocks(model: nn.Module) -> list[nn.Module]:
     """List the repeated blocks that are sharded as units, innermost first."""
     names = {
         name
@@ -56,12 +56,12 @@ def repeated_blocks(model: nn.Module) -> list[nn.Module]:
 @torch.no_grad()
 def load_weights(model: nn.Module, tensors: Mapping[str, Tensor]) -> None:
     """Copy `tensors` into the matching weights of an unsharded model."""
-    for name, weight in named_weights(model):
+    for name, weight in iter_named_weights(model):
         if name in tensors:
             weight.copy_(tensors[name])
 
 
-def full_tensor(tensor: Tensor) -> Tensor:
+def gather_full_tensor(tensor: Tensor) -> Tensor:
     """Return the unsharded tensor. Must be called on every rank that holds a shard."""
     tensor = tensor.detach()
     return tensor.full_tensor() if isinstance(tensor, DTensor) else tensor
@@ -78,7 +78,7 @@ def match_layout(weight: Tensor, tensor: Tensor) -> Tensor:
     return torch.empty_like(weight, dtype=tensor.dtype, requires_grad=False).copy_(tensor)
 
 
-def materialize(model: nn.Module) -> None:
+def materialize_parameters(model: nn.Module) -> None:
     """Replace every parameter with an uninitialized float32 CPU parameter of the same shape."""
     replacements: dict[int, nn.Parameter] = {}
     for module in model.modules():

@@ -45,7 +45,7 @@ def read_plans(recipe: Recipe) -> dict[str, list[str]]:
     return dict(read_json(file)) if file.exists() else {}
 
 
-def reschedule(
+def rescale_schedule(
     nominal: TrainConfig, current: TrainConfig | None, step: int, steps_left: int
 ) -> TrainConfig:
     """Scale a stage's schedule so that it ends `steps_left` steps after `step`.
@@ -91,9 +91,10 @@ class TimeBudget:
         self._recipe, self._clock, self.plans = recipe, clock, read_plans(recipe)
         stages = recipe.config.stages
         self._weights = {
-            item.name: recipe.weight(item) * self._get_remaining_fraction(item) for item in stages
+            item.name: recipe.get_relative_duration(item) * self._get_remaining_fraction(item)
+            for item in stages
         }
-        fraction = sum(self._weights.values()) / sum(map(recipe.weight, stages))
+        fraction = sum(self._weights.values()) / sum(map(recipe.get_relative_duration, stages))
         self._end = clock() + 60 * minutes * fraction - spent
         self._stage_end, self._slot, self._is_fixed = self._end, 0.0, False
         self._paces: deque[float] = deque(maxlen=8)
@@ -106,17 +107,17 @@ class TimeBudget:
         checkpoint = CheckpointManager(config).find("auto")
         return max(1e-3, 1 - int(checkpoint.name) / config.num_steps) if checkpoint else 1.0
 
-    def seconds_left(self) -> float:
+    def get_remaining_seconds(self) -> float:
         """Return the time until the budget is used up."""
         return max(0.0, self._end - self._clock())
 
-    def begin(self, stage: Stage) -> Sequence[str]:
+    def start_stage(self, stage: Stage) -> Sequence[str]:
         """Start the time slot of a stage and return its initial plan."""
         weight = self._weights.pop(stage.name)
-        self._slot = self.seconds_left() * weight / (weight + sum(self._weights.values()))
+        self._slot = self.get_remaining_seconds() * weight / (weight + sum(self._weights.values()))
         self._stage_end = self._clock() + self._slot
         self._paces.clear()
-        overridden = {item.partition("=")[0] for item in self._recipe.stage_overrides(stage)}
+        overridden = {item.partition("=")[0] for item in self._recipe.get_stage_overrides(stage)}
         self._is_fixed = "num_steps" in overridden
         if not self._is_fixed:
             return self.plans.get(stage.name, MEASURING)
@@ -146,7 +147,7 @@ class TimeBudget:
         if is_planned and error < max(TOLERANCE * self._slot, 0.15 * left, MIN_ERROR_SECONDS):
             return None
         nominal, current = self._recipe.load_stage(stage), config if is_planned else None
-        schedule = reschedule(nominal, current, step, int((left - pauses) / pace))
+        schedule = rescale_schedule(nominal, current, step, int((left - pauses) / pace))
         if is_planned and schedule.num_steps == config.num_steps:
             return None
         self._paces.clear()

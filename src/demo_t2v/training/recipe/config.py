@@ -118,7 +118,7 @@ class Recipe:
             recipe.load_stage(stage)
         return recipe
 
-    def config_file(self, stage: Stage) -> Path:
+    def get_config_path(self, stage: Stage) -> Path:
         """Return the path of a stage's config file."""
         return self.folder / f"{stage.name}.yaml"
 
@@ -126,13 +126,13 @@ class Recipe:
     def defaults(self) -> Mapping[str, AnyTrainConfig]:
         """The config of each stage by name, without any overrides."""
         stages = self.config.stages
-        return {stage.name: load(AnyTrainConfig, self.config_file(stage)) for stage in stages}
+        return {stage.name: load(AnyTrainConfig, self.get_config_path(stage)) for stage in stages}
 
-    def weight(self, stage: Stage) -> float:
+    def get_relative_duration(self, stage: Stage) -> float:
         """Return the relative duration of a stage on this machine."""
         return (self.on_gpu and stage.gpu_percent) or stage.minutes
 
-    def stage_overrides(self, stage: Stage, plan: Sequence[str] = ()) -> list[str]:
+    def get_stage_overrides(self, stage: Stage, plan: Sequence[str] = ()) -> list[str]:
         """Return a stage's overrides in order: path overrides, the run's overrides and `plan`."""
         config = self.defaults[stage.name]
         paths = [
@@ -157,7 +157,7 @@ class Recipe:
     def load_stage(self, stage: Stage, plan: Sequence[str] = ()) -> AnyTrainConfig:
         """Load the config of a stage. Model names are not resolved yet."""
         config: AnyTrainConfig = load(
-            AnyTrainConfig, self.config_file(stage), self.stage_overrides(stage, plan)
+            AnyTrainConfig, self.get_config_path(stage), self.get_stage_overrides(stage, plan)
         )
         return config
 

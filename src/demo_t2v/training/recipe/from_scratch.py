@@ -39,13 +39,13 @@ from demo_t2v.data.video.sampling import Sampling
 from demo_t2v.loaders.model_folder import (
     AUTOENCODER,
     TEXT_ENCODER,
-    component_folder,
-    load_network,
+    get_component_folder,
+    load_component,
 )
 from demo_t2v.models.autoencoder import to_pixels
 from demo_t2v.models.linear_autoencoder import LinearAutoencoder
-from demo_t2v.training.config import DenoiserTrainConfig, FolderDataset, resolve_models
-from demo_t2v.training.data.features import get_vae_scale_factor, image_feature
+from demo_t2v.training.config import DenoiserTrainConfig, FolderDatasetConfig, resolve_models
+from demo_t2v.training.data.features import get_vae_scale_factor, make_image_feature
 from demo_t2v.training.data.overview import log_video_summary
 from demo_t2v.training.data.videos import log_bad_videos, open_videos
 from demo_t2v.training.networks import check_model_component
@@ -57,7 +57,12 @@ from demo_t2v.training.recipe.scratch_stages import (
     choose_size,
     count_core_minutes,
 )
-from demo_t2v.training.reconstruction import MIN_PSNR, measure_psnr, sample_stills, stack_stills
+from demo_t2v.training.reconstruction import (
+    MIN_PSNR,
+    measure_psnr,
+    sample_single_frame_clips,
+    stack_first_frames,
+)
 from demo_t2v.training.requirements import check_requirements
 from demo_t2v.training.run_lock import lock_run
 
@@ -112,7 +117,7 @@ def prepare_from_scratch(
             raise ConfigError(
                 f"{out} is already used by another run or by other files. Choose another --name."
             )
-        _prepare(clips, out, minutes or DEFAULT_MINUTES, fixed, others)
+        _prepare_new_run(clips, out, minutes or DEFAULT_MINUTES, fixed, others)
     return Recipe.read(out / RECIPE_FILE)
 
 
@@ -139,7 +144,7 @@ def _load_request(clips: Path, out: Path, overrides: Sequence[str]) -> DenoiserT
     request: DenoiserTrainConfig = load(DenoiserTrainConfig, None, overrides, defaults)
     (dataset,) = request.datasets
     unsupported = {"aspect_ratio_buckets", "frame_buckets"} & dataset.model_fields_set
-    if unsupported or not isinstance(dataset, FolderDataset):
+    if unsupported or not isinstance(dataset, FolderDatasetConfig):
         key = min(unsupported, default="type")
         raise ConfigError(
             f"--from-scratch does not support `train_dataset.{key}`. Remove this key."
@@ -154,16 +159,19 @@ def _load_request(clips: Path, out: Path, overrides: Sequence[str]) -> DenoiserT
 
 def _open_videos(request: DenoiserTrainConfig) -> VideoClips:
     (dataset,) = request.datasets
-    assert isinstance(dataset, FolderDataset)
+    assert isinstance(dataset, FolderDatasetConfig)
     if "sample_fps" not in dataset.model_fields_set:  # also the frame rate of folders of frames
         dataset = dataset.model_copy(update={"sample_fps": MAX_FPS})
     return open_videos(request, dataset)
 
 
-def _fingerprint(videos: VideoClips) -> list[int]:
+def _fingerprint_dataset(videos: VideoClips) -> list[int]:
     """Identify a dataset by its names, captions and file sizes, but not by its location."""
     rows = range(len(videos))
-    return [videos.checksum(rows), sum(size for size, _ in videos.versions(rows).values())]
+    return [
+        videos.compute_checksum(rows),
+        sum(size for size, _ in videos.get_file_stats(rows).values()),
+    ]
 
 
 def _check_same_run(clips: Path, out: Path, overrides: Sequence[str]) -> None:
@@ -174,7 +182,7 @@ def _check_same_run(clips: Path, out: Path, overrides: Sequence[str]) -> None:
         problem = f"was started without {changed[0]}"
     elif out.resolve().is_relative_to(clips.resolve()):
         return  # skip the check, because the run's previews would be mistaken for new videos
-    elif source["clips"] != _fingerprint(
+    elif source["clips"] != _fingerprint_dataset(
         _open_videos(_load_request(clips, out, source["overrides"]))
     ):
         problem = f"was started with different videos or captions from those in {clips}"
@@ -183,7 +191,7 @@ def _check_same_run(clips: Path, out: Path, overrides: Sequence[str]) -> None:
     raise ConfigError(f"The run in {out} {problem}. Choose another --name or delete {out}.")
 
 
-def _prepare(
+def _prepare_new_run(
     clips: Path, out: Path, minutes: float, fixed: Sequence[str], overrides: Sequence[str]
 ) -> None:
     """Check the inputs, decode the videos, fit the VAE and write the configs."""
@@ -226,10 +234,10 @@ def _prepare(
             vae: AutoencoderKL = fit_linear_vae(stills, size.resolution)
             vae.save_pretrained(out / "vae")
         else:
-            folder = component_folder(pretrained.autoencoder, "vae")
-            vae = load_network(AutoencoderKL, folder, dtype=torch.float32).to(process_device())
-        _report_plan(vae, stills, size, fps, minutes)
-        source = {"clips": _fingerprint(videos), "overrides": [*fixed]}
+            folder = get_component_folder(pretrained.autoencoder, "vae")
+            vae = load_component(AutoencoderKL, folder, dtype=torch.float32).to(process_device())
+        _log_plan(vae, stills, size, fps, minutes)
+        source = {"clips": _fingerprint_dataset(videos), "overrides": [*fixed]}
         (partial / "source.json").write_text(json.dumps(source), encoding="utf-8")
 
 
@@ -250,7 +258,7 @@ def _choose_clip_shape(
     durations = [float(file.frames / file.rate) for file in moving]
     size = choose_size(count_core_minutes(minutes), sum(durations) * len(videos) / len(files))
     (dataset,) = request.datasets
-    assert isinstance(dataset, FolderDataset)
+    assert isinstance(dataset, FolderDatasetConfig)
     fps = min(MAX_FPS, round(float(median(file.rate for file in moving)), 3))
     fps = dataset.sample_fps if "sample_fps" in dataset.model_fields_set else fps
     shape = {
@@ -294,7 +302,7 @@ def _use_pretrained_clip(configs: dict[str, dict[str, Any]], models: DenoiserTra
         config["clip"] = models.clip
     configs["demo"]["motion_lr"] = 5e-5
     try:
-        image_feature(models)
+        make_image_feature(models)
     except ConfigError:
         _log.warning(
             "%s has no matching image encoder, so the regularization loss is disabled.", models.clip
@@ -342,7 +350,9 @@ def _write_configs(
 
 def fit_linear_vae(stills: DecodedClips, resolution: int) -> LinearAutoencoder:
     """Fit the smallest linear VAE that reconstructs the frames well."""
-    frames = stack_stills(sample_stills(stills, max(64, 512 * 64**2 // max(64, resolution) ** 2)))
+    frames = stack_first_frames(
+        sample_single_frame_clips(stills, max(64, 512 * 64**2 // max(64, resolution) ** 2))
+    )
     for channels in LATENT_CHANNELS:
         vae: LinearAutoencoder = LinearAutoencoder.fit(
             to_pixels(frames), 8 if resolution >= 64 else 4, channels
@@ -352,11 +362,11 @@ def fit_linear_vae(stills: DecodedClips, resolution: int) -> LinearAutoencoder:
     return vae
 
 
-def _report_plan(
+def _log_plan(
     vae: AutoencoderKL, stills: DecodedClips, size: ModelSize, fps: float, minutes: float
 ) -> None:
     """Log the chosen settings, and warn if the VAE cannot reconstruct the frames."""
-    psnr = measure_psnr(vae, stack_stills(sample_stills(stills, 32, seed=99)))
+    psnr = measure_psnr(vae, stack_first_frames(sample_single_frame_clips(stills, 32, seed=99)))
     _log.warning(
         "Training for %g min on clips of %d frames at %dx%d and %g fps. The VAE has %d latent "
         "channels and reconstructs the frames at %.1f dB.",

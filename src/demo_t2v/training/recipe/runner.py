@@ -19,11 +19,11 @@ from demo_t2v.config import ConfigError
 from demo_t2v.core.atomic_io import atomic_write
 from demo_t2v.core.devices import free_memory
 from demo_t2v.core.errors import CommandStopped
-from demo_t2v.core.launch import world_size
-from demo_t2v.loaders.model_folder import load_network
+from demo_t2v.core.launch import get_world_size
+from demo_t2v.loaders.model_folder import load_component
 from demo_t2v.model_zoo.resolve import load_pipeline
 from demo_t2v.training.config import AnyTrainConfig
-from demo_t2v.training.data.feature_cache import prepare
+from demo_t2v.training.data.feature_cache import prepare_feature_cache
 from demo_t2v.training.logging import RunLogger
 from demo_t2v.training.preflight import prepare_config
 from demo_t2v.training.recipe.budget import MEASURING, TimeBudget
@@ -73,7 +73,7 @@ def run_recipe(
         CommandStopped: If training is interrupted or fails. Call this function again to resume.
     """
     minutes = minutes or recipe.config.minutes
-    if world_size() > 1:
+    if get_world_size() > 1:
         raise ConfigError("A recipe cannot run under a distributed launcher. Start it directly.")
     if minutes is not None and processes > 1:
         raise ConfigError("A time budget requires a single process.")
@@ -85,12 +85,14 @@ def run_recipe(
         for number, stage in enumerate(stages, start=1):
             is_finished = recipe.final_folder(stage.name).exists()
             yield RecipeProgress(stage, number, is_finished)
-            later = sum(map(recipe.weight, stages[number:])) / recipe.weight(stage)
+            later = sum(
+                map(recipe.get_relative_duration, stages[number:])
+            ) / recipe.get_relative_duration(stage)
             for num_steps, record in (
                 () if is_finished else _train(recipe, stage, budget, processes)
             ):
                 left = record["seconds_left"] + later * num_steps * record["seconds_per_step"]
-                left = budget.seconds_left() if budget else left
+                left = budget.get_remaining_seconds() if budget else left
                 yield RecipeProgress(stage, number, False, record, num_steps, left)
             _assemble_models(recipe)
 
@@ -101,9 +103,11 @@ def _train(
     """Train one stage, yielding the planned number of steps with each log record."""
     if processes > 1 and not stage.one_process:
         num_steps = recipe.load_stage(stage).num_steps
-        yield from ((num_steps, record) for record in _launch(recipe, stage, processes))
+        yield from (
+            (num_steps, record) for record in _train_with_torchrun(recipe, stage, processes)
+        )
         return
-    plan: Sequence[str] | None = budget.begin(stage) if budget else ()
+    plan: Sequence[str] | None = budget.start_stage(stage) if budget else ()
     while plan is not None:
         config, is_measuring = recipe.load_stage(stage, plan), plan is MEASURING
         if is_measuring and hasattr(config, "preview_prompts"):
@@ -121,17 +125,24 @@ def train_stage(requested: AnyTrainConfig) -> Generator[Record]:
     """Run one stage in this process, resuming it if possible, and yield its log records."""
     config = prepare_config(requested)
     free_memory()
-    prepare(config)
+    prepare_feature_cache(config)
     task = make_task(config)
     with RunLogger(task, config) as logger:
-        records = train(task, config, "auto", logger.begin, logger.seconds_left, requested)
+        records = train(
+            task,
+            config,
+            "auto",
+            logger.generate_initial_previews,
+            logger.get_remaining_seconds,
+            requested,
+        )
         with closing(records):  # type: ignore[type-var]
             for record in records:
                 logger.log(record)  # also generates any previews that are due
                 yield record
 
 
-def _launch(recipe: Recipe, stage: Stage, processes: int) -> Iterator[Record]:
+def _train_with_torchrun(recipe: Recipe, stage: Stage, processes: int) -> Iterator[Record]:
     """Train a stage with torchrun and yield its log records.
 
     The training processes receive Ctrl-C directly from the terminal, and this function forwards
@@ -139,7 +150,7 @@ def _launch(recipe: Recipe, stage: Stage, processes: int) -> Iterator[Record]:
     """
     command = [sys.executable, "-m", "torch.distributed.run", "--standalone"]
     command += [f"--nproc-per-node={processes}", "-m", "demo_t2v", "train", "--json"]
-    command += [f"--config={recipe.config_file(stage)}", *recipe.stage_overrides(stage)]
+    command += [f"--config={recipe.get_config_path(stage)}", *recipe.get_stage_overrides(stage)]
     environment = {"OMP_NUM_THREADS": "1"} | os.environ
     with subprocess.Popen(command, env=environment, stdout=subprocess.PIPE, text=True) as launcher:
         previous = {
@@ -169,7 +180,7 @@ def _assemble_models(recipe: Recipe) -> None:
         pipeline = load_pipeline(str(source), "cpu", "float32")
         if model.vae is not None:
             pipeline.register_modules(
-                vae=load_network(AutoencoderKL, vae / "vae", dtype=torch.float32)
+                vae=load_component(AutoencoderKL, vae / "vae", dtype=torch.float32)
             )
         with atomic_write(recipe.out / name) as partial:
             pipeline.save_pretrained(partial)

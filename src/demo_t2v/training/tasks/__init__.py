@@ -29,7 +29,7 @@ __all__ = ["make_task"]
 def make_task(config: AnyTrainConfig) -> Task:
     """Create the task for a config, seeding new weights with `config.seed`.
 
-    If the config uses a feature cache, call `demo_t2v.training.data.feature_cache.prepare` first.
+    If the config uses a feature cache, call `prepare_feature_cache` first.
     Raises ConfigError if the config is invalid.
     """
     check_config(config)

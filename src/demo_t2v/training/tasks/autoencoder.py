@@ -16,12 +16,12 @@ from demo_t2v.synthetic import DatasetName
 from demo_t2v.synthetic.dataset import SyntheticClip, get_dataset
 from demo_t2v.training.config import AutoencoderTrainConfig, TrainConfig
 from demo_t2v.training.data.samples import derive_sample_seed
-from demo_t2v.training.data.stills import open_stills, stack_frames
+from demo_t2v.training.data.stills import open_frame_samples, stack_frames
 from demo_t2v.training.networks import build_model, check_crop
 from demo_t2v.training.task import SimpleTask
 
 
-def render_stills(
+def render_single_frame_clips(
     world: DatasetName, seed: int, numbers: range, resolution: int
 ) -> list[SyntheticClip]:
     """Render a single-frame clip for each sample index, seeded by `seed` and that index."""
@@ -52,7 +52,7 @@ def crop_around_objects(
     return torch.stack(squares)
 
 
-def _crop_at_random(pixels: Tensor, side: int, seeds: Iterable[int]) -> Tensor:
+def _random_crop(pixels: Tensor, side: int, seeds: Iterable[int]) -> Tensor:
     """Crop a random square (B, 3, side, side) from each frame."""
     corners = [
         np.random.default_rng(seed).integers(pixels.shape[-1] - side + 1, size=2) for seed in seeds
@@ -78,7 +78,7 @@ def crop_images(images: Tensor, corners: Tensor, side: int) -> Tensor:
     return cut.permute(0, 3, 1, 2).contiguous(memory_format=torch.channels_last)
 
 
-def psnr(error: Tensor) -> float:
+def mse_to_psnr(error: Tensor) -> float:
     """Convert the mean squared error of pixels in [-1, 1] to PSNR in dB."""
     return float(-10 * torch.log10(error.detach() / 4))  # the peak-to-peak range is 2
 
@@ -92,7 +92,7 @@ class AutoencoderTask(SimpleTask):
 
     def __init__(self, config: AutoencoderTrainConfig) -> None:
         self.config = config
-        self.samples = open_stills(config)
+        self.samples = open_frame_samples(config)
         sizes = {"sample_size": config.resolution, **config.model}
         self.layout = select_memory_format(config)
         self.model = build_model(AutoencoderKL, sizes).to(memory_format=self.layout)
@@ -105,12 +105,12 @@ class AutoencoderTask(SimpleTask):
         crop = config.crop if numbers.start < config.crop_steps * config.batch_size else None
         seeds = (derive_sample_seed(config.seed, number) for number in numbers)
         if self.samples is None:
-            clips = render_stills(config.world, config.seed, numbers, config.resolution)
+            clips = render_single_frame_clips(config.world, config.seed, numbers, config.resolution)
             pixels = stack_clip_frames(clips)
             pixels = crop_around_objects(pixels, clips, crop, seeds) if crop else pixels
         else:
             pixels = stack_frames([self.samples.sample(number) for number in numbers])
-            pixels = _crop_at_random(pixels, crop, seeds) if crop else pixels
+            pixels = _random_crop(pixels, crop, seeds) if crop else pixels
         return pixels.contiguous(memory_format=self.layout)
 
     def loss(self, batch: Tensor) -> tuple[Tensor, dict[str, float]]:
@@ -119,7 +119,7 @@ class AutoencoderTask(SimpleTask):
         reconstruction = self.model.decode(posterior.sample()).sample
         error = F.mse_loss(reconstruction, batch)
         divergence = posterior.kl().mean() / posterior.mean[0].numel()
-        metrics = {"kl": divergence.item(), "psnr": psnr(error)}
+        metrics = {"kl": divergence.item(), "psnr": mse_to_psnr(error)}
         return error + self.config.kl_weight * divergence, metrics
 
     @torch.no_grad()

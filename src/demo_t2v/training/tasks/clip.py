@@ -12,15 +12,15 @@ from transformers import CLIPConfig, CLIPModel, CLIPTextModel, CLIPTokenizer
 
 from demo_t2v.config import ConfigError
 from demo_t2v.data.image_preprocessing import ImagePreprocessing
-from demo_t2v.loaders.model_folder import component_folder
+from demo_t2v.loaders.model_folder import get_component_folder
 from demo_t2v.models.tokenizer import build_clip_vocabulary
 from demo_t2v.training.config import ClipTrainConfig, MotionEncoderTrainConfig
 from demo_t2v.training.data.features import load_tokenizer
 from demo_t2v.training.data.samples import Sample, SampleSource, derive_sample_seed
-from demo_t2v.training.data.stills import open_stills, stack_frames
+from demo_t2v.training.data.stills import open_frame_samples, stack_frames
 from demo_t2v.training.networks import build_model
 from demo_t2v.training.task import SimpleTask
-from demo_t2v.training.tasks.autoencoder import render_stills, stack_clip_frames
+from demo_t2v.training.tasks.autoencoder import render_single_frame_clips, stack_clip_frames
 from demo_t2v.training.tasks.pretrained import load_encoder
 
 TOKENIZER_SAMPLES: Final = 1000
@@ -55,7 +55,7 @@ class ClipTask(SimpleTask):
 
         Raises ConfigError if the `model` section is invalid.
         """
-        sizes, samples = dict(config.model), open_stills(config)
+        sizes, samples = dict(config.model), open_frame_samples(config)
         if config.text is None:
             text_config = sizes.get("text_config")
             if not isinstance(text_config, dict) or "max_position_embeddings" not in text_config:
@@ -67,8 +67,8 @@ class ClipTask(SimpleTask):
             if (std := config.token_embedding_std) is not None:
                 nn.init.normal_(model.text_model.embeddings.token_embedding.weight, std=std)
         else:
-            tokenizer = load_tokenizer(component_folder(config.text, "tokenizer"))
-            text = load_encoder(component_folder(config.text, "content_encoder"))
+            tokenizer = load_tokenizer(get_component_folder(config.text, "tokenizer"))
+            text = load_encoder(get_component_folder(config.text, "content_encoder"))
             model = _build_clip_with_frozen_text(text, sizes)
         side = model.vision_model.embeddings.image_size
         if side != config.resolution:
@@ -82,7 +82,7 @@ class ClipTask(SimpleTask):
         """Return token ids (B, L) and images (B, 3, H, W) in [-1, 1]."""
         config = self.config
         if self.samples is None:
-            clips = render_stills(config.world, config.seed, numbers, config.resolution)
+            clips = render_single_frame_clips(config.world, config.seed, numbers, config.resolution)
             return self.tokenize([clip.caption for clip in clips]), stack_clip_frames(clips)
         samples = [self.samples.sample(number) for number in numbers]
         captions = [
@@ -148,7 +148,7 @@ def build_tokenizer(
     is None.
     """
     if samples is None:
-        clips = render_stills(config.world, config.seed, range(4000), 8)
+        clips = render_single_frame_clips(config.world, config.seed, range(4000), 8)
         captions = [clip.caption for clip in clips]
     else:
         drawn = map(samples.sample, range(TOKENIZER_SAMPLES))

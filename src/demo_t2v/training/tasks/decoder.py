@@ -18,7 +18,7 @@ from demo_t2v.training.config import DecoderTrainConfig
 from demo_t2v.training.data.samples import derive_sample_seed
 from demo_t2v.training.networks import check_crop
 from demo_t2v.training.task import SimpleTask
-from demo_t2v.training.tasks.autoencoder import psnr, select_memory_format
+from demo_t2v.training.tasks.autoencoder import mse_to_psnr, select_memory_format
 from demo_t2v.training.tasks.vae_distillation import compute_foreground_masks, weighted_mean
 
 INTERVAL: Final = 4
@@ -116,7 +116,7 @@ class DecoderTask(SimpleTask):
         weights = 1 + (self.config.thing_weight - 1) * foreground
         squares = (reconstruction - pixels).square()
         return weighted_mean(error, weights), {
-            "thing_psnr": psnr(weighted_mean(squares, foreground))
+            "thing_psnr": mse_to_psnr(weighted_mean(squares, foreground))
         }
 
     @torch.no_grad()

@@ -12,9 +12,9 @@ from torch import Tensor, nn
 
 from demo_t2v.conditioning.vocabulary import Vocabulary
 from demo_t2v.config import ConfigError
-from demo_t2v.diffusion.noise import offset_noise, shifted_timesteps
-from demo_t2v.loaders.base_model import set_base_model
-from demo_t2v.loaders.model_folder import component_folder
+from demo_t2v.diffusion.noise import add_noise_offset, compute_shifted_timesteps
+from demo_t2v.loaders.base_model import set_base_model_name
+from demo_t2v.loaders.model_folder import get_component_folder
 from demo_t2v.losses.objective import DenoiserBatch, DenoiserOutput, Objective
 from demo_t2v.losses.optical_flow import lucas_kanade
 from demo_t2v.model_zoo.checkpoint_pipeline import describe_pipeline
@@ -23,13 +23,13 @@ from demo_t2v.models.text import TextConditioner, TextEmbeddings, encode_penulti
 from demo_t2v.pipeline import DemoPipeline
 from demo_t2v.training.config import DenoiserTrainConfig
 from demo_t2v.training.data.features import (
-    flow_estimator,
-    latent_shape,
+    get_latent_shape,
+    get_motion_phrase_or_caption,
     load_tokenizer,
-    motion_phrase_or_caption,
+    make_flow_estimator,
 )
 from demo_t2v.training.data.samples import Sample, derive_sample_seed, open_samples
-from demo_t2v.training.distractor import distractor_noise, signal_canceling_noise
+from demo_t2v.training.distractor import compute_distractor_noise, compute_signal_canceling_noise
 from demo_t2v.training.distributed.base import PRECISIONS
 from demo_t2v.training.distributed.model_weights import cast_frozen_weights
 from demo_t2v.training.lora_setup import add_trainable_lora
@@ -61,15 +61,15 @@ class DenoiserTask:
     def __init__(self, config: DenoiserTrainConfig) -> None:
         self.config = config
         self.samples = open_samples(config)
-        self.latent_shape = latent_shape(config)
+        self.latent_shape = get_latent_shape(config)
         self.unet = make_denoiser(config, self.latent_shape)
         self.vae = load_vae(config) if config.encode_in_step else None
-        content = load_encoder(component_folder(config.clip, "content_encoder"))
+        content = load_encoder(get_component_folder(config.clip, "content_encoder"))
         check_unet_compatibility(
             config, self.unet, content, self.latent_shape[0], self.latent_shape[-1]
         )
         motion = load_motion_encoder(config) if self.unet.config.motion else None
-        tokenizer = load_tokenizer(component_folder(config.clip, "tokenizer"))
+        tokenizer = load_tokenizer(get_component_folder(config.clip, "tokenizer"))
         content.requires_grad_(False).eval()  # type: ignore[no-untyped-call]
         self.condition = TextConditioner(tokenizer, content, motion)
         self._freeze()
@@ -88,7 +88,7 @@ class DenoiserTask:
         motion, lora = self.condition.motion_encoder, self.config.lora
         if lora is not None:
             assert self.config.base is not None
-            set_base_model(self.unet, self.config.base)
+            set_base_model_name(self.unet, self.config.base)
             add_trainable_lora(self.unet, motion, lora)
             if not self.config.fsdp and self.config.deepspeed_config is None:
                 layers = [*self.unet.blocks, *(motion.encoder.layers if motion else ())]
@@ -127,7 +127,7 @@ class DenoiserTask:
             regularization_weight=config.regularization_weight,
             video_motion_space=config.video_motion_space or ("eps" if predicts_noise else "x0"),
             min_snr_gamma=config.min_snr_gamma,
-            flow_estimator=flow_estimator(config) if uses_flow else lucas_kanade,
+            flow_estimator=make_flow_estimator(config) if uses_flow else lucas_kanade,
             flow_resolution=config.flow_resolution,
         )
 
@@ -185,7 +185,7 @@ class DenoiserTask:
         return DenoiserBatch(
             latents=torch.empty(0) if latents is None else latents,
             noise=torch.stack(noise),
-            timesteps=self.timesteps(uniform[:, 3]),
+            timesteps=self.compute_timesteps(uniform[:, 3]),
             content_ids=torch.where(no_content[:, None], self.null_ids, ids),
             motion_ids=torch.where(
                 no_motion.view(-1, *[1] * (motion_ids.ndim - 1)), self.null_ids, motion_ids
@@ -227,7 +227,7 @@ class DenoiserTask:
             if (motions := samples[row].motions) is not None:
                 rows[row] = motions
             else:
-                phrase = motion_phrase_or_caption(samples[row].caption)
+                phrase = get_motion_phrase_or_caption(samples[row].caption)
                 rows[row] = self.condition.tokenize([phrase])[0]
         timelines = [sample.motions for sample in samples if sample.motions is not None]
         return torch.stack([row.expand_as(timelines[0]) for row in rows] if timelines else rows)
@@ -259,7 +259,7 @@ class DenoiserTask:
             sample = sample.select_frames(first + interval * torch.arange(length))
         noise = torch.randn(channels, length, *sides, generator=rng)
         offset = torch.randn(channels, length, generator=rng)
-        noise = offset_noise(noise, offset, self.config.noise_strength)
+        noise = add_noise_offset(noise, offset, self.config.noise_strength)
         uniform = torch.rand(6, generator=rng)
         if self.config.sample_latents:  # drawn last, so that the numbers above stay the same
             sample = sample.sample_posterior(torch.randn(noise.shape, generator=rng))
@@ -273,9 +273,11 @@ class DenoiserTask:
         if choice < self.config.p_pure_noise:
             uniform[3] = 1  # the last timestep
             motion_on = bool(uniform[5] >= self.config.p_motion_off)
-            noise = noise + signal_canceling_noise(*pair, alpha_bars[-1], motion_on)
+            noise = noise + compute_signal_canceling_noise(*pair, alpha_bars[-1], motion_on)
         elif choice < self.config.p_pure_noise + self.config.p_distractor:
-            noise = noise + distractor_noise(*pair, alpha_bars[self.timesteps(uniform[3])], rng)
+            noise = noise + compute_distractor_noise(
+                *pair, alpha_bars[self.compute_timesteps(uniform[3])], rng
+            )
         return sample, noise, uniform
 
     def _get_latent_shape(self, sample: Sample) -> Sequence[int]:
@@ -289,7 +291,7 @@ class DenoiserTask:
 
     def _sample_prompt_dropout(self, uniform: Tensor) -> tuple[Tensor, Tensor]:
         """Return boolean masks (B,) of the samples whose content and motion prompts are dropped."""
-        content, motion, both = self.config.drop_probabilities()
+        content, motion, both = self.config.get_dropout_probabilities()
         # `p_zero` always uses the first random number, in both the current and the legacy scheme.
         first, second = (0, 1) if self.config.p_zero_content is None else (1, 0)
         no_content = uniform[:, first] < content
@@ -297,10 +299,10 @@ class DenoiserTask:
         neither = uniform[:, second] < both
         return no_content | neither, no_motion | neither
 
-    def timesteps(self, uniform: Tensor) -> Tensor:
+    def compute_timesteps(self, uniform: Tensor) -> Tensor:
         """Map uniform samples (B,) in [0, 1) to timesteps (B,), shifted toward high noise."""
         count = self.noise_scheduler.config.num_train_timesteps
-        return shifted_timesteps(uniform, self.config.timestep_shift, count)
+        return compute_shifted_timesteps(uniform, self.config.timestep_shift, count)
 
     def loss(self, batch: DenoiserBatch) -> tuple[Tensor, dict[str, float]]:
         """Compute the total loss (eq. 10) and its individual terms."""
@@ -353,7 +355,7 @@ class DenoiserTask:
         encoder = self.condition.content_encoder.to(batch.content_ids.device)  # type: ignore[arg-type]
         return encode_penultimate_hidden_states(encoder, batch.content_ids)
 
-    def pipeline(self) -> DemoPipeline:
+    def build_pipeline(self) -> DemoPipeline:
         """Build a pipeline from the current weights."""
         return DemoPipeline(
             unet=self.unet,
@@ -391,11 +393,11 @@ class DenoiserTask:
     def export(self, folder: Path) -> None:
         """Save the pipeline for `from_pretrained`, or the LoRA for `load_lora_weights`."""
         if self.config.lora is None:
-            pipeline = self.pipeline()
+            pipeline = self.build_pipeline()
             pipeline.vocabulary = build_vocabulary(self.config)
             pipeline.save_pretrained(folder)
         else:
-            self.pipeline().save_lora_weights(folder)
+            self.build_pipeline().save_lora_weights(folder)
 
 
 def _stack(tensors: Iterable[Tensor | None]) -> Tensor | None:

@@ -12,20 +12,20 @@ from demo_t2v.config import ConfigError
 from demo_t2v.diffusion.distillation import (
     compute_distillation_target,
     distillation_loss,
-    make_student_scheduler,
-    next_alpha_bar,
+    get_next_alpha_bar,
+    make_distilled_scheduler,
     solve_ode,
 )
 from demo_t2v.diffusion.guidance import Denoiser, make_guidance
 from demo_t2v.diffusion.noise import NoiseProcess
 from demo_t2v.diffusion.schedulers import make_scheduler
-from demo_t2v.losses.motion import video_motion
+from demo_t2v.losses.motion import video_motion_loss
 from demo_t2v.losses.objective import DenoiserBatch
 from demo_t2v.model_zoo.adapted import save_adapted_model
 from demo_t2v.model_zoo.checkpoint_pipeline import describe_pipeline
 from demo_t2v.models.text import TextEmbeddings
 from demo_t2v.pipeline import DemoPipeline
-from demo_t2v.training.config import DenoiserTrainConfig, Distillation
+from demo_t2v.training.config import DenoiserTrainConfig, DistillationOptions
 from demo_t2v.training.lora_setup import add_trainable_lora
 from demo_t2v.training.tasks.denoiser import DenoiserTask
 
@@ -46,7 +46,7 @@ class DistillationTask(DenoiserTask):
     def __init__(self, config: DenoiserTrainConfig) -> None:
         assert config.distillation is not None
         assert config.base is not None
-        self.options: Distillation = config.distillation
+        self.options: DistillationOptions = config.distillation
         super().__init__(config)
         self.teacher = DemoPipeline.from_pretrained(config.base, dtype=torch.float32)
         for network in (self.teacher.unet, self.teacher.content_encoder, self.teacher.vae):
@@ -60,7 +60,9 @@ class DistillationTask(DenoiserTask):
         self.steps = steps = config.num_inference_steps
         noise = self.noise_scheduler.config
         try:
-            self.scheduler = make_student_scheduler(noise, self.options.highest_noise_level, steps)
+            self.scheduler = make_distilled_scheduler(
+                noise, self.options.highest_noise_level, steps
+            )
         except ValueError as error:
             raise ConfigError(f"Cannot use `base` as the teacher model: {error}") from None
         if steps * self.options.solver_steps > self.scheduler.config.num_train_timesteps:
@@ -107,11 +109,11 @@ class DistillationTask(DenoiserTask):
             with torch.no_grad():
                 count = self.options.solver_steps
                 solution = solve_ode(teacher_fn, latents, self.solver, step * count, count)
-                alpha_bar_next = next_alpha_bar(self.scheduler, step)
+                alpha_bar_next = get_next_alpha_bar(self.scheduler, step)
                 target = compute_distillation_target(latents, solution, alpha_bar, alpha_bar_next)
             distillation_losses.append(distillation_loss(clean, target, alpha_bar))
             if weight and real.any() and latents.shape[2] > 1:
-                motion = video_motion(clean[real], batch.latents[real])
+                motion = video_motion_loss(clean[real], batch.latents[real])
                 motion_losses.append(alpha_bar * real.float().mean() * motion)
             latents = self.scheduler.step(prediction.detach(), timestep, latents).prev_sample
         loss = torch.stack(distillation_losses).mean()
@@ -163,10 +165,12 @@ class DistillationTask(DenoiserTask):
         self.teacher.to(device)  # the engine only moves trainable models
         ids = self.null_ids.to(device)
         with torch.no_grad():
-            negative = self.teacher.text_conditioner().encode_ids(ids).repeat(len(states.content))
+            negative = (
+                self.teacher.make_text_conditioner().encode_ids(ids).repeat(len(states.content))
+            )
         return self.teacher.prepare_denoiser(states, negative, self.guider, strength)
 
-    def pipeline(self) -> DemoPipeline:
+    def build_pipeline(self) -> DemoPipeline:
         """Build the distilled pipeline.
 
         The UNet and the scheduler come from the student, and the text encoders and the VAE come
@@ -205,7 +209,7 @@ class DistillationTask(DenoiserTask):
     def export(self, folder: Path) -> None:
         """Save the full pipeline or, for a LoRA, only the parts that differ from the teacher."""
         if self.config.lora is None:
-            self.pipeline().save_pretrained(folder)
+            self.build_pipeline().save_pretrained(folder)
         else:
             assert self.config.base is not None
-            save_adapted_model(self.pipeline(), folder, self.config.base.resolve())
+            save_adapted_model(self.build_pipeline(), folder, self.config.base.resolve())

@@ -12,7 +12,7 @@ from torch.nn import functional as F
 from transformers import CLIPTextConfig, CLIPTextModel
 
 from demo_t2v.config import ConfigError
-from demo_t2v.loaders.model_folder import component_folder
+from demo_t2v.loaders.model_folder import get_component_folder
 from demo_t2v.models.text import TextConditioner, encode_penultimate_hidden_states
 from demo_t2v.synthetic.dataset import SyntheticClip, get_dataset
 from demo_t2v.training.config import MotionEncoderTrainConfig
@@ -47,8 +47,8 @@ class MotionEncoderTask(SimpleTask):
                 )
             tokenizer, sizes = build_tokenizer(config, dict(config.model))
         else:
-            tokenizer = load_tokenizer(component_folder(config.clip, "tokenizer"))
-            encoder = load_encoder(component_folder(config.clip, "content_encoder"))
+            tokenizer = load_tokenizer(get_component_folder(config.clip, "tokenizer"))
+            encoder = load_encoder(get_component_folder(config.clip, "content_encoder"))
             sizes = {**encoder.config.to_dict(), **config.model}
         encoder = build_model(_build_text_encoder, sizes)
         # Only the penultimate layer's output is used.

@@ -16,21 +16,21 @@ from demo_t2v.config import ConfigError, read_json
 from demo_t2v.config.inference import ALL_NOISE_LEVELS
 from demo_t2v.data.clips.decoded import read_index
 from demo_t2v.loaders.model_folder import (
-    component_folder,
+    get_component_folder,
     get_init_arguments,
-    load_network,
+    load_component,
 )
 from demo_t2v.model_zoo.model import read_negative_prompt
 from demo_t2v.models.unet import DemoUNet
 from demo_t2v.pipeline import DemoPipeline
 from demo_t2v.synthetic.dataset import get_dataset
 from demo_t2v.training.config import (
-    DecodedDataset,
+    DecodedDatasetConfig,
     DenoiserTrainConfig,
-    FolderDataset,
-    SpritesDataset,
-    ToysDataset,
-    WebvidDataset,
+    FolderDatasetConfig,
+    SpritesDatasetConfig,
+    ToysDatasetConfig,
+    WebvidDatasetConfig,
 )
 from demo_t2v.training.data.videos import iter_captions
 from demo_t2v.training.networks import build_model
@@ -50,14 +50,14 @@ _CONFIGURABLE_NOISE_KEYS: Final = ("prediction_type", "beta_end")
 
 def load_encoder(folder: Path) -> CLIPTextModel:
     """Load a text encoder in float32, regardless of the dtype it was saved in."""
-    encoder: CLIPTextModel = load_network(CLIPTextModel, folder, dtype=torch.float32)
+    encoder: CLIPTextModel = load_component(CLIPTextModel, folder, dtype=torch.float32)
     return encoder
 
 
 def load_vae(config: DenoiserTrainConfig) -> AutoencoderKL:
     """Load the configured VAE in float32."""
-    autoencoder: AutoencoderKL = load_network(
-        AutoencoderKL, component_folder(config.autoencoder, "vae"), dtype=torch.float32
+    autoencoder: AutoencoderKL = load_component(
+        AutoencoderKL, get_component_folder(config.autoencoder, "vae"), dtype=torch.float32
     )
     return autoencoder
 
@@ -66,7 +66,7 @@ def load_motion_encoder(config: DenoiserTrainConfig) -> CLIPTextModel:
     """Load the initial motion encoder, raising ConfigError if its folder is missing."""
     key, component = find_motion_encoder(config)
     if key == "clip":
-        return load_encoder(component_folder(config.clip, component))
+        return load_encoder(get_component_folder(config.clip, component))
     folder = getattr(config, key) / component
     if folder.is_dir():
         return load_encoder(folder)
@@ -86,11 +86,13 @@ def make_denoiser(config: DenoiserTrainConfig, latents: Sequence[int]) -> DemoUN
     if config.base is None:
         fixed = {"in_channels": channels, "out_channels": channels}
         fixed |= {"sample_size": side, "sample_frames": frames}
-        encoder = CLIPTextConfig.from_pretrained(component_folder(config.clip, "content_encoder"))
+        encoder = CLIPTextConfig.from_pretrained(
+            get_component_folder(config.clip, "content_encoder")
+        )
         fixed["cross_attention_dim"] = encoder.hidden_size
         new: DemoUNet = build_model(DemoUNet, {**fixed, **config.model})
         return new
-    base = load_network(DemoUNet, config.base / "unet", dtype=torch.float32)
+    base = load_component(DemoUNet, config.base / "unet", dtype=torch.float32)
     sizes = get_init_arguments(base) | {"sample_size": side, "sample_frames": frames}
     unet: DemoUNet = build_model(DemoUNet, {**sizes, **config.model})
     try:
@@ -158,19 +160,19 @@ def build_vocabulary(config: DenoiserTrainConfig) -> Vocabulary | None:
     base_vocabulary = Vocabulary.read(config.base) if config.base else None
     if config.base and base_vocabulary is None:
         return None
-    if all(isinstance(dataset, SpritesDataset) for dataset in config.datasets):
-        return get_dataset("sprites").vocabulary()
-    toys = [dataset for dataset in config.datasets if isinstance(dataset, ToysDataset)]
+    if all(isinstance(dataset, SpritesDatasetConfig) for dataset in config.datasets):
+        return get_dataset("sprites").build_vocabulary()
+    toys = [dataset for dataset in config.datasets if isinstance(dataset, ToysDatasetConfig)]
     if len(toys) == len(config.datasets):
         source = get_dataset("toys")
         characters = {name for dataset in toys for name in dataset.figures or source.characters}
-        return source.vocabulary(characters)
+        return source.build_vocabulary(characters)
     texts: list[Iterable[str]] = []
     for dataset in config.datasets:
         match dataset:
-            case FolderDataset() | WebvidDataset():
+            case FolderDatasetConfig() | WebvidDatasetConfig():
                 texts.append(iter_captions(dataset))
-            case DecodedDataset(folder=folder):
+            case DecodedDatasetConfig(folder=folder):
                 segments = read_index(folder)[1]
                 texts.append(text for item in segments for text in item.captions)
                 texts.append(
@@ -179,7 +181,7 @@ def build_vocabulary(config: DenoiserTrainConfig) -> Vocabulary | None:
             case _:
                 return None
     found = Vocabulary.from_captions(chain.from_iterable(texts))
-    return base_vocabulary.join(found) if base_vocabulary and found else found
+    return base_vocabulary.merge(found) if base_vocabulary and found else found
 
 
 def get_sampling_defaults(config: DenoiserTrainConfig, noise: DDPMScheduler) -> dict[str, Any]:

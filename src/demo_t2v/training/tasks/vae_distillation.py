@@ -18,13 +18,13 @@ from torch import Tensor
 from torch.nn import functional as F
 
 from demo_t2v.config import ConfigError
-from demo_t2v.loaders.model_folder import component_folder, load_network
+from demo_t2v.loaders.model_folder import get_component_folder, load_component
 from demo_t2v.models.autoencoder import to_pixels
 from demo_t2v.synthetic.dataset import FramePair, get_dataset
 from demo_t2v.training.config import VaeDistillationTrainConfig
 from demo_t2v.training.networks import build_model, check_crop
 from demo_t2v.training.task import SimpleTask
-from demo_t2v.training.tasks.autoencoder import crop_images, psnr, select_memory_format
+from demo_t2v.training.tasks.autoencoder import crop_images, mse_to_psnr, select_memory_format
 
 FOREGROUND_THRESHOLD: Final = 0.08
 """A pixel belongs to the foreground if it differs from the background by more than this value, on a
@@ -161,7 +161,7 @@ class VaeDistillationTask(SimpleTask):
         error = (reconstruction - batch.large).float().square()
         weights = 1 + (self.config.thing_weight - 1) * batch.things
         return weighted_mean(error, weights), {
-            "thing_psnr": psnr(weighted_mean(error, batch.things))
+            "thing_psnr": mse_to_psnr(weighted_mean(error, batch.things))
         }
 
     def _compute_target_latents(self, taught: Tensor) -> tuple[Tensor, Tensor]:
@@ -187,8 +187,8 @@ class VaeDistillationTask(SimpleTask):
 
 
 def _load_vae(folder: Path) -> AutoencoderKL:
-    vae: AutoencoderKL = load_network(
-        AutoencoderKL, component_folder(folder, "vae"), dtype=torch.float32
+    vae: AutoencoderKL = load_component(
+        AutoencoderKL, get_component_folder(folder, "vae"), dtype=torch.float32
     )
     return vae
 
