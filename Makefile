@@ -9,7 +9,7 @@ RUN := $(VENV)/bin/python -m
 INSTALL := $(RUN) pip install --quiet --disable-pip-version-check --no-compile --constraint constraints.txt
 TORCH_INDEX := $(firstword $(filter https://download.pytorch.org/%,$(PIP_EXTRA_INDEX_URL)))
 PYTEST := $(RUN) pytest --numprocesses auto --maxprocesses 4 --max-worker-restart 0 \
-	--dist loadgroup --no-loadscope-reorder
+	--dist loadfile --no-loadscope-reorder
 REFERENCES := torchvision==0.28.0 torch-fidelity==0.4.0 bitsandbytes==0.50.2 \
 	scikit-image==0.26.0 spaces==0.51.3
 

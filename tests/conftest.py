@@ -43,13 +43,7 @@ def pytest_configure(config: pytest.Config) -> None:
 
 
 def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
-    """Group tests by file so that they share fixtures, and schedule slow tests first.
-
-    Slow tests are not grouped, so that they do not pile up on one core at the end of the run.
-    """
-    for item in items:
-        if "slow" not in item.keywords:
-            item.add_marker(pytest.mark.xdist_group(item.path.stem))
+    """Schedule slow tests first, so that they do not pile up on one core at the end of the run."""
     items.sort(key=lambda item: "slow" not in item.keywords)
 
 

@@ -13,9 +13,6 @@ needs_proc = pytest.mark.skipif(
     not Path("/proc/self/task").exists(), reason="reads the children of a process from /proc"
 )
 
-compiles = pytest.mark.xdist_group("compiles DeepSpeed's operators")
-"""Serializes slow DeepSpeed tests, which would otherwise all wait for the same compilation."""
-
 
 @contextmanager
 def started(command: Sequence[object], **options: Any) -> Iterator[subprocess.Popen[str]]:

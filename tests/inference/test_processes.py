@@ -28,7 +28,7 @@ from demo_t2v.inference.backends.ray_data import make_paths_absolute
 from demo_t2v.inference.manifest import MANIFEST
 from demo_t2v.training.config import AnyTrainConfig, adapt_config_to_device
 from helpers import in_process
-from helpers.processes import children, command_line, compiles, needs_proc, started
+from helpers.processes import children, command_line, needs_proc, started
 from helpers.program import (
     COMMAND,
     ENVIRONMENT,
@@ -150,9 +150,7 @@ def deepspeed_launcher(command: str) -> list[object]:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(
-    "launcher", [pytest.param("deepspeed", marks=compiles), "accelerate", "torchrun", "fsdp"]
-)
+@pytest.mark.parametrize("launcher", ["deepspeed", "accelerate", "torchrun", "fsdp"])
 def test_two_process_losses_match_single_process(stages: Path, launcher: str) -> None:
     """Covers the training stage that adds the motion branch."""
     words = {

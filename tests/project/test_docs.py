@@ -33,7 +33,6 @@ from demo_t2v.training.config import (
     WebvidDatasetConfig,
 )
 from helpers import in_process
-from helpers.processes import compiles
 from helpers.program import ENVIRONMENT, PYTHON, ROOT, TIMEOUT
 from helpers.released_checkout import INFERENCE, TRAINING, write_checkout
 from launch import split
@@ -181,11 +180,7 @@ def run(kind: str, text: str, folder: Path) -> None:
 @pytest.mark.slow
 @pytest.mark.parametrize(
     "file",
-    [
-        pytest.param(file, marks=[compiles] * (file.stem == "from_published_code"), id=file.stem)
-        for file in DOCS
-        if blocks(file, *RUN)
-    ],
+    [pytest.param(file, id=file.stem) for file in DOCS if blocks(file, *RUN)],
 )
 def test_code_blocks_run(file: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     (tmp_path / "src").symlink_to(ROOT / "src")

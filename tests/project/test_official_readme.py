@@ -22,7 +22,6 @@ from demo_t2v.data.video import read_video
 from helpers import in_process
 from helpers.http_server import refuse, serve
 from helpers.hub import FolderHub, hub_at, hub_environment
-from helpers.processes import compiles
 from helpers.program import ENVIRONMENT, PYTHON, ROOT, TIMEOUT, assert_one_line
 from helpers.published_layout import BASE, DEMO, write_published
 from helpers.reference_packages import needs_references
@@ -205,7 +204,6 @@ def test_missing_column_gives_a_one_line_error(
     assert_one_line(done, 2, "data/webvid/train_sample.csv")
 
 
-@compiles
 @pytest.mark.slow
 @pytest.mark.parametrize("files", ["shipped", "published"])
 def test_training_script(clone: Path, hub: Path, files: str) -> None:
@@ -225,7 +223,6 @@ def test_training_script(clone: Path, hub: Path, files: str) -> None:
     assert (clone / "workspace/final/model_index.json").is_file()
 
 
-@compiles
 @needs_references
 @pytest.mark.slow
 def test_training_script_with_raft(clone: Path, hub: Path) -> None:

@@ -16,7 +16,6 @@ from demo_t2v.training.distributed.deepspeed_config import (
 )
 from demo_t2v.training.lion import Lion
 from demo_t2v.training.requirements import check_requirements
-from helpers.processes import compiles
 from helpers.program import ROOT
 from helpers.tiny_task import run
 from helpers.tiny_training import config, curve, launch, zero
@@ -253,7 +252,6 @@ def test_stage_0_uses_the_optimizer_and_scheduler_of_the_json(tmp_path: Path) ->
         assert curve(lines)[step] == pytest.approx(metrics, rel=1e-4), step
 
 
-@compiles
 @pytest.mark.slow
 def test_other_optimizers_match_a_single_process(tmp_path: Path) -> None:
     """Each run is resumed with a new weight decay, which the checkpoint must not override."""
@@ -349,7 +347,6 @@ def test_inference_options_incompatible_with_deepspeed_are_rejected(
         read_deepspeed_config(file, INFERENCE.model_copy(update=change))
 
 
-@compiles
 @pytest.mark.slow
 def test_deepspeed_one_cycle_matches_the_built_in_schedule(tmp_path: Path) -> None:
     cycle = {"cycle_first_step_size": 3, "cycle_min_lr": 2e-3, "cycle_max_lr": 1e-2}

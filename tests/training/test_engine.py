@@ -15,7 +15,6 @@ from demo_t2v.models.unet import DemoUNet
 from demo_t2v.training.distributed.model_weights import list_repeated_blocks
 from demo_t2v.training.optimizers import compute_lr_multiplier, make_ema
 from demo_t2v.training.trainer import train
-from helpers.processes import compiles
 from helpers.program import ROOT, TIMEOUT
 from helpers.stages import AUTOENCODER, load, metrics, prepared_task
 from helpers.tiny_task import TinyTask, run
@@ -32,7 +31,7 @@ WITHOUT_EMA = {**ZERO["train_zero3"], "ema_decay": None}  # ZeRO stage 3 does no
     "engines",
     [
         {"ddp": {}, "fsdp": {"fsdp": True}},
-        pytest.param({**ZERO, "train_zero3": WITHOUT_EMA}, marks=[compiles, pytest.mark.slow]),
+        pytest.param({**ZERO, "train_zero3": WITHOUT_EMA}, marks=pytest.mark.slow),
     ],
     ids=["torch", "deepspeed"],
 )
@@ -58,7 +57,6 @@ def test_two_processes_match_one_process(
             assert torch.allclose(ours[name], tensor, rtol=1e-3, atol=1e-5), name
 
 
-@compiles
 @pytest.mark.slow
 def test_deepspeed_bf16_keeps_full_precision_weights(tmp_path: Path) -> None:
     """Frozen weights are unchanged, and trained and EMA weights are more precise than bf16."""

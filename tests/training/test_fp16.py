@@ -11,7 +11,6 @@ from safetensors.torch import load_file
 
 from demo_t2v.training.distributed import deepspeed_config, engines
 from demo_t2v.training.trainer import TrainingStopped, train
-from helpers.processes import compiles
 from helpers.program import ENVIRONMENT, PYTHON, ROOT, TIMEOUT
 from helpers.stages import metrics
 from helpers.tiny_task import TinyTask, run
@@ -94,7 +93,6 @@ def test_stage_0_uses_the_loss_scale_of_the_json(tmp_path: Path) -> None:
         run(config(tmp_path / "static", deepspeed_config=file, **shared))
 
 
-@compiles
 @pytest.mark.slow
 def test_deepspeed_searches_for_the_loss_scale(tmp_path: Path) -> None:
     """Each run resumes during the search. The last run cannot lower its scale far enough."""

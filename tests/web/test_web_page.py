@@ -450,6 +450,7 @@ def test_invalid_input_shows_an_error(visitor, tmp_path):
     visitor.request(PROMPT)
     expect(visitor.panel.get_by_role("alert")).to_contain_text("Seed must be between 0 and 9")
     check_layout(visitor, tmp_path)
+    visitor.page.get_by_label("Seed", exact=True).fill("")  # later tests share the page
 
 
 def test_the_timeline_editor_writes_the_motion_prompt(visitor):
