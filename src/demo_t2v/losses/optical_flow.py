@@ -121,10 +121,17 @@ def _build_normal_equations(first: Tensor, second: Tensor, flow: Tensor) -> tupl
     x, y = _image_gradients((first + warped) / 2)
     error = first - warped
     terms = torch.stack([x * x, x * y, y * y, x * error, y * error], dim=1)
-    terms = terms.sum(dim=2)  # sum over color channels
-    for _ in range(2):  # two box filters approximate a Gaussian
-        terms = F.avg_pool2d(terms, WINDOW, stride=1, padding=WINDOW // 2)
+    terms = _blur(terms.sum(dim=2))  # sum over color channels
     return terms[:, :3], terms[:, 3:]
+
+
+def _blur(images: Tensor) -> Tensor:
+    """Apply two box filters, which approximate a Gaussian, to images (N, C, H, W)."""
+    # The CPU kernel is vectorized only over the channels of a channels-last tensor.
+    planes = images.flatten(0, 1)[None].contiguous(memory_format=torch.channels_last)
+    for _ in range(2):
+        planes = F.avg_pool2d(planes, WINDOW, stride=1, padding=WINDOW // 2)
+    return planes.contiguous().view_as(images)
 
 
 def _solve(normal: Tensor, rhs: Tensor) -> Tensor:
