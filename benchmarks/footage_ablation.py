@@ -3,10 +3,10 @@
     python benchmarks/footage_ablation.py DATA
     python benchmarks/footage_ablation.py DATA --validate
 
-DATA has the layout that `score_footage.py` describes. For each seed, a base model is trained as in
-`demo-t2v train --from-scratch`. Each variant then continues from that base for the same number of
-steps, on the same clips. All variants except `base, trained longer` freeze the base and train only
-the motion branch. Both encoders always get the same caption, as in the paper.
+DATA has the layout that `score_footage.py` describes. One base model is trained as in
+`demo-t2v train --from-scratch`. For each seed, every variant then continues from that base for the
+same number of steps, on the same clips and noise. All variants except `base, trained longer` freeze
+the base and train only the motion branch. Both encoders get the same caption, as in the paper.
 
 A single frame reveals many actions, so the training set also has four versions of each video that
 differ only in time: slow or fast, and forward or reversed. The columns of the table are:
@@ -77,7 +77,7 @@ VARIANTS: Final[Mapping[str, Sequence[str]]] = {
     "motion branch, all losses": LOSSES,
 }
 """The losses that each variant enables."""
-PRETRAINING: Final = {"text": 0.5, "stills": 2.0, "base": 1.0}
+PRETRAINING: Final = {"text": 1, "stills": 3, "base": 3}
 """Steps of the stages that all variants share, as multiples of --steps."""
 FORMATS: Final = dict.fromkeys(("action", "held-out action", "direction", "speed"), "%")
 FORMATS.update({"flow": ".2f", "held-out loss": ".4f", "grad norm": ".2f"})
@@ -149,9 +149,10 @@ def compute_loss(pipeline: DemoPipeline, videos: Sequence[RealVideo]) -> float:
         latents = encode_clips(pipeline.vae, clip[None]).repeat(len(timesteps), 1, 1, 1, 1)
         noise = torch.randn(latents.shape, generator=generator).to(latents)
         text, _ = pipeline.encode_prompt([video.caption] * len(timesteps))
-        noisy = process.add(latents, noise, timesteps)
+        noisy = process.add_noise(latents, noise, timesteps)
+        target = process.get_target(latents, noise, timesteps)
         prediction = pipeline.unet(noisy, timesteps, text.content, text.motion).sample
-        losses.append(F.mse_loss(prediction, process.target(latents, noise, timesteps)).item())
+        losses.append(F.mse_loss(prediction, target).item())
     return fmean(losses)
 
 
@@ -166,17 +167,27 @@ def train(recipe: Recipe, stage: str, steps: int, keys: Mapping[str, Any]) -> Pa
     return config.log_dir
 
 
-def run_variant(
-    benchmark: Benchmark, args: argparse.Namespace, variant: str, seed: int, folder: Path
-) -> dict[str, float]:
-    """Train the base model of a seed if necessary, then train and measure one variant."""
-    shape = f"resolution={benchmark.train[0].frames.shape[1]}", f"num_frames={NUM_FRAMES}"
-    overrides = [*shape, f"train_dataset.sample_fps={FPS / STRIDE}", *args.overrides]
+def train_base(args: argparse.Namespace, resolution: int) -> Recipe:
+    """Train the base model that all variants start from, and return its recipe."""
+    overrides = [f"resolution={resolution}", f"num_frames={NUM_FRAMES}"]
+    overrides += [f"train_dataset.sample_fps={FPS / STRIDE}", *args.overrides]
     # The large budget only keeps decoding from being cut short. Step counts are set below.
-    recipe = prepare_from_scratch(args.out / "data", args.out / f"base-{seed}", 25, overrides)
-    for number, (stage, factor) in enumerate(PRETRAINING.items()):
-        train(recipe, stage, max(1, round(factor * args.steps)), {"seed": 10 * seed + number})
-    keys = {"log_dir": folder, "base": recipe.final_folder("base"), "seed": 10 * seed + 9}
+    recipe = prepare_from_scratch(args.out / "data", args.out / "pretraining", 25, overrides)
+    for stage, factor in PRETRAINING.items():
+        train(recipe, stage, factor * args.steps, {})
+    return recipe
+
+
+def run_variant(
+    benchmark: Benchmark,
+    recipe: Recipe,
+    args: argparse.Namespace,
+    variant: str,
+    seed: int,
+    folder: Path,
+) -> dict[str, float]:
+    """Train and measure one variant."""
+    keys = {"log_dir": folder, "base": recipe.final_folder("base"), "seed": 10 + seed}
     keys |= {"p_zero": 0.1, "p_zero_motion": None, "p_zero_both": 0}
     if variant != LONGER:
         keys |= {loss: LOSS_WEIGHT * (loss in VARIANTS[variant]) for loss in LOSSES}
@@ -208,7 +219,7 @@ def main() -> None:
     parser.add_argument("data", type=Path)
     parser.add_argument("overrides", nargs="*", metavar="[STAGE.]KEY=VALUE")
     parser.add_argument("--out", type=Path, default=Path("runs/ablation"))
-    parser.add_argument("--steps", type=int, default=800, help="Steps per variant. Default: 800.")
+    parser.add_argument("--steps", type=int, default=500, help="Steps per variant. Default: 500.")
     parser.add_argument("--seeds", type=int, default=3, help="Default: 3.")
     parser.add_argument("--videos", type=int, help="Maximum number of videos per prompt set.")
     parser.add_argument("--validate", action="store_true", help="Only validate the judges.")
@@ -225,9 +236,9 @@ def main() -> None:
         check_settings(args)
         if not (args.out / "data").exists():
             benchmark.write_training_set(args.out / "data")
-        results = run_ablation(
-            VARIANTS, args.seeds, args.out, partial(run_variant, benchmark, args)
-        )
+        recipe = train_base(args, benchmark.train[0].frames.shape[1])
+        run = partial(run_variant, benchmark, recipe, args)
+        results = run_ablation(VARIANTS, args.seeds, args.out, run)
         print(format_ablation("variant", results, FORMATS))
 
 

@@ -139,13 +139,15 @@ def resample(video: RealVideo) -> list[TimedClip]:
 
 
 def _log_peak_flow(flow: Tensor) -> float:
-    """Return the log magnitude of the top 2% of the flow (F-1, 2, h, w) in its fastest frame."""
-    magnitudes = flow.norm(dim=1).flatten(1)
-    return float(magnitudes.topk(magnitudes.shape[1] // 50).values.mean(1).max().log())
+    """Return the log magnitude of the signed vertical flow (F-1, 2, h, w) in its fastest frame."""
+    return float(_upward_flow(flow).abs().max().log())
 
 
 class TimingJudge:
-    """Recognizes direction by the sign of the net vertical flow, and speed by the peak flow."""
+    """Recognizes direction by the sign of the vertical flow, and speed by its peak.
+
+    The signed flow is averaged over each frame first, so that flicker cancels out.
+    """
 
     def __init__(self, clips: Sequence[TimedClip]) -> None:
         peaks: dict[str, list[float]] = {}
