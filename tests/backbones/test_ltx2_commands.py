@@ -218,6 +218,7 @@ def test_duplicate_text_encoder_is_counted_once(model: Path, runner: Runner) -> 
         (("--guidance-interval", "0.5-1"), "does not support `guidance_interval`"),
         (("--flow-shift", 5), "does not support `flow_shift`"),
         (("--height", 32), "must be at least 64, but got 32x768"),
+        (("--frames", 1, "--fps", 50), "at least 0.04 s long. Increase `num_frames` (1)"),
         (("--frames", 120), "must be a multiple of 8 plus 1, such as 113 or 121"),
     ],
 )
@@ -227,6 +228,15 @@ def test_invalid_option_is_rejected_before_downloading_weights(
     with serve(repository) as address, hub_at(address, tmp_path):
         done = in_process.run(tmp_path, "generate", "a dog", "--model", "org/name", *words)
     assert_one_line(done, 2, message)
+    assert not downloaded_weights(repository)
+
+
+def test_server_export_is_refused_before_downloading_weights(
+    tmp_path: Path, repository: type[FolderHub]
+) -> None:
+    with serve(repository) as address, hub_at(address, tmp_path):
+        done = in_process.run(tmp_path, "convert", "org/name", "served", "--for-servers")
+    assert_one_line(done, 2, "LTX-2 cannot be exported")
     assert not downloaded_weights(repository)
 
 

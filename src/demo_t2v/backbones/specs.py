@@ -155,6 +155,8 @@ class BackboneSpec:
     """Returns the required divisor of the height and width, given the denoiser and VAE configs."""
     min_size: int = 0
     """The minimum height and width in pixels, if larger than `size_multiple`."""
+    min_seconds: float = 0.0
+    """The minimum duration of a video."""
     temporal_ratio: int
     """Temporal compression ratio r of the VAE; `num_frames` must be r * k + 1."""
     supports_image: Callable[[Config], bool]
@@ -365,6 +367,7 @@ LTX2: Final = BackboneSpec(
     fps=lambda _index: 24,
     size_multiple=lambda _transformer, _vae: 32,
     min_size=64,  # the VAE's reflection padding needs at least 2x2 latents
+    min_seconds=0.04,  # one audio latent
     temporal_ratio=8,
     supports_image=lambda _index: True,
     unsupported_options=(

@@ -86,10 +86,9 @@ def convert(
             raise UserError(f"{option} cannot be combined with {mode}. Remove {option}.")
     check_path_unused(out)  # before anything is downloaded or read
     if for_servers:
-        model = resolve(str(source)).folder
-        from demo_t2v.model_zoo.server_folder import write_server_folder
+        from demo_t2v.model_zoo.server_folder import check_servable, write_server_folder
 
-        write_server_folder(model, out)
+        write_server_folder(resolve(str(source), check_index=check_servable).folder, out)
     elif published:
         from demo_t2v.model_zoo.convert.exporter import export
 

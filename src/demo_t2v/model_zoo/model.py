@@ -279,6 +279,11 @@ class ModelInfo:
                 f"`height` and `width` must be at least {self.spec.min_size}, but got "
                 f"{config.height}x{config.width}."
             )
+        if config.num_frames < self.spec.min_seconds * config.fps:
+            raise ConfigError(
+                f"{self.spec.family} videos must be at least {self.spec.min_seconds} s long. "
+                f"Increase `num_frames` ({config.num_frames}) or decrease `fps` ({config.fps})."
+            )
         window = config.window_frames or self.defaults.frames
         if config.window_stride is not None and config.window_stride > window:
             raise ConfigError(

@@ -49,6 +49,7 @@ def resolve(
     device: str = "auto",
     dtype: Dtype = "auto",
     from_image: bool = False,
+    check_index: Callable[[Mapping[str, Any]], None] | None = None,
 ) -> ModelInfo:
     """Look up a model by name, downloading or converting it if necessary.
 
@@ -67,13 +68,20 @@ def resolve(
         device: The target device, used to check before downloading that the model fits in memory.
         dtype: The target precision, also used to check that the model fits in memory.
         from_image: Reject models that do not accept an input image.
+        check_index: An additional check of `model_index.json` that runs before any weights are
+            downloaded.
 
     Raises:
         ModelError: If the model does not exist or is not supported.
         ConnectionError: If the Hub is unreachable.
     """
     demo_only = demo_only or to_train
-    check = partial(check_pipeline_class, name, demo_only=demo_only, from_image=from_image)
+
+    def check(index: Mapping[str, Any]) -> None:
+        check_pipeline_class(name, index, demo_only=demo_only, from_image=from_image)
+        if check_index is not None:
+            check_index(index)
+
     folder = _find_folder(name, check, device, "float32" if to_train else dtype, to_train)
     model = ModelInfo.read(name, folder, demo_only)
     if model.base is None or not to_train:

@@ -11,8 +11,9 @@ import json
 import logging
 import os
 import shutil
+from collections.abc import Mapping
 from pathlib import Path
-from typing import Final
+from typing import Any, Final
 
 import torch
 
@@ -36,6 +37,15 @@ _log = logging.getLogger(__name__)
 _TEXT_FILE_PATTERNS: Final = ("*.json", "*.txt", "*.model")
 
 
+def check_servable(index: Mapping[str, Any]) -> None:
+    """Raise UserError if the servers cannot run the model that `model_index.json` describes."""
+    if (spec := get_spec(index)).min_versions:
+        raise UserError(
+            f"{spec.family} cannot be exported because it needs a newer diffusers version than "
+            "SGLang and vLLM-Omni support. Serve the model with `demo-t2v web` instead."
+        )
+
+
 def write_server_folder(model: Path, folder: Path) -> None:
     """Write a model folder that SGLang and vLLM-Omni can load.
 
@@ -48,11 +58,7 @@ def write_server_folder(model: Path, folder: Path) -> None:
             f"The output folder {folder} is inside the model folder. Choose a different location."
         )
     index = read_json_object(model / "model_index.json")
-    if (spec := get_spec(index, model)).min_versions:
-        raise UserError(
-            f"{spec.family} cannot be exported because it needs a newer diffusers version than "
-            "SGLang and vLLM-Omni support. Serve the model with `demo-t2v web` instead."
-        )
+    check_servable(index)
     variant = infer_variant(model)
     copied = 0
     with atomic_write(folder, new_folder=True) as partial:
