@@ -188,11 +188,14 @@ MODULES: Final[Mapping[str, str | tuple[str, ...]]] = {
     "weights.openclip": "model_zoo.convert.openclip",
     "weights.published": ("model_zoo.convert.files", "model_zoo.readers"),
 }
-"""Modules that no longer exist.
+"""Maps each module that no longer exists to its replacement.
 
-A string names the new module, and both paths import the same module object. If the target is a
-package, the row also covers every submodule that has no row of its own. A tuple lists the modules
-that now hold the names of a module that was split; an empty tuple is a former package.
+If the value is a string, it names the new module, and the old and new paths import the same module
+object. If the new module is a package, the entry also covers every submodule that has no entry of
+its own.
+
+If the value is a tuple, the old module was split, and the tuple lists the modules that now define
+its contents. An empty tuple marks a former package.
 """
 
 NAMES: Final[Mapping[str, str]] = {
@@ -1038,8 +1041,8 @@ NAMES: Final[Mapping[str, str]] = {
 }
 """Classes, functions and constants that were renamed or moved, as `module.name`.
 
-The module in a key is the current path of the module that had the name, or its old path if its
-row in `MODULES` is a tuple.
+Each key uses the current path of the module that originally defined the name. If that module was
+split (its value in `MODULES` is a tuple), the key uses the module's old path instead.
 """
 
 FALLBACKS: Final[Mapping[str, tuple[str, ...]]] = {
@@ -1067,4 +1070,5 @@ FALLBACKS: Final[Mapping[str, tuple[str, ...]]] = {
     "training.data.sources": ("training.data.chunks", "training.data.videos"),
     "training.logging": ("training.sample_videos",),
 }
-"""Existing modules that lost several names, with the modules to search for those names."""
+"""Maps each existing module whose contents were partly moved to the modules that now define them.
+"""

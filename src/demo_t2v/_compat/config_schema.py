@@ -11,5 +11,5 @@ from demo_t2v.config.schema import iter_fields
 
 
 def fields_of(kind: Any, above: str = "") -> Iterator[tuple[str, FieldInfo]]:
-    """Call `iter_fields` with `above` as its `prefix`."""
+    """Call `iter_fields`, passing the old `above` argument as `prefix`."""
     return iter_fields(kind, above)

@@ -9,7 +9,9 @@ from pathlib import Path
 from demo_t2v.core.atomic_io import describe_os_error
 
 Rows = Iterator[tuple[int, list[str]]]
-"""Pairs of (last line number, cells) for every row, including the header and empty rows."""
+"""The (line number, cells) pair of every CSV row, including the header and empty rows. A row that
+spans several lines has the number of its last line.
+"""
 
 
 def read_rows(file: Path, error_type: type[ValueError]) -> Rows:

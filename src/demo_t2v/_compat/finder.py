@@ -19,14 +19,16 @@ _ALIAS_PARENTS: Final = {path.rpartition(".")[0] for path in MODULES}
 _PATCHED: Final = {path.rpartition(".")[0] for path in (*NAMES, *MEMBERS)}.union(
     FALLBACKS, _ALIAS_PARENTS
 )
-"""Modules that need a `__getattr__` hook, a `__path__` or class members for their aliases."""
+"""Modules that must be patched with a `__getattr__` hook, a `__path__` or extra class members for
+their aliases to work.
+"""
 
 
 def install() -> None:
     """Enable the aliases. Calling this function again has no effect."""
     if not any(isinstance(finder, AliasFinder) for finder in sys.meta_path):
-        # It must precede the path finder, which would load a second copy of each submodule of an
-        # aliased package under the old name.
+        # This finder must precede the path finder, which would load a second copy of each submodule
+        # of an aliased package under the old name.
         sys.meta_path.insert(0, AliasFinder())
 
 
@@ -77,7 +79,7 @@ def _is_submodule(package: str, name: str) -> bool:
 
 
 def _resolve_module(module: str) -> str | tuple[str, ...] | None:
-    """Resolve an old module path using its own alias or its nearest parent package's alias."""
+    """Resolve an old module path, falling back to the alias of its nearest parent package."""
     if module in MODULES:
         return MODULES[module]
     package, _, child = module.rpartition(".")

@@ -35,13 +35,13 @@ class EpochOrder:
         self._order = ClipOrder(seed, 1, [["any shape"] * count])
 
     def __call__(self, number: int) -> tuple[int, int]:
-        """Return the epoch and clip index of sample `number`."""
+        """Return the epoch and clip index of the sample at position `number` in the order."""
         _, epoch, clip = self._order(number)
         return epoch, clip
 
 
 class CachedSamples(OrderedSamples):
-    """Samples from the feature cache."""
+    """Training samples that are read from the feature cache."""
 
     def __init__(self, cache: FeatureCache, seed: int) -> None:
         samples = ClipSamples([], lambda _, clip: Sample.from_features(*cache[clip]))
@@ -49,7 +49,7 @@ class CachedSamples(OrderedSamples):
 
 
 class ComputedSamples(OrderedSamples):
-    """Samples whose features are computed on access."""
+    """Training samples whose features are computed on access."""
 
     def __init__(
         self, source: ClipSource, extractor: FeatureExtractor, seed: int, data_seed: int

@@ -1,4 +1,4 @@
-"""Activation memory estimates for each backbone, computed from configs without importing torch.
+"""Estimate each backbone's activation memory from its configs, without importing torch.
 
 The formulas are fitted to the tensor sizes of full-size models (`scripts/gpu/memory.py`) and small
 models (`tests/model_zoo/test_memory.py`). Attention is assumed to use fused kernels, which do not
@@ -23,7 +23,7 @@ _LTX_TILES: Final = (512, 448)
 
 @dataclass(frozen=True)
 class ComponentInfo:
-    """A model component: its class, total parameter count, largest tensor size and config."""
+    """The class, total parameter count, largest tensor size and config of a model component."""
 
     name: str
     kind: str
@@ -51,9 +51,9 @@ class BatchSpec:
 
     `height` and `width` are in pixels, and `item` is the size of one tensor element in bytes.
 
-    `predictions` is the number of denoiser predictions per video and step (2 with CFG). The
-    denoiser sees at most `window` frames at once, or all frames if `window` is None. `cached` is
-    the number of frames per prediction whose deep features are stored in the feature cache.
+    `predictions` is the number of predictions that the denoiser makes for each video at each step
+    (2 with CFG). The denoiser sees at most `window` frames at once, or all frames if `window` is
+    None. For each prediction, the feature cache stores the deep features of `cached` frames.
     """
 
     batch: int
@@ -68,7 +68,7 @@ class BatchSpec:
 
     @property
     def effective_batch_size(self) -> int:
-        """The effective batch size of a forward pass."""
+        """The effective batch size: the number of videos times the predictions per video."""
         return self.batch * self.predictions
 
     @property

@@ -17,7 +17,8 @@ from demo_t2v.diffusion.guidance import Condition, ContentMotionGuidance
 
 TextInputs = dict[str, Tensor]
 """A transformer's text inputs: `encoder_hidden_states` (B, N*L, D) and optionally
-`encoder_attention_mask` (B, N*L). N is 1 or the number of latent frames, with L tokens each.
+`encoder_attention_mask` (B, N*L). Each of the N texts has L tokens. N is 1 if all latent frames
+share a text, and the number of latent frames otherwise.
 """
 _SHARED_CACHES: Final = (FasterCacheConfig, PyramidAttentionBroadcastConfig)
 """The diffusers caches that share a single state across all cache contexts."""
@@ -26,8 +27,8 @@ _SHARED_CACHES: Final = (FasterCacheConfig, PyramidAttentionBroadcastConfig)
 class FrameTextProcessor:
     """A cross-attention processor in which each of N latent frames attends to its own L tokens.
 
-    The wrapped `processor` receives the latent frames as a batch. With diffusers' context
-    parallelism, it receives only the frames for which this rank holds tokens.
+    The wrapped `processor` receives the latent frames as a batch. Under diffusers' context
+    parallelism, the batch contains only the frames whose tokens are on the current rank.
     """
 
     def __init__(self, processor: Any, frames: int, length: int) -> None:
@@ -73,7 +74,7 @@ class FrameTextProcessor:
         ]
 
     def _locate_tokens(self, count: int) -> tuple[int, int]:
-        """Return the global offset of this rank's `count` tokens and the total token count."""
+        """Return the offset of this rank's tokens in the full sequence, and its total length."""
         config = getattr(self.processor, "_parallel_config", None)
         if config is None or config.context_parallel_config is None:
             return 0, count
@@ -133,7 +134,7 @@ class GuidedTransformer:
 
     @contextmanager
     def cache_context(self, _name: str, **options: Any) -> Iterator[None]:
-        """Record the denoising loop's cache options for use in each condition's cache context."""
+        """Record the denoising loop's cache options, so they can be reused for each condition."""
         self._cache_options = options
         yield
 

@@ -1,13 +1,14 @@
 """LTX-2 pipelines with motion prompts that apply to both the video and the audio.
 
 The T texts of a timeline are concatenated in `encoder_hidden_states`. Each text cross-attention
-layer runs once per text, on the query tokens that use that text, and the outputs are summed:
+layer runs once per text, on the query tokens that attend to that text, and the weighted outputs are
+summed:
 
     output[q] = sum over t of weights[latent frame of q, t] * attention(q, text t)
 
-The Wan and LTX-Video pipelines mix text embeddings rather than attention outputs, so their blends
-and cross-fades behave differently. The diffusers denoising loop and all of its guidance terms are
-used unchanged.
+Blends and cross-fades therefore behave differently than in the Wan and LTX-Video pipelines, which
+mix text embeddings rather than attention outputs. The diffusers denoising loop and all of its
+guidance terms are used unchanged.
 """
 
 from __future__ import annotations
@@ -65,7 +66,7 @@ _NO_SEPARATE_GUIDANCE: Final = (
 
 
 class _TextAttention:
-    """A proxy for an attention layer that runs only the text-specific computation.
+    """A proxy for an attention layer that runs only the computation that depends on the text.
 
     The proxy expects queries that are already projected and skips the output projection. It reuses
     the keys and values in `cache` when they are available. Attributes that the proxy does not
@@ -185,7 +186,7 @@ class _LTX2Mixin(MotionPromptMixin):
         return arguments | _NO_GUIDANCE | {"distilled": is_distilled}
 
     def locate_audio_tokens(self, count: int, fps: float) -> Tensor:
-        """Return the latent frame index (count,) at the midpoint of each audio token."""
+        """Map each of `count` audio tokens to the index of the latent frame at its midpoint."""
         seconds: Tensor = self.transformer.audio_rope.prepare_audio_coords(1, count, "cpu")[0, 0]
         return ((seconds.mean(-1) * fps).floor() / self.frames_per_latent).ceil().long()
 
@@ -283,7 +284,7 @@ class _LTX2Mixin(MotionPromptMixin):
     def can_cache_text_projections(self, given: Mapping[str, Any]) -> bool:
         """Return True if caching text keys and values would speed up this call.
 
-        Returns False for an offloaded transformer, to save memory.
+        To save memory, caching is never used with an offloaded transformer.
         """
         block = self.transformer.transformer_blocks[0]
         if next(block.parameters()).device != self._execution_device:  # the model is offloaded
@@ -318,15 +319,17 @@ def _add_timeline_support(call: Callable[..., Any]) -> Callable[..., Any]:
         Args:
             self: The pipeline.
             *args: The positional arguments of the diffusers pipeline.
-            motion_prompt: A string, blend or timeline, or a list with one per prompt. With a motion
-                prompt, `num_frames` defaults to 121 and is never predicted from the text.
+            motion_prompt: A string, blend or timeline, or a list with one per prompt. If a motion
+                prompt is given, `num_frames` defaults to 121 instead of being predicted from the
+                text.
             motion_crossfade: The length of cross-fades in video frames.
             fps: An alias of `frame_rate`.
-            distilled: Use the 8 noise levels of the distilled models, unshifted, and disable all
-                guidance. This overrides the number of steps and the guidance scales.
+            distilled: Whether to use the distilled models' fixed schedule of 8 noise levels,
+                without a shift, and disable all guidance. This option overrides the number of steps
+                and the guidance scales.
             cache_text_projections: Whether to cache the keys and values of a timeline's texts
-                between forward passes, which takes 1.1 GiB per text in bfloat16. By default, they
-                are cached unless the transformer is offloaded. Pass False if a callback changes the
+                between forward passes. The cache uses 1.1 GiB per text in bfloat16. By default, it
+                is enabled unless the transformer is offloaded. Pass False if a callback changes the
                 model weights.
             guider: An alternative to `guidance_scale`. Only standard CFG is supported.
             **options: The keyword arguments of the diffusers pipeline.
@@ -336,7 +339,8 @@ def _add_timeline_support(call: Callable[..., Any]) -> Callable[..., Any]:
 
         Raises:
             MotionPromptError: If a motion prompt is invalid or too long.
-            ValueError: If arguments conflict, or if separate motion guidance is requested.
+            ValueError: If arguments conflict, or if a separate guidance scale is requested for the
+                motion prompt.
         """
         scales = [options.pop(f"{name}_guidance_scale", None) for name in ("content", "motion")]
         if scales != [None, None] or (guider and guider != make_guidance(guider.content.value)):
@@ -421,10 +425,10 @@ def _repeat_each(items: Sequence[Any], copies: int) -> list[Any]:
 
 
 def _expand_batch(kwargs: dict[str, Any]) -> None:
-    """Replace `num_videos_per_prompt` with repeated prompts and images.
+    """Implement `num_videos_per_prompt` by repeating the prompts and images.
 
-    This works around a problem in diffusers: given several prompts, it repeats the embeddings in
-    one order and their masks in another.
+    This works around a problem in diffusers: with several prompts, diffusers repeats the embeddings
+    and their masks in different orders.
     """
     copies, kwargs["num_videos_per_prompt"] = kwargs["num_videos_per_prompt"], 1
     for name in ("prompt", "negative_prompt", "image"):
@@ -458,7 +462,7 @@ class LTX2ImageToVideoMotionPipeline(_LTX2Mixin, LTX2ImageToVideoPipeline):  # t
     __call__ = _add_timeline_support(_call_image_to_video)
 
     def prepare_latents(self, image: Tensor | None, batch_size: int, *args: Any) -> Any:
-        """Prepare the latents as in diffusers, providing the one image per generator it expects."""
+        """Prepare the latents as in diffusers, repeating a single image once per generator."""
         if image is not None and len(image) == 1 and any(isinstance(arg, list) for arg in args):
             image = image.expand(batch_size, -1, -1, -1)
         return super().prepare_latents(image, batch_size, *args)

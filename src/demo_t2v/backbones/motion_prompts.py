@@ -46,7 +46,9 @@ from demo_t2v.loaders.pipeline_folder import DownloadMixin
 from demo_t2v.models.text import warn_truncated
 
 WeightedTexts = tuple[list[str], Tensor]
-"""T texts and their weights (N, T), where N is 1 or the number of latent frames."""
+"""A list of T texts and their weights, of shape (N, T). N is 1 if the weights are the same for all
+latent frames, and the number of latent frames otherwise.
+"""
 
 _PIPELINE_ARGUMENT_NAMES: Final = {
     "encoder_hidden_states": "prompt_embeds",
@@ -64,8 +66,8 @@ _CONFLICTING_ARGUMENTS: Final = {
 }
 """diffusers arguments that conflict with motion prompts, each with a suggested fix."""
 _WORD_AT_END: Final = re.compile(r"[0-9A-Za-z\u00c0-\u0dff]+$")
-"""Matches the last word of a text in a language that separates words with spaces. Chinese text can
-be truncated at any character.
+"""Matches the last word of a text in a language that separates words with spaces. Chinese text has
+no such word boundaries and can be truncated at any character.
 """
 
 
@@ -96,7 +98,7 @@ class MotionPromptMixin(DownloadMixin):
 
     @property
     def transformers(self) -> dict[str, Any]:
-        """The transformers by component name. Wan 2.2 A14B has two."""
+        """The pipeline's transformers, by component name. Wan 2.2 A14B has two transformers."""
         networks = {name: getattr(self, name, None) for name in ("transformer", "transformer_2")}
         return {
             name: network.transformer if isinstance(network, GuidedTransformer) else network
@@ -106,7 +108,7 @@ class MotionPromptMixin(DownloadMixin):
 
     @property
     def frames_per_latent(self) -> int:
-        """The number of video frames in each latent frame after the first."""
+        """The number of video frames encoded by each latent frame, except for the first one."""
         raise NotImplementedError
 
     def count_latent_frames(self, num_frames: int) -> int:
@@ -199,12 +201,13 @@ class MotionPromptMixin(DownloadMixin):
         crossfade: float = 0.0,
         fps: float | None = None,
     ) -> dict[Condition, list[WeightedTexts]]:
-        """Build each video's weighted texts for every guidance condition.
+        """Build the weighted texts of each video, once for every guidance condition.
 
         `given` holds the arguments of the pipeline call.
 
         Raises:
-            ValueError: If the numbers of prompts, motion prompts and negative prompts differ.
+            ValueError: If the lists of prompts, motion prompts and negative prompts differ in
+                length.
             MotionPromptError: If a motion prompt is invalid or too long.
         """
         prompts, num_frames = as_list(given["prompt"]), given["num_frames"]
@@ -240,7 +243,7 @@ class MotionPromptMixin(DownloadMixin):
         }
 
     def truncate_prompt(self, prompt: str, motions: Sequence[str], length: int) -> str:
-        """Truncate `prompt` to leave room for the longest motion prompt within `length` tokens.
+        """Truncate `prompt` so that it and the longest motion prompt fit in `length` tokens.
 
         A warning lists the removed words.
 
@@ -285,7 +288,7 @@ class MotionPromptMixin(DownloadMixin):
     def encode_weighted_texts(
         self, videos: Sequence[WeightedTexts], length: int, copies: int
     ) -> TextInputs:
-        """Compute each video's weighted sum of text embeddings and repeat it `copies` times."""
+        """Compute a weighted sum of text embeddings for each video, repeated `copies` times."""
         texts = list(dict.fromkeys(text for video_texts, _ in videos for text in video_texts))
         encoded = self.encode_texts(texts, length)
         frames = max(len(weights) for _, weights in videos)
@@ -308,7 +311,7 @@ class MotionPromptMixin(DownloadMixin):
 def add_motion_prompt_support(call: Callable[..., Any]) -> Callable[..., Any]:
     """Wrap a diffusers pipeline's `__call__` so that it accepts `DemoPipeline`'s motion arguments.
 
-    Without any of the following arguments, the call behaves exactly as in diffusers.
+    If none of the following arguments is passed, the call behaves exactly as in diffusers.
 
     - `motion_prompt`: a string, blend or timeline, or a list with one per prompt.
     - `motion_crossfade`, `fps`: the cross-fade length in video frames, and the frame rate used to

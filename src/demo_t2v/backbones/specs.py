@@ -1,4 +1,4 @@
-"""One `BackboneSpec` per supported pipeline class. This module does not import torch.
+"""Define a `BackboneSpec` for each supported pipeline class, without importing torch.
 
 To add a backbone, write its motion pipeline (see `wan.py`), export it from
 `demo_t2v.motion_pipelines` and add a record to `SPECS`.
@@ -31,7 +31,9 @@ _WAN_NEGATIVE_PROMPT: Final = (
     "画得不好的脸部，畸形的，毁容的，形态畸形的肢体，手指融合，静止不动的画面，杂乱的背景，"
     "三条腿，背景人很多，倒着走"
 )
-"""Wan's negative prompt: overexposed, static, blurry, subtitles, deformed hands, and so on."""
+"""Wan's default negative prompt, in Chinese. It lists defects such as overexposure, static scenes,
+blur, subtitles and deformed hands.
+"""
 _CAMERA_SHAKE: Final = "镜头晃动，"
 """The text that Wan 2.1 I2V prepends to the negative prompt."""
 _LTX_NEGATIVE_PROMPT: Final = "worst quality, inconsistent motion, blurry, jittery, distorted"
@@ -83,7 +85,8 @@ class ModelDefaults:
     negative_prompt: str
     frames: int
     side: int
-    """The height, and also the width if `width` is None."""
+    """The video height. If `width` is None, the video is square and this value is also its width.
+    """
     width: int | None = None
     fps: int = 8
     guidance_2: float | None = None
@@ -94,7 +97,7 @@ class ModelDefaults:
     """Flow shift at 480p, if it differs from `flow_shift`."""
 
     def get_flow_shift(self, height: int, width: int) -> float | None:
-        """Return the flow shift of the closer resolution by pixel count, 480x832 or 720x1280."""
+        """Return the flow shift for 480x832 or 720x1280, whichever is closer in pixel count."""
         is_small = height * width < (480 * 832 + 720 * 1280) / 2
         return self.flow_shift_480p if is_small and self.flow_shift_480p else self.flow_shift
 
@@ -121,7 +124,7 @@ class BackboneSpec:
 
     # Components
     denoiser: str
-    """Name of the (first) denoiser component."""
+    """Name of the denoiser component, or of the first denoiser if there are two."""
     denoiser_class: str
     networks: tuple[str, ...]
     """Names of all components that may have weights."""
@@ -144,8 +147,10 @@ class BackboneSpec:
     configs.
     """
     call_defaults: ModelDefaults | None = None
-    """The defaults of the diffusers pipeline's `__call__`. Set only for backbones for which this
-    package used those defaults before version 0.5.
+    """The default arguments of the diffusers pipeline's `__call__`.
+
+    Before version 0.5, this package used these defaults for some backbones. The field is None for
+    all other backbones.
     """
     fps: Callable[[Config], int]
     """Returns the training frame rate, given `model_index.json`."""
@@ -154,9 +159,9 @@ class BackboneSpec:
     size_multiple: Callable[[Config, Config], int]
     """Returns the required divisor of the height and width, given the denoiser and VAE configs."""
     min_size: int = 0
-    """The minimum height and width in pixels, if larger than `size_multiple`."""
+    """The minimum height and width in pixels. Set only if the minimum exceeds `size_multiple`."""
     min_seconds: float = 0.0
-    """The minimum duration of a video."""
+    """The minimum duration of a video, in seconds."""
     temporal_ratio: int
     """Temporal compression ratio r of the VAE; `num_frames` must be r * k + 1."""
     supports_image: Callable[[Config], bool]
@@ -250,7 +255,7 @@ def _get_hidden_size(transformer: Config) -> int:
 
 
 def _get_wan_size_multiple(transformer: Config, vae: Config) -> int:
-    factor = vae.get("scale_factor_spatial", 8)  # Wan 2.1 does not store it
+    factor = vae.get("scale_factor_spatial", 8)  # not stored in Wan 2.1 configs
     return max(16, int(factor * transformer["patch_size"][1]))
 
 
@@ -385,7 +390,7 @@ SPECS: Final[Mapping[str, BackboneSpec]] = {
 DIFFUSERS_MODELS: Final[Mapping[str, ModelDefaults]] = {
     name: spec.call_defaults for name, spec in SPECS.items() if spec.call_defaults is not None
 }
-"""The `__call__` defaults of the diffusers pipelines that `motion_pipelines` extends."""
+"""The default `__call__` arguments of the diffusers pipelines extended in `motion_pipelines`."""
 
 
 def get_spec(index: Config, name: object = "The model") -> BackboneSpec:
@@ -430,7 +435,10 @@ def get_spec_for_components(networks: ComponentInfos) -> BackboneSpec:
 
 
 def get_diffusers_defaults(index: Config, transformer: Config | None = None) -> ModelDefaults:
-    """Return the official settings of a diffusers model, given its (first) transformer's config."""
+    """Return the official generation settings of a diffusers model.
+
+    `transformer` is the config of the model's transformer, or of the first one if there are two.
+    """
     return get_spec(index).defaults(index, transformer or {}, {}, {})
 
 

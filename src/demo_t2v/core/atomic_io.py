@@ -1,4 +1,4 @@
-"""Atomic, durable writes of files and folders, and error messages for unusable paths.
+"""Write files and folders atomically and durably, and report paths that cannot be used.
 
 The file system only needs to support creating and renaming files. Network and cluster file systems
 often do not support locks, permissions, timestamps, directory syncs or renaming over an existing
@@ -29,7 +29,9 @@ _DISK_ERRORS: Final = (errno.EIO, errno.ENOSPC, errno.EDQUOT, errno.EFBIG)
 _EXISTS_ERRORS: Final = (errno.EEXIST, errno.ENOTEMPTY, errno.ENOTDIR)
 """Error codes that indicate that the target of a rename already exists."""
 _MAX_NAME_LENGTH: Final = 100
-"""Maximum bytes of a name to reuse in a temporary name. Encrypted disks allow 143-byte names."""
+"""Longest file name, in bytes, that is reused as part of a temporary file name. The limit leaves
+room for a suffix on encrypted file systems, which allow only 143 bytes per name.
+"""
 
 
 def describe_broken_link(file: Path) -> str:
@@ -100,8 +102,9 @@ def temporary_path(path: Path, suffix: str = "") -> Iterator[Path]:
 
     Any file at the temporary path is deleted on entry and on exit.
 
-    `suffix` is added to the name and must differ between processes that may write `path`
-    concurrently. Write failures inside the block are re-raised as an OSError that names `path`.
+    `suffix` is appended to the temporary name. Processes that may write `path` concurrently must
+    use different suffixes. Write failures inside the block are re-raised as an OSError that names
+    `path`.
     """
     name = os.fsencode(path.name)
     short = path.name if len(name) <= _MAX_NAME_LENGTH else hashlib.sha256(name).hexdigest()[:32]
@@ -119,7 +122,7 @@ def temporary_path(path: Path, suffix: str = "") -> Iterator[Path]:
 
 
 def _get_write_errno(error: Exception, partial: Path) -> int:
-    """Return the errno of a disk error or of a failed write to `partial`, or 0 for other errors."""
+    """Return the errno if `error` is a disk error or a failed write to `partial`, otherwise 0."""
     if isinstance(error, OSError) and error.errno:
         code, filename = error.errno, str(error.filename or "")
     else:  # Rust libraries such as safetensors only report the errno in the message
@@ -129,7 +132,7 @@ def _get_write_errno(error: Exception, partial: Path) -> int:
 
 
 def remove_stale_temp_files(folder: Path) -> None:
-    """Delete temporary files that killed processes left behind more than a day ago."""
+    """Delete temporary files older than one day, which killed processes may have left behind."""
     with temporary_path(folder / "now", make_unique_suffix()) as new:
         new.touch()
         now = new.stat().st_mtime  # the file system's clock may differ from the local clock
@@ -143,18 +146,19 @@ def remove_stale_temp_files(folder: Path) -> None:
 def atomic_write(path: Path, *, new_folder: bool = False, replaced: str = "") -> Iterator[Path]:
     """Yield a temporary path that is synced and renamed to `path` when the block succeeds.
 
-    The block should create a file or a folder at the temporary path, which is deleted if the block
-    raises an exception. If several processes write `path` concurrently, the last one wins.
+    The block should create a file or a folder at the temporary path. If the block raises an
+    exception, that file or folder is deleted. If several processes write `path` concurrently, the
+    last one wins.
 
     Args:
         path: The final location.
         new_folder: If True, create the temporary folder in advance and refuse to replace an
             existing path. Only one process may write in this mode.
-        replaced: Passed to `move_path`.
+        replaced: A glob pattern for the old files to delete when merging folders (see `move_path`).
 
     Raises:
         OSError: If writing or renaming fails.
-        UserError: If `new_folder` is set and `path` exists or its parent cannot be created.
+        UserError: If `new_folder` is True and either `path` exists or its parent cannot be created.
     """
     if new_folder:
         check_path_unused(path)
@@ -189,8 +193,8 @@ def move_path(partial: Path, path: Path, replaced: str = "") -> None:
 def move_if_absent(partial: Path, path: Path) -> bool:
     """Move a file or non-empty folder to `path`, or return False if `path` already exists.
 
-    If several processes try this at once, exactly one succeeds, regardless of the file system. To
-    guarantee this when moving a file, the destination is first created in exclusive mode.
+    If several processes move to the same `path` at once, exactly one succeeds on any file system.
+    For files, this guarantee comes from first creating the destination in exclusive mode.
     """
     is_folder = partial.is_dir()
     try:
@@ -227,7 +231,7 @@ def _replace(partial: Path, path: Path) -> None:
 def append_line(file: Path, line: bytes) -> None:
     """Append a line to a file. Safe to call from several processes at once.
 
-    If a crash left the last line incomplete, the new line still starts on a line of its own.
+    If a crash left the last line incomplete, a newline is inserted before the appended text.
     """
     lock = file.with_name(f".{file.name}.lock.partial")
     try:
@@ -254,7 +258,8 @@ def file_lock(
 ) -> Iterator[None]:
     """Hold an inter-process lock, implemented as a lock file.
 
-    Cluster file systems may have no native locks, or locks that only work within one machine.
+    Native locks are avoided because cluster file systems may lack them or enforce them only within
+    one machine.
 
     Args:
         make: Creates the lock file with the given content, or raises FileExistsError.
@@ -338,7 +343,7 @@ def _fsync(descriptor: int) -> None:
 def hash_path(path: Path, frames: str = "*.png") -> str:
     """Return the hex SHA-256 of a file or folder.
 
-    For a folder, the files that match the pattern `frames` are hashed in name order.
+    For a folder, the hash covers the files that match the glob pattern `frames`, sorted by name.
     """
     combined = hashlib.sha256()
     for file in sorted(path.glob(frames)) if path.is_dir() else [path]:

@@ -74,7 +74,7 @@ def warn_about_build_locks() -> None:
 
 
 def announce_deepspeed_builds() -> None:
-    """Make DeepSpeed log a warning before it compiles an operator instead of compiling silently."""
+    """Make DeepSpeed log a warning whenever it is about to compile an operator."""
     from deepspeed.ops.op_builder.builder import OpBuilder
 
     jit_load = inspect.unwrap(OpBuilder.jit_load)  # repeated calls must not nest the wrapper

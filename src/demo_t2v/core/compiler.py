@@ -5,7 +5,9 @@ from __future__ import annotations
 from typing import Any, Final
 
 _RECOMPILE_LIMIT: Final = 64
-"""Maximum compilations per block. Each new width, resolution or batch size requires one."""
+"""Maximum number of compilations per block. A block is recompiled for each new channel width,
+resolution or batch size.
+"""
 
 
 def compile_blocks(network: Any) -> None:
@@ -20,7 +22,7 @@ def compile_blocks(network: Any) -> None:
 
 
 def raise_recompile_limit() -> None:
-    """Raise torch's default limit of 8 recompilations so that every shape gets compiled."""
+    """Increase torch's recompilation limit (8 by default) so that every input shape is compiled."""
     import torch._dynamo
 
     config: Any = torch._dynamo.config

@@ -79,7 +79,10 @@ def set_process_device() -> None:
 
 
 def trains_on_cpu() -> bool:
-    """Return whether training runs on the CPU. Multi-process runs on MPS fall back to the CPU."""
+    """Return whether training runs on the CPU.
+
+    Multi-process training falls back to the CPU on MPS machines.
+    """
     kind = process_device().partition(":")[0]
     return kind == "cpu" or (kind == "mps" and get_world_size() > 1)
 
@@ -124,8 +127,8 @@ def _get_system_memory() -> int:
 def get_peak_memory(device: torch.device) -> int:
     """Return this process's peak memory usage in bytes.
 
-    This is the accelerator's peak allocation, or the peak RSS if the device has no such statistic.
-    Returns 0 on Windows, where the RSS is not available.
+    The result is the peak memory allocated on `device`. If the device does not track allocations,
+    the result is the peak resident set size (RSS), or 0 on Windows, where the RSS is unavailable.
     """
     import torch
 
@@ -150,7 +153,10 @@ def free_memory() -> None:
 
 
 def as_device_error(error: BaseException) -> UserError | None:
-    """Convert a torch error about an unsupported operation to a UserError, or return None."""
+    """Convert a torch error about an unsupported operation to a UserError.
+
+    Returns None for any other error.
+    """
     text = str(error)
     if match := re.search(_UNSUPPORTED_DTYPE, text):
         dtype = _DTYPES.get(match["dtype"], match["dtype"].lower())

@@ -15,7 +15,10 @@ class UserError(ValueError):
 
 
 class EvaluationError(UserError):
-    """Raised when evaluation cannot read, score or write a model, video, report or model card."""
+    """Raised when a model or video cannot be evaluated, or a report cannot be read or written.
+
+    Model card errors use this class too.
+    """
 
 
 class CommandStopped(Exception):  # noqa: N818 - not always an error

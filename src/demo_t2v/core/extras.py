@@ -44,7 +44,10 @@ def check_versions(feature: str, minimums: Iterable[tuple[str, str]]) -> None:
 
 
 def get_repository_url() -> str:
-    """Return the repository URL from the package metadata, falling back to "its repository"."""
+    """Return the repository URL from the package metadata.
+
+    If the metadata has no URL, the placeholder text "its repository" is returned.
+    """
     try:
         (url, *_) = metadata(_NAME).get_all("Project-URL") or [""]
     except PackageNotFoundError:

@@ -81,7 +81,7 @@ class Repository:
             return sum(file.file_size or 0 for file in downloads if file.will_download)
 
     def count_parameters(self, file: str) -> int:
-        """Count the tensor elements in a safetensors file by downloading only its header."""
+        """Count the parameters in a remote safetensors file by downloading only its header."""
         url = hub.hf_hub_url(self.name, file, revision=self.commit)
         token = self.options.get("token")
         headers = hub.utils.build_hf_headers(token=token)  # type: ignore[attr-defined]
@@ -175,8 +175,8 @@ def find_cached_snapshot(name: str, options: Mapping[str, Any]) -> Path | None:
 def _record_revision(folder: Path, revision: str) -> None:
     """Record the commit that a branch points to, so that the snapshot can be found offline.
 
-    This is not left to `huggingface_hub`, which records the commit before downloading. If that
-    download were interrupted, the branch would no longer point to the last complete snapshot.
+    `huggingface_hub` would record the commit before downloading the files. If the download were
+    then interrupted, the cached branch would no longer point to the last complete snapshot.
     """
     ref = folder.parents[1] / "refs" / revision
     if revision != folder.name and not (ref.is_file() and ref.read_text() == folder.name):
@@ -230,7 +230,8 @@ def _probe_repository(
 ) -> Repository | None:
     """Build a file listing by probing known file names, for mirrors that cannot list files.
 
-    Probes `names` and the standard component file names. Returns None if none of them exist.
+    This function checks for the files in `names` and for the standard component files. It returns
+    None if none of these files exist.
     """
 
     def find_commit(file: str) -> str | None:

@@ -54,7 +54,7 @@ def get_world_size() -> int:
 
 
 def set_default_environment() -> None:
-    """Fill in single-process defaults for the distributed variables that DeepSpeed requires.
+    """Set the distributed environment variables that DeepSpeed requires to single-process defaults.
 
     A single-process run is assigned a free port, so that several runs can share a machine.
     """

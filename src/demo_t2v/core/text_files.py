@@ -1,4 +1,4 @@
-"""Tolerant reading of text and JSON files in UTF-8, UTF-16 or a legacy Windows code page."""
+"""Read text and JSON files encoded in UTF-8, UTF-16 or a legacy Windows code page."""
 
 from __future__ import annotations
 
@@ -31,18 +31,19 @@ _WRONG_FORMATS: Final = {
     b"<html": "This is an HTML page. Download the raw file instead.",
     b"version https://git-lfs": "This is a Git LFS pointer. Run `git lfs pull` first.",
 }
-"""Error messages for files that are not plain text, keyed by their lowercased leading bytes."""
+"""Maps the lowercased leading bytes of file formats other than plain text to error messages."""
 _CODE_PAGES: Final = (
     *("cp1252", "cp1250", "cp1251", "cp1253", "cp1254", "cp1255", "cp1256"),
     *("cp932", "gb18030", "big5", "cp949"),
 )
-"""Candidate Windows code pages, most common first. The order breaks ties."""
+"""Candidate Windows code pages, most common first. If several fit equally well, the first is used.
+"""
 _SAMPLE_BYTES: Final = 20_000
 """Number of bytes sampled before and after an invalid byte to detect the code page."""
 _FENCED: Final = re.compile(r"^(```|~~~)[^\n]*\n(.*?)(?:^\1|\Z)", re.DOTALL | re.MULTILINE)
 _TRAILING_COMMA: Final = re.compile(r",\s*(?=[\]}])")
 _VALUE: Final = re.compile(r"[^\s,]")
-"""The first character of the next value in a sequence of JSON values."""
+"""Matches the first character of the next value in a sequence of JSON values."""
 _NON_JSON: Final = re.compile(
     r'("(?:[^"\\]|\\.)*")|//.*|^[ \t]*#.*|/\*[\s\S]*?\*/|,(?=\s*[\]}])', re.MULTILINE
 )
@@ -92,7 +93,10 @@ def open_text(stream: BinaryIO, name: str, newline: str | None = "") -> TextIO:
 
 
 def describe_wrong_format(start: bytes) -> str:
-    """Return an error message if the data looks like an RTF, PDF, HTML or LFS file, else ""."""
+    """Return an error message if the data looks like RTF, PDF, HTML or a Git LFS pointer.
+
+    Returns an empty string otherwise.
+    """
     start = start.removeprefix(codecs.BOM_UTF8).lstrip().lower()
     return next((message for mark, message in _WRONG_FORMATS.items() if start.startswith(mark)), "")
 

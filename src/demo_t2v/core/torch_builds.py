@@ -17,7 +17,7 @@ _INDEX: Final = "https://download.pytorch.org/whl"
 _TORCHVISION_MINOR_OFFSET: Final = 15
 """torch 2.N is released together with torchvision 0.(N + 15)."""
 _MIN_DRIVER: Final = {12: 525, 13: 580}
-"""Oldest Linux driver for each major version of CUDA."""
+"""The oldest Linux driver version that supports each major version of CUDA."""
 _TURING: Final = 75
 """The lowest compute capability that the `cu130` build supports."""
 
@@ -29,7 +29,7 @@ class _Version(NamedTuple):
     minor: int
     patch: int
     build: str
-    """The local version, such as `cpu` or `cu130`. Empty on macOS."""
+    """The local version label after the `+`, such as `cpu` or `cu130`. Empty on macOS."""
 
     @property
     def release(self) -> str:
@@ -46,7 +46,7 @@ class _Version(NamedTuple):
 def _read_version(package: str) -> _Version | None:
     """Read a package's version without importing the package.
 
-    The metadata of PyPI wheels omits the local version, such as `+cu130`.
+    The package metadata is not enough, because PyPI wheels omit the build label, such as `+cu130`.
     """
     spec = PathFinder.find_spec(package)  # unlike `importlib.util`, this ignores `sys.modules`
     if spec is None or spec.origin is None:
@@ -58,7 +58,7 @@ def _read_version(package: str) -> _Version | None:
 
 
 def _format_pip_command(*args: str) -> str:
-    """Format a pip command for this interpreter, whose environment may not be activated."""
+    """Format a pip command that works even if the current environment is not activated."""
     return f"`{shlex.join([sys.executable, '-m', 'pip', *args])}`"
 
 

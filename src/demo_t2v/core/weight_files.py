@@ -35,7 +35,7 @@ def find_weight_file(
     Args:
         source: A file, a folder or a Hub repository ID.
         weight_name: The file name to look for in a folder or repository.
-        what: Name of the weight type in error messages, such as "LoRA".
+        what: The kind of file, for error messages, such as "LoRA".
         error: The exception class to raise if the file does not exist.
         other_names: Fallback file names.
         beside: Additional files to download from a repository.
@@ -130,7 +130,8 @@ def diagnose_download(file: Path) -> str | None:
 def _find_latest_trained_folder(path: Path, names: Sequence[str]) -> Path | None:
     """Return a training run's latest output folder that contains one of the files in `names`.
 
-    `path` may be the run folder, or a checkpoint that the run has since deleted.
+    `path` may be the run folder, or the path of one of its checkpoints, even if that checkpoint has
+    been deleted.
     """
     run = path.parents[1] if path.parent.name == "checkpoints" else path
     folders = (run / "final", *sorted(run.glob("checkpoints/[0-9]*"), reverse=True))
@@ -140,7 +141,10 @@ def _find_latest_trained_folder(path: Path, names: Sequence[str]) -> Path | None
 
 
 def _find_first_existing(folder: Path, names: Sequence[str]) -> Path:
-    """Return the path of the first of `names` that exists in `folder`, or else of `names[0]`."""
+    """Return the path of the first file in `names` that exists in `folder`.
+
+    If none of the files exists, the path of `names[0]` is returned.
+    """
     return next((folder / name for name in names if (folder / name).is_file()), folder / names[0])
 
 

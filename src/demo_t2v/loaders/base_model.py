@@ -3,8 +3,9 @@
 LoRA and motion token files record their base model in the safetensors metadata under
 `METADATA_KEY`. The value is the name of a built-in model, or `CUSTOM` for any other model. Files
 written before version 0.6 have no such record, so their base model is inferred. For a LoRA, it is
-inferred from the tensor shapes. Motion tokens have the same width in all built-in models, so their
-base model is inferred from the empty-prompt embedding stored in the file.
+inferred from the tensor shapes. For a motion token, shapes do not help because all built-in models
+have the same embedding width, so the base model is inferred from the empty-prompt embedding stored
+in the file.
 """
 
 from __future__ import annotations
@@ -30,8 +31,8 @@ CUSTOM: Final = "custom"
 NAME_FILE: Final = "built_in.txt"
 """The file that records the model name in a cached, self-contained copy of a built-in model."""
 MIN_COSINE: Final = 0.99
-"""Minimum cosine similarity at which two empty-prompt embeddings count as coming from the same
-model. The margin allows for bfloat16 rounding.
+"""Minimum cosine similarity at which two empty-prompt embeddings are considered to come from the
+same model. The margin allows for bfloat16 rounding.
 """
 
 _BASE_MODEL_ATTRIBUTE: Final = "_demo_t2v_base_model"
@@ -64,8 +65,8 @@ def find_built_in_base(path: Path) -> str | None:
 
     Returns:
         A key of `BUILT_IN`, or None if the base model is not built in or the file is missing or
-        unreadable. This function never downloads files and leaves it to the loaders to report
-        invalid ones.
+        unreadable. This function never downloads anything. Invalid files are reported later, when
+        they are loaded.
     """
     base = read_base_model(path)
     return base.name if base is not None and base.name in BUILT_IN else None
@@ -118,7 +119,7 @@ def build_base_model_metadata(name: str | None) -> dict[str, str]:
 
 
 def is_base_mismatch(base: BaseModelRecord | None, model: str | None) -> bool:
-    """Return True if `base` is known to differ from the loaded `model`.
+    """Return True if the recorded or inferred `base` is known to differ from the loaded `model`.
 
     A few-step variant such as `sprites-fast` is treated as the model it was derived from. A base
     that was inferred rather than recorded is never reported as a mismatch with a custom model,
@@ -184,7 +185,7 @@ def _read_layer_shapes(model: str) -> dict[str, list[int]]:
 
 
 def _infer_lora_base(header: Mapping[str, Any]) -> str | None:
-    """Return the first legacy base model whose layer shapes match the LoRA."""
+    """Infer the base model of a LoRA that does not record one, by comparing layer shapes."""
     matrices = [
         (_UNET_PREFIX.sub("unet.", match["layer"]).replace(".", "_"), match["matrix"], entry)
         for key, entry in header.items()
@@ -204,7 +205,7 @@ def _infer_lora_base(header: Mapping[str, Any]) -> str | None:
 
 
 def _infer_token_base(file: Path, entry: Mapping[str, Any], data_offset: int) -> str | None:
-    """Return the legacy base whose empty-prompt embedding matches a token's `null_state`."""
+    """Infer the base model of a motion token that does not record one, from its `null_state`."""
     for model in _LEGACY_TOKEN_BASES:
         reference = read_empty_prompt_embedding(model)
         if entry["dtype"] != "F32" or entry["shape"] != [len(reference)]:
@@ -219,7 +220,10 @@ def _infer_token_base(file: Path, entry: Mapping[str, Any], data_offset: int) ->
 
 
 def read_empty_prompt_embedding(model: str) -> list[float]:
-    """Return the precomputed `motion_token_files.encode_empty_prompt` of `toys` or `sprites`."""
+    """Return the stored empty-prompt embedding of the built-in model `toys` or `sprites`.
+
+    The embedding was precomputed with `motion_token_files.encode_empty_prompt`.
+    """
     file = BUILT_IN[model].parent / "null_state.json"
     state: list[float] = json.loads(file.read_text(encoding="utf-8"))
     return state

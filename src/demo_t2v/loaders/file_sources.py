@@ -90,7 +90,10 @@ def _check_suffix(name: str, what: str, suffixes: Sequence[str]) -> None:
 
 
 def _select_file(source: str, names: Iterable[str], suffixes: Sequence[str]) -> str:
-    """Return the only name with an accepted extension, or raise ModelError."""
+    """Return the one file name that has an accepted extension.
+
+    Raises ModelError if there is no such name or more than one.
+    """
     candidates = sorted(name for name in names if name.endswith(tuple(suffixes)))
     if not candidates:
         raise ModelError(f"{source} contains no {' or '.join(suffixes)} file.")

@@ -123,7 +123,7 @@ def write_lora(
     adapter_name: str = "default",
     weight_name: str = WEIGHT_NAME,
 ) -> None:
-    """Save a LoRA to `folder`. The same LoRA always produces the same bytes.
+    """Save a LoRA to `folder`. Saving the same LoRA twice produces identical files.
 
     `networks` maps component names to the models that contain the LoRA. If `weights` is given,
     those tensors are saved instead of the models' current weights, and each key must start with a
@@ -155,7 +155,7 @@ def load_lora(
     weight_name: str = WEIGHT_NAME,
     **options: Any,
 ) -> None:
-    """Load a LoRA into `networks`, which maps component names to models or None.
+    """Load a LoRA into the models in `networks`, a mapping from component name to model or None.
 
     `options` are forwarded to `lora_files.find_lora_file`. Logs a warning if the LoRA has
     compatible shapes but was trained on a different base model.
@@ -211,7 +211,7 @@ def require_peft() -> None:
 def _build_peft_config(
     module: nn.Module, tensors: Mapping[str, Tensor], settings: Mapping[str, Any]
 ) -> tuple[Any, dict[str, Shape]]:
-    """Return a component's peft config and its expected LoRA shapes, using the meta device."""
+    """Return a component's peft config and its expected LoRA shapes, without allocating weights."""
     from peft import LoraConfig
     from peft.utils import get_peft_model_state_dict
 

@@ -183,7 +183,7 @@ def _build_settings(ranks: Mapping[str, int], alphas: Mapping[str, float]) -> di
 
 
 def _read_t2v_turbo_lora(file: Path, unet: DemoUNet) -> tuple[dict[str, Tensor], dict[str, Any]]:
-    """Read a T2V-Turbo tensor list and return its named tensors and settings."""
+    """Read a T2V-Turbo LoRA, and return its tensors by name along with its peft settings."""
     try:
         tensors = torch.load(file, map_location="cpu", weights_only=True)
     except Exception:  # pickle and zipfile raise many error types

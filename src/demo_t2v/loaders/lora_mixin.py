@@ -1,4 +1,7 @@
-"""LoRA methods of `DemoPipeline`. File handling is in `lora`, which is imported on demand."""
+"""The LoRA methods of `DemoPipeline`.
+
+LoRA files are read and written by the `lora` module, which is imported on demand.
+"""
 
 from __future__ import annotations
 
@@ -38,15 +41,17 @@ class LoraMixin(LoraBaseMixin):
     ) -> None:
         """Load a LoRA and activate it with weight 1, deactivating previously loaded LoRAs.
 
-        Use `set_adapters` to activate several LoRAs at once. Load all LoRAs before enabling
-        sequential offloading. The diffusers, peft (MCM), kohya and T2V-Turbo formats are supported.
-        If a LoRA has compatible shapes but was trained on a different base model, it is loaded with
-        a warning.
+        The diffusers, peft (MCM), kohya and T2V-Turbo formats are supported. If a LoRA has
+        compatible shapes but was trained on a different base model, it is loaded with a warning.
+
+        To combine several LoRAs, load each one and then activate them together with `set_adapters`.
+        All LoRAs must be loaded before sequential offloading is enabled.
 
         Args:
             source: A file, folder, Hub repository or state dict. For a state dict, alpha defaults
                 to the rank.
-            adapter_name: The name to register. Defaults to the first unused `default_<n>`.
+            adapter_name: The name under which to register the LoRA. Defaults to the first unused
+                `default_<n>`.
             weight_name: The file name in the folder or repository.
             subfolder: The subfolder that contains the file.
             **options: The Hub options `cache_dir`, `force_download`, `local_files_only`, `revision`
@@ -54,8 +59,9 @@ class LoraMixin(LoraBaseMixin):
                 ignored.
 
         Raises:
-            UserError: If peft or the file is missing, the tensors do not fit the model, or the name
-                is invalid or already in use. The pipeline is left unchanged.
+            UserError: If peft is not installed, the file does not exist, the tensors do not fit the
+                model, or `adapter_name` is invalid or already in use. The pipeline is left
+                unchanged.
             ConnectionError: If the Hub is unreachable.
             TypeError: If an option is unknown.
         """
@@ -116,7 +122,7 @@ class LoraMixin(LoraBaseMixin):
         super().unfuse_lora(components or self._lora_loadable_modules, **options)
 
     def delete_adapters(self, adapter_names: list[str] | str) -> None:
-        """Delete LoRAs as in diffusers, and restore the original layers if none remain."""
+        """Delete LoRAs as in diffusers, and restore the original layers once no LoRA remains."""
         super().delete_adapters(adapter_names)
         if not self.get_list_adapters():
             self.unload_lora_weights()

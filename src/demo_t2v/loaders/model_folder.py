@@ -1,4 +1,4 @@
-"""The layout of model folders, and checks that a folder is complete.
+"""Define the layout of model folders and check that a folder is complete.
 
 diffusers and transformers silently replace missing weights with random values, and a missing
 tokenizer with an empty one. The functions in this module raise ModelError in these cases.
@@ -32,8 +32,8 @@ BUILT_IN: Final[Mapping[str, Path]] = {
 }
 """The built-in models by name."""
 _SHARED_WEIGHTS: Final = {BUILT_IN["sprites-base"] / "vae": Path("..", "model", "vae")}
-"""Maps each built-in component that reuses another model's weights to the location of those
-weights, relative to the model folder.
+"""Maps the folder of each built-in component that reuses another model's weights to the folder that
+stores those weights. The second path is relative to the folder of the model that reuses them.
 """
 DEFAULT_MODEL: Final = "tiny"
 CUSTOM_CLASSES: Final[Mapping[str, str]] = {
@@ -51,7 +51,7 @@ COMPONENT_FILES: Final = ("*.json", "*.safetensors", "*.bin", "*.txt", "*.model"
 """Patterns of the files in a single-component folder."""
 AUTOENCODER: Final = ("AutoencoderKL", "LinearAutoencoder")
 TEXT_ENCODER: Final = ("clip", "clip_text_model")
-"""Component types accepted by `check_component`."""
+"""The text encoder types to pass to `check_component`."""
 BASE_KEY: Final = "base_model"
 WEIGHT_NAME: Final = "pytorch_lora_weights.safetensors"
 """The diffusers file name for a LoRA."""
@@ -61,7 +61,7 @@ DEFAULT_KEYS: Final = ("num_inference_steps", "guidance_scale", "negative_prompt
 """The pipeline config keys that store default call arguments."""
 _TOKENIZER_FILES: Final = (("tokenizer.json",), ("vocab.json", "merges.txt"), ("spiece.model",))
 _Weights = Mapping[str | None, list[Path]]
-"""A component's weight files by variant."""
+"""Maps each variant, such as `fp16`, to a component's weight files in that variant."""
 _WEIGHTS: Final = re.compile(r"[^.]+?(\.(?P<variant>[^.]+?))?(-\d+-of-\d+)?\.(safetensors|bin)")
 OLD_DIFFUSERS: Final = [int(part) for part in version("diffusers").split(".")[:2]] < [0, 40]
 """True for diffusers versions before 0.40, such as the version that SGLang requires."""
@@ -73,7 +73,7 @@ def get_built_in_folder(name: str) -> Path | None:
     """Return the folder of the built-in model `name`, or None if `name` is not a built-in model.
 
     For backward compatibility, a local model folder named `tiny` takes precedence over the built-in
-    `tiny` model: `--model tiny` referred to such a folder before the built-in model was added.
+    `tiny` model. Before the built-in model was added, `--model tiny` referred to such a folder.
     """
     if name == DEFAULT_MODEL and (Path(name) / "model_index.json").is_file():
         return None
@@ -138,10 +138,10 @@ def get_pipeline_class_name(index: Mapping[str, Any]) -> str:
 
 
 def check_files(folder: Path, index: Mapping[str, Any], without: Collection[str] = ()) -> None:
-    """Raise ModelError if any component lacks required files, ignoring those in `without`.
+    """Raise ModelError if a component lacks required files. Components in `without` are skipped.
 
-    If the tokenizer files are missing, transformers builds an empty tokenizer that encodes all
-    prompts identically.
+    For example, if the tokenizer files are missing, transformers silently builds an empty tokenizer
+    that encodes all prompts identically.
     """
     for name, _, kind in iter_components(index):
         if name in without:
@@ -239,7 +239,10 @@ def get_init_arguments(network: Any) -> dict[str, Any]:
 
 
 def infer_variant(folder: Path) -> str | None:
-    """Return a variant such as `fp16` if any component has weights only in that variant."""
+    """Return the weight variant to load, such as `fp16`, or None for the default weights.
+
+    A variant is selected if any component has weights only in that variant.
+    """
     return _find_sole_variant(_group_weights(network.glob("*")) for network in folder.glob("*/"))
 
 
@@ -306,7 +309,7 @@ def _select_files(weights: _Weights, variant: str | None) -> list[Path]:
 def select_files_to_load(
     names: Collection[str], patterns: Iterable[str], variant: str | None = None
 ) -> list[str]:
-    """Return the repository files that match `patterns`, excluding unused weight files."""
+    """Return the repository files that match `patterns`, except weights that will not be loaded."""
     unused = set(list_unused_weights(names, variant))
     return [
         name
@@ -319,7 +322,7 @@ def select_files_to_load(
 def drop_unlisted_folders(
     names: Iterable[str], index: Mapping[str, Any], without: Collection[str] = ()
 ) -> list[str]:
-    """Keep only the files of components listed in `index`, excluding those in `without`.
+    """Keep only the files of components that are listed in `index` and are not in `without`.
 
     This filter is needed because a repository may also contain alternative transformers or
     components of other pipelines.
@@ -329,7 +332,7 @@ def drop_unlisted_folders(
 
 
 def list_unused_weights(names: Iterable[str], variant: str | None = None) -> list[str]:
-    """List a repository's weight files in variants and formats that will not be loaded.
+    """List the weight files in a repository whose variant or format will not be loaded.
 
     If `variant` is None, it is inferred as in `infer_variant`.
     """
@@ -369,7 +372,7 @@ def first_line(error: Exception) -> str:
 
 
 def iter_components(index: Mapping[str, Any]) -> Iterator[tuple[str, str, str]]:
-    """Yield the name, module and class of each non-null component in an index.
+    """Yield the name, module and class of each non-null component in `model_index.json`.
 
     Entries that are lists of numbers, such as `guidance_interval`, are not components and are
     skipped.

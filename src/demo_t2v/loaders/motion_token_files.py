@@ -117,7 +117,7 @@ class MotionToken:
 
 
 def find_motion_token_file(source: str | Path, weight_name: str = WEIGHT_NAME) -> Path:
-    """Return the local path of the motion token in a file, folder or Hub repository.
+    """Return the local path of a motion token, given a file, folder or Hub repository.
 
     Raises:
         MotionTokenError: If there is no such token.

@@ -16,7 +16,7 @@ if TYPE_CHECKING:
 
 
 class MotionTokenMixin:
-    """Loads learned motion tokens, like diffusers' `load_textual_inversion`."""
+    """Adds methods for loading learned motion tokens, similar to `load_textual_inversion`."""
 
     motion_words: dict[str, Tensor]
     """The embeddings (K, D) of each loaded token, by name."""
@@ -70,7 +70,7 @@ class MotionTokenMixin:
             names: The tokens to unload. Defaults to all of them.
 
         Raises:
-            KeyError: If no token with one of the given names is loaded.
+            KeyError: If one of the names does not refer to a loaded token.
         """
         for name in list(self.motion_words) if names is None else names:
             del self.motion_words[name]

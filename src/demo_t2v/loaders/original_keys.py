@@ -14,8 +14,8 @@ _EXTRA_RENAMES: Final = {
     "text_embedding_projection.": "connectors.",
     "aggregate_embed": "text_proj_in",
 }
-"""LTX-2 key names that diffusers converts when loading a LoRA, but not when loading a single-file
-checkpoint.
+"""Extra key renames for LTX-2. diffusers applies them when loading a LoRA, but not when loading a
+single-file checkpoint.
 """
 
 

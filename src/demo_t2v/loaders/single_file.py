@@ -30,7 +30,7 @@ _PREFIX: Final = re.compile(r"(model\.)?diffusion_model\.")
 and other components.
 """
 _SCALE: Final = "_scale"
-"""The suffix that is appended to a weight's key to form the key of its scale."""
+"""The suffix that turns the key of a quantized weight into the key of its scale factor."""
 _METADATA_KEYS: Final = ("scaled_fp8", ".scale_input", ".input_scale", ".comfy_quant")
 """Entries of ComfyUI's fp8 files that are not needed to restore the weights."""
 
@@ -80,7 +80,7 @@ def inspect_single_file(file: Path, transformer: nn.Module, model_name: str) -> 
 def load_single_file(
     file: TransformerFile, transformer_class: Any, config_folder: Path, dtype: torch.dtype
 ) -> Any:
-    """Load a transformer with compute dtype `dtype`, without dequantizing its weights."""
+    """Load a transformer that computes in `dtype`, keeping quantized weights in quantized form."""
     from accelerate import init_empty_weights  # optional; checked with the other options
 
     with init_empty_weights():
@@ -147,7 +147,7 @@ def _read_safetensors(file: Path) -> dict[str, Tensor]:
 
 
 def _read_gguf_header(file: Path) -> tuple[dict[str, Tensor], dict[str, int]]:
-    """Return a GGUF file's tensors as meta tensors, and the byte size of each quantized one."""
+    """Return a GGUF file's tensors as meta tensors, and the byte size of each quantized tensor."""
     import gguf  # optional
     from diffusers.quantizers.gguf.utils import SUPPORTED_GGUF_QUANT_TYPES
 
@@ -169,7 +169,7 @@ def _read_gguf_header(file: Path) -> tuple[dict[str, Tensor], dict[str, int]]:
 
 
 def _map_keys(stored: Mapping[str, Tensor], transformer: nn.Module) -> dict[str, str]:
-    """Map the diffusers key of each transformer weight and scale to its key in the file."""
+    """Map the diffusers key of each weight and quantization scale to the key used in the file."""
     prefixed = [key for key in stored if _PREFIX.match(key)]
     keys = {
         _PREFIX.sub("", key).replace(".scale_weight", f".weight{_SCALE}"): key

@@ -1,8 +1,8 @@
 """Read LoRAs for third-party transformers, check them against the model, and load them with peft.
 
 When diffusers loads a LoRA, it silently drops some tensors, and a LoRA with unknown key names has
-no effect at all. This module therefore matches the LoRA's layers to the model itself. The supported
-key layouts are:
+no effect at all. This module therefore does its own matching of LoRA layers to model layers. The
+supported key layouts are:
 
 - diffusers: `transformer.blocks.0.attn1.to_q.lora_A.weight`, with alpha in the metadata.
 - ComfyUI, lightx2v and Lightricks: `diffusion_model.blocks.0.self_attn.q.lora_down.weight` or
@@ -43,7 +43,8 @@ _PARTS: Final = {"lora.": "lora_", "_down": "_A", "_up": "_B", ".default": ""}
 _DOWN, _UP, _BIAS = "lora_A.weight", "lora_B.weight", "lora_B.bias"
 _BLOCK: Final = re.compile(r"\w*blocks\.\d+")
 _KOHYA_SEPARATOR: Final = re.compile(r"_(?=\d)|(?<=\d)_|(?<=attn)_|(?<=^head)_|(?<=^img_emb)_")
-"""Matches the underscores in a kohya layer name that stand for dots in Wan's original name."""
+"""Matches the underscores in a kohya layer name that replace dots in the original Wan layer name.
+"""
 
 Parts = dict[str, Tensor]
 """The tensors of one layer, such as `lora_A.weight` and `alpha`."""
@@ -156,7 +157,7 @@ def _read_file(file: Path) -> tuple[dict[str, Tensor], dict[str, dict[str, Any]]
 
 
 def _group_by_layer(tensors: Mapping[str, Tensor]) -> tuple[dict[str, Parts], dict[str, Tensor]]:
-    """Group the tensors by layer, using peft's names, and return unrecognized ones separately."""
+    """Group tensors by layer under their peft names; return unrecognized tensors separately."""
     layers: dict[str, Parts] = defaultdict(dict)
     unknown = {}
     for key, tensor in tensors.items():

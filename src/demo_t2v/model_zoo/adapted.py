@@ -1,4 +1,7 @@
-"""Save adapted models (see `get_base_model_folder`) and merge them for training."""
+"""Save adapted models (a LoRA plus a reference to its base model) and merge them for training.
+
+See `get_base_model_folder` for the folder format.
+"""
 
 from __future__ import annotations
 

@@ -27,19 +27,20 @@ from demo_t2v.model_zoo.training_runs import Checkpoint, SourceModel, list_check
 _VERSION: Final = 1  # increment when the conversion output changes
 _PREFIX: Final = "checkpoint-"
 _MAX_UNUSED_SECONDS: Final = 24 * 3600
-"""How long an unused copy that was made for inference stays in the cache. Such copies expire
-because each one is as large as the model. Copies used as the starting point of a training run never
-expire.
+"""How long, in seconds, an unused model copy stays in the cache.
+
+Copies made for inference expire because each copy is as large as the model. Copies used as the
+starting point of a training run never expire.
 """
 
 
 def get_cached_checkpoint(
     checkpoint: Checkpoint, resolve: Callable[[str], Path], to_train: bool, base: Path | None
 ) -> Path:
-    """Return the cached model folder for a checkpoint, creating it if necessary.
+    """Return the cached model folder for a checkpoint, creating the folder if necessary.
 
     Args:
-        checkpoint: A checkpoint that describes a pipeline.
+        checkpoint: A checkpoint whose `state.json` describes a complete pipeline.
         resolve: A function that maps the name of a source model to its folder. It is called if the
             source model is no longer at its recorded path.
         to_train: Whether to include CLIP's image tower, if the training run used one.
@@ -83,7 +84,10 @@ def _locate_source(
     resolve: Callable[[str], Path],
     base: Path | None,
 ) -> Path:
-    """Locate the exact pretrained weights that the run started from, or raise ModelError."""
+    """Locate the exact pretrained weights that a training run started from.
+
+    Raises ModelError if the weights cannot be found.
+    """
 
     def list_candidates() -> Iterator[Path]:
         yield Path(source.folder)

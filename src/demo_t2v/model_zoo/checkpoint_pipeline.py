@@ -46,7 +46,7 @@ def describe_pipeline(
     vocabulary: Vocabulary | None,
     keeps_speed: bool,
 ) -> dict[str, Any]:
-    """Return the JSON description that `load_checkpoint` needs in addition to the trained weights.
+    """Return the JSON description that `load_checkpoint` uses to rebuild a trained pipeline.
 
     Args:
         unet: The UNet that is being trained, with its LoRA if there is one.
@@ -55,7 +55,7 @@ def describe_pipeline(
             source model, and its subfolder within that model.
         settings: The pipeline's `scheduler` and its default call arguments.
         vocabulary: The vocabulary of the trained model.
-        keeps_speed: Whether the speed calibration of `base` also applies to the trained model.
+        keeps_speed: Whether the base model's speed calibration also applies to the trained model.
     """
     scheduler, lora = settings["scheduler"], getattr(unet, "peft_config", {}).get("default")
     return {
@@ -71,7 +71,7 @@ def describe_pipeline(
 
 
 def load_checkpoint(checkpoint: Checkpoint, locate: Callable[[str], Path]) -> DemoPipeline:
-    """Build a float32 pipeline from a checkpoint. A LoRA is merged into the weights.
+    """Build a float32 pipeline from a checkpoint, merging any trained LoRA into the weights.
 
     `locate` takes the config key of a source model and returns that model's folder. Raises
     ModelError if a source model is unavailable or the weights are incomplete.
@@ -130,7 +130,7 @@ def save_model_copy(folder: Path, out: Path, dtype: str) -> None:
 
 
 def copy_image_encoder(source: Path, folder: Path) -> None:
-    """Copy the CLIP model from `source`, if present, for use by the regularization loss."""
+    """Copy the CLIP model that the regularization loss needs to `folder`, if `source` has one."""
     clip = get_component_folder(source, "clip")
     if (clip / "config.json").is_file():
         shutil.copytree(clip, folder / "clip")
@@ -139,7 +139,10 @@ def copy_image_encoder(source: Path, folder: Path) -> None:
 def _apply_trained_weights(
     weights: dict[str, Tensor], trained: Mapping[str, Tensor], lora_scale: float | None
 ) -> None:
-    """Update `weights` in place. A LoRA adds scale * B A (arXiv 2106.09685, eq. 3)."""
+    """Copy the trained tensors into `weights` in place.
+
+    LoRA matrices are merged by adding scale * B A to the layer's weight (arXiv 2106.09685, eq. 3).
+    """
     for key, tensor in trained.items():
         layer, _, adapter = key.partition(".lora_A.")
         if adapter and lora_scale:
@@ -151,5 +154,5 @@ def _apply_trained_weights(
 
 
 def _find_class(name: str, library: str) -> Any:
-    """Return a component class from this package or from `library`."""
+    """Look up a component class by name in this package or in `library`."""
     return getattr(import_module(CUSTOM_CLASSES.get(name, library)), name)

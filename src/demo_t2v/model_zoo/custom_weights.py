@@ -34,7 +34,7 @@ _EXPERTS: Final = {"high": TRANSFORMERS[:1], "low": TRANSFORMERS[1:], "both": TR
 
 @dataclass(frozen=True)
 class ValidatedLora:
-    """A validated LoRA."""
+    """A LoRA that has been read from its file and checked against the model."""
 
     file: Path
     strength: float
@@ -49,7 +49,7 @@ class ValidatedLora:
 def find_custom_weights(
     model_name: str, folder: Path, index: Mapping[str, Any], config: InferenceConfig
 ) -> tuple[list[ValidatedLora], dict[str, TransformerFile]]:
-    """Return the LoRAs and transformer files of `config`, downloading them if needed.
+    """Return the LoRAs and transformer files named in `config`, downloading them if needed.
 
     `folder` holds the model's configs, and `index` is its `model_index.json`.
 

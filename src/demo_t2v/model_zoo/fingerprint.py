@@ -1,4 +1,4 @@
-"""Model fingerprints, and the cache for file hashes and converted models."""
+"""Compute model fingerprints, and manage the cache of file hashes and converted models."""
 
 from __future__ import annotations
 
@@ -43,7 +43,7 @@ def get_cache_root() -> Path:
 
 
 def get_cached_folder(name: str, write: Callable[[Path], object]) -> Path:
-    """Return the cache folder `name` (a content hash), calling `write` to create it if needed."""
+    """Return the cache subfolder `name` (a content hash), creating it with `write` if needed."""
     folder = get_cache_root() / name
     if not folder.exists():
         folder.parent.mkdir(parents=True, exist_ok=True)
@@ -66,10 +66,13 @@ def compute_fingerprint(
 ) -> str:
     """Return the first 16 hex digits of the SHA-256 hash of a model's files.
 
-    For an adapted model, `base` is the folder of its base model. Hashes of large files are cached
-    by path, size and modification time. A merged model in the cache has the same fingerprint as its
-    source. For the components in `replaced`, only the config is hashed, because their weights might
-    not have been downloaded. Raises ModelError if a file cannot be read.
+    For an adapted model, pass the folder of its base model as `base`. For the components in
+    `replaced`, only the config is hashed, because their weights might not have been downloaded.
+
+    Hashes of large files are cached by path, size and modification time. A cached copy with a
+    merged LoRA keeps the fingerprint of the adapted model that it was built from.
+
+    Raises ModelError if a file cannot be read.
     """
     if base is not None:
         return compute_short_hash(
@@ -90,7 +93,7 @@ def compute_fingerprint(
 
 
 def fingerprint_weights(path: Path, components: Sequence[str]) -> str:
-    """Return a hash of a weight file, or of the weights of some components in a model folder.
+    """Hash a weight file, or the weights of the selected components in a model folder.
 
     Unlike `compute_fingerprint`, this function ignores config files, which contain paths and
     library versions. Raises ModelError if a file cannot be read.
@@ -108,7 +111,8 @@ def fingerprint_weights(path: Path, components: Sequence[str]) -> str:
 def _read_stored_fingerprint(folder: Path) -> str | None:
     """Return the fingerprint stored in a cached model folder, or None if there is none.
 
-    Folders outside the cache also yield None, because their files may have been modified.
+    A fingerprint stored outside the cache is ignored, because the model's files may have been
+    modified since it was written.
     """
     stored = folder / FINGERPRINT
     if stored.is_file() and folder.resolve().parent == get_cache_root().resolve():
@@ -117,7 +121,7 @@ def _read_stored_fingerprint(folder: Path) -> str | None:
 
 
 def _hash_files(files: Sequence[Path]) -> str:
-    """Return the SHA-256 of each file, separated by spaces, or raise ModelError."""
+    """Return the files' SHA-256 hashes, joined by spaces. Raises ModelError if reading fails."""
     hashes = []
     for file in files:
         try:
@@ -128,7 +132,7 @@ def _hash_files(files: Sequence[Path]) -> str:
 
 
 def hash_file(file: Path) -> str:
-    """Return a file's SHA-256, using the cache for large files when possible."""
+    """Return a file's SHA-256 hash, reusing the cached hash of a large file if available."""
     stat = file.stat()
     if stat.st_size < _MIN_CACHED_BYTES or not stat.st_mtime_ns:  # the file system has no mtimes
         return hash_path(file)

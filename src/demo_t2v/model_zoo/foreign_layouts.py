@@ -1,4 +1,4 @@
-"""Errors for third-party models that are not in the diffusers layout."""
+"""Detect third-party models that are not in the diffusers layout, and raise helpful errors."""
 
 from __future__ import annotations
 
@@ -51,7 +51,7 @@ def check_repository_layout(name: str, files: Collection[str]) -> None:
 
 
 def _infer_wan_name(path: Path, files: Collection[str], config: Mapping[str, Any]) -> str:
-    """Infer the official name of a Wan model from its path, falling back to its contents."""
+    """Infer a Wan model's official name from its path or, failing that, its files and config."""
     if match := _WAN_NAME.search(str(path)):
         return match[0]
     task = "I2V" if config.get("model_type") == "i2v" else "T2V"

@@ -43,12 +43,14 @@ def download(
     replaced: Collection[str] = (),
     inspect: Callable[[Path], None] | None = None,
 ) -> Path:
-    """Download a Hub repository's model and return its folder in the Hub cache.
+    """Download a model from a Hub repository and return its folder in the Hub cache.
 
     `checks` maps each file that may describe the model (`model_index.json` for a pipeline,
     `config.json` for a single component) to a validator. The validator receives the file's contents
     before any weights are downloaded, and raises ModelError if the model is unsuitable. `inspect`
-    is a similar validator that receives the folder once the component configs have been downloaded.
+    is a second validator, which receives the folder once the component configs have been
+    downloaded.
+
     For the components in `replaced`, only the config is downloaded.
 
     Raises:

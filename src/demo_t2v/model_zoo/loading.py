@@ -39,10 +39,10 @@ def load_pipeline_folder(
 ) -> Any:
     """Load the pipeline in `folder` on the CPU, skipping the components in `without`.
 
-    `base` is the base model folder of an adapted model, and `kind` is the pipeline class named in
-    `model_index.json`. `loaded` holds preloaded components to use instead of those in the folder.
-    Raises UserError if the model cannot be read or the device does not support `precision` or
-    `offload`.
+    For an adapted model, `base` is the folder of its base model. `kind` is the pipeline class named
+    in `model_index.json`. `loaded` holds preloaded components to use instead of those in the
+    folder. Raises UserError if the model cannot be read or the device does not support `precision`
+    or `offload`.
     """
     if offload != "none":
         _check_offload(offload, device)
@@ -92,7 +92,7 @@ def load_backbone(
     vae_tiling: bool,
     fp8: bool,
 ) -> Any:
-    """Load a third-party pipeline on the CPU, with its transformer files and LoRAs."""
+    """Load a third-party pipeline on the CPU, applying any custom transformer files and LoRAs."""
     if offload != "none":
         _check_offload(offload, device)
     has_fp8_file = any(file.quantized_bytes and not file.is_gguf for file in files.values())
@@ -148,7 +148,7 @@ def _check_offload(offload: str, device: str) -> None:
 
 
 def _check_safetensors(folder: Path, variant: str | None, without: Sequence[str]) -> None:
-    """Raise ModelError if any weights are pickled, because fingerprints ignore such files."""
+    """Raise ModelError if any weights are stored as pickle files, which fingerprints ignore."""
     for part in (part for part in folder.glob("*/") if part.name not in without):
         files = list_variant_weight_files(part, variant)
         if files and files[0].suffix == ".bin":

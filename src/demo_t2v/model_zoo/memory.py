@@ -39,16 +39,20 @@ from demo_t2v.loaders.model_folder import (
 from demo_t2v.model_zoo.model import ModelInfo
 
 NETWORKS: Final = tuple(dict.fromkeys(name for spec in SPECS.values() for name in spec.networks))
-"""The component names used by any backbone."""
+"""The names of all components with weights, across all backbones."""
 RESERVE: Final[Mapping[str, int]] = {"cpu": 512 << 20, "gpu": 768 << 20}
-"""Bytes needed in addition to weights and activations. On the CPU, Python and its libraries use
-about 400 MiB. The GPU value, for the driver context and library workspaces, is an unmeasured guess.
+"""Memory needed in addition to weights and activations, in bytes, by device type.
+
+On the CPU, Python and its libraries use about 400 MiB. The GPU value covers the driver context and
+library workspaces; it is an estimate and has not been measured.
 """
 OVERHEAD: Final[Mapping[str, float]] = {"cpu": 2.3, "gpu": 1.15}
-"""Ratio of device memory usage to the total size of the live tensors. On the CPU, convolutions make
-reordered copies of tensors and the allocator retains freed memory. The ratio measured for `sprites`
-is 2.2, on workloads ranging from 4 frames at 64x64 to four 16-frame videos at 128x128. The GPU
-value is a guess.
+"""Ratio of device memory usage to the total size of the live tensors.
+
+On the CPU, the ratio exceeds 1 because convolutions make reordered copies of tensors and the
+allocator retains freed memory. For the `sprites` model, the measured ratio is 2.2 on workloads
+ranging from 4 frames at 64x64 to four 16-frame videos at 128x128. The GPU value is an estimate and
+has not been measured.
 """
 _DEQUANTIZATION_BYTES: Final = 8
 """Temporary memory needed while a quantized layer runs, in bytes per weight element."""
@@ -88,12 +92,15 @@ class MemoryPlan:
 
 
 def read_component_infos(folder: Path) -> dict[str, ComponentInfo]:
-    """Describe the components of the model in `folder` from file headers, or raise ModelError."""
+    """Read a `ComponentInfo` for each component in `folder`, using only configs and headers.
+
+    Raises ModelError if the files cannot be read.
+    """
     return collect_component_infos(ModelInfo.read(str(folder), folder))
 
 
 def collect_component_infos(model: ModelInfo) -> dict[str, ComponentInfo]:
-    """Describe a model's components, including its LoRAs and transformer files."""
+    """Return each component's `ComponentInfo`, accounting for LoRAs and transformer files."""
     kinds = {name: kind for name, _, kind in iter_components(model.index)}
     names = [name for name in model.spec.networks if name in kinds]
     return {name: _build_component_info(model, name, kinds[name]) for name in names}
@@ -106,9 +113,10 @@ def iter_plans(
 
     Plans that leave the output unchanged come first, ordered from fastest to slowest. For
     third-party backbones, they are followed by plans that use VAE tiling and fp8 weights.
-    Offloading plans are omitted for devices that share memory with the CPU. No plan switches to
-    half precision to save memory, because half precision is much slower on CPUs that lack native
-    support for it.
+    Offloading plans are omitted for devices that share memory with the CPU.
+
+    No plan switches to half precision to save memory, because half precision is much slower on CPUs
+    that lack native support for it.
     """
     kind = device.partition(":")[0]
     chunks = [decode_chunk_size, *(size for size in (4, 1) if size < decode_chunk_size)]
@@ -135,7 +143,7 @@ def iter_plans(
 
 
 def get_weight_bytes(network: ComponentInfo, item: int, fp8: bool = False) -> int:
-    """Return the size of a component's weights, given the bytes per unquantized element."""
+    """Return the byte size of a component's weights, given the size of an unquantized element."""
     quantized, size = network.quantized_parameters, network.quantized_bytes
     if fp8 and not quantized and network.name in TRANSFORMERS:
         quantized = size = network.block_parameters
@@ -143,7 +151,7 @@ def get_weight_bytes(network: ComponentInfo, item: int, fp8: bool = False) -> in
 
 
 def _estimate_device_weights(network: ComponentInfo, item: int, plan: MemoryPlan) -> int:
-    """Estimate the bytes of a component's weights that are on the device while it runs."""
+    """Estimate the device memory, in bytes, that a running component needs for its weights."""
     is_transformer = network.name in TRANSFORMERS
     size = get_weight_bytes(network, item, plan.fp8)
     if plan.offload == "sequential" or (plan.offload, network.name) == ("group", TEXT_ENCODER):
@@ -189,10 +197,10 @@ def find_fastest_plan(
     vae_tiling: bool = False,
     fp8: bool = False,
 ) -> tuple[MemoryPlan, int]:
-    """Return the first plan from `iter_plans` that fits in `limit` bytes, with its peak memory.
+    """Return the fastest plan that fits in `limit` bytes, and its estimated peak memory.
 
-    The peak memory is an estimate. If `vae_tiling` or `fp8` is True, that option is enabled in
-    every plan. Raises ModelError if no plan fits.
+    Plans are tried in the order of `iter_plans`. If `vae_tiling` or `fp8` is True, that option is
+    enabled in every plan. Raises ModelError if no plan fits.
     """
     plans = iter_plans(decode_chunk_size, device, networks)
     candidates = (plan.with_options(vae_tiling, fp8) for plan in plans)
@@ -209,7 +217,7 @@ def find_fastest_plan(
 
 
 def select_plan(model: ModelInfo, config: ResolvedConfig, videos: int) -> tuple[MemoryPlan, str]:
-    """Select an execution plan for generating `videos` videos.
+    """Select an execution plan for generating the given number of videos.
 
     Returns the plan and, if `max_memory` is set, a summary that says whether the plan changes the
     output.
@@ -239,7 +247,7 @@ def select_plan(model: ModelInfo, config: ResolvedConfig, videos: int) -> tuple[
 
 
 def get_plan_settings(plan: MemoryPlan, config: InferenceConfig) -> dict[str, str]:
-    """Return manifest entries for lossy options enabled by the planner rather than by the user."""
+    """Return manifest entries for the lossy options that the plan enables but `config` does not."""
     added = (key for key in _LOSSY_OPTIONS if getattr(plan, key) and not getattr(config, key))
     return dict.fromkeys(added, CHOSEN_BY_PLANNER)
 
@@ -247,7 +255,8 @@ def get_plan_settings(plan: MemoryPlan, config: InferenceConfig) -> dict[str, st
 def limit_memory_to_device(model: ModelInfo, config: ResolvedConfig, videos: int) -> ResolvedConfig:
     """Set `max_memory` to the device's capacity if the default plan would run out of memory.
 
-    The config is returned unchanged if it already controls memory use or if no plan fits.
+    The config is returned unchanged if it already sets `max_memory` or `offload`, if it uses
+    DeepSpeed, compilation or a DEMO LoRA, or if no plan fits.
     """
     has_demo_lora = config.lora is not None and model.is_demo  # DEMO LoRAs prevent offloading
     is_set = config.max_memory is not None or config.deepspeed_config is not None
@@ -295,7 +304,7 @@ def build_batch_spec(model: ModelInfo, config: ResolvedConfig, videos: int) -> B
 def estimate_activation_bytes(
     networks: ComponentInfos, request: BatchSpec, plan: MemoryPlan
 ) -> dict[str, int]:
-    """Estimate the activation bytes of each component."""
+    """Estimate the activation memory of each component, in bytes."""
     request = replace(request, vae_tiling=plan.vae_tiling)
     return get_spec_for_components(networks).activation_bytes(
         networks, request, plan.decode_chunk_size

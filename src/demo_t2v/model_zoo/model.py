@@ -51,20 +51,23 @@ Dtype = Literal["auto", "float32", "bfloat16", "float16"]
 _IGNORED_OPTIONS: Final = ("motion_strength", "decode_chunk_size")
 """Options that cause a warning rather than an error when the model does not support them."""
 _SPACED_SCHEDULERS: Final = ("euler", "heun")
-"""The flow-matching schedulers whose noise levels depend on `timestep_spacing`."""
+"""The flow-matching schedulers whose noise levels depend on the `timestep_spacing` setting."""
 _CONVERTER_FLOW_SHIFT: Final = 3.0
 """The flow shift that the diffusers conversion script writes for Wan models."""
 
 
 @dataclass(frozen=True)
 class ModelInfo:
-    """Describes a model based on its config files. Use `resolve` to look up a model by name."""
+    """A description of a model, read from its config files.
+
+    Use `resolve` to look up a model by name.
+    """
 
     index: Mapping[str, Any]
     """The contents of `model_index.json`."""
     denoiser: Mapping[str, Any]
     autoencoder: Mapping[str, Any]
-    """The configs of the denoiser and the VAE."""
+    """The VAE config. The `denoiser` field holds the denoiser config."""
     name: str = ""
     folder: Path = Path()
     """The model folder. It is not set for a pipeline that was built in Python."""
@@ -75,11 +78,11 @@ class ModelInfo:
     loras: Sequence[ValidatedLora] = ()
     """The LoRAs that `load` adds to a third-party backbone."""
     single_files: Mapping[str, TransformerFile] = field(default_factory=dict)
-    """The files that replace the weights of transformers, by component name."""
+    """Single-file checkpoints that replace the model's transformer weights, by component name."""
 
     @classmethod
     def read(cls, name: str, folder: Path, demo_only: bool = False) -> Self:
-        """Read a model folder's configs. Raises ModelError if `check_pipeline_class` fails."""
+        """Read the configs in a model folder. Raises ModelError if the model is unsupported."""
         index = read_json_object(folder / "model_index.json")
         check_pipeline_class(name, index, demo_only)
         if base := get_base_model_folder(folder, index):
@@ -96,9 +99,10 @@ class ModelInfo:
         return cls(index, unet, vae, name, folder, base, scheduler)
 
     def with_custom_weights(self, config: InferenceConfig) -> ModelInfo:
-        """Validate the LoRAs and transformer files in `config`, and return a copy that uses them.
+        """Return a copy of this object that uses the LoRAs and transformer files in `config`.
 
-        A DEMO model is returned unchanged, because `DemoPipeline` loads LoRAs itself.
+        The files are validated against the model first. A DEMO model is returned unchanged, because
+        `DemoPipeline` loads LoRAs itself.
 
         Raises:
             UserError: If a file is missing or does not fit the model.
@@ -127,12 +131,12 @@ class ModelInfo:
 
     @property
     def is_demo(self) -> bool:
-        """True for a DEMO model. Prefer checking the fields of `spec` where possible."""
+        """True for a DEMO model. To test for a specific capability, use `spec` instead."""
         return self.spec is DEMO
 
     @property
     def has_motion(self) -> bool:
-        """True if the model accepts motion prompts. False for a DEMO base model."""
+        """True if the model accepts motion prompts. False for a UNet without a motion branch."""
         return bool(self.denoiser.get("motion", True))
 
     @property
@@ -148,7 +152,7 @@ class ModelInfo:
 
     @property
     def size_multiple(self) -> int:
-        """The number that the height and width in pixels must be divisible by."""
+        """The required divisor of the video height and width, in pixels."""
         return self.spec.size_multiple(self.denoiser, self.autoencoder)
 
     @property
@@ -192,8 +196,9 @@ class ModelInfo:
         Logs a warning for options that have no effect.
 
         Raises:
-            ConfigError: If the model does not support the requested size, window, guidance, preset
-                or another option, or if the preset conflicts with an explicit option.
+            ConfigError: If the model does not support the requested size, window, guidance or
+                preset, if `config` sets any other unsupported option, or if the preset conflicts
+                with an explicit option.
         """
         if isinstance(config, ResolvedConfig):
             return config
@@ -227,8 +232,9 @@ class ModelInfo:
     def _resolve_flow_shift(self, config: ResolvedConfig) -> float | None:
         """Return the flow shift to apply, or None to keep the scheduler's value.
 
-        If the scheduler's shift differs from the value that the diffusers conversion script writes,
-        it is assumed to be deliberately tuned and is not replaced by the model's default.
+        The model's default shift is applied only if the scheduler still has the value that the
+        diffusers conversion script writes. Any other value is assumed to have been tuned
+        deliberately.
         """
         key = "shift" if "FlowMatch" in str(self.scheduler.get("_class_name")) else "flow_shift"
         stored, shift = self.scheduler.get(key), config.flow_shift
@@ -237,7 +243,7 @@ class ModelInfo:
         return None if shift == stored else shift
 
     def _resolve_preset(self, config: InferenceConfig) -> Preset:
-        """Return the config's preset (`balanced` by default), or raise ConfigError."""
+        """Return the config's preset (`balanced` by default). Raises ConfigError on a conflict."""
         if config.preset is None:
             return PRESETS["balanced"]
         for key in SET_BY_PRESET:
@@ -256,7 +262,7 @@ class ModelInfo:
         return PRESETS[config.preset]
 
     def _validate_config(self, config: ResolvedConfig) -> None:
-        """Raise ConfigError for an unsupported scheduler, size, window or guidance."""
+        """Raise ConfigError for an unsupported scheduler, size, window or guidance setting."""
         if config.scheduler not in (None, *self.schedulers):
             names = ", ".join(self.schedulers)
             raise ConfigError(

@@ -12,11 +12,11 @@ from demo_t2v.config.inference import TRANSFORMERS
 
 
 def enable_group_offload(pipeline: Any, device: torch.device) -> None:
-    """Keep the weights in CPU memory, and move each part to `device` only while it runs.
+    """Keep the weights in CPU memory, and move each module to `device` only while it runs.
 
     The transformers are moved one block at a time, and the text encoder one layer at a time. Each
-    remaining component is moved as a whole, because the VAE runs once per tile and latent frame and
-    its layers would otherwise be transferred many times.
+    remaining component is moved as a whole, because offloading the VAE by layer would transfer its
+    weights again for every tile and latent frame.
     """
     from accelerate import cpu_offload_with_hook  # optional
 

@@ -1,4 +1,4 @@
-"""Repository names and the JSON and tensor readers shared across `model_zoo`."""
+"""Repository names and file readers (JSON and safetensors) shared across `model_zoo`."""
 
 from __future__ import annotations
 

@@ -54,14 +54,16 @@ def resolve(
     """Look up a model by name, downloading or converting it if necessary.
 
     Built-in names take precedence over local folders, so a folder named `sprites` must be written
-    as `./sprites`. The exception is `tiny` (see `get_built_in_folder`). Official weights and
-    training checkpoints are converted once and stored in `get_cache_root()`.
+    as `./sprites`. The only exception is a local model folder named `tiny`, which takes precedence
+    over the built-in model (see `get_built_in_folder`).
+
+    Official weights and training checkpoints are converted once and stored in `get_cache_root()`.
 
     Args:
         name: A built-in name, a model folder, a Hub repository, a training checkpoint, or the
-            `log_dir` of a training run, which resolves to the run's latest weights. For official
-            weights, also a folder of `.pth` files, the UNet file, or a comma-separated list of
-            files (see `OfficialFiles.find`).
+            `log_dir` of a training run, which resolves to the run's latest weights. Official
+            weights may also be given as a folder of `.pth` files, the UNet file, or a
+            comma-separated list of files (see `OfficialFiles.find`).
         to_train: Whether to prepare the model for training by adding motion transformers and CLIP's
             image tower, and by merging the LoRA of an adapted model. Implies `demo_only`.
         demo_only: Reject Wan and LTX-Video models.
@@ -92,10 +94,11 @@ def resolve(
 
 
 def resolve_for_config(config: InferenceConfig) -> ModelInfo:
-    """Look up the model of an inference config, together with its LoRAs and transformer files.
+    """Look up the model, LoRAs and transformer files that an inference config specifies.
 
     The options, LoRAs and transformer files of a third-party backbone are validated before its
-    weights are downloaded. Transformers that are replaced by a file are not downloaded at all.
+    weights are downloaded. If a transformer file replaces one of the model's transformers, the
+    original weights of that transformer are not downloaded.
 
     Args:
         config: The generation settings.
@@ -135,7 +138,7 @@ def _find_folder(
     replaced: Collection[str] = (),
     inspect: Callable[[Path], None] | None = None,
 ) -> Path:
-    """Return a model's folder, validating its index with `check`. See also `download`."""
+    """Locate or `download` a model's folder, and validate `model_index.json` with `check`."""
     folder = get_built_in_folder(name) or Path(name)
     if name and (folder / "model_index.json").is_file():
         check(read_json_object(folder / "model_index.json"))
@@ -175,7 +178,7 @@ def _find_folder(
 
 
 def resolve_training_output(path: Path, to_train: bool = False, base: Path | None = None) -> Path:
-    """Return a model folder with the weights of a checkpoint or the latest weights of a run.
+    """Return a model folder built from a checkpoint or from a training run's latest weights.
 
     Args:
         path: A path for which `is_training_output` is true.
@@ -183,7 +186,8 @@ def resolve_training_output(path: Path, to_train: bool = False, base: Path | Non
         base: An additional path to search for the model that the run started from.
 
     Raises:
-        ModelError: If the checkpoint is corrupt or is not a model, or its base model is missing.
+        ModelError: If the checkpoint is corrupt or does not describe a complete pipeline, or if its
+            base model is missing.
     """
     found = find_latest_weights(path, prefer_checkpoint=to_train)
     if not isinstance(found, Checkpoint):
@@ -194,7 +198,7 @@ def resolve_training_output(path: Path, to_train: bool = False, base: Path | Non
 
 
 def _resolve_source(name: str) -> Path:
-    """Resolve the name of a run's base model in the same way as during training."""
+    """Return the folder of a training run's base model, resolving `name` as training does."""
     path = Path(name)
     if path.is_dir() and not (is_official_checkpoint(name) or is_training_output(path)):
         return path  # may hold only some of a model's components
@@ -242,10 +246,11 @@ def _convert_with_cache(name: str, to_train: bool) -> Path:
 
 
 def resolve_component(name: str, *kinds: str) -> Path:
-    """Return the folder of a single component, given a folder or repository with a `config.json`.
+    """Resolve a folder or Hub repository that holds a single component to a local folder.
 
-    `kinds` are the types accepted by `check_component`. Raises ModelError if the component is
-    missing or has another type, and ConnectionError if the Hub is unreachable.
+    The component's `config.json` must name one of the types in `kinds` (see `check_component`).
+    Raises ModelError if the component is missing or has another type, and ConnectionError if the
+    Hub is unreachable.
     """
     folder = Path(name)
     check = partial(check_component, name, kinds=kinds)

@@ -38,7 +38,7 @@ _TEXT_FILE_PATTERNS: Final = ("*.json", "*.txt", "*.model")
 
 
 def check_servable(index: Mapping[str, Any]) -> None:
-    """Raise UserError if the servers cannot run the model that `model_index.json` describes."""
+    """Raise UserError if SGLang and vLLM-Omni cannot run the model described by `index`."""
     if (spec := get_spec(index)).min_versions:
         raise UserError(
             f"{spec.family} cannot be exported because it needs a newer diffusers version than "
@@ -82,7 +82,10 @@ def write_server_folder(model: Path, folder: Path) -> None:
 
 
 def _write_component(source: Path, target: Path, variant: str | None) -> int:
-    """Write a component's files and return the number of weight bytes that had to be copied."""
+    """Write a component's files, hard-linking the weights if possible.
+
+    Returns the total size in bytes of the weights that had to be copied instead.
+    """
     copied = 0
     weights = list_variant_weight_files(source, variant)
     suffix = f".{variant}" if variant else ""
@@ -109,7 +112,7 @@ def _link_or_copy(source: Path, target: Path) -> int:
 
 
 def _write_pipeline_class(folder: Path, kind: str) -> None:
-    """Write `pipeline.py` and store its class in the index as a plain string."""
+    """Write `pipeline.py`, and store the class name in `model_index.json` as a plain string."""
     if motion_pipeline := get_motion_pipeline_name(kind):
         kind = motion_pipeline
         write_import_stub(folder / "pipeline.py", "demo_t2v.motion_pipelines", kind)

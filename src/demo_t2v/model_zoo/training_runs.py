@@ -1,7 +1,7 @@
 """Find the checkpoints of a training run and the models they depend on, without importing torch.
 
-A checkpoint stores only the trained weights. Its `state.json` has two additional fields: `sources`
-lists the models that the run started from, and `model` is the description that
+A checkpoint stores only the trained weights. Two fields of its `state.json` describe the rest of
+the model: `sources` lists the models that the run started from, and `model` is the description that
 `checkpoint_pipeline` uses to rebuild a complete pipeline. Checkpoints written before version 0.6
 have neither field.
 """
@@ -42,13 +42,13 @@ class SourceModel:
     fingerprint: str
 
     def matches(self, folder: Path) -> bool:
-        """Return True if `folder` contains the same weights as this source."""
+        """Return True if `folder` contains the same weights as this source model."""
         return fingerprint_weights(folder, self.components) == self.fingerprint
 
 
 @dataclass(frozen=True)
 class Checkpoint:
-    """A training checkpoint that is used as a model."""
+    """A training checkpoint that is loaded as a model."""
 
     folder: Path
     files: Sequence[Path]
@@ -58,7 +58,7 @@ class Checkpoint:
 
     @classmethod
     def read(cls, path: Path) -> Checkpoint:
-        """Read a checkpoint, preferring its EMA weights unless `path` names the raw weight file.
+        """Read a checkpoint, using its EMA weights unless `path` names the non-EMA weight file.
 
         Raises ModelError if a file is missing or corrupt. The optimizer state is not needed.
         """
@@ -132,7 +132,7 @@ def is_training_output(path: Path) -> bool:
 
 
 def find_latest_weights(path: Path, prefer_checkpoint: bool = False) -> Checkpoint | Path:
-    """Return the checkpoint at `path`, or the latest weights of the run at `path`.
+    """Return the checkpoint at `path`, or the latest weights if `path` is a training run.
 
     For a run, the result is the `final` model folder, unless training was resumed after that folder
     was written. If `prefer_checkpoint` is True, a checkpoint with the same weights is preferred

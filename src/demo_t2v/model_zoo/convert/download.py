@@ -33,7 +33,7 @@ from demo_t2v.model_zoo.convert.files import (
 
 _log = logging.getLogger(__name__)
 HubFiles = Mapping[str, tuple[str, ...]]
-"""File names by repository."""
+"""Maps each Hub repository to a list of file names."""
 HUB_FILES: Final[Mapping[Literal["base", "demo"], HubFiles]] = {
     "base": {BASE_REPOSITORY: (BASE, AUTOENCODER, CLIP)},
     "demo": {BASE_REPOSITORY: (AUTOENCODER, CLIP), DEMO_REPOSITORY: (DEMO, MOTION_ENCODER)},
@@ -43,8 +43,8 @@ FOLDERS: Final = {
     BASE_REPOSITORY: BASE_FOLDERS,
     DEMO_REPOSITORY: ("demo", DEMO_REPOSITORY.rpartition("/")[2]),
 }
-"""The two local folder names of each repository: the name that the official code uses, and the name
-that `git clone` creates.
+"""The two names that a local copy of each repository may have: the folder name that the official
+code uses, and the folder name that `git clone` creates.
 """
 
 
@@ -112,7 +112,7 @@ def download(files: HubFiles) -> Iterator[Path]:
 
 
 def check_disk_space(folder: Path, missing: int, remedy: str) -> None:
-    """Log the download size, or raise UserError if the disk has no room for `missing` bytes."""
+    """Log the download size, or raise UserError if fewer than `missing` bytes are free on disk."""
     while not folder.exists():
         folder = folder.parent
     free = shutil.disk_usage(folder).free
@@ -126,7 +126,7 @@ def check_disk_space(folder: Path, missing: int, remedy: str) -> None:
 
 
 def _count_missing_bytes(files: HubFiles) -> int:
-    """Return the total size of the uncached files in the repositories that can be reached."""
+    """Return the total size of the files that are not cached, ignoring unreachable repositories."""
     missing = 0
     for repository, names in files.items():
         for name in names:
@@ -167,11 +167,11 @@ def find_downloaded_files(repository: str) -> OfficialFiles:
 
 
 def resolve_official_paths(files: str) -> str:
-    """Replace nonexistent paths in a comma-separated list with files from a Git clone or the cache.
+    """Replace missing paths in a comma-separated list with paths in a Git clone or the Hub cache.
 
-    This allows configs written for the official code to find their weights in a clone or in the Hub
-    cache. A path is replaced only if its parent folder has one of the official folder names,
-    because any other path may refer to a different model.
+    This lets configs written for the official code work without changes. A path is replaced only if
+    its parent folder has one of the official folder names, because any other path may refer to a
+    different model.
     """
     return ",".join(map(_find_local_copy, files.split(",")))
 

@@ -39,15 +39,18 @@ _Weights = Mapping[str, Tensor]
 
 
 def export(source: Path, out: Path, clip: Path | None = None, base: Path | None = None) -> None:
-    """Write `demo.pth` and `motion_encoder.pth`, or a base model's checkpoint, to a new folder.
+    """Export a model to a new folder as `.pth` files for the official code.
+
+    A DEMO model is written as `demo.pth` and `motion_encoder.pth`. For a base model, only the UNet
+    checkpoint is written.
 
     Args:
         source: A model folder, a training run's `log_dir`, or a checkpoint such as
-            `checkpoints/00000400`. A checkpoint's EMA weights are preferred. For an unfinished
-            run, the latest checkpoint is used.
+            `checkpoints/00000400`. If a checkpoint has EMA weights, they are exported. For an
+            unfinished run, the latest checkpoint is used.
         out: The folder to create.
-        clip: The path of `open_clip_pytorch_model.bin`. It supplies OpenCLIP's text head, which
-            `motion_encoder.pth` includes but pipelines do not.
+        clip: The path of `open_clip_pytorch_model.bin`. This file supplies OpenCLIP's text head,
+            which is part of `motion_encoder.pth` but is not stored in a model folder.
         base: The model folder that training started from. It supplies the frozen weights that a
             checkpoint omits. To locate the base model automatically, omit `base` and pass the
             result of `resolve_training_output` as `source`.
@@ -125,7 +128,7 @@ def _find_weights(source: Path) -> Path:
 
 
 def _fill_frozen_weights(trained: _Weights, base: _Weights) -> _Weights:
-    """Add the frozen tensors from `base`, cast to the dtype of the trained tensors.
+    """Combine `trained` with the frozen tensors from `base`, cast to the dtype of `trained`.
 
     Returns an empty dict if `trained` is empty.
     """

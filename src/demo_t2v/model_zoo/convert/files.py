@@ -45,8 +45,8 @@ MOTION_ENCODER: Final = "motion_encoder.pth"
 BASE_REPOSITORY, DEMO_REPOSITORY = OFFICIAL_REPOSITORIES
 NAMES: Final = (BASE, AUTOENCODER, CLIP, DEMO, MOTION_ENCODER)
 BASE_FOLDERS: Final = ("modelscopet2v", BASE_REPOSITORY.rpartition("/")[2])
-"""The two local folder names of the base model: the name that the official code uses, and the name
-that `git clone` creates.
+"""The two names that the base model's local folder may have: the name that the official code uses,
+and the name that `git clone` creates.
 """
 
 _STATE_DICT_KEYS: Final = ("unet_state_dict", "state_dict")
@@ -66,12 +66,12 @@ _PLACEHOLDER_GLOBALS: Final = (
     "numpy._core.multiarray.scalar",  # the NumPy 2 name of the same function
     "numpy.dtype",
 )
-"""Globals in Lightning checkpoints that torch's weights-only loader rejects. `_codecs.encode` is
-not listed because torch already allows it.
+"""Globals in Lightning checkpoints that torch's weights-only loader rejects and that are therefore
+replaced with placeholders. `_codecs.encode` is not listed because torch already allows it.
 """
 _SAFE_GLOBALS_LOCK: Final = Lock()
-"""A lock that is held while the placeholders are registered, because torch shares its list of
-allowed globals across threads.
+"""A lock that guards the registration of placeholders, because torch's list of allowed globals is
+shared by all threads.
 """
 
 
@@ -89,10 +89,13 @@ class OfficialFiles:
         """Find the files of the model at `path`, or return None if there is no UNet checkpoint.
 
         `path` is a folder, a UNet file, or a comma-separated list of files in the order UNet, VAE,
-        OpenCLIP, motion encoder. Files that are not listed are looked up next to the UNet file, and
-        then in a `modelscopet2v` folder located next to the UNet's folder or in `models`. If a
-        folder contains both the base UNet and DEMO's UNet, DEMO's is used. If it contains several
-        training checkpoints, the latest one is used.
+        OpenCLIP, motion encoder. If the VAE or OpenCLIP file is not listed, it is searched for
+        first in the UNet's folder, then in a sibling folder named `modelscopet2v`, then in
+        `models/modelscopet2v`, and finally in the Hub cache. An unlisted motion encoder must be
+        next to the UNet file.
+
+        If a folder contains both the base UNet and DEMO's UNet, DEMO's is used. If a folder
+        contains several training checkpoints, the latest one is used.
 
         Raises:
             ModelError: If only some of the files exist, or the UNet's contents do not match its
@@ -115,7 +118,8 @@ class OfficialFiles:
     def from_unet_file(cls, denoiser: Path, companions: Mapping[str, Path]) -> OfficialFiles:
         """Create an instance from a UNet file and the other files that the model needs.
 
-        `companions` maps official file names to paths. Raises the same errors as `find`.
+        `companions` maps official file names to paths. This method raises the same errors as
+        `find`.
         """
         state = read_torch_file(denoiser)
         motion = has_motion_keys(state)
@@ -153,7 +157,7 @@ class OfficialFiles:
 
 
 def _find_denoiser(folder: Path) -> Path | None:
-    """Find the UNet file in a folder or in a subfolder of the official layout."""
+    """Find the UNet file in `folder` or in one of the subfolders that the official code uses."""
     parents = [folder / name for name in ("", "demo", "checkpoints", *BASE_FOLDERS)]
     for parent in parents:
         named = [parent / name for name in (DEMO, BASE) if (parent / name).is_file()]
@@ -233,7 +237,7 @@ def read_torch_file(file: Path) -> dict[str, Tensor]:
 def verify_checksums(file: Path, tensors: Mapping[str, Tensor]) -> None:
     """Raise ModelError unless the tensors match the CRC checksums stored in the file.
 
-    Checksums are the only way to detect gaps left in a file by a failed download. Files written
+    A failed download can leave gaps in a file, which only the checksums can reveal. Files written
     before PyTorch 1.6 have no checksums.
     """
     if not zipfile.is_zipfile(file):

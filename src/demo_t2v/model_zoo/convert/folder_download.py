@@ -83,7 +83,7 @@ def download_to(parent: Path, files: HubFiles) -> Iterator[Path]:
 
 @dataclass(frozen=True)
 class _Download:
-    """Tracks the source and progress of one file."""
+    """The download of a single file, including its source and progress."""
 
     repository: str
     file: Path

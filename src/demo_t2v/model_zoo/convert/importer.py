@@ -70,19 +70,19 @@ NEGATIVE_PROMPT: Final = (
     "Distorted, discontinuous, Ugly, blurry, low resolution, motionless, static, disfigured, "
     "disconnected limbs, Ugly faces, incomplete arms"
 )
-"""The unconditional prompt that DEMO's official training substitutes for dropped prompts."""
+"""The unconditional prompt that the official DEMO training code uses when it drops a caption."""
 
 
 @dataclass(frozen=True)
 class SourceComponent:
-    """A component to convert and the source of its tensors."""
+    """A model component to convert, together with a function that reads its tensors."""
 
     network: Any
-    """The model that provides the class and config. Its weights are not used."""
+    """A model instance that supplies the component's class and config. Its weights are not used."""
     file: Path
     """The source file or folder, for error messages."""
     read: Callable[[], Mapping[str, Tensor]]
-    """Returns the memory-mapped state dict."""
+    """A function that returns the memory-mapped state dict."""
 
 
 SourceNetworks = dict[str, SourceComponent]
@@ -104,14 +104,16 @@ def convert(
     prompt, as in its original pipeline.
 
     Args:
-        source: Official files, their folder, their repository ID (after `demo-t2v download`), or a
-            diffusers `TextToVideoSDPipeline` folder (`text-to-video-ms-1.7b`).
+        source: The official checkpoint files, the folder that contains them, their repository ID
+            (if they were fetched with `demo-t2v download`), or a diffusers `TextToVideoSDPipeline`
+            folder (`text-to-video-ms-1.7b`).
         out: The folder to create.
         dtype: The output dtype. None keeps the dtype of each file.
-        start_motion: Turn a base model into an untrained DEMO model, by initializing the motion
-            transformers and motion encoder from their content counterparts. Implies `image_tower`.
-        image_tower: If the source has OpenCLIP's image tower, write it to `clip/` for the
-            regularization loss.
+        start_motion: Whether to turn a base model into an untrained DEMO model by initializing the
+            motion transformers and motion encoder from their content counterparts. Implies
+            `image_tower`.
+        image_tower: Whether to write OpenCLIP's image tower, if the source has one, to `clip/` for
+            use by the regularization loss.
 
     Raises:
         ModelError: If the source is invalid. Nothing is written in that case.
@@ -158,7 +160,7 @@ def _open_source(source: Path | OfficialFiles) -> SourceNetworks:
 
 
 def _open_official(files: OfficialFiles) -> SourceNetworks:
-    """Open the components in official files, inferring their sizes from the tensors."""
+    """Open each component of an official checkpoint, inferring its config from tensor shapes."""
     denoiser, vae, clip = files.denoiser, files.autoencoder, files.clip
     sources = {
         "unet": _open_file(
@@ -189,10 +191,12 @@ def _open_file(
     infer: Callable[[Mapping[str, Tensor]], Any],
     key_map: Callable[[dict[str, Tensor], Any], dict[str, Tensor]],
 ) -> SourceComponent:
-    """Open one official file, building its model with `infer` and renaming its keys with `key_map`.
+    """Open one official checkpoint file as a `SourceComponent`.
 
-    `names` are the official file names for this component. Raises ModelError if the file contains a
-    different component.
+    `infer` builds the model that matches the file's tensors, and `key_map` renames their keys.
+
+    `names` lists the official file names for the expected component. Raises ModelError if the file
+    contains a different component.
     """
     state = read_torch_file(file)
     try:
@@ -267,7 +271,10 @@ def _build_unet_from_diffusers(folder: Path) -> DemoUNet:
 
 
 def _append_identity_layer(original: CLIPTextModel) -> tuple[CLIPTextModel, dict[str, Tensor]]:
-    """Return a meta-device encoder with one extra all-zero layer, and its state dict."""
+    """Append an all-zero layer to an encoder, and return the new model and its state dict.
+
+    The returned model is on the meta device.
+    """
     layers = original.config.num_hidden_layers
     sizes = {**original.config.to_dict(), "num_hidden_layers": layers + 1, "pad_token_id": 0}
     with torch.device("meta"):
@@ -308,8 +315,8 @@ def write_pipeline(
     """Atomically write a pipeline folder with ModelScopeT2V's scheduler.
 
     Raises:
-        ModelError: If tensors do not match their component, are corrupt, are not finite or overflow
-            float16.
+        ModelError: If a tensor does not match its component, is corrupt, contains non-finite values
+            or overflows float16.
         UserError: If `out` exists.
     """
     networks = {name: source.network for name, source in sources.items() if name != "clip"}
@@ -405,7 +412,7 @@ def _write_component(
 
 
 def _cast(tensor: Tensor, dtype: torch.dtype, name: str) -> Tensor:
-    """Return a contiguous copy in `dtype`. `name` is used in error messages."""
+    """Return a contiguous copy of a tensor in `dtype`. Errors refer to the tensor as `name`."""
     if not tensor.isfinite().all():
         raise ModelError(
             f"{name} contains NaN or infinite values, possibly from a float16 overflow. Use a "

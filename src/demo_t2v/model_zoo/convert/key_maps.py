@@ -45,10 +45,10 @@ def build_vae_from_state_dict(state: Mapping[str, Tensor]) -> AutoencoderKL:
 def convert_vae_from_official(
     state: Mapping[str, Tensor], network: AutoencoderKL
 ) -> dict[str, Tensor]:
-    """Convert an official VAE state dict to the keys of `network`, which may be on the meta device.
+    """Rename the keys of an official VAE state dict to match `network`.
 
-    Keys outside `first_stage_model.` are ignored. Raises StateDictError if a tensor is missing,
-    unexpected or has the wrong shape.
+    `network` may be on the meta device. Keys outside `first_stage_model.` are ignored. Raises
+    StateDictError if a tensor is missing, unexpected or has the wrong shape.
     """
     original = {
         name.removeprefix(AUTOENCODER_PREFIX): tensor
@@ -89,16 +89,18 @@ _INPUT_AND_OUTPUT: Final = {
     "conv_out": "out.2",
 }
 _LAYER_MODULES: Final = ("resnets", "attentions", "motion_attentions", "temp_attentions")
-"""The modules of a layer, in the official order. Only DEMO has motion transformers."""
+"""The modules of a UNet layer, in the order used by the official code. Only DEMO has motion
+transformers.
+"""
 
 
 def has_motion_keys(names: Iterable[str]) -> bool:
-    """Return True if the official keys belong to DEMO, whose mid block has an extra module."""
+    """Return True if an official state dict is from DEMO, whose mid block has an extra module."""
     return any(name.startswith("middle_block.4.") for name in names)
 
 
 def build_unet_from_official(state: Mapping[str, Tensor]) -> DemoUNet:
-    """Build an untrained UNet with 64-channel heads that matches an official state dict.
+    """Build an untrained UNet that matches an official state dict, with 64 channels per head.
 
     Raises StateDictError if the tensors belong to another model.
     """
@@ -111,10 +113,10 @@ def build_unet_from_official(state: Mapping[str, Tensor]) -> DemoUNet:
 
 
 def build_unet_from_state_dict(state: Mapping[str, Tensor]) -> DemoUNet:
-    """Build an untrained UNet with the official architecture that matches a DemoUNet state dict.
+    """Build an untrained UNet of the official architecture, sized to fit a DemoUNet state dict.
 
-    The returned UNet always has the four levels of the official architecture. A state dict with a
-    different number of levels does not match it and is rejected by `convert_unet_to_official`.
+    The returned UNet always has the four levels of the official architecture. If the state dict has
+    a different number of levels, `convert_unet_to_official` rejects it later.
     """
     names = (
         "conv_in.weight",
@@ -129,7 +131,7 @@ def build_unet_from_state_dict(state: Mapping[str, Tensor]) -> DemoUNet:
 def _build_unet_from_shapes(
     state: Mapping[str, Tensor], names: tuple[str, str, str], motion: bool
 ) -> DemoUNet:
-    """Build a UNet from the shapes of three named weights.
+    """Build a UNet whose dimensions are inferred from the shapes of three weights.
 
     `names` identifies the input convolution, the first transformer's input projection, and the
     first cross-attention key projection.
@@ -152,9 +154,10 @@ def _build_unet_from_shapes(
 
 
 def convert_unet_from_official(state: Mapping[str, Tensor], unet: DemoUNet) -> dict[str, Tensor]:
-    """Convert an official UNet state dict to the keys of `unet`, which may be on the meta device.
+    """Rename the keys of an official UNet state dict to match `unet`.
 
-    Raises StateDictError if a tensor is missing, unexpected or has the wrong shape.
+    `unet` may be on the meta device. Raises StateDictError if a tensor is missing, unexpected or
+    has the wrong shape.
     """
     ours, names = get_shapes(unet.state_dict()), map_official_names(unet)
     check_state_dict(state, {names[n]: _get_official_shape(n, shape) for n, shape in ours.items()})
@@ -182,7 +185,7 @@ def map_official_names(unet: DemoUNet) -> dict[str, str]:
 
 
 def _map_official_modules(unet: DemoUNet) -> dict[str, str]:
-    """Map each module of `unet` that has parameters to its official name."""
+    """Map the name of each `unet` module with parameters to its name in the official code."""
     modules = dict(_INPUT_AND_OUTPUT)
     layers: dict[str, list[str]] = {}
     number = 1
@@ -219,7 +222,7 @@ def _map_official_modules(unet: DemoUNet) -> dict[str, str]:
 
 
 def _list_layer_modules(unet: DemoUNet, block: str, index: int) -> list[str]:
-    """Return the module names of one layer, in the official order."""
+    """Return the module names of one UNet layer, in the order used by the official code."""
     lists = unet.get_submodule(block)
     return [
         f"{block}.{kind}.{index}"

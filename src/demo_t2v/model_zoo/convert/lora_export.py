@@ -33,7 +33,7 @@ from demo_t2v.models.state_dicts import (
 from demo_t2v.models.unet import DemoUNet
 
 _DEMO_LAYERS: Final = (".motion_attentions.", "motion_encoder.")
-"""Key fragments of the layers that DEMO adds to ModelScopeT2V."""
+"""Substrings that identify the keys of the layers that DEMO adds to ModelScopeT2V."""
 _SETTINGS: Final = ("r", "lora_alpha", "rank_pattern", "alpha_pattern", "use_rslora")
 """The peft settings that determine a LoRA's ranks and scales."""
 _log = logging.getLogger(__name__)
@@ -42,7 +42,7 @@ _log = logging.getLogger(__name__)
 def export_lora(
     source: Path, out: Path, dtype: str | None = None, unet: DemoUNet | None = None
 ) -> None:
-    """Export a LoRA for other tools to a new folder.
+    """Export a LoRA to a new folder, in the peft and ComfyUI formats.
 
     If `dtype` is None, the stored dtype is kept. `unet` defines the architecture and defaults to
     ModelScopeT2V's. Layers that exist only in DEMO are skipped with a warning.
@@ -86,7 +86,7 @@ def export_lora(
 
 
 def _get_layer_ranks(tensors: Mapping[str, Tensor], unet: DemoUNet) -> dict[str, int]:
-    """Return the rank of each adapted layer, or raise StateDictError if `unet` does not match."""
+    """Return the rank of each adapted layer. Raises StateDictError if the LoRA does not fit."""
     weights, ranks, expected = dict(unet.named_parameters()), dict[str, int](), dict[str, Shape]()
     for layer in dict.fromkeys(name.partition(".lora_")[0] for name in tensors):
         down, weight = tensors.get(f"{layer}.lora_A.weight"), weights.get(f"{layer}.weight")
@@ -109,7 +109,7 @@ def _write_for_peft(
 
 
 def _compute_alpha(layer: str, rank: int, settings: Mapping[str, Any]) -> float:
-    """Return a layer's effective alpha, for which the LoRA scale equals alpha / rank."""
+    """Return a layer's effective alpha, defined so that the LoRA scale equals alpha / rank."""
     patterns = settings.get("alpha_pattern") or {}
     default = settings.get("lora_alpha", rank)
     found = (patterns[name] for name in patterns if re.fullmatch(rf"(.*\.)?({name})", layer))

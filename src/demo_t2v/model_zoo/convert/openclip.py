@@ -42,7 +42,8 @@ _RULES: Final = (
 )
 _BUFFERS: Final = frozenset({"attn_mask"})  # a constant stored by older checkpoints
 HEAD: Final = frozenset({"text_projection", "logit_scale"})
-"""Text tower tensors that are not part of the text encoder."""
+"""The tensors of OpenCLIP's text tower that have no counterpart in the transformers text encoder.
+"""
 
 _TRANSPOSED: Final = ("text_projection.weight", "visual_projection.weight")
 
@@ -64,7 +65,9 @@ def build_openclip_tokenizer() -> OpenCLIPTokenizer:
 
 
 def build_text_encoder_from_state_dict(state: Mapping[str, Tensor]) -> CLIPTextModel:
-    """Build an untrained text encoder that matches a state dict, with ViT-H-14's head size of 64.
+    """Build an untrained text encoder that matches a state dict, assuming 64 channels per head.
+
+    This is the head size of ViT-H-14's text tower.
 
     Raises StateDictError if the tensors belong to another model.
     """
@@ -72,7 +75,9 @@ def build_text_encoder_from_state_dict(state: Mapping[str, Tensor]) -> CLIPTextM
 
 
 def build_clip_from_state_dict(state: Mapping[str, Tensor]) -> CLIPModel:
-    """Build an untrained CLIP that matches a state dict, with ViT-H-14's image head size of 80.
+    """Build an untrained CLIP model that matches a state dict.
+
+    The image tower is assumed to have 80 channels per attention head, as in ViT-H-14.
 
     Raises StateDictError if the tensors belong to another model.
     """
@@ -124,10 +129,10 @@ def _get_required_shapes(state: Mapping[str, Tensor], names: tuple[str, ...]) ->
 def convert_text_from_openclip(
     state: Mapping[str, Tensor], encoder: CLIPTextModel
 ) -> dict[str, Tensor]:
-    """Convert an OpenCLIP text tower to the keys of `encoder`, which may be on the meta device.
+    """Rename the keys of an OpenCLIP text tower to match `encoder`.
 
-    The text projection and the image tower are dropped. Raises StateDictError if a tensor is
-    missing, unexpected or has the wrong shape.
+    `encoder` may be on the meta device. The text projection and the image tower are dropped. Raises
+    StateDictError if a tensor is missing, unexpected or has the wrong shape.
     """
     # diffusers' convert_open_clip_checkpoint is not used because it has no inverse, ignores the
     # image tower and skips unknown keys.
@@ -144,7 +149,7 @@ def extract_text_tower(state: Mapping[str, Tensor]) -> dict[str, Tensor]:
 
 
 def convert_clip_from_openclip(state: Mapping[str, Tensor], model: CLIPModel) -> dict[str, Tensor]:
-    """Convert both OpenCLIP towers to the keys of `model`, which may be on the meta device.
+    """Rename the keys of both OpenCLIP towers to match `model`, which may be on the meta device.
 
     Raises StateDictError if a tensor is missing, unexpected or has the wrong shape.
     """
