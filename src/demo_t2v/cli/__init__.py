@@ -78,7 +78,7 @@ def __getattr__(name: str) -> Any:
 
 
 class _CommandPackage(ModuleType):
-    """A module type that keeps submodules from shadowing the command functions of the same name."""
+    """A module class that stops submodules from shadowing command functions with the same name."""
 
     def __setattr__(self, name: str, value: Any) -> None:
         is_command = isinstance(value, ModuleType) and name.replace("_", "-") in LazyCommands.names
@@ -147,7 +147,10 @@ def _customize_command(command: Any, ctx: Any) -> None:
 
 
 def _check_working_directory() -> None:
-    """Raise UserError if the working directory was deleted, which would crash some libraries."""
+    """Raise UserError if the working directory no longer exists.
+
+    Some libraries would otherwise crash with an obscure error.
+    """
     try:
         Path.cwd()
     except FileNotFoundError:

@@ -33,7 +33,7 @@ class BenchmarkGroup(TyperGroup):
     """A command group that treats unknown command names as benchmark configs."""
 
     def resolve_command(self, ctx: Any, args: list[str]) -> Any:
-        """Dispatch to the named subcommand. If there is none, pass all arguments to `protocol`."""
+        """Dispatch to the named subcommand, or to `protocol` if no subcommand has that name."""
         name = args[0]
         if self.get_command(ctx, name) is None and not name.startswith("-"):
             try:

@@ -74,7 +74,7 @@ def shards(
 
     columns: dict[str, Any] = drop_none(path_column=path_column, caption_column=caption_column)
     if caption_column:
-        columns.setdefault("path_column", None)  # detect it instead of assuming WebVid's layout
+        columns.setdefault("path_column", None)  # auto-detect instead of using WebVid's column
     source = VideoClips(csv or videos, videos, **columns, **drop_none(max_bad_share=max_bad_share))
     check_shard_options(out, **drop_none(megabytes=megabytes))
     typer.echo(source.pairing, err=True)

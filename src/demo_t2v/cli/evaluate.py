@@ -46,8 +46,8 @@ evaluate.add_typer(vbench, name="vbench")
 def _make_score_command(default_model: str, fallback: DatasetName | None) -> Callable[..., None]:
     """Build `evaluate synthetic` or `evaluate sprites`, which differ only in their defaults.
 
-    If the model's dataset cannot be inferred, the command uses `fallback`, or fails if `fallback`
-    is None.
+    `fallback` is the dataset to use when the model's training dataset cannot be inferred. If
+    `fallback` is None, the command fails in that situation.
     """
 
     def score(

@@ -114,7 +114,7 @@ def _choose_model_and_prompts(
 
 
 def _resolve_prompt(source: str, video: Path | None, prompt: str | None) -> str:
-    """Return the prompt. Raises UserError if no prompt or two prompts were given."""
+    """Return the prompt. Raises UserError if it is missing or was specified twice."""
     if video is None and prompt is not None:
         raise UserError(
             "The prompt was given both as an argument and with --prompt. Pass it only once."

@@ -28,7 +28,7 @@ _REPLACED_OPTIONS: Final = {
     "motion",
     "motion_prompt",
 }
-"""Options of `generate` that the grid's rows and columns replace."""
+"""Options of `generate` that are omitted here, because the rows and columns supply their values."""
 
 
 @add_config_options(*(key for key in get_inference_options() if key not in _REPLACED_OPTIONS))

@@ -20,7 +20,7 @@ COMMON_OPTIONS: Final = "Common options"
 _MAX_WIDTH: Final = 100
 _MIN_WIDTH: Final = 50
 _MAX_NAME_WIDTH: Final = 26
-"""Longer option names get their own line, with the description below."""
+"""Maximum width of the name column. A longer name gets its own line above the description."""
 _TYPER_SUFFIX: Final = re.compile(r"\.?(?:^|  )\[([^\n]*)\]$")
 """The suffix that Typer appends to a description, such as `[default: 1; required]`."""
 _TYPE_NAME: Final = re.compile(r"<(?:list\[)?(\w+)\]?(?: range)?>")
@@ -56,7 +56,7 @@ def get_usage_parts(command: Any, ctx: Any) -> list[str]:
 
 
 def group_parameters(command: Any, ctx: Any) -> dict[str, list[Row]]:
-    """Return the visible arguments and options of a command by group title, in display order."""
+    """Return a command's visible arguments and options, grouped by title in display order."""
     parameters = command.get_params(ctx)
     has_common = any(_get_group_title(parameter) == COMMON_OPTIONS for parameter in parameters)
     ungrouped = "General options" if has_common else "Options"
@@ -92,7 +92,7 @@ def _format_argument_name(argument: Any) -> str:
 
 
 def _reformat_description(description: str) -> str:
-    """Rewrite Typer's `Text.  [default: (x)]` as `Text (default: x).` to match schema options."""
+    """Rewrite Typer's `Text.  [default: (x)]` in the style of our options: `Text (default: x).`"""
     description = _TYPER_SUFFIX.sub(r" (\1).", description).replace("x>=", "minimum: ")
     return " ".join(re.sub(r"default: \((.*?)\)(?=[;)])", r"default: \1", description).split())
 

@@ -97,7 +97,8 @@ def _choose_model_and_content(
 ) -> tuple[InferenceConfig, MotionTokenTrainConfig]:
     """Choose a built-in model and adapt the content prompt to that model.
 
-    If there is no content prompt, the model that generated the clips is used, when it is known.
+    If there is no content prompt, the function chooses the model that generated the clips, provided
+    that this model can be identified.
     """
     from demo_t2v.training.motion_tokens import has_interrupted_run  # imports torch
 

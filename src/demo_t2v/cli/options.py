@@ -33,7 +33,7 @@ Command = Callable[..., None]
 Schema = Mapping[str, tuple[FieldInfo, Option]]
 """The options of a schema, indexed by dotted key."""
 _MAX_UNGROUPED: Final = 12
-"""A command with at most this many schema options lists them without group titles."""
+"""Maximum number of config options that `--help` lists without dividing them into groups."""
 
 
 def add_config_options(
@@ -48,14 +48,15 @@ def add_config_options(
         *keys: Dotted keys of the options to add. If the call specifies no options, every inference
             option is added, and `--help` lists the common options first.
         more: Options from another schema, listed before the `InferenceConfig` options.
-        default_model: The default to show for `--model`, if the command does not choose a model for
-            each prompt as `generate` does.
+        default_model: The default to show for `--model`. Set this for commands that, unlike
+            `generate`, do not choose a model for each prompt.
         **defaults: Further options to add. Each value replaces the option's default in the schema.
     """
 
     def decorate(command: Command) -> Command:
         extra = dict(more or {})
-        known = extra | get_inference_options() | extra  # `more` sets both the order and the values
+        # Merge `extra` twice, so that its options come first and also take precedence.
+        known = extra | get_inference_options() | extra
         if default_model:
             field, option = known["model"]
             known["model"] = field, replace(option, default=default_model)
@@ -83,7 +84,7 @@ def add_config_options(
 def collect_explicit_options(
     options: Mapping[str, Any], more: Schema | None = None
 ) -> dict[str, Any]:
-    """Return the flags that the user set, as the mapping of dotted keys that `load` accepts.
+    """Return the flags that the user set, keyed by dotted config key as `load` expects.
 
     `more` must be the schema that was passed to `add_config_options`.
     """
@@ -158,7 +159,7 @@ def _get_parameter_name(key: str, option: Option) -> str:
 
 
 def _unwrap_optional(annotation: Any) -> Any:
-    """Strip `None` and `Annotated` from a type. For `T | tuple[T, ...]`, return the tuple."""
+    """Strip `None` and `Annotated` from a type. `T | tuple[T, ...]` becomes the tuple type."""
     if get_origin(annotation) in (Union, UnionType):
         return _unwrap_optional([kind for kind in get_args(annotation) if kind is not NoneType][-1])
     if get_origin(annotation) is Annotated:

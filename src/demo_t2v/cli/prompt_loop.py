@@ -34,7 +34,7 @@ _INDIRECT_OPTIONS: Final = (
     "lora_strength",
     "cache_interval",
 )
-"""Options that affect a video but are not marked `shapes_video`."""
+"""Options that can change the generated video even though they are not marked `shapes_video`."""
 _FLAG: Final = re.compile("[-\u2013\u2014]+[a-z]")
 
 
@@ -86,7 +86,7 @@ def _parse_line(context: Any, line: str, settings: InferenceConfig) -> Inference
 def _generate(
     settings: InferenceConfig, overwrite: bool, loaded: dict[str, Runner], initial: InferenceConfig
 ) -> None:
-    """Generate the videos, adding any options that differ from `initial` to the file names."""
+    """Generate the videos, naming the files after any options that differ from `initial`."""
     label = "-".join(
         f"{get_flag(key).removeprefix('--')}-{getattr(settings, key)}"
         for key, (_, option) in get_inference_options().items()

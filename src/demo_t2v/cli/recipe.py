@@ -55,8 +55,9 @@ def train_recipe(
 ) -> None:
     """Run a training recipe and show a single progress bar for all of its stages.
 
-    Outside a terminal, progress is printed as log lines. If `report` is given, each log record is
-    written to that stream as JSON. See `run_recipe` for `minutes`, `processes` and `spent`.
+    If the output is not a terminal, progress is printed as log lines instead. If `report` is given,
+    each log record is written to that stream as JSON. See `run_recipe` for `minutes`, `processes`
+    and `spent`.
     """
     from demo_t2v.training.recipe.runner import run_recipe
 

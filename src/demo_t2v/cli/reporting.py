@@ -38,9 +38,8 @@ def report_progress(
 ) -> Iterator[GenerationObserver]:
     """Show progress while videos are generated inside the `with` block, then print a report.
 
-    `finish` is called on rank 0 once all videos exist. The callback writes any additional files and
-    returns a mapping from report keys to file paths. The command exits with code 1 if any video
-    failed.
+    `finish` is called on rank 0 once all videos exist. It writes any additional files and returns a
+    mapping from report keys to file paths. The command exits with code 1 if any video failed.
     """
     began = time.monotonic()
     if work.coordinator.is_main and Path(work.config.out).suffix.lower() in _VIDEO_EXTENSIONS:

@@ -89,7 +89,7 @@ def sensitivity(
 
 
 def _choose_word_lists(models: Sequence[str]) -> str:
-    """Choose the word lists that match the first built-in model, or `english` if there is none."""
+    """Choose the word lists for the first built-in model in `models`, defaulting to `english`."""
     from demo_t2v.synthetic.dataset import find_model_dataset  # keeps numpy out of --help
 
     datasets = (find_model_dataset(BUILT_IN[model]) for model in models if model in BUILT_IN)

@@ -121,7 +121,7 @@ class _WarningHandler(logging.Handler):
             self.hidden[location] = self.hidden.get(location, (0, ""))[0] + 1, line
 
     def flush(self) -> None:
-        """For each source line, print the number of suppressed warnings and the latest one."""
+        """Report how many warnings of each kind were suppressed, along with the most recent one."""
         for count, line in self.hidden.values():
             typer.echo(
                 f"Suppressed {count:,} similar warning{'s' * (count != 1)}. The last was: {line}",
@@ -134,7 +134,7 @@ class _WarningHandler(logging.Handler):
 def limit_repeated_warnings() -> Iterator[None]:
     """Print at most three warnings of each kind, and report on exit how many were suppressed.
 
-    This only affects warnings that no other logging handler processes.
+    The limit applies only to warnings that are not handled by another logging handler.
     """
     before, handler = logging.lastResort, _WarningHandler()
     logging.lastResort = handler
@@ -146,7 +146,7 @@ def limit_repeated_warnings() -> Iterator[None]:
 
 
 class _ResilientFile(FileIO):
-    """A file that ignores write errors and switches to the null device on a broken pipe.
+    """A file that ignores write errors and redirects itself to the null device if its pipe breaks.
 
     If the disk is full, only the current write is lost.
     """
@@ -205,7 +205,10 @@ def reserve_stdout() -> Iterator[TextIO]:
 
 @contextmanager
 def one_line_errors() -> Iterator[None]:
-    """Turn exceptions into a one-line message and an exit code. Use `python -X dev` to debug."""
+    """Turn exceptions into a one-line message and an exit code.
+
+    To debug an error, run the CLI with `python -X dev`.
+    """
     try:
         yield
         return

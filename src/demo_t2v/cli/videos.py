@@ -43,7 +43,10 @@ def build_inference_config(
     prompt: str | None,
     options: Mapping[str, Any],
 ) -> InferenceConfig:
-    """Apply command-line arguments on top of a config file or the previous prompt's settings."""
+    """Build the config by applying command-line arguments on top of `earlier`.
+
+    `earlier` is a config file or, in interactive mode, the settings used for the previous prompt.
+    """
     text, overrides = _split_prompt_and_overrides(words, prompt)
     flags = collect_explicit_options(options) | ({} if text is None else {"prompt": text})
     settings: InferenceConfig = load(InferenceConfig, earlier, overrides, flags)
@@ -74,7 +77,7 @@ def generate_videos(
 
 
 def is_override(word: str) -> bool:
-    """Distinguish a `key=value` override from a prompt such as `E=mc2 on a board`."""
+    """Return True for a `key=value` override, and False for a prompt such as `E=mc2 on a board`."""
     key, equals, _ = word.partition("=")
     if not equals or not _KEY.fullmatch(key) or key == "prompt":
         return False
@@ -84,7 +87,10 @@ def is_override(word: str) -> bool:
 def _split_prompt_and_overrides(
     words: list[str], prompt: str | None
 ) -> tuple[str | None, list[str]]:
-    """Split arguments into the prompt, if any, and overrides. `prompt` comes from `--prompt`."""
+    """Separate the prompt, if any, from the overrides in the positional arguments.
+
+    `prompt` is the value of the `--prompt` option.
+    """
     overrides = [word for word in words if is_override(word)]
     prompts = [word.removeprefix("prompt=") for word in words if word not in overrides]
     prompts += [] if prompt is None else [prompt]

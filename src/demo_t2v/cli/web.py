@@ -58,7 +58,7 @@ def web(
     # Download now, before the slow imports and while the environment's proxies still apply.
     model = resolve_for_config(config)
     _ = model.defaults
-    if config.loras and model.is_demo:  # the LoRAs of other models are already resolved
+    if config.loras and model.is_demo:  # LoRAs for non-DEMO models are already resolved
         from demo_t2v.loaders.lora import find_lora_file
 
         for lora in config.loras:

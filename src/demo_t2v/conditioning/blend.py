@@ -4,7 +4,7 @@ DEMO (arXiv 2410.24219) conditions motion on the embeddings of a single prompt. 
 embeddings of several prompts mixes their motions, as compel (github.com/damian0815/compel) does for
 images. A weight can ramp linearly from the first frame to the last, which interpolates between
 motions over the clip. The weights are not normalized, so the scale of the embeddings is preserved
-only if they sum to 1. A negative weight steers the motion away from a prompt.
+only if the weights sum to 1. A negative weight steers the motion away from a prompt.
 """
 
 from __future__ import annotations
@@ -30,7 +30,7 @@ _EXAMPLE: Final = "Use PROMPT:WEIGHT + PROMPT:WEIGHT, as in `falls:0.7 + spins:0
 
 
 class MotionPromptError(UserError):
-    """Raised, with a single-line message, for an invalid motion prompt."""
+    """Raised when a motion prompt is invalid. The message is always a single line."""
 
 
 @dataclass(frozen=True)
@@ -102,10 +102,11 @@ class Blend:
 def parse_blend(text: str) -> Blend:
     """Parse a blend such as `falls:0.7 + rises:0.3` or `falls:1->0 + rises:0->1`.
 
-    Text with parts separated by plus signs is a blend if any part ends in `:NUMBER`, or if all
-    parts end in `:WORD`. Text without a plus sign is a blend only if its colon comes directly
-    between a letter and the weight. For example, `falls:0.5` is a blend but `it is 10:30` and
-    `a score: 3` are not. Any other text is returned as one prompt with weight 1.
+    The text is split into parts at plus signs. It is treated as a blend if any part ends in
+    `:NUMBER`, or if all parts end in `:WORD`. Text without a plus sign is a blend only if it has a
+    colon that is directly preceded by a letter and directly followed by the weight. For example,
+    `falls:0.5` is a blend but `it is 10:30` and `a score: 3` are not. Any other text is returned as
+    one prompt with weight 1.
 
     Raises:
         MotionPromptError: If the text is a malformed blend.
@@ -149,7 +150,10 @@ def _split_weight(part: str) -> tuple[str, str, str | None] | None:
 
 
 def make_fade(first: Blend, last: Blend) -> Blend:
-    """Create a blend that fades from `first` to `last`. Both must have constant weights."""
+    """Create a cross-fade from the blend `first` to the blend `last`.
+
+    Both blends must have constant weights.
+    """
     for blend in (first, last):
         if any(start != end for start, end in blend.endpoint_weights):
             raise MotionPromptError(
@@ -165,7 +169,7 @@ def make_fade(first: Blend, last: Blend) -> Blend:
 
 
 def _expand_weight(weight: Weight) -> tuple[float, float]:
-    """Expand a weight to its values at the first and last frame."""
+    """Convert a constant or ramped weight to a (first frame, last frame) pair."""
     return weight if isinstance(weight, tuple) else (weight, weight)
 
 

@@ -18,7 +18,10 @@ class Grammar:
     """The contents of a `grammar.yaml`. `assets/tiny/grammar.yaml` documents the fields."""
 
     characters: Mapping[str, Mapping[str, int]]
-    """Maps each character to its actions (default first) and their speeds in pixels per frame."""
+    """Maps each character to its actions, and each action to its speed in pixels per frame.
+
+    The first action is the character's default.
+    """
     verbs: Mapping[str, str]
     scenes: Mapping[str, str]
     action_fallbacks: Mapping[str, Sequence[str]]
@@ -35,7 +38,7 @@ class Grammar:
     accepts_any_phrase: bool = False
 
     def find_nearest_character(self, name: str) -> str | None:
-        """Return `name` if it is a known character, otherwise its fallback (or None)."""
+        """Return `name` if the model knows that character, otherwise a substitute or None."""
         return name if name in self.characters else self.character_fallbacks.get(name)
 
     def choose_default_character(self, motions: Sequence[Motion], scene: str) -> str:
@@ -46,7 +49,7 @@ class Grammar:
         return next(capable, candidates[0])
 
     def find_nearest_motion(self, character: str, motion: Motion) -> Motion:
-        """Return the motion closest to `motion` that the character can perform."""
+        """Return the motion most similar to `motion` among those that the character can perform."""
         actions = self.characters[character]
         candidates = (motion.action, *self.action_fallbacks.get(motion.action, ()), *actions)
         action = next(name for name in candidates if name in actions)
@@ -68,7 +71,7 @@ class Grammar:
         return True
 
     def supports_sequence(self, motions: Sequence[Motion]) -> bool:
-        """Return True if the model was trained on timelines with the motions in this order."""
+        """Return True if the model's training timelines allow these motions in this order."""
         return not any(motion.action in self.first_only for motion in motions[1:]) and not any(
             motion.action in self.last_only for motion in motions[:-1]
         )
@@ -76,7 +79,10 @@ class Grammar:
     def write_caption(
         self, character: str, motions: Sequence[Motion], scene: str = "", night: bool = False
     ) -> str:
-        """Write a caption in the training data's style, with motions from `find_nearest_motion`."""
+        """Write a caption in the style of the training data.
+
+        Each motion must be a result of `find_nearest_motion`.
+        """
         article = "an" if character[0] in "aeiou" and character != "ufo" else "a"
         actions = ", then ".join(map(self._write_motion, motions))
         on_land = next(iter(self.characters[character])) not in ("swim", "fly")

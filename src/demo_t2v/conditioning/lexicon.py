@@ -22,7 +22,7 @@ Phrase = tuple[str, ...]
 
 @dataclass(frozen=True)
 class LexiconEntry:
-    """The concept that a phrase refers to, such as `horse` for "deer"."""
+    """The concept that a phrase maps to. For example, "deer" maps to the concept `horse`."""
 
     concept: str
     known: bool = False
@@ -36,13 +36,13 @@ def read_yaml(file: Path) -> Any:
 
 
 def look_up_phrase(phrase: Phrase) -> Mapping[Role, LexiconEntry]:
-    """Look up a lowercase phrase and return its meanings, keyed by role."""
+    """Return the meanings of a lowercase phrase, keyed by role (such as character or action)."""
     return _load_phrase_table().get(phrase, {})
 
 
 @lru_cache(maxsize=10_000)
 def correct_typo(word: str, role: Role) -> LexiconEntry | None:
-    """Correct a misspelled `word` and return its meaning, or None if there is no close match."""
+    """Return the meaning of the known word closest to a misspelled `word`, or None."""
     if len(word) < _MIN_TYPO_LENGTH:
         return None
     # A typo rarely changes the first or last letter, whereas distinct words often differ there.
@@ -94,7 +94,10 @@ def _inflect_noun(phrase: Phrase) -> Iterator[Phrase]:
 
 
 def _inflect_verb(phrase: Phrase) -> Iterator[Phrase]:
-    """Yield the inflections of a verb phrase, including harmless invalid forms such as "runing"."""
+    """Yield the inflected forms of a verb phrase.
+
+    Some of the forms may be misspelled, such as "runing", which is harmless for lookups.
+    """
     verb, *rest = phrase
     stems = [verb[:-1]] if verb.endswith("e") and not verb.endswith("ee") else [verb]
     if verb[-1] in "bdglmnpt":

@@ -19,7 +19,10 @@ def get_segment_texts(motion: MotionPrompt) -> list[str]:
 
 
 def rewrite_segments(motion: MotionPrompt, rewrite: Callable[[str], str]) -> str:
-    """Apply `rewrite` to each prompt in `motion` and return a string for `parse_motion_prompt`."""
+    """Apply `rewrite` to each prompt in `motion` and return the result as a string.
+
+    The string can be parsed with `parse_motion_prompt`.
+    """
     if isinstance(motion, str):
         return rewrite(motion)
     if isinstance(motion, Blend):

@@ -24,8 +24,10 @@ from demo_t2v.core.messages import warn_once as warn_once
 Entries = Sequence[tuple[int | str, str | Blend]] | Mapping[Any, Any]
 """A timeline given as (start frame or time, motion prompt) pairs, or as a mapping."""
 MotionPrompts = MotionPrompt | Entries | Sequence[MotionPrompt | Entries]
-"""The pipeline's `motion_prompt` argument: a prompt, blend or timeline that is either shared by all
-content prompts or given once per content prompt.
+"""The type of the pipeline's `motion_prompt` argument.
+
+The value is either a single prompt, blend or timeline that applies to all content prompts, or a
+list with one item per content prompt.
 """
 
 
@@ -45,7 +47,7 @@ def as_motion_prompts(
 
 
 def split_motion_prompts(motion_prompt: Any, count: int) -> list[Any]:
-    """Split `motion_prompt` into one unparsed item per prompt.
+    """Split `motion_prompt` into one unparsed motion prompt per content prompt.
 
     A single item is repeated `count` times.
     """

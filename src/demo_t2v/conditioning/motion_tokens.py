@@ -1,4 +1,4 @@
-"""Learned motion tokens, which motion prompts refer to as `<name>`.
+"""Learned motion tokens, which are written as `<name>` in motion prompts.
 
 As in textual inversion (arXiv 2208.01618), a token consists of a few input embeddings learned for a
 frozen text encoder. Only DEMO's motion encoder (arXiv 2410.24219) receives these embeddings, so the
@@ -20,7 +20,7 @@ if TYPE_CHECKING:
     from demo_t2v.conditioning.timeline import MotionPrompt
 
 WEIGHT_NAME: Final = "motion_word.safetensors"
-"""Default file name in a local folder or Hub repository."""
+"""The default name of a motion token file in a local folder or Hub repository."""
 MAX_NAME_LENGTH: Final = 64
 _NAME: Final = re.compile(r"[A-Za-z0-9_-]+", re.ASCII)
 _MOTION_TOKEN: Final = re.compile(rf"<({_NAME.pattern})>", re.ASCII)

@@ -25,8 +25,9 @@ def default_to(value: Any, default: Any) -> Any:
 def add_var_keyword(signature: inspect.Signature) -> inspect.Signature:
     """Add `**options` to a signature.
 
-    Inference servers silently drop request fields that the pipeline's signature does not list.
-    With `**options`, these fields reach `check_arguments`, which reports an error.
+    Inference servers silently drop request fields that the pipeline's signature does not list. With
+    `**options` in the signature, unknown fields are passed on instead, so that `check_arguments`
+    can reject them with an error.
     """
     options = inspect.Parameter("options", inspect.Parameter.VAR_KEYWORD)
     return signature.replace(parameters=[*signature.parameters.values(), options])

@@ -1,7 +1,7 @@
 """Extract the subject, actions and scene from an English prompt, independently of any model.
 
-This is keyword matching with a few word-order rules, which is enough to choose among a few dozen
-characters. The keywords come from `conditioning.lexicon`.
+The parser combines keyword matching with a few word-order rules, which is enough to choose among a
+few dozen characters. The keywords come from `conditioning.lexicon`.
 """
 
 from __future__ import annotations
@@ -35,7 +35,7 @@ _PREPOSITIONS: Final = frozenset((
 _DIRECTIONS: Final = ("left", "right", "clockwise", "counter-clockwise")
 _SPEEDS: Final = ("slowly", "quickly")
 _WEAK_ACTIONS: Final = ("stand", "move")
-"""Lowest-priority actions. For example, "standing and waving" is parsed as waving."""
+"""Actions that any other action overrides. For example, "standing and waving" means waving."""
 
 
 @dataclass(frozen=True)
@@ -48,7 +48,7 @@ class Motion:
     known: bool = True
     """False if the action is worded differently than in the training captions."""
     end: int = 0
-    """Offset in the prompt just after the action and its direction."""
+    """The character offset in the prompt at which the action and its direction end."""
 
 
 @dataclass(frozen=True)
@@ -73,7 +73,7 @@ class _PhraseMatch:
     last: int
     """Indices of the first and last token."""
     end: int
-    """Offset in the prompt just after the phrase."""
+    """The character offset in the prompt at which the phrase ends."""
     after_preposition: bool
 
 
@@ -103,7 +103,10 @@ def parse_prompt(text: str) -> ParsedPrompt:
 
 
 def _tokenize(text: str) -> Iterator[tuple[str, int]]:
-    """Yield lowercase words and punctuation with their end offsets. Emoji yield their names."""
+    """Yield each lowercase word or punctuation mark together with its end offset.
+
+    An emoji is replaced by its name.
+    """
     for found in _TOKEN.finditer(text.replace("\u2019", "'")):
         token = found[0].lower()
         if unicodedata.category(token[0]) == "So":
@@ -116,7 +119,8 @@ def _tokenize(text: str) -> Iterator[tuple[str, int]]:
 def _match_phrases(tokens: Sequence[tuple[str, int]]) -> list[_PhraseMatch]:
     """Match the longest lexicon phrase at each position, then try to correct typos.
 
-    Typos are corrected only for roles, such as character or action, that have no exact match.
+    Typo correction is attempted for a role, such as character or action, only if no phrase matched
+    that role exactly.
     """
     words = [word for word, _ in tokens]
     matches: list[_PhraseMatch] = []
@@ -191,7 +195,10 @@ def _choose_role(
 
 
 def _find_head_noun(nouns: Sequence[_PhraseMatch]) -> LexiconEntry | None:
-    """Return the meaning of the first noun, or of a compound's head ("shark" in "tiger shark")."""
+    """Return the meaning of the first noun.
+
+    For a compound noun, the last word determines the meaning, as with "shark" in "tiger shark".
+    """
     if not nouns:
         return None
     head = nouns[0]

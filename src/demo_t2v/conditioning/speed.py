@@ -1,11 +1,11 @@
 """Control the speed of a motion with a calibrated scalar.
 
-This scalar, called the knob, interpolates the motion embeddings linearly: -1 corresponds to the
-prompt with "slowly" added, 0 to the plain prompt, and 1 to the prompt with "quickly" added. Moving
-from one prompt's embeddings toward another's changes an attribute continuously, much as Concept
-Sliders (arXiv 2311.12092) do in weight space. A calibration stores the measured speed of a model's
-videos at several knob values, and the knob value for a requested speed is interpolated from these
-measurements.
+The scalar, called the speed knob, interpolates linearly between motion embeddings: -1 corresponds
+to the prompt with "slowly" added, 0 to the plain prompt, and 1 to the prompt with "quickly" added.
+Moving from one prompt's embeddings toward another's changes an attribute continuously, much as
+Concept Sliders (arXiv 2311.12092) do in weight space. A calibration stores the measured speed of a
+model's videos at several knob values, and the knob value for a requested speed is interpolated from
+these measurements.
 """
 
 from __future__ import annotations
@@ -25,15 +25,18 @@ from demo_t2v.core.messages import quote_value
 FILE: Final = "speed.json"
 """Name of the calibration file in a model folder."""
 NAMED_SPEEDS: Final = {"slow": -1.0, "slowly": -1.0, "fast": 1.0, "quickly": 1.0}
-"""Words that are accepted as a speed, and their knob values."""
+"""Maps the speed names that users can pass, such as `slow`, to knob values."""
 _SPEED: Final = re.compile(r"(\d+\.?\d*|\.\d+)\s*(px|sides/s|x)", re.ASCII)
 
 _RANGE_TOLERANCE: Final = 0.005
-"""Relative tolerance, so that the rounded speed limits shown in error messages are accepted."""
+"""Relative tolerance of the speed range check.
+
+Error messages show rounded limits, and those rounded values must pass the check.
+"""
 
 
 class SpeedError(UserError):
-    """Raised for a speed that the model cannot generate."""
+    """Raised when a requested speed is invalid or not supported by the model."""
 
 
 def parse_speed(speed: str) -> tuple[float, str]:
@@ -60,7 +63,7 @@ class SpeedAdverbs:
     fast: str
     """The adverb that corresponds to a knob value of 1."""
     before: tuple[str, ...] = ()
-    """The adverb is inserted before the first of these phrases, or at the end of the prompt."""
+    """Phrases that the adverb should precede. If none occurs, the adverb ends the prompt."""
 
     def apply_speed(self, prompt: MotionPrompt, knob: float) -> Blend | Timeline:
         """Set the speed of a motion prompt.
@@ -102,7 +105,9 @@ class SpeedAdverbs:
 
 @dataclass(frozen=True)
 class SpeedCalibration:
-    """The speeds measured in a model's videos at several knob values, with default settings.
+    """A table that maps speed knob values to the speeds measured in a model's videos.
+
+    The speeds are measured with the model's default settings.
 
     A pipeline exposes its calibration as `pipe.speed_calibration`:
 
@@ -118,9 +123,9 @@ class SpeedCalibration:
     words: SpeedAdverbs
     knobs: tuple[float, ...]
     sides_per_frame: tuple[float, ...]
-    """For each knob value, the speed of an object crossing the frame, in frame widths per frame."""
+    """The speed of an object crossing the frame at each knob value, in frame widths per frame."""
     factors: tuple[float, ...]
-    """For each knob value, the speed of any other motion relative to its speed at knob 0."""
+    """The speed of an in-place motion at each knob value, relative to its speed at knob 0."""
 
     def __post_init__(self) -> None:
         curves = (self.knobs, self.sides_per_frame, self.factors)
@@ -162,7 +167,7 @@ class SpeedCalibration:
             raise SpeedError(f"{file} is not a valid speed calibration file: {error}") from None
 
     def write(self, folder: Path) -> None:
-        """Write the calibration to `speed.json` in the model folder `folder`."""
+        """Write the calibration to `speed.json` in the given model folder."""
         text = json.dumps(asdict(self), indent=1) + "\n"
         with atomic_write(folder / FILE) as partial:
             partial.write_text(text, encoding="utf-8")

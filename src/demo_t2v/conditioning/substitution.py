@@ -1,6 +1,6 @@
 """Replace an unsupported prompt with the closest one that a built-in model was trained on.
 
-The small text encoders of the built-in models turn unfamiliar prompts into shapeless blobs. A
+The built-in models have small text encoders, so unfamiliar prompts produce shapeless blobs. A
 prompt is left unchanged if it contains only known words and names one character with an action that
 the character can perform. All other prompts are rewritten, preserving the scene, direction, speed
 and time of day.

@@ -64,8 +64,8 @@ class Timeline:
     def compute_frame_weights(self, num_frames: int, crossfade: float = 0.0) -> Tensor:
         """Return the weight of each prompt in each frame, as a tensor (F, P) whose rows sum to 1.
 
-        Cross-fades are linear, `crossfade` frames long, and centered on the segment boundary.
-        Values of 0 and 1 both produce a hard cut.
+        Cross-fades are linear, `crossfade` frames long, and centered on the segment boundary. A
+        `crossfade` of 0 or 1 produces a hard cut.
 
         Raises:
             MotionPromptError: If `crossfade` is negative or not finite, or if a segment starts
@@ -101,8 +101,8 @@ class Timeline:
         """Return the N prompts used across all segments and their per-frame weights (F, N).
 
         Each weight is the product of the prompt's blend weight and the segment weight from
-        `compute_frame_weights`. A ramped blend weight runs from the first to the last frame of its
-        segment.
+        `compute_frame_weights`. A time-varying blend weight is interpolated from the first to the
+        last frame of its segment.
         """
         import torch
 
@@ -160,12 +160,12 @@ def encode_timelines(
     num_frames: int,
     crossfade: float = 0.0,
 ) -> TextEmbeddings:
-    """Encode B blends or timelines and use the result as the motion embeddings of `states`.
+    """Encode a batch of B blends or timelines as the motion embeddings of `states`.
 
     Strings are encoded literally, without parsing blends. The embeddings are summed with the
     weights from `Timeline.compute_text_weights`, giving shape (B, L, D) if all weights are constant
-    and (B, F, L, D) if they vary by frame. The end-of-text index, of shape (B,) or (B, F), comes
-    from the text with the largest weight.
+    and (B, F, L, D) if they vary by frame. The end-of-text index, of shape (B,) or (B, F), is taken
+    from the prompt with the largest weight.
 
     Raises:
         MotionPromptError: If a timeline does not fit the clip or the model has no motion encoder.

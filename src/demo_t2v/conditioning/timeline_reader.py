@@ -24,14 +24,14 @@ _TIME: Final = (
 )
 """Matches `8`, `0.5s`, `0:02` or `0-7`, optionally preceded by a list bullet or `frame`."""
 _TIME_LABEL: Final = rf"(?P<time>{_TIME}) ?[:\uff1a](?!\d)"
-"""Matches a time followed by a colon. `10:30` and `16:9` are excluded as ordinary text."""
+"""Matches a time followed by a colon, but not ordinary text such as `10:30` or `16:9`."""
 _TIME_PATTERN: Final = re.compile(_TIME, re.IGNORECASE)
 _ENTRY: Final = re.compile(rf"{_TIME_LABEL}(?P<prompt>.*)", re.IGNORECASE)
 _COMMA: Final = re.compile(rf"(?:, |\uff0c ?)(?={_TIME_LABEL})", re.IGNORECASE)
 _NEXT_TIME_LABEL: Final = re.compile(rf" {_TIME_LABEL}", re.IGNORECASE)
 _SEPARATOR: Final = re.compile(r"[;\uff1b\n|]")
 _HEADING: Final = re.compile(rf"\[ ?(?=[^\[\]]*[s:])(?P<time>{_TIME}) ?\] ?:?", re.IGNORECASE)
-"""Matches a bracketed time that precedes its prompt."""
+"""Matches a time in square brackets that introduces a prompt, as in `[0:02] grows`."""
 _BRACKET: Final = re.compile(rf"\[ ?{_TIME_LABEL}(?P<prompt>[^\[\]]*)\]", re.IGNORECASE)
 _OPEN_BRACKET: Final = rf"\[ ?\.?+\d[\d.]*+(?:(?={_SECONDS})|(?!:\d\b|[^\W\d_]))"
 _MALFORMED_BRACKET: Final = re.compile(
@@ -43,7 +43,10 @@ _NEAR_MISS: Final = re.compile(
     rf"{_TIME} ?(?P<sign>[%=).:>](?!\d))?",
     re.IGNORECASE,
 )
-"""Matches near misses such as `0-2s falls`, `(0s) falls`, `0% falls`, `1. falls` or `Scene 1:`."""
+"""Matches text that resembles a timeline entry but is not valid.
+
+Examples are `0-2s falls`, `(0s) falls`, `0% falls`, `1. falls` and `Scene 1:`.
+"""
 _DECIMAL: Final = r"\d++(?:\.\d++)?+"
 _RANGE_SUFFIX: Final = re.compile(
     rf"(?P<prompt>[^\[\]]*)\[ ?(?:(?P<first>{_DECIMAL}) ?[-\u2013] ?)?(?P<last>{_DECIMAL}) ?\]"
@@ -155,7 +158,7 @@ class TimelineReader:
         return self.divide_frames(prompts, shares)
 
     def parse_pipe_separated(self, parts: Sequence[str]) -> Timeline:
-        """Parse `waves | jumps` or `waves [0-50] | jumps [50-150]`."""
+        """Parse a pipe-separated timeline: `waves | jumps` or `waves [0-50] | jumps [50-150]`."""
         if not any(map(_RANGE_SUFFIX.fullmatch, parts)):
             return self.divide_frames(parts, [1.0] * len(parts))
         prompts, shares, end = [], [], None
@@ -179,7 +182,7 @@ class TimelineReader:
         return self.divide_frames(prompts, shares)
 
     def parse_brackets(self, text: str) -> Timeline:
-        """Parse `stands [1s: waves] [3s: jumps]`."""
+        """Parse a timeline with bracketed entries, such as `stands [1s: waves] [3s: jumps]`."""
         entries = [(found["time"], found["prompt"].strip()) for found in _BRACKET.finditer(text)]
         outside = _BRACKET.sub("\n", text)
         if not entries or _MALFORMED_BRACKET.search(outside):
@@ -191,7 +194,7 @@ class TimelineReader:
         return self.build_timeline(entries, rest, fills=True)
 
     def divide_frames(self, prompts: Sequence[Any], shares: Sequence[float]) -> Timeline:
-        """Build a timeline that divides the video among `prompts` in proportion to `shares`."""
+        """Build a timeline in which the prompts' durations are proportional to `shares`."""
         total = sum(shares)
         for prompt, share in zip(prompts, shares, strict=True):
             if not share > 0 or not math.isfinite(total):
@@ -216,8 +219,8 @@ class TimelineReader:
         """Build a timeline from (time, motion prompt) pairs.
 
         Frames not covered by an entry use the fallback motion prompt `rest`. If there is no
-        fallback, the last motion continues to the end of the clip. In that case, setting `fills`
-        also extends the first motion back to frame 0.
+        fallback, the last motion continues to the end of the clip. If `fills` is True and the
+        timeline does not start at frame 0, the first motion is extended back to frame 0.
         """
         starts: list[int] = []
         prompts: list[Any] = []
@@ -284,7 +287,7 @@ class TimelineReader:
         return start, end
 
     def parse_frame(self, number: str, is_time: bool, time: Any) -> int:
-        """Convert a frame number, a number of seconds or a timestamp such as `0:02` to a frame."""
+        """Convert a frame number, a time in seconds or a timestamp like `0:02` to a frame index."""
         minutes, _, seconds = number.replace(",", ".").rpartition(":")
         value = float(seconds) + 60 * float(minutes or 0)
         if is_time and not 0 < (self.fps or 0) < math.inf:
@@ -367,7 +370,7 @@ def is_timeline_entry(value: Any) -> bool:
 
 
 def _parse_json(text: str) -> Any:
-    """Parse JSON, returning objects with duplicate keys as lists of pairs."""
+    """Parse JSON. An object with duplicate keys is returned as a list of (key, value) pairs."""
     try:
         return json.loads(
             text,

@@ -1,4 +1,4 @@
-"""The words that a model was trained on, and warnings for prompts that use other words."""
+"""A model's training vocabulary, used to warn about prompts that contain unknown words."""
 
 from __future__ import annotations
 
@@ -23,7 +23,11 @@ _log = logging.getLogger(__name__)
 
 FILE: Final = "vocabulary.json"
 MAX_WORDS: Final = 2000
-"""Maximum vocabulary size. Models trained on more words may generalize and store no vocabulary."""
+"""Maximum vocabulary size.
+
+No vocabulary is stored for a model trained on more words, because such a model may generalize to
+unseen words.
+"""
 MAX_PROMPTS: Final = 600
 _MAX_WORDS_SHOWN: Final = 8
 _MAX_WARNINGS: Final = 5
@@ -113,7 +117,7 @@ class Vocabulary:
             raise VocabularyError(f"{file} is not a valid vocabulary file: {error}") from None
 
     def write(self, folder: Path) -> None:
-        """Write the vocabulary to `vocabulary.json` in the model folder `folder`."""
+        """Write the vocabulary to `vocabulary.json` in the given model folder."""
         text = json.dumps(asdict(self), indent=1, ensure_ascii=False) + "\n"
         with atomic_write(folder / FILE) as partial:
             partial.write_text(text, encoding="utf-8")
@@ -129,7 +133,7 @@ class Vocabulary:
 
     @cached_property
     def _subject_actions(self) -> list[list[str]]:
-        """The tokenized "character action" phrases from the first entry of `parts`.
+        """The "character action" phrases in the first slot of `parts`, each split into words.
 
         If all characters share the same actions, each phrase contains only the character.
         """
@@ -182,10 +186,10 @@ class Vocabulary:
             yield name
 
     def find_unseen_combination(self, prompt: str) -> list[str]:
-        """Return the known words in `prompt` that never occur together in a training caption.
+        """Find words in `prompt` that are known individually but were never seen in combination.
 
-        This detects prompts that name several characters or an action that the character cannot
-        perform.
+        This check detects prompts that name several characters, as well as prompts that pair a
+        character with an action it cannot perform.
         """
         wanted = {word for token in tokenize(prompt) for word in self._find_equivalents(token)}
         characters = {clip[0] for clip in self._subject_actions} & wanted
@@ -197,7 +201,7 @@ class Vocabulary:
         return [] if fits else [*sorted(characters), *sorted(others)]
 
     def format_warning(self, prompt: str) -> str:
-        """Return a warning about unknown words or combinations in `prompt` (empty if none)."""
+        """Return a warning about unknown words or word combinations in `prompt`, or "" if none."""
         unknown, combination = self.find_unknown_words(prompt), self.find_unseen_combination(prompt)
         if not prompt.strip() or (not unknown and not combination and tokenize(prompt)):
             return ""

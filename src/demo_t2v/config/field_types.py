@@ -35,7 +35,7 @@ def resolve_scalars(value: Any) -> Any:
 
 
 def none_if_off(value: Any) -> Any:
-    """Convert False and unquoted `no`, `off`, `false`, `none` or empty values to None."""
+    """Return None for False, an empty value or an unquoted `no`, `off`, `false` or `none`."""
     off = isinstance(value, UnquotedScalar) and value.lower() in ("", "no", "off", "false", "none")
     return None if off or value is False else value
 

@@ -1,7 +1,8 @@
-"""The single definition of all inference options.
+"""The schema that defines all inference options in one place.
 
 The CLI flags, the web UI form, the YAML keys and the reference table are all derived from
-`InferenceConfig`. Field names follow diffusers, and the official code's names are aliases.
+`InferenceConfig`. Field names follow diffusers, and the names used by the official code are
+accepted as aliases.
 """
 
 from __future__ import annotations

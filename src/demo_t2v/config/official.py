@@ -1,8 +1,8 @@
-"""Translation of config files from the official code (github.com/PR-Ryan/DEMO).
+"""Translation of config files written for the official code (github.com/PR-Ryan/DEMO).
 
-`t2v_inference_deepspeed.yaml` and `t2v_train_deepspeed.yaml` load without changes. Their model and
-diffusion settings must match the official weights; settings that do not match are rejected. Omitted
-keys use the official defaults. A top-level `pretrained` key specifies all weight files at once.
+`t2v_inference_deepspeed.yaml` and `t2v_train_deepspeed.yaml` load without changes. Model and
+diffusion settings are rejected unless they match the official weights. Omitted keys use the
+official defaults. A top-level `pretrained` key specifies all weight files at once.
 """
 
 from __future__ import annotations
@@ -172,7 +172,7 @@ def merge_overrides(
 
 
 def _is_class_name(kind: Any) -> bool:
-    """Return True if a dataset type names a class. The built-in types are lowercase."""
+    """Return True if a dataset type is a class name rather than a lowercase built-in type."""
     return isinstance(kind, str) and not kind.islower()
 
 
@@ -321,7 +321,10 @@ _STEP_COUNT_KEYS: Final = ("num_steps", "save_ckp_interval", "log_interval")
 
 
 def _list_step_count_warnings(tree: Tree, translated: Tree) -> list[str]:
-    """Return a warning that lists the converted step counts, if any were converted."""
+    """Return a warning about settings that were converted from micro-batches to optimizer steps.
+
+    The list is empty if no setting changed.
+    """
     changed = [
         key for key in _STEP_COUNT_KEYS if key in translated and translated[key] != float(tree[key])
     ]
@@ -354,7 +357,7 @@ def _translate_dataset(flat: dict[str, Any]) -> dict[str, Any]:
 
 
 def _pop_weight_files(flat: dict[str, Any], key: str) -> list[str]:
-    """Pop the paths of the UNet, VAE and OpenCLIP weights, plus the motion encoder for DEMO.
+    """Remove and return the paths of the UNet, VAE, OpenCLIP and (for DEMO) motion encoder.
 
     Unspecified paths are returned as "". If `key` is set in `flat`, its value replaces the UNet
     path. That value may also be a list of all the weight files. Raises ConfigError if the paths are
@@ -382,9 +385,9 @@ def _pop_weight_files(flat: dict[str, Any], key: str) -> list[str]:
 def check_weight_paths(names: str) -> str:
     """Validate and return a `pretrained` value. Raises ConfigError if a custom path is missing.
 
-    The default paths are not checked, because the official files may also be in a clone of the
-    repository that hosts them, or in the Hub cache. Values that do not look like paths may be model
-    names.
+    The default paths are not checked, because the official weights may instead be found in a clone
+    of their repository or in the Hub cache. Values that do not look like paths are not checked
+    either, because they may be model names.
     """
     for path in map(Path, names.split(",")):
         is_path = path.suffix in (".pth", ".bin") or path.parts[:1] == ("models",)

@@ -120,8 +120,8 @@ def canonicalize_keys(
         The renamed tree, and a mapping from each field name to the key that the user wrote.
 
     Raises:
-        ConfigError: If a field is set under two names, or a key that sets two fields is not given a
-            two-element list.
+        ConfigError: If a field is set under two names, or if a key that sets two fields has a value
+            other than a two-element list.
     """
     names = build_key_map(kind)
     canonical: dict[str, Any] = {}
@@ -147,7 +147,7 @@ def canonicalize_keys(
 
 
 def build_key_map(kind: Any) -> dict[str, tuple[str, ...]]:
-    """Map every accepted key name, with dashes replaced by underscores, to the fields it sets."""
+    """Map each accepted key name to the fields that it sets. Dashes in names become underscores."""
     names: dict[str, tuple[str, ...]] = {}
     for model in get_pydantic_models(kind):
         names |= getattr(model, "pairs", {})
@@ -221,7 +221,10 @@ def set_dotted_key(tree: dict[str, Any], dotted: str, value: Any) -> None:
 
 
 def iter_fields(kind: Any, prefix: str = "") -> Iterator[tuple[str, FieldInfo]]:
-    """Yield `(dotted key, field)` for a model or a union of models, parents before children."""
+    """Yield `(dotted key, field)` for each field of a pydantic model or a union of models.
+
+    A nested config is yielded before its own fields.
+    """
     for model in get_pydantic_models(kind):
         for name, field in model.model_fields.items():
             key = f"{prefix}{field.alias or name}"

@@ -50,7 +50,10 @@ def format_validation_error(problem: ErrorDetails, key: str, kind: Any) -> str:
 
 
 def _suggest_key(key: str, tag: str | int, kind: Any) -> str:
-    """Suggest a similar key, or list the valid keys, for the union member that `tag` selects."""
+    """Suggest a key similar to an unknown `key`, or list the valid keys if none is similar.
+
+    If `kind` is a union, `tag` selects the member whose keys are considered.
+    """
     models = get_pydantic_models(kind)
     tagged = [
         model

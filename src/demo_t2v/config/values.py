@@ -70,7 +70,7 @@ def serialize_motion_prompt(value: Any) -> Any:
 def split_motion_entries(value: Any) -> Any:
     """Normalize the value of the `motion` option to a list of strings.
 
-    Timelines are split into `FRAME: PROMPT` entries. A mapping is converted to such entries too,
+    Timelines are split into `FRAME: PROMPT` entries. A mapping is converted to the same format,
     unless one of its prompts contains a separator character. The output format must not change: the
     result is stored in manifests, and a video is regenerated if the new value differs from the
     stored one.

@@ -37,7 +37,7 @@ class _Loader(yaml.SafeLoader):
     }
 
     def get_single_node(self) -> yaml.Node | None:
-        """Return the root node, rejecting documents whose aliases expand to too many values."""
+        """Return the root node, or raise an error if YAML aliases expand to too many values."""
         node: yaml.Node | None = super().get_single_node()
         if node is not None and _count_values(node, {}) > _MAX_VALUES:
             problem = f"YAML aliases expand to more than {_MAX_VALUES:,} values."
@@ -65,7 +65,10 @@ class _Loader(yaml.SafeLoader):
 
 
 def _count_values(node: yaml.Node, counted: dict[int, int]) -> int:
-    """Count the values under a node, expanding aliases. A recursive alias exceeds the limit."""
+    """Count the values under a node after expanding YAML aliases.
+
+    For a recursive alias, the count returned is above the allowed maximum.
+    """
     if isinstance(node, yaml.ScalarNode):
         return 1
     if id(node) not in counted:

@@ -22,7 +22,7 @@ from demo_t2v.loaders.model_folder import BUILT_IN
 from demo_t2v.model_zoo.model import ModelInfo
 
 _SPEED_FACTORS: Final = {"": 1.0, "slowly": 0.5, "quickly": 2.0}
-"""The factor by which each adverb scales the speed in the training clips of `tiny` and `toys`."""
+"""The speed multiplier of each adverb in the training clips of the `tiny` and `toys` models."""
 _MAX_PIXELS_PER_FRAME: Final = 8
 _SPEED_PHRASE: Final = re.compile(
     r"\s*\b(very )?(slowly|quickly|fast|rapidly|gently|in slow motion)\b", re.IGNORECASE
@@ -59,7 +59,8 @@ def convert_speed_to_adverb(
     models, the jobs are returned unchanged.
 
     Raises:
-        SpeedError: If the speed is malformed, or a job has no action that travels across the frame.
+        SpeedError: If the speed is malformed, or if a job's prompt has no action that moves the
+            subject across the frame.
     """
     if all(job.speed is None for job in jobs) or model.speed_calibration is not None:
         return jobs
@@ -113,7 +114,10 @@ def convert_speed_to_adverb(
 
 
 def _find_nearest_adverb(speed: str, base_speed: int, model: str, config: ResolvedConfig) -> str:
-    """Return the adverb closest to `speed`, given the action's base speed in pixels per frame."""
+    """Return the adverb whose speed in the training data is closest to the requested `speed`.
+
+    `base_speed` is the speed of the action without an adverb, in pixels per frame.
+    """
     number, unit = (
         (2.0 ** NAMED_SPEEDS[speed], "x") if speed in NAMED_SPEEDS else parse_speed(speed)
     )

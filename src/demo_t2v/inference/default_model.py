@@ -28,7 +28,7 @@ from demo_t2v.loaders.base_model import find_built_in_base
 from demo_t2v.loaders.model_folder import BUILT_IN, DEFAULT_MODEL, get_built_in_folder
 
 FALLBACK_MODEL: Final = "sprites"
-"""The fallback for subjects, motions and options that the default model does not support."""
+"""The model to use when the default model does not support a subject, motion or option."""
 _DEFAULT_FRAMES: Final = 16
 _MAX_PROMPT_SHOWN: Final = 80
 
@@ -57,10 +57,10 @@ def choose_model(
 ) -> ModelChoice:
     """Choose the built-in model for a prompt.
 
-    If `config` sets a LoRA or motion token, the model that it was trained on is chosen. Otherwise,
-    the choice depends on the prompt's subject. If the default model and `sprites` both know the
-    subject, the default model is chosen, unless only `sprites` supports the requested motion or
-    option.
+    If `config` specifies a LoRA or motion token, its base model is chosen. Otherwise, the choice
+    depends on the prompt's subject. For a subject that both the default model and `sprites` were
+    trained on, the default model is preferred, unless the requested motion or option requires
+    `sprites`.
 
     Args:
         prompt: The content prompt.
@@ -132,7 +132,7 @@ def choose_base_model(config: InferenceConfig) -> ModelChoice | None:
 def substitute_prompt(
     model: str, prompt: str, motion: str | None = None, config: InferenceConfig | None = None
 ) -> SubstitutePrompts:
-    """Find the closest prompts that a built-in model was trained on.
+    """Replace unsupported prompts with the closest prompts that a built-in model was trained on.
 
     Args:
         model: The name of a built-in model. For any other model, the prompts are unchanged.
@@ -161,12 +161,16 @@ def substitute_prompt(
 
 
 def get_built_in_model_option(name: str) -> str:
-    """Return a `model` value that selects the built-in model `name`, not a same-named folder."""
+    """Return the value of the `model` option that selects the built-in model `name`.
+
+    This is normally the name itself. If a local folder has the same name, the path of the built-in
+    model is returned instead.
+    """
     return name if get_built_in_folder(name) else str(BUILT_IN[name])
 
 
 def select_default_model(config: InferenceConfig, jobs: Sequence[Job] = ()) -> InferenceConfig:
-    """Return `config` with a model chosen for the first job, unless the user specified a model."""
+    """Fill in `config.model` based on the first job, unless the user already specified a model."""
     if "model" in config.model_fields_set:
         return config
     choice = choose_model(*((jobs[0].prompt, jobs[0].motion) if jobs else ("", None)), config)

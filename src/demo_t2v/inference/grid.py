@@ -1,8 +1,8 @@
 """Grids that combine every content prompt with every motion prompt.
 
-DEMO (arXiv 2410.24219) encodes content and motion separately, so the motion described by one prompt
-can be combined with the content described by another. Each column of a grid has one content prompt
-and one seed, and each row has one motion prompt or timeline.
+DEMO (arXiv 2410.24219) encodes content and motion separately, so any motion prompt can be paired
+with any content prompt. Each column of a grid has one content prompt and one seed, and each row has
+one motion prompt or timeline.
 """
 
 from __future__ import annotations
@@ -50,9 +50,9 @@ class PromptGrid:
     """
 
     columns: Sequence[tuple[str, ...]]
-    """Pairs of ID and content prompt."""
+    """One (ID, content prompt) pair per column."""
     rows: Sequence[tuple[str, str]]
-    """Pairs of ID and motion prompt or timeline."""
+    """One (ID, motion prompt) pair per row. The motion prompt may be a timeline."""
 
     def __post_init__(self) -> None:
         if max(len(self.rows), len(self.columns)) > MAX_GRID_SIZE:
@@ -63,9 +63,10 @@ class PromptGrid:
             )
 
     def make_jobs(self, seed: int, config: InferenceConfig | None = None) -> list[Job]:
-        """Return the jobs row by row.
+        """Create one job per grid cell, in row-major order.
 
-        Each column uses the seed that `make_jobs` derives from the column's ID.
+        All jobs in a column share a seed, which `inference.jobs.make_jobs` derives from the
+        column's ID.
         """
         columns = make_jobs(self.columns, 1, seed, config)
         return [
@@ -76,11 +77,12 @@ class PromptGrid:
 
 
 def read_grid(contents: Sequence[str], motions: Sequence[str]) -> PromptGrid:
-    """Build a grid from two lists, each holding either prompts or the path of one prompt file.
+    """Build a grid from content prompts and motion prompts.
 
-    Files are read with `read_prompts`. In a file of motion prompts, the `motion` column is used, or
-    the `prompt` column if the `motion` cell is empty. Raises UserError if a prompt or file is
-    invalid, or the grid is too large.
+    Each argument is a list that holds either the prompts themselves or the path of a single prompt
+    file, which is read with `read_prompts`. In a file of motion prompts, the `motion` column is
+    used, or the `prompt` column if the `motion` cell is empty. Raises UserError if a prompt or file
+    is invalid, or the grid is too large.
     """
     columns = [row.without_motion for row in _read_rows(contents, "content")]
     rows = [(name, motion[-1]) for name, *motion in _read_rows(motions, "motion")]
@@ -112,7 +114,7 @@ def _read_rows(values: Sequence[str], option: str) -> list[PromptRow]:
 
 
 def get_contact_sheet_path(folder: OutputFolder, jobs: Sequence[Job]) -> Path:
-    """Return the contact sheet's path, adding a seed suffix if the video file names have one."""
+    """Return the contact sheet's path, which includes the seed if the videos' file names do."""
     video_format, seed_suffix = folder.settings["format"], f"-seed-{folder.settings.get('seed')}"
     has_seed = (
         folder.get_video_path(jobs[0]).name.removesuffix(f".{video_format}").endswith(seed_suffix)
@@ -129,9 +131,9 @@ def save_contact_sheet(
 ) -> Path:
     """Write a grid's contact sheet, keeping any existing sheet unless `overwrite` is set.
 
-    `write` must save the sheet to `get_contact_sheet_path`, as `write_grid_video` does. If a
-    different sheet already has that name, a hash is appended to the new name. Raises OSError if
-    writing fails.
+    The `write` callback, such as `write_grid_video`, must save the sheet to the path returned by
+    `get_contact_sheet_path`. If the folder already contains a different sheet with the same name, a
+    hash is appended to the name of the new sheet. Raises OSError if writing fails.
     """
     file = get_contact_sheet_path(folder, jobs)
     with temporary_path(file, make_unique_suffix()) as scratch:

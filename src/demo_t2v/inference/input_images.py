@@ -32,10 +32,10 @@ def attach_image_metadata(
 ) -> Sequence[Job]:
     """Return the jobs with their image hashes and video sizes filled in.
 
-    Each video keeps the aspect ratio of its input image and has roughly the same area as the
-    resolution in the resolved config `complete`, unless `config` sets the height or width
-    explicitly. A warning is logged if an image has to be cropped. Raises ConfigError if an image
-    cannot be read, or if the model requires an image and a job has none.
+    Unless `config` sets the height or width explicitly, each video keeps the aspect ratio of its
+    input image. The video is sized to have about as many pixels as the resolution in `complete`,
+    the resolved config. A warning is logged if an image has to be cropped. Raises ConfigError if an
+    image cannot be read, or if the model requires an image and a job has none.
     """
     if not model.accepts_image:
         if any(job.image for job in jobs):
@@ -100,7 +100,7 @@ def _load_image(file: str) -> Image:
 def _compute_video_size(
     aspect: float, step: int, config: InferenceConfig, complete: ResolvedConfig
 ) -> tuple[int, int]:
-    """Return the video's (height, width) for an image whose width / height is `aspect`."""
+    """Return the video's (height, width) for an input image with the aspect ratio `aspect`."""
     height, width = config.height, config.width
     if height is None and width is None:
         return fit_size_to_aspect(aspect, complete.height * complete.width, step)
@@ -112,7 +112,10 @@ def _compute_video_size(
 
 
 def fit_size_to_aspect(aspect: float, pixels: int, step: int) -> tuple[int, int]:
-    """Return (height, width) in multiples of `step`, close to the given area and aspect ratio."""
+    """Return a (height, width) with about `pixels` pixels and the aspect ratio `aspect`.
+
+    Both dimensions are multiples of `step`.
+    """
     height = sqrt(pixels / aspect)
     return _round_to_multiple(height, step), _round_to_multiple(height * aspect, step)
 

@@ -26,7 +26,7 @@ if TYPE_CHECKING:
 
 STDIN_PATH: Final = Path("-")
 PROMPT_FILE_EXTENSIONS: Final = (*sorted(TABLE_EXTENSIONS), ".md", ".txt")
-"""Extensions of prompt files. An argument with such an extension is not treated as a prompt."""
+"""File extensions that mark an argument as the path of a prompt file rather than a prompt."""
 
 _SURROGATE: Final = re.compile("[\ud800-\udfff]")
 """Matches a lone UTF-16 surrogate, which cannot be encoded."""
@@ -72,7 +72,7 @@ class Job:
     substitute_motion: str | None = None
 
     def with_substitute(self, prompt: str, motion: str | None) -> Self:
-        """Return a copy that uses the given prompts for generation but keeps its file name."""
+        """Return a copy of the job with substitute prompts. The job's file name does not change."""
         return replace(
             self,
             substitute=None if prompt == self.prompt else prompt,
@@ -89,13 +89,13 @@ class Job:
 
     @property
     def text_inputs(self) -> Texts:
-        """The prompt, motion prompt, negative prompt and speed that determine the text inputs."""
+        """A tuple of the job's prompt, motion prompt, negative prompt and speed."""
         job = self.with_substitutes_applied
         return job.prompt, job.motion, job.negative_prompt, job.speed
 
     @property
     def entry(self) -> dict[str, Any]:
-        """The non-empty fields, as stored in the manifest."""
+        """The job's non-empty fields, in the form in which they are stored in the manifest."""
         return {key: value for key, value in asdict(self).items() if value not in ("", None)}
 
 
@@ -115,7 +115,7 @@ class GeneratedVideo:
 
 @dataclass(frozen=True)
 class JobFailure:
-    """A failed job and the exception that it raised."""
+    """A failed job and the exception that caused the failure."""
 
     job: Job
     error: Exception
@@ -149,7 +149,10 @@ def batch_by_resolution(jobs: Sequence[Job], size: int) -> list[Sequence[Job]]:
 
 
 class PromptRow(tuple[str, ...]):
-    """An (id, prompt) or (id, prompt, motion) tuple, with the other columns as attributes."""
+    """A row of a prompt file, represented as an (id, prompt) or (id, prompt, motion) tuple.
+
+    The row's seed, negative prompt and image are available as attributes.
+    """
 
     seed: int | None
     negative_prompt: str | None

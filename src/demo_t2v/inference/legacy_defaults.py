@@ -1,8 +1,9 @@
-"""Resume generation in an existing output folder with the defaults of an older version.
+"""Backward-compatible defaults for resuming in an output folder created by an older version.
 
 Before the `flow_shift` option existed, Wan and LTX-Video used an empty negative prompt and the flow
-shift of the model's scheduler. Some models also had different default steps and guidance scales.
-Before the `timestep_spacing` option existed, `euler` and `heun` used linspace noise levels.
+shift of the model's scheduler. Some models also had a different default number of steps and
+guidance scale. Before the `timestep_spacing` option existed, the `euler` and `heun` schedulers used
+`linspace` spacing.
 """
 
 from __future__ import annotations
@@ -16,11 +17,15 @@ from demo_t2v.inference.outputs import OutputFolder
 from demo_t2v.model_zoo.model import ModelInfo
 
 FLOW_SHIFT = "flow_shift"
-"""A manifest record that lacks this setting was written by an older version."""
+"""The setting used to detect old manifest records, which do not contain it."""
 
 
 def uses_legacy_defaults(folder: OutputFolder, config: InferenceConfig) -> bool:
-    """Return True if an older version used this model in `folder` and `flow_shift` is unset."""
+    """Return True if this run should use the defaults of an older version.
+
+    This is the case if `config` does not set `flow_shift` and `folder` contains videos that an
+    older version generated with the same model.
+    """
     if config.flow_shift is not None:
         return False
     return any(
@@ -52,7 +57,7 @@ def keep_timestep_spacing(complete: ResolvedConfig, folder: OutputFolder) -> Res
 def apply_legacy_defaults(
     complete: ResolvedConfig, model: ModelInfo, config: InferenceConfig
 ) -> ResolvedConfig:
-    """Apply the legacy defaults to the resolved config, for options that `config` leaves unset."""
+    """Apply the legacy defaults to all options that the user did not set in `config`."""
     steps = 40 if model.index.get("boundary_ratio") else 50
     legacy = {
         "num_inference_steps": round(complete.num_inference_steps * steps / model.defaults.steps),

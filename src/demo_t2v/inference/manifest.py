@@ -1,7 +1,7 @@
 """The manifest of an output folder: a JSON Lines file with one record per finished video.
 
-If a file has several records, the last record takes precedence. Lines truncated by a crash are
-ignored.
+If the manifest has several records for the same video file, the last record takes precedence. Lines
+truncated by a crash are ignored.
 """
 
 from __future__ import annotations
@@ -23,7 +23,7 @@ _FILE: Final = re.compile(rb'"file": ?"([^"\\]+)"')  # quotes inside strings are
 
 
 class Manifest:
-    """A reader that loads manifest records on demand and keeps only their offsets in memory."""
+    """A manifest reader that keeps only file offsets in memory and loads records on demand."""
 
     def __init__(self, stream: BinaryIO) -> None:
         self._stream = stream
@@ -65,7 +65,7 @@ def open_manifest(folder: Path) -> Iterator[Manifest]:
 
 
 def read_manifest(folder: Path) -> dict[str, dict[str, Any]]:
-    """Return the last record for each file in `folder`, keyed by file name.
+    """Return the latest manifest record of each video in `folder`, keyed by file name.
 
     Raises OSError if the manifest cannot be read.
     """

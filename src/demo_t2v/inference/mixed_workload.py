@@ -1,4 +1,4 @@
-"""Workloads that generate videos with several models into one output folder."""
+"""Workloads that use several models but write all videos to the same output folder."""
 
 from __future__ import annotations
 
@@ -86,7 +86,7 @@ class MixedWorkload(Workload):
             self._collect_names()
 
     def get_records(self, kind: Outcome) -> list[Mapping[str, Any]]:
-        """Return the records of all parts."""
+        """Return the records of the given kind from all per-model workloads."""
         return [record for part in self.parts for record in part.get_records(kind)]
 
     def _collect_names(self) -> None:
@@ -98,14 +98,15 @@ class MixedWorkload(Workload):
 
 @dataclass(frozen=True)
 class _CumulativeObserver:
-    """An observer that reports the combined progress of the current and all finished parts."""
+    """An observer that reports cumulative progress across the per-model workloads."""
 
     observer: GenerationObserver
     finished: ProgressCounts
     step_scale: float
-    """Steps per video in the first part divided by steps per video in the current part.
+    """The factor that converts this workload's step counts to the scale of the progress bar.
 
-    The progress bar is sized for the first part, so step counts are multiplied by this factor.
+    The bar is sized for the first model, so the factor is the first model's number of steps per
+    video divided by the current model's.
     """
 
     def accumulate(self, counts: ProgressCounts) -> ProgressCounts:

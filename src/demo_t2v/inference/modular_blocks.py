@@ -1,4 +1,4 @@
-"""A Modular Diffusers block that lets DEMO components be loaded, shared and offloaded."""
+"""A block that lets Modular Diffusers load, share and offload DEMO's components."""
 
 from __future__ import annotations
 

@@ -3,17 +3,17 @@
 An output folder contains videos named `<id>-<slug of prompt>-<repeat>.<format>` and a
 `manifest.jsonl`, to which one record is appended per finished video.
 
-A video is finished if its file matches the hash in its latest record, and the record has the
-requested prompt, seed, model and settings. Finished videos are skipped. A video is regenerated if
-its file is corrupt or has no record, which can happen after a crash.
+A video counts as finished if its latest record matches both the hash of the file and the requested
+prompt, seed, model and settings. Finished videos are skipped. A video is regenerated if its file is
+corrupt or has no record, which can happen after a crash.
 
 A new video's file name may already be in use. If the existing video has a different seed, the seed
 is appended to the new name. If the existing video has a different prompt (`a frog` and `A frog!`
 have the same slug), a hash is appended instead. If the existing video was generated with a
 different model or different settings, an error is raised unless `overwrite` is set.
 
-Several commands can write to one folder concurrently. If their file names collide, the first video
-to finish keeps the name, and later videos get their seed or a hash appended.
+Several commands can write to one folder concurrently. If two videos have the same file name, the
+first to finish keeps the name, and the other gets a seed or hash suffix.
 """
 
 from __future__ import annotations
@@ -69,7 +69,7 @@ _log = logging.getLogger(__name__)
 def make_file_name(job: Job, format: str) -> str:  # noqa: A002
     """Return a file name for the job that is valid on every file system.
 
-    For the png format, this is the name of a folder of frames.
+    For the `png` format, the result is the name of the folder that holds the frames.
     """
     return _make_stem(job) + _get_extension(format)
 
@@ -91,7 +91,7 @@ class OutputFolder:
         model: The name of the model.
         settings: The options that affect the videos, as JSON values. `fps`, `format`, `height` and
             `width` are required. A `dtype` of "auto" matches any precision.
-        model_hash: Distinguishes different weights that share a model name.
+        model_hash: A hash of the weights, which distinguishes models that have the same name.
     """
 
     path: Path
@@ -99,12 +99,12 @@ class OutputFolder:
     settings: Mapping[str, Any]
     model_hash: str = ""
     names: dict[Job, str] = field(default_factory=dict)
-    """File names of the jobs that do not use their default name."""
+    """Maps each job that cannot use its default file name to the name that it uses instead."""
     new: dict[Job, bool] = field(default_factory=dict)
-    """For each job that has no recorded video, True if its file name is already taken."""
+    """For each job with no recorded video, whether a file with the job's name already exists."""
 
     def with_settings(self, **settings: Any) -> Self:
-        """Return a view of the same folder with these settings changed."""
+        """Return a view of the same folder with the given settings overridden."""
         return replace(self, settings={**self.settings, **settings})
 
     def get_video_path(self, job: Job) -> Path:
@@ -183,9 +183,9 @@ class OutputFolder:
     def _list_candidate_names(self, job: Job) -> tuple[str, str, str, str, str]:
         """Return the candidate file names for a job.
 
-        The first candidate is the default name. The other four add a suffix: (1) the seed, (2) a
-        hash of the ID and prompt, (3) both that hash and the seed, or (4) a hash of everything that
-        affects the video.
+        The first candidate is the default name. The other four candidates each add a suffix to the
+        default name: (1) the seed, (2) a hash of the ID and prompt, (3) both that hash and the
+        seed, or (4) a hash of everything that affects the video.
         """
         stem, extension = _make_stem(job), _get_extension(self.settings["format"])
         hashed = f"{stem}-{compute_short_hash(f'{job.id}/{job.prompt}')[:8]}"
@@ -234,7 +234,7 @@ class OutputFolder:
         return name, entries[name]
 
     def update_names(self, jobs: Iterable[Job], made: Iterable[Mapping[str, Any]]) -> None:
-        """Update `names` from the records of videos that other processes wrote."""
+        """Update `names` with the file names that other processes used for these jobs."""
         files = {(entry["id"], entry["prompt"], entry["repeat"]): entry["file"] for entry in made}
         for job in jobs:
             if name := files.get((job.id, job.prompt, job.repeat)):
@@ -258,7 +258,10 @@ class OutputFolder:
         return self._hash_file(file) == entry.get("sha256")
 
     def _find_mismatch(self, job: Job, entry: Mapping[str, Any]) -> tuple[str, Any, Any] | None:
-        """Return the first mismatch between a record and the request as (key, old, new)."""
+        """Return the first field in which a record differs from the request, or None.
+
+        The result is a (key, recorded value, requested value) tuple.
+        """
         fields = {"prompt": job.prompt, "seed": job.seed}
         fields |= {"model": self.model, "model_hash": self.model_hash}
         settings = get_record_settings(entry)
@@ -286,7 +289,7 @@ class OutputFolder:
         return str(file)
 
     def _fetch_manifest(self) -> None:
-        """Copy the manifest to `path`. This is a no-op for a local folder."""
+        """Download a remote folder's manifest to `path`. Does nothing for a local folder."""
 
     def _list_files(self) -> set[str]:
         """List the file names in the folder."""
@@ -299,7 +302,7 @@ class OutputFolder:
         return hash_path(file, FRAME_PATTERN)
 
     def prepare(self) -> None:
-        """Create the folder and check the video format before generating.
+        """Create the folder and validate the video format before generation starts.
 
         Raises UserError if the format is unsupported or the folder is not writable.
         """
@@ -328,8 +331,8 @@ class OutputFolder:
     ) -> dict[str, Any]:
         """Write a video and its manifest record.
 
-        The file is renamed into place once it is complete and synced to disk. In an existing folder
-        of frames, each frame is replaced atomically.
+        The file is renamed into place once it is complete and synced to disk. If the video is a
+        folder of frames that already exists, each frame is replaced atomically.
 
         Args:
             job: The job that the video belongs to.
@@ -388,7 +391,7 @@ class OutputFolder:
         }
 
     def _finalize_video(self, job: Job, partial: Path) -> tuple[Path, str]:
-        """Move a complete video to its final name, and return the path and hash."""
+        """Move a fully written video to its final location and return its path and hash."""
         file, sha256 = self.get_video_path(job), hash_path(partial)
         had_file = self.new.pop(job, None)
         if had_file:  # a file that still has no record was left behind by a killed run
@@ -420,8 +423,8 @@ class OutputFolder:
         """Return the hash of `file` if another process wrote it for the same job, otherwise "".
 
         The other process writes the manifest record after the file, so this method waits briefly
-        for the record. If no record appears, as when that process was killed, the file's hash is
-        compared with `sha256` instead.
+        for the record. If no record appears, for example because that process was killed, the file
+        is accepted only if its hash equals `sha256`.
         """
         entry = None
         with suppress(FileNotFoundError):
@@ -451,14 +454,17 @@ class OutputFolder:
         append_line(self.path / MANIFEST, line)
 
     def finish(self) -> None:
-        """Do nothing for a local folder. Remote folders override this to upload the manifest.
+        """Finalize the folder. Remote folders override this no-op to upload the manifest.
 
         Raises OSError if the upload fails.
         """
 
 
 def _collect_conditioning(entry: Mapping[str, Any], settings: Mapping[str, Any]) -> dict[str, Any]:
-    """Collect a video's prompts and image from its record, falling back to its settings."""
+    """Collect a video's prompts and input image from its manifest record.
+
+    If the record has no motion prompt or negative prompt, the value in `settings` is used.
+    """
     motion = join_motion_options(settings.get("motion"), settings.get("motion_prompt"))
     return {
         "motion": entry.get("motion") or motion,
@@ -477,7 +483,8 @@ def _has_seed(entry: Mapping[str, Any], job: Job) -> bool:
 def _has_same_hash(key: str, requested: Mapping[str, Any], recorded: Mapping[str, Any]) -> bool:
     """Return True if the requested and recorded model or LoRA have the same hash.
 
-    The names may still differ, as with `mine` and `mine/`.
+    Comparing hashes allows the same weights to be specified in different ways, such as `mine` and
+    `mine/`.
     """
     known = requested.get(f"{key}_hash")
     return bool(known) and recorded.get(f"{key}_hash") == known

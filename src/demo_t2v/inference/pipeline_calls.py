@@ -26,7 +26,7 @@ from demo_t2v.inference.prompt_embeds import get_prompt_arguments
 from demo_t2v.model_zoo.model import get_model_info
 
 _MAX_DISTILLED_STEPS: Final = 8
-"""A run with a LoRA and at most this many steps is assumed to use a few-step LoRA."""
+"""If a LoRA is used with at most this many steps, it is assumed to be a few-step LoRA."""
 
 
 def configure_pipeline(pipeline: Any, config: ResolvedConfig) -> None:
@@ -118,7 +118,10 @@ def check_motion_prompt_lengths(pipeline: Any, jobs: Iterable[Job], config: Reso
 
 
 def get_callback_tensor_names(pipeline: Any) -> list[str]:
-    """Return the names of the step callback's tensors: `latents`, plus `clean` for DEMO."""
+    """Return the names of the tensors to pass to the step callback.
+
+    All pipelines provide `latents`. DEMO pipelines also provide `clean`.
+    """
     return [name for name in ("latents", "clean") if name in pipeline._callback_tensor_inputs]
 
 
@@ -153,7 +156,9 @@ def get_audio(pipeline: Any, output: Any) -> list[Audio]:
 
 
 def iter_output_frames(pipeline: Any, output: Any, chunk: int) -> Iterator[NDArray[np.float32]]:
-    """Yield the frames (H, W, 3) in [0, 1] of all videos in a pipeline output, in order.
+    """Yield every frame of every video in a pipeline output, in order.
+
+    Each frame has shape (H, W, 3) and values in [0, 1].
 
     DEMO latents are decoded `chunk` frames at a time. The output of any other pipeline is already
     decoded, so its frames are yielded unchanged.

@@ -50,7 +50,7 @@ def get_prompt_arguments(
     embeds: Mapping[Texts, PromptEmbeds],
     calibration: SpeedCalibration | None,
 ) -> dict[str, Any]:
-    """Return the pipeline's prompt arguments for `jobs`, preferring precomputed `embeds`."""
+    """Return the pipeline's prompt arguments for `jobs`, using `embeds` if they are available."""
     if embeds:
         positive, negative = zip(*(embeds[job.text_inputs] for job in jobs), strict=True)
         join = type(positive[0]).concatenate

@@ -1,4 +1,4 @@
-"""Read prompts from CSV, text, spreadsheet, JSON and Parquet files."""
+"""Read prompts from CSV, plain-text, JSON and Parquet files, and from spreadsheets."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ COLUMNS: Final = (
     TableColumn(("negative_prompt", "negative")),
     TableColumn(("image", "image_path", "first_frame")),
 )
-"""The columns of a prompt file, each with the alternative names that other tools use."""
+"""The supported columns of a prompt file, each with the aliases that other tools use for it."""
 _EMPTY_VALUES: Final = ("", "-", "\u2013", "\u2014", "n/a", "na", "nan", "none", "null")
 """Placeholder values that are treated as an empty cell."""
 
@@ -52,16 +52,17 @@ def read_prompts(file: Path) -> list[PromptRow]:
     `prompt` is the last column, commas in prompts do not need quoting. A `.txt` file without a
     header contains one prompt per line.
 
-    `motion` holds a motion prompt or a timeline in any `conditioning.motion_text` syntax.
-    `seed`, `negative_prompt` and `image` apply to all videos of their row, and `image` paths are
-    relative to the file's folder. A missing ID defaults to the row number, where the first row
-    after the header is row 1. Duplicate IDs get a numeric suffix and trigger a warning.
+    The `motion` column holds a motion prompt or a timeline in any format listed in
+    `conditioning.motion_text`. The `seed`, `negative_prompt` and `image` columns apply to all
+    videos generated from the row. Image paths are relative to the folder of the prompt file. A
+    missing ID defaults to the row number, where the first row after the header is row 1. Duplicate
+    IDs get a numeric suffix and trigger a warning.
 
     Args:
         file: The path of the file, or `-` for standard input.
 
     Returns:
-        One `(id, prompt)` row per prompt, or `(id, prompt, motion)` if the row has a motion.
+        One `(id, prompt)` row per prompt, or `(id, prompt, motion)` if the row has a motion prompt.
 
     Raises:
         UserError: If the file is unreadable, empty or contains an invalid value.
@@ -102,7 +103,7 @@ def read_prompt_records(file: Path, warn_unused: bool = True) -> list[tuple[Prom
 
 
 def _warn_about_foreign_options(prompts: Sequence[tuple[str, str]]) -> None:
-    """Warn if any prompt contains options for another tool. Accepts (location, prompt) pairs."""
+    """Warn if any of the (location, prompt) pairs contains options meant for another tool."""
     found = [(where, match) for where, text in prompts if (match := _FOREIGN_OPTIONS.search(text))]
     if found and get_rank() == 0:
         where, match = found[0]

@@ -44,7 +44,7 @@ _log = logging.getLogger(__name__)
 
 @dataclass(frozen=True)
 class RoutedJob:
-    """A job with its substitute prompts filled in, and the model assigned to the job."""
+    """A job with its assigned model and any substitute prompts."""
 
     job: Job
     model: ModelChoice
@@ -59,7 +59,7 @@ def prepare_workload(
     loaded: dict[str, Runner] | None = None,
     share_model: bool = False,
 ) -> Workload:
-    """Prepare the jobs like `Workload.prepare`, choosing models and prompts if `model` is unset.
+    """Call `Workload.prepare`, first choosing each job's model and prompts if no model is set.
 
     With `share_model`, jobs with the same content prompt use the same model, as required for a
     grid column.
@@ -84,7 +84,7 @@ def route_jobs(
     overwrite: bool = False,
     share_model: bool = False,
 ) -> list[RoutedJob]:
-    """Choose the model and prompts of each job, given the `records` of the output manifest.
+    """Choose the model and prompts for each job, taking existing manifest `records` into account.
 
     If a job's prompt is already in the manifest, the job uses the model recorded there. If the
     job's video is in the manifest too, the job also reuses the recorded substitute prompts, so that
@@ -128,7 +128,7 @@ def route_jobs(
 
 
 def log_routing_decisions(routes: Sequence[RoutedJob]) -> None:
-    """Log the prompt substitutions and any use of a model other than the default."""
+    """Log each prompt substitution and each choice of a non-default model."""
     if get_rank() != 0:
         return
     prompts = {route.job.prompt for route in routes}
@@ -159,7 +159,7 @@ def log_routing_decisions(routes: Sequence[RoutedJob]) -> None:
 
 
 def find_video_model(file: Path) -> ModelChoice | None:
-    """Return the built-in model that generated a video, according to the manifest next to it."""
+    """Look up which built-in model generated a video in the manifest of the video's folder."""
     with open_manifest(file.parent) as manifest:
         record = manifest.get_record(file.name) or {}
     name = _BUILT_IN_NAMES.get(str(record.get("model")))

@@ -87,7 +87,7 @@ class StepState:
     total: int
     """The total number of scheduler steps, which can exceed `num_inference_steps`."""
     latents: Tensor
-    """The input of the next step, of shape (B, C, F, h, w)."""
+    """The latents that the next step will denoise, of shape (B, C, F, h, w)."""
     clean: Tensor
     """The clean latents predicted in this step, of shape (B, C, F, h, w)."""
 
@@ -97,8 +97,8 @@ OnStep = Callable[[StepState], None]
 OnProgress = Callable[[int], None]
 """Called with the number of newly completed steps, summed over the videos in the batch.
 
-Steps are counted so that each video totals `num_inference_steps`. If a batch fails, the callback
-receives a negative number that cancels the progress reported for that batch.
+The counts are scaled so that they add up to `num_inference_steps` for each video. If a batch fails,
+the callback receives a negative number that undoes the progress already reported for that batch.
 """
 
 
@@ -120,19 +120,20 @@ class Runner:
     """A loaded pipeline together with its generation settings.
 
     Raises:
-        ConfigError: If the model does not support the size, the scheduler or cache does not support
-            the number of steps, or motion guidance is requested without a motion branch.
+        ConfigError: If the model does not support the video size, if the scheduler or cache does
+            not support the number of steps, or if motion guidance is requested for a model that has
+            no motion branch.
     """
 
     pipeline: DemoPipeline
     config: ResolvedConfig
     """The generation settings. Unset options are filled in with the model's defaults."""
     prompt_embeds: Mapping[Texts, PromptEmbeds] = field(default_factory=dict)
-    """Precomputed embeddings keyed by `Job.text_inputs`, for a pipeline without text encoders."""
+    """Precomputed embeddings keyed by `Job.text_inputs`, used if the text encoders are unloaded."""
     max_pending: int = MAX_PENDING_BATCHES
     """Maximum number of batches waiting to be decoded. If 0, decoding and denoising alternate."""
     lockstep: bool = False
-    """True if all processes must call the model together, which disables retries."""
+    """Whether all processes must call the model in lockstep. If True, batches are not retried."""
     pictures: dict[str, str] = field(default_factory=dict)
     """Maps `Job.image` to a local copy of the conditioning image, if a copy was made."""
 
@@ -181,7 +182,8 @@ class Runner:
                     "--compile cannot be used with CPU offloading. Increase --max-memory or remove "
                     "--offload."
                 )
-        if not model.loras and not model.single_files:  # unless `resolve_for_config` added them
+        # Add the custom weights, unless `resolve_for_config` has already added them.
+        if not model.loras and not model.single_files:
             model = model.with_custom_weights(config)
         demo_loras = config.loras if model.is_demo else []
         if demo_loras and (plan.drop_text or plan.offload != "none"):
@@ -242,9 +244,8 @@ class Runner:
 
         Args:
             batches: The batches to generate. Each batch is fetched just before it is denoised.
-            finish: Called in a worker thread with each video or failure. Exceptions from this
-                callback are re-raised in the calling thread, at the latest when the result is
-                collected.
+            finish: Called in a worker thread with each video or failure. If this callback raises an
+                exception, the exception is re-raised in the calling thread before `run` returns.
             on_progress: Called with the number of newly completed steps.
             on_step: Called after each denoising step.
 
@@ -373,8 +374,8 @@ class Runner:
         """Decode latents (B, C, F, h, w) into uint8 frames (F, H, W, 3) for each video.
 
         If a video contains non-finite values, its entry in the list is an ArithmeticError. Frames
-        are decoded `decode_chunk_size` at a time, or fewer after an out-of-memory error, and only
-        one chunk is held in floating point.
+        are decoded in chunks of `decode_chunk_size`, and the chunk size is reduced after an
+        out-of-memory error. Only one chunk at a time is kept in floating-point format.
         """
         size = self.config.decode_chunk_size
         while True:
@@ -400,7 +401,10 @@ class Runner:
     def write(
         self, result: GeneratedVideo | JobFailure, folder: OutputFolder
     ) -> tuple[Outcome, Mapping[str, Any]]:
-        """Write `result` if it is a video, and return the outcome and its record."""
+        """Write a generated video to `folder`, or do nothing if `result` is a failure.
+
+        Returns the outcome ("made" or "failed") and the corresponding record.
+        """
         if isinstance(result, JobFailure):
             return "failed", result.entry
         return "made", folder.write(
@@ -454,7 +458,7 @@ def _is_fatal(error: Exception) -> bool:
 
 
 def _detach_traceback(error: Exception) -> Exception:
-    """Replace the traceback with a text note, so that it cannot keep the batch's tensors alive."""
+    """Replace an error's traceback with a text note so that the batch's tensors can be freed."""
     error.add_note("".join(traceback.format_tb(error.__traceback__)).rstrip())
     return error.with_traceback(None)
 

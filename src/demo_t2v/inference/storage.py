@@ -35,19 +35,20 @@ class _UploadState:
 
 @dataclass(frozen=True)
 class RemoteFolder(OutputFolder):
-    """An output folder at `root` on the remote file system `files`, staged locally in `path`.
+    """An output folder on a remote file system, with a local staging folder.
 
-    Videos are written to `path` and then uploaded. Buckets do not support appending, so the
-    manifest is kept in `path` and uploaded in full once a minute and when `finish` is called. For
-    that reason, only one process of a run may call `append_record`. Each upload preserves the
-    records that other runs have written to the same folder.
+    Videos are written to the staging folder `path` and then uploaded to `root` on the file system
+    `files`. Buckets do not support appending, so the manifest is kept in `path` and uploaded in
+    full once a minute and when `finish` is called. For that reason, only one process of a run may
+    call `append_record`. Each upload preserves the records that other runs have written to the same
+    folder.
     """
 
     url: str = ""
     root: str = ""
     files: Any = None
     local: Any = None
-    """The `TemporaryDirectory` that owns `path`, deleted together with this object."""
+    """The `TemporaryDirectory` for `path`, deleted when this object is garbage-collected."""
     sent: _UploadState = field(default_factory=_UploadState)
 
     @classmethod
@@ -73,7 +74,7 @@ class RemoteFolder(OutputFolder):
         return f"{self.url}/{file.name}"
 
     def _fetch_manifest(self) -> None:
-        """Merge the remote manifest into the local one, placing local-only records last."""
+        """Merge the remote manifest into the local copy, keeping local-only records at the end."""
         manifest = self.path / MANIFEST
         self.files.invalidate_cache()  # other commands may have changed the bucket
         # A crash can leave the manifest under its temporary name.

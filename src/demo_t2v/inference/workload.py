@@ -1,4 +1,4 @@
-"""Find the requested videos that do not exist yet, generate them, and summarize the result.
+"""Find out which of the requested videos are missing, generate them, and summarize the results.
 
 The work runs in a single process, on a Ray cluster, or in several processes started by a launcher.
 With a launcher, each process keeps claiming the next batch until none are left.
@@ -72,7 +72,7 @@ class GenerationObserver(Protocol):
         """Report a video that this process wrote. `entry` is its manifest record."""
 
     def failed(self, failure: Mapping[str, Any]) -> None:
-        """Report a failed video. `failure` has `id`, `prompt`, `repeat`, `seed` and `reason`."""
+        """Report a failed job, described by its `id`, `prompt`, `repeat`, `seed` and `reason`."""
 
 
 @dataclass(frozen=True)
@@ -103,7 +103,7 @@ class Workload:
     new_folders: Sequence[Path] = ()
     """Folders created for this workload, innermost first."""
     loaded: dict[str, Runner] = field(default_factory=dict)
-    """The most recently loaded model, keyed by its load options. Workloads can share this cache."""
+    """A cache of the last loaded model, keyed by load options. It can be shared by workloads."""
 
     @classmethod
     def prepare(
@@ -114,7 +114,7 @@ class Workload:
         loaded: dict[str, Runner] | None = None,
         coordinator: Coordinator | None = None,
     ) -> Self:
-        """Resolve the model, join the other processes, and find the missing videos.
+        """Resolve the model, connect to the other processes, and find the missing videos.
 
         Args:
             config: The generation settings.
@@ -169,7 +169,7 @@ class Workload:
         ):
             complete = legacy_defaults.apply_legacy_defaults(complete, model, config)
             settings = _build_manifest_settings(complete, model)
-            del settings[legacy_defaults.FLOW_SHIFT]  # so that the next run also resumes
+            del settings[legacy_defaults.FLOW_SHIFT]  # keep the records in the legacy format
             folder = replace(folder, settings=settings)
         if get_world_size() > 1 and "://" in config.out:  # a remote manifest allows one writer
             raise ConfigError(
@@ -252,7 +252,7 @@ class Workload:
         return GenerationSummary(videos, len(self.jobs) - missing, lost, problem)
 
     def get_records(self, kind: Outcome) -> list[Mapping[str, Any]]:
-        """Return the records of the generated or failed videos from all processes."""
+        """Return the records of all generated videos or all failures, depending on `kind`."""
         return self.coordinator.get_records(kind)
 
     def _run_on_ray(self, observer: GenerationObserver) -> None:
@@ -333,7 +333,10 @@ class Workload:
 
 
 def _build_manifest_settings(config: InferenceConfig, model: ModelInfo) -> dict[str, Any]:
-    """Return the manifest settings. Raises UserError if a LoRA or motion token is not found."""
+    """Build the settings that are stored in the manifest.
+
+    Raises UserError if a LoRA or motion token is not found.
+    """
     settings = get_video_settings(config)
     # The model's fingerprint does not cover the speed calibration.
     if config.speed is not None and model.speed_calibration is not None:
@@ -371,10 +374,10 @@ def _check_device(config: InferenceConfig) -> None:
 
 
 def check_speed(jobs: Sequence[Job], model: ModelInfo | None = None) -> None:
-    """Raise ConfigError if an absolute speed is requested for a motion that stays in place.
+    """Raise ConfigError if an absolute speed is requested for an in-place motion.
 
-    An absolute speed has the unit `px` or `sides/s`. The dataset that `model` was trained on
-    determines which motions stay in place.
+    Absolute speeds are given in `px` or `sides/s` and apply only if the subject moves across the
+    frame. Whether a motion happens in place is looked up in the model's training dataset.
     """
     distances = {
         (job.speed, job.with_substitutes_applied.motion or job.with_substitutes_applied.prompt)
@@ -395,7 +398,7 @@ def check_speed(jobs: Sequence[Job], model: ModelInfo | None = None) -> None:
 
 
 def _warn_about_unused_options(config: InferenceConfig) -> None:
-    """Warn about each option that has no effect because the option it depends on is unset."""
+    """Warn about options that are ignored because they depend on another option that is not set."""
     for key, other, is_set in (
         ("lora_strength", "--lora", config.lora is not None),
         ("lora_expert", "--lora", config.lora is not None),

@@ -48,15 +48,18 @@ COLUMNS: Final = 8
 
 @dataclass(frozen=True)
 class Explanation:
-    """A video of F >= 2 frames, its motion attention, and its sensitivity to the motion prompt."""
+    """A video (at least two frames) with its motion attention and motion prompt sensitivity."""
 
     frames: Frames
     attention: NDArray[np.float32]
     """Motion attention of shape (F, h, w), in [0, 1]."""
     difference: NDArray[np.float32]
-    """Absolute difference between the results of the two motion prompts, of shape (F, h', w')."""
+    """The difference map, of shape (F, h', w').
+
+    It holds the absolute difference between the outputs obtained with the two motion prompts.
+    """
     other_frames: Frames | None
-    """The video generated with the second motion prompt, or None for an input video."""
+    """The video generated with the second motion prompt, or None for a video read from a file."""
 
 
 def check_explainable(
@@ -112,11 +115,12 @@ def read_clip(file: Path, config: ResolvedConfig) -> Frames:
 def explain_prompt(
     runner: Runner, job: Job, against: str | None, on_progress: OnProgress | None = None
 ) -> Explanation:
-    """Generate two videos with one seed: one with the job's motion prompt, one with `against`.
+    """Generate two videos from the same seed to compare the job's motion prompt with `against`.
 
-    `against` is a motion prompt or timeline string; None selects the negative prompt. The
-    difference between the two videos is computed on pixel values in [0, 1] and averaged over the
-    color channels. Errors from either generation propagate to the caller.
+    `against` is a motion prompt or timeline string. If it is None, the negative prompt is used as
+    the second motion prompt. The difference between the two videos is computed on pixel values in
+    [0, 1] and averaged over the color channels. Errors from either generation propagate to the
+    caller.
     """
     frames, attention = _generate_with_attention(runner, job, on_progress)
     second, _ = _generate_with_attention(runner, replace_motion_prompt(job, against), on_progress)
@@ -128,8 +132,9 @@ def explain_video(runner: Runner, frames: Frames, job: Job, against: str | None)
     """Compute the motion attention for an existing video (F, H, W, 3), using the job's prompt.
 
     For each of the `NOISE_LEVELS`, noise is added to the video's latents, which are then denoised
-    in a single forward pass. The difference map compares the clean latents predicted with the job's
-    motion prompt and with `against`, and is averaged over the channels.
+    in a single forward pass. The clean latents are predicted twice: with the job's motion prompt
+    and with `against`. The difference map is the difference between the two predictions, averaged
+    over the channels.
     """
     pipeline = runner.pipeline
     process = NoiseProcess(pipeline.scheduler)

@@ -1,4 +1,4 @@
-"""Optical flow arrows and attention heatmaps drawn over video frames, and animated previews."""
+"""Draw optical flow arrows and attention heatmaps over video frames, and encode GIF previews."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ _ARROW_GAIN: Final = 3.0  # arrow length relative to the displacement between tw
 _ARROW_LENGTHS: Final = (0.55, 0.95)  # minimum and maximum, in cells
 _MIN_DISPLACEMENT: Final = 1 / 200  # as a fraction of the frame height
 _MIN_COLOR_CHANGE: Final = 24  # out of 255
-_MIN_CHANGED_FRACTION: Final = 0.1  # of the pixels in a cell
+_MIN_CHANGED_FRACTION: Final = 0.1  # as a fraction of the pixels in a cell
 _ARROW_COLOR: Final = (255, 230, 0)
 _SUPERSAMPLING: Final = 3  # Pillow does not antialias polygons
 

@@ -31,10 +31,10 @@ _MAX_HEADER_LINES: Final = 6
 def make_image_grid(
     rows: Sequence[Sequence[Image.Image]], gap: int = 0, mode: str = "RGB", fill: str = "white"
 ) -> Image.Image:
-    """Paste non-empty rows of images into one image, `gap` pixels apart.
+    """Arrange rows of images in a grid, `gap` pixels apart. Rows must not be empty.
 
-    The first image of a row sets the row's height. `mode` and `fill` are the Pillow mode and
-    background color of the result.
+    Each row is as tall as its first image. `mode` and `fill` are the Pillow mode and background
+    color of the result.
     """
     width = max(sum(image.width + gap for image in row) for row in rows) - gap
     height = sum(row[0].height + gap for row in rows) - gap
@@ -81,7 +81,10 @@ def wrap_text(text: str, width: int, most: int) -> list[str]:
 
 @cache
 def draw_label(text: str, width: int, height: int, anchor: str = "rm") -> Image.Image:
-    """Render wrapped text on white, anchored at the right ("rm") or bottom center ("md")."""
+    """Render wrapped text on a white background.
+
+    `anchor` aligns the text to the right ("rm") or to the bottom center ("md").
+    """
     image = Image.new("RGB", (width, height), "white")
     lines = "\n".join(wrap_text(text, width, height // _LINE_HEIGHT))
     position = (
@@ -125,7 +128,10 @@ def draw_contact_sheet(videos: Iterable[tuple[Path, str]]) -> Image.Image:
 
 
 def sample_thumbnails(frames: Frames) -> list[Image.Image]:
-    """Select `COLUMNS` evenly spaced frames from (F, H, W, 3), resized to `FRAME_HEIGHT`."""
+    """Select `COLUMNS` evenly spaced frames of a video (F, H, W, 3) and resize them.
+
+    Each thumbnail is `FRAME_HEIGHT` pixels tall.
+    """
     size = (max(1, round(FRAME_HEIGHT * frames.shape[2] / frames.shape[1])), FRAME_HEIGHT)
     return [
         resize_frame(frames[index], size)

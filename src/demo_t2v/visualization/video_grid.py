@@ -21,7 +21,7 @@ from demo_t2v.inference.outputs import OutputFolder
 from demo_t2v.visualization.grids import draw_labeled_grid, resize_frame
 
 MAX_GRID_RESOLUTION: Final = 4096
-"""Approximate maximum size of a grid video in pixels, so that H.264 players can decode it."""
+"""Approximate limit on a grid video's width and height, so that H.264 players can decode it."""
 _MIN_CELL_HEIGHT: Final = 160  # smaller videos are upscaled by an integer factor
 
 

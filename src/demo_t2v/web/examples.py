@@ -174,14 +174,14 @@ def get_built_in_name(model: str) -> str | None:
 
 
 def sample_prompt(vocabulary: Vocabulary, prompt: str) -> str:
-    """Pick a random prompt from the model's vocabulary that differs from `prompt`."""
+    """Sample a random prompt, different from the current `prompt`, from the model's vocabulary."""
     known = [text for text in vocabulary.prompts if text != prompt]
     preferred = [text for text in known if _AVOIDED.isdisjoint(tokenize(text))]
     return random.choice(preferred or known or [prompt])
 
 
 def get_example_videos(config: InferenceConfig) -> tuple[Example, ...]:
-    """Return a model's example videos, which exist only for unmodified built-in models."""
+    """Return a model's example videos. Only unmodified built-in models have examples."""
     modified = (config.lora, config.scheduler, config.cache) != (None, None, None)
     examples = {"tiny": TINY_EXAMPLES, "toys": TOY_EXAMPLES, "sprites": EXAMPLES}
     return () if modified else examples.get(get_built_in_name(config.model) or "", ())

@@ -12,7 +12,7 @@ from demo_t2v.config.values import Interval
 from demo_t2v.core.errors import UserError
 
 RANDOM_SEED: Final = -1
-"""Sentinel value for a random seed, equivalent to an empty seed field."""
+"""A sentinel that requests a random seed, just as an empty seed field does."""
 
 
 class RequestError(UserError):
@@ -62,7 +62,7 @@ class NumberField:
 
 @dataclass(frozen=True)
 class SeedField(NumberField):
-    """A seed field limited to JavaScript's safe integers. If empty, a random seed is used."""
+    """A seed field limited to JavaScript's safe integers. An empty field requests a random seed."""
 
     def check(self, name: str, value: Any) -> Any:
         """Validate the seed, or sample a new one if the field is empty."""
@@ -78,7 +78,10 @@ class SeedField(NumberField):
 
 @dataclass(frozen=True)
 class ChoiceField:
-    """A dropdown that selects one of `names` or None. `none` is the label displayed for None."""
+    """A dropdown whose value is one of `names` or None.
+
+    The `none` attribute holds the label of the entry that stands for None.
+    """
 
     names: tuple[str, ...]
     start: str | None
@@ -102,7 +105,7 @@ class ChoiceField:
 
 @dataclass(frozen=True)
 class ImageField:
-    """A field that holds the path of an uploaded image. If `needed` is True, it cannot be empty."""
+    """A field for the path of an uploaded image. The image is required if `needed` is True."""
 
     needed: bool
     start: None = None

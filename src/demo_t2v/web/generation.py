@@ -116,7 +116,7 @@ class GenerationTask:
     def _generate_batch(
         self, jobs: Sequence[Job], strength: float, batch: int, batches: int
     ) -> Iterator[GeneratedVideo]:
-        """Generate the videos of batch number `batch` out of `batches`."""
+        """Generate one batch of videos. `batch` is its index, and `batches` is the total count."""
         config = get_model_info(self.pipeline).resolve_config(
             self.request.to_config(self.base, strength)
         )
@@ -142,8 +142,9 @@ class GenerationTask:
     def _compute_motion_attention(self, step: StepState) -> NDArray[np.float32]:
         """Compute the next step's motion attention (F, h, w) in an extra forward pass without CFG.
 
-        The extra pass avoids passing `output_attention` to the pipeline, which would slightly
-        change the video because of rounding differences and is incompatible with feature caching.
+        Passing `output_attention` to the pipeline would avoid the extra pass, but that option
+        changes the video slightly through rounding differences and is incompatible with feature
+        caching.
         """
         pipeline, maps = self.pipeline, list[Tensor]()
         embeddings, _ = pipeline.encode_prompt(self.request.prompt)
@@ -206,7 +207,7 @@ class GenerationTask:
 
 
 def select_attention_steps(steps: int) -> list[int]:
-    """Return the 1-based steps after which attention is recorded.
+    """Return the numbers of the steps after which attention is recorded, counting from 1.
 
     Attention is recorded at about 25%, 50% and 75% of `steps`, and at the second-to-last step.
     """

@@ -25,7 +25,7 @@ class VideoFiles:
 
 @dataclass(frozen=True)
 class GenerationResult:
-    """The output of a request. `folder` contains only the files of this result."""
+    """The output of a request, stored in its own `folder`."""
 
     request: GenerationRequest
     folder: Path

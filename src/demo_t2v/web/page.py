@@ -232,7 +232,7 @@ class Page:
         if vocabulary is None:
             return [gr.skip(), gr.skip()]
 
-        def describe(text: str) -> str:  # drops the note, which mentions CLI flags
+        def describe(text: str) -> str:  # omits `vocabulary.note`, which mentions CLI flags
             return vocabulary.format_warning(text).removesuffix(vocabulary.note).rstrip()
 
         text, motion = describe(prompt), ""
@@ -244,7 +244,7 @@ class Page:
         return [escape_html(text) or motion, gr.Button(visible=bool(text))]
 
     def _preview_routing(self, prompt: str, motion_prompt: str, selection: str | None) -> str:
-        """Render HTML that shows which model and which substitute prompts would be used."""
+        """Render an HTML preview of the model and substitute prompts that the request would use."""
         limits = self.session.get_model(selection).limits
 
         def render(motion: str) -> str:
@@ -385,7 +385,7 @@ class Page:
         return [*settings, *shown, *values, gr.skip(), gr.skip(), *rows, prompt, request.model]
 
     def _connect_model_selector(self) -> None:
-        """Show the selected model's description, controls and examples, and load its defaults."""
+        """Update the description, controls, examples and defaults when the user selects a model."""
         layout, session = self.layout, self.session
         fields = layout.settings | layout.handles
         names = [name for name in fields if name not in _KEPT_ON_MODEL_CHANGE]
@@ -539,7 +539,7 @@ class Page:
 
 
 def _show_prompts(tab: str, *texts: str) -> list[Any]:
-    """Show or hide the prompt and motion prompt boxes for a tab, and fill in `texts` if given."""
+    """Show or hide the prompt boxes to match `tab`, and fill them with `texts` if given."""
     shown = (tab != "grid", tab == "decompose")
     values: list[dict[str, Any]] = [{"value": text} for text in texts] or [{}, {}]
     return [gr.Textbox(visible=box, **value) for box, value in zip(shown, values, strict=True)]

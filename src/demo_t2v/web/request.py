@@ -69,7 +69,7 @@ ADVANCED: Final = (
 )
 """The input image and the advanced settings, shared by all tabs."""
 BRANCH_GUIDANCE_FIELDS: Final = ("content_guidance_scale", "motion_guidance_scale")
-"""The guidance scales that default to `guidance_scale`."""
+"""The content and motion guidance scales, both of which default to `guidance_scale`."""
 SAMPLING: Final = ("num_inference_steps", "scheduler", "guidance_interval")
 """The fields that a preset controls."""
 
@@ -79,7 +79,7 @@ class FormSpec:
     """Describes the web UI form for one model: its fields, presets and available tabs."""
 
     fields: Mapping[str, Field]
-    """Fields by option name, in form order: `SETTINGS`, `ADVANCED`, then the motion controls."""
+    """The fields by option name, ordered as `SETTINGS`, `ADVANCED` and then the motion controls."""
     presets: Mapping[PresetName, tuple[Any, ...]]
     """The `SAMPLING` values of each preset. Empty for models that do not use CFG."""
     tabs: Collection[Tab] = TABS
@@ -90,7 +90,9 @@ class FormSpec:
 
     @classmethod
     def from_pipeline(cls, pipeline: Any, config: InferenceConfig) -> FormSpec:
-        """Build the form for a pipeline, allowing up to twice its default length and resolution.
+        """Build the form for a pipeline.
+
+        The form allows videos of up to twice the model's default length and resolution.
 
         Initial values come from `config`. Options that `config` does not set use the model's
         defaults.
@@ -141,7 +143,7 @@ class FormSpec:
     def get_initial_values(self, **others: Any) -> list[Any]:
         """Return the initial form values of all fields, with the overrides in `others` applied.
 
-        Overriding `guidance_scale` also sets the `BRANCH_GUIDANCE_FIELDS` fields.
+        Overriding `guidance_scale` also overrides the fields in `BRANCH_GUIDANCE_FIELDS`.
         """
         if "guidance_scale" in others:
             others = dict.fromkeys(BRANCH_GUIDANCE_FIELDS, others["guidance_scale"]) | others
@@ -170,7 +172,7 @@ class FormSpec:
         return [self.fields[name].to_form_value(value) for name, value in values]
 
     def find_preset(self, *values: Any) -> PresetName | None:
-        """Return the preset that matches these values of the `SAMPLING` fields, if any."""
+        """Return the preset whose `SAMPLING` fields have the given values, or None."""
         return next(
             (name for name in self.presets if self.get_preset_values(name) == [*values]), None
         )
@@ -198,7 +200,7 @@ class FormSpec:
             motion_prompt: The motion prompt for `decompose`, or one per line for `grid`.
             *others: The values of `fields`, in order.
             motion_words: Names of the loaded motion tokens, which motion prompts may reference as
-                `<name>`. Any other tag is rejected.
+                `<name>`. Any other name in angle brackets is rejected.
             notify: Receives warnings about the motion prompt.
 
         Raises:
@@ -244,7 +246,7 @@ class FormSpec:
         return GenerationRequest(tab, content, motion, options)
 
     def _check_timeline(self, motion: MotionPrompt, options: Mapping[str, Any]) -> None:
-        """Raise MotionPromptError if a timeline does not fit the number of frames."""
+        """Raise MotionPromptError if a timeline does not fit within the requested video length."""
         if isinstance(motion, Timeline):
             latents = (options["num_frames"] - 1) // self.frames_per_latent + 1
             crossfade = options.get("motion_crossfade", 0.0)
@@ -252,7 +254,10 @@ class FormSpec:
 
 
 def _get_supported_tabs(model: ModelInfo) -> Collection[Tab]:
-    """Return the tabs available for a model. Some tabs need motion prompts or a motion branch."""
+    """Return the tabs that a model supports.
+
+    Some tabs are available only if the model accepts motion prompts or has a motion branch.
+    """
     if not model.has_motion:
         return TABS[:1]
     return (
@@ -263,7 +268,7 @@ def _get_supported_tabs(model: ModelInfo) -> Collection[Tab]:
 
 
 def _resolve_preset(model: ModelInfo, preset: PresetName) -> tuple[Any, ...]:
-    """Resolve a preset to the model's values for the `SAMPLING` fields."""
+    """Return the values that a preset assigns to the `SAMPLING` fields for this model."""
     config = model.resolve_config(InferenceConfig(preset=preset))
     return tuple(getattr(config, name) for name in SAMPLING)
 
@@ -288,17 +293,18 @@ def get_option_key(name: str) -> str:
 class GenerationRequest:
     """A validated form submission.
 
-    `motion_prompt` accepts any syntax of `conditioning.motion_text` and defaults to the prompt if
-    empty. For a grid, `prompt` and `motion_prompt` hold one entry per line.
+    `motion_prompt` may use any format listed in `conditioning.motion_text`. If it is empty,
+    `prompt` is also used as the motion prompt. For a grid, `prompt` and `motion_prompt` hold one
+    entry per line.
     """
 
     tab: Tab
     prompt: str
     motion_prompt: str
     options: Mapping[str, Any]
-    """All `SETTINGS` by name, plus any other fields that differ from their initial values."""
+    """The values of all `SETTINGS` fields and of any other changed fields, keyed by name."""
     model: str | None = None
-    """The entry of the model selector, or None if the server has no selector."""
+    """The entry chosen in the model selector, or None if the server has no selector."""
     notes: tuple[str, ...] = ()
     """Messages that explain an automatic model choice or a substituted prompt."""
     submitted: GenerationRequest | None = None
@@ -317,7 +323,10 @@ class GenerationRequest:
 
     @property
     def grid(self) -> PromptGrid | None:
-        """The requested grid, or None outside the Grid tab. Prompt IDs match `demo-t2v grid`."""
+        """The requested grid, or None if the request did not come from the Grid tab.
+
+        The prompts get the same IDs as in `demo-t2v grid`.
+        """
         if self.tab != "grid":
             return None
         columns, rows = (
@@ -421,7 +430,10 @@ def _format_option(name: str, value: Any) -> Iterator[str]:
 
 
 def _parse_prompt_lines(name: str, text: Any, motion_words: Collection[str] | None = None) -> str:
-    """Validate 1 to `MAX_GRID_SIZE` prompts, one per line, and drop empty lines."""
+    """Split `text` into one prompt per non-empty line, and validate the prompts.
+
+    There must be between 1 and `MAX_GRID_SIZE` prompts.
+    """
     lines = [line for line in str(text or "").splitlines() if line.strip()]
     if not 1 <= len(lines) <= MAX_GRID_SIZE:
         raise RequestError(
@@ -434,7 +446,7 @@ def _parse_prompt_lines(name: str, text: Any, motion_words: Collection[str] | No
 
 
 def _validate_text(name: str, text: Any, motion_words: Collection[str] | None = None) -> str:
-    """Normalize whitespace and reject overlong text, control characters and unknown tags.
+    """Normalize whitespace and reject overlong text, control characters and unknown motion tokens.
 
     For a content prompt, pass `motion_words=None`. The lines of a content prompt are joined into a
     single line, whereas a motion prompt keeps its line breaks.

@@ -160,8 +160,9 @@ class ResultsPanel:
     def show_queue_full(self, status: str) -> Updates:
         """Show that the queue was full.
 
-        Gradio reports a full queue and a canceled request as the same failure, so this method shows
-        the error only if the current `status` HTML still says that the request is queued.
+        Gradio reports a full queue and a canceled request as the same failure. To tell the two
+        apart, this method shows the error only if the current `status` HTML still says that the
+        request is queued.
         """
         if _QUEUED not in status:
             return [gr.skip()] * len(self.outputs)

@@ -89,7 +89,7 @@ def _choose_request_model(
 def _transfer_settings(
     request: GenerationRequest, source: FormSpec, target: FormSpec
 ) -> GenerationRequest:
-    """Apply the target model's defaults to every setting that the user left unchanged."""
+    """Switch every setting that the user left unchanged to the target model's default."""
     prompt, motion_prompt, *submitted = source.to_form_values(request)
     rows = zip(submitted, source.get_initial_values(), target.get_initial_values(), strict=True)
     values = [new if value == old else value for value, old, new in rows]

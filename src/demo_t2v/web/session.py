@@ -28,7 +28,7 @@ from demo_t2v.web.request import FormSpec, GenerationRequest
 from demo_t2v.web.routing import AUTO, route_request
 
 _HEARTBEAT_INTERVAL: Final = 0.5
-"""Seconds without progress after which the last update is repeated."""
+"""If there is no progress for this many seconds, the last update is sent again."""
 _FLAG_ADVICE: Final = re.compile(r"(?:[:;,]|(?<=\.)) (?:(?!\. )[^:;,])*--[a-z].*")
 """Matches a trailing sentence or clause that suggests a CLI flag, which visitors cannot set."""
 _log = logging.getLogger(__name__)
@@ -135,9 +135,9 @@ class GenerationSession:
     def generate(self, request: GenerationRequest) -> Iterator[StepUpdate | GenerationResult]:
         """Yield a progress update after each step, then the result.
 
-        The last update is repeated during a long step and while files are written. Closing the
-        iterator cancels the generation within two steps and deletes its files. Unexpected errors
-        are logged and re-raised.
+        During a long step and while files are being written, the most recent update is yielded
+        again periodically. Closing the iterator cancels the generation within two steps and deletes
+        its files. Unexpected errors are logged and re-raised.
 
         Raises:
             ConfigError: If the model does not support the settings, such as the video size.
@@ -152,7 +152,8 @@ class GenerationSession:
             pass
 
     def _generate(self, request: GenerationRequest) -> Iterator[StepUpdate | GenerationResult]:
-        # The pipeline uses callbacks but Gradio needs a generator, so run it in a thread.
+        # The pipeline reports progress through callbacks, but Gradio needs a generator. Run the
+        # pipeline in a thread and pass its updates through a queue.
         updates: SimpleQueue[StepUpdate | GenerationResult | Exception] = SimpleQueue()
         stop = threading.Event()
         threading.Thread(target=self._run, args=(request, updates.put, stop), daemon=True).start()
@@ -179,7 +180,10 @@ class GenerationSession:
     def _generate_in_worker(
         self, request: GenerationRequest
     ) -> Iterator[StepUpdate | GenerationResult]:
-        """Run `_generate` in a ZeroGPU worker, which forwards only `gr.Error` messages."""
+        """Run `_generate` in a ZeroGPU worker, converting errors to `gr.Error`.
+
+        ZeroGPU does not forward the messages of other exception types.
+        """
         try:
             yield from self._generate(request)
         except Exception as error:
@@ -216,7 +220,7 @@ class GenerationSession:
 
 @contextmanager
 def _create_result_folder(parent: Path) -> Iterator[Path]:
-    """Create a subfolder of `parent` and delete it if the block raises."""
+    """Create a subfolder of `parent`, and delete the subfolder if the `with` block fails."""
     folder = Path(tempfile.mkdtemp(dir=parent))
     try:
         yield folder

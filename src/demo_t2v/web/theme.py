@@ -16,7 +16,8 @@ _SYSTEM_MONO: Final = ("ui-monospace", "monospace")
 def get_launch_options() -> dict[str, Any]:
     """Return the keyword arguments for `gr.Blocks.launch`.
 
-    They configure the appearance and upload limit, and prevent requests to third-party hosts.
+    The arguments configure the appearance and upload limit, and prevent requests to third-party
+    hosts.
     """
     folder = Path(__file__).parent
     script = (folder / "page.js").read_text(encoding="utf-8")

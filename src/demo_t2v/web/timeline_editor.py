@@ -1,4 +1,4 @@
-"""A timeline editor that keeps its (frame, motion) rows in sync with the motion prompt."""
+"""An editor that shows a timeline as (frame, motion) rows and syncs them with the motion prompt."""
 
 from __future__ import annotations
 
@@ -76,7 +76,7 @@ class TimelineEditor:
         fps: gr.Number | gr.Slider,
         crossfade: gr.Slider,
     ) -> None:
-        """Sync the rows with the motion prompt in both directions and show errors inline."""
+        """Set up two-way syncing between the rows and the motion prompt, with inline errors."""
         cells, edited = self._cells, [*self.outputs, motion_prompt]
         self._add_button.click(
             self._add_row, [prompt, motion_prompt, frames, *cells], edited, **UNQUEUED
@@ -105,7 +105,7 @@ class TimelineEditor:
         return _build_row_updates(parse_timeline_rows(motion_prompt, num_frames, fps))
 
     def _sync_rows(self, motion_prompt: str, num_frames: int, fps: float, *cells: Any) -> list[Any]:
-        """Refresh the rows from the motion prompt, unless they are already up to date."""
+        """Refresh the rows from the motion prompt, unless the two are already in sync."""
         if motion_prompt == format_rows(_read_filled_rows(cells)):
             return [gr.skip()] * len(self.outputs)
         return self.show(motion_prompt, num_frames, fps)
@@ -135,7 +135,7 @@ class TimelineEditor:
 
 
 def parse_timeline_rows(motion_prompt: str, num_frames: int, fps: float) -> Rows:
-    """Parse a timeline into rows. Returns no rows if the editor cannot represent the prompt."""
+    """Parse a timeline into rows, or return no rows if the editor cannot represent it."""
     if len(motion_prompt) > MAX_MOTION_CHARS:
         return ()
     with suppress(MotionPromptError):
@@ -182,7 +182,7 @@ def _read_filled_rows(cells: Sequence[Any]) -> list[tuple[int | None, str]]:
 
 
 def format_rows(rows: Rows) -> str:
-    """Format rows as a timeline string, matching the browser-side formatting."""
+    """Format rows as a timeline string, exactly as the editor's JavaScript does in the browser."""
     return "; ".join(f"{'' if start is None else start}: {motion}" for start, motion in rows)
 
 

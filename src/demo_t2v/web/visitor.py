@@ -33,7 +33,7 @@ class BackgroundGeneration:
         keep: Callable[[GenerationResult], object],
     ) -> None:
         self.last: Update | Exception | None = None
-        """The latest update with the most recent previews, or the final result or error."""
+        """The latest progress update with the newest previews, or the final result or error."""
         self._generate, self._on_result = generate, keep
         self._stopped = False
         self._last_polled = time.monotonic()
@@ -115,13 +115,16 @@ class VisitorRegistry:
     def __init__(self) -> None:
         self._visitors: dict[str, Visitor] = {}
         self._open_sessions: dict[str, str] = {}
-        """The visitor key of each open Gradio session. Every reload starts a new session."""
+        """Maps each open Gradio session to its visitor key. Every reload starts a new session."""
 
     def __contains__(self, key: str | None) -> bool:
         return key in self._visitors
 
     def __getitem__(self, key: str | None) -> Visitor:
-        """Return the visitor for a key, creating it if needed. An empty key is never stored."""
+        """Return the visitor for a key, creating a new visitor if the key is unknown.
+
+        A visitor with an empty key is never stored.
+        """
         visitor = self._visitors.setdefault(key, Visitor()) if key else Visitor()
         visitor.seen = time.monotonic()
         return visitor

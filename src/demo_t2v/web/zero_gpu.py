@@ -17,11 +17,11 @@ _STARTUP_SECONDS: Final = 15.0
 _STEP_SECONDS: Final = 0.1
 """Fixed overhead per denoising step, in seconds."""
 _THROUGHPUT: Final = 1.5e16
-"""Assumed throughput in parameters times pixels per second. This value has not been measured.
+"""Assumed throughput, in units of (model parameters x pixels) per second. It was not measured.
 
 The official UNet has 1.7B parameters and needs 5.9 TFLOP for 16 frames at 256x256. For that model,
-the assumed throughput corresponds to 50 TFLOP/s. This is about 20% of the peak performance of half
-an RTX Pro 6000 Blackwell GPU.
+the assumed throughput corresponds to 50 TFLOP/s. That rate is about 20% of the peak performance of
+half of an RTX Pro 6000 Blackwell GPU.
 """
 
 

@@ -3,8 +3,8 @@
 torchrun, accelerate and DeepSpeed start each process with RANK, WORLD_SIZE, MASTER_ADDR and
 MASTER_PORT. The processes communicate through a `torch.distributed` store, without a process group.
 After finishing a batch, each process claims the next batch from a shared counter, so slower devices
-handle fewer batches and no process waits for another. Rank 0 decides which videos to generate and
-reports the results.
+simply handle fewer batches instead of holding up the faster ones. Rank 0 decides which videos to
+generate and reports the results.
 """
 
 from __future__ import annotations
@@ -34,12 +34,12 @@ if TYPE_CHECKING:
     from torch.distributed import Store  # type: ignore[attr-defined]
 
 TIMEOUT: Final = 900.0
-"""Seconds without progress after which the other processes are considered lost."""
+"""Timeout in seconds. If no progress is made for this long, the other processes count as lost."""
 _POLL_INTERVAL: Final = 0.2
 
 
 class OtherProcessError(UserError):
-    """Raised to make this process exit silently when another process reports the error."""
+    """Raised to exit silently after an error that another process is responsible for reporting."""
 
     def __init__(self) -> None:
         super().__init__("")
@@ -51,7 +51,10 @@ class LostProcessError(RuntimeError):
 
 @contextmanager
 def create_marker_file(folder: Path) -> Iterator[Path]:
-    """Yield a temporary marker file that lets other processes verify that they share `folder`."""
+    """Create a temporary marker file in `folder` and yield it.
+
+    Other processes look for this file to verify that they have access to the same folder.
+    """
     with temporary_path(folder / uuid.uuid4().hex) as marker_file:
         marker_file.touch()
         yield marker_file
@@ -68,7 +71,10 @@ class ProgressCounts:
 
 @dataclass(frozen=True)
 class Coordinator:
-    """A scheduler that distributes a command's jobs across `world` processes via a shared store."""
+    """Distributes a command's jobs across processes through a shared key-value store.
+
+    `world` is the number of processes.
+    """
 
     shared: Store | None = None
     """The shared store, or None for a single process."""
@@ -114,12 +120,12 @@ class Coordinator:
     ) -> Sequence[Job]:
         """Return the jobs whose videos are missing from `folder`, and prepare the folder.
 
-        Rank 0 inspects the folder and broadcasts the result. Errors from `folder.find_missing_jobs`
-        and `folder.prepare` are propagated.
+        Rank 0 inspects the folder and broadcasts the result. Errors raised by
+        `folder.find_missing_jobs` or `folder.prepare` propagate to the caller.
 
         Raises:
             UserError: If this process has different jobs than rank 0 or cannot access the folder.
-            OtherProcessError: If another process failed one of these checks.
+            OtherProcessError: If the error occurred in another process, which reports it.
         """
         missing = self._find_missing(folder, jobs, overwrite)
         self.begun.append((folder, missing))
@@ -174,11 +180,11 @@ class Coordinator:
         return [jobs[index] for index in work["missing"]]
 
     def iter_assigned_batches(self, count: int, lockstep: bool = False) -> Iterator[int | None]:
-        """Yield the indices of the batches that this process should run, out of `count` batches.
+        """Yield the indices of the batches assigned to this process.
 
-        Each batch is assigned to exactly one process. With `lockstep`, all processes run the same
-        number of rounds, as sharded models require. A process with no batch left in the last round
-        receives None.
+        Each of the `count` batches is assigned to exactly one process. With `lockstep`, all
+        processes run the same number of rounds, as sharded models require. If no batch is left for
+        this process in the last round, None is yielded instead of an index.
         """
         if lockstep:
             for first in range(0, count, self.world):
@@ -196,13 +202,13 @@ class Coordinator:
         return ProgressCounts(*(int(self.store.add(key, 0)) for key in ("steps", "made", "failed")))
 
     def record(self, kind: Outcome, entry: Mapping[str, Any]) -> None:
-        """Record a generated or failed video."""
+        """Record a generated video or a failure in the shared store."""
         store: Any = self.store  # the type stubs lack `append`
         store.append(f"{kind}/entries", json.dumps(entry) + "\n")
         self.store.add(kind, 1)
 
     def get_records(self, kind: Outcome) -> list[Mapping[str, Any]]:
-        """Return the records of the given kind from all processes."""
+        """Return the records of all generated videos or all failures, depending on `kind`."""
         key = f"{kind}/entries"
         lines = self.store.get(key).splitlines() if self.store.check([key]) else []
         return [json.loads(line) for line in lines]
@@ -217,12 +223,12 @@ class Coordinator:
             self._collect_names()
 
     def _collect_names(self) -> None:
-        """On rank 0, update the output folders with the file names that each process used."""
+        """Collect the file names that all processes actually used. Only rank 0 does this."""
         for folder, jobs in self.begun if self.is_main else ():
             folder.update_names(jobs, self.get_records("made"))
 
     def wait(self, on_poll: Callable[[], None]) -> None:
-        """Block rank 0 until all processes finish. Raises LostProcessError if progress stalls."""
+        """On rank 0, wait for all processes to finish. Raises LostProcessError if they stall."""
         counts, since = self.get_counts(), time.monotonic()
         while (finished := self.store.add("finished", 0)) < self.world:
             time.sleep(_POLL_INTERVAL)

@@ -1,4 +1,4 @@
-"""Inference on a Ray cluster, using a Ray Data pool of actors that each load the model.
+"""Distributed inference with Ray Data, in which each actor loads its own copy of the model.
 
 If an actor or a node dies, Ray starts a replacement and retries the batch. The actors write
 the videos, and the driver process writes the manifest.
@@ -48,7 +48,7 @@ class GenerationActor:
         """Load the model and open the output folder.
 
         Args:
-            jobs: The jobs of all actors.
+            jobs: All jobs in the run, including those that other actors will process.
             config: The inference config.
             folder: The arguments for `open_folder`.
             names: The driver's `OutputFolder.names`.
@@ -69,7 +69,7 @@ class GenerationActor:
         self.pictures = pictures
 
     def __call__(self, rows: Mapping[str, NDArray[Any]]) -> dict[str, list[str]]:
-        """Run the batches indexed by the `batch` column and return one `result` row per job."""
+        """Generate the batches listed in the `batch` column and return one result row per job."""
         import ray
 
         batches = [self.batches[index] for index in rows["batch"]]
@@ -175,7 +175,7 @@ def _path_exists(file: str) -> bool:
 
 
 def make_paths_absolute(config: InferenceConfig) -> InferenceConfig:
-    """Make the config's local paths absolute, since actors may use another working directory."""
+    """Make the config's local paths absolute, as actors may have a different working directory."""
 
     def absolute(name: str) -> str:
         return str(Path(name).resolve()) if Path(name).exists() else name
