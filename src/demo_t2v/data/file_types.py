@@ -37,7 +37,10 @@ def infer_media_type_from_extension(name: str) -> MediaType | None:
 
 
 def strip_media_extension(name: str) -> str:
-    """Strip a video or image extension. Other names, such as the folder `shot.2`, are unchanged."""
+    """Strip a video or image extension from a name.
+
+    A name without such an extension, such as the folder name `shot.2`, is returned unchanged.
+    """
     stem, extension = os.path.splitext(name)  # noqa: PTH122 (may be a path from another OS)
     return (
         stem

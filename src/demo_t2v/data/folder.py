@@ -43,9 +43,16 @@ _DATA_EXTENSIONS: Final = frozenset(
 _PILLOW_FORMATS: Final = frozenset(
     ("AVIF", "BMP", "HEIF", "JPEG", "JPEG2000", "MPO", "PNG", "PPM", "TIFF", "WEBP")
 )
-"""Accepted Pillow formats. Some other formats have no signature and match arbitrary data."""
+"""Image formats that Pillow is allowed to detect.
+
+The list is restricted because some formats have no file signature, so Pillow could mistake
+arbitrary data for an image.
+"""
 _HEADER_BYTES: Final = 1 << 16
-"""Number of bytes read to detect animation. A color profile may precede the animation marker."""
+"""Number of bytes to read when checking whether an image is animated.
+
+The value is large because a color profile may precede the animation marker.
+"""
 _SYSTEM_NAMES: Final = {
     *("#recycle", "#snapshot", "$recycle.bin", "@eadir", "@recycle", "__macosx", "__pycache__"),
     *("desktop.ini", "ehthumbs.db", "icon\r", "lost+found", "system volume information"),
@@ -53,7 +60,7 @@ _SYSTEM_NAMES: Final = {
 }
 """Lowercase names of files and folders created by operating systems and storage devices."""
 _CAMERA_EXTENSIONS: Final = (".aae", ".lrf", ".lrv", ".thm")
-"""Extensions of edit sidecars and of the previews that action cameras and drones write."""
+"""Extensions of auxiliary camera files: edit sidecars, and action camera or drone previews."""
 _MAX_EXAMPLES: Final = 3
 """Number of example files listed in a message."""
 _log = logging.getLogger(__name__)
@@ -111,8 +118,8 @@ def get_media_type(file: Path) -> MediaType | None:
 def find_clips(files: Sequence[Path]) -> list[Path]:
     """Select the videos and images from `files`, excluding video thumbnails.
 
-    Files with common extensions are listed first, so that their indices in the feature cache do not
-    depend on which files with uncommon extensions are recognized.
+    Files with common extensions are listed first. This keeps their indices in the feature cache
+    stable, regardless of which files with uncommon extensions are recognized.
     """
     videos = {file.with_suffix("") for file in files if file.suffix.lower() in VIDEO_EXTENSIONS}
 

@@ -1,8 +1,8 @@
 """Image preprocessing for the CLIP image encoder.
 
-We avoid transformers' `CLIPImageProcessor` because its default class requires torchvision, and
-because its resizing differs by one gray level in up to 1% of values, which would change cached
-embeddings.
+We avoid transformers' `CLIPImageProcessor` for two reasons. Its default implementation requires
+torchvision, and its resized images differ from ours by one gray level in up to 1% of the pixel
+values, which would change cached embeddings.
 """
 
 from __future__ import annotations

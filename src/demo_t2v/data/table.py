@@ -105,18 +105,24 @@ class Table:
     """
 
     name: str
-    """Name of the table in messages."""
+    """Name that identifies the table in messages."""
     columns: Sequence[TableColumn]
     free: bool = False
-    """Allow unquoted delimiters in `columns[0]`, provided that it comes last in the table."""
+    """Whether values of `columns[0]` may contain unquoted delimiters.
+
+    This setting applies only if that column is the last one in the table.
+    """
     listed: bool = False
-    """Read text without a header as a plain list in which each line is a value of `columns[0]`."""
+    """Whether to read headerless text as a plain list, with one value of `columns[0]` per line."""
     name_unused: bool = False
-    """Warn about columns that are not used."""
+    """Whether to warn about columns that are not used."""
     others: Sequence[TableColumn] = ()
     """Alternative names for `columns`, tried if a required column is not found."""
     any_header: bool = False
-    """Accept a header without the required columns, for callers that inspect all records."""
+    """Whether to accept a header that lacks required columns.
+
+    This option is for callers that inspect the records themselves.
+    """
 
     def iter_rows(self, stream: BinaryIO) -> Iterator[Row]:
         """Yield the requested columns of each row of a seekable stream.
@@ -149,7 +155,10 @@ class Table:
         return Row(record.where, cells, record.number)
 
     def iter_records(self, stream: BinaryIO) -> Iterator[Record]:
-        """Iterate over the rows of a seekable stream with all columns. See `rows` for errors."""
+        """Iterate over the rows of a seekable stream, including all of their columns.
+
+        Raises the errors described in `iter_rows`.
+        """
         start = stream.read(4)
         stream.seek(0)
         if start in _WORKBOOK_SIGNATURES:
@@ -178,7 +187,10 @@ class Table:
         return io.StringIO(inner if is_table else text, newline="")
 
     def _find_columns(self, header: Iterable[Any]) -> list[int | None]:
-        """Return the header index of each requested column. Earlier columns take precedence."""
+        """Return the index of each requested column in the header.
+
+        If two requested columns match the same header cell, the cell is assigned to the first one.
+        """
         names = [normalize_column_name(_format_cell(cell)) for cell in header]
         found = _match_columns(names, self.columns)
         return (
@@ -227,7 +239,10 @@ class Table:
             yield Record(f"{self.name}, row {number}", values, number, header, indices[header])
 
     def _unwrap_records(self, rows: Iterator[dict[str, Any]]) -> Iterator[dict[str, Any]]:
-        """Yield records, unwrapping any outer object that holds them by list, column or ID."""
+        """Yield the records, unwrapping them if they are nested in an outer object.
+
+        The outer object may store the records as a list, as one entry per column, or keyed by ID.
+        """
         first = next(rows, {})
         found = _select_cells([*first.values()], self._find_columns(first))
         pairs = zip(self.columns, found, strict=True)
@@ -402,8 +417,9 @@ class Table:
         """Guess the header when no line contains all the required column names.
 
         The header is the first line with a known column name or, failing that, the first line with
-        as many cells as the next line. In a `.txt` file, a header of unknown column names must be
-        tab-delimited. Returns None if the text is a plain list.
+        as many cells as the next line. In a `.txt` file, a line without any known column name is
+        accepted as the header only if it is tab-delimited. Returns None if the text is a plain
+        list.
         """
         filled = [(n, line) for n, line in enumerate(lines) if not _NON_DATA.match(line)]
         filled = [(n, line) for n, line in filled if line.strip(' \t\r\n,;"')]
@@ -578,7 +594,7 @@ def _read_csv_records(
 
 
 def _split_with_literal_quotes(record: Sequence[str], delimiter: str) -> list[str] | None:
-    """Split a line in which quotes after a space are literal text, as in `1, "Hi" he says`."""
+    """Split a line, treating quotes after a space as literal text, as in `1, "Hi" he says`."""
     try:
         (cells,) = csv.reader(record, delimiter=delimiter, strict=True)
     except (csv.Error, ValueError):

@@ -15,7 +15,7 @@ from demo_t2v.core.messages import quote_value
 from demo_t2v.core.text_files import parse_json_values
 
 _ENCRYPTED: Final = "EncryptedPackage".encode("utf-16-le")
-"""Name of the stream that identifies a password-protected workbook."""
+"""Name of the internal stream whose presence indicates that a workbook is password-protected."""
 _log = logging.getLogger(__name__)
 
 
@@ -54,7 +54,10 @@ def read_workbook(stream: BinaryIO, name: str) -> list[list[Any]]:
 
 
 def read_json(text: TextIO, name: str) -> Iterator[dict[str, Any]]:
-    """Yield rows from a JSON array or a sequence of objects. A bare string becomes a `prompt`."""
+    """Yield rows from a JSON array or a sequence of JSON objects.
+
+    A bare string is treated as a row with a single `prompt` column.
+    """
     values = _iter_json_values(text, name)
     rows = chain.from_iterable(value if isinstance(value, list) else [value] for value in values)
     yield from as_rows(rows, name)

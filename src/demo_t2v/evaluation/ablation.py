@@ -22,8 +22,8 @@ def run_ablation(
 ) -> dict[str, list[Metrics]]:
     """Call `run(variant, seed, folder)` for each variant and seed that has no saved result.
 
-    All variants finish one seed before the next seed starts, so an interrupted ablation can still
-    be reported with fewer seeds.
+    Every variant is run with one seed before any variant is run with the next seed, so an
+    interrupted ablation still gives complete results for fewer seeds.
 
     Returns:
         The metrics of each variant, one mapping per seed.
@@ -46,8 +46,8 @@ def format_ablation(
 ) -> str:
     """Format a Markdown table of the means over seeds, with 95% confidence intervals.
 
-    `formats` maps each metric to its format specification. The specification `%` marks a percentage
-    from 0 to 100.
+    `formats` maps each metric to its format specification. Use `%` for metrics that are percentages
+    between 0 and 100.
     """
     lines = [f"| {heading} | {' | '.join(formats)} |", "|---|" + "---|" * len(formats)]
     for variant, rows in results.items():

@@ -35,7 +35,7 @@ _FLOW_METRICS = (flow_score.METRIC, dynamic_degree.METRIC, warp_error.METRIC)
 def make_metrics(
     networks: FeatureExtractorConfig, with_real: bool
 ) -> tuple[list[Metric], list[MetricResult]]:
-    """Build the available metrics, and list the unavailable ones with a reason.
+    """Build the available metrics, and list each unavailable metric with the reason.
 
     A metric is unavailable if its weights were not specified or cannot be downloaded. Metrics that
     need real videos are also unavailable if `with_real` is False. Raises EvaluationError if the

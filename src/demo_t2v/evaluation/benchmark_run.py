@@ -90,10 +90,10 @@ class BenchmarkRun:
     def save(self, results: EvaluationResults) -> Path:
         """Save the results next to the video folder and return the file's path.
 
-        The file is named after the folder and any benchmark overrides. An existing file is not
-        overwritten if it is unreadable, was computed with different prompts or real videos, or has
-        metrics that the new results lack. In these cases, the results are saved under a new name
-        with a suffix that describes the conflict.
+        The file name is derived from the folder name and any benchmark overrides. An existing file
+        is not overwritten if it is unreadable, if its results were computed with different prompts
+        or real videos, or if it contains metrics that the new results lack. In these cases, the new
+        results are saved under a different name, with a suffix that describes the conflict.
         """
         videos = self.work.folder.path
         file = videos.with_name(f"{videos.name}.json")
@@ -116,9 +116,9 @@ class BenchmarkRun:
     def check(self, on_video: Callable[[], None] | None = None) -> None:
         """Check that evaluation will succeed before spending time on generation.
 
-        The check runs every metric on a black video, frees the models, and decodes all real videos.
-        Raises EvaluationError if a real video, or the shape of the videos to be generated, is
-        unsuitable for the metrics.
+        The check runs every metric on a black video, unloads the metric models, and decodes all
+        real videos. Raises EvaluationError if the metrics cannot process one of the real videos or
+        do not support the shape of the videos to be generated.
         """
         config, resolution, first = self.work.config, self.protocol.resolution, self.work.jobs[0]
         black = np.zeros(
@@ -234,7 +234,7 @@ def _format_run_label(config: InferenceConfig, default: InferenceConfig) -> str:
 
 
 def _describe_conflict(results: EvaluationResults, file: Path) -> str:
-    """Describe why `results` must not overwrite `file`, or return "" if overwriting is safe."""
+    """Explain why `results` must not overwrite `file`, or return "" if overwriting is safe."""
     if not file.exists():
         return ""
     try:

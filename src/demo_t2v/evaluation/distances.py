@@ -25,13 +25,13 @@ from demo_t2v.evaluation.statistics import (
 from demo_t2v.evaluation.stored_features import StoredFeatures
 
 GROUPS: Final = 10
-"""Number of video groups used to estimate a confidence interval."""
+"""Number of groups into which the videos are split to estimate a confidence interval."""
 T_QUANTILE: Final = 2.2622
 """97.5% quantile of Student's t with GROUPS - 1 degrees of freedom."""
 SUBSETS: Final = 100
-"""Number of random subset pairs averaged for the kernel distance."""
+"""Number of pairs of random subsets over which the kernel distance is averaged."""
 SUBSET_SIZE: Final = 1000
-"""Feature vectors per subset, matching the published KID results."""
+"""Number of feature vectors per subset, chosen to match published KID results."""
 SEED: Final = 2020
 """Seed that reproduces torch-fidelity's subsets and splits when each video has one frame."""
 FRECHET: Final = {
@@ -107,11 +107,13 @@ def kernel_distance(
     The estimate is unbiased for any number of videos and can be negative. Each subset contains one
     video per prompt and at most half of the prompts.
 
-    The confidence interval uses Student's t. The variance of the estimate has two parts: the
-    variance from sampling the subsets and, for both the generated and the real videos, the variance
-    of the per-prompt contributions divided by the number of prompts (Hoeffding, "A class of
-    statistics with asymptotically normal distribution", 1948). The interval is conservative when
-    the two distributions are equal. Raises TooFewVideosError for fewer than 4 prompts.
+    The confidence interval uses Student's t distribution. The variance of the estimate is the sum
+    of the variance due to sampling the subsets and the variance due to sampling the prompts. The
+    second term is the variance of the per-prompt contributions divided by the number of prompts,
+    summed over the generated and real sets (Hoeffding, "A class of statistics with asymptotically
+    normal distribution", 1948). The interval is conservative when the two distributions are equal.
+
+    Raises TooFewVideosError if either set has fewer than 4 prompts.
     """
     video_sets = _group_by_prompt(metric, videos), _group_by_prompt(metric, real)
     num_prompts = min(map(len, video_sets))
@@ -149,7 +151,7 @@ def kernel_distance(
 def inception_score(
     metric: str, videos: Sequence[MeasuredVideo], _real: Sequence[MeasuredVideo] = ()
 ) -> Estimate:
-    """Average the Inception Score over ten splits of the videos, given their logits.
+    """Compute the Inception Score from the videos' logits, averaged over ten splits.
 
     All frames of a video go into the same split. The confidence interval is a Student's t interval
     over the scores of the splits. The interval is omitted if several videos share a prompt, because
@@ -202,7 +204,7 @@ def frechet_distance(
 def compute_jackknife_estimate(
     value: float, left_out: Sequence[float]
 ) -> tuple[tuple[float, float], float]:
-    """Return a distance's 95% confidence interval and its extrapolation to infinite sample size.
+    """Compute a distance's 95% confidence interval and its extrapolation to infinite sample size.
 
     `left_out` holds GROUPS distances, each recomputed with one group of videos removed
     (delete-a-group jackknife). The interval uses Student's t distribution. We avoid the bootstrap
@@ -274,7 +276,10 @@ def _group_by_prompt(metric: str, videos: Sequence[MeasuredVideo]) -> list[list[
 
 
 def _split_into_groups(prompts: Sequence[Videos]) -> list[Videos]:
-    """Split the prompts into random groups. Sets of equal size get the same partition."""
+    """Randomly split the videos into `GROUPS` groups, keeping each prompt's videos together.
+
+    The seed is fixed, so two lists with the same number of prompts are split in the same way.
+    """
     order = np.random.default_rng(0).permutation(len(prompts))
     return [
         [video for number in group for video in prompts[number]]
@@ -292,8 +297,8 @@ def _iter_chunks(videos: Videos) -> Iterator[Matrix]:
 def _compute_moments(videos: Videos) -> Matrix:
     """Sum (1, x)^T (1, x) over all vectors x (D,), giving a (D + 1, D + 1) matrix.
 
-    The matrix holds the count, sum and second moments, so feature sets can be merged or removed by
-    adding or subtracting their matrices.
+    The matrix holds the count, the sum and the second moments of the vectors. Adding two such
+    matrices merges their feature sets, and subtracting one from another removes a subset.
     """
     with_ones = (np.pad(part, ((0, 0), (1, 0)), constant_values=1) for part in _iter_chunks(videos))
     return reduce(np.add, (part.T @ part for part in with_ones))

@@ -25,8 +25,9 @@ class MetricOutput:
 class MeasuredVideo(Mapping[str, Any]):
     """A video's metadata together with the outputs of all metrics.
 
-    Instances are also mappings with the same keys as a video entry in a result file. Metadata is
-    keyed by field name, primary outputs by metric name, and additional outputs by `METRIC, NAME`.
+    An instance can also be used as a mapping, with the same keys as a video entry in a result file.
+    Metadata is keyed by field name, primary outputs by metric name, and additional outputs by a
+    string of the form `METRIC, NAME`.
     """
 
     name: str = ""
@@ -38,7 +39,10 @@ class MeasuredVideo(Mapping[str, Any]):
     fps: float = 0.0
     seed: int | None = None
     findings: Mapping[str, MetricOutput] = field(default_factory=dict)
-    """Outputs keyed by metric name. Metrics that need a prompt are omitted if there is none."""
+    """The outputs, keyed by metric name.
+
+    Metrics that need a prompt are omitted if the video has no prompt.
+    """
 
     @cached_property
     def _values(self) -> dict[str, Any]:

@@ -19,18 +19,22 @@ from demo_t2v.evaluation.statistics import ALPHA, Values, sum_by_prompt
 MCNEMAR: Final = "McNemar, exact"
 SIGN_FLIPS: Final = "sign flips"
 FLIPS: Final = 10_000
-"""Number of random sign-flip patterns. If n prompts allow fewer (2^n), all of them are used."""
+"""Number of random sign-flip patterns to sample.
+
+If there are no more than this many possible patterns (2^n for n prompts), all of them are used.
+"""
 _CHUNK_SIZE: Final = 500  # flips per batch
 PairedValues = tuple[Sequence[float], Sequence[float], Sequence[str]]
-"""Per-video values (N,) of two models, and the prompt of each video."""
+"""The per-video values (N,) of each of two models, followed by the prompt of each video."""
 
 
 @dataclass(frozen=True)
 class PairedTestResult:
-    """Result of a paired test on the mean difference (first minus second) of `count` pairs.
+    """The result of a paired test on `count` pairs, with differences taken as first minus second.
 
-    `p` is two-sided. `interval` is a 95% confidence interval that excludes 0 exactly when p < 0.05.
-    `interval` is None if all differences are equal or there are too few prompts to reach p < 0.05.
+    `p` is the two-sided p-value. `interval` is a 95% confidence interval for the mean difference,
+    which excludes 0 if and only if p < 0.05. `interval` is None if all differences are equal or if
+    there are too few prompts to reach p < 0.05.
     """
 
     difference: float
@@ -140,10 +144,11 @@ def _invert_test(
 ) -> tuple[float, float] | None:
     """Invert the sign-flip test: find the mean differences whose p-value is at least `alpha`.
 
-    `flipped` (flips, 2) holds the signed sums and video counts. Each sign pattern splits the
-    prompts into two groups. For a hypothesized mean below the observed one, a pattern counts as
-    extreme if the mean of either group is at most the hypothesized mean (Hartigan, "Using subsample
-    values as typical values", 1969).
+    `flipped` (flips, 2) holds the signed sum of the differences and of the video counts for each
+    sign pattern. Each pattern splits the prompts into two groups, flipped and unflipped. When the
+    hypothesized mean is below the observed mean, a pattern counts as extreme if the mean of either
+    group is at most the hypothesized mean (Hartigan, "Using subsample values as typical values",
+    1969).
     """
     grand_totals = np.array([sums.sum(), counts.sum()])
     totals, sizes = (
@@ -185,7 +190,7 @@ def _compute_agresti_min_interval(
     count: int,
     alpha: float,
 ) -> tuple[float, float]:
-    """Compute the Agresti-Min interval for a McNemar test on values of 0 and `scale`.
+    """Compute the Agresti-Min interval for a McNemar test in which each value is 0 or `scale`.
 
     If the interval and the test disagree about significance, one bound is set to 0.
     """

@@ -10,7 +10,7 @@ from multiprocessing import get_context
 from typing import Final, TypeVar
 
 MIN_ITEMS_PER_PROCESS: Final = 16
-"""Minimum number of items that justifies starting another process."""
+"""Minimum number of items per worker process, so that each process is worth its startup cost."""
 
 T = TypeVar("T")
 R = TypeVar("R")

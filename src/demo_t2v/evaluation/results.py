@@ -25,7 +25,10 @@ from demo_t2v.evaluation.metrics.metric import Better
 from demo_t2v.evaluation.statistics import Estimate
 
 FORMAT: Final = 2
-"""JSON format version. In version 1, `folder` is absolute or relative to the working directory."""
+"""Version of the JSON format.
+
+In version 1, `folder` was absolute or relative to the working directory.
+"""
 _STRING_FIELDS: Final = ("name", "prompt", "sha256")
 _NUMERIC_FIELDS: Final = ("frames", "height", "width", "fps")
 _PACKAGES: Final = (
@@ -66,7 +69,7 @@ class EvaluationResults:
     The path is saved relative to the JSON file, so the folder and the file can be moved together.
     """
     real_sha256: str = ""
-    """Combined hash of the real videos (from their sorted hashes), or "" if none were used."""
+    """Hash of the sorted hashes of all real videos, or "" if no real videos were used."""
     notes: Sequence[str] = ()
     """Caveats that apply to all metrics, one sentence each."""
     format: int = FORMAT
@@ -102,7 +105,7 @@ def write_json(tree: Any, file: Path) -> None:
 
 
 def read_json(file: Path) -> Any:
-    """Read a JSON file, tolerating hand-edited formatting. Raises EvaluationError on failure."""
+    """Read a JSON file that may have been edited by hand. Raises EvaluationError on failure."""
     try:
         return text_files.read_json(file)
     except UserError as error:

@@ -2,8 +2,10 @@
 
 The prompts in a group differ in only one word, which belongs to the part of speech being tested.
 Sensitivity is the distance between two prompt embeddings, averaged over all pairs in a group and
-over all groups (arXiv 2410.24219, Figure 1). The embedding is the [eot] hidden state of the
-penultimate layer after the final layer norm. This is the layer that conditions the denoiser.
+then over all groups (arXiv 2410.24219, Figure 1).
+
+A prompt's embedding is the hidden state of its [eot] token in the penultimate layer, with the final
+layer norm applied. The penultimate layer is used because its output conditions the denoiser.
 """
 
 from __future__ import annotations
@@ -136,8 +138,8 @@ def save_sensitivities(
 ) -> None:
     """Write the sensitivities and their settings to a JSON file atomically.
 
-    `words` is the built-in name or the path from which `lists` was loaded. Raises OSError if the
-    file cannot be written.
+    `words` identifies the source of `lists`, and is either the name of a built-in word list or a
+    file path. Raises OSError if the file cannot be written.
     """
     tree = {
         "words": words,
@@ -152,7 +154,10 @@ def save_sensitivities(
 
 
 def compute_mean_pairwise_distances(states: Tensor) -> dict[str, float]:
-    """Average both `Sensitivity` distances over all pairs of embeddings (P, D), with P > 1."""
+    """Average the cosine and relative L2 distances over all pairs of embeddings (P, D).
+
+    P must be at least 2.
+    """
     first, second = (states[rows] for rows in torch.triu_indices(len(states), len(states), 1))
     mean_norms = (first.norm(dim=1) + second.norm(dim=1)) / 2
     return {

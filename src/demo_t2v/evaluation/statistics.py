@@ -91,10 +91,10 @@ class Proportion:
 def summarize_mean(
     metric: str, videos: Sequence[MeasuredVideo], _real: Sequence[MeasuredVideo] = ()
 ) -> Estimate:
-    """Average a metric over the generated videos that have a value.
+    """Average a metric over the generated videos, skipping videos for which it has no value.
 
-    The means of any additional outputs go into `extra`. Raises TooFewVideosError if no video has a
-    value.
+    The means of any additional outputs are stored in `extra`. Raises TooFewVideosError if the
+    metric has no value for any video.
     """
     return _summarize(metric, videos, estimate_mean)
 
@@ -145,7 +145,10 @@ def _summarize(
 
 
 def estimate_mean(values: Values, prompts: Sequence[str] = ()) -> Estimate:
-    """Estimate the mean of non-empty `values` (N,), adding a note if there is no interval."""
+    """Estimate the mean of `values` (N,), which must not be empty.
+
+    A note is added to the estimate if no confidence interval can be computed.
+    """
     interval, notes = compute_mean_interval(values, prompts), []
     if interval is None:
         unit = "prompt" if len(values) > 1 else "video"
@@ -211,7 +214,7 @@ def sum_by_prompt(values: Values, prompts: Sequence[str]) -> tuple[Values, Value
 
 
 def _estimate_design_effect(correct: Values, prompts: Sequence[str]) -> float:
-    """Estimate the variance inflation (at least 1) of a proportion due to clustering by prompt.
+    """Estimate the factor (at least 1) by which prompt clustering inflates a proportion's variance.
 
     See Rao & Scott, "A simple method for the analysis of clustered binary data", 1992. If nearly
     all videos are correct, or nearly all incorrect, the data cannot reveal the correlation within

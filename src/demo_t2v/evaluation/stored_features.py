@@ -37,7 +37,10 @@ class FeatureFile:
         self._last: tuple[NDArray[Any], StoredFeatures] | None = None
 
     def store(self, features: NDArray[Any]) -> StoredFeatures:
-        """Append vectors (N, D), reusing the previous entry if the same array is passed again."""
+        """Append vectors (N, D) to the file and return a reference to them.
+
+        If the same array is passed twice in a row, it is stored only once.
+        """
         if self._last is None or self._last[0] is not features:
             start = self._file.seek(0, 2)
             self._file.write(np.ascontiguousarray(features).tobytes())

@@ -54,8 +54,8 @@ class DimensionScore:
     videos: Mapping[str, float]
     """Scores keyed by folder and file name.
 
-    File names alone are ambiguous, because VBench's static filter renumbers the videos, so the same
-    name can refer to different videos.
+    File names alone would be ambiguous: VBench's static filter renumbers the videos, so the same
+    name can refer to different videos in different folders.
     """
 
 
@@ -102,9 +102,10 @@ def import_scores(
     """Convert VBench result files to `EvaluationResults`, with one row for each video in `export`.
 
     VBench's static filter renumbers the videos that it keeps, so the scores of those videos cannot
-    be matched to `export` and are omitted from the rows. The files do not record the VBench
-    version, so pass it as `vbench_version`. Raises EvaluationError if `read_scores` rejects a file
-    or a video is not part of `export`.
+    be matched to `export` and are omitted from the rows.
+
+    `vbench_version` is passed separately because the result files do not record the VBench version.
+    Raises EvaluationError if `read_scores` rejects a file or if a video is not part of `export`.
     """
     scores = read_scores(files)
     rows = _build_video_rows(scores, export)
@@ -136,7 +137,7 @@ def import_scores(
 def _build_video_rows(
     scores: Mapping[str, DimensionScore], export: VBenchExport | None
 ) -> dict[str, dict[str, Any]]:
-    """Build each video's metadata row, keyed by folder and name, and grouped by prompt."""
+    """Build a metadata row for each video, keyed by folder and file name and ordered by prompt."""
     if export:
         export_only = ("file", "index")
         return {

@@ -1,4 +1,4 @@
-"""Attach prompts from a prompt file, or from the video folder, to the videos to evaluate."""
+"""Attach prompts to the videos being evaluated, reading them from a file or the video folder."""
 
 from __future__ import annotations
 
@@ -64,7 +64,7 @@ def attach_prompts(
 
 
 def _find_captions(folder: Path, names: Sequence[str], options: PairingOptions) -> dict[str, str]:
-    """Look for captions in the video folder. Failures are not fatal, as captions are optional."""
+    """Look for captions in the video folder. Captions are optional, so errors are not fatal."""
     try:
         return (
             _select_first_prompts(pair_videos(folder, None, options, clips=names)) if names else {}

@@ -89,14 +89,17 @@ class VideoSource:
         return VideoClip(self.label, frames, fps, self.prompt)
 
     def describe(self, clip: VideoClip) -> MeasuredVideo:
-        """Build the result metadata for this video and the clip that was read from it."""
+        """Build the metadata to record in the results for this video and its decoded clip."""
         frames, height, width, _ = clip.frames.shape
         metadata = self.name, self.prompt, self.sha256
         return MeasuredVideo(*metadata, frames, height, width, clip.fps, self.seed)
 
 
 def find_common_model(videos: Iterable[VideoSource]) -> str:
-    """Return the hash of the model that generated the videos, or "" if it varies or is unknown."""
+    """Return the hash of the model that generated all the videos.
+
+    Returns "" if the model is unknown or the videos come from different models.
+    """
     models = {video.model for video in videos}
     return models.pop() if len(models) == 1 else ""
 

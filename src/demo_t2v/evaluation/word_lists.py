@@ -15,7 +15,7 @@ from demo_t2v.config.loader import StrictConfig
 
 _FOLDER: Final = Path(__file__).parent.parent / "assets" / "words"
 WORD_LISTS: Final[Mapping[str, Path]] = {file.stem: file for file in sorted(_FOLDER.glob("*.yaml"))}
-"""The built-in word lists: `english` for any encoder, and one for each synthetic dataset."""
+"""The built-in word lists: a general-purpose `english` list and one list per synthetic dataset."""
 
 
 class WordLists(StrictConfig):
@@ -29,7 +29,7 @@ class WordLists(StrictConfig):
 
     @property
     def parts(self) -> dict[str, tuple[str, ...]]:
-        """The words for all parts of speech, with the content parts first."""
+        """The words for every part of speech. Parts of speech that describe content come first."""
         return {**self.content, **self.motion}
 
     @model_validator(mode="after")
@@ -62,8 +62,8 @@ class WordLists(StrictConfig):
     def sample_groups(self, part: str, count: int, seed: int = 0) -> list[list[str]]:
         """Sample `count` groups of prompts that differ only in the word for `part`.
 
-        The other words are chosen at random, and the templates that contain `part` are used in
-        rotation. The result is determined by the seed, the word lists and `part`.
+        The remaining words are chosen at random, and the groups cycle through the templates that
+        contain `part`. The result depends only on the seed, the word lists and `part`.
         """
         rng = np.random.default_rng([seed, *part.encode()])
         templates = [

@@ -23,13 +23,19 @@ from demo_t2v.data.clips.source import ClipSource
 from demo_t2v.synthetic import DATASET_NAMES, DatasetName
 
 _MIN_WORD_COVERAGE: Final = 0.8
-"""Fraction of a dataset's words that a model must know to count as trained on that dataset."""
+"""Minimum fraction of a dataset's words that must appear in a model's vocabulary.
+
+A model that meets this threshold is assumed to have been trained on the dataset.
+"""
 _MAX_TOKENIZER_SIZE: Final = 10_000
-"""A tokenizer with more tokens than this is general-purpose and does not identify a dataset."""
+"""Largest tokenizer size that can be used to identify a model's training dataset.
+
+Larger tokenizers are assumed to be general-purpose.
+"""
 
 
 class Positions(Protocol):
-    """Position of the character in each frame: arrays (F,), as fractions of the frame size."""
+    """The character's position in each frame, as arrays (F,) in fractions of the frame size."""
 
     @property
     def x(self) -> NDArray[np.float64]: ...
@@ -64,9 +70,13 @@ class FramePair:
     """A frame and its target for VAE distillation."""
 
     frame: NDArray[np.uint8]
-    """(H, W, 3)"""
+    """The input frame, of shape (H, W, 3)."""
     taught: NDArray[np.uint8] | NDArray[np.float32]
-    """Either a smaller frame (h, w, 3) for the teacher VAE, or precomputed latents (C, h, w)."""
+    """The distillation target.
+
+    The target is either a smaller frame (h, w, 3) for the teacher VAE to encode, or precomputed
+    latents (C, h, w).
+    """
     background: NDArray[np.float32]
     """The frame without the character, (H, W, 3) in [0, 255]."""
     place: tuple[float, float]
@@ -85,7 +95,10 @@ class Classification:
 
 
 class SyntheticDataset(ABC):
-    """A rendered dataset: clips, motion prompts, optional latents, a vocabulary and a classifier.
+    """Interface for a procedurally rendered dataset.
+
+    A dataset provides clips, motion prompts, a vocabulary, a classifier and, optionally,
+    precomputed latents.
 
     Released weights and feature caches depend on the exact sequence of random numbers that each
     dataset draws.
@@ -119,7 +132,8 @@ class SyntheticDataset(ABC):
             resolution: Height and width in pixels.
             frames: Number of frames.
             still: Return one random frame of a 16-frame clip, with the caption of that clip.
-            alone: If `has_detailed_scenes`, render the character on gray instead of its scene.
+            alone: Render the character on a gray background instead of in a scene. Applies only
+                if `has_detailed_scenes` is True.
         """
 
     @abstractmethod
@@ -209,7 +223,7 @@ def extract_motion_phrase(caption: str) -> str | None:
 
 
 def _find_dataset_by_words(words: Sequence[str]) -> SyntheticDataset | None:
-    """Return the dataset whose words are best covered by `words`, if the coverage is sufficient."""
+    """Return the dataset whose vocabulary best matches `words`, or None if none matches well."""
     if not words:
         return None
     known = set(words)
@@ -223,7 +237,10 @@ def _find_dataset_by_words(words: Sequence[str]) -> SyntheticDataset | None:
 
 
 def _read_tokenizer_words(folder: Path) -> list[str]:
-    """Return the whole-word tokens of a small CLIP tokenizer, or [] for any other tokenizer."""
+    """Return the whole-word tokens of a small CLIP tokenizer.
+
+    Returns an empty list if the folder's tokenizer is large or is not a CLIP tokenizer.
+    """
     model = _read_json_object(folder / "tokenizer.json").get("model")
     tokens = (
         model.get("vocab") if isinstance(model, dict) else _read_json_object(folder / "vocab.json")
@@ -234,7 +251,10 @@ def _read_tokenizer_words(folder: Path) -> list[str]:
 
 
 def _read_json_object(file: Path) -> dict[str, Any]:
-    """Read a JSON object, or return {} on failure. The model loader reports such errors later."""
+    """Read a JSON object, or return an empty dict if the file cannot be read.
+
+    Errors are ignored here because the model loader reports them later.
+    """
     try:
         content = json.loads(file.read_text(encoding="utf-8"))
     except (OSError, ValueError):

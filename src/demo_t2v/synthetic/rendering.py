@@ -27,7 +27,7 @@ class Track:
     size: NDArray[np.float64]
     angle: NDArray[np.float64]
     width: NDArray[np.float64]
-    """Horizontal scale factor. -1 mirrors the sprite."""
+    """Horizontal scale factor. A value of -1 mirrors the sprite."""
     cell: NDArray[np.int64]
     """Index of the sprite in the sprite sheet."""
 

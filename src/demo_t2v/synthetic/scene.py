@@ -22,7 +22,7 @@ class Scene:
     """A video of F frames of NxN pixels together with its background. Colors are in [0, 1]."""
 
     pixels: Floats
-    """(F, N, N, 3)"""
+    """The video frames, of shape (F, N, N, 3)."""
     rows: Floats
     """Estimated background, either one color per row (N, 3) or an image (N, N, 3)."""
     background: str

@@ -57,7 +57,7 @@ def compute_sprite_features(pictures: NDArray[np.uint8], side: int) -> Floats:
 
 
 def extract_windows(factors: Floats, centres: NDArray[np.float64], reach: int) -> Floats:
-    """Extract shifted copies of each frame (F, N, N, C), centered on a V x V grid of positions.
+    """Extract shifted copies of the frames (F, N, N, C), one for each position in a V x V grid.
 
     The positions lie within `reach` pixels of `centres` (F, 2), which holds (y, x) coordinates as
     fractions of the frame size. The result has shape (F, V, V, N, N, C) with V = 2 * reach + 1.

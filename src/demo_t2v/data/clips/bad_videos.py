@@ -11,26 +11,31 @@ from demo_t2v.data.errors import ClipError
 from demo_t2v.data.folder import format_examples
 
 MIN_TRIED: Final = 100
-"""Minimum sample count before the bad-video limit is enforced, and maximum retries per clip."""
+"""Minimum number of reads before the bad-video limit is enforced.
+
+The same value limits the number of retries for a single clip.
+"""
 _MAX_TRACKED_KEYS: Final = 10_000
-"""Maximum number of keys kept for deduplication. In larger datasets, videos rarely repeat before
-the bad-video fraction is known, and storing millions of keys would use too much memory.
+"""Maximum number of video keys that are stored to avoid counting a video twice.
+
+Storing millions of keys would use too much memory. In a dataset that large, the fraction of
+unusable videos is usually known well before any video is sampled a second time.
 """
 _FULL_COVERAGE_ATTEMPTS: Final = 10
-"""Mean number of samples per video after which we assume that every video has been seen."""
+"""Every video is assumed to have been seen once the videos average this many reads each."""
 _EVIDENCE_THRESHOLD: Final = 20.0
 """Log-likelihood ratio, in nats, required to abort (a false alarm rate of 1 in 500 million)."""
 
 
 @dataclass
 class BadVideoTracker:
-    """Tracks how many videos this process has tried to read, and why each failure occurred.
+    """Tracks how many videos this process has tried to read and records why any of them failed.
 
     Each video is counted once, even if it is sampled repeatedly. The `max_share` limit is enforced
     from the 100th sample onward.
 
     Attributes:
-        where: Name of the dataset in messages.
+        where: Name that identifies the dataset in messages.
         max_share: Maximum allowed fraction of unusable videos.
         tried: Number of distinct videos attempted.
         reasons: Failure reason for each unusable video, by key.

@@ -50,7 +50,7 @@ class ShapeBuckets:
         return self.multiple > 0 or bool(self.lengths)
 
     def read_shape(self, file: Path) -> ClipShape:
-        """Return the bucket shape that needs the least cropping. An image is a one-frame clip.
+        """Return the clip shape that crops the file the least. An image counts as a one-frame clip.
 
         Raises VideoError or OSError if the file cannot be read.
         """
@@ -77,7 +77,11 @@ class ShapeBuckets:
 
     @cached_property
     def sizes(self) -> list[tuple[int, int]]:
-        """All (height, width) buckets: the square, plus the largest size per short-edge length."""
+        """All (height, width) buckets.
+
+        In addition to the square bucket, each possible length of the short edge has one landscape
+        and one portrait bucket, whose long edge is as long as the pixel budget allows.
+        """
         side, step = self.sampling.resolution, self.multiple
         shorter = range(step, side, step) if step else ()
         wide = [(short, side**2 // short // step * step) for short in shorter]

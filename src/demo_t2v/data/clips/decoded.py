@@ -34,8 +34,10 @@ from demo_t2v.data.video.reading import sample_clip
 from demo_t2v.data.video.sampling import Sampling
 
 OVERSAMPLING: Final = 3
-"""Frames are stored at up to this multiple of the clip frame rate, so that clips can also start
-between the frames of other clips."""
+"""Maximum ratio of the stored frame rate to the clip frame rate.
+
+Storing the extra frames gives each clip more possible start positions.
+"""
 CLIPS_PER_SEGMENT: Final = 4
 """Long videos are decoded in segments of this many clip lengths."""
 MAX_BYTES: Final = 8 * 10**9
@@ -50,7 +52,7 @@ class Segment:
     key: str
     """Identifier of the source video."""
     captions: list[str]
-    """Alternative captions. Each clip uses one of them."""
+    """The video's captions. Each clip uses one of these captions."""
     content: str
     motion: str
     start: int
@@ -94,7 +96,7 @@ class DecodedClips:
         return int(self._ends[-1])
 
     def clip(self, index: int, seed: int) -> CaptionedClip:
-        """Sample a clip that starts at a random frame of the segment containing clip `index`."""
+        """Sample a clip from the segment that `index` refers to, starting at a random frame."""
         segment = self.segments[int(np.searchsorted(self._ends, index, side="right"))]
         rng = np.random.default_rng([seed, index])
         indices = self._sampling.sample_indices(segment.length, Fraction(segment.fps), rng)

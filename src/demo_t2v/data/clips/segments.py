@@ -10,7 +10,9 @@ from demo_t2v.data.video.sampling import ClipShape
 
 
 class SegmentedClips:
-    """A flat index over all segments of `videos`, with each video's segments stored consecutively.
+    """A clip source in which every segment of every video has its own index.
+
+    The segments of a video have consecutive indices.
 
     In every epoch, the segments of a long video cover the entire video, but their boundaries shift
     by a different offset. The constructor reads the metadata of every file.
@@ -27,12 +29,12 @@ class SegmentedClips:
         return len(self._rows)
 
     def clip(self, index: int, seed: int) -> CaptionedClip:
-        """Return clip `index`. If its video is unusable, return a clip from another video."""
+        """Return the clip at `index`, or a clip from another video if that video is unusable."""
         row = int(self._rows[index])
         return self.videos.clip(row, seed, index - int(self._offsets[row]))
 
     def get_sibling_indices(self, index: int) -> range:
-        """Return the indices of all clips that come from the same video as clip `index`."""
+        """Return the indices of all clips that come from the same video as the clip at `index`."""
         row = self._rows[index]
         return range(*np.searchsorted(self._rows, (row, row + 1)).tolist())
 

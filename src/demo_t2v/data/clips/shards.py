@@ -40,7 +40,10 @@ if TYPE_CHECKING:
     from datasets import IterableDataset
 
 _PROMPT_FIELDS: Final = ("content_caption", "motion_caption")
-"""JSON fields for the `content` and `motion` columns. Other tools use `motion` for a score."""
+"""Names of the JSON fields that store the `content` and `motion` columns.
+
+The field name `motion` is avoided because other tools use it for a motion score.
+"""
 
 
 def check_shard_options(folder: Path, megabytes: float = 1) -> None:
@@ -76,7 +79,7 @@ def write_shards(clips: VideoClips, folder: Path, *, megabytes: float = 64, seed
         for shard, samples in enumerate(_group_samples(clips, seed, int(megabytes * 1e6))):
             with tarfile.open(partial / f"{shard:05d}.tar", "w") as tar:
                 for video, text in samples:
-                    # Number the samples, because WebDataset cuts sample names at the first dot.
+                    # Name samples by number, because WebDataset truncates names at the first dot.
                     _add_to_tar(tar, f"{written:09d}.mp4", video)
                     _add_to_tar(tar, f"{written:09d}.json", text)
                     written += 1
@@ -224,7 +227,11 @@ class ShardedClips:
         self.epoch, self._position = state["epoch"], state["place"]
 
     def _prefetch(self) -> Iterator[tuple[Mapping[str, Any], dict[str, Any], Future[Any]]]:
-        """Decode samples in the background and yield (sample, resume position, frames future)."""
+        """Decode samples in the background.
+
+        Each yielded tuple holds the sample, the position to resume from, and a future for the
+        decoded frames.
+        """
         pending: deque[tuple[Mapping[str, Any], dict[str, Any], Future[Any]]] = deque()
         with ThreadPoolExecutor(self._threads) as pool:
             for sample in self._iter_samples():
@@ -258,7 +265,7 @@ def _get_captions(sample: Mapping[str, Any]) -> tuple[str, ...]:
 
 
 def _get_key(sample: Mapping[str, Any]) -> str:
-    """Return the key from the sample's JSON, falling back to its name in the shard."""
+    """Return the key stored in the sample's JSON, or the sample's name if no key is stored."""
     return str((sample["json"] or {}).get("key") or sample["__key__"])
 
 

@@ -24,7 +24,7 @@ class CaptionedClip:
         motions: (start frame, motion prompt) pairs that describe the action, if known.
         latents: Precomputed float32 latents of shape (C, F, h, w). If None, the VAE encodes
             `frames`.
-        distractor: Latents of a competing clip of the same subject, for `p_distractor`.
+        distractor: Latents of a second clip of the same subject, used by `p_distractor`.
         content: Caption that describes only the appearance, or "" if the dataset has none.
         motion: Caption that describes only the motion, or "" if the dataset has none.
         alternatives: All of the video's captions, including `caption`, if it has more than one.

@@ -28,15 +28,19 @@ from demo_t2v.data.video.reading import sample_video
 from demo_t2v.data.video.sampling import Sampling
 
 _MAX_ATTEMPTS: Final = 100_000
-"""Maximum number of rows tried per clip. The limit is high because most videos may be missing."""
+"""Maximum number of rows to try when looking for a usable video for a clip.
+
+The limit is high because most of a dataset's videos may be missing.
+"""
 MAX_INSPECTED_VIDEOS: Final = 500
 """Number of videos opened to summarize a dataset."""
 _MAX_CHECKED_ROWS: Final = 10_000
-"""Maximum number of files checked before training. Checking millions of files on a network drive
-takes an hour.
+"""Maximum number of files to check before training.
+
+Checking millions of files on a network drive would take an hour.
 """
 _CAPTION_SEPARATOR: Final = "\x1f"
-"""Joins the alternative captions of a row in memory."""
+"""Separator used to store all of a row's captions in a single string."""
 
 
 class VideoClips:
@@ -97,7 +101,7 @@ class VideoClips:
         self._segment_counts: dict[int, int] = {}
         """Segment counts of the videos that have more than one segment."""
         self._square_shapes = [ClipShape(length, resolution, resolution) for length in (frames, 1)]
-        """Square clip shapes for videos and for images."""
+        """The clip shapes used for videos and for images when bucketing is off."""
         self.bad = BadVideoTracker(str(captions), max_bad_share)
         self.folder = videos
         if not videos.is_dir():
@@ -224,7 +228,7 @@ class VideoClips:
         return usable
 
     def get_sibling_indices(self, index: int) -> range:
-        """Return a range that contains only `index`, since each row counts as its own video."""
+        """Return a range containing only `index`, since each row counts as a separate video."""
         return range(index, index + 1)
 
     def count_segments(self, row: int) -> int:
@@ -369,7 +373,10 @@ class VideoClips:
         return sample_video(file, sampling, rng)
 
     def _iter_candidate_rows(self, index: int, seed: int) -> Iterator[int]:
-        """Yield `index`, then replacement rows chosen at random so that none is oversampled."""
+        """Yield `index`, followed by replacement rows to try if its video is unusable.
+
+        The replacements are chosen at random so that no row is oversampled.
+        """
         if not 0 <= index < len(self):
             raise IndexError(f"Row {index} is out of range for a dataset with {len(self)} rows.")
         yield index
@@ -388,7 +395,10 @@ def read_size_and_mtime(clip: Path) -> list[int]:
 
 
 class PackedStringList:
-    """A list of strings packed into two buffers, which forked workers share without copying."""
+    """A list of strings that forked workers can share without copying.
+
+    The strings are packed into two buffers instead of being stored as separate objects.
+    """
 
     def __init__(self) -> None:
         self._bytes, self._ends = bytearray(), array("q", [0])

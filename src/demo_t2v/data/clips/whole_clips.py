@@ -28,7 +28,7 @@ _PNG_FILES: Final = "*.[pP][nN][gG]"
 _OTHER_IMAGE_FILES: Final = "[!.]*.[jJwWbB]*[gGpP]"
 """Matches `.jpg`, `.jpeg`, `.webp` and `.bmp` files in either case."""
 _SPREAD_FPS: Final = 1e-3
-"""A frame rate so low that the sampled frames are spread over the whole video."""
+"""A frame rate low enough that the sampled frames are always spread over the whole video."""
 
 
 def read_evenly_spaced_frames(source: Path, frames: int, resolution: int) -> NDArray[np.uint8]:
@@ -116,7 +116,9 @@ def probe_frame_folder(folder: Path) -> tuple[float, int]:
 
 
 def sample_frame_folder(folder: Path, sampling: Sampling, rng: np.random.Generator) -> Frames:
-    """Sample consecutive frames from a folder of images, since a folder has no frame rate.
+    """Sample a clip from a folder of images.
+
+    The clip consists of consecutive images, because a folder has no frame rate.
 
     Raises VideoError on failure.
     """

@@ -20,16 +20,22 @@ CAPTION_COLUMNS: Final = (
     *("caption", "text", "sentence", "prompt", "description", "name"),
     "short_caption",  # the only MiraData caption column that fits in CLIP's 77 tokens
 )
-"""Conventional column names in order of preference. Other names are recognized by their values."""
+"""Conventional column names, in order of preference.
+
+A column with any other name can still be recognized from its values.
+"""
 WEBVID_PATH: Final = "videoid"
 WEBVID_CAPTION: Final = "name"
-"""The default columns of `webvid` datasets. Unlike other requested columns, they may be absent."""
+"""Default path and caption columns of `webvid` datasets.
+
+A requested column normally has to exist, but these two may be absent.
+"""
 CAPTION_WORD: Final = re.compile(r"caption|prompt|descri|sentence|(?<![a-z])(cap|text|label)s?\b")
 """Matches the name of a column or file that probably holds captions."""
 _NOT_CAPTIONS: Final = re.compile(r"negative|^(content|motion)$|(^|_)(id|url|path|file)$")
 
 Columns = Mapping[str, Sequence[Any]]
-"""The sampled cells of each column, by normalized name."""
+"""A mapping from each normalized column name to the cells sampled from that column."""
 
 
 class PathColumn(NamedTuple):
@@ -41,7 +47,7 @@ class PathColumn(NamedTuple):
     names: tuple[str, ...]
     match: ColumnMatch
     rivals: tuple[str, ...] = ()
-    """Other columns that also refer to existing videos, but disagree with this column."""
+    """Other columns that also name existing videos but assign different videos to the rows."""
 
 
 def format_path(cell: Any) -> str:
@@ -63,9 +69,10 @@ def choose_path_column(
 ) -> PathColumn | None:
     """Choose the column whose values match existing files.
 
-    If no sampled value matches a file, the column is chosen by its name or by the file extensions
-    in its values, because the videos of a partially downloaded dataset may all be listed after the
-    sampled rows. Returns None if no column appears to contain paths.
+    If no sampled value matches a file, the column is instead chosen by its name or by the file
+    extensions in its values. This fallback is needed for partially downloaded datasets, in which
+    all of the sampled rows may refer to missing videos. Returns None if no column appears to
+    contain paths.
 
     If `probe` is set, the folder is listed only if no column holds valid paths, because listing
     millions of files is slow.
@@ -160,14 +167,14 @@ def _have_conflicting_matches(one: PathColumn, other: PathColumn) -> bool:
 
 
 def _has_duplicates(column: PathColumn, paths: Mapping[str, Sequence[str]]) -> bool:
-    """Return True if a value matches files in several subfolders."""
+    """Return True if any value in the column matches files in more than one subfolder."""
     files, lookup = column.match
     values = ("/".join(paths[name][row] for name in column.names) for row in files)
     return lookup is not None and any(len(lookup(value)) > 1 for value in values)
 
 
 def _is_url(name: str, values: Sequence[str]) -> bool:
-    """Return True for a column of download links, which end in `.mp4` but are not paths."""
+    """Return True if a column holds download links, which may end in `.mp4` but are not paths."""
     return name not in PATH_COLUMNS and any("://" in value for value in values)
 
 
@@ -203,8 +210,9 @@ def choose_caption_column(
 ) -> tuple[str | None, list[str]]:
     """Return the caption column and the other columns that also look like captions.
 
-    The column is None if the caption must be built from the `content` and `motion` columns. Raises
-    ClipError if no column holds text, and AmbiguityError if several fit equally well.
+    The returned column is None if captions must be built from the `content` and `motion` columns.
+    Raises ClipError if no column contains text, or AmbiguityError if several columns are equally
+    likely to contain the captions.
     """
     requested = options.caption_column
     if requested and requested != WEBVID_CAPTION:

@@ -19,7 +19,7 @@ from demo_t2v.data.folder import find_clips, get_media_type, list_files
 from demo_t2v.data.video.paths import find_video
 
 Lookup = Callable[[str], Sequence[str]]
-"""Returns the paths of the clips that a value names, relative to the video folder."""
+"""A function that maps a cell value to the matching clip paths, relative to the video folder."""
 _PROBED_ROWS: Final = 50
 """Number of values that `VideoFinder.probe` looks up on disk."""
 _LEADING_ZEROS: Final = re.compile(r"(^|/)0+(?=\d+$)")
@@ -29,9 +29,9 @@ class ColumnMatch(NamedTuple):
     """The result of matching a column's values against the video files."""
 
     files: dict[int, str]
-    """The file that each row names, for the rows that name an existing file."""
+    """A mapping from row index to file. Rows that name no existing file are omitted."""
     lookup: Lookup | None = None
-    """Resolves the column's remaining values. None if the values are already valid paths."""
+    """Function that resolves the column's other values, or None if they are already valid paths."""
 
 
 class VideoFinder:
@@ -68,7 +68,10 @@ class VideoFinder:
 
     @cached_property
     def frame_folders(self) -> dict[str, list[str]]:
-        """Maps each possible frame folder (one with several images and no videos) to its images."""
+        """A mapping from each folder that may hold video frames to the images in that folder.
+
+        A folder qualifies if it contains several images and no videos.
+        """
         folders: dict[str, list[str]] = {}
         for clip in self.clips:
             folders.setdefault(clip.rpartition("/")[0], []).append(clip)
@@ -126,8 +129,9 @@ class VideoFinder:
     def search(self, values: Sequence[str]) -> ColumnMatch:
         """Match values to files, using the strictest strategy that finds at least one file.
 
-        The values are tried as relative paths, then as names in any subfolder, and finally with
-        their common prefix removed, since that prefix may be a folder on another machine.
+        The values are first tried as relative paths and then as file names in any subfolder.
+        Finally, they are tried without their common prefix, which may be a folder on another
+        machine.
         """
         for lookup in self._iter_lookups(values):
             files = {row: found[0] for row, value in enumerate(values) if (found := lookup(value))}
@@ -158,7 +162,11 @@ class VideoFinder:
 
     @cached_property
     def _clips_by_path(self) -> dict[str, Sequence[str]]:
-        """The clips, indexed by path relative to the folder and to their common subfolder."""
+        """The clips, indexed by relative path.
+
+        Each clip is indexed both by its path in the video folder and by its path in the deepest
+        subfolder that contains all the clips.
+        """
         clips = [*self.clips, *self.frame_folders]
         common = posixpath.commonpath({*map(posixpath.dirname, self.clips)} or {""})
         index: dict[str, Sequence[str]] = {}
@@ -204,7 +212,7 @@ def _list_name_variants(path: str) -> set[str]:
 
 
 def _look_up(index: dict[str, Sequence[str]], value: str) -> Sequence[str]:
-    """Look up a value, allowing for a spreadsheet having turned `11` into `11.0`."""
+    """Look up a value, even if a spreadsheet has converted an ID such as `11` to `11.0`."""
     name = normalize_name(value)
     return index.get(name) or index.get(name.removesuffix(".0"), ())
 

@@ -53,7 +53,7 @@ _HF_METADATA_FILES: Final = ("dataset_dict", "dataset_info", "dataset_infos")
 _MAX_TABLES: Final = 50
 """Maximum number of files that are tried as the caption table."""
 _OTHER_TEXT: Final = 3
-"""The result of `_rank_table` for text files other than `captions.txt` and `metadata.txt`."""
+"""Rank that `_rank_table` assigns to text files other than `captions.txt` and `metadata.txt`."""
 
 
 def pair_videos(
@@ -75,7 +75,7 @@ def pair_videos(
         texts: A table or list of captions or prompts. If None, `folder` is searched for them.
         options: Explicit settings that override auto-detection.
         clips: If given, only these paths (relative to `folder`) are paired, and they are not
-            required to have a caption.
+            required to have captions.
         records: The rows of `texts`, if the caller has already parsed the file.
 
     Returns:
@@ -102,7 +102,10 @@ def _pair_file(
     records: Iterable[Record] | None = None,
     probe: bool = False,
 ) -> PairingResult:
-    """Pair videos with a caption file, using its path column or else the videos' file names."""
+    """Pair videos with the entries of a caption file.
+
+    The file's path column is used if it has one. Otherwise, the videos are matched by file name.
+    """
     rows = iter(read_records(file, options) if records is None else records)
     sample = [*islice(rows, SAMPLE_ROWS)]
     if not sample:
@@ -142,7 +145,7 @@ def _pair_list(
 def _pair_by_name(
     file: Path, records: Sequence[Record], finder: VideoFinder | None, options: PairingOptions
 ) -> PairingResult:
-    """Pair videos with rows that contain no file paths."""
+    """Pair videos with the rows of a table that has no path column, using the video file names."""
     columns = collect_columns(records[:SAMPLE_ROWS])
     problem = f"{file} has no column of video paths"
     if finder is not None:
@@ -161,7 +164,7 @@ def _pair_by_name(
 def _pair_by_path_or_name(
     file: Path, records: Sequence[Record], finder: VideoFinder, options: PairingOptions
 ) -> PairingResult:
-    """Pair generated videos by table column or by file name, whichever matches more videos."""
+    """Pair generated videos by path column or by file name, whichever matches more videos."""
     table = (
         None
         if options.first_number is not None
@@ -284,10 +287,10 @@ def _choose_table(
     errors: list[ClipError],
     unmatched: list[PairingResult],
 ) -> PairingResult | None:
-    """Return the pairing from the only table that refers to existing files, if there is one.
+    """Return the pairing from the one table that refers to existing files, if such a table exists.
 
-    Errors from likely tables are appended to `errors`. Tables that match no existing file are
-    appended to `unmatched`.
+    If a file that is likely to be a table fails with an error, the error is appended to `errors`.
+    Tables that match no existing file are appended to `unmatched`.
     """
     for rank in sorted({*map(_rank_table, tables)}):
         found: dict[str, PairingResult] = {}
@@ -356,9 +359,10 @@ def _warn_about_unpaired_clips(
 
 
 def _find_splits(finder: VideoFinder, tables: Sequence[str]) -> list[str]:
-    """Return the subfolders that have their own caption tables, if they contain all the clips.
+    """Return the subfolders that each have their own caption table.
 
-    Hugging Face datasets store their splits this way.
+    Hugging Face datasets store their splits this way. The subfolders are returned only if together
+    they contain all the clips.
     """
     homes, parts = {*map(posixpath.dirname, filter(_is_likely_table, tables))}, set()
     for folder in {*map(posixpath.dirname, list_uncaptioned(finder.clips, ()))}:

@@ -27,7 +27,7 @@ _EXTENSIONS: Final = "|".join(map(re.escape, sorted({*VIDEO_EXTENSIONS, *IMAGE_E
 _FILE_AND_TEXT: Final = re.compile(
     rf"(.+?)\s*\|\|\|\s*(.*)|(.+?(?:{_EXTENSIONS}))(?:\s*[,;:|]\s*|\s+)(.*)", re.IGNORECASE
 )
-"""Matches VGen's `file|||text`, or a file name followed by any separator and a text."""
+"""Matches a file name followed by a separator and a caption, such as VGen's `file|||text`."""
 _MAX_SIBLINGS: Final = 20
 """Maximum number of text files that are searched for a list of paths."""
 _MIN_PREFIX: Final = 20
@@ -53,9 +53,10 @@ def split_names_and_captions(lines: Sequence[Record]) -> list[Record] | None:
 def pair_with_path_list(
     file: Path, lines: Sequence[Record], finder: VideoFinder
 ) -> PairingResult | None:
-    """Pair the lines of `file` with a neighboring list of paths, as in CogVideoX and finetrainers.
+    """Pair the captions in `file` with the video paths listed in another file in the same folder.
 
-    Returns None if there is no such list. Raises ClipError if the lists differ in length.
+    CogVideoX and finetrainers use this layout. Returns None if there is no list of paths. Raises
+    ClipError if the two lists differ in length.
     """
     stems = {strip_media_extension(posixpath.basename(clip)) for clip in finder.clips}
     siblings = [
@@ -105,11 +106,11 @@ def pair_by_file_name(
     """Pair clips with prompts, using file names that contain either the prompt or its index.
 
     Args:
-        name: Name of the list in messages.
+        name: Name that identifies the list in messages.
         texts: Maps row numbers to prompts, in list order. The `key` of each pair is ignored.
         finder: Provides the clips. Unless the finder is restricted to specific clips, matching by
             number must account for every clip and every prompt.
-        first_number: The number in the file name of the first prompt's video, if known.
+        first_number: The video file number that corresponds to the first prompt, if known.
 
     Raises:
         AmbiguityError: If the numbers in the file names can be mapped to the list in several ways.
@@ -154,7 +155,10 @@ def _check_numberings_agree(
 
 
 def _match_prompts(texts: Sequence[VideoCaptionPair], stems: dict[str, str]) -> dict[str, int]:
-    """Match names such as VBench's `{prompt}-0`, ignoring punctuation and numbers at either end."""
+    """Match file names that contain a prompt, such as VBench's `{prompt}-0`, to the prompts.
+
+    Punctuation is ignored, as are numbers at the start or end of a name.
+    """
     prompts = {text.captions[0]: row for row, text in enumerate(texts) if text.captions}
     by_slug: dict[str, list[int]] = {}
     for prompt, row in prompts.items():
@@ -188,7 +192,7 @@ def _slugify(text: str) -> str:
 def _iter_numberings(
     stems: dict[str, str], numbers: Sequence[int], first: int | None
 ) -> Iterator[tuple[str, dict[str, int]]]:
-    """Yield each possible interpretation of the file names as list indices."""
+    """Yield each possible way to map the numbers in the file names to list indices."""
     count = len(numbers)
     starts: dict[str, Iterable[int]] = {
         f"file number, starting at {start}": range(start, start + count)
@@ -203,13 +207,13 @@ def _iter_numberings(
         for field in fields:
             rows = {clip: positions[n] for clip, n in field.items() if n in positions}
             # If the names contain several varying numbers, a number counts as the prompt index only
-            # if it covers the whole list. The others are sample indices.
+            # if its values cover the whole list. The other numbers are sample indices.
             if len(fields) == 1 or len({*rows.values()}) == count:
                 yield method, rows
 
 
 def _find_number_fields(stems: dict[str, str]) -> list[dict[str, int]]:
-    """Extract each number that varies between names of the same form, such as `video_0007`."""
+    """Extract the numbers that vary across similarly named files, such as `video_0007`."""
     if plain := {clip: int(stem) for clip, stem in stems.items() if stem.isdecimal()}:
         return [plain]
     if len({re.sub(r"\d+", "0", stem) for stem in stems.values()}) != 1:

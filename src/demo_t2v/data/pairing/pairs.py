@@ -1,4 +1,4 @@
-"""The options and results of pairing, and the parsing of caption cells."""
+"""Options and result types for video-caption pairing, and helpers that parse caption cells."""
 
 from __future__ import annotations
 
@@ -19,9 +19,9 @@ from demo_t2v.data.errors import ClipError
 
 _STRING: Final = re.compile(r"""'(?:[^'\\]|\\.)*+'|"(?:[^"\\]|\\.)*+\"""", re.DOTALL)
 _STRING_LIST: Final = re.compile(rf"\[\s*+(?:(?:{_STRING.pattern})\s*+,?\s*+)*+\]", re.DOTALL)
-"""Matches a printed list of strings. NumPy prints lists without commas."""
+"""Matches the string representation of a list of strings, including NumPy's comma-free format."""
 _NESTED_KEYS: Final = ("caption", "text", "sentence")
-"""Keys under which the objects in a caption list store their text."""
+"""Keys that may hold the caption text when a caption list contains objects instead of strings."""
 
 
 class AmbiguityError(ClipError):
@@ -35,7 +35,7 @@ class PairingOptions:
     Attributes:
         path_column: Column with the video paths. `page_dir/videoid` joins two columns.
         caption_column: Column with the captions.
-        first_number: The number in the file name of the video for the first prompt in a list.
+        first_number: For numbered video files, the number that corresponds to the first prompt.
     """
 
     path_column: str | None = None
@@ -49,7 +49,7 @@ class VideoCaptionPair(NamedTuple):
     key: str
     """Path relative to the video folder, possibly without `.mp4`. The file may be missing."""
     captions: tuple[str, ...]
-    """Alternative captions. Empty if the row has none."""
+    """The video's captions, any one of which may be used. Empty if the row has no caption."""
     content: str = ""
     """Caption that describes only the appearance."""
     motion: str = ""
@@ -73,7 +73,7 @@ class PairingResult:
 
     @classmethod
     def from_pairs(cls, method: str, pairs: Sequence[VideoCaptionPair]) -> PairingResult:
-        """Build a pairing from pairs whose videos all exist."""
+        """Build a result from a list of pairs. The video of every pair must exist."""
         return cls(method, pairs, pairs[0] if pairs else None)
 
     def describe(self) -> str:

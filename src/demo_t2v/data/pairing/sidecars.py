@@ -159,7 +159,8 @@ def _group_by_folder(paths: Iterable[str]) -> dict[str, list[str]]:
 def list_uncaptioned(clips: Iterable[str], captioned: Collection[str]) -> list[str]:
     """List the clips that still need a caption.
 
-    Files with uncommon extensions need one only if no clip has a common extension.
+    If any clip has a common extension, files with uncommon extensions are not required to have a
+    caption.
     """
     clips = [*clips]
     missing = [clip for clip in clips if clip not in captioned]

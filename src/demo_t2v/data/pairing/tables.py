@@ -66,7 +66,7 @@ def read_records(file: Path, options: PairingOptions) -> Iterator[Record]:
 
 
 def collect_columns(records: Sequence[Record]) -> Columns:
-    """Transpose records into columns. JSON records may differ in their keys."""
+    """Transpose records into columns, allowing for JSON records that have different keys."""
     names = {header: _normalize_header(header) for header in {r.header for r in records}}
     columns: dict[str, list[Any]] = {
         name: [None] * len(records)
@@ -136,7 +136,7 @@ def _is_data_row(header: Sequence[str], finder: VideoFinder) -> bool:
 
 
 class RowReader:
-    """Chooses the caption column and converts records to pairs."""
+    """Chooses a table's caption column and converts its records to video-caption pairs."""
 
     def __init__(
         self, table: str, columns: Columns, path: Sequence[str], options: PairingOptions
@@ -163,7 +163,7 @@ class RowReader:
         return f"captions in {format_names(names)}{hint}"
 
     def read(self, records: Iterable[Record], warn: bool = False) -> Iterator[VideoCaptionPair]:
-        """Yield a pair for each record without a spreadsheet error."""
+        """Yield a video-caption pair for each record, skipping records with a spreadsheet error."""
         header, uncaptioned = None, []
         for record in records:  # keep this loop fast: tables can have 10 million rows
             if record.header != header:
@@ -200,7 +200,8 @@ class RowReader:
     def _find_indices(self, header: Sequence[str]) -> list[int]:
         """Return the indices of the chosen columns in a header.
 
-        A JSON record may use a different conventional name for the same column.
+        The chosen columns are also found under their other conventional names, because JSON records
+        may use different names for the same column.
         """
         names: list[str | None] = [*_normalize_header(header)]
         *folders, path = self._path or [""]
@@ -220,7 +221,7 @@ def _format_part(cell: Any) -> str:
 def _resolve_pair_paths(
     table: str, pairs: Iterable[VideoCaptionPair], path: PathColumn, finder: VideoFinder | None
 ) -> Iterable[VideoCaptionPair]:
-    """Replace keys that are not valid paths with the paths of the matching files."""
+    """Replace each key that is not a valid path with the path of the file that it matches."""
     lookup = path.match.lookup
     return (
         pairs if lookup is None or finder is None else _resolve_keys(table, pairs, lookup, finder)

@@ -1,7 +1,8 @@
 """Frame-accurate video decoding by timestamp.
 
-The duration is derived from the first and last packets. The duration in the container is unreliable
-with edit lists, longer audio tracks, start offsets, interrupted recordings and live streams.
+A video's duration is derived from its first and last packets. The duration stored in the container
+is unreliable if the file has an edit list, a start offset or an audio track that outlasts the
+video, or if the file is an interrupted recording or a live stream.
 """
 
 from __future__ import annotations
@@ -25,14 +26,19 @@ from demo_t2v.data.errors import VideoError as VideoError
 from demo_t2v.data.errors import prefix_errors as prefix_errors
 
 _MAX_REORDER: Final = 32
-"""Maximum frame reordering between decode and presentation order. H.264 allows 16."""
+"""Maximum distance, in frames, between a frame's decode position and its presentation position.
+
+H.264 allows a distance of up to 16 frames.
+"""
 _MAX_VIDEO_SECONDS: Final = 10**6
 """Seek offset in seconds that is large enough to land on the last keyframe."""
 
 
 _PROBE_POSITIONS: Final = (0.17, 0.41, 0.62, 0.93)
-"""Relative byte positions at which MPEG-TS timestamps are compared. They are unevenly spaced
-because concatenated files of equal length can look monotonic at regular intervals.
+"""Positions at which MPEG-TS timestamps are compared, as fractions of the file size.
+
+The positions are unevenly spaced. If they were evenly spaced, the timestamps of concatenated files
+of equal length could appear to increase monotonically.
 """
 _SPLICE_WINDOW: Final = 3
 """Number of packets before an MPEG-TS splice point that FFmpeg may falsely flag as corrupt."""
@@ -54,9 +60,9 @@ def compute_mean_fps(
 ) -> Fraction | None:
     """Compute the mean frame rate, given the time in seconds between the first and last frame.
 
-    Containers round timestamps to multiples of `tick` seconds, so the computed rate is inexact. The
-    `stated` rate or the nearest integer rate is therefore returned if it is consistent with the
-    timestamps. For a single-frame video, `stated` is returned.
+    Containers round timestamps to multiples of `tick` seconds, so the computed rate is inexact. If
+    the `stated` rate or the nearest integer rate is consistent with the timestamps, that rate is
+    returned instead. For a single-frame video, `stated` is returned.
     """
     if frames < 2 or not seconds:
         return stated
@@ -203,8 +209,8 @@ class VideoReader:
     def _iter_packets(self, tick: int | None = None) -> Iterator[Packet[av.VideoStream]]:
         """Iterate over packets from a keyframe near `tick`, or from the start if `tick` is None.
 
-        Unseekable files are also read from the start. Containers seek in decode order, so the
-        keyframe may be displayed after `tick`.
+        If the file is not seekable, it is read from the start regardless of `tick`. Containers seek
+        in decode order, so the keyframe's presentation time may be later than `tick`.
         """
         if self._ignore_timestamps:
             tick = None
@@ -329,7 +335,8 @@ def _clear_splice_flags(
 ) -> Iterator[Packet[av.VideoStream]]:
     """Clear the false corruption flags that FFmpeg sets at MPEG-TS splice points.
 
-    A splice made with `cat` is closely followed by a keyframe, whereas real corruption rarely is.
+    A splice made with `cat` is closely followed by a keyframe, which is rarely the case for real
+    corruption. The keyframe is therefore used to tell the two apart.
     """
     waiting: deque[Packet[av.VideoStream]] = deque()
     for packet in packets:
@@ -343,5 +350,5 @@ def _clear_splice_flags(
 
 
 def _is_displayed(packet: Packet[av.VideoStream]) -> bool:
-    """Return True if the packet holds a displayed frame. Edit lists can hide frames."""
+    """Return True if the packet's frame is displayed rather than hidden by an edit list."""
     return packet.size > 0 and not packet.is_discard and not packet.is_corrupt

@@ -14,7 +14,7 @@ from numpy.typing import NDArray
 
 PQ: Final = 16
 HLG: Final = 18
-"""FFmpeg's IDs for the two transfer functions."""
+"""FFmpeg's IDs for the PQ and HLG transfer functions."""
 _REFERENCE_WHITE: Final = 203
 _LUMINANCE: Final = np.array([0.2627, 0.6780, 0.0593], np.float32)
 _TO_BT709: Final = np.array(

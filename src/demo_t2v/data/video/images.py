@@ -30,7 +30,10 @@ _HEIC: Final = re.compile(rb"....ftyp(hei[cx]|mif1)", re.DOTALL)
 _PILLOW_ONLY: Final = re.compile(
     rb"RIFF....WEBP|....ftyp(avi[fs]|hei[cmsx]|hev[cx]|mif1|msf1)", re.DOTALL
 )
-"""Matches WebP, AVIF and HEIC headers. FFmpeg only partly decodes animated and tiled files."""
+"""Matches WebP, AVIF and HEIC headers.
+
+These formats are read with Pillow because FFmpeg decodes only part of an animated or tiled file.
+"""
 
 
 def read_rgb_image(file: Path) -> Image.Image:
@@ -146,7 +149,7 @@ def _to_display_rgb(image: Image.Image) -> Image.Image:
 
 
 def _guess_white_level(mode: str, gray: NDArray[np.float64]) -> float:
-    """Guess the white level of a 32-bit grayscale image, which the file does not store.
+    """Guess the white level of a 32-bit grayscale image, since the file does not store this value.
 
     Pixel values commonly span [0, 1] or the range of an 8-, 16- or 32-bit integer. Floating-point
     values may exceed the white level.

@@ -11,9 +11,9 @@ from demo_t2v.data.file_types import IMAGE_EXTENSIONS
 def find_video(folder: Path, key: str) -> Path:
     """Resolve a path from a caption table, with or without `.mp4`, to a clip under `folder`.
 
-    Backslashes are treated as Windows separators unless a file has that literal name. Extensions
-    may be uppercase, and names may be in NFC or NFD form (as on macOS). A clip may also be a folder
-    of frames. If nothing matches, the most likely path is returned.
+    Backslashes are treated as Windows path separators unless a file name actually contains them.
+    Extensions may be uppercase, and names may be in NFC or NFD form (as on macOS). A clip may also
+    be a folder of frames. If no clip matches, the most likely path is returned.
     """
     if "\\" in key and not (folder / key).exists():
         key = key.replace("\\", "/")
@@ -35,5 +35,5 @@ def find_video(folder: Path, key: str) -> Path:
 
 
 def _list_unicode_forms(name: str) -> list[str]:
-    """Return the distinct original, NFC and NFD forms of a name."""
+    """Return a name along with its NFC and NFD forms, without duplicates."""
     return [*dict.fromkeys([name, normalize("NFC", name), normalize("NFD", name)])]

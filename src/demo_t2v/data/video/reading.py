@@ -162,8 +162,8 @@ def _get_frame_count_and_rate(
 ) -> tuple[int, Fraction]:
     """Return a video's frame count and frame rate.
 
-    Frames are counted exactly for short or low-rate videos, where a clip may need every frame. For
-    other videos, the count is estimated from the container's frame rate.
+    If a video is short or has a low frame rate, a clip may need all of its frames, so the frames
+    are counted exactly. Otherwise, the count is estimated from the container's frame rate.
     """
     seconds = (video.last - video.first) * video.time_base
     rate = video.rate

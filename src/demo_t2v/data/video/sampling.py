@@ -58,16 +58,16 @@ class Sampling:
     def sample_indices(
         self, total: int, rate: Fraction, rng: np.random.Generator | None
     ) -> list[int]:
-        """Choose the clip's frame indices in a video of `total` frames at `rate` fps.
+        """Choose the frame indices of a clip from a video that has `total` frames at `rate` fps.
 
         Frames are sampled 1/fps seconds apart, and each sample time is rounded down to a frame
         index. If the video is too short for this spacing, the frames are spread over the whole
         video. If the video's frame rate is below `fps`, consecutive frames are used. The start
         frame is random, or 0 if `rng` is None.
 
-        If the video has fewer frames than a clip, its frames are repeated evenly when
-        `repeat_frames` is set, and VideoError is raised otherwise. Frames are never repeated in any
-        other case.
+        If the video has fewer frames than the clip needs, its frames are repeated evenly when
+        `repeat_frames` is set, and VideoError is raised otherwise. Frames are never repeated in a
+        video that has enough of them.
         """
         if total < (1 if self.repeat_frames else self.frames):
             raise VideoError(
@@ -83,7 +83,10 @@ class Sampling:
         return [start + int(number * step) for number in range(self.frames)]
 
     def count_segments(self, total: int, rate: Fraction) -> int:
-        """Return the number of segments for a video, or 1 if it is at most two clips long."""
+        """Return the number of segments to split a video into.
+
+        A video that is at most twice as long as a clip has a single segment.
+        """
         length = self.frames * max(rate / Fraction(self.fps), Fraction(1))
         return math.ceil(total / length) + 1 if total > 2 * length else 1
 

@@ -147,7 +147,10 @@ def _add_timestamps(frames: FrameSequence, fps: int | Fraction) -> Iterator[av.V
 def _convert_to_bt709(
     av_frames: Iterator[av.VideoFrame], stream: av.VideoStream
 ) -> Iterator[av.VideoFrame]:
-    """Tag the stream as BT.709, which players expect, and convert the frames lazily."""
+    """Convert the frames to BT.709 lazily, and tag the stream with that color space.
+
+    BT.709 is the color space that video players expect.
+    """
     stream.colorspace = stream.color_primaries = stream.color_trc = _BT709
     stream.color_range = ColorRange.MPEG
     return (

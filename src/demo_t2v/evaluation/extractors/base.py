@@ -112,9 +112,10 @@ class VideoFeatureExtractor(ABC):
             return self.extract(frames) if self._cache is None else self._extract_with_cache(frames)
 
     def _extract_with_cache(self, frames: Frames) -> Features:
-        """Load features from the cache by frame hash, computing and storing them on a miss.
+        """Return the frames' cached features, computing and caching them first if necessary.
 
-        The cache lets interrupted evaluations resume and can be shared by several processes.
+        Cache entries are keyed by a hash of the frames. The cache lets interrupted evaluations
+        resume and can be shared by several processes.
         """
         assert self._cache
         content = hashlib.sha256(f"{frames.shape} ".encode())
@@ -138,12 +139,15 @@ class VideoFeatureExtractor(ABC):
 
 
 def extract_clip_features(clip: VideoClip, network: VideoFeatureExtractor) -> Features:
-    """Return a clip's features (N, D). This is the per-video function of FID, KID and FVD."""
+    """Return a clip's features (N, D). FID, KID and FVD use this as their per-video function."""
     return network.features(clip)
 
 
 class ImageFeatureExtractor(VideoFeatureExtractor):
-    """Base class for `transformers` image encoders, each used with its saved image processor."""
+    """Base class for `transformers` image encoders.
+
+    Frames are preprocessed with the image processor that was saved with the model.
+    """
 
     option: str
     """CLI option that selects the model."""

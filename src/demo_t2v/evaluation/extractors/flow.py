@@ -23,7 +23,7 @@ from demo_t2v.evaluation.videos import VideoClip
 from demo_t2v.losses.optical_flow import FlowEstimator, Raft, lucas_kanade, warp
 
 TOP_FLOW_FRACTION: Final = 0.05
-"""Fraction of pixels (those with the largest flow) averaged in `FlowStatistics.largest`."""
+"""`FlowStatistics.largest` averages this fraction of the pixels, those with the largest flow."""
 _MAX_BATCH_PIXELS: Final = 1 << 18
 """Maximum number of pixels per batch, to bound memory use."""
 
@@ -39,8 +39,8 @@ class FlowStatistics:
     warp_error: NDArray[np.float64]
     """MSE between a frame and the next frame warped onto it, with colors in [0, 1].
 
-    The error is averaged over the pixels that are visible in both frames, or over all pixels if
-    there are no such pixels.
+    The error is averaged over the pixels that are visible in both frames. If no pixel is visible in
+    both, the error is averaged over the whole frame.
     """
     visible: NDArray[np.float64]
     """Fraction of the pixels that are visible in both frames."""
@@ -61,7 +61,7 @@ class FlowStatisticsExtractor(VideoFeatureExtractor):
         depends_on: Mapping[str, Any] | None = None,
         feature_cache: Path | None = None,
     ) -> None:
-        """Wrap an estimator. `name` and `depends_on` are recorded in the results."""
+        """Wrap an optical flow estimator. `name` and `depends_on` are recorded in the results."""
         self.name = name
         self._depends_on = {"estimator": name, **(depends_on or {})}
         self.sha256 = str(self._depends_on.get("sha256", ""))

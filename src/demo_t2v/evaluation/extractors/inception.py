@@ -28,7 +28,7 @@ BATCH: Final = 32
 
 
 class InceptionV3(VideoFeatureExtractor):
-    """Extracts the 2,048 final pooling features of each frame (arXiv 1512.00567, 1706.08500).
+    """Extracts InceptionV3's 2,048 pooled features for each frame (arXiv 1512.00567, 1706.08500).
 
     torch-fidelity reproduces the weights and resizing of the TensorFlow model used for published
     results.
@@ -109,8 +109,9 @@ def _import_inception_class() -> Any:
 def _check_weights(file: Path) -> None:
     """Raise EvaluationError unless the file contains only tensors.
 
-    torch-fidelity unpickles the file, which would execute any code in it. The file is not
-    memory-mapped, because files saved by torch < 1.6 do not support mmap.
+    This check is needed because torch-fidelity unpickles the file, which would execute any code in
+    it. The check does not memory-map the file, because files saved by torch < 1.6 do not support
+    mmap.
     """
     with convert_read_errors(file):
         try:

@@ -22,7 +22,10 @@ The threshold is expressed as a fraction of the frame's shorter side and assumes
 `FPS`.
 """
 MOVING_PAIRS: Final = 4 / 16
-"""Minimum number of moving frame pairs in a dynamic video, as a fraction of the frame count."""
+"""Minimum number of moving frame pairs for a video to count as dynamic.
+
+The number is expressed as a fraction of the frame count.
+"""
 
 
 def dynamic_degree(clip: VideoClip, network: FlowStatisticsExtractor) -> float:

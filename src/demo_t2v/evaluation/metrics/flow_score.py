@@ -1,4 +1,7 @@
-"""Flow score: mean optical flow magnitude (arXiv 2310.11440). EvalCrafter computes it with RAFT."""
+"""Flow score: the mean optical flow magnitude (EvalCrafter, arXiv 2310.11440).
+
+EvalCrafter estimates the flow with RAFT.
+"""
 
 from __future__ import annotations
 
@@ -29,7 +32,7 @@ def flow_score(clip: VideoClip, network: FlowStatisticsExtractor) -> dict[str, f
 def summarize_flow_scores(
     metric: str, videos: Sequence[MeasuredVideo], _real: Sequence[MeasuredVideo]
 ) -> Estimate:
-    """Average the scores, adding a note if resolutions or frame rates differ."""
+    """Average the flow scores, adding a note if the videos differ in resolution or frame rate."""
     estimate = summarize_mean(metric, videos)
     scales = {round(_get_speed_scale(row.fps, row.height, row.width), 6) for row in videos}
     if len(scales) == 1:
@@ -39,7 +42,10 @@ def summarize_flow_scores(
 
 
 def _get_speed_scale(fps: float, height: int, width: int) -> float:
-    """Return the factor that converts pixels per frame to frame sizes (shorter side) per second."""
+    """Return the factor that converts flow from pixels per frame to frame sizes per second.
+
+    The frame size is the length of the frame's shorter side.
+    """
     return fps / min(height, width)
 
 

@@ -19,7 +19,7 @@ from demo_t2v.evaluation.statistics import Estimate
 def summarize_fvd(
     metric: str, videos: Sequence[MeasuredVideo], real: Sequence[MeasuredVideo]
 ) -> Estimate:
-    """Compute the Frechet distance, adding a note if frame rates differ."""
+    """Compute the Frechet distance, adding a note if the videos differ in frame rate."""
     estimate = compute_video_frechet_distance(metric, videos, real)
     rates = {round(row.fps, 3) for row in (*videos, *real)}
     if len(rates) == 1:

@@ -1,6 +1,7 @@
 """Inception Score: how recognizable and diverse the frames are (arXiv 1606.03498).
 
-Published UCF-101 scores use C3D instead of InceptionV3 and are not comparable.
+Published Inception Scores on UCF-101 are computed with C3D instead of InceptionV3, so they are not
+comparable with this metric.
 """
 
 from __future__ import annotations

@@ -24,7 +24,10 @@ class Metric:
     name: str
     """Display name, such as `FVD (I3D)`."""
     function: Callable[..., Any]
-    """Per-video function. Accepts a `VideoClip` and, if the metric needs one, a `network`.
+    """The function to apply to each video.
+
+    The function accepts a `VideoClip` and, if the metric uses a feature extractor, a `network`
+    argument.
 
     The function returns a scalar, a dict, or features (N, D) for `summary`. The first entry of a
     dict is the primary value, and the other entries may be strings. The function returns None if a
@@ -48,7 +51,10 @@ class Metric:
     """Minimum number of frames per video."""
 
     def with_extractor(self, network: VideoFeatureExtractor) -> Self:
-        """Return a copy that uses `network` and records the extractor in its name and settings."""
+        """Return a copy of the metric that uses `network` as its feature extractor.
+
+        The extractor is recorded in the name and settings of the copy.
+        """
         return replace(
             self,
             name=format_variant_name(self.name, network.variant),

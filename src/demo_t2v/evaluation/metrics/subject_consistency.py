@@ -11,7 +11,7 @@ from demo_t2v.evaluation.videos import VideoClip
 
 
 def subject_consistency(clip: VideoClip, network: DinoEmbedder) -> float:
-    """Average each frame's cosine similarity to the previous frame and to the first frame.
+    """Compute the mean cosine similarity of each frame to the previous frame and the first frame.
 
     Negative similarities are clamped to 0, so the result is in [0, 1].
     """

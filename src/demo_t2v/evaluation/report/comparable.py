@@ -19,7 +19,10 @@ _REMEDIES: Final = {
     "prompts": "Use the same prompts and the same number of videos per prompt.",
     "hash of the real videos": "Use the same --real folder for both.",
 }
-"""Suggested fix for each mismatched setting. Unlisted settings get a generic suggestion."""
+"""The fix to suggest when a setting differs between results.
+
+Settings that are not listed here get a generic suggestion.
+"""
 
 
 def collect_comparison_settings(results: EvaluationResults) -> dict[str, Sequence[Any]]:
@@ -70,12 +73,13 @@ def describe_settings_mismatch(one: EvaluationResults, other: EvaluationResults)
 def merge_comparable_results(
     files: Iterable[tuple[Path, EvaluationResults]],
 ) -> list[EvaluationResults]:
-    """Merge results for the same videos into one column, and give each column a unique name.
+    """Merge results for the same videos into one report column, and give each column a unique name.
 
-    For example, `evaluate videos` and VBench results for one folder share a column. If two columns
-    have the same name, the model hash or file name is appended to tell them apart. Raises
-    EvaluationError if the results are not comparable or contain the same metric twice for the same
-    videos.
+    For example, the `evaluate videos` results and the VBench results for one folder share a column.
+    If two columns have the same name, the model hash or file name is appended to tell them apart.
+
+    Raises EvaluationError if the results are not comparable or contain the same metric twice for
+    the same videos.
     """
     columns: list[tuple[Path, EvaluationResults]] = []
     for file, current in files:
@@ -112,7 +116,7 @@ def _get_video_set_key(results: EvaluationResults) -> list[Any]:
 
 
 def _merge_results(one: EvaluationResults, other: EvaluationResults) -> EvaluationResults:
-    """Combine two results that cover the same videos with different metrics."""
+    """Combine two sets of results that contain different metrics for the same videos."""
     values = {row.get("name"): row for row in other.videos}
     estimates = one.estimates | other.estimates
     return replace(
@@ -132,7 +136,7 @@ def _merge_results(one: EvaluationResults, other: EvaluationResults) -> Evaluati
 def _disambiguate_column_name(
     file: Path, results: EvaluationResults, all_results: Sequence[EvaluationResults]
 ) -> EvaluationResults:
-    """Append a suffix to the results' name if another column has the same name."""
+    """Append a suffix to a column's name if another column has the same name."""
     fingerprints = [
         other.settings.get("fingerprint")
         for other in all_results

@@ -52,7 +52,7 @@ _LATEX_ESCAPES: Final = str.maketrans(
 
 @dataclass(frozen=True)
 class TextTable:
-    """A table of strings with a caption. Confidence intervals go on the second line of a cell."""
+    """A captioned table of strings. A cell's confidence interval, if any, is on its second line."""
 
     caption: str
     head: Sequence[str]
@@ -85,7 +85,7 @@ def render_report(
 
 
 def build_section_tables(section: Section) -> list[TextTable]:
-    """Build a section's metric table and, if there are paired tests, its test table."""
+    """Build a section's table of metrics and, if it has paired tests, a table of test results."""
     rows = []
     for metric, arrow in section.metrics.items():
         estimates = [item.estimates.get(metric) for item in section.columns]
@@ -130,7 +130,7 @@ def escape_latex(text: str) -> str:
 
 
 def format_latex_cell(text: str) -> str:
-    """Format a LaTeX cell with the interval in a smaller font and typeset minus signs."""
+    """Format a LaTeX cell, using proper minus signs and a smaller font for the interval."""
     value, *interval = map(escape_latex, text.split("\n"))
     joined = " ".join([value, *(f"{{\\footnotesize {item}}}" for item in interval)])
     return re.sub(r"(?<![\w}])-(?=\d)", "$-$", joined)
@@ -139,10 +139,10 @@ def format_latex_cell(text: str) -> str:
 def render_samples(
     results: Sequence[EvaluationResults],
 ) -> tuple[list[tuple[str, dict[str, str]]], list[str]]:
-    """Render frame strips for up to `SAMPLES` videos that all results have in common.
+    """Render frame strips for up to `SAMPLES` videos that appear in every set of results.
 
-    If the results have no videos in common, the first video of each result is used. Results without
-    a folder are skipped.
+    If no video appears in every set, the first video of each set is used instead. Results that
+    record no video folder are skipped.
 
     Returns:
         A list of (prompt or name, {subject: data URI}) pairs, and a warning for each subject

@@ -38,7 +38,7 @@ ARROWS: Final[Mapping[Better, str]] = {"higher": "↑", "lower": "↓", "": ""}
 
 @dataclass(frozen=True)
 class Section:
-    """One report table, with comparable measured results and any quoted published results."""
+    """One table of a report: comparable measured results, plus any results quoted from papers."""
 
     title: str
     columns: Sequence[EvaluationResults]
@@ -47,11 +47,14 @@ class Section:
     """A (metric, `A minus B` label, test result) tuple for each pair of measured columns."""
     notes: Sequence[str]
     not_computed: Sequence[str]
-    """Metrics that were not computed, with the reason."""
+    """The metrics that were not computed, each with the reason."""
 
     @property
     def metrics(self) -> dict[str, str]:
-        """The metric names in display order, each mapped to its higher/lower-is-better arrow."""
+        """A mapping from metric names to arrows that show whether higher or lower is better.
+
+        The metrics are listed in display order.
+        """
         found: dict[str, str] = {}
         for metric in (metric for column in self.columns for metric in column.metrics):
             if metric.figure:
@@ -108,8 +111,8 @@ def make_sections(files: Sequence[Path], benchmark: str | None = None) -> list[S
 def read_results_or_scores(file: Path) -> list[EvaluationResults]:
     """Read a result file or score file written by this or an earlier release.
 
-    A score file yields one result for each video source that was scored. Raises EvaluationError if
-    the file is invalid.
+    A score file produces a separate result for each video source, such as the model or the
+    baseline. Raises EvaluationError if the file is invalid.
     """
     if is_report(file):
         return [subject.to_results() for subject in read_report(file).subjects]
@@ -117,10 +120,11 @@ def read_results_or_scores(file: Path) -> list[EvaluationResults]:
 
 
 def pair_videos(results: Sequence[EvaluationResults]) -> list[tuple[str, list[Mapping[str, Any]]]]:
-    """Match videos across results and return (key, one row per result) for the shared videos.
+    """Find the videos that appear in every set of results.
 
-    The key is the prompt. If any video lacks a prompt, file names without their extensions are used
-    instead. Videos with the same key are matched in order.
+    Each returned tuple holds a key and the matching row from each set. The key is the prompt or, if
+    any video lacks a prompt, the file name without its extension. Videos with the same key are
+    matched in order.
     """
     by_prompt = all(row.get("prompt") for item in results for row in item.videos)
     found: dict[tuple[str, int], list[Mapping[str, Any]]] = {}
@@ -189,7 +193,10 @@ def _build_section(
 def _collect_paired_values(
     results: Sequence[EvaluationResults],
 ) -> list[tuple[str, str, PairedValues]]:
-    """Collect paired values for each model pair and metric that has two or more matched videos."""
+    """Collect the paired per-video values for every metric and every pair of models.
+
+    A combination is skipped if it has fewer than two matched videos.
+    """
     pairs = [
         (f"{one.subject} minus {other.subject}", pair_videos([one, other]))
         for one, other in combinations(results, 2)

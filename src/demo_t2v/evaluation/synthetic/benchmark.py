@@ -45,8 +45,8 @@ def get_prompts(
 ) -> Sequence[SpritePrompt]:
     """Return the benchmark prompts of a dataset.
 
-    For `toys`, prompts with words outside the vocabulary `known` are skipped. Raises
-    EvaluationError if the dataset has fewer prompts than requested.
+    For `toys`, prompts are skipped if they contain words that are not in the `known` vocabulary.
+    Raises EvaluationError if the dataset has fewer prompts than requested.
     """
     if world == "sprites":
         return list_prompts(num_trained, num_held_out, seed)
@@ -77,7 +77,7 @@ def evaluate(
         on_video: Called after each video is scored.
 
     Returns:
-        A report with the model first and the rendered clips last.
+        A report that lists the model's scores first and the rendered clips' scores last.
 
     Raises:
         EvaluationError: If too many prompts are requested or the videos are too small to score.
@@ -120,7 +120,10 @@ def evaluate(
 
 
 def _select_dataset(model: ModelInfo, requested: DatasetName | None) -> DatasetName:
-    """Return the requested dataset or else the model's training dataset. Warn if the two differ."""
+    """Return the requested dataset, or the model's training dataset if none was requested.
+
+    A warning is issued if the requested dataset is not the one that the model was trained on.
+    """
     inferred = find_model_dataset(model.folder)
     if inferred is None:
         return requested or "sprites"

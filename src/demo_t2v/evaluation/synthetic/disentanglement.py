@@ -1,9 +1,9 @@
 """Measures whether content is preserved when the motion changes, and vice versa.
 
-A grid has one video for each combination of content and motion, all generated from the same seed.
-The evaluation uses no neural network. The dataset's template-matching classifier recognizes the
-character, background and motion in each video. Across videos, content is compared by color
-histogram and motion by trajectory.
+The evaluation generates a grid with one video for each combination of content and motion, all from
+the same seed. The videos are scored without a neural network: the dataset's template-matching
+classifier recognizes the character, background and motion in each video. The content of two videos
+is compared using their color histograms, and their motion using their trajectories.
 """
 
 from __future__ import annotations
@@ -60,13 +60,16 @@ TOY_CONTENTS: Final = (
     ("person", "forest"),
 )
 TOY_MOTIONS: Final = ("walk", "jump", "nearer", "sit", "fall", "away", "swim", "stand")
-"""Contents (columns) and motions (rows) for `toys`. Every character can perform every action."""
+"""The content of each column and the motion of each row, for the `toys` dataset.
+
+Every listed character can perform every listed action.
+"""
 PROMPT_MODES: Final = ("one prompt", "motion words", "another thing's caption")
 """Prompting modes, named as in the JSON report.
 
 The first mode uses a single prompt. The other two modes combine a content prompt, which names no
-motion, with a separate motion prompt. The motion prompt is a bare verb ("falls") in the second
-mode, and a full caption about the character from another column in the third.
+motion, with a separate motion prompt. In the second mode, the motion prompt is a bare verb such as
+"falls". In the third mode, it is a full caption whose subject is the character from another column.
 """
 _ATTRIBUTES: Final = ("thing", "background", "motion")
 _LEVELS: Final = 8  # histogram bins per color channel
@@ -106,7 +109,10 @@ class DistanceSummary:
     same: float
     other: float
     ratio: float | None
-    """`same / other`: 0 if the attribute is fully preserved, 1 if it is not preserved at all."""
+    """The ratio `same / other`.
+
+    The ratio is 0 if the attribute is fully preserved and 1 if it is not preserved at all.
+    """
 
 
 @dataclass(frozen=True)
@@ -114,7 +120,7 @@ class ContentMotionGrid:
     """The grid of videos for one prompting mode. Motion varies by row and content by column."""
 
     handle: str
-    """One of PROMPT_MODES."""
+    """The prompting mode, which is one of `PROMPT_MODES`."""
     rows: Sequence[Sequence[GridCell]]
     dataset: DatasetName = "sprites"
 
@@ -149,7 +155,7 @@ class ContentMotionGrid:
 
     @property
     def color_distances(self) -> DistanceSummary:
-        """Color distances between videos with the same content and with different content."""
+        """The mean color distance for same-content video pairs and for different-content pairs."""
         columns = list(zip(*self.rows, strict=True))
         return _compare_distances(
             columns,
@@ -159,7 +165,7 @@ class ContentMotionGrid:
 
     @property
     def trajectory_distances(self) -> DistanceSummary:
-        """Trajectory distances between videos with the same motion and with different motions."""
+        """The mean trajectory distance for same-motion pairs and for different-motion pairs."""
         columns = list(zip(*self.rows, strict=True))
         return _compare_distances(
             self.rows, columns, lambda a, b: compute_trajectory_distance(a.seen.track, b.seen.track)
@@ -185,7 +191,7 @@ def _compare_distances(
     different: Sequence[Sequence[GridCell]],
     distance: Callable[[GridCell, GridCell], float],
 ) -> DistanceSummary:
-    """Compute the mean pairwise distance within `matching` groups and within `different` groups."""
+    """Compute the mean within-group pairwise distance for `matching` and for `different`."""
     same, other = (
         float(np.mean([distance(*pair) for row in rows for pair in combinations(row, 2)]))
         for rows in (matching, different)

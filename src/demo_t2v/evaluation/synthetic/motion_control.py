@@ -32,9 +32,10 @@ from demo_t2v.synthetic.toys.sampling import (
 )
 
 ROWS: Final = ("plain", "contradiction", "branch-off", "timeline", "seeds", "then")
-"""Test conditions. `then` requests the same actions as `timeline`, but in a single prompt.
+"""The names of the test conditions.
 
-That prompt has the form "..., then ...".
+The `then` condition requests the same actions as `timeline`, but in a single prompt of the form
+"..., then ...".
 """
 DEFAULT_ROWS: Final = ROWS[:-1]
 NUM_SEEDS: Final = 8
@@ -117,11 +118,14 @@ class CaseResult:
 
 
 def make_cases(row: str, count: int, seed: int) -> list[BenchmarkCase]:
-    """Return `count` test cases for one of `ROWS`, or `NUM_SEEDS` cases for the row `seeds`.
+    """Return `count` test cases for the condition `row`, which is one of `ROWS`.
 
-    The cases cycle through the characters and cover the actions evenly, including the
-    (character, action) pairs held out from training. The `branch-off` row uses the same prompts as
-    `plain`. Increasing `count` appends new cases without changing the earlier ones.
+    The `seeds` condition ignores `count` and returns `NUM_SEEDS` cases. The `branch-off` condition
+    uses the same prompts as `plain`.
+
+    The cases cycle through the characters and cover the actions evenly, including the (character,
+    action) pairs held out from training. Increasing `count` appends new cases without changing the
+    earlier ones.
     """
     if row == "seeds":
         return [BenchmarkCase(SEEDS_PROMPT, "", "dog", (ActionSegment("run"),))] * NUM_SEEDS

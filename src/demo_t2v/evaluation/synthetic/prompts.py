@@ -66,11 +66,12 @@ class SpritePrompt:
 def list_prompts(
     num_trained: int = TRAINED, num_held_out: int = HELD_OUT, seed: int = 0
 ) -> list[SpritePrompt]:
-    """Return `num_trained` prompts for trained pairs, then `num_held_out` for held-out pairs.
+    """Return the benchmark prompts for trained pairs, followed by the prompts for held-out pairs.
 
-    Each prompt has a different (object, motion) pair. Motions are balanced exactly, and objects are
-    balanced as far as the available pairs allow. Increasing either count appends prompts to that
-    group without changing the earlier ones. Raises EvaluationError if there are not enough pairs.
+    The two groups contain `num_trained` and `num_held_out` prompts, and each prompt has a different
+    (object, motion) pair. Motions are balanced exactly, and objects are balanced as far as the
+    available pairs allow. Increasing either count appends prompts to that group without changing
+    the earlier ones. Raises EvaluationError if there are not enough pairs.
     """
     prompts: list[SpritePrompt] = []
     for label, count, default_count, is_held_out in (
@@ -92,7 +93,7 @@ def list_prompts(
 
 
 def write_prompts(prompts: Iterable[SpritePrompt], file: Path) -> None:
-    """Write the ids and prompts to a CSV file that `demo-t2v generate` can read."""
+    """Write the prompts and their IDs to a CSV file that `demo-t2v generate` can read."""
     with atomic_write(file) as partial, partial.open("w", encoding="utf-8", newline="") as stream:
         rows = csv.writer(stream, lineterminator="\n")
         rows.writerow(("id", "prompt"))

@@ -36,14 +36,14 @@ CRITERIA: Final = ("motion", "content", "both", "background")
 PAIRS: Final = {"trained": False, "held-out": True}
 """Maps the name of each split (trained or held-out pairs) to its `held_out` flag."""
 REAL_CLIPS: Final = "real clips"
-"""Role name for the rendered ground-truth clips, whose score is an upper bound for a model."""
+"""Role name of the rendered ground-truth clips, whose score is an upper bound on model scores."""
 NO_MOTION: Final = "none"
 """Label used in the misclassification counts when no motion is recognized in a video."""
 
 
 @dataclass(frozen=True)
 class VideoScore:
-    """The character, motion and background of one video, both as requested and as recognized.
+    """The requested and the recognized character, motion and background of one video.
 
     `seen_thing` and `seen_motion` are None if nothing was recognized.
     """
@@ -60,7 +60,10 @@ class VideoScore:
     share: float
     """Fraction of the foreground that the best match explains, averaged over the frames."""
     deviation: float | None
-    """Distance to the closest motion in tolerance units, or None if no character was recognized."""
+    """Distance to the closest motion template, in units of the classifier's tolerance.
+
+    The value is None if no character was recognized.
+    """
 
     @classmethod
     def from_metrics(cls, prompt: SpritePrompt, seen: Mapping[str, Any]) -> Self:
@@ -107,7 +110,7 @@ class SourceScores:
         return [video for video in self.videos if video.held_out == held_out]
 
     def summarize_by_motion(self) -> dict[str, tuple[Proportion, Counter[str]]]:
-        """Return each requested motion's accuracy and the counts of its misclassifications."""
+        """Return the accuracy and the misclassification counts for each requested motion."""
         results: dict[str, tuple[Proportion, Counter[str]]] = {}
         for motion in dict.fromkeys(video.motion for video in self.videos):
             seen = Counter(v.seen_motion or NO_MOTION for v in self.videos if v.motion == motion)
@@ -118,7 +121,8 @@ class SourceScores:
     def to_results(self) -> EvaluationResults:
         """Convert the scores to generic `EvaluationResults`, with accuracies as percentages.
 
-        Rendered clips get no per-video values, which excludes them from the paired tests.
+        Per-video values are omitted for the rendered clips, so that these clips are excluded from
+        the paired tests.
         """
         splits = {"all": self.videos} | {
             split: self.select_split(held) for split, held in PAIRS.items()

@@ -61,11 +61,11 @@ def score_folder(
     processes: int = 1,
     on_video: Callable[[], None] | None = None,
 ) -> ScoreReport:
-    """Score the videos in `folder` and return a report with a single `model` subject.
+    """Score the videos in `folder` and return a report with a single video source, `model`.
 
-    Videos are matched to prompts by their id in the `demo-t2v generate` manifest, or else by their
-    file name without the extension. Videos that match no prompt are ignored, and prompts without a
-    video are listed in `missing`.
+    Each video is matched to a prompt by its ID in the `demo-t2v generate` manifest or, if it has no
+    ID, by its file name without the extension. Videos that match no prompt are ignored, and prompts
+    without a video are listed in `missing`.
 
     Raises:
         EvaluationError: If no video matches, two videos have the same id, a video's recorded prompt
@@ -88,7 +88,7 @@ def score_folder(
 
 
 def _match_videos(folder: Path, prompts: Iterable[SpritePrompt]) -> list[VideoSource]:
-    """Return the videos whose ids are in `prompts`, with their prompt texts attached."""
+    """Return the videos whose IDs match one of `prompts`, with the prompt text attached."""
     requested = {prompt.id: prompt.prompt for prompt in prompts}
     videos_by_id: dict[str, VideoSource] = {}
     for video in list_videos(folder):
@@ -135,8 +135,8 @@ def make_accuracy_metric(prompts: Iterable[SpritePrompt]) -> Metric:
 def _score_video(clip: VideoClip, prompts: Mapping[str, SpritePrompt]) -> dict[str, Any]:
     """Classify a video and score each criterion as 100 or 0.
 
-    A synthetic motion spans an entire clip, so the whole video is treated as one clip. The video
-    is subsampled to 8 fps, but never to fewer than 16 frames.
+    In the synthetic datasets, a motion lasts for an entire clip, so the video is classified as a
+    whole. The video is first subsampled to 8 fps, but never to fewer than 16 frames.
     """
     prompt = prompts.get(clip.prompt)
     if prompt is None:

@@ -24,9 +24,9 @@ NONLINEAR_MOTIONS: Final = ("grows", "shrinks", "circles", "bounces")
 SPEED_CONTROL_VALUES: Final = (-1.5, -1.0, -0.5, 0.0, 0.5, 1.0, 1.5)
 """Default speed control values to measure during calibration."""
 MIN_CORRECT: Final = 0.75
-"""Minimum number of correct videos for a speed control value to be accepted.
+"""Minimum relative number of correct videos for a speed control value to be accepted.
 
-The number is expressed as a fraction of the number of correct videos at a control value of 0.
+The number is relative to the number of correct videos at a control value of 0.
 """
 
 
@@ -65,14 +65,19 @@ def calibrate_speed(
     knobs: Sequence[float] = SPEED_CONTROL_VALUES,
     on_knob: Callable[[float, NDArray[np.float64]], None] | None = None,
 ) -> SpeedCalibration:
-    """Calibrate a `sprites` model from `num_across + num_others` videos per value in `knobs`.
+    """Calibrate the speed control of a `sprites` model by measuring the speed of generated videos.
 
-    `knobs` are the speed control values to measure. A video counts as correct if it shows the
-    requested object and background. For each control value, the calibrated speed is the median
-    speed of the correct videos with linear motion. The speed factor is the median ratio between the
-    speed of a video with nonlinear motion and the speed of the same test case at a control value of
-    0. Starting from 0, control values are accepted in each direction as long as the speeds stay
-    monotonic and enough videos are correct (`MIN_CORRECT`).
+    For each control value in `knobs`, the model generates `num_across` videos with linear motion
+    and `num_others` videos with nonlinear motion. A video counts as correct if it shows the
+    requested object and background.
+
+    The calibrated speed for a control value is the median speed of the correct videos with linear
+    motion. The speed factor is computed from the videos with nonlinear motion: each video's speed
+    is divided by the speed of the same test case at a control value of 0, and the median of these
+    ratios is used.
+
+    Control values are tried outward from 0 in both directions. They are accepted as long as the
+    speeds stay monotonic and enough videos are correct (see `MIN_CORRECT`).
 
     `on_knob` is called with each control value and the measured speeds, which are NaN for incorrect
     videos. Raises SpeedError if fewer than two control values are accepted.
@@ -86,7 +91,7 @@ def calibrate_speed(
         for index, (object_name, motion, background) in enumerate(cases):
             prompt = write_caption(object_name, motion, "", background)
             rows.append((str(index), prompt, str(WORDS.apply_speed(prompt, knob))))
-        # same seeds for all knobs
+        # Use the same seeds for every control value.
         videos = runner.generate_videos(make_jobs(rows, 1, runner.config.seed))
         speeds = np.full(len(cases), np.nan)
         for index, video in enumerate(videos):

@@ -34,8 +34,8 @@ _MAX_DUPLICATES: Final = 500
 class ToyPrompt(SpritePrompt):
     """A `toys` prompt, in which `thing` is the character and `motion` is the action.
 
-    `background` is a scene such as "park" or "park at night". If a field is empty, any value counts
-    as correct.
+    `background` is a scene such as "park" or "park at night". An empty field places no constraint
+    on the video, so any recognized value counts as correct.
     """
 
     direction: str = ""
@@ -77,11 +77,12 @@ def list_toy_prompts(
     seed: int = 0,
     known: Vocabulary | None = None,
 ) -> list[ToyPrompt]:
-    """Return `num_trained` prompts for trained pairs, then `num_held_out` for held-out pairs.
+    """Return the benchmark prompts for trained pairs, followed by the prompts for held-out pairs.
 
-    Every (character, action) pair is used once before any pair is repeated with another scene,
-    direction or speed. Pairs with words outside the vocabulary `known` are skipped. Raises
-    EvaluationError if there are not enough distinct prompts.
+    The two groups contain `num_trained` and `num_held_out` prompts. Every (character, action) pair
+    is used once before any pair is repeated with another scene, direction or speed. Pairs are
+    skipped if they need words that are not in the `known` vocabulary. Raises EvaluationError if
+    there are not enough distinct prompts.
     """
     prompts: list[ToyPrompt] = []
     for label, count, is_held_out in (

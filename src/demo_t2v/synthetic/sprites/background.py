@@ -21,9 +21,9 @@ class SpriteScene(Scene):
     def backdrop(self) -> Floats:
         """The background assumed to lie behind a matched sprite, with the same shape as `rows`.
 
-        If the estimated background is tinted relative to the dataset's known gradient, the tint may
-        affect either the whole frame or only the background. As a compromise, this property is the
-        average of the estimated and known gradients.
+        If the estimated background is tinted relative to the dataset's known gradient, it is
+        unclear whether the tint affects the whole frame or only the background. As a compromise
+        between these two cases, the estimated gradient is averaged with the known gradient.
         """
         if self.rows.ndim == 3:
             return self.rows
@@ -39,7 +39,7 @@ def estimate_scene(frames: NDArray[np.uint8]) -> Scene:
 
 
 def fit_background(pixels: Floats) -> tuple[str, Floats]:
-    """Return the name and row colors (N, 3) of the background of `pixels` (F, N, N, 3).
+    """Estimate the background of `pixels` (F, N, N, 3) and return its name and row colors (N, 3).
 
     The closest known gradient serves as the initial estimate. A linear gradient is then fitted to
     the background pixels in each color channel, which allows for a slight color shift.

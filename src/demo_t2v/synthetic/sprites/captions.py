@@ -32,7 +32,7 @@ def write_caption(
 
 
 def parse_motion_phrase(words: str) -> str:
-    """Strip the object and the background from a caption.
+    """Extract the motion phrase from a caption by removing the object and the background.
 
     For example, "in the sky, a car slowly goes left" becomes "slowly goes left". The result is
     empty if the caption names no motion. Raises ValueError if no `sprites` object is found.

@@ -14,22 +14,32 @@ from demo_t2v.synthetic.sprites.renderer import MOTIONS, SPEEDS, Trajectory, sam
 from demo_t2v.synthetic.sprites.tracker import ObjectMatch, find_objects
 
 MIN_EXPLAINED: Final = 0.6
-"""Minimum fraction of a frame's foreground that the object must explain to count as visible."""
+"""Minimum fraction of a frame's foreground that the matched sprite must explain.
+
+Below this threshold, the object is not considered visible in the frame.
+"""
 MAX_RESIDUAL_RATIO: Final = 0.85
 """Maximum ratio of the best-matching object's residual to the second-best object's residual."""
 MAX_ELLIPSE_LEAD: Final = 0.1
-"""Margin by which a solid ellipse must outscore the object for a frame to count as a blob."""
+"""Maximum amount by which a solid ellipse may fit a frame better than the matched object does.
+
+Beyond this margin, the frame is considered to show a shapeless blob.
+"""
 MIN_VISIBLE_FRAMES: Final = 0.8
 """Minimum fraction of the frames in which the object must be visible."""
 TOLERANCE: Final = np.array([0.03, 0.03, 0.025])
-"""Errors in x, y and size that equal one unit of deviation, as fractions of the frame size."""
-EXPLAINED_TOLERANCE: Final = 0.05
-"""Tolerance for the drop in explained fraction when the object must follow a motion's angles.
+"""The errors in x, y and size that each count as one unit of deviation.
 
-A drop of this size adds 1 to the squared error.
+All three are expressed as fractions of the frame size.
+"""
+EXPLAINED_TOLERANCE: Final = 0.05
+"""Scale of the penalty for a motion whose rotation angles do not fit the video.
+
+Forcing the object to follow those angles lowers the explained fraction of the foreground. A drop of
+this size adds 1 to the squared error.
 """
 MAX_DEVIATION: Final = 1.5
-"""Maximum RMS deviation between a track and a motion for the motion to be recognized."""
+"""Maximum RMS deviation from a motion template at which a track still counts as that motion."""
 
 
 @dataclass(frozen=True)
@@ -44,7 +54,10 @@ class VideoClassification:
     """Fraction (F,) of each frame's foreground explained by the match, in (-inf, 1]."""
     background: str
     deviation: float
-    """Distance to the closest motion in units of `TOLERANCE`, or infinity if there is no object."""
+    """Distance to the closest motion template in units of `TOLERANCE`.
+
+    The distance is infinite if no object is recognized.
+    """
 
 
 def classify_video(frames: NDArray[np.uint8]) -> VideoClassification:
@@ -69,8 +82,9 @@ def classify_motion(match: ObjectMatch, visible: NDArray[np.bool_]) -> tuple[str
     """Return the motion that best matches the object's visible path, and the matching error.
 
     The start position and size are ignored. Angles are not compared directly, because a spinning
-    ball looks the same as a stationary one. Instead, each motion is penalized by how much the
-    explained fraction of the foreground drops when the object must follow that motion's angles.
+    ball looks the same as a stationary one. Instead, the object is matched again using each
+    motion's angles, and the motion is penalized by the resulting drop in the explained fraction of
+    the foreground.
     """
     weight = visible / visible.sum()
     _, free_share = match.best_path

@@ -56,7 +56,10 @@ class SyntheticSpritesDataset(SyntheticDataset):
         return SpriteClips(count, seed=seed, resolution=resolution, frames=frames, **options)
 
     def build_vocabulary(self, characters: Collection[str] = ()) -> Vocabulary:  # noqa: ARG002
-        """Return the vocabulary of the built-in model. Training always uses all objects."""
+        """Return the built-in model's vocabulary.
+
+        `characters` is ignored, because models are always trained on all objects of this dataset.
+        """
         vocabulary = Vocabulary.read(SHEET.parent / "model")
         assert vocabulary is not None
         return vocabulary

@@ -35,7 +35,7 @@ class Clip:
 
     @property
     def motions(self) -> tuple[tuple[int, str], ...]:
-        """The motion phrase of the caption, as a timeline with one entry."""
+        """A single-entry timeline that holds the caption's motion phrase."""
         return ((0, parse_motion_phrase(self.caption)),)
 
     def render_background(self, resolution: int) -> NDArray[np.float32]:
@@ -51,8 +51,8 @@ def is_held_out_pair(thing: str, motion: str) -> bool:
 def sample_static_clip(rng: np.random.Generator, resolution: int = 64, frames: int = 1) -> Clip:
     """Sample a static clip of an object with a random size and position.
 
-    Two thirds of the objects are rotated. The rotation angle is sampled uniformly, whereas the
-    angles in moving clips are not uniformly distributed. The caption names no motion.
+    In two thirds of the clips, the object is rotated by a uniformly sampled angle. Moving clips, by
+    contrast, do not cover all angles evenly. The caption does not mention a motion.
     """
     object_name = OBJECTS[rng.integers(len(OBJECTS))]
     background = list(BACKGROUNDS)[rng.integers(len(BACKGROUNDS))]

@@ -39,7 +39,7 @@ _DELTAS: Final = np.diag([0.01, 0.01, 0.01, 4.0])  # finite differences in x, y,
 
 
 MatchedPath = tuple[Trajectory, NDArray[np.float64]]
-"""A trajectory and the fraction (F,) of each frame's foreground that it explains, at most 1."""
+"""A trajectory, and the fraction (at most 1) of each frame's foreground that it explains, (F,)."""
 
 
 @dataclass(frozen=True)
@@ -49,9 +49,12 @@ class ObjectMatch:
     scene: Scene
     thing: str
     centres: NDArray[np.float64]
-    """The (y, x) origin of the shifts in `shares`, as fractions of the frame size. Shape (F, 2)."""
+    """The center (y, x) of each frame's search grid as fractions of the frame size, (F, 2)."""
     shares: Floats
-    """Explained fractions (F, V, V, A, S) for a V x V grid of shifts, A angles and S sizes."""
+    """The fraction of the foreground that each pose explains, of shape (F, V, V, A, S).
+
+    The poses cover a V x V grid of shifts, A angles and S sizes.
+    """
 
     @cached_property
     def best_path(self) -> MatchedPath:
@@ -82,9 +85,10 @@ class ObjectMatch:
         return Trajectory(*poses.T), shares
 
     def _render_differences(self, poses: NDArray[np.float64]) -> NDArray[np.float64]:
-        """Render poses (P, 4) of x, y, size and angle as differences from the background.
+        """Render poses and return the difference between each rendering and the background.
 
-        Returns S = P - a B (see `template_matching`), with shape (P, N, N, 3).
+        Each row of `poses` (P, 4) holds x, y, size and angle. The result is S = P - a B (see
+        `template_matching`), with shape (P, N, N, 3).
         """
         rendered = _render_poses(
             self.thing, [(x, y, max(size, 0.05), turn) for x, y, size, turn in poses]
@@ -107,7 +111,7 @@ class ObjectMatch:
         return self._refine(np.stack([near[np.arange(count), step], size], 1))
 
     def _refine(self, poses: NDArray[np.int64]) -> MatchedPath:
-        """Find the best shifts for the (angle, size) indices (F, 2) and return the path.
+        """Find the best shift for each frame's angle and size indices (F, 2), and return the path.
 
         Along each axis, the optimum is refined by fitting a parabola through the neighboring grid
         points.
@@ -142,7 +146,7 @@ class ObjectMatch:
 
 
 def find_objects(scene: Scene) -> tuple[ObjectMatch, ObjectMatch]:
-    """Find the two objects that best match the foreground, summed over all frames."""
+    """Find the two objects whose match scores, summed over all frames, are the highest."""
     windows = extract_windows(compute_frame_features(scene, COARSE), scene.centers, SHIFTS[COARSE])
     coarse = np.stack(
         [_score_poses(windows, object_name).max((3, 4)) for object_name in OBJECTS]
@@ -205,14 +209,17 @@ def _score_poses(windows: Floats, thing: str) -> Floats:
 
 
 def _find_best_centers(shares: Floats, centres: NDArray[np.float64]) -> NDArray[np.float64]:
-    """Return the center (F, 2) with the highest coarse score (F, V, V) in each frame."""
+    """Return each frame's best center (F, 2) according to the coarse search scores (F, V, V)."""
     best = shares.reshape(len(shares), -1).argmax(1)
     shift = np.stack(np.divmod(best, shares.shape[1]), 1) - SHIFTS[COARSE]
     return np.asarray((to_pixel_coordinates(centres, COARSE) + shift) / COARSE, dtype=np.float64)
 
 
 def _find_viterbi_path(shares: NDArray[np.float64]) -> NDArray[np.int64]:
-    """Find the (angle, size) indices (F, 2) that maximize scores (F, A, S) minus step costs."""
+    """Find the most likely sequence of angle and size indices (F, 2) with the Viterbi algorithm.
+
+    The sequence maximizes the sum of the scores (F, A, S) minus the transition costs.
+    """
     count, angles, sizes = shares.shape
     cost = _compute_transition_costs(angles, sizes)
     flat = np.clip(shares.reshape(count, -1), -1, None)

@@ -19,7 +19,7 @@ import yaml
 from demo_t2v.synthetic.toys.renderer import ASSETS, CHARACTERS, ActionSegment, get_default_scene
 
 P_CANONICAL: Final = 0.4
-"""Probability of choosing the canonical wording instead of a uniformly random one."""
+"""Probability of using the canonical wording instead of choosing a wording at random."""
 _CONNECTIVES: Final = (", then", " and then", ", after that", ", and")
 """Phrases that join two consecutive actions in a caption."""
 
@@ -31,7 +31,11 @@ class WordLists:
     figures: Mapping[str, Sequence[str]]
     plurals: Mapping[str, str]
     actions: Mapping[str, Sequence[str]]
-    """Each entry holds three verb forms with equal word counts, such as "run runs running"."""
+    """The wordings of each action.
+
+    Each wording lists three verb forms that have the same number of words, such as "run runs
+    running".
+    """
     directions: Mapping[str, Sequence[str]]
     speeds: Mapping[str, Sequence[str]]
     scenes: Mapping[str, Sequence[str]]
@@ -189,7 +193,7 @@ class CaptionWriter:
         return "".join(f", {self._choose(self._words.styles)}" for _ in range(count))
 
     def _choose(self, wordings: Sequence[str]) -> str:
-        """Choose a wording, with a bias toward the first one."""
+        """Choose one of the wordings at random, favoring the first (canonical) wording."""
         if self._rng is None or self._rng.random() < P_CANONICAL:
             return wordings[0]
         return wordings[int(self._rng.integers(len(wordings)))]

@@ -26,22 +26,26 @@ from demo_t2v.synthetic.toys.sampling import is_traveling_action
 from demo_t2v.synthetic.toys.tracker import CharacterMatch, find_character, identify_scene
 
 MIN_EXPLAINED: Final = 0.6
-"""Minimum fraction of a frame's foreground that the character must explain to be visible."""
+"""Minimum fraction of a frame's foreground that the matched sprite must explain.
+
+Below this threshold, the character is not considered visible in the frame.
+"""
 MIN_VISIBLE_FRAMES: Final = 0.8
 """Minimum fraction of the frames in which the character must be visible."""
 TOLERANCE: Final = np.array([0.02, 0.02, 0.08])
-"""Errors in x, y and log size that equal one unit of deviation."""
+"""The errors in x, y and log size that each count as one unit of deviation."""
 EXPLAINED_TOLERANCE: Final = 0.05
-"""Tolerance for the drop in explained fraction when only an action's own sprites are matched.
+"""Scale of the penalty for an action whose sprites do not fit the video.
 
-A drop of this size adds 1 to the squared error.
+Matching only the sprites of that action lowers the explained fraction of the foreground. A drop of
+this size adds 1 to the squared error.
 """
 POSE_PENALTY: Final = 4.0
 """Squared-error penalty for a frame in which the character has the wrong direction or tilt."""
 TIE_MARGIN: Final = 0.5
-"""An action ties with the best match if its deviation is higher by at most this margin."""
+"""Actions whose deviation is within this margin of the best match count as a tie."""
 _MIN_SEPARATION: Final = 1.5
-"""Minimum deviation between the ideal tracks of two actions to tell them apart reliably."""
+"""Minimum deviation between two actions' ideal tracks for the actions to be distinguishable."""
 
 
 @dataclass(frozen=True)
@@ -125,7 +129,7 @@ def are_distinguishable(character: str, first: str, second: str) -> bool:
 
 @cache
 def _find_distinct_actions(character: str, action: str) -> frozenset[str]:
-    """Return the actions that differ clearly from an ideal 16-frame clip of `action`."""
+    """Return the actions that are easy to tell apart from `action` in an ideal 16-frame clip."""
     track = compute_track(character, [ActionSegment(action)])
     same_sprites = np.zeros((len(track), len(CHARACTERS[character].loops)))
     deviations = _measure_deviations(character, track, same_sprites, strict=True)
@@ -136,7 +140,10 @@ def _find_distinct_actions(character: str, action: str) -> frozenset[str]:
 def _measure_deviations(
     character: str, track: Track, lost: NDArray[np.float64], strict: bool
 ) -> dict[ActionSegment, float]:
-    """Return the RMS distance from `track` to each action. See `CharacterMatch` for `lost`."""
+    """Return the RMS distance between `track` and the template of each action.
+
+    `lost` is described in `CharacterMatch`.
+    """
     path = _normalize_path(track)
     deviations: dict[ActionSegment, float] = {}
     for act, template in _build_action_templates(character, len(track)):
@@ -156,7 +163,7 @@ def _measure_deviations(
 
 
 def _is_tilted(track: Track) -> NDArray[np.bool_]:
-    """Return True if an animal is tilted enough to be sitting rather than dancing."""
+    """Return True if an animal's tilt is large enough to indicate sitting rather than dancing."""
     return np.asarray(np.abs(track.angle) > 18)
 
 
@@ -168,7 +175,7 @@ def _normalize_path(track: Track) -> NDArray[np.float64]:
 
 @cache
 def _map_sprites_to_loops(character: str) -> NDArray[np.int64]:
-    """Map each sprite index to its animation loop, or to -1 for another character's sprites."""
+    """Map each sprite index to its animation loop, or to -1 if it belongs to another character."""
     indices = np.full(sum(sum(spec.loops.values()) for spec in CHARACTERS.values()), -1)
     for index, (loop, length) in enumerate(CHARACTERS[character].loops.items()):
         first = get_loop_offsets()[character, loop]
@@ -198,7 +205,8 @@ def _mirror_track(track: Track) -> Track:
 def _estimate_direction(track: Track) -> Direction:
     """Return the direction of travel, or "" if the character barely moves.
 
-    The threshold is below the speed of the slowest characters, half a `GRID` unit per frame.
+    The threshold for movement is set below the speed of the slowest characters, which travel half a
+    `GRID` unit per frame.
     """
     velocity = (track.x[-1] - track.x[0]) / max(1, len(track) - 1) / GRID
     return "" if abs(velocity) < 0.3 else "left" if velocity < 0 else "right"

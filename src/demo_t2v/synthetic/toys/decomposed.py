@@ -43,7 +43,10 @@ OPEN_SCENES: Final = {
     "space": ("space", "sky", "desert"),
     "sea": ("sea",),
 }
-"""Scenes to sample if the content prompt names none, keyed by the character's default scene."""
+"""The scenes to sample from when the content prompt does not name a scene.
+
+The mapping is keyed by the character's default scene.
+"""
 P_OPEN_SCENE: Final = 0.3
 P_DEFAULT_SCENE: Final = 0.5
 """Probability of using the character's default scene when the content prompt names a scene.
@@ -53,13 +56,22 @@ examples to tell these two prompts apart.
 """
 P_NIGHT: Final = 0.2
 P_NO_ACTION: Final = 0.03
-"""Probability that the motion prompt names no action, so the default action is performed."""
+"""Probability that the motion prompt names no action.
+
+In that case, the character performs its default action.
+"""
 P_REVERSAL: Final = 0.07
-"""Probability of forcing the character to reverse direction, which rarely occurs by chance."""
+"""Probability of forcing a change of direction, since reversals rarely occur by chance."""
 P_KEEP_STILL: Final = 0.4
-"""Probability of keeping a clip in which the character only stands or sits (an easy example)."""
+"""Probability of keeping a clip in which the character only stands or sits.
+
+Such clips are undersampled because they are easy to learn.
+"""
 P_CAPTION: Final = 0.6
-"""Probability that the motion prompt is a full caption, as it is if `motion_prompt` is unset."""
+"""Probability of using a full caption as the motion prompt.
+
+This matches inference without `motion_prompt`, where the caption serves as the motion prompt.
+"""
 _TIMING: Final = (0.7, 0.28, 0.02), (0.12, 0.76, 0.12)
 """The `p_counts` and `p_quarters` arguments of `sample_action_segments`."""
 
@@ -67,9 +79,10 @@ _TIMING: Final = (0.7, 0.28, 0.02), (0.12, 0.76, 0.12)
 def sample_decomposed_clip(
     rng: np.random.Generator, resolution: int = 128, frames: int = 16, figures: Sequence[str] = ()
 ) -> ToyClip:
-    """Sample a clip whose caption names either an unrelated action or no action.
+    """Sample a clip whose caption does not reveal the character's action.
 
-    The action in the caption is independent of the clip. Only `motions` names the true action.
+    The caption names either no action or an action that is sampled independently of the clip. Only
+    the motion prompts in `motions` name the true action.
     """
     names = oversample_characters(figures, people_weight=4)
     character = names[rng.integers(len(names))]

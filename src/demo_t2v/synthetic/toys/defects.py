@@ -24,17 +24,17 @@ from demo_t2v.synthetic.toys.tracker import CharacterMatch, match_character
 MIN_OPACITY: Final = 0.7
 """A character whose estimated opacity is below this threshold counts as missing."""
 MIN_EXPLAINED: Final = 0.5
-"""A character that explains less than this fraction of the foreground counts as missing."""
+"""The character counts as missing if it explains less than this fraction of the foreground."""
 MIN_INSIDE: Final = 0.15
-"""Minimum fraction of a character that must be inside the frame to measure its opacity."""
+"""Opacity is measured only if at least this fraction of the character is inside the frame."""
 MAX_INSIDE_AT_EXIT: Final = 0.5
-"""Maximum fraction of a character that is inside the frame when it enters or exits.
+"""Threshold for deciding that a character has left the frame rather than vanished.
 
-A character's absence is not a defect if at most this fraction of the character is inside the frame
-just before and just after the absence.
+An absence is not a defect if at most this fraction of the character is inside the frame immediately
+before and after the absence.
 """
 MIN_CONTRAST: Final = 0.07
-"""A pixel is foreground if it differs from the background by more than this value in [0, 1]."""
+"""Minimum difference from the background for a pixel to count as foreground (colors in [0, 1])."""
 MAX_STRAY_AREA: Final = 0.15
 MAX_STRAY_ENERGY: Final = 0.04
 """Limits on the area and squared contrast of the foreground outside the character.
@@ -44,7 +44,7 @@ is considered to contain a duplicate character. For reference, a half-transparen
 the character's squared contrast.
 """
 _EDGE_MARGIN: Final = 0.25
-"""A character this close to the edge, as a fraction of the frame size, counts as cropped."""
+"""A character within this distance of the edge (a fraction of the frame size) counts as cropped."""
 
 _Pose = tuple[int, float, float, float, float, float]
 
@@ -54,7 +54,7 @@ class Defects:
     """Indices of the defective frames of a video. Truthy if any frame is defective."""
 
     doubled: tuple[int, ...] = ()
-    """Frames with a second character, even a half-transparent one, or another stray shape."""
+    """Frames that contain a stray shape, such as a second character, even if half-transparent."""
     missing: tuple[int, ...] = ()
     """Frames in which the character is absent or half-transparent."""
 
@@ -91,7 +91,7 @@ def find_defects(scene: Scene, match: CharacterMatch) -> Defects:
 def _refine_at_edges(
     scene: Scene, match: CharacterMatch
 ) -> tuple[list[_Pose], NDArray[np.float64]]:
-    """Return each frame's pose and score, searching farther outward for a cropped character.
+    """Return each frame's pose and score, extending the search outward if the character is cropped.
 
     The tracker searches around the centroid of the visible pixels. If the edge of the frame crops
     the character, this centroid is biased toward the center of the frame.

@@ -20,7 +20,7 @@ CHANNELS: Final = 7
 """Latent channels: the character's RGB on gray, its opacity, and the scene's RGB."""
 _CHARACTER_SCALE: Final = np.array([4.5, 4.5, 4.5, 3], np.float32)
 _SCENE_SCALE: Final = 1.5
-"""Scale factors that give each channel roughly the same magnitude as the diffusion noise."""
+"""Factors that scale each latent channel to roughly the magnitude of the diffusion noise."""
 
 
 def compute_latents(

@@ -44,7 +44,7 @@ class ActionAnimation:
     step: int = 0
     """Distance traveled per frame at normal speed, in units of `GRID`."""
     pace: int = 2
-    """Number of sprites by which the loop advances per step."""
+    """Number of sprites by which the animation loop advances at each step."""
     scale: float = 1.0
     """Scale factor of the sprites."""
     lift: int = 0
@@ -61,9 +61,9 @@ class Character:
     loops: Mapping[str, int]
     """Number of sprites in each animation loop."""
     moves: Mapping[str, ActionAnimation]
-    """Actions with dedicated sprites. The first one is the character's default action."""
+    """Actions that have dedicated sprites. The first entry is the character's default action."""
     others: tuple[str, ...] = ()
-    """Actions that move the whole sprite rigidly."""
+    """Actions that are animated by moving the whole sprite rigidly."""
 
     @property
     def actions(self) -> tuple[str, ...]:
@@ -75,7 +75,7 @@ COMMON_ACTIONS: Final = ("stand", "turn", "nearer", "away")
 RIGID_ACTIONS: Final = (*COMMON_ACTIONS, "jump", "fall", "land", "rise", "float")
 """Rigid actions, which look the same for every character.
 
-Some (character, action) pairs with these actions are held out from training.
+These are the only actions that can appear in (character, action) pairs held out from training.
 """
 
 
@@ -177,16 +177,19 @@ _DEFAULT_SCENES: Final = {
     "swim": "sea",
     "rise": "space",
 }
-"""Default scene, keyed by the character's default action."""
+"""A mapping from a character's default action to its default scene."""
 SPEEDS: Final = ("slowly", "", "quickly")
 GRID: Final = 1 / 32
-"""Positions are multiples of this distance, which is 4 pixels at 128x128.
+"""Grid spacing for sprite positions, equal to 4 pixels at a resolution of 128x128.
 
-Each sprite therefore appears at only a few offsets from the latent grid, which lets a model learn
-the sprites much faster.
+Snapping positions to this grid means that each sprite appears at only a few different offsets from
+the latent grid, so a model learns the sprites much faster.
 """
 SHIFT: Final = 4
-"""Step size, in `GRID` units, of the shift that centers a clip. Equal to one denoiser patch."""
+"""The shift that centers a path in the frame is a multiple of this many `GRID` units.
+
+This distance is the size of one denoiser patch.
+"""
 _SPRITE_SIZE: Final = 0.5
 _FEET_OFFSET: Final = 0.42
 """Distance from a sprite's center to its feet, as a fraction of the sprite size."""
@@ -258,10 +261,12 @@ def render_scene(scene: str, night: bool, resolution: int) -> NDArray[np.float32
 def compute_track(name: str, acts: Sequence[ActionSegment], frames: int = 16) -> Track:
     """Compute the track of a character performing a sequence of actions, starting at frame 0.
 
-    If an action has no direction, the character keeps facing the same way (initially right). Each
-    caption therefore maps to a single clip, which speeds up training considerably. The animation
-    advances with distance rather than time, so each sprite appears at the same grid offsets at
-    every speed.
+    If an action has no direction, the character keeps facing the same way (initially to the right).
+    Because the direction is never random, each caption maps to a single clip, which speeds up
+    training considerably.
+
+    The animation advances with distance rather than time, so each sprite appears at the same grid
+    offsets at every speed.
 
     Raises KeyError if the character cannot perform one of the actions.
     """
@@ -331,7 +336,7 @@ _AT_REST: Final = ("stand", "sit", "turn", "fall")
 _HEIGHTS: Final = {"rise": 20, "land": 0, "fall": 0}
 """Height above the ground at the end of each vertical action, in units of `GRID`."""
 _GROWTH: Final = {"nearer": 1, "away": -1}
-"""Size change per frame for each action: the size is multiplied by 1.05 to this power."""
+"""Growth rate of each action, as an exponent: the size is multiplied by 1.05 ** rate per frame."""
 
 
 def _compute_rigid_pose(action: str, steps: int) -> Pose:

@@ -31,7 +31,7 @@ _P_QUARTERS: Final = (0.15, 0.7, 0.15)
 """Probabilities that the next action starts 1/4, 1/2 or 3/4 of the way through the clip."""
 FIRST_ONLY_ACTIONS: Final = ("fall", "land")
 LAST_ONLY_ACTIONS: Final = ("rise", "nearer", "away")
-"""Actions that can only come first in a clip, and actions that can only come last."""
+"""Actions that may only start a clip, and actions that may only end a clip."""
 
 
 @dataclass(frozen=True)
@@ -56,10 +56,11 @@ class ToyClip:
 
 
 def is_held_out_pair(figure: str, action: str) -> bool:
-    """Return True if a (character, action) pair is held out from training (about one in nine).
+    """Return True if a (character, action) pair is held out from training.
 
-    Only actions that look the same for every character are held out. Actions with dedicated sprites
-    are always included in training, as are rising and landing, which users often request.
+    About one pair in nine is held out, and only for actions that look the same for every character.
+    Actions with dedicated sprites are always included in training. So are rising and landing,
+    because users often request them.
     """
     if (
         action not in RIGID_ACTIONS
@@ -88,7 +89,7 @@ def sample_toy_clip(
         resolution: Height and width in pixels.
         frames: Number of frames.
         still: Return one random frame of a 16-frame clip.
-        alone: Render the character on gray, and always name the action in the caption.
+        alone: Render the character on a gray background, and always name the action in the caption.
         figures: Characters to sample from. Defaults to all of them.
     """
     length = 16 if still else frames
@@ -130,7 +131,10 @@ def sample_toy_clip(
 
 
 def oversample_characters(characters: Sequence[str], people_weight: int) -> list[str]:
-    """List `characters` (default: all), oversampling people because they have more poses."""
+    """Return the characters to sample from, repeating human characters to oversample them.
+
+    Human characters have more poses to learn. If `characters` is empty, all characters are used.
+    """
     names = list(characters or CHARACTERS)
     return names + (people_weight - 1) * [name for name in names if len(CHARACTERS[name].loops) > 4]
 
@@ -156,9 +160,10 @@ def sample_action_segments(
 def swap_subject(
     figure: str, act: ActionSegment, names: list[str], rng: np.random.Generator
 ) -> tuple[str, ActionSegment]:
-    """Return the character and action for a motion prompt, sometimes swapping the character.
+    """Return the character and action for a motion prompt, sometimes naming a different character.
 
-    Swapping teaches the model that a motion prompt determines the action but not the character.
+    Naming a different character teaches the model that the motion prompt determines the action but
+    not the character.
     """
     other = names[rng.integers(len(names))]
     if rng.random() < 0.3:
@@ -170,7 +175,7 @@ def swap_subject(
 
 
 def _sample_action(name: str, start: int, is_last: bool, rng: np.random.Generator) -> ActionSegment:
-    """Sample an action that is not held out, with a bias toward the default action.
+    """Sample an action that is not held out from training, favoring the character's default action.
 
     Only the first action may start in the sky, and only the last action may leave the character in
     the sky or at a different size. Without this restriction, the model would have to learn every
@@ -209,10 +214,10 @@ def is_traveling_action(name: str, action: str) -> bool:
 
 
 def sample_direction(name: str, action: str, rng: np.random.Generator) -> Direction:
-    """Sample a direction, or "" for no direction.
+    """Sample a direction of travel, or return "" to leave the direction unspecified.
 
-    Traveling actions get a direction 50% of the time, and jumps that would otherwise stay in place
-    get one 30% of the time.
+    Traveling actions are given a direction 50% of the time. Jumps that would otherwise be in place
+    are given a direction 30% of the time.
     """
     is_traveling = is_traveling_action(name, action)
     if (is_traveling or action == "jump") and rng.random() < (0.5 if is_traveling else 0.3):

@@ -59,9 +59,12 @@ class CharacterMatch:
     figure: str
     track: Track
     share: NDArray[np.float64]
-    """(F,) fraction of each frame's foreground that the character explains, at most 1."""
+    """Fraction of each frame's foreground that the character explains, (F,). At most 1."""
     lost: NDArray[np.float64]
-    """Drop in `share` (F, L) when only the sprites of one of the L animation loops are matched."""
+    """How much `share` drops if matching is restricted to the sprites of one animation loop.
+
+    The shape is (F, L), where L is the number of loops.
+    """
 
 
 def identify_scene(frames: NDArray[np.uint8]) -> tuple[Scene, str, bool]:
@@ -83,7 +86,7 @@ def identify_scene(frames: NDArray[np.uint8]) -> tuple[Scene, str, bool]:
 
 
 def find_character(scene: Scene) -> CharacterMatch:
-    """Find the character that best matches the foreground, summed over all frames."""
+    """Find the character whose match score, summed over all frames, is the highest."""
     windows = extract_windows(
         compute_frame_features(scene, COARSE), scene.centers, SEARCH_RADIUS[COARSE]
     )
