@@ -1,13 +1,13 @@
 """Feature caching across denoising steps.
 
 DeepCache (arXiv 2312.00858) exploits the fact that deep UNet features change slowly between steps.
-Every n-th step runs the full model. The steps in between run only the first layer and the last
-layer, which are joined by the outermost skip connection, and read the last layer's input from the
-cache.
+The full model runs only on every n-th step. On the steps in between, only the first and last layers
+run. These two layers are joined by the outermost skip connection, and the last layer's other input
+is read from the cache.
 
 TaylorSeers (arXiv 2503.06923) extrapolates the cached features with a Taylor expansion, using
 finite differences between full steps as derivatives. The `forecast` mode applies a first-order
-version to the input of the last layer.
+version of this method to the input of the last layer.
 """
 
 from __future__ import annotations
@@ -36,7 +36,8 @@ class CacheConfig:
     Args:
         name: `"deep"` reuses cached features unchanged, and `"forecast"` extrapolates them
             linearly.
-        interval: Number of steps between full forward passes. With 1, every step is a full pass.
+        interval: Number of steps between full forward passes. An interval of 1 runs the full model
+            at every step.
 
     Raises:
         ValueError: If `name` is unknown or `interval` is less than 1.
@@ -73,7 +74,7 @@ class CacheConfig:
 
 
 class PassCache:
-    """Caches the features of one of the UNet forward passes that repeat at every step."""
+    """Caches the features of a single UNet forward pass across denoising steps."""
 
     def __init__(self, config: CacheConfig) -> None:
         self._interval = config.interval
@@ -111,10 +112,10 @@ class PassCache:
 class StepCache:
     """Cached features for all forward passes of one pipeline call.
 
-    A step can run the UNet several times: once per window of a long video, and again without the
-    motion branch. Each pass has a separate cache. If a pass has no counterpart in the previous
-    step, for example because guidance has just turned on or off, there are no cached features and
-    the full model runs.
+    A single denoising step can run the UNet several times: once for each window of a long video,
+    and again without the motion branch for bypass guidance. Each of these passes has its own cache.
+    If a pass has no counterpart in the previous step, for example because guidance has just turned
+    on or off, there are no cached features and the full model runs.
     """
 
     def __init__(self, config: CacheConfig) -> None:

@@ -29,9 +29,10 @@ def make_distilled_scheduler(
 ) -> DDIMScheduler:
     """Create a DDIM scheduler (arXiv 2010.02502) on a truncated copy of the noise schedule.
 
-    Latents at the highest timesteps are pure noise, so a step there would be wasted. The scheduler
-    keeps only the timesteps up to `highest_noise_level`, given as a fraction of the schedule in
-    `config`. The number of timesteps kept is rounded down to a multiple of `steps`.
+    At the highest timesteps, the latents are pure noise, so a denoising step at those timesteps
+    would be wasted. The scheduler therefore keeps only the timesteps up to `highest_noise_level`,
+    which is a fraction of the full schedule in `config`. The number of timesteps kept is rounded
+    down to a multiple of `steps`.
 
     Raises:
         ValueError: If the truncated schedule cannot be expressed as a diffusers beta schedule.
@@ -74,7 +75,7 @@ def solve_ode(
 def compute_distillation_target(
     latents: Tensor, solution: Tensor, alpha_bar: Tensor, next_alpha_bar: Tensor
 ) -> Tensor:
-    """Solve for the clean latents x0 that make one DDIM step map `latents` to `solution`.
+    """Solve for the clean latents x0 for which one DDIM step leads from `latents` to `solution`.
 
     All tensors have shape (B, ...). With x = `latents` at (a, s) and x' = `solution` at (a', s'),
     the step is x' = a' x0 + (s' / s)(x - a x0), so x0 = (x' - (s' / s) x) / (a' - (s' / s) a)

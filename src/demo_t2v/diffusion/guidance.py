@@ -27,8 +27,8 @@ NO_MOTION_BRANCH: Final = (
 def classifier_free_guidance(denoise: Denoiser, scale: float) -> Denoiser:
     """Wrap a denoiser with classifier-free guidance (arXiv 2207.12598).
 
-    The wrapper takes B latents, calls `denoise` once on a batch of 2B with the unconditional
-    samples first, and returns eps_u + scale * (eps_c - eps_u).
+    Given a batch of B latents, the wrapper calls `denoise` once on a doubled batch of size 2B, in
+    which the unconditional samples come first. It returns eps_u + scale * (eps_c - eps_u).
     """
 
     def guided(latents: Tensor, timestep: Tensor) -> Tensor:
@@ -112,8 +112,8 @@ class ContentMotionGuidance:
         content: The content guidance scale s_c.
         motion: The motion guidance scale s_m.
         bypass: The bypass guidance scale s_b.
-        first: The prompt whose guidance term comes first in the formula. `"motion"` swaps the roles
-            of the two prompts in the formula.
+        first: The prompt whose guidance term is applied first. Pass `"motion"` to swap the roles of
+            the two prompts in the formula above.
     """
 
     content: GuidanceScale = _UNIT_SCALE
@@ -174,7 +174,10 @@ class ContentMotionGuidance:
 
     @property
     def _intermediate_condition(self) -> Condition:
-        """The condition with one negative prompt: (c, nm), or (nc, m) if `first` is "motion"."""
+        """The condition that pairs one positive prompt with one negative prompt.
+
+        This is (c, nm) if `first` is "content", and (nc, m) if `first` is "motion".
+        """
         return Condition(self.first == "content", self.first == "motion")
 
     def _list_required_conditions(

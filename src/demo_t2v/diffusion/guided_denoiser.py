@@ -51,7 +51,7 @@ class GuidedDenoiser:
 
     @cached_property
     def dtype(self) -> torch.dtype:
-        """The UNet's dtype, cached because looking it up iterates over all layers."""
+        """The UNet's dtype. The value is cached because computing it iterates over all layers."""
         dtype: torch.dtype = self.unet.dtype
         return dtype
 

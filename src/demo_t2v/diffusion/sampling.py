@@ -33,8 +33,8 @@ def denoising_loop(
 ) -> Tensor:
     """Take one scheduler step per timestep and return the resulting latents.
 
-    `timesteps` must continue from the scheduler's current position. `options` are passed to
-    `scheduler.step`.
+    `timesteps` must start at the scheduler's current position in its schedule. Any `options` are
+    passed to `scheduler.step`.
     """
     for index, timestep in enumerate(timesteps):
         noisy = scheduler.scale_model_input(latents, timestep)

@@ -67,9 +67,10 @@ class ModelScopeDDIMScheduler(DDIMScheduler, SchedulerMixin):
     """DDIM with the timestep spacing of ModelScopeT2V and DEMO (arXiv 2308.06571, 2410.24219).
 
     With `stride = num_train_timesteps // num_inference_steps`, the timesteps are 1, 1 + stride, ...
-    up to `num_train_timesteps`, in descending order. If the number of steps does not divide
-    `num_train_timesteps` evenly, there are more timesteps than requested, and the first timestep is
-    higher than in diffusers. For example, 30 steps yield 31 timesteps starting at 991.
+    up to `num_train_timesteps`, in descending order. If `num_train_timesteps` is not a multiple of
+    the number of steps, this spacing produces more timesteps than requested and starts at a higher
+    timestep than the diffusers DDIM scheduler does. For example, 30 steps yield 31 timesteps
+    starting at 991.
     """
 
     def set_timesteps(
@@ -89,9 +90,9 @@ class ModelScopeDDIMScheduler(DDIMScheduler, SchedulerMixin):
 class TrailingFlowMatchEulerScheduler(FlowMatchEulerDiscreteScheduler):
     """An Euler scheduler with Wan's noise levels: 1, (N - 1) / N, ..., 1 / N before shifting.
 
-    The diffusers scheduler instead spaces its N noise levels evenly from 1 to almost 0. With 4
-    steps and a shift of 5, that spacing gives the timesteps 1000, 910, 717 and 24, whereas few-step
-    LoRAs expect 1000, 937.5, 833.3 and 625.
+    By contrast, the standard diffusers Euler scheduler spaces its N noise levels evenly from 1 to
+    almost 0. With 4 steps and a shift of 5, that spacing gives the timesteps 1000, 910, 717 and 24,
+    whereas few-step LoRAs expect 1000, 937.5, 833.3 and 625.
     """
 
     def set_timesteps(
@@ -157,7 +158,8 @@ def disable_clipping_in_config(scheduler: Any) -> None:
 def make_flow_scheduler(name: str, own: Any, timestep_spacing: str | None = None) -> SchedulerMixin:
     """Create the flow matching scheduler `name` with the same shift as the model's scheduler.
 
-    `euler` and `heun` use trailing noise levels, unless `timestep_spacing` is "linspace".
+    The `euler` and `heun` schedulers use trailing timestep spacing, unless `timestep_spacing` is
+    "linspace".
     """
     scheduler_class = _FLOW_SCHEDULER_CLASSES[name]
     if timestep_spacing != "linspace":
@@ -246,8 +248,9 @@ def set_timesteps(
     """Configure the scheduler for `steps` steps, or for custom `timesteps` if given.
 
     Raises:
-        ValueError: If the scheduler does not support custom timesteps, if they are not strictly
-            decreasing within [0, num_train_timesteps), or if DDIM cannot run `steps` steps.
+        ValueError: If the scheduler does not support custom timesteps, if `timesteps` is not
+            strictly decreasing within [0, num_train_timesteps), or if DDIM does not support the
+            requested number of steps.
     """
     name, count = type(scheduler).__name__, scheduler.config.num_train_timesteps
     if timesteps is None:
@@ -274,8 +277,8 @@ def _make_ddim_timesteps(steps: int, count: int) -> torch.Tensor:
     """Return `steps` descending DDIM timesteps, with a stride of `count // steps`.
 
     The last timestep is `stride - 1`. DDIM in diffusers always advances by exactly one stride. If
-    `steps` does not divide `count` evenly, the default trailing timesteps can be more than one
-    stride apart, which leaves residual noise in the video.
+    `count` is not a multiple of `steps`, the default trailing timesteps can be more than one stride
+    apart, which leaves residual noise in the video.
 
     Raises:
         ValueError: If the first timestep would be too far from pure noise.

@@ -30,8 +30,8 @@ def split_windows(
     """Split a video into windows of `window_frames` frames, `window_stride` frames apart.
 
     The stride defaults to half a window. The last window is aligned with the end of the video, so
-    it may overlap the previous window more than the others do. A video of at most `window_frames`
-    frames forms a single window.
+    its overlap with the previous window may be larger than usual. A video of at most
+    `window_frames` frames forms a single window.
 
     Raises:
         ValueError: If `window_frames` is less than 1, or the stride is not in [1, window_frames].

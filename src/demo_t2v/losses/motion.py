@@ -16,10 +16,11 @@ from torch.nn import functional as F
 from demo_t2v.losses.optical_flow import FlowEstimator, resize, resize_flow, video_flow
 
 MIN_FLOW_NORM: Final = 1e-2
-"""Lower bound, in pixels, on the norm of a clip's flow in the cosine similarity. If the flow is
-weaker than this bound, the similarity shrinks toward zero."""
+"""Lower bound, in pixels, on the flow norm that is used to normalize the cosine similarity. If a
+clip's flow has a smaller norm, the similarity shrinks toward zero."""
 MIN_SPAN: Final = 1e-4
-"""Added to the value range of the attention maps so that nearly flat maps are not amplified."""
+"""Epsilon added to the value range of each attention map during normalization, so that nearly flat
+maps are not amplified."""
 
 
 def diffusion_loss(prediction: Tensor, target: Tensor, weights: Tensor | None = None) -> Tensor:
@@ -57,8 +58,8 @@ def text_motion_loss(
         estimator: The optical flow estimator for the maps.
         real_flow: Flow of the real clips, of shape (B, F-1, 2, H, W). It is detached and resized to
             match the maps.
-        size: Maps whose shorter side is below this size are upsampled bilinearly, because flow
-            across only a few pixels is meaningless.
+        size: Minimum length of a map's shorter side. Smaller maps are upsampled bilinearly, because
+            optical flow cannot be estimated meaningfully from only a few pixels.
         prompted: Boolean mask (B,) of the samples that have a motion prompt. All other samples
             contribute 0, because the unconditional prompt describes no motion.
 

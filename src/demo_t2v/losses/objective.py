@@ -1,8 +1,8 @@
 """The DEMO training objective (arXiv 2410.24219, eq. 10).
 
 `demo_t2v.losses.motion` implements the individual terms, and this module prepares the inputs of
-each term and computes the weighted sum. Terms with a weight of 0 are skipped. The video-motion and
-text-motion terms are 0 for single-frame clips.
+each term and computes the weighted sum. A term is skipped if its weight is 0. For single-frame
+clips, the video-motion and text-motion terms evaluate to 0.
 """
 
 from __future__ import annotations
@@ -36,7 +36,7 @@ class DenoiserBatch:
     content_ids: Tensor
     """Token IDs (B, L) of the caption or the unconditional prompt, for the content encoder."""
     motion_ids: Tensor
-    """Token IDs for the motion encoder, of shape (B, L), or (B, F, L) per frame."""
+    """Token IDs for the motion encoder, of shape (B, L), or (B, F, L) for per-frame prompts."""
     has_motion_prompt: Tensor
     """Boolean mask (B,) that is False for samples whose motion prompt was dropped."""
     content: Tensor | None = None
@@ -46,7 +46,8 @@ class DenoiserBatch:
     image: Tensor | None = None
     """CLIP image embeddings (B, D) of each clip's middle frame."""
     frames: Tensor | None = None
-    """uint8 clips (B, F, H, W, 3) to encode on the fly. Until then, `latents` is empty."""
+    """Raw uint8 clips (B, F, H, W, 3) to encode on the fly. `latents` is empty until these clips
+    have been encoded."""
     places: Tensor | None = None
     """Index of each frame within its original clip, of shape (B, F). None if the batch contains all
     frames of each clip."""

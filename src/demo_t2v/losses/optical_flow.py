@@ -31,7 +31,8 @@ ITERATIONS: Final = 2
 MIN_PYRAMID_SIZE: Final = 8
 """Minimum height and width of the coarsest pyramid level, unless the input frames are smaller."""
 DAMPING: Final = 1e-4
-"""Added to the mean squared image gradients, so that flow tends to zero in flat regions."""
+"""Damping term added to the mean squared image gradients, so that the flow tends to zero in flat
+regions."""
 _FIRST_CONV_KEY: Final = "feature_encoder.convnormrelu.0.weight"
 _RAFT_LARGE_CHANNELS: Final = 64  # channels of that layer in raft_large (32 in raft_small)
 _RAFT_CHUNK_PIXELS: Final = 16 * 256 * 256
@@ -90,9 +91,10 @@ def lucas_kanade(first: Tensor, second: Tensor) -> Tensor:
     """Estimate optical flow with iterative coarse-to-fine Lucas-Kanade (IJCAI 1981).
 
     Each iteration solves a 2x2 linear system per pixel in closed form. Each pyramid level needs
-    only a few iterations (Horn-Schunck needs about a hundred), so the autograd graph stays small.
-    Updates are damped, and the final flow is shrunk toward zero in textureless regions. The flow
-    and its gradients are finite for any input, and both are zero for frames of a single color.
+    only a few iterations, compared with about a hundred for Horn-Schunck, so the autograd graph
+    stays small. Updates are damped, and the final flow is shrunk toward zero in textureless
+    regions. The flow and its gradients are finite for any input, and both are zero for frames of a
+    single color.
     """
     sizes = [(first.shape[2], first.shape[3])]
     while min(sizes[0]) >= 2 * MIN_PYRAMID_SIZE:
@@ -171,8 +173,8 @@ class Raft(nn.Module):
         weights: Path to a torchvision RAFT state dict. If neither `weights` nor `network` is given,
             torchvision's `raft_small` weights are downloaded once.
         network: A module that maps two batches of frames (N, 3, H, W) in [-1, 1] to a list of
-            flows, with the most refined last. H and W are multiples of 8 and at least 128. Defaults
-            to torchvision's `raft_small` or `raft_large`, whichever matches `weights`.
+            flows, ordered from least to most refined. H and W are multiples of 8 and at least 128.
+            Defaults to torchvision's `raft_small` or `raft_large`, whichever matches `weights`.
 
     Raises:
         UserError: If torchvision cannot be imported, the download fails, or the file does not

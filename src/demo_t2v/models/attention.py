@@ -22,10 +22,9 @@ from torch.nn import functional as F
 TransformerKind = Literal["content", "motion", "temporal"]
 
 FEED_FORWARD_CHUNK_SIZE: Final = 1024
-"""Number of rows that a feed-forward layer processes at a time on the CPU. At this chunk size, the
-widest layers read their weights only once, and the activations of narrow layers fit in the CPU
-cache.
-"""
+"""Number of rows that a feed-forward layer processes at a time on the CPU. This size is large
+enough that the widest layers read their weights only once, and small enough that the activations of
+narrow layers fit in the CPU cache."""
 
 MAX_ATTENTION_BATCH_SIZE: Final = 65_535
 """Maximum batch size that the CUDA attention kernels accept in one call."""
@@ -83,9 +82,11 @@ def scaled_dot_product_attention(query: Tensor, keys: Tensor, values: Tensor) ->
     attention. To select another backend, call `set_attention_backend` on any model, use the
     `attention_backend` context manager, or set the DIFFUSERS_ATTN_BACKEND environment variable.
 
-    On GPU, the batch is split into chunks of `MAX_ATTENTION_BATCH_SIZE` sequences. On CPU, bf16
-    training uses matrix multiplications for short sequences and fp32 attention otherwise, because
-    the backward pass of PyTorch's bf16 kernel is 4 to 23 times slower (torch 2.13).
+    On a GPU, the batch is split into chunks of `MAX_ATTENTION_BATCH_SIZE` sequences.
+
+    When training in bf16 on a CPU, attention is computed with plain matrix multiplications for
+    short sequences and in fp32 for longer sequences. PyTorch's bf16 attention kernel is avoided
+    because its backward pass is 4 to 23 times slower than these alternatives (torch 2.13).
     """
     if not is_eager_cpu(query) and len(query) > MAX_ATTENTION_BATCH_SIZE:
         tensors = (
@@ -113,7 +114,7 @@ class Attention(nn.Module):
     def __init__(
         self, channels: int, heads: int, head_dim: int, cross_attention_dim: int | None
     ) -> None:
-        """Create a cross-attention layer, or self-attention if `cross_attention_dim` is None."""
+        """Create the layer, which uses self-attention if `cross_attention_dim` is None."""
         super().__init__()
         inner = heads * head_dim
         self.heads = heads
@@ -190,8 +191,8 @@ class FeedForward(nn.Module):
 class TransformerBlock(nn.Module):
     """A transformer block with two attention layers and a feed-forward layer.
 
-    The first layer is self-attention. The second is cross-attention, or self-attention if
-    `cross_attention_dim` is None.
+    The first attention layer always uses self-attention. The second uses cross-attention, unless
+    `cross_attention_dim` is None, in which case it also uses self-attention.
     """
 
     def __init__(
@@ -208,7 +209,7 @@ class TransformerBlock(nn.Module):
     def forward(
         self, x: Tensor, encoder_hidden_states: Tensor | None, token_index: Tensor | None
     ) -> tuple[Tensor, Tensor | None]:
-        """Apply the block to x (N, T, C), whose rows are ordered by sample.
+        """Apply the block to x (N, T, C), whose N sequences are grouped by sample.
 
         `encoder_hidden_states` has shape (B, L, D), where B divides N, and `token_index` has shape
         (B,). For per-frame conditioning, the shapes are (B, T, L, D) and (B, T).
@@ -297,13 +298,13 @@ class Transformer(nn.Module):
     ) -> tuple[Tensor, Tensor | None]:
         """Add the transformer's output, scaled by `strength`, to x (B*F, C, H, W).
 
-        `encoder_hidden_states` has shape (B, L, D), or (B, F, L, D) for per-frame conditioning.
-        Pass None to temporal transformers, which use only self-attention.
+        `encoder_hidden_states` has shape (B, L, D), or (B, F, L, D) for per-frame conditioning. It
+        should be None for temporal transformers, which use only self-attention.
 
         Returns:
-            The output and an attention map. Given `token_index` (B,), a motion transformer returns
-            the attention (B, H, W, F) to that token, averaged over heads. In all other cases, the
-            map is None.
+            The output and an attention map. If this is a motion transformer and `token_index` (B,)
+            is given, the map (B, H, W, F) holds the attention to that token, averaged over heads.
+            Otherwise, the map is None.
         """
         height, width = x.shape[2:]
         if self.kind == "content":

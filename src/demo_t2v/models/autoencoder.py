@@ -16,7 +16,7 @@ def to_pixels(frames: Tensor) -> Tensor:
 def encode_frames(vae: AutoencoderKL, frames: Tensor, chunk: int | None = None) -> Tensor:
     """Encode uint8 frames (N, H, W, 3) into scaled float32 posterior means (N, c, h, w).
 
-    Frames are encoded `chunk` at a time, or all at once if `chunk` is None.
+    Frames are encoded in batches of size `chunk`, or all at once if `chunk` is None.
     """
     pixels = to_pixels(frames).to(vae.dtype)
     parts = [
@@ -51,7 +51,7 @@ def encode_posterior(vae: AutoencoderKL, clips: Tensor) -> tuple[Tensor, Tensor]
 def decode_clips(vae: AutoencoderKL, latents: Tensor, chunk: int | None = None) -> Tensor:
     """Decode latents (B, C, F, h, w) into float32 frames (B, F, H, W, 3) in [0, 1].
 
-    Frames are decoded `chunk` at a time, or all at once if `chunk` is None.
+    Frames are decoded in batches of size `chunk`, or all at once if `chunk` is None.
     """
     flat = rearrange(latents, "b c f h w -> (b f) c h w") / vae.config.scaling_factor
     if flat.device.type == "cpu":  # CPU convolutions are fastest in channels-last format

@@ -57,7 +57,7 @@ class DeepFeatureCache(Protocol):
 
 @dataclass(frozen=True)
 class ForwardContext:
-    """Inputs shared by all blocks during a forward pass, and the attention maps they collect."""
+    """Holds the inputs shared by all blocks in a forward pass and collects their attention maps."""
 
     num_frames: int
     temb: Tensor  # (B*F, T), after SiLU
@@ -112,7 +112,7 @@ class Block(nn.Module):
             )
 
     def run_layer(self, index: int, x: Tensor, run: ForwardContext) -> Tensor:
-        """Apply one layer to x (B*F, C, H, W) and append its motion attention map to `run`."""
+        """Apply one layer to x (B*F, C, H, W), recording its motion attention map in `run`."""
         if self.gradient_checkpointing and torch.is_grad_enabled():
             x, eot_map = self._gradient_checkpointing_func(self._forward_layer, index, x, run)  # type: ignore[operator]
         else:
@@ -200,8 +200,9 @@ class UpBlock(Block):
         """Apply the block and return its output (B*F, C', H', W').
 
         `inputs` holds the block input (B*F, C, H, W), followed by one skip connection per layer.
-        Tensors are popped from the list so that they can be freed as early as possible. If there
-        are fewer skip connections than layers, only the last layers run.
+        Tensors are popped from the list so that they can be freed as early as possible. If the list
+        holds fewer skip connections than the block has layers, the block's first layers are
+        skipped.
         """
         layers = range(len(self.resnets))[1 - len(inputs) :]
         x = inputs.pop(0)
@@ -241,10 +242,12 @@ class TemporalConv(nn.Module):
 
 
 class FrameConv(nn.Conv3d):
-    """A (k, 1, 1) convolution implemented as a 2D convolution, which is faster on most devices.
+    """A 3D convolution with a (k, 1, 1) kernel, implemented as a 2D convolution.
 
-    A LoRA for this layer consists of two `FrameConv` layers: one with k = 3, followed by one with k
-    = 1 and no padding.
+    The 2D implementation is faster on most devices.
+
+    A LoRA for this layer consists of two `FrameConv` layers. The first has a kernel size of 3, and
+    the second has a kernel size of 1 and no padding.
     """
 
     def forward(self, x: Tensor) -> Tensor:
@@ -267,9 +270,9 @@ class Upsample(nn.Module):
 def get_timestep_embedding(timesteps: Tensor, channels: int) -> Tensor:
     """Compute sinusoidal embeddings (B, channels) of timesteps (B,), with the cosines first.
 
-    The official weights were trained with frequencies computed by `pow`. The diffusers function
-    `get_timestep_embedding` uses `exp` instead, so its output differs by up to 6e-5 at 320
-    channels.
+    This function computes the frequencies with `pow`, which is how the official weights were
+    trained. The diffusers function of the same name uses `exp` instead, which changes the output by
+    up to 6e-5 with 320 channels.
     """
     half = channels // 2
     steps = torch.arange(half, device=timesteps.device, dtype=torch.float32)

@@ -1,4 +1,4 @@
-"""A linear layer that stores fp8 weights with a scale, as in `fp8_scaled` checkpoints."""
+"""A linear layer that stores fp8 weights and a scale factor, as `fp8_scaled` checkpoints do."""
 
 from __future__ import annotations
 
@@ -14,9 +14,11 @@ FLOAT8_DTYPES: Final = (torch.float8_e4m3fn, torch.float8_e5m2)
 class Float8Linear(nn.Linear):
     """A linear layer that dequantizes its weight in each forward pass.
 
-    The layerwise casting in diffusers does not support scales, so using it would round the weights
-    a second time. This layer stores its weight as uint8, which prevents `Module.to` from casting
-    the weight and prevents peft from casting LoRA weights to fp8.
+    The layerwise casting in diffusers does not support scale factors, so using it would round the
+    weights a second time.
+
+    This layer stores its fp8 weight in a uint8 tensor, so that `Module.to` does not cast the weight
+    and peft does not cast LoRA weights to fp8.
 
     Args:
         weight: The fp8 weight, of shape (out_features, in_features).

@@ -1,4 +1,7 @@
-"""A linear VAE that is fitted in closed form. Saved models refer to this module path."""
+"""A linear VAE that is fitted in closed form.
+
+Saved models refer to this module by its import path, so do not move or rename it.
+"""
 
 from __future__ import annotations
 
@@ -61,9 +64,9 @@ class LinearAutoencoder(AutoencoderKL):  # type: ignore[misc]
     def fit(cls, pixels: Tensor, patch_size: int, latent_channels: int) -> Self:
         """Fit the model to frames.
 
-        Each component is divided by the square root of its standard deviation. Without this
-        partial whitening, the background color would dominate the diffusion loss. With full
-        whitening, sensor noise would count as much as the subject.
+        Each principal component is divided by the square root of its standard deviation. Without
+        this partial whitening, the background color would dominate the diffusion loss. Full
+        whitening would go too far, giving sensor noise as much weight as the subject.
 
         Args:
             pixels: Frames of shape (N, 3, H, W) in [-1, 1].

@@ -30,10 +30,12 @@ _UNET_PATTERNS: Final[dict[LoraTarget, str]] = {  # matched against linear and c
 def get_lora_target_patterns(target: LoraTarget, encoder_layers: int) -> dict[str, str]:
     """Return a regular expression matching the target layers of each pipeline component.
 
-    In the UNet, the targets are the attention and feed-forward projections, or all linear and
-    convolutional layers for `network`. `motion` and `all` also adapt the self-attention projections
-    of the motion encoder, which has `encoder_layers` layers (0 if there is no motion encoder). The
-    last encoder layer is skipped because the UNet uses the penultimate hidden states.
+    The `motion` and `all` targets adapt attention and feed-forward projections in the UNet, as well
+    as the self-attention projections of the motion encoder. The `network` target adapts all linear
+    and convolutional layers of the UNet.
+
+    `encoder_layers` is the number of layers in the motion encoder, or 0 if there is no motion
+    encoder. The last encoder layer is skipped because the UNet uses the penultimate hidden states.
     """
     layers = {"unet": _UNET_PATTERNS[target]}
     if encoder_layers and target != "network":

@@ -24,9 +24,8 @@ class TextEmbeddings:
     content: Tensor
     """Content embeddings of shape (B, L, D)."""
     motion: Tensor | None
-    """Motion embeddings of shape (B, L, D), or (B, F, L, D) per frame. None for a base model, which
-    has no motion encoder.
-    """
+    """Motion embeddings of shape (B, L, D), or (B, F, L, D) for per-frame prompts. None for a base
+    model, which has no motion encoder."""
     eot_index: Tensor
     """Index of the end-of-text token in the motion prompt, of shape (B,) or (B, F)."""
 
@@ -114,7 +113,7 @@ def tokenize_prompts(
 
 @lru_cache
 def warn_truncated(length: int, prompt: str, rest: str) -> None:  # noqa: ARG001
-    """Warn that a prompt was truncated, once per prompt even if it appears in several batches."""
+    """Warn that a prompt was truncated. The warning is issued only once for each prompt."""
     dropped = textwrap.shorten(rest, 80, placeholder=" ...")
     logger.warning("Truncated a prompt longer than %d tokens. Dropped text: %r", length, dropped)
 
@@ -126,10 +125,12 @@ class TextConditioner:
         tokenizer: The tokenizer for both encoders.
         content_encoder: The content text encoder.
         motion_encoder: The motion text encoder, or None for a base model.
-        device: The execution device. Defaults to the device that holds the weights. Set it
-            explicitly when offloading is enabled, because the two devices then differ.
-        motion_words: Learned motion tokens, as embeddings (K, D) by name. They replace `<name>` in
-            the motion encoder's input (textual inversion, arXiv 2208.01618).
+        device: The device that the encoders run on. Defaults to the device that holds their
+            weights. Set this explicitly when offloading is enabled, because the weights are then
+            stored on a different device.
+        motion_words: A mapping from the name of each learned motion token to its embeddings (K, D).
+            These embeddings replace `<name>` in the motion encoder's input (textual inversion,
+            arXiv 2208.01618).
     """
 
     def __init__(

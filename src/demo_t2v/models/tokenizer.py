@@ -1,4 +1,7 @@
-"""The OpenCLIP tokenizer used by converted models. Saved models refer to this module path."""
+"""The OpenCLIP tokenizer used by converted models.
+
+Saved models refer to this module by its import path, so do not move or rename it.
+"""
 
 from __future__ import annotations
 
@@ -19,8 +22,9 @@ _WORDS: Final = r"'s|'t|'re|'ve|'m|'ll|'d|\p{L}+|\p{N}|[^\s\p{L}\p{N}]+"
 class OpenCLIPTokenizer(CLIPTokenizer, PreTrainedTokenizerFast):
     """CLIP byte-pair encoding with the text cleaning of `open_clip.SimpleTokenizer`.
 
-    Unlike OpenCLIP, the transformers `CLIPTokenizer` does not fix mojibake or unescape HTML, treats
-    a literal `<|endoftext|>` as a special token, and names its special tokens differently.
+    The `CLIPTokenizer` class in transformers differs from OpenCLIP's tokenizer in three ways: it
+    does not fix mojibake or unescape HTML, it treats a literal `<|endoftext|>` as a special token,
+    and it uses different names for the special tokens.
     """
 
     def __init__(

@@ -37,8 +37,10 @@ class DemoUNetOutput(BaseOutput):
     """Output of `DemoUNet`.
 
     `sample` is the prediction, of shape (B, C, F, H, W). If `eot_index` was passed, `eot_attention`
-    holds one motion attention map (B, h, w, F) per layer. When `device_map` places the model on a
-    different device from its input, diffusers moves this output back to the input's device.
+    holds one motion attention map (B, h, w, F) per layer.
+
+    If `device_map` places the model and its input on different devices, diffusers moves this output
+    back to the input's device.
     """
 
     sample: Tensor
@@ -46,7 +48,9 @@ class DemoUNetOutput(BaseOutput):
 
     @property
     def mean_eot_attention(self) -> Tensor:
-        """The attention maps resized to `sample` and averaged over layers: (B, F, H, W) in [0, 1].
+        """The mean attention map over all layers, of shape (B, F, H, W) with values in [0, 1].
+
+        Each layer's map is resized to the resolution of `sample` before averaging.
 
         Raises:
             ValueError: If `eot_index` was not passed or the model has no motion transformers.
@@ -65,7 +69,7 @@ class DemoUNetOutput(BaseOutput):
 
 
 def get_downsampling_factor(config: Mapping[str, Any]) -> int:
-    """Return the UNet's total downsampling factor, which must divide the latent size."""
+    """Return the UNet's total downsampling factor. The latent size must be a multiple of it."""
     return int(config.get("patch_size", 1) * 2 ** (len(config["block_out_channels"]) - 1))
 
 
@@ -73,10 +77,10 @@ class DemoUNet(ModelMixin, ConfigMixin, PeftAdapterMixin):
     """A video UNet conditioned on separate content and motion embeddings.
 
     The defaults match the official DEMO model (1,684.86M parameters). With `motion=False`, this is
-    the ModelScopeT2V base model (arXiv 2308.06571, 1,411.23M parameters). With `temporal=False` as
-    well, it is an image model that denoises each frame independently. The weights of an image model
-    can be used to initialize a base model, just as ModelScopeT2V was initialized from Stable
-    Diffusion.
+    the ModelScopeT2V base model (arXiv 2308.06571, 1,411.23M parameters). If `temporal=False` is
+    also set, the UNet is an image model that denoises each frame independently. The weights of an
+    image model can be used to initialize a base model, just as ModelScopeT2V was initialized from
+    Stable Diffusion.
 
     Args:
         sample_size: Latent height and width used in training.
@@ -84,7 +88,8 @@ class DemoUNet(ModelMixin, ConfigMixin, PeftAdapterMixin):
         in_channels: Number of channels in the input latents.
         out_channels: Number of channels in the prediction.
         block_out_channels: Number of channels at each resolution level.
-        layers_per_block: Number of layers in each down block. Up blocks have one more.
+        layers_per_block: Number of layers in each down block. Each up block has one additional
+            layer.
         attention: Whether each resolution level includes transformers.
         cross_attention_dim: Dimension of the text embeddings.
         attention_head_dim: Dimension of each attention head.
@@ -184,7 +189,8 @@ class DemoUNet(ModelMixin, ConfigMixin, PeftAdapterMixin):
     def init_from_base(self, base: DemoUNet) -> Self:
         """Load the weights of `base` into this model.
 
-        Motion transformers that `base` lacks are initialized from the content transformers.
+        If `base` has no motion transformers, this model's motion transformers are initialized from
+        its content transformers.
 
         Raises:
             RuntimeError: If a weight in `base` has a different shape.
@@ -247,10 +253,11 @@ class DemoUNet(ModelMixin, ConfigMixin, PeftAdapterMixin):
             sample: Noisy latents of shape (B, C, F, H, W).
             timestep: A single timestep, or a tensor of shape (B,).
             content: Content embeddings of shape (B, L, D).
-            motion: Motion embeddings of shape (B, L, D), or (B, F, L, D) per frame.
+            motion: Motion embeddings of shape (B, L, D), or (B, F, L, D) for per-frame prompts.
             conditioning: A `(content, motion)` pair that replaces the two separate arguments.
             motion_strength: Multiplier for the output of the motion transformers, either a scalar
-                or a per-sample tensor of shape (B,). A value of 0 runs the base model.
+                or a per-sample tensor of shape (B,). A value of 0 disables the motion transformers,
+                leaving only the base model.
             eot_index: Index of the end-of-text token in the motion prompt, of shape (B,) or (B, F).
                 If given, the output includes that token's attention maps (DEMO, eq. 3).
             cache: A feature cache. On a cache hit, only the first and last layers run.

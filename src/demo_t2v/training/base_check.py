@@ -1,4 +1,4 @@
-"""Check whether a base model's VAE or vocabulary prevents it from learning the user's clips."""
+"""Check whether a base model's VAE or vocabulary is unsuitable for the user's clips."""
 
 from __future__ import annotations
 
@@ -24,15 +24,15 @@ NUM_FRAMES: Final = 8
 NUM_CAPTIONS: Final = 32
 MIN_TRAINED_PSNR: Final = 27.0
 """Minimum acceptable PSNR for a trained VAE. A small trained VAE reaches about 31 dB on its own
-dataset and 18 to 26 dB on other footage. A linear VAE is not specialized to one dataset, so it is
-checked against the lower threshold `MIN_PSNR`."""
+dataset and 18 to 26 dB on other footage. Linear VAEs are checked against the lower threshold
+`MIN_PSNR` instead, because they are not specialized to one dataset."""
 MAX_UNKNOWN_FRACTION: Final = 0.25
 """Maximum fraction of caption words that may be outside the model's vocabulary. Above this
 fraction, the model cannot reliably tell the captions apart."""
 
 
 def diagnose_base_model(config: DenoiserTrainConfig, clips: Path) -> str | None:
-    """Return a warning if the base model is unable to learn the clips, otherwise None.
+    """Return a warning if the base model cannot learn the clips, or None if it can.
 
     Only models with a limited vocabulary are checked, because a model with an open vocabulary also
     has a general-purpose VAE.

@@ -30,7 +30,8 @@ def read_deepspeed_config(file: Path) -> dict[str, Any]:
 def drop_auto_values(settings: dict[str, Any]) -> dict[str, Any]:
     """Remove all "auto" values so that DeepSpeed's defaults apply.
 
-    The exception is `"device": "auto"`, which is changed to `"device": "none"`.
+    The only "auto" value that is not removed is `"device": "auto"`, which becomes
+    `"device": "none"`.
     """
     resolved: dict[str, Any] = {}
     for key, value in settings.items():

@@ -1,7 +1,7 @@
 """Noise offsets that make training inputs look more like the model's inputs at inference time.
 
-Both offsets are computed from a distractor: a second clip that matches the same content prompt as
-the training clip.
+Both offsets in this module are computed from a distractor: a second clip that matches the same
+content prompt as the training clip.
 """
 
 from __future__ import annotations
@@ -13,7 +13,7 @@ from torch import Tensor
 from torch.nn import functional as F
 
 KNOTS: Final = 4
-"""Number of random values from which the per-frame blend weights are interpolated."""
+"""Number of random control points used to interpolate the per-frame blend weights."""
 
 
 def compute_distractor_noise(
@@ -46,10 +46,13 @@ def compute_signal_canceling_noise(
 
     Sampling starts from pure noise, but a noisy training input still contains traces of the clip
     even at the last timestep (arXiv 2305.08891), so the model learns to trust its input more than
-    its prompts. This offset removes the signal from the channels that the prompts determine:
-    channels that are identical in `latents` and `distractor` (content prompt) and channels that
-    change over time (motion prompt). The remaining channels keep their signal, so the model still
-    learns to infer from the initial noise any details that the prompts leave open.
+    its prompts.
+
+    To prevent this, the offset removes the signal from the latent channels that the prompts
+    determine. The content prompt determines the channels that are identical in `latents` and
+    `distractor`, and the motion prompt determines the channels that change over time. The remaining
+    channels keep their signal, so the model still learns to use the initial noise for any details
+    that the prompts do not specify.
     """
     determined = (latents == distractor).flatten(1).all(1)
     if has_motion_prompt:

@@ -13,7 +13,7 @@ from torch.optim.optimizer import ParamsT
 class Lion(torch.optim.Optimizer):
     """Updates each weight by the sign of its interpolated momentum, with decoupled weight decay.
 
-    The defaults are the same as in DeepSpeed.
+    The default hyperparameters match DeepSpeed's.
     """
 
     def __init__(

@@ -31,8 +31,8 @@ class RunLogger:
 
     Only rank 0 calls the logger's methods. Entering the context raises ConfigError if a logging
     package is missing. Any later error is reported as a warning, so a logging failure never stops
-    training. If the context exits after the last step, the logger generates previews of the final
-    model.
+    training. If training has finished when the context exits, the logger also generates previews of
+    the final model.
     """
 
     def __init__(self, task: Task, config: AnyTrainConfig) -> None:
@@ -68,7 +68,7 @@ class RunLogger:
             self._log_previews(self._samples.generate_due_previews(step))
 
     def get_remaining_seconds(self) -> float:
-        """Estimate the time in seconds that the remaining previews will take."""
+        """Estimate how many seconds it will take to generate the remaining previews."""
         return self._samples.get_remaining_seconds() if self._samples else 0.0
 
     def _log_previews(self, samples: Iterable[tuple[int, Preview]]) -> None:

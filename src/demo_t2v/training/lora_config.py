@@ -49,7 +49,7 @@ def write_lora_config(
 ) -> Path:
     """Write `runs/NAME.yaml` with defaults suited to the clips, the model and this machine.
 
-    An existing file is reused unchanged, even if the folder of clips has moved.
+    If the config file already exists, it is reused as is, even if the folder of clips has moved.
 
     Args:
         clips: Folder of videos and captions.
@@ -136,8 +136,8 @@ def _derive_name(clips: Path) -> str:
 def _matches_clips(config: AnyTrainConfig, clips: Path) -> bool:
     """Return True if `clips` is the run's clip folder or appears to be a moved copy of it.
 
-    This function compares only file paths and sizes. The feature cache compares file contents
-    later.
+    Only file paths and sizes are compared here, because the file contents are checked later by the
+    feature cache.
     """
     folder = getattr(getattr(config, "train_dataset", None), "folder", None)
     if folder is None or not clips.is_dir():
@@ -211,7 +211,7 @@ def _build_defaults(clips: Path, name: str, model: str, overrides: Sequence[str]
 
 
 def _load_layout(clips: Path, overrides: Sequence[str]) -> FolderDatasetConfig:
-    """Apply the overrides that select the caption table and its columns."""
+    """Build the dataset config from the overrides that select the caption table and columns."""
     selected = [match[1] for item in overrides if (match := _LAYOUT_OVERRIDE.fullmatch(item))]
     layout: FolderDatasetConfig = load(
         FolderDatasetConfig, None, selected, {"type": "folder", "folder": clips}

@@ -68,7 +68,7 @@ def _load_pretrained(source: Path, networks: Mapping[str, Any], lora: LoraTraini
 
 
 def _infer_target(tensors: Iterable[str]) -> LoraTarget:
-    """Return the first LoRA target that covers all UNet layers named in `tensors`."""
+    """Return the first `LoraTarget` that covers all of the UNet layers named in `tensors`."""
     layers = [name.partition(".lora_")[0] for name in tensors if name.startswith("unet.")]
     names = [name.removeprefix("unet.") for name in layers]
     targets: tuple[LoraTarget, ...] = get_args(LoraTarget)

@@ -1,4 +1,4 @@
-"""Read and write `metrics.jsonl`, the log of a run, which has one JSON record per line."""
+"""Read and write a run's `metrics.jsonl` log, which contains one JSON record per line."""
 
 from __future__ import annotations
 
@@ -13,7 +13,10 @@ _log = logging.getLogger(__name__)
 
 
 def append_record(file: Path, record: dict[str, float]) -> None:
-    """Append a record. If the write fails, for example on a full disk, only log a warning."""
+    """Append a record to the log.
+
+    A failed write, for example on a full disk, logs a warning instead of raising an error.
+    """
     try:
         append_line(file, json.dumps(record).encode())
     except OSError as error:

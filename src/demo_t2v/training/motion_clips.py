@@ -22,8 +22,8 @@ def resolve_motion_clips(
 ) -> tuple[list[Path], str | None]:
     """Expand each dataset folder into its clips, and return all clips and the content prompt.
 
-    If `content` is None and the `content` column has the same value for all clips, that value is
-    used as the content prompt.
+    If the `content` argument is None and all clips have the same caption in the dataset's `content`
+    column, that caption is used as the content prompt.
     """
     clips: list[Path] = []
     contents: set[str] = set()
@@ -44,7 +44,7 @@ def resolve_motion_clips(
 def _list_dataset_clips(folder: Path) -> list[Path]:
     """List the clips in a dataset folder.
 
-    The list is empty if the folder contains the frames of a single clip.
+    Returns an empty list if the folder is not a dataset but holds the frames of a single clip.
     """
     files = list_files(folder)
     media_types = {file: get_media_type(file) for file in find_clips(files)}

@@ -132,9 +132,11 @@ class MotionTokenTask(SimpleTask):
 
 
 def _init_embeddings(pipeline: DemoPipeline, config: MotionTokenTrainConfig) -> Tensor:
-    """Initialize embeddings (K, D) from the content prompt, padding with the mean embedding.
+    """Initialize the token's embeddings (K, D) from the tokens of the content prompt.
 
-    The motion encoder thus starts from in-distribution text that describes no motion.
+    If the prompt has fewer than K tokens, the rest are set to the vocabulary's mean embedding. With
+    this initialization, the motion encoder's input starts out as in-distribution text that does not
+    describe any motion.
     """
     embeddings = pipeline.motion_encoder.embeddings.token_embedding.weight.detach().float().cpu()
     ids = pipeline.tokenizer(config.content or "", add_special_tokens=False).input_ids
@@ -149,7 +151,7 @@ def learn_motion_token(
     out: Path,
     overwrite: bool = False,
 ) -> Iterator[dict[str, float]]:
-    """Learn a motion token from one to eight clips and save it to `out`.
+    """Learn a motion token from up to eight clips and save it to `out`.
 
     Each run uses a subfolder of `config.log_dir` that is deleted on success. An interrupted run
     resumes if the clips, settings and model are unchanged.
@@ -157,7 +159,8 @@ def learn_motion_token(
     Args:
         config: Training options, including the token's name.
         model: The DEMO model to learn the token for.
-        sources: Video files or folders of frames (see `read_evenly_spaced_frames`).
+        sources: Between one and eight video files or folders of frames (see
+            `read_evenly_spaced_frames`).
         out: Output file.
         overwrite: Replace `out` if it exists.
 
@@ -212,7 +215,7 @@ def has_interrupted_run(
 def _compute_run_name(
     config: MotionTokenTrainConfig, model: ModelInfo, clips: Sequence[NDArray[np.uint8]]
 ) -> str:
-    """Name a run by hashing the settings, the model and the clips."""
+    """Derive a run name from a hash of the settings, the model and the clips."""
     # Omit an empty `optimizer_args`, so that runs started before that key was added keep their
     # names.
     unused = set() if config.optimizer_args else {"optimizer_args"}

@@ -39,7 +39,10 @@ class Muon(torch.optim.Optimizer):
         eps: float = 1e-8,
         precision: torch.dtype = torch.float32,
     ) -> None:
-        """Initialize the optimizer. `betas` and `eps` apply to AdamW, and `precision` to Muon."""
+        """Initialize the optimizer.
+
+        `betas` and `eps` apply to the AdamW updates, and `precision` applies to the Muon updates.
+        """
         defaults = {"lr": lr, "weight_decay": weight_decay, "momentum": 0.95}
         super().__init__(groups, defaults | {"betas": betas, "eps": eps, "matrices": False})
         self._precision = precision
@@ -94,7 +97,7 @@ class Muon(torch.optim.Optimizer):
         return list(updates)
 
     def _get_state_tensors(self, key: str, weights: list[Tensor]) -> list[Tensor]:
-        """Return the state tensor `key` of each weight, initializing it to zero."""
+        """Return each weight's state tensor for `key`, initializing missing tensors to zero."""
         for weight in weights:
             if key not in self.state[weight]:
                 self.state[weight][key] = torch.zeros_like(weight)
@@ -130,8 +133,8 @@ def _compute_combined_multiplier(squares: Tensor) -> Tensor:
     """Combine all Newton-Schulz iterations into a single multiplier (K, N, N), given X X^T.
 
     The per-iteration multipliers are polynomials in X X^T and therefore commute, so they can be
-    combined using only small (N, N) matrices. For convolution weights, this reduces the computation
-    to a third. This shortcut is not accurate enough in bfloat16.
+    combined using only small (N, N) matrices. For convolution weights, combining the multipliers
+    cuts the computation by two thirds, but the result is not accurate enough in bfloat16.
     """
     step = factor = _compute_step_multiplier(squares)
     for _ in range(ITERATIONS - 1):

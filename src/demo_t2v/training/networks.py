@@ -70,7 +70,7 @@ def check_config(config: AnyTrainConfig) -> None:
 
 
 def check_model_component(key: str, folder: Path | None, name: str, kinds: Sequence[str]) -> None:
-    """Raise ConfigError unless `folder` provides the component and any tokenizer it needs."""
+    """Raise ConfigError if `folder` lacks the model component or a tokenizer that it needs."""
     if folder is None:
         return
     file = get_component_folder(folder, name) / "config.json"
@@ -126,7 +126,7 @@ def _check_lora_base(config: DenoiserTrainConfig) -> None:
 
 
 def _check_motion_losses(config: DenoiserTrainConfig) -> None:
-    """Raise ConfigError if a motion loss is enabled but training skips the frames it needs."""
+    """Raise ConfigError if a motion loss is enabled but the frames it needs are being skipped."""
     if (interval := config.frame_interval) is not None:
         if interval > config.num_frames // 2:
             raise ConfigError(
@@ -218,7 +218,7 @@ def has_motion_branch(config: DenoiserTrainConfig) -> bool:
 
 
 def get_latent_size_multiple(config: DenoiserTrainConfig) -> int:
-    """Return the number that the latent height and width must be divisible by for the UNet."""
+    """Return the size multiple that the UNet requires for the latent height and width."""
     levels = signature(DemoUNet).parameters["block_out_channels"].default
     return get_downsampling_factor({"block_out_channels": levels, **_get_unet_config(config)})
 

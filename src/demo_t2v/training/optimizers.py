@@ -38,8 +38,8 @@ def compute_lr_multiplier(config: TrainConfig, step: int) -> float:
     All schedules warm up over `warmup_steps`. After the warmup, `cosine` decays to zero, while
     `constant` stays at 1 and then decays to zero over the last `decay_steps`. `one_cycle` follows
     PyTorch's OneCycleLR, whose multiplier rises from 1/25 to 1 and then falls to 1/250,000 along
-    cosine curves. If `lr_floor` is set, `one_cycle` instead rises linearly from the floor to the
-    peak and falls back to the floor.
+    cosine curves. If `lr_floor` is set, `one_cycle` instead rises linearly from `lr_floor` to the
+    peak and then falls back to `lr_floor`.
     """
     warm, floor = config.warmup_steps, config.lr_floor
     if config.lr_schedule == "one_cycle" and floor is not None:
@@ -64,7 +64,7 @@ def _interpolate_cosine(start: float, end: float, fraction: float) -> float:
 
 
 def get_optimizer_defaults(name: str) -> dict[str, Any]:
-    """Return the constructor arguments of one of `ELEMENTWISE_OPTIMIZERS` and their defaults."""
+    """Return the default constructor arguments of an optimizer in `ELEMENTWISE_OPTIMIZERS`."""
     _, *arguments = signature(ELEMENTWISE_OPTIMIZERS[name]).parameters.values()
     return {argument.name: argument.default for argument in arguments}
 
@@ -98,8 +98,10 @@ def make_optimizer(
 ) -> torch.optim.Optimizer:
     """Create the configured optimizer.
 
-    Muon falls back to AdamW for embeddings, norms and biases. In bf16 training, Muon also
-    orthogonalizes in bf16. 8-bit AdamW is described in arXiv 2110.02861.
+    If Muon is selected, embeddings, norms and biases are still trained with AdamW. In bf16
+    training, Muon's orthogonalization also runs in bf16.
+
+    For the 8-bit AdamW optimizer, see arXiv 2110.02861.
     """
     if config.optimizer != "muon":
         optimizer_class: Any = ELEMENTWISE_OPTIMIZERS.get(config.optimizer)

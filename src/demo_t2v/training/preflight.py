@@ -32,14 +32,14 @@ def prepare_config(
 ) -> AnyTrainConfig:
     """Check that a run can start, and return its config with the models resolved to folders.
 
-    The result also includes the settings from the DeepSpeed JSON. Checks that do not need a model
-    are done first, because resolving a model may involve a slow download or conversion.
+    The returned config also includes the settings from the DeepSpeed JSON. Checks that do not need
+    a model are done first, because resolving a model may involve a slow download or conversion.
 
     Args:
         requested: The config as the user wrote it.
         resume: A checkpoint folder, "auto" or "none", as in `train`.
-        before_launch: If True, the number of processes is not known yet, so the batch size is not
-            checked.
+        before_launch: Set to True if the number of processes is not known yet. The batch size check
+            is then skipped.
 
     Raises:
         UserError: If the config is invalid, a dependency or model is missing, or the run cannot

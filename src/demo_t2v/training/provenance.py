@@ -27,10 +27,10 @@ _INITIAL_LORA: Final = "lora.pretrained"
 
 
 def find_motion_encoder(config: DenoiserTrainConfig) -> tuple[str, str]:
-    """Return the config key and the component that initialize the motion encoder.
+    """Return the config key and component name from which the motion encoder is initialized.
 
-    The first available source is used: `pretrained_motion_encoder`, the base model's motion
-    encoder, or the content encoder.
+    The motion encoder is initialized from the first of these sources that is available:
+    `pretrained_motion_encoder`, the base model's motion encoder, or the content encoder.
     """
     if config.pretrained_motion_encoder is not None:
         return "pretrained_motion_encoder", "motion_encoder"
@@ -42,7 +42,7 @@ def find_motion_encoder(config: DenoiserTrainConfig) -> tuple[str, str]:
 def fingerprint_sources(
     config: TrainConfig, requested: TrainConfig | None = None
 ) -> dict[str, SourceModel]:
-    """Fingerprint the pretrained models in `config`, by config key.
+    """Return a fingerprint of each pretrained model in `config`, indexed by config key.
 
     `requested` is the config before `resolve_models` replaced its model names with folders.
     """
@@ -65,7 +65,7 @@ def fingerprint_sources(
 def check_sources(
     checkpoint: Path, recorded: Mapping[str, SourceModel], current: Mapping[str, SourceModel]
 ) -> None:
-    """Raise ConfigError if a checkpoint was trained from different pretrained weights.
+    """Raise ConfigError if the pretrained weights have changed since a checkpoint was saved.
 
     Only the weights are compared, so moving or renaming a model is allowed. Removing
     `lora.pretrained` from the config is also allowed, because the checkpoint overwrites all weights

@@ -65,7 +65,7 @@ def check_requirements(config: TrainConfig) -> None:
 
 
 def check_raft_weights(config: TrainConfig) -> None:
-    """Raise ConfigError unless RAFT can be loaded. Missing default weights are downloaded."""
+    """Raise ConfigError if RAFT cannot be loaded, downloading the default weights if needed."""
     if not _uses_raft(config):
         return
     try:

@@ -18,8 +18,8 @@ from demo_t2v.core.launch import get_rank
 def lock_run(log_dir: Path) -> Iterator[None]:
     """Lock `log_dir`, raising ConfigError if another run holds the lock.
 
-    Only rank 0 holds the lock. The lock is reentrant and is released no matter how the process
-    exits.
+    Only rank 0 holds the lock. The lock is reentrant and is always released when the process exits,
+    even after a crash.
     """
     try:
         import fcntl

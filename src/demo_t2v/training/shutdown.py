@@ -1,4 +1,4 @@
-"""Stop a run early and consistently across ranks, and explain why it stopped."""
+"""Coordinate an early stop across all ranks and report why the run stopped."""
 
 from __future__ import annotations
 
@@ -21,9 +21,9 @@ class ShutdownHandler:
 
     Training stops after a signal or an error, or when the caller stops consuming log records.
 
-    This class catches the signals in `SHUTDOWN_SIGNALS`. A second SIGINT goes to the signal handler
-    that was installed before. Repeated SIGTERMs are ignored, even during shutdown, because
-    launchers forward SIGTERM to processes that have already received it.
+    This class catches the signals in `SHUTDOWN_SIGNALS`. A second SIGINT is passed to the
+    previously installed signal handler. Repeated SIGTERMs are ignored, even during shutdown,
+    because launchers forward SIGTERM to processes that have already received it.
     """
 
     def __init__(self, engine: Engine) -> None:
@@ -63,8 +63,8 @@ class ShutdownHandler:
         """Yield `(micro_batch, is_last)` for one step, deferring data errors.
 
         The other ranks wait for this rank's gradients, so this rank must finish the step even if
-        loading fails. In that case, the error is stored and the previous micro-batch is reused. The
-        error is raised at once if there is no previous micro-batch.
+        loading fails. If loading fails, the error is stored and the previous micro-batch is reused.
+        If there is no previous micro-batch to reuse, the error is raised immediately.
         """
         count = self._engine.config.gradient_accumulation
         for number in range(1, count + 1):

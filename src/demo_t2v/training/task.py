@@ -28,8 +28,8 @@ class Task(Protocol):
     def parameter_groups(self) -> list[dict[str, Any]]:
         """Return the optimizer's parameter groups.
 
-        A group's `lr` defaults to `config.lr`. A group's optional `rate` key is the name under
-        which the learning rate is logged (default: `lr`).
+        Each group may set `lr`, its learning rate (default: `config.lr`), and `rate`, the metric
+        name under which that learning rate is logged (default: `lr`).
         """
 
     def batch(self, numbers: range) -> Any:

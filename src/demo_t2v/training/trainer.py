@@ -4,7 +4,7 @@ The RNGs are reseeded from (seed, step) at every step, and samples are addressed
 interrupted run resumes bit-exactly.
 
 When a run stops for any reason, its last completed step is saved unless the weights have diverged.
-If they have diverged, no new checkpoint is written and no model is exported.
+After a divergence, no new checkpoint is written and no model is exported.
 """
 
 from __future__ import annotations
@@ -66,8 +66,8 @@ def train(
 ) -> Iterator[dict[str, float]]:
     """Train a task, writing `checkpoints/`, `metrics.jsonl` and `final/` to `config.log_dir`.
 
-    `final/` contains the EMA weights if EMA is enabled. Errors from the task or the data propagate
-    unchanged.
+    `final/` contains the EMA weights if EMA is enabled. Exceptions raised by the task or by data
+    loading are passed on to the caller unchanged.
 
     Args:
         task: The model, data and loss to train.
@@ -75,8 +75,9 @@ def train(
         resume: A checkpoint folder, "auto" for the latest checkpoint, or "none" to start from
             scratch.
         on_start: Called on rank 0 before the first step, with the number of completed steps.
-        pauses: Returns the time in seconds that the caller still expects to spend between steps,
-            for example on previews. This time is added to `seconds_left` in each log record.
+        pauses: A function that returns how many more seconds the caller expects to spend on work
+            between steps, such as generating previews. This time is added to `seconds_left` in each
+            log record.
         requested: The config before its model names were resolved. Checkpoints record these names,
             so that the models can be found again on another machine.
 
@@ -87,8 +88,8 @@ def train(
     Raises:
         TrainingStopped: On SIGTERM or SIGINT, or if too many steps have a non-finite loss or
             gradient.
-        ConfigError: If another run is using the same folder, or the checkpoint was trained from
-            different pretrained models than the config specifies.
+        ConfigError: If another run is using the same folder, or the pretrained models in the config
+            differ from those recorded in the checkpoint.
     """
     with lock_run(config.log_dir):
         yield from _train(task, config, resume, on_start, pauses, requested)
@@ -249,7 +250,7 @@ def _derive_step_seed(engine: Engine, step: int) -> int:
 def _compute_gradients(
     engine: Engine, micro_batches: Iterable[tuple[Any, bool]]
 ) -> tuple[Any, dict[str, float]]:
-    """Accumulate one step's gradients and return its last micro-batch and mean metrics."""
+    """Accumulate the gradients of one step, returning the last micro-batch and mean metrics."""
     batch, means = None, dict[str, float]()
     for batch, last in micro_batches:
         with engine.micro_batch_context(last):
@@ -261,7 +262,7 @@ def _compute_gradients(
 
 
 def _check_batch_size(task: Task, config: TrainConfig, state: TrainState) -> None:
-    """Raise ConfigError if `batch_size` changed on resume and the samples depend on it.
+    """Raise ConfigError if a resumed run changes `batch_size` in a way that affects the samples.
 
     The samples depend on the batch size during the first `crop_steps` steps, and whenever the
     dataset has more than one clip shape.
@@ -280,10 +281,11 @@ def _check_batch_size(task: Task, config: TrainConfig, state: TrainState) -> Non
 
 
 def _export(task: Task, final: Path) -> None:
-    """Export the trained model to `final` atomically.
+    """Atomically export the trained model to the `final` folder.
 
     Other files in the folder, such as a model card, are kept. An existing LoRA file is not
-    rewritten if its weights are unchanged, because video manifests identify the file by its hash.
+    rewritten if its weights are unchanged, because the manifests of generated videos refer to the
+    LoRA by its file hash.
     """
     with temporary_path(final) as partial:
         task.export(partial)

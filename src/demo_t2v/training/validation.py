@@ -24,7 +24,7 @@ class TaskWithValidation(Protocol):
         """Number of validation clips."""
 
     def held_out_batch(self, number: int) -> Any:
-        """Build a deterministic batch for validation clip `number`."""
+        """Build a deterministic batch for the validation clip with the given index."""
 
 
 def compute_validation_loss(engine: Engine) -> dict[str, float]:

@@ -1,7 +1,7 @@
 """Training config schemas and their defaults. Each stage is configured by one YAML file.
 
-Keys follow diffusers' naming where possible. The names used by the official code are accepted as
-aliases.
+Keys follow diffusers' naming where possible. The key names used by the official DEMO code are
+accepted as aliases.
 """
 
 from __future__ import annotations
@@ -158,9 +158,10 @@ def _resolve_folder(name: str, kinds: Sequence[str]) -> Path:
 
 
 def adapt_config_to_device(config: AnyTrainConfig) -> AnyTrainConfig:
-    """Adapt the config to this machine: without a GPU, fp16 training falls back to fp32.
+    """Adapt the config to this machine, falling back from fp16 to fp32 if there is no GPU.
 
-    Logs a warning if the precision changes or if a distributed launch found no GPU.
+    Logs a warning if the precision is changed, or if distributed training is launched without a
+    GPU.
     """
     if not trains_on_cpu():
         return config

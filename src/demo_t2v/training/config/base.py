@@ -94,7 +94,7 @@ class TrainConfig(StrictConfig):
     """Architecture options, passed to the model's constructor."""
 
     def scale_to_steps(self, num_steps: int) -> Self:
-        """Return a copy with `num_steps` steps and rescaled warmup, decay and crop phases."""
+        """Return a copy with `num_steps` steps and proportional warmup, decay and crop phases."""
         phases = ("warmup_steps", "decay_steps", "crop_steps")
         lengths = {name: getattr(self, name) for name in phases if hasattr(self, name)}
         scaled = {

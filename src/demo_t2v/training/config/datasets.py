@@ -82,7 +82,7 @@ class VideoDatasetConfig(DatasetConfig):
 
 
 class StoredDatasetConfig(VideoDatasetConfig):
-    """Options for datasets of captioned videos on disk, some of which may be unusable."""
+    """Options for datasets of captioned videos on disk, which may include unusable videos."""
 
     max_bad_share: Annotated[float, Field(ge=0, le=1)] = 0.1
     """Fail if more than this fraction of the videos is unusable. Missing files are not counted."""
@@ -127,7 +127,7 @@ class FolderDatasetConfig(FileDatasetConfig):
 
 
 class WebvidDatasetConfig(FileDatasetConfig):
-    """A caption CSV and a folder of videos. The defaults match the WebVid-10M layout."""
+    """A dataset made up of a caption CSV and a video folder, in WebVid-10M layout by default."""
 
     type: Literal["webvid"]
     csv_path: ExpandedPath
@@ -153,7 +153,7 @@ class ShardsDatasetConfig(StoredDatasetConfig):
 
 
 class DecodedDatasetConfig(VideoDatasetConfig):
-    """Frames that `demo-t2v train --from-scratch` has decoded at the training resolution."""
+    """Frames pre-decoded at the training resolution by `demo-t2v train --from-scratch`."""
 
     type: Literal["decoded"]
     folder: ExpandedPath

@@ -31,8 +31,8 @@ class LoraTrainingOptions(StrictConfig):
 class DistillationOptions(StrictConfig):
     """Options for distilling the frozen `base` model into a few-step model that needs no CFG.
 
-    The top-level `num_inference_steps` sets the distilled model's step count, and
-    `video_motion_weight` weights the motion loss on real clips.
+    Two top-level config keys also affect distillation: `num_inference_steps` sets the distilled
+    model's step count, and `video_motion_weight` sets the weight of the motion loss on real clips.
     """
 
     highest_noise_level: Annotated[float, Field(gt=0, le=1)] = 0.8
@@ -116,8 +116,8 @@ def _check_distillation(
 class DenoiserTrainConfig(TrainConfig):
     """Config for training the UNet (stages 3 to 5).
 
-    Each stage starts from the previous one: an image denoiser (`temporal: false` in `model`), the
-    base video model (`motion: false`), and finally DEMO.
+    The three stages train an image denoiser (`temporal: false` in `model`), then the base video
+    model (`motion: false`), and finally DEMO. Each model is initialized from the one before it.
     """
 
     task: Literal["denoiser"]
@@ -282,7 +282,8 @@ class DenoiserTrainConfig(TrainConfig):
     def get_dropout_probabilities(self) -> tuple[float, float | None, float]:
         """Return the probabilities of dropping the content prompt, the motion prompt and both.
 
-        The second value is None if the motion prompt is dropped together with the content prompt.
+        The motion prompt's probability is None if that prompt is not dropped independently, but
+        only when the content prompt is dropped.
         """
         if self.p_zero_content is None:
             return self.p_zero, self.p_zero_motion, self.p_zero_both
@@ -291,8 +292,8 @@ class DenoiserTrainConfig(TrainConfig):
     def compute_dropout_fractions(self) -> tuple[float, float, float]:
         """Return the fraction of samples affected by each kind of prompt dropout.
 
-        The three values are the fractions that drop only the content prompt, only the motion
-        prompt, and both prompts.
+        The three values are, in order, the fractions of samples that lose only the content prompt,
+        only the motion prompt, and both prompts.
         """
         content, motion, both = self.get_dropout_probabilities()
         if motion is None:

@@ -62,8 +62,9 @@ def _check_teacher(teacher: Path | None, info: ValidationInfo) -> Path | None:
 class VaeDistillationTrainConfig(SyntheticTrainConfig):
     """Config for training a VAE to match a given latent space.
 
-    For `sprites`, the latents come from a teacher VAE trained at a lower resolution. For `toys`,
-    they are low-resolution images rendered by the dataset.
+    For the `sprites` dataset, the target latents come from a teacher VAE trained at a lower
+    resolution. For the `toys` dataset, the target latents are low-resolution images rendered by the
+    dataset.
     """
 
     task: Annotated[Literal["vae_distillation", "student"], AfterValidator(_resolve_task_alias)]

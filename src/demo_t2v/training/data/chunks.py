@@ -39,8 +39,9 @@ PATHS: Final = "paths"
 class SourceChunks:
     """A dataset split into chunks of `CHUNK_SIZE` videos. All clips of a video are in one chunk.
 
-    A synthetic source can generate any number of clips (`endless`), so its last chunk is always
-    filled to `CHUNK_SIZE`. A later run that uses more clips can then reuse the cached chunks.
+    A synthetic source can generate an unlimited number of clips (`endless` is True), so even its
+    last chunk is filled to `CHUNK_SIZE`. This allows a later run with more clips to reuse all of
+    the cached chunks.
     """
 
     source: ClipSource
@@ -61,7 +62,7 @@ class SourceChunks:
         return -(-len(self.source) // CHUNK_SIZE)
 
     def iter_clips(self, number: int, split: bool = True) -> Iterator[CaptionedClip]:
-        """Yield a chunk's first-epoch clips. Each unusable video is replaced by another video.
+        """Yield a chunk's clips as sampled in the first epoch, replacing any unusable videos.
 
         If `split` is False, every video yields one clip regardless of its length.
         """
@@ -77,8 +78,8 @@ class SourceChunks:
     def get_file_stats(self, number: int) -> dict[str, list[int]]:
         """Return the size and mtime of each video in a chunk, plus path and caption checksums.
 
-        The result is empty if the source does not read video files, because `compute_cache_keys`
-        fully identifies such a source.
+        The result is empty for a source that does not read video files, because such a source is
+        fully identified by its cache keys (see `compute_cache_keys`).
         """
         if not isinstance(self.source, VideoClips):
             return {}
@@ -111,7 +112,7 @@ class ShardChunks:
         return iter(stream)
 
     def get_file_stats(self, number: int) -> dict[str, list[int]]:  # noqa: ARG002
-        """Return an empty dict, because `compute_cache_keys` already covers the file sizes."""
+        """Return an empty dict, because the shard sizes are already part of the cache key."""
         return {}
 
 
@@ -138,11 +139,11 @@ _LOCATION_KEYS: Final = {"folder", "video_dir", "path_column", "caption_column"}
 
 
 def compute_cache_keys(config: DenoiserTrainConfig, chunks: Chunks) -> tuple[str, ...]:
-    """Return cache keys for the clip sampling settings: the current key, then legacy variants.
+    """Return the current cache key for the clip sampling settings, followed by its legacy forms.
 
-    The videos and captions themselves are tracked by `Chunks.get_file_stats`. Options that were
-    added in later releases are left out of the key as long as they have their default values, so
-    existing caches stay valid.
+    Changes to the videos and captions themselves are tracked separately, by
+    `Chunks.get_file_stats`. To keep existing caches valid, an option that was added in a later
+    release is included in the key only if it is set to a non-default value.
     """
     (dataset,) = config.datasets
     excluded = {"clips", "csv_path", "max_bad_share", "threads", "weight", "split_videos"}

@@ -43,15 +43,16 @@ _log = logging.getLogger(__name__)
 _OPEN_FILES: Final = 4096
 """Maximum number of memory-mapped files. Linux allows 65,530 mappings per process."""
 _ALTERNATIVES: Final = "alternatives"
-"""Key of the tensor and the metadata entry that store the captions of multi-caption clips."""
+"""Name of both the tensor and the metadata entry that store the captions of clips with more than
+one caption."""
 OnClip = Callable[[CaptionedClip], None]
 
 
 class FeatureCache:
     """Reads cached features lazily from memory-mapped files.
 
-    `names` selects the features to read, and `total` limits the number of clips (None for all). The
-    `shapes` attribute lists the latent shape of each clip.
+    `names` selects the features to read, and `total` is the maximum number of clips to use
+    (None for no limit). The `shapes` attribute lists the latent shape of each clip.
     """
 
     def __init__(self, folder: Path, names: list[str], chunks: int, total: int | None) -> None:
@@ -70,8 +71,9 @@ class FeatureCache:
         self._captions: dict[int, list[str]] = {}
         self._prompts: dict[int, list[list[str]]] = {}
         self._alternatives: dict[int, dict[str, tuple[str, int, list[str]]]] = {}
-        """For each chunk, maps the row of every multi-caption clip to its video name, the index of
-        its first caption in the `alternatives` tensor, and its captions."""
+        """For each chunk, a mapping from the row of each multi-caption clip to three values: the
+        clip's video name, the index of its first caption in the `alternatives` tensor, and its
+        captions."""
 
     def __len__(self) -> int:
         return self._total
@@ -85,8 +87,8 @@ class FeatureCache:
     def sample(self, index: int, seed: int) -> tuple[str, dict[str, Tensor]]:
         """Return a clip's caption and features, like `self[index]`.
 
-        If the clip has several captions, `seed` selects one in the same way as in
-        `VideoClips.clip`.
+        If the clip has several captions, `seed` determines which caption is returned, just as it
+        does in `VideoClips.clip`.
         """
         (caption, features), (chunk, row) = self[index], self._locate(index)
         if entry := self._alternatives[chunk].get(str(row)):
@@ -100,7 +102,7 @@ class FeatureCache:
         return caption, features
 
     def read_prompts(self, index: int) -> Sequence[str]:
-        """Return a clip's separate content and motion captions. Missing captions are empty."""
+        """Return a clip's separate content and motion captions, using "" for a missing caption."""
         chunk, row = self._locate(index)
         self._load_rows(chunk, "tokens")
         return self._prompts[chunk][row] if self._prompts[chunk] else ("", "")
@@ -225,7 +227,7 @@ class _CacheWriter:
                 self.encode(number, missing, on_clip)
 
     def encode(self, number: int, names: list[str], on_clip: OnClip | None) -> None:
-        """Compute the features `names` for one chunk and write each file atomically."""
+        """Compute the features listed in `names` for one chunk, writing each file atomically."""
         source_metadata = self._videos.build_metadata(number)
         version = self._find_hash_index(number, names)
         captions: list[str] = []
@@ -272,11 +274,11 @@ class _CacheWriter:
                 save_file(named, partial, metadata=metadata)
 
     def _find_hash_index(self, number: int, names: list[str]) -> int:
-        """Return the position in `made_by` of the cache key that the chunk's existing files use.
+        """Return the index in `made_by` of the cache key that a chunk's files were written with.
 
-        The position is 0 if the key is current or the chunk has no files. Older caches store only
-        one clip per video, and any feature added to such a cache must be computed from those same
-        clips.
+        The index is 0 if the files use the current key or if the chunk has no files yet. The key
+        matters because older caches store only one clip per video, and any feature that is added to
+        such a cache must be computed from the same clips as its existing features.
         """
         for name in self.made_by.keys() - {*names}:
             made_by = _read_metadata(get_feature_path(self.folder, number, name))["made_by"]
@@ -286,8 +288,8 @@ class _CacheWriter:
     def _check_captions(self, file: Path, captions: list[str]) -> None:
         """Raise ConfigError if the dataset's clips differ from the clips cached in `file`.
 
-        The clips can differ because another video is substituted for a missing video until the
-        missing file becomes available.
+        A mismatch can occur if a video was missing when the cache was written. In that case, the
+        cache holds a substitute clip, which no longer matches once the missing video is available.
         """
         if json.loads(_read_metadata(file)["captions"]) != captions:
             raise ConfigError(
@@ -302,10 +304,10 @@ class _CacheWriter:
 def prepare_feature_cache(config: AnyTrainConfig, on_clip: OnClip | None = None) -> None:
     """Compute any features that are missing from the cache.
 
-    This function does nothing unless `config` trains a denoiser.
+    This function does nothing unless `config` is a denoiser training config.
 
-    On each machine, local rank 0 encodes while the other ranks wait. Raises the same errors as
-    `cache_clip_features`.
+    On each machine, local rank 0 encodes the clips while the other ranks wait. Raises the same
+    errors as `cache_clip_features`.
     """
     if not isinstance(config, DenoiserTrainConfig) or config.latents is None:
         return
@@ -323,8 +325,8 @@ def prepare_feature_cache(config: AnyTrainConfig, on_clip: OnClip | None = None)
 def cache_clip_features(config: DenoiserTrainConfig, on_clip: OnClip | None = None) -> FeatureCache:
     """Compute the missing features for a single-dataset config and return the cache.
 
-    Encoding resumes after an interruption. Several processes can encode at once, because each
-    process works through the chunks in its own random order.
+    If encoding was interrupted, it continues where it left off. Several processes can fill the same
+    cache at once, because each process works through the chunks in its own random order.
 
     Args:
         config: Training config with one dataset and `latents` set.
@@ -358,7 +360,7 @@ def get_cached_video_sizes(folder: Path) -> dict[str, int]:
 
 
 def get_feature_path(folder: Path, number: int, name: str) -> Path:
-    """Return the path of the cache file for feature `name` of chunk `number`."""
+    """Return the path of the cache file that stores feature `name` for the given chunk."""
     return folder / f"{number:05d}.{name}.safetensors"
 
 
@@ -377,7 +379,10 @@ def _read_metadata(file: Path) -> dict[str, str]:
 
 
 def _list_tensor_names(stored: Any, name: str) -> list[str]:
-    """Return the tensor names in a file: one stacked tensor, or one per clip if shapes differ."""
+    """Return the names of the tensors in a cache file.
+
+    A file holds a single stacked tensor, or one tensor per clip if the clips differ in shape.
+    """
     names = stored.keys()
     return [name] if name in names else [f"{name}.{row}" for row in range(len(names))]
 

@@ -56,8 +56,8 @@ class FeatureSpec:
         depends_on: Cache key that changes whenever the tensor would change.
         load: Loads any required models and returns the function that computes the tensor.
         of_caption: True if the tensor depends only on the caption.
-        uses_device: True if the tensor is computed on the training device. Data loader workers
-            cannot compute such features if that device is a GPU.
+        uses_device: True if the tensor is computed on the training device. If the training device
+            is a GPU, such a tensor cannot be computed in a data loader worker.
     """
 
     name: str
@@ -79,7 +79,7 @@ class FeatureExtractor:
 
     @torch.no_grad()
     def __call__(self, clip: CaptionedClip, names: list[str]) -> dict[str, Tensor]:
-        """Compute the features `names` for one clip and return them on the CPU."""
+        """Compute the features listed in `names` for one clip and return them as CPU tensors."""
         tensors = {}
         for name in names:
             if name not in self._loaded:
@@ -125,7 +125,7 @@ def get_latent_shape(config: DenoiserTrainConfig) -> tuple[int, int, int, int]:
 
 
 def get_resolution_multiple(config: DenoiserTrainConfig) -> int:
-    """Return the number that frame height and width must be divisible by for the VAE and UNet."""
+    """Return the size multiple that the VAE and UNet require for the frame height and width."""
     return get_vae_scale_factor(config) * get_latent_size_multiple(config)
 
 
@@ -151,9 +151,10 @@ def make_latents_feature(config: DenoiserTrainConfig) -> FeatureSpec:
 
 
 def make_posterior_features(config: DenoiserTrainConfig) -> list[FeatureSpec]:
-    """Define the VAE's scaled posterior mean and standard deviation, each of shape (C, F, h, w).
+    """Define features for the VAE's scaled posterior mean and standard deviation (C, F, h, w).
 
-    Both features come from one VAE call. The mean has the same cache key as `make_latents_feature`.
+    Both features are computed in a single VAE call. The mean shares its cache key with the feature
+    defined by `make_latents_feature`.
     """
     folder = get_component_folder(config.autoencoder, "vae")
     last: tuple[CaptionedClip, tuple[Tensor, Tensor]] | None = None
@@ -229,7 +230,7 @@ RENDERED_LATENTS: Final = FeatureSpec(
 
 
 def make_distractor_feature(config: DenoiserTrainConfig) -> FeatureSpec:
-    """Define a feature for latents (C, F, h, w) of another clip with the same caption."""
+    """Define a feature for the latents (C, F, h, w) of a second clip with the same caption."""
     for dataset in config.datasets:
         if not (dataset.type == "toys" and dataset.decomposed and dataset.small_pictures):
             key = "p_distractor" if config.p_distractor else "p_pure_noise"
@@ -322,8 +323,8 @@ def make_flow_feature(config: DenoiserTrainConfig) -> FeatureSpec:
     """Define a feature for optical flow between consecutive frames, shape (F-1, 2, h, w).
 
     The flow is downscaled to at most `flow_resolution` pixels per side. For non-square frames, the
-    flow keeps its aspect ratio and has the same area as a square flow field. Displacements are
-    measured in pixels at the downscaled resolution.
+    flow field instead keeps the frames' aspect ratio and is scaled to the same area as the square
+    flow field. Displacements are measured in pixels at the downscaled resolution.
     """
     side = min(config.flow_resolution, config.resolution)
 
@@ -398,7 +399,8 @@ def make_image_feature(config: DenoiserTrainConfig) -> FeatureSpec:
 def hash_model_folder(folder: Path) -> str:
     """Return a short hash of the weights and config of a saved model or tokenizer.
 
-    The library version and the source path are ignored. Raises ConfigError for an empty folder.
+    The hash ignores the library version and the source path stored in the config. Raises
+    ConfigError for an empty folder.
     """
     weights = ".safetensors" if any(folder.glob("*.safetensors")) else ".bin"
     files = sorted(file for file in folder.glob("*") if file.suffix in (weights, ".json"))

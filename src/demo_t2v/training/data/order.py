@@ -44,8 +44,8 @@ class ClipOrder:
     ) -> None:
         self._batch_size = batch_size
         buckets: dict[Hashable, dict[_ShuffledClips, Fraction]] = {}
-        """For each clip shape, maps each dataset's clips of that shape to the number of samples
-        drawn from them in one epoch over all datasets."""
+        """For each clip shape, the groups of clips with that shape (one group per dataset), along
+        with the number of samples drawn from each group in one epoch over all datasets."""
         number = 0
         for dataset, groups in enumerate(map(_group_by_shape, shapes)):
             usable = sum(map(len, groups.values()))
@@ -67,7 +67,7 @@ class ClipOrder:
         return len(self._buckets) > 1
 
     def __call__(self, number: int) -> ClipIndex:
-        """Return the clip for sample `number`."""
+        """Return the clip to use for the sample with the given index."""
         step, position = divmod(number, self._batch_size)
         bucket, batch = self._batches(step)
         part, sample = self._turns[bucket](batch * self._batch_size + position)
@@ -107,21 +107,23 @@ class _ShuffledClips:
 class _Interleaver:
     """Interleaves groups in random order, sampling each group at a given frequency.
 
-    Each selection of a group is a turn, and turns are scheduled in rounds. `frequencies` gives each
-    group's mean number of turns per round, which may be fractional. Every group gets a turn in the
-    first round. At the end of any round, a group is at most one turn ahead of its expected count.
+    Time is divided into rounds, and each round consists of several turns. In each turn, one group
+    is selected. `frequencies` gives each group's mean number of turns per round, which may be
+    fractional. Every group gets a turn in the first round. At the end of any round, no group has
+    exceeded its expected number of turns by more than one.
     """
 
     def __init__(self, seed: int, number: int, frequencies: Sequence[Fraction]) -> None:
         self._seed, self._number, self._frequencies = seed, number, frequencies
         self._start = 0
         self._groups: NDArray[np.int64] = np.empty(0, dtype=np.int64)
-        """The group for each turn of the current round, which starts at turn `_start`."""
+        """The group selected in each turn of the current round. The round starts at turn
+        `_start`."""
         self._prior_turns = self._groups
         """For each turn of the current round, how many times its group was selected before."""
 
     def __call__(self, turn: int) -> tuple[int, int]:
-        """Return the group selected at `turn` and how often that group was selected before."""
+        """Return the group selected at `turn` and the number of times it was selected earlier."""
         if len(self._frequencies) == 1:
             return 0, turn
         if not 0 <= turn - self._start < len(self._groups):
@@ -144,5 +146,5 @@ class _Interleaver:
             self._prior_turns[self._groups == group] = taken[group] + np.arange(count)
 
     def _count_selections(self, rounds: int) -> list[int]:
-        """Return how often each group is selected in the first `rounds` rounds."""
+        """Return the number of times each group is selected in the first `rounds` rounds."""
         return [math.ceil(rounds * frequency) for frequency in self._frequencies]

@@ -79,7 +79,7 @@ def _describe_separate_captions(source: VideoClips) -> Iterator[str]:
 
 
 def _summarize_files(files: Sequence[VideoMetadata], clips: int, rows: int) -> str:
-    """Summarize the number of videos, images and clips, and the video durations and shapes."""
+    """Summarize the video, image and clip counts, and the durations and shapes of the videos."""
     videos = [file for file in files if file.rate]
     images, parts = len(files) - len(videos), []
     if videos:
@@ -101,7 +101,7 @@ def _classify_aspect_ratio(video: VideoMetadata) -> str:
 
 
 def _check_captions(captions: Sequence[str], vocabulary: Vocabulary | None) -> Iterator[str]:
-    """Yield warnings about captions that look like file names and about unknown words."""
+    """Yield warnings for captions that look like file names or that contain unknown words."""
     names = [
         text
         for text in captions

@@ -1,6 +1,7 @@
-"""Load the next micro-batch while the model trains on the current micro-batch.
+"""Load the next micro-batch in the background while the model is training.
 
-A background thread either builds the micro-batches or collects them from `num_workers` processes.
+A background thread either builds the micro-batches itself or collects them from `num_workers`
+worker processes.
 """
 
 from __future__ import annotations
@@ -27,10 +28,10 @@ _DATA_ERRORS: Final = (ValueError, OSError)
 
 
 class Prefetcher:
-    """Provides this rank's micro-batches, starting at a given step and prefetching one batch.
+    """Provides this rank's micro-batches from a given step onward, loading one batch ahead.
 
-    Use as a context manager. On exit, the prefetcher waits for the micro-batch that is still
-    loading. A data error is raised only when the affected micro-batch is requested.
+    Use this class as a context manager. On exit, it waits for any pending load to finish. If a
+    micro-batch fails to load, the error is not raised until that micro-batch is requested.
     """
 
     def __init__(self, engine: Engine, step: int, position: int) -> None:
@@ -96,7 +97,7 @@ def _iter_micro_batches(engine: Engine, step: int, position: int) -> Iterator[tu
 
 @dataclass(frozen=True)
 class _TaskDataset:
-    """Adapts a task to the DataLoader interface, indexed by ranges of sample indices."""
+    """Exposes a task as a DataLoader dataset whose keys are ranges of sample indices."""
 
     task: Task
 
@@ -142,11 +143,11 @@ def _identity(batch: Any) -> Any:
 
 
 def _init_worker(_: int) -> None:
-    """Move a worker into its own process group, separate from the trainer's group.
+    """Move a data loader worker into its own OS process group.
 
-    Signals sent to the trainer's process group then reach only the trainer, which shuts down the
-    workers itself. Default signal handlers are restored because PyTorch uses SIGTERM to stop
-    workers that do not exit in time.
+    This keeps signals sent to the trainer's process group from reaching the worker, so that the
+    trainer can shut the worker down itself. The worker's default signal handlers are also restored,
+    because PyTorch uses SIGTERM to stop workers that do not exit in time.
     """
     os.setpgid(0, 0)
     for signum in SHUTDOWN_SIGNALS:

@@ -70,7 +70,8 @@ class Sample:
     distractor: Tensor | None = None
     """Latents (C, F, h, w) of another clip with the same caption. None if `p_distractor` is 0."""
     latents_std: Tensor | None = None
-    """Standard deviation (C, F, h, w) of the VAE's posterior. If None, `latents` is used as is."""
+    """Standard deviation (C, F, h, w) of the VAE's posterior. If None, `latents` is used directly,
+    without sampling from the posterior."""
     posterior_noise: Tensor | None = None
     """Noise (C, F, h, w) for sampling from the VAE's posterior when the training step encodes
     `frames`."""
@@ -105,7 +106,8 @@ class Sample:
     def select_frames(self, places: Tensor) -> Sample:
         """Return a copy that contains only the frames at the given indices (F,).
 
-        The optical flow is discarded, because it does not match the selected frames.
+        The copy has no optical flow, because the flow was computed between consecutive frames of
+        the full clip.
         """
         return replace(
             self,
@@ -126,7 +128,7 @@ class Sample:
 
 
 class SampleSource(Protocol):
-    """Provides samples by index, with a state that can be saved in checkpoints."""
+    """Provides samples by index and can save its position in a checkpoint."""
 
     @property
     def held_out(self) -> Sequence[Sample]:
@@ -134,15 +136,18 @@ class SampleSource(Protocol):
         ...
 
     def sample(self, number: int) -> Sample:
-        """Return sample `number`, counted from the start of the run. Must be deterministic."""
+        """Return the sample with the given index, counting from the start of the run.
+
+        Implementations must always return the same sample for the same index.
+        """
         ...
 
     def state_dict(self) -> dict[str, Any]:
-        """Return this rank's position as a JSON-serializable dict."""
+        """Return this rank's position in the data as a JSON-serializable dict."""
         ...
 
     def load_state_dict(self, state_dict: dict[str, Any]) -> None:
-        """Restore a position that was saved with the same number of processes."""
+        """Restore a position that was saved by a run with the same number of processes."""
         ...
 
 
@@ -153,7 +158,7 @@ def extract_sample(extractor: FeatureExtractor, clip: CaptionedClip) -> Sample:
 
 
 class ClipSamples(NamedTuple):
-    """Random access to the samples of one dataset."""
+    """Provides random access to the samples of one dataset."""
 
     shapes: Sequence[ClipShape | None]
     """Shape of each clip, or None for unused clips."""
@@ -166,7 +171,8 @@ class ClipSamples(NamedTuple):
 class OrderedSamples:
     """A stateless sample source that reads one or more datasets in the given order.
 
-    `held_out` lists the (dataset, clip) indices that `order` excludes for validation.
+    `held_out` lists the (dataset, clip) indices of the validation clips, which are excluded from
+    `order`.
     """
 
     def __init__(
@@ -180,7 +186,7 @@ class OrderedSamples:
         self.held_out = [datasets[dataset].sample(0, clip) for dataset, clip in held_out]
 
     def sample(self, number: int) -> Sample:
-        """Return sample `number`."""
+        """Return the sample with the given index."""
         dataset, epoch, clip = self._order(number)
         return self._datasets[dataset].sample(epoch, clip)
 
@@ -192,11 +198,11 @@ class OrderedSamples:
 
 
 class StreamedSamples:
-    """Reads one rank's portion of a shard stream. `world` is the number of processes.
+    """Streams one rank's portion of a sharded dataset. `world` is the number of processes.
 
     Samples should be requested in increasing order: rank, rank + world, rank + 2 * world, and so
-    on. If the first request skips ahead and no saved position was loaded, all earlier samples are
-    read and discarded.
+    on. If the first request is for a later sample and no saved position has been loaded, all
+    earlier samples are read and discarded.
     """
 
     held_out = ()
@@ -208,7 +214,7 @@ class StreamedSamples:
         self._clips = self._iter_clips()
 
     def sample(self, number: int) -> Sample:
-        """Return sample `number`."""
+        """Return the sample with the given index, advancing the stream as needed."""
         index = number // self._world
         if index < self._num_consumed:
             self.load_state_dict(self._initial_state)
@@ -227,7 +233,7 @@ class StreamedSamples:
         self._stream.load_state_dict(state_dict["stream"])
 
     def _iter_clips(self) -> Iterator[CaptionedClip]:
-        """Yield the rest of the current epoch and then all following epochs."""
+        """Yield the remaining clips of the current epoch, then the clips of every later epoch."""
         empty_epochs = 0
         while empty_epochs < 2:  # the remainder of the first epoch may be empty
             empty_epochs += 1
@@ -265,7 +271,7 @@ def open_samples(config: DenoiserTrainConfig) -> SampleSource:
 
 
 def open_uncached_samples(config: DenoiserTrainConfig, extractor: FeatureExtractor) -> SampleSource:
-    """Open a sample source that computes the features of `extractor` on the fly."""
+    """Open a sample source that uses `extractor` to compute features on the fly."""
     _check_uncached_options(config, extractor)
     first = config.datasets[0]
     if isinstance(first, ShardsDatasetConfig):
@@ -298,7 +304,7 @@ def split_validation_clips(
     """Hold out `count` evenly spaced clips for validation. The choice is independent of the seed.
 
     Any clip that comes from the same video as a validation clip is also excluded from training.
-    `of_same_video` is used to find these clips.
+    These clips are found by calling `of_same_video`.
 
     Returns:
         `shapes` with the excluded clips set to None, and the (dataset, clip) indices of the
@@ -330,7 +336,7 @@ def split_validation_clips(
 
 
 def _format_bucket_counts(shapes: Iterable[Iterable[ClipShape | None]]) -> str:
-    """Format the number of clips per shape, most frequent first."""
+    """Format the number of clips of each shape, starting with the most common shape."""
     counts = Counter(shape for shape in chain(*shapes) if shape is not None)
     return ", ".join(
         f"{count:,} of {width}x{height}x{frames}"
@@ -339,7 +345,10 @@ def _format_bucket_counts(shapes: Iterable[Iterable[ClipShape | None]]) -> str:
 
 
 def _open_cached(config: DenoiserTrainConfig) -> ClipSamples:
-    """Open the cached samples of a single-dataset config. Only captions vary between epochs."""
+    """Open the cached samples of a single-dataset config.
+
+    The cached clips are the same in every epoch, and only the choice of caption can change.
+    """
     cache, pixels = open_cache(config), get_vae_scale_factor(config)
     shapes = {  # share one object per shape, as there may be millions of clips
         latents: ClipShape(latents[1], latents[2] * pixels, latents[3] * pixels)
@@ -379,8 +388,8 @@ def make_sample_loader(
 ) -> Callable[[int, int], Sample]:
     """Return a function that computes the sample for an epoch and a clip index.
 
-    Each epoch samples different clips from the videos. The clips of the first epoch are the same as
-    the clips in the feature cache.
+    Different clips are sampled from the videos in each epoch. The first epoch uses the same clips
+    that a feature cache would store.
     """
     return lambda epoch, clip: extract_sample(
         extractor, source.clip(clip, derive_epoch_seed(data_seed, epoch))

@@ -40,8 +40,8 @@ class VideoChangeDetector:
     ) -> list[str] | None:
         """List what changed since a cache file was written.
 
-        Removed videos are ignored. If a cache file from an older release lacks some of the
-        metadata, the missing values are assumed to be unchanged.
+        Removed videos are ignored. A cache file from an older release may lack some of the
+        metadata. Anything that it does not record is assumed to be unchanged.
 
         Args:
             versions: Current versions of the chunk's videos and captions.
@@ -49,9 +49,9 @@ class VideoChangeDetector:
             of_caption: True if the cached feature depends on the captions.
 
         Returns:
-            The changed videos, plus `CAPTIONS` or `PATHS` if the captions or paths changed. None if
-            the file has no video in common with the chunk and so probably belongs to another
-            dataset.
+            The changed videos, plus `CAPTIONS` or `PATHS` if the captions or paths changed. The
+            result is None if the file has no videos in common with the chunk, which suggests that
+            the file belongs to a different dataset.
         """
         stored, current = json.loads(metadata.get("videos", "{}")), {**versions}
         if not stored or not current:
@@ -80,7 +80,7 @@ class VideoChangeDetector:
         stored_stats: Sequence[Any] | None,
         same_folder: bool,
     ) -> bool:
-        """Return True if a video's content matches the stored size, mtime or digest."""
+        """Return True if a video matches its stored size and either its stored mtime or digest."""
         if stored_stats is None or stored_stats[0] != stats[0]:
             return False
         if same_folder and stored_stats[1] == stats[1]:

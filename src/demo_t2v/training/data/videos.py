@@ -78,7 +78,7 @@ def splits_long_videos(dataset: FileDatasetConfig) -> bool:
 
 
 def split_videos(source: VideoClips) -> VideoClips | SegmentedClips:
-    """Index each segment of a long video as a separate clip, unless the dataset is too large."""
+    """Treat each segment of a long video as a separate clip, unless the dataset is too large."""
     if source.split and len(source) <= MAX_SPLIT_VIDEOS:
         return SegmentedClips(source)
     return source
@@ -91,7 +91,7 @@ def open_stream(
     rank: int = 0,
     world: int = 1,
 ) -> ShardedClips:
-    """Open one rank's portion of a stream. `shards` is a folder of shards or a single shard."""
+    """Open one rank's portion of a sharded dataset, given a shard folder or a single shard."""
     return ShardedClips(
         shards,
         frames=config.num_frames,

@@ -51,7 +51,7 @@ Schedule = Callable[[int], tuple[float, tuple[float, float]]]
 
 @dataclass(frozen=True)
 class LossScalerConfig:
-    """Settings of the fp16 loss scaler. The defaults are the same as in PyTorch."""
+    """Settings of the fp16 loss scaler. The defaults match PyTorch's defaults."""
 
     initial: float = 2.0**16
     minimum: float = 1.0
@@ -167,7 +167,10 @@ class Engine:
 
     @contextmanager
     def micro_batch_context(self, last: bool) -> Iterator[None]:
-        """Wrap one forward and backward pass. Gradients are synced only if `last` is True."""
+        """Return a context manager for one forward and backward pass.
+
+        Gradients are synchronized across ranks only if `last` is True.
+        """
         with nullcontext() if last else self.accelerator.no_sync(self.module):
             yield
 
@@ -184,8 +187,8 @@ class Engine:
     def step(self, loss: float) -> float | None:
         """Apply an optimizer step and clear the gradients (collective).
 
-        Returns the gradient norm. If the norm or `loss` (the mean over all ranks) is not finite,
-        the weights are left unchanged and None is returned.
+        `loss` is the mean loss over all ranks. This method returns the gradient norm, unless the
+        norm or the loss is not finite, in which case it skips the update and returns None.
         """
         norm, self.is_rescaling = math.nan, False
         if math.isfinite(loss):
@@ -245,7 +248,7 @@ class Engine:
         return TrainingStopped(message if self.main else "", code)
 
     def gather_weights(self, frozen: bool = True) -> dict[str, Tensor]:
-        """Gather the full weights by name on rank 0. Other ranks get an empty dict (collective)."""
+        """Gather the full weights by name on rank 0, returning {} on other ranks (collective)."""
         return self._gather(iter_named_weights(self.task.model, frozen))
 
     def gather_ema_weights(self) -> dict[str, Tensor]:
@@ -294,7 +297,7 @@ class Engine:
             self.optimizer.state[weight][key] = int(value) if is_int else value
 
     def load_ema(self, tensors: Mapping[str, Tensor], steps: int) -> None:
-        """Load the output of `gather_ema_weights`, saved after `steps` EMA updates."""
+        """Load the output of `gather_ema_weights`. `steps` is the number of EMA updates so far."""
         if self.average is not None:
             self.average.optimization_step = steps
             shadows = zip(self.parameters, self.average.shadow_params, strict=True)
@@ -313,14 +316,14 @@ class Engine:
         self.task.model.eval().cpu()
 
     def _unwrap(self) -> None:
-        """Remove the distributed wrappers from the model. The caller restores the weights."""
+        """Remove the model's distributed wrappers. The caller must then restore the weights."""
 
     def _gather(self, named: Iterable[tuple[str, Tensor]]) -> dict[str, Tensor]:
-        """Gather full tensors by name on the CPU of rank 0 (collective).
+        """Gather the full tensors, keyed by name, in CPU memory on rank 0 (collective).
 
-        Only one full tensor is on the device at a time. This method does not use PyTorch's
-        `get_optimizer_state_dict`, which holds all tensors at once, renames the keys and runs an
-        optimizer step if the optimizer has no state yet.
+        Only one full tensor is on the device at a time. PyTorch's `get_optimizer_state_dict` is not
+        used, because it holds all tensors at once, renames the keys and runs an optimizer step if
+        the optimizer has no state yet.
         """
         tensors = {}
         for name, tensor in named:

@@ -56,7 +56,7 @@ _log = logging.getLogger(__name__)
 
 
 def apply_deepspeed_config(config: C, world: int) -> C:
-    """Return the config with the batch size, optimizer and precision from its DeepSpeed JSON.
+    """Return the config updated with the DeepSpeed JSON's batch size, optimizer and precision.
 
     `world` is the number of processes. A single warning lists the YAML keys that were overridden.
     Raises ConfigError if the JSON is invalid.
@@ -152,8 +152,8 @@ def get_loss_scaling(settings: dict[str, Any]) -> LossScalerConfig:
 def check_deepspeed_config(config: C) -> C:
     """Validate the parts of the DeepSpeed JSON that do not depend on the number of processes.
 
-    Returns the config with all of the JSON's settings applied except `train_batch_size`. Raises
-    ConfigError if the JSON is invalid.
+    Returns the training config after applying every setting in the JSON except `train_batch_size`.
+    Raises ConfigError if the JSON is invalid.
     """
     if (file := config.deepspeed_config) is None:
         return config

@@ -52,8 +52,8 @@ def check_engine_options(config: TrainConfig) -> None:
 def make_engine(task: Task, config: TrainConfig) -> Engine:
     """Create the engine, joining the process group if a launcher started several processes.
 
-    ZeRO stage 0 shards nothing, so that stage is run on the DDP engine, using the settings from the
-    DeepSpeed JSON.
+    ZeRO stage 0 does not shard anything, so a DeepSpeed JSON that selects stage 0 gets the DDP
+    engine, configured with the JSON's settings.
 
     Raises ConfigError if a package is missing or the options are incompatible.
     """

@@ -28,7 +28,8 @@ def iter_named_weights(model: nn.Module, frozen: bool = True) -> Iterator[tuple[
 def cast_frozen_weights(layers: Iterable[nn.Module], precision: torch.dtype | None) -> None:
     """Cast frozen linear and convolution weights to the autocast dtype.
 
-    This halves their memory use without changing the results. Does nothing if `precision` is None.
+    Casting halves the memory used by these weights without changing the results. If `precision` is
+    None, the weights are left as they are.
     """
     layer_types = (nn.Linear, nn.Conv2d, nn.Conv3d)
     for module in (module for layer in layers for module in layer.modules()):
@@ -43,7 +44,7 @@ def iter_trainable_parameters(model: nn.Module) -> Iterator[tuple[str, nn.Parame
 
 
 def list_repeated_blocks(model: nn.Module) -> list[nn.Module]:
-    """List the repeated blocks that are sharded as units, innermost first."""
+    """List the repeated blocks, innermost first. Each block is sharded as a single unit."""
     names = {
         name
         for network in model.modules()
@@ -108,7 +109,7 @@ def to_device(batch: Any, device: torch.device) -> Any:
 def enable_gradient_checkpointing(model: nn.Module) -> None:
     """Enable gradient checkpointing on every submodule that supports it.
 
-    Raises ConfigError if no submodule does.
+    Raises ConfigError if no submodule supports gradient checkpointing.
     """
     found = False
     for module in model.modules():

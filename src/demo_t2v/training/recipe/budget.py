@@ -30,8 +30,8 @@ LOG_SECONDS: Final = 10
 TOLERANCE: Final = 0.03
 """Fraction of its time slot by which a stage may finish early or late."""
 MIN_ERROR_SECONDS: Final = 4.0
-"""Minimum deviation from the time slot, in seconds, for which a stage is rescheduled. Correcting a
-smaller deviation is not worth the time it takes to resume the stage."""
+"""Minimum number of seconds by which a stage must be expected to miss its time slot before it is
+rescheduled. Smaller deviations are not worth the cost of restarting the stage from a checkpoint."""
 MIN_DECAY: Final = 0.03
 """Minimum length of the learning rate decay, as a fraction of the completed steps. A stage finishes
 this decay even if its time has run out."""
@@ -50,9 +50,9 @@ def rescale_schedule(
 ) -> TrainConfig:
     """Scale a stage's schedule so that it ends `steps_left` steps after `step`.
 
-    `nominal` gives the relative lengths of the warmup, decay and crop phases, and `current` is the
-    schedule planned earlier, if any. With the `constant` schedule, the learning rate continues from
-    its current value.
+    The `nominal` config defines the relative lengths of the warmup, decay and crop phases, and
+    `current` is the schedule planned earlier, if any. With the `constant` learning rate schedule,
+    rescaling does not cause a jump in the learning rate.
     """
     if current is not None:
         shortest = int(MIN_DECAY * step * compute_lr_multiplier(current, step))
@@ -71,8 +71,8 @@ class TimeBudget:
     """Divides the remaining time among the stages and plans their step counts.
 
     A plan is a list of config overrides. Plans are saved in `plan.json`, so a resumed run continues
-    with the same schedule. The resumed run gets only a fraction of `minutes`, in proportion to the
-    work that remains.
+    with the same schedule. The time budget of a resumed run is `minutes` scaled by the fraction of
+    the work that remains.
 
     Args:
         recipe: The recipe to run.
@@ -159,7 +159,7 @@ class TimeBudget:
         return self._save(stage, schedule, intervals)
 
     def _save(self, stage: Stage, schedule: TrainConfig, keys: Mapping[str, int]) -> Sequence[str]:
-        """Store a schedule and additional keys as the plan of a stage."""
+        """Save a stage's plan, which consists of a schedule and any additional config overrides."""
         values = {key: getattr(schedule, key) for key in _PHASES if hasattr(schedule, key)}
         self.plans[stage.name] = [f"{key}={value}" for key, value in {**values, **keys}.items()]
         with atomic_write(self._recipe.out / _PLAN_FILE) as partial:

@@ -1,4 +1,4 @@
-"""The schema of a recipe file, and the construction of each stage's config."""
+"""Define the schema of a recipe file and build the config of each stage."""
 
 from __future__ import annotations
 
@@ -40,7 +40,7 @@ class Stage(StrictConfig):
 
 
 class RecipeModel(StrictConfig):
-    """A model that a recipe assembles from its stages."""
+    """A model that is assembled from the outputs of a recipe's stages."""
 
     stage: str
     """The stage that provides the pipeline."""
@@ -86,8 +86,8 @@ class Recipe:
 
         Args:
             file: The recipe file.
-            overrides: `STAGE.KEY=VALUE` sets a key in one stage, and `KEY=VALUE` in every stage
-                that has the key.
+            overrides: Config overrides. `STAGE.KEY=VALUE` sets a key in one stage, and `KEY=VALUE`
+                sets it in every stage that supports it.
             out: Output folder. Defaults to `out` in the file.
             processes: Number of training processes.
 
@@ -133,7 +133,7 @@ class Recipe:
         return (self.on_gpu and stage.gpu_percent) or stage.minutes
 
     def get_stage_overrides(self, stage: Stage, plan: Sequence[str] = ()) -> list[str]:
-        """Return a stage's overrides in order: path overrides, the run's overrides and `plan`."""
+        """Return a stage's overrides: first the paths, then the run's overrides, then `plan`."""
         config = self.defaults[stage.name]
         paths = [
             f"{key}={self.out / value.relative_to(self.config.out)}"
@@ -155,7 +155,7 @@ class Recipe:
         return [f"tensorboard={self.out / 'tensorboard'}", *paths, *selected, *plan]
 
     def load_stage(self, stage: Stage, plan: Sequence[str] = ()) -> AnyTrainConfig:
-        """Load the config of a stage. Model names are not resolved yet."""
+        """Load the config of a stage without resolving its model names."""
         config: AnyTrainConfig = load(
             AnyTrainConfig, self.get_config_path(stage), self.get_stage_overrides(stage, plan)
         )

@@ -79,9 +79,9 @@ MAX_FPS: Final = 8.0
 MAX_TOKENS: Final = 77
 TARGET_PSNR: Final = 35.0
 LATENT_CHANNELS: Final = (16, 24, 32)
-"""The VAE uses the first of these channel counts that reaches `TARGET_PSNR`."""
+"""Candidate latent channel counts. The VAE uses the smallest count that reaches `TARGET_PSNR`."""
 _PREPARATION_KEYS: Final = ("train_dataset", "resolution", "num_frames", "autoencoder", "clip")
-"""Overrides that are consumed during preparation and cannot change afterwards."""
+"""Config keys that are applied while the run is prepared and cannot be changed afterwards."""
 _log = logging.getLogger(__name__)
 
 
@@ -94,8 +94,9 @@ def prepare_from_scratch(
         clips: Folder of videos and captions.
         out: Folder of the run.
         minutes: Time budget for a new run, which also determines the model size.
-        overrides: `[STAGE.]KEY=VALUE` overrides. `autoencoder` and `clip` select a pretrained VAE
-            or CLIP, and `resolution`, `num_frames` and `train_dataset.*` control the clips.
+        overrides: `[STAGE.]KEY=VALUE` overrides. The `autoencoder` and `clip` keys select a
+            pretrained VAE and CLIP model. The `resolution`, `num_frames` and `train_dataset.*` keys
+            control how the training clips are sampled.
 
     Returns:
         The recipe to pass to `run_recipe`.
@@ -122,7 +123,7 @@ def prepare_from_scratch(
 
 
 def _is_folder_in_use(out: Path) -> bool:
-    """Return True if `out` contains files that were not left by an interrupted preparation."""
+    """Return True if `out` contains anything besides leftovers from an interrupted preparation."""
     names = {path.name for path in out.glob("[!.]*")}
     is_decoded = (out / "clips" / "frames.bin").is_file()
     return out.with_suffix(".yaml").exists() or bool(
@@ -137,7 +138,7 @@ def _resolve_key(override: str) -> str:
 
 
 def _load_request(clips: Path, out: Path, overrides: Sequence[str]) -> DenoiserTrainConfig:
-    """Validate the preparation overrides. `autoencoder` and `clip` default to `out`."""
+    """Load the preparation overrides into a config. `autoencoder` and `clip` default to `out`."""
     videos = {"type": "folder", "folder": clips, "repeat_frames": True}
     defaults = {"task": "denoiser", "log_dir": out, "autoencoder": out, "clip": out}
     defaults |= {"train_dataset": videos, "num_steps": 1, "batch_size": 1, "lr": 1}
@@ -166,7 +167,7 @@ def _open_videos(request: DenoiserTrainConfig) -> VideoClips:
 
 
 def _fingerprint_dataset(videos: VideoClips) -> list[int]:
-    """Identify a dataset by its names, captions and file sizes, but not by its location."""
+    """Fingerprint a dataset by its file names, captions and file sizes, ignoring its location."""
     rows = range(len(videos))
     return [
         videos.compute_checksum(rows),
@@ -246,8 +247,8 @@ def _choose_clip_shape(
 ) -> tuple[ModelSize, float]:
     """Choose the model size and the frame rate.
 
-    By default, the resolution, clip length and frame rate are capped at the values of a typical
-    video in the dataset.
+    By default, the resolution, clip length and frame rate are limited so that they do not exceed
+    those of a typical video in the dataset.
     """
     moving = [file for file in files if file.rate and file.frames > 1]
     if not moving:
@@ -270,7 +271,7 @@ def _choose_clip_shape(
 
 
 def _measure_short_side(videos: VideoClips) -> int:
-    """Return the median of the shorter frame dimension over a few videos, in pixels."""
+    """Return the median length in pixels of the shorter frame side, measured on a few videos."""
     sides = []
     for row in range(0, len(videos), math.ceil(len(videos) / 5)):
         with (

@@ -49,7 +49,7 @@ class RecipeProgress:
     record: Record | None = None
     """The log record, or None at the start of the stage."""
     num_steps: int = 0
-    """The planned number of steps of the stage."""
+    """Number of steps planned for the stage."""
     seconds_left: float = 0.0
     """Estimated time until the whole recipe is finished."""
 
@@ -66,7 +66,7 @@ def run_recipe(
         spent: Seconds of the budget that the caller has already used.
 
     Yields:
-        An event at the start of each stage and for each log record.
+        A progress event at the start of each stage, and another for each log record.
 
     Raises:
         ConfigError: If the arguments or a stage config are invalid.
@@ -100,7 +100,7 @@ def run_recipe(
 def _train(
     recipe: Recipe, stage: Stage, budget: TimeBudget | None, processes: int
 ) -> Iterator[tuple[int, Record]]:
-    """Train one stage, yielding the planned number of steps with each log record."""
+    """Train one stage, yielding each log record together with the planned number of steps."""
     if processes > 1 and not stage.one_process:
         num_steps = recipe.load_stage(stage).num_steps
         yield from (
@@ -170,7 +170,7 @@ def _train_with_torchrun(recipe: Recipe, stage: Stage, processes: int) -> Iterat
 
 
 def _assemble_models(recipe: Recipe) -> None:
-    """Save each model whose stages are finished, so that it is not lost if a later stage fails."""
+    """Save each model whose stages have all finished, in case a later stage fails."""
     for name, model in recipe.config.models.items():
         source, vae = (
             recipe.final_folder(item) for item in (model.stage, model.vae or model.stage)

@@ -24,7 +24,10 @@ from demo_t2v.training.task import SimpleTask
 def render_single_frame_clips(
     world: DatasetName, seed: int, numbers: range, resolution: int
 ) -> list[SyntheticClip]:
-    """Render a single-frame clip for each sample index, seeded by `seed` and that index."""
+    """Render a single-frame clip for each sample index.
+
+    Each clip's random seed is derived from `seed` and the sample index.
+    """
     dataset = get_dataset(world)
     return [
         dataset.sample_clip(np.random.default_rng([seed, number]), resolution, still=True)
@@ -61,13 +64,16 @@ def _random_crop(pixels: Tensor, side: int, seeds: Iterable[int]) -> Tensor:
 
 
 def select_memory_format(config: TrainConfig) -> torch.memory_format:
-    """Return the fastest memory format for a VAE: channels-last, except for bf16 on a CPU."""
+    """Return the fastest memory format for a VAE, which is channels-last except for bf16 on CPU."""
     channels_first = config.mixed_precision == "bf16" and not torch.cuda.is_available()
     return torch.contiguous_format if channels_first else torch.channels_last
 
 
 def crop_images(images: Tensor, corners: Tensor, side: int) -> Tensor:
-    """Crop images (B, C, H, W) to (B, C, side, side), given top-left (y, x) `corners` (B, 2)."""
+    """Crop images (B, C, H, W) to (B, C, side, side).
+
+    `corners` (B, 2) holds the top-left corner (y, x) of each crop.
+    """
     if side == images.shape[-1]:
         return images
     steps = torch.arange(side, device=images.device)

@@ -24,7 +24,7 @@ from demo_t2v.training.tasks.autoencoder import render_single_frame_clips, stack
 from demo_t2v.training.tasks.pretrained import load_encoder
 
 TOKENIZER_SAMPLES: Final = 1000
-"""Number of samples from `train_dataset` whose captions a new tokenizer is trained on."""
+"""Number of captioned samples from `train_dataset` that are used to train a new tokenizer."""
 
 
 class ClipTask(SimpleTask):
@@ -32,9 +32,9 @@ class ClipTask(SimpleTask):
 
     Still frames show no motion, so the text encoder learns little about verbs.
 
-    If `text` provides a pretrained text encoder, only the image encoder is trained. The image
-    embeddings are aligned with the text encoder's [eot] hidden states (arXiv 2111.07991), as the
-    regularization loss requires.
+    If the `text` config key specifies a pretrained text encoder, only the image encoder is trained.
+    It learns to align its embeddings with the text encoder's [eot] hidden states
+    (arXiv 2111.07991), because DEMO's regularization loss compares the two.
     """
 
     def __init__(
@@ -94,7 +94,8 @@ class ClipTask(SimpleTask):
     def tokenize(self, captions: list[str]) -> Tensor:
         """Convert captions to token ids (B, L), padded to the longest caption.
 
-        The text encoder uses causal attention, so further padding would not change the embeddings.
+        The text encoder uses causal attention, so padding to the full context length would not
+        change the embeddings.
         """
         ids: Tensor = self.tokenizer(
             captions, padding=True, truncation=True, return_tensors="pt"
@@ -127,7 +128,10 @@ def _build_clip(**sizes: Any) -> CLIPModel:
 
 
 def _build_clip_with_frozen_text(text: CLIPTextModel, sizes: dict[str, Any]) -> CLIPModel:
-    """Build CLIP from a new image encoder and a frozen text encoder with an identity projection."""
+    """Build CLIP from a new image encoder and a frozen text encoder.
+
+    The text projection is set to the identity.
+    """
     sizes |= {"text_config": text.config.to_dict(), "projection_dim": text.config.hidden_size}
     model = build_model(_build_clip, sizes)
     model.text_model.load_state_dict(text.state_dict())
@@ -166,8 +170,8 @@ def build_tokenizer(
 def train_tokenizer(captions: list[str], vocab_size: int, length: int) -> CLIPTokenizer:
     """Train a CLIP tokenizer by learning byte-pair merges from `captions`.
 
-    As in CLIP's vocabulary, every byte has a word-internal and a word-final token, so no word is
-    unknown. The end-of-text token has the highest id.
+    As in CLIP's vocabulary, every byte has a word-internal and a word-final token, so any word can
+    be encoded. The end-of-text token has the highest id.
     """
     learned = CLIPTokenizer().train_new_from_iterator(captions, vocab_size, show_progress=False)  # type: ignore[no-untyped-call]
     model = json.loads(learned.backend_tokenizer.to_str())["model"]

@@ -142,8 +142,8 @@ class DenoiserTask:
     def batch(self, numbers: range) -> DenoiserBatch:
         """Build the batch for the given sample indices.
 
-        Each sample's random seed is derived from its index, so a sample does not depend on which
-        batch or rank it belongs to.
+        Each sample's random seed is derived from its index, so the sample is the same regardless of
+        the batch or rank that it is assigned to.
         """
         return self._make_batch(
             self._sample_noise(self.samples.sample(number), number) for number in numbers
@@ -155,7 +155,10 @@ class DenoiserTask:
         return len(self.samples.held_out)
 
     def held_out_batch(self, number: int) -> DenoiserBatch:
-        """Build a deterministic batch of one validation clip at each of `HELD_OUT_LEVELS`."""
+        """Build a deterministic batch that holds one validation clip at several noise levels.
+
+        The noise levels are given by `HELD_OUT_LEVELS`.
+        """
         sample, draws = self.samples.held_out[number], []
         for index, level in enumerate(HELD_OUT_LEVELS, start=number * len(HELD_OUT_LEVELS)):
             frames, noise, _ = self._sample_noise(sample, index, distract=False)
@@ -170,8 +173,8 @@ class DenoiserTask:
         ids, content = torch.stack([s.tokens for s in samples]), _stack(s.content for s in samples)
         motion_ids = self._select_motion_ids(samples, uniform[:, 4] < self.config.p_motion_phrase)
         motion_on = uniform[:, 5] >= self.config.p_motion_off
-        # With separate prompts, only the motion branch receives the action, so separate prompts are
-        # used only for samples whose motion branch is active.
+        # A separate content prompt does not mention the action, so a sample uses separate prompts
+        # only if its motion branch is active.
         separate = motion_on & (uniform[:, 4] < self.config.p_separate_prompts)
         if self.unet.config.motion and not self.config.stills:
             ids = self._replace_ids(ids, [s.content_prompt for s in samples], separate)
@@ -201,7 +204,7 @@ class DenoiserTask:
         )
 
     def _replace_ids(self, ids: Tensor, prompts: Sequence[str], mask: Tensor) -> Tensor:
-        """Return a copy of `ids` in which the rows selected by `mask` are tokenized from `prompts`.
+        """Return a copy of `ids` with the rows selected by `mask` replaced by tokenized `prompts`.
 
         Rows whose prompt is empty are left unchanged.
         """
@@ -214,8 +217,8 @@ class DenoiserTask:
     def _select_motion_ids(self, samples: Sequence[Sample], phrases: Tensor) -> Tensor:
         """Return the token ids of each sample's motion prompt.
 
-        The motion prompt is the motion phrase for samples where `phrases` is True, and the full
-        caption for all other samples.
+        Samples for which `phrases` is True use only the motion phrase of their caption. All other
+        samples use the full caption.
 
         The shape is (B, F, L) if any sample has per-frame motion prompts, and (B, L) otherwise.
         """
@@ -249,7 +252,8 @@ class DenoiserTask:
     ) -> tuple[Sample, Tensor, Tensor]:
         """Return the sample with its noise (C, F, h, w) and six uniform random numbers in [0, 1).
 
-        With `stills` or `frame_interval`, the returned sample contains only the selected frames.
+        If `stills` or `frame_interval` is set, the returned sample contains only the selected
+        frames.
         """
         rng = torch.Generator().manual_seed(derive_sample_seed(self.config.seed, number))
         channels, length, *sides = self._get_latent_shape(sample)
@@ -290,7 +294,7 @@ class DenoiserTask:
         return self.latent_shape[0], frames, *(side // pixels for side in sides)
 
     def _sample_prompt_dropout(self, uniform: Tensor) -> tuple[Tensor, Tensor]:
-        """Return boolean masks (B,) of the samples whose content and motion prompts are dropped."""
+        """Return two boolean masks (B,) that mark the dropped content and motion prompts."""
         content, motion, both = self.config.get_dropout_probabilities()
         # `p_zero` always uses the first random number, in both the current and the legacy scheme.
         first, second = (0, 1) if self.config.p_zero_content is None else (1, 0)
@@ -300,7 +304,7 @@ class DenoiserTask:
         return no_content | neither, no_motion | neither
 
     def compute_timesteps(self, uniform: Tensor) -> Tensor:
-        """Map uniform samples (B,) in [0, 1) to timesteps (B,), shifted toward high noise."""
+        """Map uniform random numbers (B,) in [0, 1) to timesteps (B,), favoring high noise."""
         count = self.noise_scheduler.config.num_train_timesteps
         return compute_shifted_timesteps(uniform, self.config.timestep_shift, count)
 
@@ -333,7 +337,7 @@ class DenoiserTask:
 
     @torch.no_grad()
     def encode_batch_frames(self, batch: DenoiserBatch) -> DenoiserBatch:
-        """Encode the batch's `frames` in float32, then round to float16 to match cached latents."""
+        """Encode the batch's `frames` in float32, then round to float16 as the cache does."""
         if self.vae is None or batch.frames is None:
             return batch
         device = batch.frames.device

@@ -36,9 +36,11 @@ class DistillationTask(DenoiserTask):
     In a single training step, each clip goes through all of the student's denoising steps. The
     student's input is either the real clip with noise added or a point on the student's own
     trajectory from pure noise. Training on its own trajectory teaches the student to correct its
-    errors (backward simulation, arXiv 2405.14867, sec. 4.5). Appearance is distilled from the
-    teacher. Motion is additionally learned from the real clips, at noise levels where the motion is
-    still visible. MCM (arXiv 2406.06890) separates appearance and motion in a similar way.
+    errors (backward simulation, arXiv 2405.14867, sec. 4.5).
+
+    The student learns appearance from the teacher. It learns motion both from the teacher and from
+    the real clips, at noise levels where the motion is still visible. MCM (arXiv 2406.06890)
+    separates appearance and motion in a similar way.
 
     Only the UNet is trained. The student shares the teacher's encoders.
     """
@@ -86,9 +88,9 @@ class DistillationTask(DenoiserTask):
         """Average the distillation and motion losses over the student's steps.
 
         For samples that start from the real clip, the motion loss compares the predicted clean
-        latents with the clip's latents (DEMO, eq. 7 to 9). The motion loss is weighted by
-        alpha_bar, which is small at high noise levels. At those levels many motions are plausible,
-        and a squared error would teach the student to predict the average of those motions.
+        latents with the clip's latents (DEMO, eq. 7 to 9). At high noise levels, many motions are
+        plausible, and a squared error would teach the student to predict their average. The motion
+        loss is therefore weighted by alpha_bar, which is small at high noise levels.
         """
         batch = self.encode_batch_frames(batch)
         other, real, strength = self._sample_conditions(len(batch.latents), batch.latents.device)
@@ -125,7 +127,7 @@ class DistillationTask(DenoiserTask):
         return loss + weight * motion_loss, metrics | {"video_motion": motion_loss.item()}
 
     def _sample_conditions(self, count: int, device: torch.device) -> tuple[Tensor, Tensor, float]:
-        """Sample the random conditions for one batch.
+        """Randomly choose the training conditions for one batch.
 
         Returns a mask (B,) of the samples that use another clip's motion prompt, a mask (B,) of the
         samples that start from the real clip, and the motion strength.
@@ -207,7 +209,7 @@ class DistillationTask(DenoiserTask):
         }
 
     def export(self, folder: Path) -> None:
-        """Save the full pipeline or, for a LoRA, only the parts that differ from the teacher."""
+        """Save the full pipeline. For a LoRA, save only the parts that differ from the teacher."""
         if self.config.lora is None:
             self.build_pipeline().save_pretrained(folder)
         else:

@@ -31,10 +31,14 @@ class MotionEncoderTask(SimpleTask):
     """Pretrains the motion encoder to predict every pixel of a clip from its caption.
 
     The optimal prediction is the mean of all clips with that caption. This mean shows where the
-    object is in each frame, so the [eot] hidden state must learn to distinguish between motions.
-    Training on still frames cannot teach this distinction. Backgrounds would dominate the loss, so
-    `toys` characters are rendered on a gray background and the scene is predicted as a separate
-    image. If there is no pretrained CLIP, this encoder initializes both of DEMO's text encoders.
+    object is in each frame, so the [eot] hidden state must learn to distinguish between motions. An
+    encoder trained on still frames cannot learn this distinction.
+
+    To keep the scenery from dominating the loss, `toys` characters are rendered on a plain gray
+    background, and the scenery is predicted as a separate image.
+
+    If no pretrained CLIP is available, both of DEMO's text encoders are initialized from the
+    encoder that this task trains.
     """
 
     def __init__(self, config: MotionEncoderTrainConfig) -> None:
@@ -88,7 +92,8 @@ class MotionEncoderTask(SimpleTask):
     def export(self, folder: Path) -> None:
         """Save the encoder.
 
-        If the encoder was trained from scratch, later stages can set `clip` to the exported folder.
+        If the encoder was trained from scratch, later stages can use it by setting their `clip`
+        config key to the exported folder.
         """
         if self.config.clip is not None:
             self.encoder.save_pretrained(folder / "motion_encoder")

@@ -152,7 +152,7 @@ def make_noise_scheduler(config: DenoiserTrainConfig) -> DDPMScheduler:
 
 
 def build_vocabulary(config: DenoiserTrainConfig) -> Vocabulary | None:
-    """Return the trained model's vocabulary, based on the base model and the training captions.
+    """Build the trained model's vocabulary from the base vocabulary and the training captions.
 
     Returns None if the base model has an open vocabulary, or if the captions come from shards or a
     custom dataset class.
@@ -187,8 +187,8 @@ def build_vocabulary(config: DenoiserTrainConfig) -> Vocabulary | None:
 def get_sampling_defaults(config: DenoiserTrainConfig, noise: DDPMScheduler) -> dict[str, Any]:
     """Return the scheduler and default sampling arguments for the exported pipeline.
 
-    Values that the config does not set come from the base model. If there is no base model, the
-    scheduler is DPM-Solver++.
+    Any setting that is missing from the config is inherited from the base model. If there is no
+    base model, the scheduler defaults to DPM-Solver++.
     """
     defaults = {
         "num_inference_steps": 20,

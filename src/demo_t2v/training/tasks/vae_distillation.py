@@ -1,8 +1,8 @@
 """Train a VAE to match a given latent space.
 
-For `sprites`, the latents come from a lower-resolution teacher VAE, so a UNet trained on the
-teacher's latents works with the new VAE unchanged. For `toys`, the latents are low-resolution
-images rendered by the dataset.
+For the `sprites` dataset, the target latents come from a lower-resolution teacher VAE, so a UNet
+trained on the teacher's latents works with the new VAE unchanged. For the `toys` dataset, the
+target latents are low-resolution images rendered by the dataset.
 """
 
 from __future__ import annotations
@@ -139,7 +139,10 @@ class VaeDistillationTask(SimpleTask):
     def _sample_crop_corner(
         self, pair: FramePair, rng: np.random.Generator, side: int
     ) -> list[int]:
-        """Sample the latent-space corner (y, x) of a `side`-pixel crop around the object."""
+        """Sample the corner (y, x), in latent coordinates, of a crop around the object.
+
+        `side` is the size of the crop in pixels.
+        """
         latents, window = self.config.resolution // self.factor, side // self.factor
         center = np.array(pair.place[::-1]) * latents
         corner = np.rint(center - window / 2 + rng.uniform(-0.7, 0.7, 2))
