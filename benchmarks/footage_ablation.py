@@ -50,7 +50,7 @@ from footage_judge import (
 )
 from torch.nn import functional as F
 
-from demo_t2v.cli.terminal import one_line_errors
+from demo_t2v.cli.terminal import handle_cli_errors
 from demo_t2v.config import ConfigError, load, read_json
 from demo_t2v.core.atomic_io import atomic_write
 from demo_t2v.core.messages import silence_library_logs
@@ -187,7 +187,7 @@ def run_variant(
     folder: Path,
 ) -> dict[str, float]:
     """Train and measure one variant."""
-    keys = {"log_dir": folder, "base": recipe.final_folder("base"), "seed": 10 + seed}
+    keys = {"log_dir": folder, "base": recipe.get_final_folder("base"), "seed": 10 + seed}
     keys |= {"p_zero": 0.1, "p_zero_motion": None, "p_zero_both": 0}
     if variant != LONGER:
         keys |= {loss: LOSS_WEIGHT * (loss in VARIANTS[variant]) for loss in LOSSES}
@@ -225,7 +225,7 @@ def main() -> None:
     parser.add_argument("--validate", action="store_true", help="Only validate the judges.")
     args = parser.parse_intermixed_args()
     silence_library_logs()
-    with one_line_errors():
+    with handle_cli_errors():
         benchmark = Benchmark(args.data)
         for name, accuracy in benchmark.validate().items():
             print(f"The {name} judge is correct for {accuracy:.0f}% of the held-out real clips.")

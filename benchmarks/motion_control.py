@@ -102,7 +102,9 @@ def run_row(
 
 def has_failed(row: str, verdict: CaseResult) -> bool:
     any_action = row in ("branch-off", "seeds")
-    return verdict.is_defective or not (verdict.shows_character if any_action else verdict.correct)
+    return verdict.is_defective or not (
+        verdict.shows_character if any_action else verdict.is_correct
+    )
 
 
 def describe_prompts(verdict: CaseResult) -> str:
@@ -137,7 +139,7 @@ def to_record(verdict: CaseResult) -> dict[str, Any]:
         "seen": verdict.describe(),
         "recognized": verdict.shows_character,
         "shows_actions": verdict.shows_actions,
-        "correct": verdict.correct,
+        "correct": verdict.is_correct,
         "moving": verdict.is_moving,
         "defective": verdict.is_defective,
         **vars(verdict.result.defects),

@@ -40,7 +40,7 @@ def fill(path: Path, jobs: list[Job]) -> None:
         for job in jobs:
             name = make_file_name(job, "mp4")
             (path / name).write_bytes(content)
-            manifest.write(json.dumps({**entry, **job.entry, "file": name}) + "\n")
+            manifest.write(json.dumps({**entry, **job.manifest_fields, "file": name}) + "\n")
 
 
 def measure(path: Path, jobs: list[Job]) -> tuple[float, float]:

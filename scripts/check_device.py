@@ -11,7 +11,7 @@ from collections.abc import Sequence
 
 from demo_t2v.cli import LazyCommands
 from demo_t2v.cli.flag_names import normalize_flag
-from demo_t2v.cli.terminal import one_line_errors
+from demo_t2v.cli.terminal import handle_cli_errors
 from demo_t2v.cli.videos import build_inference_config
 from demo_t2v.config import InferenceConfig
 from demo_t2v.core.devices import check_dtype, get_device_name_and_memory, resolve_device
@@ -36,7 +36,7 @@ def parse_options(args: Sequence[str]) -> InferenceConfig:
 
 
 def main() -> None:
-    with one_line_errors():
+    with handle_cli_errors():
         config = parse_options(sys.argv[1:])
         import torch  # slow, so report invalid options first
 

@@ -18,7 +18,7 @@ from pathlib import Path
 
 import torch
 
-from demo_t2v.cli.terminal import one_line_errors
+from demo_t2v.cli.terminal import handle_cli_errors
 from demo_t2v.config import InferenceConfig, load
 from demo_t2v.core.errors import UserError
 from demo_t2v.inference.prompt_files import read_prompts
@@ -96,7 +96,7 @@ def check(command: str, *args: str) -> None:
 def main() -> None:
     """Validate the command and launch the processes."""
     options, args = split(sys.argv[1:])
-    with one_line_errors():
+    with handle_cli_errors():
         check(*args)
         from deepspeed.launcher import runner  # logs on import
 

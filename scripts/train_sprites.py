@@ -22,7 +22,7 @@ from typing import Final
 import torch
 
 from demo_t2v.cli.recipe import train_recipe
-from demo_t2v.cli.terminal import one_line_errors
+from demo_t2v.cli.terminal import handle_cli_errors
 from demo_t2v.training.recipe.budget import read_plans
 from demo_t2v.training.recipe.config import Recipe
 
@@ -97,7 +97,7 @@ def main() -> None:
     devices = torch.cuda.device_count() if args.device == "cuda" else min(2, os.cpu_count() or 1)
     default_processes = 1 << (devices.bit_length() - 1)  # a power of two divides the batches evenly
     processes = 1 if args.minutes else args.processes or default_processes
-    with one_line_errors():
+    with handle_cli_errors():
         file = CONFIGS / args.world / "recipe.yaml"
         recipe = Recipe.read(file, args.overrides, args.out, processes)
         train_recipe(recipe, args.minutes, processes)

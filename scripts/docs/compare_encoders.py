@@ -37,14 +37,14 @@ from torch.nn import functional as F
 from demo_t2v.config import load
 from demo_t2v.core.messages import silence_library_logs
 from demo_t2v.data.clips import CaptionedClip
-from demo_t2v.data.video import Sampling
+from demo_t2v.data.video import ClipSamplingConfig
 from demo_t2v.evaluation.ablation import format_ablation, log_training, run_ablation
 from demo_t2v.losses.objective import DenoiserBatch
 from demo_t2v.models.text import encode_penultimate_hidden_states
 from demo_t2v.pipeline import DemoPipeline
 from demo_t2v.synthetic.sprites.captions import write_caption
 from demo_t2v.synthetic.sprites.classifier import classify_video
-from demo_t2v.synthetic.sprites.renderer import render, sample_trajectory
+from demo_t2v.synthetic.sprites.renderer import render_clip, sample_trajectory
 from demo_t2v.synthetic.sprites.sampling import is_held_out_pair
 from demo_t2v.training.config import (
     AnyTrainConfig,
@@ -95,7 +95,7 @@ FIGURES: Final = ("motion", "thing", "other motion", "same thing")
 class FewClips:
     """A dataset of all training pairs, with one fixed trajectory per motion."""
 
-    def __init__(self, sampling: Sampling) -> None:
+    def __init__(self, sampling: ClipSamplingConfig) -> None:
         self.sampling = sampling
         pairs = [pair for pair in product(THINGS, MOTIONS) if not is_held_out_pair(*pair)]
         self.cases = [(*pair, wording) for pair in pairs for wording in range(WORDINGS)]
@@ -107,7 +107,7 @@ class FewClips:
         """Render clip `index`. The seed is ignored."""
         thing, motion, wording = self.cases[index]
         path = sample_trajectory(motion, "", np.random.default_rng(0), self.sampling.frames)
-        frames = render(thing, PLACE, path, self.sampling.resolution)
+        frames = render_clip(thing, PLACE, path, self.sampling.resolution)
         words = write_caption(thing, motion, "", PLACE, np.random.default_rng(index))
         return CaptionedClip(frames, words, f"{thing} {motion} {wording}")
 

@@ -26,7 +26,7 @@ from torch import Tensor, nn
 from torch.utils.flop_counter import FlopCounterMode
 from transformers import CLIPTokenizer
 
-from demo_t2v.backbones.guided_transformer import use_per_frame_texts
+from demo_t2v.backbones.guided_transformer import use_per_frame_text_attention
 from demo_t2v.backbones.ltx2 import LTX2MotionPipeline
 from demo_t2v.loaders.model_folder import BUILT_IN
 
@@ -105,7 +105,7 @@ def count_wan(texts: int, layers: int, **sizes: int) -> int:
         inputs = torch.empty(1, 16, 21, 60, 104), torch.empty(1), torch.empty(1, texts * 512, 4096)
         with (
             count_flops(transformer, transformer.blocks[0], layers) as total,
-            use_per_frame_texts(transformer, texts, 512),
+            use_per_frame_text_attention(transformer, texts, 512),
         ):
             transformer(*inputs)
     return total[-1]

@@ -32,7 +32,7 @@ from demo_t2v.model_zoo.fingerprint import compute_fingerprint
 from demo_t2v.model_zoo.resolve import resolve
 from demo_t2v.pipeline import DemoPipeline
 from demo_t2v.synthetic.sprites.captions import write_caption
-from demo_t2v.synthetic.sprites.renderer import SPEEDS, Trajectory, render
+from demo_t2v.synthetic.sprites.renderer import SPEEDS, Trajectory, render_clip
 from helpers import in_process
 
 CALIBRATION = SpeedCalibration(WORDS, (-1.0, 0.0, 2.0), (0.01, 0.02, 0.04), (0.5, 1.0, 1.8))
@@ -269,7 +269,7 @@ class RenderingRunner:
             moves = motion == "left"
             x = 0.5 - (steps if moves else still)
             path = Trajectory(x, still + 0.5, 0.43 + (still if moves else steps / 2), still)
-            yield GeneratedVideo(job, render(thing, background, path, 64), 0.0)
+            yield GeneratedVideo(job, render_clip(thing, background, path, 64), 0.0)
 
 
 def test_calibration_drops_knobs_that_do_not_increase_speed() -> None:

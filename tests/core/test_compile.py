@@ -15,8 +15,8 @@ from PIL import Image
 
 from demo_t2v.config import ConfigError, InferenceConfig
 from demo_t2v.core.build_tools import (
-    announce_deepspeed_builds,
     check_compiler,
+    enable_deepspeed_build_warnings,
     warn_about_build_locks,
 )
 from demo_t2v.core.errors import UserError
@@ -152,7 +152,7 @@ def test_deepspeed_announces_only_operators_that_are_not_built_yet(
     )
     caplog.clear()
     for _ in range(2):
-        announce_deepspeed_builds()
+        enable_deepspeed_build_warnings()
     for _ in range(2):
         CPUAdamBuilder().jit_load()
     (message,) = caplog.messages

@@ -18,8 +18,8 @@ from demo_t2v.core.devices import (
     as_device_error,
     check_dtype,
     get_device_name_and_memory,
+    is_cpu_training,
     resolve_device,
-    trains_on_cpu,
 )
 from demo_t2v.core.errors import UserError
 from demo_t2v.inference.backends.ray_data import run_on_ray
@@ -56,7 +56,7 @@ def test_auto_falls_back_to_cpu() -> None:
     assert resolve_device("auto", "auto") == ("cpu", "float32")
     assert resolve_device("cpu", "auto") == ("cpu", "float32")
     assert resolve_device("cpu:0", "bfloat16") == ("cpu", "bfloat16")
-    assert trains_on_cpu()
+    assert is_cpu_training()
 
 
 @no_gpu
@@ -81,7 +81,7 @@ def test_auto_selects_the_available_accelerator(fake_accelerators: Any, kind: st
     assert resolve_device("auto", "auto") == (f"{kind}:0", "float16")
     assert resolve_device(kind, "float32") == (f"{kind}:0", "float32")
     assert resolve_device("cpu", "auto") == ("cpu", "float32")
-    assert not trains_on_cpu()
+    assert not is_cpu_training()
 
 
 @no_gpu
@@ -95,7 +95,7 @@ def test_local_rank_selects_the_accelerator(
     for rank, number in (("0", 0), ("2", 2), ("4", 1)):
         monkeypatch.setenv("LOCAL_RANK", rank)
         names = [resolve_device(name, "auto")[0] for name in ("auto", "cuda")]
-        assert [*names, devices.process_device()] == [f"cuda:{number}"] * 3
+        assert [*names, devices.get_process_device()] == [f"cuda:{number}"] * 3
         assert resolve_device("cuda:1", "auto")[0] == "cuda:1"
         devices.set_process_device()
     assert taken == [2, 1]
@@ -110,9 +110,9 @@ def test_several_processes_do_not_train_on_mps(
     fake_accelerators("mps", 1)
     monkeypatch.setenv("RANK", "0")
     monkeypatch.setenv("WORLD_SIZE", "2")
-    assert trains_on_cpu()
+    assert is_cpu_training()
     fake_accelerators("xpu", 2)
-    assert not trains_on_cpu()
+    assert not is_cpu_training()
 
 
 @pytest.mark.parametrize("name", ["auto", "cpu", "cuda:1", "mps", "xpu:11", "hpu", "privateuseone"])

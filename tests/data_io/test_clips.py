@@ -13,7 +13,7 @@ import pytest
 
 from demo_t2v.data.clips import BadVideoTracker, ClipError, VideoClips
 from demo_t2v.data.clips.captions import find_video, read_captions
-from demo_t2v.data.video import Sampling, VideoError, read_video, sample_video
+from demo_t2v.data.video import ClipSamplingConfig, VideoError, read_video, sample_video
 from demo_t2v.synthetic.sprites.export import write_sprite_dataset
 from demo_t2v.synthetic.sprites.sampling import sample_sprite_clip
 from helpers.numbered_videos import damage, numbers, write_numbered
@@ -57,7 +57,7 @@ def test_clip_is_determined_by_index_and_seed(webvid: VideoClips, videos: Path) 
         assert clip.frames.dtype == np.uint8
         assert clip.frames.shape == (4, 32, 32, 3)
         rng = np.random.default_rng([seed, 2])
-        frames = sample_video(videos / "3.mp4", Sampling(**SMALL), rng)
+        frames = sample_video(videos / "3.mp4", ClipSamplingConfig(**SMALL), rng)
         np.testing.assert_array_equal(clip.frames, frames)
         start, *_ = seen = numbers(clip.frames)
         assert seen == [start, start + 3, start + 6, start + 9]
@@ -362,7 +362,7 @@ def test_documented_custom_dataset_works(tmp_path: Path, videos: Path) -> None:
         (tmp_path / f"{name}.json").write_text(f'["caption {name}", "another"]', encoding="utf-8")
     names: dict[str, type] = {}
     exec(compile(example, DOC, "exec"), names)
-    source = names["SeveralCaptions"](tmp_path, Sampling(**SMALL))
+    source = names["SeveralCaptions"](tmp_path, ClipSamplingConfig(**SMALL))
     assert len(source) == 2
     clip = source.clip(1, 7)
     assert clip.key == "2"

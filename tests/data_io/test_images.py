@@ -12,7 +12,7 @@ import numpy as np
 import pytest
 from PIL import Image, ImageCms
 
-from demo_t2v.data.video import Sampling, probe_video, read_video, sample_video
+from demo_t2v.data.video import ClipSamplingConfig, probe_video, read_video, sample_video
 from demo_t2v.data.video.decoding import VideoError
 from demo_t2v.data.video.images import read_rgb_image
 
@@ -140,11 +140,13 @@ def moving_bar(clear: bool) -> list[Image.Image]:
 def assert_moving_bar(file: Path, corner: Any) -> None:
     """Check the bar's position in the full video and in a three-frame clip."""
     whole, fps = read_video(file)
-    clip = sample_video(file, Sampling(frames=3, fps=5, resolution=64), None)
+    clip = sample_video(file, ClipSamplingConfig(frames=3, fps=5, resolution=64), None)
     assert (whole.shape, round(fps, 3)) == ((6, 64, 64, 3), 10)
-    assert probe_video(file, Sampling())[:2] == (1, 6)
+    assert probe_video(file, ClipSamplingConfig())[:2] == (1, 6)
     stored = io.BytesIO(file.read_bytes())  # as in a shard
-    assert (sample_video(stored, Sampling(frames=3, fps=5, resolution=64), None) == clip).all()
+    assert (
+        sample_video(stored, ClipSamplingConfig(frames=3, fps=5, resolution=64), None) == clip
+    ).all()
     for frames, step in ((whole, 8), (clip, 16)):
         starts = [int(np.argmax(frame[32, :, 0].astype(int) > frame[32, :, 2])) for frame in frames]
         assert starts == [step * number for number in range(len(frames))]
@@ -194,6 +196,8 @@ def test_animation_frame_durations_are_respected(tmp_path: Path) -> None:
     first.save(
         tmp_path / "a.webp", save_all=True, append_images=others, duration=times, lossless=True
     )
-    clip = sample_video(tmp_path / "a.webp", Sampling(frames=4, fps=3, resolution=64), None)
+    clip = sample_video(
+        tmp_path / "a.webp", ClipSamplingConfig(frames=4, fps=3, resolution=64), None
+    )
     starts = [int(np.argmax(frame[32, :, 0] > 200)) for frame in clip]
     assert starts.count(16) == 2  # the third frame fills more than half of the duration

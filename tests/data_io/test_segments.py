@@ -14,7 +14,7 @@ from hypothesis import strategies as st
 
 from demo_t2v.data.clips import VideoClips
 from demo_t2v.data.clips.segments import SegmentedClips
-from demo_t2v.data.video import Sampling
+from demo_t2v.data.video import ClipSamplingConfig
 from demo_t2v.training.data import feature_cache
 from demo_t2v.training.data.feature_cache import cache_clip_features
 from demo_t2v.training.data.samples import open_samples
@@ -53,12 +53,12 @@ def test_segments_cover_the_whole_video(
     floor((frames - 1) * stride) frames after its start. The difference is the largest possible
     gap, which is either ceil(stride) or ceil(stride) + 1.
     """
-    count = Sampling(frames, fps, repeat_frames=True).pieces(total, rate)
+    count = ClipSamplingConfig(frames, fps, repeat_frames=True).pieces(total, rate)
     if count == 1:
         return
     shown = {0, total - 1}
     for piece in range(count):
-        sampling = Sampling(frames, fps, piece=piece)
+        sampling = ClipSamplingConfig(frames, fps, piece=piece)
         indices = sampling.sample_indices(total, rate, np.random.default_rng(seed))
         assert 0 <= indices[0] <= indices[-1] < total
         shown.update(indices)

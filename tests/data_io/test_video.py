@@ -17,8 +17,8 @@ from PIL import Image
 
 from demo_t2v.data.clips.whole_clips import LazyFrames, read_frames
 from demo_t2v.data.video import (
+    ClipSamplingConfig,
     Format,
-    Sampling,
     VideoError,
     encode_gif,
     read_video,
@@ -33,7 +33,7 @@ from helpers.video_kinds import write_song
 
 def sample(source: Any, frames: int, fps: float, side: int = 64, seed: int = 0) -> Any:
     """Sample a clip with a random start."""
-    return sample_video(source, Sampling(frames, fps, side), np.random.default_rng(seed))
+    return sample_video(source, ClipSamplingConfig(frames, fps, side), np.random.default_rng(seed))
 
 
 @pytest.mark.parametrize("kind", ["mp4", "gif", "png"])
@@ -96,7 +96,7 @@ def test_gif_frame_rate_survives_a_round_trip(tmp_path: Path, fps: int, count: i
     textures = np.random.default_rng(0).integers(0, 255, (count, 16, 16, 3), dtype=np.uint8)
     write_video(textures, tmp_path / "a.gif", fps, "gif")
     assert read_video(tmp_path / "a.gif")[1] == fps
-    assert sample_clip(tmp_path / "a.gif", Sampling(count, 100.0, 16), None)[1] == fps
+    assert sample_clip(tmp_path / "a.gif", ClipSamplingConfig(count, 100.0, 16), None)[1] == fps
 
 
 COLORS = np.array(
@@ -272,7 +272,7 @@ def test_non_video_files_raise(tmp_path: Path, read: Callable[[Path], object], s
     ],
 )
 def test_sampled_indices(total: int, rate: int, expected: list[int]) -> None:
-    sampling = Sampling(16, 3.0, repeat_frames=True)
+    sampling = ClipSamplingConfig(16, 3.0, repeat_frames=True)
     assert sampling.sample_indices(total, Fraction(rate), np.random.default_rng(0)) == expected
 
 
@@ -289,9 +289,9 @@ def test_indices_increase_and_stay_in_range(
     rng = np.random.default_rng(seed)
     if total < frames:
         with pytest.raises(VideoError, match=f"has {total} frames?, but a clip needs {frames}"):
-            Sampling(frames, fps).indices(total, rate, rng)
+            ClipSamplingConfig(frames, fps).indices(total, rate, rng)
         return
-    chosen = Sampling(frames, fps).indices(total, rate, rng)
+    chosen = ClipSamplingConfig(frames, fps).indices(total, rate, rng)
     assert len(chosen) == frames
     assert chosen[0] >= 0
     assert chosen[-1] < total
@@ -343,7 +343,7 @@ def test_only_what_the_clip_needs_is_decoded(tmp_path: Path) -> None:
     whole = damaged = 0
     for seed in range(40):
         rng = np.random.default_rng(seed)
-        first, *_, last = Sampling(8, 15.0).indices(180, Fraction(30), rng)
+        first, *_, last = ClipSamplingConfig(8, 15.0).indices(180, Fraction(30), rng)
         if last < 28 or first >= 60:
             assert numbers(sample(file, 8, 15.0, seed=seed)) == list(range(first, first + 15, 2))
             whole += 1
@@ -362,7 +362,7 @@ def test_frames_after_a_corrupt_frame_are_rejected(tmp_path: Path) -> None:
     file = tmp_path / "a.mp4"
     write_video(np.stack([np.roll(texture, n, axis=1) for n in range(90)]), file, 30, "mp4")
     damage(file, 10, 10, intact=0.7)
-    assert Sampling(4, 30.0).indices(90, Fraction(30), np.random.default_rng(0))[0] == 74
+    assert ClipSamplingConfig(4, 30.0).indices(90, Fraction(30), np.random.default_rng(0))[0] == 74
     with pytest.raises(VideoError, match=r"corrupt|FFmpeg cannot read"):
         sample(file, 4, 30.0)
 
@@ -408,7 +408,7 @@ def test_hdr_is_converted_to_sdr(tmp_path: Path, curve: int, stored: list[Any]) 
             out.mux(packet)
     expected = np.array([(255, 255, 255), (128, 128, 128), (255, 0, 0)])
     whole = read_video(tmp_path / "a.mov")[0][0]
-    clip = sample_video(tmp_path / "a.mov", Sampling(1, size=(32, 96)), None)[0]
+    clip = sample_video(tmp_path / "a.mov", ClipSamplingConfig(1, size=(32, 96)), None)[0]
     for picture in (whole, clip):
         assert np.abs(picture[16, 16::32].astype(int) - expected).max() < 16
 
@@ -427,7 +427,7 @@ def test_pixels_that_are_not_square(tmp_path: Path) -> None:
     # Only the middle half is visible: four of the eight stripes, for bits 2 to 5.
     bits = clip[:, 32, [8, 24, 40, 56]].mean(-1) > 128
     seen = (bits @ (4 << np.arange(4))).tolist()
-    start = Sampling(4, 30.0).indices(20, Fraction(30), np.random.default_rng(0))[0]
+    start = ClipSamplingConfig(4, 30.0).indices(20, Fraction(30), np.random.default_rng(0))[0]
     assert seen == [(start + index) & 0b111100 for index in range(4)]
 
 
@@ -450,4 +450,4 @@ def test_cover_art_is_ignored(tmp_path: Path, container: str) -> None:
 @pytest.mark.parametrize(("frames", "fps", "side"), [(0, 3.0, 64), (4, 0.0, 64), (4, 3.0, 0)])
 def test_invalid_sampling_raises(frames: int, fps: float, side: int) -> None:
     with pytest.raises(VideoError, match="frame count, frame rate and resolution must be positive"):
-        Sampling(frames, fps, side)
+        ClipSamplingConfig(frames, fps, side)

@@ -14,7 +14,7 @@ import pytest
 from av.video.reformatter import Interpolation, VideoReformatter
 from numpy.typing import NDArray
 
-from demo_t2v.data.video import Sampling, sample_video
+from demo_t2v.data.video import ClipSamplingConfig, sample_video
 from demo_t2v.data.video.decoding import VideoReader
 from helpers.video_kinds import KINDS, RATE, write_kind
 
@@ -47,7 +47,7 @@ def check_clips(file: Path, timed: bool = True) -> None:
         seconds, rate = (video.last - video.first) * video.time_base, video.rate
     assert rate is not None
     assert seconds == times[-1] - times[0]
-    sampling = Sampling(8, 6.0, pictures.shape[1])
+    sampling = ClipSamplingConfig(8, 6.0, pictures.shape[1])
     for share in (0, 0.3, 0.7, 1):
         rng: Any = SimpleNamespace(integers=lambda count, share=share: round(share * (count - 1)))
         middles = [

@@ -26,7 +26,7 @@ from demo_t2v.evaluation.synthetic.disentanglement import (
 from demo_t2v.pipeline import DemoPipeline
 from demo_t2v.synthetic.sprites.classifier import VideoClassification
 from demo_t2v.synthetic.sprites.renderer import MOTIONS as WORDINGS
-from demo_t2v.synthetic.sprites.renderer import Trajectory, render, sample_trajectory
+from demo_t2v.synthetic.sprites.renderer import Trajectory, render_clip, sample_trajectory
 from demo_t2v.synthetic.toys import renderer as toys
 from helpers.in_process import run
 from helpers.program import assert_one_line
@@ -52,7 +52,7 @@ class FakeRunner:
             named = [name for name in MOTIONS[:2] if WORDINGS[name][0] in (job.motion or "")]
             rng = np.random.default_rng(job.seed)
             path = sample_trajectory(named[0] if named else "left", "", rng, frames=8)
-            yield SimpleNamespace(frames=render(*content, path, 32))
+            yield SimpleNamespace(frames=render_clip(*content, path, 32))
 
 
 @pytest.fixture(scope="module")
@@ -136,7 +136,7 @@ def test_toys_grid_uses_toys_prompts_and_classifier():
             character, scene = next(content for content in TOY_CONTENTS if content[0] in job.prompt)
             action = "jump" if "jumps" in (job.motion or "") else "walk"
             path = toys.compute_track(character, [toys.ActionSegment(action)], 8)
-            yield SimpleNamespace(frames=toys.render(path, scene, False, 64))
+            yield SimpleNamespace(frames=toys.render_clip(path, scene, False, 64))
 
     runner.generate_videos = videos
     grids = measure_disentanglement(runner, 2, 2, dataset="toys")

@@ -10,7 +10,7 @@ import pytest
 from PIL import Image
 
 from demo_t2v.data.folder import strip_media_extension
-from demo_t2v.data.video import Sampling, write_video
+from demo_t2v.data.video import ClipSamplingConfig, write_video
 from demo_t2v.evaluation import measurement
 from demo_t2v.evaluation.errors import EvaluationError
 from demo_t2v.evaluation.measurement import compute_metrics
@@ -79,7 +79,7 @@ def test_dots_in_names(tmp_path):
     assert names == ["a/shot.2", "take.1", "take"]
 
 
-@pytest.mark.parametrize("sampling", [None, Sampling(frames=4, fps=4, resolution=16)])
+@pytest.mark.parametrize("sampling", [None, ClipSamplingConfig(frames=4, fps=4, resolution=16)])
 def test_in_memory_frames_match_frames_on_disk(tmp_path, sampling):
     (file,) = list_videos(write(tmp_path / "all", one=BLINKING))
     memory = VideoSource("one", BLINKING, "a lamp")
@@ -87,7 +87,7 @@ def test_in_memory_frames_match_frames_on_disk(tmp_path, sampling):
     assert (clips[0].frames == clips[1].frames).all()
     assert clips[0].fps == clips[1].fps
     assert (clips[1].name, clips[1].prompt) == ("one", "a lamp")
-    metadata = memory.describe(clips[1])
+    metadata = memory.build_metadata(clips[1])
     assert metadata["sha256"] != VideoSource("two", BLACK).sha256
 
 
@@ -109,7 +109,7 @@ def test_frames_are_sorted_numerically(tmp_path):
         Image.fromarray(image).save(tmp_path / f"all/one/frame{number}.png")
     (video,) = list_videos(tmp_path / "all")
     expected = [number * 5000 >> 8 for number in range(12)]
-    for sampling in (None, Sampling(frames=12, fps=8, resolution=32)):
+    for sampling in (None, ClipSamplingConfig(frames=12, fps=8, resolution=32)):
         assert video.read(sampling).frames[:, 0, 0, 0].tolist() == expected
 
 
@@ -126,7 +126,7 @@ def test_a_rotated_video_is_upright(tmp_path):
     (video,) = list_videos(tmp_path)
     whole = video.read().frames
     assert whole.shape == (4, 128, 64, 3)
-    clip = video.read(Sampling(frames=4, fps=30, resolution=64)).frames
+    clip = video.read(ClipSamplingConfig(frames=4, fps=30, resolution=64)).frames
     assert np.abs(whole[:, 32:96].astype(int) - clip).mean() < 4
 
 
@@ -146,7 +146,7 @@ def test_concatenated_segments_are_read_as_one_video(tmp_path, shift):
                         target.mux(packet)
             joined.write(piece.getvalue())
     (video,) = list_videos(tmp_path)
-    for sampling in (None, Sampling(frames=60, fps=30, resolution=64)):
+    for sampling in (None, ClipSamplingConfig(frames=60, fps=30, resolution=64)):
         assert numbers(video.read(sampling).frames) == [*range(30), *range(30)]
 
 
@@ -186,7 +186,7 @@ def test_grid_contact_sheets_are_skipped(tmp_path):
 def test_clip_starts_at_the_first_frame_and_reports_its_frame_rate(tmp_path):
     ramp = np.broadcast_to(np.arange(16, dtype=np.uint8)[:, None, None, None] * 10, (16, 40, 64, 3))
     (video,) = list_videos(write(tmp_path / "videos", ramp=ramp))  # 8 fps
-    clip = video.read(Sampling(frames=4, fps=2, resolution=32))
+    clip = video.read(ClipSamplingConfig(frames=4, fps=2, resolution=32))
     assert clip.frames.shape == (4, 32, 32, 3)
     assert clip.frames[:, 0, 0, 0].tolist() == [0, 40, 80, 120]
     for fps, rate in (
@@ -195,7 +195,7 @@ def test_clip_starts_at_the_first_frame_and_reports_its_frame_rate(tmp_path):
         (24, 8),  # limited by the source frame rate
         (2, 8 / 3),  # the video is too short for 2 fps, so the stride is 15 / 5 = 3 frames
     ):
-        clip = video.read(Sampling(frames=6, fps=fps, resolution=32))
+        clip = video.read(ClipSamplingConfig(frames=6, fps=fps, resolution=32))
         assert clip.fps == pytest.approx(rate)
 
 
@@ -205,7 +205,7 @@ def test_image_folders_use_the_manifest_frame_rate(tmp_path, entry):
     (folder / "manifest.jsonl").write_text(f'{{"file": "one", {entry}}}\n')
     videos = list_videos(folder)
     assert [video.read().fps for video in videos] == [24, 8]
-    sampling = Sampling(frames=2, fps=12, resolution=32)
+    sampling = ClipSamplingConfig(frames=2, fps=12, resolution=32)
     assert [video.read(sampling).fps for video in videos] == [12, 8]
 
 

@@ -34,7 +34,7 @@ from demo_t2v.evaluation.videos import VideoClip, VideoSource
 from demo_t2v.inference.jobs import derive_video_seed
 from demo_t2v.inference.manifest import read_manifest
 from demo_t2v.pipeline import DemoPipeline
-from demo_t2v.synthetic.sprites.renderer import render, sample_trajectory
+from demo_t2v.synthetic.sprites.renderer import render_clip, sample_trajectory
 from helpers import in_process, program
 from helpers.tiny_i3d import write_tiny_i3d
 from helpers.tiny_networks import tiny_unet
@@ -328,7 +328,7 @@ def test_sprite_score_is_the_percentage_of_correct_videos() -> None:
         (held_out, held_out.motion, 100),
     ):
         path = sample_trajectory(motion, prompt.speed, np.random.default_rng(prompt.seed), 8)
-        frames = render(prompt.thing, prompt.background, path, 32)
+        frames = render_clip(prompt.thing, prompt.background, path, 32)
         videos.append(VideoSource(prompt.id, frames, prompt.prompt))
         assert compute_metrics([metric], videos, subject="").videos[-1]["sprite score"] == value
     estimate = compute_metrics([metric], videos, subject="").metrics[0].figure

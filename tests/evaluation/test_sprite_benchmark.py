@@ -35,7 +35,7 @@ from demo_t2v.inference.prompt_files import read_prompts
 from demo_t2v.loaders.model_folder import BUILT_IN
 from demo_t2v.model_zoo.resolve import resolve
 from demo_t2v.synthetic.sprites.classifier import VideoClassification
-from demo_t2v.synthetic.sprites.renderer import OBJECTS, SHEET, render, sample_trajectory
+from demo_t2v.synthetic.sprites.renderer import OBJECTS, SHEET, render_clip, sample_trajectory
 from demo_t2v.synthetic.sprites.sampling import is_held_out_pair
 from helpers.in_process import run
 from helpers.processes import descendants, needs_proc, started
@@ -49,7 +49,7 @@ def clip(prompt, frames=8, side=64):
     path = sample_trajectory(
         prompt.motion, prompt.speed, np.random.default_rng(prompt.seed), frames
     )
-    return render(prompt.thing, prompt.background, path, side)
+    return render_clip(prompt.thing, prompt.background, path, side)
 
 
 def save(folder: Path, name: str, frames, fps=8, kind="png") -> None:

@@ -83,7 +83,7 @@ def clip(frames: np.ndarray, fps: float = 8, prompt: str = "") -> VideoClip:
 
 @pytest.fixture(scope="module")
 def flow() -> FlowStatisticsExtractor:
-    return FlowStatisticsExtractor.lucas_kanade()
+    return FlowStatisticsExtractor.from_lucas_kanade()
 
 
 @pytest.fixture(scope="module")
@@ -391,7 +391,7 @@ def test_raft_variant_is_inferred_from_the_weights(tmp_path, monkeypatch, size, 
     monkeypatch.setitem(sys.modules, "torchvision.models", ModuleType("torchvision.models"))
     monkeypatch.setitem(sys.modules, "torchvision.models.optical_flow", models)
     torch.save(Network(None).state_dict(), tmp_path / "raft.pth")
-    flow = FlowStatisticsExtractor.raft(tmp_path / "raft.pth")
+    flow = FlowStatisticsExtractor.from_raft(tmp_path / "raft.pth")
     assert flow.name == f"RAFT {size}"
     found = flow_score(clip(np.zeros((2, 128, 128, 3), np.uint8)), flow)
     assert found["pixels"] == pytest.approx(2)

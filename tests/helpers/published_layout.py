@@ -15,7 +15,7 @@ from torch import Tensor
 from transformers import CLIPConfig, CLIPModel
 
 from demo_t2v.model_zoo.convert.key_maps import AUTOENCODER_PREFIX, convert_unet_to_official
-from demo_t2v.model_zoo.convert.openclip import to_openclip
+from demo_t2v.model_zoo.convert.openclip import convert_to_openclip
 from demo_t2v.models.unet import DemoUNet
 from helpers.golden import manifest
 
@@ -100,7 +100,7 @@ def published(file: str, full: bool) -> dict[str, Tensor]:
         unet = denoiser(file == "demo.pth", full)
         precision = torch.float16 if file == "demo.pth" else torch.float32
         return values(convert_unet_to_official(unet.state_dict(), unet), 1, precision)
-    towers = to_openclip(clip(full).state_dict())
+    towers = convert_to_openclip(clip(full).state_dict())
     if file == "motion_encoder.pth":
         text = {name: w for name, w in towers.items() if not name.startswith("visual.")}
         return values(text, 4, torch.float16)

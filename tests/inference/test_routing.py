@@ -86,7 +86,10 @@ def test_only_an_automatic_model_generates_the_substitute(workdir: Path) -> None
 
 def test_prompts_in_the_manifest_keep_their_model() -> None:
     jobs = make_jobs([("1", "a deer"), ("2", "a car moves to the left"), ("3", "a cat")], 2, 0)
-    old = [jobs[0].entry | {"model": "toys"}, jobs[2].entry | {"model": "sprites"}]
+    old = [
+        jobs[0].manifest_fields | {"model": "toys"},
+        jobs[2].manifest_fields | {"model": "sprites"},
+    ]
     routes = route_jobs(InferenceConfig(), jobs, old)
     assert [route.model.name for route in routes] == ["toys"] * 2 + ["sprites"] * 2 + ["tiny"] * 2
     assert [route.job.substitute for route in routes[:2]] == [None, "a horse"]

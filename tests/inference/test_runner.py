@@ -176,7 +176,9 @@ def test_failed_prompt_does_not_affect_others(runner: Runner) -> None:
     embeds[JOBS[5].text_inputs] = (states.map(lambda t: t * float("nan")), negatives)
     videos, failures, steps = run_jobs(runner)
     assert [video.job.id for video in videos] == list("acdeg")
-    assert [(failure.entry["id"], failure.entry["reason"]) for failure in failures] == [
+    assert [
+        (failure.failure_record["id"], failure.failure_record["reason"]) for failure in failures
+    ] == [
         ("b", str(JOBS[1].text_inputs)),  # its embeddings are missing
         ("f", "The model produced NaN or infinite values. Try --dtype float32."),
     ]

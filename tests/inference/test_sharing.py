@@ -117,7 +117,7 @@ def test_each_job_runs_once_and_is_reported_to_rank_0(group: Group) -> None:
     def work(coordinator: Coordinator) -> None:
         for number in coordinator.iter_assigned_batches(50):
             assert number is not None
-            coordinator.record("failed" if number % 10 == 0 else "made", {"number": number})
+            coordinator.record_outcome("failed" if number % 10 == 0 else "made", {"number": number})
             coordinator.add_steps(4)
         coordinator.finish()
 

@@ -20,7 +20,7 @@ from demo_t2v.model_zoo.convert.exporter import export
 from demo_t2v.model_zoo.convert.files import read_torch_file
 from demo_t2v.model_zoo.convert.importer import convert
 from demo_t2v.model_zoo.convert.key_maps import convert_vae_from_official
-from demo_t2v.model_zoo.convert.openclip import to_openclip
+from demo_t2v.model_zoo.convert.openclip import convert_to_openclip
 from demo_t2v.model_zoo.model import read_defaults
 from demo_t2v.model_zoo.resolve import resolve
 from demo_t2v.models.text import encode_penultimate_hidden_states
@@ -87,7 +87,7 @@ def test_vae_and_content_encoder_match_the_official_files(
     """The UNet and motion encoder are covered by the round-trip tests below."""
     vae = convert_vae_from_official(files["VQGAN_autoencoder.pth"], loaded.vae)
     assert equal_state_dicts(halves(loaded.vae), vae)
-    content = to_openclip(halves(loaded.content_encoder))
+    content = convert_to_openclip(halves(loaded.content_encoder))
     assert equal_state_dicts(
         content, {key: files["open_clip_pytorch_model.bin"][key] for key in content}
     )
@@ -133,7 +133,7 @@ def test_start_motion_copies_the_content_branch(files: Files, started: Path) -> 
         tensors(started / "motion_encoder"), tensors(started / "content_encoder")
     )
     assert equal_state_dicts(
-        to_openclip(tensors(started / "clip")), files["open_clip_pytorch_model.bin"]
+        convert_to_openclip(tensors(started / "clip")), files["open_clip_pytorch_model.bin"]
     )
     prepared = json.loads((started / "clip/preprocessor_config.json").read_text())
     assert prepared["crop_size"] == {"height": 28, "width": 28}

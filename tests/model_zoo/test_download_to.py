@@ -105,7 +105,7 @@ def test_own_files_are_never_overwritten(tmp_path: Path, hub: type[Hub], kind: s
 
 
 def test_file_that_appears_during_the_download_is_kept(tmp_path: Path, hub: type[Hub]) -> None:
-    files = folder_download.download_to(tmp_path, dict([FILES["demo"]]))
+    files = folder_download.download_to_folder(tmp_path, dict([FILES["demo"]]))
     own = next(files).with_name("motion_encoder.pth")
     own.write_text("days of training")
     with pytest.raises(UserError, match=r"motion_encoder\.pth already exists"):
@@ -113,7 +113,7 @@ def test_file_that_appears_during_the_download_is_kept(tmp_path: Path, hub: type
     assert own.read_text() == "days of training"
     own.unlink()
     hub.sent.clear()
-    assert own in folder_download.download_to(tmp_path, dict([FILES["demo"]]))
+    assert own in folder_download.download_to_folder(tmp_path, dict([FILES["demo"]]))
     assert (own.read_text(), hub.sent) == (own.name * 100, [])  # the download was kept too
 
 

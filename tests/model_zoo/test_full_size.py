@@ -13,7 +13,7 @@ from demo_t2v.model_zoo.convert.key_maps import (
     convert_unet_to_official,
     convert_vae_from_official,
 )
-from demo_t2v.model_zoo.convert.openclip import to_openclip
+from demo_t2v.model_zoo.convert.openclip import convert_to_openclip
 from helpers.published_layout import BASE, DEMO, denoiser, write_published
 
 MEASURED = """
@@ -43,8 +43,11 @@ def test_full_size_conversion_is_complete_and_uses_little_memory(tmp_path: Path)
         vae = build_modelscope_vae()
     for actual, expected in (
         (state, files["demo.pth"]),
-        (to_openclip(read_weights(out / "content_encoder")), files["open_clip_pytorch_model.bin"]),
-        (to_openclip(read_weights(out / "motion_encoder")), files["motion_encoder.pth"]),
+        (
+            convert_to_openclip(read_weights(out / "content_encoder")),
+            files["open_clip_pytorch_model.bin"],
+        ),
+        (convert_to_openclip(read_weights(out / "motion_encoder")), files["motion_encoder.pth"]),
         (read_weights(out / "vae"), convert_vae_from_official(files["VQGAN_autoencoder.pth"], vae)),
     ):
         assert actual

@@ -22,7 +22,7 @@ from demo_t2v.model_zoo.convert.openclip import (
     build_text_encoder_from_state_dict,
     convert_clip_from_openclip,
     convert_text_from_openclip,
-    to_openclip,
+    convert_to_openclip,
 )
 from demo_t2v.models.state_dicts import StateDictError
 from demo_t2v.models.text import encode_penultimate_hidden_states, tokenize_prompts
@@ -41,7 +41,9 @@ def openclip_state() -> dict[str, Tensor]:
     vision |= {"image_size": 28, "patch_size": 14, "num_attention_heads": 2}
     with torch.device("meta"):
         towers = CLIPModel(CLIPConfig(text_config=text, vision_config=vision, projection_dim=16))
-    return {name: weight(name, w.shape) for name, w in to_openclip(towers.state_dict()).items()}
+    return {
+        name: weight(name, w.shape) for name, w in convert_to_openclip(towers.state_dict()).items()
+    }
 
 
 @torch.no_grad()
@@ -67,8 +69,10 @@ def test_converted_towers_match_golden_values(openclip_state: dict[str, Tensor])
 
 def test_key_mapping_round_trips(openclip_state: dict[str, Tensor]) -> None:
     old = openclip_state | {"attn_mask": torch.zeros(12, 12)}  # a constant in older files
-    back = to_openclip(convert_clip_from_openclip(old, build_clip_from_state_dict(old)))
-    text = to_openclip(convert_text_from_openclip(old, build_text_encoder_from_state_dict(old)))
+    back = convert_to_openclip(convert_clip_from_openclip(old, build_clip_from_state_dict(old)))
+    text = convert_to_openclip(
+        convert_text_from_openclip(old, build_text_encoder_from_state_dict(old))
+    )
     assert back.keys() == openclip_state.keys()
     left = {name for name in openclip_state if not name.startswith("visual.")} - text.keys()
     assert left == {"text_projection", "logit_scale"}

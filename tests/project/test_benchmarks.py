@@ -16,7 +16,7 @@ from demo_t2v.synthetic.sprites.renderer import (
     MOTIONS,
     SPEEDS,
     Trajectory,
-    render,
+    render_clip,
     sample_trajectory,
 )
 from helpers.program import PYTHON, ROOT
@@ -139,4 +139,4 @@ def draw_timeline(case: Any, rng: np.random.Generator) -> np.ndarray:
         poses = np.concatenate([poses, path[1:]])
     middle = (poses[:, :3].max(axis=0) + poses[:, :3].min(axis=0)) / 2
     poses[:, :3] += (0.5, 0.5, 0.43) - middle
-    return render(case.thing, case.background, Trajectory(*poses.T), 64)
+    return render_clip(case.thing, case.background, Trajectory(*poses.T), 64)

@@ -35,7 +35,7 @@ def test_dataset_implements_the_interface(name):
     pair = dataset.sample_frame_pair(np.random.default_rng(1), 32, 8)
     channels = dataset.latent_channels
     assert pair.taught.shape == ((channels, 8, 8) if channels else (8, 8, 3))
-    assert len(dataset.open_clips(3, seed=0, resolution=16, frames=2)) == 3
+    assert len(dataset.create_clip_source(3, seed=0, resolution=16, frames=2)) == 3
     assert set(dataset.get_common_words()) <= set(
         dataset.build_vocabulary(dataset.characters[:1]).words
     )
@@ -51,7 +51,7 @@ def test_dataset_implements_the_interface(name):
 )
 def test_random_draws_are_unchanged(name, options, expected):
     """The released weights and users' feature caches depend on these exact draws."""
-    source = get_dataset(name).open_clips(100, seed=3, resolution=8, frames=16, **options)
+    source = get_dataset(name).create_clip_source(100, seed=3, resolution=8, frames=16, **options)
     clips = [source.clip(index, 0) for index in range(len(source))]
     texts = repr([(clip.caption, clip.motions) for clip in clips])
     assert hashlib.sha256(texts.encode()).hexdigest()[:12] == expected

@@ -15,14 +15,14 @@ from demo_t2v.evaluation.synthetic.motion_control import (
     summarize_cases,
 )
 from demo_t2v.synthetic.dataset import get_dataset
-from demo_t2v.synthetic.toys.renderer import ActionSegment, compute_track, render
+from demo_t2v.synthetic.toys.renderer import ActionSegment, compute_track, render_clip
 from demo_t2v.synthetic.toys.sampling import is_held_out_pair
 
 
 def judge_rendered(case: BenchmarkCase, acts=(), character="", scene=""):
     """Judge a rendered clip of the case, optionally with other actions, character or scene."""
     track = compute_track(character or case.character, acts or case.acts)
-    return classify_case(case, render(track, scene or case.scene or "park", case.night, 64))
+    return classify_case(case, render_clip(track, scene or case.scene or "park", case.night, 64))
 
 
 @pytest.mark.parametrize("row", ["plain", "contradiction", "timeline"])
@@ -47,26 +47,26 @@ def test_prompts_depend_only_on_the_row_and_the_seed():
 
 def test_following_the_content_verb_fails_a_contradiction():
     for case in make_cases("contradiction", 8, seed=0):
-        assert judge_rendered(case).correct, case
+        assert judge_rendered(case).is_correct, case
         assert not judge_rendered(case, [ActionSegment(case.distractor)]).shows_actions, case
 
 
 def test_traveling_does_not_count_as_standing():
     case = BenchmarkCase("a car stands", "", "car", (ActionSegment("stand"),))
-    assert not judge_rendered(case, [ActionSegment("drive", speed="slowly")]).correct
+    assert not judge_rendered(case, [ActionSegment("drive", speed="slowly")]).is_correct
 
 
 def test_timeline_needs_both_actions_in_order_and_the_named_direction():
     case = BenchmarkCase(
         "a dog", "", "dog", (ActionSegment("run", "left"), ActionSegment("jump", start=8))
     )
-    assert judge_rendered(case).correct
+    assert judge_rendered(case).is_correct
     for acts in (
         [ActionSegment("run", "left")],
         [ActionSegment("jump"), ActionSegment("run", "left", start=8)],
         [ActionSegment("run", "right"), ActionSegment("jump", start=8)],
     ):
-        assert not judge_rendered(case, acts).correct
+        assert not judge_rendered(case, acts).is_correct
 
 
 def test_branch_off_metrics_are_relative_to_the_recognized_videos():

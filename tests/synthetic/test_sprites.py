@@ -22,8 +22,8 @@ from demo_t2v.synthetic.sprites.renderer import (
     OBJECTS,
     SHEET,
     SPEEDS,
-    render,
     render_background,
+    render_clip,
     sample_trajectory,
 )
 from demo_t2v.synthetic.sprites.sampling import (
@@ -40,7 +40,9 @@ few_examples = settings(max_examples=12)
 
 def opacity(thing, path, side=SIDE):
     """Measure the object's coverage of each pixel: (F, side, side)."""
-    dark, bright = (render(thing, b, path, side).astype(float) for b in ("at night", "in the snow"))
+    dark, bright = (
+        render_clip(thing, b, path, side).astype(float) for b in ("at night", "in the snow")
+    )
     gap = render_background("in the snow", side) - render_background("at night", side)
     return np.clip(1 - (bright - dark).sum(-1) / gap.sum(-1), 0, 1)
 
@@ -139,7 +141,9 @@ def test_pixels_match_the_ground_truth_trajectory(thing, motion, speed, seed):
 @given(things, motions, speeds, backgrounds, seeds)
 def test_clips_are_independent_of_the_resolution(thing, motion, speed, background, seed):
     path = sample_trajectory(motion, speed, np.random.default_rng(seed)).select_frame(7)
-    small, large = (render(thing, background, path, side)[0].astype(float) for side in (64, 128))
+    small, large = (
+        render_clip(thing, background, path, side)[0].astype(float) for side in (64, 128)
+    )
     shrunk = large.reshape(64, 2, 64, 2, 3).mean((1, 3))
     assert np.abs(small - shrunk).mean() < 3  # out of 255
 

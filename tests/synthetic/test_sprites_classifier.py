@@ -15,8 +15,8 @@ from demo_t2v.synthetic.sprites.renderer import (
     OBJECTS,
     SPEEDS,
     Trajectory,
-    render,
     render_background,
+    render_clip,
     render_sprite,
     sample_trajectory,
 )
@@ -30,7 +30,7 @@ def path(x=0.5, y=0.5, size=0.43, angle=0.0):
 
 def clip(thing, motion, speed="", background="in the sky", side=64, seed=1):
     track = sample_trajectory(motion, speed, np.random.default_rng(seed), FRAMES)
-    return render(thing, background, track, side)
+    return render_clip(thing, background, track, side)
 
 
 def classify(frames):
@@ -62,7 +62,7 @@ def test_renderer_and_classifier_match_the_recorded_values():
     ):
         prompt = list_prompts(number + 1, 0)[number]
         track = sample_trajectory(prompt.motion, prompt.speed, np.random.default_rng(prompt.seed))
-        frames = render(prompt.thing, prompt.background, track, 64)
+        frames = render_clip(prompt.thing, prompt.background, track, 64)
         assert frames.mean(axis=(0, 1, 2)) == pytest.approx(color, abs=0.05)
         found = classify_video(frames)
         assert (found.thing, found.motion) == (prompt.thing, prompt.motion)
@@ -76,7 +76,7 @@ def test_renderer_and_classifier_match_the_recorded_values():
 def test_track_follows_the_object():
     u = np.linspace(0, 1, FRAMES)
     truth = path(0.4 + 0.2 * u, 0.55 - 0.1 * u, 0.36 + 0.15 * u, 100 * u)
-    found = classify_video(render("car", "at night", truth, 64))
+    found = classify_video(render_clip("car", "at night", truth, 64))
     assert found.background == "at night"
     for axis, tolerance in (("x", 0.01), ("y", 0.01), ("size", 0.01), ("angle", 3)):
         assert getattr(found.track, axis) == pytest.approx(getattr(truth, axis), abs=tolerance)
@@ -93,7 +93,7 @@ def test_unknown_trajectories_match_no_motion():
         path(x=0.3 + 0.4 * u, angle=230 * u),
         path(size=0.4 + 0.12 * np.sin(18 * u)),
     ):
-        assert classify(render("car", "in the snow", odd, 64)) == ("car", None)
+        assert classify(render_clip("car", "in the snow", odd, 64)) == ("car", None)
 
 
 def test_frame_order_matters():

@@ -20,7 +20,7 @@ from demo_t2v.synthetic.toys.renderer import (
     get_default_scene,
     get_loop_offsets,
     load_sprite,
-    render,
+    render_clip,
     render_scene,
 )
 from demo_t2v.synthetic.toys.sampling import is_held_out_pair, sample_toy_clip
@@ -152,7 +152,7 @@ def test_precomputed_latents_are_thumbnails_of_the_frames() -> None:
 
 def test_sprite_is_rendered_at_the_track_position() -> None:
     track = compute_track("car", [ActionSegment("stand")])[:1]
-    frame = render(track, "snow", False, 64)[0].astype(float)
+    frame = render_clip(track, "snow", False, 64)[0].astype(float)
     changed = np.abs(frame - render_scene("snow", False, 64)).max(axis=-1) > 30
     rows, columns = np.nonzero(changed)
     assert columns.mean() / 64 == pytest.approx(track.x[0], abs=0.03)

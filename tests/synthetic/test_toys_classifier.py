@@ -14,7 +14,7 @@ from demo_t2v.evaluation.errors import EvaluationError
 from demo_t2v.evaluation.synthetic.score import VideoScore, compute_accuracies, read_report
 from demo_t2v.evaluation.synthetic.toy_prompts import ToyPrompt, list_toy_prompts
 from demo_t2v.synthetic.toys.classifier import classify_toys
-from demo_t2v.synthetic.toys.renderer import ActionSegment, compute_track, render, render_scene
+from demo_t2v.synthetic.toys.renderer import ActionSegment, compute_track, render_clip, render_scene
 from helpers.in_process import run
 
 WALK = ToyPrompt("1", "a dog walks left", "dog", "walk", "", "park", False, 3, "left")
@@ -51,7 +51,7 @@ def test_direction_and_scene_count_only_if_requested() -> None:
 def test_each_segment_is_classified_separately() -> None:
     acts = [ActionSegment("run", "right"), ActionSegment("jump", start=7)]
     track = compute_track("cat", acts)
-    found = classify_toys(render(track, "beach", night=True, resolution=64), [0, 7])
+    found = classify_toys(render_clip(track, "beach", night=True, resolution=64), [0, 7])
     assert (found.figure, found.scene, found.night) == ("cat", "beach", True)
     assert [(part.act.action, part.act.direction) for part in found.acts] == [
         ("run", "right"),

@@ -10,7 +10,7 @@ from PIL import Image, ImageFilter
 
 from demo_t2v.synthetic.toys.classifier import classify_toys
 from demo_t2v.synthetic.toys.defects import Defects
-from demo_t2v.synthetic.toys.renderer import ActionSegment, compute_track, render, render_scene
+from demo_t2v.synthetic.toys.renderer import ActionSegment, compute_track, render_clip, render_scene
 
 SIZE = 64
 CLIPS = [
@@ -28,7 +28,7 @@ def render_layers(clip, offset=0.0):
     """Return the empty scene and the character's difference from it, shifted sideways."""
     character, act, scene, night = clip
     track = compute_track(character, [act])
-    frames = render(replace(track, x=track.x + offset), scene, night, SIZE)
+    frames = render_clip(replace(track, x=track.x + offset), scene, night, SIZE)
     empty = render_scene(scene, night, SIZE)
     return empty, frames - empty
 
@@ -66,7 +66,7 @@ def test_clean_clip_has_no_defects(clip):
     ],
 )
 def test_entering_or_leaving_the_frame_is_not_a_defect(character, acts):
-    assert check(render(compute_track(character, acts), "meadow", False, SIZE)) == Defects()
+    assert check(render_clip(compute_track(character, acts), "meadow", False, SIZE)) == Defects()
 
 
 @each_clip

@@ -23,7 +23,7 @@ from demo_t2v.training.distributed import deepspeed_config, engines
 from helpers import tiny_task
 
 type(get_accelerator()).is_fp16_supported = lambda _: True
-deepspeed_config.trains_on_cpu = engines.trains_on_cpu = lambda: False
+deepspeed_config.is_cpu_training = engines.is_cpu_training = lambda: False
 tiny_task.main(sys.argv[1:])
 """
 
@@ -31,7 +31,7 @@ tiny_task.main(sys.argv[1:])
 @pytest.fixture(autouse=True)
 def _allow_fp16_on_cpu(monkeypatch: pytest.MonkeyPatch) -> None:
     for module in (deepspeed_config, engines):
-        monkeypatch.setattr(module, "trains_on_cpu", lambda: False)
+        monkeypatch.setattr(module, "is_cpu_training", lambda: False)
 
 
 class LargeLoss(TinyTask):

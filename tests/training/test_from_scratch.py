@@ -19,7 +19,7 @@ from PIL import Image
 from demo_t2v.config import ConfigError, load
 from demo_t2v.data.clips import VideoClips
 from demo_t2v.data.clips.decoded import DecodedClips, decode_videos, read_index
-from demo_t2v.data.video import Sampling, write_video
+from demo_t2v.data.video import ClipSamplingConfig, write_video
 from demo_t2v.models.autoencoder import encode_frames, to_pixels
 from demo_t2v.models.linear_autoencoder import LinearAutoencoder
 from demo_t2v.training.base_check import diagnose_base_model
@@ -175,7 +175,7 @@ def test_mixed_sizes_and_frame_rates_give_uniform_clips(tmp_path: Path) -> None:
     Image.new("RGB", (20, 30)).save(tmp_path / "still.png")
     write_table(tmp_path, [(name, name[:4]) for name in ("long.mp4", "fast.mp4", "still.png")])
     decode_videos(VideoClips(tmp_path, tmp_path, frames=4, fps=4, resolution=16), tmp_path / ".out")
-    source = DecodedClips(tmp_path / ".out", Sampling(4, 4, 16))
+    source = DecodedClips(tmp_path / ".out", ClipSamplingConfig(4, 4, 16))
     levels = {"long": [], "fast": []}
     for clip in (source.clip(index, seed) for index in range(len(source)) for seed in range(8)):
         assert clip.frames.shape == (4, 16, 16, 3)
@@ -184,7 +184,7 @@ def test_mixed_sizes_and_frame_rates_give_uniform_clips(tmp_path: Path) -> None:
     assert np.diff(levels["fast"]) == pytest.approx(24, abs=2.5)
     assert np.min(levels["long"]) < 10  # the whole video is used
     assert np.max(levels["long"]) > 228
-    stills = DecodedClips(tmp_path / ".out", Sampling(1, 4, 16))
+    stills = DecodedClips(tmp_path / ".out", ClipSamplingConfig(1, 4, 16))
     assert {segment.key for segment in stills.segments} == {"long.mp4", "fast.mp4", "still.png"}
 
 

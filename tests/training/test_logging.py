@@ -20,10 +20,10 @@ from torch import nn
 from demo_t2v.config import ConfigError
 from demo_t2v.data.video import write_video
 from demo_t2v.pipeline import DemoPipeline
-from demo_t2v.synthetic.sprites.renderer import Trajectory, render
+from demo_t2v.synthetic.sprites.renderer import Trajectory, render_clip
 from demo_t2v.training import sample_videos
 from demo_t2v.training.config import DenoiserTrainConfig
-from demo_t2v.training.logging import RunLogger, WeightsAndBiases
+from demo_t2v.training.logging import RunLogger, WandbBackend
 from demo_t2v.training.sample_videos import (
     PREVIEW_FPS,
     Preview,
@@ -119,7 +119,7 @@ def test_wandb_receives_metrics_and_previews(
     run = SimpleNamespace(log=lambda figures, step: logged.append((step, figures)))
     module = SimpleNamespace(init=lambda **_: run, Video=lambda file, **_: file.read()[:3])
     monkeypatch.setitem(sys.modules, "wandb", module)
-    board = WeightsAndBiases(denoiser(tmp_path, wandb="videos"))
+    board = WandbBackend(denoiser(tmp_path, wandb="videos"))
     board.log_scalars(4, {"train/loss": 1.0})
     board.log_video(2, Preview("a/base", np.zeros((2, 16, 16, 3), np.uint8), 1.0, 2.0))
     sample = {"video/a/base": b"GIF", "flow/a/base": 1.0, "flicker/a/base": 2.0}
@@ -150,7 +150,7 @@ def test_flow_and_flicker_measure_the_motion_of_a_video() -> None:
     moving = Trajectory(0.3 + steps * 2 / 64, 0.5 * flat, 0.5 * flat, 0 * flat)
     standing = Trajectory(0.5 * flat, 0.5 * flat, 0.5 * flat, 0 * flat)
     moved, stood = (
-        preview_of(render("pig", "at night", path, 64) / np.float32(255))
+        preview_of(render_clip("pig", "at night", path, 64) / np.float32(255))
         for path in (moving, standing)
     )
     # The pig covers about 15% of the frame and moves 2 pixels per frame. The rest is static.

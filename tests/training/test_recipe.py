@@ -29,7 +29,7 @@ def load_stages(recipe: Recipe) -> dict[str, Any]:
 @pytest.fixture
 def gpu(monkeypatch: pytest.MonkeyPatch) -> None:
     """Make recipes, but nothing else, see a GPU and 16 cores."""
-    monkeypatch.setattr(recipe_config, "trains_on_cpu", lambda: False)
+    monkeypatch.setattr(recipe_config, "is_cpu_training", lambda: False)
     monkeypatch.setattr(recipe_config.os, "cpu_count", lambda: 16)
 
 
@@ -110,7 +110,7 @@ def test_denoiser_stages_accept_the_gpu_overrides(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, name: str
 ) -> None:
     """The built-in `toys` replaces the earlier stages, and only the device check sees a GPU."""
-    monkeypatch.setattr(samples, "process_device", lambda: "cuda:0")
+    monkeypatch.setattr(samples, "get_process_device", lambda: "cuda:0")
     recipe_name, stage_name = name.split("/")
     recipe = read(recipe_name, tmp_path)
     (stage,) = [stage for stage in recipe.config.stages if stage.name == stage_name]
@@ -125,7 +125,7 @@ def test_denoiser_stages_accept_the_gpu_overrides(
 def test_tiny_recipe_keeps_its_precision_and_losses(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, on_cpu: bool
 ) -> None:
-    monkeypatch.setattr(recipe_config, "trains_on_cpu", lambda: on_cpu)
+    monkeypatch.setattr(recipe_config, "is_cpu_training", lambda: on_cpu)
     config = load_stages(read("tiny", tmp_path))["demo"]
     shipped = load(AnyTrainConfig, ROOT / "configs/tiny/demo.yaml")
     assert (config.mixed_precision, config.log_dir) == ("bf16", tmp_path / "demo")

@@ -310,7 +310,7 @@ def test_unsupported_worker_configs_are_rejected(
     shards = configure(world, tmp_path, "shards", "latents=null", "num_workers=2")
     with pytest.raises(ConfigError, match="`num_workers` is not supported when streaming shards"):
         prepared_task(shards)
-    monkeypatch.setattr(data_samples, "process_device", lambda: "cuda:0")
+    monkeypatch.setattr(data_samples, "get_process_device", lambda: "cuda:0")
     words = [*LATENTS, "latents=null", "num_workers=2"]
     with pytest.raises(ConfigError, match=r"workers cannot use the GPU, .*: latents. To use"):
         prepared_task(configure(world, tmp_path, "sprites", *words))

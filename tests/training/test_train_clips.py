@@ -163,7 +163,7 @@ def test_gpu_settings_follow_the_vram(
     """A GPU between two sizes uses the settings of the smaller size."""
     monkeypatch.chdir(tmp_path)
     monkeypatch.setitem(lora_config.GPU_SETTINGS[8], "num_frames", 3)  # the test model has 4
-    monkeypatch.setattr(lora_config, "trains_on_cpu", lambda: False)
+    monkeypatch.setattr(lora_config, "is_cpu_training", lambda: False)
     monkeypatch.setattr(lora_config, "get_device_name_and_memory", lambda _: ("GPU", memory << 30))
     config = load(AnyTrainConfig, lora_config.write_lora_config(clips, "mine", str(tiny_folder)))
     assert (config.mixed_precision, config.num_frames) == ("bf16", frames)

@@ -20,12 +20,12 @@ from packaging.requirements import Requirement
 from demo_t2v.model_zoo.memory import ComponentInfo
 from demo_t2v.model_zoo.resolve import resolve
 from demo_t2v.web import zero_gpu
-from demo_t2v.web.request import SETTINGS, GenerationRequest
+from demo_t2v.web.request import BASIC_FIELDS, GenerationRequest
 from helpers.http_server import serve
 from helpers.program import ENVIRONMENT, PYTHON, ROOT
 from helpers.reference_packages import FOLDER, needs_references
 
-OPTIONS = dict(zip(SETTINGS, (7, 1, 50, 16, 256, 256, 8, 9.0), strict=True))
+OPTIONS = dict(zip(BASIC_FIELDS, (7, 1, 50, 16, 256, 256, 8, 9.0), strict=True))
 REQUEST = GenerationRequest("generate", "a car falls", "", OPTIONS)
 
 

@@ -25,7 +25,7 @@ from demo_t2v.web.examples import (
     sample_prompt,
 )
 from demo_t2v.web.fields import NumberField, RequestError
-from demo_t2v.web.request import SAMPLING, SETTINGS, FormSpec, GenerationRequest
+from demo_t2v.web.request import BASIC_FIELDS, SAMPLING_FIELDS, FormSpec, GenerationRequest
 from demo_t2v.web.timeline_editor import find_row_error
 from helpers import in_process
 
@@ -35,7 +35,7 @@ def limits(tiny_pipeline):
     return FormSpec.from_pipeline(tiny_pipeline, InferenceConfig())
 
 
-OPTIONS = dict(zip(SETTINGS, (7, 2, 3, 4, 32, 32, 8, 2.5), strict=True))
+OPTIONS = dict(zip(BASIC_FIELDS, (7, 2, 3, 4, 32, 32, 8, 2.5), strict=True))
 REQUEST = GenerationRequest("generate", "a car falls", "", OPTIONS)
 
 
@@ -55,7 +55,7 @@ def test_a_form_becomes_a_request(limits):
     assert request.changed_motion_controls == {
         "motion_strength": 0.5
     }  # controls at their initial value are omitted
-    assert request.strengths == [0.5]
+    assert request.motion_strengths == [0.5]
     assert (request.seed, request.options["repeat_times"]) == (7, 1)
     assert isinstance(request.seed, int)
     assert limits.read_form("decompose", *limits.to_form_values(request)) == request
@@ -65,7 +65,7 @@ def test_a_form_becomes_a_request(limits):
         {},
         2,
     )
-    assert limits.read_form("compare", "a car", "", *form).strengths == [0.0, 1.0]
+    assert limits.read_form("compare", "a car", "", *form).motion_strengths == [0.0, 1.0]
 
 
 def test_empty_seed_is_randomized_per_request(limits, tiny_pipeline):
@@ -212,7 +212,7 @@ def test_server_options_set_the_initial_values(tiny_pipeline):
     shown = dict(zip(limits.fields, limits.get_initial_values(), strict=True))
     assert (shown["scheduler"], shown["cache"], shown["cache_interval"]) == ("ddim", "deep", 12)
     unchanged = limits.read_form("generate", "a car", "", *limits.get_initial_values())
-    assert set(unchanged.options) == set(SETTINGS)
+    assert set(unchanged.options) == set(BASIC_FIELDS)
     assert "--scheduler=ddim --cache=deep --cache-interval 12" in unchanged.format_command(base)
     values = limits.get_initial_values(scheduler=None, cache=None)
     without = limits.read_form("generate", "a car", "", *values)
@@ -225,7 +225,7 @@ def test_server_options_set_the_initial_values(tiny_pipeline):
 @pytest.mark.parametrize("preset", PRESETS)
 def test_presets_match_the_cli(limits, tiny_folder, preset):
     values = dict(zip(limits.fields, limits.get_initial_values(), strict=True))
-    values |= zip(SAMPLING, limits.get_preset_values(preset), strict=True)
+    values |= zip(SAMPLING_FIELDS, limits.get_preset_values(preset), strict=True)
     request = limits.read_form("generate", "a car", "", *values.values())
     model = resolve(str(tiny_folder))
     expected = model.resolve_config(InferenceConfig(preset=preset))

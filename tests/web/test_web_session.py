@@ -24,14 +24,14 @@ from demo_t2v.web.examples import get_example_videos
 from demo_t2v.web.generation import StepUpdate, select_attention_steps
 from demo_t2v.web.history import HISTORY_LENGTH, GenerationResult, History
 from demo_t2v.web.page import Page
-from demo_t2v.web.request import SETTINGS, GenerationRequest
+from demo_t2v.web.request import BASIC_FIELDS, GenerationRequest
 from demo_t2v.web.server import open_session
 from demo_t2v.web.session import GenerationSession
 from demo_t2v.web.visitor import BackgroundGeneration, VisitorRegistry
 from helpers import in_process
 from helpers.pipelines import seeded
 
-OPTIONS = dict(zip(SETTINGS, (7, 1, 2, 4, 32, 32, 8, 2.5), strict=True))
+OPTIONS = dict(zip(BASIC_FIELDS, (7, 1, 2, 4, 32, 32, 8, 2.5), strict=True))
 REQUEST = GenerationRequest("generate", "a car falls", "", OPTIONS)
 
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 import numpy as np
 
 from demo_t2v.synthetic import DatasetName
-from demo_t2v.synthetic.dataset import FramePair, SyntheticClip, get_dataset
+from demo_t2v.synthetic.dataset import DistillationPair, SyntheticClip, get_dataset
 
 
 def draw_clip(
@@ -22,6 +22,6 @@ def draw_clip(
 
 def draw_pair(
     world: DatasetName, rng: np.random.Generator, resolution: int, taught_side: int
-) -> FramePair:
+) -> DistillationPair:
     """Call `SyntheticDataset.sample_frame_pair` on the dataset named `world`."""
     return get_dataset(world).sample_frame_pair(rng, resolution, taught_side)

@@ -86,7 +86,9 @@ class FrameTextProcessor:
 
 
 @contextmanager
-def use_per_frame_texts(transformer: nn.Module, frames: int, length: int) -> Iterator[None]:
+def use_per_frame_text_attention(
+    transformer: nn.Module, frames: int, length: int
+) -> Iterator[None]:
     """Temporarily make each latent frame attend to its own `length` text tokens."""
     attentions = [part for name, part in transformer.named_modules() if name.endswith("attn2")]
     processors = [attention.processor for attention in attentions]
@@ -150,7 +152,7 @@ class GuidedTransformer:
             kwargs = call | {name: value.to(call[name]) for name, value in condition_inputs}
             frames = kwargs["encoder_hidden_states"].shape[1] // self.length
             with (
-                use_per_frame_texts(self.transformer, frames, self.length),
+                use_per_frame_text_attention(self.transformer, frames, self.length),
                 self.transformer.cache_context(str(condition), **self._cache_options),
             ):
                 predictions.append(self.transformer(**kwargs)[0].float())

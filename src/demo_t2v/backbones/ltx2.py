@@ -35,7 +35,7 @@ from demo_t2v.backbones.motion_prompts import MotionPromptMixin, WeightedTexts
 from demo_t2v.backbones.specs import is_ltx_2_0
 from demo_t2v.conditioning.motion_text import MotionPrompts
 from demo_t2v.conditioning.pipeline_inputs import (
-    add_var_keyword,
+    add_kwargs_parameter,
     as_list,
     check_arguments,
     check_length,
@@ -394,7 +394,7 @@ def _add_timeline_support(call: Callable[..., Any]) -> Callable[..., Any]:
     added = inspect.signature(timeline_call).parameters.values()
     keywords = [parameter for parameter in added if parameter.kind is parameter.KEYWORD_ONLY]
     full_signature = inspect.Signature([*signature.parameters.values(), *keywords])
-    timeline_call.__signature__ = add_var_keyword(full_signature)  # type: ignore[attr-defined]
+    timeline_call.__signature__ = add_kwargs_parameter(full_signature)  # type: ignore[attr-defined]
     return timeline_call
 
 

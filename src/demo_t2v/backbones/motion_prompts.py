@@ -26,7 +26,7 @@ from demo_t2v.backbones.specs import get_frame_rate
 from demo_t2v.conditioning.blend import MotionPromptError
 from demo_t2v.conditioning.motion_text import MotionPrompts, as_motion_prompts
 from demo_t2v.conditioning.pipeline_inputs import (
-    add_var_keyword,
+    add_kwargs_parameter,
     as_list,
     check_arguments,
     check_length,
@@ -402,7 +402,7 @@ def add_motion_prompt_support(call: Callable[..., Any]) -> Callable[..., Any]:
         parameter for parameter in motion_parameters if parameter.kind is parameter.KEYWORD_ONLY
     ]
     full_signature = inspect.Signature(parameters)
-    motion_call.__signature__ = add_var_keyword(full_signature)  # type: ignore[attr-defined]
+    motion_call.__signature__ = add_kwargs_parameter(full_signature)  # type: ignore[attr-defined]
     return motion_call
 
 

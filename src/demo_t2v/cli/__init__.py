@@ -25,7 +25,11 @@ from typer.core import TyperGroup
 from demo_t2v.cli.events import convert_stderr_to_json
 from demo_t2v.cli.flag_names import normalize_flag
 from demo_t2v.cli.help import format_help
-from demo_t2v.cli.terminal import limit_repeated_warnings, one_line_errors, protect_standard_streams
+from demo_t2v.cli.terminal import (
+    handle_cli_errors,
+    limit_repeated_warnings,
+    protect_standard_streams,
+)
 from demo_t2v.config.inference import get_flag, get_inference_options
 from demo_t2v.core.errors import UserError
 from demo_t2v.core.launch import exit_process
@@ -96,12 +100,12 @@ class RootCommandGroup(TyperGroup):
 
     def main(self, *args: Any, **options: Any) -> NoReturn:
         """Run the program and exit."""
-        with one_line_errors():  # catches usage errors
+        with handle_cli_errors():  # catches usage errors
             sys.exit(super().main(*args, **options | {"standalone_mode": False}) or 0)
 
     def invoke(self, ctx: Any) -> Any:
         """Run the selected subcommand."""
-        with one_line_errors(), limit_repeated_warnings():  # before Typer's own error handling
+        with handle_cli_errors(), limit_repeated_warnings():  # before Typer's own error handling
             _check_working_directory()
             return super().invoke(ctx)
 

@@ -101,7 +101,7 @@ def protocol(
     is_main = run.work.coordinator.is_main
     if run.work.missing and is_main:
         with progress_bar("checks", len(run.real)) as bar:
-            run.check(bar.advance)
+            run.run_preflight_checks(bar.advance)
     run_workload(run.work)
     if not is_main:
         return

@@ -45,7 +45,7 @@ def download(
     from demo_t2v.losses.raft_weights import download_default_weights
     from demo_t2v.model_zoo.convert.download import HUB_FILES, DownloadError, describe_licenses
     from demo_t2v.model_zoo.convert.download import download as download_files
-    from demo_t2v.model_zoo.convert.folder_download import download_to
+    from demo_t2v.model_zoo.convert.folder_download import download_to_folder
 
     requested = models or [OfficialModel.demo]
     files: dict[str, tuple[str, ...]] = {}
@@ -57,7 +57,7 @@ def download(
         typer.echo(line, err=True)
     failure = None
     try:
-        for file in download_to(to, files) if to and files else download_files(files):
+        for file in download_to_folder(to, files) if to and files else download_files(files):
             typer.echo(file)
     except DownloadError as error:  # RAFT's weights come from another host
         failure = error

@@ -235,7 +235,7 @@ def videos(
 ) -> None:
     """Compute quality and motion metrics for a folder of videos."""
     from demo_t2v.data.pairing import PairingOptions
-    from demo_t2v.data.video import Sampling
+    from demo_t2v.data.video import ClipSamplingConfig
     from demo_t2v.evaluation.all_metrics import make_metrics
     from demo_t2v.evaluation.measurement import check_videos, compute_metrics
     from demo_t2v.evaluation.results import (
@@ -250,7 +250,7 @@ def videos(
         check_writable(out)
     sampling = None
     if frames is not None and fps is not None and resolution is not None:
-        sampling = Sampling(frames, fps, resolution)
+        sampling = ClipSamplingConfig(frames, fps, resolution)
     elif (frames, fps, resolution) != (None, None, None):
         raise EvaluationError("Pass --frames, --fps and --resolution together, or omit all three.")
     pairing = PairingOptions(path_column, caption_column, first_number)

@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING, Any, Final
 
 import typer
 
-from demo_t2v.cli.terminal import limit_repeated_warnings, one_line_errors, progress_bar
+from demo_t2v.cli.terminal import handle_cli_errors, limit_repeated_warnings, progress_bar
 from demo_t2v.cli.videos import build_inference_config, generate_videos, is_override
 from demo_t2v.config import InferenceConfig
 from demo_t2v.config.inference import get_flag, get_inference_options
@@ -56,7 +56,7 @@ def run_interactive(context: Any, settings: InferenceConfig, overwrite: bool) ->
         while line := input("> ").strip():
             with progress_bar("starting", None):
                 import_thread.join()
-            with suppress(SystemExit, typer.Exit), one_line_errors(), limit_repeated_warnings():
+            with suppress(SystemExit, typer.Exit), handle_cli_errors(), limit_repeated_warnings():
                 changed = _parse_line(context, line, settings)
                 if changed.prompt is not None or changed.infer_dataset.csv_path is not None:
                     _generate(changed, overwrite or "--overwrite" in line.split(), loaded, initial)

@@ -145,7 +145,7 @@ def limit_repeated_warnings() -> Iterator[None]:
         handler.flush()
 
 
-class _ResilientFile(FileIO):
+class _ErrorTolerantFile(FileIO):
     """A file that ignores write errors and redirects itself to the null device if its pipe breaks.
 
     If the disk is full, only the current write is lost.
@@ -183,7 +183,7 @@ def protect_standard_streams() -> None:
             setattr(sys, f"__{name}__", stream)
     is_original = sys.stderr is sys.__stderr__  # False if a test captures stderr
     if is_original:
-        file, errors = BufferedWriter(_ResilientFile(2, "w", closefd=False)), sys.stderr
+        file, errors = BufferedWriter(_ErrorTolerantFile(2, "w", closefd=False)), sys.stderr
         sys.stderr = TextIOWrapper(file, errors.encoding, errors.errors, line_buffering=True)
 
 
@@ -194,7 +194,7 @@ def reserve_stdout() -> Iterator[TextIO]:
     A broken pipe on stdout does not stop the process.
     """
     sys.stdout.flush()
-    with TextIOWrapper(BufferedWriter(_ResilientFile(os.dup(1), "w"))) as report:
+    with TextIOWrapper(BufferedWriter(_ErrorTolerantFile(os.dup(1), "w"))) as report:
         os.dup2(2, 1)
         try:
             with redirect_stdout(sys.stderr):
@@ -204,7 +204,7 @@ def reserve_stdout() -> Iterator[TextIO]:
 
 
 @contextmanager
-def one_line_errors() -> Iterator[None]:
+def handle_cli_errors() -> Iterator[None]:
     """Turn exceptions into a one-line message and an exit code.
 
     To debug an error, run the CLI with `python -X dev`.

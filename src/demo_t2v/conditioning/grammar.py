@@ -84,7 +84,7 @@ class Grammar:
         Each motion must be a result of `find_nearest_motion`.
         """
         article = "an" if character[0] in "aeiou" and character != "ufo" else "a"
-        actions = ", then ".join(map(self._write_motion, motions))
+        actions = ", then ".join(map(self._format_motion, motions))
         on_land = next(iter(self.characters[character])) not in ("swim", "fly")
         stays_dry = bool(motions) and all(motion.action != "swim" for motion in motions)
         if scene == "sea" and on_land and stays_dry:
@@ -92,7 +92,7 @@ class Grammar:
         scene_phrase = "" if night and self.night_is_scene else self.scenes.get(scene, "")
         return " ".join(filter(None, (article, character, actions, scene_phrase, _NIGHT * night)))
 
-    def _write_motion(self, motion: Motion) -> str:
+    def _format_motion(self, motion: Motion) -> str:
         verb = self.verbs.get(f"{motion.action} {motion.direction}")
         if verb is None:
             verb = self.verbs[motion.action]

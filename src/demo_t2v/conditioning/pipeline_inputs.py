@@ -17,12 +17,12 @@ def as_list(prompt: str | Sequence[str]) -> list[str]:
     return [prompt] if isinstance(prompt, str) else list(prompt)
 
 
-def default_to(value: Any, default: Any) -> Any:
+def value_or_default(value: Any, default: Any) -> Any:
     """Return `value`, or `default` if `value` is None."""
     return default if value is None else value
 
 
-def add_var_keyword(signature: inspect.Signature) -> inspect.Signature:
+def add_kwargs_parameter(signature: inspect.Signature) -> inspect.Signature:
     """Add `**options` to a signature.
 
     Inference servers silently drop request fields that the pipeline's signature does not list. With

@@ -243,11 +243,11 @@ def translate_official_config(
         else []
     )
     if command == "train" and "deepspeed_config" in given:  # DeepSpeed was turned off
-        notes += _list_deepspeed_only_warnings(tree.get("deepspeed_config"))
+        notes += _get_deepspeed_only_warnings(tree.get("deepspeed_config"))
     official = {
         key: value for key, value in translated.items() if key not in shared.keys() - _OTHER_KEYS
     }
-    return shared | unknown | official, notes + _list_step_count_warnings(tree, translated)
+    return shared | unknown | official, notes + _get_step_count_warnings(tree, translated)
 
 
 def _translate_inference(flat: dict[str, Any], given: Collection[str]) -> dict[str, Any]:
@@ -320,7 +320,7 @@ _STEP_COUNT_KEYS: Final = ("num_steps", "save_ckp_interval", "log_interval")
 """Keys that count micro-batches in the official code but optimizer steps in this project."""
 
 
-def _list_step_count_warnings(tree: Tree, translated: Tree) -> list[str]:
+def _get_step_count_warnings(tree: Tree, translated: Tree) -> list[str]:
     """Return a warning about settings that were converted from micro-batches to optimizer steps.
 
     The list is empty if no setting changed.
@@ -454,7 +454,7 @@ def _read_deepspeed_settings(name: Any, needed: bool, has_batch_size: bool) -> d
     return translated
 
 
-def _list_deepspeed_only_warnings(name: Any) -> list[str]:
+def _get_deepspeed_only_warnings(name: Any) -> list[str]:
     """Return a warning about DeepSpeed config keys that are ignored without DeepSpeed."""
     if not isinstance(name, str) or not _expand_path(name).is_file():
         return []

@@ -73,7 +73,7 @@ def warn_about_build_locks() -> None:
         )
 
 
-def announce_deepspeed_builds() -> None:
+def enable_deepspeed_build_warnings() -> None:
     """Make DeepSpeed log a warning whenever it is about to compile an operator."""
     from deepspeed.ops.op_builder.builder import OpBuilder
 

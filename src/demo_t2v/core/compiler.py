@@ -17,11 +17,11 @@ def compile_blocks(network: Any) -> None:
     Load LoRAs before calling this function. CUDA graphs are disabled because a block's graph would
     overwrite outputs that skip connections still need.
     """
-    raise_recompile_limit()
+    increase_recompile_limit()
     network.compile_repeated_blocks(dynamic=False)
 
 
-def raise_recompile_limit() -> None:
+def increase_recompile_limit() -> None:
     """Increase torch's recompilation limit (8 by default) so that every input shape is compiled."""
     import torch._dynamo
 

@@ -64,7 +64,7 @@ def resolve_device(device: str, dtype: str) -> tuple[str, str]:
     return f"{kind}:{number}", dtype
 
 
-def process_device() -> str:
+def get_process_device() -> str:
     """Return this process's default device, such as `cuda:0`, or `cpu` if it has no accelerator."""
     return resolve_device("auto", "auto")[0]
 
@@ -73,17 +73,17 @@ def set_process_device() -> None:
     """Set torch's current device to this process's accelerator."""
     import torch
 
-    device = torch.device(process_device())
+    device = torch.device(get_process_device())
     if device.index and torch.accelerator.current_device_index() != device.index:
         torch.accelerator.set_device_index(device.index)
 
 
-def trains_on_cpu() -> bool:
+def is_cpu_training() -> bool:
     """Return whether training runs on the CPU.
 
     Multi-process training falls back to the CPU on MPS machines.
     """
-    kind = process_device().partition(":")[0]
+    kind = get_process_device().partition(":")[0]
     return kind == "cpu" or (kind == "mps" and get_world_size() > 1)
 
 

@@ -52,7 +52,7 @@ def find_weight_file(
         check_weight_file(file, error)
         return file
     alternatives = f"a file, a folder that contains {weight_name}, or a Hub repository (org/name)"
-    if latest := _find_latest_trained_folder(path, names):
+    if latest := _find_latest_output_folder(path, names):
         alternatives = str(latest)
     missing = error(f"Could not find the {what} {file}. Use {alternatives}.")
     is_repo_id = (
@@ -127,7 +127,7 @@ def diagnose_download(file: Path) -> str | None:
     return f"is truncated ({size:,} of {expected:,} bytes)" if size < expected else None
 
 
-def _find_latest_trained_folder(path: Path, names: Sequence[str]) -> Path | None:
+def _find_latest_output_folder(path: Path, names: Sequence[str]) -> Path | None:
     """Return a training run's latest output folder that contains one of the files in `names`.
 
     `path` may be the run folder, or the path of one of its checkpoints, even if that checkpoint has

@@ -16,7 +16,13 @@ from demo_t2v.core.launch import get_rank
 from demo_t2v.core.messages import quote_value
 from demo_t2v.core.text_files import open_text, strip_code_fence
 from demo_t2v.data.file_types import TABLE_EXTENSIONS as TABLE_EXTENSIONS
-from demo_t2v.data.table_formats import as_rows, read_json, read_parquet, read_workbook, read_yaml
+from demo_t2v.data.table_formats import (
+    convert_to_rows,
+    read_json,
+    read_parquet,
+    read_workbook,
+    read_yaml,
+)
 
 _SEPARATORS: Final = {",": "commas", ";": "semicolons", "\t": "tabs", "|": "pipes"}
 _WORKBOOK_SIGNATURES: Final = (b"PK\x03\x04", b"\xd0\xcf\x11\xe0")
@@ -131,9 +137,9 @@ class Table:
         UserError if the table is unreadable, lacks a required column, or has a row with too many
         cells.
         """
-        yield from filter(None, map(self.select, self.iter_records(stream)))
+        yield from filter(None, map(self.select_columns, self.iter_records(stream)))
 
-    def select(self, record: Record) -> Row | None:
+    def select_columns(self, record: Record) -> Row | None:
         """Select the requested columns, or return None if a required cell contains an error."""
         cells = _select_cells(record.values, record.indices)
         errors = {
@@ -254,7 +260,7 @@ class Table:
         if first and not any(found) and all(_is_table_row(*i, any_key) for i in first.items()):
             for named in chain([first], rows):
                 cells = [{"prompt": v} if _is_text_list(v) else v for v in named.values()]
-                values = as_rows(cells, self.name)
+                values = convert_to_rows(cells, self.name)
                 yield from ({"id": key} | row for key, row in zip(named, values, strict=True))
             return
         # Treat a list of captions as a single cell, unless the other cells are lists too.
@@ -268,7 +274,7 @@ class Table:
         if is_row or not lists:
             yield from [first] if first else []
         elif len(lists) == 1:
-            yield from as_rows(lists[0], self.name)
+            yield from convert_to_rows(lists[0], self.name)
         elif len(lists) == len(first) and len(set(map(len, lists))) == 1:
             yield from (dict(zip(first, cells, strict=True)) for cells in zip(*lists, strict=True))
         else:  # COCO-style annotations have several lists, and only one holds the captions
@@ -277,7 +283,7 @@ class Table:
                 for cells in filter(_is_record_list, lists)
                 if self._has_required_columns(self._find_columns(cells[0]))
             ]
-            yield from as_rows(nested[0], self.name) if len(nested) == 1 else [first]
+            yield from convert_to_rows(nested[0], self.name) if len(nested) == 1 else [first]
         yield from rows
 
     def _parse_sheet(self, rows: Sequence[Sequence[Any]]) -> Iterator[Record]:
@@ -288,7 +294,7 @@ class Table:
         headers = [self._find_columns(row) for _, row in filled[:_MAX_HEADER_ROWS]]
         starts = [n for n, found in enumerate(headers) if self._has_required_columns(found)]
         if self.any_header:
-            starts += [n for n in range(len(headers)) if _count_filled(filled[n][1]) > 1]
+            starts += [n for n in range(len(headers)) if _count_nonempty_cells(filled[n][1]) > 1]
         first = starts[0] if starts else 0
         header = tuple(map(_format_cell, filled[first][1])) if filled else ()
         found = self._find_columns(header)
@@ -305,13 +311,13 @@ class Table:
         """Yield the rows of comma-, semicolon-, tab- or pipe-delimited text."""
         head = [*islice(text, _MAX_HEADER_ROWS)]
         index, delimiter, header = self._find_header(head)
-        if index is None and self.any_header and _count_filled(header):
+        if index is None and self.any_header and _count_nonempty_cells(header):
             if not (guess := self._guess_header(head)):
                 yield from self._parse_list([*head, *text])
                 return
             index, delimiter, header = guess
         # A single cell that contains spaces is a sentence rather than a column name.
-        is_text = _count_filled(header) == 1 and " " in "".join(header).strip()
+        is_text = _count_nonempty_cells(header) == 1 and " " in "".join(header).strip()
         if index is None and (self.listed or (self.free and is_text)):
             if not self.listed and get_rank() == 0:
                 _log.warning("%s has no header, so each line is read as one entry.", self.name)
@@ -392,7 +398,9 @@ class Table:
         delimiters, names = [*_SEPARATORS], [""]
         for index, line in enumerate(lines):
             is_title = line.rstrip().endswith(":") or _NON_DATA.match(line)
-            if self.listed and (is_title or (_count_filled(names) and line.lstrip()[:1] != "|")):
+            if self.listed and (
+                is_title or (_count_nonempty_cells(names) and line.lstrip()[:1] != "|")
+            ):
                 continue  # once a list has started, only a Markdown table can have a header
             if declared := _DECLARED_DELIMITER.fullmatch(line):
                 delimiters = [declared[1]]
@@ -408,8 +416,8 @@ class Table:
                 required = [column.names[0] for column in self.columns if column.required]
                 if len(cells) == len(required) == 2 and _MEDIA_FILE_NAME.search(cells[0]):
                     return -1, delimiter, required
-            names = names if is_title else max([names, *candidates], key=_count_filled)
-            if _count_filled(names) > 1 and not self.listed:
+            names = names if is_title else max([names, *candidates], key=_count_nonempty_cells)
+            if _count_nonempty_cells(names) > 1 and not self.listed:
                 break
         return None, ",", names
 
@@ -434,11 +442,11 @@ class Table:
         for index, delimiter, cells in splits:
             is_known = any(found is not None for found in self._find_columns(cells))
             is_only_column = index == filled[0][0] and len(cells) == 1
-            is_header = is_known and (_count_filled(cells) > 1 or is_only_column)
+            is_header = is_known and (_count_nonempty_cells(cells) > 1 or is_only_column)
             if is_header and not any(map(_MEDIA_FILE_NAME.search, cells)):
                 return index, delimiter, cells
         for (index, delimiter, cells), (following, _) in zip(splits, filled[1:], strict=False):
-            if 1 < _count_filled(cells) <= len(_split_record(lines[following:], delimiter)):
+            if 1 < _count_nonempty_cells(cells) <= len(_split_record(lines[following:], delimiter)):
                 return index, delimiter, cells
         return None
 
@@ -535,7 +543,7 @@ def _format_cell(cell: Any) -> str:
     return "" if cell is None else str(cell).strip()
 
 
-def _count_filled(cells: Iterable[Any]) -> int:
+def _count_nonempty_cells(cells: Iterable[Any]) -> int:
     return sum(bool(_format_cell(cell)) for cell in cells)
 
 

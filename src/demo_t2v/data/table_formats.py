@@ -60,10 +60,10 @@ def read_json(text: TextIO, name: str) -> Iterator[dict[str, Any]]:
     """
     values = _iter_json_values(text, name)
     rows = chain.from_iterable(value if isinstance(value, list) else [value] for value in values)
-    yield from as_rows(rows, name)
+    yield from convert_to_rows(rows, name)
 
 
-def as_rows(values: Iterable[Any], name: str) -> Iterator[dict[str, Any]]:
+def convert_to_rows(values: Iterable[Any], name: str) -> Iterator[dict[str, Any]]:
     """Yield dicts unchanged and strings as `{"prompt": ...}`. Raises UserError for other types."""
     for number, row in enumerate(values, start=1):
         row = {"prompt": row} if isinstance(row, str) else row
@@ -79,7 +79,7 @@ def read_yaml(text: TextIO, name: str) -> Iterator[dict[str, Any]]:
 
     content = parse_yaml(text.read(), name)
     if content is not None:
-        yield from as_rows(content if isinstance(content, list) else [content], name)
+        yield from convert_to_rows(content if isinstance(content, list) else [content], name)
 
 
 def _iter_json_values(text: TextIO, name: str) -> Iterator[Any]:

@@ -122,7 +122,7 @@ class ContentMotionGuidance:
     first: GuidanceOrder = "content"
 
     @property
-    def uses_negative(self) -> bool:
+    def uses_negative_prompt(self) -> bool:
         """True if any prediction is conditioned on a negative prompt."""
         return not (self.content.value == self.motion.value == 1)
 
@@ -138,7 +138,7 @@ class ContentMotionGuidance:
     def conditions(self) -> list[Condition]:
         """All conditions that the model may be evaluated on during a denoising step."""
         return self._list_required_conditions(
-            negatives=self.uses_negative,
+            negatives=self.uses_negative_prompt,
             one_prompt=self.content != self.motion,
             bypass=self.bypass.value != 0,
         )
@@ -146,7 +146,7 @@ class ContentMotionGuidance:
     @property
     def max_predictions(self) -> int:
         """Maximum number of predictions per step, not counting the bypass prediction."""
-        return (2 if self.content == self.motion else 3) if self.uses_negative else 1
+        return (2 if self.content == self.motion else 3) if self.uses_negative_prompt else 1
 
     def __call__(
         self, predict: Callable[[Sequence[Condition]], Sequence[Tensor]], noise_level: float

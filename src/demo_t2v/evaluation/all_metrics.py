@@ -71,8 +71,8 @@ def _iter_metric_groups(
     yield "", lambda: ClipEmbedder(networks.clip, cache), (clipsim.METRIC, clip_consistency.METRIC)
     yield "", lambda: DinoEmbedder(networks.dino, cache), (subject_consistency.METRIC,)
     yield "", lambda: None, (flicker.METRIC,)
-    yield "", FlowStatisticsExtractor.lucas_kanade, _FLOW_METRICS
-    yield "RAFT", lambda: FlowStatisticsExtractor.raft(networks.raft, cache), _FLOW_METRICS
+    yield "", FlowStatisticsExtractor.from_lucas_kanade, _FLOW_METRICS
+    yield "RAFT", lambda: FlowStatisticsExtractor.from_raft(networks.raft, cache), _FLOW_METRICS
     yield (
         "",
         lambda: InceptionV3(networks.inception, cache, networks.image_frames),

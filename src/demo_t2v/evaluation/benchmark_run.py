@@ -15,7 +15,7 @@ from demo_t2v.conditioning.motion_text import warn_once
 from demo_t2v.config import InferenceConfig, load
 from demo_t2v.config.inference import get_video_settings
 from demo_t2v.core.devices import free_memory
-from demo_t2v.data.video import Sampling
+from demo_t2v.data.video import ClipSamplingConfig
 from demo_t2v.evaluation.all_metrics import make_metrics
 from demo_t2v.evaluation.benchmark_config import BenchmarkConfig
 from demo_t2v.evaluation.errors import EvaluationError
@@ -106,14 +106,16 @@ class BenchmarkRun:
         return file
 
     @property
-    def sampling(self) -> Sampling | None:
+    def sampling(self) -> ClipSamplingConfig | None:
         """The settings for trimming and resizing videos before evaluation."""
         protocol = self.protocol
         if protocol.resolution is None:
             return None
-        return Sampling(self.work.config.num_frames, float(protocol.fps), protocol.resolution)
+        return ClipSamplingConfig(
+            self.work.config.num_frames, float(protocol.fps), protocol.resolution
+        )
 
-    def check(self, on_video: Callable[[], None] | None = None) -> None:
+    def run_preflight_checks(self, on_video: Callable[[], None] | None = None) -> None:
         """Check that evaluation will succeed before spending time on generation.
 
         The check runs every metric on a black video, unloads the metric models, and decodes all

@@ -92,7 +92,7 @@ def compute_video_frechet_distance(
                 total[0] - _compute_moments(first_set), total[1] - _compute_moments(second_set)
             )
             for first_set, second_set in zip(
-                *map(_split_into_groups, video_sets.values()), strict=True
+                *map(_split_into_jackknife_groups, video_sets.values()), strict=True
             )
         ]
         interval, extra["extrapolated to infinite N"] = compute_jackknife_estimate(value, left_out)
@@ -275,7 +275,7 @@ def _group_by_prompt(metric: str, videos: Sequence[MeasuredVideo]) -> list[list[
     return prompts
 
 
-def _split_into_groups(prompts: Sequence[Videos]) -> list[Videos]:
+def _split_into_jackknife_groups(prompts: Sequence[Videos]) -> list[Videos]:
     """Randomly split the videos into `GROUPS` groups, keeping each prompt's videos together.
 
     The seed is fixed, so two lists with the same number of prompts are split in the same way.

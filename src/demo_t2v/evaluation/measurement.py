@@ -12,7 +12,7 @@ from typing import Any
 
 import numpy as np
 
-from demo_t2v.data.video import Sampling
+from demo_t2v.data.video import ClipSamplingConfig
 from demo_t2v.evaluation.errors import EvaluationError, TooFewVideosError
 from demo_t2v.evaluation.measured_video import MeasuredVideo, MetricOutput
 from demo_t2v.evaluation.metrics.metric import Metric
@@ -32,7 +32,7 @@ def compute_metrics(
     subject: str,
     real: Sequence[VideoSource] = (),
     real_subject: str = "",
-    sampling: Sampling | None = None,
+    sampling: ClipSamplingConfig | None = None,
     settings: Mapping[str, Any] | None = None,
     not_computed: Sequence[MetricResult] = (),
     processes: int = 1,
@@ -109,7 +109,7 @@ def compute_metrics(
 def check_videos(
     metrics: Sequence[Metric],
     videos: Iterable[VideoSource],
-    sampling: Sampling | None = None,
+    sampling: ClipSamplingConfig | None = None,
     on_video: Callable[[], None] | None = None,
 ) -> None:
     """Decode every video up front and raise EvaluationError if one is corrupt or too short.
@@ -122,7 +122,9 @@ def check_videos(
             on_video()
 
 
-def _measure_video(task: _Task, sampling: Sampling | None) -> tuple[VideoSource, MeasuredVideo]:
+def _measure_video(
+    task: _Task, sampling: ClipSamplingConfig | None
+) -> tuple[VideoSource, MeasuredVideo]:
     """Run the metrics on one video and return the video with its results."""
     video, metrics = task
     clip = _read_clip(video, metrics, sampling)
@@ -140,11 +142,11 @@ def _measure_video(task: _Task, sampling: Sampling | None) -> tuple[VideoSource,
             findings[metric.name] = MetricOutput(output)
         elif output is not None:
             findings[metric.name] = MetricOutput(float(output))
-    return video, replace(video.describe(clip), findings=findings)
+    return video, replace(video.build_metadata(clip), findings=findings)
 
 
 def _read_clip(
-    video: VideoSource, metrics: Sequence[Metric], sampling: Sampling | None
+    video: VideoSource, metrics: Sequence[Metric], sampling: ClipSamplingConfig | None
 ) -> VideoClip:
     """Read the clip to evaluate. Raises EvaluationError if it is too short for a metric."""
     clip = video.read(sampling)

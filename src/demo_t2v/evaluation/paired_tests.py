@@ -92,7 +92,7 @@ def _run_paired_test(
         return test, partial(_compute_agresti_min_interval, test, levels[1], *cells, len(sums))
     flipped = _sum_with_sign_flips(np.stack([sums, counts], axis=1))
     test = replace(test, p=_compute_p_value(sums, flipped[:, 0]), method=SIGN_FLIPS)
-    return test, partial(_invert_test, sums, counts, flipped)
+    return test, partial(_invert_sign_flip_test, sums, counts, flipped)
 
 
 def mcnemar_test(only_first: int, only_second: int) -> float:
@@ -139,7 +139,7 @@ def _compute_p_value(differences: Values, flipped: Values) -> float:
     return float((extreme + is_sampled) / (len(flipped) + is_sampled))
 
 
-def _invert_test(
+def _invert_sign_flip_test(
     sums: Values, counts: Values, flipped: Values, alpha: float
 ) -> tuple[float, float] | None:
     """Invert the sign-flip test: find the mean differences whose p-value is at least `alpha`.

@@ -59,7 +59,7 @@ _FORBIDDEN_CHARACTERS: Final = re.compile('[\x00-\x1f\x7f<>:"/\\\\|?*\ud800-\udf
 
 
 @dataclass(frozen=True)
-class Coverage:
+class PromptCoverage:
     """Statistics on how completely the exported videos cover the prompts of one dimension."""
 
     prompts: int
@@ -104,14 +104,16 @@ class PromptSuite:
         )
         return max(limits, default=0)
 
-    def compute_coverage(self, videos: Counter[str]) -> dict[str, Coverage]:
+    def compute_coverage(self, videos: Counter[str]) -> dict[str, PromptCoverage]:
         """Compute each dimension's coverage, given the number of videos per prompt."""
         found = {}
         for dimension in filter(self.prompts.__contains__, DIMENSIONS):
             prompts, required = self.prompts[dimension], get_videos_per_prompt(dimension)
             missing = [prompt for prompt in prompts if videos[prompt] < required]
             measured = sum(min(videos[prompt], required) for prompt in prompts)
-            found[dimension] = Coverage(len(prompts), len(missing), [*missing, ""][0], measured)
+            found[dimension] = PromptCoverage(
+                len(prompts), len(missing), [*missing, ""][0], measured
+            )
         return found
 
 
@@ -126,7 +128,7 @@ class VBenchExport:
     settings: Mapping[str, Any]
     videos: Sequence[Mapping[str, Any]]
     """One entry per video, as in result files, plus its VBench `file` name and `index`."""
-    coverage: Mapping[str, Coverage]
+    coverage: Mapping[str, PromptCoverage]
     """Coverage of VBench's standard prompts by dimension. Empty for custom prompts."""
 
 
@@ -267,7 +269,7 @@ def _export_video(
         os.link(path.resolve(), exported)
     except OSError:
         shutil.copyfile(path, exported)
-    return {"file": exported.name, "index": index, **video.describe(clip)}
+    return {"file": exported.name, "index": index, **video.build_metadata(clip)}
 
 
 def read_export(folder: Path) -> VBenchExport:

@@ -107,7 +107,7 @@ def _read_prompts(
             _log.warning("%s", pairing.describe())
     if not (names := [video.name for video in videos if video.name not in prompts]):
         return prompts
-    records = [_insert_cleaned_cells(*row) for row in rows] or None
+    records = [_replace_with_cleaned_cells(*row) for row in rows] or None
     if records and records[0].header:
         options = replace(options, caption_column=records[0].header[records[0].indices[0] or 0])
     return prompts | _select_first_prompts(
@@ -119,7 +119,7 @@ def _get_stem(name: str) -> str:
     return strip_media_extension(name.rpartition("/")[2])
 
 
-def _insert_cleaned_cells(row: PromptRow, record: Record) -> Record:
+def _replace_with_cleaned_cells(row: PromptRow, record: Record) -> Record:
     """Replace a record's prompt and ID with the cleaned values that `generate` would use."""
     values = [*record.values]
     for index, text in zip(record.indices, (row[1], row[0]), strict=False):

@@ -20,7 +20,7 @@ from demo_t2v.data.folder import (
     list_files,
     warn_about_unused_files,
 )
-from demo_t2v.data.video import Sampling, VideoError
+from demo_t2v.data.video import ClipSamplingConfig, VideoError
 from demo_t2v.evaluation.errors import EvaluationError, convert_read_errors
 from demo_t2v.evaluation.measured_video import MeasuredVideo
 from demo_t2v.inference.grid import is_contact_sheet
@@ -77,7 +77,7 @@ class VideoSource:
             return hash_clip(self.source)
         return hashlib.sha256(np.ascontiguousarray(self.source).data).hexdigest()
 
-    def read(self, sampling: Sampling | None = None) -> VideoClip:
+    def read(self, sampling: ClipSamplingConfig | None = None) -> VideoClip:
         """Decode a clip from the start of the video, or the whole video if `sampling` is None.
 
         Raises EvaluationError if the video cannot be decoded or is too short.
@@ -88,7 +88,7 @@ class VideoSource:
             raise EvaluationError(str(error)) from None
         return VideoClip(self.label, frames, fps, self.prompt)
 
-    def describe(self, clip: VideoClip) -> MeasuredVideo:
+    def build_metadata(self, clip: VideoClip) -> MeasuredVideo:
         """Build the metadata to record in the results for this video and its decoded clip."""
         frames, height, width, _ = clip.frames.shape
         metadata = self.name, self.prompt, self.sha256

@@ -78,7 +78,7 @@ def choose_model(
     if base := choose_base_model(config):
         return base
     texts = [motion] if isinstance(motion, str) else motion or []
-    motions = [parsed for text in texts if (parsed := _read_motion(text, prompt, config))]
+    motions = [parsed for text in texts if (parsed := _try_parse_motion(text, prompt, config))]
     content = parse_prompt(prompt)
     segments = [parse_prompt(text) for parsed in motions for text in get_segment_texts(parsed)]
     subject = next((part.subject.concept for part in (content, *segments) if part.subject), None)
@@ -145,7 +145,7 @@ def substitute_prompt(
         The prompts to use, plus an explanation if they were changed.
     """
     config = config or InferenceConfig()
-    parsed = None if motion is None else _read_motion(motion, prompt, config)
+    parsed = None if motion is None else _try_parse_motion(motion, prompt, config)
     if model not in BUILT_IN or config.lora is not None or (motion and parsed is None):
         return SubstitutePrompts(prompt, motion)
     result = _get_rewriter(model).rewrite(prompt, parsed)
@@ -183,7 +183,7 @@ def _needs_fallback_model(limitation: str) -> ModelChoice:
     )
 
 
-def _read_motion(text: str, prompt: str, config: InferenceConfig) -> MotionPrompt | None:
+def _try_parse_motion(text: str, prompt: str, config: InferenceConfig) -> MotionPrompt | None:
     """Parse a motion prompt, or return None if it is invalid."""
     try:
         return parse_motion_prompt(text, config.fps, config.num_frames or _DEFAULT_FRAMES, prompt)

@@ -37,7 +37,7 @@ from demo_t2v.inference.prompt_files import read_prompts
 
 MAX_GRID_SIZE: Final = 32
 """Maximum number of rows or columns in a grid."""
-SHEET: Final = "grid"
+CONTACT_SHEET_NAME: Final = "grid"
 """File name of the contact sheet, without the seed and the extension."""
 
 
@@ -119,7 +119,7 @@ def get_contact_sheet_path(folder: OutputFolder, jobs: Sequence[Job]) -> Path:
     has_seed = (
         folder.get_video_path(jobs[0]).name.removesuffix(f".{video_format}").endswith(seed_suffix)
     )
-    name = SHEET + seed_suffix * has_seed
+    name = CONTACT_SHEET_NAME + seed_suffix * has_seed
     return folder.path / (name if video_format == "png" else f"{name}.{video_format}")
 
 
@@ -151,7 +151,10 @@ def save_contact_sheet(
 
 def is_contact_sheet(name: str) -> bool:
     """Return True if `name` is a file name that `save_contact_sheet` can produce."""
-    return re.fullmatch(rf"{SHEET}(-seed-\d+)?(-[0-9a-f]{{8}})?(\.\w+)?", name) is not None
+    return (
+        re.fullmatch(rf"{CONTACT_SHEET_NAME}(-seed-\d+)?(-[0-9a-f]{{8}})?(\.\w+)?", name)
+        is not None
+    )
 
 
 def check_grid(config: InferenceConfig) -> None:

@@ -94,7 +94,7 @@ class Job:
         return job.prompt, job.motion, job.negative_prompt, job.speed
 
     @property
-    def entry(self) -> dict[str, Any]:
+    def manifest_fields(self) -> dict[str, Any]:
         """The job's non-empty fields, in the form in which they are stored in the manifest."""
         return {key: value for key, value in asdict(self).items() if value not in ("", None)}
 
@@ -121,10 +121,10 @@ class JobFailure:
     error: Exception
 
     @property
-    def entry(self) -> dict[str, Any]:
+    def failure_record(self) -> dict[str, Any]:
         """The job's fields, plus a `reason` field with the error message on one line."""
         reason = " ".join(str(self.error).split()) or type(self.error).__name__
-        return {**self.job.entry, "reason": reason}
+        return {**self.job.manifest_fields, "reason": reason}
 
 
 def describe_job(job: Mapping[str, Any]) -> str:

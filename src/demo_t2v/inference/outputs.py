@@ -192,7 +192,12 @@ class OutputFolder:
         seed = self.settings.get("seed", job.seed) if job.row_seed is None else job.row_seed
         with_seed = f"-seed-{seed}{extension}"
         # The dtype is excluded because it is `auto` until the model is loaded.
-        fields = {**self.settings, "dtype": None, "job": job.entry, "model": self.model_hash}
+        fields = {
+            **self.settings,
+            "dtype": None,
+            "job": job.manifest_fields,
+            "model": self.model_hash,
+        }
         unique = compute_short_hash(json.dumps(fields, sort_keys=True))
         return (
             stem + extension,
@@ -271,7 +276,7 @@ class OutputFolder:
             (self.settings, settings),
             (omitted, settings),
             (
-                _collect_conditioning(job.entry, self.settings),
+                _collect_conditioning(job.manifest_fields, self.settings),
                 _collect_conditioning(entry, settings),
             ),
         ):
@@ -379,7 +384,7 @@ class OutputFolder:
             ) from error
         settings = dict(self.settings)
         return {
-            **job.entry,
+            **job.manifest_fields,
             "file": file.name,
             "seconds": round(seconds, 3),
             "sha256": sha256,

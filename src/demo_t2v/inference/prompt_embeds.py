@@ -30,7 +30,7 @@ def encode_prompts(
     pipeline: DemoPipeline, jobs: Iterable[Job], config: ResolvedConfig
 ) -> dict[Texts, PromptEmbeds]:
     """Encode the prompts of all jobs and return CPU embeddings keyed by `Job.text_inputs`."""
-    guided = make_guidance(**config.guidance_kwargs).uses_negative
+    guided = make_guidance(**config.guidance_kwargs).uses_negative_prompt
     embeds: dict[Texts, PromptEmbeds] = {}
     distinct = list({job.text_inputs: job for job in jobs}.values())
     for batch in split_batches(distinct, config.batch_size):

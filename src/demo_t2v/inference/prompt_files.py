@@ -80,7 +80,8 @@ def read_prompt_records(file: Path, warn_unused: bool = True) -> list[tuple[Prom
         name_unused=warn_unused,
     )
     selected = (
-        (table.select(record), record) for record in table.iter_records(_read_into_buffer(file))
+        (table.select_columns(record), record)
+        for record in table.iter_records(_read_into_buffer(file))
     )
     records = [(row, record) for row, record in selected if row]
     rows = [(row, _convert_cells(row.cells, row.where)) for row, _ in records]

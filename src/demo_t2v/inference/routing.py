@@ -70,9 +70,9 @@ def prepare_workload(
     routes = route_jobs(config, jobs, records, overwrite, share_model)
     assignments = [(get_built_in_model_option(route.model.name), route.job) for route in routes]
     work = MixedWorkload.prepare_models(config, assignments, overwrite, loaded)
-    missing = {_make_video_key(job.entry) for job in work.missing}
+    missing = {_make_video_key(job.manifest_fields) for job in work.missing}
     log_routing_decisions(
-        [route for route in routes if _make_video_key(route.job.entry) in missing]
+        [route for route in routes if _make_video_key(route.job.manifest_fields) in missing]
     )
     return work
 
@@ -114,7 +114,7 @@ def route_jobs(
 
     routes = []
     for job in jobs:
-        record = by_video.get(_make_video_key(job.entry))
+        record = by_video.get(_make_video_key(job.manifest_fields))
         model = base or (_get_recorded_model(record) if record else choose(job.prompt, job.motion))
         if record and not overwrite:
             prompt, motion = record.get("substitute"), record.get("substitute_motion")

@@ -272,7 +272,7 @@ class Runner:
                         attempts.extendleft(reversed(split_batches(jobs, half)))
                         free_memory()
                         continue
-                    pending.append(pool.submit(self._finish, done, finish))
+                    pending.append(pool.submit(self._decode_and_finish, done, finish))
                     while pending and (len(pending) > self.max_pending or pending[0].done()):
                         results += pending.popleft().result()
             for future in pending:
@@ -344,7 +344,7 @@ class Runner:
         attention, audio = getattr(output, "attention", None), get_audio(self.pipeline, output)
         return DenoisedBatch(jobs, output.frames, seconds, attention, audio)
 
-    def _finish(
+    def _decode_and_finish(
         self, done: DenoisedBatch | JobFailure, finish: Callable[[GeneratedVideo | JobFailure], R]
     ) -> list[R]:
         """Decode a batch and call `finish` with each video or failure."""
@@ -406,7 +406,7 @@ class Runner:
         Returns the outcome ("made" or "failed") and the corresponding record.
         """
         if isinstance(result, JobFailure):
-            return "failed", result.entry
+            return "failed", result.failure_record
         return "made", folder.write(
             result.job, result.frames, result.seconds, self.device, result.audio
         )

@@ -318,7 +318,7 @@ class Workload:
         """Record a written video or a failure."""
         if kind == "made":
             self.folder.append_record(entry)
-        self.coordinator.record(kind, entry)
+        self.coordinator.record_outcome(kind, entry)
         (observer.made if kind == "made" else observer.failed)(entry)
         self._show_progress(observer)
 

@@ -217,7 +217,7 @@ def load_component(kind: Any, folder: Path, **options: Any) -> Any:
             "code. Download the model again."
         ) from None
     except (OSError, ValueError, AttributeError, KeyError, TypeError, RuntimeError) as error:
-        raise ModelError(f"{folder} cannot be loaded ({first_line(error)}).") from None
+        raise ModelError(f"{folder} cannot be loaded ({get_error_first_line(error)}).") from None
     check_no_missing_tensors(folder, sorted(found["missing_keys"]))
     return network
 
@@ -261,7 +261,9 @@ def list_variant_weight_files(folder: Path, variant: str | None) -> list[Path]:
     return _select_files(_group_weights(get_weights_folder(folder).glob("*")), variant)
 
 
-def check_downloads(folder: Path, variant: str | None, without: Collection[str] = ()) -> None:
+def check_weight_file_integrity(
+    folder: Path, variant: str | None, without: Collection[str] = ()
+) -> None:
     """Raise ModelError if a weight file of a model is truncated or is a Git LFS pointer."""
     for component in sorted(folder.glob("*/")):
         for file in (
@@ -366,7 +368,7 @@ def _group_weights(files: Iterable[Path]) -> _Weights:
     return found
 
 
-def first_line(error: Exception) -> str:
+def get_error_first_line(error: Exception) -> str:
     """Return the first line of an exception's message."""
     return (str(error).strip().splitlines() or [type(error).__name__])[0]
 

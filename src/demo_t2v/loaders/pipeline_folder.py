@@ -28,13 +28,13 @@ from demo_t2v.loaders.model_folder import (
     MODEL_FILES,
     OLD_DIFFUSERS,
     ModelError,
-    check_downloads,
     check_files,
     check_no_missing_tensors,
+    check_weight_file_integrity,
     drop_unlisted_folders,
-    first_line,
     get_base_model_folder,
     get_built_in_folder,
+    get_error_first_line,
     get_weights_folder,
     has_weights,
     infer_variant,
@@ -170,7 +170,7 @@ class FolderMixin(DownloadMixin):
             return adapted
         check_files(folder, index, options.keys())
         options = {"variant": infer_variant(folder), **options}
-        check_downloads(folder, options["variant"], options.keys())
+        check_weight_file_integrity(folder, options["variant"], options.keys())
         shared = _load_shared_vae(folder, options)
         pipeline: Any = super().from_pretrained(folder, **options, **shared)  # type: ignore[misc]
         pipeline.register_to_config(_name_or_path=str(name))
@@ -279,7 +279,9 @@ def _apply_adapted_model(
     try:
         scheduler = DDIMScheduler.from_pretrained(folder / "scheduler")
     except (OSError, ValueError) as error:
-        raise ModelError(f"{folder / 'scheduler'} cannot be read ({first_line(error)}).") from None
+        raise ModelError(
+            f"{folder / 'scheduler'} cannot be read ({get_error_first_line(error)})."
+        ) from None
     if "unet" not in overridden:
         from demo_t2v.loaders.lora import merge_lora
 

@@ -13,7 +13,7 @@ import huggingface_hub as hub
 
 from demo_t2v.backbones.specs import get_spec
 from demo_t2v.core.atomic_io import path_exists
-from demo_t2v.core.devices import get_device_name_and_memory, process_device, resolve_device
+from demo_t2v.core.devices import get_device_name_and_memory, get_process_device, resolve_device
 from demo_t2v.core.hub import Repository, RepositoryError
 from demo_t2v.core.hub import download as download_files
 from demo_t2v.loaders.model_folder import (
@@ -123,7 +123,7 @@ def _check_resources(repository: Repository, weights: Sequence[str], precision: 
         repository.count_parameters(file) for file in weights if file.endswith("safetensors")
     )
     size = values * ITEM_BYTES[precision]
-    capacities = (get_device_name_and_memory(device)[1] for device in {"cpu", process_device()})
+    capacities = (get_device_name_and_memory(device)[1] for device in {"cpu", get_process_device()})
     _check_capacity(name, f"memory in {precision}", size, sum(capacities))
     message = "%s: Downloading %.1f GB of weights, which need %.1f GB of memory."
     _log.warning(message, name, missing / 1e9, size / 1e9)

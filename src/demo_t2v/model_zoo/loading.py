@@ -16,8 +16,8 @@ from demo_t2v.core.messages import silence_library_logs, warn_once
 from demo_t2v.loaders.model_folder import (
     DTYPE,
     ModelError,
-    check_downloads,
-    first_line,
+    check_weight_file_integrity,
+    get_error_first_line,
     infer_variant,
     list_variant_weight_files,
 )
@@ -53,7 +53,7 @@ def load_pipeline_folder(
     without = (*without, *spec.unused_components)
     unread = (*without, *(loaded or ()))
     _check_safetensors(base or folder, variant, unread)
-    check_downloads(base or folder, variant, unread)
+    check_weight_file_integrity(base or folder, variant, unread)
     pipeline_class: Any = DemoPipeline
     dtype: Any = getattr(torch, precision)
     if base:  # merge the LoRA in float32 before casting
@@ -72,7 +72,7 @@ def load_pipeline_folder(
     except ModelError:
         raise
     except (OSError, ValueError, KeyError, TypeError, AttributeError, RuntimeError) as error:
-        raise ModelError(f"{folder} cannot be loaded ({first_line(error)}).") from error
+        raise ModelError(f"{folder} cannot be loaded ({get_error_first_line(error)}).") from error
     if base and pipeline.unet is not None:
         torch.nn.Module.to(pipeline.unet, getattr(torch, precision))  # diffusers' `to` would warn
     pipeline.set_progress_bar_config(disable=True)

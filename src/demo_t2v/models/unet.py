@@ -16,7 +16,7 @@ from einops import rearrange
 from torch import Tensor, nn
 from torch.nn import functional as F
 
-from demo_t2v.core.compiler import raise_recompile_limit
+from demo_t2v.core.compiler import increase_recompile_limit
 from demo_t2v.models.blocks import (
     Block,
     DeepFeatureCache,
@@ -218,7 +218,7 @@ class DemoUNet(ModelMixin, ConfigMixin, PeftAdapterMixin):
 
     def compile_repeated_blocks(self, *args: Any, **options: Any) -> None:
         """Compile the repeated blocks, raising the recompile limit to cover every resolution."""
-        raise_recompile_limit()
+        increase_recompile_limit()
         super().compile_repeated_blocks(*args, **options)
 
     def init_motion_from_content(self) -> None:

@@ -66,7 +66,7 @@ class SyntheticClip(Protocol):
 
 
 @dataclass(frozen=True)
-class FramePair:
+class DistillationPair:
     """A frame and its target for VAE distillation."""
 
     frame: NDArray[np.uint8]
@@ -139,11 +139,11 @@ class SyntheticDataset(ABC):
     @abstractmethod
     def sample_frame_pair(
         self, rng: np.random.Generator, resolution: int, target_size: int
-    ) -> FramePair:
+    ) -> DistillationPair:
         """Sample a frame and its distillation target, whose height and width are `target_size`."""
 
     @abstractmethod
-    def open_clips(
+    def create_clip_source(
         self, count: int, *, seed: int, resolution: int, frames: int, **options: Any
     ) -> ClipSource:
         """Return a source of `count` clips that are rendered on demand.

@@ -7,7 +7,7 @@ from pathlib import Path
 from typing import Final
 
 from demo_t2v.conditioning.vocabulary import Vocabulary, tokenize
-from demo_t2v.core.devices import process_device
+from demo_t2v.core.devices import get_process_device
 from demo_t2v.models.linear_autoencoder import LinearAutoencoder
 from demo_t2v.training.config import DenoiserTrainConfig, ShardsDatasetConfig
 from demo_t2v.training.data.sources import open_clip_source
@@ -47,7 +47,7 @@ def diagnose_base_model(config: DenoiserTrainConfig, clips: Path) -> str | None:
     problems = []
 
     frames = stack_first_frames(stills[:: len(stills) // NUM_FRAMES][:NUM_FRAMES])
-    vae = load_vae(config).to(process_device())
+    vae = load_vae(config).to(get_process_device())
     psnr = measure_psnr(vae, frames)
     is_distorted = psnr < (MIN_PSNR if isinstance(vae, LinearAutoencoder) else MIN_TRAINED_PSNR)
     if is_distorted:

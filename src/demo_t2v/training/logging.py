@@ -44,9 +44,9 @@ class RunLogger:
 
     def __enter__(self) -> Self:
         if self._config.tensorboard is not None:
-            self._backends.append(TensorBoard(self._config))
+            self._backends.append(TensorBoardBackend(self._config))
         if self._config.wandb is not None:
-            self._backends.append(WeightsAndBiases(self._config))
+            self._backends.append(WandbBackend(self._config))
         return self
 
     def __exit__(self, error: object, *_: object) -> None:
@@ -111,7 +111,7 @@ class LoggingBackend(Protocol):
         """Flush pending data and close the backend."""
 
 
-class TensorBoard:
+class TensorBoardBackend:
     """Logs to TensorBoard. Raises ConfigError if the package is not installed."""
 
     def __init__(self, config: AnyTrainConfig) -> None:
@@ -141,7 +141,7 @@ class TensorBoard:
             self._writer.close()
 
 
-class WeightsAndBiases:
+class WandbBackend:
     """Logs to Weights & Biases. Raises ConfigError if the package is not installed."""
 
     def __init__(self, config: AnyTrainConfig) -> None:

@@ -11,7 +11,7 @@ import yaml
 
 from demo_t2v.config import ConfigError, load
 from demo_t2v.core.atomic_io import atomic_write, make_folder
-from demo_t2v.core.devices import get_device_name_and_memory, process_device, trains_on_cpu
+from demo_t2v.core.devices import get_device_name_and_memory, get_process_device, is_cpu_training
 from demo_t2v.core.launch import get_world_size
 from demo_t2v.data.clips.captions import find_video
 from demo_t2v.data.clips.video_clips import VideoClips, read_size_and_mtime
@@ -160,7 +160,7 @@ def _build_defaults(clips: Path, name: str, model: str, overrides: Sequence[str]
     model_defaults = resolve(model, to_train=True).defaults
     device = _choose_device_settings(model)
     frames = device.get("num_frames", model_defaults.frames)
-    layout = _load_layout(clips, overrides)
+    layout = _load_dataset_config(clips, overrides)
     videos = VideoClips(
         layout.caption_source,
         clips,
@@ -210,7 +210,7 @@ def _build_defaults(clips: Path, name: str, model: str, overrides: Sequence[str]
     }
 
 
-def _load_layout(clips: Path, overrides: Sequence[str]) -> FolderDatasetConfig:
+def _load_dataset_config(clips: Path, overrides: Sequence[str]) -> FolderDatasetConfig:
     """Build the dataset config from the overrides that select the caption table and columns."""
     selected = [match[1] for item in overrides if (match := _LAYOUT_OVERRIDE.fullmatch(item))]
     layout: FolderDatasetConfig = load(
@@ -221,8 +221,8 @@ def _load_layout(clips: Path, overrides: Sequence[str]) -> FolderDatasetConfig:
 
 def _choose_device_settings(model: str) -> dict[str, Any]:
     """Choose settings that fit the available VRAM. The built-in models fit on any device."""
-    if _is_built_in(model) or trains_on_cpu():
+    if _is_built_in(model) or is_cpu_training():
         return {"batch_size": 2}
-    memory = get_device_name_and_memory(process_device())[1] / 1e9
+    memory = get_device_name_and_memory(get_process_device())[1] / 1e9
     size = max((size for size in GPU_SETTINGS if size <= memory), default=min(GPU_SETTINGS))
     return {"mixed_precision": "bf16", "gradient_checkpointing": True, **GPU_SETTINGS[size]}

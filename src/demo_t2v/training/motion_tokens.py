@@ -21,7 +21,7 @@ from demo_t2v.conditioning.motion_tokens import (
 )
 from demo_t2v.config import ConfigError
 from demo_t2v.core.atomic_io import path_exists
-from demo_t2v.core.devices import process_device, trains_on_cpu
+from demo_t2v.core.devices import get_process_device, is_cpu_training
 from demo_t2v.core.errors import UserError
 from demo_t2v.core.launch import get_world_size
 from demo_t2v.data.clips.whole_clips import read_evenly_spaced_frames
@@ -191,8 +191,8 @@ def learn_motion_token(
         raise UserError(f"{out} already exists. Pass --overwrite or choose a different --out.")
     frames, side = model.defaults.frames, model.defaults.side
     clips = [read_evenly_spaced_frames(source, frames, side) for source in sources]
-    pipeline = model.load(process_device(), "float32")
-    if not trains_on_cpu():
+    pipeline = model.load(get_process_device(), "float32")
+    if not is_cpu_training():
         pipeline.unet.enable_gradient_checkpointing()
     run = config.log_dir / _compute_run_name(config, model, clips)
     config = config.model_copy(update={"log_dir": run})

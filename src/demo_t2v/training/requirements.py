@@ -9,7 +9,7 @@ import torch
 
 from demo_t2v.config import ConfigError
 from demo_t2v.core.build_tools import check_extension_compiler, is_extension_built
-from demo_t2v.core.devices import process_device
+from demo_t2v.core.devices import get_process_device
 from demo_t2v.core.errors import UserError
 from demo_t2v.core.extras import get_install_command
 from demo_t2v.core.torch_builds import diagnose_unsupported_gpu, find_torchvision_mismatch
@@ -53,7 +53,7 @@ def check_requirements(config: TrainConfig) -> None:
         raise ConfigError(_PACKAGES[package])
     # A launcher may select only some of the GPUs, so one supported GPU is enough at this point.
     if all(map(diagnose_unsupported_gpu, range(torch.cuda.device_count()))):
-        process_device()  # reports a GPU that this build of torch cannot use
+        get_process_device()  # reports a GPU that this build of torch cannot use
     if needs_cpu_adam_build(config):
         try:
             check_extension_compiler("deepspeed_config: offload_optimizer")

@@ -18,7 +18,7 @@ from numpy.typing import NDArray
 from safetensors.torch import load_file
 
 from demo_t2v.core.atomic_io import atomic_write, make_folder
-from demo_t2v.core.devices import free_memory, process_device, trains_on_cpu
+from demo_t2v.core.devices import free_memory, get_process_device, is_cpu_training
 from demo_t2v.core.file_names import slugify
 from demo_t2v.core.launch import get_world_size
 from demo_t2v.data.video.writing import write_video
@@ -113,7 +113,7 @@ class PreviewGenerator:
             return
         self._last_preview_step, network = step, task.model
         was_training = network.training
-        network.to("cpu" if trains_on_cpu() else process_device()).eval()
+        network.to("cpu" if is_cpu_training() else get_process_device()).eval()
         try:
             for preview in self._run_pipeline(task):
                 self._save_preview(preview, step)

@@ -198,7 +198,7 @@ def _train(
             "%g). This is normal in very short runs. Increase `num_steps` to train.",
             engine.loss_scale,
         )
-    engine.finish()
+    engine.prepare_export()
     if engine.main:
         _export(task, config.log_dir / "final")
 
@@ -254,7 +254,7 @@ def _compute_gradients(
     batch, means = None, dict[str, float]()
     for batch, last in micro_batches:
         with engine.micro_batch_context(last):
-            loss, metrics = engine.loss(batch)
+            loss, metrics = engine.compute_loss(batch)
             engine.backward(loss)
         for name, value in {"loss": loss.item(), **metrics}.items():
             means[name] = means.get(name, 0.0) + value / engine.config.gradient_accumulation

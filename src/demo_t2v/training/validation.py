@@ -40,7 +40,7 @@ def compute_validation_loss(engine: Engine) -> dict[str, float]:
             # gathered collectively.
             number = first + engine.rank
             torch.manual_seed(number)  # the distillation loss samples random conditions
-            loss, _ = engine.loss(task.held_out_batch(number % task.held_out))
+            loss, _ = engine.compute_loss(task.held_out_batch(number % task.held_out))
             total += loss * (number < task.held_out)
     engine.module.train()
     for module in engine.module.modules():

@@ -21,7 +21,7 @@ from demo_t2v.config import ConfigError
 from demo_t2v.config.inference import ResolvedConfig
 from demo_t2v.data.clips import whole_clips
 from demo_t2v.data.clips.whole_clips import Frames, get_evenly_spaced_indices
-from demo_t2v.data.video import Sampling
+from demo_t2v.data.video import ClipSamplingConfig
 from demo_t2v.diffusion.guidance import ContentMotionGuidance, Denoiser
 from demo_t2v.diffusion.noise import NoiseProcess
 from demo_t2v.inference.jobs import Job
@@ -107,7 +107,7 @@ def read_clip(file: Path, config: ResolvedConfig) -> Frames:
     Raises:
         VideoError: If the file cannot be decoded.
     """
-    sampling = Sampling(config.num_frames, config.fps, config.height, repeat_frames=True)
+    sampling = ClipSamplingConfig(config.num_frames, config.fps, config.height, repeat_frames=True)
     rng = np.random.default_rng(config.seed)
     return whole_clips.read_clip(file, sampling, Fraction(config.fps), rng)[0]
 

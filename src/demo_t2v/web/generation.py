@@ -111,7 +111,7 @@ class GenerationTask:
         # Per-video seeds depend on the prompt id, and the CLI gives a single prompt the id 1.
         repeat = request.options["repeat_times"]
         jobs = make_jobs([("1", *request.prompt_texts)], repeat, request.seed, self.config)
-        return [(strength, jobs) for strength in request.strengths]
+        return [(strength, jobs) for strength in request.motion_strengths]
 
     def _generate_batch(
         self, jobs: Sequence[Job], strength: float, batch: int, batches: int

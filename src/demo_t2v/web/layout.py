@@ -26,12 +26,12 @@ from demo_t2v.web.examples import (
 from demo_t2v.web.fields import ChoiceField, ImageField, IntervalField, NumberField
 from demo_t2v.web.history import HISTORY_LENGTH, VideoFiles
 from demo_t2v.web.request import (
-    ADVANCED,
+    ADVANCED_FIELDS,
+    BASIC_FIELDS,
     MAX_GRID_SIZE,
     MAX_MOTION_CHARS,
     MAX_PROMPT_CHARS,
-    SAMPLING,
-    SETTINGS,
+    SAMPLING_FIELDS,
     TABS,
     FormSpec,
     Tab,
@@ -136,8 +136,8 @@ class PageLayout:
 
     @property
     def sampling_inputs(self) -> list[Any]:
-        """The components that a preset controls, in the order of `SAMPLING`."""
-        return [self.settings[name] for name in SAMPLING]
+        """The components that a preset controls, in the order of `SAMPLING_FIELDS`."""
+        return [self.settings[name] for name in SAMPLING_FIELDS]
 
     @property
     def grid_inputs(self) -> list[gr.blocks.Block]:
@@ -275,7 +275,7 @@ def _create_preset_selector(limits: FormSpec) -> gr.Radio:
     return gr.Radio(
         [(name.capitalize(), name) for name in PRESETS],
         value=limits.find_preset(
-            *(fields[name].to_form_value(fields[name].start) for name in SAMPLING)
+            *(fields[name].to_form_value(fields[name].start) for name in SAMPLING_FIELDS)
         ),
         label=get_label("preset"),
         info=option.help,
@@ -304,9 +304,11 @@ def _create_settings(limits: FormSpec, image: gr.Image) -> tuple[dict[str, Any],
         ]
     buttons[0].click(None, None, seed, js="() => null")
     with gr.Accordion("Settings", open=False):
-        settings = {name: _create_field(name, limits) for name in SETTINGS if name != "seed"}
+        settings = {name: _create_field(name, limits) for name in BASIC_FIELDS if name != "seed"}
     with gr.Accordion("Advanced settings", open=False):
-        advanced = {name: _create_field(name, limits) for name in ADVANCED if name != "image"}
+        advanced = {
+            name: _create_field(name, limits) for name in ADVANCED_FIELDS if name != "image"
+        }
     return {"seed": seed, **settings, "image": image, **advanced}, buttons[1]
 
 

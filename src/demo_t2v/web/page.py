@@ -20,7 +20,7 @@ from demo_t2v.web.examples import Example, get_example_grid, sample_prompt
 from demo_t2v.web.generation import StepUpdate
 from demo_t2v.web.history import GenerationResult, VideoFiles
 from demo_t2v.web.layout import PageLayout, describe_comparison, render_model_note
-from demo_t2v.web.request import BRANCH_GUIDANCE_FIELDS, SAMPLING, GenerationRequest, Tab
+from demo_t2v.web.request import BRANCH_GUIDANCE_FIELDS, SAMPLING_FIELDS, GenerationRequest, Tab
 from demo_t2v.web.results_panel import render_notes
 from demo_t2v.web.session import GenerationSession, format_error_message
 from demo_t2v.web.timeline_editor import UNQUEUED
@@ -405,7 +405,7 @@ class Page:
             model = session.get_model(selection)
             values = dict(zip(model.limits.fields, model.limits.get_initial_values(), strict=True))
             return [
-                model.limits.find_preset(*(values[name] for name in SAMPLING)),
+                model.limits.find_preset(*(values[name] for name in SAMPLING_FIELDS)),
                 *(values[name] for name in names),
                 *(get_example_grid(model.config) if grid in grids else grid),
             ]

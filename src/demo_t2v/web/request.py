@@ -54,12 +54,12 @@ _MARKUP: Final = re.compile(r"<\s*[a-z/!?]", re.IGNORECASE)
 _UNPRINTABLE: Final = re.compile("[\x00-\x09\x0b-\x1f\x7f\ud800-\udfff]")
 _AMBIGUOUS: Final = re.compile(r"\W|.*=|.*\.\w+$")
 """Matches prompts that the CLI would misparse, such as `--steps`, `~/x`, `steps=3` or `x.yaml`."""
-SETTINGS: Final = (
+BASIC_FIELDS: Final = (
     *("seed", "repeat_times", "num_inference_steps", "num_frames", "width", "height", "fps"),
     "guidance_scale",
 )
 """The basic settings, shared by all tabs."""
-ADVANCED: Final = (
+ADVANCED_FIELDS: Final = (
     "image",
     "scheduler",
     "flow_shift",
@@ -70,7 +70,7 @@ ADVANCED: Final = (
 """The input image and the advanced settings, shared by all tabs."""
 BRANCH_GUIDANCE_FIELDS: Final = ("content_guidance_scale", "motion_guidance_scale")
 """The content and motion guidance scales, both of which default to `guidance_scale`."""
-SAMPLING: Final = ("num_inference_steps", "scheduler", "guidance_interval")
+SAMPLING_FIELDS: Final = ("num_inference_steps", "scheduler", "guidance_interval")
 """The fields that a preset controls."""
 
 
@@ -79,9 +79,9 @@ class FormSpec:
     """Describes the web UI form for one model: its fields, presets and available tabs."""
 
     fields: Mapping[str, Field]
-    """The fields by option name, ordered as `SETTINGS`, `ADVANCED` and then the motion controls."""
+    """The fields by option name: `BASIC_FIELDS`, `ADVANCED_FIELDS`, then the motion controls."""
     presets: Mapping[PresetName, tuple[Any, ...]]
-    """The `SAMPLING` values of each preset. Empty for models that do not use CFG."""
+    """The `SAMPLING_FIELDS` values of each preset. Empty for models that do not use CFG."""
     tabs: Collection[Tab] = TABS
     """The tabs that the model supports."""
     hidden: Collection[str] = ()
@@ -138,7 +138,7 @@ class FormSpec:
     @property
     def motion_control_names(self) -> list[str]:
         """The names of the fields that appear only in the Motion control tab."""
-        return [name for name in self.fields if name not in (*SETTINGS, *ADVANCED)]
+        return [name for name in self.fields if name not in (*BASIC_FIELDS, *ADVANCED_FIELDS)]
 
     def get_initial_values(self, **others: Any) -> list[Any]:
         """Return the initial form values of all fields, with the overrides in `others` applied.
@@ -167,12 +167,12 @@ class FormSpec:
         return [min(dimension, int(width.high)) for dimension in reversed(dimensions)]
 
     def get_preset_values(self, preset: PresetName) -> list[Any]:
-        """Return the form values of the `SAMPLING` fields for a preset."""
-        values = zip(SAMPLING, self.presets[preset], strict=True)
+        """Return the form values of the `SAMPLING_FIELDS` fields for a preset."""
+        values = zip(SAMPLING_FIELDS, self.presets[preset], strict=True)
         return [self.fields[name].to_form_value(value) for name, value in values]
 
     def find_preset(self, *values: Any) -> PresetName | None:
-        """Return the preset whose `SAMPLING` fields have the given values, or None."""
+        """Return the preset whose `SAMPLING_FIELDS` fields have the given values, or None."""
         return next(
             (name for name in self.presets if self.get_preset_values(name) == [*values]), None
         )
@@ -180,7 +180,7 @@ class FormSpec:
     def find_request_preset(self, request: GenerationRequest) -> PresetName | None:
         """Return the preset that matches a request, if any."""
         values = dict(zip(self.fields, self.to_form_values(request)[2:], strict=True))
-        return self.find_preset(*(values[name] for name in SAMPLING))
+        return self.find_preset(*(values[name] for name in SAMPLING_FIELDS))
 
     def read_form(
         self,
@@ -212,12 +212,16 @@ class FormSpec:
         }
         if tab != "generate":
             values["repeat_times"] = 1
-        optional = (*ADVANCED, *self.motion_control_names) if tab == "decompose" else ADVANCED
+        optional = (
+            (*ADVANCED_FIELDS, *self.motion_control_names)
+            if tab == "decompose"
+            else ADVANCED_FIELDS
+        )
         if BRANCH_GUIDANCE_FIELDS[0] in self.hidden:  # a hidden slider may hold a stale value
             values |= dict.fromkeys(BRANCH_GUIDANCE_FIELDS, values["guidance_scale"])
         initial = {name: field.start for name, field in self.fields.items()}
         initial |= dict.fromkeys(BRANCH_GUIDANCE_FIELDS, values["guidance_scale"])
-        options = {name: values[name] for name in SETTINGS} | {
+        options = {name: values[name] for name in BASIC_FIELDS} | {
             name: values[name] for name in optional if values[name] != initial[name]
         }
         motion = ""
@@ -268,9 +272,9 @@ def _get_supported_tabs(model: ModelInfo) -> Collection[Tab]:
 
 
 def _resolve_preset(model: ModelInfo, preset: PresetName) -> tuple[Any, ...]:
-    """Return the values that a preset assigns to the `SAMPLING` fields for this model."""
+    """Return the values that a preset assigns to the `SAMPLING_FIELDS` fields for this model."""
     config = model.resolve_config(InferenceConfig(preset=preset))
-    return tuple(getattr(config, name) for name in SAMPLING)
+    return tuple(getattr(config, name) for name in SAMPLING_FIELDS)
 
 
 def _build_size_field(size: int, step: int) -> NumberField:
@@ -302,7 +306,7 @@ class GenerationRequest:
     prompt: str
     motion_prompt: str
     options: Mapping[str, Any]
-    """The values of all `SETTINGS` fields and of any other changed fields, keyed by name."""
+    """The values of all `BASIC_FIELDS` fields and of any other changed fields, keyed by name."""
     model: str | None = None
     """The entry chosen in the model selector, or None if the server has no selector."""
     notes: tuple[str, ...] = ()
@@ -318,7 +322,7 @@ class GenerationRequest:
     @property
     def changed_motion_controls(self) -> dict[str, float]:
         """The motion controls that the user changed, keyed by name."""
-        others = (*SETTINGS, *ADVANCED)
+        others = (*BASIC_FIELDS, *ADVANCED_FIELDS)
         return {name: value for name, value in self.options.items() if name not in others}
 
     @property
@@ -341,7 +345,7 @@ class GenerationRequest:
         return (self.prompt, self.motion_prompt) if self.motion_prompt else (self.prompt,)
 
     @property
-    def strengths(self) -> list[float]:
+    def motion_strengths(self) -> list[float]:
         """The motion strengths to use: 0 and 1 in the Compare tab, and a single value elsewhere."""
         return [0.0, 1.0] if self.tab == "compare" else [self.options.get("motion_strength", 1.0)]
 
@@ -359,8 +363,8 @@ class GenerationRequest:
     def format_command(self, base: InferenceConfig) -> str:
         """Format the shell commands that reproduce the videos, one line per motion strength."""
         return "\n".join(
-            " ".join(map(_quote, self._build_cli_arguments(base, strength)))
-            for strength in self.strengths
+            " ".join(map(_shell_quote, self._build_cli_arguments(base, strength)))
+            for strength in self.motion_strengths
         )
 
     def _build_cli_arguments(self, base: InferenceConfig, strength: float) -> Iterator[str]:
@@ -383,10 +387,10 @@ class GenerationRequest:
         options["model"] = base.model
         default = InferenceConfig()
         weights = ("lora", "lora_strength", "lora_expert", "transformer", "transformer_2")
-        for name in (*weights, *ADVANCED, "device", "dtype", "motion_word"):
+        for name in (*weights, *ADVANCED_FIELDS, "device", "dtype", "motion_word"):
             if (value := getattr(base, name)) != getattr(default, name):
                 options.setdefault(name, value)
-        for name in dict.fromkeys(("model", *SETTINGS, "motion_prompt", *options)):
+        for name in dict.fromkeys(("model", *BASIC_FIELDS, "motion_prompt", *options)):
             yield from _format_option(name, options.get(name))
 
 
@@ -398,7 +402,7 @@ def _escape_prompt(prompt: str) -> str:
     return f" {prompt}" if _AMBIGUOUS.match(prompt) else prompt
 
 
-def _quote(word: str) -> str:
+def _shell_quote(word: str) -> str:
     """Quote an argument for bash and zsh, escaping bidirectional control characters."""
     if escape_control_characters(word) == word:
         return shlex.quote(word)

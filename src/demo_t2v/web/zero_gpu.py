@@ -40,7 +40,7 @@ def estimate_gpu_seconds(model: ModelInfo, request: GenerationRequest) -> int:
     pixels = config.num_frames * config.height * config.width
     predictions = make_guidance(**config.guidance_kwargs).max_predictions
     step = _STEP_SECONDS + denoiser.parameters * pixels * predictions / _THROUGHPUT
-    videos: int = request.options["repeat_times"] * len(request.strengths)
+    videos: int = request.options["repeat_times"] * len(request.motion_strengths)
     if grid := request.grid:
         videos = len(grid.columns) * len(grid.rows)
     return math.ceil(_STARTUP_SECONDS + videos * config.num_inference_steps * step)

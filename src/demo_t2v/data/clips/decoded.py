@@ -31,7 +31,7 @@ from demo_t2v.data.clips.whole_clips import sample_frame_folder
 from demo_t2v.data.errors import ClipError, VideoError
 from demo_t2v.data.video.images import read_image_as_clip
 from demo_t2v.data.video.reading import sample_clip
-from demo_t2v.data.video.sampling import Sampling
+from demo_t2v.data.video.sampling import ClipSamplingConfig
 
 OVERSAMPLING: Final = 3
 """Maximum ratio of the stored frame rate to the clip frame rate.
@@ -73,7 +73,7 @@ class DecodedClips:
         UserError: If the folder is not a decoded dataset or is incompatible with `sampling`.
     """
 
-    def __init__(self, folder: Path, sampling: Sampling) -> None:
+    def __init__(self, folder: Path, sampling: ClipSamplingConfig) -> None:
         self._file, self._sampling = folder / "frames.bin", sampling
         resolution, segments = read_index(folder)
         if resolution != sampling.resolution:
@@ -139,7 +139,7 @@ def decode_videos(videos: VideoClips, folder: Path, max_seconds: float = math.in
         with (partial / "frames.bin").open("wb") as stream:
             while unopened or opened:
                 if has_video and (time.monotonic() > deadline or stream.tell() > MAX_BYTES):
-                    _warn_incomplete(videos, segments, stream.tell() > MAX_BYTES)
+                    _warn_about_incomplete_decoding(videos, segments, stream.tell() > MAX_BYTES)
                     break
                 if unopened:
                     row = unopened.popleft()
@@ -199,14 +199,16 @@ def _iter_segments(videos: VideoClips, row: int) -> _Segments:
         videos.bad.add(name, error)
 
 
-def _read_frames(file: Path, sampling: Sampling) -> tuple[NDArray[np.uint8], float]:
+def _read_frames(file: Path, sampling: ClipSamplingConfig) -> tuple[NDArray[np.uint8], float]:
     """Read a segment of a video or of a folder of frames, and return it with its frame rate."""
     if file.is_dir():
         return sample_frame_folder(file, sampling, np.random.default_rng(0)), sampling.fps
     return sample_clip(file, sampling, None)
 
 
-def _warn_incomplete(videos: VideoClips, segments: list[Segment], is_full: bool) -> None:
+def _warn_about_incomplete_decoding(
+    videos: VideoClips, segments: list[Segment], is_full: bool
+) -> None:
     limit = f"the size limit of {MAX_BYTES / 1e9:g} GB" if is_full else "its time limit"
     advice = "" if is_full else " To use all footage, increase --minutes or downscale the videos."
     _log.warning(

@@ -34,7 +34,7 @@ from demo_t2v.data.errors import ClipError, VideoError
 from demo_t2v.data.folder import is_system_file
 from demo_t2v.data.pairing.pairs import choose_caption, parse_captions
 from demo_t2v.data.video.reading import sample_video
-from demo_t2v.data.video.sampling import Sampling
+from demo_t2v.data.video.sampling import ClipSamplingConfig
 
 if TYPE_CHECKING:
     from datasets import IterableDataset
@@ -76,7 +76,9 @@ def write_shards(clips: VideoClips, folder: Path, *, megabytes: float = 64, seed
     make_folder(folder.parent)
     written = 0
     with atomic_write(folder, new_folder=True) as partial:
-        for shard, samples in enumerate(_group_samples(clips, seed, int(megabytes * 1e6))):
+        for shard, samples in enumerate(
+            _group_samples_into_shards(clips, seed, int(megabytes * 1e6))
+        ):
             with tarfile.open(partial / f"{shard:05d}.tar", "w") as tar:
                 for video, text in samples:
                     # Name samples by number, because WebDataset truncates names at the first dot.
@@ -91,7 +93,9 @@ def write_shards(clips: VideoClips, folder: Path, *, megabytes: float = 64, seed
     return written
 
 
-def _group_samples(clips: VideoClips, seed: int, limit: int) -> Iterator[list[tuple[bytes, bytes]]]:
+def _group_samples_into_shards(
+    clips: VideoClips, seed: int, limit: int
+) -> Iterator[list[tuple[bytes, bytes]]]:
     """Yield lists of (video, JSON) samples, starting a new list after `limit` bytes."""
     samples: list[tuple[bytes, bytes]] = []
     size = 0
@@ -173,9 +177,9 @@ class ShardedClips:
         self,
         shards: Path,
         *,
-        frames: int = Sampling.frames,
-        fps: float = Sampling.fps,
-        resolution: int = Sampling.resolution,
+        frames: int = ClipSamplingConfig.frames,
+        fps: float = ClipSamplingConfig.fps,
+        resolution: int = ClipSamplingConfig.resolution,
         seed: int = 0,
         rank: int = 0,
         world_size: int = 1,
@@ -183,7 +187,7 @@ class ShardedClips:
         max_bad_share: float = 0.1,
         repeat_frames: bool = False,
     ) -> None:
-        self.sampling = Sampling(frames, fps, resolution, repeat_frames)
+        self.sampling = ClipSamplingConfig(frames, fps, resolution, repeat_frames)
         self.bad = BadVideoTracker(str(shards), max_bad_share)
         self.epoch = 0
         self._seed, self._threads = seed, threads

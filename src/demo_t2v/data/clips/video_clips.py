@@ -25,7 +25,7 @@ from demo_t2v.data.video.decoding import is_video_file
 from demo_t2v.data.video.images import read_image_as_clip
 from demo_t2v.data.video.paths import find_video
 from demo_t2v.data.video.reading import sample_video
-from demo_t2v.data.video.sampling import Sampling
+from demo_t2v.data.video.sampling import ClipSamplingConfig
 
 _MAX_ATTEMPTS: Final = 100_000
 """Maximum number of rows to try when looking for a usable video for a clip.
@@ -81,9 +81,9 @@ class VideoClips:
         captions: Path,
         videos: Path,
         *,
-        frames: int = Sampling.frames,
-        fps: float = Sampling.fps,
-        resolution: int = Sampling.resolution,
+        frames: int = ClipSamplingConfig.frames,
+        fps: float = ClipSamplingConfig.fps,
+        resolution: int = ClipSamplingConfig.resolution,
         path_column: str | None = "videoid",
         caption_column: str | None = "name",
         max_bad_share: float = 0.1,
@@ -92,7 +92,7 @@ class VideoClips:
         lengths: Sequence[int] = (),
         split: bool = False,
     ) -> None:
-        self.sampling = Sampling(frames, fps, resolution, repeat_frames)
+        self.sampling = ClipSamplingConfig(frames, fps, resolution, repeat_frames)
         self.buckets = ShapeBuckets(self.sampling, multiple, lengths)
         self.split = split
         self._metadata: dict[int, VideoMetadata] = {}

@@ -20,7 +20,7 @@ from demo_t2v.data.errors import VideoError, prefix_errors
 from demo_t2v.data.folder import get_media_type, is_system_file
 from demo_t2v.data.video.images import read_image_aspect, read_rgb_image
 from demo_t2v.data.video.reading import decode_frames, read_video, sample_clip
-from demo_t2v.data.video.sampling import Sampling
+from demo_t2v.data.video.sampling import ClipSamplingConfig
 
 Frames = NDArray[np.uint8]
 """RGB video frames of shape (F, H, W, 3)."""
@@ -38,7 +38,7 @@ def read_evenly_spaced_frames(source: Path, frames: int, resolution: int) -> NDA
     resized so that the shorter edge equals `resolution`, then center-cropped. Raises VideoError if
     the source is missing, cannot be decoded, or has too few frames. The message names the source.
     """
-    sampling = Sampling(frames, _SPREAD_FPS, resolution)
+    sampling = ClipSamplingConfig(frames, _SPREAD_FPS, resolution)
     return read_clip(source, sampling, Fraction(1))[0]
 
 
@@ -52,7 +52,7 @@ def get_evenly_spaced_indices(frames: int, count: int) -> list[int]:
 
 def read_clip(
     source: Path | Frames,
-    sampling: Sampling | None,
+    sampling: ClipSamplingConfig | None,
     picture_rate: Fraction,
     rng: np.random.Generator | None = None,
 ) -> tuple[Frames, float]:
@@ -86,7 +86,7 @@ def read_clip(
 
 def _sample_images(
     images: Sequence[Path] | Frames,
-    sampling: Sampling | None,
+    sampling: ClipSamplingConfig | None,
     rate: Fraction,
     rng: np.random.Generator | None,
 ) -> tuple[Frames, float]:
@@ -115,7 +115,9 @@ def probe_frame_folder(folder: Path) -> tuple[float, int]:
     return read_image_aspect(frames[0]), len(frames)
 
 
-def sample_frame_folder(folder: Path, sampling: Sampling, rng: np.random.Generator) -> Frames:
+def sample_frame_folder(
+    folder: Path, sampling: ClipSamplingConfig, rng: np.random.Generator
+) -> Frames:
     """Sample a clip from a folder of images.
 
     The clip consists of consecutive images, because a folder has no frame rate.

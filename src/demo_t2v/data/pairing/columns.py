@@ -79,14 +79,16 @@ def choose_path_column(
     """
     paths = {name: [*map(format_path, cells)] for name, cells in columns.items()}
     if not requested or requested == WEBVID_PATH:
-        paths = {name: values for name, values in paths.items() if not _is_url(name, values)}
+        paths = {name: values for name, values in paths.items() if not _is_url_column(name, values)}
     with_extension = [name for name, values in paths.items() if _has_extensions(values)]
     conventional = [name for name in PATH_COLUMNS if name in columns]
     likely: list[tuple[str, ...]] = [
         (name,) for name in dict.fromkeys([*conventional, *with_extension])
     ]
     other: list[tuple[str, ...]]
-    other = [(name,) for name in paths if (name,) not in likely and _is_id(name, paths[name])]
+    other = [
+        (name,) for name in paths if (name,) not in likely and _is_id_column(name, paths[name])
+    ]
     if requested and requested != WEBVID_PATH:
         names = tuple(_find_column(table, columns, name) for name in requested.split("/"))
         likely, other = [names], []
@@ -107,14 +109,14 @@ def choose_path_column(
                 continue
             preferred = conventional[0] if conventional else None
             best = _choose_best_column(table, found, with_extension, preferred, requested)
-            if _has_duplicates(best, paths):  # another column may name the subfolder
+            if _has_ambiguous_matches(best, paths):  # another column may name the subfolder
                 joined = (
                     evaluate((name, *best.names), find)
                     for name in paths
                     if name not in CAPTION_COLUMNS
                 )
                 fitting = [c for c in joined if len(c.match.files) == len(best.match.files)]
-                best = next((c for c in fitting if not _has_duplicates(c, paths)), best)
+                best = next((c for c in fitting if not _has_ambiguous_matches(c, paths)), best)
             return best
     if finder is not None and requested not in columns:
         videos = [name for name in with_extension if not any(map(is_image, paths[name]))]
@@ -166,14 +168,14 @@ def _have_conflicting_matches(one: PathColumn, other: PathColumn) -> bool:
     return any(other.match.files.get(row, file) != file for row, file in one.match.files.items())
 
 
-def _has_duplicates(column: PathColumn, paths: Mapping[str, Sequence[str]]) -> bool:
+def _has_ambiguous_matches(column: PathColumn, paths: Mapping[str, Sequence[str]]) -> bool:
     """Return True if any value in the column matches files in more than one subfolder."""
     files, lookup = column.match
     values = ("/".join(paths[name][row] for name in column.names) for row in files)
     return lookup is not None and any(len(lookup(value)) > 1 for value in values)
 
 
-def _is_url(name: str, values: Sequence[str]) -> bool:
+def _is_url_column(name: str, values: Sequence[str]) -> bool:
     """Return True if a column holds download links, which may end in `.mp4` but are not paths."""
     return name not in PATH_COLUMNS and any("://" in value for value in values)
 
@@ -184,7 +186,7 @@ def _has_extensions(values: Sequence[str]) -> bool:
     )
 
 
-def _is_id(name: str, values: Sequence[str]) -> bool:
+def _is_id_column(name: str, values: Sequence[str]) -> bool:
     """Return True if a column's values could be video IDs rather than frame rates or seeds."""
     is_distinct = len({*values}) > 1 or len(values) == 1
     if all(value.replace(".", "").isdecimal() for value in values):
@@ -228,7 +230,9 @@ def choose_caption_column(
         is_requested = requested and (options.path_column != WEBVID_PATH or WEBVID_PATH in path)
         if is_requested or (WEBVID_PATH in path and requested is None):
             conventional.insert(0, WEBVID_CAPTION)
-        elif named and _repeats_paths(columns[WEBVID_CAPTION], columns[path[-1]] if path else ()):
+        elif named and _duplicates_path_column(
+            columns[WEBVID_CAPTION], columns[path[-1]] if path else ()
+        ):
             conventional.remove(WEBVID_CAPTION)
     if conventional:
         return conventional[0], [name for name in named if name != conventional[0]]
@@ -264,7 +268,7 @@ def _contains_sentences(cells: Sequence[Any]) -> bool:
     return 2 * sum(" " in text or not text.isascii() for text in texts) > len(texts)
 
 
-def _repeats_paths(cells: Sequence[Any], paths: Sequence[Any]) -> bool:
+def _duplicates_path_column(cells: Sequence[Any], paths: Sequence[Any]) -> bool:
     """Return True if the cells merely repeat the file names in `paths`."""
     pairs = zip(map(format_path, cells), map(format_path, paths), strict=False)
     return all(strip_media_extension(cell) in path for cell, path in pairs)

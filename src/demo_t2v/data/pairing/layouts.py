@@ -36,14 +36,14 @@ from demo_t2v.data.pairing.sidecars import (
     JSON_EXTENSIONS,
     TEXT_EXTENSIONS,
     SidecarFinder,
-    list_uncaptioned,
-    pair_sidecars,
+    list_uncaptioned_clips,
+    pair_with_sidecars,
 )
 from demo_t2v.data.pairing.tables import (
     SAMPLE_ROWS,
     RowReader,
     collect_columns,
-    pair_table,
+    pair_with_table,
     read_records,
 )
 from demo_t2v.data.table import Record
@@ -89,13 +89,13 @@ def pair_videos(
     options = options or PairingOptions()
     finder = None if folder is None else VideoFinder(folder, clips)
     if texts is not None:
-        return _pair_file(texts, finder, options, records, probe=clips is None)
+        return _pair_with_caption_file(texts, finder, options, records, probe=clips is None)
     if finder is None:
         raise ValueError("Either `folder` or `texts` is required.")
-    return _pair_folder(finder, options)
+    return _pair_with_folder_captions(finder, options)
 
 
-def _pair_file(
+def _pair_with_caption_file(
     file: Path,
     finder: VideoFinder | None,
     options: PairingOptions,
@@ -110,23 +110,23 @@ def _pair_file(
     sample = [*islice(rows, SAMPLE_ROWS)]
     if not sample:
         raise ClipError(f"{file} has a header but lists no videos.")
-    if _is_list(sample):
+    if _is_plain_list(sample):
         sample += rows
         if not (split := split_names_and_captions(sample)):
-            return _pair_list(file, sample, finder, options)
+            return _pair_with_caption_list(file, sample, finder, options)
         sample = split
     if finder and finder.is_restricted:
         return _pair_by_path_or_name(file, [*sample, *rows], finder, options)
-    if pairing := pair_table(str(file), chain(sample, rows), finder, options, probe):
+    if pairing := pair_with_table(str(file), chain(sample, rows), finder, options, probe):
         return pairing
     return _pair_by_name(file, [*read_records(file, options)], finder, options)
 
 
-def _is_list(records: Sequence[Record]) -> bool:
+def _is_plain_list(records: Sequence[Record]) -> bool:
     return all(not record.header and len(record.values) == 1 for record in records)
 
 
-def _pair_list(
+def _pair_with_caption_list(
     file: Path, lines: Sequence[Record], finder: VideoFinder | None, options: PairingOptions
 ) -> PairingResult:
     """Pair videos with a plain list of captions or prompts."""
@@ -168,7 +168,7 @@ def _pair_by_path_or_name(
     table = (
         None
         if options.first_number is not None
-        else pair_table(str(file), records, finder, options)
+        else pair_with_table(str(file), records, finder, options)
     )
     by_path = {pair.key: pair for pair in table.pairs} if table else {}
     if table is None or not (by_path or options.path_column):
@@ -189,7 +189,7 @@ def _pair_by_path_or_name(
     return PairingResult.from_pairs(table.method, [*by_path.values()])
 
 
-def _pair_folder(finder: VideoFinder, options: PairingOptions) -> PairingResult:
+def _pair_with_folder_captions(finder: VideoFinder, options: PairingOptions) -> PairingResult:
     """Find the captions in a folder, trying the most specific layout first."""
     if not finder.clips:
         videos, images = (
@@ -205,9 +205,9 @@ def _pair_folder(finder: VideoFinder, options: PairingOptions) -> PairingResult:
     }
     adjacent = sidecars.find_adjacent()
     errors: list[ClipError] = []
-    if adjacent and not wants_table and not list_uncaptioned(finder.clips, adjacent):
+    if adjacent and not wants_table and not list_uncaptioned_clips(finder.clips, adjacent):
         try:
-            return pair_sidecars(finder, {c: adjacent.get(c) for c in finder.clips}, options)
+            return pair_with_sidecars(finder, {c: adjacent.get(c) for c in finder.clips}, options)
         except ClipError as error:  # the files may be empty placeholders next to a table
             errors.append(error)
     tables = _list_tables(finder)
@@ -228,7 +228,7 @@ def _pair_folder(finder: VideoFinder, options: PairingOptions) -> PairingResult:
     files = max(layouts, key=lambda files: sum(map(bool, files.values())))
     if _is_complete(files):
         try:
-            return pair_sidecars(finder, files, options)
+            return pair_with_sidecars(finder, files, options)
         except ClipError as error:  # the JSON files may hold only metadata
             errors.insert(0, error)
     others = [table for table in tables if table not in top_level]
@@ -241,12 +241,12 @@ def _pair_folder(finder: VideoFinder, options: PairingOptions) -> PairingResult:
             return unmatched[0]
         if errors:
             raise errors[0]
-    return pair_sidecars(finder, files, options)
+    return pair_with_sidecars(finder, files, options)
 
 
 def _is_complete(files: Mapping[str, str | None]) -> bool:
     captioned = {clip for clip, file in files.items() if file}
-    return bool(captioned) and not list_uncaptioned(files, captioned)
+    return bool(captioned) and not list_uncaptioned_clips(files, captioned)
 
 
 def _list_tables(finder: VideoFinder) -> list[str]:
@@ -303,10 +303,12 @@ def _choose_table(
                 if not is_likely:
                     lines = [*read_records(file, options)]
                     if not (
-                        records := split_names_and_captions(lines) if _is_list(lines) else lines
+                        records := split_names_and_captions(lines)
+                        if _is_plain_list(lines)
+                        else lines
                     ):
                         continue
-                pairing = _pair_file(file, finder, options, records)
+                pairing = _pair_with_caption_file(file, finder, options, records)
             except AmbiguityError:
                 raise
             except ClipError as error:
@@ -365,7 +367,7 @@ def _find_splits(finder: VideoFinder, tables: Sequence[str]) -> list[str]:
     they contain all the clips.
     """
     homes, parts = {*map(posixpath.dirname, filter(_is_likely_table, tables))}, set()
-    for folder in {*map(posixpath.dirname, list_uncaptioned(finder.clips, ()))}:
+    for folder in {*map(posixpath.dirname, list_uncaptioned_clips(finder.clips, ()))}:
         while folder and folder not in homes:
             folder = posixpath.dirname(folder)
         parts.add(folder)
@@ -381,7 +383,9 @@ def _pair_splits(
         clips = None
         if finder.is_restricted:
             clips = [c.removeprefix(f"{part}/") for c in finder.clips if c.startswith(f"{part}/")]
-        pairings.append(_pair_folder(VideoFinder(finder.folder / part, clips), options))
+        pairings.append(
+            _pair_with_folder_captions(VideoFinder(finder.folder / part, clips), options)
+        )
         pairs += [
             pair._replace(key=(Path(part) / pair.key).as_posix()) for pair in pairings[-1].pairs
         ]

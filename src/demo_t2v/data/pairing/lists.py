@@ -20,7 +20,7 @@ from demo_t2v.data.pairing.pairs import (
     PairingResult,
     VideoCaptionPair,
 )
-from demo_t2v.data.pairing.tables import pair_table, read_records
+from demo_t2v.data.pairing.tables import pair_with_table, read_records
 from demo_t2v.data.table import Record
 
 _EXTENSIONS: Final = "|".join(map(re.escape, sorted({*VIDEO_EXTENSIONS, *IMAGE_EXTENSIONS})))
@@ -95,7 +95,7 @@ def pair_with_path_list(
         )
     rows = zip(lists[candidates[0]], lines, strict=True)
     records = [line._replace(values=(path, line.values[0])) for path, line in rows]
-    pairing = pair_table(str(candidates[0]), records, finder, PairingOptions())
+    pairing = pair_with_table(str(candidates[0]), records, finder, PairingOptions())
     assert pairing is not None
     return replace(pairing, method=f"{file}, line by line with {candidates[0].name}")
 

@@ -156,7 +156,7 @@ def _group_by_folder(paths: Iterable[str]) -> dict[str, list[str]]:
     return groups
 
 
-def list_uncaptioned(clips: Iterable[str], captioned: Collection[str]) -> list[str]:
+def list_uncaptioned_clips(clips: Iterable[str], captioned: Collection[str]) -> list[str]:
     """List the clips that still need a caption.
 
     If any clip has a common extension, files with uncommon extensions are not required to have a
@@ -169,7 +169,7 @@ def list_uncaptioned(clips: Iterable[str], captioned: Collection[str]) -> list[s
     return missing
 
 
-def pair_sidecars(
+def pair_with_sidecars(
     finder: VideoFinder, files: Mapping[str, str | None], options: PairingOptions
 ) -> PairingResult:
     """Read the caption file of each clip. Raises ClipError if a clip has no caption."""
@@ -198,7 +198,7 @@ def pair_sidecars(
     }
     if finder.is_restricted:
         return PairingResult.from_pairs(method, [*pairs.values()])
-    if uncaptioned := list_uncaptioned(files, pairs):
+    if uncaptioned := list_uncaptioned_clips(files, pairs):
         clip = Path(uncaptioned[0])
         hint = f"Add a text file next to each clip, such as {clip.stem}.txt for {clip.name}."
         if empty := found.get(uncaptioned[0]):

@@ -88,7 +88,7 @@ def _normalize_header(header: Sequence[Any]) -> list[str]:
     ]
 
 
-def pair_table(
+def pair_with_table(
     table: str,
     records: Iterable[Record],
     finder: VideoFinder | None,

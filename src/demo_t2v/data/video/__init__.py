@@ -15,7 +15,7 @@ if TYPE_CHECKING:
     from demo_t2v.data.video.reading import read_video as read_video
     from demo_t2v.data.video.reading import sample_clip as sample_clip
     from demo_t2v.data.video.reading import sample_video as sample_video
-    from demo_t2v.data.video.sampling import Sampling as Sampling
+    from demo_t2v.data.video.sampling import ClipSamplingConfig as ClipSamplingConfig
     from demo_t2v.data.video.writing import Format as Format
     from demo_t2v.data.video.writing import FrameSequence as FrameSequence
     from demo_t2v.data.video.writing import check_format as check_format
@@ -35,7 +35,7 @@ __getattr__ = make_lazy_getattr(
             "sample_clip",
             "sample_video",
         ),
-        "demo_t2v.data.video.sampling": ("Sampling",),
+        "demo_t2v.data.video.sampling": ("ClipSamplingConfig",),
         "demo_t2v.data.video.writing": (
             "Format",
             "FrameSequence",

@@ -184,7 +184,7 @@ class VideoReader:
 
     def iter_frames_at(self, ticks: list[int]) -> Iterator[av.VideoFrame]:
         """Yield the frame shown at each timestamp. `ticks` must be increasing and >= `first`."""
-        frames = self._decode_before(ticks)
+        frames = self._decode_from_earlier_keyframe(ticks)
         (_, shown), count = next(frames), 0
         for time, frame in frames:
             while count < len(ticks) and time > ticks[count]:
@@ -280,7 +280,9 @@ class VideoReader:
         before = filter(_is_displayed, self._iter_packets(max(times) - int(1 / self.time_base)))
         return max(time for time in map(self._get_timestamp, before) if time is not None)
 
-    def _decode_before(self, ticks: list[int]) -> Iterator[tuple[int, av.VideoFrame]]:
+    def _decode_from_earlier_keyframe(
+        self, ticks: list[int]
+    ) -> Iterator[tuple[int, av.VideoFrame]]:
         """Yield (timestamp, frame) pairs, starting at or before the first timestamp in `ticks`."""
         second = int(1 / self.time_base)
         for lead in (0, second, 10 * second, None):

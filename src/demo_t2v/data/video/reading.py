@@ -18,7 +18,7 @@ from demo_t2v.data.errors import VideoError, prefix_errors
 from demo_t2v.data.video.decoding import VideoReader, compute_mean_fps, convert_ffmpeg_errors
 from demo_t2v.data.video.hdr import to_sdr
 from demo_t2v.data.video.images import AnimatedImageReader, composite_on_white, requires_pillow
-from demo_t2v.data.video.sampling import Sampling
+from demo_t2v.data.video.sampling import ClipSamplingConfig
 
 # By default, PyAV 16 always uses the BT.601 matrix when converting to RGB.
 _RGB: Final[dict[str, Any]] = {"format": "rgb24", "dst_colorspace": Colorspace.DEFAULT}
@@ -64,7 +64,7 @@ def decode_frames(source: BinaryIO) -> Iterator[NDArray[np.uint8]]:
 
 
 def sample_video(
-    source: Path | BinaryIO, sampling: Sampling, rng: np.random.Generator | None
+    source: Path | BinaryIO, sampling: ClipSamplingConfig, rng: np.random.Generator | None
 ) -> NDArray[np.uint8]:
     """Sample a clip from a video, like `sample_clip`, but return only the frames.
 
@@ -84,7 +84,7 @@ def sample_video(
 
 
 def sample_clip(
-    source: Path | BinaryIO, sampling: Sampling, rng: np.random.Generator | None
+    source: Path | BinaryIO, sampling: ClipSamplingConfig, rng: np.random.Generator | None
 ) -> tuple[NDArray[np.uint8], float]:
     """Sample a clip from a video and return it with its frame rate.
 
@@ -124,13 +124,13 @@ def sample_clip(
         return frames, sampling.compute_clip_fps(total, rate)
 
 
-def probe_video_length(source: Path, sampling: Sampling) -> tuple[int, Fraction]:
+def probe_video_length(source: Path, sampling: ClipSamplingConfig) -> tuple[int, Fraction]:
     """Return a video's frame count and rate without decoding. See `probe_video` for errors."""
     with convert_ffmpeg_errors(), closing(_open_reader(source)) as video:
         return _get_frame_count_and_rate(video, sampling)
 
 
-def probe_video(source: Path, sampling: Sampling) -> tuple[float, int, Fraction]:
+def probe_video(source: Path, sampling: ClipSamplingConfig) -> tuple[float, int, Fraction]:
     """Return a video's display aspect ratio, frame count and frame rate.
 
     Raises VideoError if the file is not a video, or OSError if it cannot be read.
@@ -158,7 +158,7 @@ def _iter_rgb_frames(video: VideoReader | AnimatedImageReader) -> Iterator[NDArr
 
 
 def _get_frame_count_and_rate(
-    video: VideoReader | AnimatedImageReader, sampling: Sampling
+    video: VideoReader | AnimatedImageReader, sampling: ClipSamplingConfig
 ) -> tuple[int, Fraction]:
     """Return a video's frame count and frame rate.
 

@@ -25,7 +25,7 @@ class ClipShape(NamedTuple):
 
 
 @dataclass(frozen=True)
-class Sampling:
+class ClipSamplingConfig:
     """Settings for sampling a clip from a video.
 
     Args:

@@ -15,7 +15,7 @@ from torch import Tensor
 from torch.nn import functional as F
 
 from demo_t2v.core.atomic_io import hash_path
-from demo_t2v.core.devices import process_device
+from demo_t2v.core.devices import get_process_device
 from demo_t2v.data.clips.whole_clips import Frames
 from demo_t2v.evaluation.errors import EvaluationError, MissingWeightsError
 from demo_t2v.evaluation.extractors.base import Features, VideoFeatureExtractor
@@ -69,12 +69,12 @@ class FlowStatisticsExtractor(VideoFeatureExtractor):
         super().__init__(feature_cache)
 
     @classmethod
-    def lucas_kanade(cls) -> Self:
+    def from_lucas_kanade(cls) -> Self:
         """Create a Lucas-Kanade estimator, which needs no weights."""
         return cls("Lucas-Kanade", lucas_kanade)
 
     @classmethod
-    def raft(cls, weights: Path | None, feature_cache: Path | None = None) -> Self:
+    def from_raft(cls, weights: Path | None, feature_cache: Path | None = None) -> Self:
         """Create a RAFT estimator from a torchvision weights file.
 
         Raises MissingWeightsError if `weights` is None, or EvaluationError if the file does not
@@ -158,7 +158,7 @@ def _iter_frame_pairs(frames: Frames) -> Iterator[tuple[Tensor, Tensor]]:
     size = max(1, _MAX_BATCH_PIXELS // (frames.shape[1] * frames.shape[2]))
     for start in range(0, len(frames) - 1, size):
         part = frames[start : start + size + 1].copy()  # torch warns about read-only arrays
-        chunk = torch.from_numpy(part).to(process_device())
+        chunk = torch.from_numpy(part).to(get_process_device())
         pixels = rearrange(chunk, "n h w c -> n c h w").float() / 127.5 - 1
         yield pixels[:-1], pixels[1:]
 

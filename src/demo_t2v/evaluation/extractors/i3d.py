@@ -9,7 +9,7 @@ from typing import Any, Final
 import torch
 
 from demo_t2v.core.atomic_io import hash_path
-from demo_t2v.core.devices import process_device
+from demo_t2v.core.devices import get_process_device
 from demo_t2v.core.weight_files import find_weight_file
 from demo_t2v.data.clips.whole_clips import Frames
 from demo_t2v.evaluation.errors import EvaluationError, MissingWeightsError, convert_read_errors
@@ -49,7 +49,7 @@ class I3D(VideoFeatureExtractor):
                 "--i3d."
             )
         self._file = file = find_weight_file(source, FILE, "TorchScript file", EvaluationError)
-        self._device = process_device()
+        self._device = get_process_device()
         with convert_read_errors(file):
             self.sha256 = hash_path(file)
             try:

@@ -25,7 +25,8 @@ def flow_score(clip: VideoClip, network: FlowStatisticsExtractor) -> dict[str, f
     pixels = float(network.compute_statistics(clip).mean.mean())
     return {
         "pixels": pixels,
-        "sides a second": pixels * _get_speed_scale(clip.fps, *clip.frames.shape[1:3]),
+        "sides a second": pixels
+        * _compute_flow_normalization_factor(clip.fps, *clip.frames.shape[1:3]),
     }
 
 
@@ -34,14 +35,17 @@ def summarize_flow_scores(
 ) -> Estimate:
     """Average the flow scores, adding a note if the videos differ in resolution or frame rate."""
     estimate = summarize_mean(metric, videos)
-    scales = {round(_get_speed_scale(row.fps, row.height, row.width), 6) for row in videos}
+    scales = {
+        round(_compute_flow_normalization_factor(row.fps, row.height, row.width), 6)
+        for row in videos
+    }
     if len(scales) == 1:
         return estimate
     note = "the videos have different sizes or frame rates, so compare `sides a second` instead"
     return replace(estimate, notes=[*estimate.notes, note])
 
 
-def _get_speed_scale(fps: float, height: int, width: int) -> float:
+def _compute_flow_normalization_factor(fps: float, height: int, width: int) -> float:
     """Return the factor that converts flow from pixels per frame to frame sizes per second.
 
     The frame size is the length of the frame's shorter side.

@@ -16,7 +16,7 @@ from demo_t2v.data.clips.whole_clips import get_evenly_spaced_indices
 from demo_t2v.data.video import VideoError
 from demo_t2v.evaluation.charts import compute_ticks
 from demo_t2v.evaluation.report.comparable import collect_comparison_settings
-from demo_t2v.evaluation.report.sections import Section, pair_videos
+from demo_t2v.evaluation.report.sections import Section, match_videos_across_results
 from demo_t2v.evaluation.results import EvaluationResults
 from demo_t2v.evaluation.statistics import Estimate
 from demo_t2v.evaluation.templates import render_template
@@ -149,9 +149,14 @@ def render_samples(
         (model or folder) whose videos are missing or have changed since evaluation.
     """
     stored = [item for item in results if item.folder]
-    videos = [(text, [*zip(stored, rows, strict=True)]) for text, rows in pair_videos(stored)]
+    videos = [
+        (text, [*zip(stored, rows, strict=True)])
+        for text, rows in match_videos_across_results(stored)
+    ]
     if not videos:
-        videos = [(pair_videos([item])[0][0], [(item, item.videos[0])]) for item in stored]
+        videos = [
+            (match_videos_across_results([item])[0][0], [(item, item.videos[0])]) for item in stored
+        ]
     chosen = [videos[n] for n in get_evenly_spaced_indices(len(videos), min(SAMPLES, len(videos)))]
     strips, problems = [], defaultdict(list)
     for text, rows in chosen:

@@ -26,7 +26,7 @@ from demo_t2v.evaluation.statistics import Estimate
 from demo_t2v.evaluation.synthetic.score import (
     BENCHMARK_VERSION,
     REAL_CLIPS,
-    is_report,
+    is_score_report,
     read_report,
 )
 
@@ -114,12 +114,14 @@ def read_results_or_scores(file: Path) -> list[EvaluationResults]:
     A score file produces a separate result for each video source, such as the model or the
     baseline. Raises EvaluationError if the file is invalid.
     """
-    if is_report(file):
+    if is_score_report(file):
         return [subject.to_results() for subject in read_report(file).subjects]
     return [read_results(file)]
 
 
-def pair_videos(results: Sequence[EvaluationResults]) -> list[tuple[str, list[Mapping[str, Any]]]]:
+def match_videos_across_results(
+    results: Sequence[EvaluationResults],
+) -> list[tuple[str, list[Mapping[str, Any]]]]:
     """Find the videos that appear in every set of results.
 
     Each returned tuple holds a key and the matching row from each set. The key is the prompt or, if
@@ -198,7 +200,7 @@ def _collect_paired_values(
     A combination is skipped if it has fewer than two matched videos.
     """
     pairs = [
-        (f"{one.subject} minus {other.subject}", pair_videos([one, other]))
+        (f"{one.subject} minus {other.subject}", match_videos_across_results([one, other]))
         for one, other in combinations(results, 2)
     ]
     found: list[tuple[str, str, PairedValues]] = []

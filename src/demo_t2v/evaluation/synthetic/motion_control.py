@@ -84,7 +84,7 @@ class CaseResult:
         )
 
     @property
-    def correct(self) -> bool:
+    def is_correct(self) -> bool:
         """True if the character, the actions and any directions named in the prompt are correct."""
         return self.shows_actions and all(
             act.direction in ("", seen.act.direction)
@@ -206,9 +206,11 @@ def summarize_cases(
         metrics[label] = Proportion.from_flags([getattr(verdict, attribute) for verdict in group])
 
     if plain := verdicts.get("plain"):
-        add("plain prompt: character and action correct", plain, "correct")
+        add("plain prompt: character and action correct", plain, "is_correct")
     if contradiction := verdicts.get("contradiction"):
-        add("contradicting motion prompt: character and action correct", contradiction, "correct")
+        add(
+            "contradicting motion prompt: character and action correct", contradiction, "is_correct"
+        )
     if off := verdicts.get("branch-off"):
         recognized = [verdict for verdict in off if verdict.shows_character]
         add("branch off: character recognized", off, "shows_character")
@@ -221,9 +223,9 @@ def summarize_cases(
             ]
             metrics["branch off, of those: chance level"] = float(np.mean(chance))
     if timeline := verdicts.get("timeline"):
-        add("two-action timeline: both halves correct", timeline, "correct")
+        add("two-action timeline: both halves correct", timeline, "is_correct")
     if then := verdicts.get("then"):
-        add("two actions in one prompt: both halves correct", then, "correct")
+        add("two actions in one prompt: both halves correct", then, "is_correct")
 
     on = [v for row, group in verdicts.items() if row not in ("branch-off", "seeds") for v in group]
     groups = {label: group for label, group in (("branch on", on), ("branch off", off)) if group}

@@ -21,7 +21,7 @@ from demo_t2v.synthetic.sprites.renderer import (
     MOTIONS,
     OBJECTS,
     SPEEDS,
-    render,
+    render_clip,
     sample_trajectory,
 )
 from demo_t2v.synthetic.sprites.sampling import is_held_out_pair
@@ -60,7 +60,7 @@ class SpritePrompt:
     def render_video(self, frames: int, side: int) -> NDArray[np.uint8]:
         """Render the ground-truth video (F, H, W, 3) of this prompt."""
         path = sample_trajectory(self.motion, self.speed, np.random.default_rng(self.seed), frames)
-        return render(self.thing, self.background, path, side)
+        return render_clip(self.thing, self.background, path, side)
 
 
 def list_prompts(

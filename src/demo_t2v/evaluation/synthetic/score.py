@@ -218,7 +218,7 @@ def save_report(report: ScoreReport, file: Path) -> None:
     write_json(tree, file)
 
 
-def is_report(file: Path) -> bool:
+def is_score_report(file: Path) -> bool:
     """Return True if a JSON file has the structure that `save_report` writes."""
     tree = read_json(file)
     return isinstance(tree, dict) and "subjects" in tree

@@ -21,7 +21,7 @@ from demo_t2v.synthetic.toys.renderer import (
     SPEEDS,
     ActionSegment,
     compute_track,
-    render,
+    render_clip,
 )
 from demo_t2v.synthetic.toys.sampling import is_held_out_pair, sample_direction, sample_scene
 
@@ -68,7 +68,7 @@ class ToyPrompt(SpritePrompt):
         act = ActionSegment(self.motion, self.direction, self.speed)  # type: ignore[arg-type]
         scene = self.background.removesuffix(_AT_NIGHT)
         track = compute_track(self.thing, [act], frames)
-        return render(track, scene, scene != self.background, side)
+        return render_clip(track, scene, scene != self.background, side)
 
 
 def list_toy_prompts(

@@ -6,7 +6,7 @@ from pathlib import Path
 from typing import Any
 
 from demo_t2v.config import ConfigError, InferenceConfig, read_json
-from demo_t2v.core.build_tools import announce_deepspeed_builds, warn_about_build_locks
+from demo_t2v.core.build_tools import enable_deepspeed_build_warnings, warn_about_build_locks
 from demo_t2v.core.devices import resolve_device
 from demo_t2v.core.extras import get_install_command
 from demo_t2v.core.launch import get_local_rank, set_default_environment
@@ -30,7 +30,7 @@ def shard_denoiser(pipeline: DemoPipeline, config: InferenceConfig) -> bool:
     set_default_environment()
     if get_local_rank() == 0:
         warn_about_build_locks()
-        announce_deepspeed_builds()
+        enable_deepspeed_build_warnings()
     deepspeed.init_distributed(dist_backend=None, verbose=False)
     network = pipeline.unet
     sharded: bool = settings["zero_optimization"]["stage"] == 3

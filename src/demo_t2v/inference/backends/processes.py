@@ -201,7 +201,7 @@ class Coordinator:
         """Return the current totals across all processes."""
         return ProgressCounts(*(int(self.store.add(key, 0)) for key in ("steps", "made", "failed")))
 
-    def record(self, kind: Outcome, entry: Mapping[str, Any]) -> None:
+    def record_outcome(self, kind: Outcome, entry: Mapping[str, Any]) -> None:
         """Record a generated video or a failure in the shared store."""
         store: Any = self.store  # the type stubs lack `append`
         store.append(f"{kind}/entries", json.dumps(entry) + "\n")

@@ -22,7 +22,7 @@ from demo_t2v.model_zoo.convert.files import (
 )
 from demo_t2v.model_zoo.convert.importer import check_noise_schedule
 from demo_t2v.model_zoo.convert.key_maps import build_unet_from_state_dict, convert_unet_to_official
-from demo_t2v.model_zoo.convert.openclip import HEAD, extract_text_tower, to_openclip
+from demo_t2v.model_zoo.convert.openclip import HEAD, convert_to_openclip, extract_text_tower
 from demo_t2v.model_zoo.readers import read_tensors
 from demo_t2v.model_zoo.training_runs import Checkpoint, find_latest_weights, is_checkpoint
 from demo_t2v.models.state_dicts import (
@@ -144,7 +144,7 @@ def _build_motion_encoder_state(source: Path, trained: _Weights, clip: Path) -> 
         raise ModelError(
             f"{clip} is not an OpenCLIP checkpoint. Missing keys: {', '.join(missing)}."
         )
-    encoder = to_openclip(trained)
+    encoder = convert_to_openclip(trained)
     try:
         check_state_dict(encoder, get_shapes(extract_text_tower(original)))
     except StateDictError as error:

@@ -33,7 +33,11 @@ from huggingface_hub import try_to_load_from_cache
 from torch import Tensor
 
 from demo_t2v.core.weight_files import diagnose_download
-from demo_t2v.loaders.model_folder import ModelError, first_line, list_component_weight_files
+from demo_t2v.loaders.model_folder import (
+    ModelError,
+    get_error_first_line,
+    list_component_weight_files,
+)
 from demo_t2v.model_zoo.convert.key_maps import has_motion_keys
 from demo_t2v.model_zoo.readers import OFFICIAL_REPOSITORIES, read_tensors
 
@@ -102,7 +106,7 @@ class OfficialFiles:
                 file name.
         """
         first, *others = [str(path)] if path.exists() else str(path).split(",")
-        denoiser = _find_denoiser(Path(first)) if Path(first).is_dir() else Path(first)
+        denoiser = _find_unet_file(Path(first)) if Path(first).is_dir() else Path(first)
         if denoiser is None or denoiser.suffix != ".pth":
             return None
         if len(others) > 3:
@@ -142,7 +146,7 @@ class OfficialFiles:
                 locations += f" or in {BASE_FOLDERS[0]}"
             raise ModelError(
                 f"{denoiser} requires {missing_files} in "
-                f"{locations}.{suggest_remedy(companions[missing[-1]])}"
+                f"{locations}.{get_download_hint(companions[missing[-1]])}"
             )
         return cls(
             denoiser,
@@ -156,7 +160,7 @@ class OfficialFiles:
         return (file for file in files if file is not None)
 
 
-def _find_denoiser(folder: Path) -> Path | None:
+def _find_unet_file(folder: Path) -> Path | None:
     """Find the UNet file in `folder` or in one of the subfolders that the official code uses."""
     parents = [folder / name for name in ("", "demo", "checkpoints", *BASE_FOLDERS)]
     for parent in parents:
@@ -170,7 +174,7 @@ def _find_denoiser(folder: Path) -> Path | None:
                 missing = parent / denoiser
                 raise ModelError(
                     f"Found {name}, but the UNet checkpoint {missing} is "
-                    f"missing.{suggest_remedy(missing)}"
+                    f"missing.{get_download_hint(missing)}"
                 )
     return None
 
@@ -195,7 +199,7 @@ def _locate_companion_files(denoiser: Path) -> dict[str, Path]:
     }
 
 
-def suggest_remedy(file: Path) -> str:
+def get_download_hint(file: Path) -> str:
     """Return a hint for error messages that explains how to replace a missing or invalid file."""
     exists = file.is_file()
     if file.name not in NAMES:
@@ -224,12 +228,12 @@ def read_torch_file(file: Path) -> dict[str, Tensor]:
         if isinstance(content, dict) and isinstance(content.get(key), dict):
             content = content[key]
     if not isinstance(content, dict) or not content:
-        raise ModelError(f"{file} does not contain a state dict.{suggest_remedy(file)}")
+        raise ModelError(f"{file} does not contain a state dict.{get_download_hint(file)}")
     for name, value in content.items():
         if not isinstance(name, str) or not isinstance(value, Tensor):
             raise ModelError(
                 f"{file} is not a valid state dict because the entry {name} is not a "
-                f"tensor.{suggest_remedy(file)}"
+                f"tensor.{get_download_hint(file)}"
             )
     return content
 
@@ -250,7 +254,7 @@ def verify_checksums(file: Path, tensors: Mapping[str, Tensor]) -> None:
         # torch.save writes zeros when checksums are disabled.
         if not known & {(len(data), zlib.crc32(data)), (len(data), 0)}:
             raise ModelError(
-                f"{file} is corrupt (checksum mismatch in {name}).{suggest_remedy(file)}"
+                f"{file} is corrupt (checksum mismatch in {name}).{get_download_hint(file)}"
             )
 
 
@@ -264,9 +268,9 @@ def read_weights(folder: Path) -> dict[str, Tensor]:
 
 def _load_checkpoint(file: Path) -> Any:
     if not file.is_file():
-        raise ModelError(f"{file} does not exist.{suggest_remedy(file)}")
+        raise ModelError(f"{file} does not exist.{get_download_hint(file)}")
     if problem := diagnose_download(file):
-        raise ModelError(f"{file} {problem}.{suggest_remedy(file)}")
+        raise ModelError(f"{file} {problem}.{get_download_hint(file)}")
     replaced: list[Any] = [(_Placeholder, name) for name in _PLACEHOLDER_GLOBALS]
     try:
         # Files written before PyTorch 1.6 are not zip archives and cannot be memory-mapped.
@@ -290,5 +294,5 @@ def _load_checkpoint(file: Path) -> Any:
                 f"Not enough virtual memory to map {file} ({size}). Free some memory or raise the "
                 "limit (`ulimit -v`)."
             ) from None
-        problem = f"is corrupt or truncated ({first_line(error)})"
-    raise ModelError(f"{file} {problem}.{suggest_remedy(file)}")
+        problem = f"is corrupt or truncated ({get_error_first_line(error)})"
+    raise ModelError(f"{file} {problem}.{get_download_hint(file)}")

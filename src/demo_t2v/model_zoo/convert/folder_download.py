@@ -16,14 +16,14 @@ from huggingface_hub.utils import build_hf_headers  # type: ignore[attr-defined]
 
 from demo_t2v.core.atomic_io import describe_broken_link, make_folder
 from demo_t2v.core.errors import UserError
-from demo_t2v.loaders.model_folder import first_line
+from demo_t2v.loaders.model_folder import get_error_first_line
 from demo_t2v.model_zoo.convert.download import FOLDERS, DownloadError, HubFiles, check_disk_space
 
 _LFS_HEADER: Final = b"version https://git-lfs"
 _MAX_LFS_POINTER_BYTES: Final = 1024
 
 
-def download_to(parent: Path, files: HubFiles) -> Iterator[Path]:
+def download_to_folder(parent: Path, files: HubFiles) -> Iterator[Path]:
     """Download the files to `parent/modelscopet2v` and `parent/demo`, and yield their paths.
 
     Folders created by `git clone` are reused, and the Git LFS pointers in them are replaced. No
@@ -68,7 +68,7 @@ def download_to(parent: Path, files: HubFiles) -> Iterator[Path]:
                 failures[repository] = error
     if failures:
         failed_repositories = ", ".join(
-            f"{name} ({first_line(error)})" for name, error in failures.items()
+            f"{name} ({get_error_first_line(error)})" for name, error in failures.items()
         )
         required_files = "; ".join(
             f"{', '.join(names)} from https://huggingface.co/{name} into {folders[name]}"

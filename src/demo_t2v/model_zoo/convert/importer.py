@@ -26,7 +26,7 @@ from demo_t2v.data.image_preprocessing import ImagePreprocessing
 from demo_t2v.diffusion.schedulers import ModelScopeDDIMScheduler
 from demo_t2v.loaders.model_folder import (
     ModelError,
-    first_line,
+    get_error_first_line,
     get_init_arguments,
     get_pipeline_class_name,
     list_component_weight_files,
@@ -41,9 +41,9 @@ from demo_t2v.model_zoo.convert.files import (
     MOTION_ENCODER,
     NAMES,
     OfficialFiles,
+    get_download_hint,
     read_torch_file,
     read_weights,
-    suggest_remedy,
     verify_checksums,
 )
 from demo_t2v.model_zoo.convert.key_maps import (
@@ -85,7 +85,7 @@ class SourceComponent:
     """A function that returns the memory-mapped state dict."""
 
 
-SourceNetworks = dict[str, SourceComponent]
+SourceComponents = dict[str, SourceComponent]
 """The components to convert, by name: `unet`, `vae`, `content_encoder`, `motion_encoder` and
 `clip`.
 """
@@ -132,7 +132,7 @@ def convert(
     write_pipeline(sources, out, dtype, negative_prompt)
 
 
-def _open_source(source: Path | OfficialFiles) -> SourceNetworks:
+def _open_source(source: Path | OfficialFiles) -> SourceComponents:
     if (
         isinstance(source, Path)
         and source.as_posix() in OFFICIAL_REPOSITORIES
@@ -140,9 +140,9 @@ def _open_source(source: Path | OfficialFiles) -> SourceNetworks:
     ):
         source = find_downloaded_files(source.as_posix())
     if isinstance(source, OfficialFiles):
-        return _open_official(source)
+        return _open_official_checkpoint(source)
     if (source / "model_index.json").is_file():
-        return _open_diffusers(source)
+        return _open_diffusers_folder(source)
     files = OfficialFiles.find(source)
     if files is None:
         if not source.exists():
@@ -156,10 +156,10 @@ def _open_source(source: Path | OfficialFiles) -> SourceNetworks:
             f"{source} contains neither official .pth files nor a diffusers text-to-video-ms-1.7b "
             "model."
         )
-    return _open_official(files)
+    return _open_official_checkpoint(files)
 
 
-def _open_official(files: OfficialFiles) -> SourceNetworks:
+def _open_official_checkpoint(files: OfficialFiles) -> SourceComponents:
     """Open each component of an official checkpoint, inferring its config from tensor shapes."""
     denoiser, vae, clip = files.denoiser, files.autoencoder, files.clip
     sources = {
@@ -208,7 +208,7 @@ def _open_file(
         hint = (
             f" Expected {' or '.join(names)} at this position in the file list."
             if is_other_file
-            else suggest_remedy(file)
+            else get_download_hint(file)
         )
         raise ModelError(f"{file}: {str(error).rstrip('.')}.{hint}") from None
     return SourceComponent(network, file, lambda: key_map(read_torch_file(file), network))
@@ -220,7 +220,7 @@ def check_convertible(name: str | Path, index: Mapping[str, Any]) -> None:
         raise ModelError(f"{name} is a {kind}, but only a TextToVideoSDPipeline can be converted.")
 
 
-def _open_diffusers(folder: Path) -> SourceNetworks:
+def _open_diffusers_folder(folder: Path) -> SourceComponents:
     """Open the components of a `TextToVideoSDPipeline` folder (`text-to-video-ms-1.7b`).
 
     The text encoder in such a folder lacks OpenCLIP's last layer, whose output is never used. An
@@ -266,7 +266,7 @@ def _build_unet_from_diffusers(folder: Path) -> DemoUNet:
                 **{key: sizes[key] for key in keys},
             )
     except (KeyError, ValueError, TypeError, RuntimeError) as error:
-        raise ModelError(f"{folder} cannot be read ({first_line(error)}).") from None
+        raise ModelError(f"{folder} cannot be read ({get_error_first_line(error)}).") from None
     return unet
 
 
@@ -287,7 +287,7 @@ def _append_identity_layer(original: CLIPTextModel) -> tuple[CLIPTextModel, dict
     return encoder, original.state_dict() | zeros
 
 
-def _add_motion_branch(sources: SourceNetworks) -> SourceNetworks:
+def _add_motion_branch(sources: SourceComponents) -> SourceComponents:
     """Add a motion branch initialized from the content transformers and content encoder."""
     base = sources["unet"]
     with torch.device("meta"):
@@ -310,7 +310,7 @@ def _add_motion_branch(sources: SourceNetworks) -> SourceNetworks:
 
 
 def write_pipeline(
-    sources: SourceNetworks, out: Path, dtype: ConvertedDtype | None, negative_prompt: str
+    sources: SourceComponents, out: Path, dtype: ConvertedDtype | None, negative_prompt: str
 ) -> None:
     """Atomically write a pipeline folder with ModelScopeT2V's scheduler.
 

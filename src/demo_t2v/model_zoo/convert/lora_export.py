@@ -80,7 +80,7 @@ def export_lora(
         raise UserError(f"{label} is not a LoRA for the ModelScopeT2V UNet. {error}") from None
     settings = select_component("unet", settings)
     with atomic_write(out, new_folder=True) as folder:
-        _write_for_peft(folder, tensors, [*layers], settings)
+        _write_peft_adapter(folder, tensors, [*layers], settings)
         scales = {layer: _compute_alpha(layer, rank, settings) for layer, rank in layers.items()}
         save_file(_convert_to_comfyui(tensors, scales, unet), folder / "comfyui.safetensors")
 
@@ -98,7 +98,7 @@ def _get_layer_ranks(tensors: Mapping[str, Tensor], unet: DemoUNet) -> dict[str,
     return ranks
 
 
-def _write_for_peft(
+def _write_peft_adapter(
     folder: Path, tensors: Mapping[str, Tensor], layers: list[str], settings: Mapping[str, Any]
 ) -> None:
     state = {f"base_model.model.{name}": tensor for name, tensor in tensors.items()}

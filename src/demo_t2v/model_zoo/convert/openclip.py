@@ -136,7 +136,7 @@ def convert_text_from_openclip(
     """
     # diffusers' convert_open_clip_checkpoint is not used because it has no inverse, ignores the
     # image tower and skips unknown keys.
-    return _from_openclip(extract_text_tower(state), encoder.state_dict())
+    return _convert_from_openclip(extract_text_tower(state), encoder.state_dict())
 
 
 def extract_text_tower(state: Mapping[str, Tensor]) -> dict[str, Tensor]:
@@ -154,12 +154,14 @@ def convert_clip_from_openclip(state: Mapping[str, Tensor], model: CLIPModel) ->
     Raises StateDictError if a tensor is missing, unexpected or has the wrong shape.
     """
     towers = {name: tensor for name, tensor in state.items() if name not in _BUFFERS}
-    return _from_openclip(towers, model.state_dict())
+    return _convert_from_openclip(towers, model.state_dict())
 
 
-def _from_openclip(state: Mapping[str, Tensor], target: Mapping[str, Tensor]) -> dict[str, Tensor]:
+def _convert_from_openclip(
+    state: Mapping[str, Tensor], target: Mapping[str, Tensor]
+) -> dict[str, Tensor]:
     with torch.device("meta"):
-        expected = to_openclip({name: torch.empty(w.shape) for name, w in target.items()})
+        expected = convert_to_openclip({name: torch.empty(w.shape) for name, w in target.items()})
     check_state_dict(state, get_shapes(expected))
     converted = {}
     for name in target:
@@ -171,7 +173,7 @@ def _from_openclip(state: Mapping[str, Tensor], target: Mapping[str, Tensor]) ->
     return converted
 
 
-def to_openclip(state: Mapping[str, Tensor]) -> dict[str, Tensor]:
+def convert_to_openclip(state: Mapping[str, Tensor]) -> dict[str, Tensor]:
     """Convert the state dict of a transformers text encoder or CLIP model to OpenCLIP keys."""
     converted: dict[str, Tensor] = {}
     qkv_parts: dict[str, dict[int, Tensor]] = {}

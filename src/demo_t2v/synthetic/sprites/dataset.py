@@ -10,12 +10,12 @@ import numpy as np
 from numpy.typing import NDArray
 
 from demo_t2v.conditioning.vocabulary import Vocabulary
-from demo_t2v.synthetic.dataset import Classification, FramePair, SyntheticDataset
+from demo_t2v.synthetic.dataset import Classification, DistillationPair, SyntheticDataset
 from demo_t2v.synthetic.sprites.captions import parse_motion_phrase
 from demo_t2v.synthetic.sprites.classifier import classify_video
 from demo_t2v.synthetic.sprites.clips import SpriteClips
-from demo_t2v.synthetic.sprites.renderer import MOTIONS, OBJECTS, SHEET, render
-from demo_t2v.synthetic.sprites.sampling import Clip, sample_sprite_clip, sample_static_clip
+from demo_t2v.synthetic.sprites.renderer import MOTIONS, OBJECTS, SHEET, render_clip
+from demo_t2v.synthetic.sprites.sampling import SpriteClip, sample_sprite_clip, sample_static_clip
 
 _TRAVELING_MOTIONS: Final = (
     *("left", "right", "up", "down", "up-left", "up-right", "down-left", "down-right"),
@@ -39,18 +39,20 @@ class SyntheticSpritesDataset(SyntheticDataset):
         *,
         still: bool = False,
         alone: bool = False,  # noqa: ARG002
-    ) -> Clip:
+    ) -> SpriteClip:
         return sample_sprite_clip(rng, resolution, frames, still=still)
 
     def sample_frame_pair(
         self, rng: np.random.Generator, resolution: int, target_size: int
-    ) -> FramePair:
+    ) -> DistillationPair:
         clip = sample_static_clip(rng, resolution)
-        small = render(clip.thing, clip.background, clip.truth, target_size)
+        small = render_clip(clip.thing, clip.background, clip.truth, target_size)
         center = clip.truth.x[0], clip.truth.y[0]
-        return FramePair(clip.frames[0], small[0], clip.render_background(resolution), center)
+        return DistillationPair(
+            clip.frames[0], small[0], clip.render_background(resolution), center
+        )
 
-    def open_clips(
+    def create_clip_source(
         self, count: int, *, seed: int, resolution: int, frames: int, **options: Any
     ) -> SpriteClips:
         return SpriteClips(count, seed=seed, resolution=resolution, frames=frames, **options)

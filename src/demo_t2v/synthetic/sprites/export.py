@@ -10,7 +10,7 @@ import numpy as np
 
 from demo_t2v.core.atomic_io import atomic_write, make_folder
 from demo_t2v.data.errors import ClipError
-from demo_t2v.data.video import Sampling, write_video
+from demo_t2v.data.video import ClipSamplingConfig, write_video
 from demo_t2v.synthetic.sprites.sampling import sample_sprite_clip
 
 
@@ -31,8 +31,8 @@ def write_sprite_dataset(
     *,
     seed: int = 0,
     resolution: int = 64,
-    frames: int = Sampling.frames,
-    fps: int = int(Sampling.fps),
+    frames: int = ClipSamplingConfig.frames,
+    fps: int = int(ClipSamplingConfig.fps),
     on_clip: Callable[[], None] | None = None,
 ) -> Path:
     """Write `sprites` clips to a folder in the WebVid layout.

@@ -167,7 +167,9 @@ def render_background(background: str, resolution: int) -> NDArray[np.float32]:
     return np.broadcast_to(column[:, None], (resolution, resolution, 3))
 
 
-def render(thing: str, background: str, path: Trajectory, resolution: int) -> NDArray[np.uint8]:
+def render_clip(
+    thing: str, background: str, path: Trajectory, resolution: int
+) -> NDArray[np.uint8]:
     """Render all frames of a clip: (F, H, W, 3)."""
     poses = zip(path.x, path.y, path.size, path.angle, strict=True)
     sprites = np.stack([render_sprite(thing, *pose, resolution) for pose in poses])  # (F, H, W, 4)

@@ -15,14 +15,14 @@ from demo_t2v.synthetic.sprites.renderer import (
     OBJECTS,
     SPEEDS,
     Trajectory,
-    render,
     render_background,
+    render_clip,
     sample_trajectory,
 )
 
 
 @dataclass(frozen=True)
-class Clip:
+class SpriteClip:
     """A captioned clip with its ground truth. `frames` is uint8 RGB of shape (F, H, W, 3)."""
 
     frames: NDArray[np.uint8]
@@ -48,7 +48,9 @@ def is_held_out_pair(thing: str, motion: str) -> bool:
     return (OBJECTS.index(thing) + 2 * list(MOTIONS).index(motion)) % 5 == 0
 
 
-def sample_static_clip(rng: np.random.Generator, resolution: int = 64, frames: int = 1) -> Clip:
+def sample_static_clip(
+    rng: np.random.Generator, resolution: int = 64, frames: int = 1
+) -> SpriteClip:
     """Sample a static clip of an object with a random size and position.
 
     In two thirds of the clips, the object is rotated by a uniformly sampled angle. Moving clips, by
@@ -60,8 +62,8 @@ def sample_static_clip(rng: np.random.Generator, resolution: int = 64, frames: i
     x, y, size = rng.uniform((0.2, 0.2, 0.26), (0.8, 0.8, 0.63))
     angle = rng.uniform(-180.0, 180.0) * rotated
     pose = Trajectory(*(np.array([value]) for value in (x, y, size, angle)))
-    frame = render(object_name, background, pose, resolution)
-    return Clip(
+    frame = render_clip(object_name, background, pose, resolution)
+    return SpriteClip(
         frames=np.repeat(frame, frames, axis=0),
         caption=write_caption(object_name, "", "", background),
         thing=object_name,
@@ -78,7 +80,7 @@ def sample_sprite_clip(
     frames: int = 16,
     still: bool = False,
     emphasis: Mapping[str, int] | None = None,
-) -> Clip:
+) -> SpriteClip:
     """Sample a clip of a random (object, motion) pair that is not held out.
 
     If `still` is set, return one random frame of a 16-frame clip, with that clip's caption.
@@ -100,8 +102,8 @@ def sample_sprite_clip(
     path = sample_trajectory(motion, speed, rng, 16 if still else frames)
     if still:
         path = path.select_frame(int(rng.integers(len(path.x))))
-    return Clip(
-        frames=render(object_name, background, path, resolution),
+    return SpriteClip(
+        frames=render_clip(object_name, background, path, resolution),
         caption=write_caption(object_name, motion, speed, background, rng),
         thing=object_name,
         motion=motion,

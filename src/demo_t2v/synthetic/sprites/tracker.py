@@ -59,7 +59,7 @@ class ObjectMatch:
     @cached_property
     def best_path(self) -> MatchedPath:
         """The most likely path, interpolated between grid points."""
-        return self._refine(_find_viterbi_path(self.shares.max((1, 2)).astype(np.float64)))
+        return self._refine_path(_find_viterbi_path(self.shares.max((1, 2)).astype(np.float64)))
 
     @cached_property
     def fitted_path(self) -> MatchedPath:
@@ -108,9 +108,9 @@ class ObjectMatch:
         near %= steps
         shares = np.take_along_axis(self.shares.max((1, 2)), near[..., None], 1)  # (F, 3, S)
         step, size = np.divmod(shares.reshape(count, -1).argmax(1), sizes)
-        return self._refine(np.stack([near[np.arange(count), step], size], 1))
+        return self._refine_path(np.stack([near[np.arange(count), step], size], 1))
 
-    def _refine(self, poses: NDArray[np.int64]) -> MatchedPath:
+    def _refine_path(self, poses: NDArray[np.int64]) -> MatchedPath:
         """Find the best shift for each frame's angle and size indices (F, 2), and return the path.
 
         Along each axis, the optimum is refined by fitting a parabola through the neighboring grid

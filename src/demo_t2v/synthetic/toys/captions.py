@@ -53,7 +53,7 @@ def load_word_lists() -> WordLists:
     return WordLists(**content)
 
 
-def list_phrases(figures: Iterable[str] = CHARACTERS) -> Iterator[str]:
+def iter_phrases(figures: Iterable[str] = CHARACTERS) -> Iterator[str]:
     """Yield every word and phrase that can occur in a caption for the given characters."""
     names = [name for character in figures for name in load_word_lists().figures[character]]
     yield from (*names, *map(_pluralize, names))
@@ -65,7 +65,7 @@ def list_phrases(figures: Iterable[str] = CHARACTERS) -> Iterator[str]:
 
 def list_canonical_captions(figures: Iterable[str] = CHARACTERS) -> Iterator[str]:
     """Yield the canonical caption for each action of each character."""
-    for character, action in _list_pairs(figures):
+    for character, action in _iter_character_action_pairs(figures):
         acts = [ActionSegment(action)]
         yield CaptionWriter().write_caption(
             character, acts, get_default_scene(character, acts), night=False
@@ -76,7 +76,7 @@ def list_caption_parts(figures: Iterable[str] = CHARACTERS) -> list[list[str]]:
     """Return the canonical phrases for `Vocabulary.parts`: action, direction, scene and night."""
     action_text = [
         CaptionWriter().write_motion_prompt(character, ActionSegment(action))
-        for character, action in _list_pairs(figures)
+        for character, action in _iter_character_action_pairs(figures)
     ]
     optional = (
         [*load_word_lists().directions.values()],
@@ -91,7 +91,7 @@ def get_verb_phrase(action: str) -> str:
     return _conjugate(load_word_lists().actions[action][0], "s")
 
 
-def _list_pairs(figures: Iterable[str]) -> Iterator[tuple[str, str]]:
+def _iter_character_action_pairs(figures: Iterable[str]) -> Iterator[tuple[str, str]]:
     """Yield every (character, action) pair for the given characters."""
     yield from ((name, action) for name in figures for action in CHARACTERS[name].actions)
 

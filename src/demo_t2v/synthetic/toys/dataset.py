@@ -10,7 +10,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from demo_t2v.conditioning.vocabulary import Vocabulary, tokenize
-from demo_t2v.synthetic.dataset import Classification, FramePair, SyntheticDataset
+from demo_t2v.synthetic.dataset import Classification, DistillationPair, SyntheticDataset
 from demo_t2v.synthetic.toys import captions
 from demo_t2v.synthetic.toys.classifier import classify_toys
 from demo_t2v.synthetic.toys.clips import ToyClips
@@ -43,20 +43,22 @@ class SyntheticToysDataset(SyntheticDataset):
 
     def sample_frame_pair(
         self, rng: np.random.Generator, resolution: int, target_size: int
-    ) -> FramePair:
+    ) -> DistillationPair:
         clip = sample_toy_clip(rng, resolution, still=True)
         latents = compute_latents(clip.truth, clip.scene, clip.night, resolution, target_size)
         center = clip.truth.x[0], clip.truth.y[0]
-        return FramePair(clip.frames[0], latents[:, 0], clip.render_background(resolution), center)
+        return DistillationPair(
+            clip.frames[0], latents[:, 0], clip.render_background(resolution), center
+        )
 
-    def open_clips(
+    def create_clip_source(
         self, count: int, *, seed: int, resolution: int, frames: int, **options: Any
     ) -> ToyClips:
         return ToyClips(count, seed, resolution, frames, **options)
 
     def build_vocabulary(self, characters: Collection[str] = ()) -> Vocabulary:
         names = [name for name in CHARACTERS if not characters or name in characters]
-        vocabulary = Vocabulary.from_captions(captions.list_phrases(names))
+        vocabulary = Vocabulary.from_captions(captions.iter_phrases(names))
         assert vocabulary is not None
         return replace(
             vocabulary,
@@ -68,7 +70,7 @@ class SyntheticToysDataset(SyntheticDataset):
         )
 
     def get_common_words(self) -> Collection[str]:
-        return {word for phrase in captions.list_phrases(()) for word in tokenize(phrase)}
+        return {word for phrase in captions.iter_phrases(()) for word in tokenize(phrase)}
 
     def classify(self, frames: NDArray[np.uint8]) -> Classification:
         result = classify_toys(frames)

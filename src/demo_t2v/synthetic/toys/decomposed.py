@@ -24,7 +24,7 @@ from demo_t2v.synthetic.toys.renderer import (
     Direction,
     compute_track,
     get_default_scene,
-    render,
+    render_clip,
 )
 from demo_t2v.synthetic.toys.sampling import (
     ToyClip,
@@ -123,7 +123,7 @@ def sample_decomposed_clip(
         character, sample_action_segments(character, frames, rng, *_TIMING), frames
     )
     return ToyClip(
-        frames=render(track, scene, night, resolution),
+        frames=render_clip(track, scene, night, resolution),
         caption=caption,
         motions=tuple(zip(starts, motions, strict=False)),
         figure=character,

@@ -119,7 +119,7 @@ def _make_biped() -> Character:
     return Character("ground", {"walk": PHASES, "stand": 1}, moves, others)
 
 
-def _make_one_loop_character(
+def _make_single_loop_character(
     place: Habitat, loop: str, step: int, *others: str, pace: int = 2
 ) -> Character:
     """Define a character with a single animation loop."""
@@ -133,8 +133,8 @@ CHARACTERS: Final[Mapping[str, Character]] = {
     "person": _make_person(),
     "cat": _make_animal(),
     "dog": _make_animal(),
-    "car": _make_one_loop_character("ground", "drive", 2),
-    "bird": _make_one_loop_character("air", "fly", 1, *_FLIGHT),
+    "car": _make_single_loop_character("ground", "drive", 2),
+    "bird": _make_single_loop_character("air", "fly", 1, *_FLIGHT),
     "rabbit": Character(
         "ground",
         {"hop": PHASES, "stand": 1},
@@ -146,19 +146,19 @@ CHARACTERS: Final[Mapping[str, Character]] = {
         },
         ("dance", "fall"),
     ),
-    "ufo": _make_one_loop_character("air", "fly", 1, *_FLIGHT, pace=1),
-    "dragon": _make_one_loop_character("air", "fly", 1, *_FLIGHT, pace=1),
+    "ufo": _make_single_loop_character("air", "fly", 1, *_FLIGHT, pace=1),
+    "dragon": _make_single_loop_character("air", "fly", 1, *_FLIGHT, pace=1),
     "horse": _make_animal(),
-    "airplane": _make_one_loop_character("air", "fly", 2, *_FLIGHT, pace=1),
-    "ghost": _make_one_loop_character("air", "fly", 1, "float", "dance", pace=1),
-    "truck": _make_one_loop_character("ground", "drive", 2),
+    "airplane": _make_single_loop_character("air", "fly", 2, *_FLIGHT, pace=1),
+    "ghost": _make_single_loop_character("air", "fly", 1, "float", "dance", pace=1),
+    "truck": _make_single_loop_character("ground", "drive", 2),
     "elephant": _make_animal(),
-    "fish": _make_one_loop_character("water", "swim", 1, "jump", "float"),
-    "train": _make_one_loop_character("ground", "drive", 2, pace=1),
-    "shark": _make_one_loop_character("water", "swim", 1, "jump", pace=1),
+    "fish": _make_single_loop_character("water", "swim", 1, "jump", "float"),
+    "train": _make_single_loop_character("ground", "drive", 2, pace=1),
+    "shark": _make_single_loop_character("water", "swim", 1, "jump", pace=1),
     "tiger": _make_animal(),
-    "butterfly": _make_one_loop_character("air", "fly", 1, *_FLIGHT),
-    "eagle": _make_one_loop_character("air", "fly", 1, *_FLIGHT),
+    "butterfly": _make_single_loop_character("air", "fly", 1, *_FLIGHT),
+    "eagle": _make_single_loop_character("air", "fly", 1, *_FLIGHT),
     "penguin": _make_biped(),
     "dinosaur": _make_biped(),
     "rocket": Character(
@@ -374,7 +374,7 @@ def _compute_center_heights(figure: Character, sizes: NDArray[np.float64]) -> ND
     return feet - _FEET_OFFSET * sizes / GRID
 
 
-def render(track: Track, scene: str, night: bool, resolution: int) -> NDArray[np.uint8]:
+def render_clip(track: Track, scene: str, night: bool, resolution: int) -> NDArray[np.uint8]:
     """Render all frames of a clip: (F, H, W, 3)."""
     sprites = [
         render_pyramid(load_sprite(int(cell)), x, y, size, angle, resolution, width)

@@ -21,7 +21,7 @@ from demo_t2v.synthetic.toys.renderer import (
     Direction,
     compute_track,
     get_default_scene,
-    render,
+    render_clip,
     render_scene,
 )
 
@@ -119,7 +119,7 @@ def sample_toy_clip(
         for act in acts
     )
     return ToyClip(
-        frames=render(track, "" if alone else scene, night, resolution),
+        frames=render_clip(track, "" if alone else scene, night, resolution),
         caption=caption,
         motions=motions if 0.04 < prompt_mode < 0.5 else ((0, caption),),
         figure=character,

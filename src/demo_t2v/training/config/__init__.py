@@ -14,7 +14,7 @@ from typing import Annotated, Final
 
 from pydantic import Field
 
-from demo_t2v.core.devices import trains_on_cpu
+from demo_t2v.core.devices import is_cpu_training
 from demo_t2v.core.launch import get_rank, is_distributed_launch
 from demo_t2v.loaders.model_folder import AUTOENCODER, BUILT_IN, TEXT_ENCODER, check_component
 from demo_t2v.model_zoo.readers import HUB_ID, is_official_checkpoint
@@ -46,7 +46,7 @@ from demo_t2v.training.config.encoders import (
     DecoderTrainConfig,
     MotionEncoderTrainConfig,
     MotionTokenTrainConfig,
-    StillsTrainConfig,
+    SingleFrameTrainConfig,
     SyntheticTrainConfig,
     VaeDistillationTrainConfig,
 )
@@ -69,8 +69,8 @@ __all__ = [
     "MotionTokenTrainConfig",
     "OneOrMoreDatasets",
     "ShardsDatasetConfig",
+    "SingleFrameTrainConfig",
     "SpritesDatasetConfig",
-    "StillsTrainConfig",
     "StoredDatasetConfig",
     "SyntheticTrainConfig",
     "ToysDatasetConfig",
@@ -163,7 +163,7 @@ def adapt_config_to_device(config: AnyTrainConfig) -> AnyTrainConfig:
     Logs a warning if the precision is changed, or if distributed training is launched without a
     GPU.
     """
-    if not trains_on_cpu():
+    if not is_cpu_training():
         return config
     uses_fp16 = config.mixed_precision == "fp16"
     if get_rank() == 0 and (uses_fp16 or is_distributed_launch()):

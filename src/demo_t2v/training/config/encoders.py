@@ -27,7 +27,7 @@ class SyntheticTrainConfig(TrainConfig):
     """Synthetic dataset: `sprites` (moving objects) or `toys` (animated characters)."""
 
 
-class StillsTrainConfig(SyntheticTrainConfig):
+class SingleFrameTrainConfig(SyntheticTrainConfig):
     """Options for tasks that train on single frames from any dataset."""
 
     train_dataset: OneOrMoreDatasets | None = None
@@ -35,7 +35,7 @@ class StillsTrainConfig(SyntheticTrainConfig):
     frames are rendered from the synthetic dataset in `world`."""
 
 
-class AutoencoderTrainConfig(StillsTrainConfig):
+class AutoencoderTrainConfig(SingleFrameTrainConfig):
     """Config for training a VAE on single frames (stage 1)."""
 
     task: Literal["autoencoder"]
@@ -100,7 +100,7 @@ class DecoderTrainConfig(TrainConfig):
     """Weight of the character's pixels in the loss, relative to the background."""
 
 
-class ClipTrainConfig(StillsTrainConfig):
+class ClipTrainConfig(SingleFrameTrainConfig):
     """Config for contrastive training of CLIP on captions and still frames (stage 2)."""
 
     task: Literal["clip"]

@@ -49,7 +49,7 @@ class SourceChunks:
     endless: bool
 
     @property
-    def total(self) -> int | None:
+    def num_clips(self) -> int | None:
         """Number of clips to train on, or None to use all cached clips."""
         return None if isinstance(self.source, VideoClips) else len(self.source)
 
@@ -94,7 +94,7 @@ class SourceChunks:
 class ShardChunks:
     """Treats each tar file of a sharded dataset as one chunk. Unusable videos are skipped."""
 
-    total = None
+    num_clips = None
     """Always None, because all clips are used."""
 
     def __init__(self, config: DenoiserTrainConfig, dataset: ShardsDatasetConfig) -> None:
@@ -162,7 +162,7 @@ def compute_cache_keys(config: DenoiserTrainConfig, chunks: Chunks) -> tuple[str
             files = list_shard_files(dataset.folder)
             settings["files"] = [(file.name, file.stat().st_size) for file in files]
         case CustomDatasetConfig():
-            settings["videos"] = chunks.total
+            settings["videos"] = chunks.num_clips
     legacy = [settings]
     if isinstance(dataset, SpritesDatasetConfig) and not dataset.poses:
         legacy.append(settings | {"poses": 0.0})  # as written by cache format 2

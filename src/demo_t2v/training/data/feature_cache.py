@@ -224,9 +224,9 @@ class _CacheWriter:
         for number in random.sample(self.incomplete, len(self.incomplete)):
             # another process may have encoded the chunk by now
             if missing := self.find_missing_features(number):
-                self.encode(number, missing, on_clip)
+                self.encode_chunk(number, missing, on_clip)
 
-    def encode(self, number: int, names: list[str], on_clip: OnClip | None) -> None:
+    def encode_chunk(self, number: int, names: list[str], on_clip: OnClip | None) -> None:
         """Compute the features listed in `names` for one chunk, writing each file atomically."""
         source_metadata = self._videos.build_metadata(number)
         version = self._find_hash_index(number, names)
@@ -298,7 +298,9 @@ class _CacheWriter:
             )
 
     def open(self) -> FeatureCache:
-        return FeatureCache(self.folder, list(self.made_by), len(self.chunks), self.chunks.total)
+        return FeatureCache(
+            self.folder, list(self.made_by), len(self.chunks), self.chunks.num_clips
+        )
 
 
 def prepare_feature_cache(config: AnyTrainConfig, on_clip: OnClip | None = None) -> None:

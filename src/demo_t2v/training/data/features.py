@@ -22,7 +22,7 @@ from transformers import CLIPConfig, CLIPModel, CLIPTextConfig, CLIPTextModel, C
 
 from demo_t2v.config import ConfigError, read_json
 from demo_t2v.core.atomic_io import hash_path
-from demo_t2v.core.devices import process_device
+from demo_t2v.core.devices import get_process_device
 from demo_t2v.data.clips.source import CaptionedClip
 from demo_t2v.data.image_preprocessing import ImagePreprocessing
 from demo_t2v.loaders.model_folder import check_tokenizer, get_component_folder, load_component
@@ -140,10 +140,16 @@ def make_latents_feature(config: DenoiserTrainConfig) -> FeatureSpec:
     folder = get_component_folder(config.autoencoder, "vae")
 
     def load() -> Compute:
-        vae = load_component(AutoencoderKL, folder, dtype=torch.float32).eval().to(process_device())
+        vae = (
+            load_component(AutoencoderKL, folder, dtype=torch.float32)
+            .eval()
+            .to(get_process_device())
+        )
 
         def encode(clip: CaptionedClip) -> Tensor:
-            return encode_clips(vae, torch.from_numpy(clip.frames[None]).to(process_device()))[0]
+            return encode_clips(vae, torch.from_numpy(clip.frames[None]).to(get_process_device()))[
+                0
+            ]
 
         return encode
 
@@ -162,13 +168,15 @@ def make_posterior_features(config: DenoiserTrainConfig) -> list[FeatureSpec]:
     @cache
     def load_vae() -> Any:
         return (
-            load_component(AutoencoderKL, folder, dtype=torch.float32).eval().to(process_device())
+            load_component(AutoencoderKL, folder, dtype=torch.float32)
+            .eval()
+            .to(get_process_device())
         )
 
     def encode(clip: CaptionedClip, index: int) -> Tensor:
         nonlocal last
         if (encoded := last) is None or encoded[0] is not clip:
-            frames = torch.from_numpy(clip.frames[None]).to(process_device())
+            frames = torch.from_numpy(clip.frames[None]).to(get_process_device())
             encoded = last = clip, encode_posterior(load_vae(), frames)
         return encoded[1][index][0]
 
@@ -310,9 +318,9 @@ def make_content_feature(config: DenoiserTrainConfig) -> FeatureSpec:
     def load() -> Compute:
         tokens = text.load()
         encoder = load_component(CLIPTextModel, folder, dtype=torch.float32)
-        encoder.requires_grad_(False).to(process_device())
+        encoder.requires_grad_(False).to(get_process_device())
         return lambda clip: encode_penultimate_hidden_states(
-            encoder, tokens(clip)[None].to(process_device())
+            encoder, tokens(clip)[None].to(get_process_device())
         )[0]
 
     cache_key = f"{text.depends_on} {hash_model_folder(folder)}"
@@ -333,7 +341,7 @@ def make_flow_feature(config: DenoiserTrainConfig) -> FeatureSpec:
 
         def flow(clip: CaptionedClip) -> Tensor:
             # Name the device explicitly, because a new thread defaults to the first GPU.
-            frames = torch.from_numpy(clip.frames).to(process_device())
+            frames = torch.from_numpy(clip.frames).to(get_process_device())
             # Clips with precomputed latents have frames smaller than `resolution`.
             resolution = config.resolution if clip.latents is None else frames.shape[1]
             height, width = (side * length // resolution for length in frames.shape[1:3])
@@ -381,13 +389,13 @@ def make_image_feature(config: DenoiserTrainConfig) -> FeatureSpec:
     def load() -> Compute:
         clip_model = load_component(CLIPModel, folder, dtype=torch.float32)
         # Drop the text encoder, which uses 1.3 GiB in the full-size model.
-        vision_model = clip_model.vision_model.requires_grad_(False).to(process_device())
-        projection = clip_model.visual_projection.requires_grad_(False).to(process_device())
+        vision_model = clip_model.vision_model.requires_grad_(False).to(get_process_device())
+        projection = clip_model.visual_projection.requires_grad_(False).to(get_process_device())
         preprocess = ImagePreprocessing.read(folder, vision_model.embeddings.image_size)
 
         def embed(clip: CaptionedClip) -> Tensor:
             middle = torch.from_numpy(clip.frames[len(clip.frames) // 2])
-            image = preprocess(rearrange(middle, "h w c -> 1 c h w")).to(process_device())
+            image = preprocess(rearrange(middle, "h w c -> 1 c h w")).to(get_process_device())
             embedding: Tensor = projection(vision_model(pixel_values=image).pooler_output)
             return embedding[0]
 

@@ -62,7 +62,7 @@ class ClipOrder:
         self._turns = [_Interleaver(seed, n, bucket) for n, bucket in enumerate(samples, start=1)]
 
     @property
-    def in_buckets(self) -> bool:
+    def has_multiple_shapes(self) -> bool:
         """True if the clips have more than one shape."""
         return len(self._buckets) > 1
 

@@ -14,7 +14,7 @@ import torch
 from torch import Tensor
 
 from demo_t2v.config import ConfigError
-from demo_t2v.core.devices import process_device
+from demo_t2v.core.devices import get_process_device
 from demo_t2v.core.launch import get_rank, get_world_size
 from demo_t2v.data.clips.shards import ShardedClips
 from demo_t2v.data.clips.source import CaptionedClip, ClipSource
@@ -182,7 +182,7 @@ class OrderedSamples:
         held_out: Iterable[tuple[int, int]] = (),
     ) -> None:
         self._datasets, self._order = datasets, order
-        self.in_buckets = order.in_buckets
+        self.in_buckets = order.has_multiple_shapes
         self.held_out = [datasets[dataset].sample(0, clip) for dataset, clip in held_out]
 
     def sample(self, number: int) -> Sample:
@@ -289,7 +289,7 @@ def _order_samples(config: DenoiserTrainConfig, datasets: Sequence[ClipSamples])
     )
     weights = [dataset.weight for dataset in config.datasets]
     order = ClipOrder(config.seed, config.batch_size, shapes, weights)
-    if order.in_buckets and get_rank() == 0:
+    if order.has_multiple_shapes and get_rank() == 0:
         _log.warning(
             "Clips per bucket (width x height x frames): %s", _format_bucket_counts(shapes)
         )
@@ -417,7 +417,7 @@ def _check_uncached_options(config: DenoiserTrainConfig, extractor: FeatureExtra
             "`train_dataset.threads` to decode in parallel."
         )
     on_gpu = [name for name, feature in extractor.features.items() if feature.uses_device]
-    if on_gpu and process_device() != "cpu":
+    if on_gpu and get_process_device() != "cpu":
         raise ConfigError(
             "`num_workers` must be 0 because data loader workers cannot use the GPU, which is "
             f"needed to compute these features: {', '.join(on_gpu)}. To use workers, set `latents` "

@@ -11,7 +11,7 @@ from torch import Tensor
 
 from demo_t2v.config import ConfigError
 from demo_t2v.models.autoencoder import to_pixels
-from demo_t2v.training.config import DenoiserTrainConfig, StillsTrainConfig
+from demo_t2v.training.config import DenoiserTrainConfig, SingleFrameTrainConfig
 from demo_t2v.training.data.features import FRAMES, FeatureExtractor
 from demo_t2v.training.data.samples import Sample, SampleSource, open_uncached_samples
 
@@ -19,7 +19,7 @@ _DENOISER_OPTIONS: Final = ("aspect_ratio_buckets", "frame_buckets", "small_pict
 """Dataset options that depend on a trained VAE or produce clips of several shapes."""
 
 
-def open_frame_samples(config: StillsTrainConfig) -> SampleSource | None:
+def open_frame_samples(config: SingleFrameTrainConfig) -> SampleSource | None:
     """Open `train_dataset` as a source of one-frame samples, or return None if it is not set.
 
     Raises ConfigError for dataset options that only the denoiser task supports.

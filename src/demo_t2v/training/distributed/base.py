@@ -174,7 +174,7 @@ class Engine:
         with nullcontext() if last else self.accelerator.no_sync(self.module):
             yield
 
-    def loss(self, batch: Any) -> tuple[Tensor, dict[str, float]]:
+    def compute_loss(self, batch: Any) -> tuple[Tensor, dict[str, float]]:
         """Move a batch to this rank's device and compute the task's loss and metrics."""
         loss, metrics = self.module(to_device(batch, self.device))
         return loss, metrics
@@ -221,7 +221,7 @@ class Engine:
     def evaluate_probe(self, batch: Any) -> float:
         """Return the loss on `batch`, or NaN if the gradients are not finite (collective)."""
         with self.micro_batch_context(last=True):
-            loss, _ = self.loss(batch)
+            loss, _ = self.compute_loss(batch)
             loss.backward()  # type: ignore[no-untyped-call]
         norm = gather_full_tensor(
             nn.utils.clip_grad_norm_(list(self.parameters.values()), math.inf)
@@ -304,7 +304,7 @@ class Engine:
             for name, shadow in shadows:
                 shadow.copy_(match_layout(shadow, tensors[name]))
 
-    def finish(self) -> None:
+    def prepare_export(self) -> None:
         """Load the full EMA weights into the model on rank 0 for export (collective).
 
         The engine cannot be used for training afterwards.

@@ -13,8 +13,8 @@ import torch
 from torch import Tensor
 from torch.distributed import get_default_backend_for_device
 
-from demo_t2v.core.build_tools import announce_deepspeed_builds, warn_about_build_locks
-from demo_t2v.core.devices import process_device
+from demo_t2v.core.build_tools import enable_deepspeed_build_warnings, warn_about_build_locks
+from demo_t2v.core.devices import get_process_device
 from demo_t2v.core.launch import get_local_rank, get_world_size, set_default_environment
 from demo_t2v.training.config import TrainConfig
 from demo_t2v.training.distributed.base import COLLECTIVE_TIMEOUT, Engine, Schedule
@@ -42,13 +42,13 @@ def make_deepspeed_engine(task: Task, config: TrainConfig) -> Engine:
     set_default_environment()
     if get_local_rank() == 0:
         warn_about_build_locks()
-        announce_deepspeed_builds()
+        enable_deepspeed_build_warnings()
     os.environ.pop("ACCELERATE_USE_CPU", None)  # this variable disables DeepSpeed
     count = profiler._attn_flops_compute
     # diffusers passes attention arguments by keyword, which DeepSpeed's FLOPs profiler does not
     # expect.
     profiler._attn_flops_compute = lambda query, key, value, *_, **__: count(query, key, value)
-    backend = get_default_backend_for_device(process_device())
+    backend = get_default_backend_for_device(get_process_device())
     accelerator = Accelerator(
         deepspeed_plugin=DeepSpeedPlugin(hf_ds_config=settings),
         gradient_accumulation_steps=config.gradient_accumulation,
@@ -146,7 +146,9 @@ class DeepSpeedEngine(Engine):
 
     @torch.no_grad()
     def evaluate_probe(self, batch: Any) -> float:
-        loss, _ = self.loss(batch)  # no backward pass, as DeepSpeed cannot discard gradients
+        loss, _ = self.compute_loss(
+            batch
+        )  # no backward pass, as DeepSpeed cannot discard gradients
         return self.mean_across_ranks(loss)[0]
 
     def zero_grad(self) -> None:

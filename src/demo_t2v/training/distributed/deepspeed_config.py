@@ -13,7 +13,7 @@ import torch
 from pydantic import ValidationError
 
 from demo_t2v.config import ConfigError
-from demo_t2v.core.devices import trains_on_cpu
+from demo_t2v.core.devices import is_cpu_training
 from demo_t2v.core.launch import get_rank
 from demo_t2v.core.messages import suggest_name, warn_once
 from demo_t2v.training.config import TrainConfig
@@ -85,7 +85,7 @@ def apply_deepspeed_config(config: C, world: int) -> C:
     zero = settings["zero_optimization"]
     if zero["stage"] == 0 and get_offload_device(settings) != "none":
         warn_once(f"{file}: offload_optimizer has no effect with ZeRO stage 0.")
-    if get_rank() == 0 and _requests_fp16(settings) and trains_on_cpu():
+    if get_rank() == 0 and _requests_fp16(settings) and is_cpu_training():
         _log.warning("%s enables fp16, which requires a GPU. Training in float32 instead.", file)
     return merged
 
@@ -236,7 +236,7 @@ def _collect_overrides(
 def _parse_precision(settings: dict[str, Any]) -> dict[str, str]:
     enabled = {kind: settings.get(kind, {}).get("enabled", "auto") for kind in ("bf16", "fp16")}
     if enabled["fp16"] is True:
-        return {"mixed_precision": "no" if trains_on_cpu() else "fp16"}
+        return {"mixed_precision": "no" if is_cpu_training() else "fp16"}
     if enabled["bf16"] is True:
         return {"mixed_precision": "bf16"}
     return {"mixed_precision": "no"} if set(enabled.values()) == {False} else {}

@@ -7,7 +7,7 @@ import os
 import torch
 
 from demo_t2v.config import ConfigError
-from demo_t2v.core.devices import trains_on_cpu
+from demo_t2v.core.devices import is_cpu_training
 from demo_t2v.core.launch import get_world_size
 from demo_t2v.training.config import TrainConfig
 from demo_t2v.training.distributed.base import COLLECTIVE_TIMEOUT, Engine, ShardedEngine
@@ -25,7 +25,7 @@ from demo_t2v.training.task import Task
 def check_engine_options(config: TrainConfig) -> None:
     """Raise ConfigError if the optimizer, precision and sharding options are incompatible."""
     check_optimizer(config)
-    if config.mixed_precision == "fp16" and trains_on_cpu():
+    if config.mixed_precision == "fp16" and is_cpu_training():
         raise ConfigError(
             "`mixed_precision: fp16` requires a GPU. Set `mixed_precision` to `bf16` or `no`."
         )
@@ -69,7 +69,7 @@ def make_engine(task: Task, config: TrainConfig) -> Engine:
     if get_zero_stage(config):
         return make_deepspeed_engine(task, config)
     accelerator = Accelerator(
-        cpu=trains_on_cpu(),
+        cpu=is_cpu_training(),
         mixed_precision="no",
         kwargs_handlers=[InitProcessGroupKwargs(timeout=COLLECTIVE_TIMEOUT)],
     )

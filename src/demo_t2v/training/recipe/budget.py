@@ -124,7 +124,7 @@ class TimeBudget:
         # An explicit `num_steps` takes precedence over the time slot. The warmup, decay and crop
         # phases are scaled to that step count.
         config = self._recipe.load_stage(stage)
-        schedule = self._recipe.defaults[stage.name].scale_to_steps(config.num_steps)
+        schedule = self._recipe.default_stage_configs[stage.name].scale_to_steps(config.num_steps)
         explicit: dict[str, int] = {
             key: getattr(config, key) for key in _PHASES if key in overridden
         }

@@ -14,7 +14,7 @@ from pydantic import Field
 from demo_t2v.config import ConfigError, StrictConfig, load
 from demo_t2v.config.field_types import ExpandedPath
 from demo_t2v.config.schema import build_key_map, normalize_key
-from demo_t2v.core.devices import trains_on_cpu
+from demo_t2v.core.devices import is_cpu_training
 from demo_t2v.training.config import AnyTrainConfig
 
 
@@ -100,7 +100,7 @@ class Recipe:
         import torch  # slow to import
 
         config: RecipeConfig = load(RecipeConfig, file)
-        on_gpu, device_overrides = not trains_on_cpu(), []
+        on_gpu, device_overrides = not is_cpu_training(), []
         if on_gpu:
             workers = str(max(1, (os.cpu_count() or 1) // processes - 2))
             device_overrides = [item.replace("{workers}", workers) for item in config.gpu_overrides]
@@ -123,7 +123,7 @@ class Recipe:
         return self.folder / f"{stage.name}.yaml"
 
     @cached_property
-    def defaults(self) -> Mapping[str, AnyTrainConfig]:
+    def default_stage_configs(self) -> Mapping[str, AnyTrainConfig]:
         """The config of each stage by name, without any overrides."""
         stages = self.config.stages
         return {stage.name: load(AnyTrainConfig, self.get_config_path(stage)) for stage in stages}
@@ -134,14 +134,14 @@ class Recipe:
 
     def get_stage_overrides(self, stage: Stage, plan: Sequence[str] = ()) -> list[str]:
         """Return a stage's overrides: first the paths, then the run's overrides, then `plan`."""
-        config = self.defaults[stage.name]
+        config = self.default_stage_configs[stage.name]
         paths = [
             f"{key}={self.out / value.relative_to(self.config.out)}"
             for key, value in config
             if isinstance(value, Path) and value.is_relative_to(self.config.out)
         ]
         # Keep keys that no stage recognizes, so that loading the config reports them as errors.
-        kinds = {type(other) for other in self.defaults.values()}
+        kinds = {type(other) for other in self.default_stage_configs.values()}
         foreign = {key for kind in kinds for key in build_key_map(kind)} - {
             *build_key_map(type(config))
         }
@@ -150,7 +150,10 @@ class Recipe:
             name, _, rest = override.partition(".")
             if name == stage.name:
                 selected.append(rest)
-            elif name not in self.defaults and get_top_level_key(override) not in foreign:
+            elif (
+                name not in self.default_stage_configs
+                and get_top_level_key(override) not in foreign
+            ):
                 selected.append(override)
         return [f"tensorboard={self.out / 'tensorboard'}", *paths, *selected, *plan]
 
@@ -161,7 +164,7 @@ class Recipe:
         )
         return config
 
-    def final_folder(self, name: str) -> Path:
+    def get_final_folder(self, name: str) -> Path:
         """Return the folder with the trained weights of the stage `name`."""
         (stage,) = [stage for stage in self.config.stages if stage.name == name]
         return self.load_stage(stage).log_dir / "final"

@@ -29,13 +29,13 @@ from demo_t2v.conditioning.vocabulary import tokenize
 from demo_t2v.config import ConfigError, load, read_json
 from demo_t2v.config.schema import build_key_map
 from demo_t2v.core.atomic_io import atomic_write
-from demo_t2v.core.devices import process_device
+from demo_t2v.core.devices import get_process_device
 from demo_t2v.data.clips.buckets import VideoMetadata
 from demo_t2v.data.clips.decoded import DecodedClips, Segment, decode_videos, read_index
 from demo_t2v.data.clips.video_clips import VideoClips
 from demo_t2v.data.errors import ClipError, VideoError
 from demo_t2v.data.video.reading import decode_frames
-from demo_t2v.data.video.sampling import Sampling
+from demo_t2v.data.video.sampling import ClipSamplingConfig
 from demo_t2v.loaders.model_folder import (
     AUTOENCODER,
     TEXT_ENCODER,
@@ -137,7 +137,9 @@ def _resolve_key(override: str) -> str:
     return build_key_map(DenoiserTrainConfig).get(key, (key,))[0]
 
 
-def _load_request(clips: Path, out: Path, overrides: Sequence[str]) -> DenoiserTrainConfig:
+def _load_preparation_config(
+    clips: Path, out: Path, overrides: Sequence[str]
+) -> DenoiserTrainConfig:
     """Load the preparation overrides into a config. `autoencoder` and `clip` default to `out`."""
     videos = {"type": "folder", "folder": clips, "repeat_frames": True}
     defaults = {"task": "denoiser", "log_dir": out, "autoencoder": out, "clip": out}
@@ -184,7 +186,7 @@ def _check_same_run(clips: Path, out: Path, overrides: Sequence[str]) -> None:
     elif out.resolve().is_relative_to(clips.resolve()):
         return  # skip the check, because the run's previews would be mistaken for new videos
     elif source["clips"] != _fingerprint_dataset(
-        _open_videos(_load_request(clips, out, source["overrides"]))
+        _open_videos(_load_preparation_config(clips, out, source["overrides"]))
     ):
         problem = f"was started with different videos or captions from those in {clips}"
     else:
@@ -197,7 +199,7 @@ def _prepare_new_run(
 ) -> None:
     """Check the inputs, decode the videos, fit the VAE and write the configs."""
     # 1. Check the clips and choose the model size
-    request = _load_request(clips, out, fixed)
+    request = _load_preparation_config(clips, out, fixed)
     check_requirements(request)
     videos = _open_videos(request)
     log_bad_videos(videos.bad)
@@ -230,13 +232,15 @@ def _prepare_new_run(
         _warn_about_data(clips, read_index(out / "clips")[1], minutes)
 
         # 4. Fit the VAE
-        stills = DecodedClips(out / "clips", Sampling(1, fps, size.resolution))
+        stills = DecodedClips(out / "clips", ClipSamplingConfig(1, fps, size.resolution))
         if request.autoencoder == out:
             vae: AutoencoderKL = fit_linear_vae(stills, size.resolution)
             vae.save_pretrained(out / "vae")
         else:
             folder = get_component_folder(pretrained.autoencoder, "vae")
-            vae = load_component(AutoencoderKL, folder, dtype=torch.float32).to(process_device())
+            vae = load_component(AutoencoderKL, folder, dtype=torch.float32).to(
+                get_process_device()
+            )
         _log_plan(vae, stills, size, fps, minutes)
         source = {"clips": _fingerprint_dataset(videos), "overrides": [*fixed]}
         (partial / "source.json").write_text(json.dumps(source), encoding="utf-8")

@@ -83,7 +83,7 @@ def run_recipe(
     with lock_run(recipe.out):
         budget = None if minutes is None else TimeBudget(recipe, minutes, spent)
         for number, stage in enumerate(stages, start=1):
-            is_finished = recipe.final_folder(stage.name).exists()
+            is_finished = recipe.get_final_folder(stage.name).exists()
             yield RecipeProgress(stage, number, is_finished)
             later = sum(
                 map(recipe.get_relative_duration, stages[number:])
@@ -173,7 +173,7 @@ def _assemble_models(recipe: Recipe) -> None:
     """Save each model whose stages have all finished, in case a later stage fails."""
     for name, model in recipe.config.models.items():
         source, vae = (
-            recipe.final_folder(item) for item in (model.stage, model.vae or model.stage)
+            recipe.get_final_folder(item) for item in (model.stage, model.vae or model.stage)
         )
         if (recipe.out / name).exists() or not (source.exists() and vae.exists()):
             continue

@@ -9,7 +9,7 @@ from typing import Any, Final
 
 import torch
 
-from demo_t2v.core.devices import process_device, trains_on_cpu
+from demo_t2v.core.devices import get_process_device, is_cpu_training
 from demo_t2v.training.recipe.config import Stage
 
 GPU_CORES: Final = 40
@@ -48,7 +48,7 @@ SIZES: Final = (
 
 def count_core_minutes(minutes: float) -> float:
     """Convert a time budget on this machine to the equivalent minutes on a single CPU core."""
-    return minutes * (min(torch.get_num_threads(), MAX_CORES) if trains_on_cpu() else GPU_CORES)
+    return minutes * (min(torch.get_num_threads(), MAX_CORES) if is_cpu_training() else GPU_CORES)
 
 
 def choose_size(core_minutes: float, seconds: float) -> ModelSize:
@@ -58,11 +58,11 @@ def choose_size(core_minutes: float, seconds: float) -> ModelSize:
 
 def choose_precision() -> str:
     """Return `bf16` if this machine has bfloat16 matrix instructions, and `no` otherwise."""
-    if trains_on_cpu():
+    if is_cpu_training():
         capabilities = torch.cpu.get_capabilities()
         is_fast = capabilities.get("amx_bf16") or capabilities.get("avx512_bf16")
     else:
-        is_cuda = process_device().startswith("cuda")
+        is_cuda = get_process_device().startswith("cuda")
         is_fast = is_cuda and torch.cuda.is_bf16_supported(including_emulation=False)
     return "bf16" if is_fast else "no"
 

@@ -42,7 +42,7 @@ def make_task(config: AnyTrainConfig) -> Task:
         case DecoderTrainConfig():
             return DecoderTask(config)
         case ClipTrainConfig():
-            return ClipTask.prepare(config)
+            return ClipTask.from_config(config)
         case MotionEncoderTrainConfig():
             return MotionEncoderTask(config)
         case DenoiserTrainConfig(distillation=None):

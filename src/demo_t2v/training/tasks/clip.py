@@ -50,7 +50,7 @@ class ClipTask(SimpleTask):
         self.model = model
 
     @classmethod
-    def prepare(cls, config: ClipTrainConfig) -> Self:
+    def from_config(cls, config: ClipTrainConfig) -> Self:
         """Build the task. The tokenizer is loaded from `text` or trained on the captions.
 
         Raises ConfigError if the `model` section is invalid.

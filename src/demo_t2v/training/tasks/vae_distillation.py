@@ -20,7 +20,7 @@ from torch.nn import functional as F
 from demo_t2v.config import ConfigError
 from demo_t2v.loaders.model_folder import get_component_folder, load_component
 from demo_t2v.models.autoencoder import to_pixels
-from demo_t2v.synthetic.dataset import FramePair, get_dataset
+from demo_t2v.synthetic.dataset import DistillationPair, get_dataset
 from demo_t2v.training.config import VaeDistillationTrainConfig
 from demo_t2v.training.networks import build_model, check_crop
 from demo_t2v.training.task import SimpleTask
@@ -137,7 +137,7 @@ class VaeDistillationTask(SimpleTask):
         )
 
     def _sample_crop_corner(
-        self, pair: FramePair, rng: np.random.Generator, side: int
+        self, pair: DistillationPair, rng: np.random.Generator, side: int
     ) -> list[int]:
         """Sample the corner (y, x), in latent coordinates, of a crop around the object.
 
@@ -213,7 +213,7 @@ def _stack_images(images: list[Any]) -> Tensor:
     return pixels.contiguous(memory_format=torch.channels_last)
 
 
-def _compute_masks(pairs: list[FramePair]) -> Tensor:
+def _compute_masks(pairs: list[DistillationPair]) -> Tensor:
     """Compute the foreground masks (B, 1, H, W)."""
     frames = torch.from_numpy(np.stack([pair.frame for pair in pairs]))
     return compute_foreground_masks(
