@@ -219,7 +219,7 @@ def main() -> None:
     parser.add_argument("data", type=Path)
     parser.add_argument("overrides", nargs="*", metavar="[STAGE.]KEY=VALUE")
     parser.add_argument("--out", type=Path, default=Path("runs/ablation"))
-    parser.add_argument("--steps", type=int, default=500, help="Steps per variant. Default: 500.")
+    parser.add_argument("--steps", type=int, default=800, help="Steps per variant. Default: 800.")
     parser.add_argument("--seeds", type=int, default=3, help="Default: 3.")
     parser.add_argument("--videos", type=int, help="Maximum number of videos per prompt set.")
     parser.add_argument("--validate", action="store_true", help="Only validate the judges.")
