@@ -162,7 +162,7 @@ def train(
         task = make_task(settings)
         with progress_bar("steps", settings.num_steps) as bar, RunLogger(task, settings) as logger:
 
-            def announce(step: int) -> None:
+            def on_training_start(step: int) -> None:
                 if 0 < step < settings.num_steps:
                     total = settings.num_steps
                     bar.print_line(f"{settings.log_dir}: Resuming after step {step} of {total}.")
@@ -171,7 +171,7 @@ def train(
                 logger.generate_initial_previews(step)
 
             for line in run(
-                task, settings, source, announce, logger.get_remaining_seconds, requested
+                task, settings, source, on_training_start, logger.get_remaining_seconds, requested
             ):
                 if as_json:
                     print(json.dumps(line), file=report, flush=True)

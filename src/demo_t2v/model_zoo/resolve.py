@@ -192,7 +192,7 @@ def resolve_training_output(path: Path, to_train: bool = False, base: Path | Non
     found = find_latest_weights(path, prefer_checkpoint=to_train)
     if not isinstance(found, Checkpoint):
         return found
-    found.check_complete_model()
+    found.check_model_is_complete()
     with _convert_disk_full_error(str(path)):
         return get_cached_checkpoint(found, _resolve_source, to_train, base)
 

@@ -83,7 +83,7 @@ class Checkpoint:
         """True if the checkpoint describes a complete pipeline."""
         return "model" in self.state
 
-    def check_complete_model(self) -> None:
+    def check_model_is_complete(self) -> None:
         """Raise ModelError if the checkpoint does not describe a complete pipeline."""
         if self.is_complete_model:
             return

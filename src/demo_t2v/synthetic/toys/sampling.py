@@ -216,8 +216,7 @@ def is_traveling_action(name: str, action: str) -> bool:
 def sample_direction(name: str, action: str, rng: np.random.Generator) -> Direction:
     """Sample a direction of travel, or return "" to leave the direction unspecified.
 
-    Traveling actions are given a direction 50% of the time. Jumps that would otherwise be in place
-    are given a direction 30% of the time.
+    Locomotion actions get a direction 50% of the time, and jumps get one 30% of the time.
     """
     is_traveling = is_traveling_action(name, action)
     if (is_traveling or action == "jump") and rng.random() < (0.5 if is_traveling else 0.3):

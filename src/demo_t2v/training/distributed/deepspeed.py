@@ -161,7 +161,7 @@ class DeepSpeedEngine(Engine):
     def gather_weights(self, frozen: bool = True) -> dict[str, Tensor]:
         from deepspeed.runtime.zero import GatheredParameters
 
-        def full_weights() -> Iterator[tuple[str, Tensor]]:
+        def iter_full_weights() -> Iterator[tuple[str, Tensor]]:
             for name, weight in iter_named_weights(self.task.model, frozen):
                 if name in self.parameters:
                     yield name, gather_fp32_weight(weight)
@@ -171,7 +171,7 @@ class DeepSpeedEngine(Engine):
                     with GatheredParameters([weight], enabled=self.stage == 3):
                         yield name, weight.detach().clone()
 
-        return self._gather(full_weights())
+        return self._gather(iter_full_weights())
 
     def gather_optimizer_state(self) -> dict[str, Tensor]:
         return {}  # see `save_extra_state`
