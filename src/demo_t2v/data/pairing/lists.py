@@ -85,8 +85,8 @@ def pair_with_path_list(
         candidates = [p for p in candidates if words & {*re.split(r"[\W_]+", p.stem)}] or candidates
     if len(candidates) > 1:
         raise AmbiguityError(
-            f"Cannot tell whether {candidates[0]} or {candidates[1]} lists the videos for the "
-            f"captions in {file}. Move the unrelated list to another folder."
+            f"Found two possible video lists for the captions in {file}: {candidates[0]} and "
+            f"{candidates[1]}. Move the list that you do not want to use to another folder."
         )
     if not candidates:
         raise ClipError(
