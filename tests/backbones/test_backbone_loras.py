@@ -253,7 +253,7 @@ def test_unusable_loras_are_rejected(root: Path, tmp_path: Path) -> None:
     ("words", "line"),
     [
         ("--lora low.safetensors --lora-expert low", "wan has a single transformer rather than"),
-        ("--lora ./typo.safetensors", "find the LoRA typo.safetensors"),
+        ("--lora ./typo.safetensors", "find the LoRA ./typo.safetensors"),
         (
             "--lora .",
             "contains 3 weight files. Specify which one to load, such as ./high.safetensors",

@@ -262,7 +262,7 @@ def test_only_unchanged_videos_are_shown(tmp_path):
     assert done.returncode == 0, done.stderr
     page = (tmp_path / "out" / "report.html").read_text()
     assert attributes(page, "alt") == ["Frames from ?t?: caf?"]
-    assert "?t?: Cannot show 2 of 3 sample videos: ?t?/a is missing" in page
+    assert "?t?: Cannot show 2 of 3 sample videos: The video ?t?/a is missing" in page
     assert_one_line(done, 0, "Cannot show 2 of 3 sample videos", "/a is missing")
     assert "?t?" in report(tmp_path, "v.json").stdout
 

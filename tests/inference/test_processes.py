@@ -332,7 +332,9 @@ def test_ray_replaces_a_process_that_dies(workdir: Path, reference: dict[str, st
             int(name.parent.name)
             for name in Path("/proc").glob("[0-9]*/cwd")
             if name.resolve() == workdir
-            and re.match(r"ray::.*MapBatches\(Worker\)", command_line(int(name.parent.name)))
+            and re.match(
+                r"ray::.*MapBatches\(GenerationActor\)", command_line(int(name.parent.name))
+            )
         ]
         assert actors
         os.kill(actors[0], signal.SIGKILL)

@@ -166,13 +166,13 @@ def test_training_accepts_single_component_repositories(hub: Path, tmp_path: Pat
 @pytest.mark.parametrize(
     ("named", "line"),
     [
-        ("autoencoder=org/clip", "org/clip contains clip, but AutoencoderKL or "),
-        ("autoencoder=hub/org/clip", "hub/org/clip contains clip, but AutoencoderKL or "),
+        ("autoencoder=org/clip", "Expected org/clip to contain a model of type AutoencoderKL or "),
+        ("autoencoder=hub/org/clip", "hub/org/clip to contain a model of type AutoencoderKL or "),
         (
             "clip=org/vae",
             "org/vae to contain a model of type clip or clip_text_model, but found AutoencoderKL",
         ),
-        ("clip=hub/org/vae", "hub/org/vae contains AutoencoderKL, but clip or clip_text_model is"),
+        ("clip=hub/org/vae", "hub/org/vae to contain a model of type clip or clip_text_model"),
         ("clip=org/empty", "org/empty is not a diffusers model"),
         ("clip=org/removed", "org/removed is neither a local folder nor a Hugging Face Hub"),
     ],

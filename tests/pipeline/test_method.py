@@ -96,7 +96,7 @@ def test_validation_loss_is_the_mean_over_all_clips(world: int) -> None:
     for rank in range(world):
         engine: Any = SimpleNamespace(
             task=task, device="cpu", module=nn.Identity(), world=world, rank=rank,
-            loss=lambda number: (losses[number], {}),
+            compute_loss=lambda number: (losses[number], {}),
             mean_across_ranks=lambda total: [total.item()],
         )  # fmt: skip
         totals.append(compute_validation_loss(engine)["validation_loss"])

@@ -103,7 +103,7 @@ def test_base_that_changed_in_place_is_rejected() -> None:
         train("--resume", str(LAST)), 2, "the weights of base (pretrained) have changed"
     )
     with pytest.raises(
-        ModelError, match=r"`base` model it depends on \(base\) has changed since training"
+        ModelError, match=r"model it was trained from \(base\) has changed since training"
     ):
         resolve(str(LAST))
     train_ok("--resume", "none", "num_steps=1")
@@ -111,7 +111,9 @@ def test_base_that_changed_in_place_is_rejected() -> None:
 
 def test_moved_base_can_be_resumed_and_converted() -> None:
     Path("base").rename("moved")
-    with pytest.raises(ModelError, match=r"model base was not found\. .* OUT --base FOLDER"):
+    with pytest.raises(
+        ModelError, match=r"trained from \(base\) was not found\. .* OUT --base FOLDER"
+    ):
         resolve(str(LAST))
     done = in_process.run(Path.cwd(), "convert", LAST, "out", "--base", "moved")
     assert done.returncode == 0, done.stderr

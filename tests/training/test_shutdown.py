@@ -87,7 +87,7 @@ def test_run_fails_if_most_steps_are_skipped(tmp_path: Path) -> None:
     """The run also fails if it is resumed after its last step."""
     run_config = config(tmp_path, poison=(0, 4, 12, 16), num_steps=6)
     for _ in range(2):
-        with pytest.raises(TrainingStopped, match=r"^4 of 6 steps were skipped .*00000006, or"):
+        with pytest.raises(TrainingStopped, match=r"^4 of 6 steps were skipped .*00000006\. To"):
             run(run_config)
         assert not (run_config.log_dir / "final").exists()
 

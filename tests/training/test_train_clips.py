@@ -178,7 +178,7 @@ def test_gpu_settings_follow_the_vram(
         ("--clips nowhere --name a", "--clips nowhere is not a folder"),
         ("--clips empty --name a", "empty contains no videos (avi, "),
         ("--clips torn --name a", "torn: 1 of 1 videos could not be used"),
-        ("--clips CLIPS --name a lora.pretrained=runs", "runs/pytorch_lora_weights.safetensors: "),
+        ("--clips CLIPS --name a lora.pretrained=runs", "LoRA runs/pytorch_lora_weights.safe"),
         ("--clips CLIPS --name ../a", "--name '../a' is invalid"),
         ("--clips CLIPS --name ä", "--name 'ä' is invalid"),
         ("--name a", "Pass either --config FILE or --clips FOLDER"),

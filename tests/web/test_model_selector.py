@@ -53,7 +53,7 @@ def test_all_models_share_one_form(session):
 
 
 def test_auto_reports_a_size_that_the_chosen_model_does_not_support(session):
-    with pytest.raises(RequestError, match=r"model sprites\. Width must be a multiple of 32"):
+    with pytest.raises(RequestError, match=r"sprites model, .*\. Width must be a multiple of 32"):
         route(session, "a strawberry falls", width=80)
 
 

@@ -653,7 +653,7 @@ NAMES: Final[Mapping[str, str]] = {
     "loaders.model_folder.component_folder": "loaders.model_folder.get_component_folder",
     "loaders.model_folder.components": "loaders.model_folder.iter_components",
     "loaders.model_folder.files_to_load": "loaders.model_folder.select_files_to_load",
-    "loaders.model_folder.first_line": "loaders.model_folder.get_error_first_line",
+    "loaders.model_folder.first_line": "core.errors.summarize_error",
     "loaders.model_folder.frame_rate": "backbones.specs.get_frame_rate",
     "loaders.model_folder.init_arguments": "loaders.model_folder.get_init_arguments",
     "loaders.model_folder.load_network": "loaders.model_folder.load_component",

@@ -18,7 +18,7 @@ from typing import Any, Final
 
 from demo_t2v.conditioning.speed import FILE as SPEED_FILE
 from demo_t2v.conditioning.vocabulary import FILE as VOCABULARY_FILE
-from demo_t2v.core.errors import UserError
+from demo_t2v.core.errors import UserError, summarize_error
 from demo_t2v.core.weight_files import check_weight_file
 
 _ASSETS: Final = Path(__file__).parent.parent / "assets"
@@ -217,7 +217,7 @@ def load_component(kind: Any, folder: Path, **options: Any) -> Any:
             "code. Download the model again."
         ) from None
     except (OSError, ValueError, AttributeError, KeyError, TypeError, RuntimeError) as error:
-        raise ModelError(f"{folder} cannot be loaded ({get_error_first_line(error)}).") from None
+        raise ModelError(f"{folder} cannot be loaded ({summarize_error(error)}).") from None
     check_no_missing_tensors(folder, sorted(found["missing_keys"]))
     return network
 
@@ -366,11 +366,6 @@ def _group_weights(files: Iterable[Path]) -> _Weights:
         if match := _WEIGHTS.fullmatch(file.name):
             found.setdefault(match["variant"], []).append(file)
     return found
-
-
-def get_error_first_line(error: Exception) -> str:
-    """Return the first line of an exception's message."""
-    return (str(error).strip().splitlines() or [type(error).__name__])[0]
 
 
 def iter_components(index: Mapping[str, Any]) -> Iterator[tuple[str, str, str]]:

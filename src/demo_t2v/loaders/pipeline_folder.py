@@ -18,6 +18,7 @@ from safetensors import safe_open
 from demo_t2v.conditioning.speed import SpeedCalibration
 from demo_t2v.conditioning.vocabulary import Vocabulary
 from demo_t2v.core.atomic_io import make_readable, path_exists
+from demo_t2v.core.errors import summarize_error
 from demo_t2v.core.extras import get_repository_url
 from demo_t2v.loaders.base_model import set_base_model_name
 from demo_t2v.loaders.model_folder import (
@@ -34,7 +35,6 @@ from demo_t2v.loaders.model_folder import (
     drop_unlisted_folders,
     get_base_model_folder,
     get_built_in_folder,
-    get_error_first_line,
     get_weights_folder,
     has_weights,
     infer_variant,
@@ -280,7 +280,7 @@ def _apply_adapted_model(
         scheduler = DDIMScheduler.from_pretrained(folder / "scheduler")
     except (OSError, ValueError) as error:
         raise ModelError(
-            f"{folder / 'scheduler'} cannot be read ({get_error_first_line(error)})."
+            f"{folder / 'scheduler'} cannot be read ({summarize_error(error)})."
         ) from None
     if "unet" not in overridden:
         from demo_t2v.loaders.lora import merge_lora

@@ -20,8 +20,9 @@ from safetensors import SafetensorError
 from safetensors.torch import load_file
 from torch import Tensor, nn
 
+from demo_t2v.core.errors import summarize_error
 from demo_t2v.core.messages import warn_once
-from demo_t2v.loaders.model_folder import DTYPE, ModelError, get_error_first_line
+from demo_t2v.loaders.model_folder import DTYPE, ModelError
 from demo_t2v.loaders.original_keys import convert_keys
 from demo_t2v.models.float8 import FLOAT8_DTYPES, Float8Linear
 
@@ -142,7 +143,7 @@ def _read_safetensors(file: Path) -> dict[str, Tensor]:
             f"{file} is truncated or is not a safetensors file. Download it again."
         ) from None
     except (OSError, RuntimeError) as error:
-        raise ModelError(f"{file} cannot be read ({get_error_first_line(error)}).") from None
+        raise ModelError(f"{file} cannot be read ({summarize_error(error)}).") from None
     return tensors
 
 

@@ -56,7 +56,7 @@ def get_cached_checkpoint(
 
     @cache
     def locate(key: str) -> Path:
-        return _locate_source(checkpoint, key, sources[key], resolve, base)
+        return _locate_source(checkpoint, sources[key], resolve, base)
 
     def write(folder: Path) -> None:
         for key, _ in checkpoint.state["model"]["components"].values():
@@ -79,7 +79,6 @@ def get_cached_checkpoint(
 
 def _locate_source(
     checkpoint: Checkpoint,
-    key: str,
     source: SourceModel,
     resolve: Callable[[str], Path],
     base: Path | None,
@@ -103,7 +102,7 @@ def _locate_source(
             return folder
         problem = "has changed since training"
     raise ModelError(
-        f"{checkpoint.folder} stores only the trained weights, and the `{key}` model it depends on "
+        f"{checkpoint.folder} stores only the trained weights, and the model it was trained from "
         f"({source.name}) {problem}. Restore that model, or specify its location with `demo-t2v "
         f"convert {checkpoint.folder} OUT --base FOLDER`."
     )

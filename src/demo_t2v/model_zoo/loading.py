@@ -12,12 +12,12 @@ from diffusers.utils import is_accelerate_available
 
 from demo_t2v.backbones.specs import get_spec
 from demo_t2v.core.devices import SHARED_MEMORY, check_dtype
+from demo_t2v.core.errors import summarize_error
 from demo_t2v.core.messages import silence_library_logs, warn_once
 from demo_t2v.loaders.model_folder import (
     DTYPE,
     ModelError,
     check_weight_file_integrity,
-    get_error_first_line,
     infer_variant,
     list_variant_weight_files,
 )
@@ -72,7 +72,7 @@ def load_pipeline_folder(
     except ModelError:
         raise
     except (OSError, ValueError, KeyError, TypeError, AttributeError, RuntimeError) as error:
-        raise ModelError(f"{folder} cannot be loaded ({get_error_first_line(error)}).") from error
+        raise ModelError(f"{folder} cannot be loaded ({summarize_error(error)}).") from error
     if base and pipeline.unet is not None:
         torch.nn.Module.to(pipeline.unet, getattr(torch, precision))  # diffusers' `to` would warn
     pipeline.set_progress_bar_config(disable=True)

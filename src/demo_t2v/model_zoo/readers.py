@@ -7,8 +7,9 @@ import re
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final
 
+from demo_t2v.core.errors import summarize_error
 from demo_t2v.core.weight_files import check_weight_file
-from demo_t2v.loaders.model_folder import ModelError, get_error_first_line
+from demo_t2v.loaders.model_folder import ModelError
 
 if TYPE_CHECKING:
     from torch import Tensor
@@ -53,5 +54,5 @@ def read_tensors(file: Path) -> dict[str, Tensor]:
     try:
         tensors: dict[str, Tensor] = load_file(file)
     except (OSError, SafetensorError) as error:
-        raise ModelError(f"{file} cannot be read ({get_error_first_line(error)}).") from None
+        raise ModelError(f"{file} cannot be read ({summarize_error(error)}).") from None
     return tensors

@@ -89,17 +89,18 @@ class RunLogger:
             except Exception as error:
                 self._backends.remove(backend)
                 file = self._config.log_dir / "metrics.jsonl"
-                name, reason = type(backend).__name__, summarize_error(error)
                 _log.warning(
                     "%s logging failed and was disabled (%s). Metrics are still written to %s.",
-                    name,
-                    reason,
+                    backend.name,
+                    summarize_error(error),
                     file,
                 )
 
 
 class LoggingBackend(Protocol):
     """Interface of a logging backend. Backends connect lazily, when the first metrics arrive."""
+
+    name: str
 
     def log_scalars(self, step: int, figures: Mapping[str, float]) -> None:
         """Log scalar metrics for a step."""
@@ -113,6 +114,8 @@ class LoggingBackend(Protocol):
 
 class TensorBoardBackend:
     """Logs to TensorBoard. Raises ConfigError if the package is not installed."""
+
+    name = "TensorBoard"
 
     def __init__(self, config: AnyTrainConfig) -> None:
         hint = f"Run `{get_install_command('train')}` or set `tensorboard: null`."
@@ -143,6 +146,8 @@ class TensorBoardBackend:
 
 class WandbBackend:
     """Logs to Weights & Biases. Raises ConfigError if the package is not installed."""
+
+    name = "Weights & Biases"
 
     def __init__(self, config: AnyTrainConfig) -> None:
         self._module = _import_backend(

@@ -19,8 +19,9 @@ import gradio as gr
 from demo_t2v.conditioning.vocabulary import Vocabulary
 from demo_t2v.config import ConfigError, InferenceConfig
 from demo_t2v.core.devices import as_device_error, free_memory
+from demo_t2v.core.errors import summarize_error
 from demo_t2v.inference.runner import CancelledError, is_out_of_memory
-from demo_t2v.loaders.model_folder import DEFAULT_MODEL, get_error_first_line
+from demo_t2v.loaders.model_folder import DEFAULT_MODEL
 from demo_t2v.web.fields import RequestError
 from demo_t2v.web.generation import GenerationTask, StepUpdate
 from demo_t2v.web.history import GenerationResult
@@ -49,7 +50,7 @@ def _describe_error(error: Exception) -> str:
         return str(error)
     if is_out_of_memory(error):
         return "Out of memory. Reduce the number of videos, the number of frames or the resolution."
-    reason = get_error_first_line(as_device_error(error) or error).rstrip(".")
+    reason = summarize_error(as_device_error(error) or error).rstrip(".")
     return f"Generation failed: {reason}."
 
 

@@ -22,13 +22,13 @@ from transformers import AutoImageProcessor
 from demo_t2v.config import ConfigError
 from demo_t2v.core.atomic_io import atomic_write, describe_os_error, hash_path, make_folder
 from demo_t2v.core.devices import get_process_device
+from demo_t2v.core.errors import summarize_error
 from demo_t2v.core.messages import silence_library_logs
 from demo_t2v.data.clips.whole_clips import Frames, get_evenly_spaced_indices
 from demo_t2v.evaluation.errors import EvaluationError, MissingWeightsError, prefix_errors
 from demo_t2v.evaluation.videos import VideoClip
 from demo_t2v.loaders.model_folder import (
     ModelError,
-    get_error_first_line,
     list_component_weight_files,
     load_component,
 )
@@ -179,7 +179,7 @@ class ImageFeatureExtractor(VideoFeatureExtractor):
         except ConnectionError as error:
             raise ConnectionError(f"{self.option} {error}") from None
         except (ModelError, ConfigError, OSError, ValueError) as error:
-            problem = get_error_first_line(error).removeprefix(f"{source}: ")
+            problem = summarize_error(error).removeprefix(f"{source}: ")
             raise EvaluationError(f"{self.option} {source}: {problem}") from None
         self.model.to(get_process_device())
         is_repository = HUB_ID.fullmatch(source) and not Path(source).exists()

@@ -17,8 +17,8 @@ from huggingface_hub import (
 )
 
 from demo_t2v.core import hub
-from demo_t2v.core.errors import UserError
-from demo_t2v.loaders.model_folder import ModelError, get_error_first_line
+from demo_t2v.core.errors import UserError, summarize_error
+from demo_t2v.loaders.model_folder import ModelError
 from demo_t2v.model_zoo.convert.files import (
     AUTOENCODER,
     BASE,
@@ -69,7 +69,7 @@ def _fetch_license(repository: str) -> str:
     try:
         card = HfApi().model_info(repository, timeout=hub.FALLBACK_TIMEOUT).card_data
     except Exception as error:  # the download itself reports network errors
-        return f"unknown ({get_error_first_line(error)})"
+        return f"unknown ({summarize_error(error)})"
     terms = card.get("license") if card else None
     return str(terms or "not stated by the authors")
 
@@ -98,7 +98,7 @@ def download(files: HubFiles) -> Iterator[Path]:
             try:
                 yield _download(repository, name)
             except (hub.RepositoryError, ConnectionError) as error:
-                failures.append(f"{name} ({get_error_first_line(error)})")
+                failures.append(f"{name} ({summarize_error(error)})")
                 break
     if failures:
         required_files = "; ".join(

@@ -32,10 +32,10 @@ import torch
 from huggingface_hub import try_to_load_from_cache
 from torch import Tensor
 
+from demo_t2v.core.errors import summarize_error
 from demo_t2v.core.weight_files import diagnose_download
 from demo_t2v.loaders.model_folder import (
     ModelError,
-    get_error_first_line,
     list_component_weight_files,
 )
 from demo_t2v.model_zoo.convert.key_maps import has_motion_keys
@@ -294,5 +294,5 @@ def _load_checkpoint(file: Path) -> Any:
                 f"Not enough virtual memory to map {file} ({size}). Free some memory or raise the "
                 "limit (`ulimit -v`)."
             ) from None
-        problem = f"is corrupt or truncated ({get_error_first_line(error)})"
+        problem = f"is corrupt or truncated ({summarize_error(error)})"
     raise ModelError(f"{file} {problem}.{get_download_hint(file)}")

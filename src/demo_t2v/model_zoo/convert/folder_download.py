@@ -15,8 +15,7 @@ from huggingface_hub.file_download import http_get
 from huggingface_hub.utils import build_hf_headers  # type: ignore[attr-defined]
 
 from demo_t2v.core.atomic_io import describe_broken_link, make_folder
-from demo_t2v.core.errors import UserError
-from demo_t2v.loaders.model_folder import get_error_first_line
+from demo_t2v.core.errors import UserError, summarize_error
 from demo_t2v.model_zoo.convert.download import FOLDERS, DownloadError, HubFiles, check_disk_space
 
 _LFS_HEADER: Final = b"version https://git-lfs"
@@ -68,7 +67,7 @@ def download_to_folder(parent: Path, files: HubFiles) -> Iterator[Path]:
                 failures[repository] = error
     if failures:
         failed_repositories = ", ".join(
-            f"{name} ({get_error_first_line(error)})" for name, error in failures.items()
+            f"{name} ({summarize_error(error)})" for name, error in failures.items()
         )
         required_files = "; ".join(
             f"{', '.join(names)} from https://huggingface.co/{name} into {folders[name]}"

@@ -22,11 +22,11 @@ from transformers.utils.constants import OPENAI_CLIP_MEAN, OPENAI_CLIP_STD
 
 from demo_t2v.config import read_json
 from demo_t2v.core.atomic_io import atomic_write
+from demo_t2v.core.errors import summarize_error
 from demo_t2v.data.image_preprocessing import ImagePreprocessing
 from demo_t2v.diffusion.schedulers import ModelScopeDDIMScheduler
 from demo_t2v.loaders.model_folder import (
     ModelError,
-    get_error_first_line,
     get_init_arguments,
     get_pipeline_class_name,
     list_component_weight_files,
@@ -266,7 +266,7 @@ def _build_unet_from_diffusers(folder: Path) -> DemoUNet:
                 **{key: sizes[key] for key in keys},
             )
     except (KeyError, ValueError, TypeError, RuntimeError) as error:
-        raise ModelError(f"{folder} cannot be read ({get_error_first_line(error)}).") from None
+        raise ModelError(f"{folder} cannot be read ({summarize_error(error)}).") from None
     return unet
 
 
