@@ -67,8 +67,9 @@ def sample(scheduler: Any, steps: int, spread: float, consistent: bool = False) 
         slope = spread / variance.sqrt() if consistent else a * spread**2 / variance
         clean = MEAN + slope * (noisy - a * MEAN)
         epsilon = (noisy - a * clean) / (sigma * a)
-        velocity = scheduler.config.prediction_type == "v_prediction"
-        prediction = a * epsilon - sigma * a * clean if velocity else epsilon
+        velocity = a * epsilon - sigma * a * clean
+        targets = {"epsilon": epsilon, "v_prediction": velocity, "sample": clean}
+        prediction = targets[scheduler.config.prediction_type]
         latents = scheduler.step(prediction, timestep, latents, **extra).prev_sample
     return latents
 
@@ -94,6 +95,23 @@ def test_every_diffusers_scheduler_works_with_the_saved_config(
     scheduler = getattr(diffusers, name).from_config(saved)
     check_scheduler(scheduler)
     assert float((sample(scheduler, 20, 0.0) - MEAN).abs().mean()) < 0.05
+
+
+@pytest.mark.parametrize("name", COMPATIBLE + OTHERS)
+def test_sample_prediction_is_either_correct_or_rejected(
+    name: str, saved: Mapping[str, Any]
+) -> None:
+    if name in NEEDS:
+        pytest.importorskip(NEEDS[name])
+    scheduler = getattr(diffusers, name).from_config(saved, prediction_type="sample")
+    try:
+        latents = sample(scheduler, 20, 0.0)
+    except (NotImplementedError, ValueError):
+        with pytest.raises(ValueError, match="does not support models with prediction_type=sample"):
+            check_scheduler(scheduler)
+    else:
+        check_scheduler(scheduler)
+        assert float((latents - MEAN).abs().mean()) < 0.05
 
 
 def test_harmful_saved_options_are_overridden() -> None:
@@ -155,7 +173,7 @@ def test_saved_scheduler_config_disables_clipping(
         ("RePaintScheduler", {}, PROCESS),
         ("DPMSolverMultistepScheduler", FLOW, PROCESS),
         ("DPMSolverMultistepScheduler", {"use_flow_sigmas": True}, PROCESS),
-        ("DDIMScheduler", {"prediction_type": "sample"}, PROCESS),
+        ("DDIMScheduler", {"prediction_type": "score"}, PROCESS),
         (
             "DDIMScheduler",
             {"clip_sample": True},

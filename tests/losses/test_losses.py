@@ -244,6 +244,13 @@ def test_text_motion_has_gradients_for_samples_with_a_motion_prompt(batch: Denoi
         assert attention.grad[1].abs().sum() > 0
 
 
+def test_sample_prediction_is_compared_with_the_clean_latents(batch: DenoiserBatch) -> None:
+    noisy, _, _ = noisy_and_velocity(batch)
+    run = objective("sample", video_motion_weight=1.0)
+    _, terms = run(batch, noisy, DenoiserOutput(batch.latents + 0.5))
+    assert terms == pytest.approx({"diffusion": 0.25, "video_motion": 0}, abs=1e-6)
+
+
 def test_min_snr_weights_each_sample(batch: DenoiserBatch) -> None:
     noisy, velocity, s = noisy_and_velocity(batch)
     _, terms = objective(min_snr_gamma=5)(batch, noisy, DenoiserOutput(velocity + 1))
@@ -256,7 +263,9 @@ def test_min_snr_weights_each_sample(batch: DenoiserBatch) -> None:
 SCHEDULE = torch.tensor([0.96, 0.64, 0.36, 0.04])  # a = 0.98, 0.8, 0.6, 0.2
 
 
-@pytest.mark.parametrize(("kind", "prediction"), [("epsilon", 5.0), ("v_prediction", 2.8)])
+@pytest.mark.parametrize(
+    ("kind", "prediction"), [("epsilon", 5.0), ("v_prediction", 2.8), ("sample", 2.0)]
+)
 def test_latents_and_noise_match_the_formula(kind: Any, prediction: float) -> None:
     # a = 0.8, s = 0.6: a x0 + s epsilon = 0.8 * 2 + 0.6 * 5 = 4.6; a epsilon - s x0 = 2.8.
     predicted, noisy = torch.full((1, 1), prediction), torch.full((1, 1), 4.6)
@@ -272,14 +281,16 @@ def test_min_snr_weights_match_the_formula() -> None:
     assert_close(epsilon, torch.tensor([5 / 24, 1.0, 1.0, 1.0]))
     velocity = compute_min_snr_weights(every, SCHEDULE, "v_prediction", gamma=5.0)
     assert_close(velocity, torch.tensor([5 / 25, 16 / 25, 9 / 25, 1 / 25]))
+    sample = compute_min_snr_weights(every, SCHEDULE, "sample", gamma=5.0)
+    assert_close(sample, torch.tensor([5, 16 / 9, 9 / 16, 1 / 24]))
 
 
 def test_unknown_prediction_type_is_rejected() -> None:
-    with pytest.raises(ValueError, match="epsilon or v_prediction, but got 'sample'"):
-        compute_min_snr_weights(torch.tensor([0]), SCHEDULE, "sample")  # type: ignore[arg-type]
+    with pytest.raises(ValueError, match="v_prediction or sample, but got 'score'"):
+        compute_min_snr_weights(torch.tensor([0]), SCHEDULE, "score")  # type: ignore[arg-type]
     ones = torch.ones(1, 1)
-    with pytest.raises(ValueError, match="epsilon or v_prediction, but got 'sample'"):
-        recover_latents_and_noise(ones, ones, torch.tensor([0]), SCHEDULE, "sample")  # type: ignore[arg-type]
+    with pytest.raises(ValueError, match="v_prediction or sample, but got 'score'"):
+        recover_latents_and_noise(ones, ones, torch.tensor([0]), SCHEDULE, "score")  # type: ignore[arg-type]
 
 
 def test_shifted_timesteps_stay_in_range() -> None:

@@ -11,8 +11,8 @@ from typing import Any, Literal
 
 from torch import Tensor
 
-PredictionType = Literal["epsilon", "v_prediction"]
-"""The denoiser's prediction target: the noise epsilon, or the velocity v = a epsilon - s x0."""
+PredictionType = Literal["epsilon", "v_prediction", "sample"]
+"""The prediction target: the noise epsilon, the velocity v = a epsilon - s x0, or the sample x0."""
 
 
 @dataclass(frozen=True)
@@ -30,9 +30,11 @@ class NoiseProcess:
         return noisy
 
     def get_target(self, clean: Tensor, noise: Tensor, timesteps: Tensor) -> Tensor:
-        """Return the training target, which is either the noise or the velocity."""
+        """Return the training target, which is the noise, the velocity or the clean latents."""
         if self.scheduler.config.prediction_type == "epsilon":
             return noise
+        if self.scheduler.config.prediction_type == "sample":
+            return clean
         velocity: Tensor = self.scheduler.get_velocity(clean, noise, timesteps)
         return velocity
 
@@ -75,6 +77,7 @@ def recover_latents_and_noise(
       x0 grows without bound as `alphas_cumprod` approaches zero.
     - For v-prediction, x0 = a noisy - s v and epsilon = s noisy + a v (arXiv 2202.00512, appendix
       D).
+    - For sample prediction, epsilon = (noisy - a x0) / s.
     """
     alpha_bar = _get_alpha_bar(timesteps, alphas_cumprod).view(
         -1, *[1] * (noisy.ndim - 1)
@@ -84,6 +87,8 @@ def recover_latents_and_noise(
         return (noisy - s * prediction) / a, prediction
     if prediction_type == "v_prediction":
         return a * noisy - s * prediction, s * noisy + a * prediction
+    if prediction_type == "sample":
+        return prediction, (noisy - a * prediction) / s
     raise _make_prediction_type_error(prediction_type)
 
 
@@ -105,6 +110,8 @@ def compute_min_snr_weights(
         return (gamma / snr).clamp(max=1)
     if prediction_type == "v_prediction":
         return snr.clamp(max=gamma) / (snr + 1)
+    if prediction_type == "sample":
+        return snr.clamp(max=gamma)
     raise _make_prediction_type_error(prediction_type)
 
 
@@ -125,5 +132,5 @@ def _get_alpha_bar(timesteps: Tensor, alphas_cumprod: Tensor) -> Tensor:
 
 def _make_prediction_type_error(prediction_type: str) -> ValueError:
     return ValueError(
-        f"`prediction_type` must be epsilon or v_prediction, but got {prediction_type!r}."
+        f"`prediction_type` must be epsilon, v_prediction or sample, but got {prediction_type!r}."
     )

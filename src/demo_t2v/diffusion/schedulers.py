@@ -5,7 +5,7 @@ from __future__ import annotations
 import inspect
 from collections.abc import Callable, Mapping, Sequence
 from itertools import pairwise
-from typing import Any, Final
+from typing import Any, Final, get_args
 
 import torch
 from diffusers import (
@@ -21,6 +21,8 @@ from diffusers import (
     SchedulerMixin,
     UniPCMultistepScheduler,
 )
+
+from demo_t2v.diffusion.noise import PredictionType
 
 _SCHEDULER_CLASSES: Final[dict[str, Any]] = {
     "dpm++": DPMSolverMultistepScheduler,  # arXiv 2211.01095
@@ -59,6 +61,14 @@ _NOISE_PROCESS_KEYS: Final = (
     "beta_start",
     "beta_end",
 )
+_NO_SAMPLE_PREDICTION: Final = (
+    "DPMSolverSDEScheduler",
+    "EulerAncestralDiscreteScheduler",
+    "KDPM2AncestralDiscreteScheduler",
+    "KDPM2DiscreteScheduler",
+    "PNDMScheduler",
+)
+"""Schedulers for which diffusers does not implement `prediction_type="sample"`."""
 
 
 # diffusers looks up the loading methods through SchedulerMixin, so this module must expose that
@@ -215,7 +225,7 @@ def check_scheduler(scheduler: Any, noise: Mapping[str, Any] | None = None) -> N
     }
     if (
         not hasattr(scheduler, "alphas_cumprod")
-        or prediction_type not in ("epsilon", "v_prediction")
+        or prediction_type not in get_args(PredictionType)
         or config.get("use_flow_sigmas")
         or not required <= {"model_output", "timestep", "sample"}
         or "Inverse" in name
@@ -228,6 +238,11 @@ def check_scheduler(scheduler: Any, noise: Mapping[str, Any] | None = None) -> N
                 f"{value}. Create it with {name}.from_config(), passing the model's scheduler "
                 "config."
             )
+    if prediction_type == "sample" and name in _NO_SAMPLE_PREDICTION:
+        raise ValueError(
+            f"Scheduler {name} does not support models with prediction_type=sample. Use another "
+            "scheduler, such as DDPMScheduler (`ddpm`) for stochastic sampling."
+        )
     for option in ("clip_sample", "thresholding"):
         if config.get(option):
             raise ValueError(
@@ -319,8 +334,8 @@ def get_step_kwargs(
 
 def _make_incompatible_process_error(name: str) -> ValueError:
     return ValueError(
-        f"Scheduler {name} is incompatible with this model, which needs epsilon or v-prediction on "
-        "a variance-preserving process (not flow matching or EDM). Choose a class from "
+        f"Scheduler {name} is incompatible with this model, which needs a variance-preserving "
+        "process (not flow matching or EDM). Choose a class from "
         "`pipe.scheduler.compatibles` and call its `from_config(pipe.scheduler.config)`."
     )
 

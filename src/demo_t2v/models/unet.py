@@ -247,7 +247,7 @@ class DemoUNet(ModelMixin, ConfigMixin, PeftAdapterMixin):
         cache: DeepFeatureCache | None = None,
         places: Tensor | None = None,
     ) -> DemoUNetOutput:
-        """Predict the noise in `sample`, or the velocity for a v-prediction model.
+        """Predict the noise, the velocity or the clean latents, depending on the training target.
 
         Args:
             sample: Noisy latents of shape (B, C, F, H, W).

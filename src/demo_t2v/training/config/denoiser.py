@@ -156,8 +156,10 @@ class DenoiserTrainConfig(TrainConfig):
     frame_interval: Annotated[int, Field(ge=2)] | None = None
     """Train on every n-th frame, starting at a random offset. More clips then fit into a step, and
     a UNet with `frame_embedding` learns trajectories faster. If None, use all frames."""
-    prediction_type: Literal["epsilon", "v_prediction"] | None = None
-    """Prediction target. Defaults to the value in `base`, or to `v_prediction` without a base."""
+    prediction_type: Literal["epsilon", "v_prediction", "sample"] | None = None
+    """Prediction target. Defaults to the value in `base`, or to `v_prediction` without a base.
+    `sample` predicts the clean latents, which a narrow UNet learns faster because it does not have
+    to carry the noise through its layers (arXiv 2511.13720)."""
     beta_end: Annotated[float, Field(gt=0, lt=1)] | None = None
     """Final beta of the noise schedule. Defaults to the value in `base`, or to 0.012 without a
     base. Small latents with many similar frames need more noise, or else the motion is visible at
