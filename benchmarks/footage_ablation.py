@@ -17,7 +17,8 @@ differ only in time: slow or fast, and forward or reversed. The columns of the t
 - held-out loss: diffusion loss on the held-out videos, with fixed noise and timesteps.
 - grad norm: median gradient norm before clipping, which reveals a loss that dominates training.
 
-The judges are validated on real clips first. Run the same command again to resume.
+The judges are validated on real clips first. Run the same command again to resume. To use several
+cores or GPUs, start the command once for each, with `OMP_NUM_THREADS=1` or `CUDA_VISIBLE_DEVICES`.
 """
 
 from __future__ import annotations
@@ -35,6 +36,7 @@ from typing import Any, Final
 
 import torch
 from diffusers import DDPMScheduler
+from filelock import FileLock
 from footage_judge import (
     NUM_FRAMES,
     STRIDE,
@@ -206,7 +208,6 @@ def check_settings(args: argparse.Namespace) -> None:
     settings = {"steps": args.steps, "videos": args.videos, "overrides": args.overrides}
     settings["data"] = str(args.data.resolve())
     if not file.exists():
-        args.out.mkdir(parents=True, exist_ok=True)
         file.write_text(json.dumps(settings), encoding="utf-8")
     elif read_json(file) != settings:
         raise ConfigError(f"{args.out} was started with the settings in {file}. Use another --out.")
@@ -233,10 +234,12 @@ def main() -> None:
                 print(f"Do not rely on the {name} column for this footage.", file=sys.stderr)
         if args.validate:
             return
-        check_settings(args)
-        if not (args.out / "data").exists():
-            benchmark.write_training_set(args.out / "data")
-        recipe = train_base(args, benchmark.train[0].frames.shape[1])
+        args.out.mkdir(parents=True, exist_ok=True)
+        with FileLock(args.out / ".pretraining.lock"):
+            check_settings(args)
+            if not (args.out / "data").exists():
+                benchmark.write_training_set(args.out / "data")
+            recipe = train_base(args, benchmark.train[0].frames.shape[1])
         run = partial(run_variant, benchmark, recipe, args)
         results = run_ablation(VARIANTS, args.seeds, args.out, run)
         print(format_ablation("variant", results, FORMATS))

@@ -5,16 +5,20 @@ from __future__ import annotations
 import json
 import re
 from collections.abc import Callable, Iterable, Mapping, Sequence
+from contextlib import suppress
 from itertools import product
 from pathlib import Path
+from typing import Final
 
 import numpy as np
+from filelock import FileLock, Timeout
 
 from demo_t2v.core.atomic_io import atomic_write, make_folder
 from demo_t2v.core.text_files import read_json
 from demo_t2v.evaluation.statistics import estimate_mean
 
 Metrics = Mapping[str, float]
+_RESULT_FILE: Final = "figures.json"
 
 
 def run_ablation(
@@ -23,21 +27,28 @@ def run_ablation(
     """Call `run(variant, seed, folder)` for each variant and seed that has no saved result.
 
     Every variant is run with one seed before any variant is run with the next seed, so an
-    interrupted ablation still gives complete results for fewer seeds.
+    interrupted ablation still gives complete results for fewer seeds. Processes that use the same
+    `out` divide the runs among themselves.
 
     Returns:
         The metrics of each variant, one mapping per seed.
     """
     results: dict[str, list[Metrics]] = {variant: [] for variant in variants}
-    for seed, variant in product(range(seeds), results):
-        folder = out / "-".join([*re.findall(r"\w+", variant), str(seed)])
-        file = folder / "figures.json"
-        if not file.exists():
-            metrics = run(variant, seed, folder)
-            make_folder(folder)
-            with atomic_write(file) as partial:
-                partial.write_text(json.dumps(metrics), encoding="utf-8")
-        results[variant].append(read_json(file))
+    folders = {
+        (variant, seed): out / "-".join([*re.findall(r"\w+", variant), str(seed)])
+        for seed, variant in product(range(seeds), results)
+    }
+    make_folder(out)
+    # The first pass skips runs that other processes hold, and the second pass waits for those runs.
+    for timeout, ((variant, seed), folder) in product((0, -1), folders.items()):
+        with suppress(Timeout), FileLock(out / f".{folder.name}.lock", timeout=timeout):
+            if not (folder / _RESULT_FILE).exists():
+                metrics = run(variant, seed, folder)
+                make_folder(folder)
+                with atomic_write(folder / _RESULT_FILE) as partial:
+                    partial.write_text(json.dumps(metrics), encoding="utf-8")
+    for (variant, _), folder in folders.items():
+        results[variant].append(read_json(folder / _RESULT_FILE))
     return results
 
 
