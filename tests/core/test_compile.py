@@ -116,6 +116,7 @@ def test_compile_rejects_offloading(tiny_folder: Path, monkeypatch: pytest.Monke
 
 
 @pytest.mark.slow
+@pytest.mark.extended
 def test_cli_output_matches_with_and_without_compile(
     pipeline: DemoPipeline, tmp_path: Path
 ) -> None:

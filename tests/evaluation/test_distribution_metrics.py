@@ -467,6 +467,7 @@ def test_a_folder_is_measured_with_a_cache(tmp_path, i3d_file):
 
 
 @pytest.mark.slow
+@pytest.mark.extended
 @needs_references
 def test_values_match_torch_fidelity_end_to_end(tmp_path):
     """Starts from frames and uses random weights."""

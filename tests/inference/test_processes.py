@@ -317,6 +317,7 @@ def test_ray_names_the_node_without_folder_access(
 
 
 @pytest.mark.slow
+@pytest.mark.extended
 @needs_proc
 def test_ray_replaces_a_process_that_dies(workdir: Path, reference: dict[str, str]) -> None:
     with started(

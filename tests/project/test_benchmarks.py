@@ -25,6 +25,7 @@ FOLDER = ROOT / "benchmarks"
 
 
 @pytest.mark.slow
+@pytest.mark.extended
 @pytest.mark.parametrize(
     ("command", "shown"),
     [

@@ -158,6 +158,7 @@ def test_memory_plan_exceeds_the_simulated_peak_by_at_most_a_third(model: str) -
 
 
 @pytest.mark.slow
+@pytest.mark.extended
 def test_lora_config_leaves_room_for_kernels_and_fragmentation() -> None:
     for row in counted("training"):
         assert OVERHEAD["gpu"] * row["counted"] + RESERVE["gpu"] < row["planned"], row

@@ -98,6 +98,7 @@ def test_launcher_reports_missing_deepspeed(tmp_path: Path) -> None:
 
 
 @pytest.mark.slow
+@pytest.mark.extended
 def test_recipe_resumes_after_sigterm_and_writes_a_model_card(tmp_path: Path) -> None:
     out = tmp_path / "sprites"
     command = [PYTHON, "scripts/train_sprites.py", "--out", str(out), "--score", "1", "1"]
@@ -227,6 +228,7 @@ def test_gpu_run_wheels_match_the_constraints() -> None:
 
 
 @pytest.mark.slow
+@pytest.mark.extended
 def test_gpu_run_continues_after_a_failed_part(tmp_path: Path) -> None:
     """The time limits assume a GPU, so this test extends them."""
     out = tmp_path / "out"
@@ -292,6 +294,7 @@ def test_venv_writes_bytecode_in_a_container(tmp_path: Path) -> None:
 
 
 @pytest.mark.slow
+@pytest.mark.extended
 def test_encoder_comparison_runs_at_small_scale(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
