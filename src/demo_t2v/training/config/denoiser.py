@@ -158,8 +158,8 @@ class DenoiserTrainConfig(TrainConfig):
     a UNet with `frame_embedding` learns trajectories faster. If None, use all frames."""
     prediction_type: Literal["epsilon", "v_prediction", "sample"] | None = None
     """Prediction target. Defaults to the value in `base`, or to `v_prediction` without a base.
-    `sample` predicts the clean latents, which a narrow UNet learns faster because it does not have
-    to carry the noise through its layers (arXiv 2511.13720)."""
+    `sample` predicts the clean latents, so a narrow UNet does not have to carry the noise through
+    its layers (arXiv 2511.13720). The `euler_a` scheduler does not support `sample`."""
     beta_end: Annotated[float, Field(gt=0, lt=1)] | None = None
     """Final beta of the noise schedule. Defaults to the value in `base`, or to 0.012 without a
     base. Small latents with many similar frames need more noise, or else the motion is visible at

@@ -51,7 +51,6 @@ from demo_t2v.training.data.videos import log_bad_videos, open_videos
 from demo_t2v.training.networks import check_model_component
 from demo_t2v.training.recipe.config import Recipe, get_top_level_key
 from demo_t2v.training.recipe.scratch_stages import (
-    PATCH_SIZE,
     STAGES,
     ModelSize,
     build_stage_configs,
@@ -321,7 +320,7 @@ def _use_pretrained_vae(
 ) -> None:
     """Use a pretrained VAE and cache its latents, since encoding in every step is too slow."""
     check_model_component("autoencoder", models.autoencoder, "vae", AUTOENCODER)
-    multiple = get_vae_scale_factor(models) * PATCH_SIZE
+    multiple = get_vae_scale_factor(models) * 2 ** (len(size.widths) - 1)
     if size.resolution % multiple:
         raise ConfigError(
             f"`resolution` must be a multiple of {multiple} for {models.autoencoder}."

@@ -17,13 +17,11 @@ GPU_CORES: Final = 40
 MAX_CORES: Final = 8
 """Maximum useful number of CPU cores. More cores barely speed up training of these small models."""
 TEXT_WIDTH: Final = 128
-PATCH_SIZE: Final = 2
-"""Patch size of the UNet. At equal cost, a wider UNet on 2x2 latent patches learns poses faster."""
 STAGES: Final = (
     Stage(name="text", description="CLIP text and image encoders", minutes=1),
-    Stage(name="stills", description="image denoiser", minutes=11),
-    Stage(name="base", description="video model without motion conditioning", minutes=16),
-    Stage(name="demo", description="DEMO", minutes=32),
+    Stage(name="stills", description="image denoiser", minutes=17),
+    Stage(name="base", description="video model without motion conditioning", minutes=7),
+    Stage(name="demo", description="DEMO", minutes=35),
 )
 
 
@@ -36,15 +34,15 @@ class ModelSize:
     """Minimum duration of the footage."""
     resolution: int
     num_frames: int
-    width: int
+    widths: Sequence[int]
     batch_size: int
     """Number of clips per step. The image denoiser uses a batch of `8 * batch_size` frames."""
 
 
 SIZES: Final = (
-    ModelSize(0, 0, 64, 8, 96, 6),
-    ModelSize(240, 120, 64, 16, 128, 8),
-    ModelSize(1200, 600, 128, 16, 192, 16),
+    ModelSize(0, 0, 64, 8, (64,), 6),
+    ModelSize(240, 120, 64, 16, (96,), 8),
+    ModelSize(1200, 600, 128, 16, (128, 192), 16),
 )
 
 
@@ -121,26 +119,25 @@ def build_stage_configs(
         "mixed_precision": choose_precision(),
         "optimizer": "muon",
         "weight_decay": 0.0,
-        "timestep_shift": 1.5,
     }
     stills = denoiser | {
         "stills": True,
         "num_frames": 1,
         "batch_size": 8 * size.batch_size,
         "lr": 5e-3,
-        "prediction_type": "sample",
-        "beta_end": 0.022,
+        "beta_end": 0.03,
+        "timestep_shift": 1.5,
         "num_inference_steps": 12,
         "guidance_scale": 2.0,
         "model": {
-            "block_out_channels": [size.width],
-            "attention": [True],
-            "patch_size": PATCH_SIZE,
+            "block_out_channels": [*size.widths],
+            "attention": [True] * len(size.widths),
             "layers_per_block": 1,
             "attention_head_dim": 32,
             "num_input_heads": 2,
             "norm_num_groups": 8,
             "dropout": 0.0,
+            "frame_embedding": True,
             "temporal": False,
             "motion": False,
         },
@@ -149,14 +146,11 @@ def build_stage_configs(
         "num_frames": size.num_frames,
         "batch_size": size.batch_size,
         "lr": 2e-3,
+        "timestep_shift": 2.0,
         "preview_prompts": [*preview_prompts],
         "preview_interval": 250,
     }
-    base = video | {
-        "base": out / "stills" / "final",
-        "seed": 1,
-        "model": {"temporal": True, "frame_embedding": True},
-    }
+    base = video | {"base": out / "stills" / "final", "seed": 1, "model": {"temporal": True}}
     demo = video | {
         "base": out / "base" / "final",
         "seed": 2,
