@@ -12,7 +12,7 @@ import torch
 from diffusers import DDIMScheduler, EulerDiscreteScheduler
 from torch import Tensor
 
-from demo_t2v.config import SchedulerName
+from demo_t2v.config import ConfigError, InferenceConfig, SchedulerName
 from demo_t2v.diffusion.schedulers import (
     check_scheduler,
     disable_clipping_in_config,
@@ -20,6 +20,7 @@ from demo_t2v.diffusion.schedulers import (
     make_scheduler,
     set_timesteps,
 )
+from demo_t2v.inference.pipeline_calls import configure_scheduler_and_cache
 from demo_t2v.loaders.model_folder import BUILT_IN
 from demo_t2v.model_zoo.convert.importer import make_modelscope_scheduler
 from demo_t2v.pipeline import DemoPipeline
@@ -112,6 +113,13 @@ def test_sample_prediction_is_either_correct_or_rejected(
     else:
         check_scheduler(scheduler)
         assert float((latents - MEAN).abs().mean()) < 0.05
+
+
+def test_unsupported_scheduler_option_is_a_config_error(tiny_pipeline: DemoPipeline) -> None:
+    scheduler = DDIMScheduler(prediction_type="sample", clip_sample=False)
+    pipeline = changed(tiny_pipeline, scheduler=scheduler)
+    with pytest.raises(ConfigError, match="does not support models with prediction_type=sample"):
+        configure_scheduler_and_cache(pipeline, InferenceConfig(scheduler="euler_a"))
 
 
 def test_harmful_saved_options_are_overridden() -> None:

@@ -55,7 +55,10 @@ def configure_scheduler_and_cache(pipeline: Any, config: InferenceConfig) -> Non
             )
         return
     if config.scheduler is not None:
-        pipeline.scheduler = make_scheduler(config.scheduler, pipeline.scheduler.config)
+        try:
+            pipeline.scheduler = make_scheduler(config.scheduler, pipeline.scheduler.config)
+        except ValueError as error:
+            raise ConfigError(str(error)) from None
     if config.cache is None:
         pipeline.disable_cache()
     else:
