@@ -11,6 +11,7 @@ of the sample's queries as a single sequence.
 
 from __future__ import annotations
 
+from functools import cache
 from typing import Final, Literal
 
 import torch
@@ -45,6 +46,12 @@ def has_onednn() -> bool:
     return bool(torch.backends.mkldnn.is_available())  # type: ignore[no-untyped-call]
 
 
+@cache
+def is_intel_cpu() -> bool:
+    """Return True if the CPU is made by Intel."""
+    return "Intel" in torch.cpu.get_capabilities().get("cpu_name", "")
+
+
 class Linear(nn.Linear):
     """A linear layer that flattens its input and runs a single matrix multiplication.
 
@@ -53,18 +60,21 @@ class Linear(nn.Linear):
 
     In fp32 on the CPU, the layer runs as a 1x1 convolution so that it uses oneDNN. PyTorch would
     otherwise send the matrix multiplication to MKL, which is up to twice as slow on AMD CPUs.
-    Layers with quantized weights, such as those from torchao, keep using their custom kernels.
+    Training on an Intel CPU uses MKL, whose backward pass is faster there. Layers with quantized
+    weights, such as those from torchao, keep using their custom kernels.
     """
 
     def forward(self, x: Tensor) -> Tensor:
         """Project x from (..., C) to (..., C')."""
         rows = x.reshape(-1, self.in_features)
-        is_plain = type(self.weight) in (nn.Parameter, Tensor)
-        if is_plain and is_eager_cpu(x) and x.dtype == torch.float32 and has_onednn():
-            y = self._forward_as_conv(rows)
-        else:
-            y = super().forward(rows)
+        y = self._forward_as_conv(rows) if self._prefers_conv(x) else super().forward(rows)
         return y.reshape(*x.shape[:-1], self.out_features)
+
+    def _prefers_conv(self, x: Tensor) -> bool:
+        is_plain = type(self.weight) in (nn.Parameter, Tensor)
+        if not (is_plain and is_eager_cpu(x) and x.dtype == torch.float32 and has_onednn()):
+            return False
+        return not (torch.is_grad_enabled() and is_intel_cpu())
 
     def _forward_as_conv(self, rows: Tensor) -> Tensor:
         positions = rows[None, None].permute(0, 3, 1, 2)  # channels last
