@@ -226,6 +226,7 @@ def test_distilled_lora_is_saved_as_a_small_loadable_model(
         ("freeze_unet=true", "distillation: .*does not support `freeze_unet`"),
         ("min_snr_gamma=5", "distillation: .*does not support `min_snr_gamma`"),
         ("p_motion_off=0.3", "distillation: .*does not support `p_motion_off`"),
+        ("parallel_threads=true", "distillation: .*does not support `parallel_threads`"),
         ("distillation.solver_steps=0", "distillation.solver_steps: Input should be greater"),
         ("distillation.highest_noise_level=0", "highest_noise_level: Input should be greater"),
         ("distillation.p_real=2", "distillation.p_real: Input should be less"),

@@ -45,6 +45,7 @@ from demo_t2v.training.data.prefetch import Prefetcher
 from demo_t2v.training.distributed.base import Engine, TrainingStopped
 from demo_t2v.training.distributed.engines import make_engine
 from demo_t2v.training.distributed.model_weights import load_weights
+from demo_t2v.training.distributed.threads import ThreadedEngine
 from demo_t2v.training.metrics_file import append_record, truncate_records
 from demo_t2v.training.provenance import fingerprint_sources
 from demo_t2v.training.run_lock import lock_run
@@ -235,7 +236,7 @@ def use_ema_weights(engine: Engine) -> Iterator[None]:
 
 
 def _swap_weights(engine: Engine) -> None:
-    if engine.average is not None and type(engine) is Engine:
+    if engine.average is not None and type(engine) in (Engine, ThreadedEngine):
         pairs = zip(engine.parameters.values(), engine.average.shadow_params, strict=True)
         for current, average in pairs:
             current.data, average.data = average.data, current.data
@@ -252,11 +253,8 @@ def _compute_gradients(
 ) -> tuple[Any, dict[str, float]]:
     """Accumulate the gradients of one step, returning the last micro-batch and mean metrics."""
     batch, means = None, dict[str, float]()
-    for batch, last in micro_batches:
-        with engine.micro_batch_context(last):
-            loss, metrics = engine.compute_loss(batch)
-            engine.backward(loss)
-        for name, value in {"loss": loss.item(), **metrics}.items():
+    for batch, metrics in engine.accumulate_gradients(micro_batches):  # noqa: B007 (returned)
+        for name, value in metrics.items():
             means[name] = means.get(name, 0.0) + value / engine.config.gradient_accumulation
     return batch, means
 

@@ -105,6 +105,7 @@ def _check_distillation(
             "p_motion_off",
             "p_distractor",
             "p_pure_noise",
+            "parallel_threads",
         ):
             if info.data.get(key):
                 raise ValueError(
@@ -148,6 +149,10 @@ class DenoiserTrainConfig(TrainConfig):
     encode_text: bool = False
     """Also cache the content embeddings. This needs much more disk space but removes the content
     encoder from the training step."""
+    parallel_threads: bool = False
+    """Split the batch among up to four CPU threads, which is faster for small UNets. With dropout,
+    runs are then not exactly reproducible. Has no effect on a GPU, with DeepSpeed or with several
+    processes."""
     stills: bool = False
     """Train on one random frame per clip. This produces an image denoiser that can initialize a
     video model, just as Stable Diffusion initialized ModelScopeT2V. With `frame_embedding` in

@@ -184,6 +184,16 @@ class Engine:
         scaled = self.scaler.scale(loss / self.config.gradient_accumulation)
         scaled.backward()  # type: ignore[no-untyped-call]
 
+    def accumulate_gradients(
+        self, micro_batches: Iterable[tuple[Any, bool]]
+    ) -> Iterator[tuple[Any, dict[str, float]]]:
+        """Backpropagate each `(micro_batch, is_last)`, yielding the batch and its metrics."""
+        for batch, last in micro_batches:
+            with self.micro_batch_context(last):
+                loss, metrics = self.compute_loss(batch)
+                self.backward(loss)
+            yield batch, {"loss": loss.item(), **metrics}
+
     def step(self, loss: float) -> float | None:
         """Apply an optimizer step and clear the gradients (collective).
 

@@ -9,7 +9,7 @@ import torch
 from demo_t2v.config import ConfigError
 from demo_t2v.core.devices import is_cpu_training
 from demo_t2v.core.launch import get_world_size
-from demo_t2v.training.config import TrainConfig
+from demo_t2v.training.config import DenoiserTrainConfig, TrainConfig
 from demo_t2v.training.distributed.base import COLLECTIVE_TIMEOUT, Engine, ShardedEngine
 from demo_t2v.training.distributed.deepspeed import make_deepspeed_engine
 from demo_t2v.training.distributed.deepspeed_config import (
@@ -17,6 +17,7 @@ from demo_t2v.training.distributed.deepspeed_config import (
     get_loss_scaling,
     get_zero_stage,
 )
+from demo_t2v.training.distributed.threads import ThreadedEngine
 from demo_t2v.training.optimizers import ELEMENTWISE_OPTIMIZERS, check_optimizer
 from demo_t2v.training.requirements import check_requirements
 from demo_t2v.training.task import Task
@@ -76,6 +77,9 @@ def make_engine(task: Task, config: TrainConfig) -> Engine:
     if config.deepspeed_config is not None:
         settings, schedule = build_deepspeed_settings(config, get_world_size())
         return Engine(task, config, accelerator, schedule, get_loss_scaling(settings))
+    is_one_cpu_process = is_cpu_training() and accelerator.num_processes == 1
+    if is_one_cpu_process and isinstance(config, DenoiserTrainConfig) and config.parallel_threads:
+        return ThreadedEngine(task, config, accelerator)
     if not config.fsdp or accelerator.num_processes == 1:
         return Engine(task, config, accelerator)
     if any(weight.ndim == 0 for weight in task.model.parameters()):

@@ -116,6 +116,7 @@ def build_stage_configs(
         "clip": out / "text" / "final",
         **shared,
         "encode_in_step": True,
+        "parallel_threads": True,
         "mixed_precision": choose_precision(),
         "optimizer": "muon",
         "weight_decay": 0.0,
@@ -129,6 +130,8 @@ def build_stage_configs(
         "timestep_shift": 1.5,
         "num_inference_steps": 12,
         "guidance_scale": 2.0,
+        # No `patch_size`: patches make steps faster, but the UNet then memorizes which subject
+        # performs which action and fails on new combinations.
         "model": {
             "block_out_channels": [*size.widths],
             "attention": [True] * len(size.widths),
