@@ -28,6 +28,7 @@ class CaptionedClip:
         content: Caption that describes only the appearance, or "" if the dataset has none.
         motion: Caption that describes only the motion, or "" if the dataset has none.
         alternatives: All of the video's captions, including `caption`, if it has more than one.
+        needs_motion_prompt: If True, `p_motion_off` never skips the motion branch for this clip.
     """
 
     frames: NDArray[np.uint8]
@@ -40,6 +41,7 @@ class CaptionedClip:
     content: str = ""
     motion: str = ""
     alternatives: tuple[str, ...] = ()
+    needs_motion_prompt: bool = False
 
 
 class ClipSource(Protocol):

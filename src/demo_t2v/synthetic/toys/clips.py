@@ -34,6 +34,8 @@ class ToyClips:
     """
     decomposed: bool = False
     """If True, only the motion prompts describe the action. See `sample_decomposed_clip`."""
+    balanced: bool = False
+    """If True, oversample timelines and left-facing poses. Requires `decomposed`."""
 
     def __len__(self) -> int:
         return self.clips
@@ -46,10 +48,16 @@ class ToyClips:
             2 * latent_size if latent_size else self.resolution
         )  # large enough for optical flow
         if self.decomposed:
-            sample = sample_decomposed_clip(rng, resolution, self.frames, characters)
+            sample = sample_decomposed_clip(rng, resolution, self.frames, characters, self.balanced)
         else:
             sample = sample_toy_clip(rng, resolution, self.frames, still=still, figures=characters)
-        clip = CaptionedClip(sample.frames, sample.caption, f"toys {index}", motions=sample.motions)
+        clip = CaptionedClip(
+            sample.frames,
+            sample.caption,
+            f"toys {index}",
+            motions=sample.motions,
+            needs_motion_prompt=sample.needs_motion_prompt,
+        )
         if latent_size is None:
             return clip
         if sample.distractor:

@@ -12,7 +12,8 @@ character is duplicated or reverses in the middle of the video.
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
+from dataclasses import replace
 from typing import Final
 
 import numpy as np
@@ -28,6 +29,7 @@ from demo_t2v.synthetic.toys.renderer import (
 )
 from demo_t2v.synthetic.toys.sampling import (
     ToyClip,
+    is_held_out_pair,
     is_traveling_action,
     oversample_characters,
     sample_action_segments,
@@ -74,21 +76,45 @@ This matches inference without `motion_prompt`, where the caption serves as the 
 """
 _TIMING: Final = (0.7, 0.28, 0.02), (0.12, 0.76, 0.12)
 """The `p_counts` and `p_quarters` arguments of `sample_action_segments`."""
+_BALANCED_TIMING: Final = (0.55, 0.43, 0.02), (0.12, 0.76, 0.12)
+P_LEFT: Final = 0.55
+"""With `balanced`, the probability that the first action goes left, if it can have a direction."""
+P_EXTRA_JUMP: Final = 0.1
+"""With `balanced`, the probability of replacing the first action with a jump.
+
+Jumps come in three directions, all of which move the character on both axes.
+"""
+P_KEEP_IN_PLACE: Final = 0.35
+"""With `balanced`, the probability of keeping a timeline whose first action cannot go left.
+
+A character keeps facing the way it last traveled, so a timeline that starts to the left is the only
+way to see most actions from the other side.
+"""
 
 
 def sample_decomposed_clip(
-    rng: np.random.Generator, resolution: int = 128, frames: int = 16, figures: Sequence[str] = ()
+    rng: np.random.Generator,
+    resolution: int = 128,
+    frames: int = 16,
+    figures: Sequence[str] = (),
+    balanced: bool = False,
 ) -> ToyClip:
     """Sample a clip whose caption does not reveal the character's action.
 
     The caption names either no action or an action that is sampled independently of the clip. Only
-    the motion prompts in `motions` name the true action.
+    the motion prompts in `motions` name the true action. With `balanced`, timelines are more
+    frequent, and characters that can go left do so about as often as they go right.
     """
-    names = oversample_characters(figures, people_weight=4)
+    names = oversample_characters(figures, people_weight=3 if balanced else 4)
+    sample_acts = _sample_balanced_actions if balanced else _sample_unbalanced_actions
     character = names[rng.integers(len(names))]
     has_action = rng.random() >= P_NO_ACTION
     default_act = ActionSegment(next(iter(CHARACTERS[character].moves)))
-    acts = _sample_visible_actions(character, frames, rng) if has_action else (default_act,)
+    acts = (
+        _sample_visible_actions(character, frames, rng, sample_acts)
+        if has_action
+        else (default_act,)
+    )
 
     scene = named_scene = sample_scene(character, acts, rng)
     if rng.random() < P_OPEN_SCENE:
@@ -119,9 +145,8 @@ def sample_decomposed_clip(
     track = compute_track(character, acts, frames)
     others = [name for name in OPEN_SCENES[get_default_scene(character, acts)] if name != scene]
     other_scene = named_scene or str(rng.choice(others or [scene]))
-    other_track = compute_track(
-        character, sample_action_segments(character, frames, rng, *_TIMING), frames
-    )
+    other_track = compute_track(character, sample_acts(character, frames, rng), frames)
+    is_plain = len(acts) == 1 and acts[0].direction != "left" and not acts[0].speed
     return ToyClip(
         frames=render_clip(track, scene, night, resolution),
         caption=caption,
@@ -132,11 +157,40 @@ def sample_decomposed_clip(
         night=night,
         truth=track,
         distractor=(other_track, other_scene),
+        needs_motion_prompt=balanced and not is_plain,
     )
 
 
-def _sample_visible_actions(
+def _sample_unbalanced_actions(
     character: str, frames: int, rng: np.random.Generator
+) -> tuple[ActionSegment, ...]:
+    return sample_action_segments(character, frames, rng, *_TIMING)
+
+
+def _sample_balanced_actions(
+    character: str, frames: int, rng: np.random.Generator
+) -> tuple[ActionSegment, ...]:
+    """Sample a clip's actions, oversampling timelines, jumps and travel to the left."""
+    p_counts, p_quarters = _BALANCED_TIMING
+    only_count = np.eye(len(p_counts))[rng.choice(len(p_counts), p=p_counts)].tolist()
+    while True:
+        first, *rest = sample_action_segments(character, frames, rng, only_count, p_quarters)
+        can_jump = "jump" in CHARACTERS[character].actions
+        if can_jump and not is_held_out_pair(character, "jump") and rng.random() < P_EXTRA_JUMP:
+            first = ActionSegment("jump")
+        if first.action == "jump" or is_traveling_action(character, first.action):
+            if rng.random() < P_LEFT:
+                return replace(first, direction="left"), *rest
+            return replace(first, direction="right" if rng.random() < 0.4 else ""), *rest
+        if not rest or rng.random() < P_KEEP_IN_PLACE:
+            return first, *rest
+
+
+def _sample_visible_actions(
+    character: str,
+    frames: int,
+    rng: np.random.Generator,
+    sample_acts: Callable[[str, int, np.random.Generator], tuple[ActionSegment, ...]],
 ) -> tuple[ActionSegment, ...]:
     """Sample a clip's actions, oversampling direction reversals and undersampling static clips."""
     journeys = [
@@ -150,6 +204,6 @@ def _sample_visible_actions(
             action, ways[1 - first], start=frames // 2
         )
     while True:
-        acts = sample_action_segments(character, frames, rng, *_TIMING)
+        acts = sample_acts(character, frames, rng)
         if any(act.action not in ("stand", "sit") for act in acts) or rng.random() < P_KEEP_STILL:
             return acts

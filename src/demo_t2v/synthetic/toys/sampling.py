@@ -49,6 +49,8 @@ class ToyClip:
     truth: Track
     distractor: tuple[Track, str] | None = None
     """Track and scene of a second clip of the same character, used by the `p_distractor` option."""
+    needs_motion_prompt: bool = False
+    """See `CaptionedClip.needs_motion_prompt`."""
 
     def render_background(self, resolution: int) -> NDArray[np.float32]:
         """Render the scene without the character: (H, W, 3) in [0, 255]."""

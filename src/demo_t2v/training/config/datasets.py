@@ -6,7 +6,7 @@ import re
 from pathlib import Path
 from typing import Annotated, Literal
 
-from pydantic import AfterValidator, Discriminator, Field, Tag
+from pydantic import AfterValidator, Discriminator, Field, Tag, ValidationInfo
 
 from demo_t2v.config import StrictConfig
 from demo_t2v.config.field_types import ExpandedPath, UntypedMapping
@@ -54,6 +54,12 @@ class SpritesDatasetConfig(DatasetConfig):
     """Fraction of clips that show a static object at a random angle."""
 
 
+def _check_balanced(balanced: bool, info: ValidationInfo) -> bool:
+    if balanced and not info.data.get("decomposed"):
+        raise ValueError("This key requires `decomposed: true`.")
+    return balanced
+
+
 class ToysDatasetConfig(DatasetConfig):
     """The synthetic `toys` dataset of animated characters, rendered on the fly."""
 
@@ -69,6 +75,9 @@ class ToysDatasetConfig(DatasetConfig):
     """Give each caption a random action or no action, so that only the motion prompt describes the
     actual motion. Use with `p_motion_phrase: 1`. If the prompts do not specify a scene, the scene
     is chosen at random."""
+    balanced: Annotated[bool, AfterValidator(_check_balanced)] = False
+    """Oversample timelines, jumps and left-facing poses. `p_motion_off` then applies only to clips
+    with one action that is at normal speed and does not go left. Requires `decomposed`."""
 
 
 class VideoDatasetConfig(DatasetConfig):

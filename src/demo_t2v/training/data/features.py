@@ -110,6 +110,8 @@ def list_required_features(config: DenoiserTrainConfig) -> list[FeatureSpec]:
     if has_motion_branch(config) and not config.stills:
         if config.p_motion_phrase and any(dataset.type == "toys" for dataset in config.datasets):
             features.append(make_motion_ids_feature(config))
+        if any(dataset.type == "toys" and dataset.balanced for dataset in config.datasets):
+            features.append(NEEDS_MOTION_PROMPT)
         if config.text_motion_weight:
             features.append(make_flow_feature(config))
         if config.regularization_weight:
@@ -234,6 +236,14 @@ def _get_rendered_latents(clip: CaptionedClip) -> Tensor:
 
 RENDERED_LATENTS: Final = FeatureSpec(
     "latents", "small pictures", lambda: _get_rendered_latents, uses_device=False
+)
+
+
+NEEDS_MOTION_PROMPT: Final = FeatureSpec(
+    "needs_motion_prompt",
+    "",
+    lambda: lambda clip: torch.tensor([clip.needs_motion_prompt], dtype=torch.uint8),
+    uses_device=False,
 )
 
 

@@ -79,6 +79,8 @@ class Sample:
     """Caption that describes only the appearance, or "" if the dataset has none."""
     motion_prompt: str = ""
     """Caption that describes only the motion, or "" if the dataset has none."""
+    needs_motion_prompt: bool = False
+    """True if the motion branch must stay on for this clip."""
 
     @classmethod
     def from_features(
@@ -100,6 +102,7 @@ class Sample:
             motions=features["motions"].long() if "motions" in features else None,
             content_prompt=content_prompt,
             motion_prompt=motion_prompt,
+            needs_motion_prompt=bool(features.get("needs_motion_prompt", False)),
             **floats,
         )
 

@@ -267,8 +267,9 @@ class DenoiserTask:
         uniform = torch.rand(6, generator=rng)
         if self.config.sample_latents:  # drawn last, so that the numbers above stay the same
             sample = sample.sample_posterior(torch.randn(noise.shape, generator=rng))
-        if sample.motions is not None and (sample.motions != sample.motions[0]).any():
-            uniform[5] = 1  # keep the motion branch on, since only the timeline signals new actions
+        has_timeline = sample.motions is not None and (sample.motions != sample.motions[0]).any()
+        if has_timeline or sample.needs_motion_prompt:
+            uniform[5] = 1  # keep the motion branch on, since only its prompt explains the clip
         if not distract or sample.latents is None or sample.distractor is None:
             return sample, noise, uniform
 
