@@ -21,8 +21,8 @@ demo: $(VENV)/.core
 
 # ARGS="--max-memory 4GB" passes options to `demo-t2v generate`, which picks the fastest offloading strategy that fits.
 # Without a usable GPU, the target stops before downloading, unless ARGS contains `--device cpu`.
-# A batch size of 1 needs the least VRAM. Offloading needs accelerate, which is part of the `train` extra.
-published: $(VENV)/.train
+# A batch size of 1 needs the least VRAM.
+published: $(VENV)/.core
 	$(VENV)/bin/python scripts/check_device.py $(ARGS)
 	$(RUN) demo_t2v download --to models
 	$(RUN) demo_t2v generate --prompts prompts/published.txt --model models/demo \
@@ -47,6 +47,7 @@ lint: $(VENV)/.dev
 	$(RUN) ruff check .
 	$(RUN) ruff format --check .
 	$(RUN) mypy
+	$(RUN) mypy --platform win32 --cache-dir ~/.cache/demo-t2v/mypy-win32
 	$(VENV)/bin/lint-imports
 
 # Builds the documentation site into site/ and treats warnings as errors.

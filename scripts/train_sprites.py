@@ -80,7 +80,7 @@ def main() -> None:
     parser.add_argument(
         "--processes",
         type=int,
-        help="Default: the GPU count rounded down to a power of two, or 2 on a CPU.",
+        help="Default: the GPU count rounded down to a power of two, or 2 on a CPU, on Linux.",
     )
     parser.add_argument(
         "--minutes", type=float, help="Time budget for all stages. Uses one process."
@@ -96,7 +96,8 @@ def main() -> None:
         parser.error("--device cuda was requested, but PyTorch cannot find a GPU.")
     devices = torch.cuda.device_count() if args.device == "cuda" else min(2, os.cpu_count() or 1)
     default_processes = 1 << (devices.bit_length() - 1)  # a power of two divides the batches evenly
-    processes = 1 if args.minutes else args.processes or default_processes
+    is_single = args.minutes or sys.platform != "linux"  # several processes need Linux
+    processes = args.processes or (1 if is_single else default_processes)
     with handle_cli_errors():
         file = CONFIGS / args.world / "recipe.yaml"
         recipe = Recipe.read(file, args.overrides, args.out, processes)

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import gc
 import os
+import sys
 import tempfile
 from collections.abc import Iterator
 from pathlib import Path
@@ -15,7 +16,7 @@ from typing import TYPE_CHECKING
 import hypothesis
 import pytest
 
-from helpers import fork_server
+from helpers.systems import link_or_copy
 
 if TYPE_CHECKING:
     from demo_t2v.pipeline import DemoPipeline
@@ -30,11 +31,14 @@ def pytest_configure(config: pytest.Config) -> None:
     os.environ.setdefault("OMP_NUM_THREADS", "1")  # must precede the NumPy and torch imports
     os.environ["GRADIO_ANALYTICS_ENABLED"] = "False"  # keep Gradio off the network
     if "FORK_SERVER" not in os.environ:
-        folder = tempfile.TemporaryDirectory(prefix="fork-server-")
+        folder = tempfile.TemporaryDirectory(prefix="fork-server-", ignore_cleanup_errors=True)
         config.add_cleanup(folder.cleanup)
         os.environ["FORK_SERVER"] = folder.name
         os.environ["HF_MODULES_CACHE"] = f"{folder.name}/modules"  # $HOME may be read-only
-        fork_server.write_commands(Path(folder.name))
+        if sys.platform == "linux":
+            from helpers import fork_server
+
+            fork_server.write_commands(Path(folder.name))
         # A placeholder keeps `demo-t2v download base` from fetching RAFT's weights.
         os.environ["TORCH_HOME"] = f"{folder.name}/torch"
         raft_weights = Path(folder.name, "torch/hub/checkpoints/raft_small_C_T_V2-01064c6d.pth")
@@ -126,6 +130,6 @@ def tiny_folder(tiny_pipeline: DemoPipeline, tmp_path_factory: pytest.TempPathFa
 @pytest.fixture
 def place(tmp_path: Path, tiny_folder: Path) -> Path:
     """A working directory with the test model in `model` and three prompts in `three.csv`."""
-    (tmp_path / "model").symlink_to(tiny_folder)
+    link_or_copy(tmp_path / "model", tiny_folder)
     (tmp_path / "three.csv").write_text("prompt\na car falls\na fish falls\na pear falls\n")
     return tmp_path

@@ -61,6 +61,8 @@ class PretendedGPU:
         self.contents = torch.device("cpu")
         """The real device that holds the tensor data."""
         self.total_memory = 16 << 30
+        self.has_float64 = True
+        """If False, reject float64 tensors, as Apple's GPUs do."""
         self._allocated = self._peak = 0
         self._run_on_meta: dict[int, int] = {}
         self._lock = threading.RLock()  # a storage can be freed while another is being added
@@ -220,6 +222,8 @@ def compute(op: Any, *args: Any, **kwargs: Any) -> Any:
     def wrap(leaf: Any) -> Any:
         if not isinstance(leaf, Tensor):
             return leaf
+        if leaf.dtype in (torch.float64, torch.complex128) and not gpu.has_float64:
+            raise TypeError(f"Cannot convert a {KIND} Tensor to float64 dtype ({name})")
         tensor = device_tensors[id(leaf)] if id(leaf) in device_tensors else DeviceTensor(leaf)
         if tensor.shape != leaf.shape:
             raise NotImplementedError(f"{name} resizes a tensor of the {KIND} GPU")

@@ -24,6 +24,7 @@ from helpers import in_process
 from helpers.backbone_runs import FLAGS, load_runner, run, run_diffusers, save_wan, wide_transformer
 from helpers.community_files import RANK, lora_tensors, random_lora, save_lora
 from helpers.program import assert_one_line
+from helpers.systems import link_or_copy
 from helpers.tiny_ltx2 import save_ltx2
 from helpers.tiny_video_models import ltx_components, wan_components
 
@@ -265,7 +266,7 @@ def test_unusable_loras_are_rejected(root: Path, tmp_path: Path) -> None:
 def test_cli_rejects_bad_lora_options(root: Path, tmp_path: Path, words: str, line: str) -> None:
     for name in ("high", "low", "style"):
         shutil.copy(root / f"{name}.safetensors", tmp_path)
-    (tmp_path / "wan").symlink_to(root / "wan")
+    link_or_copy(tmp_path / "wan", root / "wan")
     (tmp_path / "cut").mkdir()
     (tmp_path / "cut/lora.safetensors").write_bytes((root / "low.safetensors").read_bytes()[:-9])
     in_process.assert_refused(tmp_path, line, "generate", "a car", "--model", "wan", *words.split())

@@ -49,6 +49,7 @@ from helpers import in_process
 from helpers.http_server import refuse, serve
 from helpers.hub import FolderHub, hub_at
 from helpers.program import ON_GPU, assert_one_line, run
+from helpers.systems import needs_fork
 from helpers.tiny_video_models import ltx_components, wan_components, wan_transformer
 
 CONTENT, LEFT, UP = "in the sky, a car", "moves to the left", "rises"
@@ -204,6 +205,7 @@ def check_parallel_timeline(rank: int, group: Path) -> None:
     torch.testing.assert_close(both, alone, rtol=0, atol=1e-5)
 
 
+@needs_fork
 def test_timeline_works_with_context_parallelism(tmp_path: Path) -> None:
     """The third of five latent frames is split across both ranks."""
     context = multiprocessing.get_context("fork")

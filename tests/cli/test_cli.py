@@ -3,7 +3,6 @@
 import io
 import json
 import os
-import pty
 import re
 import select
 import shlex
@@ -26,6 +25,7 @@ from helpers import in_process
 from helpers.processes import accept_interrupts, started
 from helpers.program import COMMAND, ENVIRONMENT, PYTHON, TIMEOUT, assert_one_line, messages
 from helpers.program import run as run_process
+from helpers.systems import link_or_copy, needs_posix, needs_signals
 
 
 def succeed(folder: Path, *words: object) -> subprocess.CompletedProcess[str]:
@@ -43,7 +43,7 @@ def python(folder: Path, *words: str, **options: Any) -> subprocess.CompletedPro
 def workdir(tmp_path_factory: pytest.TempPathFactory, tiny_folder: Path) -> Path:
     """A folder with a model, a prompt file, and a config that refers to both."""
     folder = tmp_path_factory.mktemp("cli")
-    (folder / "model").symlink_to(tiny_folder)
+    link_or_copy(folder / "model", tiny_folder)
     (folder / "two.csv").write_text("id,prompt\n3,a fish falls, in the snow\nx,a car falls\n")
     (folder / "run.yaml").write_text(
         "pretrained: model\nout: made\nddim_timesteps: 2\nfps: 5\n"
@@ -193,7 +193,7 @@ def test_every_line_on_stderr_becomes_an_event(tmp_path: Path) -> None:
             logging.warning("from logging")
             warnings.warn("from Python")
             os.write(2, "from C, \u00e9\\n\\n".encode() + b"\\xff x\\n")
-            subprocess.run(["sh", "-c", "echo from a process >&2"])
+            subprocess.run([sys.executable, "-c", "raise SystemExit('from a process')"])
             os.write(2, b"50%\\r100%\\n")
             os.write(2, b"demo-t2v: an error")
         print("plain again", file=sys.stderr)
@@ -209,6 +209,7 @@ def test_every_line_on_stderr_becomes_an_event(tmp_path: Path) -> None:
     assert texts[-5:] == ["from C, \u00e9", "\ufffd x", "from a process", "50%", "100%"]
 
 
+@needs_posix("file size limits")
 @pytest.mark.usefixtures("first")
 def test_full_disk_leaves_existing_videos_intact(workdir: Path) -> None:
     """Like a full disk, a file size limit makes a write fail partway through."""
@@ -256,6 +257,7 @@ def test_generation_continues_when_stderr_is_closed(workdir: Path) -> None:
     assert len(read_manifest(workdir / "headed")) == 4
 
 
+@needs_posix("pseudo-terminals")
 def test_interactive_mode(workdir: Path) -> None:
     """Options carry over, errors do not end the loop, and changed settings label the files."""
     lines = (
@@ -266,7 +268,7 @@ def test_interactive_mode(workdir: Path) -> None:
         "--help",
         "'a fish'",
     )
-    terminal, end = pty.openpty()
+    terminal, end = os.openpty()
     command = [*COMMAND, "generate", "--model", "model", "--out", "asked", "--frames", "2"]
     with started(
         command, cwd=workdir, env=ENVIRONMENT, stdin=end, stdout=end, stderr=end
@@ -304,6 +306,7 @@ def test_closed_stdout_exits_quietly(tmp_path: Path) -> None:
     assert (done.returncode, done.stderr) == (1, b"")
 
 
+@needs_signals
 def test_ctrl_c_keeps_finished_videos(workdir: Path) -> None:
     manifest = workdir / "stopped" / MANIFEST
     words = ("generate", "a car", "--config", "run.yaml", "--out", "stopped", "--repeat", "500")

@@ -29,6 +29,7 @@ from demo_t2v.pipeline import DemoPipeline
 from demo_t2v.training.tasks.autoencoder import render_single_frame_clips
 from helpers import in_process
 from helpers.program import COMMAND, ENVIRONMENT, ROOT, TIMEOUT, assert_one_line
+from helpers.systems import needs_posix
 
 RELEASED = ROOT / "tests/data/released"
 VERSIONS = ("67ecf2a", "e7f372a", "f7b7a1d", "0ab9ff5", "82e2f43")
@@ -64,7 +65,8 @@ LOSSES["82e2f43"] = {
 OF_CLIPS = {"f7b7a1d": (1.47309, 1.30832), "0ab9ff5": (1.59848, 1.30832)}
 """Losses of steps 5 and 6 of the LoRA trained with `--clips`."""
 PROGRAMS = {"67ecf2a": 11, "e7f372a": 11, "f7b7a1d": 27, "0ab9ff5": 38, "82e2f43": 24}
-"""Number of old programs per version."""
+PROGRAMS["f6555cb"] = 22
+"""Number of old programs per version. Those of 0.6 also check all of its stored data."""
 
 
 @pytest.fixture
@@ -236,7 +238,7 @@ def test_models_load_in_python(stored: Path) -> None:
 
 @pytest.mark.parametrize(
     "stored",
-    [*VERSIONS[:2], *(pytest.param(name, marks=pytest.mark.slow) for name in VERSIONS[2:])],
+    [*VERSIONS[:2], *(pytest.param(name, marks=pytest.mark.slow) for name in [*PROGRAMS][2:])],
     indirect=True,
 )
 def test_old_programs_run(stored: Path, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -255,6 +257,16 @@ def test_old_programs_run(stored: Path, monkeypatch: pytest.MonkeyPatch) -> None
             program()
         deprecations = [str(each.message) for each in noted if each.category is DeprecationWarning]
         assert not [message for message in deprecations if "demo_t2v" in message]
+
+
+@versions("f6555cb")
+def test_outputs_of_built_in_models_stay_finished(stored: Path) -> None:
+    manifest = stored / "outputs-tiny" / MANIFEST
+    before = manifest.read_bytes()
+    command = (stored / "commands.txt").read_text().splitlines()[0]
+    done = in_process.run(stored, *shlex.split(command))
+    assert (done.returncode, done.stdout) == (0, ""), done.stderr
+    assert manifest.read_bytes() == before
 
 
 @versions(*VERSIONS[1:])
@@ -318,6 +330,7 @@ def test_model_with_patches_generates_the_same_frames_in_python(stored: Path) ->
         assert np.abs(frames - read_frames(outputs / record["file"])).max() <= 1
 
 
+@needs_posix("pseudo-terminals")
 @versions("82e2f43")
 def test_repeated_interactive_prompts_generate_nothing(stored: Path) -> None:
     manifest = stored / "outputs-asked" / MANIFEST

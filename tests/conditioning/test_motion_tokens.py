@@ -33,6 +33,7 @@ from helpers import in_process, program
 from helpers.numbered_videos import numbers, picture, write_numbered
 from helpers.pipelines import with_effective_motion
 from helpers.processes import accept_interrupts, started
+from helpers.systems import needs_signals
 
 
 @pytest.fixture(scope="module")
@@ -364,6 +365,7 @@ def test_learn_motion_command_rejects_invalid_arguments(
     assert not (clip.parent / "hop.safetensors").exists()
 
 
+@needs_signals
 def test_ctrl_c_leaves_no_file(clip: Path, tiny_folder: Path, tmp_path: Path) -> None:
     environment = program.ENVIRONMENT | {"XDG_CACHE_HOME": str(tmp_path / "cache")}
     words = ("learn-motion", clip, "--name", "hop", "--model", tiny_folder, "--steps", 100_000)

@@ -28,6 +28,7 @@ from demo_t2v.pipeline import DemoPipeline
 from helpers import in_process
 from helpers.pipelines import changed, in_one_step, latents_of, load_saved
 from helpers.program import messages, run
+from helpers.systems import needs_deepspeed
 from helpers.tiny_networks import tiny_unet
 
 
@@ -141,6 +142,7 @@ def test_cli_output_matches_with_and_without_compile(
     assert np.abs(np.subtract(*frames, dtype=int)).max() <= 2
 
 
+@needs_deepspeed
 def test_deepspeed_announces_only_operators_that_are_not_built_yet(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:

@@ -26,6 +26,7 @@ from demo_t2v.core.atomic_io import (
 from demo_t2v.core.errors import UserError
 from demo_t2v.pipeline import DemoPipeline
 from helpers.disks import use_poor_disk
+from helpers.systems import needs_linux, needs_posix, needs_symlinks
 
 
 def test_a_file_is_written_atomically(tmp_path: Path) -> None:
@@ -83,13 +84,14 @@ def test_failed_replace_keeps_the_old_file(tmp_path: Path, monkeypatch: pytest.M
 
     monkeypatch.setattr(os, "rename", fail)
     with (
-        pytest.raises(OSError, match=r"Input/output error: '.*/a'"),
+        pytest.raises(OSError, match=r"Input/output error: '.*a'"),
         atomic_write(tmp_path / "a") as partial,
     ):
         partial.write_text("second")
     assert [file.read_text() for file in tmp_path.iterdir()] == ["first"]
 
 
+@needs_posix("file permissions")
 @pytest.mark.parametrize("mask", [0o022, 0o077])
 def test_weight_files_follow_the_umask(tmp_path: Path, mask: int) -> None:
     before = os.umask(mask)
@@ -104,6 +106,7 @@ def test_weight_files_follow_the_umask(tmp_path: Path, mask: int) -> None:
     assert os.listdir(tmp_path) == ["model"]
 
 
+@needs_posix("file permissions")
 def test_saving_a_model_keeps_permissions_of_unrelated_files(
     tmp_path: Path, tiny_pipeline: DemoPipeline
 ) -> None:
@@ -114,9 +117,10 @@ def test_saving_a_model_keeps_permissions_of_unrelated_files(
     assert stat.S_IMODE((tmp_path / "secret").stat().st_mode) == 0o600
 
 
+@needs_linux("/dev/full")
 def test_full_disk_error_names_the_target_file(tmp_path: Path) -> None:
     with (
-        pytest.raises(OSError, match=r"No space left on device: '.*/a'"),
+        pytest.raises(OSError, match=r"No space left on device: '.*a'"),
         atomic_write(tmp_path / "a"),
     ):
         Path("/dev/full").write_text("text")
@@ -191,6 +195,7 @@ def test_folder_digest_covers_all_files(tmp_path: Path) -> None:
     assert hash_path(one) == hashlib.sha256(b"ab").hexdigest()
 
 
+@needs_symlinks
 def test_broken_links(tmp_path: Path) -> None:
     link = tmp_path / "link"
     link.symlink_to("gone")
@@ -211,5 +216,5 @@ def test_broken_links(tmp_path: Path) -> None:
 
 
 def test_folder_creation_failure_is_reported(tmp_path: Path) -> None:
-    with pytest.raises(UserError, match=r"aaa: Cannot create this folder \(File name too long\)"):
+    with pytest.raises(UserError, match="aaa: (Cannot create this folder|Windows limits paths)"):
         make_folder(tmp_path / ("a" * 300))

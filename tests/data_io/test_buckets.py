@@ -1,7 +1,6 @@
 """Tests for training on mixed clip shapes, images and multiple datasets."""
 
 import re
-import resource
 from collections import Counter
 from pathlib import Path
 from typing import Any
@@ -18,6 +17,7 @@ from helpers.datasets import LATENTS, configure
 from helpers.numbered_videos import write_numbered
 from helpers.program import ROOT, assert_one_line
 from helpers.stages import assert_resumes, metrics, prepared_task, run
+from helpers.systems import needs_posix
 
 pytestmark = pytest.mark.usefixtures("small_chunks")
 SHAPES = {
@@ -134,8 +134,11 @@ def test_mixing_shards_with_other_datasets_requires_a_cache(world: Path, tmp_pat
         prepared_task(configure(world, tmp_path, data, "latents=null"))
 
 
+@needs_posix("file size limits")
 def test_a_full_disk_loses_no_encoded_clips(world: Path, tmp_path: Path) -> None:
     """A file size limit simulates a full disk: the write starts and then fails."""
+    import resource
+
     configure(world, tmp_path, "webvid", *LATENTS)
     encode = ("data", "encode", "--config", "train.yaml", *LATENTS)
     assert in_process.run(tmp_path, *encode).returncode == 0

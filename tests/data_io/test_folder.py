@@ -14,6 +14,7 @@ from demo_t2v.data.clips.whole_clips import read_evenly_spaced_frames
 from demo_t2v.data.folder import find_clips, get_media_type, list_files
 from demo_t2v.evaluation.videos import list_videos
 from helpers.numbered_videos import write_numbered
+from helpers.systems import needs_symlinks
 
 SMALL = {"frames": 4, "fps": 10.0, "resolution": 32}
 SYSTEM_FILES = (
@@ -123,6 +124,7 @@ def test_dot_in_a_table_key_is_not_an_extension(
     assert caplog.messages == [f"Ignoring 1 unused file in {tmp_path}: shot.mp4"]
 
 
+@needs_symlinks
 def test_unused_files_are_reported_in_one_warning(
     tmp_path: Path, video: bytes, caplog: pytest.LogCaptureFixture
 ) -> None:
@@ -160,6 +162,7 @@ def test_letter_case_does_not_matter(tmp_path: Path, video: bytes, clip: str, te
         assert VideoClips(tmp_path, tmp_path, **SMALL).clip(0, 0).caption == "its own"
 
 
+@needs_symlinks
 def test_unusual_folder_entries_are_handled(tmp_path: Path, video: bytes) -> None:
     """Covers folders named like videos, symlink loops, named pipes and non-UTF-8 names."""
     write_file(tmp_path / "folder.mp4/a.mp4", video, "a dog")

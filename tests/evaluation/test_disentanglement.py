@@ -30,6 +30,7 @@ from demo_t2v.synthetic.sprites.renderer import Trajectory, render_clip, sample_
 from demo_t2v.synthetic.toys import renderer as toys
 from helpers.in_process import run
 from helpers.program import assert_one_line
+from helpers.systems import link_or_copy
 from helpers.tiny_networks import tiny_unet
 
 BLUE, RED, GREEN = (0x00, 0x72, 0xB2), (0xD5, 0x5E, 0x00), (0x00, 0x9E, 0x73)
@@ -153,7 +154,7 @@ def test_toys_grid_uses_toys_prompts_and_classifier():
 def place(tiny_pipeline: DemoPipeline, tiny_folder: Path, tmp_path_factory) -> Path:
     """Return a folder with one DEMO model and one model without a motion branch."""
     folder = tmp_path_factory.mktemp("models")
-    (folder / "demo").symlink_to(tiny_folder)
+    link_or_copy(folder / "demo", tiny_folder)
     parts = {**tiny_pipeline.components, "motion_encoder": None, "unet": tiny_unet(motion=False)}
     DemoPipeline(**parts).save_pretrained(folder / "base")
     return folder

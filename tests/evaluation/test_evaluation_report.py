@@ -25,6 +25,7 @@ from demo_t2v.evaluation.synthetic.score import ScoreReport, SourceScores, Video
 from helpers.browser import chromium, needs_chromium
 from helpers.in_process import run
 from helpers.program import ROOT, assert_one_line
+from helpers.systems import needs_symlinks
 
 SPECIAL_CHARS = "a|b*c*_d_ <script>alert(1)</script> & \\100%"
 DARK_PAGE = "rgb(20, 23, 27)"
@@ -476,6 +477,7 @@ def test_bad_input_prints_a_one_line_error(files, args, problem):
     assert [file.read_text() for file in (files / "earlier").iterdir()] == ["earlier"]
 
 
+@needs_symlinks
 def test_results_and_videos_can_be_moved_together(tmp_path, monkeypatch):
     """Format version 1 stored the folder as absolute or relative to the working directory."""
     (tmp_path / "a/videos").mkdir(parents=True)

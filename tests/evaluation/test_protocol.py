@@ -36,6 +36,7 @@ from demo_t2v.inference.manifest import read_manifest
 from demo_t2v.pipeline import DemoPipeline
 from demo_t2v.synthetic.sprites.renderer import render_clip, sample_trajectory
 from helpers import in_process, program
+from helpers.systems import link_or_copy
 from helpers.tiny_i3d import write_tiny_i3d
 from helpers.tiny_networks import tiny_unet
 
@@ -69,7 +70,7 @@ def workspace(tmp_path_factory: pytest.TempPathFactory, tiny_folder: Path) -> Pa
     folder = tmp_path_factory.mktemp("protocol")
     for name, text in FILES.items():
         (folder / name).write_text(text)
-    (folder / "model").symlink_to(tiny_folder)
+    link_or_copy(folder / "model", tiny_folder)
     (folder / "empty").mkdir()
     (folder / "real").mkdir()
     for number in range(3):

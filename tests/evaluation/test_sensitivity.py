@@ -17,6 +17,7 @@ from demo_t2v.evaluation.word_lists import WORD_LISTS, WordLists, read_word_list
 from demo_t2v.loaders.model_folder import DEFAULT_MODEL
 from demo_t2v.synthetic.sprites.renderer import BACKGROUNDS, MOTIONS, OBJECTS, SPEEDS
 from helpers.in_process import run
+from helpers.systems import link_or_copy
 
 LISTS = WordLists(
     templates=("a {noun} {verb}", "the {noun} stands"),
@@ -111,7 +112,7 @@ def test_a_model_and_a_clip_from_the_command_line(tiny_folder: Path, tmp_path: P
     """Loading the content encoder as a standalone CLIP gives the same sensitivities."""
     encoder = CLIPTextModel.from_pretrained(tiny_folder / "content_encoder")
     encoder.save_pretrained(tmp_path / "clip")
-    (tmp_path / "clip" / "tokenizer").symlink_to(tiny_folder / "tokenizer")
+    link_or_copy(tmp_path / "clip" / "tokenizer", tiny_folder / "tokenizer")
     (tmp_path / "words.yaml").write_text(json.dumps(LISTS.model_dump()))
     done = run(
         tmp_path, "evaluate", "sensitivity", "--model", tiny_folder, "--clip", "clip",

@@ -40,6 +40,7 @@ from demo_t2v.synthetic.sprites.sampling import is_held_out_pair
 from helpers.in_process import run
 from helpers.processes import descendants, needs_proc, started
 from helpers.program import ENVIRONMENT, PYTHON, TIMEOUT, assert_one_line
+from helpers.systems import link_or_copy, needs_fork, needs_signals
 
 PROMPTS = list_prompts(6, 1)
 FIRST = PROMPTS[0]
@@ -104,7 +105,7 @@ def test_proportions_use_wilson_intervals():
 
 def test_model_base_and_rendered_clips_are_scored(tiny_folder: Path, tmp_path: Path):
     """Random weights score 0% and rendered clips score 100%."""
-    (tmp_path / "model").symlink_to(tiny_folder)
+    link_or_copy(tmp_path / "model", tiny_folder)
     words = ("--model", "model", "--base", "model", "--trained", 1, "--held-out", 1)
     done = run(tmp_path, "evaluate", "sprites", *words, "--out", "new/score.json")
     assert done.returncode == 0, done.stderr
@@ -206,6 +207,7 @@ def test_generated_videos_are_matched_by_the_manifest(tmp_path):
     assert "value: 1.0" in build_front_matter(ModelCardInfo(), report)
 
 
+@needs_fork
 @pytest.mark.usefixtures("forks")
 def test_videos_are_scored_in_several_processes(tmp_path, monkeypatch):
     """Forks to skip the imports. The next test spawns real worker processes."""
@@ -223,6 +225,7 @@ def test_videos_are_scored_in_several_processes(tmp_path, monkeypatch):
     ]
 
 
+@needs_signals
 @needs_proc
 def test_ctrl_c_prints_one_line_while_workers_start(tmp_path):
     """Signals the whole process group, as a terminal does, while the workers are importing."""

@@ -25,6 +25,7 @@ from demo_t2v.evaluation.vbench import CUSTOM, export_videos, format_video_name
 from demo_t2v.evaluation.vbench_results import import_scores
 from helpers.in_process import run
 from helpers.program import assert_one_line
+from helpers.systems import needs_bash
 
 LONG = "a dog " * 60
 PROMPTS = ("a red bird", "A dog-3", "either/or", LONG, "ブランコ " * 40, "")
@@ -137,6 +138,7 @@ def test_name_collision_prints_a_one_line_error(tmp_path, clip, monkeypatch):
     )
 
 
+@needs_bash
 def test_commands_for_custom_prompts(tmp_path, clip):
     """The script runs inside an active environment, which `deactivate` would also leave."""
     generate(tmp_path / "mine", clip, ("a dog", 0))

@@ -49,6 +49,7 @@ from helpers.http_server import refuse, serve
 from helpers.hub import FolderHub, hub_at
 from helpers.in_process import run
 from helpers.program import assert_one_line
+from helpers.systems import link_or_copy
 from helpers.tiny_clip import SIDE, write_tiny_clip
 
 
@@ -417,5 +418,5 @@ def test_invalid_weights_print_a_one_line_error(tmp_path, clip_folder, words, pr
         (tmp_path / name).mkdir()
         for file in clip_folder.iterdir():
             if not file.name.startswith(missing):
-                (tmp_path / name / file.name).symlink_to(file)
+                link_or_copy(tmp_path / name / file.name, file)
     assert_one_line(run(tmp_path, "evaluate", "videos", ".", *words), 2, problem)

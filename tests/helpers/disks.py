@@ -1,13 +1,14 @@
 """Simulates the limited file systems found on some network shares and clusters."""
 
 import errno
-import fcntl
 import os
 import stat
 from pathlib import Path
 from typing import Any
 
 import pytest
+
+from helpers.systems import IS_WINDOWS
 
 
 def use_poor_disk(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -26,9 +27,9 @@ def use_poor_disk(monkeypatch: pytest.MonkeyPatch) -> None:
             raise FileExistsError(errno.EEXIST, "File exists", str(old), None, str(new))
         rename(old, new)
 
-    for module, name in ((fcntl, "flock"), (fcntl, "lockf"), (os, "chmod"), (os, "link")):
-        monkeypatch.setattr(module, name, refuse)
-    monkeypatch.setattr(os, "utime", refuse)
+    locks = ["msvcrt.locking"] if IS_WINDOWS else ["fcntl.flock", "fcntl.lockf"]
+    for name in (*locks, "os.chmod", "os.link", "os.utime"):
+        monkeypatch.setattr(name, refuse)
     monkeypatch.setattr(os, "fsync", fsync)
     monkeypatch.setattr(os, "rename", rename)
     monkeypatch.setattr(os, "replace", rename)

@@ -9,8 +9,8 @@ from collections.abc import Callable
 from pathlib import Path
 
 ROOT = Path(__file__).parents[2]
-PYTHON = f"{os.environ['FORK_SERVER']}/python"
-"""An interpreter that starts in 0.1 s. See `fork_server` for its limitations."""
+PYTHON = f"{os.environ['FORK_SERVER']}/python" if sys.platform == "linux" else sys.executable
+"""On Linux, an interpreter that starts in 0.1 s. See `fork_server` for its limitations."""
 COMMAND = (PYTHON, "-m", "demo_t2v")
 ON_GPU = (PYTHON, f"{ROOT}/scripts/gpu/fake_gpu.py")
 """Runs the CLI on a simulated GPU."""
@@ -58,13 +58,18 @@ def messages(stderr: str) -> list[str]:
     return lines
 
 
+def slashes(text: object) -> str:
+    """Return `text` with forward slashes in place of this system's path separator."""
+    return str(text).replace(os.sep, "/")
+
+
 def assert_one_line(done: subprocess.CompletedProcess[str], code: int, *parts: str) -> None:
     """Assert that the program exited with `code` and one line on stderr with all `parts`."""
     assert done.returncode == code, done.stderr
     (line,) = messages(done.stderr)
     assert line.startswith("demo-t2v: ")
     for part in parts:
-        assert part in line
+        assert slashes(part) in slashes(line)
 
 
 def free_port() -> int:

@@ -21,6 +21,7 @@ from demo_t2v.visualization import video_grid
 from demo_t2v.visualization.video_grid import MAX_GRID_RESOLUTION, VideoGrid, compute_cell_height
 from helpers import in_process
 from helpers.pipelines import in_one_step
+from helpers.systems import link_or_copy
 
 CONTENTS = [("frog", "a frog in the sky"), ("car", "a car on the sand")]
 MOTIONS = [("up", "a pear moves up"), ("both", "0: a pear falls; 2: a pear grows")]
@@ -105,7 +106,7 @@ def test_long_labels_are_truncated() -> None:
 
 @pytest.fixture
 def workdir(tmp_path: Path, tiny_folder: Path) -> Path:
-    (tmp_path / "model").symlink_to(tiny_folder)
+    link_or_copy(tmp_path / "model", tiny_folder)
     for name, prompts in (("contents", CONTENTS), ("motions", MOTIONS)):
         lines = ["id,prompt", *map(",".join, prompts)]
         (tmp_path / f"{name}.csv").write_text("\n".join(lines))

@@ -25,6 +25,7 @@ from demo_t2v.inference.manifest import MANIFEST, read_manifest
 from demo_t2v.inference.outputs import OutputFolder, make_file_name, slugify
 from demo_t2v.inference.storage import RemoteFolder
 from helpers.disks import use_poor_disk
+from helpers.systems import needs_fork
 
 SETTINGS = {"fps": 8, "format": "mp4", "height": 32, "width": 32, "guidance_scale": 7.5}
 SETTINGS["dtype"] = "auto"
@@ -230,6 +231,7 @@ def append_lines(folder: OutputFolder, name: str) -> None:
         folder.append_record({"file": f"{name}-{number}", "prompt": name * 500})
 
 
+@needs_fork
 @pytest.mark.usefixtures("forks")
 def test_several_processes_share_a_manifest(folder: OutputFolder) -> None:
     with multiprocessing.get_context("fork").Pool(4) as pool:

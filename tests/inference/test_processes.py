@@ -18,7 +18,6 @@ import numpy as np
 import pytest
 import torch
 from PIL import Image
-from torch.distributed import HashStore
 
 from demo_t2v.config import InferenceConfig
 from demo_t2v.config import load as load_config
@@ -40,6 +39,7 @@ from helpers.program import (
     messages,
 )
 from helpers.stages import DENOISER, load, metrics, run
+from helpers.systems import link_or_copy, needs_deepspeed, needs_launcher, needs_package
 
 RUN = [PYTHON, "-m", "torch.distributed.run"]
 TORCHRUN = [*RUN, "--nproc-per-node", "2", "--standalone", "-m", "demo_t2v"]
@@ -58,7 +58,7 @@ IN_WINDOWS = ("--prompts", "timeline.jsonl", "--window-frames", "1", "--format",
 def workdir(tmp_path_factory: pytest.TempPathFactory, tiny_folder: Path) -> Path:
     """A working directory with a model and a file of six prompts."""
     folder = tmp_path_factory.mktemp("processes")
-    (folder / "model").symlink_to(tiny_folder)
+    link_or_copy(folder / "model", tiny_folder)
     lines = [json.dumps({"id": f"p{number}", "prompt": f"a car {number}"}) for number in range(6)]
     (folder / "six.jsonl").write_text("\n".join(lines))
     return folder
@@ -109,6 +109,7 @@ def reference(workdir: Path) -> dict[str, str]:
     return hashes(workdir / "alone")
 
 
+@needs_launcher
 def test_two_processes_match_one(workdir: Path, reference: dict[str, str]) -> None:
     (done,) = launch([*TORCHRUN, *generate_args("two", "--json")], folders=[workdir])
     assert done.returncode == 0, done.stderr
@@ -121,6 +122,7 @@ def test_two_processes_match_one(workdir: Path, reference: dict[str, str]) -> No
     assert json.loads(again.stdout) == report | {"videos": [], "skipped": 12}
 
 
+@needs_launcher
 def test_two_nodes(workdir: Path, reference: dict[str, str]) -> None:
     """Two torchrun agents simulate two nodes that meet at a rendezvous."""
     words = [*RUN, "--nnodes", "2", "--nproc-per-node", "1", "--rdzv-backend", "c10d"]
@@ -136,6 +138,7 @@ def test_two_nodes(workdir: Path, reference: dict[str, str]) -> None:
     assert hashes(workdir / "nodes") == reference
 
 
+@needs_launcher
 def test_accelerate_launch(workdir: Path, reference: dict[str, str]) -> None:
     words = [*ACCELERATE, *generate_args("accelerated")]
     (done,) = launch(words, folders=[workdir], ACCELERATE_USE_CPU="true")
@@ -149,6 +152,7 @@ def deepspeed_launcher(command: str) -> list[object]:
     return [*words, "--master_port", free_port(), "--"]
 
 
+@needs_launcher
 @pytest.mark.slow
 @pytest.mark.parametrize("launcher", ["deepspeed", "accelerate", "torchrun", "fsdp"])
 def test_two_process_losses_match_single_process(stages: Path, launcher: str) -> None:
@@ -204,6 +208,7 @@ def kill_one(workdir: Path, out: str, rng: random.Random) -> bool:
         return launcher.wait(TIMEOUT) != 0
 
 
+@needs_launcher
 @pytest.mark.slow
 @needs_proc
 def test_run_resumes_after_workers_are_killed(workdir: Path, reference: dict[str, str]) -> None:
@@ -220,12 +225,13 @@ def test_run_resumes_after_workers_are_killed(workdir: Path, reference: dict[str
     assert hashes(workdir / out) == reference
 
 
+@needs_launcher
 def test_unshared_output_folder_is_rejected(workdir: Path) -> None:
     """The second process runs in another directory, like a node without the shared disk."""
     other = workdir / "other"
     other.mkdir()
     for name in ("model", "six.jsonl"):
-        (other / name).symlink_to(workdir / name)
+        link_or_copy(other / name, workdir / name)
     words = [*COMMAND, *generate_args("apart")]
     where = {"WORLD_SIZE": "2", "MASTER_ADDR": "127.0.0.1", "MASTER_PORT": str(free_port())}
     first, second = launch(words, words, folders=[workdir, other], **where)
@@ -244,9 +250,10 @@ def test_multiple_processes_reject_bucket_output(
     in_process.assert_refused(workdir, line, *generate_args(f"file://{workdir}/bucket"))
 
 
+@needs_launcher
 def test_early_exit_of_a_rank_is_reported(workdir: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """The other rank claims a batch and exits without reporting it, as it would after an error."""
-    store = HashStore()
+    store = torch.distributed.HashStore()
     other = Coordinator(store, 1, 2)
     store.set("ready/1", '""')
     assert next(other.iter_assigned_batches(6)) == 0
@@ -291,6 +298,8 @@ def read_pictures(folder: Path) -> dict[str, np.ndarray[Any, Any]]:
     }
 
 
+@needs_deepspeed
+@needs_launcher
 @pytest.mark.slow
 @pytest.mark.parametrize("stage", ["inference", "inference_zero3_offload"])
 def test_deepspeed(workdir: Path, pictures: dict[str, np.ndarray[Any, Any]], stage: str) -> None:
@@ -305,6 +314,7 @@ def test_deepspeed(workdir: Path, pictures: dict[str, np.ndarray[Any, Any]], sta
     assert max(np.abs(made[name] - pictures[name]).max() for name in made) <= 1
 
 
+@needs_package("ray")
 @pytest.mark.slow
 def test_ray_names_the_node_without_folder_access(
     workdir: Path, monkeypatch: pytest.MonkeyPatch
@@ -316,6 +326,7 @@ def test_ray_names_the_node_without_folder_access(
     assert_one_line(done, 2, f"cannot access the output folder {workdir}/unseen. Use a")
 
 
+@needs_package("ray")
 @pytest.mark.slow
 @pytest.mark.extended
 @needs_proc
@@ -356,6 +367,7 @@ exit_process(3)
 """
 
 
+@needs_launcher
 @pytest.mark.parametrize(("processes", "output"), [("1", "done finalized\n"), ("2", "done ")])
 def test_multi_process_exit_skips_interpreter_shutdown(
     tmp_path: Path, processes: str, output: str

@@ -22,6 +22,7 @@ from demo_t2v.loaders.model_folder import BUILT_IN
 from demo_t2v.loaders.motion_token_files import MotionToken, encode_empty_prompt
 from demo_t2v.pipeline import DemoPipeline
 from helpers import in_process, program
+from helpers.systems import link_or_copy
 
 SHORT = ("--steps", "1", "--frames", "2", "--device", "cpu")
 PROMPTS = ("a dog runs", "a strawberry falls", "a deer in the snow", "a frog jumps")
@@ -105,7 +106,7 @@ def test_a_remote_manifest_keeps_its_model(tmp_path: Path) -> None:
 
 
 def test_a_local_folder_named_tiny_needs_the_model_option(workdir: Path, tiny_folder: Path) -> None:
-    (workdir / "tiny").symlink_to(tiny_folder)
+    link_or_copy(workdir / "tiny", tiny_folder)
     succeed(workdir, "generate", "a dog runs", *SHORT)
     succeed(workdir, "generate", "a cat runs", *SHORT, "--model", "tiny")
     written = records(workdir / "outputs")

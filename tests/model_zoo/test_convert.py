@@ -32,6 +32,7 @@ from helpers.golden import relative_error
 from helpers.program import assert_one_line
 from helpers.published_layout import NEGATIVE_PROMPT, Files
 from helpers.released_checkout import write_models
+from helpers.systems import link_or_copy
 
 AUTOENCODER = "models/modelscopet2v/VQGAN_autoencoder.pth"
 CLIP = "models/modelscopet2v/open_clip_pytorch_model.bin"
@@ -160,7 +161,7 @@ def test_training_run_exports_to_official_files(
     files: Files, converted: Path, tmp_path: Path
 ) -> None:
     (tmp_path / "run").mkdir()
-    (tmp_path / "run/final").symlink_to(converted)
+    link_or_copy(tmp_path / "run/final", converted)
     clip = Path(CLIP).absolute()
     done = in_process.run(tmp_path, "convert", "run", "back", "--published", "--clip", clip)
     assert done.returncode == 0, done.stderr
@@ -384,7 +385,7 @@ def test_invalid_convert_arguments_are_rejected(
         convert(diffusers_folder, tmp_path / "old")
     demo = Path("models/demo").absolute()
     published = (converted, "new", "--published")
-    (tmp_path / "old" / "final").symlink_to(converted)
+    link_or_copy(tmp_path / "old" / "final", converted)
     for words, line in (
         ((demo, "new", "--start-motion"), "already has a motion branch"),
         ((tmp_path, "new"), "contains neither official .pth files nor"),

@@ -9,6 +9,7 @@ import pytest
 from demo_t2v.loaders.model_folder import ModelError
 from demo_t2v.model_zoo.fingerprint import compute_fingerprint, get_cache_root
 from demo_t2v.model_zoo.resolve import resolve
+from helpers.systems import needs_symlinks
 
 LARGE = 40 << 20
 LONG_AGO = 10**18
@@ -76,6 +77,7 @@ def test_unwritable_cache_is_ignored(
     assert compute_fingerprint(model) == first
 
 
+@needs_symlinks
 def test_unreadable_file_is_reported(model: Path) -> None:
     (model / "vae" / "lost.json").symlink_to("nowhere")
     with pytest.raises(ModelError, match=r"lost\.json cannot be read \(broken symlink .*nowhere"):

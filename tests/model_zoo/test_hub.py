@@ -29,6 +29,7 @@ from helpers.http_server import refuse, serve
 from helpers.hub import FolderHub, hub_at
 from helpers.pipelines import differ, latents_of, load_saved
 from helpers.program import assert_one_line
+from helpers.systems import needs_symlinks
 
 
 @pytest.mark.parametrize("name", ["", "nowhere", "../nowhere", "a/b/c", "a b/c", "/no/where"])
@@ -41,6 +42,7 @@ def config_file(source: str) -> Path:
     return find_weight_file(source, "config.json", "model", UserError)
 
 
+@needs_symlinks
 @pytest.mark.parametrize("name", ["org", "org/folder", "org/file", "org/link"])
 @pytest.mark.parametrize(
     "find",

@@ -26,6 +26,7 @@ from demo_t2v.model_zoo.server_folder import write_server_folder
 from demo_t2v.motion_pipelines import WanMotionPipeline
 from demo_t2v.pipeline import DemoPipeline, DemoVideoPipeline
 from helpers import in_process
+from helpers.systems import needs_symlinks
 from helpers.tiny_video_models import wan_components
 
 PROMPT, MOTION = "a frog in the sky", [[0, "a frog falls"], [2, "a frog moves up"]]
@@ -166,6 +167,7 @@ def test_exported_wan_supports_motion_prompts(
         assert not hasattr(diffusers, type(pipeline).__name__)
 
 
+@needs_symlinks
 def test_invalid_output_folder_is_rejected(tiny_folder: Path, tmp_path: Path) -> None:
     model = Path(shutil.copytree(tiny_folder, tmp_path / "model"))
     before = sorted(model.rglob("*"))

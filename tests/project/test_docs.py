@@ -35,6 +35,7 @@ from demo_t2v.training.config import (
 from helpers import in_process
 from helpers.program import ENVIRONMENT, PYTHON, ROOT, TIMEOUT
 from helpers.released_checkout import INFERENCE, TRAINING, write_checkout
+from helpers.systems import link_or_copy, needs_bash
 from launch import split
 
 DOCS = sorted((ROOT / "docs").rglob("*.md"))
@@ -177,13 +178,14 @@ def run(kind: str, text: str, folder: Path) -> None:
     assert done.returncode == 0, f"{text}\n{done.stdout}\n{done.stderr}"
 
 
+@needs_bash
 @pytest.mark.slow
 @pytest.mark.parametrize(
     "file",
     [pytest.param(file, id=file.stem) for file in DOCS if blocks(file, *RUN)],
 )
 def test_code_blocks_run(file: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    (tmp_path / "src").symlink_to(ROOT / "src")
+    link_or_copy(tmp_path / "src", ROOT / "src")
     for name in ("configs", "prompts", "scripts"):
         shutil.copytree(ROOT / name, tmp_path / name)
     few = (ROOT / "prompts/examples.csv").read_text(encoding="utf-8").splitlines()[:4]

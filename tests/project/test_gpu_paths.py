@@ -18,6 +18,7 @@ from demo_t2v.pipeline import DemoPipeline
 from helpers import in_process
 from helpers.pipelines import latents_of, load_saved
 from helpers.program import ENVIRONMENT, PYTHON, ROOT, TIMEOUT, free_port
+from helpers.systems import needs_launcher
 
 
 def generate(place: Path, *more: object) -> subprocess.CompletedProcess[str]:
@@ -99,6 +100,7 @@ def test_group_offloading_does_not_change_the_output(
     assert torch.equal(latents_of(pipeline), expected)
 
 
+@needs_launcher
 def test_collective_timeout_allows_for_long_previews(tmp_path: Path) -> None:
     """The default timeout is 10 minutes for NCCL and 30 minutes for Gloo."""
     program = """if True:

@@ -17,6 +17,7 @@ from helpers.http_server import serve
 from helpers.hub import FolderHub, hub_at
 from helpers.program import ROOT
 from helpers.published_layout import DEMO, write_published
+from helpers.systems import link_or_copy, needs_posix
 
 SMALL = "--steps 1 --frames 1 --height 64 --width 64"
 
@@ -36,7 +37,7 @@ def commands(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[list[l
     for repository, names in repositories.items():
         (FolderHub.folder / repository).mkdir(parents=True)
         write_published(FolderHub.folder / repository, *names)
-    (tmp_path / "prompts").symlink_to(ROOT / "prompts")
+    link_or_copy(tmp_path / "prompts", ROOT / "prompts")
     make = ("make", "--dry-run", "published", f"VENV={tmp_path}/venv", f"ARGS={SMALL}")
     done = subprocess.run(make, cwd=ROOT, capture_output=True, text=True, check=True)
     recipe = done.stdout.replace("\\\n", "").splitlines()
@@ -49,6 +50,7 @@ def fill_disk(*_: object, **__: object) -> None:
     raise OSError(errno.ENOSPC, "No space left on device")
 
 
+@needs_posix("make")
 def test_make_published_downloads_and_generates(
     tmp_path: Path, commands: list[list[str]], monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -78,6 +80,7 @@ def dry_run(target: str, folder: Path, *variables: str) -> list[str]:
     return done.stdout.splitlines()
 
 
+@needs_posix("make")
 @pytest.mark.skipif(torch.accelerator.is_available(), reason="requires a machine without a GPU")
 @pytest.mark.parametrize(
     ("args", "message"),
@@ -112,6 +115,7 @@ def test_device_and_options_are_checked_before_downloading(
     assert message in line
 
 
+@needs_posix("make")
 def test_environment_remembers_only_a_pytorch_index(tmp_path: Path) -> None:
     index, other = "https://download.pytorch.org/whl/cpu", "https://user:token@example.org/simple"
     recipe = dry_run("demo", tmp_path, f"PIP_EXTRA_INDEX_URL={other} {index}")

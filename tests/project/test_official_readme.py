@@ -27,6 +27,7 @@ from helpers.published_layout import BASE, DEMO, write_published
 from helpers.reference_packages import needs_references
 from helpers.released_checkout import TRAINING as PUBLISHED
 from helpers.released_checkout import write_configurations
+from helpers.systems import needs_bash
 from launch import main
 
 HUB = {"ali-vilab/modelscope-damo-text-to-video-synthesis": BASE, "Ryan-PR/DEMO": DEMO}
@@ -100,6 +101,7 @@ def run(clone: Path, *words: str, **variables: str) -> subprocess.CompletedProce
     return subprocess.run(words, capture_output=True, text=True, check=False, **options)
 
 
+@needs_bash
 def test_download_script(clone: Path, hub: Path) -> None:
     """The script works from any working directory."""
     folders = f"{Path(sys.executable).parent}:{os.environ['PATH']}"  # bypass the fork server
@@ -112,6 +114,7 @@ def test_download_script(clone: Path, hub: Path) -> None:
         assert {file.name for file in (clone / "models" / name).glob("*.*")} == {*files}
 
 
+@needs_bash
 @pytest.mark.slow
 def test_inference_script(clone: Path, hub: Path) -> None:
     """DEMO's weights are in the folder that `git clone` creates."""
@@ -125,6 +128,7 @@ def test_inference_script(clone: Path, hub: Path) -> None:
     assert read_video(videos[0])[0].shape == (2, 64, 64, 3)
 
 
+@needs_bash
 @pytest.mark.parametrize(
     ("script", "change", "line"),
     [
@@ -204,6 +208,7 @@ def test_missing_column_gives_a_one_line_error(
     assert_one_line(done, 2, "data/webvid/train_sample.csv")
 
 
+@needs_bash
 @pytest.mark.slow
 @pytest.mark.parametrize("files", ["shipped", "published"])
 def test_training_script(clone: Path, hub: Path, files: str) -> None:
@@ -223,6 +228,7 @@ def test_training_script(clone: Path, hub: Path, files: str) -> None:
     assert (clone / "workspace/final/model_index.json").is_file()
 
 
+@needs_bash
 @needs_references
 @pytest.mark.slow
 def test_training_script_with_raft(clone: Path, hub: Path) -> None:

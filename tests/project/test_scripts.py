@@ -21,6 +21,7 @@ import compare_encoders
 from demo_t2v.loaders.model_folder import BUILT_IN
 from demo_t2v.pipeline import DemoPipeline
 from helpers.program import ENVIRONMENT, PYTHON, ROOT, TIMEOUT
+from helpers.systems import needs_bash, needs_signals
 from launch import split, with_free_port
 
 TRAIN = "train --config configs/t2v_train_deepspeed.yaml"
@@ -47,6 +48,7 @@ def write_program(file: Path, lines: str) -> None:
     file.chmod(0o755)
 
 
+@needs_bash
 @pytest.mark.parametrize(
     ("script", "args", "options", "command_args"),
     [
@@ -76,6 +78,7 @@ def test_launcher_arguments_are_split(
     assert split(inside)[0] == ["--include=localhost:0"]
 
 
+@needs_bash
 def test_second_launcher_uses_a_free_port() -> None:
     with socket.create_server(("127.0.0.1", 0)) as taken:
         port = str(taken.getsockname()[1])
@@ -86,6 +89,7 @@ def test_second_launcher_uses_a_free_port() -> None:
     assert len({tuple(with_free_port(["--x"])) for _ in range(4)}) > 1
 
 
+@needs_bash
 def test_launcher_reports_missing_deepspeed(tmp_path: Path) -> None:
     for program in ("bash", "dirname"):
         (tmp_path / program).symlink_to(str(shutil.which(program)))
@@ -97,6 +101,7 @@ def test_launcher_reports_missing_deepspeed(tmp_path: Path) -> None:
     )
 
 
+@needs_signals
 @pytest.mark.slow
 @pytest.mark.extended
 def test_recipe_resumes_after_sigterm_and_writes_a_model_card(tmp_path: Path) -> None:
@@ -193,6 +198,7 @@ def parse_outcomes(report: str) -> dict[str, str]:
     return dict(re.findall(r"^(\S+) +\d+  (.+)$", report, re.MULTILINE))
 
 
+@needs_bash
 def test_gpu_run_stops_a_part_that_times_out(tmp_path: Path) -> None:
     """A fake `timeout` allows each part one second, and the environment check takes longer."""
     write_program(tmp_path / "timeout", f'shift 2; exec {shutil.which("timeout")} 1 "$@"')
@@ -204,6 +210,7 @@ def test_gpu_run_stops_a_part_that_times_out(tmp_path: Path) -> None:
     assert parse_outcomes(done.stdout) == {"environment": "timed out after 60 s"}
 
 
+@needs_bash
 def test_gpu_run_starts_no_part_without_time_left(tmp_path: Path) -> None:
     done = gpu_run(tmp_path, LIMIT="10", PARTS="environment fp16")
     parts = ("environment", "fp16")
@@ -227,6 +234,7 @@ def test_gpu_run_wheels_match_the_constraints() -> None:
     assert {"diffusers", "pydantic", "pydantic_core"} <= wanted
 
 
+@needs_bash
 @pytest.mark.slow
 @pytest.mark.extended
 def test_gpu_run_continues_after_a_failed_part(tmp_path: Path) -> None:
@@ -282,6 +290,7 @@ def test_gpu_run_continues_after_a_failed_part(tmp_path: Path) -> None:
     assert "real clips, trained pairs: motion 100.0%, thing 100.0% of 1 videos" in done.stdout
 
 
+@needs_bash
 def test_venv_writes_bytecode_in_a_container(tmp_path: Path) -> None:
     """Python's Docker images disable bytecode, and `make` installs packages without compiling."""
     (tmp_path / "package.py").touch()

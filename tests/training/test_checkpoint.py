@@ -4,7 +4,6 @@ import json
 import os
 import random
 import re
-import resource
 import shutil
 import signal
 import subprocess
@@ -31,6 +30,7 @@ from helpers.program import ENVIRONMENT, PYTHON, TIMEOUT, assert_one_line
 from helpers.reference_packages import FOLDER as REFERENCES
 from helpers.stages import AUTOENCODER, assert_same_weights, interrupt, load, metrics
 from helpers.stages import run as run_stage
+from helpers.systems import link_or_copy, needs_fork, needs_posix, needs_signals
 from helpers.tiny_task import TinyConfig, TinyTask, run
 from helpers.tiny_training import WORKER
 from helpers.tiny_training import checkpointed as config
@@ -77,7 +77,7 @@ def test_a_run_killed_at_random_moments_resumes_bit_exactly(tmp_path: Path) -> N
             time.sleep(rng.random() / 20)
             process.kill()
             process.communicate(timeout=TIMEOUT)
-        assert process.returncode == -signal.SIGKILL
+        assert process.returncode != 0
         assert not (interrupted.log_dir / "final").exists()
         for place in (interrupted.log_dir / "checkpoints").glob("[0-9]*"):
             assert {file.name for file in place.iterdir()} == FILES.keys()
@@ -85,6 +85,7 @@ def test_a_run_killed_at_random_moments_resumes_bit_exactly(tmp_path: Path) -> N
     assert_same_run(interrupted, reference)
 
 
+@needs_fork
 def test_log_dir_allows_one_run_at_a_time(tmp_path: Path) -> None:
     """The lock is released when the process dies, even if a worker outlives it."""
     first = load(tmp_path, AUTOENCODER | {"num_steps": 100_000, "num_workers": 1}, "run")
@@ -105,11 +106,13 @@ def test_log_dir_allows_one_run_at_a_time(tmp_path: Path) -> None:
     assert not (first.log_dir / ".lock").exists()
 
 
-@pytest.mark.parametrize("kind", [signal.SIGTERM, signal.SIGINT, signal.SIGHUP, signal.SIGUSR1])
+@needs_signals
+@pytest.mark.parametrize("name", ["SIGTERM", "SIGINT", "SIGHUP", "SIGUSR1"])
 def test_signal_to_the_process_group_saves_a_checkpoint_and_exits(
-    tmp_path: Path, kind: signal.Signals
+    tmp_path: Path, name: str
 ) -> None:
     """Stdout only closes once all processes, including the workers, have exited."""
+    kind = signal.Signals[name]
     endless = load(tmp_path, AUTOENCODER | {"num_steps": 100_000, "num_workers": 2}, "endless")
     command = [PYTHON, "-c", GROUP, "train", "--config", "endless.yaml", "--json"]
     place = {"cwd": tmp_path, "env": ENVIRONMENT}
@@ -135,8 +138,11 @@ def test_signal_to_the_process_group_saves_a_checkpoint_and_exits(
     assert steps == list(range(1, int(last.name) + 1))
 
 
+@needs_posix("file size limits")
 def test_full_disk_leaves_earlier_checkpoints_intact(tmp_path: Path) -> None:
     """A file size limit simulates a full disk: the write starts and then fails."""
+    import resource
+
     full = load(tmp_path, AUTOENCODER, "full", "num_steps=1")
     run_stage(full)
     place = full.log_dir / "checkpoints/00000001"
@@ -296,7 +302,7 @@ def test_resumed_run_matches_an_uninterrupted_run(
     settings = {"optimizer": optimizer, "poison": (9, 23), "log_interval": 3, "num_steps": 10}
     settings |= {"gradient_accumulation": 2}
     if optimizer == "adamw8bit":
-        (tmp_path / "bitsandbytes").symlink_to(BITSANDBYTES)  # expose only this package
+        link_or_copy(tmp_path / "bitsandbytes", BITSANDBYTES)  # expose only this package
         monkeypatch.syspath_prepend(tmp_path)
         settings["width"] = 1024  # smaller weights keep 32-bit state
     reference, interrupted = (config(tmp_path / name, **settings) for name in ("whole", "parts"))

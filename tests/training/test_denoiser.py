@@ -347,7 +347,6 @@ def test_resolution_defaults_to_the_base(tiny_folder: Path) -> None:
 @pytest.mark.parametrize(
     ("package", "keys", "message"),
     [
-        ("accelerate", {}, "Training requires accelerate"),
         (
             "bitsandbytes",
             {"optimizer": "adamw8bit"},
@@ -360,7 +359,7 @@ def test_resolution_defaults_to_the_base(tiny_folder: Path) -> None:
 def test_missing_package_error_includes_a_fix(
     monkeypatch: pytest.MonkeyPatch, package: str, keys: dict[str, Any], message: str
 ) -> None:
-    found = {"accelerate", "bitsandbytes", "torchvision", "deepspeed"} - {package}
+    found = {"bitsandbytes", "torchvision", "deepspeed"} - {package}
     monkeypatch.setattr(requirements, "find_spec", lambda name: name in found or None)
     with pytest.raises(ConfigError, match=message):
         requirements.check_requirements(DenoiserTrainConfig(**NEEDED, **keys))

@@ -4,7 +4,6 @@ import csv
 import json
 import logging
 import os
-import shlex
 import shutil
 import subprocess
 from collections.abc import Sequence
@@ -17,6 +16,7 @@ from diffusers import DiffusionPipeline
 from PIL import Image
 
 from demo_t2v.config import ConfigError, load
+from demo_t2v.core.shell import split_command
 from demo_t2v.data.clips import VideoClips
 from demo_t2v.data.clips.decoded import DecodedClips, decode_videos, read_index
 from demo_t2v.data.video import ClipSamplingConfig, write_video
@@ -85,7 +85,7 @@ def test_killed_run_resumes_and_produces_a_working_model(clips: Path, tmp_path: 
     assert list(run.glob("demo/samples/00000002-*-motion.mp4"))
     assert "green" in json.loads((run / "final/vocabulary.json").read_text())["words"]
 
-    command = shlex.split(done.stderr.splitlines()[-1].partition("run: ")[2])[1:]
+    command = split_command(done.stderr.splitlines()[-1].partition("run: ")[2])[1:]
     generated = in_process.run(tmp_path, *command, "--motion", "0: rises; 2: falls")
     assert generated.returncode == 0, generated.stderr
     assert len(list(tmp_path.glob("outputs/*.mp4"))) == 1

@@ -2,7 +2,6 @@
 
 import json
 import os
-import pty
 import re
 import shlex
 import subprocess
@@ -18,6 +17,7 @@ from demo_t2v.training.trainer import TrainingStopped, train
 from helpers.processes import started
 from helpers.program import COMMAND, ENVIRONMENT, TIMEOUT
 from helpers.stages import AUTOENCODER, assert_same_weights, load, metrics
+from helpers.systems import needs_posix
 from helpers.tiny_task import TinyConfig, TinyTask, run
 from helpers.tiny_training import checkpointed as config
 from helpers.tiny_training import start_two, two_workers
@@ -197,9 +197,10 @@ with reserve_stdout() as report:
 """
 
 
+@needs_posix("pseudo-terminals")
 def test_program_survives_a_closed_terminal(tmp_path: Path) -> None:
     """This happens with `nohup` or `disown`, which suppress SIGHUP."""
-    terminal, end = pty.openpty()
+    terminal, end = os.openpty()
     streams = {"stdin": subprocess.PIPE, "stdout": end, "stderr": end}
     with started([sys.executable, "-c", PROGRAM], cwd=tmp_path, **streams) as process:
         os.close(end)

@@ -24,6 +24,7 @@ from demo_t2v.visualization.frame_overlays import draw_attention, draw_flow
 from helpers import in_process
 from helpers.pipelines import in_one_step, with_effective_motion
 from helpers.program import assert_one_line
+from helpers.systems import link_or_copy
 
 JOB = Job("1", "a car falls", 0, 7)
 
@@ -86,7 +87,7 @@ def test_image_has_one_row_per_visualization(frames, columns, other):
 
 @pytest.fixture
 def workdir(tmp_path, tiny_folder):
-    (tmp_path / "model").symlink_to(tiny_folder)
+    link_or_copy(tmp_path / "model", tiny_folder)
     write_video(np.zeros((6, 48, 48, 3), np.uint8), tmp_path / "clip.mp4", 8, "mp4")
     (tmp_path / "broken.mp4").write_bytes(b"no video")
     return tmp_path

@@ -14,6 +14,7 @@ from demo_t2v.web.page import Page
 from demo_t2v.web.routing import AUTO, SELECTABLE_MODELS
 from demo_t2v.web.server import open_session
 from helpers import in_process
+from helpers.systems import link_or_copy
 
 CHEAP = {"seed": 3, "num_inference_steps": 1, "num_frames": 2}
 
@@ -121,7 +122,7 @@ def test_the_hint_previews_the_substitution(page):
 
 def test_a_local_model_named_tiny_gets_no_built_in_examples(tmp_path, tiny_folder, monkeypatch):
     assert get_built_in_name("tiny") == "tiny"
-    (tmp_path / "tiny").symlink_to(tiny_folder)
+    link_or_copy(tmp_path / "tiny", tiny_folder)
     monkeypatch.chdir(tmp_path)
     assert get_built_in_name("tiny") is None
     assert get_example_videos(InferenceConfig(model="tiny")) == ()

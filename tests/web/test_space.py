@@ -24,6 +24,7 @@ from demo_t2v.web.request import BASIC_FIELDS, GenerationRequest
 from helpers.http_server import serve
 from helpers.program import ENVIRONMENT, PYTHON, ROOT
 from helpers.reference_packages import FOLDER, needs_references
+from helpers.systems import link_or_copy
 
 OPTIONS = dict(zip(BASIC_FIELDS, (7, 1, 50, 16, 256, 256, 8, 9.0), strict=True))
 REQUEST = GenerationRequest("generate", "a car falls", "", OPTIONS)
@@ -118,7 +119,7 @@ class DeviceServer(BaseHTTPRequestHandler):
 @needs_references
 def test_zero_gpu_errors_reach_the_visitor(tmp_path, tiny_folder):
     """Each generation runs in a worker process, which passes on only the messages of `gr.Error`."""
-    (tmp_path / "spaces").symlink_to(FOLDER / "spaces")
+    link_or_copy(tmp_path / "spaces", FOLDER / "spaces")
     with serve(DeviceServer) as address:
         variables = {"SPACES_ZERO_GPU": "true", "SPACES_ZERO_DEVICE_API_URL": address}
         variables |= {"DEMO_MODEL": str(tiny_folder), "TMPDIR": str(tmp_path)}

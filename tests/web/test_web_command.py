@@ -18,6 +18,7 @@ from demo_t2v.web.proxies import bypass_proxies
 from helpers import in_process
 from helpers.processes import started
 from helpers.program import COMMAND, ENVIRONMENT, PYTHON, assert_one_line
+from helpers.systems import needs_signals
 
 NEW_GRADIO = """
 import sys, tempfile, demo_t2v.__main__
@@ -72,6 +73,7 @@ def test_missing_gradio_is_reported(tmp_path, monkeypatch):
     assert_one_line(in_process.run(tmp_path, "web"), 2, "pip install 'gradio")
 
 
+@needs_signals
 def test_serves_with_a_login_until_interrupted(tiny_folder):
     arguments = ("web", "--model", tiny_folder, "--port", 0, "--auth", "ada:lovelace")
     with started([*COMMAND, *arguments], env=ENVIRONMENT, **PIPES) as process:

@@ -34,6 +34,7 @@ from demo_t2v.config.inference import get_flag, get_inference_options
 from demo_t2v.core.errors import UserError
 from demo_t2v.core.launch import exit_process
 from demo_t2v.core.messages import quote_value
+from demo_t2v.core.shell import expand_arguments
 
 
 class LazyCommands(Mapping[str, Any]):
@@ -166,7 +167,7 @@ def _check_working_directory() -> None:
 def _expand_home(arg: str) -> str:
     """Expand `~` in arguments such as `--out=~/videos`, which shells leave unexpanded."""
     name, equals, value = arg.partition("=")
-    if not (name.startswith("--") and (value == "~" or value.startswith("~/"))):
+    if not (name.startswith("--") and value[:2] in ("~", "~/", f"~{os.sep}")):
         return arg
     # The config expands its own path options, and prompts must stay as typed.
     if name in ("--prompt", *map(get_flag, get_inference_options())):
@@ -204,7 +205,7 @@ def main() -> None:
         context = convert_stderr_to_json()
     try:
         with context:
-            app(prog_name="demo-t2v")
+            app(expand_arguments(sys.argv[1:]), prog_name="demo-t2v")
     except SystemExit as system_exit:
         exit_process(int(system_exit.code or 0))
 

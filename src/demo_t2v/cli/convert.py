@@ -88,7 +88,7 @@ def convert(
     if for_servers:
         from demo_t2v.model_zoo.server_folder import check_servable, write_server_folder
 
-        write_server_folder(resolve(str(source), check_index=check_servable).folder, out)
+        write_server_folder(resolve(source.as_posix(), check_index=check_servable).folder, out)
     elif published:
         from demo_t2v.model_zoo.convert.exporter import export
 
@@ -113,7 +113,7 @@ def convert(
         from demo_t2v.model_zoo.convert.importer import check_convertible
         from demo_t2v.model_zoo.convert.importer import convert as convert_files
 
-        name = str(source)
+        name = source.as_posix()  # may be a Hub ID
         if HUB_ID.fullmatch(name) and not source.exists() and not is_official_checkpoint(name):
             check = partial(check_convertible, name)
             source = download(name, {"model_index.json": check})

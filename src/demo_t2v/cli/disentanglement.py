@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import shlex
 from collections.abc import Mapping
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Any, Final
@@ -15,6 +14,7 @@ from demo_t2v.cli.terminal import print_tables, progress_bar
 from demo_t2v.config import ConfigError, InferenceConfig, load
 from demo_t2v.config.inference import IMPLIED_SETTINGS, get_inference_options, get_video_settings
 from demo_t2v.core.atomic_io import atomic_write, check_writable
+from demo_t2v.core.shell import split_command
 from demo_t2v.evaluation.errors import prefix_errors
 from demo_t2v.inference.default_model import select_default_model
 from demo_t2v.loaders.model_folder import DEFAULT_MODEL
@@ -125,7 +125,7 @@ def disentanglement(
 def _load_variant(variant: str, options: Mapping[str, Any]) -> InferenceConfig:
     """Load a variant's config. The variant's overrides take precedence over the flags."""
     try:
-        overrides = shlex.split(variant)
+        overrides = split_command(variant)
         config: InferenceConfig = load(InferenceConfig, None, overrides, options)
     except (ConfigError, ValueError) as error:
         raise ConfigError(f"--variant {variant}: {error}") from None

@@ -6,7 +6,7 @@ import json
 import os
 import sys
 from collections.abc import Iterator
-from contextlib import contextmanager, suppress
+from contextlib import contextmanager, redirect_stderr, suppress
 from threading import Thread
 
 from demo_t2v.cli.terminal import ERROR_PREFIX
@@ -26,10 +26,13 @@ def convert_stderr_to_json() -> Iterator[None]:
     os.close(write)
     reader = Thread(target=_convert_lines_to_json, args=(read, events), daemon=True)
     reader.start()
+    # The reader expects UTF-8, whatever the encoding of the real stderr is.
+    stream = os.fdopen(2, "w", 1, "utf-8", sys.stderr.errors, closefd=False)
     try:
-        yield
+        with redirect_stderr(stream):
+            yield
     finally:
-        sys.stderr.flush()
+        stream.flush()
         os.dup2(events, 2)
         reader.join(timeout=5)  # a child process may keep the pipe open
         if not reader.is_alive():
@@ -45,7 +48,7 @@ def _convert_lines_to_json(read: int, events: int) -> None:
                 message = text.removeprefix(ERROR_PREFIX)
                 text = json.dumps({"event": event, "text": message}) if message else ""
             if text:
-                with suppress(BrokenPipeError):  # keep running if the reader has exited
+                with suppress(OSError):  # keep running if the reader has exited
                     os.write(events, f"{text}\n".encode())
 
 

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import os
-import shlex
 from pathlib import Path
 from typing import Annotated, Any, Final
 
@@ -16,6 +15,7 @@ from demo_t2v.config.inference import IMPLIED_SETTINGS, get_inference_options
 from demo_t2v.core.atomic_io import atomic_write
 from demo_t2v.core.errors import UserError
 from demo_t2v.core.messages import warn_once
+from demo_t2v.core.shell import join_command
 from demo_t2v.inference.built_in_limits import convert_speed_to_adverb, warn_about_size
 from demo_t2v.inference.default_model import (
     choose_base_model,
@@ -122,6 +122,6 @@ def _resolve_prompt(source: str, video: Path | None, prompt: str | None) -> str:
     if video is None:
         return check_prompt(source)
     if prompt is None:
-        command = f"demo-t2v explain {shlex.quote(source)} --prompt TEXT"
+        command = join_command(["demo-t2v", "explain", source, "--prompt", "TEXT"])
         raise UserError(f"{source} is a video, so you must also pass its prompt. Run `{command}`.")
     return check_prompt(prompt, "--prompt")

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import os
 import re
-import shlex
 import sys
 from contextlib import suppress
 from importlib import import_module
@@ -20,6 +19,7 @@ from demo_t2v.config import InferenceConfig
 from demo_t2v.config.inference import get_flag, get_inference_options
 from demo_t2v.config.schema import resembles_key
 from demo_t2v.core.errors import UserError
+from demo_t2v.core.shell import split_command
 
 if TYPE_CHECKING:
     from demo_t2v.inference.runner import Runner
@@ -116,7 +116,7 @@ def _split_prompt_and_options(line: str) -> tuple[str, list[str]]:
     if len(text) > 1 and text[0] == text[-1] and text[0] in "\"'":
         text = text[1:-1]
     try:
-        return text, shlex.split(flags)
+        return text, split_command(flags)
     except ValueError:
         raise UserError(
             f"Cannot parse the options `{flags}` because of an unclosed quote."

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import json
 import math
-import shlex
 import time
 from collections.abc import Sequence
 from pathlib import Path
@@ -14,6 +13,7 @@ import typer
 
 from demo_t2v.cli.terminal import progress_bar
 from demo_t2v.core.messages import silence_library_logs
+from demo_t2v.core.shell import join_command
 
 if TYPE_CHECKING:
     from demo_t2v.training.recipe.config import Recipe
@@ -42,8 +42,15 @@ def train_from_scratch(
     else:
         train_recipe(recipe, minutes, spent=time.monotonic() - start, report=report)
     prompts = getattr(recipe.load_stage(recipe.config.stages[-1]), "preview_prompts", ())
-    command = ["demo-t2v", "generate", (*prompts, "PROMPT")[0], "--model", str(out / "final")]
-    typer.echo(f"To generate a video, run: {shlex.join(command)}", err=True)
+    model = (out / "final").as_posix()
+    command = [
+        "demo-t2v",
+        "generate",
+        (*prompts, "PROMPT")[0],
+        "--model",
+        model,
+    ]
+    typer.echo(f"To generate a video, run: {join_command(command)}", err=True)
 
 
 def train_recipe(

@@ -182,7 +182,8 @@ def protect_standard_streams() -> None:
             setattr(sys, name, stream)
             setattr(sys, f"__{name}__", stream)
     is_original = sys.stderr is sys.__stderr__  # False if a test captures stderr
-    if is_original:
+    # A Windows console is not a `FileIO`, and would garble non-ASCII text if it were used as one.
+    if is_original and isinstance(getattr(sys.stderr.buffer, "raw", sys.stderr.buffer), FileIO):
         file, errors = BufferedWriter(_ErrorTolerantFile(2, "w", closefd=False)), sys.stderr
         sys.stderr = TextIOWrapper(file, errors.encoding, errors.errors, line_buffering=True)
 

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import json
-import shlex
 from collections.abc import Mapping
 from contextlib import ExitStack
 from datetime import timedelta
@@ -17,6 +16,7 @@ from demo_t2v.cli.terminal import progress_bar, reserve_stdout
 from demo_t2v.config import ConfigError, load
 from demo_t2v.core.launch import get_rank, get_world_size
 from demo_t2v.core.messages import silence_library_logs
+from demo_t2v.core.shell import join_command
 
 if TYPE_CHECKING:
     from demo_t2v.training.config import DenoiserTrainConfig
@@ -183,7 +183,7 @@ def train(
             typer.echo(diagnosis, err=True)
         if isinstance(requested, DenoiserTrainConfig) and not requested.stills and get_rank() == 0:
             typer.echo(
-                f"To generate a video, run: {shlex.join(build_generate_command(requested))}",
+                f"To generate a video, run: {join_command(build_generate_command(requested))}",
                 err=True,
             )
 

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import os
 import re
-import shlex
 from collections.abc import Mapping, Sequence
 from dataclasses import replace
 from pathlib import Path
@@ -17,6 +16,7 @@ from demo_t2v.config import InferenceConfig, load
 from demo_t2v.config.schema import resembles_key
 from demo_t2v.core.errors import UserError
 from demo_t2v.core.messages import quote_value
+from demo_t2v.core.shell import join_command
 from demo_t2v.inference.jobs import (
     PROMPT_FILE_EXTENSIONS,
     Job,
@@ -123,7 +123,7 @@ def _reject_file_name(text: str) -> None:
     option = _FILE_OPTIONS.get(extension)
     is_file = os.path.isfile(text)  # noqa: PTH113 - the text may be too long for a Path
     if extension and is_file:
-        command = f"demo-t2v generate {option} {shlex.quote(text)}"
+        command = f"demo-t2v generate {option} {join_command([text])}"
         hint = f"Run `{command}` instead." if option else "Describe the video in words instead."
         raise UserError(f"{text} is a file, not a prompt. {hint}")
     if option and not re.search(r"\s", text):

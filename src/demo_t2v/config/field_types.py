@@ -8,7 +8,7 @@ from pathlib import Path
 from typing import Annotated, Any, Final
 
 import yaml
-from pydantic import BeforeValidator, Discriminator
+from pydantic import BeforeValidator, Discriminator, PlainSerializer
 from pydantic_core import PydanticCustomError
 
 from demo_t2v.core.errors import UserError
@@ -68,7 +68,9 @@ def expand_path(value: Any) -> Any:
 
 _VARIABLE: Final = re.compile(r"\$([A-Za-z_]\w*|\{[A-Za-z_]\w*\})", re.ASCII)
 UntypedMapping = dict[str, Annotated[Any, BeforeValidator(resolve_scalars)]]
-ExpandedPath = Annotated[Path, BeforeValidator(expand_path)]
+_AS_POSIX: Final = PlainSerializer(lambda path: Path(path).as_posix(), str, when_used="json")
+"""Stores paths with forward slashes, which work on every operating system."""
+ExpandedPath = Annotated[Path, BeforeValidator(expand_path), _AS_POSIX]
 OptionalPath = Annotated[ExpandedPath | None, BeforeValidator(none_if_off)]
 PathOrName = Annotated[str, BeforeValidator(expand_path)]
 """A path, model name, Hub repository ID or URL."""

@@ -8,6 +8,7 @@ file, so this module does not rely on any of these features.
 from __future__ import annotations
 
 import errno
+import functools
 import hashlib
 import os
 import re
@@ -16,14 +17,23 @@ import stat
 import time
 import uuid
 from collections.abc import Callable, Iterable, Iterator
-from contextlib import contextmanager, nullcontext, suppress
+from contextlib import ExitStack, contextmanager, nullcontext, suppress
 from pathlib import Path
 from typing import Final
 
 from demo_t2v.core.errors import UserError
+from demo_t2v.core.file_names import sort_paths
+from demo_t2v.core.operating_system import (
+    describe_invalid_path,
+    is_in_use_error,
+    open_for_sync,
+    retry_while_in_use,
+)
 
 FRAME_PATTERN: Final = "[0-9]*.png"
 """Glob pattern for the frames of a video that is saved as a folder of images."""
+TEMPORARY_NAME_OVERHEAD: Final = len("..0123456789ab.partial")
+"""Number of characters by which a temporary file name is longer than the final name."""
 _DISK_ERRORS: Final = (errno.EIO, errno.ENOSPC, errno.EDQUOT, errno.EFBIG)
 """Error codes that indicate a full or failing disk."""
 _EXISTS_ERRORS: Final = (errno.EEXIST, errno.ENOTEMPTY, errno.ENOTDIR)
@@ -45,11 +55,24 @@ def describe_broken_link(file: Path) -> str:
 
 def describe_os_error(error: OSError, file: Path) -> str:
     """Return a short explanation of why `file` could not be read or written."""
-    return describe_broken_link(file) or error.strerror or str(error)
+    reason = describe_broken_link(file) or describe_invalid_path(file)
+    if not reason and is_in_use_error(error):
+        reason = "Access is denied. Close any program that has it open, and try again"
+    return reason or error.strerror or str(error)
+
+
+def check_path_valid(path: Path, reserve: int = 0) -> None:
+    """Raise UserError if the operating system rejects the name or the length of `path`.
+
+    `reserve` is the number of characters that file names inside the folder `path` will add.
+    """
+    if problem := describe_invalid_path(path, reserve):
+        raise UserError(f"{path}: {problem}.")
 
 
 def make_folder(folder: Path) -> None:
     """Create a folder and any missing parents. Raises UserError on failure."""
+    check_path_valid(folder)
     try:
         folder.mkdir(parents=True, exist_ok=True)
     except (FileExistsError, NotADirectoryError):
@@ -62,6 +85,7 @@ def make_folder(folder: Path) -> None:
 
 def check_folder_writable(folder: Path) -> None:
     """Raise UserError if files cannot be created in `folder`."""
+    check_path_valid(folder, len("/trial") + TEMPORARY_NAME_OVERHEAD)
     try:
         with temporary_path(folder / "trial", make_unique_suffix()) as file:
             file.touch()
@@ -71,6 +95,7 @@ def check_folder_writable(folder: Path) -> None:
 
 def check_writable(file: Path) -> None:
     """Create the parent folder of `file`, and raise UserError if `file` cannot be written."""
+    check_path_valid(file, TEMPORARY_NAME_OVERHEAD)
     make_folder(file.parent)
     if file.is_dir():
         raise UserError(f"{file} is a folder. Specify a file path instead.")
@@ -83,7 +108,8 @@ def path_exists(path: Path) -> bool:
 
 
 def check_path_unused(path: Path) -> None:
-    """Raise UserError if `path` already exists."""
+    """Raise UserError if `path` already exists or cannot be created."""
+    check_path_valid(path)
     if path_exists(path):
         raise UserError(f"{path} already exists. Choose a new folder name.")
 
@@ -114,7 +140,9 @@ def temporary_path(path: Path, suffix: str = "") -> Iterator[Path]:
         yield partial
     except Exception as error:
         if code := _get_write_errno(error, partial):
-            raise OSError(code, os.strerror(code), str(path)) from error
+            reason = describe_invalid_path(partial) or os.strerror(code)
+            winerror = [getattr(error, "winerror", None)] if is_in_use_error(error) else []
+            raise OSError(code, reason, str(path), *winerror) from error
         raise
     finally:
         with suppress(OSError):  # network shares may refuse to delete open files
@@ -137,7 +165,7 @@ def remove_stale_temp_files(folder: Path) -> None:
         new.touch()
         now = new.stat().st_mtime  # the file system's clock may differ from the local clock
         for partial in folder.glob(".*.partial"):
-            with suppress(FileNotFoundError):  # another process may be cleaning up too
+            with suppress(FileNotFoundError, PermissionError):  # another process may be using it
                 if now - partial.stat().st_mtime > 24 * 3600:
                     _remove(partial)
 
@@ -160,6 +188,7 @@ def atomic_write(path: Path, *, new_folder: bool = False, replaced: str = "") ->
         OSError: If writing or renaming fails.
         UserError: If `new_folder` is True and either `path` exists or its parent cannot be created.
     """
+    check_path_valid(path)
     if new_folder:
         check_path_unused(path)
         make_folder(path.parent)
@@ -178,16 +207,37 @@ def move_path(partial: Path, path: Path, replaced: str = "") -> None:
     that match the glob pattern `replaced` are deleted, and everything else is kept.
     """
     if partial.is_dir() and path.is_dir():
-        for old in path.glob(replaced) if replaced else ():
-            old.unlink()
-        for new in partial.iterdir():
-            if (old := path / new.name).is_dir():
-                shutil.rmtree(old)
-            _replace(new, old)
+        new_entries = [*partial.iterdir()]
+        old_entries = {*(path.glob(replaced) if replaced else ())}
+        old_entries |= {old for new in new_entries if (old := path / new.name).is_dir()}
+        with _set_aside(old_entries):
+            for new in new_entries:
+                _replace(new, path / new.name)
         sync_to_disk(path)
     else:
         _replace(partial, path)
     sync_to_disk(path.parent)
+
+
+@contextmanager
+def _set_aside(paths: Iterable[Path]) -> Iterator[None]:
+    """Rename files and folders to temporary names, and delete them if the block succeeds.
+
+    If a path cannot be renamed, as on Windows when it is in use, or if the block fails, all paths
+    are restored. Deleting them directly could leave half of a model or video.
+    """
+    with ExitStack() as delete, ExitStack() as restore:
+        for path in paths:
+            old = delete.enter_context(temporary_path(path, f"{make_unique_suffix()}.old"))
+            retry_while_in_use(functools.partial(path.rename, old))
+            restore.callback(_restore, old, path)
+        yield
+        restore.pop_all()
+
+
+def _restore(old: Path, path: Path) -> None:
+    _remove(path)
+    old.rename(path)
 
 
 def move_if_absent(partial: Path, path: Path) -> bool:
@@ -199,7 +249,7 @@ def move_if_absent(partial: Path, path: Path) -> bool:
     is_folder = partial.is_dir()
     try:
         if is_folder:
-            partial.rename(path)
+            retry_while_in_use(lambda: partial.rename(path))
         else:
             path.touch(exist_ok=False)
     except OSError as error:
@@ -215,17 +265,12 @@ def move_if_absent(partial: Path, path: Path) -> bool:
 def _replace(partial: Path, path: Path) -> None:
     """Rename a file to `path`, even if the file system cannot overwrite files by renaming."""
     try:
-        partial.replace(path)
+        retry_while_in_use(lambda: partial.replace(path))
     except OSError:
         if not (partial.is_file() and path.is_file()):
             raise
-        with temporary_path(path, f"{make_unique_suffix()}.old") as old:
-            path.rename(old)
-            try:
-                partial.rename(path)
-            except OSError:
-                old.rename(path)
-                raise
+        with _set_aside([path]):
+            partial.rename(path)
 
 
 def append_line(file: Path, line: bytes) -> None:
@@ -270,19 +315,19 @@ def file_lock(
     token, owner, since = uuid.uuid4().bytes, b"", time.monotonic()
     while True:
         with suppress(FileExistsError):
-            make(token)
+            retry_while_in_use(lambda: make(token))
             break
         with suppress(FileNotFoundError):
-            if (now := read()) != owner:
+            if (now := retry_while_in_use(read)) != owner:
                 owner, since = now, time.monotonic()
             elif time.monotonic() - since > patience:
-                remove()
+                retry_while_in_use(remove)
         time.sleep(0.005)
     try:
         yield
     finally:
         with suppress(FileNotFoundError):
-            remove()
+            retry_while_in_use(remove)
 
 
 def _create_exclusive(file: Path, content: bytes) -> None:
@@ -322,9 +367,8 @@ def _is_private(path: Path) -> bool:
 def sync_to_disk(path: Path) -> None:
     """Flush a file or folder to disk. Folders are flushed only if the file system supports it."""
     is_folder = path.is_dir()
-    mode = os.O_RDONLY if is_folder or os.name == "posix" else os.O_RDWR
     with suppress(OSError) if is_folder else nullcontext():  # fails on Windows and some shares
-        descriptor = os.open(path, mode)
+        descriptor = open_for_sync(path)
         try:
             _fsync(descriptor)
         finally:
@@ -346,7 +390,7 @@ def hash_path(path: Path, frames: str = "*.png") -> str:
     For a folder, the hash covers the files that match the glob pattern `frames`, sorted by name.
     """
     combined = hashlib.sha256()
-    for file in sorted(path.glob(frames)) if path.is_dir() else [path]:
+    for file in sort_paths(path.glob(frames)) if path.is_dir() else [path]:
         with file.open("rb") as stream:
             while chunk := stream.read(1 << 20):
                 combined.update(chunk)

@@ -7,7 +7,6 @@ import inspect
 import logging
 import os
 import shutil
-import sys
 import sysconfig
 from collections.abc import Sequence
 from importlib.util import find_spec
@@ -15,6 +14,7 @@ from pathlib import Path
 from typing import Any
 
 from demo_t2v.core.errors import UserError
+from demo_t2v.core.operating_system import CXX_COMPILER, TRITON_NEEDS_COMPILER, TRITON_PACKAGE
 
 _log = logging.getLogger(__name__)
 
@@ -24,12 +24,13 @@ def check_compiler(device: str) -> None:
     kind = device.partition(":")[0]
     if kind in ("cuda", "xpu"):
         if find_spec("triton") is None:
-            raise UserError(f"--compile requires Triton on {kind}. Run `pip install triton`.")
-        if sys.platform != "win32":  # Triton bundles a compiler on Windows
+            raise UserError(
+                f"--compile requires Triton on {kind}. Run `pip install {TRITON_PACKAGE}`."
+            )
+        if TRITON_NEEDS_COMPILER:
             _check_build_tools("C", "CC", ("gcc", "clang"))  # same as triton.runtime.build
     elif kind == "cpu":
-        default = {"win32": "cl", "darwin": "clang++"}.get(sys.platform, "g++")
-        _check_build_tools("C++", "CXX", (default,))  # same as torch._inductor.cpp_builder
+        _check_build_tools("C++", "CXX", (CXX_COMPILER,))
     else:
         raise UserError(
             f"--compile is not supported on {kind}. Remove the option or use a cpu, cuda or xpu "

@@ -3,14 +3,13 @@
 from __future__ import annotations
 
 import gc
-import os
 import re
-import sys
 from typing import TYPE_CHECKING, Any, Final
 
 from demo_t2v.core.errors import UserError
 from demo_t2v.core.launch import get_local_rank, get_world_size
 from demo_t2v.core.messages import warn_once
+from demo_t2v.core.operating_system import get_peak_rss
 from demo_t2v.core.torch_builds import diagnose_unsupported_gpu, diagnose_unused_gpu
 
 if TYPE_CHECKING:
@@ -117,9 +116,7 @@ def get_device_name_and_memory(device: str) -> tuple[str, int]:
 
 def _get_system_memory() -> int:
     """Return the total system RAM in bytes."""
-    if hasattr(os, "sysconf"):
-        return os.sysconf("SC_PAGE_SIZE") * os.sysconf("SC_PHYS_PAGES")
-    import psutil  # Windows lacks sysconf; psutil is a dependency of accelerate and peft
+    import psutil
 
     return int(psutil.virtual_memory().total)
 
@@ -128,19 +125,14 @@ def get_peak_memory(device: torch.device) -> int:
     """Return this process's peak memory usage in bytes.
 
     The result is the peak memory allocated on `device`. If the device does not track allocations,
-    the result is the peak resident set size (RSS), or 0 on Windows, where the RSS is unavailable.
+    the result is the peak resident set size (RSS).
     """
     import torch
 
     module = torch.get_device_module(device)
     if hasattr(module, "max_memory_allocated"):
         return int(module.max_memory_allocated(device))
-    try:
-        import resource
-    except ImportError:
-        return 0
-    unit = 1 if sys.platform == "darwin" else 1024  # macOS counts in bytes, Linux in KiB
-    return resource.getrusage(resource.RUSAGE_SELF).ru_maxrss * unit
+    return get_peak_rss()
 
 
 def free_memory() -> None:

@@ -7,12 +7,12 @@ anyone could register its name there.
 from __future__ import annotations
 
 import re
-import shlex
 from collections.abc import Iterable
 from importlib.metadata import PackageNotFoundError, metadata, requires, version
 from typing import Final
 
 from demo_t2v.core.errors import UserError
+from demo_t2v.core.shell import join_command
 
 _NAME: Final = "demo-t2v"
 _EXTRA_REQUIREMENT: Final = re.compile(r"""([^;]+); extra == ['"]([\w-]+)['"]""")
@@ -23,10 +23,10 @@ def get_install_command(*extras: str) -> str:
     try:
         requirements = requires(_NAME) or []
     except PackageNotFoundError:  # running from an uninstalled clone
-        return f"pip install -e '.[{','.join(extras)}]'"
+        return join_command(["pip", "install", "-e", f".[{','.join(extras)}]"])
     found = map(re.Match.groups, filter(None, map(_EXTRA_REQUIREMENT.fullmatch, requirements)))
     packages = dict.fromkeys(package for package, extra in found if extra in extras)
-    return shlex.join(["pip", "install", *packages])
+    return join_command(["pip", "install", *packages])
 
 
 def check_versions(feature: str, minimums: Iterable[tuple[str, str]]) -> None:
@@ -39,7 +39,7 @@ def check_versions(feature: str, minimums: Iterable[tuple[str, str]]) -> None:
         f"{name}>={minimum}" for name, minimum in minimums if parse(version(name)) < parse(minimum)
     ]
     if outdated:
-        command = shlex.join(["pip", "install", *outdated])
+        command = join_command(["pip", "install", *outdated])
         raise UserError(f"{feature} requires {' and '.join(outdated)}. Run `{command}`.")
 
 

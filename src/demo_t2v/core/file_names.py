@@ -1,10 +1,13 @@
-"""Helpers for turning text into safe file names."""
+"""Helpers for file names and paths that mean the same on every operating system."""
 
 from __future__ import annotations
 
 import hashlib
+import os
 import re
 import unicodedata
+from collections.abc import Iterable
+from pathlib import Path
 
 
 def slugify(text: str, length: int) -> str:
@@ -26,3 +29,16 @@ def slugify(text: str, length: int) -> str:
 def compute_short_hash(text: str) -> str:
     """Return the first 16 hex digits of the SHA-256 of `text`."""
     return hashlib.sha256(text.encode("utf-8", "surrogatepass")).hexdigest()[:16]
+
+
+def sort_paths(paths: Iterable[Path]) -> list[Path]:
+    """Sort paths in the same order on every system. On Windows, `sorted` ignores case."""
+    return sorted(paths, key=lambda path: path.parts)
+
+
+def format_relative_path(path: str | Path, start: str | Path = ".") -> str:
+    """Return `path` relative to `start` with forward slashes, or absolute if on another drive."""
+    try:
+        return Path(os.path.relpath(path, start)).as_posix()
+    except ValueError:
+        return Path(path).absolute().as_posix()

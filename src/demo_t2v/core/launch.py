@@ -5,10 +5,11 @@ from __future__ import annotations
 import gc
 import logging
 import os
-import signal
 import socket
 import sys
 from typing import Final, NoReturn
+
+from demo_t2v.core.operating_system import SHUTDOWN_SIGNALS as SHUTDOWN_SIGNALS
 
 _SINGLE_PROCESS: Final = {
     "RANK": "0",
@@ -17,17 +18,6 @@ _SINGLE_PROCESS: Final = {
     "MASTER_ADDR": "127.0.0.1",
     "MASTER_PORT": "29500",
 }
-
-
-SHUTDOWN_SIGNALS: Final = tuple(
-    getattr(signal, name)
-    for name in ("SIGINT", "SIGTERM", "SIGHUP", "SIGUSR1")
-    if hasattr(signal, name)  # Windows only has SIGINT and SIGTERM
-)
-"""Signals that stop a training run.
-
-SIGHUP is sent when the terminal closes, and Slurm can send SIGUSR1 ahead of a job's time limit.
-"""
 
 
 def get_rank() -> int:

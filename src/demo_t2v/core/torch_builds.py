@@ -5,13 +5,14 @@ from __future__ import annotations
 import ctypes
 import importlib
 import re
-import shlex
 import sys
 from importlib.machinery import PathFinder
 from pathlib import Path
 from typing import Final, NamedTuple
 
 from demo_t2v.core.messages import warn_once
+from demo_t2v.core.operating_system import CUDA_DRIVER_LIBRARY
+from demo_t2v.core.shell import join_command
 
 _INDEX: Final = "https://download.pytorch.org/whl"
 _TORCHVISION_MINOR_OFFSET: Final = 15
@@ -59,7 +60,7 @@ def _read_version(package: str) -> _Version | None:
 
 def _format_pip_command(*args: str) -> str:
     """Format a pip command that works even if the current environment is not activated."""
-    return f"`{shlex.join([sys.executable, '-m', 'pip', *args])}`"
+    return f"`{join_command([sys.executable, '-m', 'pip', *args])}`"
 
 
 def find_torchvision_mismatch() -> str | None:
@@ -166,7 +167,7 @@ def _format_install_command(build: str) -> str:
 def _query_driver_cuda_version() -> tuple[int, int] | None:
     """Return the newest CUDA version that the driver supports, or None if no GPU is visible."""
     try:
-        driver = ctypes.CDLL("nvcuda.dll" if sys.platform == "win32" else "libcuda.so.1")
+        driver = ctypes.CDLL(CUDA_DRIVER_LIBRARY)
     except OSError:
         return None
     version = ctypes.c_int()

@@ -69,7 +69,7 @@ def find_weight_file(
 
     try:
         folder = download(
-            str(source),
+            path.as_posix(),
             choose,
             lambda folder: _find_first_existing(folder, names).is_file(),
             (*names, *beside),

@@ -13,6 +13,7 @@ from typing import Final
 
 from PIL import Image
 
+from demo_t2v.core.file_names import sort_paths
 from demo_t2v.core.launch import get_rank
 from demo_t2v.data.file_types import IMAGE_EXTENSIONS as IMAGE_EXTENSIONS
 from demo_t2v.data.file_types import TABLE_EXTENSIONS, MediaType
@@ -84,7 +85,7 @@ def list_files(folder: Path) -> list[Path]:
         links = [name for name in folders if os.path.islink(f"{parent}/{name}")]  # noqa: PTH114
         names = [*links, *(name for name in files if not is_system_file(name))]
         found += [f"{parent}/{name}" for name in names]
-    return sorted(map(Path, found))
+    return sort_paths(map(Path, found))
 
 
 def is_system_file(name: str) -> bool:

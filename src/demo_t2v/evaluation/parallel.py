@@ -3,11 +3,12 @@
 from __future__ import annotations
 
 import os
-import signal
 from collections.abc import Callable, Iterator, Sequence
 from concurrent.futures import ProcessPoolExecutor
 from multiprocessing import get_context
 from typing import Final, TypeVar
+
+from demo_t2v.core.operating_system import MAX_POOL_SIZE, shield_new_processes
 
 MIN_ITEMS_PER_PROCESS: Final = 16
 """Minimum number of items per worker process, so that each process is worth its startup cost."""
@@ -18,7 +19,7 @@ R = TypeVar("R")
 
 def map_in_processes(function: Callable[[T], R], items: Sequence[T], processes: int) -> Iterator[R]:
     """Apply `function` to the items in parallel and yield the results in order."""
-    processes = min(processes, len(items) // MIN_ITEMS_PER_PROCESS)
+    processes = min(processes, len(items) // MIN_ITEMS_PER_PROCESS, MAX_POOL_SIZE)
     if processes < 2:
         yield from map(function, items)
         return
@@ -26,13 +27,8 @@ def map_in_processes(function: Callable[[T], R], items: Sequence[T], processes: 
     os.environ.setdefault("OPENBLAS_NUM_THREADS", "1")
     pool = ProcessPoolExecutor(processes, get_context("spawn"))
     try:
-        # Workers inherit the signal mask, so Ctrl-C reaches only the parent process, which then
-        # stops the workers.
-        previous_mask = signal.pthread_sigmask(signal.SIG_BLOCK, {signal.SIGINT})
-        try:
+        with shield_new_processes():  # Ctrl-C reaches only the parent, which stops the workers
             results = pool.map(function, items)
-        finally:
-            signal.pthread_sigmask(signal.SIG_SETMASK, previous_mask)
         yield from results
     finally:
         pool.shutdown(cancel_futures=True)

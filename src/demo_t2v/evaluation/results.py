@@ -20,6 +20,7 @@ from rich.text import Text
 from demo_t2v.core import text_files
 from demo_t2v.core.atomic_io import atomic_write
 from demo_t2v.core.errors import UserError
+from demo_t2v.core.file_names import format_relative_path
 from demo_t2v.evaluation.errors import EvaluationError
 from demo_t2v.evaluation.metrics.metric import Better
 from demo_t2v.evaluation.statistics import Estimate
@@ -126,7 +127,7 @@ def save_results(results: EvaluationResults, file: Path) -> None:
     tree = asdict(results)
     if results.folder:
         parent, name = os.path.split(results.folder)  # the folder itself may be a symlink
-        tree["folder"] = os.path.relpath(Path(parent).resolve() / name, file.parent.resolve())
+        tree["folder"] = format_relative_path(Path(parent).resolve() / name, file.parent.resolve())
     write_json(tree, file)
 
 

@@ -73,10 +73,10 @@ class TextEncoders:
         embeddings = self.conditioner(prompts)
         eot = torch.arange(len(prompts)), embeddings.eot_index.cpu()
         if embeddings.motion is None:
-            return {self.name: embeddings.content.double()[eot]}
+            return {self.name: embeddings.content.cpu().double()[eot]}
         return {
-            f"{self.name}: content encoder": embeddings.content.double()[eot],
-            f"{self.name}: motion encoder": embeddings.motion.double()[eot],
+            f"{self.name}: content encoder": embeddings.content.cpu().double()[eot],
+            f"{self.name}: motion encoder": embeddings.motion.cpu().double()[eot],
         }
 
 

@@ -12,6 +12,7 @@ from typing import Any, Final
 
 import numpy as np
 
+from demo_t2v.core.file_names import sort_paths
 from demo_t2v.data.clips.whole_clips import Frames, hash_clip, read_clip
 from demo_t2v.data.folder import (
     VIDEO_EXTENSIONS,
@@ -143,11 +144,11 @@ def _scan_folder(folder: Path, prompts: Mapping[str, str]) -> list[VideoSource]:
         frame_folders = {file.parent for file in files if file.suffix.lower() == ".png"} - {folder}
     others = {file for file in files if file.parent not in frame_folders} - video_files
     warn_about_unused_files(
-        folder, sorted(file for file in others if not is_contact_sheet(file.name))
+        folder, sort_paths(file for file in others if not is_contact_sheet(file.name))
     )
     manifests: dict[Path, dict[str, dict[str, Any]]] = {}
     videos = []
-    for path in sorted(video_files | frame_folders):
+    for path in sort_paths(video_files | frame_folders):
         if path.parent not in manifests:
             manifests[path.parent] = read_manifest(path.parent)
         manifest = manifests[path.parent]

@@ -32,8 +32,11 @@ from typing import TYPE_CHECKING, Any, Final, Self
 from demo_t2v.config.inference import CHOSEN_BY_PLANNER, IMPLIED_SETTINGS
 from demo_t2v.core.atomic_io import (
     FRAME_PATTERN,
+    TEMPORARY_NAME_OVERHEAD,
     append_line,
     check_folder_writable,
+    check_path_valid,
+    describe_os_error,
     hash_path,
     make_folder,
     make_unique_suffix,
@@ -47,6 +50,7 @@ from demo_t2v.core.errors import UserError
 from demo_t2v.core.file_names import compute_short_hash
 from demo_t2v.core.file_names import slugify as slugify
 from demo_t2v.core.messages import quote_value
+from demo_t2v.core.operating_system import is_in_use_error
 from demo_t2v.inference.jobs import Job, join_motion_options
 from demo_t2v.inference.manifest import (
     MANIFEST,
@@ -63,6 +67,8 @@ if TYPE_CHECKING:
 
 _ID_LENGTH: Final = 40
 _SLUG_LENGTH: Final = 60
+_PATH_RESERVE: Final = TEMPORARY_NAME_OVERHEAD + len("//00000.png")
+"""Number of characters besides the video's name that a path inside the folder may need."""
 _log = logging.getLogger(__name__)
 
 
@@ -146,6 +152,7 @@ class OutputFolder:
                 taken[name] = job
                 self.new.pop(job, None)
                 if overwrite or not self._is_finished(job, self.path / name, entry):
+                    check_path_valid(self.path, len(name) + _PATH_RESERVE)
                     missing.append(job)
                     if entry is None or name not in files:
                         self.new[job] = name in files
@@ -379,9 +386,8 @@ class OutputFolder:
                 write_video(frames, partial, self.settings["fps"], self.settings["format"], audio)
                 file, sha256 = self._finalize_video(job, partial)
         except OSError as error:  # report the final location, not the temporary file
-            raise OSError(
-                error.errno, error.strerror or str(error), self.get_display_path(file)
-            ) from error
+            reason = describe_os_error(error, file)
+            raise OSError(error.errno, reason, self.get_display_path(file)) from error
         settings = dict(self.settings)
         return {
             **job.manifest_fields,
@@ -415,8 +421,24 @@ class OutputFolder:
                 self._move(partial, file)
             self._set_name(job, file.name)
         else:
-            self._move(partial, file)
+            file = self._overwrite(job, partial, file)
         return file, sha256
+
+    def _overwrite(self, job: Job, partial: Path, file: Path) -> Path:
+        """Replace a video and return its path, which is a new one if the old video is in use."""
+        try:
+            self._move(partial, file)
+        except PermissionError as error:
+            *_, unique = self._list_candidate_names(job)
+            if not is_in_use_error(error) or unique == file.name:
+                raise
+            _log.warning(
+                "%s is open in another program or read-only, so the new video is saved as %s.",
+                *(file, unique),
+            )
+            self._move(partial, file := self.path / unique)
+            self._set_name(job, unique)
+        return file
 
     def _read_record(self, file: Path) -> Mapping[str, Any] | None:
         """Return the current manifest record for a file."""

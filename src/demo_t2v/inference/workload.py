@@ -21,6 +21,7 @@ from demo_t2v.core.atomic_io import hash_path
 from demo_t2v.core.devices import resolve_device
 from demo_t2v.core.launch import get_world_size, is_distributed_launch
 from demo_t2v.core.messages import quote_value, warn_once
+from demo_t2v.core.operating_system import SUPPORTS_DEEPSPEED
 from demo_t2v.data.video.audio import AUDIO_CODECS
 from demo_t2v.diffusion.guidance import make_guidance
 from demo_t2v.inference import legacy_defaults
@@ -340,7 +341,7 @@ def _build_manifest_settings(config: InferenceConfig, model: ModelInfo) -> dict[
     settings = get_video_settings(config)
     # The model's fingerprint does not cover the speed calibration.
     if config.speed is not None and model.speed_calibration is not None:
-        settings["speed_calibration"] = hash_path(model.components_folder / SPEED_FILE)[:16]
+        settings["speed_calibration"] = hash_file(model.components_folder / SPEED_FILE)[:16]
     if config.motion_word:
         from demo_t2v.loaders.motion_token_files import find_motion_token_file  # imports torch
 
@@ -358,7 +359,12 @@ def _build_manifest_settings(config: InferenceConfig, model: ModelInfo) -> dict[
 
 
 def _check_device(config: InferenceConfig) -> None:
-    """Raise UserError if the device is unavailable or cannot be used with `compile`."""
+    """Raise UserError if the device is unavailable or cannot run `compile` or DeepSpeed."""
+    if config.deepspeed_config and not SUPPORTS_DEEPSPEED:
+        raise ConfigError(
+            "DeepSpeed is not supported on Windows. Pass `deepspeed_config=null`, and use "
+            "--max-memory if the model does not fit. To use DeepSpeed, run in WSL 2."
+        )
     if config.compile and config.deepspeed_config:
         raise ConfigError(
             "--compile cannot be combined with --deepspeed-config. Remove one of them."

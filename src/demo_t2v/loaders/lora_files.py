@@ -29,6 +29,7 @@ from safetensors import SafetensorError, safe_open
 from torch import Tensor, nn
 
 from demo_t2v.core.errors import UserError
+from demo_t2v.core.operating_system import SAFETENSORS_BACKEND
 from demo_t2v.core.text_files import read_json
 from demo_t2v.core.weight_files import find_weight_file
 from demo_t2v.loaders.model_folder import WEIGHT_NAME as WEIGHT_NAME
@@ -87,7 +88,7 @@ def read_lora(
     if file.suffix == ".pt" and unet is not None:
         return str(file), *_read_t2v_turbo_lora(file, unet)
     try:
-        with safe_open(file, framework="pt") as stored:
+        with safe_open(file, framework="pt", backend=SAFETENSORS_BACKEND) as stored:
             tensors = {name: stored.get_tensor(name) for name in stored.keys()}  # noqa: SIM118
             settings = json.loads((stored.metadata() or {}).get(METADATA, "{}"))
     except (SafetensorError, OSError, ValueError):

@@ -17,6 +17,7 @@ from torch import Tensor
 
 from demo_t2v.conditioning.motion_tokens import WEIGHT_NAME, MotionTokenError, check_token_name
 from demo_t2v.core.atomic_io import atomic_write
+from demo_t2v.core.operating_system import SAFETENSORS_BACKEND
 from demo_t2v.core.weight_files import find_weight_file, save_tensors
 from demo_t2v.loaders.base_model import (
     CUSTOM,
@@ -97,7 +98,7 @@ class MotionToken:
                 f"{file} is larger than {MAX_BYTES // 1000} kB, so it is not a motion token file."
             )
         try:
-            with safe_open(file, framework="pt") as stored:
+            with safe_open(file, framework="pt", backend=SAFETENSORS_BACKEND) as stored:
                 metadata = stored.metadata() or {}
                 tensors = {name: stored.get_tensor(name) for name in stored.keys()}  # noqa: SIM118
         except (SafetensorError, OSError, ValueError):

@@ -82,7 +82,7 @@ def load_single_file(
     file: TransformerFile, transformer_class: Any, config_folder: Path, dtype: torch.dtype
 ) -> Any:
     """Load a transformer that computes in `dtype`, keeping quantized weights in quantized form."""
-    from accelerate import init_empty_weights  # optional; checked with the other options
+    from accelerate import init_empty_weights  # slow to import
 
     with init_empty_weights():
         transformer = transformer_class.from_config(transformer_class.load_config(config_folder))

@@ -90,7 +90,7 @@ def _locate_source(
 
     def list_candidates() -> Iterator[Path]:
         yield Path(source.folder)
-        for name in (str(base), source.name) if base else (source.name,):
+        for name in (base.as_posix(), source.name) if base else (source.name,):
             related = (Path(name), *list_checkpoints(Path(name)))
             if checkpoint.folder.resolve() not in map(Path.resolve, related):  # avoid a cycle
                 with suppress(UserError):

@@ -103,16 +103,11 @@ def _check_options(model_name: str, has_experts: bool, config: InferenceConfig) 
     sources = config.transformer_files.values()
     if any(".gguf" in source for source in sources):
         _check_gguf_support(config)
-    if sources and not find_spec("accelerate"):
-        raise ModelError("--transformer requires accelerate. Run `pip install accelerate`.")
 
 
 def _check_gguf_support(config: InferenceConfig) -> None:
-    if not (find_spec("gguf") and find_spec("accelerate")):
-        raise ModelError(
-            "GGUF files require gguf and accelerate. Install them with: "
-            f"{get_install_command('gguf')}"
-        )
+    if not find_spec("gguf"):
+        raise ModelError(f"GGUF files require gguf. Run `{get_install_command('gguf')}`.")
     if config.offload == "sequential":
         raise ConfigError("GGUF files do not support --offload sequential. Use --offload group.")
 

@@ -15,6 +15,7 @@ from filelock import FileLock, SoftFileLock
 
 from demo_t2v.core.atomic_io import atomic_write, describe_os_error, hash_path
 from demo_t2v.core.file_names import compute_short_hash as compute_short_hash
+from demo_t2v.core.file_names import sort_paths
 from demo_t2v.loaders.model_folder import (
     MODEL_FILES,
     ModelError,
@@ -85,10 +86,12 @@ def compute_fingerprint(
     for component in folder.glob("*/"):  # shared weights are hashed as if they were stored here
         shared = get_weights_folder(component).glob("*.safetensors")
         files |= {component / file.name: file for file in shared}
-    for path, file in sorted(files.items()):
+    for path in sort_paths(files):
         if path.parent.name in replaced and path.name != "config.json":
             continue
-        combined.update(f"{path.relative_to(folder).as_posix()} {_hash_files([file])}\n".encode())
+        combined.update(
+            f"{path.relative_to(folder).as_posix()} {_hash_files([files[path]])}\n".encode()
+        )
     return combined.hexdigest()[:16]
 
 
@@ -132,7 +135,12 @@ def _hash_files(files: Sequence[Path]) -> str:
 
 
 def hash_file(file: Path) -> str:
-    """Return a file's SHA-256 hash, reusing the cached hash of a large file if available."""
+    """Return a file's SHA-256 hash, reusing the cached hash of a large file if available.
+
+    Text files are hashed with LF line endings, because Git may convert them on Windows.
+    """
+    if file.suffix in (".json", ".txt"):
+        return hashlib.sha256(file.read_bytes().replace(b"\r\n", b"\n")).hexdigest()
     stat = file.stat()
     if stat.st_size < _MIN_CACHED_BYTES or not stat.st_mtime_ns:  # the file system has no mtimes
         return hash_path(file)

@@ -8,7 +8,6 @@ from typing import Any
 
 import diffusers
 import torch
-from diffusers.utils import is_accelerate_available
 
 from demo_t2v.backbones.specs import get_spec
 from demo_t2v.core.devices import SHARED_MEMORY, check_dtype
@@ -66,9 +65,7 @@ def load_pipeline_folder(
         dtype = {"default": dtype, **dict.fromkeys(spec.float32_components, torch.float32)}
     options = {DTYPE: dtype, "variant": variant, **dict.fromkeys(without), **(loaded or {})}
     try:
-        pipeline = pipeline_class.from_pretrained(
-            folder, low_cpu_mem_usage=is_accelerate_available(), **options
-        )
+        pipeline = pipeline_class.from_pretrained(folder, **options)
     except ModelError:
         raise
     except (OSError, ValueError, KeyError, TypeError, AttributeError, RuntimeError) as error:
@@ -140,10 +137,6 @@ def _check_offload(offload: str, device: str) -> None:
         raise ModelError(
             f"`--offload {offload}` requires a GPU with dedicated memory. Use `--offload none` on "
             f"{kind}."
-        )
-    if not is_accelerate_available():
-        raise ModelError(
-            f"`--offload {offload}` requires accelerate. Run `pip install accelerate`."
         )
 
 

@@ -18,7 +18,7 @@ def enable_group_offload(pipeline: Any, device: torch.device) -> None:
     remaining component is moved as a whole, because offloading the VAE by layer would transfer its
     weights again for every tile and latent frame.
     """
-    from accelerate import cpu_offload_with_hook  # optional
+    from accelerate import cpu_offload_with_hook  # slow to import
 
     hooks: list[Any] = []
 

@@ -2,12 +2,12 @@
 
 from __future__ import annotations
 
-import shlex
 from pathlib import Path
 from typing import Final
 
 from demo_t2v.conditioning.vocabulary import Vocabulary, tokenize
 from demo_t2v.core.devices import get_process_device
+from demo_t2v.core.shell import join_command
 from demo_t2v.models.linear_autoencoder import LinearAutoencoder
 from demo_t2v.training.config import DenoiserTrainConfig, ShardsDatasetConfig
 from demo_t2v.training.data.sources import open_clip_source
@@ -65,6 +65,6 @@ def diagnose_base_model(config: DenoiserTrainConfig, clips: Path) -> str | None:
     verdict = "cannot" if is_distorted else "is unlikely to"
     return (
         f"The base model {verdict} learn these clips: {', and '.join(problems)}. Train a new model "
-        f"with `{shlex.join(command)}`, or train a LoRA for the official model on a GPU with "
+        f"with `{join_command(command)}`, or train a LoRA for the official model on a GPU with "
         "`--model Ryan-PR/DEMO`."
     )

@@ -10,7 +10,7 @@ from typing import Any, Final
 import yaml
 
 from demo_t2v.config import ConfigError, load
-from demo_t2v.core.atomic_io import atomic_write, make_folder
+from demo_t2v.core.atomic_io import atomic_write, check_path_valid, make_folder
 from demo_t2v.core.devices import get_device_name_and_memory, get_process_device, is_cpu_training
 from demo_t2v.core.launch import get_world_size
 from demo_t2v.data.clips.captions import find_video
@@ -26,6 +26,7 @@ from demo_t2v.training.config import (
 from demo_t2v.training.data.feature_cache import get_cached_video_sizes
 from demo_t2v.training.data.videos import split_videos
 from demo_t2v.training.networks import check_config
+from demo_t2v.training.requirements import check_requirements
 
 RUNS: Final = Path("runs")
 MIN_STEPS: Final = 100
@@ -89,13 +90,14 @@ def write_lora_config(
         1, steps // CHECKPOINT_INTERVAL // 4
     )  # keep a few LoRAs to compare
     config = load(AnyTrainConfig, None, overrides, defaults)
-    check_config(resolve_models(config))  # validate first, so that a rejected config is not saved
+    check_requirements(config)  # validate first, so that a rejected config is not saved
+    check_config(resolve_models(config))
     settings = config.model_dump(mode="json", by_alias=True, exclude_unset=True)
     make_folder(RUNS)
     with atomic_write(file) as partial:
         ordered = dict.fromkeys(defaults) | settings
         text = yaml.safe_dump(ordered, sort_keys=False, allow_unicode=True)
-        partial.write_text(f"# demo-t2v train --config {file}\n{text}", encoding="utf-8")
+        partial.write_text(f"# demo-t2v train --config {file.as_posix()}\n{text}", encoding="utf-8")
     return file
 
 
@@ -110,6 +112,7 @@ def choose_run_name(clips: Path, name: str | None) -> str:
             f"--name {name!r} is invalid. Use only ASCII letters, digits, hyphens and underscores, "
             "and start with a letter or digit."
         )
+    check_path_valid(RUNS / name)
     return name
 
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from pathlib import Path
 
+from demo_t2v.core.file_names import sort_paths
 from demo_t2v.core.messages import quote_value, warn_once
 from demo_t2v.data.errors import ClipError
 from demo_t2v.data.folder import (
@@ -51,7 +52,7 @@ def _list_dataset_clips(folder: Path) -> list[Path]:
     if sum(file.parent == folder and kind == "picture" for file, kind in media_types.items()) > 1:
         return []
     videos = {file for file, kind in media_types.items() if kind == "video"}
-    return sorted(videos | find_frame_folders(folder, files, videos))
+    return sort_paths(videos | find_frame_folders(folder, files, videos))
 
 
 def _read_content_captions(folder: Path, names: Sequence[str]) -> set[str]:

@@ -52,12 +52,13 @@ def fingerprint_sources(
     for key, parts in components.items():
         if (folder := getattr(config, key, None)) is not None:
             built_in = identify_built_in_model(folder)
-            name = str(getattr(requested or config, key)) if built_in == CUSTOM else built_in
+            given = Path(getattr(requested or config, key)).as_posix()
+            name = given if built_in == CUSTOM else built_in
             fingerprint = fingerprint_weights(folder, parts)
             sources[key] = SourceModel(name, str(folder.resolve()), parts, fingerprint)
     if isinstance(config, DenoiserTrainConfig) and config.lora and config.lora.pretrained:
         file = find_lora_file(config.lora.pretrained)
-        name, fingerprint = str(config.lora.pretrained), fingerprint_weights(file, ())
+        name, fingerprint = config.lora.pretrained.as_posix(), fingerprint_weights(file, ())
         sources[_INITIAL_LORA] = SourceModel(name, str(file.resolve()), (), fingerprint)
     return sources
 

@@ -6,19 +6,21 @@ from importlib.util import find_spec
 from typing import Final, TypeGuard
 
 import torch
+from torch.distributed import is_nccl_available
 
 from demo_t2v.config import ConfigError
 from demo_t2v.core.build_tools import check_extension_compiler, is_extension_built
 from demo_t2v.core.devices import get_process_device
 from demo_t2v.core.errors import UserError
 from demo_t2v.core.extras import get_install_command
+from demo_t2v.core.launch import get_world_size
+from demo_t2v.core.operating_system import CAN_FORK, SUPPORTS_DEEPSPEED
 from demo_t2v.core.torch_builds import diagnose_unsupported_gpu, find_torchvision_mismatch
 from demo_t2v.losses.optical_flow import Raft
 from demo_t2v.training.config import DenoiserTrainConfig, TrainConfig
 from demo_t2v.training.deepspeed_json import uses_cpu_adam
 
 _PACKAGES: Final = {
-    "accelerate": f"Training requires accelerate. Run `{get_install_command('train')}`.",
     "bitsandbytes": (
         "`optimizer: adamw8bit` requires bitsandbytes. Run `pip install bitsandbytes` or set "
         "`optimizer: adamw`."
@@ -36,7 +38,8 @@ _PACKAGES: Final = {
 
 def check_requirements(config: TrainConfig) -> None:
     """Raise UserError for a missing dependency, before any slow conversion or encoding starts."""
-    needed = ["accelerate"]
+    _check_operating_system(config)
+    needed = []
     if config.optimizer == "adamw8bit":
         needed.append("bitsandbytes")
     if config.deepspeed_config is not None:
@@ -62,6 +65,25 @@ def check_requirements(config: TrainConfig) -> None:
                 f'{error} To train without compiling, add "torch_adam": true to optimizer.params '
                 f"in {config.deepspeed_config}."
             ) from None
+
+
+def _check_operating_system(config: TrainConfig) -> None:
+    """Raise ConfigError for options that cannot work on Windows."""
+    if config.deepspeed_config is not None and not SUPPORTS_DEEPSPEED:
+        raise ConfigError(
+            "DeepSpeed is not supported on Windows. Pass `deepspeed_config=null` to train without "
+            "it, or use WSL 2."
+        )
+    if config.num_workers and not CAN_FORK:
+        raise ConfigError(
+            "`num_workers` is not supported on Windows. Pass `num_workers=0` to load the same "
+            "samples in a thread."
+        )
+    if get_world_size() > 1 and torch.cuda.is_available() and not is_nccl_available():
+        raise ConfigError(
+            "Training on several GPUs requires NCCL, which is only available on Linux. Train in a "
+            "single process with a larger `gradient_accumulation`, or use WSL 2."
+        )
 
 
 def check_raft_weights(config: TrainConfig) -> None:

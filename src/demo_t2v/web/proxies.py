@@ -20,6 +20,6 @@ def bypass_proxies(*hosts: str) -> Iterator[None]:
     finally:
         for name, value in previous.items():
             if value is None:
-                del os.environ[name]
+                os.environ.pop(name, None)  # on Windows, both spellings are one variable
             else:
                 os.environ[name] = value

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import math
 import re
-import shlex
 from collections.abc import Callable, Collection, Iterator, Mapping
 from dataclasses import dataclass
 from functools import reduce
@@ -23,7 +22,7 @@ from demo_t2v.config.inference import (
     get_flag,
     get_label,
 )
-from demo_t2v.core.messages import escape_control_characters
+from demo_t2v.core.shell import join_command
 from demo_t2v.data.video.images import read_rgb_image
 from demo_t2v.inference.grid import PromptGrid
 from demo_t2v.inference.input_images import fit_size_to_aspect
@@ -363,7 +362,7 @@ class GenerationRequest:
     def format_command(self, base: InferenceConfig) -> str:
         """Format the shell commands that reproduce the videos, one line per motion strength."""
         return "\n".join(
-            " ".join(map(_shell_quote, self._build_cli_arguments(base, strength)))
+            join_command(self._build_cli_arguments(base, strength))
             for strength in self.motion_strengths
         )
 
@@ -400,19 +399,6 @@ def _escape_prompt(prompt: str) -> str:
     The CLI strips the space before using the prompt.
     """
     return f" {prompt}" if _AMBIGUOUS.match(prompt) else prompt
-
-
-def _shell_quote(word: str) -> str:
-    """Quote an argument for bash and zsh, escaping bidirectional control characters."""
-    if escape_control_characters(word) == word:
-        return shlex.quote(word)
-    escaped = (
-        "".join(f"\\{byte:03o}" for byte in char.encode())
-        if char in "\\'" or escape_control_characters(char) != char
-        else char
-        for char in word
-    )
-    return f"$'{''.join(escaped)}'"
 
 
 def _format_option(name: str, value: Any) -> Iterator[str]:

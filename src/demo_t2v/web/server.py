@@ -6,7 +6,7 @@ import errno
 import os
 import signal
 import socket
-import threading
+import time
 from collections.abc import Callable
 from pathlib import Path
 from typing import Any
@@ -14,6 +14,7 @@ from typing import Any
 from gradio import Blocks
 
 from demo_t2v.config import ConfigError, InferenceConfig
+from demo_t2v.core.operating_system import SHUTDOWN_SIGNALS
 from demo_t2v.inference.default_model import get_built_in_model_option
 from demo_t2v.inference.pipeline_calls import configure_scheduler_and_cache
 from demo_t2v.inference.runner import Runner
@@ -116,13 +117,13 @@ def serve(
     address = _launch(page, server_name=host, server_port=port, share=share, **options)
     on_ready(address)
     # Treat these signals like Ctrl-C, so that the temporary folder is cleaned up.
-    for name in ("SIGTERM", "SIGHUP"):
-        signum = getattr(signal, name, None)  # Windows has no SIGHUP
+    for signum in SHUTDOWN_SIGNALS:
         # Leave ignored signals unchanged, so that nohup keeps working.
-        if signum is not None and signal.getsignal(signum) is not signal.SIG_IGN:
+        if signal.getsignal(signum) is not signal.SIG_IGN:
             signal.signal(signum, signal.default_int_handler)
     try:
-        threading.Event().wait()
+        while True:
+            time.sleep(3600)  # on Windows, Ctrl-C cannot interrupt a wait for a lock
     finally:
         session.close()
         page.close(verbose=False)
@@ -152,7 +153,7 @@ def _launch(page: Blocks, server_name: str, share: bool, **options: Any) -> str:
             raise
         raise ConfigError(
             "`--share` requires the socksio package to use your SOCKS proxy. Run "
-            "`pip install 'httpx[socks]'`."
+            "`pip install socksio`."
         ) from None
     return str(public or local)
 

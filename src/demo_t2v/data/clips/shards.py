@@ -27,6 +27,7 @@ import numpy as np
 
 from demo_t2v.core.atomic_io import atomic_write, make_folder, path_exists
 from demo_t2v.core.extras import get_install_command
+from demo_t2v.core.file_names import sort_paths
 from demo_t2v.data.clips.bad_videos import BadVideoTracker
 from demo_t2v.data.clips.source import CaptionedClip
 from demo_t2v.data.clips.video_clips import VideoClips
@@ -136,7 +137,7 @@ def _add_to_tar(tar: tarfile.TarFile, name: str, content: bytes) -> None:
 
 def list_shard_files(folder: Path) -> list[Path]:
     """List the folder's shards in sorted order. Raises ClipError if there are none."""
-    files = sorted(
+    files = sort_paths(
         file
         for file in folder.glob("*")
         if file.suffix.lower() == ".tar" and not is_system_file(file.name)

@@ -13,6 +13,7 @@ from typing import Final, NamedTuple
 from unicodedata import normalize
 
 from demo_t2v.core.atomic_io import describe_os_error
+from demo_t2v.core.file_names import format_relative_path
 from demo_t2v.data.errors import ClipError
 from demo_t2v.data.file_types import IMAGE_EXTENSIONS, strip_media_extension
 from demo_t2v.data.folder import find_clips, get_media_type, list_files
@@ -110,7 +111,7 @@ class VideoFinder:
     def find_referenced_files(self, key: str) -> Sequence[str]:
         """Return the files that a resolved key refers to: a single file or a folder's frames."""
         if key not in self._clip_set:
-            key = key if not os.path.isabs(key) else os.path.relpath(key, self.folder)  # noqa: PTH117
+            key = key if not os.path.isabs(key) else format_relative_path(key, self.folder)  # noqa: PTH117
             key = next(iter(self._find_by_path(key)), key)
         return self.frame_folders.get(key, (key,))
 
@@ -124,7 +125,9 @@ class VideoFinder:
         found = {
             row: find_video(self.folder, values[row]) for row in rows if self.exists(values[row])
         }
-        return ColumnMatch({row: os.path.relpath(file, self.folder) for row, file in found.items()})
+        return ColumnMatch(
+            {row: format_relative_path(file, self.folder) for row, file in found.items()}
+        )
 
     def search(self, values: Sequence[str]) -> ColumnMatch:
         """Match values to files, using the strictest strategy that finds at least one file.

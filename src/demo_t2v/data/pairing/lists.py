@@ -10,6 +10,7 @@ from dataclasses import replace
 from pathlib import Path
 from typing import Final
 
+from demo_t2v.core.file_names import sort_paths
 from demo_t2v.data.errors import ClipError
 from demo_t2v.data.file_types import IMAGE_EXTENSIONS, VIDEO_EXTENSIONS, strip_media_extension
 from demo_t2v.data.folder import is_system_file
@@ -61,7 +62,7 @@ def pair_with_path_list(
     stems = {strip_media_extension(posixpath.basename(clip)) for clip in finder.clips}
     siblings = [
         path
-        for path in sorted(file.parent.glob("*.txt"))
+        for path in sort_paths(file.parent.glob("*.txt"))
         if path != file and path.stem not in stems and not is_system_file(path.name)
     ]
     lists = {}

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import os
 import re
 from base64 import b64encode
 from collections import defaultdict
@@ -12,6 +11,7 @@ from io import BytesIO
 from pathlib import Path
 from typing import Any, Final
 
+from demo_t2v.core.file_names import format_relative_path
 from demo_t2v.data.clips.whole_clips import get_evenly_spaced_indices
 from demo_t2v.data.video import VideoError
 from demo_t2v.evaluation.charts import compute_ticks
@@ -176,7 +176,7 @@ def render_samples(
 
 def _render_frame_strip(folder: str, row: Mapping[str, Any]) -> str:
     """Render a video's frames as one image. Raises VideoError if the file is missing or changed."""
-    file = Path(os.path.relpath(folder)) / str(row.get("name", ""))
+    file = Path(format_relative_path(folder)) / str(row.get("name", ""))
     if not file.exists():
         raise VideoError(f"The video {file} is missing.")
     if VideoSource(file.name, file).sha256 != row.get("sha256"):

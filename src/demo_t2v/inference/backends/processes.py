@@ -15,12 +15,14 @@ import os
 import socket
 import time
 import uuid
+from collections import Counter, defaultdict
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import ExitStack, contextmanager
 from dataclasses import asdict, dataclass, field
 from datetime import timedelta
 from functools import cached_property
 from pathlib import Path
+from threading import Lock
 from typing import TYPE_CHECKING, Any, Final, Self
 
 from demo_t2v.core.atomic_io import temporary_path
@@ -69,6 +71,29 @@ class ProgressCounts:
     failed: int
 
 
+class _LocalStore:
+    """The counters and lists of a `torch.distributed` store, for a single process."""
+
+    def __init__(self) -> None:
+        self._counts: Counter[str] = Counter()
+        self._texts: defaultdict[str, list[str]] = defaultdict(list)
+        self._lock = Lock()
+
+    def add(self, key: str, amount: int) -> int:
+        with self._lock:
+            self._counts[key] += amount
+            return self._counts[key]
+
+    def append(self, key: str, text: str) -> None:
+        self._texts[key].append(text)
+
+    def check(self, keys: Sequence[str]) -> bool:
+        return all(key in self._texts for key in keys)
+
+    def get(self, key: str) -> str:
+        return "".join(self._texts[key])
+
+
 @dataclass(frozen=True)
 class Coordinator:
     """Distributes a command's jobs across processes through a shared key-value store.
@@ -102,13 +127,9 @@ class Coordinator:
         return cls(PrefixStore(f"demo-t2v/{attempt}", store), rank, world)
 
     @cached_property
-    def store(self) -> Store:
+    def store(self) -> Any:
         """The key-value store shared by all processes."""
-        if self.shared is not None:
-            return self.shared
-        from torch.distributed import HashStore  # type: ignore[attr-defined]  # slow import
-
-        return HashStore()
+        return _LocalStore() if self.shared is None else self.shared
 
     @property
     def is_main(self) -> bool:
@@ -203,8 +224,7 @@ class Coordinator:
 
     def record_outcome(self, kind: Outcome, entry: Mapping[str, Any]) -> None:
         """Record a generated video or a failure in the shared store."""
-        store: Any = self.store  # the type stubs lack `append`
-        store.append(f"{kind}/entries", json.dumps(entry) + "\n")
+        self.store.append(f"{kind}/entries", json.dumps(entry) + "\n")
         self.store.add(kind, 1)
 
     def get_records(self, kind: Outcome) -> list[Mapping[str, Any]]:

@@ -113,7 +113,7 @@ def resolve_models(config: AnyTrainConfig) -> AnyTrainConfig:
     named = {key: getattr(config, key, None) for key in (*_COMPONENTS, "base")}
     find = cache(_resolve_folder)  # `autoencoder` and `clip` often equal `base`
     folders = {
-        key: find(str(name), () if name == named["base"] else _COMPONENTS[key])
+        key: find(Path(name).as_posix(), () if name == named["base"] else _COMPONENTS[key])
         for key, name in named.items()
         if name is not None
     }

@@ -85,7 +85,7 @@ class TrainConfig(StrictConfig):
     """Number of CPU threads. If None, use PyTorch's default."""
     num_workers: Annotated[int, Field(ge=0)] = 0
     """Number of data loader workers per training process. With 0, batches are loaded in a
-    background thread. This setting does not change which samples are loaded."""
+    background thread. This setting does not change which samples are loaded. Workers need Linux."""
     resolution: Annotated[int, Field(ge=8)] = 64
     """Height and width of the frames in pixels."""
     num_frames: Annotated[int, Field(ge=1), Aliases("max_frames")] = 16

@@ -316,7 +316,7 @@ class DenoiserTrainConfig(TrainConfig):
 def build_generate_command(config: DenoiserTrainConfig) -> list[str]:
     """Build the command line that generates a video with the trained model or LoRA."""
     prompt = config.preview_prompts[0] if config.preview_prompts else "PROMPT"
-    final = str(config.log_dir / "final")
-    if config.lora is None or config.distillation is not None:
+    final = (config.log_dir / "final").as_posix()
+    if config.lora is None or config.base is None or config.distillation is not None:
         return ["demo-t2v", "generate", prompt, "--model", final]
-    return ["demo-t2v", "generate", prompt, "--model", str(config.base), "--lora", final]
+    return ["demo-t2v", "generate", prompt, "--model", config.base.as_posix(), "--lora", final]

@@ -14,6 +14,7 @@ import random
 import time
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import replace
+from functools import lru_cache
 from itertools import accumulate, chain
 from pathlib import Path
 from typing import Any, Final
@@ -26,6 +27,7 @@ from torch import Tensor
 from demo_t2v.config import ConfigError
 from demo_t2v.core.atomic_io import atomic_write, make_folder
 from demo_t2v.core.launch import get_local_rank
+from demo_t2v.core.operating_system import LOCKS_OPEN_FILES
 from demo_t2v.data.clips.source import CaptionedClip
 from demo_t2v.data.errors import ClipError
 from demo_t2v.data.folder import format_examples
@@ -40,8 +42,9 @@ from demo_t2v.training.networks import check_config
 
 POLL_SECONDS = 0.5
 _log = logging.getLogger(__name__)
-_OPEN_FILES: Final = 4096
-"""Maximum number of memory-mapped files. Linux allows 65,530 mappings per process."""
+_OPEN_FILES: Final = 0 if LOCKS_OPEN_FILES else 4096
+"""Maximum number of files that stay memory-mapped. Linux allows 65,530 mappings per process, and
+on Windows, a mapping would prevent the cache from being refreshed."""
 _ALTERNATIVES: Final = "alternatives"
 """Name of both the tensor and the metadata entry that store the captions of clips with more than
 one caption."""
@@ -66,8 +69,7 @@ class FeatureCache:
         self._total = len(self.shapes)
         if not self._total:
             raise ClipError(f"The feature cache in {folder} contains no usable clips.")
-        self._slices: dict[tuple[int, str], Sequence[Any]] = {}
-        self._alternative_slices: dict[tuple[int, str], Sequence[Any]] = {}
+        self._open_feature = lru_cache(_OPEN_FILES)(_open_feature)
         self._captions: dict[int, list[str]] = {}
         self._prompts: dict[int, list[list[str]]] = {}
         self._alternatives: dict[int, dict[str, tuple[str, int, list[str]]]] = {}
@@ -81,7 +83,7 @@ class FeatureCache:
     def __getitem__(self, index: int) -> tuple[str, dict[str, Tensor]]:
         """Return a clip's caption and its features by name, in their stored dtypes."""
         chunk, row = self._locate(index)
-        features = {name: self._load_rows(chunk, name)[row][:] for name in self._names}
+        features = {name: self._open(chunk, name)[0][row][:].clone() for name in self._names}
         return self._captions[chunk][row], features
 
     def sample(self, index: int, seed: int) -> tuple[str, dict[str, Tensor]]:
@@ -96,15 +98,14 @@ class FeatureCache:
             choice = choose_caption(len(captions), video, seed)
             caption = captions[choice]
             for name in self._names:
-                self._load_rows(chunk, name)
-                if (chunk, name) in self._alternative_slices:
-                    features[name] = self._alternative_slices[chunk, name][start + choice][:]
+                if (alternatives := self._open(chunk, name)[1]) is not None:
+                    features[name] = alternatives[start + choice][:].clone()
         return caption, features
 
     def read_prompts(self, index: int) -> Sequence[str]:
         """Return a clip's separate content and motion captions, using "" for a missing caption."""
         chunk, row = self._locate(index)
-        self._load_rows(chunk, "tokens")
+        self._open(chunk, "tokens")
         return self._prompts[chunk][row] if self._prompts[chunk] else ("", "")
 
     def get_sibling_indices(self, index: int) -> list[int]:
@@ -126,26 +127,25 @@ class FeatureCache:
         chunk = bisect.bisect_right(self._ends, index)
         return chunk, index - (self._ends[chunk - 1] if chunk else 0)
 
-    def _load_rows(self, chunk: int, name: str) -> Sequence[Any]:
-        """Return the lazily loaded rows of one feature in one chunk."""
-        if (chunk, name) not in self._slices:
-            if len(self._slices) == _OPEN_FILES:
-                oldest = next(iter(self._slices))
-                del self._slices[oldest]
-                self._alternative_slices.pop(oldest, None)
-            with safe_open(get_feature_path(self._folder, chunk, name), framework="pt") as stored:
-                names = _list_tensor_names(stored, name)
-                slices = [stored.get_slice(item) for item in names]
-                self._slices[chunk, name] = slices[0] if names == [name] else slices
-                if _ALTERNATIVES in stored.keys():  # noqa: SIM118
-                    self._alternative_slices[chunk, name] = stored.get_slice(_ALTERNATIVES)
-                if name == "tokens":
-                    self._alternatives[chunk] = json.loads(
-                        stored.metadata().get(_ALTERNATIVES, "{}")
-                    )
-                    self._captions[chunk] = json.loads(stored.metadata()["captions"])
-                    self._prompts[chunk] = json.loads(stored.metadata().get("prompts", "[]"))
-        return self._slices[chunk, name]
+    def _open(self, chunk: int, name: str) -> tuple[Sequence[Any], Any]:
+        """Open one feature of one chunk (see `_open_feature`), and read the chunk's captions."""
+        file = get_feature_path(self._folder, chunk, name)
+        if name == "tokens" and chunk not in self._captions:
+            metadata = _read_metadata(file)
+            self._alternatives[chunk] = json.loads(metadata.get(_ALTERNATIVES, "{}"))
+            self._prompts[chunk] = json.loads(metadata.get("prompts", "[]"))
+            self._captions[chunk] = json.loads(metadata["captions"])
+        return self._open_feature(file, name)
+
+
+def _open_feature(file: Path, name: str) -> tuple[Sequence[Any], Any]:
+    """Return the lazily loaded rows of a feature, and those of its other captions or None."""
+    with safe_open(file, framework="pt") as stored:
+        names = _list_tensor_names(stored, name)
+        slices = [stored.get_slice(item) for item in names]
+        has_alternatives = _ALTERNATIVES in stored.keys()  # noqa: SIM118
+        alternatives = stored.get_slice(_ALTERNATIVES) if has_alternatives else None
+    return slices[0] if names == [name] else slices, alternatives
 
 
 class _CacheWriter:

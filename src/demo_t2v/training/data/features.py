@@ -23,6 +23,7 @@ from transformers import CLIPConfig, CLIPModel, CLIPTextConfig, CLIPTextModel, C
 from demo_t2v.config import ConfigError, read_json
 from demo_t2v.core.atomic_io import hash_path
 from demo_t2v.core.devices import get_process_device
+from demo_t2v.core.file_names import sort_paths
 from demo_t2v.data.clips.source import CaptionedClip
 from demo_t2v.data.image_preprocessing import ImagePreprocessing
 from demo_t2v.loaders.model_folder import check_tokenizer, get_component_folder, load_component
@@ -421,7 +422,7 @@ def hash_model_folder(folder: Path) -> str:
     ConfigError for an empty folder.
     """
     weights = ".safetensors" if any(folder.glob("*.safetensors")) else ".bin"
-    files = sorted(file for file in folder.glob("*") if file.suffix in (weights, ".json"))
+    files = sort_paths(file for file in folder.glob("*") if file.suffix in (weights, ".json"))
     if not files:
         raise ConfigError(f"{folder} does not contain a saved model or tokenizer.")
     hashed = hashlib.sha256()

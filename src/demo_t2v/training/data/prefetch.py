@@ -18,8 +18,8 @@ from typing import Any, Final, Self
 import torch
 from torch.utils.data import DataLoader
 
-from demo_t2v.config import ConfigError
-from demo_t2v.core.launch import SHUTDOWN_SIGNALS
+from demo_t2v.core.messages import warn_once
+from demo_t2v.core.operating_system import IS_FORK_SAFE, SHUTDOWN_SIGNALS, leave_process_group
 from demo_t2v.training.distributed.base import Engine
 from demo_t2v.training.task import Task
 
@@ -36,6 +36,9 @@ class Prefetcher:
 
     def __init__(self, engine: Engine, step: int, position: int) -> None:
         self._task, workers = engine.task, engine.config.num_workers
+        if workers and not IS_FORK_SAFE:
+            warn_once("Loading data in a thread, because `num_workers` is only supported on Linux.")
+            workers = 0
         numbers = (numbers for numbers, _ in _iter_micro_batches(engine, step, position))
         self._is_last_flags = (last for _, last in _iter_micro_batches(engine, step, position))
         self._batches = (
@@ -110,11 +113,6 @@ class _TaskDataset:
 
 def _load_with_workers(task: Task, numbers: Iterator[range], workers: int) -> Iterator[Any]:
     """Load the given micro-batches in order, using forked worker processes."""
-    if not hasattr(os, "fork"):
-        raise ConfigError(
-            "`num_workers` is only supported on Linux and macOS. Set `num_workers: 0` to load data "
-            "in a thread."
-        )
     os.environ.setdefault("TOKENIZERS_PARALLELISM", "false")  # silences the fork warning
     loader: DataLoader[Any] = DataLoader(
         _TaskDataset(task),  # type: ignore[arg-type]
@@ -149,6 +147,6 @@ def _init_worker(_: int) -> None:
     trainer can shut the worker down itself. The worker's default signal handlers are also restored,
     because PyTorch uses SIGTERM to stop workers that do not exit in time.
     """
-    os.setpgid(0, 0)
+    leave_process_group()
     for signum in SHUTDOWN_SIGNALS:
         signal.signal(signum, signal.SIG_DFL)

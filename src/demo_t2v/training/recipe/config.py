@@ -15,6 +15,7 @@ from demo_t2v.config import ConfigError, StrictConfig, load
 from demo_t2v.config.field_types import ExpandedPath
 from demo_t2v.config.schema import build_key_map, normalize_key
 from demo_t2v.core.devices import is_cpu_training
+from demo_t2v.core.operating_system import IS_FORK_SAFE
 from demo_t2v.training.config import AnyTrainConfig
 
 
@@ -102,7 +103,7 @@ class Recipe:
         config: RecipeConfig = load(RecipeConfig, file)
         on_gpu, device_overrides = not is_cpu_training(), []
         if on_gpu:
-            workers = str(max(1, (os.cpu_count() or 1) // processes - 2))
+            workers = str(max(1, (os.cpu_count() or 1) // processes - 2) if IS_FORK_SAFE else 0)
             device_overrides = [item.replace("{workers}", workers) for item in config.gpu_overrides]
         elif torch.cpu.get_capabilities().get("amx_bf16"):
             device_overrides = [*config.amx_overrides]
@@ -136,7 +137,7 @@ class Recipe:
         """Return a stage's overrides: first the paths, then the run's overrides, then `plan`."""
         config = self.default_stage_configs[stage.name]
         paths = [
-            f"{key}={self.out / value.relative_to(self.config.out)}"
+            f"{key}={(self.out / value.relative_to(self.config.out)).as_posix()}"
             for key, value in config
             if isinstance(value, Path) and value.is_relative_to(self.config.out)
         ]

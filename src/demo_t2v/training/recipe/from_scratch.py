@@ -180,7 +180,8 @@ def _fingerprint_dataset(videos: VideoClips) -> list[int]:
 def _check_same_run(clips: Path, out: Path, overrides: Sequence[str]) -> None:
     """Raise ConfigError if the run in `out` was prepared from different clips or settings."""
     source = read_json(out / RECIPE_FILE.with_name("source.json"))
-    changed = [item for item in overrides if item not in source["overrides"]]
+    stored = {item.replace("\\", "/") for item in source["overrides"]}  # may be from Windows
+    changed = [item for item in overrides if item.replace("\\", "/") not in stored]
     if changed:
         problem = f"was started without {changed[0]}"
     elif out.resolve().is_relative_to(clips.resolve()):
@@ -348,7 +349,7 @@ def _write_configs(
     }
     folder.mkdir()
     for name, keys in {RECIPE_FILE.stem: recipe, **configs}.items():
-        plain = json.loads(json.dumps(keys, default=str))  # converts paths to strings
+        plain = json.loads(json.dumps(keys, default=Path.as_posix))  # portable paths
         text = yaml.safe_dump(plain, sort_keys=False, allow_unicode=True)
         (folder / f"{name}.yaml").write_text(text, encoding="utf-8")
 
