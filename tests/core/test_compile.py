@@ -28,7 +28,7 @@ from demo_t2v.pipeline import DemoPipeline
 from helpers import in_process
 from helpers.pipelines import changed, in_one_step, latents_of, load_saved
 from helpers.program import messages, run
-from helpers.systems import needs_deepspeed
+from helpers.systems import needs_deepspeed, needs_posix
 from helpers.tiny_networks import tiny_unet
 
 
@@ -70,6 +70,7 @@ def test_invalid_compile_setup_is_rejected(
     in_process.assert_refused(tmp_path, line, *car, "--deepspeed-config", "some.json")
 
 
+@needs_posix("Triton uses the system's C compiler")
 def test_build_tools_are_checked_per_device(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -216,5 +216,5 @@ def test_broken_links(tmp_path: Path) -> None:
 
 
 def test_folder_creation_failure_is_reported(tmp_path: Path) -> None:
-    with pytest.raises(UserError, match="aaa: (Cannot create this folder|Windows limits paths)"):
+    with pytest.raises(UserError, match=r"aaa: (Cannot create this folder|Windows limits paths)"):
         make_folder(tmp_path / ("a" * 300))

@@ -1,5 +1,6 @@
 """Marks and helpers for tests that depend on the operating system or on optional packages."""
 
+import ctypes
 import functools
 import os
 import shutil
@@ -11,6 +12,7 @@ from pathlib import Path
 import pytest
 
 IS_WINDOWS = os.name == "nt"
+IS_WINE = IS_WINDOWS and hasattr(ctypes.CDLL("ntdll"), "wine_get_version")
 
 
 def needs_posix(feature: str) -> pytest.MarkDecorator:
@@ -21,6 +23,11 @@ def needs_posix(feature: str) -> pytest.MarkDecorator:
 def needs_linux(feature: str) -> pytest.MarkDecorator:
     """Skip a test on Windows and macOS. `feature` is the Linux feature that it tests."""
     return pytest.mark.skipif(sys.platform != "linux", reason=f"tests a Linux feature: {feature}")
+
+
+def not_under_wine(limit: str) -> pytest.MarkDecorator:
+    """Skip a test under Wine. CONTRIBUTING.md lists the known limits."""
+    return pytest.mark.skipif(IS_WINE, reason=f"Wine limit: {limit}")
 
 
 def needs_package(name: str) -> pytest.MarkDecorator:

@@ -114,10 +114,8 @@ def test_the_command_reproduces_a_routed_video(session, page, tmp_path, prompt, 
     assert 'role="note"' in str(updates)
 
 
-def test_the_hint_previews_the_substitution(page):
-    assert "horse" in page.show_prompt_hint("a deer runs", "", AUTO)[0]
-    for prompt, motion in (("a dog runs", ""), ("", ""), ("<b>", ""), ("a dog", "0: runs; 8: ")):
-        assert 'role="note"' not in page.show_prompt_hint(prompt, motion, AUTO)[0]
+def test_the_substitution_is_not_repeated_above_the_button(page):
+    assert "horse" not in str(page.show_prompt_hint("a deer runs", "", AUTO))
 
 
 def test_a_local_model_named_tiny_gets_no_built_in_examples(tmp_path, tiny_folder, monkeypatch):

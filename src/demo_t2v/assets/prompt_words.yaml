@@ -1,62 +1,67 @@
 # Maps everyday English to the characters, actions and scenes of the built-in models.
 #
 # Each value is a comma-separated list of phrases. `known` phrases occur in the training captions of
-# a built-in model. `similar` phrases do not, and are replaced before a video is generated.
+# a built-in model. The others do not, and are replaced before a video is generated: `synonyms`
+# silently, and `similar` phrases with a warning, because the video shows something else.
 # Nouns are singular and verbs are in the base form; regular inflections are derived when the file is
 # loaded. If a phrase is listed twice in one section, the first entry wins.
 
 characters:
   man:
     known: man, men, boy, guy, gentleman, gentlemen, father, dad
+    synonyms: >-
+      bro, brother, daddy, dude, grandad, grandfather, grandpa, grandson, husband, lad, male,
+      nephew, papa, schoolboy, sir, son, uncle, boyfriend, hombre, homme, mann
     similar: >-
-      actor, barber, batman, bro, brother, businessman, businessmen, butler, cameraman, caveman,
-      cowboy, daddy, dude, duke, emperor, fireman, firemen, fisherman, fishermen, gladiator,
-      grandad, grandfather, grandpa, grandson, groom, harry potter, hulk, husband, iron man,
-      ironman, jesus, king, knight, lad, lord, lumberjack, mailman, male, mario, messi, monk,
-      nephew, papa, pharaoh, pirate, policeman, policemen, pope, postman, priest, prince, ronaldo,
-      salesman, samurai, santa, santa claus, schoolboy, sheriff, sir, son, spider man, spiderman,
-      sultan, superman, uncle, viking, waiter, wizard, boyfriend, hombre, homme, mann
+      actor, barber, batman, businessman, businessmen, butler, cameraman, caveman, cowboy, duke,
+      emperor, fireman, firemen, fisherman, fishermen, gladiator, groom, harry potter, hulk, iron
+      man, ironman, jesus, king, knight, lord, lumberjack, mailman, mario, messi, monk, pharaoh,
+      pirate, policeman, policemen, pope, postman, priest, prince, ronaldo, salesman, samurai,
+      santa, santa claus, sheriff, spider man, spiderman, sultan, superman, viking, waiter, wizard
   woman:
     known: woman, women, girl, lady, mother, mom
+    synonyms: >-
+      aunt, daughter, female, girlfriend, granddaughter, grandma, grandmother, granny, madam, mama,
+      mommy, mum, niece, schoolgirl, sister, wife, mujer, femme, frau
     similar: >-
-      actress, aunt, ballerina, barbie, bride, businesswoman, cheerleader, cinderella, cowgirl,
-      daughter, duchess, empress, female, geisha, girlfriend, goddess, granddaughter, grandma,
-      grandmother, granny, heroine, housewife, madam, maid, mama, mommy, mum, nanny, niece, nun,
-      nurse, policewoman, princess, queen, schoolgirl, sister, stewardess, waitress, wife, witch,
-      mujer, femme, frau
+      actress, ballerina, barbie, bride, businesswoman, cheerleader, cinderella, cowgirl, duchess,
+      empress, geisha, goddess, heroine, housewife, maid, nanny, nun, nurse, policewoman, princess,
+      queen, stewardess, waitress, witch
   person:
     known: person, people, child, children, kid, human, someone
+    synonyms: >-
+      adult, character, dancer, friend, jogger, neighbor, parent, pedestrian, runner, somebody,
+      student, swimmer, teen, teenager, tourist, he, she, they
     similar: >-
-      acrobat, adult, adventurer, agent, alien, android, ape, archer, architect, artist, assassin,
+      acrobat, adventurer, agent, alien, android, ape, archer, architect, artist, assassin,
       astronaut, athlete, audience, baby, backpacker, baker, banker, bartender, bigfoot, biker,
-      boss, boxer, builder, burglar, butcher, captain, carpenter, cashier, champion, character,
-      chef, chimp, chimpanzee, climber, clown, coach, commuter, cook, cop, cosmonaut, couple, crowd,
-      customer, cyborg, cyclist, dancer, dentist, detective, diver, dj, doctor, doll, driver,
-      drummer, dwarf, dwarves, electrician, elf, elves, engineer, explorer, family, farmer,
-      firefighter, footballer, friend, gamer, gardener, gnome, goblin, golfer, gorilla, guard,
-      guitarist, gymnast, hacker, hero, hiker, hobbit, humanoid, hunter, infant, janitor, jogger,
-      journalist, judge, juggler, lawyer, librarian, lifeguard, magician, mechanic, miner, minion,
-      monkey, baboon, mummy, musician, neighbor, ninja, officer, ogre, orangutan, orc, painter,
-      parent, passenger, pedestrian, photographer, pianist, pilot, player, plumber, police,
-      politician, president, professor, programmer, puppet, rapper, reporter, rider, robber, robot,
-      runner, sailor, scarecrow, scientist, shepherd, shopper, singer, skateboarder, skater,
-      skeleton, skier, snowboarder, soldier, somebody, spy, stickman, student, superhero, surfer,
-      surgeon, swimmer, teacher, team, teen, teenager, thief, thieves, toddler, tourist, traveler,
-      traveller, troll, twin, vampire, vet, villager, villain, warrior, worker, wrestler, writer,
-      yeti, zombie, he, she, they, everyone, nobody
+      boss, boxer, builder, burglar, butcher, captain, carpenter, cashier, champion, chef, chimp,
+      chimpanzee, climber, clown, coach, commuter, cook, cop, cosmonaut, couple, crowd, customer,
+      cyborg, cyclist, dentist, detective, diver, dj, doctor, doll, driver, drummer, dwarf, dwarves,
+      electrician, elf, elves, engineer, explorer, family, farmer, firefighter, footballer, gamer,
+      gardener, gnome, goblin, golfer, gorilla, guard, guitarist, gymnast, hacker, hero, hiker,
+      hobbit, humanoid, hunter, infant, janitor, journalist, judge, juggler, lawyer, librarian,
+      lifeguard, magician, mechanic, miner, minion, monkey, baboon, mummy, musician, ninja, officer,
+      ogre, orangutan, orc, painter, passenger, photographer, pianist, pilot, player, plumber,
+      police, politician, president, professor, programmer, puppet, rapper, reporter, rider, robber,
+      robot, sailor, scarecrow, scientist, shepherd, shopper, singer, skateboarder, skater,
+      skeleton, skier, snowboarder, soldier, spy, stickman, superhero, surfer, surgeon, teacher,
+      team, thief, thieves, toddler, traveler, traveller, troll, twin, vampire, vet, villager,
+      villain, warrior, worker, wrestler, writer, yeti, zombie, everyone, nobody
   cat:
     known: cat, kitten, kitty
+    synonyms: feline, kittycat, pussycat, tabby, tomcat, gato, katze
     similar: >-
-      bobcat, feline, ferret, garfield, kittycat, lemur, lynx, meerkat, mink, mongoose, ocelot,
-      otter, pussycat, raccoon, racoon, red panda, skunk, tabby, tomcat, weasel, gato, katze
+      bobcat, ferret, garfield, lemur, lynx, meerkat, mink, mongoose, ocelot, otter, raccoon,
+      racoon, red panda, skunk, weasel
   dog:
     known: dog, puppy, corgi, pup
+    synonyms: animal, canine, doggie, doggo, doggy, hound, mutt, pet, perro, chien, hund
     similar: >-
-      animal, badger, beagle, boxer dog, bulldog, canine, chihuahua, collie, coyote, creature,
-      dachshund, dalmatian, dingo, doberman, doge, doggie, doggo, doggy, fox, german shepherd,
-      greyhound, hound, husky, hyena, jackal, labrador, mutt, pet, pitbull, poodle, pug, retriever,
-      rottweiler, shiba, snoopy, spaniel, terrier, werewolf, wolf, wolves, perro, chien, hund,
-      bear, grizzly, panda, teddy, teddy bear
+      badger, beagle, boxer dog, bulldog, chihuahua, collie, coyote, creature, dachshund, dalmatian,
+      dingo, doberman, doge, fox, german shepherd, greyhound, husky, hyena, jackal, labrador,
+      pitbull, poodle, pug, retriever, rottweiler, shiba, snoopy, spaniel, terrier, werewolf, wolf,
+      wolves, bear, grizzly, panda, teddy, teddy bear
   rabbit:
     known: rabbit, bunny, hare
     similar: >-
@@ -65,15 +70,16 @@ characters:
       possum, rat, rodent, sloth, squirrel, wallaby, wombat
   horse:
     known: horse, pony, stallion
+    synonyms: colt, foal, mare, mustang, racehorse, caballo, cheval, pferd
     similar: >-
-      alpaca, antelope, bison, buffalo, bull, calf, calves, camel, caribou, cattle, centaur, colt,
-      cow, deer, doe, donkey, elk, fawn, foal, gazelle, giraffe, goat, impala, lamb, llama, mare,
-      moose, mule, mustang, ox, oxen, pegasus, racehorse, ram, reindeer, sheep, stag, unicorn,
-      wildebeest, yak, zebra, caballo, cheval, pferd
+      alpaca, antelope, bison, buffalo, bull, calf, calves, camel, caribou, cattle, centaur, cow,
+      deer, doe, donkey, elk, fawn, gazelle, giraffe, goat, impala, lamb, llama, moose, mule, ox,
+      oxen, pegasus, ram, reindeer, sheep, stag, unicorn, wildebeest, yak, zebra, jockey,
+      equestrian, horseman, horsemen, horseback, polo, rodeo
   elephant:
     known: elephant
-    similar: >-
-      dumbo, elefant, hippo, hippopotamus, mammoth, mastodon, rhino, rhinoceros, tapir
+    synonyms: elefant
+    similar: dumbo, hippo, hippopotamus, mammoth, mastodon, rhino, rhinoceros, tapir
   tiger:
     known: tiger
     similar: beast, cheetah, cougar, cub, jaguar, leopard, lion, lioness, panther, puma, simba
@@ -82,17 +88,18 @@ characters:
     similar: dodo, emu, kiwi, ostrich, puffin, sea lion, seal, snowman, snowmen, walrus
   dinosaur:
     known: dinosaur, t rex, rex
+    synonyms: dino, trex, tyrannosaurus
     similar: >-
-      alligator, brachiosaurus, brontosaurus, chameleon, cobra, croc, crocodile, dino, gecko,
-      godzilla, iguana, kaiju, komodo, lizard, monster, python, raptor, reptile, salamander,
-      snake, stegosaurus, trex, triceratops, tyrannosaurus, velociraptor
+      alligator, brachiosaurus, brontosaurus, chameleon, cobra, croc, crocodile, gecko, godzilla,
+      iguana, kaiju, komodo, lizard, monster, python, raptor, reptile, salamander, snake,
+      stegosaurus, triceratops, velociraptor
   bird:
     known: bird, dove, pigeon, seagull
+    synonyms: gull, songbird
     similar: >-
       albatross, bat, blackbird, bluebird, budgie, canary, cardinal, cockatoo, crane, crow, cuckoo,
-      finch, flamingo, gull, heron, hummingbird, jay, kingfisher, macaw, magpie, nightingale,
-      parakeet, parrot, peacock, pelican, raven, robin, songbird, sparrow, starling, stork, swallow,
-      toucan, woodpecker
+      finch, flamingo, heron, hummingbird, jay, kingfisher, macaw, magpie, nightingale, parakeet,
+      parrot, peacock, pelican, raven, robin, sparrow, starling, stork, swallow, toucan, woodpecker
   eagle:
     known: eagle, hawk, falcon
     similar: buzzard, condor, griffin, kestrel, osprey, owl, phoenix, vulture
@@ -106,7 +113,8 @@ characters:
     similar: demon, devil, drake, gargoyle, hydra, pterodactyl, pterosaur, serpent, wyvern
   ghost:
     known: ghost, spirit
-    similar: angel, genie, ghoul, grim reaper, phantom, poltergeist, soul, specter, spectre, wraith
+    synonyms: phantom, specter, spectre
+    similar: angel, genie, ghoul, grim reaper, poltergeist, soul, wraith
   fish:
     known: fish, goldfish
     similar: >-
@@ -119,10 +127,11 @@ characters:
       swordfish
   car:
     known: car, automobile, suv, sedan
+    synonyms: auto, hatchback, vehicle, coche, voiture
     similar: >-
-      atv, audi, auto, bicycle, bike, bmw, buggy, cab, cart, convertible, coupe, ferrari, hatchback,
-      jeep, kart, lamborghini, limo, limousine, mercedes, moped, motorbike, motorcycle, porsche,
-      racecar, rickshaw, rover, scooter, supercar, taxi, tesla, toyota, vehicle, coche, voiture
+      atv, audi, bicycle, bike, bmw, buggy, cab, cart, convertible, coupe, ferrari, jeep, kart,
+      lamborghini, limo, limousine, mercedes, moped, motorbike, motorcycle, porsche, racecar,
+      rickshaw, rover, scooter, supercar, taxi, tesla, toyota
   truck:
     known: truck, van, lorry
     similar: >-
@@ -133,33 +142,40 @@ characters:
     similar: metro, monorail, railcar, roller coaster, streetcar, subway, tram, trolley
   airplane:
     known: airplane, plane, aircraft, jet
-    similar: >-
-      aeroplane, airbus, airliner, biplane, boeing, bomber, chopper, glider, helicopter, jetliner,
-      kite, seaplane, warplane
+    synonyms: aeroplane, airliner, jetliner
+    similar: airbus, biplane, boeing, bomber, chopper, glider, helicopter, kite, seaplane, warplane
   ufo:
     known: ufo, spaceship, spacecraft, flying saucer
+    synonyms: alien ship, saucer, space ship
     similar: >-
-      alien ship, asteroid, comet, drone, frisbee, meteor, mothership, quadcopter, satellite,
-      saucer, space ship, space station, starship
+      asteroid, comet, drone, frisbee, meteor, mothership, quadcopter, satellite, space station,
+      starship
   rocket:
     known: rocket
-    similar: firework, missile, rocket ship, rocketship, shuttle, spacex, torpedo
+    synonyms: rocket ship, rocketship
+    similar: firework, missile, shuttle, spacex, torpedo
 
   balloon:
     known: balloon
     similar: >-
       airship, ball, baseball, beach ball, blimp, bubble, football, heart, hot air balloon, lantern,
       orb, sphere, zeppelin
-  bus: {known: bus, similar: "minibus, schoolbus"}
+  bus:
+    known: bus
+    synonyms: minibus, schoolbus, school bus
   tractor: {known: tractor, similar: "bulldozer, digger, excavator, forklift, harvester, lawnmower"}
   sailboat:
     known: sailboat
+    synonyms: boat, yacht
     similar: >-
-      battleship, boat, canoe, catamaran, cruise ship, ferry, gondola, kayak, pirate ship, raft,
-      rowboat, ship, speedboat, titanic, vessel, warship, yacht
+      battleship, canoe, catamaran, cruise ship, ferry, gondola, kayak, pirate ship, raft, rowboat,
+      ship, speedboat, titanic, vessel, warship
   banana: {known: banana, similar: "baguette, corn, croissant, hot dog, hotdog, sausage"}
   carrot: {known: carrot, similar: "chili, pepper, radish, turnip, vegetable, veggie"}
-  eggplant: {known: eggplant, similar: "aubergine, cucumber, grape, pickle, plum, zucchini"}
+  eggplant:
+    known: eggplant
+    synonyms: aubergine
+    similar: cucumber, grape, pickle, plum, zucchini
   strawberry:
     known: strawberry
     similar: apple, berry, blueberry, cherry, fruit, raspberry, tomato, watermelon
@@ -168,14 +184,16 @@ characters:
     similar: avocado, coconut, egg, lemon, lime, mango, melon, peach, pineapple, potato, pumpkin
   ice cream:
     known: ice cream
+    synonyms: gelato, icecream
     similar: >-
-      burger, cake, candy, cookie, cupcake, dessert, donut, doughnut, gelato, hamburger, icecream,
-      lollipop, muffin, pizza, popsicle, sandwich, sundae
+      burger, cake, candy, cookie, cupcake, dessert, donut, doughnut, hamburger, lollipop, muffin,
+      pizza, popsicle, sandwich, sundae
   tree:
     known: tree
+    synonyms: pine
     similar: >-
-      bonsai, bush, daisy, flower, leaf, maple, oak, palm, pine, plant, rose, sapling, sunflower,
-      tulip, willow, autumn leaves
+      bonsai, bush, daisy, flower, leaf, maple, oak, palm, plant, rose, sapling, sunflower, tulip,
+      willow, autumn leaves
   cactus: {known: "cactus, cacti", similar: "aloe, succulent"}
   umbrella: {known: umbrella, similar: "parachute, parasol"}
   key: {known: key, similar: "coin, hammer, knife, padlock, spoon, sword, wrench"}
@@ -183,120 +201,145 @@ characters:
   hat: {known: hat, similar: "beanie, cap, crown, fedora, helmet, sombrero"}
   shoe: {known: shoe, similar: "boot, sandal, slipper, sneaker, sock"}
   bell: {known: bell, similar: "chime, clock, doorbell, gong, pendulum"}
-  duck: {known: duck, similar: "geese, goose, mallard, swan"}
-  frog: {known: frog, similar: "bullfrog, kermit, newt, toad"}
+  duck:
+    known: duck
+    synonyms: mallard
+    similar: geese, goose, swan
+  frog:
+    known: frog
+    synonyms: bullfrog, toad
+    similar: kermit, newt
   whale: {known: whale, similar: "beluga, humpback, manatee, narwhal, orca"}
   octopus:
     known: octopus, octopi
     similar: crab, cuttlefish, jellyfish, kraken, lobster, scorpion, spider, squid, starfish
   chick: {known: chick, similar: "chicken, duckling, hen, quail, rooster, turkey"}
   snail: {known: snail, similar: "ant, caterpillar, centipede, slug, tortoise, turtle, worm"}
-  pig: {known: pig, similar: "boar, capybara, hog, piggy, piglet, swine, warthog"}
-  mushroom: {known: mushroom, similar: "fungi, fungus, toadstool"}
+  pig:
+    known: pig
+    synonyms: hog, piggy, piglet, swine
+    similar: boar, capybara, warthog
+  mushroom:
+    known: mushroom
+    synonyms: fungi, fungus, toadstool
 
 actions:
   walk:
     known: walk, stroll, wander, march, step, roam, crawl, hike, trot, take a walk
+    synonyms: >-
+      amble, explore, go for a walk, lumber, pace, plod, prowl, saunter, stomp, stride, strut, trek,
+      trudge, waddle, took a walk
     similar: >-
-      amble, carry, climb, creep, explore, follow, go for a walk, graze, limp, lumber, pace, parade,
-      patrol, plod, prowl, pull, push, saunter, search, shop, shuffle, slither, sneak, sniff,
-      stagger, stalk, stomp, stride, strut, tiptoe, trek, trudge, waddle, wade, took a walk
+      carry, climb, creep, follow, graze, limp, parade, patrol, pull, push, search, shop, shuffle,
+      slither, sneak, sniff, stagger, stalk, tiptoe, wade
   run:
     known: run, jog, sprint, race, gallop, dash, rush, chase
+    synonyms: >-
+      ran, bolt, canter, charge, dart, escape, flee, fled, go for a run, hurry, scamper, scurry,
+      zoom
     similar: >-
-      ran, attack, bolt, canter, charge, dart, escape, exercise, fetch, flee, fled, go for a run,
-      hunt, hurry, pursue, scamper, scramble, scurry, skate, ski, slide, snowboard, stampede, train,
-      work out, zoom
+      attack, exercise, fetch, hunt, pursue, scramble, skate, ski, slide, snowboard, stampede,
+      train, work out
   jump:
     known: jump, hop, leap, bounce, skip, jump up and down
-    similar: >-
-      leapt, backflip, bound, breach, dunk, flip, hurdle, pounce, somersault, spring, vault,
-      move up and down, go up and down, do a backflip, do a flip
+    synonyms: leapt, bound, pounce, spring, move up and down, go up and down
+    similar: backflip, breach, dunk, flip, hurdle, somersault, vault, do a backflip, do a flip
   dance:
     known: dance, twirl, groove, do a dance
+    synonyms: boogie, jive, party, prance
     similar: >-
-      boogie, breakdance, celebrate, cheer, fight, fought, jive, karate, moonwalk, party, perform,
-      pirouette, prance, punch, rap, salsa, sing, sang, tango, twerk, waltz, play guitar,
-      play the guitar, play a guitar, play piano, play the piano, play music, play drums,
-      play the drums, play violin, play the violin
+      breakdance, celebrate, cheer, fight, fought, karate, moonwalk, perform, pirouette, punch, rap,
+      salsa, sing, sang, tango, twerk, waltz, play guitar, play the guitar, play a guitar, play
+      piano, play the piano, play music, play drums, play the drums, play violin, play the violin
   fly:
     known: fly, soar, glide, flutter, swoop
-    similar: flew, flown, flight, buzz, flap, flit, migrate
+    synonyms: flew, flown, flight, buzz, flap, flit, migrate
   swim:
     known: swim, dive, splash
-    similar: swam, bathe, go for a swim, paddle, snorkel, surf, take a bath
+    synonyms: swam, go for a swim, paddle
+    similar: bathe, snorkel, surf, take a bath
   drive:
     known: drive, speed, cruise
-    similar: drove, driven, accelerate, chug, commute, steer, tow
+    synonyms: drove, driven, chug, commute
+    similar: accelerate, steer, tow
   ride:
     known: ride, ride a bike, ride a bicycle, cycle, bike
-    similar: >-
-      rode, pedal, skateboard, ride bike, ride bicycle, ride the bike, ride his bike, ride her bike,
-      ride his bicycle, ride her bicycle, on a bike, on a bicycle, on a motorcycle, on a scooter
+    synonyms: >-
+      rode, pedal, ride bike, ride bicycle, ride the bike, ride his bike, ride her bike, ride his
+      bicycle, ride her bicycle, on a bike, on a bicycle
+    similar: skateboard, on a motorcycle, on a scooter
   wave:
     known: wave, greet, wave hello, wave at the camera, say hi
-    similar: >-
-      applaud, beckon, clap, gesture, point, salute, say goodbye, say hello, speak, talk, teach,
-      welcome
+    synonyms: say goodbye, say hello, welcome
+    similar: applaud, beckon, clap, gesture, point, salute, speak, talk, teach
   sit:
     known: sit, rest, relax, meditate, sit down
+    synonyms: sat, seated, chill
     similar: >-
-      sat, seated, asleep, chill, crouch, do yoga, doze, dream, kneel, lay, lie, lying, lie down,
-      lounge, nap, perch, pray, read, sleep, slept, snooze, squat, study, sunbathe, type, write, yoga
+      asleep, crouch, do yoga, doze, dream, kneel, lay, lie, lying, lie down, lounge, nap, perch,
+      pray, read, sleep, slept, snooze, squat, study, sunbathe, type, write, yoga
   play:
     known: play, play with a ball, have fun, play basketball
+    synonyms: frolic, romp, play ball, play with the ball
     similar: >-
-      catch, dribble, frolic, juggle, kick, romp, throw, threw, toss, play ball, play football,
-      play soccer, play tennis, play baseball, play with the ball
+      catch, dribble, juggle, kick, throw, threw, toss, play football, play soccer, play tennis,
+      play baseball
   stand:
     known: >-
       stand, stand still, stay still, wait, stay, look, watch, stare, smile, pose, stop, do not move
+    synonyms: stood, gaze, halt, idle, motionless, parked, pause, not move, not moving
     similar: >-
-      stood, admire, bake, bark, blink, breathe, chew, cook, cry, drink, eat, ate, fish, freeze,
-      gaze, grin, growl, halt, hide, hold, howl, hug, idle, kiss, laugh, lick, listen, meow,
-      motionless, paint, parked, pause, purr, roar, scream, shout, think, work, yawn,
-      not move, not moving
+      admire, bake, bark, blink, breathe, chew, cook, cry, drink, eat, ate, fish, freeze, grin,
+      growl, hide, hold, howl, hug, kiss, laugh, lick, listen, meow, paint, purr, roar, scream,
+      shout, think, work, yawn
   turn:
     known: turn, turn around, spin, rotate, spin around, turn round
-    similar: spun, pivot, revolve, roll, swirl, swivel, twist, whirl
+    synonyms: spun, pivot, revolve, swirl, swivel, whirl
+    similar: roll, twist
   nearer:
     known: >-
       come nearer, come closer, approach, come towards the camera, grow, get bigger, become larger
-    similar: >-
-      grew, appear, arrive, bloom, blossom, enlarge, expand, get closer, get larger, inflate,
-      move closer, sprout, swell, towards the camera, toward the camera, towards me, zoom in
+    synonyms: >-
+      grew, enlarge, expand, get closer, get larger, move closer, towards the camera, toward the
+      camera, towards me
+    similar: appear, arrive, bloom, blossom, inflate, sprout, swell, zoom in
   away:
-    known: >-
-      go away, move away, leave, disappear in the distance, shrink, get smaller, become smaller
-    similar: >-
-      shrank, deflate, depart, disappear, fade, into the distance, melt, recede, retreat, vanish,
-      went away, zoom out
+    known: go away, move away, leave, disappear in the distance, shrink, get smaller, become smaller
+    synonyms: shrank, depart, into the distance, recede, retreat, went away
+    similar: deflate, disappear, fade, melt, vanish, zoom out
   rise:
     known: rise, take off, lift off, launch, fly up, blast off, go up
-    similar: ascend, liftoff, takeoff, took off, flew up, went up
+    synonyms: ascend, liftoff, takeoff, took off, flew up, went up
   land:
     known: land, come down, touch down, descend
-    similar: came down, touchdown
-  sink: {known: sink, similar: "sank, drown, submerge"}
+    synonyms: came down, touchdown
+  sink:
+    known: sink
+    synonyms: sank
+    similar: drown, submerge
   fall:
     known: fall, fall down, drop, tumble, fall from the sky
-    similar: fell, fallen, collapse, crash, faint, plummet, plunge, skydive, slip, stumble, topple, trip
+    synonyms: fell, fallen, plummet, plunge
+    similar: collapse, crash, faint, skydive, slip, stumble, topple, trip
   float:
     known: float, hover, drift, hang in the air
-    similar: bob, levitate
+    synonyms: bob, levitate
   swing:
     known: swing
-    similar: swung, dangle, flutter in the wind, nod, ring, rock, sway, wag, wobble
+    synonyms: swung, dangle, ring, rock, sway, wobble
+    similar: flutter in the wind, nod, wag
   circle:
     known: circle, move in a circle, go round in a circle
-    similar: in a circle, in circles, loop, orbit, spiral
+    synonyms: in a circle, in circles, loop, orbit
+    similar: spiral
   shake:
     known: shake, tremble
-    similar: shook, jiggle, quiver, rattle, shiver, shudder, vibrate, wiggle
+    synonyms: shook, jiggle, quiver, rattle, shiver, shudder, vibrate, wiggle
   # The character's default action: a dog walks, a car drives.
   move:
     known: move, go, pass by, travel, come, head, cross
-    similar: went, came, enter, journey, pass, row, sail, voyage
+    synonyms: went, came, enter, journey, pass, sail, voyage
+    similar: row
 
 scenes:
   park: >-
@@ -353,3 +396,11 @@ modifiers:
     drone view, drone shot, drone footage, camera shake, camera zoom, bird's eye, fish eye, close up,
     up and down, back and forth, up the, up a, down the, down a, up to, dressed up, right now,
     up an, down an, good looking, unreal engine, doing, living, rolling hills
+
+# Words for an appearance that the built-in models cannot change.
+colors: >-
+  beige, black, blue, brown, gold, golden, gray, green, grey, orange, pink, purple, red, silver,
+  violet, white, yellow
+weather: >-
+  dawn, dusk, fog, foggy, lightning, mist, misty, rain, raining, rainy, storm, stormy, sunrise,
+  sunset, thunderstorm, twilight

@@ -44,7 +44,8 @@ def generate(
 ) -> None:
     """Generate a video from a prompt, or one for each prompt in a file.
 
-    Existing videos are skipped. Without a prompt, the command runs interactively.
+    Existing videos are skipped. Without a prompt, the command runs interactively. To see what a
+    built-in model can show, run `demo-t2v info`.
     """
     settings = build_inference_config(config, words or [], prompt, options)
     has_prompt = settings.prompt is not None or settings.infer_dataset.csv_path is not None
@@ -54,7 +55,7 @@ def generate(
         or is_distributed_launch()
         or not (sys.stdin.isatty() and sys.stdout.isatty())
     ):
-        generate_videos(settings, overwrite, as_json, quiet)
+        generate_videos(settings, overwrite, as_json, quiet, has_config_file=config is not None)
     else:
         from demo_t2v.cli.prompt_loop import run_interactive
 

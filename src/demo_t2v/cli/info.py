@@ -11,11 +11,13 @@ from rich.table import Table
 
 from demo_t2v.cli.options import add_config_options, collect_explicit_options
 from demo_t2v.cli.terminal import print_tables
+from demo_t2v.conditioning.grammar import get_grammar
 from demo_t2v.conditioning.vocabulary import Vocabulary
 from demo_t2v.config import InferenceConfig, load
 from demo_t2v.core.devices import get_device_name_and_memory, resolve_device
 from demo_t2v.inference.default_model import select_default_model
-from demo_t2v.loaders.model_folder import DEFAULT_MODEL
+from demo_t2v.loaders.base_model import identify_built_in_model
+from demo_t2v.loaders.model_folder import BUILT_IN, DEFAULT_MODEL
 from demo_t2v.model_zoo.memory import (
     build_batch_spec,
     collect_component_infos,
@@ -40,7 +42,7 @@ def info(
     ] = False,
     **options: Any,
 ) -> None:
-    """List a model's components and estimate its memory use, without loading weights."""
+    """List a model's components, what it can show and its memory use, without loading it."""
     config = select_default_model(
         load(InferenceConfig, None, (), collect_explicit_options(options))
     )
@@ -50,7 +52,7 @@ def info(
     if as_json:
         typer.echo(json.dumps(report))
     else:
-        _print_report(report)
+        _print_report(report, identify_built_in_model(model.folder))
 
 
 def _build_report(model: ModelInfo, config: InferenceConfig) -> dict[str, Any]:
@@ -91,7 +93,7 @@ def _build_report(model: ModelInfo, config: InferenceConfig) -> dict[str, Any]:
     }
 
 
-def _print_report(report: Mapping[str, Any]) -> None:
+def _print_report(report: Mapping[str, Any], built_in: str) -> None:
     video, device = report["video"], report["device"]
     networks = Table("component", "class", title=f"{report['model']}, {report['dtype']}")
     networks.add_column("parameters (M)", justify="right")
@@ -100,7 +102,9 @@ def _print_report(report: Mapping[str, Any]) -> None:
         millions, size = network["parameters"] / 1e6, network["bytes"] / 2**20
         networks.add_row(network["name"], network["class"], f"{millions:.2f}", f"{size:.1f}")
     print_tables(networks)
-    if report["words"] is not None:
+    if built_in in BUILT_IN:
+        typer.echo("\n".join(get_grammar(built_in).describe()))
+    elif report["words"] is not None:
         typer.echo(f"Vocabulary ({len(report['words'])} words): {' '.join(report['words'])}")
     typer.echo(f"{device['name']} with {format_size(device['bytes'])}")
     shape = f"{video['batch_size']} x {video['frames']} frames, {video['height']}x{video['width']}"

@@ -12,7 +12,7 @@ from demo_t2v.cli.options import add_config_options, collect_explicit_options, d
 from demo_t2v.cli.terminal import progress_bar, reserve_stdout
 from demo_t2v.conditioning.motion_tokens import check_token_name
 from demo_t2v.config import InferenceConfig, load
-from demo_t2v.core.messages import quote_value, warn_once
+from demo_t2v.core.messages import warn_once
 from demo_t2v.inference.default_model import (
     FALLBACK_MODEL,
     ModelChoice,
@@ -110,9 +110,7 @@ def _choose_model_and_content(
         content = substitute_prompt(model.name, config.content, f"<{config.name}>")
         config = config.model_copy(update={"content": content.prompt})
         if content.message:
-            warn_once(
-                f"Using {quote_value(content.prompt)} (the closest known prompt) as --content."
-            )
+            warn_once(content.message.replace("Generating", "Using", 1))
     else:
         model = find_video_model(clips[0]) or ModelChoice(DEFAULT_MODEL)
     if model.reason:

@@ -14,7 +14,7 @@ from pydantic.fields import FieldInfo
 
 from demo_t2v.cli.help import COMMON_OPTIONS
 from demo_t2v.config import Option
-from demo_t2v.config.field_types import UnquotedScalar
+from demo_t2v.config.field_types import FlagKey, UnquotedScalar
 from demo_t2v.config.inference import get_inference_options
 from demo_t2v.core.atomic_io import check_writable
 from demo_t2v.core.errors import UserError
@@ -91,7 +91,7 @@ def collect_explicit_options(
     known = {**get_inference_options(), **(more or {})}
     keys = {_get_parameter_name(key, option): key for key, (_, option) in known.items()}
     return {
-        keys[name]: _parse_none_or_off(value)
+        FlagKey(keys[name], f"--{name.replace('_', '-')}"): _parse_none_or_off(value)
         for name, value in options.items()
         if value not in (None, [], ())
     }

@@ -59,7 +59,8 @@ def run_interactive(context: Any, settings: InferenceConfig, overwrite: bool) ->
             with suppress(SystemExit, typer.Exit), handle_cli_errors(), limit_repeated_warnings():
                 changed = _parse_line(context, line, settings)
                 if changed.prompt is not None or changed.infer_dataset.csv_path is not None:
-                    _generate(changed, overwrite or "--overwrite" in line.split(), loaded, initial)
+                    replaces = overwrite or "--overwrite" in line.split()
+                    _generate(changed, replaces, loaded, initial, bool(context.params["config"]))
                 settings = changed  # not reached if the line failed
     except (EOFError, KeyboardInterrupt) as end:
         typer.echo()
@@ -84,7 +85,11 @@ def _parse_line(context: Any, line: str, settings: InferenceConfig) -> Inference
 
 
 def _generate(
-    settings: InferenceConfig, overwrite: bool, loaded: dict[str, Runner], initial: InferenceConfig
+    settings: InferenceConfig,
+    overwrite: bool,
+    loaded: dict[str, Runner],
+    initial: InferenceConfig,
+    has_config_file: bool,
 ) -> None:
     """Generate the videos, naming the files after any options that differ from `initial`."""
     label = "-".join(
@@ -94,7 +99,9 @@ def _generate(
         if getattr(settings, key) != getattr(initial, key)
     )
     try:
-        work = generate_videos(settings, overwrite, loaded=loaded, label=label)
+        work = generate_videos(
+            settings, overwrite, loaded=loaded, label=label, has_config_file=has_config_file
+        )
     except KeyboardInterrupt:
         loaded.clear()  # the pipeline was interrupted mid-step
         raise

@@ -21,8 +21,15 @@ from demo_t2v.core.shell import join_command
 if TYPE_CHECKING:
     from demo_t2v.training.config import DenoiserTrainConfig
 
+_EXAMPLES: Final = """Examples:
+
+demo-t2v train --clips my-clips --name my-motion
+
+demo-t2v train --clips my-clips --from-scratch --minutes 30
+
+demo-t2v train --config configs/train.yaml num_steps=1000"""
 # Do not normalize config keys.
-SETTINGS: Final = {"context_settings": {"token_normalize_func": str}}
+SETTINGS: Final = {"context_settings": {"token_normalize_func": str}, "epilog": _EXAMPLES}
 
 
 def train(

@@ -60,17 +60,22 @@ def generate_videos(
     quiet: bool = False,
     loaded: dict[str, Runner] | None = None,
     label: str = "",
+    has_config_file: bool = True,
 ) -> Workload:
     """Generate any missing videos and print a summary.
 
     `loaded` caches runners as in `Workload.prepare`. `label` is appended to each job's ID, and
     therefore appears in the file names.
+
+    A variant of an existing video gets a new file only if a single prompt goes to the default
+    folder without a config file. Otherwise, it is refused, which protects batch runs.
     """
+    is_batch = has_config_file or settings.prompt is None or "out" in settings.model_fields_set
     with progress_bar("reading the prompts", None, quiet):  # prompt files can have 100,000 rows
         jobs = _build_jobs(settings)
         if label:
             jobs = [replace(job, id=f"{job.id}-{label}") for job in jobs]
-        work = prepare_workload(settings, jobs, overwrite, loaded)
+        work = prepare_workload(settings, jobs, overwrite, loaded, allow_variants=not is_batch)
     with report_progress(work, as_json, quiet=quiet) as display:
         work.run(display)
     return work

@@ -36,6 +36,34 @@ class Grammar:
     shore_scene: str = ""
     night_is_scene: bool = False
     accepts_any_phrase: bool = False
+    colors: Mapping[str, Sequence[str]] = field(default_factory=dict)
+    scene_fallbacks: Mapping[str, str] = field(default_factory=dict)
+    home_scenes: Mapping[str, Sequence[str]] = field(default_factory=dict)
+
+    def get_default_scene(self, character: str) -> str:
+        """Return the scene to add to a prompt that names none, or "" if the model needs none."""
+        homes = (scene for scene, names in self.home_scenes.items() if character in names)
+        return next(homes, self.default_scene)
+
+    def find_nearest_scene(self, character: str, motions: Sequence[Motion], scene: str) -> str:
+        """Return the scene that a rewritten prompt shows in place of `scene`."""
+        on_land = next(iter(self.characters[character])) not in ("swim", "fly")
+        stays_dry = bool(motions) and all(motion.action != "swim" for motion in motions)
+        if scene == "sea" and on_land and stays_dry and self.shore_scene:
+            return self.shore_scene
+        return self.scene_fallbacks.get(scene, scene)
+
+    def describe(self) -> list[str]:
+        """List the characters with their actions, and the scenes, as lines of text."""
+        groups: dict[str, list[str]] = {}
+        for name, actions in self.characters.items():
+            verbs = (self.verbs[action] for action in self.verbs if action.split()[0] in actions)
+            groups.setdefault(", ".join(dict.fromkeys(verbs)), []).append(name)
+        lines = ["Characters and their actions:"]
+        lines += [f"  {', '.join(names)}: {verbs}" for verbs, names in groups.items()]
+        scenes = ", ".join(dict.fromkeys([*self.scenes.values(), _NIGHT]))
+        directions = "to the left, to the right, " * bool(self.directed)
+        return [*lines, f"Scenes: {scenes}", f"Directions and speeds: {directions}slowly, quickly"]
 
     def find_nearest_character(self, name: str) -> str | None:
         """Return `name` if the model knows that character, otherwise a substitute or None."""
@@ -85,10 +113,7 @@ class Grammar:
         """
         article = "an" if character[0] in "aeiou" and character != "ufo" else "a"
         actions = ", then ".join(map(self._format_motion, motions))
-        on_land = next(iter(self.characters[character])) not in ("swim", "fly")
-        stays_dry = bool(motions) and all(motion.action != "swim" for motion in motions)
-        if scene == "sea" and on_land and stays_dry:
-            scene = self.shore_scene or scene
+        scene = self.find_nearest_scene(character, motions, scene)
         scene_phrase = "" if night and self.night_is_scene else self.scenes.get(scene, "")
         return " ".join(filter(None, (article, character, actions, scene_phrase, _NIGHT * night)))
 

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from difflib import get_close_matches
 from functools import cache, lru_cache
 from pathlib import Path
@@ -27,6 +27,8 @@ class LexiconEntry:
     concept: str
     known: bool = False
     """True if the phrase occurs in the training captions of a built-in model."""
+    is_approximate: bool = False
+    """True if the concept is only a stand-in for the phrase, as a horse is for a deer."""
 
 
 def read_yaml(file: Path) -> Any:
@@ -48,7 +50,7 @@ def correct_typo(word: str, role: Role) -> LexiconEntry | None:
     # A typo rarely changes the first or last letter, whereas distinct words often differ there.
     candidates = _build_typo_index().get((role, word[0], word[-1]), [])
     matches = get_close_matches(word, candidates, n=1, cutoff=_MIN_TYPO_SIMILARITY)
-    return LexiconEntry(look_up_phrase((matches[0],))[role].concept) if matches else None
+    return replace(look_up_phrase((matches[0],))[role], known=False) if matches else None
 
 
 @cache
@@ -61,8 +63,19 @@ def _build_typo_index() -> Mapping[tuple[Role, str, str], list[str]]:
 
 
 @cache
+def get_word_list(name: Literal["colors", "weather"]) -> frozenset[str]:
+    """Return the words for colors, or for weather and twilight."""
+    return frozenset(_load_sections()[name].split(", "))
+
+
+@cache
+def _load_sections() -> Any:
+    return read_yaml(ASSETS / "prompt_words.yaml")
+
+
+@cache
 def _load_phrase_table() -> Mapping[Phrase, Mapping[Role, LexiconEntry]]:
-    sections = read_yaml(ASSETS / "prompt_words.yaml")
+    sections = _load_sections()
     table: dict[Phrase, dict[Role, LexiconEntry]] = {}
 
     def add(
@@ -75,11 +88,13 @@ def _load_phrase_table() -> Mapping[Phrase, Mapping[Role, LexiconEntry]]:
             for phrase in inflect(tuple(text.split())):
                 table.setdefault(phrase, {}).setdefault(role, meaning)
 
-    for tier in ("known", "similar"):
-        for name, entry in sections["characters"].items():
-            add("character", entry[tier], LexiconEntry(name, tier == "known"), _inflect_noun)
-        for name, entry in sections["actions"].items():
-            add("action", entry[tier], LexiconEntry(name, tier == "known"), _inflect_verb)
+    roles: dict[Role, Any] = {"character": _inflect_noun, "action": _inflect_verb}
+    for tier in ("known", "synonyms", "similar"):
+        for role, inflect in roles.items():
+            for name, entry in sections[f"{role}s"].items():
+                if tier in entry:
+                    meaning = LexiconEntry(name, tier == "known", tier == "similar")
+                    add(role, entry[tier], meaning, inflect)
     for name, phrases in sections["scenes"].items():
         add("scene", phrases, LexiconEntry(name), _inflect_noun)
     for name, phrases in sections["modifiers"].items():

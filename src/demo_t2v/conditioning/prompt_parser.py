@@ -18,6 +18,7 @@ from demo_t2v.conditioning.lexicon import (
     LexiconEntry,
     Role,
     correct_typo,
+    get_word_list,
     look_up_phrase,
 )
 
@@ -32,6 +33,14 @@ _PREPOSITIONS: Final = frozenset((
     "beside", "between", "by", "from", "in", "inside", "into", "like", "near", "on", "onto", "over",
     "past", "through", "to", "toward", "towards", "under", "wearing", "with",
 ))  # fmt: skip
+_CLOTHES: Final = frozenset(
+    ("clothes", "coat", "dress", "fur", "hair", "hat", "jacket", "shirt", "suit")
+)
+_PLACE: Final = re.compile(
+    r"\b(?:across|at|in|inside|on|over|through|under) (?:an?|the) "
+    r"(?!(?:\w+ )*(?:background|camera|clothes|coat|day|distance|dress|jacket|morning|shirt|style"
+    r"|suit|sun|sunshine|wind)\b)[^\W\d]+(?: [^\W\d]+)?"
+)
 _DIRECTIONS: Final = ("left", "right", "clockwise", "counter-clockwise")
 _SPEEDS: Final = ("slowly", "quickly")
 _WEAK_ACTIONS: Final = ("stand", "move")
@@ -63,6 +72,14 @@ class ParsedPrompt:
     """Actions that the prompt mentions but that are not part of `motions`."""
     scene: str
     night: bool
+    approximations: tuple[tuple[Role, str], ...] = ()
+    """The role and wording of the subject and actions that the lexicon only has a stand-in for."""
+    colors: tuple[str, ...] = ()
+    """The colors of the subject, as in "a white horse" or "a woman in a red dress"."""
+    weather: tuple[str, ...] = ()
+    """Words such as "rain" or "sunset"."""
+    unknown_place: str = ""
+    """A phrase such as "in a cemetery", if the prompt names a place but no known scene."""
 
 
 @dataclass(frozen=True)
@@ -92,6 +109,10 @@ def parse_prompt(text: str) -> ParsedPrompt:
     scene = _find_head_noun([match for match in scenes if match.after_preposition] or scenes)
     motions = tuple(filter(None, map(_parse_motion, _split_at_then(matches))))
     actions = {match.meaning.concept for match in matches if match.role == "action"}
+    words = [word for word, _ in tokens]
+    used = {subject.concept if subject else "", *(motion.action for motion in motions)}
+    exact = {match.meaning.concept for match in matches if not match.meaning.is_approximate}
+    place = None if scene else _PLACE.search(" ".join(_mask_matches(words, matches)))
     return ParsedPrompt(
         subject=subject,
         has_other_characters=len(characters) > 1,
@@ -99,7 +120,34 @@ def parse_prompt(text: str) -> ParsedPrompt:
         other_actions=tuple(sorted(actions - {"move", *(motion.action for motion in motions)})),
         scene=scene.concept if scene else "",
         night=any(match.meaning.concept == "night" for match in matches),
+        approximations=tuple(
+            (match.role, " ".join(words[match.first : match.last + 1]))
+            for match in matches
+            if match.meaning.concept in used - exact
+        ),
+        colors=tuple(_find_subject_colors(words, matches, subject)),
+        weather=tuple(word for word in words if word in get_word_list("weather")),
+        unknown_place=place[0] if place else "",
     )
+
+
+def _mask_matches(words: Sequence[str], matches: Sequence[_PhraseMatch]) -> list[str]:
+    """Replace the words of all matched phrases, and weather words, with a comma."""
+    matched = {index for match in matches for index in range(match.first, match.last + 1)}
+    matched |= {index for index, word in enumerate(words) if word in get_word_list("weather")}
+    return ["," if index in matched else word for index, word in enumerate(words)]
+
+
+def _find_subject_colors(
+    words: Sequence[str], matches: Sequence[_PhraseMatch], subject: LexiconEntry | None
+) -> Iterator[str]:
+    """Yield the colors that precede the subject's noun, or that describe what it is wearing."""
+    noun = next((match.first for match in matches if match.meaning is subject), 0)
+    for index, word in enumerate(words):
+        if word in get_word_list("colors"):
+            is_adjective = 0 < noun - index <= 3 and _PREPOSITIONS.isdisjoint(words[index:noun])
+            if is_adjective or not _CLOTHES.isdisjoint(words[index + 1 : index + 2]):
+                yield word
 
 
 def _tokenize(text: str) -> Iterator[tuple[str, int]]:

@@ -3,7 +3,7 @@
 The built-in models have small text encoders, so unfamiliar prompts produce shapeless blobs. A
 prompt is left unchanged if it contains only known words and names one character with an action that
 the character can perform. All other prompts are rewritten, preserving the scene, direction, speed
-and time of day.
+and time of day. A rewrite has `reasons` only if the video will differ from the request.
 """
 
 from __future__ import annotations
@@ -14,6 +14,7 @@ from dataclasses import dataclass
 from typing import Final
 
 from demo_t2v.conditioning.grammar import Grammar
+from demo_t2v.conditioning.lexicon import look_up_phrase
 from demo_t2v.conditioning.motion_segments import get_segment_texts, rewrite_segments
 from demo_t2v.conditioning.prompt_parser import TRAVEL_ACTIONS, Motion, ParsedPrompt, parse_prompt
 from demo_t2v.conditioning.timeline import MotionPrompt
@@ -22,7 +23,7 @@ from demo_t2v.core.messages import quote_value
 
 _MAX_WORDS: Final = 30
 """Maximum prompt length in words. Longer prompts do not resemble any training caption."""
-_MAX_WORDS_SHOWN: Final = 6
+_COLOR_SYNONYMS: Final = {"golden": "gold", "grey": "gray", "silver": "gray", "violet": "purple"}
 _MOTION_TOKEN: Final = re.compile(r"<[^<>\s]+>")
 _ACTION_NAMES: Final = {"nearer": "come nearer", "away": "go away", "sink": "move down"}
 
@@ -36,7 +37,7 @@ class Substitution:
     """The rewritten motion prompt, or None if no motion prompt was given."""
     changed: bool
     reasons: Sequence[str]
-    """Sentences that explain the changes."""
+    """Sentences that explain how the video will differ from the request."""
 
 
 class PromptRewriter:
@@ -53,12 +54,8 @@ class PromptRewriter:
         reasons: list[str] = []
         character = self._choose_character(content, [*map(parse_prompt, editable)], reasons)
 
-        unknown = [word for text in (prompt, *editable) for word in self._list_unknown_words(text)]
-        if unknown:
-            words = list(dict.fromkeys(unknown))
-            shown = ", ".join(f"{word:.30}" for word in words[:_MAX_WORDS_SHOWN])
-            shown += ", ..." * (len(words) > _MAX_WORDS_SHOWN)
-            reasons.insert(0, f"{self.name} does not know these words: {shown}.")
+        for text in (prompt, *editable):
+            reasons += self._describe_approximations(text, character, is_motion=text != prompt)
 
         subject = content.subject
         names_character = subject is not None and subject.known and subject.concept == character
@@ -67,8 +64,9 @@ class PromptRewriter:
             # The content prompt does not need an action if the motion prompt supplies one.
             needs_action = motion is None and bool(self.grammar.default_scene)
             motions = content.motions or (Motion(),) * needs_action
-            scene = content.scene or self.grammar.default_scene
+            scene = content.scene or self.grammar.get_default_scene(character)
             new_prompt = self._write_caption(character, motions, scene, content.night)
+            reasons += self._describe_rewrite(character, content)
 
         replacements = {
             text: self._write_caption(character, parse_prompt(text).motions or (Motion(),))
@@ -79,7 +77,52 @@ class PromptRewriter:
         if motion is not None:
             new_motion = rewrite_segments(motion, lambda text: replacements.get(text, text))
         changed = new_prompt != prompt or any(old != new for old, new in replacements.items())
+        reasons = [*(reasons if changed else ()), *self.describe_limits(prompt, character)]
         return Substitution(new_prompt, new_motion, changed, list(dict.fromkeys(reasons)))
+
+    def describe_limits(self, prompt: str, character: str = "") -> list[str]:
+        """Describe the colors and weather in `prompt` that the model ignores."""
+        content, notes = parse_prompt(prompt), []
+        character = character or (content.subject.concept if content.subject else "")
+        own = [color for color, names in self.grammar.colors.items() if character in names]
+        if own and {_COLOR_SYNONYMS.get(color, color) for color in content.colors} - {*own}:
+            notes.append(f"In {self.name}, the {character} is always {own[0]}.")
+        if content.weather:
+            notes.append(f"{self.name} cannot show {quote_value(content.weather[0])}.")
+        return notes
+
+    def _describe_approximations(self, text: str, character: str, is_motion: bool) -> list[str]:
+        """Describe the subject and actions in `text` that are replaced by others or dropped."""
+        parsed = parse_prompt(text)
+        missing = [
+            words for role, words in parsed.approximations if not is_motion or role == "action"
+        ]
+        if not is_motion and parsed.subject and parsed.subject.concept != character:
+            missing = [parsed.subject.concept, *missing]
+        if not parsed.motions:  # an unknown word may have been the action
+            unknown = self._list_unknown_words(text)
+            missing += [word for word in unknown if is_motion or self._is_verb(word, text)][:1]
+        shown = " or ".join(quote_value(words[:30]) for words in dict.fromkeys(missing))
+        return [f"{self.name} cannot show {shown}."] if missing else []
+
+    @staticmethod
+    def _is_verb(word: str, text: str) -> bool:
+        """Guess whether an unknown word is a verb, from its ending and the word before it."""
+        words = tokenize(text)
+        previous = words[words.index(word) - 1] if words.index(word) else ""
+        follows_subject = previous in ("is", "are") or "character" in look_up_phrase((previous,))
+        return follows_subject and word.endswith(("s", "ing", "ed"))
+
+    def _describe_rewrite(self, character: str, content: ParsedPrompt) -> list[str]:
+        """Describe the scene and the later actions that a rewritten content prompt loses."""
+        motions, notes = self._find_nearest_motions(character, content.motions), []
+        if len(motions) < len(content.motions):
+            notes.append(f"{self.name} cannot show this sequence of actions.")
+        if self.grammar.find_nearest_scene(character, motions, content.scene) != content.scene:
+            notes.append(f"{self.name} cannot show this in the {content.scene}.")
+        elif self._list_unknown_words(content.unknown_place):
+            notes.append(f"{self.name} cannot show {quote_value(content.unknown_place[:40])}.")
+        return notes
 
     def _choose_character(
         self, content: ParsedPrompt, segments: Sequence[ParsedPrompt], reasons: list[str]
@@ -129,8 +172,10 @@ class PromptRewriter:
     def _write_caption(
         self, character: str, motions: Sequence[Motion], scene: str = "", night: bool = False
     ) -> str:
+        nearest = self._find_nearest_motions(character, motions)
+        return self.grammar.write_caption(character, nearest, scene, night)
+
+    def _find_nearest_motions(self, character: str, motions: Sequence[Motion]) -> list[Motion]:
         nearest = [self.grammar.find_nearest_motion(character, motion) for motion in motions]
         nearest = nearest[: self.grammar.max_actions]
-        if not self.grammar.supports_sequence(nearest):
-            nearest = nearest[:1]
-        return self.grammar.write_caption(character, nearest, scene, night)
+        return nearest if self.grammar.supports_sequence(nearest) else nearest[:1]

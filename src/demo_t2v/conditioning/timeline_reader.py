@@ -80,9 +80,11 @@ class TimelineReader:
         if found and found[0]:
             if len(found) > 1 or not found[0]["first"].strip("-0:.,"):
                 return self.build_timeline([*map(_parse_entry, entries)])
+            timeline = f"0: {self.prompt or 'it stands':.60}; {entries[0]:.60}"
             self.notify(
                 f"Treating {quote_value(text):.60} as a plain prompt, because a timeline must "
-                "begin with `0:`."
+                f"begin with `0:`. To change the motion during the video, write "
+                f"{quote_value(timeline)}."
             )
         elif "|" in flat:
             return self.parse_pipe_separated(

@@ -5,7 +5,7 @@ from __future__ import annotations
 import os
 import re
 from pathlib import Path
-from typing import Annotated, Any, Final
+from typing import Annotated, Any, Final, Self
 
 import yaml
 from pydantic import BeforeValidator, Discriminator, PlainSerializer
@@ -20,6 +20,17 @@ class ConfigError(UserError):
 
 class UnquotedScalar(str):
     """An unquoted YAML scalar that has not been converted to a type yet."""
+
+
+class FlagKey(str):
+    """A config key whose value was given as a CLI flag, which error messages name instead."""
+
+    flag: str
+
+    def __new__(cls, key: str, flag: str = "") -> Self:
+        self = super().__new__(cls, key)
+        self.flag = flag
+        return self
 
 
 def resolve_scalars(value: Any) -> Any:

@@ -54,7 +54,7 @@ def escape_html(text: str) -> str:
 def warn_once(line: str) -> None:
     """Log a warning at most once, and only on rank 0."""
     if get_rank() == 0:
-        _log.warning("%s", line)
+        _log.warning("%s", line, stacklevel=2)  # the CLI groups warnings by their source line
 
 
 def silence_library_logs() -> None:

@@ -201,7 +201,7 @@ def warn_about_unused_files(folder: Path, files: Sequence[Path]) -> None:
 
 @cache
 def _warn_once(line: str) -> None:
-    _log.warning("%s", line)
+    _log.warning("%s", line, stacklevel=2)
 
 
 def format_examples(names: Sequence[str]) -> str:

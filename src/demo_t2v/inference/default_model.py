@@ -49,7 +49,7 @@ class SubstitutePrompts:
     prompt: str
     motion: str | None
     message: str = ""
-    """A message that explains what was replaced and why. Empty if the prompts are unchanged."""
+    """A warning if the video's character, action, color or scene will differ from the request."""
 
 
 def choose_model(
@@ -142,7 +142,7 @@ def substitute_prompt(
             LoRA may have learned new words.
 
     Returns:
-        The prompts to use, plus an explanation if they were changed.
+        The prompts to use, plus a warning if the video will differ from the request.
     """
     config = config or InferenceConfig()
     parsed = None if motion is None else _try_parse_motion(motion, prompt, config)
@@ -150,7 +150,9 @@ def substitute_prompt(
         return SubstitutePrompts(prompt, motion)
     result = _get_rewriter(model).rewrite(prompt, parsed)
     if not result.changed:
-        return SubstitutePrompts(prompt, motion)
+        return SubstitutePrompts(prompt, motion, " ".join(result.reasons))
+    if not result.reasons:
+        return SubstitutePrompts(result.prompt, result.motion)
     changes = [
         f"{label}{_quote_truncated(new)} instead of {_quote_truncated(old)}"
         for label, old, new in (("", prompt, result.prompt), ("the motion ", motion, result.motion))
@@ -158,6 +160,13 @@ def substitute_prompt(
     ]
     message = " ".join([f"Generating {', and '.join(changes)}.", *result.reasons])
     return SubstitutePrompts(result.prompt, result.motion, message)
+
+
+def describe_limits(model: str, prompt: str) -> str:
+    """Describe the colors and weather in `prompt` that a built-in model ignores, if any."""
+    if get_built_in_folder(model) is None:
+        return ""
+    return " ".join(_get_rewriter(model).describe_limits(prompt))
 
 
 def get_built_in_model_option(name: str) -> str:

@@ -32,6 +32,7 @@ class MixedWorkload(Workload):
         assignments: Sequence[tuple[str, Job]],
         overwrite: bool = False,
         loaded: dict[str, Runner] | None = None,
+        allow_variants: bool = False,
     ) -> Workload:
         """Prepare a workload from `(model, job)` pairs.
 
@@ -43,7 +44,7 @@ class MixedWorkload(Workload):
         configs = {model: config.model_copy(update={"model": model}) for model in groups}
         if len(groups) == 1:
             ((model, jobs),) = groups.items()
-            return Workload.prepare(configs[model], jobs, overwrite, loaded)
+            return Workload.prepare(configs[model], jobs, overwrite, loaded, None, allow_variants)
 
         loaded = {} if loaded is None else loaded
         coordinator = Coordinator.join()

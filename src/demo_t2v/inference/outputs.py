@@ -10,7 +10,8 @@ corrupt or has no record, which can happen after a crash.
 A new video's file name may already be in use. If the existing video has a different seed, the seed
 is appended to the new name. If the existing video has a different prompt (`a frog` and `A frog!`
 have the same slug), a hash is appended instead. If the existing video was generated with a
-different model or different settings, an error is raised unless `overwrite` is set.
+different model or different settings, an error is raised unless `overwrite` is set. In a folder
+with `allows_variants`, the setting that differs is appended to the new name instead.
 
 Several commands can write to one folder concurrently. If two videos have the same file name, the
 first to finish keeps the name, and the other gets a seed or hash suffix.
@@ -29,7 +30,12 @@ from itertools import chain
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final, Self
 
-from demo_t2v.config.inference import CHOSEN_BY_PLANNER, IMPLIED_SETTINGS
+from demo_t2v.config.inference import (
+    CHOSEN_BY_PLANNER,
+    IMPLIED_SETTINGS,
+    get_flag,
+    get_inference_options,
+)
 from demo_t2v.core.atomic_io import (
     FRAME_PATTERN,
     TEMPORARY_NAME_OVERHEAD,
@@ -98,6 +104,9 @@ class OutputFolder:
         settings: The options that affect the videos, as JSON values. `fps`, `format`, `height` and
             `width` are required. A `dtype` of "auto" matches any precision.
         model_hash: A hash of the weights, which distinguishes models that have the same name.
+        allows_variants: Give a video a new name if its own is taken by one with other settings.
+        former_hash: The hash of the model's weights in an earlier release. Videos that were
+            generated with those weights count as finished.
     """
 
     path: Path
@@ -108,6 +117,8 @@ class OutputFolder:
     """Maps each job that cannot use its default file name to the name that it uses instead."""
     new: dict[Job, bool] = field(default_factory=dict)
     """For each job with no recorded video, whether a file with the job's name already exists."""
+    allows_variants: bool = False
+    former_hash: str = ""
 
     def with_settings(self, **settings: Any) -> Self:
         """Return a view of the same folder with the given settings overridden."""
@@ -142,8 +153,13 @@ class OutputFolder:
         files = self._list_files()  # list before reading the manifest, as other runs may add videos
         self._fetch_manifest()
         with open_manifest(self.path) as manifest:
+            by_seed: dict[str, list[Mapping[str, Any]]] = {}
+            for record in manifest.iter_records() if self.allows_variants else ():
+                by_seed.setdefault(str(record.get("seed")), []).append(record)
             for job in dict.fromkeys(jobs):
                 name, entry = self._find_name(job, manifest, taken)
+                if self.allows_variants:
+                    name, entry = self._find_variant(job, name, manifest, by_seed, overwrite)
                 if other := taken.get(name):
                     raise UserError(
                         f"The videos with IDs {quote_value(other.id)} and {quote_value(job.id)} "
@@ -245,6 +261,33 @@ class OutputFolder:
         self._set_name(job, name)
         return name, entries[name]
 
+    def _find_variant(
+        self,
+        job: Job,
+        name: str,
+        manifest: Manifest,
+        by_seed: Mapping[str, Sequence[Mapping[str, Any]]],
+        overwrite: bool,
+    ) -> tuple[str, Mapping[str, Any] | None]:
+        """Return the name and record of the job's own variant of the video that `name` holds."""
+        for own in by_seed.get(str(job.seed), ()):
+            if own.get("id") == job.id and self._find_mismatch(job, own) is None:
+                self._set_name(job, own["file"])
+                return own["file"], own
+        entry = manifest.get_record(name)
+        difference = entry and self._find_mismatch(job, entry)
+        if overwrite or not difference or not self._exists(self.path / name):
+            return name, entry
+        key, _, value = difference
+        option = get_flag(key) if key in get_inference_options() else key.removesuffix("_hash")
+        label = f"{option} {'default' if value is None else value}"
+        extension = _get_extension(self.settings["format"])
+        name = f"{name.removesuffix(extension)}-{slugify(label, _ID_LENGTH)}{extension}"
+        if self._exists(self.path / name):
+            *_, name = self._list_candidate_names(job)
+        self._set_name(job, name)
+        return name, None
+
     def update_names(self, jobs: Iterable[Job], made: Iterable[Mapping[str, Any]]) -> None:
         """Update `names` with the file names that other processes used for these jobs."""
         files = {(entry["id"], entry["prompt"], entry["repeat"]): entry["file"] for entry in made}
@@ -276,6 +319,8 @@ class OutputFolder:
         """
         fields = {"prompt": job.prompt, "seed": job.seed}
         fields |= {"model": self.model, "model_hash": self.model_hash}
+        if self.former_hash and entry.get("model_hash") == self.former_hash:
+            fields["model_hash"] = self.former_hash
         settings = get_record_settings(entry)
         omitted = {k: value for k, value in IMPLIED_SETTINGS.items() if k not in self.settings}
         for requested, recorded in (

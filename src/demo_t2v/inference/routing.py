@@ -14,21 +14,26 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final
 
 from demo_t2v.config import InferenceConfig
+from demo_t2v.config.inference import get_video_settings
+from demo_t2v.core.errors import UserError
 from demo_t2v.core.launch import get_rank
+from demo_t2v.core.messages import warn_once
 from demo_t2v.inference.default_model import (
     ModelChoice,
     SubstitutePrompts,
     choose_base_model,
     choose_model,
+    describe_limits,
     get_built_in_model_option,
     substitute_prompt,
 )
 from demo_t2v.inference.folders import open_folder
 from demo_t2v.inference.jobs import Job
-from demo_t2v.inference.manifest import MANIFEST, open_manifest
+from demo_t2v.inference.manifest import MANIFEST, get_record_settings, open_manifest
 from demo_t2v.inference.mixed_workload import MixedWorkload
 from demo_t2v.inference.workload import Workload
 from demo_t2v.loaders.model_folder import BUILT_IN, DEFAULT_MODEL
+from demo_t2v.model_zoo.resolve import resolve
 
 if TYPE_CHECKING:
     from demo_t2v.inference.runner import Runner
@@ -58,18 +63,26 @@ def prepare_workload(
     overwrite: bool = False,
     loaded: dict[str, Runner] | None = None,
     share_model: bool = False,
+    allow_variants: bool = False,
 ) -> Workload:
     """Call `Workload.prepare`, first choosing each job's model and prompts if no model is set.
 
     With `share_model`, jobs with the same content prompt use the same model, as required for a
-    grid column.
+    grid column. See `Workload.prepare` for `allow_variants`.
     """
     if "model" in config.model_fields_set:
-        return Workload.prepare(config, jobs, overwrite, loaded)
+        work = Workload.prepare(config, jobs, overwrite, loaded, None, allow_variants)
+        if config.lora is None:
+            prompts = dict.fromkeys(job.prompt for job in work.missing)
+            for note in filter(None, (describe_limits(config.model, text) for text in prompts)):
+                warn_once(note)
+        return work
     records = _read_records(config.out)
+    if allow_variants:
+        records = _prefer_same_settings(records, config)
     routes = route_jobs(config, jobs, records, overwrite, share_model)
     assignments = [(get_built_in_model_option(route.model.name), route.job) for route in routes]
-    work = MixedWorkload.prepare_models(config, assignments, overwrite, loaded)
+    work = MixedWorkload.prepare_models(config, assignments, overwrite, loaded, allow_variants)
     missing = {_make_video_key(job.manifest_fields) for job in work.missing}
     log_routing_decisions(
         [route for route in routes if _make_video_key(route.job.manifest_fields) in missing]
@@ -151,8 +164,8 @@ def log_routing_decisions(routes: Sequence[RoutedJob]) -> None:
     lines += messages[:_MAX_MESSAGES]
     if len(messages) > _MAX_MESSAGES:
         lines.append(
-            f"Replaced {len(messages) - _MAX_MESSAGES:,} more prompts. {MANIFEST} records each "
-            "replacement as `substitute`."
+            f"{len(messages) - _MAX_MESSAGES:,} more videos differ from their prompts. {MANIFEST} "
+            "records each replaced prompt as `substitute`."
         )
     for line in lines:
         _log.warning("%s", line, extra={"each": True})
@@ -170,6 +183,32 @@ def find_video_model(file: Path) -> ModelChoice | None:
 
 def _read_records(out: str) -> Iterable[Mapping[str, Any]]:
     return open_folder(out, model="", settings={}, model_hash="").read_records()
+
+
+def _prefer_same_settings(
+    records: Iterable[Mapping[str, Any]], config: InferenceConfig
+) -> list[Mapping[str, Any]]:
+    """Prepare records for `route_jobs`, so that a video does not inherit a variant's choices.
+
+    A record with other settings loses its ID, and is then only used to find its prompt's model. Of
+    several records, `route_jobs` uses the last, so the oldest is moved to the end.
+    """
+
+    @cache
+    def get_settings(model: str) -> Mapping[str, Any] | None:
+        try:
+            model_info = resolve(get_built_in_model_option(_BUILT_IN_NAMES[model]))
+            return get_video_settings(model_info.resolve_config(config))
+        except (KeyError, UserError):
+            return None
+
+    def has_same_settings(record: Mapping[str, Any]) -> bool:
+        wanted, recorded = get_settings(str(record.get("model"))), get_record_settings(record)
+        return wanted is not None and all(
+            recorded.get(key) == value or value == "auto" for key, value in wanted.items()
+        )
+
+    return [item if has_same_settings(item) else {**item, "id": ""} for item in records][::-1]
 
 
 def _get_recorded_model(record: Mapping[str, Any]) -> ModelChoice:

@@ -114,6 +114,7 @@ class Workload:
         overwrite: bool = False,
         loaded: dict[str, Runner] | None = None,
         coordinator: Coordinator | None = None,
+        allow_variants: bool = False,
     ) -> Self:
         """Resolve the model, connect to the other processes, and find the missing videos.
 
@@ -124,6 +125,8 @@ class Workload:
             loaded: The `loaded` cache of an earlier workload, whose model may be reused.
             coordinator: The connection to the other processes. By default, a new connection is
                 opened.
+            allow_variants: Write a new file if a video exists with other settings, instead of
+                raising an error.
 
         Returns:
             The workload. No weights have been loaded yet.
@@ -159,6 +162,7 @@ class Workload:
         folder = open_folder(
             config.out, config.model, _build_manifest_settings(complete, model), model.fingerprint
         )
+        folder = replace(folder, allows_variants=allow_variants)
         if not overwrite and complete.timestep_spacing and config.timestep_spacing is None:
             complete = legacy_defaults.keep_timestep_spacing(complete, folder)
             folder = folder.with_settings(timestep_spacing=complete.timestep_spacing)
@@ -360,14 +364,14 @@ def _build_manifest_settings(config: InferenceConfig, model: ModelInfo) -> dict[
 
 def _check_device(config: InferenceConfig) -> None:
     """Raise UserError if the device is unavailable or cannot run `compile` or DeepSpeed."""
+    if config.compile and config.deepspeed_config:
+        raise ConfigError(
+            "--compile cannot be combined with --deepspeed-config. Remove one of them."
+        )
     if config.deepspeed_config and not SUPPORTS_DEEPSPEED:
         raise ConfigError(
             "DeepSpeed is not supported on Windows. Pass `deepspeed_config=null`, and use "
             "--max-memory if the model does not fit. To use DeepSpeed, run in WSL 2."
-        )
-    if config.compile and config.deepspeed_config:
-        raise ConfigError(
-            "--compile cannot be combined with --deepspeed-config. Remove one of them."
         )
     if config.engine == "ray":  # the actors may run on other machines
         return

@@ -8,12 +8,11 @@ from typing import Any, Final
 
 import gradio as gr
 
-from demo_t2v.conditioning.vocabulary import Vocabulary
+from demo_t2v.conditioning.grammar import get_grammar
 from demo_t2v.config import InferenceConfig
 from demo_t2v.config.inference import PRESETS, get_inference_options, get_label
 from demo_t2v.core.messages import escape_html
 from demo_t2v.inference.default_model import FALLBACK_MODEL
-from demo_t2v.loaders.model_folder import BUILT_IN
 from demo_t2v.web.examples import (
     COMPARE_NOTES,
     MODEL_NOTES,
@@ -358,10 +357,9 @@ def _create_example_prompts(prompts: Sequence[str]) -> list[tuple[str, gr.Button
 
 def _create_vocabulary_list(model: str) -> None:
     """Create the list of subjects, motions and scenes that a built-in model was trained on."""
-    vocabulary = Vocabulary.read(BUILT_IN[model.partition("-")[0]])  # shared by all variants
-    parts = vocabulary.parts if vocabulary else ()
+    lines = get_grammar(model).describe()
     with gr.Accordion("Vocabulary of this model", open=False):
-        gr.Markdown("\n\n".join(", ".join(filter(None, part)) for part in parts))
+        gr.Markdown("\n\n".join(line.replace("  ", "- ") for line in lines))
 
 
 def _create_gallery() -> gr.Gallery:

@@ -14,14 +14,12 @@ import gradio as gr
 from demo_t2v.conditioning.blend import MotionPromptError
 from demo_t2v.conditioning.motion_text import parse_motion_prompt
 from demo_t2v.conditioning.motion_tokens import extract_plain_text
-from demo_t2v.core.errors import UserError
 from demo_t2v.core.messages import escape_html
 from demo_t2v.web.examples import Example, get_example_grid, sample_prompt
 from demo_t2v.web.generation import StepUpdate
 from demo_t2v.web.history import GenerationResult, VideoFiles
 from demo_t2v.web.layout import PageLayout, describe_comparison, render_model_note
 from demo_t2v.web.request import BRANCH_GUIDANCE_FIELDS, SAMPLING_FIELDS, GenerationRequest, Tab
-from demo_t2v.web.results_panel import render_notes
 from demo_t2v.web.session import GenerationSession, format_error_message
 from demo_t2v.web.timeline_editor import UNQUEUED
 from demo_t2v.web.visitor import Update, VisitorRegistry
@@ -226,10 +224,8 @@ class Page:
         self, prompt: str, motion_prompt: str, selection: str | None = None
     ) -> list[Any]:
         """Warn about unknown words while the user types, and suggest a known prompt."""
-        if self.session.selectable:
-            return [self._preview_routing(prompt, motion_prompt, selection), gr.skip()]
         vocabulary = self.session.vocabulary
-        if vocabulary is None:
+        if vocabulary is None or selection:  # with a selector, the result explains any substitution
             return [gr.skip(), gr.skip()]
 
         def describe(text: str) -> str:  # omits `vocabulary.note`, which mentions CLI flags
@@ -242,27 +238,6 @@ class Page:
             )
             motion = f'<span class="of-motion">{escape_html(describe(words))}</span>'
         return [escape_html(text) or motion, gr.Button(visible=bool(text))]
-
-    def _preview_routing(self, prompt: str, motion_prompt: str, selection: str | None) -> str:
-        """Render an HTML preview of the model and substitute prompts that the request would use."""
-        limits = self.session.get_model(selection).limits
-
-        def render(motion: str) -> str:
-            try:
-                form = prompt, motion, *limits.get_initial_values()
-                request = limits.read_form("decompose", *form, notify=lambda _: None)
-                return render_notes(self.session.route(request, selection).notes)
-            except UserError:  # the user may still be typing
-                return ""
-
-        # The motion prompt applies only while its text box is visible. Render the preview both with
-        # and without the motion prompt, and let the style sheet show the matching version.
-        without_motion = render("")
-        with_motion = render(motion_prompt) if motion_prompt else without_motion
-        return (
-            f'<div class="without-motion">{without_motion}</div>'
-            f'<div class="of-motion">{with_motion}</div>'
-        )
 
     def on_page_load(
         self, key: str, tab: str, motion: str, frames: int, fps: float, request: gr.Request

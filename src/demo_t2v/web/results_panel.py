@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 import time
 from base64 import b64encode
 from collections.abc import Sequence
@@ -198,7 +199,8 @@ class ResultsPanel:
 
 def render_notes(notes: Sequence[str]) -> str:
     """Render the notes about a model choice or a substituted prompt as HTML."""
-    return "".join(f'<p role="note">{escape_html(note)}</p>' for note in notes)
+    finished = (re.sub("^Generating", "Generated", note) for note in notes)
+    return "".join(f'<p role="note">{escape_html(note)}</p>' for note in finished)
 
 
 def _hide_preview() -> Any:

@@ -50,11 +50,13 @@ class TimelineEditor:
         self._errors: list[gr.HTML] = []
         for number in range(1, MAX_ROWS + 1):
             with gr.Row(visible=False, elem_classes="timeline-row") as row:
+                is_first = number == 1  # its labels serve as the column headers
+                suffix = "" if is_first else f" {number}"
                 frame = gr.Number(
-                    label=f"Frame {number}", show_label=number == 1, precision=0, min_width=70
+                    label=f"Frame{suffix}", show_label=is_first, precision=0, min_width=50
                 )
                 motion = gr.Textbox(
-                    label=f"Motion {number}", show_label=number == 1, min_width=120, scale=5
+                    label=f"Motion{suffix}", show_label=is_first, min_width=90, scale=5
                 )
                 self._cells += [frame, motion]
                 self._remove_buttons.append(gr.Button("Remove", size="sm", min_width=70, scale=0))

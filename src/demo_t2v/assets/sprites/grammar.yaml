@@ -35,21 +35,19 @@ verbs:
   shake: shakes
   stand: stands still
 
-# There are five backgrounds, so most scenes map to the one with the closest color.
 scenes:
-  park: on the grass
-  city: on the sand
-  forest: on the grass
+  meadow: on the grass
   beach: on the sand
   sky: in the sky
-  sea: in the sky
-  meadow: on the grass
   snow: in the snow
-  mountains: in the snow
-  desert: on the sand
   space: at night
-  room: on the sand
-default_scene: sky
+# There are five backgrounds, so the other scenes map to one of them.
+scene_fallbacks: {park: meadow, forest: meadow, city: beach, sea: beach, desert: beach, room: beach, mountains: snow}
+# The scene for a prompt that names none. Only objects that fly are put in the sky.
+default_scene: meadow
+home_scenes:
+  sky: [airplane, balloon, butterfly, ghost, rocket]
+  beach: [cactus, fish, octopus, sailboat, whale]
 night_is_scene: true
 
 action_fallbacks:
@@ -85,3 +83,17 @@ character_fallbacks:
   woman: ghost
 scene_characters: {sea: fish, sky: balloon, space: rocket}
 default_characters: [frog]
+
+colors:
+  red: [car, rocket, balloon, sailboat, strawberry, guitar, octopus, mushroom]
+  orange: [sailboat, carrot, butterfly]
+  yellow: [banana, key, bell, chick]
+  gold: [key, bell]
+  green: [tractor, pear, tree, cactus, frog, duck]
+  blue: [fish, bus, airplane, shoe, whale]
+  purple: [eggplant, umbrella]
+  pink: [octopus, pig]
+  brown: [duck, snail]
+  black: [hat]
+  gray: [rocket, airplane, whale]
+  white: [bus, airplane, sailboat, ice cream, ghost]

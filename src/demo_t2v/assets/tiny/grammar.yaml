@@ -104,3 +104,17 @@ character_fallbacks:
 # For prompts without a character: by scene, otherwise the first one that can perform the action.
 scene_characters: {sea: fish, sky: bird, space: ufo}
 default_characters: [dog, man, bird, car]
+
+# The colors in which the characters are drawn, whatever the prompt says. People's are their shirts'.
+colors:
+  red: [car, train, rocket]
+  orange: [person, cat, dog, fish, tiger, butterfly]
+  yellow: [truck, fish]
+  gold: [dog, fish]
+  green: [dragon, dinosaur]
+  blue: [man, airplane]
+  purple: [woman, penguin]
+  brown: [dog, horse, eagle]
+  black: [train, penguin]
+  gray: [elephant, shark, ufo, rabbit]
+  white: [bird, rabbit, ghost, airplane, rocket, penguin]

@@ -70,7 +70,7 @@ def log_video_summary(
             *_check_captions(captions, vocabulary),
             *(_check_caption_lengths(source, clip) if clip else ()),
         ):
-            _log.warning("%s: %s", source.bad.where, line)
+            _log.warning("%s: %s", source.bad.where, line, extra={"each": True})
 
 
 def _describe_separate_captions(source: VideoClips) -> Iterator[str]:
