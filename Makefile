@@ -13,7 +13,7 @@ PYTEST := $(RUN) pytest --numprocesses auto --maxprocesses 4 --max-worker-restar
 REFERENCES := torchvision==0.28.0 torch-fidelity==0.4.0 bitsandbytes==0.50.2 \
 	scikit-image==0.26.0 spaces==0.51.3
 
-.PHONY: demo published web sprites toys tiny test slow lint docs bench clean
+.PHONY: demo published web sprites toys tiny test test-windows slow lint docs bench clean
 
 demo: $(VENV)/.core
 	@TIMEFORMAT='Time from prompt to file: %1R s'; \
@@ -39,6 +39,15 @@ sprites toys tiny: $(VENV)/.train
 test: $(VENV)/.dev
 	@echo "Running the test suite on tiny models. This takes about 10 minutes on two cores."
 	$(PYTEST) $(ARGS)
+
+# Installs the wheel into a Windows Python and runs the end-to-end tests under Wine.
+# WINDOWS_TESTS=tests runs the whole suite, which takes much longer.
+WINDOWS_TESTS ?= tests/cli/test_portability.py tests/core/test_files.py tests/core/test_shell.py \
+	tests/inference/test_readme_options.py::test_quick_start_and_options_share_a_folder \
+	tests/training/test_from_scratch.py::test_killed_run_resumes_and_produces_a_working_model
+test-windows: $(VENV)/.dev
+	bash scripts/windows/setup.sh $(VENV)/windows
+	$(VENV)/windows/python -m pytest $(WINDOWS_TESTS) $(ARGS)
 
 slow: $(VENV)/.dev $(VENV)/.references
 	$(PYTEST) -m slow $(ARGS)

@@ -3,8 +3,9 @@
     python scripts/lowest_versions.py FOLDER [PACKAGE==VERSION ...]
 
 Creates a virtual environment in FOLDER and installs the lowest versions, or any versions given on
-the command line. It then generates a video with and without compilation, runs one training step and
-starts the web UI. Prints the result of each check and the pinned versions.
+the command line. It then generates a video with and without compilation, runs one training step,
+starts the web UI, and runs the tests of Wan, LTX, LoRAs and the optional file formats.
+Prints the result of each check and the pinned versions.
 """
 
 from __future__ import annotations
@@ -17,7 +18,8 @@ import tomllib
 from pathlib import Path
 
 ROOT = Path(__file__).parent.parent
-EXTRAS = ("train", "lora", "web")
+EXTRAS = ("train", "lora", "web", "gguf", "excel", "heic")
+TESTS = ("backbones", "loaders/test_lora.py", "data_io/test_images.py", "inference/test_jobs.py")
 TRAINING = """
 task: autoencoder
 log_dir: run
@@ -49,7 +51,7 @@ def main(folder: Path, *overrides: str) -> int:
         item.split("==") for item in overrides
     )
     pins = [f"{name}=={versions[name]}" for name in sorted(versions, key=str.lower)]
-    subprocess.run([*install, *pins], check=True)
+    subprocess.run([*install, *pins, "pytest", "hypothesis"], check=True)
     subprocess.run([*install, "--no-deps", "--editable", ROOT], check=True)
     with tempfile.TemporaryDirectory() as temp_dir:
         work = Path(temp_dir)
@@ -61,6 +63,7 @@ def main(folder: Path, *overrides: str) -> int:
             _run("compiled generation", [*program, *video, "--compile", "--out", "compiled"], work),
             _run("training step", [*program, "train", "--config", "training.yaml"], work),
             _check_web_ui([*program, "web", "--port", "0"], work),
+            _run("tests", [python, "-m", "pytest", "-q", *(f"tests/{t}" for t in TESTS)], ROOT),
         ]
     print("with", *pins)
     return max(codes)
@@ -68,8 +71,9 @@ def main(folder: Path, *overrides: str) -> int:
 
 def _run(name: str, command: list[object], work: Path) -> int:
     done = subprocess.run(command, cwd=work, capture_output=True, text=True, check=False)
-    last = (done.stderr.strip().splitlines() or [""])[-1]
-    print(f"{name}: {'works' if done.returncode == 0 else last}", flush=True)
+    failed = re.findall(r"^(?:FAILED|ERROR) .*", done.stdout, re.MULTILINE)
+    problem = "\n".join(failed or done.stderr.strip().splitlines()[-1:])
+    print(f"{name}: {'works' if done.returncode == 0 else problem}", flush=True)
     return done.returncode
 
 
@@ -87,4 +91,4 @@ def _check_web_ui(command: list[object], work: Path) -> int:
 
 
 if __name__ == "__main__":
-    sys.exit(main(Path(sys.argv[1]), *sys.argv[2:]))
+    sys.exit(main(Path(sys.argv[1]).absolute(), *sys.argv[2:]))

@@ -13,7 +13,6 @@ from __future__ import annotations
 
 import argparse
 import json
-import os
 import re
 import shutil
 from pathlib import Path
@@ -23,6 +22,7 @@ from diffusers import AutoencoderKL
 from safetensors import safe_open
 from safetensors.torch import load_file, save_file
 
+from demo_t2v.core.file_names import format_relative_path
 from demo_t2v.loaders.lora import WEIGHT_NAME
 from demo_t2v.loaders.model_folder import BUILT_IN
 from demo_t2v.pipeline import DemoPipeline
@@ -77,7 +77,7 @@ def ship_adapter(source: Path, folder: Path) -> None:
         metadata = stored.metadata()
     save_file({name: each.half() for name, each in load_file(file).items()}, file, metadata)
     index = json.loads((folder / "model_index.json").read_text(encoding="utf-8"))
-    base = os.path.relpath(BUILT_IN["sprites"], folder)
+    base = format_relative_path(BUILT_IN["sprites"], folder)
     text = json.dumps(index | {"base_model": base}, indent=2, sort_keys=True) + "\n"
     (folder / "model_index.json").write_text(text, encoding="utf-8")
 

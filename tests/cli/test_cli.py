@@ -236,6 +236,7 @@ def test_full_disk_leaves_existing_videos_intact(workdir: Path) -> None:
         assert (full / name).read_bytes() == (workdir / "made" / name).read_bytes()
 
 
+@needs_posix("pipes and deleted directories")
 def test_generation_continues_when_stderr_is_closed(workdir: Path) -> None:
     """Covers `--json 2>&-`, and `--json 2>&1 | head -1` with FORCE_COLOR set."""
     closed = """if True:
@@ -294,6 +295,7 @@ def test_interactive_mode(workdir: Path) -> None:
     assert [entry["settings"]["seed"] for entry in entries.values()] == [3, 3, 3]
 
 
+@needs_posix("pipes and deleted directories")
 def test_closed_stdout_exits_quietly(tmp_path: Path) -> None:
     """`demo-t2v ... | head` exits without a message."""
     read, write = os.pipe()
@@ -335,6 +337,7 @@ def test_ctrl_c_keeps_finished_videos(workdir: Path) -> None:
         assert len(read_video(manifest.parent / name)[0]) == 4
 
 
+@needs_posix("pipes and deleted directories")
 def test_deleted_working_directory_is_reported(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:

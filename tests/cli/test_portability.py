@@ -65,7 +65,7 @@ def test_commands_work_in_a_folder_with_spaces_and_non_ascii_letters(work: Path)
     succeed(work, "generate", "a café car", *QUICK, "--repeat", 2, "--out", out)
     assert len(read_manifest(out)) == 2
     succeed(work, "grid", *QUICK, "--content", "a car", "--motion", "it falls", "--out", "grid")
-    succeed(work, "explain", "a car", *QUICK, "--out", "explained")
+    succeed(work, "explain", "a car", *QUICK, "--out", "explained.png")
     assert json.loads(succeed(work, "info", "--model", work / "model", "--json").stdout)
     succeed(work, "evaluate", "videos", out, "--out", "results/videos.json")
     assert json.loads((work / "results/videos.json").read_bytes())["folder"] == "../vidéos 猫"
@@ -162,11 +162,9 @@ def test_output_redirected_with_cp1252(work: Path) -> None:
         return subprocess.run(command, cwd=work, env=environment, capture_output=True)
 
     assert "é猫.csv" in json.loads(generate("--json", "--prompts", "é猫.csv").stderr)["text"]
-    words = ("a car", *QUICK, "--out", "é猫")
-    succeed(work, "generate", *words)
-    done = generate(*words)
+    done = generate("a car", *QUICK, "--out", "é猫")
     assert done.returncode == 0, done.stderr
-    assert b"\xe9\\u732b" in done.stderr
+    assert b"\xe9\\u732b" in done.stdout
 
 
 def test_web_ui_serves_a_page(work: Path) -> None:

@@ -11,8 +11,10 @@ import typer
 
 from demo_t2v.cli import app
 from demo_t2v.cli.flag_names import normalize_flag
+from demo_t2v.core.shell import join_command
 from demo_t2v.inference.manifest import read_manifest
 from helpers import in_process
+from helpers.systems import needs_symlinks
 
 CLIP = "task: clip\nlog_dir: run\nnum_steps: 1\nbatch_size: 2\nlr: 1e-3\ntensorboard: off\n"
 DENOISER = (
@@ -118,7 +120,10 @@ def folder(files: Path) -> Iterator[Path]:
         ("generate a car", "'a' and 'car'"),
         ("generate \N{LEFT DOUBLE QUOTATION MARK}a car", "starts with a curly quote"),
         ("generate a \N{EN DASH}steps 4", "em dash. Use two hyphens instead: --steps"),
-        ("generate 'my two.csv'", "Run `demo-t2v generate --prompts 'my two.csv'`"),
+        (
+            "generate 'my two.csv'",
+            f"Run `demo-t2v generate --prompts {join_command(['my two.csv'])}`",
+        ),
         ("generate clip.yaml", "Run `demo-t2v generate --config clip.yaml`"),
         ("generate cat.jpg", "cat.jpg is a file, not a prompt. Describe the video"),
         ("generate tow.CSV", "no such file exists. To pass a file, use --prompts FILE"),
@@ -139,7 +144,7 @@ def folder(files: Path) -> Iterator[Path]:
         ("generate a --model model --out text", "text: Cannot create this folder because a file"),
         ("generate a --model model --device xla", "Device xla is not available"),
         ("generate a --model model --format gif --fps 90", "GIF supports at most 50"),
-        ("generate a --frames 257", "num_frames: Input should be less"),
+        ("generate a --frames 257", "--frames: Input should be less"),
         ("generate a --window-frames 0", "window_frames: Input should be greater"),
         ("generate a --window-stride 0", "window_stride: Input should be greater"),
         ("generate a --model model --window-stride 5", "window size of 4 frames, but got 5"),
@@ -245,6 +250,7 @@ def test_missing_option_value_is_reported(folder: Path) -> None:
     assert (done.returncode, done.stderr) == (2, "demo-t2v: Option '--seed' requires an argument\n")
 
 
+@needs_symlinks
 @pytest.mark.parametrize(
     "words",
     [

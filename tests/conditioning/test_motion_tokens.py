@@ -1,6 +1,7 @@
 """Tests for saving, loading, encoding and learning motion tokens."""
 
 import json
+import re
 import signal
 import subprocess
 import time
@@ -180,7 +181,7 @@ def test_invalid_token_files_are_rejected(
         if value is None:
             del part[key]
     save_file(tensors, file, metadata)
-    with pytest.raises(MotionTokenError, match=rf"^{file}:? .*{line}.*\Z"):
+    with pytest.raises(MotionTokenError, match=rf"^{re.escape(str(file))}:? .*{line}.*\Z"):
         pipeline.load_motion_token(file)
     assert not pipeline.motion_words
 

@@ -302,7 +302,9 @@ def test_settings_that_change_results_are_rejected(
             (InferenceConfig, files[0]) if tree is INFERENCE else (AnyTrainConfig, files[1])
         )
         file.write_text(json.dumps(changed(tree, key, value)))
-        with pytest.raises(ConfigError, match=rf"^{file}: `?{key}.*{re.escape(line)}.*\Z"):
+        with pytest.raises(
+            ConfigError, match=rf"^{re.escape(str(file))}: `?{key}.*{re.escape(line)}.*\Z"
+        ):
             load(kind, file)
 
 

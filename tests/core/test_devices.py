@@ -172,6 +172,7 @@ def error_of(call: Any, *arguments: Any) -> Exception:
     return error.value
 
 
+@not_under_wine("crashes on some C++ exceptions of torch")
 def test_unsupported_operation_is_named(elsewhere: Any) -> None:
     there = elsewhere(torch.ones(1, device="meta"))
     assert there.device.type == "meta"

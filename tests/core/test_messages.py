@@ -9,10 +9,11 @@ import pytest
 from rich.table import Table
 
 from demo_t2v.cli.terminal import limit_repeated_warnings, print_tables, progress_bar
-from demo_t2v.core.messages import escape_control_characters, quote_value
+from demo_t2v.core.messages import escape_control_characters, quote_value, warn_once
 from demo_t2v.inference.prompt_files import read_prompts
 from helpers import in_process
 from helpers.program import ENVIRONMENT, PYTHON, assert_one_line
+from helpers.systems import needs_posix
 
 ESCAPED = (
     ("\x1b[2J\x07", r"\x1b[2J\x07"),
@@ -76,6 +77,7 @@ def test_repeated_warnings_are_summarized(capsys: pytest.CaptureFixture[str]) ->
     ]
 
 
+@needs_posix("terminal escape sequences")
 def test_warning_is_printed_above_the_progress_bar(monkeypatch: pytest.MonkeyPatch) -> None:
     terminal = TextIOWrapper(BytesIO(), "utf-8", write_through=True)
     monkeypatch.setattr(terminal, "isatty", lambda: True, raising=False)
@@ -115,3 +117,14 @@ def test_missing_torchvision_is_silent(tmp_path: Path) -> None:
         [PYTHON, "-c", code], cwd=tmp_path, env=ENVIRONMENT, capture_output=True, text=True
     )
     assert (done.returncode, done.stderr) == (0, "")
+
+
+def test_unrelated_warnings_do_not_hide_each_other(capsys, monkeypatch) -> None:
+    monkeypatch.setattr(logging.getLogger(), "handlers", [])
+    with limit_repeated_warnings():
+        for row in range(5):
+            warn_once(f"Row {row} of the unrelated table is empty.")
+        warn_once("An unrelated problem.")
+    lines = capsys.readouterr().err.splitlines()
+    assert lines[3] == "An unrelated problem."
+    assert lines[4].startswith("Suppressed 2 similar warnings.")

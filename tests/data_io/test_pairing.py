@@ -4,6 +4,7 @@ Pairing does not decode videos, so most of them are empty files.
 """
 
 import json
+import re
 from collections.abc import Mapping
 from pathlib import Path
 
@@ -306,7 +307,9 @@ def test_table_that_names_no_file_fails_at_once(tmp_path: Path) -> None:
     build(tmp_path, "other.mp4", {"metadata.csv": csv("file_name,text", "a.mp4,@", "b.mp4,@")})
     clips = VideoClips(tmp_path, tmp_path)
     for use in (lambda: clips.inspect_videos(0), lambda: clips.clip(0, 0)):
-        with pytest.raises(ClipError, match=rf"2 of 2 videos are missing .*tried {tmp_path}/a.mp4"):
+        with pytest.raises(
+            ClipError, match=rf"2 of 2 videos are missing .*tried {re.escape(str(tmp_path))}/a.mp4"
+        ):
             use()
 
 

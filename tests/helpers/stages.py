@@ -116,7 +116,7 @@ def metrics(folder: Path) -> list[dict[str, float]]:
 def weights(folder: Path) -> dict[str, torch.Tensor]:
     """Load every exported tensor under `folder`."""
     return {
-        f"{file.relative_to(folder)}/{name}": tensor
+        f"{file.relative_to(folder).as_posix()}/{name}": tensor
         for file in sorted(folder.rglob("*.safetensors"))
         for name, tensor in load_file(file).items()
     }

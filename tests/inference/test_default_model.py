@@ -41,7 +41,6 @@ def route(prompt: str, motion: str | None = None) -> tuple[str, str, str | None]
     """Return the model, content prompt and motion prompt that would be generated."""
     model = choose_model(prompt, motion).name
     substitute = substitute_prompt(model, prompt, motion)
-    assert bool(substitute.message) == ((substitute.prompt, substitute.motion) != (prompt, motion))
     return model, substitute.prompt, substitute.motion
 
 
@@ -54,7 +53,7 @@ def route(prompt: str, motion: str | None = None) -> tuple[str, str, str | None]
         ("a strawberry falls", "sprites", None),
         ("a car moves up", "sprites", None),
         ("a rocket falls quickly at night", "sprites", None),
-        ("a frog jumps", "sprites", "a frog bounces in the sky"),
+        ("a frog jumps", "sprites", "a frog bounces on the grass"),
         ("a deer", "tiny", "a horse"),
         ("a deer trots left in a wood at midnight", "tiny", "a horse walks to the left at night"),
         ("a dog runs in the park, 35mm bokeh", "tiny", "a dog runs in the park"),
@@ -128,7 +127,7 @@ def test_a_timeline_in_an_order_that_only_sprites_learned() -> None:
     ("prompt", "generated", "explanation"),
     [
         ("ein Wesen tanzt", "a dog", "in English and use one of these characters: man, woman"),
-        ("一只狗在跑", "a dog", "does not know these words: 一只狗在跑"),
+        ("一只狗在跑", "a dog", "Write the prompt in English"),
         ("...", "a dog", "does not name a character"),
         ("a zorblax flies at night", "a bird flies at night", "does not name a character"),
         ("a dog and a cat run", "a dog runs", "only one character at a time"),
@@ -140,6 +139,42 @@ def test_bad_input_is_explained(prompt: str, generated: str, explanation: str) -
     assert substitute.prompt == generated
     assert substitute.message.startswith(f"Generating '{generated}' instead of '{prompt}'.")
     assert explanation in substitute.message
+
+
+@pytest.mark.parametrize(
+    ("prompt", "warning"),
+    [
+        ("a dog runs so fast", ""),
+        ("my lovely doggy ran left lol", ""),
+        ("man runing in forrest", ""),
+        ("a red car in a green field", ""),
+        ("a frog jumps", ""),
+        ("A white horse at sunset", "the horse is always brown. tiny cannot show 'sunset'."),
+        ("a woman in a white dress", "the woman is always purple."),
+        ("a deer runs", "tiny cannot show 'deer'."),
+        ("a dog sleeps", "tiny cannot show 'sleeps'."),
+        ("a dog zorbles", "tiny cannot show 'zorbles'."),
+        ("a cat in a cemetery", "tiny cannot show 'in a cemetery'."),
+        ("a whale swims in the ocean", "sprites cannot show this in the sea."),
+        ("a dog runs, then jumps, then sits, wow", "cannot show this sequence of actions."),
+    ],
+)
+def test_only_a_visible_difference_gets_a_warning(prompt: str, warning: str) -> None:
+    message = substitute_prompt(choose_model(prompt).name, prompt).message
+    assert message.endswith(warning) if warning else not message
+
+
+@pytest.mark.parametrize(
+    ("prompt", "generated"),
+    [
+        ("a snail crawls", "a snail moves to the right on the grass"),
+        ("a boat sails", "a sailboat moves to the right on the sand"),
+        ("a blimp ascends", "a balloon moves up in the sky"),
+        ("Jockeys racing.", "a horse runs"),
+    ],
+)
+def test_substitutes_suit_their_subject(prompt: str, generated: str) -> None:
+    assert route(prompt)[1] == generated
 
 
 def test_substitution_for_a_given_model() -> None:

@@ -333,7 +333,8 @@ def test_windows_image_paths_are_resolved(tmp_path: Path, monkeypatch: pytest.Mo
     names = ("pictures\\cat.PNG", "~/pictures/cat.png", "gone.png")
     (tmp_path / "a.json").write_text(json.dumps([{"prompt": "a", "image": n} for n in names]))
     found = [row.image for row in read_prompts(tmp_path / "a.json")]
-    assert found == [f"{tmp_path}/{name}" for name in ("pictures/cat.png",) * 2 + ("gone.png",)]
+    names = ("pictures/cat.png", "pictures/cat.png", "gone.png")
+    assert [*map(Path, found)] == [tmp_path / name for name in names]
 
 
 def test_unused_columns_warn_once(caplog: pytest.LogCaptureFixture) -> None:

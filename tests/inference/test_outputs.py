@@ -441,7 +441,7 @@ def test_folder_at_a_url(tmp_path: Path, format: str) -> None:  # noqa: A002
     assert opened(url, format).find_missing_jobs([ROCKET, FISH]) == []
     assert format == "mp4" or (video / "mine.txt").is_file()
     other = open_folder(url, "sprites", {**SETTINGS, "format": format}, "34cd")
-    with pytest.raises(UserError, match=f"{url}/{video.name} already exists"):
+    with pytest.raises(UserError, match=f"{re.escape(str(url))}/{video.name} already exists"):
         other.find_missing_jobs([ROCKET])
 
 

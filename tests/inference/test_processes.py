@@ -272,7 +272,7 @@ def test_actor_config_uses_absolute_paths(workdir: Path, monkeypatch: pytest.Mon
     monkeypatch.chdir(workdir)
     config = make_paths_absolute(InferenceConfig(pretrained="model", lora="six.jsonl"))
     model = str((workdir / "model").resolve())
-    assert (config.model, config.lora) == (model, f"{workdir}/six.jsonl")
+    assert (config.model, config.lora) == (model, str(workdir / "six.jsonl"))
     on_the_hub = InferenceConfig(pretrained="org/name", lora="org/other")
     assert make_paths_absolute(on_the_hub) == on_the_hub
     (workdir / "sprites").mkdir()  # the built-in model takes precedence

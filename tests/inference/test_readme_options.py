@@ -2,6 +2,7 @@
 
 import re
 import shlex
+import shutil
 from pathlib import Path
 from typing import Any
 
@@ -11,9 +12,12 @@ from demo_t2v.core.messages import warn_once
 from demo_t2v.inference.manifest import read_manifest
 from demo_t2v.model_zoo.resolve import resolve
 from helpers import in_process
-from helpers.program import ROOT
+from helpers.program import ROOT, assert_one_line
 
 PROMPT = "a dog runs in the park"
+QUICK_START = re.findall(
+    r"^demo-t2v generate (\S.*)", (ROOT / "README.md").read_text("utf-8"), re.M
+)
 README_OPTIONS = [
     option
     for cell in re.findall(r"^\| (`--[^|]*) \|", (ROOT / "README.md").read_text("utf-8"), re.M)
@@ -40,12 +44,50 @@ def test_the_readme_has_the_prompt_and_an_option_table() -> None:
     assert len(README_OPTIONS) >= 8
 
 
-@pytest.mark.parametrize("options", README_OPTIONS)
-def test_readme_option(tmp_path: Path, options: str, caplog: pytest.LogCaptureFixture) -> None:
-    record = generate(tmp_path, options)
-    assert record["model"] == "tiny"
+def test_quick_start_and_options_share_a_folder(tmp_path: Path, caplog) -> None:
+    """Each command writes new videos, replaces none, and is skipped when it is repeated."""
+    folder = tmp_path / "Meine Größe 猫"
+    for name in ("configs", "prompts"):
+        shutil.copytree(ROOT / name, folder / name)
+    (folder / "prompts/examples.csv").write_text("prompt\na car drives\n")
+    commands = [*QUICK_START, *(f'"{PROMPT}" {options}' for options in README_OPTIONS)]
+    commands = [
+        shlex.split(f"{line} {'--steps 1' * ('--preset' not in line)}") for line in commands
+    ]
+    files: list[str] = []
+    for words in commands:
+        done = in_process.run(folder, "generate", *words)
+        assert done.returncode == 0, done.stderr
+        files += done.stdout.splitlines()
+    assert len(files) == len(set(files)) >= len(commands) - 2
+    assert {record["model"] for record in read_manifest(folder / "outputs").values()} == {"tiny"}
     assert "instead of" not in caplog.text
     assert "not trained on" not in caplog.text
+    for words in commands:
+        done = in_process.run(folder, "generate", *words)
+        assert (done.returncode, done.stdout) == (0, ""), words
+
+
+def test_variants_are_named_and_do_not_inherit_from_each_other(tmp_path: Path) -> None:
+    def run(*options: object) -> list[str]:
+        done = in_process.run(tmp_path, "generate", "a dog runs", "--frames", 2, *options)
+        assert done.returncode == 0, done.stderr
+        return [Path(line).name for line in done.stdout.splitlines()]
+
+    assert run("--steps", 1, "--speed", "slow") == ["1-a-dog-runs-0.mp4"]
+    assert run("--steps", 1) == ["1-a-dog-runs-0-speed-default.mp4"]
+    assert run("--steps", 1, "--model", "toys") == ["1-a-dog-runs-0-model-toys.mp4"]
+    (other,) = run("--steps", 2)
+    records = read_manifest(tmp_path / "outputs")
+    assert (records[other]["model"], records[other].get("substitute")) == ("tiny", None)
+    assert run("--steps", 2, "--overwrite") == [other]
+    assert run("--steps", 1, "--speed", "slow") == run("--steps", 1) == []
+
+    (tmp_path / "one.txt").write_text("a dog runs")
+    (tmp_path / "run.yaml").write_text("prompt: a dog runs")
+    for words in (("a dog runs", "-o", "outputs"), ("--prompts", "one.txt"), ("--cfg", "run.yaml")):
+        done = in_process.run(tmp_path, "generate", *words, "--frames", 3)
+        assert_one_line(done, 2, "already exists and was generated with")
 
 
 @pytest.mark.parametrize("model", ["tiny", "toys"])

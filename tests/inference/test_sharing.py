@@ -13,6 +13,9 @@ from demo_t2v.core.errors import UserError
 from demo_t2v.inference.backends.processes import Coordinator, LostProcessError, ProgressCounts
 from demo_t2v.inference.jobs import make_jobs
 from demo_t2v.inference.outputs import OutputFolder
+from helpers.systems import needs_launcher
+
+pytestmark = needs_launcher
 
 JOBS = make_jobs([("a", "a car"), ("b", "a fish"), ("c", "a pear")], repeat=2, seed=0)
 WORLD = 3

@@ -2,6 +2,7 @@
 
 import json
 import logging
+import re
 import shutil
 import subprocess
 from collections.abc import Iterator
@@ -120,7 +121,7 @@ def test_demo_pipeline_runs_no_code_from_the_folder(
 
 def raises_model_error(folder: Path, line: str) -> Any:
     """Expect a one-line error that contains the folder and the pattern `line`."""
-    return pytest.raises(ModelError, match=rf"^.*{folder}.*{line}.*\Z")
+    return pytest.raises(ModelError, match=rf"^.*{re.escape(str(folder))}.*{line}.*\Z")
 
 
 REQUIRED_FILES = {
@@ -212,7 +213,9 @@ def test_corrupt_file_is_reported(folder: Path, file: str, text: str, line: str)
 def test_failed_download_names_the_cause(folder: Path, damage: Any, cause: str) -> None:
     (file,) = (folder / "motion_encoder").glob("*.safetensors")
     file.write_bytes(damage(file.read_bytes()))
-    with pytest.raises(ModelError, match=f"^{file} cannot be loaded because it .*{cause}"):
+    with pytest.raises(
+        ModelError, match=f"^{re.escape(str(file))} cannot be loaded because it .*{cause}"
+    ):
         DemoPipeline.from_pretrained(folder)
     with pytest.raises(UserError, match=cause):
         find_weight_file(file, file.name, "LoRA", UserError)

@@ -1,6 +1,7 @@
 """Adding, saving, loading, scaling and removing LoRAs."""
 
 import json
+import re
 import shutil
 import subprocess
 import sys
@@ -290,7 +291,7 @@ def test_error_suggests_another_lora_from_the_same_run(saved: Path, tmp_path: Pa
         with pytest.raises(UserError, match=rf"Use {checkpoints}/00000300\.$"):
             find_lora_file(source)
     shutil.copytree(saved, tmp_path / "final")
-    with pytest.raises(UserError, match=rf"Use {tmp_path}/final\.$"):
+    with pytest.raises(UserError, match=rf"Use {re.escape(str(tmp_path))}/final\.$"):
         find_lora_file(tmp_path)
 
 

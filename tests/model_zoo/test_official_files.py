@@ -1,6 +1,7 @@
 """Locating and reading the official files, including truncated and unsafe ones."""
 
 import os
+import re
 import shutil
 import time
 from concurrent.futures import ThreadPoolExecutor
@@ -221,7 +222,8 @@ def test_truncated_file_is_reported(tmp_path: Path, zipped: bool) -> None:
     for fraction in (0.0, 0.1, 0.5, 0.9, 0.999):
         file.write_bytes(whole[: int(len(whole) * fraction)])
         with pytest.raises(
-            ModelError, match=rf"^{file} is (corrupt|truncated|empty).* Download it again\.\Z"
+            ModelError,
+            match=rf"^{re.escape(str(file))} is (corrupt|truncated|empty).* Download it again\.\Z",
         ):
             read_torch_file(file)
 

@@ -1,6 +1,7 @@
 """Tests that the CLI produces the same results on a simulated GPU as on the CPU."""
 
 import json
+import os
 import re
 import subprocess
 from pathlib import Path
@@ -73,6 +74,7 @@ TRAINING_RUNS: dict[str, dict[str, Any]] = {
 """One run per task and UNet variant. Later runs start from the models of earlier ones, so their
 losses also reflect the earlier weight updates.
 """
+PATHS = (ROOT / "src", ROOT / "tests", ROOT / "scripts/gpu")
 COMMANDS = """
 import json, sys
 from pathlib import Path
@@ -162,3 +164,31 @@ def test_memory_plan_exceeds_the_simulated_peak_by_at_most_a_third(model: str) -
 def test_lora_config_leaves_room_for_kernels_and_fragmentation() -> None:
     for row in counted("training"):
         assert OVERHEAD["gpu"] * row["counted"] + RESERVE["gpu"] < row["planned"], row
+
+
+def test_commands_need_no_float64_on_the_device(place: Path) -> None:
+    """Apple's GPUs have no float64."""
+    config = {"task": "denoiser", "base": "model", "log_dir": "run", "num_frames": 4, "lr": 1e-3}
+    config |= {"num_steps": 1, "batch_size": 1, "regularization_weight": 0, "tensorboard": None}
+    config["train_dataset"] = {"type": "folder", "folder": "outputs", "repeat_frames": True}
+    (place / "run.yaml").write_text(safe_dump(config))
+    generate = ("generate", "a car", "--model", "model", "--steps", "2", "--dtype", "float32")
+    commands = [
+        (*generate, "--motion", "0: rises; 2: falls", "--cache", "forecast"),
+        *((*generate, "--scheduler", name) for name in ("ddim", "unipc", "euler", "heun")),
+        ("explain", *generate[1:]),
+        ("train", "--config", "run.yaml"),
+        ("evaluate", "videos", "outputs"),
+        ("evaluate", "sensitivity", "--model", "model", "--groups", "2"),
+    ]
+    program = f"import fake_gpu; fake_gpu.gpu.has_float64 = False{COMMANDS}"
+    done = subprocess.run(
+        [PYTHON, "-c", program, json.dumps(commands)],
+        cwd=place,
+        env=ENVIRONMENT | {"PYTHONPATH": os.pathsep.join(map(str, PATHS))},
+        capture_output=True,
+        text=True,
+        timeout=TIMEOUT,
+        check=False,
+    )
+    assert done.returncode == 0, done.stdout + done.stderr

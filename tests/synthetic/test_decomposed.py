@@ -94,3 +94,19 @@ def test_some_clips_reverse_direction(clips):
     )
     assert turns[-1, 1] > 25
     assert turns[1, -1] > 25
+
+
+def test_balanced_clips_face_left_about_as_often_as_right() -> None:
+    def sample(balanced: bool) -> list:
+        rngs = (np.random.default_rng(seed) for seed in range(150))
+        return [sample_decomposed_clip(rng, 8, 16, ["cat"], balanced) for rng in rngs]
+
+    plain, balanced = sample(False), sample(True)
+    before, after = (
+        np.mean([clip.acts[0].direction == "left" for clip in clips]) for clips in (plain, balanced)
+    )
+    assert before < 0.25 < 0.33 < after < 0.6
+    assert not any(clip.needs_motion_prompt for clip in plain)
+    for clip in balanced:
+        assert not any(is_held_out_pair("cat", act.action) for act in clip.acts)
+        assert clip.needs_motion_prompt or clip.acts[0].direction != "left"

@@ -408,14 +408,14 @@ def test_error_if_all_checkpoints_are_corrupt(copy: TinyConfig, broken: Path) ->
     for place in broken.parent.iterdir():
         file = place / "optimizer.safetensors"
         file.write_bytes(b"\0" * file.stat().st_size)
-    line = f"{broken}/optimizer.safetensors (optimizer state) is corrupt. "
+    line = f"{broken / 'optimizer.safetensors'} (optimizer state) is corrupt. "
     with pytest.raises(
         ConfigError, match=f"{re.escape(line)}.* no complete .*--resume none to start from scratch"
     ):
         run(copy)
     with pytest.raises(ConfigError, match="No other checkpoint is complete"):
         run(copy, resume=broken)
-    with pytest.raises(ConfigError, match=f"{copy.log_dir} is not a checkpoint"):
+    with pytest.raises(ConfigError, match=f"{re.escape(str(copy.log_dir))} is not a checkpoint"):
         run(copy, resume=copy.log_dir)
 
 
@@ -470,8 +470,9 @@ def test_a_finished_run_is_only_exported_again(
     assert_same_run(copy, reference)
     assert run(copy.model_copy(update={"num_steps": 4})) == []
     finished, shorter = caplog.messages
+    last = copy.log_dir / "checkpoints/00000006"
     assert finished == (
-        f"{copy.log_dir}/checkpoints/00000006 has already completed all 6 steps (`num_steps`), so "
+        f"{last} has already completed all 6 steps (`num_steps`), so "
         "the model is exported to final/ without further training. Increase `num_steps` to "
         "continue, or pass --resume none to start over."
     )

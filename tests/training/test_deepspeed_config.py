@@ -1,6 +1,7 @@
 """Tests for how training and inference read DeepSpeed JSON configs."""
 
 import json
+import re
 from pathlib import Path
 from typing import Any
 
@@ -17,6 +18,7 @@ from demo_t2v.training.distributed.deepspeed_config import (
 from demo_t2v.training.lion import Lion
 from demo_t2v.training.requirements import check_requirements
 from helpers.program import ROOT
+from helpers.systems import needs_deepspeed
 from helpers.tiny_task import run
 from helpers.tiny_training import config, curve, launch, zero
 
@@ -40,6 +42,7 @@ PUBLISHED: dict[str, Any] = {
 INFERENCE = InferenceConfig(device="cpu", batch_size=3)
 
 
+@needs_deepspeed
 def test_json_settings_override_the_config(
     tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
@@ -79,6 +82,7 @@ def test_overridden_yaml_keys_are_reported_in_one_warning(
     assert caplog.messages == []
 
 
+@needs_deepspeed
 def test_one_cycle_schedule_matches_deepspeed(tmp_path: Path) -> None:
     merged = apply_deepspeed_config(
         config(tmp_path, deepspeed_config=zero(tmp_path, **PUBLISHED)), 1
@@ -95,6 +99,7 @@ def test_one_cycle_schedule_matches_deepspeed(tmp_path: Path) -> None:
         assert betas == pytest.approx((momentum, 0.99)), step
 
 
+@needs_deepspeed
 def test_auto_values_come_from_the_yaml(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
     """Uses the example from the transformers docs. Other keys get DeepSpeed's defaults."""
     auto = dict.fromkeys(("lr", "betas", "eps", "weight_decay"), "auto")
@@ -159,7 +164,7 @@ def test_invalid_settings_are_rejected(
 ) -> None:
     file = zero(tmp_path, **settings)
     run_config = config(tmp_path, gradient_accumulation=2, deepspeed_config=file)
-    with pytest.raises(ConfigError, match=f"{file}: {message}"):
+    with pytest.raises(ConfigError, match=f"{re.escape(str(file))}: {message}"):
         apply_deepspeed_config(run_config, 2)
 
 
@@ -182,7 +187,7 @@ def test_settings_that_cannot_be_completed(
     tmp_path: Path, settings: dict[str, Any], message: str
 ) -> None:
     file = zero(tmp_path, **settings)
-    with pytest.raises(ConfigError, match=f"{file}:? {message}"):
+    with pytest.raises(ConfigError, match=f"{re.escape(str(file))}:? {message}"):
         build_deepspeed_settings(config(tmp_path, deepspeed_config=file), 1)
 
 
@@ -206,6 +211,7 @@ def test_optimizer_is_read_from_the_json(
     assert merged.model_dump(include=set(expected)) == expected
 
 
+@needs_deepspeed
 def test_only_cpu_adam_needs_a_compiler(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("CXX", "no-compiler")
     monkeypatch.setenv("TORCH_EXTENSIONS_DIR", str(tmp_path))
@@ -234,6 +240,7 @@ def test_lion_matches_a_hand_computed_update() -> None:
     assert weight.tolist() == pytest.approx([0.8 * 0.9 - 0.1, 0.8 * 0.9 + 0.1])
 
 
+@needs_deepspeed
 def test_stage_0_uses_the_optimizer_and_scheduler_of_the_json(tmp_path: Path) -> None:
     cycle = {"cycle_first_step_size": 3, "cycle_min_lr": 2e-3, "cycle_max_lr": 1e-2}
     file = zero(
@@ -332,7 +339,7 @@ def test_inference_uses_the_configured_dtype(tmp_path: Path) -> None:
 def test_invalid_inference_settings_are_rejected(tmp_path: Path, content: Any, line: str) -> None:
     file = tmp_path / "bad.json"
     file.write_text(json.dumps(content))
-    with pytest.raises(ConfigError, match=f"^{file}.*{line}"):
+    with pytest.raises(ConfigError, match=f"^{re.escape(str(file))}.*{line}"):
         read_deepspeed_config(file, INFERENCE)
 
 

@@ -168,7 +168,7 @@ def test_frozen_parameters_are_not_trained(stages: Path) -> None:
         (("model={block_out_channels: [16]}",), "does not match the weights .* size mismatch"),
         (
             ("pretrained_motion_encoder=/nowhere", "model={motion: true}"),
-            "/nowhere/motion_encoder does not exist. Set `pretrained_motion_encoder`",
+            "nowhere.motion_encoder does not exist. Set `pretrained_motion_encoder`",
         ),
     ],
 )
@@ -353,7 +353,7 @@ def test_resolution_defaults_to_the_base(tiny_folder: Path) -> None:
             "pip install bitsandbytes` or set `optimizer: adamw`",
         ),
         ("torchvision", {"flow": "raft"}, "set `flow: lucas_kanade`"),
-        ("deepspeed", {"deepspeed_config": "zero.json"}, "set `deepspeed_config: null`"),
+        ("deepspeed", {"deepspeed_config": "zero.json"}, "`deepspeed_config(: |=)null`"),
     ],
 )
 def test_missing_package_error_includes_a_fix(

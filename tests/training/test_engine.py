@@ -17,6 +17,7 @@ from demo_t2v.training.optimizers import compute_lr_multiplier, make_ema
 from demo_t2v.training.trainer import train
 from helpers.program import ROOT, TIMEOUT
 from helpers.stages import AUTOENCODER, load, metrics, prepared_task
+from helpers.systems import needs_launcher, needs_signals
 from helpers.tiny_task import TinyTask, run
 from helpers.tiny_training import config, curve, launch, two_workers
 
@@ -27,6 +28,7 @@ ZERO = {
 WITHOUT_EMA = {**ZERO["train_zero3"], "ema_decay": None}  # ZeRO stage 3 does not support EMA
 
 
+@needs_launcher
 @pytest.mark.parametrize(
     "engines",
     [
@@ -57,6 +59,7 @@ def test_two_processes_match_one_process(
             assert torch.allclose(ours[name], tensor, rtol=1e-3, atol=1e-5), name
 
 
+@needs_launcher
 @pytest.mark.slow
 def test_deepspeed_bf16_keeps_full_precision_weights(tmp_path: Path) -> None:
     """Frozen weights are unchanged, and trained and EMA weights are more precise than bf16."""
@@ -85,6 +88,7 @@ def test_fsdp_shards_whole_blocks() -> None:
     assert max(blocks) < 0.05 * whole
 
 
+@needs_signals
 def test_a_signal_to_one_process_stops_both_after_a_checkpoint(tmp_path: Path) -> None:
     run_config = config(tmp_path, num_steps=10_000, pause=0.01)
     with two_workers(run_config) as workers:

@@ -205,7 +205,7 @@ def main() -> None:
         context = convert_stderr_to_json()
     try:
         with context:
-            app(expand_arguments(sys.argv[1:]), prog_name="demo-t2v")
+            app(args=expand_arguments(sys.argv[1:]), prog_name="demo-t2v")
     except SystemExit as system_exit:
         exit_process(int(system_exit.code or 0))
 
