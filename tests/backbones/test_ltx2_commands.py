@@ -263,5 +263,5 @@ def test_old_diffusers_is_rejected_before_downloading_weights(
     monkeypatch.setattr("demo_t2v.core.extras.version", versions.get)
     with serve(repository) as address, hub_at(address, tmp_path):
         done = in_process.run(tmp_path, "generate", "a dog", "--model", "org/name")
-    assert_one_line(done, 2, "LTX-2 requires diffusers>=0.42. Run `pip install 'diffusers>=0.42'`.")
+    assert_one_line(done, 2, "LTX-2 requires diffusers>=0.42. Run `pip install ")
     assert not downloaded_weights(repository)

@@ -43,10 +43,12 @@ def test_every_written_prompt_is_in_the_vocabulary(model: str) -> None:
                 assert subject is not None
                 assert subject.concept == character
     for scene in WORDS["scenes"]:
-        assert not vocabulary.find_unknown_words(grammar.scenes[scene])
+        assert not vocabulary.find_unknown_words(
+            grammar.scenes[grammar.scene_fallbacks.get(scene, scene)]
+        )
 
 
 def test_no_character_word_is_listed_twice() -> None:
     for name, entry in WORDS["characters"].items():
-        for phrase in f"{entry['known']}, {entry['similar']}".split(","):
+        for phrase in ",".join(entry.values()).split(","):
             assert look_up_phrase(tuple(phrase.split()))["character"].concept == name, phrase

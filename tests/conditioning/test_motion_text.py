@@ -329,7 +329,8 @@ def test_timestamps_need_fps_and_relative_lengths_need_num_frames() -> None:
         (
             "8: swims",
             "8: swims",
-            "Treating '8: swims' as a plain prompt, because a timeline must begin with `0:`.",
+            "Treating '8: swims' as a plain prompt, because a timeline must begin with `0:`. To "
+            "change the motion during the video, write '0: it stands; 8: swims'.",
         ),
     ],
 )

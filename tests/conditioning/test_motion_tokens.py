@@ -174,7 +174,7 @@ def test_invalid_token_files_are_rejected(
 ) -> None:
     with safe_open(file, "pt") as stored:
         metadata = stored.metadata()
-    tensors = load_file(file)
+    tensors = load_file(file, backend="pread")
     for key, value in changes.items():
         part: dict[str, Any] = metadata if key in metadata else tensors
         part[key] = value
@@ -340,7 +340,7 @@ def test_learn_motion_command_writes_a_token_file(
     words = ("learn-motion", clip, "frames", "--name", "hop", "--model", tiny_folder)
     done = in_process.run(tmp_path, *words, "--content", "a car", "--steps", 1, "--vectors", 3)
     assert done.returncode == 0, done.stderr
-    assert capfd.readouterr().out == "hop.safetensors\n"
+    assert capfd.readouterr().out.splitlines() == ["hop.safetensors"]
     assert MotionToken.read(tmp_path / "hop.safetensors").vectors.shape == (3, 24)
     in_process.assert_refused(tmp_path, "already exists. Pass --overwrite", *words)
     monkeypatch.setenv("RANK", "0")

@@ -461,11 +461,12 @@ def test_environment_variables_expand_in_paths(
 def test_existing_paths_may_contain_dollars_and_backslashes(tmp_path: Path, typed: str) -> None:
     (tmp_path / "clips/cash$money").mkdir(parents=True)
     with contextlib.chdir(tmp_path):
-        assert load(InferenceConfig, None, [f"out={typed}"]).out == "clips/cash$money"
+        assert Path(load(InferenceConfig, None, [f"out={typed}"]).out) == Path("clips/cash$money")
 
 
 def test_tilde_expands_in_paths(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setenv("HOME", "/home/ada")
+    for name in ("HOME", "USERPROFILE"):
+        monkeypatch.setenv(name, "/home/ada")
     text = "out: ~/out\nlora: ~/lora\ninfer_dataset: {csv_path: ~/p.csv}\nmotion_prompt: ~/x"
     overrides = ["pretrained=~/model", "deepspeed_config=~/d.json", "negative_prompt=~/x"]
     config = load(InferenceConfig, write(tmp_path, text), overrides)

@@ -173,7 +173,7 @@ def test_overrides_act_like_the_same_keys_in_the_file(
         tree = changed(tree, key, value)
     files[1].write_text(json.dumps(tree))
     assert overridden == load(AnyTrainConfig, files[1]) != original
-    assert str(overridden.base) == values.get("pretrained", str(original.base))
+    assert overridden.base == Path(values.get("pretrained", original.base))
 
 
 def test_overrides_are_not_shadowed_by_the_file(monkeypatch: pytest.MonkeyPatch) -> None:

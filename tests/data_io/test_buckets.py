@@ -10,6 +10,7 @@ import pytest
 from PIL import Image
 
 from demo_t2v.config import ConfigError
+from demo_t2v.core.operating_system import CAN_FORK
 from demo_t2v.data.clips import VideoClips
 from demo_t2v.training.data.order import ClipOrder
 from helpers import in_process
@@ -111,7 +112,9 @@ def test_bucketed_run_resumes_identically_with_and_without_cache(
     folder_config |= {"aspect_ratio_buckets": True, "frame_buckets": [2]}
     data: Any = [folder_config, {"type": "sprites", "clips": 3, "weight": 0.5}]
     overrides = ("num_steps=6", "save_ckp_interval=2")
-    whole = configure(world, tmp_path, data, *overrides, "latents=null", "num_workers=1")
+    whole = configure(
+        world, tmp_path, data, *overrides, "latents=null", f"num_workers={int(CAN_FORK)}"
+    )
     run(whole)
     assert "(width x height x frames): 4 of 32x32x4, 2 of 20x48x4, 1 of " in caplog.text
     task = prepared_task(whole)

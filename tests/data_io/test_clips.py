@@ -18,6 +18,7 @@ from demo_t2v.synthetic.sprites.export import write_sprite_dataset
 from demo_t2v.synthetic.sprites.sampling import sample_sprite_clip
 from helpers.numbered_videos import damage, numbers, write_numbered
 from helpers.program import ROOT
+from helpers.systems import needs_linux
 
 DOC = ROOT / "docs/own_dataset.md"
 SMALL = {"frames": 4, "fps": 10.0, "resolution": 32}
@@ -108,6 +109,7 @@ def test_find_video_matches_name_variants(tmp_path: Path, key: str, name: str) -
     assert find_video(tmp_path, key) == tmp_path / name
 
 
+@needs_linux("case-sensitive file names")
 def test_find_video_prefers_the_exact_name(tmp_path: Path) -> None:
     for name in ("c", "c.mp4", "c.MP4"):
         (tmp_path / name).touch()
@@ -136,7 +138,7 @@ def clips(tmp_path: Path, videos: Path) -> Path:
 )  # fmt: skip
 def test_a_folder_of_videos_with_captions(clips: Path, name: str, text: str) -> None:
     if name:
-        (clips / name).write_text(text.replace("FOLDER", str(clips)))
+        (clips / name).write_text(text.replace("FOLDER", clips.as_posix()))
     else:
         (clips / "b.txt").write_text("ein Hund\n")
         (clips / "day/a.txt").write_text("a cat")
@@ -193,6 +195,7 @@ def test_table_paths_may_be_relative_to_the_only_video_subfolder(clips: Path) ->
     assert found == [("day/b.MP4", "ein Hund"), ("day/a.mov", "a cat"), ("gone", "none")]
 
 
+@needs_linux("case-sensitive file names")
 @pytest.mark.parametrize(
     ("keys", "found"),
     [
@@ -276,7 +279,7 @@ def test_missing_videos_are_counted_and_skipped(
     clips = VideoClips(captions, videos, max_bad_share=0, **SMALL)
     line = f"{captions}: 399 of 400 videos are missing in {videos}: gone0, gone1, gone2, ..."
     assert clips.describe_missing() == (
-        f"{line} (tried {videos}/gone0.mp4). Check the video folder and the path column "
+        f"{line} (tried {videos / 'gone0.mp4'}). Check the video folder and the path column "
         "(--path-column)."
     )
     assert {clips.clip(row, 0).key for row in range(0, 400, 40)} == {"1"}
@@ -346,6 +349,7 @@ def test_invalid_arguments_raise(tmp_path: Path, webvid: VideoClips) -> None:
         VideoClips(tmp_path / "a.csv", tmp_path, fps=0)
 
 
+@needs_linux("/proc")
 def test_reading_leaves_no_file_open(webvid: VideoClips) -> None:
     if not Path("/proc/self/fd").exists():
         pytest.skip("requires /proc")

@@ -32,7 +32,8 @@ def build(folder: Path, videos: str, files: Mapping[str, object]) -> Path:
     """Create the space-separated `videos` as empty files, and write `files` as text or JSON."""
     for name, content in {**dict.fromkeys(videos.split(), ""), **files}.items():
         (folder / name).parent.mkdir(parents=True, exist_ok=True)
-        (folder / name).write_text(content if isinstance(content, str) else json.dumps(content))
+        text = content if isinstance(content, str) else json.dumps(content)
+        (folder / name).write_bytes(text.encode())
     return folder
 
 
@@ -195,7 +196,7 @@ def test_layout_is_detected(tmp_path: Path, videos: str, files: Mapping[str, obj
 
 def test_decision_is_described_with_an_example(tmp_path: Path) -> None:
     assert pair_videos(build(tmp_path, *LAYOUTS["MiraData"])).describe() == (
-        f"Paired videos with {tmp_path}/miradata.csv (paths in `file_path`, captions in "
+        f"Paired videos with {tmp_path / 'miradata.csv'} (paths in `file_path`, captions in "
         "`short_caption`; --caption-column selects `dense_caption`, `style_caption` instead). "
         f"Example: clips/000/1.0.mp4 -> '{DOG}'"
     )
@@ -300,7 +301,7 @@ def test_table_that_names_few_files_is_reported(
     tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
     read(build(tmp_path, "a.mp4 b.mp4 c.mp4", {"a.csv": "file,text\na.mp4,a dog"}))
-    assert f"{tmp_path}/a.csv lists only 1 of the 3 videos. Add rows" in caplog.text
+    assert f"{tmp_path / 'a.csv'} lists only 1 of the 3 videos. Add rows" in caplog.text
 
 
 def test_table_that_names_no_file_fails_at_once(tmp_path: Path) -> None:
@@ -308,7 +309,7 @@ def test_table_that_names_no_file_fails_at_once(tmp_path: Path) -> None:
     clips = VideoClips(tmp_path, tmp_path)
     for use in (lambda: clips.inspect_videos(0), lambda: clips.clip(0, 0)):
         with pytest.raises(
-            ClipError, match=rf"2 of 2 videos are missing .*tried {re.escape(str(tmp_path))}/a.mp4"
+            ClipError, match=rf"2 of 2 videos are missing .*tried {re.escape(str(tmp_path))}.a.mp4"
         ):
             use()
 

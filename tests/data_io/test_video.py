@@ -28,6 +28,7 @@ from demo_t2v.data.video import (
     writing,
 )
 from helpers.numbered_videos import damage, numbers, write_numbered
+from helpers.systems import needs_posix
 from helpers.video_kinds import write_song
 
 
@@ -46,6 +47,7 @@ def test_lazy_and_eager_reading_return_the_same_frames(tmp_path: Path, kind: str
         assert (np.stack([*stored]) == frames).all()
 
 
+@needs_posix("colons in file names")
 @pytest.mark.parametrize("name", ["12:30/x", "file:x", "http:x", "concat:x|y", "a:", "%d", "-"])
 def test_relative_paths_are_not_mistaken_for_ffmpeg_protocols(
     frames: NDArray[np.uint8], tmp_path: Path, monkeypatch: pytest.MonkeyPatch, name: str
@@ -237,7 +239,7 @@ def test_frames_dropped_by_the_encoder_are_detected(
 
 
 @pytest.mark.parametrize(
-    ("read", "start"), [(read_video, r"/\w+: "), (lambda file: sample(file, 1, 3.0), "^")]
+    ("read", "start"), [(read_video, r"[/\\]\w+: "), (lambda file: sample(file, 1, 3.0), "^")]
 )
 def test_non_video_files_raise(tmp_path: Path, read: Callable[[Path], object], start: str) -> None:
     """Audio files are rejected even if they have cover art as a stream or attachment."""

@@ -348,7 +348,7 @@ def test_inception_error_names_the_missing_package(tmp_path, monkeypatch):
     for zipped in (True, False):  # torch < 1.6 did not zip its files
         weights = {"weight": torch.ones(1)}
         torch.save(weights, tmp_path / "weights.pt", _use_new_zipfile_serialization=zipped)
-        with pytest.raises(EvaluationError, match="pip install 'torch-fidelity"):
+        with pytest.raises(EvaluationError, match=r"pip install .torch-fidelity"):
             InceptionV3(tmp_path / "weights.pt")
 
 

@@ -36,7 +36,7 @@ from demo_t2v.inference.manifest import read_manifest
 from demo_t2v.pipeline import DemoPipeline
 from demo_t2v.synthetic.sprites.renderer import render_clip, sample_trajectory
 from helpers import in_process, program
-from helpers.systems import link_or_copy
+from helpers.systems import link_or_copy, needs_launcher
 from helpers.tiny_i3d import write_tiny_i3d
 from helpers.tiny_networks import tiny_unet
 
@@ -147,6 +147,7 @@ def test_missing_video_is_named_in_the_error(
         run.measure()
 
 
+@needs_launcher
 def test_all_ranks_generate_and_rank_0_evaluates(workspace: Path, results_file: Path) -> None:
     """Each rank generates one video, and the results record the overridden settings."""
     launch = ("-m", "torch.distributed.run", "--standalone", "--nproc-per-node", "2")

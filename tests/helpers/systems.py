@@ -3,6 +3,7 @@
 import ctypes
 import functools
 import os
+import re
 import shutil
 import sys
 import tempfile
@@ -32,6 +33,11 @@ def not_under_wine(limit: str) -> pytest.MarkDecorator:
 
 def needs_package(name: str) -> pytest.MarkDecorator:
     return pytest.mark.skipif(find_spec(name) is None, reason=f"needs the package {name}")
+
+
+def path_pattern(text: object) -> str:
+    """Escape `text` for use as a regular expression in which `/` matches any path separator."""
+    return re.escape(str(text)).replace("/", r"[/\\]")
 
 
 @functools.cache

@@ -27,6 +27,7 @@ from helpers.http_server import serve
 from helpers.hub import FolderHub, hub_at
 from helpers.pipelines import seeded
 from helpers.program import ENVIRONMENT, PYTHON, TIMEOUT, assert_one_line
+from helpers.systems import needs_deepspeed, path_pattern
 
 CODE = ["pipeline.py", "unet/demo_unet.py"]
 
@@ -224,7 +225,9 @@ def test_failed_download_names_the_cause(folder: Path, damage: Any, cause: str) 
 @pytest.mark.parametrize("part", ["unet", "vae", "content_encoder", "motion_encoder"])
 def test_missing_weights_are_not_randomly_initialized(folder: Path, part: str) -> None:
     spoil(folder, part, lambda tensors: tensors.popitem())
-    line = rf"^{folder}/{part}: 1 tensors are missing \(\S+\)\. Download the model again"
+    line = (
+        rf"^{path_pattern(folder / part)}: 1 tensors are missing \(\S+\)\. Download the model again"
+    )
     with pytest.raises(ModelError, match=line):
         DemoPipeline.from_pretrained(folder)
 
@@ -277,7 +280,9 @@ def test_pickled_weights_load_in_python_but_not_in_the_cli(
         ("--max-memory 1kB", "`max_memory` is 1MiB, but this model needs at least"),
         ("--preset fast --steps 50", "preset `fast` already sets `num_inference_steps`"),
         ("--lora empty.safetensors", "empty.safetensors cannot be loaded because it is empty"),
-        ("--deepspeed-config empty.safetensors", "empty.safetensors"),
+        pytest.param(
+            "--deepspeed-config empty.safetensors", "empty.safetensors", marks=needs_deepspeed
+        ),
     ],
 )
 def test_failed_command_creates_no_output_folder(

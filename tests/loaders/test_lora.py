@@ -21,6 +21,7 @@ from demo_t2v.pipeline import DemoPipeline
 from helpers import in_process
 from helpers.pipelines import changed, differ, in_one_step, latents_of, load_saved
 from helpers.program import assert_one_line
+from helpers.systems import path_pattern
 from helpers.tiny_networks import tiny_unet
 
 PROJECTIONS = {"to_q", "to_k", "to_v", "to_out.0", "ff.net.0.proj", "ff.net.2"}
@@ -288,7 +289,7 @@ def test_error_suggests_another_lora_from_the_same_run(saved: Path, tmp_path: Pa
     for step in (200, 300):
         shutil.copytree(saved, checkpoints / f"{step:08}")
     for source in (tmp_path, checkpoints / "00000100"):
-        with pytest.raises(UserError, match=rf"Use {checkpoints}/00000300\.$"):
+        with pytest.raises(UserError, match=rf"Use {path_pattern(checkpoints)}.00000300\.$"):
             find_lora_file(source)
     shutil.copytree(saved, tmp_path / "final")
     with pytest.raises(UserError, match=rf"Use {re.escape(str(tmp_path))}/final\.$"):
@@ -339,6 +340,6 @@ def test_only_lora_features_require_peft(
         lambda: add_lora(pipeline.unet, pipeline.motion_encoder),
     ):
         with pytest.raises(
-            UserError, match=r"requires peft\. Install it with: pip install 'peft\S+'$"
+            UserError, match=r"requires peft\. Install it with: pip install .peft\S+$"
         ):
             call()

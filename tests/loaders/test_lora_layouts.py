@@ -160,7 +160,7 @@ def test_invalid_third_party_lora_is_rejected(
     tmp_path: Path,
 ) -> None:
     folder = Path(shutil.copytree(mcm[0], tmp_path / "mcm"))
-    tensors = load_file(folder / "adapter_model.safetensors")
+    tensors = load_file(folder / "adapter_model.safetensors", backend="pread")
     layer = "base_model.model.mid_block.temp_convs.7.conv1.2"
     tensors |= {f"{layer}.lora_{which}.weight": torch.zeros(4, 4) for which in "AB"}
     save_file(tensors, folder / "adapter_model.safetensors")

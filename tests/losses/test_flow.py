@@ -168,5 +168,5 @@ def test_raft_weights_are_read_from_a_file(tmp_path: Path) -> None:
     importlib.util.find_spec("torchvision") is not None, reason="torchvision is installed"
 )
 def test_raft_without_torchvision_reports_the_install_command() -> None:
-    with pytest.raises(ValueError, match="pip install 'torchvision"):
+    with pytest.raises(ValueError, match=r"pip install .torchvision"):
         Raft()

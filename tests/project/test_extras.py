@@ -1,7 +1,6 @@
 """Installation commands in error messages and docs."""
 
 import re
-import shlex
 import tomllib
 from importlib.metadata import PackageNotFoundError
 from pathlib import Path
@@ -11,6 +10,7 @@ from packaging.requirements import Requirement
 
 from demo_t2v.core import extras
 from demo_t2v.core.extras import get_install_command, get_repository_url
+from demo_t2v.core.shell import split_command
 from helpers.program import ROOT
 
 PROJECT = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]
@@ -21,10 +21,10 @@ BY_NAME = re.compile(r"""\b(install|add|uvx|pipx run)( [^\s`]+)* ['"]?demo-t2v\b
 def test_a_command_installs_the_packages_of_an_extra() -> None:
     known = PROJECT["optional-dependencies"]
     for extra in known.keys() - {"dev"}:
-        pip, install, *packages = shlex.split(get_install_command(extra))
+        pip, install, *packages = split_command(get_install_command(extra))
         assert (pip, install) == ("pip", "install")
         assert set(map(Requirement, packages)) == set(map(Requirement, known[extra]))
-    both = shlex.split(get_install_command("lora", "train"))  # both extras include peft
+    both = split_command(get_install_command("lora", "train"))  # both extras include peft
     assert sum(word.startswith("peft") for word in both) == 1
 
 
@@ -46,7 +46,7 @@ def test_install_command_in_an_uninstalled_clone(monkeypatch: pytest.MonkeyPatch
 
     for function in ("requires", "metadata"):
         monkeypatch.setattr(extras, function, find_nothing)
-    assert get_install_command("train", "raft") == "pip install -e '.[train,raft]'"
+    assert split_command(get_install_command("train", "raft"))[2:] == ["-e", ".[train,raft]"]
     assert get_repository_url() == "its repository"
 
 

@@ -27,7 +27,7 @@ from helpers.published_layout import BASE, DEMO, write_published
 from helpers.reference_packages import needs_references
 from helpers.released_checkout import TRAINING as PUBLISHED
 from helpers.released_checkout import write_configurations
-from helpers.systems import needs_bash
+from helpers.systems import needs_bash, needs_launcher
 from launch import main
 
 HUB = {"ali-vilab/modelscope-damo-text-to-video-synthesis": BASE, "Ryan-PR/DEMO": DEMO}
@@ -185,6 +185,7 @@ def launch(monkeypatch: pytest.MonkeyPatch, script: str, *words: str) -> int:
     return int(end.value.code or 0)
 
 
+@needs_launcher
 @pytest.mark.usefixtures("clone")
 def test_missing_gpu_gives_a_one_line_error(
     monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
@@ -195,6 +196,7 @@ def test_missing_gpu_gives_a_one_line_error(
     assert line.startswith("demo-t2v: deepspeed --include=localhost:99: No slot '99'")
 
 
+@needs_launcher
 def test_missing_column_gives_a_one_line_error(
     clone: Path, hub: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:

@@ -18,7 +18,7 @@ from demo_t2v.training.distributed.deepspeed_config import (
 from demo_t2v.training.lion import Lion
 from demo_t2v.training.requirements import check_requirements
 from helpers.program import ROOT
-from helpers.systems import needs_deepspeed
+from helpers.systems import needs_deepspeed, needs_launcher
 from helpers.tiny_task import run
 from helpers.tiny_training import config, curve, launch, zero
 
@@ -259,6 +259,7 @@ def test_stage_0_uses_the_optimizer_and_scheduler_of_the_json(tmp_path: Path) ->
         assert curve(lines)[step] == pytest.approx(metrics, rel=1e-4), step
 
 
+@needs_launcher
 @pytest.mark.slow
 def test_other_optimizers_match_a_single_process(tmp_path: Path) -> None:
     """Each run is resumed with a new weight decay, which the checkpoint must not override."""
@@ -354,6 +355,7 @@ def test_inference_options_incompatible_with_deepspeed_are_rejected(
         read_deepspeed_config(file, INFERENCE.model_copy(update=change))
 
 
+@needs_launcher
 @pytest.mark.slow
 def test_deepspeed_one_cycle_matches_the_built_in_schedule(tmp_path: Path) -> None:
     cycle = {"cycle_first_step_size": 3, "cycle_min_lr": 2e-3, "cycle_max_lr": 1e-2}

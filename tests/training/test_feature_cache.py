@@ -24,7 +24,7 @@ from demo_t2v.training.data.samples import open_samples
 from helpers.datasets import CLIPS, LATENTS, PARTS, configure, dataset
 from helpers.in_process import run
 from helpers.numbered_videos import write_numbered
-from helpers.program import assert_one_line
+from helpers.program import assert_one_line, slashes
 
 pytestmark = pytest.mark.usefixtures("small_chunks")
 
@@ -154,7 +154,7 @@ def test_only_missing_features_are_encoded(world: Path, tmp_path: Path) -> None:
     assert {name: after[name] for name in names} == before
     # A partial file from an interrupted run is ignored, and a deleted file is recomputed.
     lost = folder / "00001.flow.safetensors"
-    flows = load_file(lost)["flow"]
+    flows = load_file(lost, backend="pread")["flow"]
     lost.unlink()
     (folder / ".00001.flow.safetensors.1.partial").write_bytes(b"cut short")
     encoded.clear()
@@ -225,7 +225,7 @@ def test_number_of_open_files_is_limited(
         caption, features = cache[number]
         assert caption == whole[number][0]
         assert all(torch.equal(features[name], known) for name, known in whole[number][1].items())
-        assert len(cache._slices) == 1
+        assert cache._open_feature.cache_info().currsize == 1
 
 
 def test_other_local_ranks_wait_for_rank_0(
@@ -248,14 +248,16 @@ def test_data_commands_end_to_end(
 ) -> None:
     size = ("--resolution", 32, "--frames", 8, "--fps", 5, "--seed", 3)
     done = run(tmp_path, "data", "sprites", "--clips", 3, "--out", "made", *size)
-    assert (done.returncode, done.stdout, done.stderr) == (0, "made/captions.csv\n", "")
+    assert (done.returncode, slashes(done.stdout), done.stderr) == (0, "made/captions.csv\n", "")
     with (tmp_path / "made/captions.csv").open("a") as stream:
         stream.write("gone,a fish\n")
     named = ("--csv", "made/captions.csv", "--videos", "made/videos", "--out", "tars")
     done = run(tmp_path, "data", "shards", *named, "--megabytes", 1)
     assert (done.returncode, done.stdout) == (0, "tars\n")
     pairing, *others = done.stderr.splitlines()
-    assert pairing.startswith("Paired videos with made/captions.csv (paths in `videoid`, captions")
+    assert slashes(pairing).startswith(
+        "Paired videos with made/captions.csv (paths in `videoid`, captions"
+    )
     assert others == ["Skipped gone: No such file or directory", "3 videos"]
     assert [file.name for file in (tmp_path / "tars").iterdir()] == ["00000.tar"]
     assert_one_line(run(tmp_path, "data", "shards", *named), 2, "tars already exists")

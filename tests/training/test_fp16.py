@@ -13,6 +13,7 @@ from demo_t2v.training.distributed import deepspeed_config, engines
 from demo_t2v.training.trainer import TrainingStopped, train
 from helpers.program import ENVIRONMENT, PYTHON, ROOT, TIMEOUT
 from helpers.stages import metrics
+from helpers.systems import needs_deepspeed
 from helpers.tiny_task import TinyTask, run
 from helpers.tiny_training import config, zero
 
@@ -83,6 +84,7 @@ def test_non_finite_loss_is_a_bad_step_at_any_loss_scale(tmp_path: Path) -> None
         run(run_config)
 
 
+@needs_deepspeed
 def test_stage_0_uses_the_loss_scale_of_the_json(tmp_path: Path) -> None:
     shared = {"mixed_precision": "fp16", "num_steps": 2, "max_bad_steps": 2}
     file = zero(tmp_path, zero_optimization={}, fp16={"enabled": True, "initial_scale_power": 32})

@@ -1,7 +1,6 @@
 """Tests that an incomplete base model is reported with the missing file."""
 
 import json
-import re
 import shutil
 from collections.abc import Callable
 from pathlib import Path
@@ -13,6 +12,7 @@ from demo_t2v.data.image_preprocessing import ImagePreprocessing
 from demo_t2v.loaders.model_folder import ModelError
 from helpers.damage import spoil
 from helpers.stages import CLIP, DENOISER, load, prepared_task
+from helpers.systems import path_pattern
 
 
 @pytest.fixture
@@ -75,7 +75,7 @@ def test_missing_file_is_named_in_the_error(
     change: Callable[[Path], None], line: str, base: Path
 ) -> None:
     change(base)
-    with pytest.raises((ValueError, OSError), match=re.escape(line.format(base=base))) as error:
+    with pytest.raises((ValueError, OSError), match=path_pattern(line.format(base=base))) as error:
         task(base)
     assert "\n" not in str(error.value)
 

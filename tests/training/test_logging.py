@@ -34,6 +34,7 @@ from demo_t2v.training.tasks import make_task
 from demo_t2v.training.trainer import train
 from helpers.pipelines import changed, load_saved
 from helpers.program import ENVIRONMENT, TIMEOUT, free_port
+from helpers.systems import needs_launcher
 from helpers.tiny_adapter import adapter_training
 from helpers.tiny_training import TORCHRUN, zero
 
@@ -218,6 +219,7 @@ def test_previews_are_saved_with_and_without_sharding(tiny_folder: Path, tmp_pat
     assert samples(config) == previews
 
 
+@needs_launcher
 @pytest.mark.slow
 def test_fsdp_run_generates_previews(tiny_folder: Path, tmp_path: Path) -> None:
     config = sampled(tiny_folder, tmp_path, num_steps=2, fsdp=True)

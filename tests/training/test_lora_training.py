@@ -17,6 +17,7 @@ from demo_t2v.training.trainer import train
 from helpers import in_process, stages
 from helpers.pipelines import changed, latents_of, load_saved
 from helpers.program import ENVIRONMENT, TIMEOUT, assert_one_line, free_port
+from helpers.systems import needs_launcher
 from helpers.tiny_networks import tiny_unet
 from helpers.tiny_training import TORCHRUN
 
@@ -183,6 +184,7 @@ def test_base_without_motion_branch_rejects_motion_lora(
     assert {(name.partition(".")[0], ".lora_" in name) for name in trained} == {("unet", True)}
 
 
+@needs_launcher
 def test_two_processes_match_one_process(base: Path, tmp_path: Path) -> None:
     same = ("model={dropout: 0}", "num_steps=2", "train_dataset.clips=5", "validation_clips=3")
     one, two = (adapter_stage(base, tmp_path, name, *same) for name in ("one", "two"))

@@ -283,7 +283,7 @@ def test_unreadable_shards_are_rejected(
     with pytest.raises(ClipError, match="A shard is corrupt"):
         list(ShardedClips(tmp_path, **SMALL))
     monkeypatch.setitem(sys.modules, "datasets", None)
-    with pytest.raises(ClipError, match=r"shards requires `datasets`. .*pip install '.* 'datasets"):
+    with pytest.raises(ClipError, match=r"shards requires `datasets`. .*pip install .datasets"):
         ShardedClips(shards, **SMALL)
 
 

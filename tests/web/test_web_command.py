@@ -70,7 +70,7 @@ def test_unreadable_certificates_are_reported(tmp_path, monkeypatch, name):
 def test_missing_gradio_is_reported(tmp_path, monkeypatch):
     monkeypatch.delitem(sys.modules, "demo_t2v.web.server", raising=False)
     monkeypatch.setitem(sys.modules, "gradio", None)
-    assert_one_line(in_process.run(tmp_path, "web"), 2, "pip install 'gradio")
+    assert_one_line(in_process.run(tmp_path, "web"), 2, "pip install ", "gradio>=")
 
 
 @needs_signals
@@ -126,7 +126,7 @@ def test_share_through_a_socks_proxy_requires_socksio(
     monkeypatch.setattr("gradio.networking.setup_tunnel", tunnel)
     done = in_process.run(tmp_path, "web", "--model", tiny_folder, "--port", 0, "--share")
     gr.close_all(verbose=False)
-    assert_one_line(done, 2, "--share", "SOCKS", "pip install 'httpx[socks]'")
+    assert_one_line(done, 2, "--share", "SOCKS", "pip install socksio")
 
 
 def test_proxies_are_restored(monkeypatch):

@@ -270,7 +270,7 @@ def _translate_inference(flat: dict[str, Any], given: Collection[str]) -> dict[s
     if "log_dir" in flat:
         name = flat.pop("model_name", None)
         subfolder = f"{name}_{_FIXED['infer_dataset.type']}" if name else ""
-        translated["out"] = str(Path(flat.pop("log_dir"), subfolder))
+        translated["out"] = Path(flat.pop("log_dir"), subfolder).as_posix()
     translated["infer_dataset"] = {
         "csv_path": flat.pop("infer_dataset.csv_path", None),
         "repeat_times": flat.pop("infer_dataset.repeat_times", 5),

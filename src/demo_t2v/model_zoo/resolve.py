@@ -14,6 +14,7 @@ from typing import TYPE_CHECKING, Any, Final
 from demo_t2v.backbones.specs import get_spec
 from demo_t2v.config import InferenceConfig
 from demo_t2v.core.atomic_io import describe_broken_link, path_exists
+from demo_t2v.core.messages import quote_value
 from demo_t2v.loaders.model_folder import (
     DEFAULT_MODEL,
     ModelError,
@@ -173,7 +174,7 @@ def _find_folder(
         elif is_folder and (folder / "metrics.jsonl").is_file():
             problem = "is a training run without a checkpoint"
             hint = "Wait for its first checkpoint, or stop the run with Ctrl-C to save one."
-        raise ModelError(f"The model {name!r} {problem}. {hint}")
+        raise ModelError(f"The model {quote_value(name)} {problem}. {hint}")
     return folder
 
 
