@@ -23,6 +23,7 @@ export WINEPREFIX="$PWD/prefix" WINEDEBUG=-all WINEPATH="Z:$PWD/py;Z:$PWD/py/Lib
 # Use Microsoft's C runtime, which conda-forge ships, and start neither installers nor a debugger.
 export WINEDLLOVERRIDES="ucrtbase=n,b;mscoree=;mshtml=;winedbg.exe=d"
 export KMP_AFFINITY=disabled # Intel's OpenMP calls a NUMA function that Wine lacks
+export HF_HUB_DISABLE_SYMLINKS=1 # Wine 8 reports success without creating them
 unset PYTHONDONTWRITEBYTECODE PYTHONUTF8 PYTHONIOENCODING PYTHONPATH HF_HUB_ETAG_TIMEOUT
 END
 cat >python <<END

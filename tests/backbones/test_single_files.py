@@ -259,7 +259,8 @@ def test_replaced_weights_are_not_downloaded(
     settings = json.loads((tmp_path / "outputs/manifest.jsonl").read_text())["settings"]
     assert settings["transformer"] == "org/quantized/Q8/high.gguf"
     assert settings["transformer_hash"] != settings["transformer_2_hash"]
-    assert in_process.run(tmp_path, *words).returncode == 2  # downloads the low-noise expert
+    refused = in_process.run(tmp_path, *words, "--out", "outputs")  # downloads the low-noise expert
+    assert refused.returncode == 2
     assert ("transformer_2/diffusion_pytorch_model.safetensors", 0) in downloads
     with refuse() as address, hub_at(address, tmp_path):
         assert json.loads(in_process.run(tmp_path, *words, *low).stdout)["skipped"] == 1

@@ -284,7 +284,7 @@ def test_interactive_mode(workdir: Path) -> None:
                 shown += text
         assert process.wait(60) == 0, shown
     os.close(terminal)
-    assert b"num_inference_steps: Input should be greater than" in shown
+    assert b"--steps: Input should be greater than" in shown
     entries = read_manifest(workdir / "asked")
     steps = {name: entry["settings"]["num_inference_steps"] for name, entry in entries.items()}
     assert steps == {

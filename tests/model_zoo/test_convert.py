@@ -2,7 +2,6 @@
 
 import json
 import os
-import re
 import shutil
 from collections.abc import Callable, Iterator
 from pathlib import Path
@@ -32,7 +31,7 @@ from helpers.golden import relative_error
 from helpers.program import assert_one_line
 from helpers.published_layout import NEGATIVE_PROMPT, Files
 from helpers.released_checkout import write_models
-from helpers.systems import link_or_copy
+from helpers.systems import link_or_copy, path_pattern
 
 AUTOENCODER = "models/modelscopet2v/VQGAN_autoencoder.pth"
 CLIP = "models/modelscopet2v/open_clip_pytorch_model.bin"
@@ -75,7 +74,7 @@ def equal_state_dicts(actual: dict[str, Tensor], reference: dict[str, Tensor]) -
 
 def tensors(network: Path) -> dict[str, Tensor]:
     (file,) = network.glob("*.safetensors")
-    return load_file(file)
+    return load_file(file, backend="pread")
 
 
 def halves(network: torch.nn.Module) -> dict[str, Tensor]:
@@ -256,7 +255,7 @@ def test_diffusers_folder_converts_from_every_weight_format(
     """Mirror text-to-video-ms-1.7b, including its legacy VAE attention keys."""
     weights = {part: tensors(reference / part) for part in ("unet", "vae")}
     for file in [*reference.glob("*/*.safetensors")]:
-        state = load_file(file)
+        state = load_file(file, backend="pread")
         file.unlink()
         stem = file.stem
         if file.parent.name == "vae":
@@ -313,7 +312,7 @@ def test_failed_conversion_leaves_no_files(
     reference: Path, tmp_path: Path, change: Callable[[Path], None], line: str
 ) -> None:
     change(reference)
-    with pytest.raises(ModelError, match=re.escape(line)) as caught:
+    with pytest.raises(ModelError, match=path_pattern(line)) as caught:
         convert(reference, tmp_path / "model", "float16")
     assert "\n" not in str(caught.value)
     assert list(tmp_path.iterdir()) == [reference]

@@ -14,7 +14,9 @@ from demo_t2v.model_zoo.convert.download import resolve_official_paths
 from helpers import in_process
 from helpers.http_server import refuse, serve
 from helpers.hub import FolderHub, hub_at
+from helpers.program import slashes
 from helpers.raft_server import WEIGHTS, raft_server
+from helpers.systems import has_symlinks
 
 REPOSITORY = "modelscope-damo-text-to-video-synthesis"
 FILES = {
@@ -60,7 +62,7 @@ def test_download_uses_the_official_layout_and_resumes(tmp_path: Path, hub: type
     hub.cut = "open_clip_pytorch_model.bin"
     done = in_process.run(tmp_path, *DOWNLOAD)
     assert done.returncode == 2
-    assert done.stderr.endswith(f"{REPOSITORY} into models/modelscopet2v.\n")
+    assert slashes(done.stderr).endswith(f"{REPOSITORY} into models/modelscopet2v.\n")
     assert [name for name, _ in hub.sent[-2:]] == [*FILES["demo"][1]]  # despite the failure
     hub.cut = ""
     hub.sent.clear()
@@ -87,6 +89,8 @@ def test_download_uses_the_official_layout_and_resumes(tmp_path: Path, hub: type
 
 @pytest.mark.parametrize("kind", ["larger", "smaller", "link", "broken link", "folder"])
 def test_own_files_are_never_overwritten(tmp_path: Path, hub: type[Hub], kind: str) -> None:
+    if "link" in kind and not has_symlinks():
+        pytest.skip("tests a POSIX feature: symlinks")
     own, elsewhere = tmp_path / "models/demo/demo.pth", tmp_path / "mine.pth"
     own.parent.mkdir(parents=True)
     if kind == "folder":
@@ -98,7 +102,7 @@ def test_own_files_are_never_overwritten(tmp_path: Path, hub: type[Hub], kind: s
     before = own.lstat()
     done = in_process.run(tmp_path, *DOWNLOAD)
     assert (done.returncode, hub.sent) == (2, [])
-    line = done.stderr.splitlines()[-1]
+    line = slashes(done.stderr.splitlines()[-1])
     assert line.startswith("demo-t2v: models/demo/demo.pth already exists and is not the official")
     assert "Move or delete it" in line
     assert (own.lstat().st_ino, own.lstat().st_mtime_ns) == (before.st_ino, before.st_mtime_ns)

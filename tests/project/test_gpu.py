@@ -174,7 +174,7 @@ def test_commands_need_no_float64_on_the_device(place: Path) -> None:
     (place / "run.yaml").write_text(safe_dump(config))
     generate = ("generate", "a car", "--model", "model", "--steps", "2", "--dtype", "float32")
     commands = [
-        (*generate, "--motion", "0: rises; 2: falls", "--cache", "forecast"),
+        (*generate, "--motion", "0: rises; 2: falls", "--cache", "deep"),
         *((*generate, "--scheduler", name) for name in ("ddim", "unipc", "euler", "heun")),
         ("explain", *generate[1:]),
         ("train", "--config", "run.yaml"),

@@ -88,7 +88,7 @@ def dry_run(target: str, folder: Path, *variables: str) -> list[str]:
         (SMALL, "No GPU found. To generate on the CPU, which takes about an hour per video, run `"),
         ("--device cuda", "Device cuda is not available."),
         ("--max-memroy 4GB", "No such option: --max-memroy"),
-        ("--device cpu --steps 0", "num_inference_steps"),
+        ("--device cpu --steps 0", "--steps"),
         ("--device cpu --max-memory 4GB --quiet", None),
         ("device=cpu", None),
     ],

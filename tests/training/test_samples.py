@@ -56,7 +56,7 @@ def assert_same(ours: Any, theirs: Any) -> None:
     elif isinstance(theirs, tuple | list):
         for pair in zip(ours, theirs, strict=True):
             assert_same(*pair)
-    elif isinstance(theirs, str) or theirs is None:
+    elif isinstance(theirs, str | bool) or theirs is None:
         assert ours == theirs
     else:
         assert_same(tuple(vars(ours).values()), tuple(vars(theirs).values()))

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import tempfile
 from dataclasses import dataclass
-from typing import Any, BinaryIO
+from typing import IO, Any
 
 import numpy as np
 from numpy.typing import NDArray
@@ -14,7 +14,7 @@ from numpy.typing import NDArray
 class StoredFeatures:
     """A reference to one video's feature vectors in a file."""
 
-    file: BinaryIO
+    file: IO[bytes]
     start: int
     """Byte offset of the vectors."""
     shape: tuple[int, int]
