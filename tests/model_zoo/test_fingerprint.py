@@ -47,7 +47,7 @@ def test_large_files_are_hashed_once(model: Path) -> None:
     first = compute_fingerprint(model)
     write(model, b"two")  # same size and mtime, so the cached hash is reused
     assert compute_fingerprint(model) == first
-    write(model, b"two", LONG_AGO + 1)
+    write(model, b"two", LONG_AGO + 100)  # the resolution on Windows
     assert compute_fingerprint(model) != first
 
 

@@ -110,7 +110,7 @@ def test_missing_or_misnamed_files_are_reported(name: str, line: str) -> None:
     if name == "alone":
         Path("models/demo/demo.pth").rename("alone/demo.pth")
         shutil.rmtree("models")
-    with pytest.raises(ModelError, match=rf"^.*{line}.*\Z"):
+    with pytest.raises(ModelError, match=rf"^.*{line.replace('/', '.')}.*\Z"):
         resolve(name)
 
 
@@ -206,8 +206,8 @@ def test_pickled_code_is_not_run(checkout: Path) -> None:
     torch.save({"a": Harmful(checkout / "trace")}, DEMO[0])
     done = in_process.run(checkout, "generate", "a dog", "--model", "models/demo")
     line = (
-        f"{DEMO[0]} was not loaded because it references posix.mkdir, which could execute "
-        "arbitrary code. Delete"
+        f"{DEMO[0]} was not loaded because it references {os.name}.mkdir, which could "
+        "execute arbitrary code. Delete"
     )
     assert_one_line(done, 2, line)
     assert not (checkout / "trace").exists()

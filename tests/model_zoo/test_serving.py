@@ -26,7 +26,7 @@ from demo_t2v.model_zoo.server_folder import write_server_folder
 from demo_t2v.motion_pipelines import WanMotionPipeline
 from demo_t2v.pipeline import DemoPipeline, DemoVideoPipeline
 from helpers import in_process
-from helpers.systems import needs_symlinks
+from helpers.systems import needs_symlinks, not_under_wine
 from helpers.tiny_video_models import wan_components
 
 PROMPT, MOTION = "a frog in the sky", [[0, "a frog falls"], [2, "a frog moves up"]]
@@ -117,6 +117,7 @@ def test_video_pipeline_supports_return_dict_false(tiny_pipeline: DemoPipeline) 
     assert frames.shape == (1, 2, 3, 32, 32)
 
 
+@not_under_wine("does not identify hard links")
 def test_exported_weights_are_hard_links(served: Path) -> None:
     model = BUILT_IN["sprites"]
     weights = sorted(file.relative_to(model) for file in model.rglob("*.safetensors"))
@@ -133,6 +134,7 @@ def test_adapted_model_is_exported_with_merged_weights(tmp_path: Path) -> None:
     assert (tmp_path / "fast/unet/diffusion_pytorch_model.safetensors").is_file()
 
 
+@needs_symlinks
 def test_export_survives_deleting_the_hub_cache(tiny_folder: Path, tmp_path: Path) -> None:
     """Files in the Hub cache are symlinks, which break when the cache is deleted."""
     shutil.copytree(tiny_folder, tmp_path / "blobs")
