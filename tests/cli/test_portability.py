@@ -71,8 +71,6 @@ def test_commands_work_in_a_folder_with_spaces_and_non_ascii_letters(work: Path)
     assert json.loads((work / "results/videos.json").read_bytes())["folder"] == "../vidéos 猫"
     succeed(work, "evaluate", "report", "results/videos.json", "--out", "report")
     assert b"data:image/webp" in (work / "report/report.html").read_bytes()
-    succeed(work, "convert", "model", "converted", "--published")
-    assert list((work / "converted").glob("*.pth"))
 
 
 def test_lora_run_resumes_refreshes_its_cache_and_leaves_nothing_behind(work: Path) -> None:
@@ -109,6 +107,8 @@ def test_full_model_is_exported_again_after_it_was_loaded(work: Path) -> None:
         succeed(work, "generate", "a car", *QUICK, "--model", "run/final", "--overwrite")
         hashes.add(hash_path(work / "run/final/unet", "*.safetensors"))
     assert len(hashes) == 2
+    succeed(work, "convert", "run/checkpoints/00000002", "converted")
+    assert (work / "converted/model_index.json").is_file()
     assert not list((work / "run").rglob(".*"))
 
 

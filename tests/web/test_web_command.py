@@ -70,7 +70,7 @@ def test_unreadable_certificates_are_reported(tmp_path, monkeypatch, name):
 def test_missing_gradio_is_reported(tmp_path, monkeypatch):
     monkeypatch.delitem(sys.modules, "demo_t2v.web.server", raising=False)
     monkeypatch.setitem(sys.modules, "gradio", None)
-    assert_one_line(in_process.run(tmp_path, "web"), 2, "pip install ", "gradio>=")
+    assert_one_line(in_process.run(tmp_path, "web"), 2, "pip install ", "gradio<")
 
 
 @needs_signals
