@@ -245,8 +245,8 @@ def test_old_programs_run(stored: Path, monkeypatch: pytest.MonkeyPatch) -> None
     """From version 0.3 on, each version's programs take one to four minutes."""
     file = shutil.copy(RELEASED / stored.parent.name / "old_programs.py", stored.parent)
     monkeypatch.chdir(ROOT)
-    if stored.parent.name == "82e2f43":
-        # Its Space would mistake the repository's `spaces/` folder for the optional package.
+    if stored.parent.name in ("82e2f43", "f6555cb"):
+        # Their Space would mistake the repository's `spaces/` folder for the optional package.
         monkeypatch.setitem(sys.modules, "spaces", None)
     names = runpy.run_path(str(file))
     programs = [each for each in names.values() if getattr(each, "__module__", "") == "<run_path>"]
