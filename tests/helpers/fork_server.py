@@ -23,6 +23,7 @@ import signal
 import socket
 import subprocess
 import sys
+import tempfile
 import threading
 import time
 from contextlib import suppress
@@ -139,6 +140,7 @@ def _run_program(connection: socket.socket, server: Path) -> NoReturn:
     sys.executable = str(server / "python")
     os.environ.clear()
     os.environ.update(environment)
+    tempfile.tempdir = None  # the server cached the TMPDIR of the test that started it
     code: object = None
     try:
         _run_python(args)
