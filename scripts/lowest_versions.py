@@ -22,6 +22,7 @@ EXTRAS = ("train", "lora", "web", "gguf", "excel", "heic")
 TESTS = ("backbones", "loaders/test_lora.py", "data_io/test_images.py", "inference/test_jobs.py")
 LTX2_PINS = ("diffusers==0.42", "transformers==5.10.*")
 """LTX-2 has higher minimum versions, which `backbones/specs.py` checks at run time."""
+LTX2_TESTS = "ltx2 or ltx-2"
 TRAINING = """
 task: autoencoder
 log_dir: run
@@ -58,17 +59,18 @@ def main(folder: Path, *overrides: str) -> int:
     with tempfile.TemporaryDirectory() as temp_dir:
         work = Path(temp_dir)
         (work / "training.yaml").write_text(TRAINING, encoding="utf-8")
-        program, pytest = [python, "-m", "demo_t2v"], [python, "-m", "pytest", "-q"]
+        program = [python, "-m", "demo_t2v"]
+        pytest = [python, "-m", "pytest", "-q", *(f"tests/{name}" for name in TESTS), "-k"]
         video = ["generate", "a duck falls", "--steps", "1", "--frames", "2"]
         codes = [
             _run("generation", [*program, *video], work),
             _run("compiled generation", [*program, *video, "--compile", "--out", "compiled"], work),
             _run("training step", [*program, "train", "--config", "training.yaml"], work),
             _check_web_ui([*program, "web", "--port", "0"], work),
-            _run("tests", [*pytest, "--ignore-glob=*ltx2*", *(f"tests/{t}" for t in TESTS)], ROOT),
+            _run("tests", [*pytest, f"not ({LTX2_TESTS})", "--ignore-glob=*ltx2*"], ROOT),
         ]
     subprocess.run([*install, *LTX2_PINS], check=True)
-    codes.append(_run("LTX-2 tests", [*pytest, *ROOT.glob("tests/backbones/*ltx2*.py")], ROOT))
+    codes.append(_run("LTX-2 tests", [*pytest, LTX2_TESTS], ROOT))
     print("with", *pins)
     return max(codes)
 

@@ -20,8 +20,9 @@ command -v micromamba >/dev/null ||
 
 cat >env.sh <<END
 export WINEPREFIX="$PWD/prefix" WINEDEBUG=-all WINEPATH="Z:$PWD/py;Z:$PWD/py/Library/bin"
-# Use Microsoft's C runtime, which conda-forge ships, and start neither installers nor a debugger.
-export WINEDLLOVERRIDES="ucrtbase=n,b;mscoree=;mshtml=;winedbg.exe=d"
+# Use Microsoft's C and C++ runtimes from conda-forge, since Wine's crash on torch's exceptions.
+# Start neither installers nor a debugger.
+export WINEDLLOVERRIDES="ucrtbase,vcruntime140,vcruntime140_1,msvcp140,msvcp140_atomic_wait,concrt140,vcomp140=n,b;mscoree=;mshtml=;winedbg.exe=d"
 export KMP_AFFINITY=disabled # Intel's OpenMP calls a NUMA function that Wine lacks
 export HF_HUB_DISABLE_SYMLINKS=1 # Wine 8 reports success without creating them
 unset PYTHONDONTWRITEBYTECODE PYTHONUTF8 PYTHONIOENCODING PYTHONPATH HF_HUB_ETAG_TIMEOUT

@@ -71,7 +71,7 @@ def test_each_key_layout_equals_the_merged_weights(tmp_path: Path, layout: str) 
     """Each layout stores alpha = rank / 2 in its own way, if it can store alpha at all."""
     transformer, file = wide_transformer(), tmp_path / "adapter_model.safetensors"
     lora, alpha = random_lora(transformer), RANK / 2
-    settings = {"r": RANK, "lora_alpha": alpha, "target_modules": [*lora]}
+    settings = {"r": RANK, "lora_alpha": alpha, "target_modules": [*lora], "rank_pattern": {}}
     metadata = {f"transformer.{key}": value for key, value in settings.items()}
     save_file(
         lora_tensors(transformer, lora, layout, alpha if layout in ("lightx2v", "kohya") else None),
@@ -172,7 +172,7 @@ def test_manifest_records_each_lora(root: Path, caplog: pytest.LogCaptureFixture
     done = generate("low", *experts, *strengths)
     assert done.returncode == 0, done.stderr
     assert "both experts" not in caplog.text
-    settings = json.loads((root / "recorded/manifest.jsonl").read_text())["settings"]
+    settings = json.loads((root / "recorded/manifest.jsonl").read_text("utf-8"))["settings"]
     assert settings["lora"] == ["high.safetensors", "low.safetensors"]
     assert (settings["lora_strength"], settings["lora_expert"]) == ([1, 0.5], ["high", "low"])
     assert len(set(settings["lora_hash"].split())) == 2

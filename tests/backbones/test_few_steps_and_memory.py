@@ -7,7 +7,6 @@ from typing import Any
 
 import numpy as np
 import pytest
-import torch
 from diffusers import FlowMatchEulerDiscreteScheduler, WanPipeline
 from PIL import Image
 from safetensors.torch import save_file
@@ -22,10 +21,17 @@ from demo_t2v.model_zoo.memory import (
     find_fastest_plan,
     iter_plans,
 )
-from demo_t2v.model_zoo.offloading import enable_group_offload
 from demo_t2v.model_zoo.resolve import resolve
 from helpers import in_process, program
-from helpers.backbone_runs import FLAGS, load_runner, run, run_diffusers, save_wan, wide_transformer
+from helpers.backbone_runs import (
+    FLAGS,
+    load_runner,
+    offload_groups_on_cpu,
+    run,
+    run_diffusers,
+    save_wan,
+    wide_transformer,
+)
 from helpers.community_files import original_weights, quantize_fp8, save_gguf, save_lora
 from helpers.program import ON_GPU, assert_one_line
 from helpers.tiny_ltx2 import save_ltx2
@@ -45,7 +51,9 @@ def root(tmp_path_factory: pytest.TempPathFactory) -> Path:
 
 
 def read_records(folder: Path) -> list[dict[str, Any]]:
-    return [json.loads(line) for line in (folder / "manifest.jsonl").read_text().splitlines()]
+    return [
+        json.loads(line) for line in (folder / "manifest.jsonl").read_text("utf-8").splitlines()
+    ]
 
 
 @pytest.mark.parametrize("name", ["euler", "heun", "unipc", "dpm++"])
@@ -131,7 +139,7 @@ def test_each_segment_depends_on_its_own_text(
     """Without self-attention, only its text can affect a latent frame."""
     monkeypatch.chdir(root)
     pipeline: Any = load_runner(root / "wan", lora="lora.safetensors", **options).pipeline
-    enable_group_offload(pipeline, torch.device("cpu"))
+    offload_groups_on_cpu(pipeline)
     for transformer in pipeline.transformers.values():
         for block in transformer.blocks:
             block.attn1.register_forward_hook(lambda _module, _inputs, output: output * 0)

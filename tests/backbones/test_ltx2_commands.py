@@ -141,7 +141,7 @@ def test_generate_writes_audio_and_resumes(tmp_path: Path, model: Path) -> None:
     assert samples.shape[1] / rate == pytest.approx(17 / 24, abs=0.05)
     assert samples.any()
     assert in_process.run(tmp_path, *command).returncode == 0
-    assert len((tmp_path / "outputs/manifest.jsonl").read_text().splitlines()) == 1
+    assert len((tmp_path / "outputs/manifest.jsonl").read_text("utf-8").splitlines()) == 1
 
 
 def test_grid_keeps_the_audio_of_each_video(tmp_path: Path, model: Path) -> None:
@@ -184,7 +184,7 @@ def repository(tmp_path: Path, model: Path) -> type[FolderHub]:
     """Serve LTX-2 as an image-to-video checkpoint with a prompt enhancer."""
     folder = shutil.copytree(model, tmp_path / "repository")
     shutil.copytree(folder / "text_encoder", folder / "prompt_enhancer")
-    index = json.loads((folder / "model_index.json").read_text())
+    index = json.loads((folder / "model_index.json").read_text("utf-8"))
     index |= {"_class_name": "LTX2ImageToVideoPipeline", "prompt_enhancer": index["text_encoder"]}
     (folder / "model_index.json").write_text(json.dumps(index))
     return type("Hub", (FolderHub,), {"folder": folder, "sent": []})

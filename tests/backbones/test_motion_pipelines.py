@@ -413,7 +413,7 @@ def test_sentencepiece_only_tokenizer_loads(tmp_path: Path) -> None:
     config = {"tokenizer_class": "T5Tokenizer", "model_max_length": 128, "extra_ids": 0}
     (tmp_path / "tokenizer/tokenizer_config.json").write_text(json.dumps(config))
     index = tmp_path / "model_index.json"
-    index.write_text(index.read_text().replace("CLIPTokenizer", "T5Tokenizer"))
+    index.write_text(index.read_text("utf-8").replace("CLIPTokenizer", "T5Tokenizer"))
     pipeline = resolve(str(tmp_path)).load("cpu")
     ids = pipeline.tokenizer(LEFT).input_ids
     assert pipeline.tokenizer.decode(ids, skip_special_tokens=True) == LEFT
@@ -429,7 +429,7 @@ def test_cli_generates_with_wan(folder: Path) -> None:
     done = in_process.run(folder, *words)
     assert done.returncode == 0, done.stderr
     assert [video["id"] for video in json.loads(done.stdout)["videos"]] == ["1", "2"]
-    lines = (folder / "outputs/manifest.jsonl").read_text().splitlines()
+    lines = (folder / "outputs/manifest.jsonl").read_text("utf-8").splitlines()
     assert json.loads(lines[0])["settings"]["fps"] == 16
     assert json.loads(in_process.run(folder, *words).stdout)["skipped"] == 2
 

@@ -239,7 +239,7 @@ def test_existing_output_folder_keeps_its_earlier_defaults(
     refused = ("already exists and was generated with", "Pass --overwrite or a different --out")
     assert_one_line(in_process.run(folder, *words), 2, *refused)
     manifest = folder / "earlier/manifest.jsonl"
-    entry = json.loads(manifest.read_text())
+    entry = json.loads(manifest.read_text("utf-8"))
     assert entry["settings"].pop("flow_shift") is None
     manifest.write_text(json.dumps(entry) + "\n")
     for options in ((), earlier):

@@ -14,15 +14,22 @@ from safetensors.torch import save_file
 
 from demo_t2v.config import InferenceConfig
 from demo_t2v.core.errors import UserError
-from demo_t2v.loaders.model_folder import ModelError
+from demo_t2v.loaders.model_folder import DTYPE, ModelError
 from demo_t2v.loaders.single_file import inspect_single_file, load_single_file
 from demo_t2v.model_zoo import custom_weights
 from demo_t2v.model_zoo.memory import collect_component_infos, get_weight_bytes, iter_plans
-from demo_t2v.model_zoo.offloading import enable_group_offload
 from demo_t2v.model_zoo.resolve import resolve, resolve_for_config
 from demo_t2v.models.float8 import Float8Linear
 from helpers import in_process
-from helpers.backbone_runs import FLAGS, load_runner, run, run_diffusers, save_wan, wide_transformer
+from helpers.backbone_runs import (
+    FLAGS,
+    load_runner,
+    offload_groups_on_cpu,
+    run,
+    run_diffusers,
+    save_wan,
+    wide_transformer,
+)
 from helpers.community_files import original_weights, quantize_fp8, save_gguf, save_lora
 from helpers.http_server import refuse, serve
 from helpers.hub import FolderHub, hub_at
@@ -70,7 +77,7 @@ def test_gguf_experts_with_a_lora_equal_diffusers(root: Path, dtype: str) -> Non
     runner = load_runner(root / "a14b", dtype=dtype, **options)
     pipeline = WanPipeline.from_pretrained(
         root / "a14b",
-        dtype={"default": precision, "vae": torch.float32},
+        **{DTYPE: {"default": precision, "vae": torch.float32}},
         **{name: load_with_diffusers(f, root / "a14b", precision) for name, f in files.items()},
     )
     assert np.array_equal(run(runner), run_diffusers(pipeline))
@@ -79,7 +86,7 @@ def test_gguf_experts_with_a_lora_equal_diffusers(root: Path, dtype: str) -> Non
     frames = run(runner)
     # On a quantized layer, diffusers keeps the LoRA in the dtype of its file.
     assert np.abs(frames - run_diffusers(pipeline)).max() <= (0 if dtype == "float32" else 0.05)
-    enable_group_offload(runner.pipeline, torch.device("cpu"))
+    offload_groups_on_cpu(runner.pipeline)
     assert np.array_equal(run(runner), frames)
 
 
@@ -125,7 +132,7 @@ def test_each_safetensors_layout_restores_the_weights(tmp_path: Path, layout: st
 
 def test_half_precision_keeps_the_dtypes_of_from_pretrained(root: Path, tmp_path: Path) -> None:
     folder = root / "wan/transformer"
-    expected = WanTransformer3DModel.from_pretrained(folder, dtype=torch.bfloat16)
+    expected = WanTransformer3DModel.from_pretrained(folder, **{DTYPE: torch.bfloat16})
     file = Path(shutil.copy(folder / "diffusion_pytorch_model.safetensors", tmp_path))
     loaded = load(file, expected, torch.bfloat16)
     torch.testing.assert_close(loaded.state_dict(), expected.state_dict(), rtol=0, atol=0)
@@ -256,7 +263,7 @@ def test_replaced_weights_are_not_downloaded(
         *("Q8/high.gguf", "Q8/low.gguf", "lora.safetensors"),
         *("text_encoder/model.safetensors", "vae/diffusion_pytorch_model.safetensors"),
     }
-    settings = json.loads((tmp_path / "outputs/manifest.jsonl").read_text())["settings"]
+    settings = json.loads((tmp_path / "outputs/manifest.jsonl").read_text("utf-8"))["settings"]
     assert settings["transformer"] == "org/quantized/Q8/high.gguf"
     assert settings["transformer_hash"] != settings["transformer_2_hash"]
     refused = in_process.run(tmp_path, *words, "--out", "outputs")  # downloads the low-noise expert

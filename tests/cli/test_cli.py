@@ -78,7 +78,9 @@ def test_first_run_reports_and_records_all_videos(
     assert report["videos"][0]["prompt"] == "a fish falls, in the snow"
     assert [video["repeat"] for video in report["videos"]] == [0, 1, 0, 1]
     assert sorted(os.listdir(workdir / "made")) == sorted([*NAMES, MANIFEST])
-    entries = [json.loads(line) for line in (workdir / "made" / MANIFEST).read_text().splitlines()]
+    entries = [
+        json.loads(line) for line in (workdir / "made" / MANIFEST).read_text("utf-8").splitlines()
+    ]
     assert [entry["file"] for entry in entries] == NAMES
     assert [entry["seed"] for entry in entries] == [video["seed"] for video in report["videos"]]
     assert entries[0]["settings"]["num_inference_steps"] == 2
@@ -176,7 +178,7 @@ def test_events_can_be_redirected_to_a_file(tmp_path: Path) -> None:
     with (tmp_path / "events.jsonl").open("w") as events:
         done = subprocess.run(command, cwd=tmp_path, env=ENVIRONMENT, stderr=events)
     assert done.returncode == 2
-    event = json.loads((tmp_path / "events.jsonl").read_text())
+    event = json.loads((tmp_path / "events.jsonl").read_text("utf-8"))
     assert event["event"] == "error"
     assert "Cannot read prompts from none.csv" in event["text"]
 
@@ -295,7 +297,6 @@ def test_interactive_mode(workdir: Path) -> None:
     assert [entry["settings"]["seed"] for entry in entries.values()] == [3, 3, 3]
 
 
-@needs_posix("pipes and deleted directories")
 def test_closed_stdout_exits_quietly(tmp_path: Path) -> None:
     """`demo-t2v ... | head` exits without a message."""
     read, write = os.pipe()
@@ -321,7 +322,7 @@ def test_ctrl_c_keeps_finished_videos(workdir: Path) -> None:
         stderr=subprocess.PIPE,
     ) as process:
         # Once the second video is written, the first is certain to be in the report.
-        while not manifest.exists() or manifest.read_text().count("\n") < 2:
+        while not manifest.exists() or manifest.read_text("utf-8").count("\n") < 2:
             assert process.poll() is None, process.communicate()
             time.sleep(0.02)
         process.send_signal(signal.SIGINT)

@@ -17,7 +17,6 @@ from demo_t2v.motion_pipelines import LTXMotionPipeline, WanImageToVideoMotionPi
 from helpers import in_process
 from helpers.browser import Visitor, chromium, needs_chromium, served
 from helpers.program import ON_GPU, assert_one_line, run
-from helpers.systems import not_under_wine
 from helpers.tiny_video_models import ltx_components, wan_image_components
 
 SMALL = ("--frames", "9", "--steps", "1", "--format", "png")
@@ -69,7 +68,6 @@ def test_video_size_follows_the_image(
     assert (cut in caplog.text) if cut else not caplog.text
 
 
-@not_under_wine("crashes in a 3D convolution")
 def test_exif_orientation_is_applied(folder: Path) -> None:
     words = ("generate", "a cat", "--model", "wan", "--image", "phone.jpg", "--height", "64")
     done = in_process.run(folder, *words, *SMALL, "--out", "upright")
@@ -178,7 +176,6 @@ def test_web_ui_generates_from_an_uploaded_image(folder: Path, tmp_path: Path) -
         assert visitor.errors == visitor.foreign == []
 
 
-@not_under_wine("crashes in a 3D convolution")
 @pytest.mark.parametrize("model", ["ltx", "wan"])
 def test_half_precision_is_close_to_float32(folder: Path, model: str) -> None:
     words = ("generate", "a cat", "--model", model, "--image", "photos/wide.png", *TIMELINE)

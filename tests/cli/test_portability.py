@@ -263,3 +263,11 @@ def test_long_path_is_refused_before_generating(work: Path, monkeypatch) -> None
     out = "x" * (230 - len(str(work)))  # the folder itself could be created
     done = in_process.run(work, "generate", "a car", *QUICK, "--out", out)
     assert_one_line(done, 2, "260 characters", "LongPathsEnabled")
+
+
+def test_multi_line_prompt_stays_finished_with_other_line_endings(work: Path) -> None:
+    table = b'id,prompt\n1,"a car\nfalls"\n'
+    (work / "a.csv").write_bytes(table.replace(b"\n", b"\r\n"))
+    succeed(work, "generate", "--prompts", "a.csv", *QUICK)
+    (work / "a.csv").write_bytes(table)
+    assert "1 already existed" in succeed(work, "generate", "--prompts", "a.csv", *QUICK).stderr

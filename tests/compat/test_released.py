@@ -93,7 +93,7 @@ def test_checkpoints_resume(stored: Path) -> None:
         words = ("train", "--config", f"{stage}.yaml", "num_steps=4", *dropout)
         done = in_process.run(stored, *words)
         assert done.returncode == 0, done.stderr
-        log = (stored / "runs" / stage / "metrics.jsonl").read_text().splitlines()
+        log = (stored / "runs" / stage / "metrics.jsonl").read_text("utf-8").splitlines()
         resumed = [json.loads(line)["loss"] for line in log[2:]]
         assert resumed == pytest.approx(losses, rel=1e-3)
     assert cache_times(stored) == caches  # reused, not rewritten
@@ -116,7 +116,7 @@ def test_lora_run_from_clips_resumes(stored: Path) -> None:
     more = ("--config", "runs/my-motion.yaml", "num_steps=6", "log_interval=1")
     done = in_process.run(stored, "train", *more)
     assert done.returncode == 0, done.stderr
-    log = (run / "metrics.jsonl").read_text().splitlines()
+    log = (run / "metrics.jsonl").read_text("utf-8").splitlines()
     resumed = [json.loads(line)["loss"] for line in log[-2:]]
     assert resumed == pytest.approx(OF_CLIPS[stored.parent.name], rel=1e-3)
     assert cache_times(stored) == caches
@@ -150,7 +150,7 @@ def test_existing_videos_are_not_regenerated(stored: Path) -> None:
 
 def run_commands(stored: Path) -> None:
     """Rerun the commands that generated the stored videos."""
-    for line in (RELEASED / stored.parent.name / "commands.txt").read_text().splitlines():
+    for line in (RELEASED / stored.parent.name / "commands.txt").read_text("utf-8").splitlines():
         done = in_process.run(stored, *shlex.split(line))
         assert done.returncode == 0, done.stderr
 
@@ -186,7 +186,7 @@ def test_results_are_read(stored: Path) -> None:
     for file in (*stored.glob("*.json"), *stored.glob("protocol/*.json")):
         report = in_process.run(stored, "evaluate", "report", file, "--out", "report")
         assert report.returncode == 0, report.stderr
-        frames = "data:image/webp" in (stored / "report/report.html").read_text()
+        frames = "data:image/webp" in (stored / "report/report.html").read_text("utf-8")
         assert frames == (file.name != "sprites.json")  # its videos were not kept
     protocol = ("evaluate", "mine.yaml", "--model", "runs/model/final", "--out", "protocol")
     for words, videos in ((("max_prompts=1",), 1), ((), 2)):
@@ -211,7 +211,7 @@ def test_features_and_an_export_are_used(stored: Path) -> None:
 
 
 def figures(results: Path) -> dict[str, float]:
-    metrics = json.loads(results.read_text())["metrics"]
+    metrics = json.loads(results.read_text("utf-8"))["metrics"]
     return {each["name"]: each["figure"]["value"] for each in metrics if each["figure"]}
 
 
@@ -219,7 +219,7 @@ def figures(results: Path) -> dict[str, float]:
 def test_models_load_in_python(stored: Path) -> None:
     """Also load through diffusers alone. The old programs cover other libraries."""
     folder = stored / "runs/model/final"
-    (line, *_) = (stored / "outputs-lora" / MANIFEST).read_text().splitlines()
+    (line, *_) = (stored / "outputs-lora" / MANIFEST).read_text("utf-8").splitlines()
     video = json.loads(line)
     for pipeline in (
         DemoPipeline.from_pretrained(folder),
@@ -263,7 +263,7 @@ def test_old_programs_run(stored: Path, monkeypatch: pytest.MonkeyPatch) -> None
 def test_outputs_of_built_in_models_stay_finished(stored: Path) -> None:
     manifest = stored / "outputs-tiny" / MANIFEST
     before = manifest.read_bytes()
-    command = (stored / "commands.txt").read_text().splitlines()[0]
+    command = (stored / "commands.txt").read_text("utf-8").splitlines()[0]
     done = in_process.run(stored, *shlex.split(command))
     assert (done.returncode, done.stdout) == (0, ""), done.stderr
     assert manifest.read_bytes() == before
@@ -273,7 +273,7 @@ def test_outputs_of_built_in_models_stay_finished(stored: Path) -> None:
 def test_a_checkpoint_of_a_newer_version_is_left_alone(stored: Path) -> None:
     stage = next(iter(LOSSES[stored.parent.name]))
     file = stored / "runs" / stage / "checkpoints/00000002/state.json"
-    file.write_text(json.dumps(json.loads(file.read_text()) | {"version": 99}))
+    file.write_text(json.dumps(json.loads(file.read_text("utf-8")) | {"version": 99}))
     before = sorted(os.walk(stored))
     done = in_process.run(stored, "train", "--config", f"{stage}.yaml", "num_steps=4")
     assert_one_line(done, 2, "00000002 was written by a newer version", "Upgrade demo-t2v")
@@ -294,7 +294,7 @@ def test_lora_run_with_validation_resumes_from_a_moved_folder(stored: Path) -> N
     assert sorted(run.rglob("*")) == before  # the run was already complete
     done = in_process.run(stored, "train", "--config", "runs/my-motion.yaml", "num_steps=6")
     assert done.returncode == 0, done.stderr
-    records = [json.loads(line) for line in (run / "metrics.jsonl").read_text().splitlines()]
+    records = [json.loads(line) for line in (run / "metrics.jsonl").read_text("utf-8").splitlines()]
     assert [record["loss"] for record in records[4:]] == pytest.approx((1.0004, 0.38145), rel=1e-3)
     assert records[-1]["validation_loss"] == pytest.approx(0.5083, rel=1e-3)
     assert cache_times(stored) == caches
@@ -318,7 +318,7 @@ def test_checkpoints_load_as_lora_but_a_pruned_one_does_not_resume(stored: Path)
 def test_model_with_patches_generates_the_same_frames_in_python(stored: Path) -> None:
     """`DemoBlocks` is covered by the old programs."""
     folder, outputs = stored / "runs/model/final", stored / "outputs-checkpoint"
-    record = json.loads((outputs / MANIFEST).read_text())
+    record = json.loads((outputs / MANIFEST).read_text("utf-8"))
     for pipeline in (
         DemoPipeline.from_pretrained(folder),
         DiffusionPipeline.from_pretrained(folder, trust_remote_code=True),
@@ -363,7 +363,7 @@ def test_toys_score_and_video_metrics_are_read(stored: Path) -> None:
     for name in ("toys.json", "videos.json", "one-prompt.json"):
         report = in_process.run(stored, "evaluate", "report", name, "--out", "report")
         assert report.returncode == 0, report.stderr
-        has_frames = "data:image/webp" in (stored / "report/report.html").read_text()
+        has_frames = "data:image/webp" in (stored / "report/report.html").read_text("utf-8")
         assert has_frames == (name != "toys.json")  # the scored videos were not kept
 
 
@@ -377,5 +377,5 @@ def test_text_encoder_config_trains_with_the_same_losses(
     )
     done = in_process.run(stored, "train", "--config", "text.yaml")
     assert done.returncode == 0, done.stderr
-    log = (stored / "runs/text/metrics.jsonl").read_text().splitlines()
+    log = (stored / "runs/text/metrics.jsonl").read_text("utf-8").splitlines()
     assert [json.loads(line)["loss"] for line in log] == pytest.approx((0.15527, 0.19422), rel=1e-3)

@@ -383,4 +383,4 @@ def test_ctrl_c_leaves_no_file(clip: Path, tiny_folder: Path, tmp_path: Path) ->
     assert "run the same command to resume from" in errors
     assert not (tmp_path / "hop.safetensors").exists()
     (state,) = runs.glob("*/checkpoints/*/state.json")
-    assert json.loads(state.read_text())["progress"]["step"] > 0
+    assert json.loads(state.read_text("utf-8"))["progress"]["step"] > 0

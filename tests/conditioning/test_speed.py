@@ -222,7 +222,7 @@ def test_generate_with_speed(workdir: Path) -> None:
     assert other["sha256"] == entry["sha256"]
     assert "speed_calibration" not in other["settings"]
     file = workdir / "model" / "speed.json"
-    file.write_text(json.dumps(json.loads(file.read_text()) | {"factors": [0.5, 1, 1.9]}))
+    file.write_text(json.dumps(json.loads(file.read_text("utf-8")) | {"factors": [0.5, 1, 1.9]}))
     again = in_process.run(workdir, *words, "--speed", "1.4x", "--out", "outputs")
     assert again.returncode == 2
     assert "generated with speed_calibration" in again.stderr

@@ -31,7 +31,6 @@ from demo_t2v.model_zoo.resolve import load_pipeline, resolve
 from demo_t2v.models.unet import DemoUNet
 from demo_t2v.pipeline import DemoPipeline
 from helpers import in_process
-from helpers.systems import not_under_wine
 
 no_gpu = pytest.mark.skipif(
     torch.accelerator.is_available(), reason="requires a machine without a GPU"
@@ -127,7 +126,6 @@ def test_invalid_device_names(name: str) -> None:
         load(InferenceConfig, None, [f"device={name}"])
 
 
-@not_under_wine("crashes on some C++ exceptions of torch")
 @no_gpu
 def test_device_is_probed_before_model_loading(fake_accelerators: Any, tiny_folder: Path) -> None:
     """This torch build has no MPS kernels and raises a three-line error that lists its backends."""
@@ -172,7 +170,6 @@ def error_of(call: Any, *arguments: Any) -> Exception:
     return error.value
 
 
-@not_under_wine("crashes on some C++ exceptions of torch")
 def test_unsupported_operation_is_named(elsewhere: Any) -> None:
     there = elsewhere(torch.ones(1, device="meta"))
     assert there.device.type == "meta"

@@ -41,7 +41,7 @@ def test_a_file_is_written_atomically(tmp_path: Path) -> None:
     with atomic_write(tmp_path / "a") as partial:
         partial.write_text("whole")
         assert not (tmp_path / "a").exists()
-    assert [file.read_text() for file in tmp_path.iterdir()] == ["whole"]
+    assert [file.read_text("utf-8") for file in tmp_path.iterdir()] == ["whole"]
 
 
 def test_writes_work_on_a_limited_file_system(
@@ -56,8 +56,12 @@ def test_writes_work_on_a_limited_file_system(
             (partial / "deep" / text).touch()
             (partial / "b").write_text(text)
         append_line(tmp_path / "lines", text.encode())
-    assert (tmp_path / "a").read_text() == (tmp_path / "folder/b").read_text() == "second"
-    assert (tmp_path / "lines").read_text() == "first\nsecond\n"
+    assert (
+        (tmp_path / "a").read_text("utf-8")
+        == (tmp_path / "folder/b").read_text("utf-8")
+        == "second"
+    )
+    assert (tmp_path / "lines").read_text("utf-8") == "first\nsecond\n"
     assert sorted(os.listdir(tmp_path / "folder")) == ["b", "deep"]
     assert os.listdir(tmp_path / "folder/deep") == ["second"]
     assert sorted(os.listdir(tmp_path)) == ["a", "folder", "lines"]
@@ -88,7 +92,7 @@ def test_failed_replace_keeps_the_old_file(tmp_path: Path, monkeypatch: pytest.M
         atomic_write(tmp_path / "a") as partial,
     ):
         partial.write_text("second")
-    assert [file.read_text() for file in tmp_path.iterdir()] == ["first"]
+    assert [file.read_text("utf-8") for file in tmp_path.iterdir()] == ["first"]
 
 
 @needs_posix("file permissions")

@@ -25,7 +25,6 @@ from demo_t2v.loaders.model_folder import BUILT_IN
 from demo_t2v.model_zoo.convert.importer import make_modelscope_scheduler
 from demo_t2v.pipeline import DemoPipeline
 from helpers.pipelines import changed
-from helpers.systems import IS_WINE
 
 NEEDS = {"LMSDiscreteScheduler": "scipy", "DPMSolverSDEScheduler": "torchsde"}
 COMPATIBLE = [name for name in DDIMScheduler._compatibles if name != "EDMEulerScheduler"]
@@ -94,8 +93,6 @@ def test_every_diffusers_scheduler_works_with_the_saved_config(
 ) -> None:
     if name in NEEDS:
         pytest.importorskip(NEEDS[name])
-    if IS_WINE and name.startswith("KDPM2"):
-        pytest.skip("Wine limit: crashes on some C++ exceptions of torch")
     scheduler = getattr(diffusers, name).from_config(saved)
     check_scheduler(scheduler)
     assert float((sample(scheduler, 20, 0.0) - MEAN).abs().mean()) < 0.05
@@ -107,8 +104,6 @@ def test_sample_prediction_is_either_correct_or_rejected(
 ) -> None:
     if name in NEEDS:
         pytest.importorskip(NEEDS[name])
-    if IS_WINE and name.startswith("KDPM2"):
-        pytest.skip("Wine limit: crashes on some C++ exceptions of torch")
     scheduler = getattr(diffusers, name).from_config(saved, prediction_type="sample")
     try:
         latents = sample(scheduler, 20, 0.0)

@@ -179,7 +179,7 @@ def test_cli_writes_the_report_grid_and_chart(place):
     )  # fmt: skip
     assert (done.returncode, done.stderr) == (0, "")
     assert "motion words" in done.stdout
-    base, demo = json.loads((place / "new" / "d.json").read_text())["variants"]
+    base, demo = json.loads((place / "new" / "d.json").read_text("utf-8"))["variants"]
     assert [grid["handle"] for grid in base["grids"]] == list(PROMPT_MODES[:1])
     assert [grid["handle"] for grid in demo["grids"]] == list(PROMPT_MODES)
     assert demo["grids"][0]["right"]["both"]["count"] == len(demo["grids"][0]["cells"]) == 4
@@ -200,7 +200,7 @@ def test_default_model_is_tiny_for_every_variant(tmp_path):
     variant = ("--variant", "motion_strength=1.5 guidance_order=motion")
     done = run(tmp_path, "evaluate", "disentanglement", *options, *variant)
     assert done.returncode == 0, done.stderr
-    variants = json.loads((tmp_path / "d.json").read_text())["variants"]
+    variants = json.loads((tmp_path / "d.json").read_text("utf-8"))["variants"]
     assert [variant["model"] for variant in variants] == ["tiny", "tiny"]
 
 

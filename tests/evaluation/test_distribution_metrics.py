@@ -472,7 +472,7 @@ def test_a_folder_is_measured_with_a_cache(tmp_path, i3d_file):
 def test_values_match_torch_fidelity_end_to_end(tmp_path):
     """Starts from frames and uses random weights."""
     run_with_references("torch_fidelity_package", tmp_path)
-    estimates = json.loads((tmp_path / "figures.json").read_text())
+    estimates = json.loads((tmp_path / "figures.json").read_text("utf-8"))
     assert estimates.keys() == {"FID from frames", "logits"}
     for name, (ours, theirs) in estimates.items():
         assert ours == pytest.approx(theirs, rel=1e-4), name

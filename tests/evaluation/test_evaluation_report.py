@@ -110,7 +110,7 @@ def measured(tmp_path_factory):
 
 
 def test_results_record_seeds_fingerprint_and_folder(measured):
-    found = json.loads((measured / "calm.json").read_text())
+    found = json.loads((measured / "calm.json").read_text("utf-8"))
     assert [row["seed"] for row in found["videos"]] == [7, 8, 9]
     assert found["settings"]["fingerprint"] == "ccc"
     assert found["folder"] == "calm"
@@ -182,7 +182,7 @@ def test_sprite_scores_are_tested_by_mcnemar_and_share_their_real_clips(tmp_path
 
 
 def test_markdown_escapes_names(measured):
-    text = (measured / "page" / "report.md").read_text()
+    text = (measured / "page" / "report.md").read_text("utf-8")
     head = tables(text)[0][0]
     assert head[3] == " ".join(f"wild {SPECIAL_CHARS.replace('/', '')}".split())
     assert "<" not in text.replace("\\<", "")
@@ -193,7 +193,7 @@ def test_latex_is_escaped_and_has_booktabs(measured):
         r"50\% of a\_b \& \#1 \{x\} \textasciitilde{}\textasciicircum{} \textbackslash{} "
         r"{[}y] -{}-z \textless{}q\textgreater{}"
     )
-    text = (measured / "page" / "report.tex").read_text()
+    text = (measured / "page" / "report.tex").read_text("utf-8")
     assert r"\textbackslash{}100\%" in text
     assert re.search(r"calm minus wild .* & \$-\$\d", text)  # a real minus sign, not a hyphen
     bare = re.sub(r"\\[\\{}&%#_$]", "", text)
@@ -207,7 +207,7 @@ def test_latex_is_escaped_and_has_booktabs(measured):
 
 
 def test_html_report_is_self_contained(measured):
-    page = (measured / "page" / "report.html").read_text()
+    page = (measured / "page" / "report.html").read_text("utf-8")
     opened, closed = (Counter(re.findall(rf"<{slash}(\w+)", page)) for slash in ("", "/"))
     assert opened - closed == {name: opened[name] for name in ("meta", "img", "line", "circle")}
     assert not opened.keys() & {"script", "link", "iframe", "object"}
@@ -255,13 +255,13 @@ def test_only_unchanged_videos_are_shown(tmp_path):
         frame.rename(frame.with_suffix(".PNG"))
     done = run(tmp_path, "evaluate", "videos", tmp_path / folder, "--out", "v.json")
     assert done.returncode == 0, done.stderr
-    assert str(tmp_path) not in (tmp_path / "v.json").read_text()  # result files get shared
+    assert str(tmp_path) not in (tmp_path / "v.json").read_text("utf-8")  # result files get shared
     assert [row["name"] for row in read_results(tmp_path / "v.json").videos] == ["a", "b", name]
     (tmp_path / folder / "a").rename(tmp_path / "gone")
     Image.new("RGB", (32, 32), "white").save(next((tmp_path / folder / "b").iterdir()))
     done = report(tmp_path, "v.json", "--out", "out")
     assert done.returncode == 0, done.stderr
-    page = (tmp_path / "out" / "report.html").read_text()
+    page = (tmp_path / "out" / "report.html").read_text("utf-8")
     assert attributes(page, "alt") == ["Frames from ?t?: caf?"]
     assert "?t?: Cannot show 2 of 3 sample videos: The video ?t?/a is missing" in page
     assert_one_line(done, 0, "Cannot show 2 of 3 sample videos", "/a is missing")
@@ -315,7 +315,7 @@ def test_results_without_sizes_and_files(tmp_path):
     one = replace(results(), videos=rows)
     done = report(tmp_path, "--out", "out", a=one, b=replace(one, subject="b"))
     assert (done.returncode, done.stderr) == (0, "")
-    page = (tmp_path / "out" / "report.html").read_text()
+    page = (tmp_path / "out" / "report.html").read_text("utf-8")
     assert "<img" not in page
     assert "Sample frames" not in page
 
@@ -474,7 +474,7 @@ def test_bad_input_prints_a_one_line_error(files, args, problem):
     """An existing report must be left untouched."""
     out = [] if "--out" in args else ["--out", "earlier"]
     assert_one_line(report(files, *args, *out), 2, problem)
-    assert [file.read_text() for file in (files / "earlier").iterdir()] == ["earlier"]
+    assert [file.read_text("utf-8") for file in (files / "earlier").iterdir()] == ["earlier"]
 
 
 @needs_symlinks
@@ -485,7 +485,7 @@ def test_results_and_videos_can_be_moved_together(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
     for folder, file in (("a/videos", "link/r.json"), ("link/videos", "a/r.json")):
         save_results(results(folder=str(tmp_path / folder)), tmp_path / file)
-        tree = json.loads((tmp_path / file).read_text())
+        tree = json.loads((tmp_path / file).read_text("utf-8"))
         assert (tree["format"], tree["folder"]) == (2, "videos")
     (tmp_path / "a").rename(tmp_path / "b")
     assert read_results(tmp_path / "b/r.json").folder == str(tmp_path / "b/videos")

@@ -45,7 +45,7 @@ def workspace(tmp_path_factory: pytest.TempPathFactory, tiny_folder: Path) -> Pa
     done = in_process.run(folder, "generate", *args, "--format", "png", "--out", "png")
     assert done.returncode == 0, done.stderr
     manifest = shutil.copytree(folder / "png", folder / "others") / "manifest.jsonl"
-    manifest.write_text(manifest.read_text().replace('"model_hash": "', '"model_hash": "0'))
+    manifest.write_text(manifest.read_text("utf-8").replace('"model_hash": "', '"model_hash": "0'))
     videos = [scored(False)] * 3 + [scored(True)] * 2
     subjects = [SourceScores(role, role, videos) for role in ("model", "base", "real clips")]
     save_report(ScoreReport(0, subjects), folder / "score.json")
@@ -135,10 +135,10 @@ def test_cards_for_built_in_models(tmp_path: Path) -> None:
     shutil.copytree(BUILT_IN["sprites"] / "vae", folder / "vae", dirs_exist_ok=True)
     index = folder / "model_index.json"
     defaults = {"negative_prompt": "ugly, <b>static"}
-    index.write_text(json.dumps(json.loads(index.read_text()) | defaults))
+    index.write_text(json.dumps(json.loads(index.read_text("utf-8")) | defaults))
     done = in_process.run(tmp_path, "card", "base")
     assert (done.returncode, done.stdout) == (0, "base/README.md\n"), done.stderr
-    text = (folder / "README.md").read_text()
+    text = (folder / "README.md").read_text("utf-8")
     assert "a base model for DEMO" in text
     expected = (
         "in 8 steps with guidance scale 2.5 at noise levels from 0.3 to 1 and the negative prompt "

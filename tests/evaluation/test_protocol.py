@@ -120,7 +120,7 @@ def test_results_record_their_settings(workspace: Path, results_file: Path) -> N
 
 def test_interrupted_evaluation_resumes(workspace: Path, results_file: Path) -> None:
     """Only the missing parts are recreated: the results, one video and one video's features."""
-    text = results_file.read_text()
+    text = results_file.read_text("utf-8")
     results_file.unlink()
     next(results_file.with_suffix("").glob("*.mp4")).unlink()
     features = list(results_file.parent.rglob("*.npy"))
@@ -130,7 +130,7 @@ def test_interrupted_evaluation_resumes(workspace: Path, results_file: Path) -> 
     times = {file: file.stat().st_mtime_ns for file in kept}
     done = in_process.run(workspace, *EVALUATE, "i3d=i3d.pt")
     assert done.returncode == 0, done.stderr
-    assert results_file.read_text() == text
+    assert results_file.read_text("utf-8") == text
     assert times == {file: file.stat().st_mtime_ns for file in times}
 
 
@@ -243,7 +243,7 @@ def test_saving_does_not_overwrite_different_results(
     for unreadable in ('{"format": 99, "metrics": []}', '{"format": 1, "metr'):
         earlier.write_text(unreadable)
         assert run.save(results).stem == f"{results_file.stem}-format-2"
-        assert earlier.read_text() == unreadable
+        assert earlier.read_text("utf-8") == unreadable
 
 
 @pytest.mark.parametrize(

@@ -104,7 +104,7 @@ def test_built_in_word_lists():
 def test_default_words_match_the_model(tmp_path: Path, args, model, words):
     done = run(tmp_path, "evaluate", "sensitivity", *args, "--groups", 2, "--out", "s.json")
     assert (done.returncode, done.stderr) == (0, "")
-    tree = json.loads((tmp_path / "s.json").read_text())
+    tree = json.loads((tmp_path / "s.json").read_text("utf-8"))
     assert ([*tree["fingerprints"]], tree["words"]) == ([model], words)
 
 
@@ -120,7 +120,7 @@ def test_a_model_and_a_clip_from_the_command_line(tiny_folder: Path, tmp_path: P
     )  # fmt: skip
     assert (done.returncode, done.stderr) == (0, "")
     assert "verb (motion)" in done.stdout
-    tree = json.loads((tmp_path / "new" / "s.json").read_text())
+    tree = json.loads((tmp_path / "new" / "s.json").read_text("utf-8"))
     by_encoder: dict[str, list[float]] = {}
     for each in tree["sensitivities"]:
         by_encoder.setdefault(each["encoder"], []).append(each["cosine"]["value"])

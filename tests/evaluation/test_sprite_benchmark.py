@@ -111,7 +111,7 @@ def test_model_base_and_rendered_clips_are_scored(tiny_folder: Path, tmp_path: P
     assert done.returncode == 0, done.stderr
     assert "real clips" in done.stdout
     (file,) = (tmp_path / "new").iterdir()
-    model, base, clips = json.loads(file.read_text())["subjects"]
+    model, base, clips = json.loads(file.read_text("utf-8"))["subjects"]
     assert [each["role"] for each in (model, base, clips)] == ["model", "base", "real clips"]
     assert model["settings"]["model_hash"] == resolve(str(tiny_folder)).fingerprint
     settings = [model["settings"][key] for key in ("num_inference_steps", "height", "fps")]
@@ -144,7 +144,7 @@ def test_model_with_an_unknown_dataset_needs_the_dataset_option(tiny_folder: Pat
 def test_model_with_too_small_videos_is_rejected(tiny_folder: Path, tmp_path: Path):
     model = shutil.copytree(tiny_folder, tmp_path / "model")
     config = model / "unet" / "config.json"
-    config.write_text(json.dumps(json.loads(config.read_text()) | {"sample_size": 2}))
+    config.write_text(json.dumps(json.loads(config.read_text("utf-8")) | {"sample_size": 2}))
     done = run(tmp_path, "evaluate", "sprites", "--model", "model")
     assert_one_line(done, 2, "model: The videos would be 16x16 pixels")
 
@@ -199,7 +199,7 @@ def test_generated_videos_are_matched_by_the_manifest(tmp_path):
     assert done.returncode == 0
     assert done.stderr == "demo-t2v: 2 of 3 videos are missing from v, starting with trained-001.\n"
     assert "100.0%" in done.stdout
-    tree = json.loads((tmp_path / "r.json").read_text())
+    tree = json.loads((tmp_path / "r.json").read_text("utf-8"))
     assert (tree["version"], tree["seed"]) == (BENCHMARK_VERSION, None)
     assert tree["subjects"][0]["missing"] == ["trained-001", "held-out-000"]
     assert tree["subjects"][0]["trained"]["both"]["count"] == 1

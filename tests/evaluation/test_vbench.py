@@ -103,7 +103,7 @@ def test_videos_are_numbered_by_seed_and_keep_their_bytes(tmp_path, clip):
     generate(tmp_path / "mine", clip, *samples)
     done = vbench(tmp_path, "export", "mine", "--out", "vb")
     assert (done.returncode, done.stderr) == (0, "")
-    export = json.loads((tmp_path / "vb" / "export.json").read_text())
+    export = json.loads((tmp_path / "vb" / "export.json").read_text("utf-8"))
     assert [(v["prompt"], v["index"], v["seed"], v["name"]) for v in export["videos"][:3]] == [
         ("a red bird", 0, 3, "6.mp4"),
         ("a red bird", 1, 7, "0.mp4"),
@@ -115,7 +115,7 @@ def test_videos_are_numbered_by_seed_and_keep_their_bytes(tmp_path, clip):
     assert {"a red bird-0.mp4", "A dog-3-2.mp4", "-1.mp4"} < {video.name for video in videos}
     assert all(file.read_bytes() == clip.read_bytes() for file in videos)
     assert (tmp_path / "vb/videos/a red bird-0.mp4").samefile(tmp_path / "mine" / "6.mp4")
-    prompts = json.loads((tmp_path / "vb" / "prompts.json").read_text())
+    prompts = json.loads((tmp_path / "vb" / "prompts.json").read_text("utf-8"))
     assert sorted((prompts[video.name], read_name(video.name)[1]) for video in videos) == sorted(
         (prompt, index) for prompt in PROMPTS for index in range(3)
     )
@@ -321,7 +321,7 @@ def edit_manifest(old: str, new: str):
 
     def edit(folder: Path) -> None:
         manifest = folder / "manifest.jsonl"
-        manifest.write_text(new.join(manifest.read_text().rsplit(old, 1)))
+        manifest.write_text(new.join(manifest.read_text("utf-8").rsplit(old, 1)))
 
     return edit
 

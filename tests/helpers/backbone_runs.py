@@ -2,6 +2,7 @@
 
 from pathlib import Path
 from typing import Any
+from unittest import mock
 
 import numpy as np
 import torch
@@ -11,6 +12,7 @@ from numpy.typing import NDArray
 from demo_t2v.config import InferenceConfig
 from demo_t2v.inference.jobs import make_jobs
 from demo_t2v.inference.runner import Runner
+from demo_t2v.model_zoo.offloading import enable_group_offload
 from demo_t2v.model_zoo.resolve import resolve_for_config
 from helpers.tiny_video_models import wan_components, wan_transformer
 
@@ -56,3 +58,10 @@ def run_diffusers(pipeline: Any, **options: Any) -> NDArray[np.float32]:
     pipeline.set_progress_bar_config(disable=True)
     generator = torch.Generator().manual_seed(job.seed)
     return np.asarray(pipeline(PROMPT, generator=generator, **RECIPE | SIZE | options).frames)
+
+
+def offload_groups_on_cpu(pipeline: Any) -> None:
+    """Enable group offloading without a GPU, which diffusers 0.37 expects."""
+    cpu = torch.device("cpu")
+    with mock.patch("torch.accelerator.current_accelerator", return_value=cpu):
+        enable_group_offload(pipeline, cpu)

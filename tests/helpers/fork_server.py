@@ -86,7 +86,7 @@ def _connect(server: socket.socket, folder: Path, owner: str) -> None:
             )
         while not address.exists():
             if started.poll() is not None:
-                sys.exit(log.read_text())
+                sys.exit(log.read_text("utf-8"))
             time.sleep(0.05)
         server.connect(str(address))
 

@@ -38,7 +38,7 @@ def children(parent: int) -> list[int]:
     found: list[int] = []
     for thread in Path(f"/proc/{parent}/task").glob("*/children"):
         try:
-            found += map(int, thread.read_text().split())
+            found += map(int, thread.read_text("utf-8").split())
         except OSError:  # the thread has exited
             continue
     return found
@@ -53,6 +53,6 @@ def descendants(parent: int) -> list[int]:
 def command_line(pid: int) -> str:
     """Return the command line of a process, or an empty string if it has exited."""
     try:
-        return Path(f"/proc/{pid}/cmdline").read_text().replace("\0", " ")
+        return Path(f"/proc/{pid}/cmdline").read_text("utf-8").replace("\0", " ")
     except OSError:
         return ""

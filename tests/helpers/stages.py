@@ -108,7 +108,9 @@ def assert_resumes(parts: Any, whole: Any) -> None:
 
 def metrics(folder: Path) -> list[dict[str, float]]:
     """Read the logged metrics, excluding timing and memory."""
-    lines = [json.loads(line) for line in (folder / "metrics.jsonl").read_text().splitlines()]
+    lines = [
+        json.loads(line) for line in (folder / "metrics.jsonl").read_text("utf-8").splitlines()
+    ]
     timing = {"seconds_per_step", "clips_per_second", "seconds_left", "data_wait", "memory"}
     return [{k: v for k, v in line.items() if k not in timing} for line in lines]
 

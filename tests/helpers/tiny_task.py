@@ -81,7 +81,7 @@ def run(config: TinyConfig, **options: Any) -> list[dict[str, float]]:
 def main(files: list[str]) -> None:
     """Train each config in turn, with a fresh engine for each."""
     for file in files:
-        settings = TinyConfig.model_validate_json(Path(file).read_text())
+        settings = TinyConfig.model_validate_json(Path(file).read_text("utf-8"))
         for line in train(TinyTask(settings), settings):
             print(json.dumps({"run": str(settings.log_dir), **line}), flush=True)
         AcceleratorState._reset_state(reset_partial_state=True)  # drop the engine's settings

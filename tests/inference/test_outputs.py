@@ -71,7 +71,7 @@ def test_saved_video_is_finished(folder: OutputFolder) -> None:
     file = folder.get_video_path(ROCKET)
     assert read_video(file)[0].shape == FRAMES.shape
     assert folder.find_missing_jobs([ROCKET, FISH]) == [FISH]
-    assert json.loads((folder.path / MANIFEST).read_text()) == entry
+    assert json.loads((folder.path / MANIFEST).read_text("utf-8")) == entry
     assert entry == {
         "id": "7",
         "prompt": "A rocket moves up, quickly!",
@@ -236,7 +236,7 @@ def append_lines(folder: OutputFolder, name: str) -> None:
 def test_several_processes_share_a_manifest(folder: OutputFolder) -> None:
     with multiprocessing.get_context("fork").Pool(4) as pool:
         pool.starmap(append_lines, [(folder, name) for name in "abcd"], chunksize=1)
-    lines = (folder.path / MANIFEST).read_text().splitlines()
+    lines = (folder.path / MANIFEST).read_text("utf-8").splitlines()
     made = [json.loads(line)["file"] for line in lines]
     assert sorted(made) == sorted(f"{name}-{number}" for name in "abcd" for number in range(100))
 
@@ -436,7 +436,7 @@ def test_folder_at_a_url(tmp_path: Path, format: str) -> None:  # noqa: A002
         (video / "mine.txt").write_text("mine")
     assert opened(url, format).find_missing_jobs([ROCKET, FISH]) == [ROCKET]
     later.save(ROCKET, FRAMES, 1.0)
-    lines = (bucket / MANIFEST).read_text().splitlines()
+    lines = (bucket / MANIFEST).read_text("utf-8").splitlines()
     assert [json.loads(line)["id"] for line in lines] == ["7", "8", "7"]
     assert opened(url, format).find_missing_jobs([ROCKET, FISH]) == []
     assert format == "mp4" or (video / "mine.txt").is_file()

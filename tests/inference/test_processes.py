@@ -89,7 +89,9 @@ def launch(
 def manifest(folder: Path) -> list[dict[str, Any]]:
     """Return the manifest records, or an empty list if there is no manifest yet."""
     file = folder / MANIFEST
-    return [json.loads(line) for line in file.read_text().splitlines()] if file.exists() else []
+    return (
+        [json.loads(line) for line in file.read_text("utf-8").splitlines()] if file.exists() else []
+    )
 
 
 def hashes(folder: Path) -> dict[str, str]:
@@ -282,7 +284,7 @@ def test_actor_config_uses_absolute_paths(workdir: Path, monkeypatch: pytest.Mon
 @pytest.fixture(scope="module")
 def pictures(workdir: Path) -> dict[str, np.ndarray[Any, Any]]:
     """The frames of a single-process run with two windows and a timeline in the first prompt."""
-    lines = (workdir / "six.jsonl").read_text().splitlines()
+    lines = (workdir / "six.jsonl").read_text("utf-8").splitlines()
     first = json.loads(lines[0]) | {"motion": "0: a car falls; 1: a car grows"}
     (workdir / "timeline.jsonl").write_text("\n".join([json.dumps(first), *lines[1:]]))
     done = in_process.run(workdir, *generate_args("pictures", *IN_WINDOWS))

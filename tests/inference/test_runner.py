@@ -32,7 +32,6 @@ from demo_t2v.model_zoo.convert.importer import make_modelscope_scheduler
 from demo_t2v.model_zoo.resolve import resolve
 from demo_t2v.pipeline import DemoPipeline
 from helpers.pipelines import changed, in_one_step
-from helpers.systems import not_under_wine
 
 JOBS = make_jobs([(name, f"a {name} falls") for name in "abcdefg"], repeat=1, seed=0)
 CONFIG = InferenceConfig(
@@ -209,7 +208,6 @@ def run_out_of_memory(network: nn.Module, max_rows: int) -> RemovableHandle:
     return network.register_forward_pre_hook(ask)
 
 
-@not_under_wine("crashes on some C++ exceptions of torch")
 def test_out_of_memory_batch_is_halved(runner: Runner) -> None:
     rows: list[int] = []
     unet, decoder = runner.pipeline.unet, runner.pipeline.vae.decoder
@@ -227,7 +225,6 @@ def test_out_of_memory_batch_is_halved(runner: Runner) -> None:
             run_jobs(replace(runner, max_pending=0, lockstep=True))  # lockstep disables retries
 
 
-@not_under_wine("crashes on some C++ exceptions of torch")
 def test_out_of_memory_for_one_video_is_a_failure(runner: Runner) -> None:
     with run_out_of_memory(runner.pipeline.vae.decoder, 0):
         videos, (failure,), _ = run_jobs(runner, JOBS[:1])

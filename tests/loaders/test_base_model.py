@@ -221,4 +221,6 @@ def test_cli_uses_local_model_folder_named_tiny(tiny_folder: Path, tmp_path: Pat
     options = ("--model", "tiny", "--steps", 1, "--format", "png", "--out", "out")
     done = in_process.run(tmp_path, "generate", "a dog runs", *options)
     assert done.returncode == 0, done.stderr
-    assert resolve(str(tiny_folder)).fingerprint in (tmp_path / "out/manifest.jsonl").read_text()
+    assert resolve(str(tiny_folder)).fingerprint in (tmp_path / "out/manifest.jsonl").read_text(
+        "utf-8"
+    )

@@ -158,7 +158,7 @@ def test_each_file_is_either_required_or_has_no_effect(
     for file in others:
         file.unlink()
     # Older folders have an index that names no Python files.
-    index = json.loads((folder / "model_index.json").read_text())
+    index = json.loads((folder / "model_index.json").read_text("utf-8"))
     index |= {"_class_name": "DemoPipeline", "unet": ["demo_t2v.models.unet", "DemoUNet"]}
     for tree in (None, index):
         if tree:

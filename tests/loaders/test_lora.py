@@ -319,7 +319,7 @@ def test_cli_applies_lora(folder: Path, saved: Path, tmp_path: Path) -> None:
     )
     assert len(full) == 4
     assert full != zero
-    made = json.loads((tmp_path / "full/manifest.jsonl").read_text())["settings"]
+    made = json.loads((tmp_path / "full/manifest.jsonl").read_text("utf-8"))["settings"]
     assert (made["lora"], made["lora_strength"]) == ("mine", 1)
     (tmp_path / "mine" / WEIGHT_NAME).write_bytes(b"trained once more")
     assert_one_line(generate("full"), 2, "generated with lora_hash")

@@ -110,11 +110,11 @@ def test_diffusers_finds_the_classes_of_a_converted_model(
     converted: Path, loaded: DemoPipeline
 ) -> None:
     for model in (converted, BUILT_IN["sprites"], BUILT_IN["sprites-base"]):
-        index = json.loads((model / "model_index.json").read_text())
+        index = json.loads((model / "model_index.json").read_text("utf-8"))
         assert index["_class_name"] == ["pipeline", "DemoPipeline"]
         assert index["unet"] == ["demo_unet", "DemoUNet"]
         for file in ("pipeline.py", "unet/demo_unet.py"):
-            assert (model / file).read_text() == (converted / file).read_text()
+            assert (model / file).read_text("utf-8") == (converted / file).read_text("utf-8")
     own = {"unet": "DemoUNet", "scheduler": "ModelScopeDDIMScheduler"}
     own["tokenizer"] = "OpenCLIPTokenizer"
     for name, kind in own.items():
@@ -135,7 +135,7 @@ def test_start_motion_copies_the_content_branch(files: Files, started: Path) -> 
     assert equal_state_dicts(
         convert_to_openclip(tensors(started / "clip")), files["open_clip_pytorch_model.bin"]
     )
-    prepared = json.loads((started / "clip/preprocessor_config.json").read_text())
+    prepared = json.loads((started / "clip/preprocessor_config.json").read_text("utf-8"))
     assert prepared["crop_size"] == {"height": 28, "width": 28}
 
 
@@ -212,7 +212,7 @@ def test_export_rejects_other_noise_schedules(converted: Path, tmp_path: Path) -
     (tmp_path / "unet").mkdir()
     shutil.copytree(converted / "scheduler", tmp_path / "scheduler")
     settings = tmp_path / "scheduler/scheduler_config.json"
-    settings.write_text(settings.read_text().replace("0.012", "0.04"))
+    settings.write_text(settings.read_text("utf-8").replace("0.012", "0.04"))
     with pytest.raises(ModelError, match=r"beta_end is 0\.04, but the official code .* 0\.012"):
         export(tmp_path, tmp_path / "other", Path(CLIP))
 

@@ -74,7 +74,7 @@ def test_download_uses_the_official_layout_and_resumes(tmp_path: Path, hub: type
     stored += [f"models/DEMO/{name}" for name in FILES["demo"][1]]
     assert done.stdout.splitlines() == stored
     for file in map(Path, stored):
-        assert (tmp_path / file).read_text() == file.name * 100
+        assert (tmp_path / file).read_text("utf-8") == file.name * 100
     hub.sent.clear()
     with refuse() as address, hub_at(address, tmp_path / "other"):
         done = in_process.run(tmp_path, *DOWNLOAD)
@@ -114,11 +114,11 @@ def test_file_that_appears_during_the_download_is_kept(tmp_path: Path, hub: type
     own.write_text("days of training")
     with pytest.raises(UserError, match=r"motion_encoder\.pth already exists"):
         next(files)
-    assert own.read_text() == "days of training"
+    assert own.read_text("utf-8") == "days of training"
     own.unlink()
     hub.sent.clear()
     assert own in folder_download.download_to_folder(tmp_path, dict([FILES["demo"]]))
-    assert (own.read_text(), hub.sent) == (own.name * 100, [])  # the download was kept too
+    assert (own.read_text("utf-8"), hub.sent) == (own.name * 100, [])  # the download was kept too
 
 
 def test_lfs_pointer_does_not_count_as_complete_when_offline(tmp_path: Path) -> None:
@@ -146,7 +146,7 @@ def test_unreachable_repository_does_not_block_the_other_downloads(
     assert done.returncode == 2
     assert FILES[missing][0] in done.stderr.splitlines()[-1]
     files = [tmp_path / line for line in done.stdout.splitlines()]
-    assert [file.read_text() for file in files] == [name * 100 for name in FILES[other][1]]
+    assert [file.read_text("utf-8") for file in files] == [name * 100 for name in FILES[other][1]]
     assert raft.read_bytes() == WEIGHTS
 
 

@@ -157,8 +157,8 @@ def test_training_accepts_single_component_repositories(hub: Path, tmp_path: Pat
     (tmp_path / "train.yaml").write_text(TRAIN)
     done = in_process.run(tmp_path, "train", "--config", "train.yaml")
     assert done.returncode == 0, done.stderr
-    sizes = json.loads((tmp_path / "run/final/unet/config.json").read_text())
-    vae = json.loads((hub / "org/vae/config.json").read_text())
+    sizes = json.loads((tmp_path / "run/final/unet/config.json").read_text("utf-8"))
+    vae = json.loads((hub / "org/vae/config.json").read_text("utf-8"))
     assert sizes["cross_attention_dim"] == 32
     assert sizes["in_channels"] == vae["latent_channels"]
 

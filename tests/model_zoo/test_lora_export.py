@@ -74,7 +74,7 @@ def test_comfyui_keys_cover_every_modelscope_layer(tmp_path: Path) -> None:
     assert done.returncode == 0, done.stderr
     found = load_file(tmp_path / "out/comfyui.safetensors")
     assert {tensor.dtype for name, tensor in found.items() if "alpha" not in name} == {torch.half}
-    shapes = json.loads(KEYS.read_text())
+    shapes = json.loads(KEYS.read_text("utf-8"))
     matrices = {name: shape for name, shape in shapes.items() if len(shape) > 1}
     for name, (out, into, *kernel) in matrices.items():
         module = name.removesuffix(".weight").replace(".op", ".0.op")  # ComfyUI's blocks are lists

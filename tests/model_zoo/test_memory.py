@@ -49,7 +49,8 @@ from helpers.tiny_networks import TINY
 
 FULL: dict[str, Any] = {}  # the defaults are the official sizes
 SPRITES, SPRITES_VAE = (
-    json.loads((BUILT_IN["sprites"] / part / "config.json").read_text()) for part in ("unet", "vae")
+    json.loads((BUILT_IN["sprites"] / part / "config.json").read_text("utf-8"))
+    for part in ("unet", "vae")
 )
 STABLE_DIFFUSION = {
     "down_block_types": ("DownEncoderBlock2D",) * 4,

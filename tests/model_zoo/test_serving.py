@@ -46,7 +46,7 @@ def load_by_vllm_omni(folder: Path) -> Any:
 
 
 def index(folder: Path) -> dict[str, Any]:
-    tree: dict[str, Any] = json.loads((folder / "model_index.json").read_text())
+    tree: dict[str, Any] = json.loads((folder / "model_index.json").read_text("utf-8"))
     return tree
 
 
@@ -64,7 +64,7 @@ def test_servers_generate_the_same_frames_as_the_cli(served: Path, tmp_path: Pat
     timeline = [word for frame, text in MOTION for word in ("--motion", f"{frame}: {text}")]
     done = in_process.run(tmp_path, "generate", PROMPT, "--model", "sprites", *timeline, *words)
     assert done.returncode == 0, done.stderr
-    record = json.loads((tmp_path / "made/manifest.jsonl").read_text())
+    record = json.loads((tmp_path / "made/manifest.jsonl").read_text("utf-8"))
     files = sorted((tmp_path / "made" / record["file"]).glob("*.png"))
     written = np.stack([np.asarray(Image.open(file)) for file in files]).astype(int)
 

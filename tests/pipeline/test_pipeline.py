@@ -106,7 +106,7 @@ def test_saved_pipeline_keeps_its_defaults(
     assert (saved["truncation"], saved["padding"]) == (None, None)
     # Older model folders lack these two defaults.
     file = tmp_path / "model_index.json"
-    index = json.loads(file.read_text())
+    index = json.loads(file.read_text("utf-8"))
     del index["negative_prompt"], index["guidance_interval"]
     file.write_text(json.dumps(index))
     older = get_model_info(load_saved(tmp_path)).defaults

@@ -13,7 +13,7 @@ from demo_t2v.core.extras import get_install_command, get_repository_url
 from demo_t2v.core.shell import split_command
 from helpers.program import ROOT
 
-PROJECT = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]
+PROJECT = tomllib.loads((ROOT / "pyproject.toml").read_text("utf-8"))["project"]
 BY_NAME = re.compile(r"""\b(install|add|uvx|pipx run)( [^\s`]+)* ['"]?demo-t2v\b(?! @ git\+)""")
 """Matches installing this package by name, which is unsafe: anyone can register it on PyPI."""
 

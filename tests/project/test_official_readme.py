@@ -83,7 +83,7 @@ def place_weights(clone: Path, hub: Path) -> None:
 def edit(name: str, **values: object) -> None:
     """Set or add keys in a YAML file."""
     file = Path(name)
-    text = file.read_text()
+    text = file.read_text("utf-8")
     for key, value in values.items():
         text, found = re.subn(rf"^( *{key}:).*", rf"\1 {value}", text, flags=re.MULTILINE)
         text += f"\n{key}: {value}" * (not found)
@@ -124,7 +124,7 @@ def test_inference_script(clone: Path, hub: Path) -> None:
     done = run(clone, "bash", "scripts/inference_deepspeed.sh", "--include=localhost:0")
     assert done.returncode == 0, done.stderr
     videos = sorted(Path("inference").glob("*.mp4"))
-    assert len(videos) == len(Path("prompts/test_prompt.csv").read_text().splitlines()) - 1
+    assert len(videos) == len(Path("prompts/test_prompt.csv").read_text("utf-8").splitlines()) - 1
     assert read_video(videos[0])[0].shape == (2, 64, 64, 3)
 
 
@@ -238,7 +238,7 @@ def test_training_script_with_raft(clone: Path, hub: Path) -> None:
     place_weights(clone, hub)
     edit(TRAINING, **SMALL, num_steps=4, log_interval=4, stop_grad_index=1)
     file = Path("ds_configs/ds_config_train.json")
-    settings = json.loads(file.read_text()) | {"train_micro_batch_size_per_gpu": 1}
+    settings = json.loads(file.read_text("utf-8")) | {"train_micro_batch_size_per_gpu": 1}
     settings["optimizer"]["params"]["torch_adam"] = True  # the test above compiles CPU Adam
     file.write_text(json.dumps(settings))
     path = [str(ROOT / "tests/helpers/torchvision_on_cpu"), os.environ.get("PYTHONPATH", "")]
@@ -249,7 +249,7 @@ def test_training_script_with_raft(clone: Path, hub: Path) -> None:
     assert saved.returncode == 0, saved.stderr
     done = run(clone, "bash", "scripts/train_deepspeed.sh", **variables)
     assert done.returncode == 0, done.stderr
-    (record,) = map(json.loads, Path("workspace/metrics.jsonl").read_text().splitlines())
+    (record,) = map(json.loads, Path("workspace/metrics.jsonl").read_text("utf-8").splitlines())
     assert 0 < abs(record["text_motion"]) <= 1
     assert 0 < record["grad_norm"] < math.inf
     assert (clone / "workspace/final/model_index.json").is_file()

@@ -71,7 +71,7 @@ def write_program(file: Path, lines: str) -> None:
 def test_launcher_arguments_are_split(
     script: str, args: str, options: str, command_args: str
 ) -> None:
-    text = (ROOT / f"scripts/{script}_deepspeed.sh").read_text()
+    text = (ROOT / f"scripts/{script}_deepspeed.sh").read_text("utf-8")
     first = shlex.split(text.splitlines()[-1])[1:-1]  # between `deepspeed` and "$@"
     assert split([*first, *args.split()]) == (options.split(), command_args.split())
     inside = ["--include=localhost:0", *first]  # as if added to the script itself
@@ -124,11 +124,11 @@ def test_recipe_resumes_after_sigterm_and_writes_a_model_card(tmp_path: Path) ->
         assert [line.endswith(": finished") for line in lines] == [number == 1], stage
     assert "step 2 of 2, loss " in done.stderr
     assert "min left in this stage, about " in done.stderr
-    assert "demo 2" in (out / "final" / "README.md").read_text()
+    assert "demo 2" in (out / "final" / "README.md").read_text("utf-8")
     for name in ("score", "score-fast"):
-        scores = json.loads((out / f"{name}.json").read_text())
+        scores = json.loads((out / f"{name}.json").read_text("utf-8"))
         assert len(scores["subjects"][0]["videos"]) == 2
-    fast = json.loads((out / "final-fast" / "model_index.json").read_text())
+    fast = json.loads((out / "final-fast" / "model_index.json").read_text("utf-8"))
     assert (fast["num_inference_steps"], fast["guidance_scale"]) == (4, 1)
 
 
@@ -182,8 +182,8 @@ def test_tiny_recipe_runs_end_to_end(tmp_path: Path) -> None:
     command += ["num_steps=1", "batch_size=2", "tensorboard=null"]
     done = subprocess.run(command, cwd=ROOT, env=ENVIRONMENT, capture_output=True, text=True)
     assert done.returncode == 0, done.stderr
-    assert "--world tiny" in (tmp_path / "final/README.md").read_text()
-    assert json.loads((tmp_path / "score.json").read_text())["subjects"]
+    assert "--world tiny" in (tmp_path / "final/README.md").read_text("utf-8")
+    assert json.loads((tmp_path / "score.json").read_text("utf-8"))["subjects"]
 
 
 def gpu_run(out: Path, **variables: str) -> subprocess.CompletedProcess[str]:
@@ -206,7 +206,7 @@ def test_gpu_run_stops_a_part_that_times_out(tmp_path: Path) -> None:
     write_program(tmp_path / "python", slow)
     path = f"{tmp_path}:{ENVIRONMENT['PATH']}"
     done = gpu_run(tmp_path / "out", PARTS="environment", PYTHON=f"{tmp_path}/python", PATH=path)
-    assert done.stdout == (tmp_path / "out" / "report.txt").read_text()
+    assert done.stdout == (tmp_path / "out" / "report.txt").read_text("utf-8")
     assert parse_outcomes(done.stdout) == {"environment": "timed out after 60 s"}
 
 
@@ -225,8 +225,8 @@ def test_the_gpu_run_checks_the_environment(tmp_path: Path) -> None:
 
 
 def test_gpu_run_wheels_match_the_constraints() -> None:
-    script = (ROOT / "scripts" / "gpu/wheels.sh").read_text()
-    lines = (ROOT / "constraints.txt").read_text().splitlines()
+    script = (ROOT / "scripts" / "gpu/wheels.sh").read_text("utf-8")
+    lines = (ROOT / "constraints.txt").read_text("utf-8").splitlines()
     known = {line.lower().partition("==")[0] for line in lines}
     names = re.findall(r"names\+?='\|?([^']*)'", script)
     wanted = set("|".join(names).split("|"))
@@ -269,18 +269,18 @@ def test_gpu_run_continues_after_a_failed_part(tmp_path: Path) -> None:
         assert {tensor.dtype for tensor in load_file(file).values()} == {torch.float16}, file
     pipe = DemoPipeline.from_pretrained(out / "home")
     assert pipe.vae.config.sample_size == 128
-    card = (out / "home" / "README.md").read_text()
+    card = (out / "home" / "README.md").read_text("utf-8")
     assert "128x128 pixels" in card
     assert yaml.safe_load(card.split("---")[1])["license"] == "mit"
     for name in ("score", "score-fast"):
-        scores = json.loads((out / f"home/run/{name}.json").read_text())
+        scores = json.loads((out / f"home/run/{name}.json").read_text("utf-8"))
         assert len(scores["subjects"][0]["videos"]) == 2
-    known = json.loads((out / "home/environment.json").read_text())
+    known = json.loads((out / "home/environment.json").read_text("utf-8"))
     assert (known["missing"], known["torch"]) == ([], torch.__version__)
-    plan = json.loads((out / "home/run/plan.json").read_text())
+    plan = json.loads((out / "home/run/plan.json").read_text("utf-8"))
     steps = plan["demo"][0].removeprefix("num_steps=")
-    assert json.loads((out / "home/full_size-bf16.json").read_text())["all_finite"] is True
-    denoiser = json.loads((out / "home/denoiser.json").read_text())
+    assert json.loads((out / "home/full_size-bf16.json").read_text("utf-8"))["all_finite"] is True
+    denoiser = json.loads((out / "home/denoiser.json").read_text("utf-8"))
     assert denoiser["variants"].keys() == {"demo", "diffusers base"}
     assert 0 < denoiser["shares"]["aten::copy_"] < 1
     stages, _, speed = done.stdout.partition("forward pass")

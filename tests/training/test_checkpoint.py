@@ -129,7 +129,7 @@ def test_signal_to_the_process_group_saves_a_checkpoint_and_exits(
                 os.killpg(group, kind)
         steps += [json.loads(line)["step"] for line in process.stdout]
         code = process.wait(TIMEOUT)
-    stderr = (tmp_path / "errors").read_text()
+    stderr = (tmp_path / "errors").read_text("utf-8")
     assert code == 128 + kind, stderr
     assert stderr.splitlines()[-1].startswith(f"demo-t2v: {kind.name}: Training stopped after step")
     assert stderr.count("demo-t2v: ") == 1
@@ -344,7 +344,7 @@ def test_a_stream_resumes_after_the_last_trained_sample(tmp_path: Path) -> None:
     run_config = config(tmp_path, num_steps=4, gradient_accumulation=2)
     list(train(Streaming(run_config), run_config))
     data = run_config.log_dir / "checkpoints/00000002/data-0.json"
-    assert json.loads(data.read_text()) == {"place": 8}
+    assert json.loads(data.read_text("utf-8")) == {"place": 8}
     task = Streaming(run_config)
     list(train(task, run_config, data.parent))
     assert [place for place in task.seen if place < 16] == [8, 10, 12, 14]
@@ -420,7 +420,7 @@ def test_error_if_all_checkpoints_are_corrupt(copy: TinyConfig, broken: Path) ->
 
 
 def test_missing_files_of_other_ranks_are_detected(broken: Path) -> None:
-    state = json.loads((broken / "state.json").read_text())
+    state = json.loads((broken / "state.json").read_text("utf-8"))
     assert state["files"] == sorted(FILES.keys() - {"state.json"})
     for name, what, file in (
         ("data-1.json", "data stream position", "data-1.json"),
@@ -454,7 +454,7 @@ def test_trained_weights_cannot_be_frozen_when_resuming(broken: Path) -> None:
 def test_a_checkpoint_of_version_2_resumes(reference: TinyConfig, broken: Path) -> None:
     """Version 2 does not store the total number of skipped steps."""
     file = broken / "state.json"
-    state = json.loads(file.read_text()) | {"version": 2}
+    state = json.loads(file.read_text("utf-8")) | {"version": 2}
     del state["progress"]["all_skipped"]
     file.write_text(json.dumps(state))
     copy = config(broken.parents[2])

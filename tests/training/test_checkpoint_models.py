@@ -42,7 +42,7 @@ def train_ok(*args: str) -> None:
 
 def edit_state(checkpoint: Path, *removed: str) -> None:
     """Remove entries from a checkpoint's state, as in a checkpoint from version 0.5."""
-    state = json.loads((checkpoint / "state.json").read_text())
+    state = json.loads((checkpoint / "state.json").read_text("utf-8"))
     kept = {key: value for key, value in state.items() if key not in removed}
     (checkpoint / "state.json").write_text(json.dumps(kept | {"version": 3}))
 

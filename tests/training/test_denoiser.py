@@ -194,7 +194,7 @@ def test_noise_schedule_is_inherited_from_the_base(stages: Path, tmp_path: Path)
     shutil.copytree(stages / "base/final", base)
     file = base / "scheduler/scheduler_config.json"
     other = {"prediction_type": "epsilon", "beta_end": 0.04}
-    file.write_text(json.dumps(json.loads(file.read_text()) | other))
+    file.write_text(json.dumps(json.loads(file.read_text("utf-8")) | other))
     on = f"base={base}"
     assert noise(load(stages, new, "new", on)) == ("epsilon", 0.04)
     assert noise(load(stages, new, "new", on, "beta_end=0.02")) == ("epsilon", 0.02)

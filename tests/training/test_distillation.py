@@ -201,14 +201,14 @@ def test_distilled_lora_is_saved_as_a_small_loadable_model(
     # The shipped version is float16 and refers to the built-in base.
     monkeypatch.syspath_prepend(ROOT / "scripts/assets")
     importlib.import_module("ship_sprites").ship_adapter(folder, tmp_path / "shipped")
-    shipped = json.loads((tmp_path / "shipped/model_index.json").read_text())
+    shipped = json.loads((tmp_path / "shipped/model_index.json").read_text("utf-8"))
     assert (tmp_path / "shipped" / shipped["base_model"]).samefile(BUILT_IN["sprites"])
     tensors = load_file(tmp_path / "shipped/unet" / WEIGHT_NAME)
     assert {tensor.dtype for tensor in tensors.values()} == {torch.float16}
     # Errors: a LoRA for another component, and a missing base.
     with pytest.raises(UserError, match="unexpected: unet"):
         merge_lora(task.condition.motion_encoder, folder / "unet", "unet")
-    index = json.loads((folder / "model_index.json").read_text())
+    index = json.loads((folder / "model_index.json").read_text("utf-8"))
     index["base_model"] = "nowhere"
     (folder / "model_index.json").write_text(json.dumps(index))
     with pytest.raises(
@@ -276,7 +276,7 @@ def test_sprites_fast_runs_four_unguided_steps_without_other_warnings(
 
 def test_incomplete_distilled_folder_is_rejected(tmp_path: Path) -> None:
     """Otherwise the base model would be loaded silently in place of the distilled one."""
-    index = json.loads((BUILT_IN["sprites-fast"] / "model_index.json").read_text())
+    index = json.loads((BUILT_IN["sprites-fast"] / "model_index.json").read_text("utf-8"))
     index["base_model"] = str(BUILT_IN["sprites"])
     (tmp_path / "model_index.json").write_text(json.dumps(index))
     with pytest.raises(ModelError, match="scheduler cannot be read"):

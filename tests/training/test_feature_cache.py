@@ -69,7 +69,7 @@ def test_changed_videos_and_captions_are_reencoded(
     os.utime(first, (0, 0))  # the size may be unchanged
     assert encode_again() == {"00000"}
     assert not torch.equal(open_cache(config)[0][1]["latents"], latents)
-    *lines, line = table.read_text().splitlines()
+    *lines, line = table.read_text("utf-8").splitlines()
     table.write_text("\n".join([*lines, f"{last.stem},a new caption"]))
     assert encode_again() == {"00001"}
     assert open_cache(config)[5][0] == "a new caption"

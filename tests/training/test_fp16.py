@@ -131,5 +131,7 @@ def test_deepspeed_searches_for_the_loss_scale(tmp_path: Path) -> None:
         assert [line["loss_scale"] for line in lines[:6]] == [2**n for n in range(32, 26, -1)]
         assert all(line["skipped"] for line in lines[:12])
         assert lines[-1]["grad_norm"] > 0
-        state = json.loads((tmp_path / name / "run/checkpoints/00000024/state.json").read_text())
+        state = json.loads(
+            (tmp_path / name / "run/checkpoints/00000024/state.json").read_text("utf-8")
+        )
         assert state["progress"]["all_skipped"] == 0

@@ -80,10 +80,10 @@ def test_killed_run_resumes_and_produces_a_working_model(clips: Path, tmp_path: 
     assert done.returncode == 0, done.stderr
     headings = [line for line in done.stderr.splitlines() if line.startswith("stage ")]
     assert [line.endswith(": finished") for line in headings] == [True, True, False, False]
-    last = json.loads((run / "demo/metrics.jsonl").read_text().splitlines()[-1])
+    last = json.loads((run / "demo/metrics.jsonl").read_text("utf-8").splitlines()[-1])
     assert {"text_motion", "video_motion", "regularization"} <= last.keys()
     assert list(run.glob("demo/samples/00000002-*-motion.mp4"))
-    assert "green" in json.loads((run / "final/vocabulary.json").read_text())["words"]
+    assert "green" in json.loads((run / "final/vocabulary.json").read_text("utf-8"))["words"]
 
     command = split_command(done.stderr.splitlines()[-1].partition("run: ")[2])[1:]
     generated = in_process.run(tmp_path, *command, "--motion", "0: rises; 2: falls")
@@ -104,9 +104,12 @@ def test_time_budget_with_pretrained_models(clips: Path, tiny_folder: Path, tmp_
     assert done.returncode == 0, done.stderr
     assert "stage 1 of 3, stills" in done.stderr
     run = tmp_path / "runs" / clips.name
-    assert json.loads((run / "final/vae/config.json").read_text())["_class_name"] == "AutoencoderKL"
-    for stage, plan in json.loads((run / "plan.json").read_text()).items():
-        last = json.loads((run / stage / "metrics.jsonl").read_text().splitlines()[-1])
+    assert (
+        json.loads((run / "final/vae/config.json").read_text("utf-8"))["_class_name"]
+        == "AutoencoderKL"
+    )
+    for stage, plan in json.loads((run / "plan.json").read_text("utf-8")).items():
+        last = json.loads((run / stage / "metrics.jsonl").read_text("utf-8").splitlines()[-1])
         assert plan[0] == f"num_steps={last['step']}"
 
 

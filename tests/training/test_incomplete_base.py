@@ -39,7 +39,7 @@ def drop(name: str) -> Callable[[Path], None]:
 
 
 def without_noise(folder: Path) -> None:
-    settings = json.loads((folder / SCHEDULER).read_text())
+    settings = json.loads((folder / SCHEDULER).read_text("utf-8"))
     del settings["beta_end"]
     (folder / SCHEDULER).write_text(json.dumps(settings))
 

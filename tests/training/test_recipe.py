@@ -67,7 +67,7 @@ def test_stage_ends_on_time_with_a_decayed_learning_rate(
     changes = torch.tensor(rates[20:]).diff()
     assert changes.min() > -0.03
     assert changes.max() < 0.002
-    saved = json.loads((tmp_path / "plan.json").read_text())
+    saved = json.loads((tmp_path / "plan.json").read_text("utf-8"))
     assert saved["demo"][0] == f"num_steps={step}"
 
 

@@ -60,12 +60,12 @@ def test_trained_lora_works_with_the_printed_command(
     assert (tmp_path / "runs/mine/final" / WEIGHT_NAME).is_file()
 
     file = tmp_path / "runs/mine.yaml"
-    config, text = load(AnyTrainConfig, file), file.read_text()
+    config, text = load(AnyTrainConfig, file), file.read_text("utf-8")
     assert (config.num_steps, config.resolution, config.num_frames) == (2, 32, 4)
     assert config.preview_prompts == ("colour 0 glows", "colour 1 glows")
     longer = train(tmp_path, clips, *words, "num_steps=3").splitlines()
     assert longer[0] == "runs/mine: Resuming after step 2 of 3."
-    assert file.read_text() == text
+    assert file.read_text("utf-8") == text
 
 
 @pytest.fixture
@@ -219,7 +219,7 @@ def test_existing_run_keeps_its_model(one: Path, tmp_path: Path) -> None:
     with contextlib.chdir(tmp_path):
         file = write_lora_config(one, "mine", "sprites")
         assert load(AnyTrainConfig, write_lora_config(one, "mine")).base == Path("sprites")
-        assert "base: sprites" in file.read_text()
+        assert "base: sprites" in file.read_text("utf-8")
 
 
 def test_local_folder_named_tiny_is_used_only_on_request(
@@ -255,5 +255,5 @@ def test_columns_can_be_named(clips: Path, tiny_folder: Path, tmp_path: Path) ->
     with safe_open(tmp_path / "runs/clips/latents/00000.tokens.safetensors", "pt") as cached:
         assert "ein Hund" in cached.metadata()["captions"]
         assert "1.mp4" in cached.metadata()["videos_of_clips"]
-    config = yaml.safe_load((tmp_path / "runs/clips.yaml").read_text())
+    config = yaml.safe_load((tmp_path / "runs/clips.yaml").read_text("utf-8"))
     assert config["train_dataset"]["path_column"] == "target"

@@ -37,7 +37,7 @@ def test_validation_loss_depends_only_on_the_weights(tiny_folder: Path, tmp_path
     config = adapter_training(tiny_folder, tmp_path / "learning", validation_clips=2)
     lines = [*train(make_task(config), config)]
     assert len({constant, *(line["validation_loss"] for line in lines)}) == 5
-    stored = (config.log_dir / "metrics.jsonl").read_text().splitlines()
+    stored = (config.log_dir / "metrics.jsonl").read_text("utf-8").splitlines()
     assert [json.loads(line)["validation_loss"] for line in stored] == [
         line["validation_loss"] for line in lines
     ]

@@ -52,7 +52,9 @@ def test_front_matter_matches_the_tested_gradio_version():
     matter = yaml.safe_load(front)
     assert matter["sdk"] == "gradio"
     assert matter["sdk_version"] == version("gradio")
-    assert f"gradio=={version('gradio')}" in (ROOT / "constraints.txt").read_text().splitlines()
+    assert (
+        f"gradio=={version('gradio')}" in (ROOT / "constraints.txt").read_text("utf-8").splitlines()
+    )
     assert matter["license"] == "mit"
     assert (ROOT / "spaces" / matter["app_file"]).is_file()
     assert len(matter["short_description"]) <= 60  # the Hub's limit
@@ -62,9 +64,9 @@ def test_front_matter_matches_the_tested_gradio_version():
 
 def test_requirements_match_the_package_dependencies():
     """The package is uploaded as a folder, so pip does not install its dependencies."""
-    project = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]
+    project = tomllib.loads((ROOT / "pyproject.toml").read_text("utf-8"))["project"]
     wanted = {Requirement(line).name: Requirement(line) for line in project["dependencies"]}
-    lines = (ROOT / "spaces" / "requirements.txt").read_text().splitlines()
+    lines = (ROOT / "spaces" / "requirements.txt").read_text("utf-8").splitlines()
     assert {Requirement(line).name: Requirement(line) for line in lines} == wanted
 
 

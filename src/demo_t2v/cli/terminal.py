@@ -24,6 +24,7 @@ from demo_t2v.core.devices import as_device_error
 from demo_t2v.core.errors import CommandStopped, UserError
 from demo_t2v.core.launch import get_rank
 from demo_t2v.core.messages import escape_control_characters
+from demo_t2v.core.operating_system import is_closed_stdout_error
 
 ERROR_PREFIX: Final = "demo-t2v: "
 _MAX_SIMILAR_WARNINGS: Final = 3
@@ -222,6 +223,8 @@ def handle_cli_errors() -> Iterator[None]:
     except CommandStopped as end:
         line, code = str(end), end.code
     except Exception as error:
+        if is_closed_stdout_error(error):
+            raise BrokenPipeError(errno.EPIPE, "stdout is closed") from None
         if sys.flags.dev_mode:
             raise
         line, code = _describe_error(as_device_error(error) or error)

@@ -103,6 +103,17 @@ def is_in_use_error(error: BaseException) -> bool:
     return getattr(error, "winerror", None) in _IN_USE_ERRORS
 
 
+def is_closed_stdout_error(error: BaseException) -> bool:
+    """Return True for the EINVAL that Windows raises instead of EPIPE if stdout has no reader."""
+    if not (_IS_WINDOWS and isinstance(error, OSError) and error.errno == errno.EINVAL):
+        return False
+    try:
+        sys.stdout.flush()  # the text that could not be written is still buffered
+    except OSError:
+        return True
+    return False
+
+
 def retry_while_in_use(operation: Callable[[], T]) -> T:
     """Run a file operation, retrying for up to a second if Windows denies access.
 

@@ -332,7 +332,7 @@ class OutputFolder:
                     key, requested, recorded
                 )
                 exempt |= key in IMPLIED_SETTINGS and recorded.get(key) == CHOSEN_BY_PLANNER
-                if recorded.get(key) != value and not exempt:
+                if _with_lf(recorded.get(key)) != _with_lf(value) and not exempt:
                     return key, recorded.get(key), value
         return None
 
@@ -555,3 +555,8 @@ def _has_same_hash(key: str, requested: Mapping[str, Any], recorded: Mapping[str
     """
     known = requested.get(f"{key}_hash")
     return bool(known) and recorded.get(f"{key}_hash") == known
+
+
+def _with_lf(value: Any) -> Any:
+    """Normalize the line breaks of a prompt, which depend on where its file was checked out."""
+    return value.replace("\r\n", "\n") if isinstance(value, str) else value

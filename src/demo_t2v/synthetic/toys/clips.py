@@ -36,6 +36,8 @@ class ToyClips:
     """If True, only the motion prompts describe the action. See `sample_decomposed_clip`."""
     balanced: bool = False
     """If True, oversample timelines and left-facing poses. Requires `decomposed`."""
+    p_open_scene: float | None = None
+    """See `sample_decomposed_clip`."""
 
     def __len__(self) -> int:
         return self.clips
@@ -48,7 +50,9 @@ class ToyClips:
             2 * latent_size if latent_size else self.resolution
         )  # large enough for optical flow
         if self.decomposed:
-            sample = sample_decomposed_clip(rng, resolution, self.frames, characters, self.balanced)
+            sample = sample_decomposed_clip(
+                rng, resolution, self.frames, characters, self.balanced, self.p_open_scene
+            )
         else:
             sample = sample_toy_clip(rng, resolution, self.frames, still=still, figures=characters)
         clip = CaptionedClip(

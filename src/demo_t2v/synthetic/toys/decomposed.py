@@ -98,12 +98,14 @@ def sample_decomposed_clip(
     frames: int = 16,
     figures: Sequence[str] = (),
     balanced: bool = False,
+    p_open_scene: float | None = None,
 ) -> ToyClip:
     """Sample a clip whose caption does not reveal the character's action.
 
     The caption names either no action or an action that is sampled independently of the clip. Only
     the motion prompts in `motions` name the true action. With `balanced`, timelines are more
     frequent, and characters that can go left do so about as often as they go right.
+    `p_open_scene` replaces `P_OPEN_SCENE`, the probability that the caption names no scene.
     """
     names = oversample_characters(figures, people_weight=3 if balanced else 4)
     sample_acts = _sample_balanced_actions if balanced else _sample_unbalanced_actions
@@ -117,7 +119,7 @@ def sample_decomposed_clip(
     )
 
     scene = named_scene = sample_scene(character, acts, rng)
-    if rng.random() < P_OPEN_SCENE:
+    if rng.random() < (P_OPEN_SCENE if p_open_scene is None else p_open_scene):
         scene, named_scene = str(rng.choice(OPEN_SCENES[get_default_scene(character, acts)])), ""
     elif rng.random() < P_DEFAULT_SCENE:
         scene = named_scene = get_default_scene(character, acts)

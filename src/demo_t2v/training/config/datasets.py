@@ -54,10 +54,10 @@ class SpritesDatasetConfig(DatasetConfig):
     """Fraction of clips that show a static object at a random angle."""
 
 
-def _check_balanced(balanced: bool, info: ValidationInfo) -> bool:
-    if balanced and not info.data.get("decomposed"):
+def _require_decomposed(value: float | None, info: ValidationInfo) -> float | None:
+    if value and not info.data.get("decomposed"):
         raise ValueError("This key requires `decomposed: true`.")
-    return balanced
+    return value
 
 
 class ToysDatasetConfig(DatasetConfig):
@@ -75,9 +75,14 @@ class ToysDatasetConfig(DatasetConfig):
     """Give each caption a random action or no action, so that only the motion prompt describes the
     actual motion. Use with `p_motion_phrase: 1`. If the prompts do not specify a scene, the scene
     is chosen at random."""
-    balanced: Annotated[bool, AfterValidator(_check_balanced)] = False
+    balanced: Annotated[bool, AfterValidator(_require_decomposed)] = False
     """Oversample timelines, jumps and left-facing poses. `p_motion_off` then applies only to clips
     with one action that is at normal speed and does not go left. Requires `decomposed`."""
+    p_open_scene: Annotated[
+        float | None, Field(gt=0, le=1), AfterValidator(_require_decomposed)
+    ] = None
+    """Fraction of captions that name no scene; 0.3 if not set. The scene of these clips is random,
+    so they add the most gradient noise. Requires `decomposed`."""
 
 
 class VideoDatasetConfig(DatasetConfig):
