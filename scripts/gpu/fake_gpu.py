@@ -89,6 +89,8 @@ class PretendedGPU:
     def memory_allocated(self, _: Any = None) -> int:
         return self._allocated
 
+    memory_reserved = memory_allocated
+
     def max_memory_allocated(self, _: Any = None) -> int:
         return self._peak
 

@@ -53,7 +53,7 @@ TRAINING: Final = "training"
 
 
 def count_videos(
-    folder: Path, options: Mapping[str, Any], budgets: Sequence[str]
+    folder: Path, options: Mapping[str, Any], budgets: Sequence[str], from_image: bool = False
 ) -> Iterator[dict[str, Any]]:
     """Yield the planned and simulated peak bytes for one video under each memory plan.
 
@@ -61,7 +61,7 @@ def count_videos(
     selects for them are run. Otherwise, all plans run that leave the output unchanged.
     """
     image = None
-    if resolve(str(folder)).needs_image:
+    if from_image or resolve(str(folder)).needs_image:
         Image.new("RGB", (64, 64)).save(image := str(folder / "start.png"))
     requested_config = InferenceConfig(
         model=str(folder), num_inference_steps=2, image=image, **options
@@ -139,6 +139,7 @@ def main() -> None:
     parser.add_argument(
         "--max-memory", nargs="+", default=[], metavar="SIZE", help="run only the selected plans"
     )
+    parser.add_argument("--image", action="store_true", help="generate from an image")
     parser.add_argument("--lora", metavar="FILE")
     parser.add_argument("--fp8", action="store_true", help="needs real RAM for the fp8 weights")
     parser.add_argument("--vae-tiling", action="store_true")
@@ -151,6 +152,9 @@ def main() -> None:
     # The placeholder weight files contain no data, so skip validation and initialization.
     pipeline_folder.check_weights = lambda *_: None
     initialization.TORCH_INIT_FUNCTIONS["normal_"] = lambda tensor, *_, **__: tensor
+    # Without data, LTX-2.3 misreads its float32 STG mask as partial and interpolates with it.
+    lerp = torch.lerp
+    torch.lerp = lambda start, end, weight: lerp(start, end, torch.as_tensor(weight).to(start))
     for name in args.models:
         with tempfile.TemporaryDirectory() as temporary:
             folder = Path(name)
@@ -160,7 +164,7 @@ def main() -> None:
             if name == TRAINING:
                 rows = count_training(folder)
             else:
-                rows = count_videos(folder, options, args.max_memory)
+                rows = count_videos(folder, options, args.max_memory, args.image)
             for row in rows:
                 planned, counted = (row[key] / 2**30 for key in ("planned", "counted"))
                 line = f"| {name} | {row['case']} | {planned:.1f} GiB | {counted:.1f} GiB |"

@@ -24,6 +24,7 @@ from diffusers import (
     WanTransformer3DModel,
 )
 from diffusers.pipelines.ltx2 import LTX2TextConnectors, LTX2Vocoder
+from diffusers.pipelines.ltx2.vocoder import LTX2VocoderWithBWE
 from torch import nn
 from transformers import (
     CLIPTextConfig,
@@ -142,6 +143,44 @@ def ltx2() -> LTX2Pipeline:
     )
 
 
+def ltx2_3() -> LTX2Pipeline:
+    """Build LTX-2.3 (22B), with the sizes of the diffusers conversion script."""
+    features = ("gated_attn", "cross_attn_mod", "audio_gated_attn", "audio_cross_attn_mod")
+    transformer = LTX2VideoTransformer3DModel(
+        rope_type="split",
+        use_prompt_embeddings=False,
+        perturbed_attn=True,
+        **dict.fromkeys(features, True),
+    )
+    sizes: dict[str, Any] = {}
+    for name, head in (("video", 128), ("audio", 64)):
+        sizes |= {
+            f"{name}_connector_num_attention_heads": 32,
+            f"{name}_connector_attention_head_dim": head,
+            f"{name}_connector_num_layers": 8,
+            f"{name}_gated_attn": True,
+        }
+    connectors = LTX2TextConnectors(
+        rope_type="split", per_modality_projections=True, proj_bias=True, **sizes
+    )
+    vae = AutoencoderKLLTX2Video(
+        block_out_channels=(256, 512, 1024, 1024),
+        decoder_block_out_channels=(256, 512, 512, 1024),
+        layers_per_block=(4, 6, 4, 2, 2),
+        decoder_layers_per_block=(4, 6, 4, 2, 2),
+        decoder_spatio_temporal_scaling=(True,) * 4,
+        decoder_inject_noise=(False,) * 5,
+        upsample_type=("spatiotemporal", "spatiotemporal", "temporal", "spatial"),
+        upsample_residual=(False,) * 4,
+        upsample_factor=(2, 2, 1, 2),
+        decoder_causal=False,
+        spatial_compression_ratio=32,
+        temporal_compression_ratio=8,
+    )
+    parts = {"transformer": transformer, "connectors": connectors, "vae": vae}
+    return LTX2Pipeline(**ltx2().components | parts | {"vocoder": LTX2VocoderWithBWE()})
+
+
 def _tokenizer() -> CLIPTokenizer:
     """Load an arbitrary tokenizer, since memory use depends only on the sequence length."""
     return CLIPTokenizer.from_pretrained(BUILT_IN["sprites"] / "tokenizer")
@@ -156,6 +195,7 @@ MODELS: Final[Mapping[str, Callable[[], Any]]] = {
     "Wan 2.2 I2V-A14B": wan_image_to_video,
     "LTX-Video": ltx,
     "LTX-2": ltx2,
+    "LTX-2.3": ltx2_3,
 }
 
 

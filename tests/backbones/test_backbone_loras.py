@@ -17,6 +17,7 @@ from demo_t2v.config.inference import LoraOptions
 from demo_t2v.core.messages import warn_once
 from demo_t2v.inference.backends.ray_data import make_paths_absolute
 from demo_t2v.loaders import lora as demo_lora
+from demo_t2v.loaders.lora_files import find_lora_file, is_lora
 from demo_t2v.loaders.model_folder import ModelError
 from demo_t2v.loaders.transformer_lora import add_lora, read_transformer_lora
 from demo_t2v.model_zoo.resolve import load_pipeline, resolve_for_config
@@ -66,27 +67,114 @@ def with_diffusers_lora(transformer: Any, file: Path) -> Any:
     return pipeline.transformer
 
 
-@pytest.mark.parametrize("layout", ["diffusers", "comfy", "lightx2v", "kohya", "diffsynth", "peft"])
+LAYOUTS = ("diffusers", "comfy", "lightx2v", "kohya", "diffsynth", "peft", "onetrainer", "compiled")
+
+
+def assert_equals_merged(transformer: Any, file: Path, lora: Any, scale: float) -> torch.Tensor:
+    merged = copy.deepcopy(transformer)
+    for name, (down, up) in lora.items():
+        merged.get_submodule(name).weight.data += scale * up @ down
+    prediction = predict(with_lora(transformer, file))
+    torch.testing.assert_close(prediction, predict(merged), rtol=0, atol=1e-4)
+    assert (prediction - predict(transformer)).abs().max() > 0.05
+    return prediction
+
+
+@pytest.mark.parametrize(
+    ("metadata", "scale"),
+    [
+        ({"lora_config": json.dumps({"r": RANK, "lora_alpha": RANK * 2})}, 2),
+        ({"lora_config": json.dumps({"lora_alpha": 1, "use_rslora": True})}, RANK**-0.5),
+        ({"lora_alpha": f"{RANK / 4}"}, 0.25),
+    ],
+)
+def test_alpha_in_the_header_is_applied(tmp_path: Path, metadata: Any, scale: float) -> None:
+    transformer, file = wide_transformer(), tmp_path / "a.safetensors"
+    lora = random_lora(transformer)
+    save_file(lora_tensors(transformer, lora), file, metadata)
+    assert_equals_merged(transformer, file, lora, scale)
+
+
+@pytest.mark.parametrize(
+    "metadata", [{"lora_alpha": "high"}, {"lora_alpha": "NaN"}, {"lora_config": "[1"}]
+)
+def test_unreadable_alpha_is_refused(tmp_path: Path, metadata: dict[str, str]) -> None:
+    transformer, file = wide_transformer(), tmp_path / "a.safetensors"
+    save_file(lora_tensors(transformer, random_lora(transformer)), file, metadata)
+    with pytest.raises(ModelError, match=f"`{next(iter(metadata))}`"):
+        with_lora(transformer, file)
+
+
+def test_mixed_ranks_keep_their_strength(tmp_path: Path) -> None:
+    transformer, file = wide_transformer(), tmp_path / "a.safetensors"
+    lora = {
+        name: (down[: RANK - index % RANK].clone(), up[:, : RANK - index % RANK].clone())
+        for index, (name, (down, up)) in enumerate(random_lora(transformer).items())
+    }
+    save_file(lora_tensors(transformer, lora), file)
+    assert_equals_merged(transformer, file, lora, 1)
+
+
+@pytest.mark.parametrize("dtype", [torch.float8_e4m3fn, torch.float8_e5m2])
+def test_fp8_lora_equals_its_decoded_values(tmp_path: Path, dtype: torch.dtype) -> None:
+    transformer, file = wide_transformer(), tmp_path / "a.safetensors"
+    lora = {n: [m.to(dtype).float() for m in pair] for n, pair in random_lora(transformer).items()}
+    tensors = {key: m.to(dtype) for key, m in lora_tensors(transformer, lora).items()}
+    tensors |= {f"{key}_scale": torch.tensor(0.5) for key in tensors if "lora_B" in key}
+    save_file(tensors, file)
+    assert_equals_merged(transformer, file, lora, 0.5)
+
+
+@pytest.mark.parametrize(
+    ("name", "option", "experts", "message"),
+    [
+        ("a_high_noise.safetensors", None, ["transformer"], "high-noise expert because of its"),
+        ("LowNoise/a.safetensors", None, ["transformer_2"], "low-noise expert because of its"),
+        ("slow_noise.safetensors", None, ["transformer", "transformer_2"], "to both experts"),
+        ("low-noise.safetensors", "high", ["transformer"], "named for the low-noise expert, but"),
+    ],
+)
+def test_file_name_selects_the_expert(
+    root: Path, tmp_path: Path, caplog: Any, name: str, option: Any, experts: Any, message: str
+) -> None:
+    file = save_lora(tmp_path / name, wide_transformer())
+    config = InferenceConfig(model=str(root / "a14b"), lora=file, lora_expert=option)
+    assert [*resolve_for_config(config).loras[0].states] == experts
+    assert message in caplog.text
+
+
+def test_folder_with_one_lora_is_recognized(tmp_path: Path) -> None:
+    (tmp_path / "flora.txt").touch()
+    (tmp_path / "._my_style.safetensors").write_bytes(b"\0\5\x16\7")
+    save_file({"weight": torch.ones(1)}, tmp_path / "embedding.safetensors")
+    assert not is_lora(tmp_path)
+    file = Path(save_lora(tmp_path / "my_style.safetensors", wide_transformer()))
+    assert is_lora(tmp_path)
+    assert find_lora_file(tmp_path) == file
+    file = file.rename(tmp_path / "adapter_model.safetensors")
+    save_lora(tmp_path / "other.safetensors", wide_transformer())
+    assert is_lora(tmp_path)
+    assert find_lora_file(tmp_path) == file
+
+
+@pytest.mark.parametrize("layout", LAYOUTS)
 def test_each_key_layout_equals_the_merged_weights(tmp_path: Path, layout: str) -> None:
     """Each layout stores alpha = rank / 2 in its own way, if it can store alpha at all."""
     transformer, file = wide_transformer(), tmp_path / "adapter_model.safetensors"
     lora, alpha = random_lora(transformer), RANK / 2
     settings = {"r": RANK, "lora_alpha": alpha, "target_modules": [*lora], "rank_pattern": {}}
     metadata = {f"transformer.{key}": value for key, value in settings.items()}
+    has_alphas = layout in ("lightx2v", "kohya", "onetrainer")
     save_file(
-        lora_tensors(transformer, lora, layout, alpha if layout in ("lightx2v", "kohya") else None),
+        lora_tensors(transformer, lora, layout, alpha if has_alphas else None),
         file,
         {"lora_adapter_metadata": json.dumps(metadata)} if layout == "diffusers" else None,
     )
     if layout == "peft":
         (tmp_path / "adapter_config.json").write_text(json.dumps(settings))
-    merged, scale = copy.deepcopy(transformer), 1 if layout in ("comfy", "diffsynth") else 0.5
-    for name, (down, up) in lora.items():
-        merged.get_submodule(name).weight.data += scale * up @ down
-    prediction = predict(with_lora(transformer, file))
-    torch.testing.assert_close(prediction, predict(merged), rtol=0, atol=1e-4)
-    assert (prediction - predict(transformer)).abs().max() > 0.05
-    if layout not in ("diffsynth", "peft"):  # diffusers loads these two as a no-op
+    scale = 1 if layout in ("comfy", "diffsynth", "compiled") else 0.5
+    prediction = assert_equals_merged(transformer, file, lora, scale)
+    if layout in LAYOUTS[:4]:  # diffusers cannot load the others
         assert torch.equal(prediction, predict(with_diffusers_lora(transformer, file)))
 
 
@@ -186,7 +274,7 @@ def test_manifest_records_each_lora(root: Path, caplog: pytest.LogCaptureFixture
         done = generate(low, *flags)
         assert done.returncode == 2
         assert f"was generated with {key}" in done.stderr
-    assert "Each LoRA is applied to both experts of a14b" in caplog.text
+    assert "is applied to both experts of a14b" in caplog.text
 
 
 def test_lora_options_accept_one_value_or_a_list(tmp_path: Path) -> None:
@@ -254,12 +342,15 @@ def test_unusable_loras_are_rejected(root: Path, tmp_path: Path) -> None:
     ("words", "line"),
     [
         ("--lora low.safetensors --lora-expert low", "wan has a single transformer rather than"),
-        ("--lora ./typo.safetensors", "find the LoRA ./typo.safetensors"),
+        ("--lora ./typo.safetensors", "find the LoRA typo.safetensors"),
         (
             "--lora .",
             "contains 3 weight files. Specify which one to load, such as ./high.safetensors",
         ),
-        ("--lora cut/lora.safetensors", "is truncated or is not a LoRA safetensors file"),
+        (
+            "--lora cut/lora.safetensors",
+            "lora.safetensors cannot be loaded because it is truncated",
+        ),
         ("--lora a --lora-expert low --model sprites", "sprites does not support `lora_expert`"),
     ],
 )

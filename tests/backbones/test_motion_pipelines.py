@@ -488,6 +488,20 @@ def test_cli_downloads_a_hub_repository(
     assert len(names) == len(set(names)) + len(parts)
 
 
+@pytest.mark.parametrize(
+    ("option", "line"),
+    [("--max-memory=1MB", "this model needs at least"), ("--offload=model", "requires a GPU")],
+)
+def test_memory_options_are_checked_before_the_download(
+    hub: type[FolderHub], tmp_path: Path, monkeypatch: pytest.MonkeyPatch, option: str, line: str
+) -> None:
+    monkeypatch.setattr("demo_t2v.model_zoo.hub_download._LARGE_DOWNLOAD_BYTES", 10_000)
+    words = ("generate", CONTENT, "--model", "org/wan", "--device", "cpu", option)
+    assert_one_line(in_process.run(tmp_path, *words), 2, line)
+    assert hub.sent
+    assert not [*tmp_path.rglob("snapshots/**/*.safetensors")]
+
+
 def test_python_code_loads_a_repository(hub: type[FolderHub], tmp_path: Path) -> None:
     assert WanMotionPipeline.from_pretrained("org/wan").transformer.num_parameters()
     assert hub.sent
@@ -531,10 +545,7 @@ def test_a_model_that_is_too_large_is_not_downloaded(
     weights.write_bytes(len(header).to_bytes(8, "little") + header)
     os.truncate(weights, 8 + len(header) + 20 * 10**9)  # a sparse file
     monkeypatch.setattr(shutil, "disk_usage", lambda _: SimpleNamespace(free=disk * 10**9))
-    monkeypatch.setattr(
-        "demo_t2v.model_zoo.hub_download.get_device_name_and_memory",
-        lambda device: (device, memory * 10**9 if device == "cpu" else 0),
-    )
+    monkeypatch.setattr("demo_t2v.model_zoo.memory.get_ram_and_swap", lambda: memory * 10**9)
     words = ("generate", CONTENT, "--model", "org/wan", "--device", "cpu", "--dtype", dtype)
     done = in_process.run(tmp_path, *words)
     assert_one_line(done, 2, f"The weights of org/wan {line}")

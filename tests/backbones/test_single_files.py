@@ -152,13 +152,13 @@ def test_gguf_with_bf16_norms_and_squeezed_shapes_loads(tmp_path: Path) -> None:
 
 @pytest.mark.parametrize("version", ["2.0", "2.3"])
 def test_ltx2_checkpoint_replaces_only_the_transformer(tmp_path: Path, version: str) -> None:
-    """The official files also hold the connectors, the VAEs and the vocoder."""
+    """The official files also hold the VAEs and the vocoder."""
     folder = save_ltx2(tmp_path / "model", version)
     options = {"height": 64, "width": 64, "num_frames": 9, "num_inference_steps": 2}
     options |= {"motion": ["0: rises", "5: falls"]}
     runner = load_runner(folder, **options)
     weights = original_weights(runner.pipeline.transformer, PREFIX)
-    others = ("vae.decoder.conv_in", "vocoder.conv_pre", f"{PREFIX}video_embeddings_connector.a")
+    others = ("vae.decoder.conv_in", "vocoder.conv_pre")
     checkpoint = weights | {f"{name}.weight": torch.ones(2) for name in others}
     save_file(checkpoint, tmp_path / "ltx2.safetensors")
     save_file(quantize_fp8(checkpoint, "weight_scale")[0], tmp_path / "fp8.safetensors")

@@ -115,6 +115,8 @@ def lora_tensors(
             "comfy": (f"diffusion_model.{original}", "lora_A", "lora_B"),
             "lightx2v": (f"diffusion_model.{original}", "lora_down", "lora_up"),
             "kohya": (f"lora_unet_{original.replace('.', '_')}", "lora_down", "lora_up"),
+            "onetrainer": (f"lora_transformer_{name.replace('.', '_')}", "lora_down", "lora_up"),
+            "compiled": (f"transformer._orig_mod.{name}", "lora_A", "lora_B"),
             "diffsynth": (original, "lora_A.default", "lora_B.default"),
         }[layout]
         for part, matrix in zip(parts, matrices, strict=True):

@@ -39,6 +39,8 @@ class ComponentInfo:
     is_gguf: bool = False
     lora_parameters: int = 0
     """The number of LoRA parameters, which `parameters` does not include."""
+    overflowing_parameters: int = 0
+    """The number of parameters that transformers keeps in float32 if the rest is in float16."""
 
 
 ComponentInfos = Mapping[str, ComponentInfo]
@@ -65,6 +67,7 @@ class BatchSpec:
     window: int | None = None
     cached: int = 0
     vae_tiling: bool = False
+    is_float16: bool = False
 
     @property
     def effective_batch_size(self) -> int:
@@ -148,7 +151,7 @@ def estimate_ltx2_activations(
     values = dict.fromkeys(networks, 2 * texts) | {
         "text_encoder": 3 * texts,
         "connectors": 7 * texts,
-        "transformer": 2 * texts + tokens * 24 * width,
+        "transformer": 2 * texts + tokens * (30 if config.get("cross_attn_mod") else 24) * width,
         "vae": 2 * texts + _count_peak_vae_activations(request, 40 * request.frames, _LTX_TILES),
     }
     return {name: count * request.item for name, count in values.items()}
@@ -195,6 +198,10 @@ def _estimate_dit_activations(
     if "text_encoder" in networks:  # T5 materializes its attention scores for 512 tokens
         heads = networks["text_encoder"].config["num_heads"]
         sizes["text_encoder"] = request.effective_batch_size * heads * 512**2 * 8
+    if "image_encoder" in networks:  # CLIP keeps the hidden states of 257 tokens for all layers
+        clip = networks["image_encoder"].config
+        values = (clip["num_hidden_layers"] + 12) * clip["hidden_size"]
+        sizes["image_encoder"] = request.batch * 257 * values * request.item
     return sizes | {"vae": vae_values * ITEM_BYTES["float32"]}
 
 

@@ -75,7 +75,7 @@ def _call_ltx_image_to_video(self: LTXImageToVideoMotionPipeline, **kwargs: Any)
     bound = inspect.signature(call).bind(self, **kwargs)
     bound.apply_defaults()
     kwargs = bound.arguments
-    if kwargs["output_type"] == "latent" or not self.vae.config.timestep_conditioning:
+    if kwargs["output_type"] == "latent":
         return call(**kwargs)
     (latents,) = call(**kwargs | {"output_type": "latent", "return_dict": False})
     shape = (

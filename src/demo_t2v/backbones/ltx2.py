@@ -14,6 +14,7 @@ guidance terms are used unchanged.
 from __future__ import annotations
 
 import inspect
+import math
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import ExitStack, contextmanager
 from functools import partial, wraps
@@ -44,6 +45,9 @@ from demo_t2v.config.inference import ResolvedConfig
 from demo_t2v.diffusion.guidance import PROMPTS, ContentMotionGuidance, make_guidance
 
 _DEFAULT_FRAMES: Final = 121
+OFFICIAL_FLOW_SHIFT: Final = math.exp(2.05)
+"""The shift of `ti2vid_one_stage.py` in github.com/Lightricks/LTX-2, at every video size."""
+_LAST_SIGMA: Final = 0.1
 _NO_GUIDANCE: Final = {
     f"{modality}{name}": value
     for modality in ("", "audio_")
@@ -160,8 +164,10 @@ class _LTX2Mixin(MotionPromptMixin):
 
     diffusers_class = "LTX2Pipeline"  # text-to-video and image-to-video share one checkpoint
     listed_components_only = True
+    foreign_components = ("diffusion_decoder",)
     transformer: Any
     connectors: Any
+    vocoder: Any
     vae: Any
     current_timestep: Any
     vae_temporal_compression_ratio: int
@@ -176,7 +182,7 @@ class _LTX2Mixin(MotionPromptMixin):
         return (num_frames - 1) // self.frames_per_latent + 1
 
     def get_call_arguments(self, config: ResolvedConfig) -> dict[str, Any]:
-        arguments: dict[str, Any] = {}
+        arguments: dict[str, Any] = {"flow_shift": OFFICIAL_FLOW_SHIFT}
         if config.max_memory is not None:  # memory plans do not budget for the cache
             arguments["cache_text_projections"] = False
         if config.guidance_scale > 1:
@@ -308,6 +314,7 @@ def _add_timeline_support(call: Callable[..., Any]) -> Callable[..., Any]:
         motion_crossfade: float = 0.0,
         fps: float | None = None,
         distilled: bool = False,
+        flow_shift: float | None = None,
         cache_text_projections: bool | None = None,
         guider: ContentMotionGuidance | None = None,
         **options: Any,
@@ -327,6 +334,9 @@ def _add_timeline_support(call: Callable[..., Any]) -> Callable[..., Any]:
             distilled: Whether to use the distilled models' fixed schedule of 8 noise levels,
                 without a shift, and disable all guidance. This option overrides the number of steps
                 and the guidance scales.
+            flow_shift: A fixed timestep shift, such as `OFFICIAL_FLOW_SHIFT`. By default, diffusers
+                extrapolates the shift from the number of tokens, which fails for large videos.
+                Ignored if `distilled` is set.
             cache_text_projections: Whether to cache the keys and values of a timeline's texts
                 between forward passes. The cache uses 1.1 GiB per text in bfloat16. By default, it
                 is enabled unless the transformer is offloaded. Pass False if a callback changes the
@@ -358,6 +368,13 @@ def _add_timeline_support(call: Callable[..., Any]) -> Callable[..., Any]:
                 kwargs |= _NO_GUIDANCE | {"sigmas": sigmas, "num_inference_steps": len(sigmas)}
                 unshifted = {"use_dynamic_shifting": False, "shift": 1.0, "shift_terminal": None}
                 stack.enter_context(self.override_scheduler_config(**unshifted))
+            elif flow_shift is not None:
+                fixed = {"use_dynamic_shifting": False, "shift_terminal": _LAST_SIGMA}
+                stack.enter_context(self.override_scheduler_config(**fixed))
+                stack.enter_context(self.override_flow_shift(flow_shift))
+            stack.enter_context(self.allow_single_step(kwargs))
+            if self.vocoder is not None:  # it may have a higher precision than the audio VAE
+                stack.enter_context(self.vocoder.register_forward_pre_hook(_cast_to_module_dtype))
             if motion_prompt is None:
                 return call(**kwargs)
             _check_motion_arguments(kwargs)
@@ -396,6 +413,10 @@ def _add_timeline_support(call: Callable[..., Any]) -> Callable[..., Any]:
     full_signature = inspect.Signature([*signature.parameters.values(), *keywords])
     timeline_call.__signature__ = add_kwargs_parameter(full_signature)  # type: ignore[attr-defined]
     return timeline_call
+
+
+def _cast_to_module_dtype(module: Any, inputs: Sequence[Tensor]) -> tuple[Tensor, ...]:
+    return tuple(tensor.to(module.dtype) for tensor in inputs)
 
 
 def _check_motion_arguments(given: Mapping[str, Any]) -> None:

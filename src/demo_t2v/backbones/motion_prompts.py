@@ -177,6 +177,14 @@ class MotionPromptMixin(DownloadMixin):
             )
         return self.override_scheduler_config(**{get_flow_shift_key(self.scheduler): flow_shift})
 
+    def allow_single_step(self, arguments: Mapping[str, Any]) -> AbstractContextManager[None]:
+        """For a one-step call, do not stretch the schedule, which would divide zero by zero."""
+        if arguments.get("num_inference_steps") == 1 and self.scheduler.config.get(
+            "shift_terminal"
+        ):
+            return self.override_scheduler_config(shift_terminal=None)
+        return nullcontext()
+
     def _restore_transformers(self) -> None:
         vars(self).update(self.transformers)
 
@@ -352,7 +360,7 @@ def add_motion_prompt_support(call: Callable[..., Any]) -> Callable[..., Any]:
             if guider is not None and guider == make_guidance(guider.content.value):
                 kwargs["guidance_scale"], guider = guider.content.value, None
             if guider is None and not _has_image_lists(kwargs):
-                with self.override_flow_shift(flow_shift):
+                with self.override_flow_shift(flow_shift), self.allow_single_step(kwargs):
                     return call(**kwargs)
         bound.apply_defaults()
         kwargs = bound.arguments
@@ -393,7 +401,11 @@ def add_motion_prompt_support(call: Callable[..., Any]) -> Callable[..., Any]:
                 kwargs[_PIPELINE_ARGUMENT_NAMES[name]] = inputs[PROMPTS].pop(name)
         kwargs["guidance_scale"] = 1.0  # the loop requests one prediction, which is already guided
         guiders = {"transformer": first, "transformer_2": second}
-        with self.override_flow_shift(flow_shift), self.apply_guidance(inputs, guiders, length):
+        with (
+            self.override_flow_shift(flow_shift),
+            self.allow_single_step(kwargs),
+            self.apply_guidance(inputs, guiders, length),
+        ):
             return call(**kwargs)
 
     motion_parameters = inspect.signature(motion_call).parameters.values()

@@ -140,6 +140,9 @@ class BackboneSpec:
     """Components that stay in float32 regardless of `--dtype`."""
     half_dtype: str = "bfloat16"
     """The 16-bit dtype that `--dtype auto` selects."""
+    dtype_without_bfloat16: str = "float32"
+    """What `--dtype auto` selects instead of bfloat16 on a GPU that lacks it. This is float16 only
+    if the model is known not to overflow in it."""
 
     # Default settings
     defaults: Callable[[Config, Config, Config, Config], ModelDefaults]
@@ -315,7 +318,8 @@ WAN: Final = BackboneSpec(
     motion_pipeline="WanMotionPipeline",
     denoiser="transformer",
     denoiser_class="WanTransformer3DModel",
-    networks=("text_encoder", "transformer", "transformer_2", "vae"),
+    networks=("text_encoder", "image_encoder", "transformer", "transformer_2", "vae"),
+    dtype_without_bfloat16="float16",
     float32_components=("vae",),  # as in the official code; half precision loses detail
     defaults=_get_wan_defaults,
     call_defaults=_WAN_CALL_DEFAULTS,
@@ -366,7 +370,8 @@ LTX2: Final = BackboneSpec(
     denoiser="transformer",
     denoiser_class="LTX2VideoTransformer3DModel",
     networks=("text_encoder", "connectors", "transformer", "vae", "audio_vae", "vocoder"),
-    unused_components=("prompt_enhancer", "processor", "duration_head"),
+    unused_components=("prompt_enhancer", "processor", "duration_head", "diffusion_decoder"),
+    float32_components=("vocoder",),  # as in the official code
     has_audio=True,
     defaults=_get_ltx2_defaults,
     fps=lambda _index: 24,

@@ -134,6 +134,6 @@ def _resolve_checkpoint(source: Path, base: Path | None) -> Path:
 
 def is_lora(source: Path) -> bool:
     """Return True if `source` is a LoRA file or folder rather than a model."""
-    is_model = (source / "model_index.json").is_file()
-    is_lora_file = source.suffix == ".safetensors" and not is_training_output(source)
-    return is_lora_file or (any(source.glob("*lora*")) and not is_model)
+    from demo_t2v.loaders import lora_files  # imports diffusers
+
+    return lora_files.is_lora(source) and not (source.is_file() and is_training_output(source))

@@ -102,7 +102,7 @@ def disentanglement(
     with progress_bar("videos", num_grids * contents * motions) as bar:
         for name, model in models.items():
             with prefix_errors(name):
-                runner = Runner.load(model, resolved[name])
+                runner = Runner.plan_and_load(model, resolved[name])
                 dataset = find_model_dataset(model.folder)
                 grids = measure_disentanglement(
                     runner,

@@ -79,7 +79,7 @@ def explain(
     explanation.check_explainable(model, config, job, against, video is not None)
     warn_about_size(model, config)
     frames = None if video is None else explanation.read_clip(video, config)
-    runner = Runner.load(model, config)
+    runner = Runner.plan_and_load(model, config)
     if frames is None:
         with progress_bar("steps", 2 * config.num_inference_steps) as bar:
             result = explanation.explain_prompt(runner, job, against, bar.advance)

@@ -22,6 +22,7 @@ from demo_t2v.web.proxies import bypass_proxies
 @add_config_options(
     *("model", "transformer", "transformer_2", "lora", "lora_strength", "lora_expert"),
     *("motion_word", "scheduler", "cache", "cache_interval", "device", "dtype"),
+    *("offload", "max_memory", "vae_tiling", "fp8"),
 )
 def web(
     host: Annotated[

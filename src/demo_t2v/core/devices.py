@@ -114,6 +114,38 @@ def get_device_name_and_memory(device: str) -> tuple[str, int]:
     return "CPU", _get_system_memory()
 
 
+def get_usable_memory(device: str) -> int:
+    """Return the bytes of a GPU's memory that other programs do not use, or else all memory."""
+    import torch
+
+    module: Any = torch.get_device_module(device)
+    total = get_device_name_and_memory(device)[1]
+    if not hasattr(module, "mem_get_info"):
+        return total
+    return min(total, int(module.mem_get_info(device)[0] + module.memory_reserved(device)))
+
+
+def has_native_bfloat16(device: str) -> bool:
+    """Return False for NVIDIA GPUs before Ampere, which have no fused attention in bfloat16."""
+    import torch
+
+    module: Any = torch.get_device_module(device)
+    if not hasattr(module, "get_device_properties"):
+        return True
+    return int(getattr(module.get_device_properties(device), "major", 8)) >= 8
+
+
+def get_ram_and_swap() -> int:
+    """Return the total size of the system RAM and the swap space, in bytes."""
+    import psutil
+
+    try:
+        swap = int(psutil.swap_memory().total)
+    except (OSError, RuntimeError):  # Windows may have its performance counters disabled
+        swap = 0
+    return _get_system_memory() + swap
+
+
 def _get_system_memory() -> int:
     """Return the total system RAM in bytes."""
     import psutil

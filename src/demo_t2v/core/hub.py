@@ -82,6 +82,10 @@ class Repository:
 
     def count_parameters(self, file: str) -> int:
         """Count the parameters in a remote safetensors file by downloading only its header."""
+        return sum(self.read_tensor_sizes(file).values())
+
+    def read_tensor_sizes(self, file: str) -> dict[str, int]:
+        """Return the element count of each tensor in a remote safetensors file."""
         url = hub.hf_hub_url(self.name, file, revision=self.commit)
         token = self.options.get("token")
         headers = hub.utils.build_hf_headers(token=token)  # type: ignore[attr-defined]
@@ -95,7 +99,7 @@ class Repository:
                     break
         header = json.loads(start[8:end])
         header.pop("__metadata__", None)
-        return sum(math.prod(tensor["shape"]) for tensor in header.values())
+        return {key: math.prod(tensor["shape"]) for key, tensor in header.items()}
 
 
 def download(

@@ -8,14 +8,13 @@ from typing import Any, Final
 
 import numpy as np
 import torch
-from diffusers import FlowMatchEulerDiscreteScheduler
 from einops import rearrange
 from numpy.typing import NDArray
 
 from demo_t2v.backbones.specs import get_spec_for_pipeline
 from demo_t2v.conditioning.blend import MotionPromptError
 from demo_t2v.config import ConfigError, InferenceConfig
-from demo_t2v.config.inference import ResolvedConfig
+from demo_t2v.config.inference import TRANSFORMERS, ResolvedConfig
 from demo_t2v.core.messages import quote_value, warn_once
 from demo_t2v.data.video.audio import Audio
 from demo_t2v.diffusion.caching import CacheConfig
@@ -85,13 +84,13 @@ def _warn_about_lora_schedule(pipeline: Any, config: ResolvedConfig) -> None:
     if the schedule never reaches that expert.
     """
     steps = config.num_inference_steps
-    is_linspace = type(pipeline.scheduler) is FlowMatchEulerDiscreteScheduler
-    if is_linspace and config.scheduler is None and steps <= _MAX_DISTILLED_STEPS:
+    if config.scheduler is None and steps <= _MAX_DISTILLED_STEPS:
         warn_once(
-            f"The scheduler of {config.model} does not use the noise levels that few-step LoRAs "
-            "expect. Add --scheduler euler or --scheduler unipc."
+            "Few-step LoRAs such as Wan2.2-Lightning were distilled with Euler steps at evenly "
+            f"spaced noise levels, unlike the scheduler of {config.model}. Add --scheduler euler."
         )
-    if (boundary := pipeline.config.get("boundary_ratio")) and "low" in (config.lora_expert or ()):
+    high, low = ({*getattr(getattr(pipeline, n, None), "peft_config", ())} for n in TRANSFORMERS)
+    if (boundary := pipeline.config.get("boundary_ratio")) and low - high:
         with pipeline.override_flow_shift(config.flow_shift):
             scheduler = pipeline.scheduler
             scheduler.set_timesteps(steps)

@@ -8,11 +8,13 @@ few videos as possible.
 from __future__ import annotations
 
 import gc
+import json
+import logging
 import time
 import traceback
 from collections import deque
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
-from concurrent.futures import Future, ThreadPoolExecutor
+from concurrent.futures import Future, ThreadPoolExecutor, wait
 from dataclasses import dataclass, field, replace
 from functools import partial
 from itertools import zip_longest
@@ -24,13 +26,14 @@ from numpy.typing import NDArray
 from torch import Tensor
 
 from demo_t2v.config import ConfigError, InferenceConfig
-from demo_t2v.config.inference import ResolvedConfig
+from demo_t2v.config.inference import Offload, ResolvedConfig
 from demo_t2v.core.devices import (
     as_device_error,
     free_memory,
     get_device_name_and_memory,
     resolve_device,
 )
+from demo_t2v.core.messages import quote_value, warn_once
 from demo_t2v.data.video.audio import Audio
 from demo_t2v.diffusion.guidance import make_guidance
 from demo_t2v.inference.jobs import (
@@ -56,7 +59,17 @@ from demo_t2v.inference.pipeline_calls import (
     configure_scheduler_and_cache as configure_scheduler_and_cache,
 )
 from demo_t2v.inference.prompt_embeds import PromptEmbeds, encode_prompts, get_prompt_arguments
-from demo_t2v.model_zoo.memory import DENOISING_COMPONENTS, TEXT_COMPONENTS, MemoryPlan
+from demo_t2v.model_zoo.loading import move_to_device
+from demo_t2v.model_zoo.memory import (
+    DENOISING_COMPONENTS,
+    TEXT_COMPONENTS,
+    MemoryPlan,
+    check_ram,
+    get_plan_settings,
+    limit_memory_to_device,
+    list_leaner_offloads,
+    select_plan,
+)
 from demo_t2v.model_zoo.model import ModelInfo, get_model_info
 from demo_t2v.pipeline import DemoPipeline
 
@@ -72,10 +85,22 @@ class CancelledError(Exception):
 
 # These errors end the run, unless `can_retry_with_smaller_batch` returns True.
 _FATAL: Final = (OSError, CancelledError, getattr(torch, "AcceleratorError", OSError))
-_OUT_OF_MEMORY_MESSAGES: Final = ("allocate memory", "out of memory")
+_OUT_OF_MEMORY_MESSAGES: Final = ("allocate memory", "out of memory", "not enough memory")
 _KERNEL_LAUNCH_ERROR: Final = "invalid configuration argument"
 """CUDA's error message for a kernel launch with too many blocks."""
 _NON_FINITE_MESSAGE: Final = "The model produced NaN or infinite values. Try --dtype float32."
+_FLOAT32_MESSAGE: Final = (
+    "The model produced NaN or infinite values in float32. Lower the guidance scales and "
+    "strengths, or check that its weights are intact."
+)
+_RETRY_MESSAGE: Final = "Out of memory. Retrying with {} offload, which gives the same output."
+_LOAD_TIME_OPTIONS: Final = (
+    *("device", "dtype", "offload", "compile"),
+    *("lora", "lora_strength", "lora_expert", "transformer", "transformer_2", "motion_word"),
+    *("scheduler", "timestep_spacing"),
+)
+"""Options that are fixed when a model is loaded. All other options can change between calls."""
+_log = logging.getLogger(__name__)
 
 
 @dataclass(frozen=True)
@@ -136,10 +161,75 @@ class Runner:
     """Whether all processes must call the model in lockstep. If True, batches are not retried."""
     pictures: dict[str, str] = field(default_factory=dict)
     """Maps `Job.image` to a local copy of the conditioning image, if a copy was made."""
+    plan: MemoryPlan | None = None
+    """The memory plan that `plan_and_load` selected."""
+    leaner_offloads: list[Offload] = field(default_factory=list)
+    """The offloading strategies left to try if one video runs out of memory. Runners that share a
+    pipeline must share this list."""
 
     def __post_init__(self) -> None:
         self.config = get_model_info(self.pipeline).resolve_config(self.config)
         check_steps(self.pipeline, self.config)
+
+    @classmethod
+    def plan_and_load(
+        cls,
+        model: ModelInfo,
+        config: InferenceConfig,
+        jobs: Sequence[Job] | None = None,
+        notify: Callable[[str], object] = warn_once,
+        loaded: dict[str, Runner] | None = None,
+    ) -> Runner:
+        """Select the fastest memory plan that fits the device or `max_memory`, and load the model.
+
+        Args:
+            model: The model to load.
+            config: The generation settings.
+            jobs: The jobs to run. If they are not known yet, the plan is for one video at a time.
+            notify: Called with a summary of the plan, if memory is limited.
+            loaded: A cache of the last loaded model, which is reused if its load options match.
+
+        Returns:
+            A runner that is ready to generate.
+
+        Raises:
+            UserError: If no plan fits, or the model cannot be loaded.
+        """
+        videos, keep_text = len(jobs or ()) or 1, jobs is None
+        config = limit_memory_to_device(model, model.resolve_config(config), videos, keep_text)
+        plan, summary = select_plan(model, config, videos, keep_text)
+        if summary:
+            notify(summary)
+        fixed = config.model_dump(mode="json", include=set(_LOAD_TIME_OPTIONS))
+        fixed |= {"vae_tiling": plan.vae_tiling, "fp8": plan.fp8}
+        key = ""
+        if loaded is not None and not plan.drop_text and config.deepspeed_config is None:
+            key = json.dumps([str(model.folder), model.fingerprint, plan.offload, fixed])
+        loaded = {} if loaded is None else loaded
+        if cached := loaded.get(key):
+            config = config.model_copy(update={"decode_chunk_size": plan.decode_chunk_size})
+            unscheduled = config.model_copy(update={"scheduler": None})
+            configure_scheduler_and_cache(cached.pipeline, unscheduled)
+            check_motion_prompt_lengths(cached.pipeline, jobs or (), config)
+            pending = cached.max_pending if config.max_memory is None else 0
+            return replace(cached, config=config, max_pending=pending)
+        loaded.clear()  # free the memory before loading another model
+        while True:
+            check_ram(model, config, plan)
+            leaner = list_leaner_offloads(model, config, plan)
+            try:
+                runner = cls.load(model, config, plan, jobs or ())
+                break
+            except Exception as error:
+                if not (leaner and is_out_of_memory(error)):
+                    raise
+            free_memory()
+            plan = replace(plan, offload=leaner[0], drop_text=False)
+            notify(_RETRY_MESSAGE.format(plan.offload))
+        runner.plan, runner.leaner_offloads = plan, leaner
+        if key:
+            loaded[key] = runner
+        return runner
 
     @classmethod
     def load(
@@ -272,6 +362,11 @@ class Runner:
                         attempts.extendleft(reversed(split_batches(jobs, half)))
                         free_memory()
                         continue
+                    if isinstance(done, JobFailure) and self._can_offload_more(done.error):
+                        wait(pending)  # the worker thread may still be using the VAE
+                        self._offload_more()
+                        attempts.appendleft(jobs)
+                        continue
                     pending.append(pool.submit(self._decode_and_finish, done, finish))
                     while pending and (len(pending) > self.max_pending or pending[0].done()):
                         results += pending.popleft().result()
@@ -280,6 +375,19 @@ class Runner:
         finally:
             pool.shutdown(cancel_futures=True)
         return results
+
+    def _can_offload_more(self, error: Exception) -> bool:
+        return bool(self.leaner_offloads) and is_out_of_memory(error)
+
+    def _offload_more(self) -> None:
+        """Switch to the next offloading strategy, which leaves the output unchanged."""
+        offload, device = self.leaner_offloads.pop(0), str(self.pipeline._execution_device)
+        _log.warning(_RETRY_MESSAGE.format(offload))
+        self.pipeline.remove_all_hooks()
+        self.pipeline.to("cpu", silence_dtype_warnings=True)
+        free_memory()
+        move_to_device(self.pipeline, device, offload)
+        self.max_pending = 0
 
     def denoise(
         self,
@@ -364,7 +472,9 @@ class Runner:
             if isinstance(video, ArithmeticError):
                 results.append(finish(JobFailure(job, video)))
             elif audio is not None and not np.isfinite(audio.samples).all():
-                results.append(finish(JobFailure(job, ArithmeticError(_NON_FINITE_MESSAGE))))
+                message = "The audio of %s has NaN or infinite values, so the video has no sound."
+                _log.warning(message, quote_value(job.prompt[:60]))
+                results.append(finish(GeneratedVideo(job, video, seconds)))
             else:
                 results.append(finish(GeneratedVideo(job, video, seconds, audio)))
         return results
@@ -392,7 +502,7 @@ class Runner:
             size //= 2
         videos: list[Any] = split_batches(frames, len(frames) // len(latents))
         return [
-            ArithmeticError(_NON_FINITE_MESSAGE)
+            ArithmeticError(_FLOAT32_MESSAGE if self.dtype == "float32" else _NON_FINITE_MESSAGE)
             if any(frame is None for frame in video)
             else np.stack(video)
             for video in videos
@@ -409,6 +519,13 @@ class Runner:
             return "failed", result.failure_record
         return "made", folder.write(
             result.job, result.frames, result.seconds, self.device, result.audio
+        )
+
+    @property
+    def actual_settings(self) -> dict[str, str]:
+        """The manifest settings that were chosen while loading: the dtype and lossy options."""
+        return {"dtype": self.dtype} | (
+            get_plan_settings(self.plan, self.config) if self.plan else {}
         )
 
     @property

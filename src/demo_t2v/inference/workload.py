@@ -6,13 +6,12 @@ With a launcher, each process keeps claiming the next batch until none are left.
 
 from __future__ import annotations
 
-import json
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field, replace
 from functools import partial
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, Final, Protocol, Self
+from typing import TYPE_CHECKING, Any, Protocol, Self
 
 from demo_t2v.conditioning.speed import FILE as SPEED_FILE
 from demo_t2v.config import ConfigError, InferenceConfig
@@ -39,25 +38,11 @@ from demo_t2v.inference.jobs import (
 from demo_t2v.inference.outputs import OutputFolder
 from demo_t2v.inference.prompt_embeds import check_motion_support
 from demo_t2v.model_zoo.fingerprint import hash_file
-from demo_t2v.model_zoo.memory import (
-    MemoryPlan,
-    get_plan_settings,
-    limit_memory_to_device,
-    select_plan,
-)
 from demo_t2v.model_zoo.model import ModelInfo
 from demo_t2v.model_zoo.resolve import resolve_for_config
 
 if TYPE_CHECKING:
     from demo_t2v.inference.runner import Runner
-
-
-_LOAD_TIME_OPTIONS: Final = (
-    *("device", "dtype", "offload", "max_memory", "compile"),
-    *("lora", "lora_strength", "lora_expert", "transformer", "transformer_2", "motion_word"),
-    *("scheduler", "timestep_spacing"),
-)
-"""Options that are fixed when a model is loaded. All other options can change between calls."""
 
 
 class GenerationObserver(Protocol):
@@ -186,6 +171,8 @@ class Workload:
         missing = coordinator.find_missing(folder, jobs, overwrite)
         if missing:
             warn_about_size(model, complete)
+            if not overwrite:
+                legacy_defaults.warn_about_corrections(folder, model)
             if model.spec.has_audio and config.format not in AUDIO_CODECS:
                 warn_once(
                     f"The {config.format} format cannot store the generated audio, so it is "
@@ -211,10 +198,8 @@ class Workload:
             if self.config.engine == "ray":
                 self._run_on_ray(observer)
             else:
-                config, plan = self._select_plan(observer)
-                runner = self._load(config, plan)
-                plan_settings = get_plan_settings(plan, config)
-                folder = self.folder.with_settings(dtype=runner.dtype, **plan_settings)
+                runner = self._load(observer)
+                folder = self.folder.with_settings(**runner.actual_settings)
 
                 def finish(result: GeneratedVideo | JobFailure) -> None:
                     self._record_outcome(observer, *runner.write(result, folder))
@@ -267,38 +252,16 @@ class Workload:
             self._add_steps(observer, self.config.num_inference_steps)
             self._record_outcome(observer, kind, entry)
 
-    def _select_plan(self, observer: GenerationObserver) -> tuple[ResolvedConfig, MemoryPlan]:
-        """Select and log the memory plan, and return it along with the updated config."""
-        config = limit_memory_to_device(self.model, self.config, len(self.missing))
-        plan, line = select_plan(self.model, config, len(self.missing))
-        if self.coordinator.is_main:
-            for text in filter(None, (line, _format_cpu_fallback_warning(self.config))):
-                observer.message(text)
-        return config, plan
-
-    def _load(self, config: ResolvedConfig, plan: MemoryPlan) -> Runner:
+    def _load(self, observer: GenerationObserver) -> Runner:
         """Load the model according to its memory plan, or shard it with DeepSpeed."""
-        from demo_t2v.inference.pipeline_calls import (
-            check_motion_prompt_lengths,
-            configure_scheduler_and_cache,
-        )
         from demo_t2v.inference.runner import Runner
 
-        fixed = config.model_dump(mode="json", include=set(_LOAD_TIME_OPTIONS))
-        fixed |= {"vae_tiling": plan.vae_tiling, "fp8": plan.fp8}
-        key = json.dumps([str(self.model.folder), self.model.fingerprint, plan.offload, fixed])
-        if not plan.drop_text and (cached := self.loaded.get(key)) is not None:
-            sizes = {"decode_chunk_size": plan.decode_chunk_size}
-            config = self.model.resolve_config(config).model_copy(update=sizes)
-            configure_scheduler_and_cache(
-                cached.pipeline, config.model_copy(update={"scheduler": None})
-            )
-            check_motion_prompt_lengths(cached.pipeline, self.missing, config)
-            return replace(cached, config=config)
-        self.loaded.clear()  # free the memory before loading another model
-        runner = Runner.load(self.model, config, plan, self.missing)
-        if not plan.drop_text and self.config.deepspeed_config is None:
-            self.loaded[key] = runner
+        def notify(line: str) -> None:
+            if line and self.coordinator.is_main:
+                observer.message(line)
+
+        notify(_format_cpu_fallback_warning(self.config))
+        runner = Runner.plan_and_load(self.model, self.config, self.missing, notify, self.loaded)
         if self.config.deepspeed_config is None:
             return runner
         from demo_t2v.inference.backends.deepspeed import shard_denoiser
@@ -322,7 +285,8 @@ class Workload:
     ) -> None:
         """Record a written video or a failure."""
         if kind == "made":
-            self.folder.append_record(entry)
+            revision = {} if self.model.is_demo else legacy_defaults.SAMPLING_REVISION
+            self.folder.append_record({**entry, **revision})
         self.coordinator.record_outcome(kind, entry)
         (observer.made if kind == "made" else observer.failed)(entry)
         self._show_progress(observer)

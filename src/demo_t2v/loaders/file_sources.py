@@ -39,7 +39,7 @@ def find_file(source: str, what: str, suffixes: Sequence[str]) -> Path:
     """
     path = Path(source)
     if path.is_dir():
-        return path / _select_file(source, (file.name for file in path.iterdir()), suffixes)
+        return path / select_file(source, (file.name for file in path.iterdir()), suffixes)
     if path.is_file():
         _check_suffix(source, what, suffixes)
         return path
@@ -59,7 +59,7 @@ def find_file(source: str, what: str, suffixes: Sequence[str]) -> Path:
     def choose(repository: Repository) -> list[str]:
         if name and name not in repository.files:
             raise missing
-        file = name or _select_file(source, repository.files, suffixes)
+        file = name or select_file(source, repository.files, suffixes)
         config = PurePosixPath(file).with_name(PEFT_CONFIG).as_posix()
         chosen.append(file)
         return [file, config] if config in repository.files else [file]
@@ -77,7 +77,13 @@ def find_file(source: str, what: str, suffixes: Sequence[str]) -> Path:
         )
     except RepositoryError:
         raise missing from None
-    return folder / (chosen[0] if chosen else _select_file(source, _list_cached(folder), suffixes))
+    return folder / (chosen[0] if chosen else select_file(source, _list_cached(folder), suffixes))
+
+
+def is_hub_source(source: str) -> bool:
+    """Return True if `source` has the form of a Hub URL or path, and is not in a local folder."""
+    is_path = _HUB_PATH.fullmatch(source) and not path_exists(Path(source.partition("/")[0]))
+    return bool(is_path or _HUB_URL.fullmatch(source))
 
 
 def _list_cached(folder: Path) -> list[str]:
@@ -89,12 +95,16 @@ def _check_suffix(name: str, what: str, suffixes: Sequence[str]) -> None:
         raise ModelError(f"{name}: The {what} must be a {' or '.join(suffixes)} file.")
 
 
-def _select_file(source: str, names: Iterable[str], suffixes: Sequence[str]) -> str:
-    """Return the one file name that has an accepted extension.
+def select_file(source: str, names: Iterable[str], suffixes: Sequence[str]) -> str:
+    """Return the one file name that has an accepted extension, ignoring macOS `._` files.
 
     Raises ModelError if there is no such name or more than one.
     """
-    candidates = sorted(name for name in names if name.endswith(tuple(suffixes)))
+    candidates = sorted(
+        name
+        for name in names
+        if name.endswith(tuple(suffixes)) and not PurePosixPath(name).name.startswith("._")
+    )
     if not candidates:
         raise ModelError(f"{source} contains no {' or '.join(suffixes)} file.")
     if len(candidates) > 1:

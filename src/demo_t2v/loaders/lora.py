@@ -8,7 +8,9 @@ also reads the formats of other tools. peft is optional and is imported on deman
 from __future__ import annotations
 
 import json
-from collections.abc import Mapping
+import warnings
+from collections.abc import Iterator, Mapping
+from contextlib import contextmanager
 from pathlib import Path
 from typing import Any, Final
 
@@ -30,7 +32,7 @@ from demo_t2v.loaders.base_model import (
     read_base_model,
     warn_on_base_mismatch,
 )
-from demo_t2v.loaders.lora_files import METADATA, read_lora
+from demo_t2v.loaders.lora_files import METADATA, get_lora_scale, read_lora
 from demo_t2v.loaders.lora_files import find_lora_file as find_lora_file
 from demo_t2v.loaders.lora_files import list_adaptable_layers as list_adaptable_layers
 from demo_t2v.loaders.model_folder import WEIGHT_NAME as WEIGHT_NAME
@@ -94,7 +96,6 @@ def merge_lora(network: nn.Module, source: str | Path, component: str) -> None:
     """
     label, tensors, settings = read_lora(source, WEIGHT_NAME)
     matrices, settings = (select_component(component, part) for part in (tensors, settings))
-    scale = settings.get("lora_alpha", 1) / settings.get("r", 1)
     names = dict.fromkeys(name.partition(".lora_")[0] for name in matrices)
     layers, expected = set(list_adaptable_layers(network)), dict[str, Shape]()
     for name in names:
@@ -112,6 +113,7 @@ def merge_lora(network: nn.Module, source: str | Path, component: str) -> None:
         for name in names:
             weight = network.get_parameter(f"{name}.weight")
             up, down = (matrices[f"{name}.lora_{which}.weight"].float() for which in "BA")
+            scale = get_lora_scale(settings, name, len(down))
             update = scale * (up.flatten(1) @ down.flatten(1)).view(weight.shape)
             weight.copy_(weight + update.to(weight.device))
 
@@ -196,8 +198,17 @@ def load_lora(
         raise UserError(f"{label}: No LoRA tensors were found.")
     warn_on_base_mismatch(label, "LoRA", base, model)
     for module, matrices, config in adapters:
-        module.add_adapter(config, name)
+        with ignore_second_lora_warning():
+            module.add_adapter(config, name)
         set_peft_model_state_dict(module, matrices, name)
+
+
+@contextmanager
+def ignore_second_lora_warning() -> Iterator[None]:
+    """Hide the warning that peft gives for every LoRA after the first."""
+    with warnings.catch_warnings():
+        warnings.filterwarnings("ignore", "Already found a `peft_config` attribute")
+        yield
 
 
 def require_peft() -> None:

@@ -1,7 +1,8 @@
-"""Read LoRA files in the formats used by diffusers, peft, kohya and T2V-Turbo.
+"""Find, recognize and read LoRA files, and compute their scale.
 
-Every format is converted to `<component>.<layer>.lora_A.weight` and `lora_B.weight` tensors plus
-peft settings. DemoUNet uses the same layer names as diffusers' `UNet3DConditionModel`.
+`transformer_lora` maps the keys of Wan and LTX LoRAs. For DEMO, every format is converted to
+`<component>.<layer>.lora_A.weight` and `lora_B.weight` tensors plus peft settings. DemoUNet uses
+the same layer names as diffusers' `UNet3DConditionModel`.
 
 - This package and diffusers: `pytorch_lora_weights.safetensors`, with keys prefixed by the
   component (`unet.`). The settings are in the metadata, or alphas are stored next to the matrices.
@@ -18,6 +19,8 @@ from __future__ import annotations
 
 import json
 import logging
+import math
+import re
 from collections import Counter
 from collections.abc import Mapping, Sequence
 from pathlib import Path, PurePosixPath
@@ -31,15 +34,19 @@ from torch import Tensor, nn
 from demo_t2v.core.errors import UserError
 from demo_t2v.core.operating_system import SAFETENSORS_BACKEND
 from demo_t2v.core.text_files import read_json
-from demo_t2v.core.weight_files import find_weight_file
+from demo_t2v.core.weight_files import find_weight_file, read_safetensors_header
+from demo_t2v.loaders.file_sources import PEFT_CONFIG, find_file, is_hub_source, select_file
 from demo_t2v.loaders.model_folder import WEIGHT_NAME as WEIGHT_NAME
+from demo_t2v.loaders.model_folder import ModelError
 from demo_t2v.models.state_dicts import StateDictError
 from demo_t2v.models.unet import DemoUNet
 
 METADATA: Final = "lora_adapter_metadata"
 """The metadata key under which diffusers stores the peft settings."""
 _FALLBACK_FILE_NAMES: Final = ("adapter_model.safetensors", "unet_lora.pt")  # peft, T2V-Turbo
-_PEFT_SETTINGS: Final = "adapter_config.json"
+_LORA_KEY: Final = re.compile(r"lora[._](A|B|down|up)\b")
+_COMPILED: Final = re.compile(r"_orig_mod[._]")
+"""Matches the name that `torch.compile` inserts into keys."""
 _PEFT_PREFIX: Final = "base_model.model."
 _KOHYA_PREFIX: Final = "lora_unet_"
 _GUIDANCE_EMBEDDING: Final = "time_embedding.cond_proj"
@@ -52,17 +59,152 @@ def find_lora_file(
 ) -> Path:
     """Return the local path of the LoRA file in `source`, downloading it if necessary.
 
-    The file names used by MCM and T2V-Turbo are recognized in addition to the diffusers name.
+    In a folder or repository, the file names used by diffusers, peft and T2V-Turbo take precedence.
+    Otherwise, it must contain exactly one LoRA. `source` may also be `org/name/FILE` or a Hub URL.
     `subfolder` is relative to the folder or Hub repository, and `options` are forwarded to
     `core.hub.download`.
 
     Raises:
-        UserError: If the LoRA does not exist.
+        UserError: If the LoRA does not exist or is ambiguous.
         ConnectionError: If the Hub is unreachable.
     """
-    names = weight_name, *_FALLBACK_FILE_NAMES, _PEFT_SETTINGS
+    names = weight_name, *_FALLBACK_FILE_NAMES, PEFT_CONFIG
     first, *others, settings = (str(PurePosixPath(subfolder or "", name)) for name in names)
-    return find_weight_file(source, first, "LoRA", UserError, others, [settings], **options)
+    try:
+        return find_weight_file(source, first, "LoRA", ModelError, others, [settings], **options)
+    except (ModelError, ConnectionError):  # a file with another name may be cached
+        path, is_default = Path(source), weight_name == WEIGHT_NAME
+        folder = path / (subfolder or "")
+        if not is_default or any((path / name).is_file() for name in (first, *others)):
+            raise
+        if files := _list_lora_files(folder):
+            return folder / select_file(folder.as_posix(), files, (".safetensors",))
+        is_file_or_repository = path.suffix or len(path.parts) == 2
+        if subfolder or options or not is_file_or_repository or not is_hub_source(str(source)):
+            raise
+    return find_file(str(source), "LoRA", (".safetensors",))
+
+
+def is_lora(path: Path) -> bool:
+    """Return True if `path` is a LoRA file, or a folder that holds a LoRA rather than a model."""
+    if not path.is_dir():
+        return path.name in _FALLBACK_FILE_NAMES or _may_be_lora_file(path)
+    has_standard_name = any((path / n).is_file() for n in (WEIGHT_NAME, *_FALLBACK_FILE_NAMES))
+    is_model = (path / "model_index.json").is_file()
+    return not is_model and (has_standard_name or bool(_list_lora_files(path)))
+
+
+def _list_lora_files(folder: Path) -> list[str]:
+    if (folder / "state.json").is_file():  # the weights of a checkpoint have LoRA keys too
+        return []
+    return [file.name for file in folder.glob("[!.]*.safetensors") if _may_be_lora_file(file)]
+
+
+def _may_be_lora_file(file: Path) -> bool:
+    """Check the header. A corrupt safetensors file passes, so that reading it reports the cause."""
+    if file.suffix != ".safetensors":
+        return False
+    try:
+        return any(map(_LORA_KEY.search, read_safetensors_header(file)[0]))
+    except (OSError, ValueError, TypeError):
+        return True
+
+
+def get_lora_scale(settings: Mapping[str, Any], layer: str, rank: int) -> float:
+    """Return a layer's scale, alpha / rank (arXiv 2106.09685, section 4.1), given peft settings.
+
+    Alpha defaults to the rank. Rank-stabilized LoRAs divide by its square root instead.
+    """
+    patterns = settings.get("alpha_pattern") or {}
+    found = (patterns[name] for name in patterns if re.fullmatch(rf"(.*\.)?({name})", layer))
+    alpha = float(next(found, settings.get("lora_alpha", rank)))
+    return alpha / (math.sqrt(rank) if settings.get("use_rslora") else rank)
+
+
+def read_lora_file(file: Path) -> tuple[dict[str, Tensor], dict[str, Any]]:
+    """Return the tensors of a safetensors LoRA, with fp8 converted to float32, and its settings.
+
+    The peft settings come from the header or from `adapter_config.json`. Their keys are prefixed
+    with the component only if diffusers wrote them.
+
+    Raises:
+        ModelError: If the file or its settings are invalid.
+    """
+    try:
+        with safe_open(file, framework="pt", backend=SAFETENSORS_BACKEND) as stored:
+            tensors = {_COMPILED.sub("", key): stored.get_tensor(key) for key in stored.keys()}  # noqa: SIM118
+            metadata = stored.metadata() or {}
+    except (SafetensorError, OSError, ValueError):
+        raise ModelError(
+            f"{file} is truncated or is not a LoRA safetensors file. Download it again."
+        ) from None
+    for key in [key for key in tensors if _LORA_KEY.search(key) and key.endswith(".weight")]:
+        if not tensors[key].is_floating_point():
+            raise ModelError(f"{file} has integer weights ({key}). Use an fp8 or unquantized LoRA.")
+        if tensors[key].element_size() == 1:
+            scale = tensors.pop(f"{key}_scale", None)
+            scale = tensors.pop(f"{key.removesuffix('weight')}scale_weight", scale)
+            tensors[key] = tensors[key].float() * (1 if scale is None else scale.float())
+    settings = _read_header_settings(file, metadata) or _read_peft_settings(file, tensors)
+    _check_alphas(file, settings)
+    return tensors, settings
+
+
+def _read_header_settings(file: Path, metadata: Mapping[str, str]) -> dict[str, Any]:
+    """Read the settings as diffusers or finetrainers stores them, or a bare `lora_alpha`."""
+    for key in (METADATA, "lora_config", "lora_alpha"):
+        try:
+            value = json.loads(metadata.get(key, "{}"))
+        except ValueError:
+            value = metadata[key]
+        if key == "lora_alpha" and key in metadata:
+            return {key: value}
+        if not isinstance(value, dict):
+            raise ModelError(
+                f"{file}: The `{key}` metadata must be a JSON object of peft settings."
+            )
+        if value:
+            return value
+    return {}
+
+
+def _read_peft_settings(file: Path, tensors: Mapping[str, Tensor]) -> dict[str, Any]:
+    """Read the `adapter_config.json` of a LoRA that peft saved, or return `{}` if it has none.
+
+    If diffusers saved the LoRA again, the file may be in the parent folder.
+    """
+    if file.name != _FALLBACK_FILE_NAMES[0] and not any(_PEFT_PREFIX in key for key in tensors):
+        return {}
+    settings_file = file.with_name(PEFT_CONFIG)
+    if any(key.startswith("unet.") for key in tensors) and not settings_file.is_file():
+        settings_file = file.parent.absolute().with_name(PEFT_CONFIG)
+    if not settings_file.is_file():
+        return {}
+    settings = read_json(settings_file)
+    if not isinstance(settings, dict):
+        raise ModelError(f"{settings_file} must contain a JSON object of peft settings.")
+    return settings
+
+
+def _check_alphas(file: Path, settings: Mapping[str, Any]) -> None:
+    for key, value in settings.items():
+        if key.endswith("alpha_pattern") and isinstance(value, dict):
+            alphas = [*value.values()]
+        elif key.endswith("lora_alpha") or (key.endswith("alpha_pattern") and value):
+            alphas = [value]
+        else:
+            continue
+        if not all(isinstance(alpha, int | float) and math.isfinite(alpha) for alpha in alphas):
+            raise ModelError(
+                f"{file}: `{key}` must be numeric, but got {value!r:.60}. Without it, the LoRA's "
+                "strength is unknown."
+            )
+
+
+def is_missing_peft_settings(tensors: Mapping[str, Tensor], settings: Mapping[str, Any]) -> bool:
+    """Return True if peft saved these tensors, and their alpha is unknown."""
+    has_alphas = settings or any(key.endswith(".alpha") for key in tensors)
+    return not has_alphas and any(key.startswith(_PEFT_PREFIX) for key in tensors)
 
 
 def list_adaptable_layers(network: nn.Module) -> list[str]:
@@ -87,47 +229,21 @@ def read_lora(
     file = find_lora_file(source, weight_name, **options)
     if file.suffix == ".pt" and unet is not None:
         return str(file), *_read_t2v_turbo_lora(file, unet)
-    try:
-        with safe_open(file, framework="pt", backend=SAFETENSORS_BACKEND) as stored:
-            tensors = {name: stored.get_tensor(name) for name in stored.keys()}  # noqa: SIM118
-            settings = json.loads((stored.metadata() or {}).get(METADATA, "{}"))
-    except (SafetensorError, OSError, ValueError):
+    tensors, settings = read_lora_file(file)
+    if is_missing_peft_settings(tensors, settings):
         raise UserError(
-            f"{file} is not a valid LoRA safetensors file. It may be incomplete."
-        ) from None
-    if not isinstance(settings, dict):
-        raise UserError(
-            f"{file}: The `{METADATA}` metadata must be a JSON object of peft settings."
+            f"{file.with_name(PEFT_CONFIG)} is missing. This file is required because it stores "
+            "the LoRA's rank and alpha."
         )
     if any(_PEFT_PREFIX in name for name in tensors):
-        settings = settings or _read_peft_settings(
-            file, any(n.startswith("unet.") for n in tensors)
-        )
         tensors = {f"unet.{name.rpartition(_PEFT_PREFIX)[2]}": w for name, w in tensors.items()}
+        if "r" in settings:
+            settings = {f"unet.{key}": value for key, value in settings.items()}
     if unet is not None and any(name.startswith(_KOHYA_PREFIX) for name in tensors):
         tensors = _convert_kohya_keys(tensors, unet)
-    return str(file), *((tensors, settings) if settings else _infer_settings(tensors))
-
-
-def _read_peft_settings(file: Path, saved_by_diffusers: bool) -> dict[str, Any]:
-    """Read the peft settings from the `adapter_config.json` next to a LoRA file.
-
-    If diffusers saved the LoRA, the settings file may be in the parent folder or may not exist.
-    """
-    settings_file = file.with_name(_PEFT_SETTINGS)
-    if saved_by_diffusers and not settings_file.is_file():
-        settings_file = file.parent.absolute().with_name(_PEFT_SETTINGS)
-        if not settings_file.is_file():
-            return {}
-    if not settings_file.is_file():
-        raise UserError(
-            f"{settings_file} is missing. This file is required because it stores the LoRA's rank "
-            "and alpha."
-        )
-    settings = read_json(settings_file)
-    if not isinstance(settings, dict):
-        raise UserError(f"{settings_file} must contain a JSON object of peft settings.")
-    return {f"unet.{key}": value for key, value in settings.items()}
+    if any("." in key for key in settings):
+        return str(file), tensors, settings
+    return str(file), *_infer_settings(tensors, settings)
 
 
 def _convert_kohya_keys(tensors: Mapping[str, Tensor], unet: DemoUNet) -> dict[str, Tensor]:
@@ -143,9 +259,9 @@ def _convert_kohya_keys(tensors: Mapping[str, Tensor], unet: DemoUNet) -> dict[s
 
 
 def _infer_settings(
-    tensors: Mapping[str, Tensor],
+    tensors: Mapping[str, Tensor], defaults: Mapping[str, Any] | None = None
 ) -> tuple[dict[str, Tensor], dict[str, Any]]:
-    """Convert keys to peft names and infer the settings, with alpha defaulting to the rank."""
+    """Convert keys to peft names and infer the settings. Alpha tensors override `defaults`."""
     found: dict[str, Tensor] = convert_unet_state_dict_to_peft(tensors)
     alphas = {name: found.pop(name) for name in [*found] if name.endswith(".alpha")}
     settings = dict[str, Any]()
@@ -157,16 +273,21 @@ def _infer_settings(
             if name.startswith(prefix) and name.endswith(end) and tensor.ndim
         }
         scales = {
-            layer: float(alphas.pop(f"{prefix}{layer}.alpha", rank))
+            layer: float(
+                alphas.pop(
+                    f"{prefix}{layer}.alpha",
+                    rank * get_lora_scale(defaults or {}, layer, rank or 1),
+                )
+            )
             for layer, rank in ranks.items()
         }
         settings |= {
-            f"{prefix}{key}": value for key, value in _build_settings(ranks, scales).items()
+            f"{prefix}{key}": value for key, value in build_peft_settings(ranks, scales).items()
         }
     return found | alphas, settings
 
 
-def _build_settings(ranks: Mapping[str, int], alphas: Mapping[str, float]) -> dict[str, Any]:
+def build_peft_settings(ranks: Mapping[str, int], alphas: Mapping[str, float]) -> dict[str, Any]:
     """Build peft settings from per-layer ranks and alphas.
 
     The rank and alpha patterns list only the layers whose value differs from the most common one.

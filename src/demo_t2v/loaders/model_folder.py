@@ -9,17 +9,22 @@ from __future__ import annotations
 import json
 import re
 from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
+from contextlib import suppress
 from importlib import import_module
 from importlib.metadata import version
 from itertools import chain
 from pathlib import Path
 from pickle import UnpicklingError
-from typing import Any, Final
+from typing import TYPE_CHECKING, Any, Final
 
 from demo_t2v.conditioning.speed import FILE as SPEED_FILE
 from demo_t2v.conditioning.vocabulary import FILE as VOCABULARY_FILE
+from demo_t2v.core.atomic_io import atomic_write
 from demo_t2v.core.errors import UserError, summarize_error
 from demo_t2v.core.weight_files import check_weight_file
+
+if TYPE_CHECKING:
+    from demo_t2v.core.hub import Repository
 
 _ASSETS: Final = Path(__file__).parent.parent / "assets"
 BUILT_IN: Final[Mapping[str, Path]] = {
@@ -258,7 +263,38 @@ def list_component_weight_files(folder: Path) -> list[Path]:
 
 def list_variant_weight_files(folder: Path, variant: str | None) -> list[Path]:
     """Return a component's weight files for a variant, preferring safetensors."""
-    return _select_files(_group_weights(get_weights_folder(folder).glob("*")), variant)
+    weights = _group_weights(get_weights_folder(folder).glob("*"))
+    return _follow_shard_index(_select_files(weights, variant))
+
+
+def _follow_shard_index(files: list[Path]) -> list[Path]:
+    """Keep those of a component's weight files that are loaded if it is stored more than once.
+
+    diffusers prefers the shards that the index names, and transformers prefers a single file.
+    """
+    if len(files) < 2:
+        return files
+    if single := [file for file in files if re.fullmatch(r"model(\.\w+)?\.safetensors", file.name)]:
+        return single
+    for index in sorted(files[0].parent.glob("[!.]*.index*.json")):
+        with suppress(OSError, ValueError, LookupError, TypeError, AttributeError):
+            names = {*json.loads(index.read_bytes())["weight_map"].values()}
+            if shards := [file for file in files if file.name in names]:
+                return shards
+    return files
+
+
+def drop_duplicate_weights(repository: Repository, names: Sequence[str]) -> list[str]:
+    """Download the shard indexes among `names`, and drop the weights that will not be loaded."""
+    indexes = [name for name in names if re.search(r"\.index(\.\w+)?\.json$", name)]
+    if not indexes:
+        return [*names]
+    snapshot, unused = repository.download(indexes), set[Path]()
+    for folder in {(snapshot / name).parent for name in indexes}:
+        files = (snapshot / name for name in names if (snapshot / name).parent == folder)
+        for weights in _group_weights(files).values():
+            unused |= {*weights} - {*_follow_shard_index(weights)}
+    return [name for name in names if snapshot / name not in unused]
 
 
 def check_weight_file_integrity(
@@ -348,6 +384,16 @@ def list_unused_weights(names: Iterable[str], variant: str | None = None) -> lis
         for network in weights
         for file in {*chain(*network.values())} - {*_select_files(network, variant)}
     ]
+
+
+def remove_local_paths(folder: Path) -> None:
+    """Remove the paths that diffusers and transformers record from a saved model's configs."""
+    for file in (*folder.glob("model_index.json"), *folder.glob("*/[!.]*config.json")):
+        config = json.loads(file.read_bytes())
+        kept = {k: v for k, v in config.items() if k not in ("_name_or_path", "name_or_path")}
+        if kept != config:
+            with atomic_write(file) as partial:  # the file may be a hard link
+                partial.write_bytes(json.dumps(kept, indent=2).encode() + b"\n")
 
 
 def check_no_missing_tensors(folder: Path, missing: list[str]) -> None:

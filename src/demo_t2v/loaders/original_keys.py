@@ -17,6 +17,23 @@ _EXTRA_RENAMES: Final = {
 """Extra key renames for LTX-2. diffusers applies them when loading a LoRA, but not when loading a
 single-file checkpoint.
 """
+_CONNECTOR_RENAMES: Final = {
+    "text_embedding_projection.": "",
+    "aggregate_embed": "text_proj_in",
+    "_embeddings_connector": "_connector",
+    "transformer_1d_blocks": "transformer_blocks",
+    "q_norm": "norm_q",
+    "k_norm": "norm_k",
+}
+
+
+def convert_connector_key(key: str) -> str | None:
+    """Return the diffusers key of a tensor of LTX-2's text connectors, or None for other keys."""
+    if not key.startswith("text_embedding_projection.") and "_embeddings_connector." not in key:
+        return None
+    for old, new in _CONNECTOR_RENAMES.items():
+        key = key.replace(old, new)
+    return key
 
 
 def convert_keys(transformer: nn.Module, keys: Iterable[str]) -> dict[str, str]:

@@ -32,6 +32,7 @@ from demo_t2v.loaders.model_folder import (
     check_files,
     check_no_missing_tensors,
     check_weight_file_integrity,
+    drop_duplicate_weights,
     drop_unlisted_folders,
     get_base_model_folder,
     get_built_in_folder,
@@ -42,6 +43,7 @@ from demo_t2v.loaders.model_folder import (
     list_variant_weight_files,
     load_component,
     read_adapted_defaults,
+    remove_local_paths,
     select_files_to_load,
 )
 
@@ -71,6 +73,8 @@ class DownloadMixin:
 
     listed_components_only = False
     """If True, folders that `model_index.json` does not list are not downloaded."""
+    foreign_components: tuple[str, ...] = ()
+    """Components that `model_index.json` may list, but that only other pipelines load."""
 
     @classmethod
     def download(cls, pretrained_model_name: str | Path, **options: Any) -> str:
@@ -92,15 +96,16 @@ class DownloadMixin:
             files = select_files_to_load(repository.files, patterns, options.get("variant"))
             if cls.listed_components_only and "model_index.json" in files:
                 index = cls.load_config(repository.download(["model_index.json"]))  # type: ignore[attr-defined]
-                files = drop_unlisted_folders(files, index)
-            return [file for file in files if file.partition("/")[0] not in options]
+                files = drop_unlisted_folders(files, index, cls.foreign_components)
+            files = [file for file in files if file.partition("/")[0] not in options]
+            return drop_duplicate_weights(repository, files)
 
         hub_options = {key: options[key] for key in HUB_OPTIONS if options.get(key) is not None}
         try:
             folder = download(
                 str(pretrained_model_name),
                 choose,
-                lambda folder: has_weights(folder, options.keys()),
+                lambda folder: has_weights(folder, (*options, *cls.foreign_components)),
                 EXTRA_FILES,
                 **hub_options,
             )
@@ -200,6 +205,7 @@ class FolderMixin(DownloadMixin):
             tokenizer.no_padding()
         super().save_pretrained(str(save_directory), *args, **options)  # type: ignore[misc]
         make_readable(Path(save_directory).glob("*/*.safetensors"))
+        remove_local_paths(Path(save_directory))
 
     @classmethod
     def _dict_from_json_file(cls, json_file: str | Path, **options: Any) -> dict[str, Any]:

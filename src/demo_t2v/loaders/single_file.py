@@ -8,7 +8,7 @@ it from the tensor shapes and mistake Wan 2.2 for Wan 2.1.
 from __future__ import annotations
 
 import re
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, Final
@@ -23,9 +23,11 @@ from torch import Tensor, nn
 from demo_t2v.core.errors import summarize_error
 from demo_t2v.core.messages import warn_once
 from demo_t2v.loaders.model_folder import DTYPE, ModelError
-from demo_t2v.loaders.original_keys import convert_keys
+from demo_t2v.loaders.original_keys import convert_connector_key, convert_keys
 from demo_t2v.models.float8 import FLOAT8_DTYPES, Float8Linear
 
+CONNECTORS: Final = "connectors"
+"""The LTX-2 component that projects the text embeddings. Checkpoints include its weights."""
 _PREFIX: Final = re.compile(r"(model\.)?diffusion_model\.")
 """Matches the key prefix of the transformer's tensors in checkpoints that may also contain a VAE
 and other components.
@@ -45,6 +47,7 @@ class TransformerFile:
     """The number of elements of each tensor, by diffusers key."""
     quantized_bytes: Mapping[str, int]
     """The size in bytes of each weight that stays quantized in memory."""
+    has_connectors: bool = False
 
     @property
     def is_gguf(self) -> bool:
@@ -52,8 +55,12 @@ class TransformerFile:
         return self.path.suffix == ".gguf"
 
 
-def inspect_single_file(file: Path, transformer: nn.Module, model_name: str) -> TransformerFile:
+def inspect_single_file(
+    file: Path, transformer: nn.Module, model_name: str, connectors: nn.Module | None = None
+) -> TransformerFile:
     """Check that a file's header matches `transformer`, which may be on the meta device.
+
+    If the file includes LTX-2's text connectors, they must match `connectors`.
 
     Raises:
         ModelError: If the file is corrupt, belongs to another model or uses an unsupported
@@ -75,7 +82,49 @@ def inspect_single_file(file: Path, transformer: nn.Module, model_name: str) -> 
         elif keys[key] in stored_bytes:
             quantized[key] = stored_bytes[keys[key]]
     sizes = {key: tensors[key].numel() for key in transformer.state_dict()}
-    return TransformerFile(file, sizes, quantized)
+    included = _select_connector_tensors(stored)
+    if included and connectors is not None:
+        _check_dtypes(file, included)
+        _check_connectors(file, included, connectors, model_name)
+    return TransformerFile(file, sizes, quantized, bool(included) and connectors is not None)
+
+
+def load_connectors(file: TransformerFile, connectors: nn.Module) -> None:
+    """Overwrite the weights of LTX-2's text connectors with those that the file includes."""
+    tensors = _select_connector_tensors(_read_tensors(file))
+    for key, weight in connectors.state_dict().items():
+        if key in tensors:
+            weight.copy_(_dequantize(tensors[key], tensors.get(key + _SCALE)).reshape(weight.shape))
+
+
+def _select_connector_tensors(stored: Mapping[str, Tensor]) -> dict[str, Tensor]:
+    keys = _strip_keys(stored)
+    return {new: stored[name] for key, name in keys.items() if (new := convert_connector_key(key))}
+
+
+def _check_connectors(
+    file: Path, tensors: Mapping[str, Tensor], connectors: nn.Module, model_name: str
+) -> None:
+    expected = connectors.state_dict()
+    for key, tensor in tensors.items():
+        matches = key in expected and tensor.squeeze().shape == expected[key].squeeze().shape
+        if not matches and not key.endswith(_SCALE):
+            raise ModelError(
+                f"The text connectors in {file} do not match those of {model_name} ({key}). Set "
+                "--model to the model that this file is based on."
+            )
+    if missing := [key for key in expected if key not in tensors]:
+        warn_once(
+            f"{file} lacks {len(missing)} tensors of the text connectors, such as {missing[0]}, so "
+            f"they are taken from {model_name}. Use a complete checkpoint if that model differs."
+        )
+
+
+def _read_tensors(file: TransformerFile) -> Mapping[str, Tensor]:
+    if not file.is_gguf:
+        return _read_safetensors(file.path)
+    tensors: dict[str, Tensor] = load_gguf_checkpoint(str(file.path))
+    return tensors
 
 
 def load_single_file(
@@ -86,7 +135,7 @@ def load_single_file(
 
     with init_empty_weights():
         transformer = transformer_class.from_config(transformer_class.load_config(config_folder))
-    stored = load_gguf_checkpoint(str(file.path)) if file.is_gguf else _read_safetensors(file.path)
+    stored = _read_tensors(file)
     tensors = {key: stored[name] for key, name in _map_keys(stored, transformer).items()}
     float32_modules = set(transformer._keep_in_fp32_modules or ())
     weights = {}
@@ -169,13 +218,20 @@ def _read_gguf_header(file: Path) -> tuple[dict[str, Tensor], dict[str, int]]:
     return tensors, quantized
 
 
+def _strip_keys(keys: Iterable[str]) -> dict[str, str]:
+    """Map each key, without its prefix and with one spelling for scales, to the key itself."""
+    return {
+        _PREFIX.sub("", key).replace(".scale_weight", f".weight{_SCALE}"): key
+        for key in keys
+        if not key.endswith(_METADATA_KEYS)
+    }
+
+
 def _map_keys(stored: Mapping[str, Tensor], transformer: nn.Module) -> dict[str, str]:
     """Map the diffusers key of each weight and quantization scale to the key used in the file."""
     prefixed = [key for key in stored if _PREFIX.match(key)]
     keys = {
-        _PREFIX.sub("", key).replace(".scale_weight", f".weight{_SCALE}"): key
-        for key in prefixed or stored
-        if not key.endswith(_METADATA_KEYS)
+        k: v for k, v in _strip_keys(prefixed or stored).items() if not convert_connector_key(k)
     }
     original = {new: keys[old] for old, new in convert_keys(transformer, keys).items()}
     # Converting keys that are already in the diffusers layout would swap Wan's norm layers.

@@ -8,35 +8,38 @@ supported key layouts are:
 - ComfyUI, lightx2v and Lightricks: `diffusion_model.blocks.0.self_attn.q.lora_down.weight` or
   `lora_A.weight`, optionally with `alpha` or the bias and weight differences `diff_b` and `diff`.
 - kohya (musubi-tuner): `lora_unet_blocks_0_self_attn_q.lora_down.weight`, with `alpha`.
+- OneTrainer: `lora_transformer_blocks_0_attn1_to_q.lora_down.weight`, with `alpha`.
 - DiffSynth-Studio: `blocks.0.self_attn.q.lora_A.default.weight`.
 - peft: `base_model.model.blocks.0.attn1.to_q.lora_A.weight`, with alpha in `adapter_config.json`.
 """
 
 from __future__ import annotations
 
-import json
-import math
 import re
-import warnings
 from collections import defaultdict
 from collections.abc import Collection, Mapping
 from pathlib import Path
 from typing import Any, Final
 
 import torch
-from safetensors import SafetensorError, safe_open
 from torch import Tensor, nn
 
 from demo_t2v.core.messages import warn_once
-from demo_t2v.core.text_files import read_json
 from demo_t2v.loaders.file_sources import PEFT_CONFIG
-from demo_t2v.loaders.lora_files import METADATA
+from demo_t2v.loaders.lora import ignore_second_lora_warning
+from demo_t2v.loaders.lora_files import (
+    build_peft_settings,
+    get_lora_scale,
+    is_missing_peft_settings,
+    read_lora_file,
+)
 from demo_t2v.loaders.model_folder import ModelError
 from demo_t2v.loaders.original_keys import convert_keys
 
 TRANSFORMER: Final = "transformer"
 _KEY: Final = re.compile(
-    r"(?:base_model\.model\.|pipe\.dit\.|model\.|diffusion_model\.|transformer\.|lora_unet_+)*"
+    r"(?:base_model\.model\.|pipe\.dit\.|model\.|diffusion_model\.|transformer\."
+    r"|lora_(?:unet|transformer)_+)*"
     r"(?P<layer>.+?)\.(?P<part>lora[._](?:A|B|down|up)(?:\.default)?\.(?:weight|bias)|alpha|diff_b|diff)"
 )
 _PARTS: Final = {"lora.": "lora_", "_down": "_A", "_up": "_B", ".default": ""}
@@ -101,7 +104,7 @@ def read_transformer_lora(
             ignored |= {f"{name}.{part}": tensor for part, tensor in parts.items()}
             continue
         try:
-            weights = _convert_layer(parts, layer, settings.get(component, {}), path)
+            weights = _convert_layer(parts, layer, settings[component], path)
         except ValueError as error:
             raise mismatch(f"Layer {name}: {error}") from None
         states[component] |= {f"{path}.{part}": tensor for part, tensor in weights.items()}
@@ -127,32 +130,37 @@ def add_lora(network: Any, state: Mapping[str, Tensor], adapter_name: str) -> No
         if has_bias:  # peft requires a bias for all layers or for none
             zeros = torch.zeros(len(state[f"{path}.{_UP}"]))
             weights[f"{path}.{_BIAS}"] = state.get(f"{path}.{_BIAS}", zeros).to(dtype)
-    with warnings.catch_warnings():  # peft warns about every LoRA after the first
-        warnings.filterwarnings("ignore", "Already found a `peft_config` attribute")
+    ranks = {
+        f"^{key.removesuffix(f'.{_DOWN}')}": len(weight)
+        for key, weight in weights.items()
+        if key.endswith(_DOWN)
+    }
+    # The scale is already folded in, and diffusers before 0.40 infers wrong alphas for mixed ranks.
+    settings = build_peft_settings(ranks, ranks) | {"lora_bias": has_bias}
+    settings["target_modules"] = [pattern.removeprefix("^") for pattern in ranks]
+    with ignore_second_lora_warning():
         network.load_lora_adapter(
-            weights, prefix=None, adapter_name=adapter_name, low_cpu_mem_usage=True
+            weights,
+            prefix=None,
+            adapter_name=adapter_name,
+            low_cpu_mem_usage=True,
+            metadata=settings,
         )
 
 
 def _read_file(file: Path) -> tuple[dict[str, Tensor], dict[str, dict[str, Any]]]:
     """Return a file's tensors and the peft settings of each component."""
-    try:
-        with safe_open(file, framework="pt") as stored:
-            tensors = {key: stored.get_tensor(key) for key in stored.keys()}  # noqa: SIM118
-            metadata = dict(json.loads((stored.metadata() or {}).get(METADATA, "{}")))
-    except (SafetensorError, OSError, ValueError, TypeError):
-        raise ModelError(
-            f"{file} is truncated or is not a LoRA safetensors file. Download it again."
-        ) from None
-    config = file.with_name(PEFT_CONFIG)
-    if not metadata and file.stem == "adapter_model" and config.is_file():
-        metadata = read_json(config)
-        if not isinstance(metadata, dict):
-            raise ModelError(f"{config} must contain a JSON object of peft settings.")
-    settings: dict[str, dict[str, Any]] = defaultdict(dict)
-    for key, value in metadata.items():
+    tensors, stored = read_lora_file(file)
+    if is_missing_peft_settings(tensors, stored):
+        warn_once(
+            f"{file} has no {PEFT_CONFIG} next to it, so alpha is assumed to equal the rank. If it "
+            "was trained with another alpha, pass alpha / rank as --lora-strength."
+        )
+    shared = {key: value for key, value in stored.items() if "." not in key}
+    settings: dict[str, dict[str, Any]] = defaultdict(shared.copy)
+    for key, value in stored.items():
         component, _, name = key.rpartition(".")
-        settings[component or TRANSFORMER][name] = value
+        settings[component][name] = value
     return tensors, settings
 
 
@@ -196,6 +204,7 @@ def _convert_layer(parts: Parts, layer: Any, settings: Mapping[str, Any], path: 
     """Return a layer's scaled peft weights, or raise ValueError if they do not fit `layer`."""
     if not parts.keys() & {_DOWN, _UP}:  # treat a weight difference as a full-rank LoRA
         parts = parts | {_DOWN: parts["diff"], _UP: torch.eye(len(parts["diff"]))}
+        settings = {}  # alpha does not apply to differences
     if not parts.keys() >= {_DOWN, _UP}:
         raise ValueError("Expected both `lora_A` and `lora_B`, but one of them is missing.")
     down, up = parts[_DOWN], parts[_UP]
@@ -205,23 +214,11 @@ def _convert_layer(parts: Parts, layer: Any, settings: Mapping[str, Any], path: 
     shape = [*up.shape[:1], *down.shape[1:]]
     if shape != expected or up.shape[1:2] != down.shape[:1]:
         raise ValueError(f"The LoRA has shape {shape}, but the layer has shape {expected}.")
-    scale = _get_scale(parts, settings, path)
+    alpha = {"lora_alpha": float(parts["alpha"])} if "alpha" in parts else None
+    scale = get_lora_scale(alpha or settings, path, len(down))
     weights = {_DOWN: down if scale == 1 else down.float() * scale, _UP: up}
     if (bias := parts.get(_BIAS, parts.get("diff_b"))) is not None:
         if [*bias.shape] != expected[:1]:
             raise ValueError(f"The bias must have shape {expected[:1]}, but got {[*bias.shape]}.")
         weights[_BIAS] = bias.float() * (scale if _BIAS in parts else 1)
     return weights
-
-
-def _get_scale(parts: Parts, settings: Mapping[str, Any], path: str) -> float:
-    """Return alpha / rank (arXiv 2106.09685, section 4.1). Alpha defaults to the rank."""
-    from peft.utils.other import get_pattern_key
-
-    rank = len(parts[_DOWN])
-    if "alpha" in parts:
-        return float(parts["alpha"]) / rank
-    alphas: dict[str, float] = settings.get("alpha_pattern") or {}
-    default: float = settings.get("lora_alpha", rank)
-    alpha = alphas.get(get_pattern_key([*alphas], path), default)
-    return float(alpha) / (math.sqrt(rank) if settings.get("use_rslora") else rank)

@@ -6,6 +6,7 @@ Importing this module imports torch.
 
 from __future__ import annotations
 
+import re
 from collections import defaultdict
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
@@ -24,12 +25,14 @@ from demo_t2v.core.extras import get_install_command
 from demo_t2v.core.messages import warn_once
 from demo_t2v.loaders.file_sources import find_file
 from demo_t2v.loaders.lora import require_peft
+from demo_t2v.loaders.lora_files import find_lora_file
 from demo_t2v.loaders.model_folder import ModelError, iter_components
-from demo_t2v.loaders.single_file import TransformerFile, inspect_single_file
+from demo_t2v.loaders.single_file import CONNECTORS, TransformerFile, inspect_single_file
 from demo_t2v.loaders.transformer_lora import TRANSFORMER, add_lora, read_transformer_lora
 from demo_t2v.model_zoo.readers import read_json_object
 
 _EXPERTS: Final = {"high": TRANSFORMERS[:1], "low": TRANSFORMERS[1:], "both": TRANSFORMERS}
+_EXPERT_NAME: Final = re.compile(r"(?<![a-z])(high|low)[ _-]?noise")
 
 
 @dataclass(frozen=True)
@@ -66,7 +69,9 @@ def find_custom_weights(
         path = find_file(source, "transformer file", (".gguf", ".safetensors"))
         if path.suffix == ".gguf":
             _check_gguf_support(config)
-        files[name] = inspect_single_file(path, networks[name], model_name)
+        files[name] = inspect_single_file(
+            path, networks[name], model_name, networks.get(CONNECTORS)
+        )
     return loras, files
 
 
@@ -93,11 +98,6 @@ def _check_options(model_name: str, has_experts: bool, config: InferenceConfig) 
                     f"{model_name} has a single transformer rather than separate high-noise and "
                     f"low-noise experts. Remove {get_flag(key)} or use a Wan 2.2 A14B model."
                 )
-    elif config.loras and config.lora_expert is None:
-        warn_once(
-            f"Each LoRA is applied to both experts of {model_name}. If a LoRA was trained for one "
-            "expert, add --lora-expert high or --lora-expert low."
-        )
     if config.loras:
         require_peft()
     sources = config.transformer_files.values()
@@ -136,9 +136,36 @@ def _build_meta_components(
 
 
 def _read_lora(model_name: str, options: LoraOptions, networks: Mapping[str, Any]) -> ValidatedLora:
-    file = find_file(options.source, "LoRA", (".safetensors",))
+    file = find_lora_file(options.source)
+    has_experts = networks.keys() >= {*TRANSFORMERS}
+    expert = _select_expert(model_name, options, file) if has_experts else "both"
     states: dict[str, Mapping[str, torch.Tensor]] = {}
     for component, state in read_transformer_lora(file, networks, model_name).items():
-        names = _EXPERTS[options.expert or "both"] if component == TRANSFORMER else (component,)
+        names = _EXPERTS[expert] if component == TRANSFORMER else (component,)
         states |= {name: state for name in names if name in networks}
     return ValidatedLora(file, options.strength, states)
+
+
+def _select_expert(model_name: str, options: LoraOptions, file: Path) -> str:
+    """Return the requested expert, or else the one that the file or its folder is named for."""
+    names = ({*_EXPERT_NAME.findall(name.lower())} for name in (file.name, file.parent.name))
+    found = next(filter(None, names), set[str]())
+    named = found.pop() if len(found) == 1 else None
+    if options.expert is not None:
+        if named not in (None, options.expert):
+            warn_once(
+                f"{options.source} is named for the {named}-noise expert, but is applied with "
+                f"--lora-expert {options.expert}."
+            )
+        return options.expert
+    if named is None:
+        warn_once(
+            f"{options.source} is applied to both experts of {model_name}. If it was trained for "
+            "one expert, add --lora-expert high or --lora-expert low."
+        )
+        return "both"
+    warn_once(
+        f"{options.source} is applied to the {named}-noise expert because of its name. Pass "
+        "--lora-expert to override this."
+    )
+    return named

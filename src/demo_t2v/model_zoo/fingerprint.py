@@ -87,7 +87,8 @@ def compute_fingerprint(
         shared = get_weights_folder(component).glob("*.safetensors")
         files |= {component / file.name: file for file in shared}
     for path in sort_paths(files):
-        if path.parent.name in replaced and path.name != "config.json":
+        is_replaced = path.parent.name in replaced and path.name != "config.json"
+        if is_replaced or path.name.startswith("._"):  # macOS writes these on foreign drives
             continue
         combined.update(
             f"{path.relative_to(folder).as_posix()} {_hash_files([files[path]])}\n".encode()

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import logging
 import shutil
+from collections import defaultdict
 from collections.abc import Callable, Collection, Mapping, Sequence
 from contextlib import suppress
 from pathlib import Path
@@ -11,9 +12,8 @@ from typing import Any, Final
 
 import huggingface_hub as hub
 
-from demo_t2v.backbones.specs import get_spec
+from demo_t2v.backbones.specs import DEMO, BackboneSpec, get_spec
 from demo_t2v.core.atomic_io import path_exists
-from demo_t2v.core.devices import get_device_name_and_memory, get_process_device, resolve_device
 from demo_t2v.core.hub import Repository, RepositoryError
 from demo_t2v.core.hub import download as download_files
 from demo_t2v.loaders.model_folder import (
@@ -21,18 +21,22 @@ from demo_t2v.loaders.model_folder import (
     EXTRA_FILES,
     MODEL_FILES,
     ModelError,
+    drop_duplicate_weights,
     drop_unlisted_folders,
     has_weights,
     select_files_to_load,
 )
 from demo_t2v.model_zoo.foreign_layouts import check_repository_layout
-from demo_t2v.model_zoo.memory import ITEM_BYTES
-from demo_t2v.model_zoo.model import Dtype
+from demo_t2v.model_zoo.memory import ITEM_BYTES, describe_ram_shortage
+from demo_t2v.model_zoo.model import Dtype, resolve_device_for
 from demo_t2v.model_zoo.readers import read_json_object
 
 _log = logging.getLogger(__name__)
 _LARGE_DOWNLOAD_BYTES: Final = 1 << 30
 """Downloads larger than this many bytes are logged."""
+SizeCheck = Callable[[Mapping[str, Mapping[str, int]]], int]
+"""Receives the tensor sizes of each component to download, and may raise UserError. Returns the
+bytes of RAM that weights from other sources need."""
 
 
 def download(
@@ -42,6 +46,7 @@ def download(
     dtype: Dtype = "float32",
     replaced: Collection[str] = (),
     inspect: Callable[[Path], None] | None = None,
+    check_sizes: SizeCheck | None = None,
 ) -> Path:
     """Download a model from a Hub repository and return its folder in the Hub cache.
 
@@ -49,7 +54,7 @@ def download(
     `config.json` for a single component) to a validator. The validator receives the file's contents
     before any weights are downloaded, and raises ModelError if the model is unsuitable. `inspect`
     is a second validator, which receives the folder once the component configs have been
-    downloaded.
+    downloaded. `check_sizes` is called before a large download.
 
     For the components in `replaced`, only the config is downloaded.
 
@@ -62,7 +67,9 @@ def download(
 
     def is_complete(folder: Path) -> bool:
         has_configs = all((folder / part / "config.json").is_file() for part in replaced)
-        return has_configs and has_weights(folder, (*_get_unused_components(folder), *replaced))
+        return has_configs and has_weights(
+            folder, (*_find_spec(folder).unused_components, *replaced)
+        )
 
     def choose(repository: Repository) -> list[str]:
         config = next((file for file in checks if file in repository.files), None)
@@ -76,17 +83,20 @@ def download(
         checks[config](index := read_json_object(folder / config))
         patterns = COMPONENT_FILES if config == "config.json" else (*MODEL_FILES, *EXTRA_FILES)
         files = select_files_to_load(repository.files, patterns)
-        if unused := _get_unused_components(folder):
-            files = drop_unlisted_folders(files, index, unused)
+        spec = _find_spec(folder)
+        if spec.motion_pipeline is not None:
+            files = drop_unlisted_folders(files, index, spec.unused_components)
+        precision = resolve_device_for(spec, device, dtype)[1]
         configs = [file for file in files if file.endswith("config.json")]
         files = [file for file in files if file in configs or file.split("/")[0] not in replaced]
         if inspect is not None:
             inspect(repository.download([config, *configs]))
+        files = drop_duplicate_weights(repository, files)
         weights = [file for file in files if file.endswith((".safetensors", ".bin"))]
         # The cached weights may be a variant downloaded through the Python API.
         if is_complete(folder):
             return [file for file in files if file not in weights]
-        _check_resources(repository, weights, resolve_device(device, dtype)[1])
+        _check_resources(repository, weights, precision, check_sizes)
         return files
 
     if path_exists(Path(name)):
@@ -103,35 +113,33 @@ def download(
     return folder
 
 
-def _get_unused_components(folder: Path) -> Sequence[str]:
-    """Return the optional components of the model in `folder` that the CLI never loads."""
+def _find_spec(folder: Path) -> BackboneSpec:
     with suppress(ModelError):  # a single component, or a model that must be converted first
-        return get_spec(read_json_object(folder / "model_index.json")).unused_components
-    return ()
+        return get_spec(read_json_object(folder / "model_index.json"))
+    return DEMO
 
 
-def _check_resources(repository: Repository, weights: Sequence[str], precision: str) -> None:
+def _check_resources(
+    repository: Repository, weights: Sequence[str], precision: str, check_sizes: SizeCheck | None
+) -> None:
     """Raise ModelError if disk space or memory is insufficient, and log large downloads."""
     name, missing = repository.name, repository.count_missing_bytes(weights)
     folder = Path(hub.constants.HF_HUB_CACHE)
     while not folder.exists():
         folder = folder.parent
-    _check_capacity(name, f"disk space in {folder}", missing, shutil.disk_usage(folder).free)
+    if missing > (free := shutil.disk_usage(folder).free):
+        raise ModelError(
+            f"The weights of {name} need {missing / 1e9:.1f} GB of disk space in {folder}, but "
+            f"only {free / 1e9:.1f} GB is available. Free up space, or set HF_HOME to another disk."
+        )
     if missing <= _LARGE_DOWNLOAD_BYTES:
         return
-    values = sum(
-        repository.count_parameters(file) for file in weights if file.endswith("safetensors")
-    )
-    size = values * ITEM_BYTES[precision]
-    capacities = (get_device_name_and_memory(device)[1] for device in {"cpu", get_process_device()})
-    _check_capacity(name, f"memory in {precision}", size, sum(capacities))
+    sizes: dict[str, dict[str, int]] = defaultdict(dict)
+    for file in (file for file in weights if file.endswith("safetensors")):
+        sizes[file.rpartition("/")[0]] |= repository.read_tensor_sizes(file)
+    size = sum(sum(part.values()) for part in sizes.values()) * ITEM_BYTES[precision]
+    size += check_sizes(sizes) if check_sizes else 0
+    if problem := describe_ram_shortage(name, size, precision):
+        raise ModelError(problem)
     message = "%s: Downloading %.1f GB of weights, which need %.1f GB of memory."
     _log.warning(message, name, missing / 1e9, size / 1e9)
-
-
-def _check_capacity(name: str, resource: str, needed: int, available: int) -> None:
-    if needed > available:
-        raise ModelError(
-            f"The weights of {name} need {needed / 1e9:.1f} GB of {resource}, but only "
-            f"{available / 1e9:.1f} GB is available."
-        )

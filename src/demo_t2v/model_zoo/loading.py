@@ -10,7 +10,7 @@ import diffusers
 import torch
 
 from demo_t2v.backbones.specs import get_spec
-from demo_t2v.core.devices import SHARED_MEMORY, check_dtype
+from demo_t2v.core.devices import check_dtype
 from demo_t2v.core.errors import summarize_error
 from demo_t2v.core.messages import silence_library_logs, warn_once
 from demo_t2v.loaders.model_folder import (
@@ -20,9 +20,10 @@ from demo_t2v.loaders.model_folder import (
     infer_variant,
     list_variant_weight_files,
 )
-from demo_t2v.loaders.single_file import TransformerFile, load_single_file
+from demo_t2v.loaders.single_file import TransformerFile, load_connectors, load_single_file
 from demo_t2v.model_zoo.custom_weights import ValidatedLora, apply_loras
-from demo_t2v.model_zoo.offloading import enable_group_offload
+from demo_t2v.model_zoo.memory import check_offload
+from demo_t2v.model_zoo.offloading import enable_group_offload, enable_model_offload
 from demo_t2v.pipeline import DemoPipeline
 
 
@@ -44,7 +45,7 @@ def load_pipeline_folder(
     or `offload`.
     """
     if offload != "none":
-        _check_offload(offload, device)
+        check_offload(offload, device)
     check_dtype(device, precision)
     silence_library_logs()
     variant = infer_variant(base or folder)
@@ -63,7 +64,10 @@ def load_pipeline_folder(
         pipeline_class = getattr(motion_pipelines, spec.motion_pipeline)
     if spec.float32_components:
         dtype = {"default": dtype, **dict.fromkeys(spec.float32_components, torch.float32)}
-    options = {DTYPE: dtype, "variant": variant, **dict.fromkeys(without), **(loaded or {})}
+    skipped = dict.fromkeys(
+        name for name in without if name not in pipeline_class.foreign_components
+    )
+    options = {DTYPE: dtype, "variant": variant, **skipped, **(loaded or {})}
     try:
         pipeline = pipeline_class.from_pretrained(folder, **options)
     except ModelError:
@@ -91,7 +95,7 @@ def load_backbone(
 ) -> Any:
     """Load a third-party pipeline on the CPU, applying any custom transformer files and LoRAs."""
     if offload != "none":
-        _check_offload(offload, device)
+        check_offload(offload, device)
     has_fp8_file = any(file.quantized_bytes and not file.is_gguf for file in files.values())
     if (fp8 or has_fp8_file) and device.startswith("mps"):
         raise ModelError(
@@ -106,6 +110,9 @@ def load_backbone(
     pipeline = load_pipeline_folder(
         folder, None, kind, device, precision, offload, without, transformers
     )
+    for file in files.values():
+        if file.has_connectors:
+            load_connectors(file, pipeline.connectors)
     apply_loras(pipeline, loras)  # before casting, or peft would store the LoRAs in fp8 too
     for name, transformer in pipeline.transformers.items() if fp8 else ():
         if name in files and files[name].quantized_bytes:
@@ -123,21 +130,11 @@ def move_to_device(pipeline: Any, device: str, offload: str) -> None:
     if offload == "none":
         pipeline.to(device)
     elif offload == "model":
-        pipeline.enable_model_cpu_offload(device=torch.device(device))
+        enable_model_offload(pipeline, torch.device(device))
     elif offload == "group":
         enable_group_offload(pipeline, torch.device(device))
     else:
         pipeline.enable_sequential_cpu_offload(device=torch.device(device))
-
-
-def _check_offload(offload: str, device: str) -> None:
-    """Raise ModelError if CPU offloading is unavailable."""
-    kind = device.partition(":")[0]
-    if kind in SHARED_MEMORY:
-        raise ModelError(
-            f"`--offload {offload}` requires a GPU with dedicated memory. Use `--offload none` on "
-            f"{kind}."
-        )
 
 
 def _check_safetensors(folder: Path, variant: str | None, without: Sequence[str]) -> None:

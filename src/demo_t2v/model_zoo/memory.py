@@ -9,8 +9,9 @@ from __future__ import annotations
 import json
 import math
 import re
-from collections.abc import Iterator, Mapping
+from collections.abc import Collection, Iterator, Mapping
 from dataclasses import dataclass, replace
+from itertools import groupby
 from pathlib import Path
 from typing import Final, Self
 
@@ -27,7 +28,14 @@ from demo_t2v.backbones.specs import SPECS, get_spec_for_components
 from demo_t2v.config import ConfigError, InferenceConfig
 from demo_t2v.config.inference import CHOSEN_BY_PLANNER, TRANSFORMERS, ResolvedConfig
 from demo_t2v.config.inference import Offload as Offload
-from demo_t2v.core.devices import SHARED_MEMORY, get_device_name_and_memory, resolve_device
+from demo_t2v.core.devices import (
+    SHARED_MEMORY,
+    get_device_name_and_memory,
+    get_ram_and_swap,
+    get_usable_memory,
+    resolve_device,
+)
+from demo_t2v.core.messages import warn_once
 from demo_t2v.core.weight_files import check_weight_file
 from demo_t2v.diffusion.guidance import make_guidance
 from demo_t2v.loaders.model_folder import (
@@ -36,7 +44,7 @@ from demo_t2v.loaders.model_folder import (
     iter_components,
     list_variant_weight_files,
 )
-from demo_t2v.model_zoo.model import ModelInfo
+from demo_t2v.model_zoo.model import ModelInfo, resolve_device_for
 
 NETWORKS: Final = tuple(dict.fromkeys(name for spec in SPECS.values() for name in spec.networks))
 """The names of all components with weights, across all backbones."""
@@ -175,7 +183,13 @@ def estimate_peak_memory(
         in_float32 = name in get_spec_for_components(networks).float32_components
         item = ITEM_BYTES["float32"] if in_float32 else request.item
         weights[name] = _estimate_device_weights(network, item, plan)
+        if request.is_float16 and network.overflowing_parameters:
+            is_whole = plan.offload in ("none", "model")
+            weights[name] += 2 * network.overflowing_parameters * is_whole
         needs[name] = active[name] * OVERHEAD[kind]
+        if (plan.offload, name) == ("sequential", "unet"):
+            # The largest layers run at a low resolution, where the activations are smaller.
+            weights[name] = max(0, weights[name] - int(needs[name] / 2))
     # The components in a group are on the device at the same time.
     if plan.offload != "none":
         groups = [[name] for name in networks]
@@ -196,14 +210,16 @@ def find_fastest_plan(
     *,
     vae_tiling: bool = False,
     fp8: bool = False,
+    keep_text: bool = False,
 ) -> tuple[MemoryPlan, int]:
     """Return the fastest plan that fits in `limit` bytes, and its estimated peak memory.
 
     Plans are tried in the order of `iter_plans`. If `vae_tiling` or `fp8` is True, that option is
-    enabled in every plan. Raises ModelError if no plan fits.
+    enabled in every plan. `keep_text` excludes the plan that drops the text encoders. Raises
+    ModelError if no plan fits.
     """
     plans = iter_plans(decode_chunk_size, device, networks)
-    candidates = (plan.with_options(vae_tiling, fp8) for plan in plans)
+    candidates = (p.with_options(vae_tiling, fp8) for p in plans if not (keep_text and p.drop_text))
     peaks = [(plan, estimate_peak_memory(networks, request, plan, device)) for plan in candidates]
     for plan, peak in peaks:
         if peak <= limit:
@@ -216,11 +232,13 @@ def find_fastest_plan(
     )
 
 
-def select_plan(model: ModelInfo, config: ResolvedConfig, videos: int) -> tuple[MemoryPlan, str]:
+def select_plan(
+    model: ModelInfo, config: ResolvedConfig, videos: int, keep_text: bool = False
+) -> tuple[MemoryPlan, str]:
     """Select an execution plan for generating the given number of videos.
 
     Returns the plan and, if `max_memory` is set, a summary that says whether the plan changes the
-    output.
+    output. Set `keep_text` if the prompts are not known yet.
 
     Raises:
         ModelError: If no plan fits.
@@ -234,10 +252,16 @@ def select_plan(model: ModelInfo, config: ResolvedConfig, videos: int) -> tuple[
             "`max_memory` cannot be combined with `offload` because it selects the offloading "
             "strategy automatically. Remove one of the two options."
         )
-    device, dtype = resolve_device(config.device, config.dtype)
+    device, dtype = resolve_device_for(model.spec, config.device, config.dtype)
     networks, request = collect_component_infos(model), build_batch_spec(model, config, videos)
     plan, peak = find_fastest_plan(
-        networks, request, config.decode_chunk_size, device, config.max_memory, **requested
+        networks,
+        request,
+        config.decode_chunk_size,
+        device,
+        config.max_memory,
+        keep_text=keep_text,
+        **requested,
     )
     summary = f"{plan}: about {format_size(peak)} of {format_size(config.max_memory)}"
     if added := " and ".join(_LOSSY_OPTIONS[key] for key in get_plan_settings(plan, config)):
@@ -252,15 +276,18 @@ def get_plan_settings(plan: MemoryPlan, config: InferenceConfig) -> dict[str, st
     return dict.fromkeys(added, CHOSEN_BY_PLANNER)
 
 
-def limit_memory_to_device(model: ModelInfo, config: ResolvedConfig, videos: int) -> ResolvedConfig:
-    """Set `max_memory` to the device's capacity if the default plan would run out of memory.
+def limit_memory_to_device(
+    model: ModelInfo, config: ResolvedConfig, videos: int, keep_text: bool = False
+) -> ResolvedConfig:
+    """Set `max_memory` to what the device can offer if the default plan would run out of memory.
+
+    The total memory decides whether lossy options are needed, so that other programs cannot change
+    the output. The free memory then chooses among the plans with those options.
 
     The config is returned unchanged if it already sets `max_memory` or `offload`, if it uses
     DeepSpeed, compilation or a DEMO LoRA, or if no plan fits.
     """
-    has_demo_lora = config.lora is not None and model.is_demo  # DEMO LoRAs prevent offloading
-    is_set = config.max_memory is not None or config.deepspeed_config is not None
-    if config.offload != "none" or config.compile or has_demo_lora or is_set:
+    if config.max_memory is not None or not _can_choose_offload(model, config):
         return config
     device, _ = resolve_device(config.device, config.dtype)
     networks, request = collect_component_infos(model), build_batch_spec(model, config, videos)
@@ -269,6 +296,7 @@ def limit_memory_to_device(model: ModelInfo, config: ResolvedConfig, videos: int
         for plan in iter_plans(config.decode_chunk_size, device, networks)
         # System memory can be swapped to disk, so skip lossy plans on devices that use it.
         if device.partition(":")[0] not in SHARED_MEMORY or not (plan.vae_tiling or plan.fp8)
+        if not (keep_text and plan.drop_text)
     ]
     needs = [estimate_peak_memory(networks, request, plan, device) for plan in candidates]
     memory, overlap = get_device_name_and_memory(device)[1], 0.0
@@ -277,9 +305,82 @@ def limit_memory_to_device(model: ModelInfo, config: ResolvedConfig, videos: int
         active = estimate_activation_bytes(networks, request, candidates[0])
         overhead = OVERHEAD["cpu" if device == "cpu" else "gpu"]
         overlap = min(active[name] for name in DENOISING_COMPONENTS) * overhead
-    if needs[0] + overlap <= memory or min(needs) > memory:
+    free = get_usable_memory(device)
+    if needs[0] + overlap <= free or min(needs) > memory:
         return config
-    return config.model_copy(update={"max_memory": memory})
+    groups = groupby(zip(candidates, needs, strict=True), lambda p: (p[0].vae_tiling, p[0].fp8))
+    leanest = (min(need for _, need in group) for _, group in groups)
+    limit = max(free, next(need for need in leanest if need <= memory))
+    return config.model_copy(update={"max_memory": limit})
+
+
+def check_offload(offload: str, device: str) -> None:
+    """Raise ModelError if CPU offloading is unavailable."""
+    kind = device.partition(":")[0]
+    if kind in SHARED_MEMORY:
+        raise ModelError(
+            f"`--offload {offload}` requires a GPU with dedicated memory. Use `--offload none` on "
+            f"{kind}."
+        )
+
+
+def _can_choose_offload(model: ModelInfo, config: InferenceConfig) -> bool:
+    has_demo_lora = config.lora is not None and model.is_demo  # DEMO LoRAs prevent offloading
+    is_fixed = config.offload != "none" or config.compile or config.deepspeed_config is not None
+    return not (is_fixed or has_demo_lora)
+
+
+def list_leaner_offloads(
+    model: ModelInfo, config: InferenceConfig, plan: MemoryPlan
+) -> list[Offload]:
+    """Return the offloading strategies to try, in order, if `plan` runs out of memory.
+
+    diffusers cannot undo group offloading, so no strategy follows it.
+    """
+    kind = resolve_device(config.device, config.dtype)[0].partition(":")[0]
+    if kind in SHARED_MEMORY or not _can_choose_offload(model, config):
+        return []
+    order: list[Offload] = ["none", "model", "sequential" if model.is_demo else "group"]
+    return order[order.index(plan.offload) + 1 :] if plan.offload in order else []
+
+
+def count_weight_bytes(
+    model: ModelInfo, config: InferenceConfig, names: Collection[str] | None = None
+) -> int:
+    """Return the RAM that loading the components in `names`, or all components, takes."""
+    item = ITEM_BYTES[resolve_device_for(model.spec, config.device, config.dtype)[1]]
+    return sum(
+        get_weight_bytes(
+            _build_component_info(model, name, kind),
+            ITEM_BYTES["float32"] if name in model.spec.float32_components else item,
+        )
+        for name, _, kind in iter_components(model.index)
+        if name in (model.spec.networks if names is None else names)
+    )
+
+
+def describe_ram_shortage(name: str, size: int, precision: str) -> str:
+    """Return a message if `size` bytes of weights do not fit in RAM and swap, or else ""."""
+    if size <= (available := get_ram_and_swap()):
+        return ""
+    return (
+        f"The weights of {name} need {size / 1e9:.1f} GB of memory in {precision}, but only "
+        f"{available / 1e9:.1f} GB of RAM and swap is available, and they are loaded on the CPU "
+        "first. Add swap space, or use a smaller model or a quantized --transformer file."
+    )
+
+
+def check_ram(model: ModelInfo, config: InferenceConfig, plan: MemoryPlan) -> None:
+    """Raise ModelError if offloaded weights do not fit in RAM. Without offloading, only warn.
+
+    Weights that are stored in the right dtype are memory-mapped, so they may still reach the GPU.
+    """
+    precision = resolve_device_for(model.spec, config.device, config.dtype)[1]
+    problem = describe_ram_shortage(model.name, count_weight_bytes(model, config), precision)
+    if problem and plan.offload != "none":
+        raise ModelError(problem)
+    if problem and not plan.drop_text:
+        warn_once(problem)
 
 
 def build_batch_spec(model: ModelInfo, config: ResolvedConfig, videos: int) -> BatchSpec:
@@ -288,6 +389,7 @@ def build_batch_spec(model: ModelInfo, config: ResolvedConfig, videos: int) -> B
 
     window = config.window_frames or model.defaults.frames
     windows = split_windows(config.num_frames, window, config.window_stride)
+    dtype = resolve_device_for(model.spec, config.device, config.dtype)[1]
     copies = {None: 0, "deep": 1, "forecast": 2}[config.cache]
     return BatchSpec(
         batch=min(config.batch_size, videos),
@@ -295,7 +397,8 @@ def build_batch_spec(model: ModelInfo, config: ResolvedConfig, videos: int) -> B
         height=config.height,
         width=config.width,
         predictions=make_guidance(**config.guidance_kwargs).max_predictions,
-        item=ITEM_BYTES[resolve_device(config.device, config.dtype)[1]],
+        item=ITEM_BYTES[dtype],
+        is_float16=dtype == "float16",
         window=window,
         cached=copies * sum(span.stop - span.start for span in windows),
     )
@@ -320,7 +423,7 @@ def format_size(size: int) -> str:
 
 def _build_component_info(model: ModelInfo, name: str, kind: str) -> ComponentInfo:
     folder, file = model.components_folder / name, model.single_files.get(name)
-    sizes = _read_tensor_sizes(folder) if file is None else file.sizes
+    sizes = file.sizes if file else model.remote_sizes.get(name) or _read_tensor_sizes(folder)
     quantized = {} if file is None else file.quantized_bytes
     blocks = {key: match[0] for key in sizes if (match := _BLOCK.match(key))}
     return ComponentInfo(
@@ -335,6 +438,7 @@ def _build_component_info(model: ModelInfo, name: str, kind: str) -> ComponentIn
         quantized_bytes=sum(quantized.values()),
         is_gguf=file is not None and file.is_gguf,
         lora_parameters=sum(lora.count_parameters(name) for lora in model.loras),
+        overflowing_parameters=sum(size for key, size in sizes.items() if ".wo." in key),  # T5
     )
 
 

@@ -25,7 +25,7 @@ from demo_t2v.config.inference import (
     Preset,
     ResolvedConfig,
 )
-from demo_t2v.core.devices import resolve_device
+from demo_t2v.core.devices import get_device_name_and_memory, has_native_bfloat16, resolve_device
 from demo_t2v.core.extras import check_versions
 from demo_t2v.core.messages import warn_once
 from demo_t2v.diffusion.guidance import (
@@ -52,6 +52,8 @@ _IGNORED_OPTIONS: Final = ("motion_strength", "decode_chunk_size")
 """Options that cause a warning rather than an error when the model does not support them."""
 _SPACED_SCHEDULERS: Final = ("euler", "heun")
 """The flow-matching schedulers whose noise levels depend on the `timestep_spacing` setting."""
+_MAX_SHIFTED_STEPS: Final = 1e6
+"""Shifted noise levels are 1 / (shift * steps) apart, which float32 must be able to resolve."""
 _CONVERTER_FLOW_SHIFT: Final = 3.0
 """The flow shift that the diffusers conversion script writes for Wan models."""
 
@@ -79,6 +81,8 @@ class ModelInfo:
     """The LoRAs that `load` adds to a third-party backbone."""
     single_files: Mapping[str, TransformerFile] = field(default_factory=dict)
     """Single-file checkpoints that replace the model's transformer weights, by component name."""
+    remote_sizes: Mapping[str, Mapping[str, int]] = field(default_factory=dict)
+    """The tensor sizes of the components that have not been downloaded yet."""
 
     @classmethod
     def read(cls, name: str, folder: Path, demo_only: bool = False) -> Self:
@@ -290,6 +294,12 @@ class ModelInfo:
                 f"{self.spec.family} videos must be at least {self.spec.min_seconds} s long. "
                 f"Increase `num_frames` ({config.num_frames}) or decrease `fps` ({config.fps})."
             )
+        shift, steps = config.flow_shift or 1, config.num_inference_steps
+        if max(shift, 1 / shift) * steps > _MAX_SHIFTED_STEPS:
+            raise ConfigError(
+                f"With `flow_shift` {shift:g}, the noise levels of {steps} steps cannot be told "
+                "apart. Use a shift between 1 and 20."
+            )
         window = config.window_frames or self.defaults.frames
         if config.window_stride is not None and config.window_stride > window:
             raise ConfigError(
@@ -327,9 +337,7 @@ class ModelInfo:
             UserError: If the model cannot be loaded or cannot run on the device.
         """
         _ = self.defaults  # fail early if the defaults are invalid
-        device, precision = resolve_device(device, dtype)
-        if dtype == "auto" and precision == "float16":
-            precision = self.spec.half_dtype
+        device, precision = resolve_device_for(self.spec, device, dtype)
         from demo_t2v.model_zoo.loading import (  # imports torch and diffusers
             load_backbone,
             load_pipeline_folder,
@@ -358,6 +366,21 @@ class ModelInfo:
         if on_device:
             move_to_device(pipeline, device, offload)
         return pipeline
+
+
+def resolve_device_for(spec: BackboneSpec, device: str, dtype: str) -> tuple[str, str]:
+    """Call `resolve_device`, resolving `auto` to a dtype that the GPU and the backbone support."""
+    device, precision = resolve_device(device, dtype)
+    if dtype == "auto" and precision == "float16":
+        precision = spec.half_dtype
+    if precision != "bfloat16" or has_native_bfloat16(device):
+        return device, precision
+    problem = f"{get_device_name_and_memory(device)[0]} has no fused attention in bfloat16"
+    if dtype != "auto":
+        warn_once(f"{problem}, so it needs far more memory than planned. Remove --dtype.")
+        return device, precision
+    warn_once(f"{problem}, so {spec.family} runs in {spec.dtype_without_bfloat16}.")
+    return device, spec.dtype_without_bfloat16
 
 
 def get_model_info(pipeline: Any) -> ModelInfo:

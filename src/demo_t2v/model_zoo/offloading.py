@@ -1,4 +1,4 @@
-"""Group offloading for third-party backbones. Importing this module imports torch."""
+"""Model and group offloading. Importing this module imports torch."""
 
 from __future__ import annotations
 
@@ -9,6 +9,31 @@ from diffusers.hooks import apply_group_offloading
 
 from demo_t2v.backbones.activations import TEXT_ENCODER
 from demo_t2v.config.inference import TRANSFORMERS
+
+
+def enable_model_offload(pipeline: Any, device: torch.device) -> None:
+    """Keep one component on `device` at a time, even when the VAE encodes an input image.
+
+    diffusers offloads only a component's predecessor in text-to-video order. The text encoder would
+    therefore stay on the GPU while the VAE encodes, and the VAE while the transformer runs.
+    """
+    pipeline.enable_model_cpu_offload(device=device)
+    if not hasattr(pipeline, "transformers"):  # DEMO has no input image
+        return
+    vae, encode = pipeline.vae, pipeline.vae.encode
+
+    def offload_others(network: torch.nn.Module, *_: Any) -> None:
+        for hook in pipeline._all_hooks:
+            if hook.model is not network and next(hook.model.parameters()).device.type != "cpu":
+                hook.offload()
+
+    def encode_alone(*args: Any, **kwargs: Any) -> Any:
+        offload_others(vae)
+        return encode(*args, **kwargs)
+
+    vae.encode = encode_alone
+    for transformer in pipeline.transformers.values():
+        transformer.register_forward_pre_hook(offload_others)
 
 
 def enable_group_offload(pipeline: Any, device: torch.device) -> None:

@@ -7,6 +7,7 @@ import json
 import logging
 from collections.abc import Callable, Collection, Iterator, Mapping
 from contextlib import contextmanager
+from dataclasses import replace
 from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final
@@ -14,6 +15,7 @@ from typing import TYPE_CHECKING, Any, Final
 from demo_t2v.backbones.specs import get_spec
 from demo_t2v.config import InferenceConfig
 from demo_t2v.core.atomic_io import describe_broken_link, path_exists
+from demo_t2v.core.devices import resolve_device
 from demo_t2v.core.messages import quote_value
 from demo_t2v.loaders.model_folder import (
     DEFAULT_MODEL,
@@ -24,6 +26,7 @@ from demo_t2v.loaders.model_folder import (
 from demo_t2v.model_zoo.checkpoint_cache import get_cached_checkpoint
 from demo_t2v.model_zoo.fingerprint import compute_short_hash, get_cache_root, get_cached_folder
 from demo_t2v.model_zoo.foreign_layouts import check_local_layout
+from demo_t2v.model_zoo.memory import check_offload, count_weight_bytes, select_plan
 from demo_t2v.model_zoo.model import Dtype, ModelInfo, check_options, check_pipeline_class
 from demo_t2v.model_zoo.readers import HUB_ID as HUB_ID
 from demo_t2v.model_zoo.readers import OFFICIAL_REPOSITORIES, read_json_object
@@ -36,6 +39,7 @@ from demo_t2v.model_zoo.training_runs import (
 )
 
 if TYPE_CHECKING:
+    from demo_t2v.model_zoo.hub_download import SizeCheck
     from demo_t2v.pipeline import DemoPipeline
 
 _log = logging.getLogger(__name__)
@@ -119,13 +123,23 @@ def resolve_for_config(config: InferenceConfig) -> ModelInfo:
         check_options(get_spec(index), config)
 
     def inspect(folder: Path) -> None:
+        if config.offload != "none" and config.engine != "ray":
+            check_offload(config.offload, resolve_device(config.device, config.dtype)[0])
         if get_spec(read_json_object(folder / "model_index.json")).motion_pipeline is not None:
             model = ModelInfo.read(name, folder)
             model.resolve_config(config)
             inspected[folder] = model.with_custom_weights(config)
 
+    def check_sizes(sizes: Mapping[str, Mapping[str, int]]) -> int:
+        for model in inspected.values():
+            if config.engine != "ray":  # otherwise, other machines run the model
+                select_plan(replace(model, remote_sizes=sizes), model.resolve_config(config), 1)
+            return count_weight_bytes(model, config, model.single_files)
+        return 0
+
+    replaced = config.transformer_files
     folder = _find_folder(
-        name, check, config.device, config.dtype, False, config.transformer_files, inspect
+        name, check, config.device, config.dtype, False, replaced, inspect, check_sizes
     )
     return inspected.get(folder) or ModelInfo.read(name, folder).with_custom_weights(config)
 
@@ -138,6 +152,7 @@ def _find_folder(
     to_train: bool,
     replaced: Collection[str] = (),
     inspect: Callable[[Path], None] | None = None,
+    check_sizes: SizeCheck | None = None,
 ) -> Path:
     """Locate or `download` a model's folder, and validate `model_index.json` with `check`."""
     folder = get_built_in_folder(name) or Path(name)
@@ -154,7 +169,9 @@ def _find_folder(
     elif not path_exists(folder) and HUB_ID.fullmatch(name):
         from demo_t2v.model_zoo.hub_download import download
 
-        folder = download(name, {"model_index.json": check}, device, dtype, replaced, inspect)
+        folder = download(
+            name, {"model_index.json": check}, device, dtype, replaced, inspect, check_sizes
+        )
     else:
         accepted = (
             f"a built-in model such as `{DEFAULT_MODEL}`, a folder with model_index.json, or a Hub "
@@ -167,7 +184,7 @@ def _find_folder(
             problem = f"cannot be read: {link}"
         if folder.parent == Path("models"):  # the weights folder of the official code
             hint = f"Run `bash models/download.sh`, or use {accepted}."
-        if is_folder and any(folder.glob("*lora*.safetensors")):
+        if is_folder and _holds_lora(folder):
             problem, hint = "is a LoRA, not a model", "Pass it with `--lora` instead."
         elif folder.parent.name == "checkpoints" and (saved := list_checkpoints(folder.parent)):
             hint = f"The latest checkpoint of this run is {saved[0]}."
@@ -176,6 +193,14 @@ def _find_folder(
             hint = "Wait for its first checkpoint, or stop the run with Ctrl-C to save one."
         raise ModelError(f"The model {quote_value(name)} {problem}. {hint}")
     return folder
+
+
+def _holds_lora(folder: Path) -> bool:
+    if not any(folder.glob("*.safetensors")):
+        return False
+    from demo_t2v.loaders.lora_files import is_lora  # imports diffusers
+
+    return is_lora(folder)
 
 
 def resolve_training_output(path: Path, to_train: bool = False, base: Path | None = None) -> Path:

@@ -28,6 +28,7 @@ from demo_t2v.loaders.model_folder import (
     infer_variant,
     iter_components,
     list_variant_weight_files,
+    remove_local_paths,
 )
 from demo_t2v.loaders.pipeline_folder import write_import_stub, write_import_stubs
 from demo_t2v.model_zoo.readers import read_json_object
@@ -71,6 +72,7 @@ def write_server_folder(model: Path, folder: Path) -> None:
         if get_base_model_folder(model, index):
             silence_library_logs()
             DemoPipeline.from_pretrained(model, dtype=torch.float32).save_pretrained(partial)
+        remove_local_paths(partial)
         _write_pipeline_class(partial, get_pipeline_class_name(index))
     if copied:
         _log.warning(
@@ -92,6 +94,8 @@ def _write_component(source: Path, target: Path, variant: str | None) -> int:
     for file in weights:
         copied += _link_or_copy(file, target / file.name.replace(suffix, "", 1))
     for file in (file for pattern in _TEXT_FILE_PATTERNS for file in source.glob(pattern)):
+        if file.name.startswith("._"):
+            continue
         text = file.read_bytes()
         if ".index." in file.name:  # the shard index
             if not weights or weights[0].name.encode() not in text:

@@ -219,7 +219,7 @@ def _generate_with_attention(
 def _encode_video(runner: Runner, frames: Frames) -> Tensor:
     """Encode a video into latents of shape (1, C, F, h, w)."""
     vae = runner.pipeline.vae
-    video = torch.from_numpy(frames[None]).to(vae.device)
+    video = torch.from_numpy(frames[None]).to(runner.pipeline._execution_device)
     return encode_clips(vae, video, runner.config.decode_chunk_size)
 
 

@@ -15,6 +15,7 @@ from numpy.typing import NDArray
 from torch import Tensor
 
 from demo_t2v.config import InferenceConfig
+from demo_t2v.config.inference import Offload
 from demo_t2v.data.clips.whole_clips import LazyFrames
 from demo_t2v.data.video import write_video
 from demo_t2v.diffusion.guidance import ContentMotionGuidance
@@ -63,6 +64,7 @@ class GenerationTask:
     on_update: Callable[[StepUpdate], None]
     is_cancelled: Callable[[], bool]
     attention: list[NDArray[np.float32]] = field(default_factory=list)
+    leaner_offloads: list[Offload] = field(default_factory=list)
     _attention_labels: list[str] = field(default_factory=list, init=False)
 
     def run(self) -> GenerationResult:
@@ -120,7 +122,7 @@ class GenerationTask:
         config = get_model_info(self.pipeline).resolve_config(
             self.request.to_config(self.base, strength)
         )
-        runner = Runner(self.pipeline, config, max_pending=0)
+        runner = Runner(self.pipeline, config, max_pending=0, leaner_offloads=self.leaner_offloads)
         return runner.generate_videos(jobs, on_step=partial(self._after_step, batch, batches))
 
     def _after_step(self, batch: int, batches: int, step: StepState) -> None:

@@ -386,7 +386,8 @@ class GenerationRequest:
         options["model"] = base.model
         default = InferenceConfig()
         weights = ("lora", "lora_strength", "lora_expert", "transformer", "transformer_2")
-        for name in (*weights, *ADVANCED_FIELDS, "device", "dtype", "motion_word"):
+        memory = ("offload", "vae_tiling", "fp8")
+        for name in (*weights, *ADVANCED_FIELDS, "device", "dtype", "motion_word", *memory):
             if (value := getattr(base, name)) != getattr(default, name):
                 options.setdefault(name, value)
         for name in dict.fromkeys(("model", *BASIC_FIELDS, "motion_prompt", *options)):
@@ -407,6 +408,8 @@ def _format_option(name: str, value: Any) -> Iterator[str]:
     match value:
         case None:
             pass
+        case True:
+            yield option
         case int():
             yield from (option, str(value))
         case float():

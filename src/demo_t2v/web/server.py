@@ -8,6 +8,7 @@ import signal
 import socket
 import time
 from collections.abc import Callable
+from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
@@ -57,7 +58,9 @@ def open_session(
             )
     model = selectable.get(DEFAULT_MODEL) or _load_model(config)
     pipeline, config = model.pipeline, model.config
-    session = GenerationSession(pipeline, config, folder, decorate, selectable)
+    session = GenerationSession(
+        pipeline, config, folder, decorate, selectable, model.leaner_offloads
+    )
     configure_scheduler_and_cache(pipeline, config)
     Runner(pipeline, get_model_info(pipeline).resolve_config(config))  # validates the cache
     return session
@@ -69,8 +72,14 @@ def _load_model(config: InferenceConfig) -> ServedModel:
     The scheduler and the cache are configured later, separately for each request.
     """
     model = resolve_for_config(config)
-    runner = Runner.load(model, config.model_copy(update={"scheduler": None, "cache": None}))
-    return ServedModel.from_pipeline(runner.pipeline, config)
+    runner = Runner.plan_and_load(
+        model, config.model_copy(update={"scheduler": None, "cache": None})
+    )
+    planned = {key: getattr(runner.plan, key) for key in ("vae_tiling", "fp8", "decode_chunk_size")}
+    planned["max_memory"] = runner.config.max_memory
+    changes = {key: value for key, value in planned.items() if value != getattr(config, key)}
+    served = ServedModel.from_pipeline(runner.pipeline, config.model_copy(update=changes))
+    return replace(served, leaner_offloads=runner.leaner_offloads)
 
 
 def make_studio(

@@ -7,9 +7,9 @@ import re
 import shutil
 import tempfile
 import threading
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 from pathlib import Path
 from queue import Empty, SimpleQueue
 from typing import Any, Final
@@ -18,6 +18,7 @@ import gradio as gr
 
 from demo_t2v.conditioning.vocabulary import Vocabulary
 from demo_t2v.config import ConfigError, InferenceConfig
+from demo_t2v.config.inference import Offload
 from demo_t2v.core.devices import as_device_error, free_memory
 from demo_t2v.core.errors import summarize_error
 from demo_t2v.inference.runner import CancelledError, is_out_of_memory
@@ -62,6 +63,8 @@ class ServedModel:
     config: InferenceConfig
     limits: FormSpec
     scheduler: Any
+    leaner_offloads: list[Offload] = field(default_factory=list)
+    """See `Runner.leaner_offloads`."""
 
     @classmethod
     def from_pipeline(cls, pipeline: Any, config: InferenceConfig) -> ServedModel:
@@ -76,7 +79,7 @@ class ServedModel:
 
 def _share_fields(models: Mapping[str, ServedModel]) -> dict[str, ServedModel]:
     """Give all models the same form fields, and hide the fields that a model does not support."""
-    fields = {key: field for model in models.values() for key, field in model.limits.fields.items()}
+    fields = {key: item for model in models.values() for key, item in model.limits.fields.items()}
     shared = {}
     for name, model in models.items():
         limits = model.limits
@@ -98,6 +101,7 @@ class GenerationSession:
             given, errors are raised as `gr.Error`.
         selectable: The models offered by the model selector, by name, including the default
             model. If omitted, the session serves only `pipeline` and uses prompts as typed.
+        leaner_offloads: The offloading strategies to try if `pipeline` runs out of memory.
     """
 
     def __init__(
@@ -107,10 +111,11 @@ class GenerationSession:
         folder: Path,
         decorate: Callable[[GenerateFunction], GenerateFunction] | None = None,
         selectable: Mapping[str, ServedModel] | None = None,
+        leaner_offloads: Sequence[Offload] = (),
     ) -> None:
         self.selectable = _share_fields(selectable or {})
-        self._default = self.selectable.get(DEFAULT_MODEL) or ServedModel.from_pipeline(
-            pipeline, config
+        self._default = self.selectable.get(DEFAULT_MODEL) or replace(
+            ServedModel.from_pipeline(pipeline, config), leaner_offloads=[*leaner_offloads]
         )
         self.config = config
         self.limits = self._default.limits
@@ -207,7 +212,13 @@ class GenerationSession:
                 model = self.get_model(request.model)
                 model.pipeline.scheduler = model.scheduler
                 generation = GenerationTask(
-                    model.pipeline, model.config, request, folder, put, is_cancelled
+                    model.pipeline,
+                    model.config,
+                    request,
+                    folder,
+                    put,
+                    is_cancelled,
+                    leaner_offloads=model.leaner_offloads,
                 )
                 put(generation.run())
         except Exception as error:

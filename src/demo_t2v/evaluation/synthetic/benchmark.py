@@ -98,7 +98,7 @@ def evaluate(
     score = partial(compute_metrics, [metric], on_video=on_video)
     subjects = []
     for role, info in resolved.items():
-        runner = Runner.load(info, configs[role])
+        runner = Runner.plan_and_load(info, configs[role], jobs)
         videos = (
             VideoSource(video.job.id, video.frames, video.job.prompt, fps=runner.config.fps)
             for video in runner.generate_videos(jobs)

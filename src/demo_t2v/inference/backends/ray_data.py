@@ -21,7 +21,6 @@ from demo_t2v.config import ConfigError, InferenceConfig
 from demo_t2v.core.errors import UserError
 from demo_t2v.core.extras import get_install_command
 from demo_t2v.core.launch import get_world_size
-from demo_t2v.core.messages import warn_once
 from demo_t2v.inference.backends.processes import create_marker_file
 from demo_t2v.inference.folders import open_folder
 from demo_t2v.inference.jobs import Job, Outcome, batch_by_resolution
@@ -29,7 +28,6 @@ from demo_t2v.inference.outputs import OutputFolder
 from demo_t2v.inference.runner import Runner
 from demo_t2v.loaders.model_folder import BUILT_IN
 from demo_t2v.model_zoo.convert.files import OfficialFiles
-from demo_t2v.model_zoo.memory import get_plan_settings, limit_memory_to_device, select_plan
 from demo_t2v.model_zoo.resolve import is_official_checkpoint, resolve_for_config
 
 
@@ -55,14 +53,9 @@ class GenerationActor:
             new: The driver's `OutputFolder.new`.
             pictures: Ray object references to the input images, which may live on another node.
         """
-        model = resolve_for_config(config)
-        config = limit_memory_to_device(model, model.resolve_config(config), len(jobs))
-        plan, summary = select_plan(model, config, len(jobs))
-        if plan_settings := get_plan_settings(plan, config):
-            warn_once(summary)
         self.batches = batch_by_resolution(jobs, config.batch_size)
-        self.runner = Runner.load(model, config, plan, jobs)
-        self.folder = open_folder(*folder).with_settings(dtype=self.runner.dtype, **plan_settings)
+        self.runner = Runner.plan_and_load(resolve_for_config(config), config, jobs)
+        self.folder = open_folder(*folder).with_settings(**self.runner.actual_settings)
         self.folder.names.update(names)
         self.folder.new.update(new)
         self.folder.prepare()

@@ -31,6 +31,7 @@ from demo_t2v.loaders.model_folder import (
     get_pipeline_class_name,
     list_component_weight_files,
     load_component,
+    remove_local_paths,
 )
 from demo_t2v.model_zoo.convert.download import find_downloaded_files
 from demo_t2v.model_zoo.convert.files import (
@@ -339,6 +340,7 @@ def write_pipeline(
         pipeline.scheduler.save_pretrained(folder / "scheduler")
         for name, source in sources.items():
             _write_component(source, folder / name, dtype, bar.update)
+        remove_local_paths(folder)
         if "clip" in sources:
             image_size = sources["clip"].network.config.vision_config.image_size
             preprocessing = ImagePreprocessing(

@@ -22,7 +22,7 @@ from torch import Tensor
 
 from demo_t2v.core.atomic_io import atomic_write
 from demo_t2v.core.errors import UserError
-from demo_t2v.loaders.lora_files import WEIGHT_NAME, read_lora
+from demo_t2v.loaders.lora_files import WEIGHT_NAME, get_lora_scale, read_lora
 from demo_t2v.model_zoo.convert.key_maps import map_official_names
 from demo_t2v.models.state_dicts import (
     Shape,
@@ -81,7 +81,9 @@ def export_lora(
     settings = select_component("unet", settings)
     with atomic_write(out, new_folder=True) as folder:
         _write_peft_adapter(folder, tensors, [*layers], settings)
-        scales = {layer: _compute_alpha(layer, rank, settings) for layer, rank in layers.items()}
+        scales = {
+            layer: rank * get_lora_scale(settings, layer, rank) for layer, rank in layers.items()
+        }
         save_file(_convert_to_comfyui(tensors, scales, unet), folder / "comfyui.safetensors")
 
 
@@ -106,14 +108,6 @@ def _write_peft_adapter(
     config = {key: settings[key] for key in _SETTINGS if key in settings}
     config |= {"peft_type": "LORA", "target_modules": layers, "inference_mode": True}
     (folder / "adapter_config.json").write_text(json.dumps(config, indent=1), encoding="utf-8")
-
-
-def _compute_alpha(layer: str, rank: int, settings: Mapping[str, Any]) -> float:
-    """Return a layer's effective alpha, defined so that the LoRA scale equals alpha / rank."""
-    patterns = settings.get("alpha_pattern") or {}
-    default = settings.get("lora_alpha", rank)
-    found = (patterns[name] for name in patterns if re.fullmatch(rf"(.*\.)?({name})", layer))
-    return float(next(found, default)) * (rank**0.5 if settings.get("use_rslora") else 1)
 
 
 def _convert_to_comfyui(
