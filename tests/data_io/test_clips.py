@@ -144,7 +144,7 @@ def test_a_folder_of_videos_with_captions(clips: Path, name: str, text: str) -> 
         (clips / "day/a.txt").write_text("a cat")
     source = VideoClips(clips, clips, **SMALL)
     found = [
-        (clip.key.removeprefix(f"{clips}/"), clip.caption)
+        (clip.key.removeprefix(f"{clips.as_posix()}/"), clip.caption)
         for clip in map(source.clip, (0, 1), (0, 0))
     ]
     assert found == [("b.MP4", "ein Hund"), ("day/a.mov", "a cat")]

@@ -126,7 +126,7 @@ def test_png_sheet(workdir: Path) -> None:
     assert done.returncode == 0, done.stderr
     report = json.loads(done.stdout)
     assert len(report["videos"]) == 4
-    assert (report["failed"], report["grid"]) == (0, "outputs/grid")
+    assert (report["failed"], Path(report["grid"])) == (0, Path("outputs/grid"))
     frames = [f"{number:04d}.png" for number in range(4)]
     assert sorted(file.name for file in earlier.parent.iterdir()) == [*frames, "frog.mp4"]
     assert earlier.read_bytes() == b"earlier"

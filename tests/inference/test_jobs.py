@@ -328,6 +328,7 @@ def test_rows_can_set_seed_and_negative_prompt() -> None:
 
 def test_windows_image_paths_are_resolved(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("HOME", str(tmp_path))
+    monkeypatch.setenv("USERPROFILE", str(tmp_path))
     (tmp_path / "pictures").mkdir()
     (tmp_path / "pictures/cat.png").touch()
     names = ("pictures\\cat.PNG", "~/pictures/cat.png", "gone.png")

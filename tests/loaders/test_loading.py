@@ -122,6 +122,7 @@ def test_demo_pipeline_runs_no_code_from_the_folder(
 
 def raises_model_error(folder: Path, line: str) -> Any:
     """Expect a one-line error that contains the folder and the pattern `line`."""
+    line = line.replace("/", path_pattern("/"))
     return pytest.raises(ModelError, match=rf"^.*{re.escape(str(folder))}.*{line}.*\Z")
 
 

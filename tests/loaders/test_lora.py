@@ -292,7 +292,7 @@ def test_error_suggests_another_lora_from_the_same_run(saved: Path, tmp_path: Pa
         with pytest.raises(UserError, match=rf"Use {path_pattern(checkpoints)}.00000300\.$"):
             find_lora_file(source)
     shutil.copytree(saved, tmp_path / "final")
-    with pytest.raises(UserError, match=rf"Use {re.escape(str(tmp_path))}/final\.$"):
+    with pytest.raises(UserError, match=rf"Use {re.escape(str(tmp_path / 'final'))}\.$"):
         find_lora_file(tmp_path)
 
 

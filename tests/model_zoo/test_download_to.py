@@ -72,7 +72,7 @@ def test_download_uses_the_official_layout_and_resumes(tmp_path: Path, hub: type
     assert hub.sent[0][1] > 0
     stored = [f"models/modelscopet2v/{name}" for name in FILES["modelscopet2v"][1]]
     stored += [f"models/DEMO/{name}" for name in FILES["demo"][1]]
-    assert done.stdout.splitlines() == stored
+    assert slashes(done.stdout).splitlines() == stored
     for file in map(Path, stored):
         assert (tmp_path / file).read_text("utf-8") == file.name * 100
     hub.sent.clear()
@@ -204,7 +204,8 @@ def test_config_paths_fall_back_to_a_clone_or_the_cache(
     clone.parent.mkdir(parents=True)
     clone.touch()
     found = resolve_official_paths(f"{demo},{cached},,{own}").split(",")
-    assert [found[0], *found[2:]] == [str(clone), "", own]  # `own` may be another model
+    assert clone.samefile(found[0])
+    assert found[2:] == ["", own]  # `own` may be another model
     assert (
         Path(found[1]).read_bytes() == (hub.folder / "Ryan-PR/DEMO/motion_encoder.pth").read_bytes()
     )

@@ -18,7 +18,7 @@ from demo_t2v.pipeline import DemoPipeline
 from helpers import in_process
 from helpers.pipelines import latents_of, load_saved
 from helpers.program import ENVIRONMENT, PYTHON, ROOT, TIMEOUT, free_port
-from helpers.systems import needs_launcher
+from helpers.systems import needs_deepspeed, needs_launcher
 
 
 def generate(place: Path, *more: object) -> subprocess.CompletedProcess[str]:
@@ -71,6 +71,7 @@ def test_recoverable_device_error_halves_the_batch(
     assert done.returncode == (0 if made else 1)
 
 
+@needs_deepspeed
 def test_weights_are_sharded_before_moving_to_the_device(
     place: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

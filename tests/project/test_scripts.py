@@ -217,6 +217,7 @@ def test_gpu_run_starts_no_part_without_time_left(tmp_path: Path) -> None:
     assert parse_outcomes(done.stdout) == dict.fromkeys(parts, "skipped: no time left")
 
 
+@needs_bash
 def test_the_gpu_run_checks_the_environment(tmp_path: Path) -> None:
     """The slow end-to-end test covers an environment with nothing missing."""
     done = gpu_run(tmp_path, PARTS="environment", DEVICE="cuda", CUDA_VISIBLE_DEVICES="")

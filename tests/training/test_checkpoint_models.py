@@ -18,7 +18,7 @@ from demo_t2v.model_zoo.resolve import load_pipeline, resolve
 from demo_t2v.pipeline import DemoPipeline
 from helpers import in_process
 from helpers.pipelines import differ, latents_of
-from helpers.program import assert_one_line
+from helpers.program import assert_one_line, slashes
 from helpers.stages import assert_same_weights, weights
 
 CONFIG = {
@@ -153,7 +153,7 @@ def test_run_folder_stands_for_its_latest_weights(caplog: pytest.LogCaptureFixtu
     (LAST / "average.safetensors").write_bytes(b"")
     assert resolve("run").fingerprint == resolve("run/checkpoints/00000002").fingerprint
     assert f"{LAST / 'average.safetensors'} is corrupt" in caplog.text
-    assert "Using the latest checkpoint, run/checkpoints/00000002." in caplog.messages
+    assert "Using the latest checkpoint, run/checkpoints/00000002." in slashes(caplog.text)
     args = ("generate", "a car falls", "--model", "run", "--steps", 1, "--frames", 2)
     done = in_process.run(Path.cwd(), *args)
     assert done.returncode == 0, done.stderr

@@ -183,6 +183,7 @@ def test_invalid_settings_are_rejected(
         ),  # without `apply_deepspeed_config`
     ],
 )
+@needs_deepspeed
 def test_settings_that_cannot_be_completed(
     tmp_path: Path, settings: dict[str, Any], message: str
 ) -> None:

@@ -17,7 +17,7 @@ from demo_t2v.training.optimizers import compute_lr_multiplier, make_ema
 from demo_t2v.training.trainer import train
 from helpers.program import ROOT, TIMEOUT
 from helpers.stages import AUTOENCODER, load, metrics, prepared_task
-from helpers.systems import needs_launcher, needs_signals
+from helpers.systems import IS_WINDOWS, needs_launcher, needs_signals
 from helpers.tiny_task import TinyTask, run
 from helpers.tiny_training import config, curve, launch, two_workers
 
@@ -251,6 +251,8 @@ def test_gradient_checkpointing_does_not_change_the_result(stages: Path) -> None
 def test_invalid_settings_are_rejected(
     tmp_path: Path, settings: dict[str, Any], message: str
 ) -> None:
+    if IS_WINDOWS and "deepspeed_config" in settings:
+        message = "DeepSpeed is not supported on Windows"
     with pytest.raises(ConfigError, match=message):
         run(config(tmp_path, **settings))
 

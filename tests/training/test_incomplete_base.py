@@ -87,7 +87,7 @@ def test_incomplete_vae_is_detected_when_clips_are_encoded(base: Path) -> None:
     noise = trained.noise_scheduler.config
     assert (noise.prediction_type, noise.beta_end) == ("epsilon", 0.02)
     lacking("vae")(base)
-    with pytest.raises(ModelError, match=f"{base}/vae: 1 tensors are missing"):
+    with pytest.raises(ModelError, match=path_pattern(f"{base}/vae: 1 tensors are missing")):
         trained.batch(range(2))
     drop("vae/diffusion_pytorch_model.safetensors")(base)
     with pytest.raises(ModelError, match=f"{base}/vae cannot be loaded"):

@@ -48,8 +48,8 @@ def test_summary_describes_videos_and_suspicious_captions(
     small = {"frames": 4, "fps": 10.0, "resolution": 32}
     log_video_summary(VideoClips(folder, folder, **small, split=True), tmp_path)
     assert caplog.messages == [
-        f"Paired videos with one caption file per clip, such as {folder}/00.txt. Example: 00.mp4 "
-        "-> 'IMG_0042'",
+        f"Paired videos with one caption file per clip, such as {folder / '00.txt'}. Example: "
+        "00.mp4 -> 'IMG_0042'",
         f"{folder}: 3 videos of 2.0 to 4.5 s (2 square, 1 portrait), in 25 clips",
         f"{folder}: 1 caption looks like a file name: IMG_0042",
         f"{folder}: The captions contain 4 words that the model was not trained on: dog, img, "

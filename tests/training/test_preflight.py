@@ -14,6 +14,7 @@ from demo_t2v.core.launch import set_default_environment
 from demo_t2v.training.config import AnyTrainConfig, CustomDatasetConfig
 from demo_t2v.training.data.sources import import_dataset_class
 from demo_t2v.training.preflight import prepare_config
+from helpers.systems import needs_deepspeed
 
 CONFIG = {
     "task": "denoiser", "base": "missing.pth", "log_dir": "run", "num_steps": 1, "batch_size": 2,
@@ -28,6 +29,7 @@ def _workspace(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(sys, "path", [entry for entry in sys.path if entry])  # as in `demo-t2v`
 
 
+@needs_deepspeed
 @pytest.mark.parametrize("before_launch", [False, True])
 @pytest.mark.parametrize(
     ("settings", "message"),

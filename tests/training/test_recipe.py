@@ -8,6 +8,7 @@ import pytest
 import torch
 
 from demo_t2v.config import ConfigError, load
+from demo_t2v.core.operating_system import IS_FORK_SAFE
 from demo_t2v.training.config import AnyTrainConfig, resolve_models
 from demo_t2v.training.data import samples
 from demo_t2v.training.optimizers import compute_lr_multiplier
@@ -98,7 +99,7 @@ def test_time_is_divided_among_the_unfinished_stages(tmp_path: Path) -> None:
 def test_gpu_overrides_apply_to_every_stage(tmp_path: Path, name: str) -> None:
     recipe = read(name, tmp_path)
     for config in load_stages(recipe).values():
-        assert (config.mixed_precision, config.num_workers) == ("bf16", 14)
+        assert (config.mixed_precision, config.num_workers) == ("bf16", 14 * IS_FORK_SAFE)
         # encode_in_step cannot be combined with a feature cache.
         assert not (getattr(config, "encode_in_step", False) and config.latents)
     assert sum(map(recipe.get_relative_duration, recipe.config.stages)) == 100

@@ -43,6 +43,7 @@ from helpers.stages import (
     metrics,
     prepared_task,
 )
+from helpers.systems import needs_fork
 from helpers.tiny_task import TinyTask, run
 from helpers.tiny_training import checkpointed
 
@@ -225,6 +226,7 @@ def batches(task: Any, config: Any, step: int = 0) -> list[Any]:
         ]
 
 
+@needs_fork
 def test_interrupted_run_with_workers_matches_a_run_without(tmp_path: Path) -> None:
     """Covers gradient accumulation and non-finite samples."""
     settings = {"gradient_accumulation": 2, "poison": (9, 19), "optimizer": "muon"}
@@ -239,6 +241,7 @@ def test_interrupted_run_with_workers_matches_a_run_without(tmp_path: Path) -> N
     assert_same_weights(with_workers.log_dir / "final", no_workers.log_dir / "final")
 
 
+@needs_fork
 @pytest.mark.parametrize(
     ("stage", "words"),
     [
@@ -280,6 +283,7 @@ class Resource:
             os._exit(1)
 
 
+@needs_fork
 def test_workers_do_not_finalize_the_parents_garbage(tmp_path: Path) -> None:
     config = checkpointed(tmp_path, num_steps=2, num_workers=2)
     gc.unfreeze()  # other tests may have frozen the GC
@@ -294,6 +298,7 @@ def test_workers_do_not_finalize_the_parents_garbage(tmp_path: Path) -> None:
     assert closed() is None
 
 
+@needs_fork
 def test_data_error_from_a_worker_is_one_line(
     world: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -344,6 +349,7 @@ def test_encode_in_step_matches_encoding_in_the_loader(
     assert losses[0] == pytest.approx(losses[1], rel=1e-5)
 
 
+@needs_fork
 def test_encode_in_step_uses_float32_in_a_bf16_run(stages: Path) -> None:
     words = ["latents=null", "encode_in_step=true", "num_workers=2", "num_steps=1"]
     config = load(stages, DENOISER, "in-step", *words, "mixed_precision=bf16")

@@ -17,7 +17,7 @@ from demo_t2v.training.trainer import TrainingStopped, train
 from helpers.processes import started
 from helpers.program import COMMAND, ENVIRONMENT, TIMEOUT
 from helpers.stages import AUTOENCODER, assert_same_weights, load, metrics
-from helpers.systems import needs_posix
+from helpers.systems import needs_bash, needs_launcher, needs_posix, path_pattern
 from helpers.tiny_task import TinyConfig, TinyTask, run
 from helpers.tiny_training import checkpointed as config
 from helpers.tiny_training import start_two, two_workers
@@ -49,7 +49,9 @@ def test_lower_lr_resumes_from_the_last_good_checkpoint(tmp_path: Path) -> None:
     run(config(tmp_path, num_steps=4))
     run_config = config(tmp_path, **DIVERGING, num_steps=30)
     good = run_config.log_dir / "checkpoints/00000004"
-    with pytest.raises(TrainingStopped, match=f"run the same command to resume from {good} .loss"):
+    with pytest.raises(
+        TrainingStopped, match=path_pattern(f"same command to resume from {good} (loss")
+    ):
         run(run_config)
     lines = run(run_config.model_copy(update={"lr": 1e-2}))
     assert [line["step"] for line in lines] == list(range(5, 31))
@@ -147,6 +149,7 @@ def test_error_saves_the_last_completed_step(
     assert_same_weights(run_config.log_dir / "final", reference.log_dir / "final")
 
 
+@needs_launcher
 def test_error_on_one_rank_saves_the_last_completed_step(tmp_path: Path) -> None:
     """Sample 45 belongs to rank 1, in the second micro-batch of step 6."""
     run_config = config(tmp_path, batch_size=8, gradient_accumulation=2, num_steps=8, missing=45)
@@ -163,6 +166,7 @@ def test_error_on_one_rank_saves_the_last_completed_step(tmp_path: Path) -> None
     assert [line["step"] for line in lines] == [6, 7, 8]
 
 
+@needs_launcher
 def test_caller_exit_stops_all_ranks_after_a_checkpoint(tmp_path: Path) -> None:
     """The caller fails here because its stdout is closed."""
     run_config = config(tmp_path, num_steps=10_000, save_ckp_interval=10_000, pause=0.01)
@@ -174,6 +178,7 @@ def test_caller_exit_stops_all_ranks_after_a_checkpoint(tmp_path: Path) -> None:
     assert saved(run_config) == [f"{metrics(run_config.log_dir)[-1]['step']:08}"]
 
 
+@needs_bash
 def test_training_continues_after_output_pipe_closes(tmp_path: Path) -> None:
     """Runs `demo-t2v train --json | head -1`."""
     piped = load(tmp_path, AUTOENCODER, "run", "num_steps=4")

@@ -15,6 +15,7 @@ import numpy as np
 import pytest
 
 from demo_t2v.config import ConfigError
+from demo_t2v.core.errors import UserError
 from demo_t2v.data.clips import CaptionedClip, ClipError, VideoClips
 from demo_t2v.data.clips.shards import ShardedClips, write_shards
 from demo_t2v.training.data.chunks import compute_cache_keys, open_chunks
@@ -23,6 +24,7 @@ from demo_t2v.training.data.sources import open_clip_source
 from helpers import program
 from helpers.datasets import LATENTS, configure
 from helpers.numbered_videos import damage, numbers, write_numbered
+from helpers.systems import needs_fork
 
 pytestmark = pytest.mark.usefixtures("small_chunks")
 
@@ -173,7 +175,7 @@ def test_writing_shards_is_deterministic_and_atomic(clips: VideoClips, tmp_path:
     assert one == other
     with pytest.raises(ClipError, match="a already exists"):
         write_shards(clips, tmp_path / "a")
-    with pytest.raises(OSError, match="File name too long"):
+    with pytest.raises((OSError, UserError), match="too long"):
         write_shards(clips, tmp_path / ("c" * 300))
     assert sorted(f.name for f in tmp_path.iterdir()) == ["a", "b"]
 
@@ -303,6 +305,7 @@ def test_missing_videos_are_skipped_when_writing_shards(clips: VideoClips, tmp_p
     assert not (tmp_path / "none").exists()
 
 
+@needs_fork
 @pytest.mark.parametrize("latents", ["null", "latents"])
 def test_each_skipped_video_is_reported_once(world: Path, tmp_path: Path, latents: str) -> None:
     """This holds across epochs and when two workers encounter the same video."""

@@ -246,8 +246,8 @@ def test_motion_token_learned_on_tiny_records_its_base(tmp_path: Path) -> None:
 
 def test_columns_can_be_named(clips: Path, tiny_folder: Path, tmp_path: Path) -> None:
     """The table is outside the folder and overrides the caption files."""
-    (tmp_path / "a: b.csv").write_text("source,target,en,de\n0.mp4,1.mp4,a dog,ein Hund\n")
-    words = "train", "--clips", clips, "--model", tiny_folder, "--captions", "a: b.csv"
+    (tmp_path / "a #b.csv").write_text("source,target,en,de\n0.mp4,1.mp4,a dog,ein Hund\n")
+    words = "train", "--clips", clips, "--model", tiny_folder, "--captions", "a #b.csv"
     assert_one_line(in_process.run(tmp_path, *words), 2, "`source`, `target`", "--path-column")
     columns = "--path-column", "target", "--caption-column", "de"
     done = in_process.run(tmp_path, *words, *columns, "num_steps=1", "preview_prompts=[]")

@@ -23,7 +23,7 @@ from demo_t2v.visualization.explanation import (
 from demo_t2v.visualization.frame_overlays import draw_attention, draw_flow
 from helpers import in_process
 from helpers.pipelines import in_one_step, with_effective_motion
-from helpers.program import assert_one_line
+from helpers.program import assert_one_line, slashes
 from helpers.systems import link_or_copy
 
 JOB = Job("1", "a car falls", 0, 7)
@@ -105,7 +105,7 @@ WORDS = ("explain", "--model", "model", "--steps", "1")
 )
 def test_command_writes_a_png(workdir, words):
     done = in_process.run(workdir, *WORDS, *words, "--out", "new/why.png")
-    assert (done.returncode, done.stdout) == (0, "new/why.png\n"), done.stderr
+    assert (done.returncode, slashes(done.stdout)) == (0, "new/why.png\n"), done.stderr
     with Image.open(workdir / "new" / "why.png") as picture:
         assert picture.format == "PNG"
     assert len(list((workdir / "new").iterdir())) == 1

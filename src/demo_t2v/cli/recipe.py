@@ -16,6 +16,7 @@ from demo_t2v.core.messages import silence_library_logs
 from demo_t2v.core.shell import join_command
 
 if TYPE_CHECKING:
+    from demo_t2v.training.config import AnyTrainConfig
     from demo_t2v.training.recipe.config import Recipe
 
 _BAR_LENGTH: Final = 10_000
@@ -37,11 +38,13 @@ def train_from_scratch(
     out = RUNS / choose_run_name(clips, name)
     with progress_bar("preparing", None):
         recipe = prepare_from_scratch(clips, out, minutes, overrides)
+    last = recipe.load_stage(recipe.config.stages[-1])
     if (out / "final").exists():
         typer.echo(f"{out} is already finished. To train again, choose another --name.", err=True)
     else:
+        _show_training_clips(last, out)
         train_recipe(recipe, minutes, spent=time.monotonic() - start, report=report)
-    prompts = getattr(recipe.load_stage(recipe.config.stages[-1]), "preview_prompts", ())
+    prompts = getattr(last, "preview_prompts", ())
     model = (out / "final").as_posix()
     command = [
         "demo-t2v",
@@ -51,6 +54,17 @@ def train_from_scratch(
         model,
     ]
     typer.echo(f"To generate a video, run: {join_command(command)}", err=True)
+
+
+def _show_training_clips(config: AnyTrainConfig, out: Path) -> None:
+    """Write the contact sheet of a run, and say where it and the previews are."""
+    from demo_t2v.training.config import DenoiserTrainConfig
+    from demo_t2v.visualization.training_clips import write_clip_sheet
+
+    assert isinstance(config, DenoiserTrainConfig)
+    write_clip_sheet(config, sheet := out.with_suffix(".jpg"))
+    previews = f" Previews will be in {config.log_dir / 'samples'}." * bool(config.preview_prompts)
+    typer.echo(f"{sheet} shows the clips as the model sees them.{previews}", err=True)
 
 
 def train_recipe(
@@ -90,8 +104,11 @@ def train_recipe(
                     f"{_format_duration(record['seconds_left'])} left in this stage, "
                     f"about {_format_duration(event.seconds_left)} in total"
                 )
+    typer.echo(f"Finished in {_format_duration(time.monotonic() - start + spent)}.", err=True)
 
 
 def _format_duration(seconds: float) -> str:
-    """Format a duration in minutes, or in hours if it is 90 minutes or more."""
+    """Format a duration in seconds, minutes or hours."""
+    if seconds < 90:
+        return f"{seconds:.0f} s"
     return f"{seconds / 60:.0f} min" if seconds < 90 * 60 else f"{seconds / 3600:.1f} h"

@@ -140,6 +140,10 @@ def train(
                 "Pass either --config FILE or --clips FOLDER. The options --name and --model "
                 "require --clips."
             )
+        if config.with_name("source.json").is_file():  # a stage of a `--from-scratch` run
+            from demo_t2v.training.recipe.config import get_relocation_overrides
+
+            overrides = [*get_relocation_overrides(config), *overrides]
         folder_override = {"train_dataset.folder": clips} if clips else None
         requested = load(AnyTrainConfig, config, overrides, folder_override)
         from demo_t2v.training.checkpointing import parse_resume
@@ -156,9 +160,11 @@ def train(
         diagnosis = None
         if clips and isinstance(settings, DenoiserTrainConfig) and get_rank() == 0:
             from demo_t2v.training.base_check import diagnose_base_model
+            from demo_t2v.training.data.framing import warn_about_cropped_clips
             from demo_t2v.visualization.training_clips import write_clip_sheet
 
             write_clip_sheet(settings, config.with_suffix(".jpg"))
+            warn_about_cropped_clips(settings)
             if diagnosis := diagnose_base_model(settings, clips):
                 typer.echo(diagnosis, err=True)
         if isinstance(settings, DenoiserTrainConfig) and settings.latents is not None:

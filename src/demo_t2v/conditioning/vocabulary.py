@@ -34,6 +34,11 @@ _MAX_WARNINGS: Final = 5
 """Maximum number of warnings about individual prompts."""
 _TOKEN: Final = re.compile(r"[^\W\d_]+(?:['\u2019][^\W\d_]+)?|\d+|[^\s\w!-/:-@\[-`{-~]")
 """Matches a word, a number, or a symbol other than punctuation, such as an emoji."""
+UNSPACED: Final = re.compile(
+    r"([\u0e00-\u0eff\u1000-\u109f\u1780-\u17ff\u3005\u3040-\u30ff\u3400-\u9fff\uf900-\ufaff"
+    r"\uff66-\uff9f\U00020000-\U0003ffff])"
+)
+"""Matches a character of a script without spaces: Thai, Lao, Burmese, Khmer, Japanese, Chinese."""
 _STOP_WORDS: Final = frozenset(("a", "an", "the", "and", "at", "in", "of", "on", "to"))
 """Words that carry no information about the content of a prompt."""
 
@@ -77,7 +82,7 @@ class Vocabulary:
         words: dict[str, None] = {}
         prompts: dict[str, None] = {}
         for caption in captions:
-            words |= dict.fromkeys(tokenize(caption))
+            words |= dict.fromkeys(tokenize(separate_characters(caption)))
             if len(words) > MAX_WORDS:
                 return None
             if len(prompts) < MAX_PROMPTS:
@@ -143,7 +148,11 @@ class Vocabulary:
 
     def find_unknown_words(self, prompt: str) -> list[str]:
         """Return the words and symbols in `prompt` that are not in the vocabulary, in order."""
-        return [word for word in dict.fromkeys(tokenize(prompt)) if word not in self._words]
+        return [
+            word
+            for word in dict.fromkeys(tokenize(prompt))
+            if word not in self._words and not {*separate_characters(word).split()} <= self._words
+        ]
 
     def find_nearest_prompt(self, prompt: str) -> tuple[str, bool]:
         """Find the known prompt that is most similar to `prompt`.
@@ -238,6 +247,11 @@ class Vocabulary:
                 _log.warning(
                     "%s", message if len(self._reported_words) <= _MAX_WARNINGS else summary
                 )
+
+
+def separate_characters(text: str) -> str:
+    """Put spaces around the characters of scripts that have no spaces between words."""
+    return UNSPACED.sub(r" \1 ", text)
 
 
 def tokenize(text: str) -> list[str]:

@@ -11,7 +11,15 @@ from collections.abc import Mapping
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Annotated, Any, ClassVar, Final, Literal, Self
 
-from pydantic import AfterValidator, BaseModel, BeforeValidator, Field, Tag, model_validator
+from pydantic import (
+    AfterValidator,
+    BaseModel,
+    BeforeValidator,
+    Field,
+    PlainSerializer,
+    Tag,
+    model_validator,
+)
 from pydantic.fields import FieldInfo
 
 from demo_t2v.config.field_types import (
@@ -70,6 +78,10 @@ PresetName = Literal["fast", "balanced", "best"]
 Offload = Literal["none", "model", "group", "sequential"]
 Expert = Literal["high", "low", "both"]
 """The transformers of Wan 2.2 A14B that a LoRA applies to: high-noise, low-noise or both."""
+
+
+def _as_int_if_whole(value: float) -> float:
+    return int(value) if value == int(value) else value
 
 
 @dataclass(frozen=True)
@@ -390,8 +402,10 @@ class InferenceConfig(StrictConfig):
         PixelSize | None, Option("Width in pixels.", shapes_video=True, default=_MODEL_DEFAULT)
     ] = None
     fps: Annotated[
-        int,
+        float,
         Field(ge=1, le=120),
+        AfterValidator(_as_int_if_whole),
+        PlainSerializer(_as_int_if_whole, return_type=int | float),
         Option("Frame rate of the output.", shapes_video=True, label="Frames per second"),
     ] = 8
     format: Annotated[
@@ -464,7 +478,7 @@ class InferenceConfig(StrictConfig):
             "The expert of Wan 2.2 A14B that a LoRA applies to. Pass one per --lora.",
             metavar="high|low|both",
             shapes_video=True,
-            default="both",
+            default="from the file name, else both",
         ),
     ] = None
     timestep_spacing: Annotated[

@@ -10,6 +10,7 @@ import errno
 import os
 import re
 import signal
+import stat
 import sys
 import time
 from collections.abc import Callable, Iterator
@@ -107,11 +108,7 @@ def is_closed_stdout_error(error: BaseException) -> bool:
     """Return True for the EINVAL that Windows raises instead of EPIPE if stdout has no reader."""
     if not (_IS_WINDOWS and isinstance(error, OSError) and error.errno == errno.EINVAL):
         return False
-    try:
-        sys.stdout.flush()  # the text that could not be written is still buffered
-    except OSError:
-        return True
-    return False
+    return error.filename is None and stat.S_ISFIFO(os.fstat(1).st_mode)
 
 
 def retry_while_in_use(operation: Callable[[], T]) -> T:

@@ -62,6 +62,8 @@ _SYSTEM_NAMES: Final = {
 """Lowercase names of files and folders created by operating systems and storage devices."""
 _CAMERA_EXTENSIONS: Final = (".aae", ".lrf", ".lrv", ".thm")
 """Extensions of auxiliary camera files: edit sidecars, and action camera or drone previews."""
+SHEET_COMMENT: Final = b"demo-t2v contact sheet"
+"""The JPEG comment by which a training run's contact sheet is told from a training image."""
 _MAX_EXAMPLES: Final = 3
 """Number of example files listed in a message."""
 _log = logging.getLogger(__name__)
@@ -86,6 +88,35 @@ def list_files(folder: Path) -> list[Path]:
         names = [*links, *(name for name in files if not is_system_file(name))]
         found += [f"{parent}/{name}" for name in names]
     return sort_paths(map(Path, found))
+
+
+def list_dataset_files(folder: Path) -> list[Path]:
+    """List a dataset's files like `list_files`, without the runs and outputs of this package.
+
+    Those end up among the clips if commands are run from the dataset's folder. Generated videos are
+    kept if the dataset has no others.
+    """
+    files = list_files(folder)
+    runs, outputs = set[Path](), set[Path]()
+    for file in files:
+        if file.name == "manifest.jsonl" and b'"model_hash"' in _read_first_bytes(file):
+            outputs.add(file.parent)
+        elif file.name == "metrics.jsonl" and _read_first_bytes(file).startswith(b'{"step"'):
+            runs.add(file.parent)
+        elif file.name == "frames.bin" and file.parent.name == "clips":
+            runs.add(file.parents[1])
+        elif file.suffix == ".jpg" and file.parent.name == "runs":
+            runs |= {file} if SHEET_COMMENT in _read_first_bytes(file) else set()
+        elif file.suffix == ".yaml" and _read_first_bytes(file).startswith(b"# demo-t2v train"):
+            runs |= {file.with_suffix(""), file.with_suffix(".jpg")}
+
+    def drop(paths: list[Path], own: set[Path]) -> list[Path]:
+        own = own - {folder, *folder.parents}
+        return [file for file in paths if own.isdisjoint((file, *file.parents))] if own else paths
+
+    files = drop(files, runs)
+    others = drop(files, outputs)
+    return others if not outputs or any(map(get_media_type, others)) else files
 
 
 def is_system_file(name: str) -> bool:
@@ -172,7 +203,9 @@ def _is_animated(start: bytes) -> bool:
     if start.startswith(b"\x89PNG"):
         *_, frames = start.partition(b"IDAT")[0].partition(b"acTL")
         return int.from_bytes(frames[:4], "big") > 1
-    return start[4:12] == b"ftypavis" or (start[8:16] == b"WEBPVP8X" and bool(start[20] & 2))
+    if start[8:16] == b"WEBPVP8X":
+        return bool(int.from_bytes(start[20:21]) & 2)
+    return start[4:12] == b"ftypavis"
 
 
 def _detect_media_type(file: Path) -> MediaType | None:

@@ -11,8 +11,15 @@ import yaml
 
 from demo_t2v.config import ConfigError, load
 from demo_t2v.core.atomic_io import atomic_write, check_path_valid, make_folder
-from demo_t2v.core.devices import get_device_name_and_memory, get_process_device, is_cpu_training
+from demo_t2v.core.devices import (
+    get_device_name_and_memory,
+    get_process_device,
+    has_native_bfloat16,
+    is_cpu_training,
+)
 from demo_t2v.core.launch import get_world_size
+from demo_t2v.core.messages import warn_once
+from demo_t2v.core.text_files import read_text
 from demo_t2v.data.clips.captions import find_video
 from demo_t2v.data.clips.video_clips import VideoClips, read_size_and_mtime
 from demo_t2v.loaders.model_folder import BUILT_IN, DEFAULT_MODEL, get_built_in_folder
@@ -82,6 +89,7 @@ def write_lora_config(
                 f"{file} belongs to a run with different clips or a different model. Choose "
                 "another --name or delete the file."
             )
+        _relocate_run(file, existing.log_dir, RUNS / name)
         return file
     defaults = _build_defaults(clips, name, model or _get_default_model(), overrides)
     steps = load(AnyTrainConfig, None, overrides, defaults).num_steps
@@ -99,6 +107,18 @@ def write_lora_config(
         text = yaml.safe_dump(ordered, sort_keys=False, allow_unicode=True)
         partial.write_text(f"# demo-t2v train --config {file.as_posix()}\n{text}", encoding="utf-8")
     return file
+
+
+def _relocate_run(file: Path, old: Path, new: Path) -> None:
+    """Point the config of a copied or renamed run to the folder that has the config's name."""
+    is_moved = new.is_dir() or old.with_suffix(".yaml").is_file()
+    if old.parent != RUNS or old == new or not is_moved:
+        return
+    pattern = rf"(?<![\w/\\-]){RUNS}[/\\]{re.escape(old.name)}(?![\w-])"
+    text = re.sub(pattern, new.as_posix(), read_text(file))
+    with atomic_write(file) as partial:
+        partial.write_text(text, encoding="utf-8")
+    warn_once(f"{file} referred to {old}. It now refers to {new}.")
 
 
 def choose_run_name(clips: Path, name: str | None) -> str:
@@ -228,4 +248,5 @@ def _choose_device_settings(model: str) -> dict[str, Any]:
         return {"batch_size": 2}
     memory = get_device_name_and_memory(get_process_device())[1] / 1e9
     size = max((size for size in GPU_SETTINGS if size <= memory), default=min(GPU_SETTINGS))
-    return {"mixed_precision": "bf16", "gradient_checkpointing": True, **GPU_SETTINGS[size]}
+    precision = "bf16" if has_native_bfloat16(get_process_device()) else "fp16"
+    return {"mixed_precision": precision, "gradient_checkpointing": True, **GPU_SETTINGS[size]}

@@ -13,7 +13,7 @@ from demo_t2v.data.folder import (
     find_frame_folders,
     format_examples,
     get_media_type,
-    list_files,
+    list_dataset_files,
 )
 from demo_t2v.data.pairing import AmbiguityError, pair_videos
 
@@ -47,7 +47,7 @@ def _list_dataset_clips(folder: Path) -> list[Path]:
 
     Returns an empty list if the folder is not a dataset but holds the frames of a single clip.
     """
-    files = list_files(folder)
+    files = list_dataset_files(folder)
     media_types = {file: get_media_type(file) for file in find_clips(files)}
     if sum(file.parent == folder and kind == "picture" for file, kind in media_types.items()) > 1:
         return []

@@ -24,7 +24,7 @@ from demo_t2v.training.distributed.deepspeed_config import (
 from demo_t2v.training.distributed.engines import check_engine_options
 from demo_t2v.training.networks import check_config
 from demo_t2v.training.provenance import fingerprint_sources
-from demo_t2v.training.requirements import check_raft_weights, check_requirements
+from demo_t2v.training.requirements import check_raft_weights, check_requirements, uses_raft
 
 
 def prepare_config(
@@ -58,8 +58,11 @@ def prepare_config(
     _check_base_outside_log_dir(config)
     checkpoint = CheckpointManager(config).find(resume)
     check_raft_weights(config)
-    config = resolve_models(config)
+    was_checked, config = uses_raft(config), resolve_models(config)
     check_config(config)
+    if uses_raft(config) and not was_checked:  # the downloaded base has a motion branch
+        check_requirements(config)
+        check_raft_weights(config)
     if checkpoint is not None:
         check_resumable(checkpoint, config, fingerprint_sources(config, requested))
     return config

@@ -16,9 +16,12 @@ from demo_t2v.core.extras import get_install_command
 from demo_t2v.core.launch import get_world_size
 from demo_t2v.core.operating_system import CAN_FORK, SUPPORTS_DEEPSPEED
 from demo_t2v.core.torch_builds import diagnose_unsupported_gpu, find_torchvision_mismatch
+from demo_t2v.loaders.model_folder import BUILT_IN
 from demo_t2v.losses.optical_flow import Raft
+from demo_t2v.model_zoo.readers import is_official_checkpoint
 from demo_t2v.training.config import DenoiserTrainConfig, TrainConfig
 from demo_t2v.training.deepspeed_json import uses_cpu_adam
+from demo_t2v.training.networks import has_motion_branch
 
 _PACKAGES: Final = {
     "bitsandbytes": (
@@ -44,7 +47,7 @@ def check_requirements(config: TrainConfig) -> None:
         needed.append("bitsandbytes")
     if config.deepspeed_config is not None:
         needed.append("deepspeed")
-    if _uses_raft(config):
+    if uses_raft(config):
         needed.append("torchvision")
     for package in needed:
         if find_spec(package) is not None:
@@ -88,7 +91,7 @@ def _check_operating_system(config: TrainConfig) -> None:
 
 def check_raft_weights(config: TrainConfig) -> None:
     """Raise ConfigError if RAFT cannot be loaded, downloading the default weights if needed."""
-    if not _uses_raft(config):
+    if not uses_raft(config):
         return
     try:
         with torch.random.fork_rng(devices=[]):  # building RAFT consumes random numbers
@@ -102,13 +105,17 @@ def check_raft_weights(config: TrainConfig) -> None:
         ) from None
 
 
-def _uses_raft(config: TrainConfig) -> TypeGuard[DenoiserTrainConfig]:
-    return (
-        isinstance(config, DenoiserTrainConfig)
-        and config.flow == "raft"
-        and bool(config.text_motion_weight and config.model.get("motion", True))
-        and not config.stills
-    )
+def uses_raft(config: TrainConfig) -> TypeGuard[DenoiserTrainConfig]:
+    """Return True if the run is known to need RAFT. This may depend on a base model to download."""
+    if not isinstance(config, DenoiserTrainConfig) or config.stills:
+        return False
+    if config.flow != "raft" or not config.text_motion_weight:
+        return False
+    if config.base is None or "motion" in config.model or is_official_checkpoint(str(config.base)):
+        return bool(config.model.get("motion", True))
+    base = config.base if config.base.is_dir() else BUILT_IN.get(str(config.base), config.base)
+    is_known = (base / "unet" / "config.json").is_file()
+    return is_known and has_motion_branch(config.model_copy(update={"base": base}))
 
 
 def needs_cpu_adam_build(config: TrainConfig) -> bool:

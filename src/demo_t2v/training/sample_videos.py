@@ -134,6 +134,8 @@ class PreviewGenerator:
             "deepspeed_config": None,
             "latents": None,
             "validation_clips": 0,
+            "p_distractor": 0.0,
+            "p_pure_noise": 0.0,
         }
         # Use a dummy dataset: no clips are needed, and opening the real dataset may take minutes.
         clips = SpritesDatasetConfig(type="sprites", clips=1, data_seed=0)

@@ -7,6 +7,7 @@ from typing import Final
 
 from demo_t2v.core.atomic_io import atomic_write
 from demo_t2v.data.clips.whole_clips import get_evenly_spaced_indices
+from demo_t2v.data.folder import SHEET_COMMENT
 from demo_t2v.training.config import DenoiserTrainConfig, ShardsDatasetConfig
 from demo_t2v.training.data.sources import derive_epoch_seed, open_clip_source
 from demo_t2v.visualization.grids import CAPTION_WIDTH, draw_labeled_grid, sample_thumbnails
@@ -36,4 +37,6 @@ def write_clip_sheet(config: DenoiserTrainConfig, file: Path) -> None:
     unique = {(clip.key, clip.caption): clip for clip in clips}
     rows = [(clip.caption, sample_thumbnails(clip.frames)) for clip in unique.values()]
     with atomic_write(file) as partial:
-        draw_labeled_grid(rows, label_width=CAPTION_WIDTH).save(partial, "JPEG", quality=90)
+        draw_labeled_grid(rows, label_width=CAPTION_WIDTH).save(
+            partial, "JPEG", quality=90, comment=SHEET_COMMENT
+        )

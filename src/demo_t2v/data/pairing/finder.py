@@ -16,7 +16,7 @@ from demo_t2v.core.atomic_io import describe_os_error
 from demo_t2v.core.file_names import format_relative_path
 from demo_t2v.data.errors import ClipError
 from demo_t2v.data.file_types import IMAGE_EXTENSIONS, strip_media_extension
-from demo_t2v.data.folder import find_clips, get_media_type, list_files
+from demo_t2v.data.folder import find_clips, get_media_type, list_dataset_files
 from demo_t2v.data.video.paths import find_video
 
 Lookup = Callable[[str], Sequence[str]]
@@ -52,7 +52,7 @@ class VideoFinder:
     @cached_property
     def _paths(self) -> list[Path]:
         try:
-            return list_files(self.folder)
+            return list_dataset_files(self.folder)
         except OSError as error:
             reason = describe_os_error(error, self.folder)
             raise ClipError(f"Cannot read {self.folder}: {reason}.") from None

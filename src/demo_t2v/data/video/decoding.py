@@ -81,11 +81,12 @@ def to_ffmpeg_path(file: Path) -> str:
 def open_video(source: Path | BinaryIO) -> tuple[InputContainer, av.VideoStream]:
     """Open a container and its main video stream (not cover art). Raises VideoError on failure."""
     try:
-        container = av.open(to_ffmpeg_path(source) if isinstance(source, Path) else source, "r")
+        file = to_ffmpeg_path(source) if isinstance(source, Path) else source
+        container = av.open(file, "r", metadata_errors="replace")  # titles may not be UTF-8
     except av.error.InvalidDataError:
         if isinstance(source, Path):
-            with source.open("rb") as file:
-                if problem := describe_wrong_format(file.read(100)):
+            with source.open("rb") as raw:
+                if problem := describe_wrong_format(raw.read(100)):
                     raise VideoError(problem) from None
         raise
     if stream := _find_main_stream(container):
@@ -100,7 +101,9 @@ def is_video_file(file: Path) -> bool:
     # it does not recognize.
     options = {"formatprobesize": "4096"}
     try:
-        with av.open(to_ffmpeg_path(file), "r", container_options=options) as container:
+        with av.open(
+            to_ffmpeg_path(file), "r", container_options=options, metadata_errors="replace"
+        ) as container:
             still = container.format.name.endswith(("_pipe", "image2", "tty"))
             return not still and _find_main_stream(container) is not None
     except av.error.FFmpegError:
@@ -177,6 +180,10 @@ class VideoReader:
     def count_frames(self) -> int:
         """Count the displayed frames by reading the whole file without decoding it."""
         return sum(map(_is_displayed, self._iter_packets()))
+
+    def list_timestamps(self) -> list[int | None]:
+        """Return the timestamp, if any, of each displayed frame, without decoding."""
+        return [self._get_timestamp(p) for p in self._iter_packets() if _is_displayed(p)]
 
     def iter_frames(self) -> Iterator[av.VideoFrame]:
         """Decode all frames in order."""

@@ -114,6 +114,10 @@ class AnimatedImageReader:
         """Return the number of frames."""
         return len(self.times)
 
+    def list_timestamps(self) -> list[int | None]:
+        """Return the timestamp of each frame."""
+        return [*self.times]
+
     def iter_frames(self) -> Iterator[av.VideoFrame]:
         """Decode all frames in order."""
         return self.iter_frames_at(self.times)
@@ -185,7 +189,7 @@ def _convert_pillow_errors(label: str = "The file") -> Iterator[None]:
     except Image.DecompressionBombError:
         limit = f"{2 * (Image.MAX_IMAGE_PIXELS or 0):,}"
         raise VideoError(f"{label} has more than {limit} pixels. Downscale it first.") from None
-    except (OSError, SyntaxError, ValueError, EOFError, struct.error) as error:
+    except (OSError, SyntaxError, ValueError, EOFError, IndexError, struct.error) as error:
         if isinstance(error, OSError) and error.errno is not None:
             raise
         raise VideoError(f"{label} is truncated or is not a valid image.") from None

@@ -2,14 +2,17 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
-from contextlib import closing
+import struct
+from collections.abc import Iterator, Sequence
+from contextlib import closing, suppress
 from fractions import Fraction
+from itertools import pairwise
 from pathlib import Path
 from typing import Any, BinaryIO, Final
 
 import av
 import numpy as np
+from av.sidedata.sidedata import SideDataContainer
 from av.video.reformatter import Colorspace, Interpolation, VideoReformatter
 from numpy.typing import NDArray
 from PIL import Image
@@ -20,6 +23,7 @@ from demo_t2v.data.video.hdr import to_sdr
 from demo_t2v.data.video.images import AnimatedImageReader, composite_on_white, requires_pillow
 from demo_t2v.data.video.sampling import ClipSamplingConfig
 
+_MAX_RATE: Final = Fraction(240)
 # By default, PyAV 16 always uses the BT.601 matrix when converting to RGB.
 _RGB: Final[dict[str, Any]] = {"format": "rgb24", "dst_colorspace": Colorspace.DEFAULT}
 # Without ACCURATE_RND and FULL_CHR_H_INT, swscale darkens small frames by up to 3/255.
@@ -32,7 +36,7 @@ if int(av.__version__.split(".")[0]) > 16:
 def read_video(file: Path) -> tuple[NDArray[np.uint8], float]:
     """Read all frames of a video file.
 
-    Rotation metadata is applied, HDR is converted to SDR, and transparency is composited onto
+    Rotation and mirroring are applied, HDR is converted to SDR, and transparency is composited onto
     white.
 
     Args:
@@ -139,7 +143,7 @@ def probe_video(source: Path, sampling: ClipSamplingConfig) -> tuple[float, int,
         frame = next(video.iter_frames_at([video.first]))
         aspect = frame.width * video.pixel_aspect / frame.height
         return (
-            1 / aspect if _is_rotated_90(frame) else aspect,
+            1 / aspect if _is_transposed(frame) else aspect,
             *_get_frame_count_and_rate(video, sampling),
         )
 
@@ -163,21 +167,47 @@ def _get_frame_count_and_rate(
     """Return a video's frame count and frame rate.
 
     If a video is short or has a low frame rate, a clip may need all of its frames, so the frames
-    are counted exactly. Otherwise, the count is estimated from the container's frame rate.
+    are counted exactly. Otherwise, the count is estimated from the container's frame rate. A video
+    with pauses is treated as if it kept the rate of its moving parts throughout.
     """
     seconds = (video.last - video.first) * video.time_base
     rate = video.rate
     if rate and rate >= sampling.fps and seconds * Fraction(sampling.fps) >= sampling.frames:
         return round(seconds * rate) + 1, rate
-    total = video.count_frames()
-    return total, compute_mean_fps(total, seconds, video.time_base, rate) or Fraction(sampling.fps)
+    times = video.list_timestamps()
+    mean = compute_mean_fps(len(times), seconds, video.time_base, rate) or Fraction(sampling.fps)
+    if mean < sampling.fps and (peak := _find_peak_rate(times, video.time_base)) > 1.5 * mean:
+        return round(seconds * peak) + 1, peak
+    return len(times), mean
+
+
+def _find_peak_rate(times: Sequence[int | None], time_base: Fraction) -> Fraction:
+    """Return the frame rate that a quarter of the frames reach, or 0 if there are too few."""
+    known = sorted({time for time in times if time is not None})
+    gaps = sorted(later - time for time, later in pairwise(known))
+    return min(1 / (gaps[len(gaps) // 4] * time_base), _MAX_RATE) if gaps else Fraction(0)
+
+
+def was_misread_before_0_7(source: Path, sampling: ClipSamplingConfig) -> bool:
+    """Return True for a mirrored video, or one with pauses that were sampled at the mean rate."""
+    with (
+        suppress(VideoError, OSError),
+        convert_ffmpeg_errors(),
+        closing(_open_reader(source)) as video,
+    ):
+        total, rate = _get_frame_count_and_rate(video, sampling)
+        has_pauses = rate != video.rate and total != video.count_frames()
+        return (
+            has_pauses or sum(_get_orientation(next(video.iter_frames_at([video.first])))) % 2 == 1
+        )
+    return False
 
 
 def _resize_and_crop(
     frame: av.VideoFrame, size: tuple[int, int], pixel_aspect: float, scaler: VideoReformatter
 ) -> NDArray[np.uint8]:
     """Resize and center-crop a frame to uint8 (*size, 3), given its pixel aspect ratio."""
-    rows, columns = reversed(size) if _is_rotated_90(frame) else size
+    rows, columns = reversed(size) if _is_transposed(frame) else size
     aspect = frame.width * pixel_aspect / frame.height
     height, width = max(rows, round(columns / aspect)), max(columns, round(rows * aspect))
     scaled = scaler.reformat(_flatten_alpha(frame), width, height, **_SCALING)
@@ -197,13 +227,33 @@ def _flatten_alpha(frame: av.VideoFrame) -> av.VideoFrame:
     return av.VideoFrame.from_ndarray(flattened, format="rgb24")
 
 
-def _is_rotated_90(frame: av.VideoFrame) -> bool:
-    """Return True if the frame is stored rotated by 90 or 270 degrees."""
-    return round(frame.rotation / 90) % 2 == 1
+def _get_orientation(frame: av.VideoFrame) -> tuple[bool, bool, bool]:
+    """Return whether to transpose the frame, and then whether to reverse its columns and rows.
+
+    The display matrix maps the stored position (x, y) to (a x + c y, b x + d y).
+    """
+    try:  # `frame.side_data` would create a reference cycle that keeps the pixels alive
+        matrix = SideDataContainer(frame).get("DISPLAYMATRIX")  # type: ignore[call-arg]
+    except ValueError:  # the frame has side data that this version of PyAV does not know
+        turns = round(frame.rotation / 90) % 4
+        return turns % 2 == 1, turns > 1, turns in (1, 2)
+    if matrix is None:
+        return False, False, False
+    a, b, _, c, d = struct.unpack_from("5i", bytes(matrix))
+    if abs(b) + abs(c) > abs(a) + abs(d):
+        return True, c < 0, b < 0
+    return False, a < 0, d < 0
+
+
+def _is_transposed(frame: av.VideoFrame) -> bool:
+    """Return True if the frame's width and height are swapped for display."""
+    return _get_orientation(frame)[0]
 
 
 def _prepare_for_display(rgb: NDArray[Any], frame: av.VideoFrame) -> NDArray[np.uint8]:
-    """Convert the pixels to SDR and apply the frame's rotation metadata."""
+    """Convert the pixels to SDR, and rotate or mirror them as the display matrix specifies."""
     curve = getattr(frame, "color_trc", 0)  # not exposed by PyAV 16
-    rotated: NDArray[np.uint8] = np.rot90(to_sdr(rgb, curve), round(frame.rotation / 90))
-    return rotated
+    pixels: NDArray[np.uint8] = to_sdr(rgb, curve)
+    is_transposed, flips_columns, flips_rows = _get_orientation(frame)
+    pixels = pixels.swapaxes(0, 1) if is_transposed else pixels
+    return pixels[:: -1 if flips_rows else 1, :: -1 if flips_columns else 1]

@@ -47,7 +47,7 @@ class FrameSequence(Protocol):
 def write_video(
     frames: FrameSequence,
     file: Path,
-    fps: int,
+    fps: float,
     format: Format,  # noqa: A002
     audio: Audio | None = None,
 ) -> None:
@@ -81,12 +81,20 @@ def write_video(
         for index, frame in enumerate(frames):
             Image.fromarray(frame).save(file / f"{index:04d}.png")
         return
-    _encode(frames, str(file.absolute()), fps, format, audio)
+    _encode(frames, str(file.absolute()), _to_rate(fps), format, audio)
     # FFmpeg can swallow errors, such as a full disk, that occur while closing the file.
     written = _count_packets(file)
     if written != len(frames):
         message = f"Only {written} of {len(frames)} frames were written. Is the disk full?"
         raise OSError(errno.EIO, message, str(file))
+
+
+def _to_rate(fps: float) -> int | Fraction:
+    """Return the exact frame rate, taking 23.976, 29.97 and 59.94 to mean the NTSC rates."""
+    if fps == int(fps):
+        return int(fps)
+    ntsc = Fraction(1000 * round(fps), 1001)
+    return ntsc if abs(ntsc - fps) < 0.005 and fps > 10 else Fraction(fps).limit_denominator(1000)
 
 
 def encode_gif(frames: NDArray[np.uint8], fps: float) -> bytes:
@@ -124,7 +132,7 @@ def _encode(
         container.mux(stream.encode())
 
 
-def check_format(format: str, fps: int, height: int, width: int) -> None:  # noqa: A002
+def check_format(format: str, fps: float, height: int, width: int) -> None:  # noqa: A002
     """Raise VideoError unless `format` supports the given frame size and rate."""
     if format not in get_args(Format):
         raise VideoError(f"Unknown format {format!r}. Use one of {', '.join(get_args(Format))}.")

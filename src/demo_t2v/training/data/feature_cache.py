@@ -13,6 +13,7 @@ import logging
 import random
 import time
 from collections.abc import Callable, Mapping, Sequence
+from contextlib import suppress
 from dataclasses import replace
 from functools import lru_cache
 from itertools import accumulate, chain
@@ -36,7 +37,7 @@ from demo_t2v.training.config import AnyTrainConfig, DenoiserTrainConfig
 from demo_t2v.training.data.chunks import CAPTIONS, PATHS, compute_cache_keys, open_chunks
 from demo_t2v.training.data.features import FeatureExtractor, list_required_features
 from demo_t2v.training.data.overview import log_video_summary
-from demo_t2v.training.data.video_versions import VideoChangeDetector
+from demo_t2v.training.data.video_versions import READER, VideoChangeDetector
 from demo_t2v.training.data.videos import log_bad_videos
 from demo_t2v.training.networks import check_config
 
@@ -175,6 +176,7 @@ class _CacheWriter:
         }
         """For each feature, the current hash of its inputs, followed by the legacy hashes."""
         self._videos = VideoChangeDetector(self.chunks)
+        self._find_misread = lru_cache(None)(self._list_misread_videos)
         self.changed: dict[str, None] = {}
         """The videos that were added or replaced, as an ordered set. The set also contains the
         entry `captions` or `paths` if the captions or the video paths have changed."""
@@ -189,10 +191,23 @@ class _CacheWriter:
         for name in self.made_by:
             file = get_feature_path(self.folder, number, name)
             changed = self._list_changes(file, name, versions) if file.exists() else []
+            if versions and file.exists() and READER not in _read_metadata(file):
+                changed += self._find_misread(number)
             if changed or not file.exists():
                 missing.append(name)
             self.changed |= dict.fromkeys(changed)
         return missing
+
+    def _list_misread_videos(self, number: int) -> list[str]:
+        """Check a chunk from before version 0.7 once, and mark it if its frames are correct."""
+        marker = self.folder / f".{number:05d}.checked"
+        if marker.exists():
+            return []
+        misread = self._videos.list_misread_videos(self.chunks.get_file_stats(number))
+        if not misread:
+            with suppress(OSError):  # the cache may be read-only
+                marker.touch()
+        return misread
 
     def _list_changes(self, file: Path, name: str, versions: Mapping[str, list[int]]) -> list[str]:
         """List the changes to the videos and captions since `file` was written.

@@ -421,8 +421,8 @@ def hash_model_folder(folder: Path) -> str:
     The hash ignores the library version and the source path stored in the config. Raises
     ConfigError for an empty folder.
     """
-    weights = ".safetensors" if any(folder.glob("*.safetensors")) else ".bin"
-    files = sort_paths(file for file in folder.glob("*") if file.suffix in (weights, ".json"))
+    weights = ".safetensors" if any(folder.glob("[!.]*.safetensors")) else ".bin"
+    files = sort_paths(file for file in folder.glob("[!.]*") if file.suffix in (weights, ".json"))
     if not files:
         raise ConfigError(f"{folder} does not contain a saved model or tokenizer.")
     hashed = hashlib.sha256()

@@ -5,12 +5,16 @@ from __future__ import annotations
 import json
 from collections.abc import Mapping, Sequence
 from pathlib import Path
-from typing import Any
+from typing import Any, Final
 
 from demo_t2v.data.clips.video_clips import VideoClips
 from demo_t2v.data.clips.whole_clips import hash_clip
 from demo_t2v.data.video.paths import find_video
+from demo_t2v.data.video.reading import was_misread_before_0_7
 from demo_t2v.training.data.chunks import CAPTIONS, PATHS, Chunks, SourceChunks
+
+READER: Final = "reader"
+"""The metadata key that marks cache files written by version 0.7 or later."""
 
 
 class VideoChangeDetector:
@@ -25,6 +29,7 @@ class VideoChangeDetector:
         self._chunks = chunks
         source = chunks.source if isinstance(chunks, SourceChunks) else None
         self._folder = source.folder.absolute() if isinstance(source, VideoClips) else Path()
+        self._sampling = source.sampling if isinstance(source, VideoClips) else None
         self._digests: dict[str, str] = {}
 
     def build_metadata(self, number: int) -> dict[str, str]:
@@ -33,7 +38,16 @@ class VideoChangeDetector:
         versions: dict[str, list[Any]] = {**self._chunks.get_file_stats(number)}
         for video in versions.keys() - {CAPTIONS, PATHS}:
             versions[video] = [*versions[video], self._digest(video)]
-        return {"videos": json.dumps(versions), "folder": str(self._folder)}
+        return {"videos": json.dumps(versions), "folder": str(self._folder), READER: "1"}
+
+    def list_misread_videos(self, versions: Mapping[str, list[int]]) -> list[str]:
+        """List the videos among `versions` whose frames were read wrongly before version 0.7."""
+        files = {v: find_video(self._folder, v) for v in versions if v not in (CAPTIONS, PATHS)}
+        return [
+            video
+            for video, file in files.items()
+            if self._sampling and was_misread_before_0_7(file, self._sampling)
+        ]
 
     def list_changes(
         self, versions: Mapping[str, list[int]], metadata: Mapping[str, str], of_caption: bool

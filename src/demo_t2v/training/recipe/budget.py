@@ -118,7 +118,7 @@ class TimeBudget:
         self._stage_end = self._clock() + self._slot
         self._paces.clear()
         overridden = {item.partition("=")[0] for item in self._recipe.get_stage_overrides(stage)}
-        self._is_fixed = "num_steps" in overridden
+        self._is_fixed = self._recipe.has_fixed_steps(stage)
         if not self._is_fixed:
             return self.plans.get(stage.name, MEASURING)
         # An explicit `num_steps` takes precedence over the time slot. The warmup, decay and crop

@@ -7,7 +7,7 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from functools import cached_property
 from pathlib import Path
-from typing import Annotated, Self
+from typing import Annotated, Final, Self
 
 from pydantic import Field
 
@@ -17,6 +17,9 @@ from demo_t2v.config.schema import build_key_map, normalize_key
 from demo_t2v.core.devices import is_cpu_training
 from demo_t2v.core.operating_system import IS_FORK_SAFE
 from demo_t2v.training.config import AnyTrainConfig
+
+SOURCE_FILE: Final = "source.json"
+"""The file next to the recipe of a `--from-scratch` run, whose `configs` folder holds both."""
 
 
 def get_top_level_key(override: str) -> str:
@@ -89,7 +92,8 @@ class Recipe:
             file: The recipe file.
             overrides: Config overrides. `STAGE.KEY=VALUE` sets a key in one stage, and `KEY=VALUE`
                 sets it in every stage that supports it.
-            out: Output folder. Defaults to `out` in the file.
+            out: Output folder. Defaults to `out` in the file, or, for a `--from-scratch` run, to
+                the folder that holds the file now.
             processes: Number of training processes.
 
         Returns:
@@ -107,6 +111,8 @@ class Recipe:
             device_overrides = [item.replace("{workers}", workers) for item in config.gpu_overrides]
         elif torch.cpu.get_capabilities().get("amx_bf16"):
             device_overrides = [*config.amx_overrides]
+        if out is None and file.with_name(SOURCE_FILE).is_file():  # it may be a copy, or renamed
+            out = Path(os.path.normpath(file.parent / os.pardir))
         merged = [*device_overrides, *config.overrides, *overrides]
         recipe = cls(config, file.parent, out or config.out, merged, on_gpu)
         names = {stage.name for stage in config.stages}
@@ -133,14 +139,30 @@ class Recipe:
         """Return the relative duration of a stage on this machine."""
         return (self.on_gpu and stage.gpu_percent) or stage.minutes
 
-    def get_stage_overrides(self, stage: Stage, plan: Sequence[str] = ()) -> list[str]:
-        """Return a stage's overrides: first the paths, then the run's overrides, then `plan`."""
+    def get_path_overrides(self, stage: Stage) -> list[str]:
+        """Return the overrides that move a stage's paths from the recipe's `out` to `self.out`."""
         config = self.default_stage_configs[stage.name]
-        paths = [
+        folder = getattr(getattr(config, "train_dataset", None), "folder", None)
+        return [
             f"{key}={(self.out / value.relative_to(self.config.out)).as_posix()}"
-            for key, value in config
+            for key, value in (*config, ("train_dataset.folder", folder))
             if isinstance(value, Path) and value.is_relative_to(self.config.out)
         ]
+
+    def has_fixed_steps(self, stage: Stage) -> bool:
+        """Return True if an override sets a stage's `num_steps`, so that no time budget applies."""
+        return any(item.startswith("num_steps=") for item in self.get_stage_overrides(stage))
+
+    def count_fixed_steps(self) -> int | None:
+        """Return the total number of steps if overrides fix it for every stage, or else None."""
+        stages = self.config.stages
+        if not all(map(self.has_fixed_steps, stages)):
+            return None
+        return sum(self.load_stage(stage).num_steps for stage in stages)
+
+    def get_stage_overrides(self, stage: Stage, plan: Sequence[str] = ()) -> list[str]:
+        """Return a stage's overrides: first the paths, then the run's overrides, then `plan`."""
+        config, paths = self.default_stage_configs[stage.name], self.get_path_overrides(stage)
         # Keep keys that no stage recognizes, so that loading the config reports them as errors.
         kinds = {type(other) for other in self.default_stage_configs.values()}
         foreign = {key for kind in kinds for key in build_key_map(kind)} - {
@@ -169,3 +191,13 @@ class Recipe:
         """Return the folder with the trained weights of the stage `name`."""
         (stage,) = [stage for stage in self.config.stages if stage.name == name]
         return self.load_stage(stage).log_dir / "final"
+
+
+def get_relocation_overrides(file: Path) -> list[str]:
+    """Return overrides that keep a stage config of a moved `--from-scratch` run in its own run."""
+    if not file.with_name(SOURCE_FILE).is_file() or not file.with_name("recipe.yaml").is_file():
+        return []
+    recipe = Recipe.read(file.with_name("recipe.yaml"))
+    stages = [stage for stage in recipe.config.stages if stage.name == file.stem]
+    is_moved = recipe.out.resolve() != recipe.config.out.resolve()
+    return recipe.get_path_overrides(stages[0]) if stages and is_moved else []

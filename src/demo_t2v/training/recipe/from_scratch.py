@@ -25,7 +25,6 @@ import torch
 import yaml
 from diffusers import AutoencoderKL
 
-from demo_t2v.conditioning.vocabulary import tokenize
 from demo_t2v.config import ConfigError, load, read_json
 from demo_t2v.config.schema import build_key_map
 from demo_t2v.core.atomic_io import atomic_write
@@ -34,7 +33,8 @@ from demo_t2v.data.clips.buckets import VideoMetadata
 from demo_t2v.data.clips.decoded import DecodedClips, Segment, decode_videos, read_index
 from demo_t2v.data.clips.video_clips import VideoClips
 from demo_t2v.data.errors import ClipError, VideoError
-from demo_t2v.data.video.reading import decode_frames
+from demo_t2v.data.video.paths import find_video
+from demo_t2v.data.video.reading import decode_frames, was_misread_before_0_7
 from demo_t2v.data.video.sampling import ClipSamplingConfig
 from demo_t2v.loaders.model_folder import (
     AUTOENCODER,
@@ -45,13 +45,15 @@ from demo_t2v.loaders.model_folder import (
 from demo_t2v.models.autoencoder import to_pixels
 from demo_t2v.models.linear_autoencoder import LinearAutoencoder
 from demo_t2v.training.config import DenoiserTrainConfig, FolderDatasetConfig, resolve_models
-from demo_t2v.training.data.features import get_vae_scale_factor, make_image_feature
+from demo_t2v.training.data.features import get_vae_scale_factor, load_tokenizer, make_image_feature
+from demo_t2v.training.data.framing import warn_about_framing
 from demo_t2v.training.data.overview import log_video_summary
 from demo_t2v.training.data.videos import log_bad_videos, open_videos
 from demo_t2v.training.networks import check_model_component
-from demo_t2v.training.recipe.config import Recipe, get_top_level_key
+from demo_t2v.training.recipe.config import SOURCE_FILE, Recipe, get_top_level_key
 from demo_t2v.training.recipe.scratch_stages import (
     STAGES,
+    VOCABULARY_SIZE,
     ModelSize,
     build_stage_configs,
     choose_size,
@@ -65,6 +67,7 @@ from demo_t2v.training.reconstruction import (
 )
 from demo_t2v.training.requirements import check_requirements
 from demo_t2v.training.run_lock import lock_run
+from demo_t2v.training.tasks.clip import TOKENIZER_SAMPLES, train_tokenizer
 
 RECIPE_FILE: Final = Path("configs", "recipe.yaml")
 """Path of the recipe in the folder of a run."""
@@ -77,6 +80,7 @@ DECODING_FRACTION: Final = 0.15
 """Fraction of the time budget that decoding may take."""
 MAX_FPS: Final = 8.0
 MAX_TOKENS: Final = 77
+_MAX_MEASURED_ROWS: Final = 100_000
 TARGET_PSNR: Final = 35.0
 LATENT_CHANNELS: Final = (16, 24, 32)
 """Candidate latent channel counts. The VAE uses the smallest count that reaches `TARGET_PSNR`."""
@@ -179,20 +183,33 @@ def _fingerprint_dataset(videos: VideoClips) -> list[int]:
 
 def _check_same_run(clips: Path, out: Path, overrides: Sequence[str]) -> None:
     """Raise ConfigError if the run in `out` was prepared from different clips or settings."""
-    source = read_json(out / RECIPE_FILE.with_name("source.json"))
+    source = read_json(out / RECIPE_FILE.with_name(SOURCE_FILE))
     stored = {item.replace("\\", "/") for item in source["overrides"]}  # may be from Windows
     changed = [item for item in overrides if item.replace("\\", "/") not in stored]
+    is_old = "reader" not in source
     if changed:
         problem = f"was started without {changed[0]}"
-    elif out.resolve().is_relative_to(clips.resolve()):
-        return  # skip the check, because the run's previews would be mistaken for new videos
-    elif source["clips"] != _fingerprint_dataset(
-        _open_videos(_load_preparation_config(clips, out, source["overrides"]))
-    ):
-        problem = f"was started with different videos or captions from those in {clips}"
+    elif is_old and out.resolve().is_relative_to(clips.resolve()):
+        return  # version 0.6 may have counted the run's own files as clips
     else:
-        return
+        videos = _open_videos(_load_preparation_config(clips, out, source["overrides"]))
+        if source["clips"] == _fingerprint_dataset(videos):
+            if is_old and not (out / "final").exists():
+                _warn_about_misread_videos(videos, out)
+            return
+        problem = f"was started with different videos or captions from those in {clips}"
     raise ConfigError(f"The run in {out} {problem}. Choose another --name or delete {out}.")
+
+
+def _warn_about_misread_videos(videos: VideoClips, out: Path) -> None:
+    for name in videos.get_file_stats(range(len(videos))):
+        if was_misread_before_0_7(find_video(videos.folder, name), videos.sampling):
+            _log.warning(
+                "%s has frames that version 0.6 read wrongly from mirrored or variable-rate "
+                "videos, such as %s. Choose another --name to train on the correct frames.",
+                *(out, name),
+            )
+            return
 
 
 def _prepare_new_run(
@@ -212,16 +229,19 @@ def _prepare_new_run(
     size, fps = _choose_clip_shape(request, videos, [file for _, file in usable], minutes)
 
     # 2. Validate the configs before the slow steps
-    configs = build_stage_configs(out, size, fps, _choose_context_length(captions), captions[:2])
     pretrained = resolve_models(request)
     assert isinstance(pretrained, DenoiserTrainConfig)
-    if request.clip != out:
+    if clip := None if request.clip == out else pretrained.clip:
+        check_model_component("clip", clip, "content_encoder", TEXT_ENCODER)
+    length = _choose_context_length(videos, clip)
+    configs = build_stage_configs(out, size, fps, length, captions[:2])
+    if clip:
         _use_pretrained_clip(configs, pretrained)
     if request.autoencoder != out:
         _use_pretrained_vae(configs, pretrained, size)
     with atomic_write(out / RECIPE_FILE.parent) as partial:
         _write_configs(partial, out, configs, minutes, overrides)
-        Recipe.read(partial / RECIPE_FILE.name)
+        steps = Recipe.read(partial / RECIPE_FILE.name).count_fixed_steps()
 
         # 3. Decode the videos
         dataset = request.datasets[0].model_copy(update={"sample_fps": fps})
@@ -230,7 +250,8 @@ def _prepare_new_run(
         log_bad_videos(videos.bad)
         shutil.rmtree(out / "clips", ignore_errors=True)  # left by an interrupted preparation
         decode_videos(videos, out / "clips", max(10, DECODING_FRACTION * 60 * minutes))
-        _warn_about_data(clips, read_index(out / "clips")[1], minutes)
+        _warn_about_data(clips, read_index(out / "clips")[1], None if steps else minutes)
+        warn_about_framing(videos, "Crop them around the subject, or pad them to a square.")
 
         # 4. Fit the VAE
         stills = DecodedClips(out / "clips", ClipSamplingConfig(1, fps, size.resolution))
@@ -242,9 +263,9 @@ def _prepare_new_run(
             vae = load_component(AutoencoderKL, folder, dtype=torch.float32).to(
                 get_process_device()
             )
-        _log_plan(vae, stills, size, fps, minutes)
-        source = {"clips": _fingerprint_dataset(videos), "overrides": [*fixed]}
-        (partial / "source.json").write_text(json.dumps(source), encoding="utf-8")
+        _log_plan(vae, stills, size, fps, f"{steps:,} steps" if steps else f"{minutes:g} min")
+        source = {"clips": _fingerprint_dataset(videos), "overrides": [*fixed], "reader": 1}
+        (partial / SOURCE_FILE).write_text(json.dumps(source), encoding="utf-8")
 
 
 def _choose_clip_shape(
@@ -288,21 +309,32 @@ def _measure_short_side(videos: VideoClips) -> int:
     return int(median(sides or [4096]))
 
 
-def _choose_context_length(captions: Sequence[str]) -> int:
-    """Return a context length, in tokens, that fits the longest caption with room to spare."""
-    longest = max(len(tokenize(text)) + sum(map(text.count, ".,;:-")) for text in captions)
-    if longest > MAX_TOKENS - 2:
+def _choose_context_length(videos: VideoClips, clip: Path | None) -> int:
+    """Return a context length that fits the longest caption with room to spare, or warn.
+
+    The captions are measured with the tokenizer of `clip`, or else with one that is trained on a
+    sample of them, as in the `text` stage.
+    """
+    rows = range(0, len(videos), -(-len(videos) // _MAX_MEASURED_ROWS))
+    texts = [text for row in rows for text in (*videos.get_captions(row), *videos.get_prompts(row))]
+    if clip is None:
+        sample = texts[:: -(-len(texts) // TOKENIZER_SAMPLES)]
+        tokenizer = train_tokenizer(sample, VOCABULARY_SIZE, MAX_TOKENS)
+    else:
+        tokenizer = load_tokenizer(get_component_folder(clip, "tokenizer"))
+    limit = min(MAX_TOKENS, tokenizer.model_max_length)
+    longest = max(map(len, tokenizer(texts, verbose=False).input_ids)) - 2
+    if longest > limit - 2:
         _log.warning(
             "The longest caption has about %d tokens, but only the first %d are used. Shorten the "
             "captions or describe the motion first.",
-            *(longest, MAX_TOKENS - 2),
+            *(longest, limit - 2),
         )
-    return min(MAX_TOKENS, 8 * math.ceil((1.25 * longest + 4) / 8))
+    return min(limit, 8 * math.ceil((1.25 * longest + 4) / 8))
 
 
 def _use_pretrained_clip(configs: dict[str, dict[str, Any]], models: DenoiserTrainConfig) -> None:
     """Skip the `text` stage and use the pretrained CLIP in `models.clip` instead."""
-    check_model_component("clip", models.clip, "content_encoder", TEXT_ENCODER)
     del configs["text"]
     for config in configs.values():
         config["clip"] = models.clip
@@ -369,14 +401,14 @@ def fit_linear_vae(stills: DecodedClips, resolution: int) -> LinearAutoencoder:
 
 
 def _log_plan(
-    vae: AutoencoderKL, stills: DecodedClips, size: ModelSize, fps: float, minutes: float
+    vae: AutoencoderKL, stills: DecodedClips, size: ModelSize, fps: float, duration: str
 ) -> None:
     """Log the chosen settings, and warn if the VAE cannot reconstruct the frames."""
     psnr = measure_psnr(vae, stack_first_frames(sample_single_frame_clips(stills, 32, seed=99)))
     _log.warning(
-        "Training for %g min on clips of %d frames at %dx%d and %g fps. The VAE has %d latent "
+        "Training for %s on clips of %d frames at %dx%d and %g fps. The VAE has %d latent "
         "channels and reconstructs the frames at %.1f dB.",
-        *(minutes, size.num_frames, size.resolution, size.resolution, fps),
+        *(duration, size.num_frames, size.resolution, size.resolution, fps),
         *(vae.config.latent_channels, psnr),
     )
     if psnr < MIN_PSNR:
@@ -386,7 +418,7 @@ def _log_plan(
         )
 
 
-def _warn_about_data(clips: Path, segments: Sequence[Segment], minutes: float) -> None:
+def _warn_about_data(clips: Path, segments: Sequence[Segment], minutes: float | None) -> None:
     """Warn if the dataset or the time budget is too small for the model to learn much."""
     videos = {segment.key for segment in segments if segment.length > 1}
     if not videos:
@@ -409,7 +441,7 @@ def _warn_about_data(clips: Path, segments: Sequence[Segment], minutes: float) -
             "will have little effect. Add these columns to the caption table to train them.",
             clips,
         )
-    if count_core_minutes(minutes) < MIN_CORE_MINUTES:
+    if minutes is not None and count_core_minutes(minutes) < MIN_CORE_MINUTES:
         _log.warning(
             "--minutes %g is too short to learn recognizable videos on this machine. Use at least "
             "--minutes %g.",

@@ -85,16 +85,28 @@ def run_recipe(
         for number, stage in enumerate(stages, start=1):
             is_finished = recipe.get_final_folder(stage.name).exists()
             yield RecipeProgress(stage, number, is_finished)
-            later = sum(
-                map(recipe.get_relative_duration, stages[number:])
-            ) / recipe.get_relative_duration(stage)
+            later = stages[number:]
+            is_timed = budget is not None and not all(map(recipe.has_fixed_steps, later))
+            steps = _count_equivalent_steps(recipe, later, stage)
             for num_steps, record in (
                 () if is_finished else _train(recipe, stage, budget, processes)
             ):
-                left = record["seconds_left"] + later * num_steps * record["seconds_per_step"]
-                left = budget.get_remaining_seconds() if budget else left
+                left = record["seconds_left"] + steps * record["seconds_per_step"]
+                if budget and is_timed:
+                    left = max(record["seconds_left"], budget.get_remaining_seconds())
                 yield RecipeProgress(stage, number, False, record, num_steps, left)
             _assemble_models(recipe)
+
+
+def _count_equivalent_steps(recipe: Recipe, stages: Sequence[Stage], current: Stage) -> float:
+    """Estimate how many steps of the stage `current` take as long as all of `stages`."""
+
+    def get_step_cost(stage: Stage) -> float:
+        nominal = recipe.default_stage_configs[stage.name].num_steps
+        return recipe.get_relative_duration(stage) / nominal
+
+    costs = (recipe.load_stage(stage).num_steps * get_step_cost(stage) for stage in stages)
+    return sum(costs) / get_step_cost(current)
 
 
 def _train(

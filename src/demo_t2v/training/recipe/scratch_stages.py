@@ -17,6 +17,7 @@ GPU_CORES: Final = 40
 MAX_CORES: Final = 8
 """Maximum useful number of CPU cores. More cores barely speed up training of these small models."""
 TEXT_WIDTH: Final = 128
+VOCABULARY_SIZE: Final = 4000
 STAGES: Final = (
     Stage(name="text", description="CLIP text and image encoders", minutes=1),
     Stage(name="stills", description="image denoiser", minutes=17),
@@ -98,7 +99,7 @@ def build_stage_configs(
         **shared,
         "batch_size": 32,
         "lr": 5e-4,
-        "vocab_size": 4000,
+        "vocab_size": VOCABULARY_SIZE,
         "token_embedding_std": 1.0,
         "model": {
             "projection_dim": TEXT_WIDTH,

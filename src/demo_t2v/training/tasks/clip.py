@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import json
+import unicodedata
+from collections.abc import Sequence
 from pathlib import Path
 from typing import Any, Final, Self
 
@@ -10,10 +12,14 @@ import torch
 from torch import Tensor, nn
 from transformers import CLIPConfig, CLIPModel, CLIPTextModel, CLIPTokenizer
 
+from demo_t2v.conditioning.vocabulary import UNSPACED
 from demo_t2v.config import ConfigError
+from demo_t2v.core.messages import warn_once
+from demo_t2v.core.weight_files import read_safetensors_header
 from demo_t2v.data.image_preprocessing import ImagePreprocessing
 from demo_t2v.loaders.model_folder import get_component_folder
 from demo_t2v.models.tokenizer import build_clip_vocabulary
+from demo_t2v.training.checkpointing import CheckpointManager
 from demo_t2v.training.config import ClipTrainConfig, MotionEncoderTrainConfig
 from demo_t2v.training.data.features import load_tokenizer
 from demo_t2v.training.data.samples import Sample, SampleSource, derive_sample_seed
@@ -100,6 +106,13 @@ class ClipTask(SimpleTask):
         ids: Tensor = self.tokenizer(
             captions, padding=True, truncation=True, return_tensors="pt"
         ).input_ids
+        limit = self.tokenizer.model_max_length
+        may_be_cut = self.samples is not None and ids.shape[1] == limit
+        if may_be_cut and max(map(len, self.tokenizer(captions, verbose=False).input_ids)) > limit:
+            warn_once(
+                f"Some captions are truncated to {limit} tokens. Shorten them, or increase "
+                "`model.text_config.max_position_embeddings`."
+            )
         return ids
 
     def loss(self, batch: tuple[Tensor, Tensor]) -> tuple[Tensor, dict[str, float]]:
@@ -157,7 +170,13 @@ def build_tokenizer(
     else:
         drawn = map(samples.sample, range(TOKENIZER_SAMPLES))
         captions = [caption for sample in drawn for caption in _list_captions(sample)]
-    tokenizer = train_tokenizer(captions, config.vocab_size, sizes["max_position_embeddings"])
+    length = sizes["max_position_embeddings"]
+    tokenizer = train_tokenizer(captions, config.vocab_size, length)
+    if any(map(UNSPACED.search, captions)) and _count_saved_tokens(config) not in (
+        0,
+        len(tokenizer),
+    ):
+        tokenizer = _learn_merges(captions, config.vocab_size, length)  # resume a run of 0.6
     tokens = {
         "vocab_size": len(tokenizer),
         "bos_token_id": tokenizer.bos_token_id,
@@ -171,10 +190,31 @@ def train_tokenizer(captions: list[str], vocab_size: int, length: int) -> CLIPTo
     """Train a CLIP tokenizer by learning byte-pair merges from `captions`.
 
     As in CLIP's vocabulary, every byte has a word-internal and a word-final token, so any word can
-    be encoded. The end-of-text token has the highest id.
+    be encoded. In scripts without spaces, each character is one token, because merges would turn a
+    whole caption into one. The end-of-text token has the highest id.
     """
-    learned = CLIPTokenizer().train_new_from_iterator(captions, vocab_size, show_progress=False)  # type: ignore[no-untyped-call]
+    texts = [unicodedata.normalize("NFC", caption) for caption in captions]
+    characters = sorted({*UNSPACED.findall("".join(texts))})
+    words = [UNSPACED.sub(" ", text) for text in texts]
+    return _learn_merges(words, vocab_size, length, characters)
+
+
+def _learn_merges(
+    texts: list[str], vocab_size: int, length: int, characters: Sequence[str] = ()
+) -> CLIPTokenizer:
+    learned = CLIPTokenizer().train_new_from_iterator(texts, vocab_size, show_progress=False)  # type: ignore[no-untyped-call]
     model = json.loads(learned.backend_tokenizer.to_str())["model"]
     merges = [tuple(pair) for pair in model["merges"]]
-    vocabulary = build_clip_vocabulary(merges, "<|startoftext|>", "<|endoftext|>")
-    return CLIPTokenizer(vocab=vocabulary, merges=merges, model_max_length=length)  # type: ignore[arg-type]
+    entries = [*merges, *((character,) for character in characters)]
+    vocabulary = build_clip_vocabulary(entries, "<|startoftext|>", "<|endoftext|>")
+    tokenizer = CLIPTokenizer(vocab=vocabulary, merges=merges, model_max_length=length)  # type: ignore[arg-type]
+    tokenizer.add_tokens([*characters])  # added tokens are matched before words are split
+    return tokenizer
+
+
+def _count_saved_tokens(config: ClipTrainConfig | MotionEncoderTrainConfig) -> int:
+    """Return the vocabulary size of the run's latest checkpoint, or 0 if it has none."""
+    if (folder := CheckpointManager(config).find("auto")) is None:
+        return 0
+    header, _ = read_safetensors_header(folder / "weights.safetensors")
+    return next((v["shape"][0] for key, v in header.items() if "token_embedding" in key), 0)
