@@ -210,7 +210,7 @@ def test_valid_paths_need_no_folder_listing(
 ) -> None:
     """WebVid has 10 million files."""
     build(tmp_path, *LAYOUTS["WebVid"])
-    monkeypatch.delattr("demo_t2v.data.pairing.finder.list_files")
+    monkeypatch.delattr("demo_t2v.data.pairing.finder.list_dataset_files")
     pairs = pair_videos(tmp_path / "videos", tmp_path / "results.csv").pairs
     assert [pair.key for pair in pairs] == ["001_050/11", "051_100/12"]
 

@@ -13,6 +13,7 @@ from unittest import mock
 
 import numpy as np
 import torch
+import yaml
 from PIL import Image
 
 import official_sizes
@@ -25,7 +26,7 @@ from demo_t2v.loaders.model_folder import ModelError
 from demo_t2v.model_zoo import memory
 from demo_t2v.model_zoo.model import resolve_device_for
 from demo_t2v.model_zoo.resolve import resolve
-from demo_t2v.training.lora_config import _choose_device_settings
+from demo_t2v.training.lora_config import write_lora_config
 from demo_t2v.web.server import open_session
 from fake_gpu import KIND, gpu, install
 from helpers import in_process
@@ -127,7 +128,11 @@ def main(demo: str) -> dict[str, Any]:
     with mock.patch.object(gpu, "get_device_properties", return_value=turing):
         families = (specs.WAN, specs.LTX2, specs.DEMO)
         seen["dtypes"] = {s.family: resolve_device_for(s, "auto", "auto")[1] for s in families}
-        seen["dtypes"]["LoRA"] = _choose_device_settings("org/name")["mixed_precision"]
+        Path("clips").mkdir()
+        Path("clip.mp4").rename("clips/a.mp4")
+        Path("clips/a.txt").write_text("a car", encoding="utf-8")
+        lora = yaml.safe_load(write_lora_config(Path("clips"), model=demo).read_bytes())
+        seen["dtypes"]["LoRA"] = lora["mixed_precision"]
     with mock.patch.object(memory, "get_ram_and_swap", return_value=16 * 10**9):
         try:
             load("Wan 2.2 5B", offload="group")

@@ -180,7 +180,11 @@ def test_failed_prompt_does_not_affect_others(runner: Runner) -> None:
         (failure.failure_record["id"], failure.failure_record["reason"]) for failure in failures
     ] == [
         ("b", str(JOBS[1].text_inputs)),  # its embeddings are missing
-        ("f", "The model produced NaN or infinite values. Try --dtype float32."),
+        (
+            "f",
+            "The model produced NaN or infinite values in float32. Lower the guidance scales and "
+            "strengths, or check that its weights are intact.",
+        ),
     ]
     assert steps == len(JOBS) - 1  # the steps of failed attempts do not count
     with pytest.raises(ArithmeticError, match="float32"):

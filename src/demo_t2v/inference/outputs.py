@@ -243,7 +243,9 @@ class OutputFolder:
 
         def belongs_to_job(name: str) -> bool:
             entry = entries[name]
-            return entry is not None and entry.get("prompt") == job.prompt and _has_seed(entry, job)
+            if entry is None or _with_lf(entry.get("prompt")) != _with_lf(job.prompt):
+                return False
+            return _has_seed(entry, job)
 
         def is_free(name: str) -> bool:
             return entries[name] is None or not self._exists(self.path / name)

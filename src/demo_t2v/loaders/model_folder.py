@@ -388,7 +388,8 @@ def list_unused_weights(names: Iterable[str], variant: str | None = None) -> lis
 
 def remove_local_paths(folder: Path) -> None:
     """Remove the paths that diffusers and transformers record from a saved model's configs."""
-    for file in (*folder.glob("model_index.json"), *folder.glob("*/[!.]*config.json")):
+    files = (*folder.glob("model_index.json"), *folder.glob("*/*config.json"))
+    for file in (file for file in files if not file.name.startswith(".")):
         config = json.loads(file.read_bytes())
         kept = {k: v for k, v in config.items() if k not in ("_name_or_path", "name_or_path")}
         if kept != config:

@@ -22,8 +22,7 @@ from demo_t2v.loaders.model_folder import (
 )
 from demo_t2v.loaders.single_file import TransformerFile, load_connectors, load_single_file
 from demo_t2v.model_zoo.custom_weights import ValidatedLora, apply_loras
-from demo_t2v.model_zoo.memory import check_offload
-from demo_t2v.model_zoo.offloading import enable_group_offload, enable_model_offload
+from demo_t2v.model_zoo.offloading import check_offload, enable_group_offload, enable_model_offload
 from demo_t2v.pipeline import DemoPipeline
 
 

@@ -305,23 +305,13 @@ def limit_memory_to_device(
         active = estimate_activation_bytes(networks, request, candidates[0])
         overhead = OVERHEAD["cpu" if device == "cpu" else "gpu"]
         overlap = min(active[name] for name in DENOISING_COMPONENTS) * overhead
-    free = get_usable_memory(device)
+    free = min(memory, get_usable_memory(device))
     if needs[0] + overlap <= free or min(needs) > memory:
         return config
     groups = groupby(zip(candidates, needs, strict=True), lambda p: (p[0].vae_tiling, p[0].fp8))
     leanest = (min(need for _, need in group) for _, group in groups)
     limit = max(free, next(need for need in leanest if need <= memory))
     return config.model_copy(update={"max_memory": limit})
-
-
-def check_offload(offload: str, device: str) -> None:
-    """Raise ModelError if CPU offloading is unavailable."""
-    kind = device.partition(":")[0]
-    if kind in SHARED_MEMORY:
-        raise ModelError(
-            f"`--offload {offload}` requires a GPU with dedicated memory. Use `--offload none` on "
-            f"{kind}."
-        )
 
 
 def _can_choose_offload(model: ModelInfo, config: InferenceConfig) -> bool:

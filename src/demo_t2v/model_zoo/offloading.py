@@ -9,6 +9,18 @@ from diffusers.hooks import apply_group_offloading
 
 from demo_t2v.backbones.activations import TEXT_ENCODER
 from demo_t2v.config.inference import TRANSFORMERS
+from demo_t2v.core.devices import SHARED_MEMORY
+from demo_t2v.loaders.model_folder import ModelError
+
+
+def check_offload(offload: str, device: str) -> None:
+    """Raise ModelError if CPU offloading is unavailable."""
+    kind = device.partition(":")[0]
+    if kind in SHARED_MEMORY:
+        raise ModelError(
+            f"`--offload {offload}` requires a GPU with dedicated memory. Use `--offload none` on "
+            f"{kind}."
+        )
 
 
 def enable_model_offload(pipeline: Any, device: torch.device) -> None:

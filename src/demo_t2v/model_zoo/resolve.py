@@ -26,7 +26,7 @@ from demo_t2v.loaders.model_folder import (
 from demo_t2v.model_zoo.checkpoint_cache import get_cached_checkpoint
 from demo_t2v.model_zoo.fingerprint import compute_short_hash, get_cache_root, get_cached_folder
 from demo_t2v.model_zoo.foreign_layouts import check_local_layout
-from demo_t2v.model_zoo.memory import check_offload, count_weight_bytes, select_plan
+from demo_t2v.model_zoo.memory import count_weight_bytes, select_plan
 from demo_t2v.model_zoo.model import Dtype, ModelInfo, check_options, check_pipeline_class
 from demo_t2v.model_zoo.readers import HUB_ID as HUB_ID
 from demo_t2v.model_zoo.readers import OFFICIAL_REPOSITORIES, read_json_object
@@ -124,6 +124,8 @@ def resolve_for_config(config: InferenceConfig) -> ModelInfo:
 
     def inspect(folder: Path) -> None:
         if config.offload != "none" and config.engine != "ray":
+            from demo_t2v.model_zoo.offloading import check_offload  # imports diffusers
+
             check_offload(config.offload, resolve_device(config.device, config.dtype)[0])
         if get_spec(read_json_object(folder / "model_index.json")).motion_pipeline is not None:
             model = ModelInfo.read(name, folder)

@@ -18,7 +18,8 @@ from demo_t2v.core.operating_system import CAN_FORK, SUPPORTS_DEEPSPEED
 from demo_t2v.core.torch_builds import diagnose_unsupported_gpu, find_torchvision_mismatch
 from demo_t2v.loaders.model_folder import BUILT_IN
 from demo_t2v.losses.optical_flow import Raft
-from demo_t2v.model_zoo.readers import is_official_checkpoint
+from demo_t2v.model_zoo.readers import HUB_ID, is_official_checkpoint
+from demo_t2v.model_zoo.training_runs import is_training_output
 from demo_t2v.training.config import DenoiserTrainConfig, TrainConfig
 from demo_t2v.training.deepspeed_json import uses_cpu_adam
 from demo_t2v.training.networks import has_motion_branch
@@ -114,8 +115,9 @@ def uses_raft(config: TrainConfig) -> TypeGuard[DenoiserTrainConfig]:
     if config.base is None or "motion" in config.model or is_official_checkpoint(str(config.base)):
         return bool(config.model.get("motion", True))
     base = config.base if config.base.is_dir() else BUILT_IN.get(str(config.base), config.base)
-    is_known = (base / "unet" / "config.json").is_file()
-    return is_known and has_motion_branch(config.model_copy(update={"base": base}))
+    if (base / "unet" / "config.json").is_file():
+        return has_motion_branch(config.model_copy(update={"base": base}))
+    return not (HUB_ID.fullmatch(base.as_posix()) or is_training_output(base))
 
 
 def needs_cpu_adam_build(config: TrainConfig) -> bool:

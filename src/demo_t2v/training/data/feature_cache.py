@@ -199,12 +199,12 @@ class _CacheWriter:
         return missing
 
     def _list_misread_videos(self, number: int) -> list[str]:
-        """Check a chunk from before version 0.7 once, and mark it if its frames are correct."""
+        """Check a chunk from before version 0.7, and in a large cache, mark it if it is correct."""
         marker = self.folder / f".{number:05d}.checked"
         if marker.exists():
             return []
         misread = self._videos.list_misread_videos(self.chunks.get_file_stats(number))
-        if not misread:
+        if not misread and len(self.chunks) > 1:  # a small cache is quick to check again
             with suppress(OSError):  # the cache may be read-only
                 marker.touch()
         return misread
