@@ -96,7 +96,7 @@ def test_ltx_animates_an_image_in_bfloat16(tmp_path: Path) -> None:
 
 def test_collapsed_schedule_is_refused(root: Path) -> None:
     words = ("generate", "a", "--model", "a14b", "--flow-shift", "1e9")
-    in_process.assert_refused(root, "noise levels of 40 steps cannot be told apart", *words)
+    in_process.assert_refused(root, "noise levels of 40 steps are too close together", *words)
 
 
 def test_vocoder_runs_in_float32_and_cannot_cost_the_frames(root: Path, caplog: Any) -> None:

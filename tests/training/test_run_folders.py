@@ -15,6 +15,7 @@ from demo_t2v.config import load
 from demo_t2v.data.clips import VideoClips
 from demo_t2v.data.folder import list_dataset_files
 from demo_t2v.data.video import write_video
+from demo_t2v.pipeline import DemoPipeline
 from demo_t2v.training.config import AnyTrainConfig
 from demo_t2v.training.data.framing import warn_about_framing
 from demo_t2v.training.requirements import uses_raft
@@ -80,6 +81,15 @@ def test_saved_model_has_no_local_paths(clips: Path, tmp_path: Path) -> None:
         files = [*folder.rglob("*.json")]
         assert len(files) > 5
         assert not [file for file in files if b"name_or_path" in file.read_bytes()]
+
+
+def test_saving_a_model_leaves_other_configs_alone(clips: Path, tmp_path: Path) -> None:
+    others = {"web/tsconfig.json": b"// not JSON", "mine/config.json": b'{"_name_or_path": "a"}'}
+    for name, content in others.items():
+        (tmp_path / name).parent.mkdir()
+        (tmp_path / name).write_bytes(content)
+    DemoPipeline.from_pretrained(clips / "runs/first/final").save_pretrained(tmp_path)
+    assert {name: (tmp_path / name).read_bytes() for name in others} == others
 
 
 @pytest.mark.parametrize("how", ["--name", "--recipe", "--config"])

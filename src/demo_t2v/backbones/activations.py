@@ -141,6 +141,7 @@ def estimate_ltx2_activations(
     pixels = request.batch * request.height * request.width
     tokens = request.predictions * ((request.frames - 1) // 8 + 1) * (pixels // 32**2)
     width = config["num_attention_heads"] * config["attention_head_dim"]
+    copies = 30 if config.get("cross_attn_mod") else 24  # LTX-2.3 has more modulation tensors
     # The pipeline keeps the hidden states of all text encoder layers, for 1,024 tokens per prompt.
     texts = (
         request.effective_batch_size
@@ -151,7 +152,7 @@ def estimate_ltx2_activations(
     values = dict.fromkeys(networks, 2 * texts) | {
         "text_encoder": 3 * texts,
         "connectors": 7 * texts,
-        "transformer": 2 * texts + tokens * (30 if config.get("cross_attn_mod") else 24) * width,
+        "transformer": 2 * texts + tokens * copies * width,
         "vae": 2 * texts + _count_peak_vae_activations(request, 40 * request.frames, _LTX_TILES),
     }
     return {name: count * request.item for name, count in values.items()}

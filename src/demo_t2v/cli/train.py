@@ -140,10 +140,9 @@ def train(
                 "Pass either --config FILE or --clips FOLDER. The options --name and --model "
                 "require --clips."
             )
-        if config.with_name("source.json").is_file():  # a stage of a `--from-scratch` run
-            from demo_t2v.training.recipe.config import get_relocation_overrides
+        from demo_t2v.training.recipe.config import get_relocation_overrides
 
-            overrides = [*get_relocation_overrides(config), *overrides]
+        overrides = [*get_relocation_overrides(config), *overrides]
         folder_override = {"train_dataset.folder": clips} if clips else None
         requested = load(AnyTrainConfig, config, overrides, folder_override)
         from demo_t2v.training.checkpointing import parse_resume

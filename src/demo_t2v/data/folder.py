@@ -63,7 +63,7 @@ _SYSTEM_NAMES: Final = {
 _CAMERA_EXTENSIONS: Final = (".aae", ".lrf", ".lrv", ".thm")
 """Extensions of auxiliary camera files: edit sidecars, and action camera or drone previews."""
 SHEET_COMMENT: Final = b"demo-t2v contact sheet"
-"""The JPEG comment by which a training run's contact sheet is told from a training image."""
+"""The JPEG comment that distinguishes a run's contact sheet from a training image."""
 _MAX_EXAMPLES: Final = 3
 """Number of example files listed in a message."""
 _log = logging.getLogger(__name__)

@@ -268,7 +268,7 @@ def list_variant_weight_files(folder: Path, variant: str | None) -> list[Path]:
 
 
 def _follow_shard_index(files: list[Path]) -> list[Path]:
-    """Keep those of a component's weight files that are loaded if it is stored more than once.
+    """Select the weight files to load if a component is stored more than once.
 
     diffusers prefers the shards that the index names, and transformers prefers a single file.
     """
@@ -388,8 +388,10 @@ def list_unused_weights(names: Iterable[str], variant: str | None = None) -> lis
 
 def remove_local_paths(folder: Path) -> None:
     """Remove the paths that diffusers and transformers record from a saved model's configs."""
-    files = (*folder.glob("model_index.json"), *folder.glob("*/*config.json"))
-    for file in (file for file in files if not file.name.startswith(".")):
+    files = [*folder.glob("model_index.json")]
+    for name, _, _ in iter_components(json.loads(files[0].read_bytes()) if files else {}):
+        files += (folder / name / config for config in ("config.json", "tokenizer_config.json"))
+    for file in filter(Path.is_file, files):
         config = json.loads(file.read_bytes())
         kept = {k: v for k, v in config.items() if k not in ("_name_or_path", "name_or_path")}
         if kept != config:

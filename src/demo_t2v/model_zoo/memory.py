@@ -325,7 +325,7 @@ def list_leaner_offloads(
 ) -> list[Offload]:
     """Return the offloading strategies to try, in order, if `plan` runs out of memory.
 
-    diffusers cannot undo group offloading, so no strategy follows it.
+    No strategy follows group offloading, because its hooks are not removed.
     """
     kind = resolve_device(config.device, config.dtype)[0].partition(":")[0]
     if kind in SHARED_MEMORY or not _can_choose_offload(model, config):

@@ -297,8 +297,8 @@ class ModelInfo:
         shift, steps = config.flow_shift or 1, config.num_inference_steps
         if max(shift, 1 / shift) * steps > _MAX_SHIFTED_STEPS:
             raise ConfigError(
-                f"With `flow_shift` {shift:g}, the noise levels of {steps} steps cannot be told "
-                "apart. Use a shift between 1 and 20."
+                f"With `flow_shift` {shift:g}, the noise levels of {steps} steps are too close "
+                "together. Use a shift between 1 and 20."
             )
         window = config.window_frames or self.defaults.frames
         if config.window_stride is not None and config.window_stride > window:

@@ -195,7 +195,7 @@ class Recipe:
 
 def get_relocation_overrides(file: Path) -> list[str]:
     """Return overrides that keep a stage config of a moved `--from-scratch` run in its own run."""
-    if not file.with_name(SOURCE_FILE).is_file() or not file.with_name("recipe.yaml").is_file():
+    if not all((file.parent / name).is_file() for name in (SOURCE_FILE, "recipe.yaml")):
         return []
     recipe = Recipe.read(file.with_name("recipe.yaml"))
     stages = [stage for stage in recipe.config.stages if stage.name == file.stem]

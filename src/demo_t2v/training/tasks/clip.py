@@ -172,10 +172,8 @@ def build_tokenizer(
         captions = [caption for sample in drawn for caption in _list_captions(sample)]
     length = sizes["max_position_embeddings"]
     tokenizer = train_tokenizer(captions, config.vocab_size, length)
-    if any(map(UNSPACED.search, captions)) and _count_saved_tokens(config) not in (
-        0,
-        len(tokenizer),
-    ):
+    saved = _count_saved_tokens(config) if any(map(UNSPACED.search, captions)) else 0
+    if saved and saved != len(tokenizer):
         tokenizer = _learn_merges(captions, config.vocab_size, length)  # resume a run of 0.6
     tokens = {
         "vocab_size": len(tokenizer),
