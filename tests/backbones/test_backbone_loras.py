@@ -191,7 +191,11 @@ def test_extracted_lora_with_differences_equals_diffusers(
     extra |= {"blocks.0.norm3.diff": torch.zeros(32), "blocks.0.diff_m": torch.ones(1, 6, 32)}
     tensors |= {f"diffusion_model.{key}": value for key, value in extra.items()}
     save_file(tensors, file)
-    expected = predict(with_diffusers_lora(transformer, file))
+    reference = with_diffusers_lora(transformer, file)
+    for layer in reference.modules():  # diffusers before 0.40 scales mixed ranks wrongly
+        if hasattr(layer, "lora_A"):
+            layer.scaling = dict.fromkeys(layer.scaling, 1.0)
+    expected = predict(reference)
     for part, shape in (("down", (RANK, 32)), ("up", (32, RANK))):
         tensors[f"diffusion_model.blocks.0.cross_attn.k_img.lora_{part}.weight"] = torch.ones(shape)
     save_file(tensors, file)
