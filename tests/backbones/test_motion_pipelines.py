@@ -516,7 +516,7 @@ def test_resumed_download_needs_space_only_for_missing_files(
     weights = resolve("org/wan").folder / "vae/diffusion_pytorch_model.safetensors"
     size = weights.stat().st_size
     weights.resolve().unlink()
-    weights.unlink()
+    weights.unlink(missing_ok=True)  # the link, if the cache uses links
     monkeypatch.setattr(shutil, "disk_usage", lambda _: SimpleNamespace(free=size))
     assert resolve("org/wan").folder == weights.parents[1]
     assert weights.stat().st_size == size

@@ -14,7 +14,7 @@ from demo_t2v.cli.flag_names import normalize_flag
 from demo_t2v.core.shell import join_command
 from demo_t2v.inference.manifest import read_manifest
 from helpers import in_process
-from helpers.systems import needs_symlinks
+from helpers.systems import IS_WINDOWS, needs_symlinks
 
 CLIP = "task: clip\nlog_dir: run\nnum_steps: 1\nbatch_size: 2\nlr: 1e-3\ntensorboard: off\n"
 DENOISER = (
@@ -24,6 +24,8 @@ DENOISER = (
     "model: {block_out_channels: [4, 4], attention: [on, on], layers_per_block: 1, "
     "cross_attention_dim: 24, attention_head_dim: 4, num_input_heads: 1, norm_num_groups: 2}\n"
 )
+
+TOO_LONG = "Windows limits paths to 260" if IS_WINDOWS else "File name too long"
 
 
 @pytest.fixture(scope="module")
@@ -183,12 +185,12 @@ def folder(files: Path) -> Iterator[Path]:
             "generate --prompts empty.parquet",
             "empty.parquet is empty. Expected a table with a `prompt`",
         ),
-        (f"generate --prompts {'a' * 300}", "aaa: File name too long"),
-        (f"generate a --model model --out {'a' * 300}", "File name too long"),
-        (f"generate a --model {'a' * 300}", "File name too long"),
+        (f"generate --prompts {'a' * 300}", TOO_LONG),
+        (f"generate a --model model --out {'a' * 300}", TOO_LONG),
+        (f"generate a --model {'a' * 300}", TOO_LONG),
         (f"generate a --model model --lora {'a' * 300}.safetensors", "File name too long"),
-        (f"evaluate sprites --out {'a' * 300}", "File name too long"),
-        (f"train --config clip.yaml log_dir={'a' * 300}", "File name too long"),
+        (f"evaluate sprites --out {'a' * 300}", TOO_LONG),
+        (f"train --config clip.yaml log_dir={'a' * 300}", TOO_LONG),
         ("generate car deepspeed_config=deep.json", "deep.json: The JSON is nested too deeply"),
         ("grid --content a --content b.csv --motion falls", "--content b.csv is a prompt file and"),
         ("grid --content none.csv --motion falls", "none.csv contains no prompts"),

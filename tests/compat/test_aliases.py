@@ -188,7 +188,7 @@ def test_old_script_path_forwards_to_a_script(name: str, monkeypatch: pytest.Mon
 
 
 def test_legacy_csv_reader_returns_the_same_rows(tmp_path: Path) -> None:
-    (tmp_path / "a.csv").write_text('a,b\n"x\ny",2\n')
+    (tmp_path / "a.csv").write_bytes(b'a,b\n"x\ny",2\n')
     assert [*read_rows(tmp_path / "a.csv", ValueError)] == [(1, ["a", "b"]), (3, ["x\ny", "2"])]
     (tmp_path / "a.csv").write_text('a,"b"c\n')
     for file, message in (("a.csv", "line 1 is not valid CSV"), ("b.csv", "Cannot read")):

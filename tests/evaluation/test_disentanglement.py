@@ -225,7 +225,7 @@ def test_variants_are_validated_before_generation(place, variant, problem):
         (["--plot", "d.svg"], "--plot must be a .png file"),
         (["--variant", "motion_strength=-1"], "motion_strength"),
         (["--variant", "model=none"], "The model 'none' was not found."),
-        (["--variant", "negative_prompt='a"], "--variant negative_prompt='a: No closing quotation"),
+        (["--variant", 'negative_prompt="a'], '--variant negative_prompt="a: No closing quotation'),
         (["--variant", "motion_prompt=falls"], "motion prompts itself. Remove `motion_prompt`"),
         (["--out", "."], ". is a folder."),
     ],

@@ -404,11 +404,10 @@ def test_videomae_loads_the_official_checkpoint_format(tmp_path, monkeypatch):
     frames = np.random.default_rng(0).integers(256, size=(4, 16, 16, 3), dtype=np.uint8)
     now, published = (VideoMAE(name).extract(frames) for name in ("now", "published"))
     np.testing.assert_array_equal(published, now)
-    torch.save(state | {"a": MaliciousPickle()}, "published/pytorch_model.bin")
-    with pytest.raises(
-        UserError, match=r"^Cannot load the weights in published because the file is"
-    ):
-        VideoMAE("published")
+    network.config.save_pretrained("unsafe")
+    torch.save(state | {"a": MaliciousPickle()}, "unsafe/pytorch_model.bin")
+    with pytest.raises(UserError, match=r"^Cannot load the weights in unsafe because the file is"):
+        VideoMAE("unsafe")
     assert not Path("made").exists()
 
 
@@ -423,9 +422,10 @@ def test_videomae_without_a_classifier_needs_all_its_weights(tmp_path):
     weights = load_file(tmp_path / "model.safetensors")
     lost = "encoder.layer.0.output.dense.weight"
     del weights[lost]
-    save_file(weights, tmp_path / "model.safetensors", metadata={"format": "pt"})
+    VIDEOMAE.save_pretrained(tmp_path / "partial")
+    save_file(weights, tmp_path / "partial" / "model.safetensors", metadata={"format": "pt"})
     with pytest.raises(UserError, match=lost):
-        VideoMAE(tmp_path)
+        VideoMAE(tmp_path / "partial")
     (tmp_path / "config.json").write_text('{"model_type": "clip"}')
     with pytest.raises(EvaluationError, match="of type videomae, but found clip"):
         VideoMAE(tmp_path)

@@ -19,7 +19,7 @@ from demo_t2v.evaluation.results import read_results
 from demo_t2v.evaluation.videos import VideoSource, list_videos
 from helpers.in_process import run
 from helpers.numbered_videos import numbers, write_numbered
-from helpers.program import ROOT, assert_one_line
+from helpers.program import ROOT, assert_one_line, slashes
 
 BLACK = np.zeros((8, 32, 32, 3), np.uint8)
 BLINKING = BLACK.copy()
@@ -38,7 +38,7 @@ def test_static_and_blinking_videos(tmp_path):
     write(tmp_path / "clips[old] a[/b]", still=BLACK, blinking=BLINKING)
     done = run(tmp_path, "evaluate", "videos", "clips[old] a[/b]", "--out", "r.json")
     assert (done.returncode, done.stderr) == (0, "")
-    assert "clips[old] a[/b]" in done.stdout
+    assert "clips[old] a[/b]" in slashes(done.stdout)
     assert "temporal flickering" in done.stdout
     # Metrics that lack the same weights share one line, and its URL is not wrapped.
     missing = "- FID, KID, Inception Score: This metric requires InceptionV3 weights. Download "

@@ -25,7 +25,7 @@ from demo_t2v.evaluation.synthetic.score import ScoreReport, SourceScores, Video
 from helpers.browser import chromium, needs_chromium
 from helpers.in_process import run
 from helpers.program import ROOT, assert_one_line
-from helpers.systems import needs_symlinks
+from helpers.systems import IS_WINDOWS, needs_linux, needs_symlinks
 
 SPECIAL_CHARS = "a|b*c*_d_ <script>alert(1)</script> & \\100%"
 DARK_PAGE = "rgb(20, 23, 27)"
@@ -84,12 +84,15 @@ def attributes(page, name):
     return [unescape(value) for value in re.findall(rf'\b{name}="([^"]*)"', page)]
 
 
+WILD_FOLDER = "wild " + re.sub(r'[/\\|*<>:"?\n]' if IS_WINDOWS else "/", "", SPECIAL_CHARS)
+
+
 @pytest.fixture(scope="module")
 def measured(tmp_path_factory):
     """Two evaluated video folders with manifests, and the report that compares them."""
     folder = tmp_path_factory.mktemp("measured")
     rng = np.random.default_rng(0)
-    for model, spread in (("calm", 20), (f"wild {SPECIAL_CHARS.replace('/', '')}", 200)):
+    for model, spread in (("calm", 20), (WILD_FOLDER, 200)):
         (folder / model).mkdir()
         with (folder / model / "manifest.jsonl").open("w") as manifest:
             for number in range(3):
@@ -184,7 +187,7 @@ def test_sprite_scores_are_tested_by_mcnemar_and_share_their_real_clips(tmp_path
 def test_markdown_escapes_names(measured):
     text = (measured / "page" / "report.md").read_text("utf-8")
     head = tables(text)[0][0]
-    assert head[3] == " ".join(f"wild {SPECIAL_CHARS.replace('/', '')}".split())
+    assert head[3] == " ".join(WILD_FOLDER.split())
     assert "<" not in text.replace("\\<", "")
 
 
@@ -194,7 +197,7 @@ def test_latex_is_escaped_and_has_booktabs(measured):
         r"{[}y] -{}-z \textless{}q\textgreater{}"
     )
     text = (measured / "page" / "report.tex").read_text("utf-8")
-    assert r"\textbackslash{}100\%" in text
+    assert (r"\& 100\%" if IS_WINDOWS else r"\textbackslash{}100\%") in text
     assert re.search(r"calm minus wild .* & \$-\$\d", text)  # a real minus sign, not a hyphen
     bare = re.sub(r"\\[\\{}&%#_$]", "", text)
     assert bare.count("{") == bare.count("}")
@@ -244,6 +247,7 @@ def test_html_report_renders_in_a_browser(measured):
     assert colors == {"light": "rgb(255, 255, 255)", "dark": DARK_PAGE}
 
 
+@needs_linux("file names that are not UTF-8")
 def test_only_unchanged_videos_are_shown(tmp_path):
     """Non-UTF-8 names become question marks in the HTML but are preserved in the results."""
     folder, name = os.fsdecode(b"\xe9t\xe9"), os.fsdecode(b"caf\xe9")

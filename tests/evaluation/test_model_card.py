@@ -21,7 +21,7 @@ from demo_t2v.evaluation.synthetic.score import (
 from demo_t2v.loaders.model_folder import BUILT_IN
 from demo_t2v.visualization.grids import CAPTION_WIDTH, FRAME_HEIGHT, GAP
 from helpers import in_process
-from helpers.program import assert_one_line
+from helpers.program import assert_one_line, slashes
 
 SPECIAL_CHARS = (
     'a car | <script>alert("1")</script> **falls** ![x](http://example.org/y.png) www.example `now`'
@@ -61,7 +61,7 @@ def written(workspace: Path, *args: object) -> tuple[dict[str, Any], str]:
     """Write a card with the given options and return its front matter and text."""
     done = in_process.run(workspace, "card", "model", "--overwrite", *args)
     assert done.returncode == 0, done.stderr
-    assert done.stdout.splitlines()[0] == "model/README.md"
+    assert slashes(done.stdout).splitlines()[0] == "model/README.md"
     card = ModelCard.load(workspace / "model" / "README.md")
     metadata: dict[str, Any] = card.data.to_dict()
     return metadata, card.text
@@ -137,7 +137,7 @@ def test_cards_for_built_in_models(tmp_path: Path) -> None:
     defaults = {"negative_prompt": "ugly, <b>static"}
     index.write_text(json.dumps(json.loads(index.read_text("utf-8")) | defaults))
     done = in_process.run(tmp_path, "card", "base")
-    assert (done.returncode, done.stdout) == (0, "base/README.md\n"), done.stderr
+    assert (done.returncode, slashes(done.stdout)) == (0, "base/README.md\n"), done.stderr
     text = (folder / "README.md").read_text("utf-8")
     assert "a base model for DEMO" in text
     expected = (

@@ -36,7 +36,7 @@ from demo_t2v.inference.manifest import read_manifest
 from demo_t2v.pipeline import DemoPipeline
 from demo_t2v.synthetic.sprites.renderer import render_clip, sample_trajectory
 from helpers import in_process, program
-from helpers.systems import link_or_copy, needs_launcher
+from helpers.systems import link_or_copy, needs_launcher, path_pattern
 from helpers.tiny_i3d import write_tiny_i3d
 from helpers.tiny_networks import tiny_unet
 
@@ -143,7 +143,7 @@ def test_missing_video_is_named_in_the_error(
     assert not run.work.missing
     gone = next((tmp_path / "out").rglob("b-a-pear-grows-1.mp4"))
     gone.unlink()
-    with pytest.raises(EvaluationError, match=f"Cannot read {gone}"):
+    with pytest.raises(EvaluationError, match=path_pattern(f"Cannot read {gone}")):
         run.measure()
 
 

@@ -151,7 +151,8 @@ def test_model_with_too_small_videos_is_rejected(tiny_folder: Path, tmp_path: Pa
 
 def test_write_prompts_exports_a_prompt_file(tmp_path, monkeypatch):
     """Also checks that a tilde after an equals sign expands to the home folder."""
-    monkeypatch.setenv("HOME", str(tmp_path / "home"))
+    for name in ("HOME", "USERPROFILE"):
+        monkeypatch.setenv(name, str(tmp_path / "home"))
     words = ("evaluate", "sprites", "--write-prompts=~/p.csv")
     done = run(tmp_path, *words, "--trained", 3, "--held-out", 2)
     file = tmp_path / "home" / "p.csv"

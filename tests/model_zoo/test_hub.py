@@ -1,5 +1,6 @@
 """Resolving model names to folders and to repositories on a local mock Hub."""
 
+import gc
 import re
 import shutil
 from collections.abc import Callable, Iterator
@@ -186,6 +187,7 @@ def test_official_download_resumes(tmp_path: Path, monkeypatch: pytest.MonkeyPat
     assert [stored in file.parents for file in files] == [False, True, True, False]
     (cached,) = stored.rglob("demo.pth")
     damaged = cached.resolve()
+    gc.collect()  # Windows cannot truncate a file that this process still maps
     damaged.write_bytes(b"")
     line = f". Delete {damaged} and run `demo-t2v download`"
     assert_one_line(in_process.run(tmp_path, *generate), 2, "demo.pth is empty", line)

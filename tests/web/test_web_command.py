@@ -18,7 +18,7 @@ from demo_t2v.web.proxies import bypass_proxies
 from helpers import in_process
 from helpers.processes import started
 from helpers.program import COMMAND, ENVIRONMENT, PYTHON, assert_one_line
-from helpers.systems import needs_signals
+from helpers.systems import IS_WINDOWS, needs_signals
 
 NEW_GRADIO = """
 import sys, tempfile, demo_t2v.__main__
@@ -112,8 +112,9 @@ def test_ignores_proxy_variables_and_supports_a_root_path(tmp_path, tiny_folder,
             ) as response:
                 assert json.load(response)["root"] == root
         assert list(tmp_path.glob("demo-t2v-web-*"))
-    assert process.returncode == 130  # after SIGTERM
-    assert not list(tmp_path.glob("demo-t2v-web-*"))
+    if not IS_WINDOWS:  # where terminating a process gives it no chance to clean up
+        assert process.returncode == 130  # after SIGTERM
+        assert not list(tmp_path.glob("demo-t2v-web-*"))
 
 
 @pytest.mark.skipif(find_spec("socksio") is not None, reason="socksio is installed")
@@ -130,9 +131,9 @@ def test_share_through_a_socks_proxy_requires_socksio(
 
 
 def test_proxies_are_restored(monkeypatch):
-    monkeypatch.setenv("NO_PROXY", "example.org")
     monkeypatch.delenv("no_proxy", raising=False)
+    monkeypatch.setenv("NO_PROXY", "example.org")
+    before = dict(os.environ)
     with bypass_proxies("localhost", "127.0.0.1"):
         assert os.environ["NO_PROXY"] == "example.org,localhost,127.0.0.1"
-    assert os.environ["NO_PROXY"] == "example.org"
-    assert "no_proxy" not in os.environ
+    assert dict(os.environ) == before

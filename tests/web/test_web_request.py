@@ -12,6 +12,7 @@ from demo_t2v.config import InferenceConfig
 from demo_t2v.config.inference import PRESETS, get_inference_options
 from demo_t2v.core.errors import UserError
 from demo_t2v.core.messages import escape_control_characters
+from demo_t2v.core.shell import split_command
 from demo_t2v.inference.grid import PromptGrid
 from demo_t2v.inference.jobs import make_jobs
 from demo_t2v.inference.workload import Workload
@@ -28,6 +29,7 @@ from demo_t2v.web.fields import NumberField, RequestError
 from demo_t2v.web.request import BASIC_FIELDS, SAMPLING_FIELDS, FormSpec, GenerationRequest
 from demo_t2v.web.timeline_editor import find_row_error
 from helpers import in_process
+from helpers.systems import IS_WINDOWS, needs_bash
 
 
 @pytest.fixture(scope="module")
@@ -255,7 +257,7 @@ def test_loaded_motion_tokens_are_not_rejected_as_tags(limits):
     )
     assert request.motion_prompt == "it <hop>"
     base = InferenceConfig(motion_word=("hop.safetensors",))
-    assert "'--motion-prompt=it <hop>'" in request.format_command(base)
+    assert "--motion-prompt=it <hop>" in split_command(request.format_command(base))
     assert request.format_command(base).endswith("--motion-word=hop.safetensors")
 
 
@@ -283,12 +285,13 @@ def test_grid_reads_one_prompt_per_line(limits):
 def test_command_includes_the_model_and_non_default_options():
     """The session tests also run the commands of every tab."""
     line = REQUEST.format_command(InferenceConfig())
+    quote = '"' if IS_WINDOWS else "'"
     assert line == (
-        "demo-t2v generate 'a car falls' --model=sprites --seed 7 --repeat 2 --steps 3 "
-        "--frames 4 --width 32 --height 32 --fps 8 --guidance 2.5"
+        f"demo-t2v generate {quote}a car falls{quote} --model=sprites --seed 7 --repeat 2 "
+        "--steps 3 --frames 4 --width 32 --height 32 --fps 8 --guidance 2.5"
     )
     base = InferenceConfig(model="a b", lora="x.safetensors", dtype="bfloat16")
-    line = line.replace("--model=sprites", "'--model=a b'")
+    line = line.replace("--model=sprites", f"{quote}--model=a b{quote}")
     assert REQUEST.format_command(base) == f"{line} --lora=x.safetensors --dtype=bfloat16"
 
 
@@ -323,6 +326,7 @@ def parse_with_shell(lines, folder):
     return [words.split("\0")[:-1] for words in done.stdout.decode().split("\1")[:-1]]
 
 
+@needs_bash
 def test_prompts_survive_shell_and_cli_parsing(limits, tmp_path, monkeypatch):
     """Covers prompts that look like flags, keys or paths, or that contain shell metacharacters."""
     for file in ("x.yaml", "prompts.csv", "my prompts.txt"):

@@ -1,6 +1,6 @@
 """Tests for web UI sessions on a small random pipeline: results, progress updates and history."""
 
-import shlex
+import re
 import threading
 import time
 import weakref
@@ -17,6 +17,7 @@ import torch
 from PIL import Image
 
 from demo_t2v.config import ConfigError, InferenceConfig
+from demo_t2v.core.shell import split_command
 from demo_t2v.data.video import read_video
 from demo_t2v.model_zoo.resolve import load_pipeline
 from demo_t2v.web import generation, visitor
@@ -149,7 +150,7 @@ def test_command_reproduces_the_frames(results, tmp_path, name):
     _, result = results[name]
     files = []
     for line in result.command.splitlines():
-        program, *arguments = shlex.split(line)
+        program, *arguments = split_command(line)
         assert program == "demo-t2v"
         done = in_process.run(tmp_path, *arguments)
         assert done.returncode == 0, done.stderr
@@ -316,7 +317,7 @@ def load(page, result):
 
 def test_a_missing_folder_does_not_block_later_requests(page, tmp_path, caplog):
     away = tmp_path.rename(tmp_path.with_name("away"))
-    assert "No such file or directory" in final_status(page)
+    assert re.search("No such file or directory|WinError 3", final_status(page))
     (record,) = caplog.records
     assert record.name == "demo_t2v.web.session"
     assert record.exc_info

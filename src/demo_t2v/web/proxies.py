@@ -12,9 +12,8 @@ def bypass_proxies(*hosts: str) -> Iterator[None]:
     """Temporarily add `hosts` to `NO_PROXY`. `*` matches all hosts."""
     variables = ("NO_PROXY", "no_proxy")
     previous = {name: os.environ.get(name) for name in variables}
-    os.environ.update(
-        dict.fromkeys(variables, ",".join([*filter(None, previous.values()), *hosts]))
-    )
+    entries = dict.fromkeys([*filter(None, previous.values()), *hosts])
+    os.environ.update(dict.fromkeys(variables, ",".join(entries)))
     try:
         yield
     finally:
