@@ -46,7 +46,7 @@ def test_static_and_blinking_videos(tmp_path):
     source = "inception-2015-12-05-6726825d.pth (https://github.com/toshas/torch-fidelity/"
     assert missing + source in done.stdout
     results = read_results(tmp_path / "r.json")
-    assert results.subject == "clips[old] a[/b]"
+    assert slashes(results.subject) == "clips[old] a[/b]"
     rows = {row["name"]: row["temporal flickering"] for row in results.videos}
     assert rows == {"still": 100.0, "blinking": 0.0}
     (estimate,) = [each.figure for each in results.metrics if each.name == "temporal flickering"]

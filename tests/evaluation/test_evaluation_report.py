@@ -24,7 +24,7 @@ from demo_t2v.evaluation.statistics import Estimate
 from demo_t2v.evaluation.synthetic.score import ScoreReport, SourceScores, VideoScore, save_report
 from helpers.browser import chromium, needs_chromium
 from helpers.in_process import run
-from helpers.program import ROOT, assert_one_line
+from helpers.program import ROOT, assert_one_line, slashes
 from helpers.systems import IS_WINDOWS, needs_linux, needs_symlinks
 
 SPECIAL_CHARS = "a|b*c*_d_ <script>alert(1)</script> & \\100%"
@@ -108,7 +108,9 @@ def measured(tmp_path_factory):
         assert run(folder, "evaluate", "videos", model, "--out", out).returncode == 0
     done = run(folder, "evaluate", "report", "calm.json", "wild.json", "--out", "page")
     assert (done.returncode, done.stderr) == (0, "")
-    assert done.stdout.split() == [f"page/report.{ending}" for ending in ("html", "tex", "md")]
+    assert slashes(done.stdout).split() == [
+        f"page/report.{ending}" for ending in ("html", "tex", "md")
+    ]
     return folder
 
 

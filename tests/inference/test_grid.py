@@ -21,6 +21,7 @@ from demo_t2v.visualization import video_grid
 from demo_t2v.visualization.video_grid import MAX_GRID_RESOLUTION, VideoGrid, compute_cell_height
 from helpers import in_process
 from helpers.pipelines import in_one_step
+from helpers.program import slashes
 from helpers.systems import link_or_copy
 
 CONTENTS = [("frog", "a frog in the sky"), ("car", "a car on the sand")]
@@ -134,7 +135,7 @@ def test_png_sheet(workdir: Path) -> None:
     entry = read_manifest(workdir / "outputs")[name]
     assert (entry["prompt"], entry["motion"]) == (CONTENTS[1][1], MOTIONS[1][1])
     again = in_process.run(workdir, *words)
-    assert (again.returncode, again.stdout) == (0, "outputs/grid\n")
+    assert (again.returncode, slashes(again.stdout)) == (0, "outputs/grid\n")
     assert "0 generated, 4 already existed" in again.stderr
 
 

@@ -72,13 +72,14 @@ def test_download_uses_the_official_layout_and_resumes(tmp_path: Path, hub: type
     assert hub.sent[0][1] > 0
     stored = [f"models/modelscopet2v/{name}" for name in FILES["modelscopet2v"][1]]
     stored += [f"models/DEMO/{name}" for name in FILES["demo"][1]]
-    assert slashes(done.stdout).splitlines() == stored
+    paths = [*map(Path, stored)]  # which ignore case on Windows
+    assert [*map(Path, done.stdout.splitlines())] == paths
     for file in map(Path, stored):
         assert (tmp_path / file).read_text("utf-8") == file.name * 100
     hub.sent.clear()
     with refuse() as address, hub_at(address, tmp_path / "other"):
         done = in_process.run(tmp_path, *DOWNLOAD)
-        assert (done.returncode, done.stdout.splitlines(), hub.sent) == (0, stored, [])
+        assert (done.returncode, [*map(Path, done.stdout.splitlines())], hub.sent) == (0, paths, [])
         Path(tmp_path, stored[0]).unlink()
         done = in_process.run(tmp_path, *DOWNLOAD)
     assert done.returncode == 2

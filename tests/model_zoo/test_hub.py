@@ -189,7 +189,7 @@ def test_official_download_resumes(tmp_path: Path, monkeypatch: pytest.MonkeyPat
     damaged = cached.resolve()
     gc.collect()  # Windows cannot truncate a file that this process still maps
     damaged.write_bytes(b"")
-    line = f". Delete {damaged} and run `demo-t2v download`"
+    line = f". Delete {damaged if cached.is_symlink() else 'it'} and run `demo-t2v download`"
     assert_one_line(in_process.run(tmp_path, *generate), 2, "demo.pth is empty", line)
     damaged.unlink()
     assert in_process.run(tmp_path, "download", "demo").returncode == 0

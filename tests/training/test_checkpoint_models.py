@@ -159,7 +159,7 @@ def test_run_folder_stands_for_its_latest_weights(caplog: pytest.LogCaptureFixtu
     assert done.returncode == 0, done.stderr
     with pytest.raises(ModelError, match=r"is corrupt\. Use another checkpoint"):
         resolve(str(LAST))
-    with pytest.raises(ModelError, match=r"not found\. The latest checkpoint of this run is run/"):
+    with pytest.raises(ModelError, match=r"not found\. The latest checkpoint of this run is run."):
         resolve("run/checkpoints/00000000")
 
 

@@ -90,7 +90,7 @@ def test_incomplete_vae_is_detected_when_clips_are_encoded(base: Path) -> None:
     with pytest.raises(ModelError, match=path_pattern(f"{base}/vae: 1 tensors are missing")):
         trained.batch(range(2))
     drop("vae/diffusion_pytorch_model.safetensors")(base)
-    with pytest.raises(ModelError, match=f"{base}/vae cannot be loaded"):
+    with pytest.raises(ModelError, match=path_pattern(f"{base}/vae cannot be loaded")):
         trained.batch(range(2))
 
 

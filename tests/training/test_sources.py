@@ -175,7 +175,7 @@ def test_writing_shards_is_deterministic_and_atomic(clips: VideoClips, tmp_path:
     assert one == other
     with pytest.raises(ClipError, match="a already exists"):
         write_shards(clips, tmp_path / "a")
-    with pytest.raises((OSError, UserError), match="too long"):
+    with pytest.raises((OSError, UserError), match=r"too long|Windows limits paths"):
         write_shards(clips, tmp_path / ("c" * 300))
     assert sorted(f.name for f in tmp_path.iterdir()) == ["a", "b"]
 

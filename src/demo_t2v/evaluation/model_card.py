@@ -111,7 +111,7 @@ def write_model_card(folder: Path, info: ModelCardInfo, overwrite: bool = False)
         with atomic_write(folder / SAMPLES) as partial:
             sheet.save(partial, "PNG", optimize=True)
     with atomic_write(folder / CARD) as partial:
-        partial.write_text(text, encoding="utf-8")
+        partial.write_text(text, encoding="utf-8", newline="\n")
     return files
 
 

@@ -11,6 +11,7 @@ from typing import Final
 import torch
 from torch import Tensor
 
+from demo_t2v.core.atomic_io import describe_os_error
 from demo_t2v.core.errors import UserError
 from demo_t2v.core.weight_files import check_weight_file
 
@@ -64,7 +65,7 @@ def read_weights(file: Path) -> dict[str, Tensor]:
     try:
         stream = file.open("rb")
     except OSError as error:
-        raise UserError(f"Cannot read {file} ({error.strerror}).") from None
+        raise UserError(f"Cannot read {file} ({describe_os_error(error, file)}).") from None
     with stream:
         try:
             state = torch.load(stream, map_location="cpu", weights_only=True)

@@ -32,6 +32,7 @@ import torch
 from huggingface_hub import try_to_load_from_cache
 from torch import Tensor
 
+from demo_t2v.core.atomic_io import describe_os_error
 from demo_t2v.core.errors import summarize_error
 from demo_t2v.core.weight_files import diagnose_download
 from demo_t2v.loaders.model_folder import (
@@ -286,7 +287,7 @@ def _load_checkpoint(file: Path) -> Any:
         else:
             problem = "is corrupt or is not a checkpoint"
     except PermissionError as error:
-        raise ModelError(f"{file} cannot be read ({error.strerror}).") from None
+        raise ModelError(f"{file} cannot be read ({describe_os_error(error, file)}).") from None
     except (RuntimeError, EOFError, OSError, ValueError, KeyError) as error:
         if "Cannot allocate memory" in str(error):
             size = f"{file.stat().st_size / 1e9:.1f} GB"
