@@ -151,7 +151,8 @@ def estimate_ltx2_activations(
     )
     values = dict.fromkeys(networks, 2 * texts) | {
         "text_encoder": 3 * texts,
-        "connectors": 7 * texts,
+        # LTX-2.3 normalizes each token instead of each prompt, with fewer temporary tensors.
+        "connectors": (5 if connectors.get("per_modality_projections") else 7) * texts,
         "transformer": 2 * texts + tokens * copies * width,
         "vae": 2 * texts + _count_peak_vae_activations(request, 40 * request.frames, _LTX_TILES),
     }
