@@ -3,21 +3,17 @@
     python benchmarks/footage_ablation.py DATA
     python benchmarks/footage_ablation.py DATA --validate
 
-DATA has the layout that `score_footage.py` describes. One base model is trained as in
-`demo-t2v train --from-scratch`. For each seed, every variant then continues from that base for the
-same number of steps, on the same clips and noise. All variants except `base, trained longer` freeze
-the base and train only the motion branch. Both encoders get the same caption, as in the paper.
+DATA has the layout that `score_footage.py` describes. The training set pans a window over its clips
+in four directions, and holds out one direction for each person. One base model is trained as in
+`demo-t2v train --from-scratch`. For each seed, every variant then continues from that base with the
+whole UNet trainable. Both encoders get the same caption, as in the paper. The columns are:
 
-A single frame reveals many actions, so the training set also has four versions of each video that
-differ only in time: slow or fast, and forward or reversed. The columns of the table are:
+- direction: videos that pan in the prompted direction. Chance is 25%.
+- speed: signed displacement along that direction, relative to the training clips.
+- held-out direction, held-out speed: the same for held-out combinations of person and direction.
+- held-out loss: diffusion loss on the held-out clips, with fixed noise and timesteps.
 
-- action, held-out action: videos that show the prompted action, for trained and held-out prompts.
-- direction, speed: videos of the four versions with the prompted direction and speed.
-- flow: mean optical flow relative to real clips.
-- held-out loss: diffusion loss on the held-out videos, with fixed noise and timesteps.
-- grad norm: median gradient norm before clipping, which reveals a loss that dominates training.
-
-The judges are validated on real clips first. Run the same command again to resume. To use several
+The judge is validated on the clips first. Run the same command again to resume. To use several
 cores or GPUs, start the command once for each, with `OMP_NUM_THREADS=1` or `CUDA_VISIBLE_DEVICES`.
 """
 
@@ -27,9 +23,10 @@ import argparse
 import csv
 import json
 import shutil
-import sys
+import time
 from collections.abc import Mapping, Sequence
 from functools import partial
+from itertools import pairwise
 from pathlib import Path
 from statistics import fmean, median
 from typing import Any, Final
@@ -37,24 +34,14 @@ from typing import Any, Final
 import torch
 from diffusers import DDPMScheduler
 from filelock import FileLock
-from footage_judge import (
-    NUM_FRAMES,
-    STRIDE,
-    RealVideo,
-    TemplateJudge,
-    TimedClip,
-    TimingJudge,
-    generate_clips,
-    mean_speed,
-    percent_equal,
-    read_split,
-    resample,
-)
+from footage_judge import NUM_FRAMES, generate_clips, read_split
+from footage_pans import Pan, make_pans, score_pans
 from torch.nn import functional as F
 
 from demo_t2v.cli.terminal import handle_cli_errors
 from demo_t2v.config import ConfigError, load, read_json
 from demo_t2v.core.atomic_io import atomic_write
+from demo_t2v.core.devices import is_cpu_training
 from demo_t2v.core.messages import silence_library_logs
 from demo_t2v.data.video import write_video
 from demo_t2v.diffusion.noise import NoiseProcess
@@ -67,90 +54,75 @@ from demo_t2v.training.recipe.config import Recipe
 from demo_t2v.training.recipe.from_scratch import prepare_from_scratch
 from demo_t2v.training.recipe.runner import train_stage
 
-LONGER: Final = "base, trained longer"
-LOSSES: Final = ("text_motion_weight", "video_motion_weight", "regularization_weight")
-LOSS_WEIGHT: Final = 0.1
-VARIANTS: Final[Mapping[str, Sequence[str]]] = {
-    LONGER: (),
-    "motion branch": (),
-    "motion branch, text-motion loss": LOSSES[:1],
-    "motion branch, video-motion loss": LOSSES[1:2],
-    "motion branch, regularization loss": LOSSES[2:],
-    "motion branch, all losses": LOSSES,
+SAME_STEPS: Final = "base, same steps"
+SAME_TIME: Final = "base, same time"
+"""Trains for as long as the motion branch with all three losses."""
+VARIANTS: Final[Mapping[str, Mapping[str, float]]] = {
+    SAME_STEPS: {},
+    SAME_TIME: {},
+    "motion branch, no losses": dict.fromkeys(
+        ("text_motion_weight", "video_motion_weight", "regularization_weight"), 0.0
+    ),
+    **{f"text-motion {weight}": {"text_motion_weight": weight} for weight in (0.01, 0.1, 0.3)},
 }
-"""The losses that each variant enables."""
-PRETRAINING: Final = {"text": 1, "stills": 3, "base": 3}
+"""The loss weights of each variant that differ from those of `--from-scratch`."""
+PRETRAINING: Final = {"text": 0.3, "stills": 0.85, "base": 0.45}
 """Steps of the stages that all variants share, as multiples of --steps."""
-FORMATS: Final = dict.fromkeys(("action", "held-out action", "direction", "speed"), "%")
-FORMATS.update({"flow": ".2f", "held-out loss": ".4f", "grad norm": ".2f"})
-MIN_JUDGE_ACCURACY: Final = 90
-FPS: Final = 24
-"""Frame rate at which all training videos are stored."""
+FORMATS: Final = {"direction": "%", "speed": ".2f", "held-out direction": "%"}
+FORMATS.update({"held-out speed": ".2f", "held-out loss": ".4f"})
+TIMED_STEPS: Final = 15
+FPS: Final = 8
 
 
 class Benchmark:
-    """The real clips and the judges that are fitted to them."""
+    """The panned clips, and one prompt for each combination of person and direction."""
 
     def __init__(self, data: Path) -> None:
-        self.train, self.held_out = read_split(data / "train"), read_split(data / "held-out")
-        self.timed_train = [clip for video in self.train for clip in resample(video)]
-        self.timed_held_out = [clip for video in self.held_out for clip in resample(video)]
-        self.templates = TemplateJudge(self.train + self.held_out)
-        self.timing = TimingJudge(self.timed_train)
+        self.pans = make_pans(read_split(data / "train"))
+        prompts = {pan.caption: pan for pan in self.pans}.values()
+        self.trained = [pan for pan in prompts if not pan.is_held_out]
+        self.held_out = [pan for pan in prompts if pan.is_held_out]
 
-    def validate(self) -> dict[str, float]:
-        """Return the accuracy of each judge on the held-out real clips."""
-        real = [(clip, video.motion) for video in self.held_out for clip in video.windows()]
-        found = [self.templates.action(clip) for clip, _ in real]
-        action = percent_equal(found, [motion for _, motion in real])
-        timed = self.timed_held_out
-        return {"action": action, **self.timing.score([clip.frames for clip in timed], timed)}
+    def validate(self) -> tuple[float, float]:
+        """Return the judge's direction accuracy and speed for the clips themselves."""
+        return score_pans([pan.frames for pan in self.pans], self.pans)
 
     def write_training_set(self, folder: Path) -> None:
-        """Write the training videos and their resampled versions as one dataset."""
-        # Repeat the frames of the resampled clips, so that all videos are sampled at `STRIDE`.
-        span = (NUM_FRAMES - 1) * STRIDE + 1
-        videos = [(video.caption, video.frames) for video in self.train]
-        for clip in self.timed_train:
-            videos.append((clip.caption, clip.frames.repeat_interleave(STRIDE, dim=0)[:span]))
+        """Write the clips that are not held out."""
         with (
             atomic_write(folder, new_folder=True) as new,
             (new / "metadata.csv").open("w", encoding="utf-8", newline="") as stream,
         ):
             table = csv.writer(stream)
             table.writerow(["file_name", "caption"])
-            for number, (caption, frames) in enumerate(videos):
-                write_video(frames.numpy(), new / f"{number:05}.mp4", FPS, "mp4")
-                table.writerow([f"{number:05}.mp4", caption])
+            for number, pan in enumerate(pan for pan in self.pans if not pan.is_held_out):
+                write_video(pan.frames.numpy(), new / f"{number:05}.mp4", FPS, "mp4")
+                table.writerow([f"{number:05}.mp4", pan.caption])
 
     def measure(self, pipeline: DemoPipeline, limit: int | None) -> dict[str, float]:
         """Generate and judge at most `limit` videos per prompt set."""
-        metrics, clips, real = {}, [], []
-        for name, split in (("action", self.train[::2]), ("held-out action", self.held_out)):
-            videos = split[:limit]
-            generated = generate_clips(pipeline, [video.caption for video in videos])
-            found = [*map(self.templates.action, generated)]
-            metrics[name] = percent_equal(found, [video.motion for video in videos])
-            clips += generated
-            real += [clip for video in videos for clip in video.windows(hop=24)]
-        timed: Sequence[TimedClip] = self.timed_held_out[:limit]
-        metrics |= self.timing.score(generate_clips(pipeline, [c.caption for c in timed]), timed)
-        metrics["flow"] = mean_speed(clips) / mean_speed(real)
-        return metrics | {"held-out loss": compute_loss(pipeline, self.held_out[:limit])}
+        metrics = {"held-out loss": compute_loss(pipeline, self.held_out[:limit])}
+        # There are three trained directions per person, so both sets have the same size.
+        for prefix, pans in (
+            ("", self.trained[:limit]),
+            ("held-out ", (3 * self.held_out)[:limit]),
+        ):
+            clips = generate_clips(pipeline, [pan.caption for pan in pans])
+            metrics[f"{prefix}direction"], metrics[f"{prefix}speed"] = score_pans(clips, pans)
+        return metrics
 
 
 @torch.no_grad()
-def compute_loss(pipeline: DemoPipeline, videos: Sequence[RealVideo]) -> float:
-    """Return the diffusion loss of each video's middle clip at four fixed timesteps."""
+def compute_loss(pipeline: DemoPipeline, pans: Sequence[Pan]) -> float:
+    """Return the mean diffusion loss of the clips at four fixed timesteps."""
     process = NoiseProcess(DDPMScheduler.from_config(pipeline.scheduler.config))
     timesteps = torch.tensor([125, 375, 625, 875], device=pipeline.device)
     generator, losses = torch.Generator().manual_seed(0), []
-    for video in videos:
-        windows = video.windows()
-        clip = windows[len(windows) // 2].to(pipeline.device)
+    for pan in pans:
+        clip = pan.frames.to(pipeline.device)
         latents = encode_clips(pipeline.vae, clip[None]).repeat(len(timesteps), 1, 1, 1, 1)
         noise = torch.randn(latents.shape, generator=generator).to(latents)
-        text, _ = pipeline.encode_prompt([video.caption] * len(timesteps))
+        text, _ = pipeline.encode_prompt([pan.caption] * len(timesteps))
         noisy = process.add_noise(latents, noise, timesteps)
         target = process.get_target(latents, noise, timesteps)
         prediction = pipeline.unet(noisy, timesteps, text.content, text.motion).sample
@@ -158,26 +130,55 @@ def compute_loss(pipeline: DemoPipeline, videos: Sequence[RealVideo]) -> float:
     return fmean(losses)
 
 
-def train(recipe: Recipe, stage: str, steps: int, keys: Mapping[str, Any]) -> Path:
-    """Train a stage of the recipe with some keys replaced, unless it is already finished."""
+def configure(recipe: Recipe, stage: str, steps: int, keys: Mapping[str, Any]) -> AnyTrainConfig:
+    """Return the config of a stage of the recipe, with some keys replaced."""
     (found,) = [item for item in recipe.config.stages if item.name == stage]
     shared = {"preview_prompts": ()} if stage in ("base", "demo") else {}
     config = recipe.load_stage(found).scale_to_steps(steps)
-    config = load(AnyTrainConfig, config, (), {**shared, "tensorboard": None, **keys})
+    return load(AnyTrainConfig, config, (), {**shared, "tensorboard": None, **keys})
+
+
+def configure_variant(
+    recipe: Recipe, variant: str, steps: int, keys: Mapping[str, Any]
+) -> AnyTrainConfig:
+    """Return the config of a variant. All variants drop the same prompts for CFG."""
+    shared = {"base": recipe.get_final_folder("base")}
+    shared |= {"p_zero": 0.1, "p_zero_motion": None, "p_zero_both": 0}
+    stage = "demo" if VARIANTS[variant] else "base"
+    return configure(recipe, stage, steps, {**shared, **VARIANTS[variant], **keys})
+
+
+def train(config: AnyTrainConfig) -> None:
+    """Train or resume a run, unless it is already finished."""
     if not (config.log_dir / "final").exists():
         log_training(str(config.log_dir), train_stage(config))
-    return config.log_dir
 
 
 def train_base(args: argparse.Namespace, resolution: int) -> Recipe:
     """Train the base model that all variants start from, and return its recipe."""
     overrides = [f"resolution={resolution}", f"num_frames={NUM_FRAMES}"]
-    overrides += [f"train_dataset.sample_fps={FPS / STRIDE}", *args.overrides]
+    overrides += [f"train_dataset.sample_fps={FPS}", *args.overrides]
     # The large budget only keeps decoding from being cut short. Step counts are set below.
     recipe = prepare_from_scratch(args.out / "data", args.out / "pretraining", 25, overrides)
     for stage, factor in PRETRAINING.items():
-        train(recipe, stage, factor * args.steps, {})
+        train(configure(recipe, stage, max(1, round(factor * args.steps)), {}))
     return recipe
+
+
+def measure_cost_ratio(recipe: Recipe, args: argparse.Namespace) -> float:
+    """Return the time of a step with the motion branch and all losses, relative to the base."""
+    file, folder = args.out / "cost.json", args.out / "timing"
+    if not file.exists():
+        # CPU time does not depend on how busy the machine is.
+        clock, seconds = time.process_time if is_cpu_training() else time.perf_counter, []
+        for variant in ("text-motion 0.01", SAME_STEPS):
+            shutil.rmtree(folder, ignore_errors=True)
+            keys = {"log_dir": folder, "log_interval": 1}
+            config = configure_variant(recipe, variant, min(TIMED_STEPS, args.steps + 1), keys)
+            times = [clock() for _ in train_stage(config)]
+            seconds.append(median(end - start for start, end in pairwise(times)))
+        file.write_text(json.dumps(seconds[0] / seconds[1]), encoding="utf-8")
+    return float(read_json(file))
 
 
 def run_variant(
@@ -189,17 +190,11 @@ def run_variant(
     folder: Path,
 ) -> dict[str, float]:
     """Train and measure one variant."""
-    keys = {"log_dir": folder, "base": recipe.get_final_folder("base"), "seed": 10 + seed}
-    keys |= {"p_zero": 0.1, "p_zero_motion": None, "p_zero_both": 0}
-    if variant != LONGER:
-        keys |= {loss: LOSS_WEIGHT * (loss in VARIANTS[variant]) for loss in LOSSES}
-        keys["freeze_unet"] = True
-    train(recipe, "base" if variant == LONGER else "demo", args.steps, keys)
+    factor = measure_cost_ratio(recipe, args) if variant == SAME_TIME else 1
+    keys = {"log_dir": folder, "seed": 10 + seed}
+    train(configure_variant(recipe, variant, max(1, round(factor * args.steps)), keys))
     shutil.rmtree(folder / "checkpoints", ignore_errors=True)
-    records = map(json.loads, (folder / "metrics.jsonl").read_text(encoding="utf-8").splitlines())
-    norm = median(record["grad_norm"] for record in records if "grad_norm" in record)
-    pipeline = load_pipeline(str(folder / "final"), "auto", "float32")
-    return benchmark.measure(pipeline, args.videos) | {"grad norm": norm}
+    return benchmark.measure(load_pipeline(str(folder / "final"), "auto", "float32"), args.videos)
 
 
 def check_settings(args: argparse.Namespace) -> None:
@@ -220,18 +215,16 @@ def main() -> None:
     parser.add_argument("data", type=Path)
     parser.add_argument("overrides", nargs="*", metavar="[STAGE.]KEY=VALUE")
     parser.add_argument("--out", type=Path, default=Path("runs/ablation"))
-    parser.add_argument("--steps", type=int, default=800, help="Steps per variant. Default: 800.")
+    parser.add_argument("--steps", type=int, default=350, help="Steps per variant. Default: 350.")
     parser.add_argument("--seeds", type=int, default=3, help="Default: 3.")
     parser.add_argument("--videos", type=int, help="Maximum number of videos per prompt set.")
-    parser.add_argument("--validate", action="store_true", help="Only validate the judges.")
+    parser.add_argument("--validate", action="store_true", help="Only validate the judge.")
     args = parser.parse_intermixed_args()
     silence_library_logs()
     with handle_cli_errors():
         benchmark = Benchmark(args.data)
-        for name, accuracy in benchmark.validate().items():
-            print(f"The {name} judge is correct for {accuracy:.0f}% of the held-out real clips.")
-            if accuracy < MIN_JUDGE_ACCURACY:
-                print(f"Do not rely on the {name} column for this footage.", file=sys.stderr)
+        accuracy, speed = benchmark.validate()
+        print(f"Judge on the real clips: direction {accuracy:.0f}%, speed {speed:.2f}.")
         if args.validate:
             return
         args.out.mkdir(parents=True, exist_ok=True)
@@ -239,7 +232,8 @@ def main() -> None:
             check_settings(args)
             if not (args.out / "data").exists():
                 benchmark.write_training_set(args.out / "data")
-            recipe = train_base(args, benchmark.train[0].frames.shape[1])
+            recipe = train_base(args, benchmark.pans[0].frames.shape[1])
+            print(f"A step with the motion branch costs {measure_cost_ratio(recipe, args):.2f}x.")
         run = partial(run_variant, benchmark, recipe, args)
         results = run_ablation(VARIANTS, args.seeds, args.out, run)
         print(format_ablation("variant", results, FORMATS))

@@ -18,6 +18,8 @@ from torch import Tensor
 from torch.nn import functional as F
 
 from demo_t2v.data.video import read_video
+from demo_t2v.evaluation.metrics.flicker import temporal_flickering
+from demo_t2v.evaluation.videos import VideoClip
 from demo_t2v.losses.optical_flow import clip_flow, lucas_kanade
 from demo_t2v.pipeline import DemoPipeline
 
@@ -26,8 +28,6 @@ STRIDE: Final = 3
 """Distance between the frames of a clip, in frames of the real video."""
 FLOW_SIZE: Final = (32, 32)
 BATCH_SIZE: Final = 6
-SPEEDS: Final = {"slowly": 1, "quickly": 3}
-"""The stride of each resampled speed."""
 
 
 @dataclass(frozen=True)
@@ -68,6 +68,11 @@ def mean_speed(clips: Sequence[Tensor]) -> float:
     return float(compute_flow(clips).norm(dim=2).mean())
 
 
+def mean_flicker(clips: Sequence[Tensor]) -> float:
+    """Return the mean of VBench's temporal flickering score, in which static videos score 100."""
+    return fmean(temporal_flickering(VideoClip("", clip.numpy(), 8)) for clip in clips)
+
+
 def _locate_changes(clip: Tensor) -> Tensor:
     """Return a unit vector that describes where in the frame the pixels change."""
     energy = clip.float().diff(dim=0).abs().mean((0, 3))
@@ -96,78 +101,6 @@ class TemplateJudge:
         """Return the `content` caption of the real video that looks most like the clip."""
         distances = (self._mean_frames - clip.float().mean(0)).abs().mean((1, 2, 3))
         return self._contents[int(distances.argmin())]
-
-
-@dataclass(frozen=True)
-class TimedClip:
-    """A clip that differs from the other versions of its video only in direction and speed."""
-
-    video: RealVideo
-    is_reversed: bool
-    speed: str
-    frames: Tensor
-
-    @property
-    def caption(self) -> str:
-        """The caption of the video, followed by the speed and direction."""
-        return f"{self.video.caption} {self.speed} {'backward' if self.is_reversed else 'forward'}"
-
-
-def _upward_flow(flow: Tensor) -> Tensor:
-    """Average flow (..., 2, h, w) to its signed vertical component, which is positive upward."""
-    return -flow[..., 1, :, :].mean(dim=(-1, -2))
-
-
-def resample(video: RealVideo) -> list[TimedClip]:
-    """Return slow and fast clips of a video's strongest upward movement, forward and reversed.
-
-    A random window of a periodic action looks the same when it is reversed. This window does not,
-    because its net vertical flow changes sign.
-    """
-    stride = max(SPEEDS.values())
-    upward = _upward_flow(compute_flow([video.frames[::stride]])[0])
-    start = stride * int(upward.unfold(0, NUM_FRAMES - 1, 1).sum(1).argmax())
-    clips = []
-    for speed, step in SPEEDS.items():
-        first = start + (stride - step) * (NUM_FRAMES - 1) // 2  # all speeds share their center
-        frames = video.frames[first::step][:NUM_FRAMES]
-        clips += [
-            TimedClip(video, False, speed, frames),
-            TimedClip(video, True, speed, frames.flip(0)),
-        ]
-    return clips
-
-
-def _log_peak_flow(flow: Tensor) -> float:
-    """Return the log magnitude of the signed vertical flow (F-1, 2, h, w) in its fastest frame."""
-    return float(_upward_flow(flow).abs().max().log())
-
-
-class TimingJudge:
-    """Recognizes direction by the sign of the vertical flow, and speed by its peak.
-
-    The signed flow is averaged over each frame first, so that flicker cancels out.
-    """
-
-    def __init__(self, clips: Sequence[TimedClip]) -> None:
-        peaks: dict[str, list[float]] = {}
-        for clip, flow in zip(clips, compute_flow([clip.frames for clip in clips]), strict=True):
-            peaks.setdefault(clip.video.motion, []).append(_log_peak_flow(flow))
-        self._thresholds = {motion: fmean(values) for motion, values in peaks.items()}
-        """For each action, the log peak flow that separates slow from fast clips."""
-
-    def score(self, clips: Sequence[Tensor], cases: Sequence[TimedClip]) -> dict[str, float]:
-        """Return the percentages of clips that have the direction and the speed of their case."""
-        flows = compute_flow(clips)
-        is_reversed = (_upward_flow(flows).mean(1) < 0).tolist()
-        is_fast = [
-            _log_peak_flow(flow) > self._thresholds[case.video.motion]
-            for flow, case in zip(flows, cases, strict=True)
-        ]
-        return {
-            "direction": percent_equal(is_reversed, [case.is_reversed for case in cases]),
-            "speed": percent_equal(is_fast, [case.speed == "quickly" for case in cases]),
-        }
 
 
 def percent_equal(found: Sequence[object], expected: Sequence[object]) -> float:

@@ -12,7 +12,9 @@ of content and motion that `train` lacks. Videos of 8 frames are compared with r
 - held-out prompts: all captions of `held-out`.
 - separate motion prompt: the content of one training video with the motion of another.
 
-`flow` is the mean optical flow relative to that of all real clips.
+`flow` is the mean optical flow relative to that of all real clips. Flicker also raises it, so read
+it together with `flicker`, VBench's temporal flickering score: lower than the real clips means more
+change between frames.
 """
 
 from __future__ import annotations
@@ -27,6 +29,7 @@ from footage_judge import (
     RealVideo,
     TemplateJudge,
     generate_clips,
+    mean_flicker,
     mean_speed,
     percent_equal,
     read_split,
@@ -59,7 +62,8 @@ def format_row(
     """Judge the clips and format one row of the table."""
     action = percent_equal([*map(judge.action, clips)], [video.motion for _, video in cases])
     look = percent_equal([*map(judge.appearance, clips)], [video.content for video, _ in cases])
-    return f"| {name} | {len(clips)} | {action:.0f}% | {look:.0f}% | {flow:.2f} |"
+    scores = f"{action:.0f}% | {look:.0f}% | {flow:.2f} | {mean_flicker(clips):.2f}"
+    return f"| {name} | {len(clips)} | {scores} |"
 
 
 def main() -> None:
@@ -81,7 +85,7 @@ def main() -> None:
     real = [(clip, video) for video in train + held_out for clip in video.windows()]
     real_clips = [clip for clip, _ in real]
     real_speed = mean_speed(real_clips[::5])
-    print("| prompts | videos | action | appearance | flow |\n|---|---|---|---|---|")
+    print("| prompts | videos | action | appearance | flow | flicker |\n|---|---|---|---|---|---|")
     print(format_row("real clips", real_clips, [(video, video) for _, video in real], judge, 1))
     options = {"num_inference_steps": args.steps, "guidance_scale": args.guidance}
     sheet = []

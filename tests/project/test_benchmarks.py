@@ -10,6 +10,7 @@ from typing import Any
 
 import numpy as np
 import pytest
+import torch
 
 from demo_t2v.data.video import write_video
 from demo_t2v.synthetic.sprites.renderer import (
@@ -76,16 +77,22 @@ def write_footage(folder: Path) -> None:
         (folder / split / "metadata.csv").write_text("\n".join(rows))
 
 
-def test_footage_judges_tell_apart_action_direction_and_speed(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_pan_judge_measures_signed_displacement(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.syspath_prepend(FOLDER)
-    write_footage(tmp_path)
-    benchmark = importlib.import_module("footage_ablation").Benchmark(tmp_path)
-    assert benchmark.validate() == {"action": 100, "direction": 100, "speed": 100}
-    cases = benchmark.timed_held_out
-    opposite = [clip.frames for clip in reversed(cases)]
-    assert benchmark.timing.score(opposite, cases) == {"direction": 0, "speed": 0}
+    judge, module = map(importlib.import_module, ("footage_judge", "footage_pans"))
+    noise = torch.randint(256, (8, 32, 32, 3), generator=torch.Generator().manual_seed(0)).byte()
+    still = noise[:1].expand(8, -1, -1, -1)
+    pans = module.make_pans([judge.RealVideo("", name, "", still) for name in "ab"])
+    held_out = {(pan.content, pan.direction) for pan in pans if pan.is_held_out}
+    assert held_out == {("a", "left"), ("b", "right")}
+    assert module.score_pans([pan.frames for pan in pans], pans) == (100, 1)
+    assert module.score_pans([pan.frames.flip(0) for pan in pans], pans) == (0, -1)
+    flickering = still // 2 + 20 * (torch.arange(8) % 2).byte()[:, None, None, None]
+    assert module.score_pans([flickering], pans[:1]) == (0, 0)
+    assert judge.mean_flicker([flickering]) == pytest.approx(100 * 235 / 255)
+    # When the camera pans right, the image moves left.
+    moving = torch.stack([still[0].roll(-2 * time, 1) for time in range(8)])
+    assert module.measure_displacement(moving).tolist() == [0, 2]
 
 
 @pytest.mark.slow
@@ -96,18 +103,18 @@ def test_footage_ablation_resumes_and_its_models_can_be_scored(
     monkeypatch.syspath_prepend(FOLDER)
     write_footage(tmp_path)
     ablation, score = map(importlib.import_module, ("footage_ablation", "score_footage"))
-    names = (ablation.LONGER, "motion branch, all losses")
+    names = (ablation.SAME_STEPS, "text-motion 0.01")
     monkeypatch.setattr(ablation, "VARIANTS", {name: ablation.VARIANTS[name] for name in names})
     options = "--steps 1 --seeds 1 --videos 1 batch_size=2 num_inference_steps=1"
     monkeypatch.setattr(sys, "argv", ["footage_ablation.py", ".", *options.split()])
     ablation.main()
     log, table = capsys.readouterr().out.split("| variant |")
-    assert "motion-branch-all-losses-0: step 1" in log
+    assert "text-motion-0-01-0: step 1" in log
     assert [line.split(" | ")[0] for line in table.splitlines()[2:]] == [f"| {n}" for n in names]
     ablation.main()
     log, again = capsys.readouterr().out.split("| variant |")
     assert ("step" in log, again) == (False, table)
-    model = "runs/ablation/base-trained-longer-0/final"
+    model = "runs/ablation/base-same-steps-0/final"
     monkeypatch.setattr(sys, "argv", ["score_footage.py", ".", "--model", model, "--sheet=a.png"])
     score.main()
     assert "| real clips | 12 | 100% | 100% | 1.00 |" in capsys.readouterr().out
