@@ -18,12 +18,14 @@ goes to stdout, and progress and failed videos go to stderr.
 
 The classifier accepts any speed, and any action that matches about as well as the best one. It can
 barely tell an animal's dance, or a symmetric character's turn, from standing: such a video passes
-for either action but may not count as moving.
+for either action but may not count as moving. It also overlooks deformed characters, so every video
+with the branch on is compared pixel by pixel with the rendered clip as well (see `pixel_error`).
 """
 
 from __future__ import annotations
 
 import argparse
+import math
 import sys
 import time
 from collections.abc import Iterator
@@ -103,7 +105,7 @@ def run_row(
 def has_failed(row: str, verdict: CaseResult) -> bool:
     any_action = row in ("branch-off", "seeds")
     return verdict.is_defective or not (
-        verdict.shows_character if any_action else verdict.is_correct
+        verdict.shows_character if any_action else verdict.is_correct and verdict.matches_rendering
     )
 
 
@@ -121,6 +123,7 @@ def render_strip(title: str, verdict: CaseResult, frames: NDArray[np.uint8], fai
     strip = Image.new("RGB", (pixels.width + 8, pixels.height + 30), "white")
     strip.paste(pixels, (0, 28))
     caption = f"{title}: {describe_prompts(verdict)}\nseen: {verdict.describe()}"
+    caption += f", pixel error {verdict.pixel_error:.2f}"
     ImageDraw.Draw(strip).text((2, 0), caption, fill="red" if failed else "black", spacing=2)
     return strip
 
@@ -140,6 +143,7 @@ def to_record(verdict: CaseResult) -> dict[str, Any]:
         "recognized": verdict.shows_character,
         "shows_actions": verdict.shows_actions,
         "correct": verdict.is_correct,
+        "pixel_error": None if math.isnan(verdict.pixel_error) else verdict.pixel_error,
         "moving": verdict.is_moving,
         "defective": verdict.is_defective,
         **vars(verdict.result.defects),

@@ -38,7 +38,7 @@ DATASETS: Final = {
     "tiny": (
         "toys",
         f"{_TOYS} Only the motion prompt describes the true action. The model was fine-tuned from "
-        "the built-in model `toys`.",
+        "a descendant of the built-in model `toys`.",
     ),
 }
 """The synthetic dataset of each recipe, and its description for the model card."""

@@ -1,4 +1,5 @@
-# Fine-tunes `toys` so that the motion prompt alone decides the action.
+# Fine-tunes `toys` so that the motion prompt alone decides the action. The weights that recipe.yaml
+# starts from were trained in this way.
 task: denoiser
 log_dir: runs/tiny/demo
 base: toys

@@ -1,8 +1,9 @@
-# Fine-tunes `tiny` from the built-in `toys`: demo-t2v train --recipe configs/tiny/recipe.yaml
+# Trains the built-in `tiny`: demo-t2v train --recipe configs/tiny/recipe.yaml
 out: runs/tiny
 stages:
-  - {name: demo, description: DEMO on decomposed prompts, minutes: 200, gpu_percent: 100}
+  - {name: poses, description: DEMO on balanced poses, minutes: 130, gpu_percent: 27}
+  - {name: details, description: DEMO with less gradient noise, minutes: 200, gpu_percent: 45}
+  - {name: clips, description: DEMO on all frames, minutes: 100, gpu_percent: 28}
 models:
-  final: {stage: demo}
-# The text-motion loss computes optical flow on the GPU, which data loader workers cannot do.
-gpu_overrides: [threads=4, num_workers=0, gradient_accumulation=1]
+  final: {stage: clips}
+gpu_overrides: [threads=4, "num_workers={workers}"]

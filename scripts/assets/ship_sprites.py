@@ -63,6 +63,8 @@ def ship(source: Path, vae: Path, name: str) -> None:
     shipped = DemoPipeline.from_pretrained(source, dtype=torch.float16)
     better = AutoencoderKL.from_pretrained(vae / "vae", dtype=torch.float16)
     shipped.register_modules(vae=better)
+    if name == "tiny":  # overlapping windows disagree about the character's position
+        shipped.register_to_config(window_stride=shipped.unet.config.sample_frames)
     shipped.save_pretrained(BUILT_IN[name])
     remove_origin(BUILT_IN[name])
     if name == "sprites-base":  # it loads the VAE weights of `sprites`

@@ -84,7 +84,7 @@ FIGURES: Final = (
 """An action and a scene for each character of the `toys` dataset."""
 OFF_AND_ON: Final = ("a cat jumps in the snow", "a woman dances on the beach")
 MOTION_OVERRIDES: Final = (
-    ("a dog runs in the park", "a dog sits"),
+    ("a dog runs in the park", "a dog jumps"),
     ("a man walks in the city", "a man waves"),
 )
 """Prompts, each with a motion prompt that contradicts its verb."""

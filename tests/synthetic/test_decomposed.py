@@ -110,3 +110,15 @@ def test_balanced_clips_face_left_about_as_often_as_right() -> None:
     for clip in balanced:
         assert not any(is_held_out_pair("cat", act.action) for act in clip.acts)
         assert clip.needs_motion_prompt or clip.acts[0].direction != "left"
+
+
+def test_p_open_scene_sets_how_many_captions_name_no_scene() -> None:
+    def count_open_scenes(probability: float | None) -> int:
+        rngs = (np.random.default_rng(seed) for seed in range(100))
+        clips = (sample_decomposed_clip(rng, 8, 16, ["cat"], False, probability) for rng in rngs)
+        return sum(
+            not re.search(r"\b(in|on|at|by|through|across|over) (the|a) ", clip.caption)
+            for clip in clips
+        )
+
+    assert count_open_scenes(0.05) < 15 < count_open_scenes(None) < 45 < 80 < count_open_scenes(1)

@@ -127,9 +127,10 @@ def test_tiny_recipe_keeps_its_precision_and_losses(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, on_cpu: bool
 ) -> None:
     monkeypatch.setattr(recipe_config, "is_cpu_training", lambda: on_cpu)
-    config = load_stages(read("tiny", tmp_path))["demo"]
-    shipped = load(AnyTrainConfig, ROOT / "configs/tiny/demo.yaml")
-    assert (config.mixed_precision, config.log_dir) == ("bf16", tmp_path / "demo")
+    config = load_stages(read("tiny", tmp_path))["clips"]
+    shipped = load(AnyTrainConfig, ROOT / "configs/tiny/clips.yaml")
+    assert (config.mixed_precision, config.log_dir) == ("bf16", tmp_path / "clips")
+    assert config.base == tmp_path / "details/final"
     for key in ("text_motion_weight", "video_motion_weight", "batch_size", "lr"):
         assert getattr(config, key) == getattr(shipped, key)
 

@@ -18,7 +18,7 @@ from demo_t2v.core.shell import split_command
 from demo_t2v.evaluation.errors import prefix_errors
 from demo_t2v.inference.default_model import select_default_model
 from demo_t2v.loaders.model_folder import DEFAULT_MODEL
-from demo_t2v.model_zoo.resolve import resolve
+from demo_t2v.model_zoo.resolve import resolve, select_weights_version
 from demo_t2v.synthetic import DEFAULT_DATASET
 
 if TYPE_CHECKING:
@@ -79,7 +79,9 @@ def disentanglement(
     flags = collect_explicit_options(options)
     config = select_default_model(load(InferenceConfig, None, (), flags))
     configs = {config.model: config} | {text: _load_variant(text, flags) for text in variant or ()}
-    models = {name: resolve(cfg.model, demo_only=True) for name, cfg in configs.items()}
+    models = {
+        name: resolve(select_weights_version(cfg), demo_only=True) for name, cfg in configs.items()
+    }
 
     from demo_t2v.evaluation.synthetic.disentanglement import (
         PROMPT_MODES,

@@ -26,7 +26,7 @@ from demo_t2v.inference.default_model import (
 from demo_t2v.inference.jobs import check_prompt, join_motion_options, make_jobs
 from demo_t2v.inference.routing import find_video_model
 from demo_t2v.inference.workload import check_speed
-from demo_t2v.model_zoo.resolve import resolve
+from demo_t2v.model_zoo.resolve import resolve, select_weights_version
 
 _UNSUPPORTED: Final = {"height", "width", "format", "cache", *IMPLIED_SETTINGS}
 
@@ -66,7 +66,7 @@ def explain(
     requested: InferenceConfig = load(InferenceConfig, None, (), collect_explicit_options(options))
     if "model" not in requested.model_fields_set:
         requested, text, against = _choose_model_and_prompts(requested, text, against, video)
-    model = resolve(requested.model, demo_only=True)
+    model = resolve(select_weights_version(requested), demo_only=True)
     config = model.resolve_config(requested)
     jobs = make_jobs([("1", text)], 1, config.seed, config)
     job = convert_speed_to_adverb(jobs, model, config)[0].with_substitutes_applied

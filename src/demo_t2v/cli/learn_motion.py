@@ -21,7 +21,7 @@ from demo_t2v.inference.default_model import (
     substitute_prompt,
 )
 from demo_t2v.inference.routing import find_video_model
-from demo_t2v.loaders.model_folder import DEFAULT_MODEL
+from demo_t2v.loaders.model_folder import DEFAULT_MODEL, FORMER_DEFAULT_MODEL
 from demo_t2v.model_zoo.fingerprint import get_cache_root
 from demo_t2v.model_zoo.resolve import resolve
 
@@ -102,9 +102,10 @@ def _choose_model_and_content(
     """
     from demo_t2v.training.motion_tokens import has_interrupted_run  # imports torch
 
-    # Before version 0.6, every run without --model used the fallback model.
-    if has_interrupted_run(config, resolve(FALLBACK_MODEL), clips):
-        model = ModelChoice(FALLBACK_MODEL, f"Resuming an interrupted run with {FALLBACK_MODEL}.")
+    # Earlier versions chose these models for runs without --model.
+    earlier = (FALLBACK_MODEL, FORMER_DEFAULT_MODEL)
+    if name := next((n for n in earlier if has_interrupted_run(config, resolve(n), clips)), None):
+        model = ModelChoice(name, f"Resuming an interrupted run with {name}.")
     elif config.content:
         model = choose_model(config.content)
         content = substitute_prompt(model.name, config.content, f"<{config.name}>")

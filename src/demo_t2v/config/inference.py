@@ -392,7 +392,7 @@ class InferenceConfig(StrictConfig):
         Option(
             "Sliding window stride in frames.",
             shapes_video=True,
-            default="half a window",
+            default="half a window; a whole window for tiny",
         ),
     ] = None
     height: Annotated[

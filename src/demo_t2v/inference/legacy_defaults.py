@@ -14,6 +14,7 @@ from demo_t2v.config.inference import ResolvedConfig
 from demo_t2v.core.messages import warn_once
 from demo_t2v.inference.manifest import get_record_settings
 from demo_t2v.inference.outputs import OutputFolder
+from demo_t2v.loaders.model_folder import DEFAULT_MODEL, FORMER_DEFAULT_MODEL
 from demo_t2v.model_zoo.model import ModelInfo
 
 FLOW_SHIFT = "flow_shift"
@@ -68,6 +69,17 @@ def keep_timestep_spacing(complete: ResolvedConfig, folder: OutputFolder) -> Res
         "uses it too. Use a new --out folder to get the noise levels that few-step LoRAs expect."
     )
     return complete.model_copy(update={"timestep_spacing": "linspace"})
+
+
+def warn_about_former_weights(folder: OutputFolder) -> None:
+    """Warn if a command adds videos to those that version 0.6 generated with `tiny`."""
+    hashes = (entry.get("model_hash") for entry in folder.read_records())
+    if folder.former_hash and folder.former_hash in hashes:
+        warn_once(
+            f"{folder.get_display_path(folder.path)} has videos from an earlier version of "
+            f"{DEFAULT_MODEL}, and the remaining videos use the new weights. Pass --overwrite to "
+            f"regenerate all of them, or --model {FORMER_DEFAULT_MODEL} to keep the old weights."
+        )
 
 
 def apply_legacy_defaults(

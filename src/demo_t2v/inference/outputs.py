@@ -105,6 +105,8 @@ class OutputFolder:
             `width` are required. A `dtype` of "auto" matches any precision.
         model_hash: A hash of the weights, which distinguishes models that have the same name.
         allows_variants: Give a video a new name if its own is taken by one with other settings.
+        former_hash: The hash of the model's weights in an earlier release. Videos that were
+            generated with those weights count as finished.
     """
 
     path: Path
@@ -116,6 +118,7 @@ class OutputFolder:
     new: dict[Job, bool] = field(default_factory=dict)
     """For each job with no recorded video, whether a file with the job's name already exists."""
     allows_variants: bool = False
+    former_hash: str = ""
 
     def with_settings(self, **settings: Any) -> Self:
         """Return a view of the same folder with the given settings overridden."""
@@ -318,6 +321,8 @@ class OutputFolder:
         """
         fields = {"prompt": job.prompt, "seed": job.seed}
         fields |= {"model": self.model, "model_hash": self.model_hash}
+        if self.former_hash and entry.get("model_hash") == self.former_hash:
+            fields["model_hash"] = self.former_hash
         settings = get_record_settings(entry)
         omitted = {k: value for k, value in IMPLIED_SETTINGS.items() if k not in self.settings}
         for requested, recorded in (

@@ -32,7 +32,12 @@ from demo_t2v.inference.jobs import Job
 from demo_t2v.inference.manifest import MANIFEST, get_record_settings, open_manifest
 from demo_t2v.inference.mixed_workload import MixedWorkload
 from demo_t2v.inference.workload import Workload
-from demo_t2v.loaders.model_folder import BUILT_IN, DEFAULT_MODEL
+from demo_t2v.loaders.model_folder import (
+    BUILT_IN,
+    DEFAULT_MODEL,
+    FORMER_DEFAULT_FINGERPRINT,
+    FORMER_DEFAULT_MODEL,
+)
 from demo_t2v.model_zoo.resolve import resolve
 
 if TYPE_CHECKING:
@@ -41,7 +46,8 @@ if TYPE_CHECKING:
 _MAX_MESSAGES: Final = 20
 """Maximum number of prompt substitutions that are logged individually."""
 _BUILT_IN_NAMES: Final = {name: name for name in BUILT_IN} | {
-    str(BUILT_IN[DEFAULT_MODEL]): DEFAULT_MODEL
+    str(BUILT_IN[DEFAULT_MODEL]): DEFAULT_MODEL,
+    FORMER_DEFAULT_MODEL: DEFAULT_MODEL,  # new videos of the same prompt use the current weights
 }
 """Maps the `model` field of a manifest record to the name of a built-in model."""
 _log = logging.getLogger(__name__)
@@ -178,6 +184,8 @@ def find_video_model(file: Path) -> ModelChoice | None:
     name = _BUILT_IN_NAMES.get(str(record.get("model")))
     if name is None:
         return None
+    if record.get("model_hash") == FORMER_DEFAULT_FINGERPRINT:
+        name = FORMER_DEFAULT_MODEL
     return ModelChoice(name, f"Using {name} because it generated {file}." * (name != DEFAULT_MODEL))
 
 

@@ -37,6 +37,7 @@ from demo_t2v.inference.jobs import (
 )
 from demo_t2v.inference.outputs import OutputFolder
 from demo_t2v.inference.prompt_embeds import check_motion_support
+from demo_t2v.loaders.model_folder import BUILT_IN, DEFAULT_MODEL, FORMER_DEFAULT_FINGERPRINT
 from demo_t2v.model_zoo.fingerprint import hash_file
 from demo_t2v.model_zoo.model import ModelInfo
 from demo_t2v.model_zoo.resolve import resolve_for_config
@@ -145,9 +146,10 @@ class Workload:
                 "prompt. Pass --motion-prompt, or use --guidance instead."
             )
         folder = open_folder(
-            config.out, config.model, _build_manifest_settings(complete, model), model.fingerprint
+            config.out, model.name, _build_manifest_settings(complete, model), model.fingerprint
         )
-        folder = replace(folder, allows_variants=allow_variants)
+        former_hash = FORMER_DEFAULT_FINGERPRINT * (model.folder == BUILT_IN[DEFAULT_MODEL])
+        folder = replace(folder, allows_variants=allow_variants, former_hash=former_hash)
         if not overwrite and complete.timestep_spacing and config.timestep_spacing is None:
             complete = legacy_defaults.keep_timestep_spacing(complete, folder)
             folder = folder.with_settings(timestep_spacing=complete.timestep_spacing)
@@ -173,6 +175,8 @@ class Workload:
             warn_about_size(model, complete)
             if not overwrite:
                 legacy_defaults.warn_about_corrections(folder, model)
+            if len(missing) < len(jobs):
+                legacy_defaults.warn_about_former_weights(folder)
             if model.spec.has_audio and config.format not in AUDIO_CODECS:
                 warn_once(
                     f"The {config.format} format cannot store the generated audio, so it is "

@@ -23,7 +23,13 @@ from typing import Any, Final
 
 from demo_t2v.conditioning.motion_tokens import WEIGHT_NAME as TOKEN_WEIGHT_NAME
 from demo_t2v.core.weight_files import read_safetensors_header
-from demo_t2v.loaders.model_folder import BUILT_IN, WEIGHT_NAME, list_component_weight_files
+from demo_t2v.loaders.model_folder import (
+    BUILT_IN,
+    DEFAULT_MODEL,
+    FORMER_DEFAULT_MODEL,
+    WEIGHT_NAME,
+    list_component_weight_files,
+)
 
 METADATA_KEY: Final = "demo_t2v_base_model"
 CUSTOM: Final = "custom"
@@ -57,6 +63,16 @@ class BaseModelRecord:
     """True if the file records the name, False if the name was inferred."""
 
 
+def to_stored_name(name: str) -> str:
+    """Return the name that files record for a model. For `tiny`, it includes the version."""
+    return "tiny-0.7" if name == DEFAULT_MODEL else name
+
+
+def from_stored_name(name: str) -> str:
+    """Invert `to_stored_name`. Only version 0.6 recorded `tiny` without a version."""
+    return {DEFAULT_MODEL: FORMER_DEFAULT_MODEL, "tiny-0.7": DEFAULT_MODEL}.get(name, name)
+
+
 def find_built_in_base(path: Path) -> str | None:
     """Return the name of the built-in model that a LoRA or motion token was trained on.
 
@@ -82,7 +98,7 @@ def read_base_model(path: Path) -> BaseModelRecord | None:
         header, data_offset = read_safetensors_header(path)
         metadata = header.pop("__metadata__", None) or {}
         if name := metadata.get(METADATA_KEY):
-            return BaseModelRecord(name if name in BUILT_IN else CUSTOM, recorded=True)
+            return BaseModelRecord(from_stored_name(name) if name in BUILT_IN else CUSTOM, True)
         if "null_state" in header:
             name = _infer_token_base(path, header["null_state"], data_offset)
         else:
@@ -115,7 +131,7 @@ def get_base_model_name(unet: Any) -> str | None:
 
 def build_base_model_metadata(name: str | None) -> dict[str, str]:
     """Return safetensors metadata that records the base model, or `{}` if `name` is None."""
-    return {} if name is None else {METADATA_KEY: name}
+    return {} if name is None else {METADATA_KEY: to_stored_name(name)}
 
 
 def is_base_mismatch(base: BaseModelRecord | None, model: str | None) -> bool:

@@ -29,6 +29,8 @@ if TYPE_CHECKING:
 _ASSETS: Final = Path(__file__).parent.parent / "assets"
 BUILT_IN: Final[Mapping[str, Path]] = {
     "tiny": _ASSETS / "tiny" / "model",
+    "tiny-0.7": _ASSETS / "tiny" / "model",  # the name that stored files record for `tiny`
+    "tiny-0.6": _ASSETS / "tiny" / "0.6",  # for the LoRAs, motion tokens and checkpoints of 0.6
     "toys": _ASSETS / "toys" / "model",
     "toys-fast": _ASSETS / "toys" / "model",  # `toys` runs in 4 steps without distillation
     "sprites": _ASSETS / "sprites" / "model",
@@ -36,11 +38,21 @@ BUILT_IN: Final[Mapping[str, Path]] = {
     "sprites-base": _ASSETS / "sprites" / "base",  # baseline without a motion branch
 }
 """The built-in models by name."""
-_SHARED_WEIGHTS: Final = {BUILT_IN["sprites-base"] / "vae": Path("..", "model", "vae")}
+_SHARED_WEIGHTS: Final = {
+    BUILT_IN[model] / name: Path("..", "model", name)
+    for model, name in (
+        ("sprites-base", "vae"),
+        ("tiny-0.6", "vae"),
+        ("tiny-0.6", "content_encoder"),
+    )
+}
 """Maps the folder of each built-in component that reuses another model's weights to the folder that
 stores those weights. The second path is relative to the folder of the model that reuses them.
 """
 DEFAULT_MODEL: Final = "tiny"
+FORMER_DEFAULT_MODEL: Final = "tiny-0.6"
+FORMER_DEFAULT_FINGERPRINT: Final = "e07b161f193fccf6"
+"""The `model_hash` of the videos that version 0.6 generated with `tiny`."""
 CUSTOM_CLASSES: Final[Mapping[str, str]] = {
     "DemoUNet": "demo_t2v.models.unet",
     "ModelScopeDDIMScheduler": "demo_t2v.diffusion.schedulers",
@@ -57,6 +69,8 @@ COMPONENT_FILES: Final = ("*.json", "*.safetensors", "*.bin", "*.txt", "*.model"
 AUTOENCODER: Final = ("AutoencoderKL", "LinearAutoencoder")
 TEXT_ENCODER: Final = ("clip", "clip_text_model")
 """The text encoder types to pass to `check_component`."""
+BASE_VERSION_KEY: Final = "base_model_version"
+"""Distinguishes the weights of `tiny`, whose folder is the same in every release."""
 BASE_KEY: Final = "base_model"
 WEIGHT_NAME: Final = "pytorch_lora_weights.safetensors"
 """The diffusers file name for a LoRA."""
@@ -88,8 +102,8 @@ def get_built_in_folder(name: str) -> Path | None:
 def get_weights_folder(component: Path) -> Path:
     """Return the folder that stores a component's weights, which is normally `component` itself.
 
-    `sprites-base` has the same VAE as `sprites`. Wheels cannot contain symlinks, so its `vae`
-    folder holds only the config, and the weights are read from the `sprites` folder.
+    For example, `sprites-base` has the same VAE as `sprites`. Wheels cannot contain symlinks, so
+    its `vae` folder holds only the config, and the weights are read from the `sprites` folder.
     """
     for folder, shared in _SHARED_WEIGHTS.items():
         if component.name == folder.name and component.resolve() == folder.resolve():
@@ -119,6 +133,8 @@ def get_base_model_folder(folder: Path, index: Mapping[str, Any]) -> Path | None
             f"`base_model` in {folder / 'model_index.json'} points to {name}, which is not a "
             "complete model folder."
         )
+    if BASE_VERSION_KEY not in index and base.resolve() == BUILT_IN[DEFAULT_MODEL].resolve():
+        return BUILT_IN[FORMER_DEFAULT_MODEL]
     return base
 
 

@@ -26,6 +26,7 @@ from demo_t2v.loaders.base_model import (
     BaseModelRecord,
     build_base_model_metadata,
     describe_mismatch,
+    from_stored_name,
     have_same_shapes,
     is_base_mismatch,
     warn_on_base_mismatch,
@@ -112,6 +113,7 @@ class MotionToken:
             )
         try:
             name, base_model = metadata.get("name", ""), metadata.get(METADATA_KEY)
+            base_model = base_model and from_stored_name(base_model)
             return cls(name, tensors["vectors"], tensors["null_state"], base_model)
         except MotionTokenError as error:
             raise MotionTokenError(f"{file}: {error}") from None

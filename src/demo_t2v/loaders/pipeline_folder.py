@@ -14,6 +14,7 @@ from diffusers import AutoencoderKL, DDIMScheduler
 from diffusers.loaders import peft
 from diffusers.pipelines.pipeline_loading_utils import LOADABLE_CLASSES
 from safetensors import safe_open
+from transformers import CLIPTextModel
 
 from demo_t2v.conditioning.speed import SpeedCalibration
 from demo_t2v.conditioning.vocabulary import Vocabulary
@@ -176,7 +177,7 @@ class FolderMixin(DownloadMixin):
         check_files(folder, index, options.keys())
         options = {"variant": infer_variant(folder), **options}
         check_weight_file_integrity(folder, options["variant"], options.keys())
-        shared = _load_shared_vae(folder, options)
+        shared = _load_shared_components(folder, options)
         pipeline: Any = super().from_pretrained(folder, **options, **shared)  # type: ignore[misc]
         pipeline.register_to_config(_name_or_path=str(name))
         if not options.keys() & {"device_map", "quantization_config"}:  # these change the tensors
@@ -265,16 +266,18 @@ def write_import_stub(file: Path, module: str, name: str, source: str | None = N
     file.write_text(text, encoding="utf-8")
 
 
-def _load_shared_vae(folder: Path, options: Mapping[str, Any]) -> dict[str, Any]:
-    """Load a VAE whose weights are in another model's folder, where diffusers cannot find them."""
-    source = get_weights_folder(folder / "vae")
-    if "vae" in options or source == folder / "vae":
-        return {}
-    dtype = options[DTYPE]
-    if isinstance(dtype, Mapping):
-        dtype = dtype.get("vae", dtype.get("default", torch.float32))
+def _load_shared_components(folder: Path, options: Mapping[str, Any]) -> dict[str, Any]:
+    """Load the components whose weights are in another model's folder, which diffusers misses."""
+    components = {}
     extra = {key: options[key] for key in options.keys() & {"low_cpu_mem_usage"}}
-    return {"vae": load_component(AutoencoderKL, source, dtype=dtype, **extra)}
+    for name, kind in (("vae", AutoencoderKL), ("content_encoder", CLIPTextModel)):
+        source = get_weights_folder(folder / name)
+        if name not in options and source != folder / name:
+            dtype = options[DTYPE]
+            if isinstance(dtype, Mapping):
+                dtype = dtype.get(name, dtype.get("default", torch.float32))
+            components[name] = load_component(kind, source, dtype=dtype, **extra)
+    return components
 
 
 def _apply_adapted_model(

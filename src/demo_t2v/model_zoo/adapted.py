@@ -13,8 +13,8 @@ import torch
 
 from demo_t2v.core.atomic_io import atomic_write, make_folder
 from demo_t2v.core.messages import silence_library_logs
-from demo_t2v.loaders.base_model import CUSTOM, NAME_FILE, identify_built_in_model
-from demo_t2v.loaders.model_folder import BASE_KEY, DEFAULT_KEYS
+from demo_t2v.loaders.base_model import CUSTOM, NAME_FILE, identify_built_in_model, to_stored_name
+from demo_t2v.loaders.model_folder import BASE_KEY, BASE_VERSION_KEY, DEFAULT_KEYS, DEFAULT_MODEL
 from demo_t2v.model_zoo.fingerprint import FINGERPRINT, get_cached_folder
 from demo_t2v.model_zoo.model import ModelInfo
 from demo_t2v.pipeline import DemoPipeline
@@ -30,6 +30,8 @@ def save_adapted_model(pipeline: DemoPipeline, folder: Path, base: Path) -> None
     pipeline.scheduler.save_pretrained(folder / "scheduler")
     index = {"_class_name": type(pipeline).__name__, BASE_KEY: str(base)}
     index |= {key: pipeline.config[key] for key in DEFAULT_KEYS}
+    if (name := identify_built_in_model(base)) == DEFAULT_MODEL:
+        index[BASE_VERSION_KEY] = to_stored_name(name)
     text = json.dumps(index, indent=2, sort_keys=True) + "\n"
     (folder / "model_index.json").write_text(text, encoding="utf-8")
 

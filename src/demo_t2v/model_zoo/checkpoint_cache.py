@@ -14,7 +14,7 @@ from typing import Final
 
 from demo_t2v.core.atomic_io import atomic_write
 from demo_t2v.core.errors import UserError
-from demo_t2v.loaders.model_folder import ModelError
+from demo_t2v.loaders.model_folder import BUILT_IN, DEFAULT_MODEL, FORMER_DEFAULT_MODEL, ModelError
 from demo_t2v.model_zoo.fingerprint import (
     FINGERPRINT,
     compute_short_hash,
@@ -90,6 +90,8 @@ def _locate_source(
 
     def list_candidates() -> Iterator[Path]:
         yield Path(source.folder)
+        if source.name == DEFAULT_MODEL:
+            yield BUILT_IN[FORMER_DEFAULT_MODEL]
         for name in (base.as_posix(), source.name) if base else (source.name,):
             related = (Path(name), *list_checkpoints(Path(name)))
             if checkpoint.folder.resolve() not in map(Path.resolve, related):  # avoid a cycle

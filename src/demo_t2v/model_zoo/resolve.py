@@ -16,9 +16,11 @@ from demo_t2v.backbones.specs import get_spec
 from demo_t2v.config import InferenceConfig
 from demo_t2v.core.atomic_io import describe_broken_link, path_exists
 from demo_t2v.core.devices import resolve_device
-from demo_t2v.core.messages import quote_value
+from demo_t2v.core.messages import quote_value, warn_once
+from demo_t2v.loaders.base_model import find_built_in_base
 from demo_t2v.loaders.model_folder import (
     DEFAULT_MODEL,
+    FORMER_DEFAULT_MODEL,
     ModelError,
     check_component,
     get_built_in_folder,
@@ -116,7 +118,7 @@ def resolve_for_config(config: InferenceConfig) -> ModelInfo:
             the options in `config`.
         ConnectionError: If the Hub is unreachable.
     """
-    name, inspected = config.model, dict[Path, ModelInfo]()
+    name, inspected = select_weights_version(config), dict[Path, ModelInfo]()
 
     def check(index: Mapping[str, Any]) -> None:
         check_pipeline_class(name, index, from_image=config.image is not None)
@@ -144,6 +146,17 @@ def resolve_for_config(config: InferenceConfig) -> ModelInfo:
         name, check, config.device, config.dtype, False, replaced, inspect, check_sizes
     )
     return inspected.get(folder) or ModelInfo.read(name, folder).with_custom_weights(config)
+
+
+def select_weights_version(config: InferenceConfig) -> str:
+    """Return `config.model`, or `tiny-0.6` if `tiny` is used with a LoRA or motion token of 0.6."""
+    sources = [*(lora.source for lora in config.loras), *(config.motion_word or ())]
+    if not sources or config.model != DEFAULT_MODEL or get_built_in_folder(DEFAULT_MODEL) is None:
+        return config.model
+    if find_built_in_base(Path(sources[0])) != FORMER_DEFAULT_MODEL:
+        return config.model
+    warn_once(f"Using {FORMER_DEFAULT_MODEL} because it is the base model of {sources[0]}.")
+    return FORMER_DEFAULT_MODEL
 
 
 def _find_folder(

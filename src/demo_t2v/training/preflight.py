@@ -6,8 +6,8 @@ from pathlib import Path
 
 from demo_t2v.config import ConfigError
 from demo_t2v.core.launch import get_world_size
-from demo_t2v.model_zoo.training_runs import is_training_output
-from demo_t2v.training.checkpointing import CheckpointManager, Resume, check_resumable
+from demo_t2v.model_zoo.training_runs import is_training_output, read_sources
+from demo_t2v.training.checkpointing import CheckpointManager, Resume, check_resumable, read_state
 from demo_t2v.training.config import (
     AnyTrainConfig,
     CustomDatasetConfig,
@@ -23,7 +23,11 @@ from demo_t2v.training.distributed.deepspeed_config import (
 )
 from demo_t2v.training.distributed.engines import check_engine_options
 from demo_t2v.training.networks import check_config
-from demo_t2v.training.provenance import fingerprint_sources
+from demo_t2v.training.provenance import (
+    fingerprint_sources,
+    keep_former_default_model,
+    select_base_of_initial_lora,
+)
 from demo_t2v.training.requirements import check_raft_weights, check_requirements, uses_raft
 
 
@@ -63,7 +67,10 @@ def prepare_config(
     if uses_raft(config) and not was_checked:  # the downloaded base has a motion branch
         check_requirements(config)
         check_raft_weights(config)
-    if checkpoint is not None:
+    if checkpoint is None:
+        config = select_base_of_initial_lora(config)
+    else:
+        config = keep_former_default_model(config, read_sources(read_state(checkpoint)))
         check_resumable(checkpoint, config, fingerprint_sources(config, requested))
     return config
 

@@ -4,11 +4,18 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 from pathlib import Path
-from typing import Final
+from typing import Final, TypeVar
 
 from demo_t2v.config import ConfigError
-from demo_t2v.loaders.base_model import CUSTOM, identify_built_in_model
+from demo_t2v.core.messages import warn_once
+from demo_t2v.loaders.base_model import (
+    CUSTOM,
+    find_built_in_base,
+    identify_built_in_model,
+    to_stored_name,
+)
 from demo_t2v.loaders.lora_files import find_lora_file
+from demo_t2v.loaders.model_folder import BUILT_IN, DEFAULT_MODEL, FORMER_DEFAULT_MODEL
 from demo_t2v.model_zoo.fingerprint import fingerprint_weights
 from demo_t2v.model_zoo.training_runs import SourceModel
 from demo_t2v.models.unet import DemoUNet
@@ -24,6 +31,7 @@ _COMPONENTS: Final[Mapping[str, tuple[str, ...]]] = {
 }
 """The config keys that name pretrained models, and the components that each one provides."""
 _INITIAL_LORA: Final = "lora.pretrained"
+Config = TypeVar("Config", bound=TrainConfig)
 
 
 def find_motion_encoder(config: DenoiserTrainConfig) -> tuple[str, str]:
@@ -53,7 +61,7 @@ def fingerprint_sources(
         if (folder := getattr(config, key, None)) is not None:
             built_in = identify_built_in_model(folder)
             given = Path(getattr(requested or config, key)).as_posix()
-            name = given if built_in == CUSTOM else built_in
+            name = given if built_in == CUSTOM else to_stored_name(built_in)
             fingerprint = fingerprint_weights(folder, parts)
             sources[key] = SourceModel(name, str(folder.resolve()), parts, fingerprint)
     if isinstance(config, DenoiserTrainConfig) and config.lora and config.lora.pretrained:
@@ -61,6 +69,34 @@ def fingerprint_sources(
         name, fingerprint = config.lora.pretrained.as_posix(), fingerprint_weights(file, ())
         sources[_INITIAL_LORA] = SourceModel(name, str(file.resolve()), (), fingerprint)
     return sources
+
+
+def keep_former_default_model(config: Config, recorded: Mapping[str, SourceModel]) -> Config:
+    """Return a resolved config that uses the weights of `tiny` that a run of 0.6 started from."""
+    current, former = BUILT_IN[DEFAULT_MODEL], BUILT_IN[FORMER_DEFAULT_MODEL]
+    keys = [
+        key
+        for key, source in recorded.items()
+        if getattr(config, key, None) == current
+        and not source.matches(current)
+        and source.matches(former)
+    ]
+    if keys:
+        warn_once(f"Resuming with {FORMER_DEFAULT_MODEL}, the weights that this run started from.")
+    return config.model_copy(update=dict.fromkeys(keys, former))
+
+
+def select_base_of_initial_lora(config: Config) -> Config:
+    """Return a resolved config that continues a LoRA of 0.6 on the weights it was trained on."""
+    lora = getattr(config, "lora", None)
+    if (
+        not (lora and lora.pretrained)
+        or getattr(config, "base", None) != BUILT_IN[DEFAULT_MODEL]
+        or find_built_in_base(Path(lora.pretrained)) != FORMER_DEFAULT_MODEL
+    ):
+        return config
+    warn_once(f"Using {FORMER_DEFAULT_MODEL} because it is the base model of {lora.pretrained}.")
+    return config.model_copy(update={"base": BUILT_IN[FORMER_DEFAULT_MODEL]})
 
 
 def check_sources(

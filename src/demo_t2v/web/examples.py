@@ -102,8 +102,8 @@ TINY_EXAMPLES: Final = tuple(
         ("a woman dances", "a woman dances on the beach", "", 0),
         ("a rocket takes off", "a rocket takes off in space", "", 0),
         ("a dragon lands", "a dragon lands in the mountains", "", 0),
-        ("prompt: runs, motion: sits", "a dog runs in the park", "a dog sits", 0),
-        ("prompt: sits, motion: jumps", "a tiger sits in the snow", "a tiger jumps", 0),
+        ("prompt: runs, motion: jumps", "a dog runs in the park", "a dog jumps", 0),
+        ("prompt: walks, motion: waves", "a man walks in the city", "a man waves", 0),
         (
             "timeline: walk, then jump",
             "a cat in the snow",

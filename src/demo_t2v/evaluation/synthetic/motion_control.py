@@ -7,6 +7,7 @@ motion branch, and timelines.
 
 from __future__ import annotations
 
+import math
 from collections import Counter
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
@@ -17,6 +18,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from demo_t2v.evaluation.statistics import Proportion
+from demo_t2v.evaluation.synthetic.pixel_error import MAX_PIXEL_ERROR, measure_pixel_error
 from demo_t2v.synthetic.toys.captions import CaptionWriter
 from demo_t2v.synthetic.toys.classifier import (
     ToyClassification,
@@ -27,6 +29,7 @@ from demo_t2v.synthetic.toys.renderer import CHARACTERS, ActionSegment
 from demo_t2v.synthetic.toys.sampling import (
     FIRST_ONLY_ACTIONS,
     LAST_ONLY_ACTIONS,
+    is_held_out_pair,
     sample_direction,
     sample_scene,
 )
@@ -69,6 +72,18 @@ class CaseResult:
 
     case: BenchmarkCase
     result: ToyClassification
+    pixel_error: float = math.nan
+    """The result of `measure_pixel_error`, or NaN if no scene was recognized."""
+
+    @property
+    def matches_rendering(self) -> bool:
+        """True if the video is close to the rendered clip, pixel by pixel."""
+        return self.pixel_error <= MAX_PIXEL_ERROR
+
+    @property
+    def is_held_out(self) -> bool:
+        """True if the case has a (character, action) pair that was held out from training."""
+        return any(is_held_out_pair(self.case.character, act.action) for act in self.case.acts)
 
     @property
     def shows_character(self) -> bool:
@@ -182,7 +197,11 @@ def _sample_cases(row: str, rng: np.random.Generator) -> Iterator[BenchmarkCase]
 def classify_case(case: BenchmarkCase, frames: NDArray[np.uint8]) -> CaseResult:
     """Classify the video (F, H, W, 3) of a test case and check each frame for defects."""
     starts = [act.start for act in case.acts]
-    return CaseResult(case, classify_toys(frames, starts, strict=True))
+    result = classify_toys(frames, starts, strict=True)
+    if not (scene := case.scene or result.scene):
+        return CaseResult(case, result)
+    error = measure_pixel_error(frames, case.character, case.acts, scene, case.night)
+    return CaseResult(case, result, error)
 
 
 def count_distinct_variations(verdicts: Iterable[CaseResult]) -> int:
@@ -228,11 +247,15 @@ def summarize_cases(
         add("two actions in one prompt: both halves correct", then, "is_correct")
 
     on = [v for row, group in verdicts.items() if row not in ("branch-off", "seeds") for v in group]
+    for label, is_held_out in (("trained", False), ("held-out", True)):
+        if group := [verdict for verdict in on if verdict.is_held_out == is_held_out]:
+            add(f"branch on, {label} pairs: correct for the classifier", group, "is_correct")
+            add(f"branch on, {label} pairs: close to the rendered clip", group, "matches_rendering")
     groups = {label: group for label, group in (("branch on", on), ("branch off", off)) if group}
-    for label, group in groups.items():
-        add(f"{label}: doubled or missing character", group, "is_defective")
-    for label, group in groups.items():
-        add(f"{label}: named scene correct", [v for v in group if v.case.scene], "shows_scene")
+    for label, videos in groups.items():
+        add(f"{label}: doubled or missing character", videos, "is_defective")
+    for label, videos in groups.items():
+        add(f"{label}: named scene correct", [v for v in videos if v.case.scene], "shows_scene")
     if seeds := verdicts.get("seeds"):
         label = f'clearly different videos among {len(seeds)} seeds of "{SEEDS_PROMPT}"'
         metrics[label] = count_distinct_variations(seeds)

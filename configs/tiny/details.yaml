@@ -1,0 +1,40 @@
+# Lowers the gradient noise, which comes mostly from dropped prompts and unnamed scenes.
+task: denoiser
+log_dir: runs/tiny/details
+base: runs/tiny/poses/final
+train_dataset:
+  type: toys
+  clips: 1000000
+  data_seed: 5
+  small_pictures: true
+  decomposed: true
+  balanced: true
+  p_open_scene: 0.05
+frame_interval: 4
+seed: 5
+num_steps: 6956
+batch_size: 16
+mixed_precision: bf16
+optimizer: muon
+lr: 2.5e-3
+motion_lr: 3.0e-4
+lr_schedule: constant
+warmup_steps: 40
+weight_decay: 0.0
+ema_decay: 0.99
+timestep_shift: 3
+p_zero: 0.003
+p_zero_motion: 0.003
+p_zero_both: 0.003
+p_motion_phrase: 1
+p_motion_off: 0.45
+p_distractor: 0.3
+p_pure_noise: 0.3
+video_motion_weight: 0.1
+text_motion_weight: 0
+regularization_weight: 0
+num_inference_steps: 8
+threads: 1
+resolution: 128
+log_interval: 50
+save_ckp_interval: 100

@@ -1,0 +1,39 @@
+# Fine-tunes the previous weights on balanced directions. Every fourth frame is enough for poses.
+task: denoiser
+log_dir: runs/tiny/poses
+base: tiny-0.6
+train_dataset:
+  type: toys
+  clips: 1000000
+  data_seed: 4
+  small_pictures: true
+  decomposed: true
+  balanced: true
+frame_interval: 4
+seed: 4
+num_steps: 4230
+batch_size: 16
+mixed_precision: bf16
+optimizer: muon
+lr: 2.0e-3
+motion_lr: 3.0e-4
+lr_schedule: constant
+warmup_steps: 20
+weight_decay: 0.0
+ema_decay: 0.99
+timestep_shift: 3
+p_zero: 0.02
+p_zero_motion: 0.02
+p_zero_both: 0.02
+p_motion_phrase: 1
+p_motion_off: 0.45
+p_distractor: 0.3
+p_pure_noise: 0.3
+video_motion_weight: 0.1
+text_motion_weight: 0
+regularization_weight: 0
+num_inference_steps: 8
+threads: 1
+resolution: 128
+log_interval: 50
+save_ckp_interval: 100
