@@ -9,6 +9,9 @@ from typing import Any
 import pytest
 
 from helpers.program import ENVIRONMENT, PYTHON, ROOT, TIMEOUT
+from helpers.systems import needs_sparse_files
+
+pytestmark = needs_sparse_files
 
 
 @pytest.fixture(scope="module")

@@ -64,6 +64,7 @@ def link_or_copy(path: Path, target: Path) -> None:
 needs_windows = pytest.mark.skipif(not IS_WINDOWS, reason="tests a Windows feature")
 needs_symlinks = pytest.mark.skipif(not has_symlinks(), reason="tests a POSIX feature: symlinks")
 needs_bash = needs_posix("shell scripts")
+needs_sparse_files = needs_posix("sparse files, where Windows would write tens of GB")
 needs_signals = needs_posix("signals")
 needs_fork = needs_linux("forked processes")
 needs_launcher = needs_linux("distributed launchers")

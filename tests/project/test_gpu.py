@@ -19,6 +19,7 @@ from helpers import in_process
 from helpers.numbered_videos import write_numbered
 from helpers.program import ENVIRONMENT, ON_GPU, PYTHON, ROOT, TIMEOUT, run
 from helpers.stages import AUTOENCODER, CLIP, DENOISER, SHARED
+from helpers.systems import needs_sparse_files
 from helpers.tiny_video_models import ltx_components, wan_components
 
 
@@ -152,6 +153,7 @@ def counted(case: str) -> list[dict[str, int]]:
     return rows
 
 
+@needs_sparse_files
 @pytest.mark.slow
 @pytest.mark.parametrize("model", ["DEMO", "Wan 2.1 1.3B", "Wan 2.1 14B", "LTX-Video"])
 def test_memory_plan_exceeds_the_simulated_peak_by_at_most_a_third(model: str) -> None:
@@ -159,6 +161,7 @@ def test_memory_plan_exceeds_the_simulated_peak_by_at_most_a_third(model: str) -
         assert row["counted"] <= row["planned"] <= 4 / 3 * row["counted"], row
 
 
+@needs_sparse_files
 @pytest.mark.slow
 @pytest.mark.extended
 def test_lora_config_leaves_room_for_kernels_and_fragmentation() -> None:
