@@ -52,7 +52,7 @@ from demo_t2v.pipeline import DemoPipeline
 from demo_t2v.training.config import AnyTrainConfig
 from demo_t2v.training.recipe.config import Recipe
 from demo_t2v.training.recipe.from_scratch import prepare_from_scratch
-from demo_t2v.training.recipe.runner import train_stage
+from demo_t2v.training.run import train_stage
 
 SAME_STEPS: Final = "base, same steps"
 SAME_TIME: Final = "base, same time"

@@ -49,7 +49,7 @@ from helpers import in_process
 from helpers.http_server import refuse, serve
 from helpers.hub import FolderHub, hub_at
 from helpers.program import ON_GPU, assert_one_line, run
-from helpers.systems import needs_fork
+from helpers.systems import needs_fork, needs_sparse_files
 from helpers.tiny_video_models import ltx_components, wan_components, wan_transformer
 
 CONTENT, LEFT, UP = "in the sky, a car", "moves to the left", "rises"
@@ -522,12 +522,13 @@ def test_resumed_download_needs_space_only_for_missing_files(
     assert weights.stat().st_size == size
 
 
+@needs_sparse_files
 @pytest.mark.parametrize(
     ("disk", "memory", "dtype", "line"),
     [
         (30, 16, "float32", "need 20.0 GB of memory in float32, but only 16.0 GB"),
         (30, 8, "bfloat16", "need 10.0 GB of memory in bfloat16, but only 8.0 GB"),
-        (15, 64, "float32", "need 20.0 GB of disk space in "),
+        (15, 64, "float32", "The download needs 20.0 GB, but"),
     ],
 )
 def test_a_model_that_is_too_large_is_not_downloaded(

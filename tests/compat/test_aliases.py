@@ -202,3 +202,19 @@ def test_command_is_importable_as_a_function(tmp_path: Path) -> None:
     code += "print(train.__name__, learn_motion.__name__)"
     done = run(tmp_path, "-c", code, command=(sys.executable,))
     assert done.stdout == "train learn_motion\n", done.stderr
+
+
+@pytest.mark.parametrize(
+    ("module", "names"),
+    [
+        ("diffusion.guidance", {"GuidanceScale", "Scale"}),
+        ("training.trainer", {"train", "averaged_weights"}),  # defines `__all__`
+        ("training.checkpointing", {"CheckpointManager", "Checkpoints"}),
+        ("training.checkpoint", {"CheckpointManager", "Checkpoints"}),  # moved
+        ("training.denoiser", {"DenoiserTask", "make_denoiser"}),  # split
+    ],
+)
+def test_star_import_provides_old_names(module: str, names: set[str]) -> None:
+    namespace: dict[str, object] = {}
+    exec(f"from demo_t2v.{module} import *", namespace)
+    assert names <= namespace.keys()

@@ -16,8 +16,8 @@ from PIL import Image
 from demo_t2v.config import ConfigError, InferenceConfig
 from demo_t2v.core.build_tools import (
     check_compiler,
-    enable_deepspeed_build_warnings,
     warn_about_build_locks,
+    warn_about_deepspeed_builds,
 )
 from demo_t2v.core.errors import UserError
 from demo_t2v.inference.runner import Runner
@@ -28,7 +28,7 @@ from demo_t2v.pipeline import DemoPipeline
 from helpers import in_process
 from helpers.pipelines import changed, in_one_step, latents_of, load_saved
 from helpers.program import messages, run
-from helpers.systems import needs_deepspeed, needs_posix
+from helpers.systems import needs_posix
 from helpers.tiny_networks import tiny_unet
 
 
@@ -143,21 +143,13 @@ def test_cli_output_matches_with_and_without_compile(
     assert np.abs(np.subtract(*frames, dtype=int)).max() <= 2
 
 
-@needs_deepspeed
 def test_deepspeed_announces_only_operators_that_are_not_built_yet(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
-    from deepspeed.ops.op_builder.builder import OpBuilder
-    from deepspeed.ops.op_builder.cpu import CPUAdamBuilder
-
     monkeypatch.setenv("TORCH_EXTENSIONS_DIR", str(tmp_path))
-    monkeypatch.setattr(
-        OpBuilder, "jit_load", lambda _: (tmp_path / "cpu_adam/cpu_adam.so").touch()
-    )
     caplog.clear()
-    for _ in range(2):
-        enable_deepspeed_build_warnings()
-    for _ in range(2):
-        CPUAdamBuilder().jit_load()
+    warn_about_deepspeed_builds("cuda:0", cpu_adam=True)
+    (tmp_path / "cpu_adam/cpu_adam.so").touch()
+    warn_about_deepspeed_builds("cuda:0", cpu_adam=True)
     (message,) = caplog.messages
     assert message.startswith("DeepSpeed is compiling its cpu_adam operator.")

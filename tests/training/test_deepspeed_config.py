@@ -138,7 +138,7 @@ def adam(**params: Any) -> dict[str, Any]:
 @pytest.mark.parametrize(
     ("settings", "message"),
     [
-        ({"zero_optimization": {"stage": 4}}, "zero_optimization.stage must be 0, 1, 2 or 3"),
+        ({"zero_optimization": {"stage": 4}}, "zero_optimization.stage` must be 0, 1, 2 or 3"),
         ({"train_batch_size": "8"}, '`train_batch_size` must be an integer or "auto"'),
         (
             {"train_batch_size": 9, "train_micro_batch_size_per_gpu": 2},
@@ -335,7 +335,7 @@ def test_inference_uses_the_configured_dtype(tmp_path: Path) -> None:
             {"fp16": {"enabled": True}},
             "`fp16` cannot be enabled in the DeepSpeed config. Set `dtype`",
         ),
-        ({"bf16": True}, "`bf16` must be a JSON object"),
+        ({"bf16": True}, "`bf16` and `bf16.params` must be JSON objects"),
     ],
 )
 def test_invalid_inference_settings_are_rejected(tmp_path: Path, content: Any, line: str) -> None:

@@ -21,6 +21,7 @@ from demo_t2v.synthetic.sprites.captions import parse_motion_phrase
 from demo_t2v.training import requirements
 from demo_t2v.training.config import DenoiserTrainConfig, resolve_models
 from demo_t2v.training.tasks.denoiser import DenoiserTask
+from demo_t2v.training.tasks.draws import Draws
 from demo_t2v.training.tasks.pretrained import (
     get_sampling_defaults,
     get_unconditional_prompt,
@@ -327,7 +328,7 @@ def test_prompt_dropout_matches_the_reported_rates(
     config = DenoiserTrainConfig(**NEEDED, **keys)
     assert config.compute_dropout_fractions() == pytest.approx(rates)
     task: Any = SimpleNamespace(config=config)
-    content, motion = DenoiserTask._sample_prompt_dropout(task, torch.rand(100_000, 5))
+    content, motion = DenoiserTask._sample_prompt_dropout(task, Draws(*torch.rand(6, 100_000)))
     drawn = [(content & ~motion), (motion & ~content), (content & motion)]
     assert [each.float().mean().item() for each in drawn] == pytest.approx(rates, abs=0.01)
 

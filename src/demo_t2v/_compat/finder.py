@@ -59,6 +59,8 @@ def alias_getattr(module_name: str, *fallbacks: str) -> Callable[[str], Any]:
     """Build a module `__getattr__` that looks a name up in `NAMES`, then in `fallbacks`."""
 
     def lookup(name: str) -> Any:
+        if name == "__all__":  # for `from MODULE import *`
+            return _list_public_names(module_name, fallbacks)
         if target := NAMES.get(f"{module_name.removeprefix(_PREFIX)}.{name}"):
             module, _, new_name = target.rpartition(".")
             return getattr(import_module(_PREFIX + module), new_name)
@@ -71,6 +73,20 @@ def alias_getattr(module_name: str, *fallbacks: str) -> Callable[[str], Any]:
         raise AttributeError(f"module {module_name!r} has no attribute {name!r}")
 
     return lookup
+
+
+def _list_old_names(module_name: str) -> list[str]:
+    """List the public names of a module that have been renamed or moved."""
+    path = module_name.removeprefix(_PREFIX)
+    pairs = (old.rpartition(".") for old in NAMES)
+    return [name for module, _, name in pairs if module == path and not name.startswith("_")]
+
+
+def _list_public_names(module_name: str, fallbacks: Sequence[str]) -> list[str]:
+    """List the names that a star import provides if the module defines no `__all__`."""
+    modules = (sys.modules[module_name], *(import_module(_PREFIX + part) for part in fallbacks))
+    current = (name for module in modules for name in vars(module) if not name.startswith("_"))
+    return [*dict.fromkeys([*current, *_list_old_names(module_name)])]
 
 
 def _is_submodule(package: str, name: str) -> bool:
@@ -134,6 +150,8 @@ class _PatchingLoader(Loader):
             parent, _, class_name = class_path.rpartition(".")
             if parent == path:
                 add_member_aliases(namespace[class_name], renames)
+        if "__all__" in namespace:
+            namespace["__all__"] = [*namespace["__all__"], *_list_old_names(module.__name__)]
         lookup_alias = alias_getattr(module.__name__, *FALLBACKS.get(path, ()))
         lookup_first = namespace.get("__getattr__")
 

@@ -12,6 +12,9 @@ from typing import TYPE_CHECKING, Final, TextIO
 import typer
 
 from demo_t2v.cli.terminal import progress_bar
+from demo_t2v.core.checkpoint_layout import (
+    FINAL_FOLDER,
+)
 from demo_t2v.core.messages import silence_library_logs
 from demo_t2v.core.shell import join_command
 
@@ -39,13 +42,13 @@ def train_from_scratch(
     with progress_bar("preparing", None):
         recipe = prepare_from_scratch(clips, out, minutes, overrides)
     last = recipe.load_stage(recipe.config.stages[-1])
-    if (out / "final").exists():
+    if (out / FINAL_FOLDER).exists():
         typer.echo(f"{out} is already finished. To train again, choose another --name.", err=True)
     else:
         _show_training_clips(last, out)
         train_recipe(recipe, minutes, spent=time.monotonic() - start, report=report)
     prompts = getattr(last, "preview_prompts", ())
-    model = (out / "final").as_posix()
+    model = (out / FINAL_FOLDER).as_posix()
     command = [
         "demo-t2v",
         "generate",

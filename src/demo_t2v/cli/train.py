@@ -4,22 +4,15 @@ from __future__ import annotations
 
 import json
 from collections.abc import Mapping
-from contextlib import ExitStack
-from datetime import timedelta
 from pathlib import Path
-from typing import TYPE_CHECKING, Annotated, Final
+from typing import Annotated, Final
 
 import typer
 
 from demo_t2v.cli.recipe import train_from_scratch, train_recipe
-from demo_t2v.cli.terminal import progress_bar, reserve_stdout
+from demo_t2v.cli.terminal import reserve_stdout
 from demo_t2v.config import ConfigError, load
-from demo_t2v.core.launch import get_rank, get_world_size
-from demo_t2v.core.messages import silence_library_logs
-from demo_t2v.core.shell import join_command
-
-if TYPE_CHECKING:
-    from demo_t2v.training.config import DenoiserTrainConfig
+from demo_t2v.core.launch import get_world_size
 
 _EXAMPLES: Final = """Examples:
 
@@ -113,6 +106,7 @@ def train(
             if value
         ),
     ]
+    # Building the training schemas is slow, so they are imported only for this command.
     if from_scratch or recipe is not None or minutes is not None:
         options = {"--config": config, "--model": model, "--resume": resume != "auto"}
         _check_recipe_options(from_scratch, recipe, minutes, clips, name, options)
@@ -125,11 +119,8 @@ def train(
 
                 train_recipe(Recipe.read(recipe, overrides), minutes, report=records)
         return
-    with reserve_stdout() as report, ExitStack() as stack:
-        # Building the training schemas is slow, so import them only for this command.
-        from demo_t2v.training.config import AnyTrainConfig, DenoiserTrainConfig
-        from demo_t2v.training.config.denoiser import build_generate_command
-        from demo_t2v.training.run_lock import lock_run
+    with reserve_stdout() as report:
+        from demo_t2v.training.config import AnyTrainConfig
 
         if clips is not None and config is None:
             from demo_t2v.training.lora_config import write_lora_config
@@ -145,59 +136,9 @@ def train(
         overrides = [*get_relocation_overrides(config), *overrides]
         folder_override = {"train_dataset.folder": clips} if clips else None
         requested = load(AnyTrainConfig, config, overrides, folder_override)
-        from demo_t2v.training.checkpointing import parse_resume
-        from demo_t2v.training.preflight import prepare_config
+        from demo_t2v.cli.training_display import show_training
 
-        source = parse_resume(resume)
-        settings = prepare_config(requested, source)
-        stack.enter_context(lock_run(settings.log_dir))  # lock before encoding any clips
-        from demo_t2v.training.logging import RunLogger
-        from demo_t2v.training.tasks import make_task
-        from demo_t2v.training.trainer import train as run
-
-        silence_library_logs()
-        diagnosis = None
-        if clips and isinstance(settings, DenoiserTrainConfig) and get_rank() == 0:
-            from demo_t2v.training.base_check import diagnose_base_model
-            from demo_t2v.training.data.framing import warn_about_cropped_clips
-            from demo_t2v.visualization.training_clips import write_clip_sheet
-
-            write_clip_sheet(settings, config.with_suffix(".jpg"))
-            warn_about_cropped_clips(settings)
-            if diagnosis := diagnose_base_model(settings, clips):
-                typer.echo(diagnosis, err=True)
-        if isinstance(settings, DenoiserTrainConfig) and settings.latents is not None:
-            from demo_t2v.training.data.feature_cache import prepare_feature_cache
-
-            with progress_bar("clips", None) as bar:
-                prepare_feature_cache(settings, lambda _: bar.advance())
-        task = make_task(settings)
-        with progress_bar("steps", settings.num_steps) as bar, RunLogger(task, settings) as logger:
-
-            def on_training_start(step: int) -> None:
-                if 0 < step < settings.num_steps:
-                    total = settings.num_steps
-                    bar.print_line(f"{settings.log_dir}: Resuming after step {step} of {total}.")
-                if isinstance(settings, DenoiserTrainConfig):
-                    bar.print_line(_describe_prompt_dropout(settings))
-                logger.generate_initial_previews(step)
-
-            for line in run(
-                task, settings, source, on_training_start, logger.get_remaining_seconds, requested
-            ):
-                if as_json:
-                    print(json.dumps(line), file=report, flush=True)
-                else:
-                    bar.print_line(_format_record(line))
-                bar.update(int(line["step"]))
-                logger.log(line)  # also generates any previews that are due
-        if diagnosis:
-            typer.echo(diagnosis, err=True)
-        if isinstance(requested, DenoiserTrainConfig) and not requested.stills and get_rank() == 0:
-            typer.echo(
-                f"To generate a video, run: {join_command(build_generate_command(requested))}",
-                err=True,
-            )
+        show_training(requested, resume, clips, config, report if as_json else None)
 
 
 def _check_recipe_options(
@@ -235,16 +176,3 @@ def _check_recipe_options(
         raise ConfigError(
             f"{mode} supports only single-process training. Run it without a distributed launcher."
         )
-
-
-def _format_record(line: Mapping[str, float]) -> str:
-    """Format a log record, showing the remaining time as H:MM:SS."""
-    left = timedelta(seconds=line["seconds_left"])
-    step, *metrics = (f"{name} {line[name]:.5g}" for name in line if name != "seconds_left")
-    return "  ".join((step, f"{left} left", *metrics))
-
-
-def _describe_prompt_dropout(settings: DenoiserTrainConfig) -> str:
-    """Describe how often prompts are dropped for classifier-free guidance."""
-    content, motion, both = settings.compute_dropout_fractions()
-    return f"Prompt dropout: {content:.1%} content only, {motion:.1%} motion only, {both:.1%} both."

@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-import functools
-import inspect
 import logging
 import os
 import shutil
@@ -11,7 +9,6 @@ import sysconfig
 from collections.abc import Sequence
 from importlib.util import find_spec
 from pathlib import Path
-from typing import Any
 
 from demo_t2v.core.errors import UserError
 from demo_t2v.core.operating_system import CXX_COMPILER, TRITON_NEEDS_COMPILER, TRITON_PACKAGE
@@ -74,23 +71,15 @@ def warn_about_build_locks() -> None:
         )
 
 
-def enable_deepspeed_build_warnings() -> None:
-    """Make DeepSpeed log a warning whenever it is about to compile an operator."""
-    from deepspeed.ops.op_builder.builder import OpBuilder
-
-    jit_load = inspect.unwrap(OpBuilder.jit_load)  # repeated calls must not nest the wrapper
-
-    @functools.wraps(jit_load)
-    def announce_and_load(builder: Any, *args: Any, **kwargs: Any) -> Any:
-        if not is_extension_built(builder.name):
-            _log.warning(
-                "DeepSpeed is compiling its %s operator. This happens once per PyTorch build and "
-                "can take several minutes.",
-                builder.name,
-            )
-        return jit_load(builder, *args, **kwargs)
-
-    OpBuilder.jit_load = announce_and_load
+def warn_about_deepspeed_builds(device: str = "", cpu_adam: bool = False) -> None:
+    """Log a warning for each operator that DeepSpeed is about to compile."""
+    needed = {"deepspeed_shm_comm": device == "cpu", "cpu_adam": cpu_adam}
+    for name in (name for name in needed if needed[name] and not is_extension_built(name)):
+        _log.warning(
+            "DeepSpeed is compiling its %s operator. This happens once per PyTorch build and can "
+            "take several minutes.",
+            name,
+        )
 
 
 def _check_build_tools(

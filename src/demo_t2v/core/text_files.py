@@ -65,11 +65,14 @@ def read_text(file: Path) -> str:
         raise UserError(f"{file} cannot be read ({describe_os_error(error, file)}).") from None
 
 
-def read_json(file: Path) -> Any:
-    """Parse a JSON file. Raises UserError if it is unreadable or invalid."""
-    text = read_text(file)
-    with _convert_json_errors(text, str(file)):
-        return json.loads(text)
+def read_json(file: Path, error_type: type[UserError] = UserError) -> Any:
+    """Parse a JSON file. Raises `error_type` if it is unreadable or invalid."""
+    try:
+        text = read_text(file)
+        with _convert_json_errors(text, str(file)):
+            return json.loads(text)
+    except UserError as error:
+        raise error_type(str(error)) from None
 
 
 def strip_code_fence(text: str) -> str:

@@ -9,6 +9,12 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final
 
 from demo_t2v.core.atomic_io import path_exists
+from demo_t2v.core.checkpoint_layout import (
+    CHECKPOINTS_FOLDER,
+    FINAL_FOLDER,
+    is_in_checkpoints_folder,
+    list_step_folders,
+)
 from demo_t2v.core.errors import UserError
 
 if TYPE_CHECKING:
@@ -133,8 +139,8 @@ def _find_latest_output_folder(path: Path, names: Sequence[str]) -> Path | None:
     `path` may be the run folder, or the path of one of its checkpoints, even if that checkpoint has
     been deleted.
     """
-    run = path.parents[1] if path.parent.name == "checkpoints" else path
-    folders = (run / "final", *sorted(run.glob("checkpoints/[0-9]*"), reverse=True))
+    run = path.parents[1] if is_in_checkpoints_folder(path) else path
+    folders = (run / FINAL_FOLDER, *list_step_folders(run / CHECKPOINTS_FOLDER))
     return next(
         (folder for folder in folders if _find_first_existing(folder, names).is_file()), None
     )

@@ -7,14 +7,13 @@ import os
 import re
 import struct
 from collections.abc import Collection, Iterable, Sequence
-from functools import cache
 from pathlib import Path
 from typing import Final
 
 from PIL import Image
 
 from demo_t2v.core.file_names import sort_paths
-from demo_t2v.core.launch import get_rank
+from demo_t2v.core.messages import warn_once
 from demo_t2v.data.file_types import IMAGE_EXTENSIONS as IMAGE_EXTENSIONS
 from demo_t2v.data.file_types import TABLE_EXTENSIONS, MediaType
 from demo_t2v.data.file_types import VIDEO_EXTENSIONS as VIDEO_EXTENSIONS
@@ -225,16 +224,11 @@ def warn_about_unused_files(folder: Path, files: Sequence[Path]) -> None:
         for file in files
         if file.suffix.lower() not in _TEXT_EXTENSIONS
     ]
-    if names and get_rank() == 0:
-        _warn_once(
+    if names:
+        warn_once(
             f"Ignoring {len(names):,} unused file{'s' * (len(names) > 1)} in {folder}: "
             f"{format_examples(names)}"
         )
-
-
-@cache
-def _warn_once(line: str) -> None:
-    _log.warning("%s", line, stacklevel=2)
 
 
 def format_examples(names: Sequence[str]) -> str:

@@ -19,7 +19,6 @@ from rich.text import Text
 
 from demo_t2v.core import text_files
 from demo_t2v.core.atomic_io import atomic_write
-from demo_t2v.core.errors import UserError
 from demo_t2v.core.file_names import format_relative_path
 from demo_t2v.evaluation.errors import EvaluationError
 from demo_t2v.evaluation.metrics.metric import Better
@@ -107,10 +106,7 @@ def write_json(tree: Any, file: Path) -> None:
 
 def read_json(file: Path) -> Any:
     """Read a JSON file that may have been edited by hand. Raises EvaluationError on failure."""
-    try:
-        return text_files.read_json(file)
-    except UserError as error:
-        raise EvaluationError(str(error)) from None
+    return text_files.read_json(file, EvaluationError)
 
 
 def check_format_version(file: Path, version: Any) -> None:

@@ -31,6 +31,9 @@ from diffusers.utils.state_dict_utils import convert_unet_state_dict_to_peft
 from safetensors import SafetensorError, safe_open
 from torch import Tensor, nn
 
+from demo_t2v.core.checkpoint_layout import (
+    STATE_FILE,
+)
 from demo_t2v.core.errors import UserError
 from demo_t2v.core.operating_system import SAFETENSORS_BACKEND
 from demo_t2v.core.text_files import read_json
@@ -95,7 +98,7 @@ def is_lora(path: Path) -> bool:
 
 
 def _list_lora_files(folder: Path) -> list[str]:
-    if (folder / "state.json").is_file():  # the weights of a checkpoint have LoRA keys too
+    if (folder / STATE_FILE).is_file():  # the weights of a checkpoint have LoRA keys too
         return []
     return [file.name for file in folder.glob("[!.]*.safetensors") if _may_be_lora_file(file)]
 

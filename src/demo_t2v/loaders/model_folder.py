@@ -15,12 +15,13 @@ from importlib.metadata import version
 from itertools import chain
 from pathlib import Path
 from pickle import UnpicklingError
-from typing import TYPE_CHECKING, Any, Final
+from typing import TYPE_CHECKING, Any, Final, Literal
 
 from demo_t2v.conditioning.speed import FILE as SPEED_FILE
 from demo_t2v.conditioning.vocabulary import FILE as VOCABULARY_FILE
 from demo_t2v.core.atomic_io import atomic_write
 from demo_t2v.core.errors import UserError, summarize_error
+from demo_t2v.core.messages import warn_once
 from demo_t2v.core.weight_files import check_weight_file
 
 if TYPE_CHECKING:
@@ -48,6 +49,10 @@ _SHARED_WEIGHTS: Final = {
 }
 """Maps the folder of each built-in component that reuses another model's weights to the folder that
 stores those weights. The second path is relative to the folder of the model that reuses them.
+"""
+Precedence = Literal["built-in", "local model", "local component"]
+"""What wins if a name is ambiguous: the built-in model (generation), a local folder with a complete
+model (`from_pretrained`), or a local folder with any component (training).
 """
 DEFAULT_MODEL: Final = "tiny"
 FORMER_DEFAULT_MODEL: Final = "tiny-0.6"
@@ -88,15 +93,40 @@ DTYPE: Final = "torch_dtype" if OLD_DIFFUSERS else "dtype"
 """The name of the dtype argument of diffusers' `from_pretrained`."""
 
 
-def get_built_in_folder(name: str) -> Path | None:
-    """Return the folder of the built-in model `name`, or None if `name` is not a built-in model.
+def get_built_in_folder(name: str, precedence: Precedence = "built-in") -> Path | None:
+    """Return the folder of the built-in model `name`, or None if `name` refers to something else.
 
-    For backward compatibility, a local model folder named `tiny` takes precedence over the built-in
-    `tiny` model. Before the built-in model was added, `--model tiny` referred to such a folder.
+    `precedence` decides between a built-in model and a local folder of the same name.
     """
-    if name == DEFAULT_MODEL and (Path(name) / "model_index.json").is_file():
+    if name not in BUILT_IN:
         return None
-    return BUILT_IN.get(name)
+    # Before the built-in `tiny` was added, `--model tiny` referred to a local folder.
+    is_preferred = precedence != "built-in" or name == DEFAULT_MODEL
+    return None if is_preferred and _holds_model(Path(name), precedence) else BUILT_IN[name]
+
+
+def resolve_model_name(name: str, precedence: Precedence = "built-in") -> Path:
+    """Return the built-in folder or local path that `name` refers to. Warn if it could be both."""
+    built_in = get_built_in_folder(name, precedence)
+    if name in BUILT_IN and _holds_model(Path(name), precedence):
+        choice = "folder. To use the built-in model, rename the folder"
+        if built_in is not None:
+            choice = f"built-in model. To use the folder, write ./{name}"
+        warn_once(f"{name} is both a built-in model and a local folder. Using the {choice}.")
+    return built_in or Path(name)
+
+
+def format_base_option(base: Path) -> str:
+    """Return the `--model` value that selects the model that training uses for `base`."""
+    name = base.as_posix()
+    is_shadowed = name in BUILT_IN and get_built_in_folder(name, "local component") is None
+    return f"./{name}" if is_shadowed else name
+
+
+def _holds_model(folder: Path, precedence: Precedence) -> bool:
+    if precedence == "local component":
+        return any(folder.rglob("config.json"))
+    return (folder / "model_index.json").is_file()
 
 
 def get_weights_folder(component: Path) -> Path:

@@ -19,6 +19,10 @@ from transformers import CLIPTextModel
 from demo_t2v.conditioning.speed import SpeedCalibration
 from demo_t2v.conditioning.vocabulary import Vocabulary
 from demo_t2v.core.atomic_io import make_readable, path_exists
+from demo_t2v.core.checkpoint_layout import (
+    CHECKPOINTS_FOLDER,
+    STATE_FILE,
+)
 from demo_t2v.core.errors import summarize_error
 from demo_t2v.core.extras import get_repository_url
 from demo_t2v.loaders.base_model import set_base_model_name
@@ -36,7 +40,6 @@ from demo_t2v.loaders.model_folder import (
     drop_duplicate_weights,
     drop_unlisted_folders,
     get_base_model_folder,
-    get_built_in_folder,
     get_weights_folder,
     has_weights,
     infer_variant,
@@ -45,6 +48,7 @@ from demo_t2v.loaders.model_folder import (
     load_component,
     read_adapted_defaults,
     remove_local_paths,
+    resolve_model_name,
     select_files_to_load,
 )
 
@@ -153,9 +157,7 @@ class FolderMixin(DownloadMixin):
         dtypes = [options.pop(key, None) for key in ("dtype", "torch_dtype")]
         options[DTYPE] = dtypes[0] or dtypes[1] or torch.float32
         diffusers_class: Any = cls  # the mixin does not declare DiffusionPipeline's methods
-        folder = Path(name)
-        if not (folder / "model_index.json").exists():
-            folder = get_built_in_folder(str(name)) or folder
+        folder = resolve_model_name(str(name), "local model")
         if not folder.is_dir():
             if path_exists(folder):
                 raise ModelError(
@@ -163,7 +165,7 @@ class FolderMixin(DownloadMixin):
                     "model_index.json."
                 )
             folder = Path(diffusers_class.download(name, **options))
-        is_from_training = (folder / "state.json").is_file() or (folder / "checkpoints").is_dir()
+        is_from_training = (folder / STATE_FILE).is_file() or (folder / CHECKPOINTS_FOLDER).is_dir()
         if is_from_training and not (folder / "model_index.json").exists():
             raise ModelError(
                 f"{name} is a training run or checkpoint, not a model folder. Load it with "

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import logging
-import shutil
 from collections import defaultdict
 from collections.abc import Callable, Collection, Mapping, Sequence
 from contextlib import suppress
@@ -13,7 +12,7 @@ from typing import Any, Final
 import huggingface_hub as hub
 
 from demo_t2v.backbones.specs import DEMO, BackboneSpec, get_spec
-from demo_t2v.core.atomic_io import path_exists
+from demo_t2v.core.atomic_io import check_free_space, path_exists
 from demo_t2v.core.hub import Repository, RepositoryError
 from demo_t2v.core.hub import download as download_files
 from demo_t2v.loaders.model_folder import (
@@ -124,14 +123,8 @@ def _check_resources(
 ) -> None:
     """Raise ModelError if disk space or memory is insufficient, and log large downloads."""
     name, missing = repository.name, repository.count_missing_bytes(weights)
-    folder = Path(hub.constants.HF_HUB_CACHE)
-    while not folder.exists():
-        folder = folder.parent
-    if missing > (free := shutil.disk_usage(folder).free):
-        raise ModelError(
-            f"The weights of {name} need {missing / 1e9:.1f} GB of disk space in {folder}, but "
-            f"only {free / 1e9:.1f} GB is available. Free up space, or set HF_HOME to another disk."
-        )
+    remedy = "Free up space, or set HF_HOME to another disk."
+    check_free_space(Path(hub.constants.HF_HUB_CACHE), missing, remedy, ModelError)
     if missing <= _LARGE_DOWNLOAD_BYTES:
         return
     sizes: dict[str, dict[str, int]] = defaultdict(dict)

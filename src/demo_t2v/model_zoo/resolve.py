@@ -15,6 +15,9 @@ from typing import TYPE_CHECKING, Any, Final
 from demo_t2v.backbones.specs import get_spec
 from demo_t2v.config import InferenceConfig
 from demo_t2v.core.atomic_io import describe_broken_link, path_exists
+from demo_t2v.core.checkpoint_layout import (
+    is_in_checkpoints_folder,
+)
 from demo_t2v.core.devices import resolve_device
 from demo_t2v.core.messages import quote_value, warn_once
 from demo_t2v.loaders.base_model import find_built_in_base
@@ -24,6 +27,7 @@ from demo_t2v.loaders.model_folder import (
     ModelError,
     check_component,
     get_built_in_folder,
+    resolve_model_name,
 )
 from demo_t2v.model_zoo.checkpoint_cache import get_cached_checkpoint
 from demo_t2v.model_zoo.fingerprint import compute_short_hash, get_cache_root, get_cached_folder
@@ -170,7 +174,7 @@ def _find_folder(
     check_sizes: SizeCheck | None = None,
 ) -> Path:
     """Locate or `download` a model's folder, and validate `model_index.json` with `check`."""
-    folder = get_built_in_folder(name) or Path(name)
+    folder = resolve_model_name(name)
     if name and (folder / "model_index.json").is_file():
         check(read_json_object(folder / "model_index.json"))
         return folder
@@ -201,7 +205,7 @@ def _find_folder(
             hint = f"Run `bash models/download.sh`, or use {accepted}."
         if is_folder and _holds_lora(folder):
             problem, hint = "is a LoRA, not a model", "Pass it with `--lora` instead."
-        elif folder.parent.name == "checkpoints" and (saved := list_checkpoints(folder.parent)):
+        elif is_in_checkpoints_folder(folder) and (saved := list_checkpoints(folder.parent)):
             hint = f"The latest checkpoint of this run is {saved[0]}."
         elif is_folder and (folder / "metrics.jsonl").is_file():
             problem = "is a training run without a checkpoint"

@@ -9,22 +9,25 @@ have neither field.
 from __future__ import annotations
 
 import json
-import re
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Any, Final
+from typing import Any
 
 from safetensors import SafetensorError, safe_open
 
+from demo_t2v.core.checkpoint_layout import (
+    CHECKPOINTS_FOLDER,
+    EMA_WEIGHTS,
+    FINAL_FOLDER,
+    RAW_WEIGHTS,
+    STATE_FILE,
+    is_checkpoint,
+    list_step_folders,
+)
 from demo_t2v.core.messages import warn_once
 from demo_t2v.loaders.model_folder import WEIGHT_NAME, ModelError
 from demo_t2v.model_zoo.fingerprint import fingerprint_weights
-
-CHECKPOINT_NAME_PATTERN: Final = re.compile(r"\d{8,}")
-STATE_FILE: Final = "state.json"
-RAW_WEIGHTS: Final = "weights.safetensors"
-EMA_WEIGHTS: Final = "average.safetensors"
 
 
 @dataclass(frozen=True)
@@ -109,25 +112,17 @@ def read_sources(state: Mapping[str, Any]) -> dict[str, SourceModel]:
     return {key: SourceModel(**fields) for key, fields in state.get("sources", {}).items()}
 
 
-def is_checkpoint(path: Path) -> bool:
-    """Return True if `path` is a checkpoint folder or one of its weight files."""
-    if path.name in (RAW_WEIGHTS, EMA_WEIGHTS):
-        return (path.parent / STATE_FILE).is_file()
-    return (path / STATE_FILE).is_file() or (path / RAW_WEIGHTS).is_file()
-
-
 def list_checkpoints(path: Path) -> list[Path]:
     """List the checkpoints in a run folder or in its `checkpoints` folder, latest first."""
-    folder = path if path.name == "checkpoints" else path / "checkpoints"
-    found = [entry for entry in folder.glob("*") if CHECKPOINT_NAME_PATTERN.fullmatch(entry.name)]
-    return sorted(filter(is_checkpoint, found), key=lambda entry: int(entry.name), reverse=True)
+    folder = path if path.name == CHECKPOINTS_FOLDER else path / CHECKPOINTS_FOLDER
+    return [*filter(is_checkpoint, list_step_folders(folder))]
 
 
 def is_training_output(path: Path) -> bool:
     """Return True if `path` is a checkpoint, or a run folder with a checkpoint or a final model."""
     if (path / "model_index.json").is_file():
         return False
-    is_finished = (path / "final" / "model_index.json").is_file()
+    is_finished = (path / FINAL_FOLDER / "model_index.json").is_file()
     return is_finished or is_checkpoint(path) or bool(list_checkpoints(path))
 
 
@@ -150,7 +145,7 @@ def find_latest_weights(path: Path, prefer_checkpoint: bool = False) -> Checkpoi
             break
         except ModelError as error:
             errors.append(error)
-    final = path / "final"
+    final = path / FINAL_FOLDER
     if (final / "model_index.json").is_file():
         if latest is None or not latest.is_complete_model:
             return final

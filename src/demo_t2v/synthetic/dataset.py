@@ -6,7 +6,6 @@ To add a dataset, add its name to `DatasetName` and create `synthetic/<name>/dat
 
 from __future__ import annotations
 
-import json
 from abc import ABC, abstractmethod
 from collections.abc import Collection, Sequence
 from dataclasses import dataclass
@@ -19,6 +18,7 @@ from numpy.typing import NDArray
 
 from demo_t2v.conditioning.vocabulary import Vocabulary
 from demo_t2v.core.errors import UserError
+from demo_t2v.core.text_files import read_json
 from demo_t2v.data.clips.source import ClipSource
 from demo_t2v.synthetic import DATASET_NAMES, DatasetName
 
@@ -256,7 +256,7 @@ def _read_json_object(file: Path) -> dict[str, Any]:
     Errors are ignored here because the model loader reports them later.
     """
     try:
-        content = json.loads(file.read_text(encoding="utf-8"))
-    except (OSError, ValueError):
+        content = read_json(file)
+    except UserError:
         return {}
     return content if isinstance(content, dict) else {}

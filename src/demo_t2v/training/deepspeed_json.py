@@ -5,7 +5,7 @@ from __future__ import annotations
 from pathlib import Path
 from typing import Any
 
-from demo_t2v.config import ConfigError, read_json
+from demo_t2v.config.loader import read_deepspeed_json
 from demo_t2v.training.config import TrainConfig
 
 
@@ -14,17 +14,7 @@ def read_deepspeed_config(file: Path) -> dict[str, Any]:
 
     Raises ConfigError if the file is malformed.
     """
-    settings = read_json(file)
-    if not isinstance(settings, dict):
-        raise ConfigError(f"{file} must contain a JSON object.")
-    zero = settings.setdefault("zero_optimization", {})
-    if not isinstance(zero, dict) or zero.setdefault("stage", 0) not in (0, 1, 2, 3):
-        raise ConfigError(f"{file}: zero_optimization.stage must be 0, 1, 2 or 3.")
-    for key in ("optimizer", "scheduler", "fp16", "bf16"):
-        section = settings.get(key, {})
-        if not isinstance(section, dict) or not isinstance(section.get("params", {}), dict):
-            raise ConfigError(f"{file}: `{key}` and `{key}.params` must be JSON objects.")
-    return settings
+    return read_deepspeed_json(file, stages=(0, 1, 2, 3))
 
 
 def drop_auto_values(settings: dict[str, Any]) -> dict[str, Any]:

@@ -22,7 +22,12 @@ from demo_t2v.core.messages import warn_once
 from demo_t2v.core.text_files import read_text
 from demo_t2v.data.clips.captions import find_video
 from demo_t2v.data.clips.video_clips import VideoClips, read_size_and_mtime
-from demo_t2v.loaders.model_folder import BUILT_IN, DEFAULT_MODEL, get_built_in_folder
+from demo_t2v.loaders.model_folder import (
+    BUILT_IN,
+    DEFAULT_MODEL,
+    format_base_option,
+    get_built_in_folder,
+)
 from demo_t2v.model_zoo.resolve import resolve
 from demo_t2v.training.config import (
     AnyTrainConfig,
@@ -180,7 +185,7 @@ def _build_defaults(clips: Path, name: str, model: str, overrides: Sequence[str]
         raise ConfigError(
             f"--clips {clips} is not a folder. Pass a folder of videos and their captions."
         )
-    model_defaults = resolve(model, to_train=True).defaults
+    model_defaults = resolve(format_base_option(Path(model)), to_train=True).defaults
     device = _choose_device_settings(model)
     frames = device.get("num_frames", model_defaults.frames)
     layout = _load_dataset_config(clips, overrides)

@@ -21,6 +21,9 @@ from demo_t2v.conditioning.motion_tokens import (
 )
 from demo_t2v.config import ConfigError
 from demo_t2v.core.atomic_io import path_exists
+from demo_t2v.core.checkpoint_layout import (
+    FINAL_FOLDER,
+)
 from demo_t2v.core.devices import get_process_device, is_cpu_training
 from demo_t2v.core.errors import UserError
 from demo_t2v.core.launch import get_world_size
@@ -197,7 +200,7 @@ def learn_motion_token(
     run = config.log_dir / _compute_run_name(config, model, clips)
     config = config.model_copy(update={"log_dir": run})
     yield from train(MotionTokenTask(config, pipeline, _encode_clips(pipeline, clips)), config)
-    MotionToken.read(run / "final" / WEIGHT_NAME).save(out)
+    MotionToken.read(run / FINAL_FOLDER / WEIGHT_NAME).save(out)
     shutil.rmtree(run)
 
 

@@ -5,6 +5,9 @@ from __future__ import annotations
 from pathlib import Path
 
 from demo_t2v.config import ConfigError
+from demo_t2v.core.checkpoint_layout import (
+    CHECKPOINTS_FOLDER,
+)
 from demo_t2v.core.launch import get_world_size
 from demo_t2v.model_zoo.training_runs import is_training_output, read_sources
 from demo_t2v.training.checkpointing import CheckpointManager, Resume, check_resumable, read_state
@@ -81,7 +84,7 @@ def _check_base_outside_log_dir(config: TrainConfig) -> None:
     if base is None or not is_training_output(base):
         return
     log_dir, path = config.log_dir.resolve(), base.resolve()
-    if path == log_dir or path.is_relative_to(log_dir / "checkpoints"):
+    if path == log_dir or path.is_relative_to(log_dir / CHECKPOINTS_FOLDER):
         raise ConfigError(
             f"The base model {base} belongs to this run's own `log_dir`. Set a new `log_dir` to "
             "start a new run from these weights, or restore the original `base` (`pretrained`) to "

@@ -16,7 +16,9 @@ from demo_t2v.core.extras import get_install_command
 from demo_t2v.core.launch import get_world_size
 from demo_t2v.core.operating_system import CAN_FORK, SUPPORTS_DEEPSPEED
 from demo_t2v.core.torch_builds import diagnose_unsupported_gpu, find_torchvision_mismatch
-from demo_t2v.loaders.model_folder import BUILT_IN
+from demo_t2v.loaders.model_folder import (
+    get_built_in_folder,
+)
 from demo_t2v.losses.optical_flow import Raft
 from demo_t2v.model_zoo.readers import HUB_ID, is_official_checkpoint
 from demo_t2v.model_zoo.training_runs import is_training_output
@@ -114,7 +116,7 @@ def uses_raft(config: TrainConfig) -> TypeGuard[DenoiserTrainConfig]:
         return False
     if config.base is None or "motion" in config.model or is_official_checkpoint(str(config.base)):
         return bool(config.model.get("motion", True))
-    base = config.base if config.base.is_dir() else BUILT_IN.get(str(config.base), config.base)
+    base = get_built_in_folder(config.base.as_posix(), "local component") or config.base
     if (base / "unet" / "config.json").is_file():
         return has_motion_branch(config.model_copy(update={"base": base}))
     return not (HUB_ID.fullmatch(base.as_posix()) or is_training_output(base))

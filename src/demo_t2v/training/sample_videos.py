@@ -18,6 +18,9 @@ from numpy.typing import NDArray
 from safetensors.torch import load_file
 
 from demo_t2v.core.atomic_io import atomic_write, make_folder
+from demo_t2v.core.checkpoint_layout import (
+    format_step,
+)
 from demo_t2v.core.devices import free_memory, get_process_device, is_cpu_training
 from demo_t2v.core.file_names import slugify
 from demo_t2v.core.launch import get_world_size
@@ -163,7 +166,7 @@ class PreviewGenerator:
         folder = self._config.log_dir / "samples"
         make_folder(folder)
         with atomic_write(
-            folder / f"{step:08}-{slugify(prompt, _MAX_SLUG_LENGTH)}-{variant}.mp4"
+            folder / f"{format_step(step)}-{slugify(prompt, _MAX_SLUG_LENGTH)}-{variant}.mp4"
         ) as partial:
             write_video(preview.frames, partial, PREVIEW_FPS, "mp4")
 

@@ -10,6 +10,9 @@ from traceback import clear_frames
 from types import FrameType
 from typing import Any, Self
 
+from demo_t2v.core.checkpoint_layout import (
+    parse_step,
+)
 from demo_t2v.core.launch import SHUTDOWN_SIGNALS
 from demo_t2v.training.checkpointing import CheckpointManager, Resume, TrainState
 from demo_t2v.training.distributed.base import Engine
@@ -125,7 +128,7 @@ def explain_stop(
         if latest is None:
             return "run the same command to start over"
         command = "run the same command" if resume == "auto" else "run with --resume auto"
-        source = "that step" if int(latest.name) == state.step else latest
+        source = "that step" if parse_step(latest) == state.step else latest
         return f"{command} to resume from {source}"
 
     stopped = f"Training stopped after step {state.step}"
@@ -167,7 +170,7 @@ def _compare_losses(metrics: Path, checkpoint: Path | None) -> str:
     """Format the checkpoint's loss and the initial loss, so that users can spot divergence."""
     if checkpoint is None:
         return ""
-    lines, until = read_records(metrics), int(checkpoint.name)
+    lines, until = read_records(metrics), parse_step(checkpoint)
     losses = [line["loss"] for line in lines if "loss" in line and line["step"] <= until]
     if not losses:
         return ""

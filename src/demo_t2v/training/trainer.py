@@ -27,6 +27,9 @@ from demo_t2v.core.atomic_io import (
     sync_tree,
     temporary_path,
 )
+from demo_t2v.core.checkpoint_layout import (
+    FINAL_FOLDER,
+)
 from demo_t2v.core.devices import get_peak_memory
 from demo_t2v.core.weight_files import has_same_weights
 from demo_t2v.loaders.model_folder import WEIGHT_NAME
@@ -93,115 +96,159 @@ def train(
             differ from those recorded in the checkpoint.
     """
     with lock_run(config.log_dir):
-        yield from _train(task, config, resume, on_start, pauses, requested)
+        yield from _Trainer(task, config, resume, requested).run(on_start, pauses)
 
 
-def _train(
-    task: Task,
-    config: TrainConfig,
-    resume: Resume,
-    on_start: Callable[[int], None] | None,
-    pauses: Callable[[], float] | None,
-    requested: TrainConfig | None,
-) -> Iterator[dict[str, float]]:
-    checkpoints = CheckpointManager(config)
-    source = checkpoints.find(resume)
-    checkpoints.provenance = _describe_run(task, config, requested, source)
-    engine = make_engine(task, config)
-    if source is not None:
-        load_weights(task.model, read_weights(source, task.model))
-    engine.wrap()
-    state = restore_training_state(source, engine) if source is not None else TrainState()
-    _check_batch_size(task, config, state)
-    if state.bad >= config.max_bad_steps:  # reset the streak that stopped the previous run
-        state.bad = 0
-    metrics_file = config.log_dir / "metrics.jsonl"
-    if engine.main:
-        make_folder(config.log_dir)
-        if source is not None and state.step >= config.num_steps:
-            _log.warning(_format_finished_warning(source, state.step, config.num_steps))
-        checkpoints.discard_stale_checkpoints(state.step)
-        truncate_records(metrics_file, state.step)
-        if on_start:
-            on_start(state.step)
-    checkpoints.last = state.step
-    with (
-        ShutdownHandler(engine) as shutdown,
-        Prefetcher(engine, state.step, state.position) as batches,
-    ):
+class _Trainer:
+    """One run of the training loop. All ranks call its methods in the same order."""
+
+    def __init__(
+        self, task: Task, config: TrainConfig, resume: Resume, requested: TrainConfig | None
+    ) -> None:
+        """Build the engine, and restore the checkpoint that `resume` selects."""
+        self.config, self.resume = config, resume
+        self.checkpoints = CheckpointManager(config)
+        self.source = source = self.checkpoints.find(resume)
+        self.checkpoints.provenance = _describe_run(task, config, requested, source)
+        self.engine = make_engine(task, config)
+        if source is not None:
+            load_weights(task.model, read_weights(source, task.model))
+        self.engine.wrap()
+        self.state = TrainState() if source is None else restore_training_state(source, self.engine)
+        _check_batch_size(task, config, self.state)
+        if self.state.bad >= config.max_bad_steps:  # reset the streak that stopped the previous run
+            self.state.bad = 0
+        self.checkpoints.last = self.state.step
+        self.metrics_file = config.log_dir / "metrics.jsonl"
+        self.shutdown = ShutdownHandler(self.engine)
+        self.data_state: Mapping[str, Any] | None = None
+        """The position in the data stream, or None while the weights are partly updated."""
+        self.probe: ProbeBatch | None = None
+        self.has_trained = False
+        """True once this run has applied an optimizer step."""
+
+    def run(
+        self, on_start: Callable[[int], None] | None, pauses: Callable[[], float] | None
+    ) -> Iterator[dict[str, float]]:
+        """Train, save the last completed step however the loop ends, and export the model."""
+        engine, state, shutdown = self.engine, self.state, self.shutdown
+        if engine.main:
+            self._prepare_folder()
+            if on_start:
+                on_start(state.step)
+        with shutdown, Prefetcher(engine, state.step, state.position) as batches:
+            self.data_state = batches.data_state
+            try:
+                yield from self._loop(batches, pauses)
+            except GeneratorExit:  # the caller stopped iterating, possibly due to an error
+                shutdown.is_closed = engine.any_rank(True)  # the other ranks wait for this flag
+            except Exception as error:
+                shutdown.record_error(error)
+            self._save(goes_on=shutdown.error is not None)
+        if shutdown.error is not None:
+            raise shutdown.error
+        if not shutdown.is_closed:
+            self._finish()
+
+    def _loop(
+        self, batches: Prefetcher, pauses: Callable[[], float] | None
+    ) -> Iterator[dict[str, float]]:
+        config, engine, state, shutdown = self.config, self.engine, self.state, self.shutdown
         meter = _ThroughputMeter(engine, batches, state.step)
-        data: Mapping[str, Any] | None = batches.data_state
-        probe: ProbeBatch | None = None
-        trained = False
-        try:
-            while (
-                state.step < config.num_steps
-                and state.bad < config.max_bad_steps
-                and not shutdown.agreed
-            ):
-                torch.manual_seed(_derive_step_seed(engine, state.step))
-                rates = engine.set_learning_rates(state.step)
-                batch, metrics = _compute_gradients(
-                    engine, shutdown.iter_micro_batches(batches.iter_step_batches())
-                )
-                metrics = shutdown.sync_ranks(metrics)
-                if shutdown.failed:
-                    break
-                data = None  # if the update fails midway, the weights must not be saved
-                norm = engine.step(metrics["loss"])
-                if norm is not None:
-                    engine.update_ema()
-                    metrics |= {"grad_norm": norm} | rates
-                    probe, trained = probe or ProbeBatch(batch, engine.evaluate_probe(batch)), True
-                elif engine.is_rescaling and probe is None:  # save the scaler's progress too
-                    loss = engine.evaluate_probe(batch)
-                    probe = ProbeBatch(batch, loss) if math.isfinite(loss) else None
-                _update_counters(state, None if norm is None else metrics, engine)
-                data = batches.data_state
-                line, is_last = None, state.step == config.num_steps
-                if is_last or state.step % config.log_interval == 0:
-                    line = (
-                        _pop_mean_metrics(state)
-                        | compute_validation_loss(engine)
-                        | meter.measure(state.step)
-                    )
-                    if config.mixed_precision == "fp16":
-                        line["loss_scale"] = engine.loss_scale
-                    line["seconds_left"] += round(pauses()) if pauses else 0
-                    if engine.main:
-                        append_record(metrics_file, line)
-                stopping = is_last or shutdown.agreed
-                if stopping or state.step % config.save_ckp_interval == 0:
-                    checkpoints.save(engine, state, data, probe, goes_on=not stopping)
-                if line is not None:
-                    if engine.main:
-                        with use_ema_weights(engine):
-                            yield line  # only after the checkpoint is saved
-                    shutdown.is_closed = engine.any_rank(False)
-                    if shutdown.is_closed:
-                        break
-                    meter = _ThroughputMeter(engine, batches, state.step)
-        except GeneratorExit:  # the caller stopped iterating, possibly due to an error
-            shutdown.is_closed = engine.any_rank(True)  # the other ranks are waiting for this flag
-        except Exception as error:
-            shutdown.record_error(error)
-        if data is not None:
-            checkpoints.save(engine, state, data, probe, goes_on=shutdown.error is not None)
-    if shutdown.error is not None:
-        raise shutdown.error
-    if shutdown.is_closed:
-        return
-    if reason := explain_stop(shutdown, state, checkpoints, resume, trained):
-        raise engine.make_stop_error(*reason)
-    if engine.main and engine.is_rescaling and not trained:
-        _log.warning(
-            "No step updated the weights, because the fp16 loss scale was still being lowered (now "
-            "%g). This is normal in very short runs. Increase `num_steps` to train.",
-            engine.loss_scale,
-        )
-    engine.prepare_export()
-    if engine.main:
-        _export(task, config.log_dir / "final")
+        while (
+            state.step < config.num_steps
+            and state.bad < config.max_bad_steps
+            and not shutdown.agreed
+        ):
+            # Forward and backward passes.
+            torch.manual_seed(_derive_step_seed(engine, state.step))
+            rates = engine.set_learning_rates(state.step)
+            micro_batches = shutdown.iter_micro_batches(batches.iter_step_batches())
+            batch, metrics = _compute_gradients(engine, micro_batches)
+            metrics = shutdown.sync_ranks(metrics)
+            if shutdown.failed:
+                return
+
+            # Optimizer step. If it fails midway, the weights must not be saved.
+            self.data_state = None
+            self._update_weights(batch, metrics, rates)
+            self.data_state = batches.data_state
+
+            # Log and save. The caller sees a record only after its checkpoint is saved.
+            is_last = state.step == config.num_steps
+            is_logged = is_last or state.step % config.log_interval == 0
+            record = self._write_record(meter, pauses) if is_logged else None
+            is_stopping = is_last or shutdown.agreed
+            if is_stopping or state.step % config.save_ckp_interval == 0:
+                self._save(goes_on=not is_stopping)
+            if record is None:
+                continue
+            if engine.main:
+                with use_ema_weights(engine):
+                    yield record
+            shutdown.is_closed = engine.any_rank(False)
+            if shutdown.is_closed:
+                return
+            meter = _ThroughputMeter(engine, batches, state.step)
+
+    def _prepare_folder(self) -> None:
+        """Remove the checkpoints and log records of steps that will be repeated."""
+        step, num_steps = self.state.step, self.config.num_steps
+        make_folder(self.config.log_dir)
+        if self.source is not None and step >= num_steps:
+            _log.warning(_format_finished_warning(self.source, step, num_steps))
+        self.checkpoints.discard_stale_checkpoints(step)
+        truncate_records(self.metrics_file, step)
+
+    def _update_weights(
+        self, batch: Any, metrics: dict[str, float], rates: Mapping[str, float]
+    ) -> None:
+        """Apply the gradients unless they are not finite, and count the step."""
+        engine = self.engine
+        norm = engine.step(metrics["loss"])
+        if norm is not None:
+            engine.update_ema()
+            self.probe = self.probe or ProbeBatch(batch, engine.evaluate_probe(batch))
+            self.has_trained = True
+        elif engine.is_rescaling and self.probe is None:  # save the scaler's progress too
+            loss = engine.evaluate_probe(batch)
+            self.probe = ProbeBatch(batch, loss) if math.isfinite(loss) else None
+        applied = None if norm is None else {**metrics, "grad_norm": norm, **rates}
+        _update_counters(self.state, applied, engine)
+
+    def _write_record(
+        self, meter: _ThroughputMeter, pauses: Callable[[], float] | None
+    ) -> dict[str, float]:
+        """Validate, and append the metrics since the previous record to the metrics file."""
+        record = _pop_mean_metrics(self.state) | compute_validation_loss(self.engine)
+        record |= meter.measure(self.state.step)
+        if self.config.mixed_precision == "fp16":
+            record["loss_scale"] = self.engine.loss_scale
+        record["seconds_left"] += round(pauses()) if pauses else 0
+        if self.engine.main:
+            append_record(self.metrics_file, record)
+        return record
+
+    def _save(self, goes_on: bool) -> None:
+        if self.data_state is not None:
+            self.checkpoints.save(self.engine, self.state, self.data_state, self.probe, goes_on)
+
+    def _finish(self) -> None:
+        """Export the model, or raise TrainingStopped if the run did not succeed."""
+        engine = self.engine
+        if reason := explain_stop(
+            self.shutdown, self.state, self.checkpoints, self.resume, self.has_trained
+        ):
+            raise engine.make_stop_error(*reason)
+        if engine.main and engine.is_rescaling and not self.has_trained:
+            _log.warning(
+                "No step updated the weights, because the fp16 loss scale was still being lowered "
+                "(now %g). This is normal in very short runs. Increase `num_steps` to train.",
+                engine.loss_scale,
+            )
+        engine.prepare_export()
+        if engine.main:
+            _export(engine.task, self.config.log_dir / FINAL_FOLDER)
 
 
 def _describe_run(

@@ -5,9 +5,10 @@ from __future__ import annotations
 from pathlib import Path
 from typing import Any
 
-from demo_t2v.config import ConfigError, InferenceConfig, read_json
-from demo_t2v.core.build_tools import enable_deepspeed_build_warnings, warn_about_build_locks
-from demo_t2v.core.devices import resolve_device
+from demo_t2v.config import ConfigError, InferenceConfig
+from demo_t2v.config.loader import read_deepspeed_json
+from demo_t2v.core.build_tools import warn_about_build_locks, warn_about_deepspeed_builds
+from demo_t2v.core.devices import get_process_device, resolve_device
 from demo_t2v.core.extras import get_install_command
 from demo_t2v.core.launch import get_local_rank, set_default_environment
 from demo_t2v.pipeline import DemoPipeline
@@ -30,7 +31,7 @@ def shard_denoiser(pipeline: DemoPipeline, config: InferenceConfig) -> bool:
     set_default_environment()
     if get_local_rank() == 0:
         warn_about_build_locks()
-        enable_deepspeed_build_warnings()
+        warn_about_deepspeed_builds(get_process_device())
     deepspeed.init_distributed(dist_backend=None, verbose=False)
     network = pipeline.unet
     sharded: bool = settings["zero_optimization"]["stage"] == 3
@@ -45,17 +46,11 @@ def shard_denoiser(pipeline: DemoPipeline, config: InferenceConfig) -> bool:
 
 def read_deepspeed_config(file: Path, config: InferenceConfig) -> dict[str, Any]:
     """Read a DeepSpeed config and fill in defaults. Raises ConfigError for unsupported settings."""
-    settings = read_json(file)
-    if not isinstance(settings, dict):
-        raise ConfigError(f"{file} must contain a JSON object.")
+    settings = read_deepspeed_json(file, stages=(0, 3))
     if config.lora or config.offload != "none" or config.max_memory is not None:
         raise ConfigError(
             "`deepspeed_config` cannot be combined with `lora`, `offload` or `max_memory`."
         )
-    zero = settings.setdefault("zero_optimization", {"stage": 0})
-    if not isinstance(zero, dict) or zero.get("stage", 0) not in (0, 3):
-        raise ConfigError(f"{file}: `zero_optimization.stage` must be 0 or 3 for inference.")
-    zero.setdefault("stage", 0)
     for key in ("optimizer", "scheduler"):
         if key in settings:
             raise ConfigError(
@@ -63,8 +58,6 @@ def read_deepspeed_config(file: Path, config: InferenceConfig) -> dict[str, Any]
             )
     for key in ("bf16", "fp16"):
         precision = settings.pop(key, {})
-        if not isinstance(precision, dict):
-            raise ConfigError(f"{file}: `{key}` must be a JSON object.")
         if precision.get("enabled") not in (None, "auto", False):
             raise ConfigError(
                 f"{file}: `{key}` cannot be enabled in the DeepSpeed config. Set `dtype` in the "

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import logging
-import shutil
 from collections.abc import Iterator, Mapping
 from pathlib import Path
 from typing import Final, Literal
@@ -17,6 +16,7 @@ from huggingface_hub import (
 )
 
 from demo_t2v.core import hub
+from demo_t2v.core.atomic_io import check_free_space
 from demo_t2v.core.errors import UserError, summarize_error
 from demo_t2v.loaders.model_folder import ModelError
 from demo_t2v.model_zoo.convert.files import (
@@ -113,14 +113,7 @@ def download(files: HubFiles) -> Iterator[Path]:
 
 def check_disk_space(folder: Path, missing: int, remedy: str) -> None:
     """Log the download size, or raise UserError if fewer than `missing` bytes are free on disk."""
-    while not folder.exists():
-        folder = folder.parent
-    free = shutil.disk_usage(folder).free
-    if missing > free:
-        raise UserError(
-            f"Not enough disk space in {folder}. The download needs {missing / 1e9:.1f} GB, but "
-            f"only {free / 1e9:.1f} GB is free. {remedy}"
-        )
+    folder = check_free_space(folder, missing, remedy)
     if missing:
         _log.warning("Downloading %.1f GB to %s.", missing / 1e9, folder)
 

@@ -12,6 +12,12 @@ import torch
 from torch import Tensor
 
 from demo_t2v.core.atomic_io import atomic_write
+from demo_t2v.core.checkpoint_layout import (
+    EMA_WEIGHTS,
+    FINAL_FOLDER,
+    RAW_WEIGHTS,
+    is_checkpoint,
+)
 from demo_t2v.loaders.model_folder import ModelError
 from demo_t2v.model_zoo.convert.files import (
     BASE,
@@ -24,7 +30,7 @@ from demo_t2v.model_zoo.convert.importer import check_noise_schedule
 from demo_t2v.model_zoo.convert.key_maps import build_unet_from_state_dict, convert_unet_to_official
 from demo_t2v.model_zoo.convert.openclip import HEAD, convert_to_openclip, extract_text_tower
 from demo_t2v.model_zoo.readers import read_tensors
-from demo_t2v.model_zoo.training_runs import Checkpoint, find_latest_weights, is_checkpoint
+from demo_t2v.model_zoo.training_runs import Checkpoint, find_latest_weights
 from demo_t2v.models.state_dicts import (
     StateDictError,
     check_state_dict,
@@ -91,7 +97,7 @@ def _read_source_weights(source: Path, base: Path | None) -> tuple[_Weights, _We
     if (source / "unet").is_dir():
         check_noise_schedule(source / "scheduler" / "scheduler_config.json")
         return read_weights(source / "unet"), read_weights(source / "motion_encoder")
-    files = [source / "weights.safetensors", source / "average.safetensors"]
+    files = [source / RAW_WEIGHTS, source / EMA_WEIGHTS]
     files = [file for file in files if file.is_file()]
     if not files:
         raise ModelError(f"{source} is not a model folder, a training run or a checkpoint.")
@@ -121,7 +127,7 @@ def _read_source_weights(source: Path, base: Path | None) -> tuple[_Weights, _We
 
 def _find_weights(source: Path) -> Path:
     """Return the model folder or checkpoint with the latest weights in `source`."""
-    found: Checkpoint | Path = source / "final" if (source / "final").is_dir() else source
+    found: Checkpoint | Path = source / FINAL_FOLDER if (source / FINAL_FOLDER).is_dir() else source
     with suppress(ModelError):  # a checkpoint's weight files are enough
         found = find_latest_weights(source)
     return found.folder if isinstance(found, Checkpoint) else found

@@ -22,6 +22,9 @@ from transformers.utils.constants import OPENAI_CLIP_MEAN, OPENAI_CLIP_STD
 
 from demo_t2v.config import read_json
 from demo_t2v.core.atomic_io import atomic_write
+from demo_t2v.core.checkpoint_layout import (
+    FINAL_FOLDER,
+)
 from demo_t2v.core.errors import summarize_error
 from demo_t2v.data.image_preprocessing import ImagePreprocessing
 from demo_t2v.diffusion.schedulers import ModelScopeDDIMScheduler
@@ -148,8 +151,8 @@ def _open_source(source: Path | OfficialFiles) -> SourceComponents:
     if files is None:
         if not source.exists():
             raise ModelError(f"Cannot convert {source} because it does not exist.")
-        if (source / "final" / "model_index.json").is_file():
-            model = source / "final"
+        if (source / FINAL_FOLDER / "model_index.json").is_file():
+            model = source / FINAL_FOLDER
             raise ModelError(
                 f"{model} is already a model folder. Use --published to export it as .pth files."
             )

@@ -14,9 +14,15 @@ from typing import Annotated, Final
 
 from pydantic import Field
 
+from demo_t2v.core.checkpoint_layout import is_in_checkpoints_folder
 from demo_t2v.core.devices import is_cpu_training
 from demo_t2v.core.launch import get_rank, is_distributed_launch
-from demo_t2v.loaders.model_folder import AUTOENCODER, BUILT_IN, TEXT_ENCODER, check_component
+from demo_t2v.loaders.model_folder import (
+    AUTOENCODER,
+    TEXT_ENCODER,
+    check_component,
+    resolve_model_name,
+)
 from demo_t2v.model_zoo.readers import HUB_ID, is_official_checkpoint
 from demo_t2v.model_zoo.training_runs import is_training_output
 from demo_t2v.training.config.base import TrainConfig
@@ -134,14 +140,11 @@ def resolve_models(config: AnyTrainConfig) -> AnyTrainConfig:
 def _resolve_folder(name: str, kinds: Sequence[str]) -> Path:
     """Resolve a name to a model folder, or to a component folder whose type is in `kinds`."""
     path = Path(name)
-    # As in `from_pretrained`, a local model folder takes precedence over a built-in model.
-    is_built_in = name in BUILT_IN and not any(path.rglob("config.json"))
-    is_deleted_checkpoint = path.parent.name == "checkpoints" and not path.exists()
     if (
-        is_built_in
-        or is_official_checkpoint(name)
+        is_official_checkpoint(name)
         or is_training_output(path)
-        or is_deleted_checkpoint
+        or (is_in_checkpoints_folder(path) and not path.exists())
+        or resolve_model_name(name, "local component") != path
     ):
         from demo_t2v.model_zoo.resolve import resolve
 

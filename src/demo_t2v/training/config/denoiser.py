@@ -9,6 +9,12 @@ from pydantic import AfterValidator, BeforeValidator, Field, ValidationInfo
 from demo_t2v.config import Aliases, StrictConfig
 from demo_t2v.config.field_types import ExpandedPath, OptionalPath
 from demo_t2v.config.values import Interval
+from demo_t2v.core.checkpoint_layout import (
+    FINAL_FOLDER,
+)
+from demo_t2v.loaders.model_folder import (
+    format_base_option,
+)
 from demo_t2v.models.lora_targets import LoraTarget
 from demo_t2v.training.config.base import TrainConfig
 from demo_t2v.training.config.datasets import AnyDataset, OneOrMoreDatasets
@@ -316,7 +322,8 @@ class DenoiserTrainConfig(TrainConfig):
 def build_generate_command(config: DenoiserTrainConfig) -> list[str]:
     """Build the command line that generates a video with the trained model or LoRA."""
     prompt = config.preview_prompts[0] if config.preview_prompts else "PROMPT"
-    final = (config.log_dir / "final").as_posix()
+    final = (config.log_dir / FINAL_FOLDER).as_posix()
     if config.lora is None or config.base is None or config.distillation is not None:
         return ["demo-t2v", "generate", prompt, "--model", final]
-    return ["demo-t2v", "generate", prompt, "--model", config.base.as_posix(), "--lora", final]
+    base = format_base_option(config.base)
+    return ["demo-t2v", "generate", prompt, "--model", base, "--lora", final]

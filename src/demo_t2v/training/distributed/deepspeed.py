@@ -13,10 +13,14 @@ import torch
 from torch import Tensor
 from torch.distributed import get_default_backend_for_device
 
-from demo_t2v.core.build_tools import enable_deepspeed_build_warnings, warn_about_build_locks
+from demo_t2v.core.build_tools import warn_about_build_locks, warn_about_deepspeed_builds
+from demo_t2v.core.checkpoint_layout import (
+    DEEPSPEED_STATE,
+)
 from demo_t2v.core.devices import get_process_device
 from demo_t2v.core.launch import get_local_rank, get_world_size, set_default_environment
 from demo_t2v.training.config import TrainConfig
+from demo_t2v.training.deepspeed_json import uses_cpu_adam
 from demo_t2v.training.distributed.base import COLLECTIVE_TIMEOUT, Engine, Schedule
 from demo_t2v.training.distributed.deepspeed_config import build_deepspeed_settings
 from demo_t2v.training.distributed.model_weights import (
@@ -27,7 +31,7 @@ from demo_t2v.training.distributed.model_weights import (
 from demo_t2v.training.optimizers import make_ema, make_optimizer
 from demo_t2v.training.task import Task
 
-TAG: Final = "deepspeed"
+TAG: Final = DEEPSPEED_STATE
 """Name of DeepSpeed's subfolder in a checkpoint."""
 
 
@@ -42,7 +46,7 @@ def make_deepspeed_engine(task: Task, config: TrainConfig) -> Engine:
     set_default_environment()
     if get_local_rank() == 0:
         warn_about_build_locks()
-        enable_deepspeed_build_warnings()
+        warn_about_deepspeed_builds(get_process_device(), uses_cpu_adam(config))
     os.environ.pop("ACCELERATE_USE_CPU", None)  # this variable disables DeepSpeed
     count = profiler._attn_flops_compute
     # diffusers passes attention arguments by keyword, which DeepSpeed's FLOPs profiler does not

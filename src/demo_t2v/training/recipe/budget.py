@@ -17,6 +17,9 @@ from typing import Final
 
 from demo_t2v.config import read_json
 from demo_t2v.core.atomic_io import atomic_write
+from demo_t2v.core.checkpoint_layout import (
+    FINAL_FOLDER,
+)
 from demo_t2v.training.checkpointing import CheckpointManager
 from demo_t2v.training.config import TrainConfig
 from demo_t2v.training.optimizers import compute_lr_multiplier
@@ -102,7 +105,7 @@ class TimeBudget:
     def _get_remaining_fraction(self, stage: Stage) -> float:
         """Return the fraction of a stage that remains to be trained."""
         config = self._recipe.load_stage(stage, self.plans.get(stage.name, ()))
-        if (config.log_dir / "final").exists():
+        if (config.log_dir / FINAL_FOLDER).exists():
             return 0.0
         checkpoint = CheckpointManager(config).find("auto")
         return max(1e-3, 1 - int(checkpoint.name) / config.num_steps) if checkpoint else 1.0

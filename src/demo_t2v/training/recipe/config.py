@@ -14,6 +14,9 @@ from pydantic import Field
 from demo_t2v.config import ConfigError, StrictConfig, load
 from demo_t2v.config.field_types import ExpandedPath
 from demo_t2v.config.schema import build_key_map, normalize_key
+from demo_t2v.core.checkpoint_layout import (
+    FINAL_FOLDER,
+)
 from demo_t2v.core.devices import is_cpu_training
 from demo_t2v.core.operating_system import IS_FORK_SAFE
 from demo_t2v.training.config import AnyTrainConfig
@@ -190,7 +193,7 @@ class Recipe:
     def get_final_folder(self, name: str) -> Path:
         """Return the folder with the trained weights of the stage `name`."""
         (stage,) = [stage for stage in self.config.stages if stage.name == name]
-        return self.load_stage(stage).log_dir / "final"
+        return self.load_stage(stage).log_dir / FINAL_FOLDER
 
 
 def get_relocation_overrides(file: Path) -> list[str]:

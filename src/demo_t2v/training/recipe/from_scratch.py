@@ -28,6 +28,9 @@ from diffusers import AutoencoderKL
 from demo_t2v.config import ConfigError, load, read_json
 from demo_t2v.config.schema import build_key_map
 from demo_t2v.core.atomic_io import atomic_write
+from demo_t2v.core.checkpoint_layout import (
+    FINAL_FOLDER,
+)
 from demo_t2v.core.devices import get_process_device
 from demo_t2v.data.clips.buckets import VideoMetadata
 from demo_t2v.data.clips.decoded import DecodedClips, Segment, decode_videos, read_index
@@ -194,7 +197,7 @@ def _check_same_run(clips: Path, out: Path, overrides: Sequence[str]) -> None:
     else:
         videos = _open_videos(_load_preparation_config(clips, out, source["overrides"]))
         if source["clips"] == _fingerprint_dataset(videos):
-            if is_old and not (out / "final").exists():
+            if is_old and not (out / FINAL_FOLDER).exists():
                 _warn_about_misread_videos(videos, out)
             return
         problem = f"was started with different videos or captions from those in {clips}"

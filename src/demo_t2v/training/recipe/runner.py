@@ -7,7 +7,7 @@ import os
 import signal
 import subprocess
 import sys
-from collections.abc import Generator, Iterator, Mapping, Sequence
+from collections.abc import Iterator, Sequence
 from contextlib import closing
 from dataclasses import dataclass
 from typing import Final
@@ -17,23 +17,16 @@ from diffusers import AutoencoderKL
 
 from demo_t2v.config import ConfigError
 from demo_t2v.core.atomic_io import atomic_write
-from demo_t2v.core.devices import free_memory
 from demo_t2v.core.errors import CommandStopped
 from demo_t2v.core.launch import get_world_size
 from demo_t2v.loaders.model_folder import load_component
 from demo_t2v.model_zoo.resolve import load_pipeline
-from demo_t2v.training.config import AnyTrainConfig
-from demo_t2v.training.data.feature_cache import prepare_feature_cache
-from demo_t2v.training.logging import RunLogger
-from demo_t2v.training.preflight import prepare_config
 from demo_t2v.training.recipe.budget import MEASURING, TimeBudget
 from demo_t2v.training.recipe.config import Recipe, Stage
 from demo_t2v.training.requirements import check_requirements
+from demo_t2v.training.run import Record, train_stage
 from demo_t2v.training.run_lock import lock_run
-from demo_t2v.training.tasks import make_task
-from demo_t2v.training.trainer import train
 
-Record = Mapping[str, float]
 _NO_PREVIEWS: Final = {"preview_prompts": ()}
 
 
@@ -131,27 +124,6 @@ def _train(
                     yield config.num_steps, record
                 if budget and (plan := budget.update(stage, config, record)):
                     break
-
-
-def train_stage(requested: AnyTrainConfig) -> Generator[Record]:
-    """Run one stage in this process, resuming it if possible, and yield its log records."""
-    config = prepare_config(requested)
-    free_memory()
-    prepare_feature_cache(config)
-    task = make_task(config)
-    with RunLogger(task, config) as logger:
-        records = train(
-            task,
-            config,
-            "auto",
-            logger.generate_initial_previews,
-            logger.get_remaining_seconds,
-            requested,
-        )
-        with closing(records):  # type: ignore[type-var]
-            for record in records:
-                logger.log(record)  # also generates any previews that are due
-                yield record
 
 
 def _train_with_torchrun(recipe: Recipe, stage: Stage, processes: int) -> Iterator[Record]:

@@ -9,6 +9,9 @@ from typing import Any, Final
 
 import torch
 
+from demo_t2v.core.checkpoint_layout import (
+    FINAL_FOLDER,
+)
 from demo_t2v.core.devices import get_process_device, is_cpu_training
 from demo_t2v.training.recipe.config import Stage
 
@@ -114,7 +117,7 @@ def build_stage_configs(
     denoiser = {
         "task": "denoiser",
         "autoencoder": out / "vae",
-        "clip": out / "text" / "final",
+        "clip": out / "text" / FINAL_FOLDER,
         **shared,
         "encode_in_step": True,
         "parallel_threads": True,
@@ -154,9 +157,9 @@ def build_stage_configs(
         "preview_prompts": [*preview_prompts],
         "preview_interval": 250,
     }
-    base = video | {"base": out / "stills" / "final", "seed": 1, "model": {"temporal": True}}
+    base = video | {"base": out / "stills" / FINAL_FOLDER, "seed": 1, "model": {"temporal": True}}
     demo = video | {
-        "base": out / "base" / "final",
+        "base": out / "base" / FINAL_FOLDER,
         "seed": 2,
         "motion_lr": 3e-4,
         "p_zero": 0.03,

@@ -14,6 +14,9 @@ from transformers import CLIPConfig, CLIPModel, CLIPTextModel, CLIPTokenizer
 
 from demo_t2v.conditioning.vocabulary import UNSPACED
 from demo_t2v.config import ConfigError
+from demo_t2v.core.checkpoint_layout import (
+    RAW_WEIGHTS,
+)
 from demo_t2v.core.messages import warn_once
 from demo_t2v.core.weight_files import read_safetensors_header
 from demo_t2v.data.image_preprocessing import ImagePreprocessing
@@ -214,5 +217,5 @@ def _count_saved_tokens(config: ClipTrainConfig | MotionEncoderTrainConfig) -> i
     """Return the vocabulary size of the run's latest checkpoint, or 0 if it has none."""
     if (folder := CheckpointManager(config).find("auto")) is None:
         return 0
-    header, _ = read_safetensors_header(folder / "weights.safetensors")
+    header, _ = read_safetensors_header(folder / RAW_WEIGHTS)
     return next((v["shape"][0] for key, v in header.items() if "token_embedding" in key), 0)

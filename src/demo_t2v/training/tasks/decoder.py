@@ -11,6 +11,9 @@ import torch
 from torch import Tensor
 from torch.nn import functional as F
 
+from demo_t2v.loaders.model_folder import (
+    format_base_option,
+)
 from demo_t2v.model_zoo.resolve import load_pipeline
 from demo_t2v.models.autoencoder import encode_clips, to_pixels
 from demo_t2v.synthetic.dataset import get_dataset
@@ -60,7 +63,7 @@ class DecoderTask(SimpleTask):
     def __init__(self, config: DecoderTrainConfig) -> None:
         self.config = config
         self.dataset = get_dataset("toys")
-        self.pipeline = load_pipeline(str(config.base), "cpu", "float32")
+        self.pipeline = load_pipeline(format_base_option(config.base), "cpu", "float32")
         self.pipeline.set_progress_bar_config(disable=True)
         self.pipeline.vocabulary = None  # the captions contain deliberate typos
         self.steps = int(self.pipeline.config.num_inference_steps)

@@ -24,17 +24,16 @@ from demo_t2v.pipeline import DemoPipeline
 from demo_t2v.training.config import DenoiserTrainConfig
 from demo_t2v.training.data.features import (
     get_latent_shape,
-    get_motion_phrase_or_caption,
     load_tokenizer,
     make_flow_estimator,
 )
 from demo_t2v.training.data.samples import Sample, derive_sample_seed, open_samples
-from demo_t2v.training.distractor import compute_distractor_noise, compute_signal_canceling_noise
 from demo_t2v.training.distributed.base import PRECISIONS
 from demo_t2v.training.distributed.model_weights import cast_frozen_weights
 from demo_t2v.training.lora_setup import add_trainable_lora
 from demo_t2v.training.networks import check_unet_compatibility
 from demo_t2v.training.provenance import find_motion_encoder
+from demo_t2v.training.tasks.draws import Draws
 from demo_t2v.training.tasks.pretrained import (
     build_vocabulary,
     get_sampling_defaults,
@@ -45,6 +44,7 @@ from demo_t2v.training.tasks.pretrained import (
     make_denoiser,
     make_noise_scheduler,
 )
+from demo_t2v.training.tasks.synthetic_samples import SyntheticSampleMixer
 
 HELD_OUT_LEVELS: Final = (0.125, 0.375, 0.625, 0.875)
 """Quantiles of the training timestep distribution at which validation clips are evaluated."""
@@ -82,6 +82,8 @@ class DenoiserTask:
             self.model["motion_encoder"] = motion
         self.noise_scheduler = make_noise_scheduler(config)
         self.objective = self._make_objective()
+        alpha_bars = self.noise_scheduler.alphas_cumprod
+        self._mixer = SyntheticSampleMixer(config, alpha_bars, self.condition.tokenize)
 
     def _freeze(self) -> None:
         """Freeze the parameters that the config excludes from training, or add a LoRA."""
@@ -159,23 +161,25 @@ class DenoiserTask:
 
         The noise levels are given by `HELD_OUT_LEVELS`.
         """
-        sample, draws = self.samples.held_out[number], []
+        sample, rows = self.samples.held_out[number], []
+        no_dropout = Draws(*torch.ones(len(Draws._fields)))
         for index, level in enumerate(HELD_OUT_LEVELS, start=number * len(HELD_OUT_LEVELS)):
             frames, noise, _ = self._sample_noise(sample, index, distract=False)
-            draws.append((frames, noise, torch.tensor([1, 1, 1, level, 1, 1])))  # no dropout
-        return self._make_batch(draws)
+            rows.append((frames, noise, no_dropout._replace(timestep=torch.tensor(level))))
+        return self._make_batch(rows)
 
-    def _make_batch(self, draws: Iterable[tuple[Sample, Tensor, Tensor]]) -> DenoiserBatch:
+    def _make_batch(self, rows: Iterable[tuple[Sample, Tensor, Draws]]) -> DenoiserBatch:
         """Collate the results of `_sample_noise` into a batch."""
-        samples, noise, uniforms = zip(*draws, strict=True)
-        latents, uniform = _stack(sample.latents for sample in samples), torch.stack(uniforms)
-        no_content, no_motion = self._sample_prompt_dropout(uniform)
+        samples, noise, sample_draws = zip(*rows, strict=True)
+        draws = Draws(*map(torch.stack, zip(*sample_draws, strict=True)))
+        latents = _stack(sample.latents for sample in samples)
+        no_content, no_motion = self._sample_prompt_dropout(draws)
         ids, content = torch.stack([s.tokens for s in samples]), _stack(s.content for s in samples)
-        motion_ids = self._select_motion_ids(samples, uniform[:, 4] < self.config.p_motion_phrase)
-        motion_on = uniform[:, 5] >= self.config.p_motion_off
+        motion_ids = self._mixer.select_motion_ids(samples, draws)
+        motion_on = draws.motion_off >= self.config.p_motion_off
         # A separate content prompt does not mention the action, so a sample uses separate prompts
         # only if its motion branch is active.
-        separate = motion_on & (uniform[:, 4] < self.config.p_separate_prompts)
+        separate = motion_on & (draws.separate_prompts < self.config.p_separate_prompts)
         if self.unet.config.motion and not self.config.stills:
             ids = self._replace_ids(ids, [s.content_prompt for s in samples], separate)
             motion_ids = self._replace_ids(motion_ids, [s.motion_prompt for s in samples], separate)
@@ -188,7 +192,7 @@ class DenoiserTask:
         return DenoiserBatch(
             latents=torch.empty(0) if latents is None else latents,
             noise=torch.stack(noise),
-            timesteps=self.compute_timesteps(uniform[:, 3]),
+            timesteps=self.compute_timesteps(draws.timestep),
             content_ids=torch.where(no_content[:, None], self.null_ids, ids),
             motion_ids=torch.where(
                 no_motion.view(-1, *[1] * (motion_ids.ndim - 1)), self.null_ids, motion_ids
@@ -214,27 +218,6 @@ class DenoiserTask:
                 ids[row] = self.condition.tokenize([prompt])[0]
         return ids
 
-    def _select_motion_ids(self, samples: Sequence[Sample], phrases: Tensor) -> Tensor:
-        """Return the token ids of each sample's motion prompt.
-
-        Samples for which `phrases` is True use only the motion phrase of their caption. All other
-        samples use the full caption.
-
-        The shape is (B, F, L) if any sample has per-frame motion prompts, and (B, L) otherwise.
-        """
-        ids = torch.stack([sample.tokens for sample in samples])
-        if not phrases.any():
-            return ids
-        rows = list(ids)  # each (L,) or (F, L)
-        for row in torch.nonzero(phrases).flatten().tolist():
-            if (motions := samples[row].motions) is not None:
-                rows[row] = motions
-            else:
-                phrase = get_motion_phrase_or_caption(samples[row].caption)
-                rows[row] = self.condition.tokenize([phrase])[0]
-        timelines = [sample.motions for sample in samples if sample.motions is not None]
-        return torch.stack([row.expand_as(timelines[0]) for row in rows] if timelines else rows)
-
     def encode_motion_ids(self, ids: Tensor) -> Tensor:
         """Encode token ids (..., L) to motion embeddings (..., L, D).
 
@@ -249,8 +232,8 @@ class DenoiserTask:
 
     def _sample_noise(
         self, sample: Sample, number: int, distract: bool = True
-    ) -> tuple[Sample, Tensor, Tensor]:
-        """Return the sample with its noise (C, F, h, w) and six uniform random numbers in [0, 1).
+    ) -> tuple[Sample, Tensor, Draws]:
+        """Return the sample with its noise (C, F, h, w) and its other random numbers.
 
         If `stills` or `frame_interval` is set, the returned sample contains only the selected
         frames.
@@ -264,26 +247,13 @@ class DenoiserTask:
         noise = torch.randn(channels, length, *sides, generator=rng)
         offset = torch.randn(channels, length, generator=rng)
         noise = add_noise_offset(noise, offset, self.config.noise_strength)
-        uniform = torch.rand(6, generator=rng)
+        draws = Draws(*torch.rand(len(Draws._fields), generator=rng))
         if self.config.sample_latents:  # drawn last, so that the numbers above stay the same
             sample = sample.sample_posterior(torch.randn(noise.shape, generator=rng))
-        has_timeline = sample.motions is not None and (sample.motions != sample.motions[0]).any()
-        if has_timeline or sample.needs_motion_prompt:
-            uniform[5] = 1  # keep the motion branch on, since only its prompt explains the clip
-        if not distract or sample.latents is None or sample.distractor is None:
-            return sample, noise, uniform
-
-        pair, alpha_bars = (sample.latents, sample.distractor), self.noise_scheduler.alphas_cumprod
-        choice = torch.rand((), generator=rng)
-        if choice < self.config.p_pure_noise:
-            uniform[3] = 1  # the last timestep
-            motion_on = bool(uniform[5] >= self.config.p_motion_off)
-            noise = noise + compute_signal_canceling_noise(*pair, alpha_bars[-1], motion_on)
-        elif choice < self.config.p_pure_noise + self.config.p_distractor:
-            noise = noise + compute_distractor_noise(
-                *pair, alpha_bars[self.compute_timesteps(uniform[3])], rng
-            )
-        return sample, noise, uniform
+        draws = self._mixer.keep_motion_branch(sample, draws)
+        if distract:
+            noise, draws = self._mixer.distract(sample, noise, draws, rng)
+        return sample, noise, draws
 
     def _get_latent_shape(self, sample: Sample) -> Sequence[int]:
         """Return the latent shape (C, F, h, w) of a sample, even if it has not been encoded yet."""
@@ -294,14 +264,15 @@ class DenoiserTask:
         pixels = self.config.resolution // self.latent_shape[-1]
         return self.latent_shape[0], frames, *(side // pixels for side in sides)
 
-    def _sample_prompt_dropout(self, uniform: Tensor) -> tuple[Tensor, Tensor]:
+    def _sample_prompt_dropout(self, draws: Draws) -> tuple[Tensor, Tensor]:
         """Return two boolean masks (B,) that mark the dropped content and motion prompts."""
         content, motion, both = self.config.get_dropout_probabilities()
-        # `p_zero` always uses the first random number, in both the current and the legacy scheme.
-        first, second = (0, 1) if self.config.p_zero_content is None else (1, 0)
-        no_content = uniform[:, first] < content
-        no_motion = no_content if motion is None else uniform[:, 2] < motion
-        neither = uniform[:, second] < both
+        for_content, for_both = draws.p_zero, draws.other_dropout
+        if self.config.p_zero_content is not None:  # `p_zero` then drops both prompts
+            for_content, for_both = for_both, for_content
+        no_content = for_content < content
+        no_motion = no_content if motion is None else draws.motion_dropout < motion
+        neither = for_both < both
         return no_content | neither, no_motion | neither
 
     def compute_timesteps(self, uniform: Tensor) -> Tensor:

@@ -1,0 +1,97 @@
+"""Print the progress of a single training run."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Mapping
+from contextlib import ExitStack
+from datetime import timedelta
+from pathlib import Path
+from typing import TextIO
+
+import typer
+
+from demo_t2v.cli.terminal import progress_bar
+from demo_t2v.core.launch import get_rank
+from demo_t2v.core.messages import silence_library_logs
+from demo_t2v.core.shell import join_command
+from demo_t2v.training.checkpointing import parse_resume
+from demo_t2v.training.config import AnyTrainConfig, DenoiserTrainConfig
+from demo_t2v.training.config.denoiser import build_generate_command
+from demo_t2v.training.run import RunListener, train_stage
+
+
+def show_training(
+    requested: AnyTrainConfig, resume: str, clips: Path | None, file: Path, report: TextIO | None
+) -> None:
+    """Train the config that was read from `file`. Records go to `report` as JSON, if given."""
+    with ExitStack() as bars:
+        display = _Display(bars, clips, file.with_suffix(".jpg"), report)
+        for _ in train_stage(requested, parse_resume(resume), display):
+            pass
+    if display.diagnosis:
+        typer.echo(display.diagnosis, err=True)
+    if isinstance(requested, DenoiserTrainConfig) and not requested.stills and get_rank() == 0:
+        command = join_command(build_generate_command(requested))
+        typer.echo(f"To generate a video, run: {command}", err=True)
+
+
+class _Display(RunListener):
+    """Shows a progress bar for the encoded clips, and then one for the steps."""
+
+    def __init__(
+        self, bars: ExitStack, clips: Path | None, sheet: Path, report: TextIO | None
+    ) -> None:
+        self._bars, self._clips, self._sheet, self._report = bars, clips, sheet, report
+        self.diagnosis: str | None = None
+        """The reason why the base model cannot learn the clips, if there is one."""
+
+    def on_prepared(self, config: AnyTrainConfig) -> None:
+        self._config = config
+        silence_library_logs()
+        if not isinstance(config, DenoiserTrainConfig):
+            return
+        if self._clips and get_rank() == 0:
+            from demo_t2v.training.base_check import diagnose_base_model
+            from demo_t2v.training.data.framing import warn_about_cropped_clips
+            from demo_t2v.visualization.training_clips import write_clip_sheet
+
+            write_clip_sheet(config, self._sheet)
+            warn_about_cropped_clips(config)
+            self.diagnosis = diagnose_base_model(config, self._clips)
+            if self.diagnosis:
+                typer.echo(self.diagnosis, err=True)
+        if config.latents is not None:
+            self._bar = self._bars.enter_context(progress_bar("clips", None))
+
+    def on_clip_encoded(self) -> None:
+        self._bar.advance()
+
+    def on_start(self, step: int) -> None:
+        config, total = self._config, self._config.num_steps
+        self._bars.close()
+        self._bar = self._bars.enter_context(progress_bar("steps", total))
+        if 0 < step < total:
+            self._bar.print_line(f"{config.log_dir}: Resuming after step {step} of {total}.")
+        if isinstance(config, DenoiserTrainConfig):
+            self._bar.print_line(_describe_prompt_dropout(config))
+
+    def on_record(self, record: Mapping[str, float]) -> None:
+        if self._report is None:
+            self._bar.print_line(_format_record(record))
+        else:
+            print(json.dumps(record), file=self._report, flush=True)
+        self._bar.update(int(record["step"]))
+
+
+def _format_record(line: Mapping[str, float]) -> str:
+    """Format a log record, showing the remaining time as H:MM:SS."""
+    left = timedelta(seconds=line["seconds_left"])
+    step, *metrics = (f"{name} {line[name]:.5g}" for name in line if name != "seconds_left")
+    return "  ".join((step, f"{left} left", *metrics))
+
+
+def _describe_prompt_dropout(settings: DenoiserTrainConfig) -> str:
+    """Describe how often prompts are dropped for classifier-free guidance."""
+    content, motion, both = settings.compute_dropout_fractions()
+    return f"Prompt dropout: {content:.1%} content only, {motion:.1%} motion only, {both:.1%} both."

@@ -1,0 +1,64 @@
+"""Assemble a training run from its config: checks, feature cache, task, logging and the loop."""
+
+from __future__ import annotations
+
+from collections.abc import Generator, Mapping
+from contextlib import closing
+
+from demo_t2v.core.devices import free_memory
+from demo_t2v.training.checkpointing import Resume
+from demo_t2v.training.config import AnyTrainConfig
+from demo_t2v.training.preflight import prepare_config
+from demo_t2v.training.run_lock import lock_run
+
+Record = Mapping[str, float]
+
+
+class RunListener:
+    """Receives the progress of `train_stage`. By default, its methods do nothing."""
+
+    def on_prepared(self, config: AnyTrainConfig) -> None:
+        """Receive the validated config with its models resolved. The run folder is now locked."""
+
+    def on_clip_encoded(self) -> None:
+        """Count one clip that was added to the feature cache."""
+
+    def on_start(self, step: int) -> None:
+        """Receive the number of completed steps before training starts. Called on rank 0 only."""
+
+    def on_record(self, record: Record) -> None:
+        """Receive a log record before the previews of its step are generated."""
+
+
+def train_stage(
+    requested: AnyTrainConfig, resume: Resume = "auto", listener: RunListener | None = None
+) -> Generator[Record]:
+    """Run one config in this process, and yield its log records.
+
+    Closing the generator saves a checkpoint.
+    """
+    listener = listener or RunListener()
+    config = prepare_config(requested, resume)
+    with lock_run(config.log_dir):  # lock before encoding any clips
+        # These modules take seconds to import, so bad input is reported first.
+        from demo_t2v.training.data.feature_cache import prepare_feature_cache
+        from demo_t2v.training.logging import RunLogger
+        from demo_t2v.training.tasks import make_task
+        from demo_t2v.training.trainer import train
+
+        listener.on_prepared(config)
+        free_memory()
+        prepare_feature_cache(config, lambda _: listener.on_clip_encoded())
+        task = make_task(config)
+        with RunLogger(task, config) as logger:
+
+            def on_start(step: int) -> None:
+                listener.on_start(step)
+                logger.generate_initial_previews(step)
+
+            records = train(task, config, resume, on_start, logger.get_remaining_seconds, requested)
+            with closing(records):  # type: ignore[type-var]
+                for record in records:
+                    listener.on_record(record)
+                    logger.log(record)  # also generates any previews that are due
+                    yield record
