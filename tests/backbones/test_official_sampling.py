@@ -13,11 +13,11 @@ from diffusers import FlowMatchEulerDiscreteScheduler, LTXPipeline
 from PIL import Image
 from safetensors.torch import save_file
 
+from demo_t2v import motion_pipelines
 from demo_t2v.inference.jobs import Job
 from demo_t2v.inference.manifest import MANIFEST
 from demo_t2v.loaders.model_folder import ModelError, list_component_weight_files
 from demo_t2v.model_zoo.resolve import resolve
-from demo_t2v.motion_pipelines import LTX2MotionPipeline
 from helpers import in_process
 from helpers.backbone_runs import load_runner, run, save_wan
 from helpers.community_files import original_weights
@@ -76,7 +76,7 @@ def test_wan_uses_the_official_sigmas(root: Path, size: Any) -> None:
     np.testing.assert_allclose(sigmas, [1, 0.9375, 0.833333, 0.625], atol=1e-6)
 
 
-def test_one_step_gives_finite_frames(root: Path, tmp_path: Path) -> None:
+def test_one_step_of_ltx_and_ltx2_gives_finite_frames(root: Path, tmp_path: Path) -> None:
     scheduler = FlowMatchEulerDiscreteScheduler(use_dynamic_shifting=True, shift_terminal=0.1)
     LTXPipeline(**ltx_components() | {"scheduler": scheduler}).save_pretrained(tmp_path)
     for model in (root / "ltx2", tmp_path):
@@ -99,7 +99,7 @@ def test_collapsed_schedule_is_refused(root: Path) -> None:
     in_process.assert_refused(root, "noise levels of 40 steps are too close together", *words)
 
 
-def test_vocoder_runs_in_float32_and_cannot_cost_the_frames(root: Path, caplog: Any) -> None:
+def test_ltx2_vocoder_runs_in_float32_and_cannot_cost_the_frames(root: Path, caplog: Any) -> None:
     runner = load_runner(root / "ltx2", dtype="bfloat16", num_inference_steps=1, **SMALL)
     assert (runner.dtype, runner.pipeline.vocoder.dtype) == ("bfloat16", torch.float32)
     (video,) = runner.generate_videos([Job("1", "a dog", 0, 0)])
@@ -111,7 +111,7 @@ def test_vocoder_runs_in_float32_and_cannot_cost_the_frames(root: Path, caplog: 
     assert "so the video has no sound" in caplog.text
 
 
-def test_videos_of_0_6_stay_finished_and_are_not_mixed_silently(
+def test_ltx2_videos_of_0_6_stay_finished_and_are_not_mixed_silently(
     root: Path, tmp_path: Path, caplog: Any
 ) -> None:
     words = ("generate", "a", "--model", root / "ltx2", "--height", 64, "--width", 64)
@@ -129,7 +129,7 @@ def test_videos_of_0_6_stay_finished_and_are_not_mixed_silently(
     assert "before version 0.7, which corrected LTX-2's noise schedule" in caplog.text
 
 
-def test_checkpoint_brings_its_own_connectors(tmp_path: Path, caplog: Any) -> None:
+def test_ltx2_checkpoint_brings_its_own_connectors(tmp_path: Path, caplog: Any) -> None:
     model, parts = save_ltx2(tmp_path / "model", "2.3"), ltx2_components("2.3")
     prefix, file = "model.diffusion_model.", tmp_path / "distilled.safetensors"
     names = {"transformer_blocks": "transformer_1d_blocks", "norm_q": "q_norm", "norm_k": "k_norm"}
@@ -155,7 +155,7 @@ def test_checkpoint_brings_its_own_connectors(tmp_path: Path, caplog: Any) -> No
 
 
 @pytest.mark.parametrize("api", ["cli", "python"])
-def test_only_the_indexed_shards_are_downloaded(tmp_path: Path, api: str) -> None:
+def test_only_the_indexed_ltx2_shards_are_downloaded(tmp_path: Path, api: str) -> None:
     """The layout is that of Lightricks/LTX-2.5-Diffusers."""
     model, parts = save_ltx2(tmp_path / "model"), ltx2_components()
     (model / "transformer" / SINGLE).unlink()
@@ -176,6 +176,6 @@ def test_only_the_indexed_shards_are_downloaded(tmp_path: Path, api: str) -> Non
         if api == "cli":
             pipeline = resolve("org/name").load("cpu")
         else:
-            pipeline = LTX2MotionPipeline.from_pretrained("org/name")
+            pipeline = motion_pipelines.LTX2MotionPipeline.from_pretrained("org/name")
     assert not unused & {name for name, _ in hub.sent}
     torch.testing.assert_close(pipeline.transformer.state_dict(), parts["transformer"].state_dict())

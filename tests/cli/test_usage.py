@@ -14,7 +14,7 @@ from demo_t2v.cli.flag_names import normalize_flag
 from demo_t2v.core.shell import join_command
 from demo_t2v.inference.manifest import read_manifest
 from helpers import in_process
-from helpers.systems import IS_WINDOWS, needs_symlinks
+from helpers.systems import IS_WINDOWS, needs_deepspeed, needs_symlinks
 
 CLIP = "task: clip\nlog_dir: run\nnum_steps: 1\nbatch_size: 2\nlr: 1e-3\ntensorboard: off\n"
 DENOISER = (
@@ -187,11 +187,18 @@ def folder(files: Path) -> Iterator[Path]:
         ),
         (f"generate --prompts {'a' * 300}", TOO_LONG),
         (f"generate a --model model --out {'a' * 300}", TOO_LONG),
-        (f"generate a --model {'a' * 300}", TOO_LONG),
-        (f"generate a --model model --lora {'a' * 300}.safetensors", "File name too long"),
+        (f"generate a --model {'a' * 300}", "was not found" if IS_WINDOWS else TOO_LONG),
+        (
+            f"generate a --model model --lora {'a' * 300}.safetensors",
+            "Could not find the LoRA" if IS_WINDOWS else TOO_LONG,
+        ),
         (f"evaluate sprites --out {'a' * 300}", TOO_LONG),
         (f"train --config clip.yaml log_dir={'a' * 300}", TOO_LONG),
-        ("generate car deepspeed_config=deep.json", "deep.json: The JSON is nested too deeply"),
+        pytest.param(
+            "generate car deepspeed_config=deep.json",
+            "deep.json: The JSON is nested too deeply",
+            marks=needs_deepspeed,
+        ),
         ("grid --content a --content b.csv --motion falls", "--content b.csv is a prompt file and"),
         ("grid --content none.csv --motion falls", "none.csv contains no prompts"),
         ("grid --content no.csv --motion falls", "Cannot read prompts from no.csv"),
