@@ -138,7 +138,7 @@ def adam(**params: Any) -> dict[str, Any]:
 @pytest.mark.parametrize(
     ("settings", "message"),
     [
-        ({"zero_optimization": {"stage": 4}}, "zero_optimization.stage` must be 0, 1, 2 or 3"),
+        ({"zero_optimization": {"stage": 4}}, "`zero_optimization.stage` must be 0, 1, 2 or 3"),
         ({"train_batch_size": "8"}, '`train_batch_size` must be an integer or "auto"'),
         (
             {"train_batch_size": 9, "train_micro_batch_size_per_gpu": 2},

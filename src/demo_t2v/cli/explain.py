@@ -19,9 +19,8 @@ from demo_t2v.core.shell import join_command
 from demo_t2v.inference.built_in_limits import convert_speed_to_adverb, warn_about_size
 from demo_t2v.inference.default_model import (
     choose_base_model,
-    choose_model,
     get_built_in_model_option,
-    substitute_prompt,
+    route_prompt,
 )
 from demo_t2v.inference.jobs import check_prompt, join_motion_options, make_jobs
 from demo_t2v.inference.routing import find_video_model
@@ -98,13 +97,10 @@ def _choose_model_and_prompts(
 ) -> tuple[InferenceConfig, str, str | None]:
     """Choose a built-in model, and adapt the config and both prompts to that model."""
     motion = join_motion_options(config.motion, config.motion_prompt)
-    model = (
-        choose_base_model(config)
-        or (find_video_model(video) if video else None)
-        or choose_model(prompt, [motion or prompt, *filter(None, [against])], config)
-    )
-    first = substitute_prompt(model.name, prompt, motion, config)
-    second = substitute_prompt(model.name, first.prompt, against, config)
+    known = choose_base_model(config) or (find_video_model(video) if video else None)
+    motions = [motion or prompt, *filter(None, [against])]
+    model, first = route_prompt(prompt, motion, config, known, motions)
+    _, second = route_prompt(first.prompt, against, config, model)
     for line in filter(None, (model.reason, first.message, second.message)):
         warn_once(line)
     changes: dict[str, Any] = {"model": get_built_in_model_option(model.name)}

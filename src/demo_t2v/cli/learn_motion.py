@@ -16,9 +16,8 @@ from demo_t2v.core.messages import warn_once
 from demo_t2v.inference.default_model import (
     FALLBACK_MODEL,
     ModelChoice,
-    choose_model,
     get_built_in_model_option,
-    substitute_prompt,
+    route_prompt,
 )
 from demo_t2v.inference.routing import find_video_model
 from demo_t2v.loaders.model_folder import DEFAULT_MODEL, FORMER_DEFAULT_MODEL
@@ -107,8 +106,7 @@ def _choose_model_and_content(
     if name := next((n for n in earlier if has_interrupted_run(config, resolve(n), clips)), None):
         model = ModelChoice(name, f"Resuming an interrupted run with {name}.")
     elif config.content:
-        model = choose_model(config.content)
-        content = substitute_prompt(model.name, config.content, f"<{config.name}>")
+        model, content = route_prompt(config.content, f"<{config.name}>", motions=())
         config = config.model_copy(update={"content": content.prompt})
         if content.message:
             warn_once(content.message.replace("Generating", "Using", 1))

@@ -52,6 +52,26 @@ class SubstitutePrompts:
     """A warning if the video's character, action, color or scene will differ from the request."""
 
 
+def route_prompt(
+    prompt: str,
+    motion: str | None = None,
+    config: InferenceConfig | None = None,
+    model: ModelChoice | None = None,
+    motions: Sequence[str] | None = None,
+) -> tuple[ModelChoice, SubstitutePrompts]:
+    """Choose a built-in model, and replace the prompts with the closest ones that it supports.
+
+    Args:
+        prompt: The content prompt.
+        motion: A motion prompt or timeline.
+        config: The generation settings. The `model` field is ignored.
+        model: The model, if it is already determined, for example by an existing video.
+        motions: The motions that the chosen model must support. Defaults to `motion`.
+    """
+    model = model or choose_model(prompt, motion if motions is None else motions, config)
+    return model, substitute_prompt(model.name, prompt, motion, config)
+
+
 def choose_model(
     prompt: str, motion: str | Sequence[str] | None = None, config: InferenceConfig | None = None
 ) -> ModelChoice:

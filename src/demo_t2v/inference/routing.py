@@ -22,10 +22,9 @@ from demo_t2v.inference.default_model import (
     ModelChoice,
     SubstitutePrompts,
     choose_base_model,
-    choose_model,
     describe_limits,
     get_built_in_model_option,
-    substitute_prompt,
+    route_prompt,
 )
 from demo_t2v.inference.folders import open_folder
 from demo_t2v.inference.jobs import Job
@@ -121,27 +120,25 @@ def route_jobs(
         shared_motions.setdefault(job.prompt, {})[job.motion or job.prompt] = None
 
     @cache
-    def choose(prompt: str, motion: str | None) -> ModelChoice:
-        record = None if share_model else by_texts.get((prompt, str(motion)))
-        if record := record or by_prompt.get(prompt):
-            return _get_recorded_model(record)
-        return choose_model(prompt, [*shared_motions[prompt]] if share_model else motion, config)
-
-    @cache
-    def substitute(model: str, prompt: str, motion: str | None) -> SubstitutePrompts:
-        return substitute_prompt(model, prompt, motion, config)
+    def route(
+        prompt: str, motion: str | None, model: ModelChoice | None
+    ) -> tuple[ModelChoice, SubstitutePrompts]:
+        motions = [*shared_motions[prompt]] if share_model else None
+        return route_prompt(prompt, motion, config, model, motions)
 
     routes = []
     for job in jobs:
         record = by_video.get(_make_video_key(job.manifest_fields))
-        model = base or (_get_recorded_model(record) if record else choose(job.prompt, job.motion))
-        if record and not overwrite:
+        same_texts = None if share_model else by_texts.get((job.prompt, str(job.motion)))
+        related = record or same_texts or by_prompt.get(job.prompt)
+        model = base or (_get_recorded_model(related) if related else None)
+        if model and record and not overwrite:
             prompt, motion = record.get("substitute"), record.get("substitute_motion")
             new = SubstitutePrompts(
                 str(prompt or job.prompt), str(motion) if motion else job.motion
             )
         else:
-            new = substitute(model.name, job.prompt, job.motion)
+            model, new = route(job.prompt, job.motion, model)
         routes.append(RoutedJob(job.with_substitute(new.prompt, new.motion), model, new.message))
     return routes
 

@@ -14,7 +14,12 @@ from typing import Final
 
 from demo_t2v.config import InferenceConfig
 from demo_t2v.core.messages import quote_value
-from demo_t2v.inference.default_model import choose_model, substitute_prompt
+from demo_t2v.inference.default_model import (
+    ModelChoice,
+    choose_model,
+    route_prompt,
+    substitute_prompt,
+)
 from demo_t2v.loaders.model_folder import DEFAULT_MODEL
 from demo_t2v.web.examples import MODEL_NOTES
 from demo_t2v.web.fields import RequestError
@@ -43,47 +48,41 @@ def route_request(
     """
     submitted = replace(request, model=selection)
     config = request.to_config(InferenceConfig(), 1.0)
-    model, notes = selection, list[str]()
-    if selection == AUTO:
-        model, notes = _choose_request_model(request, config)
-        if model != DEFAULT_MODEL:
-            try:
-                request = _transfer_settings(request, limits[DEFAULT_MODEL], limits[model])
-            except RequestError as error:
-                raise RequestError(
-                    f"This prompt requires the {model} model, which does not support the current "
-                    f"settings. {error}"
-                ) from None
+    selected = None if selection == AUTO else ModelChoice(selection)
     if request.tab == "grid":
-        prompt, motion, changes = _substitute_grid(request, model, config)
+        model = selected or _choose_grid_model(request, config)
+        prompt, motion, changes = _substitute_grid(request, model.name, config)
     else:
-        substitute = substitute_prompt(model, request.prompt, request.motion_prompt or None, config)
-        prompt, motion, changes = substitute.prompt, substitute.motion or "", [substitute.message]
+        model, new = route_prompt(request.prompt, request.motion_prompt or None, config, selected)
+        prompt, motion, changes = new.prompt, new.motion or "", [new.message]
+    if selected is None and model.name != DEFAULT_MODEL:
+        try:
+            request = _transfer_settings(request, limits[DEFAULT_MODEL], limits[model.name])
+        except RequestError as error:
+            raise RequestError(
+                f"This prompt requires the {model.name} model, which does not support the current "
+                f"settings. {error}"
+            ) from None
     return replace(
         request,
         prompt=prompt,
         motion_prompt=motion,
-        model=model,
-        notes=tuple(dict.fromkeys(filter(None, [*notes, *changes]))),
+        model=model.name,
+        notes=tuple(dict.fromkeys(filter(None, [model.reason, *changes]))),
         submitted=submitted,
     )
 
 
-def _choose_request_model(
-    request: GenerationRequest, config: InferenceConfig
-) -> tuple[str, list[str]]:
-    """Return the model for a request and the reasons for the choice."""
-    if request.tab != "grid":
-        choice = choose_model(request.prompt, request.motion_prompt or None, config)
-        return choice.name, [choice.reason]
-    # A grid uses a single model, so that one command with `--model` reproduces it.
+def _choose_grid_model(request: GenerationRequest, config: InferenceConfig) -> ModelChoice:
+    """Choose one model for a whole grid, so that one command with `--model` reproduces it."""
     motions = request.motion_prompt.splitlines()
     choices = [choose_model(prompt, motions, config) for prompt in request.prompt.splitlines()]
     votes = Counter(choice.name for choice in choices)
     ((model, _),) = votes.most_common(1)
     if len(votes) > 1:
-        return model, [f"These prompts need different models. The whole grid uses {model}."]
-    return model, [choices[0].reason]
+        reason = f"These prompts need different models. The whole grid uses {model}."
+        return ModelChoice(model, reason)
+    return choices[0]
 
 
 def _transfer_settings(
