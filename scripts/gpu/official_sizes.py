@@ -24,7 +24,6 @@ from diffusers import (
     WanTransformer3DModel,
 )
 from diffusers.pipelines.ltx2 import LTX2TextConnectors, LTX2Vocoder
-from diffusers.pipelines.ltx2.vocoder import LTX2VocoderWithBWE
 from torch import nn
 from transformers import (
     CLIPTextConfig,
@@ -145,6 +144,8 @@ def ltx2() -> LTX2Pipeline:
 
 def ltx2_3() -> LTX2Pipeline:
     """Build LTX-2.3 (22B), with the sizes of the diffusers conversion script."""
+    from diffusers.pipelines.ltx2.vocoder import LTX2VocoderWithBWE  # not in diffusers 0.37
+
     features = ("gated_attn", "cross_attn_mod", "audio_gated_attn", "audio_cross_attn_mod")
     transformer = LTX2VideoTransformer3DModel(
         rope_type="split",

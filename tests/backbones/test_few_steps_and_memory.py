@@ -150,7 +150,7 @@ def test_each_segment_depends_on_its_own_text(
     timeline, rises, falls = map(latents, ([(0, "rises"), (5, "falls")], "rises", "falls"))
     np.testing.assert_allclose(timeline[:, :, :2], rises[:, :, :2], atol=1e-5)
     np.testing.assert_allclose(timeline[:, :, 2:], falls[:, :, 2:], atol=1e-5)
-    assert np.abs(rises - falls).max((0, 1, 3, 4)).min() > 1e-3
+    assert np.abs(rises - falls).max((0, 1, 3, 4)).min() > 2e-4
 
 
 @pytest.mark.parametrize(

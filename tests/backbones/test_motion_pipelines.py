@@ -526,8 +526,8 @@ def test_resumed_download_needs_space_only_for_missing_files(
 @pytest.mark.parametrize(
     ("disk", "memory", "dtype", "line"),
     [
-        (30, 16, "float32", "need 20.0 GB of memory in float32, but only 16.0 GB"),
-        (30, 8, "bfloat16", "need 10.0 GB of memory in bfloat16, but only 8.0 GB"),
+        (30, 16, "float32", "org/wan need 20.0 GB of memory in float32, but only 16.0 GB"),
+        (30, 8, "bfloat16", "org/wan need 10.0 GB of memory in bfloat16, but only 8.0 GB"),
         (15, 64, "float32", "The download needs 20.0 GB, but"),
     ],
 )
@@ -549,7 +549,7 @@ def test_a_model_that_is_too_large_is_not_downloaded(
     monkeypatch.setattr("demo_t2v.model_zoo.memory.get_ram_and_swap", lambda: memory * 10**9)
     words = ("generate", CONTENT, "--model", "org/wan", "--device", "cpu", "--dtype", dtype)
     done = in_process.run(tmp_path, *words)
-    assert_one_line(done, 2, f"The weights of org/wan {line}")
+    assert_one_line(done, 2, line)
     downloaded = [path for path in tmp_path.rglob("snapshots/**/*") if path.is_file()]
     assert {file.suffix for file in downloaded} == {".json"}
 

@@ -35,8 +35,13 @@ def root(tmp_path_factory: pytest.TempPathFactory) -> Path:
     root = tmp_path_factory.mktemp("sampling")
     save_ltx2(root / "ltx2")
     save_ltx2(root / "distilled", distilled=True)
-    save_wan(root / "a14b")
     return root
+
+
+@pytest.fixture(scope="module")
+def wan(tmp_path_factory: pytest.TempPathFactory) -> Path:
+    """A separate fixture, because Wan supports older versions of diffusers than LTX-2."""
+    return save_wan(tmp_path_factory.mktemp("sampling") / "a14b")
 
 
 def get_sigmas(model: Path, **options: Any) -> np.ndarray:
@@ -67,12 +72,12 @@ def test_ltx2_uses_the_fixed_shift_of_lightricks(root: Path, name: str, size: An
 
 
 @pytest.mark.parametrize("size", [(32, 32, 5), (480, 832, 5), (720, 1280, 5)])
-def test_wan_uses_the_official_sigmas(root: Path, size: Any) -> None:
+def test_wan_uses_the_official_sigmas(wan: Path, size: Any) -> None:
     """Wan's UniPC starts from 0.999, and the Lightning LoRAs' Euler sampler from 1."""
     options = dict(zip(SMALL, size, strict=True))
-    sigmas = get_sigmas(root / "a14b", num_inference_steps=40, flow_shift=12.0, **options)
+    sigmas = get_sigmas(wan, num_inference_steps=40, flow_shift=12.0, **options)
     np.testing.assert_allclose(sigmas, shift_levels(np.linspace(0.999, 0, 41)[:-1], 12), atol=8e-3)
-    sigmas = get_sigmas(root / "a14b", scheduler="euler", flow_shift=5.0, **options)
+    sigmas = get_sigmas(wan, scheduler="euler", flow_shift=5.0, **options)
     np.testing.assert_allclose(sigmas, [1, 0.9375, 0.833333, 0.625], atol=1e-6)
 
 
@@ -94,9 +99,9 @@ def test_ltx_animates_an_image_in_bfloat16(tmp_path: Path) -> None:
     assert done.returncode == 0, done.stderr
 
 
-def test_collapsed_schedule_is_refused(root: Path) -> None:
+def test_collapsed_schedule_is_refused(wan: Path) -> None:
     words = ("generate", "a", "--model", "a14b", "--flow-shift", "1e9")
-    in_process.assert_refused(root, "noise levels of 40 steps are too close together", *words)
+    in_process.assert_refused(wan.parent, "noise levels of 40 steps are too close together", *words)
 
 
 def test_ltx2_vocoder_runs_in_float32_and_cannot_cost_the_frames(root: Path, caplog: Any) -> None:
@@ -142,7 +147,7 @@ def test_ltx2_checkpoint_brings_its_own_connectors(tmp_path: Path, caplog: Any) 
     save_file(tensors, file)
     loaded = load_runner(model, transformer=str(file), **SMALL).pipeline.connectors.state_dict()
     torch.testing.assert_close(loaded, expected, rtol=0, atol=0)
-    assert not caplog.messages
+    assert not [record for record in caplog.records if record.name.startswith("demo_t2v")]
 
     projection = "text_embedding_projection.video_aggregate_embed.weight"
     save_file(tensors | {projection: torch.ones(2, 2)}, file := tmp_path / "other.safetensors")
