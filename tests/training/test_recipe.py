@@ -51,7 +51,9 @@ def test_stage_ends_on_time_with_a_decayed_learning_rate(
 ) -> None:
     """The speed changes before or during the decay, on a simulated clock."""
     recipe, now = read("tiny", tmp_path), [0.0]
-    (stage,) = recipe.config.stages
+    *earlier, stage = recipe.config.stages
+    for finished in earlier:
+        recipe.get_final_folder(finished.name).mkdir(parents=True)
     budget = TimeBudget(recipe, minutes=10, clock=lambda: now[0])
     config, step, rates = recipe.load_stage(stage, budget.start_stage(stage)), 0, []
     while step < config.num_steps:
@@ -69,11 +71,11 @@ def test_stage_ends_on_time_with_a_decayed_learning_rate(
     assert changes.min() > -0.03
     assert changes.max() < 0.002
     saved = json.loads((tmp_path / "plan.json").read_text("utf-8"))
-    assert saved["demo"][0] == f"num_steps={step}"
+    assert saved["clips"][0] == f"num_steps={step}"
 
 
 def test_overdue_stage_without_decay_is_not_extended(tmp_path: Path) -> None:
-    config = load_stages(read("tiny", tmp_path, "num_steps=1010", "decay_steps=0"))["demo"]
+    config = load_stages(read("tiny", tmp_path, "num_steps=1010", "decay_steps=0"))["clips"]
     assert rescale_schedule(config, config, step=1000, steps_left=-50).num_steps == 1010
 
 
@@ -106,7 +108,7 @@ def test_gpu_overrides_apply_to_every_stage(tmp_path: Path, name: str) -> None:
 
 
 @pytest.mark.usefixtures("gpu")
-@pytest.mark.parametrize("name", ["toys/stills", "toys/paths", "toys/demo", "tiny/demo"])
+@pytest.mark.parametrize("name", ["toys/stills", "toys/paths", "toys/demo", "tiny/clips"])
 def test_denoiser_stages_accept_the_gpu_overrides(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, name: str
 ) -> None:
