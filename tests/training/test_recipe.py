@@ -50,10 +50,12 @@ def test_stage_ends_on_time_with_a_decayed_learning_rate(
     tmp_path: Path, slowdown: float, change_at: float
 ) -> None:
     """The speed changes before or during the decay, on a simulated clock."""
-    recipe, now = read("tiny", tmp_path), [0.0]
-    *earlier, stage = recipe.config.stages
-    for finished in earlier:
-        recipe.get_final_folder(finished.name).mkdir(parents=True)
+    (tmp_path / "demo.yaml").write_bytes((ROOT / "configs/tiny/demo.yaml").read_bytes())
+    stages = "[{name: demo, description: DEMO, minutes: 200}]"
+    text = f"out: runs/tiny\nstages: {stages}\nmodels: {{final: {{stage: demo}}}}"
+    (tmp_path / "recipe.yaml").write_text(text)
+    recipe, now = recipe_config.Recipe.read(tmp_path / "recipe.yaml", (), tmp_path), [0.0]
+    (stage,) = recipe.config.stages
     budget = TimeBudget(recipe, minutes=10, clock=lambda: now[0])
     config, step, rates = recipe.load_stage(stage, budget.start_stage(stage)), 0, []
     while step < config.num_steps:
@@ -71,7 +73,7 @@ def test_stage_ends_on_time_with_a_decayed_learning_rate(
     assert changes.min() > -0.03
     assert changes.max() < 0.002
     saved = json.loads((tmp_path / "plan.json").read_text("utf-8"))
-    assert saved["clips"][0] == f"num_steps={step}"
+    assert saved["demo"][0] == f"num_steps={step}"
 
 
 def test_overdue_stage_without_decay_is_not_extended(tmp_path: Path) -> None:
