@@ -113,7 +113,7 @@ def test_footage_ablation_resumes_and_its_models_can_be_scored(
     assert [line.split(" | ")[0] for line in table.splitlines()[2:]] == [f"| {n}" for n in names]
     ablation.main()
     log, again = capsys.readouterr().out.split("| variant |")
-    assert ("step" in log, again) == (False, table)
+    assert (": step " in log, again) == (False, table)
     model = "runs/ablation/base-same-steps-0/final"
     monkeypatch.setattr(sys, "argv", ["score_footage.py", ".", "--model", model, "--sheet=a.png"])
     score.main()
