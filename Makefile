@@ -13,7 +13,7 @@ PYTEST := $(RUN) pytest --numprocesses auto --maxprocesses 4 --max-worker-restar
 REFERENCES := torchvision==0.28.0 torch-fidelity==0.4.0 bitsandbytes==0.50.2 \
 	scikit-image==0.26.0 spaces==0.51.3
 
-.PHONY: demo published web sprites toys tiny test test-windows slow lint docs bench clean
+.PHONY: demo official published web sprites toys tiny test test-windows slow lint docs bench clean
 
 demo: $(VENV)/.core
 	@TIMEFORMAT='Time from prompt to file: %1R s'; \
@@ -21,12 +21,12 @@ demo: $(VENV)/.core
 
 # ARGS="--max-memory 4GB" passes options to `demo-t2v generate`, which picks the fastest offloading strategy that fits.
 # Without a usable GPU, the target stops before downloading, unless ARGS contains `--device cpu`.
-# A batch size of 1 needs the least VRAM.
-published: $(VENV)/.core
+# A batch size of 1 needs the least VRAM. `published` is the former name of the target.
+official published: $(VENV)/.core
 	$(VENV)/bin/python scripts/check_device.py $(ARGS)
 	$(RUN) demo_t2v download --to models
 	$(RUN) demo_t2v generate --prompts prompts/published.txt --model models/demo \
-		--out outputs/published --overwrite --batch-size 1 $(ARGS)
+		--out outputs/$@ --overwrite --batch-size 1 $(ARGS)
 
 # ARGS="--port 8000" passes options to `demo-t2v web`.
 web: $(VENV)/.web

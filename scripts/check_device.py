@@ -2,7 +2,7 @@
 
     python scripts/check_device.py [OPTION]...
 
-`make published` passes its ARGS to this script. Exits with code 2 if an option is invalid, or if no
+`make official` passes its ARGS to this script. Exits with code 2 if an option is invalid, or if no
 usable GPU is found and `--device cpu` was not given.
 """
 
@@ -19,7 +19,7 @@ from demo_t2v.core.errors import UserError
 from demo_t2v.core.torch_builds import diagnose_unused_gpu
 
 CPU_HINT = (
-    "To generate on the CPU, which takes about an hour per video, run `make published "
+    "To generate on the CPU, which takes about an hour per video, run `make official "
     'ARGS="--device cpu"`.'
 )
 

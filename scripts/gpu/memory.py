@@ -5,8 +5,9 @@
     python scripts/gpu/memory.py "Wan 2.2 5B" --max-memory 12GB 24GB   # the plans for these budgets
     python scripts/gpu/memory.py training        # LoRA training of DEMO with `train --clips`
 
-See `fake_gpu` for what the estimate includes. The planned memory is printed without its fixed
-reserve. For `training`, that column shows the GPU's total memory instead.
+See `fake_gpu` for what the estimate includes. The table shows the planned and the simulated VRAM,
+both with the reserve for the driver, which `--json` omits. For `training`, the first of these
+columns shows the GPU's total memory instead.
 """
 
 from __future__ import annotations
@@ -38,6 +39,7 @@ from demo_t2v.model_zoo.memory import (
     build_batch_spec,
     collect_component_infos,
     estimate_peak_memory,
+    format_size,
     iter_plans,
     select_plan,
 )
@@ -166,8 +168,9 @@ def main() -> None:
             else:
                 rows = count_videos(folder, options, args.max_memory, args.image)
             for row in rows:
-                planned, counted = (row[key] / 2**30 for key in ("planned", "counted"))
-                line = f"| {name} | {row['case']} | {planned:.1f} GiB | {counted:.1f} GiB |"
+                planned = format_size(row["planned"] + RESERVE["gpu"] * (name != TRAINING))
+                counted = format_size(row["counted"] + RESERVE["gpu"])
+                line = f"| {name} | {row['case']} | {planned} | {counted} |"
                 print(json.dumps({"model": name, **row}) if args.json else line, flush=True)
 
 

@@ -26,8 +26,6 @@ from diffusers import (
 from diffusers.pipelines.ltx2 import LTX2TextConnectors, LTX2Vocoder
 from torch import nn
 from transformers import (
-    CLIPTextConfig,
-    CLIPTextModel,
     CLIPTokenizer,
     Gemma3Config,
     Gemma3ForConditionalGeneration,
@@ -39,30 +37,12 @@ from transformers import (
 
 from demo_t2v.backbones.specs import get_spec_for_pipeline
 from demo_t2v.loaders.model_folder import BUILT_IN
-from demo_t2v.model_zoo.convert.importer import make_modelscope_scheduler
-from demo_t2v.model_zoo.convert.key_maps import build_modelscope_vae
-from demo_t2v.model_zoo.convert.openclip import build_openclip_tokenizer
-from demo_t2v.models.unet import DemoUNet
-from demo_t2v.pipeline import DemoPipeline
+from demo_t2v.model_zoo.convert.architecture import build_official_pipeline
 
-_TOWER: Final = {"hidden_size": 1024, "intermediate_size": 4096, "num_hidden_layers": 24}
 _T5: Final = {"d_model": 4096, "d_ff": 10240, "d_kv": 64, "num_heads": 64, "num_layers": 24}
 _BYTES: Final = {"F16": 2, "BF16": 2, "F32": 4}
 _MAX_SHARD_BYTES: Final = 4 << 30
 """Shard size limit, since a process may be unable to map a file larger than physical memory."""
-
-
-def demo() -> DemoPipeline:
-    """Build Ryan-PR/DEMO, with OpenCLIP ViT-H-14 text encoders."""
-    towers = [CLIPTextModel(CLIPTextConfig(**_TOWER, num_attention_heads=16)) for _ in range(2)]
-    return DemoPipeline(
-        unet=DemoUNet(),
-        vae=build_modelscope_vae(),
-        content_encoder=towers[0],
-        motion_encoder=towers[1],
-        tokenizer=build_openclip_tokenizer(),
-        scheduler=make_modelscope_scheduler(),
-    )
 
 
 def wan(**sizes: int) -> WanPipeline:
@@ -188,7 +168,7 @@ def _tokenizer() -> CLIPTokenizer:
 
 
 MODELS: Final[Mapping[str, Callable[[], Any]]] = {
-    "DEMO": demo,
+    "DEMO": build_official_pipeline,
     "Wan 2.1 1.3B": lambda: wan(num_attention_heads=12, ffn_dim=8960, num_layers=30),
     "Wan 2.1 14B": wan,
     "Wan 2.2 5B": wan_5b,

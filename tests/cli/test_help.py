@@ -102,3 +102,17 @@ def test_commands_with_few_options_have_one_group() -> None:
 def test_group_without_arguments_prints_its_help(tmp_path: Path, name: str) -> None:
     result = in_process.run(tmp_path, *name.split())
     assert (result.returncode, result.stdout, result.stderr) == (2, help_text(name), "")
+
+
+@pytest.mark.parametrize(
+    ("command", "current", "former"),
+    [
+        ("convert", "--official", "--published"),
+        ("generate", "--motion-token", "--motion-word"),
+        ("web", "--motion-token", "--motion-word"),
+    ],
+)
+def test_former_spellings_are_hidden(tmp_path, command, current, former):
+    text = in_process.run(tmp_path, command, "--help").stdout
+    assert current in text
+    assert former not in text

@@ -219,7 +219,7 @@ def test_base_model_rejects_motion_tokens(file: Path, pipeline: DemoPipeline) ->
 def test_generate_command_loads_motion_tokens(
     file: Path, tiny_folder: Path, tmp_path: Path
 ) -> None:
-    words = ("generate", "--model", tiny_folder, "--steps", 1, "--motion-word", file)
+    words = ("generate", "--model", tiny_folder, "--steps", 1, "--motion-token", file)
     entries = []
     for out, motion in (("word", "0: a <hop>; 2: <hop>"), ("plain", "0: a falls; 2: falls")):
         (tmp_path / "prompts.csv").write_text(f"id,prompt,motion\ncar,a car,{motion}")

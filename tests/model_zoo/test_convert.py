@@ -144,7 +144,7 @@ def test_base_model_round_trips(files: Files, tmp_path: Path) -> None:
     done = in_process.run(tmp_path, "convert", base, "model")
     assert (done.returncode, done.stdout) == (0, "model\n"), done.stderr
     assert not {"motion_encoder", "clip"} & set(os.listdir(tmp_path / "model"))
-    done = in_process.run(tmp_path, "convert", "model", "back", "--published")
+    done = in_process.run(tmp_path, "convert", "model", "back", "--official")
     assert done.returncode == 0, done.stderr
     (back,) = (tmp_path / "back").iterdir()
     assert equal_state_dicts(read_torch_file(back), files[back.name])
@@ -388,15 +388,15 @@ def test_invalid_convert_arguments_are_rejected(
     for words, line in (
         ((demo, "new", "--start-motion"), "already has a motion branch"),
         ((tmp_path, "new"), "contains neither official .pth files nor"),
-        (("old", "new"), "old/final is already a model folder. Use --published"),
+        (("old", "new"), "old/final is already a model folder. Use --official"),
         (("none", "new"), "Cannot convert none because it does not exist"),
         ((tmp_path, "old"), "old already exists. Choose a new folder name."),
         ((tmp_path, "new", "--published"), "not a model folder, a training run or"),
-        ((*published, "--dtype", "float16"), "--dtype cannot be combined with --published"),
-        ((*published, "--start-motion"), "--start-motion cannot be combined with --published"),
+        ((*published, "--dtype", "float16"), "--dtype cannot be combined with --official"),
+        ((*published, "--start-motion"), "--start-motion cannot be combined with --official"),
         ((*published, "--clip", tmp_path / "none"), "none does not exist"),
         (published, "requires the OpenCLIP tensors logit_scale and text_projection. Provide"),
-        ((demo, "new", "--clip", CLIP), "--clip requires --published"),
+        ((demo, "new", "--clip", CLIP), "--clip requires --official"),
     ):
         assert_one_line(in_process.run(tmp_path, "convert", *words), 2, line)
     assert [path.name for path in tmp_path.iterdir()] == ["old"]

@@ -1,5 +1,6 @@
 """Resolving model names to folders and to repositories on a local mock Hub."""
 
+import json
 import gc
 import re
 import shutil
@@ -142,6 +143,21 @@ def test_repository_loads_like_a_local_folder(
     with hub_at(hub, tmp_path / "again"):
         assert resolve("org/name").speed_calibration is not None
     assert sorted(name for name, _ in Hub.sent) == sorted(files)
+
+
+@pytest.mark.usefixtures("hub")
+@pytest.mark.parametrize(
+    ("repository", "millions"),
+    [(DEMO_REPOSITORY, [353, 353, 1685, 84]), (BASE_REPOSITORY, [353, 1411, 84])],
+)
+def test_official_model_is_described_before_the_download(tmp_path, repository, millions):
+    done = in_process.run(tmp_path, "info", "--model", repository, "--json")
+    assert (done.returncode, Hub.sent) == (0, []), done.stderr
+    report = json.loads(done.stdout)
+    assert [round(part["parameters"] / 1e6) for part in report["parts"]] == millions
+    assert report["video"] == {"batch_size": 1, "frames": 16, "height": 256, "width": 256}
+    missing = f"has not been downloaded from {BASE_REPOSITORY}."
+    assert_one_line(in_process.run(tmp_path, "generate", "a", "--model", repository), 2, missing)
 
 
 @pytest.mark.usefixtures("hub")

@@ -182,7 +182,7 @@ def test_invalid_output_folder_is_rejected(tiny_folder: Path, tmp_path: Path) ->
         "taken/served": "taken: Cannot create this folder because a file exists",
     }.items():
         in_process.assert_refused(tmp_path, line, "convert", "model", out, "--for-servers")
-    for option in ("--start-motion", "--published"):
+    for option in ("--start-motion", "--official"):
         line = f"{option} cannot be combined with --for-servers"
         in_process.assert_refused(
             tmp_path, line, "convert", "model", "out", "--for-servers", option

@@ -82,8 +82,9 @@ def test_errors_for_bad_input_share_one_base():
         ("import demo_t2v.inference.runner, demo_t2v.pipeline", "diffusers", OPTIONAL),
         (SYNTHETIC, "numpy", {"torch"}),
         ("import demo_t2v.backbones.specs", "demo_t2v.backbones.specs", {"torch"}),
+        ("import demo_t2v.losses.motion", "torch", {"diffusers", "transformers"}),
     ],
-    ids=["help and usage errors", "generating", "synthetic datasets", "backbone specs"],
+    ids=["help and usage errors", "generating", "synthetic datasets", "backbone specs", "losses"],
 )
 def test_heavy_packages_are_not_imported(code: str, needed: str, unwanted: set[str]):
     done = run(sys.executable, "-c", f"import sys\n{code}\nprint(*sys.modules, file=sys.stderr)")

@@ -1,4 +1,4 @@
-"""The standalone examples match the pipeline and the trainer bit for bit."""
+"""The standalone examples work, and match the pipeline and the trainer bit for bit."""
 
 from __future__ import annotations
 
@@ -7,16 +7,19 @@ from pathlib import Path
 
 import pytest
 import torch
+from diffusers import WanPipeline
 
 from demo_t2v.config import load
 from demo_t2v.pipeline import DemoPipeline
 from demo_t2v.training.config import AnyTrainConfig, resolve_models
 from demo_t2v.training.tasks import make_task
 from helpers.program import ROOT
+from helpers.tiny_video_models import wan_components
 
 sys.path.append(str(ROOT / "examples"))
 import generate
 import train
+import train_wan_lora
 
 TRAINING = {
     "task": "denoiser",
@@ -57,3 +60,34 @@ def test_train(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     trained = DemoPipeline.from_pretrained(tmp_path / "mine")
     assert trained.unet.config.motion
     assert trained.config.guidance_scale == 2.5
+
+
+@pytest.mark.parametrize(
+    ("error", "flow", "video_motion"),
+    [
+        (torch.zeros(1), 0, 0),
+        (torch.arange(4.0).view(4, 1, 1, 1), 3.5, 0),
+        # The clean latents are off by sigma per frame, and the mean of sigma^2 is 0.34.
+        (torch.arange(3.0).view(3, 1, 1), 5 / 3, 0.34),
+    ],
+    ids=["perfect", "grows by channel", "grows by frame"],
+)
+def test_wan_loss_compares_the_frames_of_clean_latents(error, flow, video_motion):
+    latents, noise = torch.randn(2, 2, 4, 3, 2, 2, generator=torch.Generator().manual_seed(0))
+    sigma = torch.tensor([0.2, 0.8]).view(2, 1, 1, 1, 1)
+    losses = train_wan_lora.flow_losses(noise - latents + error, latents, noise, sigma)
+    assert [loss.item() for loss in losses] == pytest.approx([flow, video_motion], abs=1e-6)
+
+
+def test_wan_step_trains_only_the_lora():
+    pipe = WanPipeline(**wan_components())
+    optimizer = train_wan_lora.add_lora(pipe)
+    before = {name: weight.clone() for name, weight in pipe.transformer.named_parameters()}
+    videos, losses = 2 * torch.rand(2, 3, 5, 16, 16) - 1, []
+    for _ in range(3):
+        torch.manual_seed(0)
+        losses.append(train_wan_lora.train_step(pipe, optimizer, videos, ["a dog", "a car"]))
+    assert losses[0] > losses[1] > losses[2]
+    after = dict(pipe.transformer.named_parameters())
+    changed = {name for name in before if not torch.equal(before[name], after[name])}
+    assert changed == {name for name in before if "lora_" in name}

@@ -1,4 +1,4 @@
-"""`make published`: downloads weights from a local mock Hub and generates three videos."""
+"""`make official`: downloads weights from a local mock Hub and generates three videos."""
 
 import errno
 import shlex
@@ -38,7 +38,7 @@ def commands(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[list[l
         (FolderHub.folder / repository).mkdir(parents=True)
         write_published(FolderHub.folder / repository, *names)
     link_or_copy(tmp_path / "prompts", ROOT / "prompts")
-    make = ("make", "--dry-run", "published", f"VENV={tmp_path}/venv", f"ARGS={SMALL}")
+    make = ("make", "--dry-run", "official", f"VENV={tmp_path}/venv", f"ARGS={SMALL}")
     done = subprocess.run(make, cwd=ROOT, capture_output=True, text=True, check=True)
     recipe = done.stdout.replace("\\\n", "").splitlines()
     lines = [line.partition(" -m demo_t2v ")[2] for line in recipe]
@@ -51,7 +51,7 @@ def fill_disk(*_: object, **__: object) -> None:
 
 
 @needs_posix("make")
-def test_make_published_downloads_and_generates(
+def test_make_official_downloads_and_generates(
     tmp_path: Path, commands: list[list[str]], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     download, generate = commands

@@ -258,7 +258,7 @@ def test_loaded_motion_tokens_are_not_rejected_as_tags(limits):
     assert request.motion_prompt == "it <hop>"
     base = InferenceConfig(motion_word=("hop.safetensors",))
     assert "--motion-prompt=it <hop>" in split_command(request.format_command(base))
-    assert request.format_command(base).endswith("--motion-word=hop.safetensors")
+    assert request.format_command(base).endswith("--motion-token=hop.safetensors")
 
 
 def test_ignored_start_frame_triggers_a_warning(limits):

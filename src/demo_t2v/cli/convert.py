@@ -43,13 +43,11 @@ def convert(
     ] = False,
     published: Annotated[
         bool,
-        typer.Option("--published", help="Export .pth files in the official format."),
+        typer.Option("--official", help="Export .pth files in the official format."),
     ] = False,
     clip: Annotated[
         Path | None,
-        typer.Option(
-            metavar="FILE", help="Path to open_clip_pytorch_model.bin (with --published)."
-        ),
+        typer.Option(metavar="FILE", help="Path to open_clip_pytorch_model.bin (with --official)."),
     ] = None,
     base: Annotated[
         Path | None,
@@ -68,7 +66,7 @@ def convert(
     By default, SOURCE is a folder of official .pth files, one of those files, a diffusers
     text-to-video-ms-1.7b folder or repository, or a repository fetched by `demo-t2v download`. A
     training checkpoint or an unfinished run is converted to a self-contained model folder. With
-    --published, SOURCE is a model folder, a training run's log_dir or a checkpoint. With
+    --official, SOURCE is a model folder, a training run's log_dir or a checkpoint. With
     --for-servers, it is any model that `demo-t2v generate` accepts. If SOURCE is a LoRA, it is
     exported for diffusers and ComfyUI.
     """
@@ -77,12 +75,12 @@ def convert(
     if published or for_servers:
         options = {"--dtype": dtype, "--start-motion": start_motion}
     if for_servers:
-        options |= {"--clip": clip, "--base": base, "--published": published}
+        options |= {"--clip": clip, "--base": base, "--official": published}
     for option, value in options.items():
         if value and not (published or for_servers):
-            raise UserError(f"{option} requires --published. Add --published or remove {option}.")
+            raise UserError(f"{option} requires --official. Add --official or remove {option}.")
         if value:
-            mode = "--for-servers" if for_servers else "--published"
+            mode = "--for-servers" if for_servers else "--official"
             raise UserError(f"{option} cannot be combined with {mode}. Remove {option}.")
     check_path_unused(out)  # before anything is downloaded or read
     if for_servers:

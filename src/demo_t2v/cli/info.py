@@ -3,7 +3,10 @@
 from __future__ import annotations
 
 import json
-from collections.abc import Mapping
+from collections.abc import Iterator, Mapping
+from contextlib import contextmanager
+from pathlib import Path
+from tempfile import TemporaryDirectory
 from typing import Annotated, Any
 
 import typer
@@ -27,6 +30,7 @@ from demo_t2v.model_zoo.memory import (
     iter_plans,
 )
 from demo_t2v.model_zoo.model import ModelInfo
+from demo_t2v.model_zoo.readers import OFFICIAL_REPOSITORIES
 from demo_t2v.model_zoo.resolve import resolve_for_config
 
 
@@ -47,12 +51,26 @@ def info(
         load(InferenceConfig, None, (), collect_explicit_options(options))
     )
     resolve_device(config.device, config.dtype)  # reject an unavailable device before downloading
-    model = resolve_for_config(config)
-    report = _build_report(model, config)
+    with _describe_model(config) as model:
+        report, built_in = _build_report(model, config), identify_built_in_model(model.folder)
     if as_json:
         typer.echo(json.dumps(report))
     else:
-        _print_report(report, identify_built_in_model(model.folder))
+        _print_report(report, built_in)
+
+
+@contextmanager
+def _describe_model(config: InferenceConfig) -> Iterator[ModelInfo]:
+    """Resolve the model. An official model that has not been downloaded is built from its sizes."""
+    if config.model in OFFICIAL_REPOSITORIES and not Path(config.model).exists():
+        from demo_t2v.model_zoo.convert.architecture import describe_official_model  # imports torch
+        from demo_t2v.model_zoo.convert.download import is_downloaded
+
+        if not is_downloaded(config.model):
+            with TemporaryDirectory() as folder:
+                yield describe_official_model(config.model, Path(folder))
+            return
+    yield resolve_for_config(config)
 
 
 def _build_report(model: ModelInfo, config: InferenceConfig) -> dict[str, Any]:

@@ -191,6 +191,7 @@ class InferenceConfig(StrictConfig):
         Annotated[tuple[PathOrName, ...], BeforeValidator(as_list)] | None,
         Option(
             "Motion token to load as `<name>`. Repeatable.",
+            flag="motion-token",
             metavar="FILE|FOLDER|HUB_ID",
             shapes_video=True,
         ),

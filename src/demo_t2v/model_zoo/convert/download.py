@@ -140,6 +140,13 @@ def _download(repository: str, name: str) -> Path:
     return folder / name
 
 
+def is_downloaded(repository: str) -> bool:
+    """Return True if the Hub cache has all files of an official model."""
+    files = HUB_FILES[get_model_key(repository)]
+    cached = (try_to_load_from_cache(source, name) for source in files for name in files[source])
+    return all(isinstance(file, str) for file in cached)
+
+
 def find_downloaded_files(repository: str) -> OfficialFiles:
     """Return a repository's model files from the Hub cache.
 
@@ -152,7 +159,7 @@ def find_downloaded_files(repository: str) -> OfficialFiles:
             cached = try_to_load_from_cache(source, name)
             if not isinstance(cached, str):
                 raise ModelError(
-                    f"{name} has not been downloaded from {repository}. Run `demo-t2v download "
+                    f"{name} has not been downloaded from {source}. Run `demo-t2v download "
                     f"{model}`."
                 )
             found[name] = Path(cached)

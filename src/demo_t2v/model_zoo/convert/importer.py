@@ -154,7 +154,7 @@ def _open_source(source: Path | OfficialFiles) -> SourceComponents:
         if (source / FINAL_FOLDER / "model_index.json").is_file():
             model = source / FINAL_FOLDER
             raise ModelError(
-                f"{model} is already a model folder. Use --published to export it as .pth files."
+                f"{model} is already a model folder. Use --official to export it as .pth files."
             )
         raise ModelError(
             f"{source} contains neither official .pth files nor a diffusers text-to-video-ms-1.7b "
@@ -375,6 +375,15 @@ def check_noise_schedule(file: Path) -> None:
             )
 
 
+def save_component_config(network: Any, folder: Path) -> None:
+    """Write the `config.json` of a diffusers or transformers model."""
+    if isinstance(network, PreTrainedModel):
+        network.config.architectures = [type(network).__name__]
+        network.config.save_pretrained(folder)
+    else:
+        network.save_config(folder)
+
+
 def _write_component(
     source: SourceComponent,
     folder: Path,
@@ -385,13 +394,8 @@ def _write_component(
 
     `progress` is called with the parameter count of each shard written.
     """
-    if isinstance(source.network, PreTrainedModel):
-        source.network.config.architectures = [type(source.network).__name__]
-        source.network.config.save_pretrained(folder)
-        stem = "model"
-    else:
-        source.network.save_config(folder)
-        stem = "diffusion_pytorch_model"
+    save_component_config(source.network, folder)
+    stem = "model" if isinstance(source.network, PreTrainedModel) else "diffusion_pytorch_model"
     try:
         state = source.read()
     except StateDictError as error:
