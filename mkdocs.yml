@@ -16,33 +16,45 @@ theme:
 
 nav:
   - Home: index.md
-  - Tutorial: tour.md
-  - How-to guides:
-      - Installation: installation.md
-      - Generating videos: generation.md
-      - Wan and LTX-Video: other_models.md
-      - Wan and LTX on a 12 to 24 GB GPU: consumer_gpus.md
-      - LTX-2: ltx2.md
-      - Web UI: web_page.md
-      - Serving: serving.md
-      - Distributed inference: scaling.md
-      - Your own footage: from_scratch.md
-      - Training: training.md
-      - Datasets: own_dataset.md
-      - Evaluation: evaluation.md
-      - Training the built-in models: sprites_training.md
-      - Official weights: published_weights.md
-      - Migrating from the official code: from_published_code.md
+  - installation.md
+  - support.md
+  - generation.md
+  - motion.md
+  - official.md
+  - wan_and_ltx.md
+  - built_in_models.md
+  - datasets.md
+  - training.md
+  - evaluation.md
+  - method.md
+  - deployment.md
   - Reference:
       - Command line: reference/command_line.md
       - Configuration: reference/configuration.md
+      - Official configs: reference/official_configs.md
       - Python API: reference/python.md
-  - Explanation:
-      - From the paper to the code: paper.md
-      - The tiny model: tiny.md
-      - The toys dataset and model: toys.md
-      - The sprites dataset and models: sprites.md
-      - Measurements: measurements.md
+
+plugins:
+  - search
+  - redirects:  # pages of earlier releases
+      redirect_maps:
+        consumer_gpus.md: wan_and_ltx.md#memory
+        from_published_code.md: official.md#the-official-commands
+        from_scratch.md: training.md#train-from-scratch
+        ltx2.md: wan_and_ltx.md
+        measurements.md: method.md#does-the-method-help
+        other_models.md: wan_and_ltx.md
+        own_dataset.md: datasets.md
+        paper.md: method.md
+        published_weights.md: official.md
+        scaling.md: deployment.md
+        serving.md: deployment.md#sglang-and-vllm-omni
+        sprites.md: built_in_models.md#sprites
+        sprites_training.md: built_in_models.md
+        tiny.md: built_in_models.md#tiny-and-toys
+        tour.md: installation.md#quick-start
+        toys.md: built_in_models.md#tiny-and-toys
+        web_page.md: generation.md#web-ui
 
 markdown_extensions:
   - admonition

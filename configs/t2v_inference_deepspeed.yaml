@@ -1,5 +1,5 @@
 # Inference with the official DEMO weights. Used by `bash scripts/inference_deepspeed.sh`.
-# See docs/from_published_code.md for the other supported keys.
+# See docs/reference/official_configs.md for the other supported keys.
 TASK_TYPE: inference_t2v_deepspeed
 infer_dataset:
   type: InferenceDatasetRepeat

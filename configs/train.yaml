@@ -1,6 +1,6 @@
 # Trains full-size DEMO from the official ModelScopeT2V weights on a caption CSV and a folder of
 # videos. This is a smaller run than the official recipe, configs/t2v_train_deepspeed.yaml;
-# docs/paper.md lists the differences.
+# docs/official.md lists the differences.
 # pip install -r requirements.txt
 # demo-t2v download base
 # bash scripts/train_deepspeed.sh -- --config configs/train.yaml [key=value ...]

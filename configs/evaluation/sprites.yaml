@@ -1,5 +1,5 @@
 # The 324 sprite score prompts (216 trained and 108 held-out pairs), for models trained on the
-# sprites dataset (docs/sprites.md). Include the extension, since `evaluate sprites` is a command:
+# sprites dataset (configs/README.md). Include the extension, since `evaluate sprites` is a command:
 #   demo-t2v evaluate sprites.yaml --model sprites
 # The dataset uses 16 frames at 8 fps. No feature extractors are needed.
 name: sprites

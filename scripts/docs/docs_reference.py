@@ -203,7 +203,8 @@ def docstrings(names: str) -> str:
     """Render the signature and docstring of a function, or of a class and the listed methods."""
     path, *methods = names.split()
     obj = find(path)
-    sections = [f"### `{obj.__name__}`"]
+    module = path.rpartition(".")[0]
+    sections = [f"### `{obj.__name__}`", f"`from {module} import {obj.__name__}`"]
     if not inspect.isclass(obj):
         sections += [signature(obj), docstring(obj)]
     else:
@@ -214,7 +215,8 @@ def docstrings(names: str) -> str:
             sections.append(docstring(obj.__init__))
     for method in methods:
         function = getattr(obj, method)
-        sections += [f"#### `{obj.__name__}.{method}`", signature(function)]
+        sections += [f"#### `{obj.__name__}.{method}`"]
+        sections.append(signature(function).replace(function.__name__, method, 1))  # if wrapped
         sections.append(docstring(function))
     return "\n\n".join(filter(None, sections))
 
@@ -243,7 +245,10 @@ def render_section(section: re.Match[str]) -> str:
 
 def declared(kind: type) -> dict[str, str]:
     """Map `name: type = default` to the docstring of each field that a class declares."""
-    defaults = {name: f" = {value!r}" for name, value in vars(kind).items()}
+    defaults = {
+        name: f" = {value.__name__ if inspect.isfunction(value) else repr(value)}"
+        for name, value in vars(kind).items()
+    }
     return {
         f"{name}: {annotation}{defaults.get(name, '')}": description
         for name, (annotation, description) in fields(kind).items()

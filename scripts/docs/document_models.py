@@ -8,13 +8,13 @@ The parts run in this order:
 
     speed            the `--speed` calibration in the model folder
     scores           the scores bundled with the models (324 videos per model)
-    score-tables     the score tables in docs/sprites.md
-    metrics          the metrics table in docs/evaluation.md (324 videos per model, and real clips)
+    score-tables     the score tables in benchmarks/README.md
+    metrics          the metrics table there (324 videos per model, and real clips)
     examples         the example videos for the web UI
-    animations       docs/motion.webp, tiny.webp, toys.webp, timeline.webp and handles.webp
+    animations       docs/motion.webp, tiny.webp, timeline.webp and handles.webp
     explanation      docs/explain.webp
-    sensitivity      the sensitivity table and chart in docs/evaluation.md
-    disentanglement  the disentanglement table, chart and grids in docs/evaluation.md
+    sensitivity      the sensitivity table and chart in benchmarks/
+    disentanglement  the disentanglement table, chart and grids in benchmarks/
     page             docs/web.png, captured with Debian's Chromium
 """
 
@@ -57,6 +57,8 @@ SCORES = {
 """Name of each model's score file, which is stored next to the model folder."""
 SCRIPTS = Path(__file__).parents[1]
 DOCS = SCRIPTS.parent / "docs"
+BENCHMARKS = SCRIPTS.parent / "benchmarks"
+MEASUREMENTS = BENCHMARKS / "README.md"
 CRITERIA = ("motion", "content", "both")
 VARIANTS = (
     "model=sprites-base",
@@ -82,7 +84,7 @@ def scores() -> None:
 
 def write_score_tables() -> None:
     reports = [read_report(score_file(model)) for model in SCORES]
-    replace_block(DOCS / "sprites.md", "score tables", score_tables(reports))
+    replace_block(MEASUREMENTS, "score tables", score_tables(reports))
 
 
 def metrics() -> None:
@@ -100,7 +102,7 @@ def metrics() -> None:
             run(*evaluate_command, "sprites.yaml", "--model", model, "--out", out)
             next(out.glob("*.json")).rename(files[model])
         results = {name: read_results(file) for name, file in files.items()}
-    replace_block(DOCS / "evaluation.md", "metrics table", metrics_table(results))
+    replace_block(MEASUREMENTS, "metrics table", metrics_table(results))
 
 
 def examples() -> None:
@@ -111,7 +113,6 @@ def animations() -> None:
     for name, *options in (
         ("motion", "--method", "--model", "tiny"),
         ("tiny", "--figures", "--model", "tiny"),
-        ("toys", "--figures", "--model", "toys"),
         ("timeline", "--timelines"),
         ("handles", "--handles"),
     ):
@@ -129,10 +130,10 @@ def explanation() -> None:
 def sensitivity() -> None:
     with tempfile.TemporaryDirectory() as folder:
         file = Path(folder) / "sensitivity.json"
-        files = "--out", file, "--plot", DOCS / "sensitivity.png"
+        files = "--out", file, "--plot", BENCHMARKS / "sensitivity.png"
         run("-m", "demo_t2v", "evaluate", "sensitivity", "--model", "sprites", *files)
         report = json.loads(file.read_text(encoding="utf-8"))
-    replace_block(DOCS / "evaluation.md", "sensitivity table", sensitivity_table(report))
+    replace_block(MEASUREMENTS, "sensitivity table", sensitivity_table(report))
 
 
 def disentanglement() -> None:
@@ -140,13 +141,13 @@ def disentanglement() -> None:
     with tempfile.TemporaryDirectory() as folder:
         grids, file = Path(folder) / "grids.png", Path(folder) / "disentanglement.json"
         run(*command, "--grid", grids)
-        save_webp(grids, DOCS / "disentanglement.webp")
+        save_webp(grids, BENCHMARKS / "disentanglement.webp")
         variants = [word for variant in VARIANTS for word in ("--variant", variant)]
-        chart = DOCS / "disentanglement_variants.png"
+        chart = BENCHMARKS / "disentanglement_variants.png"
         run(*command, *variants, "--out", file, "--plot", chart)
         report = json.loads(file.read_text(encoding="utf-8"))
     table = disentanglement_table(report["variants"])
-    replace_block(DOCS / "evaluation.md", "disentanglement table", table)
+    replace_block(MEASUREMENTS, "disentanglement table", table)
 
 
 def page() -> None:

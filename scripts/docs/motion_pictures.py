@@ -2,7 +2,6 @@
 
 python scripts/docs/motion_pictures.py --method docs/motion.webp --model tiny
 python scripts/docs/motion_pictures.py --figures docs/tiny.webp --model tiny
-python scripts/docs/motion_pictures.py --figures docs/toys.webp --model toys
 python scripts/docs/motion_pictures.py --timelines docs/timeline.webp
 python scripts/docs/motion_pictures.py --handles docs/handles.webp
 

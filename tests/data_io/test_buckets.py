@@ -1,6 +1,5 @@
 """Tests for training on mixed clip shapes, images and multiple datasets."""
 
-import re
 from collections import Counter
 from pathlib import Path
 from typing import Any
@@ -12,6 +11,8 @@ from PIL import Image
 from demo_t2v.config import ConfigError
 from demo_t2v.core.operating_system import CAN_FORK
 from demo_t2v.data.clips import VideoClips
+from demo_t2v.data.clips.buckets import ShapeBuckets, compute_visible_fraction
+from demo_t2v.data.video import ClipSamplingConfig
 from demo_t2v.training.data.order import ClipOrder
 from helpers import in_process
 from helpers.datasets import LATENTS, configure
@@ -78,10 +79,12 @@ def test_corrupt_video_is_replaced_by_one_of_equal_length(tmp_path: Path) -> Non
     assert list(source.bad.reasons) == ["broken.mp4"]
 
 
-def test_documented_bucket_table_is_current(capsys: pytest.CaptureFixture[str]) -> None:
-    page = (ROOT / "docs/own_dataset.md").read_text(encoding="utf-8")
-    exec(re.findall(r"```python\n(.*?)```", page, re.DOTALL)[0])
-    assert capsys.readouterr().out in page
+def test_documented_fractions_of_a_wide_frame() -> None:
+    size = ShapeBuckets(ClipSamplingConfig(resolution=256), multiple=64).select_size(16 / 9)
+    square, bucketed = (compute_visible_fraction(16 / 9, *shape) for shape in ((256, 256), size))
+    page = (ROOT / "docs/datasets.md").read_text(encoding="utf-8")
+    assert size == (192, 320)
+    assert f"only {square:.0%} of a 16:9 frame. Aspect ratio buckets keep {bucketed:.0%}" in page
 
 
 def test_a_batch_has_one_shape_and_clips_are_equally_frequent() -> None:

@@ -20,7 +20,7 @@ from helpers.numbered_videos import damage, numbers, write_numbered
 from helpers.program import ROOT
 from helpers.systems import needs_linux
 
-DOC = ROOT / "docs/own_dataset.md"
+DOC = ROOT / "docs/datasets.md"
 SMALL = {"frames": 4, "fps": 10.0, "resolution": 32}
 
 

@@ -250,7 +250,7 @@ def test_short_real_video_is_ignored_if_no_metric_uses_it(tmp_path):
 
 
 def test_documented_custom_metric_works(tmp_path):
-    guide = (ROOT / "docs/evaluation.md").read_text(encoding="utf-8")
+    guide = (ROOT / "CONTRIBUTING.md").read_text(encoding="utf-8")
     (code,) = re.findall(r"^```python\n(.*?)^```$", guide, re.MULTILINE | re.DOTALL)
     names = {}
     exec(code, names)

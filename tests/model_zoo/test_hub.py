@@ -1,7 +1,7 @@
 """Resolving model names to folders and to repositories on a local mock Hub."""
 
-import json
 import gc
+import json
 import re
 import shutil
 from collections.abc import Callable, Iterator

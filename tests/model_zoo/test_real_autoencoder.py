@@ -40,16 +40,17 @@ def workspace(tmp_path_factory: pytest.TempPathFactory) -> Path:
     except OSError as error:
         pytest.skip(f"{NAME} cannot be downloaded: {error}")
     workspace = tmp_path_factory.mktemp("real")
-    (workspace / "data").mkdir()
+    (workspace / "my-clips").mkdir()
     for name in ("chelsea.png", "rocket.jpg"):
         wide = photograph(name, 160, 128)
         clip = np.stack([wide[:, 2 * number :][:, :128] for number in range(16)])
-        file = workspace / "data" / f"{name}.mp4"
+        file = workspace / "my-clips" / f"{name}.mp4"
         write_video(clip, file, 8, "mp4")
         file.with_suffix(".txt").write_text("it moves to the left")
     page = (ROOT / "docs/training.md").read_text(encoding="utf-8")
     blocks = re.findall(r"^```console\n(.*?)^```$", page, re.MULTILINE | re.DOTALL)
     (example,) = (block for block in blocks if NAME in block)
+    example = f"{example.rstrip()} num_steps=2"
     shell = ["bash", "-euo", "pipefail"]
     options = {"cwd": workspace, "env": ENVIRONMENT, "timeout": TIMEOUT, "capture_output": True}
     done = subprocess.run(shell, input=example, text=True, **options)

@@ -40,7 +40,7 @@ def load_by_sglang(folder: Path) -> Any:
 
 
 def load_by_vllm_omni(folder: Path) -> Any:
-    """Load with the --diffusers-load-kwargs from docs/serving.md."""
+    """Load with the --diffusers-load-kwargs from docs/deployment.md."""
     options = {"trust_remote_code": True, "custom_pipeline": "pipeline"}
     return DiffusionPipeline.from_pretrained(str(folder), torch_dtype=torch.float32, **options)
 

@@ -1,5 +1,6 @@
 """Tests of the docs. The ```sh and ```python blocks of each page run in order in a fresh folder.
 
+`shorten` adds options that make them fast, so that the pages can show commands worth copying.
 A ```console block is not run, because it needs GPUs, several machines, downloads or hours.
 In the reference, ```py blocks are signatures and ```text blocks are command usage lines.
 The CLI must accept the commands and options in all blocks, including those in README.md.
@@ -39,12 +40,15 @@ from helpers.systems import link_or_copy, needs_bash
 from launch import split
 
 DOCS = sorted((ROOT / "docs").rglob("*.md"))
-ALL = [ROOT / "README.md", ROOT / "CONTRIBUTING.md", ROOT / "CHANGELOG.md", *DOCS]
+GUIDES = sorted((ROOT / "docs").glob("*.md"))
+ALL = [*sorted(ROOT.glob("*.md")), ROOT / "benchmarks/README.md", ROOT / "configs/README.md", *DOCS]
 BLOCK = re.compile(r"^```(\w*)\n(.*?)^```$", re.MULTILINE | re.DOTALL)
 INLINE = re.compile(r"`(demo-t2v [^`]+)`")
 HERE_DOCUMENT = re.compile(r"^cat > .*?^END$", re.MULTILINE | re.DOTALL)
 LAUNCHED = {"demo-t2v", "demo_t2v", "scripts/inference_deepspeed.sh", "scripts/train_deepspeed.sh"}
 OTHERS = {
+    "cd",
+    "git",
     "cp",
     "mkdir",
     "curl",
@@ -58,6 +62,20 @@ OTHERS = {
     "vllm",
 }
 """Third-party commands that appear in the docs."""
+SHORTCUTS = {
+    "--model models/mine": "--steps 2 --frames 2 --height 64 --width 64",
+    "t2v_": "",  # the test provides small official configs
+    "generate.*--motion ": "--steps 1",
+    "generate.*(frog|--prompts prompts/examples.csv --format)": "--steps 1 --frames 4",
+    't2v (generate|grid|explain ")': "--steps 1 --frames 2",
+    "learn-motion|mine.yaml$": "--steps 1",
+    "--from-scratch": "num_steps=1 batch_size=2 num_inference_steps=1 resolution=32",
+    "t2v train": "num_steps=2 batch_size=2 preview_prompts=[]",
+    "data sprites": "--clips 4",
+    "evaluate synthetic": "--base '' --trained 1 --held-out 1",
+    "evaluate sensitivity": "--groups 4",
+}
+"""Options to append to a command. The first pattern that matches applies."""
 RUN = ("sh", "python")
 PROGRAM: Any = typer.main.get_command(app)
 
@@ -124,7 +142,7 @@ def check(words: list[str], whole: bool = True) -> None:
         load(AnyTrainConfig, ROOT / config, parsed["overrides"] or [])
 
 
-@pytest.mark.parametrize("file", ALL, ids=lambda file: file.stem)
+@pytest.mark.parametrize("file", ALL, ids=lambda file: file.relative_to(ROOT).as_posix())
 def test_cli_accepts_every_documented_command(file: Path) -> None:
     for _, text in blocks(file, "sh", "console"):
         for words in commands(text):
@@ -144,7 +162,7 @@ def test_invalid_commands_are_detected() -> None:
             check(words)
 
 
-@pytest.mark.parametrize("file", ALL, ids=lambda file: file.stem)
+@pytest.mark.parametrize("file", ALL, ids=lambda file: file.relative_to(ROOT).as_posix())
 def test_block_languages_and_links_are_valid(file: Path) -> None:
     text = file.read_text(encoding="utf-8")
     assert text.count("```") == 2 * len(BLOCK.findall(text))
@@ -161,8 +179,67 @@ def test_block_languages_and_links_are_valid(file: Path) -> None:
     }
     for _, block in blocks(file, "yaml"):
         TypeAdapter(OneOrMoreDatasets).validate_python(yaml.safe_load(block)["train_dataset"])
-    for link in re.findall(r"\]\((?!https?:)([^)#]+)\)", text):
-        assert (file.parent / link).exists(), link
+    for link in re.findall(r"\]\((?!https?:)([^) ]+)\)", BLOCK.sub("", text)):
+        assert_target_exists(file, link)
+
+
+def assert_target_exists(source: Path, link: str) -> None:
+    """Check the file and the heading of a link that is relative to `source`."""
+    name, _, anchor = link.partition("#")
+    target = source.parent / name if name else source
+    assert target.exists(), f"{source}: {link}"
+    if anchor:
+        headings = re.findall(r"^#+ (.*)", target.read_text(encoding="utf-8"), re.MULTILINE)
+        anchors = [re.sub(r"[^\w -]", "", text).lower().replace(" ", "-") for text in headings]
+        assert anchor in anchors, f"{source}: {link}"
+
+
+def test_pages_named_in_messages_help_and_model_cards_exist() -> None:
+    folders = ("src", "configs", "scripts", "tools", "examples", "benchmarks", "spaces")
+    files = [file for name in folders for file in (ROOT / name).rglob("*")]
+    links = {
+        link
+        for file in files
+        if file.suffix in (".py", ".md", ".yaml", ".sh", ".html")
+        for link in re.findall(
+            r"\b(?:docs|configs|benchmarks)/[\w/]+\.md(?:#[\w-]+)?", file.read_text("utf-8")
+        )
+    }
+    assert len(links) > 5
+    for link in links:
+        assert_target_exists(ROOT / "README.md", link)
+
+
+def test_pages_of_earlier_releases_are_kept_or_redirected() -> None:
+    former = """consumer_gpus evaluation from_published_code from_scratch generation index
+        installation ltx2 measurements other_models own_dataset paper published_weights scaling
+        serving sprites sprites_training tiny tour toys training web_page"""
+    site = yaml.safe_load((ROOT / "mkdocs.yml").read_text(encoding="utf-8"))
+    redirects = site["plugins"][-1]["redirects"]["redirect_maps"]
+    for name in former.split():
+        assert_target_exists(ROOT / "docs/index.md", redirects.get(f"{name}.md", f"{name}.md"))
+
+
+def test_python_reference_lists_what_the_guides_teach() -> None:
+    reference = (ROOT / "docs/reference/python.md").read_text(encoding="utf-8")
+    taught = set()
+    for file in (*GUIDES, *ROOT.glob("*.md"), *(ROOT / "examples").glob("*.py")):
+        text = file.read_text(encoding="utf-8")
+        for module, names in re.findall(r"^from (demo_t2v\S*) import (.*)", text, re.MULTILINE):
+            taught |= {f"{module}.{name}" for name in names.split(", ")}
+        if file in GUIDES:
+            taught |= set(re.findall(r"`(demo_t2v(?:\.\w+)+)`", text))
+    assert "demo_t2v.losses.motion.video_motion_loss" in taught
+    assert taught - set(re.findall(r"<!-- api: (\S+)", reference)) == set()
+
+
+def shorten(text: str) -> str:
+    """Append the matching `SHORTCUTS` to each command of a shell block."""
+    lines = []
+    for line in text.replace("\\\n", " ").splitlines():
+        options = (options for pattern, options in SHORTCUTS.items() if re.search(pattern, line))
+        lines.append(f"{line} {next(options, '')}".rstrip())
+    return "\n".join(lines)
 
 
 def run(kind: str, text: str, folder: Path) -> None:
@@ -190,7 +267,7 @@ def test_code_blocks_run(file: Path, tmp_path: Path, monkeypatch: pytest.MonkeyP
         shutil.copytree(ROOT / name, tmp_path / name)
     few = (ROOT / "prompts/examples.csv").read_text(encoding="utf-8").splitlines()[:4]
     (tmp_path / "prompts/examples.csv").write_text("\n".join(few), encoding="utf-8")
-    if file.stem == "from_published_code":
+    if file.stem == "official":
         write_checkout(tmp_path)
     (tmp_path / "outputs").mkdir()
     # Share the extension cache, because DeepSpeed takes minutes to compile its operators.
@@ -203,7 +280,7 @@ def test_code_blocks_run(file: Path, tmp_path: Path, monkeypatch: pytest.MonkeyP
         monkeypatch.setenv(name, value)
         monkeypatch.setitem(ENVIRONMENT, name, value)
     for kind, text in blocks(file, *RUN):
-        run(kind, text, tmp_path)
+        run(kind, shorten(text) if kind == "sh" else text, tmp_path)
 
 
 def command_names(group: Any) -> Iterator[str]:
@@ -239,7 +316,7 @@ def test_the_versions_agree() -> None:
 
 
 def test_paper_map_points_to_existing_functions() -> None:
-    rows = re.findall(r"(`.*`) in `([\w/]+\.py)`", (ROOT / "docs/paper.md").read_text("utf-8"))
+    rows = re.findall(r"(`.*`) in `([\w/]+\.py)`", (ROOT / "docs/method.md").read_text("utf-8"))
     assert len(rows) > 10
     for names, place in rows:
         source = (ROOT / "src" / "demo_t2v" / place).read_text(encoding="utf-8")
@@ -259,14 +336,14 @@ def keys(tree: dict[str, Any], above: tuple[str, ...] = ()) -> Iterator[set[str]
 
 @pytest.mark.parametrize("tree", [INFERENCE, TRAINING], ids=["inference", "training"])
 def test_every_official_key_is_documented(tree: dict[str, Any]) -> None:
-    page = (ROOT / "docs/from_published_code.md").read_text(encoding="utf-8")
+    page = (ROOT / "docs/reference/official_configs.md").read_text(encoding="utf-8")
     named = set(re.findall(r"`([\w.]+)`", page))
     assert [beginnings for beginnings in keys(tree) if not named & beginnings] == []
 
 
 def test_score_tables_match_the_stored_scores() -> None:
     script = runpy.run_path(str(ROOT / "scripts/docs/document_models.py"))
-    page = (ROOT / "docs/sprites.md").read_text(encoding="utf-8")
+    page = (ROOT / "benchmarks/README.md").read_text(encoding="utf-8")
     (block,) = script["block"]("score tables").findall(page)
     reports = {model: read_report(script["score_file"](model)) for model in script["SCORES"]}
     assert block == script["score_tables"](reports.values())

@@ -334,7 +334,7 @@ def _add_timeline_support(call: Callable[..., Any]) -> Callable[..., Any]:
             distilled: Whether to use the distilled models' fixed schedule of 8 noise levels,
                 without a shift, and disable all guidance. This option overrides the number of steps
                 and the guidance scales.
-            flow_shift: A fixed timestep shift, such as `OFFICIAL_FLOW_SHIFT`. By default, diffusers
+            flow_shift: A fixed timestep shift, such as the official e^2.05. By default, diffusers
                 extrapolates the shift from the number of tokens, which fails for large videos.
                 Ignored if `distilled` is set.
             cache_text_projections: Whether to cache the keys and values of a timeline's texts

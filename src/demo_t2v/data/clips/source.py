@@ -1,6 +1,6 @@
 """The interface between datasets and training.
 
-A custom dataset only needs `__len__` and `clip`. See docs/own_dataset.md for a short example.
+A custom dataset only needs `__len__` and `clip`. See docs/datasets.md for a short example.
 """
 
 from __future__ import annotations

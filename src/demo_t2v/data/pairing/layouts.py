@@ -67,7 +67,7 @@ def pair_videos(
     """Pair the videos in a folder with their captions or prompts.
 
     The layout is detected automatically. For example, the path column of a table is the column
-    whose values match existing files. docs/own_dataset.md lists the layouts.
+    whose values match existing files. docs/datasets.md lists the layouts.
 
     Args:
         folder: Folder that contains the videos. If None, the columns of `texts` are chosen by name

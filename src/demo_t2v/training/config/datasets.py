@@ -122,7 +122,7 @@ class FolderDatasetConfig(FileDatasetConfig):
     type: Literal["folder"]
     folder: ExpandedPath
     """Folder to search recursively for videos. Captions come from `.txt` files with matching names,
-    from a caption table, or from another layout in docs/own_dataset.md."""
+    from a caption table, or from another layout in docs/datasets.md."""
     captions: ExpandedPath | None = None
     """The caption table or list to use if the folder has several. A relative path is looked up in
     `folder` first."""
@@ -181,7 +181,7 @@ def _check_class_path(source: str) -> str:
 
 
 class CustomDatasetConfig(VideoDatasetConfig):
-    """A user-defined dataset class (see docs/own_dataset.md)."""
+    """A user-defined dataset class (see docs/datasets.md)."""
 
     type: Literal["custom"]
     source: Annotated[str, Field(alias="class"), AfterValidator(_check_class_path)]
