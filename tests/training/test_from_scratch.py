@@ -74,7 +74,8 @@ def test_killed_run_resumes_and_produces_a_working_model(clips: Path, tmp_path: 
     run = tmp_path / "runs/mine"
     assert (run / "stills/final").is_dir(), lines
     assert not (run / "final").exists()
-    assert any("clips of 4 frames at 16x16 and 8 fps" in line for line in lines)
+    plan = next(line for line in lines if "clips of 4 frames at 16x16 and 8 fps" in line)
+    assert " steps on clips" in plan  # fixed step counts ignore the time budget
 
     done = in_process.run(tmp_path, *words, "base.num_steps=2", "--json")
     assert done.returncode == 0, done.stderr

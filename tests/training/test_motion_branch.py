@@ -12,6 +12,7 @@ from demo_t2v.config import ConfigError
 from demo_t2v.synthetic.sprites.captions import parse_motion_phrase
 from demo_t2v.training.config import AnyTrainConfig, resolve_models
 from demo_t2v.training.data.sources import open_clip_source
+from demo_t2v.training.sample_videos import PreviewGenerator
 from demo_t2v.training.tasks import make_task
 from helpers.program import ROOT
 from helpers.stages import DENOISER, load, prepared_task
@@ -30,6 +31,14 @@ def tiny_recipe(*overrides: str) -> Any:
     return resolve_models(
         configs.load(AnyTrainConfig, file, ["train_dataset.clips=40", *overrides])
     )
+
+
+def test_sharded_run_with_distractors_generates_previews(tmp_path: Path) -> None:
+    keys = f"log_dir={tmp_path}", "preview_prompts=[a dog runs]", "num_inference_steps=1"
+    config = tiny_recipe(*keys, "num_frames=2", "mixed_precision=no")
+    assert config.p_distractor > 0
+    previews = PreviewGenerator(make_task(config), config.model_copy(update={"fsdp": True}))
+    assert len([*previews.finish()]) == len([*tmp_path.glob("samples/*.mp4")]) == 2
 
 
 def motion_gradient(task: Any) -> float:

@@ -1,5 +1,6 @@
 """Run folders that were copied or lie among the clips, and footage that crops badly."""
 
+import re
 import shutil
 from pathlib import Path
 from typing import Any
@@ -19,8 +20,10 @@ from demo_t2v.pipeline import DemoPipeline
 from demo_t2v.training.config import AnyTrainConfig
 from demo_t2v.training.data.framing import warn_about_framing
 from demo_t2v.training.requirements import uses_raft
+from demo_t2v.training.tasks import clip
 from demo_t2v.training.tasks.clip import train_tokenizer
-from helpers import in_process
+from helpers import in_process, stages
+from helpers.numbered_videos import write_numbered
 from helpers.orientation import write_oriented
 
 CAPTIONS = ("20240512 183005 dog runs left", "一只黑色的小狗在草地上奔跑")
@@ -188,3 +191,20 @@ def test_raft_is_needed_only_with_a_motion_branch(base: str, expected: bool) -> 
     keys = {"task": "denoiser", "base": base, "flow": "raft", "log_dir": "run", "lr": 1}
     keys |= {"train_dataset": {"type": "sprites"}, "num_steps": 1, "batch_size": 1}
     assert uses_raft(load(AnyTrainConfig, None, (), keys)) == expected
+
+
+def test_text_stage_of_0_6_resumes_with_its_tokenizer(tmp_path, monkeypatch):
+    write_numbered(tmp_path / "a.mp4", 4)
+    (tmp_path / "a.txt").write_text(CAPTIONS[1], encoding="utf-8")
+    keys = stages.CLIP | {"train_dataset": {"type": "folder", "folder": str(tmp_path)}}
+
+    def count_tokens(name, steps):
+        stages.run(stages.load(tmp_path, keys, name, f"num_steps={steps}", "batch_size=2"))
+        tokenizer = AutoTokenizer.from_pretrained(tmp_path / name / "final/tokenizer")
+        return len(tokenizer.tokenize(CAPTIONS[1]))
+
+    with monkeypatch.context() as patch:
+        patch.setattr(clip, "UNSPACED", re.compile("(?!)"))  # 0.6 knew no such scripts
+        assert count_tokens("old", 1) == 1
+    assert count_tokens("old", 2) == 1
+    assert count_tokens("new", 1) == len(CAPTIONS[1])
