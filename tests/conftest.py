@@ -9,7 +9,9 @@ import gc
 import os
 import sys
 import tempfile
+from collections import Counter
 from collections.abc import Iterator
+from itertools import chain
 from pathlib import Path
 from typing import TYPE_CHECKING
 
@@ -49,6 +51,17 @@ def pytest_configure(config: pytest.Config) -> None:
 def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
     """Schedule slow tests first, so that they do not pile up on one core at the end of the run."""
     items.sort(key=lambda item: "slow" not in item.keywords)
+
+
+def pytest_terminal_summary(terminalreporter: pytest.TerminalReporter) -> None:
+    """List the test files that take the most time, including their fixtures."""
+    seconds = Counter[str]()
+    for report in chain(*terminalreporter.stats.values()):
+        if isinstance(report, pytest.TestReport):
+            seconds[report.nodeid.partition("::")[0]] += report.duration
+    terminalreporter.section(f"slowest files, of {seconds.total():.0f}s in all workers")
+    for file, total in seconds.most_common(15):
+        terminalreporter.write_line(f"{total:7.1f}s {file}")
 
 
 @pytest.fixture(autouse=True, scope="session")

@@ -65,8 +65,7 @@ OTHERS = {
 SHORTCUTS = {
     "--model models/mine": "--steps 2 --frames 2 --height 64 --width 64",
     "t2v_": "",  # the test provides small official configs
-    "generate.*--motion ": "--steps 1",
-    "generate.*(frog|--prompts prompts/examples.csv --format)": "--steps 1 --frames 4",
+    "generate.*(--motion |outputs/frog)": "--steps 1",  # these need all frames
     't2v (generate|grid|explain ")': "--steps 1 --frames 2",
     "learn-motion|mine.yaml$": "--steps 1",
     "--from-scratch": "num_steps=1 batch_size=2 num_inference_steps=1 resolution=32",
