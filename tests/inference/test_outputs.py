@@ -236,6 +236,9 @@ def append_lines(folder: OutputFolder, name: str) -> None:
 def test_several_processes_share_a_manifest(folder: OutputFolder) -> None:
     with multiprocessing.get_context("fork").Pool(4) as pool:
         pool.starmap(append_lines, [(folder, name) for name in "abcd"], chunksize=1)
+        # `terminate` can hang if the workers inherit a SIGTERM handler, such as Ray's.
+        pool.close()
+        pool.join()
     lines = (folder.path / MANIFEST).read_text("utf-8").splitlines()
     made = [json.loads(line)["file"] for line in lines]
     assert sorted(made) == sorted(f"{name}-{number}" for name in "abcd" for number in range(100))
