@@ -9,7 +9,7 @@ The parts run in this order:
     speed            the `--speed` calibration in the model folder
     scores           the scores bundled with the models (324 videos per model)
     score-tables     the score tables in benchmarks/README.md
-    metrics          the metrics table there (324 videos per model, and real clips)
+    metrics          the metrics table in benchmarks/README.md (324 videos per model)
     examples         the example videos for the web UI
     animations       docs/motion.webp, tiny.webp, timeline.webp and handles.webp
     explanation      docs/explain.webp

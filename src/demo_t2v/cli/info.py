@@ -61,7 +61,7 @@ def info(
 
 @contextmanager
 def _describe_model(config: InferenceConfig) -> Iterator[ModelInfo]:
-    """Resolve the model. An official model that has not been downloaded is built from its sizes."""
+    """Resolve the model, or describe an official model from its architecture if it is missing."""
     if config.model in OFFICIAL_REPOSITORIES and not Path(config.model).exists():
         from demo_t2v.model_zoo.convert.architecture import describe_official_model  # imports torch
         from demo_t2v.model_zoo.convert.download import is_downloaded

@@ -234,7 +234,7 @@ class _Trainer:
             self.checkpoints.save(self.engine, self.state, self.data_state, self.probe, goes_on)
 
     def _finish(self) -> None:
-        """Export the model. Raises TrainingStopped if training failed or was interrupted."""
+        """Export the model, or raise TrainingStopped if the run failed or was interrupted."""
         engine = self.engine
         if reason := explain_stop(
             self.shutdown, self.state, self.checkpoints, self.resume, self.has_trained
