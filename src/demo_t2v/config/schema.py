@@ -6,6 +6,7 @@ import re
 from collections.abc import Iterator, Mapping
 from dataclasses import dataclass
 from difflib import get_close_matches
+from functools import cache
 from pathlib import Path
 from typing import Any, ClassVar, Final, Literal, Self, get_args, get_origin
 
@@ -148,10 +149,15 @@ def canonicalize_keys(
 
 def build_key_map(kind: Any) -> dict[str, tuple[str, ...]]:
     """Map each accepted key name to the fields that it sets. Dashes in names become underscores."""
+    return dict(_map_keys(*get_pydantic_models(kind)))
+
+
+@cache  # every validation and every `model_copy` needs the map
+def _map_keys(*models: type[BaseModel]) -> Mapping[str, tuple[str, ...]]:
     names: dict[str, tuple[str, ...]] = {}
-    for model in get_pydantic_models(kind):
+    for model in models:
         names |= getattr(model, "pairs", {})
-    fields = list(iter_fields(kind))
+    fields = [field for model in models for field in iter_fields(model)]
     for key, field in fields:
         flags = [part.flag for part in field.metadata if isinstance(part, Option) and part.flag]
         names |= {name.replace("-", "_"): (key,) for name in (*get_aliases(field), *flags)}
