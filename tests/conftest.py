@@ -23,6 +23,9 @@ from helpers.systems import link_or_copy
 if TYPE_CHECKING:
     from demo_t2v.pipeline import DemoPipeline
 
+LONG_FILES = ("test_released.py", "test_web_page.py")
+"""Files that take long even without their `slow` tests."""
+
 # Disable deadlines, because no test depends on how long an example takes.
 hypothesis.settings.register_profile("fixed", derandomize=True, deadline=None)
 hypothesis.settings.load_profile("fixed")
@@ -32,6 +35,7 @@ def pytest_configure(config: pytest.Config) -> None:
     """Set up the environment and the fork server folder that all test processes share."""
     os.environ.setdefault("OMP_NUM_THREADS", "1")  # must precede the NumPy and torch imports
     os.environ["GRADIO_ANALYTICS_ENABLED"] = "False"  # keep Gradio off the network
+    gc.set_threshold(50_000)  # as in the CLI; importing and building models create many objects
     if "FORK_SERVER" not in os.environ:
         folder = tempfile.TemporaryDirectory(prefix="fork-server-", ignore_cleanup_errors=True)
         config.add_cleanup(folder.cleanup)
@@ -41,6 +45,7 @@ def pytest_configure(config: pytest.Config) -> None:
             from helpers import fork_server
 
             fork_server.write_commands(Path(folder.name))
+            skip_compiler_optimizations()
         # A placeholder keeps `demo-t2v download base` from fetching RAFT's weights.
         os.environ["TORCH_HOME"] = f"{folder.name}/torch"
         raft_weights = Path(folder.name, "torch/hub/checkpoints/raft_small_C_T_V2-01064c6d.pth")
@@ -48,9 +53,16 @@ def pytest_configure(config: pytest.Config) -> None:
         raft_weights.touch()
 
 
+def skip_compiler_optimizations() -> None:
+    """Build DeepSpeed's operators without optimization, in a cache that only the tests use."""
+    os.environ.setdefault("CXX", str(Path(__file__).parent / "helpers/unoptimized/c++"))
+    cache = Path(os.environ.get("XDG_CACHE_HOME") or Path.home() / ".cache")
+    os.environ.setdefault("TORCH_EXTENSIONS_DIR", str(cache / "torch_extensions/demo-t2v-tests"))
+
+
 def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
-    """Schedule slow tests first, so that they do not pile up on one core at the end of the run."""
-    items.sort(key=lambda item: "slow" not in item.keywords)
+    """Schedule long files first, so that they do not pile up on one core at the end of the run."""
+    items.sort(key=lambda item: not ("slow" in item.keywords or item.path.name in LONG_FILES))
 
 
 def pytest_terminal_summary(terminalreporter: pytest.TerminalReporter) -> None:
@@ -81,12 +93,17 @@ def _fixed_seed(_one_thread: None) -> Iterator[None]:
     torch.set_num_threads(1)  # training runs may change the thread count
 
 
+@pytest.fixture(autouse=True, scope="module")
+def _freeze_survivors() -> None:
+    """Hide long-lived objects from the garbage collector, so that a full collection is fast."""
+    gc.collect()
+    gc.freeze()
+
+
 @pytest.fixture
-def forks() -> Iterator[None]:
+def forks() -> None:
     """Prevent forked processes from finalizing garbage left by earlier tests."""
     gc.freeze()
-    yield
-    gc.unfreeze()
 
 
 @pytest.fixture(scope="module")
