@@ -5,6 +5,7 @@ import inspect
 import pkgutil
 import runpy
 import sys
+from functools import cache
 from importlib import import_module
 from importlib.machinery import SourceFileLoader
 from pathlib import Path
@@ -27,6 +28,9 @@ FORWARDERS = [
     for file in sorted((ROOT / "scripts").glob("*.py"))
     if "Earlier releases documented this path" in file.read_text("utf-8")
 ]
+
+
+get_source = cache(inspect.getsource)  # parses the whole file for each class
 
 
 def load(path: str) -> ModuleType:
@@ -79,7 +83,7 @@ def test_old_name_is_the_same_object(old: str, new: str) -> None:
 def test_old_member_name_refers_to_the_new_member(path: str, old: str, new: str) -> None:
     module, _, name = path.rpartition(".")
     cls = getattr(load(module), name)
-    source = inspect.getsource(cls)
+    source = get_source(cls)
     assert has_source(module)
     assert f"def {old}(" not in source
     if not hasattr(cls, new):  # an instance attribute

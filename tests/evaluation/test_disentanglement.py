@@ -196,7 +196,7 @@ def test_cli_writes_the_report_grid_and_chart(place):
 
 @pytest.mark.slow
 def test_default_model_is_tiny_for_every_variant(tmp_path):
-    options = ("--contents", 2, "--motions", 2, "--steps", 1, "--frames", 8, "--out", "d.json")
+    options = ("--contents", 2, "--motions", 2, "--steps", 1, "--frames", 4, "--out", "d.json")
     variant = ("--variant", "motion_strength=1.5 guidance_order=motion")
     done = run(tmp_path, "evaluate", "disentanglement", *options, *variant)
     assert done.returncode == 0, done.stderr

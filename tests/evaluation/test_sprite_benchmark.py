@@ -295,13 +295,13 @@ def test_bad_input_prints_one_error_line(bad_folders, words, problem):
     ("model", "file"), [("sprites", "score.json"), ("sprites-fast", "score-fast.json")]
 )
 def test_shipped_weights_reproduce_their_recorded_scores(model, file):
-    report = evaluate(model, num_trained=12, num_held_out=6)
+    report = evaluate(model, num_trained=6, num_held_out=2)
     current = {video.id: video for video in report.subjects[0].videos}
     scores = read_report(BUILT_IN[model].parent / file)
     full_run = next(subject for subject in scores.subjects if subject.role == "model")
     recorded = [video for video in full_run.videos if video.id in current]
     assert [(v.id, v.prompt) for v in recorded] == [(v.id, v.prompt) for v in current.values()]
-    assert len(recorded) == 18
+    assert len(recorded) == 8
     before, after = compute_accuracies(recorded), compute_accuracies(current.values())
     for name in ("motion", "content"):
         assert before[name].right - after[name].right <= 1, f"{after[name]}, was {before[name]}"

@@ -48,7 +48,7 @@ DENOISER = {
     "model": {
         "block_out_channels": [8], "layers_per_block": 1, "norm_num_groups": 4,
         "cross_attention_dim": 24, "attention_head_dim": 8, "num_input_heads": 1,
-        "dropout": 0.1, "motion": False,
+        "attention": [False], "dropout": 0.1, "motion": False,
     },
 }  # fmt: skip
 

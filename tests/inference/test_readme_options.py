@@ -39,6 +39,13 @@ def generate(folder: Path, options: str, prompt: str = PROMPT) -> dict[str, Any]
     return record
 
 
+def shorten(line: str) -> list[str]:
+    """Split a command, and add one step and two frames unless its options depend on them."""
+    steps = "--steps 1" * ("--preset" not in line)
+    frames = "--frames 2" * (not re.search(r"\d:|\||frames|--speed", line))
+    return shlex.split(f"{line} {steps} {frames}")
+
+
 def test_the_readme_has_the_prompt_and_an_option_table() -> None:
     assert f'generate "{PROMPT}"' in (ROOT / "README.md").read_text("utf-8")
     assert len(README_OPTIONS) >= 8
@@ -51,9 +58,7 @@ def test_quick_start_and_options_share_a_folder(tmp_path: Path, caplog) -> None:
         shutil.copytree(ROOT / name, folder / name)
     (folder / "prompts/examples.csv").write_text("prompt\na car drives\n")
     commands = [*QUICK_START, *(f'"{PROMPT}" {options}' for options in README_OPTIONS)]
-    commands = [
-        shlex.split(f"{line} {'--steps 1' * ('--preset' not in line)}") for line in commands
-    ]
+    commands = [shorten(line) for line in commands]
     files: list[str] = []
     for words in commands:
         done = in_process.run(folder, "generate", *words)

@@ -164,7 +164,7 @@ def test_explain_routes_prompts_and_videos(workdir: Path, caplog: pytest.LogCapt
 
 def test_learn_motion_routes_by_content(workdir: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("XDG_CACHE_HOME", str(workdir / "cache"))
-    clip = succeed(workdir, "generate", "a dog runs in the park", "--steps", 1).stdout.strip()
+    write_video(np.zeros((16, 32, 32, 3), np.uint8), workdir / (clip := "clip.mp4"), 8, "mp4")
     for base, content in (("tiny", "a dog in the park"), ("sprites", "a frog on the grass")):
         succeed(workdir, "learn-motion", clip, "--name", base, "--content", content, "--steps", 1)
         assert find_built_in_base(workdir / f"{base}.safetensors") == base

@@ -122,7 +122,7 @@ def hub(request: pytest.FixtureRequest, tiny_folder: Path, tmp_path: Path) -> It
 def test_mirror_without_file_listing_works(hub: Path, tiny_pipeline: DemoPipeline) -> None:
     """Includes sharded weights."""
     shutil.rmtree(hub / "org/name/unet")
-    tiny_pipeline.unet.save_pretrained(hub / "org/name/unet", max_shard_size="100KB")
+    tiny_pipeline.unet.save_pretrained(hub / "org/name/unet", max_shard_size="400KB")
     assert len(list((hub / "org/name/unet").glob("*.safetensors"))) > 1
     found, source = (
         {file.relative_to(folder).as_posix() for file in folder.rglob("*") if file.is_file()}

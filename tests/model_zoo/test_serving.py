@@ -151,8 +151,7 @@ def test_variant_suffix_is_removed_from_sharded_weights(tiny_folder: Path, tmp_p
     write_server_folder(tmp_path / "half", tmp_path / "served")
     assert len(list((tmp_path / "served/unet").glob("*-of-*.safetensors"))) > 1
     loaded = load_by_sglang(tmp_path / "served")
-    for name, weight in pipeline.unet.state_dict().items():
-        assert torch.equal(weight, loaded.unet.state_dict()[name])
+    torch.testing.assert_close(loaded.unet.state_dict(), pipeline.unet.state_dict(), rtol=0, atol=0)
 
 
 def test_exported_wan_supports_motion_prompts(

@@ -20,7 +20,6 @@ import pytest
 import typer
 import yaml
 from pydantic import TypeAdapter
-from torch.utils.cpp_extension import get_default_build_root
 
 from demo_t2v.cli import app
 from demo_t2v.config import ConfigError, InferenceConfig, load
@@ -269,11 +268,6 @@ def test_code_blocks_run(file: Path, tmp_path: Path, monkeypatch: pytest.MonkeyP
     if file.stem == "official":
         write_checkout(tmp_path)
     (tmp_path / "outputs").mkdir()
-    # Share the extension cache, because DeepSpeed takes minutes to compile its operators.
-    extensions = Path(get_default_build_root())
-    extensions.mkdir(parents=True, exist_ok=True)
-    (tmp_path / "cache").mkdir()
-    (tmp_path / "cache" / extensions.name).symlink_to(extensions)
     own = {"XDG_CACHE_HOME": str(tmp_path / "cache"), "RAY_worker_niceness": "0"}
     for name, value in own.items():
         monkeypatch.setenv(name, value)

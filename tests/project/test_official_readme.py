@@ -16,7 +16,6 @@ from pathlib import Path
 
 import pytest
 from tensorboard.backend.event_processing.event_accumulator import EventAccumulator
-from torch.utils.cpp_extension import get_default_build_root
 
 from demo_t2v.data.video import read_video
 from helpers import in_process
@@ -34,8 +33,6 @@ HUB = {"ali-vilab/modelscope-damo-text-to-video-synthesis": BASE, "Ryan-PR/DEMO"
 MODELS = {"modelscopet2v": BASE, "demo": DEMO}
 VIDEOS = "configs/t2v_inference_deepspeed.yaml"
 TRAINING = "configs/t2v_train_deepspeed.yaml"
-EXTENSIONS = Path(get_default_build_root())
-"""Shared cache of DeepSpeed's operators, which take minutes to compile."""
 SMALL = {"max_frames": 2, "resolution": "[64, 64]"}
 SAVE_RAFT = """
 import torch
@@ -90,13 +87,16 @@ def edit(name: str, **values: object) -> None:
     file.write_text(text)
 
 
+def use_one_sample_per_batch() -> None:
+    """Edit the DeepSpeed config for training."""
+    file = Path("ds_configs/ds_config_train.json")
+    settings = json.loads(file.read_text("utf-8")) | {"train_micro_batch_size_per_gpu": 1}
+    file.write_text(json.dumps(settings))
+
+
 def run(clone: Path, *words: str, **variables: str) -> subprocess.CompletedProcess[str]:
-    """Run a command in a clone with a fresh cache, sharing only DeepSpeed's operators."""
-    cache = clone.parent / "cache"
-    for folder in (cache, EXTENSIONS):
-        folder.mkdir(parents=True, exist_ok=True)
-    (cache / EXTENSIONS.name).symlink_to(EXTENSIONS)
-    own = {"XDG_CACHE_HOME": str(cache)}
+    """Run a command in a clone. All tests in this file share one cache of converted models."""
+    own = {"XDG_CACHE_HOME": str(clone.parents[1] / "official-cache")}
     options = {"cwd": clone, "env": ENVIRONMENT | own | variables, "timeout": TIMEOUT}
     return subprocess.run(words, capture_output=True, text=True, check=False, **options)
 
@@ -223,6 +223,7 @@ def test_training_script(clone: Path, hub: Path, files: str) -> None:
         clips = PUBLISHED["train_dataset"] | {"sample_n_frames": 2, "resolution": [64, 64]}
         changed = PUBLISHED | few | {"train_dataset": clips, "flow": "lucas_kanade"}
         write_configurations(clone, training=changed)
+    use_one_sample_per_batch()
     done = run(clone, "bash", "scripts/train_deepspeed.sh")
     assert done.returncode == 0, done.stderr
     curves = EventAccumulator("tensorboard_log/demo").Reload()
@@ -237,10 +238,7 @@ def test_training_script_with_raft(clone: Path, hub: Path) -> None:
     """Run the shipped recipe with torchvision's RAFT, using random weights in the default path."""
     place_weights(clone, hub)
     edit(TRAINING, **SMALL, num_steps=4, log_interval=4, stop_grad_index=1)
-    file = Path("ds_configs/ds_config_train.json")
-    settings = json.loads(file.read_text("utf-8")) | {"train_micro_batch_size_per_gpu": 1}
-    settings["optimizer"]["params"]["torch_adam"] = True  # the test above compiles CPU Adam
-    file.write_text(json.dumps(settings))
+    use_one_sample_per_batch()
     path = [str(ROOT / "tests/helpers/torchvision_on_cpu"), os.environ.get("PYTHONPATH", "")]
     variables = {"PYTHONPATH": os.pathsep.join(path), "TORCH_HOME": str(clone / "torch")}
     saved = subprocess.run(

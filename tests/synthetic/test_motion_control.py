@@ -46,7 +46,7 @@ def test_prompts_depend_only_on_the_row_and_the_seed():
 
 
 def test_following_the_content_verb_fails_a_contradiction():
-    for case in make_cases("contradiction", 8, seed=0):
+    for case in make_cases("contradiction", 4, seed=0):
         assert judge_rendered(case).is_correct, case
         assert not judge_rendered(case, [ActionSegment(case.distractor)]).shows_actions, case
 

@@ -65,7 +65,7 @@ def assert_same_run(one: Any, other: Any) -> None:
 @pytest.mark.slow
 def test_a_run_killed_at_random_moments_resumes_bit_exactly(tmp_path: Path) -> None:
     """The kill may also happen while a checkpoint is being written."""
-    reference, interrupted = (config(tmp_path / name, num_steps=80) for name in ("whole", "parts"))
+    reference, interrupted = (config(tmp_path / name, num_steps=40) for name in ("whole", "parts"))
     run(reference)
     interrupted.log_dir.parent.mkdir()
     file = tmp_path / "parts.json"

@@ -145,7 +145,7 @@ def test_toys_text_encoder_trains_without_clip(stages: Path, tmp_path: Path) -> 
         expected = np.concatenate([clip.frames, scene[None]]).transpose(0, 3, 1, 2) / 127.5 - 1
         assert np.allclose(row.numpy(), expected.ravel(), atol=1e-6)
     paths = f"clip={config.log_dir}/final", f"latents={tmp_path}/latents", "regularization_weight=0"
-    demo = prepared_task(load(stages, DENOISER, "toys", *paths, "model={motion: true}"))
+    demo = prepared_task(load(stages, DENOISER, "toys", *paths, "model.motion=true"))
     content, motion = demo.condition.content_encoder, demo.condition.motion_encoder
     for name, tensor in content.state_dict().items():
         assert torch.equal(motion.state_dict()[name], tensor), name

@@ -94,15 +94,11 @@ def emulate(visitor, device):
     visitor.page.wait_for_function(dark, arg=scheme == "dark")
 
 
-def check_layout(visitor, folder, parts=("#result", "[role=tabpanel]")):
-    """Check the layout on all devices and the accessibility of `parts` with axe-core.
-
-    Screenshots are saved to `folder`.
-    """
+def check_layout(visitor, parts=("#result", "[role=tabpanel]")):
+    """Check the layout on all devices and the accessibility of `parts` with axe-core."""
     page = visitor.page
     for device, (width, _, _) in DEVICES.items():
         emulate(visitor, device)
-        page.screenshot(path=folder / f"{device}.png", full_page=True)
         assert page.evaluate(OUTSIDE) == []
         assert page.evaluate("document.documentElement.scrollWidth") <= width
         if not page.evaluate("'axe' in window"):
@@ -157,10 +153,10 @@ def test_keyboard_navigation(window):
         expect(tab).to_have_attribute("aria-selected", "true")
 
 
-def test_layout_with_all_settings_expanded(visitor, tmp_path):
+def test_layout_with_all_settings_expanded(visitor):
     visitor.settings()
     visitor.advanced_settings()
-    check_layout(visitor, tmp_path, ["body"])
+    check_layout(visitor, ["body"])
     visitor.tab("History")  # opened from the overflow menu on a phone
     visitor.tab("Generate")
 
@@ -268,7 +264,7 @@ def test_model_selector(visitor, tmp_path):
         assert other.videos(1)
         expect(other.status.get_by_role("note")).to_contain_text("horse")
         assert "horse" in other.command
-        check_layout(other, tmp_path, ["body"])
+        check_layout(other, ["body"])
         emulate(other, "desktop")
 
         other.tab("Motion control")
@@ -297,17 +293,28 @@ def test_model_selector(visitor, tmp_path):
 
 
 def test_generate_shows_progress_video_and_downloads(visitor, steps):
+    """The layout does not shift in the meantime."""
     page, panel = visitor.page, visitor.panel
-    seed = page.get_by_label("Seed", exact=True)
-    seed.fill("5")
+
+    def below():
+        """Measure the distance from the top of the panel to the command box."""
+        return panel.locator(".command").bounding_box()["y"] - panel.bounding_box()["y"]
+
+    load_example(visitor, 1)  # the page opens with the first
+    visitor.videos(1)
+    place = below()
+    page.get_by_label("Seed", exact=True).fill("5")
     visitor.request(PROMPT, Steps=7, Frames=2)
     steps.release()
     expect(visitor.status).to_contain_text("Step 1 of 7")
+    assert below() == place
     steps.release(5)
     panel.get_by_alt_text("Preview of video 1").wait_for()
     expect(panel.locator(".status progress")).to_have_attribute("value", "6")
+    assert below() == place
     steps.release()
     (video,) = visitor.videos(1)
+    assert below() == place
     expect(visitor.status).to_contain_text("1 video in")
     player = panel.locator("video:visible")
     assert player.evaluate("v => [v.loop, v.autoplay, v.playsInline]") == [True, True, True]
@@ -336,27 +343,6 @@ def test_a_random_seed_is_shown_and_can_be_used_again(visitor):
     assert used[0] != used[1]
     page.get_by_role("button", name="Last seed").click()
     expect(seed).to_have_value(used[1])
-
-
-def test_layout_does_not_shift_during_generation(visitor, steps):
-    def below():
-        """Measure the distance from the top of the panel to the command box."""
-        command = visitor.panel.locator(".command").bounding_box()
-        return command["y"] - visitor.panel.bounding_box()["y"]
-
-    load_example(visitor, 1)  # the page opens with the first
-    visitor.videos(1)
-    place = below()
-    visitor.request(PROMPT, Steps=7, Frames=2)
-    steps.release()
-    expect(visitor.status).to_contain_text("Step 1 of 7")
-    assert below() == place
-    steps.release(5)
-    visitor.panel.get_by_alt_text("Preview of video 1").wait_for()
-    assert below() == place
-    steps.release()
-    assert visitor.videos(1)
-    assert below() == place
 
 
 def test_stop_cancels_the_generation(visitor, steps):
@@ -440,7 +426,7 @@ def test_requests_are_queued_and_rejected_when_the_queue_is_full(visitor, steps)
     visitor.stop()
 
 
-def test_invalid_input_shows_an_error(visitor, tmp_path):
+def test_invalid_input_shows_an_error(visitor):
     visitor.panel.locator("video:visible").first.evaluate("video => video.play()")
     visitor.request("<img src=x onerror=alert(1)>")
     expect(visitor.panel.get_by_role("alert")).to_contain_text("contains an HTML-like tag")
@@ -449,7 +435,7 @@ def test_invalid_input_shows_an_error(visitor, tmp_path):
     visitor.page.get_by_label("Seed", exact=True).fill("-5")
     visitor.request(PROMPT)
     expect(visitor.panel.get_by_role("alert")).to_contain_text("Seed must be between 0 and 9")
-    check_layout(visitor, tmp_path)
+    check_layout(visitor)
     visitor.page.get_by_label("Seed", exact=True).fill("")  # later tests share the page
 
 
@@ -507,7 +493,7 @@ def test_the_timeline_editor_writes_the_motion_prompt(visitor):
     expect(page.locator(".of-motion")).to_be_hidden()
 
 
-def test_motion_controls_appear_in_the_command(visitor, tmp_path):
+def test_motion_controls_appear_in_the_command(visitor):
     load_example(visitor)
     visitor.tab("Motion control")
     visitor.page.get_by_label("Motion prompt", exact=True).fill("0: it falls; 1: it rises")
@@ -521,10 +507,10 @@ def test_motion_controls_appear_in_the_command(visitor, tmp_path):
     assert "--content-guidance 2.5" in visitor.command
     assert "--motion-guidance" not in visitor.command
     visitor.page.get_by_label("Frame 2").wait_for()
-    check_layout(visitor, tmp_path)
+    check_layout(visitor)
 
 
-def test_compare_shows_two_videos_and_their_flow(visitor, tmp_path):
+def test_compare_shows_two_videos_and_their_flow(visitor):
     """The two videos play in sync."""
     visitor.request(PROMPT, "Compare", **{"Steps": 1, "Frames": 2, "Frames per second": 1})
     off, on = visitor.videos(2)
@@ -539,17 +525,17 @@ def test_compare_shows_two_videos_and_their_flow(visitor, tmp_path):
     first, second = videos.evaluate_all("videos => videos.map(video => video.currentTime)")
     apart = abs(first - second)
     assert min(apart, 2 - apart) < 0.25  # in seconds; one video may already have looped
-    check_layout(visitor, tmp_path)
+    check_layout(visitor)
 
 
-def test_attention_tab_shows_attention_maps(visitor, tmp_path):
+def test_attention_tab_shows_attention_maps(visitor):
     visitor.request(PROMPT, "Attention maps", Steps=2, Frames=2)
     assert visitor.videos(1)
     assert visitor.panel.locator(".picture img").evaluate("i => i.naturalHeight") > 300
-    check_layout(visitor, tmp_path)
+    check_layout(visitor)
 
 
-def test_grid_tab_generates_a_grid_video(visitor, tmp_path):
+def test_grid_tab_generates_a_grid_video(visitor):
     page = visitor.page
     visitor.tab("Generate")
     visitor.settings(Steps=1, Frames=2)
@@ -568,7 +554,7 @@ def test_grid_tab_generates_a_grid_video(visitor, tmp_path):
     assert visitor.panel.locator("video:visible").evaluate(size) == [True, True, "auto"]
     start = "demo-t2v grid '--content=a frog in the sky' '--content=a car"
     assert visitor.command.startswith(start)
-    check_layout(visitor, tmp_path)
+    check_layout(visitor)
     emulate(visitor, "desktop")
     visitor.tab("Generate")
     expect(prompt).to_have_value(shown)
@@ -607,7 +593,7 @@ def test_presets_and_advanced_settings(visitor):
     expect(interval).to_have_value("0.3-1")
 
 
-def test_the_history_loads_results_and_is_private(visitor, steps, tmp_path):
+def test_the_history_loads_results_and_is_private(visitor, steps):
     page = visitor.page
     text = "a car &lt;b&gt; < 3 **bold** ${1+1} {{x}}"
     seed = page.get_by_label("Seed", exact=True)
@@ -624,7 +610,7 @@ def test_the_history_loads_results_and_is_private(visitor, steps, tmp_path):
     expect(entries.first).to_contain_text(text)
     steps.release()  # finishes while the History tab is open
     expect(entries.first).to_contain_text(PROMPT)
-    check_layout(visitor, tmp_path)
+    check_layout(visitor)
     emulate(visitor, "desktop")
     visitor.press(entries.nth(1))
     assert visitor.videos(1) == made
