@@ -32,6 +32,7 @@ from typing import NoReturn
 
 IMPORTS = ("demo_t2v.cli", "demo_t2v.pipeline", "demo_t2v.inference.runner")
 IMPORTS += ("demo_t2v.training.trainer", "demo_t2v.evaluation.benchmark_run", "gradio")
+IMPORTS += ("demo_t2v.motion_pipelines", "peft", "torch.utils.tensorboard", "torch.distributed.run")
 PROGRAMS = {
     "demo-t2v": "demo_t2v",
     "torchrun": "torch.distributed.run",
