@@ -14,6 +14,7 @@ from torch import Tensor, nn
 from torch.utils._python_dispatch import TorchDispatchMode
 
 from demo_t2v.model_zoo.resolve import load_pipeline
+from demo_t2v.models import attention, blocks
 from demo_t2v.models.attention import FEED_FORWARD_CHUNK_SIZE, Attention, FeedForward, Linear
 from demo_t2v.models.unet import DemoUNetOutput
 from demo_t2v.pipeline import DemoPipeline
@@ -81,6 +82,14 @@ def test_default_video_stays_within_its_forward_pass_budget(
     assert sum(samples) <= DEFAULT_VIDEO[1], samples
 
 
+@pytest.fixture(params=[True, False], ids=["intel", "other"])
+def intel(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> bool:
+    """Run the kernels of each CPU vendor, whichever CPU the tests run on."""
+    for module in (attention, blocks):
+        monkeypatch.setattr(module, "is_intel_cpu", lambda: request.param)
+    return request.param
+
+
 def make_linear_pair(
     bias: bool = True, dtype: torch.dtype = torch.float32
 ) -> tuple[Linear, nn.Linear]:
@@ -92,6 +101,7 @@ def make_linear_pair(
 
 @pytest.mark.parametrize("shape", [(12,), (1, 12), (5, 12), (2, 3, 12), (2, 3, 4, 12)])
 @pytest.mark.parametrize("bias", [True, False])
+@pytest.mark.usefixtures("intel")
 def test_linear_matches_torch_in_values_and_gradients(shape: tuple[int, ...], bias: bool) -> None:
     layers = make_linear_pair(bias)
     inputs = [torch.randn(shape, requires_grad=True)]
@@ -108,6 +118,7 @@ def test_linear_matches_torch_in_values_and_gradients(shape: tuple[int, ...], bi
 
 @pytest.mark.parametrize("dtype", [torch.float32, torch.bfloat16])
 @pytest.mark.parametrize("bias", [True, False])
+@pytest.mark.usefixtures("intel")
 @torch.no_grad()
 def test_linear_does_not_copy_its_weight_for_strided_input(dtype: torch.dtype, bias: bool) -> None:
     ours, theirs = (layer.requires_grad_(False) for layer in make_linear_pair(bias, dtype))
@@ -129,12 +140,25 @@ class Quantized(Tensor):
         return super().__torch_function__(function, *args)
 
 
+@pytest.mark.usefixtures("intel")
 @torch.no_grad()
 def test_linear_supports_quantized_weights() -> None:
     ours, theirs = make_linear_pair()
     ours.weight = nn.Parameter(ours.weight.as_subclass(Quantized), requires_grad=False)
     x = torch.randn(3, 12)
     torch.testing.assert_close(ours(x).as_subclass(Tensor), theirs(x))
+
+
+@pytest.mark.parametrize(("frames", "small"), [(2, True), (3, False)])
+@torch.no_grad()
+def test_spatial_conv_matches_torch(intel: bool, frames: int, small: bool) -> None:
+    layer = blocks.SpatialConv(5, 24, 3, padding=1)
+    x = torch.randn(frames, 5, 3, 4).contiguous(memory_format=torch.channels_last)
+    with torch.profiler.profile() as profiled:
+        y = layer(x)
+    torch.testing.assert_close(y, nn.functional.conv2d(x, layer.weight, layer.bias, padding=1))
+    assert y.is_contiguous(memory_format=torch.channels_last)
+    assert any("conv" in event.name for event in profiled.events()) != (intel and small)
 
 
 def test_chunked_feed_forward_matches_unchunked() -> None:

@@ -52,6 +52,11 @@ def is_intel_cpu() -> bool:
     return "Intel" in torch.cpu.get_capabilities().get("cpu_name", "")
 
 
+def is_plain_cpu_fp32(x: Tensor, weight: Tensor) -> bool:
+    """Return True if a layer runs eagerly in fp32 on the CPU, and its weight is not quantized."""
+    return type(weight) in (nn.Parameter, Tensor) and is_eager_cpu(x) and x.dtype == torch.float32
+
+
 class Linear(nn.Linear):
     """A linear layer that flattens its input and runs a single matrix multiplication.
 
@@ -60,8 +65,8 @@ class Linear(nn.Linear):
 
     In fp32 on the CPU, the layer runs as a 1x1 convolution so that it uses oneDNN. PyTorch would
     otherwise send the matrix multiplication to MKL, which is up to twice as slow on AMD CPUs.
-    Training on an Intel CPU uses MKL, whose backward pass is faster there. Layers with quantized
-    weights, such as those from torchao, keep using their custom kernels.
+    Intel CPUs use MKL, which is the faster of the two there. Layers with quantized weights, such
+    as those from torchao, keep using their custom kernels.
     """
 
     def forward(self, x: Tensor) -> Tensor:
@@ -71,10 +76,7 @@ class Linear(nn.Linear):
         return y.reshape(*x.shape[:-1], self.out_features)
 
     def _prefers_conv(self, x: Tensor) -> bool:
-        is_plain = type(self.weight) in (nn.Parameter, Tensor)
-        if not (is_plain and is_eager_cpu(x) and x.dtype == torch.float32 and has_onednn()):
-            return False
-        return not (torch.is_grad_enabled() and is_intel_cpu())
+        return is_plain_cpu_fp32(x, self.weight) and has_onednn() and not is_intel_cpu()
 
     def _forward_as_conv(self, rows: Tensor) -> Tensor:
         positions = rows[None, None].permute(0, 3, 1, 2)  # channels last

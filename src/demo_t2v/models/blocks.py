@@ -16,7 +16,13 @@ from einops import rearrange
 from torch import Tensor, nn
 from torch.nn import functional as F
 
-from demo_t2v.models.attention import Transformer, TransformerKind, frames_to_clips
+from demo_t2v.models.attention import (
+    Transformer,
+    TransformerKind,
+    frames_to_clips,
+    is_intel_cpu,
+    is_plain_cpu_fp32,
+)
 
 
 @dataclass(frozen=True)
@@ -94,6 +100,8 @@ class Block(nn.Module):
             )
             for width, out in channels
         )
+        for resnet in self.resnets:  # diffusers has no argument for the convolution class
+            resnet.conv1.__class__ = resnet.conv2.__class__ = SpatialConv
         self.temporal, self.motion = sizes.temporal, sizes.motion
         if sizes.temporal:
             self.temp_convs = nn.ModuleList(
@@ -213,6 +221,25 @@ class UpBlock(Block):
         for upsample in getattr(self, "upsamplers", ()):
             x = upsample(x)
         return x
+
+
+class SpatialConv(nn.Conv2d):
+    """A 3x3 convolution with padding 1 that is fast when its weight is larger than its patches.
+
+    oneDNN reorders the weight in every call, which dominates the time at the UNet's lowest
+    resolutions. For inference on an Intel CPU, the layer multiplies the input's patches by the
+    weight instead.
+    """
+
+    def forward(self, x: Tensor) -> Tensor:
+        """Convolve x from (N, C, H, W) to (N, C', H, W)."""
+        is_cpu_inference = is_plain_cpu_fp32(x, self.weight) and not torch.is_grad_enabled()
+        positions = x.numel() // self.in_channels
+        if not (is_cpu_inference and is_intel_cpu() and positions <= self.out_channels):
+            return super().forward(x)
+        patches = F.pad(x, (1, 1, 1, 1)).unfold(2, 3, 1).unfold(3, 3, 1)
+        rows = rearrange(patches, "n c h w i j -> n h w (c i j)")
+        return F.linear(rows, self.weight.flatten(1), self.bias).permute(0, 3, 1, 2)
 
 
 class TemporalConv(nn.Module):
