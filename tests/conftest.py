@@ -157,6 +157,20 @@ def tiny_folder(tiny_pipeline: DemoPipeline, tmp_path_factory: pytest.TempPathFa
     return folder
 
 
+@pytest.fixture(scope="session")
+def flat_folder(tmp_path_factory: pytest.TempPathFactory) -> Path:
+    """A model that loads and runs three times as fast as `tiny_folder`.
+
+    Use it unless the test depends on the UNet's levels or compares with `tiny_pipeline`.
+    """
+    from helpers.tiny_networks import FLAT
+    from helpers.tiny_pipeline import make_tiny_pipeline
+
+    folder = tmp_path_factory.mktemp("flat") / "model"
+    make_tiny_pipeline(**FLAT).save_pretrained(folder)
+    return folder
+
+
 @pytest.fixture
 def place(tmp_path: Path, tiny_folder: Path) -> Path:
     """A working directory with the test model in `model` and three prompts in `three.csv`."""

@@ -15,11 +15,11 @@ pytestmark = needs_sparse_files
 
 
 @pytest.fixture(scope="module")
-def seen(tmp_path_factory: pytest.TempPathFactory, tiny_folder: Path) -> dict[str, Any]:
+def seen(tmp_path_factory: pytest.TempPathFactory, flat_folder: Path) -> dict[str, Any]:
     folder = tmp_path_factory.mktemp("gpu")
     paths = os.pathsep.join(str(ROOT / name) for name in ("src", "tests", "scripts/gpu"))
     done = subprocess.run(
-        [PYTHON, "-m", "helpers.gpu_scenarios", tiny_folder],
+        [PYTHON, "-m", "helpers.gpu_scenarios", flat_folder],
         cwd=folder,
         env=ENVIRONMENT | {"PYTHONPATH": paths},
         capture_output=True,

@@ -40,10 +40,10 @@ def python(folder: Path, *words: str, **options: Any) -> subprocess.CompletedPro
 
 
 @pytest.fixture(scope="module")
-def workdir(tmp_path_factory: pytest.TempPathFactory, tiny_folder: Path) -> Path:
+def workdir(tmp_path_factory: pytest.TempPathFactory, flat_folder: Path) -> Path:
     """A folder with a model, a prompt file, and a config that refers to both."""
     folder = tmp_path_factory.mktemp("cli")
-    link_or_copy(folder / "model", tiny_folder)
+    link_or_copy(folder / "model", flat_folder)
     (folder / "two.csv").write_text("id,prompt\n3,a fish falls, in the snow\nx,a car falls\n")
     (folder / "run.yaml").write_text(
         "pretrained: model\nout: made\nddim_timesteps: 2\nfps: 5\n"

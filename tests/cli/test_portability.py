@@ -37,10 +37,10 @@ with Path(sys.argv[1]).open("ab") as file:
 
 
 @pytest.fixture
-def work(tmp_path: Path, tiny_folder: Path) -> Iterator[Path]:
+def work(tmp_path: Path, flat_folder: Path) -> Iterator[Path]:
     """A folder with spaces and non-ASCII letters in its name, with a model and three clips."""
     folder = tmp_path / "Meine Größe 猫"
-    shutil.copytree(tiny_folder, folder / "model")
+    shutil.copytree(flat_folder, folder / "model")
     (folder / "my clips/sub").mkdir(parents=True)
     for level, name in enumerate(("a", "B", "sub/ç")):
         write_clip(folder / f"my clips/{name}.mp4", 50 * level)

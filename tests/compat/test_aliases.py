@@ -67,14 +67,14 @@ def test_split_module_has_the_names_of_its_parts(old: str, parts: tuple[str, ...
     assert not hasattr(module, "no_such_name")
 
 
-@pytest.mark.parametrize(("old", "new"), NAMES.items())
-def test_old_name_is_the_same_object(old: str, new: str) -> None:
-    old_module, _, old_name = old.rpartition(".")
-    new_module, _, new_name = new.rpartition(".")
-    assert has_source(old_module) or old_module in SPLIT
-    assert has_source(new_module)
-    assert new not in NAMES
-    assert getattr(load(old_module), old_name) is getattr(load(new_module), new_name)
+def test_old_names_are_the_same_objects() -> None:
+    for old, new in NAMES.items():
+        old_module, _, old_name = old.rpartition(".")
+        new_module, _, new_name = new.rpartition(".")
+        assert has_source(old_module) or old_module in SPLIT, old
+        assert has_source(new_module), old
+        assert new not in NAMES, old
+        assert getattr(load(old_module), old_name) is getattr(load(new_module), new_name), old
 
 
 @pytest.mark.parametrize(

@@ -6,7 +6,9 @@ keep passing without being weakened.
 
 from __future__ import annotations
 
+import io
 import json
+import lzma
 import os
 import runpy
 import shlex
@@ -15,6 +17,7 @@ import subprocess
 import sys
 import tarfile
 import warnings
+from functools import cache
 from pathlib import Path
 
 import numpy as np
@@ -69,12 +72,18 @@ PROGRAMS["f6555cb"] = 22
 """Number of old programs per version. Those of 0.6 also check all of its stored data."""
 
 
+@cache
+def decompress(archive: Path) -> bytes:
+    return lzma.decompress(archive.read_bytes())
+
+
 @pytest.fixture
 def stored(tmp_path: Path, request: pytest.FixtureRequest) -> Path:
     """Unpack the data stored by one version."""
     # Newer versions have their own archive, so that adding one does not rewrite the shared file.
-    archive = RELEASED / request.param / "stored.tar.xz"
-    with tarfile.open(archive if archive.exists() else RELEASED / "stored.tar.xz") as packed:
+    own = RELEASED / request.param / "stored.tar.xz"
+    content = decompress(own if own.exists() else RELEASED / "stored.tar.xz")
+    with tarfile.open(fileobj=io.BytesIO(content)) as packed:
         files = [file for file in packed if file.name.startswith(request.param)]
         packed.extractall(tmp_path, files, filter="data")
     return tmp_path / request.param / "stored"

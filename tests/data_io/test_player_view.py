@@ -121,8 +121,8 @@ def test_truncated_webp_is_a_video_error(tmp_path: Path, length: int) -> None:
 
 
 @pytest.mark.parametrize("kind", ["mp4", "webm"])
-def test_fractional_frame_rate(tmp_path: Path, tiny_folder: Path, kind: str) -> None:
-    words = ("generate", "a car", "--model", tiny_folder, "--steps", 1, "--frames", 4)
+def test_fractional_frame_rate(tmp_path: Path, flat_folder: Path, kind: str) -> None:
+    words = ("generate", "a car", "--model", flat_folder, "--steps", 1, "--frames", 4)
     done = in_process.run(tmp_path, *words, "--fps", 23.976, "--format", kind)
     assert done.returncode == 0, done.stderr
     assert read_video(tmp_path / done.stdout.strip())[1] == pytest.approx(24000 / 1001, abs=1e-4)

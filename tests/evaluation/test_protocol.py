@@ -65,12 +65,12 @@ EVALUATE = ("evaluate", "tiny.yaml", *MODEL, "batch_size=1")
 
 
 @pytest.fixture(scope="module")
-def workspace(tmp_path_factory: pytest.TempPathFactory, tiny_folder: Path) -> Path:
+def workspace(tmp_path_factory: pytest.TempPathFactory, flat_folder: Path) -> Path:
     """A folder with benchmark configs, prompts, three real videos, a model and an I3D file."""
     folder = tmp_path_factory.mktemp("protocol")
     for name, text in FILES.items():
         (folder / name).write_text(text)
-    link_or_copy(folder / "model", tiny_folder)
+    link_or_copy(folder / "model", flat_folder)
     (folder / "empty").mkdir()
     (folder / "real").mkdir()
     for number in range(3):

@@ -108,14 +108,14 @@ def test_default_words_match_the_model(tmp_path: Path, args, model, words):
     assert ([*tree["fingerprints"]], tree["words"]) == ([model], words)
 
 
-def test_a_model_and_a_clip_from_the_command_line(tiny_folder: Path, tmp_path: Path):
+def test_a_model_and_a_clip_from_the_command_line(flat_folder: Path, tmp_path: Path):
     """Loading the content encoder as a standalone CLIP gives the same sensitivities."""
-    encoder = CLIPTextModel.from_pretrained(tiny_folder / "content_encoder")
+    encoder = CLIPTextModel.from_pretrained(flat_folder / "content_encoder")
     encoder.save_pretrained(tmp_path / "clip")
-    link_or_copy(tmp_path / "clip" / "tokenizer", tiny_folder / "tokenizer")
+    link_or_copy(tmp_path / "clip" / "tokenizer", flat_folder / "tokenizer")
     (tmp_path / "words.yaml").write_text(json.dumps(LISTS.model_dump()))
     done = run(
-        tmp_path, "evaluate", "sensitivity", "--model", tiny_folder, "--clip", "clip",
+        tmp_path, "evaluate", "sensitivity", "--model", flat_folder, "--clip", "clip",
         "--words", "words.yaml", "--groups", 2, "--out", "new/s.json", "--plot", "new/s.png",
     )  # fmt: skip
     assert (done.returncode, done.stderr) == (0, "")
@@ -125,13 +125,13 @@ def test_a_model_and_a_clip_from_the_command_line(tiny_folder: Path, tmp_path: P
     for each in tree["sensitivities"]:
         by_encoder.setdefault(each["encoder"], []).append(each["cosine"]["value"])
     assert list(by_encoder) == [
-        f"{tiny_folder}: content encoder", f"{tiny_folder}: motion encoder", "clip",
+        f"{flat_folder}: content encoder", f"{flat_folder}: motion encoder", "clip",
     ]  # fmt: skip
     content, motion, clip = by_encoder.values()
     assert clip == pytest.approx(content)
     assert motion != pytest.approx(content)
     assert min(content) > 0
-    assert set(tree["fingerprints"]) == {str(tiny_folder), "clip"}
+    assert set(tree["fingerprints"]) == {str(flat_folder), "clip"}
     assert Image.open(tmp_path / "new" / "s.png").format == "PNG"
 
 

@@ -103,9 +103,9 @@ def test_proportions_use_wilson_intervals():
     assert Proportion(0, 0).interval == (0.0, 1.0)
 
 
-def test_model_base_and_rendered_clips_are_scored(tiny_folder: Path, tmp_path: Path):
+def test_model_base_and_rendered_clips_are_scored(flat_folder: Path, tmp_path: Path):
     """Random weights score 0% and rendered clips score 100%."""
-    link_or_copy(tmp_path / "model", tiny_folder)
+    link_or_copy(tmp_path / "model", flat_folder)
     words = ("--model", "model", "--base", "model", "--trained", 1, "--held-out", 1)
     done = run(tmp_path, "evaluate", "sprites", *words, "--out", "new/score.json")
     assert done.returncode == 0, done.stderr
@@ -113,7 +113,7 @@ def test_model_base_and_rendered_clips_are_scored(tiny_folder: Path, tmp_path: P
     (file,) = (tmp_path / "new").iterdir()
     model, base, clips = json.loads(file.read_text("utf-8"))["subjects"]
     assert [each["role"] for each in (model, base, clips)] == ["model", "base", "real clips"]
-    assert model["settings"]["model_hash"] == resolve(str(tiny_folder)).fingerprint
+    assert model["settings"]["model_hash"] == resolve(str(flat_folder)).fingerprint
     settings = [model["settings"][key] for key in ("num_inference_steps", "height", "fps")]
     assert settings == [3, 32, 8]
     assert model["videos"] == base["videos"]
@@ -135,14 +135,14 @@ def test_model_is_scored_on_its_own_dataset(tmp_path: Path, words: list[str], na
     assert model.videos[0].right["content"]
 
 
-def test_model_with_an_unknown_dataset_needs_the_dataset_option(tiny_folder: Path, tmp_path: Path):
-    words = ("evaluate", "synthetic", "--model", tiny_folder, "--trained", 1, "--held-out", 0)
+def test_model_with_an_unknown_dataset_needs_the_dataset_option(flat_folder: Path, tmp_path: Path):
+    words = ("evaluate", "synthetic", "--model", flat_folder, "--trained", 1, "--held-out", 0)
     assert_one_line(run(tmp_path, *words), 2, "Pass --dataset sprites or --dataset toys")
     assert run(tmp_path, *words, "--dataset", "sprites", "--base", "").returncode == 0
 
 
-def test_model_with_too_small_videos_is_rejected(tiny_folder: Path, tmp_path: Path):
-    model = shutil.copytree(tiny_folder, tmp_path / "model")
+def test_model_with_too_small_videos_is_rejected(flat_folder: Path, tmp_path: Path):
+    model = shutil.copytree(flat_folder, tmp_path / "model")
     config = model / "unet" / "config.json"
     config.write_text(json.dumps(json.loads(config.read_text("utf-8")) | {"sample_size": 2}))
     done = run(tmp_path, "evaluate", "sprites", "--model", "model")

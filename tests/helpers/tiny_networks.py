@@ -13,6 +13,8 @@ TINY = {
     "num_input_heads": 2,
     "norm_num_groups": 4,
 }
+FLAT = {"block_out_channels": (16,), "attention": (False,)}
+"""One level, with transformers only in the middle block: a third of the modules of `TINY`."""
 CAPTIONS = ["a car moves to the left", "a fish falls", "the pear grows slowly in the snow"]
 
 

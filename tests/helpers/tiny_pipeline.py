@@ -9,7 +9,7 @@ from demo_t2v.training.tasks.clip import train_tokenizer
 from helpers.tiny_networks import CAPTIONS, shake, tiny_unet
 
 
-def make_tiny_pipeline() -> DemoPipeline:
+def make_tiny_pipeline(**unet_sizes: object) -> DemoPipeline:
     tokenizer = train_tokenizer(CAPTIONS, vocab_size=600, length=16)
     sizes = CLIPTextConfig(
         vocab_size=len(tokenizer),
@@ -34,7 +34,7 @@ def make_tiny_pipeline() -> DemoPipeline:
     for seed, module in enumerate((vae, content, motion)):
         shake(module, seed)
     pipeline = DemoPipeline(
-        unet=tiny_unet(),
+        unet=tiny_unet(**unet_sizes),
         vae=vae.eval(),
         content_encoder=content.eval(),
         motion_encoder=motion.eval(),

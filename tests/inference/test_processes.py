@@ -55,10 +55,10 @@ IN_WINDOWS = ("--prompts", "timeline.jsonl", "--window-frames", "1", "--format",
 
 
 @pytest.fixture(scope="module")
-def workdir(tmp_path_factory: pytest.TempPathFactory, tiny_folder: Path) -> Path:
+def workdir(tmp_path_factory: pytest.TempPathFactory, flat_folder: Path) -> Path:
     """A working directory with a model and a file of six prompts."""
     folder = tmp_path_factory.mktemp("processes")
-    link_or_copy(folder / "model", tiny_folder)
+    link_or_copy(folder / "model", flat_folder)
     lines = [json.dumps({"id": f"p{number}", "prompt": f"a car {number}"}) for number in range(6)]
     (folder / "six.jsonl").write_text("\n".join(lines))
     return folder
@@ -381,10 +381,10 @@ def test_multi_process_exit_skips_interpreter_shutdown(
 
 @without_gpu
 def test_launched_generation_without_a_gpu(
-    tmp_path: Path, tiny_folder: Path, monkeypatch: pytest.MonkeyPatch
+    tmp_path: Path, flat_folder: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setenv("RANK", "0")
-    done = in_process.run(tmp_path, "generate", "a car", "--model", tiny_folder, "--steps", 1)
+    done = in_process.run(tmp_path, "generate", "a car", "--model", flat_folder, "--steps", 1)
     assert done.returncode == 0, done.stderr
     assert "No GPU found. Generating on the CPU.\n" in done.stderr
 

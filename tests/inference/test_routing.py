@@ -105,8 +105,8 @@ def test_a_remote_manifest_keeps_its_model(tmp_path: Path) -> None:
     assert prepare_workload(config, make_jobs([("1", "a dog runs")], 1, 0)).config.model == "toys"
 
 
-def test_a_local_folder_named_tiny_needs_the_model_option(workdir: Path, tiny_folder: Path) -> None:
-    link_or_copy(workdir / "tiny", tiny_folder)
+def test_a_local_folder_named_tiny_needs_the_model_option(workdir: Path, flat_folder: Path) -> None:
+    link_or_copy(workdir / "tiny", flat_folder)
     succeed(workdir, "generate", "a dog runs", *SHORT)
     succeed(workdir, "generate", "a cat runs", *SHORT, "--model", "tiny")
     written = records(workdir / "outputs")

@@ -200,27 +200,27 @@ def test_cached_training_copy_keeps_its_name(
 
 
 def test_local_model_folder_named_tiny_takes_precedence(
-    tiny_folder: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+    flat_folder: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.chdir(tmp_path)
     Path("tiny").mkdir()  # not a model folder, for example an output folder
     assert resolve("tiny").folder == get_built_in_folder("tiny") == BUILT_IN["tiny"]
     assert get_base_model_name(DemoPipeline.from_pretrained("tiny").unet) == "tiny"
 
-    shutil.copytree(tiny_folder, "tiny", dirs_exist_ok=True)
+    shutil.copytree(flat_folder, "tiny", dirs_exist_ok=True)
     assert get_built_in_folder("tiny") is None
     assert resolve("tiny").folder == Path("tiny")
     pipeline = DemoPipeline.from_pretrained("tiny")
     assert get_base_model_name(pipeline.unet) == CUSTOM
-    expected = resolve(str(tiny_folder)).denoiser["block_out_channels"]
+    expected = resolve(str(flat_folder)).denoiser["block_out_channels"]
     assert list(pipeline.unet.config.block_out_channels) == expected
 
 
-def test_cli_uses_local_model_folder_named_tiny(tiny_folder: Path, tmp_path: Path) -> None:
-    shutil.copytree(tiny_folder, tmp_path / "tiny")
+def test_cli_uses_local_model_folder_named_tiny(flat_folder: Path, tmp_path: Path) -> None:
+    shutil.copytree(flat_folder, tmp_path / "tiny")
     options = ("--model", "tiny", "--steps", 1, "--format", "png", "--out", "out")
     done = in_process.run(tmp_path, "generate", "a dog runs", *options)
     assert done.returncode == 0, done.stderr
-    assert resolve(str(tiny_folder)).fingerprint in (tmp_path / "out/manifest.jsonl").read_text(
+    assert resolve(str(flat_folder)).fingerprint in (tmp_path / "out/manifest.jsonl").read_text(
         "utf-8"
     )

@@ -45,12 +45,12 @@ class Broken(FolderHub):
 
 
 @pytest.fixture
-def cached(tiny_folder: Path, tmp_path: Path) -> Path:
+def cached(flat_folder: Path, tmp_path: Path) -> Path:
     """Create a snapshot of `org/name` in the Hub cache."""
     repository = tmp_path / "hf/hub/models--org--name"
     (repository / "refs").mkdir(parents=True)
     (repository / "refs/main").write_text(COMMIT)
-    return Path(shutil.copytree(tiny_folder, repository / "snapshots" / COMMIT))
+    return Path(shutil.copytree(flat_folder, repository / "snapshots" / COMMIT))
 
 
 FAULTS = ("silence", "a page", "500", "503", "429", "401", "404", "refused", "proxy", "no name")
@@ -103,10 +103,10 @@ class Mirror(FolderHub):
 
 
 @pytest.fixture
-def hub(request: pytest.FixtureRequest, tiny_folder: Path, tmp_path: Path) -> Iterator[Path]:
+def hub(request: pytest.FixtureRequest, flat_folder: Path, tmp_path: Path) -> Iterator[Path]:
     """Serve a model, two single components and an empty repository, and yield their folder."""
     folder = tmp_path / "hub"
-    shutil.copytree(tiny_folder, folder / "org/name")
+    shutil.copytree(flat_folder, folder / "org/name")
     shutil.copy(BUILT_IN["sprites"] / "speed.json", folder / "org/name")
     shutil.copytree(BUILT_IN["sprites"] / "vae", folder / "org/vae")
     write_tiny_clip(folder / "org/clip")
@@ -186,12 +186,12 @@ def test_wrong_component_type_is_rejected(tmp_path: Path, named: str, line: str)
 
 
 def test_interrupted_update_keeps_the_cached_model(
-    cached: Path, tmp_path: Path, tiny_folder: Path
+    cached: Path, tmp_path: Path, flat_folder: Path
 ) -> None:
     """The Hub has a newer commit, but the download stops halfway through the weights."""
 
     class Half(FolderHub):
-        folder = tiny_folder
+        folder = flat_folder
         sent = []  # noqa: RUF012
 
         def content(self, file: Path) -> bytes:

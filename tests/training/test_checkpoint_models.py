@@ -55,10 +55,10 @@ def change_weights(component: Path) -> None:
 
 
 @pytest.fixture(scope="module")
-def finished(tiny_folder: Path, tmp_path_factory: pytest.TempPathFactory) -> Path:
+def finished(flat_folder: Path, tmp_path_factory: pytest.TempPathFactory) -> Path:
     """A folder with a base model and a finished run that trained the motion branch with EMA."""
     folder = tmp_path_factory.mktemp("finished")
-    shutil.copytree(tiny_folder, folder / "base")
+    shutil.copytree(flat_folder, folder / "base")
     Vocabulary(["falls"], ["a car falls"]).write(folder / "base")
     (folder / "train.yaml").write_text(yaml.safe_dump(CONFIG))
     args = ("freeze_unet=true", "stop_grad_index=1", "negative_prompt=blurry", "guidance_scale=2")

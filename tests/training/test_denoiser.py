@@ -338,8 +338,8 @@ def test_legacy_and_current_dropout_keys_cannot_be_combined() -> None:
         DenoiserTrainConfig(**NEEDED, p_zero_both=0.1, p_zero_content=0.1)
 
 
-def test_resolution_defaults_to_the_base(tiny_folder: Path) -> None:
-    needed = NEEDED | {"base": tiny_folder}
+def test_resolution_defaults_to_the_base(flat_folder: Path) -> None:
+    needed = NEEDED | {"base": flat_folder}
     assert resolve_models(DenoiserTrainConfig(**needed)).resolution == 32
     assert resolve_models(DenoiserTrainConfig(**needed, resolution=64)).resolution == 64
     assert resolve_models(DenoiserTrainConfig(**NEEDED)).resolution == 64

@@ -99,8 +99,8 @@ def test_killed_run_resumes_and_produces_a_working_model(clips: Path, tmp_path: 
 
 
 @pytest.mark.slow
-def test_time_budget_with_pretrained_models(clips: Path, tiny_folder: Path, tmp_path: Path) -> None:
-    words = ["--minutes", "0.1", f"autoencoder={tiny_folder}", f"clip={tiny_folder}", *SHORT[1:]]
+def test_time_budget_with_pretrained_models(clips: Path, flat_folder: Path, tmp_path: Path) -> None:
+    words = ["--minutes", "0.1", f"autoencoder={flat_folder}", f"clip={flat_folder}", *SHORT[1:]]
     done = in_process.run(tmp_path, "train", "--clips", clips, "--from-scratch", *words)
     assert done.returncode == 0, done.stderr
     assert "stage 1 of 3, stills" in done.stderr
@@ -226,9 +226,9 @@ def test_linear_vae_is_exact_for_frames_in_its_subspace() -> None:
 
 @pytest.mark.parametrize("cached", [False, True])
 def test_separate_captions_are_used_for_a_fraction_of_the_samples(
-    clips: Path, tiny_folder: Path, tmp_path: Path, cached: bool
+    clips: Path, flat_folder: Path, tmp_path: Path, cached: bool
 ) -> None:
-    keys = {"task": "denoiser", "log_dir": tmp_path, "base": tiny_folder, "num_frames": 4}
+    keys = {"task": "denoiser", "log_dir": tmp_path, "base": flat_folder, "num_frames": 4}
     keys |= {"train_dataset": {"type": "folder", "folder": clips}, "num_steps": 1, "lr": 1}
     keys |= {"batch_size": 1, "p_zero": 0, "text_motion_weight": 0, "regularization_weight": 0}
     keys |= {"latents": tmp_path, "encode_text": True, "lora": {}} if cached else {}

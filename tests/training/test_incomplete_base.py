@@ -16,8 +16,8 @@ from helpers.systems import path_pattern
 
 
 @pytest.fixture
-def base(tiny_folder: Path, tmp_path: Path) -> Path:
-    return Path(shutil.copytree(tiny_folder, tmp_path / "base"))
+def base(flat_folder: Path, tmp_path: Path) -> Path:
+    return Path(shutil.copytree(flat_folder, tmp_path / "base"))
 
 
 def task(folder: Path, *words: str) -> Any:

@@ -196,16 +196,16 @@ def samples(config: DenoiserTrainConfig) -> dict[str, bytes]:
 
 
 @pytest.mark.slow
-def test_previews_are_saved_with_and_without_sharding(tiny_folder: Path, tmp_path: Path) -> None:
+def test_previews_are_saved_with_and_without_sharding(flat_folder: Path, tmp_path: Path) -> None:
     """Previews cover the initial weights, an intermediate checkpoint and the final LoRA."""
-    config = sampled(tiny_folder, tmp_path, ema_decay=0.9)
+    config = sampled(flat_folder, tmp_path, ema_decay=0.9)
     trained(config)
     previews, kinds = samples(config), ("base", "motion")
     names = [f"0000000{step}-a-pig-falls-{kind}.mp4" for step in (0, 4, 8) for kind in kinds]
     assert [*previews] == names
     assert len(set(previews.values())) == 4  # the LoRA only changes the motion branch
     for step, adapter in (("00000004", "checkpoints/00000004"), ("00000008", "final")):
-        pipeline = load_saved(tiny_folder)
+        pipeline = load_saved(flat_folder)
         pipeline.load_lora_weights(config.log_dir / adapter)
         first = next(make_previews(pipeline, config.preview_prompts, config.seed))
         write_video(first.frames, tmp_path / "first.mp4", PREVIEW_FPS, "mp4")
@@ -221,8 +221,8 @@ def test_previews_are_saved_with_and_without_sharding(tiny_folder: Path, tmp_pat
 
 @needs_launcher
 @pytest.mark.slow
-def test_fsdp_run_generates_previews(tiny_folder: Path, tmp_path: Path) -> None:
-    config = sampled(tiny_folder, tmp_path, num_steps=2, fsdp=True)
+def test_fsdp_run_generates_previews(flat_folder: Path, tmp_path: Path) -> None:
+    config = sampled(flat_folder, tmp_path, num_steps=2, fsdp=True)
     file = tmp_path / "train.yaml"
     file.write_text(config.model_dump_json(exclude_unset=True))
     words = [*TORCHRUN, str(free_port()), "-m", "demo_t2v", "train", "--config", str(file)]
@@ -231,9 +231,9 @@ def test_fsdp_run_generates_previews(tiny_folder: Path, tmp_path: Path) -> None:
     assert {name[:8] for name in samples(config)} == {"00000000", "00000002"}, done.stderr
 
 
-def test_resumed_run_skips_the_initial_previews(tiny_folder: Path, tmp_path: Path) -> None:
-    trained(sampled(tiny_folder, tmp_path, num_steps=4))
-    longer = sampled(tiny_folder, tmp_path)
+def test_resumed_run_skips_the_initial_previews(flat_folder: Path, tmp_path: Path) -> None:
+    trained(sampled(flat_folder, tmp_path, num_steps=4))
+    longer = sampled(flat_folder, tmp_path)
     for file in longer.log_dir.glob("samples/*"):
         file.unlink()
     trained(longer)
@@ -254,7 +254,7 @@ def test_previews_of_repeated_steps_are_moved_aside(tmp_path: Path) -> None:
 
 
 def test_remaining_time_includes_previews(
-    tiny_folder: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+    flat_folder: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Each round of previews takes 100 s here, after step 4 and at the end."""
     now = 0.0
@@ -266,12 +266,12 @@ def test_remaining_time_includes_previews(
 
     monkeypatch.setattr(sample_videos, "make_previews", make)
     monkeypatch.setattr(sample_videos, "time", SimpleNamespace(monotonic=lambda: now))
-    lines = trained(sampled(tiny_folder, tmp_path))
+    lines = trained(sampled(flat_folder, tmp_path))
     assert [line["seconds_left"] // 100 for line in lines] == [2, 2, 1, 1]
 
 
 def test_logging_failures_do_not_stop_training(
-    tiny_folder: Path,
+    flat_folder: Path,
     tmp_path: Path,
     monkeypatch: pytest.MonkeyPatch,
     caplog: pytest.LogCaptureFixture,
@@ -287,7 +287,7 @@ def test_logging_failures_do_not_stop_training(
 
     monkeypatch.setattr(sample_videos, "make_previews", fail)
     (tmp_path / "file").touch()
-    config = sampled(tiny_folder, tmp_path, tensorboard=tmp_path / "file/logs")
+    config = sampled(flat_folder, tmp_path, tensorboard=tmp_path / "file/logs")
     assert [line["step"] for line in trained(config)] == [2, 4, 6, 8]
     assert (config.log_dir / "final").is_dir()
     messages = [

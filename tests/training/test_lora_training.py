@@ -23,12 +23,8 @@ from helpers.tiny_training import TORCHRUN
 
 
 @pytest.fixture(scope="module")
-def base(tiny_pipeline: DemoPipeline, tmp_path_factory: pytest.TempPathFactory) -> Path:
-    """A model whose UNet has a single level."""
-    folder = tmp_path_factory.mktemp("base")
-    unet = tiny_unet(block_out_channels=(16,), attention=(True,))
-    changed(tiny_pipeline, unet=unet).save_pretrained(folder)
-    return folder
+def base(flat_folder: Path) -> Path:
+    return flat_folder
 
 
 def adapter_stage(base: Path, folder: Path, name: str, *overrides: str) -> Any:

@@ -118,7 +118,7 @@ def test_copy_on_a_mac_drive_resumes_where_it_is(clips: Path, how: str) -> None:
 
 
 def test_copied_lora_run_resumes_and_refreshes_only_misread_caches(
-    tmp_path: Path, tiny_folder: Path, caplog: Any
+    tmp_path: Path, flat_folder: Path, caplog: Any
 ) -> None:
     def make_old(run: str) -> None:
         for file in tmp_path.glob(f"runs/{run}/latents/*.safetensors"):
@@ -133,7 +133,7 @@ def test_copied_lora_run_resumes_and_refreshes_only_misread_caches(
             new.replace(file)
 
     write_clips(tmp_path)
-    words = ("train", "--clips", ".", "--model", tiny_folder, "num_frames=2", "tensorboard=off")
+    words = ("train", "--clips", ".", "--model", flat_folder, "num_frames=2", "tensorboard=off")
     words += ("preview_prompts=[]", "--name")
     succeed(tmp_path, *words, "a", "num_steps=1")
     make_old("a")
@@ -197,6 +197,7 @@ def test_text_stage_of_0_6_resumes_with_its_tokenizer(tmp_path, monkeypatch):
     write_numbered(tmp_path / "a.mp4", 4)
     (tmp_path / "a.txt").write_text(CAPTIONS[1], encoding="utf-8")
     keys = stages.CLIP | {"train_dataset": {"type": "folder", "folder": str(tmp_path)}}
+    monkeypatch.setattr(clip, "TOKENIZER_SAMPLES", 10)  # each one reads the same video
 
     def count_tokens(name, steps):
         stages.run(stages.load(tmp_path, keys, name, f"num_steps={steps}", "batch_size=2"))

@@ -48,9 +48,9 @@ def train(folder: Path, clips: Path, *words: object) -> str:
 
 @pytest.mark.slow
 def test_trained_lora_works_with_the_printed_command(
-    clips: Path, tiny_folder: Path, tmp_path: Path
+    clips: Path, flat_folder: Path, tmp_path: Path
 ) -> None:
-    words = "--model", tiny_folder, "log_interval=1", "save_ckp_interval=1", "tensorboard=off"
+    words = "--model", flat_folder, "log_interval=1", "save_ckp_interval=1", "tensorboard=off"
     lines = train(tmp_path, clips, *words, "num_steps=2").splitlines()
     assert re.match(r"step 2  0:0\d:\d\d left  loss ", lines[-2])  # time for the final previews
     label, _, command = lines[-1].partition(": ")
@@ -79,11 +79,12 @@ def one(clips: Path, tmp_path: Path) -> Path:
 
 
 def test_defaults_adapt_to_the_number_of_clips(
-    one: Path, tiny_folder: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+    one: Path, flat_folder: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """This includes having fewer clips than the default batch size."""
     monkeypatch.chdir(tmp_path)
-    train(tmp_path, one, "--model", tiny_folder, "num_steps=1", "tensorboard=off")
+    overrides = "num_steps=1", "preview_prompts=[]", "tensorboard=off"
+    train(tmp_path, one, "--model", flat_folder, *overrides)
     config = load(AnyTrainConfig, tmp_path / "runs/mine.yaml")
     assert (config.batch_size, config.warmup_steps) == (1, 0)
     file = write_lora_config(one, "long", "sprites", ["num_steps=1000"])
@@ -92,12 +93,12 @@ def test_defaults_adapt_to_the_number_of_clips(
 
 @pytest.mark.slow
 def test_run_is_named_after_the_folder_and_survives_a_move(
-    clips: Path, tiny_folder: Path, tmp_path: Path
+    clips: Path, flat_folder: Path, tmp_path: Path
 ) -> None:
     """A contact sheet next to the config shows the training clips."""
     folder, run = Path(shutil.copytree(clips, tmp_path / "My clips (2)")), tmp_path / "runs"
     (tmp_path / "others").mkdir()
-    words = "--model", tiny_folder, "tensorboard=off"
+    words = "--model", flat_folder, "tensorboard=off"
     first = in_process.run(tmp_path, "train", "--clips", folder.name, *words, "num_steps=1")
     assert first.returncode == 0, first.stderr
     assert "To generate a video, run: " in first.stderr
@@ -119,32 +120,32 @@ def test_run_is_named_after_the_folder_and_survives_a_move(
 
 
 def test_one_clip_is_enough_for_several_processes(
-    one: Path, tiny_folder: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+    one: Path, flat_folder: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.chdir(tmp_path)
     monkeypatch.setenv("RANK", "0")
     monkeypatch.setenv("WORLD_SIZE", "3")
-    config = load(AnyTrainConfig, lora_config.write_lora_config(one, "mine", str(tiny_folder)))
+    config = load(AnyTrainConfig, lora_config.write_lora_config(one, "mine", str(flat_folder)))
     assert config.batch_size == 3
 
 
-def test_long_videos_get_more_steps(tiny_folder: Path, tmp_path: Path) -> None:
+def test_long_videos_get_more_steps(flat_folder: Path, tmp_path: Path) -> None:
     write_video(np.zeros((400, 32, 32, 3), np.uint8), tmp_path / "long.mp4", 8, "mp4")
     (tmp_path / "long.txt").write_text("a dog")
     with contextlib.chdir(tmp_path):
         config = load(
-            AnyTrainConfig, lora_config.write_lora_config(tmp_path, "mine", str(tiny_folder))
+            AnyTrainConfig, lora_config.write_lora_config(tmp_path, "mine", str(flat_folder))
         )
     assert config.num_steps == 5 * 101 // 2  # this model's clips have four frames
 
 
 def test_unusable_videos_are_excluded_from_sheet_and_previews(
-    clips: Path, tiny_folder: Path, tmp_path: Path
+    clips: Path, flat_folder: Path, tmp_path: Path
 ) -> None:
     folder = Path(shutil.copytree(clips, tmp_path / "clips"))
     (folder / "-.mp4").write_bytes(b"a torn download")  # sorts first
     (folder / "-.txt").write_text("of a bad video")
-    train(tmp_path, folder, "--model", tiny_folder, "num_steps=1", "tensorboard=off")
+    train(tmp_path, folder, "--model", flat_folder, "num_steps=1", "tensorboard=off")
     config = load(AnyTrainConfig, tmp_path / "runs/mine.yaml")
     assert config.preview_prompts == ("colour 0 glows", "colour 1 glows")
     with Image.open(tmp_path / "runs/mine.jpg") as sheet:
@@ -154,7 +155,7 @@ def test_unusable_videos_are_excluded_from_sheet_and_previews(
 @pytest.mark.parametrize(("memory", "frames"), [(6, 3), (8, 3), (16, 3), (24, 4), (80, 4)])
 def test_gpu_settings_follow_the_vram(
     clips: Path,
-    tiny_folder: Path,
+    flat_folder: Path,
     tmp_path: Path,
     monkeypatch: pytest.MonkeyPatch,
     memory: int,
@@ -165,7 +166,7 @@ def test_gpu_settings_follow_the_vram(
     monkeypatch.setitem(lora_config.GPU_SETTINGS[8], "num_frames", 3)  # the test model has 4
     monkeypatch.setattr(lora_config, "is_cpu_training", lambda: False)
     monkeypatch.setattr(lora_config, "get_device_name_and_memory", lambda _: ("GPU", memory << 30))
-    config = load(AnyTrainConfig, lora_config.write_lora_config(clips, "mine", str(tiny_folder)))
+    config = load(AnyTrainConfig, lora_config.write_lora_config(clips, "mine", str(flat_folder)))
     assert (config.mixed_precision, config.num_frames) == ("bf16", frames)
     assert config.gradient_checkpointing
     # Small GPUs have no room for previews.
@@ -223,9 +224,9 @@ def test_existing_run_keeps_its_model(one: Path, tmp_path: Path) -> None:
 
 
 def test_local_folder_named_tiny_is_used_only_on_request(
-    one: Path, tiny_folder: Path, tmp_path: Path
+    one: Path, flat_folder: Path, tmp_path: Path
 ) -> None:
-    shutil.copytree(tiny_folder, tmp_path / "tiny")
+    shutil.copytree(flat_folder, tmp_path / "tiny")
     with contextlib.chdir(tmp_path):
         default = load(AnyTrainConfig, write_lora_config(one, "default"))
         local = load(AnyTrainConfig, write_lora_config(one, "local", "tiny"))
@@ -244,10 +245,10 @@ def test_motion_token_learned_on_tiny_records_its_base(tmp_path: Path) -> None:
     assert find_built_in_base(out) == "tiny"
 
 
-def test_columns_can_be_named(clips: Path, tiny_folder: Path, tmp_path: Path) -> None:
+def test_columns_can_be_named(clips: Path, flat_folder: Path, tmp_path: Path) -> None:
     """The table is outside the folder and overrides the caption files."""
     (tmp_path / "a #b.csv").write_text("source,target,en,de\n0.mp4,1.mp4,a dog,ein Hund\n")
-    words = "train", "--clips", clips, "--model", tiny_folder, "--captions", "a #b.csv"
+    words = "train", "--clips", clips, "--model", flat_folder, "--captions", "a #b.csv"
     assert_one_line(in_process.run(tmp_path, *words), 2, "`source`, `target`", "--path-column")
     columns = "--path-column", "target", "--caption-column", "de"
     done = in_process.run(tmp_path, *words, *columns, "num_steps=1", "preview_prompts=[]")

@@ -28,13 +28,13 @@ def test_held_out_clips_are_never_trained_on() -> None:
         split_validation_clips(shapes, 7)
 
 
-def test_validation_loss_depends_only_on_the_weights(tiny_folder: Path, tmp_path: Path) -> None:
+def test_validation_loss_depends_only_on_the_weights(flat_folder: Path, tmp_path: Path) -> None:
     """With a negligible learning rate it is constant, while the training loss varies."""
-    config = adapter_training(tiny_folder, tmp_path, validation_clips=2, lr=1e-30)
+    config = adapter_training(flat_folder, tmp_path, validation_clips=2, lr=1e-30)
     still = [*train(make_task(config), config)]
     assert len({line["loss"] for line in still}) == 4
     (constant,) = {line["validation_loss"] for line in still}
-    config = adapter_training(tiny_folder, tmp_path / "learning", validation_clips=2)
+    config = adapter_training(flat_folder, tmp_path / "learning", validation_clips=2)
     lines = [*train(make_task(config), config)]
     assert len({constant, *(line["validation_loss"] for line in lines)}) == 5
     stored = (config.log_dir / "metrics.jsonl").read_text("utf-8").splitlines()

@@ -118,9 +118,9 @@ def test_the_substitution_is_not_repeated_above_the_button(page):
     assert "horse" not in str(page.show_prompt_hint("a deer runs", "", AUTO))
 
 
-def test_a_local_model_named_tiny_gets_no_built_in_examples(tmp_path, tiny_folder, monkeypatch):
+def test_a_local_model_named_tiny_gets_no_built_in_examples(tmp_path, flat_folder, monkeypatch):
     assert get_built_in_name("tiny") == "tiny"
-    link_or_copy(tmp_path / "tiny", tiny_folder)
+    link_or_copy(tmp_path / "tiny", flat_folder)
     monkeypatch.chdir(tmp_path)
     assert get_built_in_name("tiny") is None
     assert get_example_videos(InferenceConfig(model="tiny")) == ()

@@ -31,15 +31,15 @@ REQUEST = GenerationRequest("generate", "a car falls", "", OPTIONS)
 
 
 @pytest.mark.parametrize("custom_model", [True, False])
-def test_the_space_serves_the_web_ui(tmp_path, tiny_folder, monkeypatch, custom_model):
-    monkeypatch.setenv("DEMO_MODEL", str(tiny_folder) if custom_model else "")
+def test_the_space_serves_the_web_ui(tmp_path, flat_folder, monkeypatch, custom_model):
+    monkeypatch.setenv("DEMO_MODEL", str(flat_folder) if custom_model else "")
     monkeypatch.setenv("GRADIO_TEMP_DIR", str(tmp_path))  # restores what the app overwrites
     monkeypatch.setattr(tempfile, "tempdir", str(tmp_path))
     monkeypatch.setitem(sys.modules, "spaces", None)  # hides both the package and our folder
     monkeypatch.setattr(gr.Blocks, "block_thread", lambda _: None)  # would wait for Ctrl-C
     app = runpy.run_path(str(ROOT / "spaces" / "app.py"), run_name="__main__")
     page, session = app["page"], app["session"]
-    assert session.config.model == (str(tiny_folder) if custom_model else "tiny")
+    assert session.config.model == (str(flat_folder) if custom_model else "tiny")
     assert bool(session.selectable) != custom_model
     with urlopen(f"{page.local_url}config", timeout=60) as response:
         assert response.status == 200
@@ -119,12 +119,12 @@ class DeviceServer(BaseHTTPRequestHandler):
 
 @pytest.mark.slow
 @needs_references
-def test_zero_gpu_errors_reach_the_visitor(tmp_path, tiny_folder):
+def test_zero_gpu_errors_reach_the_visitor(tmp_path, flat_folder):
     """Each generation runs in a worker process, which passes on only the messages of `gr.Error`."""
     link_or_copy(tmp_path / "spaces", FOLDER / "spaces")
     with serve(DeviceServer) as address:
         variables = {"SPACES_ZERO_GPU": "true", "SPACES_ZERO_DEVICE_API_URL": address}
-        variables |= {"DEMO_MODEL": str(tiny_folder), "TMPDIR": str(tmp_path)}
+        variables |= {"DEMO_MODEL": str(flat_folder), "TMPDIR": str(tmp_path)}
         variables["PYTHONPATH"] = f"{tmp_path}:{ROOT / 'src'}:{ROOT / 'tests'}"
         command = [PYTHON, "-m", "helpers.zero_gpu"]
         done = subprocess.run(command, env=ENVIRONMENT | variables, capture_output=True, text=True)

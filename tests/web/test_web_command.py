@@ -74,8 +74,8 @@ def test_missing_gradio_is_reported(tmp_path, monkeypatch):
 
 
 @needs_signals
-def test_serves_with_a_login_until_interrupted(tiny_folder):
-    arguments = ("web", "--model", tiny_folder, "--port", 0, "--auth", "ada:lovelace")
+def test_serves_with_a_login_until_interrupted(flat_folder):
+    arguments = ("web", "--model", flat_folder, "--port", 0, "--auth", "ada:lovelace")
     with started([*COMMAND, *arguments], env=ENVIRONMENT, **PIPES) as process:
         address, *rest = process.stdout.readline().split()
         assert " ".join(rest) == "(press Ctrl-C to stop)"
@@ -86,7 +86,7 @@ def test_serves_with_a_login_until_interrupted(tiny_folder):
     assert (process.returncode, stderr) == (130, "demo-t2v: stopped\n")
 
 
-def test_ignores_proxy_variables_and_supports_a_root_path(tmp_path, tiny_folder, silent_proxy):
+def test_ignores_proxy_variables_and_supports_a_root_path(tmp_path, flat_folder, silent_proxy):
     """Gradio reads the proxy variables at import time, so the subprocess imports it again.
 
     A reverse proxy strips the root path, so the UI must add that path to all of its URLs.
@@ -97,7 +97,7 @@ def test_ignores_proxy_variables_and_supports_a_root_path(tmp_path, tiny_folder,
         "ALL_PROXY": f"socks5://{silent_proxy}",
         "NO_PROXY": "example.org",
     }
-    arguments = ("web", "--model", tiny_folder, "--port", 0, "--root-path", "/demo")
+    arguments = ("web", "--model", flat_folder, "--port", 0, "--root-path", "/demo")
     environment = ENVIRONMENT | {"TMPDIR": str(tmp_path)} | proxies
     with started([PYTHON, "-c", NEW_GRADIO, *arguments], env=environment, **PIPES) as process:
         line = process.stdout.readline()
@@ -119,13 +119,13 @@ def test_ignores_proxy_variables_and_supports_a_root_path(tmp_path, tiny_folder,
 
 @pytest.mark.skipif(find_spec("socksio") is not None, reason="socksio is installed")
 def test_share_through_a_socks_proxy_requires_socksio(
-    tmp_path, tiny_folder, silent_proxy, monkeypatch
+    tmp_path, flat_folder, silent_proxy, monkeypatch
 ):
     monkeypatch.setenv("ALL_PROXY", f"socks5://{silent_proxy}")
     monkeypatch.setenv("GRADIO_TEMP_DIR", str(tmp_path))  # restores what the CLI overwrites
     tunnel = Mock(side_effect=KeyboardInterrupt)  # avoids contacting Gradio's server
     monkeypatch.setattr("gradio.networking.setup_tunnel", tunnel)
-    done = in_process.run(tmp_path, "web", "--model", tiny_folder, "--port", 0, "--share")
+    done = in_process.run(tmp_path, "web", "--model", flat_folder, "--port", 0, "--share")
     gr.close_all(verbose=False)
     assert_one_line(done, 2, "--share", "SOCKS", "pip install socksio")
 

@@ -228,8 +228,8 @@ def test_buttons_fill_in_a_known_prompt(visitor, button, known):
     expect(visitor.page.get_by_role("button", name="Use suggested prompt")).to_have_count(0)
 
 
-def test_custom_model_shows_example_prompts(visitor, tiny_folder, tmp_path):
-    with served(tmp_path, model=str(tiny_folder)) as url:
+def test_custom_model_shows_example_prompts(visitor, flat_folder, tmp_path):
+    with served(tmp_path, model=str(flat_folder)) as url:
         other = visitor.popup(url)
         assert other.page.locator("video").count() == 0
         expect(other.page.get_by_role("radio", name="Auto")).to_have_count(0)
