@@ -301,17 +301,17 @@ def test_lora_options_accept_one_value_or_a_list(tmp_path: Path) -> None:
             load(InferenceConfig, file, [override])
 
 
-def test_demo_model_combines_several_loras(flat_folder: Path, tmp_path: Path) -> None:
+def test_demo_model_combines_several_loras(tiny_folder: Path, tmp_path: Path) -> None:
     """Two copies of a LoRA add up, so strengths of 0.25 and 0.75 equal one copy."""
-    unet = load_pipeline(str(flat_folder), "cpu").unet
+    unet = load_pipeline(str(tiny_folder), "cpu").unet
     tensors = {}
     for name, (down, up) in random_lora(unet, pattern="up_blocks.*attn2.to_v").items():
         tensors |= {f"unet.{name}.lora_A.weight": down, f"unet.{name}.lora_B.weight": up}
     save_file(tensors, file := str(tmp_path / "lora.safetensors"))
     size = {"height": 32, "width": 32, "num_frames": 2, "num_inference_steps": 2}
-    both = run(load_runner(flat_folder, lora=[file, file], lora_strength=[0.25, 0.75], **size))
-    np.testing.assert_allclose(both, run(load_runner(flat_folder, lora=file, **size)), atol=1e-3)
-    assert np.abs(both - run(load_runner(flat_folder, **size))).max() > 0.01
+    both = run(load_runner(tiny_folder, lora=[file, file], lora_strength=[0.25, 0.75], **size))
+    np.testing.assert_allclose(both, run(load_runner(tiny_folder, lora=file, **size)), atol=1e-3)
+    assert np.abs(both - run(load_runner(tiny_folder, **size))).max() > 0.01
 
 
 def test_ray_actors_get_absolute_paths(root: Path, monkeypatch: pytest.MonkeyPatch) -> None:
