@@ -159,7 +159,7 @@ def tiny_folder(tiny_pipeline: DemoPipeline, tmp_path_factory: pytest.TempPathFa
 
 @pytest.fixture(scope="session")
 def flat_folder(tmp_path_factory: pytest.TempPathFactory) -> Path:
-    """A model that loads and runs three times as fast as `tiny_folder`.
+    """The folder of a faster model than `tiny_folder`, whose UNet has a single level.
 
     Use it unless the test depends on the UNet's levels or compares with `tiny_pipeline`.
     """

@@ -108,7 +108,8 @@ def test_training_continues_a_lora_on_its_weights(
     assert prepare_config(config, "auto").base == BUILT_IN[base]
 
 
-def test_a_run_resumes_with_its_weights(tmp_path: Path, caplog) -> None:
+def test_a_run_resumes_with_its_weights(tmp_path: Path, caplog, monkeypatch) -> None:
+    monkeypatch.setenv("XDG_CACHE_HOME", str(tmp_path / "cache"))  # a cache hit skips the search
     (tmp_path / "run.yaml").write_text(CONFIG)
     succeed(tmp_path, "train", "--config", "run.yaml", "base=tiny-0.6")
     state = tmp_path / "run/checkpoints/00000001/state.json"

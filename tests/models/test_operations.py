@@ -161,6 +161,16 @@ def test_spatial_conv_matches_torch(intel: bool, frames: int, small: bool) -> No
     assert any("conv" in event.name for event in profiled.events()) != (intel and small)
 
 
+@pytest.mark.parametrize("extra_keys", [0, 1], ids=["matmul", "fp32"])
+def test_bf16_training_attention_matches_torch(extra_keys: int) -> None:
+    query = torch.randn(2, 2, 5, 8).bfloat16()
+    keys, values = torch.randn(2, 2, 2, attention.MAX_MATMUL_ATTENTION_KEYS + extra_keys, 8)
+    with torch.autocast("cpu", torch.bfloat16):
+        attended = attention.scaled_dot_product_attention(query, keys.bfloat16(), values.bfloat16())
+    expected = nn.functional.scaled_dot_product_attention(query.float(), keys, values)
+    torch.testing.assert_close(attended, expected.bfloat16(), atol=0.02, rtol=0.02)
+
+
 def test_chunked_feed_forward_matches_unchunked() -> None:
     layer = FeedForward(4)
     x = torch.randn(2, FEED_FORWARD_CHUNK_SIZE, 4)[:, 5:]

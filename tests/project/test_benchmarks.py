@@ -48,13 +48,13 @@ def test_benchmark_runs(
     command: str,
     shown: str,
     tmp_path: Path,
-    flat_folder: Path,
+    tiny_folder: Path,
     monkeypatch: pytest.MonkeyPatch,
     capsys: pytest.CaptureFixture[str],
 ) -> None:
     monkeypatch.chdir(tmp_path)
     monkeypatch.syspath_prepend(FOLDER)  # for the shared helper modules
-    command = command.replace("TINY", str(flat_folder)).replace("ROOT", str(ROOT))
+    command = command.replace("TINY", str(tiny_folder)).replace("ROOT", str(ROOT))
     monkeypatch.setattr(sys, "argv", shlex.split(command))
     monkeypatch.setattr(sys, "executable", PYTHON)
     runpy.run_path(str(FOLDER / sys.argv[0]), run_name="__main__")

@@ -79,8 +79,8 @@ def new_session(pipeline, folder, **options):
 
 
 @pytest.fixture(scope="module")
-def pipeline(flat_folder):
-    return load_pipeline(str(flat_folder), "cpu")
+def pipeline(tiny_folder):
+    return load_pipeline(str(tiny_folder), "cpu")
 
 
 @pytest.fixture
