@@ -145,7 +145,7 @@ def test_keyboard_navigation(window):
     keyboard.type(" ")
     expect(box).to_have_value(" ")
     keyboard.press("Enter")
-    expect(window.status).to_contain_text("Enter a prompt")
+    expect(window.panel.get_by_role("alert")).to_contain_text("Enter a prompt or select an example")
     for name in ("Compare", "Motion control", "Grid", "Attention maps", "History", "Generate"):
         tab = window.page.get_by_role("tab", name=name)
         tab.focus()
