@@ -85,8 +85,11 @@ def test_warning_is_printed_above_the_progress_bar(monkeypatch: pytest.MonkeyPat
     monkeypatch.setenv("TERM", "xterm")
     log = logging.getLogger("another.package")
     log.propagate = False
-    with limit_repeated_warnings(), progress_bar("steps", 3):
+    with limit_repeated_warnings(), progress_bar("steps", 3) as progress:
+        progress.advance(2)
         log.warning("a row is corrupt")
+        progress.advance()
+        assert progress.bar.finished
     written = terminal.buffer.getvalue().decode()  # type: ignore[attr-defined]
     assert "\r\x1b[2Ka row is corrupt\n" in written  # after an erased line
 

@@ -122,6 +122,8 @@ def test_model_base_and_rendered_clips_are_scored(flat_folder: Path, tmp_path: P
     }  # fmt: skip
     assert model["motions"][FIRST.motion]["seen instead"] == {"none": 2}
     assert clips["trained"]["content"]["right"] == 1
+    assert run(tmp_path, "evaluate", "report", file, "--out", "report").returncode == 0
+    assert "the upper bound" in (tmp_path / "report/report.md").read_text("utf-8")
 
 
 @pytest.mark.parametrize(

@@ -54,6 +54,13 @@ def test_student_inherits_teacher_weights_and_scaling_factor(stages: Path) -> No
     assert task.model.config.sample_size == 2 * teacher.config.sample_size
 
 
+def test_latent_noise_is_relative_to_the_standard_deviation_of_the_latents(stages: Path) -> None:
+    task = make_task(student(stages, "latent_noise=0.3"))
+    task.model.register_to_config(scaling_factor=0.25)  # latents with a standard deviation of 4
+    noise = task._add_noise_and_crop(torch.zeros(64, 4, 8, 8), task.batch(range(64)))
+    assert noise.std((1, 2, 3)).max() == pytest.approx(1.2, rel=0.15)
+
+
 def test_frames_match_across_resolutions_and_crops_contain_the_object(stages: Path) -> None:
     whole = make_task(student(stages)).batch(range(8))
     windows = make_task(student(stages, "crop=32", "crop_steps=2"))
