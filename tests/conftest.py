@@ -46,6 +46,9 @@ def pytest_configure(config: pytest.Config) -> None:
 
             fork_server.write_commands(Path(folder.name))
             skip_compiler_optimizations()
+            # Let glibc reuse the memory of freed tensors instead of faulting in new pages.
+            os.environ.setdefault("MALLOC_MMAP_THRESHOLD_", str(32 << 20))
+            os.environ.setdefault("MALLOC_TRIM_THRESHOLD_", str(256 << 20))
         # A placeholder keeps `demo-t2v download base` from fetching RAFT's weights.
         os.environ["TORCH_HOME"] = f"{folder.name}/torch"
         raft_weights = Path(folder.name, "torch/hub/checkpoints/raft_small_C_T_V2-01064c6d.pth")
