@@ -20,6 +20,7 @@ import pytest
 import typer
 import yaml
 from pydantic import TypeAdapter
+from tensorboard.backend.event_processing.event_accumulator import EventAccumulator
 
 from demo_t2v.cli import app
 from demo_t2v.config import ConfigError, InferenceConfig, load
@@ -274,6 +275,9 @@ def test_code_blocks_run(file: Path, tmp_path: Path, monkeypatch: pytest.MonkeyP
         monkeypatch.setitem(ENVIRONMENT, name, value)
     for kind, text in blocks(file, *RUN):
         run(kind, shorten(text) if kind == "sh" else text, tmp_path)
+    if file.stem == "official":  # the official DeepSpeed config names this folder
+        curves = EventAccumulator(str(tmp_path / "tensorboard_log/demo")).Reload()
+        assert curves.Scalars("train/loss")
 
 
 def command_names(group: Any) -> Iterator[str]:

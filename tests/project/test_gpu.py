@@ -19,7 +19,7 @@ from helpers import in_process
 from helpers.numbered_videos import write_numbered
 from helpers.program import ENVIRONMENT, ON_GPU, PYTHON, ROOT, TIMEOUT, run
 from helpers.stages import AUTOENCODER, CLIP, DENOISER, SHARED
-from helpers.systems import needs_sparse_files
+from helpers.systems import link_or_copy, needs_sparse_files
 from helpers.tiny_video_models import ltx_components, wan_components
 
 
@@ -38,8 +38,9 @@ def frames(folder: Path) -> NDArray[np.float64]:
         "--steps 2 --scheduler dpm++ --offload sequential",
     ],
 )
-def test_gpu_videos_match_cpu_videos(place: Path, words: str) -> None:
-    shared = ("generate", "--prompts", "three.csv", "--model", "model", "--format", "png")
+def test_gpu_videos_match_cpu_videos(place: Path, flat_folder: Path, words: str) -> None:
+    model = "model" if "--cache deep" in words else flat_folder  # that cache skips inner levels
+    shared = ("generate", "--prompts", "three.csv", "--model", model, "--format", "png")
     shared += ("--dtype", "float32", *words.split())
     result = run(place, *shared, "--out", "gpu", command=ON_GPU)
     assert result.returncode == 0, result.stderr
@@ -169,20 +170,21 @@ def test_lora_config_leaves_room_for_kernels_and_fragmentation() -> None:
         assert OVERHEAD["gpu"] * row["counted"] + RESERVE["gpu"] < row["planned"], row
 
 
-def test_commands_need_no_float64_on_the_device(place: Path) -> None:
+def test_commands_need_no_float64_on_the_device(place: Path, flat_folder: Path) -> None:
     """Apple's GPUs have no float64."""
-    config = {"task": "denoiser", "base": "model", "log_dir": "run", "num_frames": 4, "lr": 1e-3}
+    link_or_copy(place / "flat", flat_folder)
+    config = {"task": "denoiser", "base": "flat", "log_dir": "run", "num_frames": 4, "lr": 1e-3}
     config |= {"num_steps": 1, "batch_size": 1, "regularization_weight": 0, "tensorboard": None}
     config["train_dataset"] = {"type": "folder", "folder": "outputs", "repeat_frames": True}
     (place / "run.yaml").write_text(safe_dump(config))
-    generate = ("generate", "a car", "--model", "model", "--steps", "2", "--dtype", "float32")
+    generate = ("generate", "a car", "--model", "flat", "--steps", "2", "--dtype", "float32")
     commands = [
-        (*generate, "--motion", "0: rises; 2: falls", "--cache", "deep"),
+        (*generate, "--motion", "0: rises; 2: falls", "--cache", "deep", "--model", "model"),
         *((*generate, "--scheduler", name) for name in ("ddim", "unipc", "euler", "heun")),
         ("explain", *generate[1:]),
         ("train", "--config", "run.yaml"),
         ("evaluate", "videos", "outputs"),
-        ("evaluate", "sensitivity", "--model", "model", "--groups", "2"),
+        ("evaluate", "sensitivity", "--model", "flat", "--groups", "2"),
     ]
     program = f"import fake_gpu; fake_gpu.gpu.has_float64 = False{COMMANDS}"
     done = subprocess.run(

@@ -24,8 +24,6 @@ from helpers.hub import FolderHub, hub_at, hub_environment
 from helpers.program import ENVIRONMENT, PYTHON, ROOT, TIMEOUT, assert_one_line
 from helpers.published_layout import BASE, DEMO, write_published
 from helpers.reference_packages import needs_references
-from helpers.released_checkout import TRAINING as PUBLISHED
-from helpers.released_checkout import write_configurations
 from helpers.systems import needs_bash, needs_launcher
 from launch import main
 
@@ -212,17 +210,11 @@ def test_missing_column_gives_a_one_line_error(
 
 @needs_bash
 @pytest.mark.slow
-@pytest.mark.parametrize("files", ["shipped", "published"])
-def test_training_script(clone: Path, hub: Path, files: str) -> None:
-    """Train on the sample videos with our config and a custom dataset, and the official config."""
+def test_training_script(clone: Path, hub: Path) -> None:
+    """Train with a custom dataset. The examples in docs/official.md run the official config."""
     place_weights(clone, hub)
     few = {"num_steps": 8, "save_ckp_interval": 8, "log_interval": 4, "stop_grad_index": 1}
-    if files == "shipped":
-        edit(TRAINING, **SMALL, **few, type="MirroredVideos", flow="lucas_kanade")
-    else:
-        clips = PUBLISHED["train_dataset"] | {"sample_n_frames": 2, "resolution": [64, 64]}
-        changed = PUBLISHED | few | {"train_dataset": clips, "flow": "lucas_kanade"}
-        write_configurations(clone, training=changed)
+    edit(TRAINING, **SMALL, **few, type="MirroredVideos", flow="lucas_kanade")
     use_one_sample_per_batch()
     done = run(clone, "bash", "scripts/train_deepspeed.sh")
     assert done.returncode == 0, done.stderr
