@@ -5,6 +5,7 @@ If a change raises a limit, explain why in the commit message.
 """
 
 import runpy
+from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
@@ -13,11 +14,13 @@ import torch
 from torch import Tensor, nn
 from torch.utils._python_dispatch import TorchDispatchMode
 
+from demo_t2v.loaders.lora import add_lora
 from demo_t2v.model_zoo.resolve import load_pipeline
 from demo_t2v.models import attention, blocks
 from demo_t2v.models.attention import FEED_FORWARD_CHUNK_SIZE, Attention, FeedForward, Linear
 from demo_t2v.models.unet import DemoUNetOutput
 from demo_t2v.pipeline import DemoPipeline
+from helpers.pipelines import latents_of, load_saved
 
 TIMING = Path(__file__).parents[2] / "benchmarks/timing.py"
 count_flops = runpy.run_path(str(TIMING))["count_flops"]
@@ -82,12 +85,14 @@ def test_default_video_stays_within_its_forward_pass_budget(
     assert sum(samples) <= DEFAULT_VIDEO[1], samples
 
 
-@pytest.fixture(params=[True, False], ids=["intel", "other"])
-def intel(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> bool:
+@pytest.fixture(params=["Intel Xeon", "AMD EPYC", "Apple M2"])
+def intel(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> Iterator[bool]:
     """Run the kernels of each CPU vendor, whichever CPU the tests run on."""
-    for module in (attention, blocks):
-        monkeypatch.setattr(module, "is_intel_cpu", lambda: request.param)
-    return request.param
+    monkeypatch.setattr(torch.cpu, "get_capabilities", lambda: {"cpu_name": request.param})
+    monkeypatch.setattr(attention, "has_onednn", lambda: request.param != "Apple M2")
+    attention.is_intel_cpu.cache_clear()
+    yield request.param == "Intel Xeon"
+    attention.is_intel_cpu.cache_clear()
 
 
 def make_linear_pair(
@@ -159,6 +164,42 @@ def test_spatial_conv_matches_torch(intel: bool, frames: int, small: bool) -> No
     torch.testing.assert_close(y, nn.functional.conv2d(x, layer.weight, layer.bias, padding=1))
     assert y.is_contiguous(memory_format=torch.channels_last)
     assert any("conv" in event.name for event in profiled.events()) != (intel and small)
+
+
+@pytest.mark.parametrize(
+    "options",
+    [
+        {"kernel_size": 1, "padding": 0},
+        {"kernel_size": 1},
+        {"padding": 0},
+        {"stride": 2},
+        {"dilation": 2},
+        {"groups": 2},
+        {"padding_mode": "circular"},
+    ],
+    ids=str,
+)
+@pytest.mark.usefixtures("intel")
+@torch.no_grad()
+def test_spatial_conv_supports_the_options_of_conv2d(options: dict[str, Any]) -> None:
+    layer = blocks.SpatialConv(4, 24, **{"kernel_size": 3, "padding": 1} | options)
+    x = torch.randn(1, 4, 4, 4)
+    torch.testing.assert_close(layer(x), nn.Conv2d.forward(layer, x))
+
+
+@pytest.mark.usefixtures("intel")
+def test_lora_on_every_layer_matches_the_fused_lora(flat_folder: Path) -> None:
+    pipeline = load_saved(flat_folder)
+    add_lora(pipeline.unet, pipeline.motion_encoder, "network", 4)
+    for name, weight in pipeline.unet.named_parameters():
+        if "lora_B" in name:
+            nn.init.normal_(weight, std=0.02)
+    size = 2 * pipeline.vae_scale_factor  # few positions, which selects the Intel kernel
+    options = {"num_frames": 1, "height": size, "width": size}
+    active = latents_of(pipeline, **options)
+    pipeline.fuse_lora()
+    pipeline.unload_lora_weights()
+    torch.testing.assert_close(active, latents_of(pipeline, **options), atol=1e-3, rtol=1e-3)
 
 
 @pytest.mark.parametrize("extra_keys", [0, 1], ids=["matmul", "fp32"])

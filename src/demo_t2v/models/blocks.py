@@ -224,22 +224,33 @@ class UpBlock(Block):
 
 
 class SpatialConv(nn.Conv2d):
-    """A 3x3 convolution with padding 1 that is fast when its weight is larger than its patches.
+    """A convolution that is fast when its 3x3 weight is larger than its input's patches.
 
     oneDNN reorders the weight in every call, which dominates the time at the UNet's lowest
     resolutions. For inference on an Intel CPU, the layer multiplies the input's patches by the
-    weight instead.
+    weight instead. Other shapes, such as the 1x1 layer that peft builds from this class for a LoRA,
+    run as a regular convolution.
     """
 
     def forward(self, x: Tensor) -> Tensor:
         """Convolve x from (N, C, H, W) to (N, C', H, W)."""
-        is_cpu_inference = is_plain_cpu_fp32(x, self.weight) and not torch.is_grad_enabled()
-        positions = x.numel() // self.in_channels
-        if not (is_cpu_inference and is_intel_cpu() and positions <= self.out_channels):
+        if not self._prefers_matmul(x):
             return super().forward(x)
         patches = F.pad(x, (1, 1, 1, 1)).unfold(2, 3, 1).unfold(3, 3, 1)
         rows = rearrange(patches, "n c h w i j -> n h w (c i j)")
         return F.linear(rows, self.weight.flatten(1), self.bias).permute(0, 3, 1, 2)
+
+    def _prefers_matmul(self, x: Tensor) -> bool:
+        return (
+            is_plain_cpu_fp32(x, self.weight)
+            and not torch.is_grad_enabled()
+            and is_intel_cpu()
+            and x.numel() // self.in_channels <= self.out_channels
+            and self.kernel_size == (3, 3)
+            and self.padding == self.stride == self.dilation == (1, 1)
+            and self.padding_mode == "zeros"
+            and self.groups == 1
+        )
 
 
 class TemporalConv(nn.Module):
