@@ -23,6 +23,7 @@ import torch
 
 from demo_t2v.cli.recipe import train_recipe
 from demo_t2v.cli.terminal import handle_cli_errors
+from demo_t2v.core.cpus import count_cpus
 from demo_t2v.training.recipe.budget import read_plans
 from demo_t2v.training.recipe.config import Recipe
 
@@ -94,7 +95,7 @@ def main() -> None:
         os.environ["CUDA_VISIBLE_DEVICES"] = ""
     elif not torch.cuda.is_available():
         parser.error("--device cuda was requested, but PyTorch cannot find a GPU.")
-    devices = torch.cuda.device_count() if args.device == "cuda" else min(2, os.cpu_count() or 1)
+    devices = torch.cuda.device_count() if args.device == "cuda" else min(2, count_cpus())
     default_processes = 1 << (devices.bit_length() - 1)  # a power of two divides the batches evenly
     is_single = args.minutes or sys.platform != "linux"  # several processes need Linux
     processes = args.processes or (1 if is_single else default_processes)

@@ -35,6 +35,7 @@ from torch import Tensor
 from torch.nn import functional as F
 
 from demo_t2v.config import load
+from demo_t2v.core.cpus import count_cpus
 from demo_t2v.core.messages import silence_library_logs
 from demo_t2v.data.clips import CaptionedClip
 from demo_t2v.data.video import ClipSamplingConfig
@@ -61,7 +62,7 @@ from demo_t2v.training.trainer import train
 
 CONFIGS: Final = Path(__file__).parents[2] / "configs" / "sprites"
 BASE: Final = "sprites-base"
-THREADS: Final = os.cpu_count()
+THREADS: Final = count_cpus()
 THINGS: Final = (
     *("car", "rocket", "balloon", "fish", "bus", "airplane", "sailboat", "banana"),
     *("carrot", "strawberry", "tree", "umbrella", "duck", "frog", "whale", "ghost"),

@@ -13,6 +13,7 @@ from demo_t2v.training.config import AnyTrainConfig, resolve_models
 from demo_t2v.training.data import samples
 from demo_t2v.training.optimizers import compute_lr_multiplier
 from demo_t2v.training.recipe import config as recipe_config
+from demo_t2v.training.recipe import scratch_stages
 from demo_t2v.training.recipe.budget import TimeBudget, rescale_schedule
 from demo_t2v.training.recipe.config import Recipe
 from demo_t2v.training.tasks import make_task
@@ -31,7 +32,7 @@ def load_stages(recipe: Recipe) -> dict[str, Any]:
 def gpu(monkeypatch: pytest.MonkeyPatch) -> None:
     """Make recipes, but nothing else, see a GPU and 16 cores."""
     monkeypatch.setattr(recipe_config, "is_cpu_training", lambda: False)
-    monkeypatch.setattr(recipe_config.os, "cpu_count", lambda: 16)
+    monkeypatch.setattr(recipe_config, "count_cpus", lambda: 16)
 
 
 def test_overrides_reach_the_stages_that_have_the_key(tmp_path: Path) -> None:
@@ -147,3 +148,22 @@ def test_cpu_with_amx_trains_in_bf16(
     stages = load_stages(read("sprites", tmp_path))
     in_bf16 = {name for name, config in stages.items() if config.mixed_precision == "bf16"}
     assert in_bf16 == (stages.keys() - {"clip", "motion-encoder"} if amx else set())
+
+
+@pytest.mark.parametrize(
+    ("capability", "precision"), [("amx_bf16", "bf16"), ("avx512_bf16", "bf16"), ("avx2", "no")]
+)
+def test_from_scratch_precision_follows_the_cpu(monkeypatch, capability, precision):
+    monkeypatch.setattr(torch.cpu, "get_capabilities", lambda: {capability: True})
+    assert scratch_stages.choose_precision() == precision
+
+
+@pytest.mark.parametrize(
+    ("device", "has_bf16", "precision"),
+    [("cuda:0", True, "bf16"), ("cuda:0", False, "no"), ("mps:0", True, "no")],
+)
+def test_from_scratch_precision_follows_the_gpu(monkeypatch, device, has_bf16, precision):
+    monkeypatch.setattr(scratch_stages, "is_cpu_training", lambda: False)
+    monkeypatch.setattr(scratch_stages, "get_process_device", lambda: device)
+    monkeypatch.setattr(torch.cuda, "is_bf16_supported", lambda **_: has_bf16)
+    assert scratch_stages.choose_precision() == precision

@@ -17,6 +17,7 @@ from demo_t2v.config.schema import build_key_map, normalize_key
 from demo_t2v.core.checkpoint_layout import (
     FINAL_FOLDER,
 )
+from demo_t2v.core.cpus import count_cpus
 from demo_t2v.core.devices import is_cpu_training
 from demo_t2v.core.operating_system import IS_FORK_SAFE
 from demo_t2v.training.config import AnyTrainConfig
@@ -110,7 +111,7 @@ class Recipe:
         config: RecipeConfig = load(RecipeConfig, file)
         on_gpu, device_overrides = not is_cpu_training(), []
         if on_gpu:
-            workers = str(max(1, (os.cpu_count() or 1) // processes - 2) if IS_FORK_SAFE else 0)
+            workers = str(max(1, count_cpus() // processes - 2) if IS_FORK_SAFE else 0)
             device_overrides = [item.replace("{workers}", workers) for item in config.gpu_overrides]
         elif torch.cpu.get_capabilities().get("amx_bf16"):
             device_overrides = [*config.amx_overrides]
