@@ -174,12 +174,14 @@ def test_diffusers_attention_backend_is_respected(
     x, content, motion = inputs()
     expected = unet(x, 7, content, motion).sample
     assert all(fused)
-    with attention_backend():  # restores the previous backend on exit
+    with attention_backend():  # undoes the global change that diffusers makes before 0.43
         unet.set_attention_backend("_native_math")
-        fused.clear()
-        assert torch.allclose(unet(x, 7, content, motion).sample, expected, atol=1e-4)
-    assert fused
-    assert not any(fused)
+    fused.clear()
+    assert torch.allclose(unet(x, 7, content, motion).sample, expected, atol=1e-4)
+    assert set(fused) == {False}
+    unet.reset_attention_backend()
+    unet(x, 7, content, motion)
+    assert fused[-1]
 
 
 def test_per_frame_motion_embeddings(unet: DemoUNet) -> None:

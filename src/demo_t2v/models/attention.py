@@ -11,7 +11,7 @@ of the sample's queries as a single sequence.
 
 from __future__ import annotations
 
-from functools import cache
+from functools import cache, partial
 from typing import Final, Literal
 
 import torch
@@ -87,12 +87,13 @@ class Linear(nn.Linear):
         return y.permute(0, 2, 3, 1)
 
 
-def scaled_dot_product_attention(query: Tensor, keys: Tensor, values: Tensor) -> Tensor:
+def scaled_dot_product_attention(
+    query: Tensor, keys: Tensor, values: Tensor, backend: str | None = None
+) -> Tensor:
     """Compute attention from queries (N, heads, T, D) to keys and values (N, heads, L, D).
 
-    This function uses the active diffusers attention backend, which defaults to PyTorch's native
-    attention. To select another backend, call `set_attention_backend` on any model, use the
-    `attention_backend` context manager, or set the DIFFUSERS_ATTN_BACKEND environment variable.
+    `backend` names a diffusers attention backend. It defaults to the active backend, which the
+    `attention_backend` context manager or the DIFFUSERS_ATTN_BACKEND environment variable selects.
 
     On a GPU, the batch is split into chunks of `MAX_ATTENTION_BATCH_SIZE` sequences.
 
@@ -100,23 +101,26 @@ def scaled_dot_product_attention(query: Tensor, keys: Tensor, values: Tensor) ->
     short sequences and in fp32 for longer sequences. PyTorch's bf16 attention kernel is avoided
     because its backward pass is 4 to 23 times slower than these alternatives (torch 2.13).
     """
+    attend = partial(_dispatch_attention, backend)
     if not is_eager_cpu(query) and len(query) > MAX_ATTENTION_BATCH_SIZE:
         tensors = (
             torch.split(tensor, MAX_ATTENTION_BATCH_SIZE) for tensor in (query, keys, values)
         )
-        return torch.cat([_dispatch_attention(*part) for part in zip(*tensors, strict=True)])
+        return torch.cat([attend(*part) for part in zip(*tensors, strict=True)])
     needs_fp32 = is_eager_cpu(query) and query.dtype == torch.bfloat16 and torch.is_grad_enabled()
     if not needs_fp32:
-        return _dispatch_attention(query, keys, values)
+        return attend(query, keys, values)
     if keys.shape[2] <= MAX_MATMUL_ATTENTION_KEYS:
         return (query * query.shape[-1] ** -0.5 @ keys.mT).softmax(dim=-1) @ values  # type: ignore[no-any-return]
     with torch.autocast("cpu", enabled=False):
-        return _dispatch_attention(query.float(), keys.float(), values.float()).to(query.dtype)
+        return attend(query.float(), keys.float(), values.float()).to(query.dtype)
 
 
-def _dispatch_attention(*tensors: Tensor) -> Tensor:
+def _dispatch_attention(backend: str | None, *tensors: Tensor) -> Tensor:
     """Call the diffusers attention backend, which expects the layout (N, T, heads, D)."""
-    attended: Tensor = dispatch_attention_fn(*(tensor.transpose(1, 2) for tensor in tensors))
+    attended: Tensor = dispatch_attention_fn(
+        *(tensor.transpose(1, 2) for tensor in tensors), backend=backend
+    )
     return attended.transpose(1, 2)
 
 
@@ -130,6 +134,7 @@ class Attention(nn.Module):
         super().__init__()
         inner = heads * head_dim
         self.heads = heads
+        self.backend: str | None = None
         self.to_q = Linear(channels, inner, bias=False)
         # Text sequences are short, so a matrix multiplication is faster than a convolution.
         kind = Linear if cross_attention_dim is None else nn.Linear
@@ -139,7 +144,8 @@ class Attention(nn.Module):
 
     def forward(self, x: Tensor, states: Tensor | None = None) -> Tensor:
         """Attend from x (N, T, C) to `states` (N, L, D), or to x itself if `states` is None."""
-        return self._merge_heads(scaled_dot_product_attention(*self._project_qkv(x, states)))
+        query, keys, values = self._project_qkv(x, states)
+        return self._merge_heads(scaled_dot_product_attention(query, keys, values, self.backend))
 
     def forward_with_attention_map(
         self, x: Tensor, states: Tensor, token_index: Tensor

@@ -17,6 +17,7 @@ from torch import Tensor, nn
 from torch.nn import functional as F
 
 from demo_t2v.core.compiler import increase_recompile_limit
+from demo_t2v.models.attention import Attention
 from demo_t2v.models.blocks import (
     Block,
     DeepFeatureCache,
@@ -220,6 +221,27 @@ class DemoUNet(ModelMixin, ConfigMixin, PeftAdapterMixin):
         """Compile the repeated blocks, raising the recompile limit to cover every resolution."""
         increase_recompile_limit()
         super().compile_repeated_blocks(*args, **options)
+
+    def set_attention_backend(self, backend: str) -> None:
+        """Select a diffusers attention backend for this model.
+
+        Args:
+            backend: The name of the backend, such as `flash` or `sage`.
+
+        Raises:
+            ValueError: If diffusers has no such backend.
+        """
+        super().set_attention_backend(backend)  # validates it, but only finds diffusers' layers
+        self._assign_attention_backend(backend.lower())
+
+    def reset_attention_backend(self) -> None:
+        """Use the active diffusers attention backend again."""
+        self._assign_attention_backend(None)
+
+    def _assign_attention_backend(self, backend: str | None) -> None:
+        for module in self.modules():
+            if isinstance(module, Attention):
+                module.backend = backend
 
     def init_motion_from_content(self) -> None:
         """Initialize each motion transformer as a copy of its layer's content transformer."""
