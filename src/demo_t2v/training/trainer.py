@@ -106,9 +106,11 @@ class _Trainer:
         self, task: Task, config: TrainConfig, resume: Resume, requested: TrainConfig | None
     ) -> None:
         """Build the engine, and restore the checkpoint that `resume` selects."""
-        self.config, self.resume = config, resume
+        self.config = config
+        self.resume = resume
         self.checkpoints = CheckpointManager(config)
-        self.source = source = self.checkpoints.find(resume)
+        source = self.checkpoints.find(resume)
+        self.source = source
         self.checkpoints.provenance = _describe_run(task, config, requested, source)
         self.engine = make_engine(task, config)
         if source is not None:
@@ -131,7 +133,9 @@ class _Trainer:
         self, on_start: Callable[[int], None] | None, pauses: Callable[[], float] | None
     ) -> Iterator[dict[str, float]]:
         """Train, save the last completed step however the loop ends, and export the model."""
-        engine, state, shutdown = self.engine, self.state, self.shutdown
+        engine = self.engine
+        state = self.state
+        shutdown = self.shutdown
         if engine.main:
             self._prepare_folder()
             if on_start:
@@ -153,7 +157,10 @@ class _Trainer:
     def _loop(
         self, batches: Prefetcher, pauses: Callable[[], float] | None
     ) -> Iterator[dict[str, float]]:
-        config, engine, state, shutdown = self.config, self.engine, self.state, self.shutdown
+        config = self.config
+        engine = self.engine
+        state = self.state
+        shutdown = self.shutdown
         meter = _ThroughputMeter(engine, batches, state.step)
         while (
             state.step < config.num_steps
@@ -193,7 +200,8 @@ class _Trainer:
 
     def _prepare_folder(self) -> None:
         """Remove the checkpoints and log records of steps that will be repeated."""
-        step, num_steps = self.state.step, self.config.num_steps
+        step = self.state.step
+        num_steps = self.config.num_steps
         make_folder(self.config.log_dir)
         if self.source is not None and step >= num_steps:
             _log.warning(_format_finished_warning(self.source, step, num_steps))
@@ -299,7 +307,8 @@ def _compute_gradients(
     engine: Engine, micro_batches: Iterable[tuple[Any, bool]]
 ) -> tuple[Any, dict[str, float]]:
     """Accumulate the gradients of one step, returning the last micro-batch and mean metrics."""
-    batch, means = None, dict[str, float]()
+    batch = None
+    means: dict[str, float] = {}
     for batch, metrics in engine.accumulate_gradients(micro_batches):  # noqa: B007 (returned)
         for name, value in metrics.items():
             means[name] = means.get(name, 0.0) + value / engine.config.gradient_accumulation
@@ -334,7 +343,8 @@ def _export(task: Task, final: Path) -> None:
     """
     with temporary_path(final) as partial:
         task.export(partial)
-        old, new = final / WEIGHT_NAME, partial / WEIGHT_NAME
+        old = final / WEIGHT_NAME
+        new = partial / WEIGHT_NAME
         if old.is_file() and new.is_file() and has_same_weights(old, new):
             new.unlink()
         sync_tree(partial)
@@ -348,9 +358,11 @@ def _update_counters(state: TrainState, metrics: dict[str, float] | None, engine
     if metrics is None:
         state.skipped += 1
         if not engine.is_rescaling:  # overflows are expected while the loss scale is too high
-            state.bad, state.all_skipped = state.bad + 1, state.all_skipped + 1
+            state.bad += 1
+            state.all_skipped += 1
         return
-    state.bad, state.taken = 0, state.taken + 1
+    state.bad = 0
+    state.taken += 1
     for name, value in metrics.items():
         state.sums[name] = state.sums.get(name, 0.0) + value
 
@@ -360,7 +372,9 @@ def _pop_mean_metrics(state: TrainState) -> dict[str, float]:
     line: dict[str, float] = {"step": state.step}
     line |= {name: total / state.taken for name, total in state.sums.items()}
     line["skipped"] = state.skipped
-    state.taken, state.skipped, state.sums = 0, 0, {}
+    state.taken = 0
+    state.skipped = 0
+    state.sums = {}
     return line
 
 
@@ -379,8 +393,11 @@ class _ThroughputMeter:
     """Measures throughput and memory from the moment it is created."""
 
     def __init__(self, engine: Engine, batches: Prefetcher, step: int) -> None:
-        self._engine, self._batches, self._step = engine, batches, step
-        self._start, self._waited = time.monotonic(), batches.waited
+        self._engine = engine
+        self._batches = batches
+        self._step = step
+        self._start = time.monotonic()
+        self._waited = batches.waited
 
     def measure(self, step: int) -> dict[str, float]:
         """Return the performance metrics up to `step`.
@@ -388,7 +405,8 @@ class _ThroughputMeter:
         Throughput covers all ranks. `data_wait` is the fraction of time this rank waited for data,
         and `memory` is this rank's peak memory use in GiB (VRAM when training on a GPU).
         """
-        seconds, steps = time.monotonic() - self._start, step - self._step
+        seconds = time.monotonic() - self._start
+        steps = step - self._step
         clips = steps * self._engine.config.batch_size
         return {
             "seconds_per_step": round(seconds / steps, 4),
