@@ -28,7 +28,10 @@ from PIL import Image
 
 from demo_t2v.data.video import read_video
 from demo_t2v.inference.manifest import MANIFEST
+from demo_t2v.loaders.model_folder import BUILT_IN
+from demo_t2v.model_zoo.resolve import resolve
 from demo_t2v.pipeline import DemoPipeline
+from demo_t2v.synthetic.dataset import find_model_dataset
 from demo_t2v.training.tasks.autoencoder import render_single_frame_clips
 from helpers import in_process
 from helpers.program import COMMAND, ENVIRONMENT, ROOT, TIMEOUT, assert_one_line
@@ -69,7 +72,8 @@ OF_CLIPS = {"f7b7a1d": (1.47309, 1.30832), "0ab9ff5": (1.59848, 1.30832)}
 """Losses of steps 5 and 6 of the LoRA trained with `--clips`."""
 PROGRAMS = {"67ecf2a": 11, "e7f372a": 11, "f7b7a1d": 27, "0ab9ff5": 38, "82e2f43": 24}
 PROGRAMS["f6555cb"] = 22
-"""Number of old programs per version. Those of 0.6 also check all of its stored data."""
+PROGRAMS["271dc34"] = 16
+"""Number of old programs per version. From 0.6 on, they also check all of its stored data."""
 
 
 @cache
@@ -254,7 +258,7 @@ def test_old_programs_run(stored: Path, monkeypatch: pytest.MonkeyPatch) -> None
     """From version 0.3 on, each version's programs take one to four minutes."""
     file = shutil.copy(RELEASED / stored.parent.name / "old_programs.py", stored.parent)
     monkeypatch.chdir(ROOT)
-    if stored.parent.name in ("82e2f43", "f6555cb"):
+    if stored.parent.name in ("82e2f43", "f6555cb", "271dc34"):
         # Their Space would mistake the repository's `spaces/` folder for the optional package.
         monkeypatch.setitem(sys.modules, "spaces", None)
     names = runpy.run_path(str(file))
@@ -276,6 +280,21 @@ def test_outputs_of_built_in_models_stay_finished(stored: Path) -> None:
     done = in_process.run(stored, *shlex.split(command))
     assert (done.returncode, done.stdout) == (0, ""), done.stderr
     assert manifest.read_bytes() == before
+
+
+@versions("271dc34")
+@pytest.mark.parametrize(
+    "base", [None, r"C:\Python\Lib\site-packages\demo_t2v\assets\tiny\model"], ids=["moved", "nt"]
+)
+def test_distilled_model_finds_its_base_in_this_installation(
+    stored: Path, base: str | None
+) -> None:
+    folder = stored / "runs/distilled/final"
+    if base:
+        index = json.loads((folder / "model_index.json").read_text("utf-8"))
+        (folder / "model_index.json").write_text(json.dumps(index | {"base_model": base}), "utf-8")
+    assert resolve(str(folder)).base.samefile(BUILT_IN["tiny-0.7"])
+    assert find_model_dataset(folder).name == "toys"
 
 
 @versions(*VERSIONS[1:])

@@ -20,6 +20,8 @@ from typing import TYPE_CHECKING, Any, Final, Literal
 from demo_t2v.conditioning.speed import FILE as SPEED_FILE
 from demo_t2v.conditioning.vocabulary import FILE as VOCABULARY_FILE
 from demo_t2v.core.atomic_io import atomic_write
+from demo_t2v.core.base_paths import find_base_path
+from demo_t2v.core.checkpoint_layout import CHECKPOINTS_FOLDER, FINAL_FOLDER, RAW_WEIGHTS
 from demo_t2v.core.errors import UserError, summarize_error
 from demo_t2v.core.messages import warn_once
 from demo_t2v.core.weight_files import check_weight_file
@@ -52,7 +54,7 @@ stores those weights. The second path is relative to the folder of the model tha
 """
 Precedence = Literal["built-in", "local model", "local component"]
 """What wins if a name is ambiguous: the built-in model (generation), a local folder with a complete
-model (`from_pretrained`), or a local folder with any component (training).
+model (`from_pretrained`), or a local folder with any component or checkpoint (training).
 """
 DEFAULT_MODEL: Final = "tiny"
 FORMER_DEFAULT_MODEL: Final = "tiny-0.6"
@@ -83,6 +85,16 @@ HUB_OPTIONS: Final = ("cache_dir", "force_download", "local_files_only", "revisi
 """The diffusers loading options that `core.hub.download` accepts."""
 DEFAULT_KEYS: Final = ("num_inference_steps", "guidance_scale", "negative_prompt")
 """The pipeline config keys that store default call arguments."""
+_TRAINING_SOURCE_FILES: Final = (
+    "**/config.json",
+    "model_index.json",
+    f"{FINAL_FOLDER}/model_index.json",
+    RAW_WEIGHTS,
+    f"{CHECKPOINTS_FOLDER}/*/{RAW_WEIGHTS}",
+    "*.pth",
+    "*/*.pth",
+)
+"""Patterns of the files that mark a folder as something that training can start from."""
 _TOKENIZER_FILES: Final = (("tokenizer.json",), ("vocab.json", "merges.txt"), ("spiece.model",))
 _Weights = Mapping[str | None, list[Path]]
 """Maps each variant, such as `fp16`, to a component's weight files in that variant."""
@@ -125,7 +137,7 @@ def format_base_option(base: Path) -> str:
 
 def _holds_model(folder: Path, precedence: Precedence) -> bool:
     if precedence == "local component":
-        return any(folder.rglob("config.json"))
+        return any(any(folder.glob(pattern)) for pattern in _TRAINING_SOURCE_FILES)
     return (folder / "model_index.json").is_file()
 
 
@@ -150,14 +162,14 @@ def get_base_model_folder(folder: Path, index: Mapping[str, Any]) -> Path | None
 
     An adapted model stores a DDIM scheduler and, in its `unet` folder, a LoRA (arXiv 2106.09685)
     instead of full weights. Its `model_index.json` holds the default call arguments and
-    `base_model`, which is the path of the base model relative to `folder`.
+    `base_model`, which is the path of the base model (see `find_base_path`).
 
     Raises:
         ModelError: If the base is not a complete model.
     """
     if (name := index.get(BASE_KEY)) is None:
         return None
-    base = folder / str(name)
+    base = find_base_path(folder, str(name))
     if not (base / "unet" / "config.json").is_file():
         raise ModelError(
             f"`base_model` in {folder / 'model_index.json'} points to {name}, which is not a "

@@ -143,11 +143,12 @@ def choose_run_name(clips: Path, name: str | None) -> str:
 
 def _get_default_model() -> str:
     """Return the default model's name, or its path if a local model folder shadows the name."""
-    return DEFAULT_MODEL if get_built_in_folder(DEFAULT_MODEL) else str(BUILT_IN[DEFAULT_MODEL])
+    is_shadowed = get_built_in_folder(DEFAULT_MODEL, "local component") is None
+    return str(BUILT_IN[DEFAULT_MODEL]) if is_shadowed else DEFAULT_MODEL
 
 
 def _is_built_in(model: str) -> bool:
-    return (get_built_in_folder(model) or Path(model)) in BUILT_IN.values()
+    return (get_built_in_folder(model, "local component") or Path(model)) in BUILT_IN.values()
 
 
 def _derive_name(clips: Path) -> str:
