@@ -17,7 +17,7 @@ from demo_t2v.models.unet import DemoUNet
 from demo_t2v.pipeline import DemoPipeline
 from helpers import in_process
 from helpers.pipelines import latents_of, load_saved
-from helpers.program import ENVIRONMENT, PYTHON, ROOT, TIMEOUT, free_port
+from helpers.program import ENVIRONMENT, PYTHON, ROOT, TIMEOUT, free_port, run
 from helpers.systems import needs_deepspeed, needs_launcher
 
 
@@ -131,3 +131,32 @@ def test_collective_timeout_allows_for_long_previews(tmp_path: Path) -> None:
     timeouts = [json.loads(line) for line in done.stdout.splitlines()]
     assert len(timeouts) == 2
     assert min(timeouts) >= 12 * 3600
+
+
+def test_text_motion_loss_has_the_cpu_gradient_without_faulty_kernels(tmp_path: Path) -> None:
+    """MPS lacks one backward kernel, and another is wrong on CUDA for channels-last inputs."""
+    program = """if True:
+        import sys, torch
+        sys.path.insert(0, sys.argv[1])
+        import fake_gpu
+        from demo_t2v.losses.motion import text_motion_loss
+        from demo_t2v.losses.optical_flow import lucas_kanade
+        def checked(op, *args, compute=fake_gpu.compute, **kwargs):
+            assert "_aa_backward" not in op.name()
+            assert "avg_pool2d_backward" not in op.name() or args[1].is_contiguous()
+            return compute(op, *args, **kwargs)
+        fake_gpu.compute = checked
+        fake_gpu.install()
+        torch.manual_seed(0)
+        maps = torch.rand(2, 8, 11, 1) + 0.1 * torch.rand(2, 8, 11, 3)
+        flow = torch.randn(2, 2, 2, 32, 44)
+        gradients = []
+        for device in ("cpu", fake_gpu.KIND):
+            attention = maps.clone().to(device).requires_grad_()
+            text_motion_loss([attention], lucas_kanade, flow.to(device)).backward()
+            gradients.append(attention.grad.cpu())
+        print(float((gradients[1] - gradients[0]).norm() / gradients[0].norm()))
+    """
+    done = run(tmp_path, "-c", program, ROOT / "scripts/gpu", command=(PYTHON,))
+    assert done.returncode == 0, done.stderr
+    assert float(done.stdout) < 5e-3

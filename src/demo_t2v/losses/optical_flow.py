@@ -77,7 +77,18 @@ def clip_flow(estimator: FlowEstimator, clips: Tensor, size: tuple[int, int]) ->
 
 def resize(frames: Tensor, size: tuple[int, int]) -> Tensor:
     """Resize frames (N, C, H, W) to `size` with antialiased bilinear interpolation."""
+    if frames.requires_grad and frames.device.type not in ("cpu", "cuda"):
+        return _resize_with_matrices(frames, size)  # MPS has no backward kernel for antialiasing
     return F.interpolate(frames, size, mode="bilinear", align_corners=False, antialias=True)
+
+
+def _resize_with_matrices(frames: Tensor, size: tuple[int, int]) -> Tensor:
+    """Apply `resize` as one linear map per axis, found by resizing an identity matrix."""
+    height, width = frames.shape[2:]
+    rows = resize(torch.eye(height)[None, None], (size[0], height))[0, 0]
+    columns = resize(torch.eye(width)[None, None], (width, size[1]))[0, 0]
+    with torch.autocast(frames.device.type, enabled=False):
+        return rows.to(frames) @ frames @ columns.to(frames)
 
 
 def resize_flow(flow: Tensor, size: tuple[int, int]) -> Tensor:
@@ -129,8 +140,10 @@ def _build_normal_equations(first: Tensor, second: Tensor, flow: Tensor) -> tupl
 
 def _blur(images: Tensor) -> Tensor:
     """Apply two box filters, which approximate a Gaussian, to images (N, C, H, W)."""
-    # The CPU kernel is vectorized only over the channels of a channels-last tensor.
-    planes = images.flatten(0, 1)[None].contiguous(memory_format=torch.channels_last)
+    # The CPU kernel is vectorized only over the channels of a channels-last tensor. With that
+    # layout, CUDA computes wrong gradients before torch 2.14 (pytorch/pytorch#188344).
+    layout = torch.channels_last if images.device.type == "cpu" else torch.contiguous_format
+    planes = images.flatten(0, 1)[None].contiguous(memory_format=layout)
     for _ in range(2):
         planes = F.avg_pool2d(planes, WINDOW, stride=1, padding=WINDOW // 2)
     return planes.contiguous().view_as(images)
