@@ -375,3 +375,22 @@ def test_missing_weight_path_is_rejected(tmp_path: Path, name: str) -> None:
             ConfigError, match=r"`pretrained` path .* does not exist\. Run `bash models/down"
         ):
             load(InferenceConfig, file, overrides)
+
+
+@pytest.mark.parametrize(
+    ("overrides", "options", "warns"),
+    [
+        ([], {}, True),
+        (["max_frames=24"], {}, True),
+        ([], {"num_frames": 24}, True),
+        (["window_frames=null"], {}, True),
+        (["max_frames=16"], {}, False),
+        (["window_frames=24"], {}, False),
+        ([], {"window_frames": 16}, False),
+    ],
+)
+def test_long_video_gets_a_warning_about_windows(files, caplog, overrides, options, warns):
+    text = files[0].read_text("utf-8")
+    files[0].write_text(text.replace("max_frames: 16", "max_frames: 24"), "utf-8")
+    load(InferenceConfig, files[0], overrides, options)
+    assert ("`window_frames=24`" in caplog.text) == warns

@@ -25,6 +25,7 @@ _USED_WITHOUT_DEEPSPEED: Final = {"optimizer.params.lr", "optimizer.params.weigh
 _RECIPE_BATCH: Final = {"train_micro_batch_size_per_gpu": 4, "gradient_accumulation_steps": 4}
 _RECIPE_LR: Final = 5e-5
 """Defaults from the official DeepSpeed config, used for settings that are missing or "auto"."""
+_TRAINED_FRAMES: Final = 16
 _TASKS: Final = {"inference_t2v_deepspeed": "generate", "train_t2v_deepspeed": "train"}
 _OFFICIAL_SECTIONS: Final = {
     *("TASK_TYPE", "Pretrain", "embedder", "motion_encoder", "clip_visual", "auto_encoder"),
@@ -186,14 +187,14 @@ def _get_square_size(size: Any) -> Any:
 
 
 def translate_official_config(
-    tree: Tree, fields: Collection[str], given: Collection[str]
+    tree: Tree, fields: Collection[str], given: Tree
 ) -> tuple[dict[str, Any], list[str]]:
     """Translate an official config to this project's keys.
 
     Args:
         tree: The parsed official config.
         fields: The top-level keys of the target config class.
-        given: The keys that the caller overrides.
+        given: The values that the caller overrides, by key.
 
     Returns:
         The translated config and a list of warnings to log. Unknown keys are kept so that
@@ -244,6 +245,8 @@ def translate_official_config(
     )
     if command == "train" and "deepspeed_config" in given:  # DeepSpeed was turned off
         notes += _get_deepspeed_only_warnings(tree.get("deepspeed_config"))
+    if command == "generate":
+        notes += _get_window_warnings({**shared, **given})
     official = {
         key: value for key, value in translated.items() if key not in shared.keys() - _OTHER_KEYS
     }
@@ -278,13 +281,27 @@ def _translate_inference(flat: dict[str, Any], given: Collection[str]) -> dict[s
     return translated
 
 
+def _get_window_warnings(settings: Tree) -> list[str]:
+    """Return a warning if sliding windows make the video differ from the official result."""
+    try:
+        frames = int(resolve_scalars(settings["num_frames"]))
+    except (KeyError, OverflowError, TypeError, ValueError):  # validation reports invalid counts
+        return []
+    if frames <= _TRAINED_FRAMES or resolve_scalars(settings.get("window_frames")) is not None:
+        return []
+    return [
+        f"Videos of more than {_TRAINED_FRAMES} frames are denoised in sliding windows, unlike in "
+        f"the official code. To denoise all frames at once, pass `window_frames={frames}`."
+    ]
+
+
 def _translate_training(flat: dict[str, Any], given: Collection[str]) -> dict[str, Any]:
     settings = _read_deepspeed_settings(
         flat.get("deepspeed_config"),
         needed="deepspeed_config" not in given,
         has_batch_size="batch_size" in flat or "batch_size" in given,
     )
-    size, frames = flat.pop("resolution", [256, 256]), flat.pop("num_frames", 16)
+    size, frames = flat.pop("resolution", [256, 256]), flat.pop("num_frames", _TRAINED_FRAMES)
     size = _get_square_size(flat.pop("train_dataset.resolution", size))
     translated = settings | {
         "task": "denoiser",
