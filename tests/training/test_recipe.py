@@ -1,13 +1,16 @@
 """Tests for the recipe runner, its time budget and the recipes of the built-in models."""
 
 import json
+import shutil
 from pathlib import Path
 from typing import Any
 
 import pytest
 import torch
+import yaml
 
 from demo_t2v.config import ConfigError, load
+from demo_t2v.core.messages import warn_once
 from demo_t2v.core.operating_system import IS_FORK_SAFE
 from demo_t2v.training.config import AnyTrainConfig, resolve_models
 from demo_t2v.training.data import samples
@@ -16,8 +19,11 @@ from demo_t2v.training.recipe import config as recipe_config
 from demo_t2v.training.recipe import scratch_stages
 from demo_t2v.training.recipe.budget import TimeBudget, rescale_schedule
 from demo_t2v.training.recipe.config import Recipe
+from demo_t2v.training.recipe.runner import run_recipe
 from demo_t2v.training.tasks import make_task
+from helpers.datasets import LATENTS, configure
 from helpers.program import ROOT
+from helpers.stages import assert_same_weights
 
 
 def read(name: str, out: Path, *overrides: str) -> Recipe:
@@ -167,3 +173,39 @@ def test_from_scratch_precision_follows_the_gpu(monkeypatch, device, has_bf16, p
     monkeypatch.setattr(scratch_stages, "get_process_device", lambda: device)
     monkeypatch.setattr(torch.cuda, "is_bf16_supported", lambda **_: has_bf16)
     assert scratch_stages.choose_precision() == precision
+
+
+def test_override_of_the_former_stage_selects_the_former_recipe(tmp_path, caplog):
+    warn_once.cache_clear()
+    stages = load_stages(read("tiny", tmp_path, "demo.num_steps=6000"))
+    assert {name: config.num_steps for name, config in stages.items()} == {"demo": 6000}
+    assert "poses, details, clips" in caplog.text
+    with pytest.raises(ConfigError, match="demo"):
+        read("tiny", tmp_path, "demo.num_steps=6000", "clips.num_steps=1")
+
+
+def test_new_stage_replaces_the_final_model_and_keeps_the_old_one(world, tmp_path, caplog):
+    def train(*names):
+        stages = [{"name": name, "description": name, "minutes": 1} for name in names]
+        content = {
+            "out": str(tmp_path),
+            "stages": stages,
+            "models": {"final": {"stage": names[-1]}},
+        }
+        file = tmp_path / "recipe.yaml"
+        file.write_text(yaml.safe_dump(content), encoding="utf-8")
+        list(run_recipe(Recipe.read(file, [*LATENTS, "latents=null"])))
+
+    configure(world, tmp_path)
+    more = yaml.safe_load((tmp_path / "train.yaml").read_text("utf-8"))
+    more |= {"log_dir": str(tmp_path / "more"), "base": str(tmp_path / "train/final")}
+    (tmp_path / "more.yaml").write_text(yaml.safe_dump(more), encoding="utf-8")
+    train("train")
+    train("train", "more")
+    assert "final-previous-1" in caplog.text
+    assert_same_weights(tmp_path / "final/unet", tmp_path / "more/final/unet")
+    assert_same_weights(tmp_path / "final-previous-1/unet", tmp_path / "train/final/unet")
+    shutil.rmtree(tmp_path / "train")
+    train("train", "more")
+    assert "The stage more is already finished" in caplog.text
+    assert not (tmp_path / "final-previous-2").exists()

@@ -12,15 +12,11 @@ from contextlib import closing
 from dataclasses import dataclass
 from typing import Final
 
-import torch
-from diffusers import AutoencoderKL
-
 from demo_t2v.config import ConfigError
-from demo_t2v.core.atomic_io import atomic_write
 from demo_t2v.core.errors import CommandStopped
 from demo_t2v.core.launch import get_world_size
-from demo_t2v.loaders.model_folder import load_component
-from demo_t2v.model_zoo.resolve import load_pipeline
+from demo_t2v.core.messages import warn_once
+from demo_t2v.training.recipe.assembly import assemble_models
 from demo_t2v.training.recipe.budget import MEASURING, TimeBudget
 from demo_t2v.training.recipe.config import Recipe, Stage
 from demo_t2v.training.requirements import check_requirements
@@ -78,6 +74,8 @@ def run_recipe(
         for number, stage in enumerate(stages, start=1):
             is_finished = recipe.get_final_folder(stage.name).exists()
             yield RecipeProgress(stage, number, is_finished)
+            if not is_finished:
+                _warn_about_finished_dependents(recipe, stage)
             later = stages[number:]
             is_timed = budget is not None and not all(map(recipe.has_fixed_steps, later))
             steps = _count_equivalent_steps(recipe, later, stage)
@@ -88,7 +86,7 @@ def run_recipe(
                 if budget and is_timed:
                     left = max(record["seconds_left"], budget.get_remaining_seconds())
                 yield RecipeProgress(stage, number, False, record, num_steps, left)
-            _assemble_models(recipe)
+            assemble_models(recipe, stage)
 
 
 def _count_equivalent_steps(recipe: Recipe, stages: Sequence[Stage], current: Stage) -> float:
@@ -153,18 +151,13 @@ def _train_with_torchrun(recipe: Recipe, stage: Stage, processes: int) -> Iterat
         )
 
 
-def _assemble_models(recipe: Recipe) -> None:
-    """Save each model whose stages have all finished, in case a later stage fails."""
-    for name, model in recipe.config.models.items():
-        source, vae = (
-            recipe.get_final_folder(item) for item in (model.stage, model.vae or model.stage)
-        )
-        if (recipe.out / name).exists() or not (source.exists() and vae.exists()):
-            continue
-        pipeline = load_pipeline(str(source), "cpu", "float32")
-        if model.vae is not None:
-            pipeline.register_modules(
-                vae=load_component(AutoencoderKL, vae / "vae", dtype=torch.float32)
+def _warn_about_finished_dependents(recipe: Recipe, stage: Stage) -> None:
+    """Warn about finished stages that started from weights that `stage` is about to train."""
+    final = recipe.get_final_folder(stage.name)
+    for other in recipe.config.stages:
+        config = recipe.load_stage(other)
+        if final in dict(config).values() and recipe.get_final_folder(other.name).exists():
+            warn_once(
+                f"The stage {other.name} is already finished, so it will not use the new weights "
+                f"of {stage.name}. To train it again, delete {config.log_dir}."
             )
-        with atomic_write(recipe.out / name) as partial:
-            pipeline.save_pretrained(partial)

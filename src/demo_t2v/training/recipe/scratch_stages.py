@@ -12,6 +12,7 @@ import torch
 from demo_t2v.core.checkpoint_layout import (
     FINAL_FOLDER,
 )
+from demo_t2v.core.cpus import count_cpus
 from demo_t2v.core.devices import get_process_device, is_cpu_training
 from demo_t2v.training.recipe.config import Stage
 
@@ -52,7 +53,8 @@ SIZES: Final = (
 
 def count_core_minutes(minutes: float) -> float:
     """Convert a time budget on this machine to the equivalent minutes on a single CPU core."""
-    return minutes * (min(torch.get_num_threads(), MAX_CORES) if is_cpu_training() else GPU_CORES)
+    cores = min(torch.get_num_threads(), count_cpus(), MAX_CORES)
+    return minutes * (cores if is_cpu_training() else GPU_CORES)
 
 
 def choose_size(core_minutes: float, seconds: float) -> ModelSize:

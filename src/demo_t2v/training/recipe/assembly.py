@@ -1,0 +1,66 @@
+"""Assemble the models of a recipe from the outputs of its stages."""
+
+from __future__ import annotations
+
+import logging
+from itertools import count
+from pathlib import Path
+
+import torch
+from diffusers import AutoencoderKL
+
+from demo_t2v.core.atomic_io import atomic_write, move_path
+from demo_t2v.core.errors import UserError
+from demo_t2v.loaders.model_folder import load_component
+from demo_t2v.model_zoo.resolve import load_pipeline
+from demo_t2v.pipeline import DemoPipeline
+from demo_t2v.training.recipe.config import Recipe, Stage
+
+_log = logging.getLogger(__name__)
+
+
+def assemble_models(recipe: Recipe, finished: Stage) -> None:
+    """Save each model that the stage `finished` completes, in case a later stage fails.
+
+    An existing model is kept if it has the same weights, and renamed otherwise.
+    """
+    for name, model in recipe.config.models.items():
+        stages = [stage for stage in recipe.config.stages if stage.name in (model.stage, model.vae)]
+        if stages[-1] != finished:
+            continue
+        pipeline = load_pipeline(str(recipe.get_final_folder(model.stage)), "cpu", "float32")
+        if model.vae is not None:
+            vae = recipe.get_final_folder(model.vae) / "vae"
+            pipeline.register_modules(vae=load_component(AutoencoderKL, vae, dtype=torch.float32))
+        folder = recipe.out / name
+        if folder.exists() and _has_weights_of(folder, pipeline):
+            continue
+        with atomic_write(folder) as partial:
+            pipeline.save_pretrained(partial)
+            if folder.exists():
+                _keep_previous_model(folder)
+
+
+def _has_weights_of(folder: Path, pipeline: DemoPipeline) -> bool:
+    """Compare all weights, allowing for the rounding of a LoRA that another CPU has merged."""
+    try:
+        saved = _collect_weights(load_pipeline(str(folder), "cpu", "float32"))
+        torch.testing.assert_close(saved, _collect_weights(pipeline), rtol=1e-6, atol=1e-7)
+    except (AssertionError, UserError):
+        return False
+    return True
+
+
+def _collect_weights(pipeline: DemoPipeline) -> dict[str, dict[str, torch.Tensor]]:
+    return {
+        name: dict(component.state_dict())
+        for name, component in pipeline.components.items()
+        if isinstance(component, torch.nn.Module)
+    }
+
+
+def _keep_previous_model(folder: Path) -> None:
+    candidates = (folder.with_name(f"{folder.name}-previous-{number}") for number in count(1))
+    previous = next(path for path in candidates if not path.exists())
+    move_path(folder, previous)
+    _log.warning("Replacing %s with the new weights. The old model is now in %s.", folder, previous)
