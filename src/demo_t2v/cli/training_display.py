@@ -87,8 +87,13 @@ class _Display(RunListener):
 def _format_record(line: Mapping[str, float]) -> str:
     """Format a log record, showing the remaining time as H:MM:SS."""
     left = timedelta(seconds=line["seconds_left"])
-    step, *metrics = (f"{name} {line[name]:.5g}" for name in line if name != "seconds_left")
+    step, *metrics = (_format_metric(name, line[name]) for name in line if name != "seconds_left")
     return "  ".join((step, f"{left} left", *metrics))
+
+
+def _format_metric(name: str, value: float) -> str:
+    is_count = name in ("step", "skipped", "loss_scale")
+    return f"{name} {value:.15g}" if is_count else f"{name} {value:.5g}"
 
 
 def _describe_prompt_dropout(settings: DenoiserTrainConfig) -> str:
