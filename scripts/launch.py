@@ -8,6 +8,7 @@ before launching, so errors are reported once and the official weights are conve
 than in every process.
 """
 
+import argparse
 import logging
 import re
 import socket
@@ -26,6 +27,8 @@ from demo_t2v.model_zoo.resolve import resolve_for_config
 from demo_t2v.training.config import AnyTrainConfig
 
 COMMANDS = ("generate", "train")
+KEEPS_CONFIG = re.compile(r"((--json|--device[ =]\S+)( |$))*")
+LAUNCHERS_WITHOUT_RANKS = ("slurm", "openmpi", "mvapich")
 KEY_AND_VALUE = re.compile(r"[\w.]+=.*", re.DOTALL)
 
 
@@ -36,7 +39,7 @@ def split(args: Sequence[str]) -> tuple[list[str], list[str]]:
     after = list(takewhile(lambda arg: arg != "--", others))
     options, overrides, resume = extract_overrides(after)
     command_args = [*overrides, *resume, *others[len(after) + 1 :]]
-    if set(extract_overrides(command_args)[0]) <= {"--json"}:
+    if KEEPS_CONFIG.fullmatch(" ".join(extract_overrides(command_args)[0])):
         command_args = ["--config", config, *command_args]
     return [*before, *options], [command, *command_args]
 
@@ -56,8 +59,26 @@ def extract_overrides(args: Sequence[str]) -> tuple[list[str], list[str], list[s
     return others, overrides, resume
 
 
+def check_launcher(options: Sequence[str]) -> None:
+    """Raise UserError for DeepSpeed options with which the processes could not find each other."""
+    parser = argparse.ArgumentParser(add_help=False, allow_abbrev=False)
+    for name in ("--launcher", "--node_rank"):
+        parser.add_argument(name, default="")
+    given, _ = parser.parse_known_args(options)
+    if given.launcher.lower() in LAUNCHERS_WITHOUT_RANKS:
+        raise UserError(
+            f"--launcher {given.launcher} is not supported, because it does not set RANK and "
+            "WORLD_SIZE. Run this script once per node with `--hostfile FILE --no_ssh --node_rank "
+            "N --master_addr HOST`, or use torchrun."
+        )
+    if "--no_ssh" in options and not given.node_rank:
+        raise UserError("--no_ssh requires --node_rank. Pass the node's index in the hostfile.")
+
+
 def with_free_port(options: Sequence[str]) -> list[str]:
     """Set `--master_port` to the requested port if it is free, and to any free port otherwise."""
+    if "--no_ssh" in options:  # this script runs on every node, and all must use the same port
+        return [*options]
     has_port = "--master_port" in options[:-1]
     index = options.index("--master_port") if has_port else 0
     with socket.socket() as sock:
@@ -97,6 +118,7 @@ def main() -> None:
     """Validate the command and launch the processes."""
     options, args = split(sys.argv[1:])
     with handle_cli_errors():
+        check_launcher(options)
         check(*args)
         from deepspeed.launcher import runner  # logs on import
 
@@ -104,7 +126,7 @@ def main() -> None:
             runner.main(
                 [*with_free_port(options), "--no_local_rank", "--module", "demo_t2v", *args]
             )
-        except (RuntimeError, ValueError) as error:  # for example, a nonexistent GPU was requested
+        except (AssertionError, RuntimeError, ValueError) as error:  # such as a nonexistent GPU
             gpu_count = f"GPUs on this machine: {torch.cuda.device_count()}"
             raise UserError(f"deepspeed {' '.join(options)}: {error} ({gpu_count})") from None
 

@@ -18,11 +18,12 @@ import yaml
 from safetensors.torch import load_file
 
 import compare_encoders
+from demo_t2v.core.errors import UserError
 from demo_t2v.loaders.model_folder import BUILT_IN
 from demo_t2v.pipeline import DemoPipeline
 from helpers.program import ENVIRONMENT, PYTHON, ROOT, TIMEOUT
 from helpers.systems import needs_bash, needs_signals
-from launch import split, with_free_port
+from launch import check_launcher, split, with_free_port
 
 TRAIN = "train --config configs/t2v_train_deepspeed.yaml"
 GENERATE = "generate --config configs/t2v_inference_deepspeed.yaml"
@@ -327,3 +328,21 @@ def test_encoder_comparison_runs_at_small_scale(
     assert [row[0] for row in rows] == [f"| {name}" for name in networks]
     compare_encoders.main()
     assert capsys.readouterr().out == f"| network |{table}"  # nothing is retrained
+
+
+@pytest.mark.parametrize("port", [[], ["--master_port", "1"], ["--master_port=1"]])
+def test_nodes_without_ssh_keep_their_common_port(port):
+    options = ["--no_ssh", "--node_rank", "1", *port]
+    check_launcher(options)
+    assert with_free_port(options) == options
+
+
+@pytest.mark.parametrize("options", ["--launcher slurm", "--launcher=OpenMPI", "--no_ssh"])
+def test_launches_without_ranks_are_refused(options):
+    with pytest.raises(UserError, match="--node_rank"):
+        check_launcher(options.split())
+
+
+def test_device_option_keeps_the_default_config():
+    _, command = split(["train", "a.yaml", "--", "--device", "cpu", "--json"])
+    assert command == ["train", "--config", "a.yaml", "--device", "cpu", "--json"]
