@@ -13,7 +13,6 @@ stage, and STAGE.KEY=VALUE in one stage.
 from __future__ import annotations
 
 import argparse
-import os
 import subprocess
 import sys
 from pathlib import Path
@@ -24,6 +23,7 @@ import torch
 from demo_t2v.cli.recipe import train_recipe
 from demo_t2v.cli.terminal import handle_cli_errors
 from demo_t2v.core.cpus import count_cpus
+from demo_t2v.core.devices import use_device
 from demo_t2v.training.recipe.budget import read_plans
 from demo_t2v.training.recipe.config import Recipe
 
@@ -91,15 +91,13 @@ def main() -> None:
     args = parser.parse_args()
     if args.minutes is not None and (not args.minutes > 0 or (args.processes or 1) > 1):
         parser.error("--minutes must be greater than 0 and requires a single process.")
-    if args.device == "cpu":
-        os.environ["CUDA_VISIBLE_DEVICES"] = ""
-    elif not torch.cuda.is_available():
+    if args.device == "cuda" and not torch.cuda.is_available():
         parser.error("--device cuda was requested, but PyTorch cannot find a GPU.")
     devices = torch.cuda.device_count() if args.device == "cuda" else min(2, count_cpus())
     default_processes = 1 << (devices.bit_length() - 1)  # a power of two divides the batches evenly
     is_single = args.minutes or sys.platform != "linux"  # several processes need Linux
     processes = args.processes or (1 if is_single else default_processes)
-    with handle_cli_errors():
+    with handle_cli_errors(), use_device(args.device):
         file = CONFIGS / args.world / "recipe.yaml"
         recipe = Recipe.read(file, args.overrides, args.out, processes)
         train_recipe(recipe, args.minutes, processes)

@@ -35,6 +35,7 @@ def pytest_configure(config: pytest.Config) -> None:
     """Set up the environment and the fork server folder that all test processes share."""
     os.environ.setdefault("OMP_NUM_THREADS", "1")  # must precede the NumPy and torch imports
     os.environ["GRADIO_ANALYTICS_ENABLED"] = "False"  # keep Gradio off the network
+    hide_accelerators()
     gc.set_threshold(50_000)  # as in the CLI; importing and building models create many objects
     if "FORK_SERVER" not in os.environ:
         folder = tempfile.TemporaryDirectory(prefix="fork-server-", ignore_cleanup_errors=True)
@@ -54,6 +55,16 @@ def pytest_configure(config: pytest.Config) -> None:
         raft_weights = Path(folder.name, "torch/hub/checkpoints/raft_small_C_T_V2-01064c6d.pth")
         raft_weights.parent.mkdir(parents=True)
         raft_weights.touch()
+
+
+def hide_accelerators() -> None:
+    """Run every test and its subprocesses on the CPU, even if this machine has a GPU."""
+    os.environ["DEMO_T2V_DEVICE"] = "cpu"  # also covers MPS, which no variable can hide
+    os.environ["DS_ACCELERATOR"] = "cpu"
+    # Windows drops empty variables, and the DeepSpeed launcher would take -1 for an index.
+    os.environ["CUDA_VISIBLE_DEVICES"] = "-1" if os.name == "nt" else ""
+    # Otherwise `torch.cuda.is_available()` initializes CUDA, which a forked process cannot use.
+    os.environ["PYTORCH_NVML_BASED_CUDA_CHECK"] = "1"
 
 
 def skip_compiler_optimizations() -> None:
@@ -101,6 +112,12 @@ def _freeze_survivors() -> None:
     """Hide long-lived objects from the garbage collector, so that a full collection is fast."""
     gc.collect()
     gc.freeze()
+
+
+@pytest.fixture
+def auto_device(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Let the device `auto` find the accelerator that a test simulates."""
+    monkeypatch.delenv("DEMO_T2V_DEVICE")
 
 
 @pytest.fixture

@@ -16,6 +16,7 @@ values gets zeros.
 from __future__ import annotations
 
 import mmap
+import os
 import threading
 import weakref
 from collections.abc import Callable
@@ -29,6 +30,8 @@ from torch import Tensor
 from torch.fx.experimental import _config as fx_config
 from torch.library import Library, fallthrough_kernel
 from torch.utils.backend_registration import _setup_privateuseone_for_python_backend
+
+from demo_t2v.core.devices import DEVICE_VARIABLE
 
 KIND: Final = "pretended"
 _BLOCK: Final = 512
@@ -358,7 +361,10 @@ def _operation(name: str) -> Any:
 def install(numbers: bool = True, total_memory: int = 16 << 30) -> None:
     """Register the simulated device as this process's accelerator for torch and accelerate."""
     gpu.contents, gpu.total_memory = torch.device("cpu" if numbers else "meta"), total_memory
+    os.environ.pop(DEVICE_VARIABLE, None)
+    os.environ["USE_HUB_KERNELS"] = "NO"  # transformers looks up kernels for real devices only
     _setup_privateuseone_for_python_backend(KIND, gpu)
+    torch.accelerator.empty_cache = gpu.empty_cache  # torch's own needs a C++ allocator
     PartialState.default_device = property(lambda _: torch.device(KIND, 0))
     # Keep parameter objects identical when a model moves between devices, as on a real GPU.
     torch.__future__.set_swap_module_params_on_conversion(True)

@@ -32,6 +32,7 @@ from demo_t2v.models.unet import DemoUNet
 from demo_t2v.pipeline import DemoPipeline
 from helpers import in_process
 
+pytestmark = pytest.mark.usefixtures("auto_device")
 no_gpu = pytest.mark.skipif(
     torch.accelerator.is_available(), reason="requires a machine without a GPU"
 )

@@ -23,6 +23,7 @@ CU130 = f"install torch==2.13.0+cu130 torchvision==0.28.0+cu130 {INDEX}/cu130`"
 CU126_TARGETS = ["sm_50", "sm_60", "sm_70", "sm_75", "sm_80", "sm_86", "sm_90"]
 CU130_TARGETS = ["sm_75", "sm_80", "sm_86", "sm_90", "sm_100", "sm_120"]
 
+pytestmark = pytest.mark.usefixtures("auto_device")
 no_gpu = pytest.mark.skipif(torch.accelerator.is_available(), reason="requires no GPU")
 
 

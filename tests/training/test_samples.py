@@ -309,17 +309,10 @@ def test_data_error_from_a_worker_is_one_line(
         batches(prepared_task(config), config)
 
 
-def test_unsupported_worker_configs_are_rejected(
-    world: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_workers_are_rejected_for_streamed_shards(world: Path, tmp_path: Path) -> None:
     shards = configure(world, tmp_path, "shards", "latents=null", "num_workers=2")
     with pytest.raises(ConfigError, match="`num_workers` is not supported when streaming shards"):
         prepared_task(shards)
-    monkeypatch.setattr(data_samples, "get_process_device", lambda: "cuda:0")
-    words = [*LATENTS, "latents=null", "num_workers=2"]
-    with pytest.raises(ConfigError, match=r"workers cannot use the GPU, .*: latents. To use"):
-        prepared_task(configure(world, tmp_path, "sprites", *words))
-    prepared_task(configure(world, tmp_path, "sprites", *words, "encode_in_step=true"))
 
 
 @pytest.mark.parametrize(

@@ -12,6 +12,8 @@ import typer
 from demo_t2v.cli.recipe import train_from_scratch, train_recipe
 from demo_t2v.cli.terminal import reserve_stdout
 from demo_t2v.config import ConfigError, load
+from demo_t2v.config.values import check_device
+from demo_t2v.core.devices import use_device
 from demo_t2v.core.launch import get_world_size
 
 _EXAMPLES: Final = """Examples:
@@ -92,11 +94,18 @@ def train(
         float | None,
         typer.Option(help="Time budget for --from-scratch (default: 30) or --recipe."),
     ] = None,
+    device: Annotated[
+        str, typer.Option(metavar="NAME", help="cpu, cuda, cuda:1, mps or xpu.")
+    ] = "auto",
 ) -> None:
     """Train a LoRA, fine-tune a model, or train a new model from scratch.
 
     Run the same command again to resume from the latest checkpoint.
     """
+    try:
+        device = check_device(device)
+    except ValueError as error:
+        raise ConfigError(f"--device: {error}") from None
     layout = {"captions": captions, "path_column": path_column, "caption_column": caption_column}
     overrides = [
         *(overrides or []),
@@ -110,7 +119,7 @@ def train(
     if from_scratch or recipe is not None or minutes is not None:
         options = {"--config": config, "--model": model, "--resume": resume != "auto"}
         _check_recipe_options(from_scratch, recipe, minutes, clips, name, options)
-        with reserve_stdout() as report:
+        with reserve_stdout() as report, use_device(device):
             records = report if as_json else None
             if clips is not None:
                 train_from_scratch(clips, name, minutes, overrides, records)
@@ -119,7 +128,7 @@ def train(
 
                 train_recipe(Recipe.read(recipe, overrides), minutes, report=records)
         return
-    with reserve_stdout() as report:
+    with reserve_stdout() as report, use_device(device):
         from demo_t2v.training.config import AnyTrainConfig
 
         if clips is not None and config is None:

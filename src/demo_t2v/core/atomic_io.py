@@ -65,15 +65,19 @@ def describe_os_error(error: OSError, file: Path) -> str:
 
 
 def check_free_space(
-    folder: Path, needed: int, remedy: str, error_type: type[UserError] = UserError
+    folder: Path,
+    needed: int,
+    remedy: str,
+    error_type: type[UserError] = UserError,
+    subject: str = "The download",
 ) -> Path:
     """Raise `error_type` unless `needed` bytes fit into `folder`. Return its existing ancestor."""
     while not folder.exists():
         folder = folder.parent
     if needed > (free := shutil.disk_usage(folder).free):
         raise error_type(
-            f"Not enough disk space in {folder}. The download needs {needed / 1e9:.1f} GB, but "
-            f"only {free / 1e9:.1f} GB is free. {remedy}"
+            f"Not enough disk space in {folder}. {subject} needs {needed / 1e9:,.1f} GB, but "
+            f"only {free / 1e9:,.1f} GB is free. {remedy}"
         )
     return folder
 

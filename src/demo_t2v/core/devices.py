@@ -3,11 +3,14 @@
 from __future__ import annotations
 
 import gc
+import os
 import re
+from collections.abc import Iterator
+from contextlib import contextmanager
 from typing import TYPE_CHECKING, Any, Final
 
 from demo_t2v.core.errors import UserError
-from demo_t2v.core.launch import get_local_rank, get_world_size
+from demo_t2v.core.launch import get_local_rank, get_local_world_size, get_world_size
 from demo_t2v.core.messages import warn_once
 from demo_t2v.core.operating_system import get_peak_rss
 from demo_t2v.core.torch_builds import diagnose_unsupported_gpu, diagnose_unused_gpu
@@ -17,6 +20,8 @@ if TYPE_CHECKING:
 
 SHARED_MEMORY: Final = ("cpu", "mps")
 """Device types that use system RAM rather than dedicated memory."""
+DEVICE_VARIABLE: Final = "DEMO_T2V_DEVICE"
+"""The environment variable through which `use_device` reaches threads and child processes."""
 
 _UNSUPPORTED: Final = (
     r"operator '(?P<what>[\w:.]+)' is not currently \w+ \w+ the (?P<kind>\w+) device",
@@ -39,6 +44,8 @@ def resolve_device(device: str, dtype: str) -> tuple[str, str]:
     Raises UserError if the device is unavailable or if this build of torch does not support it.
     """
     accelerator = _get_accelerator_type()
+    if device == "auto":
+        device = os.environ.get(DEVICE_VARIABLE) or device
     if device == "auto":
         device = accelerator or "cpu"
         if accelerator is None and (problem := diagnose_unused_gpu()):
@@ -66,6 +73,38 @@ def resolve_device(device: str, dtype: str) -> tuple[str, str]:
 def get_process_device() -> str:
     """Return this process's default device, such as `cuda:0`, or `cpu` if it has no accelerator."""
     return resolve_device("auto", "auto")[0]
+
+
+@contextmanager
+def use_device(device: str) -> Iterator[None]:
+    """Make `device` the default device of this process and its children inside the block.
+
+    Raises UserError if the device is unavailable, or if several processes would share one GPU.
+    """
+    if device == "auto":
+        yield
+        return
+    kind, _, index = device.partition(":")
+    if index and get_local_world_size() > 1:
+        raise UserError(
+            f"--device {device} would put all processes on one device. Use --device {kind}, and "
+            "select the GPUs with the launcher or with CUDA_VISIBLE_DEVICES."
+        )
+    variables = {DEVICE_VARIABLE: device}
+    # accelerate and DeepSpeed choose their own device.
+    if kind == "cpu":
+        variables |= {"CUDA_VISIBLE_DEVICES": "-1", "DS_ACCELERATOR": "cpu"}
+    elif index:
+        variables["ACCELERATE_TORCH_DEVICE"] = device
+    previous = {name: os.environ[name] for name in variables if name in os.environ}
+    os.environ.update(variables)
+    try:
+        set_process_device()
+        yield
+    finally:
+        for name in variables:
+            os.environ.pop(name, None)
+        os.environ.update(previous)
 
 
 def set_process_device() -> None:

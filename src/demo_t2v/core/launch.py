@@ -7,7 +7,8 @@ import logging
 import os
 import socket
 import sys
-from typing import Final, NoReturn
+from datetime import timedelta
+from typing import Any, Final, NoReturn
 
 from demo_t2v.core.operating_system import SHUTDOWN_SIGNALS as SHUTDOWN_SIGNALS
 
@@ -41,6 +42,22 @@ def get_world_size() -> int:
     `WORLD_SIZE` alone is not trusted, because some clusters set it even when no launcher is used.
     """
     return int(os.environ.get("WORLD_SIZE", "1")) if is_distributed_launch() else 1
+
+
+def get_local_world_size() -> int:
+    """Return the number of processes on this node, or 1 if the launcher does not say."""
+    size = os.environ.get("LOCAL_WORLD_SIZE") or os.environ.get("LOCAL_SIZE")  # torchrun, DeepSpeed
+    return min(int(size or 1), get_world_size())
+
+
+def connect_to_store(timeout: timedelta = timedelta(minutes=30)) -> Any:
+    """Return a key-value store that all processes of the launcher share (collective)."""
+    from torch.distributed import PrefixStore, rendezvous  # type: ignore[attr-defined]
+
+    store, _, _ = next(rendezvous("env://", timeout=timeout))
+    # The store survives restarts by the launcher, so use fresh keys for each attempt.
+    attempt = os.environ.get("TORCHELASTIC_RESTART_COUNT", "0")
+    return PrefixStore(f"demo-t2v/{attempt}", store)
 
 
 def set_default_environment() -> None:

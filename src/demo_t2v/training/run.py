@@ -10,6 +10,7 @@ from demo_t2v.training.checkpointing import Resume
 from demo_t2v.training.config import AnyTrainConfig
 from demo_t2v.training.preflight import prepare_config
 from demo_t2v.training.run_lock import lock_run
+from demo_t2v.training.shared_folder import require_shared_folder
 
 Record = Mapping[str, float]
 
@@ -39,7 +40,7 @@ def train_stage(
     """
     listener = listener or RunListener()
     config = prepare_config(requested, resume)
-    with lock_run(config.log_dir):  # lock before encoding any clips
+    with lock_run(config.log_dir), require_shared_folder(config.log_dir):  # before encoding clips
         # These modules take seconds to import, so bad input is reported first.
         from demo_t2v.training.data.feature_cache import prepare_feature_cache
         from demo_t2v.training.logging import RunLogger

@@ -8,4 +8,5 @@
 - `order`: map a sample index to a dataset, an epoch and a clip.
 - `samples`: load samples from the cache, on the fly or from shards.
 - `prefetch`: load the next micro-batch during the current step.
+- `workers`: load batches or decode clips in other processes.
 """

@@ -4,15 +4,18 @@ from __future__ import annotations
 
 import hashlib
 import json
-from collections.abc import Iterator
+import tarfile
+from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
-from pathlib import Path
+from functools import cached_property
+from pathlib import Path, PurePosixPath
+from statistics import fmean
 from typing import Any, Final
 
 from demo_t2v.data.clips.bad_videos import BadVideoTracker
 from demo_t2v.data.clips.shards import list_shard_files
 from demo_t2v.data.clips.source import CaptionedClip, ClipSource
-from demo_t2v.data.clips.video_clips import VideoClips
+from demo_t2v.data.clips.video_clips import MAX_INSPECTED_VIDEOS, VideoClips
 from demo_t2v.training.config import (
     CustomDatasetConfig,
     DenoiserTrainConfig,
@@ -75,6 +78,17 @@ class SourceChunks:
             else:
                 yield self.source.clip(index, seed)
 
+    def estimate_clips(self, numbers: Sequence[int]) -> float:
+        """Estimate the number of clips in the given chunks, opening only a few videos."""
+        if self.endless:
+            return CHUNK_SIZE * len(numbers)
+        total = len(self.source)
+        videos = sum(min(CHUNK_SIZE, total - number * CHUNK_SIZE) for number in numbers)
+        if not isinstance(self.source, VideoClips):
+            return videos
+        rows = range(0, total, -(-total // MAX_INSPECTED_VIDEOS))
+        return videos * fmean(map(self.source.count_segments, rows))
+
     def get_file_stats(self, number: int) -> dict[str, list[int]]:
         """Return the size and mtime of each video in a chunk, plus path and caption checksums.
 
@@ -110,6 +124,20 @@ class ShardChunks:
         stream = open_stream(self._config, self._dataset, self._files[number])
         stream.bad = self.bad
         return iter(stream)
+
+    def estimate_clips(self, numbers: Sequence[int]) -> float:
+        """Estimate the number of clips in the given tar files from their sizes."""
+        return self._clips_per_byte * sum(self._files[number].stat().st_size for number in numbers)
+
+    @cached_property
+    def _clips_per_byte(self) -> float:
+        try:
+            with tarfile.open(self._files[0]) as shard:
+                paths = [PurePosixPath(member.name) for member in shard if member.isfile()]
+        except (tarfile.TarError, EOFError):  # reported when the shard is encoded
+            return 0.0
+        keys = {(path.parent, path.name.partition(".")[0]) for path in paths}
+        return len(keys) / self._files[0].stat().st_size
 
     def get_file_stats(self, number: int) -> dict[str, list[int]]:  # noqa: ARG002
         """Return an empty dict, because the shard sizes are already part of the cache key."""

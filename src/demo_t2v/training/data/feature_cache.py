@@ -26,7 +26,7 @@ from safetensors.torch import save_file
 from torch import Tensor
 
 from demo_t2v.config import ConfigError
-from demo_t2v.core.atomic_io import atomic_write, make_folder
+from demo_t2v.core.atomic_io import atomic_write, check_free_space, make_folder
 from demo_t2v.core.launch import get_local_rank
 from demo_t2v.core.operating_system import LOCKS_OPEN_FILES
 from demo_t2v.data.clips.source import CaptionedClip
@@ -180,6 +180,8 @@ class _CacheWriter:
         self.changed: dict[str, None] = {}
         """The videos that were added or replaced, as an ordered set. The set also contains the
         entry `captions` or `paths` if the captions or the video paths have changed."""
+        self._clip_bytes: dict[str, int] = {}
+        """The size per clip of each feature for which the disk space has been checked."""
         self.incomplete = [
             number for number in range(len(self.chunks)) if self.find_missing_features(number)
         ]
@@ -261,6 +263,8 @@ class _CacheWriter:
                     text_features += [self.extractor(variant, text_names) for variant in variants]
                 alternatives[len(videos)] = clip.key, starts[clip.alternatives], clip.alternatives
             features.append(self.extractor(clip, names))
+            if len(features) == 1:
+                self._check_disk_space(features[0])
             captions.append(clip.caption)
             prompts.append((clip.content, clip.motion))
             videos.append(clip.key)
@@ -287,6 +291,25 @@ class _CacheWriter:
             file = get_feature_path(self.folder, number, name)
             with atomic_write(file) as partial:
                 save_file(named, partial, metadata=metadata)
+
+    def _check_disk_space(self, clip: Mapping[str, Tensor]) -> None:
+        """Raise ConfigError if the missing files would not fit, given the features of one clip."""
+        if clip.keys() <= self._clip_bytes.keys():
+            return
+        self._clip_bytes |= {name: tensor.nbytes for name, tensor in clip.items()}
+        needed = 0.0
+        for name, size in self._clip_bytes.items():
+            missing = [
+                number
+                for number in self.incomplete
+                if not get_feature_path(self.folder, number, name).exists()
+            ]
+            needed += size * self.chunks.estimate_clips(missing)
+        remedy = (
+            "Set `latents` to a folder on a larger disk, or pass `latents=null` to encode the "
+            "clips during training."
+        )
+        check_free_space(self.folder, round(needed), remedy, ConfigError, "The feature cache")
 
     def _find_hash_index(self, number: int, names: list[str]) -> int:
         """Return the index in `made_by` of the cache key that a chunk's files were written with.

@@ -7,15 +7,17 @@ from collections import Counter
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
 from itertools import chain
-from typing import Any, NamedTuple, Protocol
+from typing import Any, Final, NamedTuple, Protocol
 
 import numpy as np
 import torch
 from torch import Tensor
 
 from demo_t2v.config import ConfigError
+from demo_t2v.core.cpus import count_cpus
 from demo_t2v.core.devices import get_process_device
-from demo_t2v.core.launch import get_rank, get_world_size
+from demo_t2v.core.launch import get_local_world_size, get_rank, get_world_size
+from demo_t2v.core.operating_system import IS_FORK_SAFE
 from demo_t2v.data.clips.shards import ShardedClips
 from demo_t2v.data.clips.source import CaptionedClip, ClipSource
 from demo_t2v.data.errors import ClipError
@@ -37,6 +39,7 @@ from demo_t2v.training.data.overview import log_video_summary
 from demo_t2v.training.data.sources import derive_epoch_seed, open_clip_source
 from demo_t2v.training.data.videos import log_bad_videos, open_stream, open_videos, split_videos
 
+_MAX_DEFAULT_WORKERS: Final = 8
 _log = logging.getLogger(__name__)
 
 
@@ -160,6 +163,21 @@ def extract_sample(extractor: FeatureExtractor, clip: CaptionedClip) -> Sample:
     return Sample.from_features(clip.caption, features, clip.content, clip.motion)
 
 
+@dataclass(frozen=True)
+class _SampleLoader:
+    """Computes the sample for an epoch and a clip index by decoding and then encoding the clip."""
+
+    source: ClipSource
+    extractor: FeatureExtractor
+    data_seed: int
+
+    def decode(self, epoch: int, clip: int) -> CaptionedClip:
+        return self.source.clip(clip, derive_epoch_seed(self.data_seed, epoch))
+
+    def __call__(self, epoch: int, clip: int) -> Sample:
+        return extract_sample(self.extractor, self.decode(epoch, clip))
+
+
 class ClipSamples(NamedTuple):
     """Provides random access to the samples of one dataset."""
 
@@ -187,11 +205,30 @@ class OrderedSamples:
         self._datasets, self._order = datasets, order
         self.in_buckets = order.has_multiple_shapes
         self.held_out = [datasets[dataset].sample(0, clip) for dataset, clip in held_out]
+        self.decoding_workers = 0
+        """Number of workers that should call `decode` instead of building whole batches."""
+        self.decoded: Mapping[int, CaptionedClip] = {}
+        """A result of `decode`, whose clips `sample` does not decode again."""
 
     def sample(self, number: int) -> Sample:
         """Return the sample with the given index."""
         dataset, epoch, clip = self._order(number)
+        if (decoded := self.decoded.get(number)) is not None:
+            return extract_sample(self._get_loader(dataset).extractor, decoded)
         return self._datasets[dataset].sample(epoch, clip)
+
+    def decode(self, numbers: range) -> dict[int, CaptionedClip]:
+        """Decode the clips of uncached samples, without computing their features."""
+        clips = {}
+        for number in numbers:
+            dataset, epoch, clip = self._order(number)
+            clips[number] = self._get_loader(dataset).decode(epoch, clip)
+        return clips
+
+    def _get_loader(self, dataset: int) -> _SampleLoader:
+        loader = self._datasets[dataset].sample
+        assert isinstance(loader, _SampleLoader)
+        return loader
 
     def state_dict(self) -> dict[str, Any]:
         return {}
@@ -275,12 +312,28 @@ def open_samples(config: DenoiserTrainConfig) -> SampleSource:
 
 def open_uncached_samples(config: DenoiserTrainConfig, extractor: FeatureExtractor) -> SampleSource:
     """Open a sample source that uses `extractor` to compute features on the fly."""
-    _check_uncached_options(config, extractor)
+    _check_uncached_options(config)
     first = config.datasets[0]
     if isinstance(first, ShardsDatasetConfig):
         return stream_samples(config, first, extractor)
     datasets = [_open_uncached(item, extractor) for item in config.split_by_dataset()]
-    return _order_samples(config, datasets)
+    samples = _order_samples(config, datasets)
+    uses_device = any(feature.uses_device for feature in extractor.features.values())
+    if uses_device and get_process_device() != "cpu":
+        samples.decoding_workers = _count_decoding_workers(config)
+    return samples
+
+
+def _count_decoding_workers(config: DenoiserTrainConfig) -> int:
+    """Return `num_workers`, or if it is not set, the number of spare cores for video files."""
+    reads_files = all(
+        isinstance(dataset, FolderDatasetConfig | WebvidDatasetConfig)
+        for dataset in config.datasets
+    )
+    if "num_workers" in config.model_fields_set or not reads_files or not IS_FORK_SAFE:
+        return config.num_workers
+    spare_cores = count_cpus() // get_local_world_size() - 1
+    return max(0, min(spare_cores, _MAX_DEFAULT_WORKERS))
 
 
 def _order_samples(config: DenoiserTrainConfig, datasets: Sequence[ClipSamples]) -> OrderedSamples:
@@ -394,12 +447,10 @@ def make_sample_loader(
     Different clips are sampled from the videos in each epoch. The first epoch uses the same clips
     that a feature cache would store.
     """
-    return lambda epoch, clip: extract_sample(
-        extractor, source.clip(clip, derive_epoch_seed(data_seed, epoch))
-    )
+    return _SampleLoader(source, extractor, data_seed)
 
 
-def _check_uncached_options(config: DenoiserTrainConfig, extractor: FeatureExtractor) -> None:
+def _check_uncached_options(config: DenoiserTrainConfig) -> None:
     """Raise ConfigError for options that do not work without a feature cache."""
     streams = any(isinstance(dataset, ShardsDatasetConfig) for dataset in config.datasets)
     if streams and config.validation_clips:
@@ -412,18 +463,8 @@ def _check_uncached_options(config: DenoiserTrainConfig, extractor: FeatureExtra
             "Streamed shards cannot be mixed with other datasets in `train_dataset`. Set `latents` "
             "to a folder to cache all datasets first."
         )
-    if not config.num_workers:
-        return
-    if streams:
+    if streams and config.num_workers:
         raise ConfigError(
             "`num_workers` is not supported when streaming shards. Set it to 0 and use "
             "`train_dataset.threads` to decode in parallel."
-        )
-    on_gpu = [name for name, feature in extractor.features.items() if feature.uses_device]
-    if on_gpu and get_process_device() != "cpu":
-        raise ConfigError(
-            "`num_workers` must be 0 because data loader workers cannot use the GPU, which is "
-            f"needed to compute these features: {', '.join(on_gpu)}. To use workers, set `latents` "
-            "to a folder to cache the features, or set `encode_in_step: true` if only the latents "
-            "need the GPU."
         )

@@ -7,8 +7,9 @@ import os
 import torch
 
 from demo_t2v.config import ConfigError
-from demo_t2v.core.devices import is_cpu_training
-from demo_t2v.core.launch import get_world_size
+from demo_t2v.core.cpus import count_cpus
+from demo_t2v.core.devices import get_process_device, is_cpu_training
+from demo_t2v.core.launch import get_local_rank, get_local_world_size, get_world_size
 from demo_t2v.training.config import DenoiserTrainConfig, TrainConfig
 from demo_t2v.training.distributed.base import COLLECTIVE_TIMEOUT, Engine, ShardedEngine
 from demo_t2v.training.distributed.deepspeed import make_deepspeed_engine
@@ -36,6 +37,11 @@ def check_engine_options(config: TrainConfig) -> None:
             "`deepspeed_config: null`."
         )
     stage, uses_fsdp = get_zero_stage(config), config.fsdp and get_world_size() > 1
+    if stage and (torch.device(get_process_device()).index or 0) > get_local_rank():
+        raise ConfigError(
+            "DeepSpeed selects the GPU by local rank. Remove the index from --device, and select "
+            "the GPU with CUDA_VISIBLE_DEVICES."
+        )
     if (stage or uses_fsdp) and config.optimizer not in ELEMENTWISE_OPTIMIZERS:
         raise ConfigError(
             f"`optimizer: {config.optimizer}` needs full weight matrices, but "
@@ -74,6 +80,10 @@ def make_engine(task: Task, config: TrainConfig) -> Engine:
         mixed_precision="no",
         kwargs_handlers=[InitProcessGroupKwargs(timeout=COLLECTIVE_TIMEOUT)],
     )
+    if is_cpu_training() and get_world_size() > 1 and "OMP_NUM_THREADS" not in os.environ:
+        # accelerate has divided all cores of the node among the ranks, whatever the job may use.
+        cores = max(1, count_cpus() // get_local_world_size())
+        torch.set_num_threads(config.threads or min(cores, torch.get_num_threads()))
     if config.deepspeed_config is not None:
         settings, schedule = build_deepspeed_settings(config, get_world_size())
         return Engine(task, config, accelerator, schedule, get_loss_scaling(settings))

@@ -1,0 +1,66 @@
+"""Check that all nodes of a distributed run use the same run folder.
+
+Only rank 0 writes checkpoints, so a node with its own copy of the folder could never resume.
+"""
+
+from __future__ import annotations
+
+import os
+import socket
+import uuid
+from collections.abc import Iterator
+from contextlib import ExitStack, contextmanager, suppress
+from pathlib import Path
+from typing import Any
+
+from demo_t2v.config import ConfigError
+from demo_t2v.core.atomic_io import temporary_path
+from demo_t2v.core.launch import connect_to_store, get_local_world_size, get_rank, get_world_size
+from demo_t2v.training.distributed.base import COLLECTIVE_TIMEOUT
+
+
+@contextmanager
+def require_shared_folder(log_dir: Path) -> Iterator[None]:
+    """Raise ConfigError on all ranks unless they see the `log_dir` that rank 0 has created.
+
+    The store stays open until the block ends, because the process group shares its server.
+    """
+    if get_world_size() == get_local_world_size():
+        yield
+        return
+    store = connect_to_store(COLLECTIVE_TIMEOUT)
+    if outsiders := _list_outsiders(store, log_dir):
+        raise ConfigError(
+            f"The run folder {log_dir} of rank 0 is not visible to {outsiders[0]}. Set `log_dir` "
+            "to a folder on a file system that all nodes share."
+        )
+    yield
+
+
+def _list_outsiders(store: Any, log_dir: Path) -> list[str]:
+    """Describe each rank that cannot see a file that rank 0 creates (collective)."""
+    rank = get_rank()
+    ranks = range(get_world_size())
+    run = store.add(f"runs/{rank}", 1)  # a program may train several times
+    with ExitStack() as stack:
+        if rank == 0:
+            marker = stack.enter_context(temporary_path(log_dir / uuid.uuid4().hex))
+            marker.touch()
+            store.set(f"{run}/marker", marker.name)
+        is_shared = _is_visible(log_dir / store.get(f"{run}/marker").decode())
+        answer = "" if is_shared else f"rank {rank} on {socket.gethostname()}"
+        store.set(f"{run}/answer/{rank}", answer)
+        answers = [store.get(f"{run}/answer/{other}").decode() for other in ranks]
+    # Rank 0 may host the store, so it must not exit before the other ranks have read the answers.
+    store.set(f"{run}/done/{rank}", "")
+    if rank == 0:
+        store.wait([f"{run}/done/{other}" for other in ranks])
+    return [answer for answer in answers if answer]
+
+
+def _is_visible(file: Path) -> bool:
+    # An NFS client remembers that a folder was missing until it opens the folder's parent again.
+    for folder in reversed(file.absolute().parents):
+        with suppress(OSError):
+            os.scandir(folder).close()
+    return os.path.exists(file)  # noqa: PTH110 (never raises)

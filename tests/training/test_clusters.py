@@ -1,0 +1,143 @@
+"""Training in containers and on clusters: shared memory, disks, devices and several nodes."""
+
+import errno
+import os
+import shutil
+import subprocess
+from contextlib import ExitStack
+from types import SimpleNamespace
+from unittest.mock import Mock
+
+import pytest
+import torch
+
+from demo_t2v.config import ConfigError
+from demo_t2v.core.messages import warn_once
+from demo_t2v.training.data import samples
+from demo_t2v.training.data.feature_cache import prepare_feature_cache
+from demo_t2v.training.data.workers import map_in_workers
+from demo_t2v.training.distributed import engines
+from helpers import in_process
+from helpers.datasets import LATENTS, configure
+from helpers.processes import started
+from helpers.program import COMMAND, ENVIRONMENT, ON_GPU, TIMEOUT, assert_one_line, free_port, run
+from helpers.stages import AUTOENCODER, load, metrics, weights
+from helpers.stages import run as train
+from helpers.systems import needs_fork, needs_launcher
+from helpers.tiny_training import config, zero
+
+
+def set_free_space(monkeypatch, free):
+    monkeypatch.setattr(shutil, "disk_usage", lambda _: SimpleNamespace(free=free))
+
+
+@needs_fork
+@pytest.mark.usefixtures("forks")
+@pytest.mark.parametrize("free", [64 << 10, 1 << 40], ids=["small", "filled by another process"])
+def test_workers_deliver_batches_without_shared_memory(monkeypatch, free):
+    set_free_space(monkeypatch, free)
+    fail = Mock(side_effect=RuntimeError("unable to allocate shared memory(shm)"))
+    monkeypatch.setattr(torch.UntypedStorage, "_share_fd_cpu_", fail)
+    batches = map_in_workers(torch.tensor, iter([range(2), range(2, 4)]), 1)
+    assert [batch.tolist() for batch in batches] == [[0, 1], [2, 3]]
+
+
+@needs_fork
+@pytest.mark.filterwarnings("ignore::pytest.PytestUnraisableExceptionWarning")
+def test_batches_are_loaded_in_a_thread_if_workers_cannot_start(monkeypatch, caplog):
+    warn_once.cache_clear()
+    fail = Mock(side_effect=OSError(errno.ENOSPC, "No space left on device"))
+    monkeypatch.setattr("multiprocessing.synchronize.SemLock.__init__", fail)
+    assert list(map_in_workers(sum, iter([range(3), range(4)]), 1)) == [3, 6]
+    assert "--shm-size" in caplog.text
+
+
+@needs_fork
+@pytest.mark.parametrize("words", [[], ["num_workers=2"]], ids=["default", "explicit"])
+def test_workers_decode_the_clips_that_the_gpu_encodes(world, tmp_path, monkeypatch, words):
+    monkeypatch.setattr(samples, "get_process_device", lambda: "cuda:0")
+    monkeypatch.setattr(samples, "count_cpus", lambda: 3)
+    uncached = (world, tmp_path, "webvid", *LATENTS, "latents=null", "num_steps=4")
+    train(configure(*uncached, "num_workers=0", f"log_dir={tmp_path / 'serial'}"))
+    # The mocks count only the calls in this process.
+    decode = Mock(wraps=samples.derive_epoch_seed)
+    encode = Mock(wraps=samples.extract_sample)
+    monkeypatch.setattr(samples, "derive_epoch_seed", decode)
+    monkeypatch.setattr(samples, "extract_sample", encode)
+    train(configure(*uncached, *words))
+    assert (decode.call_count, encode.call_count) == (0, 8)
+    assert metrics(tmp_path / "train") == metrics(tmp_path / "serial")
+
+
+@pytest.mark.usefixtures("small_chunks")
+@pytest.mark.parametrize("kind", ["sprites", "webvid", "shards"])
+def test_cache_is_refused_only_if_its_missing_files_do_not_fit(world, tmp_path, monkeypatch, kind):
+    settings = configure(world, tmp_path, kind, *LATENTS)
+    prepare_feature_cache(settings)
+    size = sum(tensor.nbytes for tensor in weights(settings.latents).values())
+    set_free_space(monkeypatch, 0.6 * size)
+    for file in settings.latents.glob("00001.*"):
+        file.unlink()
+    prepare_feature_cache(settings)
+    shutil.rmtree(settings.latents)
+    with pytest.raises(ConfigError, match=r"The feature cache needs .*`latents=null`"):
+        prepare_feature_cache(settings)
+    assert not any(settings.latents.iterdir())
+
+
+def train_on_two_nodes(file, *folders):
+    """Return the exit code and the error output of each node."""
+    shared = {"MASTER_ADDR": "127.0.0.1", "MASTER_PORT": str(free_port()), "WORLD_SIZE": "2"}
+    shared |= {"LOCAL_RANK": "0", "LOCAL_WORLD_SIZE": "1"}
+    command = [*COMMAND, "train", "--config", file, "log_dir=run", "num_steps=1"]
+    with ExitStack() as stack:
+        nodes = []
+        for rank, folder in enumerate(folders):
+            environment = ENVIRONMENT | shared | {"RANK": str(rank)}
+            node = started(command, cwd=folder, env=environment, stderr=subprocess.PIPE)
+            nodes.append(stack.enter_context(node))
+        errors = [node.communicate(timeout=TIMEOUT)[1] for node in nodes]
+    return [(node.returncode, error) for node, error in zip(nodes, errors, strict=True)]
+
+
+@needs_launcher
+def test_nodes_train_only_if_they_share_the_run_folder(tmp_path):
+    load(tmp_path, AUTOENCODER, "vae")
+    (tmp_path / "other/run").mkdir(parents=True)
+    for code, error in train_on_two_nodes(tmp_path / "vae.yaml", tmp_path, tmp_path / "other"):
+        assert code == 2, error
+        assert "not visible to rank 1" in error
+    assert not (tmp_path / "run").exists()
+    for code, error in train_on_two_nodes(tmp_path / "vae.yaml", tmp_path, tmp_path):
+        assert code == 0, error
+    assert (tmp_path / "run/final").is_dir()
+
+
+@pytest.mark.parametrize("device", ["cpu", "pretended:0"])
+def test_device_option_selects_the_training_device(world, tmp_path, device):
+    """Only a GPU trains in fp16, which logs a loss scale."""
+    configure(world, tmp_path, "webvid")
+    words = (*LATENTS, "latents=null", "num_steps=1", "mixed_precision=fp16", "--device", device)
+    done = run(tmp_path, "train", "--config", "train.yaml", *words, command=ON_GPU)
+    assert done.returncode == 0, done.stderr
+    assert ("loss_scale" in metrics(tmp_path / "train")[0]) == (device != "cpu")
+
+
+@pytest.mark.parametrize("mode", ["--config", "--recipe", "--clips"])
+@pytest.mark.parametrize(
+    ("device", "message"),
+    [("gpu", "--device: Expected a device"), ("cuda:99", "Device cuda:99 is not available")],
+)
+def test_unusable_device_is_refused_first(tmp_path, mode, device, message):
+    assert_one_line(in_process.run(tmp_path, "train", mode, "x", "--device", device), 2, message)
+    assert os.environ["DEMO_T2V_DEVICE"] == "cpu"
+
+
+def test_device_index_is_refused_if_the_rank_selects_the_gpu(tmp_path, monkeypatch):
+    monkeypatch.setattr(engines, "get_process_device", lambda: "cuda:1")
+    with pytest.raises(ConfigError, match="DeepSpeed selects the GPU"):
+        engines.check_engine_options(config(tmp_path, deepspeed_config=zero(tmp_path)))
+    for name, value in {"RANK": "0", "WORLD_SIZE": "2", "LOCAL_SIZE": "2"}.items():
+        monkeypatch.setenv(name, value)
+    done = in_process.run(tmp_path, "train", "--config", "x", "--device", "cuda:1")
+    assert_one_line(done, 2, "all processes on one device")
