@@ -4,16 +4,19 @@ on:
   push:
     branches: [main]
   pull_request:
+  schedule:
+    - cron: "17 4 * * 1"
 
 permissions:
   contents: read
 
 concurrency:
-  group: ${{ github.workflow }}-${{ github.ref }}
+  group: ${{ github.workflow }}-${{ github.event_name }}-${{ github.ref }}
   cancel-in-progress: true
 
 jobs:
   tests:
+    if: github.event_name != 'schedule'
     name: ${{ matrix.os }}, Python ${{ matrix.python }}
     runs-on: ${{ matrix.os }}
     timeout-minutes: 180
@@ -34,14 +37,30 @@ jobs:
           cache: pip
       - name: Generate a video after a plain installation
         run: |
-          python -m pip install .
+          python -m pip install --constraint constraints.txt .
           demo-t2v generate "a dog runs in the park" --device cpu
       - name: Install the test dependencies
-        run: python -m pip install --editable ".[dev]"
+        run: python -m pip install --constraint constraints.txt --editable ".[dev]"
       - name: Run the tests
         run: python -m pytest --numprocesses auto --dist loadfile
 
+  unpinned:
+    name: Newest dependencies
+    if: github.event_name == 'schedule'
+    runs-on: ubuntu-latest
+    timeout-minutes: 180
+    steps:
+      - uses: actions/checkout@v4
+        with:
+          persist-credentials: false
+      - uses: actions/setup-python@v5
+        with:
+          python-version: "3.11"
+      - run: python -m pip install --no-cache-dir --editable ".[dev]"
+      - run: python -m pytest --numprocesses auto --dist loadfile
+
   lint:
+    if: github.event_name != 'schedule'
     runs-on: ubuntu-latest
     timeout-minutes: 30
     env:
