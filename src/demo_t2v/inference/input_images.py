@@ -65,7 +65,8 @@ def attach_image_metadata(
 
     found = [replace(job, **read_metadata(job.image)) if job.image else job for job in jobs]
     if cropped and get_rank() == 0:
-        (image, message), num_others = next(iter(cropped.items())), len(cropped) - 1
+        image, message = next(iter(cropped.items()))
+        num_others = len(cropped) - 1
         suffix = f" ({num_others} other images were also cropped)" if num_others else ""
         _log.warning("%s: %s%s.", image, message, suffix)
     return found

@@ -84,7 +84,8 @@ class Job:
         """A copy of the job with the original prompts replaced by their substitutes, if any."""
         if self.substitute is None and self.substitute_motion is None:
             return self
-        prompt, motion = self.substitute or self.prompt, self.substitute_motion or self.motion
+        prompt = self.substitute or self.prompt
+        motion = self.substitute_motion or self.motion
         return replace(self, prompt=prompt, motion=motion, substitute=None, substitute_motion=None)
 
     @property
@@ -166,7 +167,9 @@ class PromptRow(tuple[str, ...]):
         image: str | None = None,
     ) -> Self:
         row = super().__new__(cls, texts)
-        row.seed, row.negative_prompt, row.image = seed, negative_prompt, image
+        row.seed = seed
+        row.negative_prompt = negative_prompt
+        row.image = image
         return row
 
     @property
@@ -240,9 +243,18 @@ def make_jobs(
         motion = motion or default_motion
         negative = row.negative_prompt or config.negative_prompt
         for index in range(repeat):
-            job_seed = derive_video_seed(base_seed, name, index)
-            texts = motion, negative, row.seed, config.speed, row.image or config.image
-            jobs.append(Job(name, prompt, index, job_seed, *texts))
+            job = Job(
+                id=name,
+                prompt=prompt,
+                repeat=index,
+                seed=derive_video_seed(base_seed, name, index),
+                motion=motion,
+                negative_prompt=negative,
+                row_seed=row.seed,
+                speed=config.speed,
+                image=row.image or config.image,
+            )
+            jobs.append(job)
     return jobs
 
 

@@ -112,7 +112,10 @@ def _warn_about_foreign_options(prompts: Sequence[tuple[str, str]]) -> None:
             "%s: %s looks like an option of another tool, but is read as part of the prompt (%d of "
             "%d prompts). Remove it, or use a CSV file with the columns `prompt`, `seed` and "
             "`negative_prompt`.",
-            *(where, quote_value(match.string[match.start() :][:40]), len(found), len(prompts)),
+            where,
+            quote_value(match.string[match.start() :][:40]),
+            len(found),
+            len(prompts),
         )
 
 

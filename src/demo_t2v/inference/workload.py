@@ -148,7 +148,7 @@ class Workload:
         folder = open_folder(
             config.out, model.name, _build_manifest_settings(complete, model), model.fingerprint
         )
-        former_hash = FORMER_DEFAULT_FINGERPRINT * (model.folder == BUILT_IN[DEFAULT_MODEL])
+        former_hash = FORMER_DEFAULT_FINGERPRINT if model.folder == BUILT_IN[DEFAULT_MODEL] else ""
         folder = replace(folder, allows_variants=allow_variants, former_hash=former_hash)
         if not overwrite and complete.timestep_spacing and config.timestep_spacing is None:
             complete = legacy_defaults.keep_timestep_spacing(complete, folder)
@@ -235,7 +235,9 @@ class Workload:
             for entry in made
         ]
         missing = len(self.missing)
-        lost, failures, problem = missing - len(videos), self.get_records("failed"), ""
+        lost = missing - len(videos)
+        failures = self.get_records("failed")
+        problem = ""
         if failures:
             first = describe_job(failures[0])
             problem = f"{len(failures)} of {missing} videos failed. The first failure was {first}."
