@@ -1,0 +1,111 @@
+"""Query the RAM and swap space that this process may use.
+
+Docker, Kubernetes, Slurm and systemd limit memory with Linux control groups (cgroups). psutil
+ignores these limits and reports the memory of the whole machine.
+"""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Iterator
+from contextlib import suppress
+from pathlib import Path, PurePosixPath
+
+from demo_t2v.core.errors import UserError
+
+
+def get_ram(root: Path = Path("/")) -> int:
+    """Return the usable RAM in bytes. `root` is the folder that contains `proc` and `sys`."""
+    import psutil
+
+    total = int(psutil.virtual_memory().total)
+    names = ("memory.max", "memory.limit_in_bytes")  # v2, v1
+    return min([total, *_read_limits(root, names, "hierarchical_memory_limit")])
+
+
+def get_ram_and_swap(root: Path = Path("/")) -> int:
+    """Return the usable RAM plus swap space in bytes."""
+    import psutil
+
+    try:
+        swap = int(psutil.swap_memory().total)
+    except (OSError, RuntimeError):  # Windows may have its performance counters disabled
+        swap = 0
+    # v2 limits the swap space alone, whereas v1 limits the sum of RAM and swap.
+    swap = min([swap, *_read_limits(root, ("memory.swap.max",))])
+    sums = _read_limits(root, ("memory.memsw.limit_in_bytes",), "hierarchical_memsw_limit")
+    return min([get_ram(root) + swap, *sums])
+
+
+def get_allocatable_memory() -> int:
+    """Return the usable RAM plus swap space, or the limit set with `ulimit` if that is lower."""
+    import psutil
+
+    kinds = [
+        getattr(psutil, name) for name in ("RLIMIT_AS", "RLIMIT_DATA") if hasattr(psutil, name)
+    ]
+    limits = [int(psutil.Process().rlimit(kind)[0]) for kind in kinds]
+    return min([get_ram_and_swap(), *(limit for limit in limits if limit > 0)])
+
+
+def check_frames_fit(frames: int, resolution: int, options: str, copies: int = 1) -> None:
+    """Raise UserError if `copies` float32 copies of square RGB frames cannot fit in memory.
+
+    `options` names the options that the user should reduce.
+    """
+    needed = copies * frames * resolution**2 * 3 * 4
+    available = get_allocatable_memory()
+    if needed > available:
+        raise UserError(
+            f"{frames:,} frames at {resolution}x{resolution} need at least {needed / 1e9:,.1f} GB "
+            f"of memory, but the limit is {available / 1e9:,.1f} GB. Reduce {options}."
+        )
+
+
+def _read_limits(root: Path, names: tuple[str, ...], statistic: str = "") -> Iterator[int]:
+    """Yield the limits that the files `names` set in this process's cgroups.
+
+    `statistic` is the entry of v1's `memory.stat` that also covers ancestors outside a container.
+    """
+    for folder in _iter_cgroup_folders(root):
+        values = [line for name in names for line in _read_lines(folder / name)]
+        for line in _read_lines(folder / "memory.stat"):
+            key, _, value = line.partition(" ")
+            if key == statistic:
+                values.append(value)
+        yield from (int(value) for value in values if value.isdecimal())  # skips `max` and -1
+
+
+def _iter_cgroup_folders(root: Path) -> Iterator[Path]:
+    """Yield the folders of this process's memory cgroups and of their visible ancestors."""
+    groups = {"cgroup2": "/", "cgroup": "/"}  # by file system type
+    for line in _read_lines(root / "proc/self/cgroup"):
+        controllers, _, group = line.partition(":")[2].partition(":")
+        if not controllers:
+            groups["cgroup2"] = group
+        elif "memory" in controllers.split(","):
+            groups["cgroup"] = group
+    for mount_point, (kind, mounted_group) in _find_mounts(root).items():
+        folder = root / mount_point.lstrip("/")
+        yield folder
+        with suppress(ValueError):  # the process's group is outside this mount
+            for name in PurePosixPath(groups[kind]).relative_to(mounted_group).parts:
+                folder /= name
+                yield folder
+
+
+def _find_mounts(root: Path) -> dict[str, tuple[str, str]]:
+    """Map each cgroup mount point to its file system type and the group that is mounted there."""
+    mounts = {"/sys/fs/cgroup": ("cgroup2", "/"), "/sys/fs/cgroup/memory": ("cgroup", "/")}
+    for line in _read_lines(root / "proc/self/mountinfo"):
+        match line.split():
+            case [_, _, _, group, mount_point, *_, "-", "cgroup" | "cgroup2" as kind, _, _]:
+                mounts[mount_point] = (kind, group)
+    return mounts
+
+
+def _read_lines(file: Path) -> list[str]:
+    try:
+        return os.fsdecode(file.read_bytes()).splitlines()
+    except OSError:
+        return []
