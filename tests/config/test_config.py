@@ -187,8 +187,8 @@ def test_values_are_case_insensitive_and_size_suffix_is_optional() -> None:
             "String should have at most 10000 characters (got aa",
         ),
         (f"motion: {'a' * 100_001}", "contain 100,001 characters, but the limit is 100,000"),
-        ("motion: &a [x, *a]", "YAML aliases expand to more than 1,000,000 values"),
-        (NESTED_ALIASES, "YAML aliases expand to more than 1,000,000 values"),
+        ("motion: &a [x, *a]", "The YAML exceeds the limit of 20,000 values"),
+        (NESTED_ALIASES, "The YAML exceeds the limit of 20,000 values"),
     ],
 )
 def test_invalid_file_gives_one_line_error(tmp_path: Path, text: str, line: str) -> None:

@@ -10,6 +10,8 @@ import typer
 from demo_t2v.cli.options import drop_none
 from demo_t2v.cli.terminal import progress_bar
 from demo_t2v.config import ConfigError, load
+from demo_t2v.core.host_memory import check_frames_fit
+from demo_t2v.core.limits import MAX_CLIP_FPS, MAX_CLIP_FRAMES, MAX_CLIPS, MAX_RESOLUTION
 from demo_t2v.core.messages import silence_library_logs
 
 if TYPE_CHECKING:
@@ -21,16 +23,21 @@ _REQUIRED: Any = ...  # marks a required Typer option that follows an optional o
 
 @data.command()
 def sprites(
-    clips: Annotated[int, typer.Option(min=1, help="Number of clips.")],
+    clips: Annotated[int, typer.Option(min=1, max=MAX_CLIPS, help="Number of clips.")],
     out: Annotated[
         Path, typer.Option(metavar="DIR", help="Output folder for captions.csv and videos/.")
     ],
     seed: Annotated[int | None, typer.Option(min=0, help="Random seed. Default: 0.")] = None,
     resolution: Annotated[
-        int | None, typer.Option(min=1, help="Height and width in pixels. Default: 64.")
+        int | None,
+        typer.Option(min=1, max=MAX_RESOLUTION, help="Height and width in pixels. Default: 64."),
     ] = None,
-    frames: Annotated[int | None, typer.Option(min=1, help="Frames per clip. Default: 16.")] = None,
-    fps: Annotated[int | None, typer.Option(min=1, help="Frame rate. Default: 3.")] = None,
+    frames: Annotated[
+        int | None, typer.Option(min=1, max=MAX_CLIP_FRAMES, help="Frames per clip. Default: 16.")
+    ] = None,
+    fps: Annotated[
+        int | None, typer.Option(min=1, max=MAX_CLIP_FPS, help="Frame rate. Default: 3.")
+    ] = None,
 ) -> None:
     """Render the synthetic sprites dataset as MP4 files with a caption CSV.
 
@@ -38,6 +45,7 @@ def sprites(
     """
     from demo_t2v.synthetic.sprites.export import write_sprite_dataset
 
+    check_frames_fit(frames or 16, resolution or 64, "--resolution or --frames", copies=3)
     options = drop_none(seed=seed, resolution=resolution, frames=frames, fps=fps)
     with progress_bar("clips", clips) as bar:
         captions = write_sprite_dataset(out, clips, **options, on_clip=bar.advance)

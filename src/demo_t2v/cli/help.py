@@ -94,6 +94,7 @@ def _format_argument_name(argument: Any) -> str:
 def _reformat_description(description: str) -> str:
     """Rewrite Typer's `Text.  [default: (x)]` in the style of our options: `Text (default: x).`"""
     description = _TYPER_SUFFIX.sub(r" (\1).", description).replace("x>=", "minimum: ")
+    description = re.sub(r"(\d+)<=x<=(\d+)", r"\1 to \2", description)
     return " ".join(re.sub(r"default: \((.*?)\)(?=[;)])", r"default: \1", description).split())
 
 

@@ -12,6 +12,7 @@ from demo_t2v.cli.options import add_config_options, collect_explicit_options, d
 from demo_t2v.cli.terminal import progress_bar, reserve_stdout
 from demo_t2v.conditioning.motion_tokens import check_token_name
 from demo_t2v.config import InferenceConfig, load
+from demo_t2v.core.limits import MAX_TRAINING_STEPS
 from demo_t2v.core.messages import warn_once
 from demo_t2v.inference.default_model import (
     FALLBACK_MODEL,
@@ -51,7 +52,9 @@ def learn_motion(
     out: Annotated[
         Path | None, typer.Option(metavar="FILE", help="Output file. Default: NAME.safetensors.")
     ] = None,
-    steps: Annotated[int | None, typer.Option(min=1, help="Training steps.")] = None,
+    steps: Annotated[
+        int | None, typer.Option(min=1, max=MAX_TRAINING_STEPS, help="Training steps.")
+    ] = None,
     vectors: Annotated[
         int | None, typer.Option(min=1, max=16, help="Number of embedding vectors.")
     ] = None,

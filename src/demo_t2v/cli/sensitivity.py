@@ -12,6 +12,7 @@ from rich.table import Table
 from demo_t2v.cli.options import check_png_path
 from demo_t2v.cli.terminal import print_tables, progress_bar
 from demo_t2v.core.atomic_io import atomic_write, check_writable
+from demo_t2v.core.limits import MAX_SYNTHETIC_PROMPTS
 from demo_t2v.loaders.model_folder import BUILT_IN, DEFAULT_MODEL
 from demo_t2v.synthetic import DATASET_NAMES
 
@@ -43,7 +44,10 @@ def sensitivity(
             help=f"Word lists: english, {', '.join(DATASET_NAMES)} or a YAML file.",
         ),
     ] = None,
-    groups: Annotated[int, typer.Option(min=2, help="Prompt groups per part of speech.")] = 32,
+    groups: Annotated[
+        int,
+        typer.Option(min=2, max=MAX_SYNTHETIC_PROMPTS, help="Prompt groups per part of speech."),
+    ] = 32,
     seed: Annotated[int, typer.Option(min=0, help="Seed for sampling the words.")] = 0,
     out: Annotated[
         Path | None, typer.Option(metavar="FILE.json", help="Save the results as JSON.")

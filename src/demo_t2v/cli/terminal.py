@@ -68,9 +68,12 @@ def progress_bar(name: str, total: int | None, quiet: bool = False) -> Iterator[
 
     `total` is the number of steps, or None if unknown. `quiet` hides the bar.
     """
-    console = Console(stderr=True)
+    console = Console(stderr=True, emoji=False)
     is_shown = sys.stderr.isatty() and console.is_terminal  # FORCE_COLOR fools `is_terminal`
-    texts = (TextColumn("{task.description}"), TextColumn("{task.fields[note]}"))
+    texts = (
+        TextColumn("{task.description}", markup=False),
+        TextColumn("{task.fields[note]}", markup=False),
+    )
     columns = (texts[0], BarColumn(), TimeRemainingColumn(), texts[1])
     hidden = quiet or not is_shown or get_rank() != 0
     with Progress(*columns, console=console, transient=True, disable=hidden) as bar:
@@ -78,8 +81,8 @@ def progress_bar(name: str, total: int | None, quiet: bool = False) -> Iterator[
 
 
 def print_tables(*tables: RenderableType) -> None:
-    """Print tables to stdout without interpreting square brackets as Rich markup."""
-    console = Console(highlight=False, markup=False)
+    """Print tables to stdout without interpreting Rich markup or emoji codes such as `:dog:`."""
+    console = Console(highlight=False, markup=False, emoji=False)
     for table in tables:
         console.print(_EscapedTable(table), crop=False)
 

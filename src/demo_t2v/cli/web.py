@@ -14,6 +14,7 @@ from demo_t2v.config import ConfigError, InferenceConfig, load
 from demo_t2v.core.devices import resolve_device
 from demo_t2v.core.extras import get_install_command
 from demo_t2v.core.hub import check_certificates
+from demo_t2v.core.limits import MAX_QUEUE_SIZE
 from demo_t2v.inference.default_model import select_default_model
 from demo_t2v.model_zoo.resolve import resolve_for_config
 from demo_t2v.web.proxies import bypass_proxies
@@ -39,7 +40,9 @@ def web(
         str | None,
         typer.Option(metavar="/PATH", help="URL prefix when running behind a reverse proxy."),
     ] = None,
-    max_queue: Annotated[int, typer.Option(min=1, help="Maximum number of queued requests.")] = 20,
+    max_queue: Annotated[
+        int, typer.Option(min=1, max=MAX_QUEUE_SIZE, help="Maximum number of queued requests.")
+    ] = 20,
     **options: Any,
 ) -> None:
     """Start the web UI to generate, compare and inspect videos in a browser.

@@ -15,6 +15,7 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING, Final
 
 from demo_t2v.core.errors import UserError
+from demo_t2v.core.limits import MAX_BLEND_TERMS, MAX_SCALE
 from demo_t2v.core.messages import quote_value
 
 if TYPE_CHECKING:
@@ -46,7 +47,7 @@ class Blend:
 
     Raises:
         MotionPromptError: If a prompt is empty, if a weight is not finite, if all weights are zero,
-            or if there is not exactly one weight per prompt.
+            if there is not exactly one weight per prompt, or if a limit is exceeded.
     """
 
     prompts: tuple[str, ...]
@@ -58,6 +59,11 @@ class Blend:
                 f"Invalid blend: got {len(self.weights)} weights for {len(self.prompts)} prompts. "
                 "Provide one weight per prompt."
             )
+        if len(self.prompts) > MAX_BLEND_TERMS:
+            raise MotionPromptError(
+                f"Invalid blend: it has {len(self.prompts):,} prompts, but the limit is "
+                f"{MAX_BLEND_TERMS}."
+            )
         for prompt, weight in zip(self.prompts, self.weights, strict=True):
             if len(self.prompts) > 1 and not prompt.strip():
                 raise MotionPromptError(f"Invalid blend: a prompt is empty. {_EXAMPLE}")
@@ -65,6 +71,11 @@ class Blend:
                 raise MotionPromptError(
                     f"Invalid blend: the weight {quote_value(weight)} of {quote_value(prompt)} is "
                     f"not a finite number. {_EXAMPLE}"
+                )
+            if max(map(abs, _expand_weight(weight))) > MAX_SCALE:
+                raise MotionPromptError(
+                    f"Invalid blend: the weight of {quote_value(prompt):.60} must be between "
+                    f"-{MAX_SCALE} and {MAX_SCALE}."
                 )
         if not any(map(any, self.endpoint_weights)):
             raise MotionPromptError(

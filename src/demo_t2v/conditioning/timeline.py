@@ -12,14 +12,17 @@ import math
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
 from itertools import pairwise
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Final
 
 from demo_t2v.conditioning.blend import Blend, MotionPromptError, parse_blend
+from demo_t2v.core.limits import MAX_TIMELINE_TERMS
 
 if TYPE_CHECKING:
     from torch import Tensor
 
     from demo_t2v.models.text import TextConditioner, TextEmbeddings
+
+_ENCODER_BATCH_SIZE: Final = 256
 
 
 @dataclass(frozen=True)
@@ -44,7 +47,12 @@ class Timeline:
                 raise MotionPromptError(
                     f"Invalid timeline: the motion prompt at frame {start} is empty."
                 )
-            as_blend(prompt)
+        terms = sum(len(as_blend(prompt).prompts) for prompt in self.prompts)
+        if terms > MAX_TIMELINE_TERMS:
+            raise MotionPromptError(
+                f"Invalid timeline: it has {terms:,} prompts, but the limit is "
+                f"{MAX_TIMELINE_TERMS:,}."
+            )
         for first, second in pairwise(self.starts):
             if second <= first:
                 raise MotionPromptError(
@@ -183,7 +191,8 @@ def encode_timelines(
             "plain prompt."
         )
     ids = encode.tokenize_motion(texts)
-    encoded, text_ends = encode.encode_motion_ids(ids), encode.find_eot_index(ids)
+    encoded = torch.cat([encode.encode_motion_ids(part) for part in ids.split(_ENCODER_BATCH_SIZE)])
+    text_ends = encode.find_eot_index(ids)
     motions, ends = [], []
     for item_texts, weights in weighted:
         rows = torch.tensor([texts.index(text) for text in item_texts])

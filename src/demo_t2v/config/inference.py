@@ -32,7 +32,6 @@ from demo_t2v.config.field_types import (
 from demo_t2v.config.schema import Aliases, Option, StrictConfig, iter_fields
 from demo_t2v.config.values import ALL_NOISE_LEVELS as ALL_NOISE_LEVELS
 from demo_t2v.config.values import (
-    MAX_MOTION_PROMPT_LENGTH,
     Interval,
     as_list,
     check_device,
@@ -42,11 +41,18 @@ from demo_t2v.config.values import (
     serialize_motion_prompt,
     split_motion_entries,
 )
+from demo_t2v.core.limits import (
+    MAX_FRAMES,
+    MAX_INFERENCE_STEPS,
+    MAX_MOTION_PROMPT_LENGTH,
+    MAX_OUTPUT_FPS,
+    MAX_RAY_ACTORS,
+    MAX_RESOLUTION,
+    MAX_SCALE,
+)
+from demo_t2v.core.limits import MAX_PROMPT_LENGTH as MAX_PROMPT_LENGTH
+from demo_t2v.core.limits import MAX_VIDEOS as MAX_VIDEOS
 
-MAX_PROMPT_LENGTH: Final = 10_000
-"""Maximum prompt length in characters. CLIP only reads 77 tokens, or about 300 characters."""
-MAX_VIDEOS: Final = 1_000_000
-"""Maximum number of videos per run. The largest benchmarks need 50,000."""
 _DTYPE_ALIASES: Final = {
     "fp32": "float32",
     "fp16": "float16",
@@ -68,8 +74,9 @@ CHOSEN_BY_PLANNER: Final = "max_memory"
 """The manifest value of `vae_tiling` or `fp8` if the memory planner enabled the option."""
 
 
-PixelSize = Annotated[int, Field(ge=8, le=8192)]
+PixelSize = Annotated[int, Field(ge=8, le=MAX_RESOLUTION)]
 """Height or width of a video in pixels."""
+_LoraStrength = Annotated[float, Field(ge=-MAX_SCALE, le=MAX_SCALE)]
 SchedulerName = Literal["dpm++", "ddim", "unipc", "euler", "euler_a", "heun", "lcm", "ddpm"]
 """Scheduler names accepted by `demo_t2v.diffusion.schedulers.make_scheduler`."""
 CacheName = Literal["deep", "forecast"]
@@ -179,7 +186,7 @@ class InferenceConfig(StrictConfig):
         ),
     ] = None
     lora_strength: Annotated[
-        Annotated[float, Tag("one")] | Annotated[tuple[float, ...], Tag("many")],
+        Annotated[_LoraStrength, Tag("one")] | Annotated[tuple[_LoraStrength, ...], Tag("many")],
         ONE_OR_MANY,
         BeforeValidator(unwrap_single),
         Option(
@@ -229,7 +236,7 @@ class InferenceConfig(StrictConfig):
         ),
     ] = None
     num_inference_steps: Annotated[
-        Annotated[int, Field(ge=1, le=1000)] | None,
+        Annotated[int, Field(ge=1, le=MAX_INFERENCE_STEPS)] | None,
         Option(
             "Denoising steps.",
             "steps",
@@ -240,7 +247,7 @@ class InferenceConfig(StrictConfig):
         Aliases("ddim_timesteps"),
     ] = None
     guidance_scale: Annotated[
-        Annotated[float, Field(ge=0)] | None,
+        Annotated[float, Field(ge=0, le=MAX_SCALE)] | None,
         Option(
             "Classifier-free guidance (CFG) scale; 1 or less disables CFG.",
             "guidance",
@@ -250,7 +257,7 @@ class InferenceConfig(StrictConfig):
         Aliases("guide_scale"),
     ] = None
     content_guidance_scale: Annotated[
-        Annotated[float, Field(ge=0)] | None,
+        Annotated[float, Field(ge=0, le=MAX_SCALE)] | None,
         Option(
             "CFG scale for the content prompt.",
             "content-guidance",
@@ -259,7 +266,7 @@ class InferenceConfig(StrictConfig):
         ),
     ] = None
     motion_guidance_scale: Annotated[
-        Annotated[float, Field(ge=0)] | None,
+        Annotated[float, Field(ge=0, le=MAX_SCALE)] | None,
         Option(
             "CFG scale for the motion prompt.",
             "motion-guidance",
@@ -269,7 +276,7 @@ class InferenceConfig(StrictConfig):
     ] = None
     bypass_guidance_scale: Annotated[
         float,
-        Field(ge=0),
+        Field(ge=0, le=MAX_SCALE),
         Option(
             "Strength of guidance away from the prediction made without the motion branch.",
             "bypass-guidance",
@@ -351,12 +358,12 @@ class InferenceConfig(StrictConfig):
     ] = None
     motion_crossfade: Annotated[
         float,
-        Field(ge=0),
+        Field(ge=0, le=MAX_FRAMES),
         Option("Timeline crossfade in frames.", shapes_video=True),
     ] = 0.0
     motion_strength: Annotated[
         float,
-        Field(ge=0),
+        Field(ge=0, le=MAX_SCALE),
         Option("Motion branch scale; 0 is off.", shapes_video=True, common=True),
     ] = 1.0
     speed: Annotated[
@@ -369,7 +376,7 @@ class InferenceConfig(StrictConfig):
         ),
     ] = None
     num_frames: Annotated[
-        Annotated[int, Field(ge=1, le=256)] | None,
+        Annotated[int, Field(ge=1, le=MAX_FRAMES)] | None,
         Option(
             "Frames per video.",
             "frames",
@@ -381,7 +388,7 @@ class InferenceConfig(StrictConfig):
         Aliases("max_frames"),
     ] = None
     window_frames: Annotated[
-        Annotated[int, Field(ge=1, le=256)] | None,
+        Annotated[int, Field(ge=1, le=MAX_FRAMES)] | None,
         Option(
             "Sliding window length in frames.",
             shapes_video=True,
@@ -389,7 +396,7 @@ class InferenceConfig(StrictConfig):
         ),
     ] = None
     window_stride: Annotated[
-        Annotated[int, Field(ge=1, le=256)] | None,
+        Annotated[int, Field(ge=1, le=MAX_FRAMES)] | None,
         Option(
             "Sliding window stride in frames.",
             shapes_video=True,
@@ -404,7 +411,7 @@ class InferenceConfig(StrictConfig):
     ] = None
     fps: Annotated[
         float,
-        Field(ge=1, le=120),
+        Field(ge=1, le=MAX_OUTPUT_FPS),
         AfterValidator(_as_int_if_whole),
         PlainSerializer(_as_int_if_whole, return_type=int | float),
         Option("Frame rate of the output.", shapes_video=True, label="Frames per second"),
@@ -414,7 +421,9 @@ class InferenceConfig(StrictConfig):
         Option("Output format; png saves a folder of frames.", shapes_video=True, common=True),
     ] = "mp4"
     batch_size: Annotated[
-        int, Field(ge=1), Option("Number of videos per batch.", section="Performance and memory")
+        int,
+        Field(ge=1, le=MAX_VIDEOS),
+        Option("Number of videos per batch.", section="Performance and memory"),
     ] = 4
     decode_chunk_size: Annotated[
         int,
@@ -513,7 +522,7 @@ class InferenceConfig(StrictConfig):
         ),
     ] = "local"
     workers: Annotated[
-        Annotated[int, Field(ge=1)] | None,
+        Annotated[int, Field(ge=1, le=MAX_RAY_ACTORS)] | None,
         Option("Number of Ray actors.", default="one per GPU, or one per CPU without GPUs"),
     ] = None
     deepspeed_config: Annotated[

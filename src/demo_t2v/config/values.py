@@ -13,6 +13,7 @@ from pydantic_core import PydanticCustomError
 
 from demo_t2v.config.field_types import UnquotedScalar
 from demo_t2v.core.launch import get_world_size
+from demo_t2v.core.limits import MAX_MOTION_PROMPT_LENGTH as MAX_MOTION_PROMPT_LENGTH
 
 _log = logging.getLogger(__name__)
 _SIZE: Final = re.compile(r"(\d{1,18}(?:\.\d+)?)\s*([KMGT])(?:(i?)B)?", re.ASCII | re.IGNORECASE)
@@ -20,8 +21,6 @@ _TIME: Final = r"\s*(?:frames?\s*)?\d[\d.,\s\u2013s-]*:(?!\d)"
 _TIMELINE: Final = re.compile(_TIME, re.IGNORECASE)
 _NEXT_ENTRY: Final = re.compile(rf";(?={_TIME}|\s*$)", re.IGNORECASE)
 """A semicolon that ends a `FRAME: PROMPT` entry, before the next entry or the end of the text."""
-MAX_MOTION_PROMPT_LENGTH: Final = 100_000
-"""Maximum length in characters of a motion prompt or timeline."""
 
 
 def parse_size(text: Any) -> Any:

@@ -7,17 +7,20 @@ that each value can be converted according to the type of its config field.
 from __future__ import annotations
 
 import re
-from itertools import chain
+from collections.abc import Iterable
 from typing import Any, Final
 
 import yaml
 
 from demo_t2v.config.field_types import ConfigError, UnquotedScalar
+from demo_t2v.core.limits import (
+    MAX_CONFIG_BYTES,
+    MAX_CONFIG_VALUES,
+    MAX_YAML_DEPTH,
+    MAX_YAML_VALUE_LENGTH,
+)
 
-_MAX_VALUES: Final = 1_000_000
-"""Maximum number of values in a document after expanding aliases."""
-
-
+_FAST_LOADER: Final = getattr(yaml, "CSafeLoader", yaml.SafeLoader)
 _TAB: Final = re.compile(r"(?<=\S)( *\t)+")
 """Tabs that follow other text on a line, which PyYAML rejects."""
 _IN_CURLY_QUOTES: Final = re.compile("[\u201c\u201e]([^\u201c-\u201e]*)[\u201c\u201d]")
@@ -35,14 +38,6 @@ class _Loader(yaml.SafeLoader):
         letter: [(tag, pattern) for tag, pattern in resolvers if tag.endswith((":null", ":merge"))]
         for letter, resolvers in yaml.SafeLoader.yaml_implicit_resolvers.items()
     }
-
-    def get_single_node(self) -> yaml.Node | None:
-        """Return the root node, or raise an error if YAML aliases expand to too many values."""
-        node: yaml.Node | None = super().get_single_node()
-        if node is not None and _count_values(node, {}) > _MAX_VALUES:
-            problem = f"YAML aliases expand to more than {_MAX_VALUES:,} values."
-            raise yaml.MarkedYAMLError(problem=problem, problem_mark=node.start_mark)
-        return node
 
     def construct_text(self, node: yaml.ScalarNode) -> str:
         value: str = self.construct_scalar(node)
@@ -64,30 +59,67 @@ class _Loader(yaml.SafeLoader):
         return mapping
 
 
-def _count_values(node: yaml.Node, counted: dict[int, int]) -> int:
-    """Count the values under a node after expanding YAML aliases.
-
-    For a recursive alias, the count returned is above the allowed maximum.
-    """
-    if isinstance(node, yaml.ScalarNode):
-        return 1
-    if id(node) not in counted:
-        counted[id(node)] = _MAX_VALUES + 1  # returned if the node refers to itself
-        is_mapping = isinstance(node, yaml.MappingNode)
-        inner = chain(*node.value) if is_mapping else node.value
-        counted[id(node)] = 1 + sum(_count_values(value, counted) for value in inner)
-    return counted[id(node)]
+def _check_size(events: Iterable[Any], source: str, max_values: int, max_length: int) -> None:
+    """Raise ConfigError if a document is too large, counting aliases without expanding them."""
+    values = 0
+    length = 0
+    opened: list[tuple[str | None, int, int]] = []  # anchor and totals at a collection's start
+    sizes: dict[str | None, tuple[int, int]] = {}  # values and length, by anchor
+    for event in events:
+        problem = ""
+        if isinstance(event, yaml.ScalarEvent):
+            values += 1
+            length += len(event.value)
+            sizes[event.anchor] = (1, len(event.value))
+            if len(event.value) > MAX_YAML_VALUE_LENGTH:
+                problem = (
+                    f"A value is longer than the limit of {MAX_YAML_VALUE_LENGTH:,} characters."
+                )
+        elif isinstance(event, yaml.AliasEvent):
+            alias_values, alias_length = sizes.get(event.anchor, (0, 0))
+            values += alias_values
+            length += alias_length
+        elif isinstance(event, yaml.CollectionStartEvent):
+            opened.append((event.anchor, values, length))
+            sizes[event.anchor] = (max_values, 0)  # a recursive alias expands without end
+            values += 1
+            if len(opened) > MAX_YAML_DEPTH:
+                problem = f"The YAML is nested deeper than the limit of {MAX_YAML_DEPTH} levels."
+        elif isinstance(event, yaml.CollectionEndEvent):
+            anchor, values_before, length_before = opened.pop()
+            sizes[anchor] = (values - values_before, length - length_before)
+        if values > max_values or length > max_length:
+            limit = (
+                f"{max_values:,} values" if values > max_values else f"{max_length:,} characters"
+            )
+            problem = f"The YAML exceeds the limit of {limit}, counting repetitions by aliases."
+        if problem:
+            raise ConfigError(f"{source}, line {event.start_mark.line + 1}: {problem}")
 
 
 _Loader.add_constructor("tag:yaml.org,2002:str", _Loader.construct_text)
 _Loader.add_implicit_resolver("tag:yaml.org,2002:null", re.compile("None$"), ["N"])
 
 
-def parse_yaml(text: str, source: str) -> Any:
-    """Parse a YAML string. Raises ConfigError with `source` as the message prefix."""
-    text = text.expandtabs() if text.lstrip()[:1] in ("{", "[") else _TAB.sub(" ", text)
+def parse_yaml(
+    text: str, source: str, max_values: int = MAX_CONFIG_VALUES, max_length: int = MAX_CONFIG_BYTES
+) -> Any:
+    """Parse a YAML string. Raises ConfigError with `source` as the message prefix.
+
+    `max_values` and `max_length` limit the values and characters, also after expanding aliases.
+    """
+    if len(text) > max_length:
+        raise ConfigError(f"{source}: The YAML exceeds the limit of {max_length:,} characters.")
+    if "\t" in text:
+        text = text.expandtabs() if text.lstrip()[:1] in ("{", "[") else _TAB.sub(" ", text)
     try:
+        try:
+            _check_size(yaml.parse(str(text), _FAST_LOADER), source, max_values, max_length)
+        except yaml.YAMLError:  # LibYAML rejects some documents that PyYAML accepts
+            _check_size(yaml.parse(text, _Loader), source, max_values, max_length)
         return yaml.load(text, _Loader)
+    except ConfigError:
+        raise
     except yaml.MarkedYAMLError as error:
         mark: Any = error.problem_mark
         problem = str(error.problem)

@@ -17,7 +17,10 @@ from typing import Any, BinaryIO, Final, TextIO
 from demo_t2v.core.atomic_io import describe_os_error
 from demo_t2v.core.errors import UserError
 from demo_t2v.core.launch import get_rank
+from demo_t2v.core.limits import MAX_TEXT_FILE_BYTES
 
+START_BYTES: Final = 4096
+"""Number of leading bytes that `check_text_start` needs."""
 _BOMS: Final = (
     (codecs.BOM_UTF8, "utf-8-sig"),
     (codecs.BOM_UTF32_LE, "utf-32"),  # checked first: it starts with the UTF-16 BOM
@@ -56,19 +59,24 @@ _JSON_HINTS: Final = {
 _log = logging.getLogger(__name__)
 
 
-def read_text(file: Path) -> str:
-    """Read a text file with universal newlines. Raises UserError if it cannot be read."""
+def read_text(file: Path, max_bytes: int = MAX_TEXT_FILE_BYTES) -> str:
+    """Read a text file with universal newlines. Raises UserError if unreadable or too large."""
     try:
         with file.open("rb") as stream:
+            check_text_start(stream.read(START_BYTES), str(file))
+            check_file_size(file.stat().st_size, str(file), max_bytes)
+            stream.seek(0)
             return open_text(stream, str(file), newline=None).read()
     except OSError as error:
         raise UserError(f"{file} cannot be read ({describe_os_error(error, file)}).") from None
 
 
-def read_json(file: Path, error_type: type[UserError] = UserError) -> Any:
+def read_json(
+    file: Path, error_type: type[UserError] = UserError, max_bytes: int = MAX_TEXT_FILE_BYTES
+) -> Any:
     """Parse a JSON file. Raises `error_type` if it is unreadable or invalid."""
     try:
-        text = read_text(file)
+        text = read_text(file, max_bytes)
         with _convert_json_errors(text, str(file)):
             return json.loads(text)
     except UserError as error:
@@ -104,14 +112,36 @@ def describe_wrong_format(start: bytes) -> str:
     return next((message for mark, message in _WRONG_FORMATS.items() if start.startswith(mark)), "")
 
 
-def _detect_encoding(stream: BinaryIO, name: str) -> str:
-    start = stream.read(100)
+def check_file_size(size: int, name: str, max_bytes: int) -> None:
+    """Raise UserError if the file `name`, which has `size` bytes, is larger than `max_bytes`."""
+    if size > max_bytes:
+        raise UserError(f"{name} is larger than the limit of {max_bytes / 1e6:,g} MB.")
+
+
+def check_text_start(start: bytes, name: str) -> None:
+    """Raise UserError if the leading bytes of a file show that it is not plain text."""
     if problem := describe_wrong_format(start):
         raise UserError(f"{name}: {problem}")
-    encoding = next((encoding for mark, encoding in _BOMS if start.startswith(mark)), "utf-8")
+    if _guess_unicode_encoding(start) == "utf-8" and b"\0" in start:
+        text = codecs.getincrementaldecoder("utf-8")("replace").decode(start)
+        if text.startswith("\0\0") or "\ufffd" in text:
+            raise UserError(f"{name} is not a text file.")
+
+
+def _guess_unicode_encoding(start: bytes) -> str:
     start = start[:4]
-    if len(start) == 4 and start.count(0) == 2 and 0 in start[:2]:  # UTF-16 without a BOM
-        encoding = "utf-16-be" if start[0] == 0 else "utf-16-le"
+    for mark, encoding in _BOMS:
+        if start.startswith(mark):
+            return encoding
+    if len(start) == 4 and start.count(0) == 2 and start[:2].count(0) == 1:  # UTF-16 without a BOM
+        return "utf-16-be" if start[0] == 0 else "utf-16-le"
+    return "utf-8"
+
+
+def _detect_encoding(stream: BinaryIO, name: str) -> str:
+    start = stream.read(START_BYTES)
+    check_text_start(start, name)
+    encoding = _guess_unicode_encoding(start)
     stream.seek(0)
     decoder, before = codecs.getincrementaldecoder(encoding)(), b""
     for block in chain(iter(partial(stream.read, 1 << 20), b""), [b""]):

@@ -26,6 +26,8 @@ from demo_t2v.data.table_formats import (
 
 _SEPARATORS: Final = {",": "commas", ";": "semicolons", "\t": "tabs", "|": "pipes"}
 _WORKBOOK_SIGNATURES: Final = (b"PK\x03\x04", b"\xd0\xcf\x11\xe0")
+_PARQUET_SIGNATURE: Final = b"PAR1"
+BINARY_TABLE_SIGNATURES: Final = (*_WORKBOOK_SIGNATURES, _PARQUET_SIGNATURE)
 _JSON: Final = re.compile(r'\s*[\[{]\s*["\'\[{\]}]')
 """Matches the start of JSON or a Python list, but not a prompt such as `{big|small} car`."""
 _NON_DATA: Final = re.compile(r"\s*+(#(?=[\s#]|$)|//(?!\S*/)|```|~~~|[|+:=*_\s-]{3,}$)")
@@ -169,7 +171,7 @@ class Table:
         stream.seek(0)
         if start in _WORKBOOK_SIGNATURES:
             return self._parse_sheet(read_workbook(stream, self.name))
-        if start == b"PAR1":
+        if start == _PARQUET_SIGNATURE:
             return self._parse_mappings(read_parquet(stream, self.name))
         text = open_text(stream, self.name)
         first = text.read(1000)

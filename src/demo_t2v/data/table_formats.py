@@ -11,6 +11,7 @@ from typing import Any, BinaryIO, Final, TextIO
 from demo_t2v.core.errors import UserError
 from demo_t2v.core.extras import get_install_command
 from demo_t2v.core.launch import get_rank
+from demo_t2v.core.limits import MAX_YAML_TABLE_LENGTH, MAX_YAML_TABLE_VALUES
 from demo_t2v.core.messages import quote_value
 from demo_t2v.core.text_files import parse_json_values
 
@@ -77,7 +78,8 @@ def read_yaml(text: TextIO, name: str) -> Iterator[dict[str, Any]]:
     """Yield rows from a YAML list or a single YAML mapping. Raises UserError on failure."""
     from demo_t2v.config.yaml_parser import parse_yaml  # pydantic is slow to import
 
-    content = parse_yaml(text.read(), name)
+    document = text.read(MAX_YAML_TABLE_LENGTH + 1)
+    content = parse_yaml(document, name, MAX_YAML_TABLE_VALUES, MAX_YAML_TABLE_LENGTH)
     if content is not None:
         yield from convert_to_rows(content if isinstance(content, list) else [content], name)
 

@@ -14,6 +14,7 @@ from demo_t2v.config import ConfigError, InferenceConfig
 from demo_t2v.config.inference import ResolvedConfig
 from demo_t2v.core.atomic_io import describe_os_error, hash_path
 from demo_t2v.core.launch import get_rank
+from demo_t2v.core.limits import MAX_RESOLUTION
 from demo_t2v.core.messages import quote_value, warn_once
 from demo_t2v.data.errors import VideoError
 from demo_t2v.inference.jobs import Job
@@ -55,6 +56,11 @@ def attach_image_metadata(
     def read_metadata(image: str) -> dict[str, Any]:
         width, height = _load_image(image).size
         size = _compute_video_size(width / height, model.size_multiple, config, complete)
+        if max(size) > MAX_RESOLUTION:
+            raise ConfigError(
+                f"The aspect ratio of {image} gives a {size[1]}x{size[0]} video, but the limit is "
+                f"{MAX_RESOLUTION} pixels. Crop the image, or pass both --height and --width."
+            )
         ratio = width * size[0] / (height * size[1])  # > 1 if the image is too wide
         if (fraction := 1 - min(ratio, 1 / ratio)) >= _CROP_WARNING_THRESHOLD:
             dimension = "width" if ratio > 1 else "height"

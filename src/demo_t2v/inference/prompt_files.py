@@ -2,23 +2,29 @@
 
 from __future__ import annotations
 
-import io
 import json
 import logging
 import re
 import sys
 from collections.abc import Iterator, Sequence
+from contextlib import contextmanager, nullcontext
 from itertools import count
 from pathlib import Path
-from typing import Any, Final
+from tempfile import SpooledTemporaryFile
+from typing import Any, BinaryIO, Final, cast
 
-from demo_t2v.config.inference import MAX_PROMPT_LENGTH
-from demo_t2v.config.values import MAX_MOTION_PROMPT_LENGTH
 from demo_t2v.core.atomic_io import describe_os_error
 from demo_t2v.core.errors import UserError
 from demo_t2v.core.launch import get_rank, get_world_size
+from demo_t2v.core.limits import (
+    MAX_MOTION_PROMPT_LENGTH,
+    MAX_PROMPT_FILE_LINES,
+    MAX_PROMPT_LENGTH,
+    MAX_TEXT_FILE_BYTES,
+)
 from demo_t2v.core.messages import quote_value
-from demo_t2v.data.table import Record, Row, Table, TableColumn
+from demo_t2v.core.text_files import START_BYTES, check_file_size, check_text_start
+from demo_t2v.data.table import BINARY_TABLE_SIGNATURES, Record, Row, Table, TableColumn
 from demo_t2v.data.video.paths import find_video
 from demo_t2v.inference.jobs import STDIN_PATH, PromptRow, check_prompt, check_text
 
@@ -42,6 +48,7 @@ _FOREIGN_OPTIONS: Final = re.compile(
     r"(?<=\s)--[a-z][a-z_-]*(?=[ =]\S|$)|\|\s*(seed\W*)?-?\d+\s*(?=\||$)"
 )
 """Matches options that other tools allow in a prompt line, such as `--d 42` or a seed after `|`."""
+_MAX_BUFFER_BYTES: Final = 64 << 20
 _log = logging.getLogger(__name__)
 
 
@@ -79,11 +86,12 @@ def read_prompt_records(file: Path, warn_unused: bool = True) -> list[tuple[Prom
         listed=file.suffix.lower() in (".txt", ".md"),
         name_unused=warn_unused,
     )
-    selected = (
-        (table.select_columns(record), record)
-        for record in table.iter_records(_read_into_buffer(file))
-    )
-    records = [(row, record) for row, record in selected if row]
+    records = []
+    with _open_prompt_file(file) as stream:
+        for record in table.iter_records(stream):
+            _check_line_count(record.number, table.name)
+            if row := table.select_columns(record):
+                records.append((row, record))
     rows = [(row, _convert_cells(row.cells, row.where)) for row, _ in records]
     if not rows:
         raise UserError(f"{_get_display_name(file)} contains no prompts.")
@@ -126,18 +134,44 @@ def _resolve_image(folder: Path, name: str) -> str:
     return str(found if found.exists() else path)
 
 
-def _read_into_buffer(file: Path) -> io.BytesIO:
+@contextmanager
+def _open_prompt_file(file: Path) -> Iterator[BinaryIO]:
+    """Open a prompt file as a seekable stream, after checking its type and size."""
     if file == STDIN_PATH and get_world_size() > 1:
         raise UserError(
             "Prompts cannot be read from standard input when running multiple processes. Pass a "
             "prompt file instead."
         )
+    name = _get_display_name(file)
     try:
-        return io.BytesIO(sys.stdin.buffer.read() if file == STDIN_PATH else file.read_bytes())
+        with nullcontext(sys.stdin.buffer) if file == STDIN_PATH else file.open("rb") as stream:
+            block = stream.read(START_BYTES)
+            is_text = not block.startswith(BINARY_TABLE_SIGNATURES)
+            if is_text:
+                check_text_start(block, name)
+            if file != STDIN_PATH:
+                check_file_size(file.stat().st_size, name, MAX_TEXT_FILE_BYTES)
+            with SpooledTemporaryFile(_MAX_BUFFER_BYTES) as copy:  # pipes are not seekable
+                lines = 0
+                while block:
+                    copy.write(block)
+                    check_file_size(copy.tell(), name, MAX_TEXT_FILE_BYTES)
+                    if is_text:
+                        lines += block.count(b"\n")
+                        _check_line_count(lines, name)
+                    block = stream.read(1 << 20)
+                copy.seek(0)
+                yield cast("BinaryIO", copy)
     except OSError as error:
+        reason = describe_os_error(error, file)
+        raise UserError(f"Cannot read prompts from {name}: {reason}") from None
+
+
+def _check_line_count(lines: int, name: str) -> None:
+    if lines > MAX_PROMPT_FILE_LINES:
         raise UserError(
-            f"Cannot read prompts from {_get_display_name(file)}: {describe_os_error(error, file)}"
-        ) from None
+            f"{name} exceeds the limit of {MAX_PROMPT_FILE_LINES:,} lines. Split the file."
+        )
 
 
 def _get_display_name(file: Path) -> str:

@@ -39,6 +39,7 @@ from demo_t2v.inference.outputs import OutputFolder
 from demo_t2v.inference.prompt_embeds import check_motion_support
 from demo_t2v.loaders.model_folder import BUILT_IN, DEFAULT_MODEL, FORMER_DEFAULT_FINGERPRINT
 from demo_t2v.model_zoo.fingerprint import hash_file
+from demo_t2v.model_zoo.memory import check_video_fits
 from demo_t2v.model_zoo.model import ModelInfo
 from demo_t2v.model_zoo.resolve import resolve_for_config
 
@@ -260,6 +261,7 @@ class Workload:
 
     def _load(self, observer: GenerationObserver) -> Runner:
         """Load the model according to its memory plan, or shard it with DeepSpeed."""
+        check_video_fits(self.model, self.config)  # also if the model is already loaded
         from demo_t2v.inference.runner import Runner
 
         def notify(line: str) -> None:

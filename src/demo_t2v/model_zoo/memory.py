@@ -31,10 +31,10 @@ from demo_t2v.config.inference import Offload as Offload
 from demo_t2v.core.devices import (
     SHARED_MEMORY,
     get_device_name_and_memory,
-    get_ram_and_swap,
     get_usable_memory,
     resolve_device,
 )
+from demo_t2v.core.host_memory import get_allocatable_memory, get_ram_and_swap
 from demo_t2v.core.messages import warn_once
 from demo_t2v.core.weight_files import check_weight_file
 from demo_t2v.diffusion.guidance import make_guidance
@@ -360,11 +360,36 @@ def describe_ram_shortage(name: str, size: int, precision: str) -> str:
     )
 
 
+def check_video_fits(model: ModelInfo, config: ResolvedConfig) -> None:
+    """Raise ConfigError if no plan can fit the activations of a single video on the device.
+
+    Weights and overhead are not counted, so that a video that might fit is never refused.
+    """
+    device, _ = resolve_device(config.device, config.dtype)
+    uses_ram = device.partition(":")[0] in SHARED_MEMORY
+    available = get_allocatable_memory() if uses_ram else get_device_name_and_memory(device)[1]
+    can_tile = config.vae_tiling or config.max_memory is not None or not uses_ram
+    leanest = MemoryPlan(decode_chunk_size=1, vae_tiling=can_tile)
+    request = build_batch_spec(model, config, videos=1)
+    needed = max(
+        estimate_activation_bytes(collect_component_infos(model), request, leanest).values()
+    )
+    if needed > available:
+        tiling = "" if can_tile or model.spec.decodes_in_chunks else ", or try --vae-tiling"
+        raise ConfigError(
+            f"A video of {request.frames} frames at {request.width}x{request.height} needs at "
+            f"least {format_size(needed)} of memory, but the limit on {device} is "
+            f"{format_size(available)}. Reduce --height, --width or --frames{tiling}."
+        )
+
+
 def check_ram(model: ModelInfo, config: InferenceConfig, plan: MemoryPlan) -> None:
     """Raise ModelError if offloaded weights do not fit in RAM. Without offloading, only warn.
 
     Weights that are stored in the right dtype are memory-mapped, so they may still reach the GPU.
+    Also applies `check_video_fits`.
     """
+    check_video_fits(model, model.resolve_config(config))
     precision = resolve_device_for(model.spec, config.device, config.dtype)[1]
     problem = describe_ram_shortage(model.name, count_weight_bytes(model, config), precision)
     if problem and plan.offload != "none":

@@ -16,6 +16,7 @@ from pydantic import Field
 
 from demo_t2v.core.checkpoint_layout import is_in_checkpoints_folder
 from demo_t2v.core.devices import is_cpu_training
+from demo_t2v.core.host_memory import check_frames_fit
 from demo_t2v.core.launch import get_rank, is_distributed_launch
 from demo_t2v.loaders.model_folder import (
     AUTOENCODER,
@@ -164,8 +165,10 @@ def adapt_config_to_device(config: AnyTrainConfig) -> AnyTrainConfig:
     """Adapt the config to this machine, falling back from fp16 to fp32 if there is no GPU.
 
     Logs a warning if the precision is changed, or if distributed training is launched without a
-    GPU.
+    GPU. Raises UserError if a single clip cannot fit in memory.
     """
+    if isinstance(config, DenoiserTrainConfig):
+        check_frames_fit(config.num_frames, config.resolution, "`resolution` or `num_frames`")
     if not is_cpu_training():
         return config
     uses_fp16 = config.mixed_precision == "fp16"

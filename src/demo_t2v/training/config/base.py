@@ -2,13 +2,35 @@
 
 from __future__ import annotations
 
+import re
 from pathlib import Path
-from typing import Annotated, Literal, Self
+from typing import Annotated, Any, Literal, Self
 
-from pydantic import BeforeValidator, Field
+from pydantic import AfterValidator, BeforeValidator, Field
 
 from demo_t2v.config import Aliases, StrictConfig
 from demo_t2v.config.field_types import ExpandedPath, OptionalPath, UntypedMapping, none_if_off
+from demo_t2v.core.limits import (
+    MAX_CLIP_FRAMES,
+    MAX_MODEL_LAYERS,
+    MAX_MODEL_WIDTH,
+    MAX_RESOLUTION,
+    MAX_THREADS,
+    MAX_TRAINING_STEPS,
+    MAX_VIDEOS,
+)
+
+
+def _check_model_sizes(sizes: dict[str, Any]) -> dict[str, Any]:
+    for key, value in sizes.items():
+        if isinstance(value, dict):
+            _check_model_sizes(value)
+        elif re.search("layers|channels|heads|_dim|hidden_size|intermediate_size", str(key)):
+            limit = MAX_MODEL_LAYERS if "layers" in key else MAX_MODEL_WIDTH
+            numbers = value if isinstance(value, list | tuple) else [value]
+            if any(isinstance(number, int) and number > limit for number in numbers):
+                raise ValueError(f"`{key}` must be at most {limit:,}.")
+    return sizes
 
 
 class TrainConfig(StrictConfig):
@@ -18,11 +40,11 @@ class TrainConfig(StrictConfig):
     """Output folder for checkpoints, metrics and the trained weights (`final/`)."""
     seed: Annotated[int, Field(ge=0, lt=2**63)] = 0
     """Random seed for weight initialization, noise and sample order."""
-    num_steps: Annotated[int, Field(ge=1)]
+    num_steps: Annotated[int, Field(ge=1, le=MAX_TRAINING_STEPS)]
     """Total number of training steps."""
-    batch_size: Annotated[int, Field(ge=1)]
+    batch_size: Annotated[int, Field(ge=1, le=MAX_VIDEOS)]
     """Global batch size: samples per step across all processes and micro-batches."""
-    gradient_accumulation: Annotated[int, Field(ge=1)] = 1
+    gradient_accumulation: Annotated[int, Field(ge=1, le=MAX_VIDEOS)] = 1
     """Number of micro-batches per step on each process."""
     mixed_precision: Literal["no", "bf16", "fp16"] = "no"
     """Autocast precision. Trainable weights stay in float32."""
@@ -45,9 +67,9 @@ class TrainConfig(StrictConfig):
     lr_schedule: Literal["cosine", "one_cycle", "constant"] = "cosine"
     """Learning rate schedule after warmup. `cosine` and `one_cycle` decay to zero, and `constant`
     holds the rate until the final `decay_steps`."""
-    warmup_steps: Annotated[int, Field(ge=0)] = 100
+    warmup_steps: Annotated[int, Field(ge=0, le=MAX_TRAINING_STEPS)] = 100
     """Number of learning rate warmup steps."""
-    decay_steps: Annotated[int, Field(ge=0)] = 0
+    decay_steps: Annotated[int, Field(ge=0, le=MAX_TRAINING_STEPS)] = 0
     """With the `constant` schedule, decay the learning rate linearly to zero over this many final
     steps."""
     lr_floor: Annotated[float, Field(ge=0, le=1)] | None = None
@@ -81,16 +103,18 @@ class TrainConfig(StrictConfig):
     """TensorBoard log folder. The run is named after `log_dir`. Set to `off` to disable."""
     wandb: Annotated[str | None, BeforeValidator(none_if_off)] = None
     """Weights & Biases project to log to."""
-    threads: Annotated[int, Field(ge=1)] | None = None
+    threads: Annotated[int, Field(ge=1, le=MAX_THREADS)] | None = None
     """Number of CPU threads. If None, use PyTorch's default."""
-    num_workers: Annotated[int, Field(ge=0)] = 0
+    num_workers: Annotated[int, Field(ge=0, le=MAX_THREADS)] = 0
     """Number of data loader workers per training process. With 0, batches are loaded in a
     background thread. This setting does not change which samples are loaded. Workers need Linux."""
-    resolution: Annotated[int, Field(ge=8)] = 64
+    resolution: Annotated[int, Field(ge=8, le=MAX_RESOLUTION)] = 64
     """Height and width of the frames in pixels."""
-    num_frames: Annotated[int, Field(ge=1), Aliases("max_frames")] = 16
+    num_frames: Annotated[int, Field(ge=1, le=MAX_CLIP_FRAMES), Aliases("max_frames")] = 16
     """Number of frames per clip."""
-    model: UntypedMapping = Field(default_factory=dict)
+    model: Annotated[UntypedMapping, AfterValidator(_check_model_sizes)] = Field(
+        default_factory=dict
+    )
     """Architecture options, passed to the model's constructor."""
 
     def scale_to_steps(self, num_steps: int) -> Self:

@@ -10,6 +10,7 @@ from pydantic import AfterValidator, Discriminator, Field, Tag, ValidationInfo
 
 from demo_t2v.config import StrictConfig
 from demo_t2v.config.field_types import ExpandedPath, UntypedMapping
+from demo_t2v.core.limits import MAX_CLIP_FPS, MAX_CLIP_FRAMES, MAX_CLIPS, MAX_THREADS
 from demo_t2v.synthetic.dataset import get_dataset
 
 
@@ -44,10 +45,10 @@ class SpritesDatasetConfig(DatasetConfig):
     """The synthetic `sprites` dataset, rendered on the fly."""
 
     type: Literal["sprites"]
-    clips: Annotated[int, Field(ge=1)] = 16_000
+    clips: Annotated[int, Field(ge=1, le=MAX_CLIPS)] = 16_000
     """Number of distinct clips."""
     emphasis: Annotated[
-        dict[str, Annotated[int, Field(ge=1)]], AfterValidator(_check_emphasis_names)
+        dict[str, Annotated[int, Field(ge=1, le=MAX_CLIPS)]], AfterValidator(_check_emphasis_names)
     ] = Field(default_factory=dict)
     """Relative sampling frequency of objects and motions, by name. The default for each is 1."""
     poses: Annotated[float, Field(ge=0, le=1)] = 0.0
@@ -64,7 +65,7 @@ class ToysDatasetConfig(DatasetConfig):
     """The synthetic `toys` dataset of animated characters, rendered on the fly."""
 
     type: Literal["toys"]
-    clips: Annotated[int, Field(ge=1)] = 16_000
+    clips: Annotated[int, Field(ge=1, le=MAX_CLIPS)] = 16_000
     """Number of distinct clips."""
     figures: Annotated[tuple[str, ...], AfterValidator(_check_character_names)] = ()
     """Characters to include. If empty, all are used."""
@@ -88,7 +89,7 @@ class ToysDatasetConfig(DatasetConfig):
 class VideoDatasetConfig(DatasetConfig):
     """Options for datasets that sample clips from videos."""
 
-    sample_fps: Annotated[float, Field(gt=0)] = 3.0
+    sample_fps: Annotated[float, Field(gt=0, le=MAX_CLIP_FPS)] = 3.0
     """Frame rate at which clips are sampled from the videos."""
     repeat_frames: bool = False
     """Stretch videos that are shorter than a clip by repeating frames evenly. If false, such videos
@@ -108,7 +109,7 @@ class FileDatasetConfig(StoredDatasetConfig):
     aspect_ratio_buckets: bool = False
     """Group videos by aspect ratio instead of cropping them to a square. A frame has at most as
     many pixels as the square crop, and all clips in a batch have the same size."""
-    frame_buckets: tuple[Annotated[int, Field(ge=1)], ...] = ()
+    frame_buckets: tuple[Annotated[int, Field(ge=1, le=MAX_CLIP_FRAMES)], ...] = ()
     """Clip lengths to use in addition to `num_frames`. Each video uses the longest length for which
     it has enough frames at `sample_fps`, and all clips in a batch have the same length."""
     split_videos: bool | None = None
@@ -162,7 +163,7 @@ class ShardsDatasetConfig(StoredDatasetConfig):
     type: Literal["shards"]
     folder: ExpandedPath
     """Folder that contains the tar files."""
-    threads: Annotated[int, Field(ge=1)] = 1
+    threads: Annotated[int, Field(ge=1, le=MAX_THREADS)] = 1
     """Number of clips to decode in parallel."""
 
 

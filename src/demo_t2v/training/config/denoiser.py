@@ -12,6 +12,14 @@ from demo_t2v.config.values import Interval
 from demo_t2v.core.checkpoint_layout import (
     FINAL_FOLDER,
 )
+from demo_t2v.core.limits import (
+    MAX_CLIP_FRAMES,
+    MAX_CLIPS,
+    MAX_INFERENCE_STEPS,
+    MAX_LORA_RANK,
+    MAX_RESOLUTION,
+    MAX_SCALE,
+)
 from demo_t2v.loaders.model_folder import (
     format_base_option,
 )
@@ -26,7 +34,7 @@ class LoraTrainingOptions(StrictConfig):
     target: LoraTarget = "motion"
     """Layers to adapt. `motion` covers the motion transformers and the motion encoder, `all` adds
     the other transformers, and `network` covers every UNet layer."""
-    rank: Annotated[int, Field(ge=1)] = 8
+    rank: Annotated[int, Field(ge=1, le=MAX_LORA_RANK)] = 8
     """LoRA rank."""
     alpha: Annotated[float, Field(gt=0)] | None = None
     """LoRA alpha. The update is scaled by `alpha / rank`. Defaults to `rank`."""
@@ -44,9 +52,9 @@ class DistillationOptions(StrictConfig):
     highest_noise_level: Annotated[float, Field(gt=0, le=1)] = 0.8
     """Noise level of the first step, as a fraction of the training timesteps. Latents above this
     level are effectively pure noise."""
-    solver_steps: Annotated[int, Field(ge=1)] = 3
+    solver_steps: Annotated[int, Field(ge=1, le=MAX_INFERENCE_STEPS)] = 3
     """Number of DPM-Solver++ teacher steps per step of the distilled model."""
-    guidance_scale: Annotated[float, Field(ge=0)] | None = None
+    guidance_scale: Annotated[float, Field(ge=0, le=MAX_SCALE)] | None = None
     """Guidance scale of the teacher. If None, use the teacher's default."""
     p_real: Annotated[float, Field(ge=0, le=1)] = 0.5
     """Probability of using the noised real clip as the input at every step. For the remaining
@@ -164,7 +172,7 @@ class DenoiserTrainConfig(TrainConfig):
     video model, just as Stable Diffusion initialized ModelScopeT2V. With `frame_embedding` in
     `model`, the UNet also receives the frame index and learns what a clip shows at each point in
     time."""
-    frame_interval: Annotated[int, Field(ge=2)] | None = None
+    frame_interval: Annotated[int, Field(ge=2, le=MAX_CLIP_FRAMES)] | None = None
     """Train on every n-th frame, starting at a random offset. More clips then fit into a step, and
     a UNet with `frame_embedding` learns trajectories faster. If None, use all frames."""
     prediction_type: Literal["epsilon", "v_prediction", "sample"] | None = None
@@ -248,15 +256,15 @@ class DenoiserTrainConfig(TrainConfig):
     which use `eps` because their errors are amplified hundreds of times in `x0`."""
     flow: Literal["lucas_kanade", "raft"] = "lucas_kanade"
     """Optical flow estimator: Lucas-Kanade, which needs no weights, or RAFT-small."""
-    flow_resolution: Annotated[int, Field(ge=8)] = 32
+    flow_resolution: Annotated[int, Field(ge=8, le=MAX_RESOLUTION)] = 32
     """Resolution at which the text-motion loss compares the optical flow of the attention maps and
     of the real clips. The official code uses 128."""
-    flow_downscale: Annotated[int, Field(ge=1)] = 1
+    flow_downscale: Annotated[int, Field(ge=1, le=MAX_RESOLUTION)] = 1
     """Shrink the real frames by this factor to estimate their optical flow faster."""
     raft_weights: OptionalPath = None
     """Path to torchvision RAFT weights. If None, use the RAFT-small weights that `demo-t2v download
     raft` stores in the torch.hub cache. Training downloads them first if they are missing."""
-    validation_clips: Annotated[int, Field(ge=0)] = 0
+    validation_clips: Annotated[int, Field(ge=0, le=MAX_CLIPS)] = 0
     """Number of clips to hold out for validation. Their loss is logged as `validation_loss`, using
     fixed noise and timesteps."""
     preview_prompts: tuple[str, ...] = ()
@@ -266,11 +274,13 @@ class DenoiserTrainConfig(TrainConfig):
     """Number of steps between previews. A preview that is due is generated at the next logging
     step."""
     num_inference_steps: Annotated[
-        Annotated[int, Field(ge=1, le=1000)] | None, Aliases("ddim_timesteps")
+        Annotated[int, Field(ge=1, le=MAX_INFERENCE_STEPS)] | None, Aliases("ddim_timesteps")
     ] = None
     """Default number of denoising steps of the saved pipeline. Defaults to the value in `base`, or
     20."""
-    guidance_scale: Annotated[Annotated[float, Field(ge=0)] | None, Aliases("guide_scale")] = None
+    guidance_scale: Annotated[
+        Annotated[float, Field(ge=0, le=MAX_SCALE)] | None, Aliases("guide_scale")
+    ] = None
     """Default guidance scale of the saved pipeline. Defaults to the value in `base`, or 4."""
     guidance_interval: Interval | None = None
     """Range of noise levels in which the saved pipeline applies guidance by default (arXiv

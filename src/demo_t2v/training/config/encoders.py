@@ -8,6 +8,7 @@ from typing import Annotated, Final, Literal
 from pydantic import AfterValidator, Field, ValidationInfo
 
 from demo_t2v.config.field_types import ExpandedPath, OptionalPath
+from demo_t2v.core.limits import MAX_RESOLUTION, MAX_TRAINING_STEPS, MAX_VIDEOS, MAX_VOCABULARY_SIZE
 from demo_t2v.synthetic import DatasetName
 from demo_t2v.training.config.base import TrainConfig
 from demo_t2v.training.config.datasets import OneOrMoreDatasets
@@ -41,10 +42,10 @@ class AutoencoderTrainConfig(SingleFrameTrainConfig):
     task: Literal["autoencoder"]
     kl_weight: Annotated[float, Field(ge=0)] = 1e-5
     """Weight of the KL divergence in the loss."""
-    crop: Annotated[int, Field(ge=8)] | None = None
+    crop: Annotated[int, Field(ge=8, le=MAX_RESOLUTION)] | None = None
     """Size in pixels of the square crops, which speed up the first `crop_steps` steps. Crops are
     centered on the object with `world`, and placed at random with `train_dataset`."""
-    crop_steps: Annotated[int, Field(ge=0)] = 0
+    crop_steps: Annotated[int, Field(ge=0, le=MAX_TRAINING_STEPS)] = 0
     """Number of initial steps that train on crops."""
 
 
@@ -83,10 +84,10 @@ class VaeDistillationTrainConfig(SyntheticTrainConfig):
     latents."""
     thing_weight: Annotated[float, Field(ge=1)] = 5.0
     """Weight of foreground pixels in the decoder loss, relative to the background."""
-    crop: Annotated[int, Field(ge=8)] | None = None
+    crop: Annotated[int, Field(ge=8, le=MAX_RESOLUTION)] | None = None
     """Size in pixels of the square crops around the object. Cropping speeds up the first
     `crop_steps` steps of decoder training. Must be a multiple of the VAE's downsampling factor."""
-    crop_steps: Annotated[int, Field(ge=0)] = 0
+    crop_steps: Annotated[int, Field(ge=0, le=MAX_TRAINING_STEPS)] = 0
     """Number of initial steps that train on crops."""
 
 
@@ -104,7 +105,7 @@ class ClipTrainConfig(SingleFrameTrainConfig):
     """Config for contrastive training of CLIP on captions and still frames (stage 2)."""
 
     task: Literal["clip"]
-    vocab_size: Annotated[int, Field(ge=300)] = 700
+    vocab_size: Annotated[int, Field(ge=300, le=MAX_VOCABULARY_SIZE)] = 700
     """Vocabulary size when a new tokenizer is trained."""
     text: OptionalPath = None
     """Folder with a pretrained `tokenizer` and `content_encoder`. If set, only the image encoder is
@@ -122,7 +123,7 @@ class MotionEncoderTrainConfig(SyntheticTrainConfig):
     """Folder of a trained CLIP that provides the `tokenizer` and the encoder architecture, which
     `model` can override. If None, a new tokenizer is trained, `model` defines the architecture, and
     the trained encoder initializes both text encoders."""
-    vocab_size: Annotated[int, Field(ge=300)] = 700
+    vocab_size: Annotated[int, Field(ge=300, le=MAX_VOCABULARY_SIZE)] = 700
     """Vocabulary size when a new tokenizer is trained."""
 
 
@@ -142,10 +143,10 @@ class MotionTokenTrainConfig(TrainConfig):
     timestep_shift: Annotated[float, Field(ge=1)] = 4.0
     """Values above 1 sample high-noise timesteps more often (arXiv 2403.03206, eq. 23). At these
     timesteps the motion can only be inferred from the motion prompt."""
-    num_steps: Annotated[int, Field(ge=1)] = 100
-    batch_size: Annotated[int, Field(ge=1)] = 4
+    num_steps: Annotated[int, Field(ge=1, le=MAX_TRAINING_STEPS)] = 100
+    batch_size: Annotated[int, Field(ge=1, le=MAX_VIDEOS)] = 4
     lr: Annotated[float, Field(gt=0)] = 5e-3
-    warmup_steps: Annotated[int, Field(ge=0)] = 10
+    warmup_steps: Annotated[int, Field(ge=0, le=MAX_TRAINING_STEPS)] = 10
     weight_decay: Annotated[float, Field(ge=0)] = 0.0
     ema_decay: Annotated[float, Field(ge=0, lt=1)] | None = None
     log_interval: Annotated[int, Field(ge=1)] = 5

@@ -32,6 +32,7 @@ from demo_t2v.core.checkpoint_layout import (
     FINAL_FOLDER,
 )
 from demo_t2v.core.devices import get_process_device
+from demo_t2v.core.host_memory import check_frames_fit
 from demo_t2v.data.clips.buckets import VideoMetadata
 from demo_t2v.data.clips.decoded import DecodedClips, Segment, decode_videos, read_index
 from demo_t2v.data.clips.video_clips import VideoClips
@@ -84,6 +85,7 @@ DECODING_FRACTION: Final = 0.15
 MAX_FPS: Final = 8.0
 MAX_TOKENS: Final = 77
 _MAX_MEASURED_ROWS: Final = 100_000
+_MIN_VAE_FRAMES: Final = 64
 TARGET_PSNR: Final = 35.0
 LATENT_CHANNELS: Final = (16, 24, 32)
 """Candidate latent channel counts. The VAE uses the smallest count that reaches `TARGET_PSNR`."""
@@ -118,6 +120,7 @@ def prepare_from_scratch(
     fixed = [item for item in overrides if _resolve_key(item) in _PREPARATION_KEYS]
     others = [item for item in overrides if item not in fixed]
     with lock_run(out):
+        _remove_partial_folders(out)
         if (out / RECIPE_FILE).exists():
             _check_same_run(clips, out, fixed)
             return Recipe.read(out / RECIPE_FILE, others)
@@ -127,6 +130,13 @@ def prepare_from_scratch(
             )
         _prepare_new_run(clips, out, minutes or DEFAULT_MINUTES, fixed, others)
     return Recipe.read(out / RECIPE_FILE)
+
+
+def _remove_partial_folders(out: Path) -> None:
+    """Delete the temporary folders of a killed run. The caller must hold the run's lock."""
+    for name in ("clips", RECIPE_FILE.parent.name, FINAL_FOLDER):
+        for folder in out.glob(f".{name}.*.partial"):
+            shutil.rmtree(folder, ignore_errors=True)
 
 
 def _is_folder_in_use(out: Path) -> bool:
@@ -164,6 +174,8 @@ def _load_preparation_config(
             "--from-scratch needs a resolution that is a multiple of 16 and at least 2 frames, but "
             f"got resolution={request.resolution} and num_frames={request.num_frames}."
         )
+    check_frames_fit(_MIN_VAE_FRAMES, request.resolution, "`resolution`", copies=2)
+    check_frames_fit(request.num_frames, request.resolution, "`resolution` or `num_frames`")
     return request
 
 
@@ -392,7 +404,9 @@ def _write_configs(
 def fit_linear_vae(stills: DecodedClips, resolution: int) -> LinearAutoencoder:
     """Fit the smallest linear VAE that reconstructs the frames well."""
     frames = stack_first_frames(
-        sample_single_frame_clips(stills, max(64, 512 * 64**2 // max(64, resolution) ** 2))
+        sample_single_frame_clips(
+            stills, max(_MIN_VAE_FRAMES, 512 * 64**2 // max(64, resolution) ** 2)
+        )
     )
     for channels in LATENT_CHANNELS:
         vae: LinearAutoencoder = LinearAutoencoder.fit(
