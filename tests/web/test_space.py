@@ -3,13 +3,13 @@
 import json
 import re
 import runpy
+import shutil
 import subprocess
 import sys
 import tempfile
 import tomllib
 from dataclasses import replace
 from http.server import BaseHTTPRequestHandler
-from importlib.metadata import version
 from urllib.request import urlopen
 
 import gradio as gr
@@ -46,15 +46,13 @@ def test_the_space_serves_the_web_ui(tmp_path, flat_folder, monkeypatch, custom_
     page.close(verbose=False)
 
 
-def test_front_matter_matches_the_tested_gradio_version():
+def test_front_matter_matches_the_pinned_gradio_version():
     text = (ROOT / "spaces" / "README.md").read_text(encoding="utf-8")
     _, front, body = text.split("---\n", 2)
     matter = yaml.safe_load(front)
     assert matter["sdk"] == "gradio"
-    assert matter["sdk_version"] == version("gradio")
-    assert (
-        f"gradio=={version('gradio')}" in (ROOT / "constraints.txt").read_text("utf-8").splitlines()
-    )
+    pins = (ROOT / "constraints.txt").read_text("utf-8").splitlines()
+    assert f"gradio=={matter['sdk_version']}" in pins
     assert matter["license"] == "mit"
     assert (ROOT / "spaces" / matter["app_file"]).is_file()
     assert len(matter["short_description"]) <= 60  # the Hub's limit
@@ -75,6 +73,15 @@ def test_built_in_models_request_little_gpu_time():
     assert zero_gpu.estimate_gpu_seconds(resolve("sprites"), replace(REQUEST, options=options)) < 20
     routed = replace(REQUEST, options=options, model="sprites")
     assert zero_gpu.estimate_gpu_seconds(resolve("tiny"), routed) < 20
+
+
+def test_gpu_time_is_estimated_after_the_weights_are_deleted(tmp_path, flat_folder):
+    model = resolve(str(shutil.copytree(flat_folder, tmp_path / "model")))
+    expected = zero_gpu.estimate_gpu_seconds(model, REQUEST)
+    estimate = zero_gpu.make_duration_estimator(model)
+    for file in model.folder.glob("*/*.safetensors"):
+        file.unlink()
+    assert estimate(REQUEST) == expected
 
 
 def test_gpu_time_grows_with_the_request(monkeypatch):

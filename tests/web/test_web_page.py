@@ -233,9 +233,6 @@ def test_custom_model_shows_example_prompts(visitor, flat_folder, tmp_path):
         other = visitor.popup(url)
         assert other.page.locator("video").count() == 0
         expect(other.page.get_by_role("radio", name="Auto")).to_have_count(0)
-        photo = {"name": "a.jpg", "mimeType": "image/jpeg", "buffer": bytes(12_000_000)}
-        upload = other.page.request.post(f"{url}gradio_api/upload", multipart={"files": photo})
-        assert upload.ok
         prompt = other.page.get_by_label("Prompt", exact=True)
         expect(prompt).to_have_value("")
         expect(other.page.get_by_role("button", name="Surprise me")).to_have_count(0)

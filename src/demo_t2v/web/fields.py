@@ -13,6 +13,7 @@ from demo_t2v.core.errors import UserError
 
 RANDOM_SEED: Final = -1
 """A sentinel that requests a random seed, just as an empty seed field does."""
+NO_IMAGE_INPUT: Final = "This model does not accept an input image."
 
 
 class RequestError(UserError):

@@ -11,6 +11,7 @@ import gradio as gr
 from demo_t2v.conditioning.grammar import get_grammar
 from demo_t2v.config import InferenceConfig
 from demo_t2v.config.inference import PRESETS, get_inference_options, get_label
+from demo_t2v.core.limits import MAX_KEY_CHARS, MAX_MOTION_CHARS, MAX_PROMPT_CHARS
 from demo_t2v.core.messages import escape_html
 from demo_t2v.inference.default_model import FALLBACK_MODEL
 from demo_t2v.web.examples import (
@@ -28,8 +29,6 @@ from demo_t2v.web.request import (
     ADVANCED_FIELDS,
     BASIC_FIELDS,
     MAX_GRID_SIZE,
-    MAX_MOTION_CHARS,
-    MAX_PROMPT_CHARS,
     SAMPLING_FIELDS,
     TABS,
     FormSpec,
@@ -87,8 +86,9 @@ class PageLayout:
         limits: FormSpec,
         selectable: Mapping[str, InferenceConfig] | None = None,
     ) -> None:
-        self.visitor = gr.Textbox(visible=False)  # the visitor key, stored in the browser tab
-        self.opened_tab = gr.Textbox(visible=False)  # the tab that was open before a reload
+        # The browser tab stores the visitor key, and the tab that was open before a reload.
+        self.visitor = gr.Textbox(visible=False, max_length=MAX_KEY_CHARS)
+        self.opened_tab = gr.Textbox(visible=False, max_length=MAX_KEY_CHARS)
         self.poll_timer = gr.Timer(1, active=False)  # polls a running generation after a reload
         self.example_videos: list[tuple[Example, gr.HTML]] = []
         self.example_prompts: list[tuple[str, gr.Button]] = []

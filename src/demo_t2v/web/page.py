@@ -17,6 +17,7 @@ from demo_t2v.conditioning.motion_tokens import extract_plain_text
 from demo_t2v.core.messages import escape_html
 from demo_t2v.web.examples import Example, get_example_grid, sample_prompt
 from demo_t2v.web.generation import StepUpdate
+from demo_t2v.web.guard import get_refusal
 from demo_t2v.web.history import GenerationResult, VideoFiles
 from demo_t2v.web.layout import PageLayout, describe_comparison, render_model_note
 from demo_t2v.web.request import BRANCH_GUIDANCE_FIELDS, SAMPLING_FIELDS, GenerationRequest, Tab
@@ -24,26 +25,28 @@ from demo_t2v.web.session import GenerationSession, format_error_message
 from demo_t2v.web.timeline_editor import UNQUEUED
 from demo_t2v.web.visitor import Update, VisitorRegistry
 
+# Gradio passes a script the values of the event's inputs and outputs, and sends whatever it
+# returns. These scripts return only the input, because the outputs can exceed the request limit.
 # Playback competes with generation for the CPU, so pause all videos while a request runs.
-_PAUSE_VIDEOS: Final = """(...inputs) => {
+_PAUSE_VIDEOS: Final = """(input) => {
     showResult(true);
     for (const video of document.querySelectorAll('video')) {
         if (!video.paused) { video.pause(); video.dataset.resume = ''; }
     }
-    return inputs;
+    return [input];
 }"""
-_RESUME_VIDEOS: Final = """(...inputs) => {
+_RESUME_VIDEOS: Final = """(input) => {
     for (const video of document.querySelectorAll('video[data-resume]')) {
         delete video.dataset.resume;
         video.play().catch(() => {});
     }
-    return inputs;
+    return [input];
 }"""
 _CLICK_SUBMIT: Final = """() => {
     [...document.querySelectorAll('.start')].find(button => button.offsetParent)?.click();
     return [];
 }"""
-_SHOW_RESULT: Final = "(...inputs) => { showResult(false); return inputs; }"
+_SHOW_RESULT: Final = "(input) => { showResult(false); return [input]; }"
 _STOPPING: Final = """() => '<p role="status">Stopping…</p>'"""
 _FILE_LIFETIME: Final = 24 * 3600
 """Seconds after which the server deletes a file. The cleanup runs once per hour."""
@@ -73,7 +76,8 @@ def build_page(session: GenerationSession, max_queue: int = 20) -> gr.Blocks:
     )
     with blocks:
         Page(session).connect_reload_events(blocks)
-    blocks.queue(max_size=max_queue, default_concurrency_limit=1)
+    # With an open API, a request could skip the queue.
+    blocks.queue(max_size=max_queue, default_concurrency_limit=1, api_open=False)
     return blocks
 
 
@@ -460,8 +464,8 @@ class Page:
                 show_progress_on=layout.results.status,
                 api_visibility="private",
             )
-            run.failure(  # only for a full queue, since `run` reports generation errors itself
-                self._on_queue_full,
+            run.failure(  # only for a refusal, since `run` reports generation errors itself
+                self._on_refusal,
                 [layout.visitor, layout.results.status],
                 layout.results.outputs,
                 **UNQUEUED,
@@ -493,9 +497,11 @@ class Page:
         self.visitors[key].waits = True
         return [gr.Tabs(selected=tab), *_show_prompts(tab), *self.layout.results.show_queued()]
 
-    def _on_queue_full(self, key: str, status: str) -> list[Any]:
-        """Report that the queue was full."""
+    def _on_refusal(self, key: str, status: str, request: gr.Request) -> list[Any]:
+        """Report that the request exceeded a limit or that the queue was full."""
         self.visitors[key].waits = False
+        if reason := get_refusal(request):
+            return self.layout.results.show_error(reason)
         return self.layout.results.show_queue_full(status)
 
     def _on_stop(self, key: str) -> list[Any]:

@@ -22,12 +22,15 @@ from demo_t2v.config.inference import (
     get_flag,
     get_label,
 )
+from demo_t2v.core.limits import MAX_MOTION_CHARS as MAX_MOTION_CHARS
+from demo_t2v.core.limits import MAX_PROMPT_CHARS as MAX_PROMPT_CHARS
 from demo_t2v.core.shell import join_command
-from demo_t2v.data.video.images import read_rgb_image
+from demo_t2v.data.video.images import read_image_size
 from demo_t2v.inference.grid import PromptGrid
 from demo_t2v.inference.input_images import fit_size_to_aspect
 from demo_t2v.model_zoo.model import ModelInfo, get_model_info
 from demo_t2v.web.fields import (
+    NO_IMAGE_INPUT,
     RANDOM_SEED,
     ChoiceField,
     Field,
@@ -42,10 +45,6 @@ Tab = Literal["generate", "compare", "decompose", "grid", "attention"]
 TABS: Final[tuple[Tab, ...]] = get_args(Tab)
 """The tabs that generate videos."""
 
-MAX_PROMPT_CHARS: Final = 300
-"""Maximum prompt length in characters. CLIP reads only the first 75 tokens."""
-MAX_MOTION_CHARS: Final = 6 * MAX_PROMPT_CHARS
-"""Maximum length of a motion prompt, which may be a timeline of several motions."""
 MAX_VIDEOS: Final = 4
 MAX_GRID_SIZE: Final = 3
 """Maximum number of rows or columns in a grid."""
@@ -159,7 +158,7 @@ class FormSpec:
         """Compute the video width and height for an input image, as `generate --image` does."""
         width, height = (self.fields[name] for name in ("width", "height"))
         assert isinstance(width, NumberField)
-        size = read_rgb_image(Path(image)).size
+        size = read_image_size(Path(image))
         dimensions = fit_size_to_aspect(
             size[0] / size[1], int(width.start * height.start), int(width.step)
         )
@@ -209,6 +208,8 @@ class FormSpec:
             name: field.check(get_label(get_option_key(name)), value)
             for (name, field), value in zip(self.fields.items(), others, strict=True)
         }
+        if values["image"] is not None and "image" in self.hidden:
+            raise RequestError(NO_IMAGE_INPUT)
         if tab != "generate":
             values["repeat_times"] = 1
         optional = (

@@ -6,8 +6,11 @@ from pathlib import Path
 from typing import Any, Final
 
 import gradio as gr
+from starlette.middleware import Middleware
 
+from demo_t2v.core.limits import MAX_UPLOAD_BYTES
 from demo_t2v.web.examples import EXAMPLES_FOLDER, TINY_EXAMPLES_FOLDER, TOY_EXAMPLES_FOLDER
+from demo_t2v.web.guard import RequestGuard
 
 _SYSTEM_FONTS: Final = ("system-ui", "sans-serif")
 _SYSTEM_MONO: Final = ("ui-monospace", "monospace")
@@ -16,7 +19,7 @@ _SYSTEM_MONO: Final = ("ui-monospace", "monospace")
 def get_launch_options() -> dict[str, Any]:
     """Return the keyword arguments for `gr.Blocks.launch`.
 
-    The arguments configure the appearance and upload limit, and prevent requests to third-party
+    The arguments configure the appearance and request limits, and prevent requests to third-party
     hosts.
     """
     folder = Path(__file__).parent
@@ -29,7 +32,9 @@ def get_launch_options() -> dict[str, Any]:
             str(path) for path in (TINY_EXAMPLES_FOLDER, TOY_EXAMPLES_FOLDER, EXAMPLES_FOLDER)
         ],
         "footer_links": [],
-        "max_file_size": "50mb",  # large enough for photos
+        "max_file_size": MAX_UPLOAD_BYTES,  # lets the browser refuse a file before sending it
+        "app_kwargs": {"middleware": [Middleware(RequestGuard)]},
+        "state_session_capacity": 100,  # each holds a copy of the page's config, but no user data
         "run_history": False,  # would expose prompts to the next user of the browser
         "enable_monitoring": False,
         "ssr_mode": False,

@@ -56,7 +56,11 @@ class TimelineEditor:
                     label=f"Frame{suffix}", show_label=is_first, precision=0, min_width=50
                 )
                 motion = gr.Textbox(
-                    label=f"Motion{suffix}", show_label=is_first, min_width=90, scale=5
+                    label=f"Motion{suffix}",
+                    show_label=is_first,
+                    min_width=90,
+                    scale=5,
+                    max_length=MAX_MOTION_CHARS,
                 )
                 self._cells += [frame, motion]
                 self._remove_buttons.append(gr.Button("Remove", size="sm", min_width=70, scale=0))

@@ -9,6 +9,7 @@ from contextvars import copy_context
 from dataclasses import dataclass, field, replace
 from typing import Final
 
+from demo_t2v.core.limits import MAX_VISITORS
 from demo_t2v.web.generation import StepUpdate
 from demo_t2v.web.history import GenerationResult, History
 
@@ -116,6 +117,7 @@ class VisitorRegistry:
         self._visitors: dict[str, Visitor] = {}
         self._open_sessions: dict[str, str] = {}
         """Maps each open Gradio session to its visitor key. Every reload starts a new session."""
+        self._lock = threading.Lock()
 
     def __contains__(self, key: str | None) -> bool:
         return key in self._visitors
@@ -123,23 +125,39 @@ class VisitorRegistry:
     def __getitem__(self, key: str | None) -> Visitor:
         """Return the visitor for a key, creating a new visitor if the key is unknown.
 
-        A visitor with an empty key is never stored.
+        A visitor with an empty key is never stored. Beyond `MAX_VISITORS`, another visitor is
+        discarded: one without results if possible, and the least recently seen among equals.
         """
-        visitor = self._visitors.setdefault(key, Visitor()) if key else Visitor()
-        visitor.seen = time.monotonic()
+        if not key:
+            return Visitor()
+        with self._lock:
+            if key not in self._visitors and len(self._visitors) >= MAX_VISITORS:
+                self._discard(min(self._visitors, key=self._get_priority))
+            visitor = self._visitors.setdefault(key, Visitor())
+            visitor.seen = time.monotonic()
         return visitor
 
     def start_session(self, key: str, session: str) -> None:
         """Register a Gradio session and discard visitors who left more than an hour ago."""
-        self._open_sessions[session] = key
-        for visitor_key, visitor in list(self._visitors.items()):
-            if (
-                visitor_key not in self._open_sessions.values()
-                and time.monotonic() - visitor.seen > _VISITOR_LIFETIME
-            ):
-                del self._visitors[visitor_key]
-                visitor.history.delete_files()
+        with self._lock:
+            self._open_sessions[session] = key
+            if len(self._open_sessions) > MAX_VISITORS:
+                del self._open_sessions[next(iter(self._open_sessions))]
+            for absent in self._visitors.keys() - self._open_sessions.values():
+                if time.monotonic() - self._visitors[absent].seen > _VISITOR_LIFETIME:
+                    self._discard(absent)
 
     def end_session(self, session: str) -> None:
         """Record that a Gradio session has ended."""
-        _ = self[self._open_sessions.pop(session, None)]
+        with self._lock:
+            key = self._open_sessions.pop(session, None)
+        _ = self[key]
+
+    def _get_priority(self, key: str) -> tuple[bool, float]:
+        visitor = self._visitors[key]
+        return bool(visitor.history.results or visitor.work), visitor.seen
+
+    def _discard(self, key: str) -> None:
+        visitor = self._visitors.pop(key)
+        visitor.stop()
+        visitor.history.delete_files()

@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import math
+from collections.abc import Callable
+from functools import partial
 from typing import Final
 
 from demo_t2v.config import InferenceConfig
@@ -25,21 +27,37 @@ half of an RTX Pro 6000 Blackwell GPU.
 """
 
 
-def estimate_gpu_seconds(model: ModelInfo, request: GenerationRequest) -> int:
+def make_duration_estimator(model: ModelInfo) -> Callable[[GenerationRequest], int]:
+    """Return the `duration` function for `spaces.GPU`.
+
+    The model's size is read now, because ZeroGPU deletes downloaded weight files at launch.
+    """
+    return partial(estimate_gpu_seconds, model, parameters=_count_parameters(model))
+
+
+def _count_parameters(model: ModelInfo) -> int:
+    return read_component_infos(model.folder)[model.spec.denoiser].parameters
+
+
+def estimate_gpu_seconds(
+    model: ModelInfo, request: GenerationRequest, parameters: int | None = None
+) -> int:
     """Estimate the GPU time to request from ZeroGPU, in seconds.
 
     If the estimate is too low, ZeroGPU may abort the request. If it is too high, the request gets a
     lower priority, or is rejected when the estimate exceeds the visitor's remaining quota. The
     estimate is not capped, because the maximum duration depends on the account. A model chosen in
-    the selector takes precedence over `model`.
+    the selector takes precedence over `model`. `parameters` is the size of the denoiser of `model`,
+    which is read from the weight files by default.
     """
     if request.model:
         model = ModelInfo.read(request.model, BUILT_IN[request.model])
     config = model.resolve_config(request.to_config(InferenceConfig(), 1.0))
-    denoiser = read_component_infos(model.folder)[model.spec.denoiser]
+    if request.model or parameters is None:  # the files of built-in models are not deleted
+        parameters = _count_parameters(model)
     pixels = config.num_frames * config.height * config.width
     predictions = make_guidance(**config.guidance_kwargs).max_predictions
-    step = _STEP_SECONDS + denoiser.parameters * pixels * predictions / _THROUGHPUT
+    step = _STEP_SECONDS + parameters * pixels * predictions / _THROUGHPUT
     videos: int = request.options["repeat_times"] * len(request.motion_strengths)
     if grid := request.grid:
         videos = len(grid.columns) * len(grid.rows)

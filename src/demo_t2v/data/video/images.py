@@ -6,7 +6,7 @@ import io
 import re
 import struct
 from bisect import bisect_right
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from contextlib import contextmanager, suppress
 from fractions import Fraction
 from pathlib import Path
@@ -15,7 +15,7 @@ from typing import BinaryIO, Final
 import av
 import numpy as np
 from numpy.typing import NDArray
-from PIL import Image, ImageCms, ImageOps
+from PIL import ExifTags, Image, ImageCms, ImageOps
 
 from demo_t2v.core.extras import get_install_command
 from demo_t2v.data.errors import VideoError
@@ -26,6 +26,7 @@ with suppress(ImportError):  # optional dependency for iPhone photos
 
     register_heif_opener()
 
+_STRIP_HEIGHT: Final = 256
 _HEIC: Final = re.compile(rb"....ftyp(hei[cx]|mif1)", re.DOTALL)
 _PILLOW_ONLY: Final = re.compile(
     rb"RIFF....WEBP|....ftyp(avi[fs]|hei[cmsx]|hev[cx]|mif1|msf1)", re.DOTALL
@@ -70,12 +71,29 @@ def read_image_aspect(file: Path) -> float:
     return width / height
 
 
+def read_image_size(source: Path | BinaryIO, formats: Sequence[str] = ()) -> tuple[int, int]:
+    """Return an image's displayed (width, height), reading only its header.
+
+    `formats` restricts the Pillow formats to try. Raises OSError or VideoError on failure.
+    """
+    with _convert_pillow_errors(), Image.open(source, formats=list(formats) or None) as image:
+        width, height = image.size
+        # PNG's own `getexif` would decode the pixels. The size of a TIFF is already rotated.
+        orientation = Image.Image.getexif(image).get(ExifTags.Base.Orientation)
+        is_rotated = orientation in (5, 6, 7, 8) and image.format != "TIFF"
+    return (height, width) if is_rotated else (width, height)
+
+
 def composite_on_white(picture: Image.Image) -> Image.Image:
     """Convert an image to RGB, compositing any transparency onto white."""
-    if picture.has_transparency_data:
-        white = Image.new("RGBA", picture.size, "white")
-        picture = Image.alpha_composite(white, picture.convert("RGBA"))
-    return picture.convert("RGB")
+    if not picture.has_transparency_data:
+        return picture.convert("RGB")
+    result = Image.new("RGB", picture.size)
+    for top in range(0, picture.height, _STRIP_HEIGHT):  # avoids three full-size copies
+        strip = picture.crop((0, top, picture.width, min(top + _STRIP_HEIGHT, picture.height)))
+        white = Image.new("RGBA", strip.size, "white")
+        result.paste(Image.alpha_composite(white, strip.convert("RGBA")), (0, top))
+    return result
 
 
 def requires_pillow(source: Path | BinaryIO) -> bool:
@@ -139,16 +157,19 @@ class AnimatedImageReader:
 def _to_display_rgb(image: Image.Image) -> Image.Image:
     # PNG and PGM have at most 16 bits per sample, although Pillow loads some as 32-bit.
     is_16_bits = image.mode.startswith("I;16") or image.format in ("PNG", "PPM")
-    image = ImageOps.exif_transpose(image)
+    image.load()
+    if image.getexif().get(ExifTags.Base.Orientation, 1) != 1:  # otherwise, it would only copy
+        image = ImageOps.exif_transpose(image)
     if image.mode.startswith(("I", "F")):  # `convert` would clip these modes instead of scaling
         gray = np.asarray(image)
         if image.mode == "I":  # Pillow reads unsigned values as signed
             gray = gray.view(np.uint32)
-        gray = np.nan_to_num(gray.astype(np.float64), posinf=0.0, neginf=0.0)
+        gray = np.nan_to_num(gray.astype(np.float64), copy=False, posinf=0.0, neginf=0.0)
         levels = (
             2.0**16 if is_16_bits and image.mode != "F" else _guess_white_level(image.mode, gray)
         )
-        image = Image.fromarray(np.clip(gray * (256 / levels), 0, 255).astype(np.uint8))
+        gray *= 256 / levels
+        image = Image.fromarray(np.clip(gray, 0, 255, out=gray).astype(np.uint8))
     return composite_on_white(_to_srgb(image))
 
 

@@ -1,0 +1,189 @@
+"""Check every HTTP request before Gradio parses, stores or queues it.
+
+Gradio enforces `max_length` only in the browser, and opens the paths and URLs in an event's inputs
+before the event's handler runs. The handlers therefore cannot do these checks themselves.
+"""
+
+from __future__ import annotations
+
+import json
+import re
+from collections.abc import AsyncIterator
+from io import BytesIO
+from tempfile import TemporaryFile
+from typing import IO, Any, Final
+
+import gradio as gr
+from starlette.concurrency import run_in_threadpool
+from starlette.datastructures import UploadFile
+from starlette.requests import ClientDisconnect, Request
+from starlette.responses import JSONResponse, PlainTextResponse, Response
+from starlette.types import ASGIApp, Message, Receive, Scope, Send
+
+from demo_t2v.core.limits import (
+    MAX_FIELD_CHARS,
+    MAX_KEY_CHARS,
+    MAX_REQUEST_BYTES,
+    MAX_UPLOAD_BYTES,
+    MAX_VISITORS,
+)
+from demo_t2v.web.fields import NO_IMAGE_INPUT, RequestError
+from demo_t2v.web.uploads import UploadStore, check_uploaded_image
+
+_UPLOAD_ROUTE: Final = "/gradio_api/upload"
+_QUEUE_ROUTE: Final = "/gradio_api/queue/join"
+_EVENT_ROUTES: Final = re.compile(rf"{_QUEUE_ROUTE}|/gradio_api/(run|api)/[^/]+")
+_CONTROL_ROUTES: Final = ("/login", "/gradio_api/cancel", "/gradio_api/reset")
+_REMOTE_FILE_ROUTES: Final = re.compile(r"/gradio_api/(proxy=|file[=/].*://)", re.DOTALL)
+"""The routes on which Gradio would download a URL for the visitor."""
+_REFUSAL_KEY: Final = "demo_t2v.refusal"
+
+
+class _TooLargeError(RequestError):
+    """Raised when the body of a request exceeds its limit."""
+
+
+def get_refusal(request: gr.Request) -> str:
+    """Return why the guard refused the last queued event of a request's session, or ""."""
+    return str(request.request.scope.get(_REFUSAL_KEY, "")) if request.request else ""
+
+
+class RequestGuard:
+    """ASGI middleware that refuses oversized input, foreign files and unused Gradio routes."""
+
+    def __init__(self, app: ASGIApp) -> None:
+        self._app = app
+        self._uploads = UploadStore()
+        self._refusals: dict[str, str] = {}
+
+    async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
+        """Pass a request on to Gradio, or answer with the reason for refusing it."""
+        if scope["type"] != "http":
+            await self._app(scope, receive, send)
+            return
+        route = scope["path"].rstrip("/")
+        if route.startswith(f"{scope.get('root_path', '')}/"):
+            route = route.removeprefix(scope.get("root_path", ""))
+        try:
+            await self._dispatch(route, Request(scope, receive), send)
+        except ClientDisconnect:
+            pass
+        except RequestError as error:
+            status = 413 if isinstance(error, _TooLargeError) else 400
+            response: Response = JSONResponse({"error": str(error)}, status)
+            if route == _UPLOAD_ROUTE:  # the page shows this response without parsing it
+                response = PlainTextResponse(str(error), status)
+            await response(scope, receive, send)
+
+    async def _dispatch(self, route: str, request: Request, send: Send) -> None:
+        if request.method in ("GET", "HEAD", "OPTIONS") and not _REMOTE_FILE_ROUTES.search(route):
+            await self._app(request.scope, request.receive, send)
+        elif route == _UPLOAD_ROUTE:
+            await self._forward_upload(request, send)
+        elif route in _CONTROL_ROUTES or _EVENT_ROUTES.fullmatch(route):
+            body = b"".join([chunk async for chunk in _iter_body(request, MAX_REQUEST_BYTES)])
+            if route not in _CONTROL_ROUTES:
+                body = self._check_event(request, body, is_queued=route == _QUEUE_ROUTE)
+            await self._app(request.scope, _replay(BytesIO(body), request).__anext__, send)
+        else:
+            raise RequestError("The web UI does not offer this route.")
+
+    def _check_event(self, request: Request, body: bytes, is_queued: bool) -> bytes:
+        """Validate an event, and return a body that contains only the validated inputs."""
+        try:
+            event = json.loads(body)
+            components = request.app.get_blocks().fns[event["fn_index"]].inputs
+            inputs = list(zip(components, event["data"][: len(components)], strict=True))
+        except (ValueError, LookupError, TypeError, RecursionError):
+            raise RequestError("The request does not match the web UI. Reload the page.") from None
+        session = str(event.get("session_hash"))
+        _check_length("The session ID", session, MAX_KEY_CHARS)
+        if is_queued:
+            self._refusals.pop(session, None)
+        request.scope[_REFUSAL_KEY] = self._refusals.get(session, "")
+        try:
+            event["data"] = [self._check_input(component, value) for component, value in inputs]
+        except RequestError as error:
+            if is_queued:
+                self._refusals[session] = str(error)
+                if len(self._refusals) > MAX_VISITORS:
+                    del self._refusals[next(iter(self._refusals))]
+            raise
+        event["batched"] = False
+        return json.dumps(event).encode()
+
+    def _check_input(self, component: Any, value: Any) -> Any:
+        """Validate the value of one component, and return the value that Gradio may see."""
+        if isinstance(component, gr.Image) and value is not None:
+            if not component.visible:
+                raise RequestError(NO_IMAGE_INPUT)
+            path = self._uploads.use(value.get("path") if isinstance(value, dict) else None)
+            return {"path": path, "meta": {"_type": "gradio.FileData"}}  # drops any data URL
+        name = component.label or "A hidden field"
+        if isinstance(value, dict | list):
+            raise RequestError(f"{name} accepts only text or a number.")
+        _check_length(name, str(value), getattr(component, "max_length", None) or MAX_FIELD_CHARS)
+        return value
+
+    async def _forward_upload(self, request: Request, send: Send) -> None:
+        """Let Gradio store an upload if it is one acceptable image, and register the file."""
+        components = request.app.get_blocks().blocks.values()
+        if not any(isinstance(block, gr.Image) and block.visible for block in components):
+            raise RequestError(NO_IMAGE_INPUT)
+        _check_length("The upload ID", request.query_params.get("upload_id", ""), MAX_KEY_CHARS)
+        response: list[Message] = []
+
+        async def collect(message: Message) -> None:
+            response.append(message)
+
+        with TemporaryFile() as body:
+            await self._app(request.scope, _receive_upload(request, body).__anext__, collect)
+            size = body.tell()
+        if response[0]["status"] == 200:
+            for path in json.loads(b"".join(message["body"] for message in response[1:])):
+                self._uploads.add(path, size)
+        for message in response:
+            await send(message)
+
+
+def _check_length(name: str, text: str, limit: int) -> None:
+    if len(text) > limit:
+        raise RequestError(f"{name} is longer than the limit of {limit:,} characters.")
+
+
+async def _iter_body(request: Request, limit: int) -> AsyncIterator[bytes]:
+    """Yield the chunks of a request's body, unless its declared or actual size exceeds `limit`."""
+    declared = int(request.headers.get("content-length", 0))
+    size = 0
+    async for chunk in request.stream():
+        size += len(chunk)
+        if max(size, declared) > limit:
+            raise _TooLargeError(f"The request is larger than the limit of {limit / 1e6:g} MB.")
+        yield chunk
+
+
+async def _receive_upload(request: Request, body: IO[bytes]) -> AsyncIterator[Message]:
+    """Buffer an upload in `body`, validate it, and then yield its ASGI messages.
+
+    Nothing is read until Gradio has checked the login and asks for the first message.
+    """
+    async for chunk in _iter_body(request, MAX_UPLOAD_BYTES):
+        body.write(chunk)
+    copy = Request(request.scope, _replay(body, request).__anext__)
+    async with copy.form(max_files=1, max_fields=0) as form:
+        file = form.get("files")
+        if not isinstance(file, UploadFile):
+            raise RequestError("Upload exactly one image.")
+        await run_in_threadpool(check_uploaded_image, file.file)
+    async for message in _replay(body, request):
+        yield message
+
+
+async def _replay(body: IO[bytes], request: Request) -> AsyncIterator[Message]:
+    """Yield a buffered body as ASGI messages, followed by the connection's later messages."""
+    body.seek(0)
+    while chunk := body.read(1 << 16):
+        yield {"type": "http.request", "body": chunk, "more_body": True}
+    yield {"type": "http.request", "body": b"", "more_body": False}
+    while True:
+        yield await request.receive()
