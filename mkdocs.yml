@@ -31,6 +31,7 @@ nav:
   - Reference:
       - Command line: reference/command_line.md
       - Configuration: reference/configuration.md
+      - Limits: reference/limits.md
       - Official configs: reference/official_configs.md
       - Python API: reference/python.md
 

@@ -7,6 +7,7 @@ Each section starts with an HTML comment that names its source and ends with `<!
     <!-- options: demo_t2v.config.InferenceConfig -->       the fields of a config class
     <!-- command: data sprites -->                          the arguments and options of a command
     <!-- api: demo_t2v.data.clips.ClipSource clip -->       the docstrings of a class and methods
+    <!-- limits: demo_t2v.core.limits -->                   the constants of a module
 """
 
 from __future__ import annotations
@@ -61,7 +62,12 @@ ENTRY = re.compile(r"([\w.*, ]+?)( \(.*?\))?:(?: (.*)|$)")
 
 def renew(page: str) -> str:
     """Return the text of a page with its generated sections updated."""
-    renderers = {"options": options_table, "command": command_options, "api": docstrings}
+    renderers = {
+        "options": options_table,
+        "command": command_options,
+        "api": docstrings,
+        "limits": limits_table,
+    }
 
     def fill(part: re.Match[str]) -> str:
         text = renderers[part[2]](part[3])
@@ -77,13 +83,14 @@ def find(path: str) -> Any:
 
 
 def definition(obj: Any) -> tuple[list[str], Any]:
-    """Return the source lines and the syntax tree of a class or function."""
+    """Return the source lines and the syntax tree of a module, class or function."""
     source = dedent(inspect.getsource(obj))
-    return source.splitlines(), ast.parse(source).body[0]
+    tree = ast.parse(source)
+    return source.splitlines(), tree if inspect.ismodule(obj) else tree.body[0]
 
 
-def fields(kind: type) -> dict[str, tuple[str, str]]:
-    """Map each field that a class itself declares to its annotation and docstring."""
+def fields(kind: Any) -> dict[str, tuple[str, str]]:
+    """Map each field that a class or module itself declares to its annotation and docstring."""
     found = {}
     for statement, following in pairwise([*definition(kind)[1].body, None]):
         if isinstance(statement, ast.AnnAssign) and isinstance(statement.target, ast.Name):
@@ -120,6 +127,17 @@ def options_table(path: str) -> str:
         for alias in get_aliases(field):
             description += f" Alias: `{alias}`."
         rows.append(f"| {names} | {value} | {default} | {description} |")
+    return "\n".join(rows)
+
+
+def limits_table(path: str) -> str:
+    """Render the constants of a module and their docstrings as a table."""
+    module = import_module(path)
+    rows = ["| Input | Maximum |", "|---|--:|"]
+    for name, (_, description) in fields(module).items():
+        value = getattr(module, name)
+        maximum = f"{value / 1e6:,g} MB" if name.endswith("_BYTES") else f"{value:,}"
+        rows.append(f"| {description.removesuffix('.')} | {maximum} |")
     return "\n".join(rows)
 
 
