@@ -31,7 +31,7 @@ ALIASES = f"a: &a {'x' * 10_000}\nb: &b [{'*a, ' * 99}]\nmotion: [{'*b, ' * 99}]
 FILES = {
     "video.mp4": ("--prompts", b"\0\0\0 ftypisom", "is not a text file"),
     "video.webm": ("--prompts", b"\x1aE\xdf\xa3\x9fB\x86\0", "is not a text file"),
-    "lines.txt": ("--prompts", b"\n" * 5_000_001, "limit of 5,000,000 lines"),
+    "lines.json": ("--prompts", b"\n" * 5_000_002, "limit of 5,000,000 lines"),
     "value.yaml": ("--prompts", b"- " + b"a" * 200_001, "limit of 200,000 characters"),
     "aliased_prompts.yaml": ("--prompts", ALIASES, "limit of 32,000,000 characters"),
     "aliased_config.yaml": ("--config", ALIASES, "limit of 1,000,000 characters"),
@@ -51,6 +51,7 @@ def _four_gigabytes(monkeypatch):
     [
         ("generate dog --guidance 1e30", "1000"),
         ("generate dog --lora-strength -1e30", "-1000"),
+        ("generate dog --decode-batch 9999999", "1000000"),
         ("generate dog --workers 99999", "10000"),
         ("generate dog --height 8192 --width 8192 --device cpu", "limit on cpu is 4.0GiB"),
         (f"{SPRITES} 999999999", "100000000"),

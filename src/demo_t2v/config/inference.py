@@ -427,7 +427,7 @@ class InferenceConfig(StrictConfig):
     ] = 4
     decode_chunk_size: Annotated[
         int,
-        Field(ge=1),
+        Field(ge=1, le=MAX_VIDEOS),
         Option("Frames decoded at a time.", "decode-batch"),
         Aliases("decoder_bs"),
     ] = 16

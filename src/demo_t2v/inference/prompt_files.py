@@ -52,7 +52,7 @@ _MAX_BUFFER_BYTES: Final = 64 << 20
 _log = logging.getLogger(__name__)
 
 
-def read_prompts(file: Path) -> list[PromptRow]:
+def read_prompts(file: Path, max_lines: int = MAX_PROMPT_FILE_LINES) -> list[PromptRow]:
     """Read prompts from a CSV or similar text file, a spreadsheet, or a JSON or Parquet file.
 
     A table needs a header with a `prompt` column and may have any of the other `COLUMNS`. If
@@ -67,17 +67,20 @@ def read_prompts(file: Path) -> list[PromptRow]:
 
     Args:
         file: The path of the file, or `-` for standard input.
+        max_lines: The maximum number of lines after the header. Does not apply to `.json` and YAML.
 
     Returns:
         One `(id, prompt)` row per prompt, or `(id, prompt, motion)` if the row has a motion prompt.
 
     Raises:
-        UserError: If the file is unreadable, empty or contains an invalid value.
+        UserError: If the file is unreadable, too large, empty or contains an invalid value.
     """
-    return [prompt for prompt, _ in read_prompt_records(file)]
+    return [prompt for prompt, _ in read_prompt_records(file, max_lines=max_lines)]
 
 
-def read_prompt_records(file: Path, warn_unused: bool = True) -> list[tuple[PromptRow, Record]]:
+def read_prompt_records(
+    file: Path, warn_unused: bool = True, max_lines: int = MAX_PROMPT_FILE_LINES
+) -> list[tuple[PromptRow, Record]]:
     """Read a prompt file like `read_prompts`, and return each prompt with its complete row."""
     table = Table(
         _get_display_name(file),
@@ -86,10 +89,12 @@ def read_prompt_records(file: Path, warn_unused: bool = True) -> list[tuple[Prom
         listed=file.suffix.lower() in (".txt", ".md"),
         name_unused=warn_unused,
     )
+    if file.suffix.lower() in (".json", ".yaml", ".yml"):  # a record spans many lines
+        max_lines = MAX_PROMPT_FILE_LINES
     records = []
-    with _open_prompt_file(file) as stream:
+    with _open_prompt_file(file, max_lines) as stream:
         for record in table.iter_records(stream):
-            _check_line_count(record.number, table.name)
+            _check_line_count(record.number, table.name, max_lines)
             if row := table.select_columns(record):
                 records.append((row, record))
     rows = [(row, _convert_cells(row.cells, row.where)) for row, _ in records]
@@ -135,7 +140,7 @@ def _resolve_image(folder: Path, name: str) -> str:
 
 
 @contextmanager
-def _open_prompt_file(file: Path) -> Iterator[BinaryIO]:
+def _open_prompt_file(file: Path, max_lines: int) -> Iterator[BinaryIO]:
     """Open a prompt file as a seekable stream, after checking its type and size."""
     if file == STDIN_PATH and get_world_size() > 1:
         raise UserError(
@@ -158,7 +163,7 @@ def _open_prompt_file(file: Path) -> Iterator[BinaryIO]:
                     check_file_size(copy.tell(), name, MAX_TEXT_FILE_BYTES)
                     if is_text:
                         lines += block.count(b"\n")
-                        _check_line_count(lines, name)
+                        _check_line_count(lines - 1, name, max_lines)  # without the header
                     block = stream.read(1 << 20)
                 copy.seek(0)
                 yield cast("BinaryIO", copy)
@@ -167,11 +172,9 @@ def _open_prompt_file(file: Path) -> Iterator[BinaryIO]:
         raise UserError(f"Cannot read prompts from {name}: {reason}") from None
 
 
-def _check_line_count(lines: int, name: str) -> None:
-    if lines > MAX_PROMPT_FILE_LINES:
-        raise UserError(
-            f"{name} exceeds the limit of {MAX_PROMPT_FILE_LINES:,} lines. Split the file."
-        )
+def _check_line_count(lines: int, name: str, max_lines: int) -> None:
+    if lines > max_lines:
+        raise UserError(f"{name} exceeds the limit of {max_lines:,} lines. Split the file.")
 
 
 def _get_display_name(file: Path) -> str:

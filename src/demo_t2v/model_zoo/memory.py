@@ -62,6 +62,8 @@ allocator retains freed memory. For the `sprites` model, the measured ratio is 2
 ranging from 4 frames at 64x64 to four 16-frame videos at 128x128. The GPU value is an estimate and
 has not been measured.
 """
+_MIN_ACTIVATION_FRACTION: Final = 0.4
+"""Turns an activation estimate into a lower bound. `tiny` at 768x768 can run in half of it."""
 _DEQUANTIZATION_BYTES: Final = 8
 """Temporary memory needed while a quantized layer runs, in bytes per weight element."""
 _BLOCK: Final = re.compile(r"\w*blocks\.\d+(?=\.)")
@@ -363,7 +365,7 @@ def describe_ram_shortage(name: str, size: int, precision: str) -> str:
 def check_video_fits(model: ModelInfo, config: ResolvedConfig) -> None:
     """Raise ConfigError if no plan can fit the activations of a single video on the device.
 
-    Weights and overhead are not counted, so that a video that might fit is never refused.
+    Weights and overhead are not counted, to avoid refusing a video that might fit.
     """
     device, _ = resolve_device(config.device, config.dtype)
     uses_ram = device.partition(":")[0] in SHARED_MEMORY
@@ -371,9 +373,8 @@ def check_video_fits(model: ModelInfo, config: ResolvedConfig) -> None:
     can_tile = config.vae_tiling or config.max_memory is not None or not uses_ram
     leanest = MemoryPlan(decode_chunk_size=1, vae_tiling=can_tile)
     request = build_batch_spec(model, config, videos=1)
-    needed = max(
-        estimate_activation_bytes(collect_component_infos(model), request, leanest).values()
-    )
+    activations = estimate_activation_bytes(collect_component_infos(model), request, leanest)
+    needed = int(_MIN_ACTIVATION_FRACTION * max(activations.values()))
     if needed > available:
         tiling = "" if can_tile or model.spec.decodes_in_chunks else ", or try --vae-tiling"
         raise ConfigError(
