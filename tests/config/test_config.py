@@ -165,7 +165,7 @@ def test_values_are_case_insensitive_and_size_suffix_is_optional() -> None:
         ("guidance_interval: 0.6", "guidance_interval: Input should be a range of noise levels"),
         ("content_guidance_interval: 0.6-0.3", "content_guidance_interval: The lower noise level"),
         ("bypass_guidance_interval: 0-2", "bypass_guidance_interval: Input should be less"),
-        (f"resolution: {'[' * 600}", "Invalid YAML"),
+        (f"resolution: {'[' * 600}", "nested deeper than the limit of 100"),
         (
             "repeat: 2\ninfer_dataset: {repeat_times: 2}",
             "infer_dataset.repeat_times is set twice",

@@ -191,7 +191,8 @@ def encode_timelines(
             "plain prompt."
         )
     ids = encode.tokenize_motion(texts)
-    encoded = torch.cat([encode.encode_motion_ids(part) for part in ids.split(_ENCODER_BATCH_SIZE)])
+    batches = torch.split(ids, _ENCODER_BATCH_SIZE)
+    encoded = torch.cat([encode.encode_motion_ids(batch) for batch in batches])
     text_ends = encode.find_eot_index(ids)
     motions, ends = [], []
     for item_texts, weights in weighted:
