@@ -1,22 +1,28 @@
 """Tests for `demo-t2v evaluate videos`, which accepts videos from any source."""
 
+import errno
 import io
 import json
 import re
+import tracemalloc
+from unittest.mock import Mock
 
 import av
 import numpy as np
 import pytest
+import torch
 from PIL import Image
 
 from demo_t2v.data.folder import strip_media_extension
 from demo_t2v.data.video import ClipSamplingConfig, write_video
 from demo_t2v.evaluation import measurement
 from demo_t2v.evaluation.errors import EvaluationError
+from demo_t2v.evaluation.extractors.i3d import I3D
 from demo_t2v.evaluation.measurement import compute_metrics
+from demo_t2v.evaluation.metrics.flicker import temporal_flickering
 from demo_t2v.evaluation.metrics.metric import Metric
 from demo_t2v.evaluation.results import read_results
-from demo_t2v.evaluation.videos import VideoSource, list_videos
+from demo_t2v.evaluation.videos import VideoClip, VideoSource, list_videos
 from helpers.in_process import run
 from helpers.numbered_videos import numbers, write_numbered
 from helpers.program import ROOT, assert_one_line, slashes
@@ -40,17 +46,15 @@ def test_static_and_blinking_videos(tmp_path):
     assert (done.returncode, done.stderr) == (0, "")
     assert "clips[old] a[/b]" in slashes(done.stdout)
     assert "temporal flickering" in done.stdout
-    # Metrics that lack the same weights share one line, and its URL is not wrapped.
-    missing = "- FID, KID, Inception Score: This metric requires InceptionV3 weights. Download "
-    missing += "torch-fidelity's weights-"
-    source = "inception-2015-12-05-6726825d.pth (https://github.com/toshas/torch-fidelity/"
-    assert missing + source in done.stdout
+    assert "- FID, KID, Inception Score: Pass --inception.\n" in done.stdout
+    assert not re.search("sides|visible|https", done.stdout)
     results = read_results(tmp_path / "r.json")
     assert slashes(results.subject) == "clips[old] a[/b]"
     rows = {row["name"]: row["temporal flickering"] for row in results.videos}
     assert rows == {"still": 100.0, "blinking": 0.0}
     (estimate,) = [each.figure for each in results.metrics if each.name == "temporal flickering"]
     assert (estimate.value, estimate.count) == (50, 2)
+    assert estimate.interval == (0, 100)
 
 
 def test_prompts_come_from_the_argument_or_the_manifest(tmp_path):
@@ -285,3 +289,80 @@ def folders(tmp_path_factory):
 )
 def test_bad_input_prints_a_one_line_error(folders, words, problem):
     assert_one_line(run(folders, "evaluate", "videos", *words), 2, problem)
+
+
+@pytest.mark.parametrize("device", ["cuda:99", "graphics card", "meta"])
+def test_device_errors_match_those_of_generate(folders, device):
+    done = run(folders, "evaluate", "videos", "videos", "--device", device)
+    assert_one_line(done, 2, device)
+    assert done.stderr == run(folders, "generate", "a dog runs", "--device", device).stderr
+
+
+@pytest.mark.parametrize("command", ["videos .", "sprites.yaml max_prompts=1 --steps 1"])
+def test_metrics_run_on_the_requested_device(tmp_path, monkeypatch, command):
+    """The default device is unavailable here."""
+    write(tmp_path / "videos", still=BLACK)
+    monkeypatch.setattr("demo_t2v.core.devices._get_accelerator_type", lambda: "meta")
+    done = run(tmp_path, "evaluate", *command.split(), "--device", "cpu")
+    assert done.returncode == 0, done.stderr
+
+
+@pytest.mark.parametrize("command", ["synthetic", "sprites"])
+@pytest.mark.parametrize(
+    "problem", ["Conv3D is not supported on MPS", "\"addmm\" not implemented for 'Half'"]
+)
+def test_commands_without_a_device_option_do_not_recommend_it(
+    tmp_path, monkeypatch, command, problem
+):
+    fail = Mock(side_effect=RuntimeError(problem))
+    monkeypatch.setattr("demo_t2v.evaluation.synthetic.benchmark.evaluate", fail)
+    done = run(tmp_path, "evaluate", command)
+    assert_one_line(done, 2, "does not support", "--write-prompts")
+    assert not re.search("--device|--dtype", done.stderr)
+
+
+@pytest.mark.parametrize(
+    ("command", "shown"),
+    [
+        ("videos .", "flickering"),
+        ("vbench import x_eval_results.json", "smoothness"),
+        ("sprites.yaml max_prompts=1 --steps 1", "flickering"),
+        ("sprites --model sprites-fast --base= --trained 1 --held-out 0", "100.0%"),
+    ],
+)
+def test_scores_are_printed_if_the_disk_is_full(tmp_path, monkeypatch, command, shown):
+    write(tmp_path / "videos", still=BLACK)
+    scores = {"motion_smoothness": [0.5, [{"video_path": "a-0.mp4", "video_results": 0.5}]]}
+    (tmp_path / "x_eval_results.json").write_text(json.dumps(scores))
+    full = Mock(side_effect=OSError(errno.ENOSPC, "No space left on device"))
+    monkeypatch.setattr("demo_t2v.evaluation.results.atomic_write", full)
+    done = run(tmp_path, "evaluate", *command.split(), "--out", "r.json")
+    assert done.returncode == 1
+    assert "No space left" in done.stderr
+    assert shown in done.stdout
+
+
+def test_default_process_count_respects_cpu_affinity(tmp_path, monkeypatch):
+    monkeypatch.setattr("os.sched_getaffinity", lambda _: {0}, raising=False)
+    monkeypatch.setattr("os.cpu_count", lambda: 64)
+    score = Mock(side_effect=EvaluationError("stop"))
+    monkeypatch.setattr("demo_t2v.evaluation.synthetic.scoring.score_folder", score)
+    run(tmp_path, "evaluate", "sprites", "--videos", ".")
+    assert score.call_args.kwargs["processes"] == 1
+
+
+def test_flicker_does_not_copy_the_video():
+    clip = VideoClip("", np.tile(BLINKING, (20, 2, 2, 1)), 8)
+    tracemalloc.start()
+    temporal_flickering(clip)
+    _, peak = tracemalloc.get_traced_memory()
+    tracemalloc.stop()
+    assert peak < clip.frames.nbytes / 4
+
+
+def test_i3d_gets_a_contiguous_input(tmp_path, monkeypatch):
+    network = Mock(return_value=torch.zeros(1, 400))
+    monkeypatch.setattr(torch.jit, "load", lambda *_, **__: Mock(eval=lambda: network))
+    (tmp_path / "i3d.pt").write_bytes(b"weights")
+    I3D(tmp_path / "i3d.pt").extract(BLACK)
+    assert network.call_args.args[0].is_contiguous()

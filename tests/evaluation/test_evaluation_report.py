@@ -224,7 +224,12 @@ def test_html_report_is_self_contained(measured):
         assert kind == "data:image/webp;base64"
         assert Image.open(io.BytesIO(base64.b64decode(content))).size == (6 * 96 + 5 * 2, 96)
     assert opened["svg"] == 4  # flickering and three flow metrics
-    for text in (f"{' '.join(SPECIAL_CHARS.split())} 0", "ccc", "Significance tests"):
+    for text in (
+        f"{' '.join(SPECIAL_CHARS.split())} 0",
+        "ccc",
+        "Significance tests",
+        "frame sizes per second",
+    ):
         assert escape(text) in page
 
 
@@ -355,6 +360,30 @@ def test_files_from_earlier_releases_can_be_combined(tmp_path):
     assert heads == [["outputs"], ["sprites", "sprite world"]]
 
 
+def test_different_lengths_need_only_a_note_for_per_frame_metrics(tmp_path):
+    other = results("other", metrics=[fid()])
+    other.videos[1]["frames"] = 15
+    done = report(tmp_path, a=results(metrics=[fid()]), b=other)
+    assert "5 of 6 have 16 frames, but 1.mp4 in other has 15." in done.stdout
+    assert tables(done.stdout)[1][1][:2] == ["blur", "mine minus other"]
+
+
+def test_flow_of_the_old_estimator_is_never_compared_with_new_flow(measured, tmp_path):
+    new, old, older = (read_results(measured / f"{name}.json") for name in ("wild", "calm", "wild"))
+    for metric in (*old.metrics, *older.metrics):
+        metric.depends_on.pop("estimator version", None)
+    done = report(tmp_path, a=old, b=new)
+    figures, tests = tables(done.stdout)
+    is_empty = {row[0]: [cell == "-" for cell in row[2:]] for row in figures}
+    assert is_empty["flow score v1 (Lucas-Kanade)"] == [False, True]
+    assert is_empty["flow score (Lucas-Kanade)"] == [True, False]
+    assert [row[0] for row in tests[1:]] == ["temporal flickering"]
+    assert done.stdout.count("old estimator") == 1
+    done = report(tmp_path, a=old, b=older)
+    assert "flow score (Lucas-Kanade)" in [row[0] for row in tables(done.stdout)[1]]
+    assert done.stdout.count("old estimator") == 2
+
+
 def test_kid_from_earlier_releases_is_comparable(tmp_path):
     """The value is unchanged. Only the interval method was different."""
     earlier = KERNEL | {"interval": "95 % of the subsets"}
@@ -382,7 +411,11 @@ def test_retrained_model_in_the_same_folder_gets_a_separate_column(tmp_path):
 @pytest.mark.parametrize(
     ("other", "problem"),
     [
-        (results("b", changed={"frames": 8}), "frames (8 vs. 16). Use the same --frames"),
+        (
+            results("b", changed={"frames": 8}, metrics=[fid(name="FVD (y)")]),
+            "frames (8 vs. 16). Use the same --frames",
+        ),
+        (results("b", changed={"height": 8}), "0.mp4 in b differs from 0.mp4 in mine."),
         (results("b", changed={"fps": 12.5}), "fps (12.5 vs. 8). Use the same"),
         (results("b", changed={"width": 64}), "width (64 vs. 32). Use the same"),
         (results("b", (1.0, 2.0)), "number of videos (2 vs. 3). Use the same prompts"),

@@ -118,6 +118,11 @@ def test_the_flow_score_of_a_translation_is_its_step(flow):
     assert "different sizes or frame rates" in found.notes[-1]
 
 
+def test_flow_interval_is_not_negative(flow):
+    metric = flow_score_file.METRIC.with_extractor(flow)
+    assert estimate(metric, clip(moving_texture(0)), clip(moving_texture(3))).interval[0] == 0
+
+
 def test_a_still_video_has_no_flow_no_motion_and_no_warp_error(flow):
     still = clip(moving_texture(0))
     assert flow_score(still, flow)["pixels"] == dynamic_degree(still, flow) == 0
@@ -169,11 +174,12 @@ def test_a_video_moves_if_a_quarter_of_its_pairs_do():
     assert (found.value, found.interval) == (50, pytest.approx((9.45, 90.55), abs=0.01))
 
 
-def test_warp_error_is_small_for_translation_and_large_for_shuffled_frames(flow):
+def test_warp_error_is_small_for_translation_and_large_for_unrelated_frames(flow):
     texture = moving_texture(2, frames=8)
     moving = warp_error(clip(texture), flow)["error"]
     assert moving < 1e-4
-    assert warp_error(clip(texture[[3, 7, 0, 5, 1, 6, 2, 4]]), flow)["error"] > 20 * moving
+    unrelated = np.stack([moving_texture(0, seed=seed)[0] for seed in range(4)])
+    assert warp_error(clip(unrelated), flow)["error"] > 20 * moving
     frames = np.zeros((2, 16, 16, 3), np.uint8)
     frames[1] = 51  # 0.2
     # With a flow of 20, every pixel leaves the frame, so all pixels are counted.

@@ -109,6 +109,8 @@ def protocol(
         raise CommandStopped(f"{problem.rstrip('.')}. No metrics were computed.")
     with progress_bar("videos", len(run.work.jobs) + len(run.real)) as bar:
         results = run.measure(bar.advance)
-    file_written = run.save(results)
-    print_tables(build_results_table(results))
+    try:
+        file_written = run.save(results)
+    finally:  # print the scores even if the disk is full
+        print_tables(build_results_table(results))
     typer.echo(file_written)

@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
-import os
-from collections.abc import Callable, Sequence
+import re
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Any, Final
 
@@ -16,9 +17,11 @@ from demo_t2v.cli.report import report
 from demo_t2v.cli.sensitivity import sensitivity
 from demo_t2v.cli.terminal import print_tables, progress_bar
 from demo_t2v.cli.vbench import vbench
-from demo_t2v.config import load
+from demo_t2v.config import InferenceConfig, load
 from demo_t2v.config.inference import get_schema_options
 from demo_t2v.core.atomic_io import check_writable
+from demo_t2v.core.cpus import count_cpus
+from demo_t2v.core.devices import as_device_error, resolve_device
 from demo_t2v.evaluation.benchmark_config import FeatureExtractorConfig
 from demo_t2v.evaluation.errors import EvaluationError
 from demo_t2v.loaders.model_folder import DEFAULT_MODEL, get_built_in_folder
@@ -31,6 +34,7 @@ if TYPE_CHECKING:
     from demo_t2v.evaluation.synthetic.score import ScoreReport
 
 _NETWORKS: Final = get_schema_options(FeatureExtractorConfig)
+_DEVICE_ADVICE: Final = re.compile(r"Use [^.]*?--device")
 evaluate = typer.Typer(
     cls=BenchmarkGroup,
     no_args_is_help=True,
@@ -123,12 +127,15 @@ def _make_score_command(default_model: str, fallback: DatasetName | None) -> Cal
             typer.echo(write_prompts)
             return
         if videos is not None:
-            report = _score_folder(videos, prompts, processes or os.cpu_count() or 1)
+            report = _score_folder(videos, prompts, processes or count_cpus())
         else:
-            report = _score_model(model, dataset, base, trained, held_out)
-        if out is not None:
-            save_report(report, out)
-        print_tables(*make_tables(report))
+            with _replace_device_advice():
+                report = _score_model(model, dataset, base, trained, held_out)
+        try:
+            if out is not None:
+                save_report(report, out)
+        finally:  # print the scores even if the disk is full
+            print_tables(*make_tables(report))
 
     return score
 
@@ -174,6 +181,22 @@ def _score_folder(folder: Path, prompts: Sequence[SpritePrompt], processes: int)
     return report
 
 
+@contextmanager
+def _replace_device_advice() -> Iterator[None]:
+    """Reword errors that recommend `--device`, which the synthetic benchmark does not have."""
+    try:
+        yield
+    except Exception as error:
+        advice = (
+            "Export the prompts with --write-prompts, run `demo-t2v generate` on another device "
+            "and score its output with --videos"
+        )
+        message, count = _DEVICE_ADVICE.subn(advice, str(as_device_error(error) or error))
+        if count:
+            raise EvaluationError(message) from None
+        raise
+
+
 def _score_model(
     model: str, dataset: DatasetName, base: str | None, trained: int, held_out: int
 ) -> ScoreReport:
@@ -193,7 +216,7 @@ def _score_model(
 
 
 @evaluate.command()
-@add_config_options(more=_NETWORKS)
+@add_config_options("device", more=_NETWORKS)
 def videos(
     folder: Annotated[
         Path, typer.Argument(metavar="FOLDER", help="Folder of videos, or a single video.")
@@ -248,6 +271,8 @@ def videos(
 
     if out is not None:
         check_writable(out)
+    device_flag = collect_explicit_options({"device": options.pop("device", None)})
+    device, _ = resolve_device(load(InferenceConfig, None, (), device_flag).device, "auto")
     sampling = None
     if frames is not None and fps is not None and resolution is not None:
         sampling = ClipSamplingConfig(frames, fps, resolution)
@@ -262,7 +287,7 @@ def videos(
     networks: FeatureExtractorConfig = load(
         FeatureExtractorConfig, None, (), collect_explicit_options(options, _NETWORKS)
     )
-    metrics, not_computed = make_metrics(networks, with_real=bool(real_files))
+    metrics, not_computed = make_metrics(networks, with_real=bool(real_files), device=device)
     compared = [metric for metric in metrics if metric.needs_real]
     with progress_bar("files", len(files) + len(real_files)) as bar:
         # The length of the real videos only matters for metrics that need real videos.
@@ -280,6 +305,8 @@ def videos(
             not_computed=not_computed,
             on_video=bar.advance,
         )
-    if out is not None:
-        save_results(results, out)
-    print_tables(build_results_table(results))
+    try:
+        if out is not None:
+            save_results(results, out)
+    finally:  # print the scores even if the disk is full
+        print_tables(build_results_table(results))

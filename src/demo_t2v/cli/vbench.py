@@ -74,6 +74,8 @@ def import_(
     if out is not None:
         check_writable(out)
     results = import_scores(files, read_export(export) if export else None, vbench_version)
-    if out is not None:
-        save_results(results, out)
-    print_tables(build_results_table(results))
+    try:
+        if out is not None:
+            save_results(results, out)
+    finally:  # print the scores even if the disk is full
+        print_tables(build_results_table(results))

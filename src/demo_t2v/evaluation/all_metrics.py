@@ -33,7 +33,7 @@ _FLOW_METRICS = (flow_score.METRIC, dynamic_degree.METRIC, warp_error.METRIC)
 
 
 def make_metrics(
-    networks: FeatureExtractorConfig, with_real: bool
+    networks: FeatureExtractorConfig, with_real: bool, device: str = "auto"
 ) -> tuple[list[Metric], list[MetricResult]]:
     """Build the available metrics, and list each unavailable metric with the reason.
 
@@ -43,7 +43,7 @@ def make_metrics(
     """
     metrics: list[Metric] = []
     missing: list[MetricResult] = []
-    for variant, load, group in _iter_metric_groups(networks):
+    for variant, load, group in _iter_metric_groups(networks, device):
         try:
             network = load()
         except (MissingWeightsError, ConnectionError) as error:
@@ -61,22 +61,30 @@ def make_metrics(
 
 
 def _iter_metric_groups(
-    networks: FeatureExtractorConfig,
+    networks: FeatureExtractorConfig, device: str
 ) -> Iterator[tuple[str, Callable[[], VideoFeatureExtractor | None], Sequence[Metric]]]:
     """Yield a (variant, loader, metrics) tuple for each feature extractor.
 
     If the extractor cannot be loaded, the variant name is used to label its metrics in the results.
     """
     cache = networks.feature_cache
-    yield "", lambda: ClipEmbedder(networks.clip, cache), (clipsim.METRIC, clip_consistency.METRIC)
-    yield "", lambda: DinoEmbedder(networks.dino, cache), (subject_consistency.METRIC,)
-    yield "", lambda: None, (flicker.METRIC,)
-    yield "", FlowStatisticsExtractor.from_lucas_kanade, _FLOW_METRICS
-    yield "RAFT", lambda: FlowStatisticsExtractor.from_raft(networks.raft, cache), _FLOW_METRICS
     yield (
         "",
-        lambda: InceptionV3(networks.inception, cache, networks.image_frames),
+        lambda: ClipEmbedder(networks.clip, cache, device),
+        (clipsim.METRIC, clip_consistency.METRIC),
+    )
+    yield "", lambda: DinoEmbedder(networks.dino, cache, device), (subject_consistency.METRIC,)
+    yield "", lambda: None, (flicker.METRIC,)
+    yield "", lambda: FlowStatisticsExtractor.from_lucas_kanade(device), _FLOW_METRICS
+    yield (
+        "RAFT",
+        lambda: FlowStatisticsExtractor.from_raft(networks.raft, cache, device),
+        _FLOW_METRICS,
+    )
+    yield (
+        "",
+        lambda: InceptionV3(networks.inception, cache, networks.image_frames, device),
         (fid.METRIC, kid.METRIC, inception_score.METRIC),
     )
-    yield "I3D", lambda: I3D(networks.i3d, cache), (fvd.METRIC,)
-    yield "VideoMAE", lambda: VideoMAE(networks.videomae, cache), (fvd.METRIC,)
+    yield "I3D", lambda: I3D(networks.i3d, cache, device), (fvd.METRIC,)
+    yield "VideoMAE", lambda: VideoMAE(networks.videomae, cache, device), (fvd.METRIC,)

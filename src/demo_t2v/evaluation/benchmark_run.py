@@ -160,7 +160,10 @@ class BenchmarkRun:
 
     def _build_metrics(self, feature_cache: Path | None) -> tuple[list[Metric], list[MetricResult]]:
         networks = self.protocol.model_copy(update={"feature_cache": feature_cache})
-        metrics, missing = make_metrics(networks, with_real=bool(self.real))
+        config = self.work.config
+        # With Ray, a GPU device refers to the workers, and this machine may have none.
+        device = "auto" if config.engine == "ray" and config.device != "cpu" else config.device
+        metrics, missing = make_metrics(networks, with_real=bool(self.real), device=device)
         if self.protocol.sprite_score:
             metrics.insert(0, make_accuracy_metric(list_prompts(seed=self.protocol.seed)))
         return metrics, missing

@@ -164,7 +164,7 @@ def _aggregate_metric(
     """Aggregate a metric over all videos, or record why the metric cannot be computed."""
     estimate, problem = None, ""
     try:
-        estimate = metric.summary(metric.name, videos, real)
+        estimate = metric.summary(metric.name, videos, real).clip_interval(*metric.bounds)
         estimate = replace(estimate, notes=[*estimate.notes, *metric.notes])
     except TooFewVideosError as error:
         problem = str(error)

@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 import os
 import platform
+import re
 from collections.abc import Iterable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import asdict, dataclass, replace
@@ -29,6 +30,20 @@ FORMAT: Final = 2
 
 In version 1, `folder` was absolute or relative to the working directory.
 """
+DEFAULT_FLOW: Final = "Lucas-Kanade"
+"""Name of the default flow estimator, as it appears in metric names."""
+FLOW_VERSION_KEY: Final = "estimator version"
+"""Key in `MetricResult.depends_on` that holds the version of the default flow estimator."""
+_LABELS: Final = {
+    "sides a second": "frame sizes per second",
+    "visible": "fraction of pixels compared",
+    "largest share of the flow": "fraction of fastest pixels",
+    "threshold in sides": "threshold in frame sizes",
+    "frames a second": "fps",
+    "moving pairs a frame": "minimum fraction of moving frames",
+}
+"""Display labels for stored keys that do not explain themselves."""
+_REQUIRED_OPTION: Final = re.compile(r"This metric requires .*? (--[a-z0-9]+)")
 _STRING_FIELDS: Final = ("name", "prompt", "sha256")
 _NUMERIC_FIELDS: Final = ("frames", "height", "width", "fps")
 _PACKAGES: Final = (
@@ -164,6 +179,18 @@ def group_notes_by_text(texts: Iterable[tuple[str, str]]) -> list[str]:
     return [f"{', '.join(metrics)}: {text}" for text, metrics in found.items()]
 
 
+def format_key(key: str) -> str:
+    """Return the display label of a stored key, which may have the form `METRIC, KEY`."""
+    metric, comma, name = key.rpartition(", ")
+    return metric + comma + _LABELS.get(name, name)
+
+
+def shorten_reason(reason: str) -> str:
+    """Reduce the reason why a metric was not computed to the missing option, if there is one."""
+    match = _REQUIRED_OPTION.match(reason)
+    return f"Pass {match[1]}." if match else reason
+
+
 def build_results_table(results: EvaluationResults) -> Group:
     """Build a console table with each metric's value, 95% interval, video count and notes.
 
@@ -172,12 +199,13 @@ def build_results_table(results: EvaluationResults) -> Group:
     table = Table("metric", "value", "95% CI", "videos", "notes", title=results.subject)
     for name, estimate in results.estimates.items():
         interval = "{:.4g} to {:.4g}".format(*estimate.interval) if estimate.interval else ""
-        notes = [*(f"{key} {value:.4g}" for key, value in estimate.extra.items()), *estimate.notes]
-        table.add_row(
-            name, f"{estimate.value:.4g}", interval, str(estimate.count), "; ".join(notes)
-        )
+        extras = [f"{format_key(key)}: {value:.4g}" for key, value in estimate.extra.items()]
+        notes = "; ".join([*extras, *estimate.notes])
+        table.add_row(name, f"{estimate.value:.4g}", interval, str(estimate.count), notes)
     missing = group_notes_by_text(
-        (metric.name, metric.not_computed) for metric in results.metrics if not metric.figure
+        (metric.name, shorten_reason(metric.not_computed))
+        for metric in results.metrics
+        if not metric.figure
     )
     if not missing:
         return Group(table)

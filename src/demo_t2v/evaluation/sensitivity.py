@@ -121,7 +121,7 @@ def measure_sensitivity(
             describes = "content" if part in lists.content else "motion"
             for name, rows in distances.items():
                 cosine, relative_l2 = (
-                    estimate_mean(np.array([row[key] for row in rows]))
+                    estimate_mean(np.array([row[key] for row in rows])).clip_interval(0.0)
                     for key in ("cosine", "relative_l2")
                 )
                 results.append(Sensitivity(name, part, describes, cosine, relative_l2))

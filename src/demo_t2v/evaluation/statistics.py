@@ -10,7 +10,7 @@ from __future__ import annotations
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from functools import cache
-from math import cos, isfinite, pi, sin, sqrt
+from math import cos, inf, isfinite, pi, sin, sqrt
 from typing import Any, Final, Self
 
 import numpy as np
@@ -39,6 +39,12 @@ class Estimate:
     """Additional values, such as the extrapolation to infinite sample size."""
     notes: Sequence[str] = ()
     """Caveats for interpreting the value, one sentence each."""
+
+    def clip_interval(self, low: float, high: float = inf) -> Self:
+        """Limit the interval to the metric's possible values, which preserves its coverage."""
+        if self.interval is None:
+            return self
+        return replace(self, interval=(max(low, self.interval[0]), min(high, self.interval[1])))
 
 
 @dataclass(frozen=True)

@@ -176,6 +176,8 @@ def _build_metric_result(
         interval = Proportion.from_flags([bool(value) for value in values], prompts).interval
     else:
         estimate = estimate_mean(values, prompts)
+        if values.min() >= 0 and values.max() <= 1:  # the range of most dimensions
+            estimate = estimate.clip_interval(0.0, 1.0)
         interval, notes = estimate.interval, [*notes, *estimate.notes]
     coverage = export.coverage.get(dimension) if export else None
     if coverage and coverage.incomplete:

@@ -24,6 +24,7 @@ from demo_t2v.data.folder import (
 from demo_t2v.data.video import ClipSamplingConfig, VideoError
 from demo_t2v.evaluation.errors import EvaluationError, convert_read_errors
 from demo_t2v.evaluation.measured_video import MeasuredVideo
+from demo_t2v.evaluation.pauses import read_with_pauses
 from demo_t2v.inference.grid import is_contact_sheet
 from demo_t2v.inference.manifest import get_record_settings, read_manifest
 
@@ -84,7 +85,10 @@ class VideoSource:
         Raises EvaluationError if the video cannot be decoded or is too short.
         """
         try:
-            frames, fps = read_clip(self.source, sampling, Fraction(self.fps))
+            if isinstance(self.source, Path) and self.source.is_file():
+                frames, fps = read_with_pauses(self.source, sampling)
+            else:
+                frames, fps = read_clip(self.source, sampling, Fraction(self.fps))
         except VideoError as error:
             raise EvaluationError(str(error)) from None
         return VideoClip(self.label, frames, fps, self.prompt)

@@ -15,8 +15,8 @@ from PIL import Image, ImageDraw, ImageFont
 
 from demo_t2v.data.clips.whole_clips import Frames, get_evenly_spaced_indices
 from demo_t2v.data.video import encode_gif
-from demo_t2v.losses.optical_flow import lucas_kanade, video_flow
 from demo_t2v.visualization.grids import COLUMNS, GAP, make_image_grid
+from demo_t2v.visualization.normalized_flow import estimate_flow
 
 HEIGHT: Final = 160
 """Default height of an enlarged frame, in pixels."""
@@ -103,14 +103,15 @@ def draw_flow_row(
     The last frame has no flow, so `indices` must exclude that frame. Arrow length grows with
     the displacement, but is clamped so that arrows stay visible and do not overlap.
     """
-    clip = rearrange(torch.from_numpy(frames), "f h w c -> 1 c f h w").float() / 127.5 - 1
-    flow = video_flow(lucas_kanade, clip)[0].numpy()  # (F-1, 2, H, W), in pixels
-    # On a smooth gradient such as the sky, slight flicker looks like large flow. Ignore pixels
-    # whose color barely changes.
-    changed = np.abs(np.diff(frames.astype(np.int16), axis=0)).max(axis=-1) > _MIN_COLOR_CHANGE
-    return [
-        _overlay_arrows(resize_to_height(frames[i], height), flow[i], changed[i]) for i in indices
-    ]
+    images = []
+    for index in indices:
+        pair = frames[index : index + 2].astype(np.float32)
+        first, second = rearrange(torch.from_numpy(pair), "f h w c -> f 1 c h w") / 127.5 - 1
+        flow = estimate_flow(first, second)[0].numpy()  # (2, H, W), in pixels
+        # Average only the pixels that change, so that a static background does not shorten arrows.
+        changed = np.abs(pair[1] - pair[0]).max(axis=-1) > _MIN_COLOR_CHANGE
+        images.append(_overlay_arrows(resize_to_height(frames[index], height), flow, changed))
+    return images
 
 
 def draw_heatmap_row(

@@ -185,6 +185,17 @@ class VideoReader:
         """Return the timestamp, if any, of each displayed frame, without decoding."""
         return [self._get_timestamp(p) for p in self._iter_packets() if _is_displayed(p)]
 
+    def list_durations(self) -> list[Fraction]:
+        """Return the display time of each frame in seconds, or [] if there are no timestamps.
+
+        Only GIFs store a reliable duration for the last frame. For other formats, it is 0.
+        """
+        if self._container.format.name == "gif":
+            packets = filter(_is_displayed, self._iter_packets())
+            return [(packet.duration or 0) * self.time_base for packet in packets]
+        times = sorted(time for time in self.list_timestamps() if time is not None)
+        return [(later - time) * self.time_base for time, later in pairwise(times + times[-1:])]
+
     def iter_frames(self) -> Iterator[av.VideoFrame]:
         """Decode all frames in order."""
         return chain.from_iterable(map(self._decoder.decode, self._iter_packets()))

@@ -21,7 +21,7 @@ from transformers import AutoImageProcessor
 
 from demo_t2v.config import ConfigError
 from demo_t2v.core.atomic_io import atomic_write, describe_os_error, hash_path, make_folder
-from demo_t2v.core.devices import get_process_device
+from demo_t2v.core.devices import resolve_device
 from demo_t2v.core.errors import summarize_error
 from demo_t2v.core.messages import silence_library_logs
 from demo_t2v.data.clips.whole_clips import Frames, get_evenly_spaced_indices
@@ -156,8 +156,10 @@ class ImageFeatureExtractor(VideoFeatureExtractor):
     example: str
     """Example Hub repository to suggest in error messages."""
 
-    def __init__(self, source: str | None, feature_cache: Path | None = None) -> None:
-        """Load the model from a folder or Hub repository onto the current device.
+    def __init__(
+        self, source: str | None, feature_cache: Path | None = None, device: str = "auto"
+    ) -> None:
+        """Load the model from a folder or Hub repository onto `device`.
 
         Raises MissingWeightsError if `source` is None, EvaluationError if the model is missing or
         incomplete, and ConnectionError if the Hub is unreachable.
@@ -181,7 +183,7 @@ class ImageFeatureExtractor(VideoFeatureExtractor):
         except (ModelError, ConfigError, OSError, ValueError) as error:
             problem = summarize_error(error).removeprefix(f"{source}: ")
             raise EvaluationError(f"{self.option} {source}: {problem}") from None
-        self.model.to(get_process_device())
+        self.model.to(resolve_device(device, "auto")[0])
         is_repository = HUB_ID.fullmatch(source) and not Path(source).exists()
         self.name = source if is_repository else self.folder.resolve().name
         self._hashes = {

@@ -15,15 +15,22 @@ from torch import Tensor
 from torch.nn import functional as F
 
 from demo_t2v.core.atomic_io import hash_path
-from demo_t2v.core.devices import get_process_device
+from demo_t2v.core.devices import resolve_device
 from demo_t2v.data.clips.whole_clips import Frames
 from demo_t2v.evaluation.errors import EvaluationError, MissingWeightsError
 from demo_t2v.evaluation.extractors.base import Features, VideoFeatureExtractor
+from demo_t2v.evaluation.results import DEFAULT_FLOW, FLOW_VERSION_KEY
 from demo_t2v.evaluation.videos import VideoClip
-from demo_t2v.losses.optical_flow import FlowEstimator, Raft, lucas_kanade, warp
+from demo_t2v.losses.optical_flow import FlowEstimator, Raft, warp
+from demo_t2v.visualization import normalized_flow
 
 TOP_FLOW_FRACTION: Final = 0.05
 """`FlowStatistics.largest` averages this fraction of the pixels, those with the largest flow."""
+_BOUNDARY_TOLERANCE: Final = 0.002
+"""Squared flow gradient that marks a motion boundary in a static region (arXiv 1604.08610)."""
+_LOCAL_BOUNDARY_TOLERANCE: Final = 0.1
+"""The tolerance for Lucas-Kanade. Its flow follows shimmering texture, which the paper's value
+mistakes for motion boundaries, although warp error is meant to measure such changes."""
 _MAX_BATCH_PIXELS: Final = 1 << 18
 """Maximum number of pixels per batch, to bound memory use."""
 
@@ -60,21 +67,34 @@ class FlowStatisticsExtractor(VideoFeatureExtractor):
         estimator: FlowEstimator,
         depends_on: Mapping[str, Any] | None = None,
         feature_cache: Path | None = None,
+        device: str = "auto",
+        boundary_tolerance: float = _BOUNDARY_TOLERANCE,
     ) -> None:
         """Wrap an optical flow estimator. `name` and `depends_on` are recorded in the results."""
         self.name = name
         self._depends_on = {"estimator": name, **(depends_on or {})}
         self.sha256 = str(self._depends_on.get("sha256", ""))
         self._estimator = estimator
+        self._boundary_tolerance = boundary_tolerance
+        self._device = resolve_device(device, "auto")[0]
         super().__init__(feature_cache)
 
     @classmethod
-    def from_lucas_kanade(cls) -> Self:
+    def from_lucas_kanade(cls, device: str = "auto") -> Self:
         """Create a Lucas-Kanade estimator, which needs no weights."""
-        return cls("Lucas-Kanade", lucas_kanade)
+        depends_on = {FLOW_VERSION_KEY: normalized_flow.VERSION}
+        return cls(
+            DEFAULT_FLOW,
+            normalized_flow.estimate_flow,
+            depends_on,
+            device=device,
+            boundary_tolerance=_LOCAL_BOUNDARY_TOLERANCE,
+        )
 
     @classmethod
-    def from_raft(cls, weights: Path | None, feature_cache: Path | None = None) -> Self:
+    def from_raft(
+        cls, weights: Path | None, feature_cache: Path | None = None, device: str = "auto"
+    ) -> Self:
         """Create a RAFT estimator from a torchvision weights file.
 
         Raises MissingWeightsError if `weights` is None, or EvaluationError if the file does not
@@ -91,7 +111,8 @@ class FlowStatisticsExtractor(VideoFeatureExtractor):
         except ValueError as error:
             raise EvaluationError(f"--raft: {error}") from None
         depends_on = {"weights": weights.name, "sha256": hash_path(weights)}
-        flow = cls(f"RAFT {'large' if raft.large else 'small'}", raft, depends_on, feature_cache)
+        name = f"RAFT {'large' if raft.large else 'small'}"
+        flow = cls(name, raft, depends_on, feature_cache, device)
         if raft.large:
             flow.published = "22a6c225"
         return flow
@@ -108,10 +129,10 @@ class FlowStatisticsExtractor(VideoFeatureExtractor):
     def extract(self, frames: Frames) -> Features:
         """Compute the `FlowStatistics` fields (4, F - 1) from frames (F, H, W, 3)."""
         parts = []
-        for first, second in _iter_frame_pairs(frames):
+        for first, second in _iter_frame_pairs(frames, self._device):
             forward, backward = self._estimator(first, second), self._estimator(second, first)
-            magnitude = forward.norm(dim=1)
-            visible = compute_visibility_mask(forward, backward)
+            magnitude = forward.square().sum(dim=1).sqrt()  # `norm` is much slower on a CPU
+            visible = compute_visibility_mask(forward, backward, self._boundary_tolerance)
             error = ((warp(second, forward) - first) / 2).square().mean(dim=1)
             counted = visible | ~visible.any(dim=(1, 2), keepdim=True)
             mean_error = (error * counted).sum(dim=(1, 2)) / counted.sum(dim=(1, 2))
@@ -130,7 +151,9 @@ class FlowStatisticsExtractor(VideoFeatureExtractor):
         return statistics
 
 
-def compute_visibility_mask(forward: Tensor, backward: Tensor) -> Tensor:
+def compute_visibility_mask(
+    forward: Tensor, backward: Tensor, boundary_tolerance: float = _BOUNDARY_TOLERANCE
+) -> Tensor:
     """Compute a boolean mask (N, H, W) of the pixels that remain visible in the second frame.
 
     `forward` and `backward` are the flows (N, 2, H, W) between the two frames. A pixel is masked
@@ -146,24 +169,25 @@ def compute_visibility_mask(forward: Tensor, backward: Tensor) -> Tensor:
     ) + 0.5
     slope_x = F.pad(forward.diff(dim=3), (0, 1)).square().sum(dim=1)
     slope_y = F.pad(forward.diff(dim=2), (0, 0, 0, 1)).square().sum(dim=1)
-    smooth = slope_x + slope_y <= 0.01 * squared_norm + 0.002
+    smooth = slope_x + slope_y <= 0.01 * squared_norm + boundary_tolerance
     x = forward[:, 0] + torch.arange(width, device=forward.device)
     y = forward[:, 1] + torch.arange(height, device=forward.device)[:, None]
     inside = (x >= 0) & (x <= width - 1) & (y >= 0) & (y <= height - 1)
     return consistent & smooth & inside
 
 
-def _iter_frame_pairs(frames: Frames) -> Iterator[tuple[Tensor, Tensor]]:
+def _iter_frame_pairs(frames: Frames, device: str) -> Iterator[tuple[Tensor, Tensor]]:
     """Yield batches of (frames, next frames), each of shape (N, 3, H, W) in [-1, 1]."""
     size = max(1, _MAX_BATCH_PIXELS // (frames.shape[1] * frames.shape[2]))
     for start in range(0, len(frames) - 1, size):
         part = frames[start : start + size + 1].copy()  # torch warns about read-only arrays
-        chunk = torch.from_numpy(part).to(get_process_device())
-        pixels = rearrange(chunk, "n h w c -> n c h w").float() / 127.5 - 1
+        chunk = torch.from_numpy(part).to(device)
+        pixels = rearrange(chunk, "n h w c -> n c h w").contiguous().float() / 127.5 - 1
         yield pixels[:-1], pixels[1:]
 
 
 def _average_top_fraction(length: Tensor) -> Tensor:
     """Average the top TOP_FLOW_FRACTION of the values in each map: (N, H, W) -> (N,)."""
     flat = length.flatten(1)
-    return flat.topk(max(1, int(TOP_FLOW_FRACTION * flat.shape[1])), dim=1).values.mean(dim=1)
+    count = max(1, int(TOP_FLOW_FRACTION * flat.shape[1]))
+    return flat.topk(count, dim=1, sorted=False).values.mean(dim=1)

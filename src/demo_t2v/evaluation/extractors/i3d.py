@@ -9,7 +9,7 @@ from typing import Any, Final
 import torch
 
 from demo_t2v.core.atomic_io import hash_path
-from demo_t2v.core.devices import get_process_device
+from demo_t2v.core.devices import resolve_device
 from demo_t2v.core.weight_files import find_weight_file
 from demo_t2v.data.clips.whole_clips import Frames
 from demo_t2v.evaluation.errors import EvaluationError, MissingWeightsError, convert_read_errors
@@ -37,8 +37,10 @@ class I3D(VideoFeatureExtractor):
     }
     published = "bec6519f"
 
-    def __init__(self, source: str | Path | None, feature_cache: Path | None = None) -> None:
-        """Load the model from a file, folder or Hub repository onto the current device.
+    def __init__(
+        self, source: str | Path | None, feature_cache: Path | None = None, device: str = "auto"
+    ) -> None:
+        """Load the model from a file, folder or Hub repository onto `device`.
 
         Raises MissingWeightsError if `source` is None, or EvaluationError if the file is not a
         TorchScript model.
@@ -49,7 +51,7 @@ class I3D(VideoFeatureExtractor):
                 "--i3d."
             )
         self._file = file = find_weight_file(source, FILE, "TorchScript file", EvaluationError)
-        self._device = get_process_device()
+        self._device = resolve_device(device, "auto")[0]
         with convert_read_errors(file):
             self.sha256 = hash_path(file)
             try:
@@ -64,7 +66,7 @@ class I3D(VideoFeatureExtractor):
     def extract(self, frames: Frames) -> Features:
         """Compute logits (1, 400) from frames (F, H, W, 3). Raises EvaluationError on failure."""
         video = torch.from_numpy(frames.copy()).to(self._device)
-        batch = video.movedim(-1, 0)[None].float()
+        batch = video.movedim(-1, 0)[None].contiguous().float()  # the layout in StyleGAN-V
         try:
             with torch.no_grad():
                 output = self._network(batch, rescale=True, resize=True, return_features=True)

@@ -12,7 +12,7 @@ import torch
 from numpy.typing import NDArray
 
 from demo_t2v.core.atomic_io import hash_path
-from demo_t2v.core.devices import get_process_device
+from demo_t2v.core.devices import resolve_device
 from demo_t2v.core.extras import get_install_command
 from demo_t2v.data.clips.whole_clips import Frames
 from demo_t2v.evaluation.errors import EvaluationError, MissingWeightsError, convert_read_errors
@@ -46,8 +46,9 @@ class InceptionV3(VideoFeatureExtractor):
         weights: Path | None,
         feature_cache: Path | None = None,
         max_frames: int | None = None,
+        device: str = "auto",
     ) -> None:
-        """Load the weights onto the current device.
+        """Load the weights onto `device`.
 
         Raises MissingWeightsError if `weights` is None, or EvaluationError if the file is invalid
         or torch-fidelity is not installed.
@@ -59,7 +60,7 @@ class InceptionV3(VideoFeatureExtractor):
             )
         _check_weights(weights)
         self.sha256 = hash_path(weights)
-        self._device = get_process_device()
+        self._device = resolve_device(device, "auto")[0]
         try:
             network = _import_inception_class()(
                 "inception-v3-compat", ["2048"], feature_extractor_weights_path=str(weights)

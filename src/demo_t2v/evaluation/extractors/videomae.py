@@ -10,7 +10,7 @@ from torch import nn
 from torch.nn import functional as F
 
 from demo_t2v.core.atomic_io import hash_path
-from demo_t2v.core.devices import get_process_device
+from demo_t2v.core.devices import resolve_device
 from demo_t2v.core.messages import silence_library_logs
 from demo_t2v.data.clips.whole_clips import Frames
 from demo_t2v.evaluation.errors import EvaluationError, MissingWeightsError
@@ -38,8 +38,10 @@ class VideoMAE(VideoFeatureExtractor):
 
     name = "VideoMAE"
 
-    def __init__(self, source: str | Path | None, feature_cache: Path | None = None) -> None:
-        """Load the model from a folder or Hub repository onto the current device.
+    def __init__(
+        self, source: str | Path | None, feature_cache: Path | None = None, device: str = "auto"
+    ) -> None:
+        """Load the model from a folder or Hub repository onto `device`.
 
         Raises MissingWeightsError if `source` is None, EvaluationError if `source` is not a
         VideoMAE model, ModelError if weights are missing, and ConnectionError if the Hub is
@@ -53,7 +55,7 @@ class VideoMAE(VideoFeatureExtractor):
             folder = resolve_component(str(source), "videomae")
         except ModelError as error:
             raise EvaluationError(f"{str(error).rstrip('.')}. Expected {WEIGHTS}.") from None
-        self._device = get_process_device()
+        self._device = resolve_device(device, "auto")[0]
         self._network = _load_model(folder).to(self._device).eval()
         self._size = self._network.config.image_size
         self._normalization = _read_normalization(folder / "preprocessor_config.json")

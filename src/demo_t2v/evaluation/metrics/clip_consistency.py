@@ -19,4 +19,5 @@ METRIC = Metric(
     "higher",
     notes=("static videos score 1",),
     min_frames=2,
+    bounds=(-1.0, 1.0),
 )

@@ -5,6 +5,8 @@ This metric rewards static videos, so read it together with the dynamic degree.
 
 from __future__ import annotations
 
+from itertools import pairwise
+
 import numpy as np
 
 from demo_t2v.evaluation.metrics.metric import Metric
@@ -16,7 +18,10 @@ def temporal_flickering(clip: VideoClip) -> float:
 
     A static video scores 100, and one that alternates between black and white scores 0.
     """
-    difference = np.abs(np.diff(clip.frames.astype(np.int16), axis=0)).mean()
+    pairs = pairwise(clip.frames)  # one pair at a time, to bound memory use
+    difference = np.mean(
+        [np.abs(first.astype(np.int16) - second).mean() for first, second in pairs]
+    )
     return float(100 * (255 - difference) / 255)
 
 
@@ -26,4 +31,5 @@ METRIC = Metric(
     "higher",
     notes=("static videos score 100",),
     min_frames=2,
+    bounds=(0.0, 100.0),
 )

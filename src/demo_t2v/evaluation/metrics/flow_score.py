@@ -7,6 +7,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from dataclasses import replace
+from math import inf
 
 from demo_t2v.evaluation.extractors.flow import FlowStatisticsExtractor
 from demo_t2v.evaluation.measured_video import MeasuredVideo
@@ -41,7 +42,7 @@ def summarize_flow_scores(
     }
     if len(scales) == 1:
         return estimate
-    note = "the videos have different sizes or frame rates, so compare `sides a second` instead"
+    note = "the videos have different sizes or frame rates, so compare frame sizes per second"
     return replace(estimate, notes=[*estimate.notes, note])
 
 
@@ -53,4 +54,6 @@ def _compute_flow_normalization_factor(fps: float, height: int, width: int) -> f
     return fps / min(height, width)
 
 
-METRIC = Metric("flow score", flow_score, summary=summarize_flow_scores, min_frames=2)
+METRIC = Metric(
+    "flow score", flow_score, summary=summarize_flow_scores, min_frames=2, bounds=(0.0, inf)
+)

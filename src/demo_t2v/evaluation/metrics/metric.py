@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from functools import partial
+from math import inf
 from typing import TYPE_CHECKING, Any, Literal, Self
 
 from demo_t2v.evaluation.measured_video import MeasuredVideo
@@ -49,6 +50,8 @@ class Metric:
     """True if all videos must have the same size and length."""
     min_frames: int = 1
     """Minimum number of frames per video."""
+    bounds: tuple[float, float] = (-inf, inf)
+    """Range of possible values, to which the confidence interval is clipped."""
 
     def with_extractor(self, network: VideoFeatureExtractor) -> Self:
         """Return a copy of the metric that uses `network` as its feature extractor.

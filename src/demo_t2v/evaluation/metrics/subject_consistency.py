@@ -26,4 +26,5 @@ METRIC = Metric(
     "higher",
     notes=("static videos score 1",),
     min_frames=2,
+    bounds=(0.0, 1.0),
 )

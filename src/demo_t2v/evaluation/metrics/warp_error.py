@@ -18,4 +18,11 @@ def warp_error(clip: VideoClip, network: FlowStatisticsExtractor) -> dict[str, f
     return {"error": float(flow.warp_error.mean()), "visible": float(flow.visible.mean())}
 
 
-METRIC = Metric("warp error", warp_error, "lower", notes=("static videos score 0",), min_frames=2)
+METRIC = Metric(
+    "warp error",
+    warp_error,
+    "lower",
+    notes=("static videos score 0",),
+    min_frames=2,
+    bounds=(0.0, 1.0),
+)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Iterable, Sequence
 from dataclasses import replace
 from pathlib import Path
@@ -11,6 +12,7 @@ from demo_t2v.evaluation.errors import EvaluationError
 from demo_t2v.evaluation.results import EvaluationResults
 
 _SIZES: Final = ("frames", "height", "width", "fps")
+_MAX_NAMED_VIDEOS: Final = 3
 _REMEDIES: Final = {
     "protocol": "Evaluate both with the same benchmark config.",
     "protocol version": "Evaluate both with the same benchmark config.",
@@ -55,6 +57,8 @@ def collect_comparison_settings(results: EvaluationResults) -> dict[str, Sequenc
 def describe_settings_mismatch(one: EvaluationResults, other: EvaluationResults) -> str:
     """Describe the first mismatched setting and how to fix it, or return "" if all match."""
     expected = collect_comparison_settings(one)
+    if not _needs_equal_lengths(one, other):
+        expected.pop("frames", None)
     names = [str(row.get("name")).lower() for row in (*one.videos, *other.videos)]
     # GIF timestamps can be off by up to 5 ms.
     rounding = 0.005 if any(name.endswith(".gif") for name in names) else 0
@@ -63,11 +67,48 @@ def describe_settings_mismatch(one: EvaluationResults, other: EvaluationResults)
             rounded = name == "fps" and round(abs(1 / actual - 1 / reference), 6) <= rounding
             if actual != reference and not rounded:
                 remedy = _REMEDIES.get(name, "Use the same feature extractor and options for both.")
+                if name in _SIZES:
+                    remedy += (
+                        f" For example, {_find_video(other, name, actual)} differs from "
+                        f"{_find_video(one, name, reference)}."
+                    )
                 return (
                     f"Mismatch in {name} ({_format_truncated(actual)} vs. "
                     f"{_format_truncated(reference)}). {remedy}"
                 )
     return ""
+
+
+def _needs_equal_lengths(one: EvaluationResults, other: EvaluationResults) -> bool:
+    """Return False if the shared metrics average over frames, so that lengths may differ."""
+    if "role" in one.settings or _get_video_set_key(one) == _get_video_set_key(other):
+        return True  # synthetic scores, or results that would share a column
+    shared = one.estimates.keys() & other.estimates.keys()
+    return any(name.startswith("FVD") for name in shared)
+
+
+def _find_video(results: EvaluationResults, key: str, value: float) -> str:
+    """Name the first video whose `key` equals `value`."""
+    row = next(row for row in results.videos if row.get(key) == value)
+    return f"{row.get('name', 'a video')} in {results.subject}"
+
+
+def describe_frame_counts(results: Sequence[EvaluationResults]) -> list[str]:
+    """Return a note that names the videos of unusual length, or [] if all lengths are equal."""
+    rows = [(item.subject, row) for item in results for row in item.videos if row.get("frames")]
+    counts = Counter(row["frames"] for _, row in rows)
+    if len(counts) < 2:
+        return []
+    usual, count = counts.most_common(1)[0]
+    others = [
+        f"{row.get('name', 'a video')} in {subject} has {row['frames']}"
+        for subject, row in rows
+        if row["frames"] != usual
+    ]
+    named = ", ".join(others[:_MAX_NAMED_VIDEOS])
+    if len(others) > _MAX_NAMED_VIDEOS:
+        named += ", and so on"
+    return [f"Video lengths differ: {count} of {len(rows)} have {usual} frames, but {named}."]
 
 
 def merge_comparable_results(

@@ -17,7 +17,7 @@ from demo_t2v.data.video import VideoError
 from demo_t2v.evaluation.charts import compute_ticks
 from demo_t2v.evaluation.report.comparable import collect_comparison_settings
 from demo_t2v.evaluation.report.sections import Section, match_videos_across_results
-from demo_t2v.evaluation.results import EvaluationResults
+from demo_t2v.evaluation.results import EvaluationResults, format_key
 from demo_t2v.evaluation.statistics import Estimate
 from demo_t2v.evaluation.templates import render_template
 from demo_t2v.evaluation.videos import VideoSource
@@ -206,7 +206,9 @@ def format_settings(results: EvaluationResults) -> dict[str, str]:
         **{f"version of {name}": version for name, version in results.versions.items()},
     }
     return {
-        name: _format_setting(value) for name, value in known.items() if value not in ("", None)
+        format_key(name): _format_setting(value)
+        for name, value in known.items()
+        if value not in ("", None)
     }
 
 

@@ -15,12 +15,14 @@ from demo_t2v.data.folder import strip_media_extension
 from demo_t2v.evaluation.errors import EvaluationError
 from demo_t2v.evaluation.metrics.metric import Better
 from demo_t2v.evaluation.paired_tests import PairedTestResult, PairedValues, run_paired_tests
-from demo_t2v.evaluation.report.comparable import merge_comparable_results
+from demo_t2v.evaluation.report.comparable import describe_frame_counts, merge_comparable_results
+from demo_t2v.evaluation.report.flow_versions import separate_flow_versions
 from demo_t2v.evaluation.results import (
     EvaluationResults,
     MetricResult,
     group_notes_by_text,
     read_results,
+    shorten_reason,
 )
 from demo_t2v.evaluation.statistics import Estimate
 from demo_t2v.evaluation.synthetic.score import (
@@ -82,6 +84,7 @@ def make_sections(files: Sequence[Path], benchmark: str | None = None) -> list[S
                 f"{file} was passed more than once. Pass each result file only once."
             )
     found = [(file, item) for file in files for item in read_results_or_scores(file)]
+    found = separate_flow_versions(found)
     scores = merge_comparable_results(
         (file, item) for file, item in found if "role" in item.settings
     )
@@ -153,6 +156,7 @@ def _build_section(
         (m.name, f"{note}.") for m in metrics if m.figure for note in m.figure.notes
     )
     notes += dict.fromkeys(f"{item.subject}: {text}." for item in results for text in item.notes)
+    notes += describe_frame_counts(results)
     if any(item.versions != results[0].versions for item in results):
         notes.append("The results were computed with different package versions.")
     names = Counter(name for item in results for name in item.estimates)
@@ -185,7 +189,7 @@ def _build_section(
         tests,
         notes,
         group_notes_by_text(
-            (m.name, f"Not computed. {m.not_computed.rstrip('.')}.")
+            (m.name, f"Not computed. {shorten_reason(m.not_computed).rstrip('.')}.")
             for m in metrics
             if not m.figure
         ),

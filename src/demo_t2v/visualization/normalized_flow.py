@@ -1,0 +1,215 @@
+"""The optical flow estimator of the metrics and figures, which ignores changes in lighting.
+
+It runs coarse-to-fine Lucas-Kanade (IJCAI 1981) on locally normalized frames. Training uses the
+differentiable estimator in `losses/optical_flow.py`, which also defines the flow's conventions.
+"""
+
+from __future__ import annotations
+
+import math
+from typing import Final
+
+import torch
+from torch import Tensor
+from torch.nn import functional as F
+
+from demo_t2v.losses.optical_flow import MIN_PYRAMID_SIZE, resize, resize_flow, warp
+
+VERSION: Final = 2
+"""Version recorded in evaluation results. Increment it whenever the estimated flow changes.
+
+Version 1 is the training estimator, which evaluation used before release 0.8.
+"""
+_WINDOW: Final = 7
+_ITERATIONS: Final = 2  # per pyramid level
+_SMOOTHNESS: Final = 2e-2
+"""Weight that pulls each flow vector toward the mean of its neighbors."""
+_OUTLIER_PENALTY: Final = 4.0
+"""Scale of the Cauchy weights, which discount pixels that have no match in the other frame."""
+_MIN_VARIANCE: Final = 1e-4
+"""Added to the local variance, so that normalization does not amplify noise in flat regions."""
+_SEARCH_SIZES: Final = range(24, 48)
+"""Block matching runs on the pyramid level whose shorter side is in this range."""
+_SEARCH_RADIUS: Final = 4
+_BLOCK_SIZE: Final = 5
+_SEARCH_MARGIN: Final = 0.1
+"""A block match replaces the flow if it halves the error with this much to spare."""
+_MIN_IMPROVEMENT: Final = 2e-5
+"""A pixel moves only if its flow lowers the squared matching error by at least this much."""
+_NOISE_FACTOR: Final = 6.0
+"""The improvement must also exceed this multiple of the noise, the error's lower quartile."""
+_FAINT_FRACTION: Final = 0.003
+"""Changes below this fraction of a frame's largest change are artifacts around a moving object."""
+_MIN_CAMERA_AREA: Final = 0.5
+"""A motion is the camera's if its pixels span this fraction of the frame."""
+_MAX_GAP: Final = 1 / 3
+"""Widest flat region inside a moving object, as a fraction of the frame's shorter side."""
+_DOWNSAMPLE_SIZES: Final = (128, 1280, 2560)
+"""Frames are halved before matching once for each size here that their shorter side reaches."""
+
+
+@torch.no_grad()
+def estimate_flow(first: Tensor, second: Tensor) -> Tensor:
+    """Estimate the flow (N, 2, H, W) between two batches of RGB frames (N, 3, H, W) in [-1, 1]."""
+    height, width = first.shape[2:]
+    pyramid = _build_pyramid(torch.stack([_to_luma(first), _to_luma(second)], dim=1))
+    flow = torch.zeros_like(pyramid[0])
+    for pair in pyramid:
+        flow = resize_flow(flow, (pair.shape[2], pair.shape[3]))
+        normalized = _normalize(pair)
+        for _ in range(_ITERATIONS):
+            flow = _refine(normalized, flow)
+        if min(pair.shape[2:]) in _SEARCH_SIZES:
+            flow = _search_blocks(normalized, flow)
+    return resize_flow(_fill_background(pyramid[-1], flow), (height, width))
+
+
+def _to_luma(frames: Tensor) -> Tensor:
+    """Convert RGB frames (N, 3, H, W) to BT.601 luma (N, H, W)."""
+    red, green, blue = frames.unbind(1)
+    return 0.299 * red + 0.587 * green + 0.114 * blue
+
+
+def _build_pyramid(pair: Tensor) -> list[Tensor]:
+    """Return the levels to match for pairs of gray frames (N, 2, H, W), from coarse to fine."""
+    levels = [pair]
+    # Halve repeatedly, because CUDA cannot shrink an image more than about 90 times in one step.
+    while min(levels[-1].shape[2:]) >= 2 * MIN_PYRAMID_SIZE:
+        height, width = levels[-1].shape[2:]
+        levels.append(resize(levels[-1], ((height + 1) // 2, (width + 1) // 2)))
+    skipped = sum(min(pair.shape[2:]) >= size for size in _DOWNSAMPLE_SIZES)
+    return levels[skipped:][::-1]
+
+
+def _normalize(images: Tensor) -> Tensor:
+    """Remove the local brightness and contrast of images (N, C, H, W)."""
+    centered = images - _blur(images)
+    return centered * (_blur(centered.square()) + _MIN_VARIANCE).rsqrt()
+
+
+def _search_blocks(pair: Tensor, flow: Tensor) -> Tensor:
+    """Find small, fast objects by block matching, because they vanish on the coarser levels."""
+    first, second = pair[:, :1], pair[:, 1:]
+    size = 2 * _SEARCH_RADIUS + 1
+    shifted = F.unfold(second, size, padding=_SEARCH_RADIUS).view(len(pair), -1, *pair.shape[2:])
+    error, index = _blur((first - shifted).square(), _BLOCK_SIZE).min(dim=1, keepdim=True)
+    match = torch.cat([index % size, index // size], dim=1) - _SEARCH_RADIUS
+    difference = (first - warp(second, flow)) * _is_inside_frame(flow)[:, None]
+    is_better = 2 * error + _SEARCH_MARGIN < _blur(difference.square(), _BLOCK_SIZE)
+    return torch.where(is_better, match.to(flow.dtype), flow)
+
+
+def _refine(pair: Tensor, flow: Tensor) -> Tensor:
+    """Run one Lucas-Kanade iteration on pairs of normalized frames (N, 2, H, W)."""
+    first = pair[:, 0]
+    warped = warp(pair[:, 1:], flow)[:, 0]
+    padded = F.pad((first + warped) / 2, (1, 1, 1, 1), mode="replicate")
+    x = (padded[:, 1:-1, 2:] - padded[:, 1:-1, :-2]) / 2
+    y = (padded[:, 2:, 1:-1] - padded[:, :-2, 1:-1]) / 2
+    error = first - warped
+    weight = _is_inside_frame(flow) / (1 + _OUTLIER_PENALTY * error.square())
+    # Solve for the whole flow. Summing updates would accumulate noise from pixel to pixel.
+    target = error + x * flow[:, 0] + y * flow[:, 1]
+    weighted_x, weighted_y = weight * x, weight * y
+    terms = [
+        weighted_x * x + _SMOOTHNESS,
+        weighted_x * y,
+        weighted_y * y + _SMOOTHNESS,
+        weighted_x * target + _SMOOTHNESS * flow[:, 0],
+        weighted_y * target + _SMOOTHNESS * flow[:, 1],
+    ]
+    xx, xy, yy, rhs_x, rhs_y = _blur(torch.stack(terms, dim=1)).unbind(1)
+    solution = torch.stack([yy * rhs_x - xy * rhs_y, xx * rhs_y - xy * rhs_x], dim=1)
+    return solution / (xx * yy - xy * xy)[:, None]
+
+
+def _is_inside_frame(flow: Tensor) -> Tensor:
+    """Return a mask (N, H, W) of the pixels that the flow (N, 2, H, W) keeps inside the frame."""
+    height, width = flow.shape[2:]
+    x = flow[:, 0] + torch.arange(width, device=flow.device)
+    y = flow[:, 1] + torch.arange(height, device=flow.device)[:, None]
+    return (x > -0.5) & (x < width - 0.5) & (y > -0.5) & (y < height - 0.5)
+
+
+def _fill_background(pair: Tensor, flow: Tensor) -> Tensor:
+    """Assign the camera's motion to the pixels that show no motion of their own.
+
+    Any flow matches a flat region, so the pyramid spreads an object's motion far into a plain
+    background.
+    """
+    error = _compute_matching_error(pair, flow)
+    noise = _estimate_quantile(error, 0.25)
+    static_error = _compute_matching_error(pair, torch.zeros_like(flow))
+    # Only texture can show motion. Otherwise, a black frame would match any flat region.
+    static_error = static_error.minimum(4 * _compute_local_variance(pair[:, :1]))
+    max_error = static_error - _MIN_IMPROVEMENT - _NOISE_FACTOR * noise
+    camera = _fit_camera_motion(flow)
+    follows_camera = _compute_matching_error(pair, camera) < max_error
+    camera = camera * (_measure_extent(follows_camera) > _MIN_CAMERA_AREA)
+    faint = _FAINT_FRACTION * static_error.amax(dim=(2, 3), keepdim=True)
+    return torch.where(_close_gaps(error < max_error - faint), flow, camera)
+
+
+def _fit_camera_motion(flow: Tensor) -> Tensor:
+    """Fit an affine flow (N, 2, H, W), such as a pan or zoom. Medians ignore moving objects."""
+    camera = torch.zeros_like(flow)
+    for dim, shape in ((2, (-1, 1)), (3, (1, -1))):
+        length = flow.shape[dim]
+        if gap := length // 4:
+            rise = flow.narrow(dim, gap, length - gap) - flow.narrow(dim, 0, length - gap)
+            slope = _estimate_quantile(rise, 0.5) / gap
+            camera += slope * torch.arange(length, device=flow.device).view(shape)
+    return camera + _estimate_quantile(flow - camera, 0.5)
+
+
+def _estimate_quantile(images: Tensor, fraction: float) -> Tensor:
+    """Estimate a quantile (N, C, 1, 1) of images (N, C, H, W) from every third row and column."""
+    samples = images[..., ::3, ::3].flatten(2)
+    count = math.ceil(fraction * samples.shape[2])
+    return samples.topk(count, largest=False, sorted=False).values.amax(dim=2)[..., None, None]
+
+
+def _measure_extent(mask: Tensor) -> Tensor:
+    """Multiply the fractions of rows and of columns that a mask touches. Returns (N, 1, 1, 1)."""
+    rows = mask.any(dim=3, keepdim=True).float().mean(dim=2, keepdim=True)
+    columns = mask.any(dim=2, keepdim=True).float().mean(dim=3, keepdim=True)
+    return rows * columns
+
+
+def _compute_matching_error(pair: Tensor, flow: Tensor) -> Tensor:
+    """Return the local variance (N, 1, H, W) of the difference that remains after warping."""
+    return _compute_local_variance(pair[:, :1] - warp(pair[:, 1:], flow))
+
+
+def _compute_local_variance(images: Tensor) -> Tensor:
+    return _blur(images.square(), 3) - _blur(images, 3).square()
+
+
+def _close_gaps(mask: Tensor) -> Tensor:
+    """Fill the gaps in a mask (N, 1, H, W) by morphological closing."""
+    size = 1 + int(_MAX_GAP * min(mask.shape[2:]))
+    dilated = _dilate(F.pad(mask, (size,) * 4), size)
+    # Erode one more pixel on each side, which the 3x3 window of the matching error added.
+    return ~_dilate(~dilated, size + 2)
+
+
+def _dilate(mask: Tensor, size: int) -> Tensor:
+    """Return whether each window of `size` x `size` pixels contains True, without padding."""
+    covered = 1
+    while step := min(covered, size - covered):  # doubling is much faster than max pooling
+        mask = mask[..., step:] | mask[..., :-step]
+        mask = mask[..., step:, :] | mask[..., :-step, :]
+        covered += step
+    return mask
+
+
+def _blur(images: Tensor, size: int = _WINDOW) -> Tensor:
+    """Apply a box filter to images (N, C, H, W)."""
+    # Sums of shifted views are faster than convolutions on a CPU, and never use TF32 on a GPU.
+    images = F.pad(images, (size // 2,) * 4, mode="replicate")
+    for dim in (2, 3):
+        first, second, *others = images.unfold(dim, size, 1).unbind(-1)
+        images = first + second
+        for shifted in others:
+            images += shifted
+    return images / size**2

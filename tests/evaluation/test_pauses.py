@@ -1,0 +1,55 @@
+"""Tests for videos that store a pause as one long frame."""
+
+from fractions import Fraction
+
+import av
+import numpy as np
+import pytest
+from PIL import Image
+
+from demo_t2v.data.video import ClipSamplingConfig
+from demo_t2v.evaluation import pauses
+from demo_t2v.evaluation.videos import VideoSource
+
+
+def write_animation(file, levels, duration=100):
+    first, *rest = (Image.new("RGB", (16, 16), (20 * level,) * 3) for level in levels)
+    first.save(file, save_all=True, append_images=rest, duration=duration, lossless=True)
+    return file
+
+
+def read_levels(file, sampling=None):
+    clip = VideoSource(file.name, file).read(sampling)
+    return np.rint(clip.frames[:, 0, 0, 0] / 20).tolist(), clip.fps
+
+
+@pytest.mark.parametrize("name", ["a.gif", "a.webp"])
+@pytest.mark.parametrize("levels", [[0, 1, 2, 2, 2, 2], [0, 0, 0, 0, 0, 1], [0, 1, 1, 2, 2, 3]])
+def test_merged_frames_are_restored(tmp_path, name, levels):
+    file = write_animation(tmp_path / name, levels)
+    assert read_levels(file) == (levels, 10)
+    assert read_levels(file, ClipSamplingConfig(3, 5, 16)) == (levels[::2], 5)
+
+
+@pytest.mark.parametrize("name", ["a.gif", "a.webp"])
+@pytest.mark.parametrize("duration", [0, [20, 30, 20, 30]])
+def test_rounded_or_missing_delays_are_not_pauses(tmp_path, name, duration):
+    file = write_animation(tmp_path / name, range(4), duration)
+    assert len(read_levels(file)[0]) == 4
+
+
+def test_pause_in_a_variable_frame_rate_video_is_restored(tmp_path):
+    with av.open(tmp_path / "a.mkv", "w") as container:
+        stream = container.add_stream("ffv1", 10, width=16, height=16)
+        for time in (0, 1, 4, 5):
+            frame = av.VideoFrame.from_ndarray(np.full((16, 16, 3), 20 * time, np.uint8))
+            frame.pts, frame.time_base = time, Fraction(1, 10)
+            container.mux(stream.encode(frame))
+        container.mux(stream.encode())
+    assert read_levels(tmp_path / "a.mkv") == ([0, 1, 1, 1, 4, 5], 10)
+
+
+def test_oversized_pause_is_skipped_with_a_warning(tmp_path, monkeypatch, caplog):
+    monkeypatch.setattr(pauses, "_MAX_ADDED_BYTES", 1000)
+    assert read_levels(write_animation(tmp_path / "a.gif", [0, 1, 1, 1]))[0] == [0, 1]
+    assert "a.gif are too long to restore" in caplog.text
