@@ -64,8 +64,13 @@ docs: export NO_MKDOCS_2_WARNING := 1
 docs: $(VENV)/.dev
 	$(RUN) mkdocs build
 
+# The footage benchmarks need a dataset as an argument; see docs/method.md.
+BENCH_SKIPPED := benchmarks/footage_ablation.py benchmarks/score_footage.py
 bench: $(VENV)/.dev
-	for script in benchmarks/*.py; do $(VENV)/bin/python "$$script" || exit 1; done
+	@echo "Skipping the benchmarks that need arguments: $(BENCH_SKIPPED)"
+	for script in $(filter-out $(BENCH_SKIPPED),$(sort $(wildcard benchmarks/*.py))); do \
+		$(VENV)/bin/python "$$script" || exit 1; \
+	done
 
 clean:
 	rm -rf $(VENV) dist site .coverage* .hypothesis .import_linter_cache .pytest_cache .ruff_cache

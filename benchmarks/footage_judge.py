@@ -20,8 +20,9 @@ from torch.nn import functional as F
 from demo_t2v.data.video import read_video
 from demo_t2v.evaluation.metrics.flicker import temporal_flickering
 from demo_t2v.evaluation.videos import VideoClip
-from demo_t2v.losses.optical_flow import clip_flow, lucas_kanade
+from demo_t2v.losses.optical_flow import clip_flow
 from demo_t2v.pipeline import DemoPipeline
+from demo_t2v.visualization.normalized_flow import estimate_flow
 
 NUM_FRAMES: Final = 8
 STRIDE: Final = 3
@@ -60,7 +61,7 @@ def read_split(folder: Path) -> list[RealVideo]:
 
 def compute_flow(clips: Sequence[Tensor]) -> Tensor:
     """Compute the optical flow (B, F-1, 2, h, w) of uint8 clips (F, H, W, 3)."""
-    return torch.cat([clip_flow(lucas_kanade, clip[None], FLOW_SIZE) for clip in clips])
+    return torch.cat([clip_flow(estimate_flow, clip[None], FLOW_SIZE) for clip in clips])
 
 
 def mean_speed(clips: Sequence[Tensor]) -> float:

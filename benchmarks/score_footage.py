@@ -12,9 +12,8 @@ of content and motion that `train` lacks. Videos of 8 frames are compared with r
 - held-out prompts: all captions of `held-out`.
 - separate motion prompt: the content of one training video with the motion of another.
 
-`flow` is the mean optical flow relative to that of all real clips. Flicker also raises it, so read
-it together with `flicker`, VBench's temporal flickering score: lower than the real clips means more
-change between frames.
+`flow` is the mean optical flow relative to that of all real clips. `flicker` is VBench's temporal
+flickering score: lower than the real clips means more change between frames.
 """
 
 from __future__ import annotations

@@ -1,6 +1,8 @@
 """Smoke tests for the benchmark scripts, and a check of the timeline judge."""
 
+import argparse
 import importlib
+import re
 import runpy
 import shlex
 import sys
@@ -38,6 +40,7 @@ FOLDER = ROOT / "benchmarks"
         ),
         ("toy_timelines.py --videos 1", "two actions in one prompt"),
         ("prompt_to_file.py --rounds 1", "imports"),
+        ("known_motion.py --videos 1 --size 64 64", "| Pan by 6 px | 6.00 |"),
         ("pairing.py --clips 3", "3 rows: "),
         ("output_folder.py --videos 3", "3 videos, one new video: "),
         ("autoencoder.py --clips 1", "1 real clips: object correct in 1, motion correct in 1"),
@@ -59,6 +62,30 @@ def test_benchmark_runs(
     monkeypatch.setattr(sys, "executable", PYTHON)
     runpy.run_path(str(FOLDER / sys.argv[0]), run_name="__main__")
     assert shown in capsys.readouterr().out
+
+
+def test_make_bench_skips_exactly_the_scripts_that_need_arguments(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    def parse_and_exit(parser: argparse.ArgumentParser) -> None:
+        parser.parse_known_args([])
+        sys.exit(0)
+
+    for method in ("parse_args", "parse_intermixed_args"):
+        monkeypatch.setattr(argparse.ArgumentParser, method, parse_and_exit)
+    monkeypatch.syspath_prepend(FOLDER)
+    failing = set()
+    for script in FOLDER.glob("*.py"):
+        monkeypatch.setattr(sys, "argv", [script.name])
+        try:
+            runpy.run_path(str(script), run_name="__main__")
+        except SystemExit as stop:
+            if stop.code:
+                failing.add(f"benchmarks/{script.name}")
+    makefile = (ROOT / "Makefile").read_text(encoding="utf-8")
+    (skipped,) = re.findall("BENCH_SKIPPED := (.*)", makefile)
+    assert set(skipped.split()) == failing
+    assert "in $(filter-out $(BENCH_SKIPPED)," in makefile
 
 
 def write_footage(folder: Path) -> None:
