@@ -372,6 +372,7 @@ def test_flow_of_the_old_estimator_is_never_compared_with_new_flow(measured, tmp
     new, old, older = (read_results(measured / f"{name}.json") for name in ("wild", "calm", "wild"))
     for metric in (*old.metrics, *older.metrics):
         metric.depends_on.pop("estimator version", None)
+    old = replace(old, metrics=[*old.metrics, fid(name="flow score (RAFT large)")])
     done = report(tmp_path, a=old, b=new)
     figures, tests = tables(done.stdout)
     is_empty = {row[0]: [cell == "-" for cell in row[2:]] for row in figures}

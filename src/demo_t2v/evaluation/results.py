@@ -30,10 +30,6 @@ FORMAT: Final = 2
 
 In version 1, `folder` was absolute or relative to the working directory.
 """
-DEFAULT_FLOW: Final = "Lucas-Kanade"
-"""Name of the default flow estimator, as it appears in metric names."""
-FLOW_VERSION_KEY: Final = "estimator version"
-"""Key in `MetricResult.depends_on` that holds the version of the default flow estimator."""
 _LABELS: Final = {
     "sides a second": "frame sizes per second",
     "visible": "fraction of pixels compared",

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from collections import Counter
 from collections.abc import Iterable, Sequence
 from dataclasses import replace
@@ -47,7 +48,8 @@ def collect_comparison_settings(results: EvaluationResults) -> dict[str, Sequenc
             found |= {f"{metric.name}, {key}": [value] for key, value in metric.depends_on.items()}
     variants: dict[str, list[str]] = {}
     for metric_name, network in (name.split(" (", 1) for name in results.estimates if " (" in name):
-        variants.setdefault(f"{metric_name} by", []).append(network.rstrip(")"))
+        unversioned = re.sub(r" v\d+$", "", metric_name)  # see `separate_flow_versions`
+        variants.setdefault(f"{unversioned} by", []).append(network.rstrip(")"))
     found |= {name: values for name, values in variants.items() if len(values) == 1}
     return {
         name: values for name, values in found.items() if None not in values and "" not in values

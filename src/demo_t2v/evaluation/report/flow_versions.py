@@ -6,12 +6,8 @@ from collections.abc import Sequence
 from dataclasses import replace
 from pathlib import Path
 
-from demo_t2v.evaluation.results import (
-    DEFAULT_FLOW,
-    FLOW_VERSION_KEY,
-    EvaluationResults,
-    MetricResult,
-)
+from demo_t2v.evaluation.extractors import DEFAULT_FLOW, FLOW_VERSION_KEY
+from demo_t2v.evaluation.results import EvaluationResults, MetricResult
 
 
 def separate_flow_versions(
