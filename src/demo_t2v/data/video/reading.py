@@ -33,7 +33,7 @@ if int(av.__version__.split(".")[0]) > 16:
     _SCALING["threads"] = 1
 
 
-def read_video(file: Path) -> tuple[NDArray[np.uint8], float]:
+def read_video(file: str | Path) -> tuple[NDArray[np.uint8], float]:
     """Read all frames of a video file.
 
     Rotation and mirroring are applied, HDR is converted to SDR, and transparency is composited onto
@@ -49,6 +49,7 @@ def read_video(file: Path) -> tuple[NDArray[np.uint8], float]:
         VideoError: If the file is not a video or its frames differ in size.
         OSError: If the file cannot be read.
     """
+    file = Path(file) if isinstance(file, str) else file
     with prefix_errors(file), convert_ffmpeg_errors(), closing(_open_reader(file)) as video:
         frames = [*_iter_rgb_frames(video)]
         if not frames or not video.rate:
@@ -68,7 +69,7 @@ def decode_frames(source: BinaryIO) -> Iterator[NDArray[np.uint8]]:
 
 
 def sample_video(
-    source: Path | BinaryIO, sampling: ClipSamplingConfig, rng: np.random.Generator | None
+    source: str | Path | BinaryIO, sampling: ClipSamplingConfig, rng: np.random.Generator | None
 ) -> NDArray[np.uint8]:
     """Sample a clip from a video, like `sample_clip`, but return only the frames.
 
@@ -88,7 +89,7 @@ def sample_video(
 
 
 def sample_clip(
-    source: Path | BinaryIO, sampling: ClipSamplingConfig, rng: np.random.Generator | None
+    source: str | Path | BinaryIO, sampling: ClipSamplingConfig, rng: np.random.Generator | None
 ) -> tuple[NDArray[np.uint8], float]:
     """Sample a clip from a video and return it with its frame rate.
 
@@ -148,7 +149,8 @@ def probe_video(source: Path, sampling: ClipSamplingConfig) -> tuple[float, int,
         )
 
 
-def _open_reader(source: Path | BinaryIO) -> VideoReader | AnimatedImageReader:
+def _open_reader(source: str | Path | BinaryIO) -> VideoReader | AnimatedImageReader:
+    source = Path(source) if isinstance(source, str) else source
     return AnimatedImageReader(source) if requires_pillow(source) else VideoReader(source)
 
 

@@ -4,15 +4,16 @@ from __future__ import annotations
 
 import errno
 import io
-from collections.abc import Iterator
+import math
+from collections.abc import Iterator, Sequence
 from fractions import Fraction
 from pathlib import Path
-from typing import Any, BinaryIO, Final, Literal, Protocol, get_args
+from typing import Any, BinaryIO, Final, Literal, Protocol, cast, get_args
 
 import av
 import numpy as np
 from av.video.reformatter import ColorRange, Colorspace
-from numpy.typing import NDArray
+from numpy.typing import ArrayLike, NDArray
 from PIL import Image
 
 from demo_t2v.data.errors import VideoError
@@ -29,6 +30,8 @@ _CODECS: Final[dict[str, tuple[str, str, dict[str, str]]]] = {
     "gif": ("gif", "pal8", {}),
 }
 _MAX_GIF_FPS: Final = 50
+_TOLERANCE: Final = 0.01
+"""How far rounding errors may take float pixel values outside [0, 1]."""
 _BT709: Final = 1
 """FFmpeg's ID for BT.709, shared by the color matrix, primaries and transfer function."""
 
@@ -45,36 +48,32 @@ class FrameSequence(Protocol):
 
 
 def write_video(
-    frames: FrameSequence,
-    file: Path,
-    fps: float,
-    format: Format,  # noqa: A002
+    frames: FrameSequence | ArrayLike | Sequence[Image.Image],
+    file: str | Path,
+    fps: float = 8,
+    format: Format | None = None,  # noqa: A002
     audio: Audio | None = None,
 ) -> None:
     """Write RGB frames to a video file.
 
     Args:
-        frames: uint8 frames of shape (F, H, W, 3).
-        file: Output path. Its extension is ignored.
+        frames: One video, such as `output.frames[0]`: a list of PIL images, or an array or tensor
+            of shape (F, H, W, 3) or (F, 3, H, W) with uint8 values or floats in [0, 1].
+        file: Output path.
         fps: Frame rate. Ignored for `png`.
         format: `mp4` (H.264) or `webm` (VP9), both yuv420p in BT.709; `gif`, which loops forever;
-            or `png`, a folder of `0000.png`, `0001.png`, and so on.
+            or `png`, a folder of `0000.png`, `0001.png`, and so on. Defaults to the extension of
+            `file`, which must then be `.mp4`, `.webm` or `.gif`.
         audio: The audio track, encoded as AAC in `mp4` and as Opus in `webm`. Ignored for `gif` and
             `png`.
 
     Raises:
-        VideoError: If the format does not support the frames or the frame rate.
+        VideoError: If the frames are invalid, or the format does not support their size or rate.
         OSError: If the file cannot be written completely.
     """
-    if (
-        frames.dtype != np.uint8
-        or len(frames.shape) != 4
-        or frames.shape[-1] != 3
-        or not len(frames)
-    ):
-        raise VideoError(
-            f"Expected uint8 frames of shape (F, H, W, 3), but got {frames.dtype} {frames.shape}."
-        )
+    file = Path(file)
+    frames = _to_uint8_frames(frames)
+    format = format or _infer_format(file)  # noqa: A001
     check_format(format, fps, frames.shape[1], frames.shape[2])
     if format == "png":
         file.mkdir()
@@ -87,6 +86,57 @@ def write_video(
     if written != len(frames):
         message = f"Only {written} of {len(frames)} frames were written. Is the disk full?"
         raise OSError(errno.EIO, message, str(file))
+
+
+def _infer_format(file: Path) -> Format:
+    extension = file.suffix.lower().removeprefix(".")
+    if extension not in _CODECS:
+        raise VideoError(
+            f"Cannot infer the format of {file}. Use the extension .mp4, .webm or .gif, or pass "
+            "format='png' for a folder of frames."
+        )
+    return cast(Format, extension)
+
+
+def _to_uint8_frames(video: Any) -> FrameSequence:
+    """Convert one video of any pipeline output type to uint8 frames (F, H, W, 3)."""
+    frames = _to_array(video)
+    if len(frames.shape) == 4 and frames.shape[1] == 3 and frames.shape[3] != 3:
+        frames = np.moveaxis(frames, 1, -1)
+    is_float = np.issubdtype(frames.dtype, np.floating)
+    is_rgb = len(frames.shape) == 4 and frames.shape[3] == 3 and 0 not in frames.shape
+    if not is_rgb or not (is_float or frames.dtype == np.uint8):
+        raise VideoError(
+            f"Expected uint8 or float frames of shape (F, H, W, 3), but got {frames.dtype} "
+            f"{frames.shape}. Pass one decoded video, such as `output.frames[0]`."
+        )
+    if is_float:
+        if not -_TOLERANCE <= frames.min() <= frames.max() <= 1 + _TOLERANCE:
+            raise VideoError(
+                f"Float frames must be in [0, 1], but range from {frames.min():.3g} to "
+                f"{frames.max():.3g}. Rescale them, or call `decode_latents` if they are latents."
+            )
+        frames = (frames.astype(np.float32).clip(0, 1) * 255).round().astype(np.uint8)
+    return cast(FrameSequence, frames)
+
+
+def _to_array(frames: Any) -> Any:
+    """Convert tensors, images and lists of them to an array. A `FrameSequence` stays lazy."""
+    if hasattr(frames, "detach"):  # a tensor; this module does not import torch
+        tensor = frames.detach().cpu()
+        return (tensor.float() if tensor.is_floating_point() else tensor).numpy()
+    if isinstance(frames, Image.Image):
+        return np.asarray(frames.convert("RGB"))
+    if isinstance(frames, list | tuple):
+        arrays = [_to_array(frame) for frame in frames]
+        if len({(array.shape, array.dtype) for array in arrays}) > 1:
+            raise VideoError("All frames must have the same size and dtype.")
+        return np.asarray(arrays)
+    if not hasattr(frames, "shape"):
+        raise VideoError(
+            f"Expected frames, such as `output.frames[0]`, but got {type(frames).__name__}."
+        )
+    return frames
 
 
 def _to_rate(fps: float) -> int | Fraction:
@@ -141,6 +191,8 @@ def check_format(format: str, fps: float, height: int, width: int) -> None:  # n
             f"The {format} format requires an even width and height, but got {width}x{height}. Use "
             "gif or png for odd sizes."
         )
+    if format != "png" and not 0 < fps < math.inf:
+        raise VideoError(f"`fps` must be finite and greater than 0, but got {fps}.")
     if format == "gif" and fps > _MAX_GIF_FPS:
         raise VideoError(f"GIF supports at most {_MAX_GIF_FPS} fps, but got {fps}.")
 
