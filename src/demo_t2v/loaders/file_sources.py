@@ -14,6 +14,8 @@ from demo_t2v.loaders.model_folder import ModelError
 if TYPE_CHECKING:
     from demo_t2v.core.hub import Repository
 
+OFFICIAL_REPOSITORIES: Final = ("ali-vilab/modelscope-damo-text-to-video-synthesis", "Ryan-PR/DEMO")
+"""The Hub repositories of the official weights: the base model and DEMO."""
 PEFT_CONFIG: Final = "adapter_config.json"
 """The name of the config file that accompanies a peft LoRA and stores its alpha."""
 _REPOSITORY: Final = r"(?P<repository>[\w-][\w.-]*/[\w-][\w.-]*)"
@@ -84,6 +86,16 @@ def is_hub_source(source: str) -> bool:
     """Return True if `source` has the form of a Hub URL or path, and is not in a local folder."""
     is_path = _HUB_PATH.fullmatch(source) and not path_exists(Path(source.partition("/")[0]))
     return bool(is_path or _HUB_URL.fullmatch(source))
+
+
+def is_official_checkpoint(name: str) -> bool:
+    """Return True if `name` refers to official checkpoint files, locally or on the Hub."""
+    path = Path(name)
+    if path.suffix == ".pth" or (path.suffix == ".bin" and "," in name):
+        return True
+    if name and path.is_dir():
+        return any(any(path.glob(pattern)) for pattern in ("*.pth", "*/*.pth", "open_clip_*.bin"))
+    return name in OFFICIAL_REPOSITORIES
 
 
 def _list_cached(folder: Path) -> list[str]:

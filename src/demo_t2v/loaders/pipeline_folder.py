@@ -10,6 +10,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final, Self
 
 import torch
+from accelerate import dispatch_model
 from diffusers import AutoencoderKL, DDIMScheduler
 from diffusers.loaders import peft
 from diffusers.pipelines.pipeline_loading_utils import LOADABLE_CLASSES
@@ -25,7 +26,9 @@ from demo_t2v.core.checkpoint_layout import (
 )
 from demo_t2v.core.errors import summarize_error
 from demo_t2v.core.extras import get_repository_url
+from demo_t2v.core.shell import join_command
 from demo_t2v.loaders.base_model import set_base_model_name
+from demo_t2v.loaders.file_sources import is_official_checkpoint
 from demo_t2v.loaders.model_folder import (
     CUSTOM_CLASSES,
     DTYPE,
@@ -40,6 +43,7 @@ from demo_t2v.loaders.model_folder import (
     drop_duplicate_weights,
     drop_unlisted_folders,
     get_base_model_folder,
+    get_pipeline_class_name,
     get_weights_folder,
     has_weights,
     infer_variant,
@@ -149,7 +153,8 @@ class FolderMixin(DownloadMixin):
             The loaded pipeline.
 
         Raises:
-            ModelError: If files or weights of a component are missing or corrupt.
+            ModelError: If files or weights of a component are missing or corrupt, or if the model
+                must first be converted with `demo-t2v convert`.
             ConnectionError: If the Hub is unreachable and the model is not cached.
         """
         name = pretrained_model_name_or_path
@@ -158,6 +163,7 @@ class FolderMixin(DownloadMixin):
         options[DTYPE] = dtypes[0] or dtypes[1] or torch.float32
         diffusers_class: Any = cls  # the mixin does not declare DiffusionPipeline's methods
         folder = resolve_model_name(str(name), "local model")
+        _check_format(str(name), folder)
         if not folder.is_dir():
             if path_exists(folder):
                 raise ModelError(
@@ -165,13 +171,9 @@ class FolderMixin(DownloadMixin):
                     "model_index.json."
                 )
             folder = Path(diffusers_class.download(name, **options))
-        is_from_training = (folder / STATE_FILE).is_file() or (folder / CHECKPOINTS_FOLDER).is_dir()
-        if is_from_training and not (folder / "model_index.json").exists():
-            raise ModelError(
-                f"{name} is a training run or checkpoint, not a model folder. Load it with "
-                "demo_t2v.model_zoo.resolve.load_pipeline."
-            )
         index = diffusers_class.load_config(folder)
+        if get_pipeline_class_name(index) == "TextToVideoSDPipeline" and "unet" not in options:
+            raise _make_conversion_error(str(name), "a TextToVideoSDPipeline")
         if (base := get_base_model_folder(folder, index)) is not None:
             adapted = cls.from_pretrained(base, **options)
             _apply_adapted_model(adapted, folder, index, options.keys())
@@ -181,6 +183,7 @@ class FolderMixin(DownloadMixin):
         check_weight_file_integrity(folder, options["variant"], options.keys())
         shared = _load_shared_components(folder, options)
         pipeline: Any = super().from_pretrained(folder, **options, **shared)  # type: ignore[misc]
+        _apply_device_map(shared, pipeline.hf_device_map)
         pipeline.register_to_config(_name_or_path=str(name))
         if not options.keys() & {"device_map", "quantization_config"}:  # these change the tensors
             for component, network in pipeline.components.items():
@@ -266,6 +269,39 @@ def write_import_stub(file: Path, module: str, name: str, source: str | None = N
         name=name, module=module, source=source or name, repository=get_repository_url()
     )
     file.write_text(text, encoding="utf-8")
+
+
+def _check_format(name: str, folder: Path) -> None:
+    """Raise ModelError for training outputs and official files, before any download."""
+    if (folder / "model_index.json").is_file():
+        return
+    if (folder / STATE_FILE).is_file() or (folder / CHECKPOINTS_FOLDER).is_dir():
+        raise ModelError(
+            f"{name} is a training run or checkpoint, not a model folder. Load it with "
+            "demo_t2v.model_zoo.resolve.load_pipeline."
+        )
+    if is_official_checkpoint(name):
+        raise _make_conversion_error(name, "in the format of the official code")
+
+
+def _make_conversion_error(name: str, description: str) -> ModelError:
+    command = join_command(["demo-t2v", "convert", name, "OUT"])
+    return ModelError(f"{name} is {description}. Run `{command}`, and then load the folder OUT.")
+
+
+def _apply_device_map(
+    components: Mapping[str, Any], device_map: str | Mapping[str, Any] | None
+) -> None:
+    """Place preloaded components, since diffusers places only the components that it loads."""
+    if not device_map:
+        return
+    for name, network in components.items():
+        if isinstance(device_map, str):
+            network.to(device_map)
+        elif device_map[name] == "cpu":  # it fits on no GPU, so its layers are offloaded
+            dispatch_model(network, {"": "cpu"}, 0, network.state_dict(), force_hooks=True)
+        else:
+            dispatch_model(network, {"": device_map[name]}, force_hooks=True)
 
 
 def _load_shared_components(folder: Path, options: Mapping[str, Any]) -> dict[str, Any]:

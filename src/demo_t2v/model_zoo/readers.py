@@ -9,27 +9,17 @@ from typing import TYPE_CHECKING, Any, Final
 
 from demo_t2v.core.errors import summarize_error
 from demo_t2v.core.weight_files import check_weight_file
+from demo_t2v.loaders.file_sources import OFFICIAL_REPOSITORIES as OFFICIAL_REPOSITORIES
+from demo_t2v.loaders.file_sources import is_official_checkpoint as is_official_checkpoint
 from demo_t2v.loaders.model_folder import ModelError
 
 if TYPE_CHECKING:
     from torch import Tensor
 
-OFFICIAL_REPOSITORIES: Final = ("ali-vilab/modelscope-damo-text-to-video-synthesis", "Ryan-PR/DEMO")
-"""The Hub repositories of the official weights: the base model and DEMO."""
 HUB_ID: Final = re.compile(r"(?!(models|datasets|spaces)/)[\w-][\w.-]*/[\w-][\w.-]*", re.ASCII)
 """Matches a Hub repository ID. The Hub reserves the prefixes `models/`, `datasets/` and `spaces/`,
 so a name such as `models/demo` is treated as a local folder.
 """
-
-
-def is_official_checkpoint(name: str) -> bool:
-    """Return True if `name` refers to official checkpoint files, locally or on the Hub."""
-    path, suffix = Path(name), Path(name).suffix
-    if suffix == ".pth" or (suffix == ".bin" and "," in name):
-        return True
-    if name and path.is_dir():
-        return any(any(path.glob(pattern)) for pattern in ("*.pth", "*/*.pth", "open_clip_*.bin"))
-    return name in OFFICIAL_REPOSITORIES
 
 
 def read_json_object(file: Path) -> dict[str, Any]:
