@@ -10,8 +10,6 @@ from torch import Tensor
 
 from demo_t2v.pipeline import DemoPipeline
 
-DEFAULTS = ("num_inference_steps", "guidance_scale", "negative_prompt", "guidance_interval")
-
 
 def seeded(*seeds: int) -> list[torch.Generator]:
     return [torch.Generator().manual_seed(seed) for seed in seeds]
@@ -48,8 +46,7 @@ def load_saved(folder: Path, **options: Any) -> DemoPipeline:
 
 def changed(pipeline: DemoPipeline, **changes: Any) -> DemoPipeline:
     """Build a pipeline with the same components and defaults, except for `changes`."""
-    defaults = {name: pipeline.config[name] for name in DEFAULTS}
-    other = DemoPipeline(**{**pipeline.components, **defaults, **changes})
+    other = DemoPipeline(**{**pipeline.components, **pipeline.call_defaults, **changes})
     other.set_progress_bar_config(disable=True)
     return other
 

@@ -4,12 +4,35 @@ from __future__ import annotations
 
 import inspect
 import math
-from collections.abc import Iterable, Sequence
-from typing import Any
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from functools import wraps
+from typing import Any, Final, ParamSpec, TypeVar
 
 from demo_t2v.conditioning.motion_text import MotionPrompts, split_motion_prompts
-from demo_t2v.core.messages import suggest_name
+from demo_t2v.core.messages import suggest_name, warn_once
 from demo_t2v.models.text import TextEmbeddings
+
+P = ParamSpec("P")
+R = TypeVar("R")
+
+_ALTERNATIVES: Final = {
+    "attention_kwargs": "cross_attention_kwargs",
+    "callback": "callback_on_step_end",
+    "callback_steps": "callback_on_step_end",
+    "cross_attention_kwargs": "attention_kwargs",
+    "do_classifier_free_guidance": "negative_prompt",
+    "frame_rate": "fps",
+    "guidance_rescale": "guidance_interval",
+    "joint_attention_kwargs": "cross_attention_kwargs",
+    "lora_scale": "cross_attention_kwargs",
+    "prompt_2": "motion_prompt",
+    "seed": "generator",
+    "sigmas": "timesteps",
+    "video_length": "num_frames",
+}
+"""Maps the arguments of other diffusers pipelines to the arguments that serve the same purpose."""
+_FIXED_ARGUMENTS: Final = ("clip_skip", "device", "dtype", "max_sequence_length")
+"""Arguments of other diffusers pipelines whose values the loaded model determines."""
 
 
 def as_list(prompt: str | Sequence[str]) -> list[str]:
@@ -37,10 +60,59 @@ def check_arguments(names: Iterable[str], signature: inspect.Signature) -> None:
     """Raise TypeError if any name is not a parameter of `signature`."""
     known = [name for name in signature.parameters if name != "self"]
     for name in names:
-        if name not in known:
-            raise TypeError(
-                f"The pipeline got an unexpected argument `{name}`; {suggest_name(name, known)}"
-            )
+        if name in known:
+            continue
+        if _ALTERNATIVES.get(name) in known:
+            hint = f"use `{_ALTERNATIVES[name]}` instead."
+        elif name in _FIXED_ARGUMENTS:
+            hint = "remove it, because the loaded model determines its value."
+        else:
+            hint = suggest_name(name, known)
+        raise TypeError(f"The pipeline got an unexpected argument `{name}`; {hint}")
+
+
+def suggest_arguments(method: Callable[P, R]) -> Callable[P, R]:
+    """Make a method answer an unknown keyword argument with the closest supported one."""
+    signature = inspect.signature(method)
+
+    @wraps(method)
+    def checked(*args: P.args, **options: P.kwargs) -> R:
+        check_arguments(options, signature)
+        return method(*args, **options)
+
+    return checked
+
+
+def read_lora_scale(cross_attention_kwargs: Mapping[str, Any] | None) -> float:
+    """Return the LoRA scale in `cross_attention_kwargs`. Raises ValueError for any other key."""
+    others = dict(cross_attention_kwargs or {})
+    scale = float(value_or_default(others.pop("scale", None), 1.0))
+    if others:
+        raise ValueError(
+            f"`cross_attention_kwargs` supports only `scale`, the LoRA scale, but got {[*others]}."
+        )
+    check_finite(scale=scale)
+    return scale
+
+
+def warn_about_unused_negatives(negatives: Iterable[str | None], default: str) -> None:
+    """Warn if a call without CFG has a negative prompt other than the model's default."""
+    if any(negative and negative != default for negative in negatives):
+        warn_once(
+            "The negative prompt has no effect without classifier-free guidance (CFG). Remove it, "
+            "or set `guidance_scale` (--guidance) above 1."
+        )
+
+
+def check_callback_tensors(names: Sequence[str], choices: list[str]) -> None:
+    """Raise ValueError if a callback requests a tensor that is not in `choices`."""
+    if "prompt_embeds" in names and "prompt_embeds" not in choices:  # as CFG cutoff callbacks do
+        raise ValueError(
+            f"`callback_on_step_end_tensor_inputs` must be one of {choices}, but got "
+            "'prompt_embeds'. To end CFG early, pass `guidance_interval`, or set "
+            "`pipe._guidance_scale = 1` in the callback."
+        )
+    check_choices("callback_on_step_end_tensor_inputs", names, choices)
 
 
 def check_choices(name: str, values: Sequence[str], choices: list[str]) -> None:
@@ -79,7 +151,12 @@ def check_generator(generator: Any, num_videos: int) -> None:
 
 
 def check_embeds(name: str, states: TextEmbeddings | None, num_frames: int) -> None:
-    """Raise ValueError if per-frame embeddings were encoded for a different number of frames."""
+    """Raise ValueError unless `states` came from `encode_prompt` and fits the number of frames."""
+    if not isinstance(states, TextEmbeddings | None):
+        raise ValueError(
+            f"`{name}` must be a TextEmbeddings object, but got {type(states).__name__}. Create it "
+            "with `encode_prompt`."
+        )
     encoded_frames = (
         states.eot_index.shape[1] if states is not None and states.is_per_frame else num_frames
     )

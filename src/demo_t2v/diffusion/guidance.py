@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import math
 from collections.abc import Callable, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from itertools import pairwise
-from typing import TYPE_CHECKING, Final, Literal, NamedTuple
+from typing import TYPE_CHECKING, Final, Literal, NamedTuple, Self
 
 if TYPE_CHECKING:  # the CLI imports this module, and torch is slow to import
     from torch import Tensor
@@ -147,6 +147,15 @@ class ContentMotionGuidance:
     def max_predictions(self) -> int:
         """Maximum number of predictions per step, not counting the bypass prediction."""
         return (2 if self.content == self.motion else 3) if self.uses_negative_prompt else 1
+
+    def with_scales(self, shared: float, content: float | None, motion: float | None) -> Self:
+        """Return a copy with the same intervals and the scales that `make_guidance` would use."""
+        new = make_guidance(shared, content, motion)
+        return replace(
+            self,
+            content=replace(self.content, value=new.content.value),
+            motion=replace(self.motion, value=new.motion.value),
+        )
 
     def __call__(
         self, predict: Callable[[Sequence[Condition]], Sequence[Tensor]], noise_level: float

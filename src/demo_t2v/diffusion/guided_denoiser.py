@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass, replace
 from functools import cached_property, partial, reduce
 from typing import Self
@@ -31,10 +31,13 @@ class GuidedDenoiser:
     """If set, each call appends the prompts' motion attention map (B, F, h, w) to this list."""
     cache: StepCache | None = None
     """Feature cache. The caller must call `next_step` before each denoising step."""
+    adjust_guider: Callable[[ContentMotionGuidance], ContentMotionGuidance] | None = None
+    """If set, maps `guider` to the guidance of the current step."""
 
     def __call__(self, latents: Tensor, timestep: Tensor) -> Tensor:
         noise_level = float(timestep) / self.num_train_timesteps
-        return self.guider(partial(self._predict, latents, timestep), noise_level)
+        guider = self.guider if self.adjust_guider is None else self.adjust_guider(self.guider)
+        return guider(partial(self._predict, latents, timestep), noise_level)
 
     def select_frames(self, window: slice) -> Self:
         """Return a denoiser for a window of frames, slicing any per-frame embeddings."""
@@ -93,8 +96,12 @@ class GuidedDenoiser:
         """Select the positive or negative embeddings for each encoder."""
         content = self.prompt_embeds if condition.content else self.negative_prompt_embeds
         motion = self.prompt_embeds if condition.motion else self.negative_prompt_embeds
-        assert content is not None
-        assert motion is not None
+        if content is None or motion is None:
+            raise ValueError(
+                "CFG cannot be turned on during a call, because the negative prompt was not "
+                "encoded. Start with a `guidance_scale` above 1, and pass `guidance_interval` to "
+                "skip CFG in the first steps."
+            )
         return replace(motion, content=content.content)
 
 

@@ -16,7 +16,7 @@ from typing import Any, Final
 
 import torch
 from diffusers import ModelMixin
-from diffusers.utils import USE_PEFT_BACKEND
+from diffusers.utils import USE_PEFT_BACKEND, delete_adapter_layers
 from torch import Tensor, nn
 from transformers import CLIPTextModel
 
@@ -32,10 +32,11 @@ from demo_t2v.loaders.base_model import (
     read_base_model,
     warn_on_base_mismatch,
 )
-from demo_t2v.loaders.lora_files import METADATA, get_lora_scale, read_lora
+from demo_t2v.loaders.lora_files import METADATA, get_lora_component, get_lora_scale, read_lora
 from demo_t2v.loaders.lora_files import find_lora_file as find_lora_file
 from demo_t2v.loaders.lora_files import list_adaptable_layers as list_adaptable_layers
 from demo_t2v.loaders.model_folder import WEIGHT_NAME as WEIGHT_NAME
+from demo_t2v.loaders.offload_mixin import suspend_offloading
 from demo_t2v.models.lora_targets import LoraTarget, get_lora_target_patterns
 from demo_t2v.models.state_dicts import (
     Shape,
@@ -109,7 +110,7 @@ def merge_lora(network: nn.Module, source: str | Path, component: str) -> None:
         check_state_dict(tensors, expected)
     except StateDictError as error:
         raise UserError(f"{label}: {error}") from None
-    with torch.no_grad():
+    with torch.no_grad(), suspend_offloading([network]):
         for name in names:
             weight = network.get_parameter(f"{name}.weight")
             up, down = (matrices[f"{name}.lora_{which}.weight"].float() for which in "BA")
@@ -160,7 +161,8 @@ def load_lora(
     """Load a LoRA into the models in `networks`, a mapping from component name to model or None.
 
     `options` are forwarded to `lora_files.find_lora_file`. Logs a warning if the LoRA has
-    compatible shapes but was trained on a different base model.
+    compatible shapes but was trained on a different base model. A loaded LoRA with the same name is
+    replaced. If the UNet or the text encoders are not loaded, their tensors are skipped.
 
     Raises:
         UserError: If tensors are missing, unexpected or have the wrong shape. No model is modified
@@ -171,7 +173,12 @@ def load_lora(
     label, tensors, settings = read_lora(source, weight_name, networks["unet"], **options)
     base = None if isinstance(source, Mapping) else read_base_model(Path(label))
     model = get_base_model_name(networks["unet"])
-    adapters, expected = [], dict[str, Shape]()
+    if not tensors:
+        raise UserError(f"{label}: No LoRA tensors were found.")
+    skipped = _list_unloaded_components(networks)
+    tensors = {key: w for key, w in tensors.items() if get_lora_component(key) not in skipped}
+    adapters = []
+    expected: dict[str, Shape] = {}
     try:
         for component, module in networks.items():
             matrices = select_component(component, tensors)
@@ -194,13 +201,24 @@ def load_lora(
         ) from None
     except (TypeError, ValueError) as error:  # peft rejected the settings
         raise UserError(f"{label}: {' '.join(str(error).split())}") from None
-    if not adapters:
-        raise UserError(f"{label}: No LoRA tensors were found.")
-    warn_on_base_mismatch(label, "LoRA", base, model)
-    for module, matrices, config in adapters:
-        with ignore_second_lora_warning():
+    if networks["unet"] is not None:
+        warn_on_base_mismatch(label, "LoRA", base, model)
+    with suspend_offloading(networks.values()), ignore_second_lora_warning():
+        warnings.filterwarnings("ignore", "Adapter .* was active which is now deleted")
+        for module in networks.values():
+            if name in getattr(module, "peft_config", ()):
+                delete_adapter_layers(module, name)
+        for module, matrices, config in adapters:
             module.add_adapter(config, name)
-        set_peft_model_state_dict(module, matrices, name)
+            set_peft_model_state_dict(module, matrices, name)
+
+
+def _list_unloaded_components(networks: Mapping[str, Any]) -> list[str]:
+    """List the components that the model has, but that this pipeline was loaded without."""
+    missing = [name for name, network in networks.items() if network is None]
+    unet = networks["unet"]
+    has_motion = "content_encoder" in missing if unet is None else unet.config.motion
+    return [name for name in missing if has_motion or name != "motion_encoder"]
 
 
 @contextmanager
@@ -236,6 +254,10 @@ def _build_peft_config(
         rank = next((len(t) for name, t in tensors.items() if ".lora_A." in name and t.ndim), 1)
         values = {"r": rank, "lora_alpha": rank}
         values |= {key: settings[key] for key in _CONFIG_KEYS if key in settings}
+        values["use_dora"] = any(".lora_magnitude_vector" in name for name in tensors)
+        values["lora_bias"] = any(name.endswith(".lora_B.bias") for name in tensors)
+        if values["use_dora"] and any(".temp_convs." in name for name in layers):
+            raise ValueError("DoRA is not supported on temporal convolutions. Use a plain LoRA.")
         config = LoraConfig(target_modules=layers, **values)  # type: ignore[arg-type]
         if not layers:
             return config, {}

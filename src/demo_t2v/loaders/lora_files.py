@@ -21,6 +21,7 @@ import json
 import logging
 import math
 import re
+import zipfile
 from collections import Counter
 from collections.abc import Mapping, Sequence
 from pathlib import Path, PurePosixPath
@@ -41,12 +42,14 @@ from demo_t2v.core.weight_files import find_weight_file, read_safetensors_header
 from demo_t2v.loaders.file_sources import PEFT_CONFIG, find_file, is_hub_source, select_file
 from demo_t2v.loaders.model_folder import WEIGHT_NAME as WEIGHT_NAME
 from demo_t2v.loaders.model_folder import ModelError
-from demo_t2v.models.state_dicts import StateDictError
+from demo_t2v.models.state_dicts import StateDictError, select_component
 from demo_t2v.models.unet import DemoUNet
 
 METADATA: Final = "lora_adapter_metadata"
 """The metadata key under which diffusers stores the peft settings."""
 _FALLBACK_FILE_NAMES: Final = ("adapter_model.safetensors", "unet_lora.pt")  # peft, T2V-Turbo
+_PYTORCH_FILE_NAMES: Final = ("pytorch_lora_weights.bin", "adapter_model.bin")
+_PYTORCH_SUFFIXES: Final = (".bin", ".ckpt", ".pt", ".pth")
 _LORA_KEY: Final = re.compile(r"lora[._](A|B|down|up)\b")
 _COMPILED: Final = re.compile(r"_orig_mod[._]")
 """Matches the name that `torch.compile` inserts into keys."""
@@ -82,6 +85,9 @@ def find_lora_file(
             raise
         if files := _list_lora_files(folder):
             return folder / select_file(folder.as_posix(), files, (".safetensors",))
+        for name in _PYTORCH_FILE_NAMES:
+            if (folder / name).is_file():
+                return find_lora_file(folder / name)
         is_file_or_repository = path.suffix or len(path.parts) == 2
         if subfolder or options or not is_file_or_repository or not is_hub_source(str(source)):
             raise
@@ -124,8 +130,56 @@ def get_lora_scale(settings: Mapping[str, Any], layer: str, rank: int) -> float:
     return alpha / (math.sqrt(rank) if settings.get("use_rslora") else rank)
 
 
+def count_lora_parameters(sources: Sequence[str | Path]) -> Counter[str]:
+    """Return the number of parameters that DEMO LoRAs add to each component."""
+    counts = Counter[str]()
+    for source in sources:
+        tensors, _ = _read_tensors(find_lora_file(source))
+        for key, tensor in tensors.items():
+            counts[get_lora_component(key)] += tensor.numel()
+    return counts
+
+
+def get_lora_component(key: str) -> str:
+    """Return the name of the component that a key belongs to, in any of the DEMO formats."""
+    if key.isdigit() or key.startswith((_KOHYA_PREFIX, _PEFT_PREFIX)):
+        return "unet"
+    return key.partition(".")[0]
+
+
+def _read_tensors(file: Path) -> tuple[dict[str, Tensor], dict[str, str]]:
+    """Return the tensors and the metadata of a safetensors or PyTorch file."""
+    try:
+        with safe_open(file, framework="pt", backend=SAFETENSORS_BACKEND) as stored:
+            tensors = {key: stored.get_tensor(key) for key in stored.keys()}  # noqa: SIM118
+            return tensors, stored.metadata() or {}
+    except (SafetensorError, OSError, ValueError):
+        if file.suffix in _PYTORCH_SUFFIXES or zipfile.is_zipfile(file):
+            return _read_pytorch_tensors(file), {}
+        raise ModelError(
+            f"{file} is truncated or is not a LoRA safetensors file. Download it again."
+        ) from None
+
+
+def _read_pytorch_tensors(file: Path) -> dict[str, Tensor]:
+    """Read a state dict or a list of tensors, whose keys are then the indices. No code is run."""
+    try:
+        with file.open("rb") as stream:  # given a path, torch would trust the file extension
+            stored = torch.load(stream, map_location="cpu", weights_only=True)
+    except Exception:  # pickle and zipfile raise many error types
+        stored = None
+    if isinstance(stored, list):
+        stored = dict(enumerate(stored))
+    if not isinstance(stored, dict) or not all(map(torch.is_tensor, stored.values())):
+        raise ModelError(
+            f"{file} is not a PyTorch file containing a list or state dict of LoRA tensors. Use a "
+            "LoRA in the safetensors format."
+        )
+    return {str(key): tensor.detach() for key, tensor in stored.items()}
+
+
 def read_lora_file(file: Path) -> tuple[dict[str, Tensor], dict[str, Any]]:
-    """Return the tensors of a safetensors LoRA, with fp8 converted to float32, and its settings.
+    """Return the tensors of a LoRA file, with fp8 converted to float32, and its settings.
 
     The peft settings come from the header or from `adapter_config.json`. Their keys are prefixed
     with the component only if diffusers wrote them.
@@ -133,14 +187,8 @@ def read_lora_file(file: Path) -> tuple[dict[str, Tensor], dict[str, Any]]:
     Raises:
         ModelError: If the file or its settings are invalid.
     """
-    try:
-        with safe_open(file, framework="pt", backend=SAFETENSORS_BACKEND) as stored:
-            tensors = {_COMPILED.sub("", key): stored.get_tensor(key) for key in stored.keys()}  # noqa: SIM118
-            metadata = stored.metadata() or {}
-    except (SafetensorError, OSError, ValueError):
-        raise ModelError(
-            f"{file} is truncated or is not a LoRA safetensors file. Download it again."
-        ) from None
+    stored, metadata = _read_tensors(file)
+    tensors = {_COMPILED.sub("", key): tensor for key, tensor in stored.items()}
     for key in [key for key in tensors if _LORA_KEY.search(key) and key.endswith(".weight")]:
         if not tensors[key].is_floating_point():
             raise ModelError(f"{file} has integer weights ({key}). Use an fp8 or unquantized LoRA.")
@@ -228,25 +276,38 @@ def read_lora(
     to `find_lora_file`.
     """
     if isinstance(source, Mapping):
-        return "state dict", *_infer_settings(dict(source))
+        return "state dict", *_convert_to_peft("state dict", source, {}, unet)
     file = find_lora_file(source, weight_name, **options)
-    if file.suffix == ".pt" and unet is not None:
-        return str(file), *_read_t2v_turbo_lora(file, unet)
     tensors, settings = read_lora_file(file)
     if is_missing_peft_settings(tensors, settings):
         raise UserError(
             f"{file.with_name(PEFT_CONFIG)} is missing. This file is required because it stores "
             "the LoRA's rank and alpha."
         )
+    return str(file), *_convert_to_peft(str(file), tensors, settings, unet)
+
+
+def _convert_to_peft(
+    label: str, tensors: Mapping[str, Tensor], settings: dict[str, Any], unet: DemoUNet | None
+) -> tuple[dict[str, Tensor], dict[str, Any]]:
+    """Convert the tensors and settings of any format to peft names with a component prefix."""
+    if unet is not None and "0" in tensors:  # T2V-Turbo
+        try:
+            tensors = _assign_layer_names(list(tensors.values()), unet)
+        except StateDictError as error:
+            raise UserError(f"{label}: {error}") from None
     if any(_PEFT_PREFIX in name for name in tensors):
         tensors = {f"unet.{name.rpartition(_PEFT_PREFIX)[2]}": w for name, w in tensors.items()}
         if "r" in settings:
             settings = {f"unet.{key}": value for key, value in settings.items()}
     if unet is not None and any(name.startswith(_KOHYA_PREFIX) for name in tensors):
         tensors = _convert_kohya_keys(tensors, unet)
-    if any("." in key for key in settings):
-        return str(file), tensors, settings
-    return str(file), *_infer_settings(tensors, settings)
+    described = {key.partition(".")[0] for key in settings if "." in key}
+    if not described:
+        return _infer_settings(tensors, settings)
+    converted, inferred = _infer_settings(tensors)
+    others = {key: value for key, value in inferred.items() if key.split(".")[0] not in described}
+    return converted, others | settings
 
 
 def _convert_kohya_keys(tensors: Mapping[str, Tensor], unet: DemoUNet) -> dict[str, Tensor]:
@@ -265,6 +326,8 @@ def _infer_settings(
     tensors: Mapping[str, Tensor], defaults: Mapping[str, Any] | None = None
 ) -> tuple[dict[str, Tensor], dict[str, Any]]:
     """Convert keys to peft names and infer the settings. Alpha tensors override `defaults`."""
+    # `convert_state_dict_to_diffusers` gives the layers of text encoders this name.
+    tensors = {name.replace(".lora_linear_layer.", ".lora."): w for name, w in tensors.items()}
     found: dict[str, Tensor] = convert_unet_state_dict_to_peft(tensors)
     alphas = {name: found.pop(name) for name in [*found] if name.endswith(".alpha")}
     settings = dict[str, Any]()
@@ -307,18 +370,19 @@ def build_peft_settings(ranks: Mapping[str, int], alphas: Mapping[str, float]) -
     return settings
 
 
-def _read_t2v_turbo_lora(file: Path, unet: DemoUNet) -> tuple[dict[str, Tensor], dict[str, Any]]:
-    """Read a T2V-Turbo LoRA, and return its tensors by name along with its peft settings."""
-    try:
-        tensors = torch.load(file, map_location="cpu", weights_only=True)
-    except Exception:  # pickle and zipfile raise many error types
-        tensors = None
-    if not isinstance(tensors, list) or not all(isinstance(item, Tensor) for item in tensors):
-        raise UserError(f"{file} is not a PyTorch file containing a list of LoRA tensors.")
-    try:
-        return _infer_settings(_assign_layer_names([tensor.detach() for tensor in tensors], unet))
-    except StateDictError as error:
-        raise UserError(f"{file}: {error}") from None
+def build_alpha_tensors(
+    tensors: Mapping[str, Tensor], settings: Mapping[str, Any]
+) -> dict[str, Tensor]:
+    """Return a `<component>.<layer>.alpha` tensor for each layer whose scale is not 1."""
+    alphas = {}
+    for key, down in tensors.items():
+        if key.endswith(".lora_A.weight"):
+            name = key.removesuffix(".lora_A.weight")
+            component, _, layer = name.partition(".")
+            scale = get_lora_scale(select_component(component, settings), layer, len(down))
+            if scale != 1:
+                alphas[f"{name}.alpha"] = torch.tensor(scale * len(down))
+    return alphas
 
 
 def _assign_layer_names(tensors: Sequence[Tensor], unet: DemoUNet) -> dict[str, Tensor]:

@@ -95,8 +95,22 @@ def encode_penultimate_hidden_states(encoder: CLIPTextModel, ids: Tensor) -> Ten
 
     The final layer norm is applied to the result, as in ModelScopeT2V and Stable Diffusion 2.
     """
+    if hasattr(encoder, "_diffusers_hook"):
+        return _encode_with_group_offloading(encoder, ids)
     hidden = encoder(input_ids=ids, output_hidden_states=True).hidden_states[-2]
     states: Tensor = encoder.final_layer_norm(hidden)
+    return states
+
+
+def _encode_with_group_offloading(encoder: CLIPTextModel, ids: Tensor) -> Tensor:
+    """Route the last layer's input to the final norm, which is loaded only during `forward`."""
+    inputs: list[Tensor] = []
+    last_layer = encoder.encoder.layers[-1]
+    with (
+        last_layer.register_forward_pre_hook(lambda _, args: inputs.append(args[0])),
+        encoder.final_layer_norm.register_forward_pre_hook(lambda *_: inputs.pop()),
+    ):
+        states: Tensor = encoder(input_ids=ids).last_hidden_state
     return states
 
 

@@ -28,6 +28,7 @@ from demo_t2v.models.blocks import (
     UpBlock,
     get_timestep_embedding,
 )
+from demo_t2v.models.lora_scales import expand_block_weights
 
 Conditioning = tuple[Tensor, Tensor | None]
 """A pair of content and motion embeddings, as accepted by `DemoUNet.forward`."""
@@ -243,6 +244,14 @@ class DemoUNet(ModelMixin, ConfigMixin, PeftAdapterMixin):
             if isinstance(module, Attention):
                 module.backend = backend
 
+    def set_adapters(self, adapter_names: list[str] | str, weights: Any = None) -> None:
+        """Activate LoRAs as in diffusers. See `expand_block_weights` for per-block weights."""
+        if isinstance(weights, list):
+            weights = [expand_block_weights(self, weight) for weight in weights]
+        else:
+            weights = expand_block_weights(self, weights)
+        super().set_adapters(adapter_names, weights)
+
     def init_motion_from_content(self) -> None:
         """Initialize each motion transformer as a copy of its layer's content transformer."""
         for block in self.blocks:
@@ -268,7 +277,8 @@ class DemoUNet(ModelMixin, ConfigMixin, PeftAdapterMixin):
         eot_index: Tensor | None = None,
         cache: DeepFeatureCache | None = None,
         places: Tensor | None = None,
-    ) -> DemoUNetOutput:
+        return_dict: bool = True,
+    ) -> DemoUNetOutput | Any:
         """Predict the noise, the velocity or the clean latents, depending on the training target.
 
         Args:
@@ -285,6 +295,7 @@ class DemoUNet(ModelMixin, ConfigMixin, PeftAdapterMixin):
             cache: A feature cache. On a cache hit, only the first and last layers run.
             places: Index of each frame within its clip, of shape (B, F). Defaults to 0, ..., F - 1.
                 Used only with `frame_embedding`.
+            return_dict: Whether to return a `DemoUNetOutput` instead of a tuple of its fields.
 
         Returns:
             A `DemoUNetOutput` with the prediction and, if requested, the attention maps.
@@ -334,7 +345,8 @@ class DemoUNet(ModelMixin, ConfigMixin, PeftAdapterMixin):
             x = F.pixel_shuffle(x, self.config.patch_size)
 
         prediction = rearrange(x, "(b f) c h w -> b c f h w", f=num_frames)
-        return DemoUNetOutput(prediction, None if eot_index is None else tuple(run.eot_attention))
+        output = DemoUNetOutput(prediction, None if eot_index is None else tuple(run.eot_attention))
+        return output if return_dict else output.to_tuple()
 
     def _embed_timestep_and_frames(
         self, timestep: Tensor | int, sample: Tensor, places: Tensor | None

@@ -1,0 +1,147 @@
+"""Conventions of diffusers pipelines that `DemoPipeline` follows."""
+
+import gc
+from pathlib import Path
+from typing import Any
+
+import pytest
+import torch
+from diffusers.callbacks import SDCFGCutoffCallback
+
+from demo_t2v.core.errors import UserError
+from demo_t2v.core.messages import warn_once
+from demo_t2v.diffusion.caching import CacheConfig
+from demo_t2v.inference.modular_blocks import DemoBlocks
+from demo_t2v.models.linear_autoencoder import LinearAutoencoder
+from demo_t2v.pipeline import CALL_DEFAULTS, DemoPipeline
+from helpers.loras import denoise, make_pipeline
+from helpers.pipelines import changed, differ, load_saved
+
+CPU = torch.device("cpu")
+
+
+@pytest.fixture(scope="module")
+def pipeline() -> DemoPipeline:
+    return make_pipeline()
+
+
+@pytest.mark.parametrize("options", [{"offload_type": "leaf_level"}, {"num_blocks_per_group": 1}])
+def test_disk_offload_keeps_components_and_models_apart(
+    pipeline: DemoPipeline, tmp_path: Path, options: dict[str, Any]
+) -> None:
+    options = options | {"offload_to_disk_path": tmp_path, "exclude_modules": "vae"}
+    other = changed(make_pipeline(), unet=None)
+    other.motion_encoder.final_layer_norm.weight.data.zero_()
+    other.enable_group_offload(CPU, **options)
+    offloaded = make_pipeline()
+    offloaded.enable_group_offload(CPU, **options)
+    assert not differ(denoise(offloaded), denoise(pipeline))
+    assert len(list(tmp_path.iterdir())) == 5
+    del other
+    gc.collect()
+    assert len(list(tmp_path.iterdir())) == 3
+
+
+def test_cache_is_refused_if_offloading_groups_several_blocks(tiny_folder: Path) -> None:
+    pipeline = load_saved(tiny_folder)
+    pipeline.enable_group_offload(CPU, num_blocks_per_group=2)
+    pipeline.enable_cache(CacheConfig())
+    with pytest.raises(ValueError, match="num_blocks_per_group=1"):
+        denoise(pipeline)
+
+
+@pytest.mark.parametrize("options", [{}, {"window_frames": 1, "motion_prompt": "0: car; 1: fish"}])
+def test_callback_reads_and_changes_the_guidance_scale(
+    pipeline: DemoPipeline, options: dict[str, Any]
+) -> None:
+    seen = []
+
+    def end_guidance(pipe: DemoPipeline, *_: Any) -> dict[str, Any]:
+        seen.append((pipe.guidance_scale, pipe.do_classifier_free_guidance))
+        pipe._guidance_scale = 0.0
+        return {}
+
+    options = options | {"guidance_scale": 5.0, "num_inference_steps": 2}
+    latents = denoise(pipeline, callback_on_step_end=end_guidance, **options)
+    assert seen == [(5.0, True), (0.0, False)]
+    assert torch.equal(latents, denoise(pipeline, guidance_interval=(0.6, 1), **options))
+
+
+def increase_guidance(pipe: DemoPipeline, *_: Any) -> dict[str, Any]:
+    pipe._guidance_scale += 1
+    return {}
+
+
+def test_changed_guidance_scale_lasts_for_one_call(pipeline: DemoPipeline) -> None:
+    for _ in range(2):
+        denoise(pipeline, callback_on_step_end=increase_guidance)
+        assert pipeline.guidance_scale == 4
+
+
+@pytest.mark.parametrize(
+    ("options", "hint"),
+    [
+        ({"attention_kwargs": {}}, "use `cross_attention_kwargs`"),
+        ({"callback": print}, "use `callback_on_step_end`"),
+        ({"num_images_per_prompt": 2}, "did you mean num_videos_per_prompt"),
+        ({"clip_skip": 2}, "remove it"),
+        ({"cross_attention_kwargs": {"gligen": 1}}, "supports only `scale`"),
+        ({"cross_attention_kwargs": {"scale": torch.nan}}, "`scale` must be finite"),
+        ({"prompt_embeds": torch.zeros(1, 16, 24)}, "Create it with `encode_prompt`"),
+        ({"callback_on_step_end": SDCFGCutoffCallback()}, "pass `guidance_interval`"),
+        ({"callback_on_step_end": increase_guidance, "guidance_scale": 1}, "Start with a"),
+    ],
+)
+def test_unsupported_argument_names_the_alternative(
+    pipeline: DemoPipeline, options: dict[str, Any], hint: str
+) -> None:
+    with pytest.raises((TypeError, ValueError), match=hint):
+        denoise(pipeline, num_inference_steps=2, **options)
+
+
+@pytest.mark.parametrize(
+    ("negative", "scale", "warns"), [("car", 1, True), ("car", 2, False), ("snow", 1, False)]
+)
+def test_own_negative_prompt_without_cfg_warns(
+    pipeline: DemoPipeline, caplog: pytest.LogCaptureFixture, negative: str, scale: int, warns: bool
+) -> None:
+    warn_once.cache_clear()
+    pipeline = changed(pipeline, negative_prompt="snow")
+    denoise(pipeline, negative_prompt=negative, guidance_scale=scale)
+    assert ("negative prompt has no effect" in caplog.text) == warns
+
+
+def test_unet_returns_a_tuple(pipeline: DemoPipeline) -> None:
+    text = torch.randn(1, 5, 24)
+    inputs = torch.randn(1, 4, 2, 4, 4), 10, text, text
+    (sample,) = pipeline.unet(*inputs, return_dict=False)
+    assert torch.equal(sample, pipeline.unet(*inputs).sample)
+
+
+def test_text_encoders_load_without_a_scheduler(flat_folder: Path) -> None:
+    encoders = load_saved(flat_folder, unet=None, vae=None, scheduler=None)
+    assert encoders.encode_prompt("a fish")[0].motion.shape == (1, 16, 24)
+    with pytest.raises(ValueError, match="load it with `unet` and `scheduler`"):
+        encoders("a fish")
+
+
+def test_derived_pipelines_inherit_all_defaults(pipeline: DemoPipeline, tmp_path: Path) -> None:
+    defaults = dict(zip(CALL_DEFAULTS, (7, 2.0, "snow", (0.2, 0.9), 3), strict=True))
+    original = changed(pipeline, vae=LinearAutoencoder(latent_channels=4), **defaults)
+    assert DemoPipeline(**original.components).call_defaults == defaults
+    assert DemoPipeline.from_pipe(original).call_defaults == defaults
+    original.save_config(tmp_path)
+    assert DemoBlocks().init_pipeline(str(tmp_path)).config.window_stride == 3
+
+
+@pytest.mark.parametrize("name", ["official", "official/demo.pth", "Ryan-PR/DEMO", "."])
+def test_other_formats_name_the_convert_command(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, name: str
+) -> None:
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setattr(DemoPipeline, "download", None)
+    Path("official").mkdir()
+    Path("official/demo.pth").touch()
+    Path("model_index.json").write_bytes(b'{"_class_name": "TextToVideoSDPipeline"}')
+    with pytest.raises(UserError, match=f"demo-t2v convert {name} OUT"):
+        DemoPipeline.from_pretrained(name)
