@@ -73,3 +73,12 @@ def test_gpu_without_bfloat16_gets_a_dtype_that_the_model_supports(seen: dict[st
 
 def test_offloaded_weights_must_fit_in_ram_even_if_they_are_local(seen: dict[str, Any]) -> None:
     assert "only 16.0 GB of RAM and swap is available" in seen["ram"]
+
+
+@pytest.mark.parametrize("mode", ["model", "sequential", "leaf", "block"])
+def test_lora_works_with_offloading(seen: dict[str, Any], mode: str) -> None:
+    assert seen["lora_errors"][mode] < 0.01
+
+
+def test_device_map_covers_shared_components(seen: dict[str, Any]) -> None:
+    assert seen["shared_vae"] == "pretended"

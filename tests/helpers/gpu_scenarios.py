@@ -26,10 +26,11 @@ from demo_t2v.loaders.model_folder import ModelError
 from demo_t2v.model_zoo import memory
 from demo_t2v.model_zoo.model import resolve_device_for
 from demo_t2v.model_zoo.resolve import resolve
+from demo_t2v.pipeline import DemoPipeline
 from demo_t2v.training.lora_config import write_lora_config
 from demo_t2v.web.server import open_session
 from fake_gpu import KIND, gpu, install
-from helpers import in_process
+from helpers import in_process, loras
 from helpers.backbone_runs import save_wan
 from helpers.tiny_video_models import ltx_components
 
@@ -91,6 +92,32 @@ def list_components_on_gpu() -> list[list[str]]:
     return seen
 
 
+def measure_offloaded_lora_errors() -> dict[str, float]:
+    """Load a DoRA after enabling each offloading mode, and compare with the result on the CPU."""
+    adapted = loras.make_adapted(use_dora=True)
+    adapted.save_lora_weights("dora")
+    expected = loras.denoise(adapted)
+    pipelines = {mode: loras.make_pipeline() for mode in ("leaf", "block")}
+    pipelines["leaf"].enable_group_offload(torch.device(KIND, 0), offload_type="leaf_level")
+    pipelines["block"].enable_group_offload(torch.device(KIND, 0), num_blocks_per_group=1)
+    for pipeline in pipelines.values():
+        pipeline.load_lora_weights("dora")
+    loras.make_pipeline().save_pretrained("base")
+    for mode in ("model", "sequential"):
+        pipelines[mode] = load("base", 2, offload=mode, lora="dora").pipeline
+    return {
+        mode: (loras.denoise(pipeline) - expected).abs().max().item()
+        for mode, pipeline in pipelines.items()
+    }
+
+
+def get_shared_vae_device() -> str:
+    skipped = dict.fromkeys(("unet", "content_encoder"))
+    with mock.patch("diffusers.pipelines.pipeline_utils.SUPPORTED_DEVICE_MAP", [KIND]):
+        pipeline = DemoPipeline.from_pretrained("sprites-base", device_map=KIND, **skipped)
+    return pipeline.vae.device.type
+
+
 def main(demo: str) -> dict[str, Any]:
     install()
     wan = save_wan(Path("wan"), experts=1)
@@ -107,6 +134,8 @@ def main(demo: str) -> dict[str, Any]:
     with mock.patch.object(gpu, "allocate", side_effect=limit_allocations(gpu.allocate)):
         seen["loaded_with"] = load(wan).plan.offload
     seen["on_gpu"] = list_components_on_gpu()
+    seen["lora_errors"] = measure_offloaded_lora_errors()
+    seen["shared_vae"] = get_shared_vae_device()
 
     config = InferenceConfig(model="wan", num_frames=5, offload="model", vae_tiling=True, **SMALL)
     session = open_session(config, Path.cwd())

@@ -96,7 +96,8 @@ def estimate_demo_activations(
             )
     unet, vae = (networks[name].config for name in DENOISING_COMPONENTS)
     positions = pixels // 4 ** (len(vae["block_out_channels"]) - 1)
-    working = request.frames_per_pass * _count_peak_unet_activations(unet)
+    has_lora = networks["unet"].lora_parameters > 0
+    working = request.frames_per_pass * _count_peak_unet_activations(unet, has_lora)
     cached = request.cached * _get_first_two_widths(unet)[0]
     active["unet"] = request.effective_batch_size * positions * (working + cached)
     first, second = _get_first_two_widths(vae)
@@ -207,7 +208,7 @@ def _estimate_dit_activations(
     return sizes | {"vae": vae_values * ITEM_BYTES["float32"]}
 
 
-def _count_peak_unet_activations(config: Mapping[str, Any]) -> int:
+def _count_peak_unet_activations(config: Mapping[str, Any], has_lora: bool) -> int:
     """Return the peak number of activation values per latent position in a UNet forward pass.
 
     The peak occurs at full resolution, either in the feed-forward layer of the first transformer or
@@ -215,10 +216,12 @@ def _count_peak_unet_activations(config: Mapping[str, Any]) -> int:
     also in memory.
     """
     first, second = _get_first_two_widths(config)
-    layer = 21 if config["attention"][0] else 8
+    # With a LoRA, a feed-forward layer holds three projections of width 8 C instead of 1.5.
+    lora = 12 if has_lora else 0
+    layer = 21 + lora if config["attention"][0] else 8
     inner = config["num_input_heads"] * config["attention_head_dim"] if config["temporal"] else 0
     last = (layer + config["layers_per_block"]) * first + 2 * second
-    return int(max(15 * inner + 3 * first, last))
+    return int(max((15 + lora) * inner + 3 * first, last))
 
 
 def _get_first_two_widths(config: Mapping[str, Any]) -> tuple[int, int]:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import inspect
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable, Iterator, Sequence
 from typing import Any, Final
 
 import numpy as np
@@ -13,8 +13,9 @@ from numpy.typing import NDArray
 
 from demo_t2v.backbones.specs import get_spec_for_pipeline
 from demo_t2v.conditioning.blend import MotionPromptError
+from demo_t2v.conditioning.pipeline_inputs import value_or_default, warn_about_unused_negatives
 from demo_t2v.config import ConfigError, InferenceConfig
-from demo_t2v.config.inference import TRANSFORMERS, ResolvedConfig
+from demo_t2v.config.inference import TRANSFORMERS, LoraOptions, ResolvedConfig
 from demo_t2v.core.messages import quote_value, warn_once
 from demo_t2v.data.video.audio import Audio
 from demo_t2v.diffusion.caching import CacheConfig
@@ -43,6 +44,26 @@ def configure_pipeline(pipeline: Any, config: ResolvedConfig) -> None:
 
         for network in filter(None, networks):
             compile_blocks(network)
+
+
+def load_demo_loras(pipeline: Any, loras: Sequence[LoraOptions]) -> None:
+    """Load LoRAs into a `DemoPipeline`, and activate all of them at their strengths."""
+    strengths = {}
+    for number, lora in enumerate(loras):
+        name = f"lora_{number}" if number else "lora"
+        pipeline.load_lora_weights(lora.source, name)
+        if name in pipeline.list_lora_names():  # it may adapt only components that are not loaded
+            strengths[name] = lora.strength
+    if strengths:
+        pipeline.set_adapters(list(strengths), list(strengths.values()))
+
+
+def warn_about_negative_prompts(pipeline: Any, jobs: Sequence[Job], config: ResolvedConfig) -> None:
+    """Warn if the user has set a negative prompt but CFG is disabled."""
+    if make_guidance(**config.guidance_kwargs).uses_negative_prompt:
+        return
+    negatives = [value_or_default(job.negative_prompt, config.negative_prompt) for job in jobs]
+    warn_about_unused_negatives(negatives, get_model_info(pipeline).defaults.negative_prompt)
 
 
 def configure_scheduler_and_cache(pipeline: Any, config: InferenceConfig) -> None:

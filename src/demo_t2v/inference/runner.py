@@ -25,6 +25,7 @@ import torch
 from numpy.typing import NDArray
 from torch import Tensor
 
+from demo_t2v.conditioning.speed import FILE as SPEED_FILE
 from demo_t2v.config import ConfigError, InferenceConfig
 from demo_t2v.config.inference import Offload, ResolvedConfig
 from demo_t2v.core.devices import (
@@ -54,11 +55,17 @@ from demo_t2v.inference.pipeline_calls import (
     get_callback_tensor_names,
     get_pipeline_arguments,
     iter_output_frames,
+    load_demo_loras,
+    warn_about_negative_prompts,
 )
 from demo_t2v.inference.pipeline_calls import (
     configure_scheduler_and_cache as configure_scheduler_and_cache,
 )
 from demo_t2v.inference.prompt_embeds import PromptEmbeds, encode_prompts, get_prompt_arguments
+from demo_t2v.loaders.file_sources import PEFT_CONFIG
+from demo_t2v.loaders.lora_files import find_lora_file
+from demo_t2v.loaders.motion_token_files import find_motion_token_file
+from demo_t2v.model_zoo.fingerprint import hash_file
 from demo_t2v.model_zoo.loading import move_to_device
 from demo_t2v.model_zoo.memory import (
     DENOISING_COMPONENTS,
@@ -187,7 +194,8 @@ class Runner:
             config: The generation settings.
             jobs: The jobs to run. If they are not known yet, the plan is for one video at a time.
             notify: Called with a summary of the plan, if memory is limited.
-            loaded: A cache of the last loaded model, which is reused if its load options match.
+            loaded: A cache of the last loaded model, which is reused if its load options and the
+                contents of its files are unchanged.
 
         Returns:
             A runner that is ready to generate.
@@ -200,11 +208,9 @@ class Runner:
         plan, summary = select_plan(model, config, videos, keep_text)
         if summary:
             notify(summary)
-        fixed = config.model_dump(mode="json", include=set(_LOAD_TIME_OPTIONS))
-        fixed |= {"vae_tiling": plan.vae_tiling, "fp8": plan.fp8}
         key = ""
         if loaded is not None and not plan.drop_text and config.deepspeed_config is None:
-            key = json.dumps([str(model.folder), model.fingerprint, plan.offload, fixed])
+            key = _build_cache_key(model, config, plan)
         loaded = {} if loaded is None else loaded
         if cached := loaded.get(key):
             config = config.model_copy(update={"decode_chunk_size": plan.decode_chunk_size})
@@ -254,8 +260,7 @@ class Runner:
             A runner that is ready to generate.
 
         Raises:
-            UserError: If the model cannot be loaded, a DEMO LoRA is combined with a plan that
-                unloads any component, or compilation is combined with offloading.
+            UserError: If the model cannot be loaded, or compilation is combined with offloading.
         """
         plan = (plan or MemoryPlan(config.decode_chunk_size)).with_options(
             config.vae_tiling, config.fp8
@@ -275,18 +280,14 @@ class Runner:
         # Add the custom weights, unless `resolve_for_config` has already added them.
         if not model.loras and not model.single_files:
             model = model.with_custom_weights(config)
-        demo_loras = config.loras if model.is_demo else []
-        if demo_loras and (plan.drop_text or plan.offload != "none"):
-            raise ConfigError(
-                "--lora requires the whole model to stay in memory. Increase --max-memory or "
-                "remove --offload."
-            )
 
         def load(**options: Any) -> Any:
             pipeline = model.load(
                 config.device, config.dtype, vae_tiling=plan.vae_tiling, fp8=plan.fp8, **options
             )
             configure_pipeline(pipeline, complete)
+            if model.is_demo:
+                load_demo_loras(pipeline, config.loras)
             check_motion_prompt_lengths(pipeline, jobs, complete)
             return pipeline
 
@@ -299,11 +300,6 @@ class Runner:
             gc.collect()
             return cls(load(without=TEXT_COMPONENTS), complete, embeds, pending)
         pipeline = load(on_device=config.deepspeed_config is None)
-        if demo_loras:
-            names = ["lora", *(f"lora_{number}" for number in range(1, len(demo_loras)))]
-            for name, lora in zip(names, demo_loras, strict=True):
-                pipeline.load_lora_weights(lora.source, name)
-            pipeline.set_adapters(names, [lora.strength for lora in demo_loras])
         return cls(pipeline, complete, max_pending=pending)
 
     def generate_videos(
@@ -397,6 +393,7 @@ class Runner:
         output_attention: bool = False,
     ) -> DenoisedBatch:
         """Denoise `jobs` as a single batch and return their latents."""
+        warn_about_negative_prompts(self.pipeline, jobs, self.config)
         requested, counted, started = self.config.num_inference_steps, 0, time.monotonic()
         inputs = get_callback_tensor_names(self.pipeline) if on_step else ["latents"]
 
@@ -538,6 +535,20 @@ class Runner:
         """The name of the device that the model runs on."""
         device = self.pipeline._execution_device
         return "cpu" if device.type == "cpu" else get_device_name_and_memory(str(device))[0]
+
+
+def _build_cache_key(model: ModelInfo, config: InferenceConfig, plan: MemoryPlan) -> str:
+    """Identify a loaded model by its load options and the contents of the files that it read."""
+    options = config.model_dump(mode="json", include=set(_LOAD_TIME_OPTIONS))
+    options |= {"offload": plan.offload, "vae_tiling": plan.vae_tiling, "fp8": plan.fp8}
+    files = [model.components_folder / SPEED_FILE]
+    files += [file.path for file in model.single_files.values()]
+    files += [find_motion_token_file(source) for source in config.motion_word or ()]
+    for lora in config.loras:
+        file = find_lora_file(lora.source)
+        files += [file, file.with_name(PEFT_CONFIG)]
+    hashes = [hash_file(file) for file in files if file.is_file()]
+    return json.dumps([str(model.folder), model.fingerprint, options, hashes])
 
 
 def to_uint8(video: NDArray[np.float32]) -> NDArray[np.uint8]:
