@@ -103,7 +103,8 @@ class PassCache:
         Given full passes at steps a < b, the features at step s are
         f(b) + (s - b) / (b - a) * (f(b) - f(a)).
         """
-        (first, earlier), (last, features) = self._history[0], self._history[-1]
+        first, earlier = self._history[0]
+        last, features = self._history[-1]
         if first == last:
             return features
         return features + (self._step - last) / (last - first) * (features - earlier)
@@ -128,7 +129,8 @@ class StepCache:
     def next_step(self) -> None:
         """Start a new step and drop the caches that the previous step did not use."""
         self._step += 1
-        self._previous, self._passes = self._passes, {}
+        self._previous = self._passes
+        self._passes = {}
 
     def get_next_pass_cache(self, key: Hashable) -> PassCache:
         """Return the cache for the next forward pass. `key` identifies the pass's conditioning."""

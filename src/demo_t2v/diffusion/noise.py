@@ -42,12 +42,14 @@ class NoiseProcess:
         self, prediction: Tensor, noisy: Tensor, timesteps: Tensor
     ) -> tuple[Tensor, Tensor]:
         """Recover the clean latents and the noise from a model prediction."""
-        alphas, kind = self.scheduler.alphas_cumprod, self.scheduler.config.prediction_type
+        alphas = self.scheduler.alphas_cumprod
+        kind = self.scheduler.config.prediction_type
         return recover_latents_and_noise(prediction, noisy, timesteps, alphas, kind)
 
     def get_min_snr_weights(self, timesteps: Tensor, gamma: float) -> Tensor:
         """Compute per-sample Min-SNR loss weights (B,)."""
-        alphas, kind = self.scheduler.alphas_cumprod, self.scheduler.config.prediction_type
+        alphas = self.scheduler.alphas_cumprod
+        kind = self.scheduler.config.prediction_type
         return compute_min_snr_weights(timesteps, alphas, kind, gamma)
 
 
@@ -82,7 +84,8 @@ def recover_latents_and_noise(
     alpha_bar = _get_alpha_bar(timesteps, alphas_cumprod).view(
         -1, *[1] * (noisy.ndim - 1)
     )  # (B, 1, 1, ...)
-    a, s = alpha_bar.sqrt(), (1 - alpha_bar).sqrt()
+    a = alpha_bar.sqrt()
+    s = (1 - alpha_bar).sqrt()
     if prediction_type == "epsilon":
         return (noisy - s * prediction) / a, prediction
     if prediction_type == "v_prediction":

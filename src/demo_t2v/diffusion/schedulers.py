@@ -195,7 +195,8 @@ def get_flow_shift_key(scheduler: Any) -> str:
     Raises:
         ValueError: If the scheduler does not use a constant shift.
     """
-    config, known = scheduler.config, _get_parameters(type(scheduler).__init__)
+    config = scheduler.config
+    known = _get_parameters(type(scheduler).__init__)
     names = [name for name in ("shift", "flow_shift") if name in known]
     if not names or config.get("use_dynamic_shifting") or not config.get("use_flow_sigmas", True):
         raise ValueError(
@@ -216,7 +217,8 @@ def check_scheduler(scheduler: Any, noise: Mapping[str, Any] | None = None) -> N
     `noise` describes the noise process that the model was trained with, as returned by
     `get_noise_process_config`. If `noise` is None, any variance-preserving process is accepted.
     """
-    name, config = type(scheduler).__name__, scheduler.config
+    name = type(scheduler).__name__
+    config = scheduler.config
     prediction_type = config.get("prediction_type")
     required = {
         key
@@ -267,7 +269,8 @@ def set_timesteps(
             strictly decreasing within [0, num_train_timesteps), or if DDIM does not support the
             requested number of steps.
     """
-    name, count = type(scheduler).__name__, scheduler.config.num_train_timesteps
+    name = type(scheduler).__name__
+    count = scheduler.config.num_train_timesteps
     if timesteps is None:
         scheduler.set_timesteps(steps, device=device)
         if type(scheduler) is DDIMScheduler and scheduler.config.timestep_spacing == "trailing":

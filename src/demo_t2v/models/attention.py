@@ -165,7 +165,8 @@ class Attention(nn.Module):
     def _project_qkv(self, x: Tensor, states: Tensor | None) -> tuple[Tensor, Tensor, Tensor]:
         """Project the inputs to per-head queries, keys and values."""
         states = x if states is None else states
-        keys, values = self._split_heads(self.to_k(states)), self._split_heads(self.to_v(states))
+        keys = self._split_heads(self.to_k(states))
+        values = self._split_heads(self.to_v(states))
         return self._split_heads(self.to_q(x)), keys, values
 
     def _split_heads(self, x: Tensor) -> Tensor:
@@ -194,7 +195,8 @@ class FeedForward(nn.Module):
     def __init__(self, channels: int) -> None:
         super().__init__()
         inner = 4 * channels
-        gate, proj_out = GEGLU(channels, inner), Linear(inner, channels)
+        gate = GEGLU(channels, inner)
+        proj_out = Linear(inner, channels)
         self.net = nn.Sequential(gate, nn.Identity(), proj_out)  # matches the diffusers keys
 
     def forward(self, x: Tensor) -> Tensor:
@@ -251,7 +253,9 @@ class TransformerBlock(nn.Module):
         self, x: Tensor, states: Tensor, token_index: Tensor | None
     ) -> tuple[Tensor, Tensor | None]:
         """Run cross-attention with one query sequence per sample, or per frame."""
-        batch, frames, per_frame = len(states), x.shape[1], states.ndim == 4
+        batch = len(states)
+        frames = x.shape[1]
+        per_frame = states.ndim == 4
         if per_frame:
             query = rearrange(x, "(b s) f c -> (b f) s c", b=batch)
             states = states.flatten(0, 1)
@@ -343,5 +347,6 @@ class Transformer(nn.Module):
             token_map = rearrange(token_map, "b (h w f) -> b h w f", h=height, w=width)
         clips = rearrange(x, "(b f) c h w -> b f c h w", f=num_frames)
         if isinstance(strength, Tensor):
-            h, strength = h * strength.to(h.dtype).view(-1, 1, 1, 1, 1), 1.0
+            h = h * strength.to(h.dtype).view(-1, 1, 1, 1, 1)
+            strength = 1.0
         return torch.add(clips, h, alpha=strength).flatten(0, 1), token_map

@@ -102,7 +102,8 @@ class Block(nn.Module):
         )
         for resnet in self.resnets:  # diffusers has no argument for the convolution class
             resnet.conv1.__class__ = resnet.conv2.__class__ = SpatialConv
-        self.temporal, self.motion = sizes.temporal, sizes.motion
+        self.temporal = sizes.temporal
+        self.motion = sizes.motion
         if sizes.temporal:
             self.temp_convs = nn.ModuleList(
                 TemporalConv(c, sizes.groups, sizes.dropout) for c in outs

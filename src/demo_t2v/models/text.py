@@ -47,10 +47,12 @@ class TextEmbeddings:
         """
         if self.motion is None:
             return None
-        motion, ends = self.motion, self.eot_index
+        motion = self.motion
+        ends = self.eot_index
         if self.is_per_frame:
             middle = ends.shape[1] // 2
-            motion, ends = motion[:, middle], ends[:, middle]
+            motion = motion[:, middle]
+            ends = ends[:, middle]
         return motion[torch.arange(len(ends), device=ends.device), ends]
 
     def select_frames(self, window: slice) -> TextEmbeddings:
@@ -183,7 +185,8 @@ class TextConditioner:
         """
         if not self.motion_words:
             return self.tokenize(prompts)
-        start, words = self.content_encoder.config.vocab_size, dict[str, list[int]]()
+        start = self.content_encoder.config.vocab_size
+        words: dict[str, list[int]] = {}
         for name, vectors in self.motion_words.items():
             words[f"<{name}>"] = list(range(start, start + len(vectors)))
             start += len(vectors)
@@ -257,7 +260,8 @@ class TextConditioner:
         device = self.device or self.content_encoder.device
         content_ids = content_ids.to(device)
         motion_ids = content_ids if motion_ids is None else motion_ids.to(device)
-        content, motion = encode_penultimate_hidden_states(self.content_encoder, content_ids), None
+        content = encode_penultimate_hidden_states(self.content_encoder, content_ids)
+        motion = None
         if self.motion_encoder is not None:
             motion = self.encode_motion_ids(motion_ids)
         return TextEmbeddings(

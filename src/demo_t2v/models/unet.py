@@ -132,8 +132,10 @@ class DemoUNet(ModelMixin, ConfigMixin, PeftAdapterMixin):
         patch_size: int = 1,
     ) -> None:
         super().__init__()
-        widths, depth = list(block_out_channels), layers_per_block
-        first, last = widths[0], widths[-1]
+        widths = list(block_out_channels)
+        depth = layers_per_block
+        first = widths[0]
+        last = widths[-1]
         sizes = LayerConfig(
             temb_channels=4 * first,
             head_dim=attention_head_dim,
@@ -153,22 +155,23 @@ class DemoUNet(ModelMixin, ConfigMixin, PeftAdapterMixin):
         if temporal:
             self.transformer_in = sizes.build_transformer("temporal", first, num_input_heads)
         self.down_blocks: list[DownBlock] = nn.ModuleList()  # type: ignore[assignment]
-        skips, width = [first], first
+        skips = [first]
+        width = first
         for level, out in enumerate(widths):
             channels = [(width if i == 0 else out, out) for i in range(depth)]
             downsample = level < len(widths) - 1
-            self.down_blocks.append(
-                DownBlock(channels, sizes, depth * attention[level], downsample)
-            )
-            skips += [out] * (depth + downsample)
+            transformers = depth if attention[level] else 0
+            self.down_blocks.append(DownBlock(channels, sizes, transformers, downsample))
+            skips += [out] * depth
+            if downsample:
+                skips.append(out)
             width = out
         self.mid_block = MidBlock([(last, last)] * 2, sizes, attention=1)
         self.up_blocks: list[UpBlock] = nn.ModuleList()  # type: ignore[assignment]
         for level, out in reversed(list(enumerate(widths))):
             channels = [((width if i == 0 else out) + skips.pop(), out) for i in range(depth + 1)]
-            self.up_blocks.append(
-                UpBlock(channels, sizes, (depth + 1) * attention[level], upsample=level > 0)
-            )
+            transformers = depth + 1 if attention[level] else 0
+            self.up_blocks.append(UpBlock(channels, sizes, transformers, upsample=level > 0))
             width = out
         self.conv_norm_out = nn.GroupNorm(norm_num_groups, first)
         self.conv_out = nn.Conv2d(first, out_channels * patch_size**2, 3, padding=1)
@@ -352,7 +355,8 @@ class DemoUNet(ModelMixin, ConfigMixin, PeftAdapterMixin):
         self, timestep: Tensor | int, sample: Tensor, places: Tensor | None
     ) -> Tensor:
         """Embed the timestep and frame indices and apply SiLU, returning shape (B*F, T)."""
-        batch, num_frames = len(sample), sample.shape[2]
+        batch = len(sample)
+        num_frames = sample.shape[2]
         width = self.config.block_out_channels[0]
         timesteps = torch.as_tensor(timestep, device=sample.device).expand(batch)
         temb: Tensor = self.time_embedding(
