@@ -34,7 +34,8 @@ def warn_about_size(model: ModelInfo, config: ResolvedConfig) -> None:
     name = identify_built_in_model(model.folder)
     if name not in BUILT_IN:
         return
-    side, frames = model.defaults.side, model.defaults.frames
+    side = model.defaults.side
+    frames = model.defaults.frames
     if (config.height, config.width) != (side, side):
         warn_once(
             f"{name} was trained only at {side}x{side}. At {config.width}x{config.height}, the "

@@ -102,7 +102,8 @@ def choose_model(
     content = parse_prompt(prompt)
     segments = [parse_prompt(text) for parsed in motions for text in get_segment_texts(parsed)]
     subject = next((part.subject.concept for part in (content, *segments) if part.subject), None)
-    default, second = get_grammar(DEFAULT_MODEL), get_grammar(FALLBACK_MODEL)
+    default = get_grammar(DEFAULT_MODEL)
+    second = get_grammar(FALLBACK_MODEL)
     if subject is None or subject not in second.characters:
         return ModelChoice(DEFAULT_MODEL)
     if subject not in default.characters:
@@ -129,13 +130,15 @@ def choose_base_model(config: InferenceConfig) -> ModelChoice | None:
     """
     if config.loras:
         source = config.loras[0].source
-        weights_type, base = "LoRA", find_built_in_base(Path(source))
+        weights_type = "LoRA"
+        base = find_built_in_base(Path(source))
         if base is None:  # possibly a Hub repository
             from demo_t2v.loaders.lora_files import find_lora_file  # imports torch
 
             base = find_built_in_base(find_lora_file(source))
     elif config.motion_word:
-        weights_type, base = "motion token", find_built_in_base(Path(config.motion_word[0]))
+        weights_type = "motion token"
+        base = find_built_in_base(Path(config.motion_word[0]))
         if base is None:
             from demo_t2v.loaders.motion_token_files import find_motion_token_file  # imports torch
 
@@ -202,7 +205,9 @@ def select_default_model(config: InferenceConfig, jobs: Sequence[Job] = ()) -> I
     """Fill in `config.model` based on the first job, unless the user already specified a model."""
     if "model" in config.model_fields_set:
         return config
-    choice = choose_model(*((jobs[0].prompt, jobs[0].motion) if jobs else ("", None)), config)
+    prompt = jobs[0].prompt if jobs else ""
+    motion = jobs[0].motion if jobs else None
+    choice = choose_model(prompt, motion, config)
     return config.model_copy(update={"model": get_built_in_model_option(choice.name)})
 
 

@@ -115,11 +115,12 @@ def _read_rows(values: Sequence[str], option: str) -> list[PromptRow]:
 
 def get_contact_sheet_path(folder: OutputFolder, jobs: Sequence[Job]) -> Path:
     """Return the contact sheet's path, which includes the seed if the videos' file names do."""
-    video_format, seed_suffix = folder.settings["format"], f"-seed-{folder.settings.get('seed')}"
+    video_format = folder.settings["format"]
+    seed_suffix = f"-seed-{folder.settings.get('seed')}"
     has_seed = (
         folder.get_video_path(jobs[0]).name.removesuffix(f".{video_format}").endswith(seed_suffix)
     )
-    name = CONTACT_SHEET_NAME + seed_suffix * has_seed
+    name = CONTACT_SHEET_NAME + seed_suffix if has_seed else CONTACT_SHEET_NAME
     return folder.path / (name if video_format == "png" else f"{name}.{video_format}")
 
 

@@ -210,7 +210,8 @@ class OutputFolder:
         default name: (1) the seed, (2) a hash of the ID and prompt, (3) both that hash and the
         seed, or (4) a hash of everything that affects the video.
         """
-        stem, extension = _make_stem(job), _get_extension(self.settings["format"])
+        stem = _make_stem(job)
+        extension = _get_extension(self.settings["format"])
         hashed = f"{stem}-{compute_short_hash(f'{job.id}/{job.prompt}')[:8]}"
         seed = self.settings.get("seed", job.seed) if job.row_seed is None else job.row_seed
         with_seed = f"-seed-{seed}{extension}"
@@ -450,7 +451,8 @@ class OutputFolder:
 
     def _finalize_video(self, job: Job, partial: Path) -> tuple[Path, str]:
         """Move a fully written video to its final location and return its path and hash."""
-        file, sha256 = self.get_video_path(job), hash_path(partial)
+        file = self.get_video_path(job)
+        sha256 = hash_path(partial)
         had_file = self.new.pop(job, None)
         if had_file:  # a file that still has no record was left behind by a killed run
             had_file = self._read_record(file) is None
@@ -481,9 +483,11 @@ class OutputFolder:
                 raise
             _log.warning(
                 "%s is open in another program or read-only, so the new video is saved as %s.",
-                *(file, unique),
+                file,
+                unique,
             )
-            self._move(partial, file := self.path / unique)
+            file = self.path / unique
+            self._move(partial, file)
             self._set_name(job, unique)
         return file
 

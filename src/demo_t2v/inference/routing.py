@@ -133,7 +133,8 @@ def route_jobs(
         related = record or same_texts or by_prompt.get(job.prompt)
         model = base or (_get_recorded_model(related) if related else None)
         if model and record and not overwrite:
-            prompt, motion = record.get("substitute"), record.get("substitute_motion")
+            prompt = record.get("substitute")
+            motion = record.get("substitute_motion")
             new = SubstitutePrompts(
                 str(prompt or job.prompt), str(motion) if motion else job.motion
             )
@@ -183,7 +184,8 @@ def find_video_model(file: Path) -> ModelChoice | None:
         return None
     if record.get("model_hash") == FORMER_DEFAULT_FINGERPRINT:
         name = FORMER_DEFAULT_MODEL
-    return ModelChoice(name, f"Using {name} because it generated {file}." * (name != DEFAULT_MODEL))
+    reason = "" if name == DEFAULT_MODEL else f"Using {name} because it generated {file}."
+    return ModelChoice(name, reason)
 
 
 def _read_records(out: str) -> Iterable[Mapping[str, Any]]:
@@ -208,7 +210,8 @@ def _prefer_same_settings(
             return None
 
     def has_same_settings(record: Mapping[str, Any]) -> bool:
-        wanted, recorded = get_settings(str(record.get("model"))), get_record_settings(record)
+        wanted = get_settings(str(record.get("model")))
+        recorded = get_record_settings(record)
         return wanted is not None and all(
             recorded.get(key) == value or value == "auto" for key, value in wanted.items()
         )

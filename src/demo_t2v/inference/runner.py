@@ -102,9 +102,18 @@ _FLOAT32_MESSAGE: Final = (
 )
 _RETRY_MESSAGE: Final = "Out of memory. Retrying with {} offload, which gives the same output."
 _LOAD_TIME_OPTIONS: Final = (
-    *("device", "dtype", "offload", "compile"),
-    *("lora", "lora_strength", "lora_expert", "transformer", "transformer_2", "motion_word"),
-    *("scheduler", "timestep_spacing"),
+    "device",
+    "dtype",
+    "offload",
+    "compile",
+    "lora",
+    "lora_strength",
+    "lora_expert",
+    "transformer",
+    "transformer_2",
+    "motion_word",
+    "scheduler",
+    "timestep_spacing",
 )
 """Options that are fixed when a model is loaded. All other options can change between calls."""
 _log = logging.getLogger(__name__)
@@ -203,7 +212,8 @@ class Runner:
         Raises:
             UserError: If no plan fits, or the model cannot be loaded.
         """
-        videos, keep_text = len(jobs or ()) or 1, jobs is None
+        videos = len(jobs or ()) or 1
+        keep_text = jobs is None
         config = limit_memory_to_device(model, model.resolve_config(config), videos, keep_text)
         plan, summary = select_plan(model, config, videos, keep_text)
         if summary:
@@ -232,7 +242,8 @@ class Runner:
             free_memory()
             plan = replace(plan, offload=leaner[0], drop_text=False)
             notify(_RETRY_MESSAGE.format(plan.offload))
-        runner.plan, runner.leaner_offloads = plan, leaner
+        runner.plan = plan
+        runner.leaner_offloads = leaner
         if key:
             loaded[key] = runner
         return runner
@@ -377,7 +388,8 @@ class Runner:
 
     def _offload_more(self) -> None:
         """Switch to the next offloading strategy, which leaves the output unchanged."""
-        offload, device = self.leaner_offloads.pop(0), str(self.pipeline._execution_device)
+        offload = self.leaner_offloads.pop(0)
+        device = str(self.pipeline._execution_device)
         _log.warning(_RETRY_MESSAGE.format(offload))
         self.pipeline.remove_all_hooks()
         self.pipeline.to("cpu", silence_dtype_warnings=True)
@@ -394,7 +406,9 @@ class Runner:
     ) -> DenoisedBatch:
         """Denoise `jobs` as a single batch and return their latents."""
         warn_about_negative_prompts(self.pipeline, jobs, self.config)
-        requested, counted, started = self.config.num_inference_steps, 0, time.monotonic()
+        requested = self.config.num_inference_steps
+        counted = 0
+        started = time.monotonic()
         inputs = get_callback_tensor_names(self.pipeline) if on_step else ["latents"]
 
         def after_step(
@@ -423,6 +437,8 @@ class Runner:
                 call = partial(
                     call.as_image_to_video(), image=load_input_images(local, height, width)
                 )
+            if output_attention:
+                call = partial(call, output_attention=True)
             output = call(
                 **get_prompt_arguments(
                     [job.with_substitutes_applied for job in jobs],
@@ -431,7 +447,6 @@ class Runner:
                     self.pipeline.speed_calibration,
                 ),
                 **get_pipeline_arguments(self.pipeline, self.config),
-                **({"output_attention": True} if output_attention else {}),
                 num_frames=self.config.num_frames,
                 height=height,
                 width=width,
@@ -446,7 +461,8 @@ class Runner:
                 on_progress(-counted)
             raise
         seconds = time.monotonic() - started
-        attention, audio = getattr(output, "attention", None), get_audio(self.pipeline, output)
+        attention = getattr(output, "attention", None)
+        audio = get_audio(self.pipeline, output)
         return DenoisedBatch(jobs, output.frames, seconds, attention, audio)
 
     def _decode_and_finish(

@@ -58,7 +58,8 @@ class RemoteFolder(OutputFolder):
             files, root = fsspec.core.url_to_fs(location)
         except (ValueError, ImportError) as error:  # unknown protocol or missing backend
             raise UserError(f"Cannot write to {location} ({error}).") from None
-        local, url = tempfile.TemporaryDirectory(prefix="demo-t2v-"), location.rstrip("/")
+        local = tempfile.TemporaryDirectory(prefix="demo-t2v-")
+        url = location.rstrip("/")
         return cls(
             Path(local.name),
             model,
@@ -82,7 +83,8 @@ class RemoteFolder(OutputFolder):
             if self.files.exists(remote):
                 remote_lines = self.files.cat_file(remote).splitlines()
                 local_lines = manifest.read_bytes().splitlines() if manifest.exists() else []
-                lines = (*remote_lines, *(Counter(local_lines) - Counter(remote_lines)).elements())
+                unsent = Counter(local_lines) - Counter(remote_lines)
+                lines = [*remote_lines, *unsent.elements()]
                 manifest.write_bytes(b"".join(line + b"\n" for line in lines))
                 break
 
@@ -109,7 +111,8 @@ class RemoteFolder(OutputFolder):
         ):
             self._fetch_manifest()
             self._move(manifest, manifest)
-        self.sent.complete, self.sent.time = True, time.monotonic()
+        self.sent.complete = True
+        self.sent.time = time.monotonic()
 
     def _list_files(self) -> set[str]:
         self.files.invalidate_cache()

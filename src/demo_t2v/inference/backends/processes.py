@@ -249,12 +249,14 @@ class Coordinator:
 
     def wait(self, on_poll: Callable[[], None]) -> None:
         """On rank 0, wait for all processes to finish. Raises LostProcessError if they stall."""
-        counts, since = self.get_counts(), time.monotonic()
+        counts = self.get_counts()
+        since = time.monotonic()
         while (finished := self.store.add("finished", 0)) < self.world:
             time.sleep(_POLL_INTERVAL)
             on_poll()
             if (now := self.get_counts()) != counts:
-                counts, since = now, time.monotonic()
+                counts = now
+                since = time.monotonic()
             elif time.monotonic() - since > self.timeout:
                 raise LostProcessError(
                     f"Timed out waiting for {self.world - finished} of {self.world} processes, "
