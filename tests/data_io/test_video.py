@@ -207,7 +207,7 @@ def test_gif_supports_odd_sizes(tmp_path: Path) -> None:
         (ODD, 8, "webm", "webm format requires an even width and height, but got 33x31"),
         (ODD, 60, "gif", "at most 50 fps, but got 60"),
         (ODD, 8, "avi", "Use one of mp4, webm, gif, png"),
-        (ODD.astype(np.float32), 8, "gif", "uint8"),
+        (ODD.astype(np.int32), 8, "gif", "uint8"),
     ],
 )
 def test_unsupported_output_raises(

@@ -37,6 +37,8 @@ def test_format_follows_the_extension(tmp_path: Path) -> None:
         write_video(FLOATS, tmp_path / "dog.avi")
     with pytest.raises(VideoError, match="greater than 0"):
         write_video(FLOATS, tmp_path / "dog.mp4", fps=0)
+    with pytest.raises(FileNotFoundError, match="missing"):
+        write_video(FLOATS, tmp_path / "missing/dog.mp4")
 
 
 @pytest.mark.parametrize(

@@ -75,6 +75,8 @@ def write_video(
     frames = _to_uint8_frames(frames)
     format = format or _infer_format(file)  # noqa: A001
     check_format(format, fps, frames.shape[1], frames.shape[2])
+    if not file.parent.exists():  # FFmpeg's error does not name the path
+        raise FileNotFoundError(errno.ENOENT, "The folder does not exist", str(file.parent))
     if format == "png":
         file.mkdir()
         for index, frame in enumerate(frames):
