@@ -139,16 +139,26 @@ def write_lora(
     for component, network in networks.items():
         overrides = None if weights is None else select_component(component, weights)
         state = get_peft_model_state_dict(network, overrides, adapter_name)
-        tensors |= {f"{component}.{key}": tensor.contiguous() for key, tensor in state.items()}
+        tensors |= {f"{component}.{key}": tensor for key, tensor in state.items()}
         # Do not leak the local path of the base model.
         config = network.peft_config[adapter_name].to_dict() | {"base_model_name_or_path": None}
         settings |= {f"{component}.{key}": value for key, value in config.items()}
     make_folder(folder)
+    base = build_base_model_metadata(get_base_model_name(networks.get("unet")))
+    write_lora_file(settings, base, tensors, folder / weight_name)
+
+
+def write_lora_file(
+    settings: Mapping[str, Any],
+    base: Mapping[str, str],
+    tensors: Mapping[str, Tensor],
+    file: str | Path,
+) -> None:
+    """Write LoRA tensors with their peft settings and the metadata of their base model."""
     text = json.dumps(settings, default=sorted, sort_keys=True)  # sets become lists
-    metadata = {"format": "pt", METADATA: text}
-    metadata |= build_base_model_metadata(get_base_model_name(networks.get("unet")))
-    with atomic_write(folder / weight_name) as partial:
-        save_tensors(partial, tensors, metadata)
+    tensors = {key: tensor.contiguous() for key, tensor in tensors.items()}
+    with atomic_write(Path(file)) as partial:
+        save_tensors(partial, tensors, {"format": "pt", METADATA: text, **base})
 
 
 def load_lora(

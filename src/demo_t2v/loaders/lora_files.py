@@ -21,6 +21,7 @@ import json
 import logging
 import math
 import re
+import warnings
 import zipfile
 from collections import Counter
 from collections.abc import Mapping, Sequence
@@ -164,7 +165,8 @@ def _read_tensors(file: Path) -> tuple[dict[str, Tensor], dict[str, str]]:
 def _read_pytorch_tensors(file: Path) -> dict[str, Tensor]:
     """Read a state dict or a list of tensors, whose keys are then the indices. No code is run."""
     try:
-        with file.open("rb") as stream:  # given a path, torch would trust the file extension
+        # Given a path, torch would trust the file extension. It warns about foreign pickle files.
+        with file.open("rb") as stream, warnings.catch_warnings(action="ignore"):
             stored = torch.load(stream, map_location="cpu", weights_only=True)
     except Exception:  # pickle and zipfile raise many error types
         stored = None

@@ -8,7 +8,7 @@ from __future__ import annotations
 import re
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import contextmanager
-from functools import wraps
+from functools import partial, wraps
 from itertools import count
 from pathlib import Path
 from types import MethodType
@@ -20,6 +20,7 @@ from torch import Tensor, nn
 from demo_t2v.core.atomic_io import make_folder
 from demo_t2v.core.errors import UserError
 from demo_t2v.core.messages import suggest_name, warn_once
+from demo_t2v.loaders.base_model import METADATA_KEY
 from demo_t2v.loaders.model_folder import HUB_OPTIONS, WEIGHT_NAME
 from demo_t2v.loaders.offload_mixin import onload_dora_weights, suspend_offloading
 from demo_t2v.models.lora_scales import list_lora_layers, scale_loras
@@ -177,7 +178,7 @@ class LoraMixin(LoraBaseMixin):
     def save_lora_weights(
         self,
         save_directory: str | Path,
-        adapter_name: str | None = None,
+        adapter_name: str | Mapping[str, Tensor] | None = None,
         weight_name: str | None = None,
         **options: Any,
     ) -> None:
@@ -188,7 +189,8 @@ class LoraMixin(LoraBaseMixin):
 
         Args:
             save_directory: The folder to write to.
-            adapter_name: The loaded LoRA to save. Optional if only one is loaded.
+            adapter_name: The loaded LoRA to save. Optional if only one is loaded. As in diffusers,
+                a state dict in this position is `unet_lora_layers`.
             weight_name: The name of the file. Defaults to `pytorch_lora_weights.safetensors`.
             **options: `<component>_lora_layers` (a peft state dict) and
                 `<component>_lora_adapter_metadata` (its peft settings; without them, alpha is the
@@ -201,8 +203,9 @@ class LoraMixin(LoraBaseMixin):
         """
         from demo_t2v.loaders.lora import require_peft, write_lora
 
-        if not isinstance(adapter_name, str | None):  # the second argument in diffusers
+        if not isinstance(adapter_name, str | None):
             options["unet_lora_layers"] = adapter_name
+            adapter_name = None
         if options or isinstance(self, type):
             self._save_lora_layers(Path(save_directory), weight_name, options)
             return
@@ -217,6 +220,8 @@ class LoraMixin(LoraBaseMixin):
     def _save_lora_layers(
         cls, folder: Path, weight_name: str | None, options: Mapping[str, Any]
     ) -> None:
+        from demo_t2v.loaders.lora import write_lora_file
+
         layer_keys = {f"{name}_lora_layers": name for name in cls._lora_loadable_modules}
         metadata_keys = {f"{name}_lora_adapter_metadata": name for name in layer_keys.values()}
         options = {key: value for key, value in options.items() if value is not None}
@@ -231,6 +236,13 @@ class LoraMixin(LoraBaseMixin):
             return
         metadata = {name: options.get(key) for key, name in metadata_keys.items()}
         save_options = {key: options[key] for key in _SAVE_OPTIONS if key in options}
+        if options.get("safe_serialization", True):
+            settings: dict[str, Any] = {}
+            for name, values in metadata.items():
+                settings |= cls.pack_weights(values or {}, name)
+            # Record that the base is unknown, or the file would be mistaken for an old `toys` LoRA.
+            write = partial(write_lora_file, settings, {METADATA_KEY: ""})
+            save_options.setdefault("save_function", write)
         make_folder(folder)  # diffusers would only log that the path is a file
         cls._save_lora_weights(folder, layers, metadata, weight_name=weight_name, **save_options)
 

@@ -68,7 +68,7 @@ def expand_block_weights(unet: nn.Module, weights: Any) -> Any:
     return expanded
 
 
-def _expand_layer_weights(name: str, block: Any, weight: float | list[float]) -> dict[str, float]:
+def _expand_layer_weights(name: str, block: Any, weight: Any) -> dict[str, float]:
     weights = weight if isinstance(weight, list) else [weight]
     if len(weights) == 1:
         return {f"{name}.": weights[0]}
