@@ -3,6 +3,7 @@
 from copy import deepcopy
 from functools import cache
 from typing import Any
+from unittest import mock
 
 import torch
 from peft import LoraConfig
@@ -13,6 +14,10 @@ from helpers.pipelines import in_one_step, latents_of
 from helpers.tiny_pipeline import make_tiny_pipeline
 
 LAYERS = ["conv_in", "proj_out", "v_proj"]
+cpu_as_accelerator = mock.patch(
+    "torch.accelerator.current_accelerator", mock.Mock(return_value=torch.device("cpu"))
+)
+"""A decorator for tests of group offloading, for which diffusers 0.37 expects an accelerator."""
 
 
 @cache

@@ -19,7 +19,7 @@ from demo_t2v.inference.runner import Runner
 from demo_t2v.model_zoo.memory import MemoryPlan
 from demo_t2v.model_zoo.resolve import resolve
 from demo_t2v.pipeline import DemoPipeline
-from helpers.loras import denoise, make_adapted, make_pipeline
+from helpers.loras import cpu_as_accelerator, denoise, make_adapted, make_pipeline
 from helpers.pipelines import differ, load_saved
 
 CPU = torch.device("cpu")
@@ -157,6 +157,7 @@ def test_fused_lora_cannot_be_swapped_or_scaled(
 
 
 @pytest.mark.parametrize("mode", ["sequential", "disk"])
+@cpu_as_accelerator
 def test_offloaded_weights_can_be_changed_and_saved(
     folder: Path, tmp_path: Path, base: Tensor, expected: Tensor, mode: str
 ) -> None:

@@ -14,7 +14,7 @@ from demo_t2v.diffusion.caching import CacheConfig
 from demo_t2v.inference.modular_blocks import DemoBlocks
 from demo_t2v.models.linear_autoencoder import LinearAutoencoder
 from demo_t2v.pipeline import CALL_DEFAULTS, DemoPipeline
-from helpers.loras import denoise, make_pipeline
+from helpers.loras import cpu_as_accelerator, denoise, make_pipeline
 from helpers.pipelines import changed, differ, load_saved
 
 CPU = torch.device("cpu")
@@ -26,6 +26,7 @@ def pipeline() -> DemoPipeline:
 
 
 @pytest.mark.parametrize("options", [{"offload_type": "leaf_level"}, {"num_blocks_per_group": 1}])
+@cpu_as_accelerator
 def test_disk_offload_keeps_components_and_models_apart(
     pipeline: DemoPipeline, tmp_path: Path, options: dict[str, Any]
 ) -> None:
@@ -42,6 +43,7 @@ def test_disk_offload_keeps_components_and_models_apart(
     assert len(list(tmp_path.iterdir())) == 3
 
 
+@cpu_as_accelerator
 def test_cache_is_refused_if_offloading_groups_several_blocks(tiny_folder: Path) -> None:
     pipeline = load_saved(tiny_folder)
     pipeline.enable_group_offload(CPU, num_blocks_per_group=2)
