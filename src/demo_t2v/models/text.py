@@ -47,10 +47,12 @@ class TextEmbeddings:
         """
         if self.motion is None:
             return None
-        motion, ends = self.motion, self.eot_index
+        motion = self.motion
+        ends = self.eot_index
         if self.is_per_frame:
             middle = ends.shape[1] // 2
-            motion, ends = motion[:, middle], ends[:, middle]
+            motion = motion[:, middle]
+            ends = ends[:, middle]
         return motion[torch.arange(len(ends), device=ends.device), ends]
 
     def select_frames(self, window: slice) -> TextEmbeddings:
@@ -95,8 +97,22 @@ def encode_penultimate_hidden_states(encoder: CLIPTextModel, ids: Tensor) -> Ten
 
     The final layer norm is applied to the result, as in ModelScopeT2V and Stable Diffusion 2.
     """
+    if hasattr(encoder, "_diffusers_hook"):
+        return _encode_with_group_offloading(encoder, ids)
     hidden = encoder(input_ids=ids, output_hidden_states=True).hidden_states[-2]
     states: Tensor = encoder.final_layer_norm(hidden)
+    return states
+
+
+def _encode_with_group_offloading(encoder: CLIPTextModel, ids: Tensor) -> Tensor:
+    """Route the last layer's input to the final norm, which is loaded only during `forward`."""
+    inputs: list[Tensor] = []
+    last_layer = encoder.encoder.layers[-1]
+    with (
+        last_layer.register_forward_pre_hook(lambda _, args: inputs.append(args[0])),
+        encoder.final_layer_norm.register_forward_pre_hook(lambda *_: inputs.pop()),
+    ):
+        states: Tensor = encoder(input_ids=ids).last_hidden_state
     return states
 
 
@@ -169,7 +185,8 @@ class TextConditioner:
         """
         if not self.motion_words:
             return self.tokenize(prompts)
-        start, words = self.content_encoder.config.vocab_size, dict[str, list[int]]()
+        start = self.content_encoder.config.vocab_size
+        words: dict[str, list[int]] = {}
         for name, vectors in self.motion_words.items():
             words[f"<{name}>"] = list(range(start, start + len(vectors)))
             start += len(vectors)
@@ -243,7 +260,8 @@ class TextConditioner:
         device = self.device or self.content_encoder.device
         content_ids = content_ids.to(device)
         motion_ids = content_ids if motion_ids is None else motion_ids.to(device)
-        content, motion = encode_penultimate_hidden_states(self.content_encoder, content_ids), None
+        content = encode_penultimate_hidden_states(self.content_encoder, content_ids)
+        motion = None
         if self.motion_encoder is not None:
             motion = self.encode_motion_ids(motion_ids)
         return TextEmbeddings(

@@ -28,6 +28,7 @@ from demo_t2v.models.blocks import (
     UpBlock,
     get_timestep_embedding,
 )
+from demo_t2v.models.lora_scales import expand_block_weights
 
 Conditioning = tuple[Tensor, Tensor | None]
 """A pair of content and motion embeddings, as accepted by `DemoUNet.forward`."""
@@ -131,8 +132,10 @@ class DemoUNet(ModelMixin, ConfigMixin, PeftAdapterMixin):
         patch_size: int = 1,
     ) -> None:
         super().__init__()
-        widths, depth = list(block_out_channels), layers_per_block
-        first, last = widths[0], widths[-1]
+        widths = list(block_out_channels)
+        depth = layers_per_block
+        first = widths[0]
+        last = widths[-1]
         sizes = LayerConfig(
             temb_channels=4 * first,
             head_dim=attention_head_dim,
@@ -152,22 +155,23 @@ class DemoUNet(ModelMixin, ConfigMixin, PeftAdapterMixin):
         if temporal:
             self.transformer_in = sizes.build_transformer("temporal", first, num_input_heads)
         self.down_blocks: list[DownBlock] = nn.ModuleList()  # type: ignore[assignment]
-        skips, width = [first], first
+        skips = [first]
+        width = first
         for level, out in enumerate(widths):
             channels = [(width if i == 0 else out, out) for i in range(depth)]
             downsample = level < len(widths) - 1
-            self.down_blocks.append(
-                DownBlock(channels, sizes, depth * attention[level], downsample)
-            )
-            skips += [out] * (depth + downsample)
+            transformers = depth if attention[level] else 0
+            self.down_blocks.append(DownBlock(channels, sizes, transformers, downsample))
+            skips += [out] * depth
+            if downsample:
+                skips.append(out)
             width = out
         self.mid_block = MidBlock([(last, last)] * 2, sizes, attention=1)
         self.up_blocks: list[UpBlock] = nn.ModuleList()  # type: ignore[assignment]
         for level, out in reversed(list(enumerate(widths))):
             channels = [((width if i == 0 else out) + skips.pop(), out) for i in range(depth + 1)]
-            self.up_blocks.append(
-                UpBlock(channels, sizes, (depth + 1) * attention[level], upsample=level > 0)
-            )
+            transformers = depth + 1 if attention[level] else 0
+            self.up_blocks.append(UpBlock(channels, sizes, transformers, upsample=level > 0))
             width = out
         self.conv_norm_out = nn.GroupNorm(norm_num_groups, first)
         self.conv_out = nn.Conv2d(first, out_channels * patch_size**2, 3, padding=1)
@@ -243,6 +247,14 @@ class DemoUNet(ModelMixin, ConfigMixin, PeftAdapterMixin):
             if isinstance(module, Attention):
                 module.backend = backend
 
+    def set_adapters(self, adapter_names: list[str] | str, weights: Any = None) -> None:
+        """Activate LoRAs as in diffusers. See `expand_block_weights` for per-block weights."""
+        if isinstance(weights, list):
+            weights = [expand_block_weights(self, weight) for weight in weights]
+        else:
+            weights = expand_block_weights(self, weights)
+        super().set_adapters(adapter_names, weights)
+
     def init_motion_from_content(self) -> None:
         """Initialize each motion transformer as a copy of its layer's content transformer."""
         for block in self.blocks:
@@ -268,7 +280,8 @@ class DemoUNet(ModelMixin, ConfigMixin, PeftAdapterMixin):
         eot_index: Tensor | None = None,
         cache: DeepFeatureCache | None = None,
         places: Tensor | None = None,
-    ) -> DemoUNetOutput:
+        return_dict: bool = True,
+    ) -> DemoUNetOutput | Any:
         """Predict the noise, the velocity or the clean latents, depending on the training target.
 
         Args:
@@ -285,6 +298,7 @@ class DemoUNet(ModelMixin, ConfigMixin, PeftAdapterMixin):
             cache: A feature cache. On a cache hit, only the first and last layers run.
             places: Index of each frame within its clip, of shape (B, F). Defaults to 0, ..., F - 1.
                 Used only with `frame_embedding`.
+            return_dict: Whether to return a `DemoUNetOutput` instead of a tuple of its fields.
 
         Returns:
             A `DemoUNetOutput` with the prediction and, if requested, the attention maps.
@@ -334,13 +348,15 @@ class DemoUNet(ModelMixin, ConfigMixin, PeftAdapterMixin):
             x = F.pixel_shuffle(x, self.config.patch_size)
 
         prediction = rearrange(x, "(b f) c h w -> b c f h w", f=num_frames)
-        return DemoUNetOutput(prediction, None if eot_index is None else tuple(run.eot_attention))
+        output = DemoUNetOutput(prediction, None if eot_index is None else tuple(run.eot_attention))
+        return output if return_dict else output.to_tuple()
 
     def _embed_timestep_and_frames(
         self, timestep: Tensor | int, sample: Tensor, places: Tensor | None
     ) -> Tensor:
         """Embed the timestep and frame indices and apply SiLU, returning shape (B*F, T)."""
-        batch, num_frames = len(sample), sample.shape[2]
+        batch = len(sample)
+        num_frames = sample.shape[2]
         width = self.config.block_out_channels[0]
         timesteps = torch.as_tensor(timestep, device=sample.device).expand(batch)
         temb: Tensor = self.time_embedding(
