@@ -73,7 +73,8 @@ def count_videos(
         model.resolve_config(requested_config),
         make_jobs([("1", "a dog runs")], 1, 0, requested_config),
     )
-    networks, request = collect_component_infos(model), build_batch_spec(model, config, 1)
+    networks = collect_component_infos(model, config)
+    request = build_batch_spec(model, config, 1)
     plans: dict[MemoryPlan, list[str]] = {}
     for budget in budgets:
         config = config.model_copy(update={"max_memory": parse_size(budget)})

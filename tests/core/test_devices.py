@@ -8,7 +8,6 @@ from pathlib import Path
 from typing import Any
 from unittest.mock import Mock
 
-import psutil
 import pytest
 import torch
 
@@ -22,6 +21,7 @@ from demo_t2v.core.devices import (
     resolve_device,
 )
 from demo_t2v.core.errors import UserError
+from demo_t2v.core.host_memory import get_ram
 from demo_t2v.inference.backends.ray_data import run_on_ray
 from demo_t2v.inference.jobs import make_jobs
 from demo_t2v.inference.runner import Runner
@@ -150,7 +150,7 @@ def test_shared_memory_devices_do_not_offload(fake_accelerators: Any, tiny_folde
 
 
 def test_device_name_and_memory(monkeypatch: pytest.MonkeyPatch) -> None:
-    assert get_device_name_and_memory("cpu") == ("CPU", psutil.virtual_memory().total)
+    assert get_device_name_and_memory("cpu") == ("CPU", get_ram())
     monkeypatch.setattr(torch.mps, "recommended_max_memory", lambda: 12 << 30)
     assert get_device_name_and_memory("mps:0") == ("Apple GPU", 12 << 30)
 

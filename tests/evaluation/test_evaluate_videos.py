@@ -325,6 +325,8 @@ def test_commands_without_a_device_option_do_not_recommend_it(
     ("command", "shown"),
     [
         ("videos .", "flickering"),
+        ("sensitivity --model sprites --groups 2", "verb (motion)"),
+        ("disentanglement --model sprites-base --contents 2 --motions 2 --steps 1", "correct"),
         ("vbench import x_eval_results.json", "smoothness"),
         ("sprites.yaml max_prompts=1 --steps 1", "flickering"),
         ("sprites --model sprites-fast --base= --trained 1 --held-out 0", "100.0%"),

@@ -18,12 +18,14 @@ from demo_t2v.loaders.base_model import (
     find_built_in_base,
     get_base_model_name,
     identify_built_in_model,
+    read_base_model,
     read_empty_prompt_embedding,
 )
 from demo_t2v.loaders.lora import WEIGHT_NAME, add_lora
 from demo_t2v.loaders.model_folder import BUILT_IN, get_built_in_folder
 from demo_t2v.loaders.motion_token_files import MotionToken, encode_empty_prompt
 from demo_t2v.model_zoo.resolve import resolve
+from demo_t2v.models.unet import DemoUNet
 from demo_t2v.pipeline import DemoPipeline
 from helpers import in_process
 
@@ -224,3 +226,10 @@ def test_cli_uses_local_model_folder_named_tiny(flat_folder: Path, tmp_path: Pat
     assert resolve(str(flat_folder)).fingerprint in (tmp_path / "out/manifest.jsonl").read_text(
         "utf-8"
     )
+
+
+def test_base_of_layers_saved_by_the_class_is_not_guessed(tmp_path: Path) -> None:
+    """`tiny` and `toys` have layers of the same shape."""
+    width = DemoUNet.load_config(BUILT_IN["toys"] / "unet")["block_out_channels"][0]
+    DemoPipeline.save_lora_weights(tmp_path, {"conv_in.lora_B.weight": torch.ones(width, 1, 1, 1)})
+    assert read_base_model(tmp_path) is None

@@ -349,7 +349,7 @@ def test_low_device_memory_sets_max_memory(place: Path, monkeypatch: pytest.Monk
         assert limit_memory_to_device(model, config, 3).max_memory == limit
     monkeypatch.setattr(memory_plans, "get_device_name_and_memory", lambda _: ("CPU", whole))
     assert limit_memory_to_device(model, config, 9).max_memory == whole  # several batches overlap
-    for own in ({"lora": "adapter"}, {"max_memory": 1}, {"offload": "model"}, {"compile": True}):
+    for own in ({"max_memory": 1}, {"offload": "model"}, {"compile": True}):
         chosen = config.model_copy(update=own)
         assert limit_memory_to_device(model, chosen, 3) == chosen
     monkeypatch.setattr(memory_plans, "get_device_name_and_memory", lambda _: ("CPU", least))

@@ -101,27 +101,29 @@ def disentanglement(
             resolved[name] = resolve_scoring_config(model, configs[name])
     num_grids = sum(len(PROMPT_MODES) if model.has_motion else 1 for model in models.values())
     variants = []
-    with progress_bar("videos", num_grids * contents * motions) as bar:
-        for name, model in models.items():
-            with prefix_errors(name):
-                runner = Runner.plan_and_load(model, resolved[name])
-                dataset = find_model_dataset(model.folder)
-                grids = measure_disentanglement(
-                    runner,
-                    contents,
-                    motions,
-                    bar.advance,
-                    dataset.name if dataset else DEFAULT_DATASET,
-                )
-            settings = get_video_settings(runner.config) | {"seed": runner.config.seed}
-            variants.append(VariantResult(name, model.name, model.fingerprint, settings, grids))
-            if out is not None:  # save now in case a later variant fails
-                save_variants(variants, out)
-    for file, draw in ((grid, draw_grids), (plot, plot_accuracy)):
-        if file is not None:
-            with atomic_write(file) as partial:
-                draw(variants).save(partial, "PNG", optimize=True)
-    print_tables(*map(_make_table, variants))
+    try:
+        with progress_bar("videos", num_grids * contents * motions) as bar:
+            for name, model in models.items():
+                with prefix_errors(name):
+                    runner = Runner.plan_and_load(model, resolved[name])
+                    dataset = find_model_dataset(model.folder)
+                    grids = measure_disentanglement(
+                        runner,
+                        contents,
+                        motions,
+                        bar.advance,
+                        dataset.name if dataset else DEFAULT_DATASET,
+                    )
+                settings = get_video_settings(runner.config) | {"seed": runner.config.seed}
+                variants.append(VariantResult(name, model.name, model.fingerprint, settings, grids))
+                if out is not None:  # save now in case a later variant fails
+                    save_variants(variants, out)
+        for file, draw in ((grid, draw_grids), (plot, plot_accuracy)):
+            if file is not None:
+                with atomic_write(file) as partial:
+                    draw(variants).save(partial, "PNG", optimize=True)
+    finally:  # print the finished results even if the disk is full
+        print_tables(*map(_make_table, variants))
 
 
 def _load_variant(variant: str, options: Mapping[str, Any]) -> InferenceConfig:

@@ -22,6 +22,13 @@ from demo_t2v.config.inference import get_schema_options
 from demo_t2v.core.atomic_io import check_writable
 from demo_t2v.core.cpus import count_cpus
 from demo_t2v.core.devices import as_device_error, resolve_device
+from demo_t2v.core.limits import (
+    MAX_CLIP_FPS,
+    MAX_CLIP_FRAMES,
+    MAX_RESOLUTION,
+    MAX_SYNTHETIC_PROMPTS,
+    MAX_THREADS,
+)
 from demo_t2v.evaluation.benchmark_config import FeatureExtractorConfig
 from demo_t2v.evaluation.errors import EvaluationError
 from demo_t2v.loaders.model_folder import DEFAULT_MODEL, get_built_in_folder
@@ -85,11 +92,18 @@ def _make_score_command(default_model: str, fallback: DatasetName | None) -> Cal
         trained: Annotated[
             int,
             typer.Option(
-                min=0, help="Number of prompts with character-action pairs seen in training."
+                min=0,
+                max=MAX_SYNTHETIC_PROMPTS,
+                help="Number of prompts with character-action pairs seen in training.",
             ),
         ] = 216,
         held_out: Annotated[
-            int, typer.Option(min=0, help="Number of prompts with pairs held out from training.")
+            int,
+            typer.Option(
+                min=0,
+                max=MAX_SYNTHETIC_PROMPTS,
+                help="Number of prompts with pairs held out from training.",
+            ),
         ] = 108,
         videos: Annotated[
             Path | None,
@@ -101,7 +115,12 @@ def _make_score_command(default_model: str, fallback: DatasetName | None) -> Cal
         ] = None,
         processes: Annotated[
             int | None,
-            typer.Option(min=1, show_default="one per CPU", help="Worker processes for --videos."),
+            typer.Option(
+                min=1,
+                max=MAX_THREADS,
+                show_default="one per CPU",
+                help="Worker processes for --videos.",
+            ),
         ] = None,
     ) -> None:
         from demo_t2v.evaluation.synthetic.benchmark import get_prompts  # imports torch
@@ -245,11 +264,17 @@ def videos(
         typer.Option(min=0, help="Number of the video for the first prompt. Default: detected."),
     ] = None,
     frames: Annotated[
-        int | None, typer.Option(min=1, help="Number of frames to sample from each video.")
+        int | None,
+        typer.Option(
+            min=1, max=MAX_CLIP_FRAMES, help="Number of frames to sample from each video."
+        ),
     ] = None,
-    fps: Annotated[float | None, typer.Option(help="Frame rate to sample at.")] = None,
+    fps: Annotated[
+        float | None, typer.Option(max=MAX_CLIP_FPS, help="Frame rate to sample at.")
+    ] = None,
     resolution: Annotated[
-        int | None, typer.Option(min=1, help="Size of the sampled frames in pixels.")
+        int | None,
+        typer.Option(min=1, max=MAX_RESOLUTION, help="Size of the sampled frames in pixels."),
     ] = None,
     out: Annotated[
         Path | None, typer.Option(metavar="FILE.json", help="Save the results to this file.")

@@ -76,7 +76,7 @@ def _describe_model(config: InferenceConfig) -> Iterator[ModelInfo]:
 def _build_report(model: ModelInfo, config: InferenceConfig) -> dict[str, Any]:
     """Build a JSON-serializable report. Sizes are in bytes."""
     vocabulary = Vocabulary.read(model.components_folder)
-    networks = collect_component_infos(model)
+    networks = collect_component_infos(model, config)
     request = build_batch_spec(model, model.resolve_config(config), config.batch_size)
     device, dtype = resolve_device(config.device, config.dtype)
     name, memory = get_device_name_and_memory(device)

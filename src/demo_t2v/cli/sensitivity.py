@@ -78,18 +78,22 @@ def sensitivity(
         results = measure_sensitivity(
             encoders, lists, groups=groups, seed=seed, on_group=bar.advance
         )
-    if out is not None:
-        save_sensitivities(results, encoders, name, lists, seed, out)
     by_encoder: dict[str, list[Sensitivity]] = {}
     for item in results:
         by_encoder.setdefault(item.encoder, []).append(item)
-    if plot is not None:
-        parts = [f"{item.part}\n({item.describes})" for item in by_encoder[results[0].encoder]]
-        series = {encoder: [item.cosine for item in rows] for encoder, rows in by_encoder.items()}
-        title = "Cosine distance between [eot] embeddings by part of speech"
-        with atomic_write(plot) as partial:
-            draw_bar_chart(parts, series, title).save(partial, "PNG", optimize=True)
-    print_tables(_make_table(name, by_encoder))
+    try:
+        if out is not None:
+            save_sensitivities(results, encoders, name, lists, seed, out)
+        if plot is not None:
+            parts = [f"{item.part}\n({item.describes})" for item in by_encoder[results[0].encoder]]
+            series = {
+                encoder: [item.cosine for item in rows] for encoder, rows in by_encoder.items()
+            }
+            title = "Cosine distance between [eot] embeddings by part of speech"
+            with atomic_write(plot) as partial:
+                draw_bar_chart(parts, series, title).save(partial, "PNG", optimize=True)
+    finally:  # print the finished results even if the disk is full
+        print_tables(_make_table(name, by_encoder))
 
 
 def _choose_word_lists(models: Sequence[str]) -> str:

@@ -15,6 +15,7 @@ from demo_t2v.config import ConfigError, load
 from demo_t2v.config.values import check_device
 from demo_t2v.core.devices import use_device
 from demo_t2v.core.launch import get_world_size
+from demo_t2v.core.limits import MAX_MINUTES
 
 _EXAMPLES: Final = """Examples:
 
@@ -165,6 +166,8 @@ def _check_recipe_options(
         )
     if minutes is not None and not 0 < minutes < float("inf"):
         raise ConfigError(f"--minutes must be greater than 0, but got {minutes:g}.")
+    if minutes is not None and minutes > MAX_MINUTES:
+        raise ConfigError(f"--minutes must be at most {MAX_MINUTES:,}, but got {minutes:g}.")
     if from_scratch and options["--model"]:
         raise ConfigError(
             "--from-scratch cannot be combined with --model. Remove --from-scratch to train a LoRA "

@@ -15,6 +15,7 @@ from demo_t2v.cli.terminal import progress_bar
 from demo_t2v.config import InferenceConfig, load
 from demo_t2v.config.schema import resembles_key
 from demo_t2v.core.errors import UserError
+from demo_t2v.core.limits import MAX_VIDEOS
 from demo_t2v.core.messages import quote_value
 from demo_t2v.core.shell import join_command
 from demo_t2v.inference.jobs import (
@@ -151,7 +152,7 @@ def _build_jobs(config: InferenceConfig) -> list[Job]:
         # slow import, only needed for files
         from demo_t2v.inference.prompt_files import read_prompts
 
-        prompts = read_prompts(source.csv_path)
+        prompts = read_prompts(source.csv_path, max_lines=MAX_VIDEOS)
     else:
         raise UserError(
             "No prompt given. Pass a quoted prompt, or use --prompts FILE.csv or --config FILE."

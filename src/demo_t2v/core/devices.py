@@ -10,6 +10,8 @@ from contextlib import contextmanager
 from typing import TYPE_CHECKING, Any, Final
 
 from demo_t2v.core.errors import UserError
+from demo_t2v.core.host_memory import get_ram
+from demo_t2v.core.host_memory import get_ram_and_swap as get_ram_and_swap
 from demo_t2v.core.launch import get_local_rank, get_local_world_size, get_world_size
 from demo_t2v.core.messages import warn_once
 from demo_t2v.core.operating_system import get_peak_rss
@@ -150,7 +152,7 @@ def get_device_name_and_memory(device: str) -> tuple[str, int]:
         return str(properties.name), int(properties.total_memory)
     if hasattr(module, "recommended_max_memory"):  # MPS can use part of the system RAM
         return "Apple GPU", int(module.recommended_max_memory())
-    return "CPU", _get_system_memory()
+    return "CPU", get_ram()
 
 
 def get_usable_memory(device: str) -> int:
@@ -172,24 +174,6 @@ def has_native_bfloat16(device: str) -> bool:
     if not hasattr(module, "get_device_properties"):
         return True
     return int(getattr(module.get_device_properties(device), "major", 8)) >= 8
-
-
-def get_ram_and_swap() -> int:
-    """Return the total size of the system RAM and the swap space, in bytes."""
-    import psutil
-
-    try:
-        swap = int(psutil.swap_memory().total)
-    except (OSError, RuntimeError):  # Windows may have its performance counters disabled
-        swap = 0
-    return _get_system_memory() + swap
-
-
-def _get_system_memory() -> int:
-    """Return the total system RAM in bytes."""
-    import psutil
-
-    return int(psutil.virtual_memory().total)
 
 
 def get_peak_memory(device: torch.device) -> int:

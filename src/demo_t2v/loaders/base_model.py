@@ -97,6 +97,8 @@ def read_base_model(path: Path) -> BaseModelRecord | None:
             return None
         header, data_offset = read_safetensors_header(path)
         metadata = header.pop("__metadata__", None) or {}
+        if metadata.get(METADATA_KEY) == "":  # bare layers were saved, so the base is unknown
+            return None
         if name := metadata.get(METADATA_KEY):
             return BaseModelRecord(from_stored_name(name) if name in BUILT_IN else CUSTOM, True)
         if "null_state" in header:

@@ -109,11 +109,22 @@ def read_component_infos(folder: Path) -> dict[str, ComponentInfo]:
     return collect_component_infos(ModelInfo.read(str(folder), folder))
 
 
-def collect_component_infos(model: ModelInfo) -> dict[str, ComponentInfo]:
-    """Return each component's `ComponentInfo`, accounting for LoRAs and transformer files."""
+def collect_component_infos(
+    model: ModelInfo, config: InferenceConfig | None = None
+) -> dict[str, ComponentInfo]:
+    """Return each component's `ComponentInfo`, accounting for LoRAs and transformer files.
+
+    The LoRAs of a DEMO model are not part of `model`, so they are counted only if `config` is set.
+    """
     kinds = {name: kind for name, _, kind in iter_components(model.index)}
     names = [name for name in model.spec.networks if name in kinds]
-    return {name: _build_component_info(model, name, kinds[name]) for name in names}
+    infos = {name: _build_component_info(model, name, kinds[name]) for name in names}
+    if config is None or not (model.is_demo and config.loras):
+        return infos
+    from demo_t2v.loaders.lora_files import count_lora_parameters  # imports diffusers
+
+    counts = count_lora_parameters([lora.source for lora in config.loras])
+    return {name: replace(info, lora_parameters=counts[name]) for name, info in infos.items()}
 
 
 def iter_plans(
@@ -255,7 +266,8 @@ def select_plan(
             "strategy automatically. Remove one of the two options."
         )
     device, dtype = resolve_device_for(model.spec, config.device, config.dtype)
-    networks, request = collect_component_infos(model), build_batch_spec(model, config, videos)
+    networks = collect_component_infos(model, config)
+    request = build_batch_spec(model, config, videos)
     plan, peak = find_fastest_plan(
         networks,
         request,
@@ -287,12 +299,13 @@ def limit_memory_to_device(
     the output. The free memory then chooses among the plans with those options.
 
     The config is returned unchanged if it already sets `max_memory` or `offload`, if it uses
-    DeepSpeed, compilation or a DEMO LoRA, or if no plan fits.
+    DeepSpeed or compilation, or if no plan fits.
     """
-    if config.max_memory is not None or not _can_choose_offload(model, config):
+    if config.max_memory is not None or not _can_choose_offload(config):
         return config
     device, _ = resolve_device(config.device, config.dtype)
-    networks, request = collect_component_infos(model), build_batch_spec(model, config, videos)
+    networks = collect_component_infos(model, config)
+    request = build_batch_spec(model, config, videos)
     candidates = [
         plan.with_options(config.vae_tiling, config.fp8)
         for plan in iter_plans(config.decode_chunk_size, device, networks)
@@ -316,10 +329,8 @@ def limit_memory_to_device(
     return config.model_copy(update={"max_memory": limit})
 
 
-def _can_choose_offload(model: ModelInfo, config: InferenceConfig) -> bool:
-    has_demo_lora = config.lora is not None and model.is_demo  # DEMO LoRAs prevent offloading
-    is_fixed = config.offload != "none" or config.compile or config.deepspeed_config is not None
-    return not (is_fixed or has_demo_lora)
+def _can_choose_offload(config: InferenceConfig) -> bool:
+    return config.offload == "none" and not config.compile and config.deepspeed_config is None
 
 
 def list_leaner_offloads(
@@ -330,7 +341,7 @@ def list_leaner_offloads(
     No strategy follows group offloading, because its hooks are not removed.
     """
     kind = resolve_device(config.device, config.dtype)[0].partition(":")[0]
-    if kind in SHARED_MEMORY or not _can_choose_offload(model, config):
+    if kind in SHARED_MEMORY or not _can_choose_offload(config):
         return []
     order: list[Offload] = ["none", "model", "sequential" if model.is_demo else "group"]
     return order[order.index(plan.offload) + 1 :] if plan.offload in order else []

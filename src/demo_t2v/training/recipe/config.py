@@ -19,6 +19,7 @@ from demo_t2v.core.checkpoint_layout import (
 )
 from demo_t2v.core.cpus import count_cpus
 from demo_t2v.core.devices import is_cpu_training
+from demo_t2v.core.limits import MAX_MINUTES
 from demo_t2v.core.messages import warn_once
 from demo_t2v.core.operating_system import IS_FORK_SAFE
 from demo_t2v.training.config import AnyTrainConfig
@@ -39,7 +40,7 @@ class Stage(StrictConfig):
     """Name of the stage. Its config is NAME.yaml, next to the recipe file."""
     description: str
     """Short description for progress messages."""
-    minutes: Annotated[float, Field(gt=0)]
+    minutes: Annotated[float, Field(gt=0, le=MAX_MINUTES)]
     """Approximate duration on a CPU. A time budget is divided in proportion to this value."""
     gpu_percent: Annotated[float, Field(gt=0)] | None = None
     """Replaces `minutes` on a GPU, where small stages need a larger fraction of the time."""
@@ -66,7 +67,7 @@ class RecipeConfig(StrictConfig):
     """The stages, in training order."""
     models: dict[str, RecipeModel]
     """The models to save, by folder name under `out`."""
-    minutes: Annotated[float, Field(gt=0)] | None = None
+    minutes: Annotated[float, Field(gt=0, le=MAX_MINUTES)] | None = None
     """Default time budget. If None, each stage trains for its `num_steps`."""
     overrides: tuple[str, ...] = ()
     """`[STAGE.]KEY=VALUE` overrides that always apply."""

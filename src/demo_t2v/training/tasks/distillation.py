@@ -206,6 +206,7 @@ class DistillationTask(DenoiserTask):
             "num_inference_steps": self.steps,
             "guidance_scale": 1.0,
             "negative_prompt": self.negative_prompt,
+            "window_stride": self.teacher.call_defaults.get("window_stride"),
         }
 
     def export(self, folder: Path) -> None:

@@ -195,6 +195,7 @@ def get_sampling_defaults(config: DenoiserTrainConfig, noise: DDPMScheduler) -> 
         "guidance_scale": 4.0,
         "guidance_interval": ALL_NOISE_LEVELS,
     }
+    overrides = {key: value for key in defaults if (value := getattr(config, key)) is not None}
     if config.base is None or not (config.base / "model_index.json").is_file():
         scheduler = DPMSolverMultistepScheduler.from_config(
             noise.config, algorithm_type="dpmsolver++", timestep_spacing="trailing"
@@ -205,6 +206,5 @@ def get_sampling_defaults(config: DenoiserTrainConfig, noise: DDPMScheduler) -> 
         scheduler = base.scheduler.from_config(
             base.scheduler.config, **{key: noise.config[key] for key in _DEFAULT_NOISE}
         )
-        defaults = {key: base.config[key] for key in defaults}
-    overrides = {key: value for key in defaults if (value := getattr(config, key)) is not None}
+        defaults = base.call_defaults
     return {"scheduler": scheduler, **defaults, **overrides}
