@@ -524,7 +524,7 @@ def test_every_shipped_config_loads(file: Path) -> None:
     trains = "task" in keys or "train_dataset" in keys
     if file.parent.name == "evaluation":
         load(BenchmarkConfig, file)
-    elif file.stem == "recipe":
+    elif file.stem.startswith("recipe"):
         Recipe.read(file)
     else:
         load(AnyTrainConfig if trains else InferenceConfig, file)

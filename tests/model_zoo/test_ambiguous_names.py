@@ -6,7 +6,9 @@ from pathlib import Path
 import pytest
 
 from demo_t2v.core.messages import warn_once
+from demo_t2v.loaders.lora import add_lora
 from demo_t2v.loaders.model_folder import BUILT_IN
+from demo_t2v.model_zoo.adapted import save_adapted_model
 from demo_t2v.model_zoo.resolve import resolve
 from demo_t2v.pipeline import DemoPipeline
 from demo_t2v.training.config import DenoiserTrainConfig, resolve_models
@@ -44,3 +46,18 @@ def test_printed_command_names_the_base_that_was_trained(caplog) -> None:
     shutil.rmtree("toys")
     assert resolve_models(config).base == BUILT_IN["toys"]
     assert build_generate_command(config)[3:5] == ["--model", "toys"]
+
+
+def test_training_prefers_a_local_run_folder() -> None:
+    Path("sprites").mkdir()
+    Path("toys").rename("sprites/final")
+    config = DenoiserTrainConfig(**LORA | {"base": "./sprites"})
+    assert resolve_models(config).base.samefile("sprites/final")
+
+
+def test_distilled_model_stores_no_local_path_of_a_built_in_base() -> None:
+    pipeline = DemoPipeline.from_pretrained("./toys")
+    add_lora(pipeline.unet, pipeline.motion_encoder, "network", 1)
+    save_adapted_model(pipeline, Path("fast"), BUILT_IN["toys"])
+    assert '"demo_t2v/assets/toys/model"' in Path("fast/model_index.json").read_text("utf-8")
+    assert resolve("fast").base.samefile(BUILT_IN["toys"])

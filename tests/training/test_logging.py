@@ -17,7 +17,7 @@ from PIL import Image
 from tensorboard.backend.event_processing.event_accumulator import EventAccumulator
 from torch import nn
 
-from demo_t2v.cli.training_display import _format_record
+from demo_t2v.cli.training_display import format_record
 from demo_t2v.config import ConfigError
 from demo_t2v.data.video import write_video
 from demo_t2v.pipeline import DemoPipeline
@@ -305,4 +305,4 @@ def test_logging_failures_do_not_stop_training(
 
 def test_large_counts_are_printed_in_full():
     record = {"step": 123450, "loss": 0.1234567, "loss_scale": 131072.0, "seconds_left": 61}
-    assert _format_record(record) == "step 123450  0:01:01 left  loss 0.12346  loss_scale 131072"
+    assert format_record(record) == "step 123450  0:01:01 left  loss 0.12346  loss_scale 131072"

@@ -78,13 +78,13 @@ class _Display(RunListener):
 
     def on_record(self, record: Mapping[str, float]) -> None:
         if self._report is None:
-            self._bar.print_line(_format_record(record))
+            self._bar.print_line(format_record(record))
         else:
             print(json.dumps(record), file=self._report, flush=True)
         self._bar.update(int(record["step"]))
 
 
-def _format_record(line: Mapping[str, float]) -> str:
+def format_record(line: Mapping[str, float]) -> str:
     """Format a log record, showing the remaining time as H:MM:SS."""
     left = timedelta(seconds=line["seconds_left"])
     step, *metrics = (_format_metric(name, line[name]) for name in line if name != "seconds_left")

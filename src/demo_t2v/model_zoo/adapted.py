@@ -12,6 +12,7 @@ from pathlib import Path
 import torch
 
 from demo_t2v.core.atomic_io import atomic_write, make_folder
+from demo_t2v.core.base_paths import format_base_path
 from demo_t2v.core.messages import silence_library_logs
 from demo_t2v.loaders.base_model import CUSTOM, NAME_FILE, identify_built_in_model, to_stored_name
 from demo_t2v.loaders.model_folder import BASE_KEY, BASE_VERSION_KEY, DEFAULT_KEYS, DEFAULT_MODEL
@@ -28,7 +29,7 @@ def save_adapted_model(pipeline: DemoPipeline, folder: Path, base: Path) -> None
     make_folder(folder)
     pipeline.save_lora_weights(folder / "unet")
     pipeline.scheduler.save_pretrained(folder / "scheduler")
-    index = {"_class_name": type(pipeline).__name__, BASE_KEY: str(base)}
+    index = {"_class_name": type(pipeline).__name__, BASE_KEY: format_base_path(base)}
     index |= {key: pipeline.config[key] for key in DEFAULT_KEYS}
     if (name := identify_built_in_model(base)) == DEFAULT_MODEL:
         index[BASE_VERSION_KEY] = to_stored_name(name)

@@ -11,7 +11,6 @@ from __future__ import annotations
 
 import hashlib
 import json
-import os
 import socket
 import time
 import uuid
@@ -28,7 +27,7 @@ from typing import TYPE_CHECKING, Any, Final, Self
 from demo_t2v.core.atomic_io import temporary_path
 from demo_t2v.core.devices import set_process_device
 from demo_t2v.core.errors import UserError
-from demo_t2v.core.launch import get_world_size
+from demo_t2v.core.launch import connect_to_store, get_rank, get_world_size
 from demo_t2v.inference.jobs import Job, Outcome
 from demo_t2v.inference.outputs import OutputFolder
 
@@ -118,13 +117,8 @@ class Coordinator:
         """
         if get_world_size() == 1:
             return cls()
-        from torch.distributed import PrefixStore, rendezvous  # type: ignore[attr-defined]
-
         set_process_device()
-        store, rank, world = next(rendezvous("env://"))
-        # The store survives restarts by the launcher, so use fresh keys for each attempt.
-        attempt = os.environ.get("TORCHELASTIC_RESTART_COUNT", "0")
-        return cls(PrefixStore(f"demo-t2v/{attempt}", store), rank, world)
+        return cls(connect_to_store(), get_rank(), get_world_size())
 
     @cached_property
     def store(self) -> Any:

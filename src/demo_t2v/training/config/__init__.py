@@ -22,6 +22,7 @@ from demo_t2v.loaders.model_folder import (
     AUTOENCODER,
     TEXT_ENCODER,
     check_component,
+    format_base_option,
     resolve_model_name,
 )
 from demo_t2v.model_zoo.readers import HUB_ID, is_official_checkpoint
@@ -142,14 +143,14 @@ def _resolve_folder(name: str, kinds: Sequence[str]) -> Path:
     """Resolve a name to a model folder, or to a component folder whose type is in `kinds`."""
     path = Path(name)
     if (
-        is_official_checkpoint(name)
+        resolve_model_name(name, "local component") != path
+        or is_official_checkpoint(name)
         or is_training_output(path)
         or (is_in_checkpoints_folder(path) and not path.exists())
-        or resolve_model_name(name, "local component") != path
     ):
         from demo_t2v.model_zoo.resolve import resolve
 
-        return resolve(name, to_train=True).folder
+        return resolve(format_base_option(path), to_train=True).folder
     if path.exists() or not HUB_ID.fullmatch(name):
         return path  # `check_config` reports any missing files
     from demo_t2v.model_zoo.hub_download import download

@@ -107,7 +107,8 @@ class TrainConfig(StrictConfig):
     """Number of CPU threads. If None, use PyTorch's default."""
     num_workers: Annotated[int, Field(ge=0, le=MAX_THREADS)] = 0
     """Number of data loader workers per training process. With 0, batches are loaded in a
-    background thread. This setting does not change which samples are loaded. Workers need Linux."""
+    background thread. This setting does not change which samples are loaded. Workers need Linux.
+    If it is not set and a GPU encodes uncached video files, up to 8 workers decode them."""
     resolution: Annotated[int, Field(ge=8, le=MAX_RESOLUTION)] = 64
     """Height and width of the frames in pixels."""
     num_frames: Annotated[int, Field(ge=1, le=MAX_CLIP_FRAMES), Aliases("max_frames")] = 16
