@@ -196,6 +196,7 @@ def check_parallel_timeline(rank: int, group: Path) -> None:
     """Assert that two ranks with half of the tokens each match a single process."""
     os.environ["GLOO_SOCKET_IFNAME"] = "lo"
     torch.accelerator.device_count = lambda: 1  # diffusers queries this even on a CPU
+    torch.accelerator.current_accelerator = lambda **_: torch.device("cpu")  # not the build's CUDA
     pipeline = WanMotionPipeline(**wan_components())
     alone = latents(pipeline, motion_prompt=[(0, LEFT), (9, UP)])
     limit = timedelta(minutes=2)  # in case the other rank has failed

@@ -103,7 +103,8 @@ def test_stale_build_lock_is_reported(
     lock = tmp_path / "py311_cpu/cpu_adam/lock"
     lock.parent.mkdir(parents=True)
     warn_about_build_locks()
-    assert not caplog.messages
+    assert str(lock) not in caplog.text
+    caplog.clear()  # a CUDA build of torch logs that it finds no GPU
     lock.touch()
     warn_about_build_locks()
     (line,) = caplog.messages

@@ -371,6 +371,8 @@ def workbook(rows: str, sheets: int = 1, hidden: int = 0) -> bytes:
     )
     stream = io.BytesIO()
     with ZipFile(stream, "w") as file:
+        root = f'<Relationship Id="r" Type="{kinds}/officeDocument" Target="xl/workbook.xml"/>'
+        file.writestr("_rels/.rels", f'<Relationships xmlns="{package}">{root}</Relationships>')
         file.writestr(
             "xl/workbook.xml",
             f'<workbook xmlns="{main}" xmlns:r="{kinds}"><sheets>{listed}</sheets></workbook>',
