@@ -126,8 +126,9 @@ def test_a_timeline_in_an_order_that_only_sprites_learned() -> None:
 @pytest.mark.parametrize(
     ("prompt", "generated", "explanation"),
     [
-        ("ein Wesen tanzt", "a dog", "in English and use one of these characters: man, woman"),
-        ("一只狗在跑", "a dog", "Write the prompt in English"),
+        ("ein Wesen tanzt", "a dog", "Its characters are: man, woman"),
+        ("一只狗在跑", "a dog", "If the prompt is not in English, translate it."),
+        ("un chien court dans le parc", "a dog", "not in English"),
         ("...", "a dog", "does not name a character"),
         ("a zorblax flies at night", "a bird flies at night", "does not name a character"),
         ("a dog and a cat run", "a dog runs", "only one character at a time"),
@@ -151,6 +152,16 @@ def test_bad_input_is_explained(prompt: str, generated: str, explanation: str) -
         ("a frog jumps", ""),
         ("A white horse at sunset", "the horse is always brown. tiny cannot show 'sunset'."),
         ("a woman in a white dress", "the woman is always purple."),
+        ("a cat playing with a ball", "tiny cannot show 'ball'."),
+        ("a man playing with a ball", ""),  # people are drawn with one
+        ("a dog runs in the park with a long stick", "tiny cannot show 'long stick'."),
+        ("a dog jumps over a fence in the park", "tiny cannot show 'fence'."),
+        ("a man riding a skateboard", "tiny cannot show 'skateboard'."),
+        ("a dog wearing sunglasses", "tiny cannot show 'sunglasses'."),
+        ("cat jumping on the bed", "tiny cannot show 'bed'."),
+        ("a woman waves her hand with joy", ""),
+        ("a dog runs across the screen", ""),
+        ("a dog walks in a gloomy forest", ""),
         ("a deer runs", "tiny cannot show 'deer'."),
         ("a dog sleeps", "tiny cannot show 'sleeps'."),
         ("a dog zorbles", "tiny cannot show 'zorbles'."),
@@ -175,6 +186,19 @@ def test_only_a_visible_difference_gets_a_warning(prompt: str, warning: str) -> 
 )
 def test_substitutes_suit_their_subject(prompt: str, generated: str) -> None:
     assert route(prompt)[1] == generated
+
+
+@pytest.mark.parametrize(
+    "prompt", ["Ocean waves crashing on the beach", "a candle burning", "rain"]
+)
+def test_english_prompts_without_a_character_are_not_called_foreign(prompt):
+    message = substitute_prompt("tiny", prompt).message
+    assert "cannot show scenery alone" in message
+    assert "English" not in message
+
+
+def test_an_object_in_a_motion_prompt_gets_a_warning():
+    assert "cannot show 'ball'" in substitute_prompt("tiny", "a cat", "plays with a ball").message
 
 
 def test_substitution_for_a_given_model() -> None:

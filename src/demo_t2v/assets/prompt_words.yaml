@@ -404,3 +404,14 @@ colors: >-
 weather: >-
   dawn, dusk, fog, foggy, lightning, mist, misty, rain, raining, rainy, storm, stormy, sunrise,
   sunset, thunderstorm, twilight
+
+# These two lists affect only warnings. `objects` select an action or scene that does not show them.
+objects: >-
+  ball, barn, basketball, bathtub, bed, branch, bridge, carpet, castle, cave, chair, church, desk,
+  iceberg, puddle, pyramid, rainbow, roof, rooftop, rug, stage, table, tunnel, volcano, waterfall
+# Words that stand where an object could, as in "runs with joy", but add no object to the video.
+not_objects: >-
+  afternoon, arm, arms, background, bit, body, camera, colors, day, detail, details, distance, ease,
+  energy, eyes, face, feet, fins, frame, fur, grace, ground, hair, hand, hands, head, it, joy, legs,
+  light, lighting, little, lot, morning, motion, paws, quality, screen, side, smile, speed, style,
+  sun, sunshine, tail, time, top, viewer, way, while, wind, wings

@@ -39,6 +39,7 @@ class Grammar:
     colors: Mapping[str, Sequence[str]] = field(default_factory=dict)
     scene_fallbacks: Mapping[str, str] = field(default_factory=dict)
     home_scenes: Mapping[str, Sequence[str]] = field(default_factory=dict)
+    objects: Mapping[str, Sequence[str]] = field(default_factory=dict)
 
     def get_default_scene(self, character: str) -> str:
         """Return the scene to add to a prompt that names none, or "" if the model needs none."""

@@ -63,8 +63,8 @@ def _build_typo_index() -> Mapping[tuple[Role, str, str], list[str]]:
 
 
 @cache
-def get_word_list(name: Literal["colors", "weather"]) -> frozenset[str]:
-    """Return the words for colors, or for weather and twilight."""
+def get_word_list(name: Literal["colors", "weather", "objects", "not_objects"]) -> frozenset[str]:
+    """Return one of the plain word lists of `prompt_words.yaml`."""
     return frozenset(_load_sections()[name].split(", "))
 
 

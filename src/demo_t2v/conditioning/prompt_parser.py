@@ -11,6 +11,7 @@ import unicodedata
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
 from functools import lru_cache
+from itertools import pairwise, takewhile
 from typing import Final
 
 from demo_t2v.conditioning.lexicon import (
@@ -39,8 +40,14 @@ _CLOTHES: Final = frozenset(
 _PLACE: Final = re.compile(
     r"\b(?:across|at|in|inside|on|over|through|under) (?:an?|the) "
     r"(?!(?:\w+ )*(?:background|camera|clothes|coat|day|distance|dress|jacket|morning|shirt|style"
-    r"|suit|sun|sunshine|wind)\b)[^\W\d]+(?: [^\W\d]+)?"
+    r"|frame|screen|suit|sun|sunshine|wind)\b)[^\W\d]+(?: [^\W\d]+)?"
 )
+_BEFORE_OBJECT: Final = frozenset(
+    ("carries", "carrying", "holding", "holds", "wearing", "wears", "with")
+)
+_AFTER_OBJECT: Final = _PREPOSITIONS | _ARTICLES | _BEFORE_OBJECT | {
+    "and", "are", "as", "but", "for", "is", "of", "or", "that", "while", "who",
+}  # fmt: skip
 _DIRECTIONS: Final = ("left", "right", "clockwise", "counter-clockwise")
 _SPEEDS: Final = ("slowly", "quickly")
 _WEAK_ACTIONS: Final = ("stand", "move")
@@ -80,6 +87,8 @@ class ParsedPrompt:
     """Words such as "rain" or "sunset"."""
     unknown_place: str = ""
     """A phrase such as "in a cemetery", if the prompt names a place but no known scene."""
+    objects: tuple[str, ...] = ()
+    """Things other than the subject and the scene, such as the ball in "plays with a ball"."""
 
 
 @dataclass(frozen=True)
@@ -128,7 +137,36 @@ def parse_prompt(text: str) -> ParsedPrompt:
         colors=tuple(_find_subject_colors(words, matches, subject)),
         weather=tuple(word for word in words if word in get_word_list("weather")),
         unknown_place=place[0] if place else "",
+        objects=tuple(dict.fromkeys(_find_objects(words, matches, subject))),
     )
+
+
+def _find_objects(
+    words: Sequence[str], matches: Sequence[_PhraseMatch], subject: LexiconEntry | None
+) -> Iterator[str]:
+    """Yield the listed objects, and the unknown noun phrases that follow a verb or preposition."""
+    for match in matches:
+        if match.meaning is not subject:
+            phrase = words[match.first : match.last + 1]
+            yield from (w for w in phrase if w.removesuffix("s") in get_word_list("objects"))
+    masked = _mask_matches(words, matches)
+    verb_ends = {match.last for match in matches if match.role == "action"}
+    noun_starts = {match.first for match in matches if match.role in ("character", "scene")}
+    for index, (word, following) in enumerate(pairwise(words)):
+        has_article = following in _ARTICLES
+        takes_noun = has_article and (index in verb_ends or word in _PREPOSITIONS)
+        if not takes_noun and word not in _BEFORE_OBJECT:
+            continue
+        start = index + 2 if has_article else index + 1
+        phrase = [*takewhile(lambda w: w.isalpha() and w not in _AFTER_OBJECT, masked[start:])]
+        end = start + len(phrase)
+        # In "in a dark foggy forest", the unknown word is an adjective.
+        is_adjective = end in noun_starts or get_word_list("weather") & {*words[end : end + 1]}
+        if not phrase or is_adjective or phrase[-1] in get_word_list("not_objects"):
+            continue
+        is_outfit_color = phrase[0] in get_word_list("colors") and phrase[-1] in _CLOTHES
+        if not is_outfit_color:  # see `_find_subject_colors`
+            yield " ".join(phrase)
 
 
 def _mask_matches(words: Sequence[str], matches: Sequence[_PhraseMatch]) -> list[str]:

@@ -23,6 +23,7 @@ from demo_t2v.core.messages import quote_value
 
 _MAX_WORDS: Final = 30
 """Maximum prompt length in words. Longer prompts do not resemble any training caption."""
+_MAX_OBJECTS_SHOWN: Final = 3
 _COLOR_SYNONYMS: Final = {"golden": "gold", "grey": "gray", "silver": "gray", "violet": "purple"}
 _MOTION_TOKEN: Final = re.compile(r"<[^<>\s]+>")
 _ACTION_NAMES: Final = {"nearer": "come nearer", "away": "go away", "sink": "move down"}
@@ -53,6 +54,8 @@ class PromptRewriter:
         editable = [text for text in texts if text.strip() and not _MOTION_TOKEN.search(text)]
         reasons: list[str] = []
         character = self._choose_character(content, [*map(parse_prompt, editable)], reasons)
+        if self._may_be_other_language(prompt):
+            reasons.append("If the prompt is not in English, translate it.")
 
         for text in (prompt, *editable):
             reasons += self._describe_approximations(text, character, is_motion=text != prompt)
@@ -78,10 +81,12 @@ class PromptRewriter:
             new_motion = rewrite_segments(motion, lambda text: replacements.get(text, text))
         changed = new_prompt != prompt or any(old != new for old, new in replacements.items())
         reasons = [*(reasons if changed else ()), *self.describe_limits(prompt, character)]
+        for text in editable:
+            reasons += self._describe_objects(parse_prompt(text), character)
         return Substitution(new_prompt, new_motion, changed, list(dict.fromkeys(reasons)))
 
     def describe_limits(self, prompt: str, character: str = "") -> list[str]:
-        """Describe the colors and weather in `prompt` that the model ignores."""
+        """Describe the colors, weather and objects in `prompt` that the model ignores."""
         content, notes = parse_prompt(prompt), []
         character = character or (content.subject.concept if content.subject else "")
         own = [color for color, names in self.grammar.colors.items() if character in names]
@@ -89,7 +94,33 @@ class PromptRewriter:
             notes.append(f"In {self.name}, the {character} is always {own[0]}.")
         if content.weather:
             notes.append(f"{self.name} cannot show {quote_value(content.weather[0])}.")
-        return notes
+        return notes + self._describe_objects(content, character)
+
+    def _describe_objects(self, parsed: ParsedPrompt, character: str) -> list[str]:
+        plays = any(motion.action == "play" for motion in parsed.motions)
+        drawn = [
+            name for name, owners in self.grammar.objects.items() if plays and character in owners
+        ]
+        missing = [name for name in parsed.objects if name not in drawn]
+        if self._list_unknown_words(parsed.unknown_place):  # `_describe_rewrite` reports the place
+            missing = [name for name in missing if name.split()[0] not in parsed.unknown_place]
+        return self._describe_missing(missing[:_MAX_OBJECTS_SHOWN])
+
+    def _describe_missing(self, phrases: Sequence[str]) -> list[str]:
+        shown = " or ".join(quote_value(words[:30]) for words in dict.fromkeys(phrases))
+        return [f"{self.name} cannot show {shown}."] if phrases else []
+
+    def _may_be_other_language(self, prompt: str) -> bool:
+        """Return True if a prompt has no known action or scene, and few words that look English."""
+        parsed = parse_prompt(prompt)
+        words = {word for word in tokenize(prompt) if word.isalpha()}
+        unknown = [
+            word
+            for word in words.intersection(self._list_unknown_words(prompt))
+            if not look_up_phrase((word,)) and not word.endswith("ing")
+        ]
+        is_understood = parsed.motions or parsed.scene or parsed.weather
+        return not is_understood and 3 * len(unknown) > 2 * len(words)
 
     def _describe_approximations(self, text: str, character: str, is_motion: bool) -> list[str]:
         """Describe the subject and actions in `text` that are replaced by others or dropped."""
@@ -102,8 +133,7 @@ class PromptRewriter:
         if not parsed.motions:  # an unknown word may have been the action
             unknown = self._list_unknown_words(text)
             missing += [word for word in unknown if is_motion or self._is_verb(word, text)][:1]
-        shown = " or ".join(quote_value(words[:30]) for words in dict.fromkeys(missing))
-        return [f"{self.name} cannot show {shown}."] if missing else []
+        return self._describe_missing(missing)
 
     @staticmethod
     def _is_verb(word: str, text: str) -> bool:
@@ -130,9 +160,10 @@ class PromptRewriter:
         subject = next((part.subject for part in (content, *segments) if part.subject), None)
         if subject and (character := self.grammar.find_nearest_character(subject.concept)):
             return character
+        characters = ", ".join(self.grammar.characters)
         reasons.append(
-            f"The prompt does not name a character that {self.name} can generate. Write the prompt "
-            f"in English and use one of these characters: {', '.join(self.grammar.characters)}."
+            f"The prompt does not name a character that {self.name} can generate, and it cannot "
+            f"show scenery alone. Its characters are: {characters}."
         )
         motions = [motion for part in segments or [content] for motion in part.motions]
         return self.grammar.choose_default_character(motions, content.scene)

@@ -29,6 +29,11 @@ from demo_t2v.loaders.model_folder import BUILT_IN, DEFAULT_MODEL, get_built_in_
 
 FALLBACK_MODEL: Final = "sprites"
 """The model to use when the default model does not support a subject, motion or option."""
+OTHER_MODELS_HINT: Final = (
+    "The built-in models show only simple cartoons. The official model (Ryan-PR/DEMO), Wan and "
+    "LTX accept any prompt, but need a download and, in practice, a GPU."
+)
+"""Follows the warnings about what a built-in model cannot show."""
 _DEFAULT_FRAMES: Final = 16
 _MAX_PROMPT_SHOWN: Final = 80
 
@@ -186,7 +191,7 @@ def substitute_prompt(
 
 
 def describe_limits(model: str, prompt: str) -> str:
-    """Describe the colors and weather in `prompt` that a built-in model ignores, if any."""
+    """Describe the colors, weather and objects in `prompt` that a built-in model ignores."""
     if get_built_in_folder(model) is None:
         return ""
     return " ".join(_get_rewriter(model).describe_limits(prompt))

@@ -19,6 +19,7 @@ from demo_t2v.core.errors import UserError
 from demo_t2v.core.launch import get_rank
 from demo_t2v.core.messages import warn_once
 from demo_t2v.inference.default_model import (
+    OTHER_MODELS_HINT,
     ModelChoice,
     SubstitutePrompts,
     choose_base_model,
@@ -79,8 +80,11 @@ def prepare_workload(
         work = Workload.prepare(config, jobs, overwrite, loaded, None, allow_variants)
         if config.lora is None:
             prompts = dict.fromkeys(job.prompt for job in work.missing)
-            for note in filter(None, (describe_limits(config.model, text) for text in prompts)):
+            notes = [note for text in prompts if (note := describe_limits(config.model, text))]
+            for note in notes:
                 warn_once(note)
+            if notes:
+                warn_once(OTHER_MODELS_HINT)
         return work
     records = _read_records(config.out)
     if allow_variants:
@@ -173,6 +177,8 @@ def log_routing_decisions(routes: Sequence[RoutedJob]) -> None:
         )
     for line in lines:
         _log.warning("%s", line, extra={"each": True})
+    if messages:
+        warn_once(OTHER_MODELS_HINT)
 
 
 def find_video_model(file: Path) -> ModelChoice | None:

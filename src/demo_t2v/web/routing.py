@@ -15,6 +15,7 @@ from typing import Final
 from demo_t2v.config import InferenceConfig
 from demo_t2v.core.messages import quote_value
 from demo_t2v.inference.default_model import (
+    OTHER_MODELS_HINT,
     ModelChoice,
     choose_model,
     route_prompt,
@@ -55,6 +56,8 @@ def route_request(
     else:
         model, new = route_prompt(request.prompt, request.motion_prompt or None, config, selected)
         prompt, motion, changes = new.prompt, new.motion or "", [new.message]
+    if any(changes):
+        changes = [*changes, OTHER_MODELS_HINT]
     if selected is None and model.name != DEFAULT_MODEL:
         try:
             request = _transfer_settings(request, limits[DEFAULT_MODEL], limits[model.name])

@@ -118,3 +118,7 @@ colors:
   black: [train, penguin]
   gray: [elephant, shark, ufo, rabbit]
   white: [bird, rabbit, ghost, airplane, rocket, penguin]
+# The characters that are drawn with an object when they play.
+objects:
+  ball: [man, woman, person]
+  basketball: [man, woman, person]
