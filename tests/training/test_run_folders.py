@@ -7,6 +7,7 @@ from typing import Any
 
 import numpy as np
 import pytest
+from PIL import Image
 from safetensors import safe_open
 from safetensors.torch import load_file, save_file
 from transformers import AutoTokenizer
@@ -184,6 +185,20 @@ def test_bad_framing_is_reported(tmp_path: Path, caplog: Any, kind: str, message
     (tmp_path / "a.txt").write_text("a wave")
     warn_about_framing(VideoClips(tmp_path, tmp_path, frames=2, resolution=16), "REMEDY")
     assert [message in line for line in caplog.messages] == [True] * bool(message)
+
+
+@pytest.mark.parametrize("name", ["a.mp4", "a.gif", "a.png", "a"])
+@pytest.mark.parametrize(("height", "is_small"), [(30, True), (32, False)])
+def test_clips_below_the_resolution_are_reported(tmp_path, caplog, name, height, is_small):
+    frames = np.full((4, height, 48, 3), 120, np.uint8)
+    if name == "a.png":
+        Image.fromarray(frames[0]).save(tmp_path / name)
+    else:
+        write_video(frames, tmp_path / name, format="png" if name == "a" else None)
+    table = tmp_path / "metadata.csv"
+    table.write_text(f"file_name,text\n{name},a wave\n", encoding="utf-8")
+    warn_about_framing(VideoClips(table, tmp_path, frames=2, resolution=32), "")
+    assert (f"such as {name} (48x{height} instead of 32x32)" in caplog.text) == is_small
 
 
 @pytest.mark.parametrize(("base", "expected"), [("sprites", True), ("sprites-base", False)])

@@ -5,6 +5,7 @@ from __future__ import annotations
 import io
 import re
 from collections.abc import Iterable, Iterator, Sequence
+from contextlib import closing
 from dataclasses import dataclass
 from fractions import Fraction
 from functools import cached_property
@@ -18,7 +19,7 @@ from PIL import Image, ImageOps
 from demo_t2v.core.atomic_io import describe_os_error, hash_path
 from demo_t2v.data.errors import VideoError, prefix_errors
 from demo_t2v.data.folder import get_media_type, is_system_file
-from demo_t2v.data.video.images import read_image_aspect, read_rgb_image
+from demo_t2v.data.video.images import read_image_aspect, read_image_size, read_rgb_image
 from demo_t2v.data.video.reading import decode_frames, read_video, sample_clip
 from demo_t2v.data.video.sampling import ClipSamplingConfig
 
@@ -113,6 +114,22 @@ def probe_frame_folder(folder: Path) -> tuple[float, int]:
     """Return the aspect ratio and frame count of a folder of frames, or raise VideoError."""
     frames = list_frames(folder)
     return read_image_aspect(frames[0]), len(frames)
+
+
+def read_frame_size(source: Path) -> tuple[int, int]:
+    """Return the (height, width) of a video, image or folder of frames.
+
+    Raises VideoError or OSError if the first frame cannot be read.
+    """
+    if source.is_dir():
+        source = list_frames(source)[0]
+    if get_media_type(source) == "picture":
+        width, height = read_image_size(source)
+        return height, width
+    with source.open("rb") as stream, closing(decode_frames(stream)) as frames:  # type: ignore[type-var]
+        for frame in frames:
+            return frame.shape[0], frame.shape[1]
+    raise VideoError("The video has no frames.")
 
 
 def sample_frame_folder(

@@ -1,4 +1,4 @@
-"""Warn if the center crop of the training videos cuts off their motion or keeps black bars."""
+"""Warn if training videos are too small, or if their crop cuts off motion or keeps black bars."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from demo_t2v.data.clips.video_clips import VideoClips
-from demo_t2v.data.clips.whole_clips import get_evenly_spaced_indices
+from demo_t2v.data.clips.whole_clips import get_evenly_spaced_indices, read_frame_size
 from demo_t2v.data.errors import ClipError, VideoError
 from demo_t2v.data.video.reading import sample_video
 from demo_t2v.data.video.sampling import ClipSamplingConfig
@@ -23,6 +23,7 @@ MAX_LOST_MOTION: Final = 0.35
 MAX_BARS: Final = 0.15
 _VIDEOS: Final = 12
 """Number of videos to inspect. A problem is reported if a quarter of them have it."""
+_VIDEOS_FOR_SIZE: Final = 100
 _SIDE: Final = 48
 _NOISE_LEVEL: Final = 12
 """Smaller pixel values count as black, and smaller changes as compression noise (of 255)."""
@@ -38,6 +39,7 @@ def warn_about_cropped_clips(config: DenoiserTrainConfig) -> None:
 
 def warn_about_framing(videos: VideoClips, remedy: str) -> None:
     """Inspect a few videos. `remedy` is the advice to give if the crop cuts off motion."""
+    _warn_about_small_videos(videos)
     measured = [*_measure_videos(videos)]
     lost = {name: value for name, value, _ in measured if value > MAX_LOST_MOTION}
     bars = {name: value for name, _, value in measured if value > MAX_BARS}
@@ -52,6 +54,27 @@ def warn_about_framing(videos: VideoClips, remedy: str) -> None:
                 problem.format(fmean(found.values())),
                 extra={"each": True},
             )
+
+
+def _warn_about_small_videos(videos: VideoClips) -> None:
+    rows = get_evenly_spaced_indices(len(videos), min(len(videos), _VIDEOS_FOR_SIZE))
+    small = []
+    for row in rows:
+        with suppress(ClipError, VideoError, OSError):  # training reports unreadable videos
+            height, width = read_frame_size(videos.get_video(row)[1])
+            target_height, target_width = videos.buckets.select_size(width / height)
+            if height < target_height or width < target_width:
+                name = videos.get_display_name(row)
+                small.append(f"{name} ({width}x{height} instead of {target_width}x{target_height})")
+    if small:
+        _log.warning(
+            "%s: %d of %d inspected clips are smaller than the model's resolution, such as %s. "
+            "They are upscaled, so the model may learn blur. Use larger clips if you have them.",
+            videos.bad.where,
+            len(small),
+            len(rows),
+            small[0],
+        )
 
 
 def _measure_videos(videos: VideoClips) -> Iterator[tuple[str, float, float]]:

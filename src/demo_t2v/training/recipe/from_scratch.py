@@ -15,7 +15,7 @@ import logging
 import math
 import shutil
 from collections.abc import Mapping, Sequence
-from contextlib import closing, suppress
+from contextlib import suppress
 from dataclasses import replace
 from pathlib import Path
 from statistics import median
@@ -36,9 +36,10 @@ from demo_t2v.core.host_memory import check_frames_fit
 from demo_t2v.data.clips.buckets import VideoMetadata
 from demo_t2v.data.clips.decoded import DecodedClips, Segment, decode_videos, read_index
 from demo_t2v.data.clips.video_clips import VideoClips
+from demo_t2v.data.clips.whole_clips import read_frame_size
 from demo_t2v.data.errors import ClipError, VideoError
 from demo_t2v.data.video.paths import find_video
-from demo_t2v.data.video.reading import decode_frames, was_misread_before_0_7
+from demo_t2v.data.video.reading import was_misread_before_0_7
 from demo_t2v.data.video.sampling import ClipSamplingConfig
 from demo_t2v.loaders.model_folder import (
     AUTOENCODER,
@@ -315,12 +316,8 @@ def _measure_short_side(videos: VideoClips) -> int:
     """Return the median length in pixels of the shorter frame side, measured on a few videos."""
     sides = []
     for row in range(0, len(videos), math.ceil(len(videos) / 5)):
-        with (
-            suppress(ClipError, VideoError, OSError, StopIteration),
-            videos.get_video(row)[1].open("rb") as stream,
-            closing(decode_frames(stream)) as frames,  # type: ignore[type-var]
-        ):
-            sides.append(min(next(frames).shape[:2]))
+        with suppress(ClipError, VideoError, OSError):
+            sides.append(min(read_frame_size(videos.get_video(row)[1])))
     return int(median(sides or [4096]))
 
 
