@@ -32,7 +32,7 @@ official published: $(VENV)/.core
 web: $(VENV)/.web
 	$(RUN) demo_t2v web $(ARGS)
 
-# DEVICE=cuda trains on a GPU; ARGS="demo.num_steps=6000" overrides a config key of a stage.
+# DEVICE=cuda trains on a GPU; ARGS="STAGE.KEY=VALUE" overrides a config key of a stage (see configs/README.md).
 sprites toys tiny: $(VENV)/.train
 	$(VENV)/bin/python scripts/train_sprites.py --world $@ --device $(or $(DEVICE),cpu) $(ARGS)
 

@@ -269,6 +269,7 @@ def test_interactive_mode(workdir: Path) -> None:
         "steps=2",
         "a fish --steps 0",
         "--help",
+        "Help",
         "'a fish'",
     )
     terminal, end = os.openpty()
@@ -287,6 +288,7 @@ def test_interactive_mode(workdir: Path) -> None:
         assert process.wait(60) == 0, shown
     os.close(terminal)
     assert b"--steps: Input should be greater than" in shown
+    assert b"Repeat the last prompt with other options" in shown
     entries = read_manifest(workdir / "asked")
     steps = {name: entry["settings"]["num_inference_steps"] for name, entry in entries.items()}
     assert steps == {

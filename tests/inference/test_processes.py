@@ -22,6 +22,7 @@ from PIL import Image
 from demo_t2v.config import InferenceConfig
 from demo_t2v.config import load as load_config
 from demo_t2v.core.atomic_io import hash_path
+from demo_t2v.core.devices import use_device
 from demo_t2v.inference.backends.processes import Coordinator
 from demo_t2v.inference.backends.ray_data import make_paths_absolute
 from demo_t2v.inference.manifest import MANIFEST
@@ -390,6 +391,7 @@ def test_launched_generation_without_a_gpu(
 
 
 @without_gpu
+@pytest.mark.usefixtures("auto_device")
 def test_launched_training_without_a_gpu(
     monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
@@ -401,9 +403,12 @@ def test_launched_training_without_a_gpu(
     assert adapt_config_to_device(fp16) == plain.model_copy(update={"mixed_precision": "no"})
     monkeypatch.setenv("RANK", "0")
     assert adapt_config_to_device(plain) is plain
+    with use_device("cpu"):
+        adapt_config_to_device(fp16)
     monkeypatch.setenv("RANK", "1")
     adapt_config_to_device(fp16)
     assert [record.getMessage() for record in caplog.records] == [
         "No GPU found. Training on the CPU in float32 instead of float16.",
         "No GPU found. Training on the CPU.",
+        "Training on the CPU in float32 instead of float16.",
     ]

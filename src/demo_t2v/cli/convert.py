@@ -19,7 +19,12 @@ from demo_t2v.model_zoo.resolve import (
     resolve,
     resolve_training_output,
 )
-from demo_t2v.model_zoo.training_runs import Checkpoint, find_latest_weights, is_training_output
+from demo_t2v.model_zoo.training_runs import (
+    Checkpoint,
+    check_run_output_exists,
+    find_latest_weights,
+    is_training_output,
+)
 
 
 class Precision(StrEnum):
@@ -82,6 +87,7 @@ def convert(
         if value:
             mode = "--for-servers" if for_servers else "--official"
             raise UserError(f"{option} cannot be combined with {mode}. Remove {option}.")
+    check_run_output_exists(source)
     check_path_unused(out)  # before anything is downloaded or read
     if for_servers:
         from demo_t2v.model_zoo.server_folder import check_servable, write_server_folder

@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Annotated, Any
 import typer
 
 from demo_t2v.cli.options import drop_none
-from demo_t2v.cli.terminal import progress_bar
+from demo_t2v.cli.terminal import progress_bar, replace_device_advice
 from demo_t2v.config import ConfigError, load
 from demo_t2v.core.host_memory import check_frames_fit
 from demo_t2v.core.limits import MAX_CLIP_FPS, MAX_CLIP_FRAMES, MAX_CLIPS, MAX_RESOLUTION
@@ -116,7 +116,7 @@ def encode(
     silence_library_logs()
     skipped: dict[str, None] = {}
     encoded = 0
-    with progress_bar("clips", None) as bar:
+    with replace_device_advice(), progress_bar("clips", None) as bar:
 
         def count(clip: CaptionedClip) -> None:
             nonlocal encoded

@@ -2,9 +2,7 @@
 
 from __future__ import annotations
 
-import re
-from collections.abc import Callable, Iterator, Sequence
-from contextlib import contextmanager
+from collections.abc import Callable, Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Any, Final
 
@@ -15,13 +13,13 @@ from demo_t2v.cli.disentanglement import disentanglement
 from demo_t2v.cli.options import add_config_options, collect_explicit_options
 from demo_t2v.cli.report import report
 from demo_t2v.cli.sensitivity import sensitivity
-from demo_t2v.cli.terminal import print_tables, progress_bar
+from demo_t2v.cli.terminal import print_tables, progress_bar, replace_device_advice
 from demo_t2v.cli.vbench import vbench
 from demo_t2v.config import InferenceConfig, load
 from demo_t2v.config.inference import get_schema_options
 from demo_t2v.core.atomic_io import check_writable
 from demo_t2v.core.cpus import count_cpus
-from demo_t2v.core.devices import as_device_error, resolve_device
+from demo_t2v.core.devices import resolve_device
 from demo_t2v.core.limits import (
     MAX_CLIP_FPS,
     MAX_CLIP_FRAMES,
@@ -41,7 +39,10 @@ if TYPE_CHECKING:
     from demo_t2v.evaluation.synthetic.score import ScoreReport
 
 _NETWORKS: Final = get_schema_options(FeatureExtractorConfig)
-_DEVICE_ADVICE: Final = re.compile(r"Use [^.]*?--device")
+_DEVICE_ADVICE: Final = (
+    "Export the prompts with --write-prompts, run `demo-t2v generate` on another device and score "
+    "its output with --videos"
+)
 evaluate = typer.Typer(
     cls=BenchmarkGroup,
     no_args_is_help=True,
@@ -148,7 +149,7 @@ def _make_score_command(default_model: str, fallback: DatasetName | None) -> Cal
         if videos is not None:
             report = _score_folder(videos, prompts, processes or count_cpus())
         else:
-            with _replace_device_advice():
+            with replace_device_advice(_DEVICE_ADVICE):
                 report = _score_model(model, dataset, base, trained, held_out)
         try:
             if out is not None:
@@ -198,22 +199,6 @@ def _score_folder(folder: Path, prompts: Sequence[SpritePrompt], processes: int)
             err=True,
         )
     return report
-
-
-@contextmanager
-def _replace_device_advice() -> Iterator[None]:
-    """Reword errors that recommend `--device`, which the synthetic benchmark does not have."""
-    try:
-        yield
-    except Exception as error:
-        advice = (
-            "Export the prompts with --write-prompts, run `demo-t2v generate` on another device "
-            "and score its output with --videos"
-        )
-        message, count = _DEVICE_ADVICE.subn(advice, str(as_device_error(error) or error))
-        if count:
-            raise EvaluationError(message) from None
-        raise
 
 
 def _score_model(

@@ -36,6 +36,13 @@ _INDIRECT_OPTIONS: Final = (
 )
 """Options that can change the generated video even though they are not marked `shapes_video`."""
 _FLAG: Final = re.compile("[-\u2013\u2014]+[a-z]")
+_HELP: Final = """\
+a dog runs in the park        Generate a video
+a cat jumps --seed 3          Set options, which carry over to later prompts
+--motion-prompt "it dances"   Repeat the last prompt with other options
+--help                        List all options
+quit, or an empty line        Quit
+Outside this mode, `demo-t2v info` lists the characters, actions and scenes of a built-in model."""
 
 
 def run_interactive(context: Any, settings: InferenceConfig, overwrite: bool) -> None:
@@ -47,13 +54,21 @@ def run_interactive(context: Any, settings: InferenceConfig, overwrite: bool) ->
     with suppress(ImportError):  # line editing and history; unavailable on Windows
         import_module("readline")
     typer.echo("Enter a prompt, optionally followed by options, such as: a dog runs --seed 3")
-    typer.echo("Options carry over to later prompts. Enter an empty line to quit.")
+    typer.echo(
+        "Options carry over to later prompts. Enter `help` for help, or an empty line to quit."
+    )
     import_thread = Thread(target=import_module, args=("demo_t2v.inference.runner",), daemon=True)
     import_thread.start()  # import torch while the user types
     initial, code = settings, 0
     loaded: dict[str, Runner] = {}
     try:
         while line := input("> ").strip():
+            command = line.lower().removeprefix("/").removesuffix("()")
+            if command in ("quit", "exit"):
+                break
+            if command in ("help", "?"):
+                typer.echo(_HELP)
+                continue
             with progress_bar("starting", None):
                 import_thread.join()
             with suppress(SystemExit, typer.Exit), handle_cli_errors(), limit_repeated_warnings():
@@ -99,14 +114,12 @@ def _generate(
         if getattr(settings, key) != getattr(initial, key)
     )
     try:
-        work = generate_videos(
+        generate_videos(
             settings, overwrite, loaded=loaded, label=label, has_config_file=has_config_file
         )
     except KeyboardInterrupt:
         loaded.clear()  # the pipeline was interrupted mid-step
         raise
-    for job in () if work.missing else work.jobs:
-        typer.echo(work.folder.get_display_path(work.folder.get_video_path(job)))
 
 
 def _split_prompt_and_options(line: str) -> tuple[str, list[str]]:

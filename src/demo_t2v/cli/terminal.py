@@ -5,6 +5,7 @@ from __future__ import annotations
 import errno
 import logging
 import os
+import re
 import sys
 from collections import Counter
 from collections.abc import Iterator
@@ -20,7 +21,7 @@ from rich.progress import BarColumn, Progress, TextColumn, TimeRemainingColumn
 from rich.segment import Segment
 
 from demo_t2v.core.atomic_io import describe_os_error
-from demo_t2v.core.devices import as_device_error
+from demo_t2v.core.devices import DEVICE_VARIABLE, as_device_error
 from demo_t2v.core.errors import CommandStopped, UserError
 from demo_t2v.core.launch import get_rank
 from demo_t2v.core.messages import escape_control_characters
@@ -234,6 +235,22 @@ def handle_cli_errors() -> Iterator[None]:
     if line:
         typer.echo(f"{ERROR_PREFIX}{escape_control_characters(line)}", err=True)
     sys.exit(code)
+
+
+@contextmanager
+def replace_device_advice(
+    advice: str = f"Set the environment variable {DEVICE_VARIABLE} to cpu",
+) -> Iterator[None]:
+    """Reword errors that recommend `--device`, in a command that does not have that option."""
+    try:
+        yield
+    except Exception as error:
+        message, count = re.subn(
+            r"Use [^.]*?--device", advice, str(as_device_error(error) or error)
+        )
+        if count:
+            raise UserError(message) from None
+        raise
 
 
 def _describe_error(error: Exception) -> tuple[str, int]:

@@ -9,6 +9,8 @@ from dataclasses import replace
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final
 
+import typer
+
 from demo_t2v.cli.options import collect_explicit_options
 from demo_t2v.cli.reporting import report_progress
 from demo_t2v.cli.terminal import progress_bar
@@ -77,9 +79,18 @@ def generate_videos(
         if label:
             jobs = [replace(job, id=f"{job.id}-{label}") for job in jobs]
         work = prepare_workload(settings, jobs, overwrite, loaded, allow_variants=not is_batch)
+    if settings.prompt is not None and not as_json and work.coordinator.is_main:
+        _print_existing_videos(work)
     with report_progress(work, as_json, quiet=quiet) as display:
         work.run(display)
     return work
+
+
+def _print_existing_videos(work: Workload) -> None:
+    missing = set(work.missing)
+    for job in work.jobs:
+        if job not in missing:
+            typer.echo(work.folder.get_display_path(work.folder.get_video_path(job)))
 
 
 def is_override(word: str) -> bool:

@@ -59,3 +59,14 @@ def is_checkpoint(path: Path) -> bool:
     if path.name in (RAW_WEIGHTS, EMA_WEIGHTS):
         return (path.parent / STATE_FILE).is_file()
     return (path / STATE_FILE).is_file() or (path / RAW_WEIGHTS).is_file()
+
+
+def get_run_folder(path: Path) -> Path | None:
+    """Return the run folder if `path` is where its final model or one of its checkpoints would be.
+
+    `path` may also name a weight file in such a folder, and does not have to exist.
+    """
+    folder = path.parent if path.suffix == ".safetensors" else path
+    if is_in_checkpoints_folder(folder):
+        return folder.parents[1]
+    return folder.parent if folder.name == FINAL_FOLDER else None

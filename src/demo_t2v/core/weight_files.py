@@ -12,7 +12,7 @@ from demo_t2v.core.atomic_io import path_exists
 from demo_t2v.core.checkpoint_layout import (
     CHECKPOINTS_FOLDER,
     FINAL_FOLDER,
-    is_in_checkpoints_folder,
+    get_run_folder,
     list_step_folders,
 )
 from demo_t2v.core.errors import UserError
@@ -59,12 +59,13 @@ def find_weight_file(
         return file
     alternatives = f"a file, a folder that contains {weight_name}, or a Hub repository (org/name)"
     if latest := _find_latest_output_folder(path, names):
-        alternatives = str(latest)
+        is_final = latest.name == FINAL_FOLDER
+        alternatives = str(latest) if is_final else f"{latest}, the latest checkpoint of this run"
     missing = error(f"Could not find the {what} {file}. Use {alternatives}.")
     is_repo_id = (
         not path.is_absolute() and len(path.parts) == 2 and path.suffix != Path(weight_name).suffix
     )
-    if path_exists(path) or not is_repo_id:
+    if latest or path_exists(path) or not is_repo_id:
         raise missing
     from demo_t2v.core.hub import RepositoryError, download
 
@@ -136,10 +137,9 @@ def diagnose_download(file: Path) -> str | None:
 def _find_latest_output_folder(path: Path, names: Sequence[str]) -> Path | None:
     """Return a training run's latest output folder that contains one of the files in `names`.
 
-    `path` may be the run folder, or the path of one of its checkpoints, even if that checkpoint has
-    been deleted.
+    `path` may be the run folder, or one of its output folders, even if that folder does not exist.
     """
-    run = path.parents[1] if is_in_checkpoints_folder(path) else path
+    run = get_run_folder(path) or path
     folders = (run / FINAL_FOLDER, *list_step_folders(run / CHECKPOINTS_FOLDER))
     return next(
         (folder for folder in folders if _find_first_existing(folder, names).is_file()), None

@@ -15,9 +15,6 @@ from typing import TYPE_CHECKING, Any, Final
 from demo_t2v.backbones.specs import get_spec
 from demo_t2v.config import InferenceConfig
 from demo_t2v.core.atomic_io import describe_broken_link, path_exists
-from demo_t2v.core.checkpoint_layout import (
-    is_in_checkpoints_folder,
-)
 from demo_t2v.core.devices import resolve_device
 from demo_t2v.core.messages import quote_value, warn_once
 from demo_t2v.loaders.base_model import find_built_in_base
@@ -39,9 +36,9 @@ from demo_t2v.model_zoo.readers import OFFICIAL_REPOSITORIES, read_json_object
 from demo_t2v.model_zoo.readers import is_official_checkpoint as is_official_checkpoint
 from demo_t2v.model_zoo.training_runs import (
     Checkpoint,
+    check_run_output_exists,
     find_latest_weights,
     is_training_output,
-    list_checkpoints,
 )
 
 if TYPE_CHECKING:
@@ -181,6 +178,7 @@ def _find_folder(
     if name and is_training_output(folder):
         check({"_class_name": "DemoPipeline"})
         return resolve_training_output(folder, to_train)
+    check_run_output_exists(folder)
     check_local_layout(name, folder)
     if is_official_checkpoint(name):
         check({"_class_name": "DemoPipeline"})
@@ -205,8 +203,6 @@ def _find_folder(
             hint = f"Run `bash models/download.sh`, or use {accepted}."
         if is_folder and _holds_lora(folder):
             problem, hint = "is a LoRA, not a model", "Pass it with `--lora` instead."
-        elif is_in_checkpoints_folder(folder) and (saved := list_checkpoints(folder.parent)):
-            hint = f"The latest checkpoint of this run is {saved[0]}."
         elif is_folder and (folder / "metrics.jsonl").is_file():
             problem = "is a training run without a checkpoint"
             hint = "Wait for its first checkpoint, or stop the run with Ctrl-C to save one."

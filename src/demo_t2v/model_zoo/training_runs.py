@@ -16,12 +16,14 @@ from typing import Any
 
 from safetensors import SafetensorError, safe_open
 
+from demo_t2v.core.atomic_io import path_exists
 from demo_t2v.core.checkpoint_layout import (
     CHECKPOINTS_FOLDER,
     EMA_WEIGHTS,
     FINAL_FOLDER,
     RAW_WEIGHTS,
     STATE_FILE,
+    get_run_folder,
     is_checkpoint,
     list_step_folders,
 )
@@ -116,6 +118,13 @@ def list_checkpoints(path: Path) -> list[Path]:
     """List the checkpoints in a run folder or in its `checkpoints` folder, latest first."""
     folder = path if path.name == CHECKPOINTS_FOLDER else path / CHECKPOINTS_FOLDER
     return [*filter(is_checkpoint, list_step_folders(folder))]
+
+
+def check_run_output_exists(path: Path) -> None:
+    """If `path` is a run's missing final model or checkpoint, name the latest one in an error."""
+    run = get_run_folder(path)
+    if run is not None and not path_exists(path) and (saved := list_checkpoints(run)):
+        raise ModelError(f"{path} was not found. The latest checkpoint of this run is {saved[0]}.")
 
 
 def is_training_output(path: Path) -> bool:

@@ -7,6 +7,7 @@ accepted as aliases.
 from __future__ import annotations
 
 import logging
+import os
 from collections.abc import Mapping, Sequence
 from functools import cache, partial
 from pathlib import Path
@@ -14,8 +15,7 @@ from typing import Annotated, Final
 
 from pydantic import Field
 
-from demo_t2v.core.checkpoint_layout import is_in_checkpoints_folder
-from demo_t2v.core.devices import is_cpu_training
+from demo_t2v.core.devices import DEVICE_VARIABLE, is_cpu_training
 from demo_t2v.core.host_memory import check_frames_fit
 from demo_t2v.core.launch import get_rank, is_distributed_launch
 from demo_t2v.loaders.model_folder import (
@@ -26,7 +26,7 @@ from demo_t2v.loaders.model_folder import (
     resolve_model_name,
 )
 from demo_t2v.model_zoo.readers import HUB_ID, is_official_checkpoint
-from demo_t2v.model_zoo.training_runs import is_training_output
+from demo_t2v.model_zoo.training_runs import check_run_output_exists, is_training_output
 from demo_t2v.training.config.base import TrainConfig
 from demo_t2v.training.config.datasets import (
     AnyDataset,
@@ -142,11 +142,11 @@ def resolve_models(config: AnyTrainConfig) -> AnyTrainConfig:
 def _resolve_folder(name: str, kinds: Sequence[str]) -> Path:
     """Resolve a name to a model folder, or to a component folder whose type is in `kinds`."""
     path = Path(name)
+    check_run_output_exists(path)
     if (
         resolve_model_name(name, "local component") != path
         or is_official_checkpoint(name)
         or is_training_output(path)
-        or (is_in_checkpoints_folder(path) and not path.exists())
     ):
         from demo_t2v.model_zoo.resolve import resolve
 
@@ -175,5 +175,6 @@ def adapt_config_to_device(config: AnyTrainConfig) -> AnyTrainConfig:
     uses_fp16 = config.mixed_precision == "fp16"
     if get_rank() == 0 and (uses_fp16 or is_distributed_launch()):
         precision = " in float32 instead of float16" if uses_fp16 else ""
-        _log.warning("No GPU found. Training on the CPU%s.", precision)
+        reason = "" if os.environ.get(DEVICE_VARIABLE) == "cpu" else "No GPU found. "
+        _log.warning("%sTraining on the CPU%s.", reason, precision)
     return config.model_copy(update={"mixed_precision": "no"}) if uses_fp16 else config

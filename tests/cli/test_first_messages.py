@@ -1,0 +1,67 @@
+"""What a newcomer is told about a repeated prompt, an unsupported prompt and an unfinished run."""
+
+import json
+from pathlib import Path
+
+import pytest
+
+from demo_t2v.cli.terminal import replace_device_advice
+from demo_t2v.core.errors import UserError
+from demo_t2v.core.messages import warn_once
+from demo_t2v.loaders.model_folder import WEIGHT_NAME
+from helpers import in_process
+from helpers.program import assert_one_line
+
+QUICK = ("--steps", 1, "--frames", 2)
+
+
+@pytest.mark.parametrize("prompt", ["a dog runs", "a frog jumps"])
+def test_a_rerun_prints_the_existing_path(tmp_path, prompt):
+    def generate(*options):
+        return in_process.run(tmp_path, "generate", prompt, *QUICK, *options).stdout
+
+    first = generate()
+    variant = generate("--motion-strength", 0)
+    assert (tmp_path / first.strip()).is_file()
+    assert generate() == generate("--quiet") == first
+    assert generate("--motion-strength", 0) == variant != first
+    assert len(set(generate("--repeat", 2).splitlines())) == 2
+    assert json.loads(generate("--json"))["skipped"] == 1
+
+
+@pytest.mark.parametrize("options", [(), ("--model", "tiny")])
+def test_other_models_are_named_once(tmp_path, caplog, options):
+    warn_once.cache_clear()
+    prompts = "a cat playing with a ball\na cat jumps on the bed\n"
+    (tmp_path / "prompts.txt").write_text(prompts, encoding="utf-8")
+    in_process.run(tmp_path, "generate", "--prompts", "prompts.txt", *QUICK, *options)
+    assert "tiny cannot show 'ball'." in caplog.messages
+    assert caplog.text.count("(Ryan-PR/DEMO), Wan and LTX accept any prompt") == 1
+
+
+@pytest.mark.parametrize("run", ["runs/mine", "mine"])  # `mine/final` looks like a Hub repository
+@pytest.mark.parametrize(
+    "command",
+    [
+        "generate dog --lora {}",
+        f"generate dog --model tiny --lora {{}}/{WEIGHT_NAME}",
+        "generate dog --model {}",
+        "info --model {}",
+        "convert {} out",
+        "train --clips . --name next --model {}",
+    ],
+)
+def test_a_missing_final_folder_names_the_latest_checkpoint(tmp_path, run, command):
+    for step in ("00000050", "00000100"):
+        checkpoint = tmp_path / run / "checkpoints" / step
+        checkpoint.mkdir(parents=True)
+        (checkpoint / "state.json").touch()
+        (checkpoint / WEIGHT_NAME).touch()
+    done = in_process.run(tmp_path, *command.format(f"{run}/final").split())
+    assert_one_line(done, 2, str(Path(run, "checkpoints", "00000100")))
+
+
+def test_commands_without_a_device_option_do_not_recommend_it():
+    advice = r"Set the environment variable DEMO_T2V_DEVICE to cpu, or set PYTORCH"
+    with pytest.raises(UserError, match=advice), replace_device_advice():
+        raise NotImplementedError("Conv3D is not supported on MPS")
