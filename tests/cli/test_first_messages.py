@@ -1,6 +1,7 @@
 """What a newcomer is told about a repeated prompt, an unsupported prompt and an unfinished run."""
 
 import json
+import re
 from pathlib import Path
 
 import pytest
@@ -18,15 +19,19 @@ QUICK = ("--steps", 1, "--frames", 2)
 @pytest.mark.parametrize("prompt", ["a dog runs", "a frog jumps"])
 def test_a_rerun_prints_the_existing_path(tmp_path, prompt):
     def generate(*options):
-        return in_process.run(tmp_path, "generate", prompt, *QUICK, *options).stdout
+        done = in_process.run(tmp_path, "generate", prompt, *QUICK, *options)
+        return done.stdout.strip(), re.findall(r"Already generated: (\S+)", done.stderr)
 
-    first = generate()
-    variant = generate("--motion-strength", 0)
-    assert (tmp_path / first.strip()).is_file()
-    assert generate() == generate("--quiet") == first
-    assert generate("--motion-strength", 0) == variant != first
-    assert len(set(generate("--repeat", 2).splitlines())) == 2
-    assert json.loads(generate("--json"))["skipped"] == 1
+    first, existing = generate()
+    assert (tmp_path / first).is_file()
+    assert existing == []
+    variant, _ = generate("--motion-strength", 0)
+    assert generate() == ("", [first])
+    assert generate("--motion-strength", 0) == ("", [variant])
+    assert generate("--repeat", 2) == (first.replace("-0.", "-1."), [first])
+    assert generate("--quiet") == ("", [])
+    report, existing = generate("--json")
+    assert (json.loads(report)["skipped"], existing) == (1, [])
 
 
 @pytest.mark.parametrize("options", [(), ("--model", "tiny")])

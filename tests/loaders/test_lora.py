@@ -289,7 +289,9 @@ def test_error_suggests_another_lora_from_the_same_run(saved: Path, tmp_path: Pa
     for step in (200, 300):
         shutil.copytree(saved, checkpoints / f"{step:08}")
     for source in (tmp_path, checkpoints / "00000100"):
-        with pytest.raises(UserError, match=rf"Use {path_pattern(checkpoints)}.00000300\.$"):
+        with pytest.raises(
+            UserError, match=rf"Use {path_pattern(checkpoints)}.00000300, the latest"
+        ):
             find_lora_file(source)
     shutil.copytree(saved, tmp_path / "final")
     with pytest.raises(UserError, match=rf"Use {re.escape(str(tmp_path / 'final'))}\.$"):

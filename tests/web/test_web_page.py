@@ -259,7 +259,7 @@ def test_model_selector(visitor, tmp_path):
 
         other.request("a deer runs", Steps=1, Frames=2)
         assert other.videos(1)
-        expect(other.status.get_by_role("note")).to_contain_text("horse")
+        expect(other.status.get_by_role("note")).to_contain_text(["horse", "accept any prompt"])
         assert "horse" in other.command
         check_layout(other, ["body"])
         emulate(other, "desktop")

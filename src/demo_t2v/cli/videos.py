@@ -79,7 +79,7 @@ def generate_videos(
         if label:
             jobs = [replace(job, id=f"{job.id}-{label}") for job in jobs]
         work = prepare_workload(settings, jobs, overwrite, loaded, allow_variants=not is_batch)
-    if settings.prompt is not None and not as_json and work.coordinator.is_main:
+    if settings.prompt is not None and not (as_json or quiet) and work.coordinator.is_main:
         _print_existing_videos(work)
     with report_progress(work, as_json, quiet=quiet) as display:
         work.run(display)
@@ -87,10 +87,12 @@ def generate_videos(
 
 
 def _print_existing_videos(work: Workload) -> None:
+    """Print to stderr, because scripts rely on stdout listing only new files."""
     missing = set(work.missing)
     for job in work.jobs:
         if job not in missing:
-            typer.echo(work.folder.get_display_path(work.folder.get_video_path(job)))
+            path = work.folder.get_display_path(work.folder.get_video_path(job))
+            typer.echo(f"Already generated: {path}", err=True)
 
 
 def is_override(word: str) -> bool:
