@@ -10,7 +10,10 @@ import torch
 from diffusers import WanPipeline
 
 from demo_t2v.config import load
+from demo_t2v.data.video import read_video
 from demo_t2v.pipeline import DemoPipeline
+from demo_t2v.synthetic.toys.classifier import classify_toys
+from demo_t2v.synthetic.toys.renderer import ActionSegment, compute_track
 from demo_t2v.training.config import AnyTrainConfig, resolve_models
 from demo_t2v.training.tasks import make_task
 from helpers.program import ROOT
@@ -18,6 +21,7 @@ from helpers.tiny_video_models import wan_components
 
 sys.path.append(str(ROOT / "examples"))
 import generate
+import make_backward_clips
 import train
 import train_wan_lora
 
@@ -42,6 +46,16 @@ def test_generate(tmp_path: Path) -> None:
     seed = torch.Generator().manual_seed(generate.SEED)
     options = {"motion_prompt": generate.MOTION, "generator": seed, "output_type": "latent"}
     assert torch.equal(latents, pipe(generate.CONTENT, **options).frames)
+
+
+def test_backward_clips_face_right_and_travel_left(tmp_path, monkeypatch):
+    monkeypatch.setattr(make_backward_clips, "CAPTIONS", make_backward_clips.CAPTIONS[:1])
+    make_backward_clips.main(tmp_path)
+    found = classify_toys(read_video(tmp_path / "0.mp4")[0])
+    assert found.figure == "dog"
+    assert found.track.x[0] > found.track.x[8] > found.track.x[-1]
+    assert (found.track.width * compute_track("dog", [ActionSegment("walk")]).width > 0).all()
+    assert (tmp_path / "0.txt").read_text(encoding="utf-8") == "a dog walks in the park"
 
 
 def test_train(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:

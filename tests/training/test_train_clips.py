@@ -129,6 +129,22 @@ def test_one_clip_is_enough_for_several_processes(
     assert config.batch_size == 3
 
 
+@pytest.mark.parametrize(
+    ("model", "overrides", "expected"),
+    [
+        (None, "", (200, 20, 7e-3, 4, 0)),
+        ("sprites", "", (100, 10, 3e-3, 1, 0.1)),
+        ("tiny", "num_steps=100 lr=3e-3 timestep_shift=1 p_zero=0.1", (100, 10, 3e-3, 1, 0.1)),
+    ],
+)
+def test_only_new_runs_of_tiny_get_the_motion_settings(clips, tmp_path, model, overrides, expected):
+    with contextlib.chdir(tmp_path):
+        lora_config.write_lora_config(clips, "mine", model, overrides.split())
+        config = load(AnyTrainConfig, lora_config.write_lora_config(clips, "mine"))
+    keys = ("num_steps", "warmup_steps", "lr", "timestep_shift", "p_zero")
+    assert tuple(getattr(config, key) for key in keys) == expected
+
+
 def test_long_videos_get_more_steps(flat_folder: Path, tmp_path: Path) -> None:
     write_video(np.zeros((400, 32, 32, 3), np.uint8), tmp_path / "long.mp4", 8, "mp4")
     (tmp_path / "long.txt").write_text("a dog")

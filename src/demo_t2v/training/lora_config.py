@@ -47,6 +47,12 @@ CHECKPOINT_INTERVAL: Final = 50
 MIN_EPOCHS: Final = 5
 """Minimum number of passes over all clips when long videos are split."""
 LORA: Final = LoraTrainingOptions(target="network", rank=8)
+TINY_MIN_STEPS: Final = 200
+TINY_SETTINGS: Final = {"lr": 7e-3, "timestep_shift": 4, "p_zero": 0}
+"""Settings with which `tiny` learns a new motion, measured with `benchmarks/new_motion.py`.
+
+The high-noise timesteps determine the motion, and a model without CFG needs no prompt dropout.
+"""
 GPU_SETTINGS: Final[dict[int, dict[str, Any]]] = {
     8: {"batch_size": 1, "num_frames": 8, "preview_prompts": []},  # previews do not fit
     24: {"batch_size": 4},
@@ -147,8 +153,12 @@ def _get_default_model() -> str:
     return str(BUILT_IN[DEFAULT_MODEL]) if is_shadowed else DEFAULT_MODEL
 
 
+def _get_model_folder(model: str) -> Path:
+    return get_built_in_folder(model, "local component") or Path(model)
+
+
 def _is_built_in(model: str) -> bool:
-    return (get_built_in_folder(model, "local component") or Path(model)) in BUILT_IN.values()
+    return _get_model_folder(model) in BUILT_IN.values()
 
 
 def _derive_name(clips: Path) -> str:
@@ -209,7 +219,8 @@ def _build_defaults(clips: Path, name: str, model: str, overrides: Sequence[str]
     # For models that are not built in, use common LoRA settings, which have not been tested.
     epochs, lr = (20, 3e-3) if _is_built_in(model) else (100, 1e-4)
     samples = max(epochs * len(videos), MIN_EPOCHS * count)
-    steps = max(MIN_STEPS, samples // batch_size)
+    is_tiny = _get_model_folder(model) == BUILT_IN[DEFAULT_MODEL]
+    steps = max(TINY_MIN_STEPS if is_tiny else MIN_STEPS, samples // batch_size)
     dataset = {
         "type": "folder",
         "folder": clips,
@@ -231,6 +242,7 @@ def _build_defaults(clips: Path, name: str, model: str, overrides: Sequence[str]
         **device,
         "batch_size": batch_size,
         "lr": lr,
+        **(TINY_SETTINGS if is_tiny else {}),
         "ema_decay": None,
         "text_motion_weight": 0,
         "regularization_weight": 0,
