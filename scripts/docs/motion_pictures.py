@@ -4,7 +4,10 @@ python scripts/docs/motion_pictures.py --method docs/motion.webp --model tiny
 python scripts/docs/motion_pictures.py --figures docs/tiny.webp --model tiny
 python scripts/docs/motion_pictures.py --timelines docs/timeline.webp
 python scripts/docs/motion_pictures.py --handles docs/handles.webp
+python scripts/docs/motion_pictures.py --lora docs/lora.webp --model tiny
+python scripts/docs/motion_pictures.py --token docs/token.webp
 
+`--lora` and `--token` read the outputs of the examples in docs/training.md and docs/motion.md.
 The default model is `sprites`. Without a flag, its motion branch is compared off and on.
 """
 
@@ -22,6 +25,7 @@ import torch
 from numpy.typing import NDArray
 from PIL import Image, ImageDraw, ImageFont
 
+from demo_t2v.data.video import read_video
 from demo_t2v.inference.runner import to_uint8
 from demo_t2v.model_zoo.resolve import load_pipeline
 from demo_t2v.pipeline import DemoPipeline
@@ -91,6 +95,12 @@ ACTION_TIMELINES: Final = (
     ("a horse in the field", ("it walks to the right", "it jumps")),
     ("a car in the desert", ("it drives to the left", "it drives to the right")),
 )
+LORA_PROMPTS: Final = (
+    "a tiger walks in the city",
+    "an elephant walks in the field",
+    "a woman walks in the park",
+)
+TOKEN_PROMPTS: Final = ("a car at night", "a mushroom on the sand")
 COLUMNS: Final = 4
 GAP: Final = 6  # in pixels, like the two heights below
 CAPTION_HEIGHT: Final = 34
@@ -208,6 +218,28 @@ def method(pipeline: DemoPipeline) -> list[Panel]:
     ]
 
 
+def lora(pipeline: DemoPipeline) -> list[Panel]:
+    """Compare characters that are not in the training clips without and with the LoRA."""
+    before = make_videos(pipeline, LORA_PROMPTS)
+    pipeline.load_lora_weights("runs/backward/final")
+    after = make_videos(pipeline, LORA_PROMPTS)
+    captions = [[prompt] for prompt in LORA_PROMPTS]
+    return draw_pairs(("Before", "With the LoRA"), [before, after], captions)
+
+
+def token(pipeline: DemoPipeline) -> list[Panel]:
+    """Show a clip that a motion token was learned from, and other objects with that token."""
+    clip, _ = read_video(min(Path("outputs/frog").glob("*.mp4")))
+    before = make_videos(pipeline, TOKEN_PROMPTS)
+    pipeline.load_motion_token("hop.safetensors")
+    after = make_videos(pipeline, TOKEN_PROMPTS, motion_prompt=["<hop>"] * len(TOKEN_PROMPTS))
+    captions = [[prompt] for prompt in TOKEN_PROMPTS]
+    return [
+        Panel(["Training clip"], 1, clip[None], [["a frog on the grass"]]),
+        *draw_pairs(("Prompt only", "With <hop>"), [before, after], captions),
+    ]
+
+
 def figures(pipeline: DemoPipeline) -> list[Panel]:
     """Show one video of each character."""
     videos = make_videos(pipeline, [" ".join(parts) for parts in FIGURES])
@@ -268,7 +300,7 @@ def main() -> None:
     parser.add_argument("file", type=Path)
     parser.add_argument("--model", default="sprites")
     kinds = parser.add_mutually_exclusive_group()
-    for kind in (method, timelines, handles, figures):
+    for kind in (method, timelines, handles, figures, lora, token):
         flag = f"--{kind.__name__}"
         kinds.add_argument(flag, dest="kind", action="store_const", const=kind)
     parser.set_defaults(kind=motion_branch)

@@ -15,12 +15,11 @@ from helpers import in_process
 from helpers.program import ROOT, assert_one_line
 
 PROMPT = "a dog runs in the park"
-QUICK_START = re.findall(
-    r"^demo-t2v generate (\S.*)", (ROOT / "README.md").read_text("utf-8"), re.M
-)
+README = (ROOT / "README.md").read_text("utf-8")
+QUICK_START = re.findall(r"^demo-t2v generate (\S.*)", README.partition("## Web UI")[0], re.M)
 README_OPTIONS = [
     option
-    for cell in re.findall(r"^\| (`--[^|]*) \|", (ROOT / "README.md").read_text("utf-8"), re.M)
+    for cell in re.findall(r"^\| (`--[^|]*) \|", README, re.M)
     for option in re.findall(r"`(--\S+ [^`]+)`", cell)
 ]
 
@@ -47,7 +46,7 @@ def shorten(line: str) -> list[str]:
 
 
 def test_the_readme_has_the_prompt_and_an_option_table() -> None:
-    assert f'generate "{PROMPT}"' in (ROOT / "README.md").read_text("utf-8")
+    assert f'generate "{PROMPT}"' in README
     assert len(README_OPTIONS) >= 8
 
 

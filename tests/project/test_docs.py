@@ -145,7 +145,9 @@ def check(words: list[str], whole: bool = True) -> None:
 def test_cli_accepts_every_documented_command(file: Path) -> None:
     for _, text in blocks(file, "sh", "console"):
         for words in commands(text):
-            if words[0] not in OTHERS and words[:2] != ["bash", "models/download.sh"]:
+            if words[0] == "python" and words[1].endswith(".py"):
+                assert (ROOT / words[1]).is_file()
+            elif words[0] not in OTHERS and words[:2] != ["bash", "models/download.sh"]:
                 check(asked(words))
     for text in INLINE.findall(BLOCK.sub("", file.read_text(encoding="utf-8"))):
         check(asked(shlex.split(text)), whole=False)
@@ -262,7 +264,7 @@ def run(kind: str, text: str, folder: Path) -> None:
 )
 def test_code_blocks_run(file: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     link_or_copy(tmp_path / "src", ROOT / "src")
-    for name in ("configs", "prompts", "scripts"):
+    for name in ("configs", "examples", "prompts", "scripts"):
         shutil.copytree(ROOT / name, tmp_path / name)
     few = (ROOT / "prompts/examples.csv").read_text(encoding="utf-8").splitlines()[:4]
     (tmp_path / "prompts/examples.csv").write_text("\n".join(few), encoding="utf-8")
