@@ -122,8 +122,8 @@ def animations() -> None:
 def explanation() -> None:
     with tempfile.TemporaryDirectory() as folder:
         picture = Path(folder) / "explanation.png"
-        prompts = "a frog moves to the left in the sky", "--against", "a frog falls in the sky"
-        run("-m", "demo_t2v", "explain", *prompts, "--model", "sprites", "--out", picture)
+        prompts = "a dog runs in the park", "--against", "a dog jumps"
+        run("-m", "demo_t2v", "explain", *prompts, "--out", picture)
         save_webp(picture, DOCS / "explain.webp")
 
 
