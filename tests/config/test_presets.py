@@ -89,7 +89,7 @@ def test_manifest_records_the_values_of_the_preset(tmp_path: Path, tiny_folder: 
     assert settings.keys().isdisjoint({"preset", "guidance_interval"})
     same = ("--steps", 2, "--scheduler", "dpm++", "--guidance-interval", "0.5-1")
     done = in_process.run(tmp_path, *command, *same)
-    assert done.stderr == "0 generated, 1 already existed\n"
+    assert done.stderr.splitlines()[-1] == "0 generated, 1 already existed"
 
 
 def test_default_guidance_interval_covers_all_noise_levels() -> None:

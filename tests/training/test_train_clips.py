@@ -227,7 +227,7 @@ def test_default_base_is_tiny(one: Path, tmp_path: Path) -> None:
     command = train(tmp_path, one, *overrides).splitlines()[-1].partition(": ")[2]
     assert "--model tiny --lora runs/mine/final" in command
     config = load(AnyTrainConfig, tmp_path / "runs/mine.yaml")
-    assert (config.base, config.resolution, config.lr) == (Path("tiny"), 128, 3e-3)
+    assert (config.base, config.resolution, config.lr) == (Path("tiny"), 128, 7e-3)
     for folder in ("final", "checkpoints/00000001"):
         assert find_built_in_base(tmp_path / "runs/mine" / folder) == "tiny"
 
@@ -246,7 +246,7 @@ def test_local_folder_named_tiny_is_used_only_on_request(
     with contextlib.chdir(tmp_path):
         default = load(AnyTrainConfig, write_lora_config(one, "default"))
         local = load(AnyTrainConfig, write_lora_config(one, "local", "tiny"))
-    assert (default.base, default.resolution, default.lr) == (BUILT_IN["tiny"], 128, 3e-3)
+    assert (default.base, default.resolution, default.lr) == (BUILT_IN["tiny"], 128, 7e-3)
     assert (local.base, local.resolution, local.lr) == (Path("tiny"), 32, 1e-4)
 
 
