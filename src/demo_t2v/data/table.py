@@ -16,13 +16,9 @@ from demo_t2v.core.launch import get_rank
 from demo_t2v.core.messages import quote_value
 from demo_t2v.core.text_files import open_text, strip_code_fence
 from demo_t2v.data.file_types import TABLE_EXTENSIONS as TABLE_EXTENSIONS
-from demo_t2v.data.table_formats import (
-    convert_to_rows,
-    read_json,
-    read_parquet,
-    read_workbook,
-    read_yaml,
-)
+from demo_t2v.data.table_formats import convert_to_rows, read_json, read_parquet, read_yaml
+from demo_t2v.data.table_titles import HeaderCandidate, choose_header
+from demo_t2v.data.table_workbooks import Worksheet, convert_to_csv_value, read_worksheet
 
 _SEPARATORS: Final = {",": "commas", ";": "semicolons", "\t": "tabs", "|": "pipes"}
 _WORKBOOK_SIGNATURES: Final = (b"PK\x03\x04", b"\xd0\xcf\x11\xe0")
@@ -170,7 +166,7 @@ class Table:
         start = stream.read(4)
         stream.seek(0)
         if start in _WORKBOOK_SIGNATURES:
-            return self._parse_sheet(read_workbook(stream, self.name))
+            return self._parse_sheet(read_worksheet(stream, self.name))
         if start == _PARQUET_SIGNATURE:
             return self._parse_mappings(read_parquet(stream, self.name))
         text = open_text(stream, self.name)
@@ -212,7 +208,7 @@ class Table:
         return not any(column.required and index is None for column, index in pairs)
 
     def _check_header(self, header: Sequence[Any], found: Sequence[int | None]) -> None:
-        """Raise UserError if a required column is missing, and warn about unused columns."""
+        """Raise UserError if a required column is missing or repeated. Warn about unused ones."""
         for column, index in zip(self.columns, found, strict=True):
             if column.required and index is None:
                 names, required_column = (
@@ -228,6 +224,12 @@ class Table:
                         f"{self.name} has no {required_column} column. Found these columns: "
                         f"{names:.100}"
                     )
+        written = [_format_cell(cell).casefold() for cell in header]
+        if self.free and found[0] is not None and written.count(written[found[0]]) > 1:
+            raise UserError(
+                f"{self.name} has several `{written[found[0]]}` columns. Rename or remove all but "
+                "one."
+            )
         unused = [_format_cell(cell) for index, cell in enumerate(header) if index not in found]
         if self.name_unused and any(unused) and get_rank() == 0:
             names = ", ".join(f"`{cell}`" for cell in unused if cell)
@@ -288,31 +290,75 @@ class Table:
             yield from convert_to_rows(nested[0], self.name) if len(nested) == 1 else [first]
         yield from rows
 
-    def _parse_sheet(self, rows: Sequence[Sequence[Any]]) -> Iterator[Record]:
+    def _parse_sheet(self, sheet: Worksheet) -> Iterator[Record]:
         """Yield the rows of a worksheet."""
-        filled = [
-            (line, row) for line, row in enumerate(rows, start=1) if any(map(_format_cell, row))
-        ]
-        headers = [self._find_columns(row) for _, row in filled[:_MAX_HEADER_ROWS]]
-        starts = [n for n, found in enumerate(headers) if self._has_required_columns(found)]
-        if self.any_header:
-            starts += [n for n in range(len(headers)) if _count_nonempty_cells(filled[n][1]) > 1]
-        first = starts[0] if starts else 0
-        header = tuple(map(_format_cell, filled[first][1])) if filled else ()
-        found = self._find_columns(header)
-        self._check_header(header, found)
+        texts = ([*map(_format_cell, map(convert_to_csv_value, row))] for row in sheet.rows)
+        filled = [(line, row) for line, row in enumerate(texts, start=1) if any(row)]
+        head = [self._make_candidate(*row) for row in filled[:_MAX_HEADER_ROWS] or [(1, [""])]]
+        first = self._find_sheet_header(head)
+        header = tuple(first.cells)
+        is_list = self.free and not first.known and all(len(row.filled) == 1 for row in head)
+        # The first of several sheets may hold notes rather than a list.
+        if is_list and sheet.is_only_sheet and " " in "".join(header):
+            self._warn_about_missing_header()
+            yield from self._parse_list(" ".join(map(_format_cell, row)) for row in sheet.rows)
+            return
+        self._check_header(header, first.found)
+        names = [*map(normalize_column_name, header)]
+        rows = sheet.fill_merged_cells(first.line)
         comments: list[int] = []
-        for number, (line, row) in enumerate(filled[first + 1 :], start=1):
-            if _NON_DATA.match(" ".join(filter(None, map(_format_cell, row)))):
+        number = 0
+        for line, cells in filled[head.index(first) + 1 :]:
+            errors = [get_spreadsheet_error(cell) for cell in cells if cell]
+            if all(errors) and not cells[first.found[0] or 0]:  # a formula in an unused row
+                warn_about_spreadsheet_error(f"{self.name}, line {line}", str(errors[0]))
+                continue
+            number += 1
+            is_header = header[-1] in cells[-1] and [*map(normalize_column_name, cells)] == names
+            if is_header or _NON_DATA.match(" ".join(filter(None, cells))):
                 comments.append(line)
                 continue
-            yield Record(f"{self.name}, row {number} (line {line})", row, number, header, found)
+            where = f"{self.name}, row {number} (line {line})"
+            values = [*map(convert_to_csv_value, rows[line - 1])]
+            yield Record(where, values, number, header, first.found)
         self._warn_about_comments(comments)
+
+    def _find_sheet_header(self, rows: Sequence[HeaderCandidate]) -> HeaderCandidate:
+        """Choose the header among the first rows of a worksheet."""
+        for index, row in enumerate(rows):
+            if self._has_required_columns(row.found):
+                return choose_header(rows[index:], self.name) if self.free else row
+        wide = [row for row in rows if len(row.filled) > 1]
+        return wide[0] if wide else rows[0]
+
+    def _make_candidate(
+        self, line: int, cells: Sequence[str], delimiter: str = ""
+    ) -> HeaderCandidate:
+        found = self._find_columns(cells)
+        is_exact = normalize_column_name(cells[found[0] or 0]) == self.columns[0].names[0]
+        return HeaderCandidate(line, cells, found, is_exact, delimiter)
+
+    def _skip_title(
+        self, first: HeaderCandidate, lines: Sequence[str]
+    ) -> tuple[int, str, list[str]]:
+        """Apply `choose_header` to delimited text, and return its choice as `_find_header` does."""
+        delimiters = [first.delimiter] if len(first.cells) > 1 else [*_SEPARATORS]
+        rows = [first]
+        for line, text in enumerate(lines[first.line :], start=first.line + 1):
+            splits = [self._make_candidate(line, _split_record([text], d), d) for d in delimiters]
+            row = max(splits, key=lambda split: split.known)
+            if row.filled and not _NON_DATA.match(text):
+                rows.append(row)
+        header = choose_header(rows, self.name)
+        return header.line - 1, header.delimiter, [*header.cells]
 
     def _parse_delimited(self, text: TextIO) -> Iterator[Record]:
         """Yield the rows of comma-, semicolon-, tab- or pipe-delimited text."""
         head = [*islice(text, _MAX_HEADER_ROWS)]
         index, delimiter, header = self._find_header(head)
+        if index is not None and self.free:
+            first = self._make_candidate(index + 1, header, delimiter)
+            index, delimiter, header = self._skip_title(first, head)
         if index is None and self.any_header and _count_nonempty_cells(header):
             if not (guess := self._guess_header(head)):
                 yield from self._parse_list([*head, *text])
@@ -321,8 +367,7 @@ class Table:
         # A single cell that contains spaces is a sentence rather than a column name.
         is_text = _count_nonempty_cells(header) == 1 and " " in "".join(header).strip()
         if index is None and (self.listed or (self.free and is_text)):
-            if not self.listed and get_rank() == 0:
-                _log.warning("%s has no header, so each line is read as one entry.", self.name)
+            self._warn_about_missing_header()
             yield from self._parse_list([*head, *text])
             return
         found = self._find_columns(header)
@@ -356,9 +401,11 @@ class Table:
                 continue
             while len(cells) > len(header) and not cells[-1].strip():
                 cells.pop()
+            # A prompt that starts with a space can only be the rest of another text column.
             was_split = (
                 len(cells) <= len(header)
                 and self.free
+                and (len(cells) - 1 != found[0] or len(cells) - 2 in found[2:])
                 and _has_unquoted_delimiter(record, delimiter)
             )
             if len(cells) > len(header) and merge_extra:
@@ -380,6 +427,10 @@ class Table:
                 )
             yield Record(where, cells, number, written, found)
         self._warn_about_comments(comments)
+
+    def _warn_about_missing_header(self) -> None:
+        if not self.listed and get_rank() == 0:
+            _log.warning("%s has no header, so each line is read as one entry.", self.name)
 
     def _warn_about_comments(self, lines: Sequence[int]) -> None:
         """Warn about the comment lines that were skipped."""
@@ -408,18 +459,19 @@ class Table:
                 delimiters = [declared[1]]
                 continue
             candidates = [_split_record([line], delimiter) for delimiter in delimiters]
+            may_be_data = self.listed or _count_nonempty_cells(names) > 1
             for delimiter, cells in zip(delimiters, candidates, strict=True):
-                found = self._find_columns(cells)
-                is_exact = normalize_column_name(cells[found[0] or 0]) == self.columns[0].names[0]
-                if self._has_required_columns(found) and (
-                    is_exact or not self.listed or None not in found[:2]
+                row = self._make_candidate(index + 1, cells)
+                if self._has_required_columns(row.found) and (
+                    row.is_exact or not may_be_data or None not in row.found[:2]
                 ):
                     return index, delimiter, cells
                 required = [column.names[0] for column in self.columns if column.required]
                 if len(cells) == len(required) == 2 and _MEDIA_FILE_NAME.search(cells[0]):
                     return -1, delimiter, required
-            names = names if is_title else max([names, *candidates], key=_count_nonempty_cells)
-            if _count_nonempty_cells(names) > 1 and not self.listed:
+            if not is_title and _count_nonempty_cells(names) <= 1:
+                names = max([names, *candidates], key=_count_nonempty_cells)
+            if _count_nonempty_cells(names) > 1 and not (self.listed or self.free):
                 break
         return None, ",", names
 

@@ -3,55 +3,20 @@
 from __future__ import annotations
 
 import json
-import logging
 from collections.abc import Iterable, Iterator
 from itertools import chain
-from typing import Any, BinaryIO, Final, TextIO
+from typing import Any, BinaryIO, TextIO
 
 from demo_t2v.core.errors import UserError
 from demo_t2v.core.extras import get_install_command
-from demo_t2v.core.launch import get_rank
 from demo_t2v.core.limits import MAX_YAML_TABLE_LENGTH, MAX_YAML_TABLE_VALUES
-from demo_t2v.core.messages import quote_value
 from demo_t2v.core.text_files import parse_json_values
-
-_ENCRYPTED: Final = "EncryptedPackage".encode("utf-16-le")
-"""Name of the internal stream whose presence indicates that a workbook is password-protected."""
-_log = logging.getLogger(__name__)
+from demo_t2v.data.table_workbooks import read_worksheet
 
 
 def read_workbook(stream: BinaryIO, name: str) -> list[list[Any]]:
-    """Read the cells of the first visible, non-empty sheet. Raises UserError on failure."""
-    try:
-        from python_calamine import (
-            CalamineError,
-            CalamineWorkbook,
-            PasswordError,
-            SheetVisibleEnum,
-        )
-    except ImportError:
-        raise UserError(
-            f"Reading the Excel workbook {name} requires an optional dependency. Save the file as "
-            f"CSV, or run: {get_install_command('excel')}"
-        ) from None
-    try:
-        book = CalamineWorkbook.from_filelike(stream)
-        sheets = [
-            sheet for sheet in book.sheets_metadata if sheet.visible == SheetVisibleEnum.Visible
-        ]
-        cells: list[list[Any]] = []
-        for sheet in sheets:
-            cells = book.get_sheet_by_name(sheet.name).to_python(skip_empty_area=False)
-            if any(map(any, cells)):
-                break
-        if len(sheets) > 1 and get_rank() == 0:
-            _log.warning("%s has several sheets. Only %s is read.", name, quote_value(sheet.name))
-    except (CalamineError, OSError) as error:
-        stream.seek(0)
-        if isinstance(error, PasswordError) or _ENCRYPTED in stream.read():
-            raise UserError(f"{name} is password-protected. Save it without a password.") from None
-        raise UserError(f"Cannot read {name} as a workbook ({error}). Save it as CSV.") from None
-    return cells
+    """Return the cells from `read_worksheet`. This name is kept for backward compatibility."""
+    return read_worksheet(stream, name).rows
 
 
 def read_json(text: TextIO, name: str) -> Iterator[dict[str, Any]]:

@@ -43,11 +43,10 @@ class Manifest:
                 return entry
         return None
 
-    def iter_records(self) -> Iterator[dict[str, Any]]:
-        """Yield the last complete record for each file."""
-        return filter(
-            None, (self.get_record(file.decode(errors="replace")) for file in self._positions)
-        )
+    def iter_records(self, name_part: str = "") -> Iterator[dict[str, Any]]:
+        """Yield the last complete record for each file whose name contains `name_part`."""
+        files = (file.decode(errors="replace") for file in self._positions)
+        return filter(None, (self.get_record(file) for file in files if name_part in file))
 
 
 @contextmanager

@@ -128,11 +128,15 @@ class OutputFolder:
         """Return the path of the job's video."""
         return self.path / (self.names.get(job) or make_file_name(job, self.settings["format"]))
 
-    def read_records(self) -> Iterable[Mapping[str, Any]]:
-        """Return the latest manifest record for each file."""
+    def read_records(self, name_part: str = "") -> Iterable[Mapping[str, Any]]:
+        """Return the latest manifest record for each file whose name contains `name_part`."""
         self._fetch_manifest()
         with open_manifest(self.path) as manifest:
-            return [*manifest.iter_records()]
+            return [*manifest.iter_records(name_part)]
+
+    def has_file(self, name: str) -> bool:
+        """Return True if the folder contains a video with this file name."""
+        return self._exists(self.path / name)
 
     def find_missing_jobs(self, jobs: Sequence[Job], overwrite: bool = False) -> list[Job]:
         """Find the jobs that still need to be generated, and fill in `names` and `new`.

@@ -29,6 +29,7 @@ from demo_t2v.inference.default_model import (
 )
 from demo_t2v.inference.folders import open_folder
 from demo_t2v.inference.jobs import Job
+from demo_t2v.inference.legacy_ids import restore_float_ids
 from demo_t2v.inference.manifest import MANIFEST, get_record_settings, open_manifest
 from demo_t2v.inference.mixed_workload import MixedWorkload
 from demo_t2v.inference.workload import Workload
@@ -86,7 +87,9 @@ def prepare_workload(
             if notes:
                 warn_once(OTHER_MODELS_HINT)
         return work
-    records = _read_records(config.out)
+    folder = open_folder(config.out, model="", settings={}, model_hash="")
+    jobs = restore_float_ids(jobs, folder, config)  # routing looks videos up by ID and seed
+    records = folder.read_records()
     if allow_variants:
         records = _prefer_same_settings(records, config)
     routes = route_jobs(config, jobs, records, overwrite, share_model)
@@ -192,10 +195,6 @@ def find_video_model(file: Path) -> ModelChoice | None:
         name = FORMER_DEFAULT_MODEL
     reason = "" if name == DEFAULT_MODEL else f"Using {name} because it generated {file}."
     return ModelChoice(name, reason)
-
-
-def _read_records(out: str) -> Iterable[Mapping[str, Any]]:
-    return open_folder(out, model="", settings={}, model_hash="").read_records()
 
 
 def _prefer_same_settings(

@@ -35,6 +35,7 @@ from demo_t2v.inference.jobs import (
     batch_by_resolution,
     describe_job,
 )
+from demo_t2v.inference.legacy_ids import restore_float_ids
 from demo_t2v.inference.outputs import OutputFolder
 from demo_t2v.inference.prompt_embeds import check_motion_support
 from demo_t2v.loaders.model_folder import BUILT_IN, DEFAULT_MODEL, FORMER_DEFAULT_FINGERPRINT
@@ -169,6 +170,7 @@ class Workload:
                 f"Multiple processes cannot write to the URL {config.out}. Use a shared folder or "
                 "--engine ray."
             )
+        jobs = restore_float_ids(jobs, folder, config)
         coordinator = coordinator or Coordinator.join()
         new_folders = [path for path in (folder.path, *folder.path.parents) if not path.exists()]
         missing = coordinator.find_missing(folder, jobs, overwrite)

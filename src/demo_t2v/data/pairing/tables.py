@@ -185,7 +185,7 @@ class RowReader:
                 key = "/".join(filter(None, (*(format_path(cells[i]) for i in folders), key)))
             parts: Sequence[str] = ()
             if has_parts:
-                parts = [_format_part(cells[content]), _format_part(cells[motion])]
+                parts = [_format_part(cells[i], record.where, warn) for i in (content, motion)]
                 if self._caption is None:
                     captions = parse_captions(" ".join(parts))
             if not captions:
@@ -214,8 +214,12 @@ class RowReader:
         return [next((names.index(n) for n in choice if n in names), -1) for choice in choices]
 
 
-def _format_part(cell: Any) -> str:
-    return "" if get_spreadsheet_error(cell) else next(iter(parse_captions(cell)), "")
+def _format_part(cell: Any, where: str, warn: bool) -> str:
+    """Return a content or motion caption, or an empty string for a spreadsheet error."""
+    error = get_spreadsheet_error(cell)
+    if warn and error and error != "#N/A":
+        warn_once(f"{where}: Ignoring a cell that contains the error {error}.")
+    return "" if error else next(iter(parse_captions(cell)), "")
 
 
 def _resolve_pair_paths(

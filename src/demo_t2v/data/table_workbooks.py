@@ -1,0 +1,167 @@
+"""Read a worksheet from an Excel or LibreOffice workbook.
+
+Calamine reads the values of all formats, but returns error cells as empty. The much slower openpyxl
+recovers the errors of xlsx and xlsm files.
+"""
+
+from __future__ import annotations
+
+import logging
+import re
+import warnings
+from collections.abc import Iterator, Sequence
+from contextlib import closing
+from dataclasses import dataclass
+from typing import Any, BinaryIO, Final
+from zipfile import ZipFile
+
+from demo_t2v.core.errors import UserError, summarize_error
+from demo_t2v.core.extras import get_install_command
+from demo_t2v.core.launch import get_rank
+from demo_t2v.core.messages import quote_value
+
+_ENCRYPTED: Final = "EncryptedPackage".encode("utf-16-le")
+"""Name of the internal stream whose presence indicates that a workbook is password-protected."""
+_ERROR_OR_FORMULA: Final = re.compile(rb"""t=["']e["']|[<:]f[\s/>]""")
+"""Matches the XML of an error cell or a formula."""
+_ROUNDED_FROM: Final = 1e16
+"""Workbooks store numbers as doubles, so integers of this size have lost their last digits."""
+_log = logging.getLogger(__name__)
+
+Position = tuple[int, int]
+"""The zero-based row and column of a cell."""
+
+
+@dataclass(frozen=True)
+class Worksheet:
+    """The cells of a sheet, and the first and last position of each merged range."""
+
+    rows: list[list[Any]]
+    merged: Sequence[tuple[Position, Position]] = ()
+    is_only_sheet: bool = True
+
+    def fill_merged_cells(self, first_row: int) -> list[list[Any]]:
+        """Return the rows with each merged value repeated down the first column of its range.
+
+        Ranges that start above `first_row` belong to the title or header and are ignored.
+        """
+        rows = [[*row] for row in self.rows]
+        for (top, left), (bottom, _) in self.merged:
+            if first_row <= top < len(rows) and left < len(rows[top]):
+                for row in rows[top + 1 : bottom + 1]:
+                    row[left] = rows[top][left]
+        return rows
+
+
+def convert_to_csv_value(cell: Any) -> Any:
+    """Convert a cell to the text that a CSV export contains. Rounded integers remain floats."""
+    if isinstance(cell, bool):
+        return str(cell).upper()
+    if isinstance(cell, float) and cell.is_integer():
+        return str(int(cell)) if abs(cell) < _ROUNDED_FROM else cell
+    return str(cell)
+
+
+def read_worksheet(stream: BinaryIO, name: str) -> Worksheet:
+    """Read the first visible, non-empty sheet. Raises UserError on failure."""
+    try:
+        from python_calamine import (
+            CalamineError,
+            CalamineWorkbook,
+            PasswordError,
+            SheetVisibleEnum,
+        )
+    except ImportError:
+        raise UserError(
+            f"Reading the Excel workbook {name} requires an optional dependency. Save the file as "
+            f"CSV, or run: {get_install_command('excel')}"
+        ) from None
+    title = ""
+    sheet = Worksheet([])
+    try:
+        book = CalamineWorkbook.from_filelike(stream)
+        titles = [s.name for s in book.sheets_metadata if s.visible == SheetVisibleEnum.Visible]
+        for title in titles:
+            content = book.get_sheet_by_name(title)
+            rows = content.to_python(skip_empty_area=False)
+            sheet = Worksheet(rows, content.merged_cell_ranges or (), len(titles) == 1)
+            if any(map(any, rows)):
+                break
+    except (CalamineError, OSError) as error:
+        stream.seek(0)
+        if isinstance(error, PasswordError) or _ENCRYPTED in stream.read():
+            raise UserError(f"{name} is password-protected. Save it without a password.") from None
+        for cell in _find_error_cells(stream, name, title):
+            if cell.value in str(error):  # Calamine rejects newer errors such as #SPILL!
+                raise UserError(
+                    f"{name}, row {cell.row}: Cell {cell.coordinate} contains the spreadsheet "
+                    f"error {cell.value}. Fix or clear the cell."
+                ) from None
+        raise UserError(f"Cannot read {name} as a workbook ({error}). Save it as CSV.") from None
+    if len(titles) > 1:
+        _warn(f"{name} has several sheets. Only {quote_value(title)} is read.")
+    for cell in _find_error_cells(stream, name, title):
+        sheet.rows[cell.row - 1][cell.column - 1] = cell.value
+    return sheet
+
+
+def _find_error_cells(stream: BinaryIO, name: str, title: str) -> list[Any]:
+    """Return openpyxl's error cells of a sheet, and warn about formulas that have no result."""
+    errors = []
+    blank = set()
+    try:
+        if not title or not _has_errors_or_formulas(stream):
+            return []
+        for cell in _iter_cells(stream, title, data_only=True):
+            if cell.data_type == "e" and cell.value:
+                errors.append(cell)
+            elif cell.data_type == "n" and cell.value is None:
+                blank.add(cell.coordinate)
+        cells = _iter_cells(stream, title, data_only=False) if blank else ()
+        formulas = [cell for cell in cells if cell.data_type == "f" and cell.coordinate in blank]
+    except Exception as error:  # openpyxl raises many types, even for styles that it does not know
+        advice = "Save the file as CSV"
+        if isinstance(error, ImportError):
+            advice = f"Run `{get_install_command('excel')}`"
+        _warn(
+            f"{name}: Cells with errors such as #REF! are read as empty "
+            f"({summarize_error(error)}). {advice} to have them reported."
+        )
+        return []
+    if formulas:
+        _warn(
+            f"{name}, row {formulas[0].row}: The formula in {formulas[0].coordinate} has no stored "
+            f"result and is read as empty ({len(formulas):,} in total). Open the workbook in Excel "
+            "or LibreOffice and save it."
+        )
+    return errors
+
+
+def _has_errors_or_formulas(stream: BinaryIO) -> bool:
+    """Return True if the workbook is an xlsx or xlsm file that openpyxl needs to inspect."""
+    stream.seek(0)
+    if stream.read(2) != b"PK":
+        return False
+    with ZipFile(stream) as archive:
+        parts = [part for part in archive.namelist() if re.fullmatch(r"xl/.*sheet.*\.xml", part)]
+        return any(_ERROR_OR_FORMULA.search(archive.read(part)) for part in parts)
+
+
+def _iter_cells(stream: BinaryIO, title: str, data_only: bool) -> Iterator[Any]:
+    """Yield the stored cells of a sheet, with the results of formulas if `data_only` is set."""
+    from openpyxl import load_workbook
+    from openpyxl.cell.read_only import EMPTY_CELL
+
+    with (
+        warnings.catch_warnings(action="ignore"),  # about features that saving would lose
+        closing(load_workbook(stream, read_only=True, data_only=data_only)) as book,
+    ):
+        sheet = book[title]
+        sheet.reset_dimensions()  # some programs store a wrong size
+        for row in sheet.iter_rows():
+            yield from (cell for cell in row if cell is not EMPTY_CELL)
+
+
+def _warn(message: str) -> None:
+    if get_rank() == 0:
+        _log.warning("%s", message)
