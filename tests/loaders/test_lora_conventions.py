@@ -174,6 +174,7 @@ def test_offloaded_weights_can_be_changed_and_saved(
     assert not differ(denoise(pipeline), base)
     pipeline.enable_lora()
     pipeline.fuse_lora()
+    pipeline.disable_lora()  # as in diffusers, the LoRA stays fused until the next call
     pipeline.unload_lora_weights()
     assert not differ(denoise(pipeline), expected)
     pipeline.save_pretrained(tmp_path / "fused")

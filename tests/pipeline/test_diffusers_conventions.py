@@ -11,6 +11,7 @@ from diffusers.callbacks import SDCFGCutoffCallback
 from demo_t2v.core.errors import UserError
 from demo_t2v.core.messages import warn_once
 from demo_t2v.diffusion.caching import CacheConfig
+from demo_t2v.diffusion.guidance import make_guidance
 from demo_t2v.inference.modular_blocks import DemoBlocks
 from demo_t2v.models.linear_autoencoder import LinearAutoencoder
 from demo_t2v.pipeline import CALL_DEFAULTS, DemoPipeline
@@ -147,3 +148,59 @@ def test_other_formats_name_the_convert_command(
     Path("model_index.json").write_bytes(b'{"_class_name": "TextToVideoSDPipeline"}')
     with pytest.raises(UserError, match=f"demo-t2v convert {name} OUT"):
         DemoPipeline.from_pretrained(name)
+
+
+def test_assigned_guidance_scale_is_kept_but_callbacks_see_the_running_one(pipeline) -> None:
+    seen = []
+
+    def record(pipe: DemoPipeline, *_: Any) -> dict[str, Any]:
+        seen.append(pipe.guidance_scale)
+        return {}
+
+    assigned = make_pipeline()
+    assigned.guidance_scale = 7.0
+    assigned.do_classifier_free_guidance = False
+    denoise(assigned, guidance_scale=2, callback_on_step_end=record)
+    assert torch.equal(denoise(assigned, callback_on_step_end=record), denoise(pipeline))
+    assert seen == [2, 3]
+    assert (assigned.guidance_scale, assigned.do_classifier_free_guidance) == (7, False)
+
+
+def test_guidance_scale_of_a_subclass_does_not_replace_the_argument(pipeline) -> None:
+    class Subclass(DemoPipeline):
+        guidance_scale = 7.0
+
+    latents = denoise(Subclass(**pipeline.components), guidance_scale=2)
+    assert torch.equal(latents, denoise(pipeline, guidance_scale=2))
+
+
+def test_custom_guider_needs_no_scales(pipeline, caplog) -> None:
+    class Guider:
+        uses_negative_prompt = True
+        has_separate_scales = False
+        __call__ = make_guidance(5).__call__
+
+    warn_once.cache_clear()
+    expected = denoise(pipeline, guidance_scale=5, num_inference_steps=2)
+    for options in ({}, {"guidance_scale": 2, "callback_on_step_end": increase_guidance}):
+        latents = denoise(pipeline, guider=Guider(), num_inference_steps=2, **options)
+        assert torch.equal(latents, expected)
+        assert ("not applied to a custom guider" in caplog.text) == bool(options)
+
+
+def test_override_of_check_inputs_receives_the_arguments_that_it_accepts(pipeline) -> None:
+    seen = []
+
+    class Open(DemoPipeline):
+        def check_inputs(self, /, **inputs: Any) -> int:
+            seen.append((inputs["guidance_scale"], inputs["fps"]))
+            return super().check_inputs(**inputs)
+
+    class Closed(DemoPipeline):
+        def check_inputs(self, guidance_scale: float, fps: float) -> int:
+            seen.append((guidance_scale, fps))
+            return 1
+
+    for kind in (Open, Closed):
+        denoise(kind(**pipeline.components), guidance_scale=5)
+    assert seen == [(5, 8), (5, 8)]

@@ -122,6 +122,7 @@ class LoraMixin(LoraBaseMixin):
 
         hub_options = _select_hub_options("load_lora_weights", options)
         require_peft()
+        self._unfuse_disabled_loras()
         networks = self._lora_networks
         layers = list_lora_layers(networks.values())
         active = list(dict.fromkeys(name for layer in layers for name in layer.active_adapters))
@@ -249,6 +250,7 @@ class LoraMixin(LoraBaseMixin):
     @contextmanager
     def _apply_loras(self, networks: Iterable[Any], scale: float | None) -> Iterator[None]:
         """Set up the LoRAs of `networks` for one call, multiplying their weights by `scale`."""
+        self._unfuse_disabled_loras()
         layers = list_lora_layers(networks)
         scale = 1.0 if scale is None else scale
         if scale != 1 and any(layer.merged for layer in layers):
@@ -271,10 +273,18 @@ class LoraMixin(LoraBaseMixin):
             super().unfuse_lora(components or self._lora_loadable_modules, **options)
 
     def disable_lora(self) -> None:
-        """Disable all LoRAs until `enable_lora` is called. Fused LoRAs are unfused."""
-        if self.num_fused_loras:  # peft would do this in `forward`, when the weights are offloaded
-            self.unfuse_lora()
+        """Disable all LoRAs until `enable_lora` is called. The next call unfuses fused LoRAs."""
         super().disable_lora()
+
+    def _unfuse_disabled_loras(self) -> None:
+        """Unfuse disabled LoRAs before peft does so in `forward`, where weights are offloaded."""
+        if not self.num_fused_loras:
+            return
+        for name, network in self._lora_networks.items():
+            if any(
+                layer.merged and layer.disable_adapters for layer in list_lora_layers([network])
+            ):
+                self.unfuse_lora([name])
 
     def unload_lora_weights(self) -> None:
         """Remove all LoRA layers. Fused LoRAs remain part of the base weights."""
