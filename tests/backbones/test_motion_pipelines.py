@@ -523,11 +523,20 @@ def test_resumed_download_needs_space_only_for_missing_files(
     assert weights.stat().st_size == size
 
 
+@pytest.mark.usefixtures("hub")
+def test_weights_that_can_stay_memory_mapped_are_downloaded(tmp_path, monkeypatch, caplog) -> None:
+    monkeypatch.setattr("demo_t2v.model_zoo.hub_download._LARGE_DOWNLOAD_BYTES", 0)
+    monkeypatch.setattr("demo_t2v.model_zoo.memory.get_ram_and_swap", lambda: 999)
+    words = ("generate", CONTENT, *SMALL, "--model", "org/wan", "--dtype", "float32")
+    done = in_process.run(tmp_path, *words)
+    assert done.returncode == 0, done.stderr
+    assert "only 999 bytes of RAM and swap" in caplog.text
+
+
 @needs_sparse_files
 @pytest.mark.parametrize(
     ("disk", "memory", "dtype", "line"),
     [
-        (30, 16, "float32", "org/wan need 20.0 GB of memory in float32, but only 16.0 GB"),
         (30, 8, "bfloat16", "org/wan need 10.0 GB of memory in bfloat16, but only 8.0 GB"),
         (15, 64, "float32", "The download needs 20.0 GB, but"),
     ],
@@ -548,6 +557,7 @@ def test_a_model_that_is_too_large_is_not_downloaded(
     os.truncate(weights, 8 + len(header) + 20 * 10**9)  # a sparse file
     monkeypatch.setattr(shutil, "disk_usage", lambda _: SimpleNamespace(free=disk * 10**9))
     monkeypatch.setattr("demo_t2v.model_zoo.memory.get_ram_and_swap", lambda: memory * 10**9)
+    monkeypatch.setattr("demo_t2v.core.host_memory.HAS_GROWING_SWAP", False)
     words = ("generate", CONTENT, "--model", "org/wan", "--device", "cpu", "--dtype", dtype)
     done = in_process.run(tmp_path, *words)
     assert_one_line(done, 2, line)

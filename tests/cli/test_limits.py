@@ -45,6 +45,7 @@ FILES = {
 @pytest.fixture(autouse=True)
 def _four_gigabytes(monkeypatch):
     monkeypatch.setattr(host_memory, "get_ram_and_swap", lambda: 4 << 30)
+    monkeypatch.setattr(host_memory, "HAS_GROWING_SWAP", False)
 
 
 @pytest.mark.parametrize(

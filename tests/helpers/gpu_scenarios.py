@@ -162,7 +162,10 @@ def main(demo: str) -> dict[str, Any]:
         Path("clips/a.txt").write_text("a car", encoding="utf-8")
         lora = yaml.safe_load(write_lora_config(Path("clips"), model=demo).read_bytes())
         seen["dtypes"]["LoRA"] = lora["mixed_precision"]
-    with mock.patch.object(memory, "get_ram_and_swap", return_value=16 * 10**9):
+    with (
+        mock.patch.object(memory, "get_ram_and_swap", return_value=16 * 10**9),
+        mock.patch("demo_t2v.core.host_memory.HAS_GROWING_SWAP", False),
+    ):
         try:
             load("Wan 2.2 5B", offload="group")
         except ModelError as error:

@@ -183,11 +183,9 @@ def test_full_disk_is_reported_before_downloading(
     )
     done = in_process.run(tmp_path, *DOWNLOAD)
     assert done.returncode == 2
-    line = (
-        "demo-t2v: Not enough disk space in models. The download needs 0.0 GB, but only 0.0 GB "
-        "is free. "
-    )
-    assert done.stderr.splitlines()[-1].startswith(line)
+    line = done.stderr.splitlines()[-1]
+    assert line.startswith("demo-t2v: Not enough disk space in models. The download needs ")
+    assert "B, but only 10.0 kB is free. " in line
     assert hub.sent == []
     assert in_process.run(tmp_path, "download").returncode == 0  # downloads to the Hub cache
     hub.sent.clear()

@@ -176,7 +176,7 @@ def test_official_download_resumes(tmp_path: Path, monkeypatch: pytest.MonkeyPat
         patch.setattr(shutil, "disk_usage", lambda _: SimpleNamespace(free=1000))
         done = in_process.run(tmp_path, "download", "demo")
     assert (done.returncode, Hub.sent) == (2, [])
-    assert "The download needs 0.0 GB" in done.stderr.splitlines()[-1]
+    assert "but only 1.0 kB is free" in done.stderr.splitlines()[-1]
     monkeypatch.setattr(constants, "DOWNLOAD_CHUNK_SIZE", 100)  # a partial chunk is discarded
     done = in_process.run(tmp_path, "download", "demo")
     assert done.returncode == 2, done.stderr

@@ -8,11 +8,15 @@ from contextlib import ExitStack
 from types import SimpleNamespace
 from unittest.mock import Mock
 
+import numpy as np
 import pytest
 import torch
+from PIL import Image
 
 from demo_t2v.config import ConfigError
 from demo_t2v.core.messages import warn_once
+from demo_t2v.data.video import write_video
+from demo_t2v.training.config import FolderDatasetConfig
 from demo_t2v.training.data import samples
 from demo_t2v.training.data.feature_cache import prepare_feature_cache
 from demo_t2v.training.data.workers import map_in_workers
@@ -70,7 +74,7 @@ def test_workers_decode_the_clips_that_the_gpu_encodes(world, tmp_path, monkeypa
 
 
 @pytest.mark.usefixtures("small_chunks")
-@pytest.mark.parametrize("kind", ["sprites", "webvid", "shards"])
+@pytest.mark.parametrize("kind", ["sprites", "webvid"])
 def test_cache_is_refused_only_if_its_missing_files_do_not_fit(world, tmp_path, monkeypatch, kind):
     settings = configure(world, tmp_path, kind, *LATENTS)
     prepare_feature_cache(settings)
@@ -83,6 +87,41 @@ def test_cache_is_refused_only_if_its_missing_files_do_not_fit(world, tmp_path, 
     with pytest.raises(ConfigError, match=r"The feature cache needs .*`latents=null`"):
         prepare_feature_cache(settings)
     assert not any(settings.latents.iterdir())
+
+
+def test_cache_of_shards_is_refused_only_by_its_exact_size(world, tmp_path, monkeypatch, caplog):
+    settings = configure(world, tmp_path, "shards", *LATENTS)
+    set_free_space(monkeypatch, 100)
+    with pytest.raises(ConfigError, match=r"next part of the feature cache .* only 100 bytes"):
+        prepare_feature_cache(settings)
+    assert "may not fit" in caplog.text
+    assert not any(settings.latents.iterdir())
+    monkeypatch.setattr(shutil, "disk_usage", lambda _: (0, 0, 0))  # a mount without sizes
+    prepare_feature_cache(settings)
+
+
+@pytest.mark.parametrize("buckets", [False, True])
+def test_cache_of_a_video_and_photos_needs_only_its_own_size(world, tmp_path, monkeypatch, buckets):
+    monkeypatch.setattr("demo_t2v.training.data.chunks.CHUNK_SIZE", 500)
+    clips = tmp_path / "clips"
+    clips.mkdir()
+    frames = np.zeros((16, 32, 32, 3), np.uint8)
+    write_video(frames, clips / "clip.mp4")
+    for number in range(8):
+        Image.fromarray(frames[0]).save(clips / f"photo-{number}.jpg")
+    for file in list(clips.iterdir()):
+        file.with_suffix(".txt").write_text("a frog falls", "utf-8")
+    dataset = FolderDatasetConfig(type="folder", folder=clips, aspect_ratio_buckets=buckets)
+    settings = configure(world, tmp_path, "webvid", *LATENTS)
+    settings = settings.model_copy(update={"train_dataset": dataset})
+    prepare_feature_cache(settings)
+    size = sum(tensor.nbytes for tensor in weights(settings.latents).values())
+    shutil.rmtree(settings.latents)
+    set_free_space(monkeypatch, size - 1)
+    with pytest.raises(ConfigError, match="Not enough disk space"):
+        prepare_feature_cache(settings)
+    set_free_space(monkeypatch, size)
+    prepare_feature_cache(settings)
 
 
 def train_on_two_nodes(file, *folders):

@@ -23,6 +23,7 @@ from typing import Final
 
 from demo_t2v.core.errors import UserError
 from demo_t2v.core.file_names import sort_paths
+from demo_t2v.core.messages import format_bytes
 from demo_t2v.core.operating_system import (
     describe_invalid_path,
     is_in_use_error,
@@ -64,6 +65,12 @@ def describe_os_error(error: OSError, file: Path) -> str:
     return reason or error.strerror or str(error)
 
 
+def get_free_space(folder: Path) -> float:
+    """Return the free bytes in `folder`, or infinity if its file system reports no sizes."""
+    usage = shutil.disk_usage(folder)
+    return float("inf") if usage == (0, 0, 0) else usage.free
+
+
 def check_free_space(
     folder: Path,
     needed: int,
@@ -74,10 +81,10 @@ def check_free_space(
     """Raise `error_type` unless `needed` bytes fit into `folder`. Return its existing ancestor."""
     while not folder.exists():
         folder = folder.parent
-    if needed > (free := shutil.disk_usage(folder).free):
+    if needed > (free := get_free_space(folder)):
         raise error_type(
-            f"Not enough disk space in {folder}. {subject} needs {needed / 1e9:,.1f} GB, but "
-            f"only {free / 1e9:,.1f} GB is free. {remedy}"
+            f"Not enough disk space in {folder}. {subject} needs {format_bytes(needed)}, but "
+            f"only {format_bytes(free)} is free. {remedy}"
         )
     return folder
 

@@ -7,11 +7,14 @@ ignores these limits and reports the memory of the whole machine.
 from __future__ import annotations
 
 import os
+import shutil
 from collections.abc import Iterator
 from contextlib import suppress
 from pathlib import Path, PurePosixPath
 
 from demo_t2v.core.errors import UserError
+from demo_t2v.core.messages import format_bytes, warn_once
+from demo_t2v.core.operating_system import HAS_GROWING_SWAP
 
 
 def get_ram(root: Path = Path("/")) -> int:
@@ -48,18 +51,31 @@ def get_allocatable_memory() -> int:
     return min([get_ram_and_swap(), *(limit for limit in limits if limit > 0)])
 
 
-def check_frames_fit(frames: int, resolution: int, options: str, copies: int = 1) -> None:
+def exceeds_memory(needed: int, available: int) -> bool:
+    """Return True if `needed` bytes exceed `available` even after the system adds swap space."""
+    if needed > available and HAS_GROWING_SWAP:
+        available += shutil.disk_usage(Path.home().anchor).free
+    return needed > available
+
+
+def check_frames_fit(
+    frames: int, resolution: int, options: str, copies: int = 1, is_certain: bool = True
+) -> None:
     """Raise UserError if `copies` float32 copies of square RGB frames cannot fit in memory.
 
-    `options` names the options that the user should reduce.
+    `options` names the options that the user should reduce. If the caller may not need all of these
+    frames in RAM, set `is_certain` to False to log a warning instead.
     """
     needed = copies * frames * resolution**2 * 3 * 4
     available = get_allocatable_memory()
+    problem = (
+        f"{frames:,} frames at {resolution}x{resolution} need at least {format_bytes(needed)} "
+        f"of memory, but the limit is {format_bytes(available)}."
+    )
+    if is_certain and exceeds_memory(needed, available):
+        raise UserError(f"{problem} Reduce {options}.")
     if needed > available:
-        raise UserError(
-            f"{frames:,} frames at {resolution}x{resolution} need at least {needed / 1e9:,.1f} GB "
-            f"of memory, but the limit is {available / 1e9:,.1f} GB. Reduce {options}."
-        )
+        warn_once(f"{problem} If memory runs out, reduce {options}.")
 
 
 def _read_limits(root: Path, names: tuple[str, ...], statistic: str = "") -> Iterator[int]:

@@ -86,6 +86,10 @@ class Repository:
 
     def read_tensor_sizes(self, file: str) -> dict[str, int]:
         """Return the element count of each tensor in a remote safetensors file."""
+        return {key: math.prod(tensor["shape"]) for key, tensor in self.read_header(file).items()}
+
+    def read_header(self, file: str) -> dict[str, Any]:
+        """Return the dtype and shape of each tensor in a remote safetensors file."""
         url = hub.hf_hub_url(self.name, file, revision=self.commit)
         token = self.options.get("token")
         headers = hub.utils.build_hf_headers(token=token)  # type: ignore[attr-defined]
@@ -97,9 +101,9 @@ class Repository:
                 end = 8 + int.from_bytes(start[:8], "little")
                 if len(start) >= end:
                     break
-        header = json.loads(start[8:end])
+        header: dict[str, Any] = json.loads(start[8:end])
         header.pop("__metadata__", None)
-        return {key: math.prod(tensor["shape"]) for key, tensor in header.items()}
+        return header
 
 
 def download(

@@ -39,6 +39,14 @@ def quote_value(value: object) -> str:
     )
 
 
+def format_bytes(size: float) -> str:
+    """Format a size in the largest decimal unit that it reaches, up to GB."""
+    for unit, factor in (("GB", 1e9), ("MB", 1e6), ("kB", 1e3)):
+        if size >= factor:
+            return f"{size / factor:,.1f} {unit}"
+    return f"{size:.0f} bytes"
+
+
 def suggest_name(name: str, known: Sequence[str], aliases: Iterable[str] = ()) -> str:
     """Suggest the closest match for an unknown name, or list the valid names if none is close."""
     similar = get_close_matches(name, [*known, *aliases], n=1)

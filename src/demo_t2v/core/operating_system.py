@@ -34,6 +34,8 @@ CAN_FORK: Final = not _IS_WINDOWS
 IS_FORK_SAFE: Final = CAN_FORK and sys.platform != "darwin"
 """False on macOS too, where the system libraries can crash in a forked process."""
 SUPPORTS_DEEPSPEED: Final = not _IS_WINDOWS
+HAS_GROWING_SWAP: Final = _IS_WINDOWS or sys.platform == "darwin"
+"""True if the system adds swap space on demand."""
 LOCKS_OPEN_FILES: Final = _IS_WINDOWS
 """True if a file that is open or memory-mapped cannot be replaced or deleted."""
 SAFETENSORS_BACKEND: Final = "pread" if LOCKS_OPEN_FILES else "mmap"

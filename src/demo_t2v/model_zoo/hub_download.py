@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import logging
+import math
 from collections import defaultdict
 from collections.abc import Callable, Collection, Mapping, Sequence
 from contextlib import suppress
@@ -26,7 +27,8 @@ from demo_t2v.loaders.model_folder import (
     select_files_to_load,
 )
 from demo_t2v.model_zoo.foreign_layouts import check_repository_layout
-from demo_t2v.model_zoo.memory import ITEM_BYTES, describe_ram_shortage
+from demo_t2v.model_zoo.memory import ITEM_BYTES, check_weights_fit
+from demo_t2v.model_zoo.memory_bounds import count_converted_bytes
 from demo_t2v.model_zoo.model import Dtype, resolve_device_for
 from demo_t2v.model_zoo.readers import read_json_object
 
@@ -95,7 +97,7 @@ def download(
         # The cached weights may be a variant downloaded through the Python API.
         if is_complete(folder):
             return [file for file in files if file not in weights]
-        _check_resources(repository, weights, precision, check_sizes)
+        _check_resources(repository, spec, weights, precision, check_sizes)
         return files
 
     if path_exists(Path(name)):
@@ -119,7 +121,11 @@ def _find_spec(folder: Path) -> BackboneSpec:
 
 
 def _check_resources(
-    repository: Repository, weights: Sequence[str], precision: str, check_sizes: SizeCheck | None
+    repository: Repository,
+    spec: BackboneSpec,
+    weights: Sequence[str],
+    precision: str,
+    check_sizes: SizeCheck | None,
 ) -> None:
     """Raise ModelError if disk space or memory is insufficient, and log large downloads."""
     name, missing = repository.name, repository.count_missing_bytes(weights)
@@ -128,11 +134,17 @@ def _check_resources(
     if missing <= _LARGE_DOWNLOAD_BYTES:
         return
     sizes: dict[str, dict[str, int]] = defaultdict(dict)
+    converted: dict[str, int] = defaultdict(int)
     for file in (file for file in weights if file.endswith("safetensors")):
-        sizes[file.rpartition("/")[0]] |= repository.read_tensor_sizes(file)
+        component = file.rpartition("/")[0]
+        header = repository.read_header(file)
+        sizes[component] |= {key: math.prod(tensor["shape"]) for key, tensor in header.items()}
+        if component not in spec.float32_components:
+            converted[component] += count_converted_bytes(header, precision)
     size = sum(sum(part.values()) for part in sizes.values()) * ITEM_BYTES[precision]
     size += check_sizes(sizes) if check_sizes else 0
-    if problem := describe_ram_shortage(name, size, precision):
-        raise ModelError(problem)
+    # DEMO can load its text encoders and its UNet in turn.
+    allocated = max(converted.values(), default=0) if spec is DEMO else sum(converted.values())
+    check_weights_fit(name, size, allocated, precision)
     message = "%s: Downloading %.1f GB of weights, which need %.1f GB of memory."
     _log.warning(message, name, missing / 1e9, size / 1e9)

@@ -34,9 +34,9 @@ from demo_t2v.core.devices import (
     get_usable_memory,
     resolve_device,
 )
-from demo_t2v.core.host_memory import get_allocatable_memory, get_ram_and_swap
-from demo_t2v.core.messages import warn_once
-from demo_t2v.core.weight_files import check_weight_file
+from demo_t2v.core.host_memory import exceeds_memory, get_allocatable_memory, get_ram_and_swap
+from demo_t2v.core.messages import format_bytes, warn_once
+from demo_t2v.core.weight_files import check_weight_file, read_safetensors_header
 from demo_t2v.diffusion.guidance import make_guidance
 from demo_t2v.loaders.model_folder import (
     ModelError,
@@ -44,6 +44,7 @@ from demo_t2v.loaders.model_folder import (
     iter_components,
     list_variant_weight_files,
 )
+from demo_t2v.model_zoo.memory_bounds import count_converted_bytes, count_min_activation_bytes
 from demo_t2v.model_zoo.model import ModelInfo, resolve_device_for
 
 NETWORKS: Final = tuple(dict.fromkeys(name for spec in SPECS.values() for name in spec.networks))
@@ -62,8 +63,8 @@ allocator retains freed memory. For the `sprites` model, the measured ratio is 2
 ranging from 4 frames at 64x64 to four 16-frame videos at 128x128. The GPU value is an estimate and
 has not been measured.
 """
-_MIN_ACTIVATION_FRACTION: Final = 0.4
-"""Turns an activation estimate into a lower bound. `tiny` at 768x768 can run in half of it."""
+_WARNING_FRACTION: Final = 0.4
+"""Warn if even this fraction of the estimated activations does not fit."""
 _DEQUANTIZATION_BYTES: Final = 8
 """Temporary memory needed while a quantized layer runs, in bytes per weight element."""
 _BLOCK: Final = re.compile(r"\w*blocks\.\d+(?=\.)")
@@ -367,16 +368,27 @@ def describe_ram_shortage(name: str, size: int, precision: str) -> str:
     if size <= (available := get_ram_and_swap()):
         return ""
     return (
-        f"The weights of {name} need {size / 1e9:.1f} GB of memory in {precision}, but only "
-        f"{available / 1e9:.1f} GB of RAM and swap is available, and they are loaded on the CPU "
+        f"The weights of {name} need {format_bytes(size)} of memory in {precision}, but only "
+        f"{format_bytes(available)} of RAM and swap is available, and they are loaded on the CPU "
         "first. Add swap space, or use a smaller model or a quantized --transformer file."
     )
+
+
+def check_weights_fit(name: str, size: int, allocated: int, precision: str) -> None:
+    """Warn if `size` bytes of weights exceed RAM and swap.
+
+    Raises ModelError if the `allocated` bytes, which cannot stay memory-mapped, exceed them too.
+    """
+    if problem := describe_ram_shortage(name, size, precision):
+        if exceeds_memory(allocated, get_ram_and_swap()):
+            raise ModelError(problem)
+        warn_once(f"{problem} Continuing, because the weights may be read from disk as needed.")
 
 
 def check_video_fits(model: ModelInfo, config: ResolvedConfig) -> None:
     """Raise ConfigError if no plan can fit the activations of a single video on the device.
 
-    Weights and overhead are not counted, to avoid refusing a video that might fit.
+    If only the estimate exceeds the device's memory, log a warning instead.
     """
     device, _ = resolve_device(config.device, config.dtype)
     uses_ram = device.partition(":")[0] in SHARED_MEMORY
@@ -384,30 +396,49 @@ def check_video_fits(model: ModelInfo, config: ResolvedConfig) -> None:
     can_tile = config.vae_tiling or config.max_memory is not None or not uses_ram
     leanest = MemoryPlan(decode_chunk_size=1, vae_tiling=can_tile)
     request = build_batch_spec(model, config, videos=1)
-    activations = estimate_activation_bytes(collect_component_infos(model), request, leanest)
-    needed = int(_MIN_ACTIVATION_FRACTION * max(activations.values()))
-    if needed > available:
-        tiling = "" if can_tile or model.spec.decodes_in_chunks else ", or try --vae-tiling"
+    networks = collect_component_infos(model)
+    video = f"A video of {request.frames} frames at {request.width}x{request.height}"
+    limit = f"the limit on {device} is {format_size(available)}"
+    needed = count_min_activation_bytes(networks, request, config.compile)
+    if uses_ram and model.is_demo:  # the finished uint8 frames
+        needed = max(needed, request.frames * request.height * request.width * 3)
+    if exceeds_memory(needed, available):
         raise ConfigError(
-            f"A video of {request.frames} frames at {request.width}x{request.height} needs at "
-            f"least {format_size(needed)} of memory, but the limit on {device} is "
-            f"{format_size(available)}. Reduce --height, --width or --frames{tiling}."
+            f"{video} needs at least {format_size(needed)} of memory, but {limit}. Reduce "
+            "--height, --width or --frames."
+        )
+    estimate = max(estimate_activation_bytes(networks, request, leanest).values())
+    if _WARNING_FRACTION * estimate > available:
+        tiling = "" if can_tile or model.spec.decodes_in_chunks else ", or try --vae-tiling"
+        warn_once(
+            f"{video} needs an estimated {format_size(estimate)} of memory, but {limit}. If memory "
+            f"runs out, reduce --height, --width or --frames{tiling}."
         )
 
 
 def check_ram(model: ModelInfo, config: InferenceConfig, plan: MemoryPlan) -> None:
-    """Raise ModelError if offloaded weights do not fit in RAM. Without offloading, only warn.
-
-    Weights that are stored in the right dtype are memory-mapped, so they may still reach the GPU.
-    Also applies `check_video_fits`.
-    """
+    """Apply `check_video_fits` and `check_weights_fit`. Only offloaded weights can be refused."""
     check_video_fits(model, model.resolve_config(config))
+    if plan.drop_text:
+        return
     precision = resolve_device_for(model.spec, config.device, config.dtype)[1]
-    problem = describe_ram_shortage(model.name, count_weight_bytes(model, config), precision)
-    if problem and plan.offload != "none":
-        raise ModelError(problem)
-    if problem and not plan.drop_text:
-        warn_once(problem)
+    size = count_weight_bytes(model, config)
+    allocated = 0 if plan.offload == "none" else _count_allocated_bytes(model, precision)
+    check_weights_fit(model.name, size, allocated, precision)
+
+
+def _count_allocated_bytes(model: ModelInfo, precision: str) -> int:
+    """Return a lower bound on the size of the weights that cannot stay memory-mapped."""
+    folder = model.components_folder
+    variant = infer_variant(folder)
+    skipped = (*model.single_files, *model.spec.float32_components)
+    return sum(
+        count_converted_bytes(read_safetensors_header(file)[0], precision)
+        for name, _, _ in iter_components(model.index)
+        if name in model.spec.networks and name not in skipped
+        for file in list_variant_weight_files(folder / name, variant)
+        if file.suffix == ".safetensors"
+    )
 
 
 def build_batch_spec(model: ModelInfo, config: ResolvedConfig, videos: int) -> BatchSpec:

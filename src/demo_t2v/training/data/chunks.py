@@ -78,6 +78,20 @@ class SourceChunks:
             else:
                 yield self.source.clip(index, seed)
 
+    def count_min_clips(self, numbers: Sequence[int], frames: int) -> int:
+        """Count the chunks' clips that are certainly no smaller than a clip of `frames` frames."""
+        if self.endless:
+            return CHUNK_SIZE * len(numbers)
+        chunks = (self._known_lengths[n * CHUNK_SIZE : (n + 1) * CHUNK_SIZE] for n in numbers)
+        return sum(length >= frames for chunk in chunks for length in chunk)
+
+    @cached_property
+    def _known_lengths(self) -> list[int]:
+        """The frames per clip of each row, or [] if the shapes depend on the files' contents."""
+        if not isinstance(self.source, VideoClips) or self.source.buckets.has_variable_shape:
+            return []
+        return [shape.frames if shape else 0 for shape in self.source.get_clip_shapes()]
+
     def estimate_clips(self, numbers: Sequence[int]) -> float:
         """Estimate the number of clips in the given chunks, opening only a few videos."""
         if self.endless:
@@ -124,6 +138,10 @@ class ShardChunks:
         stream = open_stream(self._config, self._dataset, self._files[number])
         stream.bad = self.bad
         return iter(stream)
+
+    def count_min_clips(self, numbers: Sequence[int], frames: int) -> int:  # noqa: ARG002
+        """Return 0, because any video in a tar file may be unusable."""
+        return 0
 
     def estimate_clips(self, numbers: Sequence[int]) -> float:
         """Estimate the number of clips in the given tar files from their sizes."""

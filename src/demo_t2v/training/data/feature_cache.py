@@ -26,8 +26,9 @@ from safetensors.torch import save_file
 from torch import Tensor
 
 from demo_t2v.config import ConfigError
-from demo_t2v.core.atomic_io import atomic_write, check_free_space, make_folder
+from demo_t2v.core.atomic_io import atomic_write, check_free_space, get_free_space, make_folder
 from demo_t2v.core.launch import get_local_rank
+from demo_t2v.core.messages import format_bytes
 from demo_t2v.core.operating_system import LOCKS_OPEN_FILES
 from demo_t2v.data.clips.source import CaptionedClip
 from demo_t2v.data.errors import ClipError
@@ -49,6 +50,10 @@ on Windows, a mapping would prevent the cache from being refreshed."""
 _ALTERNATIVES: Final = "alternatives"
 """Name of both the tensor and the metadata entry that store the captions of clips with more than
 one caption."""
+_DISK_REMEDY: Final = (
+    "Set `latents` to a folder on a larger disk, or pass `latents=null` to encode the clips during "
+    "training."
+)
 OnClip = Callable[[CaptionedClip], None]
 
 
@@ -180,8 +185,8 @@ class _CacheWriter:
         self.changed: dict[str, None] = {}
         """The videos that were added or replaced, as an ordered set. The set also contains the
         entry `captions` or `paths` if the captions or the video paths have changed."""
-        self._clip_bytes: dict[str, int] = {}
-        """The size per clip of each feature for which the disk space has been checked."""
+        self._checked_features: set[str] = set()
+        """The features for which the disk space has been checked."""
         self.incomplete = [
             number for number in range(len(self.chunks)) if self.find_missing_features(number)
         ]
@@ -264,12 +269,13 @@ class _CacheWriter:
                 alternatives[len(videos)] = clip.key, starts[clip.alternatives], clip.alternatives
             features.append(self.extractor(clip, names))
             if len(features) == 1:
-                self._check_disk_space(features[0])
+                self._check_disk_space(features[0], len(clip.frames))
             captions.append(clip.caption)
             prompts.append((clip.content, clip.motion))
             videos.append(clip.key)
             if on_clip:
                 on_clip(clip)
+        self._check_chunk_fits(number, features + text_features)
         if "tokens" not in names:
             self._check_captions(get_feature_path(self.folder, number, "tokens"), captions)
         for name in sorted(names, key="tokens".__ne__):  # captions first, for `_check_captions`
@@ -292,24 +298,43 @@ class _CacheWriter:
             with atomic_write(file) as partial:
                 save_file(named, partial, metadata=metadata)
 
-    def _check_disk_space(self, clip: Mapping[str, Tensor]) -> None:
-        """Raise ConfigError if the missing files would not fit, given the features of one clip."""
-        if clip.keys() <= self._clip_bytes.keys():
+    def _check_disk_space(self, clip: Mapping[str, Tensor], frames: int) -> None:
+        """Extrapolate the size of the missing files from the features of one clip.
+
+        Raises ConfigError if the files certainly do not fit, and warns if they may not fit.
+        """
+        if clip.keys() <= self._checked_features:
             return
-        self._clip_bytes |= {name: tensor.nbytes for name, tensor in clip.items()}
-        needed = 0.0
-        for name, size in self._clip_bytes.items():
-            missing = [
-                number
-                for number in self.incomplete
-                if not get_feature_path(self.folder, number, name).exists()
-            ]
-            needed += size * self.chunks.estimate_clips(missing)
-        remedy = (
-            "Set `latents` to a folder on a larger disk, or pass `latents=null` to encode the "
-            "clips during training."
+        self._checked_features |= clip.keys()
+        free = get_free_space(self.folder)
+        missing = {name: self._list_absent_chunks(name, self.incomplete) for name in clip}
+        estimate = sum(
+            clip[name].nbytes * self.chunks.estimate_clips(numbers)
+            for name, numbers in missing.items()
         )
-        check_free_space(self.folder, round(needed), remedy, ConfigError, "The feature cache")
+        if estimate <= free:
+            return
+        minimum = sum(
+            clip[name].nbytes * self.chunks.count_min_clips(numbers, frames)
+            for name, numbers in missing.items()
+        )
+        check_free_space(self.folder, minimum, _DISK_REMEDY, ConfigError, "The feature cache")
+        _log.warning(
+            "The feature cache may not fit in %s. If all clips are as large as the first, it needs "
+            "about %s, but only %s is free. If the disk fills up, free some space and rerun.",
+            *(self.folder, format_bytes(estimate), format_bytes(free)),
+        )
+
+    def _check_chunk_fits(self, number: int, clips: Sequence[Mapping[str, Tensor]]) -> None:
+        """Raise ConfigError if the new files of an encoded chunk do not fit."""
+        names = {name for name in self.made_by if self._list_absent_chunks(name, [number])}
+        size = sum(clip[name].nbytes for clip in clips for name in names & clip.keys())
+        subject = "The next part of the feature cache"
+        check_free_space(self.folder, size, _DISK_REMEDY, ConfigError, subject)
+
+    def _list_absent_chunks(self, name: str, numbers: Sequence[int]) -> list[int]:
+        """Return the chunks among `numbers` that have no file for the feature `name`."""
+        return [n for n in numbers if not get_feature_path(self.folder, n, name).exists()]
 
     def _find_hash_index(self, number: int, names: list[str]) -> int:
         """Return the index in `made_by` of the cache key that a chunk's files were written with.

@@ -31,7 +31,7 @@ from demo_t2v.core.atomic_io import atomic_write
 from demo_t2v.core.checkpoint_layout import (
     FINAL_FOLDER,
 )
-from demo_t2v.core.devices import get_process_device
+from demo_t2v.core.devices import get_process_device, is_cpu_training
 from demo_t2v.core.host_memory import check_frames_fit
 from demo_t2v.data.clips.buckets import VideoMetadata
 from demo_t2v.data.clips.decoded import DecodedClips, Segment, decode_videos, read_index
@@ -175,8 +175,6 @@ def _load_preparation_config(
             "--from-scratch needs a resolution that is a multiple of 16 and at least 2 frames, but "
             f"got resolution={request.resolution} and num_frames={request.num_frames}."
         )
-    check_frames_fit(_MIN_VAE_FRAMES, request.resolution, "`resolution`", copies=2)
-    check_frames_fit(request.num_frames, request.resolution, "`resolution` or `num_frames`")
     return request
 
 
@@ -234,6 +232,8 @@ def _prepare_new_run(
     """Check the inputs, decode the videos, fit the VAE and write the configs."""
     # 1. Check the clips and choose the model size
     request = _load_preparation_config(clips, out, fixed)
+    if request.autoencoder == out:
+        check_frames_fit(_MIN_VAE_FRAMES, request.resolution, "`resolution`", copies=2)
     check_requirements(request)
     videos = _open_videos(request)
     log_bad_videos(videos.bad)
@@ -243,6 +243,8 @@ def _prepare_new_run(
         videos.clip(0, 0)  # raises an error that explains why no video is usable
     captions = [*dict.fromkeys(caption for caption, _ in usable)]
     size, fps = _choose_clip_shape(request, videos, [file for _, file in usable], minutes)
+    options = "`resolution` or `num_frames`"
+    check_frames_fit(size.num_frames, size.resolution, options, is_certain=is_cpu_training())
 
     # 2. Validate the configs before the slow steps
     pretrained = resolve_models(request)

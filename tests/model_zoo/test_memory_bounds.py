@@ -1,0 +1,69 @@
+"""Memory estimates warn, and only lower bounds refuse a run."""
+
+from types import SimpleNamespace
+
+import pytest
+import torch
+
+from demo_t2v.config import ConfigError, InferenceConfig
+from demo_t2v.core import host_memory
+from demo_t2v.core.errors import UserError
+from demo_t2v.core.messages import warn_once
+from demo_t2v.loaders.model_folder import ModelError
+from demo_t2v.model_zoo import memory
+from demo_t2v.model_zoo.resolve import resolve
+from demo_t2v.pipeline import DemoPipeline
+from demo_t2v.training.config import DenoiserTrainConfig, adapt_config_to_device
+from helpers.live_bytes import LiveBytes
+
+
+@pytest.fixture(autouse=True)
+def _fixed_swap(monkeypatch):
+    monkeypatch.setattr(host_memory, "HAS_GROWING_SWAP", False)
+    warn_once.cache_clear()
+
+
+@pytest.mark.parametrize(("name", "frames"), [("tiny", 1), ("tiny", 32), ("sprites", 4)])
+def test_video_that_fits_is_not_refused(monkeypatch, name, frames):
+    options = {"num_frames": frames, "window_frames": 32, "height": 64, "width": 64}
+    options |= {"num_inference_steps": 1, "guidance_scale": 1, "decode_chunk_size": 1}
+    pipeline = DemoPipeline.from_pretrained(name)
+    with torch.no_grad(), LiveBytes() as counted:
+        latents = pipeline("a car", output_type="latent", **options).frames
+        pipeline.decode_latents(latents[:, :, :1])
+    model = resolve(name)
+    config = model.resolve_config(InferenceConfig(device="cpu", dtype="float32", **options))
+    monkeypatch.setattr(memory, "get_allocatable_memory", lambda: counted.peak)
+    memory.check_video_fits(model, config)
+    monkeypatch.setattr(memory, "get_allocatable_memory", lambda: counted.peak // 10)
+    with pytest.raises(ConfigError, match="needs at least"):
+        memory.check_video_fits(model, config)
+
+
+def test_offloaded_weights_are_refused_only_if_they_are_converted(flat_folder, monkeypatch, caplog):
+    monkeypatch.setattr(memory, "get_ram_and_swap", lambda: 1000)
+    model = resolve(str(flat_folder))
+    plan = memory.MemoryPlan(1, offload="sequential")
+    memory.check_ram(model, InferenceConfig(dtype="float32"), plan)
+    assert "only 1.0 kB of RAM and swap" in caplog.text
+    with pytest.raises(ModelError, match="of RAM and swap"):
+        memory.check_ram(model, InferenceConfig(dtype="bfloat16"), plan)
+
+
+def test_frames_of_cached_clips_do_not_have_to_fit(tmp_path, monkeypatch, caplog):
+    monkeypatch.setattr(host_memory, "get_ram_and_swap", lambda: 1000)
+    keys = {"task": "denoiser", "base": "tiny", "train_dataset": {"type": "sprites"}, "lr": 1}
+    config = DenoiserTrainConfig(**keys, log_dir="run", latents=tmp_path, num_steps=1, batch_size=1)
+    with pytest.raises(UserError, match="Reduce `resolution`"):
+        adapt_config_to_device(config)
+    (tmp_path / "00000.latents.safetensors").touch()
+    adapt_config_to_device(config)
+    assert "If memory runs out" in caplog.text
+
+
+def test_swap_space_can_grow_into_the_free_disk_space(monkeypatch):
+    monkeypatch.setattr("shutil.disk_usage", lambda _: SimpleNamespace(free=5))
+    assert host_memory.exceeds_memory(11, 10)
+    monkeypatch.setattr(host_memory, "HAS_GROWING_SWAP", True)
+    assert not host_memory.exceeds_memory(15, 10)
+    assert host_memory.exceeds_memory(16, 10)
