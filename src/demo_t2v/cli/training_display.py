@@ -15,6 +15,8 @@ from demo_t2v.cli.terminal import progress_bar
 from demo_t2v.core.launch import get_rank
 from demo_t2v.core.messages import silence_library_logs
 from demo_t2v.core.shell import join_command
+from demo_t2v.loaders.base_model import identify_built_in_model
+from demo_t2v.loaders.model_folder import BUILT_IN, get_built_in_folder
 from demo_t2v.training.checkpointing import parse_resume
 from demo_t2v.training.config import AnyTrainConfig, DenoiserTrainConfig
 from demo_t2v.training.config.denoiser import build_generate_command
@@ -32,6 +34,9 @@ def show_training(
     if display.diagnosis:
         typer.echo(display.diagnosis, err=True)
     if isinstance(requested, DenoiserTrainConfig) and not requested.stills and get_rank() == 0:
+        if requested.base and requested.base.as_posix() in BUILT_IN:
+            base = display.select_base_to_print(requested.base)
+            requested = requested.model_copy(update={"base": base})
         command = join_command(build_generate_command(requested))
         typer.echo(f"To generate a video, run: {command}", err=True)
 
@@ -63,6 +68,15 @@ class _Display(RunListener):
                 typer.echo(self.diagnosis, err=True)
         if config.latents is not None:
             self._bar = self._bars.enter_context(progress_bar("clips", None))
+
+    def select_base_to_print(self, name: Path) -> Path:
+        """Return a built-in model's name, or the base's path if a resumed run used another."""
+        used: Path = getattr(self._config, "base", name)
+        built_in = BUILT_IN.get(identify_built_in_model(used))
+        is_shadowed = get_built_in_folder(name.as_posix(), "local component") is None
+        if is_shadowed:
+            return built_in or name
+        return name if built_in else used
 
     def on_clip_encoded(self) -> None:
         self._bar.advance()

@@ -29,6 +29,7 @@ from demo_t2v.loaders.model_folder import (
     get_built_in_folder,
 )
 from demo_t2v.model_zoo.resolve import resolve
+from demo_t2v.model_zoo.training_runs import list_checkpoints
 from demo_t2v.training.config import (
     AnyTrainConfig,
     FolderDatasetConfig,
@@ -117,6 +118,13 @@ def write_lora_config(
         ordered = dict.fromkeys(defaults) | settings
         text = yaml.safe_dump(ordered, sort_keys=False, allow_unicode=True)
         partial.write_text(f"# demo-t2v train --config {file.as_posix()}\n{text}", encoding="utf-8")
+    if list_checkpoints(config.log_dir):
+        warn_once(
+            f"{file} was missing and has been recreated with a learning rate of lr={config.lr:g}. "
+            f"The run in {config.log_dir} may have started with other settings; to resume with "
+            "them, edit the file. Before version 0.8, the defaults for `tiny` were lr=0.003 "
+            "timestep_shift=1 p_zero=0.1."
+        )
     return file
 
 

@@ -29,6 +29,7 @@ from demo_t2v.training.networks import check_config
 from demo_t2v.training.provenance import (
     fingerprint_sources,
     keep_former_default_model,
+    pin_recorded_models,
     select_base_of_initial_lora,
 )
 from demo_t2v.training.requirements import check_raft_weights, check_requirements, uses_raft
@@ -52,10 +53,13 @@ def prepare_config(
         UserError: If the config is invalid, a dependency or model is missing, or the run cannot
             resume from its checkpoint.
     """
-    check_requirements(requested)
-    config = check_deepspeed_config(requested)
+    checkpoint = CheckpointManager(requested).find(resume)
+    recorded = {} if checkpoint is None else read_sources(read_state(checkpoint))
+    pinned = requested if checkpoint is None else pin_recorded_models(requested, recorded)
+    check_requirements(pinned)
+    config = check_deepspeed_config(pinned)
     if not before_launch:
-        config = apply_deepspeed_config(requested, get_world_size())
+        config = apply_deepspeed_config(pinned, get_world_size())
         get_micro_batch_size(config, get_world_size())
     config = adapt_config_to_device(config)
     check_engine_options(config)
@@ -63,7 +67,6 @@ def prepare_config(
         if isinstance(dataset, CustomDatasetConfig):
             import_dataset_class(dataset)
     _check_base_outside_log_dir(config)
-    checkpoint = CheckpointManager(config).find(resume)
     check_raft_weights(config)
     was_checked, config = uses_raft(config), resolve_models(config)
     check_config(config)
@@ -73,7 +76,7 @@ def prepare_config(
     if checkpoint is None:
         config = select_base_of_initial_lora(config)
     else:
-        config = keep_former_default_model(config, read_sources(read_state(checkpoint)))
+        config = keep_former_default_model(config, recorded)
         check_resumable(checkpoint, config, fingerprint_sources(config, requested))
     return config
 

@@ -7,6 +7,7 @@ from pathlib import Path
 from typing import Final, TypeVar
 
 from demo_t2v.config import ConfigError
+from demo_t2v.core.base_paths import find_base_path
 from demo_t2v.core.messages import warn_once
 from demo_t2v.loaders.base_model import (
     CUSTOM,
@@ -15,8 +16,14 @@ from demo_t2v.loaders.base_model import (
     to_stored_name,
 )
 from demo_t2v.loaders.lora_files import find_lora_file
-from demo_t2v.loaders.model_folder import BUILT_IN, DEFAULT_MODEL, FORMER_DEFAULT_MODEL
+from demo_t2v.loaders.model_folder import (
+    BUILT_IN,
+    DEFAULT_MODEL,
+    FORMER_DEFAULT_MODEL,
+    get_built_in_folder,
+)
 from demo_t2v.model_zoo.fingerprint import fingerprint_weights
+from demo_t2v.model_zoo.resolve import resolve
 from demo_t2v.model_zoo.training_runs import SourceModel
 from demo_t2v.models.unet import DemoUNet
 from demo_t2v.training.config import DenoiserTrainConfig, TrainConfig
@@ -69,6 +76,49 @@ def fingerprint_sources(
         name, fingerprint = config.lora.pretrained.as_posix(), fingerprint_weights(file, ())
         sources[_INITIAL_LORA] = SourceModel(name, str(file.resolve()), (), fingerprint)
     return sources
+
+
+def pin_recorded_models(config: Config, recorded: Mapping[str, SourceModel]) -> Config:
+    """Replace each ambiguous model name with the folder that it referred to when the run started.
+
+    A local folder takes precedence over a built-in model or Hub repository of the same name, so the
+    meaning of a name depends on the working directory.
+    """
+    folders = {}
+    for key in _COMPONENTS:
+        if (path := getattr(config, key, None)) is None:
+            continue
+        name = Path(path).as_posix()
+        if (folder := _find_recorded_folder(name, recorded.get(key))) is not None:
+            warn_once(f"{name} is ambiguous. Using {folder} to resume this run.")
+            folders[key] = folder
+    return config.model_copy(update=folders)
+
+
+def _find_recorded_folder(name: str, source: SourceModel | None) -> Path | None:
+    """Return the folder that `name` referred to, or None if `name` can be resolved as usual."""
+    if name in BUILT_IN and _was_built_in(name, source):
+        is_shadowed = get_built_in_folder(name, "local component") is None
+        return resolve(str(BUILT_IN[name]), to_train=True).folder if is_shadowed else None
+    if source is None or source.name != name:
+        return None
+    folder = Path(source.folder)
+    is_hub_model = f"models--{name.replace('/', '--')}" in folder.parts
+    is_ambiguous = name in BUILT_IN or (is_hub_model and Path(name).exists())
+    if is_ambiguous and not source.matches(Path(name)) and source.matches(folder):
+        return folder
+    return None
+
+
+def _was_built_in(name: str, source: SourceModel | None) -> bool:
+    """Return True if a run started from the built-in model `name`, and not from a local folder."""
+    if source is None:  # before version 0.6, a run folder or checkpoint could not be a base model
+        return not any(any(Path(name).glob(files)) for files in ("config.json", "*/config.json"))
+    folder = find_base_path(Path(), source.folder)
+    if folder.is_relative_to(BUILT_IN[name].resolve().parent):  # includes `tiny-0.6` for `tiny`
+        return True
+    # A distilled model is trained from a merged copy in the cache, which keeps its fingerprint.
+    return source.fingerprint == resolve(str(BUILT_IN[name])).fingerprint
 
 
 def keep_former_default_model(config: Config, recorded: Mapping[str, SourceModel]) -> Config:

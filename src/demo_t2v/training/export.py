@@ -1,0 +1,116 @@
+"""Export a trained model to `final/`, without changing the files of a finished run.
+
+Output folders identify their model and LoRA by file hashes. Another version of this package or of a
+library writes slightly different files for the same weights, which would count as another model.
+"""
+
+from __future__ import annotations
+
+import ast
+import json
+import logging
+from pathlib import Path
+from typing import Final
+
+import torch
+from safetensors import SafetensorError, safe_open
+
+from demo_t2v.core.atomic_io import make_folder, move_path, sync_to_disk, sync_tree, temporary_path
+from demo_t2v.core.checkpoint_layout import FINAL_FOLDER
+from demo_t2v.core.errors import UserError
+from demo_t2v.core.weight_files import has_same_weights
+from demo_t2v.loaders.lora_files import build_alpha_tensors, read_lora
+from demo_t2v.loaders.model_folder import (
+    BASE_KEY,
+    DEFAULT_KEYS,
+    WEIGHT_NAME,
+    get_base_model_folder,
+    iter_components,
+)
+from demo_t2v.training.config import TrainConfig
+from demo_t2v.training.task import Task
+
+_INDEX: Final = "model_index.json"
+_READ_ERRORS: Final = (OSError, SafetensorError, SyntaxError, UserError, ValueError)
+_log = logging.getLogger(__name__)
+
+
+def export_model(task: Task, config: TrainConfig, was_finished: bool) -> None:
+    """Atomically export the trained model, keeping other files in `final/` such as a model card.
+
+    If the run `was_finished` before this command and `final/` has its weights, only missing or
+    corrupt files are written, and the index if `config` sets other sampling defaults.
+    """
+    final = config.log_dir / FINAL_FOLDER
+    with temporary_path(final) as partial:
+        task.export(partial)
+        files = [file for file in partial.rglob("*") if file.is_file()]
+        pairs = [(final / file.relative_to(partial), file) for file in files]
+        weights = [(old, new) for old, new in pairs if new.suffix == ".safetensors"]
+        if was_finished and weights and all(_has_same_tensors(*pair) for pair in weights):
+            for old, new in pairs:
+                if new.suffix != ".safetensors" and not _can_keep(old, new, config):
+                    _log.warning("Writing %s, which is missing, corrupt or out of date.", old)
+                    make_folder(old.parent)
+                    sync_to_disk(new)
+                    move_path(new, old)
+            return
+        old = final / WEIGHT_NAME
+        new = partial / WEIGHT_NAME
+        if old.is_file() and new.is_file() and has_same_weights(old, new):
+            new.unlink()
+        sync_tree(partial)
+        move_path(partial, final)
+
+
+def _has_same_tensors(old: Path, new: Path) -> bool:
+    """Compare two weight files one tensor at a time, and the metadata that affects the result."""
+    try:
+        with safe_open(old, "pt") as stored, safe_open(new, "pt") as exported:
+            names = exported.keys()
+            if stored.keys() != names:
+                return False
+            if not all(torch.equal(stored.get_tensor(n), exported.get_tensor(n)) for n in names):
+                return False
+            if new.name == WEIGHT_NAME:  # the other peft settings depend on the version of peft
+                return _read_alphas(old) == _read_alphas(new)
+            metadata = stored.metadata() or {}
+            expected = exported.metadata() or {}
+            return all(metadata[key] == expected[key] for key in metadata.keys() & expected.keys())
+    except _READ_ERRORS:
+        return False
+
+
+def _read_alphas(lora: Path) -> dict[str, float]:
+    _, tensors, settings = read_lora(lora, WEIGHT_NAME)
+    return {name: float(alpha) for name, alpha in build_alpha_tensors(tensors, settings).items()}
+
+
+def _can_keep(old: Path, new: Path, config: TrainConfig) -> bool:
+    """Return True if `old` is an intact version of the config, tokenizer or stub file `new`."""
+    try:
+        stored = old.read_bytes().replace(b"\r\n", b"\n")
+        exported = new.read_bytes().replace(b"\r\n", b"\n")
+        if stored == exported:
+            return True
+        if new.suffix == ".py":
+            is_truncated = exported.startswith(stored)
+            return not is_truncated and b"import" in stored and bool(ast.parse(stored))
+        content = json.loads(stored)
+        if not (isinstance(content, dict) and content.keys() & json.loads(exported)):
+            return False
+        return new.name != _INDEX or _can_keep_index(old, new, config)
+    except _READ_ERRORS:
+        return False
+
+
+def _can_keep_index(old: Path, new: Path, config: TrainConfig) -> bool:
+    """Return True if an index names all components and has the defaults that `config` sets."""
+    stored = json.loads(old.read_bytes())
+    exported = json.loads(new.read_bytes())
+    get_base_model_folder(old.parent, stored)  # raises ModelError if the base model has moved
+    required = {name for name, _, _ in iter_components(exported)}
+    required |= exported.keys() & {"_class_name", BASE_KEY}
+    defaults = stored.keys() & {*DEFAULT_KEYS, "guidance_interval"}
+    requested = [key for key in defaults if getattr(config, key, None) is not None]
+    return required <= stored.keys() and all(stored[key] == exported.get(key) for key in requested)
