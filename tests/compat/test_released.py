@@ -73,6 +73,7 @@ OF_CLIPS = {"f7b7a1d": (1.47309, 1.30832), "0ab9ff5": (1.59848, 1.30832)}
 PROGRAMS = {"67ecf2a": 11, "e7f372a": 11, "f7b7a1d": 27, "0ab9ff5": 38, "82e2f43": 24}
 PROGRAMS["f6555cb"] = 22
 PROGRAMS["271dc34"] = 16
+PROGRAMS["aeba304"] = 15
 """Number of old programs per version. From 0.6 on, they also check all of its stored data."""
 
 
@@ -123,9 +124,11 @@ def test_lora_run_from_clips_resumes(stored: Path) -> None:
     run = stored / "runs/my-motion"
     clips = ("--clips", "clips", "--name", "my-motion", "--model", "runs/model/final")
     before, caches = sorted(run.rglob("*")), cache_times(stored)
+    lora = {file: file.read_bytes() for file in (run / "final").iterdir()}
     own = in_process.run(stored, "train", *clips, "num_steps=4", "lora={target: motion, rank: 2}")
     assert own.returncode == 0, own.stderr
     assert sorted(run.rglob("*")) == before  # no step was taken
+    assert lora == {file: file.read_bytes() for file in lora}
     more = ("--config", "runs/my-motion.yaml", "num_steps=6", "log_interval=1")
     done = in_process.run(stored, "train", *more)
     assert done.returncode == 0, done.stderr
