@@ -3,33 +3,57 @@
 A video's duration is derived from its first and last packets. The duration stored in the container
 is unreliable if the file has an edit list, a start offset or an audio track that outlasts the
 video, or if the file is an interrupted recording or a live stream.
+
+A decoder always returns frames in display order, but their timestamps can be wrong. `Timing` lists
+the ways in which a frame gets its display time. The time never depends on where decoding started.
 """
 
 from __future__ import annotations
 
-from bisect import bisect_left
+from bisect import bisect_left, insort
 from collections import deque
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import suppress
+from enum import Enum, auto
 from fractions import Fraction
 from itertools import chain, dropwhile, islice, pairwise
 from pathlib import Path
 from typing import BinaryIO, Final
 
 import av
-from av.container import InputContainer
 from av.packet import Packet
-from av.stream import Disposition
+from av.video.frame import PictureType
 
-from demo_t2v.core.text_files import describe_wrong_format
 from demo_t2v.data.errors import VideoError as VideoError
 from demo_t2v.data.errors import prefix_errors as prefix_errors
+from demo_t2v.data.video.containers import (
+    Packets,
+    clear_splice_flags,
+    drop_truncated_packet,
+    is_displayed,
+)
+from demo_t2v.data.video.containers import convert_ffmpeg_errors as convert_ffmpeg_errors
+from demo_t2v.data.video.containers import create_decoder as create_decoder
+from demo_t2v.data.video.containers import is_video_file as is_video_file
+from demo_t2v.data.video.containers import open_video as open_video
+from demo_t2v.data.video.containers import to_ffmpeg_path as to_ffmpeg_path
+from demo_t2v.data.video.timestamps import (
+    MAX_REORDER,
+    TimestampError,
+    correct_rate,
+    has_crowded_frames,
+    has_reset,
+)
+from demo_t2v.data.video.timestamps import compute_mean_fps as compute_mean_fps
 
-_MAX_REORDER: Final = 32
-"""Maximum distance, in frames, between a frame's decode position and its presentation position.
+_MAX_SCANNED_BYTES: Final = 4 << 20
+"""Files up to this size have all their timestamps checked when they are opened.
 
-H.264 allows a distance of up to 16 frames.
+Larger files are checked at the start and wherever a clip is decoded.
 """
+_MAX_START_GAP: Final = 4
+"""Longest gap after an AVI's first frame, in frames, that is a codec delay rather than a pause."""
+_DEFAULT_RATE: Final = Fraction(25)
 _MAX_VIDEO_SECONDS: Final = 10**6
 """Seek offset in seconds that is large enough to land on the last keyframe."""
 
@@ -40,94 +64,21 @@ _PROBE_POSITIONS: Final = (0.17, 0.41, 0.62, 0.93)
 The positions are unevenly spaced. If they were evenly spaced, the timestamps of concatenated files
 of equal length could appear to increase monotonically.
 """
-_SPLICE_WINDOW: Final = 3
-"""Number of packets before an MPEG-TS splice point that FFmpeg may falsely flag as corrupt."""
 
 
-@contextmanager
-def convert_ffmpeg_errors() -> Iterator[None]:
-    """Convert FFmpeg errors to VideoError, unless they are also OSErrors."""
-    try:
-        yield
-    except av.error.FFmpegError as error:
-        if isinstance(error, OSError):
-            raise
-        raise VideoError(f"FFmpeg cannot read this file as a video ({error.strerror}).") from None
+class Timing(Enum):
+    """How a decoded frame gets its display time."""
 
+    STORED = auto()
+    """The frame keeps the timestamp of its packet."""
+    SORTED = auto()
+    """The frame gets the earliest timestamp of the packets that the decoder still holds.
 
-def compute_mean_fps(
-    frames: int, seconds: Fraction, tick: Fraction, stated: Fraction | None = None
-) -> Fraction | None:
-    """Compute the mean frame rate, given the time in seconds between the first and last frame.
-
-    Containers round timestamps to multiples of `tick` seconds, so the computed rate is inexact. If
-    the `stated` rate or the nearest integer rate is consistent with the timestamps, that rate is
-    returned instead. For a single-frame video, `stated` is returned.
+    This is for timestamps that may belong to a neighboring frame. AVI files, and streams copied
+    from them, are timed in decode order, and Xvid packs a B-frame into the packet before its own.
     """
-    if frames < 2 or not seconds:
-        return stated
-    rate = (frames - 1) / seconds
-    for exact in (stated, Fraction(round(rate))):
-        if exact and abs((frames - 1) / exact - seconds) <= tick / 2:
-            return exact
-    return rate
-
-
-def to_ffmpeg_path(file: Path) -> str:
-    """Format a path so that FFmpeg does not mistake text before a colon for a protocol."""
-    return str(file) if file.is_absolute() else f"./{file}"
-
-
-def open_video(source: Path | BinaryIO) -> tuple[InputContainer, av.VideoStream]:
-    """Open a container and its main video stream (not cover art). Raises VideoError on failure."""
-    try:
-        file = to_ffmpeg_path(source) if isinstance(source, Path) else source
-        container = av.open(file, "r", metadata_errors="replace")  # titles may not be UTF-8
-    except av.error.InvalidDataError:
-        if isinstance(source, Path):
-            with source.open("rb") as raw:
-                if problem := describe_wrong_format(raw.read(100)):
-                    raise VideoError(problem) from None
-        raise
-    if stream := _find_main_stream(container):
-        return container, stream
-    container.close()
-    raise VideoError("The file has no video stream.")
-
-
-def is_video_file(file: Path) -> bool:
-    """Return whether a file's content is a video, as opposed to a still image or text."""
-    # The first few bytes identify the format. By default, FFmpeg would probe 1 MB of any file that
-    # it does not recognize.
-    options = {"formatprobesize": "4096"}
-    try:
-        with av.open(
-            to_ffmpeg_path(file), "r", container_options=options, metadata_errors="replace"
-        ) as container:
-            still = container.format.name.endswith(("_pipe", "image2", "tty"))
-            return not still and _find_main_stream(container) is not None
-    except av.error.FFmpegError:
-        return False
-
-
-def create_decoder(stream: av.VideoStream) -> av.VideoCodecContext:
-    """Return a transparency-preserving decoder for the stream.
-
-    FFmpeg's native VP8 and VP9 decoders drop the alpha channel.
-    """
-    name = {"vp8": "libvpx", "vp9": "libvpx-vp9"}.get(stream.codec_context.name)
-    if not name or stream.metadata.get("alpha_mode") != "1":
-        return stream.codec_context
-    decoder = av.CodecContext.create(name, "r")
-    assert isinstance(decoder, av.VideoCodecContext)
-    return decoder
-
-
-def _find_main_stream(container: InputContainer) -> av.VideoStream | None:
-    for stream in (container.streams.best("video"), *container.streams.video):
-        if isinstance(stream, av.VideoStream) and not stream.disposition & Disposition.attached_pic:
-            return stream
-    return None
+    COUNTED = auto()
+    """The timestamps are unusable, so frames are counted from the start, without seeking."""
 
 
 class VideoReader:
@@ -138,7 +89,9 @@ class VideoReader:
         last: Timestamp of the last frame.
         time_base: Duration of one timestamp unit in seconds.
         rate: Frame rate reported by the container, which may be a guess or None. GIFs report no
-            frame rate, so their mean rate is used.
+            frame rate, so their mean rate is used. Evenly spaced timestamps override a wrong rate.
+        timing: How frames get their display times.
+        uses_decode_order: Whether the file has only decode timestamps.
 
     Raises:
         VideoError: If the file is not a video.
@@ -151,14 +104,16 @@ class VideoReader:
         self.rate = self.stream.average_rate or self.stream.guessed_rate
         self.time_base = self.stream.time_base or Fraction(1, av.time_base)
         # AVI stores no presentation timestamps, and FFmpeg does not reconstruct them for these
-        # codecs, so frames are numbered in decode order.
+        # codecs, so the decode timestamps are used.
         kind = (self._container.format.name, self.stream.codec_context.name)
-        self._uses_decode_order = kind in (("avi", "h264"), ("avi", "hevc"))
-        self._ignore_timestamps = False
+        self._start_offset: int | None = None
+        self.uses_decode_order = kind in (("avi", "h264"), ("avi", "hevc"))
+        self._is_small = self._container.size <= _MAX_SCANNED_BYTES
+        self.timing = Timing.STORED
+        self.first = self.last = 0
         try:
-            self._ignore_timestamps = kind[0] == "mpegts" and self._has_timestamp_reset()
-            self.first = self._find_first_timestamp()
-            self.last = self._find_last_timestamp()
+            if not self._read_timestamps():
+                self.ignore_timestamps()
             if kind[0] == "gif":
                 seconds = (self.last - self.first) * self.time_base
                 self.rate = (
@@ -177,13 +132,27 @@ class VideoReader:
         """Close the file."""
         self._container.close()
 
+    def ignore_timestamps(self) -> None:
+        """Number the frames in the order in which they are decoded, at a constant rate."""
+        self.timing = Timing.COUNTED
+        self.rate = self.rate or _DEFAULT_RATE
+        self.time_base = 1 / self.rate
+        count = sum(map(is_displayed, self._iter_decodable_packets()))
+        if self._is_small:  # only decoding reveals packets without a frame
+            with suppress(VideoError, av.error.FFmpegError):
+                count = sum(1 for _ in self.iter_timed_frames())
+        self.first, self.last = 0, count - 1
+
     def count_frames(self) -> int:
         """Count the displayed frames by reading the whole file without decoding it."""
-        return sum(map(_is_displayed, self._iter_packets()))
+        return len(self.list_timestamps())
 
     def list_timestamps(self) -> list[int | None]:
         """Return the timestamp, if any, of each displayed frame, without decoding."""
-        return [self._get_timestamp(p) for p in self._iter_packets() if _is_displayed(p)]
+        if self.timing is Timing.COUNTED:
+            return [None] * (self.last + 1)
+        times = map(self._get_timestamp, filter(is_displayed, self._iter_decodable_packets()))
+        return [time for time in times if time is None or time >= self.first]
 
     def list_durations(self) -> list[Fraction]:
         """Return the display time of each frame in seconds, or [] if there are no timestamps.
@@ -191,26 +160,36 @@ class VideoReader:
         Only GIFs store a reliable duration for the last frame. For other formats, it is 0.
         """
         if self._container.format.name == "gif":
-            packets = filter(_is_displayed, self._iter_packets())
+            packets = filter(is_displayed, self._iter_packets())
             return [(packet.duration or 0) * self.time_base for packet in packets]
         times = sorted(time for time in self.list_timestamps() if time is not None)
         return [(later - time) * self.time_base for time, later in pairwise(times + times[-1:])]
 
     def iter_frames(self) -> Iterator[av.VideoFrame]:
         """Decode all frames in order."""
-        return chain.from_iterable(map(self._decoder.decode, self._iter_packets()))
+        packets = self._iter_packets()  # may replace the decoder
+        return chain.from_iterable(map(self._decoder.decode, packets))
+
+    def iter_timed_frames(self) -> Iterator[tuple[int, av.VideoFrame]]:
+        """Decode all frames with their display times. Raises VideoError at a corrupt frame."""
+        return self._decode(self._iter_decodable_packets())
 
     def iter_frames_at(self, ticks: list[int]) -> Iterator[av.VideoFrame]:
-        """Yield the frame shown at each timestamp. `ticks` must be increasing and >= `first`."""
+        """Yield the frame shown at each timestamp. `ticks` must be increasing and >= `first`.
+
+        After a TimestampError, call `ignore_timestamps` and compute new ticks.
+        """
         frames = self._decode_from_earlier_keyframe(ticks)
-        (_, shown), count = next(frames), 0
+        (since, shown), count = next(frames), 0
         for time, frame in frames:
+            if time < since:
+                raise TimestampError("The video's timestamps are out of order.")
             while count < len(ticks) and time > ticks[count]:
                 yield shown
                 count += 1
             if count == len(ticks):
                 return
-            shown = frame
+            since, shown = time, frame
         # The last frame stays on screen after its timestamp.
         if any(tick < self.last for tick in ticks[count:]):
             raise VideoError("The video is corrupt: its last frames cannot be decoded.")
@@ -224,28 +203,32 @@ class VideoReader:
         self._decoder.thread_count = 1  # parallelism comes from the data loader workers
         self._at_start = True
 
-    def _iter_packets(self, tick: int | None = None) -> Iterator[Packet[av.VideoStream]]:
+    def _iter_packets(self, tick: int | None = None) -> Packets:
         """Iterate over packets from a keyframe near `tick`, or from the start if `tick` is None.
 
         If the file is not seekable, it is read from the start regardless of `tick`. Containers seek
         in decode order, so the keyframe's presentation time may be later than `tick`.
         """
-        if self._ignore_timestamps:
-            tick = None
         if tick is not None:
             try:
                 self._container.seek(tick, stream=self.stream)
+                self._decoder.flush_buffers()  # the container resets only its own decoders
             except av.error.FFmpegError:
                 tick = None
         if tick is None and not self._at_start:
             self._container.close()
             self._open()
         self._at_start = False
+        self._decoder.skip_frame = "DEFAULT"
         packets = self._container.demux(self.stream)
-        return _clear_splice_flags(packets) if self._container.format.name == "mpegts" else packets
+        return clear_splice_flags(packets) if self._container.format.name == "mpegts" else packets
+
+    def _iter_decodable_packets(self, tick: int | None = None) -> Packets:
+        """Iterate like `_iter_packets`, but skip the packets before the first keyframe."""
+        return dropwhile(lambda packet: not packet.is_keyframe, self._iter_packets(tick))
 
     def _has_timestamp_reset(self) -> bool:
-        """Detect MPEG-TS timestamps that jump backward, as in files concatenated with `cat`.
+        """Detect MPEG timestamps that jump backward, as in files concatenated with `cat`.
 
         Recordings can be long, so only a few packets are read.
         """
@@ -258,24 +241,73 @@ class VideoReader:
         return any(later < time for time, later in pairwise(times))
 
     def _get_timestamp(self, packet: Packet[av.VideoStream]) -> int | None:
-        if self._ignore_timestamps:
-            return None
-        return packet.dts if self._uses_decode_order else packet.pts
+        time = packet.dts if self.uses_decode_order else packet.pts
+        if time is None or self._start_offset is None:
+            return time
+        return max(time, self._start_offset)
 
-    def _find_first_timestamp(self) -> int:
-        """Return the timestamp of the first decodable frame."""
-        packets = dropwhile(lambda packet: not packet.is_keyframe, self._iter_packets())
+    def _read_timestamps(self) -> bool:
+        """Set `timing`, `first`, `last` and `rate`. Return False if the timestamps are unusable."""
+        is_mpeg = self._container.format.name in ("mpegts", "mpeg")
+        if is_mpeg and not self._is_small and self._has_timestamp_reset():
+            return False
+        start, times, keyframes = self._scan_packets()
+        if start is None or not times or self._are_unusable(times, keyframes):
+            return False
+
+        is_sorted = times == sorted(times)
+        may_be_packed = self._decoder.name == "mpeg4"
+        if self.uses_decode_order or (self._decoder.has_b_frames and (is_sorted or may_be_packed)):
+            self.timing = Timing.SORTED
+            if self._reorder_depth is None:
+                return False
+        if is_sorted and self._has_start_gap(times):
+            self._start_offset = times[0] = 2 * times[1] - times[2]
+
+        times.sort()
+        self.first = max(start, times[0])
+        self.last = times[-1] if self._is_small else self._find_last_timestamp()
+        if self.timing is Timing.SORTED or times[0] < start:
+            # The first packets may hold only a header, or depend on frames that were cut off.
+            with suppress(VideoError, av.error.FFmpegError, StopIteration):
+                self.first, _ = next(self.iter_timed_frames())
+        if self._is_small and self.rate:
+            self.rate = correct_rate(times, self.time_base, self.rate)
+        return self.last >= self.first
+
+    def _scan_packets(self) -> tuple[int | None, list[int], list[bool]]:
+        """Read all packets of a small file, or the first packets of a large file.
+
+        Returns:
+            The timestamp of the first keyframe, which is None for a raw stream, followed by the
+            timestamps and keyframe flags of the displayed packets in decode order.
+        """
+        packets = self._iter_decodable_packets()
         keyframe = next(packets, None)
         if keyframe is None:
             raise VideoError("The video has no decodable frames.")
-        start = self._get_timestamp(keyframe)
-        if start is None:  # raw streams have no timestamps
-            self._uses_decode_order, self.rate = True, self.rate or Fraction(25)
-            self.time_base = 1 / self.rate
-            return 0
-        shown = map(self._get_timestamp, filter(_is_displayed, chain([keyframe], packets)))
-        times = [time for time in islice(shown, _MAX_REORDER) if time is not None]
-        return max(start, min(times, default=start))
+        displayed = filter(is_displayed, chain([keyframe], packets))
+        times, keyframes = [], []
+        for packet in islice(displayed, None if self._is_small else MAX_REORDER):
+            if (time := self._get_timestamp(packet)) is not None:
+                times.append(time)
+                keyframes.append(packet.is_keyframe)
+        return self._get_timestamp(keyframe), times, keyframes
+
+    def _has_start_gap(self, times: list[int]) -> bool:
+        """Detect the gap after the first frame with which AVI, lacking offsets, delays a video."""
+        if self._container.format.name != "avi" or len(times) < 3:
+            return False
+        gap, interval = times[1] - times[0], times[2] - times[1]
+        return gap > interval and (self.uses_decode_order or gap <= _MAX_START_GAP * interval)
+
+    def _are_unusable(self, times: list[int], keyframes: list[bool]) -> bool:
+        """Return True if the scanned timestamps cannot be display times."""
+        if not self._is_small:  # one glitch does not justify reading a long video without seeking
+            return len(set(times)) < 0.75 * len(times)
+        if not self._decoder.has_b_frames and times != sorted(times):
+            return True
+        return has_reset(times, keyframes) or has_crowded_frames(times, self._frame_interval)
 
     def _find_last_timestamp(self) -> int:
         """Return the last frame's timestamp, scanning from the last keyframe if possible."""
@@ -284,28 +316,26 @@ class VideoReader:
             shown = [
                 (p.is_keyframe, self._get_timestamp(p))
                 for p in self._iter_packets(tick)
-                if _is_displayed(p)
+                if is_displayed(p)
             ]
             times = [time for _, time in shown if time is not None]
             if times:
                 break
-        else:  # a raw stream
-            return len(shown) - 1
         begins_with_keyframe, _ = shown[0]
         if begins_with_keyframe:
             return max(times)
         # A byte-based seek landed in the middle of reordered frames.
-        before = filter(_is_displayed, self._iter_packets(max(times) - int(1 / self.time_base)))
+        before = filter(is_displayed, self._iter_packets(max(times) - int(1 / self.time_base)))
         return max(time for time in map(self._get_timestamp, before) if time is not None)
 
     def _decode_from_earlier_keyframe(
         self, ticks: list[int]
     ) -> Iterator[tuple[int, av.VideoFrame]]:
         """Yield (timestamp, frame) pairs, starting at or before the first timestamp in `ticks`."""
-        second = int(1 / self.time_base)
-        for lead in (0, second, 10 * second, None):
-            frames = self._decode(ticks, None if lead is None else ticks[0] - lead)
-            first = next(frames, None)
+        for has_seeked, found in self._iter_starting_points(ticks[0]):
+            can_skip = self.timing is Timing.STORED
+            frames = self._decode(self._skip_unneeded_frames(found, ticks) if can_skip else found)
+            first = self._find_reliable_frame(frames) if has_seeked else next(frames, None)
             if first is not None and first[0] <= ticks[0]:
                 yield first
                 yield from frames
@@ -314,61 +344,90 @@ class VideoReader:
             "The video is corrupt: none of the frames before the start of the clip can be decoded."
         )
 
-    def _decode(self, ticks: list[int], start: int | None) -> Iterator[tuple[int, av.VideoFrame]]:
-        """Decode from a keyframe onward, skipping non-reference frames that are not needed."""
-        packets = dropwhile(lambda packet: not packet.is_keyframe, self._iter_packets(start))
-        context, interval = self._decoder, self._get_frame_interval()
-        times: deque[int] = deque(maxlen=_MAX_REORDER)
-        shown: int | None = None
-        broken = False
+    def _iter_starting_points(self, tick: int) -> Iterator[tuple[bool, Packets]]:
+        """Yield (has seeked, packets) from ever earlier keyframes, and finally from the start."""
+        second = int(1 / self.time_base)
+        # With an index, a step of 1 reaches the previous keyframe. Without one, seeks are inexact.
+        steps = () if self.timing is Timing.COUNTED else (0, 1, second, 1, 10 * second, 1)
+        for step in steps:
+            tick -= step
+            if self.timing is Timing.SORTED and tick <= self.first:
+                break
+            packets = self._iter_decodable_packets(tick)
+            if (keyframe := next(packets, None)) is not None:
+                tick = tick if keyframe.dts is None else min(tick, keyframe.dts)
+                yield True, chain([keyframe], packets)
+        yield False, self._iter_decodable_packets()
+
+    def _find_reliable_frame(
+        self, frames: Iterator[tuple[int, av.VideoFrame]]
+    ) -> tuple[int, av.VideoFrame] | None:
+        """Return the first usable frame after a seek, or None if decoding must start earlier."""
+        try:
+            time, frame = next(frames)
+        except (StopIteration, VideoError, av.error.InvalidDataError):
+            return None
+        if self.timing is Timing.STORED and time == self.first:
+            return time, frame
+        # The H.264 decoder withholds incomplete frames. Others make up the missing references of
+        # an open GOP, or of a packet that is wrongly marked as a keyframe.
+        is_intra = frame.key_frame or frame.pict_type == PictureType.I
+        if not is_intra and self._decoder.name != "h264":
+            return None
+        depth = self._reorder_depth or 0
+        if self.timing is Timing.SORTED and depth > 1:
+            # Until the decoder's queue has been refilled, a time may belong to a dropped frame.
+            return next(islice(frames, depth - 1, None), None)
+        return time, frame
+
+    def _skip_unneeded_frames(self, packets: Packets, ticks: list[int]) -> Packets:
+        """Make the decoder skip the non-reference frames that are not shown at any tick."""
+        times: deque[int] = deque(maxlen=MAX_REORDER)
         for packet in packets:
-            if packet.is_corrupt:  # expected for the last packet of a truncated file
-                broken = True
-                continue
-            if broken and packet.size:
-                raise VideoError("The video is corrupt: a packet is incomplete.")
-            if shown is None:
-                shown = (self._get_timestamp(packet) or 0) - interval
-            context.skip_frame = "DEFAULT"
-            if packet.pts is not None and not packet.is_discard and not self._uses_decode_order:
+            self._decoder.skip_frame = "DEFAULT"
+            if packet.pts is not None and is_displayed(packet):
                 # Stored durations can be wrong, so assume that each frame lasts until the next one
                 # begins.
-                until = min((time for time in times if time > packet.pts), default=None)
-                tick = bisect_left(ticks, packet.pts)
+                pts = packet.pts
+                until = min((time for time in times if time > pts), default=None)
+                tick = bisect_left(ticks, pts)
                 if until is not None and (tick == len(ticks) or ticks[tick] >= until):
-                    context.skip_frame = "NONREF"
-                times.append(packet.pts)
-            for frame in context.decode(packet):
+                    self._decoder.skip_frame = "NONREF"
+                times.append(pts)
+            yield packet
+
+    def _decode(self, packets: Packets) -> Iterator[tuple[int, av.VideoFrame]]:
+        """Decode the packets and yield each frame with its display time."""
+        interval = max(1, round(self._frame_interval))
+        pending: list[int] = []
+        shown: int | None = None
+        for packet in drop_truncated_packet(packets):
+            packet.pts = None if self.timing is Timing.COUNTED else self._get_timestamp(packet)
+            if shown is None:
+                shown = (packet.pts or 0) - interval
+            if self.timing is Timing.SORTED and packet.pts is not None:
+                insort(pending, packet.pts)
+            for frame in self._decoder.decode(packet):
                 if frame.is_corrupt:
                     raise VideoError("The video is corrupt: a frame cannot be decoded.")
-                known = None if self._uses_decode_order else frame.pts
-                shown = shown + interval if known is None else known
+                if pending:
+                    shown = pending.pop(0)
+                elif self.timing is Timing.STORED and frame.pts is not None:
+                    shown = frame.pts
+                else:
+                    shown += interval
                 yield shown, frame
+            if len(pending) > (self._reorder_depth or 0):
+                del pending[0]  # a packet produced no frame
 
-    def _get_frame_interval(self) -> int:
-        """Return the frame interval to assume for frames without timestamps."""
-        return max(1, round(1 / (self.rate or Fraction(25)) / self.time_base))
+    @property
+    def _reorder_depth(self) -> int | None:
+        """The number of frames that the decoder holds back, or None if it is unknown."""
+        if self._decoder.has_b_frames and self._decoder.name in ("h264", "hevc"):
+            return getattr(self._decoder, "reorder_depth", None)  # not exposed by PyAV 16
+        return int(self._decoder.has_b_frames)
 
-
-def _clear_splice_flags(
-    packets: Iterator[Packet[av.VideoStream]],
-) -> Iterator[Packet[av.VideoStream]]:
-    """Clear the false corruption flags that FFmpeg sets at MPEG-TS splice points.
-
-    A splice made with `cat` is closely followed by a keyframe, which is rarely the case for real
-    corruption. The keyframe is therefore used to tell the two apart.
-    """
-    waiting: deque[Packet[av.VideoStream]] = deque()
-    for packet in packets:
-        if packet.is_keyframe:
-            for earlier in waiting:
-                earlier.is_corrupt = False
-        waiting.append(packet)
-        if len(waiting) > _SPLICE_WINDOW:
-            yield waiting.popleft()
-    yield from waiting
-
-
-def _is_displayed(packet: Packet[av.VideoStream]) -> bool:
-    """Return True if the packet's frame is displayed rather than hidden by an edit list."""
-    return packet.size > 0 and not packet.is_discard and not packet.is_corrupt
+    @property
+    def _frame_interval(self) -> Fraction:
+        """The time between two frames in timestamp units."""
+        return 1 / (self.rate or _DEFAULT_RATE) / self.time_base

@@ -3,10 +3,10 @@
 from __future__ import annotations
 
 import struct
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from contextlib import closing, suppress
 from fractions import Fraction
-from itertools import pairwise
+from itertools import islice, pairwise
 from pathlib import Path
 from typing import Any, BinaryIO, Final
 
@@ -18,10 +18,11 @@ from numpy.typing import NDArray
 from PIL import Image
 
 from demo_t2v.data.errors import VideoError, prefix_errors
-from demo_t2v.data.video.decoding import VideoReader, compute_mean_fps, convert_ffmpeg_errors
+from demo_t2v.data.video.decoding import VideoReader, convert_ffmpeg_errors
 from demo_t2v.data.video.hdr import to_sdr
 from demo_t2v.data.video.images import AnimatedImageReader, composite_on_white, requires_pillow
-from demo_t2v.data.video.sampling import ClipSamplingConfig
+from demo_t2v.data.video.sampling import ClipSamplingConfig, ConsecutiveSampling
+from demo_t2v.data.video.timestamps import TimestampError, compute_mean_fps
 
 _MAX_RATE: Final = Fraction(240)
 # By default, PyAV 16 always uses the BT.601 matrix when converting to RGB.
@@ -96,7 +97,7 @@ def sample_clip(
     Frames are resized to cover the target size and center-cropped. Decoding starts at the keyframe
     before the clip, and frames are selected by timestamp, so variable frame rate videos play at the
     correct speed. Rotation and pixel aspect ratio are applied, HDR is converted to SDR, and
-    transparency is composited onto white.
+    transparency is composited onto white. If the timestamps are unusable, frames are read in order.
 
     Args:
         source: Path to the video, or an open binary file.
@@ -112,21 +113,45 @@ def sample_clip(
         OSError: If the file cannot be read.
     """
     with convert_ffmpeg_errors(), closing(_open_reader(source)) as video:
-        total, rate = _get_frame_count_and_rate(video, sampling)
-        # Aim at the middle of each frame so that timestamp rounding cannot select its neighbor.
-        middles = [
-            (index + Fraction(1, 2)) / rate for index in sampling.sample_indices(total, rate, rng)
-        ]
-        ticks = [video.first + int(time / video.time_base) for time in middles]
-        scaler = VideoReformatter()
-        size = sampling.size or (sampling.resolution, sampling.resolution)
-        frames = np.stack(
-            [
-                _resize_and_crop(frame, size, video.pixel_aspect, scaler)
-                for frame in video.iter_frames_at(ticks)
-            ]
-        )
-        return frames, sampling.compute_clip_fps(total, rate)
+        if isinstance(sampling, ConsecutiveSampling) and isinstance(video, VideoReader):
+            return _read_first_frames(video, sampling)
+        try:
+            return _sample_by_time(video, sampling, rng)
+        except TimestampError:
+            assert isinstance(video, VideoReader)
+            video.ignore_timestamps()
+            return _sample_by_time(video, sampling, rng)
+
+
+def _read_first_frames(
+    video: VideoReader, sampling: ConsecutiveSampling
+) -> tuple[NDArray[np.uint8], float]:
+    frames = [frame for _, frame in islice(video.iter_timed_frames(), sampling.frames)]
+    rate = video.rate or Fraction(sampling.fps)
+    selected = (frames[index] for index in sampling.sample_indices(len(frames), rate, None))
+    return _stack_resized(selected, sampling, video.pixel_aspect), float(rate)
+
+
+def _sample_by_time(
+    video: VideoReader | AnimatedImageReader,
+    sampling: ClipSamplingConfig,
+    rng: np.random.Generator | None,
+) -> tuple[NDArray[np.uint8], float]:
+    total, rate = _get_frame_count_and_rate(video, sampling)
+    indices = sampling.sample_indices(total, rate, rng)
+    # Aim at the middle of each frame so that timestamp rounding cannot select its neighbor.
+    middles = [(index + Fraction(1, 2)) / rate for index in indices]
+    ticks = [video.first + int(time / video.time_base) for time in middles]
+    frames = _stack_resized(video.iter_frames_at(ticks), sampling, video.pixel_aspect)
+    return frames, sampling.compute_clip_fps(total, rate)
+
+
+def _stack_resized(
+    frames: Iterable[av.VideoFrame], sampling: ClipSamplingConfig, pixel_aspect: float
+) -> NDArray[np.uint8]:
+    scaler = VideoReformatter()
+    size = sampling.size or (sampling.resolution, sampling.resolution)
+    return np.stack([_resize_and_crop(frame, size, pixel_aspect, scaler) for frame in frames])
 
 
 def probe_video_length(source: Path, sampling: ClipSamplingConfig) -> tuple[int, Fraction]:

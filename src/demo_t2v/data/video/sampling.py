@@ -14,6 +14,8 @@ if TYPE_CHECKING:
 
 _RATE_TOLERANCE: Final = 0.01
 """Relative tolerance for comparing frame rates, needed because containers round timestamps."""
+_STRIDE_TOLERANCE: Final = Fraction(2, 1000)
+"""Relative distance within which a stride is rounded to an integer. NTSC rates are 0.1% off."""
 
 
 class ClipShape(NamedTuple):
@@ -63,7 +65,8 @@ class ClipSamplingConfig:
         Frames are sampled 1/fps seconds apart, and each sample time is rounded down to a frame
         index. If the video is too short for this spacing, the frames are spread over the whole
         video. If the video's frame rate is below `fps`, consecutive frames are used. The start
-        frame is random, or 0 if `rng` is None.
+        frame is random, or 0 if `rng` is None. A stride within 0.2% of an integer is rounded, so
+        that rates such as 29.97 fps give even gaps.
 
         If the video has fewer frames than the clip needs, its frames are repeated evenly when
         `repeat_frames` is set, and VideoError is raised otherwise. Frames are never repeated in a
@@ -102,4 +105,13 @@ class ClipSamplingConfig:
     def _compute_stride(self, total: int, rate: Fraction) -> Fraction:
         """Return the stride between sampled frames, in source frames."""
         step, gaps = max(rate / Fraction(self.fps), Fraction(1)), self.frames - 1
+        if abs(step - round(step)) <= _STRIDE_TOLERANCE * round(step):
+            step = Fraction(round(step))
         return Fraction(total - 1, gaps) if gaps * step > total - 1 else step
+
+
+class ConsecutiveSampling(ClipSamplingConfig):
+    """Selects consecutive frames at any frame rate. Video files are read from the first frame."""
+
+    def _compute_stride(self, total: int, rate: Fraction) -> Fraction:
+        return min(super()._compute_stride(total, rate), Fraction(1))

@@ -9,12 +9,23 @@ from typing import Any, Final
 
 from demo_t2v.data.clips.video_clips import VideoClips
 from demo_t2v.data.clips.whole_clips import hash_clip
+from demo_t2v.data.video.misread import was_misread_before_0_9
 from demo_t2v.data.video.paths import find_video
 from demo_t2v.data.video.reading import was_misread_before_0_7
+from demo_t2v.data.video.sampling import ClipSamplingConfig
 from demo_t2v.training.data.chunks import CAPTIONS, PATHS, Chunks, SourceChunks
 
 READER: Final = "reader"
-"""The metadata key that marks cache files written by version 0.7 or later."""
+"""The metadata key for the version of the video reader. Cache files from before 0.7 lack it."""
+READER_VERSION: Final = 2
+"""The current version of the video reader. Releases 0.7 and 0.8 have version 1."""
+
+
+def was_misread(file: Path, sampling: ClipSamplingConfig, reader: int) -> bool:
+    """Return True if version `reader` of the video reader sampled wrong frames from a video."""
+    if reader < 1 and was_misread_before_0_7(file, sampling):
+        return True
+    return reader < 2 and was_misread_before_0_9(file)
 
 
 class VideoChangeDetector:
@@ -38,15 +49,19 @@ class VideoChangeDetector:
         versions: dict[str, list[Any]] = {**self._chunks.get_file_stats(number)}
         for video in versions.keys() - {CAPTIONS, PATHS}:
             versions[video] = [*versions[video], self._digest(video)]
-        return {"videos": json.dumps(versions), "folder": str(self._folder), READER: "1"}
+        return {
+            "videos": json.dumps(versions),
+            "folder": str(self._folder),
+            READER: str(READER_VERSION),
+        }
 
-    def list_misread_videos(self, versions: Mapping[str, list[int]]) -> list[str]:
-        """List the videos among `versions` whose frames were read wrongly before version 0.7."""
+    def list_misread_videos(self, versions: Mapping[str, list[int]], reader: int = 0) -> list[str]:
+        """List the videos among `versions` that version `reader` of the video reader misread."""
         files = {v: find_video(self._folder, v) for v in versions if v not in (CAPTIONS, PATHS)}
         return [
             video
             for video, file in files.items()
-            if self._sampling and was_misread_before_0_7(file, self._sampling)
+            if self._sampling and was_misread(file, self._sampling, reader)
         ]
 
     def list_changes(

@@ -1,0 +1,54 @@
+"""Recognize the videos from which versions before 0.9 sampled the wrong frames."""
+
+from __future__ import annotations
+
+from contextlib import closing, suppress
+from itertools import islice, pairwise
+from pathlib import Path
+from typing import Final
+
+from demo_t2v.data.errors import VideoError
+from demo_t2v.data.video.decoding import Timing, VideoReader, convert_ffmpeg_errors, open_video
+from demo_t2v.data.video.images import requires_pillow
+
+_CHECKED_FRAMES: Final = 600
+"""Number of frames to check, which covers two GOPs at the default settings of x264 and Xvid."""
+
+
+def was_misread_before_0_9(source: Path) -> bool:
+    """Return True if the timestamps or the rate that FFmpeg reports do not match the frames."""
+    with suppress(VideoError, OSError), convert_ffmpeg_errors():
+        if source.is_dir() or requires_pillow(source):
+            return False
+        with closing(VideoReader(source)) as video:
+            return _has_wrong_packets(source, video) or _has_wrong_frame_times(video)
+    return False
+
+
+def _has_wrong_packets(source: Path, video: VideoReader) -> bool:
+    """Detect unusable timestamps, a wrong frame rate, and leading packets without a frame."""
+    container, stream = open_video(source)
+    with container:
+        if container.format.name == "gif":
+            return False
+        packets = islice(container.demux(stream), _CHECKED_FRAMES)
+        stored = (p.dts if video.uses_decode_order else p.pts for p in packets if not p.is_discard)
+        times = [time for time in stored if time is not None]
+        rate = stream.average_rate or stream.guessed_rate
+    if not times:  # raw streams have always been read in order
+        return False
+    return video.timing is Timing.COUNTED or video.rate != rate or min(times) < video.first
+
+
+def _has_wrong_frame_times(video: VideoReader) -> bool:
+    """Detect frames that are displayed at another time than their packet says."""
+    if video.timing is not Timing.SORTED:
+        return False
+    frames = islice(video.iter_timed_frames(), _CHECKED_FRAMES)
+    if not video.uses_decode_order:
+        return any(time != frame.pts for time, frame in frames)
+    # These frames were counted from a keyframe, which is wrong for open GOPs and dropped frames.
+    if any(time != frame.pts for time, frame in frames if frame.key_frame):
+        return True
+    times = [time for time in video.list_timestamps() if time is not None]
+    return len({later - time for time, later in pairwise(times)}) > 1
