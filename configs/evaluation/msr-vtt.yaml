@@ -8,6 +8,7 @@
 # Not documented: which captions either paper sampled, and how the real clips were trimmed. Our clips
 # start at the first frame and use 3 fps, the rate of DEMO's official training code. VideoPoet (arXiv
 # 2312.14125, A.5.5) uses the central 16 frames at 30 fps instead, which fps=30 approximates.
+# Our FID uses InceptionV3. The paper's FID may use CLIP features, so it may not be comparable.
 name: msr-vtt
 version: 1
 prompts: data/msr-vtt/prompts.csv  # id,prompt: one caption of your choice per test video

@@ -9,15 +9,17 @@
 # Not documented: the prompts and number of videos used by DEMO (arXiv 2410.24219, Table 2), which
 # reports Inception Score and FVD. ucf-101.csv contains the class names split into words.
 # Published Inception Scores use C3D and ours uses InceptionV3, so they are not comparable.
-# The dataset is recorded at 25 fps, and its shortest video lasts 1.06 s (arXiv 1212.0402).
+# The dataset's paper states 25 fps and a minimum of 1.06 s (arXiv 1212.0402), but some files have
+# 29.97 fps. Like StyleGAN-V, we use consecutive frames at either rate. Clips start at the first frame.
 name: ucf-101
-version: 1
+version: 2
 prompts: ucf-101.csv
 num_prompts: 101
 repeats: 100
 seed: 0
 num_frames: 16
 fps: 25
+consecutive_frames: true
 resolution: 256
 real: data/ucf-101/videos          # .avi files, optionally in one subfolder per class
 clip: openai/clip-vit-base-patch32

@@ -17,6 +17,7 @@ from demo_t2v.data.folder import strip_media_extension
 from demo_t2v.data.video import ClipSamplingConfig, write_video
 from demo_t2v.evaluation import measurement
 from demo_t2v.evaluation.errors import EvaluationError
+from demo_t2v.evaluation.extractors.flow import FlowStatisticsExtractor
 from demo_t2v.evaluation.extractors.i3d import I3D
 from demo_t2v.evaluation.measurement import compute_metrics
 from demo_t2v.evaluation.metrics.flicker import temporal_flickering
@@ -299,12 +300,16 @@ def test_device_errors_match_those_of_generate(folders, device):
 
 
 @pytest.mark.parametrize("command", ["videos .", "sprites.yaml max_prompts=1 --steps 1"])
+@pytest.mark.usefixtures("auto_device")
 def test_metrics_run_on_the_requested_device(tmp_path, monkeypatch, command):
-    """The default device is unavailable here."""
+    """The default device is unavailable here, so any use of it fails."""
     write(tmp_path / "videos", still=BLACK)
     monkeypatch.setattr("demo_t2v.core.devices._get_accelerator_type", lambda: "meta")
+    load = Mock(wraps=FlowStatisticsExtractor.from_lucas_kanade)
+    monkeypatch.setattr(FlowStatisticsExtractor, "from_lucas_kanade", load)
     done = run(tmp_path, "evaluate", *command.split(), "--device", "cpu")
     assert done.returncode == 0, done.stderr
+    assert {call.args for call in load.call_args_list} == {("cpu",)}
 
 
 @pytest.mark.parametrize("command", ["synthetic", "sprites"])

@@ -134,7 +134,13 @@ def test_markdown_contains_metrics_tests_and_quoted_results(tmp_path):
     assert figures == [
         ["metric", "videos", "mine", "other", "ModelScopeT2V (quoted)", "DEMO (quoted)"],
         ["blur \N{DOWNWARDS ARROW}", "3", "2.333 (0.5 to 5.5)", "4.333 (0.5 to 5.5)", "-", "-"],
-        ["FID", "3", "20", "20", "14.89", "11.77"],
+        [
+            "FID",
+            "3",
+            "20",
+            "20",
+            *(f"{fid} (not verified to be comparable)" for fid in (14.89, 11.77)),
+        ],
         ["FVD (I3D)", "", "-", "-", "557", "422"],
     ]
     (head, row) = tests

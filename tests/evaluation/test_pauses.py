@@ -8,6 +8,7 @@ import pytest
 from PIL import Image
 
 from demo_t2v.data.video import ClipSamplingConfig
+from demo_t2v.data.video.sampling import ConsecutiveSampling
 from demo_t2v.evaluation import pauses
 from demo_t2v.evaluation.videos import VideoSource
 
@@ -38,7 +39,7 @@ def test_rounded_or_missing_delays_are_not_pauses(tmp_path, name, duration):
     assert len(read_levels(file)[0]) == 4
 
 
-def test_pause_in_a_variable_frame_rate_video_is_restored(tmp_path):
+def test_variable_rate_video_is_read_as_stored_unless_sampled(tmp_path):
     with av.open(tmp_path / "a.mkv", "w") as container:
         stream = container.add_stream("ffv1", 10, width=16, height=16)
         for time in (0, 1, 4, 5):
@@ -46,7 +47,10 @@ def test_pause_in_a_variable_frame_rate_video_is_restored(tmp_path):
             frame.pts, frame.time_base = time, Fraction(1, 10)
             container.mux(stream.encode(frame))
         container.mux(stream.encode())
-    assert read_levels(tmp_path / "a.mkv") == ([0, 1, 1, 1, 4, 5], 10)
+    assert read_levels(tmp_path / "a.mkv") == ([0, 1, 4, 5], 10)
+    by_time = read_levels(tmp_path / "a.mkv", ClipSamplingConfig(6, 10, 16))
+    assert by_time == ([0, 1, 1, 1, 4, 5], 10)
+    assert read_levels(tmp_path / "a.mkv", ConsecutiveSampling(3, 5, 16)) == ([0, 1, 4], 10)
 
 
 def test_oversized_pause_is_skipped_with_a_warning(tmp_path, monkeypatch, caplog):

@@ -36,6 +36,8 @@ from demo_t2v.inference.manifest import read_manifest
 from demo_t2v.pipeline import DemoPipeline
 from demo_t2v.synthetic.sprites.renderer import render_clip, sample_trajectory
 from helpers import in_process, program
+from helpers.numbered_videos import numbers, write_numbered
+from helpers.remuxed_videos import write_packed
 from helpers.systems import link_or_copy, needs_launcher, path_pattern
 from helpers.tiny_i3d import write_tiny_i3d
 from helpers.tiny_networks import tiny_unet
@@ -352,3 +354,58 @@ def test_sprite_benchmark_uses_per_prompt_seeds(
     assert [(job.prompt, job.seed) for job in jobs] == [
         (prompt.prompt, prompt.seed) for prompt in list_prompts()
     ]
+
+
+def test_ucf_101_reads_consecutive_frames_at_any_rate(tmp_path: Path, flat_folder: Path) -> None:
+    write_packed(tmp_path / "packed.avi")
+    write_numbered(tmp_path / "fast.mp4", 40, rate=30)
+    write_numbered(tmp_path / "short.mp4", 15)
+    config = load_benchmark_config(
+        find_benchmark_config("ucf-101"), ["max_prompts=1"], {"real": tmp_path}
+    )
+    run = BenchmarkRun.prepare(config, {}, tmp_path / "out", options={"model": str(flat_folder)})
+    *videos, short = run.real
+    assert [numbers(video.read(run.sampling).frames) for video in videos] == [[*range(16)]] * 2
+    with pytest.raises(EvaluationError, match=r"short\.mp4.* 15 frames, but a clip needs 16"):
+        short.read(run.sampling)
+
+
+def test_switch_to_consecutive_frames_keeps_videos_and_results(
+    workspace: Path, tmp_path: Path
+) -> None:
+    files = []
+    for text in (PROTOCOL, PROTOCOL.replace("version: 3", "version: 4\nconsecutive_frames: true")):
+        (tmp_path / "a.yaml").write_text(text)
+        done = in_process.run(workspace, "evaluate", tmp_path / "a.yaml", *MODEL, "--out", tmp_path)
+        files.append(Path(done.stdout.splitlines()[-1]))
+    assert [read_results(file).settings["protocol_version"] for file in files] == [3, 4]
+    assert len([*tmp_path.rglob("*.mp4")]) == 4
+    report = in_process.run(workspace, "evaluate", "report", *files)
+    assert "not tested against each other" in report.stdout, report.stderr
+
+
+def test_unreadable_real_video_is_named_and_scores_are_kept(
+    workspace: Path, results_file: Path, tmp_path: Path
+) -> None:
+    real = shutil.copytree(workspace / "real", tmp_path / "real")
+    (real / "broken.avi").write_bytes(b"RIFF")
+    files = [results_file, *results_file.parent.rglob("*.npy")]
+    before = [file.read_bytes() for file in files]
+    done = in_process.run(workspace, *EVALUATE, "i3d=i3d.pt", "--real", real)
+    assert done.returncode == 2
+    assert "broken.avi" in done.stderr
+    assert [file.read_bytes() for file in files] == before
+
+
+def test_evalcrafter_leaves_videos_numbered_from_zero(workspace: Path, tmp_path: Path) -> None:
+    words = ("evaluate", "evalcrafter", *MODEL, "prompts=prompts.csv", "num_prompts=2", "clip=none")
+    words += ("num_frames=4", "repeats=2", "--out", tmp_path)
+    for count in (2, 1):  # the second run must not leave a stale video
+        done = in_process.run(workspace, *words, f"max_prompts={count}")
+        results = read_results(Path(done.stdout.splitlines()[-1]))
+        folder = Path(f"{results.folder}-numbered")
+        assert folder.name in done.stderr
+        assert {file.name: file.read_bytes() for file in folder.iterdir()} == {
+            f"000{number}.mp4": Path(results.folder, row["name"]).read_bytes()
+            for number, row in enumerate(results.videos[::2])
+        }

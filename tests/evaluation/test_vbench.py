@@ -128,7 +128,6 @@ def test_export_copies_files_if_hard_links_are_unsupported(tmp_path, clip, monke
 
 
 def test_name_collision_prints_a_one_line_error(tmp_path, clip, monkeypatch):
-    """Simulates a case-insensitive file system."""
     lower = "demo_t2v.evaluation.vbench.format_video_name"
     monkeypatch.setattr(lower, lambda prompt, index: f"{prompt.lower()}-{index}.mp4")
     generate(tmp_path / "mine", clip, ("a dog", 1), ("A dog", 1))
@@ -136,6 +135,26 @@ def test_name_collision_prints_a_one_line_error(tmp_path, clip, monkeypatch):
     assert_one_line(
         done, 2, "mine/1.mp4 because another video was already exported as 'a dog-0.mp4'"
     )
+
+
+@needs_bash
+def test_prompts_that_differ_in_case_survive_a_case_insensitive_export(tmp_path, clip, monkeypatch):
+    def exists(path):
+        return path.name.lower() in [file.name.lower() for file in path.parent.glob("*")]
+
+    prompts = ("a dog", "A dog", "A DOG")
+    names = {f"{prompt}-0.mp4" for prompt in prompts}
+    generate(tmp_path / "mine", clip, *((prompt, 1) for prompt in prompts))
+    with monkeypatch.context() as patch:
+        patch.setattr(Path, "exists", exists)
+        done = vbench(tmp_path, "export", "mine", "--out", "vb")
+    files = [*tmp_path.glob("vb/**/*.mp4")]
+    assert {file.name for file in files} == names
+    assert len({str(file).lower() for file in files}) == 3
+    (copy,) = (line for line in done.stdout.splitlines() if line.startswith("cp "))
+    if not (tmp_path / "VB").exists():  # the real file system is case-sensitive
+        subprocess.run(["bash"], input=copy, cwd=tmp_path / "vb", text=True, check=True)
+        assert {file.name for file in (tmp_path / "vb/videos").iterdir()} == names
 
 
 @needs_bash
@@ -212,6 +231,9 @@ def test_incomplete_coverage_is_reported(tmp_path, clip):
         "vbench evaluate --videos_path videos --dimension color",
     ]
     assert any("detectron2" in line for line in lines)
+    setup = done.stdout.partition("vbench static_filter")[0]
+    assert "pip install 'torch<2.6'" in setup
+    assert "init_submodules(['dynamic_degree'])" in setup
     for index in range(5):
         assert (tmp_path / "vb" / "videos" / f"a red bird-{index}.mp4").is_file()
     write_scores(tmp_path / "x.json", color=score(1.0, **{"a red bird-0": 1.0}))

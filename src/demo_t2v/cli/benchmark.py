@@ -114,3 +114,5 @@ def protocol(
     finally:  # print the scores even if the disk is full
         print_tables(build_results_table(results))
     typer.echo(file_written)
+    if settings.name == "evalcrafter":
+        typer.echo(f"demo-t2v: Videos for EvalCrafter: {run.export_numbered_videos()}", err=True)

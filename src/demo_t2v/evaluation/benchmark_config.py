@@ -69,6 +69,8 @@ class Benchmark(StrictConfig):
         Field(ge=1, le=120),
         Option("Frame rate of generated videos and of clips sampled from real videos."),
     ] = 8
+    consecutive_frames: bool = False
+    """Use the first frames of each real video as they are stored, instead of sampling at `fps`."""
     resolution: Annotated[
         Annotated[int, Field(ge=8, le=8192)] | None,
         Option("Resize and crop all videos to this size in pixels (default: no resizing)."),

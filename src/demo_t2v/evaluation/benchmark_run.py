@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import hashlib
 import json
+import shutil
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
@@ -14,8 +15,10 @@ import numpy as np
 from demo_t2v.conditioning.motion_text import warn_once
 from demo_t2v.config import InferenceConfig, load
 from demo_t2v.config.inference import get_video_settings
+from demo_t2v.core.atomic_io import atomic_write
 from demo_t2v.core.devices import free_memory
 from demo_t2v.data.video import ClipSamplingConfig
+from demo_t2v.data.video.sampling import ConsecutiveSampling
 from demo_t2v.evaluation.all_metrics import make_metrics
 from demo_t2v.evaluation.benchmark_config import BenchmarkConfig
 from demo_t2v.evaluation.errors import EvaluationError
@@ -91,9 +94,9 @@ class BenchmarkRun:
         """Save the results next to the video folder and return the file's path.
 
         The file name is derived from the folder name and any benchmark overrides. An existing file
-        is not overwritten if it is unreadable, if its results were computed with different prompts
-        or real videos, or if it contains metrics that the new results lack. In these cases, the new
-        results are saved under a different name, with a suffix that describes the conflict.
+        is not overwritten if it is unreadable, if its results were computed with different prompts,
+        real videos or `consecutive_frames`, or if it contains metrics that the new results lack. In
+        these cases, the new results get a name with a suffix that describes the conflict.
         """
         videos = self.work.folder.path
         file = videos.with_name(f"{videos.name}.json")
@@ -105,15 +108,28 @@ class BenchmarkRun:
         save_results(results, file)
         return file
 
+    def export_numbered_videos(self) -> Path:
+        """Copy each prompt's first video to `0000.mp4`, `0001.mp4` and so on, for EvalCrafter.
+
+        Returns the new folder, which is next to the video folder. Raises OSError on failure.
+        """
+        videos = self.work.folder
+        folder = videos.path.with_name(f"{videos.path.name}-numbered")
+        jobs = [job for job in self.work.jobs if job.repeat == 0]
+        with atomic_write(folder, replaced="[0-9][0-9][0-9][0-9].mp4") as partial:
+            partial.mkdir()
+            for number, job in enumerate(jobs):
+                shutil.copyfile(videos.get_video_path(job), partial / f"{number:04d}.mp4")
+        return folder
+
     @property
     def sampling(self) -> ClipSamplingConfig | None:
         """The settings for trimming and resizing videos before evaluation."""
         protocol = self.protocol
         if protocol.resolution is None:
             return None
-        return ClipSamplingConfig(
-            self.work.config.num_frames, float(protocol.fps), protocol.resolution
-        )
+        kind = ConsecutiveSampling if protocol.consecutive_frames else ClipSamplingConfig
+        return kind(self.work.config.num_frames, float(protocol.fps), protocol.resolution)
 
     def run_preflight_checks(self, on_video: Callable[[], None] | None = None) -> None:
         """Check that evaluation will succeed before spending time on generation.
@@ -180,6 +196,7 @@ class BenchmarkRun:
             "protocol_changes": dict(self.changes),
             "frames": self.work.config.num_frames,
             "fps": protocol.fps,
+            **({"consecutive_frames": True} if protocol.consecutive_frames else {}),
             "resolution": protocol.resolution,
             "resizing": RESIZING if protocol.resolution is not None else "none",
             "seed": protocol.seed,
@@ -251,6 +268,8 @@ def _describe_conflict(results: EvaluationResults, file: Path) -> str:
         return f"prompts {prompts[:8]}"
     if results.real_sha256 and existing.real_sha256 not in ("", results.real_sha256):
         return f"real {results.real_sha256[:8]}"
+    if results.settings.get("consecutive_frames") != existing.settings.get("consecutive_frames"):
+        return f"version {results.settings['protocol_version']}"
     lost = sorted(existing.estimates.keys() - results.estimates.keys())
     return f"without {' '.join(lost)}" if lost else ""
 

@@ -1,4 +1,4 @@
-"""Restore the pauses of videos that store a run of identical frames as one long frame."""
+"""Restore the pauses of animations that store a run of identical frames as one long frame."""
 
 from __future__ import annotations
 
@@ -18,18 +18,19 @@ from demo_t2v.data.video import ClipSamplingConfig
 from demo_t2v.data.video.decoding import VideoReader, convert_ffmpeg_errors
 from demo_t2v.data.video.images import requires_pillow
 
+ANIMATION_EXTENSIONS: Final = (".gif", ".webp")
 _MIN_PAUSE: Final = 1.75
 """Shortest pause, in frame intervals. Rounded GIF delays differ by a factor of up to 1.5."""
 _MAX_ADDED_BYTES: Final = 1 << 30
 
 
 def read_with_pauses(file: Path, sampling: ClipSamplingConfig | None) -> tuple[Frames, float]:
-    """Read a video file like `read_clip`, but repeat each frame for as long as it is displayed.
+    """Read a file like `read_clip`, but repeat an animation's frames for as long as they are shown.
 
     Raises VideoError if the video cannot be decoded or is too short.
     """
-    # Sampling already follows the timestamps, and misses only the final pause of an animation.
-    if sampling and file.suffix.lower() not in (".gif", ".webp"):
+    # In a video container, uneven timestamps also come from jitter and from cuts.
+    if file.suffix.lower() not in ANIMATION_EXTENSIONS:
         return read_clip(file, sampling, Fraction(1))
     frames, fps = read_clip(file, None, Fraction(1))
     with prefix_errors(file), convert_ffmpeg_errors():

@@ -30,6 +30,9 @@ FORMAT: Final = 2
 
 In version 1, `folder` was absolute or relative to the working directory.
 """
+READER_KEY: Final = "frame reader"
+READER_RELEASE: Final = "0.9"
+"""The last release that changed which frames are read from a video, recorded in `versions`."""
 _LABELS: Final = {
     "sides a second": "frame sizes per second",
     "visible": "fraction of pixels compared",
@@ -92,8 +95,8 @@ class EvaluationResults:
 
 
 def get_package_versions() -> dict[str, str]:
-    """Return the versions of Python and of the installed packages that can affect results."""
-    versions = {"python": platform.python_version()}
+    """Return the versions of Python, the frame reader and the packages that can affect results."""
+    versions = {"python": platform.python_version(), READER_KEY: READER_RELEASE}
     for name in _PACKAGES:
         with suppress(PackageNotFoundError):
             versions[name] = version(name)

@@ -50,6 +50,12 @@ VIDEOS: Final = "videos"
 The subfolder must contain only videos, because VBench infers the video file extension from an
 arbitrary file in the folder.
 """
+CASE_VARIANTS: Final = "case-variants"
+"""Name of the subfolder for videos whose names collide on a case-insensitive file system.
+
+VBench has both "a fantasy landscape" and "A fantasy landscape", and requires the exact names. The
+printed script copies these videos into place on the machine that runs VBench.
+"""
 PROMPTS: Final = "prompts.json"
 """Name of the file that maps video names to prompts, for `vbench evaluate --prompt_file`."""
 EXPORT: Final = "export.json"
@@ -259,12 +265,16 @@ def _export_video(
             f"{path} does not match its checksum in {MANIFEST}. The file has changed since it was "
             "generated."
         )
-    if exported.exists():  # possible on case-insensitive file systems
-        raise EvaluationError(
-            f"Cannot export {path} because another video was already exported as "
-            f"{quote_value(exported.name)}. File names that differ only in case collide on some "
-            "file systems."
-        )
+    variant = 0
+    while exported.exists():
+        if exported.name in (file.name for file in exported.parent.iterdir()):
+            raise EvaluationError(
+                f"Cannot export {path} because another video was already exported as "
+                f"{quote_value(exported.name)}. Change one of the two prompts."
+            )
+        variant += 1
+        exported = target.with_name(CASE_VARIANTS) / str(variant) / exported.name
+    exported.parent.mkdir(parents=True, exist_ok=True)
     try:
         os.link(path.resolve(), exported)
     except OSError:
@@ -307,7 +317,8 @@ def list_coverage_warnings(export: VBenchExport, suite: PromptSuite) -> list[str
 def build_vbench_commands(export: VBenchExport, out: Path) -> list[str]:
     """Return the lines of a shell script that evaluates `out` and imports the results.
 
-    The commands follow VBench's README, with the VBench version pinned.
+    The commands follow VBench's README, with the VBench version pinned. That version needs the
+    default of `torch.load` before torch 2.6.
 
     VBench is run from inside `out`, because it passes paths to another shell without quoting them.
     Each dimension is evaluated separately so that one failure does not stop the rest. The VBench
@@ -320,6 +331,7 @@ def build_vbench_commands(export: VBenchExport, out: Path) -> list[str]:
         version=VERSION,
         folder=shlex.quote(str(out)),
         videos=VIDEOS,
+        case_variants=CASE_VARIANTS if (out / CASE_VARIANTS).is_dir() else "",
         dimensions=dimensions,
         needs_detectron=bool(DETECTRON & {*dimensions}),
         custom="" if export.coverage else f" --mode custom_input --prompt_file {PROMPTS}",

@@ -5,6 +5,8 @@ source: "Ruan et al., NeurIPS 2024, arXiv 2410.24219"
 benchmarks:
   msr-vtt:
     table: "Table 1, zero-shot text-to-video generation on MSR-VTT"
+    unverified:
+      FID: "the paper may have used CLIP features, whereas our FID uses InceptionV3."
     models:
       ModelScopeT2V: {FID: 14.89, FVD (I3D): 557}
       DEMO: {FID: 11.77, FVD (I3D): 422}

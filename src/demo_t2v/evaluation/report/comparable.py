@@ -10,6 +10,7 @@ from pathlib import Path
 from typing import Any, Final
 
 from demo_t2v.evaluation.errors import EvaluationError
+from demo_t2v.evaluation.report.reader_versions import were_read_differently
 from demo_t2v.evaluation.results import EvaluationResults
 
 _SIZES: Final = ("frames", "height", "width", "fps")
@@ -61,6 +62,9 @@ def describe_settings_mismatch(one: EvaluationResults, other: EvaluationResults)
     expected = collect_comparison_settings(one)
     if not _needs_equal_lengths(one, other):
         expected.pop("frames", None)
+    if were_read_differently(one, other):  # shown side by side with a note, but not tested
+        for name in ("frames", "fps", "protocol version"):
+            expected.pop(name, None)
     names = [str(row.get("name")).lower() for row in (*one.videos, *other.videos)]
     # GIF timestamps can be off by up to 5 ms.
     rounding = 0.005 if any(name.endswith(".gif") for name in names) else 0
@@ -138,7 +142,7 @@ def merge_comparable_results(
             if not current.estimates.keys() & other.estimates.keys():
                 columns[number] = first, _merge_results(other, current)
                 break
-            if current.subject == other.subject:
+            if current.subject == other.subject and not were_read_differently(current, other):
                 raise EvaluationError(
                     f"{file} and {first} both contain results for {current.subject}. Pass only one "
                     "of them."

@@ -16,7 +16,7 @@ from demo_t2v.data.clips.whole_clips import get_evenly_spaced_indices
 from demo_t2v.data.video import VideoError
 from demo_t2v.evaluation.charts import compute_ticks
 from demo_t2v.evaluation.report.comparable import collect_comparison_settings
-from demo_t2v.evaluation.report.sections import Section, match_videos_across_results
+from demo_t2v.evaluation.report.sections import UNVERIFIED, Section, match_videos_across_results
 from demo_t2v.evaluation.results import EvaluationResults, format_key
 from demo_t2v.evaluation.statistics import Estimate
 from demo_t2v.evaluation.templates import render_template
@@ -94,10 +94,7 @@ def build_section_tables(section: Section) -> list[TextTable]:
             [
                 f"{metric}\N{NO-BREAK SPACE}{arrow}".strip(),
                 " or ".join(map(str, counts)),
-                *(
-                    _format_with_interval(item.value, item.interval) if item else "-"
-                    for item in estimates
-                ),
+                *map(_format_estimate, estimates),
             ]
         )
     caption = f"{section.title}, with 95% confidence intervals in parentheses."
@@ -116,6 +113,13 @@ def build_section_tables(section: Section) -> list[TextTable]:
     ]
     metric_table = TextTable(caption, head, rows)
     return [metric_table, TextTable(TEST_CAPTION, TEST_HEAD, tests)] if tests else [metric_table]
+
+
+def _format_estimate(estimate: Estimate | None) -> str:
+    if estimate is None:
+        return "-"
+    caveat = f"\n({UNVERIFIED})" if UNVERIFIED in estimate.notes else ""
+    return _format_with_interval(estimate.value, estimate.interval) + caveat
 
 
 def _format_with_interval(value: float, interval: tuple[float, float] | None) -> str:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from itertools import combinations
 from pathlib import Path
 from typing import Any, Final
@@ -17,6 +17,10 @@ from demo_t2v.evaluation.metrics.metric import Better
 from demo_t2v.evaluation.paired_tests import PairedTestResult, PairedValues, run_paired_tests
 from demo_t2v.evaluation.report.comparable import describe_frame_counts, merge_comparable_results
 from demo_t2v.evaluation.report.flow_versions import separate_flow_versions
+from demo_t2v.evaluation.report.reader_versions import (
+    describe_reading_differences,
+    were_read_differently,
+)
 from demo_t2v.evaluation.results import (
     EvaluationResults,
     MetricResult,
@@ -34,6 +38,8 @@ from demo_t2v.evaluation.synthetic.score import (
 
 PAPER: Final = Path(__file__).parents[2] / "assets" / "published" / "demo.yaml"
 """Result tables from the DEMO paper (arXiv 2410.24219)."""
+UNVERIFIED: Final = "not verified to be comparable"
+"""Note shown next to a quoted value whose metric may be defined differently from ours."""
 ARROWS: Final[Mapping[Better, str]] = {"higher": "↑", "lower": "↓", "": ""}
 """Arrows appended to metric names to show whether higher or lower is better."""
 
@@ -118,7 +124,9 @@ def read_results_or_scores(file: Path) -> list[EvaluationResults]:
     baseline. Raises EvaluationError if the file is invalid.
     """
     if is_score_report(file):
-        return [subject.to_results() for subject in read_report(file).subjects]
+        report = read_report(file)
+        versions = report.versions if report.seed is None else {}  # only --videos reads files
+        return [replace(subject.to_results(), versions=versions) for subject in report.subjects]
     return [read_results(file)]
 
 
@@ -157,12 +165,15 @@ def _build_section(
     )
     notes += dict.fromkeys(f"{item.subject}: {text}." for item in results for text in item.notes)
     notes += describe_frame_counts(results)
-    if any(item.versions != results[0].versions for item in results):
+    differences = describe_reading_differences(results)
+    notes += differences
+    if title == "Videos" and any(item.versions != results[0].versions for item in results):
         notes.append("The results were computed with different package versions.")
     names = Counter(name for item in results for name in item.estimates)
     tested = {metric for metric, *_ in tests}
     untested = [name for name, count in names.items() if count > 1 and name not in tested]
-    if untested and title == "Videos":  # synthetic scores always have paired tests
+    is_explained = bool(differences) and not tests
+    if untested and not is_explained and title == "Videos":  # synthetic scores are always paired
         needs = "which requires per-video values for at least two matching prompts or names"
         notes.append(f"{', '.join(untested)}: no paired test, {needs}.")
     protocol = next((str(name) for r in results if (name := r.settings.get("protocol"))), "")
@@ -170,14 +181,18 @@ def _build_section(
     table = published["benchmarks"].get(benchmark or protocol)
     quoted = []
     if table:
+        unverified = table.get("unverified", {})
+        caveats = {name: [UNVERIFIED] for name in unverified}
         for model, values in table["models"].items():
             quoted_metrics = [
-                MetricResult(name, Estimate(values[name], None, 0), {}) for name in values
+                MetricResult(name, Estimate(value, None, 0, notes=caveats.get(name, [])), {})
+                for name, value in values.items()
             ]
             quoted.append(EvaluationResults(f"{model} (quoted)", "", {}, quoted_metrics, [], {}))
         source = f"{published['source']}, {table['table']}"
         warning = "These values were not measured here, and the evaluation setup may differ."
         notes.append(f"Quoted: {source}. {warning}")
+        notes += [f"The quoted {name} is {UNVERIFIED}: {why}" for name, why in unverified.items()]
     elif benchmark:
         known = ", ".join(published["benchmarks"])
         raise EvaluationError(
@@ -201,11 +216,13 @@ def _collect_paired_values(
 ) -> list[tuple[str, str, PairedValues]]:
     """Collect the paired per-video values for every metric and every pair of models.
 
-    A combination is skipped if it has fewer than two matched videos.
+    A combination is skipped if it has fewer than two matched videos, or if their frames may have
+    been read differently.
     """
     pairs = [
         (f"{one.subject} minus {other.subject}", match_videos_across_results([one, other]))
         for one, other in combinations(results, 2)
+        if not were_read_differently(one, other)
     ]
     found: list[tuple[str, str, PairedValues]] = []
     for metric in dict.fromkeys(name for item in results for name in item.estimates):

@@ -1,0 +1,48 @@
+"""Tests for reports on results whose frames were read by different releases."""
+
+import pytest
+
+from demo_t2v.evaluation.report.sections import make_sections
+from demo_t2v.evaluation.results import (
+    EvaluationResults,
+    MetricResult,
+    get_package_versions,
+    save_results,
+)
+from demo_t2v.evaluation.statistics import Estimate
+
+
+def write_results(file, release, extension, frames, resolution):
+    row = {"frames": frames, "fps": frames, "height": 32, "width": 32, "flicker": 1 / frames}
+    rows = [row | {"name": f"{n}{extension}", "sha256": f"{file.stem}{n}"} for n in range(8)]
+    metrics = [MetricResult("flicker", Estimate(1 / frames, None, 8), {})]
+    versions = {"demo-t2v": release} if release else get_package_versions()
+    settings = {"resolution": resolution}
+    save_results(EvaluationResults(file.stem, "", settings, metrics, rows, versions), file)
+    return file
+
+
+@pytest.mark.parametrize(
+    ("releases", "extension", "lengths", "resolution", "is_tested"),
+    [
+        (("0.7.0", None), ".gif", (8, 12), None, False),
+        (("0.7.0", "0.8.0"), ".WEBP", (8, 12), None, False),
+        (("0.8.0", None), ".mkv", (189, 24), None, False),
+        (("0.8.0", None), ".avi", (16, 16), 32, False),
+        (("0.7.0", None), ".gif", (8, 8), None, True),
+        (("0.8.0", None), ".mp4", (16, 16), None, True),
+        (("0.8.0", "0.8.1"), ".avi", (16, 16), 32, True),
+        ((None, None), ".avi", (16, 16), 32, True),
+    ],
+)
+def test_only_results_that_were_read_alike_are_tested(
+    tmp_path, releases, extension, lengths, resolution, is_tested
+):
+    files = [
+        write_results(tmp_path / f"{name}.json", release, extension, frames, resolution)
+        for name, release, frames in zip("ab", releases, lengths, strict=True)
+    ]
+    (section,) = make_sections(files)
+    assert [column.subject for column in section.columns] == ["a", "b"]
+    assert bool(section.tests) == is_tested
+    assert any("a and b are not tested" in note for note in section.notes) != is_tested
