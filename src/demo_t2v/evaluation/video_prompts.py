@@ -22,6 +22,7 @@ from demo_t2v.data.pairing import (
 from demo_t2v.data.table import Record
 from demo_t2v.evaluation.videos import VideoSource
 from demo_t2v.inference.jobs import STDIN_PATH, PromptRow
+from demo_t2v.inference.legacy_ids import convert_float_id
 from demo_t2v.inference.manifest import MANIFEST
 from demo_t2v.inference.prompt_files import read_prompt_records
 
@@ -98,7 +99,9 @@ def _read_prompts(
     if options == PairingOptions():
         by_id = {row[0]: row[1] for row, _ in rows}
         generated = [video for video in videos if video.prompt or video.id != _get_stem(video.name)]
-        prompts = {video.name: by_id[video.id] for video in generated if video.id in by_id}
+        for video in generated:
+            if prompt := by_id.get(video.id) or by_id.get(convert_float_id(video.id)):
+                prompts[video.name] = prompt
         if prompts:
             name, prompt = next(iter(prompts.items()))
             pairing = PairingResult.from_pairs(
