@@ -26,6 +26,7 @@ from demo_t2v.training.tasks.clip import train_tokenizer
 from helpers import in_process, stages
 from helpers.numbered_videos import write_numbered
 from helpers.orientation import write_oriented
+from helpers.remuxed_videos import write_packed
 
 CAPTIONS = ("20240512 183005 dog runs left", "一只黑色的小狗在草地上奔跑")
 SCRATCH = ("train", "--clips", ".", "--from-scratch", "num_steps=1", "batch_size=2")
@@ -121,11 +122,12 @@ def test_copy_on_a_mac_drive_resumes_where_it_is(clips: Path, how: str) -> None:
 def test_copied_lora_run_resumes_and_refreshes_only_misread_caches(
     tmp_path: Path, flat_folder: Path, caplog: Any
 ) -> None:
-    def make_old(run: str) -> None:
+    def make_old(run: str, **reader: str) -> None:
         for file in tmp_path.glob(f"runs/{run}/latents/*.safetensors"):
             with safe_open(file, "pt") as stored:
                 metadata = stored.metadata()
             del metadata["reader"]
+            metadata |= reader
             save_file(
                 {k: v.clone() for k, v in load_file(file).items()},
                 new := file.with_suffix(".new"),
@@ -150,6 +152,13 @@ def test_copied_lora_run_resumes_and_refreshes_only_misread_caches(
     make_old("c")
     succeed(tmp_path, *words, "c", "num_steps=2")
     assert "Re-encoding part of the cache because the following changed: 1.mp4" in caplog.text
+
+    write_packed(tmp_path / "0.mp4")
+    succeed(tmp_path, *words, "d", "num_steps=1")
+    make_old("d", reader="1")  # which read the mirrored video correctly
+    (tmp_path / "runs/d/latents/.00000.checked").touch()
+    succeed(tmp_path, *words, "d", "num_steps=2")
+    assert "the following changed: 0.mp4\n" in caplog.text
 
 
 @pytest.mark.parametrize(

@@ -38,7 +38,7 @@ from demo_t2v.training.config import AnyTrainConfig, DenoiserTrainConfig
 from demo_t2v.training.data.chunks import CAPTIONS, PATHS, compute_cache_keys, open_chunks
 from demo_t2v.training.data.features import FeatureExtractor, list_required_features
 from demo_t2v.training.data.overview import log_video_summary
-from demo_t2v.training.data.video_versions import READER, VideoChangeDetector
+from demo_t2v.training.data.video_versions import READER, READER_VERSION, VideoChangeDetector
 from demo_t2v.training.data.videos import log_bad_videos
 from demo_t2v.training.networks import check_config
 
@@ -198,19 +198,19 @@ class _CacheWriter:
         for name in self.made_by:
             file = get_feature_path(self.folder, number, name)
             changed = self._list_changes(file, name, versions) if file.exists() else []
-            if versions and file.exists() and READER not in _read_metadata(file):
-                changed += self._find_misread(number)
+            if versions and file.exists():
+                changed += self._find_misread(number, int(_read_metadata(file).get(READER, 0)))
             if changed or not file.exists():
                 missing.append(name)
             self.changed |= dict.fromkeys(changed)
         return missing
 
-    def _list_misread_videos(self, number: int) -> list[str]:
-        """Check a chunk from before version 0.7, and in a large cache, mark it if it is correct."""
-        marker = self.folder / f".{number:05d}.checked"
-        if marker.exists():
+    def _list_misread_videos(self, number: int, reader: int) -> list[str]:
+        """Check a chunk from an older reader, and in a large cache, mark it if it is correct."""
+        marker = self.folder / f".{number:05d}.checked-{reader}-{READER_VERSION}"
+        if reader >= READER_VERSION or marker.exists():
             return []
-        misread = self._videos.list_misread_videos(self.chunks.get_file_stats(number))
+        misread = self._videos.list_misread_videos(self.chunks.get_file_stats(number), reader)
         if not misread and len(self.chunks) > 1:  # a small cache is quick to check again
             with suppress(OSError):  # the cache may be read-only
                 marker.touch()

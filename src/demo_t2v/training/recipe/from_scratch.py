@@ -39,7 +39,6 @@ from demo_t2v.data.clips.video_clips import VideoClips
 from demo_t2v.data.clips.whole_clips import read_frame_size
 from demo_t2v.data.errors import ClipError, VideoError
 from demo_t2v.data.video.paths import find_video
-from demo_t2v.data.video.reading import was_misread_before_0_7
 from demo_t2v.data.video.sampling import ClipSamplingConfig
 from demo_t2v.loaders.model_folder import (
     AUTOENCODER,
@@ -53,6 +52,7 @@ from demo_t2v.training.config import DenoiserTrainConfig, FolderDatasetConfig, r
 from demo_t2v.training.data.features import get_vae_scale_factor, load_tokenizer, make_image_feature
 from demo_t2v.training.data.framing import warn_about_framing
 from demo_t2v.training.data.overview import log_video_summary
+from demo_t2v.training.data.video_versions import READER_VERSION, was_misread
 from demo_t2v.training.data.videos import log_bad_videos, open_videos
 from demo_t2v.training.networks import check_model_component
 from demo_t2v.training.recipe.config import SOURCE_FILE, Recipe, get_top_level_key
@@ -200,26 +200,26 @@ def _check_same_run(clips: Path, out: Path, overrides: Sequence[str]) -> None:
     source = read_json(out / RECIPE_FILE.with_name(SOURCE_FILE))
     stored = {item.replace("\\", "/") for item in source["overrides"]}  # may be from Windows
     changed = [item for item in overrides if item.replace("\\", "/") not in stored]
-    is_old = "reader" not in source
+    reader = source.get("reader", 0)
     if changed:
         problem = f"was started without {changed[0]}"
-    elif is_old and out.resolve().is_relative_to(clips.resolve()):
+    elif reader == 0 and out.resolve().is_relative_to(clips.resolve()):
         return  # version 0.6 may have counted the run's own files as clips
     else:
         videos = _open_videos(_load_preparation_config(clips, out, source["overrides"]))
         if source["clips"] == _fingerprint_dataset(videos):
-            if is_old and not (out / FINAL_FOLDER).exists():
-                _warn_about_misread_videos(videos, out)
+            if reader < READER_VERSION and not (out / FINAL_FOLDER).exists():
+                _warn_about_misread_videos(videos, out, reader)
             return
         problem = f"was started with different videos or captions from those in {clips}"
     raise ConfigError(f"The run in {out} {problem}. Choose another --name or delete {out}.")
 
 
-def _warn_about_misread_videos(videos: VideoClips, out: Path) -> None:
+def _warn_about_misread_videos(videos: VideoClips, out: Path, reader: int) -> None:
     for name in videos.get_file_stats(range(len(videos))):
-        if was_misread_before_0_7(find_video(videos.folder, name), videos.sampling):
+        if was_misread(find_video(videos.folder, name), videos.sampling, reader):
             _log.warning(
-                "%s has frames that version 0.6 read wrongly from mirrored or variable-rate "
+                "%s has frames that an earlier version read wrongly from some "
                 "videos, such as %s. Choose another --name to train on the correct frames.",
                 *(out, name),
             )
@@ -282,7 +282,11 @@ def _prepare_new_run(
                 get_process_device()
             )
         _log_plan(vae, stills, size, fps, f"{steps:,} steps" if steps else f"{minutes:g} min")
-        source = {"clips": _fingerprint_dataset(videos), "overrides": [*fixed], "reader": 1}
+        source = {
+            "clips": _fingerprint_dataset(videos),
+            "overrides": [*fixed],
+            "reader": READER_VERSION,
+        }
         (partial / SOURCE_FILE).write_text(json.dumps(source), encoding="utf-8")
 
 
