@@ -1,6 +1,7 @@
 """Tests that a running web UI refuses oversized requests and files that were not uploaded."""
 
 import io
+import shutil
 import uuid
 from pathlib import Path
 
@@ -8,9 +9,9 @@ import httpx
 import psutil
 import pytest
 from diffusers import WanImageToVideoPipeline
-from PIL import ExifTags, Image
+from PIL import ExifTags, Image, ImageFile
 
-from demo_t2v.data.video.images import read_image_size, read_rgb_image
+from demo_t2v.data.video.images import is_baseline_jpeg, read_image_size, read_rgb_image
 from demo_t2v.web import uploads, visitor
 from helpers import in_process
 from helpers.browser import served
@@ -75,9 +76,9 @@ def built_in(folder):
     yield from connect(folder, model_selector=True)
 
 
-def encode(size=(32, 32), kind="PNG"):
+def encode(size=(32, 32), kind="PNG", **options):
     stream = io.BytesIO()
-    Image.new("1", size).save(stream, kind)
+    Image.new("1", size).save(stream, kind, **options)
     return stream.getvalue()
 
 
@@ -113,6 +114,37 @@ def test_refused_requests_take_no_memory_and_an_upload_still_works(web):
     session = uuid.uuid4().hex
     web.send(web.submit, FORM | {"Image": image}, session).raise_for_status()
     assert ".mp4" in web.http.get("/gradio_api/queue/data", params={"session_hash": session}).text
+
+
+def test_a_large_baseline_jpeg_is_never_decoded_in_full(web, monkeypatch):
+    sizes = set()
+    load = ImageFile.ImageFile.load
+    monkeypatch.setattr(ImageFile.ImageFile, "load", lambda i: sizes.add(i.size) or load(i))
+    exif = Image.Exif()
+    exif[ExifTags.Base.Orientation] = 6
+    image = {"path": web.upload(encode((8000, 7200), "JPEG", exif=exif)).json()[0]}
+    web.send(web.submit, FORM | {"Image": image}, "photo").raise_for_status()
+    assert ".mp4" in web.http.get("/gradio_api/queue/data", params={"session_hash": "photo"}).text
+    assert sizes == {(1000, 900), (900, 1000)}
+    assert "for a baseline JPEG" in web.upload(encode((20_001, 8), "JPEG", progressive=True)).text
+
+
+@pytest.mark.parametrize("kind", ["JPEG", "MPO"])
+def test_only_oversized_single_scan_jpegs_are_reduced(tmp_path, kind):
+    file = tmp_path / "photo.jpg"
+    photo = Image.new("RGB", (64, 64))
+    photo.save(file, kind, save_all=kind == "MPO", append_images=[photo])
+    with uploads.reduce_large_jpeg(str(file), tmp_path, 8) as path:
+        assert path == str(file)
+    content = file.read_bytes()
+    assert is_baseline_jpeg(io.BytesIO(content))
+    one_channel = content[: content.index(b"\xff\xda")] + bytes.fromhex("ffda0008010100003f00")
+    assert not is_baseline_jpeg(io.BytesIO(one_channel))
+
+
+def test_an_upload_works_after_the_folder_is_deleted(web, folder):
+    shutil.rmtree(folder)
+    assert Path(web.upload(encode()).json()[0]).is_file()
 
 
 def test_the_status_explains_a_refusal(web):

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import time
 from collections.abc import Callable, Iterator, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from functools import cached_property, partial
 from pathlib import Path
 from typing import Any, Final
@@ -33,6 +33,7 @@ from demo_t2v.visualization.frame_overlays import draw_attention, draw_flow, enc
 from demo_t2v.visualization.video_grid import write_grid_video
 from demo_t2v.web.history import GenerationResult, VideoFiles
 from demo_t2v.web.request import GenerationRequest
+from demo_t2v.web.uploads import reduce_large_jpeg
 
 _PREVIEW_INTERVAL: Final = 6
 """Number of denoising steps between previews. The last step has no preview."""
@@ -123,7 +124,11 @@ class GenerationTask:
             self.request.to_config(self.base, strength)
         )
         runner = Runner(self.pipeline, config, max_pending=0, leaner_offloads=self.leaner_offloads)
-        return runner.generate_videos(jobs, on_step=partial(self._after_step, batch, batches))
+        on_step = partial(self._after_step, batch, batches)
+        size = max(config.height, config.width)
+        with reduce_large_jpeg(config.image, self.folder, size) as image:
+            jobs = [replace(job, image=image) for job in jobs]
+            yield from runner.generate_videos(jobs, on_step=on_step)
 
     def _after_step(self, batch: int, batches: int, step: StepState) -> None:
         self._check_cancelled()

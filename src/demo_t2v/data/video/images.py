@@ -16,6 +16,7 @@ import av
 import numpy as np
 from numpy.typing import NDArray
 from PIL import ExifTags, Image, ImageCms, ImageOps
+from PIL.JpegImagePlugin import JpegImageFile
 
 from demo_t2v.core.extras import get_install_command
 from demo_t2v.data.errors import VideoError
@@ -54,6 +55,36 @@ def read_rgb_image(file: Path) -> Image.Image:
             f"Reading the HEIC photo {file.name} requires an optional dependency. Save the photo "
             f"as JPEG, or run: {get_install_command('heic')}"
         ) from None
+
+
+def is_baseline_jpeg(stream: BinaryIO) -> bool:
+    """Return True for a JPEG that can be decoded at a reduced size without a full-size buffer.
+
+    This excludes progressive and lossless files, and those that store each channel in its own scan.
+    """
+    stream.seek(0)
+    try:
+        image = JpegImageFile(stream)  # reads to the end of the first scan header
+    except (SyntaxError, OSError):
+        return False
+    channels = len(image.getbands())
+    length = 6 + 2 * channels
+    stream.seek(-length - 2, io.SEEK_CUR)
+    scan = stream.read(length + 2)
+    has_all_channels = scan.startswith(struct.pack(">HHB", 0xFFDA, length, channels))
+    is_lossless = scan[-3] != 0  # selects a predictor
+    return has_all_channels and not is_lossless and not image.info.get("progressive")
+
+
+def read_reduced_jpeg(file: Path, min_size: int) -> Image.Image:
+    """Read a baseline JPEG like `read_rgb_image`, but at 1/2, 1/4 or 1/8 of its size.
+
+    The smallest scale that leaves `min_size` pixels per side is used, or 1/2 if none does.
+    """
+    with _convert_pillow_errors(file.name), JpegImageFile(file) as image:
+        size = max(1, min(min_size, min(image.size) // 2))
+        image.draft(None, (size, size))
+        return _to_display_rgb(image)
 
 
 def read_image_as_clip(file: Path, size: tuple[int, int]) -> NDArray[np.uint8]:
