@@ -100,6 +100,22 @@ def test_gpu_time_grows_with_the_request(monkeypatch):
     assert zero_gpu.estimate_gpu_seconds(model, grid) == zero_gpu.estimate_gpu_seconds(model, four)
 
 
+@pytest.mark.parametrize(
+    ("changes", "frames"),
+    [
+        ({}, 2 * 2 * 16),  # steps x predictions x frames
+        ({"bypass_guidance_scale": 1.0}, 2 * 3 * 16),
+        ({"num_frames": 17}, 2 * 2 * 32),
+        ({"scheduler": "heun"}, 3 * 2 * 16),
+    ],
+)
+def test_gpu_time_counts_every_denoised_frame(monkeypatch, changes, frames):
+    monkeypatch.setattr(zero_gpu, "_THROUGHPUT", OPTIONS["width"] * OPTIONS["height"])
+    monkeypatch.setattr(zero_gpu, "_STEP_SECONDS", 0)
+    request = replace(REQUEST, options=OPTIONS | {"num_inference_steps": 2} | changes)
+    assert zero_gpu.estimate_gpu_seconds(resolve("sprites"), request, 1) == 15 + frames
+
+
 class DeviceServer(BaseHTTPRequestHandler):
     """A mock ZeroGPU scheduler that grants `gpus` requests and then reports an exhausted quota."""
 

@@ -9,15 +9,17 @@ from typing import Final
 
 from demo_t2v.config import InferenceConfig
 from demo_t2v.diffusion.guidance import make_guidance
+from demo_t2v.diffusion.windows import split_windows
 from demo_t2v.loaders.model_folder import BUILT_IN
 from demo_t2v.model_zoo.memory import read_component_infos
 from demo_t2v.model_zoo.model import ModelInfo
+from demo_t2v.web.generation import select_attention_steps
 from demo_t2v.web.request import GenerationRequest
 
 _STARTUP_SECONDS: Final = 15.0
 """Seconds to start a worker, move the weights to the GPU and write the files."""
 _STEP_SECONDS: Final = 0.1
-"""Fixed overhead per denoising step, in seconds."""
+"""Fixed overhead per denoising step and window, in seconds."""
 _THROUGHPUT: Final = 1.5e16
 """Assumed throughput, in units of (model parameters x pixels) per second. It was not measured.
 
@@ -55,10 +57,28 @@ def estimate_gpu_seconds(
     config = model.resolve_config(request.to_config(InferenceConfig(), 1.0))
     if request.model or parameters is None:  # the files of built-in models are not deleted
         parameters = _count_parameters(model)
-    pixels = config.num_frames * config.height * config.width
-    predictions = make_guidance(**config.guidance_kwargs).max_predictions
-    step = _STEP_SECONDS + parameters * pixels * predictions / _THROUGHPUT
+    windows = _list_windows(model, config.num_frames)
+    pixels: int = (
+        sum(window.stop - window.start for window in windows) * config.height * config.width
+    )
+    guidance = make_guidance(**config.guidance_kwargs)
+    predictions = guidance.max_predictions + (guidance.bypass.value != 0)
+    step = _STEP_SECONDS * len(windows) + parameters * pixels * predictions / _THROUGHPUT
+    steps = config.num_inference_steps
+    if config.scheduler == "heun":  # calls the model twice in every step but the last
+        steps = 2 * steps - 1
+    if request.tab == "attention":
+        steps += len(select_attention_steps(steps))
     videos: int = request.options["repeat_times"] * len(request.motion_strengths)
     if grid := request.grid:
         videos = len(grid.columns) * len(grid.rows)
-    return math.ceil(_STARTUP_SECONDS + videos * config.num_inference_steps * step)
+    return math.ceil(_STARTUP_SECONDS + videos * steps * step)
+
+
+def _list_windows(model: ModelInfo, num_frames: int) -> list[slice]:
+    """Return the overlapping windows in which the pipeline denoises a video by default."""
+    if not model.is_demo:
+        return [slice(0, num_frames)]
+    length = model.defaults.frames
+    stride = model.index.get("window_stride")
+    return split_windows(num_frames, length, min(stride, length) if stride else None)
