@@ -39,14 +39,14 @@ def chromium():
 
 
 @contextmanager
-def served(folder, model_selector=False, **settings):
-    """Serve the web UI with a queue size of 1 and yield its URL."""
+def served(folder, model_selector=False, max_queue=1, **settings):
+    """Serve the web UI and yield its URL."""
     with pytest.MonkeyPatch.context() as patch:
         patch.setenv("GRADIO_TEMP_DIR", str(folder))  # restores what `open_session` overwrites
         session = open_session(
             InferenceConfig(device="cpu", **settings), folder, model_selector=model_selector
         )
-        page = build_page(session, max_queue=1)
+        page = build_page(session, max_queue)
         _, address, _ = page.launch(quiet=True, prevent_thread_lock=True, **get_launch_options())
         try:
             yield address

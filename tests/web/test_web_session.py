@@ -1,6 +1,5 @@
 """Tests for web UI sessions on a small random pipeline: results, progress updates and history."""
 
-import re
 import threading
 import time
 import weakref
@@ -289,7 +288,7 @@ def test_generation_is_canceled_after_a_disconnect(session, tmp_path, monkeypatc
     while work.is_running:
         time.sleep(0.01)
     session.close()  # waits for the worker thread
-    assert work.last is None
+    assert "offline or inactive" in str(work.last)
     assert results == list(tmp_path.iterdir()) == []
 
 
@@ -315,14 +314,44 @@ def load(page, result):
     return page.load_result("visitor", FIRST)
 
 
-def test_a_missing_folder_does_not_block_later_requests(page, tmp_path, caplog):
-    away = tmp_path.rename(tmp_path.with_name("away"))
-    assert re.search("No such file or directory|WinError 3", final_status(page))
-    (record,) = caplog.records
-    assert record.name == "demo_t2v.web.session"
-    assert record.exc_info
-    away.rename(tmp_path)
-    assert generate_all(page.session, REQUEST)[1]
+def test_a_deleted_folder_is_created_again(page, tmp_path):
+    tmp_path.rmdir()
+    assert "1 video in" in final_status(page)
+
+
+def test_a_reload_explains_why_no_video_will_arrive(page):
+    def reload():
+        return str(page.on_page_load("key", "generate", "", 4, 8, None))
+
+    assert "server was restarted" in reload()
+    work = page.visitors["key"].start(lambda: iter([StepUpdate(1, 8)]))
+    list(work.stream_updates())
+    assert "Stopped." in reload()
+    assert "Stopped." in str(page.poll_generation("forgotten"))
+    bar = page.layout.results.show_progress(StepUpdate(1, 8))[0]
+    assert "could not be shown" in page.layout.results.show_queue_full(bar)[0]
+
+
+@pytest.mark.parametrize(
+    ("name", "value"),
+    [
+        ("motion_strength", 2.0),
+        ("content_guidance_scale", 4.0),
+        ("bypass_guidance_scale", 1.0),
+        ("guidance_interval", (0.5, 1.0)),
+    ],
+)
+def test_configured_controls_are_shown_and_used(session, pipeline, tmp_path, name, value):
+    config = session.config.model_copy(update={name: value})
+    configured = GenerationSession(pipeline, config, tmp_path)
+    assert configured.limits.fields[name].start == value
+    form = configured.limits.get_initial_values(seed=1, num_inference_steps=2)
+    untouched, typed = (
+        generate_all(served, served.limits.read_form("decompose", "a car", "", *form))[1]
+        for served in (configured, session)
+    )
+    assert untouched.command == typed.command
+    assert (frames(untouched) == frames(typed)).all()
 
 
 def test_the_page_shows_errors(page, pipeline, tmp_path, monkeypatch):
@@ -340,6 +369,9 @@ def test_the_page_shows_errors(page, pipeline, tmp_path, monkeypatch):
         (NotImplementedError("Conv3D is not supported on MPS\nAsk us"), "mps does not support"),
         (ArithmeticError("it overflowed: --dtype float32 has more range"), "it overflowed</p>"),
         (ArithmeticError("It overflowed. Use `--dtype float32`."), "It overflowed.</p>"),
+        (OSError(28, "No space left", "/srv/a.mp4"), "failed: No space left. Try again.</p>"),
+        (ConfigError("Cannot read /srv/my files/a.png: 1/2 left"), "read a.png: 1/2 left</p>"),
+        (RuntimeError(r"no C:\Users\Ann Lee\a.dll"), "failed: no a.dll.</p>"),
         (RuntimeError("no kernel.\nMore of it"), "Generation failed: no kernel.</p>"),
     ):
         monkeypatch.setattr(pipeline.unet, "forward", partial(fail, error))

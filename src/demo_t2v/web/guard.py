@@ -32,11 +32,15 @@ from demo_t2v.web.uploads import UploadStore, check_uploaded_image
 
 _UPLOAD_ROUTE: Final = "/gradio_api/upload"
 _QUEUE_ROUTE: Final = "/gradio_api/queue/join"
+_STREAM_ROUTE: Final = "/gradio_api/queue/data"
 _EVENT_ROUTES: Final = re.compile(rf"{_QUEUE_ROUTE}|/gradio_api/(run|api)/[^/]+")
 _CONTROL_ROUTES: Final = ("/login", "/gradio_api/cancel", "/gradio_api/reset")
 _REMOTE_FILE_ROUTES: Final = re.compile(r"/gradio_api/(proxy=|file[=/].*://)", re.DOTALL)
 """The routes on which Gradio would download a URL for the visitor."""
 _REFUSAL_KEY: Final = "demo_t2v.refusal"
+_BROWSER_COOKIE: Final = "demo_t2v_browser"
+_MAX_BROWSER_STREAMS: Final = 5
+"""A tab with a request holds one of a browser's six HTTP/1 connections, and Stop needs another."""
 
 
 class _TooLargeError(RequestError):
@@ -55,6 +59,8 @@ class RequestGuard:
         self._app = app
         self._uploads = UploadStore()
         self._refusals: dict[str, str] = {}
+        self._streams: list[tuple[str | None, str | None]] = []
+        """The browser and session of each open progress stream."""
 
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
         """Pass a request on to Gradio, or answer with the reason for refusing it."""
@@ -76,7 +82,9 @@ class RequestGuard:
             await response(scope, receive, send)
 
     async def _dispatch(self, route: str, request: Request, send: Send) -> None:
-        if request.method in ("GET", "HEAD", "OPTIONS") and not _REMOTE_FILE_ROUTES.search(route):
+        if request.method == "GET" and route == _STREAM_ROUTE:
+            await self._forward_stream(request, send)
+        elif request.method in ("GET", "HEAD", "OPTIONS") and not _REMOTE_FILE_ROUTES.search(route):
             await self._app(request.scope, request.receive, send)
         elif route == _UPLOAD_ROUTE:
             await self._forward_upload(request, send)
@@ -102,6 +110,8 @@ class RequestGuard:
             self._refusals.pop(session, None)
         request.scope[_REFUSAL_KEY] = self._refusals.get(session, "")
         try:
+            if is_queued:
+                self._check_free_connection(request, session)
             event["data"] = [self._check_input(component, value) for component, value in inputs]
         except RequestError as error:
             if is_queued:
@@ -111,6 +121,24 @@ class RequestGuard:
             raise
         event["batched"] = False
         return json.dumps(event).encode()
+
+    async def _forward_stream(self, request: Request, send: Send) -> None:
+        stream = (request.cookies.get(_BROWSER_COOKIE), request.query_params.get("session_hash"))
+        self._streams.append(stream)
+        try:
+            await self._app(request.scope, request.receive, send)
+        finally:
+            self._streams.remove(stream)
+
+    def _check_free_connection(self, request: Request, session: str) -> None:
+        """Refuse a request whose progress stream would take the browser's last connection."""
+        browser = request.cookies.get(_BROWSER_COOKIE)
+        others = sum(owner == browser and tab != session for owner, tab in self._streams)
+        if browser and others >= _MAX_BROWSER_STREAMS:
+            raise RequestError(
+                f"This browser already has requests in {others} other tabs. Wait for one to "
+                "finish, or stop it."
+            )
 
     def _check_input(self, component: Any, value: Any) -> Any:
         """Validate the value of one component, and return the value that Gradio may see."""

@@ -95,6 +95,8 @@ class PageLayout:
         self.example_panels: dict[str, gr.Column] = {}
         examples = get_example_videos(config)
         first = examples[0] if examples else None
+        if first:  # Gradio would serve a copy, which a cleanup of temporary files can delete
+            gr.set_static_paths([first.file])
         gr.HTML(
             f"<h1>DEMO: text to video</h1><p>{_INTRODUCTION}</p>", elem_id="head", padding=False
         )

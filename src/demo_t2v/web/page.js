@@ -21,6 +21,16 @@
     form = values;
     return [];
   };
+  // Sends the Gradio event `index` when the page closes, so that the server can delete its files.
+  window.reportClosing = (index) => {
+    addEventListener("pagehide", ({ persisted }) => {
+      if (persisted) return;
+      const event = JSON.stringify({ fn_index: index, data: [], session_hash: tab.visitor });
+      const url = `${gradio_config.root}/gradio_api/run/predict`;
+      navigator.sendBeacon(url, new Blob([event], { type: "application/json" }));
+    });
+    return [];
+  };
   // Returns the visitor key, the open tab and the form values. A first visit sets only the seed.
   window.keptPage = (pageModel, pageIds, seed) => {
     [model, ids] = [pageModel, pageIds];
@@ -32,6 +42,14 @@
     return [tab.visitor, tab.panel ?? "", ...form];
   };
 })();
+
+// Over HTTP/1, all tabs share six connections. This cookie lets the server keep one free for Stop.
+try {
+  const protocol = performance.getEntriesByType("navigation")[0].nextHopProtocol;
+  if (protocol.startsWith("http/1") && !document.cookie.includes("demo_t2v_browser=")) {
+    document.cookie = `demo_t2v_browser=${crypto.getRandomValues(new Uint32Array(4)).join("-")}; SameSite=Strict`;
+  }
+} catch { /* cookies are disabled */ }
 
 // Scrolls to the results panel, which is below the form on a phone. `isEarlier` marks its content as
 // stale, so that the style sheet hides it during a generation.

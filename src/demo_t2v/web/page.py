@@ -53,6 +53,9 @@ _FILE_LIFETIME: Final = 24 * 3600
 _QUEUE_POSITION_LOST: Final = (
     "The connection was lost while your request was queued. Submit it again."
 )
+_VISITOR_LOST: Final = (
+    "The server was restarted or your session expired, so earlier requests and results are gone."
+)
 _FILES_DELETED: Final = (
     "These videos have expired. Their settings are loaded, so you can regenerate them."
 )
@@ -218,7 +221,10 @@ class Page:
             ],
             **UNQUEUED,
         )
-        blocks.unload(self.on_page_close)
+        # `blocks.unload` would hold one of the browser's six connections for each open tab.
+        # Instead, page.js sends this event, with the visitor key as the session.
+        closed = layout.visitor.submit(self.on_page_close, **UNQUEUED)
+        blocks.load(None, js=f"() => reportClosing({closed['id']})")
 
     def _sample_random_prompt(self, prompt: str, selection: str | None) -> str:
         vocabulary = self.session.get_model(selection).vocabulary
@@ -244,23 +250,33 @@ class Page:
         return [escape_html(text) or motion, gr.Button(visible=bool(text))]
 
     def on_page_load(
-        self, key: str, tab: str, motion: str, frames: int, fps: float, request: gr.Request
+        self,
+        key: str,
+        tab: str,
+        motion: str,
+        frames: int,
+        fps: float,
+        request: gr.Request,  # noqa: ARG002
     ) -> list[Any]:
         """Register a visitor and restore their state. `tab` is set only after a page reload."""
         layout, is_known = self.layout, key in self.visitors
-        self.visitors.start_session(key, str(request.session_hash))
+        self.visitors.start_session(key, key)
         visitor = self.visitors[key]
         if not tab:
             rows = len(layout.timeline.outputs) + len(layout.results.outputs)
             return [gr.skip()] * (6 + rows)
         results = [gr.skip()] * len(layout.results.outputs)
+        # Check this first, because the generation may end while its last update is rendered.
+        is_running = visitor.work is not None and visitor.work.is_running
         if visitor.work:
-            results = self._render_update(visitor.work.last)
+            results = self._render_update(visitor.work.poll())
+        if not is_known:
+            results = layout.results.show_error(_VISITOR_LOST)
         if visitor.waits:  # Gradio drops queued requests when their page unloads
             visitor.waits = False
             results[:3] = layout.results.show_error(_QUEUE_POSITION_LOST)[:3]
         return [
-            gr.Timer(active=visitor.work is not None and visitor.work.is_running),
+            gr.Timer(active=is_running),
             gr.skip() if is_known else None,  # a restarted server has lost the uploaded image
             gr.Tabs(selected=tab),
             *_show_prompts(tab),
@@ -306,7 +322,8 @@ class Page:
         """Poll a generation that was already running when the page reloaded."""
         visitor = self.visitors[key]
         if visitor.work is None:  # stopped
-            return [gr.Timer(active=False), *[gr.skip()] * (1 + len(self.layout.results.outputs))]
+            panel = self.layout.results
+            return [gr.Timer(active=False), gr.skip(), *panel.show_stopped(), *panel.keep_results()]
         is_running, update = visitor.work.is_running, visitor.work.poll()
         if is_running:
             return [gr.skip(), gr.skip(), *self._render_update(update)]
@@ -464,7 +481,7 @@ class Page:
                 show_progress_on=layout.results.status,
                 api_visibility="private",
             )
-            run.failure(  # only for a refusal, since `run` reports generation errors itself
+            run.failure(  # `run` reports generation errors itself
                 self._on_refusal,
                 [layout.visitor, layout.results.status],
                 layout.results.outputs,

@@ -12,7 +12,7 @@ from typing import Any, Final, Literal, get_args
 
 from demo_t2v.conditioning.blend import MotionPromptError
 from demo_t2v.conditioning.motion_text import parse_motion_prompt, warn_once
-from demo_t2v.conditioning.speed import SpeedCalibration
+from demo_t2v.conditioning.speed import SpeedCalibration, parse_speed
 from demo_t2v.conditioning.timeline import MotionPrompt, Timeline
 from demo_t2v.config import InferenceConfig
 from demo_t2v.config.inference import (
@@ -68,6 +68,11 @@ ADVANCED_FIELDS: Final = (
 """The input image and the advanced settings, shared by all tabs."""
 BRANCH_GUIDANCE_FIELDS: Final = ("content_guidance_scale", "motion_guidance_scale")
 """The content and motion guidance scales, both of which default to `guidance_scale`."""
+_INHERITED_CONTROLS: Final = (
+    *BRANCH_GUIDANCE_FIELDS,
+    *("bypass_guidance_scale", "motion_crossfade", "speed"),
+)
+"""The motion controls that come from the session's config if a request omits them."""
 SAMPLING_FIELDS: Final = ("num_inference_steps", "scheduler", "guidance_interval")
 """The fields that a preset controls."""
 
@@ -85,6 +90,8 @@ class FormSpec:
     hidden: Collection[str] = ()
     """Names of the fields that do not apply to the model."""
     frames_per_latent: int = 1
+    configured: Collection[str] = ()
+    """The motion controls that the config changes. A request includes them even if untouched."""
 
     @classmethod
     def from_pipeline(cls, pipeline: Any, config: InferenceConfig) -> FormSpec:
@@ -101,6 +108,9 @@ class FormSpec:
             model.frames_per_latent,
             config.model_fields_set,
         )
+        interval = config.guidance_interval or defaults.guidance_interval
+        if config.preset:
+            interval = model.resolve_config(config).guidance_interval
         fields: dict[str, Field] = {
             "seed": SeedField(0, 2**53 - 1, config.seed if "seed" in explicit else RANDOM_SEED),
             "repeat_times": NumberField(1, MAX_VIDEOS, config.infer_dataset.repeat_times),
@@ -113,7 +123,7 @@ class FormSpec:
             "image": ImageField(model.needs_image),
             "scheduler": ChoiceField(tuple(model.schedulers), config.scheduler, "model default"),
             "flow_shift": NumberField(0, 20, config.flow_shift or 0, 0.5),
-            "guidance_interval": IntervalField(defaults.guidance_interval),
+            "guidance_interval": IntervalField(interval),
             "cache": ChoiceField(get_args(CacheName), config.cache, "none"),
             "cache_interval": NumberField(1, max(8, config.cache_interval), config.cache_interval),
             "motion_strength": NumberField(0, 3, config.motion_strength, 0.1),
@@ -122,8 +132,11 @@ class FormSpec:
             "motion_guidance_scale": NumberField(0, 20, defaults.guidance, 0.5),
             "bypass_guidance_scale": NumberField(0, 5, config.bypass_guidance_scale, 0.1),
         }
+        for name in BRANCH_GUIDANCE_FIELDS:
+            if (scale := getattr(config, name)) is not None:
+                fields[name] = NumberField(0, max(20, scale), scale, 0.5)
         if pipeline.speed_calibration is not None:
-            fields["speed"] = _build_speed_field(pipeline.speed_calibration)
+            fields["speed"] = _build_speed_field(pipeline.speed_calibration, config.speed)
         has_presets = defaults.guidance > 1 and "preset" not in model.unsupported_options
         return cls(
             fields,
@@ -131,6 +144,11 @@ class FormSpec:
             tabs=_get_supported_tabs(model),
             hidden=[*model.unsupported_options, *([] if model.accepts_image else ["image"])],
             frames_per_latent=latent,
+            configured=[
+                name
+                for name in ("motion_strength", *_INHERITED_CONTROLS)
+                if getattr(config, name) != InferenceConfig.model_fields[name].default
+            ],
         )
 
     @property
@@ -222,7 +240,9 @@ class FormSpec:
         initial = {name: field.start for name, field in self.fields.items()}
         initial |= dict.fromkeys(BRANCH_GUIDANCE_FIELDS, values["guidance_scale"])
         options = {name: values[name] for name in BASIC_FIELDS} | {
-            name: values[name] for name in optional if values[name] != initial[name]
+            name: values[name]
+            for name in optional
+            if values[name] != initial[name] or name in self.configured
         }
         motion = ""
         if tab == "grid":
@@ -282,10 +302,13 @@ def _build_size_field(size: int, step: int) -> NumberField:
     return NumberField(min(2 * step, size), 2 * size, size, step)
 
 
-def _build_speed_field(calibration: SpeedCalibration) -> NumberField:
+def _build_speed_field(calibration: SpeedCalibration, speed: str | None) -> NumberField:
     """Build the speed field, whose value is a multiple of the normal speed."""
-    low, high = calibration.factors[0], calibration.factors[-1]
-    return NumberField(math.ceil(low * 20) / 20, math.floor(high * 20) / 20, start=1.0, step=0.05)
+    low = math.ceil(calibration.factors[0] * 20) / 20
+    high = math.floor(calibration.factors[-1] * 20) / 20
+    factor, unit = parse_speed(speed) if speed and speed.endswith("x") else (1.0, "x")
+    start = factor if unit == "x" else 1.0
+    return NumberField(min(low, start), max(high, start), start, step=0.05)
 
 
 def get_option_key(name: str) -> str:
@@ -306,7 +329,7 @@ class GenerationRequest:
     prompt: str
     motion_prompt: str
     options: Mapping[str, Any]
-    """The values of all `BASIC_FIELDS` fields and of any other changed fields, keyed by name."""
+    """The values of all `BASIC_FIELDS` fields and of other changed or configured fields."""
     model: str | None = None
     """The entry chosen in the model selector, or None if the server has no selector."""
     notes: tuple[str, ...] = ()
@@ -388,7 +411,8 @@ class GenerationRequest:
         default = InferenceConfig()
         weights = ("lora", "lora_strength", "lora_expert", "transformer", "transformer_2")
         memory = ("offload", "vae_tiling", "fp8")
-        for name in (*weights, *ADVANCED_FIELDS, "device", "dtype", "motion_word", *memory):
+        settings = (*ADVANCED_FIELDS, *_INHERITED_CONTROLS)
+        for name in (*weights, *settings, "device", "dtype", "motion_word", *memory):
             if (value := getattr(base, name)) != getattr(default, name):
                 options.setdefault(name, value)
         for name in dict.fromkeys(("model", *BASIC_FIELDS, "motion_prompt", *options)):

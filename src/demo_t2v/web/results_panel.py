@@ -17,6 +17,7 @@ from demo_t2v.web.request import MAX_VIDEOS
 
 _EXAMPLE_LABEL: Final = "Example"
 _QUEUED: Final = "Waiting in the queue…"
+_STARTED: Final = "Starting…"
 _INITIAL_STATUS: Final = "This is an example. Enter a prompt and click Generate."
 _EMPTY_STATUS: Final = "Your video will appear here."
 _EXAMPLE_STATUS: Final = "Loaded this example and its settings."
@@ -110,7 +111,7 @@ class ResultsPanel:
     def show_started(self) -> Updates:
         """Show that the generation has started and is still on its first step."""
         return [
-            _render_status("Starting…"),
+            _render_status(_STARTED),
             gr.Button(visible=True),
             _hide_preview(),
             *self.keep_results(),
@@ -159,12 +160,13 @@ class ResultsPanel:
         return [_render_status("Stopped."), gr.Button(visible=False), _hide_preview()]
 
     def show_queue_full(self, status: str) -> Updates:
-        """Show that the queue was full.
+        """Show that the queue was full, or that Gradio failed to deliver a result.
 
-        Gradio reports a full queue and a canceled request as the same failure. To tell the two
-        apart, this method shows the error only if the current `status` HTML still says that the
-        request is queued.
+        Gradio reports these cases and a canceled request as the same failure. The current `status`
+        HTML tells them apart.
         """
+        if _STARTED in status or "<progress" in status:
+            return self.show_error("The result could not be shown. Submit the request again.")
         if _QUEUED not in status:
             return [gr.skip()] * len(self.outputs)
         return self.show_error("Too many requests are waiting. Try again later.")

@@ -33,6 +33,10 @@ _HEARTBEAT_INTERVAL: Final = 0.5
 """If there is no progress for this many seconds, the last update is sent again."""
 _FLAG_ADVICE: Final = re.compile(r"(?:[:;,]|(?<=\.)) (?:(?!\. )[^:;,])*--[a-z].*")
 """Matches a trailing sentence or clause that suggests a CLI flag, which visitors cannot set."""
+_FOLDERS: Final = re.compile(
+    r"""(?<![^\s'"`(\[=])(?:[A-Za-z]:)?[\\/]++(?:[^\\/\s'":,]++(?: [^\\/\s'":,]++){0,3}[\\/]++)+"""
+)
+"""Matches the folders of an absolute POSIX or Windows path."""
 _log = logging.getLogger(__name__)
 
 GenerateFunction = Callable[[GenerationRequest], Iterator[StepUpdate | GenerationResult]]
@@ -40,8 +44,9 @@ GenerateFunction = Callable[[GenerationRequest], Iterator[StepUpdate | Generatio
 
 
 def format_error_message(error: Exception) -> str:
-    """Format an error for a visitor, on one line and without advice about CLI flags."""
-    return _FLAG_ADVICE.sub("", _describe_error(error))
+    """Format an error for a visitor, on one line and without CLI flags or server paths."""
+    message = _FLAG_ADVICE.sub("", _describe_error(error))
+    return message if isinstance(error, RequestError) else _FOLDERS.sub("", message)
 
 
 def _describe_error(error: Exception) -> str:
@@ -51,6 +56,8 @@ def _describe_error(error: Exception) -> str:
         return str(error)
     if is_out_of_memory(error):
         return "Out of memory. Reduce the number of videos, the number of frames or the resolution."
+    if isinstance(error, OSError) and error.strerror:
+        return f"Generation failed: {error.strerror.rstrip('.')}. Try again."
     reason = summarize_error(as_device_error(error) or error).rstrip(".")
     return f"Generation failed: {reason}."
 
@@ -233,6 +240,7 @@ class GenerationSession:
 @contextmanager
 def _create_result_folder(parent: Path) -> Iterator[Path]:
     """Create a subfolder of `parent`, and delete the subfolder if the `with` block fails."""
+    parent.mkdir(mode=0o700, parents=True, exist_ok=True)  # systems clean up temporary folders
     folder = Path(tempfile.mkdtemp(dir=parent))
     try:
         yield folder

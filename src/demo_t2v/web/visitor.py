@@ -10,6 +10,7 @@ from dataclasses import dataclass, field, replace
 from typing import Final
 
 from demo_t2v.core.limits import MAX_VISITORS
+from demo_t2v.web.fields import RequestError
 from demo_t2v.web.generation import StepUpdate
 from demo_t2v.web.history import GenerationResult, History
 
@@ -20,6 +21,10 @@ _DISCONNECT_TIMEOUT: Final = 60.0
 """How long a generation keeps running after its browser tab disconnects, in seconds."""
 _VISITOR_LIFETIME: Final = 3600.0
 """Seconds after which the state of a closed browser tab is discarded."""
+_ABANDONED: Final = (
+    "The generation was canceled because this page was offline or inactive for a minute. Submit "
+    "the request again."
+)
 
 
 class BackgroundGeneration:
@@ -72,16 +77,21 @@ class BackgroundGeneration:
                 if isinstance(update, GenerationResult):
                     if self._stopped:
                         History((update,)).delete_files()
-                        return
+                        break
                     self._on_result(update)
                     self.last = update
-                elif self._stopped or time.monotonic() - self._last_polled > _DISCONNECT_TIMEOUT:
-                    return
+                elif self._stopped:
+                    break
+                elif time.monotonic() - self._last_polled > _DISCONNECT_TIMEOUT:
+                    self.last = RequestError(_ABANDONED)
+                    break
                 else:
                     previews = update.previews or previews
                     self.last = replace(update, previews=previews)
         except Exception as error:
             self.last = error
+        if not isinstance(self.last, GenerationResult | Exception):
+            self.last = RequestError("Stopped.")
 
 
 @dataclass
@@ -116,7 +126,7 @@ class VisitorRegistry:
     def __init__(self) -> None:
         self._visitors: dict[str, Visitor] = {}
         self._open_sessions: dict[str, str] = {}
-        """Maps each open Gradio session to its visitor key. Every reload starts a new session."""
+        """Maps the session of each open page to its visitor key."""
         self._lock = threading.Lock()
 
     def __contains__(self, key: str | None) -> bool:
@@ -138,7 +148,7 @@ class VisitorRegistry:
         return visitor
 
     def start_session(self, key: str, session: str) -> None:
-        """Register a Gradio session and discard visitors who left more than an hour ago."""
+        """Register an open page and discard visitors who left more than an hour ago."""
         with self._lock:
             self._open_sessions[session] = key
             if len(self._open_sessions) > MAX_VISITORS:
@@ -148,7 +158,7 @@ class VisitorRegistry:
                     self._discard(absent)
 
     def end_session(self, session: str) -> None:
-        """Record that a Gradio session has ended."""
+        """Record that a page was closed."""
         with self._lock:
             key = self._open_sessions.pop(session, None)
         _ = self[key]
