@@ -68,6 +68,7 @@ SEEKABLE = KINDS | {
     "mkv h264, end cut off": remuxed(H264, "matroska", cut_end),
     "mkv h264, equal timestamps": remuxed(H264, "matroska", retime(lambda _: 0)),
     "mkv h264, paired timestamps": remuxed(NO_B_FRAMES, "matroska", retime(lambda n: n - n % 2)),
+    "mkv h264, swapped timestamps": remuxed(NO_B_FRAMES, "matroska", retime(lambda n: n ^ (n > 1))),
     "ts h264, concatenated": Kind("mpegts", change=concatenate),
     "mpg mpeg2, concatenated": Kind("mpeg", "mpeg2video", change=concatenate),
 }
@@ -75,7 +76,6 @@ SCANNED = {
     "mkv h264, one repeated timestamp": remuxed(
         NO_B_FRAMES, "matroska", retime(lambda n: n - (n == 50))
     ),
-    "mkv h264, swapped timestamps": remuxed(NO_B_FRAMES, "matroska", retime(lambda n: n ^ (n > 1))),
     "avi h264, wrong rate": remuxed(Kind("avi"), "avi", retime(lambda n: 2 * n)),
 }
 """Faults that only a scan of the whole file finds before a clip is decoded."""
@@ -137,9 +137,21 @@ def test_seeking_never_changes_the_frames(tmp_path, monkeypatch, name, starts):
 
 def test_disorder_inside_a_large_file_is_read_in_order(tmp_path, monkeypatch):
     monkeypatch.setattr(decoding, "_MAX_SCANNED_BYTES", 0)
-    file = write_kind(tmp_path / "video", SCANNED["mkv h264, swapped timestamps"])
-    clip = sample_video(file, ClipSamplingConfig(8, RATE, 64), start_at(50))
-    assert numbers(clip) == [*range(50, 58)]
+    kind = remuxed(NO_B_FRAMES, "matroska", retime(lambda n: n ^ (n >= 40)))
+    file = write_kind(tmp_path / "video", kind)
+    sampling = ClipSamplingConfig(8, RATE, 64)
+    for seed in range(4):
+        expected = sampling.sample_indices(100, Fraction(RATE), np.random.default_rng(seed))
+        assert numbers(sample_video(file, sampling, np.random.default_rng(seed))) == expected
+
+
+def test_long_recording_with_one_glitch_is_still_sampled_by_time(tmp_path, monkeypatch):
+    """Frames 50 and 51 have swapped timestamps, and frame 55 is shown for two minutes."""
+    monkeypatch.setattr(decoding, "_MAX_SCANNED_BYTES", 0)
+    edit = retime(lambda n: (n ^ (n in (50, 51))) + 120 * RATE * (n > 55))
+    file = write_kind(tmp_path / "video", remuxed(NO_B_FRAMES, "matroska", edit))
+    clip = sample_video(file, ClipSamplingConfig(4, 5, 64), start_at(48))
+    assert numbers(clip) == [48, 53, 55, 55]
 
 
 @pytest.mark.parametrize(
@@ -180,5 +192,9 @@ def test_rounded_stride_keeps_the_segment_count_of_stored_runs():
         ("gif", False),
     ],
 )
-def test_videos_that_older_versions_misread_are_recognized(tmp_path, name, expected):
+@pytest.mark.parametrize("is_scanned", [True, False])
+def test_videos_that_older_versions_misread_are_recognized(
+    tmp_path, monkeypatch, name, expected, is_scanned
+):
+    monkeypatch.setattr(decoding, "_MAX_SCANNED_BYTES", is_scanned << 30)
     assert was_misread_before_0_9(write_kind(tmp_path / "video", VIDEOS[name])) == expected

@@ -2,6 +2,7 @@
 
 import pytest
 
+from demo_t2v.evaluation.extractors import DEFAULT_FLOW, FLOW_VERSION_KEY
 from demo_t2v.evaluation.report.sections import make_sections
 from demo_t2v.evaluation.results import (
     EvaluationResults,
@@ -12,10 +13,12 @@ from demo_t2v.evaluation.results import (
 from demo_t2v.evaluation.statistics import Estimate
 
 
-def write_results(file, release, extension, frames, resolution):
+def write_results(file, release, extension, frames, resolution, flow=None):
     row = {"frames": frames, "fps": frames, "height": 32, "width": 32, "flicker": 1 / frames}
     rows = [row | {"name": f"{n}{extension}", "sha256": f"{file.stem}{n}"} for n in range(8)]
     metrics = [MetricResult("flicker", Estimate(1 / frames, None, 8), {})]
+    if flow is not None:
+        metrics.append(MetricResult(f"flow score ({DEFAULT_FLOW})", Estimate(1, None, 8), flow))
     versions = {"demo-t2v": release} if release else get_package_versions()
     settings = {"resolution": resolution}
     save_results(EvaluationResults(file.stem, "", settings, metrics, rows, versions), file)
@@ -46,3 +49,12 @@ def test_only_results_that_were_read_alike_are_tested(
     assert [column.subject for column in section.columns] == ["a", "b"]
     assert bool(section.tests) == is_tested
     assert any("a and b are not tested" in note for note in section.notes) != is_tested
+
+
+@pytest.mark.parametrize("installed", ["0.7.0", "0.8.0", "0.9.0"])
+def test_stale_version_of_an_editable_install_is_not_trusted(tmp_path, installed):
+    old = write_results(tmp_path / "a.json", installed, ".gif", 8, None, {})
+    new = write_results(tmp_path / "b.json", installed, ".gif", 12, None, {FLOW_VERSION_KEY: 2})
+    (section,) = make_sections([old, new])
+    assert not section.tests
+    assert any("a and b are not tested" in note for note in section.notes)

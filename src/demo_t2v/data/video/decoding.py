@@ -51,6 +51,8 @@ _MAX_SCANNED_BYTES: Final = 4 << 20
 
 Larger files are checked at the start and wherever a clip is decoded.
 """
+_MAX_REREAD_SECONDS: Final = 60
+"""Large files up to this duration are read from the start if a clip has a misplaced timestamp."""
 _MAX_START_GAP: Final = 4
 """Longest gap after an AVI's first frame, in frames, that is a codec delay rather than a pause."""
 _DEFAULT_RATE: Final = Fraction(25)
@@ -179,10 +181,12 @@ class VideoReader:
 
         After a TimestampError, call `ignore_timestamps` and compute new ticks.
         """
+        seconds = (self.last - self.first) * self.time_base
+        can_reread = self._is_small or seconds <= _MAX_REREAD_SECONDS
         frames = self._decode_from_earlier_keyframe(ticks)
         (since, shown), count = next(frames), 0
         for time, frame in frames:
-            if time < since:
+            if time < since and can_reread:
                 raise TimestampError("The video's timestamps are out of order.")
             while count < len(ticks) and time > ticks[count]:
                 yield shown
@@ -303,9 +307,10 @@ class VideoReader:
 
     def _are_unusable(self, times: list[int], keyframes: list[bool]) -> bool:
         """Return True if the scanned timestamps cannot be display times."""
+        displayed = sorted(times) if self._decoder.has_b_frames else times
         if not self._is_small:  # one glitch does not justify reading a long video without seeking
-            return len(set(times)) < 0.75 * len(times)
-        if not self._decoder.has_b_frames and times != sorted(times):
+            return sum(later <= time for time, later in pairwise(displayed)) > len(times) / 4
+        if displayed != sorted(times):
             return True
         return has_reset(times, keyframes) or has_crowded_frames(times, self._frame_interval)
 

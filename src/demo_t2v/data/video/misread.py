@@ -47,8 +47,9 @@ def _has_wrong_frame_times(video: VideoReader) -> bool:
     frames = islice(video.iter_timed_frames(), _CHECKED_FRAMES)
     if not video.uses_decode_order:
         return any(time != frame.pts for time, frame in frames)
-    # These frames were counted from a keyframe, which is wrong for open GOPs and dropped frames.
+    # These frames were counted from a keyframe, which fails for open GOPs and timestamp gaps.
     if any(time != frame.pts for time, frame in frames if frame.key_frame):
         return True
     times = [time for time in video.list_timestamps() if time is not None]
-    return len({later - time for time, later in pairwise(times)}) > 1
+    interval = round(1 / video.rate / video.time_base) if video.rate else 1
+    return any(later - time != interval for time, later in pairwise(times))

@@ -5,6 +5,7 @@ from __future__ import annotations
 import struct
 from collections.abc import Iterable, Iterator, Sequence
 from contextlib import closing, suppress
+from copy import deepcopy
 from fractions import Fraction
 from itertools import islice, pairwise
 from pathlib import Path
@@ -115,12 +116,13 @@ def sample_clip(
     with convert_ffmpeg_errors(), closing(_open_reader(source)) as video:
         if isinstance(sampling, ConsecutiveSampling) and isinstance(video, VideoReader):
             return _read_first_frames(video, sampling)
+        retry_rng = deepcopy(rng)  # the segments of a video must get the same random offset
         try:
             return _sample_by_time(video, sampling, rng)
         except TimestampError:
             assert isinstance(video, VideoReader)
             video.ignore_timestamps()
-            return _sample_by_time(video, sampling, rng)
+            return _sample_by_time(video, sampling, retry_rng)
 
 
 def _read_first_frames(

@@ -14,10 +14,10 @@ def separate_flow_versions(
     files: Sequence[tuple[Path, EvaluationResults]],
 ) -> list[tuple[Path, EvaluationResults]]:
     """Rename the flow metrics of all but the newest version, so that they get their own rows."""
-    newest = max((_get_version(item) for _, item in files), default=0)
+    newest = max((get_flow_version(item) for _, item in files), default=0)
     separated = []
     for file, item in files:
-        version = _get_version(item)
+        version = get_flow_version(item)
         labeled = _label_version(item, version) if 0 < version < newest else item
         if version == 1:
             note = (
@@ -29,7 +29,7 @@ def separate_flow_versions(
     return separated
 
 
-def _get_version(results: EvaluationResults) -> int:
+def get_flow_version(results: EvaluationResults) -> int:
     """Return the estimator's version, or 0 if no metric used it. Version 1 was not recorded."""
     for metric in filter(_uses_default_flow, results.metrics):
         version = metric.depends_on.get(FLOW_VERSION_KEY)

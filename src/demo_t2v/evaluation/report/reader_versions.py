@@ -15,6 +15,7 @@ from itertools import combinations
 from pathlib import PurePosixPath
 
 from demo_t2v.evaluation.pauses import ANIMATION_EXTENSIONS
+from demo_t2v.evaluation.report.flow_versions import get_flow_version
 from demo_t2v.evaluation.results import READER_KEY, EvaluationResults
 
 
@@ -53,7 +54,14 @@ def _get_reader_release(results: EvaluationResults) -> tuple[int, ...]:
     """Return the (major, minor) release whose reader was used, or () if none is recorded."""
     release = results.versions.get(READER_KEY) or results.versions.get("demo-t2v", "")
     numbers = tuple(map(int, re.findall(r"\d+", release)[:2]))
-    return max(numbers, (0, 6)) if numbers else ()
+    if not numbers or READER_KEY in results.versions:
+        return numbers
+    # An editable install keeps its version number when the source is updated or rolled back.
+    flow_version = get_flow_version(results)
+    if flow_version > 1:
+        return 0, 8
+    latest = (0, 7) if flow_version == 1 else (0, 8)
+    return max((0, 6), min(numbers, latest))
 
 
 def _restores_pauses(release: tuple[int, ...], extension: str) -> bool:
