@@ -6,12 +6,15 @@
 DATA has the layout that `score_footage.py` describes. The training set pans a window over its clips
 in four directions, and holds out one direction for each person. One base model is trained as in
 `demo-t2v train --from-scratch`. For each seed, every variant then continues from that base with the
-whole UNet trainable. Both encoders get the same caption, as in the paper. The columns are:
+whole UNet trainable. Both encoders get the same caption, as in the paper.
+`footage_variants.py` lists the variants. The measures are:
 
 - direction: videos that pan in the prompted direction. Chance is 25%.
 - speed: signed displacement along that direction, relative to the training clips.
 - held-out direction, held-out speed: the same for held-out combinations of person and direction.
 - held-out loss: diffusion loss on the held-out clips, with fixed noise and timesteps.
+
+The scores are saved in `scores.json`, and each run's folder has a contact sheet of held-out videos.
 
 The judge is validated on the clips first. Run the same command again to resume. To use several
 cores or GPUs, start the command once for each, with `OMP_NUM_THREADS=1` or `CUDA_VISIBLE_DEVICES`.
@@ -21,10 +24,12 @@ from __future__ import annotations
 
 import argparse
 import csv
+import hashlib
 import json
 import shutil
 import time
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
+from dataclasses import asdict
 from functools import partial
 from itertools import pairwise
 from pathlib import Path
@@ -33,9 +38,12 @@ from typing import Any, Final
 
 import torch
 from diffusers import DDPMScheduler
+from einops import rearrange
 from filelock import FileLock
 from footage_judge import NUM_FRAMES, generate_clips, read_split
 from footage_pans import Pan, make_pans, score_pans
+from footage_variants import ALL_LOSSES, LOSSES, SAME_STEPS, SAME_TIME, VARIANTS, format_comparisons
+from PIL import Image
 from torch.nn import functional as F
 
 from demo_t2v.cli.terminal import handle_cli_errors
@@ -45,33 +53,39 @@ from demo_t2v.core.devices import is_cpu_training
 from demo_t2v.core.messages import silence_library_logs
 from demo_t2v.data.video import write_video
 from demo_t2v.diffusion.noise import NoiseProcess
-from demo_t2v.evaluation.ablation import format_ablation, log_training, run_ablation
+from demo_t2v.evaluation.ablation import Metrics, format_ablation, log_training, run_ablation
+from demo_t2v.losses.objective import Objective
 from demo_t2v.model_zoo.resolve import load_pipeline
 from demo_t2v.models.autoencoder import encode_clips
 from demo_t2v.pipeline import DemoPipeline
-from demo_t2v.training.config import AnyTrainConfig
+from demo_t2v.training import trainer
+from demo_t2v.training.config import AnyTrainConfig, DenoiserTrainConfig
+from demo_t2v.training.metrics_file import read_records
+from demo_t2v.training.preflight import prepare_config
 from demo_t2v.training.recipe.config import Recipe
 from demo_t2v.training.recipe.from_scratch import prepare_from_scratch
 from demo_t2v.training.run import train_stage
+from demo_t2v.training.tasks.denoiser import DenoiserTask
 
-SAME_STEPS: Final = "base, same steps"
-SAME_TIME: Final = "base, same time"
-"""Trains for as long as the motion branch with all three losses."""
-VARIANTS: Final[Mapping[str, Mapping[str, float]]] = {
-    SAME_STEPS: {},
-    SAME_TIME: {},
-    "motion branch, no losses": dict.fromkeys(
-        ("text_motion_weight", "video_motion_weight", "regularization_weight"), 0.0
-    ),
-    **{f"text-motion {weight}": {"text_motion_weight": weight} for weight in (0.01, 0.1, 0.3)},
-}
-"""The loss weights of each variant that differ from those of `--from-scratch`."""
 PRETRAINING: Final = {"text": 0.3, "stills": 0.85, "base": 0.45}
 """Steps of the stages that all variants share, as multiples of --steps."""
 FORMATS: Final = {"direction": "%", "speed": ".2f", "held-out direction": "%"}
 FORMATS.update({"held-out speed": ".2f", "held-out loss": ".4f"})
 TIMED_STEPS: Final = 15
 FPS: Final = 8
+
+
+class VideoMotionTask(DenoiserTask):
+    """Adds the video-motion loss to a model without a motion branch, which the trainer does not."""
+
+    def __init__(self, config: DenoiserTrainConfig) -> None:
+        super().__init__(config)
+        self.objective = Objective(
+            self.noise_scheduler,
+            video_motion_weight=config.video_motion_weight,
+            video_motion_space=config.video_motion_space,
+            min_snr_gamma=config.min_snr_gamma,
+        )
 
 
 class Benchmark:
@@ -87,6 +101,14 @@ class Benchmark:
         """Return the judge's direction accuracy and speed for the clips themselves."""
         return score_pans([pan.frames for pan in self.pans], self.pans)
 
+    def hash_clips(self) -> str:
+        """Return a hash of the captions and the frames."""
+        digest = hashlib.sha256()
+        for pan in self.pans:
+            digest.update(pan.caption.encode())
+            digest.update(pan.frames.numpy().tobytes())
+        return digest.hexdigest()
+
     def write_training_set(self, folder: Path) -> None:
         """Write the clips that are not held out."""
         with (
@@ -99,8 +121,8 @@ class Benchmark:
                 write_video(pan.frames.numpy(), new / f"{number:05}.mp4", FPS, "mp4")
                 table.writerow([f"{number:05}.mp4", pan.caption])
 
-    def measure(self, pipeline: DemoPipeline, limit: int | None) -> dict[str, float]:
-        """Generate and judge at most `limit` videos per prompt set."""
+    def measure(self, pipeline: DemoPipeline, limit: int | None, sheet: Path) -> dict[str, float]:
+        """Generate and judge at most `limit` videos per prompt set, and save a contact sheet."""
         metrics = {"held-out loss": compute_loss(pipeline, self.held_out[:limit])}
         # There are three trained directions per person, so both sets have the same size.
         for prefix, pans in (
@@ -109,6 +131,8 @@ class Benchmark:
         ):
             clips = generate_clips(pipeline, [pan.caption for pan in pans])
             metrics[f"{prefix}direction"], metrics[f"{prefix}speed"] = score_pans(clips, pans)
+        image = rearrange(clips[: len(self.held_out)], "b f h w c -> (b h) (f w) c")
+        Image.fromarray(image.numpy()).save(sheet)
         return metrics
 
 
@@ -144,14 +168,34 @@ def configure_variant(
     """Return the config of a variant. All variants drop the same prompts for CFG."""
     shared = {"base": recipe.get_final_folder("base")}
     shared |= {"p_zero": 0.1, "p_zero_motion": None, "p_zero_both": 0}
-    stage = "demo" if VARIANTS[variant] else "base"
-    return configure(recipe, stage, steps, {**shared, **VARIANTS[variant], **keys})
+    stage = "demo" if VARIANTS[variant].has_motion_branch else "base"
+    return configure(
+        recipe, stage, steps, {**shared, **VARIANTS[variant].get_config_keys(), **keys}
+    )
 
 
-def train(config: AnyTrainConfig) -> None:
+def train(config: AnyTrainConfig, records: Iterator[Metrics]) -> None:
     """Train or resume a run, unless it is already finished."""
     if not (config.log_dir / "final").exists():
-        log_training(str(config.log_dir), train_stage(config))
+        log_training(str(config.log_dir), records)
+
+
+def train_variant(variant: str, requested: AnyTrainConfig) -> Iterator[Metrics]:
+    """Train a variant, and yield its log records."""
+    if VARIANTS[variant].has_motion_branch or not VARIANTS[variant].weights:
+        yield from train_stage(requested)
+    else:
+        config = prepare_config(requested, "auto")
+        yield from trainer.train(VideoMotionTask(config), config, requested=requested)
+
+
+def check_loss_terms(variant: str, folder: Path) -> None:
+    """Raise RuntimeError unless the run has logged exactly the losses of its variant."""
+    expected = {"diffusion", *VARIANTS[variant].weights}
+    for record in read_records(folder / "metrics.jsonl") or [{}]:
+        logged = record.keys() & {"diffusion", *LOSSES}
+        if logged != expected:
+            raise RuntimeError(f"{folder} logged {sorted(logged)}, expected {sorted(expected)}.")
 
 
 def train_base(args: argparse.Namespace, resolution: int) -> Recipe:
@@ -161,7 +205,8 @@ def train_base(args: argparse.Namespace, resolution: int) -> Recipe:
     # The large budget only keeps decoding from being cut short. Step counts are set below.
     recipe = prepare_from_scratch(args.out / "data", args.out / "pretraining", 25, overrides)
     for stage, factor in PRETRAINING.items():
-        train(configure(recipe, stage, max(1, round(factor * args.steps)), {}))
+        config = configure(recipe, stage, max(1, round(factor * args.steps)), {})
+        train(config, train_stage(config))
     return recipe
 
 
@@ -171,13 +216,13 @@ def measure_cost_ratio(recipe: Recipe, args: argparse.Namespace) -> float:
     if not file.exists():
         # CPU time does not depend on how busy the machine is.
         clock, seconds = time.process_time if is_cpu_training() else time.perf_counter, []
-        for variant in ("text-motion 0.01", SAME_STEPS):
+        for variant in (ALL_LOSSES, SAME_STEPS):
             shutil.rmtree(folder, ignore_errors=True)
             keys = {"log_dir": folder, "log_interval": 1}
             config = configure_variant(recipe, variant, min(TIMED_STEPS, args.steps + 1), keys)
             times = [clock() for _ in train_stage(config)]
             seconds.append(median(end - start for start, end in pairwise(times)))
-        file.write_text(json.dumps(seconds[0] / seconds[1]), encoding="utf-8")
+        write_json(file, seconds[0] / seconds[1])
     return float(read_json(file))
 
 
@@ -192,20 +237,40 @@ def run_variant(
     """Train and measure one variant."""
     factor = measure_cost_ratio(recipe, args) if variant == SAME_TIME else 1
     keys = {"log_dir": folder, "seed": 10 + seed}
-    train(configure_variant(recipe, variant, max(1, round(factor * args.steps)), keys))
+    config = configure_variant(recipe, variant, max(1, round(factor * args.steps)), keys)
+    train(config, train_variant(variant, config))
+    check_loss_terms(variant, folder)
     shutil.rmtree(folder / "checkpoints", ignore_errors=True)
-    return benchmark.measure(load_pipeline(str(folder / "final"), "auto", "float32"), args.videos)
+    pipeline = load_pipeline(str(folder / "final"), "auto", "float32")
+    return benchmark.measure(pipeline, args.videos, folder / "sheet.png")
 
 
-def check_settings(args: argparse.Namespace) -> None:
+def write_json(file: Path, content: object) -> None:
+    """Write a JSON file atomically, so that an interruption cannot corrupt it."""
+    with atomic_write(file) as new:
+        new.write_text(json.dumps(content, indent=1) + "\n", encoding="utf-8")
+
+
+def check_settings(args: argparse.Namespace, benchmark: Benchmark) -> None:
     """Record the settings of a new ablation, or raise ConfigError if they have changed."""
     file = args.out / "settings.json"
-    settings = {"steps": args.steps, "videos": args.videos, "overrides": args.overrides}
-    settings["data"] = str(args.data.resolve())
+    settings = {
+        "steps": args.steps,
+        "videos": args.videos,
+        "overrides": args.overrides,
+        "data": benchmark.hash_clips(),
+        "variants": {name: asdict(variant) for name, variant in VARIANTS.items()},
+    }
     if not file.exists():
-        file.write_text(json.dumps(settings), encoding="utf-8")
-    elif read_json(file) != settings:
-        raise ConfigError(f"{args.out} was started with the settings in {file}. Use another --out.")
+        if (args.out / "data").exists() or any(args.out.glob("*/figures.json")):
+            raise ConfigError(f"{args.out} has runs with unknown settings. Use another --out.")
+        write_json(file, settings)
+    stored = read_json(file)
+    if changed := [key for key, value in settings.items() if stored.get(key) != value]:
+        raise ConfigError(
+            f"{args.out} was started with other {' and '.join(changed)}; see {file}. "
+            "Use another --out."
+        )
 
 
 def main() -> None:
@@ -216,7 +281,7 @@ def main() -> None:
     parser.add_argument("overrides", nargs="*", metavar="[STAGE.]KEY=VALUE")
     parser.add_argument("--out", type=Path, default=Path("runs/ablation"))
     parser.add_argument("--steps", type=int, default=350, help="Steps per variant. Default: 350.")
-    parser.add_argument("--seeds", type=int, default=3, help="Default: 3.")
+    parser.add_argument("--seeds", type=int, default=5, help="Default: 5.")
     parser.add_argument("--videos", type=int, help="Maximum number of videos per prompt set.")
     parser.add_argument("--validate", action="store_true", help="Only validate the judge.")
     args = parser.parse_intermixed_args()
@@ -229,14 +294,16 @@ def main() -> None:
             return
         args.out.mkdir(parents=True, exist_ok=True)
         with FileLock(args.out / ".pretraining.lock"):
-            check_settings(args)
+            check_settings(args, benchmark)
             if not (args.out / "data").exists():
                 benchmark.write_training_set(args.out / "data")
             recipe = train_base(args, benchmark.pans[0].frames.shape[1])
             print(f"A step with the motion branch costs {measure_cost_ratio(recipe, args):.2f}x.")
         run = partial(run_variant, benchmark, recipe, args)
         results = run_ablation(VARIANTS, args.seeds, args.out, run)
-        print(format_ablation("variant", results, FORMATS))
+        write_json(args.out / "scores.json", results)
+        print(format_ablation("variant", results, FORMATS), end="\n\n")
+        print(format_comparisons(results))
 
 
 if __name__ == "__main__":

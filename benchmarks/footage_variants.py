@@ -1,0 +1,110 @@
+"""The rows of the ablation on real clips, and their comparisons.
+
+    python benchmarks/footage_variants.py [SCORES]
+
+Prints the table for the `scores.json` that `footage_ablation.py` writes. The default is
+`footage_scores.json`, which holds the runs that the documentation reports.
+"""
+
+from __future__ import annotations
+
+import argparse
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass, field
+from pathlib import Path
+from statistics import fmean
+from typing import Any, Final
+
+import numpy as np
+
+from demo_t2v.cli.terminal import handle_cli_errors
+from demo_t2v.config import read_json
+from demo_t2v.evaluation.ablation import Metrics
+from demo_t2v.evaluation.statistics import estimate_mean
+
+LOSSES: Final = ("text_motion", "video_motion", "regularization")
+MEASURES: Final = {"held-out speed": ".2f", "held-out loss": ".4f"}
+"""The format of each reported measure. Held-out speed is the primary one."""
+SCORES_FILE: Final = Path(__file__).with_name("footage_scores.json")
+
+
+@dataclass(frozen=True)
+class Variant:
+    """One way to continue training the base model."""
+
+    has_motion_branch: bool
+    weights: Mapping[str, float] = field(default_factory=dict)
+    """The losses that are added to the diffusion loss."""
+    video_motion_space: str = "x0"
+
+    def get_config_keys(self) -> dict[str, Any]:
+        """Return the training options that enable exactly these losses."""
+        weights = {f"{name}_weight": self.weights.get(name, 0.0) for name in LOSSES}
+        return {**weights, "video_motion_space": self.video_motion_space}
+
+
+SAME_STEPS: Final = "base, same steps"
+SAME_TIME: Final = "base, same time"
+"""Trains for as long as `ALL_LOSSES`."""
+NO_LOSSES: Final = "branch, no losses"
+ALL_LOSSES: Final = "branch, all three losses"
+VARIANTS: Final = {
+    SAME_STEPS: Variant(False),
+    SAME_TIME: Variant(False),
+    "base, video-motion 0.1": Variant(False, {"video_motion": 0.1}),
+    "base, video-motion 1": Variant(False, {"video_motion": 1.0}),
+    NO_LOSSES: Variant(True),
+    "branch, text-motion": Variant(True, {"text_motion": 0.1}),
+    ALL_LOSSES: Variant(True, dict.fromkeys(LOSSES, 0.1)),
+    "branch, official losses": Variant(True, {"video_motion": 0.1, "regularization": 0.1}, "eps"),
+}
+
+
+def list_controls(name: str) -> list[str]:
+    """Return the variants that a variant is compared with."""
+    if name == SAME_STEPS:
+        return []
+    if name == NO_LOSSES or not VARIANTS[name].has_motion_branch:
+        return [SAME_STEPS]
+    return [NO_LOSSES, SAME_TIME] if name == ALL_LOSSES else [NO_LOSSES]
+
+
+def format_difference(values: Sequence[float], controls: Sequence[float], spec: str) -> str:
+    """Format the mean difference between runs of the same seed, with its 95% t interval."""
+    difference = estimate_mean(np.subtract(values, controls))
+    if difference.interval is None:
+        return f"{difference.value:+{spec}}"
+    low, high = difference.interval
+    return f"{difference.value:+{spec}} ({low:+{spec}} to {high:+{spec}})"
+
+
+def format_comparisons(scores: Mapping[str, Sequence[Metrics]]) -> str:
+    """Format a Markdown table with one row for each variant and control."""
+    heading = ["Variant", "Control"]
+    for measure in MEASURES:
+        heading += [measure.capitalize(), "Difference"]
+    rows = [heading, ["---"] * len(heading)]
+    for name, runs in scores.items():
+        for control in list_controls(name) or [""]:
+            row = [name.capitalize(), control.capitalize()]
+            for measure, spec in MEASURES.items():
+                values = [run[measure] for run in runs]
+                controls = [run[measure] for run in scores.get(control, ())]
+                row.append(f"{fmean(values):{spec}}")
+                row.append(format_difference(values, controls, spec) if controls else "")
+            rows.append(row)
+    return "\n".join(f"| {' | '.join(row)} |" for row in rows)
+
+
+def main() -> None:
+    parser = argparse.ArgumentParser(
+        description=__doc__, formatter_class=argparse.RawTextHelpFormatter
+    )
+    parser.add_argument("scores", type=Path, nargs="?", default=SCORES_FILE)
+    args = parser.parse_args()
+    with handle_cli_errors():
+        print(format_comparisons(read_json(args.scores)))
+
+
+if __name__ == "__main__":
+    main()
