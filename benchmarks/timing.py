@@ -23,7 +23,7 @@ from rich.console import Console
 from torch.utils.flop_counter import FlopCounterMode, sdpa_flop_count
 
 from demo_t2v.core.devices import get_peak_memory
-from demo_t2v.models.attention import Linear
+from demo_t2v.models.device_layers import Linear
 
 Variant = Callable[[], object]
 

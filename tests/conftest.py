@@ -120,6 +120,20 @@ def auto_device(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.delenv("DEMO_T2V_DEVICE")
 
 
+@pytest.fixture(params=["Intel Xeon", "AMD EPYC", "Apple M2"])
+def intel(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> Iterator[bool]:
+    """Run the kernels of each CPU vendor, whichever CPU the tests run on."""
+    import torch
+
+    from demo_t2v.models import device_layers
+
+    monkeypatch.setattr(torch.cpu, "get_capabilities", lambda: {"cpu_name": request.param})
+    monkeypatch.setattr(device_layers, "has_onednn", lambda: request.param != "Apple M2")
+    device_layers.is_intel_cpu.cache_clear()
+    yield request.param == "Intel Xeon"
+    device_layers.is_intel_cpu.cache_clear()
+
+
 @pytest.fixture
 def forks() -> None:
     """Prevent forked processes from finalizing garbage left by earlier tests."""

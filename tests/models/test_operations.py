@@ -5,19 +5,20 @@ If a change raises a limit, explain why in the commit message.
 """
 
 import runpy
-from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
 import pytest
 import torch
+from diffusers.models.resnet import ResnetBlock2D
 from torch import Tensor, nn
 from torch.utils._python_dispatch import TorchDispatchMode
 
 from demo_t2v.loaders.lora import add_lora
 from demo_t2v.model_zoo.resolve import load_pipeline
-from demo_t2v.models import attention, blocks
-from demo_t2v.models.attention import FEED_FORWARD_CHUNK_SIZE, Attention, FeedForward, Linear
+from demo_t2v.models import device_layers
+from demo_t2v.models.attention import Attention, FeedForward
+from demo_t2v.models.device_layers import FEED_FORWARD_CHUNK_SIZE, Linear
 from demo_t2v.models.unet import DemoUNetOutput
 from demo_t2v.pipeline import DemoPipeline
 from helpers.pipelines import latents_of, load_saved
@@ -85,16 +86,6 @@ def test_default_video_stays_within_its_forward_pass_budget(
     assert sum(samples) <= DEFAULT_VIDEO[1], samples
 
 
-@pytest.fixture(params=["Intel Xeon", "AMD EPYC", "Apple M2"])
-def intel(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> Iterator[bool]:
-    """Run the kernels of each CPU vendor, whichever CPU the tests run on."""
-    monkeypatch.setattr(torch.cpu, "get_capabilities", lambda: {"cpu_name": request.param})
-    monkeypatch.setattr(attention, "has_onednn", lambda: request.param != "Apple M2")
-    attention.is_intel_cpu.cache_clear()
-    yield request.param == "Intel Xeon"
-    attention.is_intel_cpu.cache_clear()
-
-
 def make_linear_pair(
     bias: bool = True, dtype: torch.dtype = torch.float32
 ) -> tuple[Linear, nn.Linear]:
@@ -157,7 +148,7 @@ def test_linear_supports_quantized_weights() -> None:
 @pytest.mark.parametrize(("frames", "small"), [(2, True), (3, False)])
 @torch.no_grad()
 def test_spatial_conv_matches_torch(intel: bool, frames: int, small: bool) -> None:
-    layer = blocks.SpatialConv(5, 24, 3, padding=1)
+    layer = device_layers.SpatialConv(5, 24, 3, padding=1)
     x = torch.randn(frames, 5, 3, 4).contiguous(memory_format=torch.channels_last)
     with torch.profiler.profile() as profiled:
         y = layer(x)
@@ -182,7 +173,7 @@ def test_spatial_conv_matches_torch(intel: bool, frames: int, small: bool) -> No
 @pytest.mark.usefixtures("intel")
 @torch.no_grad()
 def test_spatial_conv_supports_the_options_of_conv2d(options: dict[str, Any]) -> None:
-    layer = blocks.SpatialConv(4, 24, **{"kernel_size": 3, "padding": 1} | options)
+    layer = device_layers.SpatialConv(4, 24, **{"kernel_size": 3, "padding": 1} | options)
     x = torch.randn(1, 4, 4, 4)
     torch.testing.assert_close(layer(x), nn.Conv2d.forward(layer, x))
 
@@ -205,9 +196,11 @@ def test_lora_on_every_layer_matches_the_fused_lora(flat_folder: Path) -> None:
 @pytest.mark.parametrize("extra_keys", [0, 1], ids=["matmul", "fp32"])
 def test_bf16_training_attention_matches_torch(extra_keys: int) -> None:
     query = torch.randn(2, 2, 5, 8).bfloat16()
-    keys, values = torch.randn(2, 2, 2, attention.MAX_MATMUL_ATTENTION_KEYS + extra_keys, 8)
+    keys, values = torch.randn(2, 2, 2, device_layers.MAX_MATMUL_ATTENTION_KEYS + extra_keys, 8)
     with torch.autocast("cpu", torch.bfloat16):
-        attended = attention.scaled_dot_product_attention(query, keys.bfloat16(), values.bfloat16())
+        attended = device_layers.scaled_dot_product_attention(
+            query, keys.bfloat16(), values.bfloat16()
+        )
     expected = nn.functional.scaled_dot_product_attention(query.float(), keys, values)
     torch.testing.assert_close(attended, expected.bfloat16(), atol=0.02, rtol=0.02)
 
@@ -230,3 +223,21 @@ def test_bf16_attention_gradients_match_fp32() -> None:
         gradients.append({name: weight.grad for name, weight in layer.named_parameters()})
     for name, gradient in gradients[0].items():
         torch.testing.assert_close(gradients[1][name], gradient, rtol=5e-2, atol=5e-2, msg=name)
+
+
+def test_resnet_block_of_diffusers_allows_the_class_swap(monkeypatch: pytest.MonkeyPatch) -> None:
+    """The swap would drop the behavior of a subclass, and be useless if `forward` were bypassed."""
+    resnet = ResnetBlock2D(in_channels=4, temb_channels=None, groups=2)
+    assert type(resnet.conv1) is type(resnet.conv2) is nn.Conv2d
+    x = torch.randn(1, 4, 2, 2)
+    expected = resnet(x, None)
+    device_layers.use_spatial_convs(resnet)
+    called = []
+
+    def prefer_matmul(layer: nn.Module, _: Tensor) -> bool:
+        called.append(layer)
+        return True
+
+    monkeypatch.setattr(device_layers.SpatialConv, "_prefers_matmul", prefer_matmul)
+    torch.testing.assert_close(resnet(x, None), expected)
+    assert called == [resnet.conv1, resnet.conv2]

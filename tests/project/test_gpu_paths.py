@@ -12,7 +12,7 @@ import torch
 from torch import Tensor
 from torch.nn import functional as F
 
-from demo_t2v.models.attention import MAX_ATTENTION_BATCH_SIZE, scaled_dot_product_attention
+from demo_t2v.models.device_layers import MAX_ATTENTION_BATCH_SIZE, scaled_dot_product_attention
 from demo_t2v.models.unet import DemoUNet
 from demo_t2v.pipeline import DemoPipeline
 from helpers import in_process

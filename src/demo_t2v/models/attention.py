@@ -11,117 +11,16 @@ of the sample's queries as a single sequence.
 
 from __future__ import annotations
 
-from functools import cache, partial
-from typing import Final, Literal
+from typing import Literal
 
 import torch
-from diffusers.models.attention_dispatch import dispatch_attention_fn
 from einops import rearrange
 from torch import Tensor, nn
 from torch.nn import functional as F
 
+from demo_t2v.models.device_layers import Linear, apply_in_chunks, scaled_dot_product_attention
+
 TransformerKind = Literal["content", "motion", "temporal"]
-
-FEED_FORWARD_CHUNK_SIZE: Final = 1024
-"""Number of rows that a feed-forward layer processes at a time on the CPU. This size is large
-enough that the widest layers read their weights only once, and small enough that the activations of
-narrow layers fit in the CPU cache."""
-
-MAX_ATTENTION_BATCH_SIZE: Final = 65_535
-"""Maximum batch size that the CUDA attention kernels accept in one call."""
-
-MAX_MATMUL_ATTENTION_KEYS: Final = 64
-"""Maximum number of keys for which plain matrix multiplications are faster than fused attention in
-bf16 training on the CPU.
-"""
-
-
-def is_eager_cpu(x: Tensor) -> bool:
-    """Return True if operations on `x` run eagerly on the CPU, outside `torch.compile`."""
-    return x.device.type == "cpu" and not torch.compiler.is_compiling()
-
-
-def has_onednn() -> bool:
-    """Return True if PyTorch was built with oneDNN."""
-    return bool(torch.backends.mkldnn.is_available())  # type: ignore[no-untyped-call]
-
-
-@cache
-def is_intel_cpu() -> bool:
-    """Return True if the CPU is made by Intel."""
-    return "Intel" in torch.cpu.get_capabilities().get("cpu_name", "")
-
-
-def is_plain_cpu_fp32(x: Tensor, weight: Tensor) -> bool:
-    """Return True if a layer runs eagerly in fp32 on the CPU, and its weight is not quantized."""
-    return type(weight) in (nn.Parameter, Tensor) and is_eager_cpu(x) and x.dtype == torch.float32
-
-
-class Linear(nn.Linear):
-    """A linear layer that flattens its input and runs a single matrix multiplication.
-
-    Flattening avoids a slow path in PyTorch: when gradients are disabled and the input is
-    non-contiguous with more than two dimensions, the weight is copied once per batch element.
-
-    In fp32 on the CPU, the layer runs as a 1x1 convolution so that it uses oneDNN. PyTorch would
-    otherwise send the matrix multiplication to MKL, which is up to twice as slow on AMD CPUs.
-    Intel CPUs use MKL, which is the faster of the two there. Layers with quantized weights, such
-    as those from torchao, keep using their custom kernels.
-    """
-
-    def forward(self, x: Tensor) -> Tensor:
-        """Project x from (..., C) to (..., C')."""
-        rows = x.reshape(-1, self.in_features)
-        y = self._forward_as_conv(rows) if self._prefers_conv(x) else super().forward(rows)
-        return y.reshape(*x.shape[:-1], self.out_features)
-
-    def _prefers_conv(self, x: Tensor) -> bool:
-        return is_plain_cpu_fp32(x, self.weight) and has_onednn() and not is_intel_cpu()
-
-    def _forward_as_conv(self, rows: Tensor) -> Tensor:
-        positions = rows[None, None].permute(0, 3, 1, 2)  # channels last
-        weight = self.weight[:, :, None, None]
-        # Dilation does not affect a 1x1 kernel, but it makes PyTorch choose oneDNN even when
-        # running on a single thread.
-        y = F.conv2d(positions, weight, self.bias, dilation=2)
-        return y.permute(0, 2, 3, 1)
-
-
-def scaled_dot_product_attention(
-    query: Tensor, keys: Tensor, values: Tensor, backend: str | None = None
-) -> Tensor:
-    """Compute attention from queries (N, heads, T, D) to keys and values (N, heads, L, D).
-
-    `backend` names a diffusers attention backend. It defaults to the active backend, which the
-    `attention_backend` context manager or the DIFFUSERS_ATTN_BACKEND environment variable selects.
-
-    On a GPU, the batch is split into chunks of `MAX_ATTENTION_BATCH_SIZE` sequences.
-
-    When training in bf16 on a CPU, attention is computed with plain matrix multiplications for
-    short sequences and in fp32 for longer sequences. PyTorch's bf16 attention kernel is avoided
-    because its backward pass is 4 to 23 times slower than these alternatives (torch 2.13).
-    """
-    attend = partial(_dispatch_attention, backend)
-    if not is_eager_cpu(query) and len(query) > MAX_ATTENTION_BATCH_SIZE:
-        tensors = (
-            torch.split(tensor, MAX_ATTENTION_BATCH_SIZE) for tensor in (query, keys, values)
-        )
-        return torch.cat([attend(*part) for part in zip(*tensors, strict=True)])
-    needs_fp32 = is_eager_cpu(query) and query.dtype == torch.bfloat16 and torch.is_grad_enabled()
-    if not needs_fp32:
-        return attend(query, keys, values)
-    if keys.shape[2] <= MAX_MATMUL_ATTENTION_KEYS:
-        return (query * query.shape[-1] ** -0.5 @ keys.mT).softmax(dim=-1) @ values  # type: ignore[no-any-return]
-    with torch.autocast("cpu", enabled=False):
-        return attend(query.float(), keys.float(), values.float()).to(query.dtype)
-
-
-def _dispatch_attention(backend: str | None, *tensors: Tensor) -> Tensor:
-    """Call the diffusers attention backend, which expects the layout (N, T, heads, D)."""
-    attended: Tensor = dispatch_attention_fn(
-        *(tensor.transpose(1, 2) for tensor in tensors), backend=backend
-    )
-    return attended.transpose(1, 2)
 
 
 class Attention(nn.Module):
@@ -200,12 +99,8 @@ class FeedForward(nn.Module):
         self.net = nn.Sequential(gate, nn.Identity(), proj_out)  # matches the diffusers keys
 
     def forward(self, x: Tensor) -> Tensor:
-        """Apply the layer to x (..., C). On CPU, rows are processed in cache-sized chunks."""
-        if not is_eager_cpu(x):
-            return self.net(x)  # type: ignore[no-any-return]
-        rows = x.reshape(-1, x.shape[-1])
-        parts = torch.split(rows, FEED_FORWARD_CHUNK_SIZE)
-        return torch.cat([self.net(part) for part in parts]).view(x.shape)
+        """Apply the layer to x (..., C)."""
+        return apply_in_chunks(self.net, x)
 
 
 class TransformerBlock(nn.Module):

@@ -16,13 +16,8 @@ from einops import rearrange
 from torch import Tensor, nn
 from torch.nn import functional as F
 
-from demo_t2v.models.attention import (
-    Transformer,
-    TransformerKind,
-    frames_to_clips,
-    is_intel_cpu,
-    is_plain_cpu_fp32,
-)
+from demo_t2v.models.attention import Transformer, TransformerKind, frames_to_clips
+from demo_t2v.models.device_layers import FrameConv, use_spatial_convs
 
 
 @dataclass(frozen=True)
@@ -100,8 +95,8 @@ class Block(nn.Module):
             )
             for width, out in channels
         )
-        for resnet in self.resnets:  # diffusers has no argument for the convolution class
-            resnet.conv1.__class__ = resnet.conv2.__class__ = SpatialConv
+        for resnet in self.resnets:
+            use_spatial_convs(resnet)
         self.temporal = sizes.temporal
         self.motion = sizes.motion
         if sizes.temporal:
@@ -224,36 +219,6 @@ class UpBlock(Block):
         return x
 
 
-class SpatialConv(nn.Conv2d):
-    """A convolution that is fast when its 3x3 weight is larger than its input's patches.
-
-    oneDNN reorders the weight in every call, which dominates the time at the UNet's lowest
-    resolutions. For inference on an Intel CPU, the layer multiplies the input's patches by the
-    weight instead. Other shapes, such as the 1x1 layer that peft builds from this class for a LoRA,
-    run as a regular convolution.
-    """
-
-    def forward(self, x: Tensor) -> Tensor:
-        """Convolve x from (N, C, H, W) to (N, C', H, W)."""
-        if not self._prefers_matmul(x):
-            return super().forward(x)
-        patches = F.pad(x, (1, 1, 1, 1)).unfold(2, 3, 1).unfold(3, 3, 1)
-        rows = rearrange(patches, "n c h w i j -> n h w (c i j)")
-        return F.linear(rows, self.weight.flatten(1), self.bias).permute(0, 3, 1, 2)
-
-    def _prefers_matmul(self, x: Tensor) -> bool:
-        return (
-            is_plain_cpu_fp32(x, self.weight)
-            and not torch.is_grad_enabled()
-            and is_intel_cpu()
-            and x.numel() // self.in_channels <= self.out_channels
-            and self.kernel_size == (3, 3)
-            and self.padding == self.stride == self.dilation == (1, 1)
-            and self.padding_mode == "zeros"
-            and self.groups == 1
-        )
-
-
 class TemporalConv(nn.Module):
     """A residual stack of four temporal convolutions with kernel size 3."""
 
@@ -278,20 +243,6 @@ class TemporalConv(nn.Module):
         h = frames_to_clips(x, num_frames)
         h = self.conv4(self.conv3(self.conv2(self.conv1(h))))
         return x + rearrange(h, "b c f (h w) -> (b f) c h w", h=height)  # type: ignore[no-any-return]
-
-
-class FrameConv(nn.Conv3d):
-    """A 3D convolution with a (k, 1, 1) kernel, implemented as a 2D convolution.
-
-    The 2D implementation is faster on most devices.
-
-    A LoRA for this layer consists of two `FrameConv` layers. The first has a kernel size of 3, and
-    the second has a kernel size of 1 and no padding.
-    """
-
-    def forward(self, x: Tensor) -> Tensor:
-        """Convolve x (B, C, F, H*W) along the frame dimension."""
-        return F.conv2d(x, self.weight[..., 0], self.bias, padding=self.padding[:2])
 
 
 class Upsample(nn.Module):
