@@ -18,7 +18,8 @@ from typing import Any, Final, get_args
 
 from demo_t2v.backbones import activations
 from demo_t2v.backbones.activations import BatchSpec, ComponentInfos
-from demo_t2v.config.inference import TRANSFORMERS, SchedulerName
+from demo_t2v.config.inference import SchedulerName, select_options
+from demo_t2v.config.schema import ModelFeature
 from demo_t2v.diffusion.guidance import ALL_NOISE_LEVELS, GuidanceScale, Interval
 from demo_t2v.loaders.model_folder import ModelError, get_pipeline_class_name
 
@@ -58,21 +59,6 @@ because that module imports torch.
 """
 _WAN_1_3B_WIDTH: Final = 1536
 """Hidden size of the Wan 2.1 1.3B transformer (5,120 in the 14B model)."""
-_DEMO_OPTIONS: Final = (
-    "motion_word",
-    "preset",
-    "cache",
-    "bypass_guidance_scale",
-    "motion_strength",
-    "speed",
-    "window_frames",
-    "window_stride",
-    "decode_chunk_size",
-    "deepspeed_config",
-)
-"""`InferenceConfig` options that only DEMO models support."""
-_SCHEDULE_OPTIONS: Final = ("flow_shift", "timestep_spacing")
-"""Options that set the noise levels of a flow-matching model."""
 
 
 @dataclass(frozen=True)
@@ -187,6 +173,10 @@ class BackboneSpec:
     """
     activation_bytes: Callable[[ComponentInfos, BatchSpec, int], dict[str, int]]
     """Estimates each component's activation memory in bytes, given the decode chunk size."""
+
+
+def _list_options_requiring(*features: ModelFeature) -> tuple[str, ...]:
+    return select_options(lambda option: option.requires in features)
 
 
 def _get_demo_defaults(
@@ -306,7 +296,7 @@ DEMO: Final = BackboneSpec(
     size_multiple=_get_demo_size_multiple,
     temporal_ratio=1,
     supports_image=lambda _index: False,
-    unsupported_options=(*_SCHEDULE_OPTIONS, *TRANSFORMERS, "lora_expert", "vae_tiling", "fp8"),
+    unsupported_options=_list_options_requiring("flow_schedule", "transformer"),
     flow_matching=False,
     schedulers=get_args(SchedulerName),
     decodes_in_chunks=True,
@@ -327,7 +317,7 @@ WAN: Final = BackboneSpec(
     size_multiple=_get_wan_size_multiple,
     temporal_ratio=4,
     supports_image=_is_wan_ti2v,
-    unsupported_options=_DEMO_OPTIONS,
+    unsupported_options=_list_options_requiring("demo"),
     check_denoiser=_check_wan_denoiser,
     activation_bytes=activations.estimate_wan_activations,
 )
@@ -355,7 +345,7 @@ LTX: Final = BackboneSpec(
     temporal_ratio=8,
     supports_image=lambda _index: True,
     # The LTX pipelines compute their own noise levels.
-    unsupported_options=(*_DEMO_OPTIONS, *_SCHEDULE_OPTIONS, "scheduler"),
+    unsupported_options=_list_options_requiring("demo", "flow_schedule", "scheduler"),
     activation_bytes=activations.estimate_ltx_activations,
 )
 LTX_CONDITION: Final = replace(  # LTX-Video 0.9.7 and later
@@ -380,12 +370,8 @@ LTX2: Final = BackboneSpec(
     min_seconds=0.04,  # one audio latent
     temporal_ratio=8,
     supports_image=lambda _index: True,
-    unsupported_options=(
-        *LTX.unsupported_options,
-        # LTX-2 combines its own guidance terms inside the diffusers denoising loop.
-        *("content_guidance_scale", "motion_guidance_scale", "guidance_order"),
-        *("guidance_interval", "content_guidance_interval", "motion_guidance_interval"),
-    ),
+    # LTX-2 combines its own guidance terms inside the diffusers denoising loop.
+    unsupported_options=(*LTX.unsupported_options, *_list_options_requiring("guider")),
     activation_bytes=activations.estimate_ltx2_activations,
 )
 SPECS: Final[Mapping[str, BackboneSpec]] = {

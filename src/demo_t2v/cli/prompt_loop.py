@@ -26,15 +26,6 @@ if TYPE_CHECKING:
 
 _NOT_CARRIED_OVER: Final = ("overwrite", "as_json", "quiet")
 _OPTIONS_IN_FILE_NAMES: Final = ("seed", "format")
-_INDIRECT_OPTIONS: Final = (
-    "model",
-    "image",
-    "preset",
-    "guidance_interval",
-    "lora_strength",
-    "cache_interval",
-)
-"""Options that can change the generated video even though they are not marked `shapes_video`."""
 _FLAG: Final = re.compile("[-\u2013\u2014]+[a-z]")
 _HELP: Final = """\
 a dog runs in the park        Generate a video
@@ -110,7 +101,7 @@ def _generate(
     label = "-".join(
         f"{get_flag(key).removeprefix('--')}-{getattr(settings, key)}"
         for key, (_, option) in get_inference_options().items()
-        if (option.shapes_video or key in _INDIRECT_OPTIONS) and key not in _OPTIONS_IN_FILE_NAMES
+        if (option.shapes_video or option.indirect) and key not in _OPTIONS_IN_FILE_NAMES
         if getattr(settings, key) != getattr(initial, key)
     )
     try:

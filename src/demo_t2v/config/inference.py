@@ -7,7 +7,7 @@ accepted as aliases.
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Annotated, Any, ClassVar, Final, Literal, Self
 
@@ -162,7 +162,7 @@ class InferenceConfig(StrictConfig):
     image: Annotated[
         PathOrName | None,
         BeforeValidator(none_if_off),
-        Option("First frame, for image-to-video models.", metavar="FILE"),
+        Option("First frame, for image-to-video models.", metavar="FILE", indirect=True),
     ] = None
     model: Annotated[
         PathOrName,
@@ -171,6 +171,7 @@ class InferenceConfig(StrictConfig):
             metavar="NAME|FOLDER|HUB_ID",
             default="tiny, or sprites if only that model supports the prompt",
             common=True,
+            indirect=True,
         ),
         Aliases("pretrained"),
     ] = "sprites"
@@ -182,7 +183,10 @@ class InferenceConfig(StrictConfig):
         | None,
         BeforeValidator(lambda value: none_if_off(unwrap_single(value)) if value != [] else None),
         Option(
-            "LoRA weights to load. Repeatable.", metavar="FILE|FOLDER|HUB_ID", shapes_video=True
+            "LoRA weights to load. Repeatable.",
+            metavar="FILE|FOLDER|HUB_ID",
+            shapes_video=True,
+            load_time=True,
         ),
     ] = None
     lora_strength: Annotated[
@@ -192,6 +196,8 @@ class InferenceConfig(StrictConfig):
         Option(
             "LoRA scale: one for all LoRAs, or one per --lora.",
             metavar="FLOAT",
+            indirect=True,
+            load_time=True,
         ),
     ] = 1.0
     motion_word: Annotated[
@@ -201,6 +207,8 @@ class InferenceConfig(StrictConfig):
             flag="motion-token",
             metavar="FILE|FOLDER|HUB_ID",
             shapes_video=True,
+            load_time=True,
+            requires="demo",
         ),
     ] = None
     out: Annotated[
@@ -221,11 +229,19 @@ class InferenceConfig(StrictConfig):
             section="Sampling and guidance",
             default="balanced",
             common=True,
+            indirect=True,
+            requires="demo",
         ),
     ] = None
     scheduler: Annotated[
         SchedulerName | None,
-        Option("Sampler to use.", shapes_video=True, default=_MODEL_DEFAULT),
+        Option(
+            "Sampler to use.",
+            shapes_video=True,
+            default=_MODEL_DEFAULT,
+            load_time=True,
+            requires="scheduler",
+        ),
     ] = None
     flow_shift: Annotated[
         Annotated[float, Field(gt=0, allow_inf_nan=False)] | None,
@@ -233,6 +249,7 @@ class InferenceConfig(StrictConfig):
             "Timestep shift for Wan.",
             shapes_video=True,
             default=_MODEL_DEFAULT,
+            requires="flow_schedule",
         ),
     ] = None
     num_inference_steps: Annotated[
@@ -253,6 +270,7 @@ class InferenceConfig(StrictConfig):
             "guidance",
             shapes_video=True,
             default=_MODEL_DEFAULT,
+            guidance=True,
         ),
         Aliases("guide_scale"),
     ] = None
@@ -263,6 +281,8 @@ class InferenceConfig(StrictConfig):
             "content-guidance",
             shapes_video=True,
             default="same as --guidance",
+            guidance=True,
+            requires="guider",
         ),
     ] = None
     motion_guidance_scale: Annotated[
@@ -272,6 +292,8 @@ class InferenceConfig(StrictConfig):
             "motion-guidance",
             shapes_video=True,
             default="same as --guidance",
+            guidance=True,
+            requires="guider",
         ),
     ] = None
     bypass_guidance_scale: Annotated[
@@ -281,11 +303,15 @@ class InferenceConfig(StrictConfig):
             "Strength of guidance away from the prediction made without the motion branch.",
             "bypass-guidance",
             shapes_video=True,
+            guidance=True,
+            requires="demo",
         ),
     ] = 0.0
     guidance_order: Annotated[
         Literal["content", "motion"],
-        Option("Order in which CFG is applied.", shapes_video=True),
+        Option(
+            "Order in which CFG is applied.", shapes_video=True, guidance=True, requires="guider"
+        ),
     ] = "content"
     guidance_interval: Annotated[
         Interval | None,
@@ -293,6 +319,9 @@ class InferenceConfig(StrictConfig):
             "Range of noise levels, between 0 and 1, in which CFG is applied.",
             metavar="LOW-HIGH",
             default=_MODEL_DEFAULT,
+            indirect=True,
+            guidance=True,
+            requires="guider",
         ),
     ] = None
     content_guidance_interval: Annotated[
@@ -302,6 +331,8 @@ class InferenceConfig(StrictConfig):
             metavar="LOW-HIGH",
             shapes_video=True,
             default="same as --guidance-interval",
+            guidance=True,
+            requires="guider",
         ),
     ] = None
     motion_guidance_interval: Annotated[
@@ -311,11 +342,15 @@ class InferenceConfig(StrictConfig):
             metavar="LOW-HIGH",
             shapes_video=True,
             default="same as --guidance-interval",
+            guidance=True,
+            requires="guider",
         ),
     ] = None
     bypass_guidance_interval: Annotated[
         Interval,
-        Option("Noise range for bypass guidance.", metavar="LOW-HIGH", shapes_video=True),
+        Option(
+            "Noise range for bypass guidance.", metavar="LOW-HIGH", shapes_video=True, guidance=True
+        ),
     ] = ALL_NOISE_LEVELS
     negative_prompt: Annotated[
         Annotated[str, Field(max_length=MAX_PROMPT_LENGTH)] | None,
@@ -364,7 +399,7 @@ class InferenceConfig(StrictConfig):
     motion_strength: Annotated[
         float,
         Field(ge=0, le=MAX_SCALE),
-        Option("Motion branch scale; 0 is off.", shapes_video=True, common=True),
+        Option("Motion branch scale; 0 is off.", shapes_video=True, common=True, requires="demo"),
     ] = 1.0
     speed: Annotated[
         str | None,
@@ -373,6 +408,7 @@ class InferenceConfig(StrictConfig):
             "per frame (2.5px) and frame sizes per second (0.25sides/s).",
             metavar="SPEED",
             shapes_video=True,
+            requires="demo",
         ),
     ] = None
     num_frames: Annotated[
@@ -393,6 +429,7 @@ class InferenceConfig(StrictConfig):
             "Sliding window length in frames.",
             shapes_video=True,
             default=_MODEL_DEFAULT,
+            requires="demo",
         ),
     ] = None
     window_stride: Annotated[
@@ -401,6 +438,7 @@ class InferenceConfig(StrictConfig):
             "Sliding window stride in frames.",
             shapes_video=True,
             default="half a window; a whole window for tiny",
+            requires="demo",
         ),
     ] = None
     height: Annotated[
@@ -428,19 +466,21 @@ class InferenceConfig(StrictConfig):
     decode_chunk_size: Annotated[
         int,
         Field(ge=1, le=MAX_VIDEOS),
-        Option("Frames decoded at a time.", "decode-batch"),
+        Option("Frames decoded at a time.", "decode-batch", requires="demo"),
         Aliases("decoder_bs"),
     ] = 16
     cache: Annotated[
         CacheName | None,
         BeforeValidator(none_if_off),
-        Option("Reuse features across steps.", shapes_video=True, default="off"),
+        Option("Reuse features across steps.", shapes_video=True, default="off", requires="demo"),
     ] = None
-    cache_interval: Annotated[int, Field(ge=1), Option("Refresh the cache every N steps.")] = 2
+    cache_interval: Annotated[
+        int, Field(ge=1), Option("Refresh the cache every N steps.", indirect=True)
+    ] = 2
     device: Annotated[
         str,
         AfterValidator(check_device),
-        Option("cpu, cuda, cuda:1, mps or xpu.", metavar="NAME"),
+        Option("cpu, cuda, cuda:1, mps or xpu.", metavar="NAME", load_time=True),
     ] = "auto"
     dtype: Annotated[
         Literal["auto", "float32", "bfloat16", "float16"],
@@ -448,11 +488,14 @@ class InferenceConfig(StrictConfig):
         Option(
             "Precision; auto uses float16 on accelerators and float32 on the CPU.",
             shapes_video=True,
+            load_time=True,
         ),
     ] = "auto"
     offload: Annotated[
         Offload,
-        Option("Offload whole models, transformer blocks or single layers to the CPU."),
+        Option(
+            "Offload whole models, transformer blocks or single layers to the CPU.", load_time=True
+        ),
     ] = "none"
     max_memory: Annotated[
         Annotated[int, BeforeValidator(parse_size), Field(gt=0)] | None,
@@ -460,7 +503,7 @@ class InferenceConfig(StrictConfig):
     ] = None
     compile: Annotated[
         bool,
-        Option("Use torch.compile; the first step is slower."),
+        Option("Use torch.compile; the first step is slower.", load_time=True),
     ] = False
     transformer: Annotated[
         PathOrName | None,
@@ -471,6 +514,8 @@ class InferenceConfig(StrictConfig):
             metavar="FILE|HUB_FILE",
             shapes_video=True,
             section="Wan and LTX",
+            load_time=True,
+            requires="transformer",
         ),
     ] = None
     transformer_2: Annotated[
@@ -480,6 +525,8 @@ class InferenceConfig(StrictConfig):
             "Low-noise expert of Wan 2.2 A14B.",
             metavar="FILE|HUB_FILE",
             shapes_video=True,
+            load_time=True,
+            requires="transformer",
         ),
     ] = None
     lora_expert: Annotated[
@@ -489,6 +536,8 @@ class InferenceConfig(StrictConfig):
             metavar="high|low|both",
             shapes_video=True,
             default="from the file name, else both",
+            load_time=True,
+            requires="transformer",
         ),
     ] = None
     timestep_spacing: Annotated[
@@ -498,6 +547,8 @@ class InferenceConfig(StrictConfig):
             "LoRAs.",
             shapes_video=True,
             default="trailing",
+            load_time=True,
+            requires="flow_schedule",
         ),
     ] = None
     vae_tiling: Annotated[
@@ -505,14 +556,12 @@ class InferenceConfig(StrictConfig):
         Option(
             "Run the VAE in tiles to save memory (lossy).",
             shapes_video=True,
+            requires="transformer",
         ),
     ] = False
     fp8: Annotated[
         bool,
-        Option(
-            "Store the transformer in fp8 (lossy).",
-            shapes_video=True,
-        ),
+        Option("Store the transformer in fp8 (lossy).", shapes_video=True, requires="transformer"),
     ] = False
     engine: Annotated[
         Literal["local", "ray"],
@@ -527,7 +576,7 @@ class InferenceConfig(StrictConfig):
     ] = None
     deepspeed_config: Annotated[
         OptionalPath,
-        Option("DeepSpeed JSON config; see configs/deepspeed/.", metavar="FILE"),
+        Option("DeepSpeed JSON config; see configs/deepspeed/.", metavar="FILE", requires="demo"),
     ] = None
 
     pairs: ClassVar = {"resolution": ("height", "width")}
@@ -569,7 +618,7 @@ class InferenceConfig(StrictConfig):
     @property
     def guidance_kwargs(self) -> dict[str, Any]:
         """The keyword arguments for `make_guidance`, omitting options that are None."""
-        keys = (key for key in type(self).model_fields if "guidance_" in key)
+        keys = select_options(lambda option: option.guidance)
         return {key: value for key in keys if (value := getattr(self, key)) is not None}
 
 
@@ -605,6 +654,11 @@ def get_inference_options() -> dict[str, tuple[FieldInfo, Option]]:
     return get_schema_options(InferenceConfig)
 
 
+def select_options(condition: Callable[[Option], bool]) -> tuple[str, ...]:
+    """Return the keys of the inference options that meet a condition, in declaration order."""
+    return tuple(key for key, (_, option) in get_inference_options().items() if condition(option))
+
+
 def get_flag(key: str) -> str:
     """Return the CLI flag of an option, such as `--steps` for `num_inference_steps`."""
     _, option = get_inference_options()[key]
@@ -623,7 +677,7 @@ def get_video_settings(config: InferenceConfig) -> dict[str, Any]:
     Content and motion guidance intervals that are None fall back to `guidance_interval`. The
     options in `IMPLIED_SETTINGS` are omitted unless they are set.
     """
-    keys = {key for key, (_, option) in get_inference_options().items() if option.shapes_video}
+    keys = set(select_options(lambda option: option.shapes_video))
     keys -= {key for key in IMPLIED_SETTINGS if not getattr(config, key)}
     if config.lora is not None:
         keys.add("lora_strength")

@@ -19,6 +19,10 @@ from demo_t2v.core.messages import quote_value
 _SCIENTIFIC: Final = re.compile(r"\d+(\.\d+)?[eE]\+?\d+")
 """A number in scientific notation with a non-negative exponent, such as 1e5."""
 
+ModelFeature = Literal["demo", "transformer", "scheduler", "flow_schedule", "guider"]
+"""What an option may need: DEMO's architecture, a diffusers transformer, a replaceable scheduler,
+adjustable flow-matching noise levels, or guidance through `ContentMotionGuidance`."""
+
 
 @dataclass(frozen=True)
 class Option:
@@ -33,6 +37,10 @@ class Option:
         section: Title of a new `--help` group, which starts at this option.
         default: Description of the default, shown instead of the field's default value.
         common: Whether `generate --help` lists the option among the common options at the top.
+        indirect: Whether the option can affect the video although `shapes_video` is False.
+        guidance: Whether the option is an argument of `make_guidance`.
+        load_time: Whether changing the option requires loading the model again.
+        requires: The feature that a model needs to support the option.
     """
 
     help: str
@@ -43,6 +51,10 @@ class Option:
     section: str = ""
     default: str = ""
     common: bool = False
+    indirect: bool = False
+    guidance: bool = False
+    load_time: bool = False
+    requires: ModelFeature | None = None
 
 
 class Aliases(tuple[str, ...]):
