@@ -415,3 +415,29 @@ not_objects: >-
   energy, eyes, face, feet, fins, frame, fur, grace, ground, hair, hand, hands, head, it, joy, legs,
   light, lighting, little, lot, morning, motion, paws, quality, screen, side, smile, speed, style,
   sun, sunshine, tail, time, top, viewer, way, while, wind, wings
+
+# Directions and paths, keyed by the actions that show them. A substitute with any other action
+# gets a warning. `diagonal` stands for rising or sinking to the left or right.
+paths:
+  none: >-
+    backward, backwards, in reverse, reverses, reversing, backs up, backing up, back, and back,
+    then back, north, south, east, west, sideways, sideward, sidewards,
+    laterally, to the side, zigzag, zigzags, zigzagging, zig zag, zig zags, figure eight,
+    figure of eight, in a curve, in curves, in an arc, in a square, in a spiral, in spirals,
+    upside down, uphill, downhill, upstairs, downstairs, upstream, downstream, up a hill,
+    up the hill, down a hill, down the hill, up a mountain, up the mountain, down a mountain,
+    down the mountain, up the stairs, down the stairs, northward, southward, eastward, westward
+  circle turn: >-
+    in a circle, in circles, in a loop, in loops, round and round, around and around, clockwise,
+    counterclockwise, anticlockwise, counter clockwise, anti clockwise, around
+  swing shake dance wave: back and forth, side to side, to and fro, left and right, right and left
+  jump float: up and down
+  stand sit turn dance wave float shake swing: in place, on the spot
+  rise jump: upward, upwards, up to the sky
+  sink land fall: downward, downwards
+  rise sink land fall jump: vertically
+  diagonal: diagonal, diagonally, up to the left, up to the right
+  nearer: >-
+    toward the camera, towards the camera, toward the viewer, towards the viewer, toward me,
+    towards me, toward us, towards us, closer, nearer
+  away: away, into the distance

@@ -69,6 +69,16 @@ def get_word_list(name: Literal["colors", "weather", "objects", "not_objects"]) 
 
 
 @cache
+def get_paths() -> Mapping[str, frozenset[str]]:
+    """Map each direction or path, such as "in circles", to the actions that show it."""
+    return {
+        phrase: frozenset(actions.split())
+        for actions, phrases in _load_sections()["paths"].items()
+        for phrase in phrases.split(", ")
+    }
+
+
+@cache
 def _load_sections() -> Any:
     return read_yaml(ASSETS / "prompt_words.yaml")
 

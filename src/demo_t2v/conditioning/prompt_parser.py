@@ -19,6 +19,7 @@ from demo_t2v.conditioning.lexicon import (
     LexiconEntry,
     Role,
     correct_typo,
+    get_paths,
     get_word_list,
     look_up_phrase,
 )
@@ -49,6 +50,8 @@ _AFTER_OBJECT: Final = _PREPOSITIONS | _ARTICLES | _BEFORE_OBJECT | {
     "and", "are", "as", "but", "for", "is", "of", "or", "that", "while", "who",
 }  # fmt: skip
 _DIRECTIONS: Final = ("left", "right", "clockwise", "counter-clockwise")
+_AMBIGUOUS_PATHS: Final = ("around", "away", "back", "east", "north", "south", "west")
+"""Words that are directions only after a verb: "runs back", but not "in the back yard"."""
 _SPEEDS: Final = ("slowly", "quickly")
 _WEAK_ACTIONS: Final = ("stand", "move")
 """Actions that any other action overrides. For example, "standing and waving" means waving."""
@@ -89,6 +92,8 @@ class ParsedPrompt:
     """A phrase such as "in a cemetery", if the prompt names a place but no known scene."""
     objects: tuple[str, ...] = ()
     """Things other than the subject and the scene, such as the ball in "plays with a ball"."""
+    paths: tuple[str, ...] = ()
+    """Directions and paths other than left and right, such as "backward" or "in circles"."""
 
 
 @dataclass(frozen=True)
@@ -138,7 +143,18 @@ def parse_prompt(text: str) -> ParsedPrompt:
         weather=tuple(word for word in words if word in get_word_list("weather")),
         unknown_place=place[0] if place else "",
         objects=tuple(dict.fromkeys(_find_objects(words, matches, subject))),
+        paths=tuple(dict.fromkeys(_find_paths(words, matches))),
     )
+
+
+def _find_paths(words: Sequence[str], matches: Sequence[_PhraseMatch]) -> Iterator[str]:
+    """Yield the listed directions and paths among `words`, preferring longer phrases."""
+    phrases = "|".join(sorted(get_paths(), key=len, reverse=True))
+    after_verbs = {match.last + 1 for match in matches if match.role in ("action", "modifier")}
+    for found in re.finditer(rf"\b(?:{phrases})\b", " ".join(words)):
+        index = found.string.count(" ", 0, found.start())
+        if found[0] not in _AMBIGUOUS_PATHS or index in after_verbs:
+            yield found[0]
 
 
 def _find_objects(

@@ -14,7 +14,7 @@ from dataclasses import dataclass
 from typing import Final
 
 from demo_t2v.conditioning.grammar import Grammar
-from demo_t2v.conditioning.lexicon import look_up_phrase
+from demo_t2v.conditioning.lexicon import get_paths, look_up_phrase
 from demo_t2v.conditioning.motion_segments import get_segment_texts, rewrite_segments
 from demo_t2v.conditioning.prompt_parser import TRAVEL_ACTIONS, Motion, ParsedPrompt, parse_prompt
 from demo_t2v.conditioning.timeline import MotionPrompt
@@ -70,12 +70,15 @@ class PromptRewriter:
             scene = content.scene or self.grammar.get_default_scene(character)
             new_prompt = self._write_caption(character, motions, scene, content.night)
             reasons += self._describe_rewrite(character, content)
+            reasons += self._describe_paths(content, character)
 
         replacements = {
             text: self._write_caption(character, parse_prompt(text).motions or (Motion(),))
             for text in editable
             if not self._is_usable(text, character, reasons)
         }
+        for text in replacements:
+            reasons += self._describe_paths(parse_prompt(text), character)
         new_motion = None
         if motion is not None:
             new_motion = rewrite_segments(motion, lambda text: replacements.get(text, text))
@@ -95,6 +98,18 @@ class PromptRewriter:
         if content.weather:
             notes.append(f"{self.name} cannot show {quote_value(content.weather[0])}.")
         return notes + self._describe_objects(content, character)
+
+    def _describe_paths(self, parsed: ParsedPrompt, character: str) -> list[str]:
+        """Describe the directions and paths that a rewritten prompt loses."""
+        motions = self._find_nearest_motions(character, parsed.motions)
+        shown = {motion.action for motion in motions}
+        if any(motion.action in ("rise", "sink") and motion.direction for motion in motions):
+            shown.add("diagonal")
+        return [
+            f"The direction {quote_value(path)} is dropped."
+            for path in parsed.paths
+            if shown.isdisjoint(get_paths()[path])
+        ]
 
     def _describe_objects(self, parsed: ParsedPrompt, character: str) -> list[str]:
         plays = any(motion.action == "play" for motion in parsed.motions)
