@@ -121,7 +121,7 @@ def options_table(path: str) -> str:
             if option.default and field.default is None:
                 default = option.default
             elif option.default:
-                description += f" On the command line, the default is {option.default}."
+                default = f"CLI: {option.default}. Python: {default}"
             if option.metavar:
                 value = f"`{option.metavar.replace('|', '`, `')}`"
         for alias in get_aliases(field):
@@ -262,7 +262,7 @@ def render_section(section: re.Match[str]) -> str:
 
 
 def declared(kind: type) -> dict[str, str]:
-    """Map `name: type = default` to the docstring of each field that a class declares."""
+    """Map `name: type = default` to the docstring of each public field of a class."""
     defaults = {
         name: f" = {value.__name__ if inspect.isfunction(value) else repr(value)}"
         for name, value in vars(kind).items()
@@ -270,6 +270,7 @@ def declared(kind: type) -> dict[str, str]:
     return {
         f"{name}: {annotation}{defaults.get(name, '')}": description
         for name, (annotation, description) in fields(kind).items()
+        if not name.startswith("_")
     }
 
 

@@ -116,3 +116,10 @@ def test_former_spellings_are_hidden(tmp_path, command, current, former):
     text = in_process.run(tmp_path, command, "--help").stdout
     assert current in text
     assert former not in text
+
+
+def test_ranges_are_written_in_words() -> None:
+    assert option_groups("evaluate videos")["Options"]["--fps"].endswith("(maximum: 1000).")
+    assert option_groups("learn-motion")["Options"]["--steps"].endswith("(minimum: 1).")
+    assert "0 to 65535" in " ".join(help_text("web").split())
+    assert not [name for name in COMMANDS if re.search(r"\bx[<>]|\d{7}", help_text(name))]

@@ -21,6 +21,8 @@ _MAX_WIDTH: Final = 100
 _MIN_WIDTH: Final = 50
 _MAX_NAME_WIDTH: Final = 26
 """Maximum width of the name column. A longer name gets its own line above the description."""
+_MAX_SHOWN_LIMIT: Final = 65_535
+"""Larger upper limits only catch typos, so they are left to docs/reference/limits.md."""
 _TYPER_SUFFIX: Final = re.compile(r"\.?(?:^|  )\[([^\n]*)\]$")
 """The suffix that Typer appends to a description, such as `[default: 1; required]`."""
 _TYPE_NAME: Final = re.compile(r"<(?:list\[)?(\w+)\]?(?: range)?>")
@@ -93,9 +95,15 @@ def _format_argument_name(argument: Any) -> str:
 
 def _reformat_description(description: str) -> str:
     """Rewrite Typer's `Text.  [default: (x)]` in the style of our options: `Text (default: x).`"""
-    description = _TYPER_SUFFIX.sub(r" (\1).", description).replace("x>=", "minimum: ")
-    description = re.sub(r"(\d+)<=x<=(\d+)", r"\1 to \2", description)
+    description = _TYPER_SUFFIX.sub(r" (\1).", description)
+    description = re.sub(r"([\d.]+)<=x<=([\d.]+)", _format_range, description)
+    description = description.replace("x>=", "minimum: ").replace("x<=", "maximum: ")
     return " ".join(re.sub(r"default: \((.*?)\)(?=[;)])", r"default: \1", description).split())
+
+
+def _format_range(bounds: re.Match[str]) -> str:
+    low, high = bounds.groups()
+    return f"{low} to {high}" if float(high) <= _MAX_SHOWN_LIMIT else f"minimum: {low}"
 
 
 def _iter_command_rows(group: Any, ctx: Any) -> Iterator[Row]:

@@ -31,6 +31,8 @@ _HELP: Final = """\
 a dog runs in the park        Generate a video
 a cat jumps --seed 3          Set options, which carry over to later prompts
 --motion-prompt "it dances"   Repeat the last prompt with other options
+motion-prompt=null            Clear an option; also motion=null, lora=null, steps=null
+--motion-strength 1           Reset an option that has a fixed default (see --help)
 --help                        List all options
 quit, or an empty line        Quit
 Outside this mode, `demo-t2v info` lists the characters, actions and scenes of a built-in model."""
