@@ -85,10 +85,10 @@ FIGURES: Final = (
     ("a bird flies", "in the sky at night"),
 )
 """An action and a scene for each character of the `toys` dataset."""
-OFF_AND_ON: Final = ("a cat jumps in the snow", "a woman dances on the beach")
+OFF_AND_ON: Final = ("a cat jumps in the snow", "a tiger runs to the left in the forest")
 MOTION_OVERRIDES: Final = (
     ("a dog runs in the park", "a dog jumps"),
-    ("a man walks in the city", "a man waves"),
+    ("a dragon flies in the mountains", "a dragon lands"),
 )
 """Prompts, each with a motion prompt that contradicts its verb."""
 ACTION_TIMELINES: Final = (
