@@ -69,7 +69,9 @@ def hide_accelerators() -> None:
 
 def skip_compiler_optimizations() -> None:
     """Build DeepSpeed's operators without optimization, in a cache that only the tests use."""
-    os.environ.setdefault("CXX", str(Path(__file__).parent / "helpers/unoptimized/c++"))
+    compiler = Path(__file__).parent / "helpers/unoptimized/c++"
+    if os.access(compiler, os.X_OK):  # some ZIP tools drop the permission
+        os.environ.setdefault("CXX", str(compiler))
     cache = Path(os.environ.get("XDG_CACHE_HOME") or Path.home() / ".cache")
     os.environ.setdefault("TORCH_EXTENSIONS_DIR", str(cache / "torch_extensions/demo-t2v-tests"))
 

@@ -59,10 +59,11 @@ jobs:
       - run: python -m pip install --no-cache-dir --editable ".[dev]"
       - run: python -m pytest --numprocesses auto --dist loadfile
 
-  lint:
+  ci:
+    name: Lint, docs, demo and slow tests
     if: github.event_name != 'schedule'
     runs-on: ubuntu-latest
-    timeout-minutes: 30
+    timeout-minutes: 90
     env:
       PIP_EXTRA_INDEX_URL: https://download.pytorch.org/whl/cpu
     steps:
@@ -73,4 +74,4 @@ jobs:
         with:
           python-version: "3.11"
           cache: pip
-      - run: make lint docs
+      - run: bash .ci/run

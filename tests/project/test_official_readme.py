@@ -31,6 +31,13 @@ HUB = {"ali-vilab/modelscope-damo-text-to-video-synthesis": BASE, "Ryan-PR/DEMO"
 MODELS = {"modelscopet2v": BASE, "demo": DEMO}
 VIDEOS = "configs/t2v_inference_deepspeed.yaml"
 TRAINING = "configs/t2v_train_deepspeed.yaml"
+SHIPPED = (
+    *(f"{folder}/**/*" for folder in ("configs", "ds_configs", "prompts", "scripts", "tools")),
+    "data/webvid/train_sample.csv",
+    "data/webvid/videos/?.mp4",
+    "models/download.sh",
+)
+"""The project's files, without any weights or datasets that were downloaded next to them."""
 SMALL = {"max_frames": 2, "resolution": "[64, 64]"}
 SAVE_RAFT = """
 import torch
@@ -57,13 +64,12 @@ def hub(tmp_path_factory: pytest.TempPathFactory) -> Path:
 
 @pytest.fixture
 def clone(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Path]:
-    """Copy the tracked files except the installed package, with the Hub unreachable."""
-    listed = ["git", "ls-files", "-z", ":!src", ":!tests", ":!docs"]
-    done = subprocess.run(listed, cwd=ROOT, capture_output=True, text=True, check=True)
-    for name in done.stdout.split("\0")[:-1]:
-        target = tmp_path / "clone" / name
-        target.parent.mkdir(parents=True, exist_ok=True)
-        shutil.copy(ROOT / name, target)
+    """Copy the files that the official commands use, with the Hub unreachable."""
+    for pattern in SHIPPED:
+        for file in filter(Path.is_file, ROOT.glob(pattern)):
+            target = tmp_path / "clone" / file.relative_to(ROOT)
+            target.parent.mkdir(parents=True, exist_ok=True)
+            shutil.copy(file, target)
     monkeypatch.chdir(tmp_path / "clone")
     with refuse() as address, hub_at(address, tmp_path):
         yield tmp_path / "clone"
