@@ -14,6 +14,7 @@ import numpy as np
 import pytest
 import torch
 
+from demo_t2v.config import ConfigError
 from demo_t2v.data.video import write_video
 from demo_t2v.synthetic.sprites.renderer import (
     MOTIONS,
@@ -22,6 +23,7 @@ from demo_t2v.synthetic.sprites.renderer import (
     render_clip,
     sample_trajectory,
 )
+from demo_t2v.training.metrics_file import read_records
 from helpers.program import PYTHON, ROOT
 
 FOLDER = ROOT / "benchmarks"
@@ -130,14 +132,22 @@ def test_footage_ablation_resumes_and_its_models_can_be_scored(
     monkeypatch.syspath_prepend(FOLDER)
     write_footage(tmp_path)
     ablation, score = map(importlib.import_module, ("footage_ablation", "score_footage"))
-    names = (ablation.SAME_STEPS, "text-motion 0.01")
+    names = (ablation.SAME_STEPS, ablation.ALL_LOSSES, "base, video-motion 1")
     monkeypatch.setattr(ablation, "VARIANTS", {name: ablation.VARIANTS[name] for name in names})
     options = "--steps 1 --seeds 1 --videos 1 batch_size=2 num_inference_steps=1"
     monkeypatch.setattr(sys, "argv", ["footage_ablation.py", ".", *options.split()])
     ablation.main()
     log, table = capsys.readouterr().out.split("| variant |")
-    assert "text-motion-0-01-0: step 1" in log
-    assert [line.split(" | ")[0] for line in table.splitlines()[2:]] == [f"| {n}" for n in names]
+    assert "branch-all-three-losses-0: step 1" in log
+    assert [line.split(" | ")[0] for line in table.splitlines()[2:5]] == [f"| {n}" for n in names]
+    (plain,) = read_records(Path("runs/ablation/base-same-steps-0/metrics.jsonl"))
+    treated = Path("runs/ablation/base-video-motion-1-0")
+    (record,) = read_records(treated / "metrics.jsonl")
+    assert record["video_motion"] > 0
+    assert record["loss"] == pytest.approx(plain["loss"] + record["video_motion"])
+    with pytest.raises(RuntimeError, match=r"logged \['diffusion', 'video_motion'\]"):
+        ablation.check_loss_terms(ablation.SAME_STEPS, treated)
+    (treated / "figures.json").unlink()  # as if interrupted while scoring
     ablation.main()
     log, again = capsys.readouterr().out.split("| variant |")
     assert (": step " in log, again) == (False, table)
@@ -145,6 +155,45 @@ def test_footage_ablation_resumes_and_its_models_can_be_scored(
     monkeypatch.setattr(sys, "argv", ["score_footage.py", ".", "--model", model, "--sheet=a.png"])
     score.main()
     assert "| real clips | 12 | 100% | 100% | 1.00 |" in capsys.readouterr().out
+
+
+def test_footage_ablation_refuses_a_folder_with_other_settings(tmp_path, monkeypatch):
+    monkeypatch.syspath_prepend(FOLDER)
+    ablation = importlib.import_module("footage_ablation")
+    write_footage(tmp_path)
+    benchmark = ablation.Benchmark(tmp_path)
+
+    def check(steps=1):
+        args = argparse.Namespace(out=tmp_path, steps=steps, videos=None, overrides=[])
+        ablation.check_settings(args, benchmark)
+
+    check()
+    (tmp_path / "data").mkdir()
+    check()
+    with pytest.raises(ConfigError, match="other steps;"):
+        check(steps=2)
+    monkeypatch.setitem(
+        ablation.VARIANTS, ablation.ALL_LOSSES, ablation.VARIANTS[ablation.SAME_TIME]
+    )
+    benchmark.pans[0].frames[0] += 1
+    with pytest.raises(ConfigError, match="other data and variants;"):
+        check()
+    (tmp_path / "settings.json").unlink()
+    with pytest.raises(ConfigError, match="unknown settings"):
+        check()
+
+
+def test_footage_variants_are_compared_seed_by_seed(monkeypatch):
+    """The differences -0.1, 0 and 0.4 have a standard error of 0.153, and t(2) is 4.303."""
+    monkeypatch.syspath_prepend(FOLDER)
+    variants = importlib.import_module("footage_variants")
+    speeds = {variants.NO_LOSSES: (1, 2, 3), "branch, text-motion": (0.9, 2, 3.4)}
+    scores = {
+        name: [{"held-out speed": speed, "held-out loss": 1} for speed in values]
+        for name, values in speeds.items()
+    }
+    row = "| Branch, text-motion | Branch, no losses | 2.10 | +0.10 (-0.56 to +0.76) |"
+    assert row in variants.format_comparisons(scores)
 
 
 def test_timeline_judge_accepts_only_the_rendered_motions(monkeypatch: pytest.MonkeyPatch) -> None:
