@@ -1,9 +1,19 @@
 """Text-to-video generation with decomposed content and motion (DEMO, arXiv 2410.24219)."""
 
+from typing import TYPE_CHECKING
+
 from demo_t2v._compat import finder as _finder
 
 _finder.install()  # modules imported before this call would not get their aliases
 
+from demo_t2v.core import lazy_imports as _lazy_imports  # noqa: E402
 from demo_t2v.core import torch_builds as _torch_builds  # noqa: E402
 
 _torch_builds.disable_broken_torchvision()  # must precede any import of transformers
+
+__version__ = "0.9.0"
+
+if TYPE_CHECKING:
+    from demo_t2v.pipeline import DemoPipeline as DemoPipeline
+else:
+    __getattr__ = _lazy_imports.make_lazy_getattr(__name__, {"demo_t2v.pipeline": ["DemoPipeline"]})

@@ -22,6 +22,7 @@ import yaml
 from pydantic import TypeAdapter
 from tensorboard.backend.event_processing.event_accumulator import EventAccumulator
 
+import demo_t2v
 from demo_t2v.cli import app
 from demo_t2v.config import ConfigError, InferenceConfig, load
 from demo_t2v.evaluation.benchmark_config import list_builtin_benchmarks
@@ -311,7 +312,7 @@ def test_the_versions_agree() -> None:
     citation = yaml.safe_load((ROOT / "CITATION.cff").read_text(encoding="utf-8"))
     changes = (ROOT / "CHANGELOG.md").read_text(encoding="utf-8")
     releases = re.findall(r"^## (\d\S*)", changes, re.MULTILINE)
-    assert citation["version"] == project["version"] == releases[0]
+    assert citation["version"] == project["version"] == releases[0] == demo_t2v.__version__
 
 
 def test_paper_map_points_to_existing_functions() -> None:
