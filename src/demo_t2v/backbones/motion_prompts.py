@@ -82,9 +82,23 @@ class MotionPromptMixin(DownloadMixin):
     image_to_video_class: ClassVar[Any] = None
     """The matching image-to-video pipeline class, or None if there is no separate class."""
     speed_calibration = None
+
+    # Provided by the diffusers pipeline.
     config: Any
     tokenizer: Any
     scheduler: Any
+    vae: Any
+    components: Mapping[str, Any]
+    dtype: torch.dtype
+    model_cpu_offload_seq: str
+    _all_hooks: list[Any]
+    _callback_tensor_inputs: list[str]
+    _execution_device: torch.device
+    __call__: Callable[..., Any]
+    to: Callable[..., object]
+    enable_model_cpu_offload: Callable[..., None]
+    enable_sequential_cpu_offload: Callable[..., None]
+    remove_all_hooks: Callable[[], None]
 
     @staticmethod
     def clean_text(text: str) -> str:
@@ -129,7 +143,7 @@ class MotionPromptMixin(DownloadMixin):
             return self
         names = "boundary_ratio", "expand_timesteps"
         settings = {name: self.config[name] for name in names if name in self.config}
-        pipeline = self.image_to_video_class(**self.components, **settings)  # type: ignore[attr-defined]
+        pipeline = self.image_to_video_class(**self.components, **settings)
         shared = "_all_hooks", "_offload_device", "_offload_gpu_id", "_progress_bar_config"
         vars(pipeline).update({name: vars(self)[name] for name in shared if name in vars(self)})
         return pipeline

@@ -402,7 +402,7 @@ def get_spec(index: Config, name: object = "The model") -> BackboneSpec:
     raise ModelError(f"{name} uses an unsupported pipeline class: {kind}. {hint}")
 
 
-def get_spec_for_pipeline(pipeline: Any) -> BackboneSpec:
+def get_spec_for_pipeline(pipeline: object) -> BackboneSpec:
     """Return the spec of a loaded pipeline, or raise ModelError if its class is not supported."""
     if hasattr(pipeline, "content_encoder"):  # DemoPipeline or a subclass
         return DEMO

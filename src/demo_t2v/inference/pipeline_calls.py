@@ -4,12 +4,14 @@ from __future__ import annotations
 
 import inspect
 from collections.abc import Iterable, Iterator, Sequence
-from typing import Any, Final
+from dataclasses import dataclass
+from typing import TYPE_CHECKING, Any, Final
 
 import numpy as np
 import torch
 from einops import rearrange
 from numpy.typing import NDArray
+from torch import Tensor, nn
 
 from demo_t2v.backbones.specs import get_spec_for_pipeline
 from demo_t2v.conditioning.blend import MotionPromptError
@@ -23,30 +25,155 @@ from demo_t2v.diffusion.guidance import make_guidance
 from demo_t2v.diffusion.schedulers import make_flow_scheduler, make_scheduler, set_timesteps
 from demo_t2v.inference.jobs import Job
 from demo_t2v.inference.prompt_embeds import get_prompt_arguments
-from demo_t2v.model_zoo.model import get_model_info
+from demo_t2v.model_zoo.model import VideoPipeline, get_model_info, is_demo_pipeline
+
+if TYPE_CHECKING:
+    from demo_t2v.backbones.motion_prompts import MotionPromptMixin
+    from demo_t2v.pipeline import DemoPipeline
 
 _MAX_DISTILLED_STEPS: Final = 8
 """If a LoRA is used with at most this many steps, it is assumed to be a few-step LoRA."""
 
 
-def configure_pipeline(pipeline: Any, config: ResolvedConfig) -> None:
-    """Apply the options shared by all videos in a run. Raises UserError for invalid options."""
-    configure_scheduler_and_cache(pipeline, config)
-    if get_spec_for_pipeline(pipeline).has_motion_encoder:
-        networks = [pipeline.unet]
-        if pipeline.content_encoder is not None:
+def get_calls(pipeline: VideoPipeline) -> DemoCalls | BackboneCalls:
+    """Return the operations that depend on the pipeline's model family."""
+    return DemoCalls(pipeline) if is_demo_pipeline(pipeline) else BackboneCalls(pipeline)
+
+
+@dataclass(frozen=True)
+class DemoCalls:
+    """Operates a `DemoPipeline`, whose latents the runner decodes in chunks."""
+
+    pipeline: DemoPipeline
+
+    def configure_pipeline(self, config: ResolvedConfig) -> None:
+        """Apply the options shared by all videos in a run. Raises UserError for invalid options."""
+        self.configure_scheduler_and_cache(config)
+        if self.pipeline.content_encoder is not None:
             for source in config.motion_word or ():
-                pipeline.load_motion_token(source)
-    else:
-        networks = [*pipeline.transformers.values()]
-    if config.compile:
-        from demo_t2v.core.compiler import compile_blocks
+                self.pipeline.load_motion_token(source)
+        if config.compile:
+            _compile([self.pipeline.unet])
 
-        for network in filter(None, networks):
-            compile_blocks(network)
+    def configure_scheduler_and_cache(self, config: InferenceConfig) -> None:
+        """Apply the scheduler and cache options. If no scheduler is set, keep the current one."""
+        pipeline = self.pipeline
+        if config.scheduler is not None:
+            try:
+                pipeline.scheduler = make_scheduler(config.scheduler, pipeline.scheduler.config)
+            except ValueError as error:
+                raise ConfigError(str(error)) from None
+        if config.cache is None:
+            pipeline.disable_cache()
+        else:
+            pipeline.enable_cache(CacheConfig(config.cache, config.cache_interval))
+
+    def check_steps(self, config: ResolvedConfig) -> None:
+        """Raise ConfigError if the scheduler or cache does not support the number of steps."""
+        steps = config.num_inference_steps
+        try:
+            self.pipeline.check_cache(steps)
+            set_timesteps(self.pipeline.scheduler, steps, None, torch.device("cpu"))
+        except ValueError as error:
+            raise ConfigError(" ".join(str(error).split())) from None
+
+    def check_motion_prompt_lengths(self, jobs: Iterable[Job], config: ResolvedConfig) -> None:
+        """Accept any length, because the motion prompt has its own encoder."""
+
+    def get_pipeline_arguments(self, config: ResolvedConfig) -> dict[str, Any]:
+        """Return the call arguments that are specific to DEMO."""
+        return {
+            "window_frames": config.window_frames,
+            "window_stride": config.window_stride,
+            "motion_strength": config.motion_strength,
+            "output_type": "latent",
+        }
+
+    def get_audio(self, output: object) -> list[Audio]:
+        """Return no audio tracks."""
+        return []
+
+    def iter_output_frames(self, output: Tensor, chunk: int) -> Iterator[NDArray[np.float32]]:
+        """Yield all frames (H, W, 3) in [0, 1], decoding `chunk` latent frames at a time."""
+        for latents in torch.split(rearrange(output, "b c f h w -> 1 c (b f) h w"), chunk, dim=2):
+            yield from self.pipeline.decode_latents(latents).flatten(0, 1).cpu().numpy()
+        self.pipeline.maybe_free_model_hooks()
 
 
-def load_demo_loras(pipeline: Any, loras: Sequence[LoraOptions]) -> None:
+@dataclass(frozen=True)
+class BackboneCalls:
+    """Operates a Wan or LTX pipeline, which decodes its own videos."""
+
+    pipeline: MotionPromptMixin
+
+    def configure_pipeline(self, config: ResolvedConfig) -> None:
+        """Apply the options shared by all videos in a run. Raises UserError for invalid options."""
+        self.configure_scheduler_and_cache(config)
+        if config.compile:
+            _compile(self.pipeline.transformers.values())
+
+    def configure_scheduler_and_cache(self, config: InferenceConfig) -> None:
+        """Apply the scheduler option, if it is set. These models do not support caching."""
+        if config.scheduler is not None:
+            self.pipeline.scheduler = make_flow_scheduler(
+                config.scheduler, self.pipeline.scheduler, config.timestep_spacing
+            )
+
+    def check_steps(self, config: ResolvedConfig) -> None:
+        """Warn if the steps do not suit the LoRAs."""
+        unsupported = get_spec_for_pipeline(self.pipeline).unsupported_options
+        if config.loras and "scheduler" not in unsupported:
+            _warn_about_lora_schedule(self.pipeline, config)
+
+    def check_motion_prompt_lengths(self, jobs: Iterable[Job], config: ResolvedConfig) -> None:
+        """Raise MotionPromptError if a motion prompt is too long for the text encoder."""
+        parameters = inspect.signature(self.pipeline.__call__).parameters
+        defaults = {"max_sequence_length": parameters["max_sequence_length"].default}
+        for job in {job.text_inputs: job for job in jobs}.values():
+            arguments = defaults | get_prompt_arguments([job], config, {}, None)
+            arguments["num_frames"] = config.num_frames
+            try:
+                self.pipeline.build_weighted_texts(
+                    arguments, arguments["motion_prompt"], config.motion_crossfade
+                )
+            except MotionPromptError as error:
+                source = f"id {quote_value(job.id)}: " if job.motion else ""
+                raise type(error)(f"{source}{error}") from None
+
+    def get_pipeline_arguments(self, config: ResolvedConfig) -> dict[str, Any]:
+        """Return the call arguments that are specific to this backbone."""
+        arguments: dict[str, Any] = {"fps": config.fps, "output_type": "np"}
+        if config.flow_shift is not None:
+            arguments["flow_shift"] = config.flow_shift
+        defaults = get_model_info(self.pipeline).defaults
+        guidance = make_guidance(**config.guidance_kwargs)
+        if defaults.guidance_2 and guidance == make_guidance(defaults.guidance):
+            arguments["guidance_scale_2"] = defaults.guidance_2
+        if self.pipeline.vae.config.get("timestep_conditioning"):  # LTX-Video 0.9.1 and later
+            arguments |= {"decode_timestep": 0.05, "decode_noise_scale": 0.025}
+        return arguments | dict(self.pipeline.get_call_arguments(config))
+
+    def get_audio(self, output: Any) -> list[Audio]:
+        """Return the audio track of each video in a pipeline output, if the model has audio."""
+        if not get_spec_for_pipeline(self.pipeline).has_audio:
+            return []
+        sample_rate = self.pipeline.components["vocoder"].config.output_sampling_rate
+        return [Audio(samples, sample_rate) for samples in output.audio.float().cpu().numpy()]
+
+    def iter_output_frames(self, output: Any, chunk: int) -> Iterator[NDArray[np.float32]]:
+        """Yield all frames (H, W, 3) in [0, 1], which the pipeline has already decoded."""
+        for video in output:
+            yield from video
+
+
+def _compile(networks: Iterable[nn.Module | None]) -> None:
+    from demo_t2v.core.compiler import compile_blocks
+
+    for network in filter(None, networks):
+        compile_blocks(network)
+
+
+def load_demo_loras(pipeline: DemoPipeline, loras: Sequence[LoraOptions]) -> None:
     """Load LoRAs into a `DemoPipeline`, and activate all of them at their strengths."""
     strengths = {}
     for number, lora in enumerate(loras):
@@ -58,7 +185,9 @@ def load_demo_loras(pipeline: Any, loras: Sequence[LoraOptions]) -> None:
         pipeline.set_adapters(list(strengths), list(strengths.values()))
 
 
-def warn_about_negative_prompts(pipeline: Any, jobs: Sequence[Job], config: ResolvedConfig) -> None:
+def warn_about_negative_prompts(
+    pipeline: VideoPipeline, jobs: Sequence[Job], config: ResolvedConfig
+) -> None:
     """Warn if the user has set a negative prompt but CFG is disabled."""
     if make_guidance(**config.guidance_kwargs).uses_negative_prompt:
         return
@@ -66,39 +195,7 @@ def warn_about_negative_prompts(pipeline: Any, jobs: Sequence[Job], config: Reso
     warn_about_unused_negatives(negatives, get_model_info(pipeline).defaults.negative_prompt)
 
 
-def configure_scheduler_and_cache(pipeline: Any, config: InferenceConfig) -> None:
-    """Apply the scheduler and cache options. If no scheduler is set, keep the current one."""
-    if get_spec_for_pipeline(pipeline).flow_matching:  # these models do not support caching
-        if config.scheduler is not None:
-            pipeline.scheduler = make_flow_scheduler(
-                config.scheduler, pipeline.scheduler, config.timestep_spacing
-            )
-        return
-    if config.scheduler is not None:
-        try:
-            pipeline.scheduler = make_scheduler(config.scheduler, pipeline.scheduler.config)
-        except ValueError as error:
-            raise ConfigError(str(error)) from None
-    if config.cache is None:
-        pipeline.disable_cache()
-    else:
-        pipeline.enable_cache(CacheConfig(config.cache, config.cache_interval))
-
-
-def check_steps(pipeline: Any, config: ResolvedConfig) -> None:
-    """Raise ConfigError if the scheduler or cache does not support the number of steps."""
-    if get_spec_for_pipeline(pipeline).flow_matching:
-        if config.loras and "scheduler" not in get_spec_for_pipeline(pipeline).unsupported_options:
-            _warn_about_lora_schedule(pipeline, config)
-        return
-    try:
-        pipeline.check_cache(config.num_inference_steps)
-        set_timesteps(pipeline.scheduler, config.num_inference_steps, None, torch.device("cpu"))
-    except ValueError as error:
-        raise ConfigError(" ".join(str(error).split())) from None
-
-
-def _warn_about_lora_schedule(pipeline: Any, config: ResolvedConfig) -> None:
+def _warn_about_lora_schedule(pipeline: MotionPromptMixin, config: ResolvedConfig) -> None:
     """Warn if the noise schedule is a poor match for the loaded LoRAs.
 
     A few-step LoRA expects specific noise levels, and a LoRA for the low-noise expert has no effect
@@ -122,74 +219,9 @@ def _warn_about_lora_schedule(pipeline: Any, config: ResolvedConfig) -> None:
             )
 
 
-def check_motion_prompt_lengths(pipeline: Any, jobs: Iterable[Job], config: ResolvedConfig) -> None:
-    """Raise MotionPromptError if a motion prompt is too long for a diffusers model."""
-    if get_spec_for_pipeline(pipeline).has_motion_encoder:
-        return
-    parameters = inspect.signature(pipeline.__call__).parameters
-    defaults = {"max_sequence_length": parameters["max_sequence_length"].default}
-    for job in {job.text_inputs: job for job in jobs}.values():
-        arguments = defaults | get_prompt_arguments([job], config, {}, None)
-        arguments["num_frames"] = config.num_frames
-        try:
-            pipeline.build_weighted_texts(
-                arguments, arguments["motion_prompt"], config.motion_crossfade
-            )
-        except MotionPromptError as error:
-            source = f"id {quote_value(job.id)}: " if job.motion else ""
-            raise type(error)(f"{source}{error}") from None
-
-
-def get_callback_tensor_names(pipeline: Any) -> list[str]:
+def get_callback_tensor_names(pipeline: VideoPipeline) -> list[str]:
     """Return the names of the tensors to pass to the step callback.
 
     All pipelines provide `latents`. DEMO pipelines also provide `clean`.
     """
     return [name for name in ("latents", "clean") if name in pipeline._callback_tensor_inputs]
-
-
-def get_pipeline_arguments(pipeline: Any, config: ResolvedConfig) -> dict[str, Any]:
-    """Return the call arguments that are specific to this type of pipeline."""
-    if get_spec_for_pipeline(pipeline).decodes_in_chunks:
-        return {
-            "window_frames": config.window_frames,
-            "window_stride": config.window_stride,
-            "motion_strength": config.motion_strength,
-            "output_type": "latent",
-        }
-    arguments: dict[str, Any] = {"fps": config.fps, "output_type": "np"}
-    if config.flow_shift is not None:
-        arguments["flow_shift"] = config.flow_shift
-    defaults = get_model_info(pipeline).defaults
-    if defaults.guidance_2 and make_guidance(**config.guidance_kwargs) == make_guidance(
-        defaults.guidance
-    ):
-        arguments["guidance_scale_2"] = defaults.guidance_2
-    if pipeline.vae.config.get("timestep_conditioning"):  # LTX-Video 0.9.1 and later
-        arguments |= {"decode_timestep": 0.05, "decode_noise_scale": 0.025}
-    return arguments | dict(pipeline.get_call_arguments(config))
-
-
-def get_audio(pipeline: Any, output: Any) -> list[Audio]:
-    """Return the audio track of each video in a pipeline output, if the model generates audio."""
-    if not get_spec_for_pipeline(pipeline).has_audio:
-        return []
-    sample_rate = pipeline.vocoder.config.output_sampling_rate
-    return [Audio(samples, sample_rate) for samples in output.audio.float().cpu().numpy()]
-
-
-def iter_output_frames(pipeline: Any, output: Any, chunk: int) -> Iterator[NDArray[np.float32]]:
-    """Yield every frame of every video in a pipeline output, in order.
-
-    Each frame has shape (H, W, 3) and values in [0, 1].
-
-    DEMO latents are decoded `chunk` frames at a time. The output of any other pipeline is already
-    decoded, so its frames are yielded unchanged.
-    """
-    if not get_spec_for_pipeline(pipeline).decodes_in_chunks:
-        for video in output:
-            yield from video
-        return
-    for latents in torch.split(rearrange(output, "b c f h w -> 1 c (b f) h w"), chunk, dim=2):
-        yield from pipeline.decode_latents(latents).flatten(0, 1).cpu().numpy()
-    pipeline.maybe_free_model_hooks()

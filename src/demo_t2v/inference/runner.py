@@ -27,7 +27,7 @@ from torch import Tensor
 
 from demo_t2v.conditioning.speed import FILE as SPEED_FILE
 from demo_t2v.config import ConfigError, InferenceConfig
-from demo_t2v.config.inference import Offload, ResolvedConfig
+from demo_t2v.config.inference import Offload, ResolvedConfig, select_options
 from demo_t2v.core.devices import (
     as_device_error,
     free_memory,
@@ -48,18 +48,10 @@ from demo_t2v.inference.jobs import (
 )
 from demo_t2v.inference.outputs import OutputFolder
 from demo_t2v.inference.pipeline_calls import (
-    check_motion_prompt_lengths,
-    check_steps,
-    configure_pipeline,
-    get_audio,
     get_callback_tensor_names,
-    get_pipeline_arguments,
-    iter_output_frames,
+    get_calls,
     load_demo_loras,
     warn_about_negative_prompts,
-)
-from demo_t2v.inference.pipeline_calls import (
-    configure_scheduler_and_cache as configure_scheduler_and_cache,
 )
 from demo_t2v.inference.prompt_embeds import PromptEmbeds, encode_prompts, get_prompt_arguments
 from demo_t2v.loaders.file_sources import PEFT_CONFIG
@@ -77,7 +69,7 @@ from demo_t2v.model_zoo.memory import (
     list_leaner_offloads,
     select_plan,
 )
-from demo_t2v.model_zoo.model import ModelInfo, get_model_info
+from demo_t2v.model_zoo.model import ModelInfo, VideoPipeline, get_model_info
 from demo_t2v.pipeline import DemoPipeline
 
 MAX_PENDING_BATCHES: Final = 2
@@ -101,21 +93,6 @@ _FLOAT32_MESSAGE: Final = (
     "strengths, or check that its weights are intact."
 )
 _RETRY_MESSAGE: Final = "Out of memory. Retrying with {} offload, which gives the same output."
-_LOAD_TIME_OPTIONS: Final = (
-    "device",
-    "dtype",
-    "offload",
-    "compile",
-    "lora",
-    "lora_strength",
-    "lora_expert",
-    "transformer",
-    "transformer_2",
-    "motion_word",
-    "scheduler",
-    "timestep_spacing",
-)
-"""Options that are fixed when a model is loaded. All other options can change between calls."""
 _log = logging.getLogger(__name__)
 
 
@@ -166,7 +143,7 @@ class Runner:
             no motion branch.
     """
 
-    pipeline: DemoPipeline
+    pipeline: VideoPipeline
     config: ResolvedConfig
     """The generation settings. Unset options are filled in with the model's defaults."""
     prompt_embeds: Mapping[Texts, PromptEmbeds] = field(default_factory=dict)
@@ -185,7 +162,7 @@ class Runner:
 
     def __post_init__(self) -> None:
         self.config = get_model_info(self.pipeline).resolve_config(self.config)
-        check_steps(self.pipeline, self.config)
+        get_calls(self.pipeline).check_steps(self.config)
 
     @classmethod
     def plan_and_load(
@@ -225,8 +202,8 @@ class Runner:
         if cached := loaded.get(key):
             config = config.model_copy(update={"decode_chunk_size": plan.decode_chunk_size})
             unscheduled = config.model_copy(update={"scheduler": None})
-            configure_scheduler_and_cache(cached.pipeline, unscheduled)
-            check_motion_prompt_lengths(cached.pipeline, jobs or (), config)
+            get_calls(cached.pipeline).configure_scheduler_and_cache(unscheduled)
+            get_calls(cached.pipeline).check_motion_prompt_lengths(jobs or (), config)
             pending = cached.max_pending if config.max_memory is None else 0
             return replace(cached, config=config, max_pending=pending)
         loaded.clear()  # free the memory before loading another model
@@ -292,14 +269,14 @@ class Runner:
         if not model.loras and not model.single_files:
             model = model.with_custom_weights(config)
 
-        def load(**options: Any) -> Any:
+        def load(**options: Any) -> DemoPipeline:
             pipeline = model.load(
                 config.device, config.dtype, vae_tiling=plan.vae_tiling, fp8=plan.fp8, **options
             )
-            configure_pipeline(pipeline, complete)
+            get_calls(pipeline).configure_pipeline(complete)
             if model.is_demo:
                 load_demo_loras(pipeline, config.loras)
-            check_motion_prompt_lengths(pipeline, jobs, complete)
+            get_calls(pipeline).check_motion_prompt_lengths(jobs, complete)
             return pipeline
 
         if plan.offload != "none":
@@ -412,7 +389,7 @@ class Runner:
         inputs = get_callback_tensor_names(self.pipeline) if on_step else ["latents"]
 
         def after_step(
-            pipeline: Any, step: int, _timestep: Any, tensors: dict[str, Any]
+            pipeline: VideoPipeline, step: int, _timestep: Any, tensors: dict[str, Any]
         ) -> dict[str, Any]:
             nonlocal counted
             total = len(pipeline.scheduler.timesteps)
@@ -426,7 +403,7 @@ class Runner:
             return tensors
 
         try:
-            call: Any = self.pipeline  # may be any supported pipeline class
+            call: Callable[..., Any] = self.pipeline
             height, width = jobs[0].size or (self.config.height, self.config.width)
             if jobs[0].image is not None:
                 from demo_t2v.inference.input_images import load_input_images
@@ -435,7 +412,7 @@ class Runner:
                     replace(job, image=self.pictures.get(str(job.image), job.image)) for job in jobs
                 ]
                 call = partial(
-                    call.as_image_to_video(), image=load_input_images(local, height, width)
+                    self.pipeline.as_image_to_video(), image=load_input_images(local, height, width)
                 )
             if output_attention:
                 call = partial(call, output_attention=True)
@@ -446,7 +423,7 @@ class Runner:
                     self.prompt_embeds,
                     self.pipeline.speed_calibration,
                 ),
-                **get_pipeline_arguments(self.pipeline, self.config),
+                **get_calls(self.pipeline).get_pipeline_arguments(self.config),
                 num_frames=self.config.num_frames,
                 height=height,
                 width=width,
@@ -462,7 +439,7 @@ class Runner:
             raise
         seconds = time.monotonic() - started
         attention = getattr(output, "attention", None)
-        audio = get_audio(self.pipeline, output)
+        audio = get_calls(self.pipeline).get_audio(output)
         return DenoisedBatch(jobs, output.frames, seconds, attention, audio)
 
     def _decode_and_finish(
@@ -505,7 +482,7 @@ class Runner:
             try:
                 frames = [
                     to_uint8(frame) if np.isfinite(frame).all() else None
-                    for frame in iter_output_frames(self.pipeline, latents, size)
+                    for frame in get_calls(self.pipeline).iter_output_frames(latents, size)
                 ]
                 break
             except Exception as error:
@@ -555,7 +532,8 @@ class Runner:
 
 def _build_cache_key(model: ModelInfo, config: InferenceConfig, plan: MemoryPlan) -> str:
     """Identify a loaded model by its load options and the contents of the files that it read."""
-    options = config.model_dump(mode="json", include=set(_LOAD_TIME_OPTIONS))
+    keys = select_options(lambda option: option.load_time)
+    options = config.model_dump(mode="json", include=set(keys))
     options |= {"offload": plan.offload, "vae_tiling": plan.vae_tiling, "fp8": plan.fp8}
     files = [model.components_folder / SPEED_FILE]
     files += [file.path for file in model.single_files.values()]

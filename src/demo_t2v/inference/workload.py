@@ -41,7 +41,7 @@ from demo_t2v.inference.prompt_embeds import check_motion_support
 from demo_t2v.loaders.model_folder import BUILT_IN, DEFAULT_MODEL, FORMER_DEFAULT_FINGERPRINT
 from demo_t2v.model_zoo.fingerprint import hash_file
 from demo_t2v.model_zoo.memory import check_video_fits
-from demo_t2v.model_zoo.model import ModelInfo
+from demo_t2v.model_zoo.model import ModelInfo, is_demo_pipeline
 from demo_t2v.model_zoo.resolve import resolve_for_config
 
 if TYPE_CHECKING:
@@ -276,6 +276,7 @@ class Workload:
             return runner
         from demo_t2v.inference.backends.deepspeed import shard_denoiser
 
+        assert is_demo_pipeline(runner.pipeline)
         # Shard on the CPU, because the whole denoiser may not fit on one device.
         sharded = shard_denoiser(runner.pipeline, self.config)
         runner.pipeline.to(resolve_device(self.config.device, self.config.dtype)[0])

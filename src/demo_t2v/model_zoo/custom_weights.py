@@ -13,7 +13,7 @@ from dataclasses import dataclass
 from importlib import import_module
 from importlib.util import find_spec
 from pathlib import Path
-from typing import Any, Final
+from typing import TYPE_CHECKING, Any, Final
 
 import torch
 from diffusers.loaders import PeftAdapterMixin
@@ -30,6 +30,9 @@ from demo_t2v.loaders.model_folder import ModelError, iter_components
 from demo_t2v.loaders.single_file import CONNECTORS, TransformerFile, inspect_single_file
 from demo_t2v.loaders.transformer_lora import TRANSFORMER, add_lora, read_transformer_lora
 from demo_t2v.model_zoo.readers import read_json_object
+
+if TYPE_CHECKING:
+    from demo_t2v.backbones.motion_prompts import MotionPromptMixin
 
 _EXPERTS: Final = {"high": TRANSFORMERS[:1], "low": TRANSFORMERS[1:], "both": TRANSFORMERS}
 _EXPERT_NAME: Final = re.compile(r"(?<![a-z])(high|low)[ _-]?noise")
@@ -75,7 +78,7 @@ def find_custom_weights(
     return loras, files
 
 
-def apply_loras(pipeline: Any, loras: Sequence[ValidatedLora]) -> None:
+def apply_loras(pipeline: MotionPromptMixin, loras: Sequence[ValidatedLora]) -> None:
     """Load LoRAs into a pipeline. Call this before fp8 casting and offloading."""
     strengths: dict[str, dict[str, float]] = defaultdict(dict)
     for number, lora in enumerate(loras):

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
 from pathlib import Path
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import diffusers
 import torch
@@ -24,6 +24,9 @@ from demo_t2v.loaders.single_file import TransformerFile, load_connectors, load_
 from demo_t2v.model_zoo.custom_weights import ValidatedLora, apply_loras
 from demo_t2v.model_zoo.offloading import check_offload, enable_group_offload, enable_model_offload
 from demo_t2v.pipeline import DemoPipeline
+
+if TYPE_CHECKING:
+    from demo_t2v.backbones.motion_prompts import MotionPromptMixin
 
 
 def load_pipeline_folder(
@@ -123,7 +126,7 @@ def load_backbone(
     return pipeline
 
 
-def move_to_device(pipeline: Any, device: str, offload: str) -> None:
+def move_to_device(pipeline: DemoPipeline | MotionPromptMixin, device: str, offload: str) -> None:
     """Move a pipeline to `device`, or enable CPU offloading."""
     # Pass the device index, or diffusers would put every process on the first device.
     if offload == "none":

@@ -9,7 +9,7 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from functools import cached_property
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, Final, Literal, Self
+from typing import TYPE_CHECKING, Any, Final, Literal, Self, TypeAlias
 
 from demo_t2v.backbones.specs import DEMO, SPECS, BackboneSpec, get_spec, get_spec_for_pipeline
 from demo_t2v.backbones.specs import DIFFUSERS_MODELS as DIFFUSERS_MODELS
@@ -42,10 +42,15 @@ from demo_t2v.model_zoo.fingerprint import compute_fingerprint
 from demo_t2v.model_zoo.readers import read_json_object
 
 if TYPE_CHECKING:
+    from typing_extensions import TypeIs
+
+    from demo_t2v.backbones.motion_prompts import MotionPromptMixin
     from demo_t2v.loaders.single_file import TransformerFile
     from demo_t2v.model_zoo.custom_weights import ValidatedLora
     from demo_t2v.pipeline import DemoPipeline
 
+VideoPipeline: TypeAlias = "DemoPipeline | MotionPromptMixin"
+"""A loaded pipeline of any supported model family."""
 Dtype = Literal["auto", "float32", "bfloat16", "float16"]
 
 _IGNORED_OPTIONS: Final = ("motion_strength", "decode_chunk_size")
@@ -383,9 +388,14 @@ def resolve_device_for(spec: BackboneSpec, device: str, dtype: str) -> tuple[str
     return device, spec.dtype_without_bfloat16
 
 
-def get_model_info(pipeline: Any) -> ModelInfo:
+def is_demo_pipeline(pipeline: VideoPipeline) -> TypeIs[DemoPipeline]:
+    """Return True for a `DemoPipeline`, without importing its class."""
+    return get_spec_for_pipeline(pipeline) is DEMO
+
+
+def get_model_info(pipeline: VideoPipeline) -> ModelInfo:
     """Return the `ModelInfo` of a loaded pipeline."""
-    if get_spec_for_pipeline(pipeline) is DEMO:
+    if is_demo_pipeline(pipeline):
         index = {**pipeline.config, "_class_name": DEMO.pipeline_class}
         return ModelInfo(index, pipeline.unet.config, pipeline.vae.config)
     (denoiser, *_) = pipeline.transformers.values()

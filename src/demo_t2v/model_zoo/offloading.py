@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import torch
 from diffusers.hooks import apply_group_offloading
@@ -11,6 +11,10 @@ from demo_t2v.backbones.activations import TEXT_ENCODER
 from demo_t2v.config.inference import TRANSFORMERS
 from demo_t2v.core.devices import SHARED_MEMORY
 from demo_t2v.loaders.model_folder import ModelError
+
+if TYPE_CHECKING:
+    from demo_t2v.backbones.motion_prompts import MotionPromptMixin
+    from demo_t2v.pipeline import DemoPipeline
 
 
 def check_offload(offload: str, device: str) -> None:
@@ -23,7 +27,7 @@ def check_offload(offload: str, device: str) -> None:
         )
 
 
-def enable_model_offload(pipeline: Any, device: torch.device) -> None:
+def enable_model_offload(pipeline: DemoPipeline | MotionPromptMixin, device: torch.device) -> None:
     """Keep one component on `device` at a time, even when the VAE encodes an input image.
 
     diffusers offloads only a component's predecessor in text-to-video order. The text encoder would
@@ -48,7 +52,7 @@ def enable_model_offload(pipeline: Any, device: torch.device) -> None:
         transformer.register_forward_pre_hook(offload_others)
 
 
-def enable_group_offload(pipeline: Any, device: torch.device) -> None:
+def enable_group_offload(pipeline: DemoPipeline | MotionPromptMixin, device: torch.device) -> None:
     """Keep the weights in CPU memory, and move each module to `device` only while it runs.
 
     The transformers are moved one block at a time, and the text encoder one layer at a time. Each

@@ -28,7 +28,7 @@ from demo_t2v.inference.jobs import Job
 from demo_t2v.inference.prompt_embeds import check_motion_support, get_prompt_arguments
 from demo_t2v.inference.runner import OnProgress, Runner
 from demo_t2v.loaders.model_folder import ModelError
-from demo_t2v.model_zoo.model import ModelInfo
+from demo_t2v.model_zoo.model import ModelInfo, is_demo_pipeline
 from demo_t2v.models.autoencoder import encode_clips
 from demo_t2v.visualization.frame_overlays import (
     draw_color_bar,
@@ -229,6 +229,7 @@ def _build_denoiser(
     """Build a denoiser conditioned on the job's prompts, without CFG."""
     arguments = get_prompt_arguments([job], runner.config, {}, runner.pipeline.speed_calibration)
     texts = arguments | {"negative_prompt": None}
+    assert is_demo_pipeline(runner.pipeline)
     embeddings, _ = runner.pipeline.encode_prompt(**texts, num_frames=num_frames)
     return runner.pipeline.prepare_denoiser(
         embeddings, None, ContentMotionGuidance(), runner.config.motion_strength, attention

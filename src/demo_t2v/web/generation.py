@@ -7,7 +7,7 @@ from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass, field, replace
 from functools import cached_property, partial
 from pathlib import Path
-from typing import Any, Final
+from typing import Final
 
 import numpy as np
 import torch
@@ -24,11 +24,11 @@ from demo_t2v.inference.grid import PromptGrid
 from demo_t2v.inference.jobs import GeneratedVideo, Job, make_jobs, split_batches
 from demo_t2v.inference.outputs import OutputFolder, make_file_name
 from demo_t2v.inference.pipeline_calls import (
-    configure_scheduler_and_cache,
     get_callback_tensor_names,
+    get_calls,
 )
 from demo_t2v.inference.runner import CancelledError, Runner, StepState
-from demo_t2v.model_zoo.model import get_model_info
+from demo_t2v.model_zoo.model import VideoPipeline, get_model_info, is_demo_pipeline
 from demo_t2v.visualization.frame_overlays import draw_attention, draw_flow, encode_gif_data_uri
 from demo_t2v.visualization.video_grid import write_grid_video
 from demo_t2v.web.history import GenerationResult, VideoFiles
@@ -58,7 +58,7 @@ class GenerationTask:
     `is_cancelled` is polled after each step and before each file is written.
     """
 
-    pipeline: Any
+    pipeline: VideoPipeline
     base: InferenceConfig
     request: GenerationRequest
     folder: Path
@@ -72,7 +72,7 @@ class GenerationTask:
         """Generate the videos and write all files. Raises CancelledError if canceled."""
         self._check_cancelled()
         started = time.monotonic()
-        configure_scheduler_and_cache(self.pipeline, self.config)
+        get_calls(self.pipeline).configure_scheduler_and_cache(self.config)
         batches = self._plan_batches()
         videos = [
             video
@@ -153,6 +153,7 @@ class GenerationTask:
         changes the video slightly through rounding differences and is incompatible with feature
         caching.
         """
+        assert is_demo_pipeline(self.pipeline)
         pipeline, maps = self.pipeline, list[Tensor]()
         embeddings, _ = pipeline.encode_prompt(self.request.prompt)
         denoise = pipeline.prepare_denoiser(
@@ -173,6 +174,7 @@ class GenerationTask:
 
     def _decode_previews(self, step: StepState) -> tuple[str, ...]:
         """Decode a few frames of each video from the predicted clean latents."""
+        assert is_demo_pipeline(self.pipeline)
         stride = -(-self.request.options["num_frames"] // _PREVIEW_FRAMES)
         videos = self.pipeline.decode_latents(
             step.clean[:, :, ::stride], self.base.decode_chunk_size

@@ -28,7 +28,7 @@ from demo_t2v.core.shell import join_command
 from demo_t2v.data.video.images import read_image_size
 from demo_t2v.inference.grid import PromptGrid
 from demo_t2v.inference.input_images import fit_size_to_aspect
-from demo_t2v.model_zoo.model import ModelInfo, get_model_info
+from demo_t2v.model_zoo.model import ModelInfo, VideoPipeline, get_model_info
 from demo_t2v.web.fields import (
     NO_IMAGE_INPUT,
     RANDOM_SEED,
@@ -94,7 +94,7 @@ class FormSpec:
     """The motion controls that the config changes. A request includes them even if untouched."""
 
     @classmethod
-    def from_pipeline(cls, pipeline: Any, config: InferenceConfig) -> FormSpec:
+    def from_pipeline(cls, pipeline: VideoPipeline, config: InferenceConfig) -> FormSpec:
         """Build the form for a pipeline.
 
         The form allows videos of up to twice the model's default length and resolution.

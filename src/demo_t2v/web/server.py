@@ -17,7 +17,7 @@ from gradio import Blocks
 from demo_t2v.config import ConfigError, InferenceConfig
 from demo_t2v.core.operating_system import SHUTDOWN_SIGNALS
 from demo_t2v.inference.default_model import get_built_in_model_option
-from demo_t2v.inference.pipeline_calls import configure_scheduler_and_cache
+from demo_t2v.inference.pipeline_calls import get_calls
 from demo_t2v.inference.runner import Runner
 from demo_t2v.loaders.model_folder import DEFAULT_MODEL
 from demo_t2v.model_zoo.model import get_model_info
@@ -61,7 +61,7 @@ def open_session(
     session = GenerationSession(
         pipeline, config, folder, decorate, selectable, model.leaner_offloads
     )
-    configure_scheduler_and_cache(pipeline, config)
+    get_calls(pipeline).configure_scheduler_and_cache(config)
     Runner(pipeline, get_model_info(pipeline).resolve_config(config))  # validates the cache
     return session
 

@@ -23,6 +23,7 @@ from demo_t2v.core.devices import as_device_error, free_memory
 from demo_t2v.core.errors import summarize_error
 from demo_t2v.inference.runner import CancelledError, is_out_of_memory
 from demo_t2v.loaders.model_folder import DEFAULT_MODEL
+from demo_t2v.model_zoo.model import VideoPipeline
 from demo_t2v.web.fields import RequestError
 from demo_t2v.web.generation import GenerationTask, StepUpdate
 from demo_t2v.web.history import GenerationResult
@@ -66,7 +67,7 @@ def _describe_error(error: Exception) -> str:
 class ServedModel:
     """A loaded pipeline with its base config, form and default scheduler."""
 
-    pipeline: Any
+    pipeline: VideoPipeline
     config: InferenceConfig
     limits: FormSpec
     scheduler: Any
@@ -74,7 +75,7 @@ class ServedModel:
     """See `Runner.leaner_offloads`."""
 
     @classmethod
-    def from_pipeline(cls, pipeline: Any, config: InferenceConfig) -> ServedModel:
+    def from_pipeline(cls, pipeline: VideoPipeline, config: InferenceConfig) -> ServedModel:
         """Wrap a pipeline, saving its current scheduler as the model's default scheduler."""
         return cls(pipeline, config, FormSpec.from_pipeline(pipeline, config), pipeline.scheduler)
 
@@ -113,7 +114,7 @@ class GenerationSession:
 
     def __init__(
         self,
-        pipeline: Any,
+        pipeline: VideoPipeline,
         config: InferenceConfig,
         folder: Path,
         decorate: Callable[[GenerateFunction], GenerateFunction] | None = None,

@@ -26,6 +26,7 @@ from demo_t2v.evaluation.statistics import Proportion
 from demo_t2v.evaluation.synthetic.score import BENCHMARK_VERSION
 from demo_t2v.inference.jobs import Job, split_batches
 from demo_t2v.inference.runner import Runner
+from demo_t2v.model_zoo.model import is_demo_pipeline
 from demo_t2v.synthetic import DatasetName
 from demo_t2v.synthetic.sprites.captions import write_caption
 from demo_t2v.synthetic.sprites.classifier import VideoClassification, classify_video
@@ -234,6 +235,7 @@ def measure_disentanglement(
     """
     columns = (CONTENTS if dataset == "sprites" else TOY_CONTENTS)[:contents]
     rows = (MOTIONS if dataset == "sprites" else TOY_MOTIONS)[:motions]
+    assert is_demo_pipeline(runner.pipeline)
     modes = PROMPT_MODES if runner.pipeline.unet.config.motion else PROMPT_MODES[:1]
     seed, speed = runner.config.seed, runner.config.speed
     grids = []
