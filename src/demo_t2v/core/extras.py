@@ -11,6 +11,8 @@ from collections.abc import Iterable
 from importlib.metadata import PackageNotFoundError, metadata, requires, version
 from typing import Final
 
+from packaging.version import Version
+
 from demo_t2v.core.errors import UserError
 from demo_t2v.core.shell import join_command
 
@@ -29,14 +31,15 @@ def get_install_command(*extras: str) -> str:
     return join_command(["pip", "install", *packages])
 
 
+def has_version(package: str, minimum: str) -> bool:
+    """Return True if the installed version is at least `minimum`, or a prerelease of it."""
+    return Version(version(package)) >= Version(f"{minimum}.dev0")
+
+
 def check_versions(feature: str, minimums: Iterable[tuple[str, str]]) -> None:
     """Raise UserError if a package is older than the minimum version that `feature` requires."""
-
-    def parse(text: str) -> list[int]:
-        return [int(number) for number in re.findall(r"\d+", text)]
-
     outdated = [
-        f"{name}>={minimum}" for name, minimum in minimums if parse(version(name)) < parse(minimum)
+        f"{name}>={minimum}" for name, minimum in minimums if not has_version(name, minimum)
     ]
     if outdated:
         command = join_command(["pip", "install", *outdated])

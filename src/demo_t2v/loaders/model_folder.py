@@ -11,7 +11,6 @@ import re
 from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from importlib import import_module
-from importlib.metadata import version
 from itertools import chain
 from pathlib import Path
 from pickle import UnpicklingError
@@ -23,6 +22,7 @@ from demo_t2v.core.atomic_io import atomic_write
 from demo_t2v.core.base_paths import find_base_path
 from demo_t2v.core.checkpoint_layout import CHECKPOINTS_FOLDER, FINAL_FOLDER, RAW_WEIGHTS
 from demo_t2v.core.errors import UserError, summarize_error
+from demo_t2v.core.extras import has_version
 from demo_t2v.core.messages import warn_once
 from demo_t2v.core.weight_files import check_weight_file
 
@@ -99,7 +99,7 @@ _TOKENIZER_FILES: Final = (("tokenizer.json",), ("vocab.json", "merges.txt"), ("
 _Weights = Mapping[str | None, list[Path]]
 """Maps each variant, such as `fp16`, to a component's weight files in that variant."""
 _WEIGHTS: Final = re.compile(r"[^.]+?(\.(?P<variant>[^.]+?))?(-\d+-of-\d+)?\.(safetensors|bin)")
-OLD_DIFFUSERS: Final = [int(part) for part in version("diffusers").split(".")[:2]] < [0, 40]
+OLD_DIFFUSERS: Final = not has_version("diffusers", "0.40")
 """True for diffusers versions before 0.40, such as the version that SGLang requires."""
 DTYPE: Final = "torch_dtype" if OLD_DIFFUSERS else "dtype"
 """The name of the dtype argument of diffusers' `from_pretrained`."""
