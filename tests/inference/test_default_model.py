@@ -254,3 +254,10 @@ def test_routing_does_not_import_torch() -> None:
         "assert 'torch' not in sys.modules"
     )
     subprocess.run([sys.executable, "-c", code], check=True)
+
+
+def test_warning_shows_a_timeline_as_text_and_only_if_it_changed():
+    result = substitute_prompt("tiny", "a dog", '["0: it walks", "8: it flies"]')
+    assert "'0: it walks; 8: a dog jumps' instead of '0: it walks; 8: it flies'" in result.message
+    result = substitute_prompt("tiny", "a deer", '["0: it walks", "8: it jumps"]')
+    assert result.message == "Generating 'a horse' instead of 'a deer'. tiny cannot show 'deer'."

@@ -18,6 +18,14 @@ def get_segment_texts(motion: MotionPrompt) -> list[str]:
     return [text for part in motion.prompts for text in get_segment_texts(part)]
 
 
+def format_motion(motion: MotionPrompt) -> str:
+    """Format a motion prompt for a message, with a timeline as `0: walks; 8: jumps`."""
+    if not isinstance(motion, Timeline):
+        return str(motion)
+    entries = zip(motion.starts, motion.prompts, strict=True)
+    return "; ".join(f"{start}: {prompt}" for start, prompt in entries)
+
+
 def rewrite_segments(motion: MotionPrompt, rewrite: Callable[[str], str]) -> str:
     """Apply `rewrite` to each prompt in `motion` and return the result as a string.
 

@@ -10,7 +10,7 @@ from functools import cache
 from typing import Final
 
 from demo_t2v.conditioning.grammar import get_grammar
-from demo_t2v.conditioning.motion_segments import rewrite_segments
+from demo_t2v.conditioning.motion_segments import format_motion, rewrite_segments
 from demo_t2v.conditioning.motion_text import parse_motion_prompt
 from demo_t2v.conditioning.prompt_parser import Motion, parse_prompt
 from demo_t2v.conditioning.speed import NAMED_SPEEDS, SpeedError, parse_speed
@@ -90,14 +90,16 @@ def convert_speed_to_adverb(
             return plain
 
         if motion is None:
+            shown = prompt
             prompt = add_adverb(prompt)
         else:
             parsed = parse_motion_prompt(motion, config.fps, config.num_frames, prompt)
+            shown = format_motion(parsed)
             motion = rewrite_segments(parsed, add_adverb)
         if not adjusted:
             raise SpeedError(
                 f"{name} supports --speed only for actions that travel across the frame, such as "
-                f"walking or flying, but got {quote_value((motion or prompt)[:60])}. Remove "
+                f"walking or flying, but got {quote_value(shown[:60])}. Remove "
                 "--speed."
             )
         return prompt, motion

@@ -14,7 +14,7 @@ from typing import Final
 
 from demo_t2v.conditioning.blend import MotionPromptError
 from demo_t2v.conditioning.grammar import get_grammar
-from demo_t2v.conditioning.motion_segments import get_segment_texts
+from demo_t2v.conditioning.motion_segments import format_motion, get_segment_texts
 from demo_t2v.conditioning.motion_text import parse_motion_prompt
 from demo_t2v.conditioning.prompt_parser import Motion, parse_prompt
 from demo_t2v.conditioning.speed import NAMED_SPEEDS
@@ -181,9 +181,13 @@ def substitute_prompt(
         return SubstitutePrompts(prompt, motion, " ".join(result.reasons))
     if not result.reasons:
         return SubstitutePrompts(result.prompt, result.motion)
+    pairs = [("", prompt, result.prompt)]
+    if parsed and result.motion:
+        rewritten = _try_parse_motion(result.motion, result.prompt, config) or result.motion
+        pairs.append(("the motion ", format_motion(parsed), format_motion(rewritten)))
     changes = [
         f"{label}{_quote_truncated(new)} instead of {_quote_truncated(old)}"
-        for label, old, new in (("", prompt, result.prompt), ("the motion ", motion, result.motion))
+        for label, old, new in pairs
         if old and new and old != new
     ]
     message = " ".join([f"Generating {', and '.join(changes)}.", *result.reasons])
