@@ -28,7 +28,7 @@ MODEL_NOTES: Final = {
 """The description of each model in the selector, in display order."""
 COMPARE_NOTES: Final = {
     "tiny": "With the branch off, `tiny` keeps the character and scene but performs an arbitrary "
-    "action, so try a distinctive one such as jumping or dancing. This illustrates how the model "
+    "action, so try a distinctive one such as running left. This illustrates how the model "
     "separates content from motion. It is not a benchmark of the paper.",
     "toys": "`toys` also reads the action from the content prompt, so expect two similar videos. "
     "This is not a benchmark of the paper.",
@@ -93,12 +93,12 @@ EXAMPLES: Final = (
     ),
 )
 
-# The first prompt is the form's initial value. It describes a distinctive action so that the
-# Compare tab shows a clear difference when the motion branch is turned off.
+# The first prompt is the form's initial value. With the motion branch off, characters tend to
+# walk or jump to the right, so running to the left gives a clear difference in the Compare tab.
 TINY_EXAMPLES: Final = tuple(
     Example(name, prompt, seed, motion, folder=TINY_EXAMPLES_FOLDER)
     for name, prompt, motion, seed in (
-        ("a dog jumps", "a dog jumps in the park", "", 0),
+        ("a tiger runs", "a tiger runs to the left in the forest", "", 0),
         ("a woman dances", "a woman dances on the beach", "", 0),
         ("a rocket takes off", "a rocket takes off in space", "", 0),
         ("a dragon lands", "a dragon lands in the mountains", "", 0),
@@ -142,7 +142,7 @@ TOY_EXAMPLES: Final = tuple(
 )
 
 TOY_PROMPTS: Final = (
-    "a dog jumps in the park",
+    "a tiger runs to the left in the forest",
     "a rocket rises in space",
     "a rabbit jumps to the right in the field",
     "a car drives to the right in the city",
