@@ -22,6 +22,17 @@ README_OPTIONS = [
     for cell in re.findall(r"^\| (`--[^|]*) \|", README, re.M)
     for option in re.findall(r"`(--\S+ [^`]+)`", cell)
 ]
+MANUAL_OPTIONS = [
+    '--motion-prompt "it walks:0.7 + it runs:0.3"',
+    "--motion-strength 0",
+    "--motion-guidance 2",
+    "--frames 32",
+    "--format gif",
+    "--seed 7",
+    "--preset fast",
+    "--preset best",
+    "--max-memory 8GB",
+]
 
 
 @pytest.fixture(autouse=True)
@@ -47,7 +58,7 @@ def shorten(line: str) -> list[str]:
 
 def test_the_readme_has_the_prompt_and_an_option_table() -> None:
     assert f'generate "{PROMPT}"' in README
-    assert len(README_OPTIONS) >= 8
+    assert len(README_OPTIONS) >= 3
 
 
 def test_quick_start_and_options_share_a_folder(tmp_path: Path, caplog) -> None:
@@ -56,7 +67,10 @@ def test_quick_start_and_options_share_a_folder(tmp_path: Path, caplog) -> None:
     for name in ("configs", "prompts"):
         shutil.copytree(ROOT / name, folder / name)
     (folder / "prompts/examples.csv").write_text("prompt\na car drives\n")
-    commands = [*QUICK_START, *(f'"{PROMPT}" {options}' for options in README_OPTIONS)]
+    commands = [
+        *QUICK_START,
+        *(f'"{PROMPT}" {options}' for options in README_OPTIONS + MANUAL_OPTIONS),
+    ]
     commands = [shorten(line) for line in commands]
     files: list[str] = []
     for words in commands:

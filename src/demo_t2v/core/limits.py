@@ -81,9 +81,9 @@ MAX_REQUEST_BYTES: Final = 200_000
 MAX_UPLOAD_BYTES: Final = 50 * 10**6
 """Web UI: size of an upload."""
 MAX_UPLOAD_PIXELS: Final = 52_000_000
-"""Web UI: pixels of an uploaded image."""
+"""Web UI: pixels of an uploaded image. Larger baseline JPEGs are reduced."""
 MAX_UPLOAD_RESOLUTION: Final = 20_000
-"""Web UI: height and width of an uploaded image."""
+"""Web UI: height and width of an uploaded image. Larger baseline JPEGs are reduced."""
 MAX_STORED_UPLOADS: Final = 1000
 """Web UI: stored uploads. The least recently used are deleted."""
 MAX_STORED_UPLOAD_BYTES: Final = 10**9
