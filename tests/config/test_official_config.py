@@ -104,7 +104,10 @@ def test_official_training_config_loads(
         "num_inference_steps": 50, "guidance_scale": 9,
     }  # fmt: skip
     assert config.model_dump(include=set(expected)) == expected
-    unused, counted = caplog.messages
+    unused, recipe, counted = caplog.messages
+    heading = recipe.split('"')[1]
+    assert recipe.endswith("docs/official.md.")
+    assert f"\n## {heading}\n" in (ROOT / "docs/official.md").read_text("utf-8")
     assert unused.startswith(
         f"{files[1]}: Ignoring keys that have no equivalent in demo-t2v: noise_strength, "
     )
@@ -125,6 +128,18 @@ def test_batch_size_scales_with_world_size_and_only_rank_0_warns(
     monkeypatch.setenv("RANK", "3")
     assert load(AnyTrainConfig, files[1]).batch_size == 4 * 4 * 8
     assert caplog.messages == []
+
+
+def test_step_counts_use_the_derived_accumulation(
+    files: tuple[Path, Path], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setenv("WORLD_SIZE", "2")
+    monkeypatch.setenv("RANK", "0")
+    settings = {"train_batch_size": 40, "train_micro_batch_size_per_gpu": 4, "gradient_clipping": 0}
+    Path("own.json").write_text(json.dumps(settings), "utf-8")
+    config = load(AnyTrainConfig, files[1], ["deepspeed_config=own.json", "num_steps=100"])
+    assert (config.batch_size, config.gradient_accumulation, config.num_steps) == (40, 5, 20)
+    assert config.grad_clip == 0
 
 
 def test_overrides_accept_keys_of_both_projects(files: tuple[Path, Path]) -> None:

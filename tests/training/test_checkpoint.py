@@ -11,7 +11,7 @@ import threading
 import time
 from collections.abc import Callable
 from contextlib import suppress
-from itertools import count, islice
+from itertools import islice
 from pathlib import Path
 from typing import Any
 from unittest.mock import Mock, call
@@ -177,21 +177,27 @@ def test_checkpoints_work_on_a_limited_file_system(
 def test_failed_checkpoint_is_fatal_only_at_the_last_step(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
-    """Simulates another rank failing to write the second and third checkpoints."""
+    """The second and third checkpoints fail. `test_recovery.py` covers several processes."""
     run_config = config(tmp_path, keep_last=1, log_interval=9)
-    original_any, calls = Engine.any_rank, count(1)
-    # Each checkpoint calls `Engine.any_rank` twice.
-    monkeypatch.setattr(
-        Engine, "any_rank", lambda self, flag: original_any(self, flag) or next(calls) > 3
-    )
-    with pytest.raises(OSError, match=r"00000006.*: Another process could not save its data"):
+    writes = Mock(side_effect=[None, OSError("No space"), OSError("No space")])
+    monkeypatch.setattr(Engine, "save_extra_state", writes)
+    with pytest.raises(OSError, match="No space"):
         run(run_config)
-    (warning,) = caplog.messages
-    assert warning.endswith("position. Training continues without this checkpoint.")
+    assert caplog.messages == ["No space. Training continues without this checkpoint."]
     assert saved(run_config) == ["00000002"]
     monkeypatch.undo()
     run(run_config)
     assert saved(run_config) == ["00000006"]
+
+
+def test_failed_checkpoint_is_retried_if_the_run_stops_at_that_step(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    run_config = config(tmp_path, missing=8)
+    monkeypatch.setattr(Engine, "save_extra_state", Mock(side_effect=[OSError("No space"), None]))
+    with pytest.raises(ValueError, match="sample 8"):
+        run(run_config)
+    assert saved(run_config) == ["00000002"]
 
 
 def test_old_checkpoints_are_deleted_when_the_disk_is_full(

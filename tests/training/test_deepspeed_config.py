@@ -145,7 +145,12 @@ def adam(**params: Any) -> dict[str, Any]:
             r"`train_batch_size` must equal .* processes \(2\) = 8, but got 9",
         ),
         ({"gradient_accumulation_steps": 0}, "gradient_accumulation: .*greater than or equal to 1"),
-        ({"gradient_clipping": 0}, "grad_clip: .*greater than 0"),
+        ({"gradient_clipping": -1}, "grad_clip: .*greater than or equal to 0"),
+        (
+            {"train_batch_size": 8, "train_micro_batch_size_per_gpu": 0},
+            "`train_micro_batch_size_per_gpu` must be at least 1",
+        ),
+        ({"bfloat16": True}, "`bfloat16` must be an object"),
         ({"optimizer": []}, "`optimizer` and `optimizer.params` must be JSON objects"),
         (
             {"optimizer": {"type": "Lamb"}},

@@ -93,6 +93,11 @@ def test_stage_0_uses_the_loss_scale_of_the_json(tmp_path: Path) -> None:
     file = zero(tmp_path, zero_optimization={}, fp16={"enabled": True, "loss_scale": 2**32})
     with pytest.raises(TrainingStopped, match="not finite in steps 1 to 2"):
         run(config(tmp_path / "static", deepspeed_config=file, **shared))
+    for steps, fp16 in ((4, {"loss_scale": 8}), (6, {"loss_scale_window": 2})):  # resume
+        file = zero(tmp_path, zero_optimization={}, fp16={"enabled": True, **fp16})
+        shared["num_steps"] = steps
+        lines += run(config(tmp_path / "dynamic", deepspeed_config=file, **shared))
+    assert [line["loss_scale"] for line in lines[2:]] == [8, 8, 8, 16]
 
 
 @pytest.mark.slow

@@ -25,6 +25,10 @@ _USED_WITHOUT_DEEPSPEED: Final = {"optimizer.params.lr", "optimizer.params.weigh
 _RECIPE_BATCH: Final = {"train_micro_batch_size_per_gpu": 4, "gradient_accumulation_steps": 4}
 _RECIPE_LR: Final = 5e-5
 """Defaults from the official DeepSpeed config, used for settings that are missing or "auto"."""
+_RECIPE_NOTE: Final = (
+    "By default, the text-motion loss and `motion_lr` act differently than in the official code. "
+    'See "Train as the official code does" in docs/official.md.'
+)
 _TRAINED_FRAMES: Final = 16
 _TASKS: Final = {"inference_t2v_deepspeed": "generate", "train_t2v_deepspeed": "train"}
 _OFFICIAL_SECTIONS: Final = {
@@ -247,6 +251,8 @@ def translate_official_config(
         notes += _get_deepspeed_only_warnings(tree.get("deepspeed_config"))
     if command == "generate":
         notes += _get_window_warnings({**shared, **given})
+    else:
+        notes.append(_RECIPE_NOTE)
     official = {
         key: value for key, value in translated.items() if key not in shared.keys() - _OTHER_KEYS
     }
@@ -451,7 +457,10 @@ def _read_deepspeed_settings(name: Any, needed: bool, has_batch_size: bool) -> d
     if settings and not has_batch_size and not sizes & flat.keys():
         flat = _RECIPE_BATCH | flat
     size = flat.get("train_micro_batch_size_per_gpu")
-    accumulation = flat.get("gradient_accumulation_steps", 1)
+    total = flat.get("train_batch_size")
+    accumulation = flat.get("gradient_accumulation_steps")
+    if accumulation is None and type(total) is int and type(size) is int and size > 0:
+        accumulation = total // (size * get_world_size())
     accumulation = accumulation if type(accumulation) is int and accumulation > 0 else 1
     translated = {
         "gradient_accumulation": accumulation,

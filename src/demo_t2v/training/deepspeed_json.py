@@ -2,9 +2,13 @@
 
 from __future__ import annotations
 
+from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
+from pydantic import TypeAdapter, ValidationError
+
+from demo_t2v.config import ConfigError
 from demo_t2v.config.loader import read_deepspeed_json
 from demo_t2v.training.config import TrainConfig
 
@@ -12,9 +16,23 @@ from demo_t2v.training.config import TrainConfig
 def read_deepspeed_config(file: Path) -> dict[str, Any]:
     """Read the settings from a DeepSpeed JSON file. The ZeRO stage defaults to 0.
 
-    Raises ConfigError if the file is malformed.
+    Other spellings that DeepSpeed accepts are normalized. Raises ConfigError if the file is
+    malformed.
     """
-    return read_deepspeed_json(file, stages=(0, 1, 2, 3))
+    settings = read_deepspeed_json(file, stages=(0, 1, 2, 3))
+    if "bf16" not in settings and "bfloat16" in settings:
+        settings["bf16"] = settings.pop("bfloat16") or {}
+        if not isinstance(settings["bf16"], dict):
+            raise ConfigError(f'{file}: `bfloat16` must be an object such as {{"enabled": true}}.')
+    for kind in ("bf16", "fp16"):
+        with suppress(KeyError, ValidationError):  # DeepSpeed also accepts 1 and "true"
+            settings[kind]["enabled"] = TypeAdapter(bool).validate_python(settings[kind]["enabled"])
+    settings["zero_optimization"] = _drop_nulls(settings["zero_optimization"])
+    return _drop_nulls(settings)
+
+
+def _drop_nulls(section: dict[str, Any]) -> dict[str, Any]:
+    return {key: value for key, value in section.items() if value is not None}
 
 
 def drop_auto_values(settings: dict[str, Any]) -> dict[str, Any]:

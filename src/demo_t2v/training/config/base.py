@@ -84,8 +84,8 @@ class TrainConfig(StrictConfig):
     """AdamW betas: decay rates of the first and second moment estimates."""
     eps: Annotated[float, Field(gt=0)] = 1e-8
     """AdamW epsilon."""
-    grad_clip: Annotated[float, Field(gt=0)] = 1.0
-    """Maximum gradient norm for clipping."""
+    grad_clip: Annotated[float, Field(ge=0)] = 1.0
+    """Maximum gradient norm for clipping. Set to 0 to disable clipping."""
     ema_decay: Annotated[float, Field(ge=0, lt=1)] | None = 0.999
     """EMA decay rate. The exported model uses the EMA weights. Set to None to disable EMA."""
     log_interval: Annotated[int, Field(ge=1)] = 50

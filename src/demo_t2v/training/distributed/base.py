@@ -56,6 +56,7 @@ class LossScalerConfig:
     initial: float = 2.0**16
     minimum: float = 1.0
     growth_interval: int = 2000
+    is_static: bool = False
 
 
 class TrainingStopped(CommandStopped):
@@ -204,9 +205,8 @@ class Engine:
         if math.isfinite(loss):
             self.scaler.unscale_(self.optimizer)
             weights = list(self.parameters.values())
-            norm = float(
-                gather_full_tensor(nn.utils.clip_grad_norm_(weights, self.config.grad_clip))
-            )
+            max_norm = self.config.grad_clip or math.inf
+            norm = float(gather_full_tensor(nn.utils.clip_grad_norm_(weights, max_norm)))
             if self.scaler.is_enabled():
                 can_lower = self.loss_scale > self.scaling.minimum
                 self.is_rescaling = can_lower and not math.isfinite(norm)
@@ -253,6 +253,13 @@ class Engine:
         """Return True if `flag` is set on any rank (collective)."""
         return self.mean_across_ranks(float(flag))[0] > 0
 
+    def gather_messages(self, message: str) -> list[str]:
+        """Return the `message` of every rank, in rank order (collective)."""
+        messages = [message] * self.world
+        if self.world > 1:
+            torch.distributed.all_gather_object(messages, message)
+        return messages
+
     def make_stop_error(self, message: str, code: int) -> TrainingStopped:
         """Create the exception that each rank raises to stop the run."""
         return TrainingStopped(message if self.main else "", code)
@@ -284,7 +291,10 @@ class Engine:
         )
 
     def save_extra_state(self, folder: Path) -> None:
-        """Save any engine-specific state (collective)."""
+        """Save any engine-specific state (collective).
+
+        Raises OSError on the ranks that could not write, without blocking the other ranks.
+        """
 
     def load_extra_state(self, folder: Path) -> None:
         """Load the output of `save_extra_state`. The world size must be unchanged (collective)."""
@@ -305,6 +315,14 @@ class Engine:
             value = match_layout(weight, tensor) if _has_same_shape(tensor, weight) else tensor
             is_int = not value.ndim and not value.is_floating_point()
             self.optimizer.state[weight][key] = int(value) if is_int else value
+
+    def load_scaler(self, state: dict[str, Any]) -> None:
+        """Restore the progress of a dynamic fp16 loss scaler, but keep its configured options."""
+        if state and self.scaler.is_enabled() and not self.scaling.is_static:
+            interval = self.scaling.growth_interval
+            if state["growth_interval"] != interval:
+                state = self.scaler.state_dict() | {"scale": state["scale"]}
+            self.scaler.load_state_dict(state)
 
     def load_ema(self, tensors: Mapping[str, Tensor], steps: int) -> None:
         """Load the output of `gather_ema_weights`. `steps` is the number of EMA updates so far."""
@@ -368,13 +386,18 @@ class ShardedEngine(Engine):
         yield  # always sync, because unsynced gradients need as much memory as the full model
 
     def _unwrap(self) -> None:
-        for module in self.loss_module.modules():
-            if isinstance(module, FSDPModule):
-                module.reshard()  # otherwise a later `state_dict` call would reshard
-                module.__class__ = type(module).__bases__[1]  # restore the original class
-                module._forward_pre_hooks.clear()
-                module._forward_hooks.clear()
+        remove_fsdp(self.loss_module)
         materialize_parameters(self.task.model)
+
+
+def remove_fsdp(model: nn.Module) -> None:
+    """Remove the classes and hooks that `fully_shard` added. PyTorch has no API for this."""
+    for module in model.modules():
+        if isinstance(module, FSDPModule):
+            module.reshard()  # otherwise a later `state_dict` call would reshard
+            module.__class__ = type(module).__bases__[1]  # restore the original class
+            module._forward_pre_hooks.clear()
+            module._forward_hooks.clear()
 
 
 def get_micro_batch_size(config: TrainConfig, world: int) -> int:

@@ -23,6 +23,14 @@ from demo_t2v.training.config import TrainConfig
 from demo_t2v.training.deepspeed_json import uses_cpu_adam
 from demo_t2v.training.distributed.base import COLLECTIVE_TIMEOUT, Engine, Schedule
 from demo_t2v.training.distributed.deepspeed_config import build_deepspeed_settings
+from demo_t2v.training.distributed.deepspeed_patches import (
+    discard_gradients,
+    finish_failed_save,
+    keep_optimizer_options,
+    patch_flops_profiler,
+    patch_scalar_broadcast,
+    set_fp32_weight,
+)
 from demo_t2v.training.distributed.model_weights import (
     iter_named_weights,
     iter_trainable_parameters,
@@ -39,7 +47,6 @@ def make_deepspeed_engine(task: Task, config: TrainConfig) -> Engine:
     """Join the process group and create a DeepSpeed engine for ZeRO stage 1, 2 or 3."""
     from accelerate import Accelerator, DeepSpeedPlugin
     from accelerate.utils import InitProcessGroupKwargs
-    from deepspeed.profiling.flops_profiler import profiler
 
     settings, schedule = build_deepspeed_settings(config, get_world_size())
     stage = settings["zero_optimization"]["stage"]
@@ -48,10 +55,8 @@ def make_deepspeed_engine(task: Task, config: TrainConfig) -> Engine:
         warn_about_build_locks()
         warn_about_deepspeed_builds(get_process_device(), uses_cpu_adam(config))
     os.environ.pop("ACCELERATE_USE_CPU", None)  # this variable disables DeepSpeed
-    count = profiler._attn_flops_compute
-    # diffusers passes attention arguments by keyword, which DeepSpeed's FLOPs profiler does not
-    # expect.
-    profiler._attn_flops_compute = lambda query, key, value, *_, **__: count(query, key, value)
+    patch_flops_profiler()
+    patch_scalar_broadcast()
     backend = get_default_backend_for_device(get_process_device())
     accelerator = Accelerator(
         deepspeed_plugin=DeepSpeedPlugin(hf_ds_config=settings),
@@ -92,22 +97,35 @@ class DeepSpeedEngine(Engine):
 
         self.task.model.to(self.device)
         self.parameters = dict(iter_trainable_parameters(self.task.model))
-        # With mixed precision, DeepSpeed casts all weights to half precision and keeps float32
-        # copies of only the trainable weights, so the frozen weights are copied here.
+        # With mixed precision, DeepSpeed casts all weights to half precision, and derives its
+        # float32 master weights from the rounded values. Rank 0 therefore keeps the exact ones.
         self.rounds = self.config.mixed_precision != "no"
-        self.frozen = {
+        exact = {
             name: weight.detach().to("cpu", copy=True)
             for name, weight in iter_named_weights(self.task.model)
-            if self.rounds and self.main and name not in self.parameters
+            if self.rounds and self.main
         }
+        self.frozen = {name: exact[name] for name in exact if name not in self.parameters}
         self.average = make_ema(self.parameters, self.config)  # before the half-precision cast
         groups = self.task.parameter_groups()
         optimizer = make_optimizer(self.task.model, groups, self.config)
         self.base_rates = [group["lr"] for group in optimizer.param_groups]
         self.module, self.optimizer = self.accelerator.prepare(self.loss_module, optimizer)
+        if self.rounds:
+            self._set_master_weights(exact)
         self.module.train()
         # Otherwise transformers would also shard the feature extractors that are loaded later.
         unset_hf_deepspeed_config()  # type: ignore[no-untyped-call]
+
+    def _set_master_weights(self, exact: dict[str, Tensor]) -> None:
+        """Overwrite the float32 master weights with the tensors of rank 0 (collective)."""
+        for name, weight in self.parameters.items():
+            shape = getattr(weight, "ds_shape", weight.shape)  # `shape` is empty under ZeRO-3
+            value = torch.empty(shape, dtype=torch.float32, device=self.device)
+            if self.main:
+                value.copy_(exact[name])
+            torch.distributed.broadcast(value, src=0)
+            set_fp32_weight(weight, value, self.stage, self.rank)
 
     @property
     def loss_scale(self) -> float:
@@ -156,11 +174,7 @@ class DeepSpeedEngine(Engine):
         return self.mean_across_ranks(loss)[0]
 
     def zero_grad(self) -> None:
-        sharded = self.module.optimizer
-        sharded.zero_grad(set_to_none=True)
-        if self.stage < 3:  # stages 1 and 2 would keep accumulating earlier gradients
-            sharded.all_grad_tensors.clear()
-            sharded.micro_step_id = -1
+        discard_gradients(self.module.optimizer, self.stage)
 
     def gather_weights(self, frozen: bool = True) -> dict[str, Tensor]:
         from deepspeed.runtime.zero import GatheredParameters
@@ -181,21 +195,27 @@ class DeepSpeedEngine(Engine):
         return {}  # see `save_extra_state`
 
     def save_extra_state(self, folder: Path) -> None:
-        self.module.save_checkpoint(
-            str(folder), tag=TAG, save_latest=False, exclude_frozen_parameters=True
-        )
+        try:
+            self.module.save_checkpoint(
+                str(folder), tag=TAG, save_latest=False, exclude_frozen_parameters=True
+            )
+        except (OSError, RuntimeError) as error:  # `torch.save` raises RuntimeError on a full disk
+            finish_failed_save(self.module.optimizer, self.stage)
+            reason = str(error).partition("\n")[0]
+            raise OSError(
+                f"{folder / TAG}: Cannot write the optimizer state ({reason}). Check the free "
+                "disk space"
+            ) from error
 
     def load_extra_state(self, folder: Path) -> None:
-        optimizer = self.module.optimizer
-        options = [
-            {key: value for key, value in group.items() if key not in ("params", "step")}
-            for group in optimizer.param_groups
-        ]
-        self.module.load_checkpoint(str(folder), tag=TAG, load_module_strict=False)
-        # DeepSpeed also restores optimizer options such as the weight decay. Reapply the configured
-        # values, because the user may have changed them since the checkpoint.
-        for group, configured in zip(optimizer.param_groups, options, strict=True):
-            group.update(configured)
+        with keep_optimizer_options(self.module.optimizer):
+            _, saved = self.module.load_checkpoint(str(folder), tag=TAG, load_module_strict=False)
+        # This option reorders the weights within the shards, and DeepSpeed does not check it.
+        key = "round_robin_gradients"
+        before = saved["ds_config"]["zero_optimization"].get(key, False)
+        now = self.module.config["zero_optimization"].get(key, False)
+        if before != now and self.stage < 3 and self.world > 1:
+            raise ValueError(f"`zero_optimization.{key}` has changed. Restore its original value.")
 
     def _unwrap(self) -> None:
         self.module.destroy()

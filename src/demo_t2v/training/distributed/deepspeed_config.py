@@ -19,12 +19,17 @@ from demo_t2v.core.messages import suggest_name, warn_once
 from demo_t2v.training.config import TrainConfig
 from demo_t2v.training.deepspeed_json import (
     drop_auto_values,
-    get_offload_device,
     read_deepspeed_config,
     uses_cpu_adam,
 )
 from demo_t2v.training.distributed.base import LossScalerConfig, get_micro_batch_size
 from demo_t2v.training.distributed.base import Schedule as Schedule
+from demo_t2v.training.distributed.deepspeed_keys import (
+    check_keys,
+    describe_validation_error,
+    drop_unsupported_keys,
+    iter_key_warnings,
+)
 from demo_t2v.training.optimizers import (
     ELEMENTWISE_OPTIMIZERS,
     SHARED_ARGUMENTS,
@@ -82,9 +87,8 @@ def apply_deepspeed_config(config: C, world: int) -> C:
         ]
     if get_rank() == 0 and changes:
         _log.warning("%s overrides the YAML: %s", file, ", ".join(changes))
-    zero = settings["zero_optimization"]
-    if zero["stage"] == 0 and get_offload_device(settings) != "none":
-        warn_once(f"{file}: offload_optimizer has no effect with ZeRO stage 0.")
+    if warnings := " ".join(iter_key_warnings(settings, merged.mixed_precision)):
+        warn_once(f"{file}: {warnings}")
     if get_rank() == 0 and _requests_fp16(settings) and is_cpu_training():
         _log.warning("%s enables fp16, which requires a GPU. Training in float32 instead.", file)
     return merged
@@ -114,7 +118,7 @@ def build_deepspeed_settings(
     if not uses_cpu_adam(config):  # otherwise accelerate would replace any optimizer with CPU Adam
         settings["zero_force_ds_cpu_optimizer"] = False
     settings.pop("optimizer", None)
-    settings = drop_auto_values(settings)
+    settings = drop_unsupported_keys(drop_auto_values(settings))
     settings |= {
         "train_batch_size": config.batch_size,
         "train_micro_batch_size_per_gpu": get_micro_batch_size(config, world),
@@ -141,9 +145,9 @@ def get_loss_scaling(settings: dict[str, Any]) -> LossScalerConfig:
     """
     fp16 = settings["fp16"]
     if static := float(fp16.get("loss_scale", 0)):
-        return LossScalerConfig(static, static, growth_interval=torch.iinfo(torch.int32).max)
+        return LossScalerConfig(static, static, torch.iinfo(torch.int32).max, is_static=True)
     return LossScalerConfig(
-        initial=2.0 ** fp16.get("initial_scale_power", 16),
+        initial=2.0 ** int(fp16.get("initial_scale_power", 16)),
         minimum=float(fp16.get("min_loss_scale", 1)),
         growth_interval=int(fp16.get("loss_scale_window", 1000)),
     )
@@ -162,27 +166,8 @@ def check_deepspeed_config(config: C) -> C:
     merged = _merge(file, config, _collect_overrides(file, settings, config, world=1))
     if "scheduler" in settings:
         _build_schedule(file, settings["scheduler"], merged)
-    _check_sections(file, drop_auto_values(settings))
+    check_keys(file, settings, merged.mixed_precision)
     return merged
-
-
-def _check_sections(file: Path, settings: dict[str, Any]) -> None:
-    """Validate the ZeRO and precision sections against DeepSpeed's own schemas."""
-    from deepspeed.runtime.precision_config import DeepSpeedBF16Config, DeepSpeedFP16Config
-    from deepspeed.runtime.zero.config import DeepSpeedZeroConfig
-
-    schemas = {
-        "zero_optimization": DeepSpeedZeroConfig,
-        "fp16": DeepSpeedFP16Config,
-        "bf16": DeepSpeedBF16Config,
-    }
-    for name, schema in schemas.items():
-        try:
-            schema(**settings.get(name, {}))
-        except ValidationError as error:
-            raise ConfigError(
-                f"Invalid DeepSpeed config {file}: {name}.{_describe_error(error)}"
-            ) from None
 
 
 def _merge(file: Path, config: C, overrides: dict[str, Any]) -> C:
@@ -190,29 +175,41 @@ def _merge(file: Path, config: C, overrides: dict[str, Any]) -> C:
     try:
         return type(config).model_validate(explicit | overrides)
     except ValidationError as error:
-        raise ConfigError(f"Invalid DeepSpeed config {file}: {_describe_error(error)}") from None
-
-
-def _describe_error(error: ValidationError) -> str:
-    problem = error.errors()[0]
-    key, message = ".".join(map(str, problem["loc"])), problem["msg"]
-    return f"{key}: {message[0].lower()}{message[1:]}"
+        reason = describe_validation_error(error)
+        raise ConfigError(f"Invalid DeepSpeed config {file}: {reason}") from None
 
 
 def _collect_overrides(
     file: Path, settings: dict[str, Any], config: TrainConfig, world: int
 ) -> dict[str, Any]:
     """Convert the DeepSpeed settings to training config overrides, skipping "auto" values."""
+    overrides = _parse_batch_sizes(file, settings, config, world)
+    if settings.get("gradient_clipping", "auto") != "auto":
+        overrides["grad_clip"] = settings["gradient_clipping"]
+    overrides |= _parse_precision(settings, config)
+    if "optimizer" in settings:
+        overrides |= _parse_optimizer(file, settings["optimizer"])
+    return overrides
+
+
+def _parse_batch_sizes(
+    file: Path, settings: dict[str, Any], config: TrainConfig, world: int
+) -> dict[str, Any]:
+    """Translate the three batch settings. Any two of them determine the third."""
     for key in _BATCH_KEYS:
         if type(settings.get(key, 1)) is not int and settings[key] != "auto":
             raise ConfigError(
                 f'{file}: `{key}` must be an integer or "auto", but got {settings[key]!r}.'
             )
     overrides: dict[str, Any] = {}
-    accumulation = settings.get("gradient_accumulation_steps", "auto")
+    size, micro_batch, accumulation = (settings.get(key, "auto") for key in _BATCH_KEYS)
+    for key in _BATCH_KEYS[:2]:
+        if settings.get(key, "auto") != "auto" and settings[key] < 1:
+            raise ConfigError(f"{file}: `{key}` must be at least 1, but got {settings[key]}.")
+    if accumulation == "auto" and "auto" not in (size, micro_batch):
+        accumulation = max(1, size // (micro_batch * world))
     if accumulation != "auto":
         overrides["gradient_accumulation"] = accumulation
-    size, micro_batch = (settings.get(key, "auto") for key in _BATCH_KEYS[:2])
     if micro_batch != "auto":
         steps = overrides.get("gradient_accumulation", config.gradient_accumulation)
         batch = micro_batch * steps * world
@@ -225,21 +222,16 @@ def _collect_overrides(
         overrides["batch_size"] = batch
     elif size != "auto":
         overrides["batch_size"] = size
-    if settings.get("gradient_clipping", "auto") != "auto":
-        overrides["grad_clip"] = settings["gradient_clipping"]
-    overrides |= _parse_precision(settings)
-    if "optimizer" in settings:
-        overrides |= _parse_optimizer(file, settings["optimizer"])
     return overrides
 
 
-def _parse_precision(settings: dict[str, Any]) -> dict[str, str]:
+def _parse_precision(settings: dict[str, Any], config: TrainConfig) -> dict[str, str]:
     enabled = {kind: settings.get(kind, {}).get("enabled", "auto") for kind in ("bf16", "fp16")}
     if enabled["fp16"] is True:
         return {"mixed_precision": "no" if is_cpu_training() else "fp16"}
     if enabled["bf16"] is True:
         return {"mixed_precision": "bf16"}
-    return {"mixed_precision": "no"} if set(enabled.values()) == {False} else {}
+    return {"mixed_precision": "no"} if enabled.get(config.mixed_precision) is False else {}
 
 
 def _requests_fp16(settings: dict[str, Any]) -> bool:

@@ -1,0 +1,87 @@
+"""Find the missing and truncated files of a checkpoint without reading its tensors.
+
+Every rank checks the files of all ranks, so that all ranks resume from the same checkpoint.
+"""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Mapping
+from pathlib import Path
+from typing import Any, Final
+from zipfile import BadZipFile, ZipFile
+
+from safetensors import SafetensorError, safe_open
+
+from demo_t2v.core.checkpoint_layout import DEEPSPEED_STATE, OPTIMIZER_STATE, RAW_WEIGHTS
+from demo_t2v.training.distributed.base import Engine
+
+_FILE_DESCRIPTIONS: Final = {
+    "state": "training state",
+    "weights": "model weights",
+    "optimizer": "optimizer state",
+    "deepspeed": "DeepSpeed optimizer state",
+    "average": "EMA weights",
+    "data": "data stream position",
+}
+_LEGACY_TORCH_HEADER: Final = b"\x80\x02\x8a\x0a"
+"""The first bytes of a file that `torch.save` wrote in its format without a ZIP index."""
+
+
+def list_required_files(folder: Path, state: Mapping[str, Any]) -> list[Path]:
+    """List the files that are needed to resume, given the contents of `state.json`."""
+    is_zero = state["kind"] != Engine.kind
+    version_1_names = (RAW_WEIGHTS, DEEPSPEED_STATE if is_zero else OPTIMIZER_STATE)
+    files = [folder / name for name in state.get("files", version_1_names)]
+    if is_zero and any((folder / DEEPSPEED_STATE).glob("*")):
+        stage = int(state["kind"].removeprefix("ZeRO stage "))
+        files += _list_zero_files(folder / DEEPSPEED_STATE, stage, state)
+    return files
+
+
+def _list_zero_files(folder: Path, stage: int, state: Mapping[str, Any]) -> list[Path]:
+    """List the files that DeepSpeed writes for all ranks."""
+    # Checkpoints before version 4 do not record the precision.
+    is_bf16 = state.get("precision") == "bf16" or any(folder.glob("bf16_*"))
+    prefix = "bf16_" if is_bf16 else ""
+    shards = [f"zero_pp_rank_{rank}_mp_rank_00" for rank in range(state["processes"])]
+    models = shards if stage == 3 else ["mp_rank_00"]
+    return [
+        *(folder / f"{name}_model_states.pt" for name in models),
+        *(folder / f"{prefix}{name}_optim_states.pt" for name in shards),
+    ]
+
+
+def find_damage(file: Path) -> str | None:
+    """Describe what is wrong with a checkpoint file, or return None if it is intact."""
+    try:
+        if file.suffix == ".safetensors":
+            with safe_open(file, framework="pt"):
+                pass
+        elif file.suffix == ".json":
+            json.loads(file.read_text(encoding="utf-8"))
+        elif file.suffix == ".pt":
+            _read_zip_index(file)
+        else:
+            next(file.iterdir())
+    except (FileNotFoundError, StopIteration):
+        return f"{describe_file(file)} is missing"
+    except (BadZipFile, SafetensorError, OSError, ValueError):
+        return f"{describe_file(file)} is corrupt"
+    return None
+
+
+def _read_zip_index(file: Path) -> None:
+    """Read the index at the end of a `torch.save` file, and the header of each tensor."""
+    with file.open("rb") as stream:
+        if stream.read(len(_LEGACY_TORCH_HEADER)) == _LEGACY_TORCH_HEADER:
+            return
+        with ZipFile(stream) as archive:
+            for member in archive.infolist():
+                archive.open(member).close()
+
+
+def describe_file(file: Path) -> str:
+    """Return the path of a checkpoint file, followed by what the file stores."""
+    kind = DEEPSPEED_STATE if file.suffix == ".pt" else file.stem.partition("-")[0]
+    return f"{file} ({_FILE_DESCRIPTIONS[kind]})"

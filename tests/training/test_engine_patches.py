@@ -1,0 +1,158 @@
+"""Each workaround for DeepSpeed or FSDP runs against the installed version, without a compiler."""
+
+import sys
+from unittest.mock import Mock
+
+import pytest
+import torch
+from torch import distributed, nn
+from torch.distributed.device_mesh import init_device_mesh
+from torch.distributed.fsdp import fully_shard
+
+from demo_t2v.training.distributed import deepspeed_patches as patches
+from demo_t2v.training.distributed.base import remove_fsdp
+from demo_t2v.training.distributed.deepspeed import gather_fp32_weight
+from demo_t2v.training.distributed.model_weights import load_weights, materialize_parameters
+from helpers.systems import needs_deepspeed, needs_launcher
+
+pytestmark = needs_launcher
+all_stages = pytest.mark.parametrize("stage", [1, 2, 3])
+
+
+@pytest.fixture
+def process_group():
+    distributed.init_process_group("gloo", store=distributed.HashStore(), rank=0, world_size=1)
+    yield
+    distributed.destroy_process_group()
+
+
+@pytest.fixture
+def make_engine(process_group, monkeypatch):  # noqa: ARG001
+    """Create DeepSpeed engines in this process, and reset DeepSpeed's global state afterwards."""
+    deepspeed = pytest.importorskip("deepspeed")
+    monkeypatch.setenv("LOCAL_RANK", "0")
+    monkeypatch.setattr(sys.modules["deepspeed.comm.torch"], "build_shm_op", lambda: None)
+    monkeypatch.setattr(sys.modules["deepspeed.comm.comm"], "cdb", None)
+    monkeypatch.setattr(deepspeed.utils.groups, "_WORLD_GROUP", None)
+    monkeypatch.setattr(type(deepspeed.get_accelerator()), "is_fp16_supported", lambda _: True)
+    engines = []
+
+    def make(stage, model=None, weight_decay=0.0, offload="none", **settings):
+        if model is None:
+            model = nn.Linear(1, 1, bias=False)
+            nn.init.ones_(model.weight)
+        sharding = {"stage": stage, "reduce_bucket_size": 100}
+        settings = {
+            "train_micro_batch_size_per_gpu": 1,
+            "gradient_clipping": 0,
+            "zero_optimization": sharding | {"offload_optimizer": {"device": offload}},
+            "zero_allow_untested_optimizer": True,
+            "zero_force_ds_cpu_optimizer": False,
+        } | settings
+        optimizer = torch.optim.SGD(model.parameters(), lr=1, weight_decay=weight_decay)
+        engines.append(deepspeed.initialize(model=model, optimizer=optimizer, config=settings)[0])
+        return engines[-1]
+
+    yield make
+    for engine in engines:
+        engine.destroy()
+
+
+def accumulate(engine, gradient, is_last=True):
+    engine.set_gradient_accumulation_boundary(is_last)
+    engine.backward(engine(torch.full((1, 1), gradient, dtype=engine.module.weight.dtype)).sum())
+    if is_last:
+        engine.step()
+
+
+@needs_deepspeed
+def test_profiler_counts_attention_with_keyword_arguments():
+    from deepspeed.profiling.flops_profiler import get_model_profile
+
+    class Attention(nn.Module):
+        def forward(self, x):
+            return nn.functional.scaled_dot_product_attention(query=x, key=x, value=x)
+
+    patches.patch_flops_profiler()
+    _, macs, _ = get_model_profile(Attention(), (1, 1, 3, 4), print_profile=False, as_string=False)
+    assert macs == 2 * 3 * 3 * 4
+
+
+@all_stages
+def test_scalar_parameter_is_broadcast(make_engine, stage):
+    patches.patch_scalar_broadcast()
+    engine = make_engine(stage, nn.ParameterList([torch.tensor(3.0)]))
+    assert gather_fp32_weight(engine.module[0]).tolist() == 3
+
+
+@all_stages
+@pytest.mark.parametrize("offload", ["none", "cpu"])
+def test_discarded_gradients_do_not_reach_the_next_step(make_engine, stage, offload):
+    engine = make_engine(stage, offload=offload, gradient_accumulation_steps=2)
+    accumulate(engine, 100, is_last=False)
+    patches.discard_gradients(engine.optimizer, stage)
+    accumulate(engine, 2, is_last=False)
+    accumulate(engine, 4)
+    assert gather_fp32_weight(engine.module.weight).item() == 1 - (2 + 4) / 2
+
+
+@all_stages
+def test_step_starts_from_the_master_weight(make_engine, stage):
+    engine = make_engine(stage, bf16={"enabled": True})
+    patches.set_fp32_weight(engine.module.weight, torch.tensor([[1 + 2**-20]]), stage, rank=0)
+    accumulate(engine, 1)
+    assert gather_fp32_weight(engine.module.weight).item() == 2**-20
+
+
+@all_stages
+def test_checkpoint_does_not_override_the_options(make_engine, tmp_path, stage):
+    old = make_engine(
+        stage, gradient_clipping=0.1, fp16={"enabled": True, "initial_scale_power": 3}
+    )
+    accumulate(old, 0)
+    old.save_checkpoint(tmp_path)
+    new = make_engine(stage, weight_decay=0.5, fp16={"enabled": True, "loss_scale_window": 7})
+    with patches.keep_optimizer_options(new.optimizer):
+        new.load_checkpoint(tmp_path)
+    assert vars(new.optimizer.loss_scaler) == vars(old.optimizer.loss_scaler) | {"scale_window": 7}
+    assert new.optimizer.loss_scaler.raise_error_at_min_scale  # the engine turns this off
+    accumulate(new, 2)
+    assert gather_fp32_weight(new.module.weight).item() == 1 - 2 - 0.5
+
+
+@all_stages
+@pytest.mark.parametrize("write", ["torch.save", "deepspeed.runtime.engine.copyfile"])
+def test_failed_save_joins_the_same_collectives(make_engine, monkeypatch, tmp_path, stage, write):
+    """Otherwise the ranks that did not fail would hang. These are the first and last writes."""
+    engine = make_engine(stage)
+    calls = Mock()
+    backend = sys.modules["deepspeed.comm.comm"].cdb
+    for name in dir(backend):
+        if name.startswith(("all_", "barrier", "broadcast", "gather", "reduce", "monitored")):
+            monkeypatch.setattr(backend, name, getattr(calls, name))
+    if hasattr(engine.optimizer, "checkpoint_event_epilogue"):
+        monkeypatch.setattr(engine.optimizer, "checkpoint_event_epilogue", calls.epilogue)
+    engine.save_checkpoint(tmp_path)
+    expected = [name for name, *_ in calls.mock_calls]
+    calls.reset_mock()
+    monkeypatch.setattr(write, Mock(side_effect=OSError("No space")))
+    with pytest.raises(OSError, match="No space"):
+        engine.save_checkpoint(tmp_path)
+    patches.finish_failed_save(engine.optimizer, stage)
+    assert "barrier" in expected
+    assert [name for name, *_ in calls.mock_calls] == expected
+
+
+@pytest.mark.usefixtures("process_group")
+def test_model_is_plain_after_fsdp_is_removed():
+    model = nn.Sequential(nn.Linear(1, 1, bias=False))
+    mesh = init_device_mesh("cpu", (1,))
+    fully_shard(model[0], mesh=mesh)
+    fully_shard(model, mesh=mesh)
+    model(torch.ones(1, 1))
+    remove_fsdp(model)
+    materialize_parameters(model)
+    load_weights(model, {"0.weight": torch.tensor([[3.0]])})
+    assert [type(module) for module in model.modules()] == [nn.Sequential, nn.Linear]
+    assert model(torch.ones(1, 1)).item() == 3
+    assert model.state_dict()["0.weight"].tolist() == [[3]]
