@@ -479,7 +479,7 @@ def test_a_finished_run_is_only_exported_again(
     last = copy.log_dir / "checkpoints/00000006"
     assert finished == (
         f"{last} has already completed all 6 steps (`num_steps`), so "
-        "the model is exported to final/ without further training. Increase `num_steps` to "
-        "continue, or pass --resume none to start over."
+        "the model is exported to final/ without further training, unless it is already there. "
+        "Increase `num_steps` to continue, or pass --resume none to start over."
     )
     assert "00000006 is at step 6, past `num_steps` (4), so the model is exported" in shorter

@@ -21,18 +21,8 @@ from typing import Any
 import torch
 
 from demo_t2v.config import ConfigError
-from demo_t2v.core.atomic_io import (
-    make_folder,
-    move_path,
-    sync_tree,
-    temporary_path,
-)
-from demo_t2v.core.checkpoint_layout import (
-    FINAL_FOLDER,
-)
+from demo_t2v.core.atomic_io import make_folder
 from demo_t2v.core.devices import get_peak_memory
-from demo_t2v.core.weight_files import has_same_weights
-from demo_t2v.loaders.model_folder import WEIGHT_NAME
 from demo_t2v.training.checkpointing import (
     CheckpointManager,
     ProbeBatch,
@@ -49,6 +39,7 @@ from demo_t2v.training.distributed.base import Engine, TrainingStopped
 from demo_t2v.training.distributed.engines import make_engine
 from demo_t2v.training.distributed.model_weights import load_weights
 from demo_t2v.training.distributed.threads import ThreadedEngine
+from demo_t2v.training.export import export_model
 from demo_t2v.training.metrics_file import append_record, truncate_records
 from demo_t2v.training.provenance import fingerprint_sources
 from demo_t2v.training.run_lock import lock_run
@@ -121,6 +112,7 @@ class _Trainer:
         if self.state.bad >= config.max_bad_steps:  # reset the streak that stopped the previous run
             self.state.bad = 0
         self.checkpoints.last = self.state.step
+        self.was_finished = self.state.step >= config.num_steps
         self.metrics_file = config.log_dir / "metrics.jsonl"
         self.shutdown = ShutdownHandler(self.engine)
         self.data_state: Mapping[str, Any] | None = None
@@ -256,7 +248,7 @@ class _Trainer:
             )
         engine.prepare_export()
         if engine.main:
-            _export(engine.task, self.config.log_dir / FINAL_FOLDER)
+            export_model(engine.task, self.config, self.was_finished)
 
 
 def _describe_run(
@@ -334,23 +326,6 @@ def _check_batch_size(task: Task, config: TrainConfig, state: TrainState) -> Non
         )
 
 
-def _export(task: Task, final: Path) -> None:
-    """Atomically export the trained model to the `final` folder.
-
-    Other files in the folder, such as a model card, are kept. An existing LoRA file is not
-    rewritten if its weights are unchanged, because the manifests of generated videos refer to the
-    LoRA by its file hash.
-    """
-    with temporary_path(final) as partial:
-        task.export(partial)
-        old = final / WEIGHT_NAME
-        new = partial / WEIGHT_NAME
-        if old.is_file() and new.is_file() and has_same_weights(old, new):
-            new.unlink()
-        sync_tree(partial)
-        move_path(partial, final)
-
-
 def _update_counters(state: TrainState, metrics: dict[str, float] | None, engine: Engine) -> None:
     """Update the progress counters after a step. `metrics` is None if the step was skipped."""
     state.step += 1
@@ -384,8 +359,8 @@ def _format_finished_warning(source: Path, step: int, num_steps: int) -> str:
     if step > num_steps:
         reached = f"{source} is at step {step}, past `num_steps` ({num_steps})"
     return (
-        f"{reached}, so the model is exported to final/ without further training. Increase "
-        "`num_steps` to continue, or pass --resume none to start over."
+        f"{reached}, so the model is exported to final/ without further training, unless it is "
+        "already there. Increase `num_steps` to continue, or pass --resume none to start over."
     )
 
 
