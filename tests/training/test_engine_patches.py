@@ -1,4 +1,4 @@
-"""Each workaround for DeepSpeed or FSDP runs against the installed version, without a compiler."""
+"""Each workaround for DeepSpeed or FSDP runs against the installed version."""
 
 import sys
 from unittest.mock import Mock
@@ -13,7 +13,10 @@ from demo_t2v.training.distributed import deepspeed_patches as patches
 from demo_t2v.training.distributed.base import remove_fsdp
 from demo_t2v.training.distributed.deepspeed import gather_fp32_weight
 from demo_t2v.training.distributed.model_weights import load_weights, materialize_parameters
+from helpers.stages import assert_same_weights
 from helpers.systems import needs_deepspeed, needs_launcher
+from helpers.tiny_training import config, zero
+from helpers.training_jobs import Job, launch_jobs
 
 pytestmark = needs_launcher
 all_stages = pytest.mark.parametrize("stage", [1, 2, 3])
@@ -141,6 +144,18 @@ def test_failed_save_joins_the_same_collectives(make_engine, monkeypatch, tmp_pa
     patches.finish_failed_save(engine.optimizer, stage)
     assert "barrier" in expected
     assert [name for name, *_ in calls.mock_calls] == expected
+
+
+@needs_deepspeed
+@pytest.mark.slow  # compiles the operator
+def test_cpu_adam_resumes_bit_exactly(tmp_path):
+    sharding = {"stage": 2, "reduce_bucket_size": 1000, "offload_optimizer": {"device": "cpu"}}
+    file = zero(tmp_path, zero_optimization=sharding)
+    shared = {"deepspeed_config": file, "lr_schedule": "constant", "ema_decay": None}
+    runs = (("whole", 20), ("parts", 9), ("parts", 20))
+    jobs = [Job(config(tmp_path / name, num_steps=steps, **shared)) for name, steps in runs]
+    launch_jobs(tmp_path, jobs, processes=1)
+    assert_same_weights(tmp_path / "whole/run/final", tmp_path / "parts/run/final")
 
 
 @pytest.mark.usefixtures("process_group")

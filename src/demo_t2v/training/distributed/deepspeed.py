@@ -29,6 +29,7 @@ from demo_t2v.training.distributed.deepspeed_patches import (
     keep_optimizer_options,
     patch_flops_profiler,
     patch_scalar_broadcast,
+    reset_bias_correction,
     set_fp32_weight,
 )
 from demo_t2v.training.distributed.model_weights import (
@@ -151,6 +152,7 @@ class DeepSpeedEngine(Engine):
         scaler = self.module.optimizer.loss_scaler
         scaler.raise_error_at_min_scale = False  # `max_bad_steps` decides when to stop
         can_lower = scaler.dynamic and scaler.cur_scale > scaler.min_scale
+        reset_bias_correction(self.module.basic_optimizer)
         self.module.step()
         if not self.module.was_step_applied():
             self.is_rescaling = can_lower

@@ -46,7 +46,7 @@ def patch_scalar_broadcast() -> None:
 
     def partition_as_vector(context: Any, weight: Any) -> None:
         shape = weight.shape
-        weight.data = torch.atleast_1d(weight.data)
+        weight.data = weight.data.view(shape or (1,))
         partition(context, weight)
         weight.ds_shape = shape
 
@@ -60,6 +60,20 @@ def discard_gradients(optimizer: Any, stage: int) -> None:
     if stage < 3:  # stages 1 and 2 would keep accumulating earlier gradients
         optimizer.all_grad_tensors.clear()
         optimizer.micro_step_id = -1
+
+
+def reset_bias_correction(optimizer: Any) -> None:
+    """Make DeepSpeed's CPU Adam compute its next bias correction from the step count.
+
+    Its operator keeps beta^step as a running product that checkpoints do not store, so a resumed
+    run would round differently. A dummy update with other betas discards the product.
+    """
+    from deepspeed.ops.adam import DeepSpeedCPUAdam
+
+    if type(optimizer) is DeepSpeedCPUAdam:
+        options = (1, 0.0, 0.0, 0.0, 1.0, 0.0, True)  # step, lr, betas, eps, decay, bias correction
+        tensors = torch.zeros(4, 1, device="cpu")  # weight, gradient and both moments
+        optimizer.ds_opt_adam.adam_update(optimizer.opt_id, *options, *tensors)
 
 
 def set_fp32_weight(weight: Tensor, value: Tensor, stage: int, rank: int) -> None:
