@@ -100,6 +100,8 @@ def test_workbooks_and_csv_files_give_the_same_captions(write):
         [["prompt"], ["a dog", "text"]],
         [[None, "prompt"], [0, "a dog"]],
         [["a dog"]],
+        [["Prompts"], ["by Ann"], ["Shot", "Description"], [1, "a dog"]],
+        [["prompt", "prompt", "Prompt"], ["a dog", "a dog"]],
     ],
 )
 def test_header_is_found(write, rows, extension):
@@ -111,6 +113,7 @@ def test_header_is_found(write, rows, extension):
     [
         ("Prompts\nid;prompt\n1;a dog", "a dog"),
         ("# Prompts\n\nid, prompt\n1, a dog", "a dog"),
+        ("Prompts\nshot, prompt\n1, a dog", "a dog"),
         ("Prompts\na sign, text", "a sign, text"),
         ("prompt\ntext, motion, neon", "text, motion, neon"),
         ("prompt\nlogo,text", "logo,text"),
@@ -132,6 +135,8 @@ def test_typed_tables_are_read_without_warnings(tmp_path, caplog, text, prompt):
         [["Prompts"], ["id", "idea"], ["a", "a dog"]],
         [["Prompts"], ["Nr", "Szene"], [1, "a dog"]],
         [["Prompts"], [1, "a dog"]],
+        [["Prompt"], ["Nr", "Szene"], [1, "a dog"]],
+        [["Prompts"], ["by Ann"], ["Nr", "Szene"], ["S01", "a dog"]],
         [["Prompts"], ["prompt"], ["a dog"]],
         [["Description", "my shots"], ["id", "prompt"], [1, "a dog"]],
         [["prompt", "Prompt"], ["a dog", "a cat"]],
@@ -140,6 +145,33 @@ def test_typed_tables_are_read_without_warnings(tmp_path, caplog, text, prompt):
 def test_ambiguous_header_is_refused(write, rows, extension):
     with pytest.raises(UserError, match=r"line 1: '\w+' could be a title|several `prompt` columns"):
         read_prompts(write(rows, extension))
+
+
+@pytest.mark.parametrize("extension", FORMATS)
+@pytest.mark.parametrize(
+    "rows",
+    [
+        [["Prompts"], ["a neon sign", "text"], ["a cat", "animal"]],
+        [["Prompts"], ["a dog runs", "motion"], ["a cat", "static"]],
+        [["prompt", "input", "tests"], ["a dog", "text", "motion"], ["a cat", "image", "color"]],
+        [["Description", "Shot"], ["a sign", 1, "text"], ["a cat", 2]],
+    ],
+)
+def test_labels_that_are_column_names_stay_data(write, rows, extension):
+    assert read_prompts(write(rows, extension)) == [("1", rows[1][0]), ("2", "a cat")]
+
+
+@pytest.mark.parametrize("prompt", ["a dog,motion,4k", "a sign,text", "a poster, text, name"])
+def test_tags_that_are_column_names_stay_in_the_prompt(tmp_path, prompt):
+    file = tmp_path / "shots.csv"
+    file.write_text(f"Prompts\n{prompt}\na cat", encoding="utf-8")
+    assert read_prompts(file) == [("1", prompt), ("2", "a cat")]
+
+
+@pytest.mark.parametrize("extension", FORMATS)
+def test_an_error_does_not_turn_motion_scores_into_captions(write, extension):
+    rows = [["video", "caption", "motion"], [1, "a dog", 3], [2, "a cat", "#DIV/0!"]]
+    assert [pair.motion for pair in read_pairs(write(rows, extension))] == ["", ""]
 
 
 def test_cover_sheet_is_not_read_as_a_list(tmp_path):
@@ -168,7 +200,7 @@ def test_caption_tables_have_merged_and_error_cells(write, caplog):
 
 def test_unreadable_cells_are_named(write, caplog):
     rows = [["prompt", "words"], ["#REF!"], [None, "#DIV/0!"], ["a", "#N/A"], ["#N/A"], ["=A4"]]
-    assert read_prompts(write(rows)) == [("2", "a")]
+    assert read_prompts(write(rows)) == [("1", "a")]  # the ID that version 0.8 stored
     assert (
         "row 1 (line 2): Skipping this row because a cell contains the error #REF!" in caplog.text
     )

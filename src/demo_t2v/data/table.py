@@ -208,7 +208,7 @@ class Table:
         return not any(column.required and index is None for column, index in pairs)
 
     def _check_header(self, header: Sequence[Any], found: Sequence[int | None]) -> None:
-        """Raise UserError if a required column is missing or repeated. Warn about unused ones."""
+        """Raise UserError if a required column is missing, and warn about unused columns."""
         for column, index in zip(self.columns, found, strict=True):
             if column.required and index is None:
                 names, required_column = (
@@ -224,12 +224,6 @@ class Table:
                         f"{self.name} has no {required_column} column. Found these columns: "
                         f"{names:.100}"
                     )
-        written = [_format_cell(cell).casefold() for cell in header]
-        if self.free and found[0] is not None and written.count(written[found[0]]) > 1:
-            raise UserError(
-                f"{self.name} has several `{written[found[0]]}` columns. Rename or remove all but "
-                "one."
-            )
         unused = [_format_cell(cell) for index, cell in enumerate(header) if index not in found]
         if self.name_unused and any(unused) and get_rank() == 0:
             names = ", ".join(f"`{cell}`" for cell in unused if cell)
@@ -309,16 +303,16 @@ class Table:
         comments: list[int] = []
         number = 0
         for line, cells in filled[head.index(first) + 1 :]:
-            errors = [get_spreadsheet_error(cell) for cell in cells if cell]
-            if all(errors) and not cells[first.found[0] or 0]:  # a formula in an unused row
-                warn_about_spreadsheet_error(f"{self.name}, line {line}", str(errors[0]))
+            where = f"{self.name}, row {number + 1} (line {line})"
+            # Counting these rows would change the default IDs and seeds of existing videos.
+            if line in sheet.error_lines:
+                warn_about_spreadsheet_error(where, next(filter(None, cells)))
                 continue
             number += 1
             is_header = header[-1] in cells[-1] and [*map(normalize_column_name, cells)] == names
             if is_header or _NON_DATA.match(" ".join(filter(None, cells))):
                 comments.append(line)
                 continue
-            where = f"{self.name}, row {number} (line {line})"
             values = [*map(convert_to_csv_value, rows[line - 1])]
             yield Record(where, values, number, header, first.found)
         self._warn_about_comments(comments)

@@ -9,9 +9,9 @@ from __future__ import annotations
 import logging
 import re
 import warnings
-from collections.abc import Iterator, Sequence
+from collections.abc import Collection, Iterator, Sequence
 from contextlib import closing
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import Any, BinaryIO, Final
 from zipfile import ZipFile
 
@@ -39,6 +39,8 @@ class Worksheet:
     rows: list[list[Any]]
     merged: Sequence[tuple[Position, Position]] = ()
     is_only_sheet: bool = True
+    error_lines: Collection[int] = ()
+    """The 1-based numbers of the rows that contain nothing but error cells."""
 
     def fill_merged_cells(self, first_row: int) -> list[list[Any]]:
         """Return the rows with each merged value repeated down the first column of its range.
@@ -100,9 +102,11 @@ def read_worksheet(stream: BinaryIO, name: str) -> Worksheet:
         raise UserError(f"Cannot read {name} as a workbook ({error}). Save it as CSV.") from None
     if len(titles) > 1:
         _warn(f"{name} has several sheets. Only {quote_value(title)} is read.")
-    for cell in _find_error_cells(stream, name, title):
+    errors = _find_error_cells(stream, name, title)
+    lines = {cell.row for cell in errors if not "".join(map(str, sheet.rows[cell.row - 1])).strip()}
+    for cell in errors:
         sheet.rows[cell.row - 1][cell.column - 1] = cell.value
-    return sheet
+    return replace(sheet, error_lines=lines)
 
 
 def _find_error_cells(stream: BinaryIO, name: str, title: str) -> list[Any]:

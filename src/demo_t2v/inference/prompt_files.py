@@ -96,6 +96,7 @@ def read_prompt_records(
         for record in table.iter_records(stream):
             _check_line_count(record.number, table.name, max_lines)
             if row := table.select_columns(record):
+                _check_single_prompt(record)
                 records.append((row, record))
     rows = [(row, _convert_cells(row.cells, row.where)) for row, _ in records]
     if not rows:
@@ -114,6 +115,23 @@ def read_prompt_records(
         prompts.append(PromptRow(texts, _parse_seed(seed, where), negative_prompt, image_path))
     _warn_about_foreign_options([(row.where, texts[0]) for row, texts in rows])
     return [(prompt, record) for prompt, (_, record) in zip(prompts, records, strict=True)]
+
+
+def _check_single_prompt(record: Record) -> None:
+    """Raise UserError if a repeated prompt column holds a second, different prompt."""
+    index = record.indices[0]
+    if index is None or not record.header:
+        return
+    name = str(record.header[index]).strip().casefold()
+    cells = zip(record.header, record.values, strict=False)
+    prompts = {
+        str(cell or "").strip() for key, cell in cells if str(key).strip().casefold() == name
+    }
+    if len(prompts - {""}) > 1:
+        raise UserError(
+            f"{record.where} has different values in several `{name}` columns. Rename or remove "
+            "all but one of these columns."
+        )
 
 
 def _warn_about_foreign_options(prompts: Sequence[tuple[str, str]]) -> None:

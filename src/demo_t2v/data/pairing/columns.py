@@ -10,7 +10,7 @@ from demo_t2v.data.errors import ClipError
 from demo_t2v.data.file_types import strip_media_extension
 from demo_t2v.data.pairing.finder import ColumnMatch, VideoFinder, is_image
 from demo_t2v.data.pairing.pairs import AmbiguityError, PairingOptions, parse_captions
-from demo_t2v.data.table import normalize_column_name
+from demo_t2v.data.table import get_spreadsheet_error, normalize_column_name
 
 PATH_COLUMNS: Final = (
     *("videoid", "video_id", "video", "video_path", "path"),
@@ -256,8 +256,8 @@ def choose_caption_column(
 
 
 def is_text(cell: Any) -> bool:
-    """Return True if a cell contains text rather than a score, a URL or a file name."""
-    return any(
+    """Return True if a cell contains text rather than a score, URL, file name or error."""
+    return not get_spreadsheet_error(cell) and any(
         re.search(r"[^\W\d_]{2}", text) and not re.fullmatch(r"\w+://\S+|\S+\.\w{3,4}|nan", text)
         for text in parse_captions(cell)
     )
