@@ -354,6 +354,22 @@ def test_configured_controls_are_shown_and_used(session, pipeline, tmp_path, nam
     assert (frames(untouched) == frames(typed)).all()
 
 
+@pytest.mark.parametrize("strength", [0.0, 4.0])
+@pytest.mark.parametrize("tab", ["generate", "grid", "attention"])
+def test_configured_settings_apply_to_other_tabs(session, pipeline, tmp_path, tab, strength):
+    def generate(**settings):
+        settings |= {"negative_prompt": "a frog", "motion_guidance_interval": (0.5, 1.0)}
+        served = GenerationSession(pipeline, session.config.model_copy(update=settings), tmp_path)
+        form = served.limits.get_initial_values(seed=1, num_inference_steps=2)
+        return generate_all(served, served.limits.read_form(tab, "a car", "falls", *form))[1]
+
+    result = generate(motion_strength=strength)
+    assert (frames(result) != frames(generate())).any()
+    assert f"--motion-strength {strength:g}" in result.command
+    assert "--negative=a frog" in result.command
+    assert "--motion-guidance-interval=0.5-1" in result.command
+
+
 def test_the_page_shows_errors(page, pipeline, tmp_path, monkeypatch):
     tensors = []
 

@@ -110,7 +110,8 @@ class GenerationTask:
         request = self.request
         if grid := request.grid:
             jobs = grid.make_jobs(request.seed, self.config)
-            return [(1.0, batch) for batch in split_batches(jobs, self.base.batch_size)]
+            (strength,) = request.motion_strengths
+            return [(strength, batch) for batch in split_batches(jobs, self.base.batch_size)]
         # Per-video seeds depend on the prompt id, and the CLI gives a single prompt the id 1.
         repeat = request.options["repeat_times"]
         jobs = make_jobs([("1", *request.prompt_texts)], repeat, request.seed, self.config)

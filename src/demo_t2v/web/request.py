@@ -73,6 +73,11 @@ _INHERITED_CONTROLS: Final = (
     *("bypass_guidance_scale", "motion_crossfade", "speed"),
 )
 """The motion controls that come from the session's config if a request omits them."""
+_CONFIG_ONLY_OPTIONS: Final = (
+    *("negative_prompt", "guidance_order", "timestep_spacing", "window_frames", "window_stride"),
+    *("content_guidance_interval", "motion_guidance_interval", "bypass_guidance_interval"),
+)
+"""The sampling options that have no field, and always come from the session's config."""
 SAMPLING_FIELDS: Final = ("num_inference_steps", "scheduler", "guidance_interval")
 """The fields that a preset controls."""
 
@@ -109,8 +114,7 @@ class FormSpec:
             config.model_fields_set,
         )
         interval = config.guidance_interval or defaults.guidance_interval
-        if config.preset:
-            interval = model.resolve_config(config).guidance_interval
+        strength = config.motion_strength
         fields: dict[str, Field] = {
             "seed": SeedField(0, 2**53 - 1, config.seed if "seed" in explicit else RANDOM_SEED),
             "repeat_times": NumberField(1, MAX_VIDEOS, config.infer_dataset.repeat_times),
@@ -126,7 +130,7 @@ class FormSpec:
             "guidance_interval": IntervalField(interval),
             "cache": ChoiceField(get_args(CacheName), config.cache, "none"),
             "cache_interval": NumberField(1, max(8, config.cache_interval), config.cache_interval),
-            "motion_strength": NumberField(0, 3, config.motion_strength, 0.1),
+            "motion_strength": NumberField(0, max(3, strength), strength, 0.1),
             "motion_crossfade": NumberField(0, defaults.frames // 2, config.motion_crossfade),
             "content_guidance_scale": NumberField(0, 20, defaults.guidance, 0.5),
             "motion_guidance_scale": NumberField(0, 20, defaults.guidance, 0.5),
@@ -211,7 +215,8 @@ class FormSpec:
 
         Args:
             tab: The tab from which the form was submitted. The motion controls apply only to
-                `decompose`, and the number of videos applies only to `generate`.
+                `decompose`; other tabs use the configured values. The number of videos applies
+                only to `generate`.
             prompt: The prompt. For `grid`, up to `MAX_GRID_SIZE` prompts, one per line.
             motion_prompt: The motion prompt for `decompose`, or one per line for `grid`.
             *others: The values of `fields`, in order.
@@ -244,6 +249,8 @@ class FormSpec:
             for name in optional
             if values[name] != initial[name] or name in self.configured
         }
+        if tab != "compare" and "motion_strength" in self.configured:
+            options.setdefault("motion_strength", initial["motion_strength"])
         motion = ""
         if tab == "grid":
             content = _parse_prompt_lines("content prompt", prompt)
@@ -411,7 +418,7 @@ class GenerationRequest:
         default = InferenceConfig()
         weights = ("lora", "lora_strength", "lora_expert", "transformer", "transformer_2")
         memory = ("offload", "vae_tiling", "fp8")
-        settings = (*ADVANCED_FIELDS, *_INHERITED_CONTROLS)
+        settings = (*ADVANCED_FIELDS, *_INHERITED_CONTROLS, *_CONFIG_ONLY_OPTIONS)
         for name in (*weights, *settings, "device", "dtype", "motion_word", *memory):
             if (value := getattr(base, name)) != getattr(default, name):
                 options.setdefault(name, value)
