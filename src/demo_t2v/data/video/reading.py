@@ -16,6 +16,7 @@ import numpy as np
 from av.sidedata.sidedata import SideDataContainer
 from av.video.reformatter import Colorspace, Interpolation, VideoReformatter
 from numpy.typing import NDArray
+from packaging.version import Version
 from PIL import Image
 
 from demo_t2v.data.errors import VideoError, prefix_errors
@@ -31,7 +32,7 @@ _RGB: Final[dict[str, Any]] = {"format": "rgb24", "dst_colorspace": Colorspace.D
 # Without ACCURATE_RND and FULL_CHR_H_INT, swscale darkens small frames by up to 3/255.
 _SCALING: Final = _RGB | {"interpolation": Interpolation.AREA | 0x40000 | 0x2000}
 # PyAV 16 is single-threaded and does not expose the flags above by name.
-if int(av.__version__.split(".")[0]) > 16:
+if Version(av.__version__).major > 16:
     _SCALING["threads"] = 1
 
 
