@@ -152,7 +152,9 @@ def test_cpu_adam_resumes_bit_exactly(tmp_path):
     sharding = {"stage": 2, "reduce_bucket_size": 1000, "offload_optimizer": {"device": "cpu"}}
     file = zero(tmp_path, zero_optimization=sharding)
     shared = {"deepspeed_config": file, "lr_schedule": "constant", "ema_decay": None}
-    runs = (("whole", 20), ("parts", 9), ("parts", 20))
+    # In step 13, the running product and the power of 0.99 differ in float32.
+    shared["betas"] = (0.99, 0.99)
+    runs = (("whole", 40), ("parts", 12), ("parts", 40))
     jobs = [Job(config(tmp_path / name, num_steps=steps, **shared)) for name, steps in runs]
     launch_jobs(tmp_path, jobs, processes=1)
     assert_same_weights(tmp_path / "whole/run/final", tmp_path / "parts/run/final")
