@@ -426,18 +426,26 @@ paths:
     figure of eight, in a curve, in curves, in an arc, in a square, in a spiral, in spirals,
     upside down, uphill, downhill, upstairs, downstairs, upstream, downstream, up a hill,
     up the hill, down a hill, down the hill, up a mountain, up the mountain, down a mountain,
-    down the mountain, up the stairs, down the stairs, northward, southward, eastward, westward
+    down the mountain, up the stairs, down the stairs, northward, southward, eastward, westward,
+    aside, rearward, backs away, backing away
+  walk run jump fly swim drive ride move: >-
+    back to the left, back to the right, then back to the left, then back to the right
   circle turn: >-
     in a circle, in circles, in a loop, in loops, round and round, around and around, clockwise,
     counterclockwise, anticlockwise, counter clockwise, anti clockwise, around
   swing shake dance wave: back and forth, side to side, to and fro, left and right, right and left
   jump float: up and down
-  stand sit turn dance wave float shake swing: in place, on the spot
+  stand sit jump turn dance wave float shake swing: in place, on the spot
   rise jump: upward, upwards, up to the sky
   sink land fall: downward, downwards
   rise sink land fall jump: vertically
   diagonal: diagonal, diagonally, up to the left, up to the right
   nearer: >-
     toward the camera, towards the camera, toward the viewer, towards the viewer, toward me,
-    towards me, toward us, towards us, closer, nearer
+    towards me, toward us, towards us, closer, nearer, toward you, towards you, toward camera,
+    towards camera, toward the screen, towards the screen, to the camera, at the camera
   away: away, into the distance
+
+# Paths that also get a warning in a prompt that is used as typed. `tiny` knows these words, but
+# "runs around" runs straight. In contrast, it does follow "runs away".
+ignored_paths: around, up and down, to the camera, at the camera

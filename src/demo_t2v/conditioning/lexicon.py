@@ -63,7 +63,9 @@ def _build_typo_index() -> Mapping[tuple[Role, str, str], list[str]]:
 
 
 @cache
-def get_word_list(name: Literal["colors", "weather", "objects", "not_objects"]) -> frozenset[str]:
+def get_word_list(
+    name: Literal["colors", "weather", "objects", "not_objects", "ignored_paths"],
+) -> frozenset[str]:
     """Return one of the plain word lists of `prompt_words.yaml`."""
     return frozenset(_load_sections()[name].split(", "))
 

@@ -50,8 +50,13 @@ _AFTER_OBJECT: Final = _PREPOSITIONS | _ARTICLES | _BEFORE_OBJECT | {
     "and", "are", "as", "but", "for", "is", "of", "or", "that", "while", "who",
 }  # fmt: skip
 _DIRECTIONS: Final = ("left", "right", "clockwise", "counter-clockwise")
-_AMBIGUOUS_PATHS: Final = ("around", "away", "back", "east", "north", "south", "west")
+_AMBIGUOUS_PATHS: Final = (
+    "around", "aside", "at the camera", "away", "back", "east", "north", "south", "to the camera",
+    "west",
+)  # fmt: skip
 """Words that are directions only after a verb: "runs back", but not "in the back yard"."""
+_STATIONARY_ACTIONS: Final = ("dance", "play", "sit", "stand", "turn", "wave")
+"""Actions after which an ambiguous word is not a path, as in "sits back" or "looks around"."""
 _SPEEDS: Final = ("slowly", "quickly")
 _WEAK_ACTIONS: Final = ("stand", "move")
 """Actions that any other action overrides. For example, "standing and waving" means waving."""
@@ -150,7 +155,14 @@ def parse_prompt(text: str) -> ParsedPrompt:
 def _find_paths(words: Sequence[str], matches: Sequence[_PhraseMatch]) -> Iterator[str]:
     """Yield the listed directions and paths among `words`, preferring longer phrases."""
     phrases = "|".join(sorted(get_paths(), key=len, reverse=True))
-    after_verbs = {match.last + 1 for match in matches if match.role in ("action", "modifier")}
+    after_verbs = {
+        match.last + 1
+        for match in matches
+        if match.role in ("action", "modifier") and match.meaning.concept not in _STATIONARY_ACTIONS
+    }
+    for index, word in enumerate(words):
+        if index in after_verbs and (word.endswith("ly") or word in ("far", "straight")):
+            after_verbs.add(index + 1)
     for found in re.finditer(rf"\b(?:{phrases})\b", " ".join(words)):
         index = found.string.count(" ", 0, found.start())
         if found[0] not in _AMBIGUOUS_PATHS or index in after_verbs:

@@ -14,7 +14,7 @@ from dataclasses import dataclass
 from typing import Final
 
 from demo_t2v.conditioning.grammar import Grammar
-from demo_t2v.conditioning.lexicon import get_paths, look_up_phrase
+from demo_t2v.conditioning.lexicon import get_paths, get_word_list, look_up_phrase
 from demo_t2v.conditioning.motion_segments import get_segment_texts, rewrite_segments
 from demo_t2v.conditioning.prompt_parser import TRAVEL_ACTIONS, Motion, ParsedPrompt, parse_prompt
 from demo_t2v.conditioning.timeline import MotionPrompt
@@ -86,6 +86,8 @@ class PromptRewriter:
         reasons = [*(reasons if changed else ()), *self.describe_limits(prompt, character)]
         for text in editable:
             reasons += self._describe_objects(parse_prompt(text), character)
+        for text in (prompt, *editable):
+            reasons += self._describe_paths(parse_prompt(text), character, as_typed=True)
         return Substitution(new_prompt, new_motion, changed, list(dict.fromkeys(reasons)))
 
     def describe_limits(self, prompt: str, character: str = "") -> list[str]:
@@ -99,8 +101,10 @@ class PromptRewriter:
             notes.append(f"{self.name} cannot show {quote_value(content.weather[0])}.")
         return notes + self._describe_objects(content, character)
 
-    def _describe_paths(self, parsed: ParsedPrompt, character: str) -> list[str]:
-        """Describe the directions and paths that a rewritten prompt loses."""
+    def _describe_paths(
+        self, parsed: ParsedPrompt, character: str, as_typed: bool = False
+    ) -> list[str]:
+        """Describe the paths that a rewrite loses or, with `as_typed`, that the model ignores."""
         motions = self._find_nearest_motions(character, parsed.motions)
         shown = {motion.action for motion in motions}
         if any(motion.action in ("rise", "sink") and motion.direction for motion in motions):
@@ -109,6 +113,7 @@ class PromptRewriter:
             f"The direction {quote_value(path)} is dropped."
             for path in parsed.paths
             if shown.isdisjoint(get_paths()[path])
+            if not as_typed or path in get_word_list("ignored_paths")
         ]
 
     def _describe_objects(self, parsed: ParsedPrompt, character: str) -> list[str]:
