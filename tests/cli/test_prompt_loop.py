@@ -1,0 +1,36 @@
+"""The ways of clearing an option that `help` lists in interactive mode."""
+
+import io
+
+import pytest
+import typer
+
+from demo_t2v.cli import app, prompt_loop
+from demo_t2v.config import InferenceConfig
+
+
+@pytest.mark.parametrize(
+    ("option", "clear"),
+    [
+        ('--motion-prompt "it dances"', "motion-prompt=null"),
+        ("--motion 0:walks --motion 8:jumps", "motion=null"),
+        ("--lora one --lora two", "lora=null"),
+        ("--steps 3", "steps=null"),
+        ("--motion-strength 0", "--motion-strength 1"),
+    ],
+)
+@pytest.mark.parametrize("prompt", ["", "a dog"])
+def test_option_is_cleared_as_help_describes(option, clear, prompt, monkeypatch, capsys):
+    calls = []
+    monkeypatch.setattr(
+        prompt_loop,
+        "generate_videos",
+        lambda config, _, label, **__: calls.append((config.model_dump(), label)),
+    )
+    monkeypatch.setattr("sys.stdin", io.StringIO(f"help\na dog\n{option}\n{prompt} {clear}\n"))
+    context = typer.main.get_command(app).commands["generate"].make_context("generate", [])
+    with pytest.raises(typer.Exit):
+        prompt_loop.run_interactive(context, InferenceConfig(), overwrite=False)
+    assert clear in capsys.readouterr().out
+    before, changed, cleared = calls
+    assert cleared == before != changed
