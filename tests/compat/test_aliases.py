@@ -67,6 +67,10 @@ def test_split_module_has_the_names_of_its_parts(old: str, parts: tuple[str, ...
     assert not hasattr(module, "no_such_name")
 
 
+def test_specs_still_provides_the_transformer_names() -> None:
+    assert load("backbones.specs").TRANSFORMERS == ("transformer", "transformer_2")
+
+
 def test_old_names_are_the_same_objects() -> None:
     for old, new in NAMES.items():
         old_module, _, old_name = old.rpartition(".")

@@ -211,6 +211,7 @@ NAMES: Final[Mapping[str, str]] = {
     "backbones.guided_transformer.use_per_frame_texts": "backbones.guided_transformer.use_per_frame_text_attention",
     "backbones.motion_prompts.frame_rate": "backbones.specs.get_frame_rate",
     "backbones.motion_prompts.with_motion_prompts": "backbones.motion_prompts.add_motion_prompt_support",
+    "backbones.specs.TRANSFORMERS": "config.inference.TRANSFORMERS",
     "backbones.specs.diffusers_defaults": "backbones.specs.get_diffusers_defaults",
     "backbones.specs.frame_rate": "backbones.specs.get_frame_rate",
     "backbones.specs.motion_class": "backbones.specs.get_motion_pipeline_name",
