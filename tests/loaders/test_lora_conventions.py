@@ -205,3 +205,22 @@ def test_cached_model_is_reloaded_if_its_lora_changes(
         pipelines.append(Runner.plan_and_load(model, config, JOBS, loaded=loaded).pipeline)
     assert pipelines[1] is pipelines[0]
     assert not differ(denoise(pipelines[2]), expected)
+
+
+@pytest.mark.parametrize("change", ["while disabled", "set_adapters", "fuse_lora", "call"])
+def test_fused_lora_can_be_rescaled_after_it_was_disabled(base: Tensor, change: str) -> None:
+    pipeline = make_adapted()
+    half = denoise(pipeline, cross_attention_kwargs={"scale": 0.5})
+    pipeline.fuse_lora()
+    pipeline.disable_lora()
+    if change == "while disabled":
+        pipeline.set_adapters("default", 0.5)
+    pipeline.enable_lora()
+    if change == "set_adapters":
+        pipeline.set_adapters("default", 0.5)
+    if change == "fuse_lora":
+        pipeline.fuse_lora(lora_scale=0.5)
+    scale = 0.5 if change == "call" else 1
+    assert not differ(denoise(pipeline, cross_attention_kwargs={"scale": scale}), half)
+    pipeline.disable_lora()
+    assert not differ(denoise(pipeline), base)

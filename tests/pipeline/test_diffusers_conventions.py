@@ -164,6 +164,8 @@ def test_assigned_guidance_scale_is_kept_but_callbacks_see_the_running_one(pipel
     assert torch.equal(denoise(assigned, callback_on_step_end=record), denoise(pipeline))
     assert seen == [2, 3]
     assert (assigned.guidance_scale, assigned.do_classifier_free_guidance) == (7, False)
+    del assigned.guidance_scale
+    assert assigned.guidance_scale == 3
 
 
 def test_guidance_scale_of_a_subclass_does_not_replace_the_argument(pipeline) -> None:

@@ -70,6 +70,7 @@ class LoraMixin(LoraBaseMixin):
     """
 
     _lora_loadable_modules = ["unet", "content_encoder", "motion_encoder"]  # noqa: RUF012
+    _was_disabled_since_fusing = False
 
     @property
     def _lora_networks(self) -> dict[str, Any]:
@@ -122,7 +123,7 @@ class LoraMixin(LoraBaseMixin):
 
         hub_options = _select_hub_options("load_lora_weights", options)
         require_peft()
-        self._unfuse_disabled_loras()
+        self._unfuse_disabled_loras(will_change=True)
         networks = self._lora_networks
         layers = list_lora_layers(networks.values())
         active = list(dict.fromkeys(name for layer in layers for name in layer.active_adapters))
@@ -250,7 +251,7 @@ class LoraMixin(LoraBaseMixin):
     @contextmanager
     def _apply_loras(self, networks: Iterable[Any], scale: float | None) -> Iterator[None]:
         """Set up the LoRAs of `networks` for one call, multiplying their weights by `scale`."""
-        self._unfuse_disabled_loras()
+        self._unfuse_disabled_loras(will_change=scale not in (None, 1))
         layers = list_lora_layers(networks)
         scale = 1.0 if scale is None else scale
         if scale != 1 and any(layer.merged for layer in layers):
@@ -264,6 +265,8 @@ class LoraMixin(LoraBaseMixin):
         `options`, such as `lora_scale`, are forwarded to diffusers. To save the result as a regular
         model, call `unload_lora_weights` after fusing.
         """
+        self._unfuse_disabled_loras(will_change=True)
+        self._was_disabled_since_fusing = False
         with suspend_offloading(self._lora_networks.values()):
             super().fuse_lora(components or self._lora_loadable_modules, *args, **options)
 
@@ -272,18 +275,28 @@ class LoraMixin(LoraBaseMixin):
         with suspend_offloading(self._lora_networks.values()):
             super().unfuse_lora(components or self._lora_loadable_modules, **options)
 
+    def set_adapters(self, adapter_names: list[str] | str, adapter_weights: Any = None) -> None:
+        """Activate the named LoRAs with the given weights, as in diffusers."""
+        self._unfuse_disabled_loras(will_change=True)
+        super().set_adapters(adapter_names, adapter_weights)
+
     def disable_lora(self) -> None:
         """Disable all LoRAs until `enable_lora` is called. The next call unfuses fused LoRAs."""
         super().disable_lora()
+        self._was_disabled_since_fusing = True
 
-    def _unfuse_disabled_loras(self) -> None:
-        """Unfuse disabled LoRAs before peft does so in `forward`, where weights are offloaded."""
+    def _unfuse_disabled_loras(self, will_change: bool = False) -> None:
+        """Unfuse disabled LoRAs before peft does so in `forward`, where weights are offloaded.
+
+        If the LoRAs or their scales `will_change`, LoRAs that were enabled again are also unfused.
+        Otherwise, peft would ignore the new scale, and later subtract the LoRA at the wrong scale.
+        """
         if not self.num_fused_loras:
             return
+        unfuses_all = will_change and self._was_disabled_since_fusing
         for name, network in self._lora_networks.items():
-            if any(
-                layer.merged and layer.disable_adapters for layer in list_lora_layers([network])
-            ):
+            layers = list_lora_layers([network])
+            if any(layer.merged and (unfuses_all or layer.disable_adapters) for layer in layers):
                 self.unfuse_lora([name])
 
     def unload_lora_weights(self) -> None:
