@@ -102,7 +102,8 @@ def test_other_weights_are_replaced(final, finished, tmp_path):
 
 
 def test_changed_sampling_defaults_are_exported(final, tmp_path):
-    train(tmp_path, "guidance_scale=2.5")
+    train(tmp_path, "guidance_scale=2.5", "model.sample_frames=5")
+    assert json.loads((final / "unet/config.json").read_bytes())["sample_frames"] == 5
     assert json.loads((final / "model_index.json").read_bytes())["guidance_scale"] == 2.5
 
 

@@ -39,7 +39,7 @@ def export_model(task: Task, config: TrainConfig, was_finished: bool) -> None:
     """Atomically export the trained model, keeping other files in `final/` such as a model card.
 
     If the run `was_finished` before this command and `final/` has its weights, only missing or
-    corrupt files are written, and the index if `config` sets other sampling defaults.
+    corrupt files are written, and files for which `config` sets other defaults or `model` keys.
     """
     final = config.log_dir / FINAL_FOLDER
     with temporary_path(final) as partial:
@@ -97,8 +97,11 @@ def _can_keep(old: Path, new: Path, config: TrainConfig) -> bool:
             is_truncated = exported.startswith(stored)
             return not is_truncated and b"import" in stored and bool(ast.parse(stored))
         content = json.loads(stored)
-        if not (isinstance(content, dict) and content.keys() & json.loads(exported)):
+        expected = json.loads(exported)
+        if not (isinstance(content, dict) and content.keys() & expected):
             return False
+        if new.parent.name == "unet":
+            return all(content[key] == expected.get(key) for key in content.keys() & config.model)
         return new.name != _INDEX or _can_keep_index(old, new, config)
     except _READ_ERRORS:
         return False
