@@ -12,7 +12,8 @@ from demo_t2v.config import ConfigError, load
 from demo_t2v.core import host_memory
 from demo_t2v.core.errors import UserError
 from demo_t2v.inference.prompt_files import read_prompts
-from demo_t2v.training.config import DenoiserTrainConfig, adapt_config_to_device
+from demo_t2v.training.config import DenoiserTrainConfig
+from demo_t2v.training.preflight import prepare_config
 from demo_t2v.training.recipe.from_scratch import prepare_from_scratch
 from helpers import in_process
 from helpers.program import assert_one_line
@@ -101,7 +102,7 @@ def test_absurd_training_keys_are_refused(key):
 
 def test_training_clips_must_fit_in_memory(tmp_path):
     with pytest.raises(UserError, match="Reduce `resolution`"):
-        adapt_config_to_device(load(DenoiserTrainConfig, None, ["resolution=8192"], TRAINING))
+        prepare_config(load(DenoiserTrainConfig, None, ["resolution=8192"], TRAINING))
     with pytest.raises(UserError, match="64 frames at 2048x2048"):
         prepare_from_scratch(tmp_path, tmp_path / "run", overrides=["resolution=2048"])
 

@@ -2,18 +2,22 @@
 
 from types import SimpleNamespace
 
+import numpy as np
 import pytest
 import torch
+from PIL import Image
 
 from demo_t2v.config import ConfigError, InferenceConfig
 from demo_t2v.core import host_memory
 from demo_t2v.core.errors import UserError
 from demo_t2v.core.messages import warn_once
+from demo_t2v.data.video import write_video
 from demo_t2v.loaders.model_folder import ModelError
 from demo_t2v.model_zoo import memory
 from demo_t2v.model_zoo.resolve import resolve
 from demo_t2v.pipeline import DemoPipeline
-from demo_t2v.training.config import DenoiserTrainConfig, adapt_config_to_device
+from demo_t2v.training.config import DenoiserTrainConfig
+from demo_t2v.training.data.clip_memory import check_datasets_fit
 from helpers.live_bytes import LiveBytes
 
 
@@ -55,9 +59,9 @@ def test_frames_of_cached_clips_do_not_have_to_fit(tmp_path, monkeypatch, caplog
     keys = {"task": "denoiser", "base": "tiny", "train_dataset": {"type": "sprites"}, "lr": 1}
     config = DenoiserTrainConfig(**keys, log_dir="run", latents=tmp_path, num_steps=1, batch_size=1)
     with pytest.raises(UserError, match="Reduce `resolution`"):
-        adapt_config_to_device(config)
+        check_datasets_fit(config)
     (tmp_path / "00000.latents.safetensors").touch()
-    adapt_config_to_device(config)
+    check_datasets_fit(config)
     assert "If memory runs out" in caplog.text
 
 
@@ -67,3 +71,21 @@ def test_swap_space_can_grow_into_the_free_disk_space(monkeypatch):
     monkeypatch.setattr(host_memory, "HAS_GROWING_SWAP", True)
     assert not host_memory.exceeds_memory(15, 10)
     assert host_memory.exceeds_memory(16, 10)
+
+
+@pytest.mark.parametrize("on_cpu", [True, False])
+@pytest.mark.parametrize("buckets", [{}, {"aspect_ratio_buckets": True}, {"frame_buckets": [4]}])
+def test_longest_clip_of_a_folder_has_to_fit(tmp_path, monkeypatch, caplog, buckets, on_cpu):
+    monkeypatch.setattr(host_memory, "get_ram_and_swap", lambda: 64 * 64 * 3 * 4)  # one frame
+    monkeypatch.setattr("demo_t2v.training.data.clip_memory.is_cpu_training", lambda: on_cpu)
+    Image.new("RGB", (32, 32)).save(tmp_path / "a.jpg")
+    (tmp_path / "a.txt").write_text("a dog", "utf-8")
+    keys = {"task": "denoiser", "base": "tiny", "lr": 1, "num_steps": 1, "batch_size": 1}
+    dataset = {"type": "folder", "folder": tmp_path, "sample_fps": 8, **buckets}
+    config = DenoiserTrainConfig(**keys, log_dir="run", train_dataset=dataset)
+    check_datasets_fit(config)
+    assert "of memory" not in caplog.text
+    write_video(np.zeros((16, 32, 32, 3), np.uint8), tmp_path / "b.mp4", 8)
+    (tmp_path / "b.txt").write_text("a dog runs", "utf-8")
+    with pytest.raises(UserError, match="16 frames at 64x64"):
+        check_datasets_fit(config)

@@ -58,21 +58,26 @@ def exceeds_memory(needed: int, available: int) -> bool:
     return needed > available
 
 
+def count_frame_bytes(frames: int, resolution: int) -> int:
+    """Return the size of square RGB frames in float32."""
+    return frames * resolution**2 * 3 * 4
+
+
 def check_frames_fit(
-    frames: int, resolution: int, options: str, copies: int = 1, is_certain: bool = True
+    frames: int, resolution: int, options: str, copies: int = 1, min_fraction: float = 1.0
 ) -> None:
     """Raise UserError if `copies` float32 copies of square RGB frames cannot fit in memory.
 
-    `options` names the options that the user should reduce. If the caller may not need all of these
-    frames in RAM, set `is_certain` to False to log a warning instead.
+    `options` names the options that the user should reduce. `min_fraction` is the fraction of these
+    bytes that is certainly needed. If that fraction fits, only a warning is logged.
     """
-    needed = copies * frames * resolution**2 * 3 * 4
+    needed = copies * count_frame_bytes(frames, resolution)
     available = get_allocatable_memory()
     problem = (
         f"{frames:,} frames at {resolution}x{resolution} need at least {format_bytes(needed)} "
         f"of memory, but the limit is {format_bytes(available)}."
     )
-    if is_certain and exceeds_memory(needed, available):
+    if exceeds_memory(int(min_fraction * needed), available):
         raise UserError(f"{problem} Reduce {options}.")
     if needed > available:
         warn_once(f"{problem} If memory runs out, reduce {options}.")

@@ -14,10 +14,12 @@ from demo_t2v.training.checkpointing import CheckpointManager, Resume, check_res
 from demo_t2v.training.config import (
     AnyTrainConfig,
     CustomDatasetConfig,
+    DenoiserTrainConfig,
     TrainConfig,
     adapt_config_to_device,
     resolve_models,
 )
+from demo_t2v.training.data.clip_memory import check_datasets_fit
 from demo_t2v.training.data.sources import import_dataset_class
 from demo_t2v.training.distributed.base import get_micro_batch_size
 from demo_t2v.training.distributed.deepspeed_config import (
@@ -61,6 +63,8 @@ def prepare_config(
     if not before_launch:
         config = apply_deepspeed_config(pinned, get_world_size())
         get_micro_batch_size(config, get_world_size())
+    if isinstance(config, DenoiserTrainConfig):
+        check_datasets_fit(config)
     config = adapt_config_to_device(config)
     check_engine_options(config)
     for dataset in getattr(config, "datasets", ()):

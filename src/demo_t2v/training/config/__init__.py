@@ -16,7 +16,6 @@ from typing import Annotated, Final
 from pydantic import Field
 
 from demo_t2v.core.devices import DEVICE_VARIABLE, is_cpu_training
-from demo_t2v.core.host_memory import check_frames_fit
 from demo_t2v.core.launch import get_rank, is_distributed_launch
 from demo_t2v.loaders.model_folder import (
     AUTOENCODER,
@@ -162,27 +161,12 @@ def _resolve_folder(name: str, kinds: Sequence[str]) -> Path:
     return download(name, checks)
 
 
-def _encodes_full_clips_on_cpu(config: DenoiserTrainConfig) -> bool:
-    """Return True if the run converts clips of `num_frames` frames to float32 in RAM."""
-    has_cache = config.latents is not None and any(config.latents.rglob("*.safetensors"))
-    has_smaller_clips = config.stills or any(
-        getattr(dataset, key, None)
-        for dataset in config.datasets
-        for key in ("small_pictures", "frame_buckets", "aspect_ratio_buckets")
-    )
-    return is_cpu_training() and not has_cache and not has_smaller_clips
-
-
 def adapt_config_to_device(config: AnyTrainConfig) -> AnyTrainConfig:
     """Adapt the config to this machine, falling back from fp16 to fp32 if there is no GPU.
 
     Logs a warning if the precision is changed, or if distributed training is launched without a
-    GPU. Raises UserError if a single clip cannot fit in memory.
+    GPU.
     """
-    if isinstance(config, DenoiserTrainConfig):
-        options = "`resolution` or `num_frames`"
-        is_certain = _encodes_full_clips_on_cpu(config)
-        check_frames_fit(config.num_frames, config.resolution, options, is_certain=is_certain)
     if not is_cpu_training():
         return config
     uses_fp16 = config.mixed_precision == "fp16"

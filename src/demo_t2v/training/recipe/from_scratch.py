@@ -31,7 +31,7 @@ from demo_t2v.core.atomic_io import atomic_write
 from demo_t2v.core.checkpoint_layout import (
     FINAL_FOLDER,
 )
-from demo_t2v.core.devices import get_process_device, is_cpu_training
+from demo_t2v.core.devices import get_process_device
 from demo_t2v.core.host_memory import check_frames_fit
 from demo_t2v.data.clips.buckets import VideoMetadata
 from demo_t2v.data.clips.decoded import DecodedClips, Segment, decode_videos, read_index
@@ -49,6 +49,7 @@ from demo_t2v.loaders.model_folder import (
 from demo_t2v.models.autoencoder import to_pixels
 from demo_t2v.models.linear_autoencoder import LinearAutoencoder
 from demo_t2v.training.config import DenoiserTrainConfig, FolderDatasetConfig, resolve_models
+from demo_t2v.training.data.clip_memory import check_clip_fits
 from demo_t2v.training.data.features import get_vae_scale_factor, load_tokenizer, make_image_feature
 from demo_t2v.training.data.framing import warn_about_framing
 from demo_t2v.training.data.overview import log_video_summary
@@ -243,8 +244,7 @@ def _prepare_new_run(
         videos.clip(0, 0)  # raises an error that explains why no video is usable
     captions = [*dict.fromkeys(caption for caption, _ in usable)]
     size, fps = _choose_clip_shape(request, videos, [file for _, file in usable], minutes)
-    options = "`resolution` or `num_frames`"
-    check_frames_fit(size.num_frames, size.resolution, options, is_certain=is_cpu_training())
+    check_clip_fits(size.num_frames, size.resolution)
 
     # 2. Validate the configs before the slow steps
     pretrained = resolve_models(request)
