@@ -210,6 +210,16 @@ def test_old_checkpoints_are_deleted_when_the_disk_is_full(
     assert saved(run_config) == ["00000004", "00000008", "00000010"]
 
 
+def test_checkpoints_are_kept_on_a_mount_without_sizes(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    usage = shutil.disk_usage(tmp_path)._make((0, 0, 0))
+    monkeypatch.setattr("shutil.disk_usage", lambda _: usage)
+    run_config = config(tmp_path)
+    run(run_config)
+    assert saved(run_config) == ["00000002", "00000004", "00000006"]
+
+
 def test_log_record_is_yielded_after_its_checkpoint(tmp_path: Path) -> None:
     """An error in the caller therefore cannot lose the checkpoint."""
     run_config = config(tmp_path, log_interval=2)
