@@ -142,6 +142,25 @@ def test_step_counts_use_the_derived_accumulation(
     assert config.grad_clip == 0
 
 
+@pytest.mark.parametrize(
+    ("total", "overrides", "expected"),
+    [
+        (20, ["deepspeed_config=null"], (5, 20)),
+        (20, ["batch_size=2"], (5, 20)),
+        (20, ["deepspeed_config=null", "batch_size=2"], (1, 100)),
+        (20, ["gradient_accumulation=5"], (5, 100)),
+        (22, ["deepspeed_config=null"], (1, 100)),
+    ],
+)
+def test_derived_accumulation_respects_explicit_settings(
+    files: tuple[Path, Path], total: int, overrides: list[str], expected: tuple[int, int]
+) -> None:
+    settings = {"train_batch_size": total, "train_micro_batch_size_per_gpu": 4}
+    Path("ds_configs/ds_config_train.json").write_text(json.dumps(settings), "utf-8")
+    config = load(AnyTrainConfig, files[1], [*overrides, "num_steps=100"])
+    assert (config.gradient_accumulation, config.num_steps) == expected
+
+
 def test_overrides_accept_keys_of_both_projects(files: tuple[Path, Path]) -> None:
     config = load(
         InferenceConfig,

@@ -150,7 +150,6 @@ def adam(**params: Any) -> dict[str, Any]:
             {"train_batch_size": 8, "train_micro_batch_size_per_gpu": 0},
             "`train_micro_batch_size_per_gpu` must be at least 1",
         ),
-        ({"bfloat16": True}, "`bfloat16` must be an object"),
         ({"optimizer": []}, "`optimizer` and `optimizer.params` must be JSON objects"),
         (
             {"optimizer": {"type": "Lamb"}},

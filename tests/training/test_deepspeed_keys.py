@@ -77,6 +77,7 @@ def test_precision(tmp_path, settings, in_yaml, expected):
     [
         ({"torch_autocast": ON | {"dtype": "bfloat16"}}, "torch_autocast"),
         ({"activation_checkpointing": {"cpu_checkpointing": True}}, "activation_checkpointing"),
+        ({"bfloat16": ON | {"loss_scale": 0, "loss_scale_window": 1000}}, "loss_scale_window"),
         ({"checkpoint": {"writer": {"type": "fast", "decoupled": True}}}, "writer"),
         ({"zero_optimization": {"stage": 2, "compute_grad_norm": False}}, "compute_grad_norm"),
     ],
@@ -90,6 +91,7 @@ def test_unsupported_key_is_dropped_with_a_warning(tmp_path, caplog, settings, k
 @pytest.mark.parametrize(
     ("settings", "warning"),
     [
+        ({"bfloat16": True}, "`bfloat16` is ignored."),
         ({"gradient_cliping": 0}, "Did you mean `gradient_clipping`?"),
         ({"bf16": ON, "fp16": ON}, "`bf16` is ignored, because `fp16` is also enabled."),
         (STAGE_0 | {"amp": ON}, "`amp` is not supported."),

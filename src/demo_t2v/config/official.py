@@ -305,7 +305,7 @@ def _translate_training(flat: dict[str, Any], given: Collection[str]) -> dict[st
     settings = _read_deepspeed_settings(
         flat.get("deepspeed_config"),
         needed="deepspeed_config" not in given,
-        has_batch_size="batch_size" in flat or "batch_size" in given,
+        explicit={*flat, *given},
     )
     size, frames = flat.pop("resolution", [256, 256]), flat.pop("num_frames", _TRAINED_FRAMES)
     size = _get_square_size(flat.pop("train_dataset.resolution", size))
@@ -442,25 +442,25 @@ def _sets_learning_rate(settings: Tree) -> bool:
     return "optimizer" in settings and _flatten(settings).get("optimizer.params.lr") != "auto"
 
 
-def _read_deepspeed_settings(name: Any, needed: bool, has_batch_size: bool) -> dict[str, Any]:
+def _read_deepspeed_settings(name: Any, needed: bool, explicit: Collection[str]) -> dict[str, Any]:
     """Return the training settings that the official code reads from its DeepSpeed config.
 
     If the batch size or the learning rate is set in neither the YAML config nor the DeepSpeed
-    config, the value from the official recipe is used. Raises UserError if the file is required but
-    cannot be read.
+    config, the value from the official recipe is used. `explicit` lists the keys of the YAML config
+    and its overrides. Raises UserError if the file is required but cannot be read.
     """
     if not isinstance(name, str) or not (needed or _expand_path(name).is_file()):
         return {}
     settings = _read_json(name)
     flat = {key: value for key, value in _flatten(settings).items() if value != "auto"}
     sizes = {"train_batch_size", "train_micro_batch_size_per_gpu"}
-    if settings and not has_batch_size and not sizes & flat.keys():
+    if settings and "batch_size" not in explicit and not sizes & flat.keys():
         flat = _RECIPE_BATCH | flat
     size = flat.get("train_micro_batch_size_per_gpu")
-    total = flat.get("train_batch_size")
     accumulation = flat.get("gradient_accumulation_steps")
-    if accumulation is None and type(total) is int and type(size) is int and size > 0:
-        accumulation = total // (size * get_world_size())
+    has_own_batch = "gradient_accumulation" in explicit or ("batch_size" in explicit and not needed)
+    if accumulation is None and not has_own_batch:
+        accumulation = _derive_accumulation(flat.get("train_batch_size"), size)
     accumulation = accumulation if type(accumulation) is int and accumulation > 0 else 1
     translated = {
         "gradient_accumulation": accumulation,
@@ -478,6 +478,14 @@ def _read_deepspeed_settings(name: Any, needed: bool, has_batch_size: bool) -> d
     if "scheduler" not in settings:
         translated |= {"lr_schedule": "constant", "warmup_steps": 0}
     return translated
+
+
+def _derive_accumulation(total: Any, micro_batch: Any) -> int | None:
+    """Return the number of micro-batches per step, or None if the sizes do not determine it."""
+    if type(total) is not int or type(micro_batch) is not int or micro_batch < 1:
+        return None
+    steps, rest = divmod(total, micro_batch * get_world_size())
+    return None if rest else steps
 
 
 def _get_deepspeed_only_warnings(name: Any) -> list[str]:

@@ -8,7 +8,6 @@ from typing import Any
 
 from pydantic import TypeAdapter, ValidationError
 
-from demo_t2v.config import ConfigError
 from demo_t2v.config.loader import read_deepspeed_json
 from demo_t2v.training.config import TrainConfig
 
@@ -20,10 +19,8 @@ def read_deepspeed_config(file: Path) -> dict[str, Any]:
     malformed.
     """
     settings = read_deepspeed_json(file, stages=(0, 1, 2, 3))
-    if "bf16" not in settings and "bfloat16" in settings:
-        settings["bf16"] = settings.pop("bfloat16") or {}
-        if not isinstance(settings["bf16"], dict):
-            raise ConfigError(f'{file}: `bfloat16` must be an object such as {{"enabled": true}}.')
+    if "bf16" not in settings and isinstance(settings.get("bfloat16"), dict):
+        settings["bf16"] = settings.pop("bfloat16")
     for kind in ("bf16", "fp16"):
         with suppress(KeyError, ValidationError):  # DeepSpeed also accepts 1 and "true"
             settings[kind]["enabled"] = TypeAdapter(bool).validate_python(settings[kind]["enabled"])

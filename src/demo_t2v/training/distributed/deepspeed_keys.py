@@ -32,8 +32,14 @@ _ACCEPTED: Final = (
 """Other keys that need no warning in any stage."""
 _OWN_CHECKPOINTS: Final = "Checkpoints always use DeepSpeed's default format."
 _DATA_PARALLEL: Final = "Only data parallelism is supported."
+_FP16_OPTIONS: Final = (
+    *("auto_cast", "consecutive_hysteresis", "hysteresis", "initial_scale_power"),
+    *("loss_scale", "loss_scale_window", "min_loss_scale"),
+)
 _UNSUPPORTED: Final = {
+    **{f"bf16.{key}": (False, "It only applies to `fp16`.") for key in _FP16_OPTIONS},
     "activation_checkpointing": (False, "Set `gradient_checkpointing` in the YAML instead."),
+    "bfloat16": (False, "Set only `bf16.enabled` instead."),  # if it was not renamed to `bf16`
     "checkpoint.checkpoint_serialization": (True, _OWN_CHECKPOINTS),
     "checkpoint.load_universal": (False, _OWN_CHECKPOINTS),
     "checkpoint.use_node_local_storage": (False, "All nodes must share `log_dir`."),
@@ -71,9 +77,7 @@ def iter_key_warnings(settings: dict[str, Any], precision: str) -> Iterator[str]
         yield "`bf16` is ignored, because `fp16` is also enabled."
     known = (*_TRANSLATED, *_FORWARDED, *_ACCEPTED, *_UNSUPPORTED)
     for key, value in settings.items():
-        if key == "bfloat16":
-            yield "`bfloat16` is ignored, because `bf16` is also set."
-        elif key not in known:
+        if key not in known:
             if similar := get_close_matches(key, known, n=1, cutoff=0.8):
                 yield f"`{key}` is not supported. Did you mean `{similar[0]}`?"
             elif _is_on(value):
