@@ -28,7 +28,7 @@ def main(device: str) -> int:
     if "torch" in info:
         import torch
 
-        if tuple(map(int, torch.__version__.split(".")[:2])) < (2, 11):
+        if torch.__version__ < "2.11.dev0":  # torch compares versions with `packaging`
             missing.append("torch 2.11 or newer")
         if torch.cuda.is_available():
             card = torch.cuda.get_device_properties(0)
