@@ -43,7 +43,8 @@ class FakeRunner:
     config = SimpleNamespace(seed=5, speed=None)
 
     def __init__(self, motion: bool) -> None:
-        self.pipeline = SimpleNamespace(unet=SimpleNamespace(config=SimpleNamespace(motion=motion)))
+        unet = SimpleNamespace(config=SimpleNamespace(motion=motion))
+        self.pipeline = SimpleNamespace(unet=unet, content_encoder=None)
         self.jobs = []
 
     def generate_videos(self, jobs):

@@ -164,7 +164,8 @@ def test_missing_weights_give_a_one_line_error(
     change: str,
     line: str,
 ) -> None:
-    """The error appears before any worker starts."""
+    """The error appears before any worker starts, so the test needs no build tools."""
+    monkeypatch.setattr("demo_t2v.training.requirements.check_extension_compiler", lambda _: None)
     if change != "all":
         place_weights(clone, hub)
     if change == "some":
