@@ -196,6 +196,15 @@ def test_footage_variants_are_compared_seed_by_seed(monkeypatch):
     assert row in variants.format_comparisons(scores)
 
 
+def test_ablation_table_in_the_docs_matches_the_stored_scores(monkeypatch, capsys):
+    monkeypatch.syspath_prepend(FOLDER)
+    monkeypatch.setattr(sys, "argv", ["footage_variants.py"])
+    importlib.import_module("footage_variants").main()
+    table = capsys.readouterr().out
+    assert len(table.splitlines()) == 11
+    assert table in (ROOT / "docs/method.md").read_text(encoding="utf-8")
+
+
 def test_timeline_judge_accepts_only_the_rendered_motions(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.syspath_prepend(FOLDER)
     timeline = importlib.import_module("timeline")
