@@ -4,14 +4,14 @@
     python benchmarks/footage_ablation.py DATA --validate
 
 DATA has the layout that `score_footage.py` describes. The training set pans a window over its clips
-in four directions, and holds out one direction for each person. One base model is trained as in
+in four directions, and holds out one direction for each outfit. One base model is trained as in
 `demo-t2v train --from-scratch`. For each seed, every variant then continues from that base with the
 whole UNet trainable. Both encoders get the same caption, as in the paper.
 `footage_variants.py` lists the variants. The measures are:
 
 - direction: videos that pan in the prompted direction. Chance is 25%.
 - speed: signed displacement along that direction, relative to the training clips.
-- held-out direction, held-out speed: the same for held-out combinations of person and direction.
+- held-out direction, held-out speed: the same for held-out combinations of outfit and direction.
 - held-out loss: diffusion loss on the held-out clips, with fixed noise and timesteps.
 
 The scores are saved in `scores.json`, and each run's folder has a contact sheet of held-out videos.
@@ -89,7 +89,7 @@ class VideoMotionTask(DenoiserTask):
 
 
 class Benchmark:
-    """The panned clips, and one prompt for each combination of person and direction."""
+    """The panned clips, and one prompt for each combination of outfit and direction."""
 
     def __init__(self, data: Path) -> None:
         self.pans = make_pans(read_split(data / "train"))
@@ -124,7 +124,7 @@ class Benchmark:
     def measure(self, pipeline: DemoPipeline, limit: int | None, sheet: Path) -> dict[str, float]:
         """Generate and judge at most `limit` videos per prompt set, and save a contact sheet."""
         metrics = {"held-out loss": compute_loss(pipeline, self.held_out[:limit])}
-        # There are three trained directions per person, so both sets have the same size.
+        # There are three trained directions per outfit, so both sets have the same size.
         for prefix, pans in (
             ("", self.trained[:limit]),
             ("held-out ", (3 * self.held_out)[:limit]),
@@ -266,6 +266,8 @@ def check_settings(args: argparse.Namespace, benchmark: Benchmark) -> None:
             raise ConfigError(f"{args.out} has runs with unknown settings. Use another --out.")
         write_json(file, settings)
     stored = read_json(file)
+    if not isinstance(stored, dict):
+        raise ConfigError(f"{file} does not hold the settings of an ablation. Use another --out.")
     if changed := [key for key, value in settings.items() if stored.get(key) != value]:
         raise ConfigError(
             f"{args.out} was started with other {' and '.join(changed)}; see {file}. "

@@ -44,7 +44,7 @@ class Pan:
 
 
 def make_pans(videos: Sequence[RealVideo]) -> list[Pan]:
-    """Pan over the videos of each person in all directions, one of which is held out."""
+    """Pan over the videos of each outfit in all directions, one of which is held out."""
     rng, pans = np.random.default_rng(0), []
     for number, content in enumerate(dict.fromkeys(video.content for video in videos)):
         held_out = [*DIRECTIONS][number % len(DIRECTIONS)]

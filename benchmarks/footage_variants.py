@@ -23,7 +23,7 @@ from demo_t2v.evaluation.ablation import Metrics
 from demo_t2v.evaluation.statistics import estimate_mean
 
 LOSSES: Final = ("text_motion", "video_motion", "regularization")
-MEASURES: Final = {"held-out speed": ".2f", "held-out loss": ".4f"}
+MEASURES: Final = {"held-out speed": ".3f", "held-out loss": ".4f"}
 """The format of each reported measure. Held-out speed is the primary one."""
 SCORES_FILE: Final = Path(__file__).with_name("footage_scores.json")
 
@@ -71,7 +71,8 @@ def list_controls(name: str) -> list[str]:
 
 def format_difference(values: Sequence[float], controls: Sequence[float], spec: str) -> str:
     """Format the mean difference between runs of the same seed, with its 95% t interval."""
-    difference = estimate_mean(np.subtract(values, controls))
+    pairs = zip(values, controls, strict=True)
+    difference = estimate_mean(np.array([value - control for value, control in pairs]))
     if difference.interval is None:
         return f"{difference.value:+{spec}}"
     low, high = difference.interval

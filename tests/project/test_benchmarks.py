@@ -178,6 +178,9 @@ def test_footage_ablation_refuses_a_folder_with_other_settings(tmp_path, monkeyp
     benchmark.pans[0].frames[0] += 1
     with pytest.raises(ConfigError, match="other data and variants;"):
         check()
+    (tmp_path / "settings.json").write_text("[]", encoding="utf-8")
+    with pytest.raises(ConfigError, match="does not hold the settings"):
+        check()
     (tmp_path / "settings.json").unlink()
     with pytest.raises(ConfigError, match="unknown settings"):
         check()
@@ -192,7 +195,7 @@ def test_footage_variants_are_compared_seed_by_seed(monkeypatch):
         name: [{"held-out speed": speed, "held-out loss": 1} for speed in values]
         for name, values in speeds.items()
     }
-    row = "| Branch, text-motion | Branch, no losses | 2.10 | +0.10 (-0.56 to +0.76) |"
+    row = "| Branch, text-motion | Branch, no losses | 2.100 | +0.100 (-0.557 to +0.757) |"
     assert row in variants.format_comparisons(scores)
 
 
