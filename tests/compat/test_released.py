@@ -74,6 +74,7 @@ PROGRAMS = {"67ecf2a": 11, "e7f372a": 11, "f7b7a1d": 27, "0ab9ff5": 38, "82e2f43
 PROGRAMS["f6555cb"] = 22
 PROGRAMS["271dc34"] = 16
 PROGRAMS["aeba304"] = 15
+PROGRAMS["fada7bb"] = 12
 """Number of old programs per version. From 0.6 on, they also check all of its stored data."""
 
 
