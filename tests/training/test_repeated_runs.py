@@ -107,6 +107,19 @@ def test_changed_sampling_defaults_are_exported(final, tmp_path):
     assert json.loads((final / "model_index.json").read_bytes())["guidance_scale"] == 2.5
 
 
+def test_removed_keys_are_named_until_their_files_are_deleted(final, tmp_path, caplog):
+    before = read_files(final)
+    train(tmp_path, "guidance_scale=2.5", "model.sample_frames=5")
+    assert " keeps " not in caplog.text
+    train(tmp_path)
+    assert "model_index.json keeps guidance_scale=2.5, which" in caplog.text
+    assert "config.json keeps sample_frames=5, which" in caplog.text
+    (final / "model_index.json").unlink()
+    (final / "unet/config.json").unlink()
+    train(tmp_path)
+    assert read_files(final) == before
+
+
 @pytest.mark.usefixtures("final")
 def test_lora_of_another_peft_version_is_kept_unless_its_alpha_differs(tmp_path):
     words = ("log_dir=lora", "lora.rank=1")

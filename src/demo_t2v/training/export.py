@@ -31,6 +31,7 @@ from demo_t2v.training.config import TrainConfig
 from demo_t2v.training.task import Task
 
 _INDEX: Final = "model_index.json"
+_SAMPLING_KEYS: Final = (*DEFAULT_KEYS, "guidance_interval")
 _READ_ERRORS: Final = (OSError, SafetensorError, SyntaxError, UserError, ValueError)
 _log = logging.getLogger(__name__)
 
@@ -54,6 +55,8 @@ def export_model(task: Task, config: TrainConfig, was_finished: bool) -> None:
                     make_folder(old.parent)
                     sync_to_disk(new)
                     move_path(new, old)
+                elif old in (final / _INDEX, final / "unet/config.json"):
+                    _warn_about_kept_values(old, new)
             return
         old = final / WEIGHT_NAME
         new = partial / WEIGHT_NAME
@@ -114,6 +117,24 @@ def _can_keep_index(old: Path, new: Path, config: TrainConfig) -> bool:
     get_base_model_folder(old.parent, stored)  # raises ModelError if the base model has moved
     required = {name for name, _, _ in iter_components(exported)}
     required |= exported.keys() & {"_class_name", BASE_KEY}
-    defaults = stored.keys() & {*DEFAULT_KEYS, "guidance_interval"}
+    defaults = stored.keys() & _SAMPLING_KEYS
     requested = [key for key in defaults if getattr(config, key, None) is not None]
     return required <= stored.keys() and all(stored[key] == exported.get(key) for key in requested)
+
+
+def _warn_about_kept_values(old: Path, new: Path) -> None:
+    """Warn if a kept file has values that a new export would not have, as for a removed key."""
+    stored = json.loads(old.read_bytes())
+    exported = json.loads(new.read_bytes())
+    keys = _SAMPLING_KEYS if new.name == _INDEX else [k for k in exported if not k.startswith("_")]
+    kept = [
+        f"{key}={json.dumps(stored[key], ensure_ascii=False)}"
+        for key in keys
+        if stored.get(key) not in (None, exported.get(key))
+    ]
+    if kept:
+        _log.warning(
+            "%s keeps %s, which the config does not set. To export the default instead, delete "
+            "this file and run the command again.",
+            *(old, ", ".join(kept)),
+        )
