@@ -1,8 +1,14 @@
 """Tests for reports on results whose frames were read by different releases."""
 
+from dataclasses import replace
+
 import pytest
 
+from demo_t2v.data.video import ClipSamplingConfig
 from demo_t2v.evaluation.extractors import DEFAULT_FLOW, FLOW_VERSION_KEY
+from demo_t2v.evaluation.measurement import compute_metrics
+from demo_t2v.evaluation.metrics import flicker
+from demo_t2v.evaluation.report.reader_versions import were_read_differently
 from demo_t2v.evaluation.report.sections import make_sections
 from demo_t2v.evaluation.results import (
     EvaluationResults,
@@ -11,6 +17,8 @@ from demo_t2v.evaluation.results import (
     save_results,
 )
 from demo_t2v.evaluation.statistics import Estimate
+from demo_t2v.evaluation.videos import list_videos
+from helpers.remuxed_videos import write_joined, write_packed
 
 
 def write_results(file, release, extension, frames, resolution, flow=None):
@@ -51,10 +59,27 @@ def test_only_results_that_were_read_alike_are_tested(
     assert any("a and b are not tested" in note for note in section.notes) != is_tested
 
 
-@pytest.mark.parametrize("installed", ["0.7.0", "0.8.0", "0.9.0"])
+@pytest.mark.parametrize("installed", ["0.7.0", "0.8.0", "0.9.0", "0.10.0"])
 def test_stale_version_of_an_editable_install_is_not_trusted(tmp_path, installed):
     old = write_results(tmp_path / "a.json", installed, ".gif", 8, None, {})
     new = write_results(tmp_path / "b.json", installed, ".gif", 12, None, {FLOW_VERSION_KEY: 2})
     (section,) = make_sections([old, new])
     assert not section.tests
     assert any("a and b are not tested" in note for note in section.notes)
+
+
+@pytest.mark.parametrize(
+    ("write", "resolution", "differs"),
+    [(write_joined, 16, True), (write_joined, None, False), (write_packed, 16, False)],
+)
+def test_results_of_0_9_differ_only_for_joined_videos(tmp_path, write, resolution, differs):
+    new = compute_metrics(
+        [flicker.METRIC],
+        list_videos(write(tmp_path / "a.mp4")),
+        subject="a",
+        sampling=resolution and ClipSamplingConfig(4, 5, resolution),
+        settings={"resolution": resolution},
+    )
+    old = replace(new, versions={"frame reader": "0.9"})
+    assert were_read_differently(old, new) == were_read_differently(new, old) == differs
+    assert not were_read_differently(new, replace(new, versions=get_package_versions()))

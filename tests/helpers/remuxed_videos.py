@@ -2,6 +2,7 @@
 
 from collections.abc import Callable
 from fractions import Fraction
+from itertools import pairwise
 from pathlib import Path
 
 import av
@@ -41,6 +42,25 @@ def retime(time: Callable[[int], int] = int) -> Edit:
         return packets
 
     return edit
+
+
+def join(keyframe: int, overlap: float, gap: int = 1) -> Edit:
+    """Start a keyframe `overlap` frames early, and keep decode times `gap` apart, like FFmpeg."""
+
+    def edit(packets: Packets) -> Packets:
+        first = [number for number, packet in enumerate(packets) if packet.is_keyframe][keyframe]
+        for previous, packet in pairwise(packets[first - 1 :]):
+            shift = round(overlap / RATE / packet.time_base)
+            packet.dts = max(packet.dts - shift, previous.dts + gap)
+            packet.pts = max(packet.pts - shift, packet.dts)
+        return packets
+
+    return edit
+
+
+def write_joined(file: Path) -> Path:
+    """Write an MP4 with B-frames in which a few timestamps overlap."""
+    return remux(write_kind(file, Kind("mp4")), "mp4", join(2, 5))
 
 
 def cut_start(packets: Packets) -> Packets:

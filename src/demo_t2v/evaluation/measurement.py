@@ -8,16 +8,25 @@ from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import replace
 from functools import partial
 from itertools import chain
+from pathlib import Path
 from typing import Any
 
 import numpy as np
 
 from demo_t2v.data.video import ClipSamplingConfig
+from demo_t2v.data.video.misread import was_misread_before_0_10
+from demo_t2v.data.video.sampling import ConsecutiveSampling
 from demo_t2v.evaluation.errors import EvaluationError, TooFewVideosError
 from demo_t2v.evaluation.measured_video import MeasuredVideo, MetricOutput
 from demo_t2v.evaluation.metrics.metric import Metric
 from demo_t2v.evaluation.parallel import map_in_processes
-from demo_t2v.evaluation.results import EvaluationResults, MetricResult, get_package_versions
+from demo_t2v.evaluation.results import (
+    OVERLAPS_KEY,
+    READER_RELEASE,
+    EvaluationResults,
+    MetricResult,
+    get_package_versions,
+)
 from demo_t2v.evaluation.stored_features import FeatureFile
 from demo_t2v.evaluation.videos import VideoClip, VideoSource, check_min_frames
 
@@ -75,7 +84,11 @@ def compute_metrics(
         if processes > 1
         else map(measure_video, tasks)
     )
+    versions = get_package_versions()
+    is_timed = sampling is not None and not isinstance(sampling, ConsecutiveSampling)
     for video, row in measured:
+        if is_timed and isinstance(video.source, Path) and was_misread_before_0_10(video.source):
+            versions[OVERLAPS_KEY] = READER_RELEASE
         first_label, first_size = first_label or video.label, first_size or _format_size(row)
         if fixed_size_metric and _format_size(row) != first_size:
             raise EvaluationError(
@@ -100,7 +113,7 @@ def compute_metrics(
         dict(settings or {}),
         [*(_aggregate_metric(metric, rows, real_rows) for metric in metrics), *not_computed],
         [row.as_json() for row in rows],
-        get_package_versions(),
+        versions,
         folder=os.path.abspath(folder) if folder else "",  # noqa: PTH100 (keeps links)
         real_sha256=_hash_videos(real) if real else "",
     )

@@ -31,8 +31,10 @@ FORMAT: Final = 2
 In version 1, `folder` was absolute or relative to the working directory.
 """
 READER_KEY: Final = "frame reader"
-READER_RELEASE: Final = "0.9"
+READER_RELEASE: Final = "0.10"
 """The last release that changed which frames are read from a video, recorded in `versions`."""
+OVERLAPS_KEY: Final = "timestamp repair"
+"""A key of `versions` that exists only if a sampled video had a few overlapping timestamps."""
 _LABELS: Final = {
     "sides a second": "frame sizes per second",
     "visible": "fraction of pixels compared",

@@ -37,6 +37,7 @@ from demo_t2v.data.video.containers import create_decoder as create_decoder
 from demo_t2v.data.video.containers import is_video_file as is_video_file
 from demo_t2v.data.video.containers import open_video as open_video
 from demo_t2v.data.video.containers import to_ffmpeg_path as to_ffmpeg_path
+from demo_t2v.data.video.overlaps import Overlaps, find_few_overlaps, sort_each_gop
 from demo_t2v.data.video.timestamps import (
     MAX_REORDER,
     TimestampError,
@@ -93,6 +94,7 @@ class VideoReader:
         rate: Frame rate reported by the container, which may be a guess or None. GIFs report no
             frame rate, so their mean rate is used. Evenly spaced timestamps override a wrong rate.
         timing: How frames get their display times.
+        overlaps: The overlapping timestamps that are repaired during decoding, if any.
         uses_decode_order: Whether the file has only decode timestamps.
 
     Raises:
@@ -112,6 +114,7 @@ class VideoReader:
         self.uses_decode_order = kind in (("avi", "h264"), ("avi", "hevc"))
         self._is_small = self._container.size <= _MAX_SCANNED_BYTES
         self.timing = Timing.STORED
+        self.overlaps: Overlaps | None = None
         self.first = self.last = 0
         try:
             if not self._read_timestamps():
@@ -134,9 +137,17 @@ class VideoReader:
         """Close the file."""
         self._container.close()
 
+    def scan_for_overlaps(self) -> bool:
+        """Return True if only a few timestamps overlap, and repair them from now on."""
+        if not self._is_small and self._can_reread and self.timing is not Timing.COUNTED:
+            _, times, keyframes = self._scan_packets(None)
+            self.overlaps = self._find_overlaps(times, keyframes)
+        return self.overlaps is not None
+
     def ignore_timestamps(self) -> None:
         """Number the frames in the order in which they are decoded, at a constant rate."""
         self.timing = Timing.COUNTED
+        self.overlaps = None
         self.rate = self.rate or _DEFAULT_RATE
         self.time_base = 1 / self.rate
         count = sum(map(is_displayed, self._iter_decodable_packets()))
@@ -179,14 +190,14 @@ class VideoReader:
     def iter_frames_at(self, ticks: list[int]) -> Iterator[av.VideoFrame]:
         """Yield the frame shown at each timestamp. `ticks` must be increasing and >= `first`.
 
-        After a TimestampError, call `ignore_timestamps` and compute new ticks.
+        After a TimestampError, call `scan_for_overlaps` or `ignore_timestamps`, and try again.
         """
-        seconds = (self.last - self.first) * self.time_base
-        can_reread = self._is_small or seconds <= _MAX_REREAD_SECONDS
         frames = self._decode_from_earlier_keyframe(ticks)
+        if self.overlaps:
+            frames = self.overlaps.repair(frames)
         (since, shown), count = next(frames), 0
         for time, frame in frames:
-            if time < since and can_reread:
+            if time < since and self._can_reread:
                 raise TimestampError("The video's timestamps are out of order.")
             while count < len(ticks) and time > ticks[count]:
                 yield shown
@@ -255,8 +266,12 @@ class VideoReader:
         is_mpeg = self._container.format.name in ("mpegts", "mpeg")
         if is_mpeg and not self._is_small and self._has_timestamp_reset():
             return False
-        start, times, keyframes = self._scan_packets()
-        if start is None or not times or self._are_unusable(times, keyframes):
+        start, times, keyframes = self._scan_packets(None if self._is_small else MAX_REORDER)
+        if start is None or not times:
+            return False
+        if self._is_small:
+            self.overlaps = self._find_overlaps(times, keyframes)
+        if not self.overlaps and self._are_unusable(times, keyframes):
             return False
 
         is_sorted = times == sorted(times)
@@ -279,8 +294,8 @@ class VideoReader:
             self.rate = correct_rate(times, self.time_base, self.rate)
         return self.last >= self.first
 
-    def _scan_packets(self) -> tuple[int | None, list[int], list[bool]]:
-        """Read all packets of a small file, or the first packets of a large file.
+    def _scan_packets(self, limit: int | None) -> tuple[int | None, list[int], list[bool]]:
+        """Read the first `limit` packets, or all packets if `limit` is None.
 
         Returns:
             The timestamp of the first keyframe, which is None for a raw stream, followed by the
@@ -292,7 +307,7 @@ class VideoReader:
             raise VideoError("The video has no decodable frames.")
         displayed = filter(is_displayed, chain([keyframe], packets))
         times, keyframes = [], []
-        for packet in islice(displayed, None if self._is_small else MAX_REORDER):
+        for packet in islice(displayed, limit):
             if (time := self._get_timestamp(packet)) is not None:
                 times.append(time)
                 keyframes.append(packet.is_keyframe)
@@ -304,6 +319,16 @@ class VideoReader:
             return False
         gap, interval = times[1] - times[0], times[2] - times[1]
         return gap > interval and (self.uses_decode_order or gap <= _MAX_START_GAP * interval)
+
+    def _find_overlaps(self, times: list[int], keyframes: list[bool]) -> Overlaps | None:
+        """Return the overlaps among all of the file's timestamps, if they need and allow repair."""
+        is_reordered = self._decoder.has_b_frames
+        if self._container.format.name == "avi" or (is_reordered and self._decoder.name == "mpeg4"):
+            return None  # these timestamps may be FFmpeg's guesses
+        overlaps = find_few_overlaps(sort_each_gop(times, keyframes) if is_reordered else times)
+        if overlaps and (overlaps.longest or self._are_unusable(times, keyframes)):
+            return overlaps
+        return None
 
     def _are_unusable(self, times: list[int], keyframes: list[bool]) -> bool:
         """Return True if the scanned timestamps cannot be display times."""
@@ -337,11 +362,12 @@ class VideoReader:
         self, ticks: list[int]
     ) -> Iterator[tuple[int, av.VideoFrame]]:
         """Yield (timestamp, frame) pairs, starting at or before the first timestamp in `ticks`."""
-        for has_seeked, found in self._iter_starting_points(ticks[0]):
-            can_skip = self.timing is Timing.STORED
+        start = self.overlaps.rewind(ticks[0]) if self.overlaps else ticks[0]
+        for has_seeked, found in self._iter_starting_points(start):
+            can_skip = self.timing is Timing.STORED and not self.overlaps
             frames = self._decode(self._skip_unneeded_frames(found, ticks) if can_skip else found)
             first = self._find_reliable_frame(frames) if has_seeked else next(frames, None)
-            if first is not None and first[0] <= ticks[0]:
+            if first is not None and first[0] <= (start if has_seeked else ticks[0]):
                 yield first
                 yield from frames
                 return
@@ -356,7 +382,7 @@ class VideoReader:
         steps = () if self.timing is Timing.COUNTED else (0, 1, second, 1, 10 * second, 1)
         for step in steps:
             tick -= step
-            if self.timing is Timing.SORTED and tick <= self.first:
+            if (self.timing is Timing.SORTED or self.overlaps) and tick <= self.first:
                 break
             packets = self._iter_decodable_packets(tick)
             if (keyframe := next(packets, None)) is not None:
@@ -424,6 +450,11 @@ class VideoReader:
                 yield shown, frame
             if len(pending) > (self._reorder_depth or 0):
                 del pending[0]  # a packet produced no frame
+
+    @property
+    def _can_reread(self) -> bool:
+        """Whether the file is small or short enough to be read in full for one clip."""
+        return self._is_small or (self.last - self.first) * self.time_base <= _MAX_REREAD_SECONDS
 
     @property
     def _reorder_depth(self) -> int | None:

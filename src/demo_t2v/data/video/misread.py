@@ -1,4 +1,4 @@
-"""Recognize the videos from which versions before 0.9 sampled the wrong frames."""
+"""Recognize the videos from which earlier versions sampled other frames."""
 
 from __future__ import annotations
 
@@ -10,9 +10,28 @@ from typing import Final
 from demo_t2v.data.errors import VideoError
 from demo_t2v.data.video.decoding import Timing, VideoReader, convert_ffmpeg_errors, open_video
 from demo_t2v.data.video.images import requires_pillow
+from demo_t2v.data.video.reading import probe_video_length
+from demo_t2v.data.video.sampling import ClipSamplingConfig
 
 _CHECKED_FRAMES: Final = 600
 """Number of frames to check, which covers two GOPs at the default settings of x264 and Xvid."""
+
+
+def was_misread_before_0_10(source: Path) -> bool:
+    """Return True if a few timestamps overlap, for which version 0.9 ignored all of them."""
+    with suppress(VideoError, OSError), convert_ffmpeg_errors():
+        if source.is_dir() or requires_pillow(source):
+            return False
+        with closing(VideoReader(source)) as video:
+            return video.scan_for_overlaps()
+    return False
+
+
+def had_uneven_gaps_before_0_9(source: Path, sampling: ClipSamplingConfig) -> bool:
+    """Return True for a rate such as 29.97 fps, whose stride earlier versions did not round."""
+    with suppress(VideoError, OSError):
+        return source.is_file() and sampling.rounds_stride(probe_video_length(source, sampling)[1])
+    return False
 
 
 def was_misread_before_0_9(source: Path) -> bool:

@@ -122,7 +122,8 @@ def sample_clip(
             return _sample_by_time(video, sampling, rng)
         except TimestampError:
             assert isinstance(video, VideoReader)
-            video.ignore_timestamps()
+            if not video.scan_for_overlaps():
+                video.ignore_timestamps()
             return _sample_by_time(video, sampling, retry_rng)
 
 

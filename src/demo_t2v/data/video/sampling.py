@@ -102,10 +102,15 @@ class ClipSamplingConfig:
         found = float(rate / step) if step else self.fps
         return self.fps if math.isclose(found, self.fps, rel_tol=_RATE_TOLERANCE) else found
 
+    def rounds_stride(self, rate: Fraction) -> bool:
+        """Return True if the stride for a video at `rate` fps is almost an integer."""
+        step = max(rate / Fraction(self.fps), Fraction(1))
+        return 0 < abs(step - round(step)) <= _STRIDE_TOLERANCE * round(step)
+
     def _compute_stride(self, total: int, rate: Fraction) -> Fraction:
         """Return the stride between sampled frames, in source frames."""
         step, gaps = max(rate / Fraction(self.fps), Fraction(1)), self.frames - 1
-        if abs(step - round(step)) <= _STRIDE_TOLERANCE * round(step):
+        if self.rounds_stride(rate):
             step = Fraction(round(step))
         return Fraction(total - 1, gaps) if gaps * step > total - 1 else step
 

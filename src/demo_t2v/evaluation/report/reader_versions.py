@@ -5,6 +5,7 @@
 | 0.7 | Follow pauses and mirroring | Ignored |
 | 0.8 | Include an animation's final pause | Restored in all files |
 | 0.9 | Correct for Xvid, cut files and NTSC rates | Restored in animations |
+| 0.10 | Follow timestamps of which a few overlap | Restored in animations |
 """
 
 from __future__ import annotations
@@ -16,7 +17,7 @@ from pathlib import PurePosixPath
 
 from demo_t2v.evaluation.pauses import ANIMATION_EXTENSIONS
 from demo_t2v.evaluation.report.flow_versions import get_flow_version
-from demo_t2v.evaluation.results import READER_KEY, EvaluationResults
+from demo_t2v.evaluation.results import OVERLAPS_KEY, READER_KEY, EvaluationResults
 
 
 def were_read_differently(one: EvaluationResults, other: EvaluationResults) -> bool:
@@ -28,6 +29,8 @@ def were_read_differently(one: EvaluationResults, other: EvaluationResults) -> b
     older, newer = sorted(map(_get_reader_release, (one, other)))
     if not older or older == newer:
         return False
+    if (older, newer) == ((0, 9), (0, 10)):
+        return any(OVERLAPS_KEY in item.versions for item in (one, other))
     if any(item.settings.get("resolution") for item in (one, other)):
         return True  # results do not record the codecs and rates of sampled videos
     if "role" in one.settings:

@@ -38,7 +38,12 @@ from demo_t2v.training.config import AnyTrainConfig, DenoiserTrainConfig
 from demo_t2v.training.data.chunks import CAPTIONS, PATHS, compute_cache_keys, open_chunks
 from demo_t2v.training.data.features import FeatureExtractor, list_required_features
 from demo_t2v.training.data.overview import log_video_summary
-from demo_t2v.training.data.video_versions import READER, READER_VERSION, VideoChangeDetector
+from demo_t2v.training.data.video_versions import (
+    EVEN_GAPS_VERSION,
+    READER,
+    READER_VERSION,
+    VideoChangeDetector,
+)
 from demo_t2v.training.data.videos import log_bad_videos
 from demo_t2v.training.networks import check_config
 
@@ -182,6 +187,7 @@ class _CacheWriter:
         """For each feature, the current hash of its inputs, followed by the legacy hashes."""
         self._videos = VideoChangeDetector(self.chunks)
         self._find_misread = lru_cache(None)(self._list_misread_videos)
+        self._find_ntsc = lru_cache(None)(self._list_ntsc_videos)
         self.changed: dict[str, None] = {}
         """The videos that were added or replaced, as an ordered set. The set also contains the
         entry `captions` or `paths` if the captions or the video paths have changed."""
@@ -195,22 +201,49 @@ class _CacheWriter:
         """Return the features of a chunk whose files are missing or out of date."""
         versions = {} if self._any_videos else self.chunks.get_file_stats(number)
         missing = []
+        old = []
         for name in self.made_by:
             file = get_feature_path(self.folder, number, name)
             changed = self._list_changes(file, name, versions) if file.exists() else []
             if versions and file.exists():
-                changed += self._find_misread(number, int(_read_metadata(file).get(READER, 0)))
+                reader = int(_read_metadata(file).get(READER, 0))
+                changed += self._find_misread(number, reader)
+                if reader < EVEN_GAPS_VERSION and not changed:
+                    old.append(name)
             if changed or not file.exists():
                 missing.append(name)
             self.changed |= dict.fromkeys(changed)
-        return missing
+        return missing + self._list_mismatched_features(number, old)
+
+    def _list_mismatched_features(self, number: int, old: list[str]) -> list[str]:
+        """Return the `old` features whose frames would differ from those of a newer feature."""
+        features = self.extractor.features
+        of_frames = [name for name in features if not features[name].of_caption]
+        stale = [name for name in of_frames if name in old]
+        videos = self._find_ntsc(number) if 0 < len(stale) < len(of_frames) else []
+        self.changed |= dict.fromkeys(videos)
+        return stale if videos else []
+
+    def _list_ntsc_videos(self, number: int) -> list[str]:
+        return self._check_videos_once(number, "ntsc", self._videos.list_ntsc_videos)
 
     def _list_misread_videos(self, number: int, reader: int) -> list[str]:
-        """Check a chunk from an older reader, and in a large cache, mark it if it is correct."""
-        marker = self.folder / f".{number:05d}.checked-{reader}-{READER_VERSION}"
-        if reader >= READER_VERSION or marker.exists():
+        if reader >= READER_VERSION:
             return []
-        misread = self._videos.list_misread_videos(self.chunks.get_file_stats(number), reader)
+        return self._check_videos_once(
+            number,
+            f"{reader}-{READER_VERSION}",
+            lambda versions: self._videos.list_misread_videos(versions, reader),
+        )
+
+    def _check_videos_once(
+        self, number: int, label: str, check: Callable[[Mapping[str, list[int]]], list[str]]
+    ) -> list[str]:
+        """Check a chunk from an older reader, and in a large cache, mark it if it is correct."""
+        marker = self.folder / f".{number:05d}.checked-{label}"
+        if marker.exists():
+            return []
+        misread = check(self.chunks.get_file_stats(number))
         if not misread and len(self.chunks) > 1:  # a small cache is quick to check again
             with suppress(OSError):  # the cache may be read-only
                 marker.touch()

@@ -3,13 +3,18 @@
 from __future__ import annotations
 
 import json
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
+from functools import partial
 from pathlib import Path
 from typing import Any, Final
 
 from demo_t2v.data.clips.video_clips import VideoClips
 from demo_t2v.data.clips.whole_clips import hash_clip
-from demo_t2v.data.video.misread import was_misread_before_0_9
+from demo_t2v.data.video.misread import (
+    had_uneven_gaps_before_0_9,
+    was_misread_before_0_9,
+    was_misread_before_0_10,
+)
 from demo_t2v.data.video.paths import find_video
 from demo_t2v.data.video.reading import was_misread_before_0_7
 from demo_t2v.data.video.sampling import ClipSamplingConfig
@@ -17,15 +22,19 @@ from demo_t2v.training.data.chunks import CAPTIONS, PATHS, Chunks, SourceChunks
 
 READER: Final = "reader"
 """The metadata key for the version of the video reader. Cache files from before 0.7 lack it."""
-READER_VERSION: Final = 2
-"""The current version of the video reader. Releases 0.7 and 0.8 have version 1."""
+READER_VERSION: Final = 3
+"""The current version of the video reader. Releases 0.7 and 0.8 have 1, and 0.9 has 2."""
+EVEN_GAPS_VERSION: Final = 2
+"""The first version of the video reader that samples NTSC rates with even gaps."""
 
 
 def was_misread(file: Path, sampling: ClipSamplingConfig, reader: int) -> bool:
     """Return True if version `reader` of the video reader sampled wrong frames from a video."""
     if reader < 1 and was_misread_before_0_7(file, sampling):
         return True
-    return reader < 2 and was_misread_before_0_9(file)
+    if reader < 2 and was_misread_before_0_9(file):
+        return True
+    return reader < 3 and was_misread_before_0_10(file)
 
 
 class VideoChangeDetector:
@@ -57,11 +66,18 @@ class VideoChangeDetector:
 
     def list_misread_videos(self, versions: Mapping[str, list[int]], reader: int = 0) -> list[str]:
         """List the videos among `versions` that version `reader` of the video reader misread."""
+        return self._filter_videos(versions, partial(was_misread, reader=reader))
+
+    def list_ntsc_videos(self, versions: Mapping[str, list[int]]) -> list[str]:
+        """List the videos among `versions` whose frames changed with `EVEN_GAPS_VERSION`."""
+        return self._filter_videos(versions, had_uneven_gaps_before_0_9)
+
+    def _filter_videos(
+        self, versions: Mapping[str, list[int]], test: Callable[[Path, ClipSamplingConfig], bool]
+    ) -> list[str]:
         files = {v: find_video(self._folder, v) for v in versions if v not in (CAPTIONS, PATHS)}
         return [
-            video
-            for video, file in files.items()
-            if self._sampling and was_misread(file, self._sampling, reader)
+            video for video, file in files.items() if self._sampling and test(file, self._sampling)
         ]
 
     def list_changes(
