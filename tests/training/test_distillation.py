@@ -31,6 +31,7 @@ from demo_t2v.loaders.lora import WEIGHT_NAME, merge_lora
 from demo_t2v.loaders.model_folder import BUILT_IN
 from demo_t2v.model_zoo.resolve import ModelError, load_pipeline, resolve
 from demo_t2v.pipeline import DemoPipeline
+from demo_t2v.training.config import DenoiserTrainConfig
 from demo_t2v.training.tasks.pretrained import make_noise_scheduler
 from demo_t2v.training.trainer import train
 from helpers import in_process
@@ -250,6 +251,17 @@ def test_distilled_lora_is_saved_as_a_small_loadable_model(
 def test_invalid_configs_are_rejected(stages: Path, word: str, message: str) -> None:
     with pytest.raises(ConfigError, match=message):
         prepared_task(student_stage(stages, "refused", word))
+
+
+def test_losses_that_distillation_lacks_are_named(stages: Path, caplog) -> None:
+    class WithNewLosses(DenoiserTrainConfig):
+        color_weight: float = 0.0
+        edge_weight: float = 0.0
+
+    config = student_stage(stages, "new-loss", "video_motion_weight=0.5", "text_motion_weight=0")
+    prepared_task(WithNewLosses(**dict(config), color_weight=0.1))
+    (warning,) = [message for message in caplog.messages if "ignores" in message]
+    assert "`color_weight`" in warning
 
 
 @pytest.mark.slow

@@ -3,12 +3,13 @@
 from __future__ import annotations
 
 from pathlib import Path
-from typing import Any
+from typing import Any, Final
 
 import torch
 from torch import Tensor
 
 from demo_t2v.config import ConfigError
+from demo_t2v.core.messages import warn_once
 from demo_t2v.diffusion.distillation import (
     compute_distillation_target,
     distillation_loss,
@@ -28,6 +29,9 @@ from demo_t2v.pipeline import DemoPipeline
 from demo_t2v.training.config import DenoiserTrainConfig, DistillationOptions
 from demo_t2v.training.lora_setup import add_trainable_lora
 from demo_t2v.training.tasks.denoiser import DenoiserTask
+
+_LOSS_WEIGHTS: Final = ("video_motion_weight",)
+"""The loss weights that `DistillationTask.loss` applies."""
 
 
 class DistillationTask(DenoiserTask):
@@ -49,6 +53,7 @@ class DistillationTask(DenoiserTask):
         assert config.distillation is not None
         assert config.base is not None
         self.options: DistillationOptions = config.distillation
+        _warn_about_unused_losses(config)
         super().__init__(config)
         self.teacher = DemoPipeline.from_pretrained(config.base, dtype=torch.float32)
         for network in (self.teacher.unet, self.teacher.content_encoder, self.teacher.vae):
@@ -216,3 +221,10 @@ class DistillationTask(DenoiserTask):
         else:
             assert self.config.base is not None
             save_adapted_model(self.build_pipeline(), folder, self.config.base.resolve())
+
+
+def _warn_about_unused_losses(config: DenoiserTrainConfig) -> None:
+    """Warn about each loss that the config turns on or changes, but distillation lacks."""
+    for key, value in config.model_dump(exclude_defaults=True).items():
+        if key.endswith("_weight") and value and key not in _LOSS_WEIGHTS:
+            warn_once(f"Distillation ignores `{key}`, because it does not compute this loss.")
