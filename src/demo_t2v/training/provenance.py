@@ -37,6 +37,7 @@ _COMPONENTS: Final[Mapping[str, tuple[str, ...]]] = {
     "text": ("content_encoder",),
 }
 """The config keys that name pretrained models, and the components that each one provides."""
+MODEL_KEYS: Final = tuple(_COMPONENTS)
 _INITIAL_LORA: Final = "lora.pretrained"
 Config = TypeVar("Config", bound=TrainConfig)
 

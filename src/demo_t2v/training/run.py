@@ -2,12 +2,13 @@
 
 from __future__ import annotations
 
-from collections.abc import Generator, Mapping
+from collections.abc import Collection, Generator, Mapping
 from contextlib import closing
 
 from demo_t2v.core.devices import free_memory
 from demo_t2v.training.checkpointing import Resume
 from demo_t2v.training.config import AnyTrainConfig
+from demo_t2v.training.config_record import record_config
 from demo_t2v.training.preflight import prepare_config
 from demo_t2v.training.run_lock import lock_run
 from demo_t2v.training.shared_folder import require_shared_folder
@@ -32,11 +33,15 @@ class RunListener:
 
 
 def train_stage(
-    requested: AnyTrainConfig, resume: Resume = "auto", listener: RunListener | None = None
+    requested: AnyTrainConfig,
+    resume: Resume = "auto",
+    listener: RunListener | None = None,
+    planned_keys: Collection[str] = (),
 ) -> Generator[Record]:
     """Run one config in this process, and yield its log records.
 
-    Closing the generator saves a checkpoint.
+    Closing the generator saves a checkpoint. `planned_keys` are the config keys that a time budget
+    sets, so that a resume does not warn about their changes.
     """
     listener = listener or RunListener()
     config = prepare_config(requested, resume)
@@ -54,6 +59,7 @@ def train_stage(
         with RunLogger(task, config) as logger:
 
             def on_start(step: int) -> None:
+                record_config(config, requested, resume, step, planned_keys)
                 listener.on_start(step)
                 logger.generate_initial_previews(step)
 

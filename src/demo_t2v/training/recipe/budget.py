@@ -38,7 +38,7 @@ rescheduled. Smaller deviations are not worth the cost of restarting the stage f
 MIN_DECAY: Final = 0.03
 """Minimum length of the learning rate decay, as a fraction of the completed steps. A stage finishes
 this decay even if its time has run out."""
-_PHASES: Final = ("num_steps", "warmup_steps", "decay_steps", "crop_steps")
+PLANNED_KEYS: Final = ("num_steps", "warmup_steps", "decay_steps", "crop_steps")
 _PLAN_FILE: Final = "plan.json"
 
 
@@ -129,7 +129,7 @@ class TimeBudget:
         config = self._recipe.load_stage(stage)
         schedule = self._recipe.default_stage_configs[stage.name].scale_to_steps(config.num_steps)
         explicit: dict[str, int] = {
-            key: getattr(config, key) for key in _PHASES if key in overridden
+            key: getattr(config, key) for key in PLANNED_KEYS if key in overridden
         }
         return self._save(stage, schedule, explicit)
 
@@ -163,7 +163,7 @@ class TimeBudget:
 
     def _save(self, stage: Stage, schedule: TrainConfig, keys: Mapping[str, int]) -> Sequence[str]:
         """Save a stage's plan, which consists of a schedule and any additional config overrides."""
-        values = {key: getattr(schedule, key) for key in _PHASES if hasattr(schedule, key)}
+        values = {key: getattr(schedule, key) for key in PLANNED_KEYS if hasattr(schedule, key)}
         self.plans[stage.name] = [f"{key}={value}" for key, value in {**values, **keys}.items()]
         with atomic_write(self._recipe.out / _PLAN_FILE) as partial:
             partial.write_text(json.dumps(self.plans, indent=2) + "\n", encoding="utf-8")

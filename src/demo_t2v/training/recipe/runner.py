@@ -17,7 +17,7 @@ from demo_t2v.core.errors import CommandStopped
 from demo_t2v.core.launch import get_world_size
 from demo_t2v.core.messages import warn_once
 from demo_t2v.training.recipe.assembly import assemble_models
-from demo_t2v.training.recipe.budget import MEASURING, TimeBudget
+from demo_t2v.training.recipe.budget import MEASURING, PLANNED_KEYS, TimeBudget
 from demo_t2v.training.recipe.config import Recipe, Stage
 from demo_t2v.training.requirements import check_requirements
 from demo_t2v.training.run import Record, train_stage
@@ -116,7 +116,8 @@ def _train(
         if is_measuring and hasattr(config, "preview_prompts"):
             config = config.model_copy(update=_NO_PREVIEWS)
         plan = None
-        with closing(train_stage(config)) as records:  # closing saves a checkpoint
+        records = train_stage(config, planned_keys=PLANNED_KEYS if budget else ())
+        with closing(records):  # closing saves a checkpoint
             for record in records:
                 if not is_measuring:
                     yield config.num_steps, record

@@ -1,0 +1,141 @@
+"""Record a run's effective config, and warn if the run resumes with other settings."""
+
+from __future__ import annotations
+
+import hashlib
+import logging
+import re
+from collections.abc import Collection
+from itertools import count
+from pathlib import Path
+from typing import Any, Final
+
+import yaml
+from pydantic import TypeAdapter, ValidationError
+from pydantic_core import PydanticSerializationError
+
+from demo_t2v.core.atomic_io import atomic_write
+from demo_t2v.core.errors import UserError
+from demo_t2v.training.checkpointing import Resume
+from demo_t2v.training.config import TrainConfig
+from demo_t2v.training.config_changes import RunSettings, collect_settings, list_changes
+from demo_t2v.training.provenance import MODEL_KEYS
+
+CONFIG_FILE: Final = "effective_config.yaml"
+HISTORY_FILE: Final = "config_history.json"
+_HISTORY: Final = TypeAdapter(list[RunSettings])
+_IMPLICIT_KEYS: Final = {"num_workers", "world", "autoencoder", "clip"}
+"""Keys whose defaults depend on the machine or on other keys, so setting them has an effect."""
+_REDACTED: Final = "REDACTED"
+_SECRET_KEY: Final = re.compile(
+    r"secret|passw|passphrase|credential|cookie|authorization|connection.?string|token$|^key$"
+    r"|(^|[_-])(auth|pass|pwd|sas)$|(api|access|account|auth|private|hf|wandb).?key",
+    re.IGNORECASE,
+)
+_SECRET_TEXT: Final = (
+    re.compile(r"(\w\w://?)[^/\s]+(?=@)"),
+    re.compile(r"(?i)([?&;][\w-]*(?:token|key|sig|signature|secret|password|credential)=)[^&;\s]+"),
+    re.compile(r"(\bBearer |\bhf_(?=[A-Za-z0-9]{30}))[\w.~+/=-]+"),
+)
+"""Credentials in URLs and headers. The first group is the text before the credential."""
+_log = logging.getLogger(__name__)
+
+
+def record_config(
+    config: TrainConfig,
+    requested: TrainConfig,
+    resume: Resume,
+    step: int,
+    planned_keys: Collection[str] = (),
+) -> None:
+    """Warn about changed settings and update the record. A failure only logs a warning.
+
+    Args:
+        config: The config that the run trains with.
+        requested: The config before its model names were resolved.
+        resume: A checkpoint folder, "auto" or "none", as in `train`.
+        step: The number of completed steps.
+        planned_keys: Keys that a time budget sets, which may change without a warning.
+    """
+    origin = config.log_dir if resume in ("auto", "none") else Path(resume).resolve().parent.parent
+    history = _read_history(origin / HISTORY_FILE) if step else []
+    history = [entry for entry in history if entry.step < step]  # later steps are repeated
+    try:
+        values = _dump_config(config, requested)
+        current = collect_settings(config, values, step)
+        if history and (changes := list_changes(history[-1], current, planned_keys)):
+            _log.warning(
+                "%s: These settings have changed since step %d was trained: %s. Continuing with "
+                "the new values. The earlier values are kept in %s.",
+                *(config.log_dir, step, ", ".join(changes), HISTORY_FILE),
+            )
+        if step >= config.num_steps:  # nothing will be trained with this config
+            return
+        if not history or history[-1] != current:
+            history.append(current)
+        with atomic_write(config.log_dir / HISTORY_FILE) as partial:
+            partial.write_bytes(_HISTORY.dump_json(history, indent=2))
+        implicit = _IMPLICIT_KEYS - requested.model_fields_set
+        _write_config(config.log_dir, {key: values[key] for key in values if key not in implicit})
+    except (OSError, PydanticSerializationError, UnicodeError, UserError) as error:
+        _log.warning("Training continues without recording its config: %s", error)
+
+
+def _read_history(file: Path) -> list[RunSettings]:
+    try:
+        return _HISTORY.validate_json(file.read_bytes())
+    except FileNotFoundError:  # the run was started before version 0.10
+        return []
+    except (OSError, ValidationError):
+        _log.warning("%s is corrupt, so the run resumes without a check of its settings.", file)
+        return []
+
+
+def _dump_config(config: TrainConfig, requested: TrainConfig) -> dict[str, Any]:
+    """Return all values without credentials, and with model names instead of cache folders."""
+    values = config.model_dump(mode="json", by_alias=True)
+    values |= requested.model_dump(mode="json", include=set(MODEL_KEYS))
+    return {key: _redact(value) for key, value in values.items()}
+
+
+def _redact(value: Any, is_secret: bool = False) -> Any:
+    """Replace credentials, which the arguments of a custom dataset may contain."""
+    if isinstance(value, dict):
+        return {
+            key: _redact(inner, is_secret or bool(_SECRET_KEY.search(key)))
+            for key, inner in value.items()
+        }
+    if isinstance(value, list):
+        return [_redact(inner, is_secret) for inner in value]
+    if is_secret and value and value is not True:
+        return _REDACTED
+    if isinstance(value, str):
+        for pattern in _SECRET_TEXT:
+            value = pattern.sub(rf"\1{_REDACTED}", value)
+    return value
+
+
+def _write_config(folder: Path, values: dict[str, Any]) -> None:
+    """Write the YAML file, under a numbered name if someone else has written to its usual name."""
+    usual = folder / CONFIG_FILE
+    file = usual
+    numbers = count(2)
+    kept = None
+    while file.exists() and not _is_unedited(file):
+        kept = file
+        file = usual.with_suffix(f".{next(numbers)}.yaml")
+    if kept and not file.exists():
+        _log.warning("%s was edited or is corrupt. Recording the config in %s instead.", kept, file)
+    body = yaml.safe_dump(values, sort_keys=False, allow_unicode=True)
+    with atomic_write(file) as partial:
+        partial.write_text(f"{_build_header(body)}\n{body}", encoding="utf-8")
+
+
+def _is_unedited(file: Path) -> bool:
+    header, _, body = file.read_text("utf-8", "replace").partition("\n")
+    return header == _build_header(body)
+
+
+def _build_header(body: str) -> str:
+    checksum = hashlib.sha256(body.encode()).hexdigest()[:16]
+    return f"# Written by demo-t2v train. Pass this file to --config. Checksum: {checksum}"

@@ -1,0 +1,162 @@
+"""A run records its effective config, and a resume names the settings that have changed."""
+
+import json
+import shutil
+from pathlib import Path
+
+import pytest
+
+from demo_t2v.config import load
+from demo_t2v.training import config_changes
+from demo_t2v.training.config import AnyTrainConfig
+from demo_t2v.training.config_record import CONFIG_FILE, HISTORY_FILE, record_config
+from demo_t2v.training.distributed.deepspeed_config import apply_deepspeed_config
+from helpers import in_process
+from helpers.program import ROOT
+from helpers.stages import assert_same_weights
+
+CONFIG = {"task": "denoiser", "log_dir": "run", "base": "tiny", "num_steps": 8, "batch_size": 1}
+CONFIG |= {"lr": 0.001, "train_dataset.type": "folder", "train_dataset.folder": "clips"}
+RECORD = Path("run", CONFIG_FILE)
+HISTORY = Path("run", HISTORY_FILE)
+
+
+@pytest.fixture
+def start(tmp_path, monkeypatch, caplog):
+    """A function that records a start after `step` steps and returns its warnings."""
+    monkeypatch.chdir(tmp_path)
+    for name in ("clips", "other"):
+        Path(name).mkdir()
+        Path(name, "a.mp4").write_bytes(name.encode())
+
+    def start(step, *overrides, resume="auto", world=1):
+        requested = load(AnyTrainConfig, None, overrides, CONFIG)
+        config = apply_deepspeed_config(requested, world)
+        config.log_dir.mkdir(exist_ok=True)
+        caplog.clear()
+        record_config(config, requested, resume, step)
+        return caplog.messages
+
+    return start
+
+
+def read_history(key):
+    return {entry["step"]: entry["values"][key] for entry in json.loads(HISTORY.read_bytes())}
+
+
+def test_record_repeats_the_run_and_a_forgotten_override_is_named(tmp_path, flat_folder, caplog):
+    def train(*words):
+        done = in_process.run(tmp_path, "train", "--config", *words)
+        assert done.returncode == 0, done.stderr
+
+    config = {key: value for key, value in CONFIG.items() if "." not in key}
+    config |= {"base": str(flat_folder), "train_dataset": {"type": "sprites", "clips": 2}}
+    config |= {"num_frames": 2, "regularization_weight": 0, "tensorboard": None}
+    (tmp_path / "a.yaml").write_text(json.dumps(config), "utf-8")
+    train("a.yaml", "num_steps=1", "motion_lr=5e-5")
+    train(RECORD, "log_dir=again")
+    assert_same_weights(tmp_path / "run/final", tmp_path / "again/final")
+    train(RECORD, "num_steps=2")
+    assert "have changed" not in caplog.text
+    train("a.yaml", "num_steps=3")
+    assert "since step 2 was trained: motion_lr 5e-05 -> null. Continuing" in caplog.text
+    assert not [*tmp_path.glob("run/final/*.yaml")]
+
+
+def test_one_warning_names_all_changes_and_the_history_keeps_them(start):
+    changes = ("lr=0.025", "train_dataset.folder=other", "text_motion_weight=0", "num_steps=7")
+    start(0)
+    (warning,) = start(2, *changes)
+    assert 'num_steps 8 -> 7, lr 0.001 -> 0.025, train_dataset.folder "clips" -> "other"' in warning
+    assert "text_motion_weight 0.1 -> 0.0." in warning
+    assert not start(4, *changes)
+    assert read_history("lr") == {0: 0.001, 2: 0.025}
+    assert load(AnyTrainConfig, RECORD).lr == 0.025
+    assert not start(0, "lr=0.5", resume="none")
+    assert read_history("lr") == {0: 0.5}
+
+
+def test_settings_are_compared_with_those_of_the_checkpoint(start):
+    start(0)
+    assert start(2, "lr=0.5")
+    assert not start(2)  # no step was saved with the wrong value
+    (warning,) = start(2, "lr=0.5", "log_dir=fork", resume=Path("run/checkpoints/00000002"))
+    assert "lr 0.001 -> 0.5" in warning
+
+
+def test_fewer_ranks_and_an_edited_deepspeed_schedule_are_named(start):
+    def write(steps):
+        settings = {"train_micro_batch_size_per_gpu": 4, "gradient_accumulation_steps": 4}
+        settings["scheduler"] = {"type": "WarmupLR", "params": {"warmup_num_steps": steps}}
+        Path(f"{steps}.json").write_text(json.dumps(settings), "utf-8")
+        return f"deepspeed_config={steps}.json"
+
+    start(0, write(10), world=4)
+    (warning,) = start(2, write(20), world=3)
+    schedule = "deepspeed_config.scheduler.params.warmup_num_steps 10 -> 20"
+    assert f": batch_size 64 -> 48, {schedule}." in warning
+
+
+@pytest.mark.parametrize(("move", "limit"), [(shutil.copytree, 100), (shutil.move, 1)])
+def test_moved_folders_and_neutral_keys_give_no_warning(start, monkeypatch, move, limit):
+    monkeypatch.setattr(config_changes, "_MAX_LISTED_FILES", limit)
+    start(0, "latents=run/latents")
+    move("run", "moved")
+    move("clips", "videos")
+    moved = ("log_dir=moved", "latents=moved/latents", "base=elsewhere", "num_steps=20")
+    assert not start(2, *moved, "train_dataset.folder=videos", "num_workers=2", "keep_last=1")
+    assert start(4, *moved, "train_dataset.folder=other")
+
+
+def test_run_without_a_record_gets_one_unless_it_is_finished(start):
+    assert not start(8)
+    assert not RECORD.exists()
+    assert not start(2)
+    assert "num_workers" not in load(AnyTrainConfig, RECORD).model_fields_set
+
+
+@pytest.mark.parametrize("content", [b"", b"\xff\0", b"[1]", b'[{"step": 0}]'])
+@pytest.mark.parametrize("file", [RECORD, HISTORY])
+def test_corrupt_record_warns_once(start, file, content):
+    start(0)
+    file.write_bytes(content)
+    (warning,) = start(2)
+    assert str(file) in warning
+    assert not start(4)
+
+
+def test_unwritable_record_only_warns(start):
+    RECORD.mkdir(parents=True)
+    (warning,) = start(0)
+    assert "continues without recording" in warning
+
+
+def test_edited_record_is_kept_and_its_changes_are_named(start):
+    start(0)
+    edited = RECORD.read_bytes().replace(b"lr: 0.001", b"lr: 0.5  # mine")
+    RECORD.write_bytes(edited)
+    assert "lr 0.001 -> 0.5" in start(2, "lr=0.5")[0]
+    start(0, resume="none")
+    assert RECORD.read_bytes() == edited
+    assert load(AnyTrainConfig, RECORD.with_suffix(".2.yaml")).lr == 0.001
+
+
+def test_credentials_are_not_stored(start):
+    harmless = {"tokenizer": "clip", "max_tokens": 77, "caption_key": "txt", "author": "a@b.org"}
+    args = harmless | {"hf_token": "s3cr3t", "storage": {"key": "s3cr3t", "apiKey": ["s3cr3t"]}}
+    args["urls"] = ["https://me:s3cr3t@example.org/a", "https://example.org/a?b=1&sig=s3cr3t"]
+    dataset = f"train_dataset={json.dumps({'type': 'custom', 'class': 'a:B', 'args': args})}"
+    start(0, dataset)
+    assert b"s3cr3t" not in RECORD.read_bytes() + HISTORY.read_bytes()
+    assert harmless.items() <= load(AnyTrainConfig, RECORD).train_dataset.args.items()
+    assert not start(2, dataset.replace("s3cr3t", "renewed"))
+
+
+def test_records_of_all_shipped_configs_load_with_the_same_values(tmp_path, monkeypatch):
+    monkeypatch.chdir(ROOT)
+    files = [file for file in ROOT.glob("configs/**/*.yaml") if b"\ntask:" in file.read_bytes()]
+    assert len(files) > 10
+    for file in [*files, ROOT / "configs/t2v_train_deepspeed.yaml"]:
+        config = load(AnyTrainConfig, file, (), {"log_dir": tmp_path})
+        record_config(config, config, "auto", 0)
+        assert load(AnyTrainConfig, tmp_path / CONFIG_FILE).model_dump() == config.model_dump()
