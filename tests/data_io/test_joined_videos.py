@@ -23,7 +23,12 @@ def read_at(video, ticks):
 @pytest.mark.parametrize("overlap", [1, 1.5, 15])
 @pytest.mark.parametrize(
     ("kind", "container", "gap"),
-    [(B_FRAMES, "mp4", 1), (B_FRAMES, "mpegts", 1), (NO_B_FRAMES, "matroska", 0)],
+    [
+        (Kind("mp4", "mpeg4", encoder={"bf": "2"}), "mp4", 1),
+        (B_FRAMES, "mp4", 1),
+        (B_FRAMES, "mpegts", 1),
+        (NO_B_FRAMES, "matroska", 0),
+    ],
 )
 def test_seeking_gives_the_frames_of_a_full_decode(tmp_path, kind, container, gap, overlap):
     file = remux(write_kind(tmp_path / "video", kind), container, join(2, overlap, gap))

@@ -322,9 +322,9 @@ class VideoReader:
 
     def _find_overlaps(self, times: list[int], keyframes: list[bool]) -> Overlaps | None:
         """Return the overlaps among all of the file's timestamps, if they need and allow repair."""
+        if self._container.format.name == "avi":  # its timestamps are FFmpeg's guesses
+            return None
         is_reordered = self._decoder.has_b_frames
-        if self._container.format.name == "avi" or (is_reordered and self._decoder.name == "mpeg4"):
-            return None  # these timestamps may be FFmpeg's guesses
         overlaps = find_few_overlaps(sort_each_gop(times, keyframes) if is_reordered else times)
         if overlaps and (overlaps.longest or self._are_unusable(times, keyframes)):
             return overlaps
