@@ -25,6 +25,7 @@ if TYPE_CHECKING:
 
 LONG_FILES = ("test_released.py", "test_web_page.py")
 """Files that take long even without their `slow` tests."""
+FEW_CAPTIONS = ("demo_t2v.training.tasks.clip.SYNTHETIC_TOKENIZER_SAMPLES", 200)
 
 # Disable deadlines, because no test depends on how long an example takes.
 hypothesis.settings.register_profile("fixed", derandomize=True, deadline=None)
@@ -152,6 +153,14 @@ def small_chunks() -> Iterator[None]:
         yield
 
 
+@pytest.fixture(scope="module")
+def few_captions() -> Iterator[None]:
+    """Train tokenizers on fewer captions, since generating all 4,000 takes seconds."""
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(*FEW_CAPTIONS)
+        yield
+
+
 @pytest.fixture(scope="session")
 def world(tmp_path_factory: pytest.TempPathFactory) -> Path:
     """A folder with the models and data used by `helpers.datasets`."""
@@ -170,6 +179,7 @@ def stages(tmp_path_factory: pytest.TempPathFactory) -> Path:
     base = f"base={folder}/base/final"
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(chunks, "CHUNK_SIZE", 5)
+        patch.setattr(*FEW_CAPTIONS)
         run(load(folder, AUTOENCODER, "autoencoder"))
         run(load(folder, CLIP, "clip"))
         run(load(folder, DENOISER, "base"))

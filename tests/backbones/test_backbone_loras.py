@@ -204,6 +204,7 @@ def test_extracted_lora_with_differences_equals_diffusers(
 
 
 @pytest.mark.parametrize("fp8", [False, True])
+@pytest.mark.filterwarnings("ignore:Already found a `peft_config`")  # from diffusers' loader
 def test_four_step_recipe_equals_diffusers(root: Path, fp8: bool) -> None:
     """One LoRA per expert and one for both. With fp8, the LoRAs themselves keep their precision."""
     files = [str(root / f"{name}.safetensors") for name in ("high", "low", "style")]

@@ -32,7 +32,6 @@ from demo_t2v.loaders.model_folder import BUILT_IN
 from demo_t2v.model_zoo.resolve import resolve
 from demo_t2v.pipeline import DemoPipeline
 from demo_t2v.synthetic.dataset import find_model_dataset
-from demo_t2v.training.tasks.autoencoder import render_single_frame_clips
 from helpers import in_process
 from helpers.program import COMMAND, ENVIRONMENT, ROOT, TIMEOUT, assert_one_line
 from helpers.systems import needs_posix
@@ -96,7 +95,17 @@ def stored(tmp_path: Path, request: pytest.FixtureRequest) -> Path:
 
 
 def versions(*names: str) -> pytest.MarkDecorator:
-    return pytest.mark.parametrize("stored", names, indirect=True)
+    """Run a test on the data of each version. Versions 0.1 to 0.5 are marked `slow`."""
+    marked = [pytest.param(name, marks=[pytest.mark.slow] * (name in VERSIONS)) for name in names]
+    return pytest.mark.parametrize("stored", marked, indirect=True)
+
+
+@versions(*[*PROGRAMS][-2:])
+@pytest.mark.parametrize("name", ["stored_checkpoint", "stored_outputs"])
+def test_data_of_the_latest_releases_opens(stored: Path, name: str, monkeypatch) -> None:
+    file = shutil.copy(RELEASED / stored.parent.name / "old_programs.py", stored.parent)
+    monkeypatch.chdir(ROOT)
+    runpy.run_path(str(file))[name]()  # asserts the release's losses or frames
 
 
 @versions(*VERSIONS)
@@ -255,11 +264,8 @@ def test_models_load_in_python(stored: Path) -> None:
     assert made.returncode == 0, made.stderr
 
 
-@pytest.mark.parametrize(
-    "stored",
-    [*VERSIONS[:2], *(pytest.param(name, marks=pytest.mark.slow) for name in [*PROGRAMS][2:])],
-    indirect=True,
-)
+@pytest.mark.slow
+@versions(*PROGRAMS)
 def test_old_programs_run(stored: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """From version 0.3 on, each version's programs take one to four minutes."""
     file = shutil.copy(RELEASED / stored.parent.name / "old_programs.py", stored.parent)
@@ -402,13 +408,7 @@ def test_toys_score_and_video_metrics_are_read(stored: Path) -> None:
 
 
 @versions("82e2f43")
-def test_text_encoder_config_trains_with_the_same_losses(
-    stored: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    # Importing `helpers.stages` makes the tokenizer train on fewer captions than the release used.
-    monkeypatch.setattr(
-        "demo_t2v.training.tasks.clip.render_single_frame_clips", render_single_frame_clips
-    )
+def test_text_encoder_config_trains_with_the_same_losses(stored: Path) -> None:
     done = in_process.run(stored, "train", "--config", "text.yaml")
     assert done.returncode == 0, done.stderr
     log = (stored / "runs/text/metrics.jsonl").read_text("utf-8").splitlines()

@@ -14,14 +14,9 @@ from safetensors.torch import load_file
 from demo_t2v import config as configs
 from demo_t2v.training.config import AnyTrainConfig
 from demo_t2v.training.data.feature_cache import prepare_feature_cache
-from demo_t2v.training.tasks import clip, make_task
-from demo_t2v.training.tasks.autoencoder import render_single_frame_clips
+from demo_t2v.training.tasks import make_task
 from demo_t2v.training.trainer import train
 
-clip.render_single_frame_clips = lambda world, seed, numbers, side: render_single_frame_clips(
-    world, seed, numbers[:200], side
-)
-"""Train the tokenizer on fewer captions, since generating all 4,000 takes seconds."""
 SHARED = {"resolution": 32, "num_frames": 4, "log_interval": 1, "save_ckp_interval": 100}
 SHARED |= {"warmup_steps": 1, "threads": 1}
 AUTOENCODER = {

@@ -29,6 +29,8 @@ from helpers import in_process
 from helpers.systems import needs_symlinks, not_under_wine
 from helpers.tiny_video_models import wan_components
 
+# The servers pass `torch_dtype`, so these tests do too.
+pytestmark = pytest.mark.filterwarnings("ignore:`torch_dtype` is deprecated")
 PROMPT, MOTION = "a frog in the sky", [[0, "a frog falls"], [2, "a frog moves up"]]
 
 

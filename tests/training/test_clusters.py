@@ -50,7 +50,10 @@ def test_workers_deliver_batches_without_shared_memory(monkeypatch, free):
 @pytest.mark.filterwarnings("ignore::pytest.PytestUnraisableExceptionWarning")
 def test_batches_are_loaded_in_a_thread_if_workers_cannot_start(monkeypatch, caplog):
     warn_once.cache_clear()
-    fail = Mock(side_effect=OSError(errno.ENOSPC, "No space left on device"))
+
+    def fail(*_, **__):  # a stored error would keep the loader alive until a later test
+        raise OSError(errno.ENOSPC, "No space left on device")
+
     monkeypatch.setattr("multiprocessing.synchronize.SemLock.__init__", fail)
     assert list(map_in_workers(sum, iter([range(3), range(4)]), 1)) == [3, 6]
     assert "--shm-size" in caplog.text

@@ -32,7 +32,7 @@ from helpers.golden import DATA, recorded, relative_error, weight
 from helpers.program import ROOT
 from helpers.systems import needs_deepspeed
 
-pytestmark = [needs_deepspeed, pytest.mark.slow]
+pytestmark = needs_deepspeed
 
 GOLDEN = recorded("training.safetensors")
 with safe_open(DATA / "training.safetensors", "pt") as opened:
@@ -172,6 +172,7 @@ def test_losses_gradients_and_exported_weights_match(folder):
         assert relative_error(update, GOLDEN[f"update.{group}"]) < 2e-2
 
 
+@pytest.mark.slow
 def test_documented_overrides_undo_the_two_main_differences(folder):
     """In the official code, the attention maps are detached and all weights share one rate."""
     manual = (ROOT / "docs/official.md").read_text("utf-8")

@@ -47,7 +47,7 @@ from helpers.systems import needs_fork
 from helpers.tiny_task import TinyTask, run
 from helpers.tiny_training import checkpointed
 
-pytestmark = pytest.mark.usefixtures("small_chunks")
+pytestmark = pytest.mark.usefixtures("small_chunks", "few_captions")
 
 
 def assert_same(ours: Any, theirs: Any) -> None:

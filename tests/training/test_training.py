@@ -42,7 +42,7 @@ from helpers.stages import (
     weights,
 )
 
-pytestmark = pytest.mark.usefixtures("small_chunks")
+pytestmark = pytest.mark.usefixtures("small_chunks", "few_captions")
 STAGES = {"autoencoder": AUTOENCODER, "clip": CLIP, "base": DENOISER, "demo": DENOISER}
 
 

@@ -32,6 +32,7 @@ from demo_t2v.training.task import SimpleTask
 from demo_t2v.training.tasks.autoencoder import render_single_frame_clips, stack_clip_frames
 from demo_t2v.training.tasks.pretrained import load_encoder
 
+SYNTHETIC_TOKENIZER_SAMPLES: Final = 4000
 TOKENIZER_SAMPLES: Final = 1000
 """Number of captioned samples from `train_dataset` that are used to train a new tokenizer."""
 
@@ -168,7 +169,8 @@ def build_tokenizer(
     is None.
     """
     if samples is None:
-        clips = render_single_frame_clips(config.world, config.seed, range(4000), 8)
+        numbers = range(SYNTHETIC_TOKENIZER_SAMPLES)
+        clips = render_single_frame_clips(config.world, config.seed, numbers, 8)
         captions = [clip.caption for clip in clips]
     else:
         drawn = map(samples.sample, range(TOKENIZER_SAMPLES))
