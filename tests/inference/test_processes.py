@@ -13,6 +13,7 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from pathlib import Path
 from typing import Any
+from unittest.mock import MagicMock
 
 import numpy as np
 import pytest
@@ -24,7 +25,8 @@ from demo_t2v.config import load as load_config
 from demo_t2v.core.atomic_io import hash_path
 from demo_t2v.core.devices import use_device
 from demo_t2v.inference.backends.processes import Coordinator
-from demo_t2v.inference.backends.ray_data import make_paths_absolute
+from demo_t2v.inference.backends.ray_data import _run_actor_pool, make_paths_absolute
+from demo_t2v.inference.jobs import make_jobs
 from demo_t2v.inference.manifest import MANIFEST
 from demo_t2v.training.config import AnyTrainConfig, adapt_config_to_device
 from helpers import in_process
@@ -412,3 +414,26 @@ def test_launched_training_without_a_gpu(
         "No GPU found. Training on the CPU.",
         "Training on the CPU in float32 instead of float16.",
     ]
+
+
+@needs_launcher
+@pytest.mark.slow
+def test_single_batch_is_split_and_resumes_in_one_process(workdir: Path) -> None:
+    words = generate_args("split", "--batch-size", "16", "--json")
+    (done,) = launch([*TORCHRUN, *words], folders=[workdir])
+    assert done.stderr.count("batch size of 6 instead of 16") == 1, done.stderr
+    (workdir / "split" / min(hashes(workdir / "split"))).unlink()
+    report = json.loads(in_process.run(workdir, *words).stdout)
+    assert (report["skipped"], len(report["videos"])) == (11, 1)
+
+
+@pytest.mark.parametrize(("device", "expected"), [("auto", (4, 1, 7)), ("cpu", (2, 0, 16))])
+def test_ray_gives_each_gpu_an_actor_and_a_batch(device: str, expected: tuple[int, ...]) -> None:
+    ray = MagicMock()
+    ray.cluster_resources.return_value = {"GPU": 4, "CPU": 32}
+    ray.data.ActorPoolStrategy = lambda size: size
+    config = InferenceConfig(batch_size=16, device=device, out="memory://videos")
+    list(_run_actor_pool(ray, MagicMock(), make_jobs([("1", "a car")], 25, 0), config))
+    options = ray.data.from_items().map_batches.call_args.kwargs
+    batch_size = options["fn_constructor_args"][1].batch_size
+    assert (options["compute"], options["num_gpus"], batch_size) == expected

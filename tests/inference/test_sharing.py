@@ -11,7 +11,7 @@ from torch.distributed import PrefixStore, TCPStore
 
 from demo_t2v.core.errors import UserError
 from demo_t2v.inference.backends.processes import Coordinator, LostProcessError, ProgressCounts
-from demo_t2v.inference.jobs import make_jobs
+from demo_t2v.inference.jobs import fit_batch_size, make_jobs
 from demo_t2v.inference.outputs import OutputFolder
 from helpers.systems import needs_launcher
 
@@ -140,3 +140,21 @@ def test_waiting_for_a_lost_process_times_out(group: Group) -> None:
         member.finish()
     with pytest.raises(LostProcessError, match="1 of 3 processes, which made no progress for 0 s"):
         replace(group[0], timeout=0.1).wait(lambda: None)
+
+
+@pytest.mark.parametrize(
+    ("videos", "processes", "expected"),
+    [
+        (25, 1, 16),
+        (25, 2, 16),
+        (49, 4, 16),
+        (25, 4, 7),
+        (25, 8, 3),
+        (9, 4, 2),
+        (3, 4, 1),
+        (1, 4, 16),
+    ],
+)
+def test_batches_shrink_only_for_idle_processes(videos: int, processes: int, expected: int) -> None:
+    jobs = make_jobs([("1", "a car")], repeat=videos, seed=0)
+    assert fit_batch_size(jobs, 16, processes) == expected

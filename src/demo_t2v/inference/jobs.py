@@ -5,6 +5,7 @@ from __future__ import annotations
 import hashlib
 import json
 import logging
+import math
 import re
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import asdict, dataclass, replace
@@ -147,6 +148,18 @@ def batch_by_resolution(jobs: Sequence[Job], size: int) -> list[Sequence[Job]]:
     """
     groups = groupby(jobs, lambda job: (job.size, job.image is None))
     return [batch for _, group in groups for batch in split_batches([*group], size)]
+
+
+def fit_batch_size(jobs: Sequence[Job], size: int, processes: int) -> int:
+    """Return `size`, or a smaller batch size if a process would otherwise get no batch."""
+    while len(batch_by_resolution(jobs, size)) < min(processes, len(jobs)):
+        size = min(size - 1, math.ceil(len(jobs) / processes))
+    return size
+
+
+def describe_batch_size(size: int, requested: int) -> str:
+    """Return the message for a batch size that `fit_batch_size` has reduced."""
+    return f"Using a batch size of {size} instead of {requested} to keep more processes busy."
 
 
 class PromptRow(tuple[str, ...]):

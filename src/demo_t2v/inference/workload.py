@@ -33,7 +33,9 @@ from demo_t2v.inference.jobs import (
     JobFailure,
     Outcome,
     batch_by_resolution,
+    describe_batch_size,
     describe_job,
+    fit_batch_size,
 )
 from demo_t2v.inference.legacy_ids import restore_float_ids
 from demo_t2v.inference.outputs import OutputFolder
@@ -211,7 +213,8 @@ class Workload:
                 def finish(result: GeneratedVideo | JobFailure) -> None:
                     self._record_outcome(observer, *runner.write(result, folder))
 
-                runner.run(self._iter_batches(runner), finish, partial(self._add_steps, observer))
+                batches = self._iter_batches(runner, observer)
+                runner.run(batches, finish, partial(self._add_steps, observer))
         except BaseException:
             if get_world_size() == 1:  # other processes may still be writing
                 for path in self.new_folders:
@@ -282,9 +285,15 @@ class Workload:
         runner.pipeline.to(resolve_device(self.config.device, self.config.dtype)[0])
         return replace(runner, max_pending=0, lockstep=True) if sharded else runner
 
-    def _iter_batches(self, runner: Runner) -> Iterator[Sequence[Job]]:
+    def _iter_batches(
+        self, runner: Runner, observer: GenerationObserver
+    ) -> Iterator[Sequence[Job]]:
         """Yield the batches assigned to this process."""
-        batches = batch_by_resolution(self.missing, self.config.batch_size)
+        requested = self.config.batch_size
+        size = fit_batch_size(self.missing, requested, self.coordinator.world)
+        if size < requested and self.coordinator.is_main:
+            observer.message(describe_batch_size(size, requested))
+        batches = batch_by_resolution(self.missing, size)
         for number in self.coordinator.iter_assigned_batches(len(batches), runner.lockstep):
             if number is None:  # the other processes need this rank's shard of the model
                 runner.denoise(batches[0])

@@ -21,9 +21,16 @@ from demo_t2v.config import ConfigError, InferenceConfig
 from demo_t2v.core.errors import UserError
 from demo_t2v.core.extras import get_install_command
 from demo_t2v.core.launch import get_world_size
+from demo_t2v.core.messages import warn_once
 from demo_t2v.inference.backends.processes import create_marker_file
 from demo_t2v.inference.folders import open_folder
-from demo_t2v.inference.jobs import Job, Outcome, batch_by_resolution
+from demo_t2v.inference.jobs import (
+    Job,
+    Outcome,
+    batch_by_resolution,
+    describe_batch_size,
+    fit_batch_size,
+)
 from demo_t2v.inference.outputs import OutputFolder
 from demo_t2v.inference.runner import Runner
 from demo_t2v.loaders.model_folder import BUILT_IN
@@ -118,11 +125,15 @@ def _run_actor_pool(
     context = ray.data.DataContext.get_current()
     context.enable_progress_bars = False
     logging.getLogger("ray.data").setLevel(logging.ERROR)
-    batches = len(batch_by_resolution(jobs, config.batch_size))
     resources = ray.cluster_resources()
     gpus = int(resources.get("GPU", 0)) if config.device != "cpu" else 0
     if not gpus and config.device == "auto":  # run the actors on CPUs
         config = config.model_copy(update={"device": "cpu"})
+    size = fit_batch_size(jobs, config.batch_size, min(config.workers or gpus, gpus))
+    if size < config.batch_size:
+        warn_once(describe_batch_size(size, config.batch_size))
+        config = config.model_copy(update={"batch_size": size})
+    batches = len(batch_by_resolution(jobs, size))
     workers = min(config.workers or gpus or int(resources.get("CPU", 1)), batches)
     rows = ray.data.from_items(
         [{"batch": index} for index in range(batches)], override_num_blocks=batches
