@@ -17,14 +17,11 @@ from collections.abc import Sequence
 from itertools import takewhile
 from pathlib import Path
 
-import torch
-
-from demo_t2v.cli.terminal import handle_cli_errors
+from demo_t2v.cli.terminal import handle_cli_errors, protect_standard_streams
 from demo_t2v.config import InferenceConfig, load
+from demo_t2v.core.deepspeed_launcher import run_deepspeed
 from demo_t2v.core.errors import UserError
-from demo_t2v.inference.prompt_files import read_prompts
-from demo_t2v.model_zoo.resolve import resolve_for_config
-from demo_t2v.training.config import AnyTrainConfig
+from demo_t2v.core.signals import stop_on_signals
 
 COMMANDS = ("generate", "train")
 KEEPS_CONFIG = re.compile(r"((--json|--device[ =]\S+)( |$))*")
@@ -93,6 +90,11 @@ def with_free_port(options: Sequence[str]) -> list[str]:
 
 def check(command: str, *args: str) -> None:
     """Validate `command --config FILE [KEY=VALUE]...`, raising UserError if it would fail."""
+    # These imports take seconds, so they run after the signal handlers are installed.
+    from demo_t2v.inference.prompt_files import read_prompts
+    from demo_t2v.model_zoo.resolve import resolve_for_config
+    from demo_t2v.training.config import AnyTrainConfig
+
     others, overrides, resume = extract_overrides(args)
     if len(others) != 2 or others[0] not in ("--config", "--cfg"):
         return  # other arguments are validated by the launched processes
@@ -117,19 +119,18 @@ def check(command: str, *args: str) -> None:
 def main() -> None:
     """Validate the command and launch the processes."""
     options, args = split(sys.argv[1:])
-    with handle_cli_errors():
+    with handle_cli_errors(), stop_on_signals():
         check_launcher(options)
         check(*args)
-        from deepspeed.launcher import runner  # logs on import
-
+        program = ["--no_local_rank", "--module", "demo_t2v", *args]
         try:
-            runner.main(
-                [*with_free_port(options), "--no_local_rank", "--module", "demo_t2v", *args]
-            )
-        except (AssertionError, RuntimeError, ValueError) as error:  # such as a nonexistent GPU
-            gpu_count = f"GPUs on this machine: {torch.cuda.device_count()}"
-            raise UserError(f"deepspeed {' '.join(options)}: {error} ({gpu_count})") from None
+            code = run_deepspeed([*with_free_port(options), *program])
+        except UserError as error:  # such as a nonexistent GPU
+            raise UserError(f"{' '.join(['deepspeed', *options])}: {error}") from None
+    if code:
+        sys.exit(code)
 
 
 if __name__ == "__main__":
+    protect_standard_streams()  # the terminal may close before the run has stopped
     main()

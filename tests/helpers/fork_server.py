@@ -61,6 +61,7 @@ def run(folder: Path, owner: str, args: list[str]) -> NoReturn:
         program = int.from_bytes(server.recv(LENGTH))
         for kind in (signal.SIGINT, signal.SIGTERM, signal.SIGHUP):
             signal.signal(kind, lambda number, _: os.kill(program, number))
+        signal.pthread_sigmask(signal.SIG_SETMASK, ())  # a launcher may have blocked them
         status = int.from_bytes(server.recv(LENGTH))
     if os.WIFSIGNALED(status):
         if os.WTERMSIG(status) != signal.SIGKILL:

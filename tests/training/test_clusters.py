@@ -4,6 +4,7 @@ import errno
 import os
 import shutil
 import subprocess
+import weakref
 from contextlib import ExitStack
 from types import SimpleNamespace
 from unittest.mock import Mock
@@ -24,11 +25,21 @@ from demo_t2v.training.distributed import engines
 from helpers import in_process
 from helpers.datasets import LATENTS, configure
 from helpers.processes import started
-from helpers.program import COMMAND, ENVIRONMENT, ON_GPU, TIMEOUT, assert_one_line, free_port, run
+from helpers.program import (
+    COMMAND,
+    ENVIRONMENT,
+    ON_GPU,
+    PYTHON,
+    TIMEOUT,
+    assert_one_line,
+    free_port,
+    run,
+)
 from helpers.stages import AUTOENCODER, load, metrics, weights
 from helpers.stages import run as train
 from helpers.systems import needs_fork, needs_launcher
-from helpers.tiny_training import config, zero
+from helpers.tiny_task import TinyTask
+from helpers.tiny_training import TORCHRUN, config, zero
 
 
 def set_free_space(monkeypatch, free):
@@ -183,3 +194,49 @@ def test_device_index_is_refused_if_the_rank_selects_the_gpu(tmp_path, monkeypat
         monkeypatch.setenv(name, value)
     done = in_process.run(tmp_path, "train", "--config", "x", "--device", "cuda:1")
     assert_one_line(done, 2, "all processes on one device")
+
+
+@needs_launcher
+@pytest.mark.slow
+def test_ranks_that_find_different_checkpoints_do_not_train(tmp_path):
+    settings = load(tmp_path, AUTOENCODER | {"save_ckp_interval": 1}, "run", "num_steps=2")
+    train(settings)
+    before = sorted(settings.log_dir.glob("checkpoints/*"))
+    program = """if True:
+        import os
+        from demo_t2v.cli import main
+        from demo_t2v.training import checkpointing
+        if os.environ["RANK"] == "1":
+            checkpointing.find_damage = lambda file: "Stale" * file.match("00000002/*")
+        main()
+    """
+    (tmp_path / "stale.py").write_text(program)
+    done = run(tmp_path, free_port(), "stale.py", "train", "--config", "run.yaml", command=TORCHRUN)
+    assert "rank 0 found step 2, but rank 1 found step 1" in done.stderr
+    assert sorted(settings.log_dir.glob("checkpoints/*")) == before
+    assert len(metrics(settings.log_dir)) == 2
+
+
+def test_skipped_backward_pass_frees_the_activations(tmp_path, monkeypatch):
+    """The DeepSpeed engine skips the backward pass of a loss that is not finite."""
+    settings = config(tmp_path)
+    engine = engines.make_engine(TinyTask(settings), settings)
+    engine.wrap()
+    losses = []
+    monkeypatch.setattr(engine, "backward", lambda loss: losses.append(weakref.ref(loss)))
+    steps = engine.accumulate_gradients([(engine.task.batch(range(2)), True)])
+    next(steps)
+    assert losses[0]() is None
+
+
+@needs_fork
+@pytest.mark.slow
+def test_program_exits_while_it_holds_a_stuck_worker(tmp_path):
+    program = """if True:
+        import time
+        from demo_t2v.training.data.workers import map_in_workers
+        results = map_in_workers(time.sleep, iter([0, 10_000]), 1)
+        next(results)
+    """
+    done = run(tmp_path, "-c", program, command=(PYTHON,))
+    assert (done.returncode, done.stderr) == (0, "")

@@ -4,6 +4,7 @@ import json
 import os
 import re
 import shlex
+import signal
 import subprocess
 import sys
 import weakref
@@ -213,3 +214,15 @@ def test_program_survives_a_closed_terminal(tmp_path: Path) -> None:
         os.close(terminal)
         process.communicate("\n", timeout=TIMEOUT)
     assert process.returncode == 0
+
+
+@needs_posix("signals")
+def test_signal_is_not_lost_when_the_caller_closes_the_run(tmp_path: Path) -> None:
+    """A time budget closes a run to change its schedule, and would otherwise start the next one."""
+    run_config = config(tmp_path)
+    records = train(TinyTask(run_config), run_config)
+    next(records)
+    signal.raise_signal(signal.SIGUSR1)
+    with pytest.raises(TrainingStopped, match="SIGUSR1: Training stopped after step 1"):
+        records.close()
+    assert saved(run_config) == ["00000001"]

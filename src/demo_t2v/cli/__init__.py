@@ -1,7 +1,7 @@
 """The `demo-t2v` command-line interface.
 
-The exit code is 2 for invalid input, 1 for other failures, 130 after Ctrl-C, and 143 if SIGTERM
-stops a training run. In each case, a one-line message is printed to stderr.
+The exit code is 2 for invalid input, 1 for other failures, 130 after Ctrl-C, and 128 plus the
+signal number after another signal. In each case, a one-line message is printed to stderr.
 """
 
 from __future__ import annotations
@@ -32,9 +32,10 @@ from demo_t2v.cli.terminal import (
 )
 from demo_t2v.config.inference import get_flag, get_inference_options
 from demo_t2v.core.errors import UserError
-from demo_t2v.core.launch import exit_process
+from demo_t2v.core.launch import exit_process, is_distributed_launch
 from demo_t2v.core.messages import quote_value
 from demo_t2v.core.shell import expand_arguments
+from demo_t2v.core.signals import StopSignal, stop_on_signals
 
 
 class LazyCommands(Mapping[str, Any]):
@@ -204,10 +205,21 @@ def main() -> None:
     if events:
         context = convert_stderr_to_json()
     try:
-        with context:
+        with context, _handle_signals(sys.argv[1:2]):
             app(args=expand_arguments(sys.argv[1:]), prog_name="demo-t2v")
+    except StopSignal as stop:  # before or after the command
+        exit_process(128 + stop.signum)
     except SystemExit as system_exit:
         exit_process(int(system_exit.code or 0))
+
+
+def _handle_signals(command: list[str]) -> AbstractContextManager[None]:
+    """Return `stop_on_signals` for training runs and for the processes of a launcher."""
+    if command in (["train"], ["learn-motion"]):
+        return stop_on_signals()
+    if command == ["generate"] and is_distributed_launch():
+        return stop_on_signals(timeout=30)  # a denoised batch may still have to be decoded
+    return nullcontext()
 
 
 def escape_unencodable_output() -> None:

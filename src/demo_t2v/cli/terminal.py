@@ -26,6 +26,7 @@ from demo_t2v.core.errors import CommandStopped, UserError
 from demo_t2v.core.launch import get_rank
 from demo_t2v.core.messages import escape_control_characters
 from demo_t2v.core.operating_system import is_closed_stdout_error
+from demo_t2v.core.signals import StopSignal
 
 ERROR_PREFIX: Final = "demo-t2v: "
 _MAX_SIMILAR_WARNINGS: Final = 3
@@ -220,6 +221,8 @@ def handle_cli_errors() -> Iterator[None]:
         return
     except (typer.Exit, BrokenPipeError):  # Typer exits silently on a closed pipe
         raise
+    except StopSignal as stop:
+        line, code = "stopped" if get_rank() == 0 else "", 128 + stop.signum
     except KeyboardInterrupt:
         line, code = "stopped", 130
     except _UsageError as error:

@@ -68,10 +68,22 @@ def set_default_environment() -> None:
     if not is_distributed_launch():
         os.environ.pop("WORLD_SIZE", None)
     if get_world_size() == 1 and "MASTER_PORT" not in os.environ:
-        with socket.create_server(("127.0.0.1", 0)) as server:
-            os.environ["MASTER_PORT"] = str(server.getsockname()[1])
+        os.environ["MASTER_PORT"] = str(_find_free_port())
     for name, value in _SINGLE_PROCESS.items():
         os.environ.setdefault(name, value)
+
+
+def make_rank_environments(count: int) -> list[dict[str, str]]:
+    """Return the environment of each rank, for a run with `count` processes on this machine."""
+    shared = {"OMP_NUM_THREADS": "1", **os.environ, **_SINGLE_PROCESS}
+    shared |= {"WORLD_SIZE": str(count), "LOCAL_WORLD_SIZE": str(count)}
+    shared["MASTER_PORT"] = str(_find_free_port())
+    return [shared | {"RANK": str(rank), "LOCAL_RANK": str(rank)} for rank in range(count)]
+
+
+def _find_free_port() -> int:
+    with socket.create_server(("127.0.0.1", 0)) as server:
+        return int(server.getsockname()[1])
 
 
 def exit_process(code: int) -> NoReturn:

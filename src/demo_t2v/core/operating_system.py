@@ -9,6 +9,7 @@ import ctypes
 import errno
 import os
 import re
+import select
 import signal
 import stat
 import sys
@@ -56,6 +57,7 @@ _FORBIDDEN_CHARACTER: Final = re.compile(r'[<>:"|?*\0-\x1f]')
 _IN_USE_ERRORS: Final = (5, 32, 33, 1224)
 """Windows error codes for a file that is open or mapped. Code 5 can also mean missing rights."""
 _RETRY_DELAYS: Final = (0.01, 0.05, 0.2, 0.5)
+_PR_SET_PDEATHSIG: Final = 1
 
 T = TypeVar("T")
 
@@ -186,3 +188,44 @@ def leave_process_group() -> None:
     """Stop a forked process from receiving the signals that are sent to its parent's group."""
     if sys.platform != "win32":
         os.setpgid(0, 0)
+
+
+@contextmanager
+def block_shutdown_signals() -> Iterator[None]:
+    """Hold back `SHUTDOWN_SIGNALS` from the processes started in the block, until they unblock."""
+    if sys.platform == "win32":
+        yield
+    else:
+        previous_mask = signal.pthread_sigmask(signal.SIG_BLOCK, SHUTDOWN_SIGNALS)
+        try:
+            yield
+        finally:
+            signal.pthread_sigmask(signal.SIG_SETMASK, previous_mask)
+
+
+def unblock_shutdown_signals() -> None:
+    """Receive the signals that the parent process held back with `block_shutdown_signals`."""
+    if sys.platform != "win32":
+        signal.pthread_sigmask(signal.SIG_UNBLOCK, SHUTDOWN_SIGNALS)
+
+
+def call_after_fork(function: Callable[[], None]) -> None:
+    """Call `function` in each process that is forked from this one."""
+    if sys.platform != "win32":
+        os.register_at_fork(after_in_child=function)
+
+
+def exit_with_parent() -> None:
+    """On Linux, have this process killed when the thread that forked it ends."""
+    if sys.platform == "linux":
+        ctypes.CDLL(None).prctl(_PR_SET_PDEATHSIG, ctypes.c_ulong(signal.SIGKILL))
+
+
+def is_stdout_disconnected() -> bool:
+    """Return True if stdout has lost its reader, as it does when an SSH connection closes."""
+    events: list[tuple[int, int]] = []
+    if sys.platform != "win32":
+        poller = select.poll()
+        poller.register(1, select.POLLERR | select.POLLHUP)
+        events = poller.poll(0)
+    return bool(events)

@@ -3,18 +3,19 @@
 from __future__ import annotations
 
 import signal
-import threading
 from collections.abc import Iterator, Mapping
+from contextlib import ExitStack
 from pathlib import Path
 from traceback import clear_frames
-from types import FrameType
 from typing import Any, Self
 
 from demo_t2v.core.checkpoint_layout import (
     parse_step,
 )
 from demo_t2v.core.launch import SHUTDOWN_SIGNALS
+from demo_t2v.core.signals import StopRequest, watch_signals
 from demo_t2v.training.checkpointing import CheckpointManager, Resume, TrainState
+from demo_t2v.training.data.prefetch import DataStalledError
 from demo_t2v.training.distributed.base import Engine
 from demo_t2v.training.metrics_file import read_records
 
@@ -24,9 +25,8 @@ class ShutdownHandler:
 
     Training stops after a signal or an error, or when the caller stops consuming log records.
 
-    This class catches the signals in `SHUTDOWN_SIGNALS`. A second SIGINT is passed to the
-    previously installed signal handler. Repeated SIGTERMs are ignored, even during shutdown,
-    because launchers forward SIGTERM to processes that have already received it.
+    This class defers the signals in `SHUTDOWN_SIGNALS` until a step ends. The CLI stops at once
+    during the first step, because there is nothing to save yet.
     """
 
     def __init__(self, engine: Engine) -> None:
@@ -42,25 +42,22 @@ class ShutdownHandler:
         """True if any rank had an error, in which case the current step is discarded."""
         self._engine = engine
         self._batch: Any = None
-        self._received: set[int] = set()
-        self._previous: dict[int, Any] = {}
+        self._request = StopRequest()
+        self._handlers = ExitStack()
 
     def __enter__(self) -> Self:
-        if threading.current_thread() is threading.main_thread():
-            for signum in SHUTDOWN_SIGNALS:
-                if signal.getsignal(signum) is not signal.SIG_IGN:
-                    self._previous[signum] = signal.signal(signum, self._handle_signal)
+        self._request = self._handlers.enter_context(watch_signals())
         return self
 
     def __exit__(self, *_: object) -> None:
-        for signum, handler in self._previous.items():
-            ending = signum == signal.SIGTERM and signum in self._received
-            signal.signal(signum, signal.SIG_IGN if ending else handler)
+        self._handlers.close()
+        self.signal = self.signal or self._request.signum
+        if isinstance(self.error, DataStalledError):  # report the signal instead
+            self.error = None
 
-    def _handle_signal(self, signum: int, _: FrameType | None) -> None:
-        self._received.add(signum)
-        if signum == signal.SIGINT:
-            signal.signal(signum, self._previous[signum])
+    def is_signaled(self) -> bool:
+        """Return True if this rank has received a signal, or has learned of one."""
+        return bool(self._request.signum)
 
     def iter_micro_batches(self, step: Iterator[tuple[Any, bool]]) -> Iterator[tuple[Any, bool]]:
         """Yield `(micro_batch, is_last)` for one step, deferring data errors.
@@ -97,7 +94,8 @@ class ShutdownHandler:
 
         Call this once per step, so that a signal stops the run after the step in which it arrives.
         """
-        flags = [float(signum in self._received) for signum in SHUTDOWN_SIGNALS]
+        self._request.is_deferred = True
+        flags = [float(signum == self._request.signum) for signum in SHUTDOWN_SIGNALS]
         means = self._engine.mean_across_ranks(
             *figures.values(), *flags, float(self.error is not None)
         )
@@ -105,6 +103,7 @@ class ShutdownHandler:
         for signum, fraction in zip(SHUTDOWN_SIGNALS, signals, strict=True):
             if fraction > 0:
                 self.signal = signum
+                self._request.signum = signum
         self.failed = failed > 0
         self.agreed = self.failed or self.signal > 0
         return dict(zip(figures, means, strict=False))

@@ -29,6 +29,7 @@ from demo_t2v.training.checkpointing import (
     Resume,
     TrainState,
     check_resumable,
+    check_same_checkpoint,
     read_state,
     read_weights,
     restore_training_state,
@@ -81,7 +82,7 @@ def train(
         averaged over the steps since the previous record.
 
     Raises:
-        TrainingStopped: On SIGTERM or SIGINT, or if too many steps have a non-finite loss or
+        TrainingStopped: On a signal such as SIGTERM, or if too many steps have a non-finite loss or
             gradient.
         ConfigError: If another run is using the same folder, or the pretrained models in the config
             differ from those recorded in the checkpoint.
@@ -104,6 +105,7 @@ class _Trainer:
         self.source = source
         self.checkpoints.provenance = _describe_run(task, config, requested, source)
         self.engine = make_engine(task, config)
+        check_same_checkpoint(source, self.engine)
         if source is not None:
             load_weights(task.model, read_weights(source, task.model))
         self.engine.wrap()
@@ -132,7 +134,10 @@ class _Trainer:
             self._prepare_folder()
             if on_start:
                 on_start(state.step)
-        with shutdown, Prefetcher(engine, state.step, state.position) as batches:
+        with (
+            shutdown,
+            Prefetcher(engine, state.step, state.position, shutdown.is_signaled) as batches,
+        ):
             self.data_state = batches.data_state
             try:
                 yield from self._loop(batches, pauses)
@@ -141,9 +146,10 @@ class _Trainer:
             except Exception as error:
                 shutdown.record_error(error)
             self._save(goes_on=shutdown.error is not None)
+            shutdown.sync_ranks({})  # a signal may have arrived since the last step
         if shutdown.error is not None:
             raise shutdown.error
-        if not shutdown.is_closed:
+        if shutdown.signal or not shutdown.is_closed:
             self._finish()
 
     def _loop(

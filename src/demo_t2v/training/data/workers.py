@@ -7,9 +7,12 @@ import os
 import pickle
 import shutil
 import signal
+import threading
 from collections.abc import Callable, Iterator
-from contextlib import suppress
+from contextlib import ExitStack, suppress
 from dataclasses import dataclass
+from functools import partial
+from multiprocessing.util import Finalize
 from typing import Any, Final
 
 import torch
@@ -17,31 +20,46 @@ from torch import Tensor
 from torch.utils.data import DataLoader
 
 from demo_t2v.core.messages import warn_once
-from demo_t2v.core.operating_system import IS_FORK_SAFE, SHUTDOWN_SIGNALS, leave_process_group
+from demo_t2v.core.operating_system import (
+    IS_FORK_SAFE,
+    SHUTDOWN_SIGNALS,
+    block_shutdown_signals,
+    exit_with_parent,
+    unblock_shutdown_signals,
+)
 
 _DATA_ERRORS: Final = (ValueError, OSError)
 """Exception types that indicate a problem with the user's data."""
 _SHARED_MEMORY_RESERVE: Final = 256 << 20
 """Bytes of /dev/shm to leave for NCCL and the other workers."""
+_EXIT_SECONDS: Final = 2.0
+"""Time for the workers to exit before they are killed."""
 
 
 def map_in_workers(
-    load: Callable[[range], Any], numbers: Iterator[range], workers: int
+    load: Callable[[range], Any],
+    numbers: Iterator[range],
+    workers: int,
+    cleanup: ExitStack | None = None,
 ) -> Iterator[Any]:
-    """Return `map(load, numbers)`, computed ahead by `workers` processes if this system can."""
+    """Return `map(load, numbers)`, computed ahead by `workers` processes if this system can.
+
+    The workers stop when `cleanup` is closed, the iterator is dropped, or the program exits.
+    """
     if not workers:
         return map(load, numbers)
     if not IS_FORK_SAFE:
         warn_once("Loading data in a thread, because `num_workers` is only supported on Linux.")
         return map(load, numbers)
     os.environ.setdefault("TOKENIZERS_PARALLELISM", "false")  # silences the fork warning
+    is_main_thread = threading.current_thread() is threading.main_thread()
     loader: DataLoader[Any] = DataLoader(
         _Results(load),  # type: ignore[arg-type]
         batch_size=None,
         sampler=numbers,
         num_workers=workers,
         collate_fn=_pack,
-        worker_init_fn=_init_worker,
+        worker_init_fn=partial(_init_worker, is_main_thread),
         multiprocessing_context="fork",  # avoids pickling the task
         generator=torch.Generator(),
     )
@@ -51,7 +69,8 @@ def map_in_workers(
     frozen = gc.get_freeze_count() > 0  # the caller may have frozen the GC for its own forks
     gc.freeze()
     try:
-        return map(_unpack, iter(loader))  # forks the workers
+        with block_shutdown_signals():  # until the workers ignore them
+            packed = iter(loader)  # forks the workers
     except OSError as error:  # the locks of the workers' queues need /dev/shm
         warn_once(
             f"Loading data in a thread, because the workers could not start ({error.strerror}). "
@@ -61,6 +80,31 @@ def map_in_workers(
     finally:
         if not frozen:
             gc.unfreeze()
+    results = (_unpack(result) for result in packed)
+    # On exit, this runs before multiprocessing closes its queues and waits for its children.
+    stop = Finalize(results, stop_workers, (packed,), exitpriority=20)
+    if cleanup is not None:
+        cleanup.callback(stop)
+    return results
+
+
+def stop_workers(iterator: Any) -> None:
+    """Stop the workers of a DataLoader iterator, even if they are stuck.
+
+    PyTorch has no API for this. It would send SIGTERM, which the workers ignore.
+    """
+    if iterator._worker_pids_set:  # otherwise PyTorch raises an error for a killed worker
+        iterator._worker_pids_set = False
+        torch._C._remove_worker_pids(id(iterator))
+    shutdown = threading.Thread(target=iterator._shutdown_workers, daemon=True)
+    with suppress(RuntimeError):  # Python 3.12 cannot start a thread while it exits
+        shutdown.start()
+        shutdown.join(_EXIT_SECONDS)
+    for worker in iterator._workers:
+        worker.kill()
+    for worker in iterator._workers:
+        worker.join(_EXIT_SECONDS)
+    iterator._worker_result_queue._writer.close()  # wakes a thread that waits for a result
 
 
 @dataclass(frozen=True)
@@ -98,13 +142,10 @@ def _unpack(packed: Tensor | bytes) -> Any:
     return result
 
 
-def _init_worker(_: int) -> None:
-    """Move a data loader worker into its own OS process group.
-
-    This keeps signals sent to the trainer's process group from reaching the worker, so that the
-    trainer can shut the worker down itself. The worker's default signal handlers are also restored,
-    because PyTorch uses SIGTERM to stop workers that do not exit in time.
-    """
-    leave_process_group()
+def _init_worker(is_forked_by_main_thread: bool, _: int) -> None:
+    """Ignore signals to the whole job, because the trainer needs its workers to finish the step."""
     for signum in SHUTDOWN_SIGNALS:
-        signal.signal(signum, signal.SIG_DFL)
+        signal.signal(signum, signal.SIG_IGN)
+    unblock_shutdown_signals()
+    if is_forked_by_main_thread:  # another thread may end before the run does
+        exit_with_parent()

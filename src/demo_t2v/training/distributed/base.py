@@ -193,6 +193,7 @@ class Engine:
             with self.micro_batch_context(last):
                 loss, metrics = self.compute_loss(batch)
                 self.backward(loss)
+            loss = loss.detach()  # frees the activations if the backward pass was skipped
             yield batch, {"loss": loss.item(), **metrics}
 
     def step(self, loss: float) -> float | None:

@@ -3,19 +3,21 @@
 from __future__ import annotations
 
 import json
-import os
-import signal
 import subprocess
 import sys
 from collections.abc import Iterator, Sequence
-from contextlib import closing
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import ExitStack, closing
 from dataclasses import dataclass
 from typing import Final
 
 from demo_t2v.config import ConfigError
 from demo_t2v.core.errors import CommandStopped
-from demo_t2v.core.launch import get_world_size
+from demo_t2v.core.launch import get_world_size, make_rank_environments
 from demo_t2v.core.messages import warn_once
+from demo_t2v.core.operating_system import block_shutdown_signals
+from demo_t2v.core.signals import watch_signals
+from demo_t2v.core.supervisor import kill_trees, supervise
 from demo_t2v.training.recipe.assembly import assemble_models
 from demo_t2v.training.recipe.budget import MEASURING, PLANNED_KEYS, TimeBudget
 from demo_t2v.training.recipe.config import Recipe, Stage
@@ -106,9 +108,7 @@ def _train(
     """Train one stage, yielding each log record together with the planned number of steps."""
     if processes > 1 and not stage.one_process:
         num_steps = recipe.load_stage(stage).num_steps
-        yield from (
-            (num_steps, record) for record in _train_with_torchrun(recipe, stage, processes)
-        )
+        yield from ((num_steps, record) for record in _train_in_processes(recipe, stage, processes))
         return
     plan: Sequence[str] | None = budget.start_stage(stage) if budget else ()
     while plan is not None:
@@ -125,31 +125,31 @@ def _train(
                     break
 
 
-def _train_with_torchrun(recipe: Recipe, stage: Stage, processes: int) -> Iterator[Record]:
-    """Train a stage with torchrun and yield its log records.
-
-    The training processes receive Ctrl-C directly from the terminal, and this function forwards
-    SIGTERM to them. On either signal, the processes save a checkpoint and stop.
-    """
-    command = [sys.executable, "-m", "torch.distributed.run", "--standalone"]
-    command += [f"--nproc-per-node={processes}", "-m", "demo_t2v", "train", "--json"]
+def _train_in_processes(recipe: Recipe, stage: Stage, processes: int) -> Iterator[Record]:
+    """Train a stage in several processes, and yield the log records of rank 0."""
+    command = [sys.executable, "-m", "demo_t2v", "train", "--json"]
     command += [f"--config={recipe.get_config_path(stage)}", *recipe.get_stage_overrides(stage)]
-    environment = {"OMP_NUM_THREADS": "1"} | os.environ
-    with subprocess.Popen(command, env=environment, stdout=subprocess.PIPE, text=True) as launcher:
-        previous = {
-            signal.SIGTERM: signal.signal(signal.SIGTERM, lambda *_: launcher.terminate()),
-            signal.SIGINT: signal.signal(signal.SIGINT, lambda *_: None),
-        }
+    with watch_signals() as request, ThreadPoolExecutor(1) as pool, ExitStack() as stack:
+        request.is_deferred = True
+        with block_shutdown_signals():  # until the ranks have installed their handlers
+            ranks = [
+                stack.enter_context(subprocess.Popen(command, env=env, stdout=subprocess.PIPE))
+                for env in make_rank_environments(processes)
+            ]
+        outcome = pool.submit(supervise, ranks, request)
         try:
-            assert launcher.stdout is not None
-            yield from map(json.loads, launcher.stdout)
-        finally:
-            for signum, handler in previous.items():
-                signal.signal(signum, handler)
-    if code := launcher.returncode:
-        raise CommandStopped(
-            f"The stage {stage.name} did not finish.", code if code > 0 else 128 - code
-        )
+            yield from map(json.loads, ranks[0].stdout or ())
+        except KeyboardInterrupt:  # a second Ctrl-C
+            kill_trees(ranks)
+            raise
+        except GeneratorExit:
+            ranks[0].terminate()  # all ranks save a checkpoint
+            raise
+        code = outcome.result()
+    if code:
+        raise CommandStopped(f"The stage {stage.name} did not finish.", code)
+    if request.signum:
+        raise CommandStopped(f"Stopped after the stage {stage.name}.", 128 + request.signum)
 
 
 def _warn_about_finished_dependents(recipe: Recipe, stage: Stage) -> None:

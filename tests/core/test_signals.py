@@ -1,0 +1,91 @@
+"""Tests for the signal handlers and for the wrapper around the DeepSpeed launcher."""
+
+import os
+import signal
+import subprocess
+import sys
+
+import pytest
+
+from demo_t2v.core import signals
+from helpers.program import ENVIRONMENT, ROOT, TIMEOUT, assert_one_line, run
+from helpers.stages import AUTOENCODER, load
+from helpers.systems import needs_deepspeed, needs_fork, needs_launcher, needs_signals
+
+EIGHT_GPUS = """
+import os
+from functools import cache
+from types import SimpleNamespace
+
+def list_visible():
+    return os.environ.get("CUDA_VISIBLE_DEVICES", "0,1,2,3,4,5,6,7").split(",")
+
+if "LOCAL_RANK" in os.environ:
+    os.mkdir("gpu-" + list_visible()[int(os.environ["LOCAL_RANK"])])
+    os._exit(0)
+
+import torch
+
+torch.version.cuda = "13.0"
+torch._C._cuda_init = torch._C._cuda_getDeviceCount = cache(lambda: len(list_visible()))
+torch._C._cuda_getArchFlags = lambda: "sm_80"
+torch._C._cuda_getCurrentRawStream = None
+torch.cuda._cudart = object()
+torch.cuda._queued_calls.clear()
+torch.cuda._lazy_call = lambda *_, **__: None
+torch.cuda._raw_device_count_nvml = lambda: 8
+torch.cuda._get_device_properties = lambda _: SimpleNamespace(major=8, minor=0, name="A100")
+torch.cuda.is_available = lambda: False
+"""
+"""Simulates only the driver, which reads CUDA_VISIBLE_DEVICES once. Each rank records its GPU."""
+
+
+@needs_signals
+def test_second_ctrl_c_goes_to_the_handler_of_a_library_user(monkeypatch):
+    received = []
+    previous = signal.signal(signal.SIGINT, lambda signum, _: received.append(signum))
+    monkeypatch.setattr(signals, "DUPLICATE_SECONDS", TIMEOUT)
+    try:
+        with signals.watch_signals() as request:
+            signal.raise_signal(signal.SIGINT)
+            signal.raise_signal(signal.SIGINT)
+            assert (request.signum, received) == (signal.SIGINT, [])
+            monkeypatch.setattr(signals, "DUPLICATE_SECONDS", 0)
+            signal.raise_signal(signal.SIGINT)
+    finally:
+        signal.signal(signal.SIGINT, previous)
+    assert received == [signal.SIGINT]
+
+
+@needs_fork
+def test_terminating_a_forked_child_does_not_stop_its_parent(tmp_path):
+    program = """if True:
+        import os, signal, time
+        from demo_t2v.core.signals import stop_on_signals
+        with stop_on_signals(timeout=0.1):
+            if os.fork() == 0:
+                signal.raise_signal(signal.SIGTERM)
+            os.wait()
+            time.sleep(0.4)
+    """
+    done = run(tmp_path, "-Wignore", "-c", program, command=(sys.executable,))
+    assert (done.returncode, done.stderr) == (0, "")
+
+
+@needs_launcher
+@needs_deepspeed
+@pytest.mark.slow
+@pytest.mark.parametrize("gpus", ["4,5,6,7", pytest.param("7,8", marks=pytest.mark.extended)])
+def test_script_uses_the_visible_gpus(tmp_path, gpus):
+    load(tmp_path, AUTOENCODER, "run")
+    (tmp_path / "sitecustomize.py").write_text(EIGHT_GPUS)
+    variables = {"CUDA_VISIBLE_DEVICES": gpus, "DS_ACCELERATOR": "cuda", "PYTHONPATH": os.curdir}
+    done = subprocess.run(
+        [sys.executable, ROOT / "scripts/launch.py", "train", "run.yaml"],
+        cwd=tmp_path, env=ENVIRONMENT | variables, capture_output=True, text=True, timeout=TIMEOUT,
+    )  # fmt: skip
+    if "8" in gpus:
+        assert_one_line(done, 2, "No slot '8'", "GPUs on this machine: 8")
+        return
+    assert done.returncode == 0, done.stderr
+    assert sorted(path.name[-1] for path in tmp_path.glob("gpu-*")) == gpus.split(",")
