@@ -224,3 +224,16 @@ def test_fused_lora_can_be_rescaled_after_it_was_disabled(base: Tensor, change: 
     assert not differ(denoise(pipeline, cross_attention_kwargs={"scale": scale}), half)
     pipeline.disable_lora()
     assert not differ(denoise(pipeline), base)
+
+
+@pytest.mark.parametrize("is_enabled_again", [False, True])
+def test_deleting_a_fused_lora_that_was_disabled_restores_the_base(
+    base: Tensor, is_enabled_again: bool
+) -> None:
+    pipeline = make_adapted()
+    pipeline.fuse_lora()
+    pipeline.disable_lora()
+    if is_enabled_again:
+        pipeline.enable_lora()
+    pipeline.delete_adapters("default")
+    assert not differ(denoise(pipeline), base)

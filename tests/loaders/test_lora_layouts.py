@@ -176,7 +176,7 @@ def test_invalid_third_party_lora_is_rejected(
     for wrong, message in (
         (matrices[:-4], rf"LoRA tensors for this UNet .* but got {len(matrices) - 4}"),
         ([*matrices[:2][::-1], *matrices[2:]], "matrices of conv_in have shapes"),
-        ({"a": matrices[0]}, "not compatible with the loaded model"),
+        ({"a": matrices[0]}, "has an unsupported layout"),
         ([json.JSONDecoder], "not a PyTorch file containing a list"),
     ):
         torch.save(wrong, tmp_path / "unet_lora.pt")

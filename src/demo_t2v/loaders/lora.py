@@ -35,6 +35,7 @@ from demo_t2v.loaders.base_model import (
 from demo_t2v.loaders.lora_files import METADATA, get_lora_component, get_lora_scale, read_lora
 from demo_t2v.loaders.lora_files import find_lora_file as find_lora_file
 from demo_t2v.loaders.lora_files import list_adaptable_layers as list_adaptable_layers
+from demo_t2v.loaders.lora_keys import check_layout, is_motion_key
 from demo_t2v.loaders.model_folder import WEIGHT_NAME as WEIGHT_NAME
 from demo_t2v.loaders.offload_mixin import suspend_offloading
 from demo_t2v.models.lora_targets import LoraTarget, get_lora_target_patterns
@@ -49,6 +50,12 @@ from demo_t2v.models.unet import DemoUNet
 # Only these peft config keys are read from a file, because other keys could modify the base model
 # or import code.
 _CONFIG_KEYS: Final = ("r", "lora_alpha", "rank_pattern", "alpha_pattern", "use_rslora")
+_NO_MOTION_BRANCH: Final = (
+    "This LoRA adapts a motion branch, which the loaded model does not have. If it was trained on "
+    "this model, add the branch to the original weights, as in `demo-t2v convert "
+    "models/modelscopet2v OUT --start-motion`, and pass `--model OUT`. Otherwise, use the DEMO "
+    "model that it was trained on."
+)
 
 
 def add_lora(
@@ -203,8 +210,12 @@ def load_lora(
                 expected |= {f"{component}.{key}": shape for key, shape in shapes.items()}
         check_state_dict(tensors, expected)
     except StateDictError as error:
+        check_layout(label, tensors)
         if base is not None and base.name != (model or CUSTOM):
             raise UserError(f"{label}: {describe_mismatch('LoRA', base, model)}") from None
+        has_motion = networks.get("motion_encoder") is not None or "motion_encoder" in skipped
+        if not has_motion and any(map(is_motion_key, tensors)):
+            raise UserError(f"{label}: {_NO_MOTION_BRANCH}") from None
         raise UserError(
             f"{label}: This LoRA is not compatible with the loaded model. Pass its base model with "
             f"`--model`. {error}"

@@ -13,6 +13,8 @@ the same layer names as diffusers' `UNet3DConditionModel`.
   layer name replaced by `_`.
 - T2V-Turbo (arXiv 2405.18750, huggingface.co/jiachenli-ucsb/T2V-Turbo-MS): an unnamed list of the B
   and A matrices of every linear and convolution layer in the diffusers UNet, in module order.
+
+The text encoder of a diffusers (`text_encoder.`) or kohya (`lora_te_`) LoRA is the content encoder.
 """
 
 from __future__ import annotations
@@ -41,6 +43,12 @@ from demo_t2v.core.operating_system import SAFETENSORS_BACKEND
 from demo_t2v.core.text_files import read_json
 from demo_t2v.core.weight_files import find_weight_file, read_safetensors_header
 from demo_t2v.loaders.file_sources import PEFT_CONFIG, find_file, is_hub_source, select_file
+from demo_t2v.loaders.lora_keys import (
+    SUPPORTED_LAYOUTS,
+    is_motion_key,
+    rename_text_encoder_key,
+    rename_text_encoder_settings,
+)
 from demo_t2v.loaders.model_folder import WEIGHT_NAME as WEIGHT_NAME
 from demo_t2v.loaders.model_folder import ModelError
 from demo_t2v.models.state_dicts import StateDictError, select_component
@@ -89,6 +97,11 @@ def find_lora_file(
         for name in _PYTORCH_FILE_NAMES:
             if (folder / name).is_file():
                 return find_lora_file(folder / name)
+        if other := min(folder.glob("*_unet.pt"), default=None):
+            raise ModelError(
+                f"{folder} contains {other.name}, like a LoRA in MotionDirector's unsupported "
+                f"layout. {SUPPORTED_LAYOUTS} If the file has one of them, pass its path."
+            ) from None
         is_file_or_repository = path.suffix or len(path.parts) == 2
         if subfolder or options or not is_file_or_repository or not is_hub_source(str(source)):
             raise
@@ -141,11 +154,17 @@ def count_lora_parameters(sources: Sequence[str | Path]) -> Counter[str]:
     return counts
 
 
+def adapts_motion_branch(source: str | Path) -> bool:
+    """Return True if a DEMO LoRA has layers for the motion transformers or the motion encoder."""
+    tensors, _ = _read_tensors(find_lora_file(source))
+    return any(map(is_motion_key, tensors))
+
+
 def get_lora_component(key: str) -> str:
     """Return the name of the component that a key belongs to, in any of the DEMO formats."""
     if key.isdigit() or key.startswith((_KOHYA_PREFIX, _PEFT_PREFIX)):
         return "unet"
-    return key.partition(".")[0]
+    return rename_text_encoder_key(key).partition(".")[0]
 
 
 def _read_tensors(file: Path) -> tuple[dict[str, Tensor], dict[str, str]]:
@@ -297,11 +316,18 @@ def _convert_to_peft(
         try:
             tensors = _assign_layer_names(list(tensors.values()), unet)
         except StateDictError as error:
-            raise UserError(f"{label}: {error}") from None
+            raise UserError(
+                f"{label}: This list of tensors has an unsupported layout, such as "
+                f"MotionDirector's, or is a T2V-Turbo LoRA for another model. {error} "
+                f"{SUPPORTED_LAYOUTS}"
+            ) from None
+    tensors = {rename_text_encoder_key(name): w for name, w in tensors.items()}
+    settings = rename_text_encoder_settings(settings)
     if any(_PEFT_PREFIX in name for name in tensors):
-        tensors = {f"unet.{name.rpartition(_PEFT_PREFIX)[2]}": w for name, w in tensors.items()}
+        tensors = {_replace_peft_prefix(name): w for name, w in tensors.items()}
         if "r" in settings:
-            settings = {f"unet.{key}": value for key, value in settings.items()}
+            components = dict.fromkeys(map(get_lora_component, tensors))
+            settings = {f"{name}.{key}": v for name in components for key, v in settings.items()}
     if unet is not None and any(name.startswith(_KOHYA_PREFIX) for name in tensors):
         tensors = _convert_kohya_keys(tensors, unet)
     described = {key.partition(".")[0] for key in settings if "." in key}
@@ -312,6 +338,13 @@ def _convert_to_peft(
     return converted, others | settings
 
 
+def _replace_peft_prefix(key: str) -> str:
+    """Remove peft's prefix. A key that does not name a component belongs to the UNet."""
+    if key.startswith(("unet.", "content_encoder.")):
+        return key.replace(_PEFT_PREFIX, "")
+    return f"unet.{key.rpartition(_PEFT_PREFIX)[2]}"
+
+
 def _convert_kohya_keys(tensors: Mapping[str, Tensor], unet: DemoUNet) -> dict[str, Tensor]:
     """Convert kohya keys to diffusers keys, leaving unrecognized layer names unchanged."""
     with torch.device("meta"):
@@ -320,7 +353,9 @@ def _convert_kohya_keys(tensors: Mapping[str, Tensor], unet: DemoUNet) -> dict[s
     renamed = {}
     for name, tensor in tensors.items():
         layer, _, end = name.partition(".")
-        renamed[f"{names.get(layer, layer)}.{end.replace('lora_', 'lora.')}"] = tensor
+        if layer in names:
+            name = f"{names[layer]}.{end.replace('lora_', 'lora.')}"
+        renamed[name] = tensor
     return renamed
 
 

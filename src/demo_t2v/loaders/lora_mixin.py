@@ -93,8 +93,9 @@ class LoraMixin(LoraBaseMixin):
     ) -> None:
         """Load a LoRA and activate it with weight 1, deactivating previously loaded LoRAs.
 
-        The diffusers, peft (MCM), kohya and T2V-Turbo formats are supported. If a LoRA has
-        compatible shapes but was trained on a different base model, it is loaded with a warning.
+        The diffusers, peft (MCM), kohya and T2V-Turbo formats are supported. Layers of their text
+        encoder apply to the content encoder. If a LoRA has compatible shapes but was trained on a
+        different base model, it is loaded with a warning.
 
         To combine several LoRAs, load each one and then activate them together with `set_adapters`.
         LoRAs can be loaded before or after any offloading mode is enabled.
@@ -306,6 +307,7 @@ class LoraMixin(LoraBaseMixin):
 
     def delete_adapters(self, adapter_names: list[str] | str) -> None:
         """Delete LoRAs as in diffusers, and restore the original layers once no LoRA remains."""
+        self._unfuse_disabled_loras(will_change=True)
         with suspend_offloading(self._lora_networks.values()):
             super().delete_adapters(adapter_names)
             if not self.get_list_adapters():

@@ -13,6 +13,7 @@ from transformers import CLIPTextModel
 from demo_t2v.config import ConfigError
 from demo_t2v.loaders.lora import add_lora
 from demo_t2v.loaders.lora_files import WEIGHT_NAME, read_lora
+from demo_t2v.loaders.lora_keys import check_layout
 from demo_t2v.models.lora_targets import LoraTarget, get_lora_target_patterns
 from demo_t2v.models.state_dicts import StateDictError, check_state_dict, select_component
 from demo_t2v.models.unet import DemoUNet
@@ -40,6 +41,12 @@ def _load_pretrained(source: Path, networks: Mapping[str, Any], lora: LoraTraini
         name: network for name, network in networks.items() if getattr(network, "peft_config", None)
     }
     label, tensors, settings = read_lora(source, WEIGHT_NAME, networks["unet"])
+    check_layout(label, tensors)
+    if select_component("content_encoder", tensors):
+        raise ConfigError(
+            f"The LoRA {label} (`lora.pretrained`) adapts the text encoder, which training keeps "
+            "frozen. Append `lora.pretrained=null` to train a new LoRA."
+        )
     rank, alpha = lora.rank, lora.alpha or lora.rank
     for key, name, expected in (("r", "rank", rank), ("lora_alpha", "alpha", alpha)):
         for component in adapted:

@@ -23,6 +23,7 @@ from torch import Tensor
 from demo_t2v.core.atomic_io import atomic_write
 from demo_t2v.core.errors import UserError
 from demo_t2v.loaders.lora_files import WEIGHT_NAME, get_lora_scale, read_lora
+from demo_t2v.loaders.lora_keys import check_layout
 from demo_t2v.model_zoo.convert.key_maps import map_official_names
 from demo_t2v.models.state_dicts import (
     Shape,
@@ -55,6 +56,12 @@ def export_lora(
         with torch.device("meta"):
             unet = DemoUNet(motion=False)
     label, tensors, settings = read_lora(source, WEIGHT_NAME, unet)
+    check_layout(label, tensors)
+    if select_component("content_encoder", tensors):
+        raise UserError(
+            f"{label} adapts the text encoder, but the exported formats hold only UNet layers. Use "
+            "the file as it is, for example with `--lora`."
+        )
     shared = {
         name: w
         for name, w in tensors.items()
