@@ -18,11 +18,16 @@ from demo_t2v.core.checkpoint_layout import (
     RAW_WEIGHTS,
     is_checkpoint,
 )
-from demo_t2v.loaders.model_folder import ModelError
+from demo_t2v.core.shell import join_command
+from demo_t2v.loaders.model_folder import WEIGHT_NAME, ModelError
+from demo_t2v.model_zoo.convert.dropped_weights import warn_about_dropped_weights
 from demo_t2v.model_zoo.convert.files import (
+    AUTOENCODER,
     BASE,
+    CLIP,
     DEMO,
     MOTION_ENCODER,
+    locate_shared_file,
     read_torch_file,
     read_weights,
 )
@@ -48,7 +53,8 @@ def export(source: Path, out: Path, clip: Path | None = None, base: Path | None 
     """Export a model to a new folder as `.pth` files for the official code.
 
     A DEMO model is written as `demo.pth` and `motion_encoder.pth`. For a base model, only the UNet
-    checkpoint is written.
+    checkpoint is written. The content encoder and the VAE are not exported, so a warning is logged
+    if they differ from the official ones.
 
     Args:
         source: A model folder, a training run's `log_dir`, or a checkpoint such as
@@ -73,15 +79,17 @@ def export(source: Path, out: Path, clip: Path | None = None, base: Path | None 
         denoiser = convert_unet_to_official(trained, unet)
     except StateDictError as error:
         raise _make_export_error(source, error) from None
+    original_clip = clip or locate_shared_file(CLIP, out)
     files: dict[str, Any]
     if not unet.config.motion:
         files = {BASE: denoiser}
     else:
         if clip is None:
+            path = original_clip.as_posix() if original_clip.is_file() else CLIP
             raise ModelError(
                 f"Exporting {MOTION_ENCODER} requires the OpenCLIP tensors "
-                f"{' and '.join(sorted(HEAD))}. Provide them with `--clip "
-                "open_clip_pytorch_model.bin`."
+                f"{' and '.join(sorted(HEAD))}. Provide them with "
+                f"`{join_command(['--clip', path])}`."
             )
         files = {
             DEMO: {"unet_state_dict": denoiser},
@@ -90,6 +98,10 @@ def export(source: Path, out: Path, clip: Path | None = None, base: Path | None 
     with atomic_write(out, new_folder=True) as folder:
         for name, content in files.items():
             torch.save(content, folder / name)
+    model = source if (source / "unet").is_dir() else base
+    if model is not None:
+        autoencoder = locate_shared_file(AUTOENCODER, original_clip.parent)
+        warn_about_dropped_weights(model, original_clip, autoencoder)
 
 
 def _read_source_weights(source: Path, base: Path | None) -> tuple[_Weights, _Weights]:
@@ -99,6 +111,11 @@ def _read_source_weights(source: Path, base: Path | None) -> tuple[_Weights, _We
         return read_weights(source / "unet"), read_weights(source / "motion_encoder")
     files = [source / RAW_WEIGHTS, source / EMA_WEIGHTS]
     files = [file for file in files if file.is_file()]
+    if not files and (source / WEIGHT_NAME).is_file():
+        raise ModelError(
+            f"{source} is a LoRA, not a model. Pass its run folder to export it merged into its "
+            "base model, or remove --official to export only the LoRA."
+        )
     if not files:
         raise ModelError(f"{source} is not a model folder, a training run or a checkpoint.")
     _log.warning(

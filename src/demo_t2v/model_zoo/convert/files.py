@@ -185,19 +185,20 @@ def _locate_companion_files(denoiser: Path) -> dict[str, Path]:
     unet_folder = denoiser.parent
     step_encoder = unet_folder / f"{denoiser.stem}_{MOTION_ENCODER}"
     is_step = step_encoder.is_file() or denoiser.stem.startswith("non_ema_")
-    base_parents = (unet_folder.absolute().parent, Path("models"))
-    folders = (unet_folder, *(parent / name for parent in base_parents for name in BASE_FOLDERS))
-
-    def locate(name: str) -> Path:
-        found = (folder / name for folder in folders if (folder / name).is_file())
-        cached = try_to_load_from_cache(BASE_REPOSITORY, name)  # after `demo-t2v download`
-        return next(found, Path(cached) if isinstance(cached, str) else unet_folder / name)
-
     return {
-        AUTOENCODER: locate(AUTOENCODER),
-        CLIP: locate(CLIP),
+        AUTOENCODER: locate_shared_file(AUTOENCODER, unet_folder),
+        CLIP: locate_shared_file(CLIP, unet_folder),
         MOTION_ENCODER: step_encoder if is_step else unet_folder / MOTION_ENCODER,
     }
+
+
+def locate_shared_file(name: str, unet_folder: Path) -> Path:
+    """Return the VAE or OpenCLIP file that a UNet is loaded with, whether or not it exists."""
+    base_parents = (unet_folder.absolute().parent, Path("models"))
+    folders = (unet_folder, *(parent / base for parent in base_parents for base in BASE_FOLDERS))
+    found = (folder / name for folder in folders if (folder / name).is_file())
+    cached = try_to_load_from_cache(BASE_REPOSITORY, name)  # after `demo-t2v download`
+    return next(found, Path(cached) if isinstance(cached, str) else unet_folder / name)
 
 
 def get_download_hint(file: Path) -> str:
