@@ -169,11 +169,9 @@ def test_base_without_motion_branch_rejects_motion_lora(
 ) -> None:
     still = tmp_path / "still"
     changed(tiny_pipeline, unet=tiny_unet(motion=False), motion_encoder=None).save_pretrained(still)
-    with pytest.raises(UserError, match="requires motion transformers"):
+    with pytest.raises(UserError, match=r"required by `lora\.target: motion`"):
         stages.prepared_task(adapter_stage(still, tmp_path, "motion"))
-    with pytest.raises(
-        ConfigError, match=r"`model.motion` is true, but .* does not have these layers"
-    ):
+    with pytest.raises(ConfigError, match=r"has no motion branch.* `model.motion: true`"):
         stages.prepared_task(adapter_stage(still, tmp_path, "motion", "model={motion: true}"))
     task = stages.prepared_task(adapter_stage(still, tmp_path, "all", "lora={target: all}"))
     trained = [name for name, weight in task.model.named_parameters() if weight.requires_grad]

@@ -20,6 +20,7 @@ from demo_t2v.backbones import activations
 from demo_t2v.backbones.activations import BatchSpec, ComponentInfos
 from demo_t2v.config.inference import SchedulerName, select_options
 from demo_t2v.config.schema import ModelFeature
+from demo_t2v.core.shell import join_command
 from demo_t2v.diffusion.guidance import ALL_NOISE_LEVELS, GuidanceScale, Interval
 from demo_t2v.loaders.model_folder import ModelError, get_pipeline_class_name
 
@@ -396,7 +397,8 @@ def get_spec(index: Config, name: object = "The model") -> BackboneSpec:
             return spec
     hint = f"Supported classes are {', '.join(SPECS)}."
     if kind == "TextToVideoSDPipeline":
-        hint = f"Convert it first with `demo-t2v convert {name} FOLDER`."
+        command = join_command(["demo-t2v", "convert", str(name), "FOLDER"])
+        hint = f"Convert it first with `{command}`."
     elif kind.startswith("LTX"):  # such as a latent upsampler
         hint = "Use a text-to-video model: LTX-Video 0.9.0 to 0.9.8, or LTX-2."
     raise ModelError(f"{name} uses an unsupported pipeline class: {kind}. {hint}")

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import json
 from collections.abc import Mapping
-from contextlib import ExitStack
+from contextlib import ExitStack, suppress
 from datetime import timedelta
 from pathlib import Path
 from typing import TextIO
@@ -16,7 +16,9 @@ from demo_t2v.core.launch import get_rank
 from demo_t2v.core.messages import silence_library_logs
 from demo_t2v.core.shell import join_command
 from demo_t2v.loaders.base_model import identify_built_in_model
-from demo_t2v.loaders.model_folder import BUILT_IN, get_built_in_folder
+from demo_t2v.loaders.model_folder import BUILT_IN, ModelError, get_built_in_folder
+from demo_t2v.model_zoo.model import ModelInfo
+from demo_t2v.model_zoo.resolve import has_added_motion_branch
 from demo_t2v.training.checkpointing import parse_resume
 from demo_t2v.training.config import AnyTrainConfig, DenoiserTrainConfig
 from demo_t2v.training.config.denoiser import build_generate_command
@@ -37,8 +39,49 @@ def show_training(
         if requested.base and requested.base.as_posix() in BUILT_IN:
             base = display.select_base_to_print(requested.base)
             requested = requested.model_copy(update={"base": base})
-        command = join_command(build_generate_command(requested))
-        typer.echo(f"To generate a video, run: {command}", err=True)
+        assert isinstance(display.config, DenoiserTrainConfig)
+        _print_generate_command(requested, display.config)
+
+
+def _print_generate_command(requested: DenoiserTrainConfig, used: DenoiserTrainConfig) -> None:
+    """Print a command that runs the model as it was trained. `used` is the resolved config."""
+    options = []
+    base = None
+    if used.lora and used.base and requested.base:
+        with suppress(ModelError):  # the base may hold only a UNet
+            base = ModelInfo.read(requested.base.as_posix(), used.base)
+    if base is not None:
+        options = _list_lora_options(used, base)
+        if used.distillation is None and has_added_motion_branch(base):
+            command = join_command(["demo-t2v", "convert", base.name, "OUT", "--start-motion"])
+            typer.echo(
+                f"This LoRA needs the motion branch that training added to {base.name}. To save "
+                f"that model outside the cache, run `{command}`.",
+                err=True,
+            )
+            requested = requested.model_copy(update={"base": used.base})
+    command = join_command([*build_generate_command(requested), *options])
+    typer.echo(f"To generate a video, run: {command}", err=True)
+
+
+def _list_lora_options(config: DenoiserTrainConfig, base: ModelInfo) -> list[str]:
+    """List options for the settings that differ from the base's, which a LoRA does not store."""
+    defaults = base.defaults
+    options = []
+    if config.resolution != defaults.side:
+        options += ["--height", str(config.resolution), "--width", str(config.resolution)]
+    if config.num_frames not in (1, defaults.frames):  # a LoRA of images is still meant for videos
+        options += ["--frames", str(config.num_frames)]
+    if config.num_frames > defaults.frames:
+        options += ["--window-frames", str(config.num_frames)]
+    if base.has_motion and not config.model.get("motion", True):
+        options += ["--motion-strength", "0"]
+    if config.distillation is None:
+        if config.num_inference_steps not in (None, defaults.steps):
+            options += ["--steps", str(config.num_inference_steps)]
+        if config.guidance_scale not in (None, defaults.guidance):
+            options += ["--guidance", f"{config.guidance_scale:g}"]
+    return options
 
 
 class _Display(RunListener):
@@ -52,7 +95,7 @@ class _Display(RunListener):
         """The reason why the base model cannot learn the clips, if there is one."""
 
     def on_prepared(self, config: AnyTrainConfig) -> None:
-        self._config = config
+        self.config = config
         silence_library_logs()
         if not isinstance(config, DenoiserTrainConfig):
             return
@@ -71,7 +114,7 @@ class _Display(RunListener):
 
     def select_base_to_print(self, name: Path) -> Path:
         """Return a built-in model's name, or the base's path if a resumed run used another."""
-        used: Path = getattr(self._config, "base", name)
+        used: Path = getattr(self.config, "base", name)
         built_in = BUILT_IN.get(identify_built_in_model(used))
         is_shadowed = get_built_in_folder(name.as_posix(), "local component") is None
         if is_shadowed:
@@ -82,7 +125,7 @@ class _Display(RunListener):
         self._bar.advance()
 
     def on_start(self, step: int) -> None:
-        config, total = self._config, self._config.num_steps
+        config, total = self.config, self.config.num_steps
         self._bars.close()
         self._bar = self._bars.enter_context(progress_bar("steps", total))
         if 0 < step < total:

@@ -21,7 +21,9 @@ from demo_t2v.model_zoo.fingerprint import (
     fingerprint_weights,
     get_cache_root,
     get_cached_folder,
+    log_conversion,
 )
+from demo_t2v.model_zoo.readers import is_official_checkpoint
 from demo_t2v.model_zoo.training_runs import Checkpoint, SourceModel, list_checkpoints, read_sources
 
 _VERSION: Final = 1  # increment when the conversion output changes
@@ -35,7 +37,11 @@ starting point of a training run never expire.
 
 
 def get_cached_checkpoint(
-    checkpoint: Checkpoint, resolve: Callable[[str], Path], to_train: bool, base: Path | None
+    checkpoint: Checkpoint,
+    resolve: Callable[[str], Path],
+    to_train: bool,
+    base: Path | None,
+    resolve_original: Callable[[str], Path] | None = None,
 ) -> Path:
     """Return the cached model folder for a checkpoint, creating the folder if necessary.
 
@@ -45,6 +51,7 @@ def get_cached_checkpoint(
             source model is no longer at its recorded path.
         to_train: Whether to include CLIP's image tower, if the training run used one.
         base: An additional path to search for the source models.
+        resolve_original: Like `resolve`, but without adding a motion branch. It is tried first.
 
     Raises:
         ModelError: If a source model is missing or has changed since training.
@@ -56,7 +63,17 @@ def get_cached_checkpoint(
 
     @cache
     def locate(key: str) -> Path:
+        if resolve_original is not None:
+            with suppress(ModelError):
+                return _locate_source(checkpoint, sources[key], resolve_original, base)
         return _locate_source(checkpoint, sources[key], resolve, base)
+
+    def locate_image_encoder() -> Path:
+        # A run without a motion branch used a copy of the official weights without the image tower.
+        if resolve_original is not None and is_official_checkpoint(sources["clip"].name):
+            with suppress(UserError):
+                return resolve(sources["clip"].name)
+        return locate("clip")
 
     def write(folder: Path) -> None:
         for key, _ in checkpoint.state["model"]["components"].values():
@@ -65,10 +82,13 @@ def get_cached_checkpoint(
 
         _delete_unused_copies()
         pipeline = load_checkpoint(checkpoint, locate)
+        networks = [part for part in pipeline.components.values() if hasattr(part, "parameters")]
+        size = sum(weight.nbytes for network in networks for weight in network.parameters())
+        log_conversion(checkpoint.folder, folder, size)
         with atomic_write(folder) as partial:
             pipeline.save_pretrained(partial)
             if to_train:
-                copy_image_encoder(locate("clip"), partial)
+                copy_image_encoder(locate_image_encoder(), partial)
             (partial / FINGERPRINT).write_text(fingerprint, encoding="utf-8")
 
     folder = get_cached_folder(fingerprint if to_train else _PREFIX + fingerprint, write)

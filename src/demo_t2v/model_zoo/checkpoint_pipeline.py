@@ -91,9 +91,11 @@ def load_checkpoint(checkpoint: Checkpoint, locate: Callable[[str], Path]) -> De
         if name != "tokenizer"
     }
     frozen = {name: network.state_dict() for name, network in networks.items()}
-    if not model["lora_scale"]:  # a LoRA keeps the base's config, including its default video size
-        with torch.device("meta"):
-            networks["unet"] = DemoUNet(**model["unet"]).eval()
+    sizes = model["unet"]
+    if model["lora_scale"]:  # a LoRA keeps the base's config, including its default video size
+        sizes = get_init_arguments(networks["unet"]) | {"motion": "motion_encoder" in networks}
+    with torch.device("meta"):
+        networks["unet"] = DemoUNet(**sizes).eval()
     for name in networks.keys() & {"unet", "motion_encoder"}:
         shapes = get_shapes(networks[name].state_dict())
         weights = {key: value for key, value in frozen.get(name, {}).items() if key in shapes}

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import hashlib
+import logging
 import os
 import re
 import time
@@ -16,6 +17,7 @@ from filelock import FileLock, SoftFileLock
 from demo_t2v.core.atomic_io import atomic_write, describe_os_error, hash_path
 from demo_t2v.core.file_names import compute_short_hash as compute_short_hash
 from demo_t2v.core.file_names import sort_paths
+from demo_t2v.core.messages import format_bytes
 from demo_t2v.loaders.model_folder import (
     MODEL_FILES,
     ModelError,
@@ -33,6 +35,8 @@ _MIN_AGE_SECONDS: Final = 2.0
 """Minimum age in seconds that a file must reach before its hash is cached. This delay is needed
 because writes in quick succession may leave the modification time unchanged.
 """
+CONVERSION_LOG: Final = logging.getLogger("demo_t2v.model_zoo.conversions")
+"""Announces conversions. A launcher must show these messages, because no rank repeats them."""
 
 
 def get_cache_root() -> Path:
@@ -52,6 +56,14 @@ def get_cached_folder(name: str, write: Callable[[Path], object]) -> Path:
             if not folder.exists():
                 write(folder)
     return folder
+
+
+def log_conversion(source: str | Path, folder: Path, size: int) -> None:
+    """Announce that `size` bytes of converted weights are about to be written to the cache."""
+    CONVERSION_LOG.warning(
+        "Converting the weights of %s to %s (%s). Later commands reuse this copy.",
+        *(source, folder, format_bytes(size)),
+    )
 
 
 def _acquire_lock(folder: Path) -> AbstractContextManager[object]:

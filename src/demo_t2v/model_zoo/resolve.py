@@ -27,7 +27,12 @@ from demo_t2v.loaders.model_folder import (
     resolve_model_name,
 )
 from demo_t2v.model_zoo.checkpoint_cache import get_cached_checkpoint
-from demo_t2v.model_zoo.fingerprint import compute_short_hash, get_cache_root, get_cached_folder
+from demo_t2v.model_zoo.fingerprint import (
+    compute_short_hash,
+    get_cache_root,
+    get_cached_folder,
+    log_conversion,
+)
 from demo_t2v.model_zoo.foreign_layouts import check_local_layout
 from demo_t2v.model_zoo.memory import count_weight_bytes, select_plan
 from demo_t2v.model_zoo.model import Dtype, ModelInfo, check_options, check_pipeline_class
@@ -38,10 +43,12 @@ from demo_t2v.model_zoo.training_runs import (
     Checkpoint,
     check_run_output_exists,
     find_latest_weights,
+    is_lora_without_motion,
     is_training_output,
 )
 
 if TYPE_CHECKING:
+    from demo_t2v.model_zoo.convert.files import OfficialFiles
     from demo_t2v.model_zoo.hub_download import SizeCheck
     from demo_t2v.pipeline import DemoPipeline
 
@@ -58,6 +65,7 @@ def resolve(
     dtype: Dtype = "auto",
     from_image: bool = False,
     check_index: Callable[[Mapping[str, Any]], None] | None = None,
+    add_motion: bool = True,
 ) -> ModelInfo:
     """Look up a model by name, downloading or converting it if necessary.
 
@@ -80,6 +88,7 @@ def resolve(
         from_image: Reject models that do not accept an input image.
         check_index: An additional check of `model_index.json` that runs before any weights are
             downloaded.
+        add_motion: If False, `to_train` adds nothing to official weights without a motion branch.
 
     Raises:
         ModelError: If the model does not exist or is not supported.
@@ -92,7 +101,8 @@ def resolve(
         if check_index is not None:
             check_index(index)
 
-    folder = _find_folder(name, check, device, "float32" if to_train else dtype, to_train)
+    dtype = "float32" if to_train else dtype
+    folder = _find_folder(name, check, device, dtype, to_train, add_motion=add_motion)
     model = ModelInfo.read(name, folder, demo_only)
     if model.base is None or not to_train:
         return model
@@ -169,6 +179,7 @@ def _find_folder(
     replaced: Collection[str] = (),
     inspect: Callable[[Path], None] | None = None,
     check_sizes: SizeCheck | None = None,
+    add_motion: bool = True,
 ) -> Path:
     """Locate or `download` a model's folder, and validate `model_index.json` with `check`."""
     folder = resolve_model_name(name)
@@ -182,7 +193,7 @@ def _find_folder(
     check_local_layout(name, folder)
     if is_official_checkpoint(name):
         check({"_class_name": "DemoPipeline"})
-        folder = _convert_with_cache(name, to_train)
+        folder = _convert_with_cache(name, to_train, add_motion)
     elif not path_exists(folder) and HUB_ID.fullmatch(name):
         from demo_t2v.model_zoo.hub_download import download
 
@@ -234,16 +245,19 @@ def resolve_training_output(path: Path, to_train: bool = False, base: Path | Non
     if not isinstance(found, Checkpoint):
         return found
     found.check_model_is_complete()
+    resolve_original = None
+    if is_lora_without_motion(found.state):
+        resolve_original = partial(_resolve_source, add_motion=False)
     with _convert_disk_full_error(str(path)):
-        return get_cached_checkpoint(found, _resolve_source, to_train, base)
+        return get_cached_checkpoint(found, _resolve_source, to_train, base, resolve_original)
 
 
-def _resolve_source(name: str) -> Path:
+def _resolve_source(name: str, add_motion: bool = True) -> Path:
     """Return the folder of a training run's base model, resolving `name` as training does."""
     path = Path(name)
     if path.is_dir() and not (is_official_checkpoint(name) or is_training_output(path)):
         return path  # may hold only some of a model's components
-    return resolve(name, to_train=True).folder
+    return resolve(name, to_train=True, add_motion=add_motion).folder
 
 
 @contextmanager
@@ -260,11 +274,9 @@ def _convert_disk_full_error(name: str) -> Iterator[None]:
         ) from None
 
 
-def _convert_with_cache(name: str, to_train: bool) -> Path:
-    """Return a converted copy of the official weights, rebuilding it if a source file changed."""
+def _find_official_files(name: str) -> OfficialFiles:
     from demo_t2v.model_zoo.convert.download import find_downloaded_files, resolve_official_paths
     from demo_t2v.model_zoo.convert.files import OfficialFiles
-    from demo_t2v.model_zoo.convert.importer import convert
 
     if name in OFFICIAL_REPOSITORIES and not Path(name).exists():
         files: OfficialFiles | None = find_downloaded_files(name)
@@ -274,16 +286,39 @@ def _convert_with_cache(name: str, to_train: bool) -> Path:
         )
     if files is None:
         raise ModelError(f"{name} contains .pth files, but none of them is a UNet checkpoint.")
+    return files
+
+
+def _convert_with_cache(name: str, to_train: bool, add_motion: bool = True) -> Path:
+    """Return a converted copy of the official weights, rebuilding it if a source file changed."""
+    from demo_t2v.model_zoo.convert.importer import convert
+
+    files = _find_official_files(name)
+    if files.motion_encoder is None and not add_motion:
+        to_train = False  # only a motion branch needs the image tower
     states = [(str(file.resolve()), file.stat().st_size, file.stat().st_mtime_ns) for file in files]
     source = (
         [_CONVERSION_VERSION, states, "to train"] if to_train else [_CONVERSION_VERSION, states]
     )
     start_motion = to_train and files.motion_encoder is None
+
+    def write(folder: Path) -> None:
+        announce = partial(log_conversion, name, folder)
+        convert(files, folder, start_motion=start_motion, image_tower=to_train, on_write=announce)
+
     with _convert_disk_full_error(name):
-        return get_cached_folder(
-            compute_short_hash(json.dumps(source)),
-            lambda folder: convert(files, folder, start_motion=start_motion, image_tower=to_train),
-        )
+        return get_cached_folder(compute_short_hash(json.dumps(source)), write)
+
+
+def has_added_motion_branch(model: ModelInfo) -> bool:
+    """Return True if resolving `model.name` for training added a motion branch to its weights."""
+    path = Path(model.name)
+    if model.folder == path or is_training_output(path) or not is_official_checkpoint(model.name):
+        return False
+    try:
+        return model.has_motion and _find_official_files(model.name).motion_encoder is None
+    except ModelError:  # the files were moved during training
+        return False
 
 
 def resolve_component(name: str, *kinds: str) -> Path:

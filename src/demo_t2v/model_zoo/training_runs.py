@@ -114,6 +114,12 @@ def read_sources(state: Mapping[str, Any]) -> dict[str, SourceModel]:
     return {key: SourceModel(**fields) for key, fields in state.get("sources", {}).items()}
 
 
+def is_lora_without_motion(state: Mapping[str, Any]) -> bool:
+    """Return True if `state.json` describes a LoRA for a UNet that has no motion branch."""
+    model = state.get("model", {})
+    return bool(model.get("lora_scale")) and not model["unet"].get("motion", True)
+
+
 def list_checkpoints(path: Path) -> list[Path]:
     """List the checkpoints in a run folder or in its `checkpoints` folder, latest first."""
     folder = path if path.name == CHECKPOINTS_FOLDER else path / CHECKPOINTS_FOLDER

@@ -111,7 +111,7 @@ def write_lora_config(
     )  # keep a few LoRAs to compare
     config = load(AnyTrainConfig, None, overrides, defaults)
     check_requirements(config)  # validate first, so that a rejected config is not saved
-    check_config(resolve_models(config))
+    check_config(resolve_models(config, "none"))
     settings = config.model_dump(mode="json", by_alias=True, exclude_unset=True)
     make_folder(RUNS)
     with atomic_write(file) as partial:
@@ -204,7 +204,8 @@ def _build_defaults(clips: Path, name: str, model: str, overrides: Sequence[str]
         raise ConfigError(
             f"--clips {clips} is not a folder. Pass a folder of videos and their captions."
         )
-    model_defaults = resolve(format_base_option(Path(model)), to_train=True).defaults
+    base = resolve(format_base_option(Path(model)), to_train=True, add_motion=False)
+    model_defaults = base.defaults
     device = _choose_device_settings(model)
     frames = device.get("num_frames", model_defaults.frames)
     layout = _load_dataset_config(clips, overrides)

@@ -31,6 +31,7 @@ from demo_t2v.training.config import (
     MotionEncoderTrainConfig,
     VaeDistillationTrainConfig,
 )
+from demo_t2v.training.config.motion_branch import find_motion_settings
 
 Network = TypeVar("Network")
 
@@ -117,7 +118,18 @@ def _check_lora_base(config: DenoiserTrainConfig) -> None:
     if config.lora.pretrained is not None:
         find_lora_file(config.lora.pretrained)
     base = {"motion": True, "temporal": True} | DemoUNet.load_config(config.base / "unet")
-    for key in ("motion", "temporal", "frame_embedding"):
+    has_motion = base["motion"] and has_motion_branch(config)
+    if not has_motion and (settings := find_motion_settings(config)):
+        problem = f"The base model {config.base} has no motion branch, and a LoRA cannot add one"
+        fix = "use a base model that was converted with --start-motion"
+        if base["motion"]:
+            problem = "`model.motion: false` removes the motion branch"
+            fix = "`model.motion=true` to keep it"
+        raise ConfigError(
+            f"{problem}, but it is required by {' and '.join(settings)}. Append "
+            f"`{' '.join(settings.values())}` to train without the branch, or {fix}."
+        )
+    for key in ("temporal", "frame_embedding"):
         if config.model.get(key) and not base.get(key):
             raise ConfigError(
                 f"`model.{key}` is true, but the base model {config.base} does not have these "

@@ -72,7 +72,8 @@ def prepare_config(
             import_dataset_class(dataset)
     _check_base_outside_log_dir(config)
     check_raft_weights(config)
-    was_checked, config = uses_raft(config), resolve_models(config)
+    was_checked = uses_raft(config)
+    config = resolve_models(config, checkpoint or "none")
     check_config(config)
     if uses_raft(config) and not was_checked:  # the downloaded base has a motion branch
         check_requirements(config)

@@ -114,8 +114,10 @@ def uses_raft(config: TrainConfig) -> TypeGuard[DenoiserTrainConfig]:
         return False
     if config.flow != "raft" or not config.text_motion_weight:
         return False
-    if config.base is None or "motion" in config.model or is_official_checkpoint(str(config.base)):
+    if config.base is None or "motion" in config.model:
         return bool(config.model.get("motion", True))
+    if is_official_checkpoint(str(config.base)) and not (config.base / "unet").is_dir():
+        return config.lora is None or config.lora.target == "motion"
     base = get_built_in_folder(config.base.as_posix(), "local component") or config.base
     if (base / "unet" / "config.json").is_file():
         return has_motion_branch(config.model_copy(update={"base": base}))

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Iterator, Mapping
+from contextlib import suppress
 from pathlib import Path
 from typing import Final, Literal
 
@@ -158,12 +159,37 @@ def find_downloaded_files(repository: str) -> OfficialFiles:
         for name in names:
             cached = try_to_load_from_cache(source, name)
             if not isinstance(cached, str):
-                raise ModelError(
-                    f"{name} has not been downloaded from {source}. Run `demo-t2v download "
-                    f"{model}`."
-                )
+                raise ModelError(_describe_missing_file(repository, source, name))
             found[name] = Path(cached)
     return OfficialFiles.from_unet_file(found[DEMO if model == "demo" else BASE], found)
+
+
+def _describe_missing_file(repository: str, source: str, name: str) -> str:
+    """Explain how to get a model that is not cached, without downloading any file twice."""
+    if folder := _find_local_folder(repository):
+        return (
+            f"{repository} is not in the Hugging Face cache, but its files are already in "
+            f"{folder}. Use that folder instead, as in `--model {folder}` or `base={folder}`."
+        )
+    problem = f"{name} has not been downloaded from {source}."
+    command = f"demo-t2v download {get_model_key(repository)}"
+    if Path("models", BASE_FOLDERS[0], CLIP).is_file():
+        return (
+            f"{problem} Run `{command} --to models`, which reuses the files in that folder, and "
+            f"then use `--model models/{FOLDERS[repository][0]}`."
+        )
+    return f"{problem} Run `{command}`."
+
+
+def _find_local_folder(repository: str) -> str | None:
+    """Return the folder in `models/` from which an official model can be loaded, if any."""
+    denoiser = DEMO if repository == DEMO_REPOSITORY else BASE
+    for name in FOLDERS[repository]:
+        with suppress(ModelError):
+            files = OfficialFiles.find(Path("models", name))
+            if files is not None and files.denoiser.name == denoiser:
+                return f"models/{name}"
+    return None
 
 
 def resolve_official_paths(files: str) -> str:

@@ -36,7 +36,7 @@ from demo_t2v.loaders.model_folder import (
     load_component,
     remove_local_paths,
 )
-from demo_t2v.model_zoo.convert.download import find_downloaded_files
+from demo_t2v.model_zoo.convert.download import find_downloaded_files, resolve_official_paths
 from demo_t2v.model_zoo.convert.files import (
     AUTOENCODER,
     BASE,
@@ -101,6 +101,7 @@ def convert(
     dtype: ConvertedDtype | None = None,
     start_motion: bool = False,
     image_tower: bool = False,
+    on_write: Callable[[int], None] | None = None,
 ) -> None:
     """Convert official checkpoints to a DemoPipeline folder.
 
@@ -118,6 +119,7 @@ def convert(
             `image_tower`.
         image_tower: Whether to write OpenCLIP's image tower, if the source has one, to `clip/` for
             use by the regularization loss.
+        on_write: Called before anything is written, with the size of the source tensors in bytes.
 
     Raises:
         ModelError: If the source is invalid. Nothing is written in that case.
@@ -133,6 +135,8 @@ def convert(
         sources = _add_motion_branch(sources)
     elif not image_tower:
         sources.pop("clip", None)
+    if on_write is not None:
+        on_write(sum(tensor.nbytes for part in sources.values() for tensor in part.read().values()))
     write_pipeline(sources, out, dtype, negative_prompt)
 
 
@@ -147,6 +151,8 @@ def _open_source(source: Path | OfficialFiles) -> SourceComponents:
         return _open_official_checkpoint(source)
     if (source / "model_index.json").is_file():
         return _open_diffusers_folder(source)
+    if not source.exists():
+        source = Path(resolve_official_paths(str(source)))
     files = OfficialFiles.find(source)
     if files is None:
         if not source.exists():

@@ -11,7 +11,7 @@ import os
 from collections.abc import Mapping, Sequence
 from functools import cache, partial
 from pathlib import Path
-from typing import Annotated, Final
+from typing import Annotated, Final, Literal
 
 from pydantic import Field
 
@@ -24,7 +24,7 @@ from demo_t2v.loaders.model_folder import (
     format_base_option,
     resolve_model_name,
 )
-from demo_t2v.model_zoo.readers import HUB_ID, is_official_checkpoint
+from demo_t2v.model_zoo.readers import HUB_ID, is_official_checkpoint, read_json_object
 from demo_t2v.model_zoo.training_runs import check_run_output_exists, is_training_output
 from demo_t2v.training.config.base import TrainConfig
 from demo_t2v.training.config.datasets import (
@@ -57,6 +57,7 @@ from demo_t2v.training.config.encoders import (
     SyntheticTrainConfig,
     VaeDistillationTrainConfig,
 )
+from demo_t2v.training.config.motion_branch import should_add_motion_branch
 
 __all__ = [
     "AnyDataset",
@@ -109,21 +110,33 @@ AnyTrainConfig = Annotated[
 ]
 
 
-def resolve_models(config: AnyTrainConfig) -> AnyTrainConfig:
+def resolve_models(
+    config: AnyTrainConfig, resume: Path | Literal["auto", "none"] = "auto"
+) -> AnyTrainConfig:
     """Return a copy of the config with model names resolved to folders, as `--model` does.
 
-    If `resolution` is not set, it defaults to the resolution of the `base` model.
+    If `resolution` is not set, it defaults to the resolution of the `base` model. `resume` selects
+    a checkpoint as in `train`, which determines whether the base of a LoRA gets a motion branch.
 
     Raises:
         ModelError: If a model cannot be found.
     """
     named = {key: getattr(config, key, None) for key in (*_COMPONENTS, "base")}
     find = cache(_resolve_folder)  # `autoencoder` and `clip` often equal `base`
-    folders = {
-        key: find(Path(name).as_posix(), () if name == named["base"] else _COMPONENTS[key])
-        for key, name in named.items()
-        if name is not None
-    }
+    add_motion = True
+    if isinstance(config, DenoiserTrainConfig):
+        _check_converted(config.base)
+        add_motion = should_add_motion_branch(config, resume)
+    folders = {}
+    for key, name in named.items():
+        if name is None:
+            continue
+        if name == named["base"]:
+            folders[key] = find(Path(name).as_posix(), (), add_motion)
+        else:
+            folders[key] = find(Path(name).as_posix(), _COMPONENTS[key])
+        if key in ("clip", "text") and not (folders[key] / "content_encoder").is_dir():
+            _check_converted(folders[key])
     found = config.model_copy(update=folders)
     base = folders.get("base")
     if (
@@ -138,7 +151,15 @@ def resolve_models(config: AnyTrainConfig) -> AnyTrainConfig:
     return found.model_copy(update={"resolution": read_defaults(base).side})
 
 
-def _resolve_folder(name: str, kinds: Sequence[str]) -> Path:
+def _check_converted(folder: Path | None) -> None:
+    """Raise ModelError if `folder` holds another pipeline, such as ModelScopeT2V for diffusers."""
+    if folder is not None and (folder / "model_index.json").is_file():
+        from demo_t2v.model_zoo.model import check_pipeline_class
+
+        check_pipeline_class(folder, read_json_object(folder / "model_index.json"), demo_only=True)
+
+
+def _resolve_folder(name: str, kinds: Sequence[str], add_motion: bool = True) -> Path:
     """Resolve a name to a model folder, or to a component folder whose type is in `kinds`."""
     path = Path(name)
     check_run_output_exists(path)
@@ -149,7 +170,7 @@ def _resolve_folder(name: str, kinds: Sequence[str]) -> Path:
     ):
         from demo_t2v.model_zoo.resolve import resolve
 
-        return resolve(format_base_option(path), to_train=True).folder
+        return resolve(format_base_option(path), to_train=True, add_motion=add_motion).folder
     if path.exists() or not HUB_ID.fullmatch(name):
         return path  # `check_config` reports any missing files
     from demo_t2v.model_zoo.hub_download import download

@@ -1,0 +1,83 @@
+"""Decide whether training adds a motion branch to ModelScopeT2V's official weights.
+
+A LoRA that is trained with an added branch does not load into the original model, so a LoRA run
+gets the branch only if it needs one.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from contextlib import suppress
+from pathlib import Path
+from typing import Any, Literal
+
+from demo_t2v.config import ConfigError
+from demo_t2v.core.checkpoint_layout import STATE_FILE
+from demo_t2v.loaders.model_folder import ModelError, format_base_option
+from demo_t2v.model_zoo.readers import is_official_checkpoint, read_json_object
+from demo_t2v.model_zoo.training_runs import (
+    is_lora_without_motion,
+    list_checkpoints,
+    read_sources,
+)
+from demo_t2v.training.config.denoiser import DenoiserTrainConfig
+
+
+def find_motion_settings(config: DenoiserTrainConfig) -> dict[str, str]:
+    """Map each setting of a LoRA run that needs a motion branch to an override that removes it."""
+    assert config.lora is not None
+    settings = {}
+    if config.model.get("motion"):
+        settings["`model.motion: true`"] = "model.motion=false"
+    if config.lora.target == "motion":
+        settings["`lora.target: motion`"] = "lora.target=network"
+    if config.p_motion_off:
+        settings["`p_motion_off`"] = "p_motion_off=0"
+    if config.lora.pretrained is not None:
+        from demo_t2v.loaders.lora_files import adapts_motion_branch  # imports diffusers
+
+        if adapts_motion_branch(config.lora.pretrained):
+            settings["the motion layers of `lora.pretrained`"] = "lora.pretrained=null"
+    return settings
+
+
+def should_add_motion_branch(
+    config: DenoiserTrainConfig, resume: Path | Literal["auto", "none"]
+) -> bool:
+    """Return the `add_motion` option with which to resolve `config.base`.
+
+    A resumed run follows its checkpoint. Raises ConfigError if its settings contradict that.
+    """
+    if config.lora is None or config.base is None:
+        return True
+    name = format_base_option(config.base)
+    if not is_official_checkpoint(name):
+        return True
+    state = _read_resumed_state(config.log_dir, resume)
+    if state is None:
+        return bool(find_motion_settings(config))
+    if not is_lora_without_motion(state):
+        return True
+    if settings := find_motion_settings(config):
+        raise ConfigError(
+            f"The run in {config.log_dir} has no motion branch, which is required by "
+            f"{' and '.join(settings)}. Append `{' '.join(settings.values())}` to resume it, or "
+            "`--resume none` to start from scratch."
+        )
+    from demo_t2v.model_zoo.resolve import resolve
+
+    # Until version 0.9, even a run with `model.motion: false` recorded the base with a branch.
+    original = resolve(name, to_train=True, add_motion=False)
+    return not read_sources(state)["base"].matches(original.folder)
+
+
+def _read_resumed_state(
+    log_dir: Path, resume: Path | Literal["auto", "none"]
+) -> Mapping[str, Any] | None:
+    """Return the `state.json` of the checkpoint to resume from, or None for a new run."""
+    if resume == "none":
+        return None
+    for folder in list_checkpoints(log_dir) if resume == "auto" else [resume]:
+        with suppress(ModelError):  # the trainer reports corrupt checkpoints
+            return read_json_object(folder / STATE_FILE)
+    return None

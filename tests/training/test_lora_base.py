@@ -1,0 +1,146 @@
+"""Which base model a LoRA run uses, and what it prints if that model is unsuitable."""
+
+import json
+import re
+from collections.abc import Iterator
+from dataclasses import asdict
+from pathlib import Path
+
+import pytest
+import torch
+from safetensors.torch import save_file
+
+from demo_t2v.cli.training_display import _print_generate_command
+from demo_t2v.config import load
+from demo_t2v.core.errors import UserError
+from demo_t2v.model_zoo.resolve import resolve
+from demo_t2v.training.config import DenoiserTrainConfig, resolve_models
+from demo_t2v.training.networks import has_motion_branch
+from demo_t2v.training.preflight import prepare_config
+from demo_t2v.training.provenance import fingerprint_sources
+from helpers.http_server import refuse
+from helpers.hub import hub_at
+from helpers.released_checkout import write_models
+
+CONFIG = {
+    "task": "denoiser",
+    "log_dir": "run",
+    "base": "models/modelscopet2v",
+    "train_dataset": {"type": "sprites"},
+    "lora": {"target": "network"},
+    "num_steps": 1,
+    "batch_size": 1,
+    "lr": 1e-3,
+}
+NEED_A_BRANCH = [
+    "model.motion=true",
+    "lora.target=motion",
+    "p_motion_off=0.1",
+    "lora.pretrained=motion_attentions.safetensors",
+]
+
+
+@pytest.fixture(scope="module", autouse=True)
+def _checkout(tmp_path_factory: pytest.TempPathFactory) -> Iterator[None]:
+    folder = tmp_path_factory.mktemp("checkout")
+    write_models(folder / "models")
+    for layer in ("attentions", "motion_attentions"):
+        tensors = {f"unet.mid_block.{layer}.0.proj_in.lora_A.weight": torch.zeros(1)}
+        save_file(tensors, folder / f"{layer}.safetensors")
+    with pytest.MonkeyPatch.context() as patch, refuse() as address, hub_at(address, folder):
+        patch.chdir(folder)
+        yield
+
+
+def configure(*overrides: str) -> DenoiserTrainConfig:
+    return load(DenoiserTrainConfig, None, overrides, CONFIG)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    "override", ["lora.target=all", "lora.pretrained=attentions.safetensors", "flow=raft"]
+)
+def test_lora_trains_on_the_model_that_generation_uses(override: str) -> None:
+    assert prepare_config(configure(override)).base == resolve(CONFIG["base"]).folder
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("override", [*NEED_A_BRANCH, "lora=null"])
+def test_branch_is_added_if_the_run_needs_it(override: str) -> None:
+    assert has_motion_branch(prepare_config(configure(override)))
+
+
+@pytest.mark.slow
+def test_resumed_run_follows_its_checkpoint(tmp_path: Path) -> None:
+    plain = resolve_models(configure())
+    added = resolve_models(configure("model.motion=true"))
+    file = tmp_path / "checkpoints/00000001/state.json"
+    file.parent.mkdir(parents=True)
+    config = configure(f"log_dir={tmp_path}")
+    file.write_text("{}")  # before version 0.6
+    assert resolve_models(config).base == added.base
+    assert resolve_models(config, "none").base == plain.base
+    for used, motion in ((added, True), (added, False), (plain, False)):
+        sources = {"base": asdict(fingerprint_sources(used)["base"])}
+        model = {"lora_scale": 1, "unet": {"motion": motion}}
+        file.write_text(json.dumps({"sources": sources, "model": model}))
+        assert resolve_models(config).base == used.base
+    with pytest.raises(UserError, match=r"has no motion branch.* `--resume none`"):
+        resolve_models(configure("model.motion=true"), file.parent)
+
+
+@pytest.mark.parametrize(
+    "overrides",
+    [
+        *([item] for item in NEED_A_BRANCH),
+        NEED_A_BRANCH,
+        ["base=sprites", "model.motion=false", "lora.target=motion"],
+    ],
+)
+def test_missing_branch_is_refused_with_overrides_that_work(overrides: list[str]) -> None:
+    with pytest.raises(UserError, match="motion branch") as error:
+        prepare_config(configure("base=sprites-base", *overrides))
+    (fix,) = re.findall("Append `(.*?)`", str(error.value))
+    prepare_config(configure("base=sprites-base", *overrides, *fix.split()))
+
+
+@pytest.mark.parametrize("key", ["base", "clip"])
+def test_diffusers_folder_must_be_converted(key: str) -> None:
+    Path("ms 1.7b").mkdir(exist_ok=True)
+    Path("ms 1.7b/model_index.json").write_text('{"_class_name": "TextToVideoSDPipeline"}')
+    with pytest.raises(UserError, match=r"`demo-t2v convert .ms 1\.7b. FOLDER`"):
+        prepare_config(configure("base=sprites", "resolution=64", f"{key}=ms 1.7b"))
+
+
+def test_hub_id_points_to_the_downloaded_files(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    base = "ali-vilab/modelscope-damo-text-to-video-synthesis"
+    with pytest.raises(UserError, match=r"already in models/demo.* `--model models/demo`"):
+        resolve("Ryan-PR/DEMO")
+    with pytest.raises(UserError, match="`base=models/modelscopet2v`"):
+        prepare_config(configure(f"base={base}"))
+    monkeypatch.chdir(tmp_path)
+    Path("models/modelscopet2v").mkdir(parents=True)
+    Path("models/modelscopet2v/open_clip_pytorch_model.bin").touch()
+    with pytest.raises(UserError, match="`demo-t2v download base --to models`"):
+        resolve(base)
+
+
+@pytest.mark.parametrize(
+    ("override", "options"),
+    [
+        ("num_frames=16", ""),
+        ("num_frames=1", ""),
+        ("resolution=32", " --height 32 --width 32"),
+        ("num_frames=24", " --frames 24 --window-frames 24"),
+        ("model.motion=false", " --motion-strength 0"),
+        ("guidance_scale=1.25", " --guidance 1.25"),
+    ],
+)
+def test_printed_command_has_the_training_settings(
+    capsys: pytest.CaptureFixture[str], override: str, options: str
+) -> None:
+    config = configure("base=sprites", override)
+    _print_generate_command(config, resolve_models(config))
+    assert capsys.readouterr().err.endswith(f"--model sprites --lora run/final{options}\n")
