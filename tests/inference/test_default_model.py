@@ -126,11 +126,11 @@ def test_a_timeline_in_an_order_that_only_sprites_learned() -> None:
 @pytest.mark.parametrize(
     ("prompt", "generated", "explanation"),
     [
-        ("ein Wesen tanzt", "a dog", "Its characters are: man, woman"),
+        ("ein Wesen tanzt", "a dog", "`demo-t2v info`"),
         ("一只狗在跑", "a dog", "If the prompt is not in English, translate it."),
         ("un chien court dans le parc", "a dog", "not in English"),
-        ("...", "a dog", "does not name a character"),
-        ("a zorblax flies at night", "a bird flies at night", "does not name a character"),
+        ("...", "a dog", "Name one of the characters"),
+        ("a zorblax flies at night", "a bird flies at night", "Name one of the characters"),
         ("a dog and a cat run", "a dog runs", "only one character at a time"),
         ("a dog flies in the park", "a dog jumps in the park", "the dog cannot fly (it can walk,"),
     ],
@@ -193,7 +193,7 @@ def test_substitutes_suit_their_subject(prompt: str, generated: str) -> None:
 )
 def test_english_prompts_without_a_character_are_not_called_foreign(prompt):
     message = substitute_prompt("tiny", prompt).message
-    assert "cannot show scenery alone" in message
+    assert "Name one of the characters" in message
     assert "English" not in message
 
 

@@ -29,6 +29,8 @@ TRAVEL_ACTIONS: Final = frozenset(("move", "walk", "run", "fly", "swim", "drive"
 
 _TOKEN: Final = re.compile(r"[^\W\d_]+(?:'[^\W\d_]+)?|[^\w\s-]")
 _PARTICIPLE: Final = re.compile(r"[aeiouy].*ing$")
+_ADJECTIVE: Final = re.compile(r"[aeiouy].*(?:ing|[^e]ed|en)$")
+"""Matches verb forms that can describe a noun, such as "falling" or "fallen"."""
 _ARTICLES: Final = frozenset(("a", "an", "the", "his", "her", "its", "their", "my"))
 _PREPOSITIONS: Final = frozenset((
     "above", "across", "against", "along", "among", "around", "at", "behind", "below", "beneath",
@@ -60,6 +62,15 @@ _STATIONARY_ACTIONS: Final = ("dance", "play", "sit", "stand", "turn", "wave")
 _SPEEDS: Final = ("slowly", "quickly")
 _WEAK_ACTIONS: Final = ("stand", "move")
 """Actions that any other action overrides. For example, "standing and waving" means waving."""
+_USUALLY_NOUNS: Final = ("leaves", "ring", "rings", "rock", "rocks")
+"""Action words that prompts use more often as nouns."""
+_ACTION_NOUNS: Final = ("flight", "gallop", "liftoff", "orbit", "play", "rest", "takeoff", "work")
+"""Nouns that do ask for their action, as in "a bird in flight"."""
+_BEFORE_VERB: Final = frozenset((
+    "and", "as", "before", "but", "he", "it", "or", "she", "that", "then", "they", "to", "which",
+    "while", "who",
+))  # fmt: skip
+_BEFORE_NOUN: Final = (_PREPOSITIONS | {"of"}) - {"around", "by", "like", "to"}
 
 
 @dataclass(frozen=True)
@@ -99,6 +110,8 @@ class ParsedPrompt:
     """Things other than the subject and the scene, such as the ball in "plays with a ball"."""
     paths: tuple[str, ...] = ()
     """Directions and paths other than left and right, such as "backward" or "in circles"."""
+    unintended_actions: frozenset[str] = frozenset()
+    """Actions that come only from nouns, such as `swing` in "walks past rocks"."""
 
 
 @dataclass(frozen=True)
@@ -132,6 +145,10 @@ def parse_prompt(text: str) -> ParsedPrompt:
     used = {subject.concept if subject else "", *(motion.action for motion in motions)}
     exact = {match.meaning.concept for match in matches if not match.meaning.is_approximate}
     place = None if scene else _PLACE.search(" ".join(_mask_matches(words, matches)))
+    misread = list(_find_misread_nouns(words, matches))
+    nouns = [words[match.first] for match in misread if not _ADJECTIVE.search(words[match.first])]
+    nouns = [noun for noun in nouns if noun not in get_word_list("not_objects")]
+    intended = {match.meaning.concept for match in matches if match not in misread}
     return ParsedPrompt(
         subject=subject,
         has_other_characters=len(characters) > 1,
@@ -142,14 +159,61 @@ def parse_prompt(text: str) -> ParsedPrompt:
         approximations=tuple(
             (match.role, " ".join(words[match.first : match.last + 1]))
             for match in matches
-            if match.meaning.concept in used - exact
+            if match.meaning.concept in used - exact and match not in misread
         ),
         colors=tuple(_find_subject_colors(words, matches, subject)),
         weather=tuple(word for word in words if word in get_word_list("weather")),
         unknown_place=place[0] if place else "",
-        objects=tuple(dict.fromkeys(_find_objects(words, matches, subject))),
+        objects=tuple(dict.fromkeys([*_find_objects(words, matches, subject, misread), *nouns])),
         paths=tuple(dict.fromkeys(_find_paths(words, matches))),
+        unintended_actions=frozenset(actions - intended),
     )
+
+
+def _find_misread_nouns(
+    words: Sequence[str], matches: Sequence[_PhraseMatch]
+) -> Iterator[_PhraseMatch]:
+    """Yield the actions that are really nouns or their adjectives, as in "through falling leaves".
+
+    These matches still count as actions, so that a prompt keeps its substitute and its video.
+    """
+    verbs = {match.first: match for match in matches if match.role == "action"}
+    for index, match in verbs.items():
+        if match.last > index or words[index] in _ACTION_NOUNS or _ADJECTIVE.search(words[index]):
+            continue
+        has_adjective = (
+            index > 1
+            and index - 1 in verbs
+            and words[index - 2] in _BEFORE_NOUN | _ARTICLES
+            and verbs[index - 1].after_preposition
+            and _ADJECTIVE.search(words[index - 1])
+        )
+        if has_adjective:
+            yield verbs[index - 1]
+        if has_adjective or _is_noun(match, words, matches):
+            yield match
+
+
+def _is_noun(match: _PhraseMatch, words: Sequence[str], matches: Sequence[_PhraseMatch]) -> bool:
+    """Guess from its neighbors whether a word that matched an action is a noun."""
+    index = match.first
+    is_usually_noun = words[index] in _USUALLY_NOUNS
+    verbs = {m.first for m in matches if m.role == "action" and not m.after_preposition}
+    start = index  # of the clause
+    while start and words[start - 1].isalpha() and words[start - 1] not in _BEFORE_VERB:
+        start -= 1
+    if start == index:  # "leaves fall" or "trees and rocks"
+        follows_plural = index > 1 and words[index - 2].endswith("s") and index - 2 not in verbs
+        is_listed = follows_plural and words[index - 1] in ("and", "or", ",")
+        return is_usually_noun and (index + 1 in verbs or is_listed)
+    if words[index - 1] in _BEFORE_NOUN:  # "on rocks"
+        return True
+    earlier_verbs = [words[verb] for verb in verbs if start <= verb < index]
+    if any(verb.endswith("s") for verb in earlier_verbs):  # "swims through big waves"
+        return is_usually_noun or match.after_preposition
+    follows_subject = any(m.role != "action" and m.last == index - 1 for m in matches)
+    is_object = match.after_preposition or bool(earlier_verbs)  # "chasing leaves"
+    return is_usually_noun and is_object and not follows_subject
 
 
 def _find_paths(words: Sequence[str], matches: Sequence[_PhraseMatch]) -> Iterator[str]:
@@ -170,7 +234,10 @@ def _find_paths(words: Sequence[str], matches: Sequence[_PhraseMatch]) -> Iterat
 
 
 def _find_objects(
-    words: Sequence[str], matches: Sequence[_PhraseMatch], subject: LexiconEntry | None
+    words: Sequence[str],
+    matches: Sequence[_PhraseMatch],
+    subject: LexiconEntry | None,
+    misread: Sequence[_PhraseMatch],
 ) -> Iterator[str]:
     """Yield the listed objects, and the unknown noun phrases that follow a verb or preposition."""
     for match in matches:
@@ -180,6 +247,7 @@ def _find_objects(
     masked = _mask_matches(words, matches)
     verb_ends = {match.last for match in matches if match.role == "action"}
     noun_starts = {match.first for match in matches if match.role in ("character", "scene")}
+    noun_starts |= {match.first for match in misread}
     for index, (word, following) in enumerate(pairwise(words)):
         has_article = following in _ARTICLES
         takes_noun = has_article and (index in verb_ends or word in _PREPOSITIONS)

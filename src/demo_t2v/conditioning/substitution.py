@@ -53,9 +53,9 @@ class PromptRewriter:
         texts = [] if motion is None else get_segment_texts(motion)
         editable = [text for text in texts if text.strip() and not _MOTION_TOKEN.search(text)]
         reasons: list[str] = []
-        character = self._choose_character(content, [*map(parse_prompt, editable)], reasons)
-        if self._may_be_other_language(prompt):
-            reasons.append("If the prompt is not in English, translate it.")
+        segments = [parse_prompt(text) for text in editable]
+        named = self._find_named_character(content, segments)
+        character = named or self._choose_default_character(content, segments)
 
         for text in (prompt, *editable):
             reasons += self._describe_approximations(text, character, is_motion=text != prompt)
@@ -88,6 +88,16 @@ class PromptRewriter:
             reasons += self._describe_objects(parse_prompt(text), character)
         for text in (prompt, *editable):
             reasons += self._describe_paths(parse_prompt(text), character, as_typed=True)
+        kept = [text for text in editable if text not in replacements]
+        if motion is None and new_prompt == prompt:
+            kept.append(prompt)
+        for text in kept:
+            reasons += self.describe_misread_nouns(text)
+        if named is None:  # the whole prompt is replaced, so the details do not matter
+            option = "" if self.name == "tiny" else f" --model {self.name}"
+            reasons = [f"Name one of the characters that `demo-t2v info{option}` lists."]
+        if changed and self._may_be_other_language(prompt):
+            reasons.append("If the prompt is not in English, translate it.")
         return Substitution(new_prompt, new_motion, changed, list(dict.fromkeys(reasons)))
 
     def describe_limits(self, prompt: str, character: str = "") -> list[str]:
@@ -100,6 +110,17 @@ class PromptRewriter:
         if content.weather:
             notes.append(f"{self.name} cannot show {quote_value(content.weather[0])}.")
         return notes + self._describe_objects(content, character)
+
+    def describe_misread_nouns(self, text: str) -> list[str]:
+        """Describe the nouns that the model knows as verbs, in a text that is used as typed."""
+        notes = []
+        for phrase in parse_prompt(text).objects:
+            noun = phrase.split()[-1]
+            action = look_up_phrase((noun,)).get("action")
+            if action and not self._list_unknown_words(noun):
+                name = _ACTION_NAMES.get(action.concept, action.concept)
+                notes.append(f"The model may read {quote_value(noun)} as the action '{name}'.")
+        return notes
 
     def _describe_paths(
         self, parsed: ParsedPrompt, character: str, as_typed: bool = False
@@ -174,17 +195,15 @@ class PromptRewriter:
             notes.append(f"{self.name} cannot show {quote_value(content.unknown_place[:40])}.")
         return notes
 
-    def _choose_character(
-        self, content: ParsedPrompt, segments: Sequence[ParsedPrompt], reasons: list[str]
-    ) -> str:
+    def _find_named_character(
+        self, content: ParsedPrompt, segments: Sequence[ParsedPrompt]
+    ) -> str | None:
         subject = next((part.subject for part in (content, *segments) if part.subject), None)
-        if subject and (character := self.grammar.find_nearest_character(subject.concept)):
-            return character
-        characters = ", ".join(self.grammar.characters)
-        reasons.append(
-            f"The prompt does not name a character that {self.name} can generate, and it cannot "
-            f"show scenery alone. Its characters are: {characters}."
-        )
+        return self.grammar.find_nearest_character(subject.concept) if subject else None
+
+    def _choose_default_character(
+        self, content: ParsedPrompt, segments: Sequence[ParsedPrompt]
+    ) -> str:
         motions = [motion for part in segments or [content] for motion in part.motions]
         return self.grammar.choose_default_character(motions, content.scene)
 
@@ -196,13 +215,17 @@ class PromptRewriter:
         """Return True if `text` needs no rewriting, and append any problems found to `reasons`."""
         parsed, grammar = parse_prompt(text), self.grammar
         problems = []
+        has_unsupported_noun = False
         if parsed.has_other_characters:
             problems.append(f"{self.name} shows only one character at a time.")
         actions = grammar.characters[character]
         for motion in (*parsed.motions, *map(Motion, parsed.other_actions)):
             if motion.action in TRAVEL_ACTIONS and "move" in actions:
                 continue  # the model has a single generic locomotion action
-            if motion.action not in (*actions, "move"):
+            is_supported = motion.action in (*actions, "move")
+            if not is_supported and motion.action in parsed.unintended_actions:
+                has_unsupported_noun = True  # `_describe_objects` reports the noun
+            elif not is_supported:
                 possible = ", ".join(_ACTION_NAMES.get(name, name) for name in actions)
                 action = _ACTION_NAMES.get(motion.action, motion.action)
                 problems.append(
@@ -218,7 +241,9 @@ class PromptRewriter:
             return False
         if grammar.accepts_any_phrase:
             return not parsed.has_other_characters
-        return not problems and all(motion.known for motion in parsed.motions)
+        if problems or has_unsupported_noun:
+            return False
+        return all(motion.known for motion in parsed.motions)
 
     def _write_caption(
         self, character: str, motions: Sequence[Motion], scene: str = "", night: bool = False

@@ -198,7 +198,8 @@ def describe_limits(model: str, prompt: str) -> str:
     """Describe the colors, weather and objects in `prompt` that a built-in model ignores."""
     if get_built_in_folder(model) is None:
         return ""
-    return " ".join(_get_rewriter(model).describe_limits(prompt))
+    rewriter = _get_rewriter(model)
+    return " ".join([*rewriter.describe_limits(prompt), *rewriter.describe_misread_nouns(prompt)])
 
 
 def get_built_in_model_option(name: str) -> str:
