@@ -83,7 +83,8 @@ def format_comparisons(scores: Mapping[str, Sequence[Metrics]]) -> str:
     """Format a Markdown table with one row for each variant and control."""
     heading = ["Variant", "Control"]
     for measure in MEASURES:
-        heading += [measure.capitalize(), "Difference"]
+        quantity = measure.removeprefix("held-out ")
+        heading += [measure.capitalize(), f"{quantity.capitalize()} vs. control"]
     rows = [heading, ["---"] * len(heading)]
     for name, runs in scores.items():
         for control in list_controls(name) or [""]:
