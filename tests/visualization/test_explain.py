@@ -99,6 +99,7 @@ WORDS = ("explain", "--model", "model", "--steps", "1")
 @pytest.mark.parametrize(
     "words",
     [
+        ("clip.mp4", "--prompt", "a car falls", "--width", "48"),
         ("a car falls", "--against", "0: rises; 2: falls", "--guidance", "3"),
         ("clip.mp4", "--prompt", "a car falls", "--motion", "0: falls", "--motion", "2: grows"),
     ],

@@ -26,7 +26,7 @@ from demo_t2v.web.examples import (
     sample_prompt,
 )
 from demo_t2v.web.fields import NumberField, RequestError
-from demo_t2v.web.request import BASIC_FIELDS, SAMPLING_FIELDS, FormSpec, GenerationRequest
+from demo_t2v.web.request import BASIC_FIELDS, SAMPLING_FIELDS, TABS, FormSpec, GenerationRequest
 from demo_t2v.web.timeline_editor import find_row_error
 from helpers import in_process
 from helpers.systems import IS_WINDOWS, needs_bash
@@ -68,6 +68,30 @@ def test_a_form_becomes_a_request(limits):
         2,
     )
     assert limits.read_form("compare", "a car", "", *form).motion_strengths == [0.0, 1.0]
+
+
+@pytest.mark.parametrize("tab", TABS)
+def test_every_tab_uses_or_reports_each_changed_control(limits, tab):
+    def read(motion="falls" * (tab == "grid"), **changes):
+        return limits.read_form(tab, "a car", motion, *limits.get_initial_values(seed=1, **changes))
+
+    plain = read()
+    assert plain.notes == read(guidance_scale=5.0).notes == ()
+    requests = {"motion_prompt": read("grows")}
+    for name, field in limits.fields.items():
+        if isinstance(field, NumberField) and name not in ("seed", *limits.hidden):
+            requests[name] = read(**{name: field.high})
+    for name, request in requests.items():
+        assert (request == plain) == bool(request.notes), name
+
+
+@pytest.mark.parametrize(
+    ("changes", "note"), [({"motion_strength": 0}, "no maps"), ({"cache": "deep"}, "no cache")]
+)
+def test_attention_tab_explains_its_limits(limits, changes, note):
+    request = limits.read_form("attention", "a car", "", *limits.get_initial_values(**changes))
+    assert note in request.notes[0]
+    assert "--cache" not in request.format_command(InferenceConfig()).splitlines()[-1]
 
 
 def test_empty_seed_is_randomized_per_request(limits, tiny_pipeline):

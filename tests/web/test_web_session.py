@@ -15,13 +15,15 @@ import pytest
 import torch
 from PIL import Image
 
+from demo_t2v import DemoPipeline
 from demo_t2v.config import ConfigError, InferenceConfig
 from demo_t2v.core.shell import split_command
 from demo_t2v.data.video import read_video
 from demo_t2v.model_zoo.resolve import load_pipeline
+from demo_t2v.visualization import explanation, frame_overlays
 from demo_t2v.web import generation, visitor
 from demo_t2v.web.examples import get_example_videos
-from demo_t2v.web.generation import StepUpdate, select_attention_steps
+from demo_t2v.web.generation import GenerationTask, StepUpdate, select_attention_steps
 from demo_t2v.web.history import HISTORY_LENGTH, GenerationResult, History
 from demo_t2v.web.page import Page
 from demo_t2v.web.request import BASIC_FIELDS, GenerationRequest
@@ -207,6 +209,44 @@ def test_attention_of_a_long_video_averages_its_windows(session, pipeline, monke
     options = {"num_frames": 6, "num_inference_steps": 2, "guidance_scale": 2.5}
     output = pipeline(request.prompt, generator=seeded(job.seed), output_attention=True, **options)
     np.testing.assert_allclose(drawn[0], output.attention[0, 1], atol=1e-4)
+
+
+@pytest.mark.parametrize("stride", [None, 4])
+def test_attention_uses_the_motion_and_windows_of_its_video(session, pipeline, tmp_path, stride):
+    strided = DemoPipeline(**pipeline.components, window_stride=stride)
+    options = {"num_frames": 8, "num_inference_steps": 2, "guidance_scale": 2.5}
+    options |= {"motion_strength": 2.0, "motion_crossfade": 2}
+    form = session.limits.get_initial_values(seed=7, **options)
+    timeline = "0: it grows; 5: it falls"
+    request = session.limits.read_form("attention", "a car", timeline, *form)
+    task = GenerationTask(strided, session.config, request, tmp_path, Mock(), lambda: False)
+    assert timeline in task.run().caption
+    (job,) = generation.make_jobs([("1", "a car")], 1, 7)
+    output = strided(
+        "a car",
+        motion_prompt=timeline,
+        generator=seeded(job.seed),
+        output_attention=True,
+        **options,
+    )
+    np.testing.assert_allclose(task.attention[0], output.attention[0, 1], atol=1e-6)
+
+
+def test_command_reproduces_the_attention_maps(session, tmp_path, monkeypatch):
+    draw = Mock(wraps=frame_overlays.draw_heatmap_row)
+    for module in (frame_overlays, explanation):
+        monkeypatch.setattr(module, "draw_heatmap_row", draw)
+    options = {"motion_strength": 0.5, "width": 48, "scheduler": "euler", "cache_interval": 3}
+    request = modify(REQUEST, tab="attention", motion_prompt="grows | falls", **options)
+    _, result = generate_all(session, request)
+    shown = [call.args for call in draw.call_args_list]
+    _, *arguments = split_command(result.command.splitlines()[-1])
+    draw.reset_mock()
+    done = in_process.run(tmp_path, *arguments)
+    assert done.returncode == 0, done.stderr
+    for (_, maps, indices, _), saved in zip(shown, draw.call_args_list[-2:], strict=True):
+        np.testing.assert_allclose(saved.args[1], maps, atol=1e-5)
+        assert set(indices) <= set(saved.args[2])
 
 
 @pytest.mark.slow

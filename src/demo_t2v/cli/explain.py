@@ -27,7 +27,7 @@ from demo_t2v.inference.routing import find_video_model
 from demo_t2v.inference.workload import check_speed
 from demo_t2v.model_zoo.resolve import resolve, select_weights_version
 
-_UNSUPPORTED: Final = {"height", "width", "format", "cache", *IMPLIED_SETTINGS}
+_UNSUPPORTED: Final = {"format", "cache", *IMPLIED_SETTINGS}
 
 
 @add_config_options(

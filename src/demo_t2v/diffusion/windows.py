@@ -24,6 +24,12 @@ from torch import Tensor
 from demo_t2v.diffusion.guidance import Denoiser
 
 
+def get_default_stride(window_frames: int, model_stride: int | None = None) -> int:
+    """Return the model's stride, limited to one window, or half a window if the model has none."""
+    stride = window_frames // 2 if model_stride is None else model_stride
+    return max(1, min(window_frames, stride))
+
+
 def split_windows(
     num_frames: int, window_frames: int, window_stride: int | None = None
 ) -> list[slice]:
@@ -39,7 +45,7 @@ def split_windows(
     if window_frames < 1:
         raise ValueError(f"`window_frames` must be at least 1, but got {window_frames}.")
     if window_stride is None:
-        window_stride = max(1, window_frames // 2)
+        window_stride = get_default_stride(window_frames)
     if not 1 <= window_stride <= window_frames:
         raise ValueError(
             f"`window_stride` must be between 1 and the window length of {window_frames} frames, "

@@ -1,12 +1,13 @@
 """Visualizes a video's motion and the effect of the motion prompt (`demo-t2v explain`).
 
 The attention maps show how strongly DEMO's motion transformers attend to the [eot] token of the
-motion prompt (arXiv 2410.24219, eq. 3), averaged over layers and timesteps.
+motion prompt (arXiv 2410.24219, eq. 3), averaged over layers.
 """
 
 from __future__ import annotations
 
-from dataclasses import dataclass, replace
+from collections.abc import Mapping
+from dataclasses import dataclass, field, replace
 from fractions import Fraction
 from pathlib import Path
 from typing import Final
@@ -20,29 +21,31 @@ from torch import Tensor
 from demo_t2v.config import ConfigError
 from demo_t2v.config.inference import ResolvedConfig
 from demo_t2v.data.clips import whole_clips
-from demo_t2v.data.clips.whole_clips import Frames, get_evenly_spaced_indices
+from demo_t2v.data.clips.whole_clips import Frames
 from demo_t2v.data.video import ClipSamplingConfig
-from demo_t2v.diffusion.guidance import ContentMotionGuidance, Denoiser
 from demo_t2v.diffusion.noise import NoiseProcess
 from demo_t2v.inference.jobs import Job
-from demo_t2v.inference.prompt_embeds import check_motion_support, get_prompt_arguments
-from demo_t2v.inference.runner import OnProgress, Runner
+from demo_t2v.inference.prompt_embeds import check_motion_support
+from demo_t2v.inference.runner import OnProgress, OnStep, Runner
 from demo_t2v.loaders.model_folder import ModelError
-from demo_t2v.model_zoo.model import ModelInfo, is_demo_pipeline
+from demo_t2v.model_zoo.model import ModelInfo
 from demo_t2v.models.autoencoder import encode_clips
 from demo_t2v.visualization.frame_overlays import (
+    EXPLANATION_COLUMNS,
     draw_color_bar,
     draw_flow_row,
     draw_heatmap_row,
     format_range,
     resize_to_height,
+    select_explanation_frames,
 )
 from demo_t2v.visualization.grids import GAP, draw_labeled_grid, make_image_grid
+from demo_t2v.visualization.step_attention import AttentionRecorder, build_unguided_denoiser
 
 NOISE_LEVELS: Final = (0.25, 0.5, 0.75)
 """Timesteps at which noise is added to an input video, as fractions of the noise schedule."""
 
-COLUMNS: Final = 8
+COLUMNS: Final = EXPLANATION_COLUMNS
 """Maximum number of frames per row of the figure."""
 
 
@@ -52,7 +55,7 @@ class Explanation:
 
     frames: Frames
     attention: NDArray[np.float32]
-    """Motion attention of shape (F, h, w), in [0, 1]."""
+    """Motion attention of shape (F, h, w), in [0, 1], averaged over timesteps."""
     difference: NDArray[np.float32]
     """The difference map, of shape (F, h', w').
 
@@ -60,6 +63,8 @@ class Explanation:
     """
     other_frames: Frames | None
     """The video generated with the second motion prompt, or None for a video read from a file."""
+    step_attention: Mapping[str, NDArray[np.float32]] = field(default_factory=dict)
+    """The maps of `AttentionRecorder`. Empty for a video read from a file."""
 
 
 def check_explainable(
@@ -107,7 +112,10 @@ def read_clip(file: Path, config: ResolvedConfig) -> Frames:
     Raises:
         VideoError: If the file cannot be decoded.
     """
-    sampling = ClipSamplingConfig(config.num_frames, config.fps, config.height, repeat_frames=True)
+    size = None if config.height == config.width else (config.height, config.width)
+    sampling = ClipSamplingConfig(
+        config.num_frames, config.fps, config.height, repeat_frames=True, size=size
+    )
     rng = np.random.default_rng(config.seed)
     return whole_clips.read_clip(file, sampling, Fraction(config.fps), rng)[0]
 
@@ -122,10 +130,11 @@ def explain_prompt(
     [0, 1] and averaged over the color channels. Errors from either generation propagate to the
     caller.
     """
-    frames, attention = _generate_with_attention(runner, job, on_progress)
+    recorder = AttentionRecorder(runner, job)
+    frames, attention = _generate_with_attention(runner, job, on_progress, recorder)
     second, _ = _generate_with_attention(runner, replace_motion_prompt(job, against), on_progress)
     difference = np.abs(frames.astype(np.float32) - second).mean(axis=-1) / 255
-    return Explanation(frames, attention, difference, second)
+    return Explanation(frames, attention, difference, second, recorder.maps)
 
 
 def explain_video(runner: Runner, frames: Frames, job: Job, against: str | None) -> Explanation:
@@ -145,8 +154,10 @@ def explain_video(runner: Runner, frames: Frames, job: Job, against: str | None)
         latents = _encode_video(runner, frames)
         generator = torch.Generator("cpu").manual_seed(job.seed)
         noise = torch.randn(latents.shape, generator=generator).to(latents)
-        first_denoiser = _build_denoiser(runner, job, len(frames), maps)
-        second_denoiser = _build_denoiser(runner, replace_motion_prompt(job, against), len(frames))
+        first_denoiser = build_unguided_denoiser(runner, job, len(frames), maps)
+        second_denoiser = build_unguided_denoiser(
+            runner, replace_motion_prompt(job, against), len(frames)
+        )
         for level in NOISE_LEVELS:
             timestep = torch.tensor([round(level * (len(alphas) - 1))], device=latents.device)
             alpha_bar = alphas.to(latents)[timestep]
@@ -175,10 +186,11 @@ def draw_explanation(explanation: Explanation, title: str, against: str) -> Imag
     """Draw the figure that `demo-t2v explain` saves.
 
     Below `title`, the rows show the video, its optical flow, the motion attention, the video for
-    the motion prompt `against` (if one was generated) and the difference heatmap.
+    the motion prompt `against` (if one was generated), the difference heatmap and the attention
+    at individual steps.
     """
     frames = explanation.frames
-    indices = get_evenly_spaced_indices(len(frames) - 1, min(COLUMNS, len(frames) - 1))
+    indices = select_explanation_frames(len(frames))
     quoted = f"\N{LEFT DOUBLE QUOTATION MARK}{against}\N{RIGHT DOUBLE QUOTATION MARK}"
     other = f"the motion prompt {quoted}" if against else "an empty motion prompt"
     attention, difference = explanation.attention, explanation.difference
@@ -198,16 +210,18 @@ def draw_explanation(explanation: Explanation, title: str, against: str) -> Imag
         ]
         change = "Difference between the two videos"
     rows[f"{change} ({format_range(difference)})"] = draw_heatmap_row(frames, difference, indices)
+    for step, maps in explanation.step_attention.items():
+        rows[f"{step} (attention {format_range(maps)})"] = draw_heatmap_row(frames, maps, indices)
     headers = [f"Frame {index}" for index in indices]
     grid = draw_labeled_grid(list(rows.items()), headers, title, label_width=240)
     return make_image_grid([[grid], [draw_color_bar("Heatmaps: row minimum", "row maximum")]], GAP)
 
 
 def _generate_with_attention(
-    runner: Runner, job: Job, on_progress: OnProgress | None
+    runner: Runner, job: Job, on_progress: OnProgress | None, on_step: OnStep | None = None
 ) -> tuple[Frames, NDArray[np.float32]]:
     """Generate the job's video and record its motion attention (F, h, w)."""
-    output = runner.denoise([job], on_progress, output_attention=True)
+    output = runner.denoise([job], on_progress, on_step, output_attention=True)
     assert output.attention is not None
     attention: NDArray[np.float32] = output.attention[0].mean(dim=0).numpy()
     (frames,) = runner.decode(output.latents)
@@ -221,16 +235,3 @@ def _encode_video(runner: Runner, frames: Frames) -> Tensor:
     vae = runner.pipeline.vae
     video = torch.from_numpy(frames[None]).to(runner.pipeline._execution_device)
     return encode_clips(vae, video, runner.config.decode_chunk_size)
-
-
-def _build_denoiser(
-    runner: Runner, job: Job, num_frames: int, attention: list[Tensor] | None = None
-) -> Denoiser:
-    """Build a denoiser conditioned on the job's prompts, without CFG."""
-    arguments = get_prompt_arguments([job], runner.config, {}, runner.pipeline.speed_calibration)
-    texts = arguments | {"negative_prompt": None}
-    assert is_demo_pipeline(runner.pipeline)
-    embeddings, _ = runner.pipeline.encode_prompt(**texts, num_frames=num_frames)
-    return runner.pipeline.prepare_denoiser(
-        embeddings, None, ContentMotionGuidance(), runner.config.motion_strength, attention
-    )

@@ -20,6 +20,8 @@ from demo_t2v.visualization.normalized_flow import estimate_flow
 
 HEIGHT: Final = 160
 """Default height of an enlarged frame, in pixels."""
+EXPLANATION_COLUMNS: Final = 8
+"""Maximum number of frames per row in the figure of `demo-t2v explain`."""
 # Labeled figures use a few large frames, because the web UI scales each figure down to its column
 # width.
 _FIGURE_HEIGHT: Final = 256
@@ -85,7 +87,8 @@ def draw_attention(
         return _draw_transparent_grid(
             [draw_heatmap_row(frames, maps, indices) for maps in attention]
         )
-    indices = _select_frame_indices(len(frames), _FIGURE_COLUMNS)
+    explained = select_explanation_frames(len(frames))  # so that `explain` shows these frames too
+    indices = [explained[i] for i in _select_frame_indices(len(explained), _FIGURE_COLUMNS)]
     rows = [draw_heatmap_row(frames, maps, indices, _FIGURE_HEIGHT) for maps in attention]
     headings = [
         f"{label} (attention {format_range(maps)})"
@@ -144,6 +147,11 @@ def resize_to_height(frame: NDArray[np.uint8], height: int = HEIGHT) -> Image.Im
     """Resize a frame (H, W, 3) to `height` pixels, keeping its aspect ratio."""
     width = max(1, round(height * frame.shape[1] / frame.shape[0]))
     return Image.fromarray(frame).resize((width, height))
+
+
+def select_explanation_frames(num_frames: int) -> list[int]:
+    """Return the indices of the frames that `explain` shows. The last frame has no optical flow."""
+    return _select_frame_indices(max(1, num_frames - 1), EXPLANATION_COLUMNS)
 
 
 def _select_frame_indices(num_frames: int, columns: int = COLUMNS) -> list[int]:

@@ -10,16 +10,12 @@ from pathlib import Path
 from typing import Final
 
 import numpy as np
-import torch
 from numpy.typing import NDArray
-from torch import Tensor
 
 from demo_t2v.config import InferenceConfig
 from demo_t2v.config.inference import Offload
 from demo_t2v.data.clips.whole_clips import LazyFrames
 from demo_t2v.data.video import write_video
-from demo_t2v.diffusion.guidance import ContentMotionGuidance
-from demo_t2v.diffusion.windows import average_windows, split_windows
 from demo_t2v.inference.grid import PromptGrid
 from demo_t2v.inference.jobs import GeneratedVideo, Job, make_jobs, split_batches
 from demo_t2v.inference.outputs import OutputFolder, make_file_name
@@ -30,6 +26,8 @@ from demo_t2v.inference.pipeline_calls import (
 from demo_t2v.inference.runner import CancelledError, Runner, StepState
 from demo_t2v.model_zoo.model import VideoPipeline, get_model_info, is_demo_pipeline
 from demo_t2v.visualization.frame_overlays import draw_attention, draw_flow, encode_gif_data_uri
+from demo_t2v.visualization.step_attention import AttentionRecorder
+from demo_t2v.visualization.step_attention import select_attention_steps as select_attention_steps
 from demo_t2v.visualization.video_grid import write_grid_video
 from demo_t2v.web.history import GenerationResult, VideoFiles
 from demo_t2v.web.request import GenerationRequest
@@ -125,17 +123,21 @@ class GenerationTask:
             self.request.to_config(self.base, strength)
         )
         runner = Runner(self.pipeline, config, max_pending=0, leaner_offloads=self.leaner_offloads)
-        on_step = partial(self._after_step, batch, batches)
+        recorder = AttentionRecorder(runner, jobs[0])
+        on_step = partial(self._after_step, batch, batches, recorder)
         size = max(config.height, config.width)
         with reduce_large_jpeg(config.image, self.folder, size) as image:
             jobs = [replace(job, image=image) for job in jobs]
             yield from runner.generate_videos(jobs, on_step=on_step)
+        self.attention.extend(recorder.maps.values())
+        self._attention_labels.extend(recorder.maps)
 
-    def _after_step(self, batch: int, batches: int, step: StepState) -> None:
+    def _after_step(
+        self, batch: int, batches: int, recorder: AttentionRecorder, step: StepState
+    ) -> None:
         self._check_cancelled()
-        if self.request.tab == "attention" and step.number in select_attention_steps(step.total):
-            self.attention.append(self._compute_motion_attention(step))
-            self._attention_labels.append(f"After step {step.number} of {step.total}")
+        if self.request.shows_attention:
+            recorder(step)
         previews: tuple[str, ...] = ()
         if (
             "clean" in get_callback_tensor_names(self.pipeline)
@@ -145,33 +147,6 @@ class GenerationTask:
             previews = self._decode_previews(step)
         done = step.total * batch + step.number
         self.on_update(StepUpdate(done, step.total * batches, previews))
-
-    @torch.no_grad()
-    def _compute_motion_attention(self, step: StepState) -> NDArray[np.float32]:
-        """Compute the next step's motion attention (F, h, w) in an extra forward pass without CFG.
-
-        Passing `output_attention` to the pipeline would avoid the extra pass, but that option
-        changes the video slightly through rounding differences and is incompatible with feature
-        caching.
-        """
-        assert is_demo_pipeline(self.pipeline)
-        pipeline, maps = self.pipeline, list[Tensor]()
-        embeddings, _ = pipeline.encode_prompt(self.request.prompt)
-        denoise = pipeline.prepare_denoiser(
-            embeddings, None, ContentMotionGuidance(), attention=maps
-        )
-        timesteps = pipeline.scheduler.timesteps
-        timestep = timesteps[min(step.number, len(timesteps) - 1)]
-        noisy = pipeline.scheduler.scale_model_input(step.latents, timestep)
-        windows = split_windows(
-            noisy.shape[2],
-            self.config.window_frames or pipeline.unet.config.sample_frames,
-            self.config.window_stride,
-        )
-        for window in windows:
-            denoise(noisy[:, :, window], timestep)
-        attention: NDArray[np.float32] = average_windows(maps, windows, dim=1)[0].numpy()
-        return attention
 
     def _decode_previews(self, step: StepState) -> tuple[str, ...]:
         """Decode a few frames of each video from the predicted clean latents."""
@@ -207,19 +182,10 @@ class GenerationTask:
     def _write_figure(self, videos: list[NDArray[np.uint8]]) -> Path | None:
         if self.request.tab == "compare":
             figure = draw_flow(videos, COMPARE_LABELS)
-        elif self.request.tab == "attention":
+        elif self.request.shows_attention:
             figure = draw_attention(videos[0], self.attention, self._attention_labels)
         else:
             return None
         file = self.folder / f"{self.request.tab}.webp"
         figure.save(file, quality=90)
         return file
-
-
-def select_attention_steps(steps: int) -> list[int]:
-    """Return the numbers of the steps after which attention is recorded, counting from 1.
-
-    Attention is recorded at about 25%, 50% and 75% of `steps`, and at the second-to-last step.
-    """
-    quarters = {max(1, round(steps * quarter / 4)) for quarter in (1, 2, 3)}
-    return sorted(quarters | {max(1, steps - 1)})

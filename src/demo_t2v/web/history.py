@@ -9,7 +9,7 @@ from typing import Final
 
 from demo_t2v.config.inference import get_label
 from demo_t2v.core.messages import escape_control_characters
-from demo_t2v.web.request import GenerationRequest
+from demo_t2v.web.request import MOTION_TABS, GenerationRequest
 
 HISTORY_LENGTH: Final = 24
 """Number of results kept per visitor. Older results are deleted."""
@@ -53,7 +53,7 @@ class GenerationResult:
             parts.append("motion branch off and on")
         elif request.tab == "attention":
             parts.append("attention maps")
-        elif request.tab in ("decompose", "grid"):
+        if request.tab in (*MOTION_TABS, "grid"):
             parts += [f"“{request.motion_prompt}”"] if request.motion_prompt else []
             parts += [
                 f"{get_label(name).lower()} {value:g}"

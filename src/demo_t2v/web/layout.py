@@ -69,7 +69,8 @@ _GRID_TEXT: Final = (
 )
 _ATTENTION_TEXT: Final = (
     "Shows where the motion branch attends to the motion prompt's end-of-text token, which "
-    "summarizes that prompt. Each row is one denoising step, and brighter means more attention."
+    "summarizes that prompt. Each row is one denoising step, and brighter means more attention. "
+    "The sliders of the Motion control tab apply here too."
 )
 
 
@@ -229,7 +230,7 @@ def describe_comparison(config: InferenceConfig) -> str:
 def _create_prompt_boxes(placeholder: str, first: Example | None) -> tuple[gr.Textbox, gr.Textbox]:
     """Create the prompt and motion prompt boxes side by side.
 
-    Only the Motion control tab shows the motion prompt. The Grid tab has separate boxes.
+    Only the `MOTION_TABS` show the motion prompt. The Grid tab has separate boxes.
     """
     with gr.Row():
         return (

@@ -20,7 +20,13 @@ from demo_t2v.web.generation import StepUpdate
 from demo_t2v.web.guard import get_refusal
 from demo_t2v.web.history import GenerationResult, VideoFiles
 from demo_t2v.web.layout import PageLayout, describe_comparison, render_model_note
-from demo_t2v.web.request import BRANCH_GUIDANCE_FIELDS, SAMPLING_FIELDS, GenerationRequest, Tab
+from demo_t2v.web.request import (
+    BRANCH_GUIDANCE_FIELDS,
+    MOTION_TABS,
+    SAMPLING_FIELDS,
+    GenerationRequest,
+    Tab,
+)
 from demo_t2v.web.session import GenerationSession, format_error_message
 from demo_t2v.web.timeline_editor import UNQUEUED
 from demo_t2v.web.visitor import Update, VisitorRegistry
@@ -538,6 +544,6 @@ class Page:
 
 def _show_prompts(tab: str, *texts: str) -> list[Any]:
     """Show or hide the prompt boxes to match `tab`, and fill them with `texts` if given."""
-    shown = (tab != "grid", tab == "decompose")
+    shown = (tab != "grid", tab in MOTION_TABS)
     values: list[dict[str, Any]] = [{"value": text} for text in texts] or [{}, {}]
     return [gr.Textbox(visible=box, **value) for box, value in zip(shown, values, strict=True)]

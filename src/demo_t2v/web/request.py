@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import dataclasses
 import math
 import re
 from collections.abc import Callable, Collection, Iterator, Mapping
@@ -44,6 +45,8 @@ from demo_t2v.web.fields import (
 Tab = Literal["generate", "compare", "decompose", "grid", "attention"]
 TABS: Final[tuple[Tab, ...]] = get_args(Tab)
 """The tabs that generate videos."""
+MOTION_TABS: Final[tuple[Tab, ...]] = ("decompose", "attention")
+"""The tabs that use the motion prompt and the motion controls."""
 
 MAX_VIDEOS: Final = 4
 MAX_GRID_SIZE: Final = 3
@@ -78,6 +81,8 @@ _CONFIG_ONLY_OPTIONS: Final = (
     *("content_guidance_interval", "motion_guidance_interval", "bypass_guidance_interval"),
 )
 """The sampling options that have no field, and always come from the session's config."""
+_GENERATE_ONLY_OPTIONS: Final = ("repeat_times", "cache", "cache_interval", "offload", "vae_tiling")
+"""The options of DEMO models that `demo-t2v explain` lacks. Only the cache affects the maps."""
 SAMPLING_FIELDS: Final = ("num_inference_steps", "scheduler", "guidance_interval")
 """The fields that a preset controls."""
 
@@ -215,10 +220,10 @@ class FormSpec:
 
         Args:
             tab: The tab from which the form was submitted. The motion controls apply only to
-                `decompose`; other tabs use the configured values. The number of videos applies
-                only to `generate`.
+                `MOTION_TABS`; other tabs use the configured values. The number of videos applies
+                only to `generate`. The request's `notes` name the values that the tab ignores.
             prompt: The prompt. For `grid`, up to `MAX_GRID_SIZE` prompts, one per line.
-            motion_prompt: The motion prompt for `decompose`, or one per line for `grid`.
+            motion_prompt: The motion prompt for `MOTION_TABS`, or one per line for `grid`.
             *others: The values of `fields`, in order.
             motion_words: Names of the loaded motion tokens, which motion prompts may reference as
                 `<name>`. Any other name in angle brackets is rejected.
@@ -233,11 +238,12 @@ class FormSpec:
         }
         if values["image"] is not None and "image" in self.hidden:
             raise RequestError(NO_IMAGE_INPUT)
+        notes = tuple(self._describe_ignored_values(tab, motion_prompt, values))
         if tab != "generate":
             values["repeat_times"] = 1
         optional = (
             (*ADVANCED_FIELDS, *self.motion_control_names)
-            if tab == "decompose"
+            if tab in MOTION_TABS
             else ADVANCED_FIELDS
         )
         if BRANCH_GUIDANCE_FIELDS[0] in self.hidden:  # a hidden slider may hold a stale value
@@ -259,7 +265,7 @@ class FormSpec:
             content = _validate_text("prompt", prompt)
             if not content:
                 raise RequestError("Enter a prompt or select an example.")
-        if tab == "decompose":
+        if tab in MOTION_TABS:
             motion = _validate_text("motion prompt", motion_prompt, motion_words)
         for number, text in enumerate(motion.splitlines() if tab == "grid" else [motion], start=1):
             try:
@@ -274,7 +280,31 @@ class FormSpec:
             except MotionPromptError as error:
                 prefix = f"Motion prompt {number}: " if tab == "grid" else ""
                 raise RequestError(f"{prefix}{error}") from None
-        return GenerationRequest(tab, content, motion, options)
+        return GenerationRequest(tab, content, motion, options, notes=notes)
+
+    def _describe_ignored_values(
+        self, tab: Tab, motion_prompt: Any, values: Mapping[str, Any]
+    ) -> Iterator[str]:
+        """Describe the values that the user has entered but that `tab` cannot honor."""
+        ignored = [get_label(name) for name in self._list_changed_controls(values)]
+        if tab != "grid" and str(motion_prompt or "").strip():
+            ignored.insert(0, "Motion prompt")
+        if ignored and tab not in MOTION_TABS:
+            yield f"This tab ignores your Motion control settings: {', '.join(ignored)}."
+        if tab != "generate" and values["repeat_times"] > 1:
+            yield "The number of videos applies only to the Generate tab."
+        if tab == "attention" and values["motion_strength"] == 0:
+            yield "A motion strength of 0 disables the motion branch, so there are no maps to show."
+        elif tab == "attention" and values["cache"]:
+            yield "The explain command uses no cache. To get the same maps, set Cache to none."
+
+    def _list_changed_controls(self, values: Mapping[str, Any]) -> Iterator[str]:
+        """Yield the visible motion controls whose values differ from the session's config."""
+        for name in self.motion_control_names:
+            follows_guidance = name in BRANCH_GUIDANCE_FIELDS and name not in self.configured
+            initial = values["guidance_scale"] if follows_guidance else self.fields[name].start
+            if name not in self.hidden and values[name] != initial:
+                yield name
 
     def _check_timeline(self, motion: MotionPrompt, options: Mapping[str, Any]) -> None:
         """Raise MotionPromptError if a timeline does not fit within the requested video length."""
@@ -339,8 +369,8 @@ class GenerationRequest:
     """The values of all `BASIC_FIELDS` fields and of other changed or configured fields."""
     model: str | None = None
     """The entry chosen in the model selector, or None if the server has no selector."""
-    notes: tuple[str, ...] = ()
-    """Messages that explain an automatic model choice or a substituted prompt."""
+    notes: tuple[str, ...] = dataclasses.field(default=(), compare=False)
+    """Messages about ignored form values, an automatic model choice or a substituted prompt."""
     submitted: GenerationRequest | None = None
     """The request as the user entered it, before `routing.route_request` adapted it."""
 
@@ -379,6 +409,11 @@ class GenerationRequest:
         """The motion strengths to use: 0 and 1 in the Compare tab, and a single value elsewhere."""
         return [0.0, 1.0] if self.tab == "compare" else [self.options.get("motion_strength", 1.0)]
 
+    @property
+    def shows_attention(self) -> bool:
+        """True if attention maps are requested and the motion branch is on."""
+        return self.tab == "attention" and self.motion_strengths != [0]
+
     def to_config(self, base: InferenceConfig, strength: float) -> InferenceConfig:
         """Apply the request's settings to `base`, which provides the model and device."""
         options = self._get_config_options() | {"motion_strength": strength}
@@ -391,13 +426,15 @@ class GenerationRequest:
         return {**self.options, **speed}
 
     def format_command(self, base: InferenceConfig) -> str:
-        """Format the shell commands that reproduce the videos, one line per motion strength."""
-        return "\n".join(
-            join_command(self._build_cli_arguments(base, strength))
-            for strength in self.motion_strengths
-        )
+        """Format the shell commands that reproduce the videos and attention maps, one per line."""
+        commands = [self._build_cli_arguments(base, strength) for strength in self.motion_strengths]
+        if self.shows_attention:
+            commands.append(self._build_cli_arguments(base, self.motion_strengths[0], "explain"))
+        return "\n".join(map(join_command, commands))
 
-    def _build_cli_arguments(self, base: InferenceConfig, strength: float) -> Iterator[str]:
+    def _build_cli_arguments(
+        self, base: InferenceConfig, strength: float, command: str = "generate"
+    ) -> Iterator[str]:
         options, grid = self._get_config_options(), self.grid
         if grid:
             yield from ("demo-t2v", "grid")
@@ -405,7 +442,7 @@ class GenerationRequest:
             yield from (f"--motion={_escape_prompt(text)}" for _, text in grid.rows)
             del options["repeat_times"]
         else:
-            yield from ("demo-t2v", "generate", _escape_prompt(self.prompt))
+            yield from ("demo-t2v", command, _escape_prompt(self.prompt))
             options["motion_prompt"] = self.motion_prompt or None
         if image := options.get("image"):
             options["image"] = Path(image).name  # omit the server's upload folder
@@ -422,6 +459,8 @@ class GenerationRequest:
         for name in (*weights, *settings, "device", "dtype", "motion_word", *memory):
             if (value := getattr(base, name)) != getattr(default, name):
                 options.setdefault(name, value)
+        if command == "explain":
+            options |= dict.fromkeys(_GENERATE_ONLY_OPTIONS)
         for name in dict.fromkeys(("model", *BASIC_FIELDS, "motion_prompt", *options)):
             yield from _format_option(name, options.get(name))
 

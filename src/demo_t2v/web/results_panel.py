@@ -200,7 +200,7 @@ class ResultsPanel:
 
 
 def render_notes(notes: Sequence[str]) -> str:
-    """Render the notes about a model choice or a substituted prompt as HTML."""
+    """Render the notes of a request as HTML."""
     finished = (re.sub("^Generating", "Generated", note) for note in notes)
     return "".join(f'<p role="note">{escape_html(note)}</p>' for note in finished)
 
@@ -229,5 +229,6 @@ def _render_figure(result: GenerationResult) -> str:
     if result.picture is None:
         return ""
     overlay = "optical flow" if result.request.tab == "compare" else "attention maps"
+    text = f"Video frames overlaid with {overlay}"
     source = f"data:image/webp;base64,{b64encode(result.picture.read_bytes()).decode()}"
-    return f'<img src="{source}" alt="Video frames overlaid with {overlay}">'
+    return f'<img src="{source}" class="{result.request.tab}" alt="{text}">'

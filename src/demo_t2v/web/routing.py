@@ -71,7 +71,7 @@ def route_request(
         prompt=prompt,
         motion_prompt=motion,
         model=model.name,
-        notes=tuple(dict.fromkeys(filter(None, [model.reason, *changes]))),
+        notes=tuple(dict.fromkeys(filter(None, [*submitted.notes, model.reason, *changes]))),
         submitted=submitted,
     )
 

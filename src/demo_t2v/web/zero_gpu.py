@@ -9,11 +9,11 @@ from typing import Final
 
 from demo_t2v.config import InferenceConfig
 from demo_t2v.diffusion.guidance import make_guidance
-from demo_t2v.diffusion.windows import split_windows
+from demo_t2v.diffusion.windows import get_default_stride, split_windows
 from demo_t2v.loaders.model_folder import BUILT_IN
 from demo_t2v.model_zoo.memory import read_component_infos
 from demo_t2v.model_zoo.model import ModelInfo
-from demo_t2v.web.generation import select_attention_steps
+from demo_t2v.visualization.step_attention import select_attention_steps
 from demo_t2v.web.request import GenerationRequest
 
 _STARTUP_SECONDS: Final = 15.0
@@ -80,5 +80,5 @@ def _list_windows(model: ModelInfo, num_frames: int) -> list[slice]:
     if not model.is_demo:
         return [slice(0, num_frames)]
     length = model.defaults.frames
-    stride = model.index.get("window_stride")
-    return split_windows(num_frames, length, min(stride, length) if stride else None)
+    stride = get_default_stride(length, model.index.get("window_stride"))
+    return split_windows(num_frames, length, stride)

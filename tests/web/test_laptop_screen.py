@@ -1,0 +1,49 @@
+"""Browser tests of what a visitor sees on a 1366x768 screen."""
+
+import pytest
+
+from helpers.browser import Visitor, chromium, needs_chromium, served
+
+expect = pytest.importorskip("playwright.sync_api").expect
+pytestmark = [needs_chromium, pytest.mark.slow]
+
+
+@pytest.fixture(scope="module")
+def visitor(tmp_path_factory):
+    folder = tmp_path_factory.mktemp("page")
+    with served(folder, model_selector=True) as address, chromium() as browser:
+        page = browser.new_page(viewport={"width": 1366, "height": 768}, color_scheme="dark")
+        visitor = Visitor(page, address)
+        visitor.pause()
+        yield visitor
+
+
+def test_motion_prompt_reaches_visible_maps_and_is_reported_elsewhere(visitor):
+    visitor.tab("Attention maps")
+    visitor.page.get_by_label("Motion prompt", exact=True).fill("it jumps")
+    visitor.request("a dog in the park", "Attention maps", Steps=8, Frames=5)
+    visitor.videos(1)
+    assert "--motion-prompt=it jumps" in visitor.command
+    visitor.page.evaluate("scrollTo(0, 0)")
+    for part in (".picture img", "video"):
+        expect(visitor.panel.locator(part)).to_be_in_viewport(ratio=0.99)
+    visitor.request("a dog in the park", Steps=1, Frames=2)
+    visitor.videos(1)
+    expect(visitor.status.get_by_role("note")).to_contain_text("Motion prompt")
+
+
+def test_history_shows_all_rows(visitor):
+    for _ in range(4):
+        visitor.request("a cute little dog runs to the left in the park", Steps=1, Frames=2)
+        visitor.videos(1)
+    visitor.tab("History")
+    expect(visitor.open_tab.locator("img").nth(3)).to_be_visible()
+    clipped = "box => box.scrollHeight - box.clientHeight"
+    assert visitor.open_tab.locator(".grid-wrap").evaluate(clipped) <= 1
+
+
+def test_errors_are_red_in_dark_mode(visitor):
+    visitor.request(" ")
+    color = r"alert => getComputedStyle(alert).color.match(/\d+/g).map(Number)"
+    red, green, blue = visitor.status.get_by_role("alert").evaluate(color)
+    assert red > max(green, blue) + 80
