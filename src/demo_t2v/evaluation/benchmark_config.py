@@ -67,7 +67,7 @@ class Benchmark(StrictConfig):
     fps: Annotated[
         int,
         Field(ge=1, le=120),
-        Option("Frame rate of generated videos and of clips sampled from real videos."),
+        Option("Frame rate of generated videos, and of real clips unless consecutive_frames is set."),
     ] = 8
     consecutive_frames: bool = False
     """Use the first frames of each real video as they are stored, instead of sampling at `fps`."""

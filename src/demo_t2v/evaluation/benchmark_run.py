@@ -73,6 +73,12 @@ class BenchmarkRun:
         """
         prompts = read_benchmark_prompts(protocol)
         real = _list_real_videos(protocol)
+        if real and protocol.consecutive_frames and "fps" in changes:
+            warn_once(
+                f"The benchmark {protocol.name} uses consecutive frames of the real videos, so "
+                "--fps applies only to the generated videos. Pass consecutive_frames=false to "
+                f"sample the real videos at {protocol.fps} fps."
+            )
         fixed = {key: getattr(protocol, key) for key in ("seed", "num_frames", "fps")}
         merged = {**(options or {}), **fixed}
         config: InferenceConfig = load(InferenceConfig, None, overrides, merged)
