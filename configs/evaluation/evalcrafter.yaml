@@ -5,7 +5,7 @@
 # video per prompt. DEMO (arXiv 2410.24219, Table 4) reports quality scores, Action Score, Motion
 # AC-Score and Flow Score. We compute only Flow Score, with RAFT. The rest need EvalCrafter's code,
 # which reads 0000.mp4 to 0699.mp4. The run leaves these files in a folder that ends in -numbered.
-# Not documented: the frame rate and size of the videos that DEMO was scored on. Flow Score is in
+# Unknown to us: the frame rate and size of the videos that DEMO was scored on. Flow Score is in
 # pixels per frame, so it depends on both. We evaluate videos without trimming or resizing.
 name: evalcrafter
 version: 1

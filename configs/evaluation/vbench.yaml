@@ -5,7 +5,7 @@
 # Its README.md asks for 5 videos per prompt at 8 fps with recorded seeds. Temporal flickering needs
 # 25 per prompt, because a static filter discards some. DEMO (arXiv 2410.24219, Table 5) reports
 # motion dynamics, human action, temporal flickering and motion smoothness.
-# Not documented: the prompts and number of videos behind DEMO's table. We compute our metrics over
+# Unknown to us: the prompts and number of videos behind DEMO's table. We compute our metrics over
 # all prompts, whereas VBench uses a subset for each dimension. To run VBench itself, prepare the
 # videos with `demo-t2v evaluate vbench export`.
 name: vbench

@@ -1,11 +1,11 @@
 # In-domain generation on the WebVid-10M validation set.
 #   demo-t2v evaluate webvid-10m --model MODEL prompts=FILE real=FOLDER i3d=FILE inception=FILE
 #
-# Documented: results_10M_val.csv lists 5,000 videos with one caption each. Rename its videoid and
-# name columns to id and prompt. DEMO (arXiv 2410.24219, Table 3) reports FID, FVD and CLIPSIM.
-# Not documented: whether DEMO uses all 5,000 videos, and how it trims the real clips. Our clips start
-# at the first frame and use 3 fps, the rate of the official training code. If you have fewer videos,
-# pass only their captions and set num_prompts. The results record the number.
+# Documented: results_10M_val.csv lists 5,000 videos with one caption each. Pass it unchanged as the
+# prompt file. DEMO (arXiv 2410.24219, Table 3) reports FID, FVD and CLIPSIM.
+# Unknown to us: whether DEMO uses all 5,000 videos, and how it trims the real clips. Our clips start
+# at the first frame and use 3 fps, the rate of the official training code. Only the real videos
+# that the file names are used, and the results record how many are missing.
 name: webvid-10m
 version: 1
 prompts: data/webvid/validation.csv

@@ -431,6 +431,20 @@ def test_videomae_without_a_classifier_needs_all_its_weights(tmp_path):
         VideoMAE(tmp_path)
 
 
+@pytest.mark.parametrize(
+    ("installed", "advice"),
+    [("5.6.0", 'pip install "transformers>='), ("5.23.0", "Download the model again")],
+)
+def test_missing_videomae_biases_name_the_fix(tmp_path, monkeypatch, installed, advice):
+    monkeypatch.setattr("demo_t2v.evaluation.extractors.videomae.version", lambda _: installed)
+    weights = VideoMAEModel(VIDEOMAE).state_dict()
+    del weights["encoder.layer.0.attention.attention.query.bias"]
+    VIDEOMAE.save_pretrained(tmp_path)
+    save_file(weights, tmp_path / "model.safetensors", metadata={"format": "pt"})
+    with pytest.raises(UserError, match=advice):
+        VideoMAE(tmp_path)
+
+
 def write_folder(folder, count, seed):
     folder.mkdir()
     rng = np.random.default_rng(seed)
@@ -452,7 +466,8 @@ def test_a_folder_is_measured_with_a_cache(tmp_path, i3d_file):
         return {each.name: each for each in read_results(tmp_path / "r.json").metrics}
 
     first = results()
-    assert len(list((tmp_path / "cache").rglob("*.npy"))) == 2 * 41
+    assert len(list((tmp_path / "cache").rglob("*.npy"))) == 2 * 41 + 21  # FVD and flow
+    assert "not comparable with published" in first["FVD (VideoMAE)"].figure.notes[-1]
     for name in ("FVD (I3D)", "FVD (VideoMAE)"):
         estimate = first[name].figure
         assert estimate.count == 21

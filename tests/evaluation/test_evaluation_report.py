@@ -15,11 +15,18 @@ import pytest
 from markdown_it import MarkdownIt
 from PIL import Image
 
+from demo_t2v.cli.terminal import print_tables
 from demo_t2v.data.video import write_video
 from demo_t2v.evaluation.charts import compute_ticks
 from demo_t2v.evaluation.distances import KERNEL
 from demo_t2v.evaluation.report.rendering import escape_latex
-from demo_t2v.evaluation.results import EvaluationResults, MetricResult, read_results, save_results
+from demo_t2v.evaluation.results import (
+    EvaluationResults,
+    MetricResult,
+    build_results_table,
+    read_results,
+    save_results,
+)
 from demo_t2v.evaluation.statistics import Estimate
 from demo_t2v.evaluation.synthetic.score import ScoreReport, SourceScores, VideoScore, save_report
 from helpers.browser import chromium, needs_chromium
@@ -538,3 +545,35 @@ def test_results_and_videos_can_be_moved_together(tmp_path, monkeypatch):
     for folder, found in (("/x", "/x"), ("x", str(tmp_path / "x")), ("", "")):
         (tmp_path / "b/r.json").write_text(json.dumps(tree | {"format": 1, "folder": folder}))
         assert read_results(tmp_path / "b/r.json").folder == found
+
+
+@pytest.mark.parametrize(
+    ("key", "label"),
+    [("clip", "CLIPSIM ({})"), ("dino", "subject consistency ({})"), ("weights", "flow (RAFT)")],
+)
+def test_extractors_are_identified_by_their_hashes(tmp_path, key, label):
+    def scored(subject, source, sha256):
+        name = label.format(source)
+        settings = {key: source, "sha256": {"model.safetensors": sha256}}
+        metric = MetricResult(name, Estimate(0.3, None, 3), settings)
+        return results(subject, changed={name: 0.3}, metrics=[metric])
+
+    first = scored("a", "org/model", "11")
+    done = report(tmp_path, a=first, b=scored("b", "copy", "11"))
+    for table in tables(done.stdout):
+        assert table[-1][0] == label.format("org/model")
+    assert done.stdout.count("a minus b") == 2
+    for source in ("org/model", "copy"):
+        assert_one_line(report(tmp_path, a=first, b=scored("b", source, "22")), 2, "not comparable")
+
+
+def test_tables_show_the_direction_and_hide_rounding_errors(tmp_path, capsys):
+    still = MetricResult("dynamic degree", Estimate(0.0, (5.551e-15, 56.0), 3), {})
+    small = MetricResult("warp error", Estimate(2.5e-9, None, 3), {})
+    scored = results(metrics=[still, small])
+    print_tables(build_results_table(scored))
+    terminal = capsys.readouterr().out
+    assert re.findall(r"(\w+) .* (\w+) is better", terminal) == [("blur", "lower")]
+    for text in (terminal, report(tmp_path, a=scored).stdout):
+        assert re.search(r"\b0 to 56", text)
+        assert "e-09" in text

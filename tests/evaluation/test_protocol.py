@@ -126,7 +126,7 @@ def test_interrupted_evaluation_resumes(workspace: Path, results_file: Path) -> 
     results_file.unlink()
     next(results_file.with_suffix("").glob("*.mp4")).unlink()
     features = list(results_file.parent.rglob("*.npy"))
-    assert len(features) == 7
+    assert len(features) == 7 + 4  # I3D features of all videos, and the flow of the generated ones
     features[0].unlink()
     kept = [*features[1:], *results_file.with_suffix("").glob("*.mp4")]
     times = {file: file.stat().st_mtime_ns for file in kept}

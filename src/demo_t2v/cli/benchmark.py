@@ -21,7 +21,7 @@ from demo_t2v.evaluation.benchmark_config import (
     load_benchmark_config,
     split_overrides,
 )
-from demo_t2v.evaluation.errors import EvaluationError
+from demo_t2v.evaluation.errors import EvaluationError, UnreadableVideoError
 from demo_t2v.inference.default_model import FALLBACK_MODEL
 from demo_t2v.loaders.model_folder import DEFAULT_MODEL
 
@@ -88,6 +88,7 @@ def protocol(
         file, benchmark_overrides, {k: v for k, v in flags.items() if k in keys}
     )
     from demo_t2v.evaluation.benchmark_run import BenchmarkRun
+    from demo_t2v.evaluation.measurement import check_videos
     from demo_t2v.evaluation.results import build_results_table
 
     run = BenchmarkRun.prepare(
@@ -108,7 +109,12 @@ def protocol(
     if problem := run.work.summarize().problem:
         raise CommandStopped(f"{problem.rstrip('.')}. No metrics were computed.")
     with progress_bar("videos", len(run.work.jobs) + len(run.real)) as bar:
-        results = run.measure(bar.advance)
+        try:
+            results = run.measure(bar.advance)
+        except UnreadableVideoError:
+            if not run.work.missing:  # the checks were skipped, so more videos may be unreadable
+                check_videos((), run.real, run.sampling, bar.advance)
+            raise
     try:
         file_written = run.save(results)
     finally:  # print the scores even if the disk is full

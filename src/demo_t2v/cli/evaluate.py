@@ -277,7 +277,7 @@ def videos(
         save_results,
     )
     from demo_t2v.evaluation.video_prompts import attach_prompts
-    from demo_t2v.evaluation.videos import find_common_model, list_videos
+    from demo_t2v.evaluation.videos import build_encoding_settings, find_common_model, list_videos
 
     if out is not None:
         check_writable(out)
@@ -292,6 +292,7 @@ def videos(
     files = attach_prompts(list_videos(folder), prompts, pairing)
     real_files = list_videos(real) if real else []
     settings: dict[str, Any] = {"frames": frames, "fps": fps, "resolution": resolution}
+    settings |= build_encoding_settings(video.encoding for video in files)
     if fingerprint := find_common_model(files):
         settings["fingerprint"] = fingerprint
     networks: FeatureExtractorConfig = load(

@@ -75,7 +75,11 @@ def _iter_metric_groups(
     )
     yield "", lambda: DinoEmbedder(networks.dino, cache, device), (subject_consistency.METRIC,)
     yield "", lambda: None, (flicker.METRIC,)
-    yield "", lambda: FlowStatisticsExtractor.from_lucas_kanade(device), _FLOW_METRICS
+    yield (
+        "",
+        lambda: FlowStatisticsExtractor.from_lucas_kanade(device, feature_cache=cache),
+        _FLOW_METRICS,
+    )
     yield (
         "RAFT",
         lambda: FlowStatisticsExtractor.from_raft(networks.raft, cache, device),

@@ -47,7 +47,8 @@ class Benchmark(StrictConfig):
     Results from different versions are not comparable.
     """
     prompts: Annotated[
-        OptionalPath, Option("Prompt file, in any format that generate accepts.", metavar="FILE")
+        OptionalPath,
+        Option("Prompt file as for generate, or MSR-VTT or WebVid annotations.", metavar="FILE"),
     ] = None
     num_prompts: _Count | None = None
     """Expected number of prompts. A prompt file with a different number of prompts is rejected."""
@@ -67,7 +68,7 @@ class Benchmark(StrictConfig):
     fps: Annotated[
         int,
         Field(ge=1, le=120),
-        Option("Frame rate of generated videos, and of real clips unless consecutive_frames is set."),
+        Option("Frame rate of generated videos and, without consecutive_frames, of real clips."),
     ] = 8
     consecutive_frames: bool = False
     """Use the first frames of each real video as they are stored, instead of sampling at `fps`."""

@@ -6,7 +6,7 @@ import hashlib
 import json
 import shutil
 from collections.abc import Callable, Iterable, Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any, Final, Self
 
@@ -19,20 +19,28 @@ from demo_t2v.core.atomic_io import atomic_write
 from demo_t2v.core.devices import free_memory
 from demo_t2v.data.video import ClipSamplingConfig
 from demo_t2v.data.video.sampling import ConsecutiveSampling
+from demo_t2v.data.video.writing import BENCHMARK_ENCODING
 from demo_t2v.evaluation.all_metrics import make_metrics
+from demo_t2v.evaluation.annotations import load_prompts
 from demo_t2v.evaluation.benchmark_config import BenchmarkConfig
 from demo_t2v.evaluation.errors import EvaluationError
 from demo_t2v.evaluation.measurement import check_videos, compute_metrics
 from demo_t2v.evaluation.metrics.metric import Metric
-from demo_t2v.evaluation.results import EvaluationResults, MetricResult, read_results, save_results
+from demo_t2v.evaluation.real_videos import list_real_videos
+from demo_t2v.evaluation.results import (
+    EvaluationResults,
+    MetricResult,
+    list_missing_metrics,
+    read_results,
+    save_results,
+)
 from demo_t2v.evaluation.synthetic.prompts import list_prompts
 from demo_t2v.evaluation.synthetic.scoring import make_accuracy_metric
-from demo_t2v.evaluation.videos import VideoSource, list_videos
+from demo_t2v.evaluation.videos import VideoSource, build_encoding_settings
 from demo_t2v.inference.default_model import select_default_model
 from demo_t2v.inference.jobs import PromptRow, make_jobs
-from demo_t2v.inference.manifest import read_manifest
-from demo_t2v.inference.outputs import slugify
-from demo_t2v.inference.prompt_files import read_prompts
+from demo_t2v.inference.manifest import ENCODING, get_record_encoding, read_manifest
+from demo_t2v.inference.outputs import OutputFolder, slugify
 from demo_t2v.inference.workload import Workload
 from demo_t2v.model_zoo.resolve import resolve_for_config
 
@@ -54,6 +62,8 @@ class BenchmarkRun:
     real: Sequence[VideoSource]
     work: Workload
     """The generation workload. Features and results are stored next to its output folder."""
+    notes: Sequence[str] = ()
+    """Caveats to record in the results."""
 
     @classmethod
     def prepare(
@@ -71,8 +81,13 @@ class BenchmarkRun:
         gets a separate subfolder of `folder`. Raises EvaluationError, or any error from
         `Workload.prepare`.
         """
-        prompts = read_benchmark_prompts(protocol)
-        real = _list_real_videos(protocol)
+        all_prompts = load_prompts(protocol)
+        prompts = all_prompts.rows[: protocol.max_prompts]
+        real = list_real_videos(protocol, all_prompts)
+        notes = []
+        expected = len(all_prompts.video_ids)
+        if all_prompts.selects_videos and 0 < len(real) < expected:
+            notes.append(f"missing {expected - len(real):,} of the {expected:,} real videos")
         if real and protocol.consecutive_frames and "fps" in changes:
             warn_once(
                 f"The benchmark {protocol.name} uses consecutive frames of the real videos, so "
@@ -94,15 +109,16 @@ class BenchmarkRun:
             warn_once("Ignoring the motion prompts because this model has no motion branch.")
         jobs = make_jobs(rows, protocol.repeats, protocol.seed, config)
         work = Workload.prepare(config, jobs, overwrite)
-        return cls(protocol, changes, subject, prompts, real, work)
+        work = replace(work, folder=_select_encoding(work.folder))
+        return cls(protocol, changes, subject, prompts, real, work, notes)
 
     def save(self, results: EvaluationResults) -> Path:
         """Save the results next to the video folder and return the file's path.
 
         The file name is derived from the folder name and any benchmark overrides. An existing file
         is not overwritten if it is unreadable, if its results were computed with different prompts,
-        real videos or `consecutive_frames`, or if it contains metrics that the new results lack. In
-        these cases, the new results get a name with a suffix that describes the conflict.
+        real videos, encoding or `consecutive_frames`, or if it has metrics that the new results
+        lack. In these cases, the new results get a name with a suffix that describes the conflict.
         """
         videos = self.work.folder.path
         file = videos.with_name(f"{videos.name}.json")
@@ -140,16 +156,21 @@ class BenchmarkRun:
     def run_preflight_checks(self, on_video: Callable[[], None] | None = None) -> None:
         """Check that evaluation will succeed before spending time on generation.
 
-        The check runs every metric on a black video, unloads the metric models, and decodes all
-        real videos. Raises EvaluationError if the metrics cannot process one of the real videos or
-        do not support the shape of the videos to be generated.
+        The check runs every metric on a black video, warns about unavailable metrics, unloads the
+        metric models, and decodes all real videos. Raises EvaluationError if the metrics cannot
+        process the real videos or do not support the shape of the videos to be generated.
         """
         config, resolution, first = self.work.config, self.protocol.resolution, self.work.jobs[0]
         black = np.zeros(
             (config.num_frames, resolution or config.height, resolution or config.width, 3), "u1"
         )
         video = VideoSource(self.work.folder.get_video_path(first).name, black, first.prompt)
-        compute_metrics(self._build_metrics(None)[0], [video], subject="")
+        metrics, missing = self._build_metrics(None)
+        compute_metrics(metrics, [video], subject="")
+        if missing:
+            title = "These metrics will not be computed. A rerun can add them and reuse the videos:"
+            warn_once("\n- ".join([title, *list_missing_metrics(missing)]))
+        del metrics
         free_memory()
         check_videos((), self.real, self.sampling, on_video)
 
@@ -168,7 +189,7 @@ class BenchmarkRun:
             VideoSource(file.name, file, job.prompt, job.id, job.seed, fps=self.protocol.fps)
             for job, file in files
         ]
-        return compute_metrics(
+        results = compute_metrics(
             metrics,
             videos,
             subject=self.subject,
@@ -179,6 +200,7 @@ class BenchmarkRun:
             not_computed=not_computed,
             on_video=on_video,
         )
+        return replace(results, notes=[*self.notes])
 
     def _build_metrics(self, feature_cache: Path | None) -> tuple[list[Metric], list[MetricResult]]:
         networks = self.protocol.model_copy(update={"feature_cache": feature_cache})
@@ -205,6 +227,7 @@ class BenchmarkRun:
             **({"consecutive_frames": True} if protocol.consecutive_frames else {}),
             "resolution": protocol.resolution,
             "resizing": RESIZING if protocol.resolution is not None else "none",
+            **build_encoding_settings(map(get_record_encoding, entries)),
             "seed": protocol.seed,
             "repeats": protocol.repeats,
             "prompts": len(self.prompts),
@@ -231,27 +254,20 @@ def read_benchmark_prompts(protocol: BenchmarkConfig) -> Sequence[PromptRow]:
 
     With `sprite_score`, the prompts are generated from the benchmark's seed.
     """
-    if protocol.sprite_score:
-        if protocol.prompts is not None:
-            raise EvaluationError("`sprite_score` uses built-in prompts. Remove the `prompts` key.")
-        prompts = [
-            PromptRow((prompt.id, prompt.prompt)) for prompt in list_prompts(seed=protocol.seed)
-        ]
-    elif protocol.prompts is None:
-        raise EvaluationError(f"The benchmark {protocol.name} has no prompts. Pass prompts=FILE.")
-    elif not protocol.prompts.is_file():
-        raise EvaluationError(
-            f"The prompt file {protocol.prompts} does not exist. Pass prompts=FILE."
-        )
-    else:
-        prompts = read_prompts(protocol.prompts)
-    if protocol.num_prompts not in (None, len(prompts)):
-        raise EvaluationError(
-            f"{protocol.prompts} has {len(prompts)} prompts, but the benchmark {protocol.name} "
-            f"expects {protocol.num_prompts}. Pass num_prompts={len(prompts)} to use this file "
-            "anyway."
-        )
-    return prompts[: protocol.max_prompts]
+    return load_prompts(protocol).rows[: protocol.max_prompts]
+
+
+def _select_encoding(folder: OutputFolder) -> OutputFolder:
+    """Use the benchmark encoding, unless the folder was started without it."""
+    first = next(iter(folder.read_records()), None)
+    if first is None or get_record_encoding(first):
+        return folder.with_settings(**{ENCODING: BENCHMARK_ENCODING})
+    warn_once(
+        f"{folder.path} keeps its encoding from before version 0.10, whose quality depends on the "
+        "frame rate and whose colors EvalCrafter misreads. Use a new --out folder to get the "
+        "current encoding."
+    )
+    return folder
 
 
 def _format_run_label(config: InferenceConfig, default: InferenceConfig) -> str:
@@ -276,21 +292,7 @@ def _describe_conflict(results: EvaluationResults, file: Path) -> str:
         return f"real {results.real_sha256[:8]}"
     if results.settings.get("consecutive_frames") != existing.settings.get("consecutive_frames"):
         return f"version {results.settings['protocol_version']}"
+    if results.settings.get(ENCODING) != existing.settings.get(ENCODING):
+        return f"encoding {results.settings.get(ENCODING, 'default')}"
     lost = sorted(existing.estimates.keys() - results.estimates.keys())
     return f"without {' '.join(lost)}" if lost else ""
-
-
-def _list_real_videos(protocol: BenchmarkConfig) -> list[VideoSource]:
-    """List the benchmark's real videos. Raises EvaluationError if the config is invalid."""
-    if protocol.real is None:
-        return []
-    if protocol.resolution is None:
-        raise EvaluationError(
-            "Real videos must be resized to a common size. Set `resolution` when using `real`."
-        )
-    if not protocol.real.is_dir():
-        raise EvaluationError(
-            f"The path to the real videos, {protocol.real}, is not a folder. Pass real=FOLDER, or "
-            "real=none to skip the metrics that need real videos."
-        )
-    return list_videos(protocol.real)

@@ -15,6 +15,10 @@ class TooFewVideosError(EvaluationError):
     """Raised when there are too few videos to compute a statistic."""
 
 
+class UnreadableVideoError(EvaluationError):
+    """Raised when a video cannot be decoded or is shorter than the requested clip."""
+
+
 class MissingWeightsError(EvaluationError):
     """Raised when a metric's weights were not specified.
 

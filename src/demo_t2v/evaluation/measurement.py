@@ -125,14 +125,28 @@ def check_videos(
     sampling: ClipSamplingConfig | None = None,
     on_video: Callable[[], None] | None = None,
 ) -> None:
-    """Decode every video up front and raise EvaluationError if one is corrupt or too short.
+    """Decode every video and raise an EvaluationError that names all corrupt or short ones.
 
     Decoding is much faster than evaluation, so this check finds unusable files early.
     """
+    problems: dict[str, str] = {}
     for video in videos:
-        _read_clip(video, metrics, sampling)
+        try:
+            _read_clip(video, metrics, sampling)
+        except EvaluationError as error:
+            problems[video.label] = str(error)
         if on_video:
             on_video()
+    if not problems:
+        return
+    first, *others = problems
+    message = problems[first]
+    if others:
+        message = (
+            f"{message.rstrip('.')}. In all, {len(problems):,} videos are unreadable or too short. "
+            f"Replace or remove them: {', '.join(problems)}"
+        )
+    raise EvaluationError(message)
 
 
 def _measure_video(

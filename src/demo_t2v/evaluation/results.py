@@ -45,6 +45,7 @@ _LABELS: Final = {
 }
 """Display labels for stored keys that do not explain themselves."""
 _REQUIRED_OPTION: Final = re.compile(r"This metric requires .*? (--[a-z0-9]+)")
+_ROUNDING_ERROR: Final = 1e-12
 _STRING_FIELDS: Final = ("name", "prompt", "sha256")
 _NUMERIC_FIELDS: Final = ("frames", "height", "width", "fps")
 _PACKAGES: Final = (
@@ -192,22 +193,41 @@ def shorten_reason(reason: str) -> str:
     return f"Pass {match[1]}." if match else reason
 
 
+def list_missing_metrics(metrics: Iterable[MetricResult]) -> list[str]:
+    """List the metrics that have no value, grouped by reason."""
+    return group_notes_by_text(
+        (metric.name, shorten_reason(metric.not_computed))
+        for metric in metrics
+        if not metric.figure
+    )
+
+
+def drop_rounding_error(value: float) -> float:
+    """Return 0 for a value that differs from 0 only by floating-point error."""
+    return 0.0 if abs(value) < _ROUNDING_ERROR else value
+
+
+def _format_value(value: float) -> str:
+    return f"{drop_rounding_error(value):.4g}"
+
+
 def build_results_table(results: EvaluationResults) -> Group:
     """Build a console table with each metric's value, 95% interval, video count and notes.
 
     Metrics that were not computed are listed below the table, grouped by reason.
     """
     table = Table("metric", "value", "95% CI", "videos", "notes", title=results.subject)
-    for name, estimate in results.estimates.items():
-        interval = "{:.4g} to {:.4g}".format(*estimate.interval) if estimate.interval else ""
-        extras = [f"{format_key(key)}: {value:.4g}" for key, value in estimate.extra.items()]
-        notes = "; ".join([*extras, *estimate.notes])
-        table.add_row(name, f"{estimate.value:.4g}", interval, str(estimate.count), notes)
-    missing = group_notes_by_text(
-        (metric.name, shorten_reason(metric.not_computed))
-        for metric in results.metrics
-        if not metric.figure
-    )
+    for metric in results.metrics:
+        estimate = metric.figure
+        if estimate is None:
+            continue
+        value = _format_value(estimate.value)
+        interval = " to ".join(map(_format_value, estimate.interval or ()))
+        notes = [f"{metric.better} is better"] if metric.better else []
+        notes += [f"{format_key(k)}: {_format_value(v)}" for k, v in estimate.extra.items()]
+        notes += estimate.notes
+        table.add_row(metric.name, value, interval, str(estimate.count), "; ".join(notes))
+    missing = list_missing_metrics(results.metrics)
     if not missing:
         return Group(table)
     lines = "\n- ".join(["Not computed:", *missing])

@@ -30,6 +30,7 @@ from demo_t2v.evaluation.vbench import (
     parse_video_name,
     validate_json,
 )
+from demo_t2v.inference.manifest import ENCODING
 
 NOTES: Final = {
     "color": "videos in which the object is not detected are excluded",
@@ -129,6 +130,8 @@ def import_scores(
         return EvaluationResults(str(files[0]), "", {}, *measured)
     provenance = {"model": export.model, "fingerprint": export.model_hash}
     settings = {**provenance, "generation": export.settings}
+    if ENCODING in export.settings:
+        settings[ENCODING] = export.settings[ENCODING]
     return EvaluationResults(
         get_folder_display_name(Path(export.folder)), "", settings, *measured, folder=export.folder
     )

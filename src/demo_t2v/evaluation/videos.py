@@ -22,11 +22,16 @@ from demo_t2v.data.folder import (
     warn_about_unused_files,
 )
 from demo_t2v.data.video import ClipSamplingConfig, VideoError
-from demo_t2v.evaluation.errors import EvaluationError, convert_read_errors
+from demo_t2v.evaluation.errors import EvaluationError, UnreadableVideoError, convert_read_errors
 from demo_t2v.evaluation.measured_video import MeasuredVideo
 from demo_t2v.evaluation.pauses import read_with_pauses
 from demo_t2v.inference.grid import is_contact_sheet
-from demo_t2v.inference.manifest import get_record_settings, read_manifest
+from demo_t2v.inference.manifest import (
+    ENCODING,
+    get_record_encoding,
+    get_record_settings,
+    read_manifest,
+)
 
 IMAGE_FOLDER_FPS: Final = 8.0
 """Frame rate assumed for image folders without a manifest. Matches the `generate` default."""
@@ -60,6 +65,8 @@ class VideoSource:
     """Model hash recorded in the manifest."""
     fps: float = IMAGE_FOLDER_FPS
     """Frame rate for image folders and arrays. Video files use their stored frame rate."""
+    encoding: str = ""
+    """Encoding recorded in the manifest of a benchmark."""
 
     @property
     def label(self) -> str:
@@ -90,7 +97,7 @@ class VideoSource:
             else:
                 frames, fps = read_clip(self.source, sampling, Fraction(self.fps))
         except VideoError as error:
-            raise EvaluationError(str(error)) from None
+            raise UnreadableVideoError(str(error)) from None
         return VideoClip(self.label, frames, fps, self.prompt)
 
     def build_metadata(self, clip: VideoClip) -> MeasuredVideo:
@@ -107,6 +114,12 @@ def find_common_model(videos: Iterable[VideoSource]) -> str:
     """
     models = {video.model for video in videos}
     return models.pop() if len(models) == 1 else ""
+
+
+def build_encoding_settings(encodings: Iterable[str]) -> dict[str, str]:
+    """Build the result setting that lists the videos' encodings, or {} if none is recorded."""
+    names = sorted(set(encodings))
+    return {ENCODING: " and ".join(name or "default" for name in names)} if any(names) else {}
 
 
 def check_min_frames(clip: VideoClip, least: int) -> None:
@@ -165,7 +178,8 @@ def _scan_folder(folder: Path, prompts: Mapping[str, str]) -> list[VideoSource]:
         name, seed = path.relative_to(folder).as_posix(), entry.get("seed")
         fps = get_record_settings(entry)["fps"] if entry else IMAGE_FOLDER_FPS
         model = entry.get("model_hash", "")
-        videos.append(VideoSource(name, path, prompt, key, seed, model, fps))
+        encoding = get_record_encoding(entry)
+        videos.append(VideoSource(name, path, prompt, key, seed, model, fps, encoding))
     if not videos:
         extensions = ", ".join(sorted(extension[1:] for extension in VIDEO_EXTENSIONS))
         raise EvaluationError(

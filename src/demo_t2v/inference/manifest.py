@@ -19,6 +19,8 @@ from demo_t2v.config import InferenceConfig, canonicalize_keys
 from demo_t2v.config.inference import IMPLIED_SETTINGS, get_video_settings
 
 MANIFEST: Final = "manifest.jsonl"
+ENCODING: Final = "encoding"
+"""The setting that names the encoding of a benchmark's videos. Other videos do not have it."""
 _FILE: Final = re.compile(rb'"file": ?"([^"\\]+)"')  # quotes inside strings are escaped
 
 
@@ -94,6 +96,11 @@ def get_record_settings(entry: Mapping[str, Any]) -> Mapping[str, Any]:
     if not isinstance(settings, dict):  # old records mix settings with job fields such as seed
         settings = {key: value for key, value in entry.items() if key != "seed"}
     return _canonicalize_settings(json.dumps(settings))
+
+
+def get_record_encoding(entry: Mapping[str, Any]) -> str:
+    """Return the name of a video's encoding, or "" for the default encoding of its format."""
+    return str(get_record_settings(entry).get(ENCODING, ""))
 
 
 @lru_cache(maxsize=32)  # all videos of a run share their settings

@@ -59,6 +59,7 @@ from demo_t2v.core.messages import quote_value
 from demo_t2v.core.operating_system import is_in_use_error
 from demo_t2v.inference.jobs import Job, join_motion_options
 from demo_t2v.inference.manifest import (
+    ENCODING,
     MANIFEST,
     Manifest,
     get_record_settings,
@@ -226,6 +227,7 @@ class OutputFolder:
             "job": job.manifest_fields,
             "model": self.model_hash,
         }
+        fields.pop(ENCODING, None)  # benchmarks select it after the names are assigned
         unique = compute_short_hash(json.dumps(fields, sort_keys=True))
         return (
             stem + extension,
@@ -429,13 +431,17 @@ class OutputFolder:
         If another command has taken the job's file name since `find_missing_jobs` was called, the
         video gets a different name, which is stored in `names`.
         """
-        from demo_t2v.data.video.writing import write_video
+        from demo_t2v.data.video.writing import write_benchmark_video, write_video
 
         file = self.get_video_path(job)
         make_folder(self.path)  # a concurrent command that failed may have removed it
         try:
             with temporary_path(file, make_unique_suffix()) as partial:
-                write_video(frames, partial, self.settings["fps"], self.settings["format"], audio)
+                fps = self.settings["fps"]
+                if ENCODING in self.settings:
+                    write_benchmark_video(frames, partial, fps, audio)
+                else:
+                    write_video(frames, partial, fps, self.settings["format"], audio)
                 file, sha256 = self._finalize_video(job, partial)
         except OSError as error:  # report the final location, not the temporary file
             reason = describe_os_error(error, file)

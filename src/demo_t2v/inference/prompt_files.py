@@ -79,12 +79,18 @@ def read_prompts(file: Path, max_lines: int = MAX_PROMPT_FILE_LINES) -> list[Pro
 
 
 def read_prompt_records(
-    file: Path, warn_unused: bool = True, max_lines: int = MAX_PROMPT_FILE_LINES
+    file: Path,
+    warn_unused: bool = True,
+    max_lines: int = MAX_PROMPT_FILE_LINES,
+    columns: Sequence[TableColumn] = COLUMNS,
 ) -> list[tuple[PromptRow, Record]]:
-    """Read a prompt file like `read_prompts`, and return each prompt with its complete row."""
+    """Read a prompt file like `read_prompts`, and return each prompt with its complete row.
+
+    `columns` gives other names to the entries of `COLUMNS`, in the same order.
+    """
     table = Table(
         _get_display_name(file),
-        COLUMNS,
+        columns,
         free=True,
         listed=file.suffix.lower() in (".txt", ".md"),
         name_unused=warn_unused,

@@ -34,6 +34,11 @@ _TOLERANCE: Final = 0.01
 """How far rounding errors may take float pixel values outside [0, 1]."""
 _BT709: Final = 1
 """FFmpeg's ID for BT.709, shared by the color matrix, primaries and transfer function."""
+_BT601: Final = 6
+"""FFmpeg's ID for the BT.601 color matrix (SMPTE 170M)."""
+_BENCHMARK_QP: Final = "8"
+BENCHMARK_ENCODING: Final = f"h264-qp{_BENCHMARK_QP}-bt601"
+"""The name under which manifests and results record the encoding of `write_benchmark_video`."""
 
 
 class FrameSequence(Protocol):
@@ -83,6 +88,24 @@ def write_video(
             Image.fromarray(frame).save(file / f"{index:04d}.png")
         return
     _encode(frames, str(file.absolute()), _to_rate(fps), format, audio)
+    _check_complete(file, frames)
+
+
+def write_benchmark_video(
+    frames: FrameSequence, file: Path, fps: float, audio: Audio | None = None
+) -> None:
+    """Write an mp4 file that decodes to the same frames for every `fps`.
+
+    The quantizer is constant, because x264's CRF mode compresses more at higher frame rates. The
+    color matrix is BT.601, which EvalCrafter's OpenCV applies regardless of the file's tags. Raises
+    the same errors as `write_video`.
+    """
+    check_format("mp4", fps, frames.shape[1], frames.shape[2])
+    _encode(frames, str(file.absolute()), _to_rate(fps), "mp4", audio, for_benchmark=True)
+    _check_complete(file, frames)
+
+
+def _check_complete(file: Path, frames: FrameSequence) -> None:
     # FFmpeg can swallow errors, such as a full disk, that occur while closing the file.
     written = _count_packets(file)
     if written != len(frames):
@@ -163,9 +186,13 @@ def _encode(
     fps: int | Fraction,
     format: str,  # noqa: A002
     audio: Audio | None = None,
+    for_benchmark: bool = False,
 ) -> None:
     """Encode the frames and audio to a file or an open stream."""
     codec, pixels, options = _CODECS[format]
+    if for_benchmark:
+        # By default, these x264 parameters depend on the frame rate or the number of CPUs.
+        options = {"qp": _BENCHMARK_QP, "x264-params": "min-keyint=25:mvrange=64:threads=1"}
     muxing = {"mp4": {"movflags": "+faststart"}, "webm": {"fflags": "+bitexact"}}.get(format, {})
     with av.open(target, "w", format=format, options=muxing) as container:
         stream = container.add_stream(codec, rate=fps, options=options)
@@ -176,7 +203,7 @@ def _encode(
         if format == "gif":
             av_frames = apply_palette(av_frames, compute_palette(_add_timestamps(frames, fps)))
         else:
-            av_frames = _convert_to_bt709(av_frames, stream)
+            av_frames = _convert_to_yuv(av_frames, stream, _BT601 if for_benchmark else _BT709)
         if audio is not None and format in AUDIO_CODECS:
             container.mux(add_audio_stream(container, audio, format))
         for av_frame in av_frames:
@@ -206,19 +233,20 @@ def _add_timestamps(frames: FrameSequence, fps: int | Fraction) -> Iterator[av.V
         yield av_frame
 
 
-def _convert_to_bt709(
-    av_frames: Iterator[av.VideoFrame], stream: av.VideoStream
+def _convert_to_yuv(
+    av_frames: Iterator[av.VideoFrame], stream: av.VideoStream, matrix: int
 ) -> Iterator[av.VideoFrame]:
-    """Convert the frames to BT.709 lazily, and tag the stream with that color space.
+    """Convert the frames lazily with a color matrix, and tag the stream with that matrix.
 
-    BT.709 is the color space that video players expect.
+    The primaries and transfer function are always those of BT.709, which video players expect.
     """
-    stream.colorspace = stream.color_primaries = stream.color_trc = _BT709
+    stream.colorspace = matrix
+    stream.color_primaries = stream.color_trc = _BT709
     stream.color_range = ColorRange.MPEG
     return (
         av_frame.reformat(
             format=stream.pix_fmt,
-            dst_colorspace=Colorspace.ITU709,
+            dst_colorspace=Colorspace.ITU601 if matrix == _BT601 else Colorspace.ITU709,
             dst_color_range=ColorRange.MPEG,
         )
         for av_frame in av_frames

@@ -74,19 +74,23 @@ class FlowStatisticsExtractor(VideoFeatureExtractor):
         self.name = name
         self._depends_on = {"estimator": name, **(depends_on or {})}
         self.sha256 = str(self._depends_on.get("sha256", ""))
+        if not self.sha256:  # without weights, the version and settings identify cached features
+            settings = {**self._depends_on, "boundary tolerance": boundary_tolerance}
+            self.preprocessing = {**self.preprocessing, **settings}
         self._estimator = estimator
         self._boundary_tolerance = boundary_tolerance
         self._device = resolve_device(device, "auto")[0]
         super().__init__(feature_cache)
 
     @classmethod
-    def from_lucas_kanade(cls, device: str = "auto") -> Self:
+    def from_lucas_kanade(cls, device: str = "auto", feature_cache: Path | None = None) -> Self:
         """Create a Lucas-Kanade estimator, which needs no weights."""
         depends_on = {FLOW_VERSION_KEY: normalized_flow.VERSION}
         return cls(
             DEFAULT_FLOW,
             normalized_flow.estimate_flow,
             depends_on,
+            feature_cache,
             device=device,
             boundary_tolerance=_LOCAL_BOUNDARY_TOLERANCE,
         )

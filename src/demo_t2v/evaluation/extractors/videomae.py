@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
+from importlib.metadata import version
 from pathlib import Path
 from typing import Any, Final
 
 import torch
+from packaging.version import Version
 from torch import nn
 from torch.nn import functional as F
 
@@ -26,6 +28,8 @@ WEIGHTS: Final = (
 """Description and source of the weights, for use in error messages."""
 IMAGENET: Final = {"image_mean": [0.485, 0.456, 0.406], "image_std": [0.229, 0.224, 0.225]}
 """Default normalization for models without a preprocessor config."""
+_MIN_TRANSFORMERS: Final = "5.18"
+"""The first 5.x release that reads the `q_bias` and `v_bias` tensors of the official weights."""
 
 
 class VideoMAE(VideoFeatureExtractor):
@@ -64,6 +68,13 @@ class VideoMAE(VideoFeatureExtractor):
         self.preprocessing = {"resize": resize, **self._normalization}
         super().__init__(feature_cache)
 
+    @property
+    def notes(self) -> list[str]:
+        return [
+            "not comparable with published content-debiased FVD, which uses VideoMAE-v2 ViT-g "
+            "without normalization"
+        ]
+
     def extract(self, frames: Frames) -> Features:
         """Compute features (1, D) from frames (F, H, W, 3). F must match the model's config."""
         length = self._network.config.num_frames
@@ -91,7 +102,16 @@ def _load_model(folder: Path) -> Any:
     has_classifier = "VideoMAEForVideoClassification" in architectures
     silence_library_logs()
     model_class = VideoMAEForVideoClassification if has_classifier else VideoMAEModel
-    network = load_component(model_class, folder, dtype=torch.float32)
+    try:
+        network = load_component(model_class, folder, dtype=torch.float32)
+    except ModelError as error:
+        installed = version("transformers")
+        if "query.bias" not in str(error) or Version(installed) >= Version(_MIN_TRANSFORMERS):
+            raise
+        raise ModelError(
+            f"transformers {installed} cannot load the attention biases of the VideoMAE model in "
+            f'{folder}. Run `pip install "transformers>={_MIN_TRANSFORMERS}"`.'
+        ) from None
     if has_classifier:
         network.classifier = nn.Identity()
     return network

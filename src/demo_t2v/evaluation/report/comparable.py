@@ -12,6 +12,7 @@ from typing import Any, Final
 from demo_t2v.evaluation.errors import EvaluationError
 from demo_t2v.evaluation.report.reader_versions import were_read_differently
 from demo_t2v.evaluation.results import EvaluationResults
+from demo_t2v.inference.manifest import ENCODING
 
 _SIZES: Final = ("frames", "height", "width", "fps")
 _MAX_NAMED_VIDEOS: Final = 3
@@ -115,6 +116,18 @@ def describe_frame_counts(results: Sequence[EvaluationResults]) -> list[str]:
     if len(others) > _MAX_NAMED_VIDEOS:
         named += ", and so on"
     return [f"Video lengths differ: {count} of {len(rows)} have {usual} frames, but {named}."]
+
+
+def describe_encodings(results: Sequence[EvaluationResults]) -> list[str]:
+    """Return a note if the results record different video encodings, or [] otherwise."""
+    encodings = {item.subject: str(item.settings.get(ENCODING, "not recorded")) for item in results}
+    if len(set(encodings.values())) < 2:
+        return []
+    listed = "; ".join(f"{subject}: {name}" for subject, name in encodings.items())
+    return [
+        f"The video encodings differ ({listed}), and compression affects the scores. To get the "
+        "same encoding, run the benchmark with a new --out folder."
+    ]
 
 
 def merge_comparable_results(

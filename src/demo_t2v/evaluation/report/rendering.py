@@ -17,7 +17,7 @@ from demo_t2v.data.video import VideoError
 from demo_t2v.evaluation.charts import compute_ticks
 from demo_t2v.evaluation.report.comparable import collect_comparison_settings
 from demo_t2v.evaluation.report.sections import UNVERIFIED, Section, match_videos_across_results
-from demo_t2v.evaluation.results import EvaluationResults, format_key
+from demo_t2v.evaluation.results import EvaluationResults, drop_rounding_error, format_key
 from demo_t2v.evaluation.statistics import Estimate
 from demo_t2v.evaluation.templates import render_template
 from demo_t2v.evaluation.videos import VideoSource
@@ -246,6 +246,7 @@ def layout_interval_plot(
 
 def format_number(value: float) -> str:
     """Format a value with four significant digits."""
+    value = drop_rounding_error(value)
     if abs(value) >= 1000:
         return f"{value:.0f}"
     return f"{value:.3e}" if 0 < abs(value) < 0.001 else f"{value:.4g}"

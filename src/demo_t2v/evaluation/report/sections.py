@@ -15,7 +15,12 @@ from demo_t2v.data.folder import strip_media_extension
 from demo_t2v.evaluation.errors import EvaluationError
 from demo_t2v.evaluation.metrics.metric import Better
 from demo_t2v.evaluation.paired_tests import PairedTestResult, PairedValues, run_paired_tests
-from demo_t2v.evaluation.report.comparable import describe_frame_counts, merge_comparable_results
+from demo_t2v.evaluation.report.comparable import (
+    describe_encodings,
+    describe_frame_counts,
+    merge_comparable_results,
+)
+from demo_t2v.evaluation.report.extractor_names import unify_extractor_names
 from demo_t2v.evaluation.report.flow_versions import separate_flow_versions
 from demo_t2v.evaluation.report.reader_versions import (
     describe_reading_differences,
@@ -90,7 +95,7 @@ def make_sections(files: Sequence[Path], benchmark: str | None = None) -> list[S
                 f"{file} was passed more than once. Pass each result file only once."
             )
     found = [(file, item) for file in files for item in read_results_or_scores(file)]
-    found = separate_flow_versions(found)
+    found = unify_extractor_names(separate_flow_versions(found))
     scores = merge_comparable_results(
         (file, item) for file, item in found if "role" in item.settings
     )
@@ -165,6 +170,7 @@ def _build_section(
     )
     notes += dict.fromkeys(f"{item.subject}: {text}." for item in results for text in item.notes)
     notes += describe_frame_counts(results)
+    notes += describe_encodings(results)
     differences = describe_reading_differences(results)
     notes += differences
     if title == "Videos" and any(item.versions != results[0].versions for item in results):

@@ -1,0 +1,141 @@
+"""Read a benchmark's prompt file, which may be the annotation file of MSR-VTT or WebVid."""
+
+from __future__ import annotations
+
+import hashlib
+from collections import defaultdict
+from collections.abc import Sequence
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Final
+
+from pydantic import BaseModel, ValidationError
+
+from demo_t2v.core.errors import UserError
+from demo_t2v.core.messages import warn_once
+from demo_t2v.core.text_files import START_BYTES, read_json
+from demo_t2v.data.table import TableColumn, normalize_column_name
+from demo_t2v.evaluation.benchmark_config import Benchmark
+from demo_t2v.evaluation.errors import EvaluationError, convert_read_errors
+from demo_t2v.evaluation.synthetic.prompts import list_prompts
+from demo_t2v.inference.jobs import PromptRow, check_prompt
+from demo_t2v.inference.prompt_files import COLUMNS, read_prompt_records, read_prompts
+
+_EXPECTED_FILES: Final = {
+    "msr-vtt": "The benchmark uses the test split, test_videodatainfo.json.",
+    "webvid-10m": "The benchmark uses the validation split, results_10M_val.csv.",
+}
+_WEBVID_COLUMNS: Final = (TableColumn(("name",), True), TableColumn(("videoid",)), *COLUMNS[2:])
+
+
+@dataclass(frozen=True)
+class BenchmarkPrompts:
+    """All prompts of a benchmark, before `max_prompts` is applied."""
+
+    rows: Sequence[PromptRow]
+    video_ids: Sequence[str] = ()
+    """The IDs in the prompt file, which may be the names of real videos."""
+    selects_videos: bool = False
+    """True for a dataset's annotation file, whose IDs define the set of real videos."""
+
+
+class _MsrVttVideo(BaseModel):
+    video_id: str
+    split: str = "test"
+
+
+class _MsrVttSentence(BaseModel):
+    video_id: str
+    caption: str
+
+
+class _MsrVttAnnotations(BaseModel):
+    videos: list[_MsrVttVideo]
+    sentences: list[_MsrVttSentence]
+
+
+def load_prompts(protocol: Benchmark) -> BenchmarkPrompts:
+    """Load all prompts of a benchmark. Raises UserError if they are missing or invalid."""
+    file = protocol.prompts
+    if protocol.sprite_score:
+        if file is not None:
+            raise EvaluationError("`sprite_score` uses built-in prompts. Remove the `prompts` key.")
+        built_in = list_prompts(seed=protocol.seed)
+        prompts = BenchmarkPrompts([PromptRow((item.id, item.prompt)) for item in built_in])
+    elif file is None:
+        raise EvaluationError(f"The benchmark {protocol.name} has no prompts. Pass prompts=FILE.")
+    elif not file.is_file():
+        raise _make_error(protocol, f"The prompt file {file} does not exist. Pass prompts=FILE.")
+    else:
+        prompts = _read_msr_vtt(file, protocol) or _read_webvid(file, protocol) or _read_table(file)
+    count = len(prompts.rows)
+    if protocol.num_prompts not in (None, count):
+        raise _make_error(
+            protocol,
+            f"{file} has {count} prompts, but the benchmark {protocol.name} expects "
+            f"{protocol.num_prompts}. Pass num_prompts={count} to use this file anyway.",
+        )
+    return prompts
+
+
+def _make_error(protocol: Benchmark, problem: str) -> EvaluationError:
+    """Build an error that also names the dataset's annotation file, if there is one."""
+    return EvaluationError(f"{problem} {_EXPECTED_FILES.get(protocol.name, '')}".rstrip())
+
+
+def _read_table(file: Path) -> BenchmarkPrompts:
+    records = read_prompt_records(file)
+    # Without an ID column, the IDs are row numbers, which name no videos.
+    ids = [row[0] for row, record in records if record.indices[1] is not None]
+    return BenchmarkPrompts([row for row, _ in records], ids)
+
+
+def _read_msr_vtt(file: Path, protocol: Benchmark) -> BenchmarkPrompts | None:
+    """Read MSR-VTT's annotations, or return None for an ordinary prompt file."""
+    if file.suffix.lower() != ".json":
+        return None
+    try:
+        annotations = _MsrVttAnnotations.model_validate(read_json(file))
+    except (UserError, ValidationError):
+        return None
+    is_msr_vtt = protocol.name == "msr-vtt"
+    splits = sorted({video.split for video in annotations.videos} - {"test"})
+    if is_msr_vtt and splits:
+        warn_once(f"{file} lists videos outside the test split ({', '.join(splits)}).")
+    ids = [*dict.fromkeys(video.video_id for video in annotations.videos)]
+    if protocol.num_prompts in (None, len(annotations.sentences)):  # every caption is wanted
+        if not is_msr_vtt:
+            return None
+        return BenchmarkPrompts(read_prompts(file), ids, selects_videos=True)
+    captions = defaultdict(list)
+    for sentence in annotations.sentences:
+        captions[sentence.video_id].append(sentence.caption)
+    rows = []
+    for video_id in ids:
+        if video_id not in captions:
+            raise _make_error(protocol, f"{file} has no caption for {video_id}.")
+        caption = _pick_caption(video_id, captions[video_id])
+        prompt = check_prompt(caption, f"{file}: The caption of {video_id}")
+        rows.append(PromptRow((video_id, prompt)))
+    return BenchmarkPrompts(rows, ids, selects_videos=True)
+
+
+def _pick_caption(video_id: str, captions: Sequence[str]) -> str:
+    """Pick a pseudorandom caption that depends on neither the machine nor the captions' order."""
+    digest = hashlib.sha256(video_id.encode()).digest()
+    return sorted(captions)[int.from_bytes(digest) % len(captions)]
+
+
+def _read_webvid(file: Path, protocol: Benchmark) -> BenchmarkPrompts | None:
+    """Read WebVid's table, whose captions are in `name`, or return None for any other file."""
+    with convert_read_errors(file), file.open("rb") as stream:
+        first_line = stream.readline(START_BYTES).decode(errors="replace")
+    header = {normalize_column_name(cell) for cell in first_line.split(",")}
+    if not {"videoid", "name"} <= header or header.intersection(COLUMNS[0].names):
+        return None
+    try:
+        records = read_prompt_records(file, warn_unused=False, columns=_WEBVID_COLUMNS)
+    except UserError as error:  # the training split exceeds the size limit
+        raise _make_error(protocol, str(error)) from None
+    rows = [row for row, _ in records]
+    return BenchmarkPrompts(rows, [row[0] for row in rows], selects_videos=True)

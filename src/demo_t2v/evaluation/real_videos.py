@@ -1,0 +1,80 @@
+"""Select the real videos that a benchmark compares the generated videos with."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from pathlib import PureWindowsPath
+
+from demo_t2v.core.messages import warn_once
+from demo_t2v.data.file_types import strip_media_extension
+from demo_t2v.data.folder import format_examples
+from demo_t2v.evaluation.annotations import BenchmarkPrompts
+from demo_t2v.evaluation.benchmark_config import Benchmark
+from demo_t2v.evaluation.errors import EvaluationError
+from demo_t2v.evaluation.videos import VideoSource, list_videos
+
+
+def list_real_videos(protocol: Benchmark, prompts: BenchmarkPrompts) -> list[VideoSource]:
+    """List the videos that an annotation file names, or all videos for any other prompt file.
+
+    Raises EvaluationError if the config is invalid or the folder has none of these videos.
+    """
+    if protocol.real is None:
+        return []
+    if protocol.resolution is None:
+        raise EvaluationError(
+            "Real videos must be resized to a common size. Set `resolution` when using `real`."
+        )
+    if not protocol.real.is_dir():
+        raise EvaluationError(
+            f"The path to the real videos, {protocol.real}, is not a folder. Pass real=FOLDER, or "
+            "real=none to skip the metrics that need real videos."
+        )
+    videos = list_videos(protocol.real)
+    if prompts.selects_videos:
+        return _select_named_videos(protocol, videos, prompts.video_ids)
+    # An ID may be a path, and PureWindowsPath accepts both separators.
+    ids = {strip_media_extension(PureWindowsPath(name).name) for name in prompts.video_ids}
+    others = [video.name for video in videos if video.id not in ids]
+    if 0 < len(others) < len(videos):
+        warn_once(
+            f"{protocol.prompts} does not name {len(others):,} of the {len(videos):,} real videos "
+            f"in {protocol.real} ({format_examples(others)}). They count toward FID, KID and FVD, "
+            "so move them out of the folder if they belong to another split."
+        )
+    return videos
+
+
+def _select_named_videos(
+    protocol: Benchmark, videos: Sequence[VideoSource], ids: Sequence[str]
+) -> list[VideoSource]:
+    """Select one video per ID, and warn about duplicate, missing and unused videos."""
+    wanted = set(ids)
+    selected: dict[str, VideoSource] = {}
+    duplicates = []
+    for video in videos:
+        if video.id in selected:
+            duplicates.append(video.name)
+        elif video.id in wanted:
+            selected[video.id] = video
+    if not selected:
+        found = format_examples([video.name for video in videos])
+        raise EvaluationError(
+            f"{protocol.real} has none of the real videos that {protocol.prompts} names "
+            f"({format_examples(ids)}), but has {found}. Pass the videos of the same split with "
+            "real=FOLDER, or real=none to skip the metrics that need real videos."
+        )
+    if len(selected) < len(videos):
+        warn_once(
+            f"Using the {len(selected):,} of {len(videos):,} real videos in {protocol.real} that "
+            f"{protocol.prompts} names."
+        )
+    if duplicates:
+        warn_once(f"Ignoring real videos with a duplicate ID ({format_examples(duplicates)}).")
+    if missing := [name for name in ids if name not in selected]:
+        warn_once(
+            f"{protocol.real} is missing {len(missing):,} of the {len(ids):,} real videos that "
+            f"{protocol.prompts} names ({format_examples(missing)}). FID, KID and FVD use the "
+            f"remaining {len(selected):,}."
+        )
+    return [*selected.values()]

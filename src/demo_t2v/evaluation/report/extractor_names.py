@@ -1,0 +1,40 @@
+"""Give feature extractors with equal weights the same name, so that their metrics share a row."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Sequence
+from dataclasses import replace
+from pathlib import Path
+from typing import Final
+
+from demo_t2v.evaluation.results import EvaluationResults, MetricResult
+
+_NAME_KEYS: Final = ("clip", "dino", "weights")
+"""The keys of `depends_on` that hold the name of a folder, a file or a Hub repository."""
+
+
+def unify_extractor_names(
+    files: Sequence[tuple[Path, EvaluationResults]],
+) -> list[tuple[Path, EvaluationResults]]:
+    """Rename each feature extractor after the first one whose weights have the same hashes."""
+    first_names: dict[str, str] = {}
+    unified = []
+    for file, item in files:
+        renamed = {metric.name: _rename(metric, first_names) for metric in item.metrics}
+        names = {old: metric.name for old, metric in renamed.items()}
+        rows = [{names.get(key, key): value for key, value in row.items()} for row in item.videos]
+        unified.append((file, replace(item, metrics=[*renamed.values()], videos=rows)))
+    return unified
+
+
+def _rename(metric: MetricResult, first_names: dict[str, str]) -> MetricResult:
+    """Apply the name that `first_names` has for the metric's weights, or add the metric's own."""
+    settings = metric.depends_on
+    key = next((key for key in _NAME_KEYS if key in settings), None)
+    if key is None or not settings.get("sha256"):
+        return metric
+    hashes = json.dumps(settings["sha256"], sort_keys=True)
+    first = first_names.setdefault(hashes, settings[key])
+    name = metric.name.replace(f" ({settings[key]})", f" ({first})")
+    return replace(metric, name=name, depends_on={**settings, key: first})

@@ -1,0 +1,244 @@
+"""Tests for running the paper's benchmarks from the datasets as they are downloaded."""
+
+import json
+from dataclasses import replace
+from pathlib import Path
+from unittest.mock import patch
+
+import av
+import numpy as np
+import pytest
+
+from demo_t2v.core.errors import UserError
+from demo_t2v.core.messages import warn_once
+from demo_t2v.data.video import read_video, write_video
+from demo_t2v.data.video.writing import BENCHMARK_ENCODING, write_benchmark_video
+from demo_t2v.evaluation.benchmark_config import find_benchmark_config, load_benchmark_config
+from demo_t2v.evaluation.benchmark_run import BenchmarkRun, read_benchmark_prompts
+from demo_t2v.evaluation.extractors.flow import FlowStatisticsExtractor
+from demo_t2v.evaluation.results import read_results
+from demo_t2v.evaluation.videos import VideoClip
+from demo_t2v.inference.manifest import read_manifest
+from demo_t2v.inference.prompt_files import read_prompts
+from demo_t2v.visualization import normalized_flow
+from helpers import in_process
+from helpers.program import assert_one_line
+from helpers.systems import link_or_copy
+from helpers.tiny_i3d import write_tiny_i3d
+
+IDS = ("video7010", "video7011", "video7012")
+MSR_VTT = "msr-vtt prompts=test.json num_prompts=3"
+WEBVID = "webvid-10m prompts=val.csv num_prompts=3"
+WEBVID_TABLE = """\
+videoid,contentUrl,duration,page_dir,name
+11,https://example.com/11.mp4,PT00H00M30S,1_50,A dog runs.
+12,https://example.com/12.mp4,PT00H00M05S,1_50,"Clouds, time lapse
+"
+13,https://example.com/13.mp4,PT00H00M09S,51_100,A café
+"""
+NOISE = np.random.default_rng(0).integers(256, size=(4, 32, 32, 3), dtype=np.uint8)
+
+
+@pytest.fixture(autouse=True)
+def _workspace(tmp_path, monkeypatch, flat_folder):
+    monkeypatch.chdir(tmp_path)
+    warn_once.cache_clear()
+    link_or_copy(tmp_path / "model", flat_folder)
+    write_msr_vtt("test.json")
+    Path("val.csv").write_text(WEBVID_TABLE, encoding="utf-8")
+
+
+def write_msr_vtt(name, split="test", captions=range(20)):
+    videos = [{"video_id": key, "split": split, "id": int(key[5:])} for key in IDS]
+    sentences = [{"caption": f"{key} {n}", "video_id": key} for n in captions for key in IDS]
+    tree = {"info": {"year": "2016"}, "videos": videos, "sentences": sentences}
+    Path(name).write_text(json.dumps(tree), encoding="utf-8")
+
+
+def write_real(*names):
+    for name in names:
+        file = Path("real", f"{name}.mp4")
+        file.parent.mkdir(parents=True, exist_ok=True)
+        write_video(NOISE, file, 3)
+
+
+def load(command):
+    name, *overrides = command.split()
+    return load_benchmark_config(find_benchmark_config(name), overrides)
+
+
+def prepare(command):
+    config = load(f"{command} real=real max_prompts=1")
+    changes = config.find_changed_settings(find_benchmark_config(config.name))
+    return BenchmarkRun.prepare(config, changes, Path("out"), ["model=model"])
+
+
+def run(command):
+    return in_process.run(Path.cwd(), "evaluate", *command.split())
+
+
+def benchmark(options):
+    return run(f"{MSR_VTT} --model model --steps 1 num_frames=4 resolution=32 clip=none {options}")
+
+
+def get_results_file(done):
+    assert done.returncode == 0, done.stderr
+    return Path(done.stdout.splitlines()[-1])
+
+
+def test_msr_vtt_always_picks_the_same_caption_of_each_video():
+    write_msr_vtt("reversed.json", captions=range(19, -1, -1))
+    expected = [(key, f"{key} {n}") for key, n in zip(IDS, (18, 7, 18), strict=True)]
+    for options in ("", "seed=5", "prompts=reversed.json"):
+        assert read_benchmark_prompts(load(f"{MSR_VTT} {options}")) == expected
+
+
+@pytest.mark.parametrize("count", ["60", "null"])
+def test_msr_vtt_can_keep_every_caption(count):
+    prompts = read_benchmark_prompts(load(f"{MSR_VTT} num_prompts={count}"))
+    assert prompts == read_prompts(Path("test.json"))
+
+
+@pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig"])
+def test_webvid_needs_no_renamed_column(encoding, caplog):
+    Path("val.csv").write_text(WEBVID_TABLE, encoding=encoding)
+    expected = [("11", "A dog runs."), ("12", "Clouds, time lapse"), ("13", "A café")]
+    assert read_benchmark_prompts(load(WEBVID)) == expected
+    assert not caplog.text
+
+
+def test_a_prompt_column_takes_precedence_over_webvids_name():
+    Path("val.csv").write_text("videoid,name,caption\n1,first,a dog\n", encoding="utf-8")
+    assert read_benchmark_prompts(load(f"{WEBVID} num_prompts=1")) == [("1", "a dog")]
+
+
+@pytest.mark.parametrize(
+    ("command", "ids"),
+    [(MSR_VTT, IDS), (f"{MSR_VTT} num_prompts=60", IDS), (WEBVID, ("11", "12", "13"))],
+)
+def test_annotations_select_the_real_videos(command, ids, caplog):
+    write_real(f"a/{ids[0]}", f"b/c/{ids[2]}", f"copy/{ids[0]}", "video0")
+    prepared = prepare(command)
+    assert [video.name for video in prepared.real] == [f"a/{ids[0]}.mp4", f"b/c/{ids[2]}.mp4"]
+    for part in ("Using the 2 of 4", "missing 1 of the 3", f"({ids[1]})", f"copy/{ids[0]}"):
+        assert part in caplog.text
+
+
+@pytest.mark.parametrize(
+    ("table", "warns"),
+    [
+        ("id,prompt\n1,a\n2,b", True),
+        ("file_name,prompt\nclips/1.mp4,a", True),
+        ("id,prompt\n1,a\n2,b\n3,c", False),
+        ("id,prompt\nx,a", False),
+        ("prompt\na", False),
+    ],
+)
+def test_other_prompt_files_keep_all_real_videos(table, warns, caplog):
+    write_real(1, 2, 3)
+    Path("mine.csv").write_text(table, encoding="utf-8")
+    assert len(prepare("msr-vtt prompts=mine.csv num_prompts=null").real) == 3
+    assert ("3.mp4" in caplog.text) == warns
+
+
+@pytest.mark.parametrize(
+    ("command", "problem"),
+    [
+        ("msr-vtt prompts=train.json", "expects 2990.*test split, test_videodatainfo.json"),
+        ("msr-vtt prompts=silent.json", "no caption for video7010"),
+        ("msr-vtt prompts=cut.json", "cut.json.*JSON"),
+        ("webvid-10m prompts=val.csv", "expects 5000.*validation split"),
+        (MSR_VTT, "none of the real videos.*video7010.*but has video0.mp4"),
+    ],
+)
+def test_wrong_data_is_refused_before_generation(command, problem, caplog):
+    write_msr_vtt("train.json", split="train")
+    write_msr_vtt("silent.json", captions=())
+    Path("cut.json").write_bytes(Path("test.json").read_bytes()[:99])
+    write_real("video0")
+    with pytest.raises(UserError, match=problem):
+        prepare(command)
+    assert ("outside the test split (train)" in caplog.text) == ("train" in command)
+    assert not Path("out").exists()
+
+
+@pytest.mark.parametrize("options", ["", "fps=8", "fps=8 consecutive_frames=false"])
+def test_ucf_101_warns_if_fps_does_not_apply_to_the_real_videos(options, caplog):
+    write_real("a")
+    prepare(f"ucf-101 repeats=1 {options}")
+    assert ("consecutive_frames=false" in caplog.text) == (options == "fps=8")
+
+
+@pytest.mark.filterwarnings("ignore:`torch.jit.:DeprecationWarning")
+def test_one_run_names_the_missing_metrics_and_all_broken_videos(caplog):
+    write_real(IDS[0])
+    broken = [Path("real", f"{key}.mp4") for key in IDS[1:]]
+    for file, content in zip(broken, (b"<html>404</html>", b""), strict=True):
+        file.write_bytes(content)
+    assert_one_line(benchmark("real=real"), 2, *map(str, broken))
+    assert "FVD (I3D): Pass --i3d" in caplog.text
+    assert not [*Path("outputs").rglob("*.mp4")]
+
+    get_results_file(benchmark("real=none"))  # a rerun has nothing to generate
+    write_tiny_i3d(Path("i3d.pt"))
+    assert_one_line(benchmark("real=real i3d=i3d.pt"), 2, *map(str, broken))
+    for file in broken:
+        file.unlink()
+    file = get_results_file(benchmark("real=real"))
+    assert "missing 2 of the 3 real videos" in run(f"report {file}").stdout
+
+
+def test_benchmark_frames_do_not_depend_on_the_frame_rate():
+    decoded = []
+    for fps in (3, 25):
+        get_results_file(benchmark(f"real=none max_prompts=1 fps={fps} --out {fps}"))
+        frames, rate = read_video(next(Path(str(fps)).rglob("*.mp4")))
+        assert rate == fps
+        decoded.append(frames)
+    np.testing.assert_array_equal(*decoded)
+
+
+def test_benchmark_colors_are_correct_with_and_without_the_tag():
+    green = np.full((2, 32, 32, 3), (30, 200, 40), np.uint8)
+    write_benchmark_video(green, Path("a.mp4"), 8)
+    with av.open("a.mp4") as container:
+        frame = next(container.decode(video=0))
+    assert frame.colorspace == 6  # SMPTE 170M
+    as_opencv = frame.to_ndarray(format="rgb24", src_colorspace="ITU601")
+    for decoded in (as_opencv, read_video("a.mp4")[0]):
+        assert np.abs(decoded.astype(int) - green).max() <= 3
+
+
+@pytest.mark.slow
+def test_folders_keep_their_encoding_and_reports_note_a_difference(caplog):
+    with patch("demo_t2v.evaluation.benchmark_run._select_encoding", replace):  # as in 0.9
+        benchmark("real=none max_prompts=1 --out old")
+    benchmark("real=none max_prompts=1 --out new")
+    old, new = (get_results_file(benchmark(f"real=none --out {out}")) for out in ("old", "new"))
+    assert old.name == new.name
+    assert caplog.text.count("keeps its encoding") == 1
+    for file, encoding in ((old, None), (new, BENCHMARK_ENCODING)):
+        records = read_manifest(Path(read_results(file).folder)).values()
+        assert [record["settings"].get("encoding") for record in records] == [encoding] * 3
+    assert "encodings differ" in run(f"report {old} {new}").stdout
+    assert "encodings differ" not in run(f"report {new}").stdout
+    run(f"videos {Path(read_results(new).folder).relative_to(Path.cwd())} --out again.json")
+    assert read_results(Path("again.json")).settings["encoding"] == BENCHMARK_ENCODING
+
+    new.write_bytes(old.read_bytes())  # scores of videos that were deleted and generated again
+    assert get_results_file(benchmark("real=none --out new")) != new
+
+
+def test_a_rerun_estimates_no_flow():
+    options = "real=none max_prompts=1 fps=25"  # dynamic degree also needs subsampled frames
+    first = get_results_file(benchmark(options)).read_bytes()
+    with patch.object(normalized_flow, "estimate_flow", side_effect=AssertionError):
+        assert get_results_file(benchmark(options)).read_bytes() == first
+
+
+def test_each_flow_version_has_its_own_cache(monkeypatch):
+    for version in (2, 3):
+        monkeypatch.setattr(normalized_flow, "VERSION", version)
+        flow = FlowStatisticsExtractor.from_lucas_kanade(feature_cache=Path("cache"))
+        flow.compute_statistics(VideoClip("a", NOISE, 8))
+    assert len([*Path("cache").rglob("*.npy")]) == 2
