@@ -26,11 +26,13 @@ nav:
   - datasets.md
   - training.md
   - evaluation.md
+  - reproduce.md
   - method.md
   - deployment.md
   - Reference:
       - Command line: reference/command_line.md
       - Configuration: reference/configuration.md
+      - Evaluation: reference/evaluation_details.md
       - Limits: reference/limits.md
       - Official configs: reference/official_configs.md
       - Python API: reference/python.md
