@@ -227,7 +227,10 @@ def test_features_and_an_export_are_used(stored: Path) -> None:
     networks = ("--dino", "dino", "--feature-cache", "features")
     done = in_process.run(stored, "evaluate", "videos", "outputs", *networks, "--out", "new.json")
     assert done.returncode == 0, done.stderr
-    assert cache_times(stored) == caches
+    changed = {file for file, time in cache_times(stored).items() if caches.get(file) != time}
+    old_folders = {file.parents[1] for file in caches}
+    assert len({file.parents[1] for file in changed}) == 1  # only the default flow is new
+    assert not any(file.parents[1] in old_folders for file in changed)
     assert figures(stored / "new.json") == pytest.approx(figures(stored / "videos.json"), rel=1e-3)
     results = stored / "for-vbench/evaluation_results/results_1_eval_results.json"
     export = ("vbench", "import", results, "--export", "for-vbench")
