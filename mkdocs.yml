@@ -33,6 +33,7 @@ nav:
       - Command line: reference/command_line.md
       - Configuration: reference/configuration.md
       - Evaluation: reference/evaluation_details.md
+      - Generation: reference/generation_details.md
       - Limits: reference/limits.md
       - Official configs: reference/official_configs.md
       - Python API: reference/python.md

@@ -2,6 +2,7 @@
 
 `shorten` adds options that make them fast, so that the pages can show commands worth copying.
 A ```console block is not run, because it needs GPUs, several machines, downloads or hours.
+`test_walkthroughs.py` runs such blocks for the walkthroughs of the official model.
 In the reference, ```py blocks are signatures and ```text blocks are command usage lines.
 The CLI must accept the commands and options in all blocks, including those in README.md.
 """

@@ -1,0 +1,89 @@
+"""Follow the walkthroughs of the official model, with small files from a local mock Hub.
+
+A ```text block is either a folder tree or the output of the command before it. Numbers in the
+output may differ, and `...` stands for any text.
+"""
+
+import re
+import shlex
+import shutil
+from functools import partialmethod
+from pathlib import Path
+
+import pytest
+
+from demo_t2v import DemoPipeline
+from demo_t2v.data.video import read_video
+from helpers import in_process, program
+from helpers.http_server import serve
+from helpers.hub import FolderHub, hub_at
+from helpers.program import ROOT, slashes
+from helpers.published_layout import BASE, DEMO, write_published
+from helpers.systems import needs_bash
+
+pytestmark = [pytest.mark.slow, needs_bash]
+SHORTCUTS = {
+    "generate": "--steps 1 --frames 2 --height 64 --width 64",
+    "train": "num_steps=2 resolution=64 num_frames=2 num_inference_steps=1 preview_prompts=[horse]",
+}
+REPOSITORIES = {"ali-vilab/modelscope-damo-text-to-video-synthesis": BASE, "Ryan-PR/DEMO": DEMO}
+
+
+@pytest.fixture(autouse=True)
+def _fresh_clone(tmp_path, monkeypatch):
+    monkeypatch.setattr(FolderHub, "folder", tmp_path / "hub", raising=False)
+    monkeypatch.setattr(FolderHub, "sent", [], raising=False)
+    for repository, names in REPOSITORIES.items():
+        (FolderHub.folder / repository).mkdir(parents=True)
+        write_published(FolderHub.folder / repository, *names)
+    shutil.copytree(ROOT / "prompts", tmp_path / "prompts")
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setitem(program.ENVIRONMENT, "XDG_CACHE_HOME", str(tmp_path / "cache"))
+    with serve(FolderHub) as address, hub_at(address, tmp_path):
+        yield
+
+
+def run_command(line: str) -> str:
+    """Run a shortened `demo-t2v` command and return everything that it printed."""
+    _, command, *words = shlex.split(line, comments=True)
+    run = in_process.run if command == "download" else program.run  # subprocesses are offline
+    done = run(Path.cwd(), command, *words, *SHORTCUTS.get(command, "").split())
+    assert done.returncode == 0, f"{line}\n{done.stderr}"
+    return slashes(done.stdout + done.stderr)
+
+
+def check_output(shown: str, printed: str) -> None:
+    shown, printed = (re.sub(r"\d+(\.\d+)?([MG]iB)?", "0", text) for text in (shown, printed))
+    for line in shown.splitlines():
+        pattern = ".*".join(map(re.escape, line.split("...")))
+        assert re.search(f"^{pattern}$", printed, re.MULTILINE), f"{line}\n{printed}"
+
+
+def check_tree(tree: str) -> None:
+    parts: list[str] = []
+    for indent, name in re.findall(r"^([│├└─ ]*)(\S+)", tree, re.MULTILINE):
+        parts[len(indent) // 4 :] = [name]
+        assert Path(*parts).exists()
+
+
+def follow_walkthrough(page: str) -> None:
+    """Run and check the blocks of a page's first section."""
+    section = (ROOT / "docs" / page).read_text(encoding="utf-8").split("\n## ")[1]
+    printed = ""
+    for kind, text in re.findall(r"^```(\w+)\n(.*?)^```$", section, re.MULTILINE | re.DOTALL):
+        if kind == "console":
+            commands = [line for line in text.splitlines() if not line.startswith("pip ")]
+            printed = "".join(map(run_command, commands))
+        elif kind == "py":
+            exec(text.replace('"cuda"', '"cpu"').replace("float16", "float32"), {})
+        elif "└──" in text:
+            check_tree(text)
+        else:
+            check_output(text, printed)
+
+
+def test_generate_with_the_official_model(monkeypatch):
+    small = {"num_inference_steps": 1, "num_frames": 2, "height": 64, "width": 64}
+    monkeypatch.setattr(DemoPipeline, "__call__", partialmethod(DemoPipeline.__call__, **small))
+    follow_walkthrough("generation.md")
+    assert read_video(Path("horse.gif"))[0].shape == (2, 64, 64, 3)
