@@ -7,6 +7,7 @@ If a change raises a limit, explain why in the commit message.
 import runpy
 from pathlib import Path
 from typing import Any
+from unittest import mock
 
 import pytest
 import torch
@@ -125,6 +126,20 @@ def test_linear_does_not_copy_its_weight_for_strided_input(dtype: torch.dtype, b
         with OperatorCounter() as operators:
             layer(x)
         assert operators.largest == largest
+
+
+@pytest.mark.parametrize("features", [2560, 5120])
+@pytest.mark.parametrize("avx512", [False, True])
+def test_wide_linear_is_a_convolution_only_with_avx512(
+    intel: bool, monkeypatch: pytest.MonkeyPatch, features: int, avx512: bool
+) -> None:
+    capabilities = {**torch.cpu.get_capabilities(), "avx512_f": avx512}
+    monkeypatch.setattr(torch.cpu, "get_capabilities", lambda: capabilities)
+    layer, x = Linear(features, 4), torch.randn(2, 3, features)
+    with mock.patch.object(nn.functional, "conv2d", wraps=nn.functional.conv2d) as conv:
+        torch.testing.assert_close(layer(x), nn.functional.linear(x, layer.weight, layer.bias))
+    is_amd = not intel and device_layers.has_onednn()
+    assert conv.called == (is_amd and (avx512 or features == 2560))
 
 
 class Quantized(Tensor):

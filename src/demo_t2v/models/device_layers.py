@@ -18,6 +18,9 @@ FEED_FORWARD_CHUNK_SIZE: Final = 1024
 enough that the widest layers read their weights only once, and small enough that the activations of
 narrow layers fit in the CPU cache."""
 
+MAX_AVX2_CONV_FEATURES: Final = 2560
+"""Maximum input size at which oneDNN's AVX2 convolution keeps up with a matrix multiplication."""
+
 MAX_ATTENTION_BATCH_SIZE: Final = 65_535
 """Maximum batch size that the CUDA attention kernels accept in one call."""
 
@@ -56,8 +59,8 @@ class Linear(nn.Linear):
 
     In fp32 on the CPU, the layer runs as a 1x1 convolution so that it uses oneDNN. PyTorch would
     otherwise send the matrix multiplication to MKL, which is up to twice as slow on AMD CPUs.
-    Intel CPUs use MKL, which is the faster of the two there. Layers with quantized weights, such
-    as those from torchao, keep using their custom kernels.
+    The matrix multiplication is faster on Intel CPUs, and for wide layers without AVX-512. Layers
+    with quantized weights, such as those from torchao, keep using their custom kernels.
     """
 
     def forward(self, x: Tensor) -> Tensor:
@@ -67,7 +70,10 @@ class Linear(nn.Linear):
         return y.reshape(*x.shape[:-1], self.out_features)
 
     def _prefers_conv(self, x: Tensor) -> bool:
-        return is_plain_cpu_fp32(x, self.weight) and has_onednn() and not is_intel_cpu()
+        if not is_plain_cpu_fp32(x, self.weight) or not has_onednn() or is_intel_cpu():
+            return False
+        is_narrow = self.in_features <= MAX_AVX2_CONV_FEATURES
+        return is_narrow or bool(torch.cpu.get_capabilities().get("avx512_f"))
 
     def _forward_as_conv(self, rows: Tensor) -> Tensor:
         positions = rows[None, None].permute(0, 3, 1, 2)  # channels last
