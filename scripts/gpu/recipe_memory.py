@@ -66,6 +66,15 @@ def run_in_float32(op: Any, *args: Any, **kwargs: Any) -> Any:
         return op(*(arg.float() if torch.is_tensor(arg) else arg for arg in args), **kwargs)
 
 
+def install_gpu() -> None:
+    """Install a simulated GPU whose tensors have no data."""
+    silence_library_logs()
+    install(numbers=False, total_memory=1 << 40)
+    for name in ("grid_sampler", "upsample_bilinear2d", "_upsample_bilinear2d_aa"):
+        op = getattr(torch.ops.aten, name).default
+        _ATEN.impl(name, partial(run_in_float32, op), "AutocastPrivateUse1")
+
+
 def build_task(folder: Path) -> denoiser.DenoiserTask:
     """Build the recipe's task with its trainable models on the simulated GPU."""
     save("DEMO", folder)
@@ -147,11 +156,7 @@ def main() -> None:
     )
     parser.add_argument("sizes", nargs="*", type=int, default=[1, 2, 4, 8])
     args = parser.parse_args()
-    silence_library_logs()
-    install(numbers=False, total_memory=1 << 40)
-    for name in ("grid_sampler", "upsample_bilinear2d", "_upsample_bilinear2d_aa"):
-        op = getattr(torch.ops.aten, name).default
-        _ATEN.impl(name, partial(run_in_float32, op), "AutocastPrivateUse1")
+    install_gpu()
     with tempfile.TemporaryDirectory() as folder:
         task = build_task(Path(folder))
         sample = task.batch(range(1))  # loads the VAE, CLIP and RAFT
@@ -164,7 +169,10 @@ def main() -> None:
     print("| Micro-batch size | RAFT alone | Step | Total | Smallest GPU |")
     for size in args.sizes:
         batch = repeat(sample, size)
-        raft, step = (measure_peak(partial(run, task, batch)) for run in (run_raft, run_step))
+        step = measure_peak(
+            partial(run_step, task, batch)
+        )  # also selects the size of RAFT's chunks
+        raft = measure_peak(partial(run_raft, task, batch))
         total = sum(fixed.values()) + step
         fits = next((f"{gb} GB" for gb in GPU_SIZES if total <= gb * 10**9), "none")
         columns = " | ".join(f"{value / 2**30:.2f} GiB" for value in (raft, step, total))

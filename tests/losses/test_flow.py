@@ -2,6 +2,7 @@
 
 import importlib.util
 from pathlib import Path
+from unittest import mock
 
 import pytest
 import torch
@@ -10,6 +11,7 @@ from hypothesis import strategies as st
 from torch import Tensor, nn
 from torch.testing import assert_close
 
+from demo_t2v.losses.motion import text_motion_loss
 from demo_t2v.losses.optical_flow import Raft, lucas_kanade, resize, resize_flow, video_flow, warp
 
 
@@ -152,6 +154,33 @@ def test_raft_stays_within_the_batch_limit_of_cudnn(pairs: int, size: int) -> No
         network, frames = ConvRaft(), torch.empty(pairs, 3, size, size)
         assert Raft(network=network)(frames, frames).shape == (pairs, 2, size, size)
     assert max(network.batch_sizes) * (max(size, 128) // 8) ** 2 <= 65_535
+
+
+@pytest.mark.parametrize(
+    ("clips", "pairs", "calls"),
+    [(1, 60, [60]), (4, 240, [240]), (1, 61, [60, 1, 1, 60]), (8, 480, [240] * 4)],
+)
+def test_raft_recomputes_only_maps_that_exceed_one_chunk(
+    clips: int, pairs: int, calls: list[int]
+) -> None:
+    network = ConvRaft().to("meta")
+    frames = torch.empty(pairs, 1, 128, 128, device="meta", requires_grad=True)
+    with mock.patch("demo_t2v.losses.optical_flow.resize", lambda frames, _: frames):
+        Raft(network=network)(frames, frames, clips).sum().backward()
+    assert network.batch_sizes == calls
+
+
+def test_text_motion_loss_is_the_same_with_one_call_per_size() -> None:
+    torch.manual_seed(0)
+    maps = [torch.rand(3, n, n + n // 2, 2, requires_grad=True) for n in (4, 32, 8, 4)]
+    flow, prompted = torch.randn(3, 1, 2, 16, 24), torch.tensor([True, False, True])
+    results = []
+    for together, sizes in ((False, [2, 2, 2]), (True, [4, 2])):
+        estimator = mock.Mock(wraps=lucas_kanade)
+        loss = text_motion_loss(maps, estimator, flow, 16, prompted, together)
+        assert [len(call.args[0]) for call in estimator.call_args_list] == sizes
+        results.append((loss, torch.autograd.grad(loss, maps)))
+    assert_close(*results, rtol=1e-3, atol=1e-5)
 
 
 def test_raft_weights_are_read_from_a_file(tmp_path: Path) -> None:

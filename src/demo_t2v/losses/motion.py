@@ -44,6 +44,7 @@ def text_motion_loss(
     real_flow: Tensor,
     size: int = 32,
     prompted: Tensor | None = None,
+    together: bool = False,
 ) -> Tensor:
     """Compute the text-motion loss (eq. 3 to 5).
 
@@ -62,6 +63,7 @@ def text_motion_loss(
             optical flow cannot be estimated meaningfully from only a few pixels.
         prompted: Boolean mask (B,) of the samples that have a motion prompt. All other samples
             contribute 0, because the unconditional prompt describes no motion.
+        together: Whether maps that are upsampled to the same size share one call of the estimator.
 
     Raises:
         ValueError: If `maps` is empty, or differs from `real_flow` in batch size or frame count.
@@ -71,7 +73,7 @@ def text_motion_loss(
             return real_flow.new_zeros(())
         chosen = [attention[prompted] for attention in maps]
         return prompted.float().mean() * text_motion_loss(
-            chosen, estimator, real_flow[prompted], size
+            chosen, estimator, real_flow[prompted], size, together=together
         )
     by_resolution: dict[tuple[int, ...], list[Tensor]] = {}
     for attention in maps:
@@ -81,10 +83,14 @@ def text_motion_loss(
             "The text-motion loss received no attention maps. It requires a model with motion "
             "transformers."
         )
-    cosines = [
-        _flow_cosine_similarity(torch.stack(group).mean(dim=0), estimator, real_flow, size)
-        for group in by_resolution.values()
-    ]
+    calls: dict[tuple[int, ...], list[Tensor]] = {}
+    for shape, group in by_resolution.items():
+        video = _map_to_video(torch.stack(group).mean(dim=0), real_flow, size)
+        calls.setdefault(video.shape if together else shape, []).append(video)
+    cosines = []
+    for videos in calls.values():
+        flows = video_flow(estimator, torch.cat(videos) if together else videos[0])
+        cosines += [_flow_cosine_similarity(flow, real_flow) for flow in flows.chunk(len(videos))]
     return -torch.stack(cosines).mean()
 
 
@@ -131,10 +137,8 @@ def video_motion_loss(
     return (differences[0] - differences[1]).square().mean()
 
 
-def _flow_cosine_similarity(
-    attention: Tensor, estimator: FlowEstimator, real_flow: Tensor, size: int
-) -> Tensor:
-    """Compute the mean cosine similarity between attention flow and real flow (eq. 4 and 5)."""
+def _map_to_video(attention: Tensor, real_flow: Tensor, size: int) -> Tensor:
+    """Normalize an attention map (B, h, w, F) and upsample it to a video (B, 1, F, H, W)."""
     samples, height, width, frames = attention.shape
     if real_flow.shape[:2] != (samples, frames - 1):
         raise ValueError(
@@ -143,11 +147,15 @@ def _flow_cosine_similarity(
         )
     scale = max(1.0, size / min(height, width))
     shape = (round(height * scale), round(width * scale))
-    video = resize(rearrange(_normalize(attention), "b h w f -> b f h w"), shape)[:, None]
-    attention_flow = video_flow(estimator, video).flatten(1)  # (B, (F-1)*2*H*W)
+    return resize(rearrange(_normalize(attention), "b h w f -> b f h w"), shape)[:, None]
+
+
+def _flow_cosine_similarity(flow: Tensor, real_flow: Tensor) -> Tensor:
+    """Compute the mean cosine similarity between attention flow and real flow (eq. 4 and 5)."""
+    shape = (flow.shape[3], flow.shape[4])
     real = resize_flow(rearrange(real_flow.detach(), "b f d h w -> (b f) d h w"), shape)
-    real = rearrange(real, "(b f) d h w -> b (f d h w)", b=samples)
-    return F.cosine_similarity(attention_flow, real, dim=1, eps=MIN_FLOW_NORM).mean()
+    real = rearrange(real, "(b f) d h w -> b (f d h w)", b=len(flow))
+    return F.cosine_similarity(flow.flatten(1), real, dim=1, eps=MIN_FLOW_NORM).mean()
 
 
 def _normalize(attention: Tensor) -> Tensor:

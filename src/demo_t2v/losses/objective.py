@@ -8,6 +8,7 @@ clips, the video-motion and text-motion terms evaluate to 0.
 from __future__ import annotations
 
 from dataclasses import dataclass
+from functools import partial
 from typing import Literal
 
 from diffusers import DDPMScheduler
@@ -20,7 +21,7 @@ from demo_t2v.losses.motion import (
     text_motion_loss,
     video_motion_loss,
 )
-from demo_t2v.losses.optical_flow import FlowEstimator, lucas_kanade
+from demo_t2v.losses.optical_flow import FlowEstimator, Raft, lucas_kanade
 
 
 @dataclass(frozen=True)
@@ -95,6 +96,8 @@ class Objective:
         self.video_motion_weight = video_motion_weight
         self.text_motion_weight = text_motion_weight
         self.regularization_weight = regularization_weight
+        self.has_spare_memory = False
+        """If True, `raft_small` processes all attention maps together, which needs more VRAM."""
         self._noise = NoiseProcess(scheduler)
         self._video_motion_space = video_motion_space
         self._min_snr_gamma = min_snr_gamma
@@ -117,8 +120,12 @@ class Objective:
             value = zero
             if is_video:
                 maps, estimator = output.attention_maps, self._flow_estimator
+                together = False
+                if self.has_spare_memory and isinstance(estimator, Raft) and not estimator.large:
+                    estimator = partial(estimator, clips=len(noisy))
+                    together = True
                 value = text_motion_loss(
-                    maps, estimator, batch.flow, self._flow_resolution, prompted
+                    maps, estimator, batch.flow, self._flow_resolution, prompted, together
                 )
             terms["text_motion"] = (self.text_motion_weight, value)
         image, state = batch.image, output.motion_state

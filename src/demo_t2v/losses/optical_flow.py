@@ -41,6 +41,8 @@ with one batch element per 8x8 block of pixels, and cuDNN supports at most 65,53
 _RAFT_CHUNK_PIXELS_WITH_GRAD: Final = 32 * 128 * 128
 """Maximum number of pixels per RAFT call when gradients are needed. At this size, the activations
 of one call use 1 GiB in float32."""
+_RAFT_PIXELS_PER_CLIP: Final = 4 * 15 * 128 * 128  # the official recipe's four attention maps
+_RAFT_MAX_CLIPS: Final = 4  # within cuDNN's limit
 
 
 class FlowEstimator(Protocol):
@@ -173,6 +175,7 @@ def warp(frames: Tensor, flow: Tensor) -> Tensor:
     y = torch.arange(height, device=flow.device, dtype=flow.dtype)[:, None] + flow[:, 1]
     # grid_sample coordinates run from -1 to 1 between the outer edges of the frame.
     grid = torch.stack([(2 * x + 1) / width - 1, (2 * y + 1) / height - 1], dim=-1)
+    grid = grid.nan_to_num()  # NaN coordinates crash the CPU's backward kernel (torch 2.13)
     return F.grid_sample(frames, grid, padding_mode="border", align_corners=False)
 
 
@@ -217,8 +220,11 @@ class Raft(nn.Module):
                 raise mismatch from None
         self.requires_grad_(False).eval()
 
-    def forward(self, first: Tensor, second: Tensor) -> Tensor:
-        """Compute the flow (N, 2, H, W) between frames (N, 1 or 3, H, W) in [-1, 1]."""
+    def forward(self, first: Tensor, second: Tensor, clips: int = 0) -> Tensor:
+        """Compute the flow (N, 2, H, W) between frames (N, 1 or 3, H, W) in [-1, 1].
+
+        If `clips` is set, a chunk holds the attention maps of that many clips, using more memory.
+        """
         height, width = first.shape[2:]
         scale = max(1.0, 128 / min(height, width))
         size = (8 * math.ceil(height * scale / 8), 8 * math.ceil(width * scale / 8))
@@ -227,7 +233,10 @@ class Raft(nn.Module):
         max_pixels = _RAFT_CHUNK_PIXELS
         if torch.is_grad_enabled() and (first.requires_grad or second.requires_grad):
             estimate = partial(checkpoint, estimate, use_reentrant=False, preserve_rng_state=False)
-            max_pixels = _RAFT_CHUNK_PIXELS_WITH_GRAD
+            budget = min(clips, _RAFT_MAX_CLIPS) * _RAFT_PIXELS_PER_CLIP
+            if len(first) * math.prod(size) <= budget:
+                return self._estimate(first, second, size)  # recomputing one chunk saves no memory
+            max_pixels = budget or _RAFT_CHUNK_PIXELS_WITH_GRAD
         chunk_size = max(1, max_pixels // math.prod(size))
         chunks = zip(torch.split(first, chunk_size), torch.split(second, chunk_size), strict=True)
         return torch.cat([estimate(*chunk, size) for chunk in chunks])

@@ -56,10 +56,11 @@ class Attention(nn.Module):
         """
         query, keys, values = self._project_qkv(x, states)
         scores = query * query.shape[-1] ** -0.5 @ keys.transpose(-1, -2)
-        weights = scores.softmax(dim=-1)  # (B, heads, T, L)
+        dtype = torch.float32 if self.training and not scores.is_cpu else None  # as autocast does
+        weights = scores.softmax(dim=-1, dtype=dtype)  # (B, heads, T, L)
         samples = torch.arange(len(token_index), device=token_index.device)
         token_map = weights.mean(dim=1)[samples, :, token_index]
-        return self._merge_heads(weights @ values), token_map
+        return self._merge_heads(weights.to(values.dtype) @ values), token_map
 
     def _project_qkv(self, x: Tensor, states: Tensor | None) -> tuple[Tensor, Tensor, Tensor]:
         """Project the inputs to per-head queries, keys and values."""
@@ -85,7 +86,8 @@ class GEGLU(nn.Module):
     def forward(self, x: Tensor) -> Tensor:
         """Project x from (..., C) to (..., inner)."""
         value, gate = self.proj(x).chunk(2, dim=-1)
-        return F.gelu(gate).mul_(value)
+        # Autograd would copy the operand that an in-place product overwrites.
+        return F.gelu(gate) * value if gate.requires_grad else F.gelu(gate).mul_(value)
 
 
 class FeedForward(nn.Module):

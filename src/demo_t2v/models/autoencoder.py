@@ -48,6 +48,11 @@ def encode_posterior(vae: AutoencoderKL, clips: Tensor) -> tuple[Tensor, Tensor]
     return mean, std
 
 
+def encode_stacked_posterior(vae: AutoencoderKL, clips: Tensor) -> Tensor:
+    """Return the results of `encode_posterior` as one tensor (2, B, C, F, h, w)."""
+    return torch.stack(encode_posterior(vae, clips))
+
+
 def decode_clips(vae: AutoencoderKL, latents: Tensor, chunk: int | None = None) -> Tensor:
     """Decode latents (B, C, F, h, w) into float32 frames (B, F, H, W, 3) in [0, 1].
 

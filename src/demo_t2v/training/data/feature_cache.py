@@ -178,7 +178,7 @@ class _CacheWriter:
         self.folder, self._base, self._any_videos = config.latents, config.base, any_videos
         self._clip = config.clip
         self.chunks = open_chunks(config)
-        self.extractor = FeatureExtractor(list_required_features(config))
+        self.extractor = FeatureExtractor(list_required_features(config), for_cache=True)
         clips = compute_cache_keys(config, self.chunks)
         self.made_by = {
             name: [_hash(f"{item} {feature.depends_on}") for item in clips]

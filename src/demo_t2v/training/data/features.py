@@ -7,16 +7,17 @@ from __future__ import annotations
 
 import hashlib
 import json
+import logging
 from collections.abc import Callable
 from dataclasses import dataclass, replace
-from functools import cache, partial
+from functools import partial
 from pathlib import Path
 from typing import Any, Final
 
 import torch
 from diffusers import AutoencoderKL
 from einops import rearrange
-from torch import Tensor
+from torch import Tensor, nn
 from torch.nn import functional as F
 from transformers import CLIPConfig, CLIPModel, CLIPTextConfig, CLIPTextModel, CLIPTokenizer
 
@@ -25,6 +26,7 @@ from demo_t2v.core.atomic_io import hash_path
 from demo_t2v.core.devices import get_process_device
 from demo_t2v.core.file_names import sort_paths
 from demo_t2v.data.clips.source import CaptionedClip
+from demo_t2v.data.errors import ClipError
 from demo_t2v.data.image_preprocessing import ImagePreprocessing
 from demo_t2v.loaders.model_folder import check_tokenizer, get_component_folder, load_component
 from demo_t2v.losses.optical_flow import (
@@ -33,11 +35,13 @@ from demo_t2v.losses.optical_flow import (
     clip_flow,
     lucas_kanade,
 )
-from demo_t2v.models.autoencoder import encode_clips, encode_posterior
+from demo_t2v.model_zoo.fingerprint import hash_file
+from demo_t2v.models.autoencoder import encode_clips, encode_stacked_posterior
 from demo_t2v.models.text import encode_penultimate_hidden_states, tokenize_prompts
 from demo_t2v.models.tokenizer import OpenCLIPTokenizer
 from demo_t2v.synthetic.dataset import extract_motion_phrase, get_dataset
 from demo_t2v.training.config import DenoiserTrainConfig
+from demo_t2v.training.data.frozen_encoder import FrozenEncoder
 from demo_t2v.training.networks import get_latent_size_multiple, has_motion_branch
 
 MAX_FLOW_RESOLUTION: Final = 32
@@ -46,6 +50,7 @@ feature name that includes the resolution."""
 
 Compute = Callable[[CaptionedClip], Tensor]
 _DTYPES: Final = {torch.int64: torch.int32, torch.uint8: torch.uint8}
+_log = logging.getLogger(__name__)
 
 
 @dataclass(frozen=True)
@@ -59,6 +64,7 @@ class FeatureSpec:
         of_caption: True if the tensor depends only on the caption.
         uses_device: True if the tensor is computed on the training device. If the training device
             is a GPU, such a tensor cannot be computed in a data loader worker.
+        encoder: The VAE or image encoder that computes the tensor, if any.
     """
 
     name: str
@@ -66,15 +72,18 @@ class FeatureSpec:
     load: Callable[[], Compute]
     of_caption: bool = False
     uses_device: bool = True
+    encoder: FrozenEncoder | None = None
 
 
 class FeatureExtractor:
     """Computes features from clips, loading each model on first use.
 
     Floating-point features are returned as float16, token ids as int32 and frames as uint8.
+    A non-finite feature raises ClipError if `for_cache` is set, and otherwise logs a warning.
     """
 
-    def __init__(self, features: list[FeatureSpec]) -> None:
+    def __init__(self, features: list[FeatureSpec], for_cache: bool = False) -> None:
+        self._for_cache = for_cache
         self.features = {feature.name: feature for feature in features}
         self._loaded: dict[str, Compute] = {}
 
@@ -88,6 +97,12 @@ class FeatureExtractor:
             tensor = self._loaded[name](clip)
             dtype = _DTYPES.get(tensor.dtype, torch.half)
             tensors[name] = tensor.to("cpu", dtype).contiguous()
+            if dtype == torch.half and not tensors[name].isfinite().all():
+                problem = f"The `{name}` feature of clip {clip.key} has NaN or infinite values"
+                remedy = "Check the model that computes this feature, or remove the clip."
+                if self._for_cache:
+                    raise ClipError(f"{problem} and cannot be cached. {remedy}")
+                _log.warning("%s, so steps that use it are skipped. %s", problem, remedy)
         return tensors
 
 
@@ -138,25 +153,23 @@ def get_vae_scale_factor(config: DenoiserTrainConfig) -> int:
     return int(2 ** (len(sizes["block_out_channels"]) - 1))
 
 
+def make_vae_encoder(config: DenoiserTrainConfig) -> FrozenEncoder:
+    """Return the configured VAE, without loading its weights yet."""
+    folder = get_component_folder(config.autoencoder, "vae")
+    load = partial(load_component, AutoencoderKL, folder, dtype=torch.float32)
+    return FrozenEncoder("VAE", load, config)
+
+
 def make_latents_feature(config: DenoiserTrainConfig) -> FeatureSpec:
     """Define a feature for the VAE's scaled posterior mean, shape (C, F, h, w)."""
     folder = get_component_folder(config.autoencoder, "vae")
+    vae = make_vae_encoder(config)
 
-    def load() -> Compute:
-        vae = (
-            load_component(AutoencoderKL, folder, dtype=torch.float32)
-            .eval()
-            .to(get_process_device())
-        )
+    def encode(clip: CaptionedClip) -> Tensor:
+        frames = torch.from_numpy(clip.frames[None]).to(get_process_device())
+        return vae.run(encode_clips, frames)[0]
 
-        def encode(clip: CaptionedClip) -> Tensor:
-            return encode_clips(vae, torch.from_numpy(clip.frames[None]).to(get_process_device()))[
-                0
-            ]
-
-        return encode
-
-    return FeatureSpec("latents", hash_model_folder(folder), load)
+    return FeatureSpec("latents", hash_model_folder(folder), lambda: encode, encoder=vae)
 
 
 def make_posterior_features(config: DenoiserTrainConfig) -> list[FeatureSpec]:
@@ -166,27 +179,20 @@ def make_posterior_features(config: DenoiserTrainConfig) -> list[FeatureSpec]:
     defined by `make_latents_feature`.
     """
     folder = get_component_folder(config.autoencoder, "vae")
-    last: tuple[CaptionedClip, tuple[Tensor, Tensor]] | None = None
-
-    @cache
-    def load_vae() -> Any:
-        return (
-            load_component(AutoencoderKL, folder, dtype=torch.float32)
-            .eval()
-            .to(get_process_device())
-        )
+    vae = make_vae_encoder(config)
+    last: tuple[CaptionedClip, Tensor] | None = None
 
     def encode(clip: CaptionedClip, index: int) -> Tensor:
         nonlocal last
         if (encoded := last) is None or encoded[0] is not clip:
             frames = torch.from_numpy(clip.frames[None]).to(get_process_device())
-            encoded = last = clip, encode_posterior(load_vae(), frames)
+            encoded = last = clip, vae.run(encode_stacked_posterior, frames)
         return encoded[1][index][0]
 
     cache_key = hash_model_folder(folder)
     return [
-        FeatureSpec("latents", cache_key, lambda: partial(encode, index=0)),
-        FeatureSpec("latents_std", cache_key, lambda: partial(encode, index=1)),
+        FeatureSpec("latents", cache_key, lambda: partial(encode, index=0), encoder=vae),
+        FeatureSpec("latents_std", cache_key, lambda: partial(encode, index=1), encoder=vae),
     ]
 
 
@@ -397,22 +403,26 @@ def make_image_feature(config: DenoiserTrainConfig) -> FeatureSpec:
             f"({hidden_size}). Retrain CLIP with matching sizes or set `regularization_weight: 0`."
         )
 
+    def load_model() -> nn.Module:
+        model: nn.Module = load_component(CLIPModel, folder, dtype=torch.float32)
+        del model.text_model, model.text_projection  # 1.3 GiB in the full-size model
+        return model.requires_grad_(False)
+
+    def project(model: Any, image: Tensor) -> Any:
+        return model.visual_projection(model.vision_model(pixel_values=image).pooler_output)
+
     def load() -> Compute:
-        clip_model = load_component(CLIPModel, folder, dtype=torch.float32)
-        # Drop the text encoder, which uses 1.3 GiB in the full-size model.
-        vision_model = clip_model.vision_model.requires_grad_(False).to(get_process_device())
-        projection = clip_model.visual_projection.requires_grad_(False).to(get_process_device())
-        preprocess = ImagePreprocessing.read(folder, vision_model.embeddings.image_size)
+        preprocess = ImagePreprocessing.read(folder, sizes["vision_config"]["image_size"])
 
         def embed(clip: CaptionedClip) -> Tensor:
             middle = torch.from_numpy(clip.frames[len(clip.frames) // 2])
             image = preprocess(rearrange(middle, "h w c -> 1 c h w")).to(get_process_device())
-            embedding: Tensor = projection(vision_model(pixel_values=image).pooler_output)
-            return embedding[0]
+            return encoder.run(project, image)[0]
 
         return embed
 
-    return FeatureSpec("image", cache_key, load)
+    encoder = FrozenEncoder("CLIP image encoder", load_model, config)
+    return FeatureSpec("image", cache_key, load, encoder=encoder)
 
 
 def hash_model_folder(folder: Path) -> str:
@@ -431,8 +441,7 @@ def hash_model_folder(folder: Path) -> str:
         if file.suffix == ".json":
             hashed.update(_normalize_config(file))
         else:
-            with file.open("rb") as stream:
-                hashed.update(hashlib.file_digest(stream, "sha256").digest())
+            hashed.update(bytes.fromhex(hash_file(file)))
     return hashed.hexdigest()[:16]
 
 

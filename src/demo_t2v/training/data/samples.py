@@ -31,6 +31,7 @@ from demo_t2v.training.config import (
 from demo_t2v.training.data.feature_cache import open_cache
 from demo_t2v.training.data.features import (
     FeatureExtractor,
+    FeatureSpec,
     get_vae_scale_factor,
     list_required_features,
 )
@@ -299,14 +300,15 @@ def stream_samples(
     return StreamedSamples(stream, extractor, world)
 
 
-def open_samples(config: DenoiserTrainConfig) -> SampleSource:
-    """Open the sample source for a config.
+def open_samples(config: DenoiserTrainConfig, features: Sequence[FeatureSpec] = ()) -> SampleSource:
+    """Open the sample source for a config. `features` defaults to `list_required_features`.
 
     If the config uses a feature cache, call `prepare_feature_cache` first. Raises ConfigError for
     unsupported options and ClipError for unusable data.
     """
     if config.latents is None:
-        return open_uncached_samples(config, FeatureExtractor(list_required_features(config)))
+        extractor = FeatureExtractor(list(features) or list_required_features(config))
+        return open_uncached_samples(config, extractor)
     return _order_samples(config, [_open_cached(item) for item in config.split_by_dataset()])
 
 

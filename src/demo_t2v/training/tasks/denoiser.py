@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Sequence
+from collections.abc import Collection, Iterable, Sequence
 from dataclasses import replace
 from pathlib import Path
 from typing import Any, Final
@@ -18,15 +18,18 @@ from demo_t2v.loaders.model_folder import get_component_folder
 from demo_t2v.losses.objective import DenoiserBatch, DenoiserOutput, Objective
 from demo_t2v.losses.optical_flow import lucas_kanade
 from demo_t2v.model_zoo.checkpoint_pipeline import describe_pipeline
-from demo_t2v.models.autoencoder import encode_clips, encode_posterior
+from demo_t2v.models.autoencoder import encode_clips, encode_stacked_posterior
 from demo_t2v.models.text import TextConditioner, TextEmbeddings, encode_penultimate_hidden_states
 from demo_t2v.pipeline import DemoPipeline
 from demo_t2v.training.config import DenoiserTrainConfig
 from demo_t2v.training.data.features import (
     get_latent_shape,
+    list_required_features,
     load_tokenizer,
     make_flow_estimator,
+    make_vae_encoder,
 )
+from demo_t2v.training.data.frozen_encoder import FrozenEncoder
 from demo_t2v.training.data.samples import Sample, derive_sample_seed, open_samples
 from demo_t2v.training.distributed.base import PRECISIONS
 from demo_t2v.training.distributed.model_weights import cast_frozen_weights
@@ -48,6 +51,7 @@ from demo_t2v.training.tasks.synthetic_samples import SyntheticSampleMixer
 
 HELD_OUT_LEVELS: Final = (0.125, 0.375, 0.625, 0.875)
 """Quantiles of the training timestep distribution at which validation clips are evaluated."""
+_OFFICIAL_CLIP_PIXELS: Final = 16 * 256 * 256
 
 
 class DenoiserTask:
@@ -58,12 +62,17 @@ class DenoiserTask:
     content encoder, respectively.
     """
 
+    _loader_encoders: Collection[FrozenEncoder] = ()
+
     def __init__(self, config: DenoiserTrainConfig) -> None:
         self.config = config
-        self.samples = open_samples(config)
+        features = list_required_features(config) if config.latents is None else []
+        self.samples = open_samples(config, features)
+        self._loader_encoders = {feature.encoder for feature in features if feature.encoder}
         self.latent_shape = get_latent_shape(config)
         self.unet = make_denoiser(config, self.latent_shape)
-        self.vae = load_vae(config) if config.encode_in_step else None
+        self._step_encoder = make_vae_encoder(config)
+        self.vae = self._step_encoder.model if config.encode_in_step else None
         content = load_encoder(get_component_folder(config.clip, "content_encoder"))
         check_unet_compatibility(
             config, self.unet, content, self.latent_shape[0], self.latent_shape[-1]
@@ -286,17 +295,38 @@ class DenoiserTask:
         noisy = self.noise_scheduler.add_noise(batch.latents, batch.noise, batch.timesteps)
         states = self.encode_text(batch, batch.motion_ids)
         eot_index = states.eot_index if self.objective.text_motion_weight else None
-        output = self.unet(
+        output = self._run_unet(
             noisy,
             batch.timesteps,
-            states.content,
-            states.motion,
+            states,
             motion_strength=1.0 if batch.motion_strength is None else batch.motion_strength,
             eot_index=eot_index,
             places=batch.places,
         )
         maps = output.eot_attention or ()
+        self.objective.has_spare_memory = self._has_spare_memory()
         return self.objective(batch, noisy, DenoiserOutput(output.sample, maps, states.eot_state))
+
+    def _run_unet(self, noisy: Tensor, timesteps: Tensor, text: TextEmbeddings, **args: Any) -> Any:
+        """Run the UNet. On a GPU, skip autocast if the weights are already in half precision."""
+        if noisy.is_cpu or not self._trains_half_weights():
+            return self.unet(noisy, timesteps, text.content, text.motion, **args)
+        dtype = self.unet.conv_in.weight.dtype
+        motion = None if text.motion is None else text.motion.to(dtype)
+        # Autocast copies the input of every norm to float32, in which the norm accumulates anyway.
+        with torch.autocast(noisy.device.type, enabled=False):
+            return self.unet(noisy.to(dtype), timesteps, text.content.to(dtype), motion, **args)
+
+    def _trains_half_weights(self) -> bool:
+        """Return True if the UNet is training and DeepSpeed has cast all of its weights."""
+        return self.unet.training and all(weight.itemsize == 2 for weight in self.unet.parameters())
+
+    def _has_spare_memory(self) -> bool:
+        """Return True if the VAE, CLIP and the UNet all save VRAM as in the official recipe."""
+        if sum(encoder.is_half for encoder in self._loader_encoders) < 2:
+            return False
+        pixels = self.config.num_frames * self.config.resolution**2
+        return pixels >= _OFFICIAL_CLIP_PIXELS and self._trains_half_weights()
 
     def encode_text(self, batch: DenoiserBatch, motion_ids: Tensor) -> TextEmbeddings:
         """Run both text encoders. Gradients flow only through the motion encoder."""
@@ -309,16 +339,15 @@ class DenoiserTask:
 
     @torch.no_grad()
     def encode_batch_frames(self, batch: DenoiserBatch) -> DenoiserBatch:
-        """Encode the batch's `frames` in float32, then round to float16 as the cache does."""
+        """Encode the batch's `frames` without autocast, then round to float16 as the cache does."""
         if self.vae is None or batch.frames is None:
             return batch
-        device = batch.frames.device
-        vae = self.vae.to(device)  # the engine only moves trainable models
-        with torch.autocast(device.type, enabled=False):
+        encode = self._step_encoder.run
+        with torch.autocast(batch.frames.device.type, enabled=False):
             if batch.posterior_noise is None:
-                latents = encode_clips(vae, batch.frames).half().float()
+                latents = encode(encode_clips, batch.frames).half().float()
             else:
-                mean, std = (part.half().float() for part in encode_posterior(vae, batch.frames))
+                mean, std = encode(encode_stacked_posterior, batch.frames).half().float()
                 latents = mean + std * batch.posterior_noise
         return replace(batch, latents=latents.contiguous())
 

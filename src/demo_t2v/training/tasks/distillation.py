@@ -158,9 +158,7 @@ class DistillationTask(DenoiserTask):
         """Return the student's denoising function, which uses no guidance."""
 
         def predict(latents: Tensor, timestep: Tensor) -> Tensor:
-            output = self.unet(
-                latents, timestep, states.content, states.motion, motion_strength=strength
-            )
+            output = self._run_unet(latents, timestep, states, motion_strength=strength)
             prediction: Tensor = output.sample
             return prediction
 
