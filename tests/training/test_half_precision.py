@@ -132,12 +132,12 @@ def test_feature_beyond_the_range_of_float16_is_not_cached() -> None:
 
 
 @pytest.mark.parametrize("case", ["fp16", "bf16", "cpu", "one fp32 layer"])
-def test_unet_skips_autocast_only_with_half_weights_on_a_gpu(
+def test_unet_skips_autocast_only_with_fp16_weights_on_a_gpu(
     world: Path, tmp_path: Path, request: pytest.FixtureRequest, case: str
 ) -> None:
     if case != "cpu":
         request.getfixturevalue("gpu")
-    precision = "fp16" if case == "fp16" else "bf16"
+    precision = "bf16" if case == "bf16" else "fp16"
     task = build(world, tmp_path, precision, "text_motion_weight=1e-3")
     task.unet.enable_gradient_checkpointing()
     expected = task.loss(task.batch(range(1)))[0]
@@ -151,8 +151,8 @@ def test_unet_skips_autocast_only_with_half_weights_on_a_gpu(
     task.unet.register_forward_hook(lambda _, __, output: maps.extend(output.eot_attention))
     loss = compute_loss(task)
     loss.backward()
-    assert autocast == [case != precision] * 2  # the forward pass and its recomputation
-    assert maps[0].dtype == (torch.bfloat16 if case == "cpu" else torch.float32)
+    assert autocast == [case != "fp16"] * 2  # the forward pass and its recomputation
+    assert maps[0].dtype == (torch.half if case == "cpu" else torch.float32)
     assert loss.item() == pytest.approx(expected.item(), rel=3e-2)
 
 

@@ -308,18 +308,18 @@ class DenoiserTask:
         return self.objective(batch, noisy, DenoiserOutput(output.sample, maps, states.eot_state))
 
     def _run_unet(self, noisy: Tensor, timesteps: Tensor, text: TextEmbeddings, **args: Any) -> Any:
-        """Run the UNet. On a GPU, skip autocast if the weights are already in half precision."""
+        """Run the UNet. On a GPU, skip autocast if the weights are already in float16."""
         if noisy.is_cpu or not self._trains_half_weights():
             return self.unet(noisy, timesteps, text.content, text.motion, **args)
-        dtype = self.unet.conv_in.weight.dtype
-        motion = None if text.motion is None else text.motion.to(dtype)
+        motion = None if text.motion is None else text.motion.half()
         # Autocast copies the input of every norm to float32, in which the norm accumulates anyway.
         with torch.autocast(noisy.device.type, enabled=False):
-            return self.unet(noisy.to(dtype), timesteps, text.content.to(dtype), motion, **args)
+            return self.unet(noisy.half(), timesteps, text.content.half(), motion, **args)
 
     def _trains_half_weights(self) -> bool:
-        """Return True if the UNet is training and DeepSpeed has cast all of its weights."""
-        return self.unet.training and all(weight.itemsize == 2 for weight in self.unet.parameters())
+        """Return True if the UNet is training and DeepSpeed has cast all its weights to float16."""
+        # bfloat16 keeps autocast, without which its gradient error more than doubles.
+        return self.unet.training and all(w.dtype == torch.half for w in self.unet.parameters())
 
     def _has_spare_memory(self) -> bool:
         """Return True if the VAE, CLIP and the UNet all save VRAM as in the official recipe."""
