@@ -31,6 +31,12 @@ class AttentionRecorder:
     maps: dict[str, NDArray[np.float32]] = field(default_factory=dict)
     """The recorded maps (F, h, w), keyed by a label such as "After step 2 of 8"."""
 
+    def __post_init__(self) -> None:
+        # Encode the prompts now. With offloading, the text encoders may not fit next to the UNet.
+        self._window_maps: list[Tensor] = []
+        frames = self.runner.config.num_frames
+        self._denoiser = build_unguided_denoiser(self.runner, self.job, frames, self._window_maps)
+
     def __call__(self, step: StepState) -> None:
         if step.number in select_attention_steps(step.total):
             self.maps[f"After step {step.number} of {step.total}"] = self._compute_map(step)
@@ -48,11 +54,11 @@ class AttentionRecorder:
         timesteps = pipeline.scheduler.timesteps
         timestep = timesteps[min(step.number, len(timesteps) - 1)]
         noisy = pipeline.scheduler.scale_model_input(step.latents, timestep)
-        maps: list[Tensor] = []
-        denoiser = build_unguided_denoiser(self.runner, self.job, config.num_frames, maps)
+        self._window_maps.clear()
         for window in windows:
-            denoiser.select_frames(window)(noisy[:, :, window], timestep)
-        attention: NDArray[np.float32] = average_windows(maps, windows, dim=1)[0].numpy()
+            self._denoiser.select_frames(window)(noisy[:, :, window], timestep)
+        merged = average_windows(self._window_maps, windows, dim=1)
+        attention: NDArray[np.float32] = merged[0].numpy()
         return attention
 
 

@@ -123,20 +123,21 @@ class GenerationTask:
             self.request.to_config(self.base, strength)
         )
         runner = Runner(self.pipeline, config, max_pending=0, leaner_offloads=self.leaner_offloads)
-        recorder = AttentionRecorder(runner, jobs[0])
+        recorder = AttentionRecorder(runner, jobs[0]) if self.request.shows_attention else None
         on_step = partial(self._after_step, batch, batches, recorder)
         size = max(config.height, config.width)
         with reduce_large_jpeg(config.image, self.folder, size) as image:
             jobs = [replace(job, image=image) for job in jobs]
             yield from runner.generate_videos(jobs, on_step=on_step)
-        self.attention.extend(recorder.maps.values())
-        self._attention_labels.extend(recorder.maps)
+        if recorder:
+            self.attention.extend(recorder.maps.values())
+            self._attention_labels.extend(recorder.maps)
 
     def _after_step(
-        self, batch: int, batches: int, recorder: AttentionRecorder, step: StepState
+        self, batch: int, batches: int, recorder: AttentionRecorder | None, step: StepState
     ) -> None:
         self._check_cancelled()
-        if self.request.shows_attention:
+        if recorder:
             recorder(step)
         previews: tuple[str, ...] = ()
         if (
