@@ -5,6 +5,7 @@ from pathlib import Path
 from diffusers import AutoencoderKL, DDIMScheduler, UNet3DConditionModel
 from transformers import CLIPTextConfig, CLIPTextModel
 
+from demo_t2v.model_zoo.resolve import load_pipeline
 from helpers.tiny_networks import shake
 
 
@@ -33,3 +34,21 @@ def write_text_to_video_folder(
     DDIMScheduler(**noise).save_pretrained(folder / "scheduler")
     (folder / "model_index.json").write_text('{"_class_name": "TextToVideoSDPipeline"}')
     return unet, text, vae
+
+
+def write_modelscope_folder(official: Path, folder: Path) -> None:
+    """Save the small official files like the fp16 variant of `text-to-video-ms-1.7b`."""
+    original = load_pipeline(str(official), "cpu", "float32")
+    keys = ("sample_size", "block_out_channels", "cross_attention_dim")
+    unet = UNet3DConditionModel(**{key: original.unet.config[key] for key in keys})
+    state = original.unet.state_dict()  # diffusers fixes the width of `transformer_in`
+    unet.load_state_dict(
+        {k: w for k, w in state.items() if "transformer_in" not in k}, strict=False
+    )
+    text = original.content_encoder
+    del text.encoder.layers[-1]
+    text.config.num_hidden_layers -= 1
+    for name, network in (("unet", unet), ("text_encoder", text), ("vae", original.vae)):
+        network.half().save_pretrained(folder / name, variant="fp16")
+    DDIMScheduler.from_config(original.scheduler.config).save_pretrained(folder / "scheduler")
+    (folder / "model_index.json").write_text('{"_class_name": "TextToVideoSDPipeline"}')
