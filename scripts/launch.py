@@ -13,7 +13,8 @@ import logging
 import re
 import socket
 import sys
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager
 from itertools import takewhile
 from pathlib import Path
 
@@ -88,6 +89,21 @@ def with_free_port(options: Sequence[str]) -> list[str]:
     return [*options[:index], "--master_port", port, *options[index + 2 * has_port :]]
 
 
+@contextmanager
+def log_only_conversions() -> Iterator[None]:
+    """Hide the warnings that rank 0 will repeat. It finds the weights already converted."""
+    from demo_t2v.model_zoo.fingerprint import CONVERSION_LOG
+
+    package = logging.getLogger("demo_t2v")
+    package.setLevel(logging.CRITICAL)
+    CONVERSION_LOG.setLevel(logging.WARNING)
+    try:
+        yield
+    finally:
+        package.setLevel(logging.NOTSET)
+        CONVERSION_LOG.setLevel(logging.NOTSET)
+
+
 def check(command: str, *args: str) -> None:
     """Validate `command --config FILE [KEY=VALUE]...`, raising UserError if it would fail."""
     # These imports take seconds, so they run after the signal handlers are installed.
@@ -99,8 +115,7 @@ def check(command: str, *args: str) -> None:
     if len(others) != 2 or others[0] not in ("--config", "--cfg"):
         return  # other arguments are validated by the launched processes
     kind = InferenceConfig if command == "generate" else AnyTrainConfig
-    logging.disable()  # rank 0 will log the same warnings
-    try:
+    with log_only_conversions():
         config = load(kind, Path(others[1]), overrides)
         if command == "train":
             from demo_t2v.training.checkpointing import parse_resume
@@ -112,8 +127,6 @@ def check(command: str, *args: str) -> None:
         if config.infer_dataset.csv_path:
             read_prompts(config.infer_dataset.csv_path)
         resolve_for_config(config)
-    finally:
-        logging.disable(logging.NOTSET)
 
 
 def main() -> None:

@@ -25,7 +25,7 @@ from helpers.program import ENVIRONMENT, PYTHON, ROOT, TIMEOUT, assert_one_line
 from helpers.published_layout import BASE, DEMO, write_published
 from helpers.reference_packages import needs_references
 from helpers.systems import needs_bash, needs_launcher
-from launch import main
+from launch import check, main
 
 HUB = {"ali-vilab/modelscope-damo-text-to-video-synthesis": BASE, "Ryan-PR/DEMO": DEMO}
 MODELS = {"modelscopet2v": BASE, "demo": DEMO}
@@ -179,6 +179,18 @@ def test_missing_weights_give_a_one_line_error(
     assert message.startswith("demo-t2v: ")
     assert line in message
     assert "`bash models/download.sh`" in message
+
+
+@pytest.mark.slow
+def test_launcher_announces_only_the_conversion(
+    clone: Path, hub: Path, caplog: pytest.LogCaptureFixture
+) -> None:
+    place_weights(clone, hub)
+    for _ in range(2):
+        check("train", "--config", TRAINING, "deepspeed_config=null", "flow=lucas_kanade")
+    (message,) = caplog.messages
+    assert message.startswith("Converting the weights of models/modelscopet2v")
+    assert str(clone.parent / "cache") in message
 
 
 def launch(monkeypatch: pytest.MonkeyPatch, script: str, *words: str) -> int:
