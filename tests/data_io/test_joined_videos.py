@@ -50,6 +50,13 @@ def test_clip_across_a_joint_keeps_its_speed(tmp_path, monkeypatch, is_scanned):
     assert numbers(clip) == [0, 16, 32, 68, 84]
 
 
+def test_guessed_timestamps_of_a_program_stream_are_not_a_joint(tmp_path):
+    kind = Kind("mpeg", "mpeg2video", encoder={"bf": "3", "g": "12"})
+    file = write_kind(tmp_path / "video", kind)
+    assert numbers(sample_video(file, ClipSamplingConfig(100, RATE, 64), None)) == [*range(100)]
+    assert not was_misread_before_0_10(file)
+
+
 def test_swapped_pair_keeps_a_pause(tmp_path):
     edit = retime(lambda n: (n ^ (n in (20, 21))) + 100 * (n > 55))
     file = remux(write_kind(tmp_path / "video", NO_B_FRAMES), "matroska", edit)

@@ -322,7 +322,7 @@ class VideoReader:
 
     def _find_overlaps(self, times: list[int], keyframes: list[bool]) -> Overlaps | None:
         """Return the overlaps among all of the file's timestamps, if they need and allow repair."""
-        if self._container.format.name == "avi":  # its timestamps are FFmpeg's guesses
+        if self._container.format.name in ("avi", "mpeg"):  # FFmpeg guesses missing timestamps
             return None
         is_reordered = self._decoder.has_b_frames
         overlaps = find_few_overlaps(sort_each_gop(times, keyframes) if is_reordered else times)
