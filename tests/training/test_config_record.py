@@ -97,6 +97,13 @@ def test_fewer_ranks_and_an_edited_deepspeed_schedule_are_named(start):
     assert f": batch_size 64 -> 48, {schedule}." in warning
 
 
+def test_record_does_not_conflict_with_its_deepspeed_schedule(start, caplog):
+    Path("ds.json").write_text(json.dumps({"scheduler": {"type": "WarmupLR"}}), "utf-8")
+    start(0, "deepspeed_config=ds.json")
+    apply_deepspeed_config(load(AnyTrainConfig, RECORD), 1)
+    assert not caplog.messages
+
+
 @pytest.mark.parametrize(("move", "limit"), [(shutil.copytree, 100), (shutil.move, 1)])
 def test_moved_folders_and_neutral_keys_give_no_warning(start, monkeypatch, move, limit):
     monkeypatch.setattr(config_changes, "_MAX_LISTED_FILES", limit)

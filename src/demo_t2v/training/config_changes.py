@@ -30,7 +30,7 @@ _NEUTRAL_KEYS: Final = {
 _DATA_KEY: Final = re.compile(
     r"raft_weights|train_dataset(\.\d+)?\.(folder|captions|csv_path|video_dir|args\..*)"
 )
-_SCHEDULER: Final = "deepspeed_config.scheduler"
+SCHEDULER_KEY: Final = "deepspeed_config.scheduler"
 _MAX_LISTED_FILES: Final = 5000
 _READ_FILES: Final = 16
 _READ_BYTES: Final = 1 << 20
@@ -55,7 +55,7 @@ def collect_settings(config: TrainConfig, dumped: Mapping[str, Any], step: int) 
     if isinstance(datasets := tree.get("train_dataset"), list):
         tree["train_dataset"] = dict(enumerate(datasets)) if len(datasets) > 1 else datasets[0]
     if config.deepspeed_config is not None:  # its other settings are already part of the config
-        tree[_SCHEDULER] = read_deepspeed_config(config.deepspeed_config).get("scheduler")
+        tree[SCHEDULER_KEY] = read_deepspeed_config(config.deepspeed_config).get("scheduler")
     values = {
         key: value
         for key, value in _iter_dotted(tree)

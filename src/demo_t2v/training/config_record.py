@@ -18,7 +18,12 @@ from demo_t2v.core.atomic_io import atomic_write
 from demo_t2v.core.errors import UserError
 from demo_t2v.training.checkpointing import Resume
 from demo_t2v.training.config import TrainConfig
-from demo_t2v.training.config_changes import RunSettings, collect_settings, list_changes
+from demo_t2v.training.config_changes import (
+    SCHEDULER_KEY,
+    RunSettings,
+    collect_settings,
+    list_changes,
+)
 from demo_t2v.training.provenance import MODEL_KEYS
 
 CONFIG_FILE: Final = "effective_config.yaml"
@@ -75,10 +80,17 @@ def record_config(
             history.append(current)
         with atomic_write(config.log_dir / HISTORY_FILE) as partial:
             partial.write_bytes(_HISTORY.dump_json(history, indent=2))
-        implicit = _IMPLICIT_KEYS - requested.model_fields_set
+        implicit = _list_implicit_keys(current) - requested.model_fields_set
         _write_config(config.log_dir, {key: values[key] for key in values if key not in implicit})
     except (OSError, PydanticSerializationError, UnicodeError, UserError) as error:
         _log.warning("Training continues without recording its config: %s", error)
+
+
+def _list_implicit_keys(settings: RunSettings) -> set[str]:
+    """Return the keys whose defaults are not recorded, such as those that DeepSpeed replaces."""
+    if f"{SCHEDULER_KEY}.type" in settings.values:
+        return {*_IMPLICIT_KEYS, "lr_schedule", "warmup_steps", "lr_floor"}
+    return _IMPLICIT_KEYS
 
 
 def _read_history(file: Path) -> list[RunSettings]:
