@@ -8,7 +8,7 @@ import sys
 import pytest
 
 from demo_t2v.core import signals
-from helpers.program import ENVIRONMENT, ROOT, TIMEOUT, assert_one_line, run
+from helpers.program import ENVIRONMENT, PYTHON, ROOT, TIMEOUT, assert_one_line, run
 from helpers.stages import AUTOENCODER, load
 from helpers.systems import needs_deepspeed, needs_fork, needs_launcher, needs_signals
 
@@ -70,6 +70,19 @@ def test_terminating_a_forked_child_does_not_stop_its_parent(tmp_path):
     """
     done = run(tmp_path, "-Wignore", "-c", program, command=(sys.executable,))
     assert (done.returncode, done.stderr) == (0, "")
+
+
+@needs_signals
+def test_error_after_a_swallowed_signal_is_reported_as_a_stop(tmp_path):
+    program = """if True:
+        import signal, weakref
+        from demo_t2v.cli.terminal import handle_cli_errors
+        from demo_t2v.core.signals import stop_on_signals
+        with stop_on_signals(), handle_cli_errors():
+            weakref.finalize(set(), signal.raise_signal, signal.SIGTERM)
+            raise ImportError
+    """
+    assert_one_line(run(tmp_path, "-c", program, command=(PYTHON,)), 143, "stopped")
 
 
 @needs_launcher

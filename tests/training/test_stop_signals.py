@@ -277,21 +277,26 @@ def test_nodes_of_a_hostfile_save_and_stop(folder, name):
             assert_stops(job, folder, 128 + signal.Signals[name])
 
 
-def test_recipe_stops_its_processes(folder):
+def test_recipe_stops_its_processes_and_resumes(folder):
     stages = [{"name": "train", "description": "DEMO", "minutes": 1}]
     recipe = {"out": str(folder), "stages": stages, "models": {"final": {"stage": "train"}}}
     (folder / "recipe.yaml").write_text(yaml.safe_dump(recipe))
     program = """if True:
+        import sys
         from pathlib import Path
         from demo_t2v.cli.terminal import handle_cli_errors
         from demo_t2v.training.recipe.runner import Recipe, run_recipe
         with handle_cli_errors():
-            list(run_recipe(Recipe.read(Path("recipe.yaml")), processes=2))
+            list(run_recipe(Recipe.read(Path("recipe.yaml"), sys.argv[1:]), processes=2))
     """
     with start_job(folder, "-c", program) as job:
         wait_for_steps(job, folder)
         job.send(signal.SIGUSR1)
         assert_stops(job, folder, 128 + signal.SIGUSR1)
+    steps = count_lines(folder / "train/metrics.jsonl") + 1
+    with start_job(folder, "-c", program, f"num_steps={steps}") as job:
+        assert job.wait() == 0, job.read_log()
+    assert (folder / "final").is_dir()
 
 
 @pytest.mark.parametrize(

@@ -26,7 +26,7 @@ from demo_t2v.core.errors import CommandStopped, UserError
 from demo_t2v.core.launch import get_rank
 from demo_t2v.core.messages import escape_control_characters
 from demo_t2v.core.operating_system import is_closed_stdout_error
-from demo_t2v.core.signals import StopSignal
+from demo_t2v.core.signals import StopSignal, prefer_stop_signal
 
 ERROR_PREFIX: Final = "demo-t2v: "
 _MAX_SIMILAR_WARNINGS: Final = 3
@@ -217,7 +217,8 @@ def handle_cli_errors() -> Iterator[None]:
     To debug an error, run the CLI with `python -X dev`.
     """
     try:
-        yield
+        with prefer_stop_signal():
+            yield
         return
     except (typer.Exit, BrokenPipeError):  # Typer exits silently on a closed pipe
         raise

@@ -9,6 +9,7 @@ from __future__ import annotations
 import os
 import signal
 import socket
+import sys
 import threading
 import time
 from collections.abc import Iterable, Iterator
@@ -45,13 +46,34 @@ class StopRequest:
         """The first signal, or 0 if there was none."""
         self.is_deferred = is_deferred
         """True while the program polls `signum`, so that it can choose when to stop."""
+        self.has_raised = False
 
     def __call__(self, signum: int, _: FrameType | None) -> None:
         if self.signum:
             return
         self.signum = signum
         if not self.is_deferred:
+            self.has_raised = True
+            # Python discards an exception in a finalizer or a fork hook, and prints a traceback.
+            sys.unraisablehook = lambda _: None
             raise StopSignal(signum)
+
+
+def _find_request() -> StopRequest | None:
+    """Return the request that `stop_on_signals` has installed, if any."""
+    handlers = map(signal.getsignal, SHUTDOWN_SIGNALS)
+    return next((handler for handler in handlers if isinstance(handler, StopRequest)), None)
+
+
+@contextmanager
+def prefer_stop_signal() -> Iterator[None]:
+    """Raise StopSignal again if it caused another error, as an interrupted import often does."""
+    try:
+        yield
+    except Exception:
+        if (request := _find_request()) and request.has_raised:
+            raise StopSignal(request.signum) from None
+        raise
 
 
 @contextmanager
@@ -71,7 +93,8 @@ def stop_on_signals(timeout: float = 10.0) -> Iterator[None]:
     previous = _install(request)
     try:
         unblock_shutdown_signals()
-        yield
+        with prefer_stop_signal():
+            yield
     finally:
         for signum, handler in previous.items():
             signal.signal(signum, signal.SIG_IGN if request.signum else handler)
@@ -128,13 +151,12 @@ def watch_signals() -> Iterator[StopRequest]:
     A program that uses this package as a library gets a request that is already deferred. A second
     Ctrl-C then goes to that program's own handler.
     """
-    for installed in map(signal.getsignal, SHUTDOWN_SIGNALS):
-        if isinstance(installed, StopRequest):
-            try:
-                yield installed
-            finally:
-                installed.is_deferred = False
-            return
+    if installed := _find_request():
+        try:
+            yield installed
+        finally:
+            installed.is_deferred = False
+        return
     request = StopRequest(is_deferred=True)
     first_times: dict[int, float] = {}
 
