@@ -27,6 +27,7 @@ from diffusers import DiffusionPipeline
 from PIL import Image
 
 from demo_t2v.data.video import read_video
+from demo_t2v.evaluation.extractors.flow import FlowStatisticsExtractor
 from demo_t2v.inference.manifest import MANIFEST
 from demo_t2v.loaders.model_folder import BUILT_IN
 from demo_t2v.model_zoo.resolve import resolve
@@ -227,10 +228,9 @@ def test_features_and_an_export_are_used(stored: Path) -> None:
     networks = ("--dino", "dino", "--feature-cache", "features")
     done = in_process.run(stored, "evaluate", "videos", "outputs", *networks, "--out", "new.json")
     assert done.returncode == 0, done.stderr
-    changed = {file for file, time in cache_times(stored).items() if caches.get(file) != time}
-    old_folders = {file.parents[1] for file in caches}
-    assert len({file.parents[1] for file in changed}) == 1  # only the default flow is new
-    assert not any(file.parents[1] in old_folders for file in changed)
+    flow = FlowStatisticsExtractor.from_lucas_kanade("cpu", stored / "features")._cache
+    others = {file: time for file, time in cache_times(stored).items() if flow not in file.parents}
+    assert others == caches  # only the default flow is new
     assert figures(stored / "new.json") == pytest.approx(figures(stored / "videos.json"), rel=1e-3)
     results = stored / "for-vbench/evaluation_results/results_1_eval_results.json"
     export = ("vbench", "import", results, "--export", "for-vbench")

@@ -16,6 +16,8 @@ from demo_t2v.data.video.writing import BENCHMARK_ENCODING, write_benchmark_vide
 from demo_t2v.evaluation.benchmark_config import find_benchmark_config, load_benchmark_config
 from demo_t2v.evaluation.benchmark_run import BenchmarkRun, read_benchmark_prompts
 from demo_t2v.evaluation.extractors.flow import FlowStatisticsExtractor
+from demo_t2v.evaluation.metrics import fvd, inception_score, kid
+from demo_t2v.evaluation.metrics.metric import describe_shortage
 from demo_t2v.evaluation.results import read_results
 from demo_t2v.evaluation.videos import VideoClip
 from demo_t2v.inference.manifest import read_manifest
@@ -188,6 +190,28 @@ def test_one_run_names_the_missing_metrics_and_all_broken_videos(caplog):
     assert "missing 2 of the 3 real videos" in run(f"report {file}").stdout
 
 
+@pytest.mark.filterwarnings("ignore:`torch.jit.:DeprecationWarning")
+def test_too_few_videos_are_named_before_generation(caplog):
+    write_real(*IDS)
+    write_tiny_i3d(Path("i3d.pt"))
+    prepare(f"{MSR_VTT} num_frames=4 resolution=32 clip=none i3d=i3d.pt").run_preflight_checks()
+    assert "FVD (I3D): This metric requires at least 2 generated videos, but got 1." in caplog.text
+
+
+@pytest.mark.parametrize(
+    ("module", "enough", "too_few", "problem"),
+    [
+        (fvd, ("aa", 2), ("aa", 1), "2 real videos"),
+        (kid, ("abcd", 4), ("abcabc", 4), "4 distinct prompts"),
+        (kid, ("abcd", 4), ("abcd", 3), "4 real videos"),
+        (inception_score, ("a" * 10, 0), ("a" * 9, 0), "10 generated videos"),
+    ],
+)
+def test_metrics_name_what_they_lack(module, enough, too_few, problem):
+    assert not describe_shortage(module.METRIC, *enough)
+    assert problem in describe_shortage(module.METRIC, *too_few)
+
+
 def test_benchmark_frames_do_not_depend_on_the_frame_rate():
     decoded = []
     for fps in (3, 25):
@@ -234,6 +258,16 @@ def test_a_rerun_estimates_no_flow():
     first = get_results_file(benchmark(options)).read_bytes()
     with patch.object(normalized_flow, "estimate_flow", side_effect=AssertionError):
         assert get_results_file(benchmark(options)).read_bytes() == first
+
+
+@pytest.mark.parametrize("denied", ["pathlib.Path.mkdir", "numpy.save", "numpy.load"])
+def test_the_default_flow_works_with_a_read_only_cache(denied, caplog):
+    clip = VideoClip("a", NOISE, 8)
+    expected = FlowStatisticsExtractor.from_lucas_kanade().features(clip)
+    with patch(denied, side_effect=PermissionError(13, "Permission denied")):
+        flow = FlowStatisticsExtractor.from_lucas_kanade(feature_cache=Path("cache"))
+        np.testing.assert_array_equal(flow.features(clip), expected)
+    assert caplog.text.count("Cannot write to the feature cache") == 1
 
 
 def test_each_flow_version_has_its_own_cache(monkeypatch):

@@ -25,7 +25,7 @@ from demo_t2v.evaluation.annotations import load_prompts
 from demo_t2v.evaluation.benchmark_config import BenchmarkConfig
 from demo_t2v.evaluation.errors import EvaluationError
 from demo_t2v.evaluation.measurement import check_videos, compute_metrics
-from demo_t2v.evaluation.metrics.metric import Metric
+from demo_t2v.evaluation.metrics.metric import Metric, describe_shortage
 from demo_t2v.evaluation.real_videos import list_real_videos
 from demo_t2v.evaluation.results import (
     EvaluationResults,
@@ -167,6 +167,12 @@ class BenchmarkRun:
         video = VideoSource(self.work.folder.get_video_path(first).name, black, first.prompt)
         metrics, missing = self._build_metrics(None)
         compute_metrics(metrics, [video], subject="")
+        prompts = [job.prompt for job in self.work.jobs]
+        missing += [
+            MetricResult(metric.name, None, {}, reason)
+            for metric in metrics
+            if (reason := describe_shortage(metric, prompts, len(self.real)))
+        ]
         if missing:
             title = "These metrics will not be computed. A rerun can add them and reuse the videos:"
             warn_once("\n- ".join([title, *list_missing_metrics(missing)]))

@@ -32,6 +32,8 @@ SUBSETS: Final = 100
 """Number of pairs of random subsets over which the kernel distance is averaged."""
 SUBSET_SIZE: Final = 1000
 """Number of feature vectors per subset, chosen to match published KID results."""
+MIN_KERNEL_PROMPTS: Final = 4
+"""Prompts per set that the kernel distance needs, so that half of them form a pair."""
 SEED: Final = 2020
 """Seed that reproduces torch-fidelity's subsets and splits when each video has one frame."""
 FRECHET: Final = {
@@ -117,9 +119,10 @@ def kernel_distance(
     """
     video_sets = _group_by_prompt(metric, videos), _group_by_prompt(metric, real)
     num_prompts = min(map(len, video_sets))
-    if num_prompts < 4:
+    if num_prompts < MIN_KERNEL_PROMPTS:
         raise TooFewVideosError(
-            f"This metric requires at least 4 distinct prompts, but got {num_prompts}."
+            f"This metric requires at least {MIN_KERNEL_PROMPTS} distinct prompts, but got "
+            f"{num_prompts}."
         )
     frames = max(video.shape[0] for prompts in video_sets for prompt in prompts for video in prompt)
     size = max(2, min(SUBSET_SIZE // frames, num_prompts // 2))

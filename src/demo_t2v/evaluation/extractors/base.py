@@ -5,8 +5,8 @@ from __future__ import annotations
 import hashlib
 import json
 from abc import ABC, abstractmethod
-from collections.abc import Mapping
-from contextlib import suppress
+from collections.abc import Iterator, Mapping
+from contextlib import contextmanager, suppress
 from functools import lru_cache
 from pathlib import Path
 from typing import Any, Final
@@ -22,8 +22,8 @@ from transformers import AutoImageProcessor
 from demo_t2v.config import ConfigError
 from demo_t2v.core.atomic_io import atomic_write, describe_os_error, hash_path, make_folder
 from demo_t2v.core.devices import resolve_device
-from demo_t2v.core.errors import summarize_error
-from demo_t2v.core.messages import silence_library_logs
+from demo_t2v.core.errors import UserError, summarize_error
+from demo_t2v.core.messages import silence_library_logs, warn_once
 from demo_t2v.data.clips.whole_clips import Frames, get_evenly_spaced_indices
 from demo_t2v.evaluation.errors import EvaluationError, MissingWeightsError, prefix_errors
 from demo_t2v.evaluation.videos import VideoClip
@@ -55,6 +55,8 @@ class VideoFeatureExtractor(ABC):
     """JSON-serializable description of the frame preprocessing."""
     published: str = ""
     """SHA-256 prefix of the weights used in published results, or "" to accept any weights."""
+    _cache_is_optional = False
+    """If True, an inaccessible cache causes a warning instead of an error."""
 
     def __init__(self, feature_cache: Path | None = None, max_frames: int | None = None) -> None:
         """Set up feature caching.
@@ -73,7 +75,8 @@ class VideoFeatureExtractor(ABC):
         if feature_cache is not None:
             cache_key = json.dumps([self.name, self.sha256, self.preprocessing], sort_keys=True)
             self._cache = feature_cache / hashlib.sha256(cache_key.encode()).hexdigest()[:16]
-            make_folder(self._cache)
+            with self._handle_cache_errors(self._cache):
+                make_folder(self._cache)
         # Cache two entries, so that metrics can share both a clip's features and those of its
         # subsampled version.
         self.features = lru_cache(maxsize=2)(self._compute_features)
@@ -123,19 +126,36 @@ class VideoFeatureExtractor(ABC):
         key = content.hexdigest()
         file = self._cache / key[:2] / f"{key}.npy"
         features: Features
-        try:
-            with suppress(FileNotFoundError, ValueError, EOFError):  # missing or corrupt entry
-                features = np.load(file, allow_pickle=False)
-                return features
-            features = self.extract(frames)
+        # A missing or corrupt entry is computed again.
+        with self._handle_cache_errors(file), suppress(FileNotFoundError, ValueError, EOFError):
+            features = np.load(file, allow_pickle=False)
+            return features
+        features = self.extract(frames)
+        with self._handle_cache_errors(file):
             make_folder(file.parent)
             with atomic_write(file) as partial, partial.open("wb") as stream:
                 np.save(stream, features)
-        except OSError as error:
-            raise EvaluationError(
-                f"Cannot access the feature cache file {file}: {describe_os_error(error, file)}."
-            ) from None
         return features
+
+    @contextmanager
+    def _handle_cache_errors(self, file: Path) -> Iterator[None]:
+        """Turn a failure to access `file` into a UserError, or a warning for an optional cache."""
+        assert self._cache
+        try:
+            yield
+        except (OSError, UserError) as error:
+            if self._cache_is_optional:
+                warn_once(
+                    f"Cannot write to the feature cache {self._cache.parent}, so a rerun will "
+                    f"compute the {self.name} scores again."
+                )
+            elif isinstance(error, OSError):
+                reason = describe_os_error(error, file)
+                raise EvaluationError(
+                    f"Cannot access the feature cache file {file}: {reason}."
+                ) from None
+            else:
+                raise
 
 
 def extract_clip_features(clip: VideoClip, network: VideoFeatureExtractor) -> Features:

@@ -36,4 +36,5 @@ METRIC = Metric(
     FRECHET,
     needs_real=True,
     needs_one_size=True,
+    min_videos=2,
 )

@@ -9,7 +9,7 @@ from __future__ import annotations
 import numpy as np
 from numpy.typing import NDArray
 
-from demo_t2v.evaluation.distances import SPLITS, inception_score
+from demo_t2v.evaluation.distances import GROUPS, SPLITS, inception_score
 from demo_t2v.evaluation.extractors.inception import InceptionV3
 from demo_t2v.evaluation.metrics.metric import Metric
 from demo_t2v.evaluation.videos import VideoClip
@@ -20,4 +20,6 @@ def compute_logits(clip: VideoClip, network: InceptionV3) -> NDArray[np.float64]
     return network.compute_logits(network.features(clip).astype(np.float64))
 
 
-METRIC = Metric("Inception Score", compute_logits, "higher", inception_score, SPLITS)
+METRIC = Metric(
+    "Inception Score", compute_logits, "higher", inception_score, SPLITS, min_videos=GROUPS
+)

@@ -52,6 +52,10 @@ class Metric:
     """Minimum number of frames per video."""
     bounds: tuple[float, float] = (-inf, inf)
     """Range of possible values, to which the confidence interval is clipped."""
+    min_videos: int = 1
+    """Minimum number of generated videos, and of real videos if the metric needs them."""
+    min_prompts: int = 1
+    """Minimum number of distinct prompts."""
 
     def with_extractor(self, network: VideoFeatureExtractor) -> Self:
         """Return a copy of the metric that uses `network` as its feature extractor.
@@ -65,6 +69,19 @@ class Metric:
             depends_on={**network.cache_key_settings, **self.depends_on},
             notes=(*self.notes, *network.notes),
         )
+
+
+def describe_shortage(metric: Metric, prompts: Sequence[str], num_real: int) -> str:
+    """Explain why there are too few videos, or return "". `prompts` has one entry per video."""
+    counts = {
+        "distinct prompts": (metric.min_prompts, len(set(prompts))),
+        "generated videos": (metric.min_videos, len(prompts)),
+        "real videos": (metric.min_videos if metric.needs_real else 0, num_real),
+    }
+    for label, (minimum, count) in counts.items():
+        if count < minimum:
+            return f"This metric requires at least {minimum} {label}, but got {count}."
+    return ""
 
 
 def format_variant_name(metric: str, variant: str) -> str:
