@@ -37,6 +37,7 @@ nav:
       - Limits: reference/limits.md
       - Official configs: reference/official_configs.md
       - Python API: reference/python.md
+      - Training: reference/training_details.md
 
 plugins:
   - search

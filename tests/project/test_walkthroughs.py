@@ -24,7 +24,7 @@ from helpers.systems import needs_bash
 pytestmark = [pytest.mark.slow, needs_bash]
 SHORTCUTS = {
     "generate": "--steps 1 --frames 2 --height 64 --width 64",
-    "train": "num_steps=2 resolution=64 num_frames=2 num_inference_steps=1 preview_prompts=[horse]",
+    "train": "num_steps=2 resolution=64 num_frames=2 num_inference_steps=1",
 }
 REPOSITORIES = {"ali-vilab/modelscope-damo-text-to-video-synthesis": BASE, "Ryan-PR/DEMO": DEMO}
 
@@ -87,3 +87,14 @@ def test_generate_with_the_official_model(monkeypatch):
     monkeypatch.setattr(DemoPipeline, "__call__", partialmethod(DemoPipeline.__call__, **small))
     follow_walkthrough("generation.md")
     assert read_video(Path("horse.gif"))[0].shape == (2, 64, 64, 3)
+
+
+def test_fine_tune_the_official_model():
+    page = (ROOT / "docs/training.md").read_text(encoding="utf-8")
+    Path("clips").mkdir()
+    for number, (name, caption) in enumerate(re.findall(r"── (\w+)\.txt +(.*)", page), start=1):
+        shutil.copy(ROOT / f"data/webvid/videos/{number}.mp4", f"clips/{name}.mp4")
+        Path(f"clips/{name}.txt").write_text(caption, encoding="utf-8")
+    follow_walkthrough("training.md")
+    first, second = (read_video(file)[0] for file in Path("outputs").glob("*/*.mp4"))
+    assert (first != second).any()
