@@ -145,7 +145,7 @@ def _run_program(connection: socket.socket, server: Path) -> NoReturn:
     tempfile.tempdir = None  # the server cached the TMPDIR of the test that started it
     code: object = None
     try:
-        _run_python(args)
+        run_python(args)
     except SystemExit as end:
         code = end.code
     except BaseException:
@@ -161,7 +161,7 @@ def _run_program(connection: socket.socket, server: Path) -> NoReturn:
     os._exit(code or 0)  # skip module teardown, which takes half a second
 
 
-def _run_python(args: list[str]) -> None:
+def run_python(args: list[str]) -> None:
     """Emulate the `python` command line: `-m MODULE`, `-c CODE`, `-` or a script."""
     sys.path[1:1] = filter(None, os.environ.get("PYTHONPATH", "").split(os.pathsep))
     match args[1:] if args[0] == "-u" else args:

@@ -118,11 +118,11 @@ def reset_handlers() -> None:
 
 
 def run_and_exit(args: list[str]) -> None:
-    from helpers.fork_server import _run_python
+    from helpers.fork_server import run_python
 
     code = 0
     try:
-        _run_python(args)
+        run_python(args)
     except SystemExit as end:
         code = end.code or 0
     except BaseException:

@@ -13,7 +13,7 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from pathlib import Path
 from typing import Any
-from unittest.mock import MagicMock
+from unittest.mock import MagicMock, patch
 
 import numpy as np
 import pytest
@@ -25,7 +25,7 @@ from demo_t2v.config import load as load_config
 from demo_t2v.core.atomic_io import hash_path
 from demo_t2v.core.devices import use_device
 from demo_t2v.inference.backends.processes import Coordinator
-from demo_t2v.inference.backends.ray_data import _run_actor_pool, make_paths_absolute
+from demo_t2v.inference.backends.ray_data import make_paths_absolute, run_on_ray
 from demo_t2v.inference.jobs import make_jobs
 from demo_t2v.inference.manifest import MANIFEST
 from demo_t2v.training.config import AnyTrainConfig, adapt_config_to_device
@@ -433,7 +433,8 @@ def test_ray_gives_each_gpu_an_actor_and_a_batch(device: str, expected: tuple[in
     ray.cluster_resources.return_value = {"GPU": 4, "CPU": 32}
     ray.data.ActorPoolStrategy = lambda size: size
     config = InferenceConfig(batch_size=16, device=device, out="memory://videos")
-    list(_run_actor_pool(ray, MagicMock(), make_jobs([("1", "a car")], 25, 0), config))
+    with patch.dict("sys.modules", {"ray": ray, "ray.data": ray.data}):
+        list(run_on_ray(MagicMock(), make_jobs([("1", "a car")], 25, 0), config))
     options = ray.data.from_items().map_batches.call_args.kwargs
     batch_size = options["fn_constructor_args"][1].batch_size
     assert (options["compute"], options["num_gpus"], batch_size) == expected

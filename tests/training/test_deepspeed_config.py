@@ -378,3 +378,10 @@ def test_deepspeed_one_cycle_matches_the_built_in_schedule(tmp_path: Path) -> No
         assert [line["lr"] for line in curve_of] == pytest.approx(rates, rel=1e-3)
     for step, metrics in curve(lines).items():
         assert metrics == pytest.approx(curve(alone)[step], rel=1e-3), step
+
+
+def test_generation_enables_fp16_for_the_default_dtype_of_a_gpu() -> None:
+    file = ROOT / "configs/deepspeed/inference_zero3.json"
+    settings = read_deepspeed_config(file, INFERENCE.model_copy(update={"dtype": "float16"}))
+    assert settings["fp16"] == {"enabled": True}
+    assert "bf16" not in settings
