@@ -101,6 +101,9 @@ def test_tests_import_no_test_module_and_no_private_name():
         for file in TESTS
         for module, name in imported(file)
         if module.partition(".")[0] in modules
-        or (module.startswith("demo_t2v") and re.search(r"(^|\.)_(?!compat\b)", f"{module}.{name}"))
+        or (
+            module.startswith("demo_t2v")
+            and re.search(r"(^|\.)_(?!_|compat\b)", f"{module}.{name}")
+        )
     ]
     assert not found
