@@ -164,6 +164,7 @@ class CountingRaft(nn.Module):
         return [(second - first)[:, :2]]
 
 
+@pytest.mark.slow
 @pytest.mark.usefixtures("gpu")
 @pytest.mark.parametrize(
     "case",
