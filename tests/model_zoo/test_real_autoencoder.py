@@ -34,7 +34,7 @@ def photograph(name: str, width: int, height: int) -> NDArray[np.uint8]:
 
 @pytest.fixture(scope="module")
 def workspace(tmp_path_factory: pytest.TempPathFactory) -> Path:
-    """Run the example from docs/training.md on clips that pan across photos."""
+    """Run the example from the training reference on clips that pan across photos."""
     try:
         AutoencoderKL.from_pretrained(NAME)  # cache it for the subprocesses
     except OSError as error:
@@ -47,7 +47,7 @@ def workspace(tmp_path_factory: pytest.TempPathFactory) -> Path:
         file = workspace / "my-clips" / f"{name}.mp4"
         write_video(clip, file, 8, "mp4")
         file.with_suffix(".txt").write_text("it moves to the left")
-    page = (ROOT / "docs/training.md").read_text(encoding="utf-8")
+    page = (ROOT / "docs/reference/training_details.md").read_text(encoding="utf-8")
     blocks = re.findall(r"^```console\n(.*?)^```$", page, re.MULTILINE | re.DOTALL)
     (example,) = (block for block in blocks if NAME in block)
     example = f"{example.rstrip()} num_steps=2"
