@@ -28,6 +28,7 @@ import subprocess
 import sys
 import tempfile
 from collections.abc import Iterable, Mapping, Sequence
+from contextlib import ExitStack
 from pathlib import Path
 from typing import Any
 
@@ -158,7 +159,9 @@ def page() -> None:
         tempfile.TemporaryDirectory() as folder,
         subprocess.Popen(command, stdout=subprocess.PIPE, text=True) as server,
         sync_playwright() as playwright,
+        ExitStack() as cleanup,
     ):
+        cleanup.callback(server.terminate)  # otherwise, an error would wait for the server forever
         picture = Path(folder) / "page.png"
         assert server.stdout is not None
         address = server.stdout.readline().split()[0]
@@ -166,8 +169,9 @@ def page() -> None:
             executable_path=shutil.which("chromium"), args=["--no-sandbox", "--disable-gpu"]
         )
         tab = browser.new_page(viewport={"width": 1280, "height": 1040})
+        tab.set_default_timeout(120_000)
         tab.goto(address)
-        tab.get_by_role("button", name="a dog jumps", exact=True).click()
+        tab.locator(".example-videos button").first.click()
         tab.get_by_text("Loaded this example").wait_for()
         tab.get_by_role("button", name="Generate", exact=True).click()
         tab.get_by_text("1 video in").wait_for()
@@ -178,7 +182,6 @@ def page() -> None:
         tab.wait_for_timeout(500)
         tab.screenshot(path=picture)
         browser.close()
-        server.terminate()
         Image.open(picture).convert("RGB").save(DOCS / "web.png", optimize=True)
 
 
