@@ -8,9 +8,10 @@ from pathlib import Path
 
 import pytest
 import torch
+from PIL import Image
 from safetensors.torch import save_file
 
-from demo_t2v.cli.training_display import _print_generate_command
+from demo_t2v.cli import training_display
 from demo_t2v.config import load
 from demo_t2v.core.errors import UserError
 from demo_t2v.model_zoo.resolve import resolve
@@ -18,6 +19,7 @@ from demo_t2v.training.config import DenoiserTrainConfig, resolve_models
 from demo_t2v.training.networks import has_motion_branch
 from demo_t2v.training.preflight import prepare_config
 from demo_t2v.training.provenance import fingerprint_sources
+from demo_t2v.training.run import RunListener
 from helpers.http_server import refuse
 from helpers.hub import hub_at
 from helpers.released_checkout import write_models
@@ -127,6 +129,30 @@ def test_hub_id_points_to_the_downloaded_files(
         resolve(base)
 
 
+@pytest.fixture
+def _skip_training(monkeypatch: pytest.MonkeyPatch) -> None:
+    def prepare(config: DenoiserTrainConfig, _: object, listener: RunListener) -> list[object]:
+        listener.on_prepared(resolve_models(config))
+        return []
+
+    monkeypatch.setattr(training_display, "train_stage", prepare)
+
+
+@pytest.mark.usefixtures("_skip_training")
+@pytest.mark.parametrize(("previews", "prompt"), [("[]", "frog"), ("[dog]", "dog")])
+def test_printed_prompt_is_a_preview_prompt_or_a_caption(
+    tmp_path: Path, capsys: pytest.CaptureFixture[str], previews: str, prompt: str
+) -> None:
+    for name, caption in (("a", "- a cat"), ("b", "frog")):
+        Image.new("RGB", (64, 64)).save(tmp_path / f"{name}.png")
+        (tmp_path / f"{name}.txt").write_text(caption, "utf-8")
+    dataset = ("train_dataset.type=folder", f"train_dataset.folder={tmp_path}")
+    config = configure("base=sprites", "num_frames=1", f"preview_prompts={previews}", *dataset)
+    training_display.show_training(config, "auto", tmp_path, Path("run.yaml"), None)
+    assert f"demo-t2v generate {prompt} --model" in capsys.readouterr().err
+
+
+@pytest.mark.usefixtures("_skip_training")
 @pytest.mark.parametrize(
     ("override", "options"),
     [
@@ -142,5 +168,5 @@ def test_printed_command_has_the_training_settings(
     capsys: pytest.CaptureFixture[str], override: str, options: str
 ) -> None:
     config = configure("base=sprites", override)
-    _print_generate_command(config, resolve_models(config))
+    training_display.show_training(config, "auto", None, Path("run.yaml"), None)
     assert capsys.readouterr().err.endswith(f"--model sprites --lora run/final{options}\n")

@@ -39,6 +39,10 @@ def show_training(
         if requested.base and requested.base.as_posix() in BUILT_IN:
             base = display.select_base_to_print(requested.base)
             requested = requested.model_copy(update={"base": base})
+        if not requested.preview_prompts:
+            # The CLI would parse a caption with a leading hyphen as an option.
+            prompts = [text for text in display.captions if text and not text.startswith("-")]
+            requested = requested.model_copy(update={"preview_prompts": prompts})
         assert isinstance(display.config, DenoiserTrainConfig)
         _print_generate_command(requested, display.config)
 
@@ -93,6 +97,8 @@ class _Display(RunListener):
         self._bars, self._clips, self._sheet, self._report = bars, clips, sheet, report
         self.diagnosis: str | None = None
         """The reason why the base model cannot learn the clips, if there is one."""
+        self.captions: list[str] = []
+        """A sample of the captions of `--clips`."""
 
     def on_prepared(self, config: AnyTrainConfig) -> None:
         self.config = config
@@ -104,7 +110,7 @@ class _Display(RunListener):
             from demo_t2v.training.data.framing import warn_about_cropped_clips
             from demo_t2v.visualization.training_clips import write_clip_sheet
 
-            write_clip_sheet(config, self._sheet)
+            self.captions = write_clip_sheet(config, self._sheet)
             warn_about_cropped_clips(config)
             self.diagnosis = diagnose_base_model(config, self._clips)
             if self.diagnosis:

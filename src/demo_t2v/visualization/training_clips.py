@@ -15,11 +15,14 @@ from demo_t2v.visualization.grids import CAPTION_WIDTH, draw_labeled_grid, sampl
 _ROWS: Final = 12
 
 
-def write_clip_sheet(config: DenoiserTrainConfig, file: Path) -> None:
+def write_clip_sheet(config: DenoiserTrainConfig, file: Path) -> list[str]:
     """Save a JPEG contact sheet of up to 12 training clips with their captions.
 
     The clips are sampled evenly from the first dataset and preprocessed as in training. Nothing is
     written if the dataset is streamed from shards.
+
+    Returns:
+        The captions of the clips on the sheet.
 
     Raises:
         ClipError: If the clips cannot be read.
@@ -28,7 +31,7 @@ def write_clip_sheet(config: DenoiserTrainConfig, file: Path) -> None:
     """
     dataset = config.datasets[0]
     if isinstance(dataset, ShardsDatasetConfig):
-        return
+        return []
     source = open_clip_source(config, dataset)
     seed = derive_epoch_seed(dataset.data_seed, 0)
     indices = get_evenly_spaced_indices(len(source), min(len(source), _ROWS))
@@ -40,3 +43,4 @@ def write_clip_sheet(config: DenoiserTrainConfig, file: Path) -> None:
         draw_labeled_grid(rows, label_width=CAPTION_WIDTH).save(
             partial, "JPEG", quality=90, comment=SHEET_COMMENT
         )
+    return [caption for caption, _ in rows]
