@@ -4,10 +4,11 @@ import os
 import signal
 import subprocess
 import sys
+from unittest.mock import Mock
 
 import pytest
 
-from demo_t2v.core import signals
+from demo_t2v.core import signals, supervisor
 from helpers.program import ENVIRONMENT, PYTHON, ROOT, TIMEOUT, assert_one_line, run
 from helpers.stages import AUTOENCODER, load
 from helpers.systems import needs_deepspeed, needs_fork, needs_launcher, needs_signals
@@ -83,6 +84,41 @@ def test_error_after_a_swallowed_signal_is_reported_as_a_stop(tmp_path):
             raise ImportError
     """
     assert_one_line(run(tmp_path, "-c", program, command=(PYTHON,)), 143, "stopped")
+
+
+@needs_fork
+def test_forced_exit_shows_the_cursor_again():
+    program = """if True:
+        import signal, time
+        from demo_t2v.core.signals import stop_on_signals
+        with stop_on_signals(timeout=0.1):
+            try:
+                signal.raise_signal(signal.SIGTERM)
+            finally:
+                time.sleep(1000)
+    """
+    reader, writer = os.openpty()
+    with os.fdopen(reader, "rb") as screen, os.fdopen(writer, "wb", buffering=0) as terminal:
+        done = subprocess.run([sys.executable, "-c", program], stderr=terminal, timeout=TIMEOUT)
+        terminal.write(b"\n")
+        assert done.returncode == 143
+        assert b"\x1b[?25h" in screen.readline()
+
+
+def test_ctrl_c_is_forwarded_before_the_slow_process_scan(monkeypatch):
+    """A late duplicate would count as a second Ctrl-C, which ends a rank without saving."""
+    ranks = [Mock(returncode=130, **{"poll.return_value": None}) for _ in range(2)]
+
+    def scan(_):
+        for rank in ranks:
+            rank.send_signal.assert_called_once_with(signal.SIGINT)
+            rank.poll.return_value = 130
+        return []
+
+    monkeypatch.setattr(supervisor, "list_descendants", scan)
+    request = signals.StopRequest(is_deferred=True)
+    request(signal.SIGINT, None)
+    assert supervisor.supervise(ranks, request) == 130
 
 
 @needs_launcher

@@ -204,6 +204,7 @@ def launch(monkeypatch: pytest.MonkeyPatch, script: str, *words: str) -> int:
 
 @needs_launcher
 @pytest.mark.usefixtures("clone")
+@pytest.mark.slow
 def test_missing_gpu_gives_a_one_line_error(
     monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:

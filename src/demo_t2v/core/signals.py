@@ -28,6 +28,7 @@ from demo_t2v.core.operating_system import (
 DUPLICATE_SECONDS: Final = 1.0
 """A SIGINT that follows the first one within this time counts as the same Ctrl-C."""
 _TICK_SECONDS: Final = 0.1
+_SHOW_CURSOR: Final = b"\x1b[?25h"
 
 
 class StopSignal(KeyboardInterrupt):
@@ -141,6 +142,9 @@ def _enforce_stop(request: StopRequest, signals: socket.socket, timeout: float) 
             if signum == signal.SIGINT and seconds >= DUPLICATE_SECONDS:
                 break
     kill_processes(list_descendants(os.getpid()))
+    if os.isatty(2):  # a progress bar may have hidden the cursor
+        with suppress(OSError):
+            os.write(2, _SHOW_CURSOR + b"\n")
     os._exit(128 + next(iter(first_ticks)))
 
 

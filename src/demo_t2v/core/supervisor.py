@@ -37,9 +37,11 @@ def supervise(
         if request.signum and not is_forwarded:
             is_forwarded = True
             for process in _list_running(processes):
-                descendants += list_descendants(process.pid)
                 with suppress(ValueError):  # Windows delivers Ctrl-C to all processes itself
                     process.send_signal(request.signum)
+            # This scan can be slow, and a Ctrl-C forwarded after it could count as a second one.
+            for process in _list_running(processes):
+                descendants += list_descendants(process.pid)
         time.sleep(POLL_SECONDS)
     _wait(processes, _REPORT_SECONDS)
     for process in _list_running(processes):
