@@ -42,7 +42,7 @@ def show_training(
         if not requested.preview_prompts:
             # The CLI would parse a caption with a leading hyphen as an option.
             prompts = [text for text in display.captions if text and not text.startswith("-")]
-            requested = requested.model_copy(update={"preview_prompts": prompts})
+            requested = requested.model_copy(update={"preview_prompts": tuple(prompts)})
         assert isinstance(display.config, DenoiserTrainConfig)
         _print_generate_command(requested, display.config)
 
