@@ -5,6 +5,7 @@ from pathlib import Path
 
 import pytest
 import torch
+from accelerate import cpu_offload
 from safetensors.torch import save_file
 from torch import Tensor
 
@@ -14,7 +15,8 @@ from demo_t2v.loaders.lora_files import METADATA, count_lora_parameters
 from demo_t2v.model_zoo.convert.lora_export import export_lora
 from demo_t2v.training.config import LoraTrainingOptions
 from demo_t2v.training.lora_setup import add_trainable_lora
-from helpers.loras import make_adapted, make_pipeline
+from helpers.loras import denoise, make_adapted, make_pipeline
+from helpers.pipelines import differ
 
 UNET = "time_embedding.linear_1"
 TEXT = "encoder.layers.0.self_attn.out_proj"
@@ -86,6 +88,24 @@ def test_kohya_lora_loads_into_a_partly_loaded_model(tmp_path: Path, component: 
     networks[component] = getattr(make_pipeline(), component)
     load_lora(networks, tmp_path, "style")
     assert "style" in networks[component].peft_config
+
+
+@pytest.mark.slow
+def test_offloaded_text_encoder_lora_can_be_scaled_fused_and_deleted(tmp_path: Path) -> None:
+    write_lora(tmp_path / "style.safetensors", "kohya")
+    pipeline = make_pipeline()
+    base = denoise(pipeline)
+    cpu_offload(pipeline.content_encoder, torch.device("cpu"))
+    cpu_offload(pipeline.unet, torch.device("cpu"))
+    tensors = pipeline.lora_state_dict(tmp_path)
+    pipeline.load_lora_weights({key: w for key, w in tensors.items() if TEXT in key}, "style")
+    half = denoise(pipeline, cross_attention_kwargs={"scale": 0.5})
+    assert differ(half, base)
+    pipeline.fuse_lora(lora_scale=0.5)
+    assert not differ(denoise(pipeline), half)
+    pipeline.disable_lora()
+    pipeline.delete_adapters("style")
+    assert not differ(denoise(pipeline), base)
 
 
 def test_text_encoder_layers_cannot_be_trained_or_exported(tmp_path: Path) -> None:
