@@ -228,6 +228,7 @@ def test_four_step_recipe_equals_diffusers(root: Path, fp8: bool) -> None:
     assert calls == ["transformer"] * 2 + ["transformer_2"] * 2
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("family", ["LTX-Video", "LTX-2"])
 def test_ltx_lora_equals_diffusers(tmp_path: Path, family: str) -> None:
     """An LTX-2 LoRA may also adapt the text connectors."""
@@ -302,6 +303,7 @@ def test_lora_options_accept_one_value_or_a_list(tmp_path: Path) -> None:
             load(InferenceConfig, file, [override])
 
 
+@pytest.mark.slow
 def test_demo_model_combines_several_loras(tiny_folder: Path, tmp_path: Path) -> None:
     """Two copies of a LoRA add up, so strengths of 0.25 and 0.75 equal one copy."""
     unet = load_pipeline(str(tiny_folder), "cpu").unet

@@ -124,6 +124,7 @@ def test_vae_tiling_equals_diffusers(root: Path) -> None:
     assert not np.array_equal(tiled, whole)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "options",
     [
@@ -153,6 +154,7 @@ def test_each_segment_depends_on_its_own_text(
     assert np.abs(rises - falls).max((0, 1, 3, 4)).min() > 2e-4
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("model", "offload"), [("wan", "group"), ("wan", "sequential"), ("ltx2", "group")]
 )

@@ -74,6 +74,7 @@ def test_one_segment_equals_diffusers_bit_for_bit(version: str, image: bool) -> 
         torch.testing.assert_close(actual, expected, rtol=0, atol=0)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("version", "options"),
     [

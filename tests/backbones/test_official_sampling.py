@@ -159,6 +159,7 @@ def test_ltx2_checkpoint_brings_its_own_connectors(tmp_path: Path, caplog: Any) 
     assert "lacks 1 tensors of the text connectors" in caplog.text
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("api", ["cli", "python"])
 def test_only_the_indexed_ltx2_shards_are_downloaded(tmp_path: Path, api: str) -> None:
     """The layout is that of Lightricks/LTX-2.5-Diffusers."""

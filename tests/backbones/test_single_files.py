@@ -69,6 +69,7 @@ def load(file: Path, transformer: Any, dtype: torch.dtype = torch.float32) -> An
     return load_single_file(inspected, type(transformer), file.parent, dtype)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("dtype", ["float32", "bfloat16"])
 def test_gguf_experts_with_a_lora_equal_diffusers(root: Path, dtype: str) -> None:
     files = {"transformer": root / "high.gguf", "transformer_2": root / "low.gguf"}
@@ -150,6 +151,7 @@ def test_gguf_with_bf16_norms_and_squeezed_shapes_loads(tmp_path: Path) -> None:
     assert torch.equal(loaded.scale_shift_table, transformer.scale_shift_table)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("version", ["2.0", "2.3"])
 def test_ltx2_checkpoint_replaces_only_the_transformer(tmp_path: Path, version: str) -> None:
     """The official files also hold the VAEs and the vocoder."""

@@ -16,6 +16,7 @@ from helpers.program import assert_one_line
 QUICK = ("--steps", 1, "--frames", 2)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("prompt", ["a dog runs", "a frog jumps"])
 def test_a_rerun_prints_the_existing_path(tmp_path, prompt):
     def generate(*options):

@@ -87,6 +87,7 @@ def test_lora_run_resumes_refreshes_its_cache_and_leaves_nothing_behind(work: Pa
     assert b"\\" not in (work / "runs/my-clips.yaml").read_bytes()
 
 
+@pytest.mark.slow
 def test_full_model_is_exported_again_after_it_was_loaded(work: Path) -> None:
     config = {
         "task": "denoiser",
@@ -155,6 +156,7 @@ def test_one_process_needs_no_distributed_store(work: Path, monkeypatch) -> None
     assert len(report["videos"]) == 1
 
 
+@pytest.mark.slow
 def test_output_redirected_with_cp1252(work: Path) -> None:
     def generate(*words: object) -> subprocess.CompletedProcess[bytes]:
         command = [sys.executable, "-m", "demo_t2v", "generate", *map(str, words)]

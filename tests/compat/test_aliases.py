@@ -143,6 +143,7 @@ def test_old_argument_names_are_accepted() -> None:
     assert result.scene == "park"
 
 
+@pytest.mark.slow
 def test_aliases_import_silently_and_shadow_nothing(tmp_path: Path) -> None:
     """Importing a submodule sets an attribute of its parent, which may be a current module."""
     code = """

@@ -80,6 +80,7 @@ def test_former_weights_keep_their_fingerprint() -> None:
     assert resolve("tiny-0.6").fingerprint == FORMER_HASH != resolve("tiny").fingerprint
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("options", [(), ("--model", "tiny")])
 def test_a_lora_selects_its_weights(adapted: Path, tmp_path: Path, options) -> None:
     for age in ("old", "new"):
@@ -108,6 +109,7 @@ def test_training_continues_a_lora_on_its_weights(
     assert prepare_config(config, "auto").base == BUILT_IN[base]
 
 
+@pytest.mark.slow
 def test_a_run_resumes_with_its_weights(tmp_path: Path, caplog, monkeypatch) -> None:
     monkeypatch.setenv("XDG_CACHE_HOME", str(tmp_path / "cache"))  # a cache hit skips the search
     (tmp_path / "run.yaml").write_text(CONFIG)
@@ -120,6 +122,7 @@ def test_a_run_resumes_with_its_weights(tmp_path: Path, caplog, monkeypatch) -> 
     assert "Resuming with tiny-0.6" in caplog.text
 
 
+@pytest.mark.slow
 def test_videos_stay_finished_and_new_ones_use_the_new_weights(tmp_path: Path, caplog) -> None:
     out, new_hash = tmp_path / "outputs", resolve("tiny").fingerprint
     succeed(tmp_path, "generate", *QUICK, "--model", "tiny-0.6")

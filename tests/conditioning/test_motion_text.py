@@ -385,6 +385,7 @@ def read_on_page(limits: FormSpec, text: str) -> str:
         return str(error)
 
 
+@pytest.mark.slow
 @given(text=texts)
 def test_all_entry_points_agree_on_arbitrary_text(
     limits: FormSpec, folder: Path, text: str

@@ -272,6 +272,7 @@ class RenderingRunner:
             yield GeneratedVideo(job, render_clip(thing, background, path, 64), 0.0)
 
 
+@pytest.mark.slow
 def test_calibration_drops_knobs_that_do_not_increase_speed() -> None:
     runner: Any = RenderingRunner()
     seen = []

@@ -108,6 +108,7 @@ def test_single_shape_order_matches_earlier_releases() -> None:
     ]
 
 
+@pytest.mark.slow
 def test_bucketed_run_resumes_identically_with_and_without_cache(
     world: Path, clips: Path, tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:

@@ -95,6 +95,7 @@ def test_color_distance_ignores_position():
     )
 
 
+@pytest.mark.slow
 def test_grids_separate_working_motion_prompts_from_an_ignored_prompt(base):
     runner, done = FakeRunner(motion=True), list[None]()
     grids = measure_disentanglement(runner, 2, 2, lambda: done.append(None))
@@ -128,6 +129,7 @@ def test_grids_separate_working_motion_prompts_from_an_ignored_prompt(base):
     assert not {RED, GREEN} & second  # the base model has no motion-prompt grids
 
 
+@pytest.mark.slow
 def test_toys_grid_uses_toys_prompts_and_classifier():
     assert all(set(TOY_MOTIONS) <= set(toys.CHARACTERS[name].actions) for name, _ in TOY_CONTENTS)
     runner = FakeRunner(motion=True)

@@ -121,6 +121,7 @@ def coverage(estimates):
     )
 
 
+@pytest.mark.slow
 def test_frechet_intervals_have_95_percent_coverage():
     """Also checks that the extrapolation approaches the true distance."""
     estimates = [
@@ -166,6 +167,7 @@ def test_kernel_distance_is_unbiased_and_separates_distributions():
         kid(videos(1), videos(2)[:3])
 
 
+@pytest.mark.slow
 def test_kernel_distance_intervals_have_95_percent_coverage(monkeypatch):
     """Also checks that intervals narrow as the number of videos grows."""
     monkeypatch.setattr(distances, "SUBSETS", 20)  # speeds up the test

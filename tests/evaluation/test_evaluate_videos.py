@@ -299,6 +299,7 @@ def test_device_errors_match_those_of_generate(folders, device):
     assert done.stderr == run(folders, "generate", "a dog runs", "--device", device).stderr
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("command", ["videos .", "sprites.yaml max_prompts=1 --steps 1"])
 @pytest.mark.usefixtures("auto_device")
 def test_metrics_run_on_the_requested_device(tmp_path, monkeypatch, command):
@@ -326,6 +327,7 @@ def test_commands_without_a_device_option_do_not_recommend_it(
     assert not re.search("--device|--dtype", done.stderr)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("command", "shown"),
     [

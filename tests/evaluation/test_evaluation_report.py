@@ -246,6 +246,7 @@ def test_html_report_is_self_contained(measured):
         assert escape(text) in page
 
 
+@pytest.mark.slow
 @needs_chromium
 def test_html_report_renders_in_a_browser(measured):
     address = (measured / "page" / "report.html").as_uri()

@@ -149,6 +149,7 @@ def test_missing_video_is_named_in_the_error(
         run.measure()
 
 
+@pytest.mark.slow
 @needs_launcher
 def test_all_ranks_generate_and_rank_0_evaluates(workspace: Path, results_file: Path) -> None:
     """Each rank generates one video, and the results record the overridden settings."""

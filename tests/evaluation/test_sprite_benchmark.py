@@ -126,6 +126,7 @@ def test_model_base_and_rendered_clips_are_scored(flat_folder: Path, tmp_path: P
     assert "the upper bound" in (tmp_path / "report/report.md").read_text("utf-8")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("words", "name"), [(["synthetic"], "tiny"), (["sprites", "--model", "toys"], "toys")]
 )

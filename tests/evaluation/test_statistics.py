@@ -149,6 +149,7 @@ def coverage(intervals, truth: float) -> float:
     return np.mean([low <= truth <= high for low, high in intervals])
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("prompts", [2, 5, 10, 40])
 def test_mean_intervals_have_95_percent_coverage(prompts: int) -> None:
     """Covers one video per prompt, and one to four correlated videos per prompt."""

@@ -405,6 +405,7 @@ def test_raft_variant_is_inferred_from_the_weights(tmp_path, monkeypatch, size, 
     assert flow.cache_key_settings["sha256"] == hash_path(tmp_path / "raft.pth")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("words", "problem"),
     [

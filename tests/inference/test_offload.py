@@ -35,6 +35,7 @@ def networks(pipeline: DemoPipeline) -> dict[str, nn.Module]:
     return {k: v for k, v in pipeline.components.items() if isinstance(v, nn.Module)}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("scale", [1.0, 3.0])
 def test_dropping_text_encoders_is_bit_exact(tiny_folder: Path, scale: float) -> None:
     """Covers a smaller final batch and a preset's scheduler."""

@@ -114,6 +114,7 @@ def reference(workdir: Path) -> dict[str, str]:
     return hashes(workdir / "alone")
 
 
+@pytest.mark.slow
 @needs_launcher
 def test_two_processes_match_one(workdir: Path, reference: dict[str, str]) -> None:
     (done,) = launch([*TORCHRUN, *generate_args("two", "--json")], folders=[workdir])
@@ -127,6 +128,7 @@ def test_two_processes_match_one(workdir: Path, reference: dict[str, str]) -> No
     assert json.loads(again.stdout) == report | {"videos": [], "skipped": 12}
 
 
+@pytest.mark.slow
 @needs_launcher
 def test_two_nodes(workdir: Path, reference: dict[str, str]) -> None:
     """Two torchrun agents simulate two nodes that meet at a rendezvous."""

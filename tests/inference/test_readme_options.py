@@ -61,6 +61,7 @@ def test_the_readme_has_the_prompt_and_an_option_table() -> None:
     assert len(README_OPTIONS) >= 3
 
 
+@pytest.mark.slow
 def test_quick_start_and_options_share_a_folder(tmp_path: Path, caplog) -> None:
     """Each command writes new videos, replaces none, and is skipped when it is repeated."""
     folder = tmp_path / "Meine Größe 猫"
@@ -86,6 +87,7 @@ def test_quick_start_and_options_share_a_folder(tmp_path: Path, caplog) -> None:
         assert (done.returncode, done.stdout) == (0, ""), words
 
 
+@pytest.mark.slow
 def test_variants_are_named_and_do_not_inherit_from_each_other(tmp_path: Path) -> None:
     def run(*options: object) -> list[str]:
         done = in_process.run(tmp_path, "generate", "a dog runs", "--frames", 2, *options)
@@ -108,12 +110,14 @@ def test_variants_are_named_and_do_not_inherit_from_each_other(tmp_path: Path) -
         assert_one_line(done, 2, "already exists and was generated with")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("model", ["tiny", "toys"])
 def test_presets_scale_the_steps(tmp_path: Path, model: str) -> None:
     record = generate(tmp_path, f"--model {model} --preset fast --frames 2")
     assert record["settings"]["num_inference_steps"] == round(resolve(model).defaults.steps / 2)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("prompt", "options", "substitute", "motion"),
     [
@@ -145,6 +149,7 @@ def test_unsupported_speeds(tmp_path: Path, prompt: str, speed: str, error: str)
     in_process.assert_refused(tmp_path, error, "generate", prompt, "--speed", speed)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("options", "warning"),
     [

@@ -70,6 +70,7 @@ def test_a_prompt_file_mixes_models(workdir: Path, caplog: pytest.LogCaptureFixt
     assert "deer" not in caplog.text
 
 
+@pytest.mark.slow
 def test_only_an_automatic_model_generates_the_substitute(workdir: Path) -> None:
     def video(prompt: str, out: str, *options: str) -> dict[str, Any]:
         succeed(workdir, "generate", prompt, *SHORT, "--out", out, *options)
@@ -116,6 +117,7 @@ def test_a_local_folder_named_tiny_needs_the_model_option(workdir: Path, flat_fo
     assert json.loads(succeed(workdir, "info", "--json").stdout)["video"]["height"] == 128
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("base", ["toys", "sprites"])
 def test_loras_and_motion_tokens_select_their_base(workdir: Path, base: str) -> None:
     pipeline = DemoPipeline.from_pretrained(base)
@@ -141,6 +143,7 @@ def test_loras_and_motion_tokens_select_their_base(workdir: Path, base: str) -> 
         assert "--model sprites" in done.stderr
 
 
+@pytest.mark.slow
 def test_each_grid_column_has_one_model(workdir: Path) -> None:
     contents = ("--content", "a dog", "--content", "a car")
     motions = ("--motion", "it moves to the left", "--motion", "it moves up")
@@ -153,6 +156,7 @@ def test_each_grid_column_has_one_model(workdir: Path) -> None:
     assert [record.get("substitute_motion") for record in written].count("a dog jumps") == 1
 
 
+@pytest.mark.slow
 def test_explain_routes_prompts_and_videos(workdir: Path, caplog: pytest.LogCaptureFixture) -> None:
     succeed(workdir, "explain", "a toad grows", "--against", "it naps", *SHORT)
     assert "Using sprites because tiny has no frog." in caplog.text
@@ -162,6 +166,7 @@ def test_explain_routes_prompts_and_videos(workdir: Path, caplog: pytest.LogCapt
     assert f"Using toys because it generated {video}." in caplog.text
 
 
+@pytest.mark.slow
 def test_learn_motion_routes_by_content(workdir: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("XDG_CACHE_HOME", str(workdir / "cache"))
     write_video(np.zeros((16, 32, 32, 3), np.uint8), workdir / (clip := "clip.mp4"), 8, "mp4")
@@ -170,6 +175,7 @@ def test_learn_motion_routes_by_content(workdir: Path, monkeypatch: pytest.Monke
         assert find_built_in_base(workdir / f"{base}.safetensors") == base
 
 
+@pytest.mark.slow
 def test_an_interrupted_sprites_run_of_learn_motion_keeps_its_model(
     workdir: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

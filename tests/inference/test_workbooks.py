@@ -72,6 +72,7 @@ def sample_table(rng, required, optional):
     return [row if row == ["# night"] else [*margin, *row] for row in rows], count
 
 
+@pytest.mark.slow
 def test_workbooks_and_csv_files_give_the_same_jobs(write):
     for seed in range(150):
         optional = ["id", "motion", "seed", "negative", "notes"]

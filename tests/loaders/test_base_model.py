@@ -168,6 +168,7 @@ def test_mismatch_error_names_the_base_and_the_fix(
         load(pipelines[model], files / file)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("file", "model", "fix"),
     [

@@ -142,6 +142,7 @@ REQUIRED_FILES = {
 PARTS = ["content_encoder", "motion_encoder", "scheduler", "tokenizer", "unet", "vae"]
 
 
+@pytest.mark.slow
 def test_each_file_is_either_required_or_has_no_effect(
     folder: Path, expected_frames: NDArray[np.float32]
 ) -> None:
@@ -327,6 +328,7 @@ def weights(handler: type[FolderHub]) -> list[str]:
     return found
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("variant", ["", ".fp16"])
 def test_only_one_variant_is_downloaded_and_reused_offline(
     tmp_path: Path, hub: tuple[str, type[FolderHub]], variant: str

@@ -95,6 +95,7 @@ def test_state_dict_keeps_alpha_and_loads_from_a_bin_file(
         load(file)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("variant", ["use_dora", "lora_bias"])
 def test_peft_variant_loads_again(tmp_path: Path, variant: str) -> None:
     adapted = make_adapted(**{variant: True})
@@ -156,6 +157,7 @@ def test_fused_lora_cannot_be_swapped_or_scaled(
     assert "no effect on a fused LoRA" in caplog.text
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("mode", ["sequential", "disk"])
 @cpu_as_accelerator
 def test_offloaded_weights_can_be_changed_and_saved(
@@ -181,6 +183,7 @@ def test_offloaded_weights_can_be_changed_and_saved(
     assert not differ(denoise(load_saved(tmp_path / "fused")), expected)
 
 
+@pytest.mark.slow
 def test_loras_apply_if_the_text_encoders_are_dropped(
     folder: Path, caplog: pytest.LogCaptureFixture
 ) -> None:

@@ -105,6 +105,7 @@ def assert_adds(pipeline: DemoPipeline, adapter: Path, updates: dict[str, Tensor
     torch.testing.assert_close(latents_of(pipeline), adapted, rtol=1e-3, atol=1e-3)
 
 
+@pytest.mark.slow
 def test_t2v_turbo_matrices_follow_the_diffusers_layer_order(
     pipeline: DemoPipeline, turbo: tuple[Path, dict[str, Tensor]], caplog: pytest.LogCaptureFixture
 ) -> None:
@@ -113,6 +114,7 @@ def test_t2v_turbo_matrices_follow_the_diffusers_layer_order(
     assert f"Skipping the LoRA's guidance scale embedding ({GUIDANCE})" in caplog.text
 
 
+@pytest.mark.slow
 def test_mcm_repository_loads_from_the_hub(
     pipeline: DemoPipeline, mcm: tuple[Path, dict[str, Tensor]], tmp_path: Path
 ) -> None:
@@ -123,6 +125,7 @@ def test_mcm_repository_loads_from_the_hub(
         assert_adds(pipeline, "org/adapter", updates)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("form", ["peft subfolder", "standalone", "kohya", "diffusers"])
 def test_mcm_weights_load_in_other_formats(
     pipeline: DemoPipeline, mcm: tuple[Path, dict[str, Tensor]], tmp_path: Path, form: str

@@ -53,6 +53,7 @@ def generate(pipeline: DemoPipeline) -> torch.Tensor:
     return torch.from_numpy(pipeline("a frog falls", generator=generator, **options).frames)
 
 
+@pytest.mark.slow
 def test_every_loading_route_gives_the_same_frames(released: Path, tmp_path: Path) -> None:
     expected = generate(DemoPipeline.from_pretrained(released))
     DemoPipeline.from_pretrained("sprites-base").save_pretrained(tmp_path / "saved")

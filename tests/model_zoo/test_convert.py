@@ -122,6 +122,7 @@ def test_diffusers_finds_the_classes_of_a_converted_model(
         assert (found.__name__, found.__module__) == (kind, CUSTOM_CLASSES[kind])
 
 
+@pytest.mark.slow
 def test_start_motion_copies_the_content_branch(files: Files, started: Path) -> None:
     assert read_defaults(started).negative_prompt == ""
     unet = tensors(started / "unet")
@@ -248,6 +249,7 @@ def test_converted_diffusers_folder_matches_diffusers(reference: Path, tmp_path:
     assert equal_state_dicts(loaded.vae.state_dict(), tensors(reference / "vae"))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("end", ["bin", "fp16.bin", "safetensors", "fp16.safetensors"])
 def test_diffusers_folder_converts_from_every_weight_format(
     reference: Path, tmp_path: Path, end: str
@@ -290,6 +292,7 @@ def other_noise(folder: Path) -> None:
     other.save_pretrained(folder / "scheduler")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("change", "line"),
     [
@@ -318,6 +321,7 @@ def test_failed_conversion_leaves_no_files(
     assert list(tmp_path.iterdir()) == [reference]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("file", "content", "line"),
     [
@@ -354,6 +358,7 @@ def test_error_names_the_wrong_file(tmp_path: Path, file: str, content: str, lin
     assert os.listdir(tmp_path) == ["weights"]
 
 
+@pytest.mark.slow
 def test_zeroed_bytes_in_the_weights_are_detected(files: Files, tmp_path: Path) -> None:
     """Simulate an interrupted download that already has its full length."""
     shutil.copytree("models/modelscopet2v", tmp_path / "weights")

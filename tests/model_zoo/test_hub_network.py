@@ -118,6 +118,7 @@ def hub(request: pytest.FixtureRequest, flat_folder: Path, tmp_path: Path) -> It
         yield folder
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("hub", [FolderHub, Unlisted, Mirror], indirect=True)
 def test_mirror_without_file_listing_works(hub: Path, tiny_pipeline: DemoPipeline) -> None:
     """Includes sharded weights."""

@@ -93,6 +93,7 @@ def within(estimate: int, counted: int) -> bool:
     return counted <= estimate <= 1.6 * counted
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("config", "batch", "frames", "height", "width"),
     [
@@ -119,6 +120,7 @@ def test_unet_estimate_bounds_actual_memory(
     assert within(estimate, counted.peak)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("config", [SPRITES_VAE, STABLE_DIFFUSION])
 @pytest.mark.parametrize(("batch", "chunk"), [(1, 1), (3, 4)])
 @torch.no_grad()

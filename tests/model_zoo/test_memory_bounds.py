@@ -27,6 +27,7 @@ def _fixed_swap(monkeypatch):
     warn_once.cache_clear()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("name", "frames"), [("tiny", 1), ("tiny", 32), ("sprites", 4)])
 def test_video_that_fits_is_not_refused(monkeypatch, name, frames):
     options = {"num_frames": frames, "window_frames": 32, "height": 64, "width": 64}

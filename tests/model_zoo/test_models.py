@@ -40,6 +40,7 @@ def base(tiny_pipeline: DemoPipeline, tmp_path: Path) -> DemoPipeline:
     return pipeline
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("way", ["flag", "file", "evaluation", "runner", "pipeline"])
 def test_option_without_effect_is_logged_once(
     base: DemoPipeline, tmp_path: Path, caplog: pytest.LogCaptureFixture, way: str

@@ -75,6 +75,7 @@ def test_errors_for_bad_input_share_one_base():
     assert derived == ["UserError"]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("code", "needed", "unwanted"),
     [

@@ -208,6 +208,7 @@ def test_ablation_table_in_the_docs_matches_the_stored_scores(monkeypatch, capsy
     assert table in (ROOT / "docs/method.md").read_text(encoding="utf-8")
 
 
+@pytest.mark.slow
 def test_timeline_judge_accepts_only_the_rendered_motions(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.syspath_prepend(FOLDER)
     timeline = importlib.import_module("timeline")

@@ -39,6 +39,7 @@ TRAINING = {
 }
 
 
+@pytest.mark.slow
 def test_generate(tmp_path: Path) -> None:
     latents = generate.main(tmp_path / "frog.mp4")
     assert (tmp_path / "frog.mp4").stat().st_size > 1000
@@ -48,6 +49,7 @@ def test_generate(tmp_path: Path) -> None:
     assert torch.equal(latents, pipe(generate.CONTENT, **options).frames)
 
 
+@pytest.mark.slow
 def test_backward_clips_face_right_and_travel_left(tmp_path, monkeypatch):
     monkeypatch.setattr(make_backward_clips, "CAPTIONS", make_backward_clips.CAPTIONS[:1])
     make_backward_clips.main(tmp_path)
@@ -58,6 +60,7 @@ def test_backward_clips_face_right_and_travel_left(tmp_path, monkeypatch):
     assert (tmp_path / "0.txt").read_text(encoding="utf-8") == "a dog walks in the park"
 
 
+@pytest.mark.slow
 def test_train(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     task = make_task(
         resolve_models(load(AnyTrainConfig, None, (), TRAINING | {"log_dir": tmp_path}))

@@ -126,6 +126,7 @@ def test_gpu_training_losses_match_cpu_losses(tmp_path: Path) -> None:
     assert found == pytest.approx(expected, rel=1e-2)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("offload", ["none", "sequential"])
 @pytest.mark.parametrize(
     ("pipeline", "components"),
@@ -170,6 +171,7 @@ def test_lora_config_leaves_room_for_kernels_and_fragmentation() -> None:
         assert OVERHEAD["gpu"] * row["counted"] + RESERVE["gpu"] < row["planned"], row
 
 
+@pytest.mark.slow
 def test_commands_need_no_float64_on_the_device(place: Path, flat_folder: Path) -> None:
     """Apple's GPUs have no float64."""
     link_or_copy(place / "flat", flat_folder)

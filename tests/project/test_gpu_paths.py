@@ -46,6 +46,7 @@ def test_large_attention_batch_is_split_into_chunks(
     assert sizes == [MAX_ATTENTION_BATCH_SIZE, *parts]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("kind", "text", "made"),
     [
@@ -89,6 +90,7 @@ def test_weights_are_sharded_before_moving_to_the_device(
     assert order == ["shard", "to"]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "options", [{"offload_type": "leaf_level"}, {"num_blocks_per_group": 1}], ids=["layer", "block"]
 )

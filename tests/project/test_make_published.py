@@ -50,6 +50,7 @@ def fill_disk(*_: object, **__: object) -> None:
     raise OSError(errno.ENOSPC, "No space left on device")
 
 
+@pytest.mark.slow
 @needs_posix("make")
 def test_make_official_downloads_and_generates(
     tmp_path: Path, commands: list[list[str]], monkeypatch: pytest.MonkeyPatch

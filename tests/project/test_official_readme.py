@@ -105,6 +105,7 @@ def run(clone: Path, *words: str, **variables: str) -> subprocess.CompletedProce
     return subprocess.run(words, capture_output=True, text=True, check=False, **options)
 
 
+@pytest.mark.slow
 @needs_bash
 def test_download_script(clone: Path, hub: Path) -> None:
     """The script works from any working directory."""
@@ -214,6 +215,7 @@ def test_missing_gpu_gives_a_one_line_error(
     assert line.startswith("demo-t2v: deepspeed --include=localhost:99: No slot '99'")
 
 
+@pytest.mark.slow
 @needs_launcher
 def test_missing_column_gives_a_one_line_error(
     clone: Path, hub: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]

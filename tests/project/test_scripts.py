@@ -293,6 +293,7 @@ def test_gpu_run_continues_after_a_failed_part(tmp_path: Path) -> None:
     assert "real clips, trained pairs: motion 100.0%, thing 100.0% of 1 videos" in done.stdout
 
 
+@pytest.mark.slow
 @needs_bash
 def test_venv_writes_bytecode_in_a_container(tmp_path: Path) -> None:
     """Python's Docker images disable bytecode, and `make` installs packages without compiling."""

@@ -32,6 +32,7 @@ def names_action(text: str, action: str) -> bool:
     return mentions(text, forms)
 
 
+@pytest.mark.slow
 def test_action_in_the_caption_is_independent_of_the_clip(clips):
     named = {True: [], False: []}
     for clip in clips:

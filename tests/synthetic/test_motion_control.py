@@ -45,6 +45,7 @@ def test_prompts_depend_only_on_the_row_and_the_seed():
     assert [case.prompt for case in make_cases("seeds", 100, 1)] == ["a dog runs"] * 8
 
 
+@pytest.mark.slow
 def test_following_the_content_verb_fails_a_contradiction():
     for case in make_cases("contradiction", 4, seed=0):
         assert judge_rendered(case).is_correct, case

@@ -20,6 +20,7 @@ from helpers.in_process import run
 WALK = ToyPrompt("1", "a dog walks left", "dog", "walk", "", "park", False, 3, "left")
 
 
+@pytest.mark.slow
 def test_rendered_clips_match_only_their_own_prompt() -> None:
     """The clips are blurred and noisy, like generated videos."""
     prompts = list_toy_prompts(14, 4)
@@ -81,6 +82,7 @@ def test_cli_scores_a_folder_of_videos(tmp_path: Path, command: tuple[str, ...])
     )
 
 
+@pytest.mark.slow
 def test_too_many_prompts_raise_an_error_that_names_the_limit() -> None:
     with pytest.raises(EvaluationError, match=r"Pass --held-out \d+ or fewer") as error:
         list_toy_prompts(0, 5000)

@@ -78,6 +78,7 @@ def test_second_character_is_found_in_exactly_its_frames(clip, opacity):
     assert check(frames).doubled == (7, 9)
 
 
+@pytest.mark.slow
 @each_clip
 def test_half_transparent_copy_in_every_frame_is_found(clip):
     (empty, character), (_, copy) = render_layers(clip, -0.15), render_layers(clip, 0.15)

@@ -70,6 +70,7 @@ def test_batches_are_loaded_in_a_thread_if_workers_cannot_start(monkeypatch, cap
     assert "--shm-size" in caplog.text
 
 
+@pytest.mark.slow
 @needs_fork
 @pytest.mark.parametrize("words", [[], ["num_workers=2"]], ids=["default", "explicit"])
 def test_workers_decode_the_clips_that_the_gpu_encodes(world, tmp_path, monkeypatch, words):
@@ -166,6 +167,7 @@ def test_nodes_train_only_if_they_share_the_run_folder(tmp_path):
     assert (tmp_path / "run/final").is_dir()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("device", ["cpu", "pretended:0"])
 def test_device_option_selects_the_training_device(world, tmp_path, device):
     """Only a GPU trains in fp16, which logs a loss scale."""

@@ -33,6 +33,7 @@ from helpers.stages import DENOISER, load, prepared_task
 pytestmark = pytest.mark.usefixtures("small_chunks")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("cached", [True, False])
 def test_content_embeddings_match_the_prompt_or_the_unconditional_prompt(
     stages: Path, cached: bool

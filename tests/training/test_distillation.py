@@ -160,6 +160,7 @@ def test_loss_is_zero_if_the_student_matches_the_teacher(stages: Path) -> None:
     assert losses[-1] < 0.9 * losses[0]
 
 
+@pytest.mark.slow
 @pytest.mark.usefixtures("small_chunks")
 def test_distilled_lora_is_saved_as_a_small_loadable_model(
     stages: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch

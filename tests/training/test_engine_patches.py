@@ -81,6 +81,7 @@ def test_profiler_counts_attention_with_keyword_arguments():
     assert macs == 2 * 3 * 3 * 4
 
 
+@pytest.mark.slow
 @all_stages
 def test_scalar_parameter_is_broadcast(make_engine, stage):
     patches.patch_scalar_broadcast()

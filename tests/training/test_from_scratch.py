@@ -61,6 +61,7 @@ def clips(tmp_path_factory: pytest.TempPathFactory) -> Path:
     return folder
 
 
+@pytest.mark.slow
 def test_killed_run_resumes_and_produces_a_working_model(clips: Path, tmp_path: Path) -> None:
     words = ["train", "--clips", str(clips), "--from-scratch", "--name", "mine", *SHORT]
     options = {"cwd": tmp_path, "env": ENVIRONMENT, "stderr": subprocess.PIPE, "text": True}
@@ -225,6 +226,7 @@ def test_linear_vae_is_exact_for_frames_in_its_subspace() -> None:
     assert (latents.mean().item(), latents.std().item()) == pytest.approx((0, 1), abs=0.01)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("cached", [False, True])
 def test_separate_captions_are_used_for_a_fraction_of_the_samples(
     clips: Path, flat_folder: Path, tmp_path: Path, cached: bool
@@ -267,6 +269,7 @@ def test_vae_and_clip_train_on_any_dataset(
         assert (task.tokenizer.tokenize("box") == ["box</w>"]) == (kind == "folder")
 
 
+@pytest.mark.slow
 def test_lora_run_warns_twice_if_the_base_model_cannot_learn_the_clips(tmp_path: Path) -> None:
     folder = tmp_path / "noise"
     folder.mkdir()

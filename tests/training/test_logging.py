@@ -67,6 +67,7 @@ def test_a_resumed_run_replaces_the_points_of_repeated_steps(tmp_path: Path) -> 
     assert [(p.step, p.value) for p in points] == [(2, 1.0), (4, 0.5), (6, 0.5)]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("keys", "steps", "shown"),
     [
@@ -232,6 +233,7 @@ def test_fsdp_run_generates_previews(flat_folder: Path, tmp_path: Path) -> None:
     assert {name[:8] for name in samples(config)} == {"00000000", "00000002"}, done.stderr
 
 
+@pytest.mark.slow
 def test_resumed_run_skips_the_initial_previews(flat_folder: Path, tmp_path: Path) -> None:
     trained(sampled(flat_folder, tmp_path, num_steps=4))
     longer = sampled(flat_folder, tmp_path)

@@ -12,6 +12,7 @@ from helpers.numbered_videos import write_numbered
 from helpers.remuxed_videos import write_packed
 
 
+@pytest.mark.slow
 def test_unfinished_run_resumes_and_names_a_misread_video(
     tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:

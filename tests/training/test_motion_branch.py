@@ -141,6 +141,7 @@ def test_toys_motion_phrase_falls_back_to_the_caption_without_a_motion_branch(st
     assert task.loss(task.batch(range(2)))[0].isfinite()
 
 
+@pytest.mark.slow
 def test_decomposed_captions_do_not_determine_the_motion_prompt() -> None:
     def clips(*overrides: str) -> list[Any]:
         config = tiny_recipe(*overrides)
@@ -189,6 +190,7 @@ def test_distractor_changes_only_the_noise() -> None:
         make_task(tiny_recipe("train_dataset.decomposed=false"))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("p_motion_off", [0, 1])
 def test_pure_noise_removes_only_the_signal_that_the_prompts_determine(p_motion_off: int) -> None:
     options = "p_distractor=0", f"p_motion_off={p_motion_off}", "train_dataset.figures=[dog]"

@@ -116,6 +116,7 @@ def test_gpu_overrides_apply_to_every_stage(tmp_path: Path, name: str) -> None:
     assert sum(map(recipe.get_relative_duration, recipe.config.stages)) == 100
 
 
+@pytest.mark.slow
 @pytest.mark.usefixtures("gpu")
 @pytest.mark.parametrize("name", ["toys/stills", "toys/paths", "toys/demo", "tiny/clips"])
 def test_denoiser_stages_accept_the_gpu_overrides(
@@ -184,6 +185,7 @@ def test_override_of_the_former_stage_selects_the_former_recipe(tmp_path, caplog
         read("tiny", tmp_path, "demo.num_steps=6000", "clips.num_steps=1")
 
 
+@pytest.mark.slow
 def test_new_stage_replaces_the_final_model_and_keeps_the_old_one(world, tmp_path, caplog):
     def train(*names):
         stages = [{"name": name, "description": name, "minutes": 1} for name in names]

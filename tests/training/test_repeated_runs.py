@@ -73,6 +73,7 @@ def test_model_of_another_version_is_untouched(final, tmp_path):
     assert list_times(final) == before
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "damage",
     [
@@ -136,6 +137,7 @@ def test_lora_of_another_peft_version_is_kept_unless_its_alpha_differs(tmp_path)
     assert file.read_bytes() != before
 
 
+@pytest.mark.slow
 def test_lora_run_resumes_next_to_a_run_named_like_its_base(tmp_path, caplog):
     warn_once.cache_clear()
     (tmp_path / "clips").mkdir()
@@ -159,6 +161,7 @@ def record_sources(base: str, recorded=None) -> dict[str, SourceModel]:
     return fingerprint_sources(resolve_models(config), requested)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", ["tiny", "toys-fast", "sprites-fast"])
 def test_new_folder_does_not_replace_a_built_in_base(final, tmp_path, monkeypatch, name):
     monkeypatch.chdir(tmp_path)

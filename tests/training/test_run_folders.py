@@ -97,6 +97,7 @@ def test_saving_a_model_leaves_other_configs_alone(clips: Path, tmp_path: Path) 
     assert {name: (tmp_path / name).read_bytes() for name in others} == others
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("how", ["--name", "--recipe", "--config"])
 def test_copy_on_a_mac_drive_resumes_where_it_is(clips: Path, how: str) -> None:
     name = f"copy{how}"
@@ -119,6 +120,7 @@ def test_copy_on_a_mac_drive_resumes_where_it_is(clips: Path, how: str) -> None:
     assert (copy / "demo/final/model_index.json").is_file()
 
 
+@pytest.mark.slow
 def test_copied_lora_run_resumes_and_refreshes_only_misread_caches(
     tmp_path: Path, flat_folder: Path, caplog: Any
 ) -> None:

@@ -241,6 +241,7 @@ def test_interrupted_run_with_workers_matches_a_run_without(tmp_path: Path) -> N
     assert_same_weights(with_workers.log_dir / "final", no_workers.log_dir / "final")
 
 
+@pytest.mark.slow
 @needs_fork
 @pytest.mark.parametrize(
     ("stage", "words"),

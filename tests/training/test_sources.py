@@ -305,6 +305,7 @@ def test_missing_videos_are_skipped_when_writing_shards(clips: VideoClips, tmp_p
     assert not (tmp_path / "none").exists()
 
 
+@pytest.mark.slow
 @needs_fork
 @pytest.mark.parametrize("latents", ["null", "latents"])
 def test_each_skipped_video_is_reported_once(world: Path, tmp_path: Path, latents: str) -> None:

@@ -35,6 +35,7 @@ def test_workers_get_equal_parts(batch_size, threads, workers):
     assert count_workers(batch_size, threads) == workers
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("option", "parts"),
     [
@@ -52,6 +53,7 @@ def test_threads_match_gradient_accumulation_exactly(stages, tmp_path, option, p
     assert_same_weights(tmp_path / "parallel/final", tmp_path / "serial/final")
 
 
+@pytest.mark.slow
 def test_threaded_run_resumes_exactly(stages, tmp_path):
     whole = load_demo(stages, f"log_dir={tmp_path}/whole", "save_ckp_interval=2")
     run(whole)

@@ -155,6 +155,7 @@ def test_long_videos_get_more_steps(flat_folder: Path, tmp_path: Path) -> None:
     assert config.num_steps == 5 * 101 // 2  # this model's clips have four frames
 
 
+@pytest.mark.slow
 def test_unusable_videos_are_excluded_from_sheet_and_previews(
     clips: Path, flat_folder: Path, tmp_path: Path
 ) -> None:
@@ -222,6 +223,7 @@ def test_invalid_arguments_are_rejected_without_writing_files(
     assert sorted(tmp_path.rglob("*")) == before
 
 
+@pytest.mark.slow
 def test_default_base_is_tiny(one: Path, tmp_path: Path) -> None:
     overrides = "num_steps=1", "num_frames=4", "preview_prompts=[]", "tensorboard=off"
     command = train(tmp_path, one, *overrides).splitlines()[-1].partition(": ")[2]

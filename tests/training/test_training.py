@@ -164,6 +164,7 @@ def test_latents_have_unit_variance(tmp_path: Path, world: str) -> None:
     assert latents.std().item() == pytest.approx(1, rel=1e-3)
 
 
+@pytest.mark.slow
 def test_decoder_finetuning_trains_on_denoised_latents(
     stages: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

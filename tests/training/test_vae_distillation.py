@@ -31,6 +31,7 @@ def student(stages: Path, *overrides: str, log_dir: str = "student") -> Any:
     return load(stages, STUDENT, log_dir, teacher, *overrides)
 
 
+@pytest.mark.slow
 def test_decoder_and_encoder_are_trained_separately(stages: Path) -> None:
     words = "num_steps=12", "lr=1e-2"
     decoder = student(stages, *words, log_dir="decoder")
@@ -76,6 +77,7 @@ def test_frames_match_across_resolutions_and_crops_contain_the_object(stages: Pa
     assert windows.batch(range(8, 12)).large.shape[-1] == 64  # after crop_steps
 
 
+@pytest.mark.slow
 def test_toys_latents_are_low_resolution_images(stages: Path) -> None:
     toys = "world=toys", "teacher=null", "model.latent_channels=7"
     batch = make_task(student(stages, *toys)).batch(range(6))

@@ -28,6 +28,7 @@ def test_held_out_clips_are_never_trained_on() -> None:
         split_validation_clips(shapes, 7)
 
 
+@pytest.mark.slow
 def test_validation_loss_depends_only_on_the_weights(flat_folder: Path, tmp_path: Path) -> None:
     """With a negligible learning rate it is constant, while the training loss varies."""
     config = adapter_training(flat_folder, tmp_path, validation_clips=2, lr=1e-30)

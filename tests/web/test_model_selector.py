@@ -93,6 +93,7 @@ def test_a_grid_uses_one_model_and_reports_substitutions(session):
     assert "different models" in mixed.notes[0]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("prompt", "model", "subject"),
     [("a deer runs", "tiny", "horse"), ("a strawberry falls", "sprites", "strawberry")],

@@ -30,6 +30,7 @@ OPTIONS = dict(zip(BASIC_FIELDS, (7, 1, 50, 16, 256, 256, 8, 9.0), strict=True))
 REQUEST = GenerationRequest("generate", "a car falls", "", OPTIONS)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("custom_model", [True, False])
 def test_the_space_serves_the_web_ui(tmp_path, flat_folder, monkeypatch, custom_model):
     monkeypatch.setenv("DEMO_MODEL", str(flat_folder) if custom_model else "")

@@ -86,6 +86,7 @@ def test_serves_with_a_login_until_interrupted(flat_folder):
     assert (process.returncode, stderr) == (130, "demo-t2v: stopped\n")
 
 
+@pytest.mark.slow
 def test_ignores_proxy_variables_and_supports_a_root_path(tmp_path, flat_folder, silent_proxy):
     """Gradio reads the proxy variables at import time, so the subprocess imports it again.
 

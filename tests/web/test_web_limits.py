@@ -82,6 +82,7 @@ def encode(size=(32, 32), kind="PNG", **options):
     return stream.getvalue()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("server", ["web", "built_in"])
 def test_every_input_of_every_event_refuses_long_text_and_foreign_paths(request, server, folder):
     client = request.getfixturevalue(server)

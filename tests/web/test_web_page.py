@@ -120,6 +120,7 @@ def wait_for_playback(visitor):
     )
 
 
+@pytest.mark.slow
 def test_example_videos_autoplay(window):
     page = window.page
     expect(page.locator("#examples video")).to_have_count(len(EXAMPLES))
@@ -134,6 +135,7 @@ def test_example_videos_autoplay(window):
     expect_values(window, {"Prompt": EXAMPLES[0].prompt, "Seed": ""})
 
 
+@pytest.mark.slow
 def test_keyboard_navigation(window):
     """Tab reaches the prompt, Enter submits it, and every tab can be opened."""
     keyboard, box = window.page.keyboard, window.page.get_by_label("Prompt", exact=True)
@@ -153,6 +155,7 @@ def test_keyboard_navigation(window):
         expect(tab).to_have_attribute("aria-selected", "true")
 
 
+@pytest.mark.slow
 def test_layout_with_all_settings_expanded(visitor):
     visitor.settings()
     visitor.advanced_settings()
@@ -161,6 +164,7 @@ def test_layout_with_all_settings_expanded(visitor):
     visitor.tab("Generate")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("device", DEVICES)
 def test_column_layout_and_video_scaling(visitor, device):
     """The video is centered and smoothly scaled by an integer factor."""
@@ -197,6 +201,7 @@ def test_column_layout_and_video_scaling(visitor, device):
     assert left >= 0
 
 
+@pytest.mark.slow
 def test_a_click_loads_an_example(visitor):
     number = next(i for i, entry in enumerate(EXAMPLES) if entry.motion_prompt.startswith("0: "))
     example = EXAMPLES[number]
@@ -212,6 +217,7 @@ def test_a_click_loads_an_example(visitor):
     assert f"'--motion-prompt={example.motion_prompt}'" in visitor.command
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("button", "known"),
     [("Surprise me", "^an? .+ (in|on|at) "), ("Use suggested prompt", "^a pig ")],
@@ -228,6 +234,7 @@ def test_buttons_fill_in_a_known_prompt(visitor, button, known):
     expect(visitor.page.get_by_role("button", name="Use suggested prompt")).to_have_count(0)
 
 
+@pytest.mark.slow
 def test_custom_model_shows_example_prompts(visitor, flat_folder, tmp_path):
     with served(tmp_path, model=str(flat_folder)) as url:
         other = visitor.popup(url)
@@ -242,6 +249,7 @@ def test_custom_model_shows_example_prompts(visitor, flat_folder, tmp_path):
         other.page.close()
 
 
+@pytest.mark.slow
 def test_model_selector(visitor, tmp_path):
     with served(tmp_path, model_selector=True) as url:
         other = visitor.popup(url)
@@ -324,6 +332,7 @@ def test_generate_shows_progress_video_and_downloads(visitor, steps):
         assert download.value.suggested_filename.endswith(f"a-balloon-moves-up-in-the-sky-0.{kind}")
 
 
+@pytest.mark.slow
 def test_a_random_seed_is_shown_and_can_be_used_again(visitor):
     page = visitor.page
     seed = page.get_by_label("Seed", exact=True)
@@ -342,6 +351,7 @@ def test_a_random_seed_is_shown_and_can_be_used_again(visitor):
     expect(seed).to_have_value(used[1])
 
 
+@pytest.mark.slow
 def test_stop_cancels_the_generation(visitor, steps):
     """The generation ends within two steps. Until then, the previous video is paused and hidden."""
     video = visitor.panel.locator("video:visible")
@@ -365,6 +375,7 @@ def test_stop_cancels_the_generation(visitor, steps):
     assert visitor.videos(1)
 
 
+@pytest.mark.slow
 def test_a_reload_keeps_the_form_the_running_video_and_the_history(visitor, steps):
     """Gradio reloads the page after a lost connection."""
     other = visitor.popup(visitor.address)
@@ -388,6 +399,7 @@ def test_a_reload_keeps_the_form_the_running_video_and_the_history(visitor, step
     other.page.close()
 
 
+@pytest.mark.slow
 def test_requests_are_queued_and_rejected_when_the_queue_is_full(visitor, steps):
     steps.release()
     visitor.request(PROMPT, Steps=1, Frames=2)
@@ -423,6 +435,7 @@ def test_requests_are_queued_and_rejected_when_the_queue_is_full(visitor, steps)
     visitor.stop()
 
 
+@pytest.mark.slow
 def test_invalid_input_shows_an_error(visitor):
     visitor.panel.locator("video:visible").first.evaluate("video => video.play()")
     visitor.request("<img src=x onerror=alert(1)>")
@@ -436,6 +449,7 @@ def test_invalid_input_shows_an_error(visitor):
     visitor.page.get_by_label("Seed", exact=True).fill("")  # later tests share the page
 
 
+@pytest.mark.slow
 def test_the_timeline_editor_writes_the_motion_prompt(visitor):
     page = visitor.page
     motion_prompt = page.get_by_label("Motion prompt", exact=True)
@@ -490,6 +504,7 @@ def test_the_timeline_editor_writes_the_motion_prompt(visitor):
     expect(page.locator(".of-motion")).to_be_hidden()
 
 
+@pytest.mark.slow
 def test_motion_controls_appear_in_the_command(visitor):
     load_example(visitor)
     visitor.tab("Motion control")
@@ -507,6 +522,7 @@ def test_motion_controls_appear_in_the_command(visitor):
     check_layout(visitor)
 
 
+@pytest.mark.slow
 def test_compare_shows_two_videos_and_their_flow(visitor):
     """The two videos play in sync."""
     visitor.request(PROMPT, "Compare", **{"Steps": 1, "Frames": 2, "Frames per second": 1})
@@ -525,6 +541,7 @@ def test_compare_shows_two_videos_and_their_flow(visitor):
     check_layout(visitor)
 
 
+@pytest.mark.slow
 def test_attention_tab_shows_attention_maps(visitor):
     visitor.request(PROMPT, "Attention maps", Steps=2, Frames=2)
     assert visitor.videos(1)
@@ -532,6 +549,7 @@ def test_attention_tab_shows_attention_maps(visitor):
     check_layout(visitor)
 
 
+@pytest.mark.slow
 def test_grid_tab_generates_a_grid_video(visitor):
     page = visitor.page
     visitor.tab("Generate")
@@ -557,6 +575,7 @@ def test_grid_tab_generates_a_grid_video(visitor):
     expect(prompt).to_have_value(shown)
 
 
+@pytest.mark.slow
 def test_presets_and_advanced_settings(visitor):
     page = visitor.page
     steps = page.get_by_label("number input for Steps")
@@ -590,6 +609,7 @@ def test_presets_and_advanced_settings(visitor):
     expect(interval).to_have_value("0.3-1")
 
 
+@pytest.mark.slow
 def test_the_history_loads_results_and_is_private(visitor, steps):
     page = visitor.page
     text = "a car &lt;b&gt; < 3 **bold** ${1+1} {{x}}"

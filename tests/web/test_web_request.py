@@ -350,6 +350,7 @@ def parse_with_shell(lines, folder):
     return [words.split("\0")[:-1] for words in done.stdout.decode().split("\1")[:-1]]
 
 
+@pytest.mark.slow
 @needs_bash
 def test_prompts_survive_shell_and_cli_parsing(limits, tmp_path, monkeypatch):
     """Covers prompts that look like flags, keys or paths, or that contain shell metacharacters."""

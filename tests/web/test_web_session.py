@@ -146,6 +146,7 @@ def test_requests_are_independent(session):
     assert (frames(first) != frames(other_seed)).any()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", REQUESTS)
 def test_command_reproduces_the_frames(results, tmp_path, name):
     _, result = results[name]
@@ -372,6 +373,7 @@ def test_a_reload_explains_why_no_video_will_arrive(page):
     assert "could not be shown" in page.layout.results.show_queue_full(bar)[0]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("name", "value"),
     [
@@ -394,6 +396,7 @@ def test_configured_controls_are_shown_and_used(session, pipeline, tmp_path, nam
     assert (frames(untouched) == frames(typed)).all()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("strength", [0.0, 4.0])
 @pytest.mark.parametrize("tab", ["generate", "grid", "attention"])
 def test_configured_settings_apply_to_other_tabs(session, pipeline, tmp_path, tab, strength):

@@ -48,6 +48,7 @@ def submit(tab, status):
     expect(tab.status).to_contain_text(status)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "limit", [3, pytest.param(5, marks=[pytest.mark.slow, pytest.mark.extended])]
 )
