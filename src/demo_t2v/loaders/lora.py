@@ -145,7 +145,9 @@ def write_lora(
     tensors, settings = dict[str, Tensor](), dict[str, Any]()
     for component, network in networks.items():
         overrides = None if weights is None else select_component(component, weights)
-        state = get_peft_model_state_dict(network, overrides, adapter_name)
+        with warnings.catch_warnings():  # peft mistakes a LoRA's biases for ungathered shards
+            warnings.filterwarnings("ignore", r".* have invalid shape: \S+lora_B\.bias:")
+            state = get_peft_model_state_dict(network, overrides, adapter_name)
         tensors |= {f"{component}.{key}": tensor for key, tensor in state.items()}
         # Do not leak the local path of the base model.
         config = network.peft_config[adapter_name].to_dict() | {"base_model_name_or_path": None}
