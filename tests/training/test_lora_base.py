@@ -170,3 +170,18 @@ def test_printed_command_has_the_training_settings(
     config = configure("base=sprites", override)
     training_display.show_training(config, "auto", None, Path("run.yaml"), None)
     assert capsys.readouterr().err.endswith(f"--model sprites --lora run/final{options}\n")
+
+
+@pytest.mark.slow
+@pytest.mark.usefixtures("_skip_training")
+def test_old_run_that_removed_the_added_branch_prints_the_original_model(
+    tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
+    file = tmp_path / "checkpoints/00000001/state.json"
+    file.parent.mkdir(parents=True)
+    file.write_text("{}")
+    config = configure(f"log_dir={tmp_path}", "model.motion=false")
+    training_display.show_training(config, "auto", None, Path("run.yaml"), None)
+    printed = capsys.readouterr().err
+    assert "--model models/modelscopet2v --lora" in printed
+    assert "--motion-strength" not in printed

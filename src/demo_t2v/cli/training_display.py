@@ -56,7 +56,11 @@ def _print_generate_command(requested: DenoiserTrainConfig, used: DenoiserTrainC
             base = ModelInfo.read(requested.base.as_posix(), used.base)
     if base is not None:
         options = _list_lora_options(used, base)
-        if used.distillation is None and has_added_motion_branch(base):
+        is_branch_added = has_added_motion_branch(base)
+        if not used.model.get("motion", True):
+            if base.has_motion and not is_branch_added:
+                options += ["--motion-strength", "0"]
+        elif is_branch_added and used.distillation is None:
             command = join_command(["demo-t2v", "convert", base.name, "OUT", "--start-motion"])
             typer.echo(
                 f"This LoRA needs the motion branch that training added to {base.name}. To save "
@@ -78,8 +82,6 @@ def _list_lora_options(config: DenoiserTrainConfig, base: ModelInfo) -> list[str
         options += ["--frames", str(config.num_frames)]
     if config.num_frames > defaults.frames:
         options += ["--window-frames", str(config.num_frames)]
-    if base.has_motion and not config.model.get("motion", True):
-        options += ["--motion-strength", "0"]
     if config.distillation is None:
         if config.num_inference_steps not in (None, defaults.steps):
             options += ["--steps", str(config.num_inference_steps)]
