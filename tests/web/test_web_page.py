@@ -376,6 +376,40 @@ def test_stop_cancels_the_generation(visitor, steps):
 
 
 @pytest.mark.slow
+def test_progress_that_arrives_after_stop_is_not_an_error(visitor, steps):
+    """Gradio reports a canceled request as a failure, possibly after Stop has been handled."""
+    page, delayed = visitor.page, []
+    visitor.request(PROMPT, Steps=2, Frames=2)
+    steps.release()
+    expect(visitor.status).to_contain_text("Step 1 of 2")
+    page.route(re.compile("/cancel|/run/"), lambda route: delayed.append(route))
+
+    def take(text):
+        """Wait for a delayed request whose body contains `text`."""
+        for _ in range(600):
+            for route in delayed:
+                if text in route.request.post_data:
+                    delayed.remove(route)
+                    return route
+            page.wait_for_timeout(100)
+        pytest.fail(f"No request contains {text}.")
+
+    visitor.panel.get_by_role("button", name="Stop").click()
+    cancel = take("event_id")
+    expect(visitor.status).to_contain_text("Step 1 of 2")  # replaces "Stopping…"
+    cancel.continue_()
+    failure = take("<progress")
+    while delayed:
+        delayed.pop().continue_()
+    expect(visitor.status).to_have_text("Stopped.")
+    reply = failure.fetch()
+    failure.fulfill(response=reply)
+    page.unroute_all()
+    assert "could not be shown" not in reply.text()
+    expect(visitor.status).to_have_text("Stopped.")
+
+
+@pytest.mark.slow
 def test_a_reload_keeps_the_form_the_running_video_and_the_history(visitor, steps):
     """Gradio reloads the page after a lost connection."""
     other = visitor.popup(visitor.address)

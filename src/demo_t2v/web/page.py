@@ -518,6 +518,7 @@ class Page:
     def _on_submit(self, tab: Tab, key: str) -> list[Any]:
         """Switch to the tab that the request belongs to, and show the request as queued."""
         self.visitors[key].waits = True
+        self.visitors[key].is_stopped = False
         return [gr.Tabs(selected=tab), *_show_prompts(tab), *self.layout.results.show_queued()]
 
     def _on_refusal(self, key: str, status: str, request: gr.Request) -> list[Any]:
@@ -525,7 +526,7 @@ class Page:
         self.visitors[key].waits = False
         if reason := get_refusal(request):
             return self.layout.results.show_error(reason)
-        return self.layout.results.show_queue_full(status)
+        return self.layout.results.show_queue_full(status, self.visitors[key].is_stopped)
 
     def _on_stop(self, key: str) -> list[Any]:
         """Cancel the visitor's generation."""

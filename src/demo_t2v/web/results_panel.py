@@ -157,15 +157,18 @@ class ResultsPanel:
     def show_stopped(self) -> Updates:
         """Show that the user stopped the generation."""
         time.sleep(0.5)  # let any in-flight progress update arrive first
-        return [_render_status("Stopped."), gr.Button(visible=False), _hide_preview()]
+        return _render_stopped()
 
-    def show_queue_full(self, status: str) -> Updates:
+    def show_queue_full(self, status: str, is_stopped: bool = False) -> Updates:
         """Show that the queue was full, or that Gradio failed to deliver a result.
 
         Gradio reports these cases and a canceled request as the same failure. The current `status`
-        HTML tells them apart.
+        HTML tells them apart, unless a late progress update has replaced "Stopping…". `is_stopped`
+        covers that case.
         """
         if _STARTED in status or "<progress" in status:
+            if is_stopped:
+                return [*_render_stopped(), *self.keep_results()]
             return self.show_error("The result could not be shown. Submit the request again.")
         if _QUEUED not in status:
             return [gr.skip()] * len(self.outputs)
@@ -207,6 +210,10 @@ def render_notes(notes: Sequence[str]) -> str:
 
 def _hide_preview() -> Any:
     return gr.update(visible=False, value="")
+
+
+def _render_stopped() -> Updates:
+    return [_render_status("Stopped."), gr.Button(visible=False), _hide_preview()]
 
 
 def _render_queued_status() -> str:

@@ -104,6 +104,8 @@ class Visitor:
     """True while a request is waiting in the queue."""
     seen: float = 0.0
     """The time at which the tab last sent a request or was closed."""
+    is_stopped: bool = False
+    """True if the user has stopped the latest request."""
 
     def start(self, generate: Callable[[], Iterator[Update]]) -> BackgroundGeneration:
         """Start a generation and add its result to the history when it finishes."""
@@ -115,6 +117,7 @@ class Visitor:
         if self.work:
             self.work.stop()
         self.work, self.waits = None, False
+        self.is_stopped = True
 
     def _add_to_history(self, result: GenerationResult) -> None:
         self.history = self.history.add(result)
