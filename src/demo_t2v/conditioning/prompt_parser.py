@@ -60,6 +60,7 @@ _AMBIGUOUS_PATHS: Final = (
 _STATIONARY_ACTIONS: Final = ("dance", "play", "sit", "stand", "turn", "wave")
 """Actions after which an ambiguous word is not a path, as in "sits back" or "looks around"."""
 _SPEEDS: Final = ("slowly", "quickly")
+_SLOPES: Final = {"up": "rise", "down": "sink"}
 _WEAK_ACTIONS: Final = ("stand", "move")
 """Actions that any other action overrides. For example, "standing and waving" means waving."""
 _USUALLY_NOUNS: Final = ("leaves", "ring", "rings", "rock", "rocks")
@@ -112,6 +113,8 @@ class ParsedPrompt:
     """Directions and paths other than left and right, such as "backward" or "in circles"."""
     unintended_actions: frozenset[str] = frozenset()
     """Actions that come only from nouns, such as `swing` in "walks past rocks"."""
+    others_are_scenery: bool = False
+    """True if all other characters are only stand-ins for scenery, such as "autumn leaves"."""
 
 
 @dataclass(frozen=True)
@@ -148,6 +151,11 @@ def parse_prompt(text: str) -> ParsedPrompt:
     misread = list(_find_misread_nouns(words, matches))
     nouns = [words[match.first] for match in misread if not _ADJECTIVE.search(words[match.first])]
     nouns = [noun for noun in nouns if noun not in get_word_list("not_objects")]
+    others = [words[match.last] for match in characters if match.meaning is not subject]
+    scenery = [word for word in others if word in _USUALLY_NOUNS]
+    nouns += scenery
+    # In "walks down steps", the vertical motion comes from the steps.
+    slopes = {_SLOPES.get(words[match.first - 1], "") for match in misread if match.first} - {""}
     intended = {match.meaning.concept for match in matches if match not in misread}
     return ParsedPrompt(
         subject=subject,
@@ -166,7 +174,8 @@ def parse_prompt(text: str) -> ParsedPrompt:
         unknown_place=place[0] if place else "",
         objects=tuple(dict.fromkeys([*_find_objects(words, matches, subject, misread), *nouns])),
         paths=tuple(dict.fromkeys(_find_paths(words, matches))),
-        unintended_actions=frozenset(actions - intended),
+        unintended_actions=frozenset((actions | slopes) - intended),
+        others_are_scenery=0 < len(scenery) == len(characters) - 1,
     )
 
 
@@ -207,6 +216,8 @@ def _is_noun(match: _PhraseMatch, words: Sequence[str], matches: Sequence[_Phras
         is_listed = follows_plural and words[index - 1] in ("and", "or", ",")
         return is_usually_noun and (index + 1 in verbs or is_listed)
     if words[index - 1] in _BEFORE_NOUN:  # "on rocks"
+        return True
+    if words[index - 1] in _SLOPES and words[index] == "steps":
         return True
     earlier_verbs = [words[verb] for verb in verbs if start <= verb < index]
     if any(verb.endswith("s") for verb in earlier_verbs):  # "swims through big waves"
@@ -417,5 +428,5 @@ def _parse_motion(clause: Sequence[_PhraseMatch]) -> Motion | None:
     if direction:
         motion = replace(motion, end=max(motion.end, modifiers[direction].end))
     if vertical and motion.action in (*TRAVEL_ACTIONS, "float"):
-        motion = replace(motion, action="rise" if vertical == "up" else "sink", known=False)
+        motion = replace(motion, action=_SLOPES[vertical], known=False)
     return motion

@@ -216,7 +216,7 @@ class PromptRewriter:
         parsed, grammar = parse_prompt(text), self.grammar
         problems = []
         has_unsupported_noun = False
-        if parsed.has_other_characters:
+        if parsed.has_other_characters and not parsed.others_are_scenery:
             problems.append(f"{self.name} shows only one character at a time.")
         actions = grammar.characters[character]
         for motion in (*parsed.motions, *map(Motion, parsed.other_actions)):
@@ -241,7 +241,7 @@ class PromptRewriter:
             return False
         if grammar.accepts_any_phrase:
             return not parsed.has_other_characters
-        if problems or has_unsupported_noun:
+        if problems or has_unsupported_noun or parsed.has_other_characters:
             return False
         return all(motion.known for motion in parsed.motions)
 
