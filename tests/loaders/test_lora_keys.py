@@ -59,14 +59,28 @@ def write_lora(file: Path, layout: str) -> list[Tensor]:
         if is_kohya:
             tensors[key.replace(".lora_", ".alpha")] = torch.tensor(2.0 * scale)
         fused.append(layer.weight + scale * up @ down)
-    save_file(tensors, file, None if is_kohya else {METADATA: json.dumps(SETTINGS)})
+    settings = json.dumps(SETTINGS)
+    if layout == "transformers 5":
+        settings = settings.replace("text_model.", "")
+    if layout == "early":  # predates alpha patterns
+        settings = json.dumps({"text_encoder.r": 2, "text_encoder.lora_alpha": 6})
+    save_file(tensors, file, None if is_kohya else {METADATA: settings})
     return fused
 
 
 @pytest.mark.parametrize(
-    ("layout", "as_state_dict"),
-    [*((name, False) for name in LAYOUTS), ("diffusers", True), ("kohya", True)],
+    ("layout", "prefix"), [("diffusers", "text_encoder."), ("kohya", "lora_te")]
 )
+def test_program_can_drop_the_text_encoder_layers_by_name(tmp_path, layout, prefix):
+    write_lora(tmp_path / "style.safetensors", layout)
+    pipeline = make_pipeline()
+    tensors = pipeline.lora_state_dict(tmp_path)
+    pipeline.load_lora_weights({k: w for k, w in tensors.items() if not k.startswith(prefix)})
+    assert pipeline.get_list_adapters().keys() == {"unet"}
+
+
+@pytest.mark.parametrize("as_state_dict", [False, True])
+@pytest.mark.parametrize("layout", LAYOUTS)
 def test_text_encoder_layers_adapt_the_content_encoder(
     tmp_path: Path, layout: str, as_state_dict: bool
 ) -> None:
@@ -98,7 +112,7 @@ def test_offloaded_text_encoder_lora_can_be_scaled_fused_and_deleted(tmp_path: P
     cpu_offload(pipeline.content_encoder, torch.device("cpu"))
     cpu_offload(pipeline.unet, torch.device("cpu"))
     tensors = pipeline.lora_state_dict(tmp_path)
-    pipeline.load_lora_weights({key: w for key, w in tensors.items() if TEXT in key}, "style")
+    pipeline.load_lora_weights({k: w for k, w in tensors.items() if "lora_te" in k}, "style")
     half = denoise(pipeline, cross_attention_kwargs={"scale": 0.5})
     assert differ(half, base)
     pipeline.fuse_lora(lora_scale=0.5)

@@ -289,6 +289,7 @@ def read_lora(
     source: str | Path | Mapping[str, Tensor],
     weight_name: str,
     unet: DemoUNet | None = None,
+    rename_text_encoder: bool = True,
     **options: Any,
 ) -> tuple[str, dict[str, Tensor], dict[str, Any]]:
     """Read a LoRA and return its display name, its tensors and its peft settings.
@@ -297,7 +298,7 @@ def read_lora(
     to `find_lora_file`.
     """
     if isinstance(source, Mapping):
-        return "state dict", *_convert_to_peft("state dict", source, {}, unet)
+        return "state dict", *_convert_to_peft("state dict", source, {}, unet, rename_text_encoder)
     file = find_lora_file(source, weight_name, **options)
     tensors, settings = read_lora_file(file)
     if is_missing_peft_settings(tensors, settings):
@@ -305,11 +306,15 @@ def read_lora(
             f"{file.with_name(PEFT_CONFIG)} is missing. This file is required because it stores "
             "the LoRA's rank and alpha."
         )
-    return str(file), *_convert_to_peft(str(file), tensors, settings, unet)
+    return str(file), *_convert_to_peft(str(file), tensors, settings, unet, rename_text_encoder)
 
 
 def _convert_to_peft(
-    label: str, tensors: Mapping[str, Tensor], settings: dict[str, Any], unet: DemoUNet | None
+    label: str,
+    tensors: Mapping[str, Tensor],
+    settings: dict[str, Any],
+    unet: DemoUNet | None,
+    rename_text_encoder: bool,
 ) -> tuple[dict[str, Tensor], dict[str, Any]]:
     """Convert the tensors and settings of any format to peft names with a component prefix."""
     if unet is not None and "0" in tensors:  # T2V-Turbo
@@ -321,12 +326,13 @@ def _convert_to_peft(
                 f"MotionDirector's, or is a T2V-Turbo LoRA for another model. {error} "
                 f"{SUPPORTED_LAYOUTS}"
             ) from None
-    tensors = {rename_text_encoder_key(name): w for name, w in tensors.items()}
-    settings = rename_text_encoder_settings(settings)
+    if rename_text_encoder:
+        tensors = {rename_text_encoder_key(name): w for name, w in tensors.items()}
+        settings = rename_text_encoder_settings(settings)
     if any(_PEFT_PREFIX in name for name in tensors):
         tensors = {_replace_peft_prefix(name): w for name, w in tensors.items()}
         if "r" in settings:
-            components = dict.fromkeys(map(get_lora_component, tensors))
+            components = dict.fromkeys(name.partition(".")[0] for name in tensors)
             settings = {f"{name}.{key}": v for name in components for key, v in settings.items()}
     if unet is not None and any(name.startswith(_KOHYA_PREFIX) for name in tensors):
         tensors = _convert_kohya_keys(tensors, unet)
@@ -340,7 +346,7 @@ def _convert_to_peft(
 
 def _replace_peft_prefix(key: str) -> str:
     """Remove peft's prefix. A key that does not name a component belongs to the UNet."""
-    if key.startswith(("unet.", "content_encoder.")):
+    if key.startswith(("unet.", "content_encoder.", "text_encoder.")):
         return key.replace(_PEFT_PREFIX, "")
     return f"unet.{key.rpartition(_PEFT_PREFIX)[2]}"
 

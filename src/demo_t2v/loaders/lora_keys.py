@@ -28,6 +28,7 @@ def rename_text_encoder_key(key: str) -> str:
     if match is None:
         return key
     rest = re.sub(r"^to_(q|k|v|out)_lora\.", r"\1_proj.lora.", match["rest"])  # early diffusers
+    rest = re.sub(r"^to_(q|k|v|out)(\.0)?\.", r"\1_proj.", rest)  # the same, from `lora_state_dict`
     rest = re.sub(r"\.lora_(down|up)\.", r".lora.\1.", rest)  # kohya
     layer = f"encoder.layers.{match['index']}.{match['block']}"
     return f"content_encoder.{match['peft'] or ''}{layer}.{rest}"

@@ -171,7 +171,11 @@ class LoraMixin(LoraBaseMixin):
 
         hub_options = _select_hub_options("lora_state_dict", options)
         _, tensors, settings = read_lora(
-            source, weight_name or WEIGHT_NAME, subfolder=subfolder, **hub_options
+            source,
+            weight_name or WEIGHT_NAME,
+            rename_text_encoder=False,  # programs select layers by their stored names
+            subfolder=subfolder,
+            **hub_options,
         )
         if return_lora_metadata:
             return tensors, settings
