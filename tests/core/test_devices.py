@@ -209,9 +209,11 @@ def test_mps_errors_suggest_cpu_fallback(text: str, what: str) -> None:
 
 
 def test_unsupported_operation_stops_the_run(
-    elsewhere: Any, tiny_pipeline: DemoPipeline, monkeypatch: pytest.MonkeyPatch
+    elsewhere: Any, flat_folder, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    runner = Runner(tiny_pipeline, InferenceConfig(device="cpu", num_inference_steps=1))
+    # An undone patch of the shared pipeline leaves a bound method, which would hide these patches.
+    pipeline = DemoPipeline.from_pretrained(flat_folder)
+    runner = Runner(pipeline, InferenceConfig(device="cpu", num_inference_steps=1))
     jobs = make_jobs([("1", "a car"), ("2", "a fish")], repeat=1, seed=0)
     for owner, step in ((DemoPipeline, "decode_latents"), (DemoUNet, "forward")):
         call = Mock(side_effect=lambda *_, **__: elsewhere(torch.ones(1)))

@@ -139,7 +139,9 @@ def test_files_are_converted_once(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("XDG_CACHE_HOME", "cache")
     conversions = []
 
-    def convert(_: OfficialFiles, out: Path, start_motion: bool, image_tower: bool) -> None:
+    def convert(
+        _: OfficialFiles, out: Path, start_motion: bool, image_tower: bool, **_options
+    ) -> None:
         time.sleep(0.05)
         for file in ("model_index.json", "unet/config.json", "vae/config.json"):
             (out / file).parent.mkdir(parents=True, exist_ok=True)
