@@ -140,14 +140,10 @@ def write_lora(
     component name. The file records the base model if the UNet was tagged by
     `base_model.set_base_model_name`.
     """
-    from peft.utils import get_peft_model_state_dict
-
     tensors, settings = dict[str, Tensor](), dict[str, Any]()
     for component, network in networks.items():
         overrides = None if weights is None else select_component(component, weights)
-        with warnings.catch_warnings():  # peft mistakes a LoRA's biases for ungathered shards
-            warnings.filterwarnings("ignore", r".* have invalid shape: \S+lora_B\.bias:")
-            state = get_peft_model_state_dict(network, overrides, adapter_name)
+        state = _get_lora_tensors(network, overrides, adapter_name)
         tensors |= {f"{component}.{key}": tensor for key, tensor in state.items()}
         # Do not leak the local path of the base model.
         config = network.peft_config[adapter_name].to_dict() | {"base_model_name_or_path": None}
@@ -265,7 +261,6 @@ def _build_peft_config(
 ) -> tuple[Any, dict[str, Shape]]:
     """Return a component's peft config and its expected LoRA shapes, without allocating weights."""
     from peft import LoraConfig
-    from peft.utils import get_peft_model_state_dict
 
     module_class: Any = type(module)
     with torch.device("meta"):
@@ -285,5 +280,15 @@ def _build_peft_config(
         if not layers:
             return config, {}
         meta_module.add_adapter(config)
-    state = get_peft_model_state_dict(meta_module, adapter_name="default")
+    state = _get_lora_tensors(meta_module, None, "default")
     return config, {name: tuple(tensor.shape) for name, tensor in state.items()}
+
+
+def _get_lora_tensors(
+    network: Any, weights: Mapping[str, Tensor] | None, adapter_name: str
+) -> dict[str, Tensor]:
+    from peft.utils import get_peft_model_state_dict
+
+    with warnings.catch_warnings():  # peft mistakes a LoRA's biases for ungathered shards
+        warnings.filterwarnings("ignore", r".* have invalid shape: \S+lora_B\.bias:")
+        return dict(get_peft_model_state_dict(network, weights, adapter_name))
