@@ -37,7 +37,7 @@ sprites toys tiny: $(VENV)/.train
 	$(VENV)/bin/python scripts/train_sprites.py --world $@ --device $(or $(DEVICE),cpu) $(ARGS)
 
 test: $(VENV)/.dev
-	@echo "Running the test suite on tiny models. This takes 11 to 15 minutes on two cores."
+	@echo "Running the test suite on tiny models. This takes about 8 minutes on two cores."
 	$(PYTEST) $(ARGS)
 
 # Installs the wheel into a Windows Python and runs the end-to-end tests under Wine.
