@@ -1,0 +1,1 @@
+"""Errors, file I/O, devices and process handling for all packages. Start with `errors.py`."""

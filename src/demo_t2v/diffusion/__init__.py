@@ -1,0 +1,1 @@
+"""The denoising loop, guidance, schedulers and noise. Start with `sampling.py`."""

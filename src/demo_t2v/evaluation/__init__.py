@@ -1,0 +1,1 @@
+"""Video scoring, benchmarks, statistics and reports. Start with `measurement.py`."""

@@ -1,0 +1,1 @@
+"""Video generation, from prompts to output files. Start with `workload.py`."""

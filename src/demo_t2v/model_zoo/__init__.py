@@ -1,0 +1,1 @@
+"""Model lookup, download, memory planning and loading. Start with `resolve.py`."""

@@ -1,0 +1,1 @@
+"""The UNet, the text encoders and their layers. Start with `unet.py`."""

@@ -1,0 +1,1 @@
+"""Frame grids, optical flow and attention overlays. Start with `explanation.py`."""

@@ -1,0 +1,1 @@
+"""The Gradio web UI and its server. Start with `page.py`."""

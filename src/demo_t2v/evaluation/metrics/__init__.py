@@ -1,0 +1,1 @@
+"""Video metrics, one per file. Start with `metric.py`."""

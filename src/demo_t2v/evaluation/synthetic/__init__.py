@@ -1,0 +1,1 @@
+"""Benchmarks for models trained on the synthetic datasets. Start with `benchmark.py`."""

@@ -1,0 +1,1 @@
+"""Generation in several processes, with a launcher, DeepSpeed or Ray. Start with `processes.py`."""

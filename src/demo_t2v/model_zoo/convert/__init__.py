@@ -1,0 +1,1 @@
+"""Weight conversion to and from the official format. Start with `importer.py`."""

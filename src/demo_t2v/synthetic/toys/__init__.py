@@ -1,0 +1,1 @@
+"""The `toys` dataset of animated characters, and its classifier. Start with `dataset.py`."""
