@@ -6,12 +6,13 @@ from collections import deque
 from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
-from typing import BinaryIO, Final, TypeAlias
+from typing import Any, BinaryIO, Final, TypeAlias
 
 import av
 from av.container import InputContainer
 from av.packet import Packet
 from av.stream import Disposition
+from packaging.version import Version
 
 from demo_t2v.core.text_files import describe_wrong_format
 from demo_t2v.data.errors import VideoError
@@ -19,6 +20,10 @@ from demo_t2v.data.errors import VideoError
 Packets: TypeAlias = "Iterator[Packet[av.VideoStream]]"
 _SPLICE_WINDOW: Final = 3
 """Number of packets before an MPEG-TS splice point that FFmpeg may falsely flag as corrupt."""
+_METADATA_OPTIONS: Final[dict[str, Any]] = (
+    {"metadata_errors": "replace"} if Version(av.__version__).major < 19 else {}
+)
+"""Options for reading tags that are not UTF-8. PyAV 19 always accepts such tags."""
 
 
 @contextmanager
@@ -41,7 +46,7 @@ def open_video(source: Path | BinaryIO) -> tuple[InputContainer, av.VideoStream]
     """Open a container and its main video stream (not cover art). Raises VideoError on failure."""
     try:
         file = to_ffmpeg_path(source) if isinstance(source, Path) else source
-        container = av.open(file, "r", metadata_errors="replace")  # titles may not be UTF-8
+        container = av.open(file, "r", **_METADATA_OPTIONS)
     except av.error.InvalidDataError:
         if isinstance(source, Path):
             with source.open("rb") as raw:
@@ -61,7 +66,7 @@ def is_video_file(file: Path) -> bool:
     options = {"formatprobesize": "4096"}
     try:
         with av.open(
-            to_ffmpeg_path(file), "r", container_options=options, metadata_errors="replace"
+            to_ffmpeg_path(file), "r", container_options=options, **_METADATA_OPTIONS
         ) as container:
             still = container.format.name.endswith(("_pipe", "image2", "tty"))
             return not still and _find_main_stream(container) is not None

@@ -105,8 +105,11 @@ class VideoReader:
     def __init__(self, source: Path | BinaryIO) -> None:
         self._source = source
         self._open()
-        self.rate = self.stream.average_rate or self.stream.guessed_rate
-        self.time_base = self.stream.time_base or Fraction(1, av.time_base)
+        # PyAV 19 returns its own rational type, which lacks rounding and exact arithmetic.
+        rate = self.stream.average_rate or self.stream.guessed_rate
+        self.rate = Fraction(rate.numerator, rate.denominator) if rate else None
+        tick = self.stream.time_base or Fraction(1, av.time_base)
+        self.time_base = Fraction(tick.numerator, tick.denominator)
         # AVI stores no presentation timestamps, and FFmpeg does not reconstruct them for these
         # codecs, so the decode timestamps are used.
         kind = (self._container.format.name, self.stream.codec_context.name)
