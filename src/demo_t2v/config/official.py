@@ -15,7 +15,7 @@ from pathlib import Path
 from typing import Any, Final
 
 from demo_t2v.config.field_types import ConfigError, none_if_off, resolve_scalars
-from demo_t2v.config.schema import set_dotted_key
+from demo_t2v.config.schema import flatten_keys, set_dotted_key
 from demo_t2v.core.launch import get_world_size
 from demo_t2v.core.text_files import read_json
 
@@ -218,7 +218,7 @@ def translate_official_config(
         raise ConfigError(
             f"`TASK_TYPE: {task}` is not a DEMO task. Expected one of: {', '.join(_TASKS)}."
         )
-    flat = _flatten(tree)
+    flat = flatten_keys(tree)
     for key, expected in _FIXED.items():
         if (value := flat.pop(key, expected)) != expected:
             raise ConfigError(
@@ -269,7 +269,7 @@ def _translate_inference(flat: dict[str, Any], given: Collection[str]) -> dict[s
     if "model" not in given:
         translated["model"] = _join_paths(files)
     name = flat.pop("deepspeed_config", None)
-    settings = {} if name is None else _flatten(_read_json(name))
+    settings = {} if name is None else flatten_keys(_read_json(name))
     fp16_flags = [flat.pop("use_fp16", None), settings.get("fp16.enabled")]
     if fp16_flags != [None, None]:
         translated["dtype"] = "float32" if False in fp16_flags else "auto"
@@ -439,7 +439,7 @@ def _join_paths(files: list[str]) -> str:
 
 def _sets_learning_rate(settings: Tree) -> bool:
     """Return True if a DeepSpeed config has an optimizer whose learning rate is not "auto"."""
-    return "optimizer" in settings and _flatten(settings).get("optimizer.params.lr") != "auto"
+    return "optimizer" in settings and flatten_keys(settings).get("optimizer.params.lr") != "auto"
 
 
 def _read_deepspeed_settings(name: Any, needed: bool, explicit: Collection[str]) -> dict[str, Any]:
@@ -452,7 +452,7 @@ def _read_deepspeed_settings(name: Any, needed: bool, explicit: Collection[str])
     if not isinstance(name, str) or not (needed or _expand_path(name).is_file()):
         return {}
     settings = _read_json(name)
-    flat = {key: value for key, value in _flatten(settings).items() if value != "auto"}
+    flat = {key: value for key, value in flatten_keys(settings).items() if value != "auto"}
     sizes = {"train_batch_size", "train_micro_batch_size_per_gpu"}
     if settings and "batch_size" not in explicit and not sizes & flat.keys():
         flat = _RECIPE_BATCH | flat
@@ -492,7 +492,7 @@ def _get_deepspeed_only_warnings(name: Any) -> list[str]:
     """Return a warning about DeepSpeed config keys that are ignored without DeepSpeed."""
     if not isinstance(name, str) or not _expand_path(name).is_file():
         return []
-    flat = _flatten(_read_json(name))
+    flat = flatten_keys(_read_json(name))
     keys = flat.keys() - _USED_WITHOUT_DEEPSPEED
     if str(flat.get("optimizer.type")).lower() in ("adam", "adamw"):
         keys.remove("optimizer.type")
@@ -511,12 +511,3 @@ def _read_json(name: str) -> dict[str, Any]:
     """Read a JSON object from a file. Return an empty dict if the file holds another JSON type."""
     settings = read_json(_expand_path(name))
     return settings if isinstance(settings, dict) else {}
-
-
-def _flatten(tree: Tree, prefix: str = "") -> dict[str, Any]:
-    """Flatten a nested dict to a dict with dotted keys."""
-    flat: dict[str, Any] = {}
-    for key, value in tree.items():
-        dotted = f"{prefix}{key}"
-        flat |= _flatten(value, f"{dotted}.") if isinstance(value, dict) else {dotted: value}
-    return flat

@@ -238,6 +238,15 @@ def set_dotted_key(tree: dict[str, Any], dotted: str, value: Any) -> None:
     tree[last] = value
 
 
+def flatten_keys(tree: Mapping[Any, Any], prefix: str = "") -> dict[str, Any]:
+    """Flatten a nested dict to a dict with dotted keys."""
+    flat: dict[str, Any] = {}
+    for key, value in tree.items():
+        dotted = f"{prefix}{key}"
+        flat |= flatten_keys(value, f"{dotted}.") if isinstance(value, dict) else {dotted: value}
+    return flat
+
+
 def iter_fields(kind: Any, prefix: str = "") -> Iterator[tuple[str, FieldInfo]]:
     """Yield `(dotted key, field)` for each field of a pydantic model or a union of models.
 

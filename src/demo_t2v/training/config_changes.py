@@ -13,6 +13,7 @@ from itertools import islice
 from pathlib import Path
 from typing import Any, Final
 
+from demo_t2v.config.schema import flatten_keys
 from demo_t2v.training.config import TrainConfig
 from demo_t2v.training.deepspeed_json import read_deepspeed_config
 from demo_t2v.training.provenance import MODEL_KEYS
@@ -58,7 +59,7 @@ def collect_settings(config: TrainConfig, dumped: Mapping[str, Any], step: int) 
         tree[SCHEDULER_KEY] = read_deepspeed_config(config.deepspeed_config).get("scheduler")
     values = {
         key: value
-        for key, value in _iter_dotted(tree)
+        for key, value in flatten_keys(tree).items()
         if re.sub(r"\.\d+\.", ".", key) not in _NEUTRAL_KEYS
     }
     outputs = (config.log_dir, config.tensorboard, getattr(config, "latents", None))
@@ -99,14 +100,6 @@ def _is_equivalent(key: str, old: RunSettings, new: RunSettings) -> bool:
         return Path(str(before)).samefile(str(after))
     except OSError:  # a large folder counts as moved if its former path is gone
         return is_alike
-
-
-def _iter_dotted(tree: Mapping[Any, Any], prefix: str = "") -> Iterator[tuple[str, Any]]:
-    for key, value in tree.items():
-        if isinstance(value, dict):
-            yield from _iter_dotted(value, f"{prefix}{key}.")
-        else:
-            yield f"{prefix}{key}", value
 
 
 def _fingerprint_data(path: Path, skipped: Collection[Path]) -> str:
