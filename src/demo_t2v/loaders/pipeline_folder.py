@@ -55,6 +55,7 @@ from demo_t2v.loaders.model_folder import (
     resolve_model_name,
     select_files_to_load,
 )
+from demo_t2v.models.state_dicts import is_finite
 
 if TYPE_CHECKING:
     from demo_t2v.core.hub import Repository
@@ -366,7 +367,7 @@ def check_weights(folder: Path, network: Any, variant: str | None = None) -> Non
     stored = _read_tensor_names(folder, variant)
     weights = network.state_dict()
     check_no_missing_tensors(folder, [name for name in weights if name not in stored])
-    non_finite = [name for name, weight in weights.items() if not weight.isfinite().all()]
+    non_finite = [name for name, weight in weights.items() if not is_finite(weight)]
     if non_finite:
         raise ModelError(
             f"{folder}: {non_finite[0]} contains NaN or infinite values. The weights are either "

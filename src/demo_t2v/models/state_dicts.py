@@ -17,6 +17,15 @@ class StateDictError(UserError):
     """Raised when a state dict does not match a model."""
 
 
+def is_finite(tensor: Tensor) -> bool:
+    """Return True if no value is NaN or infinite.
+
+    A finite sum proves this much faster than `isfinite`, which decides if the sum overflows.
+    """
+    has_sum = tensor.element_size() > 1  # PyTorch cannot sum float8
+    return bool((has_sum and tensor.sum().isfinite()) or tensor.isfinite().all())
+
+
 def get_shapes(state: Mapping[str, Tensor]) -> dict[str, Shape]:
     """Return the shape of each tensor by name."""
     return {name: tuple(tensor.shape) for name, tensor in state.items()}

@@ -64,7 +64,7 @@ from demo_t2v.model_zoo.convert.openclip import (
     convert_text_from_openclip,
 )
 from demo_t2v.model_zoo.readers import OFFICIAL_REPOSITORIES, read_json_object
-from demo_t2v.models.state_dicts import StateDictError, check_state_dict, get_shapes
+from demo_t2v.models.state_dicts import StateDictError, check_state_dict, get_shapes, is_finite
 from demo_t2v.models.unet import DemoUNet
 from demo_t2v.pipeline import DemoPipeline
 
@@ -428,13 +428,13 @@ def _write_component(
 
 def _cast(tensor: Tensor, dtype: torch.dtype, name: str) -> Tensor:
     """Return a contiguous copy of a tensor in `dtype`. Errors refer to the tensor as `name`."""
-    if not tensor.isfinite().all():
+    if not is_finite(tensor):
         raise ModelError(
             f"{name} contains NaN or infinite values, possibly from a float16 overflow. Use a "
             "float32 copy of the weights."
         )
     cast = tensor.to(dtype, copy=True).contiguous()  # safetensors rejects shared storage
-    if not cast.isfinite().all():
+    if not is_finite(cast):
         raise ModelError(
             f"{name} contains values that are too large for float16. Use `--dtype float32`."
         )

@@ -29,7 +29,6 @@ from demo_t2v.training.distributed.model_weights import (
     iter_named_weights,
     iter_trainable_parameters,
     list_repeated_blocks,
-    load_weights,
     match_layout,
     materialize_parameters,
     to_device,
@@ -338,10 +337,15 @@ class Engine:
 
         The engine cannot be used for training afterwards.
         """
-        final = self.gather_weights() | self.gather_ema_weights()
+        # Each gathered tensor is dropped as early as possible, so that RAM holds the model once.
+        final = self.gather_weights()
+        if self.average is not None:
+            final = {name: final[name] for name in final if name not in self.parameters}
+            final |= self.gather_ema_weights()
         self._unwrap()
-        if self.main:
-            load_weights(self.task.model, final)
+        for name, weight in iter_named_weights(self.task.model):
+            if name in final:  # only on rank 0
+                weight.detach().copy_(final.pop(name))
         self.task.model.eval().cpu()
 
     def _unwrap(self) -> None:

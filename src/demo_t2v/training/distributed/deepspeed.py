@@ -221,4 +221,5 @@ class DeepSpeedEngine(Engine):
 
     def _unwrap(self) -> None:
         self.module.destroy()
+        self.frozen.clear()
         materialize_parameters(self.task.model)

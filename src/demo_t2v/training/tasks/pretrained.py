@@ -18,9 +18,11 @@ from demo_t2v.data.clips.decoded import read_index
 from demo_t2v.loaders.model_folder import (
     get_component_folder,
     get_init_arguments,
+    list_component_weight_files,
     load_component,
 )
 from demo_t2v.model_zoo.model import read_negative_prompt
+from demo_t2v.model_zoo.readers import read_tensors
 from demo_t2v.models.unet import DemoUNet
 from demo_t2v.pipeline import DemoPipeline
 from demo_t2v.synthetic.dataset import get_dataset
@@ -92,7 +94,9 @@ def make_denoiser(config: DenoiserTrainConfig, latents: Sequence[int]) -> DemoUN
         fixed["cross_attention_dim"] = encoder.hidden_size
         new: DemoUNet = build_model(DemoUNet, {**fixed, **config.model})
         return new
-    base = load_component(DemoUNet, config.base / "unet", dtype=torch.float32)
+    # In their stored dtype, the base weights stay memory-mapped while they are copied.
+    folder = config.base / "unet"
+    base = load_component(DemoUNet, folder, dtype=_find_lossless_dtype(folder))
     sizes = get_init_arguments(base) | {"sample_size": side, "sample_frames": frames}
     unet: DemoUNet = build_model(DemoUNet, {**sizes, **config.model})
     try:
@@ -102,6 +106,13 @@ def make_denoiser(config: DenoiserTrainConfig, latents: Sequence[int]) -> DemoUN
         raise ConfigError(
             f"The `model` config does not match the weights of {config.base}: {first_mismatch}"
         ) from None
+
+
+def _find_lossless_dtype(folder: Path) -> torch.dtype:
+    """Return the 16-bit dtype in which all weights of a component are stored, or else float32."""
+    files = [file for file in list_component_weight_files(folder) if file.suffix == ".safetensors"]
+    stored = {tensor.dtype for file in files for tensor in read_tensors(file).values()}
+    return stored.pop() if stored in ({torch.float16}, {torch.bfloat16}) else torch.float32
 
 
 def get_unconditional_prompt(config: DenoiserTrainConfig) -> str:
