@@ -252,10 +252,49 @@ def test_unusable_samples_are_skipped_and_reported(tmp_path: Path) -> None:
         add(tar, "last.mp4", good)
     stream = ShardedClips(tmp_path, **SMALL)
     assert [c.caption for c in stream] == ["c", "c"]
-    assert (stream.bad.tried, stream.bad.num_failed) == (6, 4)
-    assert set(stream.bad.reasons) == {"damaged", "empty", "mute", "lonely"}
+    assert (stream.bad.tried, stream.bad.num_failed) == (5, 3)
+    assert set(stream.bad.reasons) == {"damaged", "empty", "mute"}
     assert stream.bad.reasons["mute"] == "The sample has no `caption` in its JSON."
-    assert stream.bad.reasons["lonely"] == "The sample has no .mp4 file."
+    assert stream.bad.reasons["empty"] == "The sample's .mp4 file is empty."
+
+
+def write_downloads(shard: Path, videos: list[bytes | None], extension: str = "mp4") -> None:
+    """Write a shard as video2dataset does, with None for each dead link."""
+    with tarfile.open(shard, "w") as tar:
+        for number, video in enumerate(videos):
+            add(tar, f"{shard.stem}{number}.txt", b"a car falls")
+            if video is not None:
+                add(tar, f"{shard.stem}{number}.{extension}", video)
+
+
+def test_dead_links_in_shards_are_skipped_with_one_warning(world, tmp_path, caplog) -> None:
+    video = write_numbered(tmp_path / "a.mp4", 30).read_bytes()
+    write_downloads(tmp_path / "a.tar", [None] * 110)
+    write_downloads(tmp_path / "b.tar", [None, video, None, video, None])
+    stream = ShardedClips(tmp_path, **SMALL, max_bad_share=0)
+    assert "b0: The sample has no .mp4 file." in next(iter(stream)).skipped
+    assert [clip.key for clip in chain(stream, stream)] == ["b3", "b1", "b3"]
+    assert caplog.text.count("without an .mp4 file") == 1
+    config = configure(world, tmp_path, {"type": "shards", "folder": str(tmp_path)}, *LATENTS)
+    assert len(cache_clip_features(config)) == 2
+    assert caplog.text.count("without an .mp4 file") == 2
+
+
+@pytest.mark.parametrize("video", [None, b"video"])
+def test_shards_without_any_mp4_file_are_refused(world, tmp_path, video) -> None:
+    write_downloads(tmp_path / "a.tar", [video] * 2, "webm")
+    for shards in (tmp_path, tmp_path / "a.tar"):
+        with pytest.raises(ClipError, match=r"no sample has an \.mp4 file"):
+            list(ShardedClips(shards, **SMALL))
+    config = configure(world, tmp_path, {"type": "shards", "folder": str(tmp_path)}, *LATENTS)
+    with pytest.raises(ClipError, match=r"no sample has an \.mp4 file"):
+        cache_clip_features(config)
+
+
+def test_dead_links_do_not_hide_corrupt_videos(tmp_path: Path) -> None:
+    write_downloads(tmp_path / "a.tar", [None, b""] * 100)
+    with pytest.raises(ClipError, match="100 of 100 videos could not be used"):
+        list(ShardedClips(tmp_path, **SMALL, max_bad_share=0.6))
 
 
 def test_third_party_shards_with_txt_captions_are_read(tmp_path: Path) -> None:

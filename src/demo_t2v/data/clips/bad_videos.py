@@ -51,6 +51,8 @@ class BadVideoTracker:
     _draws: int = 0
     _known: set[str] = field(default_factory=set)
     total: int | None = None
+    has_missing: bool = False
+    """True once a shard has had a sample without a video, which does not count as unusable."""
 
     def __post_init__(self) -> None:
         if not 0 <= self.max_share <= 1:

@@ -14,6 +14,7 @@ from __future__ import annotations
 import glob
 import io
 import json
+import logging
 import math
 import tarfile
 import zlib
@@ -45,6 +46,7 @@ _PROMPT_FIELDS: Final = ("content_caption", "motion_caption")
 
 The field name `motion` is avoided because other tools use it for a motion score.
 """
+_log = logging.getLogger(__name__)
 
 
 def check_shard_options(folder: Path, megabytes: float = 1) -> None:
@@ -203,6 +205,9 @@ class ShardedClips:
         skipped: list[str] = []
         for sample, position, future in self._prefetch():
             self._position = position
+            if sample["mp4"] is None:  # video2dataset keeps the caption of a dead link
+                skipped.append(self._report_missing(sample["__key__"]))
+                continue
             self.bad.record_attempt(sample["__key__"])
             try:
                 frames = future.result()
@@ -231,6 +236,20 @@ class ShardedClips:
         """Resume from the state of a stream with the same shards, seed, rank and world size."""
         self.epoch, self._position = state["epoch"], state["place"]
 
+    def _report_missing(self, key: str) -> str:
+        """Describe a sample without a video. Raises ClipError if no shard has a video."""
+        if not self.bad.has_missing:
+            dataset = Path(self.bad.where)  # this stream may read only one of its shards
+            files = [dataset] if dataset.is_file() else list_shard_files(dataset)
+            if all(map(_lacks_videos, files)):
+                raise ClipError(
+                    f"{dataset} contains no usable clips, because no sample has an .mp4 file. "
+                    "Check that the videos were downloaded and stored as KEY.mp4."
+                )
+            _log.warning("%s: Skipping all samples without an .mp4 file, such as %s.", dataset, key)
+            self.bad.has_missing = True
+        return f"{key}: The sample has no .mp4 file."
+
     def _prefetch(self) -> Iterator[tuple[Mapping[str, Any], dict[str, Any], Future[Any]]]:
         """Decode samples in the background.
 
@@ -257,11 +276,20 @@ class ShardedClips:
             expected = "`caption` in its JSON" if sample["json"] else ".txt caption file"
             raise ClipError(f"The sample has no {expected}.")
         if not sample["mp4"]:
-            raise ClipError("The sample has no .mp4 file.")
+            raise ClipError("The sample's .mp4 file is empty.")
         rng = np.random.default_rng(
             [self._seed, epoch, zlib.crc32(_get_key(sample).encode("utf-8"))]
         )
         return sample_video(io.BytesIO(sample["mp4"]), self.sampling, rng)
+
+
+def _lacks_videos(shard: Path) -> bool:
+    """Return True if no sample has the field `mp4`, which is the name after the first dot."""
+    try:
+        with tarfile.open(shard) as tar:
+            return all(Path(entry.name).name.partition(".")[2].lower() != "mp4" for entry in tar)
+    except (tarfile.TarError, EOFError):  # reported when the shard is read
+        return False
 
 
 def _get_captions(sample: Mapping[str, Any]) -> tuple[str, ...]:
