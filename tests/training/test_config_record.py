@@ -6,13 +6,20 @@ from pathlib import Path
 
 import pytest
 
-from demo_t2v.config import load
+from demo_t2v.config import ConfigError, load
 from demo_t2v.training import config_changes
 from demo_t2v.training.config import AnyTrainConfig
-from demo_t2v.training.config_record import CONFIG_FILE, HISTORY_FILE, record_config
+from demo_t2v.training.config_record import (
+    CONFIG_FILE,
+    HISTORY_FILE,
+    prepare_recorded_config,
+    record_config,
+)
+from demo_t2v.training.data.sources import open_clip_source
 from demo_t2v.training.distributed.deepspeed_config import apply_deepspeed_config
+from demo_t2v.training.preflight import prepare_config
 from helpers import in_process
-from helpers.program import ROOT
+from helpers.program import ROOT, assert_one_line
 from helpers.stages import assert_same_weights
 
 CONFIG = {"task": "denoiser", "log_dir": "run", "base": "tiny", "num_steps": 8, "batch_size": 1}
@@ -157,6 +164,71 @@ def test_credentials_are_not_stored(start):
     assert b"s3cr3t" not in RECORD.read_bytes() + HISTORY.read_bytes()
     assert harmless.items() <= load(AnyTrainConfig, RECORD).train_dataset.args.items()
     assert not start(2, dataset.replace("s3cr3t", "renewed"))
+
+
+def load_record(*overrides):
+    config = load(AnyTrainConfig, RECORD, overrides)
+    prepare_recorded_config(config, RECORD, overrides)
+    return config
+
+
+@pytest.mark.parametrize(
+    ("args", "key"),
+    [
+        ("{trigger_token: frog}", "trigger_token"),
+        ("{storage: {key: 7}}", "storage.key"),
+        ("{urls: ['https://me:s3cr3t@example.org']}", "urls"),
+    ],
+)
+def test_redacted_argument_is_never_used_silently(start, caplog, args, key):
+    dataset = f"{{type: custom, class: 'builtins:dict', args: {args}}}"
+    override = f"train_dataset.args.{key}=VALUE"
+    start(0, f"train_dataset={dataset}")
+    assert_one_line(in_process.run(Path.cwd(), "train", "--config", RECORD), 2, override)
+    config = load_record(override)
+    open_clip_source(config, config.train_dataset)
+    assert not caplog.messages
+
+    RECORD.write_bytes(RECORD.read_bytes() + b"# edited, so the value may be intended")
+    config = load_record()
+    open_clip_source(config, config.train_dataset)
+    assert override in caplog.text
+
+    RECORD.unlink()
+    datasets = f"train_dataset=[{{type: sprites}}, {dataset}]"
+    start(0, datasets)
+    with pytest.raises(ConfigError, match=rf"train_dataset.1.args.{key}.*`train_dataset=\["):
+        load_record()
+    load_record(datasets)
+
+
+def test_default_loss_weights_in_a_record_do_not_count_as_set(start, caplog):
+    start(0, "model.motion=false", "regularization_weight=0.5")
+    prepare_config(load_record("text_motion_weight=0.1"))
+    assert "ignores `text_motion_weight` and `regularization_weight`, because" in caplog.text
+
+
+@pytest.mark.parametrize(
+    ("overrides", "expected"),
+    [
+        ("model.motion=false", ""),
+        ("model.motion=false text_motion_weight=0", ""),
+        ("video_motion_weight=1", ""),
+        ("model.motion=false video_motion_weight=0.1", "with `model.motion=true`."),
+        ("model.motion=false video_motion_weight=1 text_motion_weight=1", "` and `text_motion"),
+        ("model.motion=false lora.target=all regularization_weight=1", "base model that has one"),
+        ("stills=true video_motion_weight=0", ""),
+        ("stills=true video_motion_weight=0 text_motion_weight=1", "`stills=false`"),
+    ],
+)
+@pytest.mark.usefixtures("start")
+def test_ignored_loss_weights_get_one_warning(caplog, overrides, expected):
+    config = load(AnyTrainConfig, None, overrides.split(), CONFIG)
+    prepare_config(config, before_launch=True)
+    assert not caplog.messages
+    prepare_config(config)
+    assert len(caplog.messages) == bool(expected)
+    assert expected in caplog.text
 
 
 def test_records_of_all_shipped_configs_load_with_the_same_values(tmp_path, monkeypatch):

@@ -73,6 +73,15 @@ def test_branch_is_added_if_the_run_needs_it(override: str) -> None:
 
 
 @pytest.mark.slow
+def test_warning_names_the_override_that_restores_a_motion_loss(caplog) -> None:
+    prepare_config(configure())
+    prepare_config(configure("video_motion_weight=1", "model.motion=true"))
+    assert "ignores" not in caplog.text
+    prepare_config(configure("video_motion_weight=1"))
+    assert re.search(r"ignores `video_motion_weight`.* `model.motion=true`\.", caplog.text)
+
+
+@pytest.mark.slow
 def test_resumed_run_follows_its_checkpoint(tmp_path: Path) -> None:
     plain = resolve_models(configure())
     added = resolve_models(configure("model.motion=true"))

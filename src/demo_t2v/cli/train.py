@@ -147,7 +147,9 @@ def train(
         folder_override = {"train_dataset.folder": clips} if clips else None
         requested = load(AnyTrainConfig, config, overrides, folder_override)
         from demo_t2v.cli.training_display import show_training
+        from demo_t2v.training.config_record import prepare_recorded_config
 
+        prepare_recorded_config(requested, config, overrides)
         show_training(requested, resume, clips, config, report if as_json else None)
 
 

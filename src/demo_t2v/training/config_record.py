@@ -4,8 +4,7 @@ from __future__ import annotations
 
 import hashlib
 import logging
-import re
-from collections.abc import Collection
+from collections.abc import Collection, Sequence
 from itertools import count
 from pathlib import Path
 from typing import Any, Final
@@ -14,10 +13,13 @@ import yaml
 from pydantic import TypeAdapter, ValidationError
 from pydantic_core import PydanticSerializationError
 
+from demo_t2v.config import ConfigError
+from demo_t2v.config.schema import normalize_key
 from demo_t2v.core.atomic_io import atomic_write
 from demo_t2v.core.errors import UserError
 from demo_t2v.training.checkpointing import Resume
 from demo_t2v.training.config import TrainConfig
+from demo_t2v.training.config.redaction import describe_redacted_datasets, redact
 from demo_t2v.training.config_changes import (
     SCHEDULER_KEY,
     RunSettings,
@@ -31,18 +33,6 @@ HISTORY_FILE: Final = "config_history.json"
 _HISTORY: Final = TypeAdapter(list[RunSettings])
 _IMPLICIT_KEYS: Final = {"num_workers", "world", "autoencoder", "clip"}
 """Keys whose defaults depend on the machine or on other keys, so setting them has an effect."""
-_REDACTED: Final = "REDACTED"
-_SECRET_KEY: Final = re.compile(
-    r"secret|passw|passphrase|credential|cookie|authorization|connection.?string|token$|^key$"
-    r"|(^|[_-])(auth|pass|pwd|sas)$|(api|access|account|auth|private|hf|wandb).?key",
-    re.IGNORECASE,
-)
-_SECRET_TEXT: Final = (
-    re.compile(r"(\w\w://?)[^/\s]+(?=@)"),
-    re.compile(r"(?i)([?&;][\w-]*(?:token|key|sig|signature|secret|password|credential)=)[^&;\s]+"),
-    re.compile(r"(\bBearer |\bhf_(?=[A-Za-z0-9]{30}))[\w.~+/=-]+"),
-)
-"""Credentials in URLs and headers. The first group is the text before the credential."""
 _log = logging.getLogger(__name__)
 
 
@@ -86,6 +76,22 @@ def record_config(
         _log.warning("Training continues without recording its config: %s", error)
 
 
+def prepare_recorded_config(config: TrainConfig, file: Path, overrides: Sequence[str]) -> None:
+    """If `config` was loaded from an unedited record, mark its default loss weights as unset.
+
+    Raises ConfigError if the overrides do not replace all redacted dataset arguments.
+    """
+    if not (file.is_file() and _is_unedited(file)):  # a pipe cannot be read twice
+        return
+    if problem := describe_redacted_datasets(config):
+        raise ConfigError(f"{file}: {problem}")
+    overridden = {normalize_key(item.partition("=")[0].strip()) for item in overrides}
+    for key, field in type(config).model_fields.items():
+        is_default = getattr(config, key) == field.default
+        if key.endswith("_weight") and is_default and key not in overridden:
+            config.model_fields_set.discard(key)
+
+
 def _list_implicit_keys(settings: RunSettings) -> set[str]:
     """Return the keys whose defaults are not recorded, such as those that DeepSpeed replaces."""
     if f"{SCHEDULER_KEY}.type" in settings.values:
@@ -107,24 +113,7 @@ def _dump_config(config: TrainConfig, requested: TrainConfig) -> dict[str, Any]:
     """Return all values without credentials, and with model names instead of cache folders."""
     values = config.model_dump(mode="json", by_alias=True)
     values |= requested.model_dump(mode="json", include=set(MODEL_KEYS))
-    return {key: _redact(value) for key, value in values.items()}
-
-
-def _redact(value: Any, is_secret: bool = False) -> Any:
-    """Replace credentials, which the arguments of a custom dataset may contain."""
-    if isinstance(value, dict):
-        return {
-            key: _redact(inner, is_secret or bool(_SECRET_KEY.search(key)))
-            for key, inner in value.items()
-        }
-    if isinstance(value, list):
-        return [_redact(inner, is_secret) for inner in value]
-    if is_secret and value and value is not True:
-        return _REDACTED
-    if isinstance(value, str):
-        for pattern in _SECRET_TEXT:
-            value = pattern.sub(rf"\1{_REDACTED}", value)
-    return value
+    return {key: redact(value) for key, value in values.items()}
 
 
 def _write_config(folder: Path, values: dict[str, Any]) -> None:

@@ -9,6 +9,9 @@ from demo_t2v.core.checkpoint_layout import (
     CHECKPOINTS_FOLDER,
 )
 from demo_t2v.core.launch import get_world_size
+from demo_t2v.core.messages import warn_once
+from demo_t2v.loaders.model_folder import format_base_option
+from demo_t2v.model_zoo.readers import is_official_checkpoint
 from demo_t2v.model_zoo.training_runs import is_training_output, read_sources
 from demo_t2v.training.checkpointing import CheckpointManager, Resume, check_resumable, read_state
 from demo_t2v.training.config import (
@@ -27,7 +30,7 @@ from demo_t2v.training.distributed.deepspeed_config import (
     check_deepspeed_config,
 )
 from demo_t2v.training.distributed.engines import check_engine_options
-from demo_t2v.training.networks import check_config
+from demo_t2v.training.networks import check_config, has_motion_branch
 from demo_t2v.training.provenance import (
     fingerprint_sources,
     keep_former_default_model,
@@ -83,7 +86,32 @@ def prepare_config(
     else:
         config = keep_former_default_model(config, recorded)
         check_resumable(checkpoint, config, fingerprint_sources(config, requested))
+    if isinstance(config, DenoiserTrainConfig) and not before_launch:
+        assert isinstance(requested, DenoiserTrainConfig)
+        _warn_about_ignored_losses(config, requested)
     return config
+
+
+def _warn_about_ignored_losses(config: DenoiserTrainConfig, requested: DenoiserTrainConfig) -> None:
+    """Warn if the user has set nonzero weights for losses that the run does not compute."""
+    keys = ("video_motion_weight", "text_motion_weight", "regularization_weight")
+    names = [
+        f"`{key}`" for key in keys if key in requested.model_fields_set and getattr(config, key)
+    ]
+    if not names or config.distillation is not None:  # distillation has its own warning
+        return
+    ignored = f"The run in {config.log_dir} ignores {' and '.join(names)}"
+    if not has_motion_branch(config):
+        fix = "`model.motion=true`"
+        base = requested.base
+        if config.lora and base and not is_official_checkpoint(format_base_option(base)):
+            fix += " and a base model that has one"
+        warn_once(
+            f"{ignored}, because its model has no motion branch. To train with a motion branch, "
+            f"start a new run with {fix}."
+        )
+    elif config.stills:
+        warn_once(f"{ignored}, because it trains on single frames. Use `stills=false` for videos.")
 
 
 def _check_base_outside_log_dir(config: TrainConfig) -> None:

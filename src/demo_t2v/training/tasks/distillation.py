@@ -222,7 +222,7 @@ class DistillationTask(DenoiserTask):
 
 
 def _warn_about_unused_losses(config: DenoiserTrainConfig) -> None:
-    """Warn about each loss that the config turns on or changes, but distillation lacks."""
-    for key, value in config.model_dump(exclude_defaults=True).items():
+    """Warn about each loss that the config turns on, but distillation lacks."""
+    for key, value in config.model_dump(exclude_unset=True).items():
         if key.endswith("_weight") and value and key not in _LOSS_WEIGHTS:
             warn_once(f"Distillation ignores `{key}`, because it does not compute this loss.")
