@@ -24,7 +24,7 @@ from demo_t2v.cli.recipe import train_recipe
 from demo_t2v.cli.terminal import handle_cli_errors
 from demo_t2v.core.cpus import count_cpus
 from demo_t2v.core.devices import use_device
-from demo_t2v.core.signals import stop_on_signals
+from demo_t2v.core.signals import stop_unless_hosted
 from demo_t2v.training.recipe.budget import read_plans
 from demo_t2v.training.recipe.config import Recipe
 
@@ -98,7 +98,7 @@ def main() -> None:
     default_processes = 1 << (devices.bit_length() - 1)  # a power of two divides the batches evenly
     is_single = args.minutes or sys.platform != "linux"  # several processes need Linux
     processes = args.processes or (1 if is_single else default_processes)
-    with handle_cli_errors(), stop_on_signals(), use_device(args.device):
+    with handle_cli_errors(), stop_unless_hosted(Path(__file__).stem), use_device(args.device):
         file = CONFIGS / args.world / "recipe.yaml"
         recipe = Recipe.read(file, args.overrides, args.out, processes)
         train_recipe(recipe, args.minutes, processes)

@@ -4,7 +4,7 @@ import os
 import signal
 import subprocess
 import sys
-from unittest.mock import Mock
+from unittest.mock import MagicMock, Mock
 
 import pytest
 
@@ -103,6 +103,65 @@ def test_forced_exit_shows_the_cursor_again():
         terminal.write(b"\n")
         assert done.returncode == 143
         assert b"\x1b[?25h" in screen.readline()
+
+
+@pytest.mark.parametrize(
+    ("command", "ranks", "is_standalone"),
+    [
+        ("python -u -m demo_t2v train a=1", 1, True),
+        ("python -mdemo_t2v train a=1", 1, True),
+        ("python bin/demo-t2v train a=1", 1, True),
+        ("python Scripts/demo-t2v.exe train a=1", 1, True),
+        ("python wrapper.py train a=1", 2, True),
+        ("python wrapper.py train a=1", 1, False),
+        ("python host.py demo-t2v other args", 1, False),
+        ("python -m ipykernel_launcher -f kernel.json", 1, False),
+        ("python", 1, False),
+        ("", 1, False),
+    ],
+)
+def test_only_a_standalone_command_gets_the_watchdog(monkeypatch, command, ranks, is_standalone):
+    monkeypatch.setattr(sys, "orig_argv", command.split())
+    monkeypatch.setattr(sys, "argv", ["demo-t2v", "train", "a=1"])
+    monkeypatch.setattr(signals, "get_world_size", lambda: ranks)
+    monkeypatch.setattr(signals, "stop_on_signals", MagicMock())
+    with signals.stop_unless_hosted("demo_t2v"):
+        assert signals.stop_on_signals.called == is_standalone
+
+
+@needs_signals
+@pytest.mark.slow
+def test_host_program_keeps_its_handlers_and_can_train_in_a_thread(tmp_path):
+    load(tmp_path, AUTOENCODER, "run")
+    program = """if True:
+        import signal, sys, threading
+        from concurrent.futures import ThreadPoolExecutor
+        from demo_t2v.cli import main
+        from demo_t2v.training.distributed.base import Engine
+
+        def train():
+            try:
+                main()
+            except SystemExit as end:
+                return end.code
+
+        def get_state():
+            handlers = [signal.getsignal(signum) for signum in signal.Signals]
+            return handlers, sys.unraisablehook, signal.set_wakeup_fd(-1)
+
+        sys.argv = "demo-t2v train --config run.yaml num_steps=6".split()
+        before = get_state()
+        for signum in (signal.SIGINT, signal.SIGTERM):
+            Engine.update_ema = lambda _: signal.raise_signal(signum)
+            assert train() == 128 + signum
+            assert get_state() == before
+            assert not any("_enforce_stop" in thread.name for thread in threading.enumerate())
+        Engine.update_ema = lambda _: None
+        assert ThreadPoolExecutor().submit(train).result() == 0
+    """
+    done = run(tmp_path, "-c", program, command=(PYTHON,))
+    assert done.returncode == 0, done.stderr
+    assert done.stderr.count("to resume from that step") == 2
 
 
 def test_ctrl_c_is_forwarded_before_the_slow_process_scan(monkeypatch):

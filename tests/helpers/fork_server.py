@@ -164,6 +164,7 @@ def _run_program(connection: socket.socket, server: Path) -> NoReturn:
 def run_python(args: list[str]) -> None:
     """Emulate the `python` command line: `-m MODULE`, `-c CODE`, `-` or a script."""
     sys.path[1:1] = filter(None, os.environ.get("PYTHONPATH", "").split(os.pathsep))
+    sys.orig_argv = [sys.executable, *args]
     match args[1:] if args[0] == "-u" else args:
         case ["-m", module, *rest]:
             sys.argv, sys.path[0] = [module, *rest], str(Path.cwd())

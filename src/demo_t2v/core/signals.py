@@ -14,11 +14,13 @@ import threading
 import time
 from collections.abc import Iterable, Iterator
 from contextlib import contextmanager, suppress
+from pathlib import Path
 from types import FrameType
 from typing import Any, Final
 
 import psutil
 
+from demo_t2v.core.launch import get_world_size
 from demo_t2v.core.operating_system import (
     SHUTDOWN_SIGNALS,
     call_after_fork,
@@ -104,6 +106,30 @@ def stop_on_signals(timeout: float = 10.0) -> Iterator[None]:
         else:
             signal.set_wakeup_fd(previous_wakeup)
             writer.close()
+
+
+@contextmanager
+def stop_unless_hosted(program: str, timeout: float = 10.0) -> Iterator[None]:
+    """Apply `stop_on_signals` if the process exists only to run the script or module `program`.
+
+    A host program, such as a Jupyter kernel, is never ended by force and gets its handlers back.
+    """
+    started, *args = sys.orig_argv[-len(sys.argv) :] or [""]  # a host replaces only `sys.argv`
+    has_process_args = args == sys.argv[1:]
+    name = Path(started.removeprefix("-m")).stem.replace("-", "_")
+    if threading.current_thread() is not threading.main_thread():
+        yield
+    elif (has_process_args and name == program) or get_world_size() > 1:  # see `exit_process`
+        with stop_on_signals(timeout):
+            yield
+    else:
+        handler = signal.getsignal(signal.SIGTERM)  # None if it was installed from C
+        try:
+            yield
+        finally:
+            # `watch_signals` keeps ignoring a repeated SIGTERM, which only a wrapper script needs.
+            if handler is not None and not has_process_args:
+                signal.signal(signal.SIGTERM, handler)
 
 
 def _reset_forked_process() -> None:
