@@ -5,5 +5,13 @@
 # Arguments after `--` go to `demo-t2v generate`. If they are all KEY=VALUE pairs, they override the
 # config below:
 #   bash scripts/inference_deepspeed.sh -- batch_size=1
-source "$(dirname "$0")/deepspeed.sh"
+
+# sbatch runs a copy of this file from its spool folder.
+for _scripts in "$(dirname "$0")" scripts "${SLURM_SUBMIT_DIR:-.}/scripts"; do
+    [ -f "$_scripts/deepspeed.sh" ] && break
+done
+if ! source "$_scripts/deepspeed.sh" 2> /dev/null; then
+    echo "demo-t2v: Cannot find scripts/deepspeed.sh. Run bash or sbatch in the project root." >&2
+    exit 2
+fi
 deepspeed generate configs/t2v_inference_deepspeed.yaml "$@"

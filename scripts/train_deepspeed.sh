@@ -5,5 +5,13 @@
 # Arguments after `--` go to `demo-t2v train`. If they are only KEY=VALUE overrides and
 # --resume, they apply to the config below:
 #   bash scripts/train_deepspeed.sh -- num_steps=400 --resume none
-source "$(dirname "$0")/deepspeed.sh"
+
+# sbatch runs a copy of this file from its spool folder.
+for _scripts in "$(dirname "$0")" scripts "${SLURM_SUBMIT_DIR:-.}/scripts"; do
+    [ -f "$_scripts/deepspeed.sh" ] && break
+done
+if ! source "$_scripts/deepspeed.sh" 2> /dev/null; then
+    echo "demo-t2v: Cannot find scripts/deepspeed.sh. Run bash or sbatch in the project root." >&2
+    exit 2
+fi
 deepspeed train configs/t2v_train_deepspeed.yaml "$@"

@@ -3,7 +3,6 @@
 import json
 import os
 import signal
-import sys
 import time
 from itertools import product
 
@@ -15,7 +14,8 @@ from demo_t2v.core.signals import DUPLICATE_SECONDS
 from demo_t2v.training.checkpointing import validate_checkpoint
 from helpers.datasets import configure
 from helpers.forked_jobs import start_job
-from helpers.program import ENVIRONMENT, ROOT, free_port
+from helpers.pdsh import install_pdsh
+from helpers.program import ROOT, free_port
 from helpers.systems import needs_deepspeed, needs_launcher
 from helpers.tiny_training import zero
 
@@ -61,26 +61,6 @@ class Clips:
     def clip(self, index, seed):
         hang("data")
         return CaptionedClip(np.full((4, 32, 32, 3), index % 256, np.uint8), "a frog", str(index))
-"""
-PDSH = """
-import signal, subprocess, sys, threading
-hosts, *words = sys.argv[sys.argv.index("-w") + 1 :]
-codes = []
-
-def run(rank):
-    '''Like SSH, start a session that no signal reaches, and relay its output.'''
-    node = subprocess.Popen(
-        ["bash", "-c", " ".join(words).replace("%n", str(rank))],
-        stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True, start_new_session=True,
-        preexec_fn=lambda: signal.pthread_sigmask(signal.SIG_SETMASK, ()),
-    )
-    sys.stderr.writelines(node.stdout)
-    codes.append(node.wait())
-
-threads = [threading.Thread(target=run, args=[n]) for n in range(len(hosts.split(",")))]
-[thread.start() for thread in threads]
-[thread.join() for thread in threads]
-sys.exit(max(codes))
 """
 
 
@@ -264,10 +244,7 @@ def test_signal_to_one_node_stops_both_without_ssh(folder):
     "name", ["SIGINT", *(pytest.param(name, marks=extended) for name in ("SIGUSR1", "SIGKILL"))]
 )
 def test_nodes_of_a_hostfile_save_and_stop(folder, name):
-    for program, text in {"pdsh": PDSH, "ssh": ""}.items():
-        (folder / program).write_text(f"#!{sys.executable}\n{text}")
-        (folder / program).chmod(0o755)
-    with start_job(folder, *SCRIPT, *NODES, PATH=f"{folder}:{ENVIRONMENT['PATH']}") as job:
+    with start_job(folder, *SCRIPT, *NODES, PATH=install_pdsh(folder)) as job:
         wait_for_steps(job, folder)
         job.send(signal.Signals[name], "group")
         if name == "SIGKILL":

@@ -32,7 +32,7 @@ from demo_t2v.cli.terminal import (
 )
 from demo_t2v.config.inference import get_flag, get_inference_options
 from demo_t2v.core.errors import UserError
-from demo_t2v.core.launch import exit_process, is_distributed_launch
+from demo_t2v.core.launch import exit_process, is_distributed_launch, warn_about_independent_tasks
 from demo_t2v.core.messages import quote_value
 from demo_t2v.core.shell import expand_arguments
 from demo_t2v.core.signals import StopSignal, stop_on_signals
@@ -109,6 +109,7 @@ class RootCommandGroup(TyperGroup):
         """Run the selected subcommand."""
         with handle_cli_errors(), limit_repeated_warnings():  # before Typer's own error handling
             _check_working_directory()
+            warn_about_independent_tasks()
             return super().invoke(ctx)
 
     def parse_args(self, ctx: Any, args: list[str]) -> list[str]:

@@ -12,9 +12,11 @@ from __future__ import annotations
 
 import json
 import os
+import shlex
 import signal
 import subprocess
 import sys
+import sysconfig
 import time
 import uuid
 from collections.abc import Callable, Mapping, Sequence
@@ -36,6 +38,12 @@ _NODE_MODULE: Final = "deepspeed.launcher.launch"
 _SEPARATOR: Final = "\0"
 """Separates the result of `_print_command` from DeepSpeed's log."""
 _RETRY_SECONDS: Final = 5.0
+_CACHE_VARIABLES: Final = (
+    *("XDG_CACHE_HOME", "TORCH_HOME", "TORCH_EXTENSIONS_DIR", "TORCHINDUCTOR_CACHE_DIR"),
+    *("TRITON_CACHE_DIR", "HF_HOME", "HF_HUB_CACHE", "HUGGINGFACE_HUB_CACHE"),
+    *("HF_DATASETS_CACHE", "HF_MODULES_CACHE", "HF_HUB_OFFLINE"),
+)
+"""Passed to the nodes on a command line that other users can see, so never list a token here."""
 
 
 class _Intercepted(BaseException):
@@ -51,7 +59,7 @@ def run_deepspeed(args: Sequence[str]) -> int:
     if "--save_pid" in command:  # DeepSpeed names the file after the process that the user started
         command[command.index("--save_pid") + 1] = str(os.getpid())
     if command[0] == "pdsh":
-        return _run_with_pdsh(command, environment)
+        return _run_with_pdsh(_add_exports(command), environment)
     if _NODE_MODULE in command:
         with patch.dict(os.environ, environment, clear=True):
             return _run_node(command[command.index(_NODE_MODULE) + 1 :])
@@ -143,6 +151,16 @@ def _override(
 ) -> AbstractContextManager[Any]:
     """Replace functions of `library` only for the code in `module`."""
     return patch.object(module, library.__name__, SimpleNamespace(**vars(library) | functions))
+
+
+def _add_exports(command: Sequence[str]) -> list[str]:
+    """Make a pdsh command set PATH and the cache locations, which SSH does not pass on."""
+    values = {name: shlex.quote(os.environ[name]) for name in _CACHE_VARIABLES if os.getenv(name)}
+    values["PATH"] = shlex.quote(sysconfig.get_path("scripts")) + ':"$PATH"'  # ZeRO needs ninja
+    exports = " ".join(f"export {name}={value};" for name, value in values.items())
+    # These exports come first, so that `--venv_script` and `.deepspeed_env` override them.
+    index = next(n for n, word in enumerate(command) if word.startswith(("source ", "export ")))
+    return [*command[:index], exports.replace("%", "%%"), *command[index:]]  # pdsh expands %h
 
 
 def _run_with_pdsh(command: Sequence[str], environment: Mapping[str, str]) -> int:

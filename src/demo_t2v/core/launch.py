@@ -36,6 +36,18 @@ def is_distributed_launch() -> bool:
     return "RANK" in os.environ
 
 
+def warn_about_independent_tasks() -> None:
+    """Warn if srun started several copies of this command without a distributed launcher."""
+    tasks = os.environ.get("SLURM_STEP_NUM_TASKS", "1")
+    # Only the second task warns, because batch and interactive shells also count as task 0.
+    if tasks != "1" and os.environ.get("SLURM_PROCID") == "1" and not is_distributed_launch():
+        logging.getLogger(__name__).warning(
+            "srun started %s independent tasks, which may each repeat the same work. To share "
+            "the work, run torchrun once per node (see Slurm in docs/training.md).",
+            tasks,
+        )
+
+
 def get_world_size() -> int:
     """Return the number of processes, or 1 if no launcher is in use.
 
