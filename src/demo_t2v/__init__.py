@@ -9,7 +9,9 @@ _finder.install()  # modules imported before this call would not get their alias
 from demo_t2v.core import lazy_imports as _lazy_imports  # noqa: E402
 from demo_t2v.core import torch_builds as _torch_builds  # noqa: E402
 
-_torch_builds.disable_broken_torchvision()  # must precede any import of transformers
+# These calls must precede the import of any transformers model.
+_torch_builds.disable_broken_torchvision()
+_torch_builds.disable_broken_torchaudio()
 
 __version__ = "0.11.0"
 

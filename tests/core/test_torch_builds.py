@@ -15,7 +15,11 @@ import torch
 from demo_t2v.core.devices import resolve_device
 from demo_t2v.core.errors import UserError
 from demo_t2v.core.messages import warn_once
-from demo_t2v.core.torch_builds import diagnose_unsupported_gpu, find_torchvision_mismatch
+from demo_t2v.core.torch_builds import (
+    diagnose_unsupported_gpu,
+    disable_broken_torchaudio,
+    find_torchvision_mismatch,
+)
 
 INDEX = "--index-url https://download.pytorch.org/whl"
 CU126 = f"install torch==2.13.0+cu126 torchvision==0.28.0+cu126 {INDEX}/cu126`"
@@ -41,6 +45,11 @@ def write_package(folder: Path, name: str, version: str, code: str = "") -> None
         ("2.14.1", "0.28.0", "--no-deps torchvision==0.29.1`."),
         ("2.13.0+cu130", "0.28.0+cu130", None),
         ("2.13.0", "0.28.0", None),
+        ("2.16.0+cu132", "0.29.2+cu132", None),
+        ("2.16.0+cu132", "0.29.1+cu130", None),
+        ("2.16.0+cu132", "0.26.0+cu130", f"--no-deps torchvision==0.29.2 {INDEX}/cu132`."),
+        ("2.16.0+cpu", "0.29.2+cu132", f"--no-deps torchvision==0.29.2 {INDEX}/cpu`."),
+        ("2.13.0", "0.29.2", "--no-deps torchvision==0.28.0`."),
     ],
 )
 def test_torchvision_mismatch_names_the_matching_build(
@@ -79,6 +88,36 @@ def test_mismatched_torchvision_is_disabled_only_if_it_fails_to_import(
     )
     assert done.stdout == f"{is_broken}\n"
     assert done.stderr.startswith("torchvision 0.1.0+cu130 was not built for torch") == is_broken
+
+
+@pytest.mark.parametrize(
+    ("torch_version", "audio_version", "is_broken", "expected"),
+    [
+        ("2.13.0+cu128", "2.10.0+cu128", True, "hidden"),
+        ("2.16.0+cu132", "2.11.0+cu130", True, "hidden"),
+        ("2.13.0+cpu", "2.11.1+cu132", True, "hidden"),
+        ("2.13.0+cu130", "2.11.0+cpu", False, "imported"),
+        ("2.11.0+cu128", "2.11.0+cu128", False, "untouched"),
+        ("2.13.0+cu130", "2.11.1+cu132", False, "untouched"),
+    ],
+)
+def test_mismatched_torchaudio_is_disabled_only_if_it_fails_to_import(
+    tmp_path, monkeypatch, caplog, request, torch_version, audio_version, is_broken, expected
+):
+    from transformers.utils import is_torchaudio_available
+
+    write_package(tmp_path, "torch", torch_version)
+    write_package(tmp_path, "torchaudio", audio_version, "raise OSError" if is_broken else "")
+    monkeypatch.syspath_prepend(tmp_path)
+    monkeypatch.setitem(sys.modules, "torchaudio", None)  # restores the entry after the test
+    monkeypatch.delitem(sys.modules, "torchaudio")
+    request.addfinalizer(is_torchaudio_available.cache_clear)
+    is_torchaudio_available.cache_clear()
+    assert is_torchaudio_available()  # as in a program that imports transformers first
+    disable_broken_torchaudio()
+    assert ("torchaudio" not in sys.modules) == (expected == "untouched")
+    assert is_torchaudio_available() == (expected != "hidden")
+    assert ("pip uninstall -y torchaudio" in caplog.text) == is_broken
 
 
 class FakeDriver:

@@ -34,6 +34,7 @@ from demo_t2v.conditioning.pipeline_inputs import (
 from demo_t2v.conditioning.timeline import MotionPrompt, Timeline
 from demo_t2v.config.inference import ResolvedConfig
 from demo_t2v.core.atomic_io import make_readable
+from demo_t2v.core.unused_packages import ignore_outdated_quantizers
 from demo_t2v.diffusion.guidance import (
     NEGATIVES,
     PROMPTS,
@@ -44,6 +45,8 @@ from demo_t2v.diffusion.guidance import (
 from demo_t2v.diffusion.schedulers import get_flow_shift_key
 from demo_t2v.loaders.pipeline_folder import DownloadMixin
 from demo_t2v.models.text import warn_truncated
+
+ignore_outdated_quantizers()  # for the LoRA methods that the pipelines inherit from diffusers
 
 WeightedTexts = tuple[list[str], Tensor]
 """A list of T texts and their weights, of shape (N, T). N is 1 if the weights are the same for all

@@ -1,4 +1,4 @@
-"""Diagnose a PyTorch build that does not match torchvision, the NVIDIA driver or the GPU."""
+"""Diagnose a PyTorch build that does not match torchvision, torchaudio, the driver or the GPU."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from demo_t2v.core.shell import join_command
 
 _INDEX: Final = "https://download.pytorch.org/whl"
 _TORCHVISION_MINOR_OFFSET: Final = 15
-"""torch 2.N is released together with torchvision 0.(N + 15)."""
+"""Up to 2.14, torch 2.N was released together with torchvision 0.(N + 15)."""
 _MIN_DRIVER: Final = {12: 525, 13: 580}
 """The oldest Linux driver version that supports each major version of CUDA."""
 _TURING: Final = 75
@@ -24,7 +24,7 @@ _TURING: Final = 75
 
 
 class _Version(NamedTuple):
-    """The version of torch or torchvision, such as `2.13.0+cu130`."""
+    """The version of torch, torchvision or torchaudio, such as `2.13.0+cu130`."""
 
     major: int
     minor: int
@@ -36,11 +36,18 @@ class _Version(NamedTuple):
     def release(self) -> str:
         return f"{self.major}.{self.minor}.{self.patch}"
 
+    @property
+    def platform(self) -> str:
+        """The build label without CUDA's minor version, such as `cpu` or `cu13`."""
+        return self.build[:-1] if self.build.startswith("cu") else self.build
+
     def __str__(self) -> str:
         return f"{self.release}+{self.build}" if self.build else self.release
 
     def get_matching_torchvision(self) -> _Version:
-        """Return the torchvision version that was built against this torch version."""
+        """Return the torchvision version that works with this torch version."""
+        if self >= (2, 15):
+            return self._replace(major=0, minor=29, patch=2)  # supports torch 2.14 and newer
         return self._replace(major=0, minor=self.minor + _TORCHVISION_MINOR_OFFSET)
 
 
@@ -58,7 +65,7 @@ def _read_version(package: str) -> _Version | None:
     return _Version(int(match[1]), int(match[2]), int(match[3]), match[4]) if match else None
 
 
-def _format_pip_command(*args: str) -> str:
+def format_pip_command(*args: str) -> str:
     """Format a pip command that works even if the current environment is not activated."""
     return f"`{join_command([sys.executable, '-m', 'pip', *args])}`"
 
@@ -67,11 +74,15 @@ def find_torchvision_mismatch() -> str | None:
     """Return an error message if torchvision was built for a different torch, else None."""
     installed = _read_version("torchvision")
     torch = _read_version("torch") if installed else None
-    if torch is None or installed == (expected := torch.get_matching_torchvision()):
+    if installed is None or torch is None:
+        return None
+    expected = torch.get_matching_torchvision()
+    has_stable_abi = installed >= (0, 29) and torch >= (2, 14)
+    if installed == expected or (has_stable_abi and installed.platform == torch.platform):
         return None
     index = ("--index-url", f"{_INDEX}/{torch.build}") if torch.build else ()
     requirement = f"torchvision=={expected.release}"
-    command = _format_pip_command("install", "--force-reinstall", "--no-deps", requirement, *index)
+    command = format_pip_command("install", "--force-reinstall", "--no-deps", requirement, *index)
     return (
         f"torchvision {installed} was not built for torch {torch}. Install the matching build "
         f"with {command}."
@@ -84,15 +95,51 @@ def disable_broken_torchvision() -> None:
     transformers imports torchvision whenever it is installed, so the mismatch would otherwise break
     every model with a seemingly unrelated error. torch is imported only if the versions differ.
     """
-    if "torchvision" in sys.modules or not (mismatch := find_torchvision_mismatch()):
-        return
-    try:
-        importlib.import_module("torchvision")
-    except Exception:  # the exception type depends on the installed versions
-        for name in [name for name in sys.modules if name.startswith("torchvision.")]:
-            del sys.modules[name]
-        sys.modules["torchvision"] = None  # type: ignore[assignment]
+    if (mismatch := find_torchvision_mismatch()) and _disable_if_broken("torchvision"):
         warn_once(f"{mismatch} Until then, RAFT and the Inception metrics are unavailable.")
+
+
+def disable_broken_torchaudio() -> None:
+    """Treat torchaudio as not installed if it was built for another torch and fails to import.
+
+    This project does not use torchaudio, but transformers imports it whenever it is installed.
+    """
+    installed = _read_version("torchaudio")
+    torch = _read_version("torch") if installed else None
+    if installed is None or torch is None or _is_matching_torchaudio(installed, torch):
+        return
+    if _disable_if_broken("torchaudio"):
+        command = format_pip_command("uninstall", "-y", "torchaudio")
+        warn_once(
+            f"Ignoring torchaudio {installed}, which fails to import with torch {torch}. demo-t2v "
+            f"does not need it, so you can remove it with {command}."
+        )
+
+
+def _is_matching_torchaudio(installed: _Version, torch: _Version) -> bool:
+    # torchaudio 2.11 supports later torch versions, and 2.11.1 also other minor versions of CUDA.
+    if installed >= (2, 11, 1):
+        return installed.platform == torch.platform
+    return installed >= (2, 11) and installed.build == torch.build
+
+
+def _disable_if_broken(package: str) -> bool:
+    """Import a package. If that fails, make the package appear uninstalled and return True."""
+    if package in sys.modules:
+        return False
+    try:
+        importlib.import_module(package)
+    except Exception:  # the exception type depends on the installed versions
+        for name in [name for name in sys.modules if name.startswith(f"{package}.")]:
+            del sys.modules[name]
+        sys.modules[package] = None  # type: ignore[assignment]
+        # If the program imported transformers first, it may have cached that the package exists.
+        checks = sys.modules.get("transformers.utils.import_utils")
+        is_available = getattr(checks, f"is_{package}_available", None)
+        if clear_cache := getattr(is_available, "cache_clear", None):
+            clear_cache()
+        return True
+    return False
 
 
 def diagnose_unused_gpu() -> str | None:
@@ -161,7 +208,7 @@ def _format_install_command(build: str) -> str:
     assert torch is not None
     torch = torch._replace(build=build)
     packages = f"torch=={torch}", f"torchvision=={torch.get_matching_torchvision()}"
-    return _format_pip_command("install", *packages, "--index-url", f"{_INDEX}/{build}")
+    return format_pip_command("install", *packages, "--index-url", f"{_INDEX}/{build}")
 
 
 def _query_driver_cuda_version() -> tuple[int, int] | None:

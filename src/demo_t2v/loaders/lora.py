@@ -11,6 +11,7 @@ import json
 import warnings
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
+from functools import cache
 from pathlib import Path
 from typing import Any, Final
 
@@ -23,6 +24,7 @@ from transformers import CLIPTextModel
 from demo_t2v.core.atomic_io import atomic_write, make_folder
 from demo_t2v.core.errors import UserError
 from demo_t2v.core.extras import get_install_command
+from demo_t2v.core.unused_packages import diagnose_broken_package, ignore_outdated_quantizers
 from demo_t2v.core.weight_files import save_tensors
 from demo_t2v.loaders.base_model import (
     CUSTOM,
@@ -249,11 +251,27 @@ def ignore_second_lora_warning() -> Iterator[None]:
 
 
 def require_peft() -> None:
-    """Raise UserError if peft is not installed."""
+    """Raise UserError if peft is not installed, or if a broken package makes it unusable."""
     if not USE_PEFT_BACKEND:
         raise UserError(
             f"LoRA support requires peft. Install it with: {get_install_command('lora')}"
         )
+    try:
+        _prepare_peft()
+    except Exception as error:
+        if problem := diagnose_broken_package(error):
+            raise UserError(problem) from error
+        raise
+
+
+@cache
+def _prepare_peft() -> None:
+    """Add a LoRA to an empty layer, which makes peft import all installed quantization packages."""
+    from peft import LoraConfig, inject_adapter_in_model
+
+    ignore_outdated_quantizers()
+    with torch.device("meta"):
+        inject_adapter_in_model(LoraConfig(target_modules=["0"]), nn.Sequential(nn.Linear(1, 1)))
 
 
 def _build_peft_config(

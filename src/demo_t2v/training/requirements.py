@@ -16,6 +16,7 @@ from demo_t2v.core.extras import get_install_command
 from demo_t2v.core.launch import get_world_size
 from demo_t2v.core.operating_system import CAN_FORK, SUPPORTS_DEEPSPEED
 from demo_t2v.core.torch_builds import diagnose_unsupported_gpu, find_torchvision_mismatch
+from demo_t2v.loaders.lora import require_peft
 from demo_t2v.loaders.model_folder import (
     get_built_in_folder,
 )
@@ -45,6 +46,8 @@ _PACKAGES: Final = {
 def check_requirements(config: TrainConfig) -> None:
     """Raise UserError for a missing dependency, before any slow conversion or encoding starts."""
     _check_operating_system(config)
+    if isinstance(config, DenoiserTrainConfig) and config.lora is not None:
+        require_peft()
     needed = []
     if config.optimizer == "adamw8bit":
         needed.append("bitsandbytes")
