@@ -77,8 +77,12 @@ clean:
 
 # The environment remembers a PyTorch index, so that a later `pip install` gets a torchvision that matches its torch.
 # Containers set PYTHONDONTWRITEBYTECODE, which would recompile every package on each start.
+# Without python3-venv, venv fails after creating the interpreter, but before writing `activate`.
+ifeq ($(wildcard $(VENV)/bin/activate),)
+.PHONY: $(VENV)/bin/python
+endif
 $(VENV)/bin/python:
-	$(PYTHON) -m venv $(VENV)
+	$(PYTHON) -m venv $(VENV) || { rm -f $(VENV)/bin/python*; exit 1; }
 	$(if $(TORCH_INDEX),$(RUN) pip config --quiet --site set global.extra-index-url $(TORCH_INDEX))
 	echo 'import sys; sys.dont_write_bytecode = False' > \
 		"$$($(VENV)/bin/python -c 'import sysconfig; print(sysconfig.get_path("purelib"))')/keep_bytecode.pth"

@@ -123,3 +123,21 @@ def test_environment_remembers_only_a_pytorch_index(tmp_path: Path) -> None:
     (line,) = (line for line in recipe if "pip config" in line)
     assert line.endswith(f"--site set global.extra-index-url {index}")
     assert "pip config" not in "".join(dry_run("demo", tmp_path, f"PIP_EXTRA_INDEX_URL={other}"))
+
+
+@needs_posix("make")
+@pytest.mark.parametrize("by_make", [True, False])
+def test_environment_is_created_again_after_venv_failed(tmp_path: Path, by_make: bool) -> None:
+    """Without python3-venv, venv fails after it has linked the interpreter."""
+    python = tmp_path / "venv/bin/python"
+    script = tmp_path / "python.sh"
+    create = f'"{sys.executable}" "$@" --without-pip\n'
+    script.write_text(f'{create}rm "$3/bin/activate"\nexit 1\n')
+    make = ("make", python, f"VENV={tmp_path}/venv", f"PYTHON=sh {script}", "TORCH_INDEX=")
+    first = make if by_make else ("sh", script, "-m", "venv", tmp_path / "venv")
+    assert subprocess.run(first, cwd=ROOT, check=False).returncode
+    assert python.exists() != by_make  # a retry may use another PYTHON
+    script.write_text(create)
+    subprocess.run(make, cwd=ROOT, check=True)
+    assert python.with_name("activate").exists()
+    assert "-m venv" not in "".join(dry_run("demo", tmp_path))
