@@ -45,19 +45,26 @@ jobs:
         run: python -m pytest --numprocesses auto --dist loadfile
 
   unpinned:
-    name: Newest dependencies
+    name: Newest Python and dependencies
     if: github.event_name == 'schedule'
     runs-on: ubuntu-latest
-    timeout-minutes: 180
+    timeout-minutes: 300
+    env:
+      PIP_NO_CACHE_DIR: "1"
     steps:
       - uses: actions/checkout@v4
         with:
           persist-credentials: false
       - uses: actions/setup-python@v5
         with:
-          python-version: "3.11"
-      - run: python -m pip install --no-cache-dir --editable ".[dev]"
-      - run: python -m pytest --numprocesses auto --dist loadfile
+          python-version: "3.x" # the newest stable release
+          check-latest: true
+      - name: Install the wheel and run the main commands
+        run: python scripts/newest_versions.py .venv
+      - name: Install the test dependencies
+        run: .venv/bin/python -m pip install --editable ".[dev]"
+      - name: Run all tests, including the slow ones
+        run: .venv/bin/python -m pytest --numprocesses auto --dist loadfile -m ""
 
   ci:
     name: Lint, docs, demo and slow tests
