@@ -87,28 +87,29 @@ def protocol(
     settings = load_benchmark_config(
         file, benchmark_overrides, {k: v for k, v in flags.items() if k in keys}
     )
-    from demo_t2v.evaluation.benchmark_run import BenchmarkRun
-    from demo_t2v.evaluation.measurement import check_videos
-    from demo_t2v.evaluation.results import build_results_table
+    with progress_bar("preparing the benchmark", None):
+        from demo_t2v.evaluation.benchmark_run import BenchmarkRun
+        from demo_t2v.evaluation.measurement import check_videos
+        from demo_t2v.evaluation.results import build_results_table
 
-    run = BenchmarkRun.prepare(
-        settings,
-        settings.find_changed_settings(file),
-        out or Path("outputs") / settings.name,
-        generation,
-        {k: v for k, v in flags.items() if k not in keys},
-        overwrite,
-    )
+        run = BenchmarkRun.prepare(
+            settings,
+            settings.find_changed_settings(file),
+            out or Path("outputs") / settings.name,
+            generation,
+            {k: v for k, v in flags.items() if k not in keys},
+            overwrite,
+        )
     is_main = run.work.coordinator.is_main
     if run.work.missing and is_main:
-        with progress_bar("checks", len(run.real)) as bar:
+        with progress_bar("checking videos", len(run.real)) as bar:
             run.run_preflight_checks(bar.advance)
     run_workload(run.work)
     if not is_main:
         return
     if problem := run.work.summarize().problem:
         raise CommandStopped(f"{problem.rstrip('.')}. No metrics were computed.")
-    with progress_bar("videos", len(run.work.jobs) + len(run.real)) as bar:
+    with progress_bar("scoring videos", len(run.work.jobs) + len(run.real)) as bar:
         try:
             results = run.measure(bar.advance)
         except UnreadableVideoError:

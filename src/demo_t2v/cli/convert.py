@@ -9,8 +9,10 @@ from typing import Annotated
 
 import typer
 
+from demo_t2v.cli.terminal import progress_bar
 from demo_t2v.core.atomic_io import check_path_unused
 from demo_t2v.core.errors import UserError
+from demo_t2v.core.messages import silence_library_logs
 from demo_t2v.loaders.model_folder import ModelError
 from demo_t2v.model_zoo.hub_download import download
 from demo_t2v.model_zoo.resolve import (
@@ -89,39 +91,41 @@ def convert(
             raise UserError(f"{option} cannot be combined with {mode}. Remove {option}.")
     check_run_output_exists(source)
     check_path_unused(out)  # before anything is downloaded or read
-    if for_servers:
-        from demo_t2v.model_zoo.server_folder import check_servable, write_server_folder
+    with progress_bar("converting", None):
+        if for_servers:
+            from demo_t2v.model_zoo.server_folder import check_servable, write_server_folder
 
-        write_server_folder(resolve(source.as_posix(), check_index=check_servable).folder, out)
-    elif published:
-        from demo_t2v.model_zoo.convert.exporter import export
+            write_server_folder(resolve(source.as_posix(), check_index=check_servable).folder, out)
+        elif published:
+            from demo_t2v.model_zoo.convert.exporter import export
 
-        export(_resolve_checkpoint(source, base), out, clip, base)
-    elif is_lora(source):
-        from demo_t2v.model_zoo.convert.lora_export import export_lora
+            export(_resolve_checkpoint(source, base), out, clip, base)
+        elif is_lora(source):
+            from demo_t2v.model_zoo.convert.lora_export import export_lora
 
-        if start_motion:
-            raise UserError(f"--start-motion requires a base model, but {source} is a LoRA.")
-        export_lora(source, out, dtype.value if dtype else None)
-    elif is_trained and isinstance(checkpoint := find_latest_weights(source), Checkpoint):
-        if start_motion:
-            raise UserError(
-                f"--start-motion cannot be used with a training checkpoint such as {source}. "
-                "Remove --start-motion."
-            )
-        folder = resolve_training_output(checkpoint.files[-1], base=base)
-        from demo_t2v.model_zoo.checkpoint_pipeline import save_model_copy
+            if start_motion:
+                raise UserError(f"--start-motion requires a base model, but {source} is a LoRA.")
+            export_lora(source, out, dtype.value if dtype else None)
+        elif is_trained and isinstance(checkpoint := find_latest_weights(source), Checkpoint):
+            if start_motion:
+                raise UserError(
+                    f"--start-motion cannot be used with a training checkpoint such as {source}. "
+                    "Remove --start-motion."
+                )
+            folder = resolve_training_output(checkpoint.files[-1], base=base)
+            from demo_t2v.model_zoo.checkpoint_pipeline import save_model_copy
 
-        save_model_copy(folder, out, (dtype or Precision.float32).value)
-    else:
-        from demo_t2v.model_zoo.convert.importer import check_convertible
-        from demo_t2v.model_zoo.convert.importer import convert as convert_files
+            save_model_copy(folder, out, (dtype or Precision.float32).value)
+        else:
+            from demo_t2v.model_zoo.convert.importer import check_convertible
+            from demo_t2v.model_zoo.convert.importer import convert as convert_files
 
-        name = source.as_posix()  # may be a Hub ID
-        if HUB_ID.fullmatch(name) and not source.exists() and not is_official_checkpoint(name):
-            check = partial(check_convertible, name)
-            source = download(name, {"model_index.json": check})
-        convert_files(source, out, dtype.value if dtype else None, start_motion)
+            name = source.as_posix()  # may be a Hub ID
+            if HUB_ID.fullmatch(name) and not source.exists() and not is_official_checkpoint(name):
+                check = partial(check_convertible, name)
+                source = download(name, {"model_index.json": check})
+            silence_library_logs()
+            convert_files(source, out, dtype.value if dtype else None, start_motion)
     typer.echo(out)
 
 

@@ -86,7 +86,8 @@ def shards(
     source = VideoClips(csv or videos, videos, **columns, **drop_none(max_bad_share=max_bad_share))
     check_shard_options(out, **drop_none(megabytes=megabytes))
     typer.echo(source.pairing, err=True)
-    written = write_shards(source, out, **drop_none(megabytes=megabytes, seed=seed))
+    with progress_bar("writing the shards", None):
+        written = write_shards(source, out, **drop_none(megabytes=megabytes, seed=seed))
     _print_skipped([f"{key}: {reason}" for key, reason in source.bad.reasons.items()])
     typer.echo(f"{written} videos", err=True)
     typer.echo(out)
@@ -103,26 +104,27 @@ def encode(
 
     An interrupted run resumes where it stopped. Several processes can run in parallel.
     """
-    from demo_t2v.training.config import AnyTrainConfig, DenoiserTrainConfig, resolve_models
+    with progress_bar("starting", None):
+        from demo_t2v.training.config import AnyTrainConfig, DenoiserTrainConfig, resolve_models
 
-    settings = resolve_models(load(AnyTrainConfig, config, overrides or []))
-    if not isinstance(settings, DenoiserTrainConfig):
-        raise ConfigError(
-            f"`demo-t2v data encode` supports only denoiser training configs, but {config} "
-            "configures a different task."
-        )
-    from demo_t2v.training.data.feature_cache import cache_clip_features
+        settings = resolve_models(load(AnyTrainConfig, config, overrides or []))
+        if not isinstance(settings, DenoiserTrainConfig):
+            raise ConfigError(
+                f"`demo-t2v data encode` supports only denoiser training configs, but {config} "
+                "configures a different task."
+            )
+        from demo_t2v.training.data.feature_cache import cache_clip_features
 
-    silence_library_logs()
+        silence_library_logs()
     skipped: dict[str, None] = {}
     encoded = 0
-    with replace_device_advice(), progress_bar("clips", None) as bar:
+    with replace_device_advice(), progress_bar("encoding the clips", None) as bar:
 
         def count(clip: CaptionedClip) -> None:
             nonlocal encoded
             encoded += 1
             skipped.update(dict.fromkeys(clip.skipped))
-            bar.advance()
+            bar.update(encoded, f"{encoded:,} done")
 
         clips = sum(
             len(cache_clip_features(dataset, count)) for dataset in settings.split_by_dataset()

@@ -8,6 +8,7 @@ from typing import Annotated
 
 import typer
 
+from demo_t2v.cli.terminal import progress_bar
 from demo_t2v.core.errors import UserError
 
 
@@ -42,10 +43,11 @@ def download(
     `--model Ryan-PR/DEMO` or the base model's repository ID. RAFT's weights always go to the
     torch.hub cache.
     """
-    from demo_t2v.losses.raft_weights import download_default_weights
-    from demo_t2v.model_zoo.convert.download import HUB_FILES, DownloadError, describe_licenses
-    from demo_t2v.model_zoo.convert.download import download as download_files
-    from demo_t2v.model_zoo.convert.folder_download import download_to_folder
+    with progress_bar("starting", None):
+        from demo_t2v.losses.raft_weights import download_default_weights
+        from demo_t2v.model_zoo.convert.download import HUB_FILES, DownloadError, describe_licenses
+        from demo_t2v.model_zoo.convert.download import download as download_files
+        from demo_t2v.model_zoo.convert.folder_download import download_to_folder
 
     requested = models or [OfficialModel.demo]
     files: dict[str, tuple[str, ...]] = {}

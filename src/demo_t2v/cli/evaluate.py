@@ -124,9 +124,10 @@ def _make_score_command(default_model: str, fallback: DatasetName | None) -> Cal
             ),
         ] = None,
     ) -> None:
-        from demo_t2v.evaluation.synthetic.benchmark import get_prompts  # imports torch
-        from demo_t2v.evaluation.synthetic.prompts import write_prompts as save_prompts
-        from demo_t2v.evaluation.synthetic.score import make_tables, save_report
+        with progress_bar("starting", None):
+            from demo_t2v.evaluation.synthetic.benchmark import get_prompts  # imports torch
+            from demo_t2v.evaluation.synthetic.prompts import write_prompts as save_prompts
+            from demo_t2v.evaluation.synthetic.score import make_tables, save_report
 
         for file in (out, write_prompts):
             if file is not None:
@@ -190,7 +191,7 @@ def _infer_dataset(model: str, fallback: DatasetName | None, needs_weights: bool
 def _score_folder(folder: Path, prompts: Sequence[SpritePrompt], processes: int) -> ScoreReport:
     from demo_t2v.evaluation.synthetic.scoring import score_folder
 
-    with progress_bar("videos", len(prompts)) as bar:
+    with progress_bar("scoring videos", len(prompts)) as bar:
         report = score_folder(folder, prompts, processes=processes, on_video=bar.advance)
     if missing := report.subjects[0].missing:
         typer.echo(
@@ -208,7 +209,7 @@ def _score_model(
 
     if base is None and dataset == "sprites":
         base = "sprites-base"
-    with progress_bar("videos", (trained + held_out) * (3 if base else 2)) as bar:
+    with progress_bar("generating and scoring", (trained + held_out) * (3 if base else 2)) as bar:
         return benchmark.evaluate(
             model,
             world=dataset,
@@ -267,30 +268,36 @@ def videos(
     **options: Any,
 ) -> None:
     """Compute quality and motion metrics for a folder of videos."""
-    from demo_t2v.data.pairing import PairingOptions
-    from demo_t2v.data.video import ClipSamplingConfig
-    from demo_t2v.evaluation.all_metrics import make_metrics
-    from demo_t2v.evaluation.measurement import check_videos, compute_metrics
-    from demo_t2v.evaluation.results import (
-        build_results_table,
-        get_folder_display_name,
-        save_results,
-    )
-    from demo_t2v.evaluation.video_prompts import attach_prompts
-    from demo_t2v.evaluation.videos import build_encoding_settings, find_common_model, list_videos
+    with progress_bar("starting", None):
+        from demo_t2v.data.pairing import PairingOptions
+        from demo_t2v.data.video import ClipSamplingConfig
+        from demo_t2v.evaluation.all_metrics import make_metrics
+        from demo_t2v.evaluation.measurement import check_videos, compute_metrics
+        from demo_t2v.evaluation.results import (
+            build_results_table,
+            get_folder_display_name,
+            save_results,
+        )
+        from demo_t2v.evaluation.video_prompts import attach_prompts
+        from demo_t2v.evaluation.videos import (
+            build_encoding_settings,
+            find_common_model,
+            list_videos,
+        )
 
-    if out is not None:
-        check_writable(out)
-    device_flag = collect_explicit_options({"device": options.pop("device", None)})
-    device, _ = resolve_device(load(InferenceConfig, None, (), device_flag).device, "auto")
+        if out is not None:
+            check_writable(out)
+        device_flag = collect_explicit_options({"device": options.pop("device", None)})
+        device, _ = resolve_device(load(InferenceConfig, None, (), device_flag).device, "auto")
     sampling = None
     if frames is not None and fps is not None and resolution is not None:
         sampling = ClipSamplingConfig(frames, fps, resolution)
     elif (frames, fps, resolution) != (None, None, None):
         raise EvaluationError("Pass --frames, --fps and --resolution together, or omit all three.")
     pairing = PairingOptions(path_column, caption_column, first_number)
-    files = attach_prompts(list_videos(folder), prompts, pairing)
-    real_files = list_videos(real) if real else []
+    with progress_bar("listing the videos", None):
+        files = attach_prompts(list_videos(folder), prompts, pairing)
+        real_files = list_videos(real) if real else []
     settings: dict[str, Any] = {"frames": frames, "fps": fps, "resolution": resolution}
     settings |= build_encoding_settings(video.encoding for video in files)
     if fingerprint := find_common_model(files):
@@ -298,13 +305,14 @@ def videos(
     networks: FeatureExtractorConfig = load(
         FeatureExtractorConfig, None, (), collect_explicit_options(options, _NETWORKS)
     )
-    metrics, not_computed = make_metrics(networks, with_real=bool(real_files), device=device)
+    with progress_bar("loading the metrics", None):
+        metrics, not_computed = make_metrics(networks, with_real=bool(real_files), device=device)
     compared = [metric for metric in metrics if metric.needs_real]
-    with progress_bar("files", len(files) + len(real_files)) as bar:
+    with progress_bar("checking videos", len(files) + len(real_files)) as bar:
         # The length of the real videos only matters for metrics that need real videos.
         check_videos(compared, real_files, sampling if compared else None, bar.advance)
         check_videos(metrics, files, sampling, bar.advance)
-    with progress_bar("videos", len(files) + len(real_files)) as bar:
+    with progress_bar("scoring videos", len(files) + len(real_files)) as bar:
         results = compute_metrics(
             metrics,
             files,

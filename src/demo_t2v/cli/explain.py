@@ -71,19 +71,21 @@ def explain(
     job = convert_speed_to_adverb(jobs, model, config)[0].with_substitutes_applied
     check_speed([job], model)
 
-    from demo_t2v.inference.runner import Runner
-    from demo_t2v.visualization import explanation
+    with progress_bar("loading the model", None):
+        from demo_t2v.inference.runner import Runner
+        from demo_t2v.visualization import explanation
 
-    check_png_path("--out", out)
-    explanation.check_explainable(model, config, job, against, video is not None)
-    warn_about_size(model, config)
-    frames = None if video is None else explanation.read_clip(video, config)
-    runner = Runner.plan_and_load(model, config)
+        check_png_path("--out", out)
+        explanation.check_explainable(model, config, job, against, video is not None)
+        warn_about_size(model, config)
+        frames = None if video is None else explanation.read_clip(video, config)
+        runner = Runner.plan_and_load(model, config)
     if frames is None:
         with progress_bar("steps", 2 * config.num_inference_steps) as bar:
             result = explanation.explain_prompt(runner, job, against, bar.advance)
     else:
-        result = explanation.explain_video(runner, frames, job, against)
+        with progress_bar("analyzing the video", None):
+            result = explanation.explain_video(runner, frames, job, against)
     second = config.negative_prompt if against is None else against
     motion = "; ".join(config.motion or ()) or config.motion_prompt
     title = f"{text}, with the motion prompt: {motion}" if motion else text

@@ -16,6 +16,7 @@ from demo_t2v.cli.options import (
     collect_explicit_options,
 )
 from demo_t2v.cli.reporting import report_progress
+from demo_t2v.cli.terminal import progress_bar
 from demo_t2v.config import InferenceConfig, load
 from demo_t2v.config.inference import get_inference_options
 from demo_t2v.inference.grid import PromptGrid, check_grid, read_grid, save_contact_sheet
@@ -64,7 +65,8 @@ def grid(
     videos = read_grid(content, motion)
     check_grid(settings)
     jobs = videos.make_jobs(settings.seed, settings)
-    work = prepare_workload(settings, jobs, overwrite, share_model=True)
+    with progress_bar("preparing", None, quiet):
+        work = prepare_workload(settings, jobs, overwrite, share_model=True)
     finish = partial(_write_contact_sheet, videos, work, overwrite)
     with report_progress(work, as_json, finish, quiet) as display:
         work.run(display)

@@ -69,20 +69,23 @@ def learn_motion(
     Only the token's embeddings are trained. Run the same command to resume an interrupted run.
     """
     with reserve_stdout() as report:
-        from demo_t2v.training.config import MotionTokenTrainConfig
-        from demo_t2v.training.motion_clips import resolve_motion_clips
+        with progress_bar("starting", None):
+            from demo_t2v.training.config import MotionTokenTrainConfig
+            from demo_t2v.training.motion_clips import resolve_motion_clips
 
-        check_token_name(name)
-        clips, content = resolve_motion_clips(clips, content)
-        base: InferenceConfig = load(InferenceConfig, None, (), collect_explicit_options(options))
-        settings = drop_none(num_steps=steps, num_vectors=vectors, lr=lr)
-        settings |= {"name": name, "content": content, "seed": base.seed}
-        settings["log_dir"] = get_cache_root() / "motion-words"
-        config: MotionTokenTrainConfig = load(MotionTokenTrainConfig, None, (), settings)
-        if "model" not in base.model_fields_set:
-            base, config = _choose_model_and_content(base, config, clips)
-        model = resolve(base.model, demo_only=True)
-        from demo_t2v.training.motion_tokens import learn_motion_token
+            check_token_name(name)
+            clips, content = resolve_motion_clips(clips, content)
+            base: InferenceConfig = load(
+                InferenceConfig, None, (), collect_explicit_options(options)
+            )
+            settings = drop_none(num_steps=steps, num_vectors=vectors, lr=lr)
+            settings |= {"name": name, "content": content, "seed": base.seed}
+            settings["log_dir"] = get_cache_root() / "motion-words"
+            config: MotionTokenTrainConfig = load(MotionTokenTrainConfig, None, (), settings)
+            if "model" not in base.model_fields_set:
+                base, config = _choose_model_and_content(base, config, clips)
+            model = resolve(base.model, demo_only=True)
+            from demo_t2v.training.motion_tokens import learn_motion_token
 
         file, losses = out or Path(f"{name}.safetensors"), list[float]()
         with replace_device_advice(), progress_bar("steps", config.num_steps) as bar:

@@ -34,12 +34,13 @@ def train_from_scratch(
 ) -> None:
     """Train a complete model on a folder of clips, then print a command that uses the model."""
     start = time.monotonic()
-    from demo_t2v.training.lora_config import RUNS, choose_run_name
-    from demo_t2v.training.recipe.from_scratch import prepare_from_scratch
+    with progress_bar("starting", None):
+        from demo_t2v.training.lora_config import RUNS, choose_run_name
+        from demo_t2v.training.recipe.from_scratch import prepare_from_scratch
 
-    silence_library_logs()
+        silence_library_logs()
     out = RUNS / choose_run_name(clips, name)
-    with progress_bar("preparing", None):
+    with progress_bar("preparing the clips", None):
         recipe = prepare_from_scratch(clips, out, minutes, overrides)
     last = recipe.load_stage(recipe.config.stages[-1])
     if (out / FINAL_FOLDER).exists():
@@ -83,9 +84,10 @@ def train_recipe(
     each log record is written to that stream as JSON. See `run_recipe` for `minutes`, `processes`
     and `spent`.
     """
-    from demo_t2v.training.recipe.runner import run_recipe
+    with progress_bar("starting", None):
+        from demo_t2v.training.recipe.runner import run_recipe
 
-    silence_library_logs()
+        silence_library_logs()
     start, count = time.monotonic(), len(recipe.config.stages)
     with progress_bar("training", _BAR_LENGTH) as bar:
         for event in run_recipe(recipe, minutes, processes, spent):

@@ -7,6 +7,7 @@ from typing import Annotated
 
 import typer
 
+from demo_t2v.cli.terminal import progress_bar
 from demo_t2v.core.atomic_io import atomic_write, make_folder
 
 
@@ -33,22 +34,27 @@ def report(
     ] = None,
 ) -> None:
     """Compare models with tables, paired tests, plots and sample frames."""
-    from demo_t2v.evaluation.report.rendering import render_report, render_samples
-    from demo_t2v.evaluation.report.sections import make_sections
+    with progress_bar("comparing the results", None):
+        from demo_t2v.evaluation.report.rendering import render_report, render_samples
+        from demo_t2v.evaluation.report.sections import make_sections
 
-    if out is not None:
-        make_folder(out)
-    sections = make_sections(files, quote)
+        if out is not None:
+            make_folder(out)
+        sections = make_sections(files, quote)
     if out is None:
         typer.echo(render_report("md", sections), nl=False)
         return
-    strips, missing = render_samples([column for section in sections for column in section.columns])
+    with progress_bar("reading sample frames", None):
+        strips, missing = render_samples(
+            [column for section in sections for column in section.columns]
+        )
     for text in missing:
         typer.echo(f"demo-t2v: {text}", err=True)
-    texts = {
-        f"report.{extension}": render_report(extension, sections, strips, missing)
-        for extension in ("html", "tex", "md")
-    }
+    with progress_bar("rendering the report", None):
+        texts = {
+            f"report.{extension}": render_report(extension, sections, strips, missing)
+            for extension in ("html", "tex", "md")
+        }
     for name, text in texts.items():
         with atomic_write(out / name) as partial:
             partial.write_text(text, encoding="utf-8")

@@ -78,7 +78,11 @@ def show_progress(
     total = videos * (steps + 1)  # one extra step for decoding and saving
     # Reserve stdout for the report, and send library output to stderr.
     with redirect_stdout(sys.stderr), progress_bar(title, total, quiet) as bar:
-        bar.update(0, "loading the model" if videos else "")
+        if work.config.engine == "ray":
+            bar.update(0, "waiting for the Ray workers")
+        else:
+            note = f"step 0 of {videos * steps}"
+            bar.update(0, note + ", with compilation" * work.config.compile)
         yield _ProgressObserver(bar, as_json, videos, steps)
 
 
@@ -100,7 +104,10 @@ class _ProgressObserver:
     def progress(self, counts: ProgressCounts) -> None:
         now = time.monotonic()
         rate = 60 * counts.steps / self.steps / (now - self.began)
-        note = f"{counts.made} of {self.videos}, {rate:.1f} per minute"
+        note = f"step {counts.steps} of {self.videos * self.steps}"
+        if self.videos > 1:
+            speed = f"{rate:.1f} per minute" if rate >= 1 else f"{60 * rate:.1f} per hour"
+            note += f", {counts.made} saved, {speed}"
         done = counts.steps + counts.made + counts.failed
         self.bar.update(done, note + f", {counts.failed} failed" * bool(counts.failed))
         if self.as_json and now - self.last_event > 1:

@@ -17,8 +17,17 @@ from typing import Any, Final, TextIO
 
 import typer
 from rich.console import Console, ConsoleOptions, RenderableType, RenderResult
-from rich.progress import BarColumn, Progress, TextColumn, TimeRemainingColumn
+from rich.progress import (
+    BarColumn,
+    Progress,
+    Task,
+    TextColumn,
+    TimeElapsedColumn,
+    TimeRemainingColumn,
+)
 from rich.segment import Segment
+from rich.table import Column
+from rich.text import Text
 
 from demo_t2v.core.atomic_io import describe_os_error
 from demo_t2v.core.devices import DEVICE_VARIABLE, as_device_error
@@ -26,11 +35,14 @@ from demo_t2v.core.errors import CommandStopped, UserError
 from demo_t2v.core.launch import get_rank
 from demo_t2v.core.messages import escape_control_characters
 from demo_t2v.core.operating_system import is_closed_stdout_error
+from demo_t2v.core.progress import Advance, use_display
 from demo_t2v.core.signals import StopSignal, prefer_stop_signal
 
 ERROR_PREFIX: Final = "demo-t2v: "
 _MAX_SIMILAR_WARNINGS: Final = 3
 """Maximum number of similar warnings to print. Additional warnings are only counted."""
+_ESTIMATE_SECONDS: Final = 1800
+"""Window of the speed estimate. It must span two steps, which can take minutes on a CPU."""
 _SUGGESTED_FLAGS: Final = {
     "--duration": ("--frames", "--fps"),
     "--resolution": ("--height", "--width"),
@@ -63,23 +75,82 @@ class ProgressBar:
         else:
             self.bar.console.print(line, highlight=False, markup=False)
 
+    @contextmanager
+    def show_phase(self, label: str, total: int | None) -> Iterator[Advance]:
+        """Show a phase below the bar, or in its place if the bar has no total."""
+        replaced = [task for task in self.bar.tasks if task.total is None]
+        with self._hide(replaced):
+            phase = self.bar.add_task(escape_control_characters(label), total=total, note="")
+            done = 0
+
+            def advance(count: int) -> None:
+                nonlocal done
+                done += count
+                note = f"{min(done / total, 1):.0%}" if total else f"{done:,} done"
+                self.bar.update(phase, completed=done, note=note)
+
+            try:
+                yield advance
+            finally:
+                self.bar.remove_task(phase)
+
+    @contextmanager
+    def pause(self) -> Iterator[None]:
+        """Remove the bar from the terminal inside the `with` block."""
+        with self._hide(self.bar.tasks):  # on restarting, Rich erases as many lines as it last drew
+            self.bar.stop()
+            try:
+                yield
+            finally:
+                self.bar.start()
+
+    @contextmanager
+    def _hide(self, tasks: list[Task]) -> Iterator[None]:
+        visible = [task.id for task in tasks if task.visible]
+        for task in visible:
+            self.bar.update(task, visible=False)
+        try:
+            yield
+        finally:
+            for task in visible:
+                self.bar.update(task, visible=True)
+
+
+class _TimeColumn(TimeRemainingColumn):
+    """Shows the remaining time, or the elapsed time if there is no estimate."""
+
+    def render(self, task: Task) -> Text:
+        if task.time_remaining:
+            return super().render(task) + " left"
+        return TimeElapsedColumn().render(task)
+
 
 @contextmanager
 def progress_bar(name: str, total: int | None, quiet: bool = False) -> Iterator[ProgressBar]:
     """Show a progress bar on stderr if stderr is a terminal and this process is rank 0.
 
-    `total` is the number of steps, or None if unknown. `quiet` hides the bar.
+    `total` is the number of steps, or None if unknown. `quiet` hides the bar. The bar also shows
+    the phases that the code inside the `with` block names with `report_phase`.
     """
-    console = Console(stderr=True, emoji=False)
-    is_shown = sys.stderr.isatty() and console.is_terminal  # FORCE_COLOR fools `is_terminal`
+    # Without soft wrapping, Rich would insert line breaks into the paths and commands of warnings.
+    console = Console(stderr=True, emoji=False, soft_wrap=True)
+    is_shown = sys.stderr.isatty() and console.is_interactive  # FORCE_COLOR fools Rich
     texts = (
         TextColumn("{task.description}", markup=False),
         TextColumn("{task.fields[note]}", markup=False),
     )
-    columns = (texts[0], BarColumn(), TimeRemainingColumn(), texts[1])
+    columns = (texts[0], BarColumn(), _TimeColumn(table_column=Column(no_wrap=True)), texts[1])
     hidden = quiet or not is_shown or get_rank() != 0
-    with Progress(*columns, console=console, transient=True, disable=hidden) as bar:
-        yield ProgressBar(bar, bar.add_task(name, total=total, note=""))
+    with Progress(
+        *columns,
+        console=console,
+        transient=True,
+        disable=hidden,
+        speed_estimate_period=_ESTIMATE_SECONDS,
+    ) as progress:
+        bar = ProgressBar(progress, progress.add_task(name, total=total, note=""))
+        with use_display(bar):
+            yield bar
 
 
 def print_tables(*tables: RenderableType) -> None:

@@ -14,6 +14,7 @@ import typer
 from demo_t2v.cli.terminal import progress_bar
 from demo_t2v.core.launch import get_rank
 from demo_t2v.core.messages import silence_library_logs
+from demo_t2v.core.progress import report_phase
 from demo_t2v.core.shell import join_command
 from demo_t2v.loaders.base_model import identify_built_in_model
 from demo_t2v.loaders.model_folder import BUILT_IN, ModelError, get_built_in_folder
@@ -91,12 +92,13 @@ def _list_lora_options(config: DenoiserTrainConfig, base: ModelInfo) -> list[str
 
 
 class _Display(RunListener):
-    """Shows a progress bar for the encoded clips, and then one for the steps."""
+    """Shows a progress bar for the preparation, and then one for the steps."""
 
     def __init__(
         self, bars: ExitStack, clips: Path | None, sheet: Path, report: TextIO | None
     ) -> None:
         self._bars, self._clips, self._sheet, self._report = bars, clips, sheet, report
+        self._bar = bars.enter_context(progress_bar("preparing", None))
         self.diagnosis: str | None = None
         """The reason why the base model cannot learn the clips, if there is one."""
         self.captions: list[str] = []
@@ -112,13 +114,12 @@ class _Display(RunListener):
             from demo_t2v.training.data.framing import warn_about_cropped_clips
             from demo_t2v.visualization.training_clips import write_clip_sheet
 
-            self.captions = write_clip_sheet(config, self._sheet)
-            warn_about_cropped_clips(config)
-            self.diagnosis = diagnose_base_model(config, self._clips)
+            with report_phase("checking the clips"):
+                self.captions = write_clip_sheet(config, self._sheet)
+                warn_about_cropped_clips(config)
+                self.diagnosis = diagnose_base_model(config, self._clips)
             if self.diagnosis:
-                typer.echo(self.diagnosis, err=True)
-        if config.latents is not None:
-            self._bar = self._bars.enter_context(progress_bar("clips", None))
+                self._bar.print_line(self.diagnosis)
 
     def select_base_to_print(self, name: Path) -> Path:
         """Return a built-in model's name, or the base's path if a resumed run used another."""
@@ -129,24 +130,24 @@ class _Display(RunListener):
             return built_in or name
         return name if built_in else used
 
-    def on_clip_encoded(self) -> None:
-        self._bar.advance()
-
     def on_start(self, step: int) -> None:
         config, total = self.config, self.config.num_steps
         self._bars.close()
-        self._bar = self._bars.enter_context(progress_bar("steps", total))
+        self._bar = self._bars.enter_context(progress_bar("training", total))
+        self.on_step(step)
         if 0 < step < total:
             self._bar.print_line(f"{config.log_dir}: Resuming after step {step} of {total}.")
         if isinstance(config, DenoiserTrainConfig):
             self._bar.print_line(_describe_prompt_dropout(config))
+
+    def on_step(self, step: int) -> None:
+        self._bar.update(step, f"step {step} of {self.config.num_steps}")
 
     def on_record(self, record: Mapping[str, float]) -> None:
         if self._report is None:
             self._bar.print_line(format_record(record))
         else:
             print(json.dumps(record), file=self._report, flush=True)
-        self._bar.update(int(record["step"]))
 
 
 def format_record(line: Mapping[str, float]) -> str:

@@ -19,6 +19,7 @@ from demo_t2v.config.schema import resembles_key
 from demo_t2v.core.errors import UserError
 from demo_t2v.core.limits import MAX_VIDEOS
 from demo_t2v.core.messages import quote_value
+from demo_t2v.core.progress import report_phase
 from demo_t2v.core.shell import join_command
 from demo_t2v.inference.jobs import (
     PROMPT_FILE_EXTENSIONS,
@@ -74,8 +75,9 @@ def generate_videos(
     folder without a config file. Otherwise, it is refused, which protects batch runs.
     """
     is_batch = has_config_file or settings.prompt is None or "out" in settings.model_fields_set
-    with progress_bar("reading the prompts", None, quiet):  # prompt files can have 100,000 rows
-        jobs = _build_jobs(settings)
+    with progress_bar("preparing", None, quiet):
+        with report_phase("reading the prompts"):
+            jobs = _build_jobs(settings)
         if label:
             jobs = [replace(job, id=f"{job.id}-{label}") for job in jobs]
         work = prepare_workload(settings, jobs, overwrite, loaded, allow_variants=not is_batch)

@@ -4,12 +4,14 @@ from __future__ import annotations
 
 import os
 import tempfile
+from contextlib import ExitStack
 from pathlib import Path
 from typing import Annotated, Any
 
 import typer
 
 from demo_t2v.cli.options import add_config_options, collect_explicit_options
+from demo_t2v.cli.terminal import progress_bar
 from demo_t2v.config import ConfigError, InferenceConfig, load
 from demo_t2v.core.devices import resolve_device
 from demo_t2v.core.extras import get_install_command
@@ -52,29 +54,36 @@ def web(
     config: InferenceConfig = load(InferenceConfig, None, (), collect_explicit_options(options))
     check_certificates()
     login = None if auth is None else _parse_auth(auth)
-    # Report an unavailable device before downloading anything. This call imports torch.
-    resolve_device(config.device, config.dtype)
-    model_selector = False
-    if "model" not in config.model_fields_set:
-        # A LoRA or motion token works only with the model it was trained on.
-        model_selector = not (config.lora or config.motion_word)
-        config = select_default_model(config)
-    # Download now, before the slow imports and while the environment's proxies still apply.
-    model = resolve_for_config(config)
-    _ = model.defaults
-    if config.loras and model.is_demo:  # LoRAs for non-DEMO models are already resolved
-        from demo_t2v.loaders.lora import find_lora_file
+    with progress_bar("opening the model", None):
+        # Report an unavailable device before downloading anything. This call imports torch.
+        resolve_device(config.device, config.dtype)
+        model_selector = False
+        if "model" not in config.model_fields_set:
+            # A LoRA or motion token works only with the model it was trained on.
+            model_selector = not (config.lora or config.motion_word)
+            config = select_default_model(config)
+        # Download now, before the slow imports and while the environment's proxies still apply.
+        model = resolve_for_config(config)
+        _ = model.defaults
+        if config.loras and model.is_demo:  # LoRAs for non-DEMO models are already resolved
+            from demo_t2v.loaders.lora import find_lora_file
 
-        for lora in config.loras:
-            find_lora_file(lora.source)
-    if config.motion_word:
-        from demo_t2v.loaders.motion_token_files import find_motion_token_file
+            for lora in config.loras:
+                find_lora_file(lora.source)
+        if config.motion_word:
+            from demo_t2v.loaders.motion_token_files import find_motion_token_file
 
-        for source in config.motion_word:
-            find_motion_token_file(source)
+            for source in config.motion_word:
+                find_motion_token_file(source)
     # This folder holds all visitor files and is deleted on exit. Configure it before importing
     # Gradio, whose default is a shared temporary folder that another user may own.
-    with tempfile.TemporaryDirectory(prefix="demo-t2v-web-") as folder:
+    with tempfile.TemporaryDirectory(prefix="demo-t2v-web-") as folder, ExitStack() as startup:
+        startup.enter_context(progress_bar("starting the web UI", None))
+
+        def on_ready(address: str) -> None:
+            startup.close()
+            typer.echo(f"{address} (press Ctrl-C to stop)")
+
         os.environ["GRADIO_TEMP_DIR"] = folder
         try:
             # Importing Gradio creates an HTTP client for each configured proxy, which can fail.
@@ -89,7 +98,7 @@ def web(
         serve(
             config,
             Path(folder),
-            lambda address: typer.echo(f"{address} (press Ctrl-C to stop)"),
+            on_ready,
             host=host,
             port=port,
             max_queue=max_queue,

@@ -18,6 +18,7 @@ import huggingface_hub as hub
 
 from demo_t2v.core.atomic_io import atomic_write
 from demo_t2v.core.errors import UserError, summarize_error
+from demo_t2v.core.progress import report_download
 
 FALLBACK_TIMEOUT: Final = 3.0
 """Timeout in seconds for Hub requests that have an offline fallback."""
@@ -65,7 +66,7 @@ class Repository:
 
         Errors from `huggingface_hub` are propagated.
         """
-        with ThreadPoolExecutor(_THREADS) as pool:
+        with report_download(self.name), ThreadPoolExecutor(_THREADS) as pool:
             paths = list(pool.map(self._make_downloader(), files))
         return Path(paths[0]).parents[files[0].count("/")]
 

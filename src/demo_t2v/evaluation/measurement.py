@@ -13,6 +13,7 @@ from typing import Any
 
 import numpy as np
 
+from demo_t2v.core.progress import report_phase
 from demo_t2v.data.video import ClipSamplingConfig
 from demo_t2v.data.video.misread import was_misread_before_0_10
 from demo_t2v.data.video.sampling import ConsecutiveSampling
@@ -191,7 +192,8 @@ def _aggregate_metric(
     """Aggregate a metric over all videos, or record why the metric cannot be computed."""
     estimate, problem = None, ""
     try:
-        estimate = metric.summary(metric.name, videos, real).clip_interval(*metric.bounds)
+        with report_phase(f"computing {metric.name}"):
+            estimate = metric.summary(metric.name, videos, real).clip_interval(*metric.bounds)
         estimate = replace(estimate, notes=[*estimate.notes, *metric.notes])
     except TooFewVideosError as error:
         problem = str(error)

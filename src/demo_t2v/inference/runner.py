@@ -35,6 +35,7 @@ from demo_t2v.core.devices import (
     resolve_device,
 )
 from demo_t2v.core.messages import quote_value, warn_once
+from demo_t2v.core.progress import report_phase
 from demo_t2v.data.video.audio import Audio
 from demo_t2v.diffusion.guidance import make_guidance
 from demo_t2v.inference.jobs import (
@@ -284,7 +285,8 @@ class Runner:
         # A memory plan budgets for the denoiser or the decoder, but not for both at once.
         pending = MAX_PENDING_BATCHES if config.max_memory is None else 0
         if plan.drop_text:
-            embeds = encode_prompts(load(without=DENOISING_COMPONENTS), jobs, complete)
+            with report_phase("encoding the prompts"):
+                embeds = encode_prompts(load(without=DENOISING_COMPONENTS), jobs, complete)
             gc.collect()
             return cls(load(without=TEXT_COMPONENTS), complete, embeds, pending)
         pipeline = load(on_device=config.deepspeed_config is None)
@@ -353,9 +355,9 @@ class Runner:
                         continue
                     pending.append(pool.submit(self._decode_and_finish, done, finish))
                     while pending and (len(pending) > self.max_pending or pending[0].done()):
-                        results += pending.popleft().result()
+                        results += _wait_for_videos(pending.popleft())
             for future in pending:
-                results += future.result()
+                results += _wait_for_videos(future)
         finally:
             pool.shutdown(cancel_futures=True)
         return results
@@ -528,6 +530,13 @@ class Runner:
         """The name of the device that the model runs on."""
         device = self.pipeline._execution_device
         return "cpu" if device.type == "cpu" else get_device_name_and_memory(str(device))[0]
+
+
+def _wait_for_videos(future: Future[list[R]]) -> list[R]:
+    if future.done():
+        return future.result()
+    with report_phase("decoding and saving"):
+        return future.result()
 
 
 def _build_cache_key(model: ModelInfo, config: InferenceConfig, plan: MemoryPlan) -> str:

@@ -21,6 +21,7 @@ from demo_t2v.core.devices import resolve_device
 from demo_t2v.core.launch import get_world_size, is_distributed_launch
 from demo_t2v.core.messages import quote_value, warn_once
 from demo_t2v.core.operating_system import SUPPORTS_DEEPSPEED
+from demo_t2v.core.progress import report_phase
 from demo_t2v.data.video.audio import AUDIO_CODECS
 from demo_t2v.diffusion.guidance import make_guidance
 from demo_t2v.inference import legacy_defaults
@@ -127,7 +128,8 @@ class Workload:
         """
         _check_device(config)  # fail before downloading anything
         _warn_about_unused_options(config)
-        model = resolve_for_config(config)
+        with report_phase("opening the model"):
+            model = resolve_for_config(config)
         complete = model.resolve_config(config)
         if model.accepts_image or any(job.image for job in jobs):
             from demo_t2v.inference.input_images import attach_image_metadata
@@ -175,7 +177,8 @@ class Workload:
         jobs = restore_float_ids(jobs, folder, config)
         coordinator = coordinator or Coordinator.join()
         new_folders = [path for path in (folder.path, *folder.path.parents) if not path.exists()]
-        missing = coordinator.find_missing(folder, jobs, overwrite)
+        with report_phase("checking for existing videos"):
+            missing = coordinator.find_missing(folder, jobs, overwrite)
         if missing:
             warn_about_size(model, complete)
             if not overwrite:
@@ -207,7 +210,8 @@ class Workload:
             if self.config.engine == "ray":
                 self._run_on_ray(observer)
             else:
-                runner = self._load(observer)
+                with report_phase("loading the model"):
+                    runner = self._load(observer)
                 folder = self.folder.with_settings(**runner.actual_settings)
 
                 def finish(result: GeneratedVideo | JobFailure) -> None:

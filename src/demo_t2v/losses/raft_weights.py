@@ -13,6 +13,7 @@ from torch import Tensor
 
 from demo_t2v.core.atomic_io import describe_os_error
 from demo_t2v.core.errors import UserError
+from demo_t2v.core.progress import report_phase
 from demo_t2v.core.weight_files import check_weight_file
 
 URL: Final = "https://download.pytorch.org/models/raft_small_C_T_V2-01064c6d.pth"
@@ -42,7 +43,8 @@ def download_default_weights() -> Path:
     socket.setdefaulttimeout(_TIMEOUT)  # torch.hub has no timeout option
     try:
         file.parent.mkdir(parents=True, exist_ok=True)
-        torch.hub.download_url_to_file(URL, str(file), checksum, progress=False)
+        with report_phase("downloading RAFT's weights"):
+            torch.hub.download_url_to_file(URL, str(file), checksum, progress=False)
     except (OSError, HTTPException, RuntimeError) as error:
         reason = getattr(error, "reason", error)  # unwrap URLError
         raise UserError(

@@ -18,6 +18,7 @@ from demo_t2v.core.atomic_io import atomic_write, describe_os_error, hash_path
 from demo_t2v.core.file_names import compute_short_hash as compute_short_hash
 from demo_t2v.core.file_names import sort_paths
 from demo_t2v.core.messages import format_bytes
+from demo_t2v.core.progress import report_phase
 from demo_t2v.loaders.model_folder import (
     MODEL_FILES,
     ModelError,
@@ -52,7 +53,10 @@ def get_cached_folder(name: str, write: Callable[[Path], object]) -> Path:
     folder = get_cache_root() / name
     if not folder.exists():
         folder.parent.mkdir(parents=True, exist_ok=True)
-        with _acquire_lock(folder):  # only one process writes
+        with (
+            report_phase("converting the weights"),
+            _acquire_lock(folder),
+        ):  # only one process writes
             if not folder.exists():
                 write(folder)
     return folder
@@ -163,7 +167,8 @@ def hash_file(file: Path) -> str:
         cached = (get_cache_root() / "fingerprints" / name).read_text(encoding="ascii")
         if re.fullmatch("[0-9a-f]{64}", cached):
             return cached
-    content = hash_path(file)
+    with report_phase("hashing the weights"):
+        content = hash_path(file)
     if time.time() - stat.st_mtime > _MIN_AGE_SECONDS:
         with suppress(OSError, RuntimeError):
             folder = get_cache_root() / "fingerprints"

@@ -19,6 +19,7 @@ from demo_t2v.core.devices import (
 )
 from demo_t2v.core.launch import get_world_size
 from demo_t2v.core.messages import warn_once
+from demo_t2v.core.progress import report_phase
 from demo_t2v.core.text_files import read_text
 from demo_t2v.data.clips.captions import find_video
 from demo_t2v.data.clips.video_clips import VideoClips, read_size_and_mtime
@@ -204,25 +205,27 @@ def _build_defaults(clips: Path, name: str, model: str, overrides: Sequence[str]
         raise ConfigError(
             f"--clips {clips} is not a folder. Pass a folder of videos and their captions."
         )
-    base = resolve(format_base_option(Path(model)), to_train=True, add_motion=False)
+    with report_phase("opening the model"):
+        base = resolve(format_base_option(Path(model)), to_train=True, add_motion=False)
     model_defaults = base.defaults
     device = _choose_device_settings(model)
     frames = device.get("num_frames", model_defaults.frames)
     layout = _load_dataset_config(clips, overrides)
-    videos = VideoClips(
-        layout.caption_source,
-        clips,
-        frames=frames,
-        fps=model_defaults.fps,
-        path_column=layout.path_column,
-        caption_column=layout.caption_column,
-        repeat_frames=True,
-        split=True,
-    )
-    captions = [caption for caption, _ in videos.inspect_videos(0)]
-    if not captions:
-        videos.clip(0, 0)  # raises an error explaining why no video is usable
-    count = len(split_videos(videos))
+    with report_phase("reading the clips"):
+        videos = VideoClips(
+            layout.caption_source,
+            clips,
+            frames=frames,
+            fps=model_defaults.fps,
+            path_column=layout.path_column,
+            caption_column=layout.caption_column,
+            repeat_frames=True,
+            split=True,
+        )
+        captions = [caption for caption, _ in videos.inspect_videos(0)]
+        if not captions:
+            videos.clip(0, 0)  # raises an error explaining why no video is usable
+        count = len(split_videos(videos))
     # Every process needs at least one clip per step, even if that repeats a clip.
     batch_size = -(-min(device["batch_size"], count) // get_world_size()) * get_world_size()
     # For models that are not built in, use common LoRA settings, which have not been tested.

@@ -6,6 +6,7 @@ from collections.abc import Collection, Generator, Mapping
 from contextlib import closing
 
 from demo_t2v.core.devices import free_memory
+from demo_t2v.core.progress import report_phase
 from demo_t2v.training.checkpointing import Resume
 from demo_t2v.training.config import AnyTrainConfig
 from demo_t2v.training.config_record import record_config
@@ -28,6 +29,9 @@ class RunListener:
     def on_start(self, step: int) -> None:
         """Receive the number of completed steps before training starts. Called on rank 0 only."""
 
+    def on_step(self, step: int) -> None:
+        """Receive the number of completed steps after every step. Called on rank 0 only."""
+
     def on_record(self, record: Record) -> None:
         """Receive a log record before the previews of its step are generated."""
 
@@ -44,7 +48,8 @@ def train_stage(
     sets, so that a resume does not warn about their changes.
     """
     listener = listener or RunListener()
-    config = prepare_config(requested, resume)
+    with report_phase("checking the config and models"):
+        config = prepare_config(requested, resume)
     with lock_run(config.log_dir), require_shared_folder(config.log_dir):  # before encoding clips
         # These modules take seconds to import, so bad input is reported first.
         from demo_t2v.training.data.feature_cache import prepare_feature_cache
@@ -54,8 +59,15 @@ def train_stage(
 
         listener.on_prepared(config)
         free_memory()
-        prepare_feature_cache(config, lambda _: listener.on_clip_encoded())
-        task = make_task(config)
+        with report_phase("encoding the clips") as advance:
+
+            def on_clip(_: object) -> None:
+                advance(1)
+                listener.on_clip_encoded()
+
+            prepare_feature_cache(config, on_clip)
+        with report_phase("loading the model and data"):
+            task = make_task(config)
         with RunLogger(task, config) as logger:
 
             def on_start(step: int) -> None:
@@ -63,7 +75,15 @@ def train_stage(
                 listener.on_start(step)
                 logger.generate_initial_previews(step)
 
-            records = train(task, config, resume, on_start, logger.get_remaining_seconds, requested)
+            records = train(
+                task,
+                config,
+                resume,
+                on_start,
+                logger.get_remaining_seconds,
+                requested,
+                listener.on_step,
+            )
             with closing(records):  # type: ignore[type-var]
                 for record in records:
                     listener.on_record(record)

@@ -9,7 +9,9 @@ from __future__ import annotations
 import time
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
-from typing import Final
+from functools import partial
+from itertools import product
+from typing import Any, Final
 
 import numpy as np
 import torch
@@ -24,6 +26,7 @@ from demo_t2v.core.checkpoint_layout import (
 from demo_t2v.core.devices import free_memory, get_process_device, is_cpu_training
 from demo_t2v.core.file_names import slugify
 from demo_t2v.core.launch import get_world_size
+from demo_t2v.core.progress import Advance, report_phase
 from demo_t2v.data.video.writing import write_video
 from demo_t2v.losses.optical_flow import lucas_kanade, video_flow
 from demo_t2v.pipeline import DemoPipeline
@@ -111,7 +114,8 @@ class PreviewGenerator:
             return
         start, task = time.monotonic(), self._task
         if self._sharded:
-            step, task = self._build_unsharded_task(step)
+            with report_phase("loading the model for previews"):
+                step, task = self._build_unsharded_task(step)
         if step == self._last_preview_step:
             return
         self._last_preview_step, network = step, task.model
@@ -167,8 +171,8 @@ class PreviewGenerator:
         make_folder(folder)
         with atomic_write(
             folder / f"{format_step(step)}-{slugify(prompt, _MAX_SLUG_LENGTH)}-{variant}.mp4"
-        ) as partial:
-            write_video(preview.frames, partial, PREVIEW_FPS, "mp4")
+        ) as file:
+            write_video(preview.frames, file, PREVIEW_FPS, "mp4")
 
 
 def make_previews(pipeline: DemoPipeline, prompts: Sequence[str], seed: int) -> Iterator[Preview]:
@@ -177,14 +181,25 @@ def make_previews(pipeline: DemoPipeline, prompts: Sequence[str], seed: int) -> 
     The n-th prompt always uses the seed `seed + n`.
     """
     strengths = {"base": 1.0} if pipeline.motion_encoder is None else {"motion": 1.0, "base": 0.0}
-    for number, prompt in enumerate(prompts):
-        for name, strength in strengths.items():
+    variants = list(product(enumerate(prompts), strengths.items()))
+    for index, ((number, prompt), (name, strength)) in enumerate(variants, start=1):
+        with report_phase(f"generating preview {index} of {len(variants)}", 100) as advance:
             video: NDArray[np.float32] = pipeline(
                 prompt,
                 motion_strength=strength,
                 generator=torch.Generator().manual_seed(seed + number),
+                callback_on_step_end=partial(_report_percent, advance),
             ).frames[0]  # type: ignore[assignment]
-            yield _measure_motion(f"{prompt}/{name}", video)
+            preview = _measure_motion(f"{prompt}/{name}", video)
+        yield preview
+
+
+def _report_percent(
+    advance: Advance, pipeline: DemoPipeline, step: int, _timestep: Any, tensors: dict[str, Any]
+) -> dict[str, Any]:
+    total = len(pipeline.scheduler.timesteps) + 1  # one extra step for decoding
+    advance(100 * (step + 1) // total - 100 * step // total)
+    return tensors
 
 
 def _measure_motion(name: str, video: NDArray[np.float32]) -> Preview:

@@ -23,6 +23,7 @@ import torch
 from demo_t2v.config import ConfigError
 from demo_t2v.core.atomic_io import make_folder
 from demo_t2v.core.devices import get_peak_memory
+from demo_t2v.core.progress import report_phase
 from demo_t2v.training.checkpointing import (
     CheckpointManager,
     ProbeBatch,
@@ -59,6 +60,7 @@ def train(
     on_start: Callable[[int], None] | None = None,
     pauses: Callable[[], float] | None = None,
     requested: TrainConfig | None = None,
+    on_step: Callable[[int], None] | None = None,
 ) -> Iterator[dict[str, float]]:
     """Train a task, writing `checkpoints/`, `metrics.jsonl` and `final/` to `config.log_dir`.
 
@@ -76,6 +78,7 @@ def train(
             log record.
         requested: The config before its model names were resolved. Checkpoints record these names,
             so that the models can be found again on another machine.
+        on_step: Called on rank 0 after every step, with the number of completed steps.
 
     Yields:
         On rank 0, a log record every `log_interval` steps and after the last step. Metrics are
@@ -88,7 +91,9 @@ def train(
             differ from those recorded in the checkpoint.
     """
     with lock_run(config.log_dir):
-        yield from _Trainer(task, config, resume, requested).run(on_start, pauses)
+        with report_phase("setting up the optimizer"):
+            trainer = _Trainer(task, config, resume, requested)
+        yield from trainer.run(on_start, pauses, on_step)
 
 
 class _Trainer:
@@ -107,9 +112,13 @@ class _Trainer:
         self.engine = make_engine(task, config)
         check_same_checkpoint(source, self.engine)
         if source is not None:
-            load_weights(task.model, read_weights(source, task.model))
+            with report_phase("loading the checkpoint"):
+                load_weights(task.model, read_weights(source, task.model))
         self.engine.wrap()
-        self.state = TrainState() if source is None else restore_training_state(source, self.engine)
+        self.state = TrainState()
+        if source is not None:
+            with report_phase("loading the checkpoint"):
+                self.state = restore_training_state(source, self.engine)
         _check_batch_size(task, config, self.state)
         if self.state.bad >= config.max_bad_steps:  # reset the streak that stopped the previous run
             self.state.bad = 0
@@ -124,7 +133,10 @@ class _Trainer:
         """True once this run has applied an optimizer step."""
 
     def run(
-        self, on_start: Callable[[int], None] | None, pauses: Callable[[], float] | None
+        self,
+        on_start: Callable[[int], None] | None,
+        pauses: Callable[[], float] | None,
+        on_step: Callable[[int], None] | None,
     ) -> Iterator[dict[str, float]]:
         """Train, save the last completed step however the loop ends, and export the model."""
         engine = self.engine
@@ -140,7 +152,7 @@ class _Trainer:
         ):
             self.data_state = batches.data_state
             try:
-                yield from self._loop(batches, pauses)
+                yield from self._loop(batches, pauses, on_step)
             except GeneratorExit:  # the caller stopped iterating, possibly due to an error
                 shutdown.is_closed = engine.any_rank(True)  # the other ranks wait for this flag
             except Exception as error:
@@ -153,7 +165,10 @@ class _Trainer:
             self._finish()
 
     def _loop(
-        self, batches: Prefetcher, pauses: Callable[[], float] | None
+        self,
+        batches: Prefetcher,
+        pauses: Callable[[], float] | None,
+        on_step: Callable[[int], None] | None,
     ) -> Iterator[dict[str, float]]:
         config = self.config
         engine = self.engine
@@ -178,6 +193,8 @@ class _Trainer:
             self.data_state = None
             self._update_weights(batch, metrics, rates)
             self.data_state = batches.data_state
+            if on_step and engine.main:
+                on_step(state.step)
 
             # Log and save. The caller sees a record only after its checkpoint is saved.
             is_last = state.step == config.num_steps
@@ -237,7 +254,8 @@ class _Trainer:
 
     def _save(self, goes_on: bool) -> None:
         if self.data_state is not None:
-            self.checkpoints.save(self.engine, self.state, self.data_state, self.probe, goes_on)
+            with report_phase("saving a checkpoint"):
+                self.checkpoints.save(self.engine, self.state, self.data_state, self.probe, goes_on)
 
     def _finish(self) -> None:
         """Export the model, or raise TrainingStopped if the run failed or was interrupted."""
@@ -252,9 +270,10 @@ class _Trainer:
                 "(now %g). This is normal in very short runs. Increase `num_steps` to train.",
                 engine.loss_scale,
             )
-        engine.prepare_export()
-        if engine.main:
-            export_model(engine.task, self.config, self.was_finished)
+        with report_phase("saving the final weights"):
+            engine.prepare_export()
+            if engine.main:
+                export_model(engine.task, self.config, self.was_finished)
 
 
 def _describe_run(

@@ -12,6 +12,7 @@ from typing import Any, Protocol, runtime_checkable
 import torch
 from torch.distributed.fsdp import FSDPModule
 
+from demo_t2v.core.progress import report_phase
 from demo_t2v.training.distributed.base import Engine
 
 
@@ -34,7 +35,7 @@ def compute_validation_loss(engine: Engine) -> dict[str, float]:
         return {}
     total = torch.zeros((), device=engine.device)
     engine.module.eval()
-    with torch.no_grad():
+    with torch.no_grad(), report_phase("validating", task.held_out) as advance:
         for first in range(0, task.held_out, engine.world):
             # All ranks must run the same number of forward passes, because sharded weights are
             # gathered collectively.
@@ -42,6 +43,7 @@ def compute_validation_loss(engine: Engine) -> dict[str, float]:
             torch.manual_seed(number)  # the distillation loss samples random conditions
             loss, _ = engine.compute_loss(task.held_out_batch(number % task.held_out))
             total += loss * (number < task.held_out)
+            advance(engine.world)
     engine.module.train()
     for module in engine.module.modules():
         if isinstance(module, FSDPModule):

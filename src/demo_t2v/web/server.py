@@ -16,6 +16,7 @@ from gradio import Blocks
 
 from demo_t2v.config import ConfigError, InferenceConfig
 from demo_t2v.core.operating_system import SHUTDOWN_SIGNALS
+from demo_t2v.core.progress import report_phase
 from demo_t2v.inference.default_model import get_built_in_model_option
 from demo_t2v.inference.pipeline_calls import get_calls
 from demo_t2v.inference.runner import Runner
@@ -121,7 +122,8 @@ def serve(
         ModelError: If the model cannot be loaded.
     """
     port = _resolve_port(host, port)
-    session = open_session(config, folder, model_selector=model_selector)
+    with report_phase("loading the model"):
+        session = open_session(config, folder, model_selector=model_selector)
     page = build_page(session, max_queue)
     address = _launch(page, server_name=host, server_port=port, share=share, **options)
     on_ready(address)

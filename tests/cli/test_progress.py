@@ -1,0 +1,122 @@
+"""Tests that the terminal names what a command is waiting for."""
+
+import re
+import sys
+from contextlib import redirect_stderr
+from importlib import import_module
+from io import StringIO
+
+import pytest
+
+from demo_t2v.cli import app
+from demo_t2v.cli.terminal import progress_bar
+from demo_t2v.core.progress import report_download, report_phase
+from helpers.systems import needs_posix
+
+pytestmark = needs_posix("terminal escape sequences")
+TRAINING = """
+task: denoiser
+log_dir: run
+train_dataset: {type: sprites, clips: 2}
+num_steps: 2
+save_ckp_interval: 1
+num_frames: 2
+batch_size: 1
+lr: 1.0e-4
+regularization_weight: 0
+text_motion_weight: 0
+num_inference_steps: 1
+tensorboard: off
+preview_prompts: [a frog falls]
+"""
+
+
+class Terminal(StringIO):
+    def isatty(self):
+        return True
+
+    @property
+    def text(self):
+        return re.sub(r"\x1b\[[0-9;?]*[a-zA-Z]", "", self.getvalue())
+
+
+@pytest.fixture(autouse=True)
+def _environment(monkeypatch, tmp_path):
+    monkeypatch.setenv("TERM", "xterm")
+    monkeypatch.setenv("COLUMNS", "120")
+    monkeypatch.setenv("XDG_CACHE_HOME", str(tmp_path / "cache"))
+    monkeypatch.chdir(tmp_path)
+
+
+def run_in_terminal(*words):
+    with redirect_stderr(Terminal()) as terminal, pytest.raises(SystemExit) as end:
+        app([str(word) for word in words])
+    assert end.value.code == 0, terminal.text
+    return terminal.text
+
+
+def list_rows(bar):
+    return [task.description for task in bar.bar.tasks if task.visible]
+
+
+@pytest.mark.parametrize(("total", "rows"), [(None, ["inner"]), (5, ["bar", "inner"])])
+def test_a_phase_replaces_only_rows_without_a_total(total, rows):
+    with progress_bar("bar", total) as bar:
+        with report_phase("outer"), report_phase("inner"):
+            assert list_rows(bar) == rows
+        with pytest.raises(KeyError), report_phase("failing"):
+            raise KeyError
+        assert list_rows(bar) == ["bar"]
+
+
+def test_slow_steps_have_a_time_estimate():
+    with progress_bar("bar", 5) as bar:
+        for step in (1, 2):
+            bar.bar.get_time = lambda step=step: 100.0 * step
+            bar.advance()
+        assert bar.bar.tasks[0].time_remaining == 300
+
+
+def test_long_warnings_stay_on_one_line():
+    line = " ".join(["word"] * 50)
+    with redirect_stderr(Terminal()) as terminal, progress_bar("bar", None):
+        print(line, file=sys.stderr)
+    assert line in terminal.text
+
+
+@pytest.mark.parametrize("is_disabled", [False, True])
+def test_a_download_shows_either_the_hub_bars_or_a_phase(monkeypatch, is_disabled):
+    module = import_module("huggingface_hub.utils.tqdm")
+    monkeypatch.setattr(module, "are_progress_bars_disabled", lambda: is_disabled)
+    with redirect_stderr(Terminal()) as terminal, progress_bar("bar", None) as bar:
+        with report_download("org/name"):
+            assert (sys.stderr is terminal) != is_disabled
+            assert list_rows(bar) == ["downloading org/name"] * is_disabled
+        assert bar.bar.live.is_started
+        assert list_rows(bar) == ["bar"]
+
+
+def test_a_single_video_shows_its_step(flat_folder, capsys):
+    command = ["generate", "a car", "--model", flat_folder, "--steps", 2, "--frames", 2]
+    text = run_in_terminal(*command)
+    assert "loading the model" in text
+    assert "step 2 of 2" in text
+    assert " of 1" not in text
+    assert capsys.readouterr().out == "outputs/1-a-car-0.mp4\n"
+    assert run_in_terminal(*command, "--quiet", "--overwrite") == ""
+    assert "step 4 of 4, 2 saved" in run_in_terminal(*command, "--repeat", 2, "--overwrite")
+
+
+def test_training_shows_previews_saves_and_unlogged_steps(flat_folder, tmp_path):
+    (tmp_path / "train.yaml").write_text(TRAINING, encoding="utf-8")
+    text = run_in_terminal("train", "--config", "train.yaml", f"base={flat_folder}")
+    for label in (
+        "loading the model and data",
+        "generating preview 1 of 2",
+        "step 1 of 2",
+        "saving a checkpoint",
+        "saving the final weights",
+        "generating preview 2 of 2",
+    ):
+        assert label in text
+        text = text.partition(label)[2]
