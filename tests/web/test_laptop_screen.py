@@ -32,6 +32,19 @@ def test_motion_prompt_reaches_visible_maps_and_is_reported_elsewhere(visitor):
     expect(visitor.status.get_by_role("note")).to_contain_text("Motion prompt")
 
 
+def test_one_click_replaces_the_timeline_and_generates_a_motion(visitor):
+    visitor.tab("Motion control")
+    visitor.settings(Steps=1, Frames=2)
+    visitor.page.get_by_label("Prompt", exact=True).fill("a rocket rises in space")
+    visitor.page.get_by_role("button", name="Add motion").click()
+    rows = visitor.page.locator(".timeline-row:visible")
+    expect(rows).to_have_count(2)
+    visitor.press(visitor.open_tab.get_by_role("button", name="a rocket lands"))
+    visitor.videos(1)
+    assert "'--motion-prompt=a rocket lands'" in visitor.command
+    expect(rows).to_have_count(0)
+
+
 def test_history_shows_all_rows(visitor):
     for _ in range(4):
         visitor.request("a cute little dog runs to the left in the park", Steps=1, Frames=2)

@@ -25,6 +25,7 @@ from demo_t2v.web.examples import (
 )
 from demo_t2v.web.fields import ChoiceField, ImageField, IntervalField, NumberField
 from demo_t2v.web.history import HISTORY_LENGTH, VideoFiles
+from demo_t2v.web.motion_suggestions import MAX_SUGGESTIONS
 from demo_t2v.web.request import (
     ADVANCED_FIELDS,
     BASIC_FIELDS,
@@ -60,8 +61,8 @@ _DEFAULT_COMPARE_NOTE: Final = (
     "This shows how much this model relies on the branch. It is not a benchmark of the paper."
 )
 _DECOMPOSE_TEXT: Final = (
-    "The prompt goes to the content encoder and the motion prompt goes to the motion encoder. "
-    "Add motions to build a timeline in which each motion starts at a given frame."
+    "The prompt sets what you see, and the motion prompt sets how it moves. Type a motion prompt, "
+    "add motions to build a timeline, or click an example:"
 )
 _GRID_TEXT: Final = (
     "Combines every content prompt (columns) with every motion prompt or timeline (rows). All "
@@ -178,6 +179,10 @@ class PageLayout:
                 visible=available["decompose"],
             ) as decompose:
                 gr.Markdown(_DECOMPOSE_TEXT)
+                with gr.Row(elem_classes="example-prompts", elem_id="motions"):
+                    self.motion_buttons = [
+                        gr.Button("", size="sm", visible=False) for _ in range(MAX_SUGGESTIONS)
+                    ]
                 self.timeline = TimelineEditor()
                 self.submit_buttons["decompose"] = _create_submit_button(
                     "Generate with this motion"

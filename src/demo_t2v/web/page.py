@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import json
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from contextlib import suppress
 from dataclasses import replace
 from functools import partial
@@ -15,11 +15,22 @@ from demo_t2v.conditioning.blend import MotionPromptError
 from demo_t2v.conditioning.motion_text import parse_motion_prompt
 from demo_t2v.conditioning.motion_tokens import extract_plain_text
 from demo_t2v.core.messages import escape_html
-from demo_t2v.web.examples import Example, get_example_grid, sample_prompt
+from demo_t2v.web.examples import (
+    Example,
+    get_built_in_name,
+    get_example_grid,
+    get_example_prompts,
+    sample_prompt,
+)
 from demo_t2v.web.generation import StepUpdate
 from demo_t2v.web.guard import get_refusal
 from demo_t2v.web.history import GenerationResult, VideoFiles
 from demo_t2v.web.layout import PageLayout, describe_comparison, render_model_note
+from demo_t2v.web.motion_suggestions import (
+    MAX_SUGGESTIONS,
+    remove_competing_action,
+    suggest_motions,
+)
 from demo_t2v.web.request import (
     BRANCH_GUIDANCE_FIELDS,
     MOTION_TABS,
@@ -27,6 +38,7 @@ from demo_t2v.web.request import (
     GenerationRequest,
     Tab,
 )
+from demo_t2v.web.routing import AUTO
 from demo_t2v.web.session import GenerationSession, format_error_message
 from demo_t2v.web.timeline_editor import UNQUEUED
 from demo_t2v.web.visitor import Update, VisitorRegistry
@@ -119,6 +131,7 @@ class Page:
                 layout.settings["fps"],
                 layout.handles["motion_crossfade"],
             )
+            self._connect_motion_suggestions()
         gr.on(
             [layout.prompt.change, layout.motion_prompt.change, layout.model.change],
             self.show_prompt_hint,
@@ -435,6 +448,56 @@ class Page:
             trigger_mode="always_last",
             **UNQUEUED,
         )
+
+    def _connect_motion_suggestions(self) -> None:
+        """Label the motion buttons, and keep them in sync with the prompt and the model."""
+        layout = self.layout
+        initial = self._suggest_motions(layout.prompt.value, layout.model.value)
+        for button, text in zip(layout.motion_buttons, initial, strict=False):
+            button.value = text
+            button.visible = True
+
+        def show_motions(prompt: str, selection: str | None) -> list[Any]:
+            texts = [*self._suggest_motions(prompt, selection), *[""] * MAX_SUGGESTIONS]
+            return [gr.update(value=text, visible=bool(text)) for text in texts[:MAX_SUGGESTIONS]]
+
+        gr.on(
+            [layout.prompt.change, layout.model.change],
+            show_motions,
+            [layout.prompt, layout.model],
+            layout.motion_buttons,
+            trigger_mode="always_last",
+            **UNQUEUED,
+        )
+        for button in layout.motion_buttons:
+            loaded = button.click(
+                self._load_motion,
+                [button, layout.prompt, layout.model],
+                [layout.prompt, layout.motion_prompt, *layout.timeline.outputs],
+                **UNQUEUED,
+            )
+            loaded.success(None, js=_CLICK_SUBMIT)
+
+    def _suggest_motions(self, prompt: str, selection: str | None) -> Sequence[str]:
+        model = self.session.get_model(selection)
+        name = None if selection == AUTO else model.config.model
+        return suggest_motions(name, self._fill_empty_prompt(prompt, selection), model.vocabulary)
+
+    def _load_motion(self, motion: str, prompt: str, selection: str | None) -> list[Any]:
+        """Replace the motion prompt, including any timeline, with a suggested motion."""
+        prompt = self._fill_empty_prompt(prompt, selection)
+        content = remove_competing_action(self.session.get_model(selection).config.model, prompt)
+        if content != prompt:
+            gr.Info("Removed the action from the prompt, because this model would follow it.")
+        return [content, motion, *self.layout.timeline.clear()]
+
+    def _fill_empty_prompt(self, prompt: str | None, selection: str | None) -> str:
+        if prompt and prompt.strip():
+            return prompt
+        model = self.session.get_model(selection)
+        is_custom = get_built_in_name(model.config.model) is None
+        captions = model.vocabulary.prompts if is_custom and model.vocabulary else ()
+        return (captions or get_example_prompts(model.config))[0]
 
     def _connect_preset(self) -> None:
         """Keep the preset selector and the sampling fields in sync."""

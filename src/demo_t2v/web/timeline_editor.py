@@ -110,6 +110,10 @@ class TimelineEditor:
         """Fill the rows from a timeline, or hide them if the motion prompt is not a timeline."""
         return _build_row_updates(parse_timeline_rows(motion_prompt, num_frames, fps))
 
+    def clear(self) -> list[Any]:
+        """Empty and hide all rows."""
+        return _build_row_updates(())
+
     def _sync_rows(self, motion_prompt: str, num_frames: int, fps: float, *cells: Any) -> list[Any]:
         """Refresh the rows from the motion prompt, unless the two are already in sync."""
         if motion_prompt == format_rows(_read_filled_rows(cells)):

@@ -1,0 +1,46 @@
+"""Tests for the one-click motions of the Motion control tab."""
+
+import pytest
+
+from demo_t2v.conditioning.grammar import get_grammar
+from demo_t2v.conditioning.vocabulary import Vocabulary
+from demo_t2v.inference.default_model import ModelChoice, route_prompt
+from demo_t2v.loaders.model_folder import BUILT_IN
+from demo_t2v.web.motion_suggestions import remove_competing_action, suggest_motions
+
+TIGER = "a tiger runs to the left in the forest"
+TIGER_MOTIONS = ["a tiger jumps", "a tiger runs to the right", "a tiger comes nearer"]
+
+
+@pytest.mark.parametrize("model", ["tiny", "toys", "sprites"])
+@pytest.mark.parametrize("is_auto", [False, True])
+def test_every_character_gets_three_new_motions_that_the_model_knows(model, is_auto):
+    grammar = get_grammar(model)
+    selected = None if is_auto else ModelChoice(model)
+    for character, actions in grammar.characters.items():
+        for action in actions:
+            prompt = f"{grammar.write_caption(character, ())} {grammar.verbs[action]}"
+            motions = suggest_motions(None if is_auto else model, prompt)
+            assert len(set(motions) - {prompt}) == 3, prompt
+            expected, _ = route_prompt(prompt, model=selected)
+            for motion in motions:
+                choice, used = route_prompt(prompt, motion, model=selected)
+                assert (choice.name, used.motion) == (expected.name, motion)
+
+
+@pytest.mark.parametrize("prompt", ["", "???", "ein Hund", "a deer runs", "<b>0: x; 8:"])
+def test_unknown_prompts_get_motions(prompt):
+    assert len(suggest_motions(None, prompt)) == 3
+
+
+def test_custom_models_get_motions_from_their_vocabulary():
+    assert suggest_motions("tuned", TIGER, Vocabulary.read(BUILT_IN["tiny"])) == TIGER_MOTIONS
+    vocabulary = Vocabulary.from_captions(["waves break", "smoke drifts"])
+    assert suggest_motions("scratch", "waves break", vocabulary) == ["smoke drifts"]
+    assert "it rises" in suggest_motions("models/demo", TIGER)
+
+
+def test_only_toys_needs_a_prompt_without_an_action():
+    assert remove_competing_action("toys", TIGER) == "a tiger in the forest"
+    assert remove_competing_action("toys", "the cute tiger") == "the cute tiger"
+    assert remove_competing_action("tiny", TIGER) == TIGER
