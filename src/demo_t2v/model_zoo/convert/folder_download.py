@@ -16,6 +16,7 @@ from huggingface_hub.utils import build_hf_headers  # type: ignore[attr-defined]
 
 from demo_t2v.core.atomic_io import describe_broken_link, make_folder
 from demo_t2v.core.errors import UserError, summarize_error
+from demo_t2v.core.progress import report_long_phase
 from demo_t2v.model_zoo.convert.download import FOLDERS, DownloadError, HubFiles, check_disk_space
 
 _LFS_HEADER: Final = b"version https://git-lfs"
@@ -139,7 +140,9 @@ class _Download:
             return
         cached = try_to_load_from_cache(self.repository, self.file.name)
         if isinstance(cached, str) and Path(cached).stat().st_size == self.size:
-            shutil.copyfile(cached, self.partial)
+            with report_long_phase(f"copying {self.file.name}", self.size) as advance:
+                shutil.copyfile(cached, self.partial)
+                advance(self.size)
         else:
             with self.partial.open("ab") as stream:
                 http_get(
