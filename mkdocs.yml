@@ -4,6 +4,7 @@ site_description: Text-to-video generation with decomposed content and motion
 docs_dir: docs
 strict: true
 use_directory_urls: false  # so that pages can be opened as local files
+hooks: [scripts/docs/site_hooks.py]
 extra_css: [site.css]
 
 theme:
@@ -35,6 +36,7 @@ nav:
       - Evaluation: reference/evaluation_details.md
       - Generation: reference/generation_details.md
       - Limits: reference/limits.md
+      - Measurements: benchmarks/README.md
       - Official configs: reference/official_configs.md
       - Python API: reference/python.md
       - Training: reference/training_details.md

@@ -228,7 +228,7 @@ def docstrings(names: str) -> str:
     else:
         if "def __init__(" in inspect.getsource(obj):
             sections.append(signature(obj.__init__))
-        sections += [docstring(obj), listed(declared(obj))]
+        sections.append(class_docstring(obj))
         if "def __init__(" in inspect.getsource(obj) and obj.__init__.__doc__:
             sections.append(docstring(obj.__init__))
     for method in methods:
@@ -244,6 +244,19 @@ def docstring(obj: Any) -> str:
     return SECTION.sub(render_section, f"{inspect.getdoc(obj) or ''}\n").strip()
 
 
+def class_docstring(kind: type) -> str:
+    """Render the docstring and the fields of a class, listing each field once."""
+    text = docstring(kind)
+    remaining = {}
+    for declaration, description in declared(kind).items():
+        entry = f"- `{declaration.partition(':')[0]}`:"
+        if entry in text and not description:
+            text = text.replace(entry, f"- `{declaration}`:")
+        else:
+            remaining[declaration] = description
+    return f"{text}\n\n{listed(remaining)}".strip()
+
+
 def render_section(section: re.Match[str]) -> str:
     """Render a section of a Google-style docstring as a bold title and a list or paragraph."""
     title, body = section[1], dedent(section[2]).strip("\n")
@@ -255,6 +268,7 @@ def render_section(section: re.Match[str]) -> str:
             if (match := ENTRY.fullmatch(entry))
             else f"- {entry}"
             for entry in entries
+            if not entry.startswith("self:")
         )
     elif body.startswith(">>>"):
         body = f"```pycon\n{body}\n```"

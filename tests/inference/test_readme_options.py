@@ -17,12 +17,9 @@ from helpers.program import ROOT, assert_one_line
 PROMPT = "a dog runs in the park"
 README = (ROOT / "README.md").read_text("utf-8")
 QUICK_START = re.findall(r"^demo-t2v generate (\S.*)", README.partition("## Web UI")[0], re.M)
-README_OPTIONS = [
-    option
-    for cell in re.findall(r"^\| (`--[^|]*) \|", README, re.M)
-    for option in re.findall(r"`(--\S+ [^`]+)`", cell)
-]
 MANUAL_OPTIONS = [
+    '--motion-prompt "it comes nearer"',
+    '--motion "0: it runs to the right" --motion "8: it runs to the left"',
     '--motion-prompt "it walks:0.7 + it runs:0.3"',
     "--motion-strength 0",
     "--motion-guidance 2",
@@ -56,9 +53,9 @@ def shorten(line: str) -> list[str]:
     return shlex.split(f"{line} {steps} {frames}")
 
 
-def test_the_readme_has_the_prompt_and_an_option_table() -> None:
-    assert f'generate "{PROMPT}"' in README
-    assert len(README_OPTIONS) >= 3
+def test_the_readme_starts_with_commands_that_can_be_pasted() -> None:
+    assert README.split("```")[1].splitlines() == ["sh", "make demo", "make test"]
+    assert f'"{PROMPT}" --speed slow' in QUICK_START
 
 
 @pytest.mark.slow
@@ -70,7 +67,7 @@ def test_quick_start_and_options_share_a_folder(tmp_path: Path, caplog) -> None:
     (folder / "prompts/examples.csv").write_text("prompt\na car drives\n")
     commands = [
         *QUICK_START,
-        *(f'"{PROMPT}" {options}' for options in README_OPTIONS + MANUAL_OPTIONS),
+        *(f'"{PROMPT}" {options}' for options in MANUAL_OPTIONS),
     ]
     commands = [shorten(line) for line in commands]
     files: list[str] = []

@@ -138,7 +138,7 @@ class InferenceDatasetConfig(StrictConfig):
     csv_path: Annotated[
         OptionalPath,
         Option(
-            "Prompt file (CSV, JSON Lines or Parquet).",
+            "Prompt file (text, CSV, JSON, YAML, Excel or Parquet).",
             "prompts",
             "FILE|-",
             section="Model, inputs and outputs",
@@ -452,7 +452,11 @@ class InferenceConfig(StrictConfig):
         Field(ge=1, le=MAX_OUTPUT_FPS),
         AfterValidator(_as_int_if_whole),
         PlainSerializer(_as_int_if_whole, return_type=int | float),
-        Option("Frame rate of the output.", shapes_video=True, label="Frames per second"),
+        Option(
+            "Frame rate of the output; Wan and LTX default to their own.",
+            shapes_video=True,
+            label="Frames per second",
+        ),
     ] = 8
     format: Annotated[
         Literal["mp4", "webm", "gif", "png"],
@@ -486,7 +490,7 @@ class InferenceConfig(StrictConfig):
         Literal["auto", "float32", "bfloat16", "float16"],
         BeforeValidator(lambda name: _DTYPE_ALIASES.get(str(name).lower(), name)),
         Option(
-            "Precision; auto uses float16 on accelerators and float32 on the CPU.",
+            "Precision; auto uses float32 on the CPU, else float16 (Wan and LTX prefer bfloat16).",
             shapes_video=True,
             load_time=True,
         ),

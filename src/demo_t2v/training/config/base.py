@@ -110,7 +110,7 @@ class TrainConfig(StrictConfig):
     background thread. This setting does not change which samples are loaded. Workers need Linux.
     If it is not set and a GPU encodes uncached video files, up to 8 workers decode them."""
     resolution: Annotated[int, Field(ge=8, le=MAX_RESOLUTION)] = 64
-    """Height and width of the frames in pixels."""
+    """Height and width of the frames in pixels. A denoiser with a `base` inherits its size."""
     num_frames: Annotated[int, Field(ge=1, le=MAX_CLIP_FRAMES), Aliases("max_frames")] = 16
     """Number of frames per clip."""
     model: Annotated[UntypedMapping, AfterValidator(_check_model_sizes)] = Field(

@@ -246,14 +246,15 @@ class DenoiserTrainConfig(TrainConfig):
     """Weight of the video-motion loss (arXiv 2410.24219, eq. 10). All three motion loss weights are
     ignored if the UNet has no motion transformers."""
     text_motion_weight: Annotated[float, Field(ge=0)] = 0.1
-    """Weight of the text-motion loss, which uses the optical flow of the real clips."""
+    """Weight of the text-motion loss, which uses the optical flow of the real clips. A LoRA from
+    `--clips` sets this weight and `regularization_weight` to 0."""
     regularization_weight: Annotated[float, Field(ge=0)] = 0.1
     """Weight of the regularization loss, which uses the image encoder in `clip` to embed the middle
     frame."""
     video_motion_space: Literal["x0", "eps"] | None = None
     """Space in which the video-motion loss is computed: clean latents (`x0`) as in the paper, or
     noise (`eps`) as in the official code. Defaults to `x0`, except for epsilon-prediction models,
-    which use `eps` because their errors are amplified hundreds of times in `x0`."""
+    which use `eps` because `x0` amplifies their errors."""
     flow: Literal["lucas_kanade", "raft"] = "lucas_kanade"
     """Optical flow estimator: Lucas-Kanade, which needs no weights, or RAFT-small."""
     flow_resolution: Annotated[int, Field(ge=8, le=MAX_RESOLUTION)] = 32
