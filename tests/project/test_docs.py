@@ -35,6 +35,7 @@ from demo_t2v.training.config import (
     OneOrMoreDatasets,
     WebvidDatasetConfig,
 )
+from demo_t2v.training.metrics_file import read_records
 from helpers import in_process
 from helpers.program import ENVIRONMENT, PYTHON, ROOT, TIMEOUT
 from helpers.released_checkout import INFERENCE, TRAINING, write_checkout
@@ -58,6 +59,7 @@ OTHERS = {
     "hf",
     "make",
     "pip",
+    "sbatch",
     "sglang",
     "source",
     "tensorboard",
@@ -279,6 +281,11 @@ def test_code_blocks_run(file: Path, tmp_path: Path, monkeypatch: pytest.MonkeyP
         monkeypatch.setitem(ENVIRONMENT, name, value)
     for kind, text in blocks(file, *RUN):
         run(kind, shorten(text) if kind == "sh" else text, tmp_path)
+    if file.stem == "training":
+        default = read_records(tmp_path / "runs/backward/metrics.jsonl")[-1]
+        enabled = read_records(tmp_path / "runs/text-motion/metrics.jsonl")[-1]
+        assert default.keys() & {"video_motion", "text_motion", "regularization"} == {"video_motion"}
+        assert enabled["text_motion"] != 0
     if file.stem == "official":  # the official DeepSpeed config names this folder
         curves = EventAccumulator(str(tmp_path / "tensorboard_log/demo")).Reload()
         assert curves.Scalars("train/loss")
