@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import shutil
+from collections import Counter
 from collections.abc import Callable, Mapping
 from dataclasses import asdict
 from importlib import import_module
@@ -12,7 +13,7 @@ from typing import Any
 
 import torch
 from diffusers import AutoencoderKL
-from torch import Tensor, nn
+from torch import Tensor
 from transformers import CLIPTextModel
 
 from demo_t2v.conditioning.speed import SpeedCalibration
@@ -90,16 +91,15 @@ def load_checkpoint(checkpoint: Checkpoint, locate: Callable[[str], Path]) -> De
         for name, folder in folders.items()
         if name != "tokenizer"
     }
-    trainable = {"unet", "motion_encoder"}
-    frozen = {name: _take_weights(networks[name]) for name in networks.keys() & trainable}
+    frozen = {name: network.state_dict() for name, network in networks.items()}
     sizes = model["unet"]
     if model["lora_scale"]:  # a LoRA keeps the base's config, including its default video size
         sizes = get_init_arguments(networks["unet"]) | {"motion": "motion_encoder" in networks}
     with torch.device("meta"):
         networks["unet"] = DemoUNet(**sizes).eval()
-    for name in networks.keys() & trainable:
+    for name in networks.keys() & {"unet", "motion_encoder"}:
         shapes = get_shapes(networks[name].state_dict())
-        weights = {key: value for key, value in frozen.pop(name, {}).items() if key in shapes}
+        weights = {key: value for key, value in frozen.get(name, {}).items() if key in shapes}
         try:
             _apply_trained_weights(weights, select_component(name, trained), model["lora_scale"])
             check_state_dict(weights, shapes)
@@ -140,13 +140,6 @@ def copy_image_encoder(source: Path, folder: Path) -> None:
         shutil.copytree(clip, folder / "clip")
 
 
-def _take_weights(network: nn.Module) -> dict[str, Tensor]:
-    """Move the weights out of a model, so that replacing one of them frees its memory."""
-    weights = network.state_dict()
-    network.load_state_dict({key: value.to("meta") for key, value in weights.items()}, assign=True)
-    return weights
-
-
 def _apply_trained_weights(
     weights: dict[str, Tensor], trained: Mapping[str, Tensor], lora_scale: float | None
 ) -> None:
@@ -154,13 +147,16 @@ def _apply_trained_weights(
 
     LoRA matrices are merged by adding scale * B A to the layer's weight (arXiv 2106.09685, eq. 3).
     """
+    owners = Counter(weight.untyped_storage().data_ptr() for weight in weights.values())
     for key, tensor in trained.items():
         layer, _, adapter = key.partition(".lora_A.")
         if adapter and lora_scale:
             up, weight = trained[f"{layer}.lora_B.{adapter}"], weights[f"{layer}.weight"]
             update = (up.flatten(1) @ tensor.flatten(1)).view(weight.shape)
-            # `+=` would also change any other layer that shares this tensor.
-            weights[f"{layer}.weight"] = weight + lora_scale * update
+            if owners[weight.untyped_storage().data_ptr()] > 1:  # as in a .bin with tied weights
+                weight = weight.clone()
+            # Adding in place keeps one model in RAM. Mapped files are copy-on-write.
+            weights[f"{layer}.weight"] = weight.add_(update.mul_(lora_scale))
         elif ".lora_B." not in key:
             weights[key] = tensor
 
