@@ -146,6 +146,17 @@ def test_a_long_video_is_denoised_in_windows(pipeline: DemoPipeline, seen: list[
     assert seen == [6] * 2
 
 
+@pytest.mark.parametrize("stride", [2, 3])
+def test_a_long_video_starts_from_rescheduled_noise(pipeline: DemoPipeline, stride: int) -> None:
+    (generator,) = seeded(0)
+    first_window = torch.randn(1, 4, 3, 2, 4, generator=generator)
+    noise = reschedule_noise(first_window, 9, stride, generator)
+    assert not torch.equal(noise, first_window.repeat(1, 1, 3, 1, 1))
+    options = {"num_frames": 9, "height": 16, "window_frames": 3, "window_stride": stride}
+    expected = latents_of(pipeline, latents=noise, **options)
+    assert torch.equal(latents_of(pipeline, **options), expected)
+
+
 def test_timeline_spans_all_windows(pipeline: DemoPipeline, seen: list[int]) -> None:
     plain = latents_of(pipeline, PROMPTS, motion_prompt=[RISES, FALLS], num_frames=10)
     seen.clear()

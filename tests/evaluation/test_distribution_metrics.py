@@ -6,6 +6,7 @@ import sys
 import tracemalloc
 from dataclasses import replace
 from pathlib import Path
+from unittest.mock import Mock
 
 import numpy as np
 import pytest
@@ -207,6 +208,20 @@ def test_inception_score_is_averaged_over_splits():
     assert (repeated.value, repeated.interval) == (estimate.value, None)
 
 
+def test_inception_score_interval_uses_the_sample_standard_deviation():
+    """Five splits score 2 and five score 4, so the standard error is 1/3."""
+    videos = [np.eye(4)[:classes] * 1000 for classes in (2, 4) * 5]
+    interval = inception_score("FID", rows(videos)).interval
+    assert interval == pytest.approx((3 - 2.2622 / 3, 3 + 2.2622 / 3))
+
+
+def test_kernel_distance_samples_every_video_of_a_prompt():
+    """With features 0 or 1, a quarter of the generated pairs have a kernel of 8 instead of 1."""
+    zeros = np.zeros((20, 1, 1))
+    generated = rows([*zeros, *(zeros + 1)], [*map(str, range(20))] * 2)
+    assert kernel_distance("FID", generated, rows(zeros)).value == pytest.approx(7 / 4, abs=0.3)
+
+
 def test_repeats_of_a_prompt_do_not_narrow_intervals():
     """Duplicating every video adds no information."""
     videos, real = gaussian_videos(40, 4, 1), gaussian_videos(40, 4, 2, shift=0.5)
@@ -325,6 +340,15 @@ def test_i3d_is_called_like_in_stylegan_v(i3d_file):
         network.features(VideoClip("one", frames[:1], 8))
 
 
+def test_i3d_receives_non_square_frames_upright(i3d_file, monkeypatch):
+    model = Mock(return_value=torch.zeros(1, 400))
+    monkeypatch.setattr(torch.jit, "load", lambda *_, **__: Mock(eval=lambda: model))
+    frames = np.random.default_rng(0).integers(256, size=(2, 4, 6, 3), dtype=np.uint8)
+    I3D(i3d_file).extract(frames)
+    np.testing.assert_array_equal(model.call_args.args[0][0], np.einsum("fhwc->cfhw", frames))
+    assert model.call_args.kwargs == {"rescale": True, "resize": True, "return_features": True}
+
+
 def test_invalid_weight_files_raise(tmp_path):
     (tmp_path / "text.pt").write_text("no network")
     torch.save({"weight": torch.ones(1)}, tmp_path / "weights.pt")
@@ -362,10 +386,11 @@ VIDEOMAE = VideoMAEConfig(**SIZES, **WIDTHS)
 def test_videomae_returns_the_classifier_input(tmp_path):
     network = VideoMAEForVideoClassification(VIDEOMAE).eval()
     network.save_pretrained(tmp_path / "classifier")
-    frames = np.random.default_rng(0).integers(256, size=(4, 16, 16, 3), dtype=np.uint8)
+    frames = np.random.default_rng(0).integers(256, size=(4, 16, 32, 3), dtype=np.uint8)
     extractor = VideoMAE(tmp_path / "classifier")
     features = extractor.extract(frames)
     pixels = torch.from_numpy(frames).movedim(-1, 1)[None] / 255
+    pixels = (pixels[..., ::2] + pixels[..., 1::2]) / 2  # bilinear resizing to half the width
     mean, std = torch.tensor([0.485, 0.456, 0.406]), torch.tensor([0.229, 0.224, 0.225])
     pixels = (pixels - mean[:, None, None]) / std[:, None, None]
     with torch.no_grad():

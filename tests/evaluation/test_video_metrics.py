@@ -118,6 +118,29 @@ def test_the_flow_score_of_a_translation_is_its_step(flow):
     assert "different sizes or frame rates" in found.notes[-1]
 
 
+@pytest.mark.parametrize("is_portrait", [False, True])
+def test_flow_metrics_of_non_square_videos(flow, is_portrait):
+    """The texture moves along the longer side, and the score is relative to the shorter side."""
+    frames = moving_texture(2, side=96)[:, :48]
+    video = clip(frames.swapaxes(1, 2) if is_portrait else frames)
+    expected = {"pixels": 2, "sides a second": 2 * 8 / 48}
+    assert flow_score(video, flow) == pytest.approx(expected, rel=0.05)
+    found = warp_error(video, flow)
+    assert found["error"] < 1e-4
+    assert found["visible"] > 0.9
+
+
+def test_flow_statistics_of_a_small_moving_region():
+    """The top 5% of the 200 pixels are five with a flow of length 5 and five static ones."""
+    field = torch.zeros(1, 2, 10, 20)
+    field[0, :, 0, :5] = torch.tensor([[3.0], [-4.0]])
+    flow = FlowStatisticsExtractor("region", lambda *_: field)
+    video = clip(np.zeros((2, 10, 20, 3), np.uint8))
+    assert flow.compute_statistics(video).largest == pytest.approx([2.5])
+    assert flow_score(video, flow)["pixels"] == pytest.approx(0.125)
+    assert dynamic_degree(video, flow) == 100  # the threshold is 0.23 pixels
+
+
 def test_flow_interval_is_not_negative(flow):
     metric = flow_score_file.METRIC.with_extractor(flow)
     assert estimate(metric, clip(moving_texture(0)), clip(moving_texture(3))).interval[0] == 0
@@ -153,8 +176,9 @@ def test_flow_is_estimated_once_in_batches():
         (1.3, 6, 50, 100),
     ],
 )
-def test_dynamic_degree_threshold(pixels, frames, fps, value):
-    video = clip(np.zeros((frames, 64, 64, 3), np.uint8), fps)
+@pytest.mark.parametrize("size", [(64, 96), (96, 64)])
+def test_dynamic_degree_threshold(pixels, frames, fps, value, size):
+    video = clip(np.zeros((frames, *size, 3), np.uint8), fps)
     assert dynamic_degree(video, FlowStatisticsExtractor("uniform", uniform_flow(pixels))) == value
 
 
@@ -200,6 +224,30 @@ def test_visible_pixels():
     visible = compute_visibility_mask(half, still)[0]
     assert not visible[:, :4].any()
     assert visible[:, 4:].all()
+
+
+@pytest.mark.parametrize("size", [(6, 10), (10, 6)])
+@pytest.mark.parametrize(("x", "y"), [(2, 1), (-1, -2)])
+def test_pixels_that_leave_a_non_square_frame_are_not_visible(size, x, y):
+    forward = torch.tensor([x, y]).float().view(1, 2, 1, 1).expand(1, 2, *size)
+    expected = F.pad(torch.ones(size, dtype=torch.bool), (-x, x, -y, y))
+    assert torch.equal(compute_visibility_mask(forward, -forward)[0], expected)
+
+
+def test_backward_flow_is_read_where_a_pixel_arrives():
+    forward = torch.zeros(1, 2, 4, 10)
+    forward[:, 0] = 2
+    backward = -forward
+    backward[..., 5] = 0
+    hidden = ~compute_visibility_mask(forward, backward)[0, 0]
+    assert hidden.nonzero().flatten().tolist() == [3, 8, 9]
+
+
+def test_motion_boundaries_are_masked_along_both_axes():
+    forward = torch.zeros(1, 2, 6, 10)
+    forward[:, 0, :2, :4] = 0.25  # small enough to pass the forward-backward check
+    hidden = ~compute_visibility_mask(forward, -forward)[0]
+    assert hidden.nonzero().tolist() == [[0, 3], [1, 0], [1, 1], [1, 2], [1, 3]]
 
 
 @torch.no_grad()

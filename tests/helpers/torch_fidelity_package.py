@@ -49,7 +49,7 @@ def from_frames(weights: Path) -> dict[str, tuple[Any, Any]]:
     videos, statistics = [], []
     rng = np.random.default_rng(0)
     for real in (False, True):
-        frames = rng.integers(256, size=(8, 40, 40, 3), dtype=np.uint8) // (1 + real)
+        frames = rng.integers(256, size=(8, 40, 56, 3), dtype=np.uint8) // (1 + real)
         videos.append([VideoSource("", frames)])
         features, logits = package(torch.from_numpy(frames).movedim(-1, 1))
         statistics.append(metric_fid.fid_features_to_statistics(features))

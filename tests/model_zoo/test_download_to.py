@@ -72,8 +72,9 @@ def test_download_uses_the_official_layout_and_resumes(tmp_path: Path, hub: type
     assert hub.sent[0][1] > 0
     stored = [f"models/modelscopet2v/{name}" for name in FILES["modelscopet2v"][1]]
     stored += [f"models/DEMO/{name}" for name in FILES["demo"][1]]
-    paths = [*map(Path, stored)]  # which ignore case on Windows
-    assert [*map(Path, done.stdout.splitlines())] == paths
+    assert slashes(done.stdout).lower().splitlines() == [file.lower() for file in stored]
+    paths = [*map(Path, done.stdout.splitlines())]
+    assert all((tmp_path / path).is_file() for path in paths)  # checks the case if the disk does
     for file in map(Path, stored):
         assert (tmp_path / file).read_text("utf-8") == file.name * 100
     hub.sent.clear()

@@ -29,6 +29,7 @@ TRAIN = "train --config configs/t2v_train_deepspeed.yaml"
 GENERATE = "generate --config configs/t2v_inference_deepspeed.yaml"
 STAGES = ["autoencoder", "clip", "motion-encoder", "stills", "base", "demo", "decoder", "encoder"]
 STAGES += ["fast"]
+needs_timeout = pytest.mark.skipif(not shutil.which("timeout"), reason="needs GNU timeout")
 
 
 def run_script(name: str, *args: str, **environment: str) -> subprocess.CompletedProcess[str]:
@@ -201,6 +202,7 @@ def parse_outcomes(report: str) -> dict[str, str]:
 
 
 @needs_bash
+@needs_timeout
 def test_gpu_run_stops_a_part_that_times_out(tmp_path: Path) -> None:
     """A fake `timeout` allows each part one second, and the environment check takes longer."""
     write_program(tmp_path / "timeout", f'shift 2; exec {shutil.which("timeout")} 1 "$@"')
@@ -220,6 +222,7 @@ def test_gpu_run_starts_no_part_without_time_left(tmp_path: Path) -> None:
 
 
 @needs_bash
+@needs_timeout
 def test_the_gpu_run_checks_the_environment(tmp_path: Path) -> None:
     """The slow end-to-end test covers an environment with nothing missing."""
     done = gpu_run(tmp_path, PARTS="environment", DEVICE="cuda", CUDA_VISIBLE_DEVICES="")
@@ -238,6 +241,7 @@ def test_gpu_run_wheels_match_the_constraints() -> None:
 
 
 @needs_bash
+@needs_timeout
 @pytest.mark.slow
 @pytest.mark.extended
 def test_gpu_run_continues_after_a_failed_part(tmp_path: Path) -> None:

@@ -15,7 +15,7 @@ from helpers.program import ENVIRONMENT, PYTHON, ROOT, TIMEOUT
 from helpers.stages import metrics
 from helpers.systems import needs_deepspeed
 from helpers.tiny_task import TinyTask, run
-from helpers.tiny_training import config, zero
+from helpers.tiny_training import config, curve, zero
 
 ALLOW_FP16 = """
 import sys
@@ -50,6 +50,16 @@ class InfiniteGradient(TinyTask):
         loss, figures = super().loss(batch)
         bias = self.model[2].bias
         return loss + (bias - bias.detach()).abs().sqrt().sum(), figures
+
+
+@pytest.mark.parametrize("grad_clip", [0, 0.1])
+def test_gradients_are_unscaled_before_clipping(tmp_path: Path, grad_clip: float) -> None:
+    """Unlike Adam's, the updates of SGD depend on the scale of the gradients."""
+    shared = {"optimizer": "sgd", "lr": 0.2, "grad_clip": grad_clip, "gradient_accumulation": 8}
+    full = curve(run(config(tmp_path / "full", **shared)))
+    half = curve(run(config(tmp_path / "half", mixed_precision="fp16", **shared)))
+    for step, loss_and_norm in full.items():
+        assert half[step] == pytest.approx(loss_and_norm, rel=0.01)
 
 
 def test_search_for_the_loss_scale_is_not_divergence(

@@ -1,0 +1,38 @@
+"""Tests that every optimizer applies the config keys that it supports."""
+
+from pathlib import Path
+from typing import Any
+
+import pytest
+import torch
+
+from demo_t2v.training.optimizers import ELEMENTWISE_OPTIMIZERS, make_optimizer
+from helpers.tiny_task import TinyTask
+from helpers.tiny_training import config
+
+NAMES = [*ELEMENTWISE_OPTIMIZERS, "muon"]
+CHANGES = [("lr", 0.02), ("weight_decay", 0.5), ("eps", 0.1)]
+CHANGES += [("betas", (0.1, 0.99)), ("betas", (0.9, 0.1))]
+UNSUPPORTED = {"sgd": {"betas", "eps"}, "rmsprop": {"betas"}, "lion": {"eps"}}
+
+
+def optimize(**keys: Any) -> tuple[float, ...]:
+    """Return the weights after eight steps, since RAdam does not use `eps` in its first steps."""
+    task = TinyTask(config(Path(), **keys))
+    optimizer = make_optimizer(task.model, [{"params": [*task.model.parameters()]}], task.config)
+    for step in range(8):
+        optimizer.zero_grad()
+        task.loss(task.batch(range(step, step + 1)))[0].backward()
+        optimizer.step()
+    return tuple(torch.nn.utils.parameters_to_vector(task.model.parameters()).tolist())
+
+
+@pytest.mark.parametrize("name", NAMES)
+def test_optimizer_applies_its_keys(name: str) -> None:
+    plain = optimize(optimizer=name)
+    ignored = {key for key, value in CHANGES if optimize(optimizer=name, **{key: value}) == plain}
+    assert ignored == UNSUPPORTED.get(name, set())
+
+
+def test_each_name_selects_a_different_optimizer() -> None:
+    assert len({optimize(optimizer=name) for name in NAMES}) == len(NAMES)

@@ -1,0 +1,120 @@
+"""Tests for the random samples of each training task, and for what its model receives."""
+
+from collections.abc import Callable
+from dataclasses import is_dataclass, replace
+from pathlib import Path
+from types import SimpleNamespace
+from typing import Any
+
+import pytest
+import torch
+
+from demo_t2v.training.tasks.autoencoder import crop_around_objects
+from demo_t2v.training.trainer import train
+from helpers.short_runs import RUNS, SPRITES, Keys, build_task, make_config, write_inputs
+
+Make = Callable[..., Any]
+FRAMES = {"train_dataset": SPRITES | {"clips": 16}}
+CROPS = {"crop": 8, "crop_steps": 9}
+
+
+@pytest.fixture(scope="module")
+def make(world: Path, tmp_path_factory: pytest.TempPathFactory) -> Make:
+    """A function that creates the task of one of the `RUNS`, with some keys changed."""
+    inputs = write_inputs(world, tmp_path_factory.mktemp("inputs"))
+    return lambda name, keys: build_task(
+        make_config(RUNS[name] | keys, inputs, tmp_path_factory.mktemp("run")), inputs
+    )
+
+
+@pytest.mark.parametrize(
+    ("name", "keys", "fields"),
+    [
+        ("motion", FRAMES, ["latents", "noise", "timesteps"]),
+        ("motion", {"sample_latents": True, "encode_in_step": True}, ["posterior_noise"]),
+        ("no_motion", {"stills": True, "num_frames": 4}, ["places"]),
+        ("autoencoder", {}, [...]),
+        ("autoencoder", FRAMES, [...]),
+        ("autoencoder", CROPS, [...]),
+        ("autoencoder", CROPS | {"train_dataset": SPRITES | {"clips": 1}}, [...]),
+        ("vae_distillation", CROPS, ["large"]),
+        ("decoder", {}, ["frames", "noise"]),
+        ("clip", {}, [1]),
+        ("motion_encoder", {}, [1]),
+        ("motion_token", {}, ["noise", "timesteps"]),
+    ],
+)
+def test_samples_differ_between_ranks_steps_and_seeds(
+    make: Make, name: str, keys: Keys, fields: list[Any]
+) -> None:
+    """`fields` has the attribute names or indices of the random tensors in a batch."""
+    task = make(name, keys)
+    indices = range(6), range(0, 6, 2), range(1, 6, 2), range(6, 12, 2)
+    batches = [*map(task.batch, indices), make(name, keys | {"seed": 1}).batch(indices[1])]
+    for field in fields:
+        whole, rank_0, rank_1, next_step, other_seed = (
+            getattr(batch, field) if is_dataclass(batch) else batch[field] for batch in batches
+        )
+        assert not torch.equal(rank_0, rank_1), field
+        assert not torch.equal(rank_0, next_step), field
+        assert not torch.equal(rank_0, other_seed), field
+        if (name, field) != ("decoder", "noise"):  # this noise is sampled per micro-batch
+            assert torch.equal(rank_1, whole[1::2]), field
+
+
+def test_seed_selects_the_initial_weights(make: Make) -> None:
+    first, second = (make("autoencoder", {"seed": seed}).model.encoder for seed in (0, 1))
+    assert not torch.equal(first.conv_in.weight, second.conv_in.weight)
+
+
+def test_each_channel_and_frame_has_its_own_noise_offset(make: Make) -> None:
+    plain, offset = (make("motion", {"noise_strength": s}).batch(range(8)).noise for s in (0, 1))
+    offsets = (offset - plain)[..., 0, 0]  # (B, C, F)
+    assert [offsets.var(dim).mean().item() for dim in range(3)] == pytest.approx([1] * 3, abs=0.6)
+
+
+def test_unet_receives_the_frame_indices(make: Make) -> None:
+    task = make("no_motion", {"frame_interval": 2, "num_frames": 4})
+    seen = {}
+    task.unet.register_forward_pre_hook(lambda *call: seen.update(call[2]), with_kwargs=True)
+    batch = task.batch(range(4))
+    task.loss(batch)
+    assert torch.equal(seen["places"], batch.places)
+
+
+def test_dropout_is_off_only_during_validation(make: Make) -> None:
+    task = make("no_motion", {"validation_clips": 1, "log_interval": 1, "num_steps": 2})
+    modes = set()
+    task.unet.register_forward_pre_hook(
+        lambda unet, _: modes.add((unet.training, torch.is_grad_enabled()))
+    )
+    list(train(task, task.config))
+    assert modes == {(True, True), (False, False)}
+
+
+def test_distillation_never_pairs_a_real_clip_with_another_motion_prompt(make: Make) -> None:
+    task = make("distill_motion", {"distillation.p_real": 1, "distillation.p_other_motion": 1})
+    batch = task.batch(range(2))
+    assert task.loss(batch)[1] == task.loss(replace(batch, latents=-batch.latents))[1]
+
+
+def test_teacher_and_distilled_model_use_the_same_motion_strength(make: Make) -> None:
+    keys = {"distillation.p_motion_strength": 1, "distillation.motion_strength": (0.7, 0.75)}
+    task = make("distill_motion", keys)
+    strengths = []
+    for unet in (task.unet, task.teacher.unet):
+        unet.register_forward_pre_hook(
+            lambda *call: strengths.append(call[2]["motion_strength"]), with_kwargs=True
+        )
+    task.loss(task.batch(range(2)))
+    distilled, teacher = strengths
+    assert 0.7 < distilled == teacher < 0.75
+
+
+def test_crops_contain_an_object_off_the_diagonal() -> None:
+    pixels = torch.zeros(8, 3, 32, 32)
+    pixels[..., 8, 24] = 1
+    clip: Any = SimpleNamespace(truth=SimpleNamespace(x=[0.75], y=[0.25]))
+    crops = crop_around_objects(pixels, [clip] * 8, 8, range(8))
+    assert crops.flatten(1).any(1).all()
+    assert len(crops.unique(dim=0)) > 1
