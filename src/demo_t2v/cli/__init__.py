@@ -35,7 +35,7 @@ from demo_t2v.core.errors import UserError
 from demo_t2v.core.launch import exit_process, is_distributed_launch, warn_about_independent_tasks
 from demo_t2v.core.messages import quote_value
 from demo_t2v.core.shell import expand_arguments
-from demo_t2v.core.signals import StopSignal, stop_on_signals
+from demo_t2v.core.signals import StopSignal, stop_unless_hosted
 
 
 class LazyCommands(Mapping[str, Any]):
@@ -215,11 +215,11 @@ def main() -> None:
 
 
 def _handle_signals(command: list[str]) -> AbstractContextManager[None]:
-    """Return `stop_on_signals` for training runs and for the processes of a launcher."""
+    """Return `stop_unless_hosted` for training runs and for the processes of a launcher."""
     if command in (["train"], ["learn-motion"]):
-        return stop_on_signals()
+        return stop_unless_hosted("demo_t2v")
     if command == ["generate"] and is_distributed_launch():
-        return stop_on_signals(timeout=30)  # a denoised batch may still have to be decoded
+        return stop_unless_hosted("demo_t2v", timeout=30)  # a batch may still have to be decoded
     return nullcontext()
 
 
