@@ -11,6 +11,7 @@ import pytest
 from demo_t2v.cli import app
 from demo_t2v.cli.terminal import progress_bar
 from demo_t2v.core.progress import report_download, report_phase
+from helpers.published_layout import BASE, DEMO, write_published
 from helpers.systems import needs_posix
 
 pytestmark = needs_posix("terminal escape sequences")
@@ -120,3 +121,14 @@ def test_training_shows_previews_saves_and_unlogged_steps(flat_folder, tmp_path)
     ):
         assert label in text
         text = text.partition(label)[2]
+
+
+@pytest.mark.slow
+def test_the_first_conversion_is_labeled(tmp_path):
+    (tmp_path / "weights").mkdir()
+    write_published(tmp_path / "weights", *DEMO, *BASE[1:])
+    options = ["steps=1", "frames=1", "height=64", "width=64", "guidance=1"]
+    text = run_in_terminal("generate", "a horse", "--model", "weights", *options)
+    during = text[text.index("converting the weights") :]
+    assert re.search(r"converting the weights [^\r\n]* \d+%", during)
+    assert not re.search(r"reading the prompts|[0-9a-f]{16}:", during)

@@ -10,7 +10,7 @@ from typing import Annotated, Final
 import typer
 
 from demo_t2v.cli.recipe import train_from_scratch, train_recipe
-from demo_t2v.cli.terminal import reserve_stdout
+from demo_t2v.cli.terminal import progress_bar, reserve_stdout
 from demo_t2v.config import ConfigError, load
 from demo_t2v.config.values import check_device
 from demo_t2v.core.devices import use_device
@@ -62,7 +62,7 @@ def train(
         str,
         typer.Option(
             metavar="auto|PATH|none",
-            help="Checkpoint to resume from: auto uses the latest, none starts from scratch.",
+            help="Checkpoint to resume from: auto uses the latest, none starts over.",
         ),
     ] = "auto",
     as_json: Annotated[
@@ -130,23 +130,24 @@ def train(
                 train_recipe(Recipe.read(recipe, overrides), minutes, report=records)
         return
     with reserve_stdout() as report, use_device(device):
-        from demo_t2v.training.config import AnyTrainConfig
+        with progress_bar("starting", None):
+            from demo_t2v.training.config import AnyTrainConfig
 
-        if clips is not None and config is None:
-            from demo_t2v.training.lora_config import write_lora_config
+            if clips is not None and config is None:
+                from demo_t2v.training.lora_config import write_lora_config
 
-            config = write_lora_config(clips, name, model, overrides)
-        elif config is None or (clips, name, model) != (None, None, None):
-            raise ConfigError(
-                "Pass either --config FILE or --clips FOLDER. The options --name and --model "
-                "require --clips."
-            )
-        from demo_t2v.training.recipe.config import get_relocation_overrides
+                config = write_lora_config(clips, name, model, overrides)
+            elif config is None or (clips, name, model) != (None, None, None):
+                raise ConfigError(
+                    "Pass either --config FILE or --clips FOLDER. The options --name and --model "
+                    "require --clips."
+                )
+            from demo_t2v.training.recipe.config import get_relocation_overrides
 
-        overrides = [*get_relocation_overrides(config), *overrides]
-        folder_override = {"train_dataset.folder": clips} if clips else None
-        requested = load(AnyTrainConfig, config, overrides, folder_override)
-        from demo_t2v.cli.training_display import show_training
+            overrides = [*get_relocation_overrides(config), *overrides]
+            folder_override = {"train_dataset.folder": clips} if clips else None
+            requested = load(AnyTrainConfig, config, overrides, folder_override)
+            from demo_t2v.cli.training_display import show_training
         from demo_t2v.training.config_record import prepare_recorded_config
 
         prepare_recorded_config(requested, config, overrides)

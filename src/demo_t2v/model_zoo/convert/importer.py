@@ -14,7 +14,6 @@ from typing import Any, Final, Literal
 import torch
 from diffusers import AutoencoderKL
 from huggingface_hub import split_torch_state_dict_into_shards
-from huggingface_hub.utils.tqdm import tqdm
 from safetensors.torch import save_file
 from torch import Tensor
 from transformers import CLIPTextConfig, CLIPTextModel, PreTrainedModel
@@ -26,6 +25,7 @@ from demo_t2v.core.checkpoint_layout import (
     FINAL_FOLDER,
 )
 from demo_t2v.core.errors import summarize_error
+from demo_t2v.core.progress import report_long_phase
 from demo_t2v.data.image_preprocessing import ImagePreprocessing
 from demo_t2v.diffusion.schedulers import ModelScopeDDIMScheduler
 from demo_t2v.loaders.model_folder import (
@@ -340,15 +340,13 @@ def write_pipeline(
     total = sum(tensor.numel() for tensor in tensors)
     with (
         atomic_write(out, new_folder=True) as folder,
-        tqdm(  # type: ignore[no-untyped-call]
-            total=total, unit="", unit_scale=True, desc=out.name, disable=None
-        ) as bar,
+        report_long_phase("converting the weights", total) as advance,
     ):
         pipeline.save_config(folder)
         pipeline.tokenizer.save_pretrained(folder / "tokenizer")
         pipeline.scheduler.save_pretrained(folder / "scheduler")
         for name, source in sources.items():
-            _write_component(source, folder / name, dtype, bar.update)
+            _write_component(source, folder / name, dtype, advance)
         remove_local_paths(folder)
         if "clip" in sources:
             image_size = sources["clip"].network.config.vision_config.image_size

@@ -62,7 +62,7 @@ def should_add_motion_branch(
         raise ConfigError(
             f"The run in {config.log_dir} has no motion branch, which is required by "
             f"{' and '.join(settings)}. Append `{' '.join(settings.values())}` to resume it, or "
-            "`--resume none` to start from scratch."
+            "`--resume none` to start over."
         )
     from demo_t2v.model_zoo.resolve import resolve
 
