@@ -1,6 +1,6 @@
 """Estimate the VRAM of one step of the official training recipe on a simulated GPU.
 
-    python scripts/gpu/recipe_memory.py [MICRO_BATCH_SIZE]...
+    python scripts/gpu/recipe_memory.py [MICRO_BATCH_SIZE]... [--set KEY=VALUE...]
 
 Requires torchvision. The full-size training task runs with the settings of
 `configs/t2v_train_deepspeed.yaml`, on tensors without data (see `fake_gpu`). DeepSpeed cannot use
@@ -14,7 +14,7 @@ import argparse
 import gc
 import json
 import tempfile
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from dataclasses import replace
 from functools import partial
 from pathlib import Path
@@ -75,7 +75,7 @@ def install_gpu() -> None:
         _ATEN.impl(name, partial(run_in_float32, op), "AutocastPrivateUse1")
 
 
-def build_task(folder: Path) -> denoiser.DenoiserTask:
+def build_task(folder: Path, overrides: Sequence[str] = ()) -> denoiser.DenoiserTask:
     """Build the recipe's task with its trainable models on the simulated GPU."""
     save("DEMO", folder)
     text = json.loads((folder / "content_encoder/config.json").read_text(encoding="utf-8"))
@@ -86,7 +86,7 @@ def build_task(folder: Path) -> denoiser.DenoiserTask:
     CLIPImageProcessorPil().save_pretrained(folder / "clip")
     torch.save(raft_small().state_dict(), folder / "raft.pth")
     paths = dict.fromkeys(("base", "clip", "autoencoder"), folder)
-    config = load(AnyTrainConfig, CONFIG).model_copy(
+    config = load(AnyTrainConfig, CONFIG, overrides).model_copy(
         update=paths | {"raft_weights": folder / "raft.pth"}
     )
     features.load_component = pretrained.load_component = build_empty
@@ -155,10 +155,13 @@ def main() -> None:
         description=__doc__, formatter_class=argparse.RawTextHelpFormatter
     )
     parser.add_argument("sizes", nargs="*", type=int, default=[1, 2, 4, 8])
+    parser.add_argument(
+        "--set", nargs="+", default=[], metavar="KEY=VALUE", help="config overrides"
+    )
     args = parser.parse_args()
     install_gpu()
     with tempfile.TemporaryDirectory() as folder:
-        task = build_task(Path(folder))
+        task = build_task(Path(folder), args.set)
         sample = task.batch(range(1))  # loads the VAE, CLIP and RAFT
         gc.collect()
         weights = gpu.memory_allocated()

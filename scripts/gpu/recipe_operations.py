@@ -1,6 +1,6 @@
 """Count the operations and bytes of one micro-batch of the official recipe on a simulated GPU.
 
-    python scripts/gpu/recipe_operations.py
+    python scripts/gpu/recipe_operations.py [--set KEY=VALUE...]
 
 Requires torchvision, and runs the same task as `recipe_memory.py`. The counts are not timings. They
 exclude views, allocations, fused attention, DeepSpeed's work and copies inside CUDA's libraries.
@@ -62,12 +62,16 @@ def print_row(name: str, run: Callable[[], Any]) -> None:
 
 
 def main() -> None:
-    argparse.ArgumentParser(
+    parser = argparse.ArgumentParser(
         description=__doc__, formatter_class=argparse.RawTextHelpFormatter
-    ).parse_args()
+    )
+    parser.add_argument(
+        "--set", nargs="+", default=[], metavar="KEY=VALUE", help="config overrides"
+    )
+    args = parser.parse_args()
     install_gpu()
     with tempfile.TemporaryDirectory() as folder:
-        task = build_task(Path(folder))
+        task = build_task(Path(folder), args.set)
         sample = task.batch(range(1))  # loads the VAE, CLIP and RAFT
         print("| Part | Operations | TFLOP | GB outside matrix products | Peak GiB |")
         print_row("Encoding", lambda: task.batch(range(MICRO_BATCH_SIZE)))
