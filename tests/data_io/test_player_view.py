@@ -97,12 +97,13 @@ def test_slow_video_with_jitter_keeps_every_frame(tmp_path: Path) -> None:
     assert not was_misread_before_0_7(file, sampling)
 
 
-@pytest.mark.parametrize("name", ["a.avi", "a.unknown"])
+@pytest.mark.parametrize("name", ["a.avi", "a.mkv", "a.mp4", "a.unknown"])
 def test_title_need_not_be_utf8(tmp_path: Path, name: str) -> None:
     file = tmp_path / name
-    with av.open(str(file), "w", format="avi") as container:
+    with av.open(str(file), "w", format="avi" if name == "a.unknown" else None) as container:
         container.metadata["title"] = "Caf#"
         stream = container.add_stream("mpeg4", rate=8, width=16, height=16)
+        stream.metadata["title"] = "Caf#"
         for _ in range(2):
             container.mux(stream.encode(av.VideoFrame(16, 16, "yuv420p")))
         container.mux(stream.encode())

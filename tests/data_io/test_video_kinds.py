@@ -45,6 +45,7 @@ def check_clips(file: Path, timed: bool = True) -> None:
     times, pictures = decoded(file, timed)
     with closing(VideoReader(file)) as video:
         seconds, rate = (video.last - video.first) * video.time_base, video.rate
+        assert type(rate) is type(video.time_base) is Fraction  # not PyAV 19's AVRational
     assert rate is not None
     assert seconds == times[-1] - times[0]
     sampling = ClipSamplingConfig(8, 6.0, pictures.shape[1])

@@ -48,7 +48,7 @@ def add_audio_stream(
     rate = _OPUS_SAMPLE_RATE if format == "webm" else audio.sample_rate
     stream = container.add_stream(AUDIO_CODECS[format], rate=rate, layout=audio.layout)
     assert isinstance(stream, av.AudioStream)
-    stream.bit_rate = _BITS_PER_SECOND * len(audio.samples)
+    stream.codec_context.bit_rate = _BITS_PER_SECOND * len(audio.samples)
     samples = audio.samples.clip(-1, 1).astype("float32", order="C")
     frame = av.AudioFrame.from_ndarray(samples, format="fltp", layout=audio.layout)
     frame.sample_rate, frame.pts = audio.sample_rate, 0

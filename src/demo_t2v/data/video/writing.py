@@ -197,8 +197,8 @@ def _encode(
     with av.open(target, "w", format=format, options=muxing) as container:
         stream = container.add_stream(codec, rate=fps, options=options)
         assert isinstance(stream, av.VideoStream)
-        stream.height, stream.width = frames.shape[1:3]
-        stream.pix_fmt = pixels
+        stream.codec_context.height, stream.codec_context.width = frames.shape[1:3]
+        stream.codec_context.pix_fmt = pixels
         av_frames = _add_timestamps(frames, fps)
         if format == "gif":
             av_frames = apply_palette(av_frames, compute_palette(_add_timestamps(frames, fps)))
@@ -240,12 +240,12 @@ def _convert_to_yuv(
 
     The primaries and transfer function are always those of BT.709, which video players expect.
     """
-    stream.colorspace = matrix
-    stream.color_primaries = stream.color_trc = _BT709
-    stream.color_range = ColorRange.MPEG
+    stream.codec_context.colorspace = matrix
+    stream.codec_context.color_primaries = stream.codec_context.color_trc = _BT709
+    stream.codec_context.color_range = ColorRange.MPEG
     return (
         av_frame.reformat(
-            format=stream.pix_fmt,
+            format=stream.codec_context.pix_fmt,
             dst_colorspace=Colorspace.ITU601 if matrix == _BT601 else Colorspace.ITU709,
             dst_color_range=ColorRange.MPEG,
         )
