@@ -18,6 +18,7 @@ from demo_t2v.core.messages import warn_once
 from demo_t2v.core.torch_builds import (
     diagnose_unsupported_gpu,
     disable_broken_torchaudio,
+    disable_broken_torchvision,
     find_torchvision_mismatch,
 )
 
@@ -118,6 +119,18 @@ def test_mismatched_torchaudio_is_disabled_only_if_it_fails_to_import(
     assert ("torchaudio" not in sys.modules) == (expected == "untouched")
     assert is_torchaudio_available() == (expected != "hidden")
     assert ("pip uninstall -y torchaudio" in caplog.text) == is_broken
+
+
+def test_broken_torchvision_is_disabled_after_diffusers_has_found_it(tmp_path, monkeypatch):
+    from diffusers.utils import import_utils
+
+    write_package(tmp_path, "torchvision", "0.1.0+cu130", "raise RuntimeError")
+    monkeypatch.syspath_prepend(tmp_path)
+    monkeypatch.setitem(sys.modules, "torchvision", None)  # restores the entry after the test
+    monkeypatch.delitem(sys.modules, "torchvision")
+    monkeypatch.setattr(import_utils, "_torchvision_available", True)
+    disable_broken_torchvision()
+    assert not import_utils.is_torchvision_available()
 
 
 class FakeDriver:

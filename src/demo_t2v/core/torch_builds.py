@@ -133,13 +133,19 @@ def _disable_if_broken(package: str) -> bool:
         for name in [name for name in sys.modules if name.startswith(f"{package}.")]:
             del sys.modules[name]
         sys.modules[package] = None  # type: ignore[assignment]
-        # If the program imported transformers first, it may have cached that the package exists.
-        checks = sys.modules.get("transformers.utils.import_utils")
-        is_available = getattr(checks, f"is_{package}_available", None)
-        if clear_cache := getattr(is_available, "cache_clear", None):
-            clear_cache()
+        _reset_availability_checks(package)
         return True
     return False
+
+
+def _reset_availability_checks(package: str) -> None:
+    """Make diffusers and transformers forget a package, if the program imported them first."""
+    if checks := sys.modules.get("diffusers.utils.import_utils"):
+        setattr(checks, f"_{package}_available", False)
+    if checks := sys.modules.get("transformers.utils.import_utils"):
+        for name, check in vars(checks).items():
+            if name.startswith(f"is_{package}") and hasattr(check, "cache_clear"):
+                check.cache_clear()
 
 
 def diagnose_unused_gpu() -> str | None:
