@@ -19,7 +19,14 @@ COMMANDS = {
         *("num_frames=2", "preview_prompts=[]", "train_dataset.split_videos=false"),
     ),
     "LoRA loading": (*GENERATE, "--lora", "runs/check/final", "--out", "lora"),
-    "evaluation": ("evaluate", "videos", CLIPS / "videos", "--frames", "4", "--resolution", "64"),
+    "evaluation": (
+        "evaluate",
+        "videos",
+        CLIPS / "videos",
+        "--frames=4",
+        "--fps=8",
+        "--resolution=64",
+    ),
 }
 
 

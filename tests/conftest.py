@@ -38,6 +38,7 @@ def pytest_configure(config: pytest.Config) -> None:
     os.environ["GRADIO_ANALYTICS_ENABLED"] = "False"  # keep Gradio off the network
     hide_accelerators()
     gc.set_threshold(50_000)  # as in the CLI; importing and building models create many objects
+    config.add_cleanup(unfreeze_for_triton)
     if "FORK_SERVER" not in os.environ:
         folder = tempfile.TemporaryDirectory(prefix="fork-server-", ignore_cleanup_errors=True)
         config.add_cleanup(folder.cleanup)
@@ -56,6 +57,12 @@ def pytest_configure(config: pytest.Config) -> None:
         raft_weights = Path(folder.name, "torch/hub/checkpoints/raft_small_C_T_V2-01064c6d.pth")
         raft_weights.parent.mkdir(parents=True)
         raft_weights.touch()
+
+
+def unfreeze_for_triton() -> None:
+    """Keep Triton 3.9 from reporting its frozen objects as leaks on exit."""
+    if "triton" in sys.modules:
+        gc.unfreeze()
 
 
 def hide_accelerators() -> None:

@@ -3,6 +3,7 @@
 from pathlib import Path
 
 import torch
+from torch.jit._script import script  # torch 2.16 no longer exports it
 
 
 class _Network(torch.nn.Module):
@@ -26,5 +27,5 @@ class _Network(torch.nn.Module):
 
 
 def write_tiny_i3d(file: Path) -> Path:
-    torch.jit.script(_Network()).save(str(file))
+    script(_Network()).save(str(file))
     return file

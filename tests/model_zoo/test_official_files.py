@@ -168,6 +168,7 @@ def test_files_are_converted_once(monkeypatch: pytest.MonkeyPatch) -> None:
     assert resolve("models/demo").folder != one.folder
 
 
+ZIPPED = [True, False] if torch.__version__ < "2.15" else [True]  # 2.16 refuses the old format
 STATE = {"out.2.weight": torch.arange(6.0).reshape(2, 3), "out.2.bias": torch.ones(2).half()}
 
 
@@ -182,7 +183,7 @@ class Harmful:
 
 
 @pytest.mark.parametrize("below", [None, "unet_state_dict", "state_dict"])
-@pytest.mark.parametrize("zipped", [True, False])
+@pytest.mark.parametrize("zipped", ZIPPED)
 def test_intact_file_is_read(tmp_path: Path, below: str | None, zipped: bool) -> None:
     content = STATE if below is None else {below: STATE, "epoch": 3}
     torch.save(content, tmp_path / "a.pth", _use_new_zipfile_serialization=zipped)
@@ -215,7 +216,7 @@ def test_pickled_code_is_not_run(checkout: Path) -> None:
     assert not (checkout / "trace").exists()
 
 
-@pytest.mark.parametrize("zipped", [True, False])
+@pytest.mark.parametrize("zipped", ZIPPED)
 def test_truncated_file_is_reported(tmp_path: Path, zipped: bool) -> None:
     file = tmp_path / "a.pth"
     state = {f"layer.{n}": torch.randn(50, 50) for n in range(20)}

@@ -125,6 +125,7 @@ def check_writable(file: Path) -> None:
     """Create the parent folder of `file`, and raise UserError if `file` cannot be written."""
     check_path_valid(file, TEMPORARY_NAME_OVERHEAD)
     make_folder(file.parent)
+    check_path_accessible(file)
     if file.is_dir():
         raise UserError(f"{file} is a folder. Specify a file path instead.")
     check_folder_writable(file.parent)
@@ -133,6 +134,19 @@ def check_writable(file: Path) -> None:
 def path_exists(path: Path) -> bool:
     """Return whether a path exists, counting broken symlinks as existing."""
     return os.path.lexists(path)
+
+
+def check_path_accessible(path: Path) -> None:
+    """Raise OSError if `path` is too long or in a folder that this user may not open.
+
+    Since Python 3.14, `Path.is_file` and `Path.is_dir` report such a path as missing.
+    """
+    try:
+        with suppress(ValueError):  # a null byte
+            path.stat()
+    except OSError as error:
+        if error.errno in (errno.EACCES, errno.ENAMETOOLONG):
+            raise
 
 
 def check_path_unused(path: Path) -> None:

@@ -8,7 +8,7 @@ from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final
 
-from demo_t2v.core.atomic_io import path_exists
+from demo_t2v.core.atomic_io import check_path_accessible, path_exists
 from demo_t2v.core.checkpoint_layout import (
     CHECKPOINTS_FOLDER,
     FINAL_FOLDER,
@@ -16,6 +16,7 @@ from demo_t2v.core.checkpoint_layout import (
     list_step_folders,
 )
 from demo_t2v.core.errors import UserError
+from demo_t2v.core.torch_builds import format_pip_command
 
 if TYPE_CHECKING:
     from torch import Tensor
@@ -23,6 +24,8 @@ if TYPE_CHECKING:
     from demo_t2v.core.hub import Repository
 
 _MAX_HEADER_BYTES: Final = 16 << 20
+_LEGACY_MAGIC: Final = 0x1950A86A20F9469CFC6C.to_bytes(10, "little")
+"""The first pickled value of a file in the format that torch used before version 1.6."""
 
 
 def find_weight_file(
@@ -54,6 +57,7 @@ def find_weight_file(
     path = Path(source)
     names = (weight_name, *other_names)
     file = _find_first_existing(path, names) if path.is_dir() else path
+    check_path_accessible(file)
     if file.is_file():
         check_weight_file(file, error)
         return file
@@ -99,6 +103,19 @@ def check_weight_file(file: Path, error: type[UserError]) -> None:
         else:
             hint = "Download it again."
         raise error(f"{file} cannot be loaded because it {problem}. {hint}")
+
+
+def check_legacy_format(file: Path, failure: Exception, error: type[UserError]) -> None:
+    """Raise `error` if `torch.load` raised `failure` because it refuses the file's old format."""
+    if "not in the zipfile format" not in str(failure):
+        return
+    with file.open("rb") as stream:
+        is_legacy = _LEGACY_MAGIC in stream.read(32)  # torch says the same about any other file
+    if is_legacy:
+        raise error(
+            f"{file} has the format of PyTorch 1.5 and earlier, which the installed torch does not "
+            f"load safely. To use it, run {format_pip_command('install', 'torch<2.15')}."
+        ) from None
 
 
 def diagnose_download(file: Path) -> str | None:

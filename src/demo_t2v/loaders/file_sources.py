@@ -8,7 +8,7 @@ from pathlib import Path, PurePosixPath
 from typing import TYPE_CHECKING, Final
 from urllib.parse import unquote
 
-from demo_t2v.core.atomic_io import path_exists
+from demo_t2v.core.atomic_io import check_path_accessible, path_exists
 from demo_t2v.loaders.model_folder import ModelError
 
 if TYPE_CHECKING:
@@ -40,6 +40,7 @@ def find_file(source: str, what: str, suffixes: Sequence[str]) -> Path:
         ConnectionError: If the Hub is unreachable and the file is not cached.
     """
     path = Path(source)
+    check_path_accessible(path)
     if path.is_dir():
         return path / select_file(source, (file.name for file in path.iterdir()), suffixes)
     if path.is_file():

@@ -41,7 +41,11 @@ from demo_t2v.core.checkpoint_layout import (
 from demo_t2v.core.errors import UserError
 from demo_t2v.core.operating_system import SAFETENSORS_BACKEND
 from demo_t2v.core.text_files import read_json
-from demo_t2v.core.weight_files import find_weight_file, read_safetensors_header
+from demo_t2v.core.weight_files import (
+    check_legacy_format,
+    find_weight_file,
+    read_safetensors_header,
+)
 from demo_t2v.loaders.file_sources import PEFT_CONFIG, find_file, is_hub_source, select_file
 from demo_t2v.loaders.lora_keys import (
     SUPPORTED_LAYOUTS,
@@ -187,7 +191,8 @@ def _read_pytorch_tensors(file: Path) -> dict[str, Tensor]:
         # Given a path, torch would trust the file extension. It warns about foreign pickle files.
         with file.open("rb") as stream, warnings.catch_warnings(action="ignore"):
             stored = torch.load(stream, map_location="cpu", weights_only=True)
-    except Exception:  # pickle and zipfile raise many error types
+    except Exception as error:  # pickle and zipfile raise many error types
+        check_legacy_format(file, error, ModelError)
         stored = None
     if isinstance(stored, list):
         stored = dict(enumerate(stored))

@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING, Any, Final
 
 from demo_t2v.backbones.specs import get_spec
 from demo_t2v.config import InferenceConfig
-from demo_t2v.core.atomic_io import describe_broken_link, path_exists
+from demo_t2v.core.atomic_io import check_path_accessible, describe_broken_link, path_exists
 from demo_t2v.core.devices import resolve_device
 from demo_t2v.core.messages import quote_value, warn_once
 from demo_t2v.loaders.base_model import find_built_in_base
@@ -183,6 +183,7 @@ def _find_folder(
 ) -> Path:
     """Locate or `download` a model's folder, and validate `model_index.json` with `check`."""
     folder = resolve_model_name(name)
+    check_path_accessible(folder / "model_index.json")
     if name and (folder / "model_index.json").is_file():
         check(read_json_object(folder / "model_index.json"))
         return folder

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import warnings
 from collections.abc import Mapping
 from pathlib import Path
 from typing import Any, Final
@@ -52,10 +53,14 @@ class I3D(VideoFeatureExtractor):
             )
         self._file = file = find_weight_file(source, FILE, "TorchScript file", EvaluationError)
         self._device = resolve_device(device, "auto")[0]
-        with convert_read_errors(file):
+        # torch 2.16 no longer exports this function, but the reference weights are TorchScript.
+        from torch.jit._serialization import load
+
+        with convert_read_errors(file), warnings.catch_warnings():
+            warnings.filterwarnings("ignore", "`torch.jit.load` is")
             self.sha256 = hash_path(file)
             try:
-                network = torch.jit.load(file, map_location=self._device)  # type: ignore[no-untyped-call]
+                network = load(file, map_location=self._device)  # type: ignore[no-untyped-call]
             except (RuntimeError, ValueError):
                 raise EvaluationError(
                     f"{file} is not a TorchScript file. Expected {WEIGHTS}."

@@ -14,6 +14,7 @@ from numpy.typing import NDArray
 from demo_t2v.core.atomic_io import hash_path
 from demo_t2v.core.devices import resolve_device
 from demo_t2v.core.extras import get_install_command
+from demo_t2v.core.weight_files import check_legacy_format
 from demo_t2v.data.clips.whole_clips import Frames
 from demo_t2v.evaluation.errors import EvaluationError, MissingWeightsError, convert_read_errors
 from demo_t2v.evaluation.extractors.base import Features, VideoFeatureExtractor
@@ -117,7 +118,8 @@ def _check_weights(file: Path) -> None:
     with convert_read_errors(file):
         try:
             state = torch.load(file, map_location="cpu", weights_only=True)
-        except (RuntimeError, pickle.UnpicklingError, EOFError, ValueError):
+        except (RuntimeError, pickle.UnpicklingError, EOFError, ValueError) as error:
+            check_legacy_format(file, error, EvaluationError)
             state = None
     if not isinstance(state, dict):
         raise EvaluationError(f"{file} is not a PyTorch weights file. Expected {WEIGHTS}.")

@@ -34,7 +34,7 @@ from torch import Tensor
 
 from demo_t2v.core.atomic_io import describe_os_error
 from demo_t2v.core.errors import summarize_error
-from demo_t2v.core.weight_files import diagnose_download
+from demo_t2v.core.weight_files import check_legacy_format, diagnose_download
 from demo_t2v.loaders.model_folder import (
     ModelError,
     list_component_weight_files,
@@ -280,6 +280,7 @@ def _load_checkpoint(file: Path) -> Any:
         with _SAFE_GLOBALS_LOCK, torch.serialization.safe_globals(replaced):
             return torch.load(file, map_location="cpu", weights_only=True, mmap=zipped)
     except pickle.UnpicklingError as error:
+        check_legacy_format(file, error, ModelError)
         if refused := re.search(r"GLOBAL (\S+)", str(error)):
             problem = (
                 f"was not loaded because it references {refused[1]}, which could execute arbitrary "
