@@ -90,7 +90,7 @@ def test_resuming_from_other_weights_is_rejected(key: str, component: str) -> No
     shutil.copytree("base", "other")
     change_weights(Path("other", component))
     problem = "is now other, which has different weights"
-    fix = "Pass --resume none to start from scratch, or set a new `log_dir`."
+    fix = "Pass --resume none to start over, or set a new `log_dir`."
     assert_one_line(
         train(f"{key}=other"), 2, f"{LAST} was trained from base, but {key}", problem, fix
     )
