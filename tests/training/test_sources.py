@@ -18,6 +18,7 @@ from demo_t2v.config import ConfigError
 from demo_t2v.core.errors import UserError
 from demo_t2v.data.clips import CaptionedClip, ClipError, VideoClips
 from demo_t2v.data.clips.shards import ShardedClips, write_shards
+from demo_t2v.training.data import samples
 from demo_t2v.training.data.chunks import compute_cache_keys, open_chunks
 from demo_t2v.training.data.feature_cache import cache_clip_features
 from demo_t2v.training.data.sources import open_clip_source
@@ -278,6 +279,22 @@ def test_dead_links_in_shards_are_skipped_with_one_warning(world, tmp_path, capl
     config = configure(world, tmp_path, {"type": "shards", "folder": str(tmp_path)}, *LATENTS)
     assert len(cache_clip_features(config)) == 2
     assert caplog.text.count("without an .mp4 file") == 2
+
+
+def test_a_rank_continues_after_epochs_with_only_dead_links(tmp_path, monkeypatch) -> None:
+    monkeypatch.setattr(samples, "extract_sample", lambda _, clip: clip.key)
+    video = write_numbered(tmp_path / "a.mp4", 30).read_bytes()
+    write_downloads(tmp_path / "a.tar", [None, None])
+    write_downloads(tmp_path / "b.tar", [video, None])
+
+    def read(shards: Path, rank: int) -> list[str]:
+        stream = ShardedClips(shards, **SMALL, rank=rank, world_size=2)
+        source = samples.StreamedSamples(stream, None, 2)
+        return [source.sample(number) for number in range(rank, 8, 2)]
+
+    assert read(tmp_path, 0) == read(tmp_path, 1) == ["b0"] * 4
+    with pytest.raises(ClipError, match=r"one of the 2 processes.*`latents`"):
+        read(tmp_path / "b.tar", 1)  # the ranks split a single shard alike in every epoch
 
 
 @pytest.mark.parametrize("video", [None, b"video"])

@@ -41,6 +41,8 @@ from demo_t2v.training.data.sources import derive_epoch_seed, open_clip_source
 from demo_t2v.training.data.videos import log_bad_videos, open_stream, open_videos, split_videos
 
 _MAX_DEFAULT_WORKERS: Final = 8
+_MAX_EMPTY_EPOCHS: Final = 100
+"""Limit for a rank whose shards hold only dead links. Each epoch reassigns the shards to ranks."""
 _log = logging.getLogger(__name__)
 
 
@@ -275,14 +277,21 @@ class StreamedSamples:
 
     def _iter_clips(self) -> Iterator[CaptionedClip]:
         """Yield the remaining clips of the current epoch, then the clips of every later epoch."""
+        bad = self._stream.bad
         empty_epochs = 0
-        while empty_epochs < 2:  # the remainder of the first epoch may be empty
+        # The remainder of the first epoch may be empty.
+        while empty_epochs < (_MAX_EMPTY_EPOCHS if bad.has_missing and self._world > 1 else 2):
             empty_epochs += 1
             for clip in self._stream:
                 empty_epochs = 0
                 self._num_consumed += 1
                 yield clip
-        raise ClipError(f"{self._stream.bad.where} contains no usable clips.")
+        if self._world > 1:
+            raise ClipError(
+                f"{bad.where} contains no usable clips for one of the {self._world} processes. Add "
+                "videos, use fewer processes, or set `latents` to share the clips through a cache."
+            )
+        raise ClipError(f"{bad.where} contains no usable clips.")
 
 
 def stream_samples(
