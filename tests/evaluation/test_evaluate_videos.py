@@ -371,7 +371,9 @@ def test_flicker_does_not_copy_the_video():
 
 def test_i3d_gets_a_contiguous_input(tmp_path, monkeypatch):
     network = Mock(return_value=torch.zeros(1, 400))
-    monkeypatch.setattr(torch.jit, "load", lambda *_, **__: Mock(eval=lambda: network))
+    monkeypatch.setattr(
+        "torch.jit._serialization.load", lambda *_, **__: Mock(eval=lambda: network)
+    )
     (tmp_path / "i3d.pt").write_bytes(b"weights")
     I3D(tmp_path / "i3d.pt").extract(BLACK)
     assert network.call_args.args[0].is_contiguous()
