@@ -111,6 +111,14 @@ def test_teacher_and_distilled_model_use_the_same_motion_strength(make: Make) ->
     assert 0.7 < distilled == teacher < 0.75
 
 
+def test_distillation_warns_about_unused_keys(make: Make, caplog: pytest.LogCaptureFixture) -> None:
+    make("distill_motion", {"timestep_shift": 1})
+    assert "ignores" not in caplog.text
+    keys = {"timestep_shift": 3, "video_motion_space": "eps", "motion_lr": 1e-4}
+    make("distill_motion", keys)
+    assert all(f"Distillation ignores `{key}`" in caplog.text for key in keys)
+
+
 def test_crops_contain_an_object_off_the_diagonal() -> None:
     pixels = torch.zeros(8, 3, 32, 32)
     pixels[..., 8, 24] = 1

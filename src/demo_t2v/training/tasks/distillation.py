@@ -32,6 +32,11 @@ from demo_t2v.training.tasks.denoiser import DenoiserTask
 
 _LOSS_WEIGHTS: Final = ("video_motion_weight",)
 """The loss weights that `DistillationTask.loss` applies."""
+_UNUSED_KEYS: Final = {
+    "timestep_shift": "it trains on the fixed timesteps of the distilled model",
+    "video_motion_space": "it always computes the video-motion loss on clean latents",
+    "motion_lr": "it does not train the motion encoder",
+}
 
 
 class DistillationTask(DenoiserTask):
@@ -54,6 +59,7 @@ class DistillationTask(DenoiserTask):
         assert config.base is not None
         self.options: DistillationOptions = config.distillation
         _warn_about_unused_losses(config)
+        _warn_about_unused_keys(config)
         super().__init__(config)
         self.teacher = DemoPipeline.from_pretrained(config.base, dtype=torch.float32)
         for network in (self.teacher.unet, self.teacher.content_encoder, self.teacher.vae):
@@ -219,6 +225,12 @@ class DistillationTask(DenoiserTask):
         else:
             assert self.config.base is not None
             save_adapted_model(self.build_pipeline(), folder, self.config.base.resolve())
+
+
+def _warn_about_unused_keys(config: DenoiserTrainConfig) -> None:
+    """Warn about each key that the config changes, but distillation does not read."""
+    for key in config.model_dump(include=set(_UNUSED_KEYS), exclude_defaults=True):
+        warn_once(f"Distillation ignores `{key}`, because {_UNUSED_KEYS[key]}. Remove this key.")
 
 
 def _warn_about_unused_losses(config: DenoiserTrainConfig) -> None:
