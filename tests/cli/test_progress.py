@@ -5,10 +5,12 @@ import sys
 from contextlib import redirect_stderr
 from importlib import import_module
 from io import StringIO
+from types import SimpleNamespace
 
 import pytest
 
 from demo_t2v.cli import app
+from demo_t2v.cli.reporting import _ProgressObserver
 from demo_t2v.cli.terminal import progress_bar
 from demo_t2v.core.progress import report_download, report_phase
 from helpers.published_layout import BASE, DEMO, write_published
@@ -68,6 +70,24 @@ def test_a_phase_replaces_only_rows_without_a_total(total, rows):
         with pytest.raises(KeyError), report_phase("failing"):
             raise KeyError
         assert list_rows(bar) == ["bar"]
+
+
+def test_a_notebook_gets_a_single_row(monkeypatch):
+    monkeypatch.setenv("TERM", "xterm-color")
+    with progress_bar("bar", 5) as bar, report_phase("outer", 2), report_phase("inner"):
+        assert list_rows(bar) == ["inner"]
+
+
+def test_a_large_batch_fits_80_columns_with_room_for_ctrl_c(monkeypatch):
+    monkeypatch.setenv("COLUMNS", "80")
+    with redirect_stderr(Terminal()) as terminal, progress_bar("4730 videos", 241_230) as bar:
+        observer = _ProgressObserver(bar, False, 4730, 50)
+        observer.began -= 10_000
+        observer.progress(SimpleNamespace(steps=123_456, made=2467, failed=2))
+        with report_phase("decoding and saving"):
+            assert "2 failed" in terminal.text
+    assert "…" not in terminal.text
+    assert max(map(len, terminal.text.splitlines())) == 78
 
 
 def test_slow_steps_have_a_time_estimate():

@@ -107,7 +107,8 @@ class _ProgressObserver:
         note = f"step {counts.steps} of {self.videos * self.steps}"
         if self.videos > 1:
             speed = f"{rate:.1f} per minute" if rate >= 1 else f"{60 * rate:.1f} per hour"
-            note += f", {counts.made} saved, {speed}"
+            saved = f"{counts.made} saved, {speed}"
+            note = f"{note}, {saved}" if self.videos < 10 else saved  # must fit 80 columns
         done = counts.steps + counts.made + counts.failed
         self.bar.update(done, note + f", {counts.failed} failed" * bool(counts.failed))
         if self.as_json and now - self.last_event > 1:

@@ -17,6 +17,7 @@ from typing import Any, Final, TextIO
 
 import typer
 from rich.console import Console, ConsoleOptions, RenderableType, RenderResult
+from rich.constrain import Constrain
 from rich.progress import (
     BarColumn,
     Progress,
@@ -78,7 +79,9 @@ class ProgressBar:
     @contextmanager
     def show_phase(self, label: str, total: int | None) -> Iterator[Advance]:
         """Show a phase below the bar, or in its place if the bar has no total."""
-        replaced = [task for task in self.bar.tasks if task.total is None]
+        # A notebook cannot move the cursor up, so a second row would add a line with every refresh.
+        is_notebook = os.environ.get("TERM") == "xterm-color"  # set by Jupyter for `!` commands
+        replaced = [task for task in self.bar.tasks if task.total is None or is_notebook]
         with self._hide(replaced):
             phase = self.bar.add_task(escape_control_characters(label), total=total, note="")
             done = 0
@@ -116,6 +119,14 @@ class ProgressBar:
                 self.bar.update(task, visible=True)
 
 
+class _Progress(Progress):
+    """Leaves room for the terminal to echo ^C, which would wrap and leave a stale row behind."""
+
+    def get_renderable(self) -> RenderableType:
+        width = Console(stderr=True).width  # Rich calls this method before it sets `self.console`
+        return Constrain(super().get_renderable(), width - len("^C"))
+
+
 class _TimeColumn(TimeRemainingColumn):
     """Shows the remaining time, or the elapsed time if there is no estimate."""
 
@@ -141,7 +152,7 @@ def progress_bar(name: str, total: int | None, quiet: bool = False) -> Iterator[
     )
     columns = (texts[0], BarColumn(), _TimeColumn(table_column=Column(no_wrap=True)), texts[1])
     hidden = quiet or not is_shown or get_rank() != 0
-    with Progress(
+    with _Progress(
         *columns,
         console=console,
         transient=True,
