@@ -38,6 +38,7 @@ from demo_t2v.core.messages import escape_control_characters
 from demo_t2v.core.operating_system import is_closed_stdout_error
 from demo_t2v.core.progress import Advance, use_display
 from demo_t2v.core.signals import StopSignal, prefer_stop_signal
+from demo_t2v.core.unused_packages import diagnose_broken_package
 
 ERROR_PREFIX: Final = "demo-t2v: "
 _MAX_SIMILAR_WARNINGS: Final = 3
@@ -344,6 +345,8 @@ def _describe_error(error: Exception) -> tuple[str, int]:
     message = " ".join(str(error).split())
     if isinstance(error, UserError):
         return message, 2
+    if problem := diagnose_broken_package(error):
+        return problem, 2
     if isinstance(error, OSError):
         if error.filename and error.strerror:
             message = f"{error.filename}: {describe_os_error(error, Path(str(error.filename)))}"
