@@ -3,6 +3,7 @@
 import errno
 import os
 import pickle
+import sys
 from pathlib import Path
 from unittest.mock import Mock
 
@@ -10,6 +11,7 @@ import pytest
 import torch
 
 from demo_t2v.core.errors import UserError
+from demo_t2v.core.launch import exit_process
 from demo_t2v.evaluation.extractors.i3d import I3D
 from demo_t2v.evaluation.extractors.inception import InceptionV3
 from demo_t2v.loaders.file_sources import find_file
@@ -18,6 +20,13 @@ from demo_t2v.model_zoo.convert.files import read_torch_file
 from demo_t2v.model_zoo.resolve import resolve
 from demo_t2v.pipeline import DemoPipeline
 from helpers.tiny_i3d import write_tiny_i3d
+
+
+def test_exit_does_not_freeze_the_objects_of_triton(monkeypatch):
+    monkeypatch.setitem(sys.modules, "triton", Mock())
+    monkeypatch.setattr("gc.freeze", Mock(side_effect=AssertionError))
+    with pytest.raises(SystemExit):
+        exit_process(0)
 
 
 def test_i3d_loads_without_the_public_torchscript_api(tmp_path, monkeypatch):

@@ -6,6 +6,7 @@ from importlib import import_module
 import pytest
 from peft import import_utils
 
+from demo_t2v.cli.terminal import handle_cli_errors
 from demo_t2v.core.unused_packages import diagnose_broken_package
 from demo_t2v.loaders import lora
 from helpers import in_process
@@ -85,6 +86,14 @@ def test_only_a_failed_import_of_an_optional_package_is_named(install, code, sta
     wrapper.__cause__ = caught.value
     message = diagnose_broken_package(wrapper)
     assert "pip uninstall -y scikit-learn" in message if is_named else message is None
+
+
+def test_cli_names_a_broken_package(install, capsys):
+    install("xformers", "0.0.33", "raise OSError('undefined symbol')")
+    with pytest.raises(SystemExit, match="2"), handle_cli_errors():
+        import_module("xformers")
+    (line,) = capsys.readouterr().err.splitlines()
+    assert "pip uninstall -y xformers" in line
 
 
 def test_importing_the_package_hides_a_stale_torchaudio(install, tmp_path):

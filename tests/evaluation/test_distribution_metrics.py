@@ -342,7 +342,7 @@ def test_i3d_is_called_like_in_stylegan_v(i3d_file):
 
 def test_i3d_receives_non_square_frames_upright(i3d_file, monkeypatch):
     model = Mock(return_value=torch.zeros(1, 400))
-    monkeypatch.setattr(torch.jit, "load", lambda *_, **__: Mock(eval=lambda: model))
+    monkeypatch.setattr("torch.jit._serialization.load", lambda *_, **__: Mock(eval=lambda: model))
     frames = np.random.default_rng(0).integers(256, size=(2, 4, 6, 3), dtype=np.uint8)
     I3D(i3d_file).extract(frames)
     np.testing.assert_array_equal(model.call_args.args[0][0], np.einsum("fhwc->cfhw", frames))
@@ -371,7 +371,8 @@ def test_invalid_weight_files_raise(tmp_path):
 
 def test_inception_error_names_the_missing_package(tmp_path, monkeypatch):
     monkeypatch.setitem(sys.modules, "torch_fidelity", None)
-    for zipped in (True, False):  # torch < 1.6 did not zip its files
+    # torch < 1.6 did not zip its files, and 2.16 refuses such files.
+    for zipped in (True, False) if torch.__version__ < "2.15" else (True,):
         weights = {"weight": torch.ones(1)}
         torch.save(weights, tmp_path / "weights.pt", _use_new_zipfile_serialization=zipped)
         with pytest.raises(EvaluationError, match=r"pip install .torch-fidelity"):

@@ -123,9 +123,8 @@ def _run_program(connection: socket.socket, server: Path) -> NoReturn:
     program = os.fork()
     if program:
         connection.sendall(program.to_bytes(LENGTH))
-        ended = os.pidfd_open(program)
-        if connection in select.select([ended, connection], [], [])[0]:  # the client was killed
-            os.kill(program, signal.SIGKILL)
+        # conda's Python lacks `os.pidfd_open`, so a thread watches the client.
+        threading.Thread(target=_kill_with_client, args=(connection, program)).start()
         _, status = os.waitpid(program, 0)
         with suppress(BrokenPipeError):
             connection.sendall(status.to_bytes(LENGTH))
@@ -159,6 +158,12 @@ def _run_program(connection: socket.socket, server: Path) -> NoReturn:
     sys.stdout.flush()
     sys.stderr.flush()
     os._exit(code or 0)  # skip module teardown, which takes half a second
+
+
+def _kill_with_client(connection: socket.socket, program: int) -> None:
+    select.select([connection], [], [])
+    with suppress(ProcessLookupError):
+        os.kill(program, signal.SIGKILL)
 
 
 def run_python(args: list[str]) -> None:

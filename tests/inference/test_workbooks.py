@@ -210,8 +210,19 @@ def test_unreadable_cells_are_named(write, caplog):
         read_prompts(write([["prompt", "seed"], ["a", "#REF!"]]))
     with pytest.raises(UserError, match=r"row 1 \(line 2\): column `seed` must be an integer"):
         read_prompts(write([["prompt", "seed"], ["a", 2**60 + 1]]))
-    with pytest.raises(UserError, match=r"row 3: Cell A3 contains the spreadsheet error #SPILL!"):
-        read_prompts(write([["prompt"], ["a"], ["#SPILL!"]]))
+
+
+def test_newer_errors_are_never_prompts(write, caplog):
+    try:
+        prompts = read_prompts(write([["prompt"], ["a"], ["#SPILL!"]]))
+    except UserError as error:  # older versions of Calamine cannot read the sheet
+        message = str(error)
+        expected = "row 3: Cell A3 contains the spreadsheet error #SPILL!"
+    else:
+        assert prompts == [("1", "a")]
+        message = caplog.text
+        expected = "(line 3): Skipping this row because a cell contains the error #SPILL!"
+    assert expected in message
 
 
 def test_workbook_is_read_without_openpyxl(write, caplog):

@@ -284,7 +284,9 @@ def test_code_blocks_run(file: Path, tmp_path: Path, monkeypatch: pytest.MonkeyP
     if file.stem == "training":
         default = read_records(tmp_path / "runs/backward/metrics.jsonl")[-1]
         enabled = read_records(tmp_path / "runs/text-motion/metrics.jsonl")[-1]
-        assert default.keys() & {"video_motion", "text_motion", "regularization"} == {"video_motion"}
+        assert default.keys() & {"video_motion", "text_motion", "regularization"} == {
+            "video_motion"
+        }
         assert enabled["text_motion"] != 0
     if file.stem == "official":  # the official DeepSpeed config names this folder
         curves = EventAccumulator(str(tmp_path / "tensorboard_log/demo")).Reload()

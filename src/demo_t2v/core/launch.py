@@ -105,7 +105,8 @@ def exit_process(code: int) -> NoReturn:
     aborts the process (pytorch/pytorch#179291), which the launcher would report as a failure.
     """
     if get_world_size() == 1:
-        gc.freeze()  # skip the slow final garbage collection
+        if "triton" not in sys.modules:  # Triton 3.9 would report its frozen objects as leaks
+            gc.freeze()  # skip the slow final garbage collection
         sys.exit(code)
     logging.shutdown()
     sys.stdout.flush()
