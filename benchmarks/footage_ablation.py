@@ -28,23 +28,20 @@ import hashlib
 import json
 import shutil
 import time
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Iterator, Mapping
 from dataclasses import asdict
 from functools import partial
 from itertools import pairwise
 from pathlib import Path
-from statistics import fmean, median
+from statistics import median
 from typing import Any, Final
 
-import torch
-from diffusers import DDPMScheduler
 from einops import rearrange
 from filelock import FileLock
 from footage_judge import NUM_FRAMES, generate_clips, read_split
-from footage_pans import Pan, make_pans, score_pans
+from footage_pans import make_pans, score_pans
 from footage_variants import ALL_LOSSES, LOSSES, SAME_STEPS, SAME_TIME, VARIANTS, format_comparisons
 from PIL import Image
-from torch.nn import functional as F
 
 from demo_t2v.cli.terminal import handle_cli_errors
 from demo_t2v.config import ConfigError, load, read_json
@@ -52,11 +49,10 @@ from demo_t2v.core.atomic_io import atomic_write
 from demo_t2v.core.devices import is_cpu_training
 from demo_t2v.core.messages import silence_library_logs
 from demo_t2v.data.video import write_video
-from demo_t2v.diffusion.noise import NoiseProcess
 from demo_t2v.evaluation.ablation import Metrics, format_ablation, log_training, run_ablation
+from demo_t2v.evaluation.held_out_loss import compute_held_out_loss
 from demo_t2v.losses.objective import Objective
 from demo_t2v.model_zoo.resolve import load_pipeline
-from demo_t2v.models.autoencoder import encode_clips
 from demo_t2v.pipeline import DemoPipeline
 from demo_t2v.training import trainer
 from demo_t2v.training.config import AnyTrainConfig, DenoiserTrainConfig
@@ -123,7 +119,8 @@ class Benchmark:
 
     def measure(self, pipeline: DemoPipeline, limit: int | None, sheet: Path) -> dict[str, float]:
         """Generate and judge at most `limit` videos per prompt set, and save a contact sheet."""
-        metrics = {"held-out loss": compute_loss(pipeline, self.held_out[:limit])}
+        clips = [(pan.frames, pan.caption) for pan in self.held_out[:limit]]
+        metrics = {"held-out loss": compute_held_out_loss(pipeline, clips)}
         # There are three trained directions per outfit, so both sets have the same size.
         for prefix, pans in (
             ("", self.trained[:limit]),
@@ -134,24 +131,6 @@ class Benchmark:
         image = rearrange(clips[: len(self.held_out)], "b f h w c -> (b h) (f w) c")
         Image.fromarray(image.numpy()).save(sheet)
         return metrics
-
-
-@torch.no_grad()
-def compute_loss(pipeline: DemoPipeline, pans: Sequence[Pan]) -> float:
-    """Return the mean diffusion loss of the clips at four fixed timesteps."""
-    process = NoiseProcess(DDPMScheduler.from_config(pipeline.scheduler.config))
-    timesteps = torch.tensor([125, 375, 625, 875], device=pipeline.device)
-    generator, losses = torch.Generator().manual_seed(0), []
-    for pan in pans:
-        clip = pan.frames.to(pipeline.device)
-        latents = encode_clips(pipeline.vae, clip[None]).repeat(len(timesteps), 1, 1, 1, 1)
-        noise = torch.randn(latents.shape, generator=generator).to(latents)
-        text, _ = pipeline.encode_prompt([pan.caption] * len(timesteps))
-        noisy = process.add_noise(latents, noise, timesteps)
-        target = process.get_target(latents, noise, timesteps)
-        prediction = pipeline.unet(noisy, timesteps, text.content, text.motion).sample
-        losses.append(F.mse_loss(prediction, target).item())
-    return fmean(losses)
 
 
 def configure(recipe: Recipe, stage: str, steps: int, keys: Mapping[str, Any]) -> AnyTrainConfig:

@@ -15,12 +15,9 @@ from pathlib import Path
 from statistics import fmean
 from typing import Any, Final
 
-import numpy as np
-
 from demo_t2v.cli.terminal import handle_cli_errors
 from demo_t2v.config import read_json
-from demo_t2v.evaluation.ablation import Metrics
-from demo_t2v.evaluation.statistics import estimate_mean
+from demo_t2v.evaluation.ablation import Metrics, format_difference
 
 LOSSES: Final = ("text_motion", "video_motion", "regularization")
 MEASURES: Final = {"held-out speed": ".3f", "held-out loss": ".4f"}
@@ -67,16 +64,6 @@ def list_controls(name: str) -> list[str]:
     if name == NO_LOSSES or not VARIANTS[name].has_motion_branch:
         return [SAME_STEPS]
     return [NO_LOSSES, SAME_TIME] if name == ALL_LOSSES else [NO_LOSSES]
-
-
-def format_difference(values: Sequence[float], controls: Sequence[float], spec: str) -> str:
-    """Format the mean difference between runs of the same seed, with its 95% t interval."""
-    pairs = zip(values, controls, strict=True)
-    difference = estimate_mean(np.array([value - control for value, control in pairs]))
-    if difference.interval is None:
-        return f"{difference.value:+{spec}}"
-    low, high = difference.interval
-    return f"{difference.value:+{spec}} ({low:+{spec}} to {high:+{spec}})"
 
 
 def format_comparisons(scores: Mapping[str, Sequence[Metrics]]) -> str:

@@ -2,6 +2,7 @@
 
     python scripts/docs/compare_encoders.py --device cuda
     python scripts/docs/compare_encoders.py --out runs/try --steps 4 --seeds 1
+    python scripts/docs/compare_encoders.py --device cuda --raft-weights FILE
 
 Each variant trains a small UNet from scratch on 16 objects moving left, right, up or down, with the
 same architecture, steps and clips. First, a copy of the `sprites-base` text encoder is fine-tuned
@@ -18,6 +19,12 @@ percentages of videos with the prompted motion and object. For `other motion` an
 motion prompt is another clip's caption, so the video should show that caption's motion with the
 content prompt's object. One in five object-motion pairs is held out from training. Rerunning the
 command resumes an interrupted comparison.
+
+With `--raft-weights`, the script instead compares the optical flow estimators of the text-motion
+loss on `two encoders`: no loss, Lucas-Kanade at 32 px, and RAFT at 128 px as in the official
+recipe. `motion` is the primary measure. These rows need torchvision, and `demo-t2v download raft`
+fetches the weights. On a CPU, each RAFT run takes hours. Each run stores its scores in
+`figures.json`.
 """
 
 from __future__ import annotations
@@ -25,22 +32,33 @@ from __future__ import annotations
 import argparse
 import os
 from collections.abc import Mapping, Sequence
-from itertools import product
+from itertools import combinations, product
 from pathlib import Path
-from typing import Final
+from statistics import median
+from typing import Any, Final
 
 import numpy as np
 import torch
 from torch import Tensor
 from torch.nn import functional as F
 
+from demo_t2v.cli.terminal import handle_cli_errors
 from demo_t2v.config import load
+from demo_t2v.core.atomic_io import hash_path
 from demo_t2v.core.cpus import count_cpus
 from demo_t2v.core.messages import silence_library_logs
 from demo_t2v.data.clips import CaptionedClip
 from demo_t2v.data.video import ClipSamplingConfig
-from demo_t2v.evaluation.ablation import format_ablation, log_training, run_ablation
+from demo_t2v.evaluation.ablation import (
+    Metrics,
+    format_ablation,
+    format_difference,
+    log_training,
+    run_ablation,
+)
+from demo_t2v.evaluation.held_out_loss import compute_held_out_loss
 from demo_t2v.losses.objective import DenoiserBatch
+from demo_t2v.losses.optical_flow import Raft
 from demo_t2v.models.text import encode_penultimate_hidden_states
 from demo_t2v.pipeline import DemoPipeline
 from demo_t2v.synthetic.sprites.captions import write_caption
@@ -54,6 +72,7 @@ from demo_t2v.training.config import (
     resolve_models,
 )
 from demo_t2v.training.data.feature_cache import prepare_feature_cache
+from demo_t2v.training.metrics_file import read_records
 from demo_t2v.training.tasks import make_task
 from demo_t2v.training.tasks.denoiser import DenoiserTask
 from demo_t2v.training.tasks.motion_encoder import MotionEncoderTask
@@ -91,14 +110,18 @@ NETWORKS: Final[Mapping[str, Sequence[str]]] = {
 }
 """The losses that each variant enables, with a weight of 0.1. The others are disabled."""
 FIGURES: Final = ("motion", "thing", "other motion", "same thing")
+FLOW_MEASURES: Final = {"motion": "%", "held-out loss": ".4f", "seconds per step": ".2f"}
+FIRST_FLOW_SEED: Final = 10
+"""The flow comparison avoids the seeds that showed Lucas-Kanade to help in this setting."""
+SAMPLING: Final = ClipSamplingConfig(resolution=128, frames=8)
 
 
 class FewClips:
-    """A dataset of all training pairs, with one fixed trajectory per motion."""
+    """A dataset of all training or held-out pairs, with one fixed trajectory per motion."""
 
-    def __init__(self, sampling: ClipSamplingConfig) -> None:
+    def __init__(self, sampling: ClipSamplingConfig, held_out: bool = False) -> None:
         self.sampling = sampling
-        pairs = [pair for pair in product(THINGS, MOTIONS) if not is_held_out_pair(*pair)]
+        pairs = [pair for pair in product(THINGS, MOTIONS) if is_held_out_pair(*pair) == held_out]
         self.cases = [(*pair, wording) for pair in pairs for wording in range(WORDINGS)]
 
     def __len__(self) -> int:
@@ -161,8 +184,10 @@ def train_encoders(out: Path, steps: int) -> None:
         log_training("image encoder", train(make_task(config), config))
 
 
-def train_network(name: str, seed: int, folder: Path, out: Path, steps: int) -> DemoPipeline:
-    """Train one variant and return its pipeline."""
+def train_network(
+    name: str, seed: int, folder: Path, out: Path, steps: int, **overrides: Any
+) -> DemoPipeline:
+    """Train one variant, with `overrides` for its config keys, and return its pipeline."""
     config = resolve_models(
         DenoiserTrainConfig(
             task="denoiser",
@@ -171,8 +196,8 @@ def train_network(name: str, seed: int, folder: Path, out: Path, steps: int) -> 
             pretrained_motion_encoder=out / "motion-encoder" / "final",
             train_dataset={"type": "custom", "class": "compare_encoders:FewClips"},
             latents=out / "features",
-            resolution=128,
-            num_frames=8,
+            resolution=SAMPLING.resolution,
+            num_frames=SAMPLING.frames,
             model=NETWORK,
             beta_end=0.02,
             optimizer="muon",
@@ -192,7 +217,7 @@ def train_network(name: str, seed: int, folder: Path, out: Path, steps: int) -> 
             seed=seed,
             tensorboard=None,
             **{loss: 0.1 * (loss in NETWORKS[name]) for loss in LOSSES},
-        )
+        ).model_copy(update=overrides)
     )
     prepare_feature_cache(config)
     torch.manual_seed(seed)
@@ -224,6 +249,57 @@ def measure(pipeline: DemoPipeline) -> dict[str, float]:
     return {figure: 100 * count / len(cases) for figure, count in correct.items()}
 
 
+def compare_estimators(weights: Path, out: Path, steps: int, seeds: int) -> str:
+    """Train without the text-motion loss and with each flow estimator, and return the tables."""
+    runs = out / f"flow-{steps}-steps-{hash_path(weights)[:8]}"
+    raft = {"flow": "raft", "flow_resolution": 128, "raft_weights": weights}
+    rows = {
+        "loss off": {"text_motion_weight": 0.0},
+        "Lucas-Kanade": {"text_motion_weight": 0.1},
+        "RAFT": {"text_motion_weight": 0.1, "latents": runs / "features", **raft},
+    }
+    dataset = FewClips(SAMPLING, held_out=True)
+    clips = [dataset.clip(index, 0) for index in range(0, len(dataset), WORDINGS)]
+    held_out = [(torch.from_numpy(clip.frames), clip.caption) for clip in clips]
+
+    def run(row: str, seed: int, folder: Path) -> dict[str, float]:
+        print(f"{row}: training in {folder}", flush=True)
+        seed += FIRST_FLOW_SEED
+        keys = rows[row] | {"log_interval": 10, "save_ckp_interval": 50}
+        pipeline = train_network("two encoders", seed, folder, out, steps, **keys)
+        records = read_records(folder / "metrics.jsonl")
+        return measure(pipeline) | {
+            "held-out loss": compute_held_out_loss(pipeline, held_out),
+            "seconds per step": median(record["seconds_per_step"] for record in records),
+        }
+
+    results = run_ablation(rows, seeds, runs, run)
+    return f"{format_ablation('flow', results, FLOW_MEASURES)}\n\n{format_differences(results)}"
+
+
+def format_differences(results: Mapping[str, Sequence[Metrics]]) -> str:
+    """Format a Markdown table of the differences between each two rows, paired by seed."""
+    lines = ["| difference | motion | held-out loss |", "|---|---|---|"]
+    for control, row in combinations(results, 2):
+        cells = [f"{row} minus {control}"]
+        for name, spec in (("motion", ".0f"), ("held-out loss", ".4f")):
+            values = [run[name] for run in results[row]]
+            controls = [run[name] for run in results[control]]
+            cells.append(format_difference(values, controls, spec))
+        lines.append(f"| {' | '.join(cells)} |")
+    return "\n".join(lines)
+
+
+def compare_networks(out: Path, steps: int, seeds: int) -> str:
+    """Train each variant in NETWORKS, and return the table."""
+
+    def run(name: str, seed: int, folder: Path) -> dict[str, float]:
+        return measure(train_network(name, seed, folder, out, steps))
+
+    results = run_ablation(NETWORKS, seeds, out, run)
+    return format_ablation("network", results, dict.fromkeys(FIGURES, "%"))
+
+
 def main() -> None:
     parser = argparse.ArgumentParser(
         description=__doc__, formatter_class=argparse.RawTextHelpFormatter
@@ -232,17 +308,19 @@ def main() -> None:
     parser.add_argument("--device", choices=["cpu", "cuda"], default="cpu")
     parser.add_argument("--steps", type=int, default=1000, help="training steps per variant")
     parser.add_argument("--seeds", type=int, default=3)
+    parser.add_argument("--raft-weights", type=Path, help="compare the flow estimators instead")
     args = parser.parse_args()
     if args.device == "cpu":
         os.environ["CUDA_VISIBLE_DEVICES"] = ""
     silence_library_logs()
-    train_encoders(args.out, min(500, args.steps))
-
-    def run(name: str, seed: int, folder: Path) -> dict[str, float]:
-        return measure(train_network(name, seed, folder, args.out, args.steps))
-
-    results = run_ablation(NETWORKS, args.seeds, args.out, run)
-    print(format_ablation("network", results, dict.fromkeys(FIGURES, "%")))
+    with handle_cli_errors():
+        if args.raft_weights:
+            Raft(args.raft_weights)  # refuses missing or wrong weights before any training
+        train_encoders(args.out, min(500, args.steps))
+        if args.raft_weights:
+            print(compare_estimators(args.raft_weights, args.out, args.steps, args.seeds))
+        else:
+            print(compare_networks(args.out, args.steps, args.seeds))
 
 
 if __name__ == "__main__":

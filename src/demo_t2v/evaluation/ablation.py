@@ -67,6 +67,16 @@ def format_ablation(
     return "\n".join(lines)
 
 
+def format_difference(values: Sequence[float], controls: Sequence[float], spec: str) -> str:
+    """Format the mean difference between runs of the same seed, with its 95% t interval."""
+    pairs = zip(values, controls, strict=True)
+    difference = estimate_mean(np.array([value - control for value, control in pairs]))
+    if difference.interval is None:
+        return f"{difference.value:+{spec}}"
+    low, high = difference.interval
+    return f"{difference.value:+{spec}} ({low:+{spec}} to {high:+{spec}})"
+
+
 def _format_mean(values: Sequence[float], spec: str) -> str:
     mean = estimate_mean(np.array(values))
     unit, spec, limit = ("%", ".0f", 100.0) if spec == "%" else ("", spec, np.inf)
