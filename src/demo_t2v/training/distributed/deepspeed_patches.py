@@ -11,6 +11,7 @@ from functools import cache
 from typing import Any, Final
 
 import torch
+from packaging.version import Version
 from torch import Tensor
 
 _SCALER_PROGRESS: Final = ("cur_scale", "cur_iter", "cur_hysteresis", "last_overflow_iter")
@@ -60,6 +61,11 @@ def discard_gradients(optimizer: Any, stage: int) -> None:
     if stage < 3:  # stages 1 and 2 would keep accumulating earlier gradients
         optimizer.all_grad_tensors.clear()
         optimizer.micro_step_id = -1
+        # Since 0.19.9, CPU offloading tracks the accumulated gradients per parameter.
+        for kind in ("accumulated", "partition_only", "unpublished"):
+            getattr(optimizer, f"_offload_{kind}_param_ids", set()).clear()
+        if optimizer.cpu_offload:
+            optimizer.reset_cpu_buffers()
 
 
 def reset_bias_correction(optimizer: Any) -> None:
@@ -92,10 +98,12 @@ def set_fp32_weight(weight: Tensor, value: Tensor, stage: int, rank: int) -> Non
 
 def finish_failed_save(optimizer: Any, stage: int) -> None:
     """Join the collectives at the end of `save_checkpoint`, in which the other ranks wait."""
-    from deepspeed import comm
+    from deepspeed import __version__, comm
 
     if stage == 3:
         optimizer.checkpoint_event_epilogue()
+    if Version(__version__).release >= (0, 20):
+        comm.barrier()  # precedes the update of the `latest` file
     comm.barrier()
 
 
