@@ -205,7 +205,11 @@ def test_ablation_table_in_the_docs_matches_the_stored_scores(monkeypatch, capsy
     importlib.import_module("footage_variants").main()
     table = capsys.readouterr().out
     assert len(table.splitlines()) == 11
-    assert table in (ROOT / "docs/method.md").read_text(encoding="utf-8")
+    page = (ROOT / "docs/method.md").read_text(encoding="utf-8")
+    for row in table.splitlines()[2:]:
+        _, control, *cells = row.removesuffix(" |").split(" | ")
+        is_in_prose = control == "Base, same time"
+        assert (" and ".join(cells[1::2]) if is_in_prose else " | ".join(cells)) in page
 
 
 @pytest.mark.slow

@@ -176,7 +176,9 @@ def test_missing_weights_give_a_one_line_error(
         edit(TRAINING, pretrained="models/dmeo/demo.pth")
     edit(TRAINING, flow="lucas_kanade")
     assert launch(monkeypatch, script) == 2
-    (message,) = capsys.readouterr().err.splitlines()
+    lines = capsys.readouterr().err.splitlines()
+    # A CUDA build of torch warns if it finds the toolkit, but no GPU.
+    (message,) = (text for text in lines if "No CUDA runtime" not in text)
     assert message.startswith("demo-t2v: ")
     assert line in message
     assert "`bash models/download.sh`" in message
