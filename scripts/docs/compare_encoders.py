@@ -6,7 +6,7 @@
 
 Each variant trains a small UNet from scratch on 16 objects moving left, right, up or down, with the
 same architecture, steps and clips. First, a copy of the `sprites-base` text encoder is fine-tuned
-on clips so that it distinguishes motions while preserving its object embeddings. The variants are:
+to predict clips from their captions while preserving its object embeddings. The variants are:
 
 - `one encoder`: all transformers use the fine-tuned encoder, which continues to train.
 - `two encoders`: only the motion transformers use the fine-tuned encoder. The content transformers

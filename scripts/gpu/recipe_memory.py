@@ -169,7 +169,7 @@ def main() -> None:
     buckets = count_bucket_bytes(task.config.deepspeed_config)
     fixed = {"Weights": weights, "Encoding": encoding, "Buckets": buckets, "Driver": RESERVE["gpu"]}
     print(", ".join(f"{name}: {size / 2**30:.2f} GiB" for name, size in fixed.items()))
-    print("| Micro-batch size | RAFT alone | Step | Total | Smallest GPU |")
+    print("| Micro-batch size | Flow alone | Step | Total | Smallest GPU |")
     for size in args.sizes:
         batch = repeat(sample, size)
         step = measure_peak(
