@@ -14,7 +14,7 @@ from torch import Tensor
 from demo_t2v.core.atomic_io import describe_os_error
 from demo_t2v.core.errors import UserError
 from demo_t2v.core.progress import report_phase
-from demo_t2v.core.weight_files import check_weight_file
+from demo_t2v.core.weight_files import check_legacy_format, check_weight_file
 
 URL: Final = "https://download.pytorch.org/models/raft_small_C_T_V2-01064c6d.pth"
 """URL of torchvision's default `raft_small` weights. The file name ends with the first digits of
@@ -50,7 +50,7 @@ def download_default_weights() -> Path:
         raise UserError(
             f"Could not download RAFT's weights to {file.parent} ({reason}). Run `demo-t2v "
             f"download raft` when you are online, or fetch {URL} yourself and train with "
-            "raft_weights=FILE. To train without RAFT, set flow=lucas_kanade."
+            "raft_weights=FILE. To train without RAFT, set flow=lucas_kanade flow_resolution=32."
         ) from None
     finally:
         socket.setdefaulttimeout(previous_timeout)
@@ -71,6 +71,14 @@ def read_weights(file: Path) -> dict[str, Tensor]:
     with stream:
         try:
             state = torch.load(stream, map_location="cpu", weights_only=True)
-        except (OSError, RuntimeError, TypeError, LookupError, EOFError, pickle.UnpicklingError):
+        except (
+            OSError,
+            RuntimeError,
+            TypeError,
+            LookupError,
+            EOFError,
+            pickle.UnpicklingError,
+        ) as error:
+            check_legacy_format(file, error, UserError)
             return {}
     return state if isinstance(state, dict) else {}

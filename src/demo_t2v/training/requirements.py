@@ -27,6 +27,7 @@ from demo_t2v.training.config import DenoiserTrainConfig, TrainConfig
 from demo_t2v.training.deepspeed_json import uses_cpu_adam
 from demo_t2v.training.networks import has_motion_branch
 
+_AVOID_RAFT: Final = "set `flow: lucas_kanade` and `flow_resolution: 32`"
 _PACKAGES: Final = {
     "bitsandbytes": (
         "`optimizer: adamw8bit` requires bitsandbytes. Run `pip install bitsandbytes` or set "
@@ -37,8 +38,7 @@ _PACKAGES: Final = {
         "`deepspeed_config: null`."
     ),
     "torchvision": (
-        f"`flow: raft` requires torchvision. Run `{get_install_command('raft')}` or set `flow: "
-        "lucas_kanade`."
+        f"`flow: raft` requires torchvision. Run `{get_install_command('raft')}` or {_AVOID_RAFT}."
     ),
 }
 
@@ -59,9 +59,7 @@ def check_requirements(config: TrainConfig) -> None:
         if find_spec(package) is not None:
             continue
         if package == "torchvision" and (mismatch := find_torchvision_mismatch()):
-            raise ConfigError(
-                f"Cannot use `flow: raft`. {mismatch} Alternatively, set `flow: lucas_kanade`."
-            )
+            raise ConfigError(f"Cannot use `flow: raft`. {mismatch} Alternatively, {_AVOID_RAFT}.")
         raise ConfigError(_PACKAGES[package])
     # A launcher may select only some of the GPUs, so one supported GPU is enough at this point.
     if all(map(diagnose_unsupported_gpu, range(torch.cuda.device_count()))):
@@ -107,7 +105,7 @@ def check_raft_weights(config: TrainConfig) -> None:
             raise ConfigError(f"Cannot use `flow: raft`. {error}") from None
         raise ConfigError(
             f"Cannot load `raft_weights`. {error} Remove `raft_weights` to use the default "
-            "weights, or set `flow: lucas_kanade`."
+            f"weights, or {_AVOID_RAFT}."
         ) from None
 
 
