@@ -78,7 +78,7 @@ def follow_walkthrough(page: str) -> None:
             exec(text.replace('"cuda"', '"cpu"').replace("float16", "float32"), {})
         elif "└──" in text:
             check_tree(text)
-        else:
+        elif kind != "python":  # `test_docs.py` runs these blocks
             check_output(text, printed)
 
 

@@ -173,6 +173,6 @@ def check_sources(
                 problem = f"the weights of {label} have changed since then"
         origin = f"from {old.name}" if old else f"without {key}"
         raise ConfigError(
-            f"{checkpoint} was trained {origin}, but {problem}. Pass --resume none to start from "
-            "scratch, or set a new `log_dir`."
+            f"{checkpoint} was trained {origin}, but {problem}. Pass --resume none to start "
+            "over, or set a new `log_dir`."
         )
