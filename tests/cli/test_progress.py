@@ -10,7 +10,7 @@ from types import SimpleNamespace
 import pytest
 
 from demo_t2v.cli import app
-from demo_t2v.cli.reporting import _ProgressObserver
+from demo_t2v.cli.reporting import show_progress
 from demo_t2v.cli.terminal import progress_bar
 from demo_t2v.core.progress import report_download, report_phase
 from helpers.published_layout import BASE, DEMO, write_published
@@ -80,8 +80,9 @@ def test_a_notebook_gets_a_single_row(monkeypatch):
 
 def test_a_large_batch_fits_80_columns_with_room_for_ctrl_c(monkeypatch):
     monkeypatch.setenv("COLUMNS", "80")
-    with redirect_stderr(Terminal()) as terminal, progress_bar("4730 videos", 241_230) as bar:
-        observer = _ProgressObserver(bar, False, 4730, 50)
+    config = SimpleNamespace(num_inference_steps=50, engine="torch", compile=False)
+    work = SimpleNamespace(missing=range(4730), config=config)
+    with redirect_stderr(Terminal()) as terminal, show_progress(work) as observer:
         observer.began -= 10_000
         observer.progress(SimpleNamespace(steps=123_456, made=2467, failed=2))
         with report_phase("decoding and saving"):
