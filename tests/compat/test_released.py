@@ -76,6 +76,7 @@ PROGRAMS["271dc34"] = 16
 PROGRAMS["aeba304"] = 15
 PROGRAMS["fada7bb"] = 12
 PROGRAMS["ecac360"] = 8
+PROGRAMS["0c84edc"] = 8
 """Number of old programs per version. From 0.6 on, they also check all of its stored data."""
 
 
