@@ -78,7 +78,8 @@ clean:
 # The environment remembers a PyTorch index, so that a later `pip install` gets a torchvision that matches its torch.
 # Containers set PYTHONDONTWRITEBYTECODE, which would recompile every package on each start.
 # Without python3-venv, venv fails after creating the interpreter, but before writing `activate`.
-ifeq ($(wildcard $(VENV)/bin/activate),)
+# A conda environment never has that file, and is used as it is.
+ifeq ($(wildcard $(VENV)/bin/activate $(VENV)/conda-meta),)
 .PHONY: $(VENV)/bin/python
 endif
 $(VENV)/bin/python:

@@ -141,3 +141,19 @@ def test_environment_is_created_again_after_venv_failed(tmp_path: Path, by_make:
     subprocess.run(make, cwd=ROOT, check=True)
     assert python.with_name("activate").exists()
     assert "-m venv" not in "".join(dry_run("demo", tmp_path))
+
+
+@needs_posix("make")
+def test_conda_environment_is_used_as_it_is(tmp_path: Path) -> None:
+    (tmp_path / "venv/conda-meta").mkdir(parents=True)
+    (tmp_path / "venv/bin").mkdir()
+    (tmp_path / "venv/bin/python").touch()
+    recipe = "".join(dry_run("demo", tmp_path))
+    assert "pip install" in recipe
+    assert "-m venv" not in recipe
+
+
+def test_file_requirement_has_the_archive_extension_that_uv_needs() -> None:
+    words = (ROOT / "requirements.txt").read_text("utf-8").split()
+    (url,) = (word for word in words if word.startswith("file:"))
+    assert url.endswith(".tar.gz")
