@@ -12,8 +12,9 @@ PYTEST := $(RUN) pytest --numprocesses auto --maxprocesses 4 --max-worker-restar
 	--dist loadfile --no-loadscope-reorder
 REFERENCES := torchvision==0.28.0 torch-fidelity==0.4.0 bitsandbytes==0.50.2 \
 	scikit-image==0.26.0 spaces==0.51.3
+OFFICIAL_PACKAGES := open_clip_torch==2.24.0 easydict==1.11 fairscale==0.4.13 decord==0.6.0
 
-.PHONY: demo official published web sprites toys tiny test test-windows slow lint docs bench clean
+.PHONY: demo official published web sprites toys tiny test test-windows slow parity lint docs bench clean
 
 demo: $(VENV)/.core
 	@TIMEFORMAT='Time from prompt to file: %1R s'; \
@@ -37,7 +38,7 @@ sprites toys tiny: $(VENV)/.train
 	$(VENV)/bin/python scripts/train_sprites.py --world $@ --device $(or $(DEVICE),cpu) $(ARGS)
 
 test: $(VENV)/.dev
-	@echo "Running the test suite on tiny models. This takes about 8 minutes on two cores."
+	@echo "Running the test suite on tiny models. This takes 8 to 15 minutes on two cores."
 	$(PYTEST) $(ARGS)
 
 # Installs the wheel into a Windows Python and runs the end-to-end tests under Wine.
@@ -51,6 +52,13 @@ test-windows: $(VENV)/.dev
 
 slow: $(VENV)/.dev $(VENV)/.references
 	$(PYTEST) -m slow $(ARGS)
+
+# OFFICIAL is a clone of the official code, which is checked before anything is installed.
+parity:
+	@$(PYTHON) scripts/parity/check_clone.py "$$OFFICIAL"
+	@$(MAKE) --silent $(VENV)/.parity
+	@CUDA_VISIBLE_DEVICES= DS_ACCELERATOR=cpu DEMO_T2V_DEVICE=cpu PYTHONPATH=scripts:tests \
+		$(RUN) parity.compare "$$OFFICIAL"
 
 lint: $(VENV)/.dev
 	$(RUN) ruff check .
@@ -99,4 +107,8 @@ $(VENV)/.%: $(VENV)/bin/python pyproject.toml constraints.txt
 # Reference implementations for the tests. They are installed separately, because torchvision breaks transformers on CPU-only torch.
 $(VENV)/.references: $(VENV)/.dev Makefile
 	$(INSTALL) --no-deps --upgrade --target $(VENV)/references $(REFERENCES)
+	touch $@
+
+$(VENV)/.parity: $(VENV)/.references
+	$(INSTALL) --no-deps --upgrade --target $(VENV)/parity $(OFFICIAL_PACKAGES)
 	touch $@

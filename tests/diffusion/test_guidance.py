@@ -2,7 +2,6 @@
 
 import math
 from collections.abc import Sequence
-from functools import partial
 from typing import Any
 
 import pytest
@@ -10,28 +9,8 @@ import torch
 from torch import Tensor
 
 from demo_t2v.diffusion.guidance import Condition, ContentMotionGuidance, make_guidance
-from demo_t2v.model_zoo.convert.importer import make_modelscope_scheduler
-from helpers.golden import make_input, recorded, relative_error
-
-
-def toy_predictions(
-    latents: Tensor, timestep: Tensor, conditions: Sequence[Condition]
-) -> list[Tensor]:
-    """Mimic the golden-value denoiser, whose unconditional output is 0.6 times the conditional."""
-    sine = torch.sin(0.7 * latents + 0.001 * timestep)
-    return [sine * (1.0 if condition.content else 0.6) for condition in conditions]
-
-
-def sample(steps: int) -> Tensor:
-    """Run the official sampler on the reference noise with a guidance scale of 9."""
-    sampler = make_modelscope_scheduler()
-    sampler.set_timesteps(steps)
-    guider = make_guidance(9.0)
-    latents = make_input("noise", (2, 4, 8, 16, 16))
-    for timestep in sampler.timesteps:
-        guided = guider(partial(toy_predictions, latents, timestep), 0.5)
-        latents = sampler.step(guided, timestep, latents).prev_sample
-    return latents
+from helpers.golden import recorded, relative_error
+from helpers.golden_runs import run_ddim
 
 
 @pytest.mark.parametrize(
@@ -41,7 +20,7 @@ def sample(steps: int) -> Tensor:
 def test_guided_ddim_matches_golden_values(file: str, steps: int) -> None:
     """This also verifies that the noise schedule and timesteps match the official code."""
     expected = recorded(f"{file}.safetensors")[f"ddim_{steps}"]
-    assert relative_error(sample(steps), expected) < 1e-5
+    assert relative_error(run_ddim(steps)[f"ddim_{steps}"], expected) < 1e-5
 
 
 NEGATIVE, CONTENT, MOTION, POSITIVE = (

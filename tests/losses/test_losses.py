@@ -25,23 +25,16 @@ from demo_t2v.losses.motion import (
 )
 from demo_t2v.losses.objective import DenoiserBatch, DenoiserOutput, Objective
 from demo_t2v.losses.optical_flow import lucas_kanade, video_flow
-from demo_t2v.model_zoo.convert.importer import make_modelscope_scheduler
-from helpers.golden import make_input, recorded
+from helpers.golden import recorded
+from helpers.golden_runs import run_losses
 
 
 def test_diffusion_and_video_motion_losses_match_the_official_code() -> None:
-    """The golden values were recorded with the denoiser 0.8 sin(0.7 x + 0.001 t)."""
-    expected, shape = recorded("losses.safetensors"), (2, 4, 8, 16, 16)
-    latents, noise = make_input("x0", shape), make_input("eps", shape)
-    timesteps = torch.tensor([3, 700])
-    noisy = make_modelscope_scheduler().add_noise(latents, noise, timesteps)
-    assert_close(noisy, expected["xt"], atol=1e-5, rtol=1e-5)
-    prediction = 0.8 * torch.sin(0.7 * noisy + 0.001 * timesteps.view(2, 1, 1, 1, 1))
-    for sample in range(2):
-        one = prediction[sample : sample + 1], noise[sample : sample + 1]
-        assert_close(diffusion_loss(*one), expected["diffusion_loss"][sample], atol=0, rtol=1e-5)
-        loss = video_motion_loss(*one, space="eps")
-        assert_close(loss, expected["video_motion_loss_eps"][sample], atol=0, rtol=1e-5)
+    expected = recorded("losses.safetensors")
+    outputs = run_losses()
+    assert_close(outputs["xt"], expected["xt"], atol=1e-5, rtol=1e-5)
+    for key in ("diffusion_loss", "video_motion_loss_eps"):
+        assert_close(outputs[key], expected[key], atol=0, rtol=1e-5)
 
 
 def test_diffusion_loss_with_and_without_weights() -> None:

@@ -29,6 +29,7 @@ from demo_t2v.models.text import encode_penultimate_hidden_states, tokenize_prom
 from demo_t2v.models.tokenizer import OpenCLIPTokenizer
 from demo_t2v.training.data.features import load_tokenizer
 from helpers.golden import DATA, make_input, recorded, relative_error, weight
+from helpers.golden_runs import run_vae
 from helpers.published_layout import autoencoder_shapes
 
 
@@ -135,20 +136,10 @@ def network(original: dict[str, Tensor]) -> AutoencoderKL:
         return build_vae_from_state_dict(original)
 
 
-@torch.no_grad()
 def test_converted_vae_matches_golden_values() -> None:
-    state = {
-        name: weight(name.removeprefix(AUTOENCODER_PREFIX), shape)
-        for name, shape in autoencoder_shapes(128).items()
-    }
-    expected = recorded("vae_full.safetensors")
-    with torch.device("meta"):
-        network = build_vae_from_state_dict(state).eval()
-    network.load_state_dict(convert_vae_from_official(state, network), assign=True)
-    moments = network.encode(make_input("image", (1, 3, 64, 64))).latent_dist.parameters
-    decoded = network.decode(make_input("z", (1, 4, 8, 8))).sample
-    assert relative_error(moments, expected["moments"]) < 1e-4
-    assert relative_error(decoded, expected["decoded"]) < 1e-4
+    outputs = run_vae()
+    for key, expected in recorded("vae_full.safetensors").items():
+        assert relative_error(outputs[key], expected) < 1e-4, key
 
 
 @pytest.mark.parametrize(

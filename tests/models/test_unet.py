@@ -13,7 +13,8 @@ from torch.nn import functional as F
 from demo_t2v.model_zoo.convert.key_maps import convert_unet_from_official, convert_unet_to_official
 from demo_t2v.models.attention import TransformerBlock
 from demo_t2v.models.unet import DemoUNet
-from helpers.golden import make_input, manifest, recorded, relative_error, weight
+from helpers.golden import manifest, recorded, relative_error
+from helpers.golden_runs import official_state, run_full_unet, run_small_unet
 from helpers.tiny_networks import tiny_unet, without_motion
 
 
@@ -28,47 +29,17 @@ def unet() -> DemoUNet:
     return tiny_unet()
 
 
-def official_state(unet: DemoUNet) -> dict[str, Tensor]:
-    """Generate deterministic weights for `unet` with the official key names and shapes."""
-    official = convert_unet_to_official(unet.state_dict(), unet)
-    return {key: weight(key, tensor.shape) for key, tensor in official.items()}
-
-
-def official_unet(**sizes: object) -> DemoUNet:
-    with torch.device("meta"):
-        unet = DemoUNet(**sizes).eval()
-    state = convert_unet_from_official(official_state(unet), unet)
-    unet.load_state_dict(state, assign=True)
-    return unet
-
-
 def test_small_unet_matches_golden_values() -> None:
-    unet = official_unet(
-        block_out_channels=(64, 128, 256, 256), attention_head_dim=32, num_input_heads=2
-    )
     golden = recorded("unet_small.safetensors")
-    output = unet(
-        make_input("x", (2, 4, 8, 16, 16)),
-        torch.tensor([10, 500]),
-        make_input("content", (2, 77, 1024)),
-        make_input("motion", (2, 77, 1024)),
-        eot_index=torch.tensor([5, 9]),
-    )
-    assert relative_error(output.sample, golden["eps"]) < 1e-4
-    assert len(output.eot_attention) == 16
-    for number, ours in enumerate(output.eot_attention):
-        assert relative_error(ours, golden[f"eot_attention.{number:02d}"]) < 1e-4
+    outputs = run_small_unet()
+    assert outputs.keys() == golden.keys()
+    for key, expected in golden.items():
+        assert relative_error(outputs[key], expected) < 1e-4, key
 
 
 @pytest.mark.slow
 def test_full_size_unet_matches_golden_values() -> None:
-    output = official_unet()(
-        make_input("full.x", (1, 4, 4, 16, 16)),
-        torch.tensor([321]),
-        make_input("full.content", (1, 77, 1024)),
-        make_input("full.motion", (1, 77, 1024)),
-    )
-    assert relative_error(output.sample, recorded("unet_full.safetensors")["eps"]) < 1e-4
+    assert relative_error(run_full_unet()["eps"], recorded("unet_full.safetensors")["eps"]) < 1e-4
 
 
 @pytest.mark.parametrize(

@@ -1,0 +1,104 @@
+"""Run the official code and this project on a CPU, and compare their outputs.
+
+    make parity OFFICIAL=path/to/clone
+
+The table also compares the official outputs with the stored files in tests/data, which the tests
+use. The official outputs and logs are kept in outputs/parity. The exit code is 1 above a limit.
+"""
+
+import os
+import subprocess
+import sys
+from pathlib import Path
+from tempfile import TemporaryDirectory
+
+import torch
+from safetensors.torch import load_file
+from torch import Tensor
+
+from demo_t2v.cli.terminal import handle_cli_errors
+from demo_t2v.core.messages import silence_library_logs
+from demo_t2v.inference.runner import to_uint8
+from helpers import golden_runs, golden_training
+from helpers.golden import DATA
+from parity.table import CHECKS, Recordings, print_table
+
+OUT = Path("outputs/parity")
+PACKAGES = Path(sys.prefix, "parity")
+"""The official code's dependencies, which `make parity` keeps out of this project's imports."""
+RECORDERS = {
+    "networks": "networks, sampler and losses",
+    "chain": "inference.py",
+    "training": "train.py",
+}
+
+
+def record_official(clone: Path) -> None:
+    OUT.mkdir(parents=True, exist_ok=True)
+    folders = (Path(__file__).parents[1], DATA.parent, PACKAGES)
+    environment = os.environ | {"PYTHONPATH": os.pathsep.join(map(str, folders))}
+    for name, title in RECORDERS.items():
+        print(f"Running the official {title}", flush=True)
+        command = [sys.executable, Path(__file__).with_name(f"record_{name}.py"), clone, OUT]
+        log = OUT / f"{name}.log"
+        with log.open("wb") as stream:
+            done = subprocess.run(command, env=environment, stderr=stream, check=False)
+        if done.returncode:
+            sys.exit(f"Error: The official {title} failed with code {done.returncode}. See {log}.")
+
+
+def run_chain(folder: Path) -> dict[str, Tensor]:
+    pipeline = golden_runs.load_chain_pipeline(folder)
+    pipeline.set_progress_bar_config(disable=True)
+    outputs = golden_runs.encode_chain_prompts(pipeline)
+    for case in golden_runs.CHAIN["cases"]:
+        latents, frames = golden_runs.generate_chain_case(pipeline, case)
+        outputs[f"{case}.latents"] = latents
+        outputs[f"{case}.frames"] = torch.from_numpy(to_uint8(frames))
+    return outputs
+
+
+def run_training(folder: Path) -> dict[str, Tensor]:
+    golden_training.write_inputs(folder)
+    run = golden_training.run_recipe(folder, "run", "num_steps=6")
+    keys = ("diffusion", "video_motion", "text_motion", "regularization", "loss", "lr", "grad_norm")
+    outputs = {key: torch.tensor([record[key] for record in run.records]) for key in keys}
+    summaries = {f"clipped_gradient.{step}": each for step, each in enumerate(run.gradients)}
+    summaries["update"] = golden_training.export_updates(folder, run)
+    for kind, groups in summaries.items():
+        outputs |= {f"{kind}.{group}": summary for group, summary in groups.items()}
+    return outputs
+
+
+def run_ours() -> Recordings:
+    print("Running this project on the same weights and inputs", flush=True)
+    with TemporaryDirectory() as folder:
+        return {
+            "unet_small": golden_runs.run_small_unet(),
+            "unet_full": golden_runs.run_full_unet(),
+            "vae_full": golden_runs.run_vae(),
+            "ddim": golden_runs.run_ddim(20, 50),
+            "ddim_uneven": golden_runs.run_ddim(30, 150, 1000),
+            "losses": golden_runs.run_losses(),
+            "chain": run_chain(Path(folder, "chain")),
+            "training": run_training(Path(folder, "training")),
+        }
+
+
+def read_recordings(folder: Path) -> Recordings:
+    names = {check.file for check in CHECKS}
+    return {name: load_file(folder / f"{name}.safetensors") for name in names}
+
+
+def main(clone: str) -> int:
+    silence_library_logs()
+    with handle_cli_errors():
+        record_official(Path(clone).expanduser())
+        ours = run_ours()
+    passed = print_table(ours, read_recordings(DATA), read_recordings(OUT))
+    print(f'"Stored" is tests/data. The official outputs and logs are in {OUT}.')
+    return 0 if passed else 1
+
+
+if __name__ == "__main__":
+    sys.exit(main(*sys.argv[1:]))
