@@ -9,6 +9,7 @@ from collections.abc import Iterable, Iterator
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
+from unittest.mock import Mock
 
 import numpy as np
 import pytest
@@ -23,7 +24,7 @@ from demo_t2v.data.video import write_video
 from demo_t2v.pipeline import DemoPipeline
 from demo_t2v.synthetic.sprites.renderer import Trajectory, render_clip
 from demo_t2v.training import sample_videos
-from demo_t2v.training.config import DenoiserTrainConfig
+from demo_t2v.training.config import CustomDatasetConfig, DenoiserTrainConfig
 from demo_t2v.training.logging import RunLogger, WandbBackend
 from demo_t2v.training.sample_videos import (
     PREVIEW_FPS,
@@ -127,6 +128,20 @@ def test_wandb_receives_metrics_and_previews(
     board.log_video(2, Preview("a/base", np.zeros((2, 16, 16, 3), np.uint8), 1.0, 2.0))
     sample = {"video/a/base": b"GIF", "flow/a/base": 1.0, "flicker/a/base": 2.0}
     assert logged == [(4, {"train/loss": 1.0}), (4, sample)]
+
+
+@pytest.mark.parametrize("key", ["token", "split"])
+def test_wandb_receives_no_credentials(tmp_path, monkeypatch, key) -> None:
+    monkeypatch.setitem(sys.modules, "wandb", module := Mock())
+    dataset = CustomDatasetConfig(**{"type": "custom", "class": "a:B", "args": {key: "made-up"}})
+    config = denoiser(tmp_path, wandb="videos").model_copy(update={"train_dataset": dataset})
+    WandbBackend(config).log_scalars(1, {})
+    expected = {"project": "videos", "name": config.log_dir.name}
+    expected["config"] = config.model_dump(mode="json")
+    if key == "token":
+        expected["config"]["train_dataset"]["args"] = {"token": "REDACTED"}
+        expected["settings"] = {"x_disable_meta": True}  # hides the command line
+    module.init.assert_called_once_with(**expected)
 
 
 class OneVideo:

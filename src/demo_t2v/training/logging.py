@@ -17,6 +17,7 @@ from demo_t2v.core.errors import summarize_error
 from demo_t2v.core.extras import get_install_command
 from demo_t2v.data.video.writing import encode_gif
 from demo_t2v.training.config import AnyTrainConfig, DenoiserTrainConfig
+from demo_t2v.training.config.redaction import redact
 from demo_t2v.training.sample_videos import PREVIEW_FPS, Preview, PreviewGenerator
 from demo_t2v.training.task import Task
 
@@ -159,9 +160,12 @@ class WandbBackend:
     def log_scalars(self, step: int, figures: Mapping[str, Any]) -> None:
         if self._run is None:
             config = self._config
-            settings = config.model_dump(mode="json")
+            values = config.model_dump(mode="json")
+            redacted = {key: redact(value) for key, value in values.items()}
+            # wandb's metadata includes the command line, whose overrides may hold the credentials.
+            options = {} if redacted == values else {"settings": {"x_disable_meta": True}}
             self._run = self._module.init(
-                project=config.wandb, name=config.log_dir.name, config=settings
+                project=config.wandb, name=config.log_dir.name, config=redacted, **options
             )
         self._step = max(self._step, step)  # wandb rejects steps that go backwards
         self._run.log(figures, step=self._step)
