@@ -7,6 +7,8 @@ from array import array
 from collections.abc import Iterator, Sequence
 from contextlib import suppress
 from dataclasses import replace
+from functools import cached_property
+from itertools import islice
 from pathlib import Path
 from typing import Final
 
@@ -95,6 +97,8 @@ class VideoClips:
         self.sampling = ClipSamplingConfig(frames, fps, resolution, repeat_frames)
         self.buckets = ShapeBuckets(self.sampling, multiple, lengths)
         self.split = split
+        self.keeps_row_shape = True
+        """If False, a row without a caption or path takes the shape of its replacement."""
         self._metadata: dict[int, VideoMetadata] = {}
         """Cached metadata of the usable videos that `inspect_videos` opened."""
         self._shapes: dict[int, ClipShape] = {}
@@ -334,11 +338,22 @@ class VideoClips:
             else:
                 self.bad.record_attempt(key)
                 return self._add_captions(frames, row, seed, skipped)
+            if row == index and not self.buckets.has_variable_shape:
+                if self._first_video_rows <= {index}:  # only images can replace this row
+                    shape = None
+                elif self.keeps_row_shape:
+                    shape = self._get_square_shape(index)
         reasons = list(dict.fromkeys(skipped))
         raise ClipError(
             f"{self.bad.where}: Tried {len(reasons):,} video{'s' * (len(reasons) > 1)}, but none "
             f"could be used: {format_examples(reasons)}"
         )
+
+    @cached_property
+    def _first_video_rows(self) -> set[int]:
+        """The first two rows that have a caption and name a video rather than an image."""
+        rows = (row for row in range(len(self)) if self._keys[row] and self._captions[row])
+        return set(islice((row for row in rows if self._get_square_shape(row).frames > 1), 2))
 
     def _add_captions(
         self, frames: NDArray[np.uint8], row: int, seed: int, skipped: Sequence[str]
