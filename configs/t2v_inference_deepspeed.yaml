@@ -5,7 +5,7 @@ infer_dataset:
   type: InferenceDatasetRepeat
   csv_path: prompts/test_prompt.csv   # columns: id,prompt
   repeat_times: 5                     # videos per prompt
-batch_size: 16                        # videos per batch; use 1 with 8 GB of VRAM
+batch_size: 16                        # videos per batch; split if it exceeds the VRAM
 decoder_bs: 16                        # frames decoded at once
 pretrained: models/demo/demo.pth      # other weights: same folder or models/modelscopet2v
 ddim_timesteps: 50

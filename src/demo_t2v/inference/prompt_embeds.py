@@ -44,6 +44,19 @@ def encode_prompts(
     return embeds
 
 
+def count_embeddings(
+    jobs: Iterable[Job], config: ResolvedConfig, calibration: SpeedCalibration | None
+) -> int:
+    """Estimate how many (L, D) embeddings `encode_prompts` stores for one text encoder."""
+    count = 0
+    distinct = list({job.text_inputs: job for job in jobs}.values())
+    for batch in split_batches(distinct, config.batch_size):
+        motions = (_build_motion_prompt(job, config, calibration) for job in batch)
+        is_per_frame = any(isinstance(motion, Timeline) for motion in motions)
+        count += len(batch) * (1 + (config.num_frames if is_per_frame else 1))  # with the negative
+    return count
+
+
 def get_prompt_arguments(
     jobs: Sequence[Job],
     config: ResolvedConfig,

@@ -54,6 +54,7 @@ from demo_t2v.inference.pipeline_calls import (
     load_demo_loras,
     warn_about_negative_prompts,
 )
+from demo_t2v.inference.planning import plan_jobs
 from demo_t2v.inference.prompt_embeds import PromptEmbeds, encode_prompts, get_prompt_arguments
 from demo_t2v.loaders.file_sources import PEFT_CONFIG
 from demo_t2v.loaders.lora_files import find_lora_file
@@ -66,9 +67,7 @@ from demo_t2v.model_zoo.memory import (
     MemoryPlan,
     check_ram,
     get_plan_settings,
-    limit_memory_to_device,
     list_leaner_offloads,
-    select_plan,
 )
 from demo_t2v.model_zoo.model import ModelInfo, VideoPipeline, get_model_info
 from demo_t2v.pipeline import DemoPipeline
@@ -88,7 +87,9 @@ _FATAL: Final = (OSError, CancelledError, getattr(torch, "AcceleratorError", OSE
 _OUT_OF_MEMORY_MESSAGES: Final = ("allocate memory", "out of memory", "not enough memory")
 _KERNEL_LAUNCH_ERROR: Final = "invalid configuration argument"
 """CUDA's error message for a kernel launch with too many blocks."""
-_NON_FINITE_MESSAGE: Final = "The model produced NaN or infinite values. Try --dtype float32."
+_NON_FINITE_MESSAGE: Final = (
+    "The model produced NaN or infinite values. Try --dtype float32 with a different --out."
+)
 _FLOAT32_MESSAGE: Final = (
     "The model produced NaN or infinite values in float32. Lower the guidance scales and "
     "strengths, or check that its weights are intact."
@@ -160,6 +161,8 @@ class Runner:
     leaner_offloads: list[Offload] = field(default_factory=list)
     """The offloading strategies left to try if one video runs out of memory. Runners that share a
     pipeline must share this list."""
+    max_batch_size: int | None = None
+    """The batch size that the memory plan allows. `run` splits larger batches."""
 
     def __post_init__(self) -> None:
         self.config = get_model_info(self.pipeline).resolve_config(self.config)
@@ -173,6 +176,7 @@ class Runner:
         jobs: Sequence[Job] | None = None,
         notify: Callable[[str], object] = warn_once,
         loaded: dict[str, Runner] | None = None,
+        will_reuse: bool = False,
     ) -> Runner:
         """Select the fastest memory plan that fits the device or `max_memory`, and load the model.
 
@@ -183,6 +187,7 @@ class Runner:
             notify: Called with a summary of the plan, if memory is limited.
             loaded: A cache of the last loaded model, which is reused if its load options and the
                 contents of its files are unchanged.
+            will_reuse: Whether other prompts will follow, so the text encoders should stay loaded.
 
         Returns:
             A runner that is ready to generate.
@@ -190,12 +195,10 @@ class Runner:
         Raises:
             UserError: If no plan fits, or the model cannot be loaded.
         """
-        videos = len(jobs or ()) or 1
+        requested = model.resolve_config(config)
         keep_text = jobs is None
-        config = limit_memory_to_device(model, model.resolve_config(config), videos, keep_text)
-        plan, summary = select_plan(model, config, videos, keep_text)
-        if summary:
-            notify(summary)
+        config, plan = plan_jobs(model, requested, jobs or (), notify, keep_text, will_reuse)
+        limit = config.batch_size if config.batch_size < requested.batch_size else None
         key = ""
         if loaded is not None and not plan.drop_text and config.deepspeed_config is None:
             key = _build_cache_key(model, config, plan)
@@ -206,7 +209,7 @@ class Runner:
             get_calls(cached.pipeline).configure_scheduler_and_cache(unscheduled)
             get_calls(cached.pipeline).check_motion_prompt_lengths(jobs or (), config)
             pending = cached.max_pending if config.max_memory is None else 0
-            return replace(cached, config=config, max_pending=pending)
+            return replace(cached, config=config, max_pending=pending, max_batch_size=limit)
         loaded.clear()  # free the memory before loading another model
         while True:
             check_ram(model, config, plan)
@@ -221,6 +224,7 @@ class Runner:
             plan = replace(plan, offload=leaner[0], drop_text=False)
             notify(_RETRY_MESSAGE.format(plan.offload))
         runner.plan = plan
+        runner.max_batch_size = limit
         runner.leaner_offloads = leaner
         if key:
             loaded[key] = runner
@@ -333,7 +337,7 @@ class Runner:
         pool = ThreadPoolExecutor(1, thread_name_prefix="finish")
         try:
             for batch in batches:
-                attempts = deque([batch])
+                attempts = deque(split_batches(batch, self.max_batch_size or len(batch)))
                 while attempts:
                     jobs = attempts.popleft()
                     done: DenoisedBatch | JobFailure

@@ -96,6 +96,8 @@ class Workload:
     """Folders created for this workload, innermost first."""
     loaded: dict[str, Runner] = field(default_factory=dict)
     """A cache of the last loaded model, keyed by load options. It can be shared by workloads."""
+    will_reuse: bool = field(default=False, kw_only=True)
+    """Whether later workloads share `loaded`, as in interactive mode."""
 
     @classmethod
     def prepare(
@@ -152,7 +154,7 @@ class Workload:
                 "prompt. Pass --motion-prompt, or use --guidance instead."
             )
         folder = open_folder(
-            config.out, model.name, _build_manifest_settings(complete, model), model.fingerprint
+            config.out, model.name, build_manifest_settings(complete, model), model.fingerprint
         )
         former_hash = FORMER_DEFAULT_FINGERPRINT if model.folder == BUILT_IN[DEFAULT_MODEL] else ""
         folder = replace(folder, allows_variants=allow_variants, former_hash=former_hash)
@@ -166,7 +168,7 @@ class Workload:
             and legacy_defaults.uses_legacy_defaults(folder, config)
         ):
             complete = legacy_defaults.apply_legacy_defaults(complete, model, config)
-            settings = _build_manifest_settings(complete, model)
+            settings = build_manifest_settings(complete, model)
             del settings[legacy_defaults.FLOW_SHIFT]  # keep the records in the legacy format
             folder = replace(folder, settings=settings)
         if get_world_size() > 1 and "://" in config.out:  # a remote manifest allows one writer
@@ -191,7 +193,8 @@ class Workload:
                     "discarded. Use --format mp4 or webm to keep it."
                 )
         shared = {} if loaded is None else loaded
-        return cls(model, complete, folder, jobs, missing, coordinator, new_folders, shared)
+        work = cls(model, complete, folder, jobs, missing, coordinator, new_folders, shared)
+        return replace(work, will_reuse=loaded is not None)
 
     def run(self, observer: GenerationObserver) -> None:
         """Generate this process's share of the videos. Rank 0 also waits for the other ranks.
@@ -278,7 +281,9 @@ class Workload:
                 observer.message(line)
 
         notify(_format_cpu_fallback_warning(self.config))
-        runner = Runner.plan_and_load(self.model, self.config, self.missing, notify, self.loaded)
+        runner = Runner.plan_and_load(
+            self.model, self.config, self.missing, notify, self.loaded, self.will_reuse
+        )
         if self.config.deepspeed_config is None:
             return runner
         from demo_t2v.inference.backends.deepspeed import shard_denoiser
@@ -325,7 +330,7 @@ class Workload:
             observer.progress(self.coordinator.get_counts())
 
 
-def _build_manifest_settings(config: InferenceConfig, model: ModelInfo) -> dict[str, Any]:
+def build_manifest_settings(config: InferenceConfig, model: ModelInfo) -> dict[str, Any]:
     """Build the settings that are stored in the manifest.
 
     Raises UserError if a LoRA or motion token is not found.

@@ -239,10 +239,12 @@ def find_fastest_plan(
         if peak <= limit:
             return plan, peak
     minimum = min(peak for _, peak in peaks)
+    videos = "1 video" if request.batch == 1 else f"{request.batch} videos"
+    batch_key = "" if request.batch == 1 else "`batch_size`, "
     raise ModelError(
         f"`max_memory` is {format_size(limit)}, but this model needs at least "
-        f"{format_size(minimum)} for {request.batch} videos of {request.frames} frames at "
-        f"{request.height}x{request.width}. Reduce `batch_size`, `num_frames`, `height` or `width`."
+        f"{format_size(minimum)} for {videos} of {request.frames} frames at "
+        f"{request.height}x{request.width}. Reduce {batch_key}`num_frames`, `height` or `width`."
     )
 
 
@@ -280,8 +282,7 @@ def select_plan(
     )
     summary = f"{plan}: about {format_size(peak)} of {format_size(config.max_memory)}"
     if added := " and ".join(_LOSSY_OPTIONS[key] for key in get_plan_settings(plan, config)):
-        summary += f". Using {added} changes the output, but no lossless plan fits"
-        summary += f" a batch of {request.batch}; try --batch-size 1." if request.batch > 1 else "."
+        summary += f". Using {added} changes the output, but no lossless plan fits."
     return plan, f"max_memory on {device}, {dtype}: {summary}"
 
 
@@ -328,6 +329,38 @@ def limit_memory_to_device(
     leanest = (min(need for _, need in group) for _, group in groups)
     limit = max(free, next(need for need in leanest if need <= memory))
     return config.model_copy(update={"max_memory": limit})
+
+
+def limit_batch_size(
+    model: ModelInfo, config: ResolvedConfig, videos: int, keep_text: bool = False
+) -> ResolvedConfig:
+    """Halve `batch_size` until a batch fits without sequential offloading or lossy options.
+
+    Both are allowed if a single video needs them too. The config is returned unchanged if the
+    device cannot fit a single video, or with `offload`, DeepSpeed or compilation.
+    """
+    size = min(config.batch_size, videos)
+    if size == 1 or not _can_choose_offload(config):
+        return config
+    single = limit_memory_to_device(model, config, 1, keep_text)
+    best, _ = select_plan(model, single, 1, keep_text)
+    device, _ = resolve_device(config.device, config.dtype)
+    limit = single.max_memory or get_usable_memory(device)
+    networks = collect_component_infos(model, config)
+    plans = [
+        plan.with_options(best.vae_tiling, best.fp8)
+        for plan in iter_plans(config.decode_chunk_size, device, networks)
+        if not (plan.vae_tiling or plan.fp8 or (keep_text and plan.drop_text))
+        if plan.offload != "sequential" or best.offload == "sequential"
+    ]
+    limited = config
+    while size:
+        request = build_batch_spec(model, config, size)
+        if any(estimate_peak_memory(networks, request, plan, device) <= limit for plan in plans):
+            return limited
+        size = math.ceil(size / 2) if size > 1 else 0
+        limited = config.model_copy(update={"batch_size": size})
+    return config
 
 
 def _can_choose_offload(config: InferenceConfig) -> bool:

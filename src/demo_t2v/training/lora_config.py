@@ -277,6 +277,7 @@ def _choose_device_settings(model: str) -> dict[str, Any]:
     if _is_built_in(model) or is_cpu_training():
         return {"batch_size": 2}
     memory = get_device_name_and_memory(get_process_device())[1] / 1e9
-    size = max((size for size in GPU_SETTINGS if size <= memory), default=min(GPU_SETTINGS))
+    # GPUs report less than their nominal size, such as 23.7 GB for an L4 with 24 GB.
+    size = max((size for size in GPU_SETTINGS if 0.95 * size <= memory), default=min(GPU_SETTINGS))
     precision = "bf16" if has_native_bfloat16(get_process_device()) else "fp16"
     return {"mixed_precision": precision, "gradient_checkpointing": True, **GPU_SETTINGS[size]}
