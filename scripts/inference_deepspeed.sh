@@ -2,8 +2,8 @@
 # Generate on all GPUs, or on the CPU if there are none. Pass DeepSpeed options as arguments, or add
 # them after `deepspeed` below:
 #   bash scripts/inference_deepspeed.sh --include="localhost:0,2"
-# Arguments after `--` go to `demo-t2v generate`. If they are all KEY=VALUE pairs, they override the
-# config below:
+# Arguments after `--` go to `demo-t2v generate`. Unless they name their own prompts or config, they
+# override the config below:
 #   bash scripts/inference_deepspeed.sh -- batch_size=1
 
 # sbatch runs a copy of this file from its spool folder.

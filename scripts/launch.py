@@ -3,9 +3,9 @@
     launch.py [OPTION]... generate|train CONFIG [OPTION]... [-- [ARG]...]
 
 OPTIONs go to DeepSpeed and ARGs go to the command. KEY=VALUE overrides and --resume always go to
-the command, and CONFIG is used if there are no other ARGs. The config and weights are checked
-before launching, so errors are reported once and the official weights are converted once rather
-than in every process.
+the command, and CONFIG is used unless the ARGs name their own config, prompts or clips. The config
+and weights are checked before launching, so errors are reported once and the official weights are
+converted once rather than in every process.
 """
 
 import argparse
@@ -18,14 +18,18 @@ from contextlib import contextmanager
 from itertools import takewhile
 from pathlib import Path
 
+import typer
+
+from demo_t2v.cli import app
 from demo_t2v.cli.terminal import handle_cli_errors, protect_standard_streams
 from demo_t2v.config import InferenceConfig, load
+from demo_t2v.config.schema import build_key_map, normalize_key
 from demo_t2v.core.deepspeed_launcher import run_deepspeed
 from demo_t2v.core.errors import UserError
 from demo_t2v.core.signals import stop_on_signals
 
 COMMANDS = ("generate", "train")
-KEEPS_CONFIG = re.compile(r"((--json|--device[ =]\S+)( |$))*")
+KEEPS_CONFIG = re.compile(r"((--json|--overwrite|--device[ =]\S+)( |$))*")
 LAUNCHERS_WITHOUT_RANKS = ("slurm", "openmpi", "mvapich")
 KEY_AND_VALUE = re.compile(r"[\w.]+=.*", re.DOTALL)
 
@@ -37,9 +41,26 @@ def split(args: Sequence[str]) -> tuple[list[str], list[str]]:
     after = list(takewhile(lambda arg: arg != "--", others))
     options, overrides, resume = extract_overrides(after)
     command_args = [*overrides, *resume, *others[len(after) + 1 :]]
-    if KEEPS_CONFIG.fullmatch(" ".join(extract_overrides(command_args)[0])):
+    only_overrides = KEEPS_CONFIG.fullmatch(" ".join(extract_overrides(command_args)[0]))
+    if only_overrides or (command == "generate" and not names_prompts(command_args)):
         command_args = ["--config", config, *command_args]
     return [*before, *options], [command, *command_args]
+
+
+def names_prompts(args: Sequence[str]) -> bool:
+    """Return True if the arguments of `generate` include a prompt, a prompt file or a config."""
+    from demo_t2v.cli.videos import is_override
+
+    group = typer.main.get_group(app)
+    command = group.get_command(typer.Context(group), "generate")
+    given = command.make_context("generate", [*args], resilient_parsing=True).params
+    names = build_key_map(InferenceConfig)
+    for word in given["words"] or ():
+        key = normalize_key(word.partition("=")[0])
+        is_source = names.get(key, (key,))[0] in ("prompt", "infer_dataset.csv_path")
+        if is_source or "csv_path:" in word or not is_override(word):
+            return True
+    return any(given[name] is not None for name in ("config", "prompt", "prompts"))
 
 
 def extract_overrides(args: Sequence[str]) -> tuple[list[str], list[str], list[str]]:
@@ -112,6 +133,7 @@ def check(command: str, *args: str) -> None:
     from demo_t2v.training.config import AnyTrainConfig
 
     others, overrides, resume = extract_overrides(args)
+    others = [arg for arg in others if arg != "--overwrite"]
     if len(others) != 2 or others[0] not in ("--config", "--cfg"):
         return  # other arguments are validated by the launched processes
     kind = InferenceConfig if command == "generate" else AnyTrainConfig

@@ -17,6 +17,7 @@ from demo_t2v.core.errors import UserError
 from demo_t2v.core.messages import warn_once
 from demo_t2v.core.torch_builds import (
     diagnose_unsupported_gpu,
+    diagnose_unused_gpu,
     disable_broken_torchaudio,
     disable_broken_torchvision,
     find_torchvision_mismatch,
@@ -197,6 +198,18 @@ def test_driver_without_a_visible_gpu_is_not_reported(
     monkeypatch.setattr(ctypes, "CDLL", lambda _: FakeDriver(12080, has_gpu=False))
     resolve_device("auto", "auto")
     assert not caplog.messages
+
+
+@pytest.mark.parametrize(("installed", "advised"), [(14, 14), (15, 13), (16, 13)])
+def test_older_driver_gets_a_build_that_exists(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, installed: int, advised: int
+) -> None:
+    write_package(tmp_path, "torch", f"2.{installed}.0+cu132")
+    monkeypatch.syspath_prepend(tmp_path)
+    monkeypatch.setattr(torch.version, "cuda", "13.2")
+    monkeypatch.setattr(ctypes, "CDLL", lambda _: FakeDriver(12040))
+    packages = f"torch==2.{advised}.0+cu126 torchvision==0.{advised + 15}.0+cu126"
+    assert packages in diagnose_unused_gpu()
 
 
 @pytest.mark.parametrize(

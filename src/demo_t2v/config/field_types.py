@@ -38,7 +38,7 @@ def resolve_scalars(value: Any) -> Any:
     if isinstance(value, UnquotedScalar):
         try:
             return yaml.safe_load(value)
-        except ValueError:  # an invalid date
+        except (ValueError, yaml.YAMLError):  # an invalid date, or text with YAML syntax
             return str(value)
     if isinstance(value, dict):
         return {resolve_scalars(key): resolve_scalars(inner) for key, inner in value.items()}

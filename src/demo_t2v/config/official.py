@@ -14,7 +14,7 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Any, Final
 
-from demo_t2v.config.field_types import ConfigError, none_if_off, resolve_scalars
+from demo_t2v.config.field_types import ConfigError, UnquotedScalar, none_if_off, resolve_scalars
 from demo_t2v.config.schema import flatten_keys, set_dotted_key
 from demo_t2v.core.launch import get_world_size
 from demo_t2v.core.text_files import read_json
@@ -107,6 +107,14 @@ _OTHER_KEYS: Final = {
     *("vit_resolution", "vit_std", "viz_interval"),
 }
 """All remaining keys that appear in official configs."""
+PATH_KEYS: Final = {
+    *("log_dir", "model_name", "pretrained", "Pretrain.resume_checkpoint", "embedder.pretrained"),
+    *("auto_encoder.pretrained", "motion_encoder.pretrained", "clip_visual.pretrained"),
+    "train_dataset.video_folder",
+}
+"""Official keys that name files or folders, even if the name looks like a number or a date."""
+_CLONES: Final = {"demo": "DEMO", "modelscopet2v": "modelscope-damo-text-to-video-synthesis"}
+"""The folders of the official weights, mapped to the names that `git clone` gives them."""
 _DATASETS: Final = ("infer_dataset", "train_dataset")
 _WEBVID: Final = "WebVid10M"
 _CUSTOM_DATASET_KEYS: Final = (
@@ -136,6 +144,16 @@ def is_official_key(dotted: str, fields: Collection[str]) -> bool:
     return head not in fields and (head in official or dotted in _FIXED)
 
 
+def resolve_except_text(value: Any, text_keys: Collection[str], key: str = "") -> Any:
+    """Apply `resolve_scalars` to the value of a dotted key, but keep `text_keys` as written."""
+    if isinstance(value, dict):
+        return {
+            name: resolve_except_text(inner, text_keys, f"{key}.{name}" if key else name)
+            for name, inner in value.items()
+        }
+    return value if key in text_keys else resolve_scalars(value)
+
+
 def merge_overrides(
     tree: dict[str, Any], overrides: dict[str, Any], fields: Collection[str]
 ) -> None:
@@ -151,7 +169,7 @@ def merge_overrides(
     if is_training and isinstance(overrides.get("resolution"), list):
         overrides["resolution"] = _get_square_size(resolve_scalars(overrides["resolution"]))
     for key in list(overrides):
-        value = resolve_scalars(overrides[key])
+        value = resolve_except_text(overrides[key], PATH_KEYS, key)
         # If this key is overridden with null, training still uses the settings in the JSON file
         # that the config names.
         if key == "deepspeed_config":
@@ -223,7 +241,7 @@ def translate_official_config(
         if (value := flat.pop(key, expected)) != expected:
             raise ConfigError(
                 f"`{key}` must be {json.dumps(expected)} to match the official weights, but got "
-                f"{json.dumps(value)}."
+                f"{json.dumps(value, default=str)}."
             )
     json_name = flat.get("deepspeed_config")
     has_json = _expand_path(json_name).is_file()
@@ -277,9 +295,13 @@ def _translate_inference(flat: dict[str, Any], given: Collection[str]) -> dict[s
     if settings.get("zero_optimization.stage") == 3:
         translated["deepspeed_config"] = name
     if "log_dir" in flat:
+        folder = flat.pop("log_dir")
+        is_blank = isinstance(folder, UnquotedScalar) and not folder  # as in `log_dir=$UNSET`
+        if is_blank or not isinstance(folder, str | Path):
+            raise ConfigError("`log_dir` must be the path of a folder, such as `inference`.")
         name = flat.pop("model_name", None)
         subfolder = f"{name}_{_FIXED['infer_dataset.type']}" if name else ""
-        translated["out"] = Path(flat.pop("log_dir"), subfolder).as_posix()
+        translated["out"] = Path(folder, subfolder).as_posix()
     translated["infer_dataset"] = {
         "csv_path": flat.pop("infer_dataset.csv_path", None),
         "repeat_times": flat.pop("infer_dataset.repeat_times", 5),
@@ -388,7 +410,7 @@ def _pop_weight_files(flat: dict[str, Any], key: str) -> list[str]:
     """
     keys = ("Pretrain.resume_checkpoint", "auto_encoder.pretrained", "embedder.pretrained")
     denoiser, autoencoder, clip = (flat.pop(key, "") for key in keys)
-    denoiser = check_weight_paths(flat.pop(key, "")) or denoiser
+    denoiser = check_weight_paths(str(flat.pop(key, None) or "")) or denoiser
     visual = flat.pop("clip_visual.pretrained", clip)
     motion = flat.pop("motion_encoder.pretrained", "")
     if visual != clip:
@@ -416,11 +438,19 @@ def check_weight_paths(names: str) -> str:
         is_path = path.suffix in (".pth", ".bin") or path.parts[:1] == ("models",)
         official = path.suffix and path.parent.name in ("demo", "modelscopet2v")
         if is_path and not official and not path.exists():
+            hint = "Run `bash models/download.sh` to create models/demo and models/modelscopet2v."
             raise ConfigError(
-                f"The `pretrained` path {path} does not exist. Run `bash models/download.sh` to "
-                "create models/demo and models/modelscopet2v."
+                f"The `pretrained` path {path} does not exist. {suggest_clone(path) or hint}"
             )
     return names
+
+
+def suggest_clone(folder: Path) -> str:
+    """Return a hint if the official weights are in a Git clone next to `folder`, or else ""."""
+    clone = folder.parent / _CLONES.get(folder.name, "")
+    if folder.name in _CLONES and any(clone.glob("*.pth")):
+        return f"Use the Git clone {clone.as_posix()} instead."
+    return ""
 
 
 def _join_paths(files: list[str]) -> str:

@@ -26,7 +26,7 @@ import time
 from collections.abc import Iterable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field, replace
-from itertools import chain
+from itertools import chain, zip_longest
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final, Self
 
@@ -316,8 +316,8 @@ class OutputFolder:
             key, recorded, requested = difference
             raise UserError(
                 f"{self.get_display_path(file)} already exists and was generated with {key} "
-                f"{quote_value(recorded):.60}, not {quote_value(requested):.60}. Pass --overwrite "
-                "or a different --out."
+                f"{_describe_difference(recorded, requested)}. Pass --overwrite or a different "
+                "--out."
             )
         return self._hash_file(file) == entry.get("sha256")
 
@@ -562,6 +562,15 @@ def _collect_conditioning(entry: Mapping[str, Any], settings: Mapping[str, Any])
         "image": entry.get("image"),
         "image_hash": entry.get("image_hash"),
     }
+
+
+def _describe_difference(recorded: Any, requested: Any) -> str:
+    """Format two values as "A, not B", shortening long ones to the part where they first differ."""
+    texts = [quote_value(_with_lf(value)) for value in (recorded, requested)]
+    shared = next((i for i, (old, new) in enumerate(zip_longest(*texts)) if old != new), 0)
+    if shared > 30 and max(map(len, texts)) > 60:
+        texts = [f"{text[0]}...{text[shared - 20 :]}" for text in texts]
+    return ", not ".join(text[:60] for text in texts)
 
 
 def _has_seed(entry: Mapping[str, Any], job: Job) -> bool:

@@ -14,6 +14,7 @@ from typing import TYPE_CHECKING, Any, Final
 
 from demo_t2v.backbones.specs import get_spec
 from demo_t2v.config import InferenceConfig
+from demo_t2v.config.official import suggest_clone
 from demo_t2v.core.atomic_io import check_path_accessible, describe_broken_link, path_exists
 from demo_t2v.core.devices import resolve_device
 from demo_t2v.core.messages import quote_value, warn_once
@@ -213,6 +214,7 @@ def _find_folder(
             problem = f"cannot be read: {link}"
         if folder.parent == Path("models"):  # the weights folder of the official code
             hint = f"Run `bash models/download.sh`, or use {accepted}."
+        hint = suggest_clone(folder) or hint
         if is_folder and _holds_lora(folder):
             problem, hint = "is a LoRA, not a model", "Pass it with `--lora` instead."
         elif is_folder and (folder / "metrics.jsonl").is_file():
