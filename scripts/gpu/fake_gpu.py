@@ -362,7 +362,6 @@ def install(numbers: bool = True, total_memory: int = 16 << 30) -> None:
     """Register the simulated device as this process's accelerator for torch and accelerate."""
     gpu.contents, gpu.total_memory = torch.device("cpu" if numbers else "meta"), total_memory
     os.environ.pop(DEVICE_VARIABLE, None)
-    os.environ["USE_HUB_KERNELS"] = "NO"  # transformers looks up kernels for real devices only
     _setup_privateuseone_for_python_backend(KIND, gpu)
     torch.accelerator.empty_cache = gpu.empty_cache  # torch's own needs a C++ allocator
     PartialState.default_device = property(lambda _: torch.device(KIND, 0))

@@ -1,7 +1,7 @@
 #!/usr/bin/env bash
 # Train the `sprites` model and benchmark the full-size model on one offline GPU machine, within
 # LIMIT seconds:
-#   bash scripts/gpu/wheels.sh                 # first, on a machine with network access
+#   bash scripts/gpu/wheels.sh                 # first, online, unless the package is installed
 #   bash scripts/gpu/run.sh OUT                # on the GPU machine; writes files under 16 MiB to OUT
 # Each part runs in a separate process with a timeout, so a failure does not affect the others, and
 # results are saved to OUT after every part. The defaults below suit a large GPU and can be
@@ -22,7 +22,7 @@ TRAIN=${TRAIN:-batch_size=4} # KEY=VALUE ... overrides for the full-size trainin
 RECIPE=${RECIPE:-}           # [STAGE.]KEY=VALUE ... overrides for the recipe
 DENOISER=${DENOISER:-}       # options for benchmarks/denoiser.py, such as smaller sizes
 WHEELS=${WHEELS:-.whl}
-PYTHON=${PYTHON:-python3}
+PYTHON=${PYTHON:-$(command -v "$PWD/.venv/bin/python" || echo python3)}
 mkdir -p "$OUT"
 WORK=$(mktemp -d)
 trap 'rm -rf "$WORK"' EXIT
@@ -91,20 +91,6 @@ END
 
 install >"$WORK/install.log" 2>&1 || cat "$WORK/install.log" >&2
 export PYTHONPATH=$PYTHONPATH:$WORK/site
-# This run does no video I/O and the PyAV wheel is 34 MiB, so stub out PyAV if it is missing.
-if ! "$PYTHON" -c 'import importlib.util as u, sys; sys.exit(not u.find_spec("av"))'; then
-    for module in container packet stream video/reformatter; do
-        mkdir -p "$WORK/site/av/$module"
-        for file in "$WORK/site/av" "$WORK/site/av/video" "$WORK/site/av/$module"; do
-            mkdir -p "$file"
-            echo 'from unittest.mock import MagicMock
-def __getattr__(name):
-    if name.startswith("__"):
-        raise AttributeError(name)
-    return MagicMock()' >"$file/__init__.py"
-        done
-    done
-fi
 part environment 60 bash -c '"$0" scripts/gpu/check.py "$1" | tee "$2"; exit "${PIPESTATUS[0]}"' \
     "$PYTHON" "$DEVICE" "$WORK/environment.json"
 if [ -z "$MODEL" ]; then
@@ -114,10 +100,11 @@ fi
 full_size fp16 60 --dtype float16
 full_size bf16 60 --dtype bfloat16
 full_size 8GB 60 --max-memory 8GB
+# RAFT needs torchvision and a download. If both are available, add flow=raft to TRAIN.
 part train-step 100 "$PYTHON" scripts/train_pace.py --steps "$TRAIN_STEPS" --unsaved \
     --out "$WORK/full_size-train-step.json" -- configs/train.yaml log_dir="$WORK/full-train" \
     autoencoder="$MODEL" clip="$MODEL" base="$MODEL" 'train_dataset={type: sprites}' \
-    deepspeed_config=null regularization_weight=0 $TRAIN
+    deepspeed_config=null regularization_weight=0 flow=lucas_kanade $TRAIN
 seconds=$((LIMIT - SECONDS - 90)) # reserve time for scoring and export
 [ $seconds -lt $TRAINING ] || seconds=$TRAINING
 [ $seconds -gt 30 ] || seconds=30

@@ -59,6 +59,24 @@ def write_program(file: Path, lines: str) -> None:
         ("inference", "--include=localhost:0", "--include=localhost:0", GENERATE),
         ("inference", "-- batch_size=1", "", f"{GENERATE} batch_size=1"),
         ("inference", "-- --prompts a.csv out=b", "", "generate --prompts a.csv out=b"),
+        *(
+            ("inference", f"-- {args}", "", f"{GENERATE} {args}")
+            for args in (
+                "-o second --seed 3 log_dir=a",
+                "--negative-prompt blur --quiet",
+                "infer_dataset.csv_path=a.csv --overwrite",
+            )
+        ),
+        *(
+            ("inference", f"-- {args}", "", f"generate {args}")
+            for args in (
+                "--overwrite dog",
+                "--prompt=dog",
+                "--cfg a",
+                "--seed 3 prompt=dog",
+                "--seed 3 prompts=a.csv",
+            )
+        ),
         ("train", "", "", TRAIN),
         ("train", "-- --resume none seed=1", "", f"{TRAIN} --resume none seed=1"),
         (
@@ -237,7 +255,18 @@ def test_gpu_run_wheels_match_the_constraints() -> None:
     names = re.findall(r"names\+?='\|?([^']*)'", script)
     wanted = set("|".join(names).split("|"))
     assert wanted - {"ftfy", "wcwidth"} <= known
-    assert {"diffusers", "pydantic", "pydantic_core"} <= wanted
+    assert {"av", "diffusers", "pydantic", "pydantic_core", "requests", "zipp"} <= wanted
+
+
+@pytest.mark.skipif(sys.platform != "linux", reason="needs Bash 4")
+@pytest.mark.parametrize("version", ["", "3.12"])
+def test_gpu_wheels_are_downloaded_for_the_target_python(tmp_path: Path, version: str) -> None:
+    write_program(tmp_path / "python", 'echo "$@"')
+    done = run_script(
+        "gpu/wheels.sh", f"{tmp_path}/wheels", PYTHON=f"{tmp_path}/python", TARGET_PYTHON=version
+    )
+    assert done.returncode == 0, done.stderr
+    assert (f"--python-version {version}" in done.stdout) == bool(version)
 
 
 @needs_bash
