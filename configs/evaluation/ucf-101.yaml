@@ -16,6 +16,7 @@ version: 2
 prompts: ucf-101.csv
 num_prompts: 101
 repeats: 100
+fixed_classes: true
 seed: 0
 num_frames: 16
 fps: 25

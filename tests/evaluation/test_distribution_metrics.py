@@ -25,6 +25,7 @@ from demo_t2v.evaluation.distances import (
     kernel_distance,
 )
 from demo_t2v.evaluation.errors import EvaluationError, TooFewVideosError
+from demo_t2v.evaluation.extractors import inception
 from demo_t2v.evaluation.extractors.base import VideoFeatureExtractor
 from demo_t2v.evaluation.extractors.i3d import I3D
 from demo_t2v.evaluation.extractors.inception import InceptionV3
@@ -519,3 +520,16 @@ def test_values_match_torch_fidelity_end_to_end(tmp_path):
     assert estimates.keys() == {"FID from frames", "logits"}
     for name, (ours, theirs) in estimates.items():
         assert ours == pytest.approx(theirs, rel=1e-4), name
+
+
+def test_only_the_official_inception_file_skips_the_weights_check(tmp_path, monkeypatch):
+    file, network = tmp_path / "weights-inception-2015-12-05-6726825d.pth", Mock()
+    file.write_bytes(b"torch.load refuses this file")
+    monkeypatch.setattr(torch, "load", Mock(side_effect=RuntimeError))
+    monkeypatch.setattr(inception, "_import_inception_class", lambda: network)
+    official = "6726825d0af5f729cebd5821db510b11b1cfad8faad88a03f1befd49fb9129b2"
+    monkeypatch.setattr(inception, "hash_path", Mock(side_effect=[official[:-1] + "0", official]))
+    with pytest.raises(EvaluationError, match="is not a PyTorch weights file"):
+        InceptionV3(file)
+    network.assert_not_called()
+    assert InceptionV3(file).sha256 == official

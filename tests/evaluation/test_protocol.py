@@ -3,14 +3,17 @@
 import contextlib
 import shutil
 import subprocess
+import weakref
 from dataclasses import replace
 from pathlib import Path
-from unittest.mock import patch
+from unittest.mock import Mock, patch
 
 import numpy as np
 import pytest
 
-from demo_t2v.config import ConfigError
+from demo_t2v.config import ConfigError, InferenceConfig
+from demo_t2v.config.inference import get_video_settings
+from demo_t2v.core.atomic_io import hash_path
 from demo_t2v.data.video import write_video
 from demo_t2v.evaluation.all_metrics import FeatureExtractorConfig, make_metrics
 from demo_t2v.evaluation.benchmark_config import (
@@ -19,6 +22,7 @@ from demo_t2v.evaluation.benchmark_config import (
     load_benchmark_config,
     split_overrides,
 )
+from demo_t2v.evaluation.benchmark_folder import select_video_folder
 from demo_t2v.evaluation.benchmark_run import (
     RESIZING,
     BenchmarkRun,
@@ -27,12 +31,17 @@ from demo_t2v.evaluation.benchmark_run import (
 )
 from demo_t2v.evaluation.errors import EvaluationError
 from demo_t2v.evaluation.measurement import compute_metrics
-from demo_t2v.evaluation.results import read_results
+from demo_t2v.evaluation.report.comparable import describe_settings_mismatch
+from demo_t2v.evaluation.results import EvaluationResults, read_results
+from demo_t2v.evaluation.statistics import FIXED_CLASSES_NOTE
 from demo_t2v.evaluation.synthetic.prompts import list_prompts
 from demo_t2v.evaluation.synthetic.scoring import make_accuracy_metric
 from demo_t2v.evaluation.videos import VideoClip, VideoSource
 from demo_t2v.inference.jobs import derive_video_seed
 from demo_t2v.inference.manifest import read_manifest
+from demo_t2v.inference.outputs import OutputFolder
+from demo_t2v.inference.runner import Runner
+from demo_t2v.model_zoo.resolve import resolve
 from demo_t2v.pipeline import DemoPipeline
 from demo_t2v.synthetic.sprites.renderer import render_clip, sample_trajectory
 from helpers import in_process, program
@@ -410,3 +419,117 @@ def test_evalcrafter_leaves_videos_numbered_from_zero(workspace: Path, tmp_path:
             f"000{number}.mp4": Path(results.folder, row["name"]).read_bytes()
             for number, row in enumerate(results.videos[::2])
         }
+
+
+def evaluate(workspace: Path, out: Path, *words: str | Path) -> EvaluationResults:
+    done = in_process.run(workspace, *EVALUATE, "real=none", "--out", out, *words)
+    assert done.returncode == 0, done.stderr
+    return read_results(Path(done.stdout.splitlines()[-1]))
+
+
+def test_fixed_classes_change_only_the_intervals(
+    workspace: Path, results_file: Path, tmp_path: Path
+) -> None:
+    out = shutil.copytree(results_file.parent, tmp_path / "out")
+    fixed, sampled = evaluate(workspace, out, "fixed_classes=true"), read_results(results_file)
+    assert fixed.videos == sampled.videos
+    assert FIXED_CLASSES_NOTE in fixed.estimates["temporal flickering"].notes
+    assert not describe_settings_mismatch(fixed, sampled)
+
+
+def test_videos_are_reused_for_the_same_weights_and_options(
+    workspace: Path, results_file: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.chdir(workspace)
+    out = shutil.copytree(results_file.parent, tmp_path / "out")
+    moved = f"model={shutil.copytree(workspace / 'model', tmp_path / 'moved')}"
+    assert not prepare(out, "steps=1", moved).work.missing
+    for options in (["steps=2"], ["steps=1", "dtype=float32"]):
+        assert len(prepare(out, *options, moved).work.missing) == 4
+
+
+def test_videos_are_reused_for_another_path_to_the_same_lora(
+    flat_folder: Path, tmp_path: Path
+) -> None:
+    model = resolve(str(flat_folder))
+    default = model.resolve_config(InferenceConfig(model=model.name))
+    folders = []
+    for name, content in (("a", b"same"), ("b", b"same"), ("c", b"other")):
+        file = tmp_path / f"{name}.safetensors"
+        file.write_bytes(content)
+        config = default.model_copy(update={"lora": str(file)})
+        _, folder = select_video_folder(tmp_path, model, config, default, overwrite=False)
+        folder.mkdir(exist_ok=True)
+        settings = get_video_settings(config) | {"lora_hash": hash_path(file)[:16]}
+        record = {"file": f"{name}.mp4", "model": model.name, "settings": settings}
+        OutputFolder(folder, model.name, settings).append_record(record)
+        folders.append(folder)
+    assert folders[0] == folders[1] != folders[2]
+
+
+@pytest.mark.parametrize("change", ["fps=30", "num_frames=3"])
+def test_other_frame_rate_or_length_gets_its_own_folder(
+    workspace: Path, tmp_path: Path, change: str
+) -> None:
+    one = ("max_prompts=1", "repeats=1")
+    runs = ([change], [], [change], ["--overwrite"], ["--model", workspace / "model"])
+    first, second, *later = (evaluate(workspace, tmp_path, *one, *each).folder for each in runs)
+    assert second == f"{first}-4-frames-8-fps"
+    assert later == [first, second, second]
+
+
+def test_benchmark_accepts_257_frames() -> None:
+    config = load_benchmark_config(find_benchmark_config("msr-vtt"), ["num_frames=257"])
+    assert config.num_frames == 257
+
+
+def simulate_overflow(monkeypatch: pytest.MonkeyPatch, *dtypes: str) -> list[tuple[str, str]]:
+    """Make video `b` overflow in `dtypes`, and return a growing list of the attempts."""
+    attempts, denoise = [], Runner.denoise
+
+    def overflow(runner, jobs, *args):
+        batch = denoise(runner, jobs, *args)
+        attempts.append((jobs[0].id, runner.dtype))
+        fails = jobs[0].id == "b" and runner.dtype in dtypes
+        return replace(batch, latents=batch.latents * np.nan) if fails else batch
+
+    dtype = property(lambda runner: runner.config.dtype.replace("auto", "float16"))
+    monkeypatch.setattr(Runner, "dtype", dtype)
+    monkeypatch.setattr(Runner, "denoise", overflow)
+    return attempts
+
+
+def test_overflowing_video_is_retried_in_float32(
+    workspace: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    attempts = simulate_overflow(monkeypatch, "float16")
+    for _ in range(2):  # a rerun generates nothing and keeps the note
+        results = evaluate(workspace, tmp_path, "repeats=1")
+        assert attempts == [("a", "float16"), ("b", "float16"), ("b", "float32")]
+        assert "1 of the 2 videos in float32" in results.notes[0]
+        assert "b-a-pear-grows-0.mp4" in results.notes[0]
+        assert results.estimates["temporal flickering"].count == 2
+
+
+@pytest.mark.parametrize(("dtype", "count"), [("auto", 3), ("bfloat16", 2)])
+def test_video_that_keeps_overflowing_is_named_and_others_are_kept(
+    workspace: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, dtype: str, count: int
+) -> None:
+    attempts = simulate_overflow(monkeypatch, "float16", "bfloat16", "float32")
+    done = in_process.run(workspace, *EVALUATE, "repeats=1", "--dtype", dtype, "--out", tmp_path)
+    assert (done.returncode, len(attempts)) == (1, count)
+    assert "a pear grows" in done.stderr.splitlines()[-1]
+    assert [file.name for file in tmp_path.rglob("*.mp4")] == ["a-a-car-falls-0.mp4"]
+    assert not [*tmp_path.glob("*.json")]
+
+
+def test_video_model_is_freed_before_scoring(
+    workspace: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.chdir(workspace)
+    run = prepare(tmp_path, "steps=1")
+    run.work.run(Mock())
+    (unet,) = (weakref.ref(runner.pipeline.unet) for runner in run.work.loaded.values())
+    alive = []
+    run.measure(lambda: alive.append(unet() is not None))
+    assert alive == [False] * 4

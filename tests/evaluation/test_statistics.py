@@ -292,3 +292,9 @@ def test_videos_with_empty_or_unique_prompts_are_independent() -> None:
         assert paired_test(values, -values, prompts) == paired_test(values, -values)
     assert compute_mean_interval(values, ["one"] * 30) is None
     assert paired_test(values > -9, values > 0, ["one"] * 30).p == 1
+
+
+def test_p_value_below_float_range_keeps_its_interval():
+    (test,) = run_paired_tests([([100.0] * 2400 + [0.0] * 600, [0.0] * 3000, ())])
+    assert 0 < test.p < 1e-299
+    assert 78 < test.interval[0] < test.difference < test.interval[1] < 82

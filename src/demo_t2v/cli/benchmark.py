@@ -107,8 +107,14 @@ def protocol(
     run_workload(run.work)
     if not is_main:
         return
-    if problem := run.work.summarize().problem:
-        raise CommandStopped(f"{problem.rstrip('.')}. No metrics were computed.")
+    if retry := run.plan_float32_retry():
+        typer.echo("demo-t2v: Switching to float32 for the videos that overflowed.", err=True)
+        run_workload(retry)
+    if problem := (retry or run.work).summarize().problem:
+        raise CommandStopped(
+            f"{problem.rstrip('.')}. No metrics were computed. The finished videos are kept in "
+            f"{run.work.folder.path}, and a rerun generates only the missing ones."
+        )
     with progress_bar("scoring videos", len(run.work.jobs) + len(run.real)) as bar:
         try:
             results = run.measure(bar.advance)

@@ -18,6 +18,7 @@ from demo_t2v.config import (
     load,
 )
 from demo_t2v.config.field_types import OptionalPath, PathOrName, none_if_off
+from demo_t2v.core.limits import MAX_FRAMES
 from demo_t2v.evaluation.errors import EvaluationError
 
 FIXED: Final = frozenset(("infer_dataset", "out", "seed", "num_frames", "fps", "format"))
@@ -58,11 +59,13 @@ class Benchmark(StrictConfig):
     sprite_score: bool = False
     """Use the built-in prompts of the sprites dataset and compute the sprite score."""
     repeats: Annotated[_Count, Option("Videos per prompt, each with a different seed.")] = 1
+    fixed_classes: bool = False
+    """The prompts are fixed classes, as in UCF-101, so intervals resample within each prompt."""
     seed: Annotated[
         int, Field(ge=0, lt=2**63), Option("Base seed from which each video's seed is derived.")
     ] = 0
     num_frames: Annotated[
-        Annotated[int, Field(ge=1, le=256)] | None,
+        Annotated[int, Field(ge=1, le=MAX_FRAMES)] | None,
         Option("Frames per video (default: set by the model).", "frames"),
     ] = None
     fps: Annotated[

@@ -14,19 +14,21 @@ import numpy as np
 
 from demo_t2v.conditioning.motion_text import warn_once
 from demo_t2v.config import InferenceConfig, load
-from demo_t2v.config.inference import get_video_settings
 from demo_t2v.core.atomic_io import atomic_write
 from demo_t2v.core.devices import free_memory
+from demo_t2v.data.folder import format_examples
 from demo_t2v.data.video import ClipSamplingConfig
 from demo_t2v.data.video.sampling import ConsecutiveSampling
 from demo_t2v.data.video.writing import BENCHMARK_ENCODING
 from demo_t2v.evaluation.all_metrics import make_metrics
 from demo_t2v.evaluation.annotations import load_prompts
 from demo_t2v.evaluation.benchmark_config import BenchmarkConfig
+from demo_t2v.evaluation.benchmark_folder import NAME_LENGTH, select_video_folder
 from demo_t2v.evaluation.errors import EvaluationError
+from demo_t2v.evaluation.measured_video import BenchmarkDesign
 from demo_t2v.evaluation.measurement import check_videos, compute_metrics
 from demo_t2v.evaluation.metrics.metric import Metric, describe_shortage
-from demo_t2v.evaluation.real_videos import list_real_videos
+from demo_t2v.evaluation.real_videos import build_design, list_real_videos
 from demo_t2v.evaluation.results import (
     EvaluationResults,
     MetricResult,
@@ -37,6 +39,7 @@ from demo_t2v.evaluation.results import (
 from demo_t2v.evaluation.synthetic.prompts import list_prompts
 from demo_t2v.evaluation.synthetic.scoring import make_accuracy_metric
 from demo_t2v.evaluation.videos import VideoSource, build_encoding_settings
+from demo_t2v.inference.backends.processes import Coordinator
 from demo_t2v.inference.default_model import select_default_model
 from demo_t2v.inference.jobs import PromptRow, make_jobs
 from demo_t2v.inference.manifest import ENCODING, get_record_encoding, read_manifest
@@ -46,7 +49,8 @@ from demo_t2v.model_zoo.resolve import resolve_for_config
 
 RESIZING: Final = "short side scaled by area averaging, centre cropped"
 """Description of the resizing method, as recorded in result files."""
-_NAME_LENGTH: Final = 40
+_RETRIED: Final = "float32_retry"
+"""The manifest setting that marks a video that overflowed in half precision."""
 
 
 @dataclass(frozen=True)
@@ -64,6 +68,7 @@ class BenchmarkRun:
     """The generation workload. Features and results are stored next to its output folder."""
     notes: Sequence[str] = ()
     """Caveats to record in the results."""
+    design: BenchmarkDesign | None = None
 
     @classmethod
     def prepare(
@@ -101,8 +106,9 @@ class BenchmarkRun:
             config = select_default_model(config)
         model = resolve_for_config(config)
         defaults: InferenceConfig = load(InferenceConfig, None, (), fixed)
-        subject = _format_run_label(*map(model.resolve_config, (config, defaults)))
-        videos = folder / f"{slugify(subject, _NAME_LENGTH)}-{model.fingerprint[:8]}"
+        subject, videos = select_video_folder(
+            folder, model, model.resolve_config(config), model.resolve_config(defaults), overwrite
+        )
         config = config.model_copy(update={"out": str(videos)})
         rows = prompts if model.has_motion else [row.without_motion for row in prompts]
         if rows != prompts:
@@ -110,7 +116,27 @@ class BenchmarkRun:
         jobs = make_jobs(rows, protocol.repeats, protocol.seed, config)
         work = Workload.prepare(config, jobs, overwrite)
         work = replace(work, folder=_select_encoding(work.folder))
-        return cls(protocol, changes, subject, prompts, real, work, notes)
+        design = build_design(protocol, all_prompts, real)
+        return cls(protocol, changes, subject, prompts, real, work, notes, design)
+
+    def plan_float32_retry(self) -> Workload | None:
+        """Plan to regenerate the failed videos, if all of them overflowed with `dtype=auto`.
+
+        The other ranks have finished, so rank 0 runs the workload alone and without sharding.
+        """
+        work = self.work
+        failures = work.get_records("failed") if work.missing else []
+        keys = {(e["id"], e["seed"]) for e in failures if "--dtype float32" in e["reason"]}
+        jobs = [job for job in work.missing if (job.id, job.seed) in keys]
+        if work.config.dtype != "auto" or not jobs or len(jobs) < work.summarize().failed:
+            return None
+        work.loaded.clear()  # the memory planner must see the free device
+        free_memory()
+        changes = {"dtype": "float32", "batch_size": 1, "compile": False, "deepspeed_config": None}
+        config = work.config.model_copy(update=changes)
+        folder = work.folder.with_settings(**{_RETRIED: True})
+        coordinator = Coordinator(begun=[(folder, jobs)])
+        return replace(work, config=config, folder=folder, missing=jobs, coordinator=coordinator)
 
     def save(self, results: EvaluationResults) -> Path:
         """Save the results next to the video folder and return the file's path.
@@ -125,7 +151,7 @@ class BenchmarkRun:
         changes = ", ".join(f"{key}={value}" for key, value in self.changes.items())
         difference = changes or _describe_conflict(results, file)
         while difference:
-            file = file.with_name(f"{file.stem}-{slugify(difference, _NAME_LENGTH)}.json")
+            file = file.with_name(f"{file.stem}-{slugify(difference, NAME_LENGTH)}.json")
             difference = _describe_conflict(results, file)
         save_results(results, file)
         return file
@@ -185,6 +211,7 @@ class BenchmarkRun:
 
         Only one video is in memory at a time, and cached features are reused.
         """
+        self.work.loaded.clear()  # make room for the feature extractors
         free_memory()
         folder = self.work.folder
         metrics, not_computed = self._build_metrics(
@@ -195,6 +222,14 @@ class BenchmarkRun:
             VideoSource(file.name, file, job.prompt, job.id, job.seed, fps=self.protocol.fps)
             for job, file in files
         ]
+        manifest = read_manifest(folder.path)
+        entries = [manifest[video.name] for video in videos]
+        notes = [*self.notes]
+        if retried := [entry["file"] for entry in entries if _RETRIED in entry["settings"]]:
+            notes.append(
+                f"generated {len(retried):,} of the {len(videos):,} videos in float32 after an "
+                f"overflow in half precision ({format_examples(retried)})"
+            )
         results = compute_metrics(
             metrics,
             videos,
@@ -202,11 +237,12 @@ class BenchmarkRun:
             real=self.real,
             real_subject=str(self.protocol.real or ""),
             sampling=self.sampling,
-            settings=self._collect_settings(videos),
+            settings=self._collect_settings(entries),
             not_computed=not_computed,
             on_video=on_video,
+            design=self.design,
         )
-        return replace(results, notes=[*self.notes])
+        return replace(results, notes=notes)
 
     def _build_metrics(self, feature_cache: Path | None) -> tuple[list[Metric], list[MetricResult]]:
         networks = self.protocol.model_copy(update={"feature_cache": feature_cache})
@@ -218,11 +254,9 @@ class BenchmarkRun:
             metrics.insert(0, make_accuracy_metric(list_prompts(seed=self.protocol.seed)))
         return metrics, missing
 
-    def _collect_settings(self, videos: Iterable[VideoSource]) -> dict[str, Any]:
+    def _collect_settings(self, entries: Sequence[Mapping[str, Any]]) -> dict[str, Any]:
         """Collect the JSON-serializable benchmark and generation settings for the results."""
         protocol, folder = self.protocol, self.work.folder
-        manifest = read_manifest(folder.path)
-        entries = [manifest[video.name] for video in videos]
         dtypes = sorted({entry["settings"]["dtype"] for entry in entries})
         return {
             "protocol": protocol.name,
@@ -274,13 +308,6 @@ def _select_encoding(folder: OutputFolder) -> OutputFolder:
         "current encoding."
     )
     return folder
-
-
-def _format_run_label(config: InferenceConfig, default: InferenceConfig) -> str:
-    """Format the model name and the generation options that differ from `default`."""
-    actual, expected = get_video_settings(config), get_video_settings(default)
-    changed = [f"{key}={value}" for key, value in actual.items() if value != expected.get(key)]
-    return ", ".join([config.model, *changed])
 
 
 def _describe_conflict(results: EvaluationResults, file: Path) -> str:

@@ -2,7 +2,7 @@
 
 These functions serve as `Metric.summary` for metrics that produce `StoredFeatures`. Videos from the
 same prompt are correlated, so confidence intervals are computed by resampling whole prompts rather
-than individual videos.
+than individual videos. Fixed classes are resampled within each prompt instead.
 """
 
 from __future__ import annotations
@@ -17,11 +17,8 @@ from numpy.typing import NDArray
 
 from demo_t2v.evaluation.errors import TooFewVideosError
 from demo_t2v.evaluation.measured_video import MeasuredVideo
-from demo_t2v.evaluation.statistics import (
-    Estimate,
-    assign_prompt_indices,
-    compute_student_t_quantile,
-)
+from demo_t2v.evaluation.resampling import group_by_prompt, split_in_pairs, split_within_prompts
+from demo_t2v.evaluation.statistics import FIXED_CLASSES_NOTE, Estimate, compute_student_t_quantile
 from demo_t2v.evaluation.stored_features import StoredFeatures
 
 GROUPS: Final = 10
@@ -65,13 +62,9 @@ def compute_video_frechet_distance(
 
     Raises TooFewVideosError if either set has fewer than two samples.
     """
-    video_sets = {
-        "generated": _group_by_prompt(metric, videos),
-        "real": _group_by_prompt(metric, real),
-    }
     notes = []
-    for label, prompts in video_sets.items():
-        features = [item for prompt in prompts for item in prompt]
+    for label, rows in (("generated", videos), ("real", real)):
+        features = _get_features(metric, rows)
         count = sum(item.shape[0] for item in features)
         if count < 2:
             raise TooFewVideosError(
@@ -85,19 +78,38 @@ def compute_video_frechet_distance(
             )
     total = [_compute_moments(_get_features(metric, rows)) for rows in (videos, real)]
     value = _compute_frechet_from_moments(*total)
-    interval, extra = None, {"real videos": float(len(real))}
-    if min(map(len, video_sets.values())) < 2 * GROUPS:
-        notes.append(f"a confidence interval requires at least {2 * GROUPS} distinct prompts")
+    extra = {"real videos": float(len(real))}
+    design, prompts = videos[0].design, group_by_prompt(videos)
+    units = (videos, real) if design.fixed_classes else (prompts, group_by_prompt(real))
+    if min(map(len, units)) < 2 * GROUPS:
+        unit = "videos" if design.fixed_classes else "distinct prompts"
+        notes.append(f"a confidence interval requires at least {2 * GROUPS} {unit}")
+        return Estimate(value, None, len(videos), extra, notes)
+    if design.fixed_classes:
+        groups = split_within_prompts(videos, GROUPS), split_within_prompts(real, GROUPS)
+        notes.append(FIXED_CLASSES_NOTE)
     else:
-        left_out = [
-            _compute_frechet_from_moments(
-                total[0] - _compute_moments(first_set), total[1] - _compute_moments(second_set)
+        groups = split_in_pairs(videos, real, GROUPS)
+        if len(videos) > 2 * len(prompts):
+            notes.append(
+                "if the prompts are the classes of the real videos, the interval and the "
+                "extrapolation require a benchmark with fixed_classes=true"
             )
-            for first_set, second_set in zip(
-                *map(_split_into_jackknife_groups, video_sets.values()), strict=True
-            )
-        ]
-        interval, extra["extrapolated to infinite N"] = compute_jackknife_estimate(value, left_out)
+    left_out = [
+        _compute_frechet_from_moments(
+            total[0] - _compute_moments(_get_features(metric, first_set)),
+            total[1] - _compute_moments(_get_features(metric, second_set)),
+        )
+        for first_set, second_set in zip(*groups, strict=True)
+    ]
+    interval, extrapolated = compute_jackknife_estimate(value, left_out)
+    # Deleting a group must not change the content of one set relative to the other.
+    if design.fixed_classes and any(len(prompt) % GROUPS for prompt in prompts):
+        notes.append(f"no extrapolation because `repeats` is not a multiple of {GROUPS}")
+    elif design.several_captions:
+        notes.append("no extrapolation because the real videos have several captions each")
+    else:
+        extra["extrapolated to infinite N"] = extrapolated
     return Estimate(value, interval, len(videos), extra, notes)
 
 
@@ -148,7 +160,10 @@ def kernel_distance(
         compute_student_t_quantile(num_prompts - 1) * float(np.sqrt(variance)),
     )
     extra = {"real videos": float(len(real)), "videos of a subset": float(size)}
-    return Estimate(value, (value - half_width, value + half_width), len(videos), extra)
+    notes: Sequence[str] = ()
+    if videos[0].design.fixed_classes or len(videos) > 2 * len(video_sets[0]):
+        notes = ["biased downward if the prompts are the classes of the real videos"]
+    return Estimate(value, (value - half_width, value + half_width), len(videos), extra, notes)
 
 
 def inception_score(
@@ -157,9 +172,15 @@ def inception_score(
     """Compute the Inception Score from the videos' logits, averaged over ten splits.
 
     All frames of a video go into the same split. The confidence interval is a Student's t interval
-    over the scores of the splits. The interval is omitted if several videos share a prompt, because
-    the splits are then correlated. Raises TooFewVideosError if there are fewer videos than splits.
+    over the scores of the splits. Videos that share a prompt make the splits correlated, so the
+    interval is widened for a few duplicates, and omitted for repeats unless the prompts are fixed
+    classes. Raises TooFewVideosError if there are fewer videos than splits.
     """
+
+    def score(split: Sequence[MeasuredVideo]) -> float:
+        parts = [features.read() for features in _get_features(metric, split)]
+        return inception_score_from_logits(np.concatenate(parts))
+
     logits = _get_features(metric, videos)
     if len(logits) < GROUPS:
         raise TooFewVideosError(
@@ -167,15 +188,8 @@ def inception_score(
         )
     order = np.random.RandomState(SEED).permutation(len(logits))
     bounds = [number * len(logits) // GROUPS for number in range(GROUPS + 1)]
-    scores = [
-        inception_score_from_logits(
-            np.concatenate([logits[number].read() for number in order[start:stop]])
-        )
-        for start, stop in pairwise(bounds)
-    ]
+    scores = [score([videos[n] for n in order[start:stop]]) for start, stop in pairwise(bounds)]
     value = float(np.mean(scores))
-    error = T_QUANTILE * float(np.std(scores, ddof=1)) / GROUPS**0.5
-    interval: tuple[float, float] | None = max(1.0, value - error), value + error
     notes = []
     frames = sum(item.shape[0] for item in logits) // GROUPS
     if frames < 1000:
@@ -183,10 +197,18 @@ def inception_score(
             f"only {frames} frames per split, fewer than the number of classes, so the score is "
             "biased downward"
         )
-    if len(_group_by_prompt(metric, videos)) < len(videos):
-        interval = None
+    prompts = group_by_prompt(videos)
+    if videos[0].design.fixed_classes:
+        scores = [score(split) for split in split_within_prompts(videos, GROUPS)]
+        design_effect = 1.0
+        notes.append(FIXED_CLASSES_NOTE)
+    elif len(videos) < 2 * len(prompts):  # at worst, the videos of a prompt are identical
+        design_effect = sum(len(prompt) ** 2 for prompt in prompts) / len(videos)
+    else:
         notes.append("no confidence interval because some videos share a prompt")
-    return Estimate(value, interval, len(logits), {}, notes)
+        return Estimate(value, None, len(logits), {}, notes)
+    error = T_QUANTILE * float(np.std(scores, ddof=1)) / (GROUPS / design_effect) ** 0.5
+    return Estimate(value, (max(1.0, value - error), value + error), len(logits), {}, notes)
 
 
 def frechet_distance(
@@ -269,25 +291,7 @@ def _get_features(metric: str, videos: Sequence[MeasuredVideo]) -> list[StoredFe
 
 def _group_by_prompt(metric: str, videos: Sequence[MeasuredVideo]) -> list[list[StoredFeatures]]:
     """Group the videos' features by prompt."""
-    prompts: list[list[StoredFeatures]] = []
-    numbers = assign_prompt_indices([row.prompt for row in videos])
-    for features, number in zip(_get_features(metric, videos), numbers, strict=True):
-        if number == len(prompts):
-            prompts.append([])
-        prompts[number].append(features)
-    return prompts
-
-
-def _split_into_jackknife_groups(prompts: Sequence[Videos]) -> list[Videos]:
-    """Randomly split the videos into `GROUPS` groups, keeping each prompt's videos together.
-
-    The seed is fixed, so two lists with the same number of prompts are split in the same way.
-    """
-    order = np.random.default_rng(0).permutation(len(prompts))
-    return [
-        [video for number in group for video in prompts[number]]
-        for group in np.array_split(order, GROUPS)
-    ]
+    return [_get_features(metric, prompt) for prompt in group_by_prompt(videos)]
 
 
 def _iter_chunks(videos: Videos) -> Iterator[Matrix]:

@@ -21,6 +21,18 @@ class MetricOutput:
     """Additional named numbers or strings."""
 
 
+@dataclass(frozen=True)
+class BenchmarkDesign:
+    """The relation between prompts and real videos, which determines how both are resampled."""
+
+    fixed_classes: bool = False
+    """True if the prompts are a fixed set of classes instead of a sample."""
+    captions: Mapping[str, str] = field(default_factory=dict)
+    """The prompt that describes each real video, keyed by the video's name."""
+    several_captions: bool = False
+    """True if several prompts describe the same real video."""
+
+
 @dataclass(frozen=True, eq=False)
 class MeasuredVideo(Mapping[str, Any]):
     """A video's metadata together with the outputs of all metrics.
@@ -43,10 +55,11 @@ class MeasuredVideo(Mapping[str, Any]):
 
     Metrics that need a prompt are omitted if the video has no prompt.
     """
+    design: BenchmarkDesign = field(default=BenchmarkDesign(), repr=False)
 
     @cached_property
     def _values(self) -> dict[str, Any]:
-        values = {key: value for key, value in vars(self).items() if key != "findings"}
+        values = {k: v for k, v in vars(self).items() if k not in ("findings", "design")}
         if self.seed is None:
             del values["seed"]
         for metric, finding in self.findings.items():

@@ -18,7 +18,7 @@ from demo_t2v.data.video import ClipSamplingConfig
 from demo_t2v.data.video.misread import was_misread_before_0_10
 from demo_t2v.data.video.sampling import ConsecutiveSampling
 from demo_t2v.evaluation.errors import EvaluationError, TooFewVideosError
-from demo_t2v.evaluation.measured_video import MeasuredVideo, MetricOutput
+from demo_t2v.evaluation.measured_video import BenchmarkDesign, MeasuredVideo, MetricOutput
 from demo_t2v.evaluation.metrics.metric import Metric
 from demo_t2v.evaluation.parallel import map_in_processes
 from demo_t2v.evaluation.results import (
@@ -47,6 +47,7 @@ def compute_metrics(
     not_computed: Sequence[MetricResult] = (),
     processes: int = 1,
     on_video: Callable[[], None] | None = None,
+    design: BenchmarkDesign | None = None,
 ) -> EvaluationResults:
     """Compute all metrics on `videos`.
 
@@ -64,6 +65,7 @@ def compute_metrics(
         processes: Number of worker processes. Values above 1 require videos on disk and metrics
             that do not use a model.
         on_video: Progress callback, called after each video.
+        design: Selects the resampling method. By default, the prompts are a random sample.
 
     Returns:
         The summary of each metric and the per-video values.
@@ -103,7 +105,7 @@ def compute_metrics(
             else output
             for metric, output in row.findings.items()
         }
-        rows.append(replace(row, findings=findings))
+        rows.append(replace(row, findings=findings, design=design or row.design))
         folder = video.folder
         if on_video:
             on_video()

@@ -104,7 +104,7 @@ def mcnemar_test(only_first: int, only_second: int) -> float:
         term = term * number // (total - number + 1)
         if term << 64 < tail:  # the remainder is below float precision
             break
-    return min(1.0, float(2 * tail / 2**total))
+    return min(1.0, max(1e-300, float(2 * tail / 2**total)))  # the ratio can underflow to 0
 
 
 def sign_flip_test(differences: Values) -> float:

@@ -11,6 +11,7 @@ from demo_t2v.data.folder import format_examples
 from demo_t2v.evaluation.annotations import BenchmarkPrompts
 from demo_t2v.evaluation.benchmark_config import Benchmark
 from demo_t2v.evaluation.errors import EvaluationError
+from demo_t2v.evaluation.measured_video import BenchmarkDesign
 from demo_t2v.evaluation.videos import VideoSource, list_videos
 
 
@@ -33,8 +34,7 @@ def list_real_videos(protocol: Benchmark, prompts: BenchmarkPrompts) -> list[Vid
     videos = list_videos(protocol.real)
     if prompts.selects_videos:
         return _select_named_videos(protocol, videos, prompts.video_ids)
-    # An ID may be a path, and PureWindowsPath accepts both separators.
-    ids = {strip_media_extension(PureWindowsPath(name).name) for name in prompts.video_ids}
+    ids = {_get_video_id(name) for name in prompts.video_ids}
     others = [video.name for video in videos if video.id not in ids]
     if 0 < len(others) < len(videos):
         warn_once(
@@ -43,6 +43,22 @@ def list_real_videos(protocol: Benchmark, prompts: BenchmarkPrompts) -> list[Vid
             "so move them out of the folder if they belong to another split."
         )
     return videos
+
+
+def build_design(
+    protocol: Benchmark, prompts: BenchmarkPrompts, real: Sequence[VideoSource]
+) -> BenchmarkDesign:
+    """Describe the benchmark's design, matching prompts to real videos by ID."""
+    rows = prompts.rows[: protocol.max_prompts] if prompts.video_ids else ()
+    by_id = {_get_video_id(row[0]): row[1] for row in rows}
+    captions = {video.name: by_id[video.id] for video in real if video.id in by_id}
+    several_captions = prompts.selects_videos and len(prompts.rows) > len(prompts.video_ids)
+    return BenchmarkDesign(protocol.fixed_classes, captions, several_captions)
+
+
+def _get_video_id(name: str) -> str:
+    # An ID may be a path, and PureWindowsPath accepts both separators.
+    return strip_media_extension(PureWindowsPath(name).name)
 
 
 def _select_named_videos(

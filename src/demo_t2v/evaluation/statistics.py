@@ -2,7 +2,8 @@
 
 Videos from the same prompt are correlated, so intervals are clustered by prompt. The `prompts`
 argument lists the prompt of each video. A video with an empty prompt forms its own cluster, and
-omitting `prompts` treats all videos as independent.
+omitting `prompts` treats all videos as independent. For fixed classes, only the variance within
+each prompt counts.
 """
 
 from __future__ import annotations
@@ -21,6 +22,7 @@ from demo_t2v.evaluation.measured_video import MeasuredVideo
 
 ALPHA: Final = 0.05
 """Significance level of tests and confidence intervals."""
+FIXED_CLASSES_NOTE: Final = "the interval holds for these prompts only"
 _NORMAL_QUANTILE: Final = 1.959964  # 97.5% quantile of the normal distribution
 
 Values = NDArray[np.float64]
@@ -113,7 +115,7 @@ def summarize_percentage(
         metric,
         videos,
         lambda values, prompts: Proportion.from_flags(values > 0, prompts).to_estimate(100),
-    )
+    ).clip_interval(0.0, 100.0)
 
 
 def _summarize(
@@ -131,7 +133,10 @@ def _summarize(
         raise TooFewVideosError("This metric is NaN or infinite for every video.")
     findings = [row.findings[metric] for row in rows]
     values = np.array([finding.value for finding in findings], dtype=np.float64)
-    result = estimate(values, [row.prompt for row in rows])
+    prompts = [row.prompt for row in rows]
+    result = estimate(values, prompts)
+    if rows[0].design.fixed_classes and (interval := _compute_stratified_interval(values, prompts)):
+        result = replace(result, interval=interval, notes=[FIXED_CLASSES_NOTE])
     extra_values: dict[str, list[float]] = {}
     for finding in findings:
         for name, value in finding.further.items():
@@ -184,6 +189,19 @@ def compute_mean_interval(
         return None
     half_width = compute_student_t_quantile(len(sums) - 1) * error
     return center - half_width, center + half_width
+
+
+def _compute_stratified_interval(
+    values: Values, prompts: Sequence[str]
+) -> tuple[float, float] | None:
+    """Compute the mean's t interval from the pooled variance within prompts, if there is any."""
+    sums, counts = sum_by_prompt(values, prompts)
+    spread = float(np.linalg.norm(values - (sums / counts)[assign_prompt_indices(prompts)]))
+    if spread <= 1e-12 * np.linalg.norm(values):  # zero up to rounding error
+        return None
+    degrees = len(values) - len(sums)
+    half_width = compute_student_t_quantile(degrees) * spread / sqrt(degrees * len(values))
+    return float(values.mean() - half_width), float(values.mean() + half_width)
 
 
 @cache

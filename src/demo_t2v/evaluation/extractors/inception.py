@@ -24,6 +24,8 @@ WEIGHTS: Final = (
     "(https://github.com/toshas/torch-fidelity/releases/tag/v0.2.0)"
 )
 """Name and source of the weights, for use in error messages."""
+SHA256: Final = "6726825d0af5f729cebd5821db510b11b1cfad8faad88a03f1befd49fb9129b2"
+"""Hash of the official file, whose old format torch 2.16 refuses with `weights_only=True`."""
 BATCH: Final = 32
 """Frames per forward pass."""
 
@@ -40,7 +42,7 @@ class InceptionV3(VideoFeatureExtractor):
         "resize": "299x299, bilinear as TensorFlow 1, without antialiasing",
         "range": "[-1, 1)",
     }
-    published = "6726825d"
+    published = SHA256[:8]
 
     def __init__(
         self,
@@ -59,8 +61,10 @@ class InceptionV3(VideoFeatureExtractor):
                 f"This metric requires InceptionV3 weights. Download {WEIGHTS} and pass its path "
                 "with --inception."
             )
-        _check_weights(weights)
-        self.sha256 = hash_path(weights)
+        with convert_read_errors(weights):
+            self.sha256 = hash_path(weights)
+        if self.sha256 != SHA256:
+            _check_weights(weights)
         self._device = resolve_device(device, "auto")[0]
         try:
             network = _import_inception_class()(
