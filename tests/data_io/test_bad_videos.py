@@ -43,3 +43,29 @@ def test_small_dataset_uses_an_exact_limit() -> None:
             bad.add(str(number), ValueError("is damaged"))
     with pytest.raises(ClipError, match=r"^clips: 41 of 341 videos could not be used, which"):
         bad.add("340", ValueError("is damaged"))
+
+
+@pytest.mark.parametrize(
+    ("reads", "total", "ranks"),
+    [("a" * 99 + "b" * 99, None, 1), ("abc" * 99, 20, 1), ("abcd" * 99, None, 4)],
+    ids=["long videos in turn", "long videos at random", "one rank's share"],
+)
+def test_rereading_a_few_videos_does_not_make_one_failure_fatal(
+    monkeypatch: pytest.MonkeyPatch, reads: str, total: int | None, ranks: int
+) -> None:
+    monkeypatch.setenv("RANK", "0")
+    monkeypatch.setenv("WORLD_SIZE", str(ranks))
+    bad = BadVideoTracker("clips", 0.1, total=total)
+    for key in f"{reads}x":
+        bad.record_attempt(key)
+    assert bad.add("x", ValueError("is corrupt")) == "x: is corrupt"
+
+
+def test_missing_videos_do_not_raise_the_limit() -> None:
+    bad = BadVideoTracker("clips", 0.1, total=20)
+    for number in range(16):
+        bad.record_missing(str(number))
+    for key in "abcx" * 30:
+        bad.record_attempt(key)
+    with pytest.raises(ClipError, match="1 of 4 videos"):
+        bad.add("x", ValueError("is corrupt"))

@@ -7,6 +7,7 @@ from collections.abc import Callable
 from dataclasses import dataclass, field
 from typing import Final
 
+from demo_t2v.core.launch import get_world_size
 from demo_t2v.data.errors import ClipError
 from demo_t2v.data.folder import format_examples
 
@@ -53,6 +54,10 @@ class BadVideoTracker:
     total: int | None = None
     has_missing: bool = False
     """True once a shard has had a sample without a video, which does not count as unusable."""
+    _missing: set[str] = field(default_factory=set)
+    _last_key: str | None = None
+    _visits: int = 0
+    """Number of reads, counting consecutive clips of one video once."""
 
     def __post_init__(self) -> None:
         if not 0 <= self.max_share <= 1:
@@ -66,10 +71,17 @@ class BadVideoTracker:
     def record_attempt(self, key: str) -> None:
         """Record an attempt to read a video, whether or not it succeeds."""
         self._draws += 1
+        self._visits += key != self._last_key
+        self._last_key = key
         if key not in self._known:
             self.tried += 1
             if len(self._known) < _MAX_TRACKED_KEYS:
                 self._known.add(key)
+
+    def record_missing(self, key: str) -> None:
+        """Record that one of the `total` videos does not exist."""
+        if self.total is not None:
+            self._missing.add(key)
 
     def add(self, key: str, error: OSError | ValueError) -> str:
         """Record an unusable video and return a message that describes the failure.
@@ -100,7 +112,7 @@ class BadVideoTracker:
         random sample of n videos contains an unusable fraction p > q is at most exp(-n KL(p, q)).
         See Hoeffding (1963), Theorem 1 and, for sampling without replacement, Section 6.
         """
-        total = self.tried if self._draws > _FULL_COVERAGE_ATTEMPTS * self.tried else self.total
+        total = self._count_videos()
         if total is not None and self.num_failed > self.max_share * total:
             return True
         observed, allowed = self.num_failed / max(1, self.tried), self.max_share
@@ -112,6 +124,15 @@ class BadVideoTracker:
         if observed < 1:
             evidence += (1 - observed) * math.log((1 - observed) / (1 - allowed))
         return self.tried * evidence > _EVIDENCE_THRESHOLD
+
+    def _count_videos(self) -> int | None:
+        """Return the number of videos that the limit refers to, or None if it is unknown."""
+        enough = _FULL_COVERAGE_ATTEMPTS * self.tried
+        if self.total is not None:  # a few long videos can account for most reads
+            return self.total - len(self._missing) if self._draws > enough else self.total
+        if self.num_failed == 1 and get_world_size() > 1:  # a rank may see only a few videos
+            return None
+        return self.tried if self._visits > enough else None
 
     def format_examples(self) -> str:
         """List the first few unusable videos and why each failed, for use in an error message."""

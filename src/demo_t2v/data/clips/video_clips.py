@@ -99,6 +99,7 @@ class VideoClips:
         self.split = split
         self.keeps_row_shape = True
         """If False, a row without a caption or path takes the shape of its replacement."""
+        self._held_out: set[str] = set()
         self._metadata: dict[int, VideoMetadata] = {}
         """Cached metadata of the usable videos that `inspect_videos` opened."""
         self._shapes: dict[int, ClipShape] = {}
@@ -153,7 +154,7 @@ class VideoClips:
         For long tables, only an evenly spaced subset of the rows is checked. Raises ClipError if
         every video is missing.
         """
-        rows = self._select_rows_to_check(range(len(self)))
+        rows = self.select_rows_to_check(range(len(self)))
         keys = [self._keys[row] for row in rows]
         missing_keys = [key for key in keys if key and not find_video(self.folder, key).exists()]
         if not missing_keys:
@@ -170,13 +171,15 @@ class VideoClips:
             raise ClipError(message)
         return message
 
-    def get_file_stats(self, rows: range) -> dict[str, list[int]]:
+    def get_file_stats(
+        self, rows: range, checked: Sequence[int] | None = None
+    ) -> dict[str, list[int]]:
         """Map each existing video in `rows` to its size and modification time in seconds.
 
-        For long tables, only an evenly spaced subset of the rows is checked.
+        Only the rows in `checked` are read, which default to `select_rows_to_check(rows)`.
         """
         found = {}
-        for row in self._select_rows_to_check(rows):
+        for row in self.select_rows_to_check(rows) if checked is None else checked:
             with suppress(OSError):
                 found[self._keys[row]] = read_size_and_mtime(
                     find_video(self.folder, self._keys[row])
@@ -193,7 +196,8 @@ class VideoClips:
             ]
         return zlib.crc32("\0".join(texts).encode("utf-8", "surrogatepass"))
 
-    def _select_rows_to_check(self, rows: range) -> range:
+    def select_rows_to_check(self, rows: range) -> range:
+        """Return `rows`, or in a long table, an evenly spaced subset of them."""
         step = -(-len(self) // _MAX_CHECKED_ROWS)
         return range(-(-rows.start // step) * step, rows.stop, step)
 
@@ -273,7 +277,7 @@ class VideoClips:
                 self._cache_row_layout(row)
                 self.bad.record_attempt(name)
             except FileNotFoundError:
-                pass  # reported by `describe_missing`
+                self.bad.record_missing(name)  # reported by `describe_missing`
             except (ClipError, VideoError, OSError) as error:
                 self.bad.record_attempt(name)
                 self.bad.add(name, error)
@@ -312,6 +316,9 @@ class VideoClips:
         bad = 0
         shape: ClipShape | None = None
         for row in self._iter_candidate_rows(index, seed):
+            if row != index and self._keys[row] in self._held_out:
+                skipped.append(f"{self._keys[row]}: Held out by `validation_clips`")
+                continue
             try:
                 key, file, _ = self.get_video(row)
                 row_shape = self._shapes.get(row) or (
@@ -326,6 +333,7 @@ class VideoClips:
                 segment = piece if row == index and row in self._segment_counts else None
                 frames = self._read_clip(file, shape, segment, rng)
             except FileNotFoundError as error:
+                self.bad.record_missing(key)
                 skipped.append(f"{key}: {describe_failure(error)}")
                 if len(skipped) == MIN_TRIED >= len(self):
                     self.describe_missing()  # raises if no row names an existing file
@@ -337,7 +345,7 @@ class VideoClips:
                     break
             else:
                 self.bad.record_attempt(key)
-                return self._add_captions(frames, row, seed, skipped)
+                return self.add_captions(frames, row, seed, skipped)
             if row == index and not self.buckets.has_variable_shape:
                 if self._first_video_rows <= {index}:  # only images can replace this row
                     shape = None
@@ -349,13 +357,19 @@ class VideoClips:
             f"could be used: {format_examples(reasons)}"
         )
 
+    def hold_out(self, keys: set[str]) -> None:
+        """Stop using the given videos as replacements for unusable videos."""
+        self._held_out = keys
+        vars(self).pop("_first_video_rows", None)
+
     @cached_property
     def _first_video_rows(self) -> set[int]:
         """The first two rows that have a caption and name a video rather than an image."""
         rows = (row for row in range(len(self)) if self._keys[row] and self._captions[row])
+        rows = (row for row in rows if self._keys[row] not in self._held_out)
         return set(islice((row for row in rows if self._get_square_shape(row).frames > 1), 2))
 
-    def _add_captions(
+    def add_captions(
         self, frames: NDArray[np.uint8], row: int, seed: int, skipped: Sequence[str]
     ) -> CaptionedClip:
         """Build a captioned clip, using the seed to choose among the row's captions."""

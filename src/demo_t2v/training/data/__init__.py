@@ -4,8 +4,10 @@
 - `overview`: summarize the videos and warn about problems before training starts.
 - `features`: compute latents, token ids and other training inputs from a clip.
 - `feature_cache`, `chunks`: store those features on disk, one chunk of clips at a time.
+- `chunk_encoder`, `partial_feature`: encode one chunk in parts, so that the work can be resumed.
 - `video_versions`: detect videos and captions that changed after they were cached.
 - `order`: map a sample index to a dataset, an epoch and a clip.
+- `holdout`: keep the validation videos out of training.
 - `samples`: load samples from the cache, on the fly or from shards.
 - `prefetch`: load the next micro-batch during the current step.
 - `workers`: load batches or decode clips in other processes.

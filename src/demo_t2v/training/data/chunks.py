@@ -36,6 +36,7 @@ CAPTIONS: Final = "captions"
 """Key in `get_file_stats` for the checksum of a chunk's paths and captions."""
 PATHS: Final = "paths"
 """Key in `get_file_stats` for the checksum of a chunk's paths."""
+FileStats = dict[str, list[int]]
 
 
 @dataclass(frozen=True)
@@ -64,14 +65,18 @@ class SourceChunks:
     def __len__(self) -> int:
         return -(-len(self.source) // CHUNK_SIZE)
 
+    def get_rows(self, number: int) -> range:
+        """Return the indices of a chunk's videos."""
+        last = (number + 1) * CHUNK_SIZE
+        return range(number * CHUNK_SIZE, last if self.endless else min(last, len(self.source)))
+
     def iter_clips(self, number: int, split: bool = True) -> Iterator[CaptionedClip]:
         """Yield a chunk's clips as sampled in the first epoch, replacing any unusable videos.
 
         If `split` is False, every video yields one clip regardless of its length.
         """
-        first, last = number * CHUNK_SIZE, (number + 1) * CHUNK_SIZE
         seed = derive_epoch_seed(self.seed, 0)
-        for index in range(first, last if self.endless else min(last, len(self.source))):
+        for index in self.get_rows(number):
             if isinstance(self.source, VideoClips) and split:
                 segments = range(self.source.count_segments(index))
                 yield from (self.source.clip(index, seed, piece) for piece in segments)
@@ -103,20 +108,20 @@ class SourceChunks:
         rows = range(0, total, -(-total // MAX_INSPECTED_VIDEOS))
         return videos * fmean(map(self.source.count_segments, rows))
 
-    def get_file_stats(self, number: int) -> dict[str, list[int]]:
+    def get_file_stats(self, number: int, checked: Sequence[int] | None = None) -> FileStats:
         """Return the size and mtime of each video in a chunk, plus path and caption checksums.
 
         The result is empty for a source that does not read video files, because such a source is
-        fully identified by its cache keys (see `compute_cache_keys`).
+        fully identified by its cache keys (see `compute_cache_keys`). `checked` selects the rows.
         """
         if not isinstance(self.source, VideoClips):
             return {}
-        rows = range(number * CHUNK_SIZE, min((number + 1) * CHUNK_SIZE, len(self.source)))
+        rows = self.get_rows(number)
         checksums = {
             CAPTIONS: [self.source.compute_checksum(rows)],
             PATHS: [self.source.compute_checksum(rows, captions=False)],
         }
-        return checksums | self.source.get_file_stats(rows)
+        return checksums | self.source.get_file_stats(rows, checked)
 
 
 class ShardChunks:
@@ -157,7 +162,7 @@ class ShardChunks:
         keys = {(path.parent, path.name.partition(".")[0]) for path in paths}
         return len(keys) / self._files[0].stat().st_size
 
-    def get_file_stats(self, number: int) -> dict[str, list[int]]:  # noqa: ARG002
+    def get_file_stats(self, number: int, checked: Sequence[int] | None = None) -> FileStats:  # noqa: ARG002
         """Return an empty dict, because the shard sizes are already part of the cache key."""
         return {}
 
@@ -172,7 +177,10 @@ def open_chunks(config: DenoiserTrainConfig) -> Chunks:
     if isinstance(dataset, ShardsDatasetConfig):
         return ShardChunks(config, dataset)
     endless = isinstance(dataset, SpritesDatasetConfig | ToysDatasetConfig)
-    return SourceChunks(open_clip_source(config, dataset), dataset.data_seed, endless)
+    source = open_clip_source(config, dataset)
+    if isinstance(source, VideoClips):
+        source.keeps_row_shape = False  # a feature added to a cache needs the same replacements
+    return SourceChunks(source, dataset.data_seed, endless)
 
 
 _ALWAYS_INCLUDED_KEYS: Final = {

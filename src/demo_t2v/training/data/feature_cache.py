@@ -7,37 +7,43 @@ changed.
 from __future__ import annotations
 
 import bisect
-import hashlib
+import errno
 import json
 import logging
 import random
+import shutil
 import time
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import suppress
-from dataclasses import replace
 from functools import lru_cache
 from itertools import accumulate, chain
 from pathlib import Path
 from typing import Any, Final
 
-import torch
 from safetensors import SafetensorError, safe_open
-from safetensors.torch import save_file
 from torch import Tensor
 
 from demo_t2v.config import ConfigError
-from demo_t2v.core.atomic_io import atomic_write, check_free_space, get_free_space, make_folder
-from demo_t2v.core.launch import get_local_rank
-from demo_t2v.core.messages import format_bytes
+from demo_t2v.core.atomic_io import check_free_space, get_free_space, make_folder
+from demo_t2v.core.launch import get_local_rank, get_local_world_size
+from demo_t2v.core.messages import format_bytes, warn_once
 from demo_t2v.core.operating_system import LOCKS_OPEN_FILES
 from demo_t2v.data.clips.source import CaptionedClip
 from demo_t2v.data.errors import ClipError
 from demo_t2v.data.folder import format_examples
 from demo_t2v.data.pairing.pairs import choose_caption
 from demo_t2v.training.config import AnyTrainConfig, DenoiserTrainConfig
+from demo_t2v.training.data.chunk_encoder import ChunkEncoder
 from demo_t2v.training.data.chunks import CAPTIONS, PATHS, compute_cache_keys, open_chunks
 from demo_t2v.training.data.features import FeatureExtractor, list_required_features
 from demo_t2v.training.data.overview import log_video_summary
+from demo_t2v.training.data.partial_feature import (
+    ALTERNATIVES,
+    PART_SIZE,
+    PartialFeature,
+    hash_text,
+    list_part_folders,
+)
 from demo_t2v.training.data.video_versions import (
     EVEN_GAPS_VERSION,
     READER,
@@ -52,12 +58,9 @@ _log = logging.getLogger(__name__)
 _OPEN_FILES: Final = 0 if LOCKS_OPEN_FILES else 4096
 """Maximum number of files that stay memory-mapped. Linux allows 65,530 mappings per process, and
 on Windows, a mapping would prevent the cache from being refreshed."""
-_ALTERNATIVES: Final = "alternatives"
-"""Name of both the tensor and the metadata entry that store the captions of clips with more than
-one caption."""
 _DISK_REMEDY: Final = (
-    "Set `latents` to a folder on a larger disk, or pass `latents=null` to encode the clips during "
-    "training."
+    "Free some space and rerun, set `latents` to a folder on a larger disk, or pass `latents=null` "
+    "to encode the clips during training."
 )
 OnClip = Callable[[CaptionedClip], None]
 
@@ -120,16 +123,29 @@ class FeatureCache:
         return self._prompts[chunk][row] if self._prompts[chunk] else ("", "")
 
     def get_sibling_indices(self, index: int) -> list[int]:
-        """Return the indices of all clips that come from the same video as clip `index`.
+        """Return the indices of the clips that share a video and a chunk with clip `index`.
 
         Older caches store only one clip per video, in which case the result is `[index]`.
         """
         chunk, row = self._locate(index)
-        metadata = _read_metadata(get_feature_path(self._folder, chunk, "tokens"))
-        names = json.loads(metadata.get("videos_of_clips", "[]"))
-        if not names:
+        names = self._read_video_keys(chunk)
+        if not any(names):
             return [index]
         return [index - row + other for other, name in enumerate(names) if name == names[row]]
+
+    def read_video_key(self, index: int) -> str:
+        """Return the key of a clip's video, or "" if an older cache does not record it."""
+        chunk, row = self._locate(index)
+        return self._read_video_keys(chunk)[row]
+
+    def iter_video_keys(self) -> Iterator[str]:
+        """Yield the result of `read_video_key` for every cached clip."""
+        return chain.from_iterable(map(self._read_video_keys, range(len(self._ends))))
+
+    def _read_video_keys(self, chunk: int) -> list[str]:
+        metadata = _read_metadata(get_feature_path(self._folder, chunk, "tokens"))
+        keys: list[str] = json.loads(metadata.get("videos_of_clips", "[]"))
+        return keys or [""] * len(json.loads(metadata["captions"]))
 
     def _locate(self, index: int) -> tuple[int, int]:
         """Return the chunk that contains a clip and the clip's row in that chunk."""
@@ -143,7 +159,7 @@ class FeatureCache:
         file = get_feature_path(self._folder, chunk, name)
         if name == "tokens" and chunk not in self._captions:
             metadata = _read_metadata(file)
-            self._alternatives[chunk] = json.loads(metadata.get(_ALTERNATIVES, "{}"))
+            self._alternatives[chunk] = json.loads(metadata.get(ALTERNATIVES, "{}"))
             self._prompts[chunk] = json.loads(metadata.get("prompts", "[]"))
             self._captions[chunk] = json.loads(metadata["captions"])
         return self._open_feature(file, name)
@@ -154,8 +170,8 @@ def _open_feature(file: Path, name: str) -> tuple[Sequence[Any], Any]:
     with safe_open(file, framework="pt") as stored:
         names = _list_tensor_names(stored, name)
         slices = [stored.get_slice(item) for item in names]
-        has_alternatives = _ALTERNATIVES in stored.keys()  # noqa: SIM118
-        alternatives = stored.get_slice(_ALTERNATIVES) if has_alternatives else None
+        has_alternatives = ALTERNATIVES in stored.keys()  # noqa: SIM118
+        alternatives = stored.get_slice(ALTERNATIVES) if has_alternatives else None
     return slices[0] if names == [name] else slices, alternatives
 
 
@@ -181,7 +197,7 @@ class _CacheWriter:
         self.extractor = FeatureExtractor(list_required_features(config), for_cache=True)
         clips = compute_cache_keys(config, self.chunks)
         self.made_by = {
-            name: [_hash(f"{item} {feature.depends_on}") for item in clips]
+            name: [hash_text(f"{item} {feature.depends_on}") for item in clips]
             for name, feature in self.extractor.features.items()
         }
         """For each feature, the current hash of its inputs, followed by the legacy hashes."""
@@ -199,7 +215,9 @@ class _CacheWriter:
 
     def find_missing_features(self, number: int) -> list[str]:
         """Return the features of a chunk whose files are missing or out of date."""
-        versions = {} if self._any_videos else self.chunks.get_file_stats(number)
+        versions = {}
+        if not self._any_videos:
+            versions = self.chunks.get_file_stats(number, self._select_rows(number))
         missing = []
         old = []
         for name in self.made_by:
@@ -214,6 +232,12 @@ class _CacheWriter:
                 missing.append(name)
             self.changed |= dict.fromkeys(changed)
         return missing + self._list_mismatched_features(number, old)
+
+    def _select_rows(self, number: int) -> list[int] | None:
+        """Select the rows to check for changes, which are the same for all features of a chunk."""
+        files = (get_feature_path(self.folder, number, name) for name in self.made_by)
+        stored = (_read_metadata(file) for file in files if file.exists())
+        return self._videos.select_rows(number, lambda: next(stored, {}))
 
     def _list_mismatched_features(self, number: int, old: list[str]) -> list[str]:
         """Return the `old` features whose frames would differ from those of a newer feature."""
@@ -260,8 +284,8 @@ class _CacheWriter:
             changes = self._videos.list_changes(versions, metadata, of_caption)
         if changes is None:
             raise ConfigError(
-                f"{file} was computed from different clips or with a different model. Delete "
-                f"{self.folder} or set `latents` to another folder."
+                f"{file} was computed from different clips, clip settings (such as `num_frames` or "
+                f"`resolution`) or models. Delete {self.folder} or set `latents` to another folder."
             )
         return changes
 
@@ -277,61 +301,48 @@ class _CacheWriter:
                 format_examples(list(self.changed)),
             )
         for number in random.sample(self.incomplete, len(self.incomplete)):
-            # another process may have encoded the chunk by now
-            if missing := self.find_missing_features(number):
-                self.encode_chunk(number, missing, on_clip)
+            self._complete_chunk(number, on_clip)
+        for folder in list_part_folders(self.folder, self.made_by):  # left by a killed process
+            shutil.rmtree(folder, ignore_errors=True)
+
+    def _complete_chunk(self, number: int, on_clip: OnClip | None) -> None:
+        """Encode the features of a chunk that no other process has written by now."""
+        while names := self.find_missing_features(number):
+            try:
+                self.encode_chunk(number, names, on_clip)
+                return
+            except (OSError, SafetensorError) as error:
+                if isinstance(error, OSError) and error.errno in (errno.ENOSPC, errno.EDQUOT):
+                    reason = f"{error.strerror}. Free some space and rerun to continue encoding"
+                    raise OSError(error.errno, reason, str(self.folder)) from None
+                # A process that finishes a feature deletes the parts that this one is using.
+                if len(self.find_missing_features(number)) >= len(names):
+                    raise
 
     def encode_chunk(self, number: int, names: list[str], on_clip: OnClip | None) -> None:
         """Compute the features listed in `names` for one chunk, writing each file atomically."""
-        source_metadata = self._videos.build_metadata(number)
+        source_metadata = self._videos.build_metadata(number, self._select_rows(number))
         version = self._find_hash_index(number, names)
-        captions: list[str] = []
-        prompts: list[tuple[str, str]] = []
-        videos: list[str] = []
-        features: list[dict[str, Tensor]] = []
-        text_names = [name for name in names if self.extractor.features[name].of_caption]
-        alternatives: dict[int, tuple[str, int, Sequence[str]]] = {}
-        starts: dict[tuple[str, ...], int] = {}
-        text_features: list[dict[str, Tensor]] = []
-        for clip in self.chunks.iter_clips(number, split=version == 0):
-            if clip.alternatives:
-                if clip.alternatives not in starts:  # the segments of a video share their captions
-                    starts[clip.alternatives] = len(text_features)
-                    variants = (replace(clip, caption=caption) for caption in clip.alternatives)
-                    text_features += [self.extractor(variant, text_names) for variant in variants]
-                alternatives[len(videos)] = clip.key, starts[clip.alternatives], clip.alternatives
-            features.append(self.extractor(clip, names))
-            if len(features) == 1:
-                self._check_disk_space(features[0], len(clip.frames))
-            captions.append(clip.caption)
-            prompts.append((clip.content, clip.motion))
-            videos.append(clip.key)
-            if on_clip:
-                on_clip(clip)
-        self._check_chunk_fits(number, features + text_features)
+        made_by = {name: self.made_by[name][version] for name in names}
+        features = {
+            name: PartialFeature(get_feature_path(self.folder, number, name), made_by[name])
+            for name in names
+        }
+        chunk = ChunkEncoder(self.extractor, features)
+        clips = chunk.iter_clips(self.chunks, number, version == 0, self._videos.hash_video)
+        for key, clip in clips:
+            if computed := chunk.add(key, clip):
+                self._check_disk_space(number, computed, len(clip.frames))
+                if on_clip:
+                    on_clip(clip)
+        size, subject = chunk.count_required_bytes(), "The next part of the feature cache"
+        check_free_space(self.folder, size, _DISK_REMEDY, ConfigError, subject)
         if "tokens" not in names:
-            self._check_captions(get_feature_path(self.folder, number, "tokens"), captions)
+            self._check_captions(get_feature_path(self.folder, number, "tokens"), chunk.captions)
         for name in sorted(names, key="tokens".__ne__):  # captions first, for `_check_captions`
-            metadata = {"made_by": self.made_by[name][version], **source_metadata}
-            if name == "tokens":
-                metadata["captions"] = json.dumps(captions)
-                metadata["videos_of_clips"] = json.dumps(videos)
-                if any(map(any, prompts)):
-                    metadata["prompts"] = json.dumps(prompts)
-                if alternatives:
-                    metadata[_ALTERNATIVES] = json.dumps(alternatives)
-            tensors = [item[name] for item in features]
-            if len({tensor.shape for tensor in tensors}) > 1:
-                named = {f"{name}.{row}": tensor for row, tensor in enumerate(tensors)}
-            else:
-                named = {name: torch.stack(tensors) if tensors else torch.empty(0)}
-            if text_features and name in text_names:
-                named[_ALTERNATIVES] = torch.stack([item[name] for item in text_features])
-            file = get_feature_path(self.folder, number, name)
-            with atomic_write(file) as partial:
-                save_file(named, partial, metadata=metadata)
+            chunk.write(name, {"made_by": made_by[name], **source_metadata})
 
-    def _check_disk_space(self, clip: Mapping[str, Tensor], frames: int) -> None:
+    def _check_disk_space(self, number: int, clip: Mapping[str, Tensor], frames: int) -> None:
         """Extrapolate the size of the missing files from the features of one clip.
 
         Raises ConfigError if the files certainly do not fit, and warns if they may not fit.
@@ -345,25 +356,27 @@ class _CacheWriter:
             clip[name].nbytes * self.chunks.estimate_clips(numbers)
             for name, numbers in missing.items()
         )
+        if (clips := self.chunks.estimate_clips([number])) > PART_SIZE:
+            estimate += clips * max(tensor.nbytes for tensor in clip.values())  # to merge the parts
+        saved = 0
+        for folder in list_part_folders(self.folder, clip):
+            with suppress(FileNotFoundError):  # another process has finished the chunk
+                saved += sum(part.stat().st_size for part in folder.glob("[!.]*"))
+        estimate -= saved
         if estimate <= free:
             return
         minimum = sum(
             clip[name].nbytes * self.chunks.count_min_clips(numbers, frames)
             for name, numbers in missing.items()
         )
-        check_free_space(self.folder, minimum, _DISK_REMEDY, ConfigError, "The feature cache")
+        check_free_space(
+            self.folder, minimum - saved, _DISK_REMEDY, ConfigError, "The feature cache"
+        )
         _log.warning(
             "The feature cache may not fit in %s. If all clips are as large as the first, it needs "
             "about %s, but only %s is free. If the disk fills up, free some space and rerun.",
             *(self.folder, format_bytes(estimate), format_bytes(free)),
         )
-
-    def _check_chunk_fits(self, number: int, clips: Sequence[Mapping[str, Tensor]]) -> None:
-        """Raise ConfigError if the new files of an encoded chunk do not fit."""
-        names = {name for name in self.made_by if self._list_absent_chunks(name, [number])}
-        size = sum(clip[name].nbytes for clip in clips for name in names & clip.keys())
-        subject = "The next part of the feature cache"
-        check_free_space(self.folder, size, _DISK_REMEDY, ConfigError, subject)
 
     def _list_absent_chunks(self, name: str, numbers: Sequence[int]) -> list[int]:
         """Return the chunks among `numbers` that have no file for the feature `name`."""
@@ -413,6 +426,12 @@ def prepare_feature_cache(config: AnyTrainConfig, on_clip: OnClip | None = None)
         if get_local_rank() == 0:
             if cache.chunks.bad is not None:
                 log_bad_videos(cache.chunks.bad)
+            if get_local_world_size() > 1 and len(cache.incomplete) > 1:
+                warn_once(
+                    "Only one process per node encodes the clips, so any other GPUs are idle. To "
+                    "use them, first run one `demo-t2v data encode` process per GPU, each with its "
+                    "own CUDA_VISIBLE_DEVICES."
+                )
             cache.write_missing_features(on_clip)
             continue
         for number in cache.incomplete:
@@ -460,10 +479,6 @@ def get_cached_video_sizes(folder: Path) -> dict[str, int]:
 def get_feature_path(folder: Path, number: int, name: str) -> Path:
     """Return the path of the cache file that stores feature `name` for the given chunk."""
     return folder / f"{number:05d}.{name}.safetensors"
-
-
-def _hash(text: str) -> str:
-    return hashlib.sha256(text.encode()).hexdigest()[:16]
 
 
 def _read_metadata(file: Path) -> dict[str, str]:

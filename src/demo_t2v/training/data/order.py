@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import math
+from array import array
 from bisect import bisect_right
 from collections.abc import Hashable, Sequence
 from fractions import Fraction
@@ -79,7 +80,7 @@ def _group_by_shape(shapes: Sequence[Hashable | None]) -> dict[Hashable, Sequenc
     unique_shapes = dict.fromkeys(shapes)
     if None not in unique_shapes and len(unique_shapes) == 1:
         return {shapes[0]: range(len(shapes))}
-    groups: dict[Hashable, list[int]] = {shape: [] for shape in unique_shapes if shape is not None}
+    groups = {shape: array("q") for shape in unique_shapes if shape is not None}
     for clip, shape in enumerate(shapes):
         if shape is not None:
             groups[shape].append(clip)

@@ -6,7 +6,7 @@ import logging
 from collections import Counter
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
-from itertools import chain
+from itertools import chain, repeat
 from typing import Any, Final, NamedTuple, Protocol
 
 import numpy as np
@@ -17,6 +17,7 @@ from demo_t2v.config import ConfigError
 from demo_t2v.core.cpus import count_cpus
 from demo_t2v.core.devices import get_process_device
 from demo_t2v.core.launch import get_local_world_size, get_rank, get_world_size
+from demo_t2v.core.messages import warn_once
 from demo_t2v.core.operating_system import IS_FORK_SAFE
 from demo_t2v.data.clips.shards import ShardedClips
 from demo_t2v.data.clips.source import CaptionedClip, ClipSource
@@ -35,6 +36,7 @@ from demo_t2v.training.data.features import (
     get_vae_scale_factor,
     list_required_features,
 )
+from demo_t2v.training.data.holdout import VideoHoldout
 from demo_t2v.training.data.order import ClipOrder
 from demo_t2v.training.data.overview import log_video_summary
 from demo_t2v.training.data.sources import derive_epoch_seed, open_clip_source
@@ -43,6 +45,8 @@ from demo_t2v.training.data.videos import log_bad_videos, open_stream, open_vide
 _MAX_DEFAULT_WORKERS: Final = 8
 _MAX_EMPTY_EPOCHS: Final = 100
 """Limit for a rank whose shards hold only dead links. Each epoch reassigns the shards to ranks."""
+_MAX_QUIETLY_PROBED_VIDEOS: Final = 10_000
+"""Assigning this many videos to buckets takes a few minutes."""
 _log = logging.getLogger(__name__)
 
 
@@ -190,6 +194,8 @@ class ClipSamples(NamedTuple):
     """Returns the sample for an epoch and a clip index."""
     of_same_video: Callable[[int], Iterable[int]] = lambda clip: (clip,)
     """Returns the indices of all clips from the same video as a given clip, including that clip."""
+    holdout: VideoHoldout | None = None
+    """Finds the validation videos among the other clips, in a dataset of video files."""
 
 
 class OrderedSamples:
@@ -208,6 +214,9 @@ class OrderedSamples:
         self._datasets, self._order = datasets, order
         self.in_buckets = order.has_multiple_shapes
         self.held_out = [datasets[dataset].sample(0, clip) for dataset, clip in held_out]
+        self.holdouts = [dataset.holdout for dataset in datasets if dataset.holdout]
+        for holdout in self.holdouts:
+            holdout.exclude_replacements()
         self.decoding_workers = 0
         """Number of workers that should call `decode` instead of building whole batches."""
         self.decoded: Mapping[int, CaptionedClip] = {}
@@ -353,6 +362,7 @@ def _order_samples(config: DenoiserTrainConfig, datasets: Sequence[ClipSamples])
         [dataset.shapes for dataset in datasets],
         config.validation_clips,
         [dataset.of_same_video for dataset in datasets],
+        [dataset.holdout for dataset in datasets],
     )
     weights = [dataset.weight for dataset in config.datasets]
     order = ClipOrder(config.seed, config.batch_size, shapes, weights)
@@ -367,11 +377,12 @@ def split_validation_clips(
     shapes: Sequence[Sequence[ClipShape | None]],
     count: int,
     of_same_video: Sequence[Callable[[int], Iterable[int]]] = (),
+    holdouts: Sequence[VideoHoldout | None] = (),
 ) -> tuple[Sequence[Sequence[ClipShape | None]], Sequence[tuple[int, int]]]:
     """Hold out `count` evenly spaced clips for validation. The choice is independent of the seed.
 
     Any clip that comes from the same video as a validation clip is also excluded from training.
-    These clips are found by calling `of_same_video`.
+    These clips are found by each dataset's entries in `of_same_video` and `holdouts`.
 
     Returns:
         `shapes` with the excluded clips set to None, and the (dataset, clip) indices of the
@@ -382,21 +393,27 @@ def split_validation_clips(
     """
     if not count:
         return shapes, []
-    usable = [
+    usable = (
         (dataset, clip)
         for dataset, clips in enumerate(shapes)
         for clip, shape in enumerate(clips)
         if shape is not None
-    ]
-    held_out = [usable[(2 * n + 1) * len(usable) // (2 * count)] for n in range(count)]
+    )
+    total = sum(shape is not None for shape in chain(*shapes))
+    positions = {(2 * n + 1) * total // (2 * count) for n in range(count)}
+    held_out = [index for position, index in enumerate(usable) if position in positions]
     rest = [[*clips] for clips in shapes]
     for dataset, clip in held_out:
         for same in (clip, *(of_same_video[dataset](clip) if of_same_video else ())):
             rest[dataset][same] = None
+    for number, holdout in enumerate(holdouts):
+        if holdout:
+            own = (clip for dataset, clip in held_out if dataset == number)
+            holdout.exclude_clips(own, rest[number])
     if not any(shape is not None for clips in rest for shape in clips):
-        hint = "Reduce it or add more videos." if count < len(usable) else "Reduce it."
+        hint = "Reduce it or add more videos." if count < total else "Reduce it."
         raise ConfigError(
-            f"`validation_clips` is too large: holding out {count} of {len(usable)} clips leaves "
+            f"`validation_clips` is too large: holding out {count} of {total} clips leaves "
             f"none to train on. {hint}"
         )
     return rest, held_out
@@ -426,9 +443,11 @@ def _open_cached(config: DenoiserTrainConfig) -> ClipSamples:
         seed = derive_epoch_seed(config.datasets[0].data_seed, epoch)
         return Sample.from_features(*cache.sample(clip, seed), *cache.read_prompts(clip))
 
-    return ClipSamples(
-        [shapes[latents] for latents in cache.shapes], read_sample, cache.get_sibling_indices
-    )
+    holdout = None
+    if isinstance(config.datasets[0], FolderDatasetConfig | WebvidDatasetConfig):
+        holdout = VideoHoldout(cache.iter_video_keys, cache.read_video_key)
+    clip_shapes = [shapes[latents] for latents in cache.shapes]
+    return ClipSamples(clip_shapes, read_sample, cache.get_sibling_indices, holdout)
 
 
 def _open_uncached(config: DenoiserTrainConfig, extractor: FeatureExtractor) -> ClipSamples:
@@ -441,9 +460,21 @@ def _open_uncached(config: DenoiserTrainConfig, extractor: FeatureExtractor) -> 
         # The VAE and CLIP tasks load only frames and have no text encoder yet.
         clip = config.clip if "tokens" in extractor.features else None
         log_video_summary(videos, config.base, config.num_steps * config.batch_size, clip)
+        if clip and videos.buckets.has_variable_shape and len(videos) > _MAX_QUIETLY_PROBED_VIDEOS:
+            warn_once(
+                f"{videos.bad.where}: Every start opens all {len(videos):,} videos to assign them "
+                "to buckets. Set `latents` to a cache folder to do this only once."
+            )
         clips = split_videos(videos)
-        sample = make_sample_loader(clips, extractor, dataset.data_seed)
-        return ClipSamples(clips.get_clip_shapes(), sample, clips.get_sibling_indices)
+        loader = _SampleLoader(clips, extractor, dataset.data_seed)
+
+        def iter_keys() -> Iterator[str]:
+            for row in range(len(videos)):
+                count = 1 if clips is videos else videos.count_segments(row)
+                yield from repeat(videos.get_display_name(row), count)
+
+        holdout = VideoHoldout(iter_keys, lambda index: loader.decode(0, index).key, videos)
+        return ClipSamples(clips.get_clip_shapes(), loader, clips.get_sibling_indices, holdout)
     source = open_clip_source(config, dataset)
     shape = ClipShape(config.num_frames, config.resolution, config.resolution)
     sample = make_sample_loader(source, extractor, dataset.data_seed)

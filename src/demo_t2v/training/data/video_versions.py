@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import math
 from collections.abc import Callable, Mapping, Sequence
 from functools import partial
 from pathlib import Path
@@ -26,6 +27,8 @@ READER_VERSION: Final = 3
 """The current version of the video reader. Releases 0.7 and 0.8 have 1, and 0.9 has 2."""
 EVEN_GAPS_VERSION: Final = 2
 """The first version of the video reader that samples NTSC rates with even gaps."""
+_CHECKED_ROWS: Final = "checked_rows"
+"""The metadata key for the rows of a long table whose files are checked for changes."""
 
 
 def was_misread(file: Path, sampling: ClipSamplingConfig, reader: int) -> bool:
@@ -52,16 +55,43 @@ class VideoChangeDetector:
         self._sampling = source.sampling if isinstance(source, VideoClips) else None
         self._digests: dict[str, str] = {}
 
-    def build_metadata(self, number: int) -> dict[str, str]:
+    def select_rows(self, number: int, read: Callable[[], Mapping[str, str]]) -> list[int] | None:
+        """Return the rows of a chunk whose files are checked for changes, or None for all rows.
+
+        The default selection depends on the length of the table. A cached chunk, whose metadata
+        `read` returns, keeps its selection, because any other video would look new.
+        """
+        chunks = self._chunks
+        if not (isinstance(chunks, SourceChunks) and isinstance(chunks.source, VideoClips)):
+            return None
+        source, rows = chunks.source, chunks.get_rows(number)
+        default = source.select_rows_to_check(rows)
+        if default.step == 1:
+            return None
+        metadata = read()
+        stored = json.loads(metadata.get("videos", "{}"))
+        same_paths = stored.get(PATHS) == [source.compute_checksum(rows, captions=False)]
+        if same_paths and _CHECKED_ROWS in metadata:
+            return list(json.loads(metadata[_CHECKED_ROWS]))
+        if stored.keys() <= {CAPTIONS, PATHS, *map(source.get_display_name, default)}:
+            return list(default)
+        recorded = [row for row in rows if source.get_display_name(row) in stored]
+        if not same_paths:  # one video in common shows that this is still the same dataset
+            return [*default, *recorded[:1]]
+        step = math.gcd(*recorded) or default.step
+        return [row for row in rows if row % step == 0]
+
+    def build_metadata(self, number: int, checked: list[int] | None = None) -> dict[str, str]:
         """Return the metadata that records the current videos and captions of a chunk."""
         self._digests.clear()
-        versions: dict[str, list[Any]] = {**self._chunks.get_file_stats(number)}
+        versions: dict[str, list[Any]] = {**self._chunks.get_file_stats(number, checked)}
         for video in versions.keys() - {CAPTIONS, PATHS}:
-            versions[video] = [*versions[video], self._digest(video)]
+            versions[video] = [*versions[video], self.hash_video(video)]
         return {
             "videos": json.dumps(versions),
             "folder": str(self._folder),
             READER: str(READER_VERSION),
+            **({} if checked is None else {_CHECKED_ROWS: json.dumps(checked)}),
         }
 
     def list_misread_videos(self, versions: Mapping[str, list[int]], reader: int = 0) -> list[str]:
@@ -130,9 +160,10 @@ class VideoChangeDetector:
             return False
         if same_folder and stored_stats[1] == stats[1]:
             return True
-        return [*stored_stats[2:]] == [self._digest(video)]
+        return [*stored_stats[2:]] == [self.hash_video(video)]
 
-    def _digest(self, video: str) -> str:
+    def hash_video(self, video: str) -> str:
+        """Return the SHA-256 digest of a video, which is computed once per chunk."""
         if video not in self._digests:
             self._digests[video] = hash_clip(find_video(self._folder, video))
         return self._digests[video]

@@ -1,0 +1,216 @@
+"""Tests for feature caches that are interrupted, shared by several writers, or extended."""
+
+import errno
+import os
+import shutil
+from contextlib import suppress
+
+import pytest
+import torch
+from safetensors import safe_open
+from safetensors.torch import load_file, save_file
+
+from demo_t2v.core.messages import warn_once
+from demo_t2v.data.clips import ClipError, VideoClips, video_clips
+from demo_t2v.data.clips.shards import write_shards
+from demo_t2v.training.data import chunks, partial_feature, samples
+from demo_t2v.training.data.feature_cache import cache_clip_features, prepare_feature_cache
+from demo_t2v.training.data.features import FeatureExtractor
+from helpers.datasets import LATENTS, configure, dataset
+from helpers.numbered_videos import write_numbered
+
+SMALL = (*LATENTS, "num_frames=2", "resolution=16")
+CLIPS = 14
+
+
+@pytest.fixture(autouse=True)
+def small_parts(monkeypatch):
+    """Save parts of four clips, whose features are just their pixels and captions."""
+
+    def extract(_, clip, names):
+        tokens = torch.tensor(list(clip.caption.ljust(80).encode()), dtype=torch.int32)
+        frames = torch.from_numpy(clip.frames).half()
+        return {name: tokens if name == "tokens" else frames for name in names}
+
+    monkeypatch.setattr(FeatureExtractor, "__call__", extract)
+    monkeypatch.setattr(partial_feature, "PART_SIZE", 4)
+
+
+def add_video(folder, name, frames, **options):
+    folder.mkdir(exist_ok=True)
+    (folder / f"{name}.txt").write_text("a car falls")
+    return write_numbered(folder / f"{name}.mp4", frames, 3, (16, 16), **options)
+
+
+@pytest.fixture
+def config(world, tmp_path):
+    """A config for one recording of `CLIPS` clips."""
+    add_video(tmp_path / "clips", "a", 26)
+    return configure(world, tmp_path, {"type": "folder", "folder": str(tmp_path / "clips")}, *SMALL)
+
+
+def encode(config, stop=None):
+    """Return the number of newly encoded clips, pressing Ctrl-C after `stop` clips."""
+    encoded = []
+
+    def on_clip(clip):
+        encoded.append(clip.key)
+        if len(encoded) == stop:
+            raise KeyboardInterrupt
+
+    with suppress(KeyboardInterrupt):
+        cache_clip_features(config, on_clip)
+    return len(encoded)
+
+
+def assert_complete(config):
+    """Check that the cache holds exactly the dataset's clips, and no temporary files."""
+    cache = cache_clip_features(config, lambda _: pytest.fail("The cache is incomplete."))
+    clips = list(chunks.open_chunks(config).iter_clips(0))
+    assert len(cache) == len(clips)
+    for (caption, features), clip in zip(cache, clips, strict=True):
+        assert caption == clip.caption
+        expected = FeatureExtractor([])(clip, ["latents", "tokens"])
+        torch.testing.assert_close(features, expected, rtol=0, atol=0)
+    assert not list(config.latents.glob(".*"))
+
+
+def test_long_recording_resumes_without_decoding_again(config, monkeypatch):
+    for _ in range(3):
+        assert encode(config, stop=5) == 5
+    decoded, read = [], VideoClips.clip
+    monkeypatch.setattr(VideoClips, "clip", lambda *args: decoded.append(args) or read(*args))
+    assert encode(config) == len(decoded) == CLIPS - 12
+    assert_complete(config)
+
+
+@pytest.mark.parametrize("kind", ["webvid", "shards"])
+def test_short_videos_resume(world, tmp_path, kind):
+    write_shards(VideoClips(world / "data/captions.csv", world / "data/videos"), tmp_path / "tars")
+    source = {"type": kind, "folder": str(tmp_path / "tars")} if kind == "shards" else kind
+    config = configure(world, tmp_path, source, *SMALL)
+    encode(config, stop=5)
+    assert encode(config) == 2
+    assert_complete(config)
+
+
+def test_only_the_last_part_stays_in_memory(tmp_path):
+    feature = partial_feature.PartialFeature(tmp_path / "a.safetensors", "settings")
+    for number in range(9):
+        feature.add(str(number), torch.full((2,), number).half())
+    assert list(feature.unsaved) == ["8"]
+    feature.finish("a", list("8051"), list("27"), {})
+    stored = {name: tensor[:, 0].tolist() for name, tensor in load_file(feature.file).items()}
+    assert stored == {"a": [8, 0, 5, 1], "alternatives": [2, 7]}
+
+
+@pytest.mark.parametrize("change", ["video", "caption", "settings", "parts"])
+def test_outdated_or_corrupt_parts_are_not_reused(config, tmp_path, change):
+    encode(config, stop=9)
+    if change == "video":
+        add_video(tmp_path / "clips", "a", 26, crf="45")
+    elif change == "caption":
+        (tmp_path / "clips/a.txt").write_text("a dog falls")
+    elif change == "settings":
+        config = config.model_copy(update={"resolution": 32})
+    else:
+        for part in config.latents.glob(".*/*"):
+            part.write_bytes(part.read_bytes()[:-1])
+    assert encode(config) == CLIPS
+    assert_complete(config)
+
+
+def test_replacement_is_not_reused_after_its_video_changed(config, tmp_path):
+    add_video(tmp_path / "clips", "0", 4).write_bytes(b"corrupt")
+    encode(config, stop=9)
+    add_video(tmp_path / "clips", "a", 26, crf="45")
+    assert encode(config) == CLIPS + 1
+    assert_complete(config)
+
+
+def test_writer_continues_after_another_one_deletes_the_parts(config):
+    counts = []
+    cache_clip_features(config, lambda _: counts.append(len(counts) == 5 and encode(config)))
+    assert counts[5] == CLIPS - 4
+    assert not list(config.latents.glob(".*"))
+    assert_complete(config)
+
+
+@pytest.mark.parametrize(
+    ("function", "calls", "left"), [("save_file", 4, CLIPS - 8), ("move_path", 1, CLIPS - 12)]
+)
+def test_encoding_continues_after_a_full_disk(config, monkeypatch, function, calls, left):
+    write, allowed = getattr(partial_feature, function), iter(range(calls))
+
+    def fill_disk(*args):
+        if next(allowed, None) is None:
+            raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
+        write(*args)
+
+    monkeypatch.setattr(partial_feature, function, fill_disk)
+    with pytest.raises(OSError, match=r"No space left .* Free some space and rerun .*latents"):
+        encode(config)
+    monkeypatch.setattr(partial_feature, function, write)
+    assert encode(config) == left
+    assert_complete(config)
+
+
+def test_corrupt_videos_after_a_long_one_are_refused_only_above_the_limit(config, tmp_path):
+    add_video(tmp_path / "clips", "a", 200, g="4")
+    videos = [add_video(tmp_path / "clips", f"b{number}", 4) for number in range(10)]
+    intact = videos[1].read_bytes()
+    for video in videos[:2]:
+        video.write_bytes(b"corrupt")
+    for _ in range(2):  # resuming does not forget the corrupt videos
+        with pytest.raises(ClipError, match=r"2 of \d+ videos could not be used"):
+            encode(config)
+    videos[1].write_bytes(intact)
+    assert encode(config) == 11
+
+
+@pytest.mark.parametrize("from_0_11", [False, True])
+def test_appending_rows_encodes_only_their_chunk(world, tmp_path, monkeypatch, from_0_11):
+    """Every third file is checked in 21 rows, and every fourth in 22 rows."""
+    monkeypatch.setattr(video_clips, "_MAX_CHECKED_ROWS", 7)
+    monkeypatch.setattr(chunks, "CHUNK_SIZE", 9)
+    video, table = add_video(tmp_path / "videos", "spare", 4), tmp_path / "table.csv"
+    for number in {*range(22)} - {6}:
+        shutil.copy(video, video.with_stem(f"v{number}"))
+    table.write_text("videoid,name\n" + "".join(f"v{n},car {n}\n" for n in range(21)))
+    source = {"type": "webvid", "csv_path": str(table), "video_dir": str(video.parent)}
+    config = configure(world, tmp_path, source, *SMALL)
+    assert encode(config) == 21
+    for file in list(config.latents.iterdir()) if from_0_11 else ():
+        with safe_open(file, "pt", backend="pread") as stored:
+            metadata = stored.metadata()
+        del metadata["checked_rows"]
+        save_file(load_file(file, backend="pread"), file, metadata)
+    table.write_text(table.read_text("utf-8") + "v21,car 21\n")
+    assert encode(config) == 4
+    shutil.copy(video, video.with_stem("v6"))
+    assert encode(config) == 9
+    write_numbered(video.with_stem("v15"), 6, 3, (16, 16))
+    assert encode(config) == 9
+    assert encode(config) == 0
+
+
+@pytest.mark.parametrize("processes", [1, 2])
+def test_idle_gpus_get_one_warning(world, tmp_path, monkeypatch, caplog, processes):
+    monkeypatch.setattr(chunks, "CHUNK_SIZE", 3)
+    for name, value in {"RANK": 0, "WORLD_SIZE": 2, "LOCAL_WORLD_SIZE": processes}.items():
+        monkeypatch.setenv(name, str(value))
+    for _ in range(2):
+        warn_once.cache_clear()
+        prepare_feature_cache(configure(world, tmp_path, "webvid", *SMALL))
+    assert caplog.text.count("data encode") == processes - 1
+
+
+@pytest.mark.parametrize(("buckets", "limit", "count"), [(True, 5, 1), (True, 6, 0), (False, 5, 0)])
+def test_large_table_warns_about_buckets(
+    world, tmp_path, monkeypatch, caplog, buckets, limit, count
+):
+    monkeypatch.setattr(samples, "_MAX_QUIETLY_PROBED_VIDEOS", limit)
+    warn_once.cache_clear()
+    source = dataset(world, "webvid") | {"aspect_ratio_buckets": buckets}
+    samples.open_samples(configure(world, tmp_path, source, *SMALL, "latents=null"))
+    assert caplog.text.count("Set `latents`") == count
