@@ -11,6 +11,7 @@ pins an older transformers, and webdataset cannot save its state.
 
 from __future__ import annotations
 
+import functools
 import glob
 import io
 import json
@@ -19,9 +20,10 @@ import math
 import tarfile
 import zlib
 from collections import deque
-from collections.abc import Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from concurrent.futures import Future, ThreadPoolExecutor
 from pathlib import Path
+from traceback import walk_tb
 from typing import TYPE_CHECKING, Any, Final
 
 import numpy as np
@@ -46,6 +48,8 @@ _PROMPT_FIELDS: Final = ("content_caption", "motion_caption")
 
 The field name `motion` is avoided because other tools use it for a motion score.
 """
+_MIN_SHARDS_PER_RANK: Final = 8
+"""With fewer shards per rank, one extra shard would make the ranks' epochs too uneven."""
 _log = logging.getLogger(__name__)
 
 
@@ -155,9 +159,9 @@ class ShardedClips:
     Iterating over the stream yields the remaining clips of the current epoch. Unusable videos are
     skipped and tracked as in `VideoClips`. Nothing is downloaded.
 
-    Each node reads a subset of the samples. If the number of shards is a multiple of `world_size`,
-    a node opens only the shards assigned to it. Subsets may differ in length by a few clips, so
-    nodes that run in lockstep should continue into the next epoch instead of stopping.
+    Each node reads a subset of the samples. If there are at least eight shards per node, or their
+    number is a multiple of `world_size`, a node opens only its own shards. Subsets may differ in
+    length, so nodes that run in lockstep should continue into the next epoch instead of stopping.
 
     Args:
         shards: A folder of `.tar` files, or a single shard.
@@ -195,7 +199,9 @@ class ShardedClips:
         self.epoch = 0
         self._seed, self._threads = seed, threads
         files = [shards] if shards.is_file() else list_shard_files(shards)
-        self._stream = _open_stream([str(file) for file in files], seed, rank, world_size)
+        self._split = _open_shards([str(file) for file in files], seed, rank, world_size)
+        self._strategy = "shards" if len(files) >= _MIN_SHARDS_PER_RANK * world_size else "auto"
+        self._stream = self._split(self._strategy)
         self._position: Mapping[str, Any] | None = None
 
     def __iter__(self) -> Iterator[CaptionedClip]:
@@ -230,11 +236,13 @@ class ShardedClips:
 
     def state_dict(self) -> dict[str, Any]:
         """Return the stream's position after the last yielded clip, in a JSON-serializable form."""
-        return {"epoch": self.epoch, "place": self._position}
+        return {"epoch": self.epoch, "place": self._position, "strategy": self._strategy}
 
     def load_state_dict(self, state: Mapping[str, Any]) -> None:
         """Resume from the state of a stream with the same shards, seed, rank and world size."""
         self.epoch, self._position = state["epoch"], state["place"]
+        self._strategy = state.get("strategy", "auto")  # 0.11 and earlier always used "auto"
+        self._stream = self._split(self._strategy)
 
     def _report_missing(self, key: str) -> str:
         """Describe a sample without a video. Raises ClipError if no shard has a video."""
@@ -268,8 +276,15 @@ class ShardedClips:
     def _iter_samples(self) -> Iterator[Mapping[str, Any]]:
         try:
             yield from self._stream
-        except tarfile.TarError as error:
-            raise ClipError(f"{self.bad.where}: A shard is corrupt ({error}).") from None
+        except (
+            tarfile.TarError,
+            EOFError,
+            ValueError,
+        ) as error:  # ValueError: invalid JSON or text
+            shard = _find_failed_shard(error) or self.bad.where
+            raise ClipError(
+                f"{shard}: A shard is corrupt ({error}). Replace it with an intact copy."
+            ) from None
 
     def _decode(self, sample: Mapping[str, Any], epoch: int) -> np.ndarray[Any, np.dtype[np.uint8]]:
         if not _get_captions(sample):
@@ -281,6 +296,17 @@ class ShardedClips:
             [self._seed, epoch, zlib.crc32(_get_key(sample).encode("utf-8"))]
         )
         return sample_video(io.BytesIO(sample["mp4"]), self.sampling, rng)
+
+
+def _find_failed_shard(error: Exception) -> Path | None:
+    """Return the shard that `datasets` was reading, which only the error's traceback records.
+
+    Several shards are read at once, and scanning thousands of shards could take hours.
+    """
+    for frame, _ in walk_tb(error.__traceback__):
+        if "tar_path" in frame.f_locals:
+            return Path(frame.f_locals["tar_path"])
+    return None
 
 
 def _lacks_videos(shard: Path) -> bool:
@@ -302,10 +328,12 @@ def _get_key(sample: Mapping[str, Any]) -> str:
     return str((sample["json"] or {}).get("key") or sample["__key__"])
 
 
-def _open_stream(files: list[str], seed: int, rank: int, world_size: int) -> IterableDataset:
-    """Open a stream of this node's samples, with the shard order shuffled by `seed`.
+def _open_shards(
+    files: list[str], seed: int, rank: int, world_size: int
+) -> Callable[[str], IterableDataset]:
+    """Return a function that maps a strategy of `split_dataset_by_node` to this node's stream.
 
-    Each sample is a dict keyed by file extension.
+    The shard order is shuffled by `seed`. Each sample is a dict keyed by file extension.
     """
     try:
         from datasets import Features, Value, load_dataset
@@ -326,4 +354,6 @@ def _open_stream(files: list[str], seed: int, rank: int, world_size: int) -> Ite
     )
     # No shuffle buffer is used, because its contents would be lost on resume and `write_shards` has
     # already shuffled the samples.
-    return split_dataset_by_node(stream.shuffle(seed, buffer_size=1), rank, world_size)
+    return functools.partial(
+        split_dataset_by_node, stream.shuffle(seed, buffer_size=1), rank, world_size
+    )

@@ -1,0 +1,78 @@
+"""Tests for how ranks divide many shards, and for errors that name one of the shards."""
+
+import json
+import tarfile
+from itertools import chain, islice
+
+import pytest
+
+from demo_t2v.data.clips import ClipError
+from demo_t2v.data.clips.shards import ShardedClips
+from helpers.numbered_videos import write_numbered
+
+
+def write_shards(folder, count):
+    """Write shards of two samples. The key "b1" is sample 1 of shard b."""
+    video = write_numbered(folder / "video.mp4", 2, 3, (16, 16))
+    (folder / "caption.json").write_text('{"caption": "a car"}')
+    for shard in "abcdefghijklmnopq"[:count]:
+        with tarfile.open(folder / f"{shard}.tar", "w") as tar:
+            for number in range(2):
+                tar.add(video, f"{shard}{number}.mp4")
+                tar.add(folder / "caption.json", f"{shard}{number}.json")
+
+
+def open_rank(folder, rank, state=None):
+    stream = ShardedClips(folder, frames=2, resolution=16, rank=rank, world_size=2)
+    if state:
+        stream.load_state_dict(json.loads(json.dumps(state)))
+    return stream
+
+
+def read_keys(stream, count=None):
+    return [clip.key for clip in islice(stream, count)]
+
+
+@pytest.mark.parametrize(("count", "opened"), [(15, [15, 15]), (17, [9, 8])])
+def test_ranks_open_only_their_shards_from_eight_per_rank(tmp_path, monkeypatch, count, opened):
+    write_shards(tmp_path, count)
+    calls, keys, open_tar = [], [], tarfile.open
+    for rank in range(2):
+        monkeypatch.setattr(tarfile, "open", lambda r=rank, **k: calls.append(r) or open_tar(**k))
+        keys += read_keys(open_rank(tmp_path, rank))
+    assert [calls.count(rank) for rank in range(2)] == opened
+    assert len(keys) == len(set(keys)) == 2 * count
+
+
+@pytest.mark.parametrize("is_old", [False, True])
+def test_saved_position_keeps_its_split_across_epochs_and_restarts(tmp_path, monkeypatch, is_old):
+    write_shards(tmp_path, 17)
+    with monkeypatch.context() as patch:
+        if is_old:  # as in version 0.11
+            patch.setattr("demo_t2v.data.clips.shards._MIN_SHARDS_PER_RANK", 100)
+        whole, stream = open_rank(tmp_path, 1), open_rank(tmp_path, 1)
+    keys = read_keys(stream, 3)
+    state = stream.state_dict()
+    if is_old:
+        del state["strategy"]
+    stream = open_rank(tmp_path, 1, state)
+    keys += read_keys(stream, 3)
+    stream = open_rank(tmp_path, 1, stream.state_dict())
+    assert keys + read_keys(chain(stream, stream)) == read_keys(chain(whole, whole))
+
+
+@pytest.mark.parametrize(
+    "corrupt",
+    [
+        lambda data: data[:2000],
+        lambda _: b"",
+        lambda data: data.replace(b'{"caption', b"??caption"),
+    ],
+    ids=["truncated", "empty", "json"],
+)
+def test_error_names_the_corrupt_shard(tmp_path, corrupt):
+    write_shards(tmp_path, 3)
+    shard = tmp_path / "b.tar"
+    shard.write_bytes(corrupt(shard.read_bytes()))
+    with pytest.raises(ClipError, match=r"b\.tar: A shard is corrupt"):
+        list(open_rank(tmp_path, 0))
