@@ -129,6 +129,7 @@ class _Trainer:
         self.data_state: Mapping[str, Any] | None = None
         """The position in the data stream, or None while the weights are partly updated."""
         self.probe: ProbeBatch | None = None
+        self.recent_batch: Any = None
         self.has_trained = False
         """True once this run has applied an optimizer step."""
 
@@ -232,6 +233,7 @@ class _Trainer:
         if norm is not None:
             engine.update_ema()
             self.probe = self.probe or ProbeBatch(batch, engine.evaluate_probe(batch))
+            self.recent_batch = batch
             self.has_trained = True
         elif engine.is_rescaling and self.probe is None:  # save the scaler's progress too
             loss = engine.evaluate_probe(batch)
@@ -255,7 +257,11 @@ class _Trainer:
     def _save(self, goes_on: bool) -> None:
         if self.data_state is not None:
             with report_phase("saving a checkpoint"):
-                self.checkpoints.save(self.engine, self.state, self.data_state, self.probe, goes_on)
+                self.checkpoints.save(
+                    self.engine, self.state, self.data_state, self.probe, goes_on, self.recent_batch
+                )
+        else:
+            _log.warning("No checkpoint is saved, because an error interrupted the optimizer step.")
 
     def _finish(self) -> None:
         """Export the model, or raise TrainingStopped if the run failed or was interrupted."""
