@@ -1,7 +1,9 @@
 """Tests for the optical flow estimators on images with a known displacement."""
 
 import importlib.util
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
+from threading import Barrier
 from unittest import mock
 
 import pytest
@@ -118,6 +120,29 @@ def test_raft_resizes_its_input_and_rescales_the_final_flow() -> None:
     assert first.grad is not None
     assert first.grad.abs().sum() > 0
     assert network.weight.grad is None  # frozen
+
+
+def test_concurrent_raft_calls_keep_their_own_correlation_pyramids() -> None:
+    """The calls overlap both in the forward pass and in its recomputation."""
+    both = Barrier(2, timeout=60)
+
+    class StatefulRaft(nn.Module):
+        def forward(self, first: Tensor, second: Tensor) -> list[Tensor]:
+            self.corr_block.corr_pyramid = [first + second]
+            both.wait()
+            return [self.corr_block.corr_pyramid[0][:, :2].square()]
+
+    raft = Raft(network=StatefulRaft())
+    raft.network.corr_block = nn.Module()
+
+    def differentiate(value: float) -> tuple[float, float]:
+        frames = torch.full((1, 1, 128, 128), value, requires_grad=True)
+        flow = raft(frames, torch.zeros_like(frames)).mean()
+        flow.backward()
+        return flow.item(), frames.grad.sum().item()
+
+    with ThreadPoolExecutor(2) as pool:
+        assert list(pool.map(differentiate, [1.0, 3.0])) == [(1, 2), (9, 6)]
 
 
 class ConvRaft(nn.Module):

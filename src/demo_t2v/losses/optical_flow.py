@@ -9,6 +9,7 @@ from __future__ import annotations
 import importlib
 import math
 from collections.abc import Callable
+from copy import copy
 from functools import partial
 from pathlib import Path
 from typing import Any, Final, Protocol
@@ -228,7 +229,8 @@ class Raft(nn.Module):
         height, width = first.shape[2:]
         scale = max(1.0, 128 / min(height, width))
         size = (8 * math.ceil(height * scale / 8), 8 * math.ceil(width * scale / 8))
-        self.network.to(first.device)
+        if any(weight.device != first.device for weight in self.parameters()):
+            self.network.to(first.device)  # reassigns the weights, which other threads may be using
         estimate: Callable[..., Tensor] = self._estimate
         max_pixels = _RAFT_CHUNK_PIXELS
         if torch.is_grad_enabled() and (first.requires_grad or second.requires_grad):
@@ -244,14 +246,30 @@ class Raft(nn.Module):
     def _estimate(self, first: Tensor, second: Tensor, size: tuple[int, int]) -> Tensor:
         """Run the network on frames resized to `size`, and resize the flow back."""
         frames = (resize(f, size).expand(-1, 3, -1, -1) for f in (first, second))
+        network = _isolate_correlation(self.network)
         try:
-            flow = self.network(*frames)[-1]
+            flow = network(*frames)[-1]
         finally:  # activation checkpointing raises an exception to end a recomputation early
             # torchvision holds on to the last correlation pyramid, which keeps the encoder's
             # activations in memory. Clear the pyramid to free them.
-            correlation = getattr(self.network, "corr_block", None)
+            correlation = getattr(network, "corr_block", None)
             getattr(correlation, "corr_pyramid", []).clear()
         return resize_flow(flow, (first.shape[2], first.shape[3]))
+
+
+def _isolate_correlation(network: nn.Module) -> nn.Module:
+    """Return a view of RAFT that shares its weights but not its correlation pyramid.
+
+    torchvision stores the pyramid on `corr_block`, where concurrent calls would overwrite it.
+    """
+    if not hasattr(network, "corr_block"):
+        return network
+    correlation: Any = copy(network.corr_block)
+    correlation.corr_pyramid = []
+    view = copy(network)
+    view._modules = dict(network._modules)
+    view.corr_block = correlation
+    return view
 
 
 def _import_raft_models() -> Any:
