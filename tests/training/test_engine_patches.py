@@ -101,6 +101,18 @@ def test_discarded_gradients_do_not_reach_the_next_step(make_engine, stage, offl
 
 
 @all_stages
+@pytest.mark.parametrize("offload", ["none", "cpu"])
+@pytest.mark.parametrize("bf16", [False, True])
+def test_nan_gradient_does_not_reach_the_weights(make_engine, stage, offload, bf16):
+    """The trainer checks only the loss, so this behavior sets DeepSpeed's minimum version."""
+    engine = make_engine(stage, offload=offload, bf16={"enabled": bf16})
+    accumulate(engine, torch.nan)
+    assert not engine.was_step_applied()
+    accumulate(engine, 2)
+    assert gather_fp32_weight(engine.module.weight).item() == 1 - 2
+
+
+@all_stages
 def test_step_starts_from_the_master_weight(make_engine, stage):
     engine = make_engine(stage, bf16={"enabled": True})
     patches.set_fp32_weight(engine.module.weight, torch.tensor([[1 + 2**-20]]), stage, rank=0)

@@ -61,7 +61,7 @@ def discard_gradients(optimizer: Any, stage: int) -> None:
     if stage < 3:  # stages 1 and 2 would keep accumulating earlier gradients
         optimizer.all_grad_tensors.clear()
         optimizer.micro_step_id = -1
-        # In recent versions, CPU offloading tracks the accumulated gradients per parameter.
+        # CPU offloading tracks the gradients per parameter. DeepSpeed 0.19.8 has only one set.
         for kind in ("accumulated", "partition_only", "unpublished"):
             getattr(optimizer, f"_offload_{kind}_param_ids", set()).clear()
         if optimizer.cpu_offload:
