@@ -6,7 +6,8 @@ from typing import Any
 import pytest
 import torch
 
-from demo_t2v.training.optimizers import ELEMENTWISE_OPTIMIZERS, make_optimizer
+from demo_t2v.core.messages import warn_once
+from demo_t2v.training.optimizers import ELEMENTWISE_OPTIMIZERS, check_optimizer, make_optimizer
 from helpers.tiny_task import TinyTask
 from helpers.tiny_training import config
 
@@ -32,6 +33,17 @@ def test_optimizer_applies_its_keys(name: str) -> None:
     plain = optimize(optimizer=name)
     ignored = {key for key, value in CHANGES if optimize(optimizer=name, **{key: value}) == plain}
     assert ignored == UNSUPPORTED.get(name, set())
+
+
+def test_only_the_default_coupled_weight_decay_logs_a_warning(caplog) -> None:
+    warn_once.cache_clear()
+    for keys in ({"weight_decay": 0.01}, {"optimizer_args": {"decoupled_weight_decay": True}}):
+        check_optimizer(config(Path(), optimizer="adam", **keys))
+    assert not caplog.messages
+    for name in 2 * NAMES:
+        check_optimizer(config(Path(), optimizer=name))
+    warned = [message.split()[1].strip("`") for message in caplog.messages]
+    assert warned == ["adam", "adamax", "nadam", "radam", "rmsprop"]
 
 
 def test_each_name_selects_a_different_optimizer() -> None:

@@ -68,7 +68,7 @@ class ClipSamplingConfig:
         frame is random, or 0 if `rng` is None. A stride within 0.2% of an integer is rounded, so
         that rates such as 29.97 fps give even gaps.
 
-        If the video has fewer frames than the clip needs, its frames are repeated evenly when
+        If the video has fewer frames than the clip needs, its frames are repeated when
         `repeat_frames` is set, and VideoError is raised otherwise. Frames are never repeated in a
         video that has enough of them.
         """

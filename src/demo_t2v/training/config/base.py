@@ -76,7 +76,8 @@ class TrainConfig(StrictConfig):
     """With `one_cycle`, the fraction of the peak learning rate used at the start and again after
     twice `warmup_steps`, as in DeepSpeed's OneCycle. If None, follow PyTorch's OneCycleLR."""
     weight_decay: Annotated[float, Field(ge=0)] = 0.01
-    """Decoupled weight decay (AdamW)."""
+    """Weight decay. It is decoupled for `adamw`, `adamw8bit`, `lion` and `muon`. The other
+    optimizers add it to the gradient as an L2 penalty."""
     betas: tuple[Annotated[float, Field(ge=0, lt=1)], Annotated[float, Field(ge=0, lt=1)]] = (
         0.9,
         0.99,

@@ -92,8 +92,8 @@ class VideoDatasetConfig(DatasetConfig):
     sample_fps: Annotated[float, Field(gt=0, le=MAX_CLIP_FPS)] = 3.0
     """Frame rate at which clips are sampled from the videos."""
     repeat_frames: bool = False
-    """Stretch videos that are shorter than a clip by repeating frames evenly. If false, such videos
-    count as unusable."""
+    """Stretch videos that are shorter than a clip by repeating frames. The repeats are uneven, and
+    the last frame appears only once. If false, such videos count as unusable."""
 
 
 class StoredDatasetConfig(VideoDatasetConfig):
