@@ -1,13 +1,17 @@
 """Tests that the terminal names what a command is waiting for."""
 
+import multiprocessing
 import re
 import sys
+import threading
+import time
 from contextlib import redirect_stderr
 from importlib import import_module
 from io import StringIO
 from types import SimpleNamespace
 
 import pytest
+from tqdm import trange
 
 from demo_t2v.cli import app
 from demo_t2v.cli.reporting import show_progress
@@ -17,6 +21,7 @@ from helpers.published_layout import BASE, DEMO, write_published
 from helpers.systems import needs_posix
 
 pytestmark = needs_posix("terminal escape sequences")
+ERASE = "\r\x1b[2K"
 TRAINING = """
 task: denoiser
 log_dir: run
@@ -106,15 +111,78 @@ def test_long_warnings_stay_on_one_line():
     assert line in terminal.text
 
 
+@pytest.mark.parametrize("text", ["[train] in [/data] :dog:", "50%\r", "\x1b[1ma\tb\x1b[0m"])
+def test_an_unfinished_line_stays_as_written(text):
+    with redirect_stderr(Terminal()) as terminal, progress_bar("bar", None) as bar:
+        print(text, end="", file=sys.stderr, flush=True)
+        bar.bar.refresh()
+        bar.print_line("record")
+    assert f"{ERASE}{text}\n" in terminal.getvalue()
+    assert f"record\n{ERASE}bar" in terminal.getvalue()
+
+
+@pytest.mark.parametrize("leave", [False, True])
+def test_another_bar_takes_one_row_and_then_ours_returns(leave):
+    with redirect_stderr(Terminal()) as terminal, progress_bar("training", None) as bar:
+        for _ in trange(9, desc="indexing", mininterval=0, leave=leave):
+            bar.bar.refresh()
+    _, *during, after = terminal.text.split("indexing")
+    assert terminal.text.count("\n") == leave
+    assert "training" not in "".join(during)
+    assert "training" in after
+
+
+def test_a_stream_kept_from_an_earlier_bar_erases_the_current_bar():
+    with redirect_stderr(Terminal()) as terminal:
+        with progress_bar("starting", None):
+            kept = sys.stderr
+        with progress_bar("training", 5):
+            print("a warning", file=kept)
+    assert f"{ERASE}a warning\n" in terminal.getvalue()
+
+
+def test_records_break_between_words_only_in_a_terminal():
+    line = " ".join(["0.123456"] * 20)
+    for stream, lengths in ((Terminal(), [13, 7]), (StringIO(), [20])):
+        with redirect_stderr(stream), progress_bar("bar", None) as bar:
+            bar.print_line(line, wrap=True)
+        assert [row.count("0.123456") for row in stream.getvalue().split("\n")[:-1]] == lengths
+
+
+@pytest.mark.filterwarnings("ignore:This process .* is multi-threaded")
+def test_a_process_forked_while_the_bar_is_drawn_can_print(tmp_path):
+    is_drawing, buffer_lock = threading.Event(), threading.Lock()
+
+    class SlowTerminal(Terminal):
+        def write(self, text):
+            with buffer_lock, (tmp_path / "shown").open("ab") as file:
+                if threading.current_thread() is not threading.main_thread():
+                    is_drawing.set()
+                    time.sleep(0.2)
+                return file.write(text.encode())
+
+    def warn():
+        print("a corrupt video", file=sys.stderr)
+
+    with redirect_stderr(SlowTerminal()), progress_bar("bar", None):
+        worker = multiprocessing.get_context("fork").Process(target=warn)
+        with pytest.MonkeyPatch.context() as patch:  # flushing would wait for the drawing
+            patch.setattr("multiprocessing.util._flush_std_streams", lambda: None)
+            assert is_drawing.wait(60)
+            worker.start()
+        worker.join(60)
+        worker.kill()
+    assert b"a corrupt video\n" in (tmp_path / "shown").read_bytes()
+
+
 @pytest.mark.parametrize("is_disabled", [False, True])
 def test_a_download_shows_either_the_hub_bars_or_a_phase(monkeypatch, is_disabled):
     module = import_module("huggingface_hub.utils.tqdm")
     monkeypatch.setattr(module, "are_progress_bars_disabled", lambda: is_disabled)
     with redirect_stderr(Terminal()) as terminal, progress_bar("bar", None) as bar:
         with report_download("org/name"):
-            assert (sys.stderr is terminal) != is_disabled
+            assert terminal.getvalue().endswith(ERASE) != is_disabled
             assert list_rows(bar) == ["downloading org/name"] * is_disabled
-        assert bar.bar.live.is_started
         assert list_rows(bar) == ["bar"]
 
 

@@ -7,9 +7,11 @@ import logging
 import os
 import re
 import sys
+import textwrap
+import threading
 from collections import Counter
 from collections.abc import Iterator
-from contextlib import contextmanager, redirect_stdout
+from contextlib import contextmanager, nullcontext, redirect_stdout
 from dataclasses import dataclass
 from io import BufferedWriter, FileIO, TextIOWrapper
 from pathlib import Path
@@ -17,7 +19,6 @@ from typing import Any, Final, TextIO
 
 import typer
 from rich.console import Console, ConsoleOptions, RenderableType, RenderResult
-from rich.constrain import Constrain
 from rich.progress import (
     BarColumn,
     Progress,
@@ -30,6 +31,7 @@ from rich.segment import Segment
 from rich.table import Column
 from rich.text import Text
 
+from demo_t2v.cli.shared_terminal import LOCK, draw_rows, end_line, share_terminal
 from demo_t2v.core.atomic_io import describe_os_error
 from demo_t2v.core.devices import DEVICE_VARIABLE, as_device_error
 from demo_t2v.core.errors import CommandStopped, UserError
@@ -43,6 +45,7 @@ from demo_t2v.core.unused_packages import diagnose_broken_package
 ERROR_PREFIX: Final = "demo-t2v: "
 _MAX_SIMILAR_WARNINGS: Final = 3
 """Maximum number of similar warnings to print. Additional warnings are only counted."""
+_REFRESH_SECONDS: Final = 0.1
 _ESTIMATE_SECONDS: Final = 1800
 """Window of the speed estimate. It must span two steps, which can take minutes on a CPU."""
 _SUGGESTED_FLAGS: Final = {
@@ -69,13 +72,14 @@ class ProgressBar:
         """Set the number of completed steps and the status text shown after the bar."""
         self.bar.update(self.task, completed=count, note=escape_control_characters(note))
 
-    def print_line(self, line: str) -> None:
-        """Print a line of text. If the bar is visible, the text appears above the bar."""
+    def print_line(self, line: str, wrap: bool = False) -> None:
+        """Print a line above the bar. `wrap` breaks it between words if the bar is visible."""
         line = escape_control_characters(line)
-        if self.bar.disable:
-            typer.echo(line, err=True)
-        else:
-            self.bar.console.print(line, highlight=False, markup=False)
+        if not self.bar.disable:
+            end_line()
+            line = textwrap.fill(line, self.bar.console.width) if wrap else line
+        typer.echo(line, err=True)
+        self.bar.refresh()
 
     @contextmanager
     def show_phase(self, label: str, total: int | None) -> Iterator[Advance]:
@@ -101,12 +105,9 @@ class ProgressBar:
     @contextmanager
     def pause(self) -> Iterator[None]:
         """Remove the bar from the terminal inside the `with` block."""
-        with self._hide(self.bar.tasks):  # on restarting, Rich erases as many lines as it last drew
-            self.bar.stop()
-            try:
-                yield
-            finally:
-                self.bar.start()
+        with self._hide(self.bar.tasks):
+            self.bar.refresh()
+            yield
 
     @contextmanager
     def _hide(self, tasks: list[Task]) -> Iterator[None]:
@@ -121,11 +122,33 @@ class ProgressBar:
 
 
 class _Progress(Progress):
-    """Leaves room for the terminal to echo ^C, which would wrap and leave a stale row behind."""
+    """Draws on the shared terminal instead of starting Rich's live display."""
 
-    def get_renderable(self) -> RenderableType:
-        width = Console(stderr=True).width  # Rich calls this method before it sets `self.console`
-        return Constrain(super().get_renderable(), width - len("^C"))
+    def start(self) -> None:
+        self._stopped = threading.Event()
+        if not self.disable:
+            self.console.show_cursor(False)
+            threading.Thread(target=self._refresh_until_stopped, daemon=True).start()
+
+    def stop(self) -> None:
+        self.refresh()
+        self._stopped.set()
+        if not self.disable:
+            with LOCK:
+                draw_rows(self.console, [])
+                self.console.show_cursor(True)
+
+    def refresh(self) -> None:
+        with LOCK:
+            if not (self.disable or self._stopped.is_set()):
+                # The terminal's echo of Ctrl-C would otherwise wrap and leave a stale row behind.
+                options = self.console.options.update_width(self.console.width - len("^C"))
+                rows = self.console.render_lines(self.get_renderable(), options, pad=False)
+                draw_rows(self.console, rows)
+
+    def _refresh_until_stopped(self) -> None:
+        while not self._stopped.wait(_REFRESH_SECONDS):
+            self.refresh()
 
 
 class _TimeColumn(TimeRemainingColumn):
@@ -144,8 +167,7 @@ def progress_bar(name: str, total: int | None, quiet: bool = False) -> Iterator[
     `total` is the number of steps, or None if unknown. `quiet` hides the bar. The bar also shows
     the phases that the code inside the `with` block names with `report_phase`.
     """
-    # Without soft wrapping, Rich would insert line breaks into the paths and commands of warnings.
-    console = Console(stderr=True, emoji=False, soft_wrap=True)
+    console = Console(stderr=True, emoji=False)
     is_shown = sys.stderr.isatty() and console.is_interactive  # FORCE_COLOR fools Rich
     texts = (
         TextColumn("{task.description}", markup=False),
@@ -153,13 +175,10 @@ def progress_bar(name: str, total: int | None, quiet: bool = False) -> Iterator[
     )
     columns = (texts[0], BarColumn(), _TimeColumn(table_column=Column(no_wrap=True)), texts[1])
     hidden = quiet or not is_shown or get_rank() != 0
-    with _Progress(
-        *columns,
-        console=console,
-        transient=True,
-        disable=hidden,
-        speed_estimate_period=_ESTIMATE_SECONDS,
-    ) as progress:
+    progress = _Progress(
+        *columns, console=console, disable=hidden, speed_estimate_period=_ESTIMATE_SECONDS
+    )
+    with nullcontext() if hidden else share_terminal(console), progress:
         bar = ProgressBar(progress, progress.add_task(name, total=total, note=""))
         with use_display(bar):
             yield bar
@@ -205,7 +224,7 @@ class _WarningHandler(logging.Handler):
         self.counts[location] += 1
         if self.counts[location] <= _MAX_SIMILAR_WARNINGS or always:
             self.shown.add(line)
-            print(line, file=sys.stderr)  # typer.echo garbles progress bars
+            print(line, file=sys.stderr)
         else:
             self.hidden[location] = self.hidden.get(location, (0, ""))[0] + 1, line
 

@@ -17,6 +17,7 @@ import time
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
 from pathlib import Path, PurePath
+from threading import RLock
 from typing import Final, TypeVar
 
 _IS_WINDOWS: Final = os.name == "nt"
@@ -213,6 +214,13 @@ def call_after_fork(function: Callable[[], None]) -> None:
     """Call `function` in each process that is forked from this one."""
     if sys.platform != "win32":
         os.register_at_fork(after_in_child=function)
+
+
+def hold_during_fork(lock: RLock) -> None:
+    """Make every fork wait for `lock`, so that no child inherits it from another thread."""
+    if sys.platform != "win32":
+        release = lock.release
+        os.register_at_fork(before=lock.acquire, after_in_parent=release, after_in_child=release)
 
 
 def exit_with_parent() -> None:
