@@ -1,6 +1,8 @@
 """`demo-t2v download --to FOLDER`, which `models/download.sh` runs."""
 
 import shutil
+import signal
+import threading
 from collections.abc import Iterator
 from pathlib import Path
 from types import SimpleNamespace
@@ -16,7 +18,7 @@ from helpers.http_server import refuse, serve
 from helpers.hub import FolderHub, hub_at
 from helpers.program import slashes
 from helpers.raft_server import WEIGHTS, raft_server
-from helpers.systems import has_symlinks
+from helpers.systems import has_symlinks, needs_posix
 
 REPOSITORY = "modelscope-damo-text-to-video-synthesis"
 FILES = {
@@ -121,6 +123,66 @@ def test_file_that_appears_during_the_download_is_kept(tmp_path: Path, hub: type
     hub.sent.clear()
     assert own in folder_download.download_to_folder(tmp_path, dict([FILES["demo"]]))
     assert (own.read_text("utf-8"), hub.sent) == (own.name * 100, [])  # the download was kept too
+
+
+def hide_sizes(monkeypatch: pytest.MonkeyPatch, reported: str | None) -> None:
+    def send_header(self: Hub, name: str, value: str | None) -> None:
+        if (self.command, name) == ("HEAD", "Content-Length"):
+            value = reported
+        if value is not None:
+            FolderHub.send_header(self, name, value)
+
+    monkeypatch.setattr(Hub, "send_header", send_header)
+
+
+@pytest.mark.parametrize("reported", [None, "0"])
+def test_files_of_unknown_size_are_downloaded_and_resumed(tmp_path, hub, monkeypatch, reported):
+    hide_sizes(monkeypatch, reported)
+    file = tmp_path / "demo/demo.pth"
+    file.parent.mkdir()
+    file.touch()  # as left by version 0.11
+    monkeypatch.setattr(hub, "cut", file.name)
+    assert in_process.run(tmp_path, "download", "--to", ".").returncode == 2
+    hub.cut, hub.sent = "", []
+    assert in_process.run(tmp_path, "download", "--to", ".").returncode == 0
+    assert hub.sent == [("demo.pth", 499), ("motion_encoder.pth", 0)]
+    assert file.read_text("utf-8") == file.name * 100
+
+
+@pytest.mark.parametrize("destination", [("--to", "models"), ()], ids=["folder", "cache"])
+def test_empty_response_is_not_kept(tmp_path, hub, destination):
+    served = hub.folder / "Ryan-PR/DEMO/demo.pth"
+    served.write_text("")
+    done = in_process.run(tmp_path, "download", *destination)
+    assert done.returncode == 2
+    assert "demo.pth arrived empty" in done.stderr
+    served.write_text("weights")
+    done = in_process.run(tmp_path, "download", *destination)
+    assert (tmp_path / done.stdout.splitlines()[2]).read_text("utf-8") == "weights"
+
+
+@needs_posix("signals")
+@pytest.mark.parametrize("destination", [("--to", "models"), ()], ids=["folder", "cache"])
+def test_ctrl_c_stops_a_download_and_keeps_complete_files(tmp_path, hub, monkeypatch, destination):
+    has_stopped = threading.Event()
+
+    def content(self: Hub, file: Path) -> bytes:
+        if (self.command, file.name) == ("GET", "demo.pth") and not has_stopped.is_set():
+            signal.pthread_kill(threading.main_thread().ident, signal.SIGINT)
+            has_stopped.wait(5)
+        return file.read_bytes()
+
+    monkeypatch.setattr(hub, "content", content)
+    previous = signal.signal(signal.SIGINT, signal.default_int_handler)
+    try:
+        assert in_process.run(tmp_path, "download", *destination).returncode == 130
+    finally:
+        has_stopped.set()
+        signal.signal(signal.SIGINT, previous)
+    assert not [*tmp_path.rglob("*.incomplete")]
+    hub.sent.clear()
+    assert in_process.run(tmp_path, "download", *destination).returncode == 0
+    assert [name for name, _ in hub.sent] == [*FILES["demo"][1]]
 
 
 def test_lfs_pointer_does_not_count_as_complete_when_offline(tmp_path: Path) -> None:

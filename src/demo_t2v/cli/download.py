@@ -39,9 +39,9 @@ def download(
 ) -> None:
     """Download the official weights to the Hugging Face cache.
 
-    Resumes an interrupted download and prints the file paths. Afterward, load the weights with
-    `--model Ryan-PR/DEMO` or the base model's repository ID. RAFT's weights always go to the
-    torch.hub cache.
+    Skips complete files and prints the file paths. With `--to`, an interrupted file also resumes.
+    Afterward, load the weights with `--model Ryan-PR/DEMO` or the base model's repository ID.
+    RAFT's weights always go to the torch.hub cache.
     """
     with progress_bar("starting", None):
         from demo_t2v.losses.raft_weights import download_default_weights

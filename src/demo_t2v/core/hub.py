@@ -24,6 +24,7 @@ FALLBACK_TIMEOUT: Final = 3.0
 """Timeout in seconds for Hub requests that have an offline fallback."""
 _THREADS: Final = 8
 """Number of concurrent requests."""
+_WEIGHT_SUFFIXES: Final = (".safetensors", ".bin", ".pth", ".pt", ".gguf")
 _COMPONENT_FILES: Final = (
     "config.json",
     "preprocessor_config.json",
@@ -66,9 +67,14 @@ class Repository:
 
         Errors from `huggingface_hub` are propagated.
         """
-        with report_download(self.name), ThreadPoolExecutor(_THREADS) as pool:
-            paths = list(pool.map(self._make_downloader(), files))
-        return Path(paths[0]).parents[files[0].count("/")]
+        with report_download(self.name):  # Ctrl-C could not interrupt a download in another thread
+            paths = [Path(path) for path in map(self._make_downloader(), files)]
+        weights = [path for path in paths if path.suffix in _WEIGHT_SUFFIXES]
+        if empty := [path for path in weights if not path.stat().st_size]:
+            for path in {*empty, *map(Path.resolve, empty)}:  # the links and their blobs
+                path.unlink(missing_ok=True)
+            raise ConnectionError(f"{empty[0].name} arrived empty. Check HF_ENDPOINT.")
+        return paths[0].parents[files[0].count("/")]
 
     def _make_downloader(self, **options: Any) -> Callable[[str], Any]:
         """Return `hf_hub_download` bound to this repository and commit."""
@@ -77,9 +83,8 @@ class Repository:
 
     def count_missing_bytes(self, files: Iterable[str]) -> int:
         """Return the total size of the given files that are not cached yet."""
-        with ThreadPoolExecutor(_THREADS) as pool:
-            downloads = pool.map(self._make_downloader(dry_run=True), files)
-            return sum(file.file_size or 0 for file in downloads if file.will_download)
+        downloads = map(self._make_downloader(dry_run=True), files)
+        return sum(file.file_size or 0 for file in downloads if file.will_download)
 
     def count_parameters(self, file: str) -> int:
         """Count the parameters in a remote safetensors file by downloading only its header."""
@@ -139,7 +144,7 @@ def download(
     except UserError:
         raise
     except Exception as error:  # huggingface_hub leaks errors from its HTTP library
-        if cached is not None:
+        if cached is not None and is_complete(cached):  # an empty file may have been deleted
             return cached
         check_certificates()
         reason = _describe_download_error(error)

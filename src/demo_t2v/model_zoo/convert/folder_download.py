@@ -26,7 +26,7 @@ _MAX_LFS_POINTER_BYTES: Final = 1024
 def download_to_folder(parent: Path, files: HubFiles) -> Iterator[Path]:
     """Download the files to `parent/modelscopet2v` and `parent/demo`, and yield their paths.
 
-    Folders created by `git clone` are reused, and the Git LFS pointers in them are replaced. No
+    Folders created by `git clone` are reused, and LFS pointers and empty files are replaced. No
     other file is ever overwritten. Completed files are skipped, and partial downloads are resumed.
     If one repository is unreachable, the files from the other repository are still downloaded.
 
@@ -89,8 +89,8 @@ class _Download:
     file: Path
     partial: Path | None = None
     """The temporary file, or None if the download is already complete."""
-    size: int = 0
-    """The total size in bytes."""
+    size: int | None = None
+    """The total size in bytes, or None if the server does not report it."""
     missing: int = 0
     """The number of bytes still to download."""
 
@@ -99,30 +99,31 @@ class _Download:
         """Query the Hub for the file size and determine how much remains to be downloaded.
 
         An existing file is considered complete if its size matches the size on the Hub, or if the
-        Hub is unreachable.
+        Hub is unreachable or reports no size.
         """
-        has_content = file.is_file() and not _is_lfs_pointer(file)
+        has_content = file.is_file() and not _is_placeholder(file)
         try:
             metadata = get_hf_file_metadata(hf_hub_url(repository, file.name))
         except Exception:
             if has_content:
                 return cls(repository, file)
             raise
-        size = metadata.size or 0
-        if has_content and file.stat().st_size == size:
+        size = metadata.size or None  # some mirrors answer every HEAD request with a length of 0
+        if has_content and size in (None, file.stat().st_size):
             return cls(repository, file)
         partial = file.with_name(f"{file.name}.{str(metadata.etag)[:8]}.part")
-        if partial.is_file() and partial.stat().st_size > size:
+        if size and partial.is_file() and partial.stat().st_size > size:
             partial.unlink()
         downloaded = partial.stat().st_size if partial.is_file() else 0
-        return cls(repository, file, partial, size, size - downloaded)
+        return cls(repository, file, partial, size, size - downloaded if size else 0)
 
     def check_destination(self) -> None:
-        """Raise UserError if the download would overwrite a file that is not a Git LFS pointer."""
-        if self.partial is None or not os.path.lexists(self.file) or _is_lfs_pointer(self.file):
+        """Raise UserError if the download would overwrite a file that is not a placeholder."""
+        if self.partial is None or not os.path.lexists(self.file) or _is_placeholder(self.file):
             return
         if self.file.is_file():
-            detail = f"it has {self.file.stat().st_size:,} bytes instead of {self.size:,}"
+            detail = f"it has {self.file.stat().st_size:,} bytes"
+            detail += f" instead of {self.size:,}" if self.size else ""
         else:
             detail = describe_broken_link(self.file) or "it is a folder"
         raise UserError(
@@ -139,25 +140,29 @@ class _Download:
         if self.partial is None:
             return
         cached = try_to_load_from_cache(self.repository, self.file.name)
-        if isinstance(cached, str) and Path(cached).stat().st_size == self.size:
+        if self.size and isinstance(cached, str) and Path(cached).stat().st_size == self.size:
             with report_long_phase(f"copying {self.file.name}", self.size) as advance:
                 shutil.copyfile(cached, self.partial)
                 advance(self.size)
         else:
             with self.partial.open("ab") as stream:
+                if self.size is None and stream.tell():  # a range after the last byte is an error
+                    stream.seek(stream.truncate(stream.tell() - 1))
                 http_get(
                     hf_hub_url(self.repository, self.file.name),
                     stream,
-                    resume_size=self.size - self.missing,
+                    resume_size=stream.tell(),
                     headers=build_hf_headers(),
                     expected_size=self.size,
                     displayed_filename=self.file.name,
                 )
+        if not self.partial.stat().st_size:
+            raise ConnectionError(f"{self.file.name} arrived empty")
         self.check_destination()  # the destination may have been created during a long download
         self.partial.replace(self.file)
 
 
-def _is_lfs_pointer(file: Path) -> bool:
-    """Return True if `file` is a pointer that `git clone` leaves when Git LFS is not installed."""
+def _is_placeholder(file: Path) -> bool:
+    """Return True if `file` is empty, or a pointer that `git clone` leaves without Git LFS."""
     is_small = file.is_file() and file.stat().st_size < _MAX_LFS_POINTER_BYTES
-    return is_small and file.read_bytes().startswith(_LFS_HEADER)
+    return is_small and file.read_bytes()[: len(_LFS_HEADER)] in (b"", _LFS_HEADER)
