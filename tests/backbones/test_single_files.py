@@ -91,6 +91,25 @@ def test_gguf_experts_with_a_lora_equal_diffusers(root: Path, dtype: str) -> Non
     assert np.array_equal(run(runner), frames)
 
 
+@pytest.mark.parametrize(
+    ("model", "option", "name", "warns"),
+    [
+        ("a14b", "transformer", "a_low_noise.gguf", True),
+        ("a14b", "transformer_2", "HighNoise/a.gguf", True),
+        ("a14b", "transformer_2", "a_low_noise.gguf", False),
+        ("wan", "transformer", "a_low_noise.gguf", False),
+    ],
+)
+def test_file_named_for_the_other_expert_gets_a_warning(
+    root: Path, tmp_path: Path, caplog: Any, model: str, option: str, name: str, warns: bool
+) -> None:
+    file = tmp_path / name
+    file.parent.mkdir(exist_ok=True)
+    shutil.copy(root / "low.gguf", file)
+    resolve_for_config(InferenceConfig(model=str(root / model), **{option: str(file)}))
+    assert (f"{file.name} is named for the" in caplog.text) == warns
+
+
 def test_scaled_fp8_file_equals_its_decoded_weights(root: Path) -> None:
     """The weights stay in fp8, but the LoRA does not. diffusers would ignore the scales."""
     file, lora = root / "scaled.safetensors", root / "lora.safetensors"

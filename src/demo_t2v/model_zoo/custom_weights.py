@@ -65,11 +65,18 @@ def find_custom_weights(
         ConnectionError: If a file is on the Hub and the Hub is unreachable.
     """
     networks = _build_meta_components(model_name, folder, index)
-    _check_options(model_name, networks.keys() >= {*TRANSFORMERS}, config)
+    has_experts = networks.keys() >= {*TRANSFORMERS}
+    _check_options(model_name, has_experts, config)
     loras = [_read_lora(model_name, options, networks) for options in config.loras]
     files: dict[str, TransformerFile] = {}
     for name, source in config.transformer_files.items():
         path = find_file(source, "transformer file", (".gguf", ".safetensors"))
+        expert = _find_named_expert(path)
+        if has_experts and expert and name not in _EXPERTS[expert]:
+            warn_once(
+                f"{source} is named for the {expert}-noise expert, but is used as "
+                f"{get_flag(name)}. That expert's option is {get_flag(_EXPERTS[expert][0])}."
+            )
         if path.suffix == ".gguf":
             _check_gguf_support(config)
         files[name] = inspect_single_file(
@@ -149,11 +156,15 @@ def _read_lora(model_name: str, options: LoraOptions, networks: Mapping[str, Any
     return ValidatedLora(file, options.strength, states)
 
 
-def _select_expert(model_name: str, options: LoraOptions, file: Path) -> str:
-    """Return the requested expert, or else the one that the file or its folder is named for."""
+def _find_named_expert(file: Path) -> str | None:
     names = ({*_EXPERT_NAME.findall(name.lower())} for name in (file.name, file.parent.name))
     found = next(filter(None, names), set[str]())
-    named = found.pop() if len(found) == 1 else None
+    return found.pop() if len(found) == 1 else None
+
+
+def _select_expert(model_name: str, options: LoraOptions, file: Path) -> str:
+    """Return the requested expert, or else the one that the file or its folder is named for."""
+    named = _find_named_expert(file)
     if options.expert is not None:
         if named not in (None, options.expert):
             warn_once(
