@@ -36,6 +36,7 @@ def train_from_scratch(
     start = time.monotonic()
     with progress_bar("starting", None):
         from demo_t2v.training.lora_config import RUNS, choose_run_name
+        from demo_t2v.training.playback import list_fps_options
         from demo_t2v.training.recipe.from_scratch import prepare_from_scratch
 
         silence_library_logs()
@@ -50,13 +51,8 @@ def train_from_scratch(
         train_recipe(recipe, minutes, spent=time.monotonic() - start, report=report)
     prompts = getattr(last, "preview_prompts", ())
     model = (out / FINAL_FOLDER).as_posix()
-    command = [
-        "demo-t2v",
-        "generate",
-        (*prompts, "PROMPT")[0],
-        "--model",
-        model,
-    ]
+    command = ["demo-t2v", "generate", (*prompts, "PROMPT")[0], "--model", model]
+    command += list_fps_options(last)
     typer.echo(f"To generate a video, run: {join_command(command)}", err=True)
 
 
@@ -85,14 +81,17 @@ def train_recipe(
     and `spent`.
     """
     with progress_bar("starting", None):
+        from demo_t2v.cli.memory_advice import explain_out_of_memory, suggest_memory_settings
         from demo_t2v.training.recipe.runner import run_recipe
 
         silence_library_logs()
     start, count = time.monotonic(), len(recipe.config.stages)
-    with progress_bar("training", _BAR_LENGTH) as bar:
+    advice = ""
+    with progress_bar("training", _BAR_LENGTH) as bar, explain_out_of_memory(lambda: advice):
         for event in run_recipe(recipe, minutes, processes, spent):
             stage, record = event.stage, event.record
             if record is None:
+                advice = suggest_memory_settings(recipe.load_stage(stage), f"{stage.name}.")
                 heading = f"stage {event.number} of {count}, {stage.name} ({stage.description})"
                 bar.print_line(heading + ": finished" * event.is_finished)
                 continue
@@ -102,7 +101,8 @@ def train_recipe(
             done = round(_BAR_LENGTH * elapsed / (elapsed + event.seconds_left))
             bar.update(done, f"{stage.name}: {status}")
             if report is not None:
-                print(json.dumps({"stage": stage.name, **record}), file=report, flush=True)
+                with bar.pause():
+                    print(json.dumps({"stage": stage.name, **record}), file=report, flush=True)
             elif bar.bar.disable:
                 bar.print_line(
                     f"  {status}, {record['seconds_per_step']:.2f} s/step, "

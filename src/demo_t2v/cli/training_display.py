@@ -11,6 +11,7 @@ from typing import TextIO
 
 import typer
 
+from demo_t2v.cli.memory_advice import explain_out_of_memory, suggest_memory_settings
 from demo_t2v.cli.terminal import progress_bar
 from demo_t2v.core.launch import get_rank
 from demo_t2v.core.messages import silence_library_logs
@@ -23,6 +24,7 @@ from demo_t2v.model_zoo.resolve import has_added_motion_branch
 from demo_t2v.training.checkpointing import parse_resume
 from demo_t2v.training.config import AnyTrainConfig, DenoiserTrainConfig
 from demo_t2v.training.config.denoiser import build_generate_command
+from demo_t2v.training.playback import list_fps_options
 from demo_t2v.training.run import RunListener, train_stage
 
 
@@ -32,8 +34,9 @@ def show_training(
     """Train the config that was read from `file`. Records go to `report` as JSON, if given."""
     with ExitStack() as bars:
         display = _Display(bars, clips, file.with_suffix(".jpg"), report)
-        for _ in train_stage(requested, parse_resume(resume), display):
-            pass
+        with explain_out_of_memory(lambda: display.memory_advice):
+            for _ in train_stage(requested, parse_resume(resume), display):
+                pass
     if display.diagnosis:
         typer.echo(display.diagnosis, err=True)
     if isinstance(requested, DenoiserTrainConfig) and not requested.stills and get_rank() == 0:
@@ -69,7 +72,7 @@ def _print_generate_command(requested: DenoiserTrainConfig, used: DenoiserTrainC
                 err=True,
             )
             requested = requested.model_copy(update={"base": used.base})
-    command = join_command([*build_generate_command(requested), *options])
+    command = join_command([*build_generate_command(requested), *options, *list_fps_options(used)])
     typer.echo(f"To generate a video, run: {command}", err=True)
 
 
@@ -103,9 +106,11 @@ class _Display(RunListener):
         """The reason why the base model cannot learn the clips, if there is one."""
         self.captions: list[str] = []
         """A sample of the captions of `--clips`."""
+        self.memory_advice = "Close other programs, or lower `resolution` or `num_frames`."
 
     def on_prepared(self, config: AnyTrainConfig) -> None:
         self.config = config
+        self.memory_advice = suggest_memory_settings(config)
         silence_library_logs()
         if not isinstance(config, DenoiserTrainConfig):
             return
@@ -145,9 +150,10 @@ class _Display(RunListener):
 
     def on_record(self, record: Mapping[str, float]) -> None:
         if self._report is None:
-            self._bar.print_line(format_record(record))
+            self._bar.print_line(format_record(record), wrap=True)
         else:
-            print(json.dumps(record), file=self._report, flush=True)
+            with self._bar.pause():
+                print(json.dumps(record), file=self._report, flush=True)
 
 
 def format_record(line: Mapping[str, float]) -> str:

@@ -18,7 +18,7 @@ from demo_t2v.core.extras import get_install_command
 from demo_t2v.data.video.writing import encode_gif
 from demo_t2v.training.config import AnyTrainConfig, DenoiserTrainConfig
 from demo_t2v.training.config.redaction import redact
-from demo_t2v.training.sample_videos import PREVIEW_FPS, Preview, PreviewGenerator
+from demo_t2v.training.sample_videos import Preview, PreviewGenerator
 from demo_t2v.training.task import Task
 
 if TYPE_CHECKING:
@@ -138,7 +138,7 @@ class TensorBoardBackend:
             self._open(step).add_scalar(name, value, step)
 
     def log_video(self, step: int, video: Preview) -> None:
-        log_previews(self._open(step), [video], step, PREVIEW_FPS)
+        log_previews(self._open(step), [video], step, video.fps)
 
     def close(self) -> None:
         if self._writer is not None:
@@ -171,7 +171,7 @@ class WandbBackend:
         self._run.log(figures, step=self._step)
 
     def log_video(self, step: int, video: Preview) -> None:
-        gif = self._module.Video(io.BytesIO(encode_gif(video.frames, PREVIEW_FPS)), format="gif")
+        gif = self._module.Video(io.BytesIO(encode_gif(video.frames, video.fps)), format="gif")
         name = video.name
         figures = {f"flow/{name}": video.flow, f"flicker/{name}": video.flicker}
         self.log_scalars(step, {f"video/{name}": gif, **figures})
@@ -198,7 +198,7 @@ def _get_deepspeed_log_dir(config: AnyTrainConfig) -> Path | None:
     return Path(section.get("output_path", ""), section.get("job_name", "DeepSpeedJobName"))
 
 
-def log_previews(writer: SummaryWriter, previews: Sequence[Preview], step: int, fps: int) -> None:
+def log_previews(writer: SummaryWriter, previews: Sequence[Preview], step: int, fps: float) -> None:
     """Log previews to TensorBoard as GIFs, along with their flow and flicker metrics."""
     # PyTorch's `add_video` silently does nothing if moviepy is not installed.
     from tensorboard.compat.proto.summary_pb2 import Summary

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import time
 from collections.abc import Iterator, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from functools import partial
 from itertools import product
 from typing import Any, Final
@@ -34,10 +34,11 @@ from demo_t2v.training.checkpointing import CheckpointManager, read_weights
 from demo_t2v.training.config import DenoiserTrainConfig, SpritesDatasetConfig
 from demo_t2v.training.distributed.base import PRECISIONS
 from demo_t2v.training.distributed.model_weights import iter_named_weights, load_weights
+from demo_t2v.training.playback import DEFAULT_FPS, choose_playback_fps
 from demo_t2v.training.task import Task
 from demo_t2v.training.tasks import make_task
 
-PREVIEW_FPS: Final = 8
+PREVIEW_FPS: Final = DEFAULT_FPS
 _MAX_SLUG_LENGTH: Final = 60
 
 
@@ -52,6 +53,7 @@ class Preview:
     """Mean optical flow magnitude between consecutive frames, in pixels."""
     flicker: float
     """Mean absolute difference between consecutive frames, on a scale of 0 to 255."""
+    fps: float = PREVIEW_FPS
 
 
 class PreviewGenerator:
@@ -163,7 +165,8 @@ class PreviewGenerator:
         pipeline.set_progress_bar_config(disable=True)
         precision = PRECISIONS[self._config.mixed_precision]
         with torch.autocast(pipeline.device.type, precision, enabled=precision is not None):
-            yield from make_previews(pipeline, self._config.preview_prompts, self._config.seed)
+            for preview in make_previews(pipeline, self._config.preview_prompts, self._config.seed):
+                yield replace(preview, fps=choose_playback_fps(self._config))
 
     def _save_preview(self, preview: Preview, step: int) -> None:
         prompt, _, variant = preview.name.rpartition("/")
@@ -172,7 +175,7 @@ class PreviewGenerator:
         with atomic_write(
             folder / f"{format_step(step)}-{slugify(prompt, _MAX_SLUG_LENGTH)}-{variant}.mp4"
         ) as file:
-            write_video(preview.frames, file, PREVIEW_FPS, "mp4")
+            write_video(preview.frames, file, preview.fps, "mp4")
 
 
 def make_previews(pipeline: DemoPipeline, prompts: Sequence[str], seed: int) -> Iterator[Preview]:

@@ -13,6 +13,7 @@ from __future__ import annotations
 import json
 import logging
 import math
+import os
 import shutil
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
@@ -44,10 +45,13 @@ from demo_t2v.loaders.model_folder import (
     AUTOENCODER,
     TEXT_ENCODER,
     get_component_folder,
+    has_weights,
     load_component,
 )
+from demo_t2v.model_zoo.training_runs import list_checkpoints, read_sources
 from demo_t2v.models.autoencoder import to_pixels
 from demo_t2v.models.linear_autoencoder import LinearAutoencoder
+from demo_t2v.training.checkpointing import read_state
 from demo_t2v.training.config import DenoiserTrainConfig, FolderDatasetConfig, resolve_models
 from demo_t2v.training.data.clip_memory import check_clip_fits
 from demo_t2v.training.data.features import get_vae_scale_factor, load_tokenizer, make_image_feature
@@ -125,7 +129,7 @@ def prepare_from_scratch(
         _remove_partial_folders(out)
         if (out / RECIPE_FILE).exists():
             _check_same_run(clips, out, fixed)
-            return Recipe.read(out / RECIPE_FILE, others)
+            return Recipe.read(out / RECIPE_FILE, [*_restore_lost_models(clips, out), *others])
         if _is_folder_in_use(out):
             raise ConfigError(
                 f"{out} is already used by another run or by other files. Choose another --name."
@@ -214,6 +218,35 @@ def _check_same_run(clips: Path, out: Path, overrides: Sequence[str]) -> None:
             return
         problem = f"was started with different videos or captions from those in {clips}"
     raise ConfigError(f"The run in {out} {problem}. Choose another --name or delete {out}.")
+
+
+def _restore_lost_models(clips: Path, out: Path) -> list[str]:
+    """Fetch the pretrained models whose stored folders are gone, and return overrides for them."""
+    if (out / FINAL_FOLDER).exists():
+        return []
+    source = read_json(out / RECIPE_FILE.with_name(SOURCE_FILE))
+    request = _load_preparation_config(clips, out, source["overrides"])
+    recipe = Recipe.read(out / RECIPE_FILE)
+    configs = [recipe.load_stage(stage) for stage in recipe.config.stages]
+    checkpoints = [path for config in configs for path in list_checkpoints(config.log_dir)[:1]]
+    overrides = []
+    for key, other in (("autoencoder", "clip"), ("clip", "autoencoder")):
+        name, stored = getattr(request, key), getattr(configs[-1], key)
+        is_present = os.access(stored, os.R_OK)
+        if is_present and stored.parent.name == "snapshots":  # a download may have been interrupted
+            is_present = has_weights(stored)
+        if name == out or is_present:
+            continue
+        folder = getattr(resolve_models(request.model_copy(update={other: None})), key)
+        for checkpoint in checkpoints:
+            recorded = read_sources(read_state(checkpoint)).get(key)
+            if recorded and not recorded.matches(folder):
+                raise ConfigError(
+                    f"{name} no longer has the weights that {out} was trained with. Restore "
+                    f"{stored}, or choose another --name."
+                )
+        overrides.append(f"{key}={folder.as_posix()}")
+    return overrides
 
 
 def _warn_about_misread_videos(videos: VideoClips, out: Path, reader: int) -> None:
