@@ -10,6 +10,7 @@ from typing import Any, TypeVar
 from transformers import CLIPTextModel
 
 from demo_t2v.config import ConfigError, read_json
+from demo_t2v.config.official import suggest_clone
 from demo_t2v.core.atomic_io import describe_broken_link
 from demo_t2v.core.launch import get_world_size
 from demo_t2v.loaders.lora_files import find_lora_file
@@ -89,10 +90,8 @@ def _require_files(key: str, folder: Path | None, *files: str) -> None:
     for file in files:
         if folder is not None and not (folder / file).is_file():
             problem = describe_broken_link(folder) or f"{file} is missing"
-            raise ConfigError(
-                f"Cannot load `{key}` from {folder}: {problem}. Set `{key}` to the folder of a "
-                "trained model."
-            )
+            hint = suggest_clone(folder) or f"Set `{key}` to the folder of a trained model."
+            raise ConfigError(f"Cannot load `{key}` from {folder}: {problem}. {hint}")
 
 
 def _uses_single_frames(config: DenoiserTrainConfig) -> bool:
