@@ -40,9 +40,8 @@ def run_out_of_memory(folder, words):
 
 def test_out_of_memory_advice_can_be_followed(tmp_path, flat_folder):
     words = [*TRAIN, "--model", flat_folder, "num_frames=3", "preview_prompts=[]"]
-    for setting in ("gradient_checkpointing=true", "gradient_accumulation=2"):
-        assert run_out_of_memory(tmp_path, words) == [setting]
-        words.append(setting)
+    words += run_out_of_memory(tmp_path, words)[:2]
+    assert words[-2:] == ["gradient_checkpointing=true", "gradient_accumulation=2"]
     assert run_out_of_memory(tmp_path, words) == ["num_frames", "resolution", "latents"]
     assert "clip settings" in in_process.run(tmp_path, *words, "num_frames=2").stderr
     done = in_process.run(tmp_path, *words, "num_frames=2", "latents=shorter")
@@ -80,8 +79,8 @@ def test_from_scratch_resumes_after_running_out_of_memory_and_losing_the_hub_cac
             assert in_process.run(tmp_path, *words).returncode == 0
             for folder in ("final", "demo"):
                 shutil.rmtree(tmp_path / "runs/clips" / folder)
-            words += run_out_of_memory(tmp_path, words)
-        assert words[-1] == "demo.gradient_checkpointing=true"
+            words += run_out_of_memory(tmp_path, words)[:2]
+        assert words[-2:] == ["demo.gradient_checkpointing=true", "demo.gradient_accumulation=2"]
         shutil.rmtree(tmp_path / "first")
         other.save_pretrained(hub.folder / "org/vae")
         with hub_at(address, tmp_path / "second"):

@@ -26,20 +26,22 @@ def explain_out_of_memory(get_advice: Callable[[], str]) -> Iterator[None]:
 
 
 def suggest_memory_settings(config: TrainConfig, prefix: str = "") -> str:
-    """Suggest the change that affects the result least. `prefix` is a recipe's `STAGE.`."""
+    """Suggest changes, first those that keep the batch. `prefix` is a recipe's `STAGE.`."""
     if not isinstance(config, DenoiserTrainConfig):
         return f"Lower `{prefix}batch_size`, which is {config.batch_size}."
-    if not config.gradient_checkpointing:
-        return f"Append `{prefix}gradient_checkpointing=true` to the command."
+    shrink = f"`num_frames` ({config.num_frames}) or `resolution` ({config.resolution})"
+    if prefix:
+        shrink += " in a new run"
+    elif config.latents:
+        shrink += ", and set `latents` to a new folder"
+    options = [] if config.gradient_checkpointing else [f"`{prefix}gradient_checkpointing=true`"]
     clips = config.batch_size // get_world_size()
     smallest = 2 if config.distillation else 1  # distillation exchanges prompts between clips
     steps = max((n for n in range(1, clips // smallest + 1) if clips % n == 0), default=1)
     if steps > config.gradient_accumulation:
-        advice = f"Append `{prefix}gradient_accumulation={steps}` to the command."
+        options.append(f"`{prefix}gradient_accumulation={steps}`")
         if file := config.deepspeed_config:
-            advice += f" If {file} sets the micro-batch size or accumulation, change them there."
-        return advice
-    advice = f"Lower `num_frames` ({config.num_frames}) or `resolution` ({config.resolution})"
-    if prefix:
-        return f"{advice} in a new run."
-    return f"{advice}, and set `latents` to a new folder." if config.latents else f"{advice}."
+            options[-1] += f" (if {file} sets the micro-batch size or accumulation, edit that file)"
+    if options:
+        return f"Run again with {' and '.join(options)}. If that is not enough, lower {shrink}."
+    return f"Lower {shrink}."
