@@ -85,6 +85,8 @@ def count_ltx2(config: dict[str, Any], steps: int, **options: Any) -> int:
             vocoder=None,
         )
     pipeline.set_progress_bar_config(disable=True)
+    if not transformer.config.perturbed_attn:  # as in the CLI
+        options |= {"stg_scale": 0.0, "audio_stg_scale": 0.0}
     after_step = []
 
     def record(pipeline: Any, step: int, _timestep: Any, tensors: Any) -> Any:

@@ -70,6 +70,7 @@ from demo_t2v.model_zoo.memory import (
     list_leaner_offloads,
 )
 from demo_t2v.model_zoo.model import ModelInfo, VideoPipeline, get_model_info
+from demo_t2v.model_zoo.offloading import disable_offload
 from demo_t2v.pipeline import DemoPipeline
 
 MAX_PENDING_BATCHES: Final = 2
@@ -374,8 +375,7 @@ class Runner:
         offload = self.leaner_offloads.pop(0)
         device = str(self.pipeline._execution_device)
         _log.warning(_RETRY_MESSAGE.format(offload))
-        self.pipeline.remove_all_hooks()
-        self.pipeline.to("cpu", silence_dtype_warnings=True)
+        disable_offload(self.pipeline)
         free_memory()
         move_to_device(self.pipeline, device, offload)
         self.max_pending = 0

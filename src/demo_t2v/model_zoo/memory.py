@@ -370,10 +370,7 @@ def _can_choose_offload(config: InferenceConfig) -> bool:
 def list_leaner_offloads(
     model: ModelInfo, config: InferenceConfig, plan: MemoryPlan
 ) -> list[Offload]:
-    """Return the offloading strategies to try, in order, if `plan` runs out of memory.
-
-    No strategy follows group offloading, because its hooks are not removed.
-    """
+    """Return the offloading strategies to try, in order, if `plan` runs out of memory."""
     kind = resolve_device(config.device, config.dtype)[0].partition(":")[0]
     if kind in SHARED_MEMORY or not _can_choose_offload(config):
         return []
