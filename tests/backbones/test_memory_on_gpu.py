@@ -62,6 +62,11 @@ def test_web_and_explain_plan_their_memory(seen: dict[str, Any]) -> None:
     assert seen["explain"] == [0, 0]
 
 
+def test_web_ui_restores_the_placement_after_running_out_of_memory(seen: dict[str, Any]) -> None:
+    for name, (before, after) in seen["web_recovery"].items():
+        assert after == before, name
+
+
 def test_gpu_without_bfloat16_gets_a_dtype_that_the_model_supports(seen: dict[str, Any]) -> None:
     assert seen["dtypes"] == {
         "Wan": "float16",

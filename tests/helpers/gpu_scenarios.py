@@ -1,5 +1,6 @@
 """Runs the scenarios of `test_memory_on_gpu.py` and writes what it saw to `seen.json`."""
 
+import gc
 import json
 import logging
 import re
@@ -11,9 +12,11 @@ from types import SimpleNamespace
 from typing import Any
 from unittest import mock
 
+import diffusers
 import numpy as np
 import torch
 import yaml
+from packaging.version import Version
 from PIL import Image
 
 import official_sizes
@@ -32,7 +35,9 @@ from demo_t2v.web.server import open_session
 from fake_gpu import KIND, gpu, install
 from helpers import in_process, loras
 from helpers.backbone_runs import save_wan
+from helpers.tiny_ltx2 import save_ltx2
 from helpers.tiny_video_models import ltx_components
+from helpers.web_recovery import observe_recovery
 
 GIB = 1 << 30
 SMALL = {"height": 32, "width": 32, "num_inference_steps": 1, "dtype": "float32"}
@@ -120,6 +125,7 @@ def get_shared_vae_device() -> str:
 
 def main(demo: str) -> dict[str, Any]:
     install()
+    gc.freeze()  # speeds up `free_memory`
     wan = save_wan(Path("wan"), experts=1)
     seen: dict[str, Any] = {"plans": {}}
     for name, budgets in (
@@ -145,6 +151,14 @@ def main(demo: str) -> dict[str, Any]:
     small = {"height": 32, "width": 32, "num_frames": 5, "num_inference_steps": 1}
     *_, result = session.generate(replace(request, options={**request.options, **small}))
     seen["web_command"] = result.command
+    seen["web_recovery"] = {
+        "DEMO": observe_recovery(demo),
+        "Wan": observe_recovery(wan, crowded=True),
+        "Wan with model offload": observe_recovery(wan, offload="model"),
+        "LTX-Video": observe_recovery("ltx"),
+    }
+    if Version(diffusers.__version__) >= Version("0.42"):
+        seen["web_recovery"]["LTX-2"] = observe_recovery(save_ltx2(Path("ltx2")))
     write_video(np.zeros((2, 32, 32, 3), np.uint8), Path("clip.mp4"), 8, "mp4")
     with mock.patch.object(gpu, "mem_get_info", return_value=(0, gpu.total_memory)):
         words = ("--model", demo, "--steps", 1, "--frames", 2, "--dtype", "float32")

@@ -1,5 +1,6 @@
 """Tests for web UI sessions on a small random pipeline: results, progress updates and history."""
 
+import logging
 import threading
 import time
 import weakref
@@ -16,6 +17,7 @@ import torch
 from PIL import Image
 
 from demo_t2v import DemoPipeline
+from demo_t2v.cli.terminal import limit_repeated_warnings
 from demo_t2v.config import ConfigError, InferenceConfig
 from demo_t2v.core.shell import split_command
 from demo_t2v.data.video import read_video
@@ -492,3 +494,15 @@ def test_the_decorator_wraps_the_generation(pipeline, tmp_path):
         assert seen == []
         assert list(session.generate(REQUEST)) == seen
     assert isinstance(seen[-1], GenerationResult)
+
+
+@pytest.mark.parametrize("kind", [OSError, MemoryError, ArithmeticError, ConfigError])
+def test_every_failure_is_logged(session, kind, monkeypatch, capsys):
+    monkeypatch.setattr(logging.getLogger("demo_t2v.web.session"), "propagate", False)
+    monkeypatch.setattr("demo_t2v.web.session.free_memory", Mock())
+    monkeypatch.setattr(GenerationTask, "run", Mock(side_effect=kind("the reason")))
+    with limit_repeated_warnings():
+        for _ in range(5):
+            with pytest.raises(kind):
+                list(session.generate(REQUEST))
+            assert "the reason" in capsys.readouterr().err

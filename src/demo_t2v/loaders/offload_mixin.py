@@ -90,7 +90,7 @@ def suspend_offloading(components: Iterable[Any]) -> Iterator[None]:
             if not isinstance(network, nn.Module):
                 continue
             if hooks := list(filter(None, map(_get_group_hook, network.modules()))):
-                _remove_group_offloading(network, hooks)
+                remove_group_offloading(network, hooks)
                 stack.callback(_restore_group_offloading, network, hooks[0].config)
             elif hooks := list(filter(None, map(_get_sequential_hook, network.modules()))):
                 remove_hook_from_module(network, recurse=True)
@@ -99,7 +99,8 @@ def suspend_offloading(components: Iterable[Any]) -> Iterator[None]:
         yield
 
 
-def _remove_group_offloading(network: nn.Module, hooks: Iterable[Any]) -> None:
+def remove_group_offloading(network: nn.Module, hooks: Iterable[Any] = ()) -> None:
+    """Remove group offloading, after reading back any weights that `hooks` moved to disk."""
     for group in {hook.group for hook in hooks if hook.group.offload_to_disk_path}:
         for key, stored in load_file(group.safetensors_file_path).items():
             group.key_to_tensor[key].data = stored.clone()  # do not keep the file mapped

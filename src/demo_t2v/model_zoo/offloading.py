@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from contextlib import ExitStack
 from typing import TYPE_CHECKING, Any
 
 import torch
@@ -11,6 +12,7 @@ from demo_t2v.backbones.activations import TEXT_ENCODER
 from demo_t2v.config.inference import TRANSFORMERS
 from demo_t2v.core.devices import SHARED_MEMORY
 from demo_t2v.loaders.model_folder import ModelError
+from demo_t2v.loaders.offload_mixin import remove_group_offloading
 
 if TYPE_CHECKING:
     from demo_t2v.backbones.motion_prompts import MotionPromptMixin
@@ -48,8 +50,10 @@ def enable_model_offload(pipeline: DemoPipeline | MotionPromptMixin, device: tor
         return encode(*args, **kwargs)
 
     vae.encode = encode_alone
+    cleanup = _get_cleanup(pipeline)
+    cleanup.callback(setattr, vae, "encode", encode)
     for transformer in pipeline.transformers.values():
-        transformer.register_forward_pre_hook(offload_others)
+        cleanup.enter_context(transformer.register_forward_pre_hook(offload_others))
 
 
 def enable_group_offload(pipeline: DemoPipeline | MotionPromptMixin, device: torch.device) -> None:
@@ -62,6 +66,7 @@ def enable_group_offload(pipeline: DemoPipeline | MotionPromptMixin, device: tor
     from accelerate import cpu_offload_with_hook  # slow to import
 
     hooks: list[Any] = []
+    cleanup = _get_cleanup(pipeline)
 
     def offload_whole_components(*_: Any) -> None:
         for hook in hooks:
@@ -80,4 +85,18 @@ def enable_group_offload(pipeline: DemoPipeline | MotionPromptMixin, device: tor
             previous = hooks[-1] if hooks else None
             hooks.append(cpu_offload_with_hook(network, device, prev_module_hook=previous)[1])
             continue
-        network.register_forward_pre_hook(offload_whole_components)
+        cleanup.callback(remove_group_offloading, network)
+        cleanup.enter_context(network.register_forward_pre_hook(offload_whole_components))
+
+
+def disable_offload(pipeline: Any) -> None:
+    """Remove the hooks of every offloading strategy, and move the pipeline to the CPU."""
+    _get_cleanup(pipeline).close()
+    pipeline.remove_all_hooks()
+    pipeline.to("cpu", silence_dtype_warnings=True)
+
+
+def _get_cleanup(pipeline: DemoPipeline | MotionPromptMixin) -> ExitStack:
+    """Return the stack that removes the hooks that diffusers' `remove_all_hooks` leaves."""
+    cleanup: ExitStack = vars(pipeline).setdefault("_offload_cleanup", ExitStack())
+    return cleanup

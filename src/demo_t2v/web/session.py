@@ -19,11 +19,13 @@ import gradio as gr
 from demo_t2v.conditioning.vocabulary import Vocabulary
 from demo_t2v.config import ConfigError, InferenceConfig
 from demo_t2v.config.inference import Offload
-from demo_t2v.core.devices import as_device_error, free_memory
+from demo_t2v.core.devices import as_device_error, free_memory, resolve_device
 from demo_t2v.core.errors import summarize_error
 from demo_t2v.inference.runner import CancelledError, is_out_of_memory
 from demo_t2v.loaders.model_folder import DEFAULT_MODEL
+from demo_t2v.model_zoo.loading import move_to_device
 from demo_t2v.model_zoo.model import VideoPipeline
+from demo_t2v.model_zoo.offloading import disable_offload
 from demo_t2v.web.fields import RequestError
 from demo_t2v.web.generation import GenerationTask, StepUpdate
 from demo_t2v.web.history import GenerationResult
@@ -73,6 +75,8 @@ class ServedModel:
     scheduler: Any
     leaner_offloads: list[Offload] = field(default_factory=list)
     """See `Runner.leaner_offloads`."""
+    offload: Offload = "none"
+    """The offloading strategy that the pipeline was loaded with."""
 
     @classmethod
     def from_pipeline(cls, pipeline: VideoPipeline, config: InferenceConfig) -> ServedModel:
@@ -83,6 +87,20 @@ class ServedModel:
     def vocabulary(self) -> Vocabulary | None:
         """The model's training vocabulary, if it has one."""
         return getattr(self.pipeline, "vocabulary", None)
+
+    def restore_placement(self) -> list[Offload]:
+        """Return to the original offloading strategy, and list the strategies left to try."""
+        device = resolve_device(self.config.device, self.config.dtype)[0]
+        offloads = [self.offload, *self.leaner_offloads]
+        while True:
+            disable_offload(self.pipeline)
+            free_memory()
+            try:
+                move_to_device(self.pipeline, device, offloads.pop(0))
+                return offloads
+            except Exception as error:  # another program may have taken the memory
+                if not (offloads and is_out_of_memory(error)):
+                    raise
 
 
 def _share_fields(models: Mapping[str, ServedModel]) -> dict[str, ServedModel]:
@@ -110,6 +128,7 @@ class GenerationSession:
         selectable: The models offered by the model selector, by name, including the default
             model. If omitted, the session serves only `pipeline` and uses prompts as typed.
         leaner_offloads: The offloading strategies to try if `pipeline` runs out of memory.
+        offload: The offloading strategy of `pipeline`, with which every request starts.
     """
 
     def __init__(
@@ -120,10 +139,13 @@ class GenerationSession:
         decorate: Callable[[GenerateFunction], GenerateFunction] | None = None,
         selectable: Mapping[str, ServedModel] | None = None,
         leaner_offloads: Sequence[Offload] = (),
+        offload: Offload = "none",
     ) -> None:
         self.selectable = _share_fields(selectable or {})
         self._default = self.selectable.get(DEFAULT_MODEL) or replace(
-            ServedModel.from_pipeline(pipeline, config), leaner_offloads=[*leaner_offloads]
+            ServedModel.from_pipeline(pipeline, config),
+            leaner_offloads=[*leaner_offloads],
+            offload=offload,
         )
         self.config = config
         self.limits = self._default.limits
@@ -131,6 +153,7 @@ class GenerationSession:
         self.vocabulary = self._default.vocabulary
         self._pipeline = pipeline
         self._folder = folder
+        self._needs_restore: dict[VideoPipeline, bool] = {}
         self._lock = threading.Lock()
         self._closed = threading.Event()
         self._generate_function = decorate(self._generate_in_worker) if decorate else self._generate
@@ -151,7 +174,7 @@ class GenerationSession:
 
         During a long step and while files are being written, the most recent update is yielded
         again periodically. Closing the iterator cancels the generation within two steps and deletes
-        its files. Unexpected errors are logged and re-raised.
+        its files. Errors are logged and re-raised.
 
         Raises:
             ConfigError: If the model does not support the settings, such as the video size.
@@ -203,6 +226,20 @@ class GenerationSession:
         except Exception as error:
             raise gr.Error(format_error_message(error), print_exception=False) from None
 
+    @contextmanager
+    def _use_model(self, model: ServedModel) -> Iterator[list[Offload]]:
+        """Undo the previous request's changes, and yield the offloading strategies left to try."""
+        model.pipeline.scheduler = model.scheduler
+        leaner = [*model.leaner_offloads]
+        if self._needs_restore.get(model.pipeline):
+            leaner = model.restore_placement()
+        stranded = model.offload != "none"  # an unfinished call leaves offloaded weights on the GPU
+        try:
+            yield leaner
+            stranded = False
+        finally:
+            self._needs_restore[model.pipeline] = stranded or leaner != model.leaner_offloads
+
     def _run(
         self,
         request: GenerationRequest,
@@ -215,10 +252,13 @@ class GenerationSession:
             return stop.is_set() or self._closed.is_set()
 
         try:
+            model = self.get_model(request.model)
             # A canceled generation keeps using the scheduler until its current step ends.
-            with self._lock, _create_result_folder(self._folder) as folder:
-                model = self.get_model(request.model)
-                model.pipeline.scheduler = model.scheduler
+            with (
+                self._lock,
+                self._use_model(model) as leaner,
+                _create_result_folder(self._folder) as folder,
+            ):
                 generation = GenerationTask(
                     model.pipeline,
                     model.config,
@@ -226,15 +266,18 @@ class GenerationSession:
                     folder,
                     put,
                     is_cancelled,
-                    leaner_offloads=model.leaner_offloads,
+                    leaner_offloads=leaner,
                 )
                 put(generation.run())
         except Exception as error:
             if is_out_of_memory(error):
                 error.__traceback__ = None  # the traceback keeps tensors alive
                 free_memory()
-            elif not isinstance(error, (CancelledError, ConfigError, ArithmeticError)):
-                _log.exception("Video generation failed.")
+            if is_out_of_memory(error) or isinstance(error, (ConfigError, ArithmeticError)):
+                reason = summarize_error(error)
+                _log.error("Video generation failed: %s", reason, extra={"each": True})
+            elif not isinstance(error, CancelledError):
+                _log.exception("Video generation failed.", extra={"each": True})
             put(error)
 
 
