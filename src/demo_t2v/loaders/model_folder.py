@@ -25,6 +25,7 @@ from demo_t2v.core.errors import UserError, summarize_error
 from demo_t2v.core.extras import has_version
 from demo_t2v.core.messages import warn_once
 from demo_t2v.core.weight_files import check_weight_file
+from demo_t2v.models.hub_kernels import disable_hub_kernels
 
 if TYPE_CHECKING:
     from demo_t2v.core.hub import Repository
@@ -282,6 +283,7 @@ def load_component(kind: Any, folder: Path, **options: Any) -> Any:
     except (OSError, ValueError, AttributeError, KeyError, TypeError, RuntimeError) as error:
         raise ModelError(f"{folder} cannot be loaded ({summarize_error(error)}).") from None
     check_no_missing_tensors(folder, sorted(found["missing_keys"]))
+    disable_hub_kernels(network)
     return network
 
 

@@ -55,6 +55,7 @@ from demo_t2v.loaders.model_folder import (
     resolve_model_name,
     select_files_to_load,
 )
+from demo_t2v.models.hub_kernels import disable_hub_kernels
 from demo_t2v.models.state_dicts import is_finite
 
 if TYPE_CHECKING:
@@ -186,6 +187,8 @@ class FolderMixin(DownloadMixin):
         shared = _load_shared_components(folder, options)
         pipeline: Any = super().from_pretrained(folder, **options, **shared)  # type: ignore[misc]
         _apply_device_map(shared, pipeline.hf_device_map)
+        for component in pipeline.components.keys() - options.keys():
+            disable_hub_kernels(getattr(pipeline, component))
         pipeline.register_to_config(_name_or_path=str(name))
         if not options.keys() & {"device_map", "quantization_config"}:  # these change the tensors
             for component, network in pipeline.components.items():
