@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import textwrap
+import unicodedata
 from collections.abc import Iterable, Sequence
 from functools import cache
 from pathlib import Path
@@ -12,6 +13,7 @@ import numpy as np
 from numpy.typing import NDArray
 from PIL import Image, ImageDraw, ImageFont
 
+from demo_t2v.core.messages import warn_once
 from demo_t2v.data.clips.whole_clips import Frames, get_evenly_spaced_indices, read_frames
 
 COLUMNS: Final = 6
@@ -26,6 +28,12 @@ _MARGIN: Final = 8
 _LINE_HEIGHT: Final = 20
 _CHAR_WIDTH: Final = 8  # average character width, in pixels
 _MAX_HEADER_LINES: Final = 6
+_FONT_SYMBOLS: Final = "©«°±´·»‘’“”…‹›⁄™"  # noqa: RUF001  (Pillow's font has these and ASCII)
+_ASCII_SPELLINGS: Final = {
+    **dict(zip("øØłŁđĐðÐħĦı¿¡„‚×−•", "oOlLdDdDhHi?!\"'x-*", strict=True)),  # noqa: RUF001
+    "ß": "ss", "æ": "ae", "Æ": "AE", "œ": "oe", "Œ": "OE", "þ": "th", "Þ": "Th",
+    "€": "EUR", "£": "GBP",
+}
 
 
 def make_image_grid(
@@ -73,8 +81,25 @@ def draw_labeled_grid(
     )
 
 
+def _replace_missing_glyph(character: str) -> str:
+    """Return the nearest text that the label font can draw, and warn if there is none."""
+    if character.isascii() or character in _FONT_SYMBOLS:
+        return character
+    if (parts := unicodedata.normalize("NFKD", character)) != character:
+        return "".join(map(_replace_missing_glyph, parts))
+    category = unicodedata.category(character)
+    if category in ("Mn", "Cf"):  # accents and invisible characters
+        return ""
+    if category == "Pd":
+        return "-"
+    if character not in _ASCII_SPELLINGS:
+        warn_once("Some characters in the labels appear as boxes, because the font lacks them.")
+    return _ASCII_SPELLINGS.get(character, character)
+
+
 def wrap_text(text: str, width: int, most: int) -> list[str]:
     """Wrap text to about `width` pixels, truncating it with an ellipsis after `most` lines."""
+    text = "".join(map(_replace_missing_glyph, text))
     max_chars = (width - _MARGIN) // _CHAR_WIDTH
     return textwrap.wrap(text, max_chars, max_lines=most, placeholder=" \N{HORIZONTAL ELLIPSIS}")
 

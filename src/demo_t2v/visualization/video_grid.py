@@ -85,6 +85,9 @@ class VideoGrid:
         """The width and height of one cell."""
         _, height, width, _ = self.videos[0][0].shape
         cell = compute_cell_height(height, max(len(self.rows), len(self.columns)))
+        max_width = MAX_GRID_RESOLUTION // len(self.columns)
+        if round(width * cell / height) > max_width:
+            return max_width, max(1, round(height * max_width / width))
         return max(1, round(width * cell / height)), cell
 
 

@@ -1,0 +1,33 @@
+"""The size of grid videos and the characters in their labels."""
+
+from typing import Any
+
+import numpy as np
+import pytest
+
+from demo_t2v.core.messages import warn_once
+from demo_t2v.visualization.grids import draw_label, wrap_text
+from demo_t2v.visualization.video_grid import VideoGrid
+
+
+@pytest.mark.parametrize(
+    ("size", "columns", "cell"),
+    [((720, 1280), 4, (1024, 576)), ((720, 1280), 3, (1280, 720)), ((1280, 720), 4, (576, 1024))],
+)
+def test_rows_fit_the_resolution_limit(size: Any, columns: int, cell: Any) -> None:
+    video = np.zeros((1, *size, 3), np.uint8)
+    assert VideoGrid([[video] * columns], ["it walks"], ["a dog"] * columns)._cell_size == cell
+
+
+def test_labels_use_the_nearest_characters_of_the_font() -> None:
+    label = draw_label("café—niño, Łódź, Straße, œuf, Việt", 400, 40)
+    assert label == draw_label("cafe-nino, Lodz, Strasse, oeuf, Viet", 400, 40)
+    assert wrap_text("“20°”…™", 400, 1) == ["“20°”…™"]
+
+
+def test_only_characters_without_a_replacement_cause_a_warning(caplog: Any) -> None:
+    warn_once.cache_clear()
+    wrap_text("café", 400, 1)
+    assert not caplog.text
+    wrap_text("一只狗", 400, 1)
+    assert caplog.text.count("appear as boxes") == 1
