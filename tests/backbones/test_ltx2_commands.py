@@ -93,6 +93,8 @@ def test_runner_equals_diffusers_bit_for_bit(model: Path, runner: Runner) -> Non
         DEFAULT_NEGATIVE_PROMPT,
         generator=torch.Generator().manual_seed(7),
         output_type="np",
+        stg_scale=0.0,  # on LTX-2.0, this pass only adds rounding errors
+        audio_stg_scale=0.0,
         **SETTINGS,
     )
     assert np.array_equal(video.frames, (expected.frames[0] * 255).round())

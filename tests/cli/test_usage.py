@@ -146,7 +146,7 @@ def folder(files: Path) -> Iterator[Path]:
         ("generate a --model model --out text", "text: Cannot create this folder because a file"),
         ("generate a --model model --device xla", "Device xla is not available"),
         ("generate a --model model --format gif --fps 90", "GIF supports at most 50"),
-        ("generate a --frames 257", "--frames: Input should be less"),
+        ("generate a --frames 1026", "--frames: Input should be less"),
         ("generate a --window-frames 0", "--window-frames: Input should be greater"),
         ("generate a --window-stride 0", "--window-stride: Input should be greater"),
         ("generate a --model model --window-stride 5", "window size of 4 frames, but got 5"),

@@ -4,14 +4,16 @@ from __future__ import annotations
 
 import inspect
 import logging
+import math
 from collections.abc import Iterator, Mapping
-from contextlib import contextmanager
+from contextlib import AbstractContextManager, contextmanager, nullcontext
 from functools import wraps
 from typing import Any, cast
 
+import numpy as np
 import torch
 from diffusers import FlowMatchEulerDiscreteScheduler
-from diffusers.pipelines.ltx.pipeline_ltx import LTXPipeline
+from diffusers.pipelines.ltx.pipeline_ltx import LTXPipeline, calculate_shift
 from diffusers.pipelines.ltx.pipeline_ltx_condition import LTXConditionPipeline
 from diffusers.pipelines.ltx.pipeline_ltx_image2video import LTXImageToVideoPipeline
 from diffusers.pipelines.ltx.pipeline_output import LTXPipelineOutput
@@ -20,15 +22,14 @@ from torch import Tensor
 
 from demo_t2v.backbones.guided_transformer import GuidedTransformer, TextInputs
 from demo_t2v.backbones.motion_prompts import MotionPromptMixin, add_motion_prompt_support
-from demo_t2v.conditioning.pipeline_inputs import (
-    as_list,
-)
+from demo_t2v.conditioning.pipeline_inputs import as_list
 
 
 class _LTXMixin(MotionPromptMixin):
     """Text encoding and decoding shared by all LTX-Video pipelines."""
 
     vae: Any
+    vae_spatial_compression_ratio: int
     vae_temporal_compression_ratio: int
 
     @property
@@ -43,6 +44,26 @@ class _LTXMixin(MotionPromptMixin):
             texts, do_classifier_free_guidance=False, max_sequence_length=length
         )
         return {"encoder_hidden_states": states, "encoder_attention_mask": mask}
+
+    def limit_flow_shift(self, given: Mapping[str, Any]) -> AbstractContextManager[None]:
+        """Temporarily lower the dynamic shift if it would make timesteps equal in float32.
+
+        The shift grows exponentially with the number of tokens. Stretching the schedule to
+        `shift_terminal` gives nearly the same noise levels for all large shifts.
+        """
+        config, steps = self.scheduler.config, given["num_inference_steps"]
+        if not config.get("use_dynamic_shifting") or "base_shift" not in config:
+            return nullcontext()
+        area = given["height"] * given["width"] // self.vae_spatial_compression_ratio**2
+        tokens = self.count_latent_frames(given["num_frames"]) * area
+        lengths = config.base_image_seq_len, config.max_image_seq_len
+        mu = calculate_shift(tokens, *lengths, config.base_shift, config.max_shift)
+        with np.errstate(all="ignore"):
+            self.scheduler.set_timesteps(sigmas=np.linspace(1, 1 / steps, steps), mu=mu)
+        if (self.scheduler.sigmas.diff() < 0).all():
+            return nullcontext()
+        mu = math.log(2**22 / steps)  # keeps the noise levels about 4 float32 values apart
+        return self.override_scheduler_config(base_shift=mu, max_shift=mu)
 
     def decode(self, latents: Tensor, given: Mapping[str, Any]) -> Any:
         """Decode normalized latents (B, C, F, h, w) into the pipeline output.
@@ -75,9 +96,10 @@ def _call_ltx_image_to_video(self: LTXImageToVideoMotionPipeline, **kwargs: Any)
     bound = inspect.signature(call).bind(self, **kwargs)
     bound.apply_defaults()
     kwargs = bound.arguments
-    if kwargs["output_type"] == "latent":
-        return call(**kwargs)
-    (latents,) = call(**kwargs | {"output_type": "latent", "return_dict": False})
+    with self.limit_flow_shift(kwargs):
+        if kwargs["output_type"] == "latent":
+            return call(**kwargs)
+        (latents,) = call(**kwargs | {"output_type": "latent", "return_dict": False})
     shape = (
         self.count_latent_frames(kwargs["num_frames"]),
         *(kwargs[key] // self.vae_spatial_compression_ratio for key in ("height", "width")),
@@ -109,7 +131,8 @@ def _call_ltx_text_to_video(self: LTXMotionPipeline, **kwargs: Any) -> Any:
     for name in ("decode_timestep", "decode_noise_scale") if copies > 1 else ():
         if isinstance(kwargs[name], float | int):
             kwargs[name] = [kwargs[name]] * len(prompts) * copies
-    return call(**kwargs)
+    with self.limit_flow_shift(kwargs):
+        return call(**kwargs)
 
 
 class LTXMotionPipeline(_LTXMixin, LTXPipeline):  # type: ignore[misc]

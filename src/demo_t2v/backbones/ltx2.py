@@ -181,11 +181,20 @@ class _LTX2Mixin(MotionPromptMixin):
     def count_latent_frames(self, num_frames: int) -> int:
         return (num_frames - 1) // self.frames_per_latent + 1
 
+    def register_modules(self, **components: Any) -> None:
+        """Register the components, and make tiled decoding work at every size."""
+        super().register_modules(**components)  # type: ignore[misc]
+        vae = components.get("vae")
+        if vae is not None and vae.config.get("decoder_spatial_padding_mode") == "reflect":
+            vae.tiled_decode = partial(_decode_without_thin_tiles, vae)
+
     def get_call_arguments(self, config: ResolvedConfig) -> dict[str, Any]:
         arguments: dict[str, Any] = {"flow_shift": OFFICIAL_FLOW_SHIFT}
         if config.max_memory is not None:  # memory plans do not budget for the cache
             arguments["cache_text_projections"] = False
         if config.guidance_scale > 1:
+            if not self.transformer.config.perturbed_attn:  # diffusers would perturb no block
+                return arguments | {"stg_scale": 0.0, "audio_stg_scale": 0.0}
             block = 29 if is_ltx_2_0(self.transformer.config) else 28
             return arguments | {"spatio_temporal_guidance_blocks": [block]}
         is_distilled = config.num_inference_steps == len(DISTILLED_SIGMA_VALUES)
@@ -413,6 +422,20 @@ def _add_timeline_support(call: Callable[..., Any]) -> Callable[..., Any]:
     full_signature = inspect.Signature([*signature.parameters.values(), *keywords])
     timeline_call.__signature__ = add_kwargs_parameter(full_signature)  # type: ignore[attr-defined]
     return timeline_call
+
+
+def _decode_without_thin_tiles(vae: Any, z: Tensor, *args: Any, **kwargs: Any) -> Any:
+    """Decode in tiles, avoiding a last tile of one latent, which reflection padding rejects."""
+    ratio = vae.spatial_compression_ratio
+    with ExitStack() as stack:
+        for axis, size in zip(("height", "width"), z.shape[3:], strict=True):
+            name = f"tile_sample_stride_{axis}"
+            stride = getattr(vae, name)
+            stack.callback(setattr, vae, name, stride)
+            while size % (stride // ratio) == 1:
+                stride -= ratio
+            setattr(vae, name, stride)
+        return type(vae).tiled_decode(vae, z, *args, **kwargs)
 
 
 def _cast_to_module_dtype(module: Any, inputs: Sequence[Tensor]) -> tuple[Tensor, ...]:

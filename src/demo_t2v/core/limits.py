@@ -35,7 +35,7 @@ MAX_VIDEOS: Final = 1_000_000
 """Videos per command, and batch sizes."""
 MAX_RESOLUTION: Final = 8192
 """Height, width, resolution and crop size in pixels."""
-MAX_FRAMES: Final = 256
+MAX_FRAMES: Final = 1025
 """Frames of a generated video, sliding window or crossfade."""
 MAX_OUTPUT_FPS: Final = 120
 """Frame rate of a generated video."""

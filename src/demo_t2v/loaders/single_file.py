@@ -91,7 +91,8 @@ def inspect_single_file(
 
 def load_connectors(file: TransformerFile, connectors: nn.Module) -> None:
     """Overwrite the weights of LTX-2's text connectors with those that the file includes."""
-    tensors = _select_connector_tensors(_read_tensors(file))
+    read = _read_gguf_connectors if file.is_gguf else _read_safetensors
+    tensors = _select_connector_tensors(read(file.path))
     for key, weight in connectors.state_dict().items():
         if key in tensors:
             weight.copy_(_dequantize(tensors[key], tensors.get(key + _SCALE)).reshape(weight.shape))
@@ -120,10 +121,18 @@ def _check_connectors(
         )
 
 
-def _read_tensors(file: TransformerFile) -> Mapping[str, Tensor]:
-    if not file.is_gguf:
-        return _read_safetensors(file.path)
-    tensors: dict[str, Tensor] = load_gguf_checkpoint(str(file.path))
+def _read_gguf_connectors(file: Path) -> dict[str, Tensor]:
+    """Read only the connectors. `load_gguf_checkpoint` would copy the transformer again."""
+    import gguf  # optional
+    from diffusers.quantizers.gguf.utils import GGUFParameter
+
+    tensors = {}
+    for entry in gguf.GGUFReader(file).tensors:
+        if convert_connector_key(_PREFIX.sub("", entry.name)):
+            tensor = torch.from_numpy(entry.data.copy())
+            if not tensor.is_floating_point():
+                tensor = GGUFParameter(tensor, quant_type=entry.tensor_type)
+            tensors[entry.name] = tensor
     return tensors
 
 
@@ -135,7 +144,7 @@ def load_single_file(
 
     with init_empty_weights():
         transformer = transformer_class.from_config(transformer_class.load_config(config_folder))
-    stored = _read_tensors(file)
+    stored = load_gguf_checkpoint(str(file.path)) if file.is_gguf else _read_safetensors(file.path)
     tensors = {key: stored[name] for key, name in _map_keys(stored, transformer).items()}
     float32_modules = set(transformer._keep_in_fp32_modules or ())
     weights = {}
