@@ -48,16 +48,15 @@ def round_to_fp16(tensor: Tensor) -> Tensor:
 
 def inject_randomness(trainer: ModuleType, tools: ModuleType) -> None:
     """Give each micro-batch the random numbers that `DenoiserTask._sample_noise` draws."""
-    # Importing demo_t2v hides a torchvision that was built for CUDA, so open_clip must come first.
-    from demo_t2v.training.data.samples import derive_sample_seed
-
     announce("Setup: the same sample order, noise, timesteps and dropout masks on both sides")
     current = SimpleNamespace()
     numbers = count()
 
     @around(trainer.ModelWrapper, "forward")
     def draw(forward: Function, *args: Any) -> Any:
-        rng = torch.Generator().manual_seed(derive_sample_seed(SETUP["seed"], next(numbers)))
+        # This repeats `derive_sample_seed`, so that the official side never imports demo_t2v.
+        state = np.random.SeedSequence([SETUP["seed"], next(numbers)]).generate_state(1, np.uint64)
+        rng = torch.Generator().manual_seed(int(state[0] >> 1))
         current.noise = torch.randn(1, 4, 16, 8, 8, generator=rng)
         torch.randn(4, 16, generator=rng)  # the unused noise offset
         current.draws = torch.rand(6, generator=rng)
