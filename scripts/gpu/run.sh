@@ -9,7 +9,7 @@
 set -uo pipefail
 cd "$(dirname "${BASH_SOURCE[0]}")/../.."
 OUT=${1:-${OUT:-outputs/gpu}}
-LIMIT=${LIMIT:-540}          # total time budget in seconds
+LIMIT=${LIMIT:-540}          # total time budget in seconds; a higher one also extends each timeout
 TRAINING=${TRAINING:-240}    # seconds for training, including the initial throughput measurement
 REST=${REST:-120}            # extra seconds for startup, scoring and model cards
 DEVICE=${DEVICE:-cuda}
@@ -34,6 +34,7 @@ export HF_HUB_OFFLINE=1 TORCHINDUCTOR_CACHE_DIR=$WORK/compiled
 part() {
     local name=$1 limit=$2 left=$((LIMIT - SECONDS - 10)) began=$SECONDS status
     shift 2
+    [ "$LIMIT" -le 540 ] || limit=$((limit * LIMIT / 540))
     [ "$PARTS" = all ] || [[ " $PARTS " = *" $name "* ]] || return 0
     if [ $left -lt 5 ]; then
         status='skipped: no time left'

@@ -221,15 +221,18 @@ def parse_outcomes(report: str) -> dict[str, str]:
 
 @needs_bash
 @needs_timeout
-def test_gpu_run_stops_a_part_that_times_out(tmp_path: Path) -> None:
+@pytest.mark.parametrize(("limit", "seconds"), [("", 60), ("1620", 180)])
+def test_gpu_run_stops_a_part_that_times_out(tmp_path: Path, limit: str, seconds: int) -> None:
     """A fake `timeout` allows each part one second, and the environment check takes longer."""
     write_program(tmp_path / "timeout", f'shift 2; exec {shutil.which("timeout")} 1 "$@"')
     slow = f'case "$*" in *gpu/check*) sleep 300 ;; *) exec {PYTHON} "$@" ;; esac'
     write_program(tmp_path / "python", slow)
     path = f"{tmp_path}:{ENVIRONMENT['PATH']}"
-    done = gpu_run(tmp_path / "out", PARTS="environment", PYTHON=f"{tmp_path}/python", PATH=path)
+    done = gpu_run(
+        tmp_path / "out", PARTS="environment", PYTHON=f"{tmp_path}/python", PATH=path, LIMIT=limit
+    )
     assert done.stdout == (tmp_path / "out" / "report.txt").read_text("utf-8")
-    assert parse_outcomes(done.stdout) == {"environment": "timed out after 60 s"}
+    assert parse_outcomes(done.stdout) == {"environment": f"timed out after {seconds} s"}
 
 
 @needs_bash
