@@ -141,6 +141,15 @@ def test_a_stream_kept_from_an_earlier_bar_erases_the_current_bar():
     assert f"{ERASE}a warning\n" in terminal.getvalue()
 
 
+def test_a_record_erases_the_bar_on_a_windows_console(monkeypatch):
+    terminal = Terminal()
+    # On Windows, Typer writes to the console's handle instead of `sys.stderr`.
+    monkeypatch.setattr("typer.echo", lambda line, **_: terminal.write(f"{line}\n"))
+    with redirect_stderr(terminal), progress_bar("bar", None) as bar:
+        bar.print_line("record")
+    assert f"{ERASE}record\n" in terminal.getvalue()
+
+
 def test_records_break_between_words_only_in_a_terminal():
     line = " ".join(["0.123456"] * 20)
     for stream, lengths in ((Terminal(), [13, 7]), (StringIO(), [20])):

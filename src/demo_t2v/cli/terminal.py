@@ -75,10 +75,12 @@ class ProgressBar:
     def print_line(self, line: str, wrap: bool = False) -> None:
         """Print a line above the bar. `wrap` breaks it between words if the bar is visible."""
         line = escape_control_characters(line)
-        if not self.bar.disable:
-            end_line()
-            line = textwrap.fill(line, self.bar.console.width) if wrap else line
-        typer.echo(line, err=True)
+        if self.bar.disable:
+            typer.echo(line, err=True)
+            return
+        end_line()
+        line = textwrap.fill(line, self.bar.console.width) if wrap else line
+        sys.stderr.write(f"{line}\n")  # on Windows, typer.echo would not erase the bar
         self.bar.refresh()
 
     @contextmanager
