@@ -48,6 +48,13 @@ def test_ltx_keeps_the_timesteps_of_diffusers_if_they_differ(ltx: Any, size: Any
     assert ours == list_timesteps(LTXPipeline(**ltx), size, 50)
 
 
+def test_ltx_keeps_increasing_timesteps(ltx: Any) -> None:
+    scheduler = ltx["scheduler"].from_config(ltx["scheduler"].config, invert_sigmas=True)
+    components = ltx | {"scheduler": scheduler}
+    ours = list_timesteps(motion_pipelines.LTXMotionPipeline(**components), (32, 32, 9), 4)
+    assert ours == list_timesteps(LTXPipeline(**components), (32, 32, 9), 4)
+
+
 @pytest.mark.parametrize(("frames", "steps"), [(161, 50), (257, 8), (121, 200)])
 def test_ltx_timesteps_differ_at_1080p(ltx: Any, frames: int, steps: int) -> None:
     pipeline = motion_pipelines.LTXMotionPipeline(**ltx)

@@ -96,6 +96,13 @@ def test_distinct_prompts_keep_the_results_of_0_11():
     assert found == pytest.approx((0.24100939, 0.056044525))
 
 
+def test_repeats_are_not_mistaken_for_duplicate_captions():
+    generated, real = (np.random.default_rng(n).normal(size=(120, 1, 8)) for n in (1, 2))
+    videos = make_rows(generated, np.arange(40).repeat(3))
+    estimate = compute_video_frechet_distance("M", videos, make_rows(real[:60]))
+    assert estimate.interval == pytest.approx((0.15420633, 1.37969055))  # as in 0.11
+
+
 def test_real_videos_are_matched_to_prompts_by_id():
     rows = [PromptRow(row) for row in (("clips/b.mp4", "bee"), ("a", "ant"), ("c", "cat"))]
     real = [VideoSource(f"{name}.mp4", Path(name), id=name) for name in "abcd"]

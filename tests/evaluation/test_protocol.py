@@ -519,6 +519,7 @@ def test_video_that_keeps_overflowing_is_named_and_others_are_kept(
     done = in_process.run(workspace, *EVALUATE, "repeats=1", "--dtype", dtype, "--out", tmp_path)
     assert (done.returncode, len(attempts)) == (1, count)
     assert "a pear grows" in done.stderr.splitlines()[-1]
+    assert ("Try --dtype float32" in done.stderr) == (dtype != "auto")
     assert [file.name for file in tmp_path.rglob("*.mp4")] == ["a-a-car-falls-0.mp4"]
     assert not [*tmp_path.glob("*.json")]
 

@@ -60,7 +60,7 @@ class _LTXMixin(MotionPromptMixin):
         mu = calculate_shift(tokens, *lengths, config.base_shift, config.max_shift)
         with np.errstate(all="ignore"):
             self.scheduler.set_timesteps(sigmas=np.linspace(1, 1 / steps, steps), mu=mu)
-        if (self.scheduler.sigmas.diff() < 0).all():
+        if (self.scheduler.sigmas.diff().abs() > 0).all():
             return nullcontext()
         mu = math.log(2**22 / steps)  # keeps the noise levels about 4 float32 values apart
         return self.override_scheduler_config(base_shift=mu, max_shift=mu)

@@ -104,7 +104,7 @@ def protocol(
     if run.work.missing and is_main:
         with progress_bar("checking videos", len(run.real)) as bar:
             run.run_preflight_checks(bar.advance)
-    run_workload(run.work)
+    run_workload(run.work, retries_overflow=run.work.config.dtype == "auto")
     if not is_main:
         return
     if retry := run.plan_float32_retry():

@@ -62,15 +62,15 @@ def report_progress(
         raise CommandStopped(summary.problem)
 
 
-def run_workload(work: Workload) -> None:
+def run_workload(work: Workload, retries_overflow: bool = False) -> None:
     """Generate the missing videos with a progress bar on stderr."""
-    with show_progress(work) as display:
+    with show_progress(work, retries_overflow=retries_overflow) as display:
         work.run(display)
 
 
 @contextmanager
 def show_progress(
-    work: Workload, as_json: bool = False, quiet: bool = False
+    work: Workload, as_json: bool = False, quiet: bool = False, retries_overflow: bool = False
 ) -> Iterator[GenerationObserver]:
     """Show generation progress on stderr, as a progress bar or as JSON events."""
     videos, steps = len(work.missing), work.config.num_inference_steps
@@ -83,7 +83,7 @@ def show_progress(
         else:
             note = f"step 0 of {videos * steps}"
             bar.update(0, note + ", with compilation" * work.config.compile)
-        yield _ProgressObserver(bar, as_json, videos, steps)
+        yield _ProgressObserver(bar, as_json, videos, steps, retries_overflow)
 
 
 @dataclass
@@ -95,6 +95,8 @@ class _ProgressObserver:
     videos: int
     steps: int
     """Number of denoising steps per video."""
+    retries_overflow: bool = False
+    """Whether the command switches to float32 by itself, so that the user does not have to."""
     began: float = field(default_factory=time.monotonic)
     last_event: float = 0.0
 
@@ -127,8 +129,11 @@ class _ProgressObserver:
     def failed(self, failure: Mapping[str, Any]) -> None:
         if self.as_json:
             _emit_event("failed", failure)
-        else:
-            self.bar.print_line(f"{describe_job(failure)}: {failure['reason']}")
+            return
+        reason = failure["reason"]
+        if self.retries_overflow:
+            reason = reason.partition(" Try --dtype float32")[0]
+        self.bar.print_line(f"{describe_job(failure)}: {reason}")
 
 
 def _emit_event(name: str, fields: Mapping[str, Any]) -> None:

@@ -40,9 +40,10 @@ def split_in_pairs(
     indices = {video.prompt: index for index, group in enumerate(groups) for video in group}
     captions = [video.design.captions.get(video.name, "") for video in real]
     repeats, remainder = divmod(len(videos), len(real))
-    has_few_duplicates = len(real) / 2 < len(indices) < len(group_by_prompt(real))
-    if has_few_duplicates and not remainder and not any(captions):  # pair by position
-        captions = [video.prompt for video in videos[::repeats]]
+    has_duplicates = len({len(prompt) for prompt in group_by_prompt(videos)}) > 1
+    is_mostly_distinct = len(real) / 2 < len(indices) < len(group_by_prompt(real))
+    if has_duplicates and is_mostly_distinct and not remainder and not any(captions):
+        captions = [video.prompt for video in videos[::repeats]]  # pair by position
     partners = {id(v): indices[c] for v, c in zip(real, captions, strict=True) if c}
     paired: Groups = [[] for _ in groups]
     for index, group in enumerate(unpaired):
