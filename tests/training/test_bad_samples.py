@@ -39,6 +39,15 @@ def test_image_replaces_the_only_video_if_it_is_unusable(tmp_path, row):
     assert {len(clips.clip(2, seed).frames) for seed in range(10)} == {1}
 
 
+@pytest.mark.parametrize("other", ["corrupt.mp4", "absent.mp4"])
+def test_image_replaces_a_video_if_the_others_are_unusable_or_held_out(tmp_path, other):
+    names = ("missing.mp4", other, "a.mp4", "a.png")
+    clips = open_table(tmp_path, *(f"{name},a car" for name in names))
+    assert {clips.clip(0, seed).key for seed in range(5)} == {"a.mp4"}
+    clips.hold_out({"a.mp4"})
+    assert {clips.clip(0, seed).key for seed in range(10)} == {"a.png"}
+
+
 class FirstBatchOverflows(TinyTask):
     calls = 0
 

@@ -276,11 +276,7 @@ class ShardedClips:
     def _iter_samples(self) -> Iterator[Mapping[str, Any]]:
         try:
             yield from self._stream
-        except (
-            tarfile.TarError,
-            EOFError,
-            ValueError,
-        ) as error:  # ValueError: invalid JSON or text
+        except (tarfile.TarError, EOFError, ValueError) as error:  # ValueError: invalid JSON
             shard = _find_failed_shard(error) or self.bad.where
             raise ClipError(
                 f"{shard}: A shard is corrupt ({error}). Replace it with an intact copy."

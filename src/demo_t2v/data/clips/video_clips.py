@@ -346,7 +346,7 @@ class VideoClips:
             else:
                 self.bad.record_attempt(key)
                 return self.add_captions(frames, row, seed, skipped)
-            if row == index and not self.buckets.has_variable_shape:
+            if not self.buckets.has_variable_shape:
                 if self._first_video_rows <= {index}:  # only images can replace this row
                     shape = None
                 elif self.keeps_row_shape:
@@ -364,10 +364,20 @@ class VideoClips:
 
     @cached_property
     def _first_video_rows(self) -> set[int]:
-        """The first two rows that have a caption and name a video rather than an image."""
+        """The first two rows whose videos may replace an unusable video."""
         rows = (row for row in range(len(self)) if self._keys[row] and self._captions[row])
         rows = (row for row in rows if self._keys[row] not in self._held_out)
-        return set(islice((row for row in rows if self._get_square_shape(row).frames > 1), 2))
+        rows = (row for row in rows if self._get_square_shape(row).frames > 1)
+        # Open only the first files, because millions of videos may be missing.
+        rows = (row for tried, row in enumerate(rows) if tried >= MIN_TRIED or self._can_open(row))
+        return set(islice(rows, 2))
+
+    def _can_open(self, row: int) -> bool:
+        try:
+            self.buckets.read_metadata(self.get_video(row)[1])
+        except (ClipError, VideoError, OSError):
+            return False
+        return True
 
     def add_captions(
         self, frames: NDArray[np.uint8], row: int, seed: int, skipped: Sequence[str]
