@@ -83,6 +83,10 @@ def test_official_configs_keep_names_as_written(tmp_path, text, in_file):
     assert (config.log_dir, config.base, config.train_dataset.video_dir) == (Path(text),) * 3
 
 
+def test_model_name_false_means_no_subfolder():
+    assert load(InferenceConfig, OFFICIAL, ["log_dir=out", "model_name=false"]).out == "out"
+
+
 @pytest.mark.parametrize("text", ["(blur: 1.4), (text: 1.2)", "[blurry], text", "run #2"])
 def test_overrides_of_the_official_config_may_contain_yaml_syntax(text):
     overrides = [f"negative_prompt={text}", f"log_dir={text}", "use_fp16=false"]

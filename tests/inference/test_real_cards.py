@@ -117,6 +117,11 @@ def test_stored_embeddings_are_bounded(plan, device):
     assert not plan(7807, 400, device=device, motion=["0: walks", "8: jumps"])[1].drop_text
 
 
+def test_text_encoders_are_dropped_if_nothing_else_fits(plan):
+    assert plan(5461, 2990, device="mps")[1].drop_text
+    assert plan(22563, 2990, max_memory="8GB", compile=True)[1].drop_text
+
+
 def test_interactive_mode_offloads_the_text_encoders_if_it_can(plan):
     assert plan(5918, 1, will_reuse=True)[1].offload == "model"
     assert plan(5918, 1, will_reuse=True, device="mps")[1].drop_text

@@ -299,7 +299,7 @@ def _translate_inference(flat: dict[str, Any], given: Collection[str]) -> dict[s
         is_blank = isinstance(folder, UnquotedScalar) and not folder  # as in `log_dir=$UNSET`
         if is_blank or not isinstance(folder, str | Path):
             raise ConfigError("`log_dir` must be the path of a folder, such as `inference`.")
-        name = flat.pop("model_name", None)
+        name = none_if_off(flat.pop("model_name", None))
         subfolder = f"{name}_{_FIXED['infer_dataset.type']}" if name else ""
         translated["out"] = Path(folder, subfolder).as_posix()
     translated["infer_dataset"] = {

@@ -7,6 +7,7 @@ from collections.abc import Callable, Sequence
 from demo_t2v.config.inference import ResolvedConfig
 from demo_t2v.inference.jobs import Job
 from demo_t2v.inference.prompt_embeds import count_embeddings
+from demo_t2v.loaders.model_folder import ModelError
 from demo_t2v.model_zoo import memory
 from demo_t2v.model_zoo.model import ModelInfo
 
@@ -28,7 +29,7 @@ def plan_jobs(
     config = memory.limit_batch_size(model, requested, videos, keep_text)
     config = memory.limit_memory_to_device(model, config, videos, keep_text)
     plan, summary = memory.select_plan(model, config, videos, keep_text)
-    if plan.drop_text:
+    if plan.drop_text and _can_keep_text(model, config, videos):
         prefers_offload = will_reuse and memory.list_leaner_offloads(model, config, plan)
         if prefers_offload or _embeddings_exceed_encoder(model, config, jobs):
             return plan_jobs(model, requested, jobs, notify, keep_text=True, will_reuse=will_reuse)
@@ -40,6 +41,16 @@ def plan_jobs(
     if summary:
         notify(summary)
     return config, plan
+
+
+def _can_keep_text(model: ModelInfo, config: ResolvedConfig, videos: int) -> bool:
+    """Return True if a plan that keeps the text encoders fits the memory limit."""
+    smallest = videos if config.compile else 1  # compilation rules out splitting and offloading
+    try:
+        plan, _ = memory.select_plan(model, config, smallest, keep_text=True)
+    except ModelError:
+        return False
+    return plan.offload == "none" or not config.compile
 
 
 def _embeddings_exceed_encoder(
