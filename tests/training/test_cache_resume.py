@@ -194,6 +194,27 @@ def test_appending_rows_encodes_only_their_chunk(world, tmp_path, monkeypatch, f
     assert encode(config) == 0
 
 
+def test_new_captions_match_the_latents_if_a_replacement_changes(world, tmp_path, monkeypatch):
+    monkeypatch.setattr(chunks, "CHUNK_SIZE", 6)
+    for number in range(1, 30):
+        add_video(tmp_path / "videos", f"v{number}", 4)
+    table = tmp_path / "table.csv"
+    source = {"type": "webvid", "csv_path": str(table), "video_dir": str(tmp_path / "videos")}
+
+    def encode_table(rows, noun):
+        table.write_text("videoid,name\n" + "".join(f"v{n},{noun} {n}\n" for n in range(rows)))
+        cache = cache_clip_features(configure(world, tmp_path, source, *SMALL))
+        caption, features = cache[0]
+        assert features["latents"].max() == int(caption.split()[1])
+        return caption.split()[1]
+
+    def extract_number(_, clip, names):
+        return {name: torch.full((1, 2, 2, 2), float(clip.key[1:])) for name in names}
+
+    monkeypatch.setattr(FeatureExtractor, "__call__", extract_number)
+    assert encode_table(12, "car") != encode_table(30, "bus")
+
+
 @pytest.mark.parametrize("processes", [1, 2])
 def test_idle_gpus_get_one_warning(world, tmp_path, monkeypatch, caplog, processes):
     monkeypatch.setattr(chunks, "CHUNK_SIZE", 3)

@@ -28,7 +28,7 @@ class ChunkEncoder:
         self._text_names = [name for name in features if extractor.features[name].of_caption]
         self.captions: list[str] = []
         self._prompts: list[tuple[str, str]] = []
-        self._videos: list[str] = []
+        self.videos: list[str] = []
         self._alternatives: dict[int, tuple[str, int, Sequence[str]]] = {}
         self._starts: dict[tuple[str, ...], int] = {}
         self._clip_keys: list[str] = []
@@ -72,11 +72,11 @@ class ChunkEncoder:
                     text_key = hash_text(ascii(text))
                     self._caption_keys.append(text_key)
                     self._encode(text_key, replace(clip, caption=text), self._text_names)
-            self._alternatives[len(self._videos)] = clip.key, self._starts[texts], texts
+            self._alternatives[len(self.videos)] = clip.key, self._starts[texts], texts
         self._clip_keys.append(key)
         self.captions.append(clip.caption)
         self._prompts.append((clip.content, clip.motion))
-        self._videos.append(clip.key)
+        self.videos.append(clip.key)
         return self._encode(key, clip, list(self._features))
 
     def count_required_bytes(self) -> int:
@@ -89,7 +89,7 @@ class ChunkEncoder:
         """Write the cache file of one feature atomically."""
         if name == "tokens":
             metadata["captions"] = json.dumps(self.captions)
-            metadata["videos_of_clips"] = json.dumps(self._videos)
+            metadata["videos_of_clips"] = json.dumps(self.videos)
             if any(map(any, self._prompts)):
                 metadata["prompts"] = json.dumps(self._prompts)
             if self._alternatives:

@@ -339,8 +339,28 @@ class _CacheWriter:
         check_free_space(self.folder, size, _DISK_REMEDY, ConfigError, subject)
         if "tokens" not in names:
             self._check_captions(get_feature_path(self.folder, number, "tokens"), chunk.captions)
+        stale = self._delete_features_of_other_videos(number, names, chunk.videos)
         for name in sorted(names, key="tokens".__ne__):  # captions first, for `_check_captions`
             chunk.write(name, {"made_by": made_by[name], **source_metadata})
+        if stale:
+            self.encode_chunk(number, stale, on_clip)
+
+    def _delete_features_of_other_videos(
+        self, number: int, names: list[str], videos: list[str]
+    ) -> list[str]:
+        """Delete a chunk if its new captions belong to other videos, and return the lost features.
+
+        The replacement for an unusable row changes when rows are appended to the table.
+        """
+        tokens = get_feature_path(self.folder, number, "tokens")
+        kept = [name for name in self.made_by if name not in names]
+        if "tokens" in kept or not kept or not tokens.exists():
+            return []
+        if json.loads(_read_metadata(tokens).get("videos_of_clips", "[]")) in ([], videos):
+            return []
+        for file in {*self.folder.glob(get_feature_path(Path(), number, "*").name)} - {tokens}:
+            file.unlink(missing_ok=True)
+        return kept
 
     def _check_disk_space(self, number: int, clip: Mapping[str, Tensor], frames: int) -> None:
         """Extrapolate the size of the missing files from the features of one clip.
