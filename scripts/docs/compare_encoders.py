@@ -2,7 +2,7 @@
 
     python scripts/docs/compare_encoders.py --device cuda
     python scripts/docs/compare_encoders.py --out runs/try --steps 4 --seeds 1
-    python scripts/docs/compare_encoders.py --device cuda --raft-weights FILE
+    python scripts/docs/compare_encoders.py --rows "two encoders" --steps 3000
 
 Each variant trains a small UNet from scratch on 16 objects moving left, right, up or down, with the
 same architecture, steps and clips. First, a copy of the `sprites-base` text encoder is fine-tuned
@@ -18,13 +18,14 @@ The table reports the mean over seeds with a 95% confidence interval. `motion` a
 percentages of videos with the prompted motion and object. For `other motion` and `same thing`, the
 motion prompt is another clip's caption, so the video should show that caption's motion with the
 content prompt's object. One in five object-motion pairs is held out from training. Rerunning the
-command resumes an interrupted comparison.
+command resumes an interrupted comparison. Each step count has its own folder in `--out`, and each
+run stores its scores in `figures.json`.
 
 With `--raft-weights`, the script instead compares the optical flow estimators of the text-motion
 loss on `two encoders`: no loss, Lucas-Kanade at 32 px, and RAFT at 128 px as in the official
 recipe. `motion` is the primary measure. These rows need torchvision, and `demo-t2v download raft`
-fetches the weights. On a CPU, each RAFT run takes hours. Each run stores its scores in
-`figures.json`.
+fetches the weights. On a CPU, each RAFT run takes hours. The attention maps are only 4x4, and RAFT
+reads the horizontal motion of these clips as a pan, so the result does not apply to full size.
 """
 
 from __future__ import annotations
@@ -290,14 +291,27 @@ def format_differences(results: Mapping[str, Sequence[Metrics]]) -> str:
     return "\n".join(lines)
 
 
-def compare_networks(out: Path, steps: int, seeds: int) -> str:
-    """Train each variant in NETWORKS, and return the table."""
+def compare_networks(out: Path, steps: int, seeds: int, rows: Sequence[str] = ()) -> str:
+    """Train the variants in `rows`, by default all of NETWORKS, and return the table."""
 
     def run(name: str, seed: int, folder: Path) -> dict[str, float]:
         return measure(train_network(name, seed, folder, out, steps))
 
-    results = run_ablation(NETWORKS, seeds, out, run)
+    results = run_ablation(rows or NETWORKS, seeds, out, run)
     return format_ablation("network", results, dict.fromkeys(FIGURES, "%"))
+
+
+def choose_folder(out: Path, steps: int) -> Path:
+    """Return the folder for the encoders and runs of one step count.
+
+    Versions before 0.12 wrote directly into `out`. Their runs are reused if `steps` matches.
+    """
+    logs = [scores.with_name("metrics.jsonl") for scores in out.glob("*/figures.json")]
+    lengths = {read_records(log)[-1]["step"] for log in logs if log.exists()}
+    has_flow_runs = any(out.glob(f"flow-{steps}-steps-*"))
+    if lengths == {steps} or (has_flow_runs and not lengths):
+        return out
+    return out / f"{steps}-steps"
 
 
 def main() -> None:
@@ -308,7 +322,11 @@ def main() -> None:
     parser.add_argument("--device", choices=["cpu", "cuda"], default="cpu")
     parser.add_argument("--steps", type=int, default=1000, help="training steps per variant")
     parser.add_argument("--seeds", type=int, default=3)
-    parser.add_argument("--raft-weights", type=Path, help="compare the flow estimators instead")
+    rows = parser.add_mutually_exclusive_group()
+    rows.add_argument(
+        "--rows", nargs="+", choices=NETWORKS, default=(), metavar="ROW", help="variants to train"
+    )
+    rows.add_argument("--raft-weights", type=Path, help="compare the flow estimators instead")
     args = parser.parse_args()
     if args.device == "cpu":
         os.environ["CUDA_VISIBLE_DEVICES"] = ""
@@ -316,11 +334,12 @@ def main() -> None:
     with handle_cli_errors():
         if args.raft_weights:
             Raft(args.raft_weights)  # refuses missing or wrong weights before any training
-        train_encoders(args.out, min(500, args.steps))
+        out = choose_folder(args.out, args.steps)
+        train_encoders(out, min(500, args.steps))
         if args.raft_weights:
-            print(compare_estimators(args.raft_weights, args.out, args.steps, args.seeds))
+            print(compare_estimators(args.raft_weights, out, args.steps, args.seeds))
         else:
-            print(compare_networks(args.out, args.steps, args.seeds))
+            print(compare_networks(out, args.steps, args.seeds, args.rows))
 
 
 if __name__ == "__main__":

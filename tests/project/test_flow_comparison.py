@@ -1,6 +1,8 @@
-"""The rows of `compare_encoders.py` that compare the flow estimators of the text-motion loss."""
+"""`compare_encoders.py`: its row selection, its folders and the rows of the flow estimators."""
 
+import json
 import sys
+from functools import partial
 from types import SimpleNamespace
 
 import pytest
@@ -56,6 +58,28 @@ def test_differences_are_paired_by_seed():
     assert "| on minus off | +20 (+18 to +22) |" in compare_encoders.format_differences(results)
 
 
+def test_rows_are_selected_and_kept_apart_by_step_count(tmp_path, monkeypatch, capsys):
+    def score(steps):
+        args = "--out", tmp_path, "--steps", steps, "--seeds", 1, "--rows", "two encoders"
+        monkeypatch.setattr(sys, "argv", ["compare_encoders.py", *map(str, args)])
+        compare_encoders.main()
+        (row,) = capsys.readouterr().out.splitlines()[2:]
+        return row.split(" | ")[1]
+
+    scores = partial(dict.fromkeys, compare_encoders.FIGURES)
+    encoders = set()
+    monkeypatch.setenv("CUDA_VISIBLE_DEVICES", "")
+    monkeypatch.setattr(compare_encoders, "train_encoders", lambda out, _: encoders.add(out))
+    monkeypatch.setattr(compare_encoders, "train_network", lambda *args: args[-1])
+    monkeypatch.setattr(compare_encoders, "measure", scores)  # each run scores its step count
+    former = tmp_path / "two-encoders-0"  # the layout of 0.11
+    former.mkdir()
+    (former / "figures.json").write_text(json.dumps(scores(99)), "utf-8")
+    (former / "metrics.jsonl").write_text('{"step": 5}\n{"step": 10}\n', "utf-8")
+    assert [score(steps) for steps in (10, 30, 5, 10)] == ["99%", "30%", "5%", "99%"]
+    assert len(encoders) == 3
+
+
 @pytest.mark.slow
 @pytest.mark.extended
 def test_interrupted_comparison_resumes(weights, tmp_path, monkeypatch, capsys):
@@ -73,7 +97,7 @@ def test_interrupted_comparison_resumes(weights, tmp_path, monkeypatch, capsys):
     assert output.count("training in") == 1
     assert "| RAFT minus Lucas-Kanade |" in output
 
-    (runs,) = (tmp_path / "out").glob("flow-*")
+    (runs,) = (tmp_path / "out").glob("1-steps/flow-*")
     names = "loss-off-0", "Lucas-Kanade-0", "RAFT-0"
     off, lucas_kanade, raft = (read_records(runs / name / "metrics.jsonl")[0] for name in names)
     assert "text_motion" not in off
