@@ -57,14 +57,37 @@ jobs:
           persist-credentials: false
       - uses: actions/setup-python@v5
         with:
-          python-version: "3.x" # the newest stable release
+          python-version: "3.14" # the newest release with wheels of Ray, which `dev` needs
           check-latest: true
       - name: Install the wheel and run the main commands
         run: python scripts/newest_versions.py .venv
       - name: Install the test dependencies
         run: .venv/bin/python -m pip install --editable ".[dev]"
+      - name: Install the reference implementations, without pinning the environment
+        run: make --assume-old=.venv/.dev .venv/.references
       - name: Run all tests, including the slow ones
         run: .venv/bin/python -m pytest --numprocesses auto --dist loadfile -m ""
+
+  parity:
+    name: Parity with the official code
+    if: github.event_name == 'schedule'
+    runs-on: ubuntu-latest
+    timeout-minutes: 60
+    env:
+      PIP_EXTRA_INDEX_URL: https://download.pytorch.org/whl/cpu
+    steps:
+      - uses: actions/checkout@v4
+        with:
+          persist-credentials: false
+      - uses: actions/setup-python@v5
+        with:
+          python-version: "3.11"
+          cache: pip
+      - name: Clone the official code
+        run: |
+          git clone https://github.com/PR-Ryan/DEMO ../DEMO-official
+          git -C ../DEMO-official checkout 3f923e9
+      - run: make parity OFFICIAL=../DEMO-official
 
   ci:
     name: Lint, docs, demo and slow tests

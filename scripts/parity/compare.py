@@ -6,6 +6,7 @@ The table also compares the official outputs with the stored files in tests/data
 use. The official outputs and logs are kept in outputs/parity. The exit code is 1 above a limit.
 """
 
+import logging
 import os
 import subprocess
 import sys
@@ -72,6 +73,7 @@ def run_training(folder: Path) -> dict[str, Tensor]:
 
 def run_ours() -> Recordings:
     print("Running this project on the same weights and inputs", flush=True)
+    logging.disable(logging.WARNING)  # the inputs include overlong prompts on purpose
     with TemporaryDirectory() as folder:
         return {
             "unet_small": golden_runs.run_small_unet(),
