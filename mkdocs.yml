@@ -38,6 +38,7 @@ nav:
       - Limits: reference/limits.md
       - Measurements: benchmarks/README.md
       - Official configs: reference/official_configs.md
+      - Parity: reference/parity.md
       - Python API: reference/python.md
       - Training: reference/training_details.md
 
