@@ -100,10 +100,15 @@ class PartialFeature:
         # Merge inside the folder, so that what a killed process leaves is deleted with the parts.
         self._folder.mkdir(exist_ok=True)
         merged = self._folder / make_unique_suffix()
-        with atomic_write(merged) as partial, partial.open("wb") as stream:
-            stream.write(len(text).to_bytes(8, "little") + text)
-            for tensor in self._iter_tensors(chain(clips, captions)):
-                stream.write(tensor.numpy().tobytes())
+        try:
+            with atomic_write(merged) as partial, partial.open("wb") as stream:
+                stream.write(len(text).to_bytes(8, "little") + text)
+                for tensor in self._iter_tensors(chain(clips, captions)):
+                    stream.write(tensor.numpy().tobytes())
+        except OSError as error:
+            if str(error.filename) == str(merged):  # name the cache file, not its temporary copy
+                error.filename = str(self.file)
+            raise
         move_path(merged, self.file)
         shutil.rmtree(self._folder, ignore_errors=True)
 
