@@ -12,6 +12,7 @@ import json
 import math
 import shutil
 from collections.abc import Iterable, Iterator, Mapping, Sequence
+from contextlib import suppress
 from itertools import chain, groupby
 from pathlib import Path
 from typing import Any, Final, NamedTuple
@@ -108,6 +109,8 @@ class PartialFeature:
         except OSError as error:
             if str(error.filename) == str(merged):  # name the cache file, not its temporary copy
                 error.filename = str(self.file)
+            with suppress(OSError):  # the folder stays if it holds parts
+                self._folder.rmdir()
             raise
         move_path(merged, self.file)
         shutil.rmtree(self._folder, ignore_errors=True)
