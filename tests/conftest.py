@@ -112,7 +112,8 @@ def _fixed_seed(_one_thread: None) -> Iterator[None]:
     """Seed torch so that randomly initialized models are the same in every run."""
     import torch
 
-    torch.manual_seed(0)
+    # `torch.manual_seed` would also format a stack trace for each kind of accelerator.
+    torch.default_generator.manual_seed(0)
     yield
     torch.set_num_threads(1)  # training runs may change the thread count
 
