@@ -44,7 +44,8 @@ from launch import split
 
 DOCS = sorted((ROOT / "docs").rglob("*.md"))
 GUIDES = sorted((ROOT / "docs").glob("*.md"))
-ALL = [*sorted(ROOT.glob("*.md")), ROOT / "benchmarks/README.md", ROOT / "configs/README.md", *DOCS]
+READMES = [ROOT / name / "README.md" for name in ("benchmarks", "configs", "scripts")]
+ALL = [*sorted(ROOT.glob("*.md")), *READMES, *DOCS]
 BLOCK = re.compile(r"^```(\w*)\n(.*?)^```$", re.MULTILINE | re.DOTALL)
 INLINE = re.compile(r"`(demo-t2v [^`]+)`")
 HERE_DOCUMENT = re.compile(r"^cat > .*?^END$", re.MULTILINE | re.DOTALL)
@@ -66,19 +67,29 @@ OTHERS = {
     "vllm",
 }
 """Third-party commands that appear in the docs."""
+SMALL = "--steps 1 --height 32 --width 32"
 SHORTCUTS = {
-    "--model models/mine": "--steps 2 --frames 2 --height 64 --width 64",
+    "--model models/mine": "--steps 1 --frames 2 --height 64 --width 64",
+    "train_deepspeed": "num_steps=2",  # one optimizer step
     "t2v_": "",  # the test provides small official configs
-    "generate.*(--motion |outputs/frog)": "--steps 1",  # these need all frames
-    't2v (generate|grid|explain ")': "--steps 1 --frames 2",
-    "learn-motion|mine.yaml$": "--steps 1",
-    "--from-scratch": "num_steps=1 batch_size=2 num_inference_steps=1 resolution=32",
-    "t2v train": "num_steps=2 batch_size=2 preview_prompts=[]",
+    "generate.*(--motion |outputs/frog)": SMALL,  # these need all frames
+    "t2v (generate|grid|explain)": f"{SMALL} --frames 2",
+    "learn-motion": "--steps 1",
+    "mine.yaml$": "--steps 1 num_frames=2 height=32 width=32",
+    "--from-scratch": "num_steps=1 batch_size=2 num_inference_steps=1 resolution=32 num_frames=2",
+    "t2v train": "num_steps=1 batch_size=2 resolution=64 num_frames=2 preview_prompts=[]",
     "data sprites": "--clips 4",
     "evaluate synthetic": "--base '' --trained 1 --held-out 1",
-    "evaluate sensitivity": "--groups 4",
+    "evaluate sensitivity": "--groups 2",
 }
 """Options to append to a command. The first pattern that matches applies."""
+SMALL_PIPELINE = """
+from functools import partialmethod
+from demo_t2v import DemoPipeline
+small = {"num_inference_steps": 1, "height": 32, "width": 32}
+DemoPipeline.__call__ = partialmethod(DemoPipeline.__call__, **small)
+"""
+"""Code that makes the pipeline calls of a Python program fast."""
 RUN = ("sh", "python")
 PROGRAM: Any = typer.main.get_command(app)
 
@@ -247,6 +258,11 @@ def shorten(text: str) -> str:
     return "\n".join(lines)
 
 
+def shorten_python(code: str) -> str:
+    """Prepend `SMALL_PIPELINE`, in its own namespace so that it hides no missing import."""
+    return f"exec({SMALL_PIPELINE!r}, {{}})\n{code}"
+
+
 def run(kind: str, text: str, folder: Path) -> None:
     """Run a block in `folder`, in-process if it contains only `demo-t2v` commands."""
     if kind == "sh" and not re.search(r"[*>]|^(?!demo-t2v|  )", text.strip(), re.MULTILINE):
@@ -270,8 +286,10 @@ def test_code_blocks_run(file: Path, tmp_path: Path, monkeypatch: pytest.MonkeyP
     link_or_copy(tmp_path / "src", ROOT / "src")
     for name in ("configs", "examples", "prompts", "scripts"):
         shutil.copytree(ROOT / name, tmp_path / name)
-    few = (ROOT / "prompts/examples.csv").read_text(encoding="utf-8").splitlines()[:4]
+    few = (ROOT / "prompts/examples.csv").read_text(encoding="utf-8").splitlines()[:3]
     (tmp_path / "prompts/examples.csv").write_text("\n".join(few), encoding="utf-8")
+    example = tmp_path / "examples/make_backward_clips.py"
+    example.write_text(shorten_python(example.read_text(encoding="utf-8")), encoding="utf-8")
     if file.stem == "official":
         write_checkout(tmp_path)
     (tmp_path / "outputs").mkdir()
@@ -280,7 +298,7 @@ def test_code_blocks_run(file: Path, tmp_path: Path, monkeypatch: pytest.MonkeyP
         monkeypatch.setenv(name, value)
         monkeypatch.setitem(ENVIRONMENT, name, value)
     for kind, text in blocks(file, *RUN):
-        run(kind, shorten(text) if kind == "sh" else text, tmp_path)
+        run(kind, shorten(text) if kind == "sh" else shorten_python(text), tmp_path)
     if file.stem == "training":
         default = read_records(tmp_path / "runs/backward/metrics.jsonl")[-1]
         enabled = read_records(tmp_path / "runs/text-motion/metrics.jsonl")[-1]
