@@ -124,7 +124,7 @@ def test_features_of_different_clips_are_not_mixed(
 ) -> None:
     """A missing video is replaced by another one until it appears.
 
-    Video versions are not recorded here, as in caches from older releases.
+    Video versions are not recorded here, as for the unchecked rows of a long table.
     """
     monkeypatch.setattr(SourceChunks, "get_file_stats", lambda *_: {})
     videos = Path(shutil.copytree(world / "data/videos", tmp_path / "videos"))
@@ -133,8 +133,8 @@ def test_features_of_different_clips_are_not_mixed(
     webvid = dataset(world, "webvid") | {"video_dir": str(videos)}
     cache_clip_features(configure(world, tmp_path, webvid, *LATENTS))
     later.rename(video)
-    with pytest.raises(ConfigError, match="no longer matches the dataset"):
-        cache_clip_features(configure(world, tmp_path, webvid))
+    cache = cache_clip_features(configure(world, tmp_path, webvid))
+    assert len({features["latents"].numpy().tobytes() for _, features in cache}) == CLIPS
 
 
 def test_only_missing_features_are_encoded(world: Path, tmp_path: Path) -> None:

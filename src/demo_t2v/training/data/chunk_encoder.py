@@ -29,6 +29,7 @@ class ChunkEncoder:
         self.captions: list[str] = []
         self._prompts: list[tuple[str, str]] = []
         self.videos: list[str] = []
+        self.has_replacements = False
         self._alternatives: dict[int, tuple[str, int, Sequence[str]]] = {}
         self._starts: dict[tuple[str, ...], int] = {}
         self._clip_keys: list[str] = []
@@ -77,6 +78,7 @@ class ChunkEncoder:
         self.captions.append(clip.caption)
         self._prompts.append((clip.content, clip.motion))
         self.videos.append(clip.key)
+        self.has_replacements |= bool(clip.skipped)
         return self._encode(key, clip, list(self._features))
 
     def count_required_bytes(self) -> int:

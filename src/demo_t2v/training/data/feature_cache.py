@@ -294,6 +294,7 @@ class _CacheWriter:
         make_folder(self.folder)
         if self.incomplete:  # a complete cache does not need the videos
             log_video_summary(self.chunks, self._base, clip=self._clip)
+        self._check_cached_videos_exist(self.incomplete)
         if self.changed:
             _log.warning(
                 "%s: Re-encoding part of the cache because the following changed: %s",
@@ -309,18 +310,21 @@ class _CacheWriter:
         """Encode the features of a chunk that no other process has written by now."""
         while names := self.find_missing_features(number):
             try:
-                self.encode_chunk(number, names, on_clip)
-                return
+                if self.encode_chunk(number, names, on_clip):
+                    return
             except (OSError, SafetensorError) as error:
                 if isinstance(error, OSError) and error.errno in (errno.ENOSPC, errno.EDQUOT):
                     reason = f"{error.strerror}. Free some space and rerun to continue encoding"
                     raise OSError(error.errno, reason, str(self.folder)) from None
                 # A process that finishes a feature deletes the parts that this one is using.
-                if len(self.find_missing_features(number)) >= len(names):
+                if self.find_missing_features(number) == names:
                     raise
 
-    def encode_chunk(self, number: int, names: list[str], on_clip: OnClip | None) -> None:
-        """Compute the features listed in `names` for one chunk, writing each file atomically."""
+    def encode_chunk(self, number: int, names: list[str], on_clip: OnClip | None) -> bool:
+        """Compute the features listed in `names` for one chunk, writing each file atomically.
+
+        Returns False if the chunk's other features were outdated and must be encoded too.
+        """
         source_metadata = self._videos.build_metadata(number, self._select_rows(number))
         version = self._find_hash_index(number, names)
         made_by = {name: self.made_by[name][version] for name in names}
@@ -337,30 +341,59 @@ class _CacheWriter:
                     on_clip(clip)
         size, subject = chunk.count_required_bytes(), "The next part of the feature cache"
         check_free_space(self.folder, size, _DISK_REMEDY, ConfigError, subject)
-        if "tokens" not in names:
-            self._check_captions(get_feature_path(self.folder, number, "tokens"), chunk.captions)
-        stale = self._delete_features_of_other_videos(number, names, chunk.videos)
-        for name in sorted(names, key="tokens".__ne__):  # captions first, for `_check_captions`
+        if outdated := self._list_files_of_other_clips(number, names, chunk):
+            self._check_cached_videos_exist([number])
+            for file in outdated:
+                file.unlink(missing_ok=True)
+            if len(names) < len(self.made_by):
+                warn_once(
+                    f"{self.folder}: Re-encoding part of the cache because the replacements for "
+                    "missing or unusable videos have changed."
+                )
+                return False
+        for name in sorted(names, key="tokens".__ne__):  # `tokens` first, as it records the clips
             chunk.write(name, {"made_by": made_by[name], **source_metadata})
-        if stale:
-            self.encode_chunk(number, stale, on_clip)
+        return True
 
-    def _delete_features_of_other_videos(
-        self, number: int, names: list[str], videos: list[str]
-    ) -> list[str]:
-        """Delete a chunk if its new captions belong to other videos, and return the lost features.
+    def _list_files_of_other_clips(
+        self, number: int, names: list[str], chunk: ChunkEncoder
+    ) -> list[Path]:
+        """List all files of a chunk, with `tokens` last, if they hold other clips than `chunk`.
 
-        The replacement for an unusable row changes when rows are appended to the table.
+        The replacement for an unusable row depends on the whole table, so it can change although
+        the chunk's own rows do not. The list includes features that this run does not use.
         """
         tokens = get_feature_path(self.folder, number, "tokens")
-        kept = [name for name in self.made_by if name not in names]
-        if "tokens" in kept or not kept or not tokens.exists():
-            return []
-        if json.loads(_read_metadata(tokens).get("videos_of_clips", "[]")) in ([], videos):
-            return []
-        for file in {*self.folder.glob(get_feature_path(Path(), number, "*").name)} - {tokens}:
-            file.unlink(missing_ok=True)
-        return kept
+        pattern = get_feature_path(Path(), number, "*").name
+        files = sorted(self.folder.glob(pattern), key=tokens.__eq__)
+        if not tokens.exists():  # nothing records which replacements the other files hold
+            return files if chunk.has_replacements else []
+        videos = _read_videos_of_clips(tokens)
+        captions = json.loads(_read_metadata(tokens)["captions"])
+        if "tokens" in names or captions == chunk.captions:
+            return files if videos and videos != chunk.videos else []
+        if videos and self._videos.source is not None:
+            return files
+        raise ConfigError(
+            f"{tokens} no longer matches the dataset because videos were added or removed. "
+            f"Delete {self.folder} or set `latents` to another folder."
+        )
+
+    def _check_cached_videos_exist(self, numbers: Sequence[int]) -> None:
+        """Raise ConfigError if an otherwise unchanged chunk needs a feature of a deleted video."""
+        files = (
+            file
+            for number in numbers
+            if (file := get_feature_path(self.folder, number, "tokens")).exists()
+            if {"tokens", "latents"}.isdisjoint(self.find_missing_features(number))
+        )
+        cached = chain.from_iterable(map(_read_videos_of_clips, files))
+        if missing := self._videos.list_missing_videos(cached):
+            raise ConfigError(
+                f"This run needs a feature that {self.folder} lacks, but these cached videos no "
+                f"longer exist: {format_examples(missing)}. Restore them, or remove their rows "
+                "from the caption table."
+            )
 
     def _check_disk_space(self, number: int, clip: Mapping[str, Tensor], frames: int) -> None:
         """Extrapolate the size of the missing files from the features of one clip.
@@ -413,18 +446,6 @@ class _CacheWriter:
             made_by = _read_metadata(get_feature_path(self.folder, number, name))["made_by"]
             return self.made_by[name].index(made_by)
         return 0
-
-    def _check_captions(self, file: Path, captions: list[str]) -> None:
-        """Raise ConfigError if the dataset's clips differ from the clips cached in `file`.
-
-        A mismatch can occur if a video was missing when the cache was written. In that case, the
-        cache holds a substitute clip, which no longer matches once the missing video is available.
-        """
-        if json.loads(_read_metadata(file)["captions"]) != captions:
-            raise ConfigError(
-                f"{file} no longer matches the dataset because videos were added or removed. "
-                f"Delete {self.folder} or set `latents` to another folder."
-            )
 
     def open(self) -> FeatureCache:
         return FeatureCache(
@@ -509,6 +530,11 @@ def _read_metadata(file: Path) -> dict[str, str]:
         raise ConfigError(
             f"The cache file {file} is corrupt. Delete it and rerun the command to regenerate it."
         ) from None
+
+
+def _read_videos_of_clips(tokens: Path) -> list[str]:
+    """Return the video of each clip in a chunk, or [] if an older cache does not record them."""
+    return list(json.loads(_read_metadata(tokens).get("videos_of_clips", "[]")))
 
 
 def _list_tensor_names(stored: Any, name: str) -> list[str]:

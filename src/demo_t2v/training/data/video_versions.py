@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import json
 import math
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from functools import partial
 from pathlib import Path
 from typing import Any, Final
@@ -51,8 +51,9 @@ class VideoChangeDetector:
     def __init__(self, chunks: Chunks) -> None:
         self._chunks = chunks
         source = chunks.source if isinstance(chunks, SourceChunks) else None
-        self._folder = source.folder.absolute() if isinstance(source, VideoClips) else Path()
-        self._sampling = source.sampling if isinstance(source, VideoClips) else None
+        self.source = source if isinstance(source, VideoClips) else None
+        self._folder = self.source.folder.absolute() if self.source else Path()
+        self._sampling = self.source.sampling if self.source else None
         self._digests: dict[str, str] = {}
 
     def select_rows(self, number: int, read: Callable[[], Mapping[str, str]]) -> list[int] | None:
@@ -93,6 +94,14 @@ class VideoChangeDetector:
             READER: str(READER_VERSION),
             **({} if checked is None else {_CHECKED_ROWS: json.dumps(checked)}),
         }
+
+    def list_missing_videos(self, videos: Iterable[str]) -> list[str]:
+        """List those of `videos` that the dataset still names, but whose files do not exist."""
+        if self.source is None:
+            return []
+        missing = {video for video in videos if not find_video(self._folder, video).exists()}
+        listed = map(self.source.get_display_name, range(len(self.source)))
+        return sorted(missing.intersection(listed)) if missing else []
 
     def list_misread_videos(self, versions: Mapping[str, list[int]], reader: int = 0) -> list[str]:
         """List the videos among `versions` that version `reader` of the video reader misread."""

@@ -1,0 +1,163 @@
+"""Tests that all features of a cached clip come from one video, however the dataset is edited."""
+
+import random
+import shutil
+
+import pytest
+from safetensors import safe_open
+from safetensors.torch import load_file, save_file
+
+from demo_t2v.config import ConfigError
+from demo_t2v.core.messages import warn_once
+from helpers.cache_model import (
+    EDITS,
+    MODES,
+    Dataset,
+    hash_caption,
+    refresh,
+    refresh_in_mode,
+    stand_ins,
+)
+
+
+@pytest.fixture(autouse=True)
+def _stand_ins():
+    with stand_ins():
+        yield
+
+
+def read_files(data):
+    return {file.name: file.read_bytes() for file in data.root.glob("cache/*.safetensors")}
+
+
+def assert_consistent(data, config, clips):
+    current = data.list_clips()
+    for caption, features in clips:
+        assert features.get("flow", features["latents"]) == features["latents"]
+        assert caption in data.captions_of[features["latents"][0]]
+        assert features["tokens"] == (hash_caption(caption),)
+    assert current <= {(features["latents"], caption) for caption, features in clips}
+    assert refresh(config, lambda _: pytest.fail("A complete cache was encoded again.")) == clips
+    assert not list(config.latents.glob(".*tokens*"))
+
+
+def check_refusal(data, message):
+    if "computed from different clips" not in message:  # no video is left in its former chunk
+        assert any(name in message and not data.path(name).exists() for name, _ in data.rows)
+
+
+@pytest.mark.parametrize(
+    "seeds",
+    [range(10), pytest.param(range(10, 300), marks=[pytest.mark.slow, pytest.mark.extended])],
+    ids=["few", "many"],
+)
+def test_random_edits_and_interruptions_keep_the_cache_consistent(tmp_path, seeds):
+    checked = 0
+    for seed in seeds:
+        rng = random.Random(seed)
+        random.seed(seed)  # the order of the chunks
+        (root := tmp_path / str(seed)).mkdir()
+        data = Dataset(root, rng)
+        for _ in range(8):
+            edits = rng.choices(EDITS, k=rng.choice([1, 1, 2]))
+            mode = rng.choice(MODES)
+            print(seed, edits, mode)  # shown on failure
+            for edit in edits:
+                getattr(data, edit)()
+            data.list_clips()  # records the current captions
+            config = data.configure("cache")
+            before = read_files(data)
+            try:
+                clips = refresh_in_mode(config, mode, rng)
+            except KeyboardInterrupt:
+                continue
+            except ConfigError as error:
+                check_refusal(data, str(error))
+                assert read_files(data) == before
+                shutil.rmtree(config.latents)
+                continue
+            assert_consistent(data, config, clips)
+            if all(data.path(name).exists() for name, _ in data.rows):
+                assert refresh(data.configure(f"fresh{checked}")) == clips
+            checked += 1
+    assert checked > 5 * len(seeds)
+
+
+@pytest.fixture(params=["one caption", "distinct captions"])
+def table(request, tmp_path):
+    """A cached table of three chunks without flow, in which the video of row 2 is missing."""
+    data = Dataset(tmp_path, random.Random(0))
+    data.is_table, data.flow, data.missing, data.rows = True, False, 0, []
+    data.has_labels = request.param == "one caption"
+    for _ in range(18):
+        data.add(last=True)
+    data.path(data.rows[2][0]).unlink()
+    data.list_clips()
+    refresh(data.configure("cache"))
+    return data
+
+
+def add_flow(data):
+    data.flow = True
+    config = data.configure("cache")
+    assert_consistent(data, config, refresh(config))
+
+
+def test_append_encodes_only_the_chunk_whose_replacement_changed(table, caplog):
+    warn_once.cache_clear()
+    before = read_files(table)
+    table.append()
+    add_flow(table)
+    changed = {name for name, _ in before.items() - read_files(table).items()}
+    assert changed == {"00000.latents.safetensors", "00000.tokens.safetensors"}
+    assert caplog.text.count("replacements for missing") == 1
+
+
+def test_deleted_video_is_named_and_the_cache_is_kept(table):
+    before = read_files(table)
+    name, _ = table.rows[8]
+    table.path(name).unlink()
+    refresh(table.configure("cache"))
+    table.append()
+    with pytest.raises(ConfigError, match=f"no longer exist: {name}.* remove their rows"):
+        add_flow(table)
+    assert read_files(table) == before
+    del table.rows[8]
+    add_flow(table)
+
+
+def test_deleted_tokens_are_not_paired_with_the_old_replacement(table):
+    table.append()
+    (table.root / "cache/00000.tokens.safetensors").unlink()
+    add_flow(table)
+
+
+def test_unused_feature_is_dropped_when_the_replacement_changes(table):
+    add_flow(table)
+    table.flow = False
+    table.append()
+    table.rows[0][1] += " fast"
+    (table.root / "cache/00000.latents.safetensors").unlink()
+    refresh(table.configure("cache"))
+    add_flow(table)
+
+
+def test_edited_caption_of_a_replacement_is_not_refused(table):
+    for row in table.rows[6:]:
+        row[1] += " fast"
+    add_flow(table)
+    assert refresh(table.configure("cache"))[2][0].endswith("fast")
+
+
+@pytest.mark.parametrize("table", ["distinct captions"], indirect=True)
+def test_cache_without_recorded_videos_is_checked_by_its_captions(table):
+    file = table.root / "cache/00000.tokens.safetensors"
+    with safe_open(file, "pt", backend="pread") as stored:
+        metadata = stored.metadata()
+    del metadata["videos_of_clips"]
+    save_file(load_file(file, backend="pread"), file, metadata)
+    before = read_files(table)
+    table.append()
+    with pytest.raises(ConfigError, match="no longer matches the dataset"):
+        add_flow(table)
+    assert read_files(table).items() >= before.items()
