@@ -14,7 +14,7 @@ from demo_t2v.training.data.order import ClipOrder
 from demo_t2v.training.data.samples import open_samples, split_validation_clips
 from demo_t2v.training.tasks import make_task
 from demo_t2v.training.trainer import train
-from helpers.datasets import LATENTS, configure
+from helpers.datasets import LATENTS, configure, dataset
 from helpers.numbered_videos import write_numbered
 from helpers.tiny_adapter import adapter_training
 
@@ -110,3 +110,28 @@ def test_holding_out_clips_needs_at_most_40_bytes_per_row() -> None:
     peak = tracemalloc.get_traced_memory()[1]
     tracemalloc.stop()
     assert peak <= 40 * 20_000
+
+
+@pytest.mark.parametrize(
+    ("second", "cached", "count"),
+    [("same", False, 1), ("parent", True, 1), ("copy", False, 0), ("shards", True, 1)],
+)
+def test_datasets_that_share_a_validation_video_warn(
+    world, tmp_path, caplog, second, cached, count
+):
+    (tmp_path / "a").mkdir()
+    first = write_table(tmp_path / "a", "intact")
+    table = tmp_path / "parent.csv"
+    table.write_text("videoid,name\n" + "".join(f"a/v{n}.mp4,car\n" for n in range(12)))
+    datasets = {
+        "same": [first, first | {"sample_fps": 6}],
+        "parent": [first, first | {"csv_path": str(table), "video_dir": str(tmp_path)}],
+        "copy": [first, write_table(tmp_path, "intact")],
+        "shards": [dataset(world, "shards")] * 2,
+    }[second]
+    keys = [*LATENTS, "validation_clips=3", "num_frames=2", "resolution=16"]
+    config = configure(world, tmp_path, datasets, *keys, *([] if cached else ["latents=null"]))
+    prepare_feature_cache(config)
+    warn_once.cache_clear()
+    open_samples(config)
+    assert caplog.text.count("trains on validation videos of another") == count
