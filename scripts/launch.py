@@ -26,10 +26,12 @@ from demo_t2v.config import InferenceConfig, load
 from demo_t2v.config.schema import build_key_map, normalize_key
 from demo_t2v.core.deepspeed_launcher import run_deepspeed
 from demo_t2v.core.errors import UserError
+from demo_t2v.core.messages import warn_once
 from demo_t2v.core.signals import stop_on_signals
 
 COMMANDS = ("generate", "train")
 KEEPS_CONFIG = re.compile(r"((--json|--overwrite|--device[ =]\S+)( |$))*")
+PROMPT_SOURCES = ("config", "prompt", "prompts", "infer_dataset.csv_path")
 LAUNCHERS_WITHOUT_RANKS = ("slurm", "openmpi", "mvapich")
 KEY_AND_VALUE = re.compile(r"[\w.]+=.*", re.DOTALL)
 
@@ -42,25 +44,32 @@ def split(args: Sequence[str]) -> tuple[list[str], list[str]]:
     options, overrides, resume = extract_overrides(after)
     command_args = [*overrides, *resume, *others[len(after) + 1 :]]
     only_overrides = KEEPS_CONFIG.fullmatch(" ".join(extract_overrides(command_args)[0]))
-    if only_overrides or (command == "generate" and not names_prompts(command_args)):
+    is_parsed = command == "generate" and not only_overrides
+    given = list_given_options(command_args) if is_parsed else set()
+    if only_overrides or (command == "generate" and given.isdisjoint(PROMPT_SOURCES)):
         command_args = ["--config", config, *command_args]
+    elif command == "generate" and given.isdisjoint(("config", "model")):
+        warn_once(
+            "demo-t2v: The official config and its weights are not used, because the arguments "
+            f"name their own prompts. To use them, add `--config {config}` after `--`."
+        )
     return [*before, *options], [command, *command_args]
 
 
-def names_prompts(args: Sequence[str]) -> bool:
-    """Return True if the arguments of `generate` include a prompt, a prompt file or a config."""
+def list_given_options(args: Sequence[str]) -> set[str]:
+    """Return the overridden keys of `generate`, and its given prompt, config and model options."""
     from demo_t2v.cli.videos import is_override
 
     group = typer.main.get_group(app)
     command = group.get_command(typer.Context(group), "generate")
-    given = command.make_context("generate", [*args], resilient_parsing=True).params
+    params = command.make_context("generate", [*args], resilient_parsing=True).params
+    given = {name for name in (*PROMPT_SOURCES, "model") if params.get(name) is not None}
     names = build_key_map(InferenceConfig)
-    for word in given["words"] or ():
+    for word in params["words"] or ():
         key = normalize_key(word.partition("=")[0])
-        is_source = names.get(key, (key,))[0] in ("prompt", "infer_dataset.csv_path")
-        if is_source or "csv_path:" in word or not is_override(word):
-            return True
-    return any(given[name] is not None for name in ("config", "prompt", "prompts"))
+        is_prompt = "csv_path:" in word or not is_override(word)
+        given.add("prompt" if is_prompt else names.get(key, (key,))[0])
+    return given
 
 
 def extract_overrides(args: Sequence[str]) -> tuple[list[str], list[str], list[str]]:
