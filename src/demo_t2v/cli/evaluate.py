@@ -272,6 +272,7 @@ def videos(
         from demo_t2v.data.pairing import PairingOptions
         from demo_t2v.data.video import ClipSamplingConfig
         from demo_t2v.evaluation.all_metrics import make_metrics
+        from demo_t2v.evaluation.frame_rates import warn_about_other_rates
         from demo_t2v.evaluation.measurement import check_videos, compute_metrics
         from demo_t2v.evaluation.results import (
             build_results_table,
@@ -310,8 +311,10 @@ def videos(
     compared = [metric for metric in metrics if metric.needs_real]
     with progress_bar("checking videos", len(files) + len(real_files)) as bar:
         # The length of the real videos only matters for metrics that need real videos.
-        check_videos(compared, real_files, sampling if compared else None, bar.advance)
-        check_videos(metrics, files, sampling, bar.advance)
+        real_rates = check_videos(compared, real_files, sampling if compared else None, bar.advance)
+        rates = check_videos(metrics, files, sampling, bar.advance)
+    if sampling:
+        warn_about_other_rates(rates | real_rates if compared else rates, sampling)
     with progress_bar("scoring videos", len(files) + len(real_files)) as bar:
         results = compute_metrics(
             metrics,

@@ -127,21 +127,23 @@ def check_videos(
     videos: Iterable[VideoSource],
     sampling: ClipSamplingConfig | None = None,
     on_video: Callable[[], None] | None = None,
-) -> None:
+) -> dict[str, float]:
     """Decode every video and raise an EvaluationError that names all corrupt or short ones.
 
-    Decoding is much faster than evaluation, so this check finds unusable files early.
+    Decoding is much faster than evaluation, so this check finds unusable files early. Returns the
+    frame rate at which each video is read, by its label.
     """
+    rates = {}
     problems: dict[str, str] = {}
     for video in videos:
         try:
-            _read_clip(video, metrics, sampling)
+            rates[video.label] = _read_clip(video, metrics, sampling).fps
         except EvaluationError as error:
             problems[video.label] = str(error)
         if on_video:
             on_video()
     if not problems:
-        return
+        return rates
     first, *others = problems
     message = problems[first]
     if others:

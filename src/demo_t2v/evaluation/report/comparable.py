@@ -10,6 +10,7 @@ from pathlib import Path
 from typing import Any, Final
 
 from demo_t2v.evaluation.errors import EvaluationError
+from demo_t2v.evaluation.frame_rates import suggest_common_rate
 from demo_t2v.evaluation.report.reader_versions import were_read_differently
 from demo_t2v.evaluation.results import EvaluationResults
 from demo_t2v.inference.manifest import ENCODING
@@ -79,6 +80,9 @@ def describe_settings_mismatch(one: EvaluationResults, other: EvaluationResults)
                         f" For example, {_find_video(other, name, actual)} differs from "
                         f"{_find_video(one, name, reference)}."
                     )
+                rows = (*one.videos, *other.videos)
+                if name == "fps" and all(row.get("frames") for row in rows):
+                    remedy += " " + suggest_common_rate([(r["frames"], r["fps"]) for r in rows])
                 return (
                     f"Mismatch in {name} ({_format_truncated(actual)} vs. "
                     f"{_format_truncated(reference)}). {remedy}"

@@ -1,0 +1,35 @@
+"""Advice for videos that are too short, or have too low a frame rate, to be read at `--fps`."""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Mapping, Sequence
+
+from demo_t2v.data.folder import format_examples
+from demo_t2v.data.video import ClipSamplingConfig
+
+_log = logging.getLogger(__name__)
+
+
+def suggest_common_rate(clips: Sequence[tuple[int, float]]) -> str:
+    """Suggest options that read clips, given as (frames, fps), at the same frame rate."""
+    rate = min(fps for _, fps in clips)
+    seconds = min((frames - 1) / fps for frames, fps in clips)
+    count = int(round(seconds * rate, 6)) + 1
+    if count < 2:
+        return f"Remove the videos that are too short for two frames at {rate:g} fps."
+    return f"With `--frames {count} --fps {rate:g}`, all of these videos are read at one rate."
+
+
+def warn_about_other_rates(rates: Mapping[str, float], sampling: ClipSamplingConfig) -> None:
+    """Warn if any of the rates at which the videos were read is not the requested rate."""
+    others = [f"{name} at {fps:.3g} fps" for name, fps in rates.items() if fps != sampling.fps]
+    if others:
+        advice = suggest_common_rate(
+            [(sampling.frames, r) for r in (sampling.fps, *rates.values())]
+        )
+        _log.warning(
+            "%d of %d videos are not read at %g fps, because they are too short or have a lower "
+            "frame rate (%s). %s",
+            *(len(others), len(rates), sampling.fps, format_examples(others), advice),
+        )

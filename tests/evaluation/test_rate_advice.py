@@ -1,0 +1,31 @@
+"""Tests for videos that cannot be read at the requested frame rate."""
+
+import numpy as np
+import pytest
+
+from demo_t2v.data.video import write_video
+from helpers.in_process import run
+
+
+@pytest.mark.parametrize("fps", [8, 10])
+def test_advice_for_another_rate_leads_to_a_report(tmp_path, caplog, fps):
+    """Six frames at 10 fps span 0.5 s, which gives five frames at 8 fps."""
+    image = np.random.default_rng(0).integers(0, 255, (16, 16, 3), np.uint8)
+    for name, rate in (("a", 8), ("b", 10)):
+        (tmp_path / name).mkdir()
+        write_video([np.roll(image, n, 1) for n in range(6)], tmp_path / name / "1.mp4", rate)
+
+    def compare(options):
+        caplog.clear()
+        commands = [f"videos {name} {options} --resolution 16 --out {name}.json" for name in "ab"]
+        commands.append("report a.json b.json")
+        results = [run(tmp_path, "evaluate", *command.split()) for command in commands]
+        return results[-1].returncode, caplog.text + results[-1].stderr
+
+    code, messages = compare(f"--frames 6 --fps {fps}")
+    assert code == 2
+    assert messages.count(f"not read at {fps} fps") == 1
+    assert messages.count("`--frames 5 --fps 8`") == 2
+    code, messages = compare("--frames 5 --fps 8")
+    assert code == 0
+    assert "not read at" not in messages
