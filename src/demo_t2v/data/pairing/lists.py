@@ -7,10 +7,12 @@ import re
 from bisect import bisect_left
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import replace
+from itertools import combinations
 from pathlib import Path
 from typing import Final
 
 from demo_t2v.core.file_names import sort_paths
+from demo_t2v.core.messages import warn_once
 from demo_t2v.data.errors import ClipError
 from demo_t2v.data.file_types import IMAGE_EXTENSIONS, VIDEO_EXTENSIONS, strip_media_extension
 from demo_t2v.data.folder import is_system_file
@@ -130,11 +132,49 @@ def pair_by_file_name(
         max_matches = max((len(found) for _, found in numberings), default=0)
         if max_matches > len(rows) or (max_matches and first_number is not None):
             best = [numbering for numbering in numberings if len(numbering[1]) == max_matches]
-            _check_numberings_agree(name, best, len(texts))
-            method, rows = best[0]
+            choices = [{clip: pairs[row].captions for clip, row in b.items()} for _, b in best]
+            if check_prompt_folders(name, pairs, choices):
+                _check_numberings_agree(name, best, len(texts))
+                method, rows = best[0]
     return PairingResult.from_pairs(
         f"{name} by {method}", [pairs[rows[c]]._replace(key=c) for c in rows]
     )
+
+
+def check_prompt_folders(
+    name: str, texts: Sequence[VideoCaptionPair], choices: Sequence[Mapping[str, Sequence[str]]]
+) -> bool:
+    """Warn and return False if folders that are named after prompts contradict every choice.
+
+    Each choice maps clips to the captions that their file numbers select from `texts`.
+    """
+    for choice in choices:
+        named = _find_folder_prompts(texts, [*choice])
+        wrong = [clip for clip, prompt in named.items() if prompt not in choice[clip]]
+        if len({*named.values()}) < 2 or not wrong:
+            return True
+    warn_once(
+        f"{name}: The folders are named after different prompts, so the number in a file name "
+        f"such as {wrong[0]} is not used to select a prompt. List each video's relative path in a "
+        "`file_name` column."
+    )
+    return False
+
+
+def _find_folder_prompts(texts: Sequence[VideoCaptionPair], clips: Sequence[str]) -> dict[str, str]:
+    """Map each clip to the prompt in the name of one of its folders, if there is one."""
+    parents = [(clip, folder) for clip in clips for folder in clip.split("/")[:-1]]
+    if not parents:
+        return {}
+    folders = {folder: folder for _, folder in parents if not folder.isdecimal()}
+    rows = _match_prompts(texts, folders)
+    slugs = {_slugify(text.captions[0]): row for row, text in enumerate(texts) if text.captions}
+    for folder in folders.keys() - rows.keys():  # such as `sample_3_a_dog_runs_cfg7`
+        words = _slugify(folder).split()
+        phrases = (" ".join(words[a : b + 1]) for a, b in combinations(range(len(words)), 2))
+        if phrase := max(filter(slugs.__contains__, phrases), key=len, default=""):
+            rows[folder] = slugs[phrase]
+    return {clip: texts[rows[folder]].captions[0] for clip, folder in parents if folder in rows}
 
 
 def _check_numberings_agree(
