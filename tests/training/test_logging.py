@@ -4,8 +4,8 @@ import errno
 import io
 import subprocess
 import sys
-import time
 from collections.abc import Iterable, Iterator
+from contextlib import suppress
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
@@ -33,7 +33,7 @@ from demo_t2v.training.sample_videos import (
     make_previews,
 )
 from demo_t2v.training.tasks import make_task
-from demo_t2v.training.trainer import train
+from demo_t2v.training.trainer import TrainingStopped, train
 from helpers.pipelines import changed, load_saved
 from helpers.program import ENVIRONMENT, TIMEOUT, free_port
 from helpers.systems import needs_launcher
@@ -61,7 +61,8 @@ def test_a_resumed_run_replaces_the_points_of_repeated_steps(tmp_path: Path) -> 
     """Each metric in a record becomes a point on its curve."""
     config = denoiser(tmp_path)
     log(config, ({"step": step, "loss": 1.0, "lr": 1e-3} for step in (2, 4, 6)))
-    time.sleep(1)  # event files are ordered by the timestamp in their names
+    (file,) = config.tensorboard.rglob("events.*")
+    file.rename(file.with_name("events.out.tfevents.0"))  # the timestamps order the files
     events = log(config, ({"step": step, "loss": 0.5, "lr": 1e-3} for step in (4, 6)))
     assert set(events.Tags()["scalars"]) == {"train/loss", "train/lr"}
     points = events.Scalars("train/loss")
@@ -142,6 +143,33 @@ def test_wandb_receives_no_credentials(tmp_path, monkeypatch, key) -> None:
         expected["config"]["train_dataset"]["args"] = {"token": "REDACTED"}
         expected["settings"] = {"x_disable_meta": True}  # hides the command line
     module.init.assert_called_once_with(**expected)
+
+
+def test_wandb_keys_are_distinct_valid_paths(tmp_path, monkeypatch) -> None:
+    monkeypatch.setitem(sys.modules, "wandb", module := Mock())
+    board = WandbBackend(denoiser(tmp_path, wandb="videos"))
+    prompts = ["一只狗.", "a dog?", "a dog:", "a\ndog", "狗" * 99, "狗" * 100, "a dog " * 50]
+    for prompt in prompts:
+        board.log_video(1, Preview(f"{prompt}/base", np.zeros((2, 8, 8, 3), np.uint8), 1.0, 2.0))
+    keys = [next(iter(call.args[0])) for call in module.init().log.call_args_list]
+    assert keys[0] == "video/一只狗./base"
+    assert len(set(keys)) == len(prompts)
+    assert max(len(key.encode()) for key in keys) <= 120
+    assert set("?:\n").isdisjoint("".join(keys))
+
+
+@pytest.mark.parametrize(
+    ("error", "code"),
+    [(None, 0), (OSError(), 1), (TrainingStopped("diverged"), 1), (TrainingStopped("", 143), 0)],
+)
+def test_wandb_marks_only_a_crashed_run_as_failed(tmp_path, monkeypatch, error, code) -> None:
+    monkeypatch.setitem(sys.modules, "wandb", module := Mock())
+    config = denoiser(tmp_path, wandb="videos")
+    with suppress(OSError, TrainingStopped), RunLogger(None, config) as logger:
+        logger.log({"step": 1, "loss": 1.0})
+        if error:
+            raise error
+    module.init().finish.assert_called_once_with(exit_code=code)
 
 
 class OneVideo:

@@ -7,14 +7,16 @@ from __future__ import annotations
 
 import io
 import logging
+import re
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from importlib import import_module
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, Protocol, Self
+from typing import TYPE_CHECKING, Any, Final, Protocol, Self
 
 from demo_t2v.config import ConfigError, read_json
-from demo_t2v.core.errors import summarize_error
+from demo_t2v.core.errors import CommandStopped, summarize_error
 from demo_t2v.core.extras import get_install_command
+from demo_t2v.core.file_names import compute_short_hash
 from demo_t2v.data.video.writing import encode_gif
 from demo_t2v.training.config import AnyTrainConfig, DenoiserTrainConfig
 from demo_t2v.training.config.redaction import redact
@@ -25,6 +27,9 @@ if TYPE_CHECKING:
     from torch.utils.tensorboard import SummaryWriter
 
 _log = logging.getLogger(__name__)
+_MAX_KEY_BYTES: Final = 100
+"""Limit for the prompt in a wandb key. A whole path on Windows has at most 260 characters."""
+_INVALID_IN_PATHS: Final = re.compile(r'[\\:*?"<>|\x00-\x1f]|( |\.\.)(?=/|$)')
 
 
 class RunLogger:
@@ -50,10 +55,12 @@ class RunLogger:
             self._backends.append(WandbBackend(self._config))
         return self
 
-    def __exit__(self, error: object, *_: object) -> None:
+    def __exit__(self, _kind: object, error: BaseException | None, *_: object) -> None:
         if self._samples and error is None and self._step == self._config.num_steps:
             self._log_previews(self._samples.finish())
-        self._call_backends(lambda backend: backend.close())
+        was_stopped = isinstance(error, CommandStopped) and error.code not in (1, 2)  # by a signal
+        failed = isinstance(error, Exception) and not was_stopped
+        self._call_backends(lambda backend: backend.close(failed))
 
     def generate_initial_previews(self, step: int) -> None:
         """Generate the initial previews of a new run. `step` is the number of completed steps."""
@@ -109,8 +116,8 @@ class LoggingBackend(Protocol):
     def log_video(self, step: int, video: Preview) -> None:
         """Log a preview video and its metrics."""
 
-    def close(self) -> None:
-        """Flush pending data and close the backend."""
+    def close(self, failed: bool = False) -> None:
+        """Flush pending data and close the backend. `failed` is True if the run crashed."""
 
 
 class TensorBoardBackend:
@@ -140,7 +147,7 @@ class TensorBoardBackend:
     def log_video(self, step: int, video: Preview) -> None:
         log_previews(self._open(step), [video], step, video.fps)
 
-    def close(self) -> None:
+    def close(self, failed: bool = False) -> None:  # noqa: ARG002
         if self._writer is not None:
             self._writer.close()
 
@@ -172,13 +179,21 @@ class WandbBackend:
 
     def log_video(self, step: int, video: Preview) -> None:
         gif = self._module.Video(io.BytesIO(encode_gif(video.frames, video.fps)), format="gif")
-        name = video.name
+        name = _make_wandb_key(video.name)
         figures = {f"flow/{name}": video.flow, f"flicker/{name}": video.flicker}
         self.log_scalars(step, {f"video/{name}": gif, **figures})
 
-    def close(self) -> None:
+    def close(self, failed: bool = False) -> None:
         if self._run is not None:
-            self._run.finish()
+            self._run.finish(exit_code=int(failed))
+
+
+def _make_wandb_key(name: str) -> str:
+    """Make a preview's name a valid path on any system, as wandb stores a video under its key."""
+    prompt, _, variant = name.rpartition("/")
+    encoded = _INVALID_IN_PATHS.sub("_", prompt).encode(errors="replace")
+    valid = encoded[:_MAX_KEY_BYTES].decode(errors="ignore")
+    return name if valid == prompt else f"{valid}-{compute_short_hash(prompt)[:8]}/{variant}"
 
 
 def _import_backend(module: str, hint: str) -> Any:
