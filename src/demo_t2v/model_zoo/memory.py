@@ -336,8 +336,8 @@ def limit_batch_size(
 ) -> ResolvedConfig:
     """Halve `batch_size` until a batch fits without sequential offloading or lossy options.
 
-    Both are allowed if a single video needs them too. The config is returned unchanged if the
-    device cannot fit a single video, or with `offload`, DeepSpeed or compilation.
+    Both are allowed if a single video needs them too. If even one video does not fit, the batch
+    size is 1. The config is returned unchanged with `offload`, DeepSpeed or compilation.
     """
     size = min(config.batch_size, videos)
     if size == 1 or not _can_choose_offload(config):
@@ -354,13 +354,13 @@ def limit_batch_size(
         if plan.offload != "sequential" or best.offload == "sequential"
     ]
     limited = config
-    while size:
+    while size > 1:
         request = build_batch_spec(model, config, size)
         if any(estimate_peak_memory(networks, request, plan, device) <= limit for plan in plans):
-            return limited
-        size = math.ceil(size / 2) if size > 1 else 0
+            break
+        size = math.ceil(size / 2)
         limited = config.model_copy(update={"batch_size": size})
-    return config
+    return limited
 
 
 def _can_choose_offload(config: InferenceConfig) -> bool:
