@@ -31,3 +31,17 @@ def test_only_characters_without_a_replacement_cause_a_warning(caplog: Any) -> N
     assert not caplog.text
     wrap_text("一只狗", 400, 1)
     assert caplog.text.count("appear as boxes") == 1
+
+
+@pytest.mark.parametrize(
+    ("text", "label"),
+    [
+        ("a ≠ b", "a != b"),
+        ("a ≮ b", "a <\N{COMBINING LONG SOLIDUS OVERLAY} b"),
+        ("10² m, 10⁻¹² s, 2ⁿ", "10^2 m, 10^-12 s, 2^n"),
+        ("1½ or ½", "1 1\N{FRACTION SLASH}2 or 1\N{FRACTION SLASH}2"),
+        ("H₂O, 10₂, ①②, 1º", "H2O, 10_2, (1)(2), 1o"),
+    ],
+)
+def test_labels_keep_their_meaning(text: str, label: str) -> None:
+    assert wrap_text(text, 900, 1) == [label]

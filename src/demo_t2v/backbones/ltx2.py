@@ -40,6 +40,7 @@ from demo_t2v.conditioning.pipeline_inputs import (
     as_list,
     check_arguments,
     check_length,
+    check_prompt_type,
 )
 from demo_t2v.config.inference import ResolvedConfig
 from demo_t2v.diffusion.guidance import PROMPTS, ContentMotionGuidance, make_guidance
@@ -366,6 +367,7 @@ def _add_timeline_support(call: Callable[..., Any]) -> Callable[..., Any]:
             raise ValueError(_NO_SEPARATE_GUIDANCE)
         check_arguments(options, full_signature)
         bound = signature.bind(self, *args, **options)
+        check_prompt_type(bound.arguments.get("prompt"))
         bound.apply_defaults()
         kwargs = bound.arguments
         kwargs["frame_rate"] = fps or kwargs["frame_rate"]

@@ -9,6 +9,7 @@ from functools import wraps
 from typing import Any, Final, ParamSpec, TypeVar
 
 from demo_t2v.conditioning.motion_text import MotionPrompts, split_motion_prompts
+from demo_t2v.conditioning.timeline import Timeline
 from demo_t2v.core.messages import suggest_name, warn_once
 from demo_t2v.models.text import TextEmbeddings
 
@@ -38,6 +39,16 @@ _FIXED_ARGUMENTS: Final = ("clip_skip", "device", "dtype", "max_sequence_length"
 def as_list(prompt: str | Sequence[str]) -> list[str]:
     """Convert a prompt or a sequence of prompts to a list."""
     return [prompt] if isinstance(prompt, str) else list(prompt)
+
+
+def check_prompt_type(prompt: object) -> None:
+    """Raise ValueError if `prompt` is a timeline, or warn if its keys can serve as prompts."""
+    advice = "Pass a string as `prompt`, and pass a timeline as `motion_prompt`."
+    items = prompt if isinstance(prompt, list | tuple) else [prompt]
+    if isinstance(prompt, Mapping) and all(isinstance(key, str) for key in prompt):
+        warn_once(f"`prompt` is a dict, whose values are ignored. {advice}")
+    elif any(isinstance(item, Mapping | Timeline) for item in items):
+        raise ValueError(f"`prompt` cannot be a dict or a timeline. {advice}")
 
 
 def value_or_default(value: Any, default: Any) -> Any:
@@ -189,6 +200,7 @@ def count_prompts(
             embeddings are mixed.
     """
     if prompt_embeds is None:
+        check_prompt_type(prompt)
         prompts = [] if prompt is None else as_list(prompt)
         if not prompts:
             raise ValueError("Provide either `prompt` or `prompt_embeds`.")

@@ -26,7 +26,9 @@ def find_error_key(problem: ErrorDetails, tree: Any) -> str:
         if step in inner and not is_tag:
             keys.append(str(step))
             tree = inner[step]
-    if problem["type"] == "missing":
+    # A translated official config has dotted keys, so an unknown section is not found above.
+    is_unnamed = problem["type"] == "extra_forbidden" and keys[-1:] != [str(problem["loc"][-1])]
+    if problem["type"] == "missing" or is_unnamed:
         keys.append(str(problem["loc"][-1]))
     if problem["type"] == "union_tag_not_found":
         keys.append(problem["ctx"]["discriminator"].strip("'"))

@@ -6,6 +6,7 @@ import textwrap
 import unicodedata
 from collections.abc import Iterable, Sequence
 from functools import cache
+from itertools import groupby
 from pathlib import Path
 from typing import Any, Final
 
@@ -40,7 +41,12 @@ _ASCII_SPELLINGS: Final = {
     "Þ": "Th",
     "€": "EUR",
     "£": "GBP",
+    "≠": "!=",
+    "ª": "a",
+    "º": "o",
 }
+_OVERLAY: Final = 1
+"""Unicode's combining class for marks that strike through, and so negate, a character."""
 
 
 def make_image_grid(
@@ -92,21 +98,42 @@ def _replace_missing_glyph(character: str) -> str:
     """Return the nearest text that the label font can draw, and warn if there is none."""
     if character.isascii() or character in _FONT_SYMBOLS:
         return character
+    if character in _ASCII_SPELLINGS:
+        return _ASCII_SPELLINGS[character]
     if (parts := unicodedata.normalize("NFKD", character)) != character:
         return "".join(map(_replace_missing_glyph, parts))
     category = unicodedata.category(character)
-    if category in ("Mn", "Cf"):  # accents and invisible characters
-        return ""
+    if category in ("Mn", "Cf") and unicodedata.combining(character) != _OVERLAY:
+        return ""  # accents and invisible characters
     if category == "Pd":
         return "-"
-    if character not in _ASCII_SPELLINGS:
-        warn_once("Some characters in the labels appear as boxes, because the font lacks them.")
-    return _ASCII_SPELLINGS.get(character, character)
+    warn_once("Some characters in the labels appear as boxes, because the font lacks them.")
+    return character
+
+
+def _get_glyph_style(character: str) -> str:
+    """Return the style that a replacement loses, such as `<super>` or `<fraction>`, or ""."""
+    tag = unicodedata.decomposition(character).partition(" ")[0]
+    has_spelling = character in _FONT_SYMBOLS or character in _ASCII_SPELLINGS
+    return tag if tag.startswith("<") and not has_spelling else ""
+
+
+def _replace_missing_glyphs(text: str) -> str:
+    """Spell text with the font's characters, keeping exponents and fractions apart from numbers."""
+    result = ""
+    for style, characters in groupby(text, _get_glyph_style):
+        if style == "<super>":
+            result += "^"
+        elif result[-1:].isdigit():
+            result += {"<sub>": "_", "<fraction>": " "}.get(style, "")
+        template = "({})" if style == "<circle>" else "{}"
+        result += "".join(template.format(_replace_missing_glyph(each)) for each in characters)
+    return result
 
 
 def wrap_text(text: str, width: int, most: int) -> list[str]:
     """Wrap text to about `width` pixels, truncating it with an ellipsis after `most` lines."""
-    text = "".join(map(_replace_missing_glyph, text))
+    text = _replace_missing_glyphs(text)
     max_chars = (width - _MARGIN) // _CHAR_WIDTH
     return textwrap.wrap(text, max_chars, max_lines=most, placeholder=" \N{HORIZONTAL ELLIPSIS}")
 
