@@ -107,6 +107,14 @@ def _one_thread() -> None:
     torch.set_num_threads(1)
 
 
+@pytest.fixture(autouse=True, scope="session")
+def _library_shortcuts() -> None:
+    if "diffusers" in sys.modules:  # otherwise, importing it would cost more than it saves
+        from helpers import shortcuts
+
+        shortcuts.install(Path(os.environ["FORK_SERVER"]))
+
+
 @pytest.fixture(autouse=True)
 def _fixed_seed(_one_thread: None) -> Iterator[None]:
     """Seed torch so that randomly initialized models are the same in every run."""

@@ -26,6 +26,7 @@ import sys
 import tempfile
 import threading
 import time
+import weakref
 from contextlib import suppress
 from pathlib import Path
 from typing import NoReturn
@@ -93,12 +94,22 @@ def _connect(server: socket.socket, folder: Path, owner: str) -> None:
         server.connect(str(address))
 
 
-def serve(folder: Path, owner: str, _: list[str]) -> None:
-    """Preload the imports, then run one program per connection until `owner` exits."""
+def _preload(folder: Path) -> None:
+    """Do the work that every program would otherwise repeat."""
+    gc.disable()  # speeds up the imports
     for module in IMPORTS:
         importlib.import_module(module)
-    gc.collect()
+    dict(sys.modules["demo_t2v.cli"].LazyCommands())  # builds and caches each command
+    importlib.import_module("shortcuts").install(folder)  # next to this script
+    for finalizer in list(weakref.finalize._registry):
+        finalizer.atexit = False  # or each fork would unregister PyTorch's operators on exit
     gc.freeze()  # keeps the garbage collector from dirtying pages shared with forks
+    gc.enable()
+
+
+def serve(folder: Path, owner: str, _: list[str]) -> None:
+    """Preload the imports, then run one program per connection until `owner` exits."""
+    _preload(folder)
     signal.signal(signal.SIGCHLD, signal.SIG_IGN)  # reap finished forks automatically
     with socket.socket(socket.AF_UNIX) as listener:
         listener.bind(str(folder / "new"))
