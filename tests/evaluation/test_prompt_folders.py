@@ -2,6 +2,7 @@
 
 import pytest
 
+from demo_t2v.data.pairing import PairingOptions
 from demo_t2v.evaluation.video_prompts import attach_prompts
 from demo_t2v.evaluation.videos import list_videos
 
@@ -60,11 +61,27 @@ def test_other_layouts_are_paired(attach, caplog, layout):
     assert ("share one prompt" in caplog.text) == layout.startswith("seed")
 
 
-def test_file_name_column_pairs_one_folder_per_prompt(tmp_path):
-    prompts = {f"{prompt}/0.mp4": prompt for prompt in PROMPTS[:3]}
-    for name in prompts:
-        (tmp_path / name).parent.mkdir()
-        (tmp_path / name).touch()
-    file = tmp_path / "table.csv"
-    file.write_text("\n".join(["file_name,prompt", *map(",".join, prompts.items())]))
-    assert {v.name: v.prompt for v in attach_prompts(list_videos(tmp_path), file)} == prompts
+@pytest.mark.parametrize(
+    ("names", "table", "expected"),
+    [
+        ("x_狗/0 x_猫/0", "id,prompt;0,狗;1,猫", ","),
+        (
+            "dog/0 dog_runs/1 dog_runs/2",
+            "prompt;dog;dog runs;dog runs on",
+            "dog,dog runs,dog runs on",
+        ),
+        (
+            "cat/0 dog/0 dog/1",
+            "file_name,prompt;cat/0.mp4,cat;dog/0.mp4,cat;dog/1.mp4,dog",
+            "cat,cat,dog",
+        ),
+    ],
+    ids=["single words", "truncated folder names", "explicit paths"],
+)
+def test_folder_names_overrule_only_numbers_that_contradict_them(tmp_path, names, table, expected):
+    for name in names.split():
+        (tmp_path / name).parent.mkdir(exist_ok=True)
+        (tmp_path / f"{name}.mp4").touch()
+    (file := tmp_path / "table.csv").write_text(table.replace(";", "\n"), "utf-8")
+    videos = attach_prompts(list_videos(tmp_path), file, PairingOptions(caption_column="prompt"))
+    assert ",".join(video.prompt for video in videos) == expected

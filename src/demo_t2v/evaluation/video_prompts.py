@@ -19,7 +19,6 @@ from demo_t2v.data.pairing import (
     VideoCaptionPair,
     pair_videos,
 )
-from demo_t2v.data.pairing.lists import check_prompt_folders
 from demo_t2v.data.table import Record
 from demo_t2v.evaluation.videos import VideoSource
 from demo_t2v.inference.jobs import STDIN_PATH, PromptRow
@@ -114,15 +113,9 @@ def _read_prompts(
     records = [_replace_with_cleaned_cells(*row) for row in rows] or None
     if records and records[0].header:
         options = replace(options, caption_column=records[0].header[records[0].indices[0] or 0])
-    pairing = pair_videos(folder, file, options, clips=names, records=records)
-    pairs = list(pairing.pairs)
-    # An ID such as `0` matches the first sample in each prompt's folder.
-    counts = Counter((_get_stem(pair.key), pair.captions) for pair in pairs)
-    shared = {p.key: p.captions for p in pairs if counts[_get_stem(p.key), p.captions] > 1}
-    texts = [VideoCaptionPair("", (row[1],)) for row, _ in rows]
-    if not check_prompt_folders(str(file), texts, [shared]):
-        return prompts
-    return prompts | _select_first_prompts(replace(pairing, pairs=pairs))
+    return prompts | _select_first_prompts(
+        pair_videos(folder, file, options, clips=names, records=records)
+    )
 
 
 def _get_stem(name: str) -> str:

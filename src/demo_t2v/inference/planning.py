@@ -35,8 +35,8 @@ def plan_jobs(
             return plan_jobs(model, requested, jobs, notify, keep_text=True, will_reuse=will_reuse)
     if config.batch_size < requested.batch_size:
         notify(
-            f"Using a batch size of {config.batch_size} instead of {requested.batch_size} to fit "
-            "in memory. Seeds and file names are unchanged."
+            f"Using a batch size of {config.batch_size} instead of {requested.batch_size} to save "
+            "memory. Seeds and file names are unchanged."
         )
     if summary:
         notify(summary)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import posixpath
+from collections import Counter
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import replace
@@ -22,6 +23,7 @@ from demo_t2v.data.folder import format_examples, warn_about_unused_files
 from demo_t2v.data.pairing.columns import CAPTION_WORD, WEBVID_CAPTION, WEBVID_PATH
 from demo_t2v.data.pairing.finder import VideoFinder, is_image, normalize_name
 from demo_t2v.data.pairing.lists import (
+    check_prompt_folders,
     pair_by_file_name,
     pair_with_path_list,
     split_names_and_captions,
@@ -173,6 +175,8 @@ def _pair_by_path_or_name(
     by_path = {pair.key: pair for pair in table.pairs} if table else {}
     if table is None or not (by_path or options.path_column):
         return _pair_by_name(file, records, finder, options)
+    if not options.path_column and _are_ids_sample_numbers(file, records, by_path, options):
+        return PairingResult.from_pairs(table.method, [])
     if len(by_path) < len(finder.clips) and not options.path_column:
         with suppress(AmbiguityError):
             pairing = _pair_by_name(file, records, finder, options)
@@ -187,6 +191,28 @@ def _pair_by_path_or_name(
                         )
                 return pairing
     return PairingResult.from_pairs(table.method, [*by_path.values()])
+
+
+def _are_ids_sample_numbers(
+    file: Path,
+    records: Sequence[Record],
+    pairs: dict[str, VideoCaptionPair],
+    options: PairingOptions,
+) -> bool:
+    """Return True if an ID such as `0` has matched a sample in each prompt's folder."""
+    videos = Counter(pair.captions for pair in pairs.values())
+    if len(videos) == len(pairs):
+        return False
+    try:
+        reader = RowReader(str(file), collect_columns(records[:SAMPLE_ROWS]), (), options)
+    except ClipError:
+        return False
+    texts = list(reader.read(records))
+    rows = Counter(text.captions for text in texts)
+    shared = {
+        key: p.captions for key, p in pairs.items() if 0 < rows[p.captions] < videos[p.captions]
+    }
+    return not check_prompt_folders(str(file), texts, [shared])
 
 
 def _pair_with_folder_captions(finder: VideoFinder, options: PairingOptions) -> PairingResult:

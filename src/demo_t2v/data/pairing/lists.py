@@ -150,7 +150,9 @@ def check_prompt_folders(
     """
     for choice in choices:
         named = _find_folder_prompts(texts, [*choice])
-        wrong = [clip for clip, prompt in named.items() if prompt not in choice[clip]]
+        chosen = {clip: _slugify(" ".join(choice[clip])) for clip in named}
+        # A folder's name may be truncated, and then equal a shorter prompt.
+        wrong = [clip for clip in named if not chosen[clip].startswith(_slugify(named[clip]))]
         if len({*named.values()}) < 2 or not wrong:
             return True
     warn_once(
@@ -167,13 +169,14 @@ def _find_folder_prompts(texts: Sequence[VideoCaptionPair], clips: Sequence[str]
     if not parents:
         return {}
     folders = {folder: folder for _, folder in parents if not folder.isdecimal()}
-    rows = _match_prompts(texts, folders)
+    undated = {folder: re.sub(r"^[\d\W_]+", "", folder) or folder for folder in folders}
+    rows = _match_prompts(texts, undated) | _match_prompts(texts, folders)
     slugs = {_slugify(text.captions[0]): row for row, text in enumerate(texts) if text.captions}
     for folder in folders.keys() - rows.keys():  # such as `sample_3_a_dog_runs_cfg7`
         words = _slugify(folder).split()
-        phrases = (" ".join(words[a : b + 1]) for a, b in combinations(range(len(words)), 2))
-        if phrase := max(filter(slugs.__contains__, phrases), key=len, default=""):
-            rows[folder] = slugs[phrase]
+        phrases = (" ".join(words[a:b]) for a, b in combinations(range(len(words) + 1), 2))
+        if found := [phrase for phrase in phrases if phrase in slugs and not phrase.isdecimal()]:
+            rows[folder] = slugs[max(found, key=len)]
     return {clip: texts[rows[folder]].captions[0] for clip, folder in parents if folder in rows}
 
 
