@@ -6,6 +6,7 @@ keep passing without being weakened.
 
 from __future__ import annotations
 
+import hashlib
 import io
 import json
 import lzma
@@ -24,6 +25,7 @@ import numpy as np
 import pytest
 import torch
 from diffusers import DiffusionPipeline
+from diffusers.models.autoencoders.vae import Decoder
 from PIL import Image
 
 from demo_t2v.data.video import read_video
@@ -34,7 +36,7 @@ from demo_t2v.model_zoo.resolve import resolve
 from demo_t2v.pipeline import DemoPipeline
 from demo_t2v.synthetic.dataset import find_model_dataset
 from helpers import in_process
-from helpers.program import COMMAND, ENVIRONMENT, ROOT, TIMEOUT, assert_one_line
+from helpers.program import COMMAND, ENVIRONMENT, PYTHON, ROOT, TIMEOUT, assert_one_line
 from helpers.systems import needs_posix
 
 RELEASED = ROOT / "tests/data/released"
@@ -77,6 +79,7 @@ PROGRAMS["aeba304"] = 15
 PROGRAMS["fada7bb"] = 12
 PROGRAMS["ecac360"] = 8
 PROGRAMS["0c84edc"] = 8
+PROGRAMS["8206fb5"] = 7
 """Number of old programs per version. From 0.6 on, they also check all of its stored data."""
 
 
@@ -269,12 +272,37 @@ def test_models_load_in_python(stored: Path) -> None:
     assert made.returncode == 0, made.stderr
 
 
+DECODED: dict[tuple[object, ...], torch.Tensor] = {}
+
+
+@pytest.fixture
+def decode_once(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Reuse the VAE's output for identical weights and latents, which several releases share."""
+    forward = Decoder.forward
+
+    def decode(decoder: Decoder, latents: torch.Tensor) -> torch.Tensor:
+        if torch.is_grad_enabled():
+            return forward(decoder, latents)
+        digest = hashlib.sha256()
+        for tensor in (latents, *decoder.parameters()):
+            digest.update(tensor.detach().float().contiguous().numpy())
+        key = (digest.digest(), latents.shape, latents.dtype)
+        if key not in DECODED:
+            DECODED[key] = forward(decoder, latents)
+        return DECODED[key].clone()
+
+    monkeypatch.setattr(Decoder, "forward", decode)
+
+
 @pytest.mark.slow
+@pytest.mark.usefixtures("decode_once")
 @versions(*PROGRAMS)
 def test_old_programs_run(stored: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """From version 0.3 on, each version's programs take one to four minutes."""
     file = shutil.copy(RELEASED / stored.parent.name / "old_programs.py", stored.parent)
     monkeypatch.chdir(ROOT)
+    if stored.parent.name == "fada7bb":  # starts the CLI in a new process
+        monkeypatch.setattr(sys, "executable", PYTHON)
+        monkeypatch.setenv("PATH", ENVIRONMENT["PATH"])
     if stored.parent.name in ("82e2f43", "f6555cb", "271dc34"):
         # Their Space would mistake the repository's `spaces/` folder for the optional package.
         monkeypatch.setitem(sys.modules, "spaces", None)
