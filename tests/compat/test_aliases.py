@@ -17,6 +17,7 @@ from demo_t2v._compat.aliases import FALLBACKS, MODULES, NAMES
 from demo_t2v._compat.csv_rows import read_rows
 from demo_t2v._compat.members import MEMBERS, add_member_aliases
 from helpers.program import ROOT, run
+from helpers.statements import iter_statements
 
 pytestmark = pytest.mark.filterwarnings("error:.*demo_t2v")
 
@@ -30,13 +31,19 @@ FORWARDERS = [
 ]
 
 
-get_source = cache(inspect.getsource)  # parses the whole file for each class
+@cache
+def get_source(cls: type) -> str:
+    """Return the source of a top-level class, faster than `inspect.getsource`."""
+    text = Path(inspect.getfile(cls)).read_text("utf-8")
+    (node,) = (node for node in ast.parse(text).body if getattr(node, "name", "") == cls.__name__)
+    return "\n".join(text.split("\n")[node.lineno - 1 : node.end_lineno])
 
 
 def load(path: str) -> ModuleType:
     return import_module(f"demo_t2v.{path}")
 
 
+@cache
 def has_source(path: str) -> bool:
     stem = PACKAGE / path.replace(".", "/")
     return stem.with_suffix(".py").is_file() or (stem / "__init__.py").is_file()
@@ -176,7 +183,7 @@ def test_project_imports_no_alias() -> None:
     found = []
     for folder in ("src", "scripts", "benchmarks", "examples", "spaces", "tools"):
         for file in (ROOT / folder).rglob("*.py"):
-            for node in ast.walk(ast.parse(file.read_text("utf-8"))):
+            for node in iter_statements(file):
                 if isinstance(node, ast.ImportFrom) and (node.module or "").startswith("demo_t2v."):
                     module = node.module.removeprefix("demo_t2v.")
                     paths = [f"{module}.{alias.name}" for alias in node.names]

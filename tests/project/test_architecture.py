@@ -12,6 +12,7 @@ from pathlib import Path
 import pytest
 
 from helpers.program import ROOT
+from helpers.statements import iter_statements
 
 SOURCES = sorted((ROOT / "src" / "demo_t2v").rglob("*.py"))
 TESTS = sorted((ROOT / "tests").rglob("*.py"))
@@ -41,13 +42,9 @@ def run(*command: str) -> subprocess.CompletedProcess[str]:
     return subprocess.run(command, cwd=ROOT, capture_output=True, text=True, check=False)
 
 
-def nodes(file: Path) -> Iterator[ast.AST]:
-    return ast.walk(ast.parse(file.read_text(encoding="utf-8")))
-
-
 def imported(file: Path) -> Iterator[tuple[str, str]]:
     """Yield (module, name) for each import, including lazy ones; `import x` has no name."""
-    for node in nodes(file):
+    for node in iter_statements(file):
         if isinstance(node, ast.Import):
             yield from ((alias.name, "") for alias in node.names)
         elif isinstance(node, ast.ImportFrom):
@@ -69,7 +66,8 @@ def test_errors_for_bad_input_share_one_base():
     derived = [
         node.name
         for file in SOURCES
-        for node in nodes(file)
+        if "ValueError" in file.read_text("utf-8")
+        for node in iter_statements(file)
         if isinstance(node, ast.ClassDef) and "ValueError" in map(ast.unparse, node.bases)
     ]
     assert derived == ["UserError"]
