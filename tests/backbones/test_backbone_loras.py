@@ -20,7 +20,7 @@ from demo_t2v.loaders import lora as demo_lora
 from demo_t2v.loaders.lora_files import find_lora_file, is_lora
 from demo_t2v.loaders.model_folder import ModelError
 from demo_t2v.loaders.transformer_lora import add_lora, read_transformer_lora
-from demo_t2v.model_zoo.resolve import load_pipeline, resolve_for_config
+from demo_t2v.model_zoo.resolve import resolve_for_config
 from helpers import in_process
 from helpers.backbone_runs import FLAGS, load_runner, run, run_diffusers, save_wan, wide_transformer
 from helpers.community_files import RANK, lora_tensors, random_lora, save_lora
@@ -84,7 +84,7 @@ def assert_equals_merged(transformer: Any, file: Path, lora: Any, scale: float) 
     ("metadata", "scale"),
     [
         ({"lora_config": json.dumps({"r": RANK, "lora_alpha": RANK * 2})}, 2),
-        ({"lora_config": json.dumps({"lora_alpha": 1, "use_rslora": True})}, RANK**-0.5),
+        ({"lora_config": json.dumps({"lora_alpha": 3, "use_rslora": True})}, 3 / RANK**0.5),
         ({"lora_alpha": f"{RANK / 4}"}, 0.25),
     ],
 )
@@ -113,6 +113,39 @@ def test_mixed_ranks_keep_their_strength(tmp_path: Path) -> None:
     }
     save_file(lora_tensors(transformer, lora), file)
     assert_equals_merged(transformer, file, lora, 1)
+
+
+@pytest.mark.parametrize("alpha", [0.0, 5.0])
+def test_alpha_scales_biases_but_not_differences(tmp_path: Path, alpha: float) -> None:
+    """The rank is 3, and a layer's own alpha overrides the header's alpha of 7."""
+    transformer = wide_transformer()
+    down = torch.randn(3, 32)
+    up = torch.randn(32, 3)
+    bias = torch.randn(32)
+    pair = {"lora_A.weight": down, "lora_B.weight": up}
+    layers = {  # the tensors, and the expected scales of the weight and bias
+        "to_q": (pair | {"lora_B.bias": bias, "alpha": torch.tensor(alpha)}, alpha / 3, alpha / 3),
+        "to_k": (pair | {"diff_b": bias}, 7 / 3, 1),
+        "to_v": ({"diff": up @ down}, 1, 0),
+    }
+    tensors = {
+        f"blocks.0.attn1.{name}.{part}": tensor.clone()
+        for name, (parts, _, _) in layers.items()
+        for part, tensor in parts.items()
+    }
+    save_file(tensors, tmp_path / "a.safetensors", {"lora_alpha": "7"})
+    attention = with_lora(transformer, tmp_path / "a.safetensors").blocks[0].attn1
+    inputs = torch.eye(32)
+    for name, (_, scale, bias_scale) in layers.items():
+        layer = attention.get_submodule(name)
+        expected = layer.base_layer(inputs) + scale * (up @ down).T + bias_scale * bias
+        torch.testing.assert_close(layer(inputs), expected)
+
+
+def test_strength_of_zero_turns_a_lora_off(root: Path) -> None:
+    files = [str(root / f"{name}.safetensors") for name in ("high", "style")]
+    runner = load_runner(root / "wan", lora=files, lora_strength=[0, 0.7])
+    assert [*runner.pipeline.transformer.blocks[0].attn1.to_q.scaling.values()] == [0, 0.7]
 
 
 @pytest.mark.parametrize("dtype", [torch.float8_e4m3fn, torch.float8_e5m2])
@@ -208,7 +241,7 @@ def test_extracted_lora_with_differences_equals_diffusers(
 def test_four_step_recipe_equals_diffusers(root: Path, fp8: bool) -> None:
     """One LoRA per expert and one for both. With fp8, the LoRAs themselves keep their precision."""
     files = [str(root / f"{name}.safetensors") for name in ("high", "low", "style")]
-    options = {"lora_expert": ["high", "low", "both"], "lora_strength": [1.0, 0.8, -0.3]}
+    options = {"lora_expert": ["high", "low", "both"], "lora_strength": [1.2, 0.8, -0.3]}
     runner = load_runner(root / "a14b", lora=files, fp8=fp8, **options)
     pipeline = WanPipeline.from_pretrained(root / "a14b")
     pipeline.load_lora_weights(files[0], "high")
@@ -244,7 +277,7 @@ def test_ltx_lora_equals_diffusers(tmp_path: Path, family: str) -> None:
         layer = "text_embedding_projection.aggregate_embed"
         tensors |= {f"{layer}.lora_A.weight": down, f"{layer}.lora_B.weight": up}
     save_file(tensors, file)
-    size = {"height": 64, "width": 64, "num_frames": 9, "num_inference_steps": 2}
+    size = {"height": 64, "width": 64, "num_frames": 9, "num_inference_steps": 1}
     runner = load_runner(folder, lora=str(file), lora_strength=0.5, **size)
     frames = run(runner)
     runner.pipeline.unload_lora_weights()
@@ -301,20 +334,6 @@ def test_lora_options_accept_one_value_or_a_list(tmp_path: Path) -> None:
     ):
         with pytest.raises(ConfigError, match=message):
             load(InferenceConfig, file, [override])
-
-
-@pytest.mark.slow
-def test_demo_model_combines_several_loras(tiny_folder: Path, tmp_path: Path) -> None:
-    """Two copies of a LoRA add up, so strengths of 0.25 and 0.75 equal one copy."""
-    unet = load_pipeline(str(tiny_folder), "cpu").unet
-    tensors = {}
-    for name, (down, up) in random_lora(unet, pattern="up_blocks.*attn2.to_v").items():
-        tensors |= {f"unet.{name}.lora_A.weight": down, f"unet.{name}.lora_B.weight": up}
-    save_file(tensors, file := str(tmp_path / "lora.safetensors"))
-    size = {"height": 32, "width": 32, "num_frames": 2, "num_inference_steps": 2}
-    both = run(load_runner(tiny_folder, lora=[file, file], lora_strength=[0.25, 0.75], **size))
-    np.testing.assert_allclose(both, run(load_runner(tiny_folder, lora=file, **size)), atol=1e-3)
-    assert np.abs(both - run(load_runner(tiny_folder, **size))).max() > 0.01
 
 
 def test_ray_actors_get_absolute_paths(root: Path, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -18,7 +18,7 @@ from demo_t2v.evaluation.benchmark_config import Benchmark
 from demo_t2v.loaders.single_file import TransformerFile, load_connectors
 from helpers.community_files import save_gguf
 from helpers.tiny_ltx2 import ltx2_components, ltx2_scheduler
-from helpers.tiny_video_models import ltx_components, wan_components
+from helpers.tiny_video_models import ltx_components, wan_components, wan_transformer
 
 
 def list_timesteps(pipeline: Any, size: tuple[int, ...], steps: int, **options: Any) -> list[float]:
@@ -79,7 +79,8 @@ def test_ltx_animates_an_image_at_1080p(ltx: Any, name: str, monkeypatch: Any) -
 )
 def test_wan_runs_every_step(size: Any, steps: int, shift: float) -> None:
     scheduler = UniPCMultistepScheduler(prediction_type="flow_prediction", use_flow_sigmas=True)
-    pipeline = motion_pipelines.WanMotionPipeline(**wan_components() | {"scheduler": scheduler})
+    parts = {"scheduler": scheduler, "transformer": wan_transformer(in_channels=1)}
+    pipeline = motion_pipelines.WanMotionPipeline(**wan_components() | parts)
     assert len(set(list_timesteps(pipeline, size, steps, flow_shift=shift))) == steps
 
 
@@ -112,7 +113,9 @@ def assert_tiles_line_up(vae: Any, height: int, width: int, scale: int, channels
     whole = vae.decode(latents).sample
     assert whole.shape == (1, 3, 1, height, width)
     vae.enable_tiling()
-    torch.testing.assert_close(vae.decode(latents).sample, whole)
+    tiled = vae.decode(latents).sample
+    assert tiled.shape == whole.shape
+    assert tiled.sub_(whole).abs_().max() <= 1e-5
 
 
 def test_ltx2_tiles_line_up_at_every_size() -> None:
@@ -124,8 +127,9 @@ def test_ltx2_tiles_line_up_at_every_size() -> None:
 
 
 def test_wan_and_ltx_tiles_line_up() -> None:
+    vae = ltx_components()["vae"]
     for size in [(480, 832), (512, 704), (1088, 1920)]:
-        assert_tiles_line_up(ltx_components()["vae"], *size, scale=32)
+        assert_tiles_line_up(vae, *size, scale=32)
     vae = wan_components()["vae"]
     for size in [(480, 832), (720, 1280)]:
         assert_tiles_line_up(vae, *size, scale=8)
@@ -137,7 +141,7 @@ def test_wan_and_ltx_tiles_line_up() -> None:
 def test_ltx2_runs_only_the_guidance_passes_that_have_an_effect(version: str, count: int) -> None:
     parts = ltx2_components(version)
     small = parts["transformer"]
-    parts["transformer"] = type(small).from_config(small.config, num_layers=30)
+    small.transformer_blocks.extend([*small.transformer_blocks] * 14)  # STG perturbs block 28 or 29
     pipeline = motion_pipelines.LTX2MotionPipeline(**parts)
     predictions: list[Tensor] = []
     pipeline.transformer.register_forward_hook(lambda _m, _i, out: predictions.extend(out[0]))

@@ -1,6 +1,7 @@
 """Few-step noise levels and memory plans of the third-party backbones."""
 
 import json
+import shutil
 from dataclasses import replace
 from pathlib import Path
 from typing import Any
@@ -25,6 +26,7 @@ from demo_t2v.model_zoo.resolve import resolve
 from helpers import in_process, program
 from helpers.backbone_runs import (
     FLAGS,
+    amplify_text_attention,
     load_runner,
     offload_groups_on_cpu,
     run,
@@ -43,6 +45,7 @@ GENERATE = ("generate", "a car", "--model", "wan", *FLAGS)
 def root(tmp_path_factory: pytest.TempPathFactory) -> Path:
     root = tmp_path_factory.mktemp("memory")
     save_wan(root / "wan")
+    amplify_text_attention(shutil.copytree(root / "wan", root / "sensitive"))
     save_lora(root / "lora.safetensors", wide_transformer())
     weights = original_weights(wide_transformer())
     save_gguf(root / "wan.gguf", weights)
@@ -164,8 +167,16 @@ def test_offloading_leaves_the_output_unchanged(root: Path, model: str, offload:
     words += ("--motion", "0:rises", "--motion", "5:falls", "--frames", 9, "--steps", 2)
     words += ("--repeat", 2, "--batch-size", 1)
     if model == "ltx2":
-        words += ("--model", save_ltx2(root / "ltx2"), "--height", 64, "--width", 64)
+        words += (
+            "--model",
+            amplify_text_attention(save_ltx2(root / "ltx2")),
+            "--height",
+            64,
+            "--width",
+            64,
+        )
     else:
+        words += ("--model", "sensitive", "--guidance", 9)
         words += ("--lora", "lora.safetensors", "--transformer-2", "scaled.safetensors")
     gpu, cpu = root / f"{model}-{offload}", root / f"{model}-cpu"
     done = program.run(root, *words, "--offload", offload, "--out", gpu, command=ON_GPU)
@@ -173,6 +184,11 @@ def test_offloading_leaves_the_output_unchanged(root: Path, model: str, offload:
     assert in_process.run(root, *words, "--out", cpu).returncode == 0
     for one, other in zip(read_records(gpu), read_records(cpu), strict=True):
         assert np.abs(read_png(gpu / one["file"]) - read_png(cpu / other["file"])).max() <= 1
+    control = root / f"{model}-control"
+    words = tuple("5:sits" if word == "5:falls" else word for word in words)
+    assert in_process.run(root, *words, "--repeat", 1, "--out", control).returncode == 0
+    frames = [read_png(folder / read_records(folder)[0]["file"]) for folder in (cpu, control)]
+    assert np.abs(frames[0] - frames[1]).max() > 2
 
 
 def read_png(folder: Path) -> Any:

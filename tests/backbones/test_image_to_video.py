@@ -66,15 +66,15 @@ def latents(model: str, pipeline: Any, prompt: Any = CONTENT, **options: Any) ->
     pipeline.set_progress_bar_config(disable=True)
     defaults = {
         "image": random_image(0),
+        "height": 32,
+        "width": 32,
+        "num_frames": 17,
         "generator": torch.Generator().manual_seed(0),
         "num_inference_steps": 2,
         "output_type": "latent",
     }
     frames: Tensor = pipeline(
         prompt=prompt,
-        height=32,
-        width=32,
-        num_frames=17,
         max_sequence_length=LENGTHS.get(model, 16),
         **defaults | options,
     ).frames
@@ -155,14 +155,16 @@ def test_each_transformer_has_its_guidance_scale() -> None:
     assert (other - expected).abs().max() > 1e-3
 
 
+@pytest.mark.parametrize("scale", [0.4, 0.0, None])
 @pytest.mark.parametrize("model", ["LTX-Video", "LTX-Video 0.9.7"])
-def test_decoder_noise_matches_diffusers(model: str) -> None:
+def test_decoder_noise_matches_diffusers(model: str, scale: float | None) -> None:
     """A list of generators, which diffusers does not support here, gives the same frames."""
-    options, pipeline = {"decode_timestep": 0.3, "decode_noise_scale": 0.5}, motion_pipeline(model)
-    expected = latents(model, plain(model), output_type="np", **options)
-    for seeds in (torch.Generator().manual_seed(0), [torch.Generator().manual_seed(0)]):
-        found = latents(model, pipeline, output_type="np", generator=seeds, **options)
-        assert np.allclose(found, expected, atol=1e-4)
+    options = {"decode_timestep": 0.3, "decode_noise_scale": scale, "output_type": "np"}
+    options |= {"width": 64, "num_frames": 9}
+    expected = latents(model, plain(model), **options)
+    generator = seeded(0) if scale else seeded(0)[0]
+    found = latents(model, motion_pipeline(model), generator=generator, **options)
+    assert np.allclose(found, expected, atol=1e-4)
 
 
 @pytest.mark.parametrize("model", ["Wan 2.1", "LTX-Video"])

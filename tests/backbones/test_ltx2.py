@@ -65,7 +65,7 @@ def make_pipelines(version: str, image: bool = False, local: bool = False) -> tu
 @pytest.mark.parametrize("version", VERSIONS)
 def test_one_segment_equals_diffusers_bit_for_bit(version: str, image: bool) -> None:
     ours, theirs = make_pipelines(version, image)
-    options = {"output_type": "pt"} | ({"image": RED} if image else {})
+    options = {"output_type": "pt", "num_frames": 9} | ({"image": RED} if image else {})
     expected = generate(theirs, "a dog barks", **options)
     for actual in (
         generate(ours, "a dog barks", **options),
@@ -171,6 +171,14 @@ def test_distilled_equals_the_diffusers_recipe() -> None:
     expected = generate(theirs, "a dog", sigmas=DISTILLED_SIGMA_VALUES, **unguided)
     torch.testing.assert_close(generate(ours, "a dog", distilled=True), expected, rtol=0, atol=0)
     assert ours.scheduler.config.use_dynamic_shifting
+
+
+def test_guider_replaces_the_default_scale() -> None:
+    ours, theirs = make_pipelines("2.0")
+    expected = generate(theirs, "a dog", guidance_scale=5.5)
+    torch.testing.assert_close(
+        generate(ours, "a dog", guider=make_guidance(5.5)), expected, rtol=0, atol=0
+    )
 
 
 def test_timeline_leaves_no_trace_after_an_error() -> None:

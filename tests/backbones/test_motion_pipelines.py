@@ -8,6 +8,7 @@ import shutil
 from collections.abc import Iterator
 from dataclasses import replace
 from datetime import timedelta
+from functools import partial
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
@@ -46,8 +47,10 @@ from demo_t2v.web.fields import RequestError
 from demo_t2v.web.history import GenerationResult
 from demo_t2v.web.server import open_session
 from helpers import in_process
+from helpers.backbone_runs import amplify_text_attention
 from helpers.http_server import refuse, serve
 from helpers.hub import FolderHub, hub_at
+from helpers.pipelines import differ
 from helpers.program import ON_GPU, assert_one_line, run
 from helpers.systems import needs_fork, needs_sparse_files
 from helpers.tiny_video_models import ltx_components, wan_components, wan_transformer
@@ -121,7 +124,14 @@ def add_one(_pipeline: Any, _step: int, _time: Any, tensors: dict[str, Tensor]) 
     [
         ("wan", {"num_videos_per_prompt": 2, "guidance_scale": 1.0}),
         ("wan", {"callback_on_step_end": add_one}),
-        ("wan", {"prompt": [CONTENT, UP], "negative_prompt": ["falls", "rises"]}),
+        (
+            "wan",
+            {
+                "prompt": [CONTENT, UP],
+                "negative_prompt": ["falls", "rises"],
+                "num_videos_per_prompt": 3,
+            },
+        ),
         ("ltx", {"num_videos_per_prompt": 2, "negative_prompt": "falls"}),
         ("ltx", {"num_videos_per_prompt": 2, "output_type": "pt"}),
         ("ltx", {"frame_rate": 8}),
@@ -171,7 +181,7 @@ def test_cache_shared_across_conditions_is_rejected(ltx: LTXMotionPipeline) -> N
 def test_lora_scale_is_applied() -> None:
     pipeline = WanMotionPipeline(**wan_components())
     pipeline.transformer.add_adapter(
-        LoraConfig(r=1, target_modules=["to_q", "to_v"], init_lora_weights=False)
+        LoraConfig(r=3, lora_alpha=5, target_modules=["to_q", "to_v"], init_lora_weights=False)
     )
     half = {"attention_kwargs": {"scale": 0.5}}
     found = latents(pipeline, motion_prompt=LEFT, **half)
@@ -250,6 +260,66 @@ def test_content_and_motion_have_separate_guidance_scales(wan: WanMotionPipeline
     expected = nothing + 3 * (content - nothing) + 8 * (complete - content)
     assert torch.allclose(found, expected, atol=1e-4)
     assert (complete - content).abs().max() > 0.01
+
+
+@pytest.mark.parametrize(
+    ("options", "high", "low"),
+    [
+        ({"guidance_scale_2": 2, "motion_guidance_scale": 7}, (4, 7), (2, 7)),
+        ({"guidance_scale_2": 2, "content_guidance_scale": 0}, (0, 4), (0, 2)),
+        ({"guidance_scale_2": 2, "motion_guidance_scale": 4}, (4, 4), (2, 4)),
+        ({"guidance_scale_2": 2, "guidance_scale": 1}, (1, 1), (2, 2)),
+        ({"guidance_scale_2": 0}, (4, 4), (1, 1)),
+        ({"motion_guidance_scale": 0}, (4, 0), (4, 0)),
+        ({"guider": make_guidance(3, 5, guidance_interval=(0.4, 0.6))}, (1, 1), (5, 3)),
+    ],
+)
+def test_each_expert_combines_its_scale_with_the_separate_scales(
+    wan: WanMotionPipeline, options: dict[str, Any], high: tuple[int, int], low: tuple[int, int]
+) -> None:
+    """`high` and `low` are the content and motion scales at the noise levels 1 and 0.5."""
+    experts = {"transformer": wan.transformer, "transformer_2": wan_transformer()}
+    scheduler = diffusers.FlowMatchEulerDiscreteScheduler(shift_terminal=0.5)
+    parts = wan.components | experts | {"scheduler": scheduler}
+    pipeline = WanMotionPipeline(**parts, boundary_ratio=0.9)
+    noise = torch.randn(1, 4, 5, 4, 4)
+    options = {"guidance_scale": 4, "negative_prompt": UP, "latents": noise} | options
+    found = latents(pipeline, motion_prompt=LEFT, **options)
+    texts = wan.encode_texts([UP, CONTENT, f"{CONTENT} {LEFT}"], LENGTH)
+    expected = noise
+    for expert, time, scales in zip(experts.values(), (1000, 500), (high, low), strict=True):
+        batch = expected.repeat(3, 1, 1, 1, 1)
+        negative, content, both = expert(batch, torch.full((3,), time), **texts).sample
+        assert min((both - content).abs().max(), (content - negative).abs().max()) > 0.01
+        guided = negative + scales[0] * (content - negative) + scales[1] * (both - content)
+        expected = expected - 0.5 * guided
+    torch.testing.assert_close(found, expected, rtol=0, atol=1e-4)
+
+
+def test_guider_can_apply_the_motion_prompt_first(wan: WanMotionPipeline) -> None:
+    texts = (UP, LEFT, f"{CONTENT} {LEFT}")
+    negative, motion, both = (latents(wan, text, 1, guidance_scale=1.0) for text in texts)
+    guider = make_guidance(3, motion_guidance_scale=8, guidance_order="motion")
+    found = latents(wan, steps=1, motion_prompt=LEFT, negative_prompt=UP, guider=guider)
+    expected = negative + 8 * (motion - negative) + 3 * (both - motion)
+    torch.testing.assert_close(found, expected, rtol=0, atol=1e-4)
+
+
+@pytest.mark.parametrize("model", ["wan", "ltx"])
+def test_guider_replaces_the_default_scale(request: pytest.FixtureRequest, model: str) -> None:
+    pipeline = request.getfixturevalue(model)
+    found = latents(pipeline, steps=1, guider=make_guidance(7))
+    assert torch.equal(found, latents(pipeline, steps=1, guidance_scale=7))
+    assert differ(found, latents(pipeline, steps=1))
+
+
+@pytest.mark.parametrize("model", ["wan", "ltx"])
+def test_timeline_follows_fps_and_crossfade(request: pytest.FixtureRequest, model: str) -> None:
+    generate = partial(latents, request.getfixturevalue(model), steps=1, fps=6)
+    found = generate(motion_prompt=f"0s: {LEFT}; 1.5s: {UP}")
+    assert torch.equal(found, generate(motion_prompt=[(0, LEFT), (9, UP)]))
+    assert differ(found, generate(motion_prompt=[(0, LEFT), (5, UP)]))
+    assert differ(found, generate(motion_prompt=[(0, LEFT), (9, UP)], motion_crossfade=8))
 
 
 @pytest.mark.parametrize("version", ["A14B", "TI2V-5B"])
@@ -389,6 +459,7 @@ def folder(wan: WanMotionPipeline, tmp_path_factory: pytest.TempPathFactory) -> 
     """A folder with the saved model `wan`, which plain diffusers can load too."""
     root = tmp_path_factory.mktemp("wan")
     wan.save_pretrained(root / "wan")
+    amplify_text_attention(root / "wan")
     assert type(DiffusionPipeline.from_pretrained(root / "wan")) is WanPipeline
     return root
 
@@ -454,8 +525,14 @@ def test_offloading_does_not_change_the_videos(folder: Path) -> None:
     result = run(folder, *words, "--offload", "model", "--out", "gpu", command=ON_GPU)
     assert result.returncode == 0, result.stderr
     assert in_process.run(folder, *words, "--device", "cpu", "--out", "cpu").returncode == 0
-    for video in (folder / "cpu").glob("*/"):
-        expected, found = (read_frames(folder / device / video.name) for device in ("cpu", "gpu"))
+    control = [word.replace("5: falls", "2: falls") for word in words]
+    assert in_process.run(folder, *control, "--out", "control").returncode == 0
+    for index in range(2):
+        expected, found, other = (
+            read_frames(sorted(folder.glob(f"{out}/*/"))[index])
+            for out in ("cpu", "gpu", "control")
+        )
+        assert np.abs(expected.astype(int) - other).max() > 2
         assert np.abs(expected.astype(int) - found).max() <= 1  # the devices round differently
 
 

@@ -32,14 +32,19 @@ from demo_t2v.training.config import MotionTokenTrainConfig
 from demo_t2v.training.motion_tokens import MotionTokenTask, learn_motion_token
 from helpers import in_process, program
 from helpers.numbered_videos import numbers, picture, write_numbered
-from helpers.pipelines import with_effective_motion
 from helpers.processes import accept_interrupts, started
+from helpers.sensitive_model import make_sensitive_pipeline, save_sensitive_model
 from helpers.systems import needs_signals
 
 
 @pytest.fixture(scope="module")
-def pipeline(tiny_pipeline: DemoPipeline) -> DemoPipeline:
-    return with_effective_motion(tiny_pipeline)
+def pipeline() -> DemoPipeline:
+    return make_sensitive_pipeline()
+
+
+@pytest.fixture(scope="module")
+def model(tmp_path_factory: pytest.TempPathFactory) -> Path:
+    return save_sensitive_model(tmp_path_factory.mktemp("model"))
 
 
 @pytest.fixture(autouse=True)
@@ -216,27 +221,26 @@ def test_base_model_rejects_motion_tokens(file: Path, pipeline: DemoPipeline) ->
         MotionTokenTask(config, base, torch.zeros(1, 4, 4, 4, 4))
 
 
-def test_generate_command_loads_motion_tokens(
-    file: Path, flat_folder: Path, tmp_path: Path
-) -> None:
-    words = ("generate", "--model", flat_folder, "--steps", 1, "--motion-token", file)
+def test_generate_command_loads_motion_tokens(file: Path, model: Path, tmp_path: Path) -> None:
+    words = ("generate", "--model", model, "--steps", 1, "--motion-token", file)
     entries = []
-    for out, motion in (("word", "0: a <hop>; 2: <hop>"), ("plain", "0: a falls; 2: falls")):
+    for out, word in (("token", "<hop>"), ("plain", "falls"), ("other", "grows")):
+        motion = f"0: a {word}; 2: {word}"
         (tmp_path / "prompts.csv").write_text(f"id,prompt,motion\ncar,a car,{motion}")
         done = in_process.run(tmp_path, *words, "--prompts", "prompts.csv", "--out", out)
         assert done.returncode == 0, done.stderr
         entries += read_manifest(tmp_path / out).values()
-    assert entries[0]["sha256"] == entries[1]["sha256"]
+    assert entries[0]["sha256"] == entries[1]["sha256"] != entries[2]["sha256"]
     assert entries[0]["settings"]["motion_word"] == [str(file)]
     assert len(entries[0]["settings"]["motion_word_hash"]) == 16
     unknown = ("--motion", "0: <hop>", "--motion", "2: <x>")
     in_process.assert_refused(tmp_path, "Unknown motion token <x>", *words, "a car", *unknown)
 
 
-def test_precomputed_embeddings_include_motion_tokens(file: Path, flat_folder: Path) -> None:
+def test_precomputed_embeddings_include_motion_tokens(file: Path, model: Path) -> None:
     config = load(InferenceConfig, None, ["device=cpu", f"motion_word={file}"])
     jobs = make_jobs([("1", "a car", "a fish <hop>"), ("2", "a car", "a fish falls")], 1, 0)
-    runner = Runner.load(resolve(str(flat_folder)), config, MemoryPlan(4, drop_text=True), jobs)
+    runner = Runner.load(resolve(str(model)), config, MemoryPlan(4, drop_text=True), jobs)
     word, plain = (runner.prompt_embeds[job.text_inputs][0].motion for job in jobs)
     assert torch.equal(word, plain)
 
@@ -309,12 +313,12 @@ def test_samples_depend_only_on_their_indices(pipeline: DemoPipeline, tmp_path: 
     assert len(pairs) == 16  # every clip is paired with every noise quartile
 
 
-def test_an_interrupted_run_resumes(clip: Path, flat_folder: Path, tmp_path: Path) -> None:
+def test_an_interrupted_run_resumes(clip: Path, model: Path, tmp_path: Path) -> None:
     steps = {"num_steps": 2, "log_interval": 1, "save_ckp_interval": 1}
     config = MotionTokenTrainConfig(log_dir=tmp_path / "runs", name="hop", **steps)
 
     def learn(out: str) -> Iterator[dict[str, float]]:
-        return learn_motion_token(config, resolve(str(flat_folder)), [clip], tmp_path / out)
+        return learn_motion_token(config, resolve(str(model)), [clip], tmp_path / out)
 
     assert len(list(learn("whole"))) == 2
     assert list((tmp_path / "runs").iterdir()) == []
@@ -330,14 +334,14 @@ def test_an_interrupted_run_resumes(clip: Path, flat_folder: Path, tmp_path: Pat
 
 def test_learn_motion_command_writes_a_token_file(
     clip: Path,
-    flat_folder: Path,
+    model: Path,
     tmp_path: Path,
     monkeypatch: pytest.MonkeyPatch,
     capfd: pytest.CaptureFixture[str],
 ) -> None:
     """The inputs are a video file and a folder of frames."""
     write_video(np.stack([picture(n, 32, 32) for n in range(4)]), tmp_path / "frames", 8, "png")
-    words = ("learn-motion", clip, "frames", "--name", "hop", "--model", flat_folder)
+    words = ("learn-motion", clip, "frames", "--name", "hop", "--model", model)
     done = in_process.run(tmp_path, *words, "--content", "a car", "--steps", 1, "--vectors", 3)
     assert done.returncode == 0, done.stderr
     assert capfd.readouterr().out.splitlines() == ["hop.safetensors"]
@@ -359,17 +363,17 @@ def test_learn_motion_command_writes_a_token_file(
     ],
 )
 def test_learn_motion_command_rejects_invalid_arguments(
-    clip: Path, flat_folder: Path, words: str, line: str
+    clip: Path, model: Path, words: str, line: str
 ) -> None:
-    command = ("learn-motion", *words.split(), "--model", flat_folder)
+    command = ("learn-motion", *words.split(), "--model", model)
     in_process.assert_refused(clip.parent, line, *command)
     assert not (clip.parent / "hop.safetensors").exists()
 
 
 @needs_signals
-def test_ctrl_c_leaves_no_file(clip: Path, flat_folder: Path, tmp_path: Path) -> None:
+def test_ctrl_c_leaves_no_file(clip: Path, model: Path, tmp_path: Path) -> None:
     environment = program.ENVIRONMENT | {"XDG_CACHE_HOME": str(tmp_path / "cache")}
-    words = ("learn-motion", clip, "--name", "hop", "--model", flat_folder, "--steps", 100_000)
+    words = ("learn-motion", clip, "--name", "hop", "--model", model, "--steps", 100_000)
     options = {"cwd": tmp_path, "env": environment, "preexec_fn": accept_interrupts}
     runs = tmp_path / "cache" / "demo-t2v" / "motion-words"
     with started([*program.COMMAND, *words], stderr=subprocess.PIPE, **options) as running:

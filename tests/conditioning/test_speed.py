@@ -34,6 +34,7 @@ from demo_t2v.pipeline import DemoPipeline
 from demo_t2v.synthetic.sprites.captions import write_caption
 from demo_t2v.synthetic.sprites.renderer import SPEEDS, Trajectory, render_clip
 from helpers import in_process
+from helpers.sensitive_model import save_sensitive_model
 
 CALIBRATION = SpeedCalibration(WORDS, (-1.0, 0.0, 2.0), (0.01, 0.02, 0.04), (0.5, 1.0, 1.8))
 
@@ -147,10 +148,10 @@ def test_knob_blends_the_prompt_with_its_adverb() -> None:
 
 
 def test_calibration_is_saved_with_the_model(
-    tiny_folder: Path, tiny_pipeline: DemoPipeline, tmp_path: Path
+    flat_folder: Path, tiny_pipeline: DemoPipeline, tmp_path: Path
 ) -> None:
     folder = tmp_path / "model"
-    shutil.copytree(tiny_folder, folder)
+    shutil.copytree(flat_folder, folder)
     before = compute_fingerprint(folder)
     assert resolve(str(folder)).speed_calibration is None
     CALIBRATION.write(folder)
@@ -203,8 +204,8 @@ def test_corrupt_files_are_rejected(tmp_path: Path, text: str) -> None:
 
 
 @pytest.fixture
-def workdir(tmp_path: Path, tiny_folder: Path) -> Path:
-    shutil.copytree(tiny_folder, tmp_path / "model")
+def workdir(tmp_path: Path) -> Path:
+    save_sensitive_model(tmp_path / "model")
     CALIBRATION.write(tmp_path / "model")
     return tmp_path
 
@@ -221,6 +222,9 @@ def test_generate_with_speed(workdir: Path) -> None:
     (other,) = read_manifest(workdir / "blend").values()
     assert other["sha256"] == entry["sha256"]
     assert "speed_calibration" not in other["settings"]
+    assert in_process.run(workdir, *words, "--speed", "1.2x", "--out", "slower").returncode == 0
+    (slower,) = read_manifest(workdir / "slower").values()
+    assert slower["sha256"] != entry["sha256"]
     file = workdir / "model" / "speed.json"
     file.write_text(json.dumps(json.loads(file.read_text("utf-8")) | {"factors": [0.5, 1, 1.9]}))
     again = in_process.run(workdir, *words, "--speed", "1.4x", "--out", "outputs")

@@ -20,7 +20,8 @@ from demo_t2v.model_zoo.memory import MemoryPlan
 from demo_t2v.model_zoo.resolve import resolve
 from demo_t2v.pipeline import DemoPipeline
 from helpers import in_process
-from helpers.pipelines import changed, differ, in_one_step, latents_of, load_saved
+from helpers.pipelines import changed, differ, latents_of, load_saved
+from helpers.sensitive_model import make_sensitive_pipeline
 from helpers.tiny_networks import without_motion
 
 RISES, FALLS = "a car moves up", "a fish falls"
@@ -28,8 +29,8 @@ RAMP = f"{FALLS}:1->0 + {RISES}:0->1"
 
 
 @pytest.fixture(scope="module")
-def pipeline(tiny_pipeline: DemoPipeline) -> DemoPipeline:
-    return in_one_step(tiny_pipeline)
+def pipeline() -> DemoPipeline:
+    return make_sensitive_pipeline()
 
 
 def latents(pipeline: DemoPipeline, motion_prompt: Any, **options: Any) -> torch.Tensor:
@@ -123,8 +124,8 @@ def test_constant_blend_produces_shared_embeddings(pipeline: DemoPipeline) -> No
     assert states.eot_index.tolist() == alone.eot_index[[1, 0, 1]].tolist()
 
 
-def test_encoding_without_a_unet_requires_num_frames(tiny_folder: Path) -> None:
-    encoders = load_saved(tiny_folder, unet=None, vae=None)
+def test_encoding_without_a_unet_requires_num_frames(flat_folder: Path) -> None:
+    encoders = load_saved(flat_folder, unet=None, vae=None)
     assert encoders.encode_prompt("a car", RAMP, num_frames=4)[0].eot_index.shape == (1, 4)
     with pytest.raises(ValueError, match="`num_frames` is required because this pipeline has no"):
         encoders.encode_prompt("a car", RAMP)
@@ -137,9 +138,9 @@ def test_base_model_rejects_timelines_and_blends(pipeline: DemoPipeline) -> None
             latents(base, [motion, FALLS])
 
 
-def test_precomputed_embeddings_keep_their_motion_prompts(tiny_folder: Path) -> None:
+def test_precomputed_embeddings_keep_their_motion_prompts(flat_folder: Path) -> None:
     """A content prompt is never parsed as a blend, even if another job has a motion prompt."""
-    model = resolve(str(tiny_folder))
+    model = resolve(str(flat_folder))
     config = InferenceConfig(
         device="cpu", num_inference_steps=2, motion=(f"0: {RISES}", f"2: {RAMP}")
     )
@@ -153,8 +154,8 @@ def test_precomputed_embeddings_keep_their_motion_prompts(tiny_folder: Path) -> 
         assert np.abs(first.frames.astype(int) - second.frames).max() <= 1
 
 
-def test_cli_accepts_a_timeline_with_a_cross_fade(tmp_path: Path, tiny_folder: Path) -> None:
-    args = ("generate", "a car", "--model", tiny_folder, "--steps", "1", "--motion", "0: rises")
+def test_cli_accepts_a_timeline_with_a_cross_fade(tmp_path: Path, flat_folder: Path) -> None:
+    args = ("generate", "a car", "--model", flat_folder, "--steps", "1", "--motion", "0: rises")
     args += ("--motion", "0.25s: falls:0.5 + spins:0.5", "--motion-crossfade", "2")
     done = in_process.run(tmp_path, *args)
     assert done.returncode == 0, done.stderr

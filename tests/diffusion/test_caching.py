@@ -27,7 +27,8 @@ FULL, CACHED = ["first", "deep", "last"], ["first", "last"]
 
 @pytest.fixture(scope="module")
 def shared(tiny_pipeline: DemoPipeline) -> DemoPipeline:
-    return changed(in_one_step(tiny_pipeline), num_inference_steps=4)
+    unet = tiny_unet(attention=(True, False))
+    return changed(in_one_step(tiny_pipeline), unet=unet, num_inference_steps=4)
 
 
 @pytest.fixture
@@ -91,7 +92,7 @@ def test_cached_steps_run_only_the_outer_layers(
 
 def test_caching_constant_features_is_lossless(pipeline: DemoPipeline) -> None:
     """Zeroing two convolutions makes the last layer's input the same at every step."""
-    constant = changed(pipeline, unet=tiny_unet())
+    constant = changed(pipeline, unet=tiny_unet(attention=(True, False)))
     resnet = constant.unet.up_blocks[-1].resnets[-2]
     for convolution in (resnet.conv2, resnet.conv_shortcut):
         torch.nn.init.zeros_(convolution.weight)
@@ -173,9 +174,9 @@ def test_invalid_cache_configs_are_rejected() -> None:
         CachingMixin().enable_cache(other)
 
 
-def test_inference_config_enables_the_cache(tiny_folder: Path) -> None:
+def test_inference_config_enables_the_cache(flat_folder: Path) -> None:
     config = InferenceConfig(cache="deep", device="cpu")
-    assert Runner.load(resolve(str(tiny_folder)), config).pipeline.is_cache_enabled
+    assert Runner.load(resolve(str(flat_folder)), config).pipeline.is_cache_enabled
     settings = get_video_settings(config)
     assert (settings["cache"], settings["cache_interval"]) == ("deep", 2)
     assert "cache_interval" not in get_video_settings(InferenceConfig())

@@ -28,7 +28,7 @@ NEGATIVE, CONTENT, MOTION, POSITIVE = (
     for content, motion in ((False, False), (True, False), (False, True), (True, True))
 )
 BYPASS = Condition(True, True, bypass=True)
-PREDICTIONS = {NEGATIVE: 1.0, CONTENT: 4.0, MOTION: 3.0, POSITIVE: 6.0, BYPASS: 5.5}
+PREDICTIONS = {NEGATIVE: 1.0, CONTENT: 4.0, MOTION: 2.25, POSITIVE: 6.0, BYPASS: 5.5}
 
 
 def guide(guider: ContentMotionGuidance, noise_level: float = 0.5) -> tuple[float, list[Condition]]:
@@ -49,10 +49,12 @@ def guide(guider: ContentMotionGuidance, noise_level: float = 0.5) -> tuple[floa
         ([1], 6, [POSITIVE]),
         ([0.5], 6, [POSITIVE]),  # as in diffusers: no guidance
         ([2, None, 4], 1 + 2 * 3 + 4 * 2, [NEGATIVE, CONTENT, POSITIVE]),
-        ([2, None, 4, 0, "motion"], 1 + 4 * 2 + 2 * 3, [NEGATIVE, MOTION, POSITIVE]),
+        ([2, None, 4, 0, "motion"], 1 + 4 * 1.25 + 2 * 3.75, [NEGATIVE, MOTION, POSITIVE]),
         ([4, 1], 4 + 4 * 2, [CONTENT, POSITIVE]),
-        ([2, None, 1, 0, "motion"], 3 + 2 * 3, [MOTION, POSITIVE]),
+        ([2, None, 1, 0, "motion"], 2.25 + 2 * 3.75, [MOTION, POSITIVE]),
         ([3, None, 0], 1 + 3 * 3, [NEGATIVE, CONTENT, POSITIVE]),
+        ([3, 0], 1 + 3 * 2, [NEGATIVE, CONTENT, POSITIVE]),
+        ([3, 0.5, 0.25], 1 + 0.5 * 3 + 0.25 * 2, [NEGATIVE, CONTENT, POSITIVE]),
         ([2, None, None, 0.5], 1 + 2 * 5 + 0.5 * 0.5, [NEGATIVE, POSITIVE, BYPASS]),
         ([1, None, None, 2], 6 + 2 * 0.5, [POSITIVE, BYPASS]),
     ],

@@ -1,19 +1,18 @@
 """Tests for the pipeline's denoising loop against a plain loop over a diffusers scheduler."""
 
-from pathlib import Path
-
 import diffusers
 import pytest
 import torch
 
-from helpers.pipelines import changed, latents_of, load_saved, seeded
+from helpers.pipelines import changed, latents_of, seeded
+from helpers.sensitive_model import make_sensitive_pipeline
 
 
 @pytest.mark.parametrize("name", ["EulerDiscreteScheduler", "EulerAncestralDiscreteScheduler"])
 @torch.no_grad()
-def test_pipeline_matches_a_plain_denoising_loop(flat_folder: Path, name: str) -> None:
+def test_pipeline_matches_a_plain_denoising_loop(name: str) -> None:
     """Unlike DDIM, these schedulers scale the initial noise and the input of the UNet."""
-    pipeline = load_saved(flat_folder)
+    pipeline = make_sensitive_pipeline()
     scheduler = getattr(diffusers, name).from_config(pipeline.scheduler.config)
     prompts = pipeline.encode_prompt("a car", "a fish falls", "the snow")
     (generator,) = seeded(0)

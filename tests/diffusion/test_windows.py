@@ -21,7 +21,8 @@ from demo_t2v.diffusion.windows import (
 from demo_t2v.inference.manifest import read_manifest
 from demo_t2v.pipeline import DemoPipeline
 from helpers import in_process
-from helpers.pipelines import differ, in_one_step, latents_of, seeded
+from helpers.pipelines import differ, latents_of, seeded
+from helpers.sensitive_model import make_sensitive_pipeline
 
 SIZES = st.tuples(st.integers(1, 20), st.integers(1, 20)).map(lambda pair: (max(pair), min(pair)))
 """Pairs of a window length and a stride that does not exceed it."""
@@ -106,9 +107,9 @@ RISES, FALLS = "a car moves up", "a fish falls"
 
 
 @pytest.fixture(scope="module")
-def pipeline(tiny_pipeline: DemoPipeline) -> DemoPipeline:
+def pipeline() -> DemoPipeline:
     """A pipeline whose UNet has a native length of 4 frames."""
-    return in_one_step(tiny_pipeline)
+    return make_sensitive_pipeline()
 
 
 @pytest.fixture
@@ -204,8 +205,8 @@ def test_attention_maps_cover_all_windows(pipeline: DemoPipeline) -> None:
     torch.testing.assert_close(long[:, :, :2], short[:, :, :2])
 
 
-def test_cli_accepts_window_options(tmp_path: Path, tiny_folder: Path) -> None:
-    args = ("generate", "a car", "--model", tiny_folder, "--steps", "1", "--frames", "9")
+def test_cli_accepts_window_options(tmp_path: Path, flat_folder: Path) -> None:
+    args = ("generate", "a car", "--model", flat_folder, "--steps", "1", "--frames", "9")
     done = in_process.run(tmp_path, *args, "--window-frames", "5", "--window-stride", "3")
     assert done.returncode == 0, done.stderr
     (entry,) = read_manifest(tmp_path / "outputs").values()

@@ -8,6 +8,7 @@ import numpy as np
 import torch
 from diffusers import UniPCMultistepScheduler, WanPipeline
 from numpy.typing import NDArray
+from safetensors.torch import load_file, save_file
 
 from demo_t2v.config import InferenceConfig
 from demo_t2v.inference.jobs import make_jobs
@@ -39,6 +40,22 @@ def save_wan(folder: Path, experts: int = 2) -> Path:
     if experts == 2:
         parts |= {"transformer_2": wide_transformer(), "boundary_ratio": 0.875}
     WanPipeline(**parts).save_pretrained(folder)
+    return folder
+
+
+def amplify_text_attention(folder: Path) -> Path:
+    """Make the 8-bit frames of a saved random model depend on its prompts.
+
+    Otherwise, the biases and hundreds of padding tokens outweigh the few tokens of a prompt.
+    """
+    for file in list(folder.glob("*/diffusion_pytorch_model.safetensors")):
+        weights = load_file(file, backend="pread")
+        for name, weight in weights.items():
+            if name.endswith(("bias", "learnable_registers")):
+                weight.zero_()
+            elif name.endswith("attn2.to_v.weight"):
+                weight.mul_(100)
+        save_file(weights, file, {"format": "pt"})
     return folder
 
 

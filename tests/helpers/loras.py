@@ -37,7 +37,11 @@ def make_pipeline() -> DemoPipeline:
 
 def make_adapted(seed: int = 0, **settings: Any) -> DemoPipeline:
     """Return a copy of the pipeline with the LoRA `default` in its UNet and motion encoder."""
-    pipeline = make_pipeline()
+    return adapt(make_pipeline(), seed, **settings)
+
+
+def adapt(pipeline: DemoPipeline, seed: int = 0, **settings: Any) -> DemoPipeline:
+    """Add the random LoRA `default` to the UNet and motion encoder, and return the pipeline."""
     torch.manual_seed(seed)
     settings = {"r": 2, "lora_alpha": 3, "target_modules": LAYERS} | settings
     for network in (pipeline.unet, pipeline.motion_encoder):

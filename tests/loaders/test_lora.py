@@ -19,10 +19,11 @@ from demo_t2v.core.errors import UserError
 from demo_t2v.loaders.lora import WEIGHT_NAME, add_lora, find_lora_file
 from demo_t2v.pipeline import DemoPipeline
 from helpers import in_process
-from helpers.pipelines import changed, differ, in_one_step, latents_of, load_saved
+from helpers.loras import make_pipeline
+from helpers.pipelines import changed, differ, latents_of, load_saved
 from helpers.program import assert_one_line
+from helpers.sensitive_model import make_sensitive_pipeline
 from helpers.systems import path_pattern
-from helpers.tiny_networks import tiny_unet
 
 PROJECTIONS = {"to_q", "to_k", "to_v", "to_out.0", "ff.net.0.proj", "ff.net.2"}
 
@@ -37,10 +38,9 @@ def randomize_loras(pipeline: DemoPipeline) -> None:
 
 
 @pytest.fixture(scope="module")
-def model(tiny_pipeline: DemoPipeline) -> DemoPipeline:
+def model() -> DemoPipeline:
     """A read-only pipeline with a single-level UNet and no LoRA."""
-    unet = tiny_unet(block_out_channels=(16,), attention=(True,))
-    return in_one_step(changed(tiny_pipeline, unet=unet))
+    return make_sensitive_pipeline()
 
 
 @pytest.fixture(scope="module")
@@ -87,7 +87,9 @@ def saved(adapted: DemoPipeline, tmp_path_factory: pytest.TempPathFactory) -> Pa
     return folder
 
 
-def test_untrained_lora_does_not_change_the_output(pipeline: DemoPipeline, base: Tensor) -> None:
+def test_untrained_lora_does_not_change_the_output() -> None:
+    pipeline = make_pipeline()
+    base = latents_of(pipeline)
     linear = {
         name
         for name, layer in pipeline.unet.named_modules()
@@ -99,6 +101,15 @@ def test_untrained_lora_does_not_change_the_output(pipeline: DemoPipeline, base:
     assert {name.partition(".lora_")[0] for name in names} == linear
     randomize_loras(pipeline)
     assert differ(latents_of(pipeline), base)
+
+
+def test_motion_lora_adapts_every_block_with_a_default_scale_of_one() -> None:
+    pipeline = make_pipeline()
+    add_lora(pipeline.unet, pipeline.motion_encoder, "motion", rank=3)
+    for name, layer in pipeline.unet.named_modules():
+        if name.endswith("to_q"):
+            expected = {"default": 1} if "motion_attentions" in name else None
+            assert getattr(layer, "scaling", None) == expected, name
 
 
 def test_motion_lora_adapts_only_the_motion_branch(
@@ -218,7 +229,7 @@ def test_lora_loads_into_half_precision_model(folder: Path, saved: Path) -> None
     assert differ(latents_of(pipeline), before)
 
 
-FIRST = "unet.down_blocks.0.motion_attentions.0.transformer_blocks.0.attn1.to_k.lora_A.weight"
+FIRST = "unet.mid_block.motion_attentions.0.transformer_blocks.0.attn1.to_k.lora_A.weight"
 OTHER = FIRST.replace("to_k", "to_q")
 
 

@@ -19,8 +19,9 @@ from demo_t2v.inference.runner import Runner
 from demo_t2v.model_zoo.memory import MemoryPlan
 from demo_t2v.model_zoo.resolve import resolve
 from demo_t2v.pipeline import DemoPipeline
-from helpers.loras import cpu_as_accelerator, denoise, make_adapted, make_pipeline
+from helpers.loras import adapt, cpu_as_accelerator, denoise, make_adapted
 from helpers.pipelines import differ, load_saved
+from helpers.sensitive_model import make_sensitive_pipeline
 
 CPU = torch.device("cpu")
 JOBS = make_jobs([("1", "a car")], 1, 0)
@@ -28,44 +29,46 @@ JOBS = make_jobs([("1", "a car")], 1, 0)
 
 @pytest.fixture(scope="module")
 def folder(tmp_path_factory: pytest.TempPathFactory) -> Path:
-    """A folder with a `model`, the `lora` of `make_adapted` and an `other` LoRA for the UNet."""
+    """A folder with a `model`, the `lora` of `adapt` and an `other` LoRA for the UNet."""
     folder = tmp_path_factory.mktemp("loras")
-    make_pipeline().save_pretrained(folder / "model")
-    make_adapted().save_lora_weights(folder / "lora")
-    other = make_adapted(1, r=3, target_modules=["conv_out", "proj_out", "q_proj"])
+    make_sensitive_pipeline().save_pretrained(folder / "model")
+    adapt(make_sensitive_pipeline()).save_lora_weights(folder / "lora")
+    other = adapt(
+        make_sensitive_pipeline(), 1, r=3, target_modules=["conv_out", "proj_out", "q_proj"]
+    )
     DemoPipeline.save_lora_weights(folder / "other", get_peft_model_state_dict(other.unet))
     return folder
 
 
 @pytest.fixture(scope="module")
 def base() -> Tensor:
-    return denoise(make_pipeline())
+    return denoise(make_sensitive_pipeline())
 
 
 @pytest.fixture(scope="module")
 def expected(base: Tensor) -> Tensor:
-    latents = denoise(make_adapted())
+    latents = denoise(adapt(make_sensitive_pipeline()))
     assert differ(latents, base)
     return latents
 
 
 def load(source: Any) -> DemoPipeline:
-    pipeline = make_pipeline()
+    pipeline = make_sensitive_pipeline()
     pipeline.load_lora_weights(source, "style")
     return pipeline
 
 
 def test_scale_applies_to_all_components_for_one_call(base: Tensor, expected: Tensor) -> None:
-    pipeline = make_adapted()
+    pipeline = adapt(make_sensitive_pipeline())
     pipeline.set_adapters("default", 0.5)
     assert torch.equal(denoise(pipeline, cross_attention_kwargs={"scale": 0}), base)
     assert torch.equal(denoise(pipeline, cross_attention_kwargs={"scale": 2}), expected)
     unscaled, _ = pipeline.encode_prompt("a car", lora_scale=0)
-    assert torch.equal(unscaled.motion, make_pipeline().encode_prompt("a car")[0].motion)
+    assert torch.equal(unscaled.motion, make_sensitive_pipeline().encode_prompt("a car")[0].motion)
 
 
 def test_class_saves_layers_as_in_training_scripts(tmp_path: Path, expected: Tensor) -> None:
-    adapted = make_adapted()
+    adapted = adapt(make_sensitive_pipeline())
     options = {}
     for name in ("unet", "motion_encoder"):
         network = getattr(adapted, name)
@@ -98,7 +101,7 @@ def test_state_dict_keeps_alpha_and_loads_from_a_bin_file(
 @pytest.mark.slow
 @pytest.mark.parametrize("variant", ["use_dora", "lora_bias"])
 def test_peft_variant_loads_again(tmp_path: Path, variant: str) -> None:
-    adapted = make_adapted(**{variant: True})
+    adapted = adapt(make_sensitive_pipeline(), **{variant: True})
     for name, weight in adapted.unet.named_parameters():
         if "magnitude" in name:
             weight.data *= 2
@@ -148,7 +151,7 @@ def test_hotswap_replaces_only_the_named_lora(folder: Path, expected: Tensor) ->
 def test_fused_lora_cannot_be_swapped_or_scaled(
     folder: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
-    pipeline = make_adapted()
+    pipeline = adapt(make_sensitive_pipeline())
     pipeline.fuse_lora()
     with pytest.raises(UserError, match="unfuse_lora"):
         pipeline.load_lora_weights(folder / "lora", hotswap=True)
@@ -163,7 +166,7 @@ def test_fused_lora_cannot_be_swapped_or_scaled(
 def test_offloaded_weights_can_be_changed_and_saved(
     folder: Path, tmp_path: Path, base: Tensor, expected: Tensor, mode: str
 ) -> None:
-    pipeline = make_pipeline()
+    pipeline = make_sensitive_pipeline()
     if mode == "disk":
         pipeline.enable_group_offload(CPU, num_blocks_per_group=1, offload_to_disk_path=tmp_path)
     else:
@@ -212,7 +215,7 @@ def test_cached_model_is_reloaded_if_its_lora_changes(
 
 @pytest.mark.parametrize("change", ["while disabled", "set_adapters", "fuse_lora", "call"])
 def test_fused_lora_can_be_rescaled_after_it_was_disabled(base: Tensor, change: str) -> None:
-    pipeline = make_adapted()
+    pipeline = adapt(make_sensitive_pipeline())
     half = denoise(pipeline, cross_attention_kwargs={"scale": 0.5})
     pipeline.fuse_lora()
     pipeline.disable_lora()
@@ -233,7 +236,7 @@ def test_fused_lora_can_be_rescaled_after_it_was_disabled(base: Tensor, change: 
 def test_deleting_a_fused_lora_that_was_disabled_restores_the_base(
     base: Tensor, is_enabled_again: bool
 ) -> None:
-    pipeline = make_adapted()
+    pipeline = adapt(make_sensitive_pipeline())
     pipeline.fuse_lora()
     pipeline.disable_lora()
     if is_enabled_again:

@@ -13,10 +13,12 @@ from demo_t2v.core.errors import UserError
 from demo_t2v.loaders.lora import load_lora
 from demo_t2v.loaders.lora_files import METADATA, count_lora_parameters
 from demo_t2v.model_zoo.convert.lora_export import export_lora
+from demo_t2v.pipeline import DemoPipeline
 from demo_t2v.training.config import LoraTrainingOptions
 from demo_t2v.training.lora_setup import add_trainable_lora
-from helpers.loras import denoise, make_adapted, make_pipeline
+from helpers.loras import adapt, denoise
 from helpers.pipelines import differ
+from helpers.sensitive_model import make_sensitive_pipeline
 
 UNET = "time_embedding.linear_1"
 TEXT = "encoder.layers.0.self_attn.out_proj"
@@ -44,9 +46,8 @@ SETTINGS = {
 }
 
 
-def write_lora(file: Path, layout: str) -> list[Tensor]:
+def write_lora(pipeline: DemoPipeline, file: Path, layout: str) -> list[Tensor]:
     """Write a rank-2 LoRA with alpha 6 in the text encoder, and return the two fused weights."""
-    pipeline = make_pipeline()
     layers = pipeline.unet.get_submodule(UNET), pipeline.content_encoder.get_submodule(TEXT)
     is_kohya = "kohya" in layout
     tensors = {}
@@ -72,8 +73,8 @@ def write_lora(file: Path, layout: str) -> list[Tensor]:
     ("layout", "prefix"), [("diffusers", "text_encoder."), ("kohya", "lora_te")]
 )
 def test_program_can_drop_the_text_encoder_layers_by_name(tmp_path, layout, prefix):
-    write_lora(tmp_path / "style.safetensors", layout)
-    pipeline = make_pipeline()
+    pipeline = make_sensitive_pipeline()
+    write_lora(pipeline, tmp_path / "style.safetensors", layout)
     tensors = pipeline.lora_state_dict(tmp_path)
     pipeline.load_lora_weights({k: w for k, w in tensors.items() if not k.startswith(prefix)})
     assert pipeline.get_list_adapters().keys() == {"unet"}
@@ -85,9 +86,9 @@ def test_text_encoder_layers_adapt_the_content_encoder(
     tmp_path: Path, layout: str, as_state_dict: bool
 ) -> None:
     file = tmp_path / "style.safetensors"
-    expected = write_lora(file, layout)
+    pipeline = make_sensitive_pipeline()
+    expected = write_lora(pipeline, file, layout)
     assert count_lora_parameters([file]).keys() == {"unet", "content_encoder"}
-    pipeline = make_pipeline()
     pipeline.load_lora_weights(pipeline.lora_state_dict(file) if as_state_dict else file)
     assert pipeline.get_list_adapters().keys() == {"unet", "content_encoder"}
     pipeline.fuse_lora()
@@ -97,17 +98,18 @@ def test_text_encoder_layers_adapt_the_content_encoder(
 
 @pytest.mark.parametrize("component", ["unet", "content_encoder"])
 def test_kohya_lora_loads_into_a_partly_loaded_model(tmp_path: Path, component: str) -> None:
-    write_lora(tmp_path / "style.safetensors", "kohya")
+    pipeline = make_sensitive_pipeline()
+    write_lora(pipeline, tmp_path / "style.safetensors", "kohya")
     networks = dict.fromkeys(("unet", "content_encoder", "motion_encoder"))
-    networks[component] = getattr(make_pipeline(), component)
+    networks[component] = getattr(pipeline, component)
     load_lora(networks, tmp_path, "style")
     assert "style" in networks[component].peft_config
 
 
 @pytest.mark.slow
 def test_offloaded_text_encoder_lora_can_be_scaled_fused_and_deleted(tmp_path: Path) -> None:
-    write_lora(tmp_path / "style.safetensors", "kohya")
-    pipeline = make_pipeline()
+    pipeline = make_sensitive_pipeline()
+    write_lora(pipeline, tmp_path / "style.safetensors", "kohya")
     base = denoise(pipeline)
     cpu_offload(pipeline.content_encoder, torch.device("cpu"))
     cpu_offload(pipeline.unet, torch.device("cpu"))
@@ -123,8 +125,9 @@ def test_offloaded_text_encoder_lora_can_be_scaled_fused_and_deleted(tmp_path: P
 
 
 def test_text_encoder_layers_cannot_be_trained_or_exported(tmp_path: Path) -> None:
-    write_lora(tmp_path / "style.safetensors", "diffusers")
-    unet = make_pipeline().unet
+    pipeline = make_sensitive_pipeline()
+    write_lora(pipeline, tmp_path / "style.safetensors", "diffusers")
+    unet = pipeline.unet
     with pytest.raises(UserError, match="adapts the text encoder"):
         export_lora(tmp_path, tmp_path / "out", unet=unet)
     with pytest.raises(UserError, match="adapts the text encoder"):
@@ -143,19 +146,19 @@ def test_text_encoder_layers_cannot_be_trained_or_exported(tmp_path: Path) -> No
 )
 def test_unknown_layout_lists_the_supported_ones(key: str) -> None:
     with pytest.raises(UserError, match=r"unsupported layout.* diffusers, peft .* T2V-Turbo"):
-        make_pipeline().load_lora_weights({key: torch.zeros(2, 2)})
+        make_sensitive_pipeline().load_lora_weights({key: torch.zeros(2, 2)})
 
 
 @pytest.mark.parametrize("name", ["", "300_unet.pt"])
 def test_motion_director_lora_lists_the_supported_layouts(tmp_path: Path, name: str) -> None:
     torch.save([torch.zeros(16, 2), torch.zeros(2, 16)], tmp_path / "300_unet.pt")
     with pytest.raises(UserError, match=r"MotionDirector.* diffusers, peft .* T2V-Turbo"):
-        make_pipeline().load_lora_weights(tmp_path / name)
+        make_sensitive_pipeline().load_lora_weights(tmp_path / name)
 
 
 def test_motion_layers_need_a_motion_branch(tmp_path: Path) -> None:
-    make_adapted().save_lora_weights(tmp_path)
-    unet = make_pipeline().unet
+    adapt(make_sensitive_pipeline()).save_lora_weights(tmp_path)
+    unet = make_sensitive_pipeline().unet
     networks = {
         "unet": unet.from_config({**unet.config, "_use_default_values": [], "motion": False}),
         "motion_encoder": None,

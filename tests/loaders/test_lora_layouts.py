@@ -93,7 +93,8 @@ def pipeline(tiny_pipeline: DemoPipeline) -> DemoPipeline:
 
 def assert_adds(pipeline: DemoPipeline, adapter: Path, updates: dict[str, Tensor]) -> None:
     """Assert that fusing the LoRA adds exactly `updates` and changes no other weight."""
-    before, base = dict(deepcopy(pipeline.unet).named_parameters()), latents_of(pipeline)
+    before = {name: weight.clone() for name, weight in pipeline.unet.state_dict().items()}
+    base = latents_of(pipeline)
     pipeline.load_lora_weights(adapter)
     adapted = latents_of(pipeline)
     assert differ(adapted, base)
@@ -105,7 +106,6 @@ def assert_adds(pipeline: DemoPipeline, adapter: Path, updates: dict[str, Tensor
     torch.testing.assert_close(latents_of(pipeline), adapted, rtol=1e-3, atol=1e-3)
 
 
-@pytest.mark.slow
 def test_t2v_turbo_matrices_follow_the_diffusers_layer_order(
     pipeline: DemoPipeline, turbo: tuple[Path, dict[str, Tensor]], caplog: pytest.LogCaptureFixture
 ) -> None:

@@ -19,8 +19,8 @@ LORA |= {"task": "denoiser", "batch_size": 1, "lr": 0.1, "train_dataset": {"type
 
 
 @pytest.fixture(autouse=True)
-def _local_toys(tmp_path: Path, tiny_folder: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    shutil.copytree(tiny_folder, tmp_path / "toys")
+def _local_toys(tmp_path: Path, flat_folder: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    shutil.copytree(flat_folder, tmp_path / "toys")
     monkeypatch.chdir(tmp_path)
     warn_once.cache_clear()
 

@@ -232,13 +232,15 @@ def reference(diffusers_folder: Path, tmp_path: Path) -> Path:
 
 
 @torch.no_grad()
-def test_converted_diffusers_folder_matches_diffusers(reference: Path, tmp_path: Path) -> None:
-    convert(reference, tmp_path / "ours")
+def test_converted_diffusers_folder_matches_diffusers(
+    diffusers_folder: Path, tmp_path: Path
+) -> None:
+    convert(diffusers_folder, tmp_path / "ours")
     loaded = DemoPipeline.from_pretrained(tmp_path / "ours")
     assert loaded.motion_encoder is None
-    unet = UNet3DConditionModel.from_pretrained(reference / "unet")
-    text = CLIPTextModel.from_pretrained(reference / "text_encoder")
-    noisy, states = torch.randn(2, 4, 3, 8, 8), torch.randn(2, 77, 24)
+    unet = UNet3DConditionModel.from_pretrained(diffusers_folder / "unet")
+    text = CLIPTextModel.from_pretrained(diffusers_folder / "text_encoder")
+    noisy, states = torch.randn(2, 4, 3, 6, 8), torch.randn(2, 77, 24)
     expected = unet(noisy, torch.tensor([3, 700]), states).sample
     answer = loaded.unet(noisy, torch.tensor([3, 700]), states).sample
     assert relative_error(answer, expected) < 1e-4
@@ -246,7 +248,16 @@ def test_converted_diffusers_folder_matches_diffusers(reference: Path, tmp_path:
     ids = loaded.tokenizer(["a dog runs"], padding="max_length", return_tensors="pt").input_ids
     states = encode_penultimate_hidden_states(loaded.content_encoder, ids)
     assert relative_error(states, text(input_ids=ids).last_hidden_state) < 1e-5
-    assert equal_state_dicts(loaded.vae.state_dict(), tensors(reference / "vae"))
+    assert equal_state_dicts(loaded.vae.state_dict(), tensors(diffusers_folder / "vae"))
+
+
+def test_start_motion_and_dtype_apply_together(diffusers_folder: Path, tmp_path: Path) -> None:
+    convert(diffusers_folder, tmp_path / "ours", "float16", start_motion=True)
+    base = tensors(diffusers_folder / "unet")
+    unet = tensors(tmp_path / "ours/unet")
+    assert len(unet) == len(base) + sum(".attentions." in name for name in base)
+    for name, tensor in unet.items():
+        assert torch.equal(tensor, base[name.replace("motion_attentions", "attentions")].half())
 
 
 @pytest.mark.slow

@@ -17,11 +17,11 @@ LONG_AGO = 10**18
 
 
 @pytest.fixture
-def model(tmp_path: Path, tiny_folder: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
+def model(tmp_path: Path, flat_folder: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
     """A model with one large file that has an old modification time."""
     monkeypatch.setenv("XDG_CACHE_HOME", str(tmp_path / "cache"))
     folder = tmp_path / "model"
-    shutil.copytree(tiny_folder, folder)
+    shutil.copytree(flat_folder, folder)
     write(folder, b"one")
     return folder
 

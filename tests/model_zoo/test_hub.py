@@ -124,10 +124,8 @@ def test_hub_errors_are_reported_in_one_line(tmp_path: Path) -> None:
         assert_one_line(done, code, f"{name} ", line)
 
 
-def test_repository_loads_like_a_local_folder(
-    tiny_folder: Path, tiny_pipeline: DemoPipeline, tmp_path: Path, hub: str
-) -> None:
-    folder = Path(shutil.copytree(tiny_folder, Hub.folder / "org/name"))
+def test_repository_loads_like_a_local_folder(flat_folder: Path, tmp_path: Path, hub: str) -> None:
+    folder = Path(shutil.copytree(flat_folder, Hub.folder / "org/name"))
     shutil.copy(BUILT_IN["sprites"] / "speed.json", folder)
     (folder / "README.md").write_text("The card.")
     files = {p.relative_to(folder).as_posix() for p in folder.rglob("*") if p.is_file()}
@@ -139,7 +137,7 @@ def test_repository_loads_like_a_local_folder(
     Hub.sent.clear()
     stored = load_saved("org/name", local_files_only=True)
     assert not Hub.sent
-    assert not differ(latents_of(stored), latents_of(tiny_pipeline))
+    assert not differ(latents_of(stored), latents_of(load_saved(flat_folder)))
     with hub_at(hub, tmp_path / "again"):
         assert resolve("org/name").speed_calibration is not None
     assert sorted(name for name, _ in Hub.sent) == sorted(files)

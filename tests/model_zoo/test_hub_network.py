@@ -17,6 +17,7 @@ from demo_t2v.pipeline import DemoPipeline
 from helpers import in_process
 from helpers.http_server import refuse, serve
 from helpers.hub import FolderHub, hub_at
+from helpers.pipelines import load_saved
 from helpers.program import assert_one_line
 from helpers.tiny_clip import write_tiny_clip
 
@@ -102,16 +103,23 @@ class Mirror(FolderHub):
     do_HEAD = do_GET  # noqa: N815
 
 
-@pytest.fixture
-def hub(request: pytest.FixtureRequest, flat_folder: Path, tmp_path: Path) -> Iterator[Path]:
-    """Serve a model, two single components and an empty repository, and yield their folder."""
-    folder = tmp_path / "hub"
-    shutil.copytree(flat_folder, folder / "org/name")
+@pytest.fixture(scope="module")
+def repositories(flat_folder: Path, tmp_path_factory: pytest.TempPathFactory) -> Path:
+    """A folder with a sharded model, two single components and an empty repository."""
+    folder = tmp_path_factory.mktemp("hub")
+    load_saved(flat_folder).save_pretrained(folder / "org/name", max_shard_size="200KB")
     shutil.copy(BUILT_IN["sprites"] / "speed.json", folder / "org/name")
     shutil.copytree(BUILT_IN["sprites"] / "vae", folder / "org/vae")
     write_tiny_clip(folder / "org/clip")
     (folder / "org/empty").mkdir()
     (folder / "org/empty/README.md").touch()
+    return folder
+
+
+@pytest.fixture
+def hub(request: pytest.FixtureRequest, repositories: Path, tmp_path: Path) -> Iterator[Path]:
+    """Serve a copy of the repositories, and yield its folder."""
+    folder = shutil.copytree(repositories, tmp_path / "hub")
     base = getattr(request, "param", FolderHub)
     handler = type("Hub", (base,), {"folder": folder, "sent": []})
     with serve(handler) as address, hub_at(address, tmp_path):
@@ -120,10 +128,8 @@ def hub(request: pytest.FixtureRequest, flat_folder: Path, tmp_path: Path) -> It
 
 @pytest.mark.slow
 @pytest.mark.parametrize("hub", [FolderHub, Unlisted, Mirror], indirect=True)
-def test_mirror_without_file_listing_works(hub: Path, tiny_pipeline: DemoPipeline) -> None:
+def test_mirror_without_file_listing_works(hub: Path) -> None:
     """Includes sharded weights."""
-    shutil.rmtree(hub / "org/name/unet")
-    tiny_pipeline.unet.save_pretrained(hub / "org/name/unet", max_shard_size="400KB")
     assert len(list((hub / "org/name/unet").glob("*.safetensors"))) > 1
     found, source = (
         {file.relative_to(folder).as_posix() for file in folder.rglob("*") if file.is_file()}
@@ -145,9 +151,9 @@ num_frames: 2
 regularization_weight: 0
 tensorboard: off
 model:
-  block_out_channels: [16, 16]
+  block_out_channels: [16]
   layers_per_block: 1
-  attention: [true, false]
+  attention: [false]
   attention_head_dim: 8
   norm_num_groups: 4
 """

@@ -7,7 +7,7 @@ from typing import Any
 
 import pytest
 import torch
-from diffusers import TextToVideoSDPipeline, UNet3DConditionModel
+from diffusers import TextToVideoSDPipeline
 from peft import PeftModel
 from safetensors.torch import load_file, save_file
 
@@ -19,6 +19,7 @@ from helpers import in_process
 from helpers.diffusers_folder import write_text_to_video_folder
 from helpers.pipelines import changed
 from helpers.program import assert_one_line
+from helpers.sensitive_model import make_sensitive_pipeline
 from helpers.tiny_networks import shake, tiny_unet
 
 KEYS = Path(__file__).parents[1] / "data/modelscope_unet_keys.json"
@@ -28,10 +29,10 @@ UNET_CONFIG |= {"num_input_heads": 8}
 
 
 def adapter(pipeline: DemoPipeline, target: Any, folder: Path) -> DemoPipeline:
-    """Return a pipeline with a LoRA of rank 4 and alpha 8, and save the LoRA to `folder`."""
+    """Return a pipeline with a LoRA of rank 4 and alpha 6, and save the LoRA to `folder`."""
     encoder = deepcopy(pipeline.motion_encoder)
     adapted = changed(pipeline, unet=tiny_unet(**UNET_CONFIG), motion_encoder=encoder)
-    add_lora(adapted.unet, adapted.motion_encoder, target, rank=4, alpha=8)
+    add_lora(adapted.unet, adapted.motion_encoder, target, rank=4, alpha=6)
     shake(adapted.unet, seed=2)
     adapted.save_lora_weights(folder)
     return adapted
@@ -42,8 +43,7 @@ def test_diffusers_pipeline_loads_the_shared_layers(
 ) -> None:
     adapted = adapter(tiny_pipeline, "network", tmp_path / "own")
     export_lora(tmp_path / "own", tmp_path / "out", unet=tiny_unet(**UNET_CONFIG, motion=False))
-    write_text_to_video_folder(tmp_path / "base")
-    network = UNet3DConditionModel.from_pretrained(tmp_path / "base/unet")
+    network, _, _ = write_text_to_video_folder(tmp_path / "base")
     pipe = TextToVideoSDPipeline(
         vae=tiny_pipeline.vae, text_encoder=tiny_pipeline.content_encoder, unet=deepcopy(network),
         tokenizer=tiny_pipeline.tokenizer, scheduler=tiny_pipeline.scheduler,
@@ -55,7 +55,7 @@ def test_diffusers_pipeline_loads_the_shared_layers(
     for layer in list_adaptable_layers(network):
         before, after = (each.get_parameter(f"{layer}.weight") for each in (network, merged))
         up, down = (trained[f"{layer}.lora_{which}.default.weight"] for which in "BA")
-        update = 2 * (up.flatten(1) @ down.flatten(1)).view(before.shape)
+        update = 1.5 * (up.flatten(1) @ down.flatten(1)).view(before.shape)
         torch.testing.assert_close(after, before + update, rtol=1e-3, atol=1e-5)
     assert "layers that exist only in DEMO" in caplog.text
 
@@ -85,9 +85,11 @@ def test_comfyui_keys_cover_every_modelscope_layer(tmp_path: Path) -> None:
     assert not found
 
 
-def test_incompatible_lora_cannot_be_exported(tiny_pipeline: DemoPipeline, tmp_path: Path) -> None:
-    adapter(tiny_pipeline, "motion", tmp_path / "motion")
-    adapter(tiny_pipeline, "all", tmp_path / "all")
+def test_incompatible_lora_cannot_be_exported(tmp_path: Path) -> None:
+    for target in ("motion", "all"):
+        pipeline = make_sensitive_pipeline()
+        add_lora(pipeline.unet, pipeline.motion_encoder, target)
+        pipeline.save_lora_weights(tmp_path / target)
     for words, message in (
         (
             ["motion"],

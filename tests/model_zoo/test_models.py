@@ -14,6 +14,7 @@ from demo_t2v.model_zoo.resolve import resolve
 from demo_t2v.pipeline import DemoPipeline
 from helpers import in_process
 from helpers.pipelines import changed
+from helpers.sensitive_model import make_sensitive_pipeline
 from helpers.tiny_networks import without_motion
 
 
@@ -32,9 +33,10 @@ def test_local_folder_named_sprites_takes_precedence_only_in_python(
 
 
 @pytest.fixture
-def base(tiny_pipeline: DemoPipeline, tmp_path: Path) -> DemoPipeline:
+def base(tmp_path: Path) -> DemoPipeline:
     """A model without a motion branch, also saved to the folder `base`."""
-    pipeline = changed(tiny_pipeline, unet=without_motion(tiny_pipeline.unet), motion_encoder=None)
+    demo = make_sensitive_pipeline()
+    pipeline = changed(demo, unet=without_motion(demo.unet), motion_encoder=None)
     pipeline.save_pretrained(tmp_path / "base")
     warn_once.cache_clear()
     return pipeline

@@ -99,9 +99,9 @@ def test_servers_generate_the_same_frames_as_the_cli(served: Path, tmp_path: Pat
     assert np.abs(np.stack([np.asarray(each) for each in images]) - written).max() <= 1
 
 
-def test_unknown_request_argument_is_reported(tiny_folder: Path) -> None:
+def test_unknown_request_argument_is_reported(flat_folder: Path) -> None:
     """Servers silently drop unknown arguments unless the signature accepts `**kwargs`."""
-    demo = DiffusionPipeline.from_pretrained(tiny_folder, trust_remote_code=True)
+    demo = DiffusionPipeline.from_pretrained(flat_folder, trust_remote_code=True)
     for pipeline in (demo, WanMotionPipeline(**wan_components())):
         parameters = inspect.signature(pipeline.__call__).parameters
         assert {"prompt", "num_frames", "num_videos_per_prompt", "motion_prompt"} <= {*parameters}
@@ -137,18 +137,18 @@ def test_adapted_model_is_exported_with_merged_weights(tmp_path: Path) -> None:
 
 
 @needs_symlinks
-def test_export_survives_deleting_the_hub_cache(tiny_folder: Path, tmp_path: Path) -> None:
+def test_export_survives_deleting_the_hub_cache(flat_folder: Path, tmp_path: Path) -> None:
     """Files in the Hub cache are symlinks, which break when the cache is deleted."""
-    shutil.copytree(tiny_folder, tmp_path / "blobs")
+    shutil.copytree(flat_folder, tmp_path / "blobs")
     model = Path(shutil.copytree(tmp_path / "blobs", tmp_path / "model", copy_function=os.symlink))
     write_server_folder(model, tmp_path / "served")
     shutil.rmtree(tmp_path / "blobs")
     assert load_by_sglang(tmp_path / "served").unet.config.motion
 
 
-def test_variant_suffix_is_removed_from_sharded_weights(tiny_folder: Path, tmp_path: Path) -> None:
+def test_variant_suffix_is_removed_from_sharded_weights(flat_folder: Path, tmp_path: Path) -> None:
     """SGLang does not request a variant."""
-    pipeline = DemoPipeline.from_pretrained(tiny_folder)
+    pipeline = DemoPipeline.from_pretrained(flat_folder)
     pipeline.save_pretrained(tmp_path / "half", variant="fp16", max_shard_size="100KB")
     write_server_folder(tmp_path / "half", tmp_path / "served")
     assert len(list((tmp_path / "served/unet").glob("*-of-*.safetensors"))) > 1
@@ -171,8 +171,8 @@ def test_exported_wan_supports_motion_prompts(
 
 
 @needs_symlinks
-def test_invalid_output_folder_is_rejected(tiny_folder: Path, tmp_path: Path) -> None:
-    model = Path(shutil.copytree(tiny_folder, tmp_path / "model"))
+def test_invalid_output_folder_is_rejected(flat_folder: Path, tmp_path: Path) -> None:
+    model = Path(shutil.copytree(flat_folder, tmp_path / "model"))
     before = sorted(model.rglob("*"))
     (tmp_path / "link").symlink_to("model")
     (tmp_path / "taken").touch()
@@ -192,7 +192,7 @@ def test_invalid_output_folder_is_rejected(tiny_folder: Path, tmp_path: Path) ->
 
 
 def test_weights_are_copied_across_file_systems(
-    tiny_folder: Path,
+    flat_folder: Path,
     tmp_path: Path,
     monkeypatch: pytest.MonkeyPatch,
     caplog: pytest.LogCaptureFixture,
@@ -201,8 +201,8 @@ def test_weights_are_copied_across_file_systems(
         raise OSError(errno.EXDEV, os.strerror(errno.EXDEV))
 
     monkeypatch.setattr(os, "link", link)
-    write_server_folder(tiny_folder, tmp_path / "served")
+    write_server_folder(flat_folder, tmp_path / "served")
     (line,) = caplog.messages
     assert line.startswith(f"{tmp_path / 'served'}: Copied ")
     weights = "unet/diffusion_pytorch_model.safetensors"
-    assert (tmp_path / "served" / weights).read_bytes() == (tiny_folder / weights).read_bytes()
+    assert (tmp_path / "served" / weights).read_bytes() == (flat_folder / weights).read_bytes()

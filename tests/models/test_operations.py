@@ -22,7 +22,8 @@ from demo_t2v.models.attention import Attention, FeedForward
 from demo_t2v.models.device_layers import FEED_FORWARD_CHUNK_SIZE, Linear
 from demo_t2v.models.unet import DemoUNetOutput
 from demo_t2v.pipeline import DemoPipeline
-from helpers.pipelines import latents_of, load_saved
+from helpers.pipelines import latents_of
+from helpers.sensitive_model import make_sensitive_pipeline
 
 TIMING = Path(__file__).parents[2] / "benchmarks/timing.py"
 count_flops = runpy.run_path(str(TIMING))["count_flops"]
@@ -194,8 +195,8 @@ def test_spatial_conv_supports_the_options_of_conv2d(options: dict[str, Any]) ->
 
 
 @pytest.mark.usefixtures("intel")
-def test_lora_on_every_layer_matches_the_fused_lora(flat_folder: Path) -> None:
-    pipeline = load_saved(flat_folder)
+def test_lora_on_every_layer_matches_the_fused_lora() -> None:
+    pipeline = make_sensitive_pipeline()
     add_lora(pipeline.unet, pipeline.motion_encoder, "network", 4)
     for name, weight in pipeline.unet.named_parameters():
         if "lora_B" in name:

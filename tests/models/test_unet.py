@@ -29,17 +29,15 @@ def unet() -> DemoUNet:
     return tiny_unet()
 
 
-def test_small_unet_matches_golden_values() -> None:
-    golden = recorded("unet_small.safetensors")
-    outputs = run_small_unet()
+@pytest.mark.parametrize(
+    "size", ["small", pytest.param("full", marks=[pytest.mark.slow, pytest.mark.extended])]
+)
+def test_unet_matches_golden_values(size: str) -> None:
+    golden = recorded(f"unet_{size}.safetensors")
+    outputs = run_small_unet() if size == "small" else run_full_unet()
     assert outputs.keys() == golden.keys()
     for key, expected in golden.items():
         assert relative_error(outputs[key], expected) < 1e-4, key
-
-
-@pytest.mark.slow
-def test_full_size_unet_matches_golden_values() -> None:
-    assert relative_error(run_full_unet()["eps"], recorded("unet_full.safetensors")["eps"]) < 1e-4
 
 
 @pytest.mark.parametrize(

@@ -15,15 +15,16 @@ from demo_t2v.diffusion.guidance import make_guidance
 from demo_t2v.inference.modular_blocks import DemoBlocks
 from demo_t2v.models.linear_autoencoder import LinearAutoencoder
 from demo_t2v.pipeline import CALL_DEFAULTS, DemoPipeline
-from helpers.loras import cpu_as_accelerator, denoise, make_pipeline
+from helpers.loras import cpu_as_accelerator, denoise
 from helpers.pipelines import changed, differ, load_saved
+from helpers.sensitive_model import make_sensitive_pipeline
 
 CPU = torch.device("cpu")
 
 
 @pytest.fixture(scope="module")
 def pipeline() -> DemoPipeline:
-    return make_pipeline()
+    return make_sensitive_pipeline()
 
 
 @pytest.mark.parametrize("options", [{"offload_type": "leaf_level"}, {"num_blocks_per_group": 1}])
@@ -32,10 +33,10 @@ def test_disk_offload_keeps_components_and_models_apart(
     pipeline: DemoPipeline, tmp_path: Path, options: dict[str, Any]
 ) -> None:
     options = options | {"offload_to_disk_path": tmp_path, "exclude_modules": "vae"}
-    other = changed(make_pipeline(), unet=None)
+    other = changed(make_sensitive_pipeline(), unet=None)
     other.motion_encoder.final_layer_norm.weight.data.zero_()
     other.enable_group_offload(CPU, **options)
-    offloaded = make_pipeline()
+    offloaded = make_sensitive_pipeline()
     offloaded.enable_group_offload(CPU, **options)
     assert not differ(denoise(offloaded), denoise(pipeline))
     assert len(list(tmp_path.iterdir())) == 5
@@ -79,6 +80,15 @@ def test_changed_guidance_scale_lasts_for_one_call(pipeline: DemoPipeline) -> No
     for _ in range(2):
         denoise(pipeline, callback_on_step_end=increase_guidance)
         assert pipeline.guidance_scale == 4
+
+
+@pytest.mark.parametrize("name", ["content_guidance_scale", "motion_guidance_scale"])
+def test_changed_guidance_scale_keeps_a_separate_scale(pipeline: DemoPipeline, name: str) -> None:
+    """Only the second of the three steps is guided."""
+    options = {name: 7.0, "guidance_interval": (0.5, 0.8), "num_inference_steps": 3}
+    found = denoise(pipeline, guidance_scale=2, callback_on_step_end=increase_guidance, **options)
+    assert torch.equal(found, denoise(pipeline, guidance_scale=3, **options))
+    assert differ(found, denoise(pipeline, guidance_scale=2, **options))
 
 
 @pytest.mark.parametrize(
@@ -157,7 +167,7 @@ def test_assigned_guidance_scale_is_kept_but_callbacks_see_the_running_one(pipel
         seen.append(pipe.guidance_scale)
         return {}
 
-    assigned = make_pipeline()
+    assigned = make_sensitive_pipeline()
     assigned.guidance_scale = 7.0
     assigned.do_classifier_free_guidance = False
     denoise(assigned, guidance_scale=2, callback_on_step_end=record)

@@ -4,14 +4,15 @@ import pytest
 import torch
 
 from demo_t2v.models.unet import DemoUNet, DemoUNetOutput
-from helpers.pipelines import changed, in_one_step, seeded, with_effective_motion
+from helpers.pipelines import changed, seeded
+from helpers.sensitive_model import make_sensitive_pipeline
 
 PROMPTS = ["a car falls", "a pear grows"]
 
 
 @pytest.fixture(scope="module")
-def pipeline(tiny_pipeline):
-    return in_one_step(with_effective_motion(tiny_pipeline))
+def pipeline():
+    return make_sensitive_pipeline()
 
 
 def call(pipeline, **options):

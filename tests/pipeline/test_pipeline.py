@@ -28,12 +28,11 @@ from demo_t2v.pipeline import DemoPipeline
 from helpers.pipelines import (
     changed,
     differ,
-    in_one_step,
     latents_of,
     load_saved,
     seeded,
-    with_effective_motion,
 )
+from helpers.sensitive_model import make_sensitive_pipeline
 from helpers.tiny_networks import without_motion
 
 PROMPTS = ["a car falls", "the fish grows"]
@@ -49,8 +48,8 @@ def inputs_of(module: nn.Module) -> Iterator[list[Tensor]]:
 
 
 @pytest.fixture(scope="module")
-def pipeline(tiny_pipeline: DemoPipeline) -> DemoPipeline:
-    return in_one_step(tiny_pipeline)
+def pipeline() -> DemoPipeline:
+    return make_sensitive_pipeline()
 
 
 @pytest.fixture(scope="module")
@@ -114,8 +113,8 @@ def test_saved_pipeline_keeps_its_defaults(
     assert (older.negative_prompt, older.guidance_interval) == ("", (0.0, 1.0))
 
 
-def test_pipeline_runs_in_half_precision(tiny_folder: Path) -> None:
-    loaded = load_saved(tiny_folder, dtype=torch.bfloat16)
+def test_pipeline_runs_in_half_precision(flat_folder: Path) -> None:
+    loaded = load_saved(flat_folder, dtype=torch.bfloat16)
     assert loaded.unet.dtype == loaded.vae.dtype == torch.bfloat16
     frames = loaded("a car falls", num_inference_steps=1).frames
     assert frames.dtype == np.float32
@@ -156,15 +155,37 @@ def test_seed_determines_the_video(pipeline: DemoPipeline) -> None:
     assert torch.equal(latents_of(pipeline, latents=noise), first)
 
 
+def test_each_video_gets_the_noise_of_its_generator(pipeline: DemoPipeline) -> None:
+    found = pipeline.prepare_latents(2, 3, 16, 48, generator=seeded(7, 0))
+    expected = [torch.randn(4, 3, 2, 6, generator=generator) for generator in seeded(7, 0)]
+    assert torch.equal(found, torch.stack(expected))
+
+
+@pytest.mark.parametrize(
+    "scales",
+    [
+        {"guidance_scale": 0},
+        {"content_guidance_scale": 0},
+        {"motion_guidance_scale": 0},
+        {"content_guidance_scale": 2, "motion_guidance_scale": 5, "bypass_guidance_scale": 0.7},
+    ],
+)
+def test_guidance_arguments_equal_a_guider(pipeline: DemoPipeline, scales: dict[str, Any]) -> None:
+    found = latents_of(pipeline, **scales)
+    guider = make_guidance(**{"guidance_scale": 3} | scales)
+    assert torch.equal(found, latents_of(pipeline, guider=guider))
+    assert differ(found, latents_of(pipeline))
+
+
 @pytest.mark.parametrize(
     ("name", "calls"), [("EulerAncestralDiscreteScheduler", 2), ("HeunDiscreteScheduler", 3)]
 )
 def test_diffusers_schedulers_are_supported(
-    tiny_pipeline: DemoPipeline, name: str, calls: int, capfd: pytest.CaptureFixture[str]
+    pipeline: DemoPipeline, name: str, calls: int, capfd: pytest.CaptureFixture[str]
 ) -> None:
     """Videos are independent of their batch, and the progress bar completes."""
-    scheduler = getattr(diffusers, name).from_config(tiny_pipeline.scheduler.config)
-    pipeline = changed(tiny_pipeline, scheduler=scheduler, num_inference_steps=2)
+    scheduler = getattr(diffusers, name).from_config(pipeline.scheduler.config)
+    pipeline = changed(pipeline, scheduler=scheduler, num_inference_steps=2)
     pipeline.set_progress_bar_config(disable=False)
     with inputs_of(pipeline.unet) as seen:
         latents = latents_of(pipeline, PROMPTS, motion_prompt=["x", "y"])
@@ -183,9 +204,9 @@ def test_eta_adds_reproducible_noise(pipeline: DemoPipeline) -> None:
     assert torch.equal(latents_of(pipeline, eta=1.0), noisy)
 
 
-def test_custom_timesteps_are_used(tiny_pipeline: DemoPipeline) -> None:
-    scheduler = diffusers.EulerDiscreteScheduler.from_config(tiny_pipeline.scheduler.config)
-    pipeline = changed(tiny_pipeline, scheduler=scheduler)
+def test_custom_timesteps_are_used(pipeline: DemoPipeline) -> None:
+    scheduler = diffusers.EulerDiscreteScheduler.from_config(pipeline.scheduler.config)
+    pipeline = changed(pipeline, scheduler=scheduler)
     latents_of(pipeline, timesteps=[900, 20])
     assert pipeline.scheduler.timesteps.tolist() == [900, 20]
 
@@ -287,11 +308,11 @@ def test_callback_can_replace_latents_and_interrupt(pipeline: DemoPipeline) -> N
     ],
 )
 def test_invalid_arguments_raise_a_one_line_error(
-    pipeline: DemoPipeline, options: dict[str, Any], message: str
+    tiny_pipeline: DemoPipeline, options: dict[str, Any], message: str
 ) -> None:
     line = rf"^.*{re.escape(message)}.*\Z"
-    with inputs_of(pipeline.unet) as seen, pytest.raises(ValueError, match=line):
-        pipeline(**{"prompt": "a car", **options})
+    with inputs_of(tiny_pipeline.unet) as seen, pytest.raises(ValueError, match=line):
+        tiny_pipeline(**{"prompt": "a car", **options})
     assert not seen
 
 
@@ -342,10 +363,10 @@ def test_check_inputs_accepts_positional_and_keyword_arguments(
     ],
 )
 def test_check_inputs_validates_positional_arguments(
-    pipeline: DemoPipeline, call_arguments: dict[str, Any], name: str, value: Any
+    tiny_pipeline: DemoPipeline, call_arguments: dict[str, Any], name: str, value: Any
 ) -> None:
     with pytest.raises(ValueError, match=f"`{name}`"):
-        pipeline.check_inputs(*(call_arguments | {name: value}).values())
+        tiny_pipeline.check_inputs(*(call_arguments | {name: value}).values())
 
 
 def test_latent_output_does_not_need_a_vae(pipeline: DemoPipeline) -> None:
@@ -392,7 +413,7 @@ def test_guidance_combines_the_predictions_of_each_prompt(pipeline: DemoPipeline
     positive, negative = pipeline.encode_prompt("a car falls", negative_prompt="snow")
     noise, timestep = torch.randn(1, 4, 4, 4, 4), torch.tensor(500)
 
-    def predict(content: Any, motion: Any, strength: float = 1.0) -> Tensor:
+    def predict(content: Any, motion: Any, strength: float = 0.7) -> Tensor:
         states = replace(motion, content=content.content)
         denoise = pipeline.prepare_denoiser(states, None, make_guidance(1.0), strength)
         return denoise(noise, timestep)
@@ -401,7 +422,7 @@ def test_guidance_combines_the_predictions_of_each_prompt(pipeline: DemoPipeline
     content, bypass = predict(positive, negative), predict(positive, positive, strength=0.0)
     expected = neither + 2 * (content - neither) + 4 * (both - content) + 3 * (both - bypass)
     guider = make_guidance(2.0, motion_guidance_scale=4.0, bypass_guidance_scale=3.0)
-    guided = pipeline.prepare_denoiser(positive, negative, guider)(noise, timestep)
+    guided = pipeline.prepare_denoiser(positive, negative, guider, 0.7)(noise, timestep)
     torch.testing.assert_close(guided, expected, rtol=1e-4, atol=1e-4)
     predictions = [neither, both, content, bypass]
     assert all(
@@ -442,8 +463,7 @@ def test_prompt_embeds_match_text_prompts(pipeline: DemoPipeline, scale: float) 
         without(PROMPTS)
 
 
-def test_timeline_timestamps_use_the_fps_argument(tiny_pipeline: DemoPipeline) -> None:
-    pipeline = with_effective_motion(in_one_step(tiny_pipeline))
+def test_timeline_timestamps_use_the_fps_argument(pipeline: DemoPipeline) -> None:
     frames = latents_of(pipeline, motion_prompt="0: rises; 2: falls")
     seconds = "0s: rises; 0.5s: falls"
     assert torch.equal(latents_of(pipeline, motion_prompt=seconds, fps=4), frames)
