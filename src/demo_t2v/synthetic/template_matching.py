@@ -49,11 +49,16 @@ def compute_frame_features(scene: Scene, side: int) -> Floats:
 
 def compute_sprite_features(pictures: NDArray[np.uint8], side: int) -> Floats:
     """Compute the features (P, side * side * 9) of premultiplied sprites (P, H, W, 4)."""
-    small = average_pool(pictures.astype(np.float32), side) / 255  # (P, N, N, 4)
-    color, opacity = small[..., :3], small[..., 3:]
-    square = (color**2).sum(-1, keepdims=True)
-    features = [color, opacity, square, opacity * color, opacity**2]
-    return np.concatenate(features, -1).reshape(len(small), -1)
+    features = np.empty((len(pictures), side, side, 9), np.float32)
+    for sprite, result in zip(pictures, features, strict=True):
+        # NumPy is slow along a short last axis, so each channel becomes a plane.
+        planes = sprite.transpose(2, 0, 1).astype(np.float32, order="C")
+        small = average_pool(planes[..., None], side)[..., 0] / 255  # (4, N, N)
+        color, opacity = small[:3], small[3:]
+        square = (color**2).sum(0, keepdims=True)
+        channels = np.concatenate([color, opacity, square, opacity * color, opacity**2])
+        result[:] = channels.transpose(1, 2, 0)
+    return features.reshape(len(pictures), -1)
 
 
 def extract_windows(factors: Floats, centres: NDArray[np.float64], reach: int) -> Floats:

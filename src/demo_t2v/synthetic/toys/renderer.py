@@ -233,6 +233,12 @@ def _load_sprite_sheet() -> Image.Image:
 
 
 @cache
+def _load_scene_sheet() -> Image.Image:
+    with Image.open(SCENES_FILE) as sheet:
+        return sheet.convert("RGB")
+
+
+@cache
 def load_sprite(cell: int) -> tuple[Image.Image, ...]:
     """Load a sprite as a mipmap pyramid for `render_pyramid`."""
     row, column = divmod(cell, COLUMNS)
@@ -245,17 +251,17 @@ def render_scene(scene: str, night: bool, resolution: int) -> NDArray[np.float32
     """Render a scene as (H, W, 3) in [0, 255], or a uniform gray image if `scene` is empty."""
     if not scene:
         return np.full((resolution, resolution, 3), 127.5, np.float32)
-    with Image.open(SCENES_FILE) as sheet:
-        tile_size, column = sheet.height // 2, SCENES.index(scene)
-        box = (
-            column * tile_size,
-            night * tile_size,
-            (column + 1) * tile_size,
-            (night + 1) * tile_size,
-        )
-        size = (resolution, resolution)
-        small = sheet.convert("RGB").crop(box).resize(size, Image.Resampling.BOX)
-        return np.asarray(small).astype(np.float32)
+    sheet = _load_scene_sheet()
+    tile_size, column = sheet.height // 2, SCENES.index(scene)
+    box = (
+        column * tile_size,
+        night * tile_size,
+        (column + 1) * tile_size,
+        (night + 1) * tile_size,
+    )
+    size = (resolution, resolution)
+    small = sheet.crop(box).resize(size, Image.Resampling.BOX)
+    return np.asarray(small).astype(np.float32)
 
 
 def compute_track(name: str, acts: Sequence[ActionSegment], frames: int = 16) -> Track:
