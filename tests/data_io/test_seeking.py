@@ -2,7 +2,9 @@
 
 import os
 from bisect import bisect_right
+from contextlib import closing
 from fractions import Fraction
+from functools import cache
 from pathlib import Path
 from types import SimpleNamespace
 
@@ -116,14 +118,20 @@ def test_seeking_never_changes_the_frames(tmp_path, monkeypatch, name, starts):
     by_time = kind.times is VARIABLE or "cut off" in name or "ends early" in name
     if "cut off" not in name:
         assert len(read_video(file)[0]) == len(images)
+    if name in KINDS:
+        seconds = times[-1] - times[0] if kind.timed else Fraction(len(times) - 1, RATE)
+        with closing(decoding.VideoReader(file)) as video:
+            assert (video.last - video.first) * video.time_base == seconds
+            assert type(video.rate) is type(video.time_base) is Fraction  # not AVRational
     rng = np.random.default_rng([*name.encode()])
     for is_scanned in (True,) if name in SCANNED else (True, False):
         monkeypatch.setattr(decoding, "_MAX_SCANNED_BYTES", is_scanned << 30)
+        probe = cache(probe_video_length)
         random_starts = rng.permutation(len(images))[:starts].tolist()
         clips = [(start, rng.choice([RATE, RATE, 10, 5])) for start in random_starts]
         for start, fps in [(0, RATE), (1000, RATE), (0, 0.1), *clips]:
             sampling = ClipSamplingConfig(5, float(fps), images.shape[1])
-            total, rate = probe_video_length(file, sampling)
+            total, rate = probe(file, sampling)
             indices = sampling.sample_indices(total, rate, start_at(start))
             if by_time:
                 middles = [times[0] + (index + Fraction(1, 2)) / rate for index in indices]

@@ -325,9 +325,10 @@ def test_sampling_reads_only_a_small_part_of_a_long_video(tmp_path: Path, contai
     with av.open(str(file), "w", format=container) as out:
         stream = out.add_stream("mpeg4", rate=25, options={"b": "4M"})
         stream.height, stream.width, stream.pix_fmt = 128, 128, "yuv420p"
+        stream.codec_context.thread_count = 1
         for number in range(500):
-            noise = rng.integers(0, 255, (128, 128, 3), dtype=np.uint8)
-            frame = av.VideoFrame.from_ndarray(noise)
+            noise = rng.integers(0, 255, (192, 128), dtype=np.uint8)
+            frame = av.VideoFrame.from_ndarray(noise, "yuv420p")
             frame.pts, frame.time_base = number, Fraction(1, 25)
             out.mux(stream.encode(frame))
         out.mux(stream.encode())

@@ -1,6 +1,5 @@
-"""Tests that clips contain the correct frames for every container and codec."""
+"""Tests that clips contain the correct frames in files that other programs wrote."""
 
-import os
 from bisect import bisect_right
 from contextlib import closing
 from fractions import Fraction
@@ -16,15 +15,13 @@ from numpy.typing import NDArray
 
 from demo_t2v.data.video import ClipSamplingConfig, sample_video
 from demo_t2v.data.video.decoding import VideoReader
-from helpers.video_kinds import KINDS, RATE, write_kind
 
-os.environ.setdefault("SVT_LOG", "1")  # errors only
 CASES = Path(__file__).parents[1] / "data" / "videos"
 EXACT = Interpolation.AREA | Interpolation.ACCURATE_RND | Interpolation.FULL_CHR_H_INT
 """Chroma upsampling flags for reference frames. Other methods differ at colored edges."""
 
 
-def decoded(file: Path, timed: bool) -> tuple[list[Fraction], NDArray[np.uint8]]:
+def decoded(file: Path) -> tuple[list[Fraction], NDArray[np.uint8]]:
     """Decode the whole file with plain FFmpeg and return frame times and center crops."""
     times: list[Fraction] = []
     pictures, scaler = [], VideoReformatter()
@@ -32,7 +29,7 @@ def decoded(file: Path, timed: bool) -> tuple[list[Fraction], NDArray[np.uint8]]
         container.streams.video[0].codec_context.thread_count = 1
         for packet in container.demux(video=0):
             for frame in [] if packet.is_corrupt else packet.decode():
-                times.append(frame.pts * frame.time_base if timed else Fraction(len(times), RATE))
+                times.append(frame.pts * frame.time_base)
                 rgb = scaler.reformat(frame, format="rgb24", interpolation=EXACT, threads=1)
                 pictures.append(rgb.to_ndarray())
     side = min(pictures[0].shape[:2])
@@ -40,9 +37,9 @@ def decoded(file: Path, timed: bool) -> tuple[list[Fraction], NDArray[np.uint8]]
     return times, np.stack(pictures)[:, top : top + side, left : left + side]
 
 
-def check_clips(file: Path, timed: bool = True) -> None:
+def check_clips(file: Path) -> None:
     """Check the frames of the earliest clip, the latest clip and two in between."""
-    times, pictures = decoded(file, timed)
+    times, pictures = decoded(file)
     with closing(VideoReader(file)) as video:
         seconds, rate = (video.last - video.first) * video.time_base, video.rate
         assert type(rate) is type(video.time_base) is Fraction  # not PyAV 19's AVRational
@@ -58,14 +55,6 @@ def check_clips(file: Path, timed: bool = True) -> None:
         expected = pictures[[bisect_right(times, middle) - 1 for middle in middles]]
         clip = sample_video(file, sampling, rng)
         np.testing.assert_allclose(clip.astype(float), expected, atol=3)
-
-
-@pytest.mark.parametrize("name", KINDS)
-def test_container_and_codec(tmp_path: Path, name: str) -> None:
-    kind = KINDS[name]
-    if kind.codec not in av.codecs_available:
-        pytest.skip(f"this FFmpeg has no encoder {kind.codec}")
-    check_clips(write_kind(tmp_path / "video", kind), kind.timed)
 
 
 @pytest.mark.parametrize("name", ["edit_list.mp4", "longer_audio.mkv", "offset_start.mkv"])

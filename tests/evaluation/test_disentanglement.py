@@ -31,7 +31,7 @@ from demo_t2v.synthetic.toys import renderer as toys
 from helpers.in_process import run
 from helpers.program import assert_one_line
 from helpers.systems import link_or_copy
-from helpers.tiny_networks import tiny_unet
+from helpers.tiny_networks import FLAT, tiny_unet
 
 BLUE, RED, GREEN = (0x00, 0x72, 0xB2), (0xD5, 0x5E, 0x00), (0x00, 0x9E, 0x73)
 YELLOW = (0xE6, 0x9F, 0x00)
@@ -154,11 +154,11 @@ def test_toys_grid_uses_toys_prompts_and_classifier():
 
 
 @pytest.fixture(scope="module")
-def place(tiny_pipeline: DemoPipeline, tiny_folder: Path, tmp_path_factory) -> Path:
+def place(tiny_pipeline: DemoPipeline, flat_folder: Path, tmp_path_factory) -> Path:
     """Return a folder with one DEMO model and one model without a motion branch."""
     folder = tmp_path_factory.mktemp("models")
-    link_or_copy(folder / "demo", tiny_folder)
-    parts = {**tiny_pipeline.components, "motion_encoder": None, "unet": tiny_unet(motion=False)}
+    link_or_copy(folder / "demo", flat_folder)
+    parts = {**tiny_pipeline.components, "motion_encoder": None, "unet": tiny_unet(False, **FLAT)}
     DemoPipeline(**parts).save_pretrained(folder / "base")
     return folder
 
@@ -167,7 +167,7 @@ def place(tiny_pipeline: DemoPipeline, tiny_folder: Path, tmp_path_factory) -> P
 def _skip_classifier(monkeypatch):
     """Skip the slow classifier, which would find nothing in random videos."""
     seen = VideoClassification(None, None, track(0.5), np.zeros(4), "at night", np.inf)
-    monkeypatch.setattr(disentanglement, "classify_video", lambda _: seen)
+    monkeypatch.setattr(disentanglement, "_classify", lambda *_: seen)
 
 
 SMALL = ("--model", "base", "--contents", 2, "--motions", 2, "--steps", 1, "--out", "new/d.json")
@@ -198,8 +198,9 @@ def test_cli_writes_the_report_grid_and_chart(place):
 
 
 @pytest.mark.slow
+@pytest.mark.usefixtures("_skip_classifier")
 def test_default_model_is_tiny_for_every_variant(tmp_path):
-    options = ("--contents", 2, "--motions", 2, "--steps", 1, "--frames", 4, "--out", "d.json")
+    options = ("--contents", 2, "--motions", 2, "--steps", 1, "--frames", 1, "--out", "d.json")
     variant = ("--variant", "motion_strength=1.5 guidance_order=motion")
     done = run(tmp_path, "evaluate", "disentanglement", *options, *variant)
     assert done.returncode == 0, done.stderr

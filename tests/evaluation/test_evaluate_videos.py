@@ -27,10 +27,12 @@ from demo_t2v.evaluation.videos import VideoClip, VideoSource, list_videos
 from helpers.in_process import run
 from helpers.numbered_videos import numbers, write_numbered
 from helpers.program import ROOT, assert_one_line, slashes
+from helpers.systems import link_or_copy
 
 BLACK = np.zeros((8, 32, 32, 3), np.uint8)
 BLINKING = BLACK.copy()
 BLINKING[1::2] = 255
+SPRITE_BENCHMARK = "sprites.yaml --model flat max_prompts=1 --steps 1"
 
 
 def write(folder, **videos):
@@ -300,10 +302,11 @@ def test_device_errors_match_those_of_generate(folders, device):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("command", ["videos .", "sprites.yaml max_prompts=1 --steps 1"])
+@pytest.mark.parametrize("command", ["videos .", SPRITE_BENCHMARK])
 @pytest.mark.usefixtures("auto_device")
-def test_metrics_run_on_the_requested_device(tmp_path, monkeypatch, command):
+def test_metrics_run_on_the_requested_device(tmp_path, monkeypatch, flat_folder, command):
     """The default device is unavailable here, so any use of it fails."""
+    link_or_copy(tmp_path / "flat", flat_folder)
     write(tmp_path / "videos", still=BLACK)
     monkeypatch.setattr("demo_t2v.core.devices._get_accelerator_type", lambda: "meta")
     load = Mock(wraps=FlowStatisticsExtractor.from_lucas_kanade)
@@ -333,13 +336,14 @@ def test_commands_without_a_device_option_do_not_recommend_it(
     [
         ("videos .", "flickering"),
         ("sensitivity --model sprites --groups 2", "verb (motion)"),
-        ("disentanglement --model sprites-base --contents 2 --motions 2 --steps 1", "correct"),
+        ("disentanglement --model flat --contents 2 --motions 2 --steps 1", "correct"),
         ("vbench import x_eval_results.json", "smoothness"),
-        ("sprites.yaml max_prompts=1 --steps 1", "flickering"),
-        ("sprites --model sprites-fast --base= --trained 1 --held-out 0", "100.0%"),
+        (SPRITE_BENCHMARK, "flickering"),
+        ("sprites --model flat --base= --trained 1 --held-out 0", "real clips"),
     ],
 )
-def test_scores_are_printed_if_the_disk_is_full(tmp_path, monkeypatch, command, shown):
+def test_scores_are_printed_if_the_disk_is_full(tmp_path, monkeypatch, flat_folder, command, shown):
+    link_or_copy(tmp_path / "flat", flat_folder)
     write(tmp_path / "videos", still=BLACK)
     scores = {"motion_smoothness": [0.5, [{"video_path": "a-0.mp4", "video_results": 0.5}]]}
     (tmp_path / "x_eval_results.json").write_text(json.dumps(scores))

@@ -35,10 +35,10 @@ def scored(held_out: bool) -> VideoScore:
 
 
 @pytest.fixture(scope="module")
-def workspace(tmp_path_factory: pytest.TempPathFactory, tiny_folder: Path) -> Path:
+def workspace(tmp_path_factory: pytest.TempPathFactory, flat_folder: Path) -> Path:
     """A folder with a model, its generated videos, its scores and a training config."""
     folder = tmp_path_factory.mktemp("card")
-    shutil.copytree(tiny_folder, folder / "model")
+    shutil.copytree(flat_folder, folder / "model")
     prompts = ({"prompt": text} for text in ("a fish falls, in the snow", SPECIAL_CHARS))
     (folder / "two.jsonl").write_text("\n".join(map(json.dumps, prompts)))
     args = ("--prompts", "two.jsonl", "--model", "model", "--steps", "1", "--device", "cpu")

@@ -28,6 +28,8 @@ from helpers.program import assert_one_line
 from helpers.systems import link_or_copy
 from helpers.tiny_i3d import write_tiny_i3d
 
+pytestmark = pytest.mark.usefixtures("cached_loading")
+
 IDS = ("video7010", "video7011", "video7012")
 MSR_VTT = "msr-vtt prompts=test.json num_prompts=3"
 WEBVID = "webvid-10m prompts=val.csv num_prompts=3"
@@ -220,6 +222,18 @@ def test_benchmark_frames_do_not_depend_on_the_frame_rate():
         assert rate == fps
         decoded.append(frames)
     np.testing.assert_array_equal(*decoded)
+
+
+def test_benchmark_encoding_of_detailed_frames_does_not_depend_on_the_frame_rate():
+    """A random model's frames may be too flat to show a change of the bit rate."""
+
+    def round_trip(write, fps):
+        file = Path(f"{write.__name__}-{fps}.mp4")
+        write(NOISE, file, fps)
+        return read_video(file)[0]
+
+    assert np.array_equal(*(round_trip(write_benchmark_video, fps) for fps in (3, 25)))
+    assert not np.array_equal(*(round_trip(write_video, fps) for fps in (3, 25)))
 
 
 def test_benchmark_colors_are_correct_with_and_without_the_tag():

@@ -49,7 +49,9 @@ from helpers.numbered_videos import numbers, write_numbered
 from helpers.remuxed_videos import write_packed
 from helpers.systems import link_or_copy, needs_launcher, path_pattern
 from helpers.tiny_i3d import write_tiny_i3d
-from helpers.tiny_networks import tiny_unet
+from helpers.tiny_networks import FLAT, tiny_unet
+
+pytestmark = pytest.mark.usefixtures("cached_loading")
 
 PROTOCOL = """\
 name: tiny
@@ -174,6 +176,7 @@ def test_all_ranks_generate_and_rank_0_evaluates(workspace: Path, results_file: 
     results = read_results(file)
     assert results.settings["protocol_changes"] == {"repeats": 1, "resolution": None}
     alone = [row["sha256"] for row in read_results(results_file).videos]
+    assert len(set(alone)) == 4
     assert [row["sha256"] for row in results.videos] == alone[::2]  # the first video of each prompt
 
 
@@ -214,11 +217,11 @@ def test_model_without_a_motion_branch_ignores_only_the_motion_column(
     workspace: Path, tiny_pipeline: DemoPipeline, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.chdir(workspace)
-    parts = {**tiny_pipeline.components, "motion_encoder": None, "unet": tiny_unet(motion=False)}
+    parts = {**tiny_pipeline.components, "motion_encoder": None, "unet": tiny_unet(False, **FLAT)}
     DemoPipeline(**parts).save_pretrained(tmp_path / "base")
     header = "id,prompt,motion,seed,negative_prompt\n"
     runs = []
-    for name, seed in (("one", 5), ("two", 6)):
+    for name, seed in (("one", 0), ("two", 6)):
         file = tmp_path / f"{name}.csv"
         file.write_text(f"{header}a,a car,it falls,{seed},rain\nb,a pear,,,\n")
         settings = load_benchmark_config(
@@ -228,7 +231,7 @@ def test_model_without_a_motion_branch_ignores_only_the_motion_column(
         runs.append(BenchmarkRun.prepare(settings, {}, tmp_path / "out", model))
     first, second = runs[0].work.jobs
     assert not first.motion
-    assert (first.negative_prompt, first.seed) == ("rain", derive_video_seed(5, "a", 0))
+    assert (first.negative_prompt, first.seed) == ("rain", derive_video_seed(0, "a", 0))
     assert (second.negative_prompt, second.seed) == (None, derive_video_seed(7, "b", 0))
     # Per-row seeds are part of the prompt hash.
     assert hash_prompts(runs[0].prompts) != hash_prompts(runs[1].prompts)

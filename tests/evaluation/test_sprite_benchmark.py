@@ -295,7 +295,11 @@ def test_bad_input_prints_one_error_line(bad_folders, words, problem):
 
 @pytest.mark.slow
 @pytest.mark.parametrize(
-    ("model", "file"), [("sprites", "score.json"), ("sprites-fast", "score-fast.json")]
+    ("model", "file"),
+    [
+        pytest.param("sprites", "score.json", marks=pytest.mark.extended),
+        ("sprites-fast", "score-fast.json"),  # a LoRA on the weights of `sprites`
+    ],
 )
 def test_shipped_weights_reproduce_their_recorded_scores(model, file):
     report = evaluate(model, num_trained=6, num_held_out=2)

@@ -2,6 +2,7 @@
 
 import json
 import shutil
+from functools import cache
 from pathlib import Path
 from typing import Any
 
@@ -66,8 +67,10 @@ def build_task(config: Any, inputs: Path) -> Any:
     return MotionTokenTask(config, pipeline, clips)
 
 
-def write_inputs(world: Path, folder: Path) -> Path:
+@cache
+def write_inputs(world: Path) -> Path:
     """Write models and LoRAs without zero weights, and a video with separate captions."""
+    folder = world.with_name(f"{world.name}-inputs")
     for seed, name in enumerate(("motion", "no_motion", "other")):
         torch.manual_seed(seed)
         AutoencoderKL(**VAE, sample_size=16).save_pretrained(folder / f"{name}_vae")

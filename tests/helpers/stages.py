@@ -76,9 +76,10 @@ def learn(config: Any, most: float = 0.95) -> Any:
     """Train and return a task, asserting that its held-out loss ratio falls below `most`."""
     task = prepared_task(config)
     unseen = task.batch(range(4000, 4064))
-    before = task.loss(unseen)[0].item()
+    compute_loss = torch.no_grad()(task.loss)
+    before = compute_loss(unseen)[0].item()
     assert len(list(train(task, config))) == config.num_steps
-    assert task.loss(unseen)[0].item() < most * before
+    assert compute_loss(unseen)[0].item() < most * before
     return task
 
 

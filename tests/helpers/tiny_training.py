@@ -14,7 +14,10 @@ from helpers.tiny_task import TinyConfig
 WORKER = Path(__file__).parent / "tiny_task.py"
 TORCHRUN = [PYTHON, "-m", "torch.distributed.run", "--nproc-per-node", "2", "--master-port"]
 SHARED = {"num_steps": 8, "batch_size": 8, "lr": 1e-2, "warmup_steps": 2, "log_interval": 1}
-ZERO = {"zero_optimization": {"stage": 2}, "gradient_clipping": "auto"}
+# DeepSpeed compiles its Muon optimizer lazily, but takes seconds to import the compiler.
+WORKER_ENVIRONMENT = ENVIRONMENT | {"PYTHONFAULTHANDLER": "1", "TORCHDYNAMO_DISABLE": "1"}
+SMALL_BUCKET = {"reduce_bucket_size": 10_000}  # the default allocates 2 GB
+ZERO = {"zero_optimization": {"stage": 2, **SMALL_BUCKET}, "gradient_clipping": "auto"}
 
 
 def config(folder: Path, **settings: Any) -> TinyConfig:
@@ -51,7 +54,7 @@ def start_two(*configs: TinyConfig) -> subprocess.CompletedProcess[str]:
         file.write_text(run_config.model_dump_json())
     return subprocess.run(
         [*TORCHRUN, str(free_port()), str(WORKER), *map(str, files)],
-        env=ENVIRONMENT | {"PYTHONFAULTHANDLER": "1"},
+        env=WORKER_ENVIRONMENT,
         capture_output=True,
         text=True,
         timeout=TIMEOUT,

@@ -6,6 +6,7 @@
 import gc
 import json
 import logging
+import os
 import pickle
 import shutil
 import subprocess
@@ -26,11 +27,12 @@ from demo_t2v.core.atomic_io import hash_path
 from demo_t2v.core.launch import exit_process, get_rank
 from demo_t2v.training import checkpointing
 from demo_t2v.training.distributed import engines
+from demo_t2v.training.tasks import clip
 from demo_t2v.training.trainer import TrainingStopped, train
-from helpers.program import ENVIRONMENT, PYTHON, ROOT, TIMEOUT, free_port
+from helpers.program import PYTHON, ROOT, TIMEOUT, free_port
 from helpers.stages import prepared_task
 from helpers.tiny_task import TinyConfig, TinyTask
-from helpers.tiny_training import TORCHRUN
+from helpers.tiny_training import TORCHRUN, WORKER_ENVIRONMENT
 
 
 @dataclass
@@ -77,8 +79,8 @@ def launch_jobs(folder: Path, jobs: list[Job], processes: int) -> None:
     launcher = [*TORCHRUN, str(free_port())] if processes == 2 else [PYTHON]
     done = subprocess.run(
         [*launcher, "-m", "helpers.training_jobs", file],
-        cwd=ROOT / "tests", env=ENVIRONMENT, capture_output=True, text=True, timeout=TIMEOUT,
-        check=False,
+        cwd=ROOT / "tests", env=WORKER_ENVIRONMENT, capture_output=True, text=True,
+        timeout=TIMEOUT, check=False,
     )  # fmt: skip
     assert done.returncode == 0, done.stderr.partition("torch/distributed/run.py")[0][-5000:]
 
@@ -132,6 +134,8 @@ def run_job(job: Job) -> dict[str, Any]:
     before = hash_files(config.log_dir / "checkpoints") if get_rank() == 0 else {}
     task = StreamTask(config) if isinstance(config, TinyConfig) else prepared_task(config)
     log = BufferingHandler(capacity=1000)
+    # Another test may be compiling an operator at the same time.
+    log.addFilter(lambda record: "Waiting for another build" not in record.getMessage())
     outcome: dict[str, Any] = {"records": [], "error": None}
     with inject_write_faults(job), patch.object(logging.getLogger("demo_t2v"), "handlers", [log]):
         try:
@@ -149,6 +153,8 @@ def main(file: Path) -> None:
     # Allow fp16 on the CPU.
     type(get_accelerator()).is_fp16_supported = lambda _: True
     engines.check_engine_options = lambda _: None
+    os.fsync = os.fstat  # no job has to survive a power failure
+    clip.SYNTHETIC_TOKENIZER_SAMPLES = 200
     for job in pickle.loads(file.read_bytes()):
         gc.freeze()  # DeepSpeed collects garbage many times for each engine
         outcome = json.dumps(run_job(job))

@@ -5,7 +5,7 @@ import os
 import struct
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from fractions import Fraction
 from pathlib import Path
 from typing import Any, Final
@@ -154,8 +154,21 @@ KINDS: Final = {
 }
 
 
+_ENCODED: dict[str, bytes] = {}
+
+
 def write_kind(file: Path, kind: Kind) -> Path:
     """Write a video as specified by `kind` and return `file`."""
+    key = repr(replace(kind, change=None))
+    if key not in _ENCODED:
+        _ENCODED[key] = _encode(file, kind)
+    file.write_bytes(_ENCODED[key])
+    if kind.change:
+        kind.change(file)
+    return file
+
+
+def _encode(file: Path, kind: Kind) -> bytes:
     pipe = io.BytesIO()
     target: Any = _UnseekableFile(pipe.write) if kind.pipe else str(file)
     with (
@@ -177,11 +190,7 @@ def write_kind(file: Path, kind: Kind) -> Path:
             packets += silence(sound, kind.audio[1])
         for packet in sorted(packets, key=_decoding_time):
             container.mux(packet)
-    if kind.pipe:
-        file.write_bytes(pipe.getvalue())
-    if kind.change:
-        kind.change(file)
-    return file
+    return pipe.getvalue() if kind.pipe else file.read_bytes()
 
 
 @contextmanager

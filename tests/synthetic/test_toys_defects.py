@@ -21,7 +21,14 @@ CLIPS = [
     ("airplane", ActionSegment("turn"), "sky", False),
     ("shark", ActionSegment("swim", "left"), "sea", False),
 ]
-each_clip = pytest.mark.parametrize("clip", CLIPS, ids=[clip[0] for clip in CLIPS])
+QUICK = ("dog", "car", "ghost")
+each_clip = pytest.mark.parametrize(
+    "clip",
+    [
+        pytest.param(clip, id=clip[0], marks=() if clip[0] in QUICK else pytest.mark.slow)
+        for clip in CLIPS
+    ],
+)
 
 
 def render_layers(clip, offset=0.0):
@@ -53,8 +60,8 @@ def test_clean_clip_has_no_defects(clip):
     ("character", "acts"),
     [
         ("dog", [ActionSegment("run", "left")]),
-        ("woman", [ActionSegment("ride", "right")]),
-        ("woman", [ActionSegment("fall")]),
+        pytest.param("woman", [ActionSegment("ride", "right")], marks=pytest.mark.slow),
+        pytest.param("woman", [ActionSegment("fall")], marks=pytest.mark.slow),
         ("airplane", [ActionSegment("land")]),
         ("airplane", [ActionSegment("rise", speed="quickly")]),
         ("airplane", [ActionSegment("land"), ActionSegment("rise", start=8)]),

@@ -21,6 +21,8 @@ from helpers.pipelines import differ, latents_of
 from helpers.program import assert_one_line, slashes
 from helpers.stages import assert_same_weights, weights
 
+pytestmark = pytest.mark.usefixtures("quick_models")
+
 CONFIG = {
     "task": "denoiser", "base": "base", "log_dir": "run", "train_dataset": {"type": "sprites"},
     "num_frames": 2, "batch_size": 2, "num_steps": 3, "save_ckp_interval": 1, "lr": 0.01,

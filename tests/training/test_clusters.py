@@ -41,6 +41,8 @@ from helpers.systems import needs_fork, needs_launcher
 from helpers.tiny_task import TinyTask
 from helpers.tiny_training import TORCHRUN, config, zero
 
+pytestmark = pytest.mark.usefixtures("cached_loading")
+
 
 def set_free_space(monkeypatch, free):
     monkeypatch.setattr(shutil, "disk_usage", lambda _: SimpleNamespace(free=free))
@@ -173,6 +175,7 @@ def test_device_option_selects_the_training_device(world, tmp_path, device):
     """Only a GPU trains in fp16, which logs a loss scale."""
     configure(world, tmp_path, "webvid")
     words = (*LATENTS, "latents=null", "num_steps=1", "mixed_precision=fp16", "--device", device)
+    words += ("model.temporal=false", "stills=true")
     done = run(tmp_path, "train", "--config", "train.yaml", *words, command=ON_GPU)
     assert done.returncode == 0, done.stderr
     assert ("loss_scale" in metrics(tmp_path / "train")[0]) == (device != "cpu")

@@ -22,6 +22,8 @@ from helpers import in_process
 from helpers.program import ROOT, assert_one_line
 from helpers.stages import assert_same_weights
 
+pytestmark = pytest.mark.usefixtures("quick_models")
+
 CONFIG = {"task": "denoiser", "log_dir": "run", "base": "tiny", "num_steps": 8, "batch_size": 1}
 CONFIG |= {"lr": 0.001, "train_dataset.type": "folder", "train_dataset.folder": "clips"}
 RECORD = Path("run", CONFIG_FILE)

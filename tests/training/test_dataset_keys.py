@@ -1,4 +1,4 @@
-"""Tests that each key of `train_dataset` changes the training samples, for every dataset type."""
+"""Tests that each key of `train_dataset` changes the training samples and their cache key."""
 
 import hashlib
 import shutil
@@ -15,6 +15,7 @@ from demo_t2v.data.clips.source import CaptionedClip
 from demo_t2v.data.errors import ClipError, VideoError
 from demo_t2v.data.video import write_video
 from demo_t2v.training.config import AnyDataset
+from demo_t2v.training.data.chunks import compute_cache_keys, open_chunks
 from demo_t2v.training.data.features import FRAMES
 from demo_t2v.training.data.samples import open_samples
 from helpers.short_runs import UNET, Keys, make_config
@@ -84,19 +85,50 @@ def inputs(world: Path, tmp_path_factory: pytest.TempPathFactory) -> Path:
     return folder
 
 
-def hash_samples(inputs: Path, dataset: Any, count: int = 4, num_frames: int = 2) -> list[str]:
+def configure(inputs: Path, dataset: Any, **changes: Any) -> Any:
     keys = UNET | {"autoencoder": "@", "clip": "@", "model": DENOISER["model"]}
-    keys |= {"train_dataset": dataset, "num_frames": num_frames}
-    samples = open_samples(make_config(keys, inputs, inputs), [FRAMES])
+    return make_config(keys | {"train_dataset": dataset} | changes, inputs, inputs)
+
+
+def identify_cache(config: Any) -> tuple[str, Any]:
+    """Return the cache key and the file statistics, which decide whether a chunk is reused."""
+    chunks = open_chunks(config)
+    return compute_cache_keys(config, chunks)[0], chunks.get_file_stats(0)
+
+
+def hash_samples(inputs: Path, dataset: Any, count: int = 4, num_frames: int = 2) -> list[str]:
+    samples = open_samples(configure(inputs, dataset, num_frames=num_frames), [FRAMES])
     return [
         sample.caption + hashlib.sha256(sample.frames.numpy().tobytes()).hexdigest()
         for sample in map(samples.sample, range(count))
     ]
 
 
-@pytest.mark.parametrize(
+each_key = pytest.mark.parametrize(
     ("kind", "key"), [(kind, key) for kind in CHANGES for key in CHANGES[kind]]
 )
+
+
+@each_key
+def test_key_invalidates_the_cache(inputs: Path, kind: str, key: str) -> None:
+    """The exception is `clips`, because a larger synthetic dataset extends a smaller one."""
+    dataset = {"type": kind, **DATASETS[kind]}
+    before = identify_cache(configure(inputs, dataset))
+    after = identify_cache(configure(inputs, dataset | {key: CHANGES[kind][key]}))
+    assert (after == before) == (key == "clips")
+
+
+@pytest.mark.parametrize("kind", DATASETS)
+def test_cache_depends_on_the_clip_shape_but_not_on_the_run(inputs: Path, kind: str) -> None:
+    dataset = {"type": kind, **DATASETS[kind]}
+    before = identify_cache(configure(inputs, dataset))
+    assert identify_cache(configure(inputs, dataset | {"weight": 2}, seed=1, lr=1)) == before
+    assert identify_cache(configure(inputs, dataset, num_frames=3)) != before
+    if kind != "decoded":  # its frames have a fixed size
+        assert identify_cache(configure(inputs, dataset, resolution=24)) != before
+
+
+@each_key
 def test_key_changes_the_samples(inputs: Path, kind: str, key: str) -> None:
     dataset = {"type": kind, **DATASETS[kind]}
     changed = dataset | {key: CHANGES[kind][key]}

@@ -20,7 +20,7 @@ from demo_t2v.training.requirements import check_requirements
 from helpers.program import ROOT
 from helpers.systems import needs_deepspeed, needs_launcher
 from helpers.tiny_task import run
-from helpers.tiny_training import config, curve, launch, zero
+from helpers.tiny_training import SMALL_BUCKET, config, curve, launch, zero
 
 ONE_CYCLE = {
     "type": "OneCycle",
@@ -276,9 +276,10 @@ def test_other_optimizers_match_a_single_process(tmp_path: Path) -> None:
         ("RMSprop", 0, {}),
     ):
         (tmp_path / name).mkdir()
+        sharding = {"stage": stage, "offload_optimizer": {"device": "cpu"}}
         file = zero(
             tmp_path / name,
-            zero_optimization={"stage": stage, "offload_optimizer": {"device": "cpu"}},
+            zero_optimization=sharding | SMALL_BUCKET,
             optimizer={"type": name, "params": params | {"lr": 0.01, "weight_decay": "auto"}},
         )
         shared = {"deepspeed_config": file, "ema_decay": None, "lr_schedule": "constant"}

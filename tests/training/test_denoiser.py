@@ -30,7 +30,7 @@ from demo_t2v.training.tasks.pretrained import (
 from demo_t2v.training.trainer import train
 from helpers.stages import DENOISER, load, prepared_task
 
-pytestmark = pytest.mark.usefixtures("small_chunks")
+pytestmark = pytest.mark.usefixtures("cached_loading", "small_chunks")
 
 
 @pytest.mark.slow
@@ -230,10 +230,11 @@ def noise(config: Any) -> tuple[str, float]:
 
 def test_only_motion_losses_with_a_weight_are_computed(stages: Path) -> None:
     overrides = f"base={stages}/base/final", "model={motion: true}", "text_motion_weight=0"
-    task = prepared_task(load(stages, DENOISER, "losses", *overrides))
+    weights = "video_motion_weight=0.3", "regularization_weight=0.7"
+    task = prepared_task(load(stages, DENOISER, "losses", *overrides, *weights))
     loss, figures = task.loss(task.batch(range(2)))
     assert figures.keys() == {"diffusion", "video_motion", "regularization"}
-    total = figures["diffusion"] + 0.1 * (figures["video_motion"] + figures["regularization"])
+    total = figures["diffusion"] + 0.3 * figures["video_motion"] + 0.7 * figures["regularization"]
     assert loss.item() == pytest.approx(total, rel=1e-5)
     base = prepared_task(load(stages, DENOISER, "base"))
     assert base.loss(base.batch(range(2)))[1].keys() == {"diffusion"}

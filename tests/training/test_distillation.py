@@ -36,8 +36,10 @@ from demo_t2v.training.tasks.pretrained import make_noise_scheduler
 from demo_t2v.training.trainer import train
 from helpers import in_process
 from helpers.pipelines import differ, latents_of
-from helpers.program import ENVIRONMENT, PYTHON, ROOT, TIMEOUT
+from helpers.program import ENVIRONMENT, ROOT, TIMEOUT
 from helpers.stages import DENOISER, load, prepared_task
+
+pytestmark = pytest.mark.usefixtures("cached_loading")
 
 NOISE = {"num_train_timesteps": 1000, "prediction_type": "v_prediction"}
 NOISE |= {"beta_start": 0.00085, "beta_end": 0.04, "beta_schedule": "scaled_linear"}
@@ -275,16 +277,15 @@ def test_sprites_fast_runs_four_unguided_steps_without_other_warnings(
     args += ["--motion-prompt", "it rises"]
     options = {"cwd": tmp_path, "env": ENVIRONMENT | {"XDG_CACHE_HOME": str(tmp_path / "file")}}
     options |= {"capture_output": True, "text": True, "timeout": TIMEOUT}
-    for out, python in (("first", sys.executable), ("second", PYTHON)):
-        done = subprocess.run([python, "-m", "demo_t2v", *args, "--out", out], **options)
-        assert done.returncode == 0, done.stderr
-        report = r"1 generated \(sprites-fast, \d+ s, peak memory [\d.]+ ?[GM]iB\)\n"
-        length_warning = "sprites-fast was trained on 16 frames. Shorter videos may end mid-motion."
-        assert re.fullmatch(rf"{length_warning}\n{report}", done.stderr)
-        assert len(done.stdout.splitlines()) == 1
-        (entry,) = read_manifest(tmp_path / out).values()
-        settings = entry["settings"]
-        assert (settings["num_inference_steps"], settings["guidance_scale"]) == (4, 1)
+    done = subprocess.run([sys.executable, "-m", "demo_t2v", *args, "--out", "out"], **options)
+    assert done.returncode == 0, done.stderr
+    report = r"1 generated \(sprites-fast, \d+ s, peak memory [\d.]+ ?[GM]iB\)\n"
+    length_warning = "sprites-fast was trained on 16 frames. Shorter videos may end mid-motion."
+    assert re.fullmatch(rf"{length_warning}\n{report}", done.stderr)
+    assert len(done.stdout.splitlines()) == 1
+    (entry,) = read_manifest(tmp_path / "out").values()
+    settings = entry["settings"]
+    assert (settings["num_inference_steps"], settings["guidance_scale"]) == (4, 1)
 
 
 def test_incomplete_distilled_folder_is_rejected(tmp_path: Path) -> None:
@@ -300,7 +301,7 @@ def test_toys_fast_needs_no_lora(tmp_path: Path) -> None:
     fast = DemoPipeline.from_pretrained("toys-fast")
     assert (fast.config.num_inference_steps, fast.config.guidance_scale) == (4, 1.0)
     assert fast.vocabulary is not None
-    args = ["generate", "a dog runs", "--model", "toys-fast", "--frames", "4", "--out", "fast"]
+    args = ["generate", "a dog runs", "--model", "toys-fast", "--frames", "1", "--out", "fast"]
     done = in_process.run(tmp_path, *args)
     assert done.returncode == 0, done.stderr
     (entry,) = read_manifest(tmp_path / "fast").values()

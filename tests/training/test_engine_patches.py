@@ -38,6 +38,7 @@ def make_engine(process_group, monkeypatch):  # noqa: ARG001
     monkeypatch.setattr(sys.modules["deepspeed.comm.comm"], "cdb", None)
     monkeypatch.setattr(deepspeed.utils.groups, "_WORLD_GROUP", None)
     monkeypatch.setattr(type(deepspeed.get_accelerator()), "is_fp16_supported", lambda _: True)
+    monkeypatch.setattr(nn.functional, "linear", nn.functional.linear)  # ZeRO-3 replaces it
     engines = []
 
     def make(stage, model=None, weight_decay=0.0, offload="none", **settings):

@@ -100,8 +100,9 @@ def test_killed_run_resumes_and_produces_a_working_model(clips: Path, tmp_path: 
 
 
 @pytest.mark.slow
+@pytest.mark.usefixtures("small_scratch_model")
 def test_time_budget_with_pretrained_models(clips, flat_folder, tmp_path, caplog) -> None:
-    words = ["--minutes", "0.1", f"autoencoder={flat_folder}", f"clip={flat_folder}", *SHORT[1:]]
+    words = ["--minutes", "0.03", f"autoencoder={flat_folder}", f"clip={flat_folder}", *SHORT[1:]]
     done = in_process.run(tmp_path, "train", "--clips", clips, "--from-scratch", *words)
     assert done.returncode == 0, done.stderr
     assert "stage 1 of 3, stills" in done.stderr

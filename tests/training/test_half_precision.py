@@ -26,7 +26,7 @@ from helpers.reference_packages import needs_references
 from helpers.stages import metrics, prepared_task
 from helpers.systems import needs_sparse_files
 
-pytestmark = pytest.mark.usefixtures("small_chunks")
+pytestmark = pytest.mark.usefixtures("cached_loading", "small_chunks")
 
 TWO_LEVELS = ("model.block_out_channels=[8,8]", "model.attention=[true,false]")
 FIRST_LAYERS = {
@@ -95,7 +95,7 @@ def test_other_runs_encode_in_fp32(
     [
         ("clip", ""),
         ("vae", ""),
-        ("vae", "sample_latents=true"),
+        pytest.param("vae", "sample_latents=true", marks=pytest.mark.slow),
         ("vae", "sample_latents=true encode_in_step=true"),
     ],
 )
@@ -193,6 +193,7 @@ def test_raft_runs_once_only_if_half_precision_frees_the_memory(
 def test_cli_trains_on_the_gpu_with_a_vae_that_overflows(world: Path, tmp_path: Path) -> None:
     config = configure(scale_first_layer(world, tmp_path, "vae", 1e6), tmp_path)
     options = ("latents=null", "mixed_precision=fp16", "num_steps=4", "tensorboard=off")
+    options += ("model.motion=false", "model.temporal=false", "stills=true")
     done = run(tmp_path, "train", "--config", "train.yaml", *options, command=ON_GPU)
     assert done.returncode == 0, done.stderr
     assert done.stderr.count("overflowed in fp16") == 1

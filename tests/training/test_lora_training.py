@@ -18,8 +18,10 @@ from helpers import in_process, stages
 from helpers.pipelines import changed, latents_of, load_saved
 from helpers.program import ENVIRONMENT, TIMEOUT, assert_one_line, free_port
 from helpers.systems import needs_launcher
-from helpers.tiny_networks import tiny_unet
+from helpers.tiny_networks import FLAT, tiny_unet
 from helpers.tiny_training import TORCHRUN
+
+pytestmark = pytest.mark.usefixtures("quick_models")
 
 
 @pytest.fixture(scope="module")
@@ -32,7 +34,7 @@ def adapter_stage(base: Path, folder: Path, name: str, *overrides: str) -> Any:
     times = {"num_steps": 4, "save_ckp_interval": 2, "ema_decay": 0.5, "log_interval": 1}
     stage = {**stages.DENOISER, **times, "model": {}, "regularization_weight": 0}
     stage |= {"text_motion_weight": 0}
-    stage |= {"train_dataset": {"type": "sprites", "clips": 2}, "lora": {"rank": 2, "alpha": 4}}
+    stage |= {"train_dataset": {"type": "sprites", "clips": 2}, "lora": {"rank": 2, "alpha": 5}}
     stage |= dict.fromkeys(("base", "clip", "autoencoder"), str(base)) | {"latents": None}
     return stages.load(folder, stage, name, *overrides)
 
@@ -40,6 +42,8 @@ def adapter_stage(base: Path, folder: Path, name: str, *overrides: str) -> Any:
 def test_only_the_lora_is_trained_and_resumes_bit_exactly(base: Path, tmp_path: Path) -> None:
     whole = adapter_stage(base, tmp_path, "whole")
     task = stages.prepared_task(whole)
+    layers = [layer for layer in task.model.modules() if hasattr(layer, "lora_A")]
+    assert {layer.scaling["default"] for layer in layers} == {5 / 2}
     start = {name: weight.clone() for name, weight in task.model.state_dict().items()}
     list(train(task, whole))
     updated = {
@@ -74,7 +78,7 @@ def test_lora_can_start_from_a_pretrained_lora(base: Path, tmp_path: Path) -> No
     assert all(torch.equal(ours[name], theirs[name]) for name in ours)
     for override, message in (
         ("lora.rank=3", r"lora\.pretrained`\) has rank 2, but .* 3\. Set `lora\.rank: 2`"),
-        ("lora.alpha=2", "has alpha 4, but the config specifies 2. Set `lora.alpha: 4`"),
+        ("lora.alpha=2", "has alpha 5, but the config specifies 2. Set `lora.alpha: 5`"),
         ("lora.target=network", "with target motion, but .* network. Set `lora.target: motion`"),
         (f"lora.pretrained={tmp_path}/none", "none"),
     ):
@@ -84,7 +88,7 @@ def test_lora_can_start_from_a_pretrained_lora(base: Path, tmp_path: Path) -> No
 
 def test_lora_of_a_pruned_checkpoint_remains_readable(base: Path, tmp_path: Path) -> None:
     """It is kept until the next checkpoint, because another process may be about to load it."""
-    often = ("save_ckp_interval=1", "keep_last=1")
+    often = ("save_ckp_interval=1", "keep_last=1", "num_steps=3")
     config = adapter_stage(base, tmp_path, "often", *often)
     for line in train(stages.prepared_task(config), config):
         step, saved = int(line["step"]), config.log_dir / "checkpoints"
@@ -169,7 +173,8 @@ def test_base_without_motion_branch_rejects_motion_lora(
     tiny_pipeline: DemoPipeline, tmp_path: Path
 ) -> None:
     still = tmp_path / "still"
-    changed(tiny_pipeline, unet=tiny_unet(motion=False), motion_encoder=None).save_pretrained(still)
+    unet = tiny_unet(motion=False, **FLAT)
+    changed(tiny_pipeline, unet=unet, motion_encoder=None).save_pretrained(still)
     with pytest.raises(UserError, match=r"required by `lora\.target: motion`"):
         stages.prepared_task(adapter_stage(still, tmp_path, "motion"))
     with pytest.raises(ConfigError, match=r"has no motion branch.* `model.motion: true`"):

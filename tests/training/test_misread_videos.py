@@ -11,8 +11,11 @@ from helpers import in_process
 from helpers.numbered_videos import write_numbered
 from helpers.remuxed_videos import write_packed
 
+pytestmark = pytest.mark.usefixtures("quick_models")
+
 
 @pytest.mark.slow
+@pytest.mark.usefixtures("small_scratch_model")
 def test_unfinished_run_resumes_and_names_a_misread_video(
     tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:

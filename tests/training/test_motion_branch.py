@@ -17,7 +17,7 @@ from demo_t2v.training.tasks import make_task
 from helpers.program import ROOT
 from helpers.stages import DENOISER, load, prepared_task
 
-pytestmark = pytest.mark.usefixtures("small_chunks")
+pytestmark = pytest.mark.usefixtures("cached_loading", "small_chunks")
 
 
 def demo_task(stages: Path, *overrides: str) -> Any:
@@ -78,7 +78,9 @@ def test_skipped_samples_match_motion_strength_zero(stages: Path) -> None:
     torch.testing.assert_close(mixed[~active], off[~active])
 
 
-@pytest.mark.parametrize("lora", ["null", "{target: all}", "{target: network}"])
+@pytest.mark.parametrize(
+    "lora", ["null", pytest.param("{target: all}", marks=pytest.mark.slow), "{target: network}"]
+)
 def test_skipped_samples_do_not_train_the_motion_branch(stages: Path, lora: str) -> None:
     task = demo_task(stages, "p_motion_off=1", f"lora={lora}")
     batch = task.batch(range(2))

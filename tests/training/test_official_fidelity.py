@@ -12,7 +12,7 @@ from demo_t2v.training.tasks import denoiser
 from helpers.datasets import configure
 from helpers.stages import prepared_task
 
-pytestmark = pytest.mark.usefixtures("small_chunks")
+pytestmark = pytest.mark.usefixtures("quick_models", "small_chunks")
 
 OFFICIAL = ("sample_latents=true", "flow_resolution=16")
 

@@ -8,6 +8,8 @@ import re
 
 import pytest
 
+from demo_t2v.training.checkpointing import CheckpointManager
+from demo_t2v.training.distributed.base import Engine
 from helpers.golden import recorded, relative_error
 from helpers.golden_training import export_updates, run_recipe, write_inputs
 from helpers.golden_training_setup import SETUP
@@ -18,6 +20,8 @@ pytestmark = needs_deepspeed
 
 GOLDEN = recorded("training.safetensors")
 TERMS = ("diffusion", "video_motion", "regularization")
+NO_RECOMPUTATION = "UNet.use_checkpoint=false"
+"""Saves a forward pass. `test_task_inputs.py` shows that the gradients are the same."""
 
 
 @pytest.fixture(scope="module")
@@ -27,8 +31,14 @@ def folder(tmp_path_factory):
     return folder
 
 
+@pytest.fixture(autouse=True)
+def _skip_checkpoints(monkeypatch):
+    monkeypatch.setattr(CheckpointManager, "save", lambda *_: None)
+    monkeypatch.setattr(Engine, "evaluate_probe", lambda *_: 1.0)
+
+
 def test_losses_gradients_and_exported_weights_match(folder):
-    run = run_recipe(folder, "run", "num_steps=6")
+    run = run_recipe(folder, "run", "num_steps=6", NO_RECOMPUTATION)
     assert run.initial.keys() == {name for names in SETUP["trained"].values() for name in names}
     for term in (*TERMS, "text_motion", "loss"):
         values = [record[term] for record in run.records]
@@ -45,12 +55,13 @@ def test_losses_gradients_and_exported_weights_match(folder):
 
 
 @pytest.mark.slow
-def test_documented_overrides_undo_the_two_main_differences(folder):
+def test_documented_overrides_undo_the_two_main_differences(folder, monkeypatch):
     """In the official code, the attention maps are detached and all weights share one rate."""
+    monkeypatch.setattr("demo_t2v.training.trainer.export_model", lambda *_: None)
     manual = (ROOT / "docs/official.md").read_text("utf-8")
     (overrides,) = re.findall(r"train_deepspeed.sh -- (motion_lr=.*)", manual)
     run = run_recipe(folder, "overridden", "num_steps=2", *overrides.split())
-    detached = run_recipe(folder, "detached", "num_steps=2", detach_maps=True)
+    detached = run_recipe(folder, "detached", "num_steps=2", NO_RECOMPUTATION, detach_maps=True)
     assert run.rates[0] == pytest.approx([GOLDEN["lr"][0].item()] * 2)
     assert max(detached.rates[0]) == pytest.approx(50 * min(detached.rates[0]))
     for term in TERMS:

@@ -49,8 +49,18 @@ def is_possible(engine: str, case: str) -> bool:
     return (engine, case) != ("fsdp", "to_fp16")
 
 
+def is_variation(engine: str, case: str) -> bool:
+    """ZeRO stage 0 handles checkpoints like DDP, and stage 1 and offloading like stage 2."""
+    return engine in ("zero0", "zero1", "offload") and case in (*FAILED_WRITES, *DAMAGES)
+
+
 def for_all_engines(cases: list[str]) -> pytest.MarkDecorator:
-    pairs = [(engine, case) for engine in ENGINES for case in cases if is_possible(engine, case)]
+    pairs = [
+        pytest.param(engine, case, marks=[pytest.mark.extended] * is_variation(engine, case))
+        for engine in ENGINES
+        for case in cases
+        if is_possible(engine, case)
+    ]
     return pytest.mark.parametrize(("engine", "case"), pairs)
 
 
@@ -113,15 +123,18 @@ def plan_jobs(root: Path, engine: str) -> Jobs:
 
 
 @pytest.fixture(scope="module")
-def jobs(tmp_path_factory: pytest.TempPathFactory) -> Jobs:
+def jobs(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory) -> Jobs:
     root = tmp_path_factory.mktemp("recovery")
     jobs = {key: job for engine in ENGINES for key, job in plan_jobs(root, engine).items()}
     for engine in ("ddp", *SHARDED):
         folder = root / engine / "clip"
         settings = configure_engine(folder, engine) | {"ema_decay": None, "mixed_precision": "bf16"}
         jobs[engine, "clip"] = Job(load(folder, CLIP, "run").model_copy(update=settings))
+    selected = [item.callspec.params for item in request.session.items if hasattr(item, "callspec")]
     before, together, after = [], [], []
     for (engine, case), job in sorted(jobs.items(), key=lambda item: item[1].source is not None):
+        if is_variation(engine, case) and {"engine": engine, "case": case} not in selected:
+            continue
         if case == "alone":
             before.append(job)
         elif engine == "single" or case == "fewer_processes":

@@ -19,6 +19,8 @@ from demo_t2v.training.config import DenoiserTrainConfig, resolve_models
 from demo_t2v.training.provenance import check_sources, fingerprint_sources, pin_recorded_models
 from helpers import in_process
 
+pytestmark = pytest.mark.usefixtures("quick_models")
+
 CONFIG = {
     "task": "denoiser",
     "log_dir": "run",
@@ -102,15 +104,11 @@ def test_other_weights_are_replaced(final, finished, tmp_path):
     assert read_files(final) == before
 
 
-def test_changed_sampling_defaults_are_exported(final, tmp_path):
-    train(tmp_path, "guidance_scale=2.5", "model.sample_frames=5")
-    assert json.loads((final / "unet/config.json").read_bytes())["sample_frames"] == 5
-    assert json.loads((final / "model_index.json").read_bytes())["guidance_scale"] == 2.5
-
-
 def test_removed_keys_are_named_until_their_files_are_deleted(final, tmp_path, caplog):
     before = read_files(final)
     train(tmp_path, "guidance_scale=2.5", "model.sample_frames=5")
+    assert json.loads((final / "unet/config.json").read_bytes())["sample_frames"] == 5
+    assert json.loads((final / "model_index.json").read_bytes())["guidance_scale"] == 2.5
     assert " keeps " not in caplog.text
     train(tmp_path)
     assert "model_index.json keeps guidance_scale=2.5, which" in caplog.text

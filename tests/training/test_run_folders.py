@@ -28,6 +28,8 @@ from helpers.numbered_videos import write_numbered
 from helpers.orientation import write_oriented
 from helpers.remuxed_videos import write_packed
 
+pytestmark = pytest.mark.usefixtures("quick_models", "small_scratch_model")
+
 CAPTIONS = ("20240512 183005 dog runs left", "一只黑色的小狗在草地上奔跑")
 SCRATCH = ("train", "--clips", ".", "--from-scratch", "num_steps=1", "batch_size=2")
 SCRATCH += ("tensorboard=off", "preview_prompts=[]")

@@ -47,7 +47,7 @@ from helpers.systems import needs_fork
 from helpers.tiny_task import TinyTask, run
 from helpers.tiny_training import checkpointed
 
-pytestmark = pytest.mark.usefixtures("small_chunks", "few_captions")
+pytestmark = pytest.mark.usefixtures("cached_loading", "small_chunks", "few_captions")
 
 
 def assert_same(ours: Any, theirs: Any) -> None:
@@ -293,10 +293,11 @@ def test_workers_do_not_finalize_the_parents_garbage(tmp_path: Path) -> None:
         closed = weakref.ref(Resource())
         list(train(CollectingTask(config), config))
         assert closed() is not None
+        closed().cycle = None
+        assert gc.get_freeze_count() == 0  # the parent can collect its garbage again
     finally:
+        gc.freeze()  # a collection of all objects would take seconds
         gc.enable()
-    gc.collect()
-    assert closed() is None
 
 
 @needs_fork

@@ -27,7 +27,7 @@ from helpers.datasets import LATENTS, configure
 from helpers.numbered_videos import damage, numbers, write_numbered
 from helpers.systems import needs_fork
 
-pytestmark = pytest.mark.usefixtures("small_chunks")
+pytestmark = pytest.mark.usefixtures("cached_loading", "small_chunks")
 
 
 def webvid(folder: Path, *rows: str, **more: Any) -> dict[str, Any]:
@@ -205,7 +205,9 @@ def two_epochs(stream: ShardedClips) -> Iterator[CaptionedClip]:
         yield from stream
 
 
-@pytest.mark.parametrize(("world_size", "rank"), [(1, 0), (2, 1)])
+@pytest.mark.parametrize(
+    ("world_size", "rank"), [pytest.param(1, 0, marks=pytest.mark.slow), (2, 1)]
+)
 def test_stream_resumes_where_it_stopped(shards: Path, world_size: int, rank: int) -> None:
     """Covers prefetched clips and three shards that do not divide evenly among the ranks."""
     node = {"rank": rank, "world_size": world_size, "threads": 2, **SMALL}

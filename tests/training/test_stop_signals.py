@@ -70,7 +70,8 @@ def folder(world, tmp_path):
     configure(world, tmp_path, {"type": "custom", "class": "hanging_clips:Clips"})
     file = tmp_path / "train.yaml"
     config = yaml.safe_load(file.read_text("utf-8"))
-    config["model"]["motion"] = False
+    config["model"] |= {"motion": False, "temporal": False}
+    config |= {"stills": True, "encode_text": False}
     config |= {"num_steps": 100_000, "save_ckp_interval": 100_000, "num_workers": 1}
     file.write_text(yaml.safe_dump(config | {"latents": None, "tensorboard": None}))
     (tmp_path / "hanging_clips.py").write_text(DATASET)

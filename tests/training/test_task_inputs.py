@@ -9,9 +9,14 @@ from typing import Any
 import pytest
 import torch
 
+from demo_t2v.training.data.features import list_required_features
+from demo_t2v.training.data.samples import derive_sample_seed
+from demo_t2v.training.data.sources import derive_epoch_seed
 from demo_t2v.training.tasks.autoencoder import crop_around_objects
 from demo_t2v.training.trainer import train
 from helpers.short_runs import RUNS, SPRITES, Keys, build_task, make_config, write_inputs
+
+pytestmark = pytest.mark.usefixtures("quick_models")
 
 Make = Callable[..., Any]
 FRAMES = {"train_dataset": SPRITES | {"clips": 16}}
@@ -21,7 +26,7 @@ CROPS = {"crop": 8, "crop_steps": 9}
 @pytest.fixture(scope="module")
 def make(world: Path, tmp_path_factory: pytest.TempPathFactory) -> Make:
     """A function that creates the task of one of the `RUNS`, with some keys changed."""
-    inputs = write_inputs(world, tmp_path_factory.mktemp("inputs"))
+    inputs = write_inputs(world)
     return lambda name, keys: build_task(
         make_config(RUNS[name] | keys, inputs, tmp_path_factory.mktemp("run")), inputs
     )
@@ -62,6 +67,37 @@ def test_samples_differ_between_ranks_steps_and_seeds(
             assert torch.equal(rank_1, whole[1::2]), field
 
 
+@pytest.mark.parametrize("derive", [derive_sample_seed, derive_epoch_seed])
+def test_derived_seeds_do_not_collide(derive: Callable[[int, int], int]) -> None:
+    """A sum, a product or a concatenation of the two numbers would give duplicates."""
+    assert len({derive(seed, index) for seed in range(12) for index in range(12)}) == 144
+
+
+@pytest.mark.parametrize(
+    ("keys", "expected"),
+    [
+        ({"autoencoder": "@other"}, {"latents"}),
+        ({"clip": "@other"}, {"content"}),  # the tokenizer and the image encoder are the same
+        ({"flow_downscale": 2}, {"flow"}),
+        ({"flow_resolution": 8}, {"flow"}),
+        ({"flow": "raft"}, {"flow"}),
+        ({"base": "@other", "text_motion_weight": 0.5}, set()),
+    ],
+)
+def test_key_invalidates_only_its_cached_features(
+    world: Path, keys: Keys, expected: set[str]
+) -> None:
+    inputs = write_inputs(world)
+    shared = RUNS["motion"] | {"autoencoder": "@motion", "clip": "@motion", "encode_text": True}
+    shared |= {"text_motion_weight": 0.1, "regularization_weight": 0.1, "flow_resolution": 16}
+
+    def list_cache_keys(changes: Keys) -> set[tuple[str, str]]:
+        features = list_required_features(make_config(shared | changes, inputs, inputs))
+        return {(feature.name, feature.depends_on) for feature in features}
+
+    assert {name for name, _ in list_cache_keys({}) - list_cache_keys(keys)} == expected
+
+
 def test_seed_selects_the_initial_weights(make: Make) -> None:
     first, second = (make("autoencoder", {"seed": seed}).model.encoder for seed in (0, 1))
     assert not torch.equal(first.conv_in.weight, second.conv_in.weight)
@@ -80,6 +116,26 @@ def test_unet_receives_the_frame_indices(make: Make) -> None:
     batch = task.batch(range(4))
     task.loss(batch)
     assert torch.equal(seen["places"], batch.places)
+
+
+def test_gradient_checkpointing_keeps_the_gradients_of_the_official_recipe(make: Make) -> None:
+    """The attention maps need gradients, although the first layers are frozen."""
+    keys = {"freeze_unet": True, "text_motion_weight": 1, "model": {"dropout": 0.3}}
+    task = make("motion", keys)
+    task.model.train()
+    batch = task.batch(range(2))
+    trained = [weight for weight in task.model.parameters() if weight.requires_grad]
+
+    def compute_gradients() -> torch.Tensor:
+        torch.manual_seed(0)
+        gradients = torch.autograd.grad(task.loss(batch)[0], trained)
+        return torch.cat([gradient.flatten() for gradient in gradients])
+
+    expected = compute_gradients()
+    task.unet.enable_gradient_checkpointing()
+    torch.testing.assert_close(compute_gradients(), expected)
+    task.objective.text_motion_weight = 0
+    assert not torch.allclose(compute_gradients(), expected, atol=1e-4)
 
 
 def test_dropout_is_off_only_during_validation(make: Make) -> None:
@@ -109,6 +165,24 @@ def test_teacher_and_distilled_model_use_the_same_motion_strength(make: Make) ->
     task.loss(task.batch(range(2)))
     distilled, teacher = strengths
     assert 0.7 < distilled == teacher < 0.75
+
+
+@pytest.mark.parametrize(("scale", "expected"), [(None, 4), (2.5, 2.5)])
+def test_teacher_guides_away_from_the_negative_prompt(
+    make: Make, scale: float | None, expected: float
+) -> None:
+    keys = {"distillation.guidance_scale": scale, "negative_prompt": "a fish"}
+    task = make("distill_no_motion", keys)
+    latents = torch.randn(1, *task.latent_shape)
+    timestep = torch.tensor(500)
+    with torch.no_grad():
+        text = task.condition.encode_ids(task.condition.tokenize(["a car falls"]))
+        negative = task.condition.encode_ids(task.condition.tokenize(["a fish"]))
+        conditional = task.teacher.unet(latents, timestep, text.content).sample
+        unconditional = task.teacher.unet(latents, timestep, negative.content).sample
+        guided = task._make_teacher_denoiser(text, 1.0)(latents, timestep)
+    ratio = (guided - unconditional).norm() / (conditional - unconditional).norm()
+    assert ratio.item() == pytest.approx(expected, rel=0.02)
 
 
 def test_distillation_warns_about_unused_keys(make: Make, caplog: pytest.LogCaptureFixture) -> None:

@@ -18,12 +18,12 @@ from helpers.stages import (
     run,
 )
 
-pytestmark = pytest.mark.usefixtures("small_chunks")
+pytestmark = pytest.mark.usefixtures("cached_loading", "small_chunks")
 
 
 def load_demo(stages, *overrides):
     """Load a DEMO config with all losses, EMA and no dropout, for three threads."""
-    model = f"base={stages}/base/final", "model={motion: true, dropout: 0}"
+    model = f"base={stages}/base/final", "model={motion: true, dropout: 0}", "flow_resolution=8"
     parallel = "batch_size=6", "threads=3", "parallel_threads=true"
     return load(stages, DENOISER, "threads", *model, *parallel, *overrides)
 

@@ -26,6 +26,8 @@ from demo_t2v.visualization.grids import FRAME_HEIGHT, GAP
 from helpers import in_process
 from helpers.program import assert_one_line
 
+pytestmark = pytest.mark.usefixtures("quick_models")
+
 
 @pytest.fixture(scope="module")
 def clips(tmp_path_factory: pytest.TempPathFactory) -> Path:

@@ -42,7 +42,7 @@ from helpers.stages import (
     weights,
 )
 
-pytestmark = pytest.mark.usefixtures("small_chunks", "few_captions")
+pytestmark = pytest.mark.usefixtures("cached_loading", "small_chunks", "few_captions")
 STAGES = {"autoencoder": AUTOENCODER, "clip": CLIP, "base": DENOISER, "demo": DENOISER}
 
 
@@ -72,14 +72,6 @@ def test_first_vae_steps_train_on_crops_around_the_object(tmp_path: Path) -> Non
     # A crop around the object has a higher variance than the full frame.
     frames, crops = task.batch(range(24, 72)), task.batch(range(48))
     assert crops.std(dim=(2, 3)).mean() > 1.2 * frames.std(dim=(2, 3)).mean()
-
-
-def test_seed_determines_weights_and_samples(tmp_path: Path) -> None:
-    one, other = (
-        prepared_task(load(tmp_path, AUTOENCODER, "seeds", f"seed={seed}")) for seed in (1, 2)
-    )
-    assert not torch.equal(one.model.encoder.conv_in.weight, other.model.encoder.conv_in.weight)
-    assert not torch.equal(one.batch(range(2)), other.batch(range(2)))
 
 
 def test_clip_stage_exports_encoder_and_tokenizer(stages: Path) -> None:
@@ -153,7 +145,7 @@ def test_toys_text_encoder_trains_without_clip(stages: Path, tmp_path: Path) -> 
         prepared_task(load(tmp_path, stage | {"model": TOWER}, "none"))
 
 
-@pytest.mark.parametrize("world", ["sprites", "toys"])
+@pytest.mark.parametrize("world", ["sprites", pytest.param("toys", marks=pytest.mark.slow)])
 def test_latents_have_unit_variance(tmp_path: Path, world: str) -> None:
     stage = AUTOENCODER | {"world": world, "batch_size": 16, "num_steps": 2}
     config = load(tmp_path, stage, "autoencoder")

@@ -18,6 +18,8 @@ from helpers import in_process
 from helpers.http_server import serve
 from helpers.hub import FolderHub, hub_at
 
+pytestmark = pytest.mark.usefixtures("quick_models")
+
 TRAIN = ("train", "--clips", "clips", "num_steps=1", "batch_size=2", "tensorboard=off")
 
 
@@ -68,6 +70,7 @@ def test_playback_rate_is_valid_and_keeps_the_official_default(rates, fps):
 
 
 @pytest.mark.slow
+@pytest.mark.usefixtures("small_scratch_model")
 def test_from_scratch_resumes_after_running_out_of_memory_and_losing_the_hub_cache(tmp_path):
     vae, other = (AutoencoderKL(block_out_channels=(8,), norm_num_groups=4) for _ in range(2))
     hub = type("Hub", (FolderHub,), {"folder": tmp_path / "hub", "sent": []})

@@ -31,6 +31,8 @@ from helpers.short_runs import (
     write_inputs,
 )
 
+pytestmark = pytest.mark.usefixtures("quick_models")
+
 Change = tuple[str, Any, Keys]
 Train = Callable[[Keys], str]
 
@@ -61,7 +63,7 @@ TRAINER = [
     change("betas", (0.5, 0.99)),
     change("eps", 1e-2),
     change("grad_clip", 1e-3),
-    change("ema_decay", 0.1),
+    change("ema_decay", 0.1, {"ema_decay": 0.9}),
 ]
 DIFFUSION = [
     *(change(key, value, given | TWO_STEPS) for key, value, given in TRAINER),
@@ -251,8 +253,8 @@ def list_keys(schema: type[BaseModel]) -> Iterator[str]:
 
 
 @pytest.fixture(scope="module")
-def inputs(world: Path, tmp_path_factory: pytest.TempPathFactory) -> Path:
-    return write_inputs(world, tmp_path_factory.mktemp("inputs"))
+def inputs(world: Path) -> Path:
+    return write_inputs(world)
 
 
 @pytest.fixture(scope="module")
@@ -273,7 +275,7 @@ def hash_weights(inputs: Path, tmp_path_factory: pytest.TempPathFactory) -> Iter
         patch.setattr(CheckpointManager, "save", lambda *_, **__: None)
         patch.setattr("demo_t2v.training.trainer.export_model", lambda *_, **__: None)
         patch.setattr("demo_t2v.training.tasks.clip.SYNTHETIC_TOKENIZER_SAMPLES", 200)
-        yield lambda keys: run(json.dumps(keys, sort_keys=True))
+        yield lambda keys: run(json.dumps({"ema_decay": None} | keys, sort_keys=True))
 
 
 def get_marks(name: str, case: Change | None = None) -> list[pytest.MarkDecorator]:

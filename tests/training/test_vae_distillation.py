@@ -15,6 +15,8 @@ from demo_t2v.training.tasks import make_task
 from helpers.damage import spoil
 from helpers.stages import AUTOENCODER, DENOISER, assert_same_weights, learn, load, run
 
+pytestmark = pytest.mark.usefixtures("cached_loading")
+
 BLOCKS = 4
 STUDENT = {
     "task": "vae_distillation", "train": "decoder", "resolution": 64, "num_steps": 4,
