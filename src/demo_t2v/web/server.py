@@ -73,9 +73,8 @@ def _load_model(config: InferenceConfig) -> ServedModel:
     The scheduler and the cache are configured later, separately for each request.
     """
     model = resolve_for_config(config)
-    runner = Runner.plan_and_load(
-        model, config.model_copy(update={"scheduler": None, "cache": None})
-    )
+    deferred = dict.fromkeys(("scheduler", "timestep_spacing", "cache"))
+    runner = Runner.plan_and_load(model, config.model_copy(update=deferred))
     planned = {key: getattr(runner.plan, key) for key in ("vae_tiling", "fp8", "decode_chunk_size")}
     planned["max_memory"] = runner.config.max_memory
     changes = {key: value for key, value in planned.items() if value != getattr(config, key)}
