@@ -7,6 +7,7 @@ accepted as aliases.
 
 from __future__ import annotations
 
+import functools
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Annotated, Any, ClassVar, Final, Literal, Self
@@ -655,6 +656,11 @@ def get_schema_options(schema: type[BaseModel]) -> dict[str, tuple[FieldInfo, Op
 
 def get_inference_options() -> dict[str, tuple[FieldInfo, Option]]:
     """Return the options of `InferenceConfig`, indexed by dotted key, in declaration order."""
+    return dict(_collect_inference_options())
+
+
+@functools.cache
+def _collect_inference_options() -> Mapping[str, tuple[FieldInfo, Option]]:
     return get_schema_options(InferenceConfig)
 
 
