@@ -4,8 +4,10 @@ import contextlib
 import functools
 import subprocess
 from collections.abc import Iterator
+from importlib import import_module
 from pathlib import Path
 from typing import Any
+from unittest.mock import patch
 
 from typer import testing
 
@@ -30,6 +32,15 @@ def run(folder: Path, *words: object) -> subprocess.CompletedProcess[str]:
         runner, arguments = _Runner(), [str(word) for word in words]
         done = runner.invoke(app, arguments, catch_exceptions=False)
     return subprocess.CompletedProcess(words, done.exit_code, done.stdout, done.stderr)
+
+
+@contextlib.contextmanager
+def reuse_model(loaded: dict[str, Any]) -> Iterator[None]:
+    """Let `generate` keep its last model in `loaded`, as interactive mode does."""
+    command = import_module("demo_t2v.cli.generate")
+    reusing = functools.partial(command.generate_videos, loaded=loaded)
+    with patch.object(command, "generate_videos", reusing):
+        yield
 
 
 def assert_refused(folder: Path, line: str, *words: object) -> None:
