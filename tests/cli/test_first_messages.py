@@ -16,6 +16,12 @@ from helpers.program import assert_one_line
 QUICK = ("--steps", 1, "--frames", 2)
 
 
+@pytest.fixture(autouse=True, scope="module")
+def _reuse_model():
+    with in_process.reuse_model({}):
+        yield
+
+
 @pytest.mark.slow
 @pytest.mark.parametrize("prompt", ["a dog runs", "a frog jumps"])
 def test_a_rerun_prints_the_existing_path(tmp_path, prompt):

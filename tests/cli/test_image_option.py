@@ -118,6 +118,10 @@ def test_offloading_with_and_without_an_image(folder: Path) -> None:
     for video in (folder / "cpu").glob("*/"):
         expected, found = (read_frames(folder / device / video.name) for device in ("cpu", "gpu"))
         assert np.abs(expected.astype(int) - found).max() <= 1  # the devices round differently
+    (folder / "photos/mixed.csv").write_text("prompt,image\na cat,high.png")
+    assert in_process.run(folder, *words, "--out", "other").returncode == 0
+    expected, other = (read_frames(folder / name / "1-a-cat-0") for name in ("cpu", "other"))
+    assert np.abs(expected.astype(int) - other).max() > 2
 
 
 @pytest.mark.parametrize(
@@ -153,7 +157,7 @@ def test_text_only_model_ignores_image_column(
 ) -> None:
     (folder / "cats.csv").write_text("prompt,image\na cat,https://example.org/cat.png\n")
     words = ("generate", "--prompts", "cats.csv", "--steps", "1", "--out", "sprites")
-    done = in_process.run(folder, *words)
+    done = in_process.run(folder, *words, "--frames", "1")
     assert done.returncode == 0, done.stderr
     assert "Ignoring the `image` column" in caplog.text
 
@@ -169,7 +173,6 @@ def test_web_ui_generates_from_an_uploaded_image(folder: Path, tmp_path: Path) -
         width = page.get_by_label("number input for Width", exact=True)
         visitor.settings(Steps=1, Frames=9)
         page.wait_for_function("box => box.value === '864'", arg=width.element_handle())
-        page.screenshot(path=tmp_path / "form.png", full_page=True)
         visitor.request("a cat", Width=128, Height=64)
         visitor.videos(1)
         assert "--image=wide.png" in visitor.command

@@ -23,6 +23,15 @@ needs_chromium = pytest.mark.skipif(
     reason="needs a browser: pip install playwright; apt-get install chromium",
 )
 WAIT = 60_000  # timeout in milliseconds
+# Playback uses a lot of CPU, so stop the example videos and the result that the page opens with.
+PAUSE_AUTOPLAY = """(() => {
+    let isTouched = false;
+    addEventListener('click', () => { isTouched = true; }, true);
+    const isReload = performance.getEntriesByType('navigation')[0]?.type === 'reload';
+    document.addEventListener('play', ({ target: video }) => {
+        if (video.closest('#examples') || !(isTouched || isReload)) video.pause();
+    }, true);
+})()"""
 
 
 @contextmanager
@@ -58,13 +67,15 @@ def served(folder, model_selector=False, max_queue=1, **settings):
 class Visitor:
     """Opens a URL in a browser page and records JavaScript errors and requests to other hosts."""
 
-    def __init__(self, page, address):
+    def __init__(self, page, address, autoplay=False):
         self.page, self.address = page, address
         self.errors, self.foreign = [], []
         self.panel = page.locator("#result")
         self.status = self.panel.locator(".block.status")
         self.open_tab = page.get_by_role("tabpanel")
         page.set_default_timeout(WAIT)
+        if not autoplay:
+            page.add_init_script(PAUSE_AUTOPLAY)
         page.on("request", self._note)
         page.on("pageerror", lambda error: self.errors.append(str(error)))
         page.on("dialog", lambda dialog: self.errors.append(f"dialog: {dialog.message}"))

@@ -13,7 +13,7 @@ from demo_t2v.core.errors import UserError
 from demo_t2v.data.video import read_video
 from demo_t2v.evaluation.videos import list_videos
 from demo_t2v.inference.grid import PromptGrid, read_grid
-from demo_t2v.inference.jobs import make_jobs
+from demo_t2v.inference.jobs import derive_video_seed, make_jobs
 from demo_t2v.inference.manifest import read_manifest
 from demo_t2v.inference.runner import Runner
 from demo_t2v.pipeline import DemoPipeline
@@ -58,6 +58,14 @@ def test_rows_use_the_motion_column(tmp_path: Path) -> None:
     assert grid.columns == [("a", "a car"), ("b", "a fish falls")]
     assert grid.rows == [("a", "0: rises; 8: falls"), ("b", "a fish falls")]
     assert read_grid(["a car", "a hat"], ["rises"]).columns == [("1", "a car"), ("2", "a hat")]
+
+
+def test_columns_keep_the_cells_of_their_prompt_file(tmp_path: Path) -> None:
+    file = tmp_path / "prompts.csv"
+    file.write_text("prompt,seed,negative,image\na car,0,blurry,car.png\n")
+    (job,) = read_grid([str(file)], ["rises"]).make_jobs(seed=3)
+    assert (job.seed, job.negative_prompt) == (derive_video_seed(0, "1", 0), "blurry")
+    assert job.image == str(tmp_path / "car.png")
 
 
 @pytest.mark.parametrize(("columns", "rows"), [(33, 1), (1, 33), (100, 100)])
@@ -106,8 +114,8 @@ def test_long_labels_are_truncated() -> None:
 
 
 @pytest.fixture
-def workdir(tmp_path: Path, tiny_folder: Path) -> Path:
-    link_or_copy(tmp_path / "model", tiny_folder)
+def workdir(tmp_path: Path, flat_folder: Path) -> Path:
+    link_or_copy(tmp_path / "model", flat_folder)
     for name, prompts in (("contents", CONTENTS), ("motions", MOTIONS)):
         lines = ["id,prompt", *map(",".join, prompts)]
         (tmp_path / f"{name}.csv").write_text("\n".join(lines))

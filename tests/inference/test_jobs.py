@@ -294,6 +294,7 @@ def test_seeds_depend_only_on_seed_id_and_repeat() -> None:
     assert [job.seed for job in few] == [job.seed for job in many[4:6]]
     assert len({job.seed for job in many}) == 8
     assert derive_video_seed(5, "b", 0) == 0xE079E5402D18  # golden value: seeds must stay stable
+    assert many[-1].seed == 0xA2CCC48B9192
     assert derive_video_seed(6, "b", 0) != derive_video_seed(5, "b", 0)
 
 
@@ -324,6 +325,21 @@ def test_rows_can_set_seed_and_negative_prompt() -> None:
     assert (first.seed, first.negative_prompt) == (derive_video_seed(largest, "1", 0), "blurry")
     assert [job.seed for job in others] == [derive_video_seed(3, name, 0) for name in "234"]
     assert [job.negative_prompt for job in others] == [None] * 3
+
+
+@pytest.mark.parametrize(
+    ("name", "text"),
+    [
+        ("a.csv", "id,seed,prompt\n0,0,a car"),
+        ("a.jsonl", '{"id": 0, "seed": 0, "prompt": "a car"}'),
+        ("a.yaml", "- {id: 0, seed: 0, prompt: a car}"),
+    ],
+    ids=["csv", "jsonl", "yaml"],
+)
+def test_zero_is_not_an_empty_cell(name: str, text: str) -> None:
+    jobs = make_jobs(read(name, text), repeat=2, seed=3)
+    assert [job.seed for job in jobs] == [derive_video_seed(0, "0", repeat) for repeat in (0, 1)]
+    assert jobs[0].manifest_fields.items() >= {"id": "0", "repeat": 0, "row_seed": 0}.items()
 
 
 def test_windows_image_paths_are_resolved(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -1,6 +1,7 @@
 """Tests that precomputed embeddings, skipped components and offloading do not change outputs."""
 
 import json
+from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
@@ -21,6 +22,7 @@ from demo_t2v.pipeline import DemoPipeline
 from helpers import in_process
 from helpers.pipelines import latents_of, seeded
 from helpers.program import messages
+from helpers.sensitive_model import make_sensitive_pipeline
 
 PROMPTS = ["a car falls", "the fish grows"]
 
@@ -35,32 +37,33 @@ def networks(pipeline: DemoPipeline) -> dict[str, nn.Module]:
     return {k: v for k, v in pipeline.components.items() if isinstance(v, nn.Module)}
 
 
-@pytest.mark.slow
-@pytest.mark.parametrize("scale", [1.0, 3.0])
-def test_dropping_text_encoders_is_bit_exact(tiny_folder: Path, scale: float) -> None:
+@pytest.mark.parametrize("scale", [pytest.param(1.0, marks=pytest.mark.slow), 3.0])
+def test_dropping_text_encoders_is_bit_exact(flat_folder: Path, scale: float) -> None:
     """Covers a smaller final batch and a preset's scheduler."""
     config = InferenceConfig(
         device="cpu", preset="fast", guidance_scale=scale, batch_size=2, negative_prompt="snow"
     )
     jobs = make_jobs([("a", "a car falls"), ("b", "a fish"), ("c", "a pear")], repeat=1, seed=1)
-    model = resolve(str(tiny_folder))
+    model = resolve(str(flat_folder))
     complete = Runner.load(model, config)
     assert complete.prompt_embeds == {}
     assert isinstance(complete.pipeline.scheduler, DPMSolverMultistepScheduler)
     lean = Runner.load(model, config, MemoryPlan(16, drop_text=True), jobs)
     assert [getattr(lean.pipeline, name) for name in TEXT_COMPONENTS] == [None, None]
-    first, second = list(complete.generate_videos(jobs)), list(lean.generate_videos(jobs))
-    assert [video.job for video in second] == jobs
-    for one, other in zip(first, second, strict=True):
-        assert np.array_equal(one.frames, other.frames)
+    assert [video.job for video in lean.generate_videos(jobs)] == jobs
+    for batch in (jobs[:2], jobs[2:]):
+        expected = complete.denoise(batch).latents
+        assert torch.equal(lean.denoise(batch).latents, expected)
+    other_prompt = replace(jobs[1], seed=jobs[2].seed)
+    assert not torch.equal(lean.denoise([other_prompt]).latents, expected)
 
 
-def test_load_skips_components_and_casts_the_rest(tiny_folder: Path) -> None:
+def test_load_skips_components_and_casts_the_rest(flat_folder: Path) -> None:
     for without, others in (
         (TEXT_COMPONENTS, DENOISING_COMPONENTS),
         (DENOISING_COMPONENTS, TEXT_COMPONENTS),
     ):
-        pipeline = resolve(str(tiny_folder)).load("cpu", "bfloat16", without=without)
+        pipeline = resolve(str(flat_folder)).load("cpu", "bfloat16", without=without)
         assert all(getattr(pipeline, name) is None for name in without)
         weights = [w for name in others for w in getattr(pipeline, name).parameters()]
         assert {weight.dtype for weight in weights} == {torch.bfloat16}
@@ -97,10 +100,11 @@ def test_offload_hooks_run_before_weights_are_used(
     assert set(first) == set(networks(tiny_pipeline))
 
 
-def test_model_offload_preserves_output(tiny_pipeline: DemoPipeline, fresh: DemoPipeline) -> None:
+def test_model_offload_preserves_output() -> None:
     """Uses the same accelerate hooks as on a GPU, with the CPU as the execution device."""
     options = {"num_inference_steps": 1, "output_type": "np"}
-    expected = latents_of(tiny_pipeline, PROMPTS, **options)
+    fresh = make_sensitive_pipeline()
+    expected = latents_of(fresh, PROMPTS, **options)
     fresh.enable_model_cpu_offload(device="cpu")
     for _ in range(2):  # the hooks are reinstalled after each call
         assert np.array_equal(latents_of(fresh, PROMPTS, **options), expected)
@@ -130,8 +134,8 @@ def test_sequential_offload_preserves_output(
     assert {w.device.type for module in modules for w in module.parameters()} == {"meta"}
 
 
-def test_max_memory_reports_the_chosen_plan(tiny_folder: Path, tmp_path: Path) -> None:
-    words = ("generate", "a car", "--model", tiny_folder, "--steps", 1, "--device", "cpu")
+def test_max_memory_reports_the_chosen_plan(flat_folder: Path, tmp_path: Path) -> None:
+    words = ("generate", "a car", "--model", flat_folder, "--steps", 1, "--device", "cpu")
     done = in_process.run(tmp_path, *words, "--json", "--max-memory", "64GB")
     assert done.returncode == 0, done.stderr
     assert len(messages(done.stderr)) == 1

@@ -296,6 +296,17 @@ def test_different_seed_gets_a_new_name(folder: OutputFolder) -> None:
         assert replace(known).find_missing_jobs([job]) == []
 
 
+@pytest.mark.parametrize(("seed", "row_seed"), [(0, None), (7, 0)])
+def test_a_seed_of_zero_appears_in_the_name(
+    folder: OutputFolder, seed: int, row_seed: int | None
+) -> None:
+    folder.save(ROCKET, FRAMES, 1.0)
+    asked = replace(folder, settings=SETTINGS | {"seed": seed})
+    other = replace(ROCKET, seed=5, row_seed=row_seed)
+    assert asked.find_missing_jobs([other]) == [other]
+    assert asked.get_video_path(other).name.endswith("-seed-0.mp4")
+
+
 def test_prompts_with_the_same_slug_get_different_names(folder: OutputFolder) -> None:
     folder.save(ROCKET, FRAMES, 1.0)
     other = replace(ROCKET, prompt="a rocket moves up quickly")

@@ -41,6 +41,7 @@ from helpers.program import (
     free_port,
     messages,
 )
+from helpers.sensitive_model import save_sensitive_model
 from helpers.stages import DENOISER, load, metrics, run
 from helpers.systems import link_or_copy, needs_deepspeed, needs_launcher, needs_package
 
@@ -55,6 +56,7 @@ RAY = {
 }
 
 IN_WINDOWS = ("--prompts", "timeline.jsonl", "--window-frames", "1", "--format", "png")
+IN_WINDOWS += ("--model", "sensitive")
 
 
 @pytest.fixture(scope="module")
@@ -100,7 +102,7 @@ def manifest(folder: Path) -> list[dict[str, Any]]:
 def hashes(folder: Path) -> dict[str, str]:
     """Check that the folder holds exactly the 12 videos in its manifest and return their hashes."""
     entries = {entry["file"]: entry["sha256"] for entry in manifest(folder)}
-    assert len(entries) == len(manifest(folder)) == 12
+    assert len(set(entries.values())) == len(manifest(folder)) == 12
     assert {path.name for path in folder.iterdir()} == {*entries, MANIFEST}
     assert {name: hash_path(folder / name) for name in entries} == entries
     return entries
@@ -197,7 +199,8 @@ def kill_one(workdir: Path, out: str, rng: random.Random) -> bool:
     with subprocess.Popen(
         [PYTHON, "-c", program, *TORCHRUN[3:], *generate_args(out)],
         cwd=workdir,
-        env=ENVIRONMENT,
+        # A worker that waits for the killed one would delay the launcher by 30 s.
+        env=ENVIRONMENT | {"TORCH_ELASTIC_SHUTDOWN_TIMEOUT": "2"},
         stdout=subprocess.PIPE,
         stderr=subprocess.DEVNULL,
     ) as launcher:
@@ -289,12 +292,17 @@ def test_actor_config_uses_absolute_paths(workdir: Path, monkeypatch: pytest.Mon
 @pytest.fixture(scope="module")
 def pictures(workdir: Path) -> dict[str, np.ndarray[Any, Any]]:
     """The frames of a single-process run with two windows and a timeline in the first prompt."""
+    save_sensitive_model(workdir / "sensitive")
     lines = (workdir / "six.jsonl").read_text("utf-8").splitlines()
     first = json.loads(lines[0]) | {"motion": "0: a car falls; 1: a car grows"}
     (workdir / "timeline.jsonl").write_text("\n".join([json.dumps(first), *lines[1:]]))
     done = in_process.run(workdir, *generate_args("pictures", *IN_WINDOWS))
     assert done.returncode == 0, done.stderr
-    return read_pictures(workdir / "pictures")
+    frames = read_pictures(workdir / "pictures")
+    in_process.run(workdir, *generate_args("plain", *IN_WINDOWS, "--prompts", "six.jsonl"))
+    plain = read_pictures(workdir / "plain")
+    assert max(np.abs(plain[name] - frames[name]).max() for name in frames) > 2
+    return frames
 
 
 def read_pictures(folder: Path) -> dict[str, np.ndarray[Any, Any]]:

@@ -37,6 +37,12 @@ def _repeat_warnings() -> None:
     warn_once.cache_clear()
 
 
+@pytest.fixture(autouse=True, scope="module")
+def _reuse_model():
+    with in_process.reuse_model({}):
+        yield
+
+
 def generate(folder: Path, options: str, prompt: str = PROMPT) -> dict[str, Any]:
     """Generate one video and return its manifest record."""
     steps = () if "--preset" in options else ("--steps", "1")

@@ -32,6 +32,7 @@ from demo_t2v.model_zoo.convert.importer import make_modelscope_scheduler
 from demo_t2v.model_zoo.resolve import resolve
 from demo_t2v.pipeline import DemoPipeline
 from helpers.pipelines import changed, in_one_step
+from helpers.sensitive_model import make_sensitive_pipeline
 
 JOBS = make_jobs([(name, f"a {name} falls") for name in "abcdefg"], repeat=1, seed=0)
 CONFIG = InferenceConfig(
@@ -40,14 +41,19 @@ CONFIG = InferenceConfig(
 
 
 @pytest.fixture(scope="module")
-def embeds(tiny_pipeline: DemoPipeline) -> dict[tuple[str, str], Any]:
-    return encode_prompts(tiny_pipeline, JOBS, Runner(tiny_pipeline, CONFIG).config)
+def pipeline() -> DemoPipeline:
+    return make_sensitive_pipeline()
+
+
+@pytest.fixture(scope="module")
+def embeds(pipeline: DemoPipeline) -> dict[tuple[str, str], Any]:
+    return encode_prompts(pipeline, JOBS, Runner(pipeline, CONFIG).config)
 
 
 @pytest.fixture
-def runner(tiny_pipeline: DemoPipeline, embeds: dict[tuple[str, str], Any]) -> Runner:
+def runner(pipeline: DemoPipeline, embeds: dict[tuple[str, str], Any]) -> Runner:
     """A runner with precomputed prompt embeddings."""
-    return Runner(tiny_pipeline, CONFIG, embeds)
+    return Runner(pipeline, CONFIG, embeds)
 
 
 def run_jobs(
@@ -77,18 +83,20 @@ def test_videos_are_independent_of_batching_and_overlap(runner: Runner) -> None:
     assert np.abs(first - alone.frames).max() <= 1
     (other,) = runner.generate_videos([replace(JOBS[0], seed=5)])
     assert np.abs(first - other.frames).max() > 1
+    (other,) = runner.generate_videos([replace(JOBS[1], seed=JOBS[0].seed)])
+    assert np.abs(first - other.frames).max() > 1
     one_by_one, _, _ = run_jobs(replace(runner, max_pending=0))
     assert all(np.array_equal(a.frames, b.frames) for a, b in zip(videos, one_by_one, strict=True))
     assert (runner.device, runner.dtype) == ("cpu", "float32")
 
 
 def test_progress_counts_requested_steps(
-    tiny_pipeline: DemoPipeline,
+    pipeline: DemoPipeline,
 ) -> None:
     config = CONFIG.model_copy(update={"num_inference_steps": 3})  # a stride of 333: four timesteps
     counted: list[int] = []
     seen: list[StepState] = []
-    runner = Runner(changed(tiny_pipeline, scheduler=make_modelscope_scheduler()), config)
+    runner = Runner(changed(pipeline, scheduler=make_modelscope_scheduler()), config)
     runner.denoise(JOBS[:2], counted.append, seen.append)
     assert [(step.number, step.total) for step in seen] == [(n, 4) for n in range(1, 5)]
     assert sum(counted) == 2 * 3
@@ -132,9 +140,8 @@ def test_step_callback_receives_latents_and_can_cancel(
 
 
 @pytest.mark.parametrize("encoded", [False, True])
-def test_motion_and_negative_prompts(tiny_pipeline: DemoPipeline, encoded: bool) -> None:
+def test_motion_and_negative_prompts(pipeline: DemoPipeline, encoded: bool) -> None:
     """Runs with and without precomputed prompt embeddings."""
-    pipeline = in_one_step(tiny_pipeline)
     pipelines = {prompt: changed(pipeline, negative_prompt=prompt) for prompt in ("", "snow")}
 
     def video(model_negative: str = "", **settings: object) -> NDArray[np.uint8]:
@@ -154,14 +161,14 @@ def test_motion_and_negative_prompts(tiny_pipeline: DemoPipeline, encoded: bool)
 
 
 def test_each_prompt_is_encoded_once_with_its_negative_prompt(
-    tiny_pipeline: DemoPipeline,
+    pipeline: DemoPipeline,
 ) -> None:
     config = CONFIG.model_copy(update={"negative_prompt": "a hat", "batch_size": 2})
     rows = [PromptRow(("1", "a car"), negative_prompt="blurry")]
     rows += [PromptRow((name, "a car")) for name in "23"]
-    embeds = encode_prompts(tiny_pipeline, make_jobs(rows, 1, 0, config), config)
+    embeds = encode_prompts(pipeline, make_jobs(rows, 1, 0, config), config)
     assert [negative for _, _, negative, _ in embeds] == ["blurry", "a hat"]
-    expected, _ = tiny_pipeline.encode_prompt(["a car", "blurry", "a hat"])
+    expected, _ = pipeline.encode_prompt(["a car", "blurry", "a hat"])
     for row, (states, negatives) in enumerate(embeds.values(), start=1):
         assert states.content.shape == (1, 16, 24)
         assert torch.allclose(states.content[0], expected.content[0], atol=1e-5)
@@ -237,10 +244,10 @@ def test_out_of_memory_for_one_video_is_a_failure(runner: Runner) -> None:
 
 
 @pytest.mark.parametrize("limit", [None, 10**9])
-def test_memory_limit_disables_overlap(tiny_folder: Path, limit: int | None) -> None:
+def test_memory_limit_disables_overlap(flat_folder: Path, limit: int | None) -> None:
     """Without a limit, the second batch is denoised while the first is decoded."""
     config = CONFIG.model_copy(update={"max_memory": limit})
-    runner = Runner.load(resolve(str(tiny_folder)), config)
+    runner = Runner.load(resolve(str(flat_folder)), config)
     meeting, calls, met = threading.Barrier(2), list[str](), list[str]()
 
     def call(name: str) -> None:

@@ -14,7 +14,7 @@ from demo_t2v.core.errors import UserError
 from demo_t2v.data.pairing import PairingOptions
 from demo_t2v.data.pairing.tables import pair_with_table, read_records
 from demo_t2v.inference.grid import PromptGrid
-from demo_t2v.inference.jobs import make_jobs
+from demo_t2v.inference.jobs import PromptRow, make_jobs
 from demo_t2v.inference.prompt_files import read_prompts
 from demo_t2v.inference.routing import prepare_workload
 
@@ -252,6 +252,13 @@ def test_videos_with_float_ids_stay_finished(write, tmp_path, options):
     assert len(prepare_workload(other_seed, make_jobs(rows, 1, 4)).missing) == 4
     both = make_jobs([old[0], rows[0]], 1, 3)
     assert [job.id for job in prepare_workload(config, both).missing] == ["1"]
+
+
+def test_video_with_a_float_id_and_its_own_seed_stays_finished(write, tmp_path):
+    config = InferenceConfig(out=str(tmp_path / "out"), model="sprites", seed=3)
+    store_videos(config, make_jobs([PromptRow(("1.0", "a frog falls"), seed=0)], 1, 3))
+    rows = read_prompts(write([["id", "seed", "prompt"], [1, 0, "a frog falls"]]))
+    assert not prepare_workload(config, make_jobs(rows, 1, 3)).missing
 
 
 def test_grid_column_with_a_float_id_keeps_its_seed(tmp_path):

@@ -58,6 +58,17 @@ def test_selector_is_offered_only_without_a_model_option(tmp_path, monkeypatch, 
     assert serve.call_args.kwargs["model_selector"] == (not arguments)
 
 
+def test_options_reach_the_server(tmp_path, monkeypatch):
+    serve = Mock()
+    monkeypatch.setattr("demo_t2v.web.server.serve", serve)
+    monkeypatch.setenv("GRADIO_TEMP_DIR", str(tmp_path))  # restores what the CLI overwrites
+    line = "web --scheduler euler --cache deep --cache-interval 3 --max-queue 7 --root-path /demo"
+    assert in_process.run(tmp_path, *line.split()).returncode == 0
+    config = serve.call_args.args[0]
+    assert (config.scheduler, config.cache, config.cache_interval) == ("euler", "deep", 3)
+    assert serve.call_args.kwargs.items() >= {"max_queue": 7, "root_path": "/demo"}.items()
+
+
 @pytest.mark.parametrize("name", ["missing.pem", "text.pem"])
 def test_unreadable_certificates_are_reported(tmp_path, monkeypatch, name):
     (tmp_path / "text.pem").write_text("no certificate")

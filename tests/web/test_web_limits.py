@@ -76,6 +76,11 @@ def built_in(folder):
     yield from connect(folder, model_selector=True)
 
 
+@pytest.fixture
+def text_only(folder, flat_folder):
+    yield from connect(folder, model=str(flat_folder))
+
+
 def encode(size=(32, 32), kind="PNG", **options):
     stream = io.BytesIO()
     Image.new("1", size).save(stream, kind, **options)
@@ -154,13 +159,13 @@ def test_the_status_explains_a_refusal(web):
     assert "Upload it again" in web.send(failure, {}).text
 
 
-def test_bad_uploads_are_not_stored(web, built_in, folder):
+def test_bad_uploads_are_not_stored(web, text_only, folder):
     before = set(folder.rglob("*"))
     assert "8000x7000, but the limit is 52 megapixels" in web.upload(encode((8000, 7000))).text
     assert "20,000 pixels per side" in web.upload(encode((20_001, 1))).text
     assert "Upload a valid image" in web.upload(encode(kind="ICO")).text
     assert "limit of 50 MB" in web.upload(bytes(50_000_001)).text
-    assert "does not accept an input image" in built_in.upload(encode()).text
+    assert "does not accept an input image" in text_only.upload(encode()).text
     for files in ([("other", encode())], [("files", encode())] * 2):
         assert web.http.post("/gradio_api/upload", files=files).status_code == 400
     assert set(folder.rglob("*")) == before

@@ -7,7 +7,7 @@ import pytest
 from diffusers import DPMSolverMultistepScheduler
 
 from demo_t2v.web.examples import EXAMPLES, PROMPTS, TINY_EXAMPLES
-from helpers.browser import Visitor, chromium, needs_chromium, served
+from helpers.browser import PAUSE_AUTOPLAY, Visitor, chromium, needs_chromium, served
 
 expect = pytest.importorskip("playwright.sync_api").expect
 Axe = pytest.importorskip("axe_playwright_python.sync_playwright").Axe
@@ -21,7 +21,7 @@ DEVICES = {"desktop": (1280, 1000, "light"), "phone": (390, 844, "dark")}
 def window(tmp_path_factory):
     """A page shared by all tests, since loading is slow. The first two tests need it untouched."""
     with served(tmp_path_factory.mktemp("page")) as address, chromium() as browser:
-        visitor = Visitor(browser.new_page(), address)
+        visitor = Visitor(browser.new_page(), address, autoplay=True)
         emulate(visitor, "desktop")
         yield visitor
 
@@ -138,6 +138,7 @@ def test_example_videos_autoplay(window):
 @pytest.mark.slow
 def test_keyboard_navigation(window):
     """Tab reaches the prompt, Enter submits it, and every tab can be opened."""
+    window.pause()
     keyboard, box = window.page.keyboard, window.page.get_by_label("Prompt", exact=True)
     for _ in range(3):
         keyboard.press("Tab")
@@ -667,6 +668,7 @@ def test_the_history_loads_results_and_is_private(visitor, steps):
     assert visitor.videos(1) == made
     expect_values(visitor, {"Prompt": text, "Seed": "11", "number input for Steps": "1"})
     expect(page.get_by_role("tab", name="Generate")).to_have_attribute("aria-selected", "true")
+    page.add_init_script(PAUSE_AUTOPLAY)
     visitor.open()  # simulates the next user of this browser
     visitor.tab("History")
     assert visitor.open_tab.locator("img").count() == 0

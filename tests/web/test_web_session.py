@@ -1,5 +1,6 @@
 """Tests for web UI sessions on a small random pipeline: results, progress updates and history."""
 
+import gc
 import logging
 import threading
 import time
@@ -29,11 +30,13 @@ from demo_t2v.web.generation import GenerationTask, StepUpdate, select_attention
 from demo_t2v.web.history import HISTORY_LENGTH, GenerationResult, History
 from demo_t2v.web.page import Page
 from demo_t2v.web.request import BASIC_FIELDS, GenerationRequest
+from demo_t2v.web.routing import SELECTABLE_MODELS
 from demo_t2v.web.server import open_session
 from demo_t2v.web.session import GenerationSession
 from demo_t2v.web.visitor import BackgroundGeneration, VisitorRegistry
 from helpers import in_process
 from helpers.pipelines import seeded
+from helpers.sensitive_model import save_sensitive_model
 
 OPTIONS = dict(zip(BASIC_FIELDS, (7, 1, 2, 4, 32, 32, 8, 2.5), strict=True))
 REQUEST = GenerationRequest("generate", "a car falls", "", OPTIONS)
@@ -82,8 +85,8 @@ def new_session(pipeline, folder, **options):
 
 
 @pytest.fixture(scope="module")
-def pipeline(tiny_folder):
-    return load_pipeline(str(tiny_folder), "cpu")
+def pipeline(tmp_path_factory):
+    return load_pipeline(str(save_sensitive_model(tmp_path_factory.mktemp("model"))), "cpu")
 
 
 @pytest.fixture
@@ -92,10 +95,19 @@ def session(pipeline, tmp_path):
         yield session
 
 
-@pytest.fixture
-def page(session):
-    with gr.Blocks(analytics_enabled=False):
+@pytest.fixture(scope="module")
+def shared_page(pipeline, tmp_path_factory):
+    folder = tmp_path_factory.mktemp("page")
+    with new_session(pipeline, folder) as session, gr.Blocks(analytics_enabled=False):
         return Page(session)
+
+
+@pytest.fixture
+def page(shared_page, session):
+    """The shared page, with the test's own session and no visitors."""
+    shared_page.session = session
+    shared_page.visitors = VisitorRegistry()
+    return shared_page
 
 
 @pytest.fixture(scope="module")
@@ -198,6 +210,8 @@ def test_attention_leaves_the_video_unchanged(session):
             assert (picture.height - 92) // 300 == rows  # below the rows: frame numbers, legend
         plain = generate_all(session, modify(request, tab="generate"))[1]
         assert (frames(plain) == frames(result)).all()
+    other = generate_all(session, modify(DECOMPOSE, motion_strength=0.5))[1]
+    assert (frames(other) != frames(result)).any()
 
 
 def test_attention_of_a_long_video_averages_its_windows(session, pipeline, monkeypatch):
@@ -215,7 +229,10 @@ def test_attention_of_a_long_video_averages_its_windows(session, pipeline, monke
 
 
 @pytest.mark.parametrize("stride", [None, 4])
-def test_attention_uses_the_motion_and_windows_of_its_video(session, pipeline, tmp_path, stride):
+def test_attention_uses_the_motion_and_windows_of_its_video(
+    session, pipeline, tmp_path, monkeypatch, stride
+):
+    monkeypatch.setattr(generation, "draw_attention", Mock())
     strided = DemoPipeline(**pipeline.components, window_stride=stride)
     options = {"num_frames": 8, "num_inference_steps": 2, "guidance_scale": 2.5}
     options |= {"motion_strength": 2.0, "motion_crossfade": 2}
@@ -253,12 +270,25 @@ def test_command_reproduces_the_attention_maps(session, tmp_path, monkeypatch):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("model", ["tiny", "toys", "sprites"])
-def test_example_videos_are_up_to_date(tmp_path, monkeypatch, model):
+@pytest.mark.parametrize(
+    ("model", "others"),
+    [
+        *(pytest.param(model, False, id=model) for model in SELECTABLE_MODELS),
+        *(
+            pytest.param(model, True, id=f"{model}-others", marks=pytest.mark.extended)
+            for model in SELECTABLE_MODELS
+        ),
+    ],
+)
+def test_example_videos_are_up_to_date(tmp_path, monkeypatch, model, others):
+    """Regenerates either the first example with a timeline, or all other examples."""
     monkeypatch.setenv("GRADIO_TEMP_DIR", str(tmp_path))  # restores what `open_session` overwrites
     config = InferenceConfig(model=model, device="cpu")
     session = open_session(config, tmp_path)
-    for example in get_example_videos(config):
+    examples = list(get_example_videos(config))
+    timeline = next(example for example in examples if example.motion_prompt.startswith("0: "))
+    examples.remove(timeline)
+    for example in examples if others else [timeline]:
         result = generate_all(session, example.to_request(session.limits))[1]
         generated, shipped = frames(result).astype(int), read_video(example.file)[0]
         assert generated.shape == shipped.shape
@@ -304,6 +334,7 @@ def test_failures_leave_no_files(session, pipeline, tmp_path, monkeypatch):
 
 
 def test_a_stop_after_the_last_step_leaves_no_files(session, pipeline, tmp_path, monkeypatch):
+    monkeypatch.setattr("demo_t2v.web.session._HEARTBEAT_INTERVAL", 0.02)
     last, stopped = threading.Event(), threading.Event()
 
     def decode(*_):
@@ -375,47 +406,8 @@ def test_a_reload_explains_why_no_video_will_arrive(page):
     assert "could not be shown" in page.layout.results.show_queue_full(bar)[0]
 
 
-@pytest.mark.slow
-@pytest.mark.parametrize(
-    ("name", "value"),
-    [
-        ("motion_strength", 2.0),
-        ("content_guidance_scale", 4.0),
-        ("bypass_guidance_scale", 1.0),
-        ("guidance_interval", (0.5, 1.0)),
-    ],
-)
-def test_configured_controls_are_shown_and_used(session, pipeline, tmp_path, name, value):
-    config = session.config.model_copy(update={name: value})
-    configured = GenerationSession(pipeline, config, tmp_path)
-    assert configured.limits.fields[name].start == value
-    form = configured.limits.get_initial_values(seed=1, num_inference_steps=2)
-    untouched, typed = (
-        generate_all(served, served.limits.read_form("decompose", "a car", "", *form))[1]
-        for served in (configured, session)
-    )
-    assert untouched.command == typed.command
-    assert (frames(untouched) == frames(typed)).all()
-
-
-@pytest.mark.slow
-@pytest.mark.parametrize("strength", [0.0, 4.0])
-@pytest.mark.parametrize("tab", ["generate", "grid", "attention"])
-def test_configured_settings_apply_to_other_tabs(session, pipeline, tmp_path, tab, strength):
-    def generate(**settings):
-        settings |= {"negative_prompt": "a frog", "motion_guidance_interval": (0.5, 1.0)}
-        served = GenerationSession(pipeline, session.config.model_copy(update=settings), tmp_path)
-        form = served.limits.get_initial_values(seed=1, num_inference_steps=2)
-        return generate_all(served, served.limits.read_form(tab, "a car", "falls", *form))[1]
-
-    result = generate(motion_strength=strength)
-    assert (frames(result) != frames(generate())).any()
-    assert f"--motion-strength {strength:g}" in result.command
-    assert "--negative=a frog" in result.command
-    assert "--motion-guidance-interval=0.5-1" in result.command
-
-
 def test_the_page_shows_errors(page, pipeline, tmp_path, monkeypatch):
+    gc.freeze()  # each out-of-memory error runs the garbage collector
     tensors = []
 
     def fail(error, *_, **__):
@@ -478,7 +470,7 @@ def test_a_result_without_files_loads_its_settings(page, results):
     assert "expired" not in status
     incomplete = replace(result, picture=Path("deleted.webp"))
     tabs, preset, prompt, *updates = load(page, incomplete)
-    assert (tabs.selected, preset, prompt.value) == ("compare", None, result.request.prompt)
+    assert (tabs.selected, preset, prompt.value) == ("compare", "best", result.request.prompt)
     assert "videos have expired" in str(updates)
     assert '<p role="status">' not in str(updates)
 

@@ -68,8 +68,10 @@ def test_stopping_and_closing_work_with_requests_in_many_tabs(
     expect(waiting[0].status).to_contain_text("Step 1 of 8")
     for tab in reversed(waiting):
         tab.page.close(run_before_unload=True)
+    with monkeypatch.context() as patch:
+        patch.setattr(visitor, "_DISCONNECT_TIMEOUT", 2)
+        assert canceled.acquire(timeout=60)
     submit(extra, "Step 1 of 8")
-    assert canceled.acquire(timeout=60)
     assert closed.wait(60)
     extra.stop()
 
