@@ -104,6 +104,7 @@ def _preload(folder: Path) -> None:
     for finalizer in list(weakref.finalize._registry):
         finalizer.atexit = False  # or each fork would unregister PyTorch's operators on exit
     gc.freeze()  # keeps the garbage collector from dirtying pages shared with forks
+    gc.set_threshold(50_000)  # as in the CLI
     gc.enable()
 
 

@@ -17,6 +17,7 @@ from helpers.http_server import serve
 from helpers.hub import FolderHub, hub_at
 from helpers.program import ROOT
 from helpers.published_layout import DEMO, write_published
+from helpers.shallow_layout import use_shallow_unet
 from helpers.systems import link_or_copy, needs_posix
 
 SMALL = "--steps 1 --frames 1 --height 64 --width 64"
@@ -25,6 +26,7 @@ SMALL = "--steps 1 --frames 1 --height 64 --width 64"
 @pytest.fixture
 def commands(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[list[list[str]]]:
     """Yield the target's commands while a mock Hub serves small official-format weights."""
+    use_shallow_unet(monkeypatch)
     repositories = {
         "ali-vilab/modelscope-damo-text-to-video-synthesis": (
             "VQGAN_autoencoder.pth",

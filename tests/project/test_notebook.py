@@ -8,9 +8,10 @@ from pathlib import Path
 import nbformat
 import pytest
 
+from demo_t2v.core.shell import join_command
 from demo_t2v.data.video import read_video
 from helpers import in_process
-from helpers.program import ENVIRONMENT, ROOT, TIMEOUT
+from helpers.program import COMMAND, ENVIRONMENT, ROOT, TIMEOUT
 from helpers.published_layout import BASE, DEMO, write_published
 
 
@@ -32,6 +33,10 @@ def test_cpu_cells_show_two_different_videos(notebook, tmp_path: Path):
     (tmp_path / "examples").mkdir()
     cells = {cell.id: cell for cell in notebook.cells}
     cells["install"].source = cells["install"].source.replace("%pip", "!echo")
+    # Only the first command has to find the installed CLI, which starts slowly.
+    cells["motion"].source = cells["motion"].source.replace(
+        "!demo-t2v", f"!{join_command(COMMAND)}"
+    )
     client = NotebookClient(notebook, timeout=TIMEOUT, startup_timeout=TIMEOUT)
     client.km = client.create_kernel_manager()
     client.km.kernel_spec_manager.kernel_dirs = []  # use this interpreter, not the user's kernel

@@ -25,9 +25,8 @@ from helpers.http_server import serve
 from helpers.hub import FolderHub, hub_at
 from helpers.pipelines import differ
 from helpers.program import ROOT
-from helpers.published_layout import BASE, DEMO, write_published
+from helpers.shallow_layout import use_shallow_unet, write_repositories
 
-HUB = {"ali-vilab/modelscope-damo-text-to-video-synthesis": BASE, "Ryan-PR/DEMO": DEMO}
 VIDEO = "--height 64 --width 64 --frames 2 --steps 1"
 SHORT = (
     "resolution=64 num_frames=2 num_inference_steps=1 warmup_steps=0 p_zero=0 tensorboard=off "
@@ -174,12 +173,15 @@ class Journey:
 
 @pytest.fixture
 def journey(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+    tmp_path: Path,
+    monkeypatch: pytest.MonkeyPatch,
+    caplog: pytest.LogCaptureFixture,
+    request: pytest.FixtureRequest,
 ) -> Iterator[Journey]:
     """A journey that starts in an empty folder, with the official files on a mock Hub."""
-    for repository, names in HUB.items():
-        (tmp_path / "hub" / repository).mkdir(parents=True)
-        write_published(tmp_path / "hub" / repository, *names)
+    if not request.node.get_closest_marker("extended"):
+        use_shallow_unet(monkeypatch)
+    write_repositories(tmp_path / "hub")
     monkeypatch.chdir(tmp_path)
     handler = type("Hub", (FolderHub,), {"folder": tmp_path / "hub", "sent": []})
     with serve(handler) as address, hub_at(address, tmp_path):

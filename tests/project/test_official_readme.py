@@ -24,10 +24,10 @@ from helpers.hub import FolderHub, hub_at, hub_environment
 from helpers.program import ENVIRONMENT, PYTHON, ROOT, TIMEOUT, assert_one_line
 from helpers.published_layout import BASE, DEMO, write_published
 from helpers.reference_packages import needs_references
+from helpers.shallow_layout import REPOSITORIES, use_shallow_unet, write_repositories
 from helpers.systems import needs_bash, needs_launcher
 from launch import check, main
 
-HUB = {"ali-vilab/modelscope-damo-text-to-video-synthesis": BASE, "Ryan-PR/DEMO": DEMO}
 MODELS = {"modelscopet2v": BASE, "demo": DEMO}
 VIDEOS = "configs/t2v_inference_deepspeed.yaml"
 TRAINING = "configs/t2v_train_deepspeed.yaml"
@@ -56,9 +56,7 @@ torch.save(raft_small().state_dict(), file)
 def hub(tmp_path_factory: pytest.TempPathFactory) -> Path:
     """Create a mock Hub folder with small weights in the official repositories."""
     folder = tmp_path_factory.mktemp("hub")
-    for repository, names in HUB.items():
-        (folder / repository).mkdir(parents=True)
-        write_published(folder / repository, *names)
+    write_repositories(folder)
     return folder
 
 
@@ -77,8 +75,18 @@ def clone(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Path]:
 
 def place_weights(clone: Path, hub: Path) -> None:
     """Copy the official files into `models`, as a manual download would."""
-    for folder, repository in zip(MODELS, HUB, strict=True):
+    for folder, repository in zip(MODELS, REPOSITORIES, strict=True):
         shutil.copytree(hub / repository, clone / "models" / folder, copy_function=os.link)
+
+
+@pytest.fixture
+def converted_base(clone: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Place a shallow base model, and convert it here, because a subprocess would refuse it."""
+    use_shallow_unet(monkeypatch)
+    folder = clone / "models/modelscopet2v"
+    folder.mkdir()
+    write_published(folder, *BASE)
+    check("train", "--config", TRAINING, "deepspeed_config=null", "flow=lucas_kanade")
 
 
 def edit(name: str, **values: object) -> None:
@@ -99,8 +107,8 @@ def use_one_sample_per_batch() -> None:
 
 
 def run(clone: Path, *words: str, **variables: str) -> subprocess.CompletedProcess[str]:
-    """Run a command in a clone. All tests in this file share one cache of converted models."""
-    own = {"XDG_CACHE_HOME": str(clone.parents[1] / "official-cache")}
+    """Run a command in a clone, with the same cache of converted models as this process."""
+    own = {"XDG_CACHE_HOME": str(clone.parent / "cache")}
     options = {"cwd": clone, "env": ENVIRONMENT | own | variables, "timeout": TIMEOUT}
     return subprocess.run(words, capture_output=True, text=True, check=False, **options)
 
@@ -234,9 +242,9 @@ def test_missing_column_gives_a_one_line_error(
 
 @needs_bash
 @pytest.mark.slow
-def test_training_script(clone: Path, hub: Path) -> None:
+@pytest.mark.usefixtures("converted_base")
+def test_training_script(clone: Path) -> None:
     """Train with a custom dataset. The examples in docs/official.md run the official config."""
-    place_weights(clone, hub)
     few = {"num_steps": 8, "save_ckp_interval": 8, "log_interval": 4, "stop_grad_index": 1}
     edit(TRAINING, **SMALL, **few, type="MirroredVideos", flow="lucas_kanade")
     use_one_sample_per_batch()
@@ -250,9 +258,9 @@ def test_training_script(clone: Path, hub: Path) -> None:
 @needs_bash
 @needs_references
 @pytest.mark.slow
-def test_training_script_with_raft(clone: Path, hub: Path) -> None:
+@pytest.mark.usefixtures("converted_base")
+def test_training_script_with_raft(clone: Path) -> None:
     """Run the shipped recipe with torchvision's RAFT, using random weights in the default path."""
-    place_weights(clone, hub)
     edit(TRAINING, **SMALL, num_steps=4, log_interval=4, stop_grad_index=1)
     use_one_sample_per_batch()
     path = [str(ROOT / "tests/helpers/torchvision_on_cpu"), os.environ.get("PYTHONPATH", "")]

@@ -7,7 +7,7 @@ output may differ, and `...` stands for any text.
 import re
 import shlex
 import shutil
-from functools import partialmethod
+from functools import partial, partialmethod
 from pathlib import Path
 
 import pytest
@@ -18,7 +18,7 @@ from helpers import in_process, program
 from helpers.http_server import serve
 from helpers.hub import FolderHub, hub_at
 from helpers.program import ROOT, slashes
-from helpers.published_layout import BASE, DEMO, write_published
+from helpers.shallow_layout import use_shallow_unet, write_repositories
 from helpers.systems import needs_bash
 
 pytestmark = [pytest.mark.slow, needs_bash]
@@ -26,19 +26,18 @@ SHORTCUTS = {
     "generate": "--steps 1 --frames 2 --height 64 --width 64",
     "train": "num_steps=2 resolution=64 num_frames=2 num_inference_steps=1",
 }
-REPOSITORIES = {"ali-vilab/modelscope-damo-text-to-video-synthesis": BASE, "Ryan-PR/DEMO": DEMO}
 
 
 @pytest.fixture(autouse=True)
 def _fresh_clone(tmp_path, monkeypatch):
+    use_shallow_unet(monkeypatch)
     monkeypatch.setattr(FolderHub, "folder", tmp_path / "hub", raising=False)
     monkeypatch.setattr(FolderHub, "sent", [], raising=False)
-    for repository, names in REPOSITORIES.items():
-        (FolderHub.folder / repository).mkdir(parents=True)
-        write_published(FolderHub.folder / repository, *names)
+    write_repositories(FolderHub.folder)
     shutil.copytree(ROOT / "prompts", tmp_path / "prompts")
     monkeypatch.chdir(tmp_path)
     monkeypatch.setitem(program.ENVIRONMENT, "XDG_CACHE_HOME", str(tmp_path / "cache"))
+    monkeypatch.setitem(program.ENVIRONMENT, "PYTHONPATH", str(ROOT / "tests"))
     with serve(FolderHub) as address, hub_at(address, tmp_path):
         yield
 
@@ -46,7 +45,9 @@ def _fresh_clone(tmp_path, monkeypatch):
 def run_command(line: str) -> str:
     """Run a shortened `demo-t2v` command and return everything that it printed."""
     _, command, *words = shlex.split(line, comments=True)
-    run = in_process.run if command == "download" else program.run  # subprocesses are offline
+    run = partial(program.run, command=(program.PYTHON, "-m", "helpers.shallow_layout"))
+    if command == "download":  # subprocesses are offline
+        run = in_process.run
     done = run(Path.cwd(), command, *words, *SHORTCUTS.get(command, "").split())
     assert done.returncode == 0, f"{line}\n{done.stderr}"
     return slashes(done.stdout + done.stderr)
