@@ -143,7 +143,7 @@ def test_recipe_resumes_after_sigterm_and_writes_a_model_card(tmp_path: Path) ->
         lines = [line for line in done.stderr.splitlines() if line.startswith(head)]
         assert [line.endswith(": finished") for line in lines] == [number == 1], stage
     assert "step 2 of 2, loss " in done.stderr
-    assert "min left in this stage, about " in done.stderr
+    assert re.search(r"\d (s|min) left in this stage, about \d", done.stderr)
     assert "demo 2" in (out / "final" / "README.md").read_text("utf-8")
     for name in ("score", "score-fast"):
         scores = json.loads((out / f"{name}.json").read_text("utf-8"))
@@ -223,8 +223,8 @@ def parse_outcomes(report: str) -> dict[str, str]:
 @needs_timeout
 @pytest.mark.parametrize(("limit", "seconds"), [("", 60), ("1620", 180)])
 def test_gpu_run_stops_a_part_that_times_out(tmp_path: Path, limit: str, seconds: int) -> None:
-    """A fake `timeout` allows each part one second, and the environment check takes longer."""
-    write_program(tmp_path / "timeout", f'shift 2; exec {shutil.which("timeout")} 1 "$@"')
+    """A fake `timeout` allows each part 0.1 s, and the environment check takes longer."""
+    write_program(tmp_path / "timeout", f'shift 2; exec {shutil.which("timeout")} 0.1 "$@"')
     slow = f'case "$*" in *gpu/check*) sleep 300 ;; *) exec {PYTHON} "$@" ;; esac'
     write_program(tmp_path / "python", slow)
     path = f"{tmp_path}:{ENVIRONMENT['PATH']}"
