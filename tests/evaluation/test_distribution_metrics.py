@@ -518,8 +518,11 @@ def test_values_match_torch_fidelity_end_to_end(tmp_path):
     run_with_references("torch_fidelity_package", tmp_path)
     estimates = json.loads((tmp_path / "figures.json").read_text("utf-8"))
     assert estimates.keys() == {"FID from frames", "logits"}
-    for name, (ours, theirs) in estimates.items():
-        assert ours == pytest.approx(theirs, rel=1e-4), name
+    ours, theirs = estimates["FID from frames"]
+    assert ours == pytest.approx(theirs, rel=1e-4)
+    # torch-fidelity sums 2,048 products in float32, whose error does not shrink with the logit.
+    ours, theirs = estimates["logits"]
+    assert ours == pytest.approx(theirs, rel=1e-4, abs=5e-5)
 
 
 def test_only_the_official_inception_file_skips_the_weights_check(tmp_path, monkeypatch):

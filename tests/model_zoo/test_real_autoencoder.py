@@ -78,7 +78,8 @@ def test_gpu_and_cpu_give_the_same_losses_and_frames(workspace: Path) -> None:
     losses = []
     for device, command in (("cpu", COMMAND), ("gpu", ON_GPU)):
         sizes = ("resolution=64", "num_frames=2", f"log_dir={device}", f"latents=latents-{device}")
-        trained = run(workspace, "train", "--config", "data/latents.yaml", *sizes, command=command)
+        words = ("train", "--config", "latents.yaml", "num_steps=2")
+        trained = run(workspace, *words, *sizes, command=command)
         assert trained.returncode == 0, trained.stderr
         losses += [line["loss"] for line in metrics(workspace / device)]
         words = ("generate", "a cat", "--model", "cpu/final", "--dtype", "float32", "--steps", 1)
