@@ -266,6 +266,10 @@ def test_models_load_in_python(stored: Path) -> None:
         seed = torch.Generator().manual_seed(video["seed"])
         frames = pipeline(video["prompt"], generator=seed, num_frames=4).frames[0] * 255
         assert np.abs(frames - read_frames(stored / "outputs-lora" / video["file"])).max() <= 1
+    pipeline.unload_lora_weights()
+    seed.manual_seed(video["seed"])
+    control = pipeline(video["prompt"], generator=seed, num_frames=4).frames[0] * 255
+    assert (control != frames).any()  # this LoRA is too weak to show in the stored 8-bit frames
     student = DemoPipeline.from_pretrained(stored / "runs/student/final")
     assert student("a frog falls", num_frames=2).frames.shape == (1, 2, 16, 16, 3)
     made = in_process.run(stored, "generate", "a frog falls", "--model", "served", "--out", "new")
@@ -401,6 +405,10 @@ def test_model_with_patches_generates_the_same_frames_in_python(stored: Path) ->
         generator = torch.Generator().manual_seed(record["seed"])
         frames = pipeline(record["prompt"], generator=generator).frames[0] * 255
         assert np.abs(frames - read_frames(outputs / record["file"])).max() <= 1
+    pipeline.unload_lora_weights()
+    generator.manual_seed(record["seed"])
+    control = pipeline(record["prompt"], generator=generator).frames[0] * 255
+    assert np.abs(control - frames).max() > 2  # an ignored LoRA would fail the comparison
 
 
 @needs_posix("pseudo-terminals")

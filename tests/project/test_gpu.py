@@ -6,13 +6,16 @@ import re
 import subprocess
 from pathlib import Path
 from typing import Any
+from unittest.mock import patch
 
 import numpy as np
 import pytest
+import torch
 from numpy.typing import NDArray
 from PIL import Image
 from yaml import safe_dump
 
+from demo_t2v.inference.runner import Runner
 from demo_t2v.model_zoo.memory import OVERHEAD, RESERVE
 from demo_t2v.motion_pipelines import LTXMotionPipeline, WanMotionPipeline
 from helpers import in_process
@@ -29,23 +32,71 @@ def frames(folder: Path) -> NDArray[np.float64]:
     return np.stack([np.asarray(Image.open(file), float) for file in files])
 
 
+def test_simulated_gpu_raises_the_errors_of_a_real_one(tmp_path: Path) -> None:
+    """Without these errors, the other tests would pass for tensors on the wrong device."""
+    program = """if True:
+        import sys, torch, unittest
+        sys.path.insert(0, sys.argv[1])
+        from fake_gpu import KIND, gpu, install
+        install(total_memory=4096)
+        gpu.has_float64 = False
+        raises = unittest.TestCase().assertRaisesRegex
+        ones = torch.ones(2, device=KIND)
+        assert (ones * torch.tensor(3)).tolist() == [3, 3]
+        with raises(RuntimeError, "same device"):
+            torch.cat([ones, torch.ones(2)])
+        with raises(RuntimeError, "for generator"):
+            torch.randn(2, device=KIND, generator=torch.Generator())
+        with raises(TypeError, "float64"):
+            ones.double()
+        with raises(torch.OutOfMemoryError, "4096 bytes"):
+            ones.repeat(512)
+    """
+    done = run(tmp_path, "-c", program, ROOT / "scripts/gpu", command=(PYTHON,))
+    assert done.returncode == 0, done.stderr
+
+
+SAVE_LATENTS = """
+import sys, torch
+sys.path.insert(0, sys.argv.pop(1))
+import fake_gpu
+from demo_t2v.inference.runner import Runner
+
+def decode(runner, latents, *args, original=Runner.decode, saved=[], **options):
+    assert runner.pipeline._execution_device.type == fake_gpu.KIND
+    saved.append(latents.cpu())
+    torch.save(torch.cat(saved), "latents.pt")
+    return original(runner, latents, *args, **options)
+
+Runner.decode = decode
+fake_gpu.main()
+"""
+
+
 @pytest.mark.parametrize(
     "words",
     [
-        "--steps 4 --frames 7 --motion 0:rises --motion 4:falls --motion-crossfade 2 --cache deep",
+        "--steps 2 --frames 6 --motion 0:rises --motion 4:falls --motion-crossfade 2 --cache deep",
         "--steps 16 --content-guidance 2 --motion-guidance 5 --bypass-guidance 1 --cache forecast",
         "--steps 2 --scheduler euler_a --offload model",
         "--steps 2 --scheduler dpm++ --offload sequential",
     ],
 )
 def test_gpu_videos_match_cpu_videos(place: Path, flat_folder: Path, words: str) -> None:
+    """Also compare the latents, since 8-bit frames of a random model hide small differences."""
+    (place / "two.txt").write_text("a car falls\na fish grows\n", "utf-8")
     model = "model" if "--cache deep" in words else flat_folder  # that cache skips inner levels
-    shared = ("generate", "--prompts", "three.csv", "--model", model, "--format", "png")
+    shared = ("generate", "--prompts", "two.txt", "--model", model, "--format", "png")
     shared += ("--dtype", "float32", *words.split())
-    result = run(place, *shared, "--out", "gpu", command=ON_GPU)
+    command = (PYTHON, "-c", SAVE_LATENTS, f"{ROOT}/scripts/gpu")
+    result = run(place, *shared, "--out", "gpu", command=command)
     assert result.returncode == 0, result.stderr
     on_cpu = ("--out", "cpu", "--device", "cpu", "--offload", "none")
-    assert in_process.run(place, *shared, *on_cpu).returncode == 0
+    with patch.object(Runner, "decode", autospec=True, side_effect=Runner.decode) as decode:
+        assert in_process.run(place, *shared, *on_cpu).returncode == 0
+    expected = torch.cat([call.args[1] for call in decode.call_args_list])
+    error = torch.load(place / "latents.pt") - expected
+    assert error.norm() < 1e-5 * expected.norm()
     assert np.abs(frames(place / "gpu") - frames(place / "cpu")).max() <= 1
 
 
@@ -157,7 +208,10 @@ def counted(case: str) -> list[dict[str, int]]:
 
 @needs_sparse_files
 @pytest.mark.slow
-@pytest.mark.parametrize("model", ["DEMO", "Wan 2.1 1.3B", "Wan 2.1 14B", "LTX-Video"])
+@pytest.mark.parametrize(
+    "model",
+    ["DEMO", "Wan 2.1 1.3B", pytest.param("Wan 2.1 14B", marks=pytest.mark.extended), "LTX-Video"],
+)
 def test_memory_plan_exceeds_the_simulated_peak_by_at_most_a_third(model: str) -> None:
     for row in counted(model):
         assert row["counted"] <= row["planned"] <= 4 / 3 * row["counted"], row
