@@ -115,6 +115,15 @@ def _library_shortcuts() -> None:
         shortcuts.install(Path(os.environ["FORK_SERVER"]))
 
 
+@pytest.fixture(autouse=True, scope="session")
+def _skip_disk_flushes() -> Iterator[None]:
+    """Only check the file descriptor, because no test has to survive a power failure."""
+    with pytest.MonkeyPatch.context() as patch:
+        if sys.platform == "linux":  # other systems restrict which files can be flushed
+            patch.setattr(os, "fsync", os.fstat)
+        yield
+
+
 @pytest.fixture(autouse=True)
 def _fixed_seed(_one_thread: None) -> Iterator[None]:
     """Seed torch so that randomly initialized models are the same in every run."""

@@ -75,7 +75,11 @@ def test_ltx_animates_an_image_at_1080p(ltx: Any, name: str, monkeypatch: Any) -
 
 @pytest.mark.parametrize(
     ("size", "steps", "shift"),
-    [((480, 832, 81), 50, 8), ((720, 1280, 81), 40, 12), ((704, 1280, 121), 50, 5)],
+    [
+        pytest.param((480, 832, 81), 50, 8, marks=pytest.mark.slow),
+        ((720, 1280, 81), 40, 12),
+        pytest.param((704, 1280, 121), 50, 5, marks=pytest.mark.slow),
+    ],
 )
 def test_wan_runs_every_step(size: Any, steps: int, shift: float) -> None:
     scheduler = UniPCMultistepScheduler(prediction_type="flow_prediction", use_flow_sigmas=True)

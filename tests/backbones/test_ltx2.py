@@ -15,6 +15,7 @@ from demo_t2v.conditioning.blend import MotionPromptError
 from demo_t2v.diffusion.guidance import make_guidance
 from demo_t2v.motion_pipelines import LTX2MotionPipeline
 from helpers.tiny_ltx2 import ltx2_components, ltx2_scheduler
+from helpers.variations import slow_except
 
 VERSIONS = ("2.0", "2.3", "2.5")
 RED, BLUE = (Image.new("RGB", (64, 64), color) for color in ("red", "blue"))
@@ -62,7 +63,7 @@ def make_pipelines(version: str, image: bool = False, local: bool = False) -> tu
 
 
 @pytest.mark.parametrize("image", [False, True])
-@pytest.mark.parametrize("version", VERSIONS)
+@pytest.mark.parametrize("version", slow_except(VERSIONS, "2.0", "2.5"))
 def test_one_segment_equals_diffusers_bit_for_bit(version: str, image: bool) -> None:
     ours, theirs = make_pipelines(version, image)
     options = {"output_type": "pt", "num_frames": 9} | ({"image": RED} if image else {})

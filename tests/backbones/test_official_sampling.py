@@ -25,6 +25,7 @@ from helpers.http_server import serve
 from helpers.hub import FolderHub, hub_at
 from helpers.tiny_ltx2 import ltx2_components, save_ltx2
 from helpers.tiny_video_models import ltx_components
+from helpers.variations import slow_except
 
 SMALL = {"height": 64, "width": 64, "num_frames": 9}
 SINGLE = "diffusion_pytorch_model.safetensors"
@@ -61,7 +62,9 @@ def shift_levels(levels: np.ndarray, shift: float) -> np.ndarray:
 
 
 @pytest.mark.parametrize("name", ["ltx2", "distilled"])
-@pytest.mark.parametrize("size", [(512, 768, 121), (1088, 1920, 193), (1088, 1920, 241)])
+@pytest.mark.parametrize(
+    "size", slow_except([(512, 768, 121), (1088, 1920, 193), (1088, 1920, 241)], (1088, 1920, 241))
+)
 def test_ltx2_uses_the_fixed_shift_of_lightricks(root: Path, name: str, size: Any) -> None:
     """`LTX2Scheduler.execute(steps=40)` shifts by e^2.05, then stretches the last sigma to 0.1."""
     options = dict(zip(SMALL, size, strict=True))

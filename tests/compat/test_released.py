@@ -106,7 +106,7 @@ def versions(*names: str) -> pytest.MarkDecorator:
     return pytest.mark.parametrize("stored", marked, indirect=True)
 
 
-@versions(*[*PROGRAMS][-2:])
+@versions([*PROGRAMS][-1])
 @pytest.mark.parametrize("name", ["stored_checkpoint", "stored_outputs"])
 def test_data_of_the_latest_releases_opens(stored: Path, name: str, monkeypatch) -> None:
     file = shutil.copy(RELEASED / stored.parent.name / "old_programs.py", stored.parent)

@@ -3,7 +3,6 @@
 from pathlib import Path
 from typing import Any
 
-import numpy as np
 import pytest
 import torch
 from hypothesis import given
@@ -21,7 +20,7 @@ from demo_t2v.model_zoo.resolve import resolve
 from demo_t2v.pipeline import DemoPipeline
 from helpers import in_process
 from helpers.pipelines import changed, differ, latents_of, load_saved
-from helpers.sensitive_model import make_sensitive_pipeline
+from helpers.sensitive_model import make_sensitive_pipeline, save_sensitive_model
 from helpers.tiny_networks import without_motion
 
 RISES, FALLS = "a car moves up", "a fish falls"
@@ -138,20 +137,24 @@ def test_base_model_rejects_timelines_and_blends(pipeline: DemoPipeline) -> None
             latents(base, [motion, FALLS])
 
 
-def test_precomputed_embeddings_keep_their_motion_prompts(flat_folder: Path) -> None:
+@pytest.mark.parametrize("scale", [None, 4])
+def test_precomputed_embeddings_keep_their_motion_prompts(tmp_path: Path, scale) -> None:
     """A content prompt is never parsed as a blend, even if another job has a motion prompt."""
-    model = resolve(str(flat_folder))
+    model = resolve(str(save_sensitive_model(tmp_path)))
     config = InferenceConfig(
-        device="cpu", num_inference_steps=2, motion=(f"0: {RISES}", f"2: {RAMP}")
+        device="cpu",
+        motion_guidance_scale=scale,
+        num_inference_steps=2,
+        motion=(f"0: {RISES}", f"2: {RAMP}"),
     )
     prompts = [("a", "a car"), ("b", "a pear", "it grows"), ("c", "a pear:1 + a fish:1", RAMP)]
     jobs = make_jobs(prompts, repeat=1, seed=1)
     complete = Runner.load(model, config)
     lean = Runner.load(model, config, MemoryPlan(16, drop_text=True), jobs)
-    for first, second in zip(
-        complete.generate_videos(jobs), lean.generate_videos(jobs), strict=True
-    ):
-        assert np.abs(first.frames.astype(int) - second.frames).max() <= 1
+    expected = complete.denoise(jobs).latents
+    control = complete.denoise(make_jobs([("a", "a car", RISES)], repeat=1, seed=1)).latents
+    error = (lean.denoise(jobs).latents - expected).abs().max()
+    assert error < 0.01 * (control - expected[:1]).abs().max()
 
 
 def test_cli_accepts_a_timeline_with_a_cross_fade(tmp_path: Path, flat_folder: Path) -> None:

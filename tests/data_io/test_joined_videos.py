@@ -26,7 +26,7 @@ def read_at(video, ticks):
     [
         (Kind("mp4", "mpeg4", encoder={"bf": "2"}), "mp4", 1),
         (B_FRAMES, "mp4", 1),
-        (B_FRAMES, "mpegts", 1),
+        pytest.param(B_FRAMES, "mpegts", 1, marks=pytest.mark.slow),
         (NO_B_FRAMES, "matroska", 0),
     ],
 )

@@ -23,6 +23,7 @@ from demo_t2v.data.video import (
 from demo_t2v.data.video.misread import was_misread_before_0_9
 from helpers.numbered_videos import numbers
 from helpers.remuxed_videos import XVID, add_empty_keyframe, cut_end, cut_start, pack, remux, retime
+from helpers.variations import slow_except
 from helpers.video_kinds import KINDS, RATE, VARIABLE, Kind, write_kind
 
 os.environ.setdefault("SVT_LOG", "1")  # errors only
@@ -82,6 +83,24 @@ SCANNED = {
 }
 """Faults that only a scan of the whole file finds before a clip is decoded."""
 VIDEOS = SEEKABLE | SCANNED
+QUICK_VIDEOS = (
+    *SCANNED,
+    "ts mpeg2, start cut",
+    "mkv h264, swapped timestamps",
+    "gif",
+    "flv h264, cut off",
+    "avi xvid, packed, empty keyframe",
+    "avi mpeg4, late video",
+    "ts h264, concatenated",
+    "mp4 h264, open GOP",
+    "mp4 h264, edit list",
+    "mp4 h264, variable rate",
+    "rm rv20",
+    "raw h264",
+    "ts h264, late video and longer audio",
+    "flv h264, longer audio, piped",
+)
+"""These videos reach every branch of the reader that the others reach."""
 
 
 def decode_in_order(file, is_truncated):
@@ -108,7 +127,7 @@ def start_at(start):
 @pytest.mark.parametrize(
     "starts", [4, pytest.param(200, marks=[pytest.mark.slow, pytest.mark.extended])]
 )
-@pytest.mark.parametrize("name", VIDEOS)
+@pytest.mark.parametrize("name", slow_except(VIDEOS, *QUICK_VIDEOS))
 def test_seeking_never_changes_the_frames(tmp_path, monkeypatch, name, starts):
     kind = VIDEOS[name]
     if kind.codec not in av.codecs_available:

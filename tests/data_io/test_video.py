@@ -29,6 +29,7 @@ from demo_t2v.data.video import (
 )
 from helpers.numbered_videos import damage, numbers, write_numbered
 from helpers.systems import needs_posix
+from helpers.variations import slow_except
 from helpers.video_kinds import write_song
 
 
@@ -319,7 +320,9 @@ class CountingFile(BytesIO):
         return data
 
 
-@pytest.mark.parametrize("container", ["mp4", "matroska", "mpegts", "avi"])
+@pytest.mark.parametrize(
+    "container", slow_except(["mp4", "matroska", "mpegts", "avi"], "mp4", "mpegts")
+)
 def test_sampling_reads_only_a_small_part_of_a_long_video(tmp_path: Path, container: str) -> None:
     file, rng = tmp_path / "a", np.random.default_rng(0)
     with av.open(str(file), "w", format=container) as out:

@@ -339,7 +339,7 @@ def test_commands_without_a_device_option_do_not_recommend_it(
         ("disentanglement --model flat --contents 2 --motions 2 --steps 1", "correct"),
         ("vbench import x_eval_results.json", "smoothness"),
         (SPRITE_BENCHMARK, "flickering"),
-        ("sprites --model flat --base= --trained 1 --held-out 0", "real clips"),
+        ("sprites --model flat --base= --trained 1 --held-out 0", "100.0%"),
     ],
 )
 def test_scores_are_printed_if_the_disk_is_full(tmp_path, monkeypatch, flat_folder, command, shown):

@@ -320,7 +320,9 @@ def test_rows_of_one_batch_keep_their_own_cells(generate, get_folder, family):
     (get_folder(family) / "rows.csv").write_text(
         "id,prompt,motion,seed,negative\n2,a pear,a fish grows,7,snow\n1,a car falls,,,"
     )
-    _, second = np.split(generate(family, "--prompts rows.csv"), 2)
+    first, second = np.split(generate(family, "--prompts rows.csv"), 2)
+    alone, _ = np.split(generate(family, "--prompts rows.csv --batch-size 1"), 2)
+    assert not differ(first, alone)
     assert not differ(second, generate(family, PROMPT))
 
 

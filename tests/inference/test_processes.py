@@ -195,12 +195,14 @@ def kill_one(workdir: Path, out: str, rng: random.Random) -> bool:
     """Start two workers, kill one at a random time, and return whether the run was interrupted."""
     wanted = len(manifest(workdir / out)) + rng.randrange(2)
     program = "import os, runpy; print(os.getpid(), flush=True); "
+    # A worker that waits for the killed one would delay the launcher by 30 s.
+    program += "from torch.distributed.elastic.multiprocessing import PContext; "
+    program += "PContext.close.__defaults__ = (None, 2); "
     program += "runpy.run_module('torch.distributed.run', run_name='__main__')"
     with subprocess.Popen(
         [PYTHON, "-c", program, *TORCHRUN[3:], *generate_args(out)],
         cwd=workdir,
-        # A worker that waits for the killed one would delay the launcher by 30 s.
-        env=ENVIRONMENT | {"TORCH_ELASTIC_SHUTDOWN_TIMEOUT": "2"},
+        env=ENVIRONMENT,
         stdout=subprocess.PIPE,
         stderr=subprocess.DEVNULL,
     ) as launcher:

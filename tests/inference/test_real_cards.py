@@ -16,6 +16,7 @@ from demo_t2v.model_zoo import memory
 from demo_t2v.model_zoo.resolve import resolve
 from demo_t2v.training import lora_config
 from helpers.program import ROOT
+from helpers.sensitive_model import save_sensitive_model
 from helpers.systems import needs_sparse_files
 
 pytestmark = needs_sparse_files
@@ -139,8 +140,8 @@ def test_workload_with_a_shared_cache_plans_for_reuse(flat_folder, tmp_path):
         assert planner.call_args.args[-1] == (loaded is not None)
 
 
-def test_split_batch_gives_the_same_videos(flat_folder):
-    model = resolve(str(flat_folder))
+def test_split_batch_gives_the_same_videos(tmp_path):
+    model = resolve(str(save_sensitive_model(tmp_path)))
     config = model.resolve_config(InferenceConfig(num_inference_steps=1, decode_chunk_size=1))
     jobs = make_jobs([("1", "a car")], 4, 0)
     networks = memory.collect_component_infos(model)
@@ -150,6 +151,7 @@ def test_split_batch_gives_the_same_videos(flat_folder):
     steps = []
     videos = runner.run([jobs], lambda video: video, steps.append)
     assert steps == [2, 2]
+    assert np.abs(videos[0].frames.astype(int) - videos[2].frames).max() > 2
     for video, whole in zip(videos, Runner.load(model, config).generate_videos(jobs), strict=True):
         assert video.job == whole.job
         assert np.abs(video.frames.astype(int) - whole.frames).max() <= 1

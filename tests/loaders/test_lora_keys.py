@@ -80,8 +80,16 @@ def test_program_can_drop_the_text_encoder_layers_by_name(tmp_path, layout, pref
     assert pipeline.get_list_adapters().keys() == {"unet"}
 
 
-@pytest.mark.parametrize("as_state_dict", [False, True])
-@pytest.mark.parametrize("layout", LAYOUTS)
+@pytest.mark.parametrize(
+    ("layout", "as_state_dict"),
+    [
+        *((layout, False) for layout in LAYOUTS),
+        *(
+            pytest.param(layout, True, marks=() if layout == "kohya" else pytest.mark.slow)
+            for layout in LAYOUTS
+        ),
+    ],
+)
 def test_text_encoder_layers_adapt_the_content_encoder(
     tmp_path: Path, layout: str, as_state_dict: bool
 ) -> None:

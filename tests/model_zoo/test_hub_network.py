@@ -20,6 +20,7 @@ from helpers.hub import FolderHub, hub_at
 from helpers.pipelines import load_saved
 from helpers.program import assert_one_line
 from helpers.tiny_clip import write_tiny_clip
+from helpers.variations import slow_except
 
 COMMIT = "1" * 40
 
@@ -57,7 +58,7 @@ def cached(flat_folder: Path, tmp_path: Path) -> Path:
 FAULTS = ("silence", "a page", "500", "503", "429", "401", "404", "refused", "proxy", "no name")
 
 
-@pytest.mark.parametrize("fault", FAULTS)
+@pytest.mark.parametrize("fault", slow_except(FAULTS, "silence", "a page", "401", "404", "refused"))
 def test_cached_model_loads_without_network(
     cached: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, fault: str
 ) -> None:

@@ -29,9 +29,7 @@ def unet() -> DemoUNet:
     return tiny_unet()
 
 
-@pytest.mark.parametrize(
-    "size", ["small", pytest.param("full", marks=[pytest.mark.slow, pytest.mark.extended])]
-)
+@pytest.mark.parametrize("size", ["small", pytest.param("full", marks=pytest.mark.slow)])
 def test_unet_matches_golden_values(size: str) -> None:
     golden = recorded(f"unet_{size}.safetensors")
     outputs = run_small_unet() if size == "small" else run_full_unet()

@@ -79,7 +79,7 @@ fake_gpu.main()
         "--steps 2 --frames 6 --motion 0:rises --motion 4:falls --motion-crossfade 2 --cache deep",
         "--steps 16 --content-guidance 2 --motion-guidance 5 --bypass-guidance 1 --cache forecast",
         "--steps 2 --scheduler euler_a --offload model",
-        "--steps 2 --scheduler dpm++ --offload sequential",
+        pytest.param("--steps 2 --scheduler dpm++ --offload sequential", marks=pytest.mark.slow),
     ],
 )
 def test_gpu_videos_match_cpu_videos(place: Path, flat_folder: Path, words: str) -> None:
@@ -210,7 +210,12 @@ def counted(case: str) -> list[dict[str, int]]:
 @pytest.mark.slow
 @pytest.mark.parametrize(
     "model",
-    ["DEMO", "Wan 2.1 1.3B", pytest.param("Wan 2.1 14B", marks=pytest.mark.extended), "LTX-Video"],
+    [
+        "DEMO",
+        "Wan 2.1 1.3B",
+        pytest.param("Wan 2.1 14B", marks=pytest.mark.extended),
+        pytest.param("LTX-Video", marks=pytest.mark.extended),
+    ],
 )
 def test_memory_plan_exceeds_the_simulated_peak_by_at_most_a_third(model: str) -> None:
     for row in counted(model):

@@ -193,7 +193,7 @@ def journey(
     "source",
     [
         "models/demo",
-        "models/modelscopet2v",
+        pytest.param("models/modelscopet2v", marks=pytest.mark.extended),
         pytest.param("Ryan-PR/DEMO", marks=pytest.mark.extended),
         pytest.param("diffusers", marks=pytest.mark.extended),
         pytest.param("workspace", marks=pytest.mark.extended),

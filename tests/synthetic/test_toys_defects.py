@@ -11,6 +11,7 @@ from PIL import Image, ImageFilter
 from demo_t2v.synthetic.toys.classifier import classify_toys
 from demo_t2v.synthetic.toys.defects import Defects
 from demo_t2v.synthetic.toys.renderer import ActionSegment, compute_track, render_clip, render_scene
+from helpers.variations import slow_except
 
 SIZE = 64
 CLIPS = [
@@ -77,7 +78,7 @@ def test_entering_or_leaving_the_frame_is_not_a_defect(character, acts):
 
 
 @each_clip
-@pytest.mark.parametrize("opacity", [1.0, 0.5])
+@pytest.mark.parametrize("opacity", slow_except([1.0, 0.5], 0.5))
 def test_second_character_is_found_in_exactly_its_frames(clip, opacity):
     (empty, character), (_, copy) = render_layers(clip), render_layers(clip, offset=0.3)
     frames = empty + character
@@ -94,7 +95,7 @@ def test_half_transparent_copy_in_every_frame_is_found(clip):
 
 
 @each_clip
-@pytest.mark.parametrize("opacity", [0.0, 0.4])
+@pytest.mark.parametrize("opacity", slow_except([0.0, 0.4], 0.4))
 def test_missing_character_is_found_in_exactly_its_frames(clip, opacity):
     empty, character = render_layers(clip)
     character[[0, 7, 8, 15]] *= opacity

@@ -1,18 +1,11 @@
 """Fixtures that shorten training runs."""
 
-import os
 from collections.abc import Iterator
 from dataclasses import replace
 
 import pytest
 
 from helpers.quick_models import cached_loading, quick_models  # noqa: F401
-
-
-@pytest.fixture(autouse=True)
-def _skip_disk_flushes(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Only check the file descriptor, because no run has to survive a power failure."""
-    monkeypatch.setattr(os, "fsync", os.fstat)
 
 
 @pytest.fixture(scope="module")

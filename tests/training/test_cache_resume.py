@@ -19,6 +19,8 @@ from demo_t2v.training.data.features import FeatureExtractor
 from helpers.datasets import LATENTS, configure, dataset
 from helpers.numbered_videos import write_numbered
 
+pytestmark = pytest.mark.usefixtures("cached_loading")
+
 SMALL = (*LATENTS, "num_frames=2", "resolution=16")
 CLIPS = 14
 

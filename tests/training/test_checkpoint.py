@@ -108,7 +108,13 @@ def test_log_dir_allows_one_run_at_a_time(tmp_path: Path) -> None:
 
 @needs_signals
 @pytest.mark.parametrize(
-    "name", ["SIGTERM", "SIGINT", "SIGHUP", pytest.param("SIGUSR1", marks=pytest.mark.slow)]
+    "name",
+    [
+        "SIGTERM",
+        "SIGINT",
+        pytest.param("SIGHUP", marks=pytest.mark.slow),
+        pytest.param("SIGUSR1", marks=pytest.mark.slow),
+    ],
 )
 def test_signal_to_the_process_group_saves_a_checkpoint_and_exits(
     tmp_path: Path, name: str

@@ -11,6 +11,8 @@ from helpers.datasets import LATENTS, configure
 from helpers.numbered_videos import picture, write_numbered
 from helpers.stages import prepared_task
 
+pytestmark = pytest.mark.usefixtures("cached_loading")
+
 BAD_ROWS = (
     *("missing.png,bad", "missing.jpg,bad", "missing.mp4,bad", "missing,bad", ",bad"),
     *("corrupt.png,bad", "corrupt.jpg,bad", "corrupt.mp4,bad", "short.mp4,short"),

@@ -40,6 +40,8 @@ from helpers.systems import needs_launcher
 from helpers.tiny_adapter import adapter_training
 from helpers.tiny_training import TORCHRUN, zero
 
+pytestmark = pytest.mark.usefixtures("cached_loading")
+
 
 def denoiser(folder: Path, **keys: Any) -> DenoiserTrainConfig:
     return DenoiserTrainConfig(

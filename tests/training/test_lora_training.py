@@ -185,6 +185,7 @@ def test_base_without_motion_branch_rejects_motion_lora(
 
 
 @needs_launcher
+@pytest.mark.slow
 def test_two_processes_match_one_process(base: Path, tmp_path: Path) -> None:
     same = ("model={dropout: 0}", "num_steps=2", "train_dataset.clips=5", "validation_clips=3")
     one, two = (adapter_stage(base, tmp_path, name, *same) for name in ("one", "two"))

@@ -9,7 +9,6 @@ import re
 import pytest
 
 from demo_t2v.training.checkpointing import CheckpointManager
-from demo_t2v.training.distributed.base import Engine
 from helpers.golden import recorded, relative_error
 from helpers.golden_training import export_updates, run_recipe, write_inputs
 from helpers.golden_training_setup import SETUP
@@ -34,7 +33,6 @@ def folder(tmp_path_factory):
 @pytest.fixture(autouse=True)
 def _skip_checkpoints(monkeypatch):
     monkeypatch.setattr(CheckpointManager, "save", lambda *_: None)
-    monkeypatch.setattr(Engine, "evaluate_probe", lambda *_: 1.0)
 
 
 def test_losses_gradients_and_exported_weights_match(folder):

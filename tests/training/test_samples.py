@@ -136,7 +136,9 @@ def epoch(samples: SampleSource, number: int = 0) -> list[Sample]:
     return [samples.sample(place) for place in range(number * CLIPS, (number + 1) * CLIPS)]
 
 
-@pytest.mark.parametrize("kind", ["sprites", "webvid", "custom"])
+@pytest.mark.parametrize(
+    "kind", ["sprites", "webvid", pytest.param("custom", marks=pytest.mark.slow)]
+)
 def test_cached_samples_equal_computed_ones(
     world: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, kind: str
 ) -> None:

@@ -18,6 +18,8 @@ from helpers.datasets import LATENTS, configure, dataset
 from helpers.numbered_videos import write_numbered
 from helpers.tiny_adapter import adapter_training
 
+pytestmark = pytest.mark.usefixtures("cached_loading")
+
 
 def test_held_out_clips_are_never_trained_on() -> None:
     """Clips 1, 3 and 5 of the seven usable ones are held out, evenly spaced across datasets."""
@@ -65,7 +67,10 @@ def write_table(folder: Path, problem: str, frames: int = 4) -> dict[str, object
 
 @pytest.mark.usefixtures("small_chunks")
 @pytest.mark.parametrize("cached", [False, True])
-@pytest.mark.parametrize(("problem", "frames"), [("missing", 4), ("corrupt", 6), ("repeated", 4)])
+@pytest.mark.parametrize(
+    ("problem", "frames"),
+    [pytest.param("missing", 4, marks=pytest.mark.slow), ("corrupt", 6), ("repeated", 4)],
+)
 def test_validation_videos_are_not_trained_on_through_other_rows(
     world: Path, tmp_path: Path, caplog, problem: str, frames: int, cached: bool
 ) -> None:

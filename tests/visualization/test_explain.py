@@ -22,16 +22,16 @@ from demo_t2v.visualization.explanation import (
 )
 from demo_t2v.visualization.frame_overlays import draw_attention, draw_flow
 from helpers import in_process
-from helpers.pipelines import in_one_step, with_effective_motion
 from helpers.program import assert_one_line, slashes
+from helpers.sensitive_model import make_sensitive_pipeline
 from helpers.systems import link_or_copy
 
 JOB = Job("1", "a car falls", 0, 7)
 
 
 @pytest.fixture(scope="module")
-def runner(tiny_pipeline):
-    pipeline = in_one_step(with_effective_motion(tiny_pipeline))
+def runner():
+    pipeline = make_sensitive_pipeline()
     return Runner(pipeline, InferenceConfig(device="cpu", num_inference_steps=1))
 
 
@@ -45,7 +45,7 @@ def test_frames_match_generate(runner):
     assert 0 <= found.attention.min() <= found.attention.max() <= 1
     expected = np.abs(found.frames.astype(float) - found.other_frames).mean(axis=-1) / 255
     assert np.allclose(found.difference, expected, atol=1e-6)
-    assert found.difference.max() > 0
+    assert found.difference.max() > 2 / 255
 
 
 def test_second_motion_defaults_to_the_negative_prompt():

@@ -298,6 +298,7 @@ def test_model_selector(visitor, tmp_path):
         page.close()
 
 
+@pytest.mark.slow
 def test_generate_shows_progress_video_and_downloads(visitor, steps):
     """The layout does not shift in the meantime."""
     page, panel = visitor.page, visitor.panel

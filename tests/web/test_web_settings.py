@@ -180,3 +180,10 @@ def test_wan_settings_are_passed_on(batches, tmp_path):
     result = open_page(tmp_path, model=str(model), **server).submit("decompose", "it grows", form)
     assert batches[0].config.model_dump(include={*server, *form}) == server | form
     assert_command_matches(tmp_path, result, batches)
+
+
+def test_server_can_turn_off_the_motion_branch(tmp_path, flat_folder, batches):
+    page = open_page(tmp_path, model=str(flat_folder), motion_strength=0)
+    for tab in ("generate", "decompose", "grid"):
+        page.submit(tab, "it falls", SIZE | {"num_inference_steps": 1})
+    assert [batch.config.motion_strength for batch in batches] == [0, 0, 0]
