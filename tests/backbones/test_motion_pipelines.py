@@ -442,8 +442,14 @@ def test_both_wan_2_2_transformers_are_prepared(monkeypatch: pytest.MonkeyPatch)
     configure_pipeline(pipeline, config)
     assert compiled == [parts["transformer"], parts["transformer_2"]]
     assert get_pipeline_arguments(pipeline, config)["guidance_scale_2"] == 3.0
-    config = config.model_copy(update={"guidance_scale": 6.0})
-    assert "guidance_scale_2" not in get_pipeline_arguments(pipeline, config)
+    for change in (
+        {"guidance_scale": 6.0},
+        {"content_guidance_scale": 6.0},
+        {"motion_guidance_scale": 6.0},
+        {"guidance_interval": (0.5, 1.0)},
+    ):
+        arguments = get_pipeline_arguments(pipeline, config.model_copy(update=change))
+        assert "guidance_scale_2" not in arguments, change
 
 
 def test_ltx_receives_fps_and_decoder_noise(ltx: LTXMotionPipeline) -> None:

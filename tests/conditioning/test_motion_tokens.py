@@ -8,6 +8,7 @@ import time
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
+from unittest.mock import patch
 
 import numpy as np
 import pytest
@@ -342,8 +343,11 @@ def test_learn_motion_command_writes_a_token_file(
     """The inputs are a video file and a folder of frames."""
     write_video(np.stack([picture(n, 32, 32) for n in range(4)]), tmp_path / "frames", 8, "png")
     words = ("learn-motion", clip, "frames", "--name", "hop", "--model", model)
-    done = in_process.run(tmp_path, *words, "--content", "a car", "--steps", 1, "--vectors", 3)
+    options = ("--content", "a car", "--steps", 1, "--vectors", 3, "--seed", 5)
+    with patch("demo_t2v.training.motion_tokens.MotionTokenTask", wraps=MotionTokenTask) as task:
+        done = in_process.run(tmp_path, *words, *options)
     assert done.returncode == 0, done.stderr
+    assert task.call_args.args[0].seed == 5
     assert capfd.readouterr().out.splitlines() == ["hop.safetensors"]
     assert MotionToken.read(tmp_path / "hop.safetensors").vectors.shape == (3, 24)
     in_process.assert_refused(tmp_path, "already exists. Pass --overwrite", *words)

@@ -6,7 +6,7 @@ import shutil
 from collections.abc import Iterator, Sequence
 from pathlib import Path
 from typing import Any, ClassVar
-from unittest.mock import MagicMock
+from unittest.mock import MagicMock, Mock
 
 import numpy as np
 import pytest
@@ -25,7 +25,7 @@ from demo_t2v.evaluation.synthetic.speed import (
     measure_speed,
     sample_cases,
 )
-from demo_t2v.inference.jobs import GeneratedVideo, Job
+from demo_t2v.inference.jobs import GeneratedVideo, Job, derive_video_seed
 from demo_t2v.inference.manifest import read_manifest
 from demo_t2v.loaders.model_folder import BUILT_IN
 from demo_t2v.model_zoo.fingerprint import compute_fingerprint
@@ -285,3 +285,12 @@ def test_calibration_drops_knobs_that_do_not_increase_speed() -> None:
     assert found.knobs == (-1, 0)
     assert found.sides_per_frame == pytest.approx((0.01, 0.02), rel=0.05)
     assert found.factors == pytest.approx((0.5, 1), rel=0.1)
+
+
+def test_calibration_uses_the_configured_seed() -> None:
+    runner = Mock(config=InferenceConfig(seed=5))
+    runner.generate_videos.return_value = []
+    with pytest.raises(SpeedError):
+        calibrate_speed(runner, 1, 1, (-1, 1))
+    seeds = {job.seed for call in runner.generate_videos.call_args_list for job in call.args[0]}
+    assert seeds == {derive_video_seed(5, name, 0) for name in "01"}

@@ -143,6 +143,7 @@ def test_precomputed_embeddings_keep_their_motion_prompts(tmp_path: Path, scale)
     model = resolve(str(save_sensitive_model(tmp_path)))
     config = InferenceConfig(
         device="cpu",
+        guidance_scale=None if scale is None else 1,  # the motion scale alone must enable CFG
         motion_guidance_scale=scale,
         num_inference_steps=2,
         motion=(f"0: {RISES}", f"2: {RAMP}"),

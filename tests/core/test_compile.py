@@ -28,6 +28,7 @@ from demo_t2v.pipeline import DemoPipeline
 from helpers import in_process
 from helpers.pipelines import changed, in_one_step, latents_of, load_saved
 from helpers.program import messages, run
+from helpers.sensitive_model import make_sensitive_pipeline
 from helpers.systems import needs_posix
 from helpers.tiny_networks import tiny_unet
 
@@ -120,28 +121,33 @@ def test_compile_rejects_offloading(tiny_folder: Path, monkeypatch: pytest.Monke
 
 @pytest.mark.slow
 @pytest.mark.extended
-def test_cli_output_matches_with_and_without_compile(
-    pipeline: DemoPipeline, tmp_path: Path
-) -> None:
+def test_cli_output_matches_with_and_without_compile(tmp_path: Path) -> None:
     """Uses the real compiler and a LoRA."""
+    pipeline = changed(make_sensitive_pipeline(), guidance_scale=1.0)
     pipeline.save_pretrained(tmp_path / "model")
     add_lora(pipeline.unet, pipeline.motion_encoder, "all", rank=2)
     for name, weight in pipeline.unet.named_parameters():
         if "lora_B" in name:
             torch.nn.init.normal_(weight, std=0.2)
     pipeline.save_lora_weights(tmp_path / "adapter")
-    words = ["generate", "a car falls", "--model", "model", "--lora", "adapter"]
+    words = ["generate", "a car falls", "--model", "model"]
     words += ["--format", "png", "--device", "cpu"]
     frames = []
     for more in ([], ["--compile"]):
         out = tmp_path / f"out{len(more)}"
-        done = run(tmp_path, *words, "--out", out, *more)
+        done = run(tmp_path, *words, "--lora", "adapter", "--out", out, *more)
         assert done.returncode == 0, done.stderr
         (line,) = messages(done.stderr)
         assert line.startswith("1 generated (")
         frames.append([np.asarray(Image.open(file)) for file in sorted(out.glob("*/*.png"))])
     assert np.ptp(frames[0]) > 0
     assert np.abs(np.subtract(*frames, dtype=int)).max() <= 2
+    done = in_process.run(tmp_path, *words, "--out", "control")
+    assert done.returncode == 0, done.stderr
+    without_lora = [
+        np.asarray(Image.open(file)) for file in sorted(tmp_path.glob("control/*/*.png"))
+    ]
+    assert np.abs(np.subtract(frames[0], without_lora, dtype=int)).max() > 10
 
 
 def test_deepspeed_announces_only_operators_that_are_not_built_yet(

@@ -369,6 +369,17 @@ def test_sprite_benchmark_uses_per_prompt_seeds(
     ]
 
 
+def test_sprite_benchmark_generates_and_scores_the_prompts_of_its_seed(tmp_path: Path) -> None:
+    settings = load_benchmark_config(find_benchmark_config("sprites"), ["seed=5", "max_prompts=1"])
+    benchmark = BenchmarkRun.prepare(settings, {}, tmp_path)
+    expected = list_prompts(seed=5)
+    (job,) = benchmark.work.jobs
+    assert (job.prompt, job.seed) in [(prompt.prompt, prompt.seed) for prompt in expected]
+    with patch("demo_t2v.evaluation.benchmark_run.make_accuracy_metric") as make_metric:
+        benchmark._build_metrics(None)
+    make_metric.assert_called_once_with(expected)
+
+
 def test_ucf_101_reads_consecutive_frames_at_any_rate(tmp_path: Path, flat_folder: Path) -> None:
     write_packed(tmp_path / "packed.avi")
     write_numbered(tmp_path / "fast.mp4", 40, rate=30)

@@ -3,6 +3,7 @@
 import json
 import math
 from pathlib import Path
+from unittest.mock import patch
 
 import numpy as np
 import pytest
@@ -102,10 +103,25 @@ def test_built_in_word_lists():
     [((), DEFAULT_MODEL, "toys"), (("--model", "sprites"), "sprites", "sprites")],
 )
 def test_default_words_match_the_model(tmp_path: Path, args, model, words):
-    done = run(tmp_path, "evaluate", "sensitivity", *args, "--groups", 2, "--out", "s.json")
+    with patch.object(
+        WordLists, "sample_groups", autospec=True, side_effect=WordLists.sample_groups
+    ) as sample:
+        done = run(
+            tmp_path,
+            "evaluate",
+            "sensitivity",
+            *args,
+            "--groups",
+            2,
+            "--seed",
+            5,
+            "--out",
+            "s.json",
+        )
     assert (done.returncode, done.stderr) == (0, "")
     tree = json.loads((tmp_path / "s.json").read_text("utf-8"))
     assert ([*tree["fingerprints"]], tree["words"]) == ([model], words)
+    assert {call.args[-1] for call in sample.call_args_list} == {tree["seed"]} == {5}
 
 
 def test_a_model_and_a_clip_from_the_command_line(flat_folder: Path, tmp_path: Path):

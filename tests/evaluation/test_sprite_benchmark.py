@@ -11,17 +11,19 @@ import time
 from collections import Counter
 from dataclasses import astuple, replace
 from pathlib import Path
+from unittest.mock import patch
 
 import numpy as np
 import pytest
 from PIL import Image
 
+from demo_t2v.config import InferenceConfig
 from demo_t2v.data.video import write_video
 from demo_t2v.evaluation import parallel
 from demo_t2v.evaluation.errors import EvaluationError
 from demo_t2v.evaluation.model_card import ModelCardInfo, build_front_matter
 from demo_t2v.evaluation.synthetic import prompts, scoring
-from demo_t2v.evaluation.synthetic.benchmark import evaluate
+from demo_t2v.evaluation.synthetic.benchmark import evaluate, get_prompts
 from demo_t2v.evaluation.synthetic.prompts import list_prompts
 from demo_t2v.evaluation.synthetic.score import (
     BENCHMARK_VERSION,
@@ -31,7 +33,9 @@ from demo_t2v.evaluation.synthetic.score import (
 )
 from demo_t2v.evaluation.synthetic.scoring import score_folder
 from demo_t2v.evaluation.videos import VideoClip
+from demo_t2v.inference.jobs import derive_video_seed
 from demo_t2v.inference.prompt_files import read_prompts
+from demo_t2v.inference.runner import Runner
 from demo_t2v.loaders.model_folder import BUILT_IN
 from demo_t2v.model_zoo.resolve import resolve
 from demo_t2v.synthetic.sprites.classifier import VideoClassification
@@ -124,6 +128,24 @@ def test_model_base_and_rendered_clips_are_scored(flat_folder: Path, tmp_path: P
     assert clips["trained"]["content"]["right"] == 1
     assert run(tmp_path, "evaluate", "report", file, "--out", "report").returncode == 0
     assert "the upper bound" in (tmp_path / "report/report.md").read_text("utf-8")
+
+
+@pytest.mark.parametrize("dataset", ["sprites", "toys"])
+def test_seed_selects_the_prompts(dataset):
+    (default,) = get_prompts(dataset, 1, 0)
+    (seeded,) = get_prompts(dataset, 1, 0, seed=5)
+    assert (seeded.thing, seeded.motion) != (default.thing, default.motion)
+    assert seeded.seed == derive_video_seed(5, seeded.id, 0)
+
+
+def test_model_is_scored_with_the_configured_seed_and_guidance(flat_folder: Path):
+    config = InferenceConfig(seed=5, guidance_scale=1, num_inference_steps=1)
+    with patch.object(Runner, "denoise", autospec=True, side_effect=Runner.denoise) as denoise:
+        report = evaluate(str(flat_folder), num_trained=1, num_held_out=0, config=config)
+    runner, (job,), *_ = denoise.call_args.args
+    (expected,) = list_prompts(1, 0, seed=5)
+    assert (job.prompt, job.seed) == (expected.prompt, expected.seed)
+    assert (report.seed, runner.config.guidance_scale) == (5, 1)
 
 
 @pytest.mark.slow

@@ -131,6 +131,7 @@ def test_png_sheet(workdir: Path) -> None:
     earlier.parent.mkdir(parents=True)
     earlier.write_bytes(b"earlier")
     words = (*WORDS, "--content", "contents.csv", "--motion", "motions.csv", "--format", "png")
+    words += ("--seed", "5")
     done = in_process.run(workdir, *words, "--overwrite", "--json")
     assert done.returncode == 0, done.stderr
     report = json.loads(done.stdout)
@@ -142,6 +143,7 @@ def test_png_sheet(workdir: Path) -> None:
     name = "row-both-column-car-a-car-on-the-sand-0"
     entry = read_manifest(workdir / "outputs")[name]
     assert (entry["prompt"], entry["motion"]) == (CONTENTS[1][1], MOTIONS[1][1])
+    assert entry["seed"] == derive_video_seed(5, "car", 0)
     again = in_process.run(workdir, *words)
     assert (again.returncode, slashes(again.stdout)) == (0, "outputs/grid\n")
     assert "0 generated, 4 already existed" in again.stderr

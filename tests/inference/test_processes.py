@@ -444,9 +444,13 @@ def test_ray_gives_each_gpu_an_actor_and_a_batch(device: str, expected: tuple[in
     ray = MagicMock()
     ray.cluster_resources.return_value = {"GPU": 4, "CPU": 32}
     ray.data.ActorPoolStrategy = lambda size: size
-    config = InferenceConfig(batch_size=16, device=device, out="memory://videos")
+    config = InferenceConfig(
+        batch_size=16, device=device, out="memory://videos", seed=5, guidance_scale=2.5
+    )
+    jobs = make_jobs([("1", "a car")], 25, config.seed)
     with patch.dict("sys.modules", {"ray": ray, "ray.data": ray.data}):
-        list(run_on_ray(MagicMock(), make_jobs([("1", "a car")], 25, 0), config))
+        list(run_on_ray(MagicMock(), jobs, config))
     options = ray.data.from_items().map_batches.call_args.kwargs
-    batch_size = options["fn_constructor_args"][1].batch_size
-    assert (options["compute"], options["num_gpus"], batch_size) == expected
+    actor_jobs, actor_config, *_ = options["fn_constructor_args"]
+    assert (options["compute"], options["num_gpus"], actor_config.batch_size) == expected
+    assert (actor_jobs, actor_config.seed, actor_config.guidance_scale) == (jobs, 5, 2.5)

@@ -211,6 +211,17 @@ def test_feature_cache_estimate_is_exact(
     assert sum(each.nbytes for each in features) == with_cache - without
 
 
+@pytest.mark.parametrize(
+    ("scale", "motion_scale", "count"), [(1, None, 1), (3, None, 2), (3, 5, 3)]
+)
+def test_estimate_counts_each_guidance_prediction(
+    scale: int, motion_scale: int | None, count: int
+) -> None:
+    model = resolve("sprites")
+    config = InferenceConfig(guidance_scale=scale, motion_guidance_scale=motion_scale)
+    assert build_batch_spec(model, model.resolve_config(config), 1).predictions == count
+
+
 def test_the_fastest_plan_that_fits_is_chosen(published: dict[str, ComponentInfo]) -> None:
     """A slower plan never needs more memory."""
     for device in ("cpu", "cuda"):

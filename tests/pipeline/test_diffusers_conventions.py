@@ -8,11 +8,15 @@ import pytest
 import torch
 from diffusers.callbacks import SDCFGCutoffCallback
 
+from demo_t2v.config import InferenceConfig
 from demo_t2v.core.errors import UserError
 from demo_t2v.core.messages import warn_once
 from demo_t2v.diffusion.caching import CacheConfig
 from demo_t2v.diffusion.guidance import make_guidance
+from demo_t2v.inference.jobs import Job
 from demo_t2v.inference.modular_blocks import DemoBlocks
+from demo_t2v.inference.pipeline_calls import warn_about_negative_prompts
+from demo_t2v.inference.runner import Runner
 from demo_t2v.models.linear_autoencoder import LinearAutoencoder
 from demo_t2v.pipeline import CALL_DEFAULTS, DemoPipeline
 from helpers.loras import cpu_as_accelerator, denoise
@@ -121,6 +125,19 @@ def test_own_negative_prompt_without_cfg_warns(
     warn_once.cache_clear()
     pipeline = changed(pipeline, negative_prompt="snow")
     denoise(pipeline, negative_prompt=negative, guidance_scale=scale)
+    assert ("negative prompt has no effect" in caplog.text) == warns
+
+
+@pytest.mark.parametrize(("content_scale", "warns"), [(None, True), (2, False)])
+def test_content_guidance_alone_uses_the_negative_prompt(
+    pipeline: DemoPipeline, caplog: pytest.LogCaptureFixture, content_scale: int | None, warns: bool
+) -> None:
+    warn_once.cache_clear()
+    config = InferenceConfig(
+        device="cpu", negative_prompt="car", guidance_scale=1, content_guidance_scale=content_scale
+    )
+    runner = Runner(changed(pipeline), config)
+    warn_about_negative_prompts(runner.pipeline, [Job("1", "a fish", 0, 0)], runner.config)
     assert ("negative prompt has no effect" in caplog.text) == warns
 
 

@@ -18,6 +18,7 @@ from demo_t2v.training.config import AnyDataset
 from demo_t2v.training.data.chunks import compute_cache_keys, open_chunks
 from demo_t2v.training.data.features import FRAMES
 from demo_t2v.training.data.samples import open_samples
+from demo_t2v.visualization.training_clips import write_clip_sheet
 from helpers.short_runs import UNET, Keys, make_config
 from helpers.stages import DENOISER
 
@@ -144,6 +145,15 @@ def test_key_changes_the_samples(inputs: Path, kind: str, key: str) -> None:
 def test_samples_are_reproducible(inputs: Path, kind: str) -> None:
     dataset = {"type": kind, **DATASETS[kind]}
     assert hash_samples(inputs, dataset) == hash_samples(inputs, dataset)
+
+
+def test_cache_and_contact_sheet_use_the_seed_of_the_first_epoch(
+    inputs: Path, tmp_path: Path
+) -> None:
+    config = configure(inputs, {"type": "custom", **DATASETS["custom"], "data_seed": 5})
+    caption = open_samples(config, [FRAMES]).sample(0).caption
+    assert next(open_chunks(config).iter_clips(0)).caption == caption
+    assert write_clip_sheet(config, tmp_path / "sheet.jpg") == [caption]
 
 
 def test_weight_sets_the_fraction_of_a_mixed_dataset(inputs: Path) -> None:

@@ -6,6 +6,7 @@ import os
 import shutil
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
+from unittest.mock import patch
 
 import pytest
 import torch
@@ -13,6 +14,7 @@ from diffusers import AutoencoderKL
 from safetensors.torch import load_file
 
 from demo_t2v.config import ConfigError
+from demo_t2v.data.clips.shards import write_shards
 from demo_t2v.training.data import feature_cache
 from demo_t2v.training.data.chunks import SourceChunks
 from demo_t2v.training.data.feature_cache import (
@@ -249,10 +251,13 @@ def test_data_commands_end_to_end(
     size = ("--resolution", 32, "--frames", 8, "--fps", 5, "--seed", 3)
     done = run(tmp_path, "data", "sprites", "--clips", 3, "--out", "made", *size)
     assert (done.returncode, slashes(done.stdout), done.stderr) == (0, "made/captions.csv\n", "")
+    assert (tmp_path / "made/videos/sprites-3-32-8-5-000000.mp4").is_file()
     with (tmp_path / "made/captions.csv").open("a") as stream:
         stream.write("gone,a fish\n")
     named = ("--csv", "made/captions.csv", "--videos", "made/videos", "--out", "tars")
-    done = run(tmp_path, "data", "shards", *named, "--megabytes", 1)
+    with patch("demo_t2v.data.clips.shards.write_shards", wraps=write_shards) as write:
+        done = run(tmp_path, "data", "shards", *named, "--megabytes", 1, "--seed", 5)
+    assert write.call_args.kwargs == {"megabytes": 1, "seed": 5}
     assert (done.returncode, done.stdout) == (0, "tars\n")
     pairing, *others = done.stderr.splitlines()
     assert slashes(pairing).startswith(

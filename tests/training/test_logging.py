@@ -215,8 +215,8 @@ def test_every_prompt_is_shown_with_and_without_motion(tiny_pipeline: DemoPipeli
     pipeline = changed(tiny_pipeline, num_inference_steps=1)
     first = list(make_previews(pipeline, ["a car", "a pig"], seed=3))
     assert [p.name for p in first] == ["a car/motion", "a car/base", "a pig/motion", "a pig/base"]
-    again = next(make_previews(pipeline, ["a car"], seed=3))
-    assert np.array_equal(first[0].frames, again.frames)
+    again = next(make_previews(pipeline, ["a pig"], seed=4))  # prompt n uses seed + n
+    assert np.array_equal(first[2].frames, again.frames)
     assert not np.array_equal(first[0].frames, first[2].frames)
 
 

@@ -3,12 +3,14 @@
 from dataclasses import replace
 from pathlib import Path
 from typing import Any
+from unittest.mock import patch
 
 import pytest
 import torch
 
 from demo_t2v import config as configs
 from demo_t2v.config import ConfigError
+from demo_t2v.pipeline import DemoPipeline
 from demo_t2v.synthetic.sprites.captions import parse_motion_phrase
 from demo_t2v.training.config import AnyTrainConfig, resolve_models
 from demo_t2v.training.data.sources import open_clip_source
@@ -35,10 +37,14 @@ def tiny_recipe(*overrides: str) -> Any:
 
 def test_sharded_run_with_distractors_generates_previews(tmp_path: Path) -> None:
     keys = f"log_dir={tmp_path}", "preview_prompts=[a dog runs]", "num_inference_steps=1"
-    config = tiny_recipe(*keys, "num_frames=2", "mixed_precision=no")
+    config = tiny_recipe(*keys, "num_frames=2", "mixed_precision=no", "seed=5")
     assert config.p_distractor > 0
     previews = PreviewGenerator(make_task(config), config.model_copy(update={"fsdp": True}))
-    assert len([*previews.finish()]) == len([*tmp_path.glob("samples/*.mp4")]) == 2
+    with patch.object(
+        DemoPipeline, "__call__", autospec=True, side_effect=DemoPipeline.__call__
+    ) as generate:
+        assert len([*previews.finish()]) == len([*tmp_path.glob("samples/*.mp4")]) == 2
+    assert [call.kwargs["generator"].initial_seed() for call in generate.call_args_list] == [5, 5]
 
 
 def motion_gradient(task: Any) -> float:

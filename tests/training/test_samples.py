@@ -21,6 +21,7 @@ from demo_t2v.config import ConfigError
 from demo_t2v.core.errors import UserError
 from demo_t2v.data.clips import ClipError
 from demo_t2v.data.image_preprocessing import ImagePreprocessing
+from demo_t2v.data.video import write_video
 from demo_t2v.losses.optical_flow import lucas_kanade, resize_flow, video_flow
 from demo_t2v.models.text import encode_penultimate_hidden_states
 from demo_t2v.synthetic.sprites.clips import SpriteClips
@@ -171,6 +172,21 @@ def test_uncached_clips_are_resampled_every_epoch(world: Path, tmp_path: Path) -
     assert first.keys() == second.keys()
     assert sum(not torch.equal(first[key], second[key]) for key in first) > len(first) / 2
     assert_same(samples.sample(9), open_samples(config).sample(9))
+
+
+def test_cache_uses_the_data_seed_for_frames_and_captions(world: Path, tmp_path: Path) -> None:
+    folder = tmp_path / "videos"
+    folder.mkdir()
+    frames = np.random.default_rng(0).integers(0, 256, (15, 16, 16, 3), np.uint8)
+    write_video(frames, folder / "a.mp4", 8)
+    (folder / "a.json").write_text(json.dumps({"caption": ["a car", "a fish", "a pear"]}), "utf-8")
+    source = {"type": "folder", "folder": str(folder), "sample_fps": 8, "data_seed": 5}
+    keys = *LATENTS, "num_frames=8", "resolution=16"
+    cached = open_prepared(configure(world, tmp_path, source, *keys))
+    computed = open_samples(configure(world, tmp_path, source, *keys, "latents=null"))
+    assert_same(cached.sample(0), computed.sample(0))
+    for index in range(1, 4):
+        assert cached.sample(index).caption == computed.sample(index).caption
 
 
 def test_streamed_samples_equal_cached_ones(world: Path, tmp_path: Path) -> None:

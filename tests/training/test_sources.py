@@ -179,6 +179,8 @@ def test_writing_shards_is_deterministic_and_atomic(clips: VideoClips, tmp_path:
     with pytest.raises((OSError, UserError), match=r"too long|Windows limits paths"):
         write_shards(clips, tmp_path / ("c" * 300))
     assert sorted(f.name for f in tmp_path.iterdir()) == ["a", "b"]
+    write_shards(clips, tmp_path / "reseeded", megabytes=0.02, seed=4)
+    assert (tmp_path / "reseeded/00000.tar").read_bytes() != one[0]
 
 
 def test_each_epoch_yields_every_clip_once_in_a_new_order(shards: Path) -> None:

@@ -9,6 +9,8 @@ from typing import Any
 import pytest
 import torch
 
+from demo_t2v.diffusion.guidance import make_guidance
+from demo_t2v.pipeline import DemoPipeline
 from demo_t2v.training.data.features import list_required_features
 from demo_t2v.training.data.samples import derive_sample_seed
 from demo_t2v.training.data.sources import derive_epoch_seed
@@ -183,6 +185,14 @@ def test_teacher_guides_away_from_the_negative_prompt(
         guided = task._make_teacher_denoiser(text, 1.0)(latents, timestep)
     ratio = (guided - unconditional).norm() / (conditional - unconditional).norm()
     assert ratio.item() == pytest.approx(expected, rel=0.02)
+
+
+def test_teacher_keeps_its_default_guidance(make: Make, world: Path, tmp_path: Path) -> None:
+    teacher = DemoPipeline.from_pretrained(write_inputs(world) / "no_motion")
+    teacher.register_to_config(guidance_scale=2.5, guidance_interval=(0.25, 0.75))
+    teacher.save_pretrained(tmp_path)
+    task = make("distill_no_motion", {"base": str(tmp_path)})
+    assert task.guider == make_guidance(2.5, guidance_interval=(0.25, 0.75))
 
 
 def test_distillation_warns_about_unused_keys(make: Make, caplog: pytest.LogCaptureFixture) -> None:

@@ -2,6 +2,7 @@
 
 import shlex
 from dataclasses import replace
+from unittest.mock import patch
 
 import numpy as np
 import pytest
@@ -10,14 +11,16 @@ from PIL import Image
 from demo_t2v.config import InferenceConfig
 from demo_t2v.data.clips.whole_clips import get_evenly_spaced_indices
 from demo_t2v.data.video import write_video
-from demo_t2v.inference.jobs import Job
+from demo_t2v.inference.jobs import Job, derive_video_seed
 from demo_t2v.inference.runner import Runner
+from demo_t2v.visualization import explanation
 from demo_t2v.visualization.explanation import (
     COLUMNS,
     Explanation,
     draw_explanation,
     explain_prompt,
     explain_video,
+    read_clip,
     replace_motion_prompt,
 )
 from demo_t2v.visualization.frame_overlays import draw_attention, draw_flow
@@ -68,6 +71,19 @@ def test_input_video_keeps_its_frames(runner):
     same = explain_video(runner, frames, JOB, JOB.prompt)
     assert same.difference.max() < 1e-5
     assert (same.attention == found.attention).all()
+    reseeded = explain_video(runner, frames, replace(JOB, seed=8), JOB.prompt)
+    assert (reseeded.attention != found.attention).any()
+
+
+def test_seed_selects_the_start_frame(runner, tmp_path):
+    frames = np.random.default_rng(0).integers(0, 256, (24, 32, 32, 3), np.uint8)
+    file = tmp_path / "long.mp4"
+    write_video(frames, file, 8, "mp4")
+    first, again, other = (
+        read_clip(file, runner.config.model_copy(update={"seed": seed})) for seed in (1, 1, 2)
+    )
+    assert np.array_equal(first, again)
+    assert not np.array_equal(first, other)
 
 
 @pytest.mark.parametrize(("frames", "columns", "other"), [(16, COLUMNS, True), (3, 2, False)])
@@ -100,16 +116,22 @@ WORDS = ("explain", "--model", "model", "--steps", "1")
     "words",
     [
         ("clip.mp4", "--prompt", "a car falls", "--width", "48"),
-        ("a car falls", "--against", "0: rises; 2: falls", "--guidance", "3"),
+        ("a car falls", "--against", "0: rises; 2: falls"),
         ("clip.mp4", "--prompt", "a car falls", "--motion", "0: falls", "--motion", "2: grows"),
     ],
 )
 def test_command_writes_a_png(workdir, words):
-    done = in_process.run(workdir, *WORDS, *words, "--out", "new/why.png")
+    options = ("--seed", 5, "--guidance", 2.5, "--out", "new/why.png")
+    function = explain_video if "clip.mp4" in words else explain_prompt
+    with patch.object(explanation, function.__name__, wraps=function) as explain:
+        done = in_process.run(workdir, *WORDS, *words, *options)
     assert (done.returncode, slashes(done.stdout)) == (0, "new/why.png\n"), done.stderr
     with Image.open(workdir / "new" / "why.png") as picture:
         assert picture.format == "PNG"
     assert len(list((workdir / "new").iterdir())) == 1
+    runner, *args = explain.call_args.args
+    (job,) = (arg for arg in args if isinstance(arg, Job))
+    assert (job.seed, runner.config.guidance_scale) == (derive_video_seed(5, "1", 0), 2.5)
 
 
 @pytest.mark.parametrize(
