@@ -38,7 +38,7 @@ sprites toys tiny: $(VENV)/.train
 	$(VENV)/bin/python scripts/train_sprites.py --world $@ --device $(or $(DEVICE),cpu) $(ARGS)
 
 test: $(VENV)/.dev
-	@echo "Running the test suite on tiny models. This takes 8 to 15 minutes on two cores."
+	@echo "Running the test suite on tiny models. This takes 5 to 11 minutes on two cores."
 	$(PYTEST) $(ARGS)
 
 # Installs the wheel into a Windows Python and runs the end-to-end tests under Wine.
