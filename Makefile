@@ -38,7 +38,7 @@ sprites toys tiny: $(VENV)/.train
 	$(VENV)/bin/python scripts/train_sprites.py --world $@ --device $(or $(DEVICE),cpu) $(ARGS)
 
 test: $(VENV)/.dev
-	@echo "Running the test suite on tiny models. This takes 5 to 11 minutes on two cores."
+	@echo "Running the test suite on tiny models. This takes about 5 minutes on two 2.6 GHz cores."
 	$(PYTEST) $(ARGS)
 
 # Installs the wheel into a Windows Python and runs the end-to-end tests under Wine.

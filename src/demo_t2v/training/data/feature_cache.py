@@ -143,9 +143,9 @@ class FeatureCache:
         return chain.from_iterable(map(self._read_video_keys, range(len(self._ends))))
 
     def _read_video_keys(self, chunk: int) -> list[str]:
-        metadata = _read_metadata(get_feature_path(self._folder, chunk, "tokens"))
-        keys: list[str] = json.loads(metadata.get("videos_of_clips", "[]"))
-        return keys or [""] * len(json.loads(metadata["captions"]))
+        tokens = get_feature_path(self._folder, chunk, "tokens")
+        keys = _read_videos_of_clips(tokens)
+        return keys or [""] * len(json.loads(_read_metadata(tokens)["captions"]))
 
     def _locate(self, index: int) -> tuple[int, int]:
         """Return the chunk that contains a clip and the clip's row in that chunk."""

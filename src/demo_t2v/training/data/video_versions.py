@@ -96,7 +96,7 @@ class VideoChangeDetector:
         }
 
     def list_missing_videos(self, videos: Iterable[str]) -> list[str]:
-        """List those of `videos` that the dataset still names, but whose files do not exist."""
+        """Return the given videos that are still listed in the dataset but have no file."""
         if self.source is None:
             return []
         missing = {video for video in videos if not find_video(self._folder, video).exists()}
