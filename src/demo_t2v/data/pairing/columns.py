@@ -16,8 +16,12 @@ PATH_COLUMNS: Final = (
     *("videoid", "video_id", "video", "video_path", "path"),
     *("file_name", "filename", "file", "id", "image_path"),
 )
+"""Conventional names of the path column, in order of preference."""
+CAPTION_SYNONYMS: Final = ("caption", "text", "sentence", "prompt", "description")
+"""Interchangeable names of the caption column. These columns never hold video IDs."""
 CAPTION_COLUMNS: Final = (
-    *("caption", "text", "sentence", "prompt", "description", "name"),
+    *CAPTION_SYNONYMS,
+    "name",
     "short_caption",  # the only MiraData caption column that fits in CLIP's 77 tokens
 )
 """Conventional column names, in order of preference.
@@ -191,7 +195,7 @@ def _is_id_column(name: str, values: Sequence[str]) -> bool:
     is_distinct = len({*values}) > 1 or len(values) == 1
     if all(value.replace(".", "").isdecimal() for value in values):
         is_distinct = len({*values}) == len(values) or (is_distinct and name.endswith("id"))
-    return is_distinct and name != "seed" and name not in CAPTION_COLUMNS[:-2]
+    return is_distinct and name != "seed" and name not in CAPTION_SYNONYMS
 
 
 def _contains_folder_names(values: Sequence[str], finder: VideoFinder) -> bool:

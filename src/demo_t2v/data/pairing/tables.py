@@ -14,6 +14,7 @@ from demo_t2v.data.errors import ClipError
 from demo_t2v.data.folder import format_examples
 from demo_t2v.data.pairing.columns import (
     CAPTION_COLUMNS,
+    CAPTION_SYNONYMS,
     PATH_COLUMNS,
     WEBVID_CAPTION,
     WEBVID_PATH,
@@ -208,7 +209,7 @@ class RowReader:
         choices: list[Sequence[str | None]] = [
             *([folder] for folder in folders),
             [path, *PATH_COLUMNS] if path else [],
-            [self._caption, *CAPTION_COLUMNS[:-2]] if self._caption else [],
+            [self._caption, *CAPTION_SYNONYMS] if self._caption else [],
             *([part] for part in self._parts),
         ]
         return [next((names.index(n) for n in choice if n in names), -1) for choice in choices]
