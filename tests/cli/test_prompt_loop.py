@@ -15,6 +15,7 @@ from demo_t2v.config import InferenceConfig
         ('--motion-prompt "it dances"', "motion-prompt=null"),
         ("--motion 0:walks --motion 8:jumps", "motion=null"),
         ("--lora one --lora two", "lora=null"),
+        ("--model toys", "model=null"),
         ("--steps 3", "steps=null"),
         ("--motion-strength 0", "--motion-strength 1"),
     ],
@@ -34,3 +35,28 @@ def test_option_is_cleared_as_help_describes(option, clear, prompt, monkeypatch,
     assert clear in capsys.readouterr().out
     before, changed, cleared = calls
     assert cleared == before != changed
+
+
+@pytest.mark.parametrize(
+    ("line", "key", "label"),
+    [
+        ("model=null", "model", "model-None"),
+        ("pretrained=None", "model", "model-None"),
+        ("fps=null", "fps", "fps-None"),
+        ("out=null", "out", ""),
+    ],
+)
+def test_null_unsets_an_option_of_the_command(line, key, label, monkeypatch):
+    calls = []
+    monkeypatch.setattr(
+        prompt_loop,
+        "generate_videos",
+        lambda config, _, label, **__: calls.append((config.model_dump(exclude_unset=True), label)),
+    )
+    monkeypatch.setattr("sys.stdin", io.StringIO(f"{line}\na dog\n"))
+    context = typer.main.get_command(app).commands["generate"].make_context("generate", [])
+    options = {"model": "toys", "fps": 4, "out": "videos", "num_frames": 2}
+    with pytest.raises(typer.Exit):
+        prompt_loop.run_interactive(context, InferenceConfig(**options), overwrite=False)
+    del options[key]
+    assert calls == [(options | {"prompt": "a dog"}, label)]

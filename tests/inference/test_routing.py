@@ -102,6 +102,7 @@ def test_prompts_in_the_manifest_keep_their_model() -> None:
 def test_a_remote_manifest_keeps_its_model(tmp_path: Path) -> None:
     record = {"file": "other.mp4", "id": "9", "prompt": "a dog runs", "model": "toys"}
     (tmp_path / MANIFEST).write_text(json.dumps(record) + "\n")
+    (tmp_path / "other.mp4").touch()
     config = InferenceConfig(out=f"file://{tmp_path}")
     assert prepare_workload(config, make_jobs([("1", "a dog runs")], 1, 0)).config.model == "toys"
 

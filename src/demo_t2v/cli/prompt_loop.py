@@ -17,7 +17,7 @@ from demo_t2v.cli.terminal import handle_cli_errors, limit_repeated_warnings, pr
 from demo_t2v.cli.videos import build_inference_config, generate_videos, is_override
 from demo_t2v.config import InferenceConfig
 from demo_t2v.config.inference import get_flag, get_inference_options
-from demo_t2v.config.schema import resembles_key
+from demo_t2v.config.schema import build_key_map, normalize_key, resembles_key
 from demo_t2v.core.errors import UserError
 from demo_t2v.core.shell import split_command
 
@@ -26,12 +26,14 @@ if TYPE_CHECKING:
 
 _NOT_CARRIED_OVER: Final = ("overwrite", "as_json", "quiet")
 _OPTIONS_IN_FILE_NAMES: Final = ("seed", "format")
+_AUTOMATIC_WHILE_UNSET: Final = frozenset({"model", "fps", "out"})
+"""Options that do not accept None, and whose default behavior no explicit value restores."""
 _FLAG: Final = re.compile("[-\u2013\u2014]+[a-z]")
 _HELP: Final = """\
 a dog runs in the park        Generate a video
 a cat jumps --seed 3          Set options, which carry over to later prompts
 --motion-prompt "it dances"   Repeat the last prompt with other options
-motion-prompt=null            Clear an option; also motion=null, lora=null, steps=null
+motion-prompt=null            Clear an option; also model=null, motion=null, lora=null, steps=null
 --motion-strength 1           Reset an option that has a fixed default (see --help)
 --help                        List all options
 quit, or an empty line        Quit
@@ -84,12 +86,28 @@ def _parse_line(context: Any, line: str, settings: InferenceConfig) -> Inference
     text, words = _split_prompt_and_options(line)
     options = context.command.make_context(context.info_name, words, context.parent).params
     words, prompt, config, *_ = map(options.pop, ("words", "prompt", "config", *_NOT_CARRIED_OVER))
-    words = [*filter(None, [text]), *(words or [])]
+    words, cleared = _split_cleared_options([*filter(None, [text]), *(words or [])])
     if options["seed"] is not None:
         context.params["seed"] = options["seed"]
     elif context.params["seed"] == -1:  # sample a new seed for each line
         options["seed"] = -1
-    return build_inference_config(Path(config) if config else settings, words, prompt, options)
+    settings = build_inference_config(Path(config) if config else settings, words, prompt, options)
+    return InferenceConfig(**settings.model_dump(exclude_unset=True, exclude=cleared))
+
+
+def _split_cleared_options(words: list[str]) -> tuple[list[str], set[str]]:
+    """Remove overrides such as `model=null`, and return the other words and the keys to unset."""
+    names = build_key_map(InferenceConfig)
+    others = []
+    cleared: set[str] = set()
+    for word in words:
+        name, _, value = word.partition("=")
+        keys = _AUTOMATIC_WHILE_UNSET.intersection(names.get(normalize_key(name), ()))
+        if keys and value in ("null", "None"):
+            cleared |= keys
+        else:
+            others.append(word)
+    return others, cleared
 
 
 def _generate(
@@ -100,8 +118,9 @@ def _generate(
     has_config_file: bool,
 ) -> None:
     """Generate the videos, naming the files after any options that differ from `initial`."""
+    values = dict(settings) | dict.fromkeys(_AUTOMATIC_WHILE_UNSET - settings.model_fields_set)
     label = "-".join(
-        f"{get_flag(key).removeprefix('--')}-{getattr(settings, key)}"
+        f"{get_flag(key).removeprefix('--')}-{values[key]}"
         for key, (_, option) in get_inference_options().items()
         if (option.shapes_video or option.indirect) and key not in _OPTIONS_IN_FILE_NAMES
         if getattr(settings, key) != getattr(initial, key)

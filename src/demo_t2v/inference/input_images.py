@@ -78,6 +78,26 @@ def attach_image_metadata(
     return found
 
 
+def fit_flow_shift(
+    jobs: Sequence[Job], model: ModelInfo, config: InferenceConfig, complete: ResolvedConfig
+) -> ResolvedConfig:
+    """Choose the default flow shift for the videos' sizes, or warn if they need different ones."""
+    if model.defaults.flow_shift_480p is None:
+        return complete
+    shifts = set()
+    for height, width in {job.size or (complete.height, complete.width) for job in jobs}:
+        sized = config.model_copy(update={"height": height, "width": width})
+        shifts.add(model.resolve_config(sized).flow_shift)
+    if len(shifts) == 1:
+        return complete.model_copy(update={"flow_shift": shifts.pop()})
+    shift = model.defaults.get_flow_shift(complete.height, complete.width)
+    warn_once(
+        "The input images give video sizes with different default flow shifts, but all videos of "
+        f"this command use {shift:g}. Split the prompt file by aspect ratio, or pass --flow-shift."
+    )
+    return complete
+
+
 def load_input_images(jobs: Sequence[Job], height: int, width: int) -> list[Image]:
     """Load each job's image, resized and center-cropped. Raises ConfigError on failure."""
     from PIL import Image, ImageOps

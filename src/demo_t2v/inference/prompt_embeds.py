@@ -11,6 +11,7 @@ from demo_t2v.conditioning.motion_text import parse_motion_prompt
 from demo_t2v.conditioning.motion_tokens import MotionTokenError, check_motion_tokens
 from demo_t2v.conditioning.speed import FILE, SpeedCalibration, SpeedError
 from demo_t2v.conditioning.timeline import MotionPrompt, Timeline
+from demo_t2v.config import ConfigError
 from demo_t2v.config.inference import ResolvedConfig
 from demo_t2v.core.messages import quote_value
 from demo_t2v.diffusion.guidance import make_guidance
@@ -19,6 +20,7 @@ from demo_t2v.inference.jobs import Job, Texts, join_motion_options, split_batch
 if TYPE_CHECKING:
     from torch import Tensor
 
+    from demo_t2v.model_zoo.model import ModelInfo
     from demo_t2v.models.text import TextEmbeddings
     from demo_t2v.pipeline import DemoPipeline
 
@@ -77,9 +79,12 @@ def get_prompt_arguments(
         _wrap_as_literal_blend(job.prompt if motion is None else motion)
         for job, motion in zip(jobs, motions, strict=True)
     ]
+    # Wan and LTX-Video need `motion_prompt` for separate guidance, even if this batch has none.
+    separates = make_guidance(**config.guidance_kwargs).has_separate_scales
+    has_motion = any(motion is not None for motion in motions)
     return {
         "prompt": [job.prompt for job in jobs],
-        "motion_prompt": None if all(motion is None for motion in motions) else motion_prompts,
+        "motion_prompt": motion_prompts if has_motion or separates else None,
         "motion_crossfade": config.motion_crossfade,
         "negative_prompt": [
             config.negative_prompt if job.negative_prompt is None else job.negative_prompt
@@ -107,6 +112,16 @@ def check_motion_support(
             if job.motion == join_motion_options(config.motion, config.motion_prompt):
                 raise
             raise type(error)(f"id {quote_value(job.id)}: {error}") from None
+
+
+def check_separate_guidance(jobs: Sequence[Job], config: ResolvedConfig, model: ModelInfo) -> None:
+    """Raise ConfigError if separate guidance scales require a motion prompt and no job has one."""
+    separates = make_guidance(**config.guidance_kwargs).has_separate_scales
+    if separates and not model.spec.has_motion_encoder and not any(job.motion for job in jobs):
+        raise ConfigError(
+            f"With {config.model}, --content-guidance and --motion-guidance require a motion "
+            "prompt. Pass --motion-prompt, or use --guidance instead."
+        )
 
 
 def _read_token_names(sources: Sequence[str]) -> list[str]:

@@ -7,7 +7,7 @@ videos in the output folder into account, groups the jobs by model, and logs the
 from __future__ import annotations
 
 import logging
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from functools import cache
 from pathlib import Path
@@ -32,6 +32,7 @@ from demo_t2v.inference.jobs import Job
 from demo_t2v.inference.legacy_ids import restore_float_ids
 from demo_t2v.inference.manifest import MANIFEST, get_record_settings, open_manifest
 from demo_t2v.inference.mixed_workload import MixedWorkload
+from demo_t2v.inference.outputs import make_file_name
 from demo_t2v.inference.workload import Workload
 from demo_t2v.loaders.model_folder import (
     BUILT_IN,
@@ -89,10 +90,8 @@ def prepare_workload(
         return work
     folder = open_folder(config.out, model="", settings={}, model_hash="")
     jobs = restore_float_ids(jobs, folder, config)  # routing looks videos up by ID and seed
-    records = folder.read_records()
-    if allow_variants:
-        records = _prefer_same_settings(records, config)
-    routes = route_jobs(config, jobs, records, overwrite, share_model)
+    records = folder.read_existing_records()
+    routes = route_jobs(config, jobs, records, overwrite, share_model, allow_variants)
     assignments = [(get_built_in_model_option(route.model.name), route.job) for route in routes]
     work = MixedWorkload.prepare_models(config, assignments, overwrite, loaded, allow_variants)
     missing = {_make_video_key(job.manifest_fields) for job in work.missing}
@@ -108,19 +107,12 @@ def route_jobs(
     records: Iterable[Mapping[str, Any]] = (),
     overwrite: bool = False,
     share_model: bool = False,
+    allow_variants: bool = False,
 ) -> list[RoutedJob]:
-    """Choose the model and prompts for each job, taking existing manifest `records` into account.
+    """Choose the model and prompts for each job, given the `records` of the existing videos.
 
-    If a job's prompt is already in the manifest, the job uses the model recorded there. If the
-    job's video is in the manifest too, the job also reuses the recorded substitute prompts, so that
-    an interrupted run resumes with the same inputs.
+    `_inherit_choices` states what a record may decide.
     """
-    records = [record for record in records if str(record.get("model")) in _BUILT_IN_NAMES]
-    by_video = {_make_video_key(record): record for record in records}
-    by_prompt = {str(record.get("prompt")): record for record in records}
-    by_texts = {
-        (str(record.get("prompt")), str(record.get("motion"))): record for record in records
-    }
     base = choose_base_model(config)
     shared_motions: dict[str, dict[str, None]] = {}
     for job in jobs if share_model else ():
@@ -134,18 +126,10 @@ def route_jobs(
         return route_prompt(prompt, motion, config, model, motions)
 
     routes = []
-    for job in jobs:
-        record = by_video.get(_make_video_key(job.manifest_fields))
-        same_texts = None if share_model else by_texts.get((job.prompt, str(job.motion)))
-        related = record or same_texts or by_prompt.get(job.prompt)
-        model = base or (_get_recorded_model(related) if related else None)
-        if model and record and not overwrite:
-            prompt = record.get("substitute")
-            motion = record.get("substitute_motion")
-            new = SubstitutePrompts(
-                str(prompt or job.prompt), str(motion) if motion else job.motion
-            )
-        else:
+    inherited = _inherit_choices(config, jobs, records, share_model, allow_variants)
+    for job, (model, new) in zip(jobs, inherited, strict=True):
+        model = base or model
+        if model is None or new is None or overwrite:
             model, new = route(job.prompt, job.motion, model)
         routes.append(RoutedJob(job.with_substitute(new.prompt, new.motion), model, new.message))
     return routes
@@ -197,14 +181,55 @@ def find_video_model(file: Path) -> ModelChoice | None:
     return ModelChoice(name, reason)
 
 
-def _prefer_same_settings(
+def _inherit_choices(
+    config: InferenceConfig,
+    jobs: Sequence[Job],
+    records: Iterable[Mapping[str, Any]],
+    share_model: bool,
+    allow_variants: bool,
+) -> Iterator[tuple[ModelChoice | None, SubstitutePrompts | None]]:
+    """Yield the model and prompts that each job inherits from existing videos, or None for each.
+
+    A job is routed as in an empty folder, with two exceptions:
+
+    1. A prompt keeps the built-in model of an existing video of that prompt.
+    2. A job keeps the prompts of its own video, which has the same request and the same settings,
+       so that the video stays finished. With `allow_variants`, this excludes prompts that may come
+       from a command with `--model`, because the substituted video can get a file of its own.
+
+    `records` must not include deleted videos, which decide nothing.
+    """
+    records = [record for record in records if str(record.get("model")) in _BUILT_IN_NAMES]
+    if allow_variants:  # the last record wins, and an original takes precedence over its variants
+        records.reverse()
+    by_prompt = {str(record.get("prompt")): record for record in records}
+    by_texts = {
+        (str(record.get("prompt")), str(record.get("motion"))): record for record in records
+    }
+    by_video = {} if allow_variants else {_make_video_key(record): record for record in records}
+    own_videos: dict[tuple[str, ...], dict[str, Mapping[str, Any]]] = {}
+    for record in _select_same_settings(records, config):
+        own_videos.setdefault(_make_video_key(record), {})[record.get("file", "")] = record
+    for job in jobs:
+        key = _make_video_key(job.manifest_fields)
+        if files := own_videos.get(key):
+            own = files.get(make_file_name(job, config.format)) or [*files.values()][-1]
+            prompt = own.get("substitute")
+            motion = own.get("substitute_motion")
+            prompts = SubstitutePrompts(prompt or job.prompt, motion or job.motion)
+            # With --model, only --speed rewrites the prompts.
+            was_routed = bool(prompt or motion) and job.speed is None
+            yield _get_recorded_model(own), prompts if was_routed or not allow_variants else None
+        else:
+            same_texts = None if share_model else by_texts.get((job.prompt, str(job.motion)))
+            related = by_video.get(key) or same_texts or by_prompt.get(job.prompt)
+            yield _get_recorded_model(related) if related else None, None
+
+
+def _select_same_settings(
     records: Iterable[Mapping[str, Any]], config: InferenceConfig
 ) -> list[Mapping[str, Any]]:
-    """Prepare records for `route_jobs`, so that a video does not inherit a variant's choices.
-
-    A record with other settings loses its ID, and is then only used to find its prompt's model. Of
-    several records, `route_jobs` uses the last, so the oldest is moved to the end.
-    """
+    """Return the records whose settings equal those that `config` gives with their model."""
 
     @cache
     def get_settings(model: str) -> Mapping[str, Any] | None:
@@ -215,13 +240,18 @@ def _prefer_same_settings(
             return None
 
     def has_same_settings(record: Mapping[str, Any]) -> bool:
+        if "settings" not in record:  # `OutputFolder` compares an old record's other fields
+            return record.get("format") in (None, config.format)
         wanted = get_settings(str(record.get("model")))
         recorded = get_record_settings(record)
         return wanted is not None and all(
-            recorded.get(key) == value or value == "auto" for key, value in wanted.items()
+            recorded.get(key) == value or value == "auto"
+            for key, value in wanted.items()
+            # Each video has its own seed, and `OutputFolder` compares weight files by their hashes.
+            if key != "seed" and not (value and f"{key}_hash" in recorded)
         )
 
-    return [item if has_same_settings(item) else {**item, "id": ""} for item in records][::-1]
+    return [record for record in records if has_same_settings(record)]
 
 
 def _get_recorded_model(record: Mapping[str, Any]) -> ModelChoice:

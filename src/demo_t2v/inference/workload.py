@@ -10,6 +10,7 @@ from collections.abc import Iterator, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field, replace
 from functools import partial
+from math import prod
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Protocol, Self
 
@@ -23,11 +24,11 @@ from demo_t2v.core.messages import quote_value, warn_once
 from demo_t2v.core.operating_system import SUPPORTS_DEEPSPEED
 from demo_t2v.core.progress import report_phase
 from demo_t2v.data.video.audio import AUDIO_CODECS
-from demo_t2v.diffusion.guidance import make_guidance
 from demo_t2v.inference import legacy_defaults
 from demo_t2v.inference.backends.processes import Coordinator, ProgressCounts
 from demo_t2v.inference.built_in_limits import convert_speed_to_adverb, warn_about_size
 from demo_t2v.inference.folders import open_folder
+from demo_t2v.inference.input_images import attach_image_metadata, fit_flow_shift
 from demo_t2v.inference.jobs import (
     GeneratedVideo,
     Job,
@@ -40,7 +41,7 @@ from demo_t2v.inference.jobs import (
 )
 from demo_t2v.inference.legacy_ids import restore_float_ids
 from demo_t2v.inference.outputs import OutputFolder
-from demo_t2v.inference.prompt_embeds import check_motion_support
+from demo_t2v.inference.prompt_embeds import check_motion_support, check_separate_guidance
 from demo_t2v.loaders.model_folder import BUILT_IN, DEFAULT_MODEL, FORMER_DEFAULT_FINGERPRINT
 from demo_t2v.model_zoo.fingerprint import hash_file
 from demo_t2v.model_zoo.memory import check_video_fits
@@ -134,25 +135,22 @@ class Workload:
             model = resolve_for_config(config)
         complete = model.resolve_config(config)
         if model.accepts_image or any(job.image for job in jobs):
-            from demo_t2v.inference.input_images import attach_image_metadata
-
             jobs = attach_image_metadata(jobs, model, config, complete)
+        # If only one dimension is set, the input images determine the number of pixels.
+        has_one_dimension = (config.height is None) != (config.width is None)
+        is_sized_by_images = has_one_dimension and any(job.size for job in jobs)
+        if is_sized_by_images:
+            complete = fit_flow_shift(jobs, model, config, complete)
         jobs = convert_speed_to_adverb(jobs, model, complete)
         effective = [job.with_substitutes_applied for job in jobs]
         check_motion_support(effective, complete, model.speed_calibration, model.frames_per_latent)
         check_speed(jobs, model)
-        has_motion_prompts = any(job.motion for job in jobs)
-        if has_motion_prompts and not model.has_motion:
+        if any(job.motion for job in jobs) and not model.has_motion:
             raise ConfigError(
                 f"{config.model} has no motion branch and cannot use motion prompts. Remove them "
                 "or use a DEMO model."
             )
-        separates = make_guidance(**complete.guidance_kwargs).has_separate_scales
-        if separates and not has_motion_prompts and not model.spec.has_motion_encoder:
-            raise ConfigError(
-                f"With {config.model}, --content-guidance and --motion-guidance require a motion "
-                "prompt. Pass --motion-prompt, or use --guidance instead."
-            )
+        check_separate_guidance(jobs, complete, model)
         folder = open_folder(
             config.out, model.name, build_manifest_settings(complete, model), model.fingerprint
         )
@@ -176,6 +174,8 @@ class Workload:
                 f"Multiple processes cannot write to the URL {config.out}. Use a shared folder or "
                 "--engine ray."
             )
+        if is_sized_by_images:  # the folder's settings keep the configured size
+            jobs, complete = _use_largest_size(jobs, complete)
         jobs = restore_float_ids(jobs, folder, config)
         coordinator = coordinator or Coordinator.join()
         new_folders = [path for path in (folder.path, *folder.path.parents) if not path.exists()]
@@ -353,6 +353,15 @@ def build_manifest_settings(config: InferenceConfig, model: ModelInfo) -> dict[s
     files = [lora.file for lora in model.loras]
     files = files or [find_lora_file(lora.source) for lora in config.loras]
     return settings | {"lora_hash": " ".join(hash_file(file)[:16] for file in files)}
+
+
+def _use_largest_size(
+    jobs: Sequence[Job], config: ResolvedConfig
+) -> tuple[Sequence[Job], ResolvedConfig]:
+    """Give each job its own size, and the config the largest size, for which memory is planned."""
+    jobs = [replace(job, size=job.size or (config.height, config.width)) for job in jobs]
+    height, width = max((job.size for job in jobs if job.size), key=prod)
+    return jobs, config.model_copy(update={"height": height, "width": width})
 
 
 def _check_device(config: InferenceConfig) -> None:
