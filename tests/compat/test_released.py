@@ -80,7 +80,10 @@ PROGRAMS["fada7bb"] = 12
 PROGRAMS["ecac360"] = 8
 PROGRAMS["0c84edc"] = 8
 PROGRAMS["8206fb5"] = 7
+PROGRAMS["7b73405"] = 2
 """Number of old programs per version. From 0.6 on, they also check all of its stored data."""
+LATEST_WITH_DATA = [name for name in PROGRAMS if (RELEASED / name / "stored.tar.xz").exists()][-1]
+"""A version that changed no format has only programs."""
 
 
 @cache
@@ -91,6 +94,7 @@ def decompress(archive: Path) -> bytes:
 @pytest.fixture
 def stored(tmp_path: Path, request: pytest.FixtureRequest) -> Path:
     """Unpack the data stored by one version."""
+    (tmp_path / request.param).mkdir()
     # Newer versions have their own archive, so that adding one does not rewrite the shared file.
     own = RELEASED / request.param / "stored.tar.xz"
     content = decompress(own if own.exists() else RELEASED / "stored.tar.xz")
@@ -106,7 +110,7 @@ def versions(*names: str) -> pytest.MarkDecorator:
     return pytest.mark.parametrize("stored", marked, indirect=True)
 
 
-@versions([*PROGRAMS][-1])
+@versions(LATEST_WITH_DATA)
 @pytest.mark.parametrize("name", ["stored_checkpoint", "stored_outputs"])
 def test_data_of_the_latest_releases_opens(stored: Path, name: str, monkeypatch) -> None:
     file = shutil.copy(RELEASED / stored.parent.name / "old_programs.py", stored.parent)
