@@ -1,20 +1,25 @@
 # Every target installs its dependencies into .venv, so targets can be run in any order.
 SHELL := bash
 
-PYTHON ?= python3
 export PROMPT ?= a dog runs in the park
 VENV := .venv
 RUN := $(VENV)/bin/python -m
+# PYTHON=python3.12 selects the interpreter of a new environment. By default, this script searches for one.
+SELECT_PYTHON := bash scripts/python.sh $(VENV)
+IS_UNPINNED = $(shell $(SELECT_PYTHON) is-newer && echo yes)
+UNPINNED_NOTE := This Python is newer than the pins in constraints.txt, so the packages are installed without pins.
 # Bytecode is compiled on first import. Precompiling all packages would take longer than installing them.
-INSTALL := $(RUN) pip install --quiet --disable-pip-version-check --no-compile --constraint constraints.txt
+INSTALL = $(RUN) pip install $$(test -t 2 || echo --quiet) --disable-pip-version-check --no-compile \
+	$(if $(IS_UNPINNED),$(info $(UNPINNED_NOTE)),--constraint constraints.txt)
 TORCH_INDEX := $(firstword $(filter https://download.pytorch.org/%,$(PIP_EXTRA_INDEX_URL)))
 PYTEST := $(RUN) pytest --numprocesses auto --maxprocesses 4 --max-worker-restart 0 \
 	--dist loadfile --no-loadscope-reorder
 REFERENCES := torchvision==0.28.0 torch-fidelity==0.4.0 bitsandbytes==0.50.2 \
 	scikit-image==0.26.0 spaces==0.51.3
+REFERENCE_NAMES := $(foreach pin,$(REFERENCES),$(firstword $(subst ==, ,$(pin))))
 OFFICIAL_PACKAGES := open_clip_torch==2.24.0 easydict==1.11 fairscale==0.4.13 decord==0.6.0
 
-.PHONY: demo official published web sprites toys tiny test test-windows slow parity lint docs bench clean
+.PHONY: demo official published web sprites toys tiny test test-windows slow parity lint docs bench clean .check-python
 
 demo: $(VENV)/.core
 	@TIMEFORMAT='Time from prompt to file: %1R s'; \
@@ -42,8 +47,9 @@ test: $(VENV)/.dev
 	$(PYTEST) $(ARGS)
 
 # Installs the wheel into a Windows Python and runs the end-to-end tests under Wine.
-# WINDOWS_TESTS=tests runs the whole suite, which takes much longer.
-WINDOWS_TESTS ?= tests/cli/test_portability.py tests/core/test_files.py tests/core/test_shell.py \
+# WINDOWS_TESTS=tests runs all quick tests, which takes much longer.
+WINDOWS_TESTS ?= -m 'not extended' \
+	tests/cli/test_portability.py tests/core/test_files.py tests/core/test_shell.py \
 	tests/inference/test_readme_options.py::test_quick_start_and_options_share_a_folder \
 	tests/training/test_from_scratch.py::test_killed_run_resumes_and_produces_a_working_model
 test-windows: $(VENV)/.dev
@@ -55,7 +61,7 @@ slow: $(VENV)/.dev $(VENV)/.references
 
 # OFFICIAL is a clone of the official code, which is checked before anything is installed.
 parity:
-	@$(PYTHON) scripts/parity/check_clone.py "$$OFFICIAL"
+	@$(SELECT_PYTHON) run scripts/parity/check_clone.py "$$OFFICIAL"
 	@$(MAKE) --silent $(VENV)/.parity
 	@CUDA_VISIBLE_DEVICES= DS_ACCELERATOR=cpu DEMO_T2V_DEVICE=cpu PYTHONPATH=scripts:tests \
 		$(RUN) parity.compare "$$OFFICIAL"
@@ -83,15 +89,20 @@ bench: $(VENV)/.dev
 clean:
 	rm -rf $(VENV) dist site .coverage* .hypothesis .import_linter_cache .pytest_cache .ruff_cache
 
+.check-python:
+	@$(SELECT_PYTHON) check
+
 # The environment remembers a PyTorch index, so that a later `pip install` gets a torchvision that matches its torch.
 # Containers set PYTHONDONTWRITEBYTECODE, which would recompile every package on each start.
 # Without python3-venv, venv fails after creating the interpreter, but before writing `activate`.
 # A conda environment never has that file, and is used as it is.
+REMOVE_INCOMPLETE := test -e $(VENV)/bin/activate || test -e $(VENV)/conda-meta || rm -f $(VENV)/bin/python*
 ifeq ($(wildcard $(VENV)/bin/activate $(VENV)/conda-meta),)
 .PHONY: $(VENV)/bin/python
 endif
-$(VENV)/bin/python:
-	$(PYTHON) -m venv $(VENV) || { rm -f $(VENV)/bin/python*; exit 1; }
+$(VENV)/bin/python: | .check-python
+	@$(REMOVE_INCOMPLETE)
+	$(SELECT_PYTHON) run -m venv $(VENV) || { $(REMOVE_INCOMPLETE); exit 1; }
 	$(if $(TORCH_INDEX),$(RUN) pip config --quiet --site set global.extra-index-url $(TORCH_INDEX))
 	echo 'import sys; sys.dont_write_bytecode = False' > \
 		"$$($(VENV)/bin/python -c 'import sysconfig; print(sysconfig.get_path("purelib"))')/keep_bytecode.pth"
@@ -106,7 +117,7 @@ $(VENV)/.%: $(VENV)/bin/python pyproject.toml constraints.txt
 
 # Reference implementations for the tests. They are installed separately, because torchvision breaks transformers on CPU-only torch.
 $(VENV)/.references: $(VENV)/.dev Makefile
-	$(INSTALL) --no-deps --upgrade --target $(VENV)/references $(REFERENCES)
+	$(INSTALL) --no-deps --upgrade --target $(VENV)/references $(if $(IS_UNPINNED),$(REFERENCE_NAMES),$(REFERENCES))
 	touch $@
 
 $(VENV)/.parity: $(VENV)/.references

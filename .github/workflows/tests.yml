@@ -57,7 +57,7 @@ jobs:
           persist-credentials: false
       - uses: actions/setup-python@v6
         with:
-          python-version: "3.14" # the newest release with wheels of Ray, which `dev` needs
+          python-version: "3.14" # the newest release with wheels of Ray
           check-latest: true
       - name: Install the wheel and run the main commands
         run: python scripts/newest_versions.py .venv

@@ -133,7 +133,8 @@ def test_environment_is_created_again_after_venv_failed(tmp_path: Path, by_make:
     """Without python3-venv, venv fails after it has linked the interpreter."""
     python = tmp_path / "venv/bin/python"
     script = tmp_path / "python.sh"
-    create = f'"{sys.executable}" "$@" --without-pip\n'
+    interpreter = f'{shlex.quote(sys.executable)} "$@"'
+    create = f'[ "$1" = -m ] || exec {interpreter}\n{interpreter} --without-pip\n'
     script.write_text(f'{create}rm "$3/bin/activate"\nexit 1\n')
     make = ("make", python, f"VENV={tmp_path}/venv", f"PYTHON=sh {script}", "TORCH_INDEX=")
     first = make if by_make else ("sh", script, "-m", "venv", tmp_path / "venv")
@@ -149,7 +150,7 @@ def test_environment_is_created_again_after_venv_failed(tmp_path: Path, by_make:
 def test_conda_environment_is_used_as_it_is(tmp_path: Path) -> None:
     (tmp_path / "venv/conda-meta").mkdir(parents=True)
     (tmp_path / "venv/bin").mkdir()
-    (tmp_path / "venv/bin/python").touch()
+    (tmp_path / "venv/bin/python").symlink_to(sys.executable)
     recipe = "".join(dry_run("demo", tmp_path))
     assert "pip install" in recipe
     assert "-m venv" not in recipe
@@ -157,5 +158,4 @@ def test_conda_environment_is_used_as_it_is(tmp_path: Path) -> None:
 
 def test_file_requirement_has_the_archive_extension_that_uv_needs() -> None:
     words = (ROOT / "requirements.txt").read_text("utf-8").split()
-    (url,) = (word for word in words if word.startswith("file:"))
-    assert url.endswith(".tar.gz")
+    assert {word[-7:] for word in words if word.startswith("file:")} == {".tar.gz"}
