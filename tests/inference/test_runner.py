@@ -5,7 +5,6 @@ import time
 from collections.abc import Iterator, Sequence
 from contextlib import suppress
 from dataclasses import replace
-from pathlib import Path
 from typing import Any
 from unittest.mock import Mock
 
@@ -17,6 +16,7 @@ from torch import nn
 from torch.utils.hooks import RemovableHandle
 
 from demo_t2v.config import ConfigError, InferenceConfig
+from demo_t2v.core.devices import is_thread_safe
 from demo_t2v.diffusion.schedulers import make_scheduler
 from demo_t2v.inference.jobs import (
     GeneratedVideo,
@@ -243,9 +243,14 @@ def test_out_of_memory_for_one_video_is_a_failure(runner: Runner) -> None:
     assert is_out_of_memory(failure.error)
 
 
-@pytest.mark.parametrize("limit", [None, 10**9])
-def test_memory_limit_disables_overlap(flat_folder: Path, limit: int | None) -> None:
-    """Without a limit, the second batch is denoised while the first is decoded."""
+@pytest.mark.parametrize(
+    ("limit", "device", "overlaps"),
+    [(None, "cpu", True), (None, "cuda", True), (10**9, "cpu", False), (None, "mps", False)],
+)
+def test_memory_limit_and_mps_disable_overlap(flat_folder, monkeypatch, limit, device, overlaps):
+    """Otherwise, the second batch is denoised while the first is decoded."""
+    is_safe = is_thread_safe(torch.device(device))
+    monkeypatch.setattr("demo_t2v.inference.runner.is_thread_safe", lambda _: is_safe)
     config = CONFIG.model_copy(update={"max_memory": limit})
     runner = Runner.load(resolve(str(flat_folder)), config)
     meeting, calls, met = threading.Barrier(2), list[str](), list[str]()
@@ -254,13 +259,13 @@ def test_memory_limit_disables_overlap(flat_folder: Path, limit: int | None) -> 
         calls.append(name)
         if calls.count(name) == (1 if name == "decoder" else 2):
             with suppress(threading.BrokenBarrierError):
-                meeting.wait(0.5 if limit else 60)
+                meeting.wait(60 if overlaps else 0.5)
                 met.append(name)
 
     runner.pipeline.vae.decoder.register_forward_pre_hook(lambda *_: call("decoder"))
     runner.pipeline.unet.register_forward_pre_hook(lambda *_: call("denoiser"))
     runner.run([JOBS[:1], JOBS[1:2]], lambda video: video)
-    assert sorted(met) == ([] if limit else ["decoder", "denoiser"])
+    assert sorted(met) == (["decoder", "denoiser"] if overlaps else [])
 
 
 def test_pending_batches_are_bounded(runner: Runner) -> None:

@@ -498,3 +498,14 @@ def test_every_failure_is_logged(session, kind, monkeypatch, capsys):
             with pytest.raises(kind):
                 list(session.generate(REQUEST))
             assert "the reason" in capsys.readouterr().err
+
+
+def test_no_generation_can_start_while_memory_is_freed(session, monkeypatch):
+    held = []
+    monkeypatch.setattr(
+        "demo_t2v.web.session.free_memory", lambda: held.append(session._lock.locked())
+    )
+    monkeypatch.setattr(GenerationTask, "run", Mock(side_effect=MemoryError))
+    with pytest.raises(MemoryError):
+        list(session.generate(REQUEST))
+    assert held == [True]

@@ -251,34 +251,35 @@ class GenerationSession:
         def is_cancelled() -> bool:
             return stop.is_set() or self._closed.is_set()
 
-        try:
-            model = self.get_model(request.model)
-            # A canceled generation keeps using the scheduler until its current step ends.
-            with (
-                self._lock,
-                self._use_model(model) as leaner,
-                _create_result_folder(self._folder) as folder,
-            ):
-                generation = GenerationTask(
-                    model.pipeline,
-                    model.config,
-                    request,
-                    folder,
-                    put,
-                    is_cancelled,
-                    leaner_offloads=leaner,
-                )
-                put(generation.run())
-        except Exception as error:
-            if is_out_of_memory(error):
-                error.__traceback__ = None  # the traceback keeps tensors alive
-                free_memory()
-            if is_out_of_memory(error) or isinstance(error, (ConfigError, ArithmeticError)):
-                reason = summarize_error(error)
-                _log.error("Video generation failed: %s", reason, extra={"each": True})
-            elif not isinstance(error, CancelledError):
-                _log.exception("Video generation failed.", extra={"each": True})
-            put(error)
+        # A canceled generation keeps using the scheduler until its current step ends. The lock also
+        # covers `free_memory`, because only one thread at a time may use an MPS device.
+        with self._lock:
+            try:
+                model = self.get_model(request.model)
+                with (
+                    self._use_model(model) as leaner,
+                    _create_result_folder(self._folder) as folder,
+                ):
+                    generation = GenerationTask(
+                        model.pipeline,
+                        model.config,
+                        request,
+                        folder,
+                        put,
+                        is_cancelled,
+                        leaner_offloads=leaner,
+                    )
+                    put(generation.run())
+            except Exception as error:
+                if is_out_of_memory(error):
+                    error.__traceback__ = None  # the traceback keeps tensors alive
+                    free_memory()
+                if is_out_of_memory(error) or isinstance(error, (ConfigError, ArithmeticError)):
+                    reason = summarize_error(error)
+                    _log.error("Video generation failed: %s", reason, extra={"each": True})
+                elif not isinstance(error, CancelledError):
+                    _log.exception("Video generation failed.", extra={"each": True})
+                put(error)
 
 
 @contextmanager

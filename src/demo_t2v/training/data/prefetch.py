@@ -8,11 +8,12 @@ from __future__ import annotations
 
 import time
 from collections.abc import Callable, Iterator, Mapping
-from concurrent.futures import ThreadPoolExecutor, wait
+from concurrent.futures import Future, ThreadPoolExecutor, wait
 from contextlib import ExitStack
 from itertools import tee
 from typing import Any, Final, Self
 
+from demo_t2v.core.devices import is_thread_safe
 from demo_t2v.data.clips.source import CaptionedClip
 from demo_t2v.training.data.samples import OrderedSamples
 from demo_t2v.training.data.workers import map_in_workers
@@ -21,6 +22,8 @@ from demo_t2v.training.task import Task
 
 _STALL_SECONDS: Final = 3.0
 """How long a run that is stopping waits for a micro-batch."""
+_SERIAL_STALL_SECONDS: Final = 30.0
+"""The same if the device is not thread-safe, so that a slow load ends before the run is saved."""
 
 
 class DataStalledError(RuntimeError):
@@ -33,6 +36,9 @@ class Prefetcher:
     Use this class as a context manager. On exit, it waits for any pending load to finish. If a
     micro-batch fails to load, the error is not raised until that micro-batch is requested.
     Once `is_stopping` returns True, a load that takes several seconds is abandoned.
+
+    A load may compute features on the device. If the device is not thread-safe, each micro-batch is
+    therefore loaded only when it is requested.
     """
 
     def __init__(
@@ -54,14 +60,15 @@ class Prefetcher:
         """Seconds spent waiting for data."""
         self.data_state: dict[str, Any] = {}
         """State of the data source after the most recently returned micro-batch."""
-        self._next = self._pool.submit(self._load_next)
+        self._is_serial = not is_thread_safe(engine.device)
+        self._next = self._load_ahead()
 
     def __enter__(self) -> Self:
         return self
 
     def __exit__(self, *_: object) -> None:
         self._cleanup.close()  # stops the workers, so a pending load does not wait for them
-        self._pool.shutdown(wait=self._wait_for_load())
+        self._pool.shutdown(wait=self._wait_for_load(_STALL_SECONDS))
         self._batches = iter(())
 
     def iter_step_batches(self) -> Iterator[tuple[Any, bool]]:
@@ -78,17 +85,22 @@ class Prefetcher:
 
     def _pop_batch(self) -> Any:
         start = time.monotonic()
-        if not self._wait_for_load():
+        if self._next is None:
+            self._next = self._pool.submit(self._load_next)
+        if not self._wait_for_load(_SERIAL_STALL_SECONDS if self._is_serial else _STALL_SECONDS):
             raise DataStalledError("The run was stopped while it was waiting for data.")
         batch, last, data_state = self._next.result()
         self.waited += time.monotonic() - start
-        self._next = self._pool.submit(self._load_next)
+        self._next = self._load_ahead()
         self._mid_step, self.data_state = not last, data_state
         return batch
 
-    def _wait_for_load(self) -> bool:
+    def _load_ahead(self) -> Future[tuple[Any, bool, dict[str, Any]]] | None:
+        return None if self._is_serial else self._pool.submit(self._load_next)
+
+    def _wait_for_load(self, stall_seconds: float) -> bool:
         """Wait for the pending load, and return False if it was abandoned."""
-        while not wait([self._next], _STALL_SECONDS).done:
+        while self._next is not None and not wait([self._next], stall_seconds).done:
             if self._is_stopping():
                 return False
         return True
