@@ -167,9 +167,8 @@ def test_first_block_cache_preserves_guidance(ltx: LTXMotionPipeline) -> None:
 
 
 def test_cache_shared_across_conditions_is_rejected(ltx: LTXMotionPipeline) -> None:
-    config = PyramidAttentionBroadcastConfig(
-        spatial_attention_block_skip_range=2, current_timestep_callback=lambda: 500
-    )
+    config = PyramidAttentionBroadcastConfig(spatial_attention_block_skip_range=2)
+    config.current_timestep_callback = lambda: 500  # older diffusers needs it; 0.45 has no argument
     ltx.transformer.enable_cache(config)
     try:
         with pytest.raises(ValueError, match="PyramidAttentionBroadcastConfig shares its state"):

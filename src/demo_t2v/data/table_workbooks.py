@@ -12,6 +12,7 @@ import warnings
 from collections.abc import Collection, Iterator, Sequence
 from contextlib import closing
 from dataclasses import dataclass, replace
+from inspect import signature
 from typing import Any, BinaryIO, Final
 from zipfile import ZipFile
 
@@ -84,7 +85,7 @@ def read_worksheet(stream: BinaryIO, name: str) -> Worksheet:
         book = CalamineWorkbook.from_filelike(stream)
         titles = [s.name for s in book.sheets_metadata if s.visible == SheetVisibleEnum.Visible]
         for title in titles:
-            content = book.get_sheet_by_name(title)
+            content = _load_sheet(book, title)
             rows = content.to_python(skip_empty_area=False)
             sheet = Worksheet(rows, content.merged_cell_ranges or (), len(titles) == 1)
             if any(map(any, rows)):
@@ -107,6 +108,18 @@ def read_worksheet(stream: BinaryIO, name: str) -> Worksheet:
     for cell in errors:
         sheet.rows[cell.row - 1][cell.column - 1] = cell.value
     return replace(sheet, error_lines=lines)
+
+
+def _load_sheet(book: Any, title: str) -> Any:
+    """Load a sheet with its merged cells, which newer versions of Calamine load only on request."""
+    import python_calamine
+
+    if "load_merged_cells" not in signature(book.get_sheet_by_name).parameters:
+        return book.get_sheet_by_name(title)
+    try:
+        return book.get_sheet_by_name(title, load_merged_cells=True)
+    except getattr(python_calamine, "MergedCellsNotSupported", ()):  # such as in an ODS file
+        return book.get_sheet_by_name(title, load_merged_cells=False)
 
 
 def _find_error_cells(stream: BinaryIO, name: str, title: str) -> list[Any]:
