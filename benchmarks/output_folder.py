@@ -16,12 +16,12 @@ import sys
 import tempfile
 import time
 from pathlib import Path
-from resource import RUSAGE_SELF, getrusage
 
 import numpy as np
 
 from demo_t2v.config import InferenceConfig
 from demo_t2v.config.inference import get_video_settings
+from demo_t2v.core.operating_system import get_peak_rss
 from demo_t2v.inference.jobs import Job, make_jobs
 from demo_t2v.inference.outputs import OutputFolder, make_file_name
 
@@ -47,7 +47,7 @@ def measure(path: Path, jobs: list[Job]) -> tuple[float, float]:
     """Return the seconds and extra MB needed to verify `jobs`, or to add a video if it is empty."""
     with tempfile.TemporaryDirectory() as other:  # load FFmpeg before timing
         OutputFolder(Path(other), "sprites", SETTINGS).save(NEW, FRAMES, 1.0)
-    memory, start = getrusage(RUSAGE_SELF).ru_maxrss, time.perf_counter()
+    memory, start = get_peak_rss(), time.perf_counter()
     folder = OutputFolder(path, "sprites", SETTINGS)
     if jobs:
         assert not folder.find_missing_jobs(jobs)
@@ -57,7 +57,7 @@ def measure(path: Path, jobs: list[Job]) -> tuple[float, float]:
         folder.with_settings(dtype="float32").save(NEW, FRAMES, 1.0)
         assert folder.get_video_path(NEW).exists()
     seconds = time.perf_counter() - start
-    return seconds, (getrusage(RUSAGE_SELF).ru_maxrss - memory) / 1000  # Linux reports kB
+    return seconds, (get_peak_rss() - memory) / 1e6
 
 
 def main() -> None:

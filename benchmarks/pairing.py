@@ -12,7 +12,6 @@ Pairing does not open the videos, so they are empty files. Each measurement runs
 from __future__ import annotations
 
 import argparse
-import resource
 import subprocess
 import sys
 import time
@@ -24,6 +23,8 @@ from unittest.mock import patch
 
 import numpy as np
 import psutil
+
+from demo_t2v.core.operating_system import get_peak_rss
 
 CAPTION = "Aerial view of a sailing boat that leaves the harbor at sunset, slow motion"
 OFFICIAL_SHAPES = {"latents": (4, 16, 32, 32), "content": (77, 1024), "tokens": (77,)}
@@ -54,10 +55,10 @@ def measure(captions: Path, videos: Path) -> None:
     """Open the dataset and print the time and memory that this took."""
     from demo_t2v.data.clips import VideoClips
 
-    memory, start = resource.getrusage(resource.RUSAGE_SELF).ru_maxrss, time.process_time()
+    memory, start = get_peak_rss(), time.process_time()
     rows = len(VideoClips(captions, videos))
     seconds = time.process_time() - start
-    megabytes = (resource.getrusage(resource.RUSAGE_SELF).ru_maxrss - memory) / 1024
+    megabytes = (get_peak_rss() - memory) / 2**20
     print(f"{rows:,} rows: {seconds:.1f} CPU s, peak memory +{megabytes:,.0f} MB")
 
 

@@ -24,6 +24,8 @@ export WINEPREFIX="$PWD/prefix" WINEDEBUG=-all WINEPATH="Z:$PWD/py;Z:$PWD/py/Lib
 # Start neither installers nor a debugger.
 export WINEDLLOVERRIDES="ucrtbase,vcruntime140,vcruntime140_1,msvcp140,msvcp140_atomic_wait,concrt140,vcomp140=n,b;mscoree=;mshtml=;winedbg.exe=d"
 export KMP_AFFINITY=disabled # Intel's OpenMP calls a NUMA function that Wine lacks
+# Under Wine, AMX instructions are illegal even if the CPU has them.
+export ONEDNN_MAX_CPU_ISA=AVX512_CORE_BF16 MKL_ENABLE_INSTRUCTIONS=AVX512
 export HF_HUB_DISABLE_SYMLINKS=1 # Wine 8 reports success without creating them
 unset PYTHONDONTWRITEBYTECODE PYTHONUTF8 PYTHONIOENCODING PYTHONPATH HF_HUB_ETAG_TIMEOUT
 END

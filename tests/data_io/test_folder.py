@@ -14,7 +14,7 @@ from demo_t2v.data.clips.whole_clips import read_evenly_spaced_frames
 from demo_t2v.data.folder import find_clips, get_media_type, list_files
 from demo_t2v.evaluation.videos import list_videos
 from helpers.numbered_videos import write_numbered
-from helpers.systems import needs_symlinks
+from helpers.systems import needs_linux, needs_posix, needs_symlinks
 
 SMALL = {"frames": 4, "fps": 10.0, "resolution": 32}
 SYSTEM_FILES = (
@@ -162,11 +162,15 @@ def test_letter_case_does_not_matter(tmp_path: Path, video: bytes, clip: str, te
         assert VideoClips(tmp_path, tmp_path, **SMALL).clip(0, 0).caption == "its own"
 
 
-@needs_symlinks
-def test_unusual_folder_entries_are_handled(tmp_path: Path, video: bytes) -> None:
+@needs_posix("named pipes")
+@pytest.mark.parametrize(
+    "name",
+    [b"cafe.mp4", pytest.param(b"caf\xe9.mp4", marks=needs_linux("file names that are not UTF-8"))],
+)
+def test_unusual_folder_entries_are_handled(tmp_path: Path, video: bytes, name: bytes) -> None:
     """Covers folders named like videos, symlink loops, named pipes and non-UTF-8 names."""
     write_file(tmp_path / "folder.mp4/a.mp4", video, "a dog")
-    write_file(tmp_path / os.fsdecode(b"caf\xe9.mp4"), video, "a cat")
+    write_file(tmp_path / os.fsdecode(name), video, "a cat")
     write_file(tmp_path / "empty.mp4", b"", "nothing")
     write_file(tmp_path / "text.mp4", b"a text\n" * 50, "a text")
     (tmp_path / "circle").symlink_to(tmp_path)
@@ -174,7 +178,7 @@ def test_unusual_folder_entries_are_handled(tmp_path: Path, video: bytes) -> Non
     os.mkfifo(tmp_path / "pipe")
     assert get_media_type(tmp_path / "pipe") is None
     names = [os.fsencode(file.name) for file in find_clips(list_files(tmp_path))]
-    assert names == [b"caf\xe9.mp4", b"empty.mp4", b"a.mp4", b"self.mp4", b"text.mp4"]
+    assert names == [name, b"empty.mp4", b"a.mp4", b"self.mp4", b"text.mp4"]
     write_file(tmp_path / "self.txt", b"itself")
     source = VideoClips(tmp_path, tmp_path, **SMALL, max_bad_share=1)
     assert {source.clip(row, 0).caption for row in range(5)} <= {"a dog", "a cat"}

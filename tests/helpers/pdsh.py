@@ -1,5 +1,6 @@
 """A mock `pdsh` whose nodes run on this machine and, as with SSH, inherit no variables."""
 
+import shlex
 import sys
 from pathlib import Path
 
@@ -34,6 +35,7 @@ sys.exit(max(codes))
 def install_pdsh(folder: Path) -> str:
     """Write the mock `pdsh` and `ssh` to `folder`, and return a PATH that finds them."""
     for program, text in {"pdsh": PDSH, "ssh": ""}.items():
-        (folder / program).write_text(f"#!{sys.executable}\n{text}", "utf-8")
+        command = shlex.join([sys.executable, "-c", text])  # a shebang cannot contain spaces
+        (folder / program).write_text(f'#!/bin/sh\nexec {command} "$@"\n', "utf-8")
         (folder / program).chmod(0o755)
     return f"{folder}:{ENVIRONMENT['PATH']}"

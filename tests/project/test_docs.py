@@ -14,6 +14,7 @@ import shutil
 import subprocess
 import tomllib
 from collections.abc import Iterator
+from importlib.util import find_spec
 from pathlib import Path
 from typing import Any
 
@@ -298,6 +299,8 @@ def test_code_blocks_run(file: Path, tmp_path: Path, monkeypatch: pytest.MonkeyP
         monkeypatch.setenv(name, value)
         monkeypatch.setitem(ENVIRONMENT, name, value)
     for kind, text in blocks(file, *RUN):
+        if "--engine ray" in text and find_spec("ray") is None:
+            continue  # the newest Python has no Ray
         run(kind, shorten(text) if kind == "sh" else shorten_python(text), tmp_path)
     if file.stem == "training":
         default = read_records(tmp_path / "runs/backward/metrics.jsonl")[-1]
