@@ -24,6 +24,8 @@ EDITS = (
     *("download", "touch", "toggle_loss", "toggle_loss"),
 )
 MODES = ("plain", "plain", "plain", "kill", "kill_between_files", "two_writers")
+ANYWHERE = -1
+"""The stored segment of a clip that can start anywhere in its video."""
 
 
 def hash_caption(caption):
@@ -53,7 +55,7 @@ def stand_ins():
     """Replace the decoder and the encoders, and shrink the chunks."""
 
     def read_clip(_self, file, _shape, piece, _rng):
-        return np.array([int(file.read_text()), piece or 0])
+        return np.array([int(file.read_text()), ANYWHERE if piece is None else piece])
 
     def read_layout(self, row):
         if (count := count_segments(int(self.get_video(row)[1].read_text()))) > 1:
@@ -174,8 +176,9 @@ class Dataset:
             if self.path(name).exists():
                 serial = int(self.path(name).read_text())
                 self.captions_of.setdefault(serial, set()).add(caption)
-                segments = 1 if self.is_table else count_segments(serial)
-                clips |= {((serial, segment), caption) for segment in range(segments)}
+                count = 1 if self.is_table else count_segments(serial)
+                segments = range(count) if count > 1 else [ANYWHERE]
+                clips |= {((serial, segment), caption) for segment in segments}
         return clips
 
     def configure(self, cache):
