@@ -1,7 +1,11 @@
 """Tests that all features of a cached clip come from one video, however the dataset is edited."""
 
+import os
 import random
 import shutil
+from itertools import count
+from pathlib import Path
+from types import SimpleNamespace
 
 import pytest
 from safetensors import safe_open
@@ -9,6 +13,7 @@ from safetensors.torch import load_file, save_file
 
 from demo_t2v.config import ConfigError
 from demo_t2v.core.messages import warn_once
+from demo_t2v.training.data import feature_cache
 from helpers.cache_model import (
     EDITS,
     MODES,
@@ -161,3 +166,117 @@ def test_cache_without_recorded_videos_is_checked_by_its_captions(table):
     with pytest.raises(ConfigError, match="no longer matches the dataset"):
         add_flow(table)
     assert read_files(table).items() >= before.items()
+
+
+@pytest.fixture
+def downloaded(tmp_path):
+    """A cached table of one chunk with flow, whose first video was downloaded after caching."""
+    data = Dataset(tmp_path, random.Random(0))
+    data.is_table, data.flow, data.missing, data.rows = True, True, 0, []
+    data.has_labels = False
+    for _ in range(3):
+        data.add(last=True)
+    data.path(data.rows[0][0]).unlink()
+    refresh(data.configure("cache"))
+    data.write(data.rows[0][0])
+    data.list_clips()
+    return data
+
+
+@pytest.mark.parametrize("undo", [False, True])
+@pytest.mark.parametrize("changes", range(1, 6))
+def test_kill_between_any_two_files_never_mixes_videos(downloaded, monkeypatch, changes, undo):
+    """If the video is deleted again, both the old and the new files look up to date."""
+    config, counter = downloaded.configure("cache"), count(1)
+
+    def kill_after(operation):
+        def run(*paths, **options):
+            operation(*paths, **options)
+            if str(paths[-1]).endswith(".safetensors") and next(counter) == changes:
+                raise KeyboardInterrupt
+
+        return run
+
+    with monkeypatch.context() as patch:
+        patch.setattr(os, "replace", kill_after(os.replace))
+        patch.setattr(os, "unlink", kill_after(os.unlink))
+        with pytest.raises(KeyboardInterrupt):
+            refresh(config)
+    if undo:
+        downloaded.path(downloaded.rows[0][0]).unlink()
+    try:
+        clips = refresh(config)
+    except ConfigError as error:
+        check_refusal(downloaded, str(error))
+    else:
+        assert_consistent(downloaded, config, clips)
+
+
+@pytest.mark.parametrize("role", ["encoder", "reader"])
+def test_chunk_may_be_deleted_before_any_read(downloaded, monkeypatch, role):
+    """Another process deletes the files, and has written them again after one poll."""
+    config = downloaded.configure("cache")
+    old = read_files(downloaded)
+    expected = refresh(config)
+    new = read_files(downloaded)
+
+    def write(files):
+        for name, content in files.items():
+            (config.latents / name).write_bytes(content)
+
+    def delete_and_open(*args, **options):
+        nonlocal countdown
+        countdown -= 1
+        for name in new if countdown == 0 else ():
+            (config.latents / name).unlink(missing_ok=True)
+        return safe_open(*args, **options)
+
+    monkeypatch.setattr(feature_cache, "safe_open", delete_and_open)
+    monkeypatch.setattr(feature_cache, "time", SimpleNamespace(sleep=lambda _: write(new)))
+    for reads in count(1):
+        countdown = reads
+        if role == "encoder":
+            write(old)
+            assert refresh(config) == expected
+        else:
+            assert len(feature_cache.get_cached_video_sizes(config.latents)) == 3
+            cache = feature_cache.open_cache(config)
+            assert cache.read_video_key(0) == downloaded.rows[0][0]
+            assert cache[0][0] == expected[0][0]
+        if countdown > 0:
+            break
+    assert reads > 5
+
+
+def test_opening_waits_a_limited_time_for_a_missing_file(downloaded, monkeypatch):
+    config = downloaded.configure("cache")
+    (config.latents / "00000.flow.safetensors").unlink()
+    monkeypatch.setattr(feature_cache, "POLL_SECONDS", 0)
+    with pytest.raises(ConfigError, match=r"00000\.flow\.safetensors is missing"):
+        feature_cache.open_cache(config)
+    monkeypatch.setattr(feature_cache, "time", SimpleNamespace(sleep=lambda _: refresh(config)))
+    assert len(feature_cache.open_cache(config)) == 3
+
+
+def test_waiting_reader_does_not_combine_old_and_new_files(downloaded, monkeypatch):
+    config = downloaded.configure("cache")
+    cache = feature_cache.open_cache(config)
+    (config.latents / "00000.flow.safetensors").unlink()
+    monkeypatch.setattr(feature_cache, "time", SimpleNamespace(sleep=lambda _: refresh(config)))
+    caption, features = cache[0]
+    assert caption == downloaded.rows[0][1]
+    assert features["latents"].equal(features["flow"])
+
+
+def test_encoder_recovers_after_deleting_the_new_files_of_another(downloaded, monkeypatch):
+    config, unlink = downloaded.configure("cache"), Path.unlink
+
+    def finish_and_unlink(file, **options):
+        if file.suffix == ".safetensors":
+            monkeypatch.setattr(Path, "unlink", unlink)
+            refresh(config)
+        unlink(file, **options)
+
+    monkeypatch.setattr(Path, "unlink", finish_and_unlink)
+    assert_consistent(downloaded, config, refresh(config))
+    assert Path.unlink is unlink

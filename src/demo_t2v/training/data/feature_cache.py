@@ -15,10 +15,10 @@ import shutil
 import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import suppress
-from functools import lru_cache
-from itertools import accumulate, chain
+from functools import lru_cache, wraps
+from itertools import accumulate, chain, product
 from pathlib import Path
-from typing import Any, Final
+from typing import Any, Final, ParamSpec, TypeVar
 
 from safetensors import SafetensorError, safe_open
 from torch import Tensor
@@ -54,6 +54,8 @@ from demo_t2v.training.data.videos import log_bad_videos
 from demo_t2v.training.networks import check_config
 
 POLL_SECONDS = 0.5
+_MAX_POLLS: Final = 60
+"""Number of times to retry reading a file that another process may be about to write again."""
 _log = logging.getLogger(__name__)
 _OPEN_FILES: Final = 0 if LOCKS_OPEN_FILES else 4096
 """Maximum number of files that stay memory-mapped. Linux allows 65,530 mappings per process, and
@@ -63,6 +65,22 @@ _DISK_REMEDY: Final = (
     "to encode the clips during training."
 )
 OnClip = Callable[[CaptionedClip], None]
+P = ParamSpec("P")
+T = TypeVar("T")
+
+
+def _retry_if_deleted(read: Callable[P, T]) -> Callable[P, T]:
+    """Make a function retry if a cache file disappears while another process refreshes it."""
+
+    @wraps(read)
+    def retry(*args: P.args, **kwargs: P.kwargs) -> T:
+        for _ in range(_MAX_POLLS):
+            with suppress(FileNotFoundError):
+                return read(*args, **kwargs)
+            time.sleep(POLL_SECONDS)
+        return read(*args, **kwargs)
+
+    return retry
 
 
 class FeatureCache:
@@ -94,10 +112,16 @@ class FeatureCache:
     def __len__(self) -> int:
         return self._total
 
+    @_retry_if_deleted
     def __getitem__(self, index: int) -> tuple[str, dict[str, Tensor]]:
         """Return a clip's caption and its features by name, in their stored dtypes."""
         chunk, row = self._locate(index)
-        features = {name: self._open(chunk, name)[0][row][:].clone() for name in self._names}
+        try:
+            features = {name: self._open(chunk, name)[0][row][:].clone() for name in self._names}
+        except FileNotFoundError:  # the retry must not combine old and new files
+            self._open_feature.cache_clear()
+            self._captions.clear()
+            raise
         return self._captions[chunk][row], features
 
     def sample(self, index: int, seed: int) -> tuple[str, dict[str, Tensor]]:
@@ -116,6 +140,7 @@ class FeatureCache:
                     features[name] = alternatives[start + choice][:].clone()
         return caption, features
 
+    @_retry_if_deleted
     def read_prompts(self, index: int) -> Sequence[str]:
         """Return a clip's separate content and motion captions, using "" for a missing caption."""
         chunk, row = self._locate(index)
@@ -142,6 +167,7 @@ class FeatureCache:
         """Yield the result of `read_video_key` for every cached clip."""
         return chain.from_iterable(map(self._read_video_keys, range(len(self._ends))))
 
+    @_retry_if_deleted
     def _read_video_keys(self, chunk: int) -> list[str]:
         tokens = get_feature_path(self._folder, chunk, "tokens")
         keys = _read_videos_of_clips(tokens)
@@ -213,6 +239,7 @@ class _CacheWriter:
             number for number in range(len(self.chunks)) if self.find_missing_features(number)
         ]
 
+    @_retry_if_deleted
     def find_missing_features(self, number: int) -> list[str]:
         """Return the features of a chunk whose files are missing or out of date."""
         versions = {}
@@ -308,6 +335,7 @@ class _CacheWriter:
 
     def _complete_chunk(self, number: int, on_clip: OnClip | None) -> None:
         """Encode the features of a chunk that no other process has written by now."""
+        has_retried = False
         while names := self.find_missing_features(number):
             try:
                 if self.encode_chunk(number, names, on_clip):
@@ -317,8 +345,11 @@ class _CacheWriter:
                     reason = f"{error.strerror}. Free some space and rerun to continue encoding"
                     raise OSError(error.errno, reason, str(self.folder)) from None
                 # A process that finishes a feature deletes the parts that this one is using.
-                if self.find_missing_features(number) == names:
+                if self.find_missing_features(number) != names:
+                    continue
+                if has_retried or not isinstance(error, FileNotFoundError):
                     raise
+                has_retried = True  # the finished files may have been deleted as outdated
 
     def encode_chunk(self, number: int, names: list[str], on_clip: OnClip | None) -> bool:
         """Compute the features listed in `names` for one chunk, writing each file atomically.
@@ -341,9 +372,11 @@ class _CacheWriter:
                     on_clip(clip)
         size, subject = chunk.count_required_bytes(), "The next part of the feature cache"
         check_free_space(self.folder, size, _DISK_REMEDY, ConfigError, subject)
-        if outdated := self._list_files_of_other_clips(number, names, chunk):
+        if self._list_files_of_other_clips(number, names, chunk):
             self._check_cached_videos_exist([number])
-            for file in outdated:
+            # Delete first, because a kill between two replacements could mix two videos. List the
+            # files again, because another process may have finished the chunk during the check.
+            for file in self._list_files_of_other_clips(number, names, chunk):
                 file.unlink(missing_ok=True)
             if len(names) < len(self.made_by):
                 warn_once(
@@ -355,6 +388,7 @@ class _CacheWriter:
             chunk.write(name, {"made_by": made_by[name], **source_metadata})
         return True
 
+    @_retry_if_deleted
     def _list_files_of_other_clips(
         self, number: int, names: list[str], chunk: ChunkEncoder
     ) -> list[Path]:
@@ -379,6 +413,7 @@ class _CacheWriter:
             f"Delete {self.folder} or set `latents` to another folder."
         )
 
+    @_retry_if_deleted
     def _check_cached_videos_exist(self, numbers: Sequence[int]) -> None:
         """Raise ConfigError if an otherwise unchanged chunk needs a feature of a deleted video."""
         files = (
@@ -435,6 +470,7 @@ class _CacheWriter:
         """Return the chunks among `numbers` that have no file for the feature `name`."""
         return [n for n in numbers if not get_feature_path(self.folder, n, name).exists()]
 
+    @_retry_if_deleted
     def _find_hash_index(self, number: int, names: list[str]) -> int:
         """Return the index in `made_by` of the cache key that a chunk's files were written with.
 
@@ -502,14 +538,19 @@ def cache_clip_features(config: DenoiserTrainConfig, on_clip: OnClip | None = No
 def open_cache(config: DenoiserTrainConfig) -> FeatureCache:
     """Open the cache of a single-dataset config. Raises ConfigError if the cache is incomplete."""
     cache = _CacheWriter(config, any_videos=True)
-    for number in cache.incomplete:
-        file = get_feature_path(cache.folder, number, cache.find_missing_features(number)[0])
-        raise ConfigError(
-            f"The cache file {file} is missing. Run `demo-t2v data encode` to create it."
-        )
+    read = _retry_if_deleted(_read_metadata) if cache.folder.exists() else _read_metadata
+    for number, name in product(cache.incomplete, cache.made_by):
+        file = get_feature_path(cache.folder, number, name)
+        try:
+            read(file)
+        except FileNotFoundError:
+            raise ConfigError(
+                f"The cache file {file} is missing. Run `demo-t2v data encode` to create it."
+            ) from None
     return cache.open()
 
 
+@_retry_if_deleted
 def get_cached_video_sizes(folder: Path) -> dict[str, int]:
     """Return the size in bytes of each video in the first chunk, or {} if there is no cache."""
     files = sorted(folder.glob(get_feature_path(Path(), 0, "*").name))
@@ -524,7 +565,8 @@ def get_feature_path(folder: Path, number: int, name: str) -> Path:
 
 def _read_metadata(file: Path) -> dict[str, str]:
     try:
-        with safe_open(file, framework="pt") as stored:
+        # The default backend opens the file twice, and another process may replace it in between.
+        with safe_open(file, framework="pt", backend="pread") as stored:
             return stored.metadata() or {}
     except SafetensorError:
         raise ConfigError(
@@ -546,9 +588,10 @@ def _list_tensor_names(stored: Any, name: str) -> list[str]:
     return [name] if name in names else [f"{name}.{row}" for row in range(len(names))]
 
 
+@_retry_if_deleted
 def _read_latent_shapes(file: Path) -> list[tuple[int, ...]]:
     """Read the latent shape of each clip in a file."""
-    with safe_open(file, framework="pt") as stored:
+    with safe_open(file, framework="pt", backend="pread") as stored:
         names = _list_tensor_names(stored, "latents")
         shapes = [tuple(stored.get_slice(name).get_shape()) for name in names]
     if names != ["latents"]:
