@@ -83,6 +83,11 @@ class BadVideoTracker:
         if self.total is not None:
             self._missing.add(key)
 
+    def record_failure(self, key: str, error: OSError | ValueError) -> str:
+        """Record a failed attempt to read a video, and return the message of `add`."""
+        self.record_attempt(key)
+        return self.add(key, error)
+
     def add(self, key: str, error: OSError | ValueError) -> str:
         """Record an unusable video and return a message that describes the failure.
 
