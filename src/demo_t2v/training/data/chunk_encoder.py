@@ -11,8 +11,7 @@ import numpy as np
 from torch import Tensor
 
 from demo_t2v.data.clips.source import CaptionedClip
-from demo_t2v.data.clips.video_clips import VideoClips
-from demo_t2v.training.data.chunks import Chunks, SourceChunks
+from demo_t2v.training.data.chunks import Chunks
 from demo_t2v.training.data.features import FeatureExtractor
 from demo_t2v.training.data.partial_feature import ALTERNATIVES, PartialFeature, hash_text
 from demo_t2v.training.data.sources import derive_epoch_seed
@@ -43,26 +42,26 @@ class ChunkEncoder:
         The segments of a long video are identified by the file's hash, so those that are already
         encoded are not decoded, and have no frames. Other clips are identified by their frames.
         """
-        source = chunks.source if isinstance(chunks, SourceChunks) else None
-        if not (split and isinstance(chunks, SourceChunks) and isinstance(source, VideoClips)):
-            for row, clip in enumerate(chunks.iter_clips(number, split)):
-                yield _hash_clip(clip, row), clip
+        if not split or chunks.videos is None:
+            for position, clip in enumerate(chunks.iter_clips(number, split)):
+                yield _hash_clip(clip, position), clip
             return
+        source = chunks.videos
         seed = derive_epoch_seed(chunks.seed, 0)
-        for row in chunks.get_rows(number):
-            segments = source.count_segments(row)
-            for segment in range(segments):
-                key = ""
-                if segments > 1:
-                    clip = source.add_captions(np.empty(0, np.uint8), row, seed, ())
-                    key = _hash_clip(clip, row, segment, hash_video(clip.key), READER_VERSION)
-                if all(key in feature for feature in self._features.values()):
-                    source.bad.record_attempt(clip.key)
-                else:
-                    clip = source.clip(row, seed, segment)
-                    if clip.skipped or not key:
-                        key = _hash_clip(clip, row, segment)
-                yield key, clip
+        for row, segment, count in chunks.iter_positions(number, split):
+            if count == 1:
+                clip = source.clip(row, seed, segment)
+                yield _hash_clip(clip, row, segment), clip
+                continue
+            clip = source.add_captions(np.empty(0, np.uint8), row, seed, ())
+            key = _hash_clip(clip, row, segment, hash_video(clip.key), READER_VERSION)
+            if all(key in feature for feature in self._features.values()):
+                source.bad.record_attempt(clip.key)
+            else:
+                clip = source.clip(row, seed, segment)
+                if clip.skipped:
+                    key = _hash_clip(clip, row, segment)
+            yield key, clip
 
     def add(self, key: str, clip: CaptionedClip) -> dict[str, Tensor]:
         """Append a clip to the chunk, and return the features that had to be computed."""

@@ -364,7 +364,8 @@ class _CacheWriter:
             for name in names
         }
         chunk = ChunkEncoder(self.extractor, features)
-        clips = chunk.iter_clips(self.chunks, number, version == 0, self._videos.hash_video)
+        has_segments = version == 0  # caches with a legacy key have one clip per video
+        clips = chunk.iter_clips(self.chunks, number, has_segments, self._videos.hash_video)
         for key, clip in clips:
             if computed := chunk.add(key, clip):
                 self._check_disk_space(number, computed, len(clip.frames))

@@ -9,7 +9,6 @@ from functools import partial
 from pathlib import Path
 from typing import Any, Final
 
-from demo_t2v.data.clips.video_clips import VideoClips
 from demo_t2v.data.clips.whole_clips import hash_clip
 from demo_t2v.data.video.misread import (
     had_uneven_gaps_before_0_9,
@@ -19,7 +18,7 @@ from demo_t2v.data.video.misread import (
 from demo_t2v.data.video.paths import find_video
 from demo_t2v.data.video.reading import was_misread_before_0_7
 from demo_t2v.data.video.sampling import ClipSamplingConfig
-from demo_t2v.training.data.chunks import CAPTIONS, PATHS, Chunks, SourceChunks
+from demo_t2v.training.data.chunks import CAPTIONS, PATHS, Chunks
 
 READER: Final = "reader"
 """The metadata key for the version of the video reader. Cache files from before 0.7 lack it."""
@@ -50,8 +49,7 @@ class VideoChangeDetector:
 
     def __init__(self, chunks: Chunks) -> None:
         self._chunks = chunks
-        source = chunks.source if isinstance(chunks, SourceChunks) else None
-        self.source = source if isinstance(source, VideoClips) else None
+        self.source = chunks.videos
         self._folder = self.source.folder.absolute() if self.source else Path()
         self._sampling = self.source.sampling if self.source else None
         self._digests: dict[str, str] = {}
@@ -63,9 +61,9 @@ class VideoChangeDetector:
         `read` returns, keeps its selection, because any other video would look new.
         """
         chunks = self._chunks
-        if not (isinstance(chunks, SourceChunks) and isinstance(chunks.source, VideoClips)):
+        if chunks.videos is None:
             return None
-        source, rows = chunks.source, chunks.get_rows(number)
+        source, rows = chunks.videos, chunks.get_rows(number)
         default = source.select_rows_to_check(rows)
         if default.step == 1:
             return None
