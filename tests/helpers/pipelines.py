@@ -1,6 +1,5 @@
 """Utilities for loading, modifying and running test pipelines."""
 
-from copy import deepcopy
 from pathlib import Path
 from typing import Any
 
@@ -25,16 +24,6 @@ def latents_of(pipeline: DemoPipeline, prompt: Any = "a car falls", **options: A
 def differ(first: Tensor, second: Tensor) -> bool:
     """Return True if two results differ by more than rounding error."""
     return not torch.allclose(first, second, atol=1e-3)
-
-
-def with_effective_motion(pipeline: DemoPipeline) -> DemoPipeline:
-    """Copy a pipeline and randomize its motion transformers, which start as the identity."""
-    torch.manual_seed(0)
-    copied = deepcopy(pipeline)
-    for name, weight in copied.unet.named_parameters():
-        if "motion_attentions" in name and "proj_out.weight" in name:
-            torch.nn.init.normal_(weight, std=0.5)
-    return copied
 
 
 def load_saved(folder: Path, **options: Any) -> DemoPipeline:
