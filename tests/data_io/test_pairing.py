@@ -19,6 +19,7 @@ from demo_t2v.data.clips.shards import ShardedClips, write_shards
 from demo_t2v.data.clips.whole_clips import hash_clip
 from demo_t2v.data.pairing import AmbiguityError, PairingOptions, pair_videos
 from demo_t2v.data.pairing.pairs import parse_captions
+from demo_t2v.data.pairing.tables import SAMPLE_ROWS
 from demo_t2v.data.video import write_video
 from demo_t2v.data.video.paths import find_video
 from demo_t2v.training.motion_clips import resolve_motion_clips
@@ -347,6 +348,98 @@ def test_captions_of_uncut_panda_videos_are_reported(
     table = """videoID,timestamp,caption\nx,"[['0:01', '0:02'], ['0:05', '0:09']]","['a', 'b']" """
     assert read(build(tmp_path, "x.mp4", {"panda.csv": table.strip()})) == [("x", "a", "b")]
     assert "seems to describe one `timestamp` range" in caplog.text
+
+
+@pytest.mark.parametrize(
+    ("column", "first", "second", "warns"),
+    [
+        ("start_time", "0", "0.5", True),
+        ("End Frame", "30", "90", True),
+        ("timestamp", "0:00-0:04", "0:04-0:09", True),
+        ("cut", '"[0, 30]"', '"[30, 90]"', True),
+        ("timestamps", '"[[0, 2], [2, 5]]"', "", True),
+        ("start_time", "3", "3", False),
+        ("start_time", "3", "", False),
+        ("start_image", "1.png", "2.png", False),
+        ("timestamp", "2024-05-01 10:00", "2024-05-02 11:00", False),
+        ("rating", "1", "2", False),
+    ],
+)
+def test_several_time_ranges_of_a_video_are_reported(
+    tmp_path: Path,
+    caplog: pytest.LogCaptureFixture,
+    column: str,
+    first: str,
+    second: str,
+    warns: bool,
+) -> None:
+    table = csv(f"video,{column},caption", f"a.mp4,{first},@", f"a.mp4,{second},@")
+    build(tmp_path, "a.mp4 b.mp4", {"captions.csv": f"{table}\nb.mp4,7,a bird"})
+    assert read(tmp_path) == [("a.mp4", DOG), ("a.mp4", CAT), ("b.mp4", "a bird")]
+    assert ("whole video" in caplog.text) == warns
+
+
+@pytest.mark.parametrize("delimiter", ",;\t|")
+@pytest.mark.parametrize(
+    "caption", ["It reads@ “Open”\n\nA pan", 'A "sign"\n«Open»\nor@ “Shut”@ red']
+)
+def test_curly_quotes_inside_a_quoted_cell_are_text(
+    tmp_path: Path, delimiter: str, caption: str
+) -> None:
+    escaped = caption.replace('"', '""')
+    table = f'file@tag@caption@note\na.mp4@“x@y”@"{escaped}"@“x@y”\nb.mp4@@“{DOG}”@\n'
+    build(tmp_path, "a.mp4 b.mp4", {"captions.csv": table.replace("@", delimiter)})
+    assert read(tmp_path) == [("a.mp4", caption.replace("@", delimiter)), ("b.mp4", DOG)]
+
+
+def build_long_table(folder: Path, videos: str, prefix: str, last: str) -> None:
+    """Write a table whose sampled rows are all in the folder `prefix`, followed by `last`."""
+    rows = [f"{prefix}/{number}.mp4,a bird" for number in range(SAMPLE_ROWS)]
+    build(folder, videos, {"captions.csv": "\n".join(["file,caption", *rows, f"{last},{CAT}"])})
+
+
+@pytest.mark.parametrize(
+    ("video", "prefix", "last"),
+    [
+        ("val/0.mp4", "train", "val/0.mp4"),
+        ("val/0.mp4", "D:/data/train", "D:/data/val/0.mp4"),
+        ("more/val/0.mp4", "train", "more/val/0.mp4"),
+    ],
+)
+def test_rows_of_two_folders_cannot_share_a_video(
+    tmp_path: Path, caplog: pytest.LogCaptureFixture, video: str, prefix: str, last: str
+) -> None:
+    build_long_table(tmp_path, video, prefix, last)
+    with pytest.raises(AmbiguityError, match=r"train` and in `.*val` match the same videos"):
+        read(tmp_path)
+    assert len([*pair_videos(tmp_path, clips=[video]).pairs]) == 1
+    assert "match the same videos" in caplog.text
+    build(tmp_path, "", {"captions.csv": f"file,caption\n{last},{CAT}"})
+    assert read(tmp_path) == [(video, CAT)]
+
+
+@pytest.mark.parametrize(
+    ("last", "video"), [("other/a.mp4", "a.mp4"), ("train\\0", "0.mp4"), ("val/0.mp4", "val/0.mp4")]
+)
+def test_long_table_may_come_from_another_machine(tmp_path: Path, last: str, video: str) -> None:
+    build_long_table(tmp_path, f"0.mp4 {video}", "train", last)
+    pairs = read(tmp_path)
+    assert (pairs[0], pairs[-1]) == (("0.mp4", "a bird"), (video, CAT))
+
+
+@pytest.mark.parametrize("names", [("0", "1"), ("clip_01", "clip_02")])
+def test_numbers_that_restart_in_each_folder_are_rejected(
+    tmp_path: Path, names: tuple[str, str]
+) -> None:
+    videos = " ".join(f"{folder}/{name}.mp4" for folder in "xy" for name in names)
+    build(tmp_path, videos, {"captions.txt": f"{DOG}\n{CAT}\na bird sings\na fish swims"})
+    with pytest.raises(ClipError, match="Add a column of paths"):
+        read(tmp_path)
+
+
+def test_numbers_may_restart_if_the_captions_do(tmp_path: Path) -> None:
+    build(tmp_path, "x/0.mp4 x/1.mp4 y/0.mp4 y/1.mp4", {"captions.txt": f"{DOG}\n{CAT}\n" * 2})
+    assert [caption for _, caption in read(tmp_path)] == [DOG, CAT] * 2
 
 
 def test_content_and_motion_make_up_a_missing_caption(tmp_path: Path) -> None:

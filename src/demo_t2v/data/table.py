@@ -613,18 +613,24 @@ def _read_csv_records(
     invalid CSV.
     """
     record: list[str] = []
-    curly = re.compile(
-        rf"(^|{re.escape(delimiter)})\s*[“”„«]([^“”„«»]*)[“”»]\s*(?={re.escape(delimiter)}|$)"
-    )
+    separator = re.escape(delimiter)
+    spaces = rf"[^\S{separator}]*"
+    curly = rf"{spaces}[“”„«]([^“”„«»]*)[“”»]{spaces}(?={separator}|$)"
+    quoted_cell = re.compile(rf'(^|{separator})(?: *"(?:[^"]++|"")*+|{curly})')
 
     def straighten(found: re.Match[str]) -> str:
+        if found[2] is None:  # curly quotes within straight quotes are text
+            return found[0]
         return found[1] + '"' + found[2].replace('"', '""') + '"'
 
     def track_lines() -> Iterator[str]:
         for line in lines:
             line = line.replace(r"\|", _ESCAPED_PIPE) if delimiter == "|" else line
             record.append(line)
-            yield line if line.isascii() else curly.sub(straighten, line)
+            if not line.isascii():
+                opening = '"' if len(record) > 1 else ""  # the line continues a quoted cell
+                line = quoted_cell.sub(straighten, opening + line).removeprefix(opening)
+            yield line
 
     reader = csv.reader(track_lines(), delimiter=delimiter, skipinitialspace=True, strict=True)
     while True:

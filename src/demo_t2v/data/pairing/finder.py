@@ -112,7 +112,7 @@ class VideoFinder:
         """Return the files that a resolved key refers to: a single file or a folder's frames."""
         if key not in self._clip_set:
             key = key if not os.path.isabs(key) else format_relative_path(key, self.folder)  # noqa: PTH117
-            key = next(iter(self._find_by_path(key)), key)
+            key = next(iter(self.find_by_path(key)), key)
         return self.frame_folders.get(key, (key,))
 
     @cached_property
@@ -142,22 +142,27 @@ class VideoFinder:
                 return ColumnMatch(files, lookup)
             # The folder listing omits files that are reached through symlinks or lie outside the
             # folder.
-            may_be_unlisted = lookup == self._find_by_path and not self.is_restricted
+            may_be_unlisted = lookup == self.find_by_path and not self.is_restricted
             if may_be_unlisted and (files := self.probe(values).files):
                 return ColumnMatch(files, lookup)
         return ColumnMatch({}, self._find_in_subfolders)
 
     def _iter_lookups(self, values: Sequence[str]) -> Iterator[Lookup]:
         if not self.is_restricted:
-            yield self._find_by_path
+            yield self.find_by_path
         yield self._find_in_subfolders
         folders = [normalize_name(value).split("/")[:-1] for value in values if value]
         shared = takewhile(lambda names: len({*names}) == 1, zip(*folders, strict=False))
         depths = range(1, len([*shared]) + 1)
-        for lookup in (self._find_by_path, self._find_in_subfolders):
+        for lookup in (self.find_by_path, self._find_in_subfolders):
             yield from (partial(_strip_folders, lookup, depth) for depth in depths)
 
-    def _find_by_path(self, value: str) -> Sequence[str]:
+    def strips_folders(self, lookup: Lookup) -> bool:
+        """Return True if a lookup from `search` ignores the leading folders of each value."""
+        return lookup not in (self.find_by_path, self._find_in_subfolders)
+
+    def find_by_path(self, value: str) -> Sequence[str]:
+        """Return the clip whose relative path is `value`, or an empty sequence."""
         return _look_up(self._clips_by_path, value)
 
     def _find_in_subfolders(self, value: str) -> Sequence[str]:

@@ -127,7 +127,7 @@ def pair_by_file_name(
         numberings = [
             (start, found)
             for start, found in _iter_numberings(stems, [*texts], first_number)
-            if finder.is_restricted or len(found) == len(clips) == len(texts)
+            if finder.is_restricted or (len(found) == len(clips) and _uses_every_text(found, pairs))
         ]
         max_matches = max((len(found) for _, found in numberings), default=0)
         if max_matches > len(rows) or (max_matches and first_number is not None):
@@ -139,6 +139,12 @@ def pair_by_file_name(
     return PairingResult.from_pairs(
         f"{name} by {method}", [pairs[rows[c]]._replace(key=c) for c in rows]
     )
+
+
+def _uses_every_text(rows: Mapping[str, int], texts: list[VideoCaptionPair]) -> bool:
+    """Return True if there is one clip per text, and numbers repeat only if the list does too."""
+    period = len({*rows.values()})
+    return 0 < len(rows) == len(texts) and texts == texts[:period] * (len(texts) // period)
 
 
 def check_prompt_folders(

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import sys
 from collections.abc import Iterable, Iterator, Sequence
 from itertools import chain, islice
 from pathlib import Path
@@ -22,11 +23,12 @@ from demo_t2v.data.pairing.columns import (
     PathColumn,
     choose_caption_column,
     choose_path_column,
+    find_time_range_column,
     format_names,
     format_path,
     is_text,
 )
-from demo_t2v.data.pairing.finder import Lookup, VideoFinder
+from demo_t2v.data.pairing.finder import Lookup, VideoFinder, normalize_name
 from demo_t2v.data.pairing.pairs import (
     AmbiguityError,
     PairingOptions,
@@ -148,6 +150,7 @@ class RowReader:
             name if any(map(is_text, columns.get(name, ()))) else None
             for name in ("content", "motion")  # some datasets have a numeric motion score
         ]
+        self._time_column: str | None = None
         cells = columns.get(self._caption or "", ())
         if "timestamp" in columns and any(len(parse_captions(cell)) > 1 for cell in cells):
             warn_once(
@@ -155,6 +158,8 @@ class RowReader:
                 "captions are sampled for the whole video. Cut the videos into captioned clips, as "
                 "video2dataset does for Panda-70M."
             )
+        else:
+            self._time_column = find_time_range_column(columns, path)
 
     def describe(self) -> str:
         """Describe the chosen caption column and its alternatives."""
@@ -165,6 +170,12 @@ class RowReader:
 
     def read(self, records: Iterable[Record], warn: bool = False) -> Iterator[VideoCaptionPair]:
         """Yield a video-caption pair for each record, skipping records with a spreadsheet error."""
+        if warn and self._time_column:
+            warn_once(
+                f"{self._table}: The time ranges in `{self._time_column}` are ignored, so each "
+                "caption applies to the whole video. Cut the videos into one file per range, and "
+                "list those files instead."
+            )
         header, uncaptioned = None, []
         for record in records:  # keep this loop fast: tables can have 10 million rows
             if record.header != header:
@@ -233,11 +244,29 @@ def _resolve_pair_paths(
     )
 
 
+def _report_folder_conflict(table: str, first: str, second: str, finder: VideoFinder) -> None:
+    """Raise AmbiguityError, or only warn if each clip uses just its last row, as in evaluation."""
+    message = (
+        f"{table}: Paths in `{first}` and in `{second}` match the same videos in {finder.folder}. "
+        "Remove the rows of the folders that you do not have."
+    )
+    if not finder.is_restricted:
+        raise AmbiguityError(message)
+    warn_once(message)
+
+
 def _resolve_keys(
     table: str, pairs: Iterable[VideoCaptionPair], lookup: Lookup, finder: VideoFinder
 ) -> Iterator[VideoCaptionPair]:
+    # The lookup was chosen from the first rows, so it may strip folders that tell later rows apart.
+    strips_folders = finder.strips_folders(lookup)
+    folders: dict[str, str] = {}
     for pair in pairs:
         found = lookup(pair.key)
+        if strips_folders and (files := finder.find_by_path(pair.key) or found):
+            folder = sys.intern(normalize_name(pair.key).rpartition("/")[0] or ".")
+            if folders.setdefault(files[0], folder) != folder:
+                _report_folder_conflict(table, folders[files[0]], folder, finder)
         if finder.is_restricted:
             exact = [clip for clip in found if clip == pair.key and "/" in clip]
             yield from (pair._replace(key=clip) for clip in exact or found)
