@@ -202,12 +202,34 @@ def test_overrides_act_like_the_same_keys_in_the_file(
     caplog.clear()
     overridden = load(AnyTrainConfig, files[1], [f"{key}={value}" for key, value in values.items()])
     assert "require DeepSpeed" not in caplog.text
+    assert "Ignoring `" not in caplog.text
     tree = TRAINING
     for key, value in values.items():
         tree = changed(tree, key, value)
     files[1].write_text(json.dumps(tree))
     assert overridden == load(AnyTrainConfig, files[1]) != original
     assert overridden.base == Path(values.get("pretrained", original.base))
+
+
+@pytest.mark.parametrize(
+    ("overrides", "weights", "ignored"),
+    [
+        ("pretrained=a.pth", "a.pth", []),
+        ("pretrained=a.pth motion_encoder.pretrained=null", "a.pth", []),
+        ("pretrained=a.pth motion_encoder.pretrained=m.pth", "a.pth,,,m.pth", []),
+        ("pretrained=a.pth auto_encoder.pretrained=v.pth", "a.pth,v.pth", []),
+        ("pretrained=a.pth,v.pth embedder.pretrained=c.bin", "a.pth,v.pth,c.bin", []),
+        ("pretrained=a.pth,v.pth auto_encoder.pretrained=w.pth", "a.pth,v.pth", ["w.pth"]),
+        ("pretrained=sprites motion_encoder.pretrained=m.pth", "sprites", ["m.pth"]),
+        ("pretrained=a.pth Pretrain.resume_checkpoint=b.pth", "a.pth", ["b.pth"]),
+        ("Pretrain.resume_checkpoint=sprites", "sprites", []),
+    ],
+)
+def test_weight_overrides_are_combined_or_reported(files, caplog, overrides, weights, ignored):
+    Path("a.pth").touch()
+    Path("v.pth").touch()
+    assert load(InferenceConfig, files[0], overrides.split()).model == weights
+    assert re.findall(r"Ignoring `\S+` \((\S+)\)", caplog.text) == ignored
 
 
 def test_overrides_are_not_shadowed_by_the_file(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -40,7 +40,8 @@ def format_validation_error(problem: ErrorDetails, key: str, kind: Any) -> str:
     message, value = problem["msg"].removeprefix("Value error, "), problem["input"]
     message = message.replace("a valid tuple", "a list such as [a, b]")
     if problem["type"] == "extra_forbidden":
-        return f"unknown key {key}; {_suggest_key(key, problem['loc'][0], kind)}"
+        hint = _suggest_key_of_type(key, problem["loc"], kind)
+        return f"unknown key {key}; {hint or _suggest_key(key, problem['loc'][0], kind)}"
     if problem["type"] == "union_tag_not_found":
         message = "Field required"
     elif problem["type"] != "value_error" and not isinstance(value, dict):
@@ -49,6 +50,27 @@ def format_validation_error(problem: ErrorDetails, key: str, kind: Any) -> str:
         )
         message += f" (got {shown if len(shown) <= 80 else f'{shown[:77]}...'})"
     return f"{key}: {message}" if key else message
+
+
+def _suggest_key_of_type(key: str, location: tuple[str | int, ...], kind: Any) -> str | None:
+    """Return a hint for an unknown `key` if the `type` of its section selects the valid keys."""
+    section, _, name = key.rpartition(".")
+    keys_by_type = {
+        tag: build_key_map(model)
+        for path, field in iter_fields(kind)
+        if path == section.partition(".")[0]
+        for model in get_pydantic_models(field.annotation)
+        if "type" in model.model_fields
+        for tag in get_args(model.model_fields["type"].annotation)
+    }
+    if len(location) < 2 or (chosen := location[-2]) not in keys_by_type:
+        return None
+    if any(name in keys for keys in keys_by_type.values()):
+        return (
+            f"it does not apply to `type: {chosen}`. Remove it, or replace the whole section with "
+            f'the override "{section.partition(".")[0]}={{type: {chosen}, KEY: VALUE}}".'
+        )
+    return suggest_name(key, [f"{section}.{known}" for known in keys_by_type[chosen]])
 
 
 def _suggest_key(key: str, tag: str | int, kind: Any) -> str:

@@ -6,6 +6,7 @@ Values in the JSON override the YAML, and missing or "auto" values are filled in
 from __future__ import annotations
 
 import logging
+import math
 from pathlib import Path
 from typing import Any, Final, TypeVar
 
@@ -299,9 +300,23 @@ def _build_schedule(file: Path, section: dict[str, Any], config: TrainConfig) ->
         scheduler.step(0)
     except (TypeError, ValueError, ZeroDivisionError) as error:
         raise ConfigError(f"{file}: Invalid scheduler.params for {kind}: {error}") from None
+    if hasattr(scheduler, "max_lrs"):  # the scheduler has its own absolute rates
+        _warn_about_peak_lr(file, kind, max(*scheduler.min_lrs, *scheduler.max_lrs), config.lr)
 
     def schedule(step: int) -> tuple[float, tuple[float, float]]:
         scheduler.step(step - 1)
         return group["lr"] / config.lr, group["betas"]
 
     return schedule
+
+
+def _warn_about_peak_lr(file: Path, kind: str, peak: float, lr: float) -> None:
+    """Warn if a scheduler peaks at a rate other than `lr`, which rescales every parameter group."""
+    if math.isclose(peak, lr):
+        return
+    prefix = "cycle" if kind == "OneCycle" else "warmup"
+    warn_once(
+        f"{file}: {kind} peaks at a learning rate of {peak:g} rather than {lr:g}, and scales "
+        f"`motion_lr` by the same factor ({peak / lr:.3g}). Give `{prefix}_max_lr` the same value "
+        f"as `optimizer.params.lr` (or else `lr`), and keep `{prefix}_min_lr` below it."
+    )
