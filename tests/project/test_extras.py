@@ -28,6 +28,15 @@ def test_a_command_installs_the_packages_of_an_extra() -> None:
     assert sum(word.startswith("peft") for word in both) == 1
 
 
+def test_conditional_requirements_name_their_packages() -> None:
+    """Hatchling would turn `demo-t2v[deepspeed]; MARKER` into a requirement for every system."""
+    known = [line for lines in PROJECT["optional-dependencies"].values() for line in lines]
+    conditional = [line.partition(";")[0] for line in known if ";" in line]
+    assert conditional
+    assert not [line for line in conditional if line.startswith("demo-t2v")]
+    assert set(conditional) <= set(known)  # with the versions of their own extras
+
+
 def test_repository_url_comes_from_package_metadata(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -159,7 +159,7 @@ def test_newer_python_gets_neither_pins_nor_ray(version, is_pinned):
         return "".join(line for line, each in markers.items() if not each or each.evaluate(system))
 
     project = tomllib.loads(Path("pyproject.toml").read_text("utf-8"))["project"]
-    assert ("cluster" in select(project["optional-dependencies"]["dev"])) == is_pinned
+    assert ("ray[" in select(project["optional-dependencies"]["dev"])) == is_pinned
     lines = (ROOT / "requirements.txt").read_text("utf-8").splitlines()
     assert ("3.14-or-older" in select(line for line in lines if " @ " in line)) != is_pinned
 
