@@ -40,6 +40,7 @@ from demo_t2v.training.config import (
 from demo_t2v.training.data.feature_cache import get_cached_video_sizes
 from demo_t2v.training.data.videos import split_videos
 from demo_t2v.training.networks import check_config
+from demo_t2v.training.provenance import check_base_outside_log_dir
 from demo_t2v.training.requirements import check_requirements
 
 RUNS: Final = Path("runs")
@@ -112,6 +113,7 @@ def write_lora_config(
     )  # keep a few LoRAs to compare
     config = load(AnyTrainConfig, None, overrides, defaults)
     check_requirements(config)  # validate first, so that a rejected config is not saved
+    check_base_outside_log_dir(config)
     check_config(resolve_models(config, "none"))
     settings = config.model_dump(mode="json", by_alias=True, exclude_unset=True)
     make_folder(RUNS)

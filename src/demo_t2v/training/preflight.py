@@ -2,23 +2,16 @@
 
 from __future__ import annotations
 
-from pathlib import Path
-
-from demo_t2v.config import ConfigError
-from demo_t2v.core.checkpoint_layout import (
-    CHECKPOINTS_FOLDER,
-)
 from demo_t2v.core.launch import get_world_size
 from demo_t2v.core.messages import warn_once
 from demo_t2v.loaders.model_folder import format_base_option
 from demo_t2v.model_zoo.readers import is_official_checkpoint
-from demo_t2v.model_zoo.training_runs import is_training_output, read_sources
+from demo_t2v.model_zoo.training_runs import read_sources
 from demo_t2v.training.checkpointing import CheckpointManager, Resume, check_resumable, read_state
 from demo_t2v.training.config import (
     AnyTrainConfig,
     CustomDatasetConfig,
     DenoiserTrainConfig,
-    TrainConfig,
     adapt_config_to_device,
     resolve_models,
 )
@@ -32,6 +25,7 @@ from demo_t2v.training.distributed.deepspeed_config import (
 from demo_t2v.training.distributed.engines import check_engine_options
 from demo_t2v.training.networks import check_config, has_motion_branch
 from demo_t2v.training.provenance import (
+    check_base_outside_log_dir,
     fingerprint_sources,
     keep_former_default_model,
     pin_recorded_models,
@@ -73,7 +67,7 @@ def prepare_config(
     for dataset in getattr(config, "datasets", ()):
         if isinstance(dataset, CustomDatasetConfig):
             import_dataset_class(dataset)
-    _check_base_outside_log_dir(config)
+    check_base_outside_log_dir(config)
     check_raft_weights(config)
     was_checked = uses_raft(config)
     config = resolve_models(config, checkpoint or "none")
@@ -89,6 +83,7 @@ def prepare_config(
     if isinstance(config, DenoiserTrainConfig) and not before_launch:
         assert isinstance(requested, DenoiserTrainConfig)
         _warn_about_ignored_losses(config, requested)
+        warn_about_validation_leak(config)
     return config
 
 
@@ -114,15 +109,13 @@ def _warn_about_ignored_losses(config: DenoiserTrainConfig, requested: DenoiserT
         warn_once(f"{ignored}, because it trains on single frames. Use `stills=false` for videos.")
 
 
-def _check_base_outside_log_dir(config: TrainConfig) -> None:
-    """Raise ConfigError if the run would overwrite the checkpoint that it uses as `base`."""
-    base: Path | None = getattr(config, "base", None)
-    if base is None or not is_training_output(base):
+def warn_about_validation_leak(config: AnyTrainConfig) -> None:
+    """Warn about `validation_clips` for a decoded dataset, whose clips overlap."""
+    if not isinstance(config, DenoiserTrainConfig) or not config.validation_clips:
         return
-    log_dir, path = config.log_dir.resolve(), base.resolve()
-    if path == log_dir or path.is_relative_to(log_dir / CHECKPOINTS_FOLDER):
-        raise ConfigError(
-            f"The base model {base} belongs to this run's own `log_dir`. Set a new `log_dir` to "
-            "start a new run from these weights, or restore the original `base` (`pretrained`) to "
-            "resume."
+    if any(dataset.type == "decoded" for dataset in config.datasets):
+        warn_once(
+            "With --from-scratch or a `decoded` dataset, the frames of `validation_clips` may also "
+            "be trained on, so `validation_loss` can hide overfitting. Instead, keep a few videos "
+            "out of a new run, and compare them with videos generated from their captions."
         )

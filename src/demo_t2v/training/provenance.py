@@ -8,6 +8,7 @@ from typing import Final, TypeVar
 
 from demo_t2v.config import ConfigError
 from demo_t2v.core.base_paths import find_base_path
+from demo_t2v.core.checkpoint_layout import CHECKPOINTS_FOLDER, FINAL_FOLDER
 from demo_t2v.core.messages import warn_once
 from demo_t2v.loaders.base_model import (
     CUSTOM,
@@ -20,11 +21,12 @@ from demo_t2v.loaders.model_folder import (
     BUILT_IN,
     DEFAULT_MODEL,
     FORMER_DEFAULT_MODEL,
+    WEIGHT_NAME,
     get_built_in_folder,
 )
 from demo_t2v.model_zoo.fingerprint import fingerprint_weights
 from demo_t2v.model_zoo.resolve import resolve
-from demo_t2v.model_zoo.training_runs import SourceModel
+from demo_t2v.model_zoo.training_runs import SourceModel, is_training_output, list_checkpoints
 from demo_t2v.models.unet import DemoUNet
 from demo_t2v.training.config import DenoiserTrainConfig, TrainConfig
 
@@ -176,3 +178,36 @@ def check_sources(
             f"{checkpoint} was trained {origin}, but {problem}. Pass --resume none to start "
             "over, or set a new `log_dir`."
         )
+
+
+def check_base_outside_log_dir(config: TrainConfig) -> None:
+    """Raise ConfigError if the run would overwrite a base model that it or its result needs."""
+    for key in ("base", "teacher"):
+        if (folder := getattr(config, key, None)) is not None:
+            _check_final_folder(config, folder)
+    base: Path | None = getattr(config, "base", None)
+    if base is None or not is_training_output(base):
+        return
+    log_dir, path = config.log_dir.resolve(), base.resolve()
+    if path == log_dir or path.is_relative_to(log_dir / CHECKPOINTS_FOLDER):
+        raise ConfigError(
+            f"The base model {base} belongs to this run's own `log_dir`. Set a new `log_dir` to "
+            "start a new run from these weights, or restore the original `base` (`pretrained`) to "
+            "resume."
+        )
+
+
+def _check_final_folder(config: TrainConfig, source: Path) -> None:
+    """Refuse to export a LoRA or distilled model into `source`, and warn for other models."""
+    final = config.log_dir / FINAL_FOLDER
+    if not (source.is_dir() and final.is_dir() and source.samefile(final)):
+        return
+    message = (
+        f"This run would save its result in {source}, which holds the model that it starts from. "
+        "To keep that model unchanged, set a new `log_dir`, or with --clips, choose another --name."
+    )
+    # Earlier versions started such LoRA runs. They may resume, because they only add a file.
+    is_started = any((path / WEIGHT_NAME).is_file() for path in list_checkpoints(config.log_dir))
+    if getattr(config, "distillation", None) or (getattr(config, "lora", None) and not is_started):
+        raise ConfigError(message)
+    warn_once(message)
