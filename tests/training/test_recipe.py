@@ -2,6 +2,7 @@
 
 import json
 import shutil
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -16,8 +17,8 @@ from demo_t2v.training.config import AnyTrainConfig, resolve_models
 from demo_t2v.training.data import samples
 from demo_t2v.training.optimizers import compute_lr_multiplier
 from demo_t2v.training.recipe import config as recipe_config
-from demo_t2v.training.recipe import scratch_stages
-from demo_t2v.training.recipe.budget import TimeBudget, rescale_schedule
+from demo_t2v.training.recipe import runner, scratch_stages
+from demo_t2v.training.recipe.budget import MEASURING, TimeBudget, rescale_schedule
 from demo_t2v.training.recipe.config import Recipe
 from demo_t2v.training.recipe.runner import run_recipe
 from demo_t2v.training.tasks import make_task
@@ -81,6 +82,49 @@ def test_stage_ends_on_time_with_a_decayed_learning_rate(
     assert changes.max() < 0.002
     saved = json.loads((tmp_path / "plan.json").read_text("utf-8"))
     assert saved["demo"][0] == f"num_steps={step}"
+
+
+@pytest.mark.parametrize("override", ["log_dir=again", "clips.log_dir=OUT/details/../poses"])
+def test_stages_cannot_share_a_folder(tmp_path: Path, override: str) -> None:
+    with pytest.raises(ConfigError, match=r"stages poses and \w+ have the same `log_dir`"):
+        read("tiny", tmp_path, override.replace("OUT", tmp_path.as_posix()))
+
+
+@pytest.mark.parametrize(
+    ("seconds", "overrides", "expected"),
+    [(20, [], [0, 1, 1]), (9, [], [0, 0, 0]), (20, ["num_steps=2"], [0, 0, 0])],
+)
+def test_slow_encoding_is_reported_while_it_runs(
+    world, tmp_path, monkeypatch, caplog, seconds, overrides, expected
+):
+    """The stage has one minute, and each of three clips takes `seconds` on a simulated clock."""
+    now, warnings = [0], []
+
+    def encode(_config, on_clip):
+        for clip in range(3):
+            now[0] += seconds
+            on_clip(clip)
+            warnings.append(caplog.text.count("with a larger --minutes"))
+        raise KeyboardInterrupt
+
+    monkeypatch.setattr("demo_t2v.training.data.feature_cache.prepare_feature_cache", encode)
+    monkeypatch.setattr(runner, "TimeBudget", partial(TimeBudget, clock=lambda: now[0]))
+    configure(world, tmp_path)
+    stages = [{"name": "train", "description": "DEMO", "minutes": 1}]
+    file = tmp_path / "recipe.yaml"
+    file.write_text(yaml.safe_dump({"out": str(tmp_path), "stages": stages, "models": {}}))
+    with pytest.raises(KeyboardInterrupt):
+        list(run_recipe(Recipe.read(file, overrides), minutes=1))
+    assert warnings == expected
+
+
+def test_deleted_stage_does_not_keep_its_planned_steps(tmp_path: Path) -> None:
+    recipe = read("tiny", tmp_path)
+    plan = ["num_steps=3", "warmup_steps=0", "decay_steps=1"]
+    (tmp_path / "plan.json").write_text(json.dumps({"poses": plan, "details": plan}))
+    (tmp_path / "poses").mkdir()
+    budget = TimeBudget(recipe, minutes=10)
+    assert [budget.start_stage(stage) for stage in recipe.config.stages[:2]] == [plan, MEASURING]
 
 
 def test_overdue_stage_without_decay_is_not_extended(tmp_path: Path) -> None:

@@ -20,10 +20,12 @@ from demo_t2v.core.atomic_io import atomic_write
 from demo_t2v.core.checkpoint_layout import (
     FINAL_FOLDER,
 )
+from demo_t2v.core.messages import warn_once
 from demo_t2v.training.checkpointing import CheckpointManager
 from demo_t2v.training.config import TrainConfig
 from demo_t2v.training.optimizers import compute_lr_multiplier
 from demo_t2v.training.recipe.config import Recipe, Stage
+from demo_t2v.training.run import RunListener
 
 MEASURING: Final = ("log_interval=2",)
 """Config overrides that a stage uses until its training speed has been measured."""
@@ -70,7 +72,7 @@ def rescale_schedule(
     return scaled.model_copy(update=changes)
 
 
-class TimeBudget:
+class TimeBudget(RunListener):
     """Divides the remaining time among the stages and plans their step counts.
 
     A plan is a list of config overrides. Plans are saved in `plan.json`, so a resumed run continues
@@ -101,6 +103,8 @@ class TimeBudget:
         self._end = clock() + 60 * minutes * fraction - spent
         self._stage_end, self._slot, self._is_fixed = self._end, 0.0, False
         self._paces: deque[float] = deque(maxlen=8)
+        self._encoding_deadline = self._end
+        self._log_dir = recipe.out
 
     def _get_remaining_fraction(self, stage: Stage) -> float:
         """Return the fraction of a stage that remains to be trained."""
@@ -122,16 +126,33 @@ class TimeBudget:
         self._paces.clear()
         overridden = {item.partition("=")[0] for item in self._recipe.get_stage_overrides(stage)}
         self._is_fixed = self._recipe.has_fixed_steps(stage)
+        config = self._recipe.load_stage(stage)
+        if not config.log_dir.exists():  # a deleted stage starts over with a new plan
+            self.plans.pop(stage.name, None)
         if not self._is_fixed:
             return self.plans.get(stage.name, MEASURING)
         # An explicit `num_steps` takes precedence over the time slot. The warmup, decay and crop
         # phases are scaled to that step count.
-        config = self._recipe.load_stage(stage)
         schedule = self._recipe.default_stage_configs[stage.name].scale_to_steps(config.num_steps)
         explicit: dict[str, int] = {
             key: getattr(config, key) for key in PLANNED_KEYS if key in overridden
         }
         return self._save(stage, schedule, explicit)
+
+    def on_prepared(self, config: TrainConfig) -> None:
+        """Start timing the encoding of the current stage's clips."""
+        self._encoding_deadline = self._clock() + self._slot / 2
+        self._log_dir = config.log_dir
+
+    def on_clip_encoded(self) -> None:
+        """Warn as soon as encoding has used most of the current stage's time slot."""
+        if not self._is_fixed and self._clock() > self._encoding_deadline:
+            warn_once(
+                f"Encoding the clips has used most of the time for the stage in {self._log_dir}, "
+                "so it will train for few steps. Stop the run and repeat the command with a larger "
+                "--minutes; the feature cache is kept. If the stage has finished, first delete "
+                f"its folder, the folders of later stages and {self._recipe.out / FINAL_FOLDER}."
+            )
 
     def update(
         self, stage: Stage, config: TrainConfig, record: Mapping[str, float]

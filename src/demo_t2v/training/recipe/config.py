@@ -128,9 +128,21 @@ class Recipe:
                 raise ConfigError(
                     f"{file}: models.{folder} names the unknown stage {min(unknown)}."
                 )
-        for stage in config.stages:
-            recipe.load_stage(stage)
+        recipe._check_stages()
         return recipe
+
+    def _check_stages(self) -> None:
+        """Raise ConfigError if a stage config is invalid, or two stages share a folder."""
+        owners: dict[Path, str] = {}
+        for stage in self.config.stages:
+            log_dir = self.load_stage(stage).log_dir
+            owner = owners.setdefault(log_dir.resolve(), stage.name)
+            if owner != stage.name:
+                raise ConfigError(
+                    f"The stages {owner} and {stage.name} have the same `log_dir`, {log_dir}, but "
+                    "each needs its own. To start over, remove any `log_dir` override, and rename "
+                    f"{self.out} or, with --from-scratch, choose another --name."
+                )
 
     def get_config_path(self, stage: Stage) -> Path:
         """Return the path of a stage's config file."""
