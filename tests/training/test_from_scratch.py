@@ -16,6 +16,7 @@ from diffusers import DiffusionPipeline
 from PIL import Image
 
 from demo_t2v.config import ConfigError, load
+from demo_t2v.core.messages import warn_once
 from demo_t2v.core.shell import split_command
 from demo_t2v.data.clips import VideoClips
 from demo_t2v.data.clips.decoded import DecodedClips, decode_videos, read_index
@@ -23,8 +24,9 @@ from demo_t2v.data.video import ClipSamplingConfig, write_video
 from demo_t2v.models.autoencoder import encode_frames, to_pixels
 from demo_t2v.models.linear_autoencoder import LinearAutoencoder
 from demo_t2v.training.base_check import diagnose_base_model
-from demo_t2v.training.config import AnyTrainConfig, resolve_models
+from demo_t2v.training.config import AnyTrainConfig, FolderDatasetConfig, resolve_models
 from demo_t2v.training.data.feature_cache import prepare_feature_cache
+from demo_t2v.training.preflight import prepare_config
 from demo_t2v.training.recipe.from_scratch import prepare_from_scratch
 from demo_t2v.training.recipe.scratch_stages import choose_size
 from demo_t2v.training.reconstruction import measure_psnr
@@ -128,13 +130,15 @@ def test_time_budget_with_pretrained_models(clips, flat_folder, tmp_path, caplog
         ("--clips nowhere --from-scratch", "nowhere is not a folder"),
         ("--clips CLIPS --from-scratch resolution=20", "a multiple of 16"),
         ("--clips CLIPS --from-scratch nonsense=1", "nonsense"),
+        ("--clips CLIPS --from-scratch log_dir=runs/again", "have the same `log_dir`"),
         ("--clips CLIPS --recipe recipe.yaml", "--recipe cannot be combined with --clips"),
     ],
 )
 def test_invalid_options_are_rejected(
     clips: Path, tmp_path: Path, words: str, message: str
 ) -> None:
-    done = in_process.run(tmp_path, "train", *words.replace("CLIPS", str(clips)).split())
+    arguments = [clips if word == "CLIPS" else word for word in words.split()]
+    done = in_process.run(tmp_path, "train", *arguments)
     assert done.returncode == 2
     assert message in done.stderr.splitlines()[-1]
     assert not list(tmp_path.glob("runs/*/*"))
@@ -193,6 +197,33 @@ def test_mixed_sizes_and_frame_rates_give_uniform_clips(tmp_path: Path) -> None:
     assert np.max(levels["long"]) > 228
     stills = DecodedClips(tmp_path / ".out", ClipSamplingConfig(1, 4, 16))
     assert {segment.key for segment in stills.segments} == {"long.mp4", "fast.mp4", "still.png"}
+
+
+@pytest.mark.parametrize("total", [16, 17, 24, 37])
+def test_every_frame_of_a_folder_is_decoded(tmp_path: Path, total: int) -> None:
+    """Folders of more than 16 frames are decoded in segments of 8."""
+    (tmp_path / "dog").mkdir()
+    (tmp_path / "dog.txt").write_text("a dog jumps")
+    for number in range(total):
+        Image.new("RGB", (16, 16), (number,) * 3).save(tmp_path / f"dog/{number:04d}.png")
+    decode_videos(VideoClips(tmp_path, tmp_path, frames=2, fps=8, resolution=16), tmp_path / ".out")
+    assert set((tmp_path / ".out/frames.bin").read_bytes()) == set(range(total))
+
+
+def test_validation_on_decoded_clips_gets_a_warning(clips, flat_folder, tmp_path, caplog) -> None:
+    def warns(function, *arguments) -> bool:
+        warn_once.cache_clear()
+        caplog.clear()
+        function(*arguments)
+        return "can hide overfitting" in caplog.text
+
+    assert warns(prepare_from_scratch, clips, tmp_path, 30, ["validation_clips=1"])
+    config = load(AnyTrainConfig, tmp_path / "configs/stills.yaml", (), {"clip": flat_folder})
+    assert not warns(prepare_config, config)
+    config = config.model_copy(update={"validation_clips": 1})
+    assert warns(prepare_config, config)
+    videos = FolderDatasetConfig(type="folder", folder=clips)
+    assert not warns(prepare_config, config.model_copy(update={"train_dataset": videos}))
 
 
 def test_decoding_of_4k_videos_stops_at_the_time_limit(

@@ -202,7 +202,7 @@ def _iter_segments(videos: VideoClips, row: int) -> _Segments:
 def _read_frames(file: Path, sampling: ClipSamplingConfig) -> tuple[NDArray[np.uint8], float]:
     """Read a segment of a video or of a folder of frames, and return it with its frame rate."""
     if file.is_dir():
-        return sample_frame_folder(file, sampling, np.random.default_rng(0)), sampling.fps
+        return sample_frame_folder(file, sampling, None), sampling.fps
     return sample_clip(file, sampling, None)
 
 

@@ -133,11 +133,12 @@ def read_frame_size(source: Path) -> tuple[int, int]:
 
 
 def sample_frame_folder(
-    folder: Path, sampling: ClipSamplingConfig, rng: np.random.Generator
+    folder: Path, sampling: ClipSamplingConfig, rng: np.random.Generator | None
 ) -> Frames:
     """Sample a clip from a folder of images.
 
-    The clip consists of consecutive images, because a folder has no frame rate.
+    The clip consists of consecutive images, because a folder has no frame rate. If `rng` is None,
+    the clip has no random offset.
 
     Raises VideoError on failure.
     """

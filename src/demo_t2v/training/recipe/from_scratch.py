@@ -60,6 +60,7 @@ from demo_t2v.training.data.overview import log_video_summary
 from demo_t2v.training.data.video_versions import READER_VERSION, was_misread
 from demo_t2v.training.data.videos import log_bad_videos, open_videos
 from demo_t2v.training.networks import check_model_component
+from demo_t2v.training.preflight import warn_about_validation_leak
 from demo_t2v.training.recipe.config import SOURCE_FILE, Recipe, get_top_level_key
 from demo_t2v.training.recipe.scratch_stages import (
     STAGES,
@@ -129,13 +130,16 @@ def prepare_from_scratch(
         _remove_partial_folders(out)
         if (out / RECIPE_FILE).exists():
             _check_same_run(clips, out, fixed)
-            return Recipe.read(out / RECIPE_FILE, [*_restore_lost_models(clips, out), *others])
-        if _is_folder_in_use(out):
+            recipe = Recipe.read(out / RECIPE_FILE, [*_restore_lost_models(clips, out), *others])
+        elif _is_folder_in_use(out):
             raise ConfigError(
                 f"{out} is already used by another run or by other files. Choose another --name."
             )
-        _prepare_new_run(clips, out, minutes or DEFAULT_MINUTES, fixed, others)
-    return Recipe.read(out / RECIPE_FILE)
+        else:
+            _prepare_new_run(clips, out, minutes or DEFAULT_MINUTES, fixed, others)
+            recipe = Recipe.read(out / RECIPE_FILE)
+    warn_about_validation_leak(recipe.load_stage(recipe.config.stages[-1]))
+    return recipe
 
 
 def _remove_partial_folders(out: Path) -> None:
