@@ -296,6 +296,20 @@ def test_training_lowers_the_loss_and_updates_only_the_token(
     assert torch.equal(MotionToken.read(tmp_path).vectors, task.model.vectors)
 
 
+@pytest.mark.parametrize("size", [1, 4, 5])
+def test_every_clip_is_trained_at_every_noise_level(
+    pipeline: DemoPipeline, tmp_path: Path, size: int
+) -> None:
+    config = MotionTokenTrainConfig(log_dir=tmp_path, name="hop", batch_size=size)
+    for count in range(1, 9):
+        task = MotionTokenTask(config, pipeline, torch.arange(count).view(-1, 1, 1, 1, 1))
+        rows = task.batch(range(count * size)).latents.flatten().tolist()
+        for level in range(size):
+            assert sorted(rows[level::size]) == list(range(count))
+        if size == 4 and count != 5:  # the order of earlier versions
+            assert rows == [(n + n // 4) % count for n in range(count * 4)]
+
+
 def test_samples_depend_only_on_their_indices(pipeline: DemoPipeline, tmp_path: Path) -> None:
     config = MotionTokenTrainConfig(log_dir=tmp_path, name="hop", batch_size=4)
     task = MotionTokenTask(config, pipeline, torch.randn(4, 4, 4, 4, 4))

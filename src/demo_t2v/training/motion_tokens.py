@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import hashlib
+import math
 import shutil
 from collections.abc import Iterator, Sequence
 from pathlib import Path
@@ -99,9 +100,11 @@ class MotionTokenTask(SimpleTask):
             rng = torch.Generator().manual_seed(derive_sample_seed(self.config.seed, number))
             noises.append(torch.randn(self.clips.shape[1:], generator=rng))
             draws.append((number % size + torch.rand((), generator=rng)) / size)
-        # Rotate the clip order every step, so that each clip is trained at all noise levels even if
-        # the batch size is a multiple of the number of clips.
-        rows = torch.tensor([(number + number // size) % len(self.clips) for number in numbers])
+        # Rotate the clip order every step, so that each clip is trained at all noise levels. This
+        # requires the stride per step, `size + shift`, to be coprime to the number of clips.
+        total = len(self.clips)
+        shift = next(n for n in range(1, total + 1) if math.gcd(size + n, total) == 1)
+        rows = torch.tensor([(number + number // size * shift) % total for number in numbers])
         ids = self.motion_ids.expand(len(rows), -1)
         return DenoiserBatch(
             latents=self.clips[rows],
