@@ -9,6 +9,7 @@ from pathlib import Path
 from typing import Any, Final, Self
 
 import torch
+from tokenizers import pre_tokenizers
 from torch import Tensor, nn
 from transformers import CLIPConfig, CLIPModel, CLIPTextModel, CLIPTokenizer
 
@@ -17,6 +18,7 @@ from demo_t2v.config import ConfigError
 from demo_t2v.core.checkpoint_layout import (
     RAW_WEIGHTS,
 )
+from demo_t2v.core.launch import get_world_size
 from demo_t2v.core.messages import warn_once
 from demo_t2v.core.weight_files import read_safetensors_header
 from demo_t2v.data.image_preprocessing import ImagePreprocessing
@@ -25,7 +27,7 @@ from demo_t2v.models.tokenizer import build_clip_vocabulary
 from demo_t2v.training.checkpointing import CheckpointManager
 from demo_t2v.training.config import ClipTrainConfig, MotionEncoderTrainConfig
 from demo_t2v.training.data.features import load_tokenizer
-from demo_t2v.training.data.samples import Sample, SampleSource, derive_sample_seed
+from demo_t2v.training.data.samples import Sample, SampleSource, StreamedSamples, derive_sample_seed
 from demo_t2v.training.data.stills import open_frame_samples, stack_frames
 from demo_t2v.training.networks import build_model
 from demo_t2v.training.task import SimpleTask
@@ -168,6 +170,11 @@ def build_tokenizer(
     The tokenizer is trained on captions from `samples`, or from the synthetic dataset if `samples`
     is None.
     """
+    if isinstance(samples, StreamedSamples) and get_world_size() > 1:
+        warn_once(
+            "Each process trains a tokenizer on its own shards, so their token ids may differ. "
+            "Run the `clip` task in a single process."
+        )
     if samples is None:
         numbers = range(SYNTHETIC_TOKENIZER_SAMPLES)
         clips = render_single_frame_clips(config.world, config.seed, numbers, 8)
@@ -205,7 +212,11 @@ def train_tokenizer(captions: list[str], vocab_size: int, length: int) -> CLIPTo
 def _learn_merges(
     texts: list[str], vocab_size: int, length: int, characters: Sequence[str] = ()
 ) -> CLIPTokenizer:
-    learned = CLIPTokenizer().train_new_from_iterator(texts, vocab_size, show_progress=False)  # type: ignore[no-untyped-call]
+    # The trainer breaks ties by token id, and would number the word-final bytes in random order.
+    # Special tokens are numbered first, in the given order.
+    learned = CLIPTokenizer().train_new_from_iterator(  # type: ignore[no-untyped-call]
+        texts, vocab_size, new_special_tokens=_list_byte_tokens(texts), show_progress=False
+    )
     model = json.loads(learned.backend_tokenizer.to_str())["model"]
     merges = [tuple(pair) for pair in model["merges"]]
     entries = [*merges, *((character,) for character in characters)]
@@ -213,6 +224,14 @@ def _learn_merges(
     tokenizer = CLIPTokenizer(vocab=vocabulary, merges=merges, model_max_length=length)  # type: ignore[arg-type]
     tokenizer.add_tokens([*characters])  # added tokens are matched before words are split
     return tokenizer
+
+
+def _list_byte_tokens(texts: list[str]) -> list[str]:
+    """List the BPE trainer's initial tokens: all bytes, then the bytes that end a word."""
+    backend = CLIPTokenizer().backend_tokenizer
+    text = backend.normalizer.normalize_str(" ".join(texts))
+    final = {word[-1] + "</w>" for word, _ in backend.pre_tokenizer.pre_tokenize_str(text)}
+    return [*sorted(pre_tokenizers.ByteLevel.alphabet()), *sorted(final)]
 
 
 def _count_saved_tokens(config: ClipTrainConfig | MotionEncoderTrainConfig) -> int:
