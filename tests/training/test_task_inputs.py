@@ -8,14 +8,17 @@ from typing import Any
 
 import pytest
 import torch
+from PIL import Image
 
 from demo_t2v.diffusion.guidance import make_guidance
 from demo_t2v.pipeline import DemoPipeline
 from demo_t2v.training.data.features import list_required_features
 from demo_t2v.training.data.samples import derive_sample_seed
 from demo_t2v.training.data.sources import derive_epoch_seed
+from demo_t2v.training.distributed.model_weights import enable_gradient_checkpointing
 from demo_t2v.training.tasks.autoencoder import crop_around_objects
 from demo_t2v.training.trainer import train
+from helpers.numbered_videos import write_numbered
 from helpers.short_runs import RUNS, SPRITES, Keys, build_task, make_config, write_inputs
 
 pytestmark = pytest.mark.usefixtures("quick_models")
@@ -120,6 +123,26 @@ def test_unet_receives_the_frame_indices(make: Make) -> None:
     assert torch.equal(seen["places"], batch.places)
 
 
+@pytest.mark.parametrize("encode_in_step", [False, True])
+def test_frame_interval_keeps_one_frame_of_images_and_short_clips(
+    make: Make, tmp_path: Path, encode_in_step: bool
+) -> None:
+    Image.new("RGB", (16, 16)).save(tmp_path / "image.png")
+    write_numbered(tmp_path / "short.mp4", 2, rate=3)
+    write_numbered(tmp_path / "long.mp4", 6, rate=3)
+    for name in ("image", "short", "long"):
+        (tmp_path / f"{name}.txt").write_text(name)
+    dataset = {"type": "folder", "folder": str(tmp_path), "frame_buckets": [2, 6]}
+    keys = {"train_dataset": dataset, "frame_interval": 3, "num_frames": 6, "batch_size": 1}
+    task = make("motion", keys | {"encode_in_step": encode_in_step})
+    lengths = {}
+    for number in range(3):
+        batch = task.batch(range(number, number + 1))
+        lengths[task.samples.sample(number).caption] = batch.noise.shape[2]
+        assert task.loss(batch)[0].isfinite()
+    assert lengths == {"image": 1, "short": 1, "long": 2}
+
+
 def test_gradient_checkpointing_keeps_the_gradients_of_the_official_recipe(make: Make) -> None:
     """The attention maps need gradients, although the first layers are frozen."""
     keys = {"freeze_unet": True, "text_motion_weight": 1, "model": {"dropout": 0.3}}
@@ -130,11 +153,12 @@ def test_gradient_checkpointing_keeps_the_gradients_of_the_official_recipe(make:
 
     def compute_gradients() -> torch.Tensor:
         torch.manual_seed(0)
-        gradients = torch.autograd.grad(task.loss(batch)[0], trained)
-        return torch.cat([gradient.flatten() for gradient in gradients])
+        task.model.zero_grad(set_to_none=False)
+        task.loss(batch)[0].backward()
+        return torch.cat([weight.grad.flatten() for weight in trained])
 
     expected = compute_gradients()
-    task.unet.enable_gradient_checkpointing()
+    enable_gradient_checkpointing(task.model)
     torch.testing.assert_close(compute_gradients(), expected)
     task.objective.text_motion_weight = 0
     assert not torch.allclose(compute_gradients(), expected, atol=1e-4)

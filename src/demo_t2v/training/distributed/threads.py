@@ -12,8 +12,9 @@ from itertools import islice
 from typing import TYPE_CHECKING, Any, Final
 
 import torch
-from torch import Tensor
+from torch import Tensor, nn
 
+from demo_t2v.core.messages import warn_once
 from demo_t2v.training.config import TrainConfig
 from demo_t2v.training.distributed.base import Engine, get_micro_batch_size
 from demo_t2v.training.task import Task
@@ -38,6 +39,12 @@ class ThreadedEngine(Engine):
     def __init__(self, task: Task, config: TrainConfig, accelerator: Accelerator) -> None:
         self._threads = torch.get_num_threads()
         self._workers = count_workers(get_micro_batch_size(config, 1), self._threads)
+        has_dropout = any(isinstance(m, nn.Dropout) and m.p for m in task.model.modules())
+        if self._workers > 1 and config.gradient_checkpointing and has_dropout:
+            warn_once(
+                "With `parallel_threads`, `gradient_checkpointing` recomputes different dropout "
+                "masks, so the gradients are incorrect. Set one of these two keys to false."
+            )
         parts = config.gradient_accumulation * self._workers
         config = config.model_copy(update={"gradient_accumulation": parts})
         super().__init__(task, config, accelerator)
