@@ -29,6 +29,19 @@ from helpers.disks import use_poor_disk
 from helpers.systems import needs_linux, needs_posix, needs_symlinks
 
 
+def test_every_file_of_a_folder_is_flushed_before_the_rename(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    flushed: set[Path] = set()
+    monkeypatch.setattr("demo_t2v.core.atomic_io.sync_to_disk", flushed.add)
+    with atomic_write(tmp_path / "model") as partial:
+        (partial / "unet").mkdir(parents=True)
+        files = {partial / "index.json", partial / "unet/weights"}
+        for file in files:
+            file.touch()
+    assert flushed == {*files, partial / "unet", partial, tmp_path}
+
+
 def test_a_file_is_written_atomically(tmp_path: Path) -> None:
     def stop_halfway() -> None:
         with atomic_write(tmp_path / "a") as partial:

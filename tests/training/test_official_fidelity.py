@@ -8,9 +8,10 @@ from diffusers import AutoencoderKL
 from einops import rearrange
 from torch.testing import assert_close
 
+from demo_t2v.models.autoencoder import encode_posterior
 from demo_t2v.training.tasks import denoiser
 from helpers.datasets import configure
-from helpers.stages import prepared_task
+from helpers.stages import AUTOENCODER, prepared_task
 
 pytestmark = pytest.mark.usefixtures("quick_models", "small_chunks")
 
@@ -43,6 +44,17 @@ def test_latents_are_sampled_from_the_posterior(world: Path, tmp_path: Path) -> 
     assert noise.std().item() == pytest.approx(1, abs=0.05)
     next_epoch = cached.batch(range(6, 12)).latents
     assert not any(torch.equal(old, new) for old in batch.latents for new in next_epoch)
+
+
+@torch.no_grad()
+def test_posterior_has_the_scaled_mean_and_standard_deviation() -> None:
+    vae = AutoencoderKL(**AUTOENCODER["model"], scaling_factor=0.7)
+    vae.quant_conv.weight.zero_()
+    vae.quant_conv.bias[:4] = 3  # the mean
+    vae.quant_conv.bias[4:] = torch.tensor(0.2**2).log()  # the log variance
+    mean, std = encode_posterior(vae, torch.zeros(1, 2, 8, 12, 3, dtype=torch.uint8))
+    assert_close(mean, torch.full((1, 4, 2, 2, 3), 0.7 * 3))
+    assert_close(std, torch.full((1, 4, 2, 2, 3), 0.7 * 0.2))
 
 
 def test_sampled_latents_work_on_a_subset_of_frames(world: Path, tmp_path: Path) -> None:
