@@ -156,7 +156,7 @@ class DenoiserTrainConfig(TrainConfig):
     from the videos every epoch."""
     encode_in_step: bool = False
     """Encode each micro-batch with the VAE inside the training step instead of clip by clip in the
-    data loader. Use this on a GPU, which data loader workers cannot access."""
+    data loader."""
     sample_latents: bool = False
     """Sample the latents from the VAE's posterior in every step, as the official code does, instead
     of using the posterior mean."""
