@@ -151,7 +151,10 @@ def try_lock(descriptor: int) -> bool:
 
 def open_for_sync(path: Path) -> int:
     """Open a file or folder for `os.fsync`, which needs write access on Windows."""
-    return os.open(path, os.O_RDWR if _IS_WINDOWS else os.O_RDONLY)
+    flags = os.O_RDONLY
+    if sys.platform == "win32":
+        flags = os.O_RDWR | os.O_BINARY  # text mode would remove a final Ctrl-Z byte (0x1A)
+    return os.open(path, flags)
 
 
 def get_peak_rss() -> int:
