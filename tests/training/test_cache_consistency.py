@@ -131,6 +131,23 @@ def test_deleted_video_is_named_and_the_cache_is_kept(table):
     add_flow(table)
 
 
+def test_deleting_the_named_chunk_is_enough_after_an_edit(table):
+    del table.rows[12:]
+    table.add(last=True)
+    config = table.configure("cache")
+    with pytest.raises(ConfigError, match=r"deleting .*00002\.\*\.safetensors is enough"):
+        refresh(config)
+    for file in config.latents.glob("00002.*.safetensors"):
+        file.unlink()
+    table.list_clips()
+    encoded = []
+    assert_consistent(table, config, refresh(config, encoded.append))
+    assert len(encoded) == 1
+    config.resolution = 32
+    with pytest.raises(ConfigError, match=r"different clips.* another folder\.$"):
+        refresh(config)
+
+
 def test_deleted_tokens_are_not_paired_with_the_old_replacement(table):
     table.append()
     (table.root / "cache/00000.tokens.safetensors").unlink()

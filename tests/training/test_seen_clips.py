@@ -40,7 +40,7 @@ class Seen(NamedTuple):
 
 
 class CustomClips(VideoClips):
-    def __init__(self, sampling, table, folder):
+    def __init__(self, table, folder, **_):
         super().__init__(Path(table), Path(folder), **SAMPLING)
 
 
@@ -144,15 +144,19 @@ def assert_coverage(seen, has_whole_videos):
 
 @pytest.mark.parametrize("missing", [0, 2], ids=["complete", "missing"])
 @pytest.mark.parametrize("cached", [False, True], ids=["uncached", "cached"])
-@pytest.mark.parametrize("buckets", BUCKETS)
+@pytest.mark.parametrize(
+    "buckets", ["square", "aspect", pytest.param("length", marks=pytest.mark.slow)]
+)
 @pytest.mark.parametrize(("kind", "limit"), SPLIT_LIMITS)
 def test_video_files_are_covered(
-    make_config, folder, monkeypatch, kind, buckets, cached, missing, limit
+    make_config, folder, monkeypatch, caplog, kind, buckets, cached, missing, limit
 ):
     monkeypatch.setattr(videos, "MAX_SPLIT_VIDEOS", limit)
     data = make_dataset(kind, folder, missing) | BUCKETS[buckets]
     seen = draw(make_config(data, cached), 30)
     assert_coverage(seen, kind == "folder" or not cached)
+    is_split = kind == "folder" and (cached or limit > len(LENGTHS))
+    assert (", in 14 clips" in caplog.text) == is_split
 
 
 @pytest.mark.parametrize("missing", [0, 2], ids=["complete", "missing"])

@@ -306,13 +306,17 @@ class _CacheWriter:
         Raises ConfigError if the file was computed from a different dataset or model.
         """
         metadata, changes = _read_metadata(file), None
-        if metadata.get("made_by") in self.made_by[name]:
+        has_same_settings = metadata.get("made_by") in self.made_by[name]
+        if has_same_settings:
             of_caption = self.extractor.features[name].of_caption
             changes = self._videos.list_changes(versions, metadata, of_caption)
         if changes is None:
+            files = file.with_name(file.name.replace(f".{name}.", ".*."))
+            hint = f" If you only edited this dataset, deleting {files} is enough for this chunk."
             raise ConfigError(
                 f"{file} was computed from different clips, clip settings (such as `num_frames` or "
                 f"`resolution`) or models. Delete {self.folder} or set `latents` to another folder."
+                f"{hint if has_same_settings else ''}"
             )
         return changes
 

@@ -23,6 +23,7 @@ from demo_t2v.data.folder import format_examples
 from demo_t2v.loaders.model_folder import get_component_folder
 from demo_t2v.training.data.chunks import Chunks, SourceChunks
 from demo_t2v.training.data.features import load_tokenizer
+from demo_t2v.training.data.videos import is_split_without_cache
 
 _log = logging.getLogger(__name__)
 _MAX_SQUARE_ASPECT: Final = 1.1
@@ -51,6 +52,7 @@ def log_video_summary(
     Raises:
         ClipError: If all videos are missing, or so many are unusable that the run would fail.
     """
+    is_cached = isinstance(source, SourceChunks)
     source = source.source if isinstance(source, SourceChunks) else source
     if not isinstance(source, VideoClips):
         return
@@ -63,7 +65,8 @@ def log_video_summary(
     if usable := source.inspect_videos(len(source) if samples is None else samples):
         captions, files = zip(*usable, strict=True)
         vocabulary = Vocabulary.read(base) if base else None
-        clips = sum(map(source.count_segments_from_metadata, files))
+        is_split = is_cached or is_split_without_cache(source)
+        clips = sum(map(source.count_segments_from_metadata, files)) if is_split else len(files)
         for line in (
             _summarize_files(files, clips, len(source)),
             *_describe_separate_captions(source),

@@ -77,9 +77,14 @@ def splits_long_videos(dataset: FileDatasetConfig) -> bool:
     return by_default if dataset.split_videos is None else dataset.split_videos
 
 
+def is_split_without_cache(source: VideoClips) -> bool:
+    """Return True if a run without a feature cache splits the long videos of a dataset."""
+    return source.split and len(source) <= MAX_SPLIT_VIDEOS
+
+
 def split_videos(source: VideoClips) -> VideoClips | SegmentedClips:
     """Treat each segment of a long video as a separate clip, unless the dataset is too large."""
-    if source.split and len(source) <= MAX_SPLIT_VIDEOS:
+    if is_split_without_cache(source):
         return SegmentedClips(source)
     return source
 
