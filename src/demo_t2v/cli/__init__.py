@@ -9,6 +9,7 @@ from __future__ import annotations
 import codecs
 import gc
 import os
+import re
 import sys
 from collections.abc import Iterator, Mapping
 from contextlib import AbstractContextManager, nullcontext
@@ -30,12 +31,14 @@ from demo_t2v.cli.terminal import (
     limit_repeated_warnings,
     protect_standard_streams,
 )
-from demo_t2v.config.inference import get_flag, get_inference_options
 from demo_t2v.core.errors import UserError
 from demo_t2v.core.launch import exit_process, is_distributed_launch, warn_about_independent_tasks
 from demo_t2v.core.messages import quote_value
 from demo_t2v.core.shell import expand_arguments
 from demo_t2v.core.signals import StopSignal, stop_unless_hosted
+
+_PATH_METAVAR: Final = re.compile(r"FILE|FOLDER|DIR|\|PATH")
+"""Matches the metavar of an option that accepts a local path."""
 
 
 class LazyCommands(Mapping[str, Any]):
@@ -113,9 +116,9 @@ class RootCommandGroup(TyperGroup):
             return super().invoke(ctx)
 
     def parse_args(self, ctx: Any, args: list[str]) -> list[str]:
-        """Expand `~` in option values, then parse the arguments."""
+        """Customize the root command, then parse the arguments."""
         _customize_command(self, ctx)
-        remaining: list[str] = super().parse_args(ctx, [_expand_home(arg) for arg in args])
+        remaining: list[str] = super().parse_args(ctx, args)
         return remaining
 
     def get_command(self, ctx: Any, name: str) -> Any:
@@ -124,6 +127,7 @@ class RootCommandGroup(TyperGroup):
         if command is not None:
             for subcommand in _walk_commands(command):
                 _customize_command(subcommand, ctx)
+                subcommand.parse_args = partial(_parse_with_home, subcommand)
         return command
 
     def resolve_command(self, ctx: Any, args: list[str]) -> Any:
@@ -166,15 +170,22 @@ def _check_working_directory() -> None:
         ) from None
 
 
-def _expand_home(arg: str) -> str:
+def _parse_with_home(command: Any, ctx: Any, args: list[str]) -> Any:
+    """Expand `~` in a command's path options, then parse its arguments."""
+    metavars = {flag: option.metavar or "" for option in command.params for flag in option.opts}
+    return type(command).parse_args(command, ctx, [_expand_home(arg, metavars) for arg in args])
+
+
+def _expand_home(arg: str, metavars: Mapping[str, str]) -> str:
     """Expand `~` in arguments such as `--out=~/videos`, which shells leave unexpanded."""
-    name, equals, value = arg.partition("=")
+    name, _, value = arg.partition("=")
     if not (name.startswith("--") and value[:2] in ("~", "~/", f"~{os.sep}")):
         return arg
-    # The config expands its own path options, and prompts must stay as typed.
-    if name in ("--prompt", *map(get_flag, get_inference_options())):
+    metavar = metavars.get(name) or metavars.get(f"--{normalize_flag(name[2:])}", "")
+    path = os.path.expanduser(value)  # noqa: PTH111 (keeps the other characters, like the config)
+    if "TEXT" in metavar and not os.path.isfile(path):  # noqa: PTH113 (never raises)
         return arg
-    return f"{name}{equals}{Path(value).expanduser()}"
+    return f"{name}={path}" if _PATH_METAVAR.search(metavar) else arg
 
 
 app = typer.Typer(
