@@ -80,9 +80,9 @@ def shards(
     from demo_t2v.data.clips import VideoClips
     from demo_t2v.data.clips.shards import check_shard_options, write_shards
 
-    columns: dict[str, Any] = drop_none(path_column=path_column, caption_column=caption_column)
-    if caption_column:
-        columns.setdefault("path_column", None)  # auto-detect instead of using WebVid's column
+    columns: dict[str, Any] = {}
+    if path_column or caption_column:  # detect the other column instead of using WebVid's
+        columns = {"path_column": path_column, "caption_column": caption_column}
     source = VideoClips(csv or videos, videos, **columns, **drop_none(max_bad_share=max_bad_share))
     check_shard_options(out, **drop_none(megabytes=megabytes))
     typer.echo(source.pairing, err=True)
