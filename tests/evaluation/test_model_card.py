@@ -173,3 +173,15 @@ def test_scores_are_attributed_to_the_dataset_of_the_model(workspace: Path, tmp_
 def test_bad_input(workspace: Path, args: tuple[str, ...], parts: list[str]) -> None:
     done = in_process.run(workspace, "card", *args, "--overwrite")
     assert_one_line(done, 2, *parts)
+
+
+def test_card_hides_credentials(workspace: Path) -> None:
+    (workspace / "custom.yaml").write_text(
+        "task: denoiser\nbase: c\nlog_dir: run\nnum_steps: 7\nbatch_size: 2\nlr: 1.0e-3\n"
+        "train_dataset:\n- type: custom\n  class: my_data:Clips\n"
+        "  args: {token: hidden, urls: ['https://me:hidden@example.org'], labels: [{0: cat}]}\n"
+    )
+    _, text = written(workspace, "--config", "custom.yaml")
+    assert "hidden" not in text
+    for part in ("token: REDACTED", "@example.org", ": cat", "num_steps: 7"):
+        assert part in text

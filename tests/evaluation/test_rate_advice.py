@@ -5,6 +5,7 @@ import pytest
 
 from demo_t2v.data.video import write_video
 from helpers.in_process import run
+from helpers.tiny_i3d import write_tiny_i3d
 
 
 @pytest.mark.parametrize("fps", [8, 10])
@@ -29,3 +30,24 @@ def test_advice_for_another_rate_leads_to_a_report(tmp_path, caplog, fps):
     code, messages = compare("--frames 5 --fps 8")
     assert code == 0
     assert "not read at" not in messages
+
+
+def test_advice_keeps_the_frame_count_of_fvd(tmp_path, caplog):
+    frames = np.random.default_rng(0).integers(0, 255, (20, 16, 16, 3), np.uint8)
+    for name, rate in (("a", 8), ("b", 10)):
+        (tmp_path / name).mkdir()
+        for number in range(2):
+            write_video(frames >> number, tmp_path / name / f"{number}.mp4", rate)
+    write_tiny_i3d(tmp_path / "i3d.pt")
+
+    def score(name, fps):
+        caplog.clear()
+        options = f"--frames 10 --fps {fps} --resolution 16 --real b --i3d i3d.pt --out {name}.json"
+        done = run(tmp_path, "evaluate", "videos", name, *options.split())
+        assert done.returncode == 0, done.stderr
+        return caplog.text + done.stderr
+
+    assert "keep --frames" in score("a", 10)
+    score("b", 10)
+    assert "keep --frames" in run(tmp_path, "evaluate", "report", "a.json", "b.json").stderr
+    assert "not read at" not in score("a", 8)

@@ -365,6 +365,8 @@ def edit_manifest(old: str, new: str):
             edit_manifest('"seed": 1', '"seed": "one"'),
             "does not record a valid prompt and seed for 1.mp4",
         ),
+        (edit_manifest('"fps": 8', '"fps": 8, "dtype": "float32"'), "different `dtype` values"),
+        (edit_manifest('"fps": 8', '"fps": 9, "float32_retry": true'), "different `fps` values"),
         (edit_manifest("0.mp4", "0.gif"), "0.gif. Generate with --format mp4"),
         (lambda mine: (mine.parent / "vb").mkdir(), "vb already exists. Choose a new folder name."),
     ],
@@ -429,3 +431,18 @@ def test_bad_file_prints_a_one_line_error(exported, words, content, problem):
     text = content if isinstance(content, str) else json.dumps(content)
     (exported / "x.json").write_text(text)
     assert_one_line(vbench(exported, *words.split()), 2, problem)
+
+
+@pytest.mark.parametrize(
+    ("first", "common"),
+    [
+        ({"dtype": "float32", "float32_retry": True}, {"dtype": "float16", "seed": 0}),
+        ({"seed": 1}, {"dtype": "float16"}),
+    ],
+)
+def test_other_seeds_and_float32_retries_are_exported(tmp_path, clip, first, common):
+    usual = {"dtype": "float16", "seed": 0}
+    folder = generate(tmp_path / "mine", clip, ("a", 1), ("a", 2), settings=usual | first)
+    edit_manifest(json.dumps(usual | first), json.dumps(usual))(folder)
+    export = export_videos(folder, tmp_path / "vb")
+    assert (len(export.videos), export.settings) == (2, common)

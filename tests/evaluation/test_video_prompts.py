@@ -133,3 +133,62 @@ def test_captions_in_the_folder_are_used_without_a_prompt_file(
 )
 def test_previews_are_not_videos(tmp_path: Path, files: str, videos: list[str]) -> None:
     assert [video.name for video in list_videos(touch(tmp_path, files))] == videos
+
+
+def attach_to_generated(folder: Path, videos: str, text: str, **options: object) -> list[str]:
+    """Like `attach`, for generated videos that are named `ID-PROMPT-REPEAT`."""
+    names = [f"{video}.mp4" for video in videos.split()]
+    for name in names:
+        file = touch(folder / "videos", name) / name
+        key, prompt, _ = file.name.split("-")
+        with file.with_name("manifest.jsonl").open("a") as manifest:
+            print(
+                json.dumps({"file": file.name, "id": key, "prompt": f"a {prompt}"}), file=manifest
+            )
+    prompts = attach(folder, "|".join(names), text, "a.csv" if "," in text else "a.txt", **options)
+    return [prompt.removeprefix("a ") for prompt in prompts]
+
+
+@pytest.mark.parametrize(
+    ("videos", "text", "expected", "unmatched"),
+    [
+        ("1-dog-0 1-cat-0", "a dog\na cat", "dog cat", 0),
+        ("1-cat-0 1-cat-1", "a dog\na cat", "cat cat", 0),
+        ("1-dog-0 1-cat-0", "a pup\na kitten", "dog cat", 2),
+        ("1-dog-0 2-cat-0", "a cat\na dog", "dog cat", 0),
+        ("1-dog-0 2-cat-0", "a cat", "dog cat", 1),
+        ("1-dog-0 2-cat-0", "a dog\na kitten", "dog kitten", 0),
+        ("1-dog-0 2-cat-0", "a dog\na dog", "dog dog", 0),
+        ("1-dog-0 3-cow-0 3-cow-1", "a dog\na cat", "dog cow cow", 2),
+        ("x/1-dog-0 y/1-hound-0", "a pup", "pup pup", 0),
+        ("x-dog-0 y-cat-0", "id,prompt\nx,a cat\ny,a dog", "cat dog", 0),
+        ("1-dog-0 1-cat-0", "file_name,prompt\n1-cat-0.mp4,a dog\n1-dog-0.mp4,a pup", "pup dog", 0),
+    ],
+)
+def test_row_numbers_replace_only_the_prompts_of_the_same_rows(
+    tmp_path, caplog, videos, text, expected, unmatched
+):
+    assert attach_to_generated(tmp_path, videos, text) == expected.split()
+    assert ("no unambiguous row" in caplog.text) == bool(unmatched)
+    assert not unmatched or f"row for {unmatched} of" in caplog.text
+
+
+@pytest.mark.parametrize(
+    ("text", "expected", "warns"),
+    [
+        ("prompt,original\na cat,a kitten\na dog,a pup", "pup kitten", False),
+        ("original,extended\na pup,a dog\na dog,a cat", "pup dog", False),
+        ("prompt,original\na dog,a pup\na cat,", "pup cat", True),
+        ("prompt,original\na dog,a pup\na cat,a kitten\na cat,a lion", "pup cat", True),
+        (
+            "file_name,prompt,original\n2-cat-0.mp4,a dog,a pup\nx.mp4,a cat,a lion",
+            "pup pup",
+            False,
+        ),
+        ("a pup\na kitten", "dog cat", True),
+    ],
+)
+def test_caption_column_is_found_by_the_recorded_prompt(tmp_path, caplog, text, expected, warns):
+    prompts = attach_to_generated(tmp_path, "1-dog-0 2-cat-0", text, caption_column="original")
+    assert prompts == expected.split()
+    assert ("(2-cat-0.mp4), so" in caplog.text.replace("1-dog-0.mp4, ", "")) == warns

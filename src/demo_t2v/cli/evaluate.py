@@ -314,7 +314,8 @@ def videos(
         real_rates = check_videos(compared, real_files, sampling if compared else None, bar.advance)
         rates = check_videos(metrics, files, sampling, bar.advance)
     if sampling:
-        warn_about_other_rates(rates | real_rates if compared else rates, sampling)
+        has_fvd = any(metric.name.startswith("FVD") for metric in metrics)
+        warn_about_other_rates(rates | real_rates if compared else rates, sampling, has_fvd)
     with progress_bar("scoring videos", len(files) + len(real_files)) as bar:
         results = compute_metrics(
             metrics,

@@ -30,6 +30,7 @@ from demo_t2v.model_zoo.resolve import HUB_ID
 from demo_t2v.synthetic import DEFAULT_DATASET
 from demo_t2v.synthetic.dataset import find_model_dataset
 from demo_t2v.training.config import AnyTrainConfig
+from demo_t2v.training.config.redaction import redact
 from demo_t2v.visualization.grids import draw_contact_sheet
 
 CARD: Final = "README.md"
@@ -102,7 +103,8 @@ def write_model_card(folder: Path, info: ModelCardInfo, overwrite: bool = False)
         },
         samples=samples,
         picture=SAMPLES,
-        recipe=recipe and _remove_paths(recipe.model_dump(exclude_unset=True, by_alias=True)),
+        recipe=recipe
+        and _remove_private_values(recipe.model_dump(exclude_unset=True, by_alias=True)),
         report=report,
         scores=_list_scores(report),
     )
@@ -196,10 +198,15 @@ def _find_samples(folder: Path, outputs: Path) -> list[dict[str, Any]]:
     return [entry for entry in entries if entry["settings"] == settings][:MAX_SAMPLES]
 
 
+def _remove_private_values(settings: dict[str, Any]) -> dict[str, Any]:
+    """Drop the file paths in a training config and hide its credentials."""
+    return {key: redact(value) for key, value in _remove_paths(settings).items()}
+
+
 def _remove_paths(settings: Any) -> Any:
-    """Convert settings to plain YAML types and drop all file paths."""
-    if isinstance(settings, tuple):
-        return [_remove_paths(value) for value in settings]
+    """Convert settings to plain YAML types with string keys, and drop all file paths."""
+    if isinstance(settings, tuple | list):
+        return [_remove_paths(value) for value in settings if not isinstance(value, Path)]
     if isinstance(settings, dict):
-        return {k: _remove_paths(v) for k, v in settings.items() if not isinstance(v, Path)}
+        return {str(k): _remove_paths(v) for k, v in settings.items() if not isinstance(v, Path)}
     return settings

@@ -25,7 +25,7 @@ from demo_t2v.core.messages import quote_value
 from demo_t2v.evaluation.errors import EvaluationError, convert_read_errors
 from demo_t2v.evaluation.results import read_json, write_json
 from demo_t2v.evaluation.templates import render_template
-from demo_t2v.evaluation.videos import VideoSource, check_min_frames
+from demo_t2v.evaluation.videos import FLOAT32_RETRY, VideoSource, check_min_frames
 from demo_t2v.inference.manifest import MANIFEST, read_manifest
 
 VERSION: Final = "0.1.5"
@@ -185,6 +185,7 @@ def export_videos(
         UserError: If `out` already exists.
     """
     entries = _read_manifest_entries(folder)
+    settings = _find_common_settings([entry for _, entry in entries], folder / MANIFEST)
     coverage = (
         suite.compute_coverage(Counter(entry["prompt"] for _, entry in entries)) if suite else {}
     )
@@ -202,7 +203,6 @@ def export_videos(
                 on_video()
         _, first = entries[0]
         model, model_hash = (str(first.get(key, "")) for key in ("model", "model_hash"))
-        settings = first.get("settings") or {}
         export = VBenchExport(str(folder.absolute()), model, model_hash, settings, videos, coverage)
         # Write ASCII, because VBench reads this file with the locale's default encoding.
         write_json({row["file"]: row["prompt"] for row in videos}, partial / PROMPTS)
@@ -228,12 +228,8 @@ def _read_manifest_entries(folder: Path) -> list[tuple[int, dict[str, Any]]]:
         name, prompt, seed = (entry.get(key) for key in ("file", "prompt", "seed"))
         if not isinstance(prompt, str) or not isinstance(seed, int):
             raise EvaluationError(f"{manifest} does not record a valid prompt and seed for {name}.")
-        for key in ("model_hash", "settings"):
-            if entry.get(key) != first.get(key):
-                raise EvaluationError(
-                    f"{first['file']} and {name} have different `{key}` values in {manifest}. All "
-                    "exported videos must use the same model and settings."
-                )
+        if entry.get("model_hash") != first.get("model_hash"):
+            raise _make_mismatch_error(first, entry, "model_hash", manifest)
         other = by_prompt.setdefault(prompt, {}).setdefault(seed, entry)
         if other is not entry:
             raise EvaluationError(
@@ -245,6 +241,33 @@ def _read_manifest_entries(folder: Path) -> list[tuple[int, dict[str, Any]]]:
         for by_seed in by_prompt.values()
         for index, seed in enumerate(sorted(by_seed))
     ]
+
+
+def _find_common_settings(entries: Sequence[Mapping[str, Any]], manifest: Path) -> dict[str, Any]:
+    """Return the settings that the videos share, or raise EvaluationError if they differ.
+
+    The seed may differ, and so may the dtype of a video that a benchmark retried in float32.
+    """
+    records = [(entry, entry.get("settings") or {}) for entry in entries]
+    first, expected = min(records, key=lambda record: FLOAT32_RETRY in record[1])
+    common = dict(expected)
+    for entry, settings in records:
+        different = {key for key in expected | settings if settings.get(key) != expected.get(key)}
+        allowed = {"seed", "dtype", FLOAT32_RETRY} if FLOAT32_RETRY in settings else {"seed"}
+        if different - allowed:
+            raise _make_mismatch_error(first, entry, min(different - allowed), manifest)
+        if "seed" in different:
+            common.pop("seed", None)
+    return common
+
+
+def _make_mismatch_error(
+    first: Mapping[str, Any], other: Mapping[str, Any], key: str, manifest: Path
+) -> EvaluationError:
+    return EvaluationError(
+        f"{first['file']} and {other['file']} have different `{key}` values in {manifest}. "
+        "Generate all videos with the same model and settings in a new --out folder."
+    )
 
 
 def _export_video(

@@ -3,8 +3,10 @@
 from __future__ import annotations
 
 import logging
-from collections import Counter
-from collections.abc import Sequence
+import posixpath
+import re
+from collections import Counter, defaultdict
+from collections.abc import Mapping, Sequence
 from dataclasses import replace
 from pathlib import Path
 
@@ -19,6 +21,7 @@ from demo_t2v.data.pairing import (
     VideoCaptionPair,
     pair_videos,
 )
+from demo_t2v.data.pairing.tables import RowReader, collect_columns, read_records
 from demo_t2v.data.table import Record
 from demo_t2v.evaluation.videos import VideoSource
 from demo_t2v.inference.jobs import STDIN_PATH, PromptRow
@@ -34,8 +37,8 @@ def attach_prompts(
 ) -> list[VideoSource]:
     """Return the videos with their prompts, and log how the prompts were assigned.
 
-    Videos created by `generate` are matched to prompts by their manifest ID. All other videos are
-    matched with `pair_videos`.
+    Videos created by `generate` are matched to prompts by their manifest ID. The remaining videos
+    are matched with `pair_videos`, and then by their recorded prompts.
 
     Args:
         videos: The result of `list_videos`.
@@ -54,6 +57,12 @@ def attach_prompts(
         )
     else:
         prompts = _read_prompts(folder, videos, file, options)
+        if kept := [video.name for video in videos if video.prompt and video.name not in prompts]:
+            _log.warning(
+                "%s has no unambiguous row for %d of %d videos (%s), so their recorded prompts are "
+                "used. List them in a table with a `file_name` column.",
+                *(file, len(kept), len(videos), format_examples(kept)),
+            )
     videos = [replace(video, prompt=prompts.get(video.name, video.prompt)) for video in videos]
     if (file or prompts) and (missing := [video.name for video in videos if not video.prompt]):
         _log.warning(
@@ -95,27 +104,86 @@ def _read_prompts(
             raise
         except ClipError:
             raise error from None
-    prompts = {}
-    if options == PairingOptions():
-        by_id = {row[0]: row[1] for row, _ in rows}
-        generated = [video for video in videos if video.prompt or video.id != _get_stem(video.name)]
-        for video in generated:
-            if prompt := by_id.get(video.id) or by_id.get(convert_float_id(video.id)):
-                prompts[video.name] = prompt
-        if prompts:
-            name, prompt = next(iter(prompts.items()))
-            pairing = PairingResult.from_pairs(
-                f"{file} by the IDs in {MANIFEST}", [VideoCaptionPair(name, (prompt,))]
-            )
-            _log.warning("%s", pairing.describe())
-    if not (names := [video.name for video in videos if video.name not in prompts]):
+    by_id = {row[0]: row[1] for row, _ in rows}
+    prompts = _match_ids(videos, by_id) if options == PairingOptions() else {}
+    _log_matches(f"{file} by the IDs in {MANIFEST}", prompts)
+    if not (videos := [video for video in videos if video.name not in prompts]):
         return prompts
-    records = [_replace_with_cleaned_cells(*row) for row in rows] or None
-    if records and records[0].header:
-        options = replace(options, caption_column=records[0].header[records[0].indices[0] or 0])
-    return prompts | _select_first_prompts(
-        pair_videos(folder, file, options, clips=names, records=records)
-    )
+    if options.caption_column:
+        records = list(read_records(file, options))
+        captions = _map_prompts_to_captions(videos, file, records, options)
+    else:
+        records = [_replace_with_cleaned_cells(*row) for row in rows]
+        captions = {prompt: prompt for prompt in by_id.values()}
+        if header := records[0].header:
+            options = replace(options, caption_column=header[records[0].indices[0] or 0])
+    pairing = pair_videos(folder, file, options, clips=[v.name for v in videos], records=records)
+    if options.first_number is not None or not _uses_repeat_numbers(pairing, videos):
+        prompts |= _select_first_prompts(pairing)
+    remaining = [video for video in videos if video.name not in prompts]
+    recorded = {v.name: captions[v.prompt] for v in remaining if v.prompt in captions}
+    _log_matches(f"{file} by the prompts in {MANIFEST}", recorded)
+    return prompts | recorded
+
+
+def _match_ids(videos: Sequence[VideoSource], by_id: Mapping[str, str]) -> dict[str, str]:
+    """Map the names of generated videos to the prompts that their manifest IDs select.
+
+    A numeric ID may be a row number of another file, or the 1 that every single prompt gets. Such
+    an ID does not replace a recorded prompt if other prompts in the video's folder have the same
+    ID, or if `by_id` lists one of that folder's prompts under another ID.
+    """
+    generated = [video for video in videos if video.prompt or video.id != _get_stem(video.name)]
+    selected = {v.name: by_id.get(v.id) or by_id.get(convert_float_id(v.id)) for v in generated}
+    listed = set(by_id.values())
+    recorded: dict[tuple[str, str], set[str]] = defaultdict(set)
+    renumbered = set()
+    for video in generated:
+        folder = posixpath.dirname(video.name)
+        recorded[folder, video.id].add(video.prompt)
+        if video.prompt in listed and video.prompt != selected[video.name]:
+            renumbered.add(folder)
+    prompts = {}
+    for video in generated:
+        folder = posixpath.dirname(video.name)
+        is_reliable = folder not in renumbered and len(recorded[folder, video.id]) == 1
+        prompt = selected[video.name]
+        if prompt and (is_reliable or prompt == video.prompt or not video.id.isdecimal()):
+            prompts[video.name] = prompt
+    return prompts
+
+
+def _map_prompts_to_captions(
+    videos: Sequence[VideoSource], file: Path, records: Sequence[Record], options: PairingOptions
+) -> dict[str, str]:
+    """Map each recorded prompt to the caption in its row, unless several rows disagree."""
+    recorded = {" ".join(video.prompt.split()): video.prompt for video in videos if video.prompt}
+    if not recorded:
+        return {}
+    columns = collect_columns(records)
+    try:
+        reader = RowReader(str(file), columns, (), options)
+    except ClipError:  # `pair_videos` decides whether the file needs this column
+        return {}
+    texts = ([" ".join(str(cell).split()) for cell in cells] for cells in columns.values())
+    prompt_column = max(texts, key=lambda cells: len(recorded.keys() & cells))
+    captions: dict[str, set[str]] = defaultdict(set)
+    for text, record in zip(prompt_column, records, strict=True):
+        if text in recorded:
+            for pair in reader.read([record]):
+                captions[recorded[text]].update(pair.captions[:1])
+    return {prompt: found.pop() for prompt, found in captions.items() if len(found) == 1}
+
+
+def _uses_repeat_numbers(pairing: PairingResult, videos: Sequence[VideoSource]) -> bool:
+    """Return True if generated videos that share their ID were told apart by another number."""
+    has_one_id = all(video.prompt and video.id == videos[0].id for video in videos)
+    return has_one_id and re.search(r" by (file|row) number", pairing.method) is not None
+
+
+def _log_matches(method: str, prompts: Mapping[str, str]) -> None:
+    if pairs := [VideoCaptionPair(name, (prompt,)) for name, prompt in prompts.items()]:
+        _log.warning("%s", PairingResult.from_pairs(method, pairs).describe())
 
 
 def _get_stem(name: str) -> str:

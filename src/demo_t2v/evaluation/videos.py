@@ -35,6 +35,8 @@ from demo_t2v.inference.manifest import (
 
 IMAGE_FOLDER_FPS: Final = 8.0
 """Frame rate assumed for image folders without a manifest. Matches the `generate` default."""
+FLOAT32_RETRY: Final = "float32_retry"
+"""The manifest setting that marks a benchmark's video that overflowed in half precision."""
 
 
 @dataclass(frozen=True, eq=False)

@@ -82,7 +82,8 @@ def describe_settings_mismatch(one: EvaluationResults, other: EvaluationResults)
                     )
                 rows = (*one.videos, *other.videos)
                 if name == "fps" and all(row.get("frames") for row in rows):
-                    remedy += " " + suggest_common_rate([(r["frames"], r["fps"]) for r in rows])
+                    clips = [(row["frames"], row["fps"]) for row in rows]
+                    remedy += " " + suggest_common_rate(clips, _both_have_fvd(one, other))
                 return (
                     f"Mismatch in {name} ({_format_truncated(actual)} vs. "
                     f"{_format_truncated(reference)}). {remedy}"
@@ -94,6 +95,10 @@ def _needs_equal_lengths(one: EvaluationResults, other: EvaluationResults) -> bo
     """Return False if the shared metrics average over frames, so that lengths may differ."""
     if "role" in one.settings or _get_video_set_key(one) == _get_video_set_key(other):
         return True  # synthetic scores, or results that would share a column
+    return _both_have_fvd(one, other)
+
+
+def _both_have_fvd(one: EvaluationResults, other: EvaluationResults) -> bool:
     shared = one.estimates.keys() & other.estimates.keys()
     return any(name.startswith("FVD") for name in shared)
 
