@@ -303,12 +303,23 @@ def get_init_arguments(network: Any) -> dict[str, Any]:
     return {key: value for key, value in network.config.items() if not key.startswith("_")}
 
 
+def list_component_folders(folder: Path) -> list[Path]:
+    """List the folders of a model's components with weights, ignoring others such as `loras`."""
+    folders = sorted(config.parent for config in folder.glob("*/config.json"))
+    try:
+        index = json.loads((folder / "model_index.json").read_bytes())
+    except (OSError, ValueError):
+        return folders
+    return [component for component in folders if component.name in index]
+
+
 def infer_variant(folder: Path) -> str | None:
     """Return the weight variant to load, such as `fp16`, or None for the default weights.
 
     A variant is selected if any component has weights only in that variant.
     """
-    return _find_sole_variant(_group_weights(network.glob("*")) for network in folder.glob("*/"))
+    components = list_component_folders(folder)
+    return _find_sole_variant(_group_weights(component.glob("*")) for component in components)
 
 
 def _find_sole_variant(networks: Iterable[_Weights]) -> str | None:
@@ -361,7 +372,7 @@ def check_weight_file_integrity(
     folder: Path, variant: str | None, without: Collection[str] = ()
 ) -> None:
     """Raise ModelError if a weight file of a model is truncated or is a Git LFS pointer."""
-    for component in sorted(folder.glob("*/")):
+    for component in list_component_folders(folder):
         for file in (
             () if component.name in without else list_variant_weight_files(component, variant)
         ):
@@ -383,10 +394,9 @@ def has_weights(folder: Path, without: Collection[str] = ()) -> bool:
         check_files(folder, index, without)
     except ValueError:  # includes ModelError
         return False
-    networks = (config.parent for config in folder.glob("*/config.json"))
     return all(
         _has_all_shards(list_variant_weight_files(network, variant))
-        for network in networks
+        for network in list_component_folders(folder)
         if network.name not in without
     )
 
@@ -438,7 +448,10 @@ def list_unused_weights(names: Iterable[str], variant: str | None = None) -> lis
     for file in map(Path, names):
         networks.setdefault(file.parent, []).append(file)
     weights = [_group_weights(files) for files in networks.values()]
-    variant = variant or _find_sole_variant(weights)
+    components = list(networks.values())
+    if Path("model_index.json") in networks.get(Path(), ()):
+        components = [files for path, files in networks.items() if path / "config.json" in files]
+    variant = variant or _find_sole_variant(map(_group_weights, components))
     return [
         file.as_posix()
         for network in weights

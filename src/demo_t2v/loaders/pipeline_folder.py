@@ -55,6 +55,7 @@ from demo_t2v.loaders.model_folder import (
     resolve_model_name,
     select_files_to_load,
 )
+from demo_t2v.loaders.save_mixin import SaveMixin
 from demo_t2v.models.hub_kernels import disable_hub_kernels
 from demo_t2v.models.state_dicts import is_finite
 
@@ -125,7 +126,7 @@ class DownloadMixin:
         return str(folder)
 
 
-class FolderMixin(DownloadMixin):
+class FolderMixin(DownloadMixin, SaveMixin):
     """Validates model folders on load, and saves them in a form that `DiffusionPipeline` can load.
 
     A saved folder contains small Python files that import the pipeline class and `CUSTOM_CLASSES`.
@@ -213,7 +214,7 @@ class FolderMixin(DownloadMixin):
         if tokenizer is not None:  # avoid saving the last call's padding and truncation settings
             tokenizer.no_truncation()
             tokenizer.no_padding()
-        super().save_pretrained(str(save_directory), *args, **options)  # type: ignore[misc]
+        super().save_pretrained(str(save_directory), *args, **options)
         make_readable(Path(save_directory).glob("*/*.safetensors"))
         remove_local_paths(Path(save_directory))
 

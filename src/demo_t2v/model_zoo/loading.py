@@ -18,6 +18,7 @@ from demo_t2v.loaders.model_folder import (
     ModelError,
     check_weight_file_integrity,
     infer_variant,
+    list_component_folders,
     list_variant_weight_files,
 )
 from demo_t2v.loaders.single_file import TransformerFile, load_connectors, load_single_file
@@ -141,7 +142,7 @@ def move_to_device(pipeline: DemoPipeline | MotionPromptMixin, device: str, offl
 
 def _check_safetensors(folder: Path, variant: str | None, without: Sequence[str]) -> None:
     """Raise ModelError if any weights are stored as pickle files, which fingerprints ignore."""
-    for part in (part for part in folder.glob("*/") if part.name not in without):
+    for part in (part for part in list_component_folders(folder) if part.name not in without):
         files = list_variant_weight_files(part, variant)
         if files and files[0].suffix == ".bin":
             raise ModelError(

@@ -1,0 +1,53 @@
+"""Save a pipeline over an existing model folder."""
+
+from __future__ import annotations
+
+import re
+from pathlib import Path
+from typing import Any, Final
+
+from torch import Tensor, nn
+
+from demo_t2v.core.operating_system import LOCKS_OPEN_FILES
+
+_SHARD_INDEX: Final = re.compile(r"(\w+)\.(safetensors|bin)\.index(\.[^.]+)?\.json")
+"""Matches the name of a shard index. The groups are the stem, file extension and variant."""
+
+
+class SaveMixin:
+    """Removes the files of an earlier save that would be loaded instead of the new weights.
+
+    diffusers and transformers delete old shards, but keep an old shard index or unsharded file.
+    """
+
+    def save_pretrained(self, save_directory: str | Path, *args: Any, **options: Any) -> None:
+        """Save the model. The arguments are those of diffusers' `save_pretrained`."""
+        folder = Path(save_directory)
+        if LOCKS_OPEN_FILES:
+            _unmap_weights(self, folder)
+        before = _read_modification_times(folder)
+        super().save_pretrained(save_directory, *args, **options)  # type: ignore[misc]
+        after = _read_modification_times(folder)
+        written = {file for file in after if after[file] != before.get(file)}
+        for index in after:
+            if match := _SHARD_INDEX.fullmatch(index.name):
+                unsharded = index.with_name(match.expand(r"\1\3.\2"))
+                if unsharded in written and index not in written:
+                    index.unlink(missing_ok=True)
+                elif index in written and unsharded not in written:
+                    unsharded.unlink(missing_ok=True)
+
+
+def _unmap_weights(pipeline: Any, folder: Path) -> None:
+    """Copy weights that are memory-mapped from `folder`, so that their files can be replaced."""
+    if not pipeline.name_or_path or Path(pipeline.name_or_path).resolve() != folder.resolve():
+        return
+    for model in pipeline.components.values():
+        if isinstance(model, nn.Module):
+            for tensor in (*model.parameters(), *model.buffers()):
+                if tensor.is_cpu and type(tensor) in (Tensor, nn.Parameter):
+                    tensor.data = tensor.data.clone()
+
+
+def _read_modification_times(folder: Path) -> dict[Path, int]:
+    return {file: file.stat().st_mtime_ns for file in folder.glob("*/*model.*") if file.is_file()}

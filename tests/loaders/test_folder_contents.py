@@ -1,0 +1,65 @@
+"""Model folders that also contain unrelated files, or the files of an earlier save."""
+
+import shutil
+
+import pytest
+import torch
+
+from demo_t2v.loaders.model_folder import has_weights, infer_variant, list_unused_weights
+from demo_t2v.model_zoo.resolve import load_pipeline
+from demo_t2v.motion_pipelines import LTXMotionPipeline
+from demo_t2v.pipeline import DemoPipeline
+from helpers.systems import needs_windows
+from helpers.tiny_video_models import ltx_components
+
+SHARDED = {"max_shard_size": "10KB"}
+
+
+@pytest.mark.parametrize("variant", [None, "fp16"])
+def test_only_components_decide_what_is_loaded(flat_folder, tmp_path, variant):
+    folder = shutil.copytree(flat_folder, tmp_path / "model")
+    for file in list(folder.glob("*/*.safetensors")) if variant else ():
+        file.rename(file.with_suffix(".fp16.safetensors"))
+    others = ("loras/style_v1.0.safetensors", "tokens/a.bin", "partial/a.safetensors")
+    for name in (*others, "backup/config.json", "backup/model.bf16.safetensors"):
+        (folder / name).parent.mkdir(exist_ok=True)
+        (folder / name).touch()
+    assert infer_variant(folder) == variant
+    assert has_weights(folder)
+    load_pipeline(str(folder), "cpu")
+
+
+def test_only_components_decide_what_is_downloaded():
+    needed = ["model_index.json", "unet/config.json", "unet/a.fp16.safetensors"]
+    others = ["loras/style_v1.0.safetensors", "model-v0.9.safetensors"]
+    assert set(list_unused_weights([*needed, *others])) == set(others)
+
+
+@pytest.mark.parametrize(
+    ("kind", "before", "after", "variant"),
+    [
+        (DemoPipeline, SHARDED, {}, None),
+        pytest.param(DemoPipeline, {}, SHARDED, None, marks=pytest.mark.slow),
+        (LTXMotionPipeline, {}, SHARDED, "ema"),
+        pytest.param(LTXMotionPipeline, SHARDED, {}, "ema", marks=pytest.mark.slow),
+        pytest.param(DemoPipeline, {}, {}, None, marks=needs_windows),
+        pytest.param(DemoPipeline, SHARDED, SHARDED, None, marks=pytest.mark.slow),
+    ],
+)
+def test_saving_over_a_model_replaces_its_weights(
+    flat_folder, tmp_path, kind, before, after, variant
+):
+    first = kind.from_pretrained(flat_folder) if kind is DemoPipeline else kind(**ltx_components())
+    first.save_pretrained(tmp_path, variant=variant, **before)
+    assert any(tmp_path.glob("*/model.*index*")) == bool(before)
+    other_variant = tmp_path / "vae" / "diffusion_pytorch_model.fp16.safetensors"
+    other_variant.touch()
+    pipeline = kind.from_pretrained(tmp_path, variant=variant)
+    models = {k: v for k, v in pipeline.components.items() if isinstance(v, torch.nn.Module)}
+    for model in models.values():
+        next(model.parameters()).data += 1
+    pipeline.save_pretrained(tmp_path, variant=variant, **after)
+    loaded = kind.from_pretrained(tmp_path, variant=variant)
+    for name, model in models.items():
+        assert all(map(torch.equal, model.parameters(), getattr(loaded, name).parameters())), name
+    assert other_variant.exists()
