@@ -349,7 +349,7 @@ LTX: Final = BackboneSpec(
     unsupported_options=_list_options_requiring("demo", "flow_schedule", "scheduler"),
     activation_bytes=activations.estimate_ltx_activations,
 )
-LTX_CONDITION: Final = replace(  # LTX-Video 0.9.7 and later
+LTX_CONDITION: Final = replace(  # LTX-Video 0.9.5 and later
     LTX, pipeline_class="LTXConditionPipeline", motion_pipeline="LTXConditionMotionPipeline"
 )
 LTX2: Final = BackboneSpec(

@@ -48,6 +48,8 @@ class TransformerFile:
     quantized_bytes: Mapping[str, int]
     """The size in bytes of each weight that stays quantized in memory."""
     has_connectors: bool = False
+    vae_width: int | None = None
+    """The number of channels in the last encoder block of an included LTX VAE."""
 
     @property
     def is_gguf(self) -> bool:
@@ -86,7 +88,10 @@ def inspect_single_file(
     if included and connectors is not None:
         _check_dtypes(file, included)
         _check_connectors(file, included, connectors, model_name)
-    return TransformerFile(file, sizes, quantized, bool(included) and connectors is not None)
+    has_connectors = bool(included) and connectors is not None
+    vae_output = stored.get("vae.encoder.conv_out.conv.weight")
+    vae_width = vae_output.shape[1] if vae_output is not None and vae_output.ndim == 5 else None
+    return TransformerFile(file, sizes, quantized, has_connectors, vae_width)
 
 
 def load_connectors(file: TransformerFile, connectors: nn.Module) -> None:

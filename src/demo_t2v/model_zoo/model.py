@@ -11,7 +11,15 @@ from functools import cached_property
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final, Literal, Self, TypeAlias
 
-from demo_t2v.backbones.specs import DEMO, SPECS, BackboneSpec, get_spec, get_spec_for_pipeline
+from demo_t2v.backbones.specs import (
+    DEMO,
+    LTX,
+    LTX_CONDITION,
+    SPECS,
+    BackboneSpec,
+    get_spec,
+    get_spec_for_pipeline,
+)
 from demo_t2v.backbones.specs import DIFFUSERS_MODELS as DIFFUSERS_MODELS
 from demo_t2v.backbones.specs import ModelDefaults as ModelDefaults
 from demo_t2v.backbones.specs import get_diffusers_defaults as get_diffusers_defaults
@@ -61,6 +69,11 @@ _MAX_SHIFTED_STEPS: Final = 1e6
 """Shifted noise levels are 1 / (shift * steps) apart, which float32 must be able to resolve."""
 _CONVERTER_FLOW_SHIFT: Final = 3.0
 """The flow shift that the diffusers conversion script writes for Wan models."""
+_SCHEDULE_KEYS: Final = (
+    *("use_dynamic_shifting", "shift_terminal", "stochastic_sampling"),
+    *("use_karras_sigmas", "use_exponential_sigmas", "use_beta_sigmas"),
+)
+"""The scheduler settings with which an LTX-Video model defines its own sampling."""
 
 
 @dataclass(frozen=True)
@@ -105,6 +118,8 @@ class ModelInfo:
         spec.check_denoiser(name, unet)
         scheduler_file = folder / "scheduler/scheduler_config.json"
         scheduler = read_json_object(scheduler_file) if spec.flow_matching else {}
+        if spec is LTX and _needs_linear_quadratic_schedule(vae, scheduler):
+            index = {**index, "_class_name": LTX_CONDITION.pipeline_class}
         return cls(index, unet, vae, name, folder, base, scheduler)
 
     def with_custom_weights(self, config: InferenceConfig) -> ModelInfo:
@@ -121,6 +136,13 @@ class ModelInfo:
         from demo_t2v.model_zoo.custom_weights import find_custom_weights  # imports torch
 
         loras, files = find_custom_weights(self.name, self.folder, self.index, config)
+        for file in files.values() if self.spec.family == LTX.family else ():
+            if file.vae_width and file.vae_width != self.autoencoder["block_out_channels"][-1]:
+                warn_once(
+                    f"{file.path} includes a different VAE than {self.name}, whose VAE is used and "
+                    "may decode the videos incorrectly. Set --model to the file's version of "
+                    "LTX-Video, or to version 0.9.5 for a later 2B file."
+                )
         return replace(self, loras=loras, single_files=files)
 
     @property
@@ -371,6 +393,16 @@ class ModelInfo:
         if on_device:
             move_to_device(pipeline, device, offload)
         return pipeline
+
+
+def _needs_linear_quadratic_schedule(vae: Mapping[str, Any], scheduler: Mapping[str, Any]) -> bool:
+    """Return True for LTX-Video 0.9.5 or later if its scheduler spaces the noise levels evenly.
+
+    diffusers' converter saves 0.9.5 as an `LTXPipeline`, but only `LTXConditionPipeline` computes
+    its schedule. That class negates the prediction, which breaks `stochastic_sampling`.
+    """
+    has_own_schedule = scheduler.get("shift", 1) != 1 or any(map(scheduler.get, _SCHEDULE_KEYS))
+    return "LTXVideo095DownBlock3D" in vae.get("down_block_types", ()) and not has_own_schedule
 
 
 def resolve_device_for(spec: BackboneSpec, device: str, dtype: str) -> tuple[str, str]:

@@ -1,0 +1,74 @@
+"""LTX-Video 0.9.5, whose VAE and noise schedule differ from those of earlier versions."""
+
+import shutil
+from unittest import mock
+
+import pytest
+from diffusers import AutoencoderKLLTXVideo, LTXConditionPipeline, LTXPipeline
+from diffusers import FlowMatchEulerDiscreteScheduler as Euler
+from safetensors.torch import save_file
+
+from demo_t2v.config import InferenceConfig
+from demo_t2v.model_zoo.resolve import resolve, resolve_for_config
+from helpers.backbone_runs import load_runner, run
+from helpers.community_files import original_weights
+from helpers.tiny_video_models import ltx_components
+
+
+@pytest.fixture(scope="module")
+def root(tmp_path_factory):
+    """Models and single files with the old VAE and with that of 0.9.5."""
+    folder = tmp_path_factory.mktemp("ltx")
+    old = ltx_components()
+    vae = AutoencoderKLLTXVideo(
+        latent_channels=8,
+        block_out_channels=(8, 8, 8, 8, 16),
+        down_block_types=("LTXVideo095DownBlock3D",) * 4,
+        downsample_type=("spatial", "temporal", "spatiotemporal", "spatiotemporal"),
+        spatio_temporal_scaling=(True,) * 4,
+        layers_per_block=(1,) * 5,
+        decoder_block_out_channels=(8,) * 4,
+        decoder_layers_per_block=(1,) * 5,
+        spatial_compression_ratio=32,
+        temporal_compression_ratio=8,
+    )
+    new = old | {"vae": vae}
+    weights = original_weights(old["transformer"], "model.diffusion_model.")
+    save_file(weights, folder / "bare.safetensors")
+    for name, parts in (("old", old), ("new", new)):
+        LTXPipeline(**parts).save_pretrained(folder / name)
+        included = parts["vae"].state_dict(prefix="vae.")
+        save_file(weights | included, folder / f"{name}.safetensors")
+    LTXConditionPipeline(**new).save_pretrained(folder / "condition")
+    return folder
+
+
+@pytest.mark.parametrize("model", ["new", "condition"])
+def test_both_class_names_use_the_linear_quadratic_schedule(root, model):
+    with mock.patch.object(Euler, "step", autospec=True, side_effect=Euler.step) as step:
+        run(load_runner(root / model, height=32, width=32, num_frames=9))
+    timesteps = [float(call.args[2]) for call in step.call_args_list]
+    assert timesteps == pytest.approx([1000, 987.5, 975, 725])
+
+
+@pytest.mark.parametrize(
+    ("model", "scheduler"),
+    [
+        ("old", {}),
+        ("new", {"stochastic_sampling": True}),
+        ("new", {"use_dynamic_shifting": True}),
+        ("new", {"shift": 3.0}),
+    ],
+)
+def test_other_models_keep_their_schedule(root, tmp_path, model, scheduler):
+    folder = shutil.copytree(root / model, tmp_path / model)
+    Euler(**scheduler).save_pretrained(folder / "scheduler")
+    assert resolve(str(folder)).pipeline_class_name == "LTXPipeline"
+
+
+@pytest.mark.parametrize("model", ["old", "new", "condition"])
+@pytest.mark.parametrize("file", ["old", "new", "bare"])
+def test_file_with_another_vae_causes_a_warning(root, caplog, model, file):
+    transformer = str(root / f"{file}.safetensors")
+    resolve_for_config(InferenceConfig(model=str(root / model), transformer=transformer))
+    assert ("different VAE" in caplog.text) == (file == ("new" if model == "old" else "old"))
