@@ -231,8 +231,11 @@ def test_extracted_lora_with_differences_equals_diffusers(
     expected = predict(reference)
     for part, shape in (("down", (RANK, 32)), ("up", (32, RANK))):
         tensors[f"diffusion_model.blocks.0.cross_attn.k_img.lora_{part}.weight"] = torch.ones(shape)
+    file = tmp_path / "i2v.safetensors"  # diffusers keeps the first file mapped
     save_file(tensors, file)
-    assert torch.equal(predict(with_lora(transformer, file)), expected)
+    adapted = with_lora(transformer, file)
+    save_file(extra, file)  # Windows refuses to replace a mapped file
+    assert torch.equal(predict(adapted), expected)
     assert f"Ignoring 3 of {len(tensors)} tensors that cannot be applied to wan" in caplog.text
 
 

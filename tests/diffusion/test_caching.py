@@ -130,14 +130,15 @@ def test_each_forward_pass_has_a_separate_cache(pipeline: DemoPipeline, calls: l
     With three guidance scales, each window needs one pass for all conditions and one without the
     motion branch.
     """
-    noise, motions = torch.randn(1, 4, 8, 4, 4), ("a car moves up", "a fish falls")
-    timeline = [(0, motions[0]), (4, motions[1])]
-    windows = {"num_frames": 8, "window_frames": 4, "window_stride": 4}
+    noise, motions = torch.randn(1, 4, 12, 4, 4), ("a car moves up", "a fish falls", "a pear grows")
+    timeline = list(zip((0, 4, 8), motions, strict=True))
+    windows = {"num_frames": 12, "window_frames": 4, "window_stride": 4}
     scales = {"motion_guidance_scale": 4.0, "bypass_guidance_scale": 1.0}
     options = windows | scales
     whole = latents_of(cached(pipeline), latents=noise, motion_prompt=timeline, **options)
-    assert calls == (FULL * 4 + CACHED * 4) * 2
-    for frames, motion in zip((slice(0, 4), slice(4, 8)), motions, strict=True):
+    assert calls == (FULL * 6 + CACHED * 6) * 2
+    for start, motion in timeline:
+        frames = slice(start, start + 4)
         part = latents_of(pipeline, latents=noise[:, :, frames], motion_prompt=motion, **scales)
         torch.testing.assert_close(whole[:, :, frames], part, atol=1e-4, rtol=1e-4)
 

@@ -409,6 +409,16 @@ def test_videomae_returns_the_classifier_input(tmp_path):
         extractor.extract(frames[:3])
 
 
+def test_videomae_without_a_classifier_averages_all_tokens(tmp_path):
+    network = VideoMAEModel(VIDEOMAE).eval()
+    network.save_pretrained(tmp_path)
+    (tmp_path / "preprocessor_config.json").write_text('{"do_normalize": false}')
+    frames = np.random.default_rng(0).integers(256, size=(4, 16, 16, 3), dtype=np.uint8)
+    tokens = network(torch.from_numpy(frames).movedim(-1, 1)[None] / 255).last_hidden_state
+    features = torch.from_numpy(VideoMAE(tmp_path).extract(frames))
+    torch.testing.assert_close(features, tokens.mean(dim=1))
+
+
 class MaliciousPickle:
     """Creates a folder when unpickled."""
 

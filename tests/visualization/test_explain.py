@@ -115,7 +115,7 @@ WORDS = ("explain", "--model", "model", "--steps", "1")
 @pytest.mark.parametrize(
     "words",
     [
-        ("clip.mp4", "--prompt", "a car falls", "--width", "48"),
+        ("clip.mp4", "--prompt", "a car falls", "--width", "48", "--against", "a pear grows"),
         ("a car falls", "--against", "0: rises; 2: falls"),
         ("clip.mp4", "--prompt", "a car falls", "--motion", "0: falls", "--motion", "2: grows"),
     ],
@@ -132,6 +132,8 @@ def test_command_writes_a_png(workdir, words):
     runner, *args = explain.call_args.args
     (job,) = (arg for arg in args if isinstance(arg, Job))
     assert (job.seed, runner.config.guidance_scale) == (derive_video_seed(5, "1", 0), 2.5)
+    against = args[2 if function is explain_video else 1]
+    assert against == (words[-1] if "--against" in words else None)
 
 
 @pytest.mark.parametrize(
