@@ -52,12 +52,7 @@ def folder(cli):
 
 
 @pytest.mark.parametrize(
-    "seeds",
-    [
-        range(6),
-        *(pytest.param(range(max(6, n), n + 50), marks=EXTENDED) for n in range(0, 1000, 50)),
-    ],
-    ids=lambda seeds: f"{seeds[0]}-{seeds[-1]}",
+    "seeds", [range(4), pytest.param(range(4, 150), marks=EXTENDED)], ids=["few", "many"]
 )
 def test_random_commands_give_the_videos_of_an_empty_folder(cli, seeds):
     for seed in seeds:

@@ -22,7 +22,7 @@ from demo_t2v.loaders.model_folder import BUILT_IN
 from demo_t2v.loaders.motion_token_files import MotionToken, encode_empty_prompt
 from demo_t2v.pipeline import DemoPipeline
 from helpers import in_process, program
-from helpers.systems import link_or_copy, needs_launcher
+from helpers.systems import link_or_copy, needs_launcher, needs_package
 
 SHORT = ("--steps", "1", "--frames", "2", "--device", "cpu")
 PROMPTS = ("a dog runs", "a strawberry falls", "a deer in the snow", "a frog jumps")
@@ -195,7 +195,7 @@ def test_an_empty_prompt_is_an_error(workdir: Path) -> None:
 
 @needs_launcher
 @pytest.mark.slow
-@pytest.mark.parametrize("backend", ["torchrun", "ray"])
+@pytest.mark.parametrize("backend", ["torchrun", pytest.param("ray", marks=needs_package("ray"))])
 def test_distributed_backends_mix_models(workdir: Path, backend: str) -> None:
     words = ("generate", "--prompts", "mixed.txt", *SHORT, "--batch-size", "1", "--json")
     if backend == "ray":
