@@ -198,6 +198,13 @@ def test_checkpoint_that_loses_to_pretrained_is_reported(caplog, file, key):
     assert "Ignoring `Pretrain.resume_checkpoint` (a.pth)" in caplog.text
 
 
+@pytest.mark.parametrize(("name", "warns"), [("tuned.pth", True), ("motion_encoder.pth", False)])
+def test_custom_component_that_loses_to_a_model_folder_is_reported(caplog, name, warns):
+    override = f"motion_encoder.pretrained=models/demo/{name}"
+    assert resolve(GENERATE, "pretrained=run", override)["model"] == "run"
+    assert ("Ignoring `motion_encoder.pretrained`" in caplog.text) == warns
+
+
 @needs_deepspeed
 @pytest.mark.parametrize(
     ("kind", "params", "peak", "warning"),

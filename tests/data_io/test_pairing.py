@@ -442,6 +442,19 @@ def test_numbers_may_restart_if_the_captions_do(tmp_path: Path) -> None:
     assert [caption for _, caption in read(tmp_path)] == [DOG, CAT] * 2
 
 
+def test_folders_of_different_sizes_may_share_one_caption(tmp_path: Path) -> None:
+    build(tmp_path, "x/0.mp4 x/1.mp4 y/0.mp4", {"captions.txt": f"{DOG}\n" * 3})
+    assert [caption for _, caption in read(tmp_path)] == [DOG] * 3
+
+
+def test_many_conflicting_folders_get_one_warning(
+    tmp_path: Path, caplog: pytest.LogCaptureFixture
+) -> None:
+    build_long_table(tmp_path, "val/0.mp4", "train", "test/0.mp4,a fish\nval/0.mp4")
+    assert len([*pair_videos(tmp_path, clips=["val/0.mp4"]).pairs]) == 1
+    assert caplog.text.count("match the same videos") == 1
+
+
 def test_content_and_motion_make_up_a_missing_caption(tmp_path: Path) -> None:
     build(tmp_path, "a.mp4", {"a.csv": "file,content,motion\na.mp4,a dog,runs"})
     assert [*pair_videos(tmp_path).pairs] == [("a.mp4", ("a dog runs",), "a dog", "runs")]

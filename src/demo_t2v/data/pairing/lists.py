@@ -143,8 +143,10 @@ def pair_by_file_name(
 
 def _uses_every_text(rows: Mapping[str, int], texts: list[VideoCaptionPair]) -> bool:
     """Return True if there is one clip per text, and numbers repeat only if the list does too."""
-    period = len({*rows.values()})
-    return 0 < len(rows) == len(texts) and texts == texts[:period] * (len(texts) // period)
+    if len({*rows.values()}) == len(rows):
+        return len(rows) == len(texts)
+    by_folder = sorted((posixpath.dirname(clip), row) for clip, row in rows.items())
+    return [texts[row] for _, row in by_folder] == texts
 
 
 def check_prompt_folders(

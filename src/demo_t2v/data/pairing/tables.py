@@ -247,8 +247,8 @@ def _resolve_pair_paths(
 def _report_folder_conflict(table: str, first: str, second: str, finder: VideoFinder) -> None:
     """Raise AmbiguityError, or only warn if each clip uses just its last row, as in evaluation."""
     message = (
-        f"{table}: Paths in `{first}` and in `{second}` match the same videos in {finder.folder}. "
-        "Remove the rows of the folders that you do not have."
+        f"{table}: Paths in `{first}` and in `{second}` match the same videos in {finder.folder}, "
+        "which mixes up their captions. Remove the rows of the folders that you do not have."
     )
     if not finder.is_restricted:
         raise AmbiguityError(message)
@@ -259,14 +259,15 @@ def _resolve_keys(
     table: str, pairs: Iterable[VideoCaptionPair], lookup: Lookup, finder: VideoFinder
 ) -> Iterator[VideoCaptionPair]:
     # The lookup was chosen from the first rows, so it may strip folders that tell later rows apart.
-    strips_folders = finder.strips_folders(lookup)
+    checks_folders = finder.strips_folders(lookup)
     folders: dict[str, str] = {}
     for pair in pairs:
         found = lookup(pair.key)
-        if strips_folders and (files := finder.find_by_path(pair.key) or found):
+        if checks_folders and (files := finder.find_by_path(pair.key) or found):
             folder = sys.intern(normalize_name(pair.key).rpartition("/")[0] or ".")
             if folders.setdefault(files[0], folder) != folder:
                 _report_folder_conflict(table, folders[files[0]], folder, finder)
+                checks_folders = False  # one warning is enough
         if finder.is_restricted:
             exact = [clip for clip in found if clip == pair.key and "/" in clip]
             yield from (pair._replace(key=clip) for clip in exact or found)
