@@ -52,9 +52,12 @@ if [ -e "$venv/bin/activate" ] || [ -e "$venv/conda-meta" ]; then
     ((minor >= oldest)) || fail "$venv has Python $version, but $needed is required. $advice"
     existing=$version
     if [ "$action" = check ] && [ -n "$PYTHON" ]; then
-        read_version "$PYTHON"
-        [ "$version" = "$existing" ] || echo "Warning: PYTHON=$PYTHON is ignored, because $venv" \
-            "already has Python $existing. To switch, run \`make clean\` first." >&2
+        ignored="Warning: PYTHON=$PYTHON is ignored, because"
+        if ! read_version "$PYTHON" || ((minor < oldest)); then
+            echo "$ignored it is not a working $needed. Using Python $existing from $venv." >&2
+        elif [ "$version" != "$existing" ]; then
+            echo "$ignored $venv already has Python $existing. To switch, run \`make clean\` first." >&2
+        fi
     fi
 elif [ -n "$PYTHON" ]; then
     python=$PYTHON

@@ -112,9 +112,12 @@ def test_working_environment_is_reused(marker):
     Path(".venv", marker).touch()
     add_python("bin/python3", "3.10")
     assert "3.12 ran -m pip install" in make("demo").stdout
-    done = make("demo", "PYTHON=python3")
-    assert done.stdout.startswith("3.12 ran -m demo_t2v")
-    assert "PYTHON=python3 is ignored" in done.stderr
+    add_python("bin/usable", "3.13")
+    for python in ("python3", "missing", "usable"):
+        done = make("demo", f"PYTHON={python}")
+        assert done.stdout.startswith("3.12 ran -m demo_t2v")
+        assert f"PYTHON={python} is ignored" in done.stderr
+        assert ("make clean" in done.stderr) == (python == "usable")
     assert "ignored" not in make("demo", "PYTHON=.venv/bin/python").stderr
 
 
