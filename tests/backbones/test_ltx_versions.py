@@ -43,7 +43,7 @@ def root(tmp_path_factory):
     return folder
 
 
-@pytest.mark.parametrize("model", ["new", "condition"])
+@pytest.mark.parametrize("model", ["new", pytest.param("condition", marks=pytest.mark.slow)])
 def test_both_class_names_use_the_linear_quadratic_schedule(root, model):
     with mock.patch.object(Euler, "step", autospec=True, side_effect=Euler.step) as step:
         run(load_runner(root / model, height=32, width=32, num_frames=9))

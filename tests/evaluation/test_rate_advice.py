@@ -3,7 +3,8 @@
 import numpy as np
 import pytest
 
-from demo_t2v.data.video import write_video
+from demo_t2v.data.video import ClipSamplingConfig, write_video
+from demo_t2v.evaluation.frame_rates import warn_about_other_rates
 from helpers.in_process import run
 from helpers.tiny_i3d import write_tiny_i3d
 
@@ -32,6 +33,13 @@ def test_advice_for_another_rate_leads_to_a_report(tmp_path, caplog, fps):
     assert "not read at" not in messages
 
 
+def test_warning_suggests_no_other_frame_count_for_fvd(caplog):
+    warn_about_other_rates({"a.mp4": 4}, ClipSamplingConfig(frames=16, fps=8), has_fvd=True)
+    assert "a.mp4" in caplog.text
+    assert "keep --frames" in caplog.text
+
+
+@pytest.mark.slow
 def test_advice_keeps_the_frame_count_of_fvd(tmp_path, caplog):
     frames = np.random.default_rng(0).integers(0, 255, (20, 16, 16, 3), np.uint8)
     for name, rate in (("a", 8), ("b", 10)):

@@ -159,6 +159,8 @@ def attach_to_generated(folder: Path, videos: str, text: str, **options: object)
         ("1-dog-0 2-cat-0", "a cat", "dog cat", 1),
         ("1-dog-0 2-cat-0", "a dog\na kitten", "dog kitten", 0),
         ("1-dog-0 2-cat-0", "a dog\na dog", "dog dog", 0),
+        ("1-dog-0 2-cat-0 3-dog-0", "a dog\na kitten\na pup", "dog kitten pup", 0),
+        ("1-dog-0 2-dog-0 3-cat-0", "a dog\na cat", "dog dog cat", 0),
         ("1-dog-0 3-cow-0 3-cow-1", "a dog\na cat", "dog cow cow", 2),
         ("x/1-dog-0 y/1-hound-0", "a pup", "pup pup", 0),
         ("x-dog-0 y-cat-0", "id,prompt\nx,a cat\ny,a dog", "cat dog", 0),
@@ -192,3 +194,17 @@ def test_caption_column_is_found_by_the_recorded_prompt(tmp_path, caplog, text, 
     prompts = attach_to_generated(tmp_path, "1-dog-0 2-cat-0", text, caption_column="original")
     assert prompts == expected.split()
     assert ("(2-cat-0.mp4), so" in caplog.text.replace("1-dog-0.mp4, ", "")) == warns
+
+
+@pytest.mark.parametrize(
+    ("text", "expected"),
+    [
+        ("original,note\na kitten,x\na lion,y", "kitten lion"),
+        ("prompt,original\na cat,a kitten", "kitten kitten"),
+        ("file_name,original\n1-cat-0.mp4,a kitten\n1-cat-1.mp4,a kitten", "kitten kitten"),
+    ],
+)
+def test_caption_column_warns_if_repeat_numbers_select_rows(tmp_path, caplog, text, expected):
+    prompts = attach_to_generated(tmp_path, "1-cat-0 1-cat-1", text, caption_column="original")
+    assert prompts == expected.split()
+    assert ("repeats of one prompt" in caplog.text) == ("lion" in expected)

@@ -1,6 +1,7 @@
 """Model folders that also contain unrelated files, or the files of an earlier save."""
 
 import shutil
+from unittest import mock
 
 import pytest
 import torch
@@ -15,7 +16,7 @@ from helpers.tiny_video_models import ltx_components
 SHARDED = {"max_shard_size": "10KB"}
 
 
-@pytest.mark.parametrize("variant", [None, "fp16"])
+@pytest.mark.parametrize("variant", [None, pytest.param("fp16", marks=pytest.mark.slow)])
 def test_only_components_decide_what_is_loaded(flat_folder, tmp_path, variant):
     folder = shutil.copytree(flat_folder, tmp_path / "model")
     for file in list(folder.glob("*/*.safetensors")) if variant else ():
@@ -38,7 +39,8 @@ def test_only_components_decide_what_is_downloaded():
 @pytest.mark.parametrize(
     ("kind", "before", "after", "variant"),
     [
-        (DemoPipeline, SHARDED, {}, None),
+        (LTXMotionPipeline, SHARDED, {}, None),
+        pytest.param(DemoPipeline, SHARDED, {}, None, marks=pytest.mark.slow),
         pytest.param(DemoPipeline, {}, SHARDED, None, marks=pytest.mark.slow),
         (LTXMotionPipeline, {}, SHARDED, "ema"),
         pytest.param(LTXMotionPipeline, SHARDED, {}, "ema", marks=pytest.mark.slow),
@@ -63,3 +65,17 @@ def test_saving_over_a_model_replaces_its_weights(
     for name, model in models.items():
         assert all(map(torch.equal, model.parameters(), getattr(loaded, name).parameters())), name
     assert other_variant.exists()
+
+
+def test_saving_keeps_the_shards_of_other_variants(tmp_path):
+    pipeline = LTXMotionPipeline(**ltx_components())
+    pipeline.save_pretrained(tmp_path, variant="ema", **SHARDED)
+    shards = {file: file.read_bytes() for file in tmp_path.glob("*/*.ema-*")}
+    assert shards
+    failure = mock.patch.object(pipeline.vae, "save_pretrained", side_effect=OSError("disk full"))
+    with failure, pytest.raises(OSError, match="disk full"):
+        pipeline.save_pretrained(tmp_path)
+    pipeline.save_pretrained(tmp_path)
+    assert {file: file.read_bytes() for file in tmp_path.glob("*/*.ema-*")} == shards
+    pipeline.save_pretrained(tmp_path, True, "ema")
+    assert not any(tmp_path.glob("*/*.ema-*"))

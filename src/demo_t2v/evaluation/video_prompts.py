@@ -109,7 +109,7 @@ def _read_prompts(
     _log_matches(f"{file} by the IDs in {MANIFEST}", prompts)
     if not (videos := [video for video in videos if video.name not in prompts]):
         return prompts
-    if options.caption_column:
+    if has_column := bool(options.caption_column):
         records = list(read_records(file, options))
         captions = _map_prompts_to_captions(videos, file, records, options)
     else:
@@ -117,9 +117,24 @@ def _read_prompts(
         captions = {prompt: prompt for prompt in by_id.values()}
         if header := records[0].header:
             options = replace(options, caption_column=header[records[0].indices[0] or 0])
-    pairing = pair_videos(folder, file, options, clips=[v.name for v in videos], records=records)
-    if options.first_number is not None or not _uses_repeat_numbers(pairing, videos):
-        prompts |= _select_first_prompts(pairing)
+    are_repeats = all(video.prompt and video.id == videos[0].id for video in videos)
+    names = [video.name for video in videos]
+    try:
+        pairing = pair_videos(folder, file, options, clips=names, records=records)
+    except AmbiguityError:  # repeat numbers look like row numbers that start at 0 or at 1
+        if not are_repeats or any(video.prompt not in captions for video in videos):
+            raise
+    else:
+        is_by_number = re.search(r" by (file|row) number", pairing.method)
+        if not (are_repeats and is_by_number and options.first_number is None):
+            prompts |= _select_first_prompts(pairing)
+        elif has_column:
+            prompts |= _select_first_prompts(pairing)
+            _log.warning(
+                "Videos with the same ID (%s) are matched to different rows of %s by their file "
+                "numbers. If they are repeats of one prompt, list them in a `file_name` column.",
+                *(format_examples(names), file),
+            )
     remaining = [video for video in videos if video.name not in prompts]
     recorded = {v.name: captions[v.prompt] for v in remaining if v.prompt in captions}
     _log_matches(f"{file} by the prompts in {MANIFEST}", recorded)
@@ -131,17 +146,20 @@ def _match_ids(videos: Sequence[VideoSource], by_id: Mapping[str, str]) -> dict[
 
     A numeric ID may be a row number of another file, or the 1 that every single prompt gets. Such
     an ID does not replace a recorded prompt if other prompts in the video's folder have the same
-    ID, or if `by_id` lists one of that folder's prompts under another ID.
+    ID, or if one of that folder's prompts has moved to another ID in `by_id`.
     """
     generated = [video for video in videos if video.prompt or video.id != _get_stem(video.name)]
     selected = {v.name: by_id.get(v.id) or by_id.get(convert_float_id(v.id)) for v in generated}
-    listed = set(by_id.values())
+    ids = defaultdict(list)
+    for key, text in by_id.items():
+        ids[text].append(key)
     recorded: dict[tuple[str, str], set[str]] = defaultdict(set)
-    renumbered = set()
     for video in generated:
+        recorded[posixpath.dirname(video.name), video.id].add(video.prompt)
+    renumbered = set()
+    for video in (video for video in generated if video.prompt != selected[video.name]):
         folder = posixpath.dirname(video.name)
-        recorded[folder, video.id].add(video.prompt)
-        if video.prompt in listed and video.prompt != selected[video.name]:
+        if any(video.prompt not in recorded[folder, key] for key in ids[video.prompt]):
             renumbered.add(folder)
     prompts = {}
     for video in generated:
@@ -173,12 +191,6 @@ def _map_prompts_to_captions(
             for pair in reader.read([record]):
                 captions[recorded[text]].update(pair.captions[:1])
     return {prompt: found.pop() for prompt, found in captions.items() if len(found) == 1}
-
-
-def _uses_repeat_numbers(pairing: PairingResult, videos: Sequence[VideoSource]) -> bool:
-    """Return True if generated videos that share their ID were told apart by another number."""
-    has_one_id = all(video.prompt and video.id == videos[0].id for video in videos)
-    return has_one_id and re.search(r" by (file|row) number", pairing.method) is not None
 
 
 def _log_matches(method: str, prompts: Mapping[str, str]) -> None:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import re
+from contextlib import ExitStack
 from pathlib import Path
 from typing import Any, Final
 
@@ -12,12 +13,15 @@ from demo_t2v.core.operating_system import LOCKS_OPEN_FILES
 
 _SHARD_INDEX: Final = re.compile(r"(\w+)\.(safetensors|bin)\.index(\.[^.]+)?\.json")
 """Matches the name of a shard index. The groups are the stem, file extension and variant."""
+_VARIANT_SHARD: Final = re.compile(r"\w+\.([^.]+)-\d{5}-of-\d{5}\.(safetensors|bin)")
+"""Matches the name of a variant's shard. The first group is the variant."""
 
 
 class SaveMixin:
     """Removes the files of an earlier save that would be loaded instead of the new weights.
 
     diffusers and transformers delete old shards, but keep an old shard index or unsharded file.
+    They also delete the shards of other variants, so those shards are renamed during the save.
     """
 
     def save_pretrained(self, save_directory: str | Path, *args: Any, **options: Any) -> None:
@@ -25,9 +29,15 @@ class SaveMixin:
         folder = Path(save_directory)
         if LOCKS_OPEN_FILES:
             _unmap_weights(self, folder)
-        before = _read_modification_times(folder)
-        super().save_pretrained(save_directory, *args, **options)  # type: ignore[misc]
-        after = _read_modification_times(folder)
+        variant = args[1] if len(args) > 1 else options.get("variant")
+        before = _read_modification_times(self, folder)
+        with ExitStack() as restore:
+            for file in before:
+                if (shard := _VARIANT_SHARD.fullmatch(file.name)) and shard[1] != variant:
+                    renamed = file.replace(f"{file}.keep")
+                    restore.callback(renamed.replace, file)
+            super().save_pretrained(save_directory, *args, **options)  # type: ignore[misc]
+        after = _read_modification_times(self, folder)
         written = {file for file in after if after[file] != before.get(file)}
         for index in after:
             if match := _SHARD_INDEX.fullmatch(index.name):
@@ -49,5 +59,6 @@ def _unmap_weights(pipeline: Any, folder: Path) -> None:
                     tensor.data = tensor.data.clone()
 
 
-def _read_modification_times(folder: Path) -> dict[Path, int]:
-    return {file: file.stat().st_mtime_ns for file in folder.glob("*/*model.*") if file.is_file()}
+def _read_modification_times(pipeline: Any, folder: Path) -> dict[Path, int]:
+    files = (file for file in folder.glob("*/*model.*") if file.parent.name in pipeline.config)
+    return {file: file.stat().st_mtime_ns for file in files if file.is_file()}
