@@ -3,7 +3,7 @@
 import numpy as np
 import pytest
 
-from demo_t2v.config import InferenceConfig
+from demo_t2v.config import ConfigError, InferenceConfig
 from demo_t2v.inference.jobs import make_jobs
 from demo_t2v.inference.runner import Runner
 from demo_t2v.motion_pipelines import LTXMotionPipeline, WanMotionPipeline
@@ -23,3 +23,5 @@ def test_a_row_without_a_motion_does_not_depend_on_its_batch(kind, components):
     other, together = runner.denoise(jobs).latents
     (alone,) = runner.denoise(jobs[1:]).latents
     assert np.abs(alone - together).max() < np.abs(alone - other).max() / 100
+    with pytest.raises(ConfigError, match="require a motion prompt"):
+        next(runner.generate_videos(jobs[1:]))
