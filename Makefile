@@ -48,7 +48,7 @@ test: $(VENV)/.dev
 
 # Installs the wheel into a Windows Python and runs the end-to-end tests under Wine.
 # WINDOWS_TESTS=tests runs all quick tests, which takes much longer.
-WINDOWS_TESTS ?= -m 'not extended' \
+WINDOWS_TESTS ?= -m 'not extended' tests/core/test_binary_sync.py \
 	tests/cli/test_portability.py tests/core/test_files.py tests/core/test_shell.py \
 	tests/inference/test_readme_options.py::test_quick_start_and_options_share_a_folder \
 	tests/training/test_from_scratch.py::test_killed_run_resumes_and_produces_a_working_model
