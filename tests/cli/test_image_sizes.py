@@ -1,5 +1,6 @@
 """The size that an input image gives its video decides the flow shift, memory plan and resuming."""
 
+import re
 from unittest.mock import Mock, patch
 
 import numpy as np
@@ -12,7 +13,10 @@ from demo_t2v.core.messages import warn_once
 from demo_t2v.inference.jobs import PromptRow, make_jobs
 from demo_t2v.inference.runner import Runner
 from demo_t2v.inference.workload import Workload
+from demo_t2v.model_zoo.resolve import resolve_for_config
 from demo_t2v.motion_pipelines import LTXMotionPipeline, WanImageToVideoMotionPipeline
+from helpers.http_server import serve
+from helpers.hub import FolderHub, hub_at
 from helpers.tiny_video_models import ltx_components, wan_image_components
 
 
@@ -82,6 +86,28 @@ def test_a_folder_with_another_shift_resumes_with_the_option(prepare, image, hei
     with pytest.raises(UserError, match=f"generated with flow_shift .*{hint}"):
         prepare(image, height=height)
     assert not prepare(image, height=height, flow_shift=shift).missing
+
+
+def test_a_refusal_names_the_size_that_changed_the_shift(prepare):
+    finish(prepare("wide", height=480))
+    with pytest.raises(UserError, match=r"with height 480, not 720\. .* --out\.$"):
+        prepare("wide", height=720)
+
+
+@pytest.mark.parametrize(
+    "source", [{"image": "tall.png"}, {"infer_dataset": {"csv_path": "a.csv"}}]
+)
+def test_a_download_is_not_refused_if_the_video_fits(prepare, root, tmp_path, monkeypatch, source):
+    (plan,) = describe_plan(prepare("tall", height=256, max_memory="64GB"))
+    enough = re.search(r"about (\S+)", plan)[1]
+    options = {"model": "org/wan", "height": 256, "num_frames": 1, "max_memory": enough} | source
+    monkeypatch.setattr("demo_t2v.model_zoo.hub_download._LARGE_DOWNLOAD_BYTES", 0)
+    handler = type("Hub", (FolderHub,), {"folder": root / "wan", "sent": []})
+    with serve(handler) as address, hub_at(address, tmp_path):
+        for too_large in ({"width": 832}, {"max_memory": "100MB"}):
+            with pytest.raises(UserError, match="needs at least"):
+                resolve_for_config(InferenceConfig(**options | too_large))
+        resolve_for_config(InferenceConfig(**options))
 
 
 def test_memory_is_planned_for_the_largest_video(prepare):

@@ -47,7 +47,7 @@ def uses_legacy_defaults(folder: OutputFolder, config: InferenceConfig) -> bool:
         return False
     return any(
         FLOW_SHIFT not in entry["settings"]
-        for entry in folder.read_records()
+        for entry in folder.read_existing_records()
         if entry.get("model_hash") == folder.model_hash and isinstance(entry.get("settings"), dict)
     )
 
@@ -55,7 +55,9 @@ def uses_legacy_defaults(folder: OutputFolder, config: InferenceConfig) -> bool:
 def keep_timestep_spacing(complete: ResolvedConfig, folder: OutputFolder) -> ResolvedConfig:
     """Keep linspace timestep spacing if the existing videos in the output folder used it."""
     records = (
-        entry for entry in folder.read_records() if entry.get("model_hash") == folder.model_hash
+        entry
+        for entry in folder.read_existing_records()
+        if entry.get("model_hash") == folder.model_hash
     )
     spacings = {
         settings["timestep_spacing"]

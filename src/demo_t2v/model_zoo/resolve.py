@@ -6,7 +6,7 @@ import errno
 import json
 import logging
 from collections.abc import Callable, Collection, Iterator, Mapping
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from dataclasses import replace
 from functools import partial
 from pathlib import Path
@@ -149,7 +149,7 @@ def resolve_for_config(config: InferenceConfig) -> ModelInfo:
     def check_sizes(sizes: Mapping[str, Mapping[str, int]]) -> int:
         for model in inspected.values():
             if config.engine != "ray":  # otherwise, other machines run the model
-                select_plan(replace(model, remote_sizes=sizes), model.resolve_config(config), 1)
+                _check_max_memory(replace(model, remote_sizes=sizes), config)
             return count_weight_bytes(model, config, model.single_files)
         return 0
 
@@ -158,6 +158,18 @@ def resolve_for_config(config: InferenceConfig) -> ModelInfo:
         name, check, config.device, config.dtype, False, replaced, inspect, check_sizes
     )
     return inspected.get(folder) or ModelInfo.read(name, folder).with_custom_weights(config)
+
+
+def _check_max_memory(model: ModelInfo, config: InferenceConfig) -> None:
+    """Raise ModelError if no plan fits `max_memory`, whatever the input images' aspect ratios."""
+    complete = model.resolve_config(config)
+    unset = [key for key in ("height", "width") if getattr(config, key) is None]
+    if len(unset) == 1 and model.accepts_image and (config.image or config.infer_dataset.csv_path):
+        smallest = complete.model_copy(update={unset[0]: model.size_multiple})
+        with suppress(ModelError):  # the error below describes a realistic size
+            select_plan(model, smallest, 1)
+            return
+    select_plan(model, complete, 1)
 
 
 def select_weights_version(config: InferenceConfig) -> str:
