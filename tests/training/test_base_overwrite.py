@@ -18,7 +18,8 @@ from helpers.systems import needs_symlinks
 
 LORA = {"lora.target": "network"}
 RUN = Path("runs/mine")
-MESSAGE = "which holds the model that it starts from"
+MESSAGE = "would overwrite its teacher"
+WARNING = "will overwrite the weights"
 
 
 @pytest.fixture(autouse=True)
@@ -36,8 +37,8 @@ def read_tree():
     return {path: path.is_file() and path.read_bytes() for path in Path().rglob("*")}
 
 
-@pytest.mark.parametrize("keys", [LORA, DISTILLED, DISTILLED | LORA])
-def test_lora_and_distillation_are_refused_before_any_file_changes(keys, caplog):
+@pytest.mark.parametrize("keys", [DISTILLED, DISTILLED | LORA])
+def test_distillation_is_refused_before_any_file_changes(keys, caplog):
     before = read_tree()
     config = configure(keys | {"latents": "cache"})
     for run in (train_stage(config), train_stage(config, "none"), train(None, config)):
@@ -45,22 +46,21 @@ def test_lora_and_distillation_are_refused_before_any_file_changes(keys, caplog)
             next(run)
     assert read_tree() == before
     prepare_config(configure(keys, RUN / "fast"))
-    assert MESSAGE not in caplog.text
+    assert WARNING not in caplog.text
 
 
 @needs_symlinks
 def test_base_is_recognized_through_a_link():
     Path("link").symlink_to(RUN / "final", target_is_directory=True)
     with pytest.raises(ConfigError, match=MESSAGE):
-        prepare_config(configure(LORA | {"base": "link"}))
+        prepare_config(configure(DISTILLED | {"base": "link"}))
 
 
-@pytest.mark.parametrize("model", [RUN, RUN / "final"])
-def test_refused_clips_run_saves_no_config(model):
+def test_refused_clips_run_saves_no_config():
     Path("mine").mkdir()
     write_numbered(Path("mine/a.mp4"), 4).with_suffix(".txt").write_text("a car falls")
     before = read_tree()
-    in_process.assert_refused(Path(), "`log_dir`", "train", "--clips", "mine", "--model", model)
+    in_process.assert_refused(Path(), "`log_dir`", "train", "--clips", "mine", "--model", RUN)
     assert read_tree() == before
 
 
@@ -69,17 +69,21 @@ def test_refused_clips_run_saves_no_config(model):
 )
 def test_self_contained_result_only_gets_a_warning(name, key, caplog):
     prepare_config(make_config(RUNS[name] | {key: "@final"}, RUN, RUN))
-    assert MESSAGE in caplog.text
+    assert WARNING in caplog.text
 
 
 @pytest.mark.usefixtures("quick_models")
-def test_lora_run_that_an_earlier_version_started_resumes():
-    keys = LORA | {"tensorboard": None}
-    list(train_stage(configure(keys, Path("earlier"))))
-    shutil.move("earlier/checkpoints", RUN)
-    before = {file: data for file, data in read_tree().items() if "final" in file.parts}
-    list(train_stage(configure(keys)))
+def test_lora_run_leaves_its_base_intact(caplog):
+    before = read_tree()
+    list(train_stage(configure(LORA | {"tensorboard": None})))
     assert (RUN / "final" / WEIGHT_NAME).is_file()
     assert before.items() <= read_tree().items()
-    with pytest.raises(ConfigError, match=MESSAGE):
-        prepare_config(configure(keys | DISTILLED))
+    assert WARNING not in caplog.text
+
+    # As a teacher, this LoRA still needs its base model.
+    Path("lora").mkdir()
+    shutil.move(RUN / "checkpoints", "lora")
+    for teacher in ("lora", "lora/checkpoints/00000001"):
+        with pytest.raises(ConfigError, match=MESSAGE):
+            prepare_config(configure(DISTILLED | {"base": teacher}))
+    prepare_config(configure(DISTILLED | {"base": "lora"}, Path("fast")))

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
+from contextlib import suppress
 from pathlib import Path
 from typing import Final, TypeVar
 
@@ -21,12 +22,18 @@ from demo_t2v.loaders.model_folder import (
     BUILT_IN,
     DEFAULT_MODEL,
     FORMER_DEFAULT_MODEL,
-    WEIGHT_NAME,
+    ModelError,
     get_built_in_folder,
 )
 from demo_t2v.model_zoo.fingerprint import fingerprint_weights
 from demo_t2v.model_zoo.resolve import resolve
-from demo_t2v.model_zoo.training_runs import SourceModel, is_training_output, list_checkpoints
+from demo_t2v.model_zoo.training_runs import (
+    Checkpoint,
+    SourceModel,
+    is_training_output,
+    list_checkpoints,
+    read_sources,
+)
 from demo_t2v.models.unet import DemoUNet
 from demo_t2v.training.config import DenoiserTrainConfig, TrainConfig
 
@@ -184,7 +191,7 @@ def check_base_outside_log_dir(config: TrainConfig) -> None:
     """Raise ConfigError if the run would overwrite a base model that it or its result needs."""
     for key in ("base", "teacher"):
         if (folder := getattr(config, key, None)) is not None:
-            _check_final_folder(config, folder)
+            _check_final_folder(config, _find_lora_base(folder) or folder)
     base: Path | None = getattr(config, "base", None)
     if base is None or not is_training_output(base):
         return
@@ -197,17 +204,28 @@ def check_base_outside_log_dir(config: TrainConfig) -> None:
         )
 
 
+def _find_lora_base(path: Path) -> Path | None:
+    """Return the base model of a LoRA run or checkpoint, or None for any other model."""
+    if is_training_output(path):
+        with suppress(ModelError):  # reported when the model is resolved
+            state = Checkpoint.read(max(list_checkpoints(path), default=path)).state
+            base = read_sources(state).get("base")
+            if base and state.get("model", {}).get("lora_scale"):
+                return Path(base.folder)
+    return None
+
+
 def _check_final_folder(config: TrainConfig, source: Path) -> None:
-    """Refuse to export a LoRA or distilled model into `source`, and warn for other models."""
+    """If the export would overwrite `source`, refuse distillation and warn about other runs."""
     final = config.log_dir / FINAL_FOLDER
     if not (source.is_dir() and final.is_dir() and source.samefile(final)):
         return
-    message = (
-        f"This run would save its result in {source}, which holds the model that it starts from. "
-        "To keep that model unchanged, set a new `log_dir`, or with --clips, choose another --name."
-    )
-    # Earlier versions started such LoRA runs. They may resume, because they only add a file.
-    is_started = any((path / WEIGHT_NAME).is_file() for path in list_checkpoints(config.log_dir))
-    if getattr(config, "distillation", None) or (getattr(config, "lora", None) and not is_started):
-        raise ConfigError(message)
-    warn_once(message)
+    if getattr(config, "distillation", None) is not None:
+        raise ConfigError(
+            f"Distillation would overwrite its teacher's weights in {final}. Set a new `log_dir`."
+        )
+    if getattr(config, "lora", None) is None:  # a LoRA only adds a file, which the model ignores
+        warn_once(
+            f"This run will overwrite the weights that it starts from, in {final}. To keep them, "
+            "stop the run and set a new `log_dir`."
+        )
