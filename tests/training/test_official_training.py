@@ -36,7 +36,7 @@ def _skip_checkpoints(monkeypatch):
 
 
 def test_losses_gradients_and_exported_weights_match(folder):
-    run = run_recipe(folder, "run", "num_steps=6", NO_RECOMPUTATION)
+    run = run_recipe(folder, "run", "num_steps=6")
     assert run.initial.keys() == {name for names in SETUP["trained"].values() for name in names}
     for term in (*TERMS, "text_motion", "loss"):
         values = [record[term] for record in run.records]
