@@ -297,3 +297,18 @@ def test_encoder_recovers_after_deleting_the_new_files_of_another(downloaded, mo
     monkeypatch.setattr(Path, "unlink", finish_and_unlink)
     assert_consistent(downloaded, config, refresh(config))
     assert Path.unlink is unlink
+
+
+def test_encoder_does_not_wait_for_files_that_it_can_write(table, monkeypatch):
+    """Another process deletes a chunk as outdated while this one hashes the chunk's videos."""
+    build_metadata = feature_cache.VideoChangeDetector.build_metadata
+
+    def delete_and_build(self, number, checked):
+        for file in table.root.glob(f"cache/{number:05d}.*.safetensors"):
+            file.unlink()
+        return build_metadata(self, number, checked)
+
+    monkeypatch.setattr(feature_cache.VideoChangeDetector, "build_metadata", delete_and_build)
+    clock = SimpleNamespace(sleep=lambda _: pytest.fail("The encoder waited."))
+    monkeypatch.setattr(feature_cache, "time", clock)
+    add_flow(table)

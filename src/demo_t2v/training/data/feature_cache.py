@@ -475,7 +475,6 @@ class _CacheWriter:
         """Return the chunks among `numbers` that have no file for the feature `name`."""
         return [n for n in numbers if not get_feature_path(self.folder, n, name).exists()]
 
-    @_retry_if_deleted
     def _find_hash_index(self, number: int, names: list[str]) -> int:
         """Return the index in `made_by` of the cache key that a chunk's files were written with.
 
