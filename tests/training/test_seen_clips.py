@@ -180,6 +180,11 @@ def test_replacements_vary_within_an_epoch(make_config, folder, monkeypatch, kin
         assert max(counts.values()) < counts.total() / 2
 
 
+def test_replacements_vary_in_a_custom_subclass(make_config, folder):
+    config = make_config(make_dataset("custom", folder, missing=7), False)
+    assert len(set(draw(config, 10))) > len(LENGTHS)
+
+
 def test_replacements_use_all_captions_within_an_epoch(make_config, folder):
     table = folder.with_name("table.jsonl")
     rows = [{"videoid": f"v{n}", "name": [f"video {n}", f"movie {n}"]} for n in (0, *range(3, 14))]
