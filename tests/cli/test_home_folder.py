@@ -52,7 +52,8 @@ def iter_commands(command, *names):
 def test_only_path_options_refer_to_the_home_folder(name, home, parse):
     checked = 0
     for command, names in iter_commands(LazyCommands()[name], name):
-        types = get_type_hints(command.callback)
+        # From Python 3.14 on, Typer's wrapper lacks annotations that were assigned at run time.
+        types = get_type_hints(command.callback.__wrapped__)
         words, options = [], []
         for option in command.params:
             flag = option.opts[0]

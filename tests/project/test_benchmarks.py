@@ -208,8 +208,11 @@ def test_ablation_table_in_the_docs_matches_the_stored_scores(monkeypatch, capsy
     page = (ROOT / "docs/method.md").read_text(encoding="utf-8")
     for row in table.splitlines()[2:]:
         _, control, *cells = row.removesuffix(" |").split(" | ")
-        is_in_prose = control == "Base, same time"
-        assert (" and ".join(cells[1::2]) if is_in_prose else " | ".join(cells)) in page
+        if control == "Base, same time":  # given in prose
+            assert f"{cells[1]} in pan speed" in page
+            assert f"{cells[3]} in loss" in page
+        else:
+            assert " | ".join(cells) in page
 
 
 @pytest.mark.slow
