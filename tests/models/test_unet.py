@@ -306,3 +306,14 @@ def test_patching_is_equivalent_to_pixel_unshuffle() -> None:
     assert torch.allclose(folded(latents, 7, text, text).sample, expected, atol=1e-6)
     with pytest.raises(ValueError, match="multiples of 4"):
         folded(latents[..., :6], 7, text, text)
+
+
+def test_motion_transformer_keeps_weights_that_the_content_transformer_lacks() -> None:
+    unet = tiny_unet()
+    (motion,) = unet.mid_block.motion_attentions
+    (content,) = unet.mid_block.attentions
+    motion.gate = nn.Parameter(torch.tensor(0.25))
+    assert not torch.equal(motion.proj_in.weight, content.proj_in.weight)
+    unet.init_motion_from_content()
+    assert torch.equal(motion.proj_in.weight, content.proj_in.weight)
+    assert motion.gate == 0.25

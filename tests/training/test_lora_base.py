@@ -4,7 +4,9 @@ import json
 import re
 from collections.abc import Iterator
 from dataclasses import asdict
+from functools import partial
 from pathlib import Path
+from unittest.mock import Mock
 
 import pytest
 import torch
@@ -20,8 +22,10 @@ from demo_t2v.training.networks import has_motion_branch
 from demo_t2v.training.preflight import prepare_config
 from demo_t2v.training.provenance import fingerprint_sources
 from demo_t2v.training.run import RunListener
+from helpers import in_process
 from helpers.http_server import refuse
 from helpers.hub import hub_at
+from helpers.program import assert_one_line
 from helpers.released_checkout import write_models
 
 CONFIG = {
@@ -194,3 +198,26 @@ def test_old_run_that_removed_the_added_branch_prints_the_original_model(
     printed = capsys.readouterr().err
     assert "--model models/modelscopet2v --lora" in printed
     assert "--motion-strength" not in printed
+
+
+@pytest.mark.slow
+def test_new_lora_with_added_weights_is_refused_but_an_existing_run_resumes(
+    tmp_path, flat_folder, monkeypatch, caplog
+) -> None:
+    config = CONFIG | {"base": str(flat_folder), "num_frames": 2, "tensorboard": None}
+    config |= {"regularization_weight": 0, "text_motion_weight": 0}
+    config |= {"train_dataset": {"type": "sprites", "clips": 2}}
+    (tmp_path / "a.yaml").write_text(json.dumps(config), "utf-8")
+    train = partial(in_process.run, tmp_path, "train", "--config", "a.yaml")
+    deeper = "model.layers_per_block=2"
+    assert_one_line(train(deeper), 2, "without `model.layers_per_block`", "without `lora`")
+    assert not (tmp_path / "run").exists()
+    assert train(deeper, "lora=null", "log_dir=full").returncode == 0
+    assert train("model.dropout=0.2", "log_dir=dropout").returncode == 0
+    with monkeypatch.context() as patch:  # as in version 0.15
+        patch.setattr("demo_t2v.training.preflight.check_lora_adds_no_weights", Mock())
+        assert train(deeper).returncode == 0
+    assert train(deeper, "num_steps=2").returncode == 0
+    assert "Start a new run without `model.layers_per_block`" in caplog.text
+    assert (tmp_path / "run/checkpoints/00000002").is_dir()
+    assert train(deeper, "--resume", "none").returncode == 2

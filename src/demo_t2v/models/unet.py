@@ -256,9 +256,13 @@ class DemoUNet(ModelMixin, ConfigMixin, PeftAdapterMixin):
         super().set_adapters(adapter_names, weights)
 
     def init_motion_from_content(self) -> None:
-        """Initialize each motion transformer as a copy of its layer's content transformer."""
+        """Initialize each motion transformer as a copy of its layer's content transformer.
+
+        Weights that the content transformer lacks keep their values.
+        """
         for block in self.blocks:
-            block.motion_attentions.load_state_dict(block.attentions.state_dict())
+            weights = block.motion_attentions.state_dict() | block.attentions.state_dict()
+            block.motion_attentions.load_state_dict(weights)
 
     def check_size(self, height: int, width: int) -> None:
         """Raise ValueError if the latent size is not divisible by the total downsampling factor."""

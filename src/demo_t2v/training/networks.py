@@ -7,6 +7,7 @@ from inspect import signature
 from pathlib import Path
 from typing import Any, TypeVar
 
+import torch
 from transformers import CLIPTextModel
 
 from demo_t2v.config import ConfigError, read_json
@@ -14,13 +15,16 @@ from demo_t2v.config.official import suggest_clone
 from demo_t2v.core.atomic_io import describe_broken_link
 from demo_t2v.core.checkpoint_layout import MODEL_INDEX
 from demo_t2v.core.launch import get_world_size
+from demo_t2v.core.messages import warn_once
 from demo_t2v.loaders.lora_files import find_lora_file
 from demo_t2v.loaders.model_folder import (
     AUTOENCODER,
     TEXT_ENCODER,
     ModelError,
     check_component,
+    format_base_option,
     get_component_folder,
+    get_init_arguments,
 )
 from demo_t2v.models.unet import DemoUNet, get_downsampling_factor
 from demo_t2v.synthetic import DATASET_NAMES
@@ -137,6 +141,27 @@ def _check_lora_base(config: DenoiserTrainConfig) -> None:
             )
 
 
+def check_lora_adds_no_weights(config: DenoiserTrainConfig, is_resumed: bool) -> None:
+    """Raise ConfigError if `model` adds weights to a LoRA's base. A resumed run only warns."""
+    if config.lora is None or config.base is None or not config.model:
+        return
+    with torch.device("meta"):
+        base = DemoUNet.from_config(DemoUNet.load_config(config.base / "unet"))
+        unet = build_model(DemoUNet, get_init_arguments(base) | config.model)
+    added = unet.state_dict().keys() - base.state_dict().keys()
+    if not added:
+        return
+    keys = [f"`model.{key}`" for key, value in config.model.items() if value != base.config[key]]
+    problem = (
+        f"`model` adds weights that {format_base_option(config.base)} lacks, such as {min(added)}. "
+        "A LoRA neither trains nor saves them, so it will not work with its base model."
+    )
+    fix = f"without {' and '.join(keys)}, or train the full model with a config without `lora`."
+    if not is_resumed:
+        raise ConfigError(f"{problem} Run the command {fix}")
+    warn_once(f"{problem} Start a new run {fix}")
+
+
 def _check_motion_losses(config: DenoiserTrainConfig) -> None:
     """Raise ConfigError if a motion loss is enabled but the frames it needs are being skipped."""
     if (interval := config.frame_interval) is not None:
@@ -145,10 +170,11 @@ def _check_motion_losses(config: DenoiserTrainConfig) -> None:
                 f"`frame_interval` ({interval}) is too large: it selects fewer than 2 of the "
                 f"{config.num_frames} frames. Use a smaller interval or set `stills: true`."
             )
-        if config.text_motion_weight and has_motion_branch(config):
+        if config.needs_flow and has_motion_branch(config):
             raise ConfigError(
                 "`text_motion_weight` cannot be combined with `frame_interval`, because the loss "
-                "needs optical flow between consecutive frames. Set `text_motion_weight: 0`."
+                "needs optical flow between consecutive frames. Set `text_motion_weight: 0`, or "
+                "remove `frame_interval`."
             )
     if not _uses_single_frames(config) or not has_motion_branch(config):
         return

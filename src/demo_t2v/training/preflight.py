@@ -25,7 +25,7 @@ from demo_t2v.training.distributed.deepspeed_config import (
     check_deepspeed_config,
 )
 from demo_t2v.training.distributed.engines import check_engine_options
-from demo_t2v.training.networks import check_config, has_motion_branch
+from demo_t2v.training.networks import check_config, check_lora_adds_no_weights, has_motion_branch
 from demo_t2v.training.provenance import (
     check_base_outside_log_dir,
     fingerprint_sources,
@@ -84,6 +84,7 @@ def prepare_config(
         check_resumable(checkpoint, config, fingerprint_sources(config, requested))
     if isinstance(config, DenoiserTrainConfig) and not before_launch:
         assert isinstance(requested, DenoiserTrainConfig)
+        check_lora_adds_no_weights(config, is_resumed=checkpoint is not None)
         _warn_about_ignored_losses(config, requested)
         _warn_about_changed_teacher(config, requested)
         warn_about_validation_leak(config)
@@ -92,7 +93,7 @@ def prepare_config(
 
 def _warn_about_ignored_losses(config: DenoiserTrainConfig, requested: DenoiserTrainConfig) -> None:
     """Warn if the user has set nonzero weights for losses that the run does not compute."""
-    keys = ("video_motion_weight", "text_motion_weight", "regularization_weight")
+    keys = [key for key in type(config).model_fields if key.endswith("_weight")]
     names = [
         f"`{key}`" for key in keys if key in requested.model_fields_set and getattr(config, key)
     ]

@@ -12,7 +12,7 @@ from collections.abc import Callable
 from dataclasses import dataclass, replace
 from functools import partial
 from pathlib import Path
-from typing import Any, Final
+from typing import Any, Final, assert_never
 
 import torch
 from diffusers import AutoencoderKL
@@ -99,7 +99,7 @@ class FeatureExtractor:
             tensors[name] = tensor.to("cpu", dtype).contiguous()
             if dtype == torch.half and not tensors[name].isfinite().all():
                 problem = f"The `{name}` feature of clip {clip.key} has NaN or infinite values"
-                remedy = "Check the model that computes this feature, or remove the clip."
+                remedy = "Check the model that computes it, or move the clip out of the dataset."
                 if self._for_cache:
                     raise ClipError(f"{problem} and cannot be cached. {remedy}")
                 _log.warning("%s, so steps that use it are skipped. %s", problem, remedy)
@@ -138,7 +138,7 @@ def list_required_features(config: DenoiserTrainConfig) -> list[FeatureSpec]:
             features.append(make_motion_ids_feature(config))
         if any(dataset.type == "toys" and dataset.balanced for dataset in config.datasets):
             features.append(NEEDS_MOTION_PROMPT)
-        if config.text_motion_weight:
+        if config.needs_flow:
             features.append(make_flow_feature(config))
         if config.regularization_weight:
             features.append(make_image_feature(config))
@@ -387,7 +387,13 @@ def make_flow_feature(config: DenoiserTrainConfig) -> FeatureSpec:
 
 def make_flow_estimator(config: DenoiserTrainConfig) -> FlowEstimator:
     """Create the configured optical flow estimator. Raises ValueError for invalid RAFT weights."""
-    return Raft(config.raft_weights) if config.flow == "raft" else lucas_kanade
+    match config.flow:
+        case "raft":
+            return Raft(config.raft_weights)
+        case "lucas_kanade":
+            return lucas_kanade
+        case _:
+            assert_never(config.flow)
 
 
 def make_image_feature(config: DenoiserTrainConfig) -> FeatureSpec:
