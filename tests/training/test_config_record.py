@@ -8,7 +8,7 @@ import pytest
 
 from demo_t2v.config import ConfigError, load
 from demo_t2v.training import config_changes
-from demo_t2v.training.config import AnyTrainConfig
+from demo_t2v.training.config import AnyTrainConfig, DenoiserTrainConfig
 from demo_t2v.training.config_record import (
     CONFIG_FILE,
     HISTORY_FILE,
@@ -241,3 +241,39 @@ def test_records_of_all_shipped_configs_load_with_the_same_values(tmp_path, monk
         config = load(AnyTrainConfig, file, (), {"log_dir": tmp_path})
         record_config(config, config, "auto", 0)
         assert load(AnyTrainConfig, tmp_path / CONFIG_FILE).model_dump() == config.model_dump()
+
+
+def test_key_added_since_the_run_started_is_a_change_only_with_another_value(start):
+    start(0, "lora.rank=2")
+    (entry,) = json.loads(HISTORY.read_bytes())
+    for key in ("noise_strength", "p_zero_both", "lora.target", "train_dataset.sample_fps"):
+        del entry["values"][key]
+    HISTORY.write_text(json.dumps([entry]), "utf-8")
+    assert not start(2, "lora.rank=2")
+    (warning,) = start(2, "lora.rank=2", "p_zero_both=0.5")
+    assert "trained: p_zero_both null -> 0.5. Continuing" in warning
+
+
+@pytest.mark.parametrize(
+    ("before", "after", "change"),
+    [
+        (["p_zero=0.5"], [], "p_zero 0.5 -> 0.1"),
+        ([], ["lora.rank=2"], 'lora.target null -> "motion"'),
+        (["lora.rank=2"], [], "lora.rank 2 -> null"),
+        (["model.motion=true"], ["model.dropout=0.1"], "model.dropout null -> 0.1"),
+        (["train_dataset=[{type: sprites}]"], [], "train_dataset.sample_fps null -> "),
+    ],
+)
+def test_real_change_to_a_default_value_is_named(start, before, after, change):
+    start(0, *before)
+    (warning,) = start(2, *after)
+    assert change in warning
+
+
+def test_added_loss_weight_is_reported_without_a_motion_branch(tmp_path, caplog):
+    class ForkConfig(DenoiserTrainConfig):
+        focus_weight: float = 0.0
+
+    keys = {"base": "sprites-base", "log_dir": tmp_path, "focus_weight": 1}
+    prepare_config(load(ForkConfig, None, ["train_dataset=[{type: sprites}]"], CONFIG | keys))
+    assert "ignores `focus_weight`, because its model has no motion branch" in caplog.text

@@ -53,13 +53,11 @@ def collect_settings(config: TrainConfig, dumped: Mapping[str, Any], step: int) 
     tree = dict(dumped)
     if not tree.get("distillation"):
         tree.pop("num_inference_steps", None)
-    if isinstance(datasets := tree.get("train_dataset"), list):
-        tree["train_dataset"] = dict(enumerate(datasets)) if len(datasets) > 1 else datasets[0]
     if config.deepspeed_config is not None:  # its other settings are already part of the config
         tree[SCHEDULER_KEY] = read_deepspeed_config(config.deepspeed_config).get("scheduler")
     values = {
         key: value
-        for key, value in flatten_keys(tree).items()
+        for key, value in _flatten_config(tree).items()
         if re.sub(r"\.\d+\.", ".", key) not in _NEUTRAL_KEYS
     }
     outputs = (config.log_dir, config.tensorboard, getattr(config, "latents", None))
@@ -70,6 +68,25 @@ def collect_settings(config: TrainConfig, dumped: Mapping[str, Any], step: int) 
             with suppress(OSError, ValueError):  # an argument does not have to be a path
                 fingerprints[key] = _fingerprint_data(Path(value).resolve(), skipped)
     return RunSettings(step, values, fingerprints)
+
+
+def _flatten_config(dumped: Mapping[str, Any]) -> dict[str, Any]:
+    """Return the values by dotted key. Datasets are numbered only if there are several."""
+    tree = dict(dumped)
+    if isinstance(datasets := tree.get("train_dataset"), list):
+        tree["train_dataset"] = dict(enumerate(datasets)) if len(datasets) > 1 else datasets[0]
+    return flatten_keys(tree)
+
+
+def find_added_defaults(config: TrainConfig, old: RunSettings) -> set[str]:
+    """Return the keys that were added to the code after `old`, and still have their defaults."""
+    values = _flatten_config(config.model_dump(mode="json", by_alias=True))
+    custom = _flatten_config(config.model_dump(mode="json", by_alias=True, exclude_defaults=True))
+    # The keys of a newly enabled section or of another dataset type are real changes.
+    sections = {key.rpartition(".")[0] for key in old.values}
+    kept = {s for s in sections if old.values.get(f"{s}.type") == values.get(f"{s}.type")}
+    added = values.keys() - custom.keys() - old.values.keys()
+    return {key for key in added if key.rpartition(".")[0] in kept}
 
 
 def list_changes(old: RunSettings, new: RunSettings, ignored: Collection[str] = ()) -> list[str]:

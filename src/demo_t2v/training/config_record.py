@@ -24,6 +24,7 @@ from demo_t2v.training.config_changes import (
     SCHEDULER_KEY,
     RunSettings,
     collect_settings,
+    find_added_defaults,
     list_changes,
 )
 from demo_t2v.training.provenance import MODEL_KEYS
@@ -58,7 +59,8 @@ def record_config(
     try:
         values = _dump_config(config, requested)
         current = collect_settings(config, values, step)
-        if history and (changes := list_changes(history[-1], current, planned_keys)):
+        added = find_added_defaults(config, history[-1]) if history else set()
+        if history and (changes := list_changes(history[-1], current, {*planned_keys, *added})):
             _log.warning(
                 "%s: These settings have changed since step %d was trained: %s. Continuing with "
                 "the new values. The earlier values are kept in %s.",
