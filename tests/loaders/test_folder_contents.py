@@ -82,7 +82,9 @@ def test_saving_keeps_the_shards_of_other_variants(tmp_path):
 
 
 @pytest.mark.parametrize("kind", [LTXMotionPipeline, DemoPipeline])
-def test_push_to_hub_uploads_the_finished_folder(flat_folder, tmp_path, monkeypatch, kind):
+def test_push_to_hub_uploads_the_finished_folder(
+    flat_folder, tmp_path, tmp_path_factory, monkeypatch, kind
+):
     def read_folder():
         return {file: file.read_bytes() for file in tmp_path.rglob("*") if file.is_file()}
 
@@ -92,7 +94,12 @@ def test_push_to_hub_uploads_the_finished_folder(flat_folder, tmp_path, monkeypa
     )
     for name in ("create_repo", "load_or_create_model_card", "populate_model_card"):
         monkeypatch.setattr(f"diffusers.pipelines.pipeline_utils.{name}", mock.MagicMock())
-    pipe = kind.from_pretrained(flat_folder) if kind is DemoPipeline else kind(**ltx_components())
+    source = flat_folder
+    if kind is LTXMotionPipeline:
+        source = tmp_path_factory.mktemp("ltx")
+        kind(**ltx_components()).save_pretrained(source)
+    pipe = kind.from_pretrained(source)
+    assert "_name_or_path" in pipe.vae.config
     for variant in (None, "ema"):
         pipe.vae.save_pretrained(tmp_path / "vae", variant=variant, **SHARDED)
     stale_index = tmp_path / "vae/diffusion_pytorch_model.safetensors.index.json"

@@ -52,7 +52,6 @@ from demo_t2v.loaders.model_folder import (
     list_variant_weight_files,
     load_component,
     read_adapted_defaults,
-    remove_local_paths,
     resolve_model_name,
     select_files_to_load,
 )
@@ -245,7 +244,6 @@ class FolderMixin(DownloadMixin, SaveMixin):
         super().save_config(save_directory, **options)
         folder = Path(save_directory)
         write_import_stubs(folder)
-        remove_local_paths(folder)  # before `push_to_hub` uploads the folder
         for name in EXTRA_FILES:
             (folder / name).unlink(missing_ok=True)
         for extra in (self.speed_calibration, self.vocabulary):

@@ -11,6 +11,7 @@ from typing import Any, Final
 from torch import Tensor, nn
 
 from demo_t2v.core.operating_system import LOCKS_OPEN_FILES
+from demo_t2v.loaders.model_folder import remove_local_paths
 
 _SHARD_INDEX: Final = re.compile(r"(\w+)\.(safetensors|bin)\.index(\.[^.]+)?\.json")
 """Matches the name of a shard index. The groups are the stem, file extension and variant."""
@@ -55,6 +56,7 @@ class SaveMixin:
         if self._finish_save is not None:
             self._finish_save()
         super().save_config(save_directory, *args, **options)  # type: ignore[misc]
+        remove_local_paths(Path(save_directory))
 
 
 def _remove_stale_files(pipeline: Any, folder: Path, before: dict[Path, int]) -> None:
