@@ -136,6 +136,12 @@ REASONS = {
     "model": "Every case selects its model family with this option.",
     "format": "Changes only the encoding. See `test_options_and_overrides` in `test_cli.py`.",
 }
+NOT_IN_SETTINGS = {
+    *("infer_dataset.csv_path", "infer_dataset.repeat_times", "out"),
+    *("batch_size", "decode_chunk_size", "device", "offload", "max_memory", "compile"),
+    *("engine", "workers", "deepspeed_config"),
+}
+"""Options that only select which videos are generated, and where and how they are computed."""
 COLUMN_CASES = {
     "prompt": ("demo", "a pear", "'a pear'"),
     "id": ("demo", "0", None),
@@ -224,6 +230,11 @@ def differ(first, second):
 
 def test_every_option_has_a_case_or_a_reason():
     options = set(select_options(lambda option: option.shapes_video or option.indirect))
+    unmarked = set(select_options(lambda _: True)) - options
+    assert unmarked == NOT_IN_SETTINGS, (
+        f"Declare each of {sorted(unmarked ^ NOT_IN_SETTINGS)} with `shapes_video=True` if it can "
+        "change a video. Otherwise, list it in NOT_IN_SETTINGS."
+    )
     missing = sorted(options - {*CASES, *REASONS})
     assert not missing, (
         f"Add {missing} to CASES, with arguments that change the video and the model families that "

@@ -50,6 +50,7 @@ ALL = [*sorted(ROOT.glob("*.md")), *READMES, *DOCS]
 BLOCK = re.compile(r"^```(\w*)\n(.*?)^```$", re.MULTILINE | re.DOTALL)
 INLINE = re.compile(r"`(demo-t2v [^`]+)`")
 HERE_DOCUMENT = re.compile(r"^cat > .*?^END$", re.MULTILINE | re.DOTALL)
+CODE_LOCATION = re.compile(r"((?:`\w[^`]*`\s(?:and|or)\s)*`\w[^`]*`)\sin\s`([\w/]+\.py)`")
 LAUNCHED = {"demo-t2v", "demo_t2v", "scripts/inference_deepspeed.sh", "scripts/train_deepspeed.sh"}
 OTHERS = {
     "cd",
@@ -61,6 +62,7 @@ OTHERS = {
     "hf",
     "make",
     "pip",
+    "pytest",
     "sbatch",
     "sglang",
     "source",
@@ -348,8 +350,13 @@ def test_the_versions_agree() -> None:
     assert citation["version"] == project["version"] == releases[0] == demo_t2v.__version__
 
 
+def test_code_locations_include_only_the_names_before_in() -> None:
+    text = "`focus_weight` scales `first` and `second` or `third` in\n`losses/motion.py`."
+    assert CODE_LOCATION.findall(text) == [("`first` and `second` or `third`", "losses/motion.py")]
+
+
 def test_paper_map_points_to_existing_functions() -> None:
-    rows = re.findall(r"(`.*`) in `([\w/]+\.py)`", (ROOT / "docs/method.md").read_text("utf-8"))
+    rows = CODE_LOCATION.findall((ROOT / "docs/method.md").read_text("utf-8"))
     assert len(rows) > 10
     for names, place in rows:
         source = (ROOT / "src" / "demo_t2v" / place).read_text(encoding="utf-8")

@@ -312,4 +312,10 @@ def test_every_key_is_changed_or_has_a_reason() -> None:
     assert {*schemas.values()} >= {*get_args(get_args(AnyTrainConfig)[0])}
     for name, schema in schemas.items():
         changed = {key for key, _, _ in CHANGES[name]}
-        assert {*list_keys(schema), "task"} == {*changed, *NOT_COVERED[name], *NEVER_COVERED}, name
+        keys = {*list_keys(schema), "task"}
+        listed = {*changed, *NOT_COVERED[name], *NEVER_COVERED}
+        assert keys <= listed, (
+            f"Add {sorted(keys - listed)} to CHANGES[{name!r}], with a value that changes the "
+            f"weights, or give a reason in NOT_COVERED[{name!r}]."
+        )
+        assert listed <= keys, f"Remove {sorted(listed - keys)}, which the {name} config lacks."
