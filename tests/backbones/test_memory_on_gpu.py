@@ -34,8 +34,11 @@ def test_failed_batch_leaves_only_the_scheduler_state(seen: dict[str, Any]) -> N
     assert max(seen["leftover_bytes"].values()) <= 2048, seen["leftover_bytes"]
 
 
-def test_out_of_memory_reduces_later_batches_and_decoding_chunks(seen: dict[str, Any]) -> None:
+def test_out_of_memory_reduces_later_batches(seen: dict[str, Any]) -> None:
     assert seen["denoised_sizes"] == [2, 1, 1, 1, 1]
+
+
+def test_decoding_is_retried_frame_by_frame(seen: dict[str, Any]) -> None:
     assert seen["decoded_sizes"].count(1) == 4
 
 

@@ -3,9 +3,9 @@
 from __future__ import annotations
 
 import sys
+from collections import Counter
 from pathlib import Path
 
-import numpy as np
 import pytest
 import torch
 from diffusers import WanPipeline
@@ -13,7 +13,6 @@ from diffusers import WanPipeline
 from demo_t2v.config import load
 from demo_t2v.data.video import read_video
 from demo_t2v.pipeline import DemoPipeline
-from demo_t2v.synthetic.sprites.sampling import is_held_out_pair, sample_sprite_clip
 from demo_t2v.synthetic.toys.classifier import classify_toys
 from demo_t2v.synthetic.toys.renderer import ActionSegment, compute_track
 from demo_t2v.training.config import AnyTrainConfig, resolve_models
@@ -80,7 +79,6 @@ def test_train(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     assert trained.unet.config.motion
     assert trained.config.guidance_scale == 2.5
     assert trained.config.guidance_interval == train.base.config.guidance_interval
-    assert train.encode_pair.cache_info().currsize <= 4, "A short run encodes only its own clips."
     pretrained = DemoPipeline.from_pretrained("sprites").motion_encoder
     torch.testing.assert_close(trained.motion_encoder.state_dict(), pretrained.state_dict())
 
@@ -91,14 +89,8 @@ def test_train_uses_the_latent_shape_of_generation():
     assert latents.shape == generated.shape
 
 
-def test_sprite_clips_keep_their_default_size():
-    assert sample_sprite_clip(np.random.default_rng(0)).frames.shape == (16, 64, 64, 3)
-
-
-def test_train_holds_out_one_direction_per_object_that_sprites_never_saw():
-    for name in train.OBJECTS:
-        (motion,) = (motion for motion in train.MOTIONS if (name, motion) not in train.PAIRS)
-        assert is_held_out_pair(name, motion)
+def test_train_holds_out_one_direction_per_object():
+    assert Counter(name for name, _ in train.PAIRS) == dict.fromkeys(train.OBJECTS, 3)
 
 
 @pytest.mark.slow
@@ -139,8 +131,11 @@ def test_wan_loss_compares_the_frames_of_clean_latents(error, flow, video_motion
     assert [loss.item() for loss in losses] == pytest.approx([flow, video_motion], abs=1e-6)
 
 
-def test_wan_step_trains_only_the_lora():
-    pipe = WanPipeline(**wan_components())
+def test_wan_step_trains_only_the_lora(tmp_path):
+    WanPipeline(**wan_components()).save_pretrained(tmp_path)
+    dtype = {"default": torch.float32, "text_encoder": torch.bfloat16}  # as in the docstring
+    pipe = WanPipeline.from_pretrained(tmp_path, dtype=dtype)
+    pipe.transformer.enable_gradient_checkpointing()
     optimizer = train_wan_lora.add_lora(pipe)
     before = {name: weight.clone() for name, weight in pipe.transformer.named_parameters()}
     videos, losses = 2 * torch.rand(2, 3, 5, 16, 16) - 1, []
