@@ -2,8 +2,8 @@
 # Generate on all GPUs, or on the CPU if there are none. Pass DeepSpeed options as arguments, or add
 # them after `deepspeed` below:
 #   bash scripts/inference_deepspeed.sh --include="localhost:0,2"
-# Arguments after `--` go to `demo-t2v generate`. Unless they name their own prompts or config, they
-# override the config below:
+# `demo-t2v generate` receives its flags and all arguments after `--`. Unless they name their own
+# prompts or config, they override the config below:
 #   bash scripts/inference_deepspeed.sh -- batch_size=1
 
 # sbatch runs a copy of this file from its spool folder.

@@ -2,10 +2,10 @@
 
     launch.py [OPTION]... generate|train CONFIG [OPTION]... [-- [ARG]...]
 
-OPTIONs go to DeepSpeed and ARGs go to the command. KEY=VALUE overrides and --resume always go to
-the command, and CONFIG is used unless the ARGs name their own config, prompts or clips. The config
-and weights are checked before launching, so errors are reported once and the official weights are
-converted once rather than in every process.
+ARGs go to the command. OPTIONs go to DeepSpeed, except for KEY=VALUE overrides and the flags that
+only the command has. CONFIG is used unless the arguments name their own config, prompts or clips.
+The config and weights are checked before launching, so errors are reported once and the official
+weights are converted once rather than in every process.
 """
 
 import argparse
@@ -15,12 +15,14 @@ import socket
 import sys
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
-from itertools import takewhile
+from itertools import islice, takewhile
 from pathlib import Path
+from typing import Any
 
 import typer
 
 from demo_t2v.cli import app
+from demo_t2v.cli.flag_names import normalize_flag
 from demo_t2v.cli.terminal import handle_cli_errors, protect_standard_streams
 from demo_t2v.config import InferenceConfig, load
 from demo_t2v.config.schema import build_key_map, normalize_key
@@ -32,6 +34,8 @@ from demo_t2v.core.signals import stop_on_signals
 COMMANDS = ("generate", "train")
 KEEPS_CONFIG = re.compile(r"((--json|--overwrite|--device[ =]\S+)( |$))*")
 PROMPT_SOURCES = ("config", "prompt", "prompts", "infer_dataset.csv_path")
+TRAINING_SOURCES = {"--config", "--cfg", "--clips", "--recipe", "--from-scratch"}
+SHARED_FLAGS = ("--quiet", "-q")  # DeepSpeed has these too
 LAUNCHERS_WITHOUT_RANKS = ("slurm", "openmpi", "mvapich")
 KEY_AND_VALUE = re.compile(r"[\w.]+=.*", re.DOTALL)
 
@@ -41,14 +45,19 @@ def split(args: Sequence[str]) -> tuple[list[str], list[str]]:
     before = list(takewhile(lambda arg: arg not in COMMANDS, args))
     command, config, *others = args[len(before) :]
     after = list(takewhile(lambda arg: arg != "--", others))
-    options, overrides, resume = extract_overrides(after)
-    command_args = [*overrides, *resume, *others[len(after) + 1 :]]
-    only_overrides = KEEPS_CONFIG.fullmatch(" ".join(extract_overrides(command_args)[0]))
-    is_parsed = command == "generate" and not only_overrides
-    given = list_given_options(command_args) if is_parsed else set()
-    if only_overrides or (command == "generate" and given.isdisjoint(PROMPT_SOURCES)):
+    rest, flags = extract_flags(command, after)
+    options, overrides, resume = extract_overrides(rest)
+    passed = [*overrides, *resume, *others[len(after) + 1 :]]
+    command_args = [*passed, *flags]
+    if command == "train":
+        keeps_config = TRAINING_SOURCES.isdisjoint(arg.partition("=")[0] for arg in command_args)
+    else:
+        only_overrides = KEEPS_CONFIG.fullmatch(" ".join(extract_overrides(passed)[0]))
+        given = list_given_options(flags if only_overrides else command_args)
+        keeps_config = given.isdisjoint(PROMPT_SOURCES)
+    if keeps_config:
         command_args = ["--config", config, *command_args]
-    elif command == "generate" and given.isdisjoint(("config", "model")):
+    elif command == "generate" and list_given_options(command_args).isdisjoint(("config", "model")):
         warn_once(
             "demo-t2v: The official config and its weights are not used, because the arguments "
             f"name their own prompts. To use them, add `--config {config}` after `--`."
@@ -56,12 +65,35 @@ def split(args: Sequence[str]) -> tuple[list[str], list[str]]:
     return [*before, *options], [command, *command_args]
 
 
+def get_command(name: str) -> Any:
+    """Return a command of the CLI."""
+    group = typer.main.get_group(app)
+    return group.get_command(typer.Context(group), name)
+
+
+def extract_flags(command: str, args: Sequence[str]) -> tuple[list[str], list[str]]:
+    """Separate arguments into other arguments and the command's own flags with their values."""
+    params = get_command(command).params
+    known = {flag: param for param in params for flag in (*param.opts, *param.secondary_opts)}
+    others, flags = [], []
+    remaining = iter(args)
+    for arg in remaining:
+        name, equals, _ = arg.partition("=")
+        param = known.get(f"--{normalize_flag(name[2:])}" if name.startswith("--") else name)
+        if name.startswith("--launcher_") and not equals:  # its value may look like a flag
+            others += [arg, *islice(remaining, 1)]
+        elif param is None or not name.startswith("-") or name in (*SHARED_FLAGS, "--resume"):
+            others.append(arg)
+        else:
+            flags += [arg, *islice(remaining, 0 if equals or param.is_flag else param.nargs)]
+    return others, flags
+
+
 def list_given_options(args: Sequence[str]) -> set[str]:
     """Return the overridden keys of `generate`, and its given prompt, config and model options."""
     from demo_t2v.cli.videos import is_override
 
-    group = typer.main.get_group(app)
-    command = group.get_command(typer.Context(group), "generate")
+    command = get_command("generate")
     params = command.make_context("generate", [*args], resilient_parsing=True).params
     given = {name for name in (*PROMPT_SOURCES, "model") if params.get(name) is not None}
     names = build_key_map(InferenceConfig)
@@ -162,8 +194,8 @@ def check(command: str, *args: str) -> None:
 
 def main() -> None:
     """Validate the command and launch the processes."""
-    options, args = split(sys.argv[1:])
     with handle_cli_errors(), stop_on_signals():
+        options, args = split(sys.argv[1:])
         check_launcher(options)
         check(*args)
         program = ["--no_local_rank", "--module", "demo_t2v", *args]

@@ -2,8 +2,8 @@
 # Train on all GPUs, or on the CPU if there are none. Pass DeepSpeed options as arguments, or add
 # them after `deepspeed` below:
 #   bash scripts/train_deepspeed.sh --include="localhost:0,2"
-# Arguments after `--` go to `demo-t2v train`. If they are only KEY=VALUE overrides and
-# --resume, they apply to the config below:
+# `demo-t2v train` receives its flags and all arguments after `--`. Unless they name their own clips
+# or config, they override the config below:
 #   bash scripts/train_deepspeed.sh -- num_steps=400 --resume none
 
 # sbatch runs a copy of this file from its spool folder.
