@@ -105,9 +105,8 @@ def test_official_training_config_loads(
     }  # fmt: skip
     assert config.model_dump(include=set(expected)) == expected
     unused, recipe, counted = caplog.messages
-    heading = recipe.split('"')[1]
-    assert recipe.endswith("docs/official.md.")
-    assert f"\n## {heading}\n" in (ROOT / "docs/official.md").read_text("utf-8")
+    overrides = recipe.split("`")[-2]
+    assert f" -- {overrides}\n" in (ROOT / "docs/official.md").read_text("utf-8")
     assert unused.startswith(
         f"{files[1]}: Ignoring keys that have no equivalent in demo-t2v: noise_strength, "
     )

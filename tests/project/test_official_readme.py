@@ -189,7 +189,7 @@ def test_missing_weights_give_a_one_line_error(
     (message,) = (text for text in lines if "No CUDA runtime" not in text)
     assert message.startswith("demo-t2v: ")
     assert line in message
-    assert "`bash models/download.sh`" in message
+    assert "`demo-t2v download base demo --to models`" in message
 
 
 @pytest.mark.slow

@@ -26,6 +26,7 @@ from typer.core import TyperGroup
 from demo_t2v.cli.events import convert_stderr_to_json
 from demo_t2v.cli.flag_names import normalize_flag
 from demo_t2v.cli.help import format_help
+from demo_t2v.cli.memory_advice import explain_out_of_memory, get_command_advice
 from demo_t2v.cli.terminal import (
     handle_cli_errors,
     limit_repeated_warnings,
@@ -128,6 +129,7 @@ class RootCommandGroup(TyperGroup):
             for subcommand in _walk_commands(command):
                 _customize_command(subcommand, ctx)
                 subcommand.parse_args = partial(_parse_with_home, subcommand)
+                subcommand.invoke = partial(_invoke_with_memory_advice, subcommand)
         return command
 
     def resolve_command(self, ctx: Any, args: list[str]) -> Any:
@@ -168,6 +170,11 @@ def _check_working_directory() -> None:
         raise UserError(
             "The current directory no longer exists. Change to another directory."
         ) from None
+
+
+def _invoke_with_memory_advice(command: Any, ctx: Any) -> Any:
+    with explain_out_of_memory(partial(get_command_advice, command.name), "The command"):
+        return type(command).invoke(command, ctx)
 
 
 def _parse_with_home(command: Any, ctx: Any, args: list[str]) -> Any:

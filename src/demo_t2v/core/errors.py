@@ -2,6 +2,10 @@
 
 from __future__ import annotations
 
+from typing import Final
+
+_OUT_OF_MEMORY_MESSAGES: Final = ("allocate memory", "out of memory", "not enough memory")
+
 
 class UserError(ValueError):
     """Raised for invalid user input.
@@ -27,6 +31,14 @@ class CommandStopped(Exception):  # noqa: N818 - not always an error
     def __init__(self, message: str, code: int = 1) -> None:
         super().__init__(message)
         self.code = code
+
+
+def is_out_of_memory(error: Exception) -> bool:
+    """Return True if `error` is a host or device out-of-memory error, without importing torch."""
+    if isinstance(error, MemoryError) or type(error).__name__ == "OutOfMemoryError":
+        return True
+    has_message = any(words in str(error) for words in _OUT_OF_MEMORY_MESSAGES)
+    return isinstance(error, RuntimeError) and has_message
 
 
 def summarize_error(error: BaseException) -> str:

@@ -9,6 +9,7 @@ from typing import Any
 from pydantic import TypeAdapter, ValidationError
 
 from demo_t2v.config.loader import read_deepspeed_json
+from demo_t2v.config.schema import flatten_keys
 from demo_t2v.training.config import TrainConfig
 
 
@@ -47,6 +48,14 @@ def drop_auto_values(settings: dict[str, Any]) -> dict[str, Any]:
         elif key == "device":
             resolved[key] = "none"
     return resolved
+
+
+def list_deepspeed_keys(config: TrainConfig, *suffixes: str) -> list[str]:
+    """List the dotted keys with these suffixes whose values in the JSON override the config."""
+    if config.deepspeed_config is None:
+        return []
+    settings = drop_auto_values(read_deepspeed_config(config.deepspeed_config))
+    return [key for key in flatten_keys(settings) if key.endswith(suffixes)]
 
 
 def get_offload_device(settings: dict[str, Any]) -> str:

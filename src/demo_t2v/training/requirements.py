@@ -34,8 +34,8 @@ _PACKAGES: Final = {
         "`optimizer: adamw`."
     ),
     "deepspeed": (
-        f"`deepspeed_config` requires DeepSpeed. Run `{get_install_command('deepspeed')}` or set "
-        "`deepspeed_config: null`."
+        f"`deepspeed_config` requires DeepSpeed. Run `{get_install_command('deepspeed')}` or pass "
+        "`deepspeed_config=null`."
     ),
     "torchvision": (
         f"`flow: raft` requires torchvision. Run `{get_install_command('raft')}` or {_AVOID_RAFT}."
@@ -113,7 +113,7 @@ def uses_raft(config: TrainConfig) -> TypeGuard[DenoiserTrainConfig]:
     """Return True if the run is known to need RAFT. This may depend on a base model to download."""
     if not isinstance(config, DenoiserTrainConfig) or config.stills:
         return False
-    if config.flow != "raft" or not config.text_motion_weight:
+    if config.flow != "raft" or not config.needs_flow:
         return False
     if config.base is None or "motion" in config.model:
         return bool(config.model.get("motion", True))

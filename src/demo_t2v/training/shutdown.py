@@ -9,14 +9,13 @@ from pathlib import Path
 from traceback import clear_frames
 from typing import Any, Self
 
-from demo_t2v.core.checkpoint_layout import (
-    parse_step,
-)
+from demo_t2v.core.checkpoint_layout import parse_step
 from demo_t2v.core.launch import SHUTDOWN_SIGNALS
 from demo_t2v.core.signals import StopRequest, watch_signals
 from demo_t2v.training.checkpointing import CheckpointManager, Resume, TrainState
-from demo_t2v.training.config import TrainConfig
+from demo_t2v.training.config import MotionTokenTrainConfig, TrainConfig
 from demo_t2v.training.data.prefetch import DataStalledError
+from demo_t2v.training.deepspeed_json import list_deepspeed_keys
 from demo_t2v.training.distributed.base import Engine
 from demo_t2v.training.metrics_file import read_records
 
@@ -144,13 +143,18 @@ def explain_stop(
         if state.bad >= config.max_bad_steps:
             problem += " (max_bad_steps)"
     if checkpoints.is_ruined:
+        if isinstance(config, MotionTokenTrainConfig):  # another rate starts a new run
+            return f"{problem}. Run again with --lr below {config.lr:g}.", 1
         losses = _compare_losses(config.log_dir / "metrics.jsonl", checkpoints.find("auto"))
-        return f"{problem}. Set `lr` below {config.lr:g} and {format_resume_hint()}{losses}.", 1
+        return f"{problem}. {_suggest_lower_rate(config)} and {format_resume_hint()}{losses}.", 1
     if state.bad and not trained and not _has_finished_with_updates(state, config):
         if config.mixed_precision == "fp16":
+            is_in_json = list_deepspeed_keys(config, "fp16.enabled", "bf16.enabled")
+            where = f" in {config.deepspeed_config}" if is_in_json else ""
             return (
                 f"{problem}. The values may exceed the range of fp16, so try bf16 or dynamic loss "
-                "scaling. If that does not help, the clips or the initial weights are corrupt."
+                f"scaling{where}. If that does not help, the clips or the initial weights are "
+                "corrupt."
             ), 1
         return f"{problem}. Either the clips or the initial weights are corrupt.", 1
     if state.step < config.num_steps:
@@ -162,9 +166,18 @@ def explain_stop(
         return (
             f"{state.all_skipped} of {state.step} steps were skipped because the loss or gradient "
             f"was not finite. The weights are saved in {checkpoints.find('auto')}. To start over, "
-            "pass --resume none."
+            f"rename {checkpoints.folder}."
         ), 1
     return None
+
+
+def _suggest_lower_rate(config: TrainConfig) -> str:
+    """Name the settings that determine the learning rate, which a DeepSpeed JSON may override."""
+    keys = list_deepspeed_keys(config, ".lr", "_lr")
+    if not keys:
+        return f"Set `lr` below {config.lr:g}"
+    also = "" if "optimizer.params.lr" in keys else " and the config's `lr`"
+    return f"Lower `{'`, `'.join(keys)}` in {config.deepspeed_config}{also} by the same factor"
 
 
 def _has_finished_with_updates(state: TrainState, config: TrainConfig) -> bool:
@@ -184,4 +197,5 @@ def _compare_losses(metrics: Path, checkpoint: Path | None) -> str:
     losses = [line["loss"] for line in lines if "loss" in line and line["step"] <= until]
     if not losses:
         return ""
-    return f" (loss {losses[-1]:.3g}, initially {losses[0]:.3g}), or start over with --resume none"
+    restart = f"rename {checkpoint.parent} to start over"
+    return f" (loss {losses[-1]:.3g}, initially {losses[0]:.3g}), or {restart}"

@@ -311,7 +311,8 @@ class Engine:
             if name not in self.parameters:
                 raise ConfigError(
                     f"The checkpoint has optimizer state for {name}, which is frozen in this "
-                    "config. Restore the original config or pass --resume none."
+                    "config. Restore the original config, or rename "
+                    f"{self.config.log_dir / 'checkpoints'} to start over."
                 )
             weight = self.parameters[name]
             value = match_layout(weight, tensor) if _has_same_shape(tensor, weight) else tensor

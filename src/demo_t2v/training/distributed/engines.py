@@ -33,8 +33,8 @@ def check_engine_options(config: TrainConfig) -> None:
         )
     if config.fsdp and config.deepspeed_config is not None:
         raise ConfigError(
-            "`fsdp` and `deepspeed_config` cannot be combined. Set `fsdp: false` or "
-            "`deepspeed_config: null`."
+            "`fsdp` and `deepspeed_config` cannot be combined. Pass `fsdp=false` or "
+            "`deepspeed_config=null`."
         )
     stage, uses_fsdp = get_zero_stage(config), config.fsdp and get_world_size() > 1
     if stage and (torch.device(get_process_device()).index or 0) > get_local_rank():
