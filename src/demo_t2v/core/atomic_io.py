@@ -13,6 +13,7 @@ import hashlib
 import os
 import re
 import shutil
+import socket
 import stat
 import time
 import uuid
@@ -29,6 +30,7 @@ from demo_t2v.core.operating_system import (
     is_in_use_error,
     open_for_sync,
     retry_while_in_use,
+    try_lock,
 )
 
 FRAME_PATTERN: Final = "[0-9]*.png"
@@ -158,11 +160,21 @@ def check_path_unused(path: Path) -> None:
 
 
 def make_unique_suffix() -> str:
-    """Return a random suffix for `temporary_path`.
+    """Return a suffix for `temporary_path` that has a tag for this machine and a random part.
 
     A process ID is not enough, because containers and machines that share a disk can reuse IDs.
     """
-    return f".{uuid.uuid4().hex[:12]}"
+    return f".{_get_machine_tag()}{uuid.uuid4().hex[:6]}"
+
+
+def _get_machine_tag() -> str:
+    return hashlib.sha256(os.fsencode(socket.gethostname())).hexdigest()[:6]
+
+
+def _get_partial_path(path: Path, suffix: str) -> Path:
+    name = os.fsencode(path.name)
+    short = path.name if len(name) <= _MAX_NAME_LENGTH else hashlib.sha256(name).hexdigest()[:32]
+    return path.with_name(f".{short}{suffix}.partial")
 
 
 @contextmanager
@@ -175,9 +187,7 @@ def temporary_path(path: Path, suffix: str = "") -> Iterator[Path]:
     use different suffixes. Write failures inside the block are re-raised as an OSError that names
     `path`.
     """
-    name = os.fsencode(path.name)
-    short = path.name if len(name) <= _MAX_NAME_LENGTH else hashlib.sha256(name).hexdigest()[:32]
-    partial = path.with_name(f".{short}{suffix}.partial")
+    partial = _get_partial_path(path, suffix)
     _remove(partial)
     try:
         yield partial
@@ -188,8 +198,7 @@ def temporary_path(path: Path, suffix: str = "") -> Iterator[Path]:
             raise OSError(code, reason, str(path), *winerror) from error
         raise
     finally:
-        with suppress(OSError):  # network shares may refuse to delete open files
-            _remove(partial)
+        _remove_if_possible(partial)
 
 
 def _get_write_errno(error: Exception, partial: Path) -> int:
@@ -202,15 +211,55 @@ def _get_write_errno(error: Exception, partial: Path) -> int:
     return code if partial.name in filename or (not filename and code in _DISK_ERRORS) else 0
 
 
+def get_idle_seconds(path: Path) -> float:
+    """Return the time since a file, or anything in a folder, was last modified."""
+    now = time.time()  # a full disk may have no room for the probe
+    with suppress(OSError), temporary_path(path.with_name("now"), make_unique_suffix()) as probe:
+        probe.touch()
+        now = probe.stat().st_mtime  # the file system's clock may differ from the local clock
+    return now - max(entry.lstat().st_mtime for entry in (path, *path.rglob("*")))
+
+
 def remove_stale_temp_files(folder: Path) -> None:
     """Delete temporary files older than one day, which killed processes may have left behind."""
-    with temporary_path(folder / "now", make_unique_suffix()) as new:
-        new.touch()
-        now = new.stat().st_mtime  # the file system's clock may differ from the local clock
-        for partial in folder.glob(".*.partial"):
-            with suppress(FileNotFoundError, PermissionError):  # another process may be using it
-                if now - partial.stat().st_mtime > 24 * 3600:
-                    _remove(partial)
+    for partial in folder.glob(".*.partial"):
+        is_set_aside = partial.name.endswith(".old.partial")  # may be the only copy
+        with suppress(OSError):  # another process may be using it
+            if not is_set_aside and get_idle_seconds(partial) > 24 * 3600:
+                _remove(partial)
+
+
+def remove_killed_write(partial: Path) -> None:
+    """Delete a temporary path of `atomic_write`. The caller must hold the lock of its writers.
+
+    The lock may not reach other machines, so their files must also have been idle for an hour.
+    """
+    with suppress(OSError):
+        if f".{_get_machine_tag()}" in partial.name or get_idle_seconds(partial) > 3600:
+            _remove(partial)
+
+
+def remove_replaced_files(folder: Path) -> None:
+    """Delete the old entries that a killed `move_path` left in `folder`, if they were replaced."""
+    for old in folder.glob(".?*.????????????.old.partial"):
+        name = old.name[1:].rsplit(".", 3)[0]
+        if (folder / name).exists():
+            _remove_if_possible(old)
+
+
+@contextmanager
+def _reserve_new_folder(path: Path) -> Iterator[None]:
+    """Lock an unused path, so that no other command deletes its temporary folder as a leftover."""
+    check_path_unused(path)
+    make_folder(path.parent)
+    lock = _get_partial_path(path, ".lock")
+    with ExitStack() as cleanup, ExitStack() as opened:
+        with suppress(OSError):  # the write itself reports an unusable folder
+            stream = opened.enter_context(lock.open("ab"))
+            if not try_lock(stream.fileno()):
+                raise UserError(f"Another command is writing {path}. Choose a new folder name.")
+            cleanup.callback(_remove_if_possible, lock)
+        yield
 
 
 @contextmanager
@@ -229,13 +278,13 @@ def atomic_write(path: Path, *, new_folder: bool = False, replaced: str = "") ->
 
     Raises:
         OSError: If writing or renaming fails.
-        UserError: If `new_folder` is True and either `path` exists or its parent cannot be created.
+        UserError: If `new_folder` is True and `path` exists, is in use or cannot be created.
     """
     check_path_valid(path)
-    if new_folder:
-        check_path_unused(path)
-        make_folder(path.parent)
-    with temporary_path(path, "" if new_folder else make_unique_suffix()) as partial:
+    with (
+        _reserve_new_folder(path) if new_folder else nullcontext(),
+        temporary_path(path, "" if new_folder else make_unique_suffix()) as partial,
+    ):
         if new_folder:
             partial.mkdir()
         yield partial
@@ -438,6 +487,11 @@ def hash_path(path: Path, frames: str = "*.png") -> str:
             while chunk := stream.read(1 << 20):
                 combined.update(chunk)
     return combined.hexdigest()
+
+
+def _remove_if_possible(path: Path) -> None:
+    with suppress(OSError):  # network shares may refuse to delete open files
+        _remove(path)
 
 
 def _remove(path: Path) -> None:

@@ -12,9 +12,9 @@ from contextlib import AbstractContextManager, suppress
 from pathlib import Path
 from typing import Final
 
-from filelock import FileLock, SoftFileLock
+from filelock import FileLock, SoftFileLock, Timeout
 
-from demo_t2v.core.atomic_io import atomic_write, describe_os_error, hash_path
+from demo_t2v.core.atomic_io import atomic_write, describe_os_error, hash_path, remove_killed_write
 from demo_t2v.core.file_names import compute_short_hash as compute_short_hash
 from demo_t2v.core.file_names import sort_paths
 from demo_t2v.core.messages import format_bytes
@@ -51,6 +51,10 @@ def get_cache_root() -> Path:
 def get_cached_folder(name: str, write: Callable[[Path], object]) -> Path:
     """Return the cache subfolder `name` (a content hash), creating it with `write` if needed."""
     folder = get_cache_root() / name
+    for partial in folder.parent.glob(".*.partial"):
+        target = folder.parent / partial.name.lstrip(".").partition(".")[0]
+        with suppress(OSError), _acquire_lock(target, timeout=0):
+            remove_killed_write(partial)
     if not folder.exists():
         folder.parent.mkdir(parents=True, exist_ok=True)
         with (
@@ -70,12 +74,14 @@ def log_conversion(source: str | Path, folder: Path, size: int) -> None:
     )
 
 
-def _acquire_lock(folder: Path) -> AbstractContextManager[object]:
+def _acquire_lock(folder: Path, timeout: float = -1) -> AbstractContextManager[object]:
     """Acquire a file lock, falling back to a soft lock on file systems without locking."""
     try:
-        return FileLock(folder.with_suffix(".lock")).acquire()
+        return FileLock(folder.with_suffix(".lock")).acquire(timeout)
+    except Timeout:
+        raise
     except (OSError, NotImplementedError):
-        return SoftFileLock(folder.with_suffix(".busy")).acquire()
+        return SoftFileLock(folder.with_suffix(".busy")).acquire(timeout)
 
 
 def compute_fingerprint(

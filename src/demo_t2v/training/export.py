@@ -15,7 +15,14 @@ from typing import Final
 import torch
 from safetensors import SafetensorError, safe_open
 
-from demo_t2v.core.atomic_io import make_folder, move_path, sync_to_disk, sync_tree, temporary_path
+from demo_t2v.core.atomic_io import (
+    make_folder,
+    move_path,
+    remove_replaced_files,
+    sync_to_disk,
+    sync_tree,
+    temporary_path,
+)
 from demo_t2v.core.checkpoint_layout import FINAL_FOLDER, MODEL_INDEX
 from demo_t2v.core.errors import UserError
 from demo_t2v.core.weight_files import has_same_weights
@@ -56,13 +63,14 @@ def export_model(task: Task, config: TrainConfig, was_finished: bool) -> None:
                     move_path(new, old)
                 elif old in (final / MODEL_INDEX, final / "unet/config.json"):
                     _warn_about_kept_values(old, new)
-            return
-        old = final / WEIGHT_NAME
-        new = partial / WEIGHT_NAME
-        if old.is_file() and new.is_file() and has_same_weights(old, new):
-            new.unlink()
-        sync_tree(partial)
-        move_path(partial, final)
+        else:
+            old = final / WEIGHT_NAME
+            new = partial / WEIGHT_NAME
+            if old.is_file() and new.is_file() and has_same_weights(old, new):
+                new.unlink()
+            sync_tree(partial)
+            move_path(partial, final)
+    remove_replaced_files(final)
 
 
 def _has_same_tensors(old: Path, new: Path) -> bool:
@@ -137,7 +145,7 @@ def _warn_about_kept_values(old: Path, new: Path) -> None:
     ]
     if kept:
         _log.warning(
-            "%s keeps %s, which the config does not set. To export the default instead, delete "
-            "this file and run the command again.",
+            "%s keeps %s, which the config does not set. To export the default instead, move "
+            "this file elsewhere and run the command again.",
             *(old, ", ".join(kept)),
         )

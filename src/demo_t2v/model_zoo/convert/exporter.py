@@ -97,11 +97,19 @@ def export(source: Path, out: Path, clip: Path | None = None, base: Path | None 
         }
     with atomic_write(out, new_folder=True) as folder:
         for name, content in files.items():
-            torch.save(content, folder / name)
+            _save_weights(content, folder / name)
     model = source if (source / "unet").is_dir() else base
     if model is not None:
         autoencoder = locate_shared_file(AUTOENCODER, original_clip.parent)
         warn_about_dropped_weights(model, original_clip, autoencoder)
+
+
+def _save_weights(content: Any, file: Path) -> None:
+    with file.open("wb") as stream:  # given a path, torch does not report why a write failed
+        try:
+            torch.save(content, stream)
+        except RuntimeError as error:  # closing the archive hides a failed write or Ctrl-C
+            raise error.__context__ or error from None
 
 
 def _read_source_weights(source: Path, base: Path | None) -> tuple[_Weights, _Weights]:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import glob
 import logging
 from itertools import count
 from pathlib import Path
@@ -9,7 +10,7 @@ from pathlib import Path
 import torch
 from diffusers import AutoencoderKL
 
-from demo_t2v.core.atomic_io import atomic_write, move_path
+from demo_t2v.core.atomic_io import atomic_write, move_path, remove_killed_write
 from demo_t2v.core.errors import UserError
 from demo_t2v.loaders.model_folder import load_component
 from demo_t2v.model_zoo.resolve import load_pipeline
@@ -22,7 +23,8 @@ _log = logging.getLogger(__name__)
 def assemble_models(recipe: Recipe, finished: Stage) -> None:
     """Save each model that the stage `finished` completes, in case a later stage fails.
 
-    An existing model is kept if it has the same weights, and renamed otherwise.
+    An existing model is kept if it has the same weights, and renamed otherwise. The caller must
+    hold the lock of the recipe's folder.
     """
     for name, model in recipe.config.models.items():
         stages = [stage for stage in recipe.config.stages if stage.name in (model.stage, model.vae)]
@@ -33,6 +35,8 @@ def assemble_models(recipe: Recipe, finished: Stage) -> None:
             vae = recipe.get_final_folder(model.vae) / "vae"
             pipeline.register_modules(vae=load_component(AutoencoderKL, vae, dtype=torch.float32))
         folder = recipe.out / name
+        for partial in folder.parent.glob(f".{glob.escape(folder.name)}.????????????.partial"):
+            remove_killed_write(partial)
         if folder.exists() and _has_weights_of(folder, pipeline):
             continue
         with atomic_write(folder) as partial:

@@ -28,7 +28,7 @@ from diffusers import AutoencoderKL
 
 from demo_t2v.config import ConfigError, load, read_json
 from demo_t2v.config.schema import build_key_map
-from demo_t2v.core.atomic_io import atomic_write
+from demo_t2v.core.atomic_io import atomic_write, sync_tree
 from demo_t2v.core.checkpoint_layout import (
     FINAL_FOLDER,
 )
@@ -221,7 +221,7 @@ def _check_same_run(clips: Path, out: Path, overrides: Sequence[str]) -> None:
                 _warn_about_misread_videos(videos, out, reader)
             return
         problem = f"was started with different videos or captions from those in {clips}"
-    raise ConfigError(f"The run in {out} {problem}. Choose another --name or delete {out}.")
+    raise ConfigError(f"The run in {out} {problem}. Choose another --name.")
 
 
 def _restore_lost_models(clips: Path, out: Path) -> list[str]:
@@ -313,6 +313,7 @@ def _prepare_new_run(
         if request.autoencoder == out:
             vae: AutoencoderKL = fit_linear_vae(stills, size.resolution)
             vae.save_pretrained(out / "vae")
+            sync_tree(out / "vae")
         else:
             folder = get_component_folder(pretrained.autoencoder, "vae")
             vae = load_component(AutoencoderKL, folder, dtype=torch.float32).to(
