@@ -1,16 +1,20 @@
 """`demo-t2v download --to FOLDER`, which `models/download.sh` runs."""
 
+import os
 import shutil
 import signal
 import threading
+import time
 from collections.abc import Iterator
 from pathlib import Path
 from types import SimpleNamespace
 
 import pytest
+from filelock import FileLock
 from huggingface_hub import constants
 
 from demo_t2v.core.errors import UserError
+from demo_t2v.core.hub import download
 from demo_t2v.model_zoo.convert import folder_download
 from demo_t2v.model_zoo.convert.download import resolve_official_paths
 from helpers import in_process
@@ -108,8 +112,53 @@ def test_own_files_are_never_overwritten(tmp_path: Path, hub: type[Hub], kind: s
     assert (done.returncode, hub.sent) == (2, [])
     line = slashes(done.stderr.splitlines()[-1])
     assert line.startswith("demo-t2v: models/demo/demo.pth already exists and is not the official")
-    assert "Move or delete it" in line
+    assert "Rename it" in line
     assert (own.lstat().st_ino, own.lstat().st_mtime_ns) == (before.st_ino, before.st_mtime_ns)
+
+
+@pytest.mark.parametrize("options", [(), ("--to", "models")])
+@pytest.mark.usefixtures("hub")
+def test_downloads_are_synced(tmp_path, monkeypatch, options) -> None:
+    synced = set()
+    monkeypatch.setattr(os, "fsync", lambda descriptor: synced.add(os.fstat(descriptor).st_ino))
+    assert in_process.run(tmp_path, "download", "demo", *options).returncode == 0
+    (file,) = (tmp_path / ("models" if options else "hf")).rglob("demo.pth")
+    assert file.stat().st_ino in synced
+
+
+def write_blob(cache: Path, name: str, minutes: int, repository: str = "Ryan-PR--DEMO") -> Path:
+    file = cache / f"models--{repository}/blobs" / name
+    file.parent.mkdir(parents=True, exist_ok=True)
+    file.write_text("half")
+    os.utime(file, (time.time() - 60 * minutes,) * 2)
+    return file
+
+
+@pytest.mark.parametrize("options", [(), ("--to", "models")])
+@pytest.mark.usefixtures("hub")
+def test_killed_download_does_not_fill_the_disk(tmp_path, monkeypatch, options) -> None:
+    killed = write_blob(tmp_path / "hf/hub", "a.1.incomplete", 6)
+    usage = shutil.disk_usage(tmp_path)
+    full = usage._replace(free=0)
+    monkeypatch.setattr(shutil, "disk_usage", lambda _: full if killed.exists() else usage)
+    done = in_process.run(tmp_path, "download", "demo", *options)
+    assert done.returncode == 0, done.stderr
+
+
+@pytest.mark.usefixtures("hub")
+def test_only_abandoned_downloads_of_the_repository_are_deleted(tmp_path) -> None:
+    cache = tmp_path / "custom"
+    killed = write_blob(cache, "a.1.incomplete", 6)
+    kept = [
+        write_blob(cache, "recent.1.incomplete", 4),
+        write_blob(cache, "locked.1.incomplete", 6),
+        write_blob(cache, "resumable.incomplete", 6),
+        write_blob(cache, "a.1.incomplete", 6, "other--model"),
+    ]
+    with FileLock(cache / ".locks/models--Ryan-PR--DEMO/locked.lock"):
+        download("Ryan-PR/DEMO", lambda _: ["demo.pth"], lambda _: False, cache_dir=cache)
+    assert not killed.exists()
+    assert all(file.exists() for file in kept)
 
 
 def test_file_that_appears_during_the_download_is_kept(tmp_path: Path, hub: type[Hub]) -> None:

@@ -15,8 +15,9 @@ from pathlib import Path
 from typing import Any, Final
 
 import huggingface_hub as hub
+from filelock import FileLock
 
-from demo_t2v.core.atomic_io import atomic_write
+from demo_t2v.core.atomic_io import atomic_write, get_idle_seconds, sync_to_disk
 from demo_t2v.core.checkpoint_layout import MODEL_INDEX
 from demo_t2v.core.errors import UserError, summarize_error
 from demo_t2v.core.progress import report_download
@@ -77,6 +78,9 @@ class Repository:
             for path in {*empty, *map(Path.resolve, empty)}:  # the links and their blobs
                 path.unlink(missing_ok=True)
             raise ConnectionError(f"{empty[0].name} arrived empty. Check HF_ENDPOINT.")
+        for path in paths:  # the Hub client would trust a file that a power failure truncated
+            with suppress(OSError):  # the cache may be read-only
+                sync_to_disk(path)
         return paths[0].parents[files[0].count("/")]
 
     def _make_downloader(self, **options: Any) -> Callable[[str], Any]:
@@ -143,6 +147,7 @@ def download(
     timeout = hub.constants.HF_HUB_ETAG_TIMEOUT if cached is None else FALLBACK_TIMEOUT
     try:
         repository = _list_repository(name, names, timeout, options)
+        remove_killed_downloads(name, options.get("cache_dir"))
         folder = repository.download(choose(repository))
     except UserError:
         raise
@@ -162,6 +167,18 @@ def download(
         ) from None
     _record_revision(folder, options.get("revision") or hub.constants.DEFAULT_REVISION)
     return folder
+
+
+def remove_killed_downloads(name: str, cache_dir: str | Path | None = None) -> None:
+    """Delete a repository's abandoned partial files, which the Hub client never reuses."""
+    cache = Path(cache_dir or hub.constants.HF_HUB_CACHE).expanduser()
+    folder = f"models--{name.replace('/', '--')}"
+    for file in (cache / folder / "blobs").glob("*.*.incomplete"):
+        etag = file.name.rsplit(".", 2)[0]
+        lock = cache / ".locks" / folder / f"{etag}.lock"
+        with suppress(OSError, NotImplementedError), FileLock(lock, timeout=0, mode=0o664):
+            if get_idle_seconds(file) > 5 * 60:  # the lock may not reach other machines
+                file.unlink()
 
 
 def check_certificates() -> None:

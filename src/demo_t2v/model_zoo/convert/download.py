@@ -88,6 +88,8 @@ def download(files: HubFiles) -> Iterator[Path]:
         UserError: If there is not enough disk space.
         DownloadError: If a download fails.
     """
+    for repository in files:
+        hub.remove_killed_downloads(repository)
     check_disk_space(
         Path(constants.HF_HUB_CACHE),
         _count_missing_bytes(files),
@@ -108,7 +110,7 @@ def download(files: HubFiles) -> Iterator[Path]:
         )
         raise DownloadError(
             f"Could not download {', '.join(failures)}. Try again, or download the following files "
-            f"manually into one folder and pass that folder to --model: {required_files}"
+            f"manually into one folder and use that folder as the model: {required_files}"
         )
 
 

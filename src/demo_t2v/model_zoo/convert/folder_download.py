@@ -14,8 +14,9 @@ from huggingface_hub import get_hf_file_metadata, hf_hub_url, try_to_load_from_c
 from huggingface_hub.file_download import http_get
 from huggingface_hub.utils import build_hf_headers  # type: ignore[attr-defined]
 
-from demo_t2v.core.atomic_io import describe_broken_link, make_folder
+from demo_t2v.core.atomic_io import describe_broken_link, make_folder, sync_to_disk
 from demo_t2v.core.errors import UserError, summarize_error
+from demo_t2v.core.hub import remove_killed_downloads
 from demo_t2v.core.progress import report_long_phase
 from demo_t2v.model_zoo.convert.download import FOLDERS, DownloadError, HubFiles, check_disk_space
 
@@ -45,6 +46,7 @@ def download_to_folder(parent: Path, files: HubFiles) -> Iterator[Path]:
     failures: dict[str, Exception] = {}
     with FileLock(parent / ".download.lock"):
         for repository, names in files.items():
+            remove_killed_downloads(repository)  # the Hub cache may be on the same disk
             make_folder(folders[repository])
             try:
                 downloads[repository] = [
@@ -128,7 +130,7 @@ class _Download:
             detail = describe_broken_link(self.file) or "it is a folder"
         raise UserError(
             f"{self.file} already exists and is not the official file ({detail}), so it was not "
-            "overwritten. Move or delete it, or download to another folder with "
+            "overwritten. Rename it, or download to another folder with "
             "`demo-t2v download --to FOLDER`."
         )
 
@@ -158,6 +160,7 @@ class _Download:
                 )
         if not self.partial.stat().st_size:
             raise ConnectionError(f"{self.file.name} arrived empty")
+        sync_to_disk(self.partial)
         self.check_destination()  # the destination may have been created during a long download
         self.partial.replace(self.file)
 
