@@ -4,6 +4,7 @@ import errno
 import io
 import subprocess
 import sys
+import threading
 from collections.abc import Iterable, Iterator
 from contextlib import suppress
 from pathlib import Path
@@ -16,6 +17,7 @@ import pytest
 import torch
 from PIL import Image
 from tensorboard.backend.event_processing.event_accumulator import EventAccumulator
+from tensorboard.summary.writer.record_writer import RecordWriter
 from torch import nn
 
 from demo_t2v.cli.training_display import format_record
@@ -286,6 +288,58 @@ def test_resumed_run_skips_the_initial_previews(flat_folder: Path, tmp_path: Pat
         file.unlink()
     trained(longer)
     assert {name[:8] for name in samples(longer)} == {"00000008"}
+
+
+@pytest.fixture
+def blank_previews(monkeypatch: pytest.MonkeyPatch) -> Mock:
+    frames = np.zeros((2, 16, 16, 3), np.uint8)
+    generate = Mock(
+        return_value=[Preview(f"a/{name}", frames, 0, 0) for name in ("motion", "base")]
+    )
+    monkeypatch.setattr(PreviewGenerator, "_run_pipeline", generate)
+    monkeypatch.setattr(sample_videos, "free_memory", Mock())
+    return generate
+
+
+def test_finished_run_generates_missing_final_previews_once(tmp_path, blank_previews) -> None:
+    config = denoiser(tmp_path, preview_prompts=("a",))
+    log(config, [{"step": 9, "loss": 1.0}], Mock())
+    (file,) = config.tensorboard.rglob("events.*")
+    file.rename(file.with_name("events.out.tfevents.0"))
+    (config.log_dir / "samples/00000009-a-base.mp4").unlink()
+    for _ in range(2):
+        with RunLogger(Mock(), config) as logger:
+            logger.generate_initial_previews(9)
+        assert (len(samples(config)), blank_previews.call_count) == (2, 2)
+    assert [point.step for point in log(config, []).Scalars("train/loss")] == [9]
+
+
+@pytest.mark.usefixtures("blank_previews")
+def test_no_model_is_built_without_a_new_checkpoint(tmp_path, monkeypatch) -> None:
+    monkeypatch.setattr(sample_videos, "make_task", build := Mock())
+    config = denoiser(tmp_path, preview_prompts=("a",), preview_interval=1)
+    sharded = config.model_copy(update={"deepspeed_config": zero(tmp_path)})
+    generator = PreviewGenerator(Mock(), sharded)
+    assert [*generator.generate_initial_previews(0)]
+    assert not [*generator.generate_due_previews(1)]
+    build.assert_called_once()
+
+
+@pytest.mark.parametrize("writes", [0, 5])
+def test_full_disk_gives_one_tensorboard_warning(tmp_path, monkeypatch, caplog, writes) -> None:
+    """Only the errors of other threads reach the hook that prints a traceback."""
+    full = OSError(errno.ENOSPC, "No space left on device")
+    monkeypatch.setattr(RecordWriter, "write", Mock(side_effect=[*[None] * writes, full]))
+    monkeypatch.setattr(threading, "excepthook", hook := Mock())
+    with RunLogger(None, denoiser(tmp_path)) as logger:
+        for step in range(30):
+            logger.log({"step": step, "loss": 1.0})
+        other = threading.Thread(target=Mock(side_effect=full))
+        other.start()
+        other.join()
+    assert threading.excepthook is hook
+    assert [call.args[0].thread for call in hook.call_args_list] == [other]
+    assert caplog.messages == [f"TensorBoard logging failed and was disabled ({full})."]
 
 
 def test_previews_of_repeated_steps_are_moved_aside(tmp_path: Path) -> None:

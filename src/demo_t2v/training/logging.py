@@ -8,6 +8,7 @@ from __future__ import annotations
 import io
 import logging
 import re
+import threading
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from importlib import import_module
 from pathlib import Path
@@ -53,17 +54,29 @@ class RunLogger:
             self._backends.append(TensorBoardBackend(self._config))
         if self._config.wandb is not None:
             self._backends.append(WandbBackend(self._config))
+        self._excepthook = threading.excepthook
+        threading.excepthook = self._report_thread_error
         return self
 
     def __exit__(self, _kind: object, error: BaseException | None, *_: object) -> None:
-        if self._samples and error is None and self._step == self._config.num_steps:
-            self._log_previews(self._samples.finish())
         was_stopped = isinstance(error, CommandStopped) and error.code not in (1, 2)  # by a signal
         failed = isinstance(error, Exception) and not was_stopped
-        self._call_backends(lambda backend: backend.close(failed))
+        try:
+            if self._samples and error is None and self._step == self._config.num_steps:
+                self._log_previews(self._samples.finish())
+            self._call_backends(lambda backend: backend.close(failed))
+        finally:
+            for thread in filter(_is_failed_writer, threading.enumerate()):
+                thread.join()  # it has yet to call the hook
+            threading.excepthook = self._excepthook
+
+    def _report_thread_error(self, failure: threading.ExceptHookArgs) -> None:
+        if not _is_failed_writer(failure.thread):
+            self._excepthook(failure)
 
     def generate_initial_previews(self, step: int) -> None:
         """Generate the initial previews of a new run. `step` is the number of completed steps."""
+        self._step = step
         if self._samples:
             self._log_previews(self._samples.generate_initial_previews(step))
 
@@ -96,13 +109,14 @@ class RunLogger:
                 action(backend)
             except Exception as error:
                 self._backends.remove(backend)
-                file = self._config.log_dir / "metrics.jsonl"
-                _log.warning(
-                    "%s logging failed and was disabled (%s). Metrics are still written to %s.",
-                    backend.name,
-                    summarize_error(error),
-                    file,
-                )
+                reason = summarize_error(error)
+                _log.warning("%s logging failed and was disabled (%s).", backend.name, reason)
+
+
+def _is_failed_writer(thread: threading.Thread | None) -> bool:
+    """Return True for a TensorBoard thread whose error the next logging call raises again."""
+    is_writer = type(thread).__module__.startswith("tensorboard.")
+    return is_writer and getattr(thread, "exception", None) is not None
 
 
 class LoggingBackend(Protocol):
@@ -145,7 +159,8 @@ class TensorBoardBackend:
             self._open(step).add_scalar(name, value, step)
 
     def log_video(self, step: int, video: Preview) -> None:
-        log_previews(self._open(step), [video], step, video.fps)
+        first_new_step = step + 1 if step else 0  # a resumed run keeps the metrics of `step`
+        log_previews(self._open(first_new_step), [video], step, video.fps)
 
     def close(self, failed: bool = False) -> None:  # noqa: ARG002
         if self._writer is not None:

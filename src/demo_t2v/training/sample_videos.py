@@ -11,6 +11,7 @@ from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, replace
 from functools import partial
 from itertools import product
+from pathlib import Path
 from typing import Any, Final
 
 import numpy as np
@@ -88,8 +89,11 @@ class PreviewGenerator:
             if file_step.isdecimal() and (not step or int(file_step) > step):
                 make_folder(file.parent / "old")
                 file.replace(file.parent / "old" / file.name)
+        prompts = self._config.preview_prompts
         if not step:
             yield from self._generate(step)
+        elif all(self._get_file(f"{prompt}/base", step).exists() for prompt in prompts):
+            self._last_preview_step = step  # "base" is the last preview of each prompt
 
     def generate_due_previews(self, step: int) -> Iterator[tuple[int, Preview]]:
         """Yield `(step, preview)` for the previews that became due since the last call."""
@@ -101,7 +105,7 @@ class PreviewGenerator:
             yield from self._generate(step)
 
     def finish(self) -> Iterator[tuple[int, Preview]]:
-        """Yield the previews of the final model."""
+        """Yield the previews of the final model, unless an earlier command saved them."""
         yield from self._generate(self._config.num_steps)
 
     def get_remaining_seconds(self) -> float:
@@ -116,11 +120,15 @@ class PreviewGenerator:
         if not self._config.preview_prompts:
             return
         start, task = time.monotonic(), self._task
-        if self._sharded:
-            with report_phase("loading the model for previews"):
-                step, task = self._build_unsharded_task(step)
+        checkpoint = None
+        if self._sharded and step != self._config.num_steps:
+            checkpoint = CheckpointManager(self._config).find("auto")
+            step = int(checkpoint.name) if checkpoint else 0
         if step == self._last_preview_step:
             return
+        if self._sharded:
+            with report_phase("loading the model for previews"):
+                task = self._build_unsharded_task(step, checkpoint)
         self._last_preview_step, network = step, task.model
         was_training = network.training
         network.to("cpu" if is_cpu_training() else get_process_device()).eval()
@@ -134,11 +142,8 @@ class PreviewGenerator:
             free_memory()
         self._seconds = time.monotonic() - start
 
-    def _build_unsharded_task(self, step: int) -> tuple[int, Task]:
-        """Build an unsharded task from the final weights or the latest checkpoint.
-
-        Returns `(step, task)`, where `step` is the training step of the loaded weights.
-        """
+    def _build_unsharded_task(self, step: int, checkpoint: Path | None) -> Task:
+        """Build an unsharded task from a checkpoint, or from the initial or final weights."""
         unsharded = {
             "fsdp": False,
             "deepspeed_config": None,
@@ -150,16 +155,13 @@ class PreviewGenerator:
         # Use a dummy dataset: no clips are needed, and opening the real dataset may take minutes.
         clips = SpritesDatasetConfig(type="sprites", clips=1, data_seed=0)
         task = make_task(self._config.model_copy(update=unsharded | {"train_dataset": clips}))
-        if step == self._config.num_steps:
-            load_weights(task.model, dict(iter_named_weights(self._task.model)))
-        elif folder := CheckpointManager(self._config).find("auto"):
-            average = folder / EMA_WEIGHTS
+        if checkpoint is not None:
+            average = checkpoint / EMA_WEIGHTS
             averaged = load_file(average) if average.is_file() else {}
-            load_weights(task.model, read_weights(folder, task.model) | averaged)
-            step = int(folder.name)
-        else:
-            step = 0
-        return step, task
+            load_weights(task.model, read_weights(checkpoint, task.model) | averaged)
+        elif step == self._config.num_steps:
+            load_weights(task.model, dict(iter_named_weights(self._task.model)))
+        return task
 
     def _run_pipeline(self, task: Task) -> Iterator[Preview]:
         pipeline: DemoPipeline = task.build_pipeline()  # type: ignore[attr-defined]
@@ -176,14 +178,16 @@ class PreviewGenerator:
                 if network is not None and network not in task.model.children():
                     network.cpu()
 
+    def _get_file(self, name: str, step: int) -> Path:
+        prompt, _, variant = name.rpartition("/")
+        slug = slugify(prompt, _MAX_SLUG_LENGTH)
+        return self._config.log_dir / "samples" / f"{format_step(step)}-{slug}-{variant}.mp4"
+
     def _save_preview(self, preview: Preview, step: int) -> None:
-        prompt, _, variant = preview.name.rpartition("/")
-        folder = self._config.log_dir / "samples"
-        make_folder(folder)
-        with atomic_write(
-            folder / f"{format_step(step)}-{slugify(prompt, _MAX_SLUG_LENGTH)}-{variant}.mp4"
-        ) as file:
-            write_video(preview.frames, file, preview.fps, "mp4")
+        file = self._get_file(preview.name, step)
+        make_folder(file.parent)
+        with atomic_write(file) as unfinished:
+            write_video(preview.frames, unfinished, preview.fps, "mp4")
 
 
 def make_previews(pipeline: DemoPipeline, prompts: Sequence[str], seed: int) -> Iterator[Preview]:
