@@ -1,0 +1,50 @@
+"""Resume streamed shards without a saved position, as with another number of processes."""
+
+from collections.abc import Callable
+from unittest.mock import Mock
+
+import pytest
+
+from demo_t2v.data.clips.shards import ShardedClips, write_shards
+from demo_t2v.data.clips.video_clips import VideoClips
+from demo_t2v.training.data import samples
+from helpers.numbered_videos import write_numbered
+
+
+@pytest.fixture
+def open_rank(tmp_path, monkeypatch) -> Callable[[int], samples.StreamedSamples]:
+    for number in range(4):
+        write_numbered(tmp_path / f"{number}.mp4", 2, 8, (16, 16))
+        (tmp_path / f"{number}.txt").write_text(str(number))
+    shards = tmp_path / "shards"
+    write_shards(VideoClips(tmp_path, tmp_path), shards, megabytes=1)
+    monkeypatch.setattr(samples, "extract_sample", lambda _, clip: clip.caption)
+    monkeypatch.setattr(samples, "warn_once", Mock())
+    monkeypatch.setattr(samples, "_MAX_REREAD_CLIPS", 3)
+
+    def open_stream(rank: int) -> samples.StreamedSamples:
+        monkeypatch.setattr(samples, "get_rank", lambda: rank)
+        stream = ShardedClips(shards, frames=2, fps=8, resolution=16, rank=rank, world_size=2)
+        return samples.StreamedSamples(stream, None, 2)
+
+    return open_stream
+
+
+def test_late_resume_starts_the_same_new_epoch_on_all_ranks(open_rank) -> None:
+    captions = []
+    for rank in range(2):
+        source = open_rank(rank)
+        captions.append(source.sample(9 + rank))
+        assert source.state_dict()["stream"]["epoch"] == 9
+        resumed = open_rank(rank)
+        resumed.load_state_dict(source.state_dict())
+        captions.append(resumed.sample(11 + rank))
+    assert sorted(captions) == [*"0123"]
+    assert samples.warn_once.call_count == 2
+
+
+def test_early_resume_rereads_the_shards(open_rank) -> None:
+    source = open_rank(0)
+    expected = [source.sample(number) for number in range(0, 8, 2)]
+    assert open_rank(0).sample(6) == expected[-1]
+    samples.warn_once.assert_not_called()
