@@ -489,3 +489,12 @@ def test_conflicting_prompt_arguments_are_rejected(pipeline: DemoPipeline) -> No
     for options, message in wrong:
         with pytest.raises(ValueError, match=rf"^.*{message}.*\Z"):
             pipeline(**options)
+
+
+def test_decoding_keeps_a_graph_only_for_latents_that_need_it(tiny_folder) -> None:
+    pipeline = DemoPipeline.from_pretrained(tiny_folder)
+    latents = torch.randn(1, pipeline.unet.config.in_channels, 2, 4, 4)
+    assert not pipeline.decode_latents(latents).requires_grad
+    assert pipeline.decode_latents(latents.requires_grad_()).requires_grad
+    with torch.no_grad():
+        assert not pipeline.decode_latents(latents).requires_grad
