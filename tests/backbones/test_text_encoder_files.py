@@ -3,6 +3,7 @@
 from pathlib import Path
 
 import pytest
+import torch
 from diffusers import WanPipeline
 from safetensors.torch import load, save_file
 
@@ -34,6 +35,21 @@ def test_random_text_encoder_weights_cause_a_warning(tmp_path, caplog, old, new,
         assert f"{file.parent}: Weights such as {missing}" in caplog.text
     else:
         assert "randomly" not in caplog.text
+    assert "scales" not in caplog.text
+
+
+@pytest.mark.parametrize(
+    ("component", "scale"), [("text_encoder", "scale_weight"), ("transformer", "weight_scale")]
+)
+def test_ignored_fp8_scales_cause_a_warning(tmp_path, caplog, component, scale):
+    WanPipeline(**wan_components()).save_pretrained(tmp_path)
+    (file,) = (tmp_path / component).glob("*.safetensors")
+    weights = load(file.read_bytes())
+    key = min(key for key in weights if key.endswith("q.weight"))
+    weights[key.removesuffix("weight") + scale] = torch.tensor(0.5)
+    save_file(weights, file)
+    load_runner(tmp_path, height=32, width=32, num_frames=9)
+    assert f"{file.parent}: The scales of these quantized weights are ignored" in caplog.text
 
 
 class Mirror(FolderHub):

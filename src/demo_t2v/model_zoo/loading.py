@@ -5,7 +5,7 @@ from __future__ import annotations
 import logging
 import re
 from collections.abc import Iterator, Mapping, Sequence
-from contextlib import contextmanager, nullcontext
+from contextlib import contextmanager, nullcontext, suppress
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
@@ -16,6 +16,7 @@ from demo_t2v.backbones.specs import get_spec
 from demo_t2v.core.devices import check_dtype
 from demo_t2v.core.errors import summarize_error
 from demo_t2v.core.messages import silence_library_logs, warn_once
+from demo_t2v.core.weight_files import read_safetensors_header
 from demo_t2v.loaders.model_folder import (
     DTYPE,
     ModelError,
@@ -27,6 +28,7 @@ from demo_t2v.loaders.model_folder import (
 from demo_t2v.loaders.single_file import TransformerFile, load_connectors, load_single_file
 from demo_t2v.model_zoo.custom_weights import ValidatedLora, apply_loras
 from demo_t2v.model_zoo.offloading import check_offload, enable_group_offload, enable_model_offload
+from demo_t2v.model_zoo.readers import read_json_object
 from demo_t2v.pipeline import DemoPipeline
 
 if TYPE_CHECKING:
@@ -78,6 +80,9 @@ def load_pipeline_folder(
         # DemoPipeline raises an error for missing weights.
         with _warn_about_missing_weights() if spec.motion_pipeline else nullcontext():
             pipeline = pipeline_class.from_pretrained(folder, **options)
+        for component in list_component_folders(base or folder):
+            if component.name not in unread:
+                _warn_about_ignored_scales(component, variant)
     except ModelError:
         raise
     except (OSError, ValueError, KeyError, TypeError, AttributeError, RuntimeError) as error:
@@ -169,6 +174,19 @@ def _warn_about_missing_weights() -> Iterator[None]:
         yield
     finally:
         log.removeFilter(warn)
+
+
+def _warn_about_ignored_scales(component: Path, variant: str | None) -> None:
+    """Warn about files such as ComfyUI's `fp8_scaled`, whose weights load without their scales."""
+    files = list_variant_weight_files(component, variant)
+    keys = (key for file in files for key in read_safetensors_header(file)[0])
+    with suppress(OSError, ValueError):  # the folder may also hold files that were not loaded
+        is_scaled = any(re.search(r"\.(scale_weight|weight_scale)", key) for key in keys)
+        if is_scaled and not read_json_object(component / "config.json").get("quantization_config"):
+            warn_once(
+                f"{component}: The scales of these quantized weights are ignored, so the videos "
+                "will be wrong. Restore this folder from the model's diffusers repository."
+            )
 
 
 def _check_safetensors(folder: Path, variant: str | None, without: Sequence[str]) -> None:
