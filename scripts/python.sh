@@ -47,7 +47,7 @@ fi
 needed="Python 3.$oldest or newer"
 if [ -e "$venv/bin/activate" ] || [ -e "$venv/conda-meta" ]; then
     python=$venv/bin/python
-    advice="Run \`make clean\` to delete this environment, and try again."
+    advice="Move $venv elsewhere, and try again to create a new environment."
     read_version "$python" || fail "The Python in $venv does not run. $advice"
     ((minor >= oldest)) || fail "$venv has Python $version, but $needed is required. $advice"
     existing=$version
@@ -56,7 +56,7 @@ if [ -e "$venv/bin/activate" ] || [ -e "$venv/conda-meta" ]; then
         if ! read_version "$PYTHON" || ((minor < oldest)); then
             echo "$ignored it is not a working $needed. Using Python $existing from $venv." >&2
         elif [ "$version" != "$existing" ]; then
-            echo "$ignored $venv already has Python $existing. To switch, run \`make clean\` first." >&2
+            echo "$ignored $venv already has Python $existing. To switch, move $venv elsewhere first." >&2
         fi
     fi
 elif [ -n "$PYTHON" ]; then

@@ -239,7 +239,7 @@ def test_truncated_files_are_rejected(root: Path, tmp_path: Path, name: str) -> 
         ("wan --transformer wan/model_index.json", "must be a .gguf or .safetensors file"),
         ("wan --transformer typo.gguf", "Could not find the transformer file typo.gguf"),
         ("sprites --transformer high.gguf", "sprites does not support `transformer`"),
-        ("high.gguf", "is a single weight file, not a model. Pass the file with --transformer"),
+        ("high.gguf", "is a single weight file, not a model. Use it with the diffusers model"),
     ],
 )
 def test_cli_rejects_bad_transformer_options(root: Path, words: str, line: str) -> None:

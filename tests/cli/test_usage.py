@@ -137,7 +137,7 @@ def folder(files: Path) -> Iterator[Path]:
         (f"generate {'b' * 200} --model none", "'none' was not found"),
         ("generate a --model dir", "'dir' is a folder without model_index.json"),
         ("generate a --model run", "run/final/model_index.json is not a valid model config"),
-        ("generate a --model adapted/final", "is a LoRA, not a model. Pass it with `--lora`"),
+        ("generate a --model adapted/final", "is a LoRA, not a model. Apply the LoRA"),
         ("generate a --lora adapted", ". Use adapted/final."),
         (
             "generate a --model model --height 34",

@@ -298,7 +298,7 @@ def test_too_many_bad_videos_raise(tmp_path: Path, videos: Path) -> None:
     clips = VideoClips(captions, tmp_path, **SMALL)
     expected = (
         r"a\.csv: \d+ of \d+ videos could not be used, which exceeds the allowed fraction of "
-        r"0\.1\. Fix or remove these files: bad0 \(FFmpeg cannot .*\), bad5 .*, bad10 .*, \.\.\.$"
+        r"0\.1\. Fix these files or .*: bad0 \(FFmpeg cannot .*\), bad5 .*, bad10 .*, \.\.\.$"
     )
     with pytest.raises(ClipError, match=expected):
         [clips.clip(row, 0) for row in range(200)]

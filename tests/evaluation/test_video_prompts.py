@@ -82,7 +82,7 @@ def test_each_video_gets_its_own_prompt(
 
 
 def test_numbering_that_could_start_at_0_or_1_is_rejected(tmp_path: Path) -> None:
-    with pytest.raises(UserError, match=r"a\.txt: .* such as 1\.mp4, .* Pass --first-number 0 or"):
+    with pytest.raises(UserError, match=r"a\.txt: .* such as 1\.mp4, .* pass --first-number 0 or"):
         attach(tmp_path, "1.mp4|2.mp4", LIST)
     assert attach(tmp_path, "1.mp4|2.mp4", LIST, first_number=0) == [CAT, FISH]
     assert attach(tmp_path, "1.mp4|2.mp4", LIST, first_number=1) == [DOG, CAT]

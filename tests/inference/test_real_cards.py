@@ -127,7 +127,7 @@ def test_batch_is_split_before_the_output_changes(plan):
 def test_batch_stays_with_explicit_offloading_and_is_one_if_nothing_fits(plan):
     assert plan(7807, batch_size=16, offload="model")[0] == 16
     assert plan(5918, batch_size=16, height=2048, width=2048)[:2] == (1, memory.MemoryPlan(16))
-    with pytest.raises(ModelError, match=r"at least 1\.4GiB for 1 video .* Reduce `num_frames`"):
+    with pytest.raises(ModelError, match=r"at least 1\.4GiB for 1 video .* Raise the limit, or"):
         plan(7807, max_memory="1GB")
 
 

@@ -361,11 +361,11 @@ def test_error_names_the_wrong_file(tmp_path: Path, file: str, content: str, lin
     folder = file.partition("/")[0]
     done = in_process.run(tmp_path, "generate", "a dog", "--model", f"models/{folder}")
     assert_one_line(done, 2, f"models/{file}: {line}")
-    assert done.stderr.endswith(". Delete it and run `bash models/download.sh`.\n")
+    assert done.stderr.endswith(" and run `demo-t2v download base demo --to models`.\n")
     (tmp_path / "models").rename(tmp_path / "weights")
     done = in_process.run(tmp_path, "convert", f"weights/{folder}", "model")
     assert_one_line(done, 2, f"weights/{file}: {line}")
-    assert ". Delete it and run `demo-t2v download" in done.stderr
+    assert "rename this one and run `demo-t2v download" in done.stderr
     assert os.listdir(tmp_path) == ["weights"]
 
 

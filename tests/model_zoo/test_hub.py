@@ -203,7 +203,8 @@ def test_official_download_resumes(tmp_path: Path, monkeypatch: pytest.MonkeyPat
     damaged = cached.resolve()
     gc.collect()  # Windows cannot truncate a file that this process still maps
     damaged.write_bytes(b"")
-    line = f". Delete {damaged if cached.is_symlink() else 'it'} and run `demo-t2v download`"
+    removal = f". Delete {damaged}" if cached.is_symlink() else "rename this one"
+    line = f"{removal} and run `demo-t2v download`"
     assert_one_line(in_process.run(tmp_path, *generate), 2, "demo.pth is empty", line)
     damaged.unlink()
     assert in_process.run(tmp_path, "download", "demo").returncode == 0
@@ -228,4 +229,4 @@ def test_offline_errors_are_reported_in_one_line(tmp_path: Path) -> None:
     for name in ("demo.pth", "motion_encoder.pth", "VQGAN_autoencoder.pth", "open_clip_pytorch"):
         assert name in last
     assert "https://huggingface.co/Ryan-PR/DEMO" in last
-    assert "into one folder and pass that folder to --model" in last
+    assert "into one folder and use that folder as the model" in last

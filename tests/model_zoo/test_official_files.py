@@ -92,7 +92,7 @@ def test_base_files_are_found_in_a_sibling_clone() -> None:
         ("alone", "alone/demo.pth requires VQGAN_autoencoder.pth, open_clip_pytorch_model.bin, m"),
         ("step", "non_ema_7.pth requires non_ema_7_motion_encoder.pth in the same folder"),
         ("a,b", "'a,b' was not found. Use a built-in model"),
-        ("models/other", "'models/other' was not found. Run `bash models/download.sh`, or use"),
+        ("models/other", "'models/other' was not found. Run `demo-t2v download base demo --to"),
         ("other", "other contains .pth files, but none of them is a UNet"),
         ("named/demo.pth", "demo.pth contains the base UNet, which has no motion transformers"),
         ("named", "text2video_pytorch_model.pth contains DEMO's UNet, not the base UNet"),
@@ -115,9 +115,11 @@ def test_missing_or_misnamed_files_are_reported(name: str, line: str) -> None:
 
 
 @pytest.mark.parametrize("missing", DEMO)
-def test_missing_file_error_suggests_the_download_script(missing: str) -> None:
+def test_missing_file_error_suggests_the_download_command(missing: str) -> None:
     Path(missing).unlink()
-    with pytest.raises(ModelError, match=r"Run `bash models/download\.sh`\.$") as caught:
+    with pytest.raises(
+        ModelError, match=r"Run `demo-t2v download base demo --to models`\.$"
+    ) as caught:
         resolve("models/demo")
     assert Path(missing).name in str(caught.value)
 
@@ -126,7 +128,7 @@ def test_missing_file_error_suggests_the_download_script(missing: str) -> None:
 def test_missing_unet_is_reported(present: str) -> None:
     for file in {BASE_DENOISER, *BASE} - {present}:
         Path(file).unlink()
-    line = rf"Found {Path(present).name}, .*text2video_pytorch_model\.pth is missing\. Run `bash"
+    line = rf"Found {Path(present).name}, .*text2video_pytorch_model\.pth is missing\. Run `demo"
     with pytest.raises(ModelError, match=line):
         resolve("models/modelscopet2v")
 
@@ -210,7 +212,7 @@ def test_pickled_code_is_not_run(checkout: Path) -> None:
     done = in_process.run(checkout, "generate", "a dog", "--model", "models/demo")
     line = (
         f"{DEMO[0]} was not loaded because it references {os.name}.mkdir, which could "
-        "execute arbitrary code. Delete"
+        "execute arbitrary code. For the official file, rename"
     )
     assert_one_line(done, 2, line)
     assert not (checkout / "trace").exists()

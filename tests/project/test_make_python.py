@@ -117,7 +117,7 @@ def test_working_environment_is_reused(marker):
         done = make("demo", f"PYTHON={python}")
         assert done.stdout.startswith("3.12 ran -m demo_t2v")
         assert f"PYTHON={python} is ignored" in done.stderr
-        assert ("make clean" in done.stderr) == (python == "usable")
+        assert ("elsewhere" in done.stderr) == (python == "usable")
     assert "ignored" not in make("demo", "PYTHON=.venv/bin/python").stderr
 
 
@@ -128,7 +128,7 @@ def test_unusable_environment_is_deleted_only_by_make_clean(is_uninstalled):
     Path(".venv/bin/python").symlink_to("missing" if is_uninstalled else "old")
     Path(".venv/bin/activate").touch()
     problem = "does not run" if is_uninstalled else "has Python 3.10"
-    assert_refused(make("demo"), problem, "make clean")
+    assert_refused(make("demo"), problem, "elsewhere, and try again")
     assert sorted(os.listdir(".venv/bin")) == ["activate", "old", "python"]
     make("clean")
     assert "3.11 ran -m demo_t2v" in make("demo").stdout

@@ -135,7 +135,7 @@ def test_deleting_the_named_chunk_is_enough_after_an_edit(table):
     del table.rows[12:]
     table.add(last=True)
     config = table.configure("cache")
-    with pytest.raises(ConfigError, match=r"deleting .*00002\.\*\.safetensors is enough"):
+    with pytest.raises(ConfigError, match=r"moving .*00002\.\*\.safetensors away"):
         refresh(config)
     for file in config.latents.glob("00002.*.safetensors"):
         file.unlink()

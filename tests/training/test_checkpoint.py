@@ -434,7 +434,7 @@ def test_error_if_all_checkpoints_are_corrupt(copy: TinyConfig, broken: Path) ->
         file.write_bytes(b"\0" * file.stat().st_size)
     line = f"{broken / 'optimizer.safetensors'} (optimizer state) is corrupt. "
     with pytest.raises(
-        ConfigError, match=f"{re.escape(line)}.* no complete .*--resume none to start over"
+        ConfigError, match=f"{re.escape(line)}.* no complete .*rename that folder to start over"
     ):
         run(copy)
     with pytest.raises(ConfigError, match="No other checkpoint is complete"):

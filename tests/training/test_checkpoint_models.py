@@ -92,7 +92,7 @@ def test_resuming_from_other_weights_is_rejected(key: str, component: str) -> No
     shutil.copytree("base", "other")
     change_weights(Path("other", component))
     problem = "is now other, which has different weights"
-    fix = "Pass --resume none to start over, or set a new `log_dir`."
+    fix = "set a new `log_dir`"
     assert_one_line(
         train(f"{key}=other"), 2, f"{LAST} was trained from base, but {key}", problem, fix
     )
@@ -215,4 +215,4 @@ def test_distillation_starts_from_a_pretrained_lora() -> None:
     )
     train_ok(*shared, "log_dir=second")  # the checkpoint no longer needs `lora.pretrained`
     done = train(*shared, "log_dir=first", "lora.pretrained=second/final/unet")
-    assert_one_line(done, 2, "was trained without lora.pretrained", "--resume none")
+    assert_one_line(done, 2, "was trained without lora.pretrained", "a new `log_dir`")

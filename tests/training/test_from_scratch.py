@@ -123,7 +123,7 @@ def test_time_budget_with_pretrained_models(clips, flat_folder, tmp_path, caplog
     ("words", "message"),
     [
         ("--clips CLIPS --from-scratch --model tiny", "cannot be combined with --model"),
-        ("--clips CLIPS --from-scratch --resume none", "To start over, delete"),
+        ("--clips CLIPS --from-scratch --resume none", "To start over, choose another --name"),
         ("--clips CLIPS --from-scratch --minutes 0", "--minutes must be greater than 0"),
         ("--clips CLIPS --minutes 5", "--minutes requires --from-scratch"),
         ("--from-scratch", "captions with --clips FOLDER"),

@@ -10,6 +10,7 @@ import typer
 from demo_t2v.cli.options import drop_none
 from demo_t2v.cli.terminal import progress_bar, replace_device_advice
 from demo_t2v.config import ConfigError, load
+from demo_t2v.core.atomic_io import path_exists
 from demo_t2v.core.host_memory import check_frames_fit
 from demo_t2v.core.limits import MAX_CLIP_FPS, MAX_CLIP_FRAMES, MAX_CLIPS, MAX_RESOLUTION
 from demo_t2v.core.messages import silence_library_logs
@@ -56,7 +57,12 @@ def sprites(
 def shards(
     csv: Annotated[
         Path | None,
-        typer.Option(metavar="FILE", help="Caption table. Default: the captions in --videos."),
+        typer.Option(
+            "--csv",
+            "--captions",
+            metavar="FILE",
+            help="Caption table. Default: the captions in --videos.",
+        ),
     ] = None,
     videos: Annotated[
         Path, typer.Option(metavar="DIR", help="Folder that contains the videos.")
@@ -83,6 +89,8 @@ def shards(
     columns: dict[str, Any] = {}
     if path_column or caption_column:  # detect the other column instead of using WebVid's
         columns = {"path_column": path_column, "caption_column": caption_column}
+    if csv and not path_exists(csv) and path_exists(videos / csv):  # as in `train --captions`
+        csv = videos / csv
     source = VideoClips(csv or videos, videos, **columns, **drop_none(max_bad_share=max_bad_share))
     check_shard_options(out, **drop_none(megabytes=megabytes))
     typer.echo(source.pairing, err=True)

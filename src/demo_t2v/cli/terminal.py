@@ -348,14 +348,13 @@ def handle_cli_errors() -> Iterator[None]:
 @contextmanager
 def replace_device_advice(
     advice: str = f"Set the environment variable {DEVICE_VARIABLE} to cpu",
+    pattern: str = r"Use [^.]*?--device",
 ) -> Iterator[None]:
-    """Reword errors that recommend `--device`, in a command that does not have that option."""
+    """Reword errors that recommend an option that the command lacks, by default `--device`."""
     try:
         yield
     except Exception as error:
-        message, count = re.subn(
-            r"Use [^.]*?--device", advice, str(as_device_error(error) or error)
-        )
+        message, count = re.subn(pattern, advice, str(as_device_error(error) or error))
         if count:
             raise UserError(message) from None
         raise

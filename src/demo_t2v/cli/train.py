@@ -11,7 +11,7 @@ from typing import Annotated, Final
 import typer
 
 from demo_t2v.cli.recipe import train_from_scratch, train_recipe
-from demo_t2v.cli.terminal import progress_bar, reserve_stdout
+from demo_t2v.cli.terminal import progress_bar, replace_device_advice, reserve_stdout
 from demo_t2v.config import ConfigError, load
 from demo_t2v.config.values import check_device
 from demo_t2v.core.devices import use_device
@@ -117,11 +117,12 @@ def train(
             if value
         ),
     ]
+    dtype_advice = replace_device_advice("Use `mixed_precision=no` or", "Use --dtype float32 or")
     # Building the training schemas is slow, so they are imported only for this command.
     if from_scratch or recipe is not None or minutes is not None:
         options = {"--config": config, "--model": model, "--resume": resume != "auto"}
         _check_recipe_options(from_scratch, recipe, minutes, clips, name, options)
-        with reserve_stdout() as report, use_device(device):
+        with reserve_stdout() as report, dtype_advice, use_device(device):
             records = report if as_json else None
             if clips is not None:
                 train_from_scratch(clips, name, minutes, overrides, records)
@@ -130,7 +131,7 @@ def train(
 
                 train_recipe(Recipe.read(recipe, overrides), minutes, report=records)
         return
-    with reserve_stdout() as report, use_device(device), ExitStack() as stack:
+    with reserve_stdout() as report, dtype_advice, use_device(device), ExitStack() as stack:
         with progress_bar("starting", None):
             from demo_t2v.training.config import AnyTrainConfig
 
@@ -182,7 +183,8 @@ def _check_recipe_options(
     others = {"--recipe": recipe} if from_scratch else {"--clips": clips, "--name": name}
     for flag, value in {**options, **others}.items():
         if value:
-            hint = " To start over, delete the run's folder." if flag == "--resume" else ""
+            restart = "choose another --name" if from_scratch else "rename the run's folder"
+            hint = f" To start over, {restart}." if flag == "--resume" else ""
             raise ConfigError(f"{mode} cannot be combined with {flag}. Remove {flag}.{hint}")
     if from_scratch and clips is None:
         raise ConfigError(

@@ -93,10 +93,16 @@ def find_weight_file(
     return file
 
 
+def is_hub_cache_link(file: Path) -> bool:
+    """Return True if `file` links to a download in the Hub cache, not to a file of the user."""
+    blobs = ("models--*/blobs/*", f"blobs/??/{'?' * 64}")  # of one repository, or shared
+    return file.is_symlink() and any(map(file.resolve().match, blobs))
+
+
 def check_weight_file(file: Path, error: type[UserError]) -> None:
     """Raise the exception class `error` if a weight file was not downloaded correctly."""
     if problem := diagnose_download(file):
-        if file.is_symlink():  # the Hub client does not replace an existing blob
+        if is_hub_cache_link(file):  # the Hub client does not replace an existing blob
             hint = f"Delete {file.resolve()} and download it again."
         elif "Git LFS" in problem:
             hint = "Run `git lfs pull` in its repository, or download it again."

@@ -16,13 +16,13 @@ def suggest_common_rate(clips: Sequence[tuple[int, float]], has_fvd: bool = Fals
     if has_fvd:
         return (
             "FVD depends on the number of frames, so keep --frames. Choose an --fps at which every "
-            "video has that many frames, or remove the videos that do not."
+            "video has that many frames, or move the shorter videos out of the folder."
         )
     rate = min(fps for _, fps in clips)
     seconds = min((frames - 1) / fps for frames, fps in clips)
     count = int(round(seconds * rate, 6)) + 1
     if count < 2:
-        return f"Remove the videos that are too short for two frames at {rate:g} fps."
+        return f"Move away the videos that are too short for two frames at {rate:g} fps."
     return f"With `--frames {count} --fps {rate:g}`, all of these videos are read at one rate."
 
 

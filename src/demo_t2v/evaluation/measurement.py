@@ -149,7 +149,7 @@ def check_videos(
     if others:
         message = (
             f"{message.rstrip('.')}. In all, {len(problems):,} videos are unreadable or too short. "
-            f"Replace or remove them: {', '.join(problems)}"
+            f"Replace them or move them out of the folder: {', '.join(problems)}"
         )
     raise EvaluationError(message)
 

@@ -266,7 +266,7 @@ def _make_mismatch_error(
 ) -> EvaluationError:
     return EvaluationError(
         f"{first['file']} and {other['file']} have different `{key}` values in {manifest}. "
-        "Generate all videos with the same model and settings in a new --out folder."
+        "Generate all videos with the same model and settings in a new folder."
     )
 
 
@@ -278,7 +278,8 @@ def _export_video(
     path, exported = folder / name, target / format_video_name(prompt, index)
     if path.suffix.lower() != ".mp4":
         raise EvaluationError(
-            f"VBench requires MP4 files, but got {path}. Generate with --format mp4."
+            f"VBench requires MP4 files, but got {path}. Generate the videos in a new folder with "
+            "`demo-t2v generate ... --format mp4 --out FOLDER`."
         )
     video = VideoSource(name, path, prompt, seed=entry["seed"])
     clip = video.read()

@@ -80,10 +80,12 @@ def _find_captions(folder: Path, names: Sequence[str], options: PairingOptions) 
             _select_first_prompts(pair_videos(folder, None, options, clips=names)) if names else {}
         )
     except UserError as error:
+        advice = "Pass the path of one to --prompts."
+        problem = re.sub("Choose one with --captions.*", advice, str(error))
         if options != PairingOptions():
-            raise
+            raise type(error)(problem) from None
         if isinstance(error, AmbiguityError):
-            _log.warning("Evaluating without prompts. Pass --prompts to provide them. %s", error)
+            _log.warning("Evaluating without prompts. Pass --prompts to provide them. %s", problem)
         return {}
 
 

@@ -145,10 +145,7 @@ def _build_motion_prompt(
     if job.speed is None:
         return motion
     if calibration is None:
-        raise SpeedError(
-            f"{config.model} has no speed calibration ({FILE}). Remove --speed, or calibrate the "
-            "model with scripts/assets/calibrate_speed.py."
-        )
+        raise SpeedError(f"{config.model} has no speed calibration ({FILE}). Remove --speed.")
     knob = calibration.speed_to_knob(job.speed, min(config.height, config.width), config.fps)
     return calibration.words.apply_speed(
         _wrap_as_literal_blend(job.prompt if motion is None else motion), knob

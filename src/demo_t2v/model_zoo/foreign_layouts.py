@@ -23,8 +23,9 @@ def check_local_layout(name: str, path: Path) -> None:
     """Raise ModelError if `path` is a transformer file or a Wan folder in the original layout."""
     if path.is_file() and path.suffix in (".gguf", ".safetensors"):
         raise ModelError(
-            f"{name} is a single weight file, not a model. Pass the file with --transformer or "
-            "--lora, and set --model to the diffusers model it is based on."
+            f"{name} is a single weight file, not a model. Use it with the diffusers model it is "
+            "based on: `demo-t2v generate PROMPT --model BASE --transformer FILE`, or for a LoRA, "
+            "`demo-t2v generate PROMPT --model BASE --lora FILE`."
         )
     if not name or not path.is_dir():
         return
@@ -42,8 +43,8 @@ def check_repository_layout(name: str, files: Collection[str]) -> None:
     if gguf_files := sorted(file for file in files if file.endswith(".gguf")):
         raise ModelError(
             f"{name} contains GGUF transformer files rather than a complete model. Select a file, "
-            f"for example with --transformer {name}/{gguf_files[0]}, and set --model to the "
-            "diffusers model it is based on."
+            f"for example with `demo-t2v generate PROMPT --model BASE --transformer "
+            f"{name}/{gguf_files[0]}`, where BASE is the diffusers model it is based on."
         )
     if _WAN_VAES.intersection(files):
         folders = [file.partition("/")[0] for file in files]

@@ -244,7 +244,8 @@ def find_fastest_plan(
     raise ModelError(
         f"`max_memory` is {format_size(limit)}, but this model needs at least "
         f"{format_size(minimum)} for {videos} of {request.frames} frames at "
-        f"{request.height}x{request.width}. Reduce {batch_key}`num_frames`, `height` or `width`."
+        f"{request.height}x{request.width}. Raise the limit, or reduce {batch_key}`num_frames`, "
+        "`height` or `width`."
     )
 
 

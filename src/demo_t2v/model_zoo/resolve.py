@@ -14,7 +14,12 @@ from typing import TYPE_CHECKING, Any, Final
 from demo_t2v.backbones.specs import get_spec
 from demo_t2v.config import InferenceConfig
 from demo_t2v.config.official import suggest_clone
-from demo_t2v.core.atomic_io import check_path_accessible, describe_broken_link, path_exists
+from demo_t2v.core.atomic_io import (
+    atomic_write,
+    check_path_accessible,
+    describe_broken_link,
+    path_exists,
+)
 from demo_t2v.core.checkpoint_layout import MODEL_INDEX
 from demo_t2v.core.devices import resolve_device
 from demo_t2v.core.messages import quote_value, warn_once
@@ -47,6 +52,7 @@ from demo_t2v.model_zoo.training_runs import (
     has_teacher_without_motion,
     is_lora_without_motion,
     is_training_output,
+    suggest_lora_usage,
 )
 
 if TYPE_CHECKING:
@@ -223,10 +229,10 @@ def _find_folder(
         if link := describe_broken_link(folder):
             problem = f"cannot be read: {link}"
         if folder.parent == Path("models"):  # the weights folder of the official code
-            hint = f"Run `bash models/download.sh`, or use {accepted}."
+            hint = f"Run `demo-t2v download base demo --to models`, or use {accepted}."
         hint = suggest_clone(folder) or hint
         if is_folder and _holds_lora(folder):
-            problem, hint = "is a LoRA, not a model", "Pass it with `--lora` instead."
+            problem, hint = "is a LoRA, not a model", suggest_lora_usage(folder)
         elif is_folder and (folder / "metrics.jsonl").is_file():
             problem = "is a training run without a checkpoint"
             hint = "Wait for its first checkpoint, or stop the run with Ctrl-C to save one."
@@ -317,7 +323,8 @@ def _convert_with_cache(name: str, to_train: bool, add_motion: bool = True) -> P
 
     def write(folder: Path) -> None:
         announce = partial(log_conversion, name, folder)
-        convert(files, folder, start_motion=start_motion, image_tower=to_train, on_write=announce)
+        with atomic_write(folder) as new:  # a unique name, as the lock may not reach other nodes
+            convert(files, new, start_motion=start_motion, image_tower=to_train, on_write=announce)
 
     with _convert_disk_full_error(name):
         return get_cached_folder(compute_short_hash(json.dumps(source)), write)

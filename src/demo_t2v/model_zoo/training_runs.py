@@ -29,6 +29,7 @@ from demo_t2v.core.checkpoint_layout import (
     list_step_folders,
 )
 from demo_t2v.core.messages import warn_once
+from demo_t2v.core.shell import join_command
 from demo_t2v.loaders.model_folder import WEIGHT_NAME, ModelError
 from demo_t2v.model_zoo.fingerprint import fingerprint_weights
 
@@ -95,7 +96,7 @@ class Checkpoint:
             return
         if (self.folder / WEIGHT_NAME).is_file():
             raise ModelError(
-                f"{self.folder} is a LoRA, not a model. Pass it with `--lora` instead."
+                f"{self.folder} is a LoRA, not a model. {suggest_lora_usage(self.folder)}"
             )
         reason = (
             "was saved by a task that trains only one component, such as a VAE"
@@ -108,6 +109,15 @@ class Checkpoint:
             "folder instead. If the run is unfinished, rerun the training command with "
             f"num_steps={step} to export its latest weights."
         )
+
+
+def suggest_lora_usage(path: Path) -> str:
+    """Explain how to use a LoRA that was passed as a model. Not every command has `--lora`."""
+    command = f"`demo-t2v generate PROMPT --model BASE --lora {join_command([str(path)])}`"
+    run = get_run_folder(path)
+    if run and path.is_relative_to(run / FINAL_FOLDER) and list_checkpoints(run):
+        return f"Use the run folder {run} as the model, or apply the LoRA with {command}."
+    return f"Apply the LoRA to its base model with {command}."
 
 
 def read_sources(state: Mapping[str, Any]) -> dict[str, SourceModel]:

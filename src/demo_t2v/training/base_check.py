@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from pathlib import Path
 from typing import Final
 
@@ -60,11 +61,22 @@ def diagnose_base_model(config: DenoiserTrainConfig, clips: Path) -> str | None:
 
     if not problems:
         return None
-    name = f"{config.log_dir.name}-scratch"
-    command = ["demo-t2v", "train", "--clips", str(clips), "--from-scratch", "--name", name]
+    scratch = _format_train_command(config, clips, "scratch", "--from-scratch")
+    official = _format_train_command(config, clips, "official", "--model", "Ryan-PR/DEMO")
     verdict = "cannot" if is_distorted else "is unlikely to"
     return (
         f"The base model {verdict} learn these clips: {', and '.join(problems)}. Train a new model "
-        f"with `{join_command(command)}`, or train a LoRA for the official model on a GPU with "
-        "`--model Ryan-PR/DEMO`."
+        f"with `{scratch}`, or train a LoRA for the official model on a GPU with `{official}`."
     )
+
+
+def _format_train_command(
+    config: DenoiserTrainConfig, clips: Path, suffix: str, *options: str
+) -> str:
+    """Format a command that starts a separate run on the same clips and captions."""
+    name = re.sub(r"[^\w-]+", "-", f"{config.log_dir.name}-{suffix}", flags=re.ASCII).lstrip("-_")
+    command = ["demo-t2v", "train", "--clips", str(clips), *options, "--name", name]
+    for key in ("captions", "path_column", "caption_column"):
+        if value := getattr(config.datasets[0], key, None):
+            command += [f"--{key.replace('_', '-')}", str(value)]
+    return join_command(command)

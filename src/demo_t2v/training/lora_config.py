@@ -119,7 +119,7 @@ def write_lora_config(
         if load(AnyTrainConfig, file, (), requested) != existing:
             raise ConfigError(
                 f"{file} belongs to a run with different clips or a different model. Choose "
-                "another --name or delete the file."
+                "another --name."
             )
         _relocate_run(file, existing.log_dir, RUNS / name)
         return file

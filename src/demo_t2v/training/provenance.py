@@ -47,6 +47,10 @@ _COMPONENTS: Final[Mapping[str, tuple[str, ...]]] = {
 }
 """The config keys that name pretrained models, and the components that each one provides."""
 MODEL_KEYS: Final = tuple(_COMPONENTS)
+NEW_RUN_ADVICE: Final = (
+    "To start a new run instead of resuming, choose another --name (with --clips), set a new "
+    "`log_dir` and, if used, `latents` (with --config), or rename the stage's folder (in a recipe)."
+)
 _INITIAL_LORA: Final = "lora.pretrained"
 Config = TypeVar("Config", bound=TrainConfig)
 
@@ -181,10 +185,7 @@ def check_sources(
             if old.name == new.name:
                 problem = f"the weights of {label} have changed since then"
         origin = f"from {old.name}" if old else f"without {key}"
-        raise ConfigError(
-            f"{checkpoint} was trained {origin}, but {problem}. Pass --resume none to start "
-            "over, or set a new `log_dir`."
-        )
+        raise ConfigError(f"{checkpoint} was trained {origin}, but {problem}. {NEW_RUN_ADVICE}")
 
 
 def check_base_outside_log_dir(config: TrainConfig) -> None:

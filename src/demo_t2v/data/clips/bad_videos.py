@@ -106,8 +106,8 @@ class BadVideoTracker:
         if self._exceeds_limit():
             raise ClipError(
                 f"{self.where}: {self.num_failed} of {self.tried} videos could not be used, which "
-                f"exceeds the allowed fraction of {self.max_share:g}. Fix or remove these files: "
-                f"{self.format_examples()}"
+                f"exceeds the allowed fraction of {self.max_share:g}. Fix these files or move them "
+                f"out of the dataset: {self.format_examples()}"
             )
 
     def _exceeds_limit(self) -> bool:

@@ -64,7 +64,7 @@ def check_shard_options(folder: Path, megabytes: float = 1) -> None:
     if not 0 < megabytes < math.inf:
         raise ClipError(f"`megabytes` must be positive, but got {megabytes:g}.")
     if path_exists(folder):
-        raise ClipError(f"{folder} already exists. Delete it or choose a new folder.")
+        raise ClipError(f"{folder} already exists. Choose a folder that does not exist yet.")
 
 
 def write_shards(clips: VideoClips, folder: Path, *, megabytes: float = 64, seed: int = 0) -> int:

@@ -159,7 +159,7 @@ def _pair_by_name(
         problem = f"{file} does not match any of the videos in {finder.folder}"
     raise ClipError(
         f"{problem}. Found these columns: {', '.join(columns):.200}. Add a column of paths, or "
-        "choose one with --path-column."
+        "choose one with --path-column, or with `path_column` in a config."
     )
 
 
@@ -382,7 +382,7 @@ def _warn_about_unpaired_clips(
         warn_once(
             f"{finder.folder / table} lists only {total - unlisted:,} of the {total:,} videos. Add "
             "rows for the remaining videos, or choose another table with --captions or another "
-            "column with --path-column."
+            "column with --path-column (`captions` or `path_column` in a config)."
         )
 
 

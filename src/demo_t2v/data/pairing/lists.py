@@ -199,7 +199,7 @@ def _check_numberings_agree(
             hint = "Add a `file_name` column"
             if method != other_method:
                 reason = "their numbering could start at 0 or at 1"
-                hint = "Pass --first-number 0 or --first-number 1"
+                hint += ", or in `demo-t2v evaluate videos`, pass --first-number 0 or 1"
             raise AmbiguityError(
                 f"{name}: Cannot match the {count:,} prompts to files such as {clip}, because "
                 f"{reason}. {hint}."

@@ -114,8 +114,8 @@ class SidecarFinder:
             if len(files) > 1:
                 raise AmbiguityError(
                     f"{self._finder.folder}: Found several possible caption files for {clip} "
-                    f"({format_examples(files)}). Remove the extra files, or move the correct one "
-                    "next to the clip."
+                    f"({format_examples(files)}). Move the extra files out of the dataset, or move "
+                    "the correct one next to the clip."
                 )
             if files and owners.setdefault(files[0], clip) != clip:
                 raise AmbiguityError(

@@ -22,10 +22,12 @@ _MAX_NAMED_VIDEOS: Final = 3
 _REMEDIES: Final = {
     "protocol": "Evaluate both with the same benchmark config.",
     "protocol version": "Evaluate both with the same benchmark config.",
-    **dict.fromkeys(_SIZES, "Use the same --frames, --fps and --resolution for both."),
+    **dict.fromkeys(
+        _SIZES, "Use the same --frames, --fps and --resolution to evaluate both again."
+    ),
     "number of videos": "Use the same prompts and the same number of videos per prompt.",
     "prompts": "Use the same prompts and the same number of videos per prompt.",
-    "hash of the real videos": "Use the same --real folder for both.",
+    "hash of the real videos": "Use the same --real folder to evaluate both again.",
 }
 """The fix to suggest when a setting differs between results.
 

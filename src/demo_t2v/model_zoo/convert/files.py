@@ -34,7 +34,8 @@ from torch import Tensor
 
 from demo_t2v.core.atomic_io import describe_os_error
 from demo_t2v.core.errors import summarize_error
-from demo_t2v.core.weight_files import check_legacy_format, diagnose_download
+from demo_t2v.core.shell import join_command
+from demo_t2v.core.weight_files import check_legacy_format, diagnose_download, is_hub_cache_link
 from demo_t2v.loaders.model_folder import (
     ModelError,
     list_component_weight_files,
@@ -206,17 +207,18 @@ def get_download_hint(file: Path) -> str:
     exists = file.is_file()
     if file.name not in NAMES:
         return " Download it again." if exists else ""
-    in_cache = file.is_symlink()  # the Hub client does not replace an existing blob
-    action = f"Delete {file.resolve() if in_cache else 'it'} and run" if exists else "Run"
+    in_cache = is_hub_cache_link(file)  # the Hub client does not replace an existing blob
+    removal = f"Delete {file.resolve()}" if in_cache else "For the official file, rename this one"
+    action = f"{removal} and run" if exists else "Run"
     folder = file.absolute().parent
     if folder.parent.name == "models" and folder.name in ("demo", *BASE_FOLDERS):
-        return f" {action} `bash models/download.sh`."
+        target = "models" if folder.parent == Path("models").absolute() else str(folder.parent)
+        return f" {action} `demo-t2v download base demo --to {join_command([target])}`."
     command = "demo-t2v download base" if file.name == BASE else "demo-t2v download"
     models = {BASE: BASE_REPOSITORY, DEMO: DEMO_REPOSITORY, MOTION_ENCODER: DEMO_REPOSITORY}
-    next_step = (
-        f", then use --model {models[file.name]}" if file.name in models and not in_cache else ""
-    )
-    return f" {action} `{command}`{next_step}."
+    if file.name in models and not in_cache:
+        return f" {action} `{command}`, then use {models[file.name]} as the model."
+    return f" {action} `{command}`."
 
 
 def read_torch_file(file: Path) -> dict[str, Tensor]:

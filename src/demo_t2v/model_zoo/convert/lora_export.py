@@ -66,7 +66,7 @@ def export_lora(
     if select_component("content_encoder", tensors):
         raise UserError(
             f"{label} adapts the text encoder, but the exported formats hold only UNet layers. Use "
-            "the file as it is, for example with `--lora`."
+            "the file as it is, for example with `demo-t2v generate PROMPT --lora FILE`."
         )
     shared = {
         name: w

@@ -11,6 +11,7 @@ import errno
 import json
 import logging
 import random
+import re
 import shutil
 import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
@@ -311,13 +312,20 @@ class _CacheWriter:
             changes = self._videos.list_changes(versions, metadata, of_caption)
         if changes is None:
             files = file.with_name(file.name.replace(f".{name}.", ".*."))
-            hint = f" If you only edited this dataset, deleting {files} is enough for this chunk."
+            hint = f" If you only edited this dataset, moving {files} away fixes this chunk."
             raise ConfigError(
                 f"{file} was computed from different clips, clip settings (such as `num_frames` or "
-                f"`resolution`) or models. Delete {self.folder} or set `latents` to another folder."
+                f"`resolution`) or models. {self._suggest_new_cache()}"
                 f"{hint if has_same_settings else ''}"
             )
         return changes
+
+    def _suggest_new_cache(self) -> str:
+        """Explain how to replace the cache. The folder may also hold the user's own files."""
+        own_name = rf"\d{{5,}}\.({'|'.join(self.made_by)})\.safetensors|\.\d{{5,}}\.checked-.*"
+        if all(re.fullmatch(own_name, path.name) for path in self.folder.iterdir()):
+            return f"Delete {self.folder} or set `latents` to another folder."
+        return "Set `latents` to another folder."
 
     def write_missing_features(self, on_clip: OnClip | None) -> None:
         """Compute and write all missing features."""
@@ -415,7 +423,7 @@ class _CacheWriter:
             return files
         raise ConfigError(
             f"{tokens} no longer matches the dataset because videos were added or removed. "
-            f"Delete {self.folder} or set `latents` to another folder."
+            f"{self._suggest_new_cache()}"
         )
 
     @_retry_if_deleted

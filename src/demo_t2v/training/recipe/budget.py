@@ -152,7 +152,7 @@ class TimeBudget(RunListener):
         folders = ", ".join(str(recipe.load_stage(item).log_dir) for item in affected)
         warn_once(
             f"Most of --minutes is used up, so training is cut short from the stage {stage.name} "
-            f"on. To get the full time, stop the run, delete {folders} and "
+            f"on. To get the full time, stop the run, rename {folders} and "
             f"{recipe.out / FINAL_FOLDER} if they exist, and repeat the command. If this warning "
             "appears again, also increase --minutes."
         )
@@ -168,7 +168,7 @@ class TimeBudget(RunListener):
             warn_once(
                 f"Encoding the clips has used most of the time for the stage in {self._log_dir}, "
                 "so it will train for few steps. Stop the run and repeat the command with a larger "
-                "--minutes; the feature cache is kept. If the stage has finished, first delete "
+                "--minutes; the feature cache is kept. If the stage has finished, first rename "
                 f"its folder, the folders of later stages and {self._recipe.out / FINAL_FOLDER}."
             )
 

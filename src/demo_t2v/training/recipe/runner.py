@@ -160,5 +160,5 @@ def _warn_about_finished_dependents(recipe: Recipe, stage: Stage) -> None:
         if final in dict(config).values() and recipe.get_final_folder(other.name).exists():
             warn_once(
                 f"The stage {other.name} is already finished, so it will not use the new weights "
-                f"of {stage.name}. To train it again, delete {config.log_dir}."
+                f"of {stage.name}. To train it again, rename {config.log_dir}."
             )
