@@ -68,7 +68,7 @@ def split(args: Sequence[str]) -> tuple[list[str], list[str]]:
 def get_command(name: str) -> Any:
     """Return a command of the CLI."""
     group = typer.main.get_group(app)
-    return group.get_command(typer.Context(group), name)
+    return group.get_command(typer.Context(group, **group.context_settings), name)
 
 
 def extract_flags(command: str, args: Sequence[str]) -> tuple[list[str], list[str]]:

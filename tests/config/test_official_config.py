@@ -427,7 +427,7 @@ def test_missing_weight_path_is_rejected(tmp_path: Path, name: str) -> None:
     file.write_text(f"TASK_TYPE: inference_t2v_deepspeed\npretrained: {name}")
     for overrides in ([], [f"pretrained={name}"]):
         with pytest.raises(
-            ConfigError, match=r"`pretrained` path .* does not exist\. Run `bash models/down"
+            ConfigError, match=r"`pretrained` path .* does not exist.*demo-t2v download"
         ):
             load(InferenceConfig, file, overrides)
 
