@@ -70,7 +70,7 @@ def text_motion_loss(
     """
     if prompted is not None:
         if not prompted.any():
-            return real_flow.new_zeros(())
+            return attach_to_graph(real_flow.new_zeros(()), maps)
         chosen = [attention[prompted] for attention in maps]
         return prompted.float().mean() * text_motion_loss(
             chosen, estimator, real_flow[prompted], size, together=together
@@ -130,6 +130,11 @@ def video_motion_loss(
     if space == "eps":
         differences = [difference.abs() for difference in differences]
     return (differences[0] - differences[1]).square().mean()
+
+
+def attach_to_graph(loss: Tensor, unused: Sequence[Tensor]) -> Tensor:
+    """Give `unused` zero gradients, because ZeRO-3 needs the same backward pass on every rank."""
+    return sum((tensor[:0].sum(dtype=loss.dtype) for tensor in unused), loss)
 
 
 def _estimate_flows(estimator: FlowEstimator, videos: list[Tensor], together: bool) -> list[Tensor]:

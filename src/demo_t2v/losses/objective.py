@@ -16,6 +16,7 @@ from torch import Tensor
 
 from demo_t2v.diffusion.noise import NoiseProcess
 from demo_t2v.losses.motion import (
+    attach_to_graph,
     diffusion_loss,
     regularization_loss,
     text_motion_loss,
@@ -124,6 +125,8 @@ class Objective:
             value = regularization_loss(state, image, prompted)
             terms["regularization"] = (self.regularization_weight, value)
         total = sum((weight * value for weight, value in terms.values()), zero)
+        if not is_video:  # another rank may have videos
+            total = attach_to_graph(total, output.attention_maps)
         return total, {name: value.item() for name, (_, value) in terms.items()}
 
     def _diffusion_loss(self, batch: DenoiserBatch, prediction: Tensor) -> Tensor:

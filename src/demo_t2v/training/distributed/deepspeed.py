@@ -14,11 +14,10 @@ from torch import Tensor
 from torch.distributed import get_default_backend_for_device
 
 from demo_t2v.core.build_tools import warn_about_build_locks, warn_about_deepspeed_builds
-from demo_t2v.core.checkpoint_layout import (
-    DEEPSPEED_STATE,
-)
+from demo_t2v.core.checkpoint_layout import DEEPSPEED_STATE
 from demo_t2v.core.devices import get_process_device
 from demo_t2v.core.launch import get_local_rank, get_world_size, set_default_environment
+from demo_t2v.models.attention import FeedForward
 from demo_t2v.training.config import TrainConfig
 from demo_t2v.training.deepspeed_json import uses_cpu_adam
 from demo_t2v.training.distributed.base import COLLECTIVE_TIMEOUT, Engine, Schedule
@@ -94,8 +93,12 @@ class DeepSpeedEngine(Engine):
         """True while all losses in the current step have been finite."""
 
     def wrap(self) -> None:
+        from deepspeed.utils import set_z3_leaf_modules
         from transformers.integrations.deepspeed import unset_hf_deepspeed_config
 
+        if self.stage == 3 and self.device.type == "cpu":
+            # Gather these weights once, because the number of chunks depends on each rank's clips.
+            set_z3_leaf_modules(self.task.model, [FeedForward], raise_if_not_found=False)
         self.task.model.to(self.device)
         self.parameters = dict(iter_trainable_parameters(self.task.model))
         # With mixed precision, DeepSpeed casts all weights to half precision, and derives its

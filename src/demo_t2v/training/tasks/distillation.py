@@ -9,6 +9,7 @@ import torch
 from torch import Tensor
 
 from demo_t2v.config import ConfigError
+from demo_t2v.core.launch import get_world_size
 from demo_t2v.core.messages import warn_once
 from demo_t2v.diffusion.distillation import (
     compute_distillation_target,
@@ -165,9 +166,12 @@ class DistillationTask(DenoiserTask):
 
     def _make_student_denoiser(self, states: TextEmbeddings, strength: float) -> Denoiser:
         """Return the student's denoising function, which uses no guidance."""
+        scale: float | Tensor = strength
+        if strength == 0 and get_world_size() > 1:  # a scalar 0 would skip layers on this rank only
+            scale = states.content.new_zeros(len(states.content))
 
         def predict(latents: Tensor, timestep: Tensor) -> Tensor:
-            output = self._run_unet(latents, timestep, states, motion_strength=strength)
+            output = self._run_unet(latents, timestep, states, motion_strength=scale)
             prediction: Tensor = output.sample
             return prediction
 

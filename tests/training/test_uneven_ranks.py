@@ -1,0 +1,64 @@
+"""All ranks must run the same layers, forward and backward, whatever their batches hold."""
+
+import pytest
+import torch
+from diffusers import DDPMScheduler
+from PIL import Image
+
+from demo_t2v.config import load
+from demo_t2v.losses.objective import DenoiserBatch, DenoiserOutput, Objective
+from demo_t2v.training.config import AnyTrainConfig, resolve_models
+from demo_t2v.training.tasks import distillation
+from helpers.numbered_videos import picture, write_numbered
+from helpers.stages import prepared_task
+from helpers.tiny_training import SMALL_BUCKET, zero
+from helpers.training_jobs import Job, launch_jobs
+
+
+@pytest.mark.parametrize(("frames", "is_prompted"), [(2, False), (1, True)])
+def test_unused_attention_maps_get_zero_gradients(frames, is_prompted):
+    latents, ids = torch.rand(1, 4, frames, 4, 4), torch.zeros(1, dtype=torch.long)
+    flow = torch.rand(1, frames - 1, 2, 8, 8)
+    batch = DenoiserBatch(latents, latents, ids, ids, ids, torch.tensor([is_prompted]), flow=flow)
+    attention = torch.rand(1, 4, 4, frames, requires_grad=True)
+    objective = Objective(DDPMScheduler(), text_motion_weight=0.1)
+    loss, _ = objective(batch, latents, DenoiserOutput(latents, (attention,)))
+    loss.backward()
+    assert loss == 0
+    assert not attention.grad.any()
+
+
+def make_config(folder, model, overrides):
+    """Configure one step on four videos and a photo."""
+    clips = folder / "clips"
+    clips.mkdir()
+    Image.fromarray(picture(0)).save(clips / "0.png")
+    for number in range(5):
+        (clips / f"{number}.txt").write_text("a frog jumps")
+        if number:
+            write_numbered(clips / f"{number}.mp4", 3, 8)
+    keys = {"task": "denoiser", "base": model, "log_dir": folder / "run"}
+    keys["train_dataset"] = {"type": "folder", "folder": clips, "sample_fps": 8}
+    shared = "resolution=32 num_frames=2 num_steps=1 batch_size=2 lr=1e-3 num_inference_steps=1 "
+    shared += "regularization_weight=0 text_motion_weight=0 ema_decay=null log_interval=1"
+    return resolve_models(load(AnyTrainConfig, None, [*shared.split(), *overrides], keys))
+
+
+def test_distillation_runs_the_motion_layers_at_strength_zero(tmp_path, flat_folder, monkeypatch):
+    options = "distillation={motion_strength: [0, 0], p_motion_strength: 1, solver_steps: 1}"
+    task = prepared_task(make_config(tmp_path, flat_folder, [options, "guidance_scale=1"]))
+    monkeypatch.setattr(distillation, "get_world_size", lambda: 2)
+    task.loss(task.batch(range(2)))[0].backward()
+    for weight in task.unet.mid_block.motion_attentions.parameters():
+        assert not weight.grad.any()
+
+
+@pytest.mark.slow
+def test_zero3_validates_a_photo_next_to_a_video(tmp_path, flat_folder):
+    """At this resolution, the feed-forward layers split only the video into chunks."""
+    pytest.importorskip("deepspeed")
+    file = zero(tmp_path, zero_optimization={"stage": 3, **SMALL_BUCKET})
+    overrides = ["validation_clips=4", "resolution=96", "freeze_unet=true"]
+    job = Job(make_config(tmp_path, flat_folder, [*overrides, f"deepspeed_config={file}"]))
+    launch_jobs(tmp_path, [job], processes=2)
+    assert "validation_loss" in job.read_outcomes()[0]["records"][0]
