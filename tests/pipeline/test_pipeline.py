@@ -498,3 +498,5 @@ def test_decoding_keeps_a_graph_only_for_latents_that_need_it(tiny_folder) -> No
     assert pipeline.decode_latents(latents.requires_grad_()).requires_grad
     with torch.no_grad():
         assert not pipeline.decode_latents(latents).requires_grad
+    pipeline.vae.train()
+    assert pipeline.decode_latents(latents.detach()).requires_grad
