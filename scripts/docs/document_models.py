@@ -166,11 +166,14 @@ def page() -> None:
         assert server.stdout is not None
         address = server.stdout.readline().split()[0]
         browser = playwright.chromium.launch(
-            executable_path=shutil.which("chromium"), args=["--no-sandbox", "--disable-gpu"]
+            executable_path=shutil.which("chromium"),
+            args=["--no-sandbox", "--disable-gpu"],
+            ignore_default_args=["--hide-scrollbars"],  # the command scrolls sideways
         )
-        tab = browser.new_page(viewport={"width": 1280, "height": 1040})
+        tab = browser.new_page(viewport={"width": 1280, "height": 1030})
         tab.set_default_timeout(120_000)
         tab.goto(address)
+        tab.add_style_tag(content="html { scrollbar-width: none; }")
         tab.locator(".example-videos button").first.click()
         tab.get_by_text("Loaded this example").wait_for()
         tab.get_by_role("button", name="Generate", exact=True).click()

@@ -29,7 +29,7 @@ def test_motion_prompt_reaches_visible_maps_and_is_reported_elsewhere(visitor):
         expect(visitor.panel.locator(part)).to_be_in_viewport(ratio=0.99)
     visitor.request("a dog in the park", Steps=1, Frames=2)
     visitor.videos(1)
-    expect(visitor.status.get_by_role("note")).to_contain_text("Motion prompt")
+    expect(visitor.status.get_by_role("note").first).to_contain_text("Motion prompt")
 
 
 def test_one_click_replaces_the_timeline_and_generates_a_motion(visitor):
@@ -60,3 +60,29 @@ def test_errors_are_red_in_dark_mode(visitor):
     color = r"alert => getComputedStyle(alert).color.match(/\d+/g).map(Number)"
     red, green, blue = visitor.status.get_by_role("alert").evaluate(color)
     assert red > max(green, blue) + 80
+
+
+def test_status_stays_in_view_next_to_the_settings(visitor):
+    visitor.request(" ")
+    for top in (175, 600):
+        visitor.page.evaluate("top => scrollTo(0, top)", top)
+        expect(visitor.status.get_by_role("alert")).to_be_in_viewport(ratio=0.99)
+
+
+def test_tall_result_scrolls_within_the_window(visitor):
+    visitor.request("a waterfall", "Compare", Steps=1, Frames=2)
+    visitor.videos(2)
+    visitor.page.evaluate("scrollTo(0, 175)")
+    visitor.panel.evaluate("panel => panel.scrollTo(0, panel.scrollHeight)")
+    expect(visitor.panel.locator(".command")).to_be_in_viewport(ratio=0.99)
+    visitor.request(" ")
+    expect(visitor.status.get_by_role("alert")).to_be_in_viewport(ratio=0.99)
+
+
+def test_model_selector_shows_hover_and_focus(visitor):
+    selected, other, *_ = visitor.page.locator("#model label").all()
+    other.hover()
+    color = selected.evaluate("label => getComputedStyle(label).backgroundColor")
+    expect(other).not_to_have_css("background-color", color)
+    visitor.page.get_by_role("link", name="paper").press("Tab")
+    expect(selected).to_have_css("outline-style", "solid")

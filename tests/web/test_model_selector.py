@@ -11,6 +11,7 @@ from demo_t2v.web.examples import TINY_EXAMPLES, get_built_in_name, get_example_
 from demo_t2v.web.fields import NumberField, RequestError
 from demo_t2v.web.history import History
 from demo_t2v.web.page import Page
+from demo_t2v.web.results_panel import render_notes
 from demo_t2v.web.routing import AUTO, SELECTABLE_MODELS
 from demo_t2v.web.server import open_session
 from helpers import in_process
@@ -125,3 +126,26 @@ def test_a_local_model_named_tiny_gets_no_built_in_examples(tmp_path, flat_folde
     monkeypatch.chdir(tmp_path)
     assert get_built_in_name("tiny") is None
     assert get_example_videos(InferenceConfig(model="tiny")) == ()
+
+
+def test_every_request_warns_about_its_size(session):
+    request = route(session, "a dog runs", width=32, height=32, **CHEAP)
+    for _ in range(2):
+        *_, result = session.generate(request)
+        size, frames = result.request.notes
+        assert "Set “Width” and “Height” to 128" in size
+        assert "trained on 16 frames" in frames
+
+
+@pytest.mark.parametrize("selection", [AUTO, "toys"])
+def test_note_points_to_the_vocabulary_on_the_page(session, selection):
+    html = render_notes(route(session, "a waterfall at sunset", selection=selection).notes)
+    assert "Vocabulary of this model" in html
+    assert "demo-t2v" not in html
+
+
+def test_markup_in_a_note_stays_text(session):
+    notes = route(session, "**a** `b` [c](d) &lt; --width").notes
+    html = render_notes([*notes, "<b>dog</b>"])
+    assert "**a** `b` [c](d) &amp;lt; --width" in html
+    assert "&lt;b&gt;dog" in html

@@ -177,9 +177,29 @@ def test_wan_settings_are_passed_on(batches, tmp_path):
     Image.new("RGB", (48, 32), "red").save(image)
     server = {"scheduler": "euler", "timestep_spacing": "linspace", "fp8": True, "vae_tiling": True}
     form = WAN_FORM | {"flow_shift": 2.5, "image": str(image)}
-    result = open_page(tmp_path, model=str(model), **server).submit("decompose", "it grows", form)
+    page = open_page(tmp_path, model=str(model), **server)
+    result = page.submit("decompose", "it grows", form)
     assert batches[0].config.model_dump(include={*server, *form}) == server | form
     assert_command_matches(tmp_path, result, batches)
+    assert result.request.notes == ()
+    cropped = page.submit("generate", "", form | {"width": 32})
+    assert cropped.request.notes == ("Image: Cropping 33% of its width to fit a 32x32 video.",)
+
+
+@pytest.mark.parametrize("tab", TABS)
+@pytest.mark.usefixtures("batches")
+def test_tab_reports_settings_without_effect(page, tab):
+    result = page.submit(tab, MOTION, SIZE | {"cache": None, "num_inference_steps": 1})
+    assert "“Cache interval” has no effect without “Cache”." in result.request.notes
+    for files in result.videos:
+        assert files.mp4.name.startswith("demo-seed-11-")
+        assert files.gif.stem == files.mp4.stem
+
+
+def test_unused_negative_prompt_is_reported(tmp_path, flat_folder):
+    page = open_page(tmp_path, model=str(flat_folder), negative_prompt="snow")
+    *_, note = page.submit("generate", "", SIZE | {"guidance_scale": 1}).request.notes
+    assert note.endswith("or set “Guidance” above 1.")
 
 
 def test_server_can_turn_off_the_motion_branch(tmp_path, flat_folder, batches):

@@ -113,10 +113,12 @@ def read_lora_scale(cross_attention_kwargs: Mapping[str, Any] | None) -> float:
     return scale
 
 
-def warn_about_unused_negatives(negatives: Iterable[str | None], default: str) -> None:
+def warn_about_unused_negatives(
+    negatives: Iterable[str | None], default: str, notify: Callable[[str], object] = warn_once
+) -> None:
     """Warn if a call without CFG has a negative prompt other than the model's default."""
     if any(negative and negative != default for negative in negatives):
-        warn_once(
+        notify(
             "The negative prompt has no effect without classifier-free guidance (CFG). Remove it, "
             "or set `guidance_scale` (--guidance) above 1."
         )

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import math
 import re
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from dataclasses import replace
 from functools import cache
 from typing import Final
@@ -29,7 +29,9 @@ _SPEED_PHRASE: Final = re.compile(
 )
 
 
-def warn_about_size(model: ModelInfo, config: ResolvedConfig) -> None:
+def warn_about_size(
+    model: ModelInfo, config: ResolvedConfig, notify: Callable[[str], object] = warn_once
+) -> None:
     """Warn if the requested resolution or length differs from a built-in model's training data."""
     name = identify_built_in_model(model.folder)
     if name not in BUILT_IN:
@@ -37,18 +39,18 @@ def warn_about_size(model: ModelInfo, config: ResolvedConfig) -> None:
     side = model.defaults.side
     frames = model.defaults.frames
     if (config.height, config.width) != (side, side):
-        warn_once(
+        notify(
             f"{name} was trained only at {side}x{side}. At {config.width}x{config.height}, the "
-            "video may be unrecognizable. Remove --height and --width for a usable result."
+            f"video may be unrecognizable. Set --width and --height to {side} for a usable result."
         )
     if config.num_frames > frames:
-        warn_once(
+        notify(
             f"{name} was trained on {frames} frames. In longer videos the motion restarts or "
             f"stalls, and the character may fade. For best results, use a timeline with one motion "
             f"per {frames} frames."
         )
     elif config.num_frames < frames:
-        warn_once(f"{name} was trained on {frames} frames. Shorter videos may end mid-motion.")
+        notify(f"{name} was trained on {frames} frames. Shorter videos may end mid-motion.")
 
 
 def convert_speed_to_adverb(

@@ -61,12 +61,8 @@ def attach_image_metadata(
                 f"The aspect ratio of {image} gives a {size[1]}x{size[0]} video, but the limit is "
                 f"{MAX_RESOLUTION} pixels. Crop the image, or pass both --height and --width."
             )
-        ratio = width * size[0] / (height * size[1])  # > 1 if the image is too wide
-        if (fraction := 1 - min(ratio, 1 / ratio)) >= _CROP_WARNING_THRESHOLD:
-            dimension = "width" if ratio > 1 else "height"
-            cropped[image] = (
-                f"Cropping {fraction:.0%} of its {dimension} to fit a {size[1]}x{size[0]} video"
-            )
+        if crop := describe_crop(width, height, size):
+            cropped[image] = crop
         return {"image_hash": hash_path(Path(image))[:16], "size": size}
 
     found = [replace(job, **read_metadata(job.image)) if job.image else job for job in jobs]
@@ -76,6 +72,16 @@ def attach_image_metadata(
         suffix = f" ({num_others} other images were also cropped)" if num_others else ""
         _log.warning("%s: %s%s.", image, message, suffix)
     return found
+
+
+def describe_crop(width: int, height: int, size: tuple[int, int]) -> str:
+    """Describe how an image is cropped to a video's (height, width), or return "" if it fits."""
+    ratio = width * size[0] / (height * size[1])  # > 1 if the image is too wide
+    fraction = 1 - min(ratio, 1 / ratio)
+    if fraction < _CROP_WARNING_THRESHOLD:
+        return ""
+    dimension = "width" if ratio > 1 else "height"
+    return f"Cropping {fraction:.0%} of its {dimension} to fit a {size[1]}x{size[0]} video"
 
 
 def fit_flow_shift(

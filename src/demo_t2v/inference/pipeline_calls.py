@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import inspect
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any, Final
 
@@ -124,9 +124,7 @@ class BackboneCalls:
 
     def check_steps(self, config: ResolvedConfig) -> None:
         """Warn if the steps do not suit the LoRAs."""
-        unsupported = get_spec_for_pipeline(self.pipeline).unsupported_options
-        if config.loras and "scheduler" not in unsupported:
-            _warn_about_lora_schedule(self.pipeline, config)
+        warn_about_lora_schedule(self.pipeline, config)
 
     def check_motion_prompt_lengths(self, jobs: Iterable[Job], config: ResolvedConfig) -> None:
         """Raise MotionPromptError if a motion prompt is too long for the text encoder."""
@@ -189,26 +187,35 @@ def load_demo_loras(pipeline: DemoPipeline, loras: Sequence[LoraOptions]) -> Non
 
 
 def warn_about_negative_prompts(
-    pipeline: VideoPipeline, jobs: Sequence[Job], config: ResolvedConfig
+    pipeline: VideoPipeline,
+    jobs: Sequence[Job],
+    config: ResolvedConfig,
+    notify: Callable[[str], object] = warn_once,
 ) -> None:
     """Warn if the user has set a negative prompt but CFG is disabled."""
     if make_guidance(**config.guidance_kwargs).uses_negative_prompt:
         return
     negatives = [value_or_default(job.negative_prompt, config.negative_prompt) for job in jobs]
-    warn_about_unused_negatives(negatives, get_model_info(pipeline).defaults.negative_prompt)
+    warn_about_unused_negatives(
+        negatives, get_model_info(pipeline).defaults.negative_prompt, notify
+    )
 
 
-def _warn_about_lora_schedule(pipeline: MotionPromptMixin, config: ResolvedConfig) -> None:
+def warn_about_lora_schedule(
+    pipeline: MotionPromptMixin, config: ResolvedConfig, notify: Callable[[str], object] = warn_once
+) -> None:
     """Warn if the noise schedule is a poor match for the loaded LoRAs.
 
     A few-step LoRA expects specific noise levels, and a LoRA for the low-noise expert has no effect
     if the schedule never reaches that expert.
     """
+    if not config.loras or "scheduler" in get_spec_for_pipeline(pipeline).unsupported_options:
+        return
     steps = config.num_inference_steps
     if config.scheduler is None and steps <= _MAX_DISTILLED_STEPS:
-        warn_once(
+        notify(
             "Few-step LoRAs such as Wan2.2-Lightning were distilled with Euler steps at evenly "
-            f"spaced noise levels, unlike the scheduler of {config.model}. Add --scheduler euler."
+            "spaced noise levels, unlike this model's scheduler. Set --scheduler to euler."
         )
     high, low = ({*getattr(getattr(pipeline, n, None), "peft_config", ())} for n in TRANSFORMERS)
     if (boundary := pipeline.config.get("boundary_ratio")) and low - high:
@@ -216,7 +223,7 @@ def _warn_about_lora_schedule(pipeline: MotionPromptMixin, config: ResolvedConfi
             scheduler = pipeline.scheduler
             scheduler.set_timesteps(steps)
         if scheduler.timesteps.min() >= boundary * scheduler.config.num_train_timesteps:
-            warn_once(
+            notify(
                 "The low-noise LoRA has no effect, because every step uses the high-noise expert. "
                 "Increase --steps or lower --flow-shift."
             )

@@ -6,7 +6,7 @@ With a launcher, each process keeps claiming the next batch until none are left.
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field, replace
 from functools import partial
@@ -130,7 +130,7 @@ class Workload:
             OSError: If the Hub or the output folder cannot be accessed.
         """
         _check_device(config)  # fail before downloading anything
-        _warn_about_unused_options(config)
+        warn_about_unused_options(config)
         with report_phase("opening the model"):
             model = resolve_for_config(config)
         complete = model.resolve_config(config)
@@ -409,7 +409,9 @@ def check_speed(jobs: Sequence[Job], model: ModelInfo | None = None) -> None:
             )
 
 
-def _warn_about_unused_options(config: InferenceConfig) -> None:
+def warn_about_unused_options(
+    config: InferenceConfig, notify: Callable[[str], object] = warn_once
+) -> None:
     """Warn about options that are ignored because they depend on another option that is not set."""
     for key, other, is_set in (
         ("lora_strength", "--lora", config.lora is not None),
@@ -418,7 +420,7 @@ def _warn_about_unused_options(config: InferenceConfig) -> None:
         ("workers", "--engine ray", config.engine == "ray"),
     ):
         if not is_set and getattr(config, key) != InferenceConfig.model_fields[key].default:
-            warn_once(f"{get_flag(key)} has no effect without {other}.")
+            notify(f"{get_flag(key)} has no effect without {other}.")
 
 
 def _format_cpu_fallback_warning(config: InferenceConfig) -> str:

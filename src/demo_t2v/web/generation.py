@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+import re
 import time
 from collections.abc import Callable, Iterator, Sequence
+from contextlib import suppress
 from dataclasses import dataclass, field, replace
 from functools import cached_property, partial
 from pathlib import Path
@@ -13,17 +15,24 @@ import numpy as np
 from numpy.typing import NDArray
 
 from demo_t2v.config import InferenceConfig
-from demo_t2v.config.inference import Offload
+from demo_t2v.config.inference import Offload, get_flag, get_inference_options, get_label
 from demo_t2v.data.clips.whole_clips import LazyFrames
-from demo_t2v.data.video import write_video
+from demo_t2v.data.video import VideoError, write_video
+from demo_t2v.data.video.images import read_image_size
+from demo_t2v.inference.built_in_limits import warn_about_size
 from demo_t2v.inference.grid import PromptGrid
+from demo_t2v.inference.input_images import describe_crop
 from demo_t2v.inference.jobs import GeneratedVideo, Job, make_jobs, split_batches
 from demo_t2v.inference.outputs import OutputFolder, make_file_name
 from demo_t2v.inference.pipeline_calls import (
     get_callback_tensor_names,
     get_calls,
+    warn_about_lora_schedule,
+    warn_about_negative_prompts,
 )
 from demo_t2v.inference.runner import CancelledError, Runner, StepState
+from demo_t2v.inference.workload import warn_about_unused_options
+from demo_t2v.loaders.model_folder import get_built_in_folder
 from demo_t2v.model_zoo.model import VideoPipeline, get_model_info, is_demo_pipeline
 from demo_t2v.visualization.frame_overlays import draw_attention, draw_flow, encode_gif_data_uri
 from demo_t2v.visualization.step_attention import AttentionRecorder
@@ -36,6 +45,8 @@ from demo_t2v.web.uploads import reduce_large_jpeg
 _PREVIEW_INTERVAL: Final = 6
 """Number of denoising steps between previews. The last step has no preview."""
 _PREVIEW_FRAMES: Final = 4
+_FLAG: Final = re.compile(r"`\w+` \((--[\w-]+)\)|--[\w-]+")
+"""Matches a CLI flag, together with the name of its Python argument if that precedes it."""
 COMPARE_LABELS: Final = ("Motion branch off", "Motion branch on")
 
 
@@ -73,6 +84,7 @@ class GenerationTask:
         started = time.monotonic()
         get_calls(self.pipeline).configure_scheduler_and_cache(self.config)
         batches = self._plan_batches()
+        warnings = self._collect_warnings([job for _, jobs in batches for job in jobs])
         videos = [
             video
             for number, (strength, jobs) in enumerate(batches)
@@ -85,7 +97,7 @@ class GenerationTask:
                 self._write_video_files(number, video) for number, video in enumerate(videos)
             )
         result = GenerationResult(
-            request=self.request,
+            request=replace(self.request, notes=(*self.request.notes, *warnings)),
             folder=self.folder,
             videos=files,
             picture=self._write_figure([video.frames for video in videos]),
@@ -103,6 +115,25 @@ class GenerationTask:
     def _check_cancelled(self) -> None:
         if self.is_cancelled():
             raise CancelledError
+
+    def _collect_warnings(self, jobs: Sequence[Job]) -> list[str]:
+        """Return the CLI's warnings about the settings, with form labels instead of flags."""
+        folder = get_built_in_folder(self.base.model) or Path(self.base.model)
+        model = replace(get_model_info(self.pipeline), folder=folder)
+        config = model.resolve_config(self.config)
+        warnings: list[str] = []
+        warn_about_size(model, config, warnings.append)
+        warn_about_unused_options(config, warnings.append)
+        warn_about_negative_prompts(self.pipeline, jobs, config, warnings.append)
+        if not is_demo_pipeline(self.pipeline):
+            warn_about_lora_schedule(self.pipeline, config, warnings.append)
+        if config.image:
+            with suppress(OSError, VideoError):  # reported when the image is loaded
+                width, height = read_image_size(Path(config.image))
+                if crop := describe_crop(width, height, (config.height, config.width)):
+                    warnings.append(f"{get_label('image')}: {crop}.")
+        labels = {get_flag(key): f"“{get_label(key)}”" for key in get_inference_options()}
+        return [_FLAG.sub(lambda flag: labels[flag[1] or flag[0]], line) for line in warnings]
 
     def _plan_batches(self) -> list[tuple[float, Sequence[Job]]]:
         """Return the motion strength and jobs of each batch."""
@@ -163,7 +194,7 @@ class GenerationTask:
 
     def _write_video_files(self, number: int, video: GeneratedVideo) -> VideoFiles:
         self._check_cancelled()
-        job = Job("demo", self.request.prompt, number, self.request.seed)
+        job = Job(f"demo-seed-{self.request.seed}", self.request.prompt, number, self.request.seed)
         mp4, gif = (self.folder / make_file_name(job, extension) for extension in ("mp4", "gif"))
         write_video(video.frames, mp4, self.config.fps, "mp4", video.audio)
         write_video(video.frames, gif, self.config.fps, "gif")
@@ -178,6 +209,7 @@ class GenerationTask:
             self._check_cancelled()
             write_video(video.frames, folder.get_video_path(job), fps, "mp4")
         mp4 = write_grid_video(grid, folder, jobs)
+        mp4 = mp4.rename(mp4.with_stem(f"demo-seed-{self.request.seed}-grid"))
         gif = mp4.with_suffix(".gif")
         write_video(LazyFrames(mp4), gif, fps, "gif")
         return VideoFiles(mp4, gif)

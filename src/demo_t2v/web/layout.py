@@ -41,6 +41,7 @@ from demo_t2v.web.routing import AUTO
 from demo_t2v.web.timeline_editor import TimelineEditor
 
 _HELP: Final = {
+    **dict.fromkeys(("width", "height"), "Models work best at their training size, the default."),
     "speed": "Multiple of the motion's normal speed.",
     "flow_shift": "Higher values spend more steps at high noise. 0 uses the model's default.",
 }

@@ -56,7 +56,9 @@ try {
 window.showResult = (isEarlier) => {
   const result = document.querySelector("#result");
   result.toggleAttribute("data-earlier", isEarlier);
-  const { top, bottom } = result.querySelector(".stage").getBoundingClientRect();
+  result.scrollTop = 0;
+  const { top } = result.getBoundingClientRect();
+  const { bottom } = result.querySelector(".stage").getBoundingClientRect();
   if (top < 0 || bottom > innerHeight) result.scrollIntoView();
 };
 

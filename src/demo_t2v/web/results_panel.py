@@ -21,6 +21,8 @@ _STARTED: Final = "Starting…"
 _INITIAL_STATUS: Final = "This is an example. Enter a prompt and click Generate."
 _EMPTY_STATUS: Final = "Your video will appear here."
 _EXAMPLE_STATUS: Final = "Loaded this example and its settings."
+_INFO_ADVICE: Final = re.compile(r"characters that `demo-t2v info[\w -]*` lists")
+_VOCABULARY_ADVICE: Final = "characters in “Vocabulary of this model”, below the examples"
 
 Updates = list[Any]
 """One Gradio update per output component."""
@@ -205,7 +207,8 @@ class ResultsPanel:
 def render_notes(notes: Sequence[str]) -> str:
     """Render the notes of a request as HTML."""
     finished = (re.sub("^Generating", "Generated", note) for note in notes)
-    return "".join(f'<p role="note">{escape_html(note)}</p>' for note in finished)
+    reworded = (_INFO_ADVICE.sub(_VOCABULARY_ADVICE, note) for note in finished)
+    return "".join(f'<p role="note">{escape_html(note)}</p>' for note in reworded)
 
 
 def _hide_preview() -> Any:

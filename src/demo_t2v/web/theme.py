@@ -75,7 +75,8 @@ def _build_theme() -> gr.themes.Base:
         button_primary_background_fill="*primary_600",
         button_primary_background_fill_dark="*primary_600",
         button_primary_background_fill_hover="*primary_700",
-        button_secondary_background_fill_hover_dark="*primary_600",
+        button_secondary_background_fill_hover_dark="*neutral_500",
         button_primary_background_fill_hover_dark="*primary_700",
+        checkbox_border_color="*neutral_400",
         checkbox_label_background_fill_selected="*primary_600",
     )
