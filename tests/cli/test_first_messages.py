@@ -6,7 +6,9 @@ from pathlib import Path
 
 import pytest
 
+from demo_t2v.cli import app
 from demo_t2v.cli.terminal import replace_device_advice
+from demo_t2v.conditioning.grammar import get_grammar
 from demo_t2v.core.errors import UserError
 from demo_t2v.core.messages import warn_once
 from demo_t2v.loaders.model_folder import WEIGHT_NAME
@@ -77,3 +79,27 @@ def test_commands_without_a_device_option_do_not_recommend_it():
     advice = r"Set the environment variable DEMO_T2V_DEVICE to cpu, or set PYTORCH"
     with pytest.raises(UserError, match=advice), replace_device_advice():
         raise NotImplementedError("Conv3D is not supported on MPS")
+
+
+@pytest.mark.slow
+def test_a_rerun_says_how_to_get_a_different_video(tmp_path):
+    command = ("generate", "a dog runs", "--out", "videos", *QUICK)
+    assert "--seed -1" not in in_process.run(tmp_path, *command).stderr
+    assert "Pass --seed -1" in in_process.run(tmp_path, *command).stderr
+    in_process.run(tmp_path, *command, "--seed", -1)
+    assert len(list(tmp_path.glob("videos/*.mp4"))) == 2
+
+
+def test_info_wraps_the_vocabulary_only_in_a_terminal(monkeypatch, capsys):
+    vocabulary = "\n".join(get_grammar("tiny").describe())
+    monkeypatch.setenv("COLUMNS", "80")
+    with pytest.raises(SystemExit, match="0"):
+        app(["info"])
+    assert vocabulary in capsys.readouterr().out
+    monkeypatch.setattr("sys.stdout.isatty", lambda: True)
+    with pytest.raises(SystemExit, match="0"):
+        app(["info"])
+    output = capsys.readouterr().out
+    end = output[output.index("Characters and") :]
+    assert end.split() == vocabulary.split()
+    assert max(map(len, end.splitlines())) <= 80

@@ -60,3 +60,17 @@ def test_null_unsets_an_option_of_the_command(line, key, label, monkeypatch):
         prompt_loop.run_interactive(context, InferenceConfig(**options), overwrite=False)
     del options[key]
     assert calls == [(options | {"prompt": "a dog"}, label)]
+
+
+@pytest.mark.parametrize("line", ["help", "info", "demo-t2v info", "`demo-t2v info --model toys`"])
+def test_help_fits_the_terminal_and_answers_info(line, monkeypatch, capsys):
+    prompts = []
+    monkeypatch.setattr(prompt_loop, "_generate", lambda config, *_: prompts.append(config.prompt))
+    monkeypatch.setattr("sys.stdin", io.StringIO(f"{line}\ninfo desk\n"))
+    context = typer.main.get_command(app).commands["generate"].make_context("generate", [])
+    with pytest.raises(typer.Exit):
+        prompt_loop.run_interactive(context, InferenceConfig(), overwrite=False)
+    output = capsys.readouterr().out
+    assert "run `demo-t2v info`" in output
+    assert max(map(len, output.splitlines())) < 80
+    assert prompts == ["info desk"]

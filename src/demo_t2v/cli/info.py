@@ -3,6 +3,9 @@
 from __future__ import annotations
 
 import json
+import shutil
+import sys
+import textwrap
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
 from pathlib import Path
@@ -120,10 +123,13 @@ def _print_report(report: Mapping[str, Any], built_in: str) -> None:
         millions, size = network["parameters"] / 1e6, network["bytes"] / 2**20
         networks.add_row(network["name"], network["class"], f"{millions:.2f}", f"{size:.1f}")
     print_tables(networks)
+    vocabulary = []
     if built_in in BUILT_IN:
-        typer.echo("\n".join(get_grammar(built_in).describe()))
+        vocabulary = get_grammar(built_in).describe()
     elif report["words"] is not None:
-        typer.echo(f"Vocabulary ({len(report['words'])} words): {' '.join(report['words'])}")
+        vocabulary = [f"Vocabulary ({len(report['words'])} words): {' '.join(report['words'])}"]
+    if vocabulary and not sys.stdout.isatty():
+        typer.echo("\n".join(vocabulary))
     typer.echo(f"{device['name']} with {format_size(device['bytes'])}")
     shape = f"{video['batch_size']} x {video['frames']} frames, {video['height']}x{video['width']}"
     table = Table("strategy", title=f"Estimated peak memory, {shape}")
@@ -132,3 +138,7 @@ def _print_report(report: Mapping[str, Any], built_in: str) -> None:
     for plan in report["plans"]:
         table.add_row(plan["plan"], format_size(plan["peak"]), "yes" if plan["fits"] else "no")
     print_tables(table)
+    if sys.stdout.isatty():  # print the vocabulary last, so that it stays on the screen
+        width = shutil.get_terminal_size().columns
+        for line in vocabulary:
+            typer.echo(textwrap.fill(line, width, subsequent_indent="    ", break_long_words=False))

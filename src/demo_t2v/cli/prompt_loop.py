@@ -29,15 +29,17 @@ _OPTIONS_IN_FILE_NAMES: Final = ("seed", "format")
 _AUTOMATIC_WHILE_UNSET: Final = frozenset({"model", "fps", "out"})
 """Options that do not accept None, and whose default behavior no explicit value restores."""
 _FLAG: Final = re.compile("[-\u2013\u2014]+[a-z]")
+_HELP_REQUEST: Final = re.compile(r"help|\?|`?(demo-t2v +)?info( +--.*)?`?")
 _HELP: Final = """\
 a dog runs in the park        Generate a video
 a cat jumps --seed 3          Set options, which carry over to later prompts
 --motion-prompt "it dances"   Repeat the last prompt with other options
-motion-prompt=null            Clear an option; also model=null, motion=null, lora=null, steps=null
---motion-strength 1           Reset an option that has a fixed default (see --help)
---help                        List all options
+motion-prompt=null            Clear an option; also model=null, motion=null,
+                              lora=null, steps=null
+--motion-strength 1           Reset an option that has a fixed default
+--help                        List all options and their defaults
 quit, or an empty line        Quit
-Outside this mode, `demo-t2v info` lists the characters, actions and scenes of a built-in model."""
+To list the characters, actions and scenes, quit and run `demo-t2v info`."""
 
 
 def run_interactive(context: Any, settings: InferenceConfig, overwrite: bool) -> None:
@@ -49,9 +51,7 @@ def run_interactive(context: Any, settings: InferenceConfig, overwrite: bool) ->
     with suppress(ImportError):  # line editing and history; unavailable on Windows
         import_module("readline")
     typer.echo("Enter a prompt, optionally followed by options, such as: a dog runs --seed 3")
-    typer.echo(
-        "Options carry over to later prompts. Enter `help` for help, or an empty line to quit."
-    )
+    typer.echo("Options carry over to later prompts. Enter `help`, or an empty line to quit.")
     import_thread = Thread(target=import_module, args=("demo_t2v.inference.runner",), daemon=True)
     import_thread.start()  # import torch while the user types
     initial, code = settings, 0
@@ -61,7 +61,7 @@ def run_interactive(context: Any, settings: InferenceConfig, overwrite: bool) ->
             command = line.lower().removeprefix("/").removesuffix("()")
             if command in ("quit", "exit"):
                 break
-            if command in ("help", "?"):
+            if _HELP_REQUEST.fullmatch(command):
                 typer.echo(_HELP)
                 continue
             with progress_bar("starting", None):

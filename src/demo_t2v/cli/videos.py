@@ -95,6 +95,8 @@ def _print_existing_videos(work: Workload) -> None:
         if job not in missing:
             path = work.folder.get_display_path(work.folder.get_video_path(job))
             typer.echo(f"Already generated: {path}", err=True)
+    if not missing:
+        typer.echo("Pass --seed -1 for a different video.", err=True)
 
 
 def is_override(word: str) -> bool:
