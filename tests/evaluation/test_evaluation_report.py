@@ -19,7 +19,7 @@ from demo_t2v.cli.terminal import print_tables
 from demo_t2v.data.video import write_video
 from demo_t2v.evaluation.charts import compute_ticks
 from demo_t2v.evaluation.distances import KERNEL
-from demo_t2v.evaluation.report.rendering import escape_latex
+from demo_t2v.evaluation.report.rendering import escape_latex, format_number
 from demo_t2v.evaluation.results import (
     EvaluationResults,
     MetricResult,
@@ -578,3 +578,9 @@ def test_tables_show_the_direction_and_hide_rounding_errors(tmp_path, capsys):
     for text in (terminal, report(tmp_path, a=scored).stdout):
         assert re.search(r"\b0 to 56", text)
         assert "e-09" in text
+
+
+def test_small_numbers_use_decimals():
+    values = (8.1394e-4, -4.9e-5, 1e-6, 2e-7, 0, 999.99)
+    expected = ["0.0008139", "-0.000049", "0.000001", "2.000e-07", "0", "1000"]
+    assert list(map(format_number, values)) == expected

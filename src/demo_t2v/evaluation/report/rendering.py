@@ -7,6 +7,7 @@ from base64 import b64encode
 from collections import defaultdict
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
+from decimal import Decimal
 from io import BytesIO
 from pathlib import Path
 from typing import Any, Final
@@ -245,8 +246,8 @@ def layout_interval_plot(
 
 
 def format_number(value: float) -> str:
-    """Format a value with four significant digits."""
+    """Format a value with four significant digits, in decimal notation down to 1e-6."""
     value = drop_rounding_error(value)
     if abs(value) >= 1000:
         return f"{value:.0f}"
-    return f"{value:.3e}" if 0 < abs(value) < 0.001 else f"{value:.4g}"
+    return f"{value:.3e}" if 0 < abs(value) < 1e-6 else format(Decimal(f"{value:.4g}"), "f")
