@@ -10,7 +10,7 @@ extra_css: [site.css]
 theme:
   name: material
   font: false  # load no external fonts
-  features: [content.code.copy, navigation.indexes, navigation.sections, toc.follow]
+  features: [content.code.copy, navigation.sections, toc.follow]
   palette:
     - {media: "(prefers-color-scheme: light)", scheme: default, primary: indigo}
     - {media: "(prefers-color-scheme: dark)", scheme: slate, primary: indigo}

@@ -1,10 +1,11 @@
-"""MkDocs hooks that add `benchmarks/README.md` to the site.
+"""MkDocs hooks that add `benchmarks/README.md` to the site and adapt GitHub's Markdown.
 
 Links between that page and `docs/` are written for the repository, and adjusted here.
 """
 
 from __future__ import annotations
 
+import re
 from pathlib import Path
 from typing import Any, Final
 
@@ -26,3 +27,8 @@ def on_page_markdown(markdown: str, **_: Any) -> str:
     """Rewrite the links that leave or enter `docs/`."""
     markdown = markdown.replace("../benchmarks/README.md", "benchmarks/README.md")
     return markdown.replace("](../docs/", "](../")
+
+
+def on_page_content(html: str, **_: Any) -> str:
+    """Remove the backslash that GitHub needs before a pipe in a table's code."""
+    return re.sub(r"(?s)<table>.*?</table>", lambda table: table[0].replace("\\|", "|"), html)
