@@ -4,7 +4,7 @@ import json
 import re
 import shutil
 from pathlib import Path
-from unittest.mock import patch
+from unittest.mock import Mock, patch
 
 import pytest
 import torch
@@ -16,6 +16,7 @@ from demo_t2v.training import requirements
 from demo_t2v.training.config import AnyTrainConfig
 from demo_t2v.training.distributed.deepspeed_config import apply_deepspeed_config
 from demo_t2v.training.optimizers import compute_lr_multiplier
+from demo_t2v.training.recipe import runner
 from demo_t2v.training.trainer import TrainingStopped
 from helpers import in_process, tiny_task, tiny_training
 from helpers.program import ROOT
@@ -92,6 +93,22 @@ def test_run_fits_after_the_json_is_edited(train, monkeypatch):
     assert failed.returncode == 1, failed.stderr
     done = train(*follow(failed.stderr.splitlines()[-1]))
     assert done.returncode == 0, done.stderr
+
+
+def test_recipe_advice_keeps_the_batch_of_the_json(tmp_path):
+    JSON.write_text(json.dumps({MICRO: 3, STEPS: 7}))
+    shutil.copy("configs/tiny/demo.yaml", "demo.yaml")
+    stages = "[{name: demo, description: DEMO, minutes: 1}]"
+    Path("recipe.yaml").write_text(f"out: runs/tiny\nstages: {stages}\nmodels: {{}}")
+    with patch.multiple(
+        runner, check_requirements=Mock(), train_stage=Mock(side_effect=MemoryError)
+    ):
+        failed = in_process.run(
+            tmp_path, "train", "--recipe=recipe.yaml", f"deepspeed_config={JSON}"
+        )
+    overrides = follow(failed.stderr.splitlines()[-1])
+    assert json.loads(JSON.read_text("utf-8")) == {MICRO: 1, STEPS: 21}, failed.stderr
+    assert all(f"demo.{override}" in failed.stderr for override in overrides)
 
 
 def test_other_tasks_name_the_batch_size_in_the_json(tmp_path):

@@ -18,10 +18,13 @@ if TYPE_CHECKING:
 _MICRO_BATCH: Final = "train_micro_batch_size_per_gpu"
 _ACCUMULATION: Final = "gradient_accumulation_steps"
 _SMALLER_BATCH: Final = "Lower --batch-size or --frames, or choose a smaller --model."
+_USE_CPU: Final = f"If the GPU is full, set the environment variable {DEVICE_VARIABLE} to cpu."
 _COMMAND_ADVICE: Final = {
     **dict.fromkeys(("generate", "grid", "protocol", "disentanglement"), _SMALLER_BATCH),
     "explain": "Lower --height and --width, or --frames.",
     "web": "Choose a smaller --model, or serve fewer models.",
+    "train": "Close other programs, or lower `resolution` or `num_frames`.",
+    "learn-motion": f"Choose a smaller --model. {_USE_CPU}",
     "videos": "Lower --frames or --resolution. If the GPU is full, use --device cpu.",
     "encode": "Lower `num_frames` or `resolution`, and set `latents` to a new folder.",
 }
@@ -29,8 +32,7 @@ _COMMAND_ADVICE: Final = {
 
 def get_command_advice(name: str) -> str:
     """Return the out-of-memory advice for the command whose last word is `name`."""
-    use_cpu = f"If the GPU is full, set the environment variable {DEVICE_VARIABLE} to cpu."
-    return _COMMAND_ADVICE.get(name, f"Close other programs. {use_cpu}")
+    return _COMMAND_ADVICE.get(name, f"Close other programs. {_USE_CPU}")
 
 
 @contextmanager
@@ -68,7 +70,9 @@ def suggest_memory_settings(config: TrainConfig, prefix: str = "") -> str:
     if can_split and list_deepspeed_keys(config, _MICRO_BATCH, _ACCUMULATION):
         options.append(f'`"{_MICRO_BATCH}": {clips // steps}`')
         options.append(f'`"{_ACCUMULATION}": {steps}` in {config.deepspeed_config}')
-        counts = " ".join(f"{key}={getattr(config, key) * steps}" for key in STEP_COUNT_KEYS)
+        counts = " ".join(
+            f"{prefix}{key}={getattr(config, key) * steps}" for key in STEP_COUNT_KEYS
+        )
         note = f" If the config is in the official format, keep its step counts with `{counts}`."
     elif can_split:
         options.append(f"`{prefix}gradient_accumulation={steps}`")

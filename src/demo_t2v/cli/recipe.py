@@ -84,16 +84,21 @@ def train_recipe(
     """
     with progress_bar("starting", None):
         from demo_t2v.cli.memory_advice import explain_out_of_memory, suggest_memory_settings
+        from demo_t2v.training.distributed.deepspeed_config import apply_deepspeed_config
         from demo_t2v.training.recipe.runner import run_recipe
 
         silence_library_logs()
     start, count = time.monotonic(), len(recipe.config.stages)
-    advice = ""
-    with progress_bar("training", _BAR_LENGTH) as bar, explain_out_of_memory(lambda: advice):
+    stage = recipe.config.stages[0]
+
+    def get_advice() -> str:
+        config = apply_deepspeed_config(recipe.load_stage(stage), world=1)
+        return suggest_memory_settings(config, f"{stage.name}.")
+
+    with progress_bar("training", _BAR_LENGTH) as bar, explain_out_of_memory(get_advice):
         for event in run_recipe(recipe, minutes, processes, spent):
             stage, record = event.stage, event.record
             if record is None:
-                advice = suggest_memory_settings(recipe.load_stage(stage), f"{stage.name}.")
                 heading = f"stage {event.number} of {count}, {stage.name} ({stage.description})"
                 bar.print_line(f"{heading}: finished" if event.is_finished else heading)
                 continue
