@@ -84,7 +84,8 @@ class PreviewGenerator:
         Any previews that an earlier run generated after `step` are moved to the `old` subfolder.
         """
         self._checked_step = step
-        for file in (self._config.log_dir / "samples").glob("*-*.mp4"):
+        saved = list((self._config.log_dir / "samples").glob("*-*.mp4"))
+        for file in saved:
             file_step = file.name.partition("-")[0]
             if file_step.isdecimal() and (not step or int(file_step) > step):
                 make_folder(file.parent / "old")
@@ -92,6 +93,8 @@ class PreviewGenerator:
         prompts = self._config.preview_prompts
         if not step:
             yield from self._generate(step)
+        elif not saved and step == self._config.num_steps:
+            self._last_preview_step = step  # the finished run had no previews, or they were deleted
         elif all(self._get_file(f"{prompt}/base", step).exists() for prompt in prompts):
             self._last_preview_step = step  # "base" is the last preview of each prompt
 
