@@ -3,24 +3,22 @@
 from __future__ import annotations
 
 import json
-import logging
 from contextlib import suppress
 from pathlib import Path
 
 from demo_t2v.core.atomic_io import append_line, atomic_write
-
-_log = logging.getLogger(__name__)
+from demo_t2v.core.messages import warn_once
 
 
 def append_record(file: Path, record: dict[str, float]) -> None:
     """Append a record to the log.
 
-    A failed write, for example on a full disk, logs a warning instead of raising an error.
+    A failed write, for example on a full disk, warns once instead of raising an error.
     """
     try:
         append_line(file, json.dumps(record).encode())
     except OSError as error:
-        _log.warning("Could not append a record to %s: %s", file, error.strerror)
+        warn_once(f"Could not append a record to {file}: {error.strerror}")
 
 
 def read_records(file: Path) -> list[dict[str, float]]:
