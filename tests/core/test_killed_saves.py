@@ -14,7 +14,7 @@ import pytest
 import torch
 
 from demo_t2v.core.atomic_io import atomic_write, make_unique_suffix, remove_stale_temp_files
-from demo_t2v.model_zoo.convert.exporter import _save_weights
+from demo_t2v.model_zoo.convert.exporter import write_torch_file
 from demo_t2v.model_zoo.fingerprint import get_cache_root, get_cached_folder
 from demo_t2v.training.export import export_model
 from demo_t2v.training.recipe import assembly
@@ -118,7 +118,7 @@ def test_official_export_names_the_cause_of_a_failed_write(tmp_path: Path) -> No
             pytest.raises(OSError, match=r"File too large.*exported"),
             atomic_write(out, new_folder=True) as folder,
         ):
-            _save_weights(torch.zeros(1_000_000), folder / "demo.pth")
+            write_torch_file(torch.zeros(1_000_000), folder / "demo.pth")
     finally:
         resource.setrlimit(resource.RLIMIT_FSIZE, limits)
     assert not [*tmp_path.iterdir()]

@@ -4,7 +4,8 @@ import shlex
 
 import pytest
 
-from demo_t2v.cli.flag_names import _build_flag_aliases
+from demo_t2v.config import InferenceConfig
+from demo_t2v.config.schema import build_key_map
 from demo_t2v.core.messages import warn_once
 from launch import get_command, split
 
@@ -55,7 +56,8 @@ def test_flag_that_names_another_source_drops_the_config(args):
 def test_no_flag_is_taken_from_deepspeed(command, capsys):
     runner = pytest.importorskip("deepspeed.launcher.runner")
     flags = [flag for param in get_command(command).params for flag in param.opts]
-    for name in _build_flag_aliases():
+    keys = [key.rpartition(".")[2].replace("_", "-") for key in build_key_map(InferenceConfig)]
+    for name in (*keys, "cfg-scale", "output", "output-dir", "sampler"):
         flags += [f"--{name}", f"--{name.replace('-', '_')}"]
     for flag in flags:
         if flag not in split([command, "a", flag])[0]:

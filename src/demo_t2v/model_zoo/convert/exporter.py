@@ -97,14 +97,15 @@ def export(source: Path, out: Path, clip: Path | None = None, base: Path | None 
         }
     with atomic_write(out, new_folder=True) as folder:
         for name, content in files.items():
-            _save_weights(content, folder / name)
+            write_torch_file(content, folder / name)
     model = source if (source / "unet").is_dir() else base
     if model is not None:
         autoencoder = locate_shared_file(AUTOENCODER, original_clip.parent)
         warn_about_dropped_weights(model, original_clip, autoencoder)
 
 
-def _save_weights(content: Any, file: Path) -> None:
+def write_torch_file(content: Any, file: Path) -> None:
+    """Call `torch.save`, and raise the underlying OSError if a write fails."""
     with file.open("wb") as stream:  # given a path, torch does not report why a write failed
         try:
             torch.save(content, stream)
