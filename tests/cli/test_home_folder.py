@@ -33,7 +33,7 @@ def parse(tmp_path, monkeypatch):
 
     def parse(command, *words):
         values = {}
-        monkeypatch.setattr(command, "invoke", lambda context: values.update(context.params))
+        monkeypatch.setattr(type(command), "invoke", lambda _, ctx: values.update(ctx.params))
         done = run(tmp_path, *words)
         assert done.returncode == 0, done.stderr
         return {k: v[-1] if v and isinstance(v, list | tuple) else v for k, v in values.items()}
