@@ -25,6 +25,7 @@ from demo_t2v.inference.default_model import select_default_model
 from demo_t2v.loaders.base_model import identify_built_in_model
 from demo_t2v.loaders.model_folder import BUILT_IN, DEFAULT_MODEL
 from demo_t2v.model_zoo.memory import (
+    ITEM_BYTES,
     build_batch_spec,
     collect_component_infos,
     estimate_peak_memory,
@@ -32,7 +33,7 @@ from demo_t2v.model_zoo.memory import (
     get_weight_bytes,
     iter_plans,
 )
-from demo_t2v.model_zoo.model import ModelInfo
+from demo_t2v.model_zoo.model import ModelInfo, resolve_device_for
 from demo_t2v.model_zoo.readers import OFFICIAL_REPOSITORIES
 from demo_t2v.model_zoo.resolve import resolve_for_config
 
@@ -81,12 +82,13 @@ def _build_report(model: ModelInfo, config: InferenceConfig) -> dict[str, Any]:
     vocabulary = Vocabulary.read(model.components_folder)
     networks = collect_component_infos(model, config)
     request = build_batch_spec(model, model.resolve_config(config), config.batch_size)
-    device, dtype = resolve_device(config.device, config.dtype)
+    device, dtype = resolve_device_for(model.spec, config.device, config.dtype)
     name, memory = get_device_name_and_memory(device)
     peaks = [
         (plan, estimate_peak_memory(networks, request, plan, device))
         for plan in iter_plans(config.decode_chunk_size, device, networks)
     ]
+    item_bytes = dict.fromkeys(model.spec.float32_components, ITEM_BYTES["float32"])
     return {
         "model": config.model,
         "dtype": dtype,
@@ -95,7 +97,7 @@ def _build_report(model: ModelInfo, config: InferenceConfig) -> dict[str, Any]:
                 "name": p.name,
                 "class": p.kind,
                 "parameters": p.parameters,
-                "bytes": get_weight_bytes(p, request.item),
+                "bytes": get_weight_bytes(p, item_bytes.get(p.name, request.item)),
             }
             for p in networks.values()
         ],

@@ -159,8 +159,9 @@ def _print_report(
         typer.echo(file)
     if not summary.failed and seconds is not None:
         skipped = f", {summary.skipped} already existed" if summary.skipped else ""
-        stats = f"{config.model}, {seconds:.0f} s{_format_peak_memory(config)}"
-        details = f" ({stats})" if summary.videos else ""
+        details = ""
+        if summary.videos:
+            details = f" ({config.model}, {seconds:.0f} s{_format_peak_memory(config)})"
         typer.echo(f"{len(summary.videos)} generated{skipped}{details}", err=True)
 
 

@@ -342,6 +342,15 @@ def list_variant_weight_files(folder: Path, variant: str | None) -> list[Path]:
     return _follow_shard_index(_select_files(weights, variant))
 
 
+def check_safetensors(files: Sequence[Path]) -> None:
+    """Raise ModelError if a component's weights are pickle files, which fingerprints ignore."""
+    if files and files[0].suffix == ".bin":
+        raise ModelError(
+            f"{files[0]}: Only safetensors weights are supported. Convert the model in Python "
+            "with DemoPipeline.from_pretrained(FOLDER).save_pretrained(NEW_FOLDER)."
+        )
+
+
 def _follow_shard_index(files: list[Path]) -> list[Path]:
     """Select the weight files to load if a component is stored more than once.
 

@@ -40,6 +40,7 @@ from demo_t2v.core.weight_files import check_weight_file, read_safetensors_heade
 from demo_t2v.diffusion.guidance import make_guidance
 from demo_t2v.loaders.model_folder import (
     ModelError,
+    check_safetensors,
     infer_variant,
     iter_components,
     list_variant_weight_files,
@@ -548,6 +549,7 @@ def _read_tensor_sizes(folder: Path) -> dict[str, int]:
     """Return the element count of each tensor of a component, reading only the file headers."""
     sizes: dict[str, int] = {}
     files = list_variant_weight_files(folder, infer_variant(folder.parent))
+    check_safetensors(files)
     for file in (file for file in files if file.suffix == ".safetensors"):
         check_weight_file(file, ModelError)
         try:

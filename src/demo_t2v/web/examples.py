@@ -34,7 +34,7 @@ COMPARE_NOTES: Final = {
     "This is not a benchmark of the paper.",
 }
 """Model-specific notes that tell the user what to expect in the Compare tab."""
-_CHARACTER_MODELS: Final = ("tiny", "toys")
+_CHARACTER_FAMILIES: Final = ("tiny", "toys")
 
 
 @dataclass(frozen=True)
@@ -173,6 +173,11 @@ def get_built_in_name(model: str) -> str | None:
     return next((name for name, path in BUILT_IN.items() if path == folder), None)
 
 
+def _shows_characters(model: str) -> bool:
+    """Return True for every version of the built-in models that show cartoon characters."""
+    return (get_built_in_name(model) or "").startswith(_CHARACTER_FAMILIES)
+
+
 def sample_prompt(vocabulary: Vocabulary, prompt: str) -> str:
     """Sample a random prompt, different from the current `prompt`, from the model's vocabulary."""
     known = [text for text in vocabulary.prompts if text != prompt]
@@ -189,7 +194,7 @@ def get_example_videos(config: InferenceConfig) -> tuple[Example, ...]:
 
 def get_example_grid(config: InferenceConfig) -> tuple[str, str]:
     """Return the default content prompts and motion prompts of the Grid tab, one per line."""
-    if get_built_in_name(config.model) in _CHARACTER_MODELS:
+    if _shows_characters(config.model):
         return "a dog in the park\na cat on the beach", "it runs to the left\nit jumps"
     if get_built_in_name(config.model):
         return "a rocket at night\na duck on the grass", "a car moves up\na car moves to the left"
@@ -198,6 +203,6 @@ def get_example_grid(config: InferenceConfig) -> tuple[str, str]:
 
 def get_example_prompts(config: InferenceConfig) -> tuple[str, ...]:
     """Return the example prompts for a model."""
-    if get_built_in_name(config.model) in _CHARACTER_MODELS:
+    if _shows_characters(config.model):
         return TOY_PROMPTS
     return SPRITE_PROMPTS if get_built_in_name(config.model) else PROMPTS
