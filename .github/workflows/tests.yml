@@ -66,7 +66,10 @@ jobs:
       - name: Install the reference implementations, without pinning the environment
         run: make --assume-old=.venv/.dev .venv/.references
       - name: Run all tests, including the slow ones
-        run: .venv/bin/python -m pytest --numprocesses auto --dist loadfile -m ""
+        # The full-size conversion writes more than the 14 GB of disk that a runner guarantees.
+        run: >-
+          .venv/bin/python -m pytest --numprocesses auto --dist loadfile -m ""
+          --deselect tests/model_zoo/test_full_size.py::test_full_size_conversion_is_complete_and_uses_little_memory
 
   parity:
     name: Parity with the official code

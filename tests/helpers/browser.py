@@ -13,7 +13,8 @@ from demo_t2v.web.page import build_page
 from demo_t2v.web.server import open_session
 from demo_t2v.web.theme import get_launch_options
 
-CHROMIUM = shutil.which("chromium")
+# Chrome comes first, because the Chromium of GitHub's runners cannot play H.264.
+CHROMIUM = shutil.which("google-chrome") or shutil.which("chromium")
 FLAGS = ["--no-sandbox", "--disable-gpu", "--disable-quic", "--no-first-run"]
 FLAGS += ["--disable-background-networking", "--disable-component-update", "--disable-sync"]
 # Block all requests to other hosts, from both the page and the browser itself.

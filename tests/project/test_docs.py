@@ -27,6 +27,7 @@ from tensorboard.backend.event_processing.event_accumulator import EventAccumula
 import demo_t2v
 from demo_t2v.cli import app
 from demo_t2v.config import ConfigError, InferenceConfig, load
+from demo_t2v.data.video import read_video
 from demo_t2v.evaluation.benchmark_config import list_builtin_benchmarks
 from demo_t2v.evaluation.synthetic.score import read_report
 from demo_t2v.training.config import (
@@ -38,6 +39,7 @@ from demo_t2v.training.config import (
 )
 from demo_t2v.training.metrics_file import read_records
 from helpers import in_process
+from helpers.ignored_files import list_unignored_files
 from helpers.program import ENVIRONMENT, PYTHON, ROOT, TIMEOUT
 from helpers.released_checkout import INFERENCE, TRAINING, write_checkout
 from helpers.systems import link_or_copy, needs_bash
@@ -306,6 +308,8 @@ def test_code_blocks_run(file: Path, tmp_path: Path, monkeypatch: pytest.MonkeyP
         if "--engine ray" in text and find_spec("ray") is None:
             continue  # the newest Python has no Ray
         run(kind, shorten(text) if kind == "sh" else shorten_python(text), tmp_path)
+    if file.stem != "official":  # its mock checkout has more files than the repository
+        assert_only_ignored_files_are_new(tmp_path)
     if file.stem == "training":
         default = read_records(tmp_path / "runs/backward/metrics.jsonl")[-1]
         enabled = read_records(tmp_path / "runs/text-motion/metrics.jsonl")[-1]
@@ -316,6 +320,33 @@ def test_code_blocks_run(file: Path, tmp_path: Path, monkeypatch: pytest.MonkeyP
     if file.stem == "official":  # the official DeepSpeed config names this folder
         curves = EventAccumulator(str(tmp_path / "tensorboard_log/demo")).Reload()
         assert curves.Scalars("train/loss")
+
+
+@needs_bash
+@pytest.mark.slow
+def test_python_example_of_the_readme_runs(tmp_path: Path) -> None:
+    ((kind, code),) = blocks(ROOT / "README.md", "python")
+    run(kind, shorten_python(code), tmp_path)
+    assert read_video(tmp_path / "ufo.gif")[0].shape[1:] == (32, 32, 3)
+    assert_only_ignored_files_are_new(tmp_path)
+
+
+@needs_bash
+@pytest.mark.slow
+def test_trial_run_of_the_contributor_guide_works(tmp_path: Path) -> None:
+    (kind, text), *_ = blocks(ROOT / "CONTRIBUTING.md", "sh")
+    run(kind, shorten(text[text.index("cat > ") :]), tmp_path)
+    assert {"video_motion", "text_motion"} <= {
+        *read_records(tmp_path / "runs/try/metrics.jsonl")[0]
+    }
+    assert len(list(tmp_path.glob("outputs/try/*.mp4"))) == 1
+    assert_only_ignored_files_are_new(tmp_path)
+
+
+def assert_only_ignored_files_are_new(folder: Path) -> None:
+    """Assert that `git status` would be clean if `folder` were a clone."""
+    if shutil.which("git"):
+        assert [name for name in list_unignored_files(folder) if not (ROOT / name).exists()] == []
 
 
 def command_names(group: Any) -> Iterator[str]:
