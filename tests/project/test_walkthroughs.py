@@ -19,7 +19,7 @@ from helpers.http_server import serve
 from helpers.hub import FolderHub, hub_at
 from helpers.program import ROOT, slashes
 from helpers.shallow_layout import use_shallow_unet, write_repositories
-from helpers.systems import needs_bash
+from helpers.systems import link_or_copy, needs_bash
 
 pytestmark = [pytest.mark.slow, needs_bash]
 SHORTCUTS = {
@@ -101,3 +101,21 @@ def test_fine_tune_the_official_model():
     follow_walkthrough("training.md")
     first, second = (read_video(file)[0] for file in Path("outputs").glob("*/*.mp4"))
     assert (first != second).any()
+
+
+def test_full_fine_tuning_starts_from_the_official_motion_weights():
+    page = (ROOT / "docs/training.md").read_text(encoding="utf-8").replace("\\\n", " ")
+    (command,) = re.findall(r"^demo-t2v train --config configs/train.yaml .*", page, re.MULTILINE)
+    for name in ("configs", "data"):
+        link_or_copy(Path(name), ROOT / name)
+    run_command("demo-t2v download --to models")
+    run_command("demo-t2v convert models/demo official")
+    small = "flow=lucas_kanade stop_grad_index=1 batch_size=1 mixed_precision=no preview_prompts=[]"
+    run_command(f"{command} {small}")
+    before, after = map(DemoPipeline.from_pretrained, ("official", "runs/demo/final"))
+    for name in ("unet", "motion_encoder"):
+        initial, trained = (getattr(pipe, name).state_dict() for pipe in (before, after))
+        changes = {key: (trained[key] - initial[key]).abs().max() for key in initial}
+        assert 0 < max(changes.values()) < 1e-4  # two steps at a learning rate of at most 1e-5
+        if name == "unet":
+            assert all("motion_attentions" in key for key, change in changes.items() if change)

@@ -24,21 +24,6 @@ NO_MOTION_BRANCH: Final = (
 )
 
 
-def classifier_free_guidance(denoise: Denoiser, scale: float) -> Denoiser:
-    """Wrap a denoiser with classifier-free guidance (arXiv 2207.12598).
-
-    Given a batch of B latents, the wrapper calls `denoise` once on a doubled batch of size 2B, in
-    which the unconditional samples come first. It returns eps_u + scale * (eps_c - eps_u).
-    """
-
-    def guided(latents: Tensor, timestep: Tensor) -> Tensor:
-        doubled = latents.repeat(2, *[1] * (latents.ndim - 1))
-        unconditional, conditional = denoise(doubled, timestep).chunk(2)
-        return unconditional + scale * (conditional - unconditional)
-
-    return guided
-
-
 @dataclass(frozen=True)
 class GuidanceScale:
     """A guidance scale that applies within an interval of noise levels (arXiv 2404.07724).
@@ -230,3 +215,20 @@ def make_guidance(
         GuidanceScale(bypass_guidance_scale, bypass_guidance_interval),
         guidance_order,
     )
+
+
+def classifier_free_guidance(denoise: Denoiser, scale: float) -> Denoiser:
+    """Wrap a denoiser with classifier-free guidance (arXiv 2207.12598).
+
+    Given a batch of B latents, the wrapper calls `denoise` once on a doubled batch of size 2B, in
+    which the unconditional samples come first. It returns eps_u + scale * (eps_c - eps_u).
+
+    The pipelines use `ContentMotionGuidance` instead.
+    """
+
+    def guided(latents: Tensor, timestep: Tensor) -> Tensor:
+        doubled = latents.repeat(2, *[1] * (latents.ndim - 1))
+        unconditional, conditional = denoise(doubled, timestep).chunk(2)
+        return unconditional + scale * (conditional - unconditional)
+
+    return guided
