@@ -3,6 +3,7 @@
 import hashlib
 import json
 import shutil
+from importlib import import_module
 from pathlib import Path
 from typing import Any
 
@@ -342,3 +343,20 @@ def test_cli_generates_with_ltx_video_0_9_7(tmp_path: Path) -> None:
     )
     assert first.shape == second.shape == (17, 32, 64, 3)
     assert "sigmas" not in done.stderr  # the diffusers warning is suppressed
+
+
+@pytest.mark.parametrize(("has_bfloat16", "dtype"), [(True, "bfloat16"), (False, "float16")])
+def test_info_reports_the_precision_of_generation_on_a_gpu(
+    folder: Path, monkeypatch: pytest.MonkeyPatch, has_bfloat16: bool, dtype: str
+) -> None:
+    for module in map(import_module, ("demo_t2v.cli.info", "demo_t2v.model_zoo.model")):
+        monkeypatch.setattr(module, "resolve_device", lambda *_: ("cuda:0", "float16"))
+        monkeypatch.setattr(module, "get_device_name_and_memory", lambda _: ("GPU", 16 << 30))
+    monkeypatch.setattr("demo_t2v.model_zoo.model.has_native_bfloat16", lambda _: has_bfloat16)
+    done = in_process.run(folder, "info", "--model", "wan", "--json")
+    assert done.returncode == 0, done.stderr
+    report = json.loads(done.stdout)
+    assert report["dtype"] == dtype
+    item_bytes = {part["name"]: part["bytes"] / part["parameters"] for part in report["parts"]}
+    assert item_bytes["vae"] == 4
+    assert 2 <= item_bytes["transformer"] < 4  # some of its layers may stay in float32

@@ -30,7 +30,13 @@ from helpers.backbone_runs import (
     save_wan,
     wide_transformer,
 )
-from helpers.community_files import original_weights, quantize_fp8, save_gguf, save_lora
+from helpers.community_files import (
+    original_name,
+    original_weights,
+    quantize_fp8,
+    save_gguf,
+    save_lora,
+)
 from helpers.http_server import refuse, serve
 from helpers.hub import FolderHub, hub_at
 from helpers.program import assert_one_line
@@ -121,6 +127,30 @@ def test_scaled_fp8_file_equals_its_decoded_weights(root: Path) -> None:
     layer = runner.pipeline.transformer.blocks[0].attn1.to_q
     assert layer.weight.element_size() == 1
     assert layer.lora_A["lora_0"].weight.dtype == torch.float32
+
+
+@pytest.mark.parametrize("per_row", [False, True])
+def test_fp8_scales_outside_the_blocks_are_applied(tmp_path: Path, per_row: bool) -> None:
+    """Covers a convolution, a linear layer that stays in float32, and the output layer."""
+    transformer, file = wide_transformer(), tmp_path / "file.safetensors"
+    stored, _ = quantize_fp8(original_weights(transformer), "scale_weight")
+    expected = {}
+    for name in ("patch_embedding", "condition_embedder.time_embedder.linear_1", "proj_out"):
+        key = original_name(transformer, name)
+        weight = stored[f"{key}.weight"]
+        dims = tuple(range(1 if per_row else 0, weight.ndim))
+        scale = weight.abs().amax(dims, keepdim=True) / 448
+        quantized = (weight / scale).to(torch.float8_e4m3fn)
+        stored |= {f"{key}.weight": quantized, f"{key}.scale_weight": scale.squeeze()}
+        expected[name] = quantized.float() * scale
+    save_file(stored, file)
+    loaded = load(file, transformer)
+    head = loaded.proj_out
+    torch.testing.assert_close(
+        (head(torch.eye(head.in_features)) - head.bias).T, expected.pop("proj_out")
+    )
+    for name, weight in expected.items():
+        assert torch.equal(loaded.get_submodule(name).weight, weight), name
 
 
 def test_float8_linear_applies_a_scale_per_row() -> None:

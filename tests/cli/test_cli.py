@@ -21,6 +21,7 @@ from demo_t2v.cli import app, escape_unencodable_output, main
 from demo_t2v.core.launch import get_world_size
 from demo_t2v.data.video import read_video
 from demo_t2v.inference.manifest import MANIFEST, read_manifest
+from demo_t2v.inference.runner import Runner
 from helpers import in_process
 from helpers.processes import accept_interrupts, started
 from helpers.program import COMMAND, ENVIRONMENT, PYTHON, TIMEOUT, assert_one_line, messages
@@ -92,6 +93,18 @@ def test_first_run_reports_and_records_all_videos(
     assert progress[0]["made"] == 0  # the first event follows the first step
     assert {event["videos"] for event in progress} == {4}
     assert all(event["per_minute"] > 0 <= event["seconds_left"] for event in progress)
+
+
+def test_finished_run_does_not_import_torch(workdir: Path) -> None:
+    words = ("generate", "a car", "--model", "model", "--steps", 1, "--out", "all-finished")
+    assert "peak memory" in succeed(workdir, *words).stderr
+    # The fork server has already imported torch, so this needs a new interpreter.
+    command = (sys.executable, "-X", "importtime", "-m", "demo_t2v")
+    done = run_process(workdir, *words, command=command)
+    assert done.returncode == 0, done.stderr
+    assert "0 generated, 1 already existed" in done.stderr
+    modules = {line.rpartition("|")[2].strip() for line in done.stderr.splitlines()}
+    assert modules & {"typer", "torch"} == {"typer"}
 
 
 @pytest.mark.usefixtures("first")
@@ -171,6 +184,28 @@ def test_json_mode_reports_errors_as_events(workdir: Path, words: list[str], tex
     events = [json.loads(line) for line in done.stderr.splitlines()]
     assert {event["event"] for event in events} <= {"error", "message"}
     assert any(text in event["text"] for event in events)
+
+
+def test_json_mode_reports_a_failed_video_as_an_event(
+    workdir: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    denoise = Runner.denoise
+
+    def fail_for_the_car(runner: Runner, jobs: Any, *arguments: Any, **options: Any) -> Any:
+        if any(job.prompt == "a car falls" for job in jobs):
+            raise RuntimeError("Denoising\nfailed.")
+        return denoise(runner, jobs, *arguments, **options)
+
+    monkeypatch.setattr(Runner, "denoise", fail_for_the_car)
+    words = ("--prompts", "two.csv", "--model", "model", "--steps", 1, "--out", "one-failure")
+    done = in_process.run(workdir, "generate", *words, "--json")
+    assert done.returncode == 1, done.stderr
+    events = [json.loads(line) for line in done.stderr.splitlines() if line.startswith("{")]
+    (failed,) = (event for event in events if event["event"] == "failed")
+    expected = {"id": "x", "repeat": 0, "prompt": "a car falls", "reason": "Denoising failed."}
+    assert {key: failed[key] for key in expected} == expected
+    assert [event["id"] for event in events if event["event"] == "made"] == ["3"]
+    assert json.loads(done.stdout)["failed"] == 1
 
 
 def test_events_can_be_redirected_to_a_file(tmp_path: Path) -> None:

@@ -1,4 +1,4 @@
-"""The ways of clearing an option that `help` lists in interactive mode."""
+"""Options, `help` and `quit` in interactive mode."""
 
 import io
 
@@ -74,3 +74,38 @@ def test_help_fits_the_terminal_and_answers_info(line, monkeypatch, capsys):
     assert "run `demo-t2v info`" in output
     assert max(map(len, output.splitlines())) < 80
     assert prompts == ["info desk"]
+
+
+@pytest.fixture
+def enter_lines(monkeypatch):
+    """A function that enters lines in interactive mode and returns the config of each video."""
+
+    def enter(lines, flags=()):
+        configs = []
+        monkeypatch.setattr(
+            prompt_loop, "generate_videos", lambda config, *_, **__: configs.append(config)
+        )
+        monkeypatch.setattr("sys.stdin", io.StringIO("\n".join(lines)))
+        context = (
+            typer.main.get_command(app).commands["generate"].make_context("generate", [*flags])
+        )
+        with pytest.raises(typer.Exit) as end:
+            prompt_loop.run_interactive(context, InferenceConfig(), overwrite=False)
+        assert end.value.exit_code == 0
+        return configs
+
+    return enter
+
+
+@pytest.mark.parametrize("command", ["quit", "Exit()", "/quit"])
+def test_quit_ends_interactive_mode(enter_lines, command):
+    configs = enter_lines(["exit sign", command, "a cat"])
+    assert [config.prompt for config in configs] == ["exit sign"]
+
+
+@pytest.mark.parametrize(("flags", "first"), [(["--seed", "-1"], "a dog"), ([], "a dog --seed -1")])
+def test_random_seed_is_resampled_for_each_line_until_a_seed_is_set(enter_lines, flags, first):
+    configs = enter_lines([first, "a dog", "--steps 3", "--seed 0", "a cat"], flags)
+    seeds = [config.seed for config in configs]
+    assert len(set(seeds[:3])) == 3
+    assert seeds[3:] == [0, 0]

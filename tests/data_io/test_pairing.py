@@ -298,6 +298,19 @@ def test_lists_of_different_lengths_are_rejected(tmp_path: Path) -> None:
         read(tmp_path)
 
 
+def test_video_lists_of_equal_length_are_chosen_by_name(tmp_path: Path) -> None:
+    files = {"train_videos.txt": "b.mp4\na.mp4", "val_videos.txt": "c.mp4\nd.mp4"}
+    files |= {f"{split}prompts.txt": f"{DOG}\n{CAT}" for split in ("train_", "val_", "")}
+    build(tmp_path, "a.mp4 b.mp4 c.mp4 d.mp4", files)
+    assert read(tmp_path, "train_prompts.txt") == [("b.mp4", DOG), ("a.mp4", CAT)]
+    assert read(tmp_path, "val_prompts.txt") == [("c.mp4", DOG), ("d.mp4", CAT)]
+    with pytest.raises(AmbiguityError, match=r"train_videos.txt and .*val_videos.txt\. Move"):
+        read(tmp_path, "prompts.txt")
+    (tmp_path / "unused").mkdir()
+    (tmp_path / "train_videos.txt").rename(tmp_path / "unused/train_videos.txt")
+    assert read(tmp_path, "prompts.txt") == [("c.mp4", DOG), ("d.mp4", CAT)]
+
+
 def test_table_that_names_few_files_is_reported(
     tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:

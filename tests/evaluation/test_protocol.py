@@ -4,12 +4,14 @@ import contextlib
 import shutil
 import subprocess
 import weakref
+from collections.abc import Callable
 from dataclasses import replace
 from pathlib import Path
 from unittest.mock import Mock, patch
 
 import numpy as np
 import pytest
+from diffusers import LTXPipeline
 
 from demo_t2v.config import ConfigError, InferenceConfig
 from demo_t2v.config.inference import get_video_settings
@@ -45,11 +47,14 @@ from demo_t2v.model_zoo.resolve import resolve
 from demo_t2v.pipeline import DemoPipeline
 from demo_t2v.synthetic.sprites.renderer import render_clip, sample_trajectory
 from helpers import in_process, program
+from helpers.backbone_runs import save_wan
 from helpers.numbered_videos import numbers, write_numbered
 from helpers.remuxed_videos import write_packed
 from helpers.systems import link_or_copy, needs_launcher, path_pattern
 from helpers.tiny_i3d import write_tiny_i3d
+from helpers.tiny_ltx2 import save_ltx2
 from helpers.tiny_networks import FLAT, tiny_unet
+from helpers.tiny_video_models import ltx_components
 
 pytestmark = pytest.mark.usefixtures("cached_loading")
 
@@ -129,6 +134,32 @@ def test_results_record_their_settings(workspace: Path, results_file: Path) -> N
     )
     manifest = read_manifest(results_file.with_suffix(""))
     assert {entry["model_hash"] for entry in manifest.values()} == {fingerprint}
+
+
+@pytest.mark.parametrize(
+    "save",
+    [
+        lambda folder: save_wan(folder, experts=1),
+        lambda folder: LTXPipeline(**ltx_components()).save_pretrained(folder),
+        pytest.param(save_ltx2, marks=pytest.mark.slow),
+    ],
+    ids=["wan", "ltx-video", "ltx-2"],
+)
+def test_benchmark_runs_on_other_backbones(tmp_path: Path, save: Callable[[Path], object]) -> None:
+    save(tmp_path / "model")
+    (tmp_path / "mine.txt").write_text("a car falls\n")
+    (tmp_path / "mine.yaml").write_text(
+        "name: mine\nversion: 1\nprompts: mine.txt\nnum_frames: 9\nfps: 12\n"
+    )
+    words = ("--model", "model", "--steps", 2, "height=64", "width=96")
+    done = in_process.run(tmp_path, "evaluate", "mine.yaml", *words)
+    assert done.returncode == 0, done.stderr
+    results = read_results(tmp_path / done.stdout.splitlines()[-1])
+    assert results.settings["fingerprint"] == resolve(str(tmp_path / "model")).fingerprint
+    (video,) = results.videos
+    assert [video[key] for key in ("frames", "fps", "height", "width")] == [9, 12, 64, 96]
+    (flicker,) = (metric for metric in results.metrics if "flicker" in metric.name.lower())
+    assert flicker.figure.count == 1
 
 
 def test_interrupted_evaluation_resumes(workspace: Path, results_file: Path) -> None:

@@ -21,6 +21,7 @@ from demo_t2v.model_zoo.convert.files import (
     read_torch_file,
 )
 from demo_t2v.model_zoo.resolve import resolve
+from demo_t2v.pipeline import DemoPipeline
 from demo_t2v.training.config import AnyTrainConfig
 from demo_t2v.training.motion_clips import resolve_motion_clips
 from demo_t2v.training.tasks.denoiser import DenoiserTask
@@ -283,3 +284,13 @@ def test_target_of_a_link_is_deleted_only_in_the_hub_cache(tmp_path, target, is_
         check_weight_file(link, ModelError)
     for message in (str(caught.value), get_download_hint(link)):
         assert (f"Delete {link.resolve()} " in message) == is_download
+
+
+def test_bin_weights_work_after_the_advised_conversion(tmp_path, flat_folder, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    DemoPipeline.from_pretrained(flat_folder).save_pretrained("old", safe_serialization=False)
+    words = ("generate", "a car", "--steps", 1, "--model")
+    advice = "DemoPipeline.from_pretrained(FOLDER).save_pretrained(NEW_FOLDER)"
+    assert advice in refuse(*words, "old")
+    DemoPipeline.from_pretrained("old").save_pretrained("new")
+    assert "1 generated" in succeed(*words, "new")

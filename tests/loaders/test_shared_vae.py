@@ -76,3 +76,23 @@ def test_loading_options_apply_to_the_shared_vae() -> None:
     assert DemoPipeline.from_pretrained(BASE, dtype=dtypes).vae.dtype == torch.float32
     assert DemoPipeline.from_pretrained(BASE, vae=None).vae is None
     assert load_component(AutoencoderKL, BASE / "vae").config.latent_channels == 8
+
+
+@pytest.mark.parametrize("fits", [True, False])
+def test_balanced_device_map_places_the_shared_vae(
+    monkeypatch: pytest.MonkeyPatch, fits: bool
+) -> None:
+    """The meta device stands in for a GPU. A VAE that does not fit is offloaded from GPU 0."""
+    memory = {"meta": 1 << 30 if fits else 1}
+    monkeypatch.setattr(
+        "diffusers.pipelines.pipeline_loading_utils.get_max_memory", lambda _: memory
+    )
+    pipeline = DemoPipeline.from_pretrained(
+        BASE, device_map="balanced", unet=None, content_encoder=None
+    )
+    assert pipeline.hf_device_map == {"vae": "meta" if fits else "cpu"}
+    layer = pipeline.vae.decoder.conv_in
+    assert layer.weight.is_meta  # offloaded layers also hold meta tensors
+    assert (layer._hf_hook.execution_device, layer._hf_hook.offload) == (
+        ("meta", False) if fits else (0, True)
+    )

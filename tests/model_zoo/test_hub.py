@@ -27,6 +27,7 @@ from demo_t2v.model_zoo.hub_download import download
 from demo_t2v.model_zoo.resolve import resolve
 from demo_t2v.pipeline import DemoPipeline
 from helpers import in_process
+from helpers.diffusers_folder import write_text_to_video_folder
 from helpers.http_server import refuse, serve
 from helpers.hub import FolderHub, hub_at
 from helpers.pipelines import differ, latents_of, load_saved
@@ -230,3 +231,27 @@ def test_offline_errors_are_reported_in_one_line(tmp_path: Path) -> None:
         assert name in last
     assert "https://huggingface.co/Ryan-PR/DEMO" in last
     assert "into one folder and use that folder as the model" in last
+
+
+@pytest.mark.usefixtures("hub")
+def test_convert_downloads_only_a_supported_diffusers_model(tmp_path: Path) -> None:
+    unet, _, vae = write_text_to_video_folder(Hub.folder / "org/name")
+    shutil.copytree(Hub.folder / "org/name", Hub.folder / "org/other")
+    components = {
+        "unet": ["diffusers", "UNet3DConditionModel"],
+        "vae": ["diffusers", "AutoencoderKL"],
+        "scheduler": ["diffusers", "DDIMScheduler"],
+        "text_encoder": ["transformers", "CLIPTextModel"],
+    }
+    for name, kind in (("org/name", "TextToVideoSDPipeline"), ("org/other", "WanPipeline")):
+        index = components | {"_class_name": kind}
+        (Hub.folder / name / "model_index.json").write_text(json.dumps(index))
+    done = in_process.run(tmp_path, "convert", "org/other", "new")
+    assert_one_line(done, 2, "org/other is a WanPipeline, but only a TextToVideoSDPipeline")
+    assert Hub.sent == [("model_index.json", 0)]
+
+    done = in_process.run(tmp_path, "convert", "org/name", "new")
+    assert done.returncode == 0, done.stderr
+    converted = DemoPipeline.from_pretrained(tmp_path / "new")
+    assert torch.equal(converted.unet.conv_in.weight, unet.conv_in.weight)
+    torch.testing.assert_close(converted.vae.state_dict(), vae.state_dict(), rtol=0, atol=0)

@@ -1,4 +1,4 @@
-"""The tile size that a pipeline gives to the official VAE."""
+"""VAE slicing and tiling, and the tile size that a pipeline gives to the official VAE."""
 
 import pytest
 import torch
@@ -44,3 +44,19 @@ def test_custom_tile_size_is_kept():
         vae = build_modelscope_vae()
     vae.tile_sample_min_size = 128
     assert make_pipeline(vae).vae.tile_sample_min_size == 128
+
+
+def test_slicing_and_tiling_are_switched_independently():
+    pipe = make_pipeline(AutoencoderKL(block_out_channels=(8,), norm_num_groups=4, sample_size=8))
+    shapes = []
+    pipe.vae.decoder.register_forward_pre_hook(lambda _, inputs: shapes.append(inputs[0].shape))
+    for switch, first_input in (
+        (pipe.enable_vae_slicing, (1, 4, 10, 12)),
+        (pipe.enable_vae_tiling, (1, 4, 8, 8)),
+        (pipe.disable_vae_slicing, (3, 4, 8, 8)),
+        (pipe.disable_vae_tiling, (3, 4, 10, 12)),
+    ):
+        switch()
+        shapes.clear()
+        assert pipe.decode_latents(torch.randn(1, 4, 3, 10, 12)).shape == (1, 3, 10, 12, 3)
+        assert shapes[0] == first_input, switch.__name__

@@ -144,6 +144,36 @@ def test_invalid_options_are_rejected(
     assert not list(tmp_path.glob("runs/*/*"))
 
 
+@pytest.mark.usefixtures("small_scratch_model")
+def test_run_with_a_photo_prints_json_and_is_not_repeated(clips, tmp_path, capfd) -> None:
+    folder = shutil.copytree(clips, tmp_path / "mine")
+    Image.new("RGB", (20, 30), (0, 0, 255)).save(folder / "photo.jpg")
+    write_table(folder, [("0.mp4", "a box rises"), ("1.mp4", "a box falls"), ("photo.jpg", "sky")])
+    words = ["train", "--clips", "mine", "--from-scratch", "--json", "num_steps=1", "batch_size=2"]
+    words += ["tensorboard=off", "preview_prompts=[]"]
+    done = in_process.run(tmp_path, *words)
+    assert done.returncode == 0, done.stderr
+    records = [json.loads(line) for line in capfd.readouterr().out.splitlines()]
+    assert [record["stage"] for record in records] == ["text", "stills", "base", "demo"]
+    run = tmp_path / "runs/mine"
+    for record in records:
+        logged = json.loads((run / record["stage"] / "metrics.jsonl").read_text("utf-8"))
+        assert (record["step"], record["loss"]) == (1, logged["loss"])
+
+    (decoded,) = run.rglob("frames.bin")
+    stills = DecodedClips(decoded.parent, ClipSamplingConfig(1, 8, 16))
+    samples = [stills.clip(index, 0) for index in range(len(stills))]
+    photo = next(sample for sample in samples if sample.caption == "sky")
+    assert photo.frames.mean(axis=(0, 1, 2)) == pytest.approx((0, 0, 255), abs=3)
+
+    times = {file: file.stat().st_mtime_ns for file in run.rglob("*.safetensors")}
+    again = in_process.run(tmp_path, *words)
+    assert (again.returncode, capfd.readouterr().out) == (0, "")
+    assert "is already finished. To train again, choose another --name." in again.stderr
+    assert "--model runs/mine/final" in again.stderr.splitlines()[-1]
+    assert times == {file: file.stat().st_mtime_ns for file in run.rglob("*.safetensors")}
+
+
 def test_existing_files_in_the_run_folder_are_kept(clips: Path, tmp_path: Path) -> None:
     videos = shutil.copytree(clips, tmp_path / "clips")
     with pytest.raises(ConfigError, match="already used by another run or by other files"):

@@ -1,11 +1,13 @@
-"""Tests for the one-click motions of the Motion control tab."""
+"""Tests for the example prompts and the one-click motions of the Motion control tab."""
 
 import pytest
 
 from demo_t2v.conditioning.grammar import get_grammar
 from demo_t2v.conditioning.vocabulary import Vocabulary
+from demo_t2v.config import InferenceConfig
 from demo_t2v.inference.default_model import ModelChoice, route_prompt
 from demo_t2v.loaders.model_folder import BUILT_IN
+from demo_t2v.web.examples import get_example_grid, get_example_prompts
 from demo_t2v.web.motion_suggestions import remove_competing_action, suggest_motions
 
 TIGER = "a tiger runs to the left in the forest"
@@ -44,3 +46,10 @@ def test_only_toys_needs_a_prompt_without_an_action():
     assert remove_competing_action("toys", TIGER) == "a tiger in the forest"
     assert remove_competing_action("toys", "the cute tiger") == "the cute tiger"
     assert remove_competing_action("tiny", TIGER) == TIGER
+
+
+@pytest.mark.parametrize("model", ["tiny", "tiny-0.6", "toys", "sprites"])
+def test_example_prompts_use_only_words_that_the_model_knows(model):
+    config, vocabulary = InferenceConfig(model=model), Vocabulary.read(BUILT_IN[model])
+    for text in (*get_example_prompts(config), *get_example_grid(config)):
+        assert set(vocabulary.find_unknown_words(text)) <= {"it"}, text
