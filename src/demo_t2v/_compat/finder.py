@@ -12,7 +12,7 @@ from types import ModuleType
 from typing import Any, Final
 
 from demo_t2v._compat.aliases import FALLBACKS, MODULES, NAMES
-from demo_t2v._compat.members import MEMBERS, add_member_aliases
+from demo_t2v._compat.members import MEMBERS, REMOVED, add_member_aliases
 
 _PREFIX: Final = "demo_t2v."
 _ALIAS_PARENTS: Final = {path.rpartition(".")[0] for path in MODULES}
@@ -149,6 +149,9 @@ class _PatchingLoader(Loader):
         for class_path, renames in MEMBERS.items():
             parent, _, class_name = class_path.rpartition(".")
             if parent == path:
+                for name in REMOVED.get(class_path, ()):
+                    method = getattr(import_module("demo_t2v._compat.methods"), name)
+                    setattr(namespace[class_name], name, method)
                 add_member_aliases(namespace[class_name], renames)
         if "__all__" in namespace:
             namespace["__all__"] = [*namespace["__all__"], *_list_old_names(module.__name__)]

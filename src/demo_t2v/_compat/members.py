@@ -341,6 +341,8 @@ MEMBERS: Final[Mapping[str, Mapping[str, str]]] = {
     "web.visitor.VisitorRegistry": {"enter": "start_session", "leave": "end_session"},
 }
 """Maps the current path of a class, relative to `demo_t2v`, to `{old name: new name}`."""
+REMOVED: Final = {"backbones.motion_prompts.MotionPromptMixin": ("apply_guidance",)}
+"""Maps a class in `MEMBERS` to the names of its methods that are defined in `methods`."""
 
 
 def add_member_aliases(cls: type, renames: Mapping[str, str]) -> None:

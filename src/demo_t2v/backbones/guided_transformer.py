@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from functools import partial
 from typing import Any, Final
@@ -157,3 +157,34 @@ class GuidedTransformer:
             ):
                 predictions.append(self.transformer(**kwargs)[0].float())
         return predictions
+
+
+class GuidedPipeline:
+    """A view of a pipeline, which diffusers' `__call__` receives as `self`.
+
+    The denoising loop sees transformers that return guided predictions, and skips its own CFG. All
+    other attributes are read from and written to the pipeline, so its methods and callbacks see the
+    real transformers and guidance scale. `wrap` wraps the transformer with the given name.
+    """
+
+    do_classifier_free_guidance: Final = False
+
+    def __init__(self, pipeline: Any, wrap: Callable[[str], GuidedTransformer]) -> None:
+        vars(self).update(_pipeline=pipeline, _wrap=wrap, _guided={})
+        self._wrap_transformers()
+
+    def __getattr__(self, name: str) -> Any:
+        return self._guided[name] if name in self._guided else getattr(self._pipeline, name)
+
+    def __setattr__(self, name: str, value: Any) -> None:
+        setattr(self._pipeline, name, value)
+
+    def run_callback(self, callback: Callable[..., Any], _view: Any, *step: Any) -> Any:
+        """Run a step callback, which may change the guidance scale or replace a transformer."""
+        self._guided.clear()  # lets the callback free a transformer
+        tensors = callback(self._pipeline, *step)
+        self._wrap_transformers()
+        return tensors
+
+    def _wrap_transformers(self) -> None:
+        self._guided.update({name: self._wrap(name) for name in self._pipeline.transformers})
