@@ -1,5 +1,6 @@
 """Tests for Muon against its definition, and for its AdamW fallback against PyTorch."""
 
+from copy import deepcopy
 from pathlib import Path
 
 import pytest
@@ -8,6 +9,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 from torch import Tensor, nn
 from torch.testing import assert_close
+from torch.utils._python_dispatch import TorchDispatchMode
 
 from demo_t2v.training.config import TrainConfig
 from demo_t2v.training.muon import Muon, orthogonalize
@@ -65,3 +67,57 @@ def test_non_matrix_parameters_match_adamw() -> None:
         muon.step()
         adamw.step()
     assert_close(ours, theirs)
+
+
+def make_nearly_rank_one_matrix() -> Tensor:
+    return (torch.randn(96, 1) ** 3 * torch.randn(1, 288) + 0.01 * torch.randn(96, 288))[None]
+
+
+def test_autocast_does_not_change_the_orthogonalization() -> None:
+    matrix = make_nearly_rank_one_matrix()
+    with torch.autocast("cpu", torch.bfloat16):
+        result = orthogonalize(matrix)
+    assert torch.equal(result, orthogonalize(matrix))
+
+
+class Tf32(TorchDispatchMode):
+    """Rounds the factors of matrix products to 10 mantissa bits, and records their shapes."""
+
+    def __init__(self):
+        super().__init__()
+        self.shapes = []
+
+    def __torch_dispatch__(self, function, _types, args=(), kwargs=None):
+        if function.overloadpacket.__name__ in ("bmm", "baddbmm"):
+            self.shapes.append(args[-1].shape[1:])
+            bits = [(x.contiguous().view(torch.int32) + 0x1000) & ~0x1FFF for x in args[-2:]]
+            args = (*args[:-2], *(x.view(torch.float32) for x in bits))
+        return function(*args, **kwargs or {})
+
+
+def test_tf32_does_not_enlarge_the_update(request: pytest.FixtureRequest) -> None:
+    matrix = make_nearly_rank_one_matrix()
+    request.addfinalizer(lambda: torch.set_float32_matmul_precision("highest"))
+    torch.set_float32_matmul_precision("high")
+    with Tf32():
+        result = orthogonalize(matrix)
+    assert torch.linalg.matrix_norm(result.double(), 2) < 1.3
+
+
+@pytest.mark.parametrize(("device", "products"), [("cpu", 1), ("meta", 5)])
+def test_only_the_cpu_combines_the_iterations(device: str, products: int) -> None:
+    with Tf32() as mode:
+        orthogonalize(torch.ones(1, 2, 3, device=device))
+    assert mode.shapes.count((2, 3)) == products
+
+
+def test_deep_copy_takes_the_same_step() -> None:
+    groups = [{"params": [nn.Parameter(torch.zeros(4, 6))], "matrices": True}]
+    original = Muon(groups, lr=0.5, weight_decay=0.0, precision=torch.bfloat16)
+    gradient, weights = torch.randn(4, 6), []
+    for optimizer in (original, deepcopy(original)):
+        weights += optimizer.param_groups[0]["params"]
+        weights[-1].grad = gradient
+        optimizer.step()
+    assert weights[0].any()
+    assert torch.equal(*weights)

@@ -47,6 +47,9 @@ class Muon(torch.optim.Optimizer):
         super().__init__(groups, defaults | {"betas": betas, "eps": eps, "matrices": False})
         self._precision = precision
 
+    def __getstate__(self) -> dict[str, Any]:
+        return super().__getstate__() | {"_precision": self._precision}
+
     @torch.no_grad()
     def step(self, closure: Callable[[], float] | None = None) -> float | None:  # type: ignore[override]
         """Perform one optimization step. If given, `closure` recomputes the loss first."""
@@ -111,10 +114,16 @@ class Muon(torch.optim.Optimizer):
 
 def orthogonalize(matrices: Tensor) -> Tensor:
     """Orthogonalize matrices (K, N, M) so that their singular values lie between 0.7 and 1.2."""
+    device = matrices.device.type
+    if torch.amp.is_autocast_available(device) and torch.is_autocast_enabled(device):
+        with torch.autocast(device, enabled=False):
+            return orthogonalize(matrices)
     x = matrices / (matrices.flatten(1).norm(dim=1)[:, None, None] + 1e-7)
     tall = x.shape[1] > x.shape[2]
     x = x.mT if tall else x
-    if x.dtype == torch.float32:
+    cpu_precision = torch.backends.mkldnn.matmul.fp32_precision  # type: ignore[attr-defined]
+    # On a GPU, environment variables can enable TF32 without torch's knowledge.
+    if x.dtype == torch.float32 and device == "cpu" and cpu_precision in ("none", "ieee"):
         x = _compute_combined_multiplier(x @ x.mT) @ x
     else:
         for _ in range(ITERATIONS):
@@ -134,7 +143,7 @@ def _compute_combined_multiplier(squares: Tensor) -> Tensor:
 
     The per-iteration multipliers are polynomials in X X^T and therefore commute, so they can be
     combined using only small (N, N) matrices. For convolution weights, combining the multipliers
-    cuts the computation by two thirds, but the result is not accurate enough in bfloat16.
+    cuts the computation by two thirds, but the result is not accurate enough in bfloat16 or TF32.
     """
     step = factor = _compute_step_multiplier(squares)
     for _ in range(ITERATIONS - 1):
