@@ -13,19 +13,18 @@ from pydantic import BaseModel, ValidationError
 
 from demo_t2v.core.errors import UserError
 from demo_t2v.core.messages import warn_once
-from demo_t2v.core.text_files import START_BYTES, read_json
-from demo_t2v.data.table import TableColumn, normalize_column_name
+from demo_t2v.core.text_files import read_json
+from demo_t2v.data.table import normalize_column_name
 from demo_t2v.evaluation.benchmark_config import Benchmark
-from demo_t2v.evaluation.errors import EvaluationError, convert_read_errors
+from demo_t2v.evaluation.errors import EvaluationError
 from demo_t2v.evaluation.synthetic.prompts import list_prompts
 from demo_t2v.inference.jobs import PromptRow, check_prompt
-from demo_t2v.inference.prompt_files import COLUMNS, read_prompt_records, read_prompts
+from demo_t2v.inference.prompt_files import read_prompt_records, read_prompts
 
 _EXPECTED_FILES: Final = {
     "msr-vtt": "The benchmark uses the test split, test_videodatainfo.json.",
     "webvid-10m": "The benchmark uses the validation split, results_10M_val.csv.",
 }
-_WEBVID_COLUMNS: Final = (TableColumn(("name",), True), TableColumn(("videoid",)), *COLUMNS[2:])
 
 
 @dataclass(frozen=True)
@@ -67,7 +66,7 @@ def load_prompts(protocol: Benchmark) -> BenchmarkPrompts:
     elif not file.is_file():
         raise _make_error(protocol, f"The prompt file {file} does not exist. Pass prompts=FILE.")
     else:
-        prompts = _read_msr_vtt(file, protocol) or _read_webvid(file, protocol) or _read_table(file)
+        prompts = _read_msr_vtt(file, protocol) or _read_table(file, protocol)
     count = len(prompts.rows)
     if protocol.num_prompts not in (None, count):
         raise _make_error(
@@ -83,11 +82,17 @@ def _make_error(protocol: Benchmark, problem: str) -> EvaluationError:
     return EvaluationError(f"{problem} {_EXPECTED_FILES.get(protocol.name, '')}".rstrip())
 
 
-def _read_table(file: Path) -> BenchmarkPrompts:
-    records = read_prompt_records(file)
+def _read_table(file: Path, protocol: Benchmark) -> BenchmarkPrompts:
+    try:
+        records = read_prompt_records(file)
+    except UserError as error:  # WebVid's training split exceeds the size limit
+        raise _make_error(protocol, str(error)) from None
     # Without an ID column, the IDs are row numbers, which name no videos.
     ids = [row[0] for row, record in records if record.indices[1] is not None]
-    return BenchmarkPrompts([row for row, _ in records], ids)
+    _, first = records[0]
+    names = [*map(normalize_column_name, map(str, first.header))]
+    is_webvid = bool(names) and names[first.indices[0] or 0] == "name"
+    return BenchmarkPrompts([row for row, _ in records], ids, selects_videos=is_webvid)
 
 
 def _read_msr_vtt(file: Path, protocol: Benchmark) -> BenchmarkPrompts | None:
@@ -124,18 +129,3 @@ def _pick_caption(video_id: str, captions: Sequence[str]) -> str:
     """Pick a pseudorandom caption that depends on neither the machine nor the captions' order."""
     digest = hashlib.sha256(video_id.encode()).digest()
     return sorted(captions)[int.from_bytes(digest) % len(captions)]
-
-
-def _read_webvid(file: Path, protocol: Benchmark) -> BenchmarkPrompts | None:
-    """Read WebVid's table, whose captions are in `name`, or return None for any other file."""
-    with convert_read_errors(file), file.open("rb") as stream:
-        first_line = stream.readline(START_BYTES).decode(errors="replace")
-    header = {normalize_column_name(cell) for cell in first_line.split(",")}
-    if not {"videoid", "name"} <= header or header.intersection(COLUMNS[0].names):
-        return None
-    try:
-        records = read_prompt_records(file, warn_unused=False, columns=_WEBVID_COLUMNS)
-    except UserError as error:  # the training split exceeds the size limit
-        raise _make_error(protocol, str(error)) from None
-    rows = [row for row, _ in records]
-    return BenchmarkPrompts(rows, [row[0] for row in rows], selects_videos=True)

@@ -1,0 +1,58 @@
+"""WebVid's tables as prompt files."""
+
+import pytest
+
+from demo_t2v.core.errors import UserError
+from demo_t2v.evaluation.annotations import load_prompts
+from demo_t2v.evaluation.benchmark_config import Benchmark
+from demo_t2v.inference.prompt_files import read_prompts
+
+HEADER, ROW = ["videoid", "duration", "name"], [7, 3, "at night, a tree"]
+TABLES = {
+    "csv": 'videoid,duration,name\n7,3,"at night, a tree"\n',
+    "tsv": "Name\tVideoID\nat night, a tree\t7\n",
+    "txt": "videoid,name\n7,at night, a tree\n",
+    "md": "| videoid | name |\n|---|---|\n| 7 | at night, a tree |\n",
+    "json": '{"videoid": [7], "name": ["at night, a tree"]}',
+    "jsonl": '{"videoid": 7, "name": "at night, a tree"}\n',
+    "yaml": "- videoid: 7\n  name: at night, a tree\n",
+}
+
+
+@pytest.mark.parametrize("kind", [*TABLES, "xlsx", "parquet"])
+def test_name_column_holds_the_prompts(kind, tmp_path, caplog):
+    file = tmp_path / f"table.{kind}"
+    if kind == "xlsx":
+        workbook = pytest.importorskip("openpyxl").Workbook()
+        workbook.active.append(HEADER)
+        workbook.active.append(ROW)
+        workbook.save(file)
+    elif kind == "parquet":
+        pytest.importorskip("pandas").DataFrame([ROW], columns=HEADER).to_parquet(file)
+    else:
+        file.write_text(TABLES[kind], encoding="utf-8")
+    assert read_prompts(file) == [("7", "at night, a tree")]
+    assert not caplog.messages
+    benchmark = Benchmark(name="mine", version=1, prompts=file, num_frames=2, fps=8)
+    assert load_prompts(benchmark).selects_videos
+
+
+@pytest.mark.parametrize(
+    ("name", "text", "rows"),
+    [
+        ("a.csv", "name,prompt\nfirst,a dog\n", [("first", "a dog")]),
+        ("a.csv", "videoid,name,caption\n7,first,a dog\n", [("7", "a dog")]),
+        ("a.txt", "name\na dog\n", [("1", "name"), ("2", "a dog")]),
+        ("a.csv", "a dog\nname\n", [("1", "a dog"), ("2", "name")]),
+    ],
+)
+def test_other_files_are_not_read_as_webvid(name, text, rows, tmp_path):
+    (tmp_path / name).write_text(text, encoding="utf-8")
+    assert read_prompts(tmp_path / name) == rows
+
+
+@pytest.mark.parametrize("header", ["id,name", "videoid,title"])
+def test_other_tables_are_told_to_rename_a_column(header, tmp_path):
+    (tmp_path / "a.csv").write_text(f"{header}\n7,a dog\n", encoding="utf-8")
+    with pytest.raises(UserError, match="Rename one of them to `prompt`"):
+        read_prompts(tmp_path / "a.csv")
