@@ -6,6 +6,7 @@ import socket
 from collections.abc import Iterator
 from contextlib import ExitStack
 from pathlib import Path
+from unittest.mock import Mock
 
 import pytest
 from huggingface_hub import constants
@@ -211,3 +212,46 @@ def test_interrupted_update_keeps_the_cached_model(
     assert Half.sent
     with hub_at(address, tmp_path, HF_HUB_OFFLINE="1"):
         assert resolve("org/name").folder == cached
+
+
+class Gated(FolderHub):
+    """Lists the files, but serves none."""
+
+    def _send_file(self, *_) -> None:
+        self._send(401, {"X-Error-Code": "GatedRepo"})
+
+
+@pytest.mark.parametrize("flag", ["--model", "--lora"])
+def test_gated_repository_asks_for_a_login(flag, tmp_path, monkeypatch):
+    for name in ("model_index.json", "pytorch_lora_weights.safetensors"):
+        (tmp_path / name).touch()
+    monkeypatch.setattr(Gated, "folder", tmp_path, raising=False)
+    with serve(Gated) as address, hub_at(address, tmp_path):
+        done = in_process.run(tmp_path, "generate", "a dog runs", flag, "org/name")
+    assert_one_line(done, 2, "org/name is a gated repository", "`hf auth login`")
+
+
+def test_reading_a_header_gives_up_on_a_silent_server(tmp_path, monkeypatch):
+    monkeypatch.setattr(Broken, "fault", "silence")
+    with (
+        serve(Broken) as address,
+        hub_at(address, tmp_path, HF_HUB_DOWNLOAD_TIMEOUT="1"),
+        pytest.raises(Exception, match="timed out"),
+    ):
+        hub_module.Repository("org/name", COMMIT, ()).read_header("model.safetensors")
+
+
+def test_blocked_xet_server_names_the_variable(flat_folder, tmp_path, monkeypatch):
+    error = RuntimeError("Data processing error: CAS Client Error: 401 Unauthorized")
+    monkeypatch.setattr(hub_module.Repository, "download", Mock(side_effect=error))
+    monkeypatch.setattr(FolderHub, "folder", flat_folder, raising=False)
+    with serve(FolderHub) as address, hub_at(address, tmp_path):
+        done = in_process.run(tmp_path, "generate", "a dog runs", "--model", "org/name")
+    assert "set HF_HUB_DISABLE_XET=1" in done.stderr
+
+
+def test_cleanup_skips_an_unreadable_cache(tmp_path, monkeypatch):
+    glob = Mock(side_effect=PermissionError)  # permissions do not stop root
+    monkeypatch.setattr(Path, "glob", glob)
+    hub_module.remove_killed_downloads("org/name", tmp_path)
+    assert glob.called

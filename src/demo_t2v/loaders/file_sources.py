@@ -67,7 +67,7 @@ def find_file(source: str, what: str, suffixes: Sequence[str]) -> Path:
         chosen.append(file)
         return [file, config] if config in repository.files else [file]
 
-    from demo_t2v.core.hub import RepositoryError, download
+    from demo_t2v.core.hub import GatedRepositoryError, RepositoryError, download
 
     chosen = [name] if name else []
     try:
@@ -78,6 +78,8 @@ def find_file(source: str, what: str, suffixes: Sequence[str]) -> Path:
             [name] if name else [],
             revision=match.groupdict().get("revision"),
         )
+    except GatedRepositoryError as gated:
+        raise type(missing)(str(gated)) from None
     except RepositoryError:
         raise missing from None
     return folder / (chosen[0] if chosen else select_file(source, _list_cached(folder), suffixes))
