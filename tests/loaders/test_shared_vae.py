@@ -96,3 +96,15 @@ def test_balanced_device_map_places_the_shared_vae(
     assert (layer._hf_hook.execution_device, layer._hf_hook.offload) == (
         ("meta", False) if fits else (0, True)
     )
+
+
+def test_balanced_device_map_offloads_several_shared_components(monkeypatch):
+    """diffusers lists only the last component that fits on no GPU."""
+    monkeypatch.setattr(
+        "diffusers.pipelines.pipeline_loading_utils.get_max_memory", lambda _: {0: 1}
+    )
+    pipeline = DemoPipeline.from_pretrained(
+        "tiny-0.6", device_map="balanced", unet=None, motion_encoder=None
+    )
+    assert pipeline.vae.decoder.conv_in._hf_hook.offload
+    assert pipeline.content_encoder.final_layer_norm._hf_hook.offload

@@ -110,7 +110,7 @@ def test_full_fine_tuning_starts_from_the_official_motion_weights():
         link_or_copy(Path(name), ROOT / name)
     run_command("demo-t2v download --to models")
     run_command("demo-t2v convert models/demo official")
-    small = "flow=lucas_kanade stop_grad_index=1 batch_size=1 mixed_precision=no preview_prompts=[]"
+    small = "flow=lucas_kanade stop_grad_index=0 batch_size=1 mixed_precision=no preview_prompts=[]"
     run_command(f"{command} {small}")
     before, after = map(DemoPipeline.from_pretrained, ("official", "runs/demo/final"))
     for name in ("unet", "motion_encoder"):

@@ -26,9 +26,11 @@ _ALTERNATIVES: Final = {
     "guidance_rescale": "guidance_interval",
     "joint_attention_kwargs": "cross_attention_kwargs",
     "lora_scale": "cross_attention_kwargs",
+    "num_steps": "num_inference_steps",
     "prompt_2": "motion_prompt",
     "seed": "generator",
     "sigmas": "timesteps",
+    "steps": "num_inference_steps",
     "video_length": "num_frames",
 }
 """Maps the arguments of other diffusers pipelines to the arguments that serve the same purpose."""

@@ -4,7 +4,13 @@ from __future__ import annotations
 
 from typing import Final
 
-_OUT_OF_MEMORY_MESSAGES: Final = ("allocate memory", "out of memory", "not enough memory")
+_OUT_OF_MEMORY_MESSAGES: Final = (
+    "allocate memory",
+    "out of memory",
+    "not enough memory",
+    "Invalid buffer size",  # one tensor exceeds the limit of mps
+    "CUBLAS_STATUS_ALLOC_FAILED",
+)
 
 
 class UserError(ValueError):

@@ -308,7 +308,7 @@ def _apply_device_map(
     for name, network in components.items():
         if isinstance(device_map, str):
             network.to(device_map)
-        elif device_map[name] == "cpu":  # it fits on no GPU, so its layers are offloaded
+        elif device_map.get(name, "cpu") == "cpu":  # it fits on no GPU, so its layers are offloaded
             dispatch_model(network, {"": "cpu"}, 0, network.state_dict(), force_hooks=True)
         else:
             dispatch_model(network, {"": device_map[name]}, force_hooks=True)

@@ -8,6 +8,7 @@ import textwrap
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 from functools import lru_cache
+from threading import get_ident
 from typing import Any
 
 import torch
@@ -97,20 +98,24 @@ def encode_penultimate_hidden_states(encoder: CLIPTextModel, ids: Tensor) -> Ten
 
     The final layer norm is applied to the result, as in ModelScopeT2V and Stable Diffusion 2.
     """
-    if hasattr(encoder, "_diffusers_hook"):
-        return _encode_with_group_offloading(encoder, ids)
-    hidden = encoder(input_ids=ids, output_hidden_states=True).hidden_states[-2]
-    states: Tensor = encoder.final_layer_norm(hidden)
+    if hasattr(encoder, "_diffusers_hook"):  # group offloading loads the norm only in `forward`
+        return _encode_with_hooks(encoder, ids)
+    hidden = encoder(input_ids=ids, output_hidden_states=True).hidden_states
+    if hidden is None:  # transformers records none if this process only unpickled the encoder
+        return _encode_with_hooks(encoder, ids)
+    states: Tensor = encoder.final_layer_norm(hidden[-2])
     return states
 
 
-def _encode_with_group_offloading(encoder: CLIPTextModel, ids: Tensor) -> Tensor:
-    """Route the last layer's input to the final norm, which is loaded only during `forward`."""
-    inputs: list[Tensor] = []
+def _encode_with_hooks(encoder: CLIPTextModel, ids: Tensor) -> Tensor:
+    """Route the last layer's input to the final norm, separately for each thread."""
+    inputs: dict[int, Tensor] = {}
     last_layer = encoder.encoder.layers[-1]
     with (
-        last_layer.register_forward_pre_hook(lambda _, args: inputs.append(args[0])),
-        encoder.final_layer_norm.register_forward_pre_hook(lambda *_: inputs.pop()),
+        last_layer.register_forward_pre_hook(lambda _, args: inputs.update({get_ident(): args[0]})),
+        encoder.final_layer_norm.register_forward_pre_hook(
+            lambda *_: inputs.pop(get_ident(), None)
+        ),
     ):
         states: Tensor = encoder(input_ids=ids).last_hidden_state
     return states

@@ -188,7 +188,7 @@ class ShardedClips:
 
     def __init__(
         self,
-        shards: Path,
+        shards: str | Path,
         *,
         frames: int = ClipSamplingConfig.frames,
         fps: float = ClipSamplingConfig.fps,
@@ -200,6 +200,7 @@ class ShardedClips:
         max_bad_share: float = 0.1,
         repeat_frames: bool = False,
     ) -> None:
+        shards = Path(shards)
         self.sampling = ClipSamplingConfig(frames, fps, resolution, repeat_frames)
         self.bad = BadVideoTracker(str(shards), max_bad_share)
         self.epoch = 0
