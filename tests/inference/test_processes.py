@@ -253,6 +253,22 @@ def test_unshared_output_folder_is_rejected(workdir: Path) -> None:
     assert not list((workdir / "apart").iterdir())
 
 
+@pytest.mark.slow
+@needs_deepspeed
+def test_zero3_generates_batches_of_different_sizes(workdir: Path) -> None:
+    """At this size, the feed-forward layers split the two batches into different chunk counts."""
+    (workdir / "three.txt").write_text("a car\na fish\na pear\n", "utf-8")
+    words = generate_args("uneven", "--prompts", "three.txt", "--repeat", "1")
+    words += [
+        "height=128",
+        "width=128",
+        f"deepspeed_config={ROOT}/configs/deepspeed/inference_zero3.json",
+    ]
+    (done,) = launch([*TORCHRUN, *words], folders=[workdir])
+    assert done.returncode == 0, done.stderr
+    assert len(manifest(workdir / "uneven")) == 3
+
+
 def test_multiple_processes_reject_bucket_output(
     workdir: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -337,7 +353,7 @@ def test_deepspeed(workdir: Path, pictures: dict[str, np.ndarray[Any, Any]], sta
 def test_ray_names_the_node_without_folder_access(
     workdir: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("demo_t2v.inference.backends.ray_data._path_exists", lambda _: False)
+    monkeypatch.setattr("demo_t2v.inference.backends.ray_data.exists_uncached", lambda _: False)
     for name, value in RAY.items():
         monkeypatch.setenv(name, value)
     done = in_process.run(workdir, *generate_args("unseen", "--engine", "ray"))

@@ -1,7 +1,10 @@
 """Tests for dividing jobs among processes, using real stores and one thread per rank."""
 
+import errno
+import os
+import threading
 from collections.abc import Callable
-from concurrent.futures import ThreadPoolExecutor
+from concurrent.futures import ThreadPoolExecutor, wait
 from dataclasses import replace
 from pathlib import Path
 from typing import Any
@@ -158,3 +161,38 @@ def test_waiting_for_a_lost_process_times_out(group: Group) -> None:
 def test_batches_shrink_only_for_idle_processes(videos: int, processes: int, expected: int) -> None:
     jobs = make_jobs([("1", "a car")], repeat=videos, seed=0)
     assert fit_batch_size(jobs, 16, processes) == expected
+
+
+def test_rank_0_stays_until_all_ranks_know_that_nothing_is_missing(group, folder):
+    """Rank 0 may host the store, which ends with its process."""
+    for rank in (1, 2):
+        group[0].store.set(f"ready/{rank}", '""')
+    with ThreadPoolExecutor(1) as pool:
+        first = pool.submit(group[0].find_missing, folder, [], False)
+        assert group[1].find_missing(folder, [], False) == []
+        is_waiting = bool(wait([first], timeout=0.2).not_done)
+        assert group[2].find_missing(folder, [], False) == first.result() == []
+    assert is_waiting
+
+
+def test_folder_that_nfs_remembers_as_missing_is_found(group, folder, monkeypatch):
+    """The other ranks see no file in the new folder until they have opened its parent."""
+    stat, scandir, client = os.stat, os.scandir, threading.local()
+
+    def cached_stat(path, **options):
+        if getattr(client, "is_stale", False) and folder.path in Path(path).parents:
+            raise FileNotFoundError(errno.ENOENT, "cached", path)
+        return stat(path, **options)
+
+    def refresh(path):
+        if path == folder.path.parent:
+            client.is_stale = False
+        return scandir(path)
+
+    def run(member):
+        client.is_stale = not member.is_main
+        return member.find_missing(folder, JOBS, False)
+
+    monkeypatch.setattr(os, "stat", cached_stat)
+    monkeypatch.setattr(os, "scandir", refresh)
+    assert run_concurrently(*(lambda each=each: run(each) for each in group)) == [JOBS] * WORLD

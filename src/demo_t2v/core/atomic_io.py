@@ -476,6 +476,15 @@ def _fsync(descriptor: int) -> None:
             raise
 
 
+def exists_uncached(file: str | Path) -> bool:
+    """Return whether a file exists, even if another node has just created its folder."""
+    # An NFS client remembers that a folder was missing until it opens the folder's parent again.
+    for folder in reversed(Path(file).absolute().parents):
+        with suppress(OSError):
+            os.scandir(folder).close()
+    return os.path.exists(file)  # noqa: PTH110 (never raises)
+
+
 def hash_path(path: Path, frames: str = "*.png") -> str:
     """Return the hex SHA-256 of a file or folder.
 

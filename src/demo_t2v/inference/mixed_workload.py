@@ -81,7 +81,7 @@ class MixedWorkload(Workload):
                 scale = self.config.num_inference_steps / part.config.num_inference_steps
                 cumulative = _CumulativeObserver(observer, finished, scale)
                 part.run(cumulative)
-                if part.missing:
+                if part.missing and part.coordinator.is_main:  # the store may end with rank 0
                     finished = cumulative.accumulate(part.coordinator.get_counts())
         finally:
             self._collect_names()

@@ -11,6 +11,7 @@ from demo_t2v.core.build_tools import warn_about_build_locks, warn_about_deepspe
 from demo_t2v.core.devices import get_process_device, resolve_device
 from demo_t2v.core.extras import get_install_command
 from demo_t2v.core.launch import get_local_rank, set_default_environment
+from demo_t2v.models.attention import FeedForward
 from demo_t2v.pipeline import DemoPipeline
 
 
@@ -36,6 +37,9 @@ def shard_denoiser(pipeline: DemoPipeline, config: InferenceConfig) -> bool:
     network = pipeline.unet
     sharded: bool = settings["zero_optimization"]["stage"] == 3
     network.requires_grad_(False)
+    if sharded and get_process_device() == "cpu":
+        # Gather these weights once, because the number of chunks depends on each rank's batch.
+        deepspeed.utils.set_z3_leaf_modules(network, [FeedForward], raise_if_not_found=False)
     if sharded:  # shard layer by layer, so the full model never has to fit on one device
         deepspeed.zero.Init(module=network, config_dict_or_path=settings)
     # The returned engine is not needed, because DeepSpeed installs hooks on the model's layers.

@@ -24,7 +24,7 @@ from pathlib import Path
 from threading import Lock
 from typing import TYPE_CHECKING, Any, Final, Self
 
-from demo_t2v.core.atomic_io import temporary_path
+from demo_t2v.core.atomic_io import exists_uncached, temporary_path
 from demo_t2v.core.devices import set_process_device
 from demo_t2v.core.errors import UserError
 from demo_t2v.core.launch import connect_to_store, get_rank, get_world_size
@@ -175,7 +175,7 @@ class Coordinator:
             problem = ""
             if work["given"] != digest:
                 problem = "It was launched with different prompts or settings than rank 0."
-            elif work["mark"] and not (folder.path / work["mark"]).exists():
+            elif work["mark"] and not exists_uncached(folder.path / work["mark"]):
                 problem = (
                     f"It cannot access the output folder {folder.path.absolute()} of rank 0. Use a "
                     "file system that all processes share."
@@ -190,6 +190,10 @@ class Coordinator:
                 self._set("begin", not any(problems))
         if not self._get("begin"):
             raise OtherProcessError
+        if not work["missing"]:  # rank 0 may host the store, so it must be the last to exit
+            self._set(f"begun/{self.rank}", True)
+            for rank in range(self.world) if self.is_main else ():
+                self._get(f"begun/{rank}")
         folder.names.update({jobs[index]: name for index, name in work["names"]})
         folder.new.update({jobs[index]: had_file for index, had_file in work["new"]})
         return [jobs[index] for index in work["missing"]]

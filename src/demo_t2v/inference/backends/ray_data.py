@@ -18,6 +18,7 @@ from typing import Any
 from numpy.typing import NDArray
 
 from demo_t2v.config import ConfigError, InferenceConfig
+from demo_t2v.core.atomic_io import exists_uncached
 from demo_t2v.core.errors import UserError
 from demo_t2v.core.extras import get_install_command
 from demo_t2v.core.launch import get_world_size
@@ -166,16 +167,14 @@ def _check_shared_folder(ray: Any, folder: Path) -> None:
         for node in ray.nodes():
             if node["Alive"] and node["Resources"].get("CPU"):
                 strategy = NodeAffinitySchedulingStrategy(node["NodeID"], soft=False)
-                probe = ray.remote(_path_exists).options(num_cpus=0, scheduling_strategy=strategy)
+                probe = ray.remote(exists_uncached).options(
+                    num_cpus=0, scheduling_strategy=strategy
+                )
                 if not ray.get(probe.remote(str(mark))):
                     raise UserError(
                         f"Node {node['NodeManagerHostname']} cannot access the output folder "
                         f"{folder}. Use a file system that all nodes share, or write to a bucket."
                     )
-
-
-def _path_exists(file: str) -> bool:
-    return Path(file).exists()
 
 
 def make_paths_absolute(config: InferenceConfig) -> InferenceConfig:
