@@ -135,6 +135,14 @@ def check_launcher(options: Sequence[str]) -> None:
         raise UserError("--no_ssh requires --node_rank. Pass the node's index in the hostfile.")
 
 
+def has_unmanaged_nodes(options: Sequence[str]) -> bool:
+    """Return True if other nodes run this script too, and would wait for this node's ranks."""
+    parser = argparse.ArgumentParser(add_help=False, allow_abbrev=False)
+    parser.add_argument("-H", "--hostfile", type=Path, default="/job/hostfile")  # as in DeepSpeed
+    file = parser.parse_known_args(options)[0].hostfile
+    return "--no_ssh" in options and file.is_file() and file.read_bytes().count(b"slots=") > 1
+
+
 def with_free_port(options: Sequence[str]) -> list[str]:
     """Set `--master_port` to the requested port if it is free, and to any free port otherwise."""
     if "--no_ssh" in options:  # this script runs on every node, and all must use the same port
@@ -197,7 +205,13 @@ def main() -> None:
     with handle_cli_errors(), stop_on_signals():
         options, args = split(sys.argv[1:])
         check_launcher(options)
-        check(*args)
+        try:
+            check(*args)
+        except (UserError, OSError) as error:
+            if args[0] != "train" or not has_unmanaged_nodes(options):
+                raise
+            # Start the ranks anyway. They fail in the same way, which stops the other nodes.
+            warn_once(f"demo-t2v: [{socket.gethostname()}] {error}")
         program = ["--no_local_rank", "--module", "demo_t2v", *args]
         try:
             code = run_deepspeed([*with_free_port(options), *program])

@@ -3,6 +3,7 @@
 import json
 import os
 import signal
+import socket
 import time
 from itertools import product
 
@@ -228,6 +229,18 @@ def test_killed_rank_ends_the_job(folder):
         psutil.Process(job.pid).children()[1].kill()
         assert job.wait() == 137
         assert "was killed by signal 9" in job.read_log()
+
+
+@pytest.mark.parametrize("fault", ["config", pytest.param("killed", marks=extended)])
+def test_failure_of_one_node_stops_both_without_ssh(folder, fault):
+    words = (*SCRIPT, *NODES, "--no_ssh", "--master_port", free_port(), "--node_rank")
+    own = ["autoencoder=./not-mounted"] * (fault == "config")
+    with start_job(folder, *words, 0) as first, start_job(folder, *words, 1, *own) as second:
+        if fault == "killed":
+            wait_for_steps(first, folder)
+            psutil.Process(second.pid).children()[0].kill()
+        assert (first.wait(), second.wait()) == (1, 2 if own else 137)
+        assert f"rank 1 on {socket.gethostname()}".lower() in second.read_log().lower()
 
 
 @extended

@@ -35,6 +35,7 @@ from demo_t2v.cli.terminal import (
 from demo_t2v.core.errors import UserError
 from demo_t2v.core.launch import exit_process, is_distributed_launch, warn_about_independent_tasks
 from demo_t2v.core.messages import quote_value
+from demo_t2v.core.nodes import finish_joining
 from demo_t2v.core.shell import expand_arguments
 from demo_t2v.core.signals import StopSignal, stop_unless_hosted
 
@@ -225,7 +226,12 @@ def main() -> None:
         context = convert_stderr_to_json()
     try:
         with context, _handle_signals(sys.argv[1:2]):
-            app(args=expand_arguments(sys.argv[1:]), prog_name="demo-t2v")
+            try:
+                app(args=expand_arguments(sys.argv[1:]), prog_name="demo-t2v")
+            except SystemExit as end:
+                if end.code in (1, 2):  # the error has been printed
+                    finish_joining()
+                raise
     except StopSignal as stop:  # before or after the command
         exit_process(128 + stop.signum)
     except SystemExit as system_exit:

@@ -35,7 +35,7 @@ from demo_t2v.cli.shared_terminal import LOCK, draw_rows, end_line, share_termin
 from demo_t2v.core.atomic_io import describe_os_error
 from demo_t2v.core.devices import DEVICE_VARIABLE, as_device_error
 from demo_t2v.core.errors import CommandStopped, UserError
-from demo_t2v.core.launch import get_rank
+from demo_t2v.core.launch import add_rank_prefix, get_rank
 from demo_t2v.core.messages import escape_control_characters
 from demo_t2v.core.operating_system import is_closed_stdout_error
 from demo_t2v.core.progress import Advance, use_display
@@ -341,6 +341,7 @@ def handle_cli_errors() -> Iterator[None]:
             raise
         line, code = _describe_error(as_device_error(error) or error)
     if line:
+        line = add_rank_prefix(line) if code in (1, 2) else line
         typer.echo(f"{ERROR_PREFIX}{escape_control_characters(line)}", err=True)
     sys.exit(code)
 

@@ -17,6 +17,7 @@ from demo_t2v.config.values import check_device
 from demo_t2v.core.devices import use_device
 from demo_t2v.core.launch import get_world_size
 from demo_t2v.core.limits import MAX_MINUTES
+from demo_t2v.core.nodes import join_nodes
 
 _EXAMPLES: Final = """Examples:
 
@@ -131,6 +132,7 @@ def train(
 
                 train_recipe(Recipe.read(recipe, overrides), minutes, report=records)
         return
+    join_nodes()  # one node may lack the device, the config or the clips
     with reserve_stdout() as report, dtype_advice, use_device(device), ExitStack() as stack:
         with progress_bar("starting", None):
             from demo_t2v.training.config import AnyTrainConfig

@@ -118,20 +118,26 @@ def _run_node(args: Sequence[str], is_abandoned: Callable[[], bool] = lambda: Fa
     with watch_signals() as request:
         request.is_deferred = True
         try:
-            _start_ranks(launch, args, ranks)
-            return supervise(ranks, request, is_abandoned)
+            first_rank = _start_ranks(launch, args, ranks)
+            return supervise(ranks, request, is_abandoned, first_rank)
         finally:
             kill_trees(ranks)
 
 
 def _start_ranks(
     launch: ModuleType, args: Sequence[str], ranks: list[subprocess.Popen[Any]]
-) -> None:
-    """Run DeepSpeed's `launch` until it has started all ranks, which are appended to `ranks`."""
+) -> int | None:
+    """Run DeepSpeed's `launch` until it has started all ranks, which are appended to `ranks`.
+
+    Returns the first global rank of this node, or None if there is only one node.
+    """
+    numbers: list[int] = []
 
     def start(command: list[str], **options: Any) -> subprocess.Popen[Any]:
         with block_shutdown_signals():  # until the rank has installed its handlers
             ranks.append(subprocess.Popen(command, **options))
+        if options["env"]["WORLD_SIZE"] != options["env"]["LOCAL_SIZE"]:
+            numbers.append(int(options["env"]["RANK"]))
         return ranks[-1]
 
     def leave(*_: object) -> NoReturn:
@@ -144,6 +150,7 @@ def _start_ranks(
         _override(launch, signal, signal=leave),
     ):
         launch.main()
+    return min(numbers, default=None)
 
 
 def _override(

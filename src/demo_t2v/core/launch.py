@@ -62,13 +62,33 @@ def get_local_world_size() -> int:
     return min(int(size or 1), get_world_size())
 
 
+def is_multi_node() -> bool:
+    """Return whether any process of this run may be on another node."""
+    return get_world_size() > get_local_world_size()
+
+
+def describe_rank() -> str:
+    """Return the rank and host of this process, such as `rank 9 on node1`."""
+    return f"rank {get_rank()} on {socket.gethostname()}"
+
+
+def add_rank_prefix(error: str) -> str:
+    """Name this process in an error message, if the launcher reports several nodes."""
+    is_known = "LOCAL_WORLD_SIZE" in os.environ or "LOCAL_SIZE" in os.environ
+    if is_known and is_multi_node() and not error.lower().startswith(describe_rank().lower()):
+        return f"[{describe_rank()}] {error}"
+    return error
+
+
 def connect_to_store(timeout: timedelta = timedelta(minutes=30)) -> Any:
     """Return a key-value store that all processes of the launcher share (collective)."""
     from torch.distributed import PrefixStore, rendezvous  # type: ignore[attr-defined]
 
     store, _, _ = next(rendezvous("env://", timeout=timeout))
-    # The store survives restarts by the launcher, so use fresh keys for each attempt.
-    attempt = os.environ.get("TORCHELASTIC_RESTART_COUNT", "0")
+    # Only torchrun's own store survives a restart and needs fresh keys. Avoid the count otherwise,
+    # because it can differ between nodes.
+    is_reused = os.environ.get("TORCHELASTIC_USE_AGENT_STORE") == "True"
+    attempt = os.environ.get("TORCHELASTIC_RESTART_COUNT", "0") if is_reused else "0"
     return PrefixStore(f"demo-t2v/{attempt}", store)
 
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import logging
+import socket
 import subprocess
 import time
 from collections.abc import Callable, Sequence
@@ -21,12 +22,16 @@ Processes = Sequence[subprocess.Popen[Any]]
 
 
 def supervise(
-    processes: Processes, request: StopRequest, is_abandoned: Callable[[], bool] = lambda: False
+    processes: Processes,
+    request: StopRequest,
+    is_abandoned: Callable[[], bool] = lambda: False,
+    first_rank: int | None = None,
 ) -> int:
     """Forward a deferred signal to the processes, wait for them, and return the run's exit code.
 
     The processes may take any time to save a checkpoint. Only after one of them has exited with an
-    error, or `is_abandoned` returns True, are the others terminated and finally killed.
+    error, or `is_abandoned` returns True, are the others terminated and finally killed. On several
+    nodes, `first_rank` is the global rank of the first process.
     """
     descendants = []
     is_forwarded = False
@@ -54,7 +59,10 @@ def supervise(
         return get_stop_code(processes, request.signum)
     code = min(filter(None, codes), default=0)
     if code < 0:
-        _log.warning("Local rank %d was killed by signal %d.", codes.index(code), -code)
+        name = f"Local rank {codes.index(code)}"
+        if first_rank is not None:
+            name = f"Rank {first_rank + codes.index(code)} on {socket.gethostname()}"
+        _log.warning("%s was killed by signal %d.", name, -code)
         return 128 - code
     return code
 

@@ -10,6 +10,7 @@ import logging
 import re
 import threading
 from collections.abc import Callable, Iterable, Mapping, Sequence
+from functools import partial
 from importlib import import_module
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final, Protocol, Self
@@ -18,6 +19,7 @@ from demo_t2v.config import ConfigError, read_json
 from demo_t2v.core.errors import CommandStopped, summarize_error
 from demo_t2v.core.extras import get_install_command
 from demo_t2v.core.file_names import compute_short_hash
+from demo_t2v.core.launch import get_world_size
 from demo_t2v.data.video.writing import encode_gif
 from demo_t2v.training.config import AnyTrainConfig, DenoiserTrainConfig
 from demo_t2v.training.config.redaction import redact
@@ -27,6 +29,9 @@ from demo_t2v.training.task import Task
 if TYPE_CHECKING:
     from torch.utils.tensorboard import SummaryWriter
 
+CLOSE_SECONDS: Final = 20.0
+"""Time for uploads after a distributed run has failed. The error is printed afterward, and must
+appear before the launcher kills this rank after 30 seconds."""
 _log = logging.getLogger(__name__)
 _MAX_KEY_BYTES: Final = 100
 """Limit for the prompt in a wandb key. A whole path on Windows has at most 260 characters."""
@@ -64,7 +69,13 @@ class RunLogger:
         try:
             if self._samples and error is None and self._step == self._config.num_steps:
                 self._log_previews(self._samples.finish())
-            self._call_backends(lambda backend: backend.close(failed))
+            close = partial(self._call_backends, lambda backend: backend.close(failed))
+            if failed and get_world_size() > 1:
+                closing = threading.Thread(target=close, daemon=True)
+                closing.start()
+                closing.join(CLOSE_SECONDS)
+            else:
+                close()
         finally:
             for thread in filter(_is_failed_writer, threading.enumerate()):
                 thread.join()  # it has yet to call the hook

@@ -6,6 +6,7 @@ from collections.abc import Collection, Generator, Mapping
 from contextlib import closing
 
 from demo_t2v.core.devices import free_memory
+from demo_t2v.core.nodes import join_nodes
 from demo_t2v.core.progress import report_phase
 from demo_t2v.training.checkpointing import Resume
 from demo_t2v.training.config import AnyTrainConfig
@@ -48,6 +49,7 @@ def train_stage(
     sets, so that a resume does not warn about their changes.
     """
     listener = listener or RunListener()
+    join_nodes()
     with report_phase("checking the config and models"):
         config = prepare_config(requested, resume)
     with lock_run(config.log_dir), require_shared_folder(config.log_dir):  # before encoding clips

@@ -5,18 +5,22 @@ Only rank 0 writes checkpoints, so a node with its own copy of the folder could 
 
 from __future__ import annotations
 
-import os
-import socket
 import uuid
 from collections.abc import Iterator
-from contextlib import ExitStack, contextmanager, suppress
+from contextlib import ExitStack, contextmanager
 from pathlib import Path
 from typing import Any
 
 from demo_t2v.config import ConfigError
-from demo_t2v.core.atomic_io import temporary_path
-from demo_t2v.core.launch import connect_to_store, get_local_world_size, get_rank, get_world_size
-from demo_t2v.training.distributed.base import COLLECTIVE_TIMEOUT
+from demo_t2v.core.atomic_io import exists_uncached, temporary_path
+from demo_t2v.core.launch import (
+    connect_to_store,
+    describe_rank,
+    get_rank,
+    get_world_size,
+    is_multi_node,
+)
+from demo_t2v.core.nodes import COLLECTIVE_TIMEOUT, wait_for_nodes
 
 
 @contextmanager
@@ -25,9 +29,10 @@ def require_shared_folder(log_dir: Path) -> Iterator[None]:
 
     The store stays open until the block ends, because the process group shares its server.
     """
-    if get_world_size() == get_local_world_size():
+    if not is_multi_node():
         yield
         return
+    wait_for_nodes()
     store = connect_to_store(COLLECTIVE_TIMEOUT)
     if outsiders := _list_outsiders(store, log_dir):
         raise ConfigError(
@@ -47,8 +52,8 @@ def _list_outsiders(store: Any, log_dir: Path) -> list[str]:
             marker = stack.enter_context(temporary_path(log_dir / uuid.uuid4().hex))
             marker.touch()
             store.set(f"{run}/marker", marker.name)
-        is_shared = _is_visible(log_dir / store.get(f"{run}/marker").decode())
-        answer = "" if is_shared else f"rank {rank} on {socket.gethostname()}"
+        is_shared = exists_uncached(log_dir / store.get(f"{run}/marker").decode())
+        answer = "" if is_shared else describe_rank()
         store.set(f"{run}/answer/{rank}", answer)
         answers = [store.get(f"{run}/answer/{other}").decode() for other in ranks]
     # Rank 0 may host the store, so it must not exit before the other ranks have read the answers.
@@ -56,11 +61,3 @@ def _list_outsiders(store: Any, log_dir: Path) -> list[str]:
     if rank == 0:
         store.wait([f"{run}/done/{other}" for other in ranks])
     return [answer for answer in answers if answer]
-
-
-def _is_visible(file: Path) -> bool:
-    # An NFS client remembers that a folder was missing until it opens the folder's parent again.
-    for folder in reversed(file.absolute().parents):
-        with suppress(OSError):
-            os.scandir(folder).close()
-    return os.path.exists(file)  # noqa: PTH110 (never raises)

@@ -1,0 +1,99 @@
+"""Notice a node that fails before training starts, since launchers stop only their own node.
+
+The ranks wait in the barriers of an extra Gloo group, which fail as soon as a peer's process ends.
+"""
+
+from __future__ import annotations
+
+import logging
+from concurrent.futures import Future, wait
+from datetime import timedelta
+from threading import Thread
+from typing import Any, Final
+
+from demo_t2v.core.errors import CommandStopped
+from demo_t2v.core.launch import (
+    connect_to_store,
+    get_local_rank,
+    get_rank,
+    get_world_size,
+    is_multi_node,
+)
+from demo_t2v.core.messages import warn_once
+
+COLLECTIVE_TIMEOUT: Final = timedelta(days=1)
+"""Timeout for collective operations. NCCL's default of ten minutes is too short if rank 0 generates
+long previews or writes a checkpoint to a slow disk."""
+GLOO_TIMEOUT: Final = timedelta(seconds=10)
+"""Time for Gloo to connect once all ranks are present. It may try five times."""
+_joining: list[Future[tuple[Any, Any]]] = []
+"""The store and the group, once `join_nodes` was called. Both stay open until the process exits."""
+_log = logging.getLogger(__name__)
+
+
+def join_nodes() -> None:
+    """Start connecting to the other nodes, in a thread so that bad input is reported meanwhile."""
+    if _joining or not is_multi_node():
+        return
+    import torch.distributed.elastic.utils.store  # noqa: F401 (threads must not import at once)
+
+    def connect() -> None:
+        try:
+            future.set_result(_connect())
+        except Exception as error:
+            future.set_exception(error)
+
+    future: Future[tuple[Any, Any]] = Future()
+    _joining.append(future)
+    Thread(target=connect, daemon=True).start()
+
+
+def wait_for_nodes() -> None:
+    """After `join_nodes`, wait for all ranks, and raise CommandStopped if one has exited."""
+    if not (_joining and is_multi_node()):
+        return
+    warn_once("Waiting for the other nodes.")
+    _, group = _joining[0].result()
+    if group is None:
+        warn_once(
+            "Gloo cannot connect the nodes, so a node that fails at startup will not stop the "
+            "others. To fix this, set GLOO_SOCKET_IFNAME to their network interface."
+        )
+        return
+    from torch.distributed import BarrierOptions
+
+    options = BarrierOptions()
+    options.timeout = COLLECTIVE_TIMEOUT
+    try:
+        group.barrier(options).wait()
+    except RuntimeError as error:
+        raise CommandStopped(
+            "Another process stopped before training began. Check the output of each node."
+        ) from error
+
+
+def finish_joining() -> None:
+    """Delay the exit of a failed rank until the other nodes are connected and can notice it."""
+    if wait(_joining, timeout=5).not_done:
+        if get_local_rank() == 0:
+            _log.warning("This node exits once the others have joined, so that they stop too.")
+        wait(_joining)
+
+
+def _connect() -> tuple[Any, Any]:
+    """Return the store and a Gloo group, which is None if the network is set up only for NCCL."""
+    from torch.distributed import PrefixStore, ProcessGroupGloo  # type: ignore[attr-defined]
+    from torch.distributed.elastic.utils.store import barrier, synchronize
+
+    rank, world = get_rank(), get_world_size()
+    store = connect_to_store(COLLECTIVE_TIMEOUT)
+    command = store.add(f"commands/{rank}", 1)  # torchrun's store can outlive several commands
+    store = PrefixStore(f"nodes/{command}", store)
+    barrier(store, world, "present", COLLECTIVE_TIMEOUT.total_seconds())
+    try:
+        group: Any = ProcessGroupGloo(store, rank, world, GLOO_TIMEOUT)
+        group.barrier().wait()  # Gloo may connect lazily
+    except RuntimeError:
+        group = None
+    answers = synchronize(store, b"no" if group is None else b"yes", rank, world, "connected")
+    return store, None if b"no" in answers else group
