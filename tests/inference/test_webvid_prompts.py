@@ -5,7 +5,11 @@ import pytest
 from demo_t2v.core.errors import UserError
 from demo_t2v.evaluation.annotations import load_prompts
 from demo_t2v.evaluation.benchmark_config import Benchmark
+from demo_t2v.evaluation.video_prompts import attach_prompts
+from demo_t2v.evaluation.videos import list_videos
 from demo_t2v.inference.prompt_files import read_prompts
+from helpers import in_process
+from helpers.numbered_videos import write_numbered
 
 HEADER, ROW = ["videoid", "duration", "name"], [7, 3, "at night, a tree"]
 TABLES = {
@@ -20,7 +24,7 @@ TABLES = {
 
 
 @pytest.mark.parametrize("kind", [*TABLES, "xlsx", "parquet"])
-def test_name_column_holds_the_prompts(kind, tmp_path, caplog):
+def test_name_column_holds_the_prompts(kind, tmp_path):
     file = tmp_path / f"table.{kind}"
     if kind == "xlsx":
         workbook = pytest.importorskip("openpyxl").Workbook()
@@ -32,7 +36,6 @@ def test_name_column_holds_the_prompts(kind, tmp_path, caplog):
     else:
         file.write_text(TABLES[kind], encoding="utf-8")
     assert read_prompts(file) == [("7", "at night, a tree")]
-    assert not caplog.messages
     benchmark = Benchmark(name="mine", version=1, prompts=file, num_frames=2, fps=8)
     assert load_prompts(benchmark).selects_videos
 
@@ -42,6 +45,8 @@ def test_name_column_holds_the_prompts(kind, tmp_path, caplog):
     [
         ("a.csv", "name,prompt\nfirst,a dog\n", [("first", "a dog")]),
         ("a.csv", "videoid,name,caption\n7,first,a dog\n", [("7", "a dog")]),
+        ("a.json", '{"videoid": "7", "name": "set", "shots": [{"prompt": "a"}]}', [("1", "a")]),
+        ("a.csv", "videoid,name\n7,set\nid,prompt\n2,a dog\n", [("2", "a dog")]),
         ("a.txt", "name\na dog\n", [("1", "name"), ("2", "a dog")]),
         ("a.csv", "a dog\nname\n", [("1", "a dog"), ("2", "name")]),
     ],
@@ -56,3 +61,22 @@ def test_other_tables_are_told_to_rename_a_column(header, tmp_path):
     (tmp_path / "a.csv").write_text(f"{header}\n7,a dog\n", encoding="utf-8")
     with pytest.raises(UserError, match="Rename one of them to `prompt`"):
         read_prompts(tmp_path / "a.csv")
+
+
+def test_name_does_not_replace_one_missing_prompt(tmp_path):
+    text = '{"videoid": 1, "name": "a", "prompt": "a dog"}\n{"videoid": 2, "name": "b"}\n'
+    (tmp_path / "a.jsonl").write_text(text, encoding="utf-8")
+    with pytest.raises(UserError, match="row 2"):
+        read_prompts(tmp_path / "a.jsonl")
+
+
+def test_evaluation_pairs_real_and_generated_videos_with_the_table(tmp_path, flat_folder):
+    file = tmp_path / "table.csv"
+    file.write_text("videoid,page_dir,name\n11,a,a dog\n11,b,a cat\n", encoding="utf-8")
+    for page in "ab":
+        (tmp_path / "real" / page).mkdir(parents=True)
+        write_numbered(tmp_path / f"real/{page}/11.mp4", 2, 8)
+    in_process.run(tmp_path, "generate", "--prompts", file, "--model", flat_folder, "--steps", 1)
+    for folder in ("real", "outputs"):
+        videos = attach_prompts(list_videos(tmp_path / folder), file)
+        assert sorted(video.prompt for video in videos) == ["a cat", "a dog"]

@@ -8,6 +8,7 @@ import re
 from collections import Counter, defaultdict
 from collections.abc import Mapping, Sequence
 from dataclasses import replace
+from functools import partial
 from pathlib import Path
 
 from demo_t2v.core.errors import UserError
@@ -93,9 +94,10 @@ def _read_prompts(
     folder: Path, videos: Sequence[VideoSource], file: Path, options: PairingOptions
 ) -> dict[str, str]:
     """Map video names to the prompts in a file."""
+    read = partial(read_prompt_records, file, warn_unused=False)
     try:
-        rows = [] if options.caption_column else read_prompt_records(file, warn_unused=False)
-    except UserError as error:  # the file may be a caption table that `generate` does not accept
+        rows = [] if options.caption_column else read(allow_webvid=file == STDIN_PATH)
+    except UserError as error:  # the file may be a caption table, whose IDs can repeat
         if file == STDIN_PATH:
             raise
         try:
@@ -105,7 +107,9 @@ def _read_prompts(
         except AmbiguityError:
             raise
         except ClipError:
-            raise error from None
+            if not (file.is_file() and any(video.prompt for video in videos)):
+                raise error from None
+            rows = read()  # the videos may have been generated from a WebVid table
     by_id = {row[0]: row[1] for row, _ in rows}
     prompts = _match_ids(videos, by_id) if options == PairingOptions() else {}
     _log_matches(f"{file} by the IDs in {MANIFEST}", prompts)
