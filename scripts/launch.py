@@ -207,7 +207,7 @@ def main() -> None:
         check_launcher(options)
         try:
             check(*args)
-        except (UserError, OSError) as error:
+        except Exception as error:
             if args[0] != "train" or not has_unmanaged_nodes(options):
                 raise
             # Start the ranks anyway. They fail in the same way, which stops the other nodes.

@@ -15,6 +15,7 @@ import torch
 from demo_t2v.cli import main
 from demo_t2v.core import nodes
 from demo_t2v.training import checkpointing, logging, run, tasks
+from demo_t2v.training.data.prefetch import Prefetcher
 from helpers.tiny_task import TinyConfig, TinyTask
 
 
@@ -44,7 +45,7 @@ def upload_forever(**_):
 if __name__ == "__main__":
     fault = sys.argv.pop(1)
     tasks.make_task = make_task
-    nodes.GLOO_TIMEOUT = timedelta(seconds=3)
+    nodes.GLOO_TIMEOUT = timedelta(seconds=3 if fault in ("impatient", "slow") else 60)
     logging.CLOSE_SECONDS = 1
     if fault == "killed in preflight":
         run.prepare_config = die_once_joined
@@ -52,6 +53,9 @@ if __name__ == "__main__":
         os.environ["GLOO_SOCKET_IFNAME"] = "missing0"
     elif fault == "no extra group":
         torch.distributed.ProcessGroupGloo = None
+    elif fault == "late signal":
+        close = Prefetcher.__exit__
+        Prefetcher.__exit__ = lambda *args: signal.raise_signal(signal.SIGTERM) or close(*args)
     elif fault == "full disk":
         checkpointing.sync_tree = Mock(side_effect=OSError("No space left on device"))
     elif fault == "nan":

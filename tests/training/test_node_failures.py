@@ -69,7 +69,7 @@ def test_mistyped_path_is_printed_at_once_and_stops_a_late_node(start, rank, wor
 @slow
 @pytest.mark.parametrize("fault", ["slow", "no gloo"])
 def test_late_node_still_trains(start, fault, tmp_path):
-    first = start(0)
+    first = start(0, "impatient")
     first.wait_until(lambda: WAITING in first.read_log())
     second = start(1, fault)
     assert (first.wait(), second.wait()) == (0, 0)
@@ -120,3 +120,20 @@ def test_data_error_is_printed_although_the_checkpoint_fails(start):
     assert (first.wait(), second.wait()) == (1, 1)
     assert "No space left" in first.read_log()
     assert f"{prefix(1)}ValueError: sample 5: cannot be read" in second.read_log()
+
+
+@slow
+def test_corrected_node_joins_again(start):
+    first, failing = start(0, "", "batch_size=3", WORLD_SIZE="3"), start(1, WORLD_SIZE="3")
+    failing.wait_until(lambda: "exits once the others have joined" in failing.read_log())
+    failing.send(signal.SIGINT)
+    assert failing.wait() == 130
+    others = [start(rank, "", "batch_size=3", WORLD_SIZE="3") for rank in (1, 2)]
+    assert [node.wait() for node in (first, *others)] == [0, 0, 0]
+
+
+@slow
+def test_signal_just_after_the_last_step_is_reported(start):
+    ranks = [start(rank, "late signal") for rank in (0, 1)]
+    assert [rank.wait() for rank in ranks] == [143, 143]
+    assert "demo-t2v: SIGTERM: Training stopped after step 4" in ranks[0].read_log()

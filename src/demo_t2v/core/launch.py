@@ -80,15 +80,18 @@ def add_rank_prefix(error: str) -> str:
     return error
 
 
+def uses_torchrun_store() -> bool:
+    """Return whether torchrun hosts the store, which then outlives the ranks."""
+    return os.environ.get("TORCHELASTIC_USE_AGENT_STORE") == "True"
+
+
 def connect_to_store(timeout: timedelta = timedelta(minutes=30)) -> Any:
     """Return a key-value store that all processes of the launcher share (collective)."""
     from torch.distributed import PrefixStore, rendezvous  # type: ignore[attr-defined]
 
     store, _, _ = next(rendezvous("env://", timeout=timeout))
-    # Only torchrun's own store survives a restart and needs fresh keys. Avoid the count otherwise,
-    # because it can differ between nodes.
-    is_reused = os.environ.get("TORCHELASTIC_USE_AGENT_STORE") == "True"
-    attempt = os.environ.get("TORCHELASTIC_RESTART_COUNT", "0") if is_reused else "0"
+    # Use the count only if the store needs fresh keys, because it can differ between nodes.
+    attempt = os.environ.get("TORCHELASTIC_RESTART_COUNT", "0") if uses_torchrun_store() else "0"
     return PrefixStore(f"demo-t2v/{attempt}", store)
 
 

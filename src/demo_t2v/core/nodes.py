@@ -14,10 +14,10 @@ from typing import Any, Final
 from demo_t2v.core.errors import CommandStopped
 from demo_t2v.core.launch import (
     connect_to_store,
-    get_local_rank,
     get_rank,
     get_world_size,
     is_multi_node,
+    uses_torchrun_store,
 )
 from demo_t2v.core.messages import warn_once
 
@@ -75,25 +75,27 @@ def wait_for_nodes() -> None:
 def finish_joining() -> None:
     """Delay the exit of a failed rank until the other nodes are connected and can notice it."""
     if wait(_joining, timeout=5).not_done:
-        if get_local_rank() == 0:
-            _log.warning("This node exits once the others have joined, so that they stop too.")
-        wait(_joining)
+        _log.warning("This process exits once the others have joined, so that they stop too.")
+        # torchrun starts all ranks together, but after a restart they may never find each other.
+        wait(_joining, timeout=300 if uses_torchrun_store() else None)
 
 
 def _connect() -> tuple[Any, Any]:
     """Return the store and a Gloo group, which is None if the network is set up only for NCCL."""
     from torch.distributed import PrefixStore, ProcessGroupGloo  # type: ignore[attr-defined]
-    from torch.distributed.elastic.utils.store import barrier, synchronize
+    from torch.distributed.elastic.utils.store import synchronize
 
     rank, world = get_rank(), get_world_size()
     store = connect_to_store(COLLECTIVE_TIMEOUT)
-    command = store.add(f"commands/{rank}", 1)  # torchrun's store can outlive several commands
+    command = store.add(f"commands/{rank}", 1) if uses_torchrun_store() else 0
     store = PrefixStore(f"nodes/{command}", store)
-    barrier(store, world, "present", COLLECTIVE_TIMEOUT.total_seconds())
+    store.set(f"present/{rank}", "")  # unlike a counter, this lets a corrected node join again
+    store.wait([f"present/{other}" for other in range(world)])
     try:
         group: Any = ProcessGroupGloo(store, rank, world, GLOO_TIMEOUT)
         group.barrier().wait()  # Gloo may connect lazily
     except RuntimeError:
         group = None
-    answers = synchronize(store, b"no" if group is None else b"yes", rank, world, "connected")
+    answer = b"no" if group is None else b"yes"
+    answers = synchronize(store, answer, rank, world, "gloo", COLLECTIVE_TIMEOUT.total_seconds())
     return store, None if b"no" in answers else group

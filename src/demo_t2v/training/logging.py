@@ -74,6 +74,8 @@ class RunLogger:
                 closing = threading.Thread(target=close, daemon=True)
                 closing.start()
                 closing.join(CLOSE_SECONDS)
+                if closing.is_alive():
+                    _log.warning("Stopped waiting for the loggers, which may lack the last steps.")
             else:
                 close()
         finally:

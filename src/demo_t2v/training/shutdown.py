@@ -51,9 +51,9 @@ class ShutdownHandler:
 
     def __exit__(self, *_: object) -> None:
         self._handlers.close()
-        if self._engine.world == 1:
+        if self._engine.world == 1 or self.is_closed:
             self.signal = self.signal or self._request.signum
-        elif not (self.signal or self.is_closed or self._request.has_raised):
+        elif not (self.signal or self._request.has_raised):
             # A launcher sends SIGTERM once another rank has exited, which must not hide the error.
             self._request.is_deferred = True
         if isinstance(self.error, DataStalledError):  # report the signal instead
@@ -62,6 +62,7 @@ class ShutdownHandler:
     def allow_signals(self) -> None:
         """Stop deferring signals after the loop, once it is certain that there is no error."""
         self._request.is_deferred = False
+        self.signal = self._request.signum
 
     def is_signaled(self) -> bool:
         """Return True if this rank has received a signal, or has learned of one."""
