@@ -684,3 +684,11 @@ def test_web_ui_generates_with_wan(folder: Path, tmp_path: Path) -> None:
     *_, result = session.generate(request)
     assert isinstance(result, GenerationResult)
     assert len(read_frames(result.videos[0].mp4)) == 9
+
+
+def test_bin_weights_of_wan_work_after_the_advised_conversion(tmp_path: Path) -> None:
+    WanPipeline(**wan_components()).save_pretrained(tmp_path / "old", safe_serialization=False)
+    advice = "diffusers.DiffusionPipeline.from_pretrained(FOLDER).save_pretrained(NEW_FOLDER)"
+    assert_one_line(in_process.run(tmp_path, "info", "--model", "old"), 2, advice)
+    DiffusionPipeline.from_pretrained(tmp_path / "old").save_pretrained(tmp_path / "new")
+    assert in_process.run(tmp_path, "info", "--model", "new").returncode == 0

@@ -111,8 +111,8 @@ def test_full_fine_tuning_starts_from_the_official_motion_weights():
     run_command("demo-t2v download --to models")
     run_command("demo-t2v convert models/demo official")
     small = "flow=lucas_kanade stop_grad_index=0 batch_size=1 mixed_precision=no preview_prompts=[]"
-    run_command(f"{command} {small}")
-    before, after = map(DemoPipeline.from_pretrained, ("official", "runs/demo/final"))
+    run_command(f"{command} {small} gradient_accumulation=1")
+    before, after = map(DemoPipeline.from_pretrained, ("official", "runs/fine-tuned/final"))
     for name in ("unet", "motion_encoder"):
         initial, trained = (getattr(pipe, name).state_dict() for pipe in (before, after))
         changes = {key: (trained[key] - initial[key]).abs().max() for key in initial}

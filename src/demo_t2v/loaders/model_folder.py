@@ -345,9 +345,11 @@ def list_variant_weight_files(folder: Path, variant: str | None) -> list[Path]:
 def check_safetensors(files: Sequence[Path]) -> None:
     """Raise ModelError if a component's weights are pickle files, which fingerprints ignore."""
     if files and files[0].suffix == ".bin":
+        has_unet = (files[0].parents[1] / "unet").is_dir()
+        pipeline = "DemoPipeline" if has_unet else "diffusers.DiffusionPipeline"
         raise ModelError(
             f"{files[0]}: Only safetensors weights are supported. Convert the model in Python "
-            "with DemoPipeline.from_pretrained(FOLDER).save_pretrained(NEW_FOLDER)."
+            f"with {pipeline}.from_pretrained(FOLDER).save_pretrained(NEW_FOLDER)."
         )
 
 
