@@ -2,6 +2,7 @@
 
 import shutil
 from pathlib import Path
+from unittest.mock import Mock
 
 import pytest
 import torch
@@ -100,11 +101,13 @@ def test_balanced_device_map_places_the_shared_vae(
 
 def test_balanced_device_map_offloads_several_shared_components(monkeypatch):
     """diffusers lists only the last component that fits on no GPU."""
+    dispatch = Mock()  # offloading the text encoder's buffers needs a real GPU
+    monkeypatch.setattr("demo_t2v.loaders.pipeline_folder.dispatch_model", dispatch)
     monkeypatch.setattr(
         "diffusers.pipelines.pipeline_loading_utils.get_max_memory", lambda _: {0: 1}
     )
     pipeline = DemoPipeline.from_pretrained(
         "tiny-0.6", device_map="balanced", unet=None, motion_encoder=None
     )
-    assert pipeline.vae.decoder.conv_in._hf_hook.offload
-    assert pipeline.content_encoder.final_layer_norm._hf_hook.offload
+    placed = {call.args[0]: call.args[1] for call in dispatch.call_args_list}
+    assert placed == {pipeline.vae: {"": "cpu"}, pipeline.content_encoder: {"": "cpu"}}
