@@ -231,6 +231,35 @@ def test_gains_of_the_full_method_in_the_docs_match_the_stored_scores(control, m
     assert format_difference(values, controls, spec) in page
 
 
+def format_seeds(runs, measure):
+    values = [run[measure] for run in runs]
+    return f"{np.mean(values):.0f}% ({', '.join(f'{value:.0f}' for value in values)})"
+
+
+def test_moving_object_tables_in_the_docs_match_the_stored_scores():
+    scores = read_json(FOLDER / "encoder_scores.json")
+    short = scores["1000 steps"]
+    rows = {
+        "None | 1,000": short["two encoders"],
+        "Text-motion | 1,000": short["two encoders, text-motion loss"],
+        "All three (full method) | 1,000": short["two encoders, all losses"],
+        "None | 3,000": scores["two encoders"],
+    }
+    shared = format_seeds(short["one encoder"], "motion")
+    expected = [f"| One, shared by all transformers | None | 1,000 | {shared} |"]
+    expected += [f"| Two | {row} | {format_seeds(runs, 'motion')} |" for row, runs in rows.items()]
+    for row, runs in rows.items():
+        cells = [format_seeds(runs, measure) for measure in ("other motion", "same thing")]
+        expected.append(f"| {row} | {' | '.join(cells)} |")
+    page = (ROOT / "docs/method.md").read_text(encoding="utf-8")
+    assert re.findall(r"^\|.* \| \d,000 \| .*", page, re.MULTILINE) == expected
+
+    for row in ("two encoders, text-motion loss", "two encoders, all losses"):
+        pairs = zip(short[row], short["two encoders"], strict=True)
+        gains = [run["motion"] - control["motion"] for run, control in pairs]
+        assert f"added {min(gains):.0f} to {max(gains):.0f} points" in page
+
+
 @pytest.mark.slow
 def test_timeline_judge_accepts_only_the_rendered_motions(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.syspath_prepend(FOLDER)
