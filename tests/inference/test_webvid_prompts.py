@@ -80,3 +80,11 @@ def test_evaluation_pairs_real_and_generated_videos_with_the_table(tmp_path, fla
     for folder in ("real", "outputs"):
         videos = attach_prompts(list_videos(tmp_path / folder), file)
         assert sorted(video.prompt for video in videos) == ["a cat", "a dog"]
+
+
+def test_worksheet_prefers_a_later_header_with_a_prompt_column(tmp_path):
+    workbook = pytest.importorskip("openpyxl").Workbook()
+    for row in (["videoid", "name"], [7, "set"], ["id", "prompt"], [2, "a dog"]):
+        workbook.active.append(row)
+    workbook.save(tmp_path / "a.xlsx")
+    assert read_prompts(tmp_path / "a.xlsx") == [("2", "a dog")]
