@@ -46,6 +46,7 @@ if __name__ == "__main__":
     fault = sys.argv.pop(1)
     tasks.make_task = make_task
     nodes.GLOO_TIMEOUT = timedelta(seconds=3 if fault in ("impatient", "slow") else 60)
+    nodes._TORCHRUN_JOIN_SECONDS = 1
     logging.CLOSE_SECONDS = 1
     if fault == "killed in preflight":
         run.prepare_config = die_once_joined

@@ -5,6 +5,7 @@ import socket
 from contextlib import ExitStack
 
 import pytest
+from torch.distributed import TCPStore
 
 from helpers.forked_jobs import start_job
 from helpers.program import free_port
@@ -90,6 +91,15 @@ def test_single_node_has_no_extra_group(start):
 def test_nodes_with_different_restart_counts_find_each_other(start):
     ranks = [start(rank, TORCHELASTIC_RESTART_COUNT=str(rank)) for rank in (0, 1)]
     assert [rank.wait() for rank in ranks] == [0, 0]
+
+
+@slow
+def test_failed_rank_under_torchrun_exits_although_no_node_joins(start):
+    store = TCPStore("127.0.0.1", 0, is_master=True)
+    agent = {"MASTER_PORT": str(store.port), "TORCHELASTIC_USE_AGENT_STORE": "True"}
+    failing = start(1, "", "--config=typo", **agent)
+    assert failing.wait() == 2
+    assert "exits once the others have joined" in failing.read_log()
 
 
 @slow

@@ -26,6 +26,9 @@ COLLECTIVE_TIMEOUT: Final = timedelta(days=1)
 long previews or writes a checkpoint to a slow disk."""
 GLOO_TIMEOUT: Final = timedelta(seconds=10)
 """Time for Gloo to connect once all ranks are present. It may try five times."""
+_TORCHRUN_JOIN_SECONDS: Final = 300
+"""Time that a failed rank waits for the others. torchrun starts all ranks together, but after a
+restart they may never find each other."""
 _joining: list[Future[tuple[Any, Any]]] = []
 """The store and the group, once `join_nodes` was called. Both stay open until the process exits."""
 _log = logging.getLogger(__name__)
@@ -76,8 +79,7 @@ def finish_joining() -> None:
     """Delay the exit of a failed rank until the other nodes are connected and can notice it."""
     if wait(_joining, timeout=5).not_done:
         _log.warning("This process exits once the others have joined, so that they stop too.")
-        # torchrun starts all ranks together, but after a restart they may never find each other.
-        wait(_joining, timeout=300 if uses_torchrun_store() else None)
+        wait(_joining, timeout=_TORCHRUN_JOIN_SECONDS if uses_torchrun_store() else None)
 
 
 def _connect() -> tuple[Any, Any]:
