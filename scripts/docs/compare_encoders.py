@@ -178,6 +178,7 @@ def train_encoders(out: Path, steps: int) -> None:
         config = resolve_models(
             load(AnyTrainConfig, CONFIGS / "motion-encoder.yaml", (), keys | overrides)
         )
+        torch.manual_seed(config.seed)
         log_training("motion encoder", train(ClipTunedEncoderTask(config), config))
     if not (out / "clip" / "final").exists():
         overrides = {"text": BASE, "log_dir": out / "clip"}

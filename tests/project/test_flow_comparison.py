@@ -10,6 +10,7 @@ import torch
 from torch import nn
 
 import compare_encoders
+from demo_t2v.core.atomic_io import hash_path
 from demo_t2v.losses import optical_flow
 from demo_t2v.training import requirements
 from demo_t2v.training.metrics_file import read_records
@@ -103,3 +104,16 @@ def test_interrupted_comparison_resumes(weights, tmp_path, monkeypatch, capsys):
     assert "text_motion" not in off
     assert lucas_kanade["text_motion"] != raft["text_motion"]
     assert raft["diffusion"] == pytest.approx(off["diffusion"])  # same weights, clips and noise
+
+
+@pytest.mark.slow
+def test_pretrained_encoders_do_not_depend_on_the_process(tmp_path, monkeypatch):
+    monkeypatch.setattr(compare_encoders, "THREADS", 1)
+    weights = []
+    for seed in (1, 2):
+        torch.manual_seed(seed)  # each process starts with another seed
+        out = tmp_path / str(seed)
+        compare_encoders.train_encoders(out, 2)
+        weights.append([hash_path(file) for file in sorted(out.glob("*/final/*/*.safetensors"))])
+    assert len(weights[0]) == 3
+    assert weights[0] == weights[1]
