@@ -88,3 +88,21 @@ def test_worksheet_prefers_a_later_header_with_a_prompt_column(tmp_path):
         workbook.active.append(row)
     workbook.save(tmp_path / "a.xlsx")
     assert read_prompts(tmp_path / "a.xlsx") == [("2", "a dog")]
+
+
+def test_generated_videos_get_edited_captions_by_their_ids(tmp_path, flat_folder, caplog):
+    file = tmp_path / "table.csv"
+    table = "videoid,name\n1001,a dog\n1002,{}\n"
+    file.write_text(table.format("a cat runs and " * 6 + "jumps"), encoding="utf-8")
+    in_process.run(tmp_path, "generate", "--prompts", file, "--model", flat_folder, "--steps", 1)
+    file.write_text(table.format("a cat"), encoding="utf-8")
+    videos = attach_prompts(list_videos(tmp_path / "outputs"), file)
+    assert [video.prompt for video in videos] == ["a dog", "a cat"]
+    assert "no unambiguous row" not in caplog.text
+
+
+@pytest.mark.parametrize(("column", "warns"), [("text_prompt", True), ("duration", False)])
+def test_unknown_column_is_told_how_to_replace_name(column, warns, tmp_path, caplog):
+    (tmp_path / "a.csv").write_text(f"videoid,name,{column}\n7,first,a dog\n", encoding="utf-8")
+    assert read_prompts(tmp_path / "a.csv") == [("7", "first")]
+    assert ("instead of `name`, rename it to `prompt`." in caplog.text) == warns

@@ -100,16 +100,15 @@ def _read_prompts(
     except UserError as error:  # the file may be a caption table, whose IDs can repeat
         if file == STDIN_PATH:
             raise
-        try:
-            return _select_first_prompts(
-                pair_videos(folder, file, options, clips=[v.name for v in videos])
-            )
-        except AmbiguityError:
-            raise
-        except ClipError:
-            if not (file.is_file() and any(video.prompt for video in videos)):
+        if not (rows := _read_source_table(videos, file)):
+            try:
+                return _select_first_prompts(
+                    pair_videos(folder, file, options, clips=[v.name for v in videos])
+                )
+            except AmbiguityError:
+                raise
+            except ClipError:
                 raise error from None
-            rows = read()  # the videos may have been generated from a WebVid table
     by_id = {row[0]: row[1] for row, _ in rows}
     prompts = _match_ids(videos, by_id) if options == PairingOptions() else {}
     _log_matches(f"{file} by the IDs in {MANIFEST}", prompts)
@@ -145,6 +144,18 @@ def _read_prompts(
     recorded = {v.name: captions[v.prompt] for v in remaining if v.prompt in captions}
     _log_matches(f"{file} by the prompts in {MANIFEST}", recorded)
     return prompts | recorded
+
+
+def _read_source_table(videos: Sequence[VideoSource], file: Path) -> list[tuple[PromptRow, Record]]:
+    """Read a WebVid table if any of the videos was generated from one of its rows."""
+    recorded = {(video.id, video.prompt) for video in videos if video.prompt}
+    if not (recorded and file.is_file()):
+        return []
+    try:
+        rows = read_prompt_records(file, warn_unused=False)
+    except UserError:
+        return []
+    return rows if any(row[:2] in recorded for row, _ in rows) else []
 
 
 def _match_ids(videos: Sequence[VideoSource], by_id: Mapping[str, str]) -> dict[str, str]:
