@@ -245,12 +245,13 @@ def test_moving_object_tables_in_the_docs_match_the_stored_scores():
         "All three (full method) | 1,000": short["two encoders, all losses"],
         "None | 3,000": scores["two encoders"],
     }
-    shared = format_seeds(short["one encoder"], "motion")
-    expected = [f"| One, shared by all transformers | None | 1,000 | {shared} |"]
-    expected += [f"| Two | {row} | {format_seeds(runs, 'motion')} |" for row, runs in rows.items()]
+    expected = [f"| Two | {row} | {format_seeds(runs, 'motion')} |" for row, runs in rows.items()]
     for row, runs in rows.items():
         cells = [format_seeds(runs, measure) for measure in ("other motion", "same thing")]
         expected.append(f"| {row} | {' | '.join(cells)} |")
+    second = scores["1000 steps, second pretraining run"]
+    for label, row in (("One, shared by all transformers", "one encoder"), ("Two", "two encoders")):
+        expected.append(f"| {label} | None | 1,000 | {format_seeds(second[row], 'motion')} |")
     page = (ROOT / "docs/method.md").read_text(encoding="utf-8")
     assert re.findall(r"^\|.* \| \d,000 \| .*", page, re.MULTILINE) == expected
 
@@ -258,6 +259,11 @@ def test_moving_object_tables_in_the_docs_match_the_stored_scores():
         pairs = zip(short[row], short["two encoders"], strict=True)
         gains = [run["motion"] - control["motion"] for run, control in pairs]
         assert f"added {min(gains):.0f} to {max(gains):.0f} points" in page
+    repeats = [runs["one encoder"][0]["motion"] for runs in (short, second)]
+    assert f"scored {repeats[0]:.0f}% instead of {repeats[1]:.0f}%" in page
+    without, with_loss, _, longer = (format_seeds(r, "motion").split()[0] for r in rows.values())
+    assert f"{with_loss} of videos move correctly after 1,000 steps" in page
+    assert f"{without} do after 1,000 steps, and {longer} after 3,000" in page
 
 
 @pytest.mark.slow
