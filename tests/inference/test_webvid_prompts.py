@@ -100,6 +100,10 @@ def test_generated_videos_get_edited_captions_by_their_ids(tmp_path, flat_folder
     assert [video.prompt for video in videos] == ["a dog", "a cat"]
     assert "no unambiguous row" not in caplog.text
 
+    file.write_text("videoid,name\n1001,a dog, 4k\n1002,a cat, 4k\n", encoding="utf-8")
+    videos = attach_prompts(list_videos(tmp_path / "outputs"), file)
+    assert [video.prompt for video in videos] == ["a dog, 4k", "a cat, 4k"]
+
 
 @pytest.mark.parametrize(("column", "warns"), [("text_prompt", True), ("duration", False)])
 def test_unknown_column_is_told_how_to_replace_name(column, warns, tmp_path, caplog):

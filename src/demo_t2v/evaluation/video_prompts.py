@@ -108,7 +108,9 @@ def _read_prompts(
             except AmbiguityError:
                 raise
             except ClipError:
-                raise error from None
+                if not (file.is_file() and any(video.prompt for video in videos)):
+                    raise error from None
+                rows = read()  # unlike `pair_videos`, this accepts unquoted commas
     by_id = {row[0]: row[1] for row, _ in rows}
     prompts = _match_ids(videos, by_id) if options == PairingOptions() else {}
     _log_matches(f"{file} by the IDs in {MANIFEST}", prompts)
@@ -147,14 +149,14 @@ def _read_prompts(
 
 
 def _read_source_table(videos: Sequence[VideoSource], file: Path) -> list[tuple[PromptRow, Record]]:
-    """Read a WebVid table if any of the videos was generated from one of its rows."""
-    recorded = {(video.id, video.prompt) for video in videos if video.prompt}
-    if not (recorded and file.is_file()):
+    """Read a WebVid table if all videos are generated, and at least one comes from its rows."""
+    if not (file.is_file() and all(video.prompt for video in videos)):
         return []
     try:
         rows = read_prompt_records(file, warn_unused=False)
     except UserError:
         return []
+    recorded = {(video.id, video.prompt) for video in videos}
     return rows if any(row[:2] in recorded for row, _ in rows) else []
 
 
