@@ -259,6 +259,8 @@ def test_moving_object_tables_in_the_docs_match_the_stored_scores():
         pairs = zip(short[row], short["two encoders"], strict=True)
         gains = [run["motion"] - control["motion"] for run, control in pairs]
         assert f"added {min(gains):.0f} to {max(gains):.0f} points" in page
+    pairs = zip(second["one encoder"], second["two encoders"], strict=True)
+    assert all(one["thing"] < two["thing"] for one, two in pairs)
     repeats = [runs["one encoder"][0]["motion"] for runs in (short, second)]
     assert f"scored {repeats[0]:.0f}% instead of {repeats[1]:.0f}%" in page
     without, with_loss, _, longer = (format_seeds(r, "motion").split()[0] for r in rows.values())
