@@ -6,7 +6,8 @@
 DATA has the layout that `score_footage.py` describes. The training set pans a window over its clips
 in four directions, and holds out one direction for each outfit. One base model is trained as in
 `demo-t2v train --from-scratch`. For each seed, every variant then continues from that base with the
-whole UNet trainable. Both encoders get the same caption, as in the paper.
+whole UNet trainable. With the override `demo.freeze_unet=true`, the variants with a motion branch
+train only that branch. Both encoders get the same caption, as in the paper.
 `footage_variants.py` lists the variants. The measures are:
 
 - direction: videos that pan in the prompted direction. Chance is 25%.
@@ -67,6 +68,7 @@ PRETRAINING: Final = {"text": 0.3, "stills": 0.85, "base": 0.45}
 """Steps of the stages that all variants share, as multiples of --steps."""
 FORMATS: Final = {"direction": "%", "speed": ".2f", "held-out direction": "%"}
 FORMATS.update({"held-out speed": ".2f", "held-out loss": ".4f"})
+FIRST_SEED: Final = 10
 TIMED_STEPS: Final = 15
 FPS: Final = 8
 
@@ -177,16 +179,31 @@ def check_loss_terms(variant: str, folder: Path) -> None:
             raise RuntimeError(f"{folder} logged {sorted(logged)}, expected {sorted(expected)}.")
 
 
+def count_pretraining_steps(steps: int, base_steps: int | None = None) -> dict[str, int]:
+    """Return the length of each shared stage, given --steps and --base-steps."""
+    counts = {stage: max(1, round(factor * steps)) for stage, factor in PRETRAINING.items()}
+    return counts if base_steps is None else {**counts, "base": base_steps}
+
+
 def train_base(args: argparse.Namespace, resolution: int) -> Recipe:
     """Train the base model that all variants start from, and return its recipe."""
     overrides = [f"resolution={resolution}", f"num_frames={NUM_FRAMES}"]
     overrides += [f"train_dataset.sample_fps={FPS}", *args.overrides]
     # The large budget only keeps decoding from being cut short. Step counts are set below.
     recipe = prepare_from_scratch(args.out / "data", args.out / "pretraining", 25, overrides)
-    for stage, factor in PRETRAINING.items():
-        config = configure(recipe, stage, max(1, round(factor * args.steps)), {})
+    for stage, steps in count_pretraining_steps(args.steps, args.base_steps).items():
+        config = configure(recipe, stage, steps, {})
         train(config, train_stage(config))
     return recipe
+
+
+def measure_base(benchmark: Benchmark, recipe: Recipe, args: argparse.Namespace) -> Metrics:
+    """Return the scores of the base model, before any variant has continued its training."""
+    file = args.out / "base_scores.json"
+    if not file.exists():
+        pipeline = load_pipeline(str(recipe.get_final_folder("base")), "auto", "float32")
+        write_json(file, benchmark.measure(pipeline, args.videos, args.out / "base_sheet.png"))
+    return dict(read_json(file))
 
 
 def measure_cost_ratio(recipe: Recipe, args: argparse.Namespace) -> float:
@@ -215,7 +232,7 @@ def run_variant(
 ) -> dict[str, float]:
     """Train and measure one variant."""
     factor = measure_cost_ratio(recipe, args) if variant == SAME_TIME else 1
-    keys = {"log_dir": folder, "seed": 10 + seed}
+    keys = {"log_dir": folder, "seed": args.first_seed + seed}
     config = configure_variant(recipe, variant, max(1, round(factor * args.steps)), keys)
     train(config, train_variant(variant, config))
     check_loss_terms(variant, folder)
@@ -230,6 +247,18 @@ def write_json(file: Path, content: object) -> None:
         new.write_text(json.dumps(content, indent=1) + "\n", encoding="utf-8")
 
 
+def check_options(args: argparse.Namespace) -> None:
+    """Raise ConfigError for an invalid option, before the output folder records it."""
+    for name in args.variants:
+        if name not in VARIANTS:
+            choices = ", ".join(f'"{choice}"' for choice in VARIANTS)
+            raise ConfigError(f'Unknown variant "{name}" in --variants. Choose from {choices}.')
+    if args.first_seed < 0:
+        raise ConfigError(f"--first-seed must be at least 0, but is {args.first_seed}.")
+    if args.base_steps is not None and args.base_steps < 1:
+        raise ConfigError(f"--base-steps must be at least 1, but is {args.base_steps}.")
+
+
 def check_settings(args: argparse.Namespace, benchmark: Benchmark) -> None:
     """Record the settings of a new ablation, or raise ConfigError if they have changed."""
     file = args.out / "settings.json"
@@ -240,10 +269,12 @@ def check_settings(args: argparse.Namespace, benchmark: Benchmark) -> None:
         "data": benchmark.hash_clips(),
         "variants": {name: asdict(variant) for name, variant in VARIANTS.items()},
     }
+    base_steps = count_pretraining_steps(args.steps, args.base_steps)["base"]
+    options = {"first-seed": args.first_seed, "base-steps": base_steps}
     if not file.exists():
         if (args.out / "data").exists() or any(args.out.glob("*/figures.json")):
             raise ConfigError(f"{args.out} has runs with unknown settings. Use another --out.")
-        write_json(file, settings)
+        write_json(file, settings | options)
     stored = read_json(file)
     if not isinstance(stored, dict):
         raise ConfigError(f"{file} does not hold the settings of an ablation. Use another --out.")
@@ -252,6 +283,15 @@ def check_settings(args: argparse.Namespace, benchmark: Benchmark) -> None:
             f"{args.out} was started with other {' and '.join(changed)}; see {file}. "
             "Use another --out."
         )
+    # Folders from 0.17 and earlier do not record these options.
+    defaults = {"first-seed": FIRST_SEED, "base-steps": count_pretraining_steps(args.steps)["base"]}
+    for name, value in options.items():
+        original = stored.get(name, defaults[name])
+        if original != value:
+            raise ConfigError(
+                f"{args.out} was started with --{name} {original}, not {value}. "
+                f"Pass --{name} {original} to resume, or use another --out."
+            )
 
 
 def main() -> None:
@@ -263,11 +303,31 @@ def main() -> None:
     parser.add_argument("--out", type=Path, default=Path("runs/ablation"))
     parser.add_argument("--steps", type=int, default=350, help="Steps per variant. Default: 350.")
     parser.add_argument("--seeds", type=int, default=5, help="Default: 5.")
+    parser.add_argument(
+        "--first-seed",
+        type=int,
+        default=FIRST_SEED,
+        help="Training seed of each variant's first run. Default: %(default)s.",
+    )
+    parser.add_argument(
+        "--base-steps",
+        type=int,
+        help="Steps of the shared `base` stage. Default: 45%% of --steps.\n"
+        "With this option, the base model is also scored, in `base_scores.json`.",
+    )
+    parser.add_argument(
+        "--variants",
+        nargs="+",
+        default=list(VARIANTS),
+        metavar="NAME",
+        help="\n".join(["Variants to run. Default: all of", *(f'"{name}"' for name in VARIANTS)]),
+    )
     parser.add_argument("--videos", type=int, help="Maximum number of videos per prompt set.")
     parser.add_argument("--validate", action="store_true", help="Only validate the judge.")
     args = parser.parse_intermixed_args()
     silence_library_logs()
     with handle_cli_errors():
+        check_options(args)
         benchmark = Benchmark(args.data)
         accuracy, speed = benchmark.validate()
         print(f"Judge on the real clips: direction {accuracy:.0f}%, speed {speed:.2f}.")
@@ -279,9 +339,14 @@ def main() -> None:
             if not (args.out / "data").exists():
                 benchmark.write_training_set(args.out / "data")
             recipe = train_base(args, benchmark.pans[0].frames.shape[1])
-            print(f"A step with the motion branch costs {measure_cost_ratio(recipe, args):.2f}x.")
+            if args.base_steps is not None:
+                base = {"base": [measure_base(benchmark, recipe, args)]}
+                print(format_ablation("model", base, FORMATS), end="\n\n")
+            if SAME_TIME in args.variants:
+                ratio = measure_cost_ratio(recipe, args)
+                print(f"A step with the motion branch costs {ratio:.2f}x.")
         run = partial(run_variant, benchmark, recipe, args)
-        results = run_ablation(VARIANTS, args.seeds, args.out, run)
+        results = run_ablation(args.variants, args.seeds, args.out, run)
         write_json(args.out / "scores.json", results)
         print(format_ablation("variant", results, FORMATS), end="\n\n")
         print(format_comparisons(results))

@@ -74,7 +74,8 @@ def format_comparisons(scores: Mapping[str, Sequence[Metrics]]) -> str:
         heading += [measure.capitalize(), f"{quantity.capitalize()} vs. control"]
     rows = [heading, ["---"] * len(heading)]
     for name, runs in scores.items():
-        for control in list_controls(name) or [""]:
+        available = [control for control in list_controls(name) if control in scores]
+        for control in available or [""]:
             row = [name.capitalize(), control.capitalize()]
             for measure, spec in MEASURES.items():
                 values = [run[measure] for run in runs]

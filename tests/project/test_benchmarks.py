@@ -166,6 +166,8 @@ def test_footage_ablation_refuses_a_folder_with_other_settings(tmp_path, monkeyp
 
     def check(steps=1):
         args = argparse.Namespace(out=tmp_path, steps=steps, videos=None, overrides=[])
+        args.first_seed = 10
+        args.base_steps = None
         ablation.check_settings(args, benchmark)
 
     check()
