@@ -230,3 +230,21 @@ def test_the_first_conversion_is_labeled(tmp_path):
     during = text[text.index("converting the weights") :]
     assert re.search(r"converting the weights [^\r\n]* \d+%", during)
     assert not re.search(r"reading the prompts|[0-9a-f]{16}:", during)
+
+
+def test_thread_of_the_bar_ends_with_the_bar():
+    before = set(threading.enumerate())
+    with redirect_stderr(Terminal()), progress_bar("bar", 1):
+        (thread,) = set(threading.enumerate()) - before
+    assert not thread.is_alive()
+
+
+def test_bar_stops_although_its_thread_is_stuck(monkeypatch):
+    release = threading.Event()
+    target = "demo_t2v.cli.terminal._Progress._refresh_until_stopped"
+    monkeypatch.setattr(target, lambda _: release.wait(60))
+    before = set(threading.enumerate())
+    with redirect_stderr(Terminal()), progress_bar("bar", 1):
+        (thread,) = set(threading.enumerate()) - before
+    assert thread.is_alive()
+    release.set()

@@ -1,10 +1,12 @@
 """Tests for metrics and previews, read back from real TensorBoard event files."""
 
 import errno
+import gc
 import io
 import subprocess
 import sys
 import threading
+import weakref
 from collections.abc import Iterable, Iterator
 from contextlib import suppress
 from pathlib import Path
@@ -416,3 +418,13 @@ def test_full_disk_is_not_reported_at_every_logged_step(tmp_path, monkeypatch, c
         metrics_file.append_record(tmp_path / "metrics.jsonl", {"step": step})
     (warning,) = caplog.messages
     assert warning.endswith("metrics.jsonl: No space left on device")
+
+
+def test_thread_that_outlives_the_logger_does_not_own_the_model(tmp_path):
+    task = Mock()
+    reference = weakref.ref(task)
+    with RunLogger(task, denoiser(tmp_path)):
+        thread = threading.Thread()
+    del task
+    gc.collect()
+    assert reference() is None, thread

@@ -130,7 +130,8 @@ class _Progress(Progress):
         self._stopped = threading.Event()
         if not self.disable:
             self.console.show_cursor(False)
-            threading.Thread(target=self._refresh_until_stopped, daemon=True).start()
+            self._thread = threading.Thread(target=self._refresh_until_stopped, daemon=True)
+            self._thread.start()
 
     def stop(self) -> None:
         self.refresh()
@@ -139,6 +140,7 @@ class _Progress(Progress):
             with LOCK:
                 draw_rows(self.console, [])
                 self.console.show_cursor(True)
+            self._thread.join(timeout=2)  # outside the lock, which the thread may be waiting for
 
     def refresh(self) -> None:
         with LOCK:

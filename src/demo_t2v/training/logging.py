@@ -60,7 +60,9 @@ class RunLogger:
         if self._config.wandb is not None:
             self._backends.append(WandbBackend(self._config))
         self._excepthook = threading.excepthook
-        threading.excepthook = self._report_thread_error
+        # New threads keep this hook, so it must not refer to the model. PyTorch aborts the process
+        # if a daemon thread frees tensors while Python exits.
+        threading.excepthook = partial(_report_thread_error, self._excepthook)
         return self
 
     def __exit__(self, _kind: object, error: BaseException | None, *_: object) -> None:
@@ -82,10 +84,6 @@ class RunLogger:
             for thread in filter(_is_failed_writer, threading.enumerate()):
                 thread.join()  # it has yet to call the hook
             threading.excepthook = self._excepthook
-
-    def _report_thread_error(self, failure: threading.ExceptHookArgs) -> None:
-        if not _is_failed_writer(failure.thread):
-            self._excepthook(failure)
 
     def generate_initial_previews(self, step: int) -> None:
         """Generate the initial previews of a new run. `step` is the number of completed steps."""
@@ -124,6 +122,11 @@ class RunLogger:
                 self._backends.remove(backend)
                 reason = summarize_error(error)
                 _log.warning("%s logging failed and was disabled (%s).", backend.name, reason)
+
+
+def _report_thread_error(hook: Callable[..., object], failure: threading.ExceptHookArgs) -> None:
+    if not _is_failed_writer(failure.thread):
+        hook(failure)
 
 
 def _is_failed_writer(thread: threading.Thread | None) -> bool:

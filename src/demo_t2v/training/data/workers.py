@@ -105,6 +105,8 @@ def stop_workers(iterator: Any) -> None:
     for worker in iterator._workers:
         worker.join(_EXIT_SECONDS)
     iterator._worker_result_queue._writer.close()  # wakes a thread that waits for a result
+    if shutdown.is_alive():  # it refers to the model, which it must not free while Python exits
+        shutdown.join(_EXIT_SECONDS)
 
 
 @dataclass(frozen=True)
