@@ -6,10 +6,14 @@ The ranks wait in the barriers of an extra Gloo group, which fail as soon as a p
 from __future__ import annotations
 
 import logging
+import socket
 from concurrent.futures import Future, wait
+from contextlib import suppress
 from datetime import timedelta
 from threading import Thread
 from typing import Any, Final
+
+import psutil
 
 from demo_t2v.core.errors import CommandStopped
 from demo_t2v.core.launch import (
@@ -29,6 +33,7 @@ GLOO_TIMEOUT: Final = timedelta(seconds=10)
 _TORCHRUN_JOIN_SECONDS: Final = 300
 """Time that a failed rank waits for the others. torchrun starts all ranks together, but after a
 restart they may never find each other."""
+_KEEPALIVE_SECONDS: Final = 60
 _joining: list[Future[tuple[Any, Any]]] = []
 """The store and the group, once `join_nodes` was called. Both stay open until the process exits."""
 _log = logging.getLogger(__name__)
@@ -60,7 +65,8 @@ def wait_for_nodes() -> None:
     if group is None:
         warn_once(
             "Gloo cannot connect the nodes, so a node that fails at startup will not stop the "
-            "others. To fix this, set GLOO_SOCKET_IFNAME to their network interface."
+            "others. To fix this, set GLOO_SOCKET_IFNAME to the network interface on every node "
+            "(over SSH, in `.deepspeed_env`)."
         )
         return
     from torch.distributed import BarrierOptions
@@ -98,6 +104,21 @@ def _connect() -> tuple[Any, Any]:
         group.barrier().wait()  # Gloo may connect lazily
     except RuntimeError:
         group = None
+    with suppress(Exception):  # most networks work without keepalive
+        _enable_keepalive()
     answer = b"no" if group is None else b"yes"
     answers = synchronize(store, answer, rank, world, "gloo", COLLECTIVE_TIMEOUT.total_seconds())
     return store, None if b"no" in answers else group
+
+
+def _enable_keepalive() -> None:
+    """Keep firewalls from dropping idle connections on Linux. Gloo has no option for this."""
+    # With this flag, Python does not apply its default timeout, which would make the original
+    # socket non-blocking too. The flag itself changes nothing on an existing socket.
+    kind = socket.SOCK_STREAM | socket.SOCK_NONBLOCK  # type: ignore[attr-defined,unused-ignore]
+    for connection in psutil.Process().net_connections("tcp"):
+        if connection.raddr:
+            with suppress(OSError), socket.fromfd(connection.fd, connection.family, kind) as copy:
+                copy.setsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPIDLE, _KEEPALIVE_SECONDS)
+                copy.setsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPINTVL, _KEEPALIVE_SECONDS)
+                copy.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
