@@ -101,6 +101,7 @@ def test_stale_build_lock_is_reported(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     monkeypatch.setenv("TORCH_EXTENSIONS_DIR", str(tmp_path))
+    monkeypatch.setattr("torch.utils.cpp_extension.FileBaton", object, raising=False)
     lock = tmp_path / "py311_cpu/cpu_adam/lock"
     lock.parent.mkdir(parents=True)
     warn_about_build_locks()
@@ -160,3 +161,24 @@ def test_deepspeed_announces_only_operators_that_are_not_built_yet(
     warn_about_deepspeed_builds("cuda:0", cpu_adam=True)
     (message,) = caplog.messages
     assert message.startswith("DeepSpeed is compiling its cpu_adam operator.")
+
+
+def test_lock_file_of_a_newer_torch_gets_no_warning(tmp_path, monkeypatch, caplog):
+    monkeypatch.setenv("TORCH_EXTENSIONS_DIR", str(tmp_path))
+    monkeypatch.delattr("torch.utils.cpp_extension.FileBaton", raising=False)
+    (tmp_path / "lock").touch()
+    warn_about_build_locks()
+    assert "Waiting" not in caplog.text
+
+
+@pytest.mark.parametrize(
+    ("folder", "builds", "warns"),
+    [("my env/lib", True, True), ("my env/lib", False, False), ("env/lib", True, False)],
+)
+def test_space_in_the_environment_is_named_before_a_build(
+    folder, builds, warns, tmp_path, monkeypatch, caplog
+):
+    monkeypatch.setenv("TORCH_EXTENSIONS_DIR", str(tmp_path))
+    monkeypatch.setattr("torch.utils.cpp_extension.TORCH_LIB_PATH", folder)
+    warn_about_deepspeed_builds("cuda:0", cpu_adam=builds)
+    assert (f"{folder} contains a space" in caplog.text) == warns

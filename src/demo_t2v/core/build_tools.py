@@ -63,6 +63,10 @@ def warn_about_build_locks() -> None:
 
     A killed build leaves its lock behind, which makes the next process wait forever.
     """
+    from torch.utils import cpp_extension
+
+    if not hasattr(cpp_extension, "FileBaton"):  # newer versions leave a file that blocks nothing
+        return
     for lock in get_extensions_folder().glob("**/lock"):
         _log.warning(
             "%s: Waiting for another build to release this lock. If no build is running, delete "
@@ -73,12 +77,21 @@ def warn_about_build_locks() -> None:
 
 def warn_about_deepspeed_builds(device: str = "", cpu_adam: bool = False) -> None:
     """Log a warning for each operator that DeepSpeed is about to compile."""
+    from torch.utils.cpp_extension import TORCH_LIB_PATH
+
+    advice = ""
+    if " " in TORCH_LIB_PATH:  # torch passes this path to the linker without quotes
+        advice = (
+            f" The build will probably fail, because {TORCH_LIB_PATH} contains a space. If it "
+            "does, create the Python environment in another folder."
+        )
     needed = {"deepspeed_shm_comm": device == "cpu", "cpu_adam": cpu_adam}
     for name in (name for name in needed if needed[name] and not is_extension_built(name)):
         _log.warning(
             "DeepSpeed is compiling its %s operator. This happens once per PyTorch build and can "
-            "take several minutes.",
+            "take several minutes.%s",
             name,
+            advice,
         )
 
 
