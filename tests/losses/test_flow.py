@@ -224,3 +224,23 @@ def test_raft_weights_are_read_from_a_file(tmp_path: Path) -> None:
 def test_raft_without_torchvision_reports_the_install_command() -> None:
     with pytest.raises(ValueError, match=r"pip install .torchvision"):
         Raft()
+
+
+def test_loading_raft_draws_no_random_numbers(tmp_path, monkeypatch):
+    def build(**_):
+        return nn.Sequential(nn.Conv2d(3, 4, 1), nn.BatchNorm2d(4))
+
+    def fill_with_garbage(network, device):
+        for tensor in to_empty(network, device=device).state_dict().values():
+            tensor.fill_(77)
+
+    to_empty = nn.Module.to_empty
+    monkeypatch.setattr(nn.Module, "to_empty", fill_with_garbage)
+    models = mock.Mock(raft_small=build)
+    monkeypatch.setattr("demo_t2v.losses.optical_flow._import_raft_models", lambda: models)
+    state = build().state_dict()
+    torch.save({key: state[key] for key in state if "tracked" not in key}, tmp_path / "raft.pth")
+    before = torch.get_rng_state()
+    raft = Raft(tmp_path / "raft.pth")
+    assert torch.equal(torch.get_rng_state(), before)
+    assert_close(raft.network.state_dict(), state, rtol=0, atol=0)

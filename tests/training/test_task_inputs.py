@@ -234,3 +234,13 @@ def test_crops_contain_an_object_off_the_diagonal() -> None:
     crops = crop_around_objects(pixels, [clip] * 8, 8, range(8))
     assert crops.flatten(1).any(1).all()
     assert len(crops.unique(dim=0)) > 1
+
+
+def test_validation_noise_does_not_depend_on_the_seed(make):
+    keys = FRAMES | {"validation_clips": 1, "sample_latents": True}
+    tasks = [make("motion", keys | {"seed": seed}) for seed in (0, 1)]
+    first, second = (task.held_out_batch(0) for task in tasks)
+    assert torch.equal(first.noise, second.noise)
+    assert torch.equal(first.latents, second.latents)
+    assert torch.equal(first.noise[:1], tasks[0].batch(range(1)).noise)
+    assert not torch.equal(first.noise[:1], tasks[1].batch(range(1)).noise)

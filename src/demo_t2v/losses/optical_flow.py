@@ -212,7 +212,11 @@ class Raft(nn.Module):
         self.large = len(state.get(_FIRST_CONV_KEY, ())) == _RAFT_LARGE_CHANNELS
         if network is None:
             models = _import_raft_models()
-            network = (models.raft_large if self.large else models.raft_small)(weights=None)
+            with torch.device("meta"):  # random weights would shift another thread's dropout masks
+                network = (models.raft_large if self.large else models.raft_small)(weights=None)
+            network.to_empty(device=torch.get_default_device())
+            for buffer in network.buffers():  # a file may omit BatchNorm's `num_batches_tracked`
+                buffer.zero_()
         self.network: nn.Module = network
         if state:
             try:

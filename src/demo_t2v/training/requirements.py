@@ -98,8 +98,7 @@ def check_raft_weights(config: TrainConfig) -> None:
     if not uses_raft(config):
         return
     try:
-        with torch.random.fork_rng(devices=[]):  # building RAFT consumes random numbers
-            Raft(config.raft_weights)
+        Raft(config.raft_weights)
     except UserError as error:
         if config.raft_weights is None:
             raise ConfigError(f"Cannot use `flow: raft`. {error}") from None
