@@ -386,3 +386,15 @@ def test_generation_enables_fp16_for_the_default_dtype_of_a_gpu() -> None:
     settings = read_deepspeed_config(file, INFERENCE.model_copy(update={"dtype": "float16"}))
     assert settings["fp16"] == {"enabled": True}
     assert "bf16" not in settings
+
+
+@needs_deepspeed
+@pytest.mark.parametrize(
+    ("folder", "enabled", "warns"),
+    [("curves", True, True), ("curves", False, False), ("logs", True, False), (None, True, False)],
+)
+def test_overridden_tensorboard_folder_is_reported(tmp_path, caplog, folder, enabled, warns):
+    file = zero(tmp_path, tensorboard={"enabled": enabled, "output_path": "./logs/"})
+    apply_deepspeed_config(config(tmp_path, deepspeed_config=file, tensorboard=folder), 1)
+    expected = f"{file} overrides the YAML: tensorboard.output_path logs instead of curves"
+    assert caplog.messages == [expected] * warns

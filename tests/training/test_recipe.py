@@ -291,3 +291,22 @@ def test_new_stage_replaces_the_final_model_and_keeps_the_old_one(world, tmp_pat
     train("train", "more")
     assert "The stage more is already finished" in caplog.text
     assert not (tmp_path / "final-previous-2").exists()
+
+
+@pytest.mark.parametrize(
+    ("override", "interval"),
+    [
+        ("save_ckp_interval=7", 7),
+        ("text.save-ckp-interval=7", 7),
+        ("demo.save_ckp_interval=7", 150),
+    ],
+)
+def test_time_budget_keeps_an_explicit_checkpoint_interval(tmp_path, override, interval):
+    recipe = read("toys", tmp_path, override)
+    text = recipe.config.stages[2]
+    budget = TimeBudget(recipe, minutes=505, clock=lambda: 0.0)
+    config = recipe.load_stage(text, budget.start_stage(text))
+    for step in (2, 4, 6):
+        record = {"step": step, "seconds_per_step": 0.8, "seconds_left": 0}
+        plan = budget.update(text, config, record)
+    assert recipe.load_stage(text, plan).save_ckp_interval == interval

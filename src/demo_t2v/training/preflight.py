@@ -86,6 +86,7 @@ def prepare_config(
         assert isinstance(requested, DenoiserTrainConfig)
         check_lora_adds_no_weights(config, is_resumed=checkpoint is not None)
         _warn_about_ignored_losses(config, requested)
+        _warn_about_ignored_keys(config)
         _warn_about_changed_teacher(config, requested)
         warn_about_validation_leak(config)
     return config
@@ -111,6 +112,22 @@ def _warn_about_ignored_losses(config: DenoiserTrainConfig, requested: DenoiserT
         )
     elif config.stills:
         warn_once(f"{ignored}, because it trains on single frames. Use `stills=false` for videos.")
+
+
+def _warn_about_ignored_keys(config: DenoiserTrainConfig) -> None:
+    """Warn if another setting leaves `raft_weights` or `motion_lr` without effect."""
+    ignores = f"The run in {config.log_dir} ignores"
+    if config.raft_weights and config.flow != "raft":
+        warn_once(f"{ignores} `raft_weights`, which is used only with `flow=raft`.")
+    if config.motion_lr is None or config.distillation is not None:  # which has its own warning
+        return
+    if not has_motion_branch(config):
+        warn_once(f"{ignores} `motion_lr`, because its model has no motion encoder.")
+    elif config.lora and config.lora.target == "network":
+        warn_once(
+            f"{ignores} `motion_lr`, because `lora.target: network` freezes the motion encoder. "
+            "To train this encoder, start a new run with `lora.target=all`."
+        )
 
 
 def _warn_about_changed_teacher(

@@ -197,6 +197,8 @@ class Recipe:
                 and get_top_level_key(override) not in foreign
             ):
                 selected.append(override)
+        if "save_ckp_interval" in map(get_top_level_key, selected):  # the plan's is only a default
+            plan = [item for item in plan if get_top_level_key(item) != "save_ckp_interval"]
         return [f"tensorboard={self.out / 'tensorboard'}", *paths, *selected, *plan]
 
     def load_stage(self, stage: Stage, plan: Sequence[str] = ()) -> AnyTrainConfig:
