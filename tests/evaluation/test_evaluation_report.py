@@ -27,7 +27,7 @@ from demo_t2v.evaluation.results import (
     read_results,
     save_results,
 )
-from demo_t2v.evaluation.statistics import Estimate
+from demo_t2v.evaluation.statistics import Estimate, estimate_mean
 from demo_t2v.evaluation.synthetic.score import ScoreReport, SourceScores, VideoScore, save_report
 from helpers.browser import chromium, needs_chromium
 from helpers.in_process import run
@@ -584,3 +584,23 @@ def test_small_numbers_use_decimals():
     values = (8.1394e-4, -4.9e-5, 1e-6, 2e-7, 0, 999.99)
     expected = ["0.0008139", "-0.000049", "0.000001", "2.000e-07", "0", "1000"]
     assert list(map(format_number, values)) == expected
+
+
+@pytest.mark.parametrize("lacking", ["a", "b", "ab"])
+def test_seeds_stay_grouped_if_one_video_lacks_a_prompt(tmp_path, lacking):
+    values = [5.0] * 8 + [6.0] * 8 + [0.5]
+    models = {"a": results("mine", values), "b": results("other", [1.0] * 17)}
+    for model in models.values():
+        for number, row in enumerate(model.videos):
+            row["prompt"] = f"prompt {number // 8}"
+    expected = tables(report(tmp_path, **models).stdout)[1]
+    assert "no" in expected[1]  # three prompts cannot be significant
+    for name in lacking:
+        models[name].videos[-1]["prompt"] = ""
+    assert tables(report(tmp_path, **models).stdout)[1] == expected
+
+
+def test_interval_groups_seeds_if_one_video_lacks_a_prompt():
+    """The jackknife means 2, 3 and 4 have a standard error of 1.155, and t(2) is 4.303."""
+    estimate = estimate_mean(np.array([4.75, 4.75, 3.25, 3.25, -0.5]), ["a", "a", "b", "b", ""])
+    assert estimate.interval == pytest.approx((3.1 - 4.968, 3.1 + 4.968), abs=1e-3)

@@ -240,8 +240,8 @@ def _collect_paired_values(
     for metric in dict.fromkeys(name for item in results for name in item.estimates):
         for models, videos in pairs:
             rows = [
-                (a[metric], b[metric], text)
-                for text, (a, b) in videos
+                (a[metric], b[metric], a.get("prompt") or b.get("prompt") or key)
+                for key, (a, b) in videos
                 if metric in a and metric in b
             ]
             if len(rows) > 1:
