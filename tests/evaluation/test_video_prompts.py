@@ -208,3 +208,33 @@ def test_caption_column_warns_if_repeat_numbers_select_rows(tmp_path, caplog, te
     prompts = attach_to_generated(tmp_path, "1-cat-0 1-cat-1", text, caption_column="original")
     assert prompts == expected.split()
     assert ("repeats of one prompt" in caplog.text) == ("lion" in expected)
+
+
+@pytest.mark.parametrize(
+    ("ids", "numbers", "warns"),
+    [
+        ("1 3 4 5", "1 3 4 5", True),
+        ("3 1 2", "1 2 3", True),
+        ("2 0 1", "0 1", True),
+        ("1 3 4", "1 2 3 4", True),
+        ("2 1 3", "1_0 1_1 2_0 2_1 3_0 3_1", True),
+        ("1 2 3", "1_1 1_2 2_1 2_2 3_1 3_2", False),
+        ("1 2 3", "1 2 3", False),
+        ("1 2 3", "0 1 2", False),
+        ("0 1 2", "1 2 3", False),
+        ("1 3 9", "1 2 3", False),
+    ],
+)
+def test_file_numbers_that_are_ids_of_other_rows_get_a_warning(
+    ids, numbers, warns, tmp_path, caplog
+):
+    table = "id,prompt\n" + "".join(f"{key},a dog runs {key} laps\n" for key in ids.split())
+    names = "|".join(f"video_{number}.mp4" for number in numbers.split())
+    assert attach(tmp_path, names, table, "a.csv")[0] == f"a dog runs {ids[0]} laps"
+    assert ("`id` column" in caplog.text) == warns
+
+
+def test_videos_that_are_paired_by_id_get_no_warning_about_positions(tmp_path, caplog):
+    table = f"id,prompt\n3,{FISH}\n2,{CAT}\n"
+    assert attach(tmp_path, "1.mp4|2.mp4|3.mp4", table, "a.csv") == ["", CAT, FISH]
+    assert "row position" not in caplog.text

@@ -145,7 +145,11 @@ def _pair_with_caption_list(
 
 
 def _pair_by_name(
-    file: Path, records: Sequence[Record], finder: VideoFinder | None, options: PairingOptions
+    file: Path,
+    records: Sequence[Record],
+    finder: VideoFinder | None,
+    options: PairingOptions,
+    check_ids: bool = True,
 ) -> PairingResult:
     """Pair videos with the rows of a table that has no path column, using the video file names."""
     columns = collect_columns(records[:SAMPLE_ROWS])
@@ -153,7 +157,8 @@ def _pair_by_name(
     if finder is not None:
         reader = RowReader(str(file), columns, (), options)
         texts = {record.number: pair for record in records for pair in reader.read([record])}
-        pairing = pair_by_file_name(str(file), texts, finder, options.first_number)
+        checked = records if check_ids else ()
+        pairing = pair_by_file_name(str(file), texts, finder, options.first_number, checked)
         if pairing.example or finder.is_restricted:
             return pairing
         problem = f"{file} does not match any of the videos in {finder.folder}"
@@ -179,7 +184,7 @@ def _pair_by_path_or_name(
         return PairingResult.from_pairs(table.method, [])
     if len(by_path) < len(finder.clips) and not options.path_column:
         with suppress(AmbiguityError):
-            pairing = _pair_by_name(file, records, finder, options)
+            pairing = _pair_by_name(file, records, finder, options, check_ids=False)
             by_name = {pair.key: pair for pair in pairing.pairs}
             if len(by_name) > len(by_path):
                 for key in by_name.keys() & by_path.keys():

@@ -7,7 +7,7 @@ import re
 from bisect import bisect_left
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import replace
-from itertools import combinations
+from itertools import combinations, product
 from pathlib import Path
 from typing import Final
 
@@ -16,6 +16,7 @@ from demo_t2v.core.messages import warn_once
 from demo_t2v.data.errors import ClipError
 from demo_t2v.data.file_types import IMAGE_EXTENSIONS, VIDEO_EXTENSIONS, strip_media_extension
 from demo_t2v.data.folder import is_system_file
+from demo_t2v.data.pairing.columns import format_path
 from demo_t2v.data.pairing.finder import VideoFinder, is_image, normalize_name
 from demo_t2v.data.pairing.pairs import (
     AmbiguityError,
@@ -23,7 +24,7 @@ from demo_t2v.data.pairing.pairs import (
     PairingResult,
     VideoCaptionPair,
 )
-from demo_t2v.data.pairing.tables import pair_with_table, read_records
+from demo_t2v.data.pairing.tables import collect_columns, pair_with_table, read_records
 from demo_t2v.data.table import Record
 
 _EXTENSIONS: Final = "|".join(map(re.escape, sorted({*VIDEO_EXTENSIONS, *IMAGE_EXTENSIONS})))
@@ -31,6 +32,7 @@ _FILE_AND_TEXT: Final = re.compile(
     rf"(.+?)\s*\|\|\|\s*(.*)|(.+?(?:{_EXTENSIONS}))(?:\s*[,;:|]\s*|\s+)(.*)", re.IGNORECASE
 )
 """Matches a file name followed by a separator and a caption, such as VGen's `file|||text`."""
+_ID_COLUMN: Final = re.compile(r"(^|_|video|prompt)(id|idx|index)$")
 _MAX_SIBLINGS: Final = 20
 """Maximum number of text files that are searched for a list of paths."""
 _MIN_PREFIX: Final = 20
@@ -104,7 +106,11 @@ def pair_with_path_list(
 
 
 def pair_by_file_name(
-    name: str, texts: Mapping[int, VideoCaptionPair], finder: VideoFinder, first_number: int | None
+    name: str,
+    texts: Mapping[int, VideoCaptionPair],
+    finder: VideoFinder,
+    first_number: int | None,
+    records: Sequence[Record] = (),
 ) -> PairingResult:
     """Pair clips with prompts, using file names that contain either the prompt or its index.
 
@@ -114,6 +120,7 @@ def pair_by_file_name(
         finder: Provides the clips. Unless the finder is restricted to specific clips, matching by
             number must account for every clip and every prompt.
         first_number: The video file number that corresponds to the first prompt, if known.
+        records: The table's rows, to warn if their IDs contradict the matching by number.
 
     Raises:
         AmbiguityError: If the numbers in the file names can be mapped to the list in several ways.
@@ -136,9 +143,30 @@ def pair_by_file_name(
             if check_prompt_folders(name, pairs, choices):
                 _check_numberings_agree(name, best, len(texts))
                 method, rows = best[0]
+                if first_number is None:
+                    _warn_about_ids(name, [r for r in records if r.number in texts], stems, rows)
     return PairingResult.from_pairs(
         f"{name} by {method}", [pairs[rows[c]]._replace(key=c) for c in rows]
     )
+
+
+def _warn_about_ids(
+    name: str, records: Sequence[Record], stems: dict[str, str], rows: Mapping[str, int]
+) -> None:
+    """Warn if the file numbers that selected `rows` by position are the IDs of other rows."""
+    columns = collect_columns(records)
+    for column, field in product(filter(_ID_COLUMN.search, columns), _find_number_fields(stems)):
+        cells = enumerate(map(format_path, columns[column]))
+        ids = {int(cell): row for row, cell in cells if cell.isdecimal()}
+        numbers = {*field.values()}
+        is_row_field = len({field[clip] - row for clip, row in rows.items()}) == 1  # not a seed
+        are_ids = len(ids) == len(records) and (numbers <= ids.keys() or numbers >= ids.keys())
+        wrong = [clip for clip, row in rows.items() if ids.get(field[clip], row) != row]
+        if is_row_field and are_ids and wrong:
+            warn_once(
+                f"{name}: The number in {wrong[0]} is read as a row position, but the `{column}` "
+                "column has it in another row. If the numbers are IDs, add a `file_name` column."
+            )
 
 
 def _uses_every_text(rows: Mapping[str, int], texts: list[VideoCaptionPair]) -> bool:
