@@ -13,7 +13,7 @@ from demo_t2v.config import ConfigError, load
 from demo_t2v.core.atomic_io import path_exists
 from demo_t2v.core.host_memory import check_frames_fit
 from demo_t2v.core.limits import MAX_CLIP_FPS, MAX_CLIP_FRAMES, MAX_CLIPS, MAX_RESOLUTION
-from demo_t2v.core.messages import silence_library_logs
+from demo_t2v.core.messages import format_examples, silence_library_logs
 
 if TYPE_CHECKING:
     from demo_t2v.data.clips import CaptionedClip
@@ -77,14 +77,18 @@ def shards(
         str | None, typer.Option(help="Caption column. Default: detected.")
     ] = None,
     max_bad_share: Annotated[
-        float | None, typer.Option(help="Maximum fraction of unusable videos. Default: 0.1.")
+        float | None,
+        typer.Option(
+            help="Maximum fraction of rows that cannot be packed, not counting missing videos. "
+            "Videos are copied without being decoded. Default: 0.1."
+        ),
     ] = None,
     megabytes: Annotated[float | None, typer.Option(help="Shard size in MB. Default: 64.")] = None,
     seed: Annotated[int | None, typer.Option(min=0, help="Shuffle seed. Default: 0.")] = None,
 ) -> None:
     """Shuffle videos and captions and pack them into WebDataset shards."""
     from demo_t2v.data.clips import VideoClips
-    from demo_t2v.data.clips.shards import check_shard_options, write_shards
+    from demo_t2v.data.clips.shards import MISSING_REASON, check_shard_options, write_shards
 
     columns: dict[str, Any] = {}
     if path_column or caption_column:  # detect the other column instead of using WebVid's
@@ -96,7 +100,12 @@ def shards(
     typer.echo(source.pairing, err=True)
     with progress_bar("writing the shards", None):
         written = write_shards(source, out, **drop_none(megabytes=megabytes, seed=seed))
-    _print_skipped([f"{key}: {reason}" for key, reason in source.bad.reasons.items()])
+    reasons = source.bad.reasons
+    missing = [key for key, reason in reasons.items() if reason == MISSING_REASON]
+    if len(missing) > 100:  # a partial download of WebVid lacks millions
+        _print_skipped([f"{len(missing):,} missing videos: {format_examples(missing)}"])
+        reasons = {key: reason for key, reason in reasons.items() if reason != MISSING_REASON}
+    _print_skipped([f"{key}: {reason}" for key, reason in reasons.items()])
     typer.echo(f"{written} videos", err=True)
     typer.echo(out)
 

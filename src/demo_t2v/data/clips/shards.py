@@ -44,6 +44,7 @@ from demo_t2v.data.video.sampling import ClipSamplingConfig
 if TYPE_CHECKING:
     from datasets import IterableDataset
 
+MISSING_REASON: Final = "No such file or directory"
 _PROMPT_FIELDS: Final = ("content_caption", "motion_caption")
 """Names of the JSON fields that store the `content` and `motion` columns.
 
@@ -82,7 +83,8 @@ def write_shards(clips: VideoClips, folder: Path, *, megabytes: float = 64, seed
         The number of videos written.
 
     Raises:
-        ClipError: If `folder` exists, too many videos are missing, or `megabytes` is not positive.
+        ClipError: If `folder` exists, `megabytes` is not positive, all videos are missing, or too
+            many of the other rows cannot be packed.
         OSError: If a shard cannot be written.
     """
     check_shard_options(folder, megabytes)
@@ -112,8 +114,9 @@ def _group_samples_into_shards(
     """Yield lists of (video, JSON) samples, starting a new list after `limit` bytes."""
     samples: list[tuple[bytes, bytes]] = []
     size = 0
+    missing: dict[str, str] = {}
     for row in np.random.default_rng(seed).permutation(len(clips)).tolist():
-        clips.bad.record_attempt(clips.get_display_name(row))
+        name = clips.get_display_name(row)
         try:
             key, file, caption = clips.get_video(row)
             if file.is_dir():
@@ -122,9 +125,13 @@ def _group_samples_into_shards(
                     "first."
                 )
             video = file.read_bytes()
-        except (ClipError, OSError) as error:
-            clips.bad.add(clips.get_display_name(row), error)
+        except FileNotFoundError:
+            missing[name] = MISSING_REASON
             continue
+        except (ClipError, OSError) as error:
+            clips.bad.record_failure(name, error)
+            continue
+        clips.bad.record_attempt(name)
         if len(captions := clips.get_captions(row)) > 1:
             # Store the list as JSON, because the `caption` field must always be a string.
             caption = json.dumps(captions, ensure_ascii=False)
@@ -137,6 +144,7 @@ def _group_samples_into_shards(
         if size >= limit:
             yield samples
             samples, size = [], 0
+    clips.bad.reasons |= missing  # added last, so that they do not count toward `max_bad_share`
     if samples:
         yield samples
 

@@ -1,0 +1,36 @@
+"""`data shards` packs a partly downloaded dataset, which training also accepts."""
+
+import tarfile
+
+import pytest
+
+from helpers.in_process import run
+from helpers.numbered_videos import write_numbered
+
+
+def pack(folder, present, uncaptioned=0):
+    video = write_numbered(folder / "clip.mp4", 2).read_bytes()
+    (folder / "videos").mkdir()
+    for row in range(present):
+        (folder / f"videos/v{row}.mp4").write_bytes(video)
+    rows = [f"v{row},{'' if 0 < row <= uncaptioned else 'a red car'}" for row in range(400)]
+    (folder / "a.csv").write_text("\n".join(["videoid,name", *rows]), encoding="utf-8")
+    return run(folder, "data", "shards", "--csv", "a.csv", "--videos", "videos", "--out", "out")
+
+
+@pytest.mark.parametrize(
+    ("present", "report"), [(320, "Skipped v399"), (150, "Skipped 250 missing videos")]
+)
+def test_missing_videos_are_reported_but_not_counted(tmp_path, present, report):
+    done = pack(tmp_path, present, uncaptioned=5)
+    assert done.returncode == 0, done.stderr
+    assert report in done.stderr
+    assert done.stderr.count("The caption is empty") == 5
+    with tarfile.open(tmp_path / "out/00000.tar") as tar:
+        assert len(tar.getnames()) == 2 * (present - 5)
+
+
+@pytest.mark.parametrize(("present", "uncaptioned"), [(0, 0), (150, 90)])
+def test_dataset_without_enough_usable_rows_is_refused(tmp_path, present, uncaptioned):
+    assert pack(tmp_path, present, uncaptioned).returncode == 2
+    assert not (tmp_path / "out").exists()
