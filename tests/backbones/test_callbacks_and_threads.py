@@ -15,6 +15,7 @@ from PIL import Image
 from torch.testing import assert_close
 
 from demo_t2v import motion_pipelines
+from demo_t2v.core.messages import warn_once
 from demo_t2v.diffusion.guidance import NEGATIVES, PROMPTS, make_guidance
 from helpers.tiny_video_models import ltx_components, wan_components, wan_transformer
 
@@ -199,3 +200,36 @@ def test_image_can_be_passed_with_latents(name):
     inputs = {"image": image, "latents": generate(pipe, image=image)}
     expected = generate(type(pipe).__bases__[1](**pipe.components), prompt="a car falls", **inputs)
     assert_close(generate(pipe, motion_prompt="falls", **inputs), expected, **TOLERANCE)
+
+
+@pytest.mark.parametrize("name", ["LTX", "LTXCondition"])
+@pytest.mark.parametrize("count", [1, 2])
+def test_ltx_callback_may_return_embeddings_with_a_negative_half(name, count):
+    def switch_prompt(pipe, *_):
+        texts = ["a frog falls", "a car rises"][:count]
+        positive, _, negative, _ = pipe.encode_prompt(texts, max_sequence_length=16)
+        return {"prompt_embeds": torch.cat([negative, positive])}
+
+    pipe = build(name)
+    options = {"callback_on_step_end": switch_prompt}
+    options["callback_on_step_end_tensor_inputs"] = ["prompt_embeds"]
+    expected = generate(pipe, prompt=["a car falls"] * count, **options)
+    actual = generate(pipe, prompt=["a car"] * count, motion_prompt="falls", **options)
+    assert_close(actual, expected, **TOLERANCE)
+    assert not torch.allclose(actual, generate(pipe, prompt=["a car falls"] * count), **TOLERANCE)
+
+
+@pytest.mark.parametrize(
+    ("name", "tensor", "options", "warnings"),
+    [
+        ("LTX", "prompt_embeds", TIMELINE, 1),
+        ("LTX", "prompt_embeds", TIMELINE | {"guidance_scale": 1}, 0),
+        ("LTX", "prompt_embeds", {}, 0),
+        ("LTX", "latents", TIMELINE, 0),
+        ("Wan", "prompt_embeds", TIMELINE, 0),
+    ],
+)
+def test_missing_negative_half_is_reported_once(name, tensor, options, warnings, caplog):
+    warn_once.cache_clear()
+    generate(build(name), Mock(), callback_on_step_end_tensor_inputs=[tensor], **options)
+    assert caplog.text.count("no negative half") == warnings

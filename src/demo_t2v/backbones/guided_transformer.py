@@ -13,6 +13,7 @@ from einops import rearrange
 from torch import Tensor, nn
 from torch.nn import functional as F
 
+from demo_t2v.core.messages import warn_once
 from demo_t2v.diffusion.guidance import Condition, ContentMotionGuidance
 
 TextInputs = dict[str, Tensor]
@@ -182,7 +183,16 @@ class GuidedPipeline:
     def run_callback(self, callback: Callable[..., Any], _view: Any, *step: Any) -> Any:
         """Run a step callback, which may change the guidance scale or replace a transformer."""
         self._guided.clear()  # lets the callback free a transformer
+        count = len(step[-1].get("prompt_embeds", ())) if self._pipeline.batches_cfg else 0
+        if count and self._pipeline.do_classifier_free_guidance:
+            warn_once(
+                "With `motion_prompt` or `guider`, a callback's `prompt_embeds` have no negative "
+                "half, although `do_classifier_free_guidance` is True. Do not split them. If the "
+                "callback returns both halves, only the positive half is used."
+            )
         tensors = callback(self._pipeline, *step)
+        if count and len(tensors.get("prompt_embeds", ())) == 2 * count:
+            tensors = tensors | {"prompt_embeds": tensors["prompt_embeds"][count:]}
         self._wrap_transformers()
         return tensors
 
