@@ -406,3 +406,11 @@ def test_ctrl_c_leaves_no_file(clip: Path, model: Path, tmp_path: Path) -> None:
     assert not (tmp_path / "hop.safetensors").exists()
     (state,) = runs.glob("*/checkpoints/*/state.json")
     assert json.loads(state.read_text("utf-8"))["progress"]["step"] > 0
+
+
+def test_one_token_is_unloaded_by_its_name(pipeline, tmp_path):
+    for name in ("hop", "h"):
+        word_for(pipeline, name=name).save(tmp_path / f"{name}.safetensors")
+        pipeline.load_motion_token(tmp_path / f"{name}.safetensors")
+    pipeline.unload_motion_tokens("hop")
+    assert list(pipeline.motion_words) == ["h"]

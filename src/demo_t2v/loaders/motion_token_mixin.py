@@ -63,15 +63,16 @@ class MotionTokenMixin:
         check_token_compatibility(token, encode, source, read_base_model(file), model)
         self.motion_words[name] = token.vectors
 
-    def unload_motion_tokens(self, names: Sequence[str] | None = None) -> None:
+    def unload_motion_tokens(self, names: str | Sequence[str] | None = None) -> None:
         """Unload motion tokens.
 
         Args:
-            names: The tokens to unload. Defaults to all of them.
+            names: The name or names of the tokens to unload. Defaults to all tokens.
 
         Raises:
             KeyError: If one of the names does not refer to a loaded token.
         """
+        names = [names] if isinstance(names, str) else names
         for name in list(self.motion_words) if names is None else names:
             del self.motion_words[name]
 
