@@ -19,7 +19,7 @@ decode_chunk_size: 16        # frames per VAE call
 # preset: fast               # or balanced, best; replaces scheduler, steps and guidance interval
 # negative_prompt: blurry    # "" is the empty prompt
 seed: 0
-fps: 8
+fps: 8                       # remove for Wan and LTX, which have their own rates
 format: mp4                  # mp4, webm, gif or png
 # motion_prompt: it jumps    # prompt for the motion encoder; default: the content prompt
 # motion: {0: it walks, 8: it jumps}  # timeline: motion prompts by start frame

@@ -61,7 +61,7 @@ def protocol(
         list[str] | None,
         typer.Argument(
             metavar="[KEY=VALUE]...",
-            help="Overrides for any benchmark or generation setting.",
+            help="Benchmark and generation settings, except out, format and infer_dataset.",
             show_default=False,
         ),
     ] = None,

@@ -252,15 +252,18 @@ def videos(
     frames: Annotated[
         int | None,
         typer.Option(
-            min=1, max=MAX_CLIP_FRAMES, help="Number of frames to sample from each video."
+            min=1, max=MAX_CLIP_FRAMES, help="Frames per video. Requires --fps and --resolution."
         ),
     ] = None,
     fps: Annotated[
-        float | None, typer.Option(max=MAX_CLIP_FPS, help="Frame rate to sample at.")
+        float | None,
+        typer.Option(max=MAX_CLIP_FPS, help="Sampling rate. Requires --frames and --resolution."),
     ] = None,
     resolution: Annotated[
         int | None,
-        typer.Option(min=1, max=MAX_RESOLUTION, help="Size of the sampled frames in pixels."),
+        typer.Option(
+            min=1, max=MAX_RESOLUTION, help="Size in pixels. Requires --frames and --fps."
+        ),
     ] = None,
     out: Annotated[
         Path | None, typer.Option(metavar="FILE.json", help="Save the results to this file.")

@@ -37,13 +37,14 @@ def grid(
     content: Annotated[
         list[str],
         typer.Option(
-            metavar="FILE|TEXT", help="Content prompt for a column, or a prompt file. Repeatable."
+            metavar="FILE|TEXT",
+            help="Content prompt for a column (repeatable), or one prompt file.",
         ),
     ],
     motion: Annotated[
         list[str],
         typer.Option(
-            metavar="FILE|TEXT", help="Motion prompt for a row, or a prompt file. Repeatable."
+            metavar="FILE|TEXT", help="Motion prompt for a row (repeatable), or one prompt file."
         ),
     ],
     overrides: Annotated[

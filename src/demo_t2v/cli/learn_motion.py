@@ -53,12 +53,15 @@ def learn_motion(
         Path | None, typer.Option(metavar="FILE", help="Output file. Default: NAME.safetensors.")
     ] = None,
     steps: Annotated[
-        int | None, typer.Option(min=1, max=MAX_TRAINING_STEPS, help="Training steps.")
+        int | None,
+        typer.Option(min=1, max=MAX_TRAINING_STEPS, help="Training steps. Default: 100."),
     ] = None,
     vectors: Annotated[
-        int | None, typer.Option(min=1, max=16, help="Number of embedding vectors.")
+        int | None, typer.Option(min=1, max=16, help="Number of embedding vectors. Default: 8.")
     ] = None,
-    lr: Annotated[float | None, typer.Option(min=0, help="Learning rate.")] = None,
+    lr: Annotated[
+        float | None, typer.Option(help="Learning rate, above 0. Default: 0.005.")
+    ] = None,
     overwrite: Annotated[
         bool, typer.Option("--overwrite", help="Overwrite the output file.")
     ] = False,

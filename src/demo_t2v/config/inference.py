@@ -405,8 +405,8 @@ class InferenceConfig(StrictConfig):
     speed: Annotated[
         str | None,
         Option(
-            "Motion speed: slow, fast or a factor (1.4x). Calibrated models also accept pixels "
-            "per frame (2.5px) and frame sizes per second (0.25sides/s).",
+            "Motion speed of a built-in or calibrated model: slow, fast, a factor (1.4x), pixels "
+            "per frame (2.5px) or frame sizes per second (0.25sides/s).",
             metavar="SPEED",
             shapes_video=True,
             requires="demo",
@@ -499,7 +499,8 @@ class InferenceConfig(StrictConfig):
     offload: Annotated[
         Offload,
         Option(
-            "Offload whole models, transformer blocks or single layers to the CPU.", load_time=True
+            "Offload whole models, transformer blocks (Wan and LTX) or single layers. Needs a GPU.",
+            load_time=True,
         ),
     ] = "none"
     max_memory: Annotated[

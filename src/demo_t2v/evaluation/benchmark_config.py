@@ -82,7 +82,8 @@ class Benchmark(StrictConfig):
     real: Annotated[
         OptionalPath,
         Option(
-            "Folder of real reference videos. Clips start at the first frame.", metavar="FOLDER"
+            "Folder of real videos. Clips start at the first frame. Requires `resolution`.",
+            metavar="FOLDER",
         ),
     ] = None
 

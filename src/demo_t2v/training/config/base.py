@@ -39,7 +39,8 @@ class TrainConfig(StrictConfig):
     log_dir: ExpandedPath
     """Output folder for checkpoints, metrics and the trained weights (`final/`)."""
     seed: Annotated[int, Field(ge=0, lt=2**63)] = 0
-    """Random seed for weight initialization, noise and sample order."""
+    """Random seed for weight initialization, noise and sample order. `train_dataset.data_seed` sets
+    clip starts, the choice among captions, synthetic clips and the order of streamed shards."""
     num_steps: Annotated[int, Field(ge=1, le=MAX_TRAINING_STEPS)]
     """Total number of training steps."""
     batch_size: Annotated[int, Field(ge=1, le=MAX_VIDEOS)]
@@ -61,12 +62,12 @@ class TrainConfig(StrictConfig):
     """Optimizer. `adamw8bit` (bitsandbytes) stores 2 bytes of state per weight instead of 8.
     `adamw8bit` and `muon` cannot be combined with FSDP or ZeRO."""
     optimizer_args: UntypedMapping = Field(default_factory=dict)
-    """Additional arguments for the optimizer's constructor, such as `momentum` for `sgd`."""
+    """More optimizer arguments, such as `momentum` for `sgd`. Not for `muon` or `adamw8bit`."""
     lr: Annotated[float, Field(gt=0)]
     """Peak learning rate."""
     lr_schedule: Literal["cosine", "one_cycle", "constant"] = "cosine"
-    """Learning rate schedule after warmup. `cosine` and `one_cycle` decay to zero, and `constant`
-    holds the rate until the final `decay_steps`."""
+    """Learning rate schedule after warmup. `cosine` decays to zero, `one_cycle` to nearly zero or
+    to `lr_floor`, and `constant` holds the rate until the final `decay_steps`."""
     warmup_steps: Annotated[int, Field(ge=0, le=MAX_TRAINING_STEPS)] = 100
     """Number of learning rate warmup steps."""
     decay_steps: Annotated[int, Field(ge=0, le=MAX_TRAINING_STEPS)] = 0
@@ -88,20 +89,23 @@ class TrainConfig(StrictConfig):
     grad_clip: Annotated[float, Field(ge=0)] = 1.0
     """Maximum gradient norm for clipping. Set to 0 to disable clipping."""
     ema_decay: Annotated[float, Field(ge=0, lt=1)] | None = 0.999
-    """EMA decay rate. The exported model uses the EMA weights. Set to None to disable EMA."""
+    """Upper limit of the EMA decay, which rises to 0.99 at about step 460 and to 0.999 at step
+    10,000. The exported model uses the EMA weights. Set to None to disable EMA."""
     log_interval: Annotated[int, Field(ge=1)] = 50
     """Number of steps between log records. The last step is always logged."""
     save_ckp_interval: Annotated[int, Field(ge=1)] = 500
     """Number of steps between checkpoints."""
     keep_last: Annotated[int, Field(ge=1)] = 3
-    """Number of recent checkpoints to keep."""
+    """Number of recent checkpoints to keep. Fewer are kept if the disk is nearly full."""
     keep_every: Annotated[int, Field(ge=1)] | None = None
     """Also keep checkpoints whose step is a multiple of this value."""
     max_bad_steps: Annotated[int, Field(ge=1)] = 10
     """Stop after this many consecutive steps with a non-finite loss or gradient. Gradient overflows
     in fp16 do not count while the loss scale can still be lowered."""
     tensorboard: OptionalPath = Path("tensorboard_log")
-    """TensorBoard log folder. The run is named after `log_dir`. Set to `off` to disable."""
+    """TensorBoard log folder, or `off`. The run is named after `log_dir`. A DeepSpeed JSON that
+    enables TensorBoard chooses the folder instead. Give each run its own `job_name` there, or a new
+    run hides the curves of the previous one."""
     wandb: Annotated[str | None, BeforeValidator(none_if_off)] = None
     """Weights & Biases project to log to."""
     threads: Annotated[int, Field(ge=1, le=MAX_THREADS)] | None = None
@@ -109,7 +113,8 @@ class TrainConfig(StrictConfig):
     num_workers: Annotated[int, Field(ge=0, le=MAX_THREADS)] = 0
     """Number of data loader workers per training process. With 0, batches are loaded in a
     background thread. This setting does not change which samples are loaded. Workers need Linux.
-    If it is not set and a GPU encodes uncached video files, up to 8 workers decode them."""
+    If it is not set and a GPU encodes uncached video files, up to 8 workers decode them. Must be 0
+    for uncached shards."""
     resolution: Annotated[int, Field(ge=8, le=MAX_RESOLUTION)] = 64
     """Height and width of the frames in pixels. A denoiser with a `base` inherits its size."""
     num_frames: Annotated[int, Field(ge=1, le=MAX_CLIP_FRAMES), Aliases("max_frames")] = 16

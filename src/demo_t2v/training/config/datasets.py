@@ -36,7 +36,7 @@ class DatasetConfig(StrictConfig):
 
     data_seed: int = Field(0, ge=0)
     """Seed that selects where each clip starts in its video. For shards, this seed also sets the
-    clip order. The top-level `seed` controls weights, noise and sample order."""
+    shard order. The top-level `seed` controls weights, noise and sample order."""
     weight: Annotated[float, Field(gt=0)] = 1.0
     """Relative sampling weight when several datasets are mixed."""
 
@@ -92,8 +92,9 @@ class VideoDatasetConfig(DatasetConfig):
     sample_fps: Annotated[float, Field(gt=0, le=MAX_CLIP_FPS)] = 3.0
     """Frame rate at which clips are sampled from the videos."""
     repeat_frames: bool = False
-    """Stretch videos that are shorter than a clip by repeating frames. The repeats are uneven, and
-    the last frame appears only once. If false, such videos count as unusable."""
+    """Repeat frames of videos that have fewer than `num_frames` frames, which are otherwise
+    unusable. The repeats are uneven, and the last frame appears only once. Other short videos are
+    sampled above `sample_fps`."""
 
 
 class StoredDatasetConfig(VideoDatasetConfig):

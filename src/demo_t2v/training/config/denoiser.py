@@ -156,7 +156,7 @@ class DenoiserTrainConfig(TrainConfig):
     from the videos every epoch."""
     encode_in_step: bool = False
     """Encode each micro-batch with the VAE inside the training step instead of clip by clip in the
-    data loader."""
+    data loader. Cannot be combined with `latents`."""
     sample_latents: bool = False
     """Sample the latents from the VAE's posterior in every step, as the official code does, instead
     of using the posterior mean."""
@@ -241,7 +241,8 @@ class DenoiserTrainConfig(TrainConfig):
     """Distill `base` into a few-step model that needs no CFG. Can be combined with `lora` if the
     target is `network`."""
     motion_lr: Annotated[float, Field(gt=0)] | None = None
-    """Learning rate of the motion encoder. Defaults to `lr`."""
+    """Learning rate of the motion encoder. Defaults to `lr`. Not used with `lora.target: network`,
+    which freezes this encoder."""
     video_motion_weight: Annotated[float, Field(ge=0)] = 0.1
     """Weight of the video-motion loss (arXiv 2410.24219, eq. 10). All three motion loss weights are
     ignored if the UNet has no motion transformers."""
@@ -263,8 +264,8 @@ class DenoiserTrainConfig(TrainConfig):
     flow_downscale: Annotated[int, Field(ge=1, le=MAX_RESOLUTION)] = 1
     """Shrink the real frames by this factor to estimate their optical flow faster."""
     raft_weights: OptionalPath = None
-    """Path to torchvision RAFT weights. If None, use the RAFT-small weights that `demo-t2v download
-    raft` stores in the torch.hub cache. Training downloads them first if they are missing."""
+    """Path to torchvision RAFT weights, used only with `flow: raft`. If None, use the RAFT-small
+    weights in the torch.hub cache, which training or `demo-t2v download raft` downloads."""
     validation_clips: Annotated[int, Field(ge=0, le=MAX_CLIPS)] = 0
     """Number of clips to hold out for validation. Their loss is logged as `validation_loss`, using
     fixed noise and timesteps."""
