@@ -6,6 +6,7 @@ The table also compares the official outputs with the stored files in tests/data
 use. The official outputs and logs are kept in outputs/parity. The exit code is 1 above a limit.
 """
 
+import argparse
 import logging
 import os
 import subprocess
@@ -18,11 +19,13 @@ from safetensors.torch import load_file
 from torch import Tensor
 
 from demo_t2v.cli.terminal import handle_cli_errors
+from demo_t2v.core.errors import UserError
 from demo_t2v.core.messages import silence_library_logs
 from demo_t2v.inference.runner import to_uint8
 from helpers import golden_runs, golden_training
 from helpers.golden import DATA
-from parity.table import CHECKS, Recordings, print_table
+from parity import check_clone
+from parity.table import CHECKS, Recordings, print_gradient_errors, print_table
 
 OUT = Path("outputs/parity")
 PACKAGES = Path(sys.prefix, "parity")
@@ -34,18 +37,23 @@ RECORDERS = {
 }
 
 
-def record_official(clone: Path) -> None:
-    OUT.mkdir(parents=True, exist_ok=True)
+def run_recorder(name: str, clone: Path, out: Path, *options: str) -> None:
+    out.mkdir(parents=True, exist_ok=True)
     folders = (Path(__file__).parents[1], DATA.parent, PACKAGES)
     environment = os.environ | {"PYTHONPATH": os.pathsep.join(map(str, folders))}
-    for name, title in RECORDERS.items():
-        print(f"Running the official {title}", flush=True)
-        command = [sys.executable, Path(__file__).with_name(f"record_{name}.py"), clone, OUT]
-        log = OUT / f"{name}.log"
-        with log.open("wb") as stream:
-            done = subprocess.run(command, env=environment, stderr=stream, check=False)
-        if done.returncode:
-            sys.exit(f"Error: The official {title} failed with code {done.returncode}. See {log}.")
+    title = RECORDERS[name]
+    print(f"Running the official {title}", flush=True)
+    command = [sys.executable, Path(__file__).with_name(f"record_{name}.py"), clone, out, *options]
+    log = out / f"{name}.log"
+    with log.open("wb") as stream:
+        done = subprocess.run(command, env=environment, stderr=stream, check=False)
+    if done.returncode:
+        sys.exit(f"Error: The official {title} failed with code {done.returncode}. See {log}.")
+
+
+def record_official(clone: Path) -> None:
+    for name in RECORDERS:
+        run_recorder(name, clone, OUT)
 
 
 def run_chain(folder: Path) -> dict[str, Tensor]:
@@ -92,10 +100,38 @@ def read_recordings(folder: Path) -> Recordings:
     return {name: load_file(folder / f"{name}.safetensors") for name in names}
 
 
-def main(clone: str) -> int:
+def compare_without_patches(clone: Path) -> int:
+    """Print the gradient errors against the unpatched official trainer. They have no limit."""
+    if code := check_clone.main(str(clone)):
+        return code
+    if not PACKAGES.is_dir():
+        raise UserError(f"{PACKAGES} does not exist. Run `make parity` once to install it.")
+    out = OUT / "without-patches"
+    run_recorder("training", clone, out, "--without-patches")
+    print("Running this project on the same weights and inputs", flush=True)
+    logging.disable(logging.WARNING)
+    with TemporaryDirectory() as folder:
+        ours = run_training(Path(folder, "training"))
+    print_gradient_errors(ours, load_file(out / "training.safetensors"))
+    return 0
+
+
+def main(*arguments: str) -> int:
+    parser = argparse.ArgumentParser(
+        description=__doc__, formatter_class=argparse.RawTextHelpFormatter
+    )
+    parser.add_argument("clone", type=Path, help="A clone of the official code.")
+    parser.add_argument(
+        "--without-patches",
+        action="store_true",
+        help="Only compare the gradients, with the unpatched official trainer.",
+    )
+    args = parser.parse_args(arguments)
     silence_library_logs()
     with handle_cli_errors():
-        record_official(Path(clone).expanduser())
+        if args.without_patches:
+            return compare_without_patches(args.clone.expanduser())
+        record_official(args.clone.expanduser())
         ours = run_ours()
     passed = print_table(ours, read_recordings(DATA), read_recordings(OUT))
     print(f'"Stored" is tests/data. The official outputs and logs are in {OUT}.')

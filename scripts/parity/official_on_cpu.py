@@ -32,7 +32,7 @@ Tensors = dict[str, Tensor]
 
 def start_recorder() -> tuple[Path, Path]:
     """Make the official code importable, and return the arguments CLONE and OUT."""
-    clone, out = (Path(argument).resolve() for argument in sys.argv[1:])
+    clone, out = (Path(argument).resolve() for argument in sys.argv[1:3])
     sys.path.insert(0, str(clone))
     sys.dont_write_bytecode = True  # keeps `__pycache__` out of the clone
     sys.stdout = sys.stderr

@@ -1,7 +1,7 @@
 """Record three optimizer steps of the official `train.py`. `compare.py` runs this.
 
 Six patches give the official trainer this project's deliberate changes, which docs/method.md
-explains. Without them, the gradients differ. This script reads private attributes of the DeepSpeed
+explains. `--without-patches` omits them. This script reads private attributes of the DeepSpeed
 version in `constraints.txt`.
 """
 
@@ -46,7 +46,7 @@ def round_to_fp16(tensor: Tensor) -> Tensor:
     return tensor.half().float()
 
 
-def inject_randomness(trainer: ModuleType, tools: ModuleType) -> None:
+def inject_randomness(trainer: ModuleType, tools: ModuleType, is_patched: bool) -> None:
     """Give each micro-batch the random numbers that `DenoiserTask._sample_noise` draws."""
     announce("Setup: the same sample order, noise, timesteps and dropout masks on both sides")
     current = SimpleNamespace()
@@ -64,8 +64,10 @@ def inject_randomness(trainer: ModuleType, tools: ModuleType) -> None:
         return forward(*args)
 
     def sample_latents(posterior: Any, scale: float) -> Tensor:
-        mean = round_to_fp16(scale * posterior.mean)
-        return mean + round_to_fp16(scale * posterior.std) * current.posterior
+        mean, std = scale * posterior.mean, scale * posterior.std
+        if is_patched:  # part of patch 3
+            mean, std = round_to_fp16(mean), round_to_fp16(std)
+        return mean + std * current.posterior
 
     trainer.torch = SimpleNamespace(**vars(torch))
     trainer.torch.rand = lambda _: current.draws[:1]
@@ -172,7 +174,7 @@ def open_capture(path: str) -> dict[str, float]:
         return {"fps": float(video.streams.video[0].average_rate)}
 
 
-def record(clone: Path) -> Tensors:
+def record(clone: Path, is_patched: bool) -> Tensors:
     tools = import_module("tools")
     trainer = import_module("tools.train.train_t2v_deepspeed")
     found: Tensors = {}
@@ -184,13 +186,15 @@ def record(clone: Path) -> Tensors:
     announce("Setup: no GPU memory report, and no broadcast of the weights")
     trainer.memory_status = lambda _: None
     trainer.deepspeed.DeepSpeedEngine._broadcast_model = lambda _: None  # fails on scalar weights
-    inject_randomness(trainer, tools)
-    patch_losses(tools, config)
+    inject_randomness(trainer, tools, is_patched)
+    if is_patched:
+        patch_losses(tools, config)
 
     @around(trainer.deepspeed, "initialize")
     def prepare_engine(initialize: Function, training_data: Any, **keys: Any) -> tuple[Any, ...]:
         engine, optimizer, _, schedule = initialize(**keys)
-        patch_optimizer(engine)
+        if is_patched:
+            patch_optimizer(engine)
         observe(engine, found, series)
         order = np.random.default_rng([SETUP["seed"], 0]).permutation(len(training_data))
         loader = torch.utils.data.DataLoader(training_data, sampler=order.tolist())
@@ -202,8 +206,9 @@ def record(clone: Path) -> Tensors:
 
 def main() -> None:
     clone, out = start_recorder()
+    is_patched = "--without-patches" not in sys.argv
     with enter_workspace(SETUP["shapes"], image_size=56):
-        save(record(clone), out / "training.safetensors", **SETUP)
+        save(record(clone, is_patched), out / "training.safetensors", **SETUP)
 
 
 if __name__ == "__main__":

@@ -76,3 +76,12 @@ def print_table(ours: Recordings, stored: Recordings, official: Recordings) -> b
         print(f"{check.label:33}{numbers}  {kind}  {'ok' if is_within else 'FAILED'}")
     print(f"\n{passed} of {len(CHECKS)} checks are within their limits.")
     return passed == len(CHECKS)
+
+
+def print_gradient_errors(ours: Mapping[str, Tensor], official: Mapping[str, Tensor]) -> None:
+    """Print the relative error of each model's gradient in the three training steps."""
+    print()
+    for group, label in (("unet", "UNet"), ("motion_encoder", "Motion encoder")):
+        keys = [f"clipped_gradient.{step}.{group}" for step in range(3)]
+        errors = [f"{relative_error(ours[key], official[key]):.0%}" for key in keys]
+        print(f"{label} gradient error, steps 1 to 3: {', '.join(errors)}")

@@ -79,3 +79,30 @@ def test_exit_code_is_1_above_a_limit(levels, code, monkeypatch):
     monkeypatch.setattr(compare, "record_official", lambda _: None)
     monkeypatch.setattr(compare, "run_ours", lambda: ours)
     assert compare.main("clone") == code
+
+
+def test_unpatched_comparison_prints_each_step_and_has_no_limit(clone, monkeypatch, capsys):
+    def record(name, _clone, out, *options):
+        assert (name, options) == ("training", ("--without-patches",))
+        out.mkdir()
+        shutil.copy(DATA / "training.safetensors", out)
+
+    ours = compare.read_recordings(DATA)["training"]
+    for key, factor in {"0.unet": 1.25, "2.motion_encoder": 0.6}.items():
+        ours[f"clipped_gradient.{key}"] = factor * ours[f"clipped_gradient.{key}"]
+    monkeypatch.setattr(compare, "OUT", clone)
+    monkeypatch.setattr(compare, "PACKAGES", clone)
+    monkeypatch.setattr(compare, "run_recorder", record)
+    monkeypatch.setattr(compare, "run_training", lambda _: ours)
+    monkeypatch.setattr("logging.disable", lambda _: None)
+    assert compare.main(str(clone), "--without-patches") == 0
+    assert re.findall(r"\d+%", capsys.readouterr().out) == ["25%", "0%", "0%", "0%", "0%", "40%"]
+
+
+def test_unpatched_comparison_needs_the_clone_and_its_packages(clone, monkeypatch, capsys):
+    monkeypatch.setattr(compare, "PACKAGES", clone / "missing")
+    assert compare.main(str(clone / "missing"), "--without-patches") == 2
+    assert "git clone" in capsys.readouterr().err
+    with pytest.raises(SystemExit, match="2"):
+        compare.main(str(clone), "--without-patches")
+    assert "Run `make parity` once" in capsys.readouterr().err
