@@ -13,7 +13,7 @@ stages:
 models:
   final: {stage: demo, vae: encoder}
   final-fast: {stage: fast, vae: encoder}
-# Kernel launches dominate the step time up to about these batch sizes. Learning rates scale at most
+# These settings are estimates and have not run on a GPU. Learning rates scale at most
 # with the square root of the batch size, as long as AdamW and Muon remain stable.
 gpu_overrides: [
   "num_workers={workers}", mixed_precision=bf16, threads=4,

@@ -1,4 +1,4 @@
-# Lowers the gradient noise, which comes mostly from dropped prompts and unnamed scenes.
+# Uses fewer dropped prompts and unnamed scenes, which is meant to lower the gradient noise.
 task: denoiser
 log_dir: runs/tiny/details
 base: runs/tiny/poses/final

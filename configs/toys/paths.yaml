@@ -28,7 +28,7 @@ p_zero_motion: 0.05
 p_zero_both: 0.08
 p_motion_phrase: 1
 video_motion_weight: 0
-text_motion_weight: 0    # this loss makes the embeddings of different directions too similar
+text_motion_weight: 0    # this loss cannot be combined with frame_interval
 regularization_weight: 0
 threads: 1
 resolution: 128

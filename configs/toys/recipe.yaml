@@ -10,7 +10,7 @@ stages:
   - {name: finish, description: VAE decoder fine-tuning, minutes: 20, gpu_percent: 12}
 models:
   final: {stage: demo, vae: finish}
-# Kernel launches dominate the step time up to about these batch sizes.
+# These settings are estimates and have not run on a GPU.
 gpu_overrides: [
   "num_workers={workers}", mixed_precision=bf16, threads=4,
   decoder.batch_size=128, decoder.lr=7.0e-3, encoder.batch_size=128, encoder.lr=5.0e-3,

@@ -25,7 +25,7 @@ log_interval: 25
 save_ckp_interval: 100
 model:
   patch_size: 2
-  block_out_channels: [96]         # one level learns the characters four times as fast as three
+  block_out_channels: [96]         # one level learned faster than three in an unrecorded trial
   layers_per_block: 1
   attention: [true]
   attention_head_dim: 32
