@@ -115,6 +115,24 @@ def test_forced_exit_shows_the_cursor_again():
         assert b"\x1b[?25h" in screen.readline()
 
 
+@needs_fork
+def test_ctrl_c_ends_a_command_whose_terminal_has_stopped_reading():
+    program = """if True:
+        import signal, termios
+        from demo_t2v.cli.terminal import progress_bar
+        from demo_t2v.core.signals import stop_on_signals
+        signal.signal(signal.SIGINT, signal.default_int_handler)
+        with stop_on_signals(timeout=0.1), progress_bar("training", 1):
+            termios.tcflow(2, termios.TCOOFF)
+            signal.raise_signal(signal.SIGINT)
+    """
+    reader, writer = os.openpty()
+    command, variables = [sys.executable, "-c", program], ENVIRONMENT | {"TERM": "xterm"}
+    with os.fdopen(reader, "rb"), os.fdopen(writer, "wb") as terminal:
+        done = subprocess.run(command, stderr=terminal, env=variables, timeout=TIMEOUT)
+    assert done.returncode == 130
+
+
 @pytest.mark.parametrize(
     ("command", "ranks", "is_standalone"),
     [

@@ -169,8 +169,10 @@ def _enforce_stop(request: StopRequest, signals: socket.socket, timeout: float) 
                 break
     kill_processes(list_descendants(os.getpid()))
     if os.isatty(2):  # a progress bar may have hidden the cursor
-        with suppress(OSError):
-            os.write(2, _SHOW_CURSOR + b"\n")
+        writer = threading.Thread(target=os.write, args=(2, _SHOW_CURSOR + b"\n"), daemon=True)
+        with suppress(RuntimeError):  # Python 3.12 cannot start a thread while it exits
+            writer.start()
+            writer.join(1)  # the write blocks if the terminal has stopped reading
     os._exit(128 + next(iter(first_ticks)))
 
 
