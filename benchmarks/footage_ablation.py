@@ -320,7 +320,12 @@ def main() -> None:
         nargs="+",
         default=list(VARIANTS),
         metavar="NAME",
-        help="\n".join(["Variants to run. Default: all of", *(f'"{name}"' for name in VARIANTS)]),
+        help="\n".join(
+            [
+                "Variants to run and to list in `scores.json`. Default: all of",
+                *(f'"{name}"' for name in VARIANTS),
+            ]
+        ),
     )
     parser.add_argument("--videos", type=int, help="Maximum number of videos per prompt set.")
     parser.add_argument("--validate", action="store_true", help="Only validate the judge.")

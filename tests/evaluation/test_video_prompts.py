@@ -238,3 +238,9 @@ def test_videos_that_are_paired_by_id_get_no_warning_about_positions(tmp_path, c
     table = f"id,prompt\n3,{FISH}\n2,{CAT}\n"
     assert attach(tmp_path, "1.mp4|2.mp4|3.mp4", table, "a.csv") == ["", CAT, FISH]
     assert "row position" not in caplog.text
+
+
+@pytest.mark.parametrize("column", ["Unnamed: 0", "", "prompt_id", "index", "seed"])
+def test_other_id_columns_get_the_warning_about_positions(column, tmp_path, caplog):
+    attach(tmp_path, "v_0.mp4|v_1.mp4", f"{column},prompt\n1,{FISH}\n0,{CAT}\n", "a.csv")
+    assert ("row position" in caplog.text) == (column != "seed")

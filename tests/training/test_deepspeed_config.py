@@ -395,6 +395,7 @@ def test_generation_enables_fp16_for_the_default_dtype_of_a_gpu() -> None:
 )
 def test_overridden_tensorboard_folder_is_reported(tmp_path, caplog, folder, enabled, warns):
     file = zero(tmp_path, tensorboard={"enabled": enabled, "output_path": "./logs/"})
-    apply_deepspeed_config(config(tmp_path, deepspeed_config=file, tensorboard=folder), 1)
+    merged = apply_deepspeed_config(config(tmp_path, deepspeed_config=file, tensorboard=folder), 1)
     expected = f"{file} overrides the YAML: tensorboard.output_path logs instead of curves"
     assert caplog.messages == [expected] * warns
+    assert ("tensorboard" in build_deepspeed_settings(merged, 1)[0]) == (folder is not None)

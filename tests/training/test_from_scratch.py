@@ -181,6 +181,18 @@ def test_existing_files_in_the_run_folder_are_kept(clips: Path, tmp_path: Path) 
     assert (videos / "0.mp4").is_file()
 
 
+def test_seeds_of_an_independent_run_reach_every_stage(tmp_path):
+    folder = tmp_path / "clips"
+    folder.mkdir()
+    write_ramp(folder / "a.mp4", 12, 8)
+    write_table(folder, [("a.mp4", "dusk")])
+    overrides = ["seed=10", "base.seed=11", "demo.seed=12", "train_dataset.data_seed=13"]
+    recipe = prepare_from_scratch(folder, tmp_path / "run", 30, overrides)
+    configs = [recipe.load_stage(stage) for stage in recipe.config.stages]
+    assert [config.seed for config in configs] == [10, 10, 11, 12]
+    assert [config.train_dataset.data_seed for config in configs] == [13] * 4
+
+
 def test_still_images_are_rejected(tmp_path: Path) -> None:
     Image.new("RGB", (16, 16)).save(tmp_path / "a.png")
     (tmp_path / "a.txt").write_text("darkness")

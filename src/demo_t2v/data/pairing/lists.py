@@ -32,7 +32,7 @@ _FILE_AND_TEXT: Final = re.compile(
     rf"(.+?)\s*\|\|\|\s*(.*)|(.+?(?:{_EXTENSIONS}))(?:\s*[,;:|]\s*|\s+)(.*)", re.IGNORECASE
 )
 """Matches a file name followed by a separator and a caption, such as VGen's `file|||text`."""
-_ID_COLUMN: Final = re.compile(r"(^|_|video|prompt)(id|idx|index)$")
+_ID_COLUMN: Final = re.compile(r"(^|_|video|prompt)(id|idx|index)$|^1$|^unnamed")
 _MAX_SIBLINGS: Final = 20
 """Maximum number of text files that are searched for a list of paths."""
 _MIN_PREFIX: Final = 20

@@ -40,7 +40,7 @@ class TrainConfig(StrictConfig):
     """Output folder for checkpoints, metrics and the trained weights (`final/`)."""
     seed: Annotated[int, Field(ge=0, lt=2**63)] = 0
     """Random seed for weight initialization, noise and sample order. `train_dataset.data_seed` sets
-    clip starts, the choice among captions, synthetic clips and the order of streamed shards."""
+    that dataset's clip starts, caption choices, synthetic clips and order of streamed shards."""
     num_steps: Annotated[int, Field(ge=1, le=MAX_TRAINING_STEPS)]
     """Total number of training steps."""
     batch_size: Annotated[int, Field(ge=1, le=MAX_VIDEOS)]
