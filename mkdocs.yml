@@ -29,6 +29,7 @@ nav:
   - evaluation.md
   - reproduce.md
   - method.md
+  - ablations.md
   - deployment.md
   - Reference:
       - Command line: reference/command_line.md

@@ -3,7 +3,8 @@
     python benchmarks/footage_variants.py [SCORES]
 
 Prints the table for the `scores.json` that `footage_ablation.py` writes. The default is
-`footage_scores.json`, which holds the runs that the documentation reports.
+`footage_scores.json`, which holds the documented runs that train the whole UNet.
+`footage_frozen_scores.json` holds those with a frozen UNet, next to a record of their setup.
 """
 
 from __future__ import annotations
@@ -93,7 +94,8 @@ def main() -> None:
     parser.add_argument("scores", type=Path, nargs="?", default=SCORES_FILE)
     args = parser.parse_args()
     with handle_cli_errors():
-        print(format_comparisons(read_json(args.scores)))
+        content = read_json(args.scores)
+        print(format_comparisons(content.get("scores", content)))
 
 
 if __name__ == "__main__":

@@ -3,7 +3,7 @@
     git clone https://github.com/sergeytulyakov/mocogan ../mocogan
     python scripts/docs/cut_weizmann_clips.py ../mocogan weizmann
 
-The results in docs/method.md use commit 937a99d of MoCoGAN. x264 is nondeterministic on CPUs with
+The results in the manual use commit 937a99d of MoCoGAN. x264 is nondeterministic on CPUs with
 AVX-512, so your clips may have slightly different compression noise.
 """
 

@@ -13,6 +13,7 @@ from typing import Any
 import numpy as np
 import pytest
 import torch
+from safetensors.torch import load_file
 
 from demo_t2v.config import ConfigError, read_json
 from demo_t2v.data.video import write_video
@@ -133,14 +134,21 @@ def test_footage_ablation_resumes_and_its_models_can_be_scored(
     monkeypatch.syspath_prepend(FOLDER)
     write_footage(tmp_path)
     ablation, score = map(importlib.import_module, ("footage_ablation", "score_footage"))
-    names = (ablation.SAME_STEPS, ablation.ALL_LOSSES, "base, video-motion 1")
-    monkeypatch.setattr(ablation, "VARIANTS", {name: ablation.VARIANTS[name] for name in names})
+    names = (ablation.SAME_STEPS, ablation.ALL_LOSSES, "base, video-motion 1", ablation.SAME_TIME)
     options = "--steps 1 --seeds 1 --videos 1 batch_size=2 num_inference_steps=1"
-    monkeypatch.setattr(sys, "argv", ["footage_ablation.py", ".", *options.split()])
+    options += " demo.freeze_unet=true --first-seed 20 --base-steps 2 --variants"
+    monkeypatch.setattr(sys, "argv", ["footage_ablation.py", ".", *options.split(), *names])
     ablation.main()
     log, table = capsys.readouterr().out.split("| variant |")
     assert "branch-all-three-losses-0: step 1" in log
-    assert [line.split(" | ")[0] for line in table.splitlines()[2:5]] == [f"| {n}" for n in names]
+    assert [line.split(" | ")[0] for line in table.splitlines()[2:6]] == [f"| {n}" for n in names]
+    assert "base: step 2" in log
+    assert read_json(Path("runs/ablation/base_scores.json")).keys() == ablation.FORMATS.keys()
+    frozen = Path("runs/ablation/branch-all-three-losses-0")
+    assert "\nseed: 20\n" in (frozen / "effective_config.yaml").read_text(encoding="utf-8")
+    file = "final/unet/diffusion_pytorch_model.safetensors"
+    before, after = load_file(f"runs/ablation/pretraining/base/{file}"), load_file(frozen / file)
+    assert all(torch.equal(before[key], after[key]) for key in before)
     (plain,) = read_records(Path("runs/ablation/base-same-steps-0/metrics.jsonl"))
     treated = Path("runs/ablation/base-video-motion-1-0")
     (record,) = read_records(treated / "metrics.jsonl")
@@ -189,6 +197,47 @@ def test_footage_ablation_refuses_a_folder_with_other_settings(tmp_path, monkeyp
         check()
 
 
+@pytest.mark.parametrize(
+    ("first", "second", "error"),
+    [
+        ("", "--variants branch", 'Unknown variant "branch"'),
+        ("", "--first-seed -1", "at least 0"),
+        ("", "--base-steps 0", "at least 1"),
+        ("--first-seed 20", "", "Pass --first-seed 20 to resume"),
+        ("--base-steps 500", "--base-steps 400", "Pass --base-steps 500 to resume"),
+        ("", "--first-seed 20", "Pass --first-seed 10 to resume"),
+        ("", "--base-steps 500", "Pass --base-steps 158 to resume"),
+        ("", "--first-seed 10 --base-steps 158", None),
+        ("", "", None),
+    ],
+)
+def test_footage_options_are_checked_before_training(
+    first, second, error, tmp_path, monkeypatch, capsys
+):
+    def start(options):
+        monkeypatch.setattr(sys, "argv", ["ablation", ".", "--out", "out", *options.split()])
+        with pytest.raises(SystemExit) as end:
+            ablation.main()
+        return end.value.code
+
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.syspath_prepend(FOLDER)
+    ablation = importlib.import_module("footage_ablation")
+    monkeypatch.setattr(ablation, "train_base", lambda *_: sys.exit("training"))
+    monkeypatch.setattr(ablation.Benchmark, "write_training_set", lambda *_: None)
+    write_footage(tmp_path)
+    assert start(first) == "training"
+    if not first:  # as written by 0.17
+        settings = read_json(Path("out/settings.json"))
+        del settings["first-seed"], settings["base-steps"]
+        ablation.write_json(Path("out/settings.json"), settings)
+    capsys.readouterr()
+    assert start(second) == (2 if error else "training")
+    if error:
+        (line,) = capsys.readouterr().err.splitlines()
+        assert error in line
+
+
 def test_footage_variants_are_compared_seed_by_seed(monkeypatch):
     """The differences -0.1, 0 and 0.4 have a standard error of 0.153, and t(2) is 4.303."""
     monkeypatch.syspath_prepend(FOLDER)
@@ -208,12 +257,12 @@ def test_ablation_table_in_the_docs_matches_the_stored_scores(monkeypatch, capsy
     importlib.import_module("footage_variants").main()
     table = capsys.readouterr().out
     assert len(table.splitlines()) == 11
-    page = (ROOT / "docs/method.md").read_text(encoding="utf-8")
+    page = (ROOT / "docs/ablations.md").read_text(encoding="utf-8")
     for row in table.splitlines()[2:]:
         _, control, *cells = row.removesuffix(" |").split(" | ")
         if control == "Base, same time":  # given in prose
-            assert f"{cells[1]} in pan speed" in page
-            assert f"{cells[3]} in loss" in page
+            assert cells[1] in page
+            assert cells[3] in page
         else:
             assert " | ".join(cells) in page
 
@@ -229,45 +278,69 @@ def test_gains_of_the_full_method_in_the_docs_match_the_stored_scores(control, m
     scores = read_json(FOLDER / "footage_scores.json")
     values = [run[measure] for run in scores["branch, all three losses"]]
     controls = [run[measure] for run in scores[control]]
-    page = (ROOT / "docs/method.md").read_text(encoding="utf-8")
+    page = (ROOT / "docs/ablations.md").read_text(encoding="utf-8")
     assert format_difference(values, controls, spec) in page
 
 
 def format_seeds(runs, measure):
     values = [run[measure] for run in runs]
-    return f"{np.mean(values):.0f}% ({', '.join(f'{value:.0f}' for value in values)})"
+    seeds = ", ".join(f"{value:.0f}" for value in values) if len(values) > 1 else "seed 0 only"
+    return f"{np.mean(values):.0f}% ({seeds})"
+
+
+def read_summary_row(anchor):
+    page = (ROOT / "docs/method.md").read_text(encoding="utf-8")
+    return re.search(rf"^\| .*ablations.md#{anchor}\).*", page, re.MULTILINE)[0]
 
 
 def test_moving_object_tables_in_the_docs_match_the_stored_scores():
     scores = read_json(FOLDER / "encoder_scores.json")
-    short = scores["1000 steps"]
-    rows = {
-        "None | 1,000": short["two encoders"],
-        "Text-motion | 1,000": short["two encoders, text-motion loss"],
-        "All three (full method) | 1,000": short["two encoders, all losses"],
-        "None | 3,000": scores["two encoders"],
-    }
-    expected = [f"| Two | {row} | {format_seeds(runs, 'motion')} |" for row, runs in rows.items()]
-    for row, runs in rows.items():
+    first, second = scores["1000 steps"], scores["1000 steps, second pretraining run"]
+    losses = ["two encoders", "two encoders, text-motion loss", "two encoders, all losses"]
+    short = [("1,000 | A", first[name]) for name in losses]
+    shared = [("1,000 | A", first["one encoder"])]
+    shared += [("1,000 | B", second[name]) for name in ("two encoders", "one encoder")]
+    long = [("3,000 | C", scores["two encoders"])]
+    expected = [f"{row} | {format_seeds(runs, 'motion')} |" for row, runs in short + shared + long]
+    for row, runs in short + long:
         cells = [format_seeds(runs, measure) for measure in ("other motion", "same thing")]
-        expected.append(f"| {row} | {' | '.join(cells)} |")
-    second = scores["1000 steps, second pretraining run"]
-    for label, row in (("One, shared by all transformers", "one encoder"), ("Two", "two encoders")):
-        expected.append(f"| {label} | None | 1,000 | {format_seeds(second[row], 'motion')} |")
-    page = (ROOT / "docs/method.md").read_text(encoding="utf-8")
-    assert re.findall(r"^\|.* \| \d,000 \| .*", page, re.MULTILINE) == expected
+        expected.append(f"{row} | {' | '.join(cells)} |")
+    page = (ROOT / "docs/ablations.md").read_text(encoding="utf-8")
+    assert re.findall(r"\d,000 \| .*", page) == expected
 
-    for row in ("two encoders, text-motion loss", "two encoders, all losses"):
-        pairs = zip(short[row], short["two encoders"], strict=True)
+    for name in losses[1:]:
+        pairs = zip(first[name], first["two encoders"], strict=True)
         gains = [run["motion"] - control["motion"] for run, control in pairs]
-        assert f"added {min(gains):.0f} to {max(gains):.0f} points" in page
-    pairs = zip(second["one encoder"], second["two encoders"], strict=True)
-    assert all(one["thing"] < two["thing"] for one, two in pairs)
-    repeats = [runs["one encoder"][0]["motion"] for runs in (short, second)]
-    assert f"scored {repeats[0]:.0f}% instead of {repeats[1]:.0f}%" in page
-    without, with_loss, _, longer = (format_seeds(r, "motion").split()[0] for r in rows.values())
-    assert f"{with_loss} of videos move correctly after 1,000 steps" in page
-    assert f"{without} do after 1,000 steps, and {longer} after 3,000" in page
+        assert f"{min(gains):.0f} to {max(gains):.0f}" in page
+    for runs in (first, second):
+        pairs = zip(runs["one encoder"], runs["two encoders"], strict=False)
+        assert all(one["thing"] < two["thing"] for one, two in pairs)
+    means = {format_seeds(runs, "motion").split()[0] for _, runs in short}
+    assert set(re.findall(r"\d+%", read_summary_row("moving-objects"))) == means
+
+
+def test_frozen_unet_results_in_the_docs_match_the_stored_scores(monkeypatch, capsys):
+    file = FOLDER / "footage_frozen_scores.json"
+    monkeypatch.syspath_prepend(FOLDER)
+    monkeypatch.setattr(sys, "argv", ["footage_variants.py", str(file)])
+    importlib.import_module("footage_variants").main()
+    control, treated = (row.split(" | ")[2:] for row in capsys.readouterr().out.splitlines()[2:])
+    page = (ROOT / "docs/ablations.md").read_text(encoding="utf-8")
+    assert " | ".join(control) in page
+    assert " | ".join(treated) in page
+    stored = read_json(file)
+    base = stored["base"]["scores"]
+    assert f"| {base['held-out speed']:.3f} |  | {base['held-out loss']:.4f} |" in page
+    summary = read_summary_row("camera-pans-with-a-frozen-unet")
+    for number in (control[0], *treated[:2], f"| {len(stored['seeds'])} |"):
+        assert number in summary
+
+
+def test_summary_of_the_camera_pans_matches_the_stored_scores():
+    scores = read_json(FOLDER / "footage_scores.json")
+    names = ("base, same steps", "branch, no losses", "branch, all three losses", "base, same time")
+    means = [f"{np.mean([run['held-out speed'] for run in scores[name]]):.2f}" for name in names]
+    assert re.findall(r"0\.\d+", read_summary_row("camera-pans")) == means
 
 
 @pytest.mark.slow
