@@ -203,8 +203,8 @@ def test_image_can_be_passed_with_latents(name):
 
 
 @pytest.mark.parametrize("name", ["LTX", "LTXCondition"])
-@pytest.mark.parametrize("count", [1, 2])
-def test_ltx_callback_may_return_embeddings_with_a_negative_half(name, count):
+@pytest.mark.parametrize(("count", "tensor"), [(1, "prompt_embeds"), (2, "latents")])
+def test_ltx_callback_may_return_embeddings_with_a_negative_half(name, count, tensor):
     def switch_prompt(pipe, *_):
         texts = ["a frog falls", "a car rises"][:count]
         positive, _, negative, _ = pipe.encode_prompt(texts, max_sequence_length=16)
@@ -212,7 +212,7 @@ def test_ltx_callback_may_return_embeddings_with_a_negative_half(name, count):
 
     pipe = build(name)
     options = {"callback_on_step_end": switch_prompt}
-    options["callback_on_step_end_tensor_inputs"] = ["prompt_embeds"]
+    options["callback_on_step_end_tensor_inputs"] = [tensor]
     expected = generate(pipe, prompt=["a car falls"] * count, **options)
     actual = generate(pipe, prompt=["a car"] * count, motion_prompt="falls", **options)
     assert_close(actual, expected, **TOLERANCE)

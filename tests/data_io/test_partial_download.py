@@ -13,7 +13,8 @@ def pack(folder, present, uncaptioned=0):
     (folder / "videos").mkdir()
     for row in range(present):
         (folder / f"videos/v{row}.mp4").write_bytes(video)
-    rows = [f"v{row},{'' if 0 < row <= uncaptioned else 'a red car'}" for row in range(400)]
+    empty = {*range(1, uncaptioned + 1), *range(340, 400)}
+    rows = [f"v{row},{'' if row in empty else 'a red car'}" for row in range(400)]
     (folder / "a.csv").write_text("\n".join(["videoid,name", *rows]), encoding="utf-8")
     return run(folder, "data", "shards", "--csv", "a.csv", "--videos", "videos", "--out", "out")
 

@@ -165,13 +165,14 @@ class GuidedPipeline:
 
     The denoising loop sees transformers that return guided predictions, and skips its own CFG. All
     other attributes are read from and written to the pipeline, so its methods and callbacks see the
-    real transformers and guidance scale. `wrap` wraps the transformer with the given name.
+    real transformers and guidance scale. `wrap` wraps the transformer with the given name, and
+    `count` is the number of videos.
     """
 
     do_classifier_free_guidance: Final = False
 
-    def __init__(self, pipeline: Any, wrap: Callable[[str], GuidedTransformer]) -> None:
-        vars(self).update(_pipeline=pipeline, _wrap=wrap, _guided={})
+    def __init__(self, pipeline: Any, wrap: Callable[[str], GuidedTransformer], count: int) -> None:
+        vars(self).update(_count=count, _pipeline=pipeline, _wrap=wrap, _guided={})
         self._wrap_transformers()
 
     def __getattr__(self, name: str) -> Any:
@@ -183,16 +184,16 @@ class GuidedPipeline:
     def run_callback(self, callback: Callable[..., Any], _view: Any, *step: Any) -> Any:
         """Run a step callback, which may change the guidance scale or replace a transformer."""
         self._guided.clear()  # lets the callback free a transformer
-        count = len(step[-1].get("prompt_embeds", ())) if self._pipeline.batches_cfg else 0
-        if count and self._pipeline.do_classifier_free_guidance:
+        expects_halves = self._pipeline.batches_cfg and self._pipeline.do_classifier_free_guidance
+        if expects_halves and "prompt_embeds" in step[-1]:
             warn_once(
                 "With `motion_prompt` or `guider`, a callback's `prompt_embeds` have no negative "
                 "half, although `do_classifier_free_guidance` is True. Do not split them. If the "
                 "callback returns both halves, only the positive half is used."
             )
         tensors = callback(self._pipeline, *step)
-        if count and len(tensors.get("prompt_embeds", ())) == 2 * count:
-            tensors = tensors | {"prompt_embeds": tensors["prompt_embeds"][count:]}
+        if self._pipeline.batches_cfg and len(tensors.get("prompt_embeds", ())) == 2 * self._count:
+            tensors = tensors | {"prompt_embeds": tensors["prompt_embeds"][self._count :]}
         self._wrap_transformers()
         return tensors
 

@@ -118,6 +118,9 @@ def _group_samples_into_shards(
     for row in np.random.default_rng(seed).permutation(len(clips)).tolist():
         name = clips.get_display_name(row)
         try:
+            if clips.is_missing(row):
+                missing[name] = MISSING_REASON
+                continue
             key, file, caption = clips.get_video(row)
             if file.is_dir():
                 raise ClipError(
@@ -125,9 +128,6 @@ def _group_samples_into_shards(
                     "first."
                 )
             video = file.read_bytes()
-        except FileNotFoundError:
-            missing[name] = MISSING_REASON
-            continue
         except (ClipError, OSError) as error:
             clips.bad.record_failure(name, error)
             continue

@@ -83,7 +83,7 @@ class ToysDatasetConfig(DatasetConfig):
         float | None, Field(gt=0, le=1), AfterValidator(_require_decomposed)
     ] = None
     """Fraction of captions that name no scene; 0.3 if not set. The scene of these clips is random,
-    so they add the most gradient noise. Requires `decomposed`."""
+    so they may add gradient noise. Requires `decomposed`."""
 
 
 class VideoDatasetConfig(DatasetConfig):
