@@ -119,6 +119,6 @@ def _enable_keepalive() -> None:
     for connection in psutil.Process().net_connections("tcp"):
         if connection.raddr:
             with suppress(OSError), socket.fromfd(connection.fd, connection.family, kind) as copy:
-                copy.setsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPIDLE, _KEEPALIVE_SECONDS)
+                copy.setsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPIDLE, _KEEPALIVE_SECONDS)  # type: ignore[attr-defined,unused-ignore]
                 copy.setsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPINTVL, _KEEPALIVE_SECONDS)
                 copy.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
