@@ -210,6 +210,14 @@ def test_default_loss_weights_in_a_record_do_not_count_as_set(start, caplog):
     assert "ignores `text_motion_weight` and `regularization_weight`, because" in caplog.text
 
 
+@pytest.mark.parametrize("overrides", [[], ["tensorboard=tensorboard_log"]])
+def test_default_tensorboard_folder_in_a_record_does_not_count_as_set(start, caplog, overrides):
+    Path("zero.json").write_bytes(b'{"tensorboard": {"enabled": true, "output_path": "logs"}}')
+    start(0, "deepspeed_config=zero.json")
+    apply_deepspeed_config(load_record(*overrides), 1)
+    assert ("logs instead of tensorboard_log" in caplog.text) == bool(overrides)
+
+
 @pytest.mark.parametrize(
     ("overrides", "expected"),
     [

@@ -163,6 +163,16 @@ def test_frozen_parameters_are_not_trained(stages: Path) -> None:
 
 
 @pytest.mark.parametrize(
+    ("index", "rate", "warns"),
+    [(0, 0.1, False), (1, 0.1, True), (10, 0.1, True), (1, "null", False)],
+)
+def test_rate_of_a_frozen_motion_encoder_gets_a_warning(stages, caplog, index, rate, warns):
+    overrides = "model={motion: true}", f"stop_grad_index={index}", f"motion_lr={rate}"
+    prepared_task(load(stages, DENOISER, "rate", f"base={stages}/base/final", *overrides))
+    assert ("`motion_lr` has no effect" in caplog.text) == warns
+
+
+@pytest.mark.parametrize(
     ("overrides", "message"),
     [
         (("freeze_unet=true",), "`freeze_unet` leaves nothing to train"),

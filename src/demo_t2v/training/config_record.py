@@ -79,7 +79,7 @@ def record_config(
 
 
 def prepare_recorded_config(config: TrainConfig, file: Path, overrides: Sequence[str]) -> None:
-    """If `config` was loaded from an unedited record, mark its default loss weights as unset.
+    """If `config` was loaded from an unedited record, unset defaults that would cause warnings.
 
     Raises ConfigError if the overrides do not replace all redacted dataset arguments.
     """
@@ -90,7 +90,7 @@ def prepare_recorded_config(config: TrainConfig, file: Path, overrides: Sequence
     overridden = {normalize_key(item.partition("=")[0].strip()) for item in overrides}
     for key, field in type(config).model_fields.items():
         is_default = getattr(config, key) == field.default
-        if key.endswith("_weight") and is_default and key not in overridden:
+        if key.endswith(("_weight", "tensorboard")) and is_default and key not in overridden:
             config.model_fields_set.discard(key)
 
 
