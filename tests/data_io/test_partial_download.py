@@ -35,3 +35,18 @@ def test_missing_videos_are_reported_but_not_counted(tmp_path, present, report):
 def test_dataset_without_enough_usable_rows_is_refused(tmp_path, present, uncaptioned):
     assert pack(tmp_path, present, uncaptioned).returncode == 2
     assert not (tmp_path / "out").exists()
+
+
+@pytest.mark.parametrize("first", ["v0", "v" * 300], ids=["missing", "name too long"])
+def test_table_without_sampled_videos_warns_and_is_still_packed(
+    tmp_path, monkeypatch, caplog, first
+):
+    monkeypatch.setattr("demo_t2v.data.clips.video_clips._MAX_CHECKED_ROWS", 2)
+    (tmp_path / "videos").mkdir()
+    write_numbered(tmp_path / "videos/v1.mp4", 2)
+    (tmp_path / "a.csv").write_text(f"videoid,name\n{first},a\nv1,b\nv2,c\n", encoding="utf-8")
+    done = run(tmp_path, "data", "shards", "--csv", "a.csv", "--videos", "videos", "--out", "out")
+    assert done.returncode == 0, done.stderr
+    assert first in caplog.text
+    with tarfile.open(tmp_path / "out/00000.tar") as tar:
+        assert len(tar.getnames()) == 2

@@ -32,6 +32,7 @@ from demo_t2v.core.atomic_io import atomic_write, make_folder, path_exists
 from demo_t2v.core.extras import get_install_command
 from demo_t2v.core.file_names import sort_paths
 from demo_t2v.core.launch import get_rank
+from demo_t2v.core.messages import warn_once
 from demo_t2v.data.clips.bad_videos import BadVideoTracker
 from demo_t2v.data.clips.source import CaptionedClip
 from demo_t2v.data.clips.video_clips import VideoClips
@@ -88,6 +89,10 @@ def write_shards(clips: VideoClips, folder: Path, *, megabytes: float = 64, seed
         OSError: If a shard cannot be written.
     """
     check_shard_options(folder, megabytes)
+    try:
+        clips.describe_missing()
+    except (ClipError, OSError) as error:  # rows that were not sampled may still have videos
+        warn_once(str(error))
     make_folder(folder.parent)
     written = 0
     with atomic_write(folder, new_folder=True) as partial:
