@@ -399,3 +399,10 @@ def test_overridden_tensorboard_folder_is_reported(tmp_path, caplog, folder, ena
     expected = f"{file} overrides the YAML: tensorboard.output_path logs instead of curves"
     assert caplog.messages == [expected] * warns
     assert ("tensorboard" in build_deepspeed_settings(merged, 1)[0]) == (folder is not None)
+
+
+@pytest.mark.parametrize("section", [False, True, "logs"])
+def test_malformed_tensorboard_section_does_not_stop_training(tmp_path, section):
+    file = zero(tmp_path, tensorboard=section)
+    merged = apply_deepspeed_config(config(tmp_path, deepspeed_config=file, tensorboard="a"), 1)
+    assert merged.tensorboard.name == "a"
