@@ -332,7 +332,7 @@ def test_frozen_unet_results_in_the_docs_match_the_stored_scores(monkeypatch, ca
     base = stored["base"]["scores"]
     assert f"| {base['held-out speed']:.3f} |  | {base['held-out loss']:.4f} |" in page
     summary = read_summary_row("camera-pans-with-a-frozen-unet")
-    for number in (control[0], *treated[:2], f"| {len(stored['seeds'])} |"):
+    for number in (control[0], *treated[:2], f" {len(stored['seeds'])} seeds |"):
         assert number in summary
 
 
