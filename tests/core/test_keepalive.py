@@ -6,7 +6,7 @@ from unittest.mock import Mock
 
 import psutil
 import pytest
-from torch.distributed import HashStore
+from torch import distributed
 
 from demo_t2v.core import nodes
 from helpers.systems import needs_linux
@@ -17,7 +17,7 @@ pytestmark = needs_linux("TCP keepalive")
 @pytest.fixture(autouse=True)
 def _single_node(monkeypatch):
     monkeypatch.setenv("GLOO_SOCKET_IFNAME", "lo")
-    monkeypatch.setattr(nodes, "connect_to_store", lambda _: HashStore())
+    monkeypatch.setattr(nodes, "connect_to_store", lambda _: distributed.HashStore())
 
 
 @pytest.mark.parametrize("is_blocking", [True, False])
