@@ -43,7 +43,7 @@ sprites toys tiny: $(VENV)/.train
 	$(VENV)/bin/python scripts/train_sprites.py --world $@ --device $(or $(DEVICE),cpu) $(ARGS)
 
 test: $(VENV)/.dev
-	@echo "Running the test suite on tiny models. This takes an estimated 10 to 15 minutes on two 2.0 GHz cores."
+	@echo "Running the test suite on tiny models. This takes about 10 to 15 minutes on two 2.0 GHz cores."
 	$(PYTEST) $(ARGS)
 
 # Installs the wheel into a Windows Python and runs the end-to-end tests under Wine.
