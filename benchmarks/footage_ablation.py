@@ -41,14 +41,25 @@ from einops import rearrange
 from filelock import FileLock
 from footage_judge import NUM_FRAMES, generate_clips, read_split
 from footage_pans import make_pans, score_pans
-from footage_variants import ALL_LOSSES, LOSSES, SAME_STEPS, SAME_TIME, VARIANTS, format_comparisons
+from footage_raft import hash_raft_weights, use_cached_raft
+from footage_variants import (
+    ALL_LOSSES,
+    DEFAULT_VARIANTS,
+    LOSSES,
+    OPTIONAL_VARIANTS,
+    RECIPE_RAFT,
+    SAME_STEPS,
+    SAME_TIME,
+    VARIANTS,
+    format_comparisons,
+)
 from PIL import Image
 
 from demo_t2v.cli.terminal import handle_cli_errors
 from demo_t2v.config import ConfigError, load, read_json
 from demo_t2v.core.atomic_io import atomic_write
 from demo_t2v.core.devices import is_cpu_training
-from demo_t2v.core.messages import silence_library_logs
+from demo_t2v.core.messages import silence_library_logs, warn_once
 from demo_t2v.data.video import write_video
 from demo_t2v.evaluation.ablation import Metrics, format_ablation, log_training, run_ablation
 from demo_t2v.evaluation.held_out_loss import compute_held_out_loss
@@ -163,7 +174,10 @@ def train(config: AnyTrainConfig, records: Iterator[Metrics]) -> None:
 
 def train_variant(variant: str, requested: AnyTrainConfig) -> Iterator[Metrics]:
     """Train a variant, and yield its log records."""
-    if VARIANTS[variant].has_motion_branch or not VARIANTS[variant].weights:
+    if variant == RECIPE_RAFT:
+        with use_cached_raft():
+            yield from train_stage(requested)
+    elif VARIANTS[variant].has_motion_branch or not VARIANTS[variant].weights:
         yield from train_stage(requested)
     else:
         config = prepare_config(requested, "auto")
@@ -233,6 +247,8 @@ def run_variant(
     """Train and measure one variant."""
     factor = measure_cost_ratio(recipe, args) if variant == SAME_TIME else 1
     keys = {"log_dir": folder, "seed": args.first_seed + seed}
+    if variant == RECIPE_RAFT:
+        keys["raft_weights"] = args.raft_weights
     config = configure_variant(recipe, variant, max(1, round(factor * args.steps)), keys)
     train(config, train_variant(variant, config))
     check_loss_terms(variant, folder)
@@ -259,6 +275,33 @@ def check_options(args: argparse.Namespace) -> None:
         raise ConfigError(f"--base-steps must be at least 1, but is {args.base_steps}.")
 
 
+def check_raft_weights(args: argparse.Namespace) -> str | None:
+    """Return the hash of --raft-weights, or None if unused. Raise ConfigError if unusable."""
+    if RECIPE_RAFT not in args.variants:
+        if args.raft_weights is not None:
+            warn_once(f'--raft-weights is ignored, because --variants omits "{RECIPE_RAFT}".')
+        return None
+    if args.raft_weights is None:
+        raise ConfigError(
+            f'The variant "{RECIPE_RAFT}" needs --raft-weights FILE, a state dict of '
+            "torchvision's RAFT. `demo-t2v download raft` downloads one."
+        )
+    return hash_raft_weights(args.raft_weights)
+
+
+def record_raft_hash(args: argparse.Namespace, raft_hash: str) -> None:
+    """Add the hash of RAFT's weights to the settings, or raise ConfigError if it has changed."""
+    file = args.out / "settings.json"
+    settings = read_json(file)
+    if "raft-weights" not in settings:
+        write_json(file, settings | {"raft-weights": raft_hash})
+    elif settings["raft-weights"] != raft_hash:
+        raise ConfigError(
+            f"{args.out} was started with other RAFT weights than {args.raft_weights}. "
+            "Pass the original --raft-weights to resume, or use another --out."
+        )
+
+
 def check_settings(args: argparse.Namespace, benchmark: Benchmark) -> None:
     """Record the settings of a new ablation, or raise ConfigError if they have changed."""
     file = args.out / "settings.json"
@@ -278,6 +321,9 @@ def check_settings(args: argparse.Namespace, benchmark: Benchmark) -> None:
     stored = read_json(file)
     if not isinstance(stored, dict):
         raise ConfigError(f"{file} does not hold the settings of an ablation. Use another --out.")
+    if isinstance(stored.get("variants"), dict):  # folders from 0.18 and earlier lack these two
+        for name in OPTIONAL_VARIANTS:
+            stored["variants"].setdefault(name, asdict(VARIANTS[name]))
     if changed := [key for key, value in settings.items() if stored.get(key) != value]:
         raise ConfigError(
             f"{args.out} was started with other {' and '.join(changed)}; see {file}. "
@@ -318,14 +364,22 @@ def main() -> None:
     parser.add_argument(
         "--variants",
         nargs="+",
-        default=list(VARIANTS),
+        default=DEFAULT_VARIANTS,
         metavar="NAME",
         help="\n".join(
             [
                 "Variants to run and to list in `scores.json`. Default: all of",
-                *(f'"{name}"' for name in VARIANTS),
+                *(f'"{name}"' for name in DEFAULT_VARIANTS),
+                "These variants run only if they are named:",
+                *(f'"{name}"' for name in OPTIONAL_VARIANTS),
             ]
         ),
+    )
+    parser.add_argument(
+        "--raft-weights",
+        type=Path,
+        metavar="FILE",
+        help=f'State dict of torchvision\'s RAFT. Required by "{RECIPE_RAFT}".',
     )
     parser.add_argument("--videos", type=int, help="Maximum number of videos per prompt set.")
     parser.add_argument("--validate", action="store_true", help="Only validate the judge.")
@@ -338,9 +392,12 @@ def main() -> None:
         print(f"Judge on the real clips: direction {accuracy:.0f}%, speed {speed:.2f}.")
         if args.validate:
             return
+        raft_hash = check_raft_weights(args)
         args.out.mkdir(parents=True, exist_ok=True)
         with FileLock(args.out / ".pretraining.lock"):
             check_settings(args, benchmark)
+            if raft_hash is not None:
+                record_raft_hash(args, raft_hash)
             if not (args.out / "data").exists():
                 benchmark.write_training_set(args.out / "data")
             recipe = train_base(args, benchmark.pans[0].frames.shape[1])

@@ -41,11 +41,26 @@ class Variant:
         return {**weights, "video_motion_space": self.video_motion_space}
 
 
+@dataclass(frozen=True)
+class RaftVariant(Variant):
+    """A variant whose text-motion loss uses RAFT, as the full-size recipe does."""
+
+    def get_config_keys(self) -> dict[str, Any]:
+        """Add the recipe's flow settings, and frequent checkpoints because the steps are slow."""
+        flow = {"flow": "raft", "flow_resolution": 128, "flow_downscale": 1}
+        return {**super().get_config_keys(), **flow, "save_ckp_interval": 25}
+
+
 SAME_STEPS: Final = "base, same steps"
 SAME_TIME: Final = "base, same time"
 """Trains for as long as `ALL_LOSSES`."""
 NO_LOSSES: Final = "branch, no losses"
 ALL_LOSSES: Final = "branch, all three losses"
+OFFICIAL_LOSSES: Final = "branch, official losses"
+RECIPE_LUCAS_KANADE: Final = "recipe, Lucas-Kanade"
+RECIPE_RAFT: Final = "recipe, RAFT"
+OPTIONAL_VARIANTS: Final = (RECIPE_LUCAS_KANADE, RECIPE_RAFT)
+"""Variants that run only if `--variants` names them."""
 VARIANTS: Final = {
     SAME_STEPS: Variant(False),
     SAME_TIME: Variant(False),
@@ -54,14 +69,21 @@ VARIANTS: Final = {
     NO_LOSSES: Variant(True),
     "branch, text-motion": Variant(True, {"text_motion": 0.1}),
     ALL_LOSSES: Variant(True, dict.fromkeys(LOSSES, 0.1)),
-    "branch, official losses": Variant(True, {"video_motion": 0.1, "regularization": 0.1}, "eps"),
+    OFFICIAL_LOSSES: Variant(True, {"video_motion": 0.1, "regularization": 0.1}, "eps"),
+    RECIPE_LUCAS_KANADE: Variant(True, dict.fromkeys(LOSSES, 0.1), "eps"),
+    RECIPE_RAFT: RaftVariant(True, dict.fromkeys(LOSSES, 0.1), "eps"),
 }
+DEFAULT_VARIANTS: Final = [name for name in VARIANTS if name not in OPTIONAL_VARIANTS]
 
 
 def list_controls(name: str) -> list[str]:
     """Return the variants that a variant is compared with."""
     if name == SAME_STEPS:
         return []
+    if name == RECIPE_LUCAS_KANADE:
+        return [OFFICIAL_LOSSES]
+    if name == RECIPE_RAFT:
+        return [OFFICIAL_LOSSES, RECIPE_LUCAS_KANADE]
     if name == NO_LOSSES or not VARIANTS[name].has_motion_branch:
         return [SAME_STEPS]
     return [NO_LOSSES, SAME_TIME] if name == ALL_LOSSES else [NO_LOSSES]
@@ -77,7 +99,7 @@ def format_comparisons(scores: Mapping[str, Sequence[Metrics]]) -> str:
     for name, runs in scores.items():
         available = [control for control in list_controls(name) if control in scores]
         for control in available or [""]:
-            row = [name.capitalize(), control.capitalize()]
+            row = [label[:1].upper() + label[1:] for label in (name, control)]
             for measure, spec in MEASURES.items():
                 values = [run[measure] for run in runs]
                 controls = [run[measure] for run in scores.get(control, ())]
