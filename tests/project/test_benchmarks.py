@@ -2,12 +2,14 @@
 
 import argparse
 import importlib
+import json
 import re
 import runpy
 import shlex
 import sys
 from itertools import product
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any
 
 import numpy as np
@@ -18,6 +20,7 @@ from safetensors.torch import load_file
 from demo_t2v.config import ConfigError, read_json
 from demo_t2v.data.video import write_video
 from demo_t2v.evaluation.ablation import format_difference
+from demo_t2v.losses import optical_flow
 from demo_t2v.synthetic.sprites.renderer import (
     MOTIONS,
     SPEEDS,
@@ -108,6 +111,93 @@ def write_footage(folder: Path) -> None:
         (folder / split / "metadata.csv").write_text("\n".join(rows))
 
 
+@pytest.fixture
+def start_ablation(tmp_path, monkeypatch):
+    """Return a function that returns the exit code for some options, or "training"."""
+
+    def start(options):
+        monkeypatch.setattr(sys, "argv", ["ablation", ".", "--out", "out", *shlex.split(options)])
+        with pytest.raises(SystemExit) as end:
+            ablation.main()
+        return end.value.code
+
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.syspath_prepend(FOLDER)
+    ablation = importlib.import_module("footage_ablation")
+    monkeypatch.setattr(ablation, "train_base", lambda *_: sys.exit("training"))
+    monkeypatch.setattr(ablation.Benchmark, "write_training_set", lambda *_: None)
+    write_footage(tmp_path)
+    return start
+
+
+class CountingRaft(torch.nn.Conv2d):
+    """A stand-in for torchvision's RAFT that counts the frame pairs it has processed."""
+
+    def __init__(self, weights=None):
+        assert weights is None
+        super().__init__(6, 2, 1)
+        self.pairs = 0
+
+    def forward(self, first, second):
+        self.pairs += len(first)
+        return [super().forward(torch.cat([first, second], dim=1)).tanh()]
+
+
+@pytest.fixture
+def raft_files(tmp_path, monkeypatch):
+    """Write `a.pth`, `copy.pth` with the same weights, `b.pth` and the invalid `text.pth`."""
+    models = SimpleNamespace(raft_small=CountingRaft)
+    monkeypatch.setitem(sys.modules, "torchvision.models.optical_flow", models)
+    monkeypatch.setattr("demo_t2v.training.requirements.uses_raft", lambda _: False)
+    for name, seed in (("a", 0), ("copy", 0), ("b", 1)):
+        torch.manual_seed(seed)
+        torch.save(CountingRaft().state_dict(), tmp_path / f"{name}.pth")
+    (tmp_path / "text.pth").write_text("hello", encoding="utf-8")
+
+
+@pytest.mark.usefixtures("raft_files")
+def test_cached_raft_gives_the_same_gradient_with_fewer_passes(tmp_path, monkeypatch):
+    monkeypatch.syspath_prepend(FOLDER)
+    cached = importlib.import_module("footage_raft").CachedRaft(tmp_path / "a.pth")
+    plain = optical_flow.Raft(tmp_path / "a.pth")
+    maps, clips = torch.rand(2, 2, 1, 8, 16, 16)
+    maps = maps.clone().requires_grad_()
+    results = []
+    for raft in (cached, plain):
+        targets = [optical_flow.video_flow(raft, batch) for batch in (clips, clips.flip(0))]
+        loss = (optical_flow.video_flow(raft, maps) * targets[1]).sum()
+        results.append((targets, loss, torch.autograd.grad(loss, maps)))
+    torch.testing.assert_close(*results)
+    assert (cached.network.pairs, plain.network.pairs) == (2 * 14, 4 * 14)
+
+
+@pytest.mark.usefixtures("raft_files")
+@pytest.mark.parametrize(
+    ("file", "has_torchvision", "error"),
+    [
+        (None, True, "needs --raft-weights FILE"),
+        ("missing.pth", True, "missing.pth"),
+        ("text.pth", True, "text.pth"),
+        ("b.pth", True, "other RAFT weights than b.pth"),
+        ("a.pth", False, "requires torchvision"),
+        ("copy.pth", True, None),
+    ],
+)
+def test_raft_is_checked_before_training(
+    file, has_torchvision, error, start_ablation, monkeypatch, capsys
+):
+    assert start_ablation("--variants 'recipe, RAFT' --raft-weights a.pth") == "training"
+    assert start_ablation("") == "training"  # the default variants need no RAFT
+    if not has_torchvision:
+        monkeypatch.setitem(sys.modules, "torchvision.models.optical_flow", None)
+    capsys.readouterr()
+    option = f"--raft-weights {file}" if file else ""
+    assert start_ablation(f"--variants 'recipe, RAFT' {option}") == (2 if error else "training")
+    if error:
+        (line,) = capsys.readouterr().err.splitlines()
+        assert error in line
+
+
 def test_pan_judge_measures_signed_displacement(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.syspath_prepend(FOLDER)
     judge, module = map(importlib.import_module, ("footage_judge", "footage_pans"))
@@ -127,6 +217,7 @@ def test_pan_judge_measures_signed_displacement(monkeypatch: pytest.MonkeyPatch)
 
 
 @pytest.mark.slow
+@pytest.mark.usefixtures("raft_files")
 def test_footage_ablation_resumes_and_its_models_can_be_scored(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
@@ -135,17 +226,21 @@ def test_footage_ablation_resumes_and_its_models_can_be_scored(
     write_footage(tmp_path)
     ablation, score = map(importlib.import_module, ("footage_ablation", "score_footage"))
     names = (ablation.SAME_STEPS, ablation.ALL_LOSSES, "base, video-motion 1", ablation.SAME_TIME)
+    names += ("recipe, RAFT",)
     options = "--steps 1 --seeds 1 --videos 1 batch_size=2 num_inference_steps=1"
-    options += " demo.freeze_unet=true --first-seed 20 --base-steps 2 --variants"
+    options += " demo.freeze_unet=true --first-seed 20 --base-steps 2"
+    options += " --raft-weights a.pth --variants"
     monkeypatch.setattr(sys, "argv", ["footage_ablation.py", ".", *options.split(), *names])
     ablation.main()
     log, table = capsys.readouterr().out.split("| variant |")
     assert "branch-all-three-losses-0: step 1" in log
-    assert [line.split(" | ")[0] for line in table.splitlines()[2:6]] == [f"| {n}" for n in names]
+    assert [line.split(" | ")[0] for line in table.splitlines()[2:7]] == [f"| {n}" for n in names]
     assert "base: step 2" in log
     assert read_json(Path("runs/ablation/base_scores.json")).keys() == ablation.FORMATS.keys()
     frozen = Path("runs/ablation/branch-all-three-losses-0")
     assert "\nseed: 20\n" in (frozen / "effective_config.yaml").read_text(encoding="utf-8")
+    config = Path("runs/ablation/recipe-RAFT-0/effective_config.yaml").read_text(encoding="utf-8")
+    assert {"flow: raft", "flow_resolution: 128", "video_motion_space: eps"} < {*config.split("\n")}
     file = "final/unet/diffusion_pytorch_model.safetensors"
     before, after = load_file(f"runs/ablation/pretraining/base/{file}"), load_file(frozen / file)
     assert all(torch.equal(before[key], after[key]) for key in before)
@@ -211,28 +306,15 @@ def test_footage_ablation_refuses_a_folder_with_other_settings(tmp_path, monkeyp
         ("", "", None),
     ],
 )
-def test_footage_options_are_checked_before_training(
-    first, second, error, tmp_path, monkeypatch, capsys
-):
-    def start(options):
-        monkeypatch.setattr(sys, "argv", ["ablation", ".", "--out", "out", *options.split()])
-        with pytest.raises(SystemExit) as end:
-            ablation.main()
-        return end.value.code
-
-    monkeypatch.chdir(tmp_path)
-    monkeypatch.syspath_prepend(FOLDER)
-    ablation = importlib.import_module("footage_ablation")
-    monkeypatch.setattr(ablation, "train_base", lambda *_: sys.exit("training"))
-    monkeypatch.setattr(ablation.Benchmark, "write_training_set", lambda *_: None)
-    write_footage(tmp_path)
-    assert start(first) == "training"
+def test_footage_options_are_checked_before_training(first, second, error, start_ablation, capsys):
+    assert start_ablation(first) == "training"
     if not first:  # as written by 0.17
         settings = read_json(Path("out/settings.json"))
         del settings["first-seed"], settings["base-steps"]
-        ablation.write_json(Path("out/settings.json"), settings)
+        del settings["variants"]["recipe, RAFT"], settings["variants"]["recipe, Lucas-Kanade"]
+        Path("out/settings.json").write_text(json.dumps(settings), encoding="utf-8")
     capsys.readouterr()
-    assert start(second) == (2 if error else "training")
+    assert start_ablation(second) == (2 if error else "training")
     if error:
         (line,) = capsys.readouterr().err.splitlines()
         assert error in line
