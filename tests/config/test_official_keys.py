@@ -230,7 +230,7 @@ def test_scheduler_peak_other_than_lr_is_reported(caplog, kind, params, peak, wa
         (["train_dataset.type=folder", "train_dataset.folder=a"], "not apply to `type: folder`"),
         (["train_dataset=[{type: sprites, folder: a}]"], "not apply to `type: sprites`"),
         (["train_dataset.csv_pth=a"], r"did you mean train_dataset\.csv_path"),
-        (["train_dataset={type: folder, folder: a, csv_pth: b}"], r"mean train_dataset\.(?!csv)"),
+        (["train_dataset={type: folder, folder: a, csv_pth: b}"], "one of: (?!.*csv)"),
     ],
 )
 def test_hint_for_a_dataset_key_respects_the_dataset_type(overrides, hint):

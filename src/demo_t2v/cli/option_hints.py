@@ -1,0 +1,64 @@
+"""Suggest the flag or config key to use instead of an unknown option."""
+
+from __future__ import annotations
+
+from contextlib import suppress
+from typing import Any, Final
+
+from demo_t2v.cli.flag_names import normalize_flag
+from demo_t2v.config import load
+from demo_t2v.config.key_hints import describe_unit, find_key, is_typo, list_keys, translate_name
+from demo_t2v.config.schema import normalize_key
+from demo_t2v.core.errors import UserError
+
+ARGUMENTS: Final = "demo_t2v.arguments"
+"""The entry of `Context.meta` that holds a command's unparsed arguments."""
+_SUGGESTED_FLAGS: Final = {
+    "--duration": ("--frames", "--fps"),
+    "--resolution": ("--height", "--width"),
+    "--size": ("--height", "--width"),
+}
+"""Flags from other tools, mapped to the flags to suggest instead."""
+
+
+def suggest_option(option: str, ctx: Any) -> str:
+    """Return a hint to append to the error, or "" to keep Typer's own suggestions."""
+    parameters = ctx.command.params
+    flags = {flag for parameter in parameters for flag in parameter.opts if flag.startswith("--")}
+    if flags.issuperset(instead := _SUGGESTED_FLAGS.get(option, [""])):
+        return f"; use {' and '.join(instead)}"
+    name = normalize_key(option.lstrip("-"))
+    is_training = ctx.command.name in ("train", "encode")
+    for translation in () if is_training else translate_name(name):
+        if (flag := f"--{normalize_flag(translation)}") in flags:
+            return f"; use {flag}"
+    takes_keys = any("KEY=VALUE" in (parameter.metavar or "") for parameter in parameters)
+    if not takes_keys or "--frames" in flags:  # commands with --frames have a flag for every key
+        return ""
+    for flag in sorted(flags):
+        if is_typo(name, flag.removeprefix("--")):
+            return f"; did you mean {flag}?"
+    if is_training and (key := find_key(name, _list_training_keys(ctx))):
+        return f"; pass {key}=VALUE without dashes{describe_unit(name, key)}"
+    return "; pass config keys as key=value"
+
+
+def _list_training_keys(ctx: Any) -> dict[str, str]:
+    """List the keys of the run that the other arguments describe, or else those of every task."""
+    from demo_t2v.training.config import AnyTrainConfig, TrainConfig  # slow to import
+
+    arguments = list(ctx.meta.get(ARGUMENTS, ()))
+    lenient = {"ignore_unknown_options": True, "resilient_parsing": True}
+    options = ctx.command.make_context(ctx.info_name, arguments, ctx.parent, **lenient).params
+    keys = list_keys(TrainConfig, ())
+    if options.get("from_scratch") or options.get("recipe"):
+        del keys["log_dir"]  # each stage needs its own
+    elif options.get("clips"):
+        keys = list_keys(AnyTrainConfig, ("denoiser", "folder"))
+    elif options.get("config"):
+        overrides = [word for word in options["overrides"] or () if "=" in word and word[0] != "-"]
+        with suppress(UserError):
+            config = load(AnyTrainConfig, options["config"], overrides)
+            dataset_type = getattr(getattr(config, "train_dataset", None), "type", None)
+            keys = list_keys(type(config), [dataset_type])
+    return keys
