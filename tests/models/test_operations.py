@@ -143,6 +143,16 @@ def test_wide_linear_is_a_convolution_only_with_avx512(
     assert conv.called == (is_amd and (avx512 or features == 2560))
 
 
+@pytest.mark.parametrize(("architecture", "is_conv"), [("x86_64", True), ("arm64", False)])
+def test_linear_is_not_a_convolution_on_arm(monkeypatch, architecture, is_conv) -> None:
+    monkeypatch.setattr(torch.cpu, "get_capabilities", lambda: {"architecture": architecture})
+    monkeypatch.setattr(device_layers, "has_onednn", lambda: True)
+    monkeypatch.setattr(device_layers, "is_intel_cpu", lambda: False)
+    with mock.patch.object(nn.functional, "conv2d", wraps=nn.functional.conv2d) as conv:
+        Linear(8, 4)(torch.randn(2, 8))
+    assert conv.called == is_conv
+
+
 class Quantized(Tensor):
     """A weight that supports matrix multiplication but not slicing, like torchao's."""
 
