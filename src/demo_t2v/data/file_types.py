@@ -15,6 +15,7 @@ IMAGE_EXTENSIONS: Final = (".png", ".jpg", ".jpeg", ".webp", ".bmp")
 _RARE_VIDEO_EXTENSIONS: Final = frozenset(
     (".3gp", ".asf", ".flv", ".m2ts", ".mts", ".mxf", ".vob", ".wmv", ".y4m")
 )
+ALL_VIDEO_EXTENSIONS: Final = VIDEO_EXTENSIONS | _RARE_VIDEO_EXTENSIONS
 TABLE_EXTENSIONS: Final = frozenset(
     (".csv", ".json", ".jsonl", ".ods", ".parquet", ".tsv", ".xls", ".xlsm", ".xlsx")
 )
@@ -27,7 +28,7 @@ MediaType = Literal["video", "picture"]
 def infer_media_type_from_extension(name: str) -> MediaType | None:
     """Return the media type implied by a file extension, or None if it is ambiguous or unknown."""
     extension = os.path.splitext(name)[1].lower()  # noqa: PTH122 (faster than Path)
-    if extension in VIDEO_EXTENSIONS or extension in _RARE_VIDEO_EXTENSIONS:
+    if extension in ALL_VIDEO_EXTENSIONS:
         return "video"
     return (
         "picture"
@@ -42,11 +43,7 @@ def strip_media_extension(name: str) -> str:
     A name without such an extension, such as the folder name `shot.2`, is returned unchanged.
     """
     stem, extension = os.path.splitext(name)  # noqa: PTH122 (may be a path from another OS)
-    return (
-        stem
-        if extension.lower() in {*VIDEO_EXTENSIONS, *_RARE_VIDEO_EXTENSIONS, *IMAGE_EXTENSIONS}
-        else name
-    )
+    return stem if extension.lower() in {*ALL_VIDEO_EXTENSIONS, *IMAGE_EXTENSIONS} else name
 
 
 def has_common_extension(file: Path) -> bool:

@@ -32,7 +32,7 @@ class ClipSamplingConfig:
 
     Args:
         frames: Number of frames per clip.
-        fps: Frame rate at which frames are sampled.
+        fps: Frame rate at which frames are sampled. A video that is too short gets a higher rate.
         resolution: Height and width of square clips in pixels.
         repeat_frames: Repeat frames if the video has fewer frames than a clip.
         size: Optional (height, width) that overrides `resolution`.

@@ -67,8 +67,8 @@ def write_video(
         file: Output path.
         fps: Frame rate. Ignored for `png`.
         format: `mp4` (H.264) or `webm` (VP9), both yuv420p in BT.709; `gif`, which loops forever;
-            or `png`, a folder of `0000.png`, `0001.png`, and so on. Defaults to the extension of
-            `file`, which must then be `.mp4`, `.webm` or `.gif`.
+            or `png`, a new folder of `0000.png`, `0001.png`, and so on. Defaults to the extension
+            of `file`, which must then be `.mp4`, `.webm` or `.gif`.
         audio: The audio track, encoded as AAC in `mp4` and as Opus in `webm`. Ignored for `gif` and
             `png`.
 
