@@ -372,3 +372,13 @@ def test_base_model_accepts_its_own_dataset(tmp_path: Path) -> None:
     assert (
         diagnose_base_model(resolve_models(load(AnyTrainConfig, None, (), keys)), tmp_path) is None
     )
+
+
+@pytest.mark.usefixtures("small_scratch_model", "quick_models")
+def test_motion_keys_warn_only_if_no_later_stage_gets_them(clips, flat_folder, tmp_path, caplog):
+    words = [f"autoencoder={flat_folder}", f"clip={flat_folder}", "preview_prompts=[]", *SHORT]
+    words += ["motion_lr=1e-4", "text_motion_weight=0.1", "base.video_motion_weight=1"]
+    done = in_process.run(tmp_path, "train", "--clips", clips, "--from-scratch", *words)
+    assert done.returncode == 0, done.stderr
+    (warning,) = [message for message in caplog.messages if " ignores `" in message]
+    assert "base ignores `video_motion_weight`, because" in warning

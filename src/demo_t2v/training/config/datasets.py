@@ -52,7 +52,7 @@ class SpritesDatasetConfig(DatasetConfig):
     ] = Field(default_factory=dict)
     """Relative sampling frequency of objects and motions, by name. The default for each is 1."""
     poses: Annotated[float, Field(ge=0, le=1)] = 0.0
-    """Fraction of clips that show a static object at a random angle."""
+    """Fraction of clips that show a static object, usually at a random angle."""
 
 
 def _require_decomposed(value: float | None, info: ValidationInfo) -> float | None:

@@ -116,7 +116,12 @@ def _train(
         if is_measuring and hasattr(config, "preview_prompts"):
             config = config.model_copy(update=_NO_PREVIEWS)
         plan = None
-        records = train_stage(config, listener=budget, planned_keys=PLANNED_KEYS if budget else ())
+        records = train_stage(
+            config,
+            listener=budget,
+            planned_keys=PLANNED_KEYS if budget else (),
+            shared_keys=recipe.list_shared_keys(stage),
+        )
         with closing(records):  # closing saves a checkpoint
             for record in records:
                 if not is_measuring:

@@ -1,0 +1,41 @@
+"""After training with buckets, the printed command generates at the most common size."""
+
+import numpy as np
+import pytest
+import yaml
+
+from demo_t2v.core.shell import split_command
+from demo_t2v.data.video import read_video, write_video
+from helpers import in_process
+
+
+@pytest.mark.usefixtures("quick_models")
+@pytest.mark.parametrize(
+    ("has_buckets", "wide_weight", "overrides", "size"),
+    [
+        (True, 0.5, "lora.rank=1 latents=cache", (64, 16)),
+        (True, 2, "", (16, 64)),
+        (False, 1, "lora.rank=1", (32, 32)),
+    ],
+)
+def test_printed_command_has_the_training_size(
+    has_buckets, wide_weight, overrides, size, flat_folder, tmp_path
+):
+    datasets = []
+    for name, shape, weight in (("wide", (32, 128), wide_weight), ("tall", (128, 32), 1)):
+        (tmp_path / name).mkdir()
+        write_video(np.zeros((3, *shape, 3), np.uint8), tmp_path / name / "a.mp4", 8, "mp4")
+        (tmp_path / name / "a.txt").write_text("a car", encoding="utf-8")
+        options = {"weight": weight, "aspect_ratio_buckets": has_buckets}
+        datasets.append({"type": "folder", "folder": name, **options})
+    config = {"task": "denoiser", "base": str(flat_folder), "train_dataset": datasets}
+    config |= {"log_dir": "run", "num_steps": 1, "batch_size": 1, "lr": 1e-3, "num_frames": 2}
+    config |= {"text_motion_weight": 0, "regularization_weight": 0, "tensorboard": None}
+    (tmp_path / "a.yaml").write_text(yaml.safe_dump(config), encoding="utf-8")
+    done = in_process.run(tmp_path, "train", "--config", "a.yaml", *overrides.split())
+    assert done.returncode == 0, done.stderr
+    command = split_command(done.stderr.strip().rpartition("run: ")[2])
+    generated = in_process.run(tmp_path, *command[1:], "--steps", 1)
+    assert generated.returncode == 0, generated.stderr
+    (video,) = tmp_path.glob("outputs/*.mp4")
+    assert read_video(video)[0].shape[1:3] == size
