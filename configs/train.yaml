@@ -13,7 +13,7 @@ train_dataset:
   csv_path: data/webvid/captions.csv
   video_dir: data/webvid/videos
   sample_fps: 3
-  repeat_frames: true            # stretch videos that are shorter than a clip
+  repeat_frames: true            # also use videos that have fewer than num_frames frames
 resolution: 256
 num_frames: 16
 batch_size: 8                    # global batch size, across all processes

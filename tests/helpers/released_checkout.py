@@ -236,9 +236,9 @@ def write_configurations(
 
 RUN = "workspace/t2v_train_deepspeed01-31_12:00"
 PROMPTS = """id,prompt
-0,Slow motion petals fall, landing softly
-1,An old man is shown speaking
-1,2 Dog and a whale, ocean adventure
+0,A kite climbs, trailing its ribbon
+1,A baker kneads dough
+1,3 geese cross a lane, early morning
 """
 
 

@@ -46,8 +46,9 @@ class Blend:
             to the last.
 
     Raises:
-        MotionPromptError: If a prompt is empty, if a weight is not finite, if all weights are zero,
-            if there is not exactly one weight per prompt, or if a limit is exceeded.
+        MotionPromptError: If one of several prompts is empty, if a weight is not finite, if all
+            weights are zero, if there is not exactly one weight per prompt, or if a limit is
+            exceeded.
     """
 
     prompts: tuple[str, ...]

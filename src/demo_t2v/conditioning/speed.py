@@ -109,11 +109,14 @@ class SpeedCalibration:
 
     The speeds are measured with the model's default settings.
 
-    A pipeline exposes its calibration as `pipe.speed_calibration`:
+    A calibrated model, such as `sprites`, has `pipe.speed_calibration`. For other models, including
+    `tiny`, it is None.
 
         speeds = pipe.speed_calibration
         knob = speeds.speed_to_knob("3px", side=128, fps=8)
         pipe(prompt, motion_prompt=speeds.words.apply_speed(prompt, knob))
+
+    `apply_speed` does not parse a timeline's string or dict, so call it on each of the motions.
 
     Raises:
         SpeedError: If there is not exactly one speed per knob value, or if either sequence is not

@@ -108,7 +108,8 @@ class LoraMixin(LoraBaseMixin):
             weight_name: The file name in the folder or repository.
             subfolder: The subfolder that contains the file.
             hotswap: Replace the loaded LoRA `adapter_name`, without changing which LoRAs are
-                active. The new LoRA may have a different rank and adapt different layers.
+                active. The new LoRA may have a different rank and adapt different layers. Its
+                weight returns to 1, and `disable_lora` is undone.
             **options: The Hub options `cache_dir`, `force_download`, `local_files_only`, `revision`
                 and `token`. `use_safetensors`, `low_cpu_mem_usage` and `proxies` are accepted and
                 ignored.

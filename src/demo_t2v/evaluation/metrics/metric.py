@@ -30,9 +30,10 @@ class Metric:
     The function accepts a `VideoClip` and, if the metric uses a feature extractor, a `network`
     argument.
 
-    The function returns a scalar, a dict, or features (N, D) for `summary`. The first entry of a
-    dict is the primary value, and the other entries may be strings. The function returns None if a
-    required prompt is missing, and raises EvaluationError if the video cannot be evaluated.
+    The function returns a scalar, a dict, or a NumPy array of features (N, D) for `summary`. The
+    first entry of a dict is the primary value, and the other entries may be strings. The function
+    returns None if a required prompt is missing, and raises EvaluationError if the video cannot be
+    evaluated.
     """
     better: Better = ""
     """The direction in which the metric improves."""
@@ -53,9 +54,9 @@ class Metric:
     bounds: tuple[float, float] = (-inf, inf)
     """Range of possible values, to which the confidence interval is clipped."""
     min_videos: int = 1
-    """Minimum number of generated videos, and of real videos if the metric needs them."""
+    """Minimum number of generated videos, and of any real videos. Checked only by benchmarks."""
     min_prompts: int = 1
-    """Minimum number of distinct prompts."""
+    """Minimum number of distinct prompts. Checked only by benchmarks."""
 
     def with_extractor(self, network: VideoFeatureExtractor) -> Self:
         """Return a copy of the metric that uses `network` as its feature extractor.

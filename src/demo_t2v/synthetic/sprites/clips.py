@@ -20,7 +20,7 @@ class SpriteClips:
         frames: Number of frames per clip. If 1, each clip is a random frame of a 16-frame clip.
         emphasis: Relative sampling weights, keyed by object or motion name. Unlisted objects and
             motions have a weight of 1.
-        poses: Fraction of the clips that show a static object at a random angle.
+        poses: Fraction of the clips that show a static object, usually at a random angle.
     """
 
     def __init__(
