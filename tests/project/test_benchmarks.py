@@ -20,7 +20,7 @@ from safetensors.torch import load_file
 from demo_t2v.config import ConfigError, read_json
 from demo_t2v.data.video import write_video
 from demo_t2v.evaluation.ablation import format_difference
-from demo_t2v.losses import optical_flow
+from demo_t2v.losses.optical_flow import video_flow
 from demo_t2v.synthetic.sprites.renderer import (
     MOTIONS,
     SPEEDS,
@@ -28,6 +28,7 @@ from demo_t2v.synthetic.sprites.renderer import (
     render_clip,
     sample_trajectory,
 )
+from demo_t2v.training.data.features import make_flow_estimator
 from demo_t2v.training.metrics_file import read_records
 from helpers.program import PYTHON, ROOT
 
@@ -158,17 +159,21 @@ def raft_files(tmp_path, monkeypatch):
 @pytest.mark.usefixtures("raft_files")
 def test_cached_raft_gives_the_same_gradient_with_fewer_passes(tmp_path, monkeypatch):
     monkeypatch.syspath_prepend(FOLDER)
-    cached = importlib.import_module("footage_raft").CachedRaft(tmp_path / "a.pth")
-    plain = optical_flow.Raft(tmp_path / "a.pth")
-    maps, clips = torch.rand(2, 2, 1, 8, 16, 16)
+    config = SimpleNamespace(flow="raft", raft_weights=tmp_path / "a.pth")
+    maps, first, second = torch.rand(3, 1, 1, 8, 16, 16)
     maps = maps.clone().requires_grad_()
-    results = []
-    for raft in (cached, plain):
-        targets = [optical_flow.video_flow(raft, batch) for batch in (clips, clips.flip(0))]
-        loss = (optical_flow.video_flow(raft, maps) * targets[1]).sum()
-        results.append((targets, loss, torch.autograd.grad(loss, maps)))
-    torch.testing.assert_close(*results)
-    assert (cached.network.pairs, plain.network.pairs) == (2 * 14, 4 * 14)
+
+    def compute():
+        raft = make_flow_estimator(config)
+        targets = [video_flow(raft, clip) for clip in (first, second, first)]
+        loss = (video_flow(raft, maps) * targets[2]).sum()
+        return (targets, loss, torch.autograd.grad(loss, maps)), raft.network.pairs
+
+    with importlib.import_module("footage_raft").use_cached_raft():
+        cached, cached_pairs = compute()
+    plain, plain_pairs = compute()
+    torch.testing.assert_close(cached, plain, rtol=0, atol=0)
+    assert (cached_pairs, plain_pairs) == (3 * 7, 5 * 7)
 
 
 @pytest.mark.usefixtures("raft_files")
