@@ -80,7 +80,10 @@ def folder(files: Path) -> Iterator[Path]:
         ("generate a --resolution 64", "No such option: --resolution; use --height and --width"),
         ("generate a --duration 2", "No such option: --duration; use --frames and --fps"),
         ("generate a --prompt b", "but got 'a' and 'b'. Put the whole prompt in quotes"),
-        ("train --config clip.yaml --lr 1", "No such option: --lr; pass lr=VALUE"),
+        (
+            "train --config clip.yaml --lr 1",
+            "No such option: --lr; did you mean the config key lr?",
+        ),
         ("web --port 99999", "Invalid value for '--port': "),
         ("web --model nowhere", "'nowhere' was not found"),
         ("web --device xla --model nowhere", "Device xla is not available"),

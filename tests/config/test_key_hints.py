@@ -9,6 +9,7 @@ from demo_t2v.config import ConfigError, InferenceConfig, load
 from demo_t2v.config.schema import iter_fields
 from demo_t2v.training.config import AnyTrainConfig, DenoiserTrainConfig
 from helpers import in_process
+from helpers.program import ROOT, assert_one_line
 
 COMMON = {"log_dir": "run", "num_steps": 1, "batch_size": 1, "lr": 1}
 FOLDER = {"type": "folder", "folder": "clips"}
@@ -52,9 +53,13 @@ def get_hint(config, name):
         ("folder", "batch batchSize train_batch_size", "batch_size"),
         ("folder", "gradient_accumulation_steps gradiant_acumulation", "gradient_accumulation"),
         ("folder", "warmup lr_warmup_steps num_warmup_steps", "warmup_steps"),
-        ("folder", "frames train_dataset.num_frames", "num_frames"),
+        ("folder", "frames n_sample_frames", "num_frames"),
+        ("folder", "width train_dataset.resolution", "resolution"),
         ("folder", "ep flip decay motion prompt weights type min_lr text_encoder_lr", None),
         ("folder", "train_unet vae_batch_size num_train_timesteps lora.dropout csv_path", None),
+        ("folder", "train_dataset.seed", "train_dataset.data_seed"),
+        ("folder", "minsnrgamma snr_gamma", "min_snr_gamma"),
+        ("folder", "distillation.num_steps", None),
         ("toys", "fps sample_fps train_dataset.fps", None),
         ("mixed", "fps sample_fps", None),
         ("clip", "fps rank validation_prompt model_path", None),
@@ -99,20 +104,22 @@ def test_hint_in_a_list_of_datasets_follows_the_type_of_its_entry():
 @pytest.mark.parametrize(
     ("command", "hint"),
     [
-        ("train --steps 500", "pass num_steps=VALUE"),
-        ("train --learning-rate=1 --config missing.yaml", "pass lr=VALUE"),
+        ("train --steps 500", "Pass num_steps=VALUE"),
+        ("train --learning-rate=1 --config missing.yaml", "Pass lr=VALUE"),
         ("train --epochs 3 --clips a", "num_steps counts steps, not epochs"),
-        ("train --rank 4 --clips a", "pass lora.rank=VALUE"),
+        ("train --rank 4 --clips a", "Pass lora.rank=VALUE"),
         ("train --rank 4 --clips a --from-scratch", "pass config keys as key=value"),
         ("train --output_dir b --clips a --from-scratch", "pass config keys as key=value"),
         ("train --rank 4 --config clip.yaml", "pass config keys as key=value"),
-        ("train --fps 8 --config folder.yaml", "pass train_dataset.sample_fps=VALUE"),
+        ("train --fps 8 --config folder.yaml", "Pass train_dataset.sample_fps=VALUE"),
         ("train --fps 8 --config toys.yaml", "pass config keys as key=value"),
         ("train --fps 8 --config folder.yaml train_dataset.type=x", "pass config keys as"),
-        ("train --steps 5 --minutes x --help --config", "pass num_steps=VALUE"),
+        ("train --steps 5 --minutes x --help --config", "Pass num_steps=VALUE"),
         ("train --clip a", "did you mean --clips?"),
         ("train --from_scratch", "did you mean --from-scratch?"),
-        ("data encode --config folder.yaml --frames 4", "pass num_frames=VALUE"),
+        ("data encode --config folder.yaml --frames 4", "Pass num_frames=VALUE"),
+        ("data encode --config folder.yaml --out a", "pass config keys as key=value"),
+        ("train --clips a --from-scratch --motion_lr 1", "Pass motion_lr=VALUE"),
         ("generate a --length 8", "use --frames"),
         ("generate a --lora-scale 1", "use --lora-strength"),
     ],
@@ -121,3 +128,15 @@ def test_unknown_option_names_its_replacement(tmp_path, command, hint):
     for name, config in CONFIGS.items():
         (tmp_path / f"{name}.yaml").write_text(yaml.safe_dump(config), encoding="utf-8")
     in_process.assert_refused(tmp_path, hint, *command.split())
+
+
+@pytest.mark.parametrize(
+    ("option", "file", "word", "hint"),
+    [
+        ("--config", "t2v_train_deepspeed.yaml", "--fps", "train_dataset.sample_fps=VALUE"),
+        ("--recipe", "sprites/recipe.yaml", "output_dir=a", "set `out` in the recipe file"),
+    ],
+)
+def test_hint_fits_a_shipped_config(option, file, word, hint, caplog):
+    assert_one_line(in_process.run(ROOT, "train", option, f"configs/{file}", word), 2, hint)
+    assert not caplog.text

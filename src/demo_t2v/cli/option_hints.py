@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from contextlib import suppress
+import logging
+from contextlib import ExitStack, suppress
 from typing import Any, Final
 
 from demo_t2v.cli.flag_names import normalize_flag
@@ -39,7 +40,7 @@ def suggest_option(option: str, ctx: Any) -> str:
         if is_typo(name, flag.removeprefix("--")):
             return f"; did you mean {flag}?"
     if is_training and (key := find_key(name, _list_training_keys(ctx))):
-        return f"; pass {key}=VALUE without dashes{describe_unit(name, key)}"
+        return f"; did you mean the config key {key}? Pass {key}=VALUE{describe_unit(name, key)}"
     return "; pass config keys as key=value"
 
 
@@ -51,14 +52,20 @@ def _list_training_keys(ctx: Any) -> dict[str, str]:
     lenient = {"ignore_unknown_options": True, "resilient_parsing": True}
     options = ctx.command.make_context(ctx.info_name, arguments, ctx.parent, **lenient).params
     keys = list_keys(TrainConfig, ())
-    if options.get("from_scratch") or options.get("recipe"):
-        del keys["log_dir"]  # each stage needs its own
+    unusable = set()
+    if options.get("from_scratch"):
+        keys = list_keys(AnyTrainConfig, ("denoiser", "decoded"))
+        unusable = {"log_dir", "base", "lora", "distillation"}
     elif options.get("clips"):
         keys = list_keys(AnyTrainConfig, ("denoiser", "folder"))
     elif options.get("config"):
         overrides = [word for word in options["overrides"] or () if "=" in word and word[0] != "-"]
-        with suppress(UserError):
+        with suppress(UserError), ExitStack() as stack:
+            stack.callback(logging.disable, logging.root.manager.disable)
+            logging.disable(logging.WARNING)  # notes about an official config would bury the error
             config = load(AnyTrainConfig, options["config"], overrides)
             dataset_type = getattr(getattr(config, "train_dataset", None), "type", None)
             keys = list_keys(type(config), [dataset_type])
-    return keys
+    if options.get("recipe") or ctx.command.name == "encode":
+        unusable.add("log_dir")  # not the output folder of these commands
+    return {name: key for name, key in keys.items() if key.partition(".")[0] not in unusable}

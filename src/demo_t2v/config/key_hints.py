@@ -24,11 +24,13 @@ _NAMES_IN_OTHER_TOOLS: Final = {
     "optimizer": "optim optimizer_type",
     "eps": "epsilon",
     "grad_clip": "max_grad_norm clip_grad_norm gradient_clip gradient_clip_val",
-    "gradient_accumulation": "accumulate_grad_batches accumulation_steps grad_accum",
+    "gradient_accumulation": "accumulate_grad_batches grad_accum grad_accumulation",
+    "gradient_checkpointing": "grad_checkpoint grad_checkpointing",
     "mixed_precision": "precision fp16 bf16",
     "log_dir": "out output output_dir out_dir save_dir",
     "log_interval": "logging_steps log_every log_every_steps",
-    "save_ckp_interval": "checkpointing_steps save_steps save_every save_every_steps",
+    "save_ckp_interval": "checkpointing_steps checkpoint_interval save_steps save_every",
+    "tensorboard": "logging_dir",
     "keep_last": "checkpoints_limit save_limit",
     "preview_interval": "validation_steps validation_epochs sample_every_steps",
     "preview_prompts": "validation_prompt validation_prompts sample_prompts",
@@ -40,13 +42,15 @@ _NAMES_IN_OTHER_TOOLS: Final = {
     "lora.alpha": "network_alpha",
     "train_dataset.sample_fps": "fps frame_rate",
     "train_dataset.folder": "clips data_dir data_root",
+    "train_dataset.video_dir": "data_dir data_root",
+    "train_dataset.data_seed": "dataset_seed",
     "fps": "frame_rate",
     "pretrained": "pretrained_model_name_or_path model_path",
     "prompts": "prompt_file",
     "motion_strength": "motion_scale",
     "offload": "cpu_offload",
     "dtype": "precision torch_dtype",
-    "num_frames": "length video_length",
+    "num_frames": "length video_length sample_frames",
     "guidance_scale": "cfg cfg_scale guidance",
     "negative_prompt": "n_prompt neg_prompt",
     "lora_strength": "lora_weight lora_scale",
@@ -88,9 +92,14 @@ def find_key(name: str, keys: Mapping[str, str], prefix: str = "") -> str | None
     if similar := [key for key in keys if _has_same_words(name, key) or is_typo(name, key)]:
         return max(similar, key=lambda key: SequenceMatcher(None, name.lower(), key).ratio())
     found = [key for key in keys if _adds_or_omits_words(name, key)]
-    rivals = [key for key in keys if set(_split_words(name)) <= set(_split_words(key))]
+    rivals = [key for key in keys if contains_words(key, name)]
     is_unique = len({keys[key] for key in found + rivals}) == 1
     return found[0] if found and is_unique else None
+
+
+def contains_words(key: str, name: str) -> bool:
+    """Return True if `key` has all the words of `name`, so that it may be the intended key."""
+    return set(_split_words(name)) <= set(_split_words(key))
 
 
 def translate_name(name: str) -> list[str]:
@@ -106,6 +115,8 @@ def describe_unit(name: str, key: str) -> str:
 
 def is_typo(name: str, key: str) -> bool:
     """Return True if `name` misspells `key`, with or without its filler words."""
+    if name.lower() == key.replace("_", ""):
+        return True
     stems = ("_".join(_split_words(text)) for text in (name, key))
     return _is_misspelling(name.lower(), key) or _is_misspelling(*stems)
 

@@ -23,7 +23,7 @@ from demo_t2v.model_zoo.resolve import resolve_component
 
 WEIGHTS: Final = (
     "a VideoMAE model in Transformers format, such as MCG-NJU/videomae-base-finetuned-ssv2 "
-    "(non-commercial; https://huggingface.co/MCG-NJU)"
+    "(https://huggingface.co/MCG-NJU; VideoMAE has a non-commercial license)"
 )
 """Description and source of the weights, for use in error messages."""
 IMAGENET: Final = {"image_mean": [0.485, 0.456, 0.406], "image_std": [0.229, 0.224, 0.225]}
