@@ -418,6 +418,9 @@ def test_frozen_unet_results_in_the_docs_match_the_stored_scores(monkeypatch, ca
     stored = read_json(file)
     base = stored["base"]["scores"]
     assert f"| {base['held-out speed']:.3f} |  | {base['held-out loss']:.4f} |" in page
+    for measure, spec in (("held-out direction", ".1f"), ("direction", ".1f"), ("speed", ".3f")):
+        controls, values = ([run[measure] for run in runs] for runs in stored["scores"].values())
+        assert format_difference(values, controls, spec) in page
     summary = read_summary_row("camera-pans-with-a-frozen-unet")
     for number in (control[0], *treated[:2], f" {len(stored['seeds'])} seeds |"):
         assert number in summary
