@@ -4,8 +4,11 @@ import numpy as np
 import pytest
 import yaml
 
+from demo_t2v.config import InferenceConfig
 from demo_t2v.core.shell import split_command
 from demo_t2v.data.video import read_video, write_video
+from demo_t2v.inference.built_in_limits import warn_about_size
+from demo_t2v.model_zoo.resolve import resolve
 from helpers import in_process
 
 
@@ -39,3 +42,12 @@ def test_printed_command_has_the_training_size(
     assert generated.returncode == 0, generated.stderr
     (video,) = tmp_path.glob("outputs/*.mp4")
     assert read_video(video)[0].shape[1:3] == size
+
+
+@pytest.mark.parametrize("lora", [None, "run/final"])
+def test_size_warning_allows_for_the_training_size_of_a_lora(lora):
+    model = resolve("tiny")
+    config = model.resolve_config(InferenceConfig(height=160, width=96))
+    warnings = []
+    warn_about_size(model, config.model_copy(update={"lora": lora}), warnings.append)
+    assert ("unless the LoRA was trained at this size" in warnings[0]) == bool(lora)
