@@ -20,14 +20,14 @@ _NAMES_IN_OTHER_TOOLS: Final = {
     "num_steps": "max_steps iterations iters max_iters epoch epochs max_epochs",
     "batch_size": "bs per_device_batch_size",
     "lr": "learning_rate",
-    "warmup_steps": "lr_warmup_steps",
+    "warmup_steps": "lr_warmup_steps warmup_epochs",
     "optimizer": "optim optimizer_type",
     "eps": "epsilon",
     "grad_clip": "max_grad_norm clip_grad_norm gradient_clip gradient_clip_val",
     "gradient_accumulation": "accumulate_grad_batches grad_accum grad_accumulation",
     "gradient_checkpointing": "grad_checkpoint grad_checkpointing",
     "mixed_precision": "precision fp16 bf16",
-    "log_dir": "out output output_dir out_dir save_dir",
+    "log_dir": "logdir out output output_dir out_dir save_dir",
     "log_interval": "logging_steps log_every log_every_steps",
     "save_ckp_interval": "checkpointing_steps checkpoint_interval save_steps save_every",
     "tensorboard": "logging_dir",
@@ -41,7 +41,8 @@ _NAMES_IN_OTHER_TOOLS: Final = {
     "lora.rank": "network_dim lora_dim lora_r",
     "lora.alpha": "network_alpha",
     "train_dataset.sample_fps": "fps frame_rate",
-    "train_dataset.folder": "clips data_dir data_root",
+    "train_dataset.folder": "clips data_dir data_root dataset_path",
+    "train_dataset.clips": "num_clips n_clips",
     "train_dataset.video_dir": "data_dir data_root",
     "train_dataset.data_seed": "dataset_seed",
     "fps": "frame_rate",
@@ -57,7 +58,10 @@ _NAMES_IN_OTHER_TOOLS: Final = {
     "scheduler": "sampler",
     "out": "output output_dir out_dir outdir save_dir",
 }
-"""Names in diffusers, transformers, Lightning, sd-scripts and AnimateDiff, without filler words."""
+"""Names in diffusers, transformers, Lightning, sd-scripts and AnimateDiff.
+
+Filler words are listed only if they change the meaning, as in `num_clips`.
+"""
 
 
 def list_keys(kind: Any, tags: Collection[object]) -> dict[str, str]:
@@ -104,8 +108,10 @@ def contains_words(key: str, name: str) -> bool:
 
 def translate_name(name: str) -> list[str]:
     """Return the keys, of any config, that have the meaning of another tool's option."""
-    forms = {name.lower(), "_".join(_split_words(name))}
-    return [key for key, names in _NAMES_IN_OTHER_TOOLS.items() if forms & set(names.split())]
+    for form in (name.lower(), "_".join(_split_words(name))):
+        if keys := [key for key, names in _NAMES_IN_OTHER_TOOLS.items() if form in names.split()]:
+            return keys
+    return []
 
 
 def describe_unit(name: str, key: str) -> str:
