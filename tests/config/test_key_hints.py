@@ -60,7 +60,7 @@ def get_hint(config, name):
         ("folder", "train_dataset.seed", "train_dataset.data_seed"),
         ("folder", "minsnrgamma snr_gamma", "min_snr_gamma"),
         ("folder", "clips train_data_dir train_dataset.path", "train_dataset.folder"),
-        ("folder", "distillation.num_steps num_clips n_clips train_dataset.num_clips", None),
+        ("folder", "distillation.num_steps num-clips total_clips train_dataset.num_clips", None),
         ("toys", "fps sample_fps train_dataset.fps", None),
         ("mixed", "fps sample_fps", None),
         ("clip", "fps rank validation_prompt model_path", None),
@@ -140,6 +140,7 @@ def test_unknown_option_names_its_replacement(tmp_path, command, hint):
         ("--recipe", "tiny/recipe.yaml", "steps=3", "did you mean num_steps?"),
         ("--recipe", "tiny/recipe.yaml", "clips.steps=3", "did you mean clips.num_steps?"),
         ("--recipe", "tiny/recipe.yaml", "clips.output-dir=a", "did you mean clips.log_dir?"),
+        ("--recipe", "tiny/recipe.yaml", "clips.loar.rank=2", "did you mean clips.lora?"),
         ("--config", "sprites/fast.yaml", "train_dataset.num_clips=4", "mean train_dataset.clips?"),
     ],
 )

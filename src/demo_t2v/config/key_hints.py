@@ -42,7 +42,7 @@ _NAMES_IN_OTHER_TOOLS: Final = {
     "lora.alpha": "network_alpha",
     "train_dataset.sample_fps": "fps frame_rate",
     "train_dataset.folder": "clips data_dir data_root dataset_path",
-    "train_dataset.clips": "num_clips n_clips",
+    "train_dataset.clips": "num_clips n_clips num_train_clips total_clips",
     "train_dataset.video_dir": "data_dir data_root",
     "train_dataset.data_seed": "dataset_seed",
     "fps": "frame_rate",
@@ -108,7 +108,7 @@ def contains_words(key: str, name: str) -> bool:
 
 def translate_name(name: str) -> list[str]:
     """Return the keys, of any config, that have the meaning of another tool's option."""
-    for form in (name.lower(), "_".join(_split_words(name))):
+    for form in (name.lower().replace("-", "_"), "_".join(_split_words(name))):
         if keys := [key for key, names in _NAMES_IN_OTHER_TOOLS.items() if form in names.split()]:
             return keys
     return []
