@@ -4,7 +4,8 @@
 
 Prints the table for the `scores.json` that `footage_ablation.py` writes. The default is
 `footage_scores.json`, which holds the documented runs that train the whole UNet.
-`footage_frozen_scores.json` holds those with a frozen UNet, next to a record of their setup.
+`footage_frozen_scores.json` and `footage_raft_scores.json` hold those with a frozen UNet, next to a
+record of their setup.
 """
 
 from __future__ import annotations

@@ -426,6 +426,26 @@ def test_frozen_unet_results_in_the_docs_match_the_stored_scores(monkeypatch, ca
         assert number in summary
 
 
+def test_raft_results_in_the_docs_match_the_stored_scores(monkeypatch):
+    monkeypatch.syspath_prepend(FOLDER)
+    stored = read_json(FOLDER / "footage_raft_scores.json")
+    table = importlib.import_module("footage_variants").format_comparisons(stored["scores"])
+    control, lucas_kanade, raft, between = (row.split(" | ")[2:] for row in table.splitlines()[2:])
+    page = (ROOT / "docs/ablations.md").read_text(encoding="utf-8")
+    for label, cells in (("(control)", control), ("Lucas-Kanade", lucas_kanade), ("RAFT", raft)):
+        assert " | ".join([label, *cells]) in page
+    assert between[1] in page
+    base = stored["base"]["scores"]
+    assert f"| {base['held-out speed']:.3f} |  | {base['held-out loss']:.4f} |" in page
+    summary = read_summary_row("the-text-motion-loss-with-raft-and-adamw")
+    assert f" {len(stored['seeds'])} seeds |" in summary
+    assert control[0] in summary
+    assert f"{raft[1]} with RAFT and {lucas_kanade[1]} with Lucas-Kanade" in summary
+    means = [np.mean([run["held-out speed"] for run in runs]) for runs in stored["scores"].values()]
+    guide = (ROOT / "docs/official.md").read_text(encoding="utf-8")
+    assert f"from {means[0]:.2f} to {means[2]:.2f} with RAFT and to {means[1]:.2f}" in guide
+
+
 def test_summary_of_the_camera_pans_matches_the_stored_scores():
     scores = read_json(FOLDER / "footage_scores.json")
     names = ("base, same steps", "branch, no losses", "branch, all three losses", "base, same time")
