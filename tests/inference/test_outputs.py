@@ -176,7 +176,7 @@ def test_unrecorded_file_of_a_running_command_is_kept(folder: OutputFolder) -> N
     assert replace(folder, names={}).find_missing_jobs([ROCKET, other]) == []
 
 
-def test_saving_frames_leaves_other_files_alone(tmp_path: Path) -> None:
+def test_overwriting_frames_leaves_other_files_alone(tmp_path: Path) -> None:
     folder = OutputFolder(tmp_path, "sprites", {**SETTINGS, "format": "png"})
     folder.save(ROCKET, FRAMES, 1.0)
     video = folder.get_video_path(ROCKET)
@@ -185,7 +185,7 @@ def test_saving_frames_leaves_other_files_alone(tmp_path: Path) -> None:
     (video / "thumb.png").write_bytes(b"thumb")
     assert folder.find_missing_jobs([ROCKET]) == []
     (video / "0099.png").write_bytes(b"of a longer video")
-    assert folder.find_missing_jobs([ROCKET]) == [ROCKET]
+    assert folder.find_missing_jobs([ROCKET], overwrite=True) == [ROCKET]
     folder.save(ROCKET, FRAMES[:2], 1.0)
     assert sorted(os.listdir(video)) == ["0000.png", "0001.png", "mine.mp4", "notes", "thumb.png"]
     assert folder.find_missing_jobs([ROCKET]) == []

@@ -347,6 +347,32 @@ def test_deepspeed(workdir: Path, pictures: dict[str, np.ndarray[Any, Any]], sta
     assert max(np.abs(made[name] - pictures[name]).max() for name in made) <= 1
 
 
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("command", "options"),
+    [
+        pytest.param(TORCHRUN, (), id="torchrun", marks=needs_launcher),
+        pytest.param(
+            COMMAND, ("--engine", "ray", "workers=2"), id="ray", marks=needs_package("ray")
+        ),
+    ],
+)
+@pytest.mark.usefixtures("ray_home")
+def test_all_processes_keep_edited_videos(
+    workdir: Path, tmp_path: Path, command: Sequence[object], options: Sequence[str]
+) -> None:
+    out = tmp_path / "out"
+    assert in_process.run(workdir, *generate_args(str(out))).returncode == 0
+    originals = hashes(out)
+    for name in originals:
+        (out / name).write_text(name, "utf-8")
+    (done,) = launch([*command, *generate_args(str(out), *options)], folders=[workdir], **RAY)
+    assert done.returncode == 0, done.stderr
+    assert done.stderr.count("will be generated again (12 in all") == 1
+    assert {name: hash_path(out / name) for name in originals} == originals
+    assert {file.read_text("utf-8") for file in out.glob(".changed/1/*")} == set(originals)
+
+
 @needs_package("ray")
 @pytest.mark.usefixtures("ray_home")
 @pytest.mark.slow

@@ -349,7 +349,12 @@ def move_if_absent(partial: Path, path: Path) -> bool:
             return False
         raise
     if not is_folder:
-        _replace(partial, path)
+        try:
+            _replace(partial, path)
+        except OSError:
+            if partial.exists():  # so `path` is still the empty placeholder
+                _remove_if_possible(path)
+            raise
     sync_to_disk(path.parent)
     return True
 

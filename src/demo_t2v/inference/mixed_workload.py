@@ -61,10 +61,11 @@ class MixedWorkload(Workload):
         # `prepare` may fill in job fields, so take the jobs from the parts in their original order.
         remaining = {model: iter(part.jobs) for model, part in parts.items()}
         first = next(iter(parts.values()))
+        changed = {job for part in parts.values() for job in part.folder.changed}
         work = MixedWorkload(
             model=first.model,
             config=first.config.model_copy(update={"model": ", ".join(parts)}),
-            folder=replace(first.folder, names={}, new={}),
+            folder=replace(first.folder, names={}, new={}, changed=changed),
             jobs=[next(remaining[model]) for model, _ in assignments],
             missing=[job for part in parts.values() for job in part.missing],
             coordinator=coordinator,
@@ -73,14 +74,14 @@ class MixedWorkload(Workload):
         work._collect_names()
         return work
 
-    def run(self, observer: GenerationObserver) -> None:
+    def _generate(self, observer: GenerationObserver) -> None:
         """Generate the missing videos of each model in turn."""
         finished = ProgressCounts(0, 0, 0)
         try:
             for part in self.parts:
                 scale = self.config.num_inference_steps / part.config.num_inference_steps
                 cumulative = _CumulativeObserver(observer, finished, scale)
-                part.run(cumulative)
+                part._generate(cumulative)
                 if part.missing and part.coordinator.is_main:  # the store may end with rank 0
                     finished = cumulative.accumulate(part.coordinator.get_counts())
         finally:

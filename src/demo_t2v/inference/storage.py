@@ -74,6 +74,15 @@ class RemoteFolder(OutputFolder):
     def get_display_path(self, file: Path) -> str:
         return f"{self.url}/{file.name}"
 
+    def _describe_backup(self) -> str:
+        return (
+            f"The changed files in {self.url} will be replaced. To keep them, stop this command "
+            "and copy them elsewhere."
+        )
+
+    def _back_up(self, file: Path, sha256: str) -> None:
+        """Do nothing, because a bucket can move a video only by copying it."""
+
     def _fetch_manifest(self) -> None:
         """Merge the remote manifest into the local copy, keeping local-only records at the end."""
         manifest = self.path / MANIFEST

@@ -207,6 +207,11 @@ class Workload:
         Raises:
             OSError: If the videos cannot be written. Other fatal errors also propagate.
         """
+        if self.coordinator.is_main:
+            self.folder.warn_about_changed_videos(self.missing)
+        self._generate(observer)
+
+    def _generate(self, observer: GenerationObserver) -> None:
         if not self.missing:
             return
         try:

@@ -166,7 +166,8 @@ class Coordinator:
                     names = [(indices[job], name) for job, name in folder.names.items()]
                     new = [(indices[job], had_file) for job, had_file in folder.new.items()]
                     work = {"given": digest, "mark": marker_file, "missing": missing_indices}
-                    work |= {"names": names, "new": new}
+                    changed = [indices[job] for job in folder.changed]
+                    work |= {"names": names, "new": new, "changed": changed}
                 finally:
                     self._set("work", work)
             work = self._get("work")
@@ -196,6 +197,7 @@ class Coordinator:
                 self._get(f"begun/{rank}")
         folder.names.update({jobs[index]: name for index, name in work["names"]})
         folder.new.update({jobs[index]: had_file for index, had_file in work["new"]})
+        folder.changed.update(jobs[index] for index in work["changed"])
         return [jobs[index] for index in work["missing"]]
 
     def iter_assigned_batches(self, count: int, lockstep: bool = False) -> Iterator[int | None]:

@@ -9,7 +9,7 @@ from __future__ import annotations
 import json
 import logging
 import os
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Collection, Iterator, Mapping, Sequence
 from functools import partial
 from pathlib import Path
 from tempfile import TemporaryDirectory
@@ -50,6 +50,7 @@ class GenerationActor:
         names: Mapping[Job, str],
         new: Mapping[Job, bool],
         pictures: Mapping[str, Any],
+        changed: Collection[Job] = (),
     ) -> None:
         """Load the model and open the output folder.
 
@@ -60,12 +61,14 @@ class GenerationActor:
             names: The driver's `OutputFolder.names`.
             new: The driver's `OutputFolder.new`.
             pictures: Ray object references to the input images, which may live on another node.
+            changed: The driver's `OutputFolder.changed`.
         """
         self.batches = batch_by_resolution(jobs, config.batch_size)
         self.runner = Runner.plan_and_load(resolve_for_config(config), config, jobs)
         self.folder = open_folder(*folder).with_settings(**self.runner.actual_settings)
         self.folder.names.update(names)
         self.folder.new.update(new)
+        self.folder.changed.update(changed)
         self.folder.prepare()
         self.pictures = pictures
 
@@ -146,7 +149,7 @@ def _run_actor_pool(
     folder_arguments = (location, folder.model, folder.settings, folder.model_hash)
     images = {job.image for job in jobs if job.image}
     pictures = {image: ray.put(Path(image).read_bytes()) for image in images}
-    shared_state = (folder.names, folder.new, pictures)
+    shared_state = (folder.names, folder.new, pictures, folder.changed)
     results = rows.map_batches(
         GenerationActor,
         fn_constructor_args=(jobs, make_paths_absolute(config), folder_arguments, *shared_state),
