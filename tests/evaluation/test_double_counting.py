@@ -41,6 +41,29 @@ def test_equal_frames_in_other_files_are_copies_unless_their_prompts_differ(prom
     assert (f"{Path('made/frames')} equals {Path('made/a.mp4')}" in caplog.text) == warns
 
 
+@pytest.mark.parametrize(("name", "video_format"), [("a.gif", "gif"), ("a", "png")])
+def test_a_copy_in_another_format_is_named(name, video_format, caplog):
+    write_video(255 - read_video("made/a.mp4")[0], Path("made", name), 8, video_format)
+    evaluate("made")
+    (warning,) = caplog.messages
+    assert " and ".join(sorted([str(Path("made", name)), str(Path("made/a.mp4"))])) in warning
+    assert "(1 in all)" in warning
+
+
+def test_a_lossless_copy_in_another_format_gets_one_warning(caplog):
+    write_video(read_video("made/a.mp4")[0], Path("made/a"), 8, "png")
+    evaluate("made")
+    assert len(caplog.messages) == 1
+
+
+@pytest.mark.parametrize("name", ["c.gif", "a.2.gif", "other/a.gif"])
+def test_different_videos_in_different_formats_are_accepted(name, caplog):
+    Path("made/other").mkdir()
+    write_video(255 - read_video("made/a.mp4")[0], Path("made", name), 8)
+    evaluate("made")
+    assert not caplog.text
+
+
 @pytest.mark.parametrize("options", ["made", "made --real real", "real --real made/../real"])
 def test_duplicates_in_a_real_dataset_are_accepted(options, caplog):
     shutil.copy("real/c.mp4", "real/copy.mp4")
