@@ -126,8 +126,9 @@ def test_dot_in_a_table_key_is_not_an_extension(
 
 @needs_symlinks
 def test_unused_files_are_reported_in_one_warning(
-    tmp_path: Path, video: bytes, caplog: pytest.LogCaptureFixture
+    tmp_path: Path, video: bytes, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
 ) -> None:
+    monkeypatch.setattr("demo_t2v.data.folder.supports_heic", lambda: True)
     write_file(tmp_path / "a.mp4", video, "a dog")
     write_file(tmp_path / "a.jpg", image_bytes("JPEG"))  # a preview
     write_file(tmp_path / "b.heic", b"\0\0\0\x18ftypheic\0\0\0\0mif1heic", "a cat")  # header only

@@ -11,6 +11,7 @@ from typing import Final
 
 from PIL import Image
 
+from demo_t2v.core.extras import get_install_command
 from demo_t2v.core.file_names import sort_paths
 from demo_t2v.core.messages import format_examples, warn_once
 from demo_t2v.data.file_types import IMAGE_EXTENSIONS as IMAGE_EXTENSIONS
@@ -22,7 +23,7 @@ from demo_t2v.data.file_types import (
 )
 from demo_t2v.data.file_types import strip_media_extension as strip_media_extension
 from demo_t2v.data.video.decoding import is_video_file
-from demo_t2v.data.video.images import requires_pillow
+from demo_t2v.data.video.images import requires_pillow, supports_heic
 
 _TEXT_EXTENSIONS: Final = TABLE_EXTENSIONS | {
     ".caption",
@@ -47,6 +48,7 @@ _PILLOW_FORMATS: Final = frozenset(
 The list is restricted because some formats have no file signature, so Pillow could mistake
 arbitrary data for an image.
 """
+_HEIC_EXTENSIONS: Final = (".heic", ".heif", ".hif")
 _HEADER_BYTES: Final = 1 << 16
 """Number of bytes to read when checking whether an image is animated.
 
@@ -155,7 +157,18 @@ def find_clips(files: Sequence[Path]) -> list[Path]:
             return file.with_suffix("") not in videos
         return get_media_type(file) == "video"
 
+    _warn_about_unreadable_photos(files, videos)
     return sorted(filter(is_clip, files), key=lambda file: not has_common_extension(file))
+
+
+def _warn_about_unreadable_photos(files: Iterable[Path], videos: Collection[Path]) -> None:
+    """Name the missing package for HEIC photos, except for the stills of Live Photos."""
+    photos = (file for file in files if file.suffix.lower() in _HEIC_EXTENSIONS)
+    if not supports_heic() and any(file.with_suffix("") not in videos for file in photos):
+        warn_once(
+            "The dataset's HEIC photos cannot be used without an optional dependency. Save them "
+            f"as JPEG, or run: {get_install_command('heic')}"
+        )
 
 
 def find_frame_folders(folder: Path, files: Iterable[Path], videos: Collection[Path]) -> set[Path]:

@@ -44,17 +44,31 @@ def read_rgb_image(file: Path) -> Image.Image:
     Raises OSError if the file is unreadable, or VideoError if it cannot be decoded. The VideoError
     message includes the file name but not its folder.
     """
+    with (
+        _suggest_heic_extra(file, f"the HEIC photo {file.name}"),
+        _convert_pillow_errors(file.name),
+        Image.open(file) as image,
+    ):
+        return _to_display_rgb(image)
+
+
+@contextmanager
+def _suggest_heic_extra(source: Path | BinaryIO, label: str) -> Iterator[None]:
+    """Replace a VideoError with the install command if it is due to missing HEIC support."""
     try:
-        with _convert_pillow_errors(file.name), Image.open(file) as image:
-            return _to_display_rgb(image)
+        yield
     except VideoError:
-        with file.open("rb") as stream:
-            if not _HEIC.match(stream.read(12)):
-                raise
+        if supports_heic() or not _HEIC.match(_read_signature(source)):
+            raise
         raise VideoError(
-            f"Reading the HEIC photo {file.name} requires an optional dependency. Save the photo "
-            f"as JPEG, or run: {get_install_command('heic')}"
+            f"Reading {label} requires an optional dependency. Save the photo as JPEG, or run: "
+            f"{get_install_command('heic')}"
         ) from None
+
+
+def supports_heic() -> bool:
+    """Return True if the optional Pillow plugin for HEIC photos is registered."""
+    return "HEIF" in Image.OPEN
 
 
 def is_baseline_jpeg(stream: BinaryIO) -> bool:
@@ -129,11 +143,15 @@ def composite_on_white(picture: Image.Image) -> Image.Image:
 
 def requires_pillow(source: Path | BinaryIO) -> bool:
     """Return True if the file must be read with Pillow instead of FFmpeg. May raise OSError."""
+    return _PILLOW_ONLY.match(_read_signature(source)) is not None
+
+
+def _read_signature(source: Path | BinaryIO) -> bytes:
     if isinstance(source, Path):
         with source.open("rb") as stream:
-            return requires_pillow(stream)
+            return _read_signature(stream)
     source.seek(0)
-    return _PILLOW_ONLY.match(source.read(16)) is not None
+    return source.read(16)
 
 
 class AnimatedImageReader:
@@ -146,7 +164,7 @@ class AnimatedImageReader:
     pixel_aspect: Final = 1.0
 
     def __init__(self, source: Path | BinaryIO) -> None:
-        with _convert_pillow_errors():
+        with _suggest_heic_extra(source, "a HEIC photo"), _convert_pillow_errors():
             self._image = Image.open(source)
             self.times = [
                 self._read_timestamp(frame) for frame in range(getattr(self._image, "n_frames", 1))
