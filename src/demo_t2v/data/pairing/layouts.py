@@ -433,16 +433,22 @@ def _find_splits(finder: VideoFinder, tables: Sequence[str]) -> list[str]:
 def _pair_splits(
     finder: VideoFinder, parts: Sequence[str], options: PairingOptions
 ) -> PairingResult:
-    pairs: list[VideoCaptionPair] = []
-    sources: list[str] = []
-    pairings = {}
-    for part in parts:
+    def pair_part(part: str) -> PairingResult:
         clips = None
         if finder.is_restricted:
             clips = [c.removeprefix(f"{part}/") for c in finder.clips if c.startswith(f"{part}/")]
         subfolder = VideoFinder(finder.folder / part, clips, finder.skips_info_files)
-        pairings[part] = _pair_with_folder_captions(subfolder, options)
-    for part, pairing in pairings.items():  # reading the pairs may warn, so no part can fail now
+        return _pair_with_folder_captions(subfolder, options)
+
+    if any(map(is_info_file, finder.files)):
+        for part in parts:  # a failed search is repeated, so fail before reading the pairs warns
+            pair_part(part)
+    pairs: list[VideoCaptionPair] = []
+    sources: list[str] = []
+    pairings = {}
+    for part in parts:  # one at a time, because a long table stays open until its pairs are read
+        pairing = pair_part(part)
+        pairings[part] = pairing
         pairs += [pair._replace(key=(Path(part) / pair.key).as_posix()) for pair in pairing.pairs]
         sources += [posixpath.join(part, source) for source in pairing.sources]
     shown = next((part for part in parts if pairings[part].has_captions), parts[0])
