@@ -12,6 +12,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from demo_t2v import pipeline as pipeline_module
+from demo_t2v.conditioning import blend, timeline_reader
 from demo_t2v.conditioning.blend import Blend, MotionPromptError
 from demo_t2v.conditioning.motion_text import as_motion_prompts, parse_motion_prompt
 from demo_t2v.conditioning.timeline import MotionPrompt, Timeline
@@ -27,6 +28,7 @@ from demo_t2v.web.request import FormSpec
 from demo_t2v.web.timeline_editor import format_rows, parse_timeline_rows
 from helpers import in_process
 from helpers.program import ROOT
+from helpers.regex_work import CountingPattern
 
 PROMPT = "a frog"
 TWO = Timeline((0, 4), ("waves", "jumps"))
@@ -419,13 +421,28 @@ def test_json_timeline_matches_the_mapping(starts: list[int], motion: str) -> No
     assert read(json.dumps(timeline)) == read(timeline)
 
 
+def count_pattern_steps(text: str) -> int:
+    """Return the number of steps that the parser's regular expressions take on `text`."""
+    counters = []
+    with pytest.MonkeyPatch.context() as patch:
+        for module in (blend, timeline_reader):
+            for name, value in vars(module).items():
+                if isinstance(value, re.Pattern):
+                    counters.append(CountingPattern(value, limit=100_000))
+                    patch.setattr(module, name, counters[-1])
+        read(text)
+    return sum(counter.steps for counter in counters)
+
+
 @pytest.mark.parametrize(
     "unit", ["8", " ", ";", ", 1", "0: ", "[0s: ", "[[", "x->y:", "a:", '"0": ']
 )
-def test_long_inputs_are_parsed_quickly(unit: str) -> None:
-    """Web users can send any text, and a backtracking pattern would take minutes on these."""
-    for text in (unit * 100_000, f"0:{unit * 100_000} x"):
-        read(text)
+@pytest.mark.parametrize("template", ["{}", "0:{} x"])
+def test_pattern_matching_takes_linear_work(unit: str, template: str) -> None:
+    """Web users can send any text, and a backtracking pattern would take minutes on long ones."""
+    short, long = (count_pattern_steps(template.format(unit * count)) for count in (40, 80))
+    assert 0 < long <= 2.2 * short
+    read(template.format(unit * 100_000))  # must not exceed the recursion limit either
 
 
 def test_prompt_file_accepts_a_json_timeline(tmp_path: Path) -> None:
