@@ -21,7 +21,8 @@ def report(
     out: Annotated[
         Path | None,
         typer.Option(
-            metavar="FOLDER", help="Output folder for report.html, report.tex and report.md."
+            metavar="FOLDER",
+            help="Output folder. Replaces any report.html, report.tex and report.md in it.",
         ),
     ] = None,
     quote: Annotated[
