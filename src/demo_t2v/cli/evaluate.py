@@ -277,6 +277,7 @@ def videos(
         from demo_t2v.evaluation.all_metrics import make_metrics
         from demo_t2v.evaluation.double_counting import CopyFinder, warn_about_overlap
         from demo_t2v.evaluation.frame_rates import warn_about_other_rates
+        from demo_t2v.evaluation.generation_settings import build_generation_settings
         from demo_t2v.evaluation.measurement import check_videos, compute_metrics
         from demo_t2v.evaluation.results import (
             build_results_table,
@@ -307,6 +308,7 @@ def videos(
             warn_about_overlap(folder, (Path(video.label) for video in files), real, real_files)
     settings: dict[str, Any] = {"frames": frames, "fps": fps, "resolution": resolution}
     settings |= build_encoding_settings(video.encoding for video in files)
+    settings |= build_generation_settings([video.record for video in files])
     if fingerprint := find_common_model(files):
         settings["fingerprint"] = fingerprint
     networks: FeatureExtractorConfig = load(

@@ -77,6 +77,16 @@ def run_paired_tests(pairs: Sequence[PairedValues]) -> list[PairedTestResult]:
     ]
 
 
+def has_too_many_tests(tests: Sequence[PairedTestResult]) -> bool:
+    """Return True if no sign-flip test among the corrected `tests` could have been significant.
+
+    The smallest sampled p-value is 1 / (FLIPS + 1). Holm's correction multiplies it by the number
+    of tests, not counting the exact tests that were already significant.
+    """
+    methods = [test.method for test in tests if test.p >= ALPHA]
+    return SIGN_FLIPS in methods and len(methods) / (FLIPS + 1) >= ALPHA
+
+
 def _run_paired_test(
     first: Sequence[float], second: Sequence[float], prompts: Sequence[str]
 ) -> tuple[PairedTestResult, Callable[[float], tuple[float, float] | None]]:

@@ -23,6 +23,7 @@ from pydantic import TypeAdapter
 from demo_t2v.core.atomic_io import atomic_write
 from demo_t2v.core.messages import quote_value
 from demo_t2v.evaluation.errors import EvaluationError, convert_read_errors
+from demo_t2v.evaluation.generation_settings import apply_video_settings, build_family_setting
 from demo_t2v.evaluation.results import read_json, write_json
 from demo_t2v.evaluation.templates import render_template
 from demo_t2v.evaluation.videos import FLOAT32_RETRY, VideoSource, check_min_frames
@@ -136,6 +137,8 @@ class VBenchExport:
     """One entry per video, as in result files, plus its VBench `file` name and `index`."""
     coverage: Mapping[str, PromptCoverage]
     """Coverage of VBench's standard prompts by dimension. Empty for custom prompts."""
+    family: str = ""
+    """The model family, as in result files."""
 
 
 def get_videos_per_prompt(dimension: str) -> int:
@@ -185,7 +188,8 @@ def export_videos(
         UserError: If `out` already exists.
     """
     entries = _read_manifest_entries(folder)
-    settings = _find_common_settings([entry for _, entry in entries], folder / MANIFEST)
+    records = [entry for _, entry in entries]
+    settings = apply_video_settings(_find_common_settings(records, folder / MANIFEST), records)
     coverage = (
         suite.compute_coverage(Counter(entry["prompt"] for _, entry in entries)) if suite else {}
     )
@@ -203,7 +207,10 @@ def export_videos(
                 on_video()
         _, first = entries[0]
         model, model_hash = (str(first.get(key, "")) for key in ("model", "model_hash"))
-        export = VBenchExport(str(folder.absolute()), model, model_hash, settings, videos, coverage)
+        family = build_family_setting(records).get("family", "")
+        export = VBenchExport(
+            str(folder.absolute()), model, model_hash, settings, videos, coverage, family
+        )
         # Write ASCII, because VBench reads this file with the locale's default encoding.
         write_json({row["file"]: row["prompt"] for row in videos}, partial / PROMPTS)
         write_json(asdict(export), partial / EXPORT)

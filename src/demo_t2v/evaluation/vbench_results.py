@@ -130,6 +130,8 @@ def import_scores(
         return EvaluationResults(str(files[0]), "", {}, *measured)
     provenance = {"model": export.model, "fingerprint": export.model_hash}
     settings = {**provenance, "generation": export.settings}
+    if export.family:
+        settings["family"] = export.family
     if ENCODING in export.settings:
         settings[ENCODING] = export.settings[ENCODING]
     return EvaluationResults(

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import hashlib
 from collections.abc import Iterable, Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from fractions import Fraction
 from functools import cached_property
 from pathlib import Path
@@ -69,6 +69,8 @@ class VideoSource:
     """Frame rate for image folders and arrays. Video files use their stored frame rate."""
     encoding: str = ""
     """Encoding recorded in the manifest of a benchmark."""
+    record: Mapping[str, Any] = field(default_factory=dict)
+    """The video's manifest record, if it has one."""
 
     @property
     def label(self) -> str:
@@ -181,7 +183,7 @@ def _scan_folder(folder: Path, prompts: Mapping[str, str]) -> list[VideoSource]:
         fps = get_record_settings(entry)["fps"] if entry else IMAGE_FOLDER_FPS
         model = entry.get("model_hash", "")
         encoding = get_record_encoding(entry)
-        videos.append(VideoSource(name, path, prompt, key, seed, model, fps, encoding))
+        videos.append(VideoSource(name, path, prompt, key, seed, model, fps, encoding, entry))
     if not videos:
         extensions = ", ".join(sorted(extension[1:] for extension in VIDEO_EXTENSIONS))
         raise EvaluationError(

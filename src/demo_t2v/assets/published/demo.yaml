@@ -51,5 +51,10 @@ benchmarks:
     metrics:
       VBench dynamic degree: {values: [0.6250, 0.6375, 0.6890]}
       VBench human action: {values: [0.9040, 0.9040, 0.9060]}
-      VBench temporal flickering: {values: [0.9602, 0.9635, 0.9463]}
+      VBench temporal flickering:
+        values: [0.9602, 0.9635, 0.9463]
+        note: >-
+          The paper does not say whether it used VBench's filter for static videos, as our export
+          does. VBench's authors report 0.9828 for ModelScopeT2V (arXiv 2411.13503, Table II), so
+          the quoted values may not be comparable with yours.
       VBench motion smoothness: {values: [0.9619, 0.9638, 0.9609]}

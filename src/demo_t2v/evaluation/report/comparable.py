@@ -13,6 +13,7 @@ from typing import Any, Final
 from demo_t2v.evaluation.errors import EvaluationError
 from demo_t2v.evaluation.frame_rates import suggest_common_rate
 from demo_t2v.evaluation.report.reader_versions import were_read_differently
+from demo_t2v.evaluation.report.setting_notes import shorten_negative_prompts
 from demo_t2v.evaluation.results import EvaluationResults
 from demo_t2v.inference.manifest import ENCODING
 
@@ -196,9 +197,10 @@ def merge_comparable_results(
                 )
         else:
             columns.append((file, current))
+    shortened = shorten_negative_prompts([result for _, result in columns])
     return [
-        _disambiguate_column_name(file, current, [result for _, result in columns])
-        for file, current in columns
+        _disambiguate_column_name(file, current, shortened)
+        for (file, _), current in zip(columns, shortened, strict=True)
     ]
 
 

@@ -49,6 +49,7 @@ _LATEX_ESCAPES: Final = str.maketrans(
         "↓": r"$\downarrow$",
     }
 )
+_NON_LATIN_TEXT: Final = re.compile(r"[^\x00-\xff“”]+(?:[ ,.]+[^\x00-\xff“”]+)*")
 
 
 @dataclass(frozen=True)
@@ -73,7 +74,7 @@ def render_report(
     """
     text = render_template(
         f"report.{ending}",
-        {"latex": escape_latex, "latex_cell": format_latex_cell},
+        {"latex": escape_latex, "latex_cell": format_latex_cell, "latex_note": format_latex_note},
         sections=sections,
         strips=strips,
         missing=missing,
@@ -136,6 +137,18 @@ def format_latex_cell(text: str) -> str:
     value, *interval = map(escape_latex, text.split("\n"))
     joined = " ".join([value, *(f"{{\\footnotesize {item}}}" for item in interval)])
     return re.sub(r"(?<![\w}])-(?=\d)", "$-$", joined)
+
+
+def format_latex_note(text: str) -> str:
+    """Escape a note. In quoted prompts, pdfLaTeX gets a placeholder for the text that it lacks.
+
+    Wan's default negative prompt is in Chinese, for example, which would stop pdfLaTeX.
+    """
+
+    def guard(quoted: re.Match[str]) -> str:
+        return _NON_LATIN_TEXT.sub(r"\\ifdefined\\Umathchar{}\g<0>\\else{[}...]\\fi{}", quoted[0])
+
+    return re.sub("“.*”", guard, escape_latex(text))
 
 
 def render_samples(

@@ -12,7 +12,12 @@ from typing import Any, Final
 from demo_t2v.data.folder import strip_media_extension
 from demo_t2v.evaluation.errors import EvaluationError
 from demo_t2v.evaluation.metrics.metric import Better
-from demo_t2v.evaluation.paired_tests import PairedTestResult, PairedValues, run_paired_tests
+from demo_t2v.evaluation.paired_tests import (
+    PairedTestResult,
+    PairedValues,
+    has_too_many_tests,
+    run_paired_tests,
+)
 from demo_t2v.evaluation.report.comparable import (
     describe_encodings,
     describe_frame_counts,
@@ -26,6 +31,7 @@ from demo_t2v.evaluation.report.reader_versions import (
     describe_reading_differences,
     were_read_differently,
 )
+from demo_t2v.evaluation.report.setting_notes import describe_setting_differences
 from demo_t2v.evaluation.results import (
     EvaluationResults,
     group_notes_by_text,
@@ -107,7 +113,8 @@ def make_sections(files: Sequence[Path], benchmark: str | None = None) -> list[S
         scores.sort(key=lambda item: item.settings["role"] == REAL_CLIPS)
         tables.append((f"Sprite score, version {BENCHMARK_VERSION}", scores, None))
     pairs = [_collect_paired_values(results) for _, results, _ in tables]
-    tests = iter(run_paired_tests([values for item in pairs for *_, values in item]))
+    all_tests = run_paired_tests([values for item in pairs for *_, values in item])
+    tests = iter(all_tests)
     sections = [
         _build_section(
             title, results, [(metric, models, next(tests)) for metric, models, _ in item], name
@@ -115,7 +122,14 @@ def make_sections(files: Sequence[Path], benchmark: str | None = None) -> list[S
         for (title, results, name), item in zip(tables, pairs, strict=True)
     ]
     # A merged column keeps the settings of only one file, so check the files instead.
-    if notes := describe_real_clips([item for _, item in found]):
+    notes = describe_real_clips([item for _, item in found])
+    if has_too_many_tests(all_tests):
+        notes.append(
+            f"With {len(all_tests):,} tests, no sign-flip test can be significant after Holm's "
+            "correction, however large the difference or the number of prompts. Compare fewer "
+            "models in one report."
+        )
+    if notes:
         sections[0] = replace(sections[0], notes=[*sections[0].notes, *dict.fromkeys(notes)])
     return sections
 
@@ -163,11 +177,13 @@ def _build_section(
 ) -> Section:
     """Build a section from results, tests and the benchmark's published results."""
     metrics = [metric for item in results for metric in item.metrics]
-    notes = group_notes_by_text(
+    length_notes = describe_frame_counts(results)
+    notes = describe_setting_differences(results, has_length_note=bool(length_notes))
+    notes += group_notes_by_text(
         (m.name, f"{note}.") for m in metrics if m.figure for note in m.figure.notes
     )
     notes += dict.fromkeys(f"{item.subject}: {text}." for item in results for text in item.notes)
-    notes += describe_frame_counts(results)
+    notes += length_notes
     notes += describe_encodings(results)
     differences = describe_reading_differences(results)
     notes += differences

@@ -1,0 +1,113 @@
+"""Derive the generation settings that a result file stores from the videos' manifest records."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from pathlib import PureWindowsPath
+from typing import Any, Final
+
+from demo_t2v.config.inference import (
+    CHOSEN_BY_PLANNER,
+    IMPLIED_SETTINGS,
+    TRANSFORMERS,
+    select_options,
+)
+from demo_t2v.inference.legacy_defaults import SAMPLING_REVISION
+
+Record = Mapping[str, Any]
+"""The manifest record of a video."""
+NEGATIVE_PROMPT: Final = "negative_prompt"
+DEMO_FAMILY: Final = "DEMO"
+OTHER_FAMILY: Final = "Wan or LTX"
+FILE_SETTINGS: Final = ("lora", "motion_word", *TRANSFORMERS, "image")
+"""The settings that name files. The key `NAME_hash` identifies their content."""
+SETTINGS: Final = (
+    *select_options(lambda option: option.shapes_video),
+    *("lora_strength", "cache_interval", "image"),
+)
+"""The settings that affect a video."""
+_STORED_KEYS: Final = (*SETTINGS, *(f"{key}_hash" for key in FILE_SETTINGS))
+
+
+def build_generation_settings(records: Sequence[Record]) -> dict[str, Any]:
+    """Build the result settings for a folder, or {} if a video has no recorded settings.
+
+    `generation` has the settings that all videos share, and `mixed_settings` names the others.
+    """
+    videos = [_read_video_settings(record) for record in records]
+    if not videos or not all(videos):
+        return {}
+    shared, mixed = _split_settings(videos)
+    settings: dict[str, Any] = {"generation": shared}
+    if mixed:
+        settings["mixed_settings"] = mixed
+    return settings | build_family_setting(records)
+
+
+def build_family_setting(records: Sequence[Record]) -> dict[str, str]:
+    """Build the result setting that names the videos' model family, or {} if they have several."""
+    is_other = {record.keys() >= SAMPLING_REVISION.keys() for record in records}
+    if len(is_other) != 1:
+        return {}
+    return {"family": OTHER_FAMILY if True in is_other else DEMO_FAMILY}
+
+
+def apply_video_settings(requested: Mapping[str, Any], records: Sequence[Record]) -> dict[str, Any]:
+    """Update a command's settings with what the prompt file and the memory planner chose.
+
+    The negative prompt becomes None if the rows have several, and none of them uses the command's.
+    """
+    videos = [_read_video_settings(record) for record in records]
+    shared, _ = _split_settings(videos)
+    settings = dict(requested)
+    for key in (NEGATIVE_PROMPT, "image", "image_hash"):
+        if key in shared:
+            settings[key] = shared[key]
+    if all(video.get(NEGATIVE_PROMPT) != settings.get(NEGATIVE_PROMPT) for video in videos):
+        settings[NEGATIVE_PROMPT] = None
+    for key in IMPLIED_SETTINGS:
+        if any(video.get(key) == CHOSEN_BY_PLANNER for video in videos):
+            settings[key] = CHOSEN_BY_PLANNER
+    return settings
+
+
+def shorten_source(source: Any) -> Any:
+    """Reduce a path or URL of any system, or each one in a list, to its last component."""
+    if isinstance(source, list):
+        return [shorten_source(item) for item in source]
+    if not isinstance(source, str):
+        return source
+    path = source.partition("?")[0] if "://" in source else source  # a query may hold a token
+    return PureWindowsPath(path).name
+
+
+def _read_video_settings(record: Record) -> dict[str, Any]:
+    """Return the recorded settings of a video, without defaults for the missing ones."""
+    recorded = record.get("settings")
+    if not isinstance(recorded, dict):
+        return {}
+    own = {key: record[key] for key in (NEGATIVE_PROMPT, "image", "image_hash") if record.get(key)}
+    merged = recorded | own
+    if record.get("size"):  # follows the input image
+        merged["height"], merged["width"] = record["size"]
+    return {key: merged[key] for key in _STORED_KEYS if key in merged}
+
+
+def _split_settings(videos: Sequence[Mapping[str, Any]]) -> tuple[dict[str, Any], list[str]]:
+    """Return the settings that all videos share, and the keys of the other settings."""
+    shared: dict[str, Any] = {}
+    mixed: list[str] = []
+    for key in _STORED_KEYS:
+        if not any(key in video for video in videos):
+            continue
+        values = [_get_identity(video, key) for video in videos]
+        if any(value != values[0] for value in values):
+            mixed.append(key)
+        elif key in videos[0]:
+            shared[key] = shorten_source(videos[0][key]) if key in FILE_SETTINGS else videos[0][key]
+    return shared, mixed
+
+
+def _get_identity(video: Mapping[str, Any], key: str) -> Any:
+    """Return the value of a setting, or the hash of the files that it names."""
+    return video.get(f"{key}_hash") or video.get(key, IMPLIED_SETTINGS.get(key))

@@ -1,0 +1,167 @@
+"""Name the generation settings that differ between the columns of a report."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Mapping, Sequence
+from dataclasses import replace
+from typing import Any, Final
+
+from demo_t2v.backbones.specs import DEMO, WAN
+from demo_t2v.config.inference import CHOSEN_BY_PLANNER, IMPLIED_SETTINGS, get_flag
+from demo_t2v.core.file_names import compute_short_hash
+from demo_t2v.core.messages import escape_control_characters
+from demo_t2v.evaluation.generation_settings import (
+    DEMO_FAMILY,
+    FILE_SETTINGS,
+    NEGATIVE_PROMPT,
+    OTHER_FAMILY,
+    SETTINGS,
+    shorten_source,
+)
+from demo_t2v.evaluation.results import EvaluationResults
+
+_MAX_VALUE_LENGTH: Final = 140  # fits DEMO's negative prompt
+_MAX_PROMPT_IN_NAME: Final = 20
+_UNSUPPORTED: Final = {
+    DEMO_FAMILY: DEMO.unsupported_options,
+    OTHER_FAMILY: WAN.unsupported_options,  # LTX lacks these too
+}
+_LABELS: Final = {NEGATIVE_PROMPT: "negative prompt", "lora": "LoRA"}
+_OPTIONS_AFTER_PROMPT: Final = "|".join(SETTINGS[SETTINGS.index(NEGATIVE_PROMPT) + 1 :])
+_PROMPT_IN_NAME: Final = re.compile(
+    rf", {NEGATIVE_PROMPT}=(.*?)(?=, (?:{_OPTIONS_AFTER_PROMPT})=|\Z)", re.DOTALL
+)
+_ABSOLUTE_PATH: Final = re.compile(r"""(^|[=('"])([A-Za-z]:)?[\\/]|://""")
+
+
+def describe_setting_differences(
+    results: Sequence[EvaluationResults], has_length_note: bool
+) -> list[str]:
+    """Return notes on the generation settings that differ between the results that record them.
+
+    Settings that divide the columns into the same groups share a note, so two columns get one.
+    """
+    columns = _read_comparable_settings(results)
+    skipped = {"seed", "num_frames"} if has_length_note else {"seed"}
+    by_division: dict[tuple[tuple[int, ...], ...], list[str]] = {}
+    for key in SETTINGS:
+        groups: dict[str, list[int]] = {}
+        for index, settings in enumerate(columns):
+            if key in settings and key not in skipped:
+                identity = settings.get(f"{key}_hash") or _format_value(settings, key)
+                groups.setdefault(str(identity), []).append(index)
+        if len(groups) > 1:
+            by_division.setdefault(tuple(map(tuple, groups.values())), []).append(key)
+    names = _list_names_without_paths(results)
+    notes = []
+    for division, keys in by_division.items():
+        sentences = ["Generation settings differ."]
+        for group in division:
+            values = [f"{_get_label(key)} {_format_value(columns[group[0]], key)}" for key in keys]
+            subjects = " and ".join(names[index] for index in group)
+            sentences.append(f"For {subjects}: {'; '.join(values)}.")
+        notes.append(" ".join(sentences))
+    return notes
+
+
+def shorten_negative_prompts(results: Sequence[EvaluationResults]) -> list[EvaluationResults]:
+    """Shorten the negative prompt in each column's name, or omit it if several all share it."""
+    prompts = [_read_settings(item).get(NEGATIVE_PROMPT) for item in results]
+    is_shared = len(prompts) > 1 and all(text is not None for text in prompts)
+    is_shared = is_shared and all(text == prompts[0] for text in prompts)
+
+    def shorten(match: re.Match[str]) -> str:
+        text = _truncate(" ".join(match[1].split()), _MAX_PROMPT_IN_NAME)
+        return "" if is_shared else f", {NEGATIVE_PROMPT}={text}"
+
+    return [replace(item, subject=_PROMPT_IN_NAME.sub(shorten, item.subject)) for item in results]
+
+
+def _read_comparable_settings(results: Sequence[EvaluationResults]) -> list[dict[str, Any]]:
+    """Return each column's settings, without those that only another column's model family has."""
+    columns = [_read_settings(item) for item in results]
+    families = [str(item.settings.get("family")) for item in results]
+    models = [item.settings.get("fingerprint") for item in results]
+    shifted = [model for model, c in zip(models, columns, strict=True) if c.get("flow_shift")]
+    for settings, family, model in zip(columns, families, models, strict=True):
+        if _UNSUPPORTED.keys() <= set(families):
+            for key in _UNSUPPORTED.get(family, ()):
+                settings.pop(key, None)
+        # Without a value, the model either has no shift or uses that of its scheduler.
+        if settings.get("flow_shift") is None and (model is None or model not in shifted):
+            settings.pop("flow_shift", None)
+    return columns
+
+
+def _read_settings(results: EvaluationResults) -> dict[str, Any]:
+    """Return the known generation settings, in a form in which equal values mean equal videos."""
+    stored = results.settings
+    recorded = stored if "role" in stored else stored.get("generation")  # as in synthetic scores
+    if not isinstance(recorded, Mapping) or not recorded.keys() & {*SETTINGS}:
+        return {}
+    mixed = stored.get("mixed_settings") or ()
+    settings = {key: value for key, value in IMPLIED_SETTINGS.items() if key not in mixed}
+    settings |= recorded
+    for key in IMPLIED_SETTINGS:
+        if settings.get(key) == CHOSEN_BY_PLANNER:
+            settings[key] = True
+    for key in ("content_guidance_scale", "motion_guidance_scale"):
+        if key in settings and settings[key] == settings.get("guidance_scale"):
+            settings[key] = None
+    if settings.get("scheduler") not in ("euler", "heun"):
+        settings.pop("timestep_spacing", None)
+    if settings.get(NEGATIVE_PROMPT) is None:
+        settings.pop(NEGATIVE_PROMPT, None)
+    dtypes = str(settings.pop("dtype", "auto")).split(", ")
+    if any("in float32 after an overflow" in note for note in results.notes):
+        dtypes = [name for name in dtypes if name != "float32"]
+    if dtypes not in ([], ["auto"]):
+        settings["dtype"] = " and ".join(dtypes)
+    return settings
+
+
+def _get_label(key: str) -> str:
+    return _LABELS.get(key) or get_flag(key).removeprefix("--").replace("-", " ")
+
+
+def _format_value(settings: Mapping[str, Any], key: str) -> str:
+    """Format a setting on one line. Different values give different text."""
+    value = settings[key]
+    if value is None:
+        is_off = key in (*FILE_SETTINGS, "cache", "motion", "motion_prompt", "speed")
+        return "none" if is_off else "default"
+    if key in FILE_SETTINGS:
+        hashes = " ".join(part[:8] for part in str(settings.get(f"{key}_hash", "")).split())
+        names = _format_text(shorten_source(value))
+        return f"{names} (hash {hashes})" if hashes else names
+    if key in (NEGATIVE_PROMPT, "motion_prompt", "motion"):
+        return _format_text(value)
+    if isinstance(value, bool):
+        return "on" if value else "off"
+    items = value if isinstance(value, list) else [value]
+    separator = " to " if key.endswith("guidance_interval") else ", "
+    return separator.join(str(item).removesuffix(".0") for item in items)
+
+
+def _format_text(value: Any) -> str:
+    """Quote a text or a list of texts. A truncated text gets a hash, which keeps it distinct."""
+    text = ", ".join(map(str, value)) if isinstance(value, list) else str(value)
+    text = escape_control_characters(text.replace("\r\n", "\n")).replace("\n", r"\n")
+    if len(text) <= _MAX_VALUE_LENGTH:
+        return f"“{text}”" if text else "empty"
+    return f"“{_truncate(text, _MAX_VALUE_LENGTH)}” (hash {compute_short_hash(text)[:8]})"
+
+
+def _truncate(text: str, length: int) -> str:
+    return text if len(text) <= length else f"{text[: length - 3]}..."
+
+
+def _list_names_without_paths(results: Sequence[EvaluationResults]) -> list[str]:
+    """Return the column names. One with an absolute path or a URL is shortened and numbered."""
+    names = []
+    for number, item in enumerate(results, 1):
+        model = re.split(r", | \(", item.subject)[0]
+        has_path = _ABSOLUTE_PATH.search(item.subject)
+        names.append(f"{shorten_source(model)} (model {number})" if has_path else item.subject)
+    return names

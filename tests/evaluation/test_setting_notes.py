@@ -1,0 +1,322 @@
+"""Tests for the report's notes on generation settings, and for the settings that results store."""
+
+import json
+import re
+from html import unescape
+from pathlib import Path
+
+import numpy as np
+import pytest
+from markdown_it import MarkdownIt
+
+from demo_t2v.config import InferenceConfig
+from demo_t2v.config.inference import get_video_settings
+from demo_t2v.data.video import write_video
+from demo_t2v.evaluation.report.rendering import render_report
+from demo_t2v.evaluation.report.sections import make_sections
+from demo_t2v.evaluation.results import EvaluationResults, MetricResult, read_results, save_results
+from demo_t2v.evaluation.statistics import Estimate
+from helpers.backbone_runs import save_wan
+from helpers.in_process import run
+from helpers.published_layout import NEGATIVE_PROMPT
+from helpers.tiny_pipeline import make_tiny_pipeline
+
+PREFIX = "Generation settings differ. "
+USUAL = get_video_settings(InferenceConfig(num_inference_steps=50, guidance_scale=9))
+USUAL |= {"negative_prompt": "", "num_frames": 2, "height": 32, "width": 32, "dtype": "float16"}
+HOSTILE = "a|b 50% <script>alert(1)</script> \\input{x}\nnext"
+
+
+def column(subject, generation=None, frames=2, notes=(), **settings):
+    """Build results whose generation settings differ from `USUAL` by `generation`."""
+    if generation is not None:
+        settings["generation"] = USUAL | generation
+    rows = [{"name": "0.mp4", "prompt": "a dog", "frames": frames, "sha256": subject}]
+    metrics = [MetricResult("blur", Estimate(1.0, None, 1), {})]
+    return EvaluationResults(subject, "", settings, metrics, rows, {}, notes=notes)
+
+
+@pytest.fixture
+def compare(tmp_path):
+    """Return a function that builds the report section for some results."""
+
+    def build(*columns):
+        files = [tmp_path / f"{number}.json" for number in range(len(columns))]
+        for item, file in zip(columns, files, strict=True):
+            save_results(item, file)
+        return make_sections(files)[0]
+
+    return build
+
+
+def list_notes(section):
+    return [note.removeprefix(PREFIX) for note in section.notes if note.startswith(PREFIX)]
+
+
+def succeed(folder, *words):
+    done = run(folder, *words)
+    assert done.returncode == 0, done.stderr
+    return done.stdout
+
+
+@pytest.mark.parametrize(
+    ("change", "first", "second"),
+    [
+        ({"negative_prompt": "static"}, "negative prompt empty", "negative prompt “static”"),
+        ({"num_inference_steps": 25}, "steps 50", "steps 25"),
+        ({"guidance_scale": 7.5}, "guidance 9", "guidance 7.5"),
+        ({"scheduler": "ddim"}, "scheduler default", "scheduler ddim"),
+        ({"dtype": "bfloat16"}, "dtype float16", "dtype bfloat16"),
+        ({"format": "gif"}, "format mp4", "format gif"),
+        ({"num_frames": 4}, "frames 2", "frames 4"),
+        ({"fp8": True}, "fp8 off", "fp8 on"),
+        ({"vae_tiling": "max_memory"}, "vae tiling off", "vae tiling on"),
+        ({"cache": "deep", "cache_interval": 3}, "cache none", "cache deep"),
+        (
+            {"motion_guidance_interval": [0.5, 1.0]},
+            "motion guidance interval 0 to 1",
+            "motion guidance interval 0.5 to 1",
+        ),
+        (
+            {"lora": "/home/ada/hop.safetensors", "lora_hash": "0123456789abcdef"},
+            "LoRA none",
+            "LoRA “hop.safetensors” (hash 01234567)",
+        ),
+    ],
+)
+def test_note_names_the_setting_and_the_columns(compare, change, first, second):
+    section = compare(column("a", {}), column("b", change), column("c", {}))
+    assert list_notes(section) == [f"For a and c: {first}. For b: {second}."]
+
+
+@pytest.mark.parametrize(
+    ("first", "second"),
+    [
+        (column("a", {}), column("b", {"seed": 7})),
+        (column("a", {}), column("b", {"guidance_scale": 9, "content_guidance_scale": 9.0})),
+        (column("a", {}), column("b", {"fp8": False, "timestep_spacing": "linspace"})),
+        (column("a", {"fp8": True}), column("b", {"fp8": "max_memory"})),
+        (column("a", {"fp8": True}), column("b", {}, mixed_settings=["fp8"])),
+        (column("a", {"fp8": True, "num_inference_steps": 3}), column("other tool")),
+        (column("a", {}), column("b", {"dtype": "auto"})),
+        (column("a", {}), column("b", {"negative_prompt": None})),
+        (column("a", {"negative_prompt": "x\ny"}), column("b", {"negative_prompt": "x\r\ny"})),
+        (column("a", {}), column("b", {"flow_shift": 5.0})),
+        (
+            column("a", {"lora": "one/final", "lora_hash": "ab"}),
+            column("b", {"lora": "/moved/two.safetensors", "lora_hash": "ab"}),
+        ),
+        (
+            column("a", {"motion_strength": 0.5}, family="DEMO"),
+            column("b", {"fp8": True, "flow_shift": 5.0}, family="Wan or LTX"),
+        ),
+    ],
+)
+def test_equal_missing_or_inapplicable_settings_get_no_note(compare, first, second):
+    assert list_notes(compare(first, second)) == []
+
+
+def test_what_another_note_says_is_left_out(compare):
+    overflow = "generated 1 of the 9 videos in float32 after an overflow in half precision (0.mp4)"
+    changes = {"num_frames": 4, "encoding": "h264", "dtype": "float16, float32"}
+    other = column("b", changes, frames=4, notes=[overflow], encoding="h264")
+    section = compare(column("a", {}), other)
+    assert [note.split()[:3] for note in section.notes[:3]] == [
+        ["b:", "generated", "1"],
+        ["Video", "lengths", "differ:"],
+        ["The", "video", "encodings"],
+    ]
+
+
+def test_options_of_one_family_are_compared_within_that_family(compare):
+    section = compare(
+        column("demo", {}, family="DEMO"),
+        column("a", {"flow_shift": 5.0, "fp8": True}, family="Wan or LTX", fingerprint="wan"),
+        column("b", {}, family="Wan or LTX", fingerprint="wan"),
+    )
+    assert list_notes(section) == [
+        "For a: flow shift 5; fp8 on. For b: flow shift default; fp8 off."
+    ]
+
+
+def test_settings_that_divide_the_columns_alike_share_a_note(compare):
+    fast = {"num_inference_steps": 4, "guidance_scale": 1}
+    section = compare(column("a", {}), column("b", fast), column("c", fast | {"dtype": "float32"}))
+    assert list_notes(section) == [
+        "For a: steps 50; guidance 9. For b and c: steps 4; guidance 1.",
+        "For a and b: dtype float16. For c: dtype float32.",
+    ]
+
+
+def test_long_prompts_are_shortened_but_stay_distinct(compare):
+    columns = (column(end, {"negative_prompt": "blurry, " * 200 + end}) for end in "ab")
+    (note,) = list_notes(compare(*columns))
+    assert len(note) < 400
+    assert len({*re.findall(r"“.*?” \(hash \w+\)", note)}) == 2
+
+
+def test_note_has_no_absolute_path_or_credential(compare):
+    sources = (
+        "/home/ada/run/final",
+        "C:\\Users\\ada\\run\\final",
+        "https://huggingface.co/ada/hop/resolve/main/final?token=secret/ada",
+    )
+    columns = [
+        column(f"/home/ada/model, lora={source}", {"lora": source, "lora_hash": f"{number}" * 16})
+        for number, source in enumerate(sources, 1)
+    ]
+    assert list_notes(compare(*columns)) == [
+        " ".join(f"For model (model {n}): LoRA “final” (hash {n * 8})." for n in "123")
+    ]
+
+
+def test_prompt_stays_text_in_all_formats(compare):
+    named = column(f"b, negative_prompt={HOSTILE}", {"negative_prompt": HOSTILE})
+    sections = [compare(column("a", {}), named)]
+    shown = "“a|b 50% <script>alert(1)</script> \\input{x}\\nnext”"
+    markdown = MarkdownIt("gfm-like", {"linkify": False}).render(render_report("md", sections))
+    for page in (markdown, render_report("html", sections)):
+        assert "<script" not in page
+        assert shown in unescape(page)
+        assert "b, negative_prompt=a|b 50% <script>a...</th>" in unescape(page)
+    assert (
+        r"“a\textbar{}b 50\% \textless{}script\textgreater{}alert(1)\textless{}/script"
+        r"\textgreater{} \textbackslash{}input\{x\}\textbackslash{}nnext”"
+    ) in render_report("tex", sections)
+
+
+def test_only_unicode_engines_typeset_a_chinese_prompt(compare):
+    sections = [compare(column("a", {}), column("b", {"negative_prompt": "flou, 静态, 字幕"}))]
+    expected = r"“flou, \ifdefined\Umathchar{}静态, 字幕\else{[}...]\fi{}”"
+    assert expected in render_report("tex", sections)
+
+
+def list_names(section):
+    return [item.subject for item in section.columns]
+
+
+def test_column_names_omit_a_shared_negative_prompt_and_shorten_others(compare):
+    shared = {"negative_prompt": NEGATIVE_PROMPT}
+    base = column(f"base, negative_prompt={NEGATIVE_PROMPT}, height=32", shared)
+    short = "base, negative_prompt=Distorted, discon..., height=32"
+    assert list_names(compare(base, column("demo", shared))) == ["base, height=32", "demo"]
+    assert list_names(compare(base, column("demo", {}))) == [short, "demo"]
+    assert list_names(compare(base, column("other tool"))) == [short, "other tool"]
+    assert list_names(compare(base)) == [short]
+
+
+def test_columns_stay_distinct_after_shortening(compare):
+    texts = [NEGATIVE_PROMPT, f"{NEGATIVE_PROMPT}, flat"]
+    similar = [column(f"m, negative_prompt={text}", {"negative_prompt": text}) for text in texts]
+    assert len({*list_names(compare(*similar))}) == 2
+    same = {"negative_prompt": "x"}
+    first, second = column("m", same, fingerprint="1"), column("m, negative_prompt=x", same)
+    assert len({*list_names(compare(first, second))}) == 2
+
+
+def write_folder(folder: Path, *records):
+    """Write a video for each record. A record of None is left out of the manifest."""
+    folder.mkdir()
+    lines = []
+    for number, fields in enumerate(records):
+        write_video(np.full((2, 32, 32, 3), number, np.uint8), folder / f"{number}.mp4", 8, "mp4")
+        if fields is not None:
+            record = {"file": f"{number}.mp4", "prompt": f"prompt {number}", "seed": number}
+            lines.append(json.dumps(record | {"model": "m", "settings": USUAL} | fields))
+    (folder / "manifest.jsonl").write_text("\n".join(lines), encoding="utf-8")
+
+
+def score_videos(folder: Path, *records):
+    write_folder(folder, *records)
+    succeed(folder.parent, "evaluate", "videos", folder.name, "--out", f"{folder.name}.json")
+    return read_results(folder.with_suffix(".json"))
+
+
+def import_vbench(folder: Path, *records):
+    write_folder(folder, *records)
+    videos = [{"video_path": "videos/prompt 0-0.mp4", "video_results": 1}]
+    scores = folder / "scores.json"
+    scores.write_text(json.dumps({"motion_smoothness": [1, videos]}), encoding="utf-8")
+    succeed(folder, "evaluate", "vbench", "export", ".", "--out", "export")
+    succeed(folder, "evaluate", "vbench", "import", scores, "--export", "export", "--out", "r.json")
+    return read_results(folder / "r.json")
+
+
+@pytest.mark.parametrize("score", [score_videos, import_vbench])
+def test_own_negative_prompt_of_the_rows_is_the_setting(score, tmp_path, compare):
+    own, flag = {"negative_prompt": "static"}, {"settings": USUAL | {"negative_prompt": "static"}}
+    in_rows = score(tmp_path / "rows", own, own)
+    assert list_notes(compare(in_rows, score(tmp_path / "flag", flag, flag))) == []
+    assert list_notes(compare(in_rows, score(tmp_path / "plain", {}, {}))) == [
+        "For rows: negative prompt “static”. For plain: negative prompt empty."
+    ]
+    rows = [{"negative_prompt": "x"}, {"negative_prompt": "y"}]
+    unused = score(tmp_path / "unused", *(row | flag for row in rows))
+    assert list_notes(compare(score(tmp_path / "several", *rows), unused)) == []
+
+
+def test_folder_stores_shared_settings_without_paths(tmp_path):
+    lora = {"lora": ["/home/ada/a.safetensors", "https://hf.co/o/r/resolve/main/b?token=secret"]}
+    first = USUAL | lora | {"lora_hash": "ab cd", "fp8": True}
+    second = first | {"lora": ["a.safetensors", "b"], "num_inference_steps": 3, "fp8": False}
+    settings = score_videos(tmp_path / "mixed", {"settings": first}, {"settings": second}).settings
+    expected = USUAL | {"lora": ["a.safetensors", "b"], "lora_hash": "ab cd"}
+    del expected["num_inference_steps"]
+    assert settings["generation"] == expected
+    assert settings["mixed_settings"] == ["num_inference_steps", "fp8"]
+
+
+@pytest.mark.parametrize("record", [None, {"settings": None}])
+def test_folder_with_a_video_of_unknown_origin_stores_no_settings(record, tmp_path):
+    results = score_videos(tmp_path / "videos", {}, record)
+    assert len(results.videos) == 2
+    assert results.settings == {"frames": None, "fps": None, "resolution": None}
+
+
+@pytest.mark.slow
+def test_benchmark_compares_the_negative_prompts_that_the_videos_used(tmp_path):
+    pipeline = make_tiny_pipeline()
+    for name, text in (("base", ""), ("demo", "static")):
+        pipeline.register_to_config(negative_prompt=text)
+        pipeline.save_pretrained(tmp_path / name)
+
+    def report(name, *negatives):
+        rows = "".join(f"a dog runs {n},{text}\n" for n, text in enumerate(negatives))
+        (tmp_path / "p.csv").write_text(f"prompt,negative_prompt\n{rows}", encoding="utf-8")
+        config = f"name: {name}\nversion: 1\nprompts: p.csv\nnum_frames: 2\n"
+        (tmp_path / "b.yaml").write_text(config, encoding="utf-8")
+        outputs = (succeed(tmp_path, "evaluate", "b.yaml", "--model", m) for m in ("base", "demo"))
+        return succeed(tmp_path, "evaluate", "report", *(text.split()[-1] for text in outputs))
+
+    note = "For base: negative prompt empty. For demo: negative prompt “static”."
+    assert note in report("some", "ugly", "")
+    assert PREFIX not in report("same", "ugly", "ugly")
+    assert PREFIX not in report("several", "ugly", "flat")
+
+
+@pytest.mark.slow
+def test_options_that_only_wan_or_demo_has_are_not_differences(tmp_path):
+    make_tiny_pipeline().save_pretrained(tmp_path / "demo")
+    save_wan(tmp_path / "wan", experts=1)
+    shared = "--frames 5 --height 32 --width 32 --fps 8 --steps 2 --guidance 2 --negative x"
+    for model, own in (("demo", "--motion-strength 0.5"), ("wan", "--vae-tiling --flow-shift 4")):
+        options = f"{shared} {own} --model {model} --out {model}-videos".split()
+        succeed(tmp_path, "generate", "a dog runs", *options)
+        succeed(tmp_path, "evaluate", "videos", f"{model}-videos", "--out", f"{model}.json")
+    assert read_results(tmp_path / "wan.json").settings["generation"]["vae_tiling"] is True
+    assert PREFIX not in succeed(tmp_path, "evaluate", "report", "demo.json", "wan.json")
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(("count", "has_note"), [(500, False), (501, True)])
+def test_note_appears_exactly_when_no_difference_can_be_significant(compare, count, has_note):
+    names = [f"metric {number}" for number in range(count)]
+    metrics = [MetricResult(name, Estimate(0.0, None, 24), {}) for name in names]
+
+    def build(offset):
+        rows = [{"prompt": f"{n}"} | dict.fromkeys(names, offset * (n + 50.0)) for n in range(24)]
+        return EvaluationResults(f"model {offset}", "", {}, metrics, rows, {})
+
+    section = compare(build(1), build(2))
+    assert {test.p >= 0.05 for *_, test in section.tests} == {has_note}
+    assert [note[:15] for note in section.notes] == [f"With {count} tests,"] * has_note
