@@ -12,10 +12,9 @@ import threading
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from functools import partial
 from importlib import import_module
-from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final, Protocol, Self
 
-from demo_t2v.config import ConfigError, read_json
+from demo_t2v.config import ConfigError
 from demo_t2v.core.errors import CommandStopped, summarize_error
 from demo_t2v.core.extras import get_install_command
 from demo_t2v.core.file_names import compute_short_hash
@@ -25,6 +24,7 @@ from demo_t2v.training.config import AnyTrainConfig, DenoiserTrainConfig
 from demo_t2v.training.config.redaction import redact
 from demo_t2v.training.sample_videos import Preview, PreviewGenerator
 from demo_t2v.training.task import Task
+from demo_t2v.training.tensorboard_folder import get_tensorboard_folder
 
 if TYPE_CHECKING:
     from torch.utils.tensorboard import SummaryWriter
@@ -163,9 +163,7 @@ class TensorBoardBackend:
 
     def _open(self, step: int) -> SummaryWriter:
         if self._writer is None:
-            config = self._config
-            assert config.tensorboard is not None
-            folder = _get_deepspeed_log_dir(config) or config.tensorboard / config.log_dir.name
+            folder = get_tensorboard_folder(self._config)
             # `purge_step` discards the logged steps that a resumed run repeats.
             self._writer = self._module.SummaryWriter(str(folder), purge_step=step)
         return self._writer
@@ -233,15 +231,6 @@ def _import_backend(module: str, hint: str) -> Any:
     except ImportError:
         name = module.rpartition(".")[2]
         raise ConfigError(f"{name} is not installed. {hint}") from None
-
-
-def _get_deepspeed_log_dir(config: AnyTrainConfig) -> Path | None:
-    """Return the TensorBoard folder that DeepSpeed logs to, or None if that logging is disabled."""
-    settings = read_json(config.deepspeed_config) if config.deepspeed_config is not None else {}
-    section = settings.get("tensorboard", {})
-    if not section.get("enabled"):
-        return None
-    return Path(section.get("output_path", ""), section.get("job_name", "DeepSpeedJobName"))
 
 
 def log_previews(writer: SummaryWriter, previews: Sequence[Preview], step: int, fps: float) -> None:
