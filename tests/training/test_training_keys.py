@@ -205,7 +205,7 @@ def excuse(keys: str | list[Change], reason: str) -> dict[str, str]:
 
 
 NEUTRAL = {"log_interval": 1, "save_ckp_interval": 1, "keep_last": 2, "keep_every": 1}
-NEUTRAL |= {"max_bad_steps": 1, "tensorboard": None}
+NEUTRAL |= {"max_bad_steps": 1, "stall_timeout": 1, "tensorboard": None}
 NEVER_COVERED = {
     "task": "selects the schema",
     **dict.fromkeys([*NEUTRAL, "log_dir", "wandb"], "controls logging, saving or stopping"),

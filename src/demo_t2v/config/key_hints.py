@@ -30,6 +30,7 @@ _NAMES_IN_OTHER_TOOLS: Final = {
     "log_dir": "logdir out output output_dir out_dir save_dir",
     "log_interval": "logging_steps log_every log_every_steps",
     "save_ckp_interval": "checkpointing_steps checkpoint_interval save_steps save_every",
+    "stall_timeout": "ddp_timeout",
     "tensorboard": "logging_dir",
     "keep_last": "checkpoints_limit save_limit",
     "preview_interval": "validation_steps validation_epochs sample_every_steps",

@@ -16,7 +16,7 @@ from collections.abc import Iterable, Iterator
 from contextlib import contextmanager, suppress
 from pathlib import Path
 from types import FrameType
-from typing import Any, Final
+from typing import Any, Final, NoReturn
 
 import psutil
 
@@ -30,7 +30,8 @@ from demo_t2v.core.operating_system import (
 DUPLICATE_SECONDS: Final = 1.0
 """A SIGINT that follows the first one within this time counts as the same Ctrl-C."""
 _TICK_SECONDS: Final = 0.1
-_SHOW_CURSOR: Final = b"\x1b[?25h"
+_SHOW_CURSOR: Final = "\x1b[?25h"
+_ERASE_PROGRESS_BAR: Final = "\r\x1b[J"
 
 
 class StopSignal(KeyboardInterrupt):
@@ -66,6 +67,11 @@ def _find_request() -> StopRequest | None:
     """Return the request that `stop_on_signals` has installed, if any."""
     handlers = map(signal.getsignal, SHUTDOWN_SIGNALS)
     return next((handler for handler in handlers if isinstance(handler, StopRequest)), None)
+
+
+def may_exit_by_force() -> bool:
+    """Return True inside `stop_on_signals`, where the process exists only to run a command."""
+    return _find_request() is not None
 
 
 @contextmanager
@@ -167,13 +173,22 @@ def _enforce_stop(request: StopRequest, signals: socket.socket, timeout: float) 
             seconds = (tick - first_ticks.setdefault(signum, tick)) * _TICK_SECONDS
             if signum == signal.SIGINT and seconds >= DUPLICATE_SECONDS:
                 break
-    kill_processes(list_descendants(os.getpid()))
+    exit_by_force(128 + next(iter(first_ticks)))
+
+
+def exit_by_force(code: int, message: str = "") -> NoReturn:
+    """Write `message` to stderr, and end this process and its descendants without any cleanup."""
+    descendants = list_descendants(os.getpid())
     if os.isatty(2):  # a progress bar may have hidden the cursor
-        writer = threading.Thread(target=os.write, args=(2, _SHOW_CURSOR + b"\n"), daemon=True)
+        message = _SHOW_CURSOR + (_ERASE_PROGRESS_BAR + message if message else "\n")
+    if message:
+        text = message.encode(errors="backslashreplace")
+        writer = threading.Thread(target=os.write, args=(2, text), daemon=True)
         with suppress(RuntimeError):  # Python 3.12 cannot start a thread while it exits
             writer.start()
-            writer.join(1)  # the write blocks if the terminal has stopped reading
-    os._exit(128 + next(iter(first_ticks)))
+            writer.join(1)  # the write blocks if the terminal or the file server has stalled
+    kill_processes(descendants)  # last, because the main thread reacts to the death of a worker
+    os._exit(code)
 
 
 @contextmanager

@@ -20,7 +20,7 @@ from demo_t2v.training.provenance import MODEL_KEYS
 
 _NEUTRAL_KEYS: Final = {
     *("log_dir", "log_interval", "tensorboard", "wandb", "preview_prompts", "preview_interval"),
-    *("save_ckp_interval", "keep_last", "keep_every", "max_bad_steps"),
+    *("save_ckp_interval", "keep_last", "keep_every", "max_bad_steps", "stall_timeout"),
     *("threads", "parallel_threads", "num_workers", "encode_in_step", "encode_text"),
     *("gradient_accumulation", "gradient_checkpointing", "fsdp", "deepspeed_config"),
     *("train_dataset.threads", "train_dataset.max_bad_share"),

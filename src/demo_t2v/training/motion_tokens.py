@@ -222,10 +222,10 @@ def _compute_run_name(
     config: MotionTokenTrainConfig, model: ModelInfo, clips: Sequence[NDArray[np.uint8]]
 ) -> str:
     """Derive a run name from a hash of the settings, the model and the clips."""
-    # Omit an empty `optimizer_args`, so that runs started before that key was added keep their
-    # names.
+    # Omit `stall_timeout` and an empty `optimizer_args`, so that runs started before these keys
+    # were added keep their names.
     unused = set() if config.optimizer_args else {"optimizer_args"}
-    settings = config.model_dump_json(exclude={"log_dir", *unused})
+    settings = config.model_dump_json(exclude={"log_dir", "stall_timeout", *unused})
     combined = hashlib.sha256(f"{model.fingerprint} {settings}".encode())
     for clip in clips:
         combined.update(clip.tobytes())

@@ -102,10 +102,15 @@ class TrainConfig(StrictConfig):
     max_bad_steps: Annotated[int, Field(ge=1)] = 10
     """Stop after this many consecutive steps with a non-finite loss or gradient. Gradient overflows
     in fp16 do not count while the loss scale can still be lowered."""
+    stall_timeout: Annotated[float, Field(gt=0)] | None = None
+    """Exit with code 1, without saving, if no step finishes for this many seconds. Allow for
+    checkpoints, validation and previews, which count. Time before the first step has finished,
+    after the last step or while the job is suspended does not count. Only the command line applies
+    this limit, so it never ends a notebook or another Python program."""
     tensorboard: OptionalPath = Path("tensorboard_log")
     """TensorBoard log folder, or `off`. The run is named after `log_dir`. A DeepSpeed JSON that
-    enables TensorBoard chooses the folder instead. Give each run its own `job_name` there, or a new
-    run hides the curves of the previous one."""
+    enables TensorBoard chooses the folder instead. If another run already uses that folder, a new
+    run gets a subfolder."""
     wandb: Annotated[str | None, BeforeValidator(none_if_off)] = None
     """Weights & Biases project to log to."""
     threads: Annotated[int, Field(ge=1, le=MAX_THREADS)] | None = None

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import glob
 import logging
-from itertools import count
 from pathlib import Path
 
 import torch
@@ -15,6 +14,7 @@ from demo_t2v.core.errors import UserError
 from demo_t2v.loaders.model_folder import load_component
 from demo_t2v.model_zoo.resolve import load_pipeline
 from demo_t2v.pipeline import DemoPipeline
+from demo_t2v.training.model_backup import choose_backup_folder
 from demo_t2v.training.recipe.config import Recipe, Stage
 
 _log = logging.getLogger(__name__)
@@ -64,7 +64,6 @@ def _collect_weights(pipeline: DemoPipeline) -> dict[str, dict[str, torch.Tensor
 
 
 def _keep_previous_model(folder: Path) -> None:
-    candidates = (folder.with_name(f"{folder.name}-previous-{number}") for number in count(1))
-    previous = next(path for path in candidates if not path.exists())
+    previous = choose_backup_folder(folder)
     move_path(folder, previous)
     _log.warning("Replacing %s with the new weights. The old model is now in %s.", folder, previous)
