@@ -166,7 +166,7 @@ def test_note_has_no_absolute_path_or_credential(compare):
         for number, source in enumerate(sources, 1)
     ]
     assert list_notes(compare(*columns)) == [
-        " ".join(f"For model (model {n}): LoRA “final” (hash {n * 8})." for n in "123")
+        " ".join(f"For model (column {n}): LoRA “final” (hash {n * 8})." for n in "123")
     ]
 
 

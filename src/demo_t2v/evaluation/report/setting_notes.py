@@ -32,7 +32,7 @@ _OPTIONS_AFTER_PROMPT: Final = "|".join(SETTINGS[SETTINGS.index(NEGATIVE_PROMPT)
 _PROMPT_IN_NAME: Final = re.compile(
     rf", {NEGATIVE_PROMPT}=(.*?)(?=, (?:{_OPTIONS_AFTER_PROMPT})=|\Z)", re.DOTALL
 )
-_ABSOLUTE_PATH: Final = re.compile(r"""(^|[=('"])([A-Za-z]:)?[\\/]|://""")
+_ABSOLUTE_PATH: Final = re.compile(r"(^|\()([A-Za-z]:)?[\\/]|://")
 
 
 def describe_setting_differences(
@@ -53,7 +53,7 @@ def describe_setting_differences(
                 groups.setdefault(str(identity), []).append(index)
         if len(groups) > 1:
             by_division.setdefault(tuple(map(tuple, groups.values())), []).append(key)
-    names = _list_names_without_paths(results)
+    names = _list_short_names(results)
     notes = []
     for division, keys in by_division.items():
         sentences = ["Generation settings differ."]
@@ -157,11 +157,15 @@ def _truncate(text: str, length: int) -> str:
     return text if len(text) <= length else f"{text[: length - 3]}..."
 
 
-def _list_names_without_paths(results: Sequence[EvaluationResults]) -> list[str]:
-    """Return the column names. One with an absolute path or a URL is shortened and numbered."""
+def _list_short_names(results: Sequence[EvaluationResults]) -> list[str]:
+    """Return the column names without options and absolute paths, numbering the ambiguous ones."""
     names = []
-    for number, item in enumerate(results, 1):
-        model = re.split(r", | \(", item.subject)[0]
-        has_path = _ABSOLUTE_PATH.search(item.subject)
-        names.append(f"{shorten_source(model)} (model {number})" if has_path else item.subject)
-    return names
+    for item in results:
+        name = re.split(r", \w+=", item.subject)[0]
+        if _ABSOLUTE_PATH.search(name):
+            name = shorten_source(name.partition(" (")[0])
+        names.append(name)
+    return [
+        name if names.count(name) == 1 else f"{name} (column {number})"
+        for number, name in enumerate(names, 1)
+    ]
