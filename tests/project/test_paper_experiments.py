@@ -1,4 +1,4 @@
-"""Run the training and pilot study commands of docs/reproduce.md on small official files."""
+"""Run the commands of docs/reproduce.md on small official files."""
 
 import json
 import re
@@ -11,9 +11,14 @@ from subprocess import CompletedProcess
 
 import pytest
 import torch
+import typer
 from safetensors.torch import load_file
 
-from demo_t2v.config import load, read_json
+from demo_t2v.cli import app
+from demo_t2v.cli.options import collect_explicit_options
+from demo_t2v.config import InferenceConfig, load, read_json
+from demo_t2v.config.inference import get_video_settings
+from demo_t2v.evaluation.benchmark_config import split_overrides
 from demo_t2v.model_zoo.resolve import resolve
 from demo_t2v.training.config import AnyTrainConfig
 from demo_t2v.training.distributed.deepspeed_config import apply_deepspeed_config
@@ -32,6 +37,12 @@ COMMANDS = {
     for line in re.findall(r"^bash scripts/train_deepspeed.sh (.*)", PAGE, re.MULTILINE)
 }
 """The arguments that the launcher passes to `demo-t2v`, by the name of the run."""
+SETUPS = {
+    int(gpus): (int(accumulation), int(steps))
+    for gpus, accumulation, steps in re.findall(r"\| (\d+) \| (\d+) \| `num_steps=(\d+)` \|", PAGE)
+}
+"""The accumulation and `num_steps` for each number of GPUs."""
+PROGRAM = typer.main.get_command(app)
 ALL_LOSSES = {"text_motion": 0.1, "regularization": 0.3, "video_motion": 0.1}
 LOSSES = {
     "demo": ALL_LOSSES,
@@ -111,17 +122,61 @@ def test_page_has_a_command_for_each_run() -> None:
     assert COMMANDS.keys() == LOSSES.keys()
 
 
+def test_page_has_a_setup_for_each_number_of_gpus() -> None:
+    assert list(SETUPS) == [1, 2, 4, 8]
+    assert SETUPS[4] == (read_edited_json()["gradient_accumulation_steps"], 1_000_000)
+
+
 @pytest.mark.parametrize("name", LOSSES)
-def test_four_gpus_give_the_batch_of_the_paper(name, tmp_path, monkeypatch) -> None:
+@pytest.mark.parametrize("gpus", SETUPS)
+@pytest.mark.parametrize("factor", [1, 2], ids=["micro-batches of 4", "micro-batches of 2"])
+def test_every_setup_trains_equally_long_at_the_batch_size_of_the_paper(
+    name, gpus, factor, tmp_path, monkeypatch
+) -> None:
     monkeypatch.chdir(tmp_path)
-    monkeypatch.setenv("WORLD_SIZE", "4")
+    monkeypatch.setenv("WORLD_SIZE", str(gpus))
     monkeypatch.setenv("RANK", "0")
-    Path("paper.json").write_text(json.dumps(read_edited_json()), encoding="utf-8")
+    accumulation, steps = SETUPS[gpus]
+    settings = read_edited_json()
+    settings["train_micro_batch_size_per_gpu"] //= factor
+    settings["gradient_accumulation_steps"] = accumulation * factor
+    Path("paper.json").write_text(json.dumps(settings), encoding="utf-8")
     Path(ZEROSCOPE).mkdir(parents=True)
     _, _, file, *overrides = COMMANDS[name]
-    config = apply_deepspeed_config(load(AnyTrainConfig, ROOT / file, overrides), 4)
+    config = load(AnyTrainConfig, ROOT / file, [*overrides, f"num_steps={steps * factor}"])
+    config = apply_deepspeed_config(config, gpus)
     assert (config.batch_size, config.lr, config.video_motion_space) == (96, 5e-5, "eps")
-    assert f"{config.num_steps:,} optimizer steps" in PAGE
+    assert config.num_steps == 166_667
+    assert config.negative_prompt == NEGATIVE_PROMPT
+
+
+@pytest.mark.slow
+def test_all_models_on_the_page_generate_with_the_same_settings(clone: Path) -> None:
+    lines = re.findall(
+        r"^demo-t2v (?:generate|evaluate (?!sensitivity)).*--model .*", PAGE, re.MULTILINE
+    )
+    models, settings = set(), []
+    for words in map(shlex.split, lines):
+        _, name, *arguments = words
+        command = PROGRAM.commands[name]
+        if name == "evaluate":
+            command = command.commands["protocol"]
+        options = command.make_context(name, arguments).params
+        assert not split_overrides(options.pop("overrides", None) or [])[1]
+        for key in ("source", "out"):
+            options.pop(key, None)
+        flags = collect_explicit_options({key: value for key, value in options.items() if value})
+        if run := re.fullmatch(r"runs/paper/(.*)/final", flags["model"]):
+            train(clone, run[1])
+        config = load(InferenceConfig, None, (), flags)
+        models.add(config.model)
+        settings.append(get_video_settings(resolve(config.model).resolve_config(config)))
+    runs = {f"runs/paper/{name}/final" for name in ("fine-tuned", "zeroscope")}
+    assert models == {MODELSCOPE, ZEROSCOPE, "models/demo", *runs}
+    # The test's runs trained at another size and length.
+    small = dict.fromkeys(("num_frames", "height", "width"))
+    assert [item | small for item in settings] == [settings[0] | small] * len(lines)
+    assert settings[0]["negative_prompt"] == NEGATIVE_PROMPT
 
 
 @pytest.mark.slow
@@ -154,7 +209,7 @@ def test_run_trains_the_whole_motion_branch_at_one_rate(clone: Path, name: str) 
 
 
 @pytest.mark.slow
-def test_fine_tuned_base_has_no_motion_branch_and_the_negative_prompt_of_the_base(clone) -> None:
+def test_fine_tuned_base_has_no_motion_branch(clone) -> None:
     final, base = train(clone, "fine-tuned") / "final", resolve(MODELSCOPE).folder
     changes = measure_changes(base / "unet", final / "unet")
     for part in ("conv_in", ".resnets.", ".attentions.", "temp_convs", "temp_attentions"):
@@ -162,14 +217,30 @@ def test_fine_tuned_base_has_no_motion_branch_and_the_negative_prompt_of_the_bas
     assert max(changes.values()) == pytest.approx(1e-5, rel=0.05)
     assert not (final / "motion_encoder").exists()
 
-    (line,) = re.findall(r"^demo-t2v (evaluate \S+ --model runs/paper/\S+)", PAGE, re.MULTILINE)
+
+@pytest.mark.slow
+def test_report_notes_the_negative_prompt_only_if_the_baseline_omits_it(clone: Path) -> None:
+    train(clone, "fine-tuned")
     Path("prompts.txt").write_text("a dog runs\n", encoding="utf-8")
     small = "prompts=prompts.txt num_prompts=1 clip=null --frames 2 --steps 1 height=32 width=32"
-    for words in (line, line.replace("runs/paper/fine-tuned/final", MODELSCOPE)):
-        done = in_process.run(clone, *words.split(), *small.split())
+
+    def evaluate(line: str) -> str:
+        words = [word for word in shlex.split(line) if not re.match(r"\w+=", word)]
+        done = in_process.run(clone, *words, *small.split())
         assert done.returncode == 0, done.stderr
-    manifests = Path("outputs/evalcrafter").glob("*/manifest.jsonl")
-    assert [read_json(file)["settings"]["negative_prompt"] for file in manifests] == ["", ""]
+        return done.stdout.splitlines()[-1]
+
+    base, *others = re.findall(r"^demo-t2v (evaluate evalcrafter .*)", PAGE, re.MULTILINE)
+    files = [evaluate(line) for line in others]
+    assert len(files) == 2
+    fair = in_process.run(clone, "evaluate", "report", evaluate(base), *files).stdout
+    assert f"| {MODELSCOPE}, num" in fair
+    assert "negative" not in fair
+    assert "settings differ" not in fair
+    default = evaluate(base.partition("--negative")[0])
+    unfair = in_process.run(clone, "evaluate", "report", default, *files).stdout
+    assert unfair.count("settings differ") == 1
+    assert ": negative prompt empty. For models/demo" in unfair
 
 
 @pytest.mark.slow
