@@ -11,7 +11,9 @@ from helpers.systems import needs_package
 
 PROGRAM = """\
 from demo_t2v import DemoPipeline
+from demo_t2v.diffusion.schedulers import ModelScopeDDIMScheduler
 from demo_t2v.inference.modular_blocks import DemoBlocks
+from demo_t2v.models.unet import DemoUNet
 
 pipe = DemoPipeline.from_pretrained("tiny")
 pipe.to("cuda")
@@ -19,6 +21,8 @@ pipe.enable_model_cpu_offload()
 pipe.unet.compile_repeated_blocks(dynamic=False)
 DemoBlocks().init_pipeline("tiny")
 pipe("a dog", num_frame=8)
+DemoUNet().enable_gradient_checkpointing()
+print(ModelScopeDDIMScheduler().scale_model_input)
 """
 MODULES = """
     demo_t2v demo_t2v.pipeline demo_t2v.loaders.* demo_t2v.diffusion.caching
@@ -26,6 +30,8 @@ MODULES = """
     diffusers diffusers.configuration_utils diffusers.utils diffusers.utils.dummy_pt_objects
     diffusers.utils.hub_utils diffusers.loaders.lora_base diffusers.pipelines.pipeline_utils
     diffusers.modular_pipelines.modular_pipeline
+    demo_t2v.models.unet demo_t2v.diffusion.schedulers diffusers.models.modeling_utils
+    diffusers.schedulers.scheduling_ddim diffusers.schedulers.scheduling_utils
     torch torch.autograd torch.autograd.grad_mode torch.utils._contextlib
 """
 """The modules that mypy reads. With all of them, the errors are the same, but it takes minutes."""
@@ -41,4 +47,4 @@ def test_mypy_accepts_inherited_methods_and_rejects_a_misspelled_argument(tmp_pa
     command = [sys.executable, "-m", "mypy", "program.py"]
     environment = ENVIRONMENT | {"MYPYPATH": str(ROOT / "src")}
     done = subprocess.run(command, cwd=tmp_path, env=environment, capture_output=True, text=True)
-    assert re.findall(r"program\.py:(\d+): error", done.stdout) == ["9"], done.stdout + done.stderr
+    assert re.findall(r"program\.py:(\d+): error", done.stdout) == ["11"], done.stdout + done.stderr

@@ -9,7 +9,6 @@ from typing import Any, Final, get_args
 
 import torch
 from diffusers import (
-    DDIMScheduler,
     DDPMScheduler,
     DPMSolverMultistepScheduler,
     EulerAncestralDiscreteScheduler,
@@ -18,9 +17,10 @@ from diffusers import (
     FlowMatchHeunDiscreteScheduler,
     HeunDiscreteScheduler,
     LCMScheduler,
-    SchedulerMixin,
     UniPCMultistepScheduler,
 )
+from diffusers.schedulers.scheduling_ddim import DDIMScheduler  # so that mypy sees its methods
+from diffusers.schedulers.scheduling_utils import SchedulerMixin
 
 from demo_t2v.diffusion.noise import PredictionType
 

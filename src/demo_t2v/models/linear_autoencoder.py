@@ -9,8 +9,9 @@ from collections.abc import Sequence
 from typing import Final, Self
 
 import torch
-from diffusers import AutoencoderKL, ModelMixin
+from diffusers import AutoencoderKL
 from diffusers.configuration_utils import register_to_config
+from diffusers.models.modeling_utils import ModelMixin  # so that mypy sees its methods
 from torch import Tensor, nn
 from torch.nn import functional as F
 
