@@ -165,7 +165,8 @@ def test_run_that_starts_over_names_its_latest_checkpoint(tmp_path, monkeypatch,
     run(settings, resume="none")
     monkeypatch.setenv("SLURM_RESTART_COUNT", "1")
     run(settings, resume=folder / "00000004")
-    for step, message in zip((0, 4), caplog.messages, strict=True):
+    renamed = [message for message in caplog.messages if "*.old" in message]
+    for step, message in zip((0, 4), renamed, strict=True):
         assert f"starts over from step {step}" in message
         assert str(folder / "00000006") in message
 

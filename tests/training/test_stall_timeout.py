@@ -14,7 +14,8 @@ import pytest
 from demo_t2v.config import load
 from demo_t2v.core.signals import stop_on_signals
 from demo_t2v.training import trainer, watchdog
-from demo_t2v.training.config import AnyTrainConfig
+from demo_t2v.training.config import AnyTrainConfig, MotionTokenTrainConfig
+from demo_t2v.training.motion_tokens import _compute_run_name
 from helpers import in_process, program
 from helpers.forked_jobs import start_job
 from helpers.program import ROOT, assert_one_line
@@ -186,6 +187,11 @@ def test_official_config_accepts_the_key(tmp_path, monkeypatch):
     edited = tmp_path / "edited.yaml"
     edited.write_text(f"{official.read_text('utf-8')}\nstall_timeout: 1800\n", "utf-8")
     assert load(AnyTrainConfig, edited).stall_timeout == 1800
+
+
+def test_interrupted_motion_token_run_of_0_20_keeps_its_name():
+    config = MotionTokenTrainConfig(name="hop", log_dir="runs")
+    assert _compute_run_name(config, Mock(fingerprint="a"), []) == "95a79b275bc7b6e4"
 
 
 def assert_resumes(folder, log):
