@@ -2,6 +2,7 @@
 
 import json
 import re
+from dataclasses import replace
 from html import unescape
 from pathlib import Path
 
@@ -102,6 +103,7 @@ def test_note_names_the_setting_and_the_columns(compare, change, first, second):
         (column("a", {}), column("b", {"negative_prompt": None})),
         (column("a", {"negative_prompt": "x\ny"}), column("b", {"negative_prompt": "x\r\ny"})),
         (column("a", {}), column("b", {"flow_shift": 5.0})),
+        (column("a", {"motion": ["it walks"]}), column("b", {"motion_prompt": "it walks"})),
         (
             column("a", {"lora": "one/final", "lora_hash": "ab"}),
             column("b", {"lora": "/moved/two.safetensors", "lora_hash": "ab"}),
@@ -208,7 +210,9 @@ def test_column_names_omit_a_shared_negative_prompt_and_shorten_others(compare):
 def test_columns_stay_distinct_after_shortening(compare):
     texts = [NEGATIVE_PROMPT, f"{NEGATIVE_PROMPT}, flat"]
     similar = [column(f"m, negative_prompt={text}", {"negative_prompt": text}) for text in texts]
-    assert len({*list_names(compare(*similar))}) == 2
+    names = list_names(compare(*similar))
+    assert names[0] != names[1]
+    assert all(re.fullmatch(r"m, negative_prompt=Distorted, discon\.\.\. \w{8}", n) for n in names)
     same = {"negative_prompt": "x"}
     first, second = column("m", same, fingerprint="1"), column("m, negative_prompt=x", same)
     assert len({*list_names(compare(first, second))}) == 2
@@ -253,6 +257,33 @@ def test_own_negative_prompt_of_the_rows_is_the_setting(score, tmp_path, compare
     rows = [{"negative_prompt": "x"}, {"negative_prompt": "y"}]
     unused = score(tmp_path / "unused", *(row | flag for row in rows))
     assert list_notes(compare(score(tmp_path / "several", *rows), unused)) == []
+
+
+def test_rows_without_their_own_negative_prompt_are_compared(tmp_path, compare):
+    own, flag = {"negative_prompt": "ugly"}, {"settings": USUAL | {"negative_prompt": "static"}}
+    first = score_videos(tmp_path / "a", own, {})
+    second = score_videos(tmp_path / "b", own | flag, flag)
+    label = "negative prompt of the rows without their own"
+    assert "negative_prompt" not in first.settings["generation"]
+    assert list_notes(compare(first, second)) == [f"For a: {label} empty. For b: {label} “static”."]
+
+
+def test_motion_of_the_rows_equals_the_option(tmp_path, compare):
+    own = {"motion": "it walks"}
+    in_rows = score_videos(tmp_path / "rows", own)
+    flag = score_videos(tmp_path / "flag", own | {"settings": USUAL | {"motion": ["it walks"]}})
+    assert list_notes(compare(in_rows, flag)) == []
+    assert list_notes(compare(in_rows, score_videos(tmp_path / "plain", {}))) == [
+        "For rows: motion prompt “it walks”. For plain: motion prompt none."
+    ]
+
+
+def test_merged_column_keeps_the_settings_of_both_files(compare):
+    partial = replace(column("a", {}), settings={"generation": {"fps": 8}})
+    other_metric = [MetricResult("noise", Estimate(1.0, None, 1), {})]
+    complete = replace(column("a", {"guidance_scale": 1}), metrics=other_metric)
+    section = compare(partial, complete, column("b", {}))
+    assert list_notes(section) == ["For a: guidance 1. For b: guidance 9."]
 
 
 def test_folder_stores_shared_settings_without_paths(tmp_path):

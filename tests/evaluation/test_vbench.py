@@ -98,6 +98,12 @@ def test_names_are_unique_and_valid_on_all_file_systems(one, other):
         assert not re.search(r'[\x00-\x1f<>:"/\\|?*]', name)
 
 
+def test_removed_video_that_was_generated_again_under_another_name_is_skipped(tmp_path, clip):
+    folder = generate(tmp_path / "mine", clip, ("a dog", 7), ("a dog", 7))
+    (folder / "0.mp4").unlink()
+    assert [video["name"] for video in export_videos(folder, tmp_path / "vb").videos] == ["1.mp4"]
+
+
 def test_videos_are_numbered_by_seed_and_keep_their_bytes(tmp_path, clip):
     samples = [(prompt, seed) for seed in (7, 3, 11) for prompt in PROMPTS]
     generate(tmp_path / "mine", clip, *samples)

@@ -17,6 +17,8 @@ from demo_t2v.inference.legacy_defaults import SAMPLING_REVISION
 Record = Mapping[str, Any]
 """The manifest record of a video."""
 NEGATIVE_PROMPT: Final = "negative_prompt"
+DEFAULT_NEGATIVE_PROMPT: Final = "default_negative_prompt"
+"""The result setting for the command's negative prompt, if only some of the videos used it."""
 DEMO_FAMILY: Final = "DEMO"
 OTHER_FAMILY: Final = "Wan or LTX"
 FILE_SETTINGS: Final = ("lora", "motion_word", *TRANSFORMERS, "image")
@@ -41,6 +43,11 @@ def build_generation_settings(records: Sequence[Record]) -> dict[str, Any]:
     settings: dict[str, Any] = {"generation": shared}
     if mixed:
         settings["mixed_settings"] = mixed
+    if NEGATIVE_PROMPT in mixed:
+        first, *others = (record["settings"].get(NEGATIVE_PROMPT) for record in records)
+        is_used = any(video.get(NEGATIVE_PROMPT) == first for video in videos)
+        if is_used and all(text == first for text in others):
+            settings[DEFAULT_NEGATIVE_PROMPT] = first
     return settings | build_family_setting(records)
 
 
@@ -88,6 +95,8 @@ def _read_video_settings(record: Record) -> dict[str, Any]:
         return {}
     own = {key: record[key] for key in (NEGATIVE_PROMPT, "image", "image_hash") if record.get(key)}
     merged = recorded | own
+    if record.get("motion"):
+        merged |= {"motion_prompt": record["motion"], "motion": None}
     if record.get("size"):  # follows the input image
         merged["height"], merged["width"] = record["size"]
     return {key: merged[key] for key in _STORED_KEYS if key in merged}

@@ -238,7 +238,9 @@ def _read_manifest_entries(folder: Path) -> list[tuple[int, dict[str, Any]]]:
         if entry.get("model_hash") != first.get("model_hash"):
             raise _make_mismatch_error(first, entry, "model_hash", manifest)
         other = by_prompt.setdefault(prompt, {}).setdefault(seed, entry)
-        if other is not entry:
+        if not (folder / other["file"]).exists():  # it may have been replaced under another name
+            by_prompt[prompt][seed] = entry
+        elif other is not entry:
             raise EvaluationError(
                 f"{folder}: {other['file']} and {name} have the same prompt and seed. VBench "
                 "requires a different seed for each video."

@@ -215,9 +215,12 @@ def _merge_results(one: EvaluationResults, other: EvaluationResults) -> Evaluati
     """Combine two sets of results that contain different metrics for the same videos."""
     values = {row.get("name"): row for row in other.videos}
     estimates = one.estimates | other.estimates
+    settings = {**other.settings, **one.settings}
+    if "generation" in one.settings and "generation" in other.settings:
+        settings["generation"] = {**other.settings["generation"], **one.settings["generation"]}
     return replace(
         one,
-        settings={**other.settings, **one.settings},
+        settings=settings,
         notes=[*dict.fromkeys((*one.notes, *other.notes))],
         metrics=[
             metric

@@ -12,6 +12,7 @@ from demo_t2v.config.inference import CHOSEN_BY_PLANNER, IMPLIED_SETTINGS, get_f
 from demo_t2v.core.file_names import compute_short_hash
 from demo_t2v.core.messages import escape_control_characters
 from demo_t2v.evaluation.generation_settings import (
+    DEFAULT_NEGATIVE_PROMPT,
     DEMO_FAMILY,
     FILE_SETTINGS,
     NEGATIVE_PROMPT,
@@ -20,6 +21,7 @@ from demo_t2v.evaluation.generation_settings import (
     shorten_source,
 )
 from demo_t2v.evaluation.results import EvaluationResults
+from demo_t2v.inference.jobs import join_motion_options
 
 _MAX_VALUE_LENGTH: Final = 140  # fits DEMO's negative prompt
 _MAX_PROMPT_IN_NAME: Final = 20
@@ -27,7 +29,13 @@ _UNSUPPORTED: Final = {
     DEMO_FAMILY: DEMO.unsupported_options,
     OTHER_FAMILY: WAN.unsupported_options,  # LTX lacks these too
 }
-_LABELS: Final = {NEGATIVE_PROMPT: "negative prompt", "lora": "LoRA"}
+_LABELS: Final = {
+    NEGATIVE_PROMPT: "negative prompt",
+    DEFAULT_NEGATIVE_PROMPT: "negative prompt of the rows without their own",
+    "lora": "LoRA",
+    "lora_strength": "LoRA strength",
+    "lora_expert": "LoRA expert",
+}
 _OPTIONS_AFTER_PROMPT: Final = "|".join(SETTINGS[SETTINGS.index(NEGATIVE_PROMPT) + 1 :])
 _PROMPT_IN_NAME: Final = re.compile(
     rf", {NEGATIVE_PROMPT}=(.*?)(?=, (?:{_OPTIONS_AFTER_PROMPT})=|\Z)", re.DOTALL
@@ -45,7 +53,7 @@ def describe_setting_differences(
     columns = _read_comparable_settings(results)
     skipped = {"seed", "num_frames"} if has_length_note else {"seed"}
     by_division: dict[tuple[tuple[int, ...], ...], list[str]] = {}
-    for key in SETTINGS:
+    for key in (*SETTINGS, DEFAULT_NEGATIVE_PROMPT):
         groups: dict[str, list[int]] = {}
         for index, settings in enumerate(columns):
             if key in settings and key not in skipped:
@@ -71,8 +79,13 @@ def shorten_negative_prompts(results: Sequence[EvaluationResults]) -> list[Evalu
     is_shared = len(prompts) > 1 and all(text is not None for text in prompts)
     is_shared = is_shared and all(text == prompts[0] for text in prompts)
 
+    named = {text for item in results for text in _PROMPT_IN_NAME.findall(item.subject)}
+    starts = {text: _truncate(" ".join(text.split()), _MAX_PROMPT_IN_NAME) for text in named}
+
     def shorten(match: re.Match[str]) -> str:
-        text = _truncate(" ".join(match[1].split()), _MAX_PROMPT_IN_NAME)
+        text = starts[match[1]]
+        if [*starts.values()].count(text) > 1:
+            text += f" {compute_short_hash(match[1])[:8]}"
         return "" if is_shared else f", {NEGATIVE_PROMPT}={text}"
 
     return [replace(item, subject=_PROMPT_IN_NAME.sub(shorten, item.subject)) for item in results]
@@ -103,6 +116,10 @@ def _read_settings(results: EvaluationResults) -> dict[str, Any]:
     mixed = stored.get("mixed_settings") or ()
     settings = {key: value for key, value in IMPLIED_SETTINGS.items() if key not in mixed}
     settings |= recorded
+    if DEFAULT_NEGATIVE_PROMPT in stored:
+        settings[DEFAULT_NEGATIVE_PROMPT] = stored[DEFAULT_NEGATIVE_PROMPT]
+    if motion := settings.pop("motion", None):
+        settings["motion_prompt"] = join_motion_options(motion, None)
     for key in IMPLIED_SETTINGS:
         if settings.get(key) == CHOSEN_BY_PLANNER:
             settings[key] = True
@@ -129,13 +146,13 @@ def _format_value(settings: Mapping[str, Any], key: str) -> str:
     """Format a setting on one line. Different values give different text."""
     value = settings[key]
     if value is None:
-        is_off = key in (*FILE_SETTINGS, "cache", "motion", "motion_prompt", "speed")
+        is_off = key in (*FILE_SETTINGS, "cache", "motion_prompt", "speed")
         return "none" if is_off else "default"
     if key in FILE_SETTINGS:
         hashes = " ".join(part[:8] for part in str(settings.get(f"{key}_hash", "")).split())
         names = _format_text(shorten_source(value))
         return f"{names} (hash {hashes})" if hashes else names
-    if key in (NEGATIVE_PROMPT, "motion_prompt", "motion"):
+    if key in (NEGATIVE_PROMPT, DEFAULT_NEGATIVE_PROMPT, "motion_prompt"):
         return _format_text(value)
     if isinstance(value, bool):
         return "on" if value else "off"
