@@ -35,11 +35,12 @@ nav:
   - datasets.md
   - training.md
   - evaluation.md
-  - reproduce.md
-  - method.md
-  - ablations.md
   - deployment.md
   - troubleshooting.md
+  - Research:
+      - method.md
+      - ablations.md
+      - reproduce.md
   - Reference:
       - Command line: reference/command_line.md
       - Configuration: reference/configuration.md

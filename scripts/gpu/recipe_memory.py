@@ -1,4 +1,4 @@
-"""Estimate the VRAM of one step of the official training recipe on a simulated GPU.
+"""Estimate the VRAM of one step of the official recipe on a simulated GPU.
 
     python scripts/gpu/recipe_memory.py [MICRO_BATCH_SIZE]... [--set KEY=VALUE...]
 

@@ -49,6 +49,8 @@ from launch import split
 
 DOCS = sorted((ROOT / "docs").rglob("*.md"))
 GUIDES = sorted((ROOT / "docs").glob("*.md"))
+TRAINING_DETAILS = ROOT / "docs/reference/training_details.md"
+"""Its examples continue those of the training guide, so they run in the same folder."""
 READMES = [ROOT / name / "README.md" for name in ("benchmarks", "configs", "scripts")]
 ALL = [*sorted(ROOT.glob("*.md")), *READMES, *DOCS]
 BLOCK = re.compile(r"^```(\w*)\n(.*?)^```$", re.MULTILINE | re.DOTALL)
@@ -322,7 +324,11 @@ def run(kind: str, text: str, folder: Path) -> None:
 @pytest.mark.slow
 @pytest.mark.parametrize(
     "file",
-    [pytest.param(file, id=file.stem) for file in DOCS if blocks(file, *RUN)],
+    [
+        pytest.param(file, id=file.stem)
+        for file in DOCS
+        if blocks(file, *RUN) and file != TRAINING_DETAILS
+    ],
 )
 @pytest.mark.usefixtures("ray_home")
 def test_code_blocks_run(file: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -340,7 +346,8 @@ def test_code_blocks_run(file: Path, tmp_path: Path, monkeypatch: pytest.MonkeyP
     for name, value in own.items():
         monkeypatch.setenv(name, value)
         monkeypatch.setitem(ENVIRONMENT, name, value)
-    for kind, text in blocks(file, *RUN):
+    continued = blocks(TRAINING_DETAILS, *RUN) if file.stem == "training" else []
+    for kind, text in [*blocks(file, *RUN), *continued]:
         if "--engine ray" in text and find_spec("ray") is None:
             continue  # the newest Python has no Ray
         run(kind, shorten(text) if kind == "sh" else shorten_python(text), tmp_path)
