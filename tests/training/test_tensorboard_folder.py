@@ -34,10 +34,10 @@ def write_json(job_name="demo", stage=0):
     return zero(Path(), tensorboard=section, zero_optimization={"stage": stage, **SMALL_BUCKET})
 
 
-def claim(log_dir, starts_over=False, **keys):
+def claim(log_dir, resume="auto", **keys):
     config = TinyConfig(log_dir=log_dir, **SHARED, **keys)
     config.log_dir.mkdir(parents=True, exist_ok=True)
-    claim_tensorboard_folder(config, starts_over)
+    claim_tensorboard_folder(config, resume)
     return get_tensorboard_folder(config)
 
 
@@ -89,7 +89,7 @@ def test_runs_with_the_same_name_get_subfolders(caplog):
     folders = [ROOT / "run", ROOT / "run/run", ROOT / "run/run-2"]
     assert [*map(simulate, names)] == folders
     assert [*map(simulate, names)] == folders
-    assert [simulate(name, starts_over=True) for name in names] == folders
+    assert [simulate(name, resume="none") for name in names] == folders
     assert len(caplog.messages) == 2
 
 
@@ -126,7 +126,7 @@ def test_new_job_name_applies_only_when_a_run_starts_over():
     simulate("run", deepspeed_config=write_json("first"))
     file = write_json("second")
     assert simulate("run", deepspeed_config=file) == ROOT / "first"
-    assert simulate("run", deepspeed_config=file, starts_over=True) == ROOT / "second"
+    assert simulate("run", deepspeed_config=file, resume="none") == ROOT / "second"
 
 
 def test_resumed_runs_without_a_record_keep_the_default_folder(caplog):
@@ -138,7 +138,30 @@ def test_resumed_runs_without_a_record_keep_the_default_folder(caplog):
     assert simulate("new", deepspeed_config=file) == ROOT / "demo/new"
     caplog.clear()
     assert {simulate(name, deepspeed_config=file) for name in "abab"} == {ROOT / "demo"}
-    assert caplog.messages == []
+    assert [message[:15] for message in caplog.messages] == ["This run shares"] * 2  # only b
+
+
+def test_run_without_a_record_that_resumes_from_a_moved_checkpoint_keeps_its_folder():
+    simulate("run")
+    for file in (Path("run", RECORD_FILE), ROOT / "run" / OWNER_FILE):
+        file.unlink()
+    Path("run/metrics.jsonl").touch()
+    Path("run/checkpoints").rename("kept")
+    assert claim("run", resume=Path("kept/00000001")) == ROOT / "run"
+
+
+def test_run_that_is_renamed_with_its_curves_continues_them():
+    simulate("first")
+    Path("first").rename("second")
+    (ROOT / "first").rename(ROOT / "second")
+    assert simulate("second") == ROOT / "second"
+    assert not (ROOT / "first").exists()
+
+
+def test_run_whose_curves_were_deleted_stays_out_of_the_folder_of_another_run():
+    simulate("low/run")
+    shutil.rmtree(simulate("high/run"))
+    assert simulate("high/run") == ROOT / "run/run"
 
 
 @pytest.mark.parametrize("content", ["", "[]", json.dumps({"path": 3})])

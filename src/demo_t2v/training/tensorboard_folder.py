@@ -18,6 +18,7 @@ from typing import Final
 from demo_t2v.core.atomic_io import atomic_write
 from demo_t2v.core.checkpoint_layout import CHECKPOINTS_FOLDER, list_step_folders
 from demo_t2v.core.errors import UserError
+from demo_t2v.training.checkpointing import Resume
 from demo_t2v.training.config import TrainConfig
 from demo_t2v.training.deepspeed_json import read_deepspeed_config
 
@@ -39,29 +40,44 @@ def read_recorded_name(log_dir: Path) -> str | None:
     return _read_path(log_dir / RECORD_FILE)
 
 
-def claim_tensorboard_folder(config: TrainConfig, starts_over: bool) -> None:
+def claim_tensorboard_folder(config: TrainConfig, resume: Resume) -> None:
     """Choose and record the run's folder. Call this on rank 0, before any writer opens."""
     root, default = _get_default_location(config)
     log_dir = config.log_dir
-    is_resumed = not starts_over and bool(list_step_folders(log_dir / CHECKPOINTS_FOLDER))
+    is_resumed = _continues_run(log_dir, resume)
     name = read_recorded_name(log_dir)
+    if name is not None and not (root / name).exists() and (root / default / OWNER_FILE).exists():
+        name = default  # the curves may have been renamed together with the run
     if name is not None and not is_resumed and not Path(name).is_relative_to(default):
         name = None  # the run starts over under another name
     if name is None and is_resumed:
         name = default
         if _belongs_to_another_run(root, name, log_dir):
+            _log.warning(
+                "This run shares %s with another run, so their TensorBoard curves can hide each "
+                "other. Each run's metrics.jsonl stays correct.",
+                root / name,
+            )
             return
     elif name is None or _belongs_to_another_run(root, name, log_dir):
         name = _find_unused_name(root, default, log_dir)
         if name != default:
             _log.warning(
-                "Another run uses %s, so this run's TensorBoard curves go to %s.",
+                "%s is already in use, so this run's TensorBoard curves go to %s.",
                 *(root / default, root / name),
             )
     with suppress(OSError, UserError):  # the logger and the checkpoints report unusable folders
         _write_path(log_dir / RECORD_FILE, name)
         (root / name).mkdir(parents=True, exist_ok=True)
         _write_path(root / name / OWNER_FILE, _get_relative_path(log_dir, root / name))
+
+
+def _continues_run(log_dir: Path, resume: Resume) -> bool:
+    if resume == "none":
+        return False
+    if list_step_folders(log_dir / CHECKPOINTS_FOLDER):
+        return True
+    return resume != "auto" and (log_dir / "metrics.jsonl").exists()
 
 
 def _get_default_location(config: TrainConfig) -> tuple[Path, str]:

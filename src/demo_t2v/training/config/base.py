@@ -106,7 +106,7 @@ class TrainConfig(StrictConfig):
     """Exit with code 1, without saving, if no step finishes for this many seconds. Allow for
     checkpoints, validation and previews, which count. Time before the first step has finished,
     after the last step or while the job is suspended does not count. Only the command line applies
-    this limit, so it never ends a notebook or another Python program."""
+    this limit, so it never ends a notebook or another Python program. `null` turns it off."""
     tensorboard: OptionalPath = Path("tensorboard_log")
     """TensorBoard log folder, or `off`. The run is named after `log_dir`. A DeepSpeed JSON that
     enables TensorBoard chooses the folder instead. If another run already uses that folder, a new
