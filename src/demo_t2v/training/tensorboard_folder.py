@@ -18,7 +18,6 @@ from typing import Final
 from demo_t2v.core.atomic_io import atomic_write
 from demo_t2v.core.checkpoint_layout import CHECKPOINTS_FOLDER, list_step_folders
 from demo_t2v.core.errors import UserError
-from demo_t2v.training.checkpointing import Resume
 from demo_t2v.training.config import TrainConfig
 from demo_t2v.training.deepspeed_json import read_deepspeed_config
 
@@ -40,7 +39,7 @@ def read_recorded_name(log_dir: Path) -> str | None:
     return _read_path(log_dir / RECORD_FILE)
 
 
-def claim_tensorboard_folder(config: TrainConfig, resume: Resume) -> None:
+def claim_tensorboard_folder(config: TrainConfig, resume: str | Path) -> None:
     """Choose and record the run's folder. Call this on rank 0, before any writer opens."""
     root, default = _get_default_location(config)
     log_dir = config.log_dir
@@ -72,7 +71,7 @@ def claim_tensorboard_folder(config: TrainConfig, resume: Resume) -> None:
         _write_path(root / name / OWNER_FILE, _get_relative_path(log_dir, root / name))
 
 
-def _continues_run(log_dir: Path, resume: Resume) -> bool:
+def _continues_run(log_dir: Path, resume: str | Path) -> bool:
     if resume == "none":
         return False
     if list_step_folders(log_dir / CHECKPOINTS_FOLDER):
