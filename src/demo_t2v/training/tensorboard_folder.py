@@ -16,7 +16,7 @@ from pathlib import Path
 from typing import Final
 
 from demo_t2v.core.atomic_io import atomic_write
-from demo_t2v.core.checkpoint_layout import CHECKPOINTS_FOLDER, list_step_folders
+from demo_t2v.core.checkpoint_layout import CHECKPOINTS_FOLDER, list_step_folders, parse_step
 from demo_t2v.core.errors import UserError
 from demo_t2v.training.config import TrainConfig
 from demo_t2v.training.deepspeed_json import read_deepspeed_config
@@ -41,8 +41,11 @@ def read_recorded_name(log_dir: Path) -> str | None:
 
 def claim_tensorboard_folder(config: TrainConfig, resume: str | Path) -> None:
     """Choose and record the run's folder. Call this on rank 0, before any writer opens."""
-    root, default = _get_default_location(config)
     log_dir = config.log_dir
+    latest = list_step_folders(log_dir / CHECKPOINTS_FOLDER)[:1]
+    if resume == "auto" and latest and parse_step(latest[0]) >= config.num_steps:
+        return  # repeating a finished command changes nothing
+    root, default = _get_default_location(config)
     is_resumed = _continues_run(log_dir, resume)
     name = read_recorded_name(log_dir)
     if name is not None and not (root / name).exists() and (root / default / OWNER_FILE).exists():
