@@ -468,8 +468,8 @@ def test_the_readme_gives_one_effect_size_that_matches_the_stored_scores():
     )
     readme = (ROOT / "README.md").read_text(encoding="utf-8")
     section = readme.partition("## Does the method help?")[2].partition("\n## ")[0]
-    assert f"from {before} to {after} of the correct speed" in section
-    assert re.findall(r"\d+%", section) == [before, after]
+    assert f"{after} of the correct speed with the losses, and {before} without" in section
+    assert re.findall(r"\d+%", section) == [after, before]
 
 
 def test_summary_of_the_camera_pans_matches_the_stored_scores():

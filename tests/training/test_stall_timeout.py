@@ -15,7 +15,7 @@ from demo_t2v.config import load
 from demo_t2v.core.signals import stop_on_signals
 from demo_t2v.training import trainer, watchdog
 from demo_t2v.training.config import AnyTrainConfig, MotionTokenTrainConfig
-from demo_t2v.training.motion_tokens import _compute_run_name
+from demo_t2v.training.motion_tokens import has_interrupted_run
 from helpers import in_process, program
 from helpers.forked_jobs import start_job
 from helpers.program import ROOT, assert_one_line
@@ -189,9 +189,12 @@ def test_official_config_accepts_the_key(tmp_path, monkeypatch):
     assert load(AnyTrainConfig, edited).stall_timeout == 1800
 
 
-def test_interrupted_motion_token_run_of_0_20_keeps_its_name():
-    config = MotionTokenTrainConfig(name="hop", log_dir="runs")
-    assert _compute_run_name(config, Mock(fingerprint="a"), []) == "95a79b275bc7b6e4"
+def test_interrupted_motion_token_run_of_0_20_keeps_its_name(tmp_path, monkeypatch):
+    reader = "demo_t2v.training.motion_tokens.read_evenly_spaced_frames"
+    monkeypatch.setattr(reader, lambda *_: memoryview(b""))  # the clip adds nothing to the hash
+    (tmp_path / "95a79b275bc7b6e4").mkdir()
+    config = MotionTokenTrainConfig(name="hop", log_dir=tmp_path)
+    assert has_interrupted_run(config, Mock(fingerprint="a"), [tmp_path / "clip.mp4"])
 
 
 def assert_resumes(folder, log):
