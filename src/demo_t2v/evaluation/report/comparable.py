@@ -10,6 +10,7 @@ from itertools import combinations
 from pathlib import Path
 from typing import Any, Final
 
+from demo_t2v.core.messages import truncate_text
 from demo_t2v.evaluation.errors import EvaluationError
 from demo_t2v.evaluation.frame_rates import suggest_common_rate
 from demo_t2v.evaluation.report.reader_versions import were_read_differently
@@ -251,4 +252,4 @@ def _disambiguate_column_name(
 def _format_truncated(value: Any) -> str:
     """Format a value, truncating it to 40 characters."""
     text = f"{value:g}" if isinstance(value, float) else " ".join(str(value).split())
-    return text if len(text) <= 40 else f"{text[:37]}..."
+    return truncate_text(text, 40)

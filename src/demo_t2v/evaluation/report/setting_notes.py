@@ -10,7 +10,7 @@ from typing import Any, Final
 from demo_t2v.backbones.specs import DEMO, WAN
 from demo_t2v.config.inference import CHOSEN_BY_PLANNER, IMPLIED_SETTINGS, get_flag
 from demo_t2v.core.file_names import compute_short_hash
-from demo_t2v.core.messages import escape_control_characters
+from demo_t2v.core.messages import escape_control_characters, truncate_text
 from demo_t2v.evaluation.generation_settings import (
     DEFAULT_NEGATIVE_PROMPT,
     DEMO_FAMILY,
@@ -80,7 +80,7 @@ def shorten_negative_prompts(results: Sequence[EvaluationResults]) -> list[Evalu
     is_shared = is_shared and all(text == prompts[0] for text in prompts)
 
     named = {text for item in results for text in _PROMPT_IN_NAME.findall(item.subject)}
-    starts = {text: _truncate(" ".join(text.split()), _MAX_PROMPT_IN_NAME) for text in named}
+    starts = {text: truncate_text(" ".join(text.split()), _MAX_PROMPT_IN_NAME) for text in named}
 
     def shorten(match: re.Match[str]) -> str:
         text = starts[match[1]]
@@ -167,11 +167,7 @@ def _format_text(value: Any) -> str:
     text = escape_control_characters(text.replace("\r\n", "\n")).replace("\n", r"\n")
     if len(text) <= _MAX_VALUE_LENGTH:
         return f"“{text}”" if text else "empty"
-    return f"“{_truncate(text, _MAX_VALUE_LENGTH)}” (hash {compute_short_hash(text)[:8]})"
-
-
-def _truncate(text: str, length: int) -> str:
-    return text if len(text) <= length else f"{text[: length - 3]}..."
+    return f"“{truncate_text(text, _MAX_VALUE_LENGTH)}” (hash {compute_short_hash(text)[:8]})"
 
 
 def _list_short_names(results: Sequence[EvaluationResults]) -> list[str]:
