@@ -2,12 +2,12 @@
 
 from __future__ import annotations
 
-import re
 from base64 import b64encode
 from collections import defaultdict
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 from decimal import Decimal
+from functools import partial
 from io import BytesIO
 from pathlib import Path
 from typing import Any, Final
@@ -17,7 +17,16 @@ from demo_t2v.data.clips.whole_clips import get_evenly_spaced_indices
 from demo_t2v.data.video import VideoError
 from demo_t2v.evaluation.charts import compute_ticks
 from demo_t2v.evaluation.report.comparable import collect_comparison_settings
+from demo_t2v.evaluation.report.latex_layout import split_metric_table, split_test_table
+from demo_t2v.evaluation.report.latex_text import (
+    format_latex_box,
+    format_latex_cell,
+    format_latex_length,
+    format_latex_note,
+    format_latex_text,
+)
 from demo_t2v.evaluation.report.sections import Section, match_videos_across_results
+from demo_t2v.evaluation.report.text_width import split_to_fit, wrap_to_width
 from demo_t2v.evaluation.results import EvaluationResults, drop_rounding_error, format_key
 from demo_t2v.evaluation.statistics import Estimate
 from demo_t2v.evaluation.templates import render_template
@@ -33,23 +42,8 @@ TEST_CAPTION: Final = (
     "No interval is shown if there are too few prompts."
 )
 TEST_HEAD: Final = ("metric", "models", "difference", "videos", "test", "p", "significant")
-_LATEX_ESCAPES: Final = str.maketrans(
-    {
-        "\\": r"\textbackslash{}",
-        **{character: f"\\{character}" for character in "&%$#_{}"},
-        "~": r"\textasciitilde{}",
-        "^": r"\textasciicircum{}",
-        "<": r"\textless{}",
-        ">": r"\textgreater{}",
-        "|": r"\textbar{}",
-        "`": r"\textasciigrave{}",
-        '"': r"\textquotedbl{}",
-        "[": "{[}",  # LaTeX would parse "[" after a line break as an optional argument
-        "↑": r"$\uparrow$",
-        "↓": r"$\downarrow$",
-    }
-)
-_NON_LATIN_TEXT: Final = re.compile(r"[^\x00-\xff“”]+(?:[ ,.]+[^\x00-\xff“”]+)*")
+_NAME_WIDTH: Final = 12.5
+"""The width in em of a model's name in the HTML report. Screen fonts need up to 25% more."""
 
 
 @dataclass(frozen=True)
@@ -74,12 +68,22 @@ def render_report(
     """
     text = render_template(
         f"report.{ending}",
-        {"latex": escape_latex, "latex_cell": format_latex_cell, "latex_note": format_latex_note},
+        {
+            "latex_text": format_latex_text,
+            "latex_box": format_latex_box,
+            "latex_cell": format_latex_cell,
+            "latex_length": format_latex_length,
+            "latex_note": format_latex_note,
+        },
         sections=sections,
         strips=strips,
         missing=missing,
         section_tables=build_section_tables,
+        split_metric_table=split_metric_table,
+        split_test_table=split_test_table,
         plot_figures=layout_interval_plot,
+        split_name=partial(split_to_fit, width=_NAME_WIDTH),
+        wrap_name=partial(wrap_to_width, width=_NAME_WIDTH),
         number=format_number,
         describe=format_settings,
     )
@@ -124,31 +128,6 @@ def _format_estimate(estimate: Estimate | None) -> str:
 def _format_with_interval(value: float, interval: tuple[float, float] | None) -> str:
     ends = f"\n({format_number(interval[0])} to {format_number(interval[1])})" if interval else ""
     return format_number(value) + ends
-
-
-def escape_latex(text: str) -> str:
-    """Collapse text onto one line and escape it for LaTeX."""
-    escaped = " ".join(text.split()).translate(_LATEX_ESCAPES)
-    return re.sub(r"-(?=-)", "-{}", escaped)  # consecutive hyphens would become a dash
-
-
-def format_latex_cell(text: str) -> str:
-    """Format a LaTeX cell, using proper minus signs and a smaller font for the interval."""
-    value, *interval = map(escape_latex, text.split("\n"))
-    joined = " ".join([value, *(f"{{\\footnotesize {item}}}" for item in interval)])
-    return re.sub(r"(?<![\w}])-(?=\d)", "$-$", joined)
-
-
-def format_latex_note(text: str) -> str:
-    """Escape a note. In quoted prompts, pdfLaTeX gets a placeholder for the text that it lacks.
-
-    Wan's default negative prompt is in Chinese, for example, which would stop pdfLaTeX.
-    """
-
-    def guard(quoted: re.Match[str]) -> str:
-        return _NON_LATIN_TEXT.sub(r"\\ifdefined\\Umathchar{}\g<0>\\else{[}...]\\fi{}", quoted[0])
-
-    return re.sub("“.*”", guard, escape_latex(text))
 
 
 def render_samples(

@@ -1,0 +1,174 @@
+"""Split a report's tables into parts that fit the text area of LaTeX's `article` class.
+
+Lengths are in em of the tables' type. The spacing must match that of `report.tex`.
+"""
+
+from __future__ import annotations
+
+import math
+import re
+from collections.abc import Iterable, Sequence
+from dataclasses import dataclass
+from typing import Final
+
+from demo_t2v.evaluation.report.latex_text import FONT_SIZE
+from demo_t2v.evaluation.report.text_width import estimate_width, split_into_segments, wrap_to_width
+
+_TEXT_WIDTH: Final = 340 / FONT_SIZE  # of 345 pt, because each width is rounded up to whole points
+_MAX_HEIGHT: Final = 440 / FONT_SIZE  # leaves 110 pt of the page for the caption
+_LINE_HEIGHT: Final = 9.5 / FONT_SIZE
+_ROW_GAP: Final = 3 / FONT_SIZE
+_COLUMN_GAP: Final = 7 / FONT_SIZE
+_INTERVAL_SCALE: Final = 0.94  # digits are that much narrower at 7 pt
+_MIN_METRIC_WIDTH: Final = 9.0
+_PREFERRED_METRIC_WIDTH: Final = 16.0
+_SHORT_TEXT_WIDTH: Final = 7.0
+"""Text up to this width, such as any number, is never wrapped."""
+_MAX_SEGMENT_WIDTH: Final = 9.0
+"""A longer part of a name is broken instead of widening its column."""
+_MAX_HEAD_LINES: Final = 6
+"""A name that needs more lines widens its column."""
+_MAX_COLUMN_WIDTH: Final = 26.0
+
+Row = Sequence[str]
+"""The cells of a row. A cell's confidence interval, if any, is on its second line."""
+
+
+@dataclass(frozen=True)
+class RowGroup:
+    """Rows under a heading that spans the table. The heading may be empty."""
+
+    heading: str
+    rows: Sequence[Row]
+
+
+@dataclass(frozen=True)
+class TablePart:
+    """The part of a table that goes into one float."""
+
+    head: Row
+    widths: Sequence[float]
+    groups: Sequence[RowGroup]
+
+    @property
+    def heading_width(self) -> float:
+        """The width at which the headings wrap."""
+        return _compute_heading_width(self.widths)
+
+
+def split_metric_table(head: Row, rows: Sequence[Row], num_quoted: int) -> list[TablePart]:
+    """Split a table whose columns are the metric, the video count, the models and the quoted ones.
+
+    Each part repeats the metric's name. The quoted columns stay together.
+    """
+    table = [head, *rows]
+    models = range(2, len(head) - num_quoted)
+    quoted = range(models.stop, len(head))
+    for count in range(1, len(models) + 1):
+        size = math.ceil(len(models) / count)
+        parts = [[0, 1, *models[start : start + size]] for start in range(0, len(models), size)]
+        if all(_fits(_select(table, columns)) for columns in parts):
+            break
+    if not quoted or _fits(_select(table, [*parts[-1], *quoted])):
+        parts[-1] += quoted
+    else:
+        parts.append([0, *quoted])  # the video counts are not the paper's
+    found = []
+    for columns in parts:
+        # A part keeps a row without values if the row shows that its models lack a metric.
+        peers = {*columns[2:], *models} if 1 in columns else quoted
+        kept = [row for row in rows if any(row[index] != "-" for index in peers)]
+        found += _split_rows(_select([head], columns)[0], [RowGroup("", _select(kept, columns))])
+    return found
+
+
+def split_test_table(head: Row, rows: Sequence[Row]) -> list[TablePart]:
+    """Split the table of paired tests, whose second column becomes the heading of its rows."""
+    by_models: dict[str, list[Row]] = {}
+    for metric, models, *cells in rows:
+        by_models.setdefault(models, []).append([metric, *cells])
+    return _split_rows([head[0], *head[2:]], [RowGroup(*item) for item in by_models.items()])
+
+
+def _select(rows: Iterable[Row], columns: Sequence[int]) -> list[Row]:
+    return [[row[index] for index in columns] for row in rows]
+
+
+def _add_widths(widths: Sequence[float]) -> float:
+    return sum(widths) + _COLUMN_GAP * (len(widths) - 1)
+
+
+def _compute_heading_width(widths: Sequence[float]) -> float:
+    """Stay below the estimated width of the table, which a wider heading would stretch."""
+    return 0.9 * _add_widths(widths)
+
+
+def _fits(table: Sequence[Row]) -> bool:
+    return _add_widths(_list_min_widths(table)) <= _TEXT_WIDTH
+
+
+def _list_min_widths(table: Sequence[Row]) -> list[float]:
+    _, *columns = zip(*table, strict=True)
+    return [_MIN_METRIC_WIDTH, *(max(map(_estimate_min_width, column)) for column in columns)]
+
+
+def _estimate_full_width(cell: str) -> float:
+    """Estimate the width of a cell that is not wrapped."""
+    value, _, interval = re.sub(r"(?<!\w)-(?=\d)", "\N{MINUS SIGN}", cell).partition("\n")
+    return max(estimate_width(value), estimate_width(interval) * _INTERVAL_SCALE)
+
+
+def _estimate_min_width(cell: str) -> float:
+    full = _estimate_full_width(cell)
+    if "\n" in cell or full <= _SHORT_TEXT_WIDTH:
+        return full
+    segment = min(max(map(estimate_width, split_into_segments(cell))), _MAX_SEGMENT_WIDTH)
+    return min(max(segment, full / _MAX_HEAD_LINES), _MAX_COLUMN_WIDTH)
+
+
+def _choose_widths(table: Sequence[Row]) -> list[float]:
+    """Give each column its minimum width, and the rest to the metrics and then to wrapped names."""
+    widths = _list_min_widths(table)
+    full = [max(map(_estimate_full_width, column)) for column in zip(*table, strict=True)]
+    available = _TEXT_WIDTH - _add_widths([0.0, *widths[1:]])
+    widths[0] = min(full[0], available, _PREFERRED_METRIC_WIDTH)
+    needed = [high - low for low, high in zip(widths, full, strict=True)]
+    spare = available - widths[0]
+    if sum(needed) <= spare:
+        return full
+    return [low + spare * extra / sum(needed) for low, extra in zip(widths, needed, strict=True)]
+
+
+def _estimate_height(row: Row, widths: Sequence[float]) -> float:
+    lines = (
+        2 if "\n" in cell else len(wrap_to_width(cell, width))
+        for cell, width in zip(row, widths, strict=True)
+    )
+    return max(lines) * _LINE_HEIGHT + _ROW_GAP
+
+
+def _split_rows(head: Row, groups: Sequence[RowGroup]) -> list[TablePart]:
+    """Fill pages with groups. Only a group that is longer than a page is split."""
+    widths = _choose_widths([head, *(row for group in groups for row in group.rows)])
+    page_height = _MAX_HEIGHT - _estimate_height(head, widths)
+    heading_width = _compute_heading_width(widths)
+    pages: list[list[RowGroup]] = []
+    free = 0.0
+    for group in groups:
+        heading_height = _estimate_height([group.heading], [heading_width]) + _ROW_GAP
+        heights = [_estimate_height(row, widths) for row in group.rows]
+        if heading_height + sum(heights) > free:
+            pages.append([])
+            free = page_height
+        free -= heading_height
+        rows: list[Row] = []
+        for row, height in zip(group.rows, heights, strict=True):
+            if rows and height > free:
+                pages[-1].append(RowGroup(group.heading, rows))
+                pages.append([])
+                free = page_height - heading_height
+                rows = []
+            rows.append(row)
+            free -= height
+        pages[-1].append(RowGroup(group.heading, rows))
+    return [TablePart(head, widths, page) for page in pages]

@@ -1,0 +1,243 @@
+"""Reports hide nothing in a PDF from pdfLaTeX, in a browser window, or on a printed page."""
+
+import re
+import shutil
+import subprocess
+from collections import Counter
+from dataclasses import replace
+from html import unescape
+from itertools import pairwise
+
+import pytest
+
+from demo_t2v.evaluation.report.rendering import build_section_tables, render_report
+from demo_t2v.evaluation.report.sections import make_sections
+from demo_t2v.evaluation.results import MetricResult
+from demo_t2v.evaluation.statistics import Estimate
+from helpers.browser import chromium, needs_chromium
+from helpers.report_results import MODELS, make_results, save_all
+
+needs_latex = pytest.mark.skipif(
+    not (shutil.which("pdflatex") and shutil.which("pdftotext")),
+    reason="needs pdflatex and pdftotext: apt-get install texlive-latex-recommended poppler-utils",
+)
+NUMBER = re.compile(r"\d+\.\d+")
+OPTIONS = "scheduler=ddim, num_inference_steps=2, motion_strength=0.5, height="
+SPECIAL = r"a_b 50% & <i> \input{x}"
+ODD_NAMES = [SPECIAL, "W" * 80, "run_9-" * 13 + "ab", f"tiny, {OPTIONS}64", f"tiny, {OPTIONS}32"]
+DOCUMENT = r"""\documentclass{article}\usepackage{booktabs}\usepackage[T1]{fontenc}
+\pdfpagewidth=20in \pdfpageheight=20in \textwidth=%sbp \textheight=%sbp \pagestyle{empty}
+\hoffset=-1in \voffset=-1in \oddsidemargin=0pt \topmargin=0pt \headheight=0pt \headsep=0pt
+\begin{document}\input{report}\end{document}"""
+ARTICLE, CONFERENCE = (343.7, 547.9), (396, 648)  # text areas in PDF points
+A4_WIDTH = 718  # pixels between margins of 1 cm
+
+
+def build(benchmark, names, num_videos=12):
+    return [make_results(name, benchmark, n, num_videos) for n, name in enumerate(names)]
+
+
+def add_metrics(results, figures):
+    metrics = [MetricResult(name, figure, {}) for name, figure in figures.items()]
+    return replace(results, metrics=[*results.metrics, *metrics])
+
+
+def build_uneven():
+    """No paired tests, a metric of only one model, a note with a long name, and tiny numbers."""
+    *others, last = build("mine", ODD_NAMES[:3], num_videos=1)
+    figures = {f"CLIPSIM ({'folder/' * 9})": Estimate(-1.234e-6, (-1.235e-6, -1.233e-6), 1)}
+    return [replace(item, notes=["a note"]) for item in others] + [add_metrics(last, figures)]
+
+
+def build_long():
+    """More metrics than fit on a page."""
+    figures = {f"metric {n}": Estimate(n + 0.5, (n + 0.25, n + 0.75), 12) for n in range(40)}
+    columns = [add_metrics(item, figures) for item in build("mine", MODELS[:2])]
+    for item in columns:
+        for row in item.videos:
+            row |= dict.fromkeys(figures, row["temporal flickering"])
+    return columns
+
+
+CASES = {
+    "one model": lambda: build("msr-vtt-2048", MODELS[:1]),
+    "msr-vtt": lambda: build("msr-vtt-2048", MODELS[:2]),
+    "evalcrafter": lambda: build("evalcrafter", MODELS[:2]),
+    "table 5": lambda: build("table 5", MODELS[:2]),
+    "five models": lambda: build("evalcrafter", MODELS[:5]),
+    "five without quotes": lambda: build("mine", MODELS[:5]),
+    "seven models": lambda: build("all of VBench", MODELS),
+    "odd names": lambda: build("msr-vtt-2048", ODD_NAMES),
+    "shared options": lambda: build("mine", [f"{name}, {OPTIONS}32" for name in ("tiny", "toys")]),
+    "uneven": build_uneven,
+    "long": build_long,
+}
+
+
+@pytest.fixture(scope="module")
+def get_section(tmp_path_factory):
+    sections = {}
+
+    def get(case):
+        if case not in sections:
+            files = save_all(tmp_path_factory.mktemp("results"), CASES[case]())
+            (sections[case],) = make_sections(files)
+        return sections[case]
+
+    return get
+
+
+def typeset(folder, section, area):
+    """Compile the report, and return the log and each word with its right and bottom edges."""
+    (folder / "report.tex").write_text(render_report("tex", [section]), encoding="utf-8")
+    (folder / "main.tex").write_text(DOCUMENT % area, encoding="utf-8")
+    for command in ("pdflatex -halt-on-error main.tex", "pdftotext -raw -bbox main.pdf"):
+        done = subprocess.run(command.split(), cwd=folder, capture_output=True, input=b"")
+        assert done.returncode == 0, done.stdout[-1000:]
+    page = (folder / "main.html").read_text("utf-8", "replace")
+    boxes = re.findall(r'xMin="(\S+)" yMin="\S+" xMax="(\S+)" yMax="(\S+)">([^<]*)<', page)
+    words = [(unescape(word), *map(float, edges)) for *edges, word in boxes]
+    return (folder / "main.log").read_text("utf-8", "replace"), words
+
+
+@pytest.mark.slow
+@needs_latex
+@pytest.mark.parametrize("area", [ARTICLE, CONFERENCE], ids=["article", "conference"])
+@pytest.mark.parametrize("case", CASES)
+def test_every_value_is_legible_inside_the_text_area(case, area, get_section, tmp_path):
+    section = get_section(case)
+    log, words = typeset(tmp_path, section, area)
+    visible = Counter()
+    for word, left, right, bottom in words:
+        is_legible = right - left >= 3 * sum(map(str.isdigit, word))  # 6 pt digits are 3 pt wide
+        if right <= area[0] + 1 and bottom <= area[1] + 4 and is_legible:
+            visible.update(NUMBER.findall(word))
+    tables = build_section_tables(section)
+    cells = [cell for table in tables for row in table.rows for cell in row[2:]]
+    assert Counter(NUMBER.findall(" ".join(cells))) - visible == Counter()
+    assert re.findall(r"Overfull.*|Float too large.*", log) == []
+
+
+@pytest.mark.slow
+@needs_latex
+def test_names_stay_text_in_the_pdf(get_section, tmp_path):
+    _, words = typeset(tmp_path, get_section("odd names"), ARTICLE)
+    text = "".join(word for word, *_ in words)
+    for name in ODD_NAMES:
+        assert name.replace(" ", "") in text
+
+
+@pytest.mark.slow
+@needs_latex
+def test_number_of_tables_is_not_limited(get_section, tmp_path):
+    """LaTeX holds back at most 52 floats."""
+    section = get_section("seven models")
+    tests = [(name, f"{pair} {n}", test) for n in range(4) for name, pair, test in section.tests]
+    _, words = typeset(tmp_path, replace(section, tests=tests), ARTICLE)
+    counts = Counter(word for word, *_ in words)
+    assert counts["Table"] > 84
+    assert counts["no"] + counts["yes"] >= len(tests)
+
+
+def split_floats(section):
+    return re.findall(r"(?s)\\begin\{table\}.*?\\end\{table\}", render_report("tex", [section]))
+
+
+@pytest.mark.parametrize("count", range(1, 8))
+def test_quoted_columns_share_a_part_and_later_parts_say_that_they_continue(count, tmp_path):
+    (section,) = make_sections(save_all(tmp_path, build("evalcrafter", MODELS[:count], 1)))
+    first, *others = floats = split_floats(section)
+    assert [part.count("(quoted)") for part in floats] == [0] * len(others) + [3]
+    assert "continued" not in first
+    for number, part in enumerate(others, 2):
+        assert f"Videos: evalcrafter, continued (part {number} of {len(floats)})" in part
+
+
+def test_each_part_of_the_tests_names_its_models_once(get_section):
+    parts = [part for part in split_floats(get_section("long")) if "significant" in part]
+    assert len(parts) > 1
+    assert {part.count("models/modelscopet2v minus models/demo") for part in parts} == {1}
+
+
+def test_all_parts_show_a_metric_that_only_one_model_has(get_section):
+    floats = split_floats(get_section("uneven"))
+    assert len(floats) > 1
+    assert all("folder/" in part for part in floats)
+
+
+def test_number_without_an_interval_stays_in_one_piece(tmp_path):
+    figures = {"KID": Estimate(-1.234e-6, None, 1), "noise": Estimate(-2e-7, None, 1)}
+    columns = [add_metrics(item, figures) for item in build("mine", ODD_NAMES, 1)]
+    text = render_report("tex", make_sections(save_all(tmp_path, columns)))
+    assert text.count("& $-$0.000001234 ") == text.count("& $-$2.000e-07 ") == len(columns)
+
+
+@pytest.fixture(scope="module")
+def browser():
+    with chromium() as browser:
+        yield browser
+
+
+def open_report(browser, section, width, media="screen"):
+    page = browser.new_page(viewport={"width": width, "height": 768})
+    page.emulate_media(media=media)
+    page.set_content(render_report("html", [section]))
+    return page
+
+
+LIST_HIDDEN_CELLS = """() => [...document.querySelectorAll('.wide td, .wide th')].filter(cell => {
+    const range = document.createRange();
+    range.selectNodeContents(cell);
+    const text = range.getBoundingClientRect();
+    const frame = cell.closest('.wide').getBoundingClientRect();
+    return text.left < Math.max(frame.left, 0) - 1
+        || text.right > Math.min(frame.right, innerWidth) + 1;
+}).map(cell => cell.textContent)"""
+
+
+@pytest.mark.slow
+@needs_chromium
+@pytest.mark.parametrize(
+    ("width", "media"), [(1366, "screen"), (1920, "screen"), (A4_WIDTH, "print")]
+)
+@pytest.mark.parametrize("case", [case for case in CASES if case not in ("seven models", "long")])
+def test_no_cell_is_hidden_on_screen_or_on_paper(case, width, media, get_section, browser):
+    with open_report(browser, get_section(case), width, media) as page:
+        assert page.evaluate(LIST_HIDDEN_CELLS) == []
+        assert page.evaluate("document.documentElement.scrollWidth") <= width
+
+
+@pytest.mark.slow
+@needs_chromium
+def test_color_keys_are_printed(get_section, browser):
+    with open_report(browser, get_section("msr-vtt"), A4_WIDTH, "print") as page:
+        script = "keys => keys.map(key => getComputedStyle(key).printColorAdjust)"
+        assert page.locator(".key").evaluate_all(script) == ["exact"] * 2
+
+
+READ_PLOT = """figure => {
+    const read = item => ({ text: item.textContent, ...item.getBoundingClientRect().toJSON() });
+    const list = selector => [...figure.querySelectorAll(selector)].map(read);
+    return [read(figure), list('.name'), list('circle')];
+}"""
+
+
+@pytest.mark.slow
+@needs_chromium
+@pytest.mark.parametrize("case", ["shared options", "odd names", "five models"])
+def test_each_row_of_a_plot_shows_its_whole_name(case, get_section, browser):
+    section = get_section(case)
+    with open_report(browser, section, 1366) as page:
+        figure, lines, dots = page.locator("figure").first.evaluate(READ_PLOT)
+    assert all(line["left"] >= figure["left"] for line in lines)
+    assert all(below["top"] - above["top"] >= 12 for above, below in pairwise(lines))
+    text = "".join(line["text"] for line in lines).replace(" ", "")
+    metric = next(iter(section.metrics))
+    names = [item.subject.replace(" ", "") for item in section.columns if metric in item.estimates]
+    assert text == "".join(names)
+    remaining = iter(lines)
+    for name, dot in zip(names, dots, strict=True):
+        own = [next(remaining)]
+        while "".join(line["text"] for line in own).replace(" ", "") != name:
+            own.append(next(remaining))
+        assert own[0]["top"] < dot["top"] + dot["height"] / 2 < own[-1]["bottom"]
