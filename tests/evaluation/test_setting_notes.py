@@ -13,6 +13,7 @@ from markdown_it import MarkdownIt
 from demo_t2v.config import InferenceConfig
 from demo_t2v.config.inference import get_video_settings
 from demo_t2v.data.video import write_video
+from demo_t2v.data.video.writing import BENCHMARK_ENCODING
 from demo_t2v.evaluation.report.rendering import render_report
 from demo_t2v.evaluation.report.sections import make_sections
 from demo_t2v.evaluation.results import EvaluationResults, MetricResult, read_results, save_results
@@ -191,6 +192,8 @@ def test_only_unicode_engines_typeset_a_chinese_prompt(compare):
     sections = [compare(column("a", {}), column("b", {"negative_prompt": "flou, 静态, 字幕"}))]
     expected = r"“flou, \ifdefined\Umathchar{}静态, 字幕\else{[}...]\fi{}”"
     assert expected in render_report("tex", sections)
+    sections = [compare(column("a", {}), column("b", {"negative_prompt": "静态" * 60}))]
+    assert render_report("tex", sections).count("{[}...]") == 1  # although the text can break
 
 
 def list_names(section):
@@ -205,6 +208,34 @@ def test_column_names_omit_a_shared_negative_prompt_and_shorten_others(compare):
     assert list_names(compare(base, column("demo", {}))) == [short, "demo"]
     assert list_names(compare(base, column("other tool"))) == [short, "other tool"]
     assert list_names(compare(base)) == [short]
+
+
+@pytest.mark.parametrize("other", [column("tool"), column("tool", {"negative_prompt": None})])
+def test_column_without_a_recorded_prompt_does_not_bring_back_a_shared_one(compare, other):
+    shared = {"negative_prompt": "static"}
+    base, demo = column("base, negative_prompt=static", shared), column("demo", shared)
+    assert list_names(compare(base, demo, other)) == ["base", "demo", "tool"]
+    named = replace(other, subject="old, negative_prompt=ugly")
+    assert list_names(compare(base, demo, named)) == ["base", "demo", named.subject]
+    assert list_names(compare(base, column("demo", {}), other))[0] == base.subject
+
+
+@pytest.mark.parametrize(
+    ("settings", "has_advice"),
+    [
+        ({}, False),
+        ({"generation": USUAL}, False),
+        ({"protocol": "b"}, True),
+        ({"protocol": "b", "encoding": f"default and {BENCHMARK_ENCODING}"}, True),
+    ],
+)
+def test_new_folder_is_advised_only_for_a_benchmark_with_an_old_encoding(
+    compare, settings, has_advice
+):
+    current = column("a", {}, protocol="b", encoding=BENCHMARK_ENCODING)
+    other = replace(column("b"), settings=settings)
+    (note,) = (note for note in compare(current, other).notes if "encodings differ" in note)
+    assert ("new --out folder" in note) == has_advice
 
 
 def test_columns_stay_distinct_after_shortening(compare):
@@ -302,6 +333,58 @@ def test_folder_with_a_video_of_unknown_origin_stores_no_settings(record, tmp_pa
     results = score_videos(tmp_path / "videos", {}, record)
     assert len(results.videos) == 2
     assert results.settings == {"frames": None, "fps": None, "resolution": None}
+
+
+@pytest.mark.parametrize(
+    "fields",
+    [
+        *(
+            {"size": size}
+            for size in ("32x32", 1024, "ab", [32], [32, 32, 3], ["a", "b"], {"w": 1})
+        ),
+        {"motion": 5, "negative_prompt": ["ugly"], "image": {"url": "x"}, "image_hash": 7},
+        {"model_hash": ["ab"], "id": None},
+    ],
+)
+def test_record_fields_of_other_types_are_ignored(fields, tmp_path):
+    assert (
+        score_videos(tmp_path / "a", fields).settings == score_videos(tmp_path / "b", {}).settings
+    )
+
+
+@pytest.mark.parametrize(
+    "unexpected",
+    [
+        {"guidance_scale": float("nan"), "num_inference_steps": "many", "fp8": "maybe"},
+        {"motion": 5, "lora": {"name": "x"}, "lora_hash": ["ab"], "scheduler": {"type": "ddim"}},
+        {"negative_prompt": ["ugly"], "fps": "fast", "encoding": {"codec": "h264"}},
+        {"resolution": 512, "steps": 3, "bypass_guidance_interval": [0, float("inf")]},
+    ],
+)
+def test_settings_of_other_types_are_ignored(unexpected, tmp_path, compare):
+    record = {"settings": {"num_inference_steps": [], "height": 32} | unexpected}
+    results = score_videos(tmp_path / "tool", record)
+    assert results.settings["generation"] == {"height": 32}
+    assert "encoding" not in results.settings
+    assert list_notes(compare(results, score_videos(tmp_path / "ours", {}))) == []
+
+
+def test_prompt_and_seed_of_other_types_are_ignored(tmp_path):
+    results = score_videos(tmp_path / "tool", {"prompt": {"text": "a dog"}, "seed": [1, 2]})
+    assert "seed" not in results.videos[0]
+    succeed(tmp_path, "evaluate", "report", "tool.json", "--out", "report")
+
+
+@pytest.mark.parametrize(
+    ("recorded", "fps"),
+    [(12, 12), ("24", 24), ("25/2", 12.5), (None, 8), (0, 8), ("0/0", 8), ([30, 1], 8), (True, 8)],
+)
+def test_frame_folder_gets_the_default_rate_unless_its_record_has_one(recorded, fps, tmp_path):
+    write_video(np.zeros((2, 32, 32, 3), np.uint8), tmp_path / "clip", 8, "png")
+    record = {"file": "clip", "fps": recorded, "resolution": "32p"}
+    (tmp_path / "manifest.jsonl").write_text(json.dumps(record), encoding="utf-8")
+    succeed(tmp_path, "evaluate", "videos", ".", "--out", "r.json")
+    assert read_results(tmp_path / "r.json").videos[0]["fps"] == fps
 
 
 @pytest.mark.slow

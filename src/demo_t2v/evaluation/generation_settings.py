@@ -12,6 +12,7 @@ from demo_t2v.config.inference import (
     TRANSFORMERS,
     select_options,
 )
+from demo_t2v.evaluation.record_types import is_expected_setting
 from demo_t2v.inference.legacy_defaults import SAMPLING_REVISION
 
 Record = Mapping[str, Any]
@@ -99,7 +100,8 @@ def _read_video_settings(record: Record) -> dict[str, Any]:
         merged |= {"motion_prompt": record["motion"], "motion": None}
     if record.get("size"):  # follows the input image
         merged["height"], merged["width"] = record["size"]
-    return {key: merged[key] for key in _STORED_KEYS if key in merged}
+    keys = [key for key in _STORED_KEYS if key in merged]
+    return {key: merged[key] for key in keys if is_expected_setting(key, merged[key])}
 
 
 def _split_settings(videos: Sequence[Mapping[str, Any]]) -> tuple[dict[str, Any], list[str]]:

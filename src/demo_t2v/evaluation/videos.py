@@ -12,6 +12,7 @@ from typing import Any, Final
 
 import numpy as np
 
+from demo_t2v.config import ConfigError
 from demo_t2v.core.file_names import sort_paths
 from demo_t2v.data.clips.whole_clips import Frames, hash_clip, read_clip
 from demo_t2v.data.folder import (
@@ -25,13 +26,9 @@ from demo_t2v.data.video import ClipSamplingConfig, VideoError
 from demo_t2v.evaluation.errors import EvaluationError, UnreadableVideoError, convert_read_errors
 from demo_t2v.evaluation.measured_video import MeasuredVideo
 from demo_t2v.evaluation.pauses import read_with_pauses
+from demo_t2v.evaluation.record_types import drop_unexpected_values
 from demo_t2v.inference.grid import is_contact_sheet
-from demo_t2v.inference.manifest import (
-    ENCODING,
-    get_record_encoding,
-    get_record_settings,
-    read_manifest,
-)
+from demo_t2v.inference.manifest import ENCODING, get_record_settings, read_manifest
 
 IMAGE_FOLDER_FPS: Final = 8.0
 """Frame rate assumed for image folders without a manifest. Matches the `generate` default."""
@@ -175,14 +172,13 @@ def _scan_folder(folder: Path, prompts: Mapping[str, str]) -> list[VideoSource]:
         manifest = manifests[path.parent]
         if manifest and path.name not in manifest and is_contact_sheet(path.name):
             continue
-        entry = manifest.get(path.name, {})
+        entry = drop_unexpected_values(manifest.get(path.name, {}))
         stem = path.name if path.is_dir() else path.stem
         key = str(entry.get("id", stem))
         prompt = prompts.get(stem, prompts.get(key, entry.get("prompt", "")))
         name, seed = path.relative_to(folder).as_posix(), entry.get("seed")
-        fps = get_record_settings(entry)["fps"] if entry else IMAGE_FOLDER_FPS
         model = entry.get("model_hash", "")
-        encoding = get_record_encoding(entry)
+        fps, encoding = _read_rate_and_encoding(entry)
         videos.append(VideoSource(name, path, prompt, key, seed, model, fps, encoding, entry))
     if not videos:
         extensions = ", ".join(sorted(extension[1:] for extension in VIDEO_EXTENSIONS))
@@ -191,3 +187,17 @@ def _scan_folder(folder: Path, prompts: Mapping[str, str]) -> list[VideoSource]:
             "frames."
         )
     return videos
+
+
+def _read_rate_and_encoding(entry: Mapping[str, Any]) -> tuple[float, str]:
+    """Return a record's frame rate and encoding, with defaults for values that are unusable."""
+    try:
+        settings = get_record_settings(entry)
+    except ConfigError:  # another tool's keys, such as `resolution: 512`
+        settings = entry["settings"] if isinstance(entry.get("settings"), dict) else entry
+    encoding = settings.get(ENCODING)
+    try:
+        fps = float(Fraction(str(settings.get("fps"))))  # also reads FFmpeg's "30000/1001"
+    except (ValueError, ArithmeticError):
+        fps = 0
+    return fps if fps > 0 else IMAGE_FOLDER_FPS, encoding if isinstance(encoding, str) else ""

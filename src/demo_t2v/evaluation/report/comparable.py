@@ -11,6 +11,7 @@ from pathlib import Path
 from typing import Any, Final
 
 from demo_t2v.core.messages import truncate_text
+from demo_t2v.data.video.writing import BENCHMARK_ENCODING
 from demo_t2v.evaluation.errors import EvaluationError
 from demo_t2v.evaluation.frame_rates import suggest_common_rate
 from demo_t2v.evaluation.report.reader_versions import were_read_differently
@@ -139,10 +140,11 @@ def describe_encodings(results: Sequence[EvaluationResults]) -> list[str]:
     if len(set(encodings.values())) < 2:
         return []
     listed = "; ".join(f"{subject}: {name}" for subject, name in encodings.items())
-    return [
-        f"The video encodings differ ({listed}), and compression affects the scores. To get the "
-        "same encoding, run the benchmark with a new --out folder."
-    ]
+    note = f"The video encodings differ ({listed}), and compression affects the scores."
+    benchmarks = [item.settings for item in results if item.settings.get("protocol")]
+    if any(settings.get(ENCODING) != BENCHMARK_ENCODING for settings in benchmarks):
+        note += " To get the same encoding, run the benchmark with a new --out folder."
+    return [note]
 
 
 def describe_real_clips(results: Sequence[EvaluationResults]) -> list[str]:

@@ -74,10 +74,13 @@ def describe_setting_differences(
 
 
 def shorten_negative_prompts(results: Sequence[EvaluationResults]) -> list[EvaluationResults]:
-    """Shorten the negative prompt in each column's name, or omit it if several all share it."""
+    """Shorten the negative prompt in each column's name.
+
+    If several columns record a negative prompt and all of these agree, their names omit it.
+    """
     prompts = [_read_settings(item).get(NEGATIVE_PROMPT) for item in results]
-    is_shared = len(prompts) > 1 and all(text is not None for text in prompts)
-    is_shared = is_shared and all(text == prompts[0] for text in prompts)
+    recorded = [text for text in prompts if text is not None]
+    is_shared = len(recorded) > 1 and all(text == recorded[0] for text in recorded)
 
     named = {text for item in results for text in _PROMPT_IN_NAME.findall(item.subject)}
     starts = {text: truncate_text(" ".join(text.split()), _MAX_PROMPT_IN_NAME) for text in named}
@@ -86,9 +89,14 @@ def shorten_negative_prompts(results: Sequence[EvaluationResults]) -> list[Evalu
         text = starts[match[1]]
         if [*starts.values()].count(text) > 1:
             text += f" {compute_short_hash(match[1])[:8]}"
-        return "" if is_shared else f", {NEGATIVE_PROMPT}={text}"
+        return f", {NEGATIVE_PROMPT}={text}"
 
-    return [replace(item, subject=_PROMPT_IN_NAME.sub(shorten, item.subject)) for item in results]
+    renamed = []
+    for item, prompt in zip(results, prompts, strict=True):
+        is_omitted = is_shared and prompt is not None
+        subject = _PROMPT_IN_NAME.sub("" if is_omitted else shorten, item.subject)
+        renamed.append(replace(item, subject=subject))
+    return renamed
 
 
 def _read_comparable_settings(results: Sequence[EvaluationResults]) -> list[dict[str, Any]]:
