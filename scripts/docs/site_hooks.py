@@ -29,6 +29,8 @@ ADDED: Final = (
 """Patterns of the files outside `docs/` that the site includes."""
 LINK_PATH: Final = re.compile(r"(?<=\]\()[\w.][\w./-]*(?=[#)])")
 """The path of a relative link, without its anchor."""
+DRAWING_START: Final = re.compile(r"(?s)<pre>(?=(?:(?!</pre>).)*└)")
+"""The opening tag of a code block with a printed table or a folder tree."""
 
 
 def on_files(files: Files, config: MkDocsConfig) -> Files:
@@ -58,5 +60,6 @@ def rewrite_links(markdown: str, source: str) -> str:
 
 
 def on_page_content(html: str, **_: Any) -> str:
-    """Remove the backslash that GitHub needs before a pipe in a table's code."""
+    """Mark the blocks that must not wrap, and unescape the pipes in a table's code."""
+    html = DRAWING_START.sub('<pre class="drawing">', html)
     return re.sub(r"(?s)<table>.*?</table>", lambda table: table[0].replace("\\|", "|"), html)

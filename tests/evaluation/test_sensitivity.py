@@ -2,6 +2,7 @@
 
 import json
 import math
+import re
 from pathlib import Path
 from unittest.mock import patch
 
@@ -167,6 +168,9 @@ def test_a_model_and_a_clip_from_the_command_line(flat_folder: Path, tmp_path: P
     ]  # fmt: skip
     content, motion, clip = by_encoder.values()
     assert clip == pytest.approx(content)
+    shown = re.findall(r"\d\.\d+(?:e-\d+)?", done.stdout.partition("relative L2")[2])
+    assert {len(re.sub(r"^[0.]+|\.|e.*", "", text)) for text in shown if float(text)} == {3}
+    assert float(shown[0]) == pytest.approx(content[0], rel=0.005)
     assert motion != pytest.approx(content)
     assert min(content) > 0
     assert set(tree["fingerprints"]) == {str(flat_folder), "clip"}

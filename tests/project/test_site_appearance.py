@@ -17,7 +17,7 @@ load_config = pytest.importorskip("mkdocs.config").load_config
 
 pytestmark = [needs_chromium, pytest.mark.slow]
 ROOT = Path(__file__).parents[2]
-PAGE = """# Title
+PAGE = f"""# Title
 
 A [link](#title) in a paragraph.
 
@@ -26,6 +26,16 @@ A [link](#title) in a paragraph.
 | A [link](#title) in a header |
 | --- |
 | A [link](#title) in a cell |
+
+```text
+┌{"─" * 78}┐
+│{" word" * 15}   │
+└{"─" * 78}┘
+```
+
+```sh
+demo-t2v{" --option" * 20}
+```
 """
 
 
@@ -34,7 +44,9 @@ def page(tmp_path_factory):
     docs, site = tmp_path_factory.mktemp("docs"), tmp_path_factory.mktemp("site")
     (docs / "index.md").write_text(PAGE, encoding="utf-8")
     shutil.copy(ROOT / "docs/site.css", docs)
-    overrides = {"nav": ["index.md"], "plugins": [], "hooks": []}
+    hooks = tmp_path_factory.mktemp("hooks") / "content_hook.py"
+    hooks.write_text("from site_hooks import on_page_content", encoding="utf-8")
+    overrides = {"nav": ["index.md"], "plugins": [], "hooks": [str(hooks)]}
     build(
         load_config(str(ROOT / "mkdocs.yml"), docs_dir=str(docs), site_dir=str(site), **overrides)
     )
@@ -65,3 +77,16 @@ def test_links_are_underlined(page):
     links = page.locator("article").get_by_role("link", name="link", exact=True)
     lines = links.evaluate_all("links => links.map(a => getComputedStyle(a).textDecorationLine)")
     assert lines == ["underline"] * 4
+
+
+@pytest.mark.parametrize("width", [390, 1366])
+def test_commands_wrap_but_printed_tables_do_not(page, width):
+    page.set_viewport_size({"width": width, "height": 768})
+    count_lines = """block => {
+        const range = document.createRange();
+        range.selectNodeContents(block);
+        return new Set([...range.getClientRects()].map(line => Math.round(line.top))).size;
+    }"""
+    table, command = page.locator("pre > code").all()
+    assert table.evaluate(count_lines) == 3
+    assert command.evaluate(count_lines) > 1

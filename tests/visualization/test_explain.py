@@ -26,6 +26,7 @@ from demo_t2v.visualization.explanation import (
 from demo_t2v.visualization.frame_overlays import draw_attention, draw_flow
 from helpers import in_process
 from helpers.program import assert_one_line, slashes
+from helpers.published_layout import NEGATIVE_PROMPT
 from helpers.sensitive_model import make_sensitive_pipeline
 from helpers.systems import link_or_copy
 
@@ -99,6 +100,19 @@ def test_image_has_one_row_per_visualization(frames, columns, other):
     assert ((pixels == (10, 90, 200)).all(axis=-1)).sum() == other * columns * side * side
     assert picture.height > (5 if other else 4) * side
     assert (pixels[:40] < 100).any()
+
+
+@pytest.mark.parametrize("is_generated", [False, True])
+def test_long_prompt_does_not_hide_the_range_of_a_heatmap(is_generated):
+    """Scaling the map changes only the range in its label."""
+    video = np.zeros((3, 32, 32, 3), np.uint8)
+    maps = np.eye(4, dtype=np.float32)[None].repeat(3, axis=0)
+    second = video if is_generated else None
+    one, other = (
+        draw_explanation(Explanation(video, maps, maps * scale, second), "a car", NEGATIVE_PROMPT)
+        for scale in (1, 2)
+    )
+    assert one != other
 
 
 @pytest.fixture

@@ -52,3 +52,24 @@ def test_only_characters_without_a_replacement_cause_a_warning(caplog: Any) -> N
 )
 def test_labels_keep_their_meaning(text: str, label: str) -> None:
     assert wrap_text(text, 900, 1) == [label]
+
+
+@pytest.mark.parametrize("anchor", ["rm", "md"])
+@pytest.mark.parametrize(
+    "text", ["A WOMAN WALKS HOME DOWN A WIDE MOUNTAIN ROAD", "W" * 50, "mmm wow " * 30, "0" * 70]
+)
+def test_wide_letters_are_not_cut_off(text: str, anchor: str) -> None:
+    """The label has as much ink as its lines on a canvas that is certainly wide enough."""
+
+    def count_ink(label: Any) -> int:
+        return int((255 - np.asarray(label.convert("L"), np.int64)).sum())
+
+    whole = sum(count_ink(draw_label(line, 900, 40, anchor)) for line in wrap_text(text, 300, 4))
+    assert count_ink(draw_label(text, 300, 96, anchor)) == pytest.approx(whole, rel=0.005)
+
+
+def test_ordinary_captions_fill_their_lines() -> None:
+    lines = wrap_text(
+        "a little girl is riding a bicycle in the city, and it starts to rain", 300, 4
+    )
+    assert lines == ["a little girl is riding a bicycle in", "the city, and it starts to rain"]

@@ -116,6 +116,6 @@ def _make_table(words: str, by_encoder: Mapping[str, Sequence[Sensitivity]]) -> 
 
 def _format_estimate(estimate: Estimate) -> str:
     if estimate.interval is None:  # a single group, or identical values
-        return f"{estimate.value:.2g}"
+        return f"{estimate.value:#.3g}"
     low, high = estimate.interval
-    return f"{estimate.value:.2g} ({low:.2g} to {high:.2g})"
+    return f"{estimate.value:#.3g} ({low:#.3g} to {high:#.3g})"

@@ -203,13 +203,14 @@ def draw_explanation(explanation: Explanation, title: str, against: str) -> Imag
             frames, attention, indices
         ),
     }
-    change = f"Change in the predicted latents with {other}"
+    # The range comes before the prompt, because a long label loses its end.
+    change = f"Change in the predicted latents ({format_range(difference)}) with {other}"
     if explanation.other_frames is not None:
         rows[f"Video with {other}"] = [
             resize_to_height(explanation.other_frames[i]) for i in indices
         ]
-        change = "Difference between the two videos"
-    rows[f"{change} ({format_range(difference)})"] = draw_heatmap_row(frames, difference, indices)
+        change = f"Difference between the two videos ({format_range(difference)})"
+    rows[change] = draw_heatmap_row(frames, difference, indices)
     for step, maps in explanation.step_attention.items():
         rows[f"{step} (attention {format_range(maps)})"] = draw_heatmap_row(frames, maps, indices)
     headers = [f"Frame {index}" for index in indices]

@@ -29,6 +29,7 @@ _MARGIN: Final = 8
 _LINE_HEIGHT: Final = 20
 _CHAR_WIDTH: Final = 8  # average character width, in pixels
 _MAX_HEADER_LINES: Final = 6
+_PLACEHOLDER: Final = " \N{HORIZONTAL ELLIPSIS}"
 _FONT_SYMBOLS: Final = "©«°±´·»‘’“”…‹›⁄™"  # noqa: RUF001  (Pillow's font has these and ASCII)
 _ASCII_SPELLINGS: Final = {
     **dict(zip("øØłŁđĐðÐħĦı¿¡„‚×−•", "oOlLdDdDhHi?!\"'x-*", strict=True)),  # noqa: RUF001
@@ -132,10 +133,15 @@ def _replace_missing_glyphs(text: str) -> str:
 
 
 def wrap_text(text: str, width: int, most: int | None) -> list[str]:
-    """Wrap text to about `width` pixels, ending with an ellipsis after `most` lines, if set."""
+    """Wrap text to fit `width` pixels, ending with an ellipsis after `most` lines, if set."""
     text = _replace_missing_glyphs(text)
     max_chars = (width - _MARGIN) // _CHAR_WIDTH
-    return textwrap.wrap(text, max_chars, max_lines=most, placeholder=" \N{HORIZONTAL ELLIPSIS}")
+    while True:  # capitals and digits are wider than the average
+        lines = textwrap.wrap(text, max_chars, max_lines=most, placeholder=_PLACEHOLDER)
+        widest = max(map(load_label_font().getlength, lines), default=0)
+        if widest <= width - _MARGIN or max_chars == 1:
+            return lines
+        max_chars -= 1
 
 
 @lru_cache(maxsize=128)  # each frame of the largest grid video repeats the same 65 labels
