@@ -23,7 +23,8 @@ from demo_t2v.config import InferenceConfig
 from demo_t2v.config.inference import get_video_settings
 from demo_t2v.core.operating_system import get_peak_rss
 from demo_t2v.inference.jobs import Job, make_jobs
-from demo_t2v.inference.outputs import OutputFolder, make_file_name
+from demo_t2v.inference.outputs import OutputFolder
+from demo_t2v.inference.video_names import make_file_name
 
 SETTINGS = get_video_settings(InferenceConfig(height=32, width=32, num_frames=2))
 FRAMES = np.zeros((2, 32, 32, 3), np.uint8)

@@ -611,7 +611,7 @@ NAMES: Final[Mapping[str, str]] = {
     "inference.legacy_defaults.is_earlier": "inference.legacy_defaults.uses_legacy_defaults",
     "inference.legacy_defaults.with_earlier_defaults": "inference.legacy_defaults.apply_legacy_defaults",
     "inference.manifest.settings_of": "inference.manifest.get_record_settings",
-    "inference.outputs.file_name": "inference.outputs.make_file_name",
+    "inference.outputs.file_name": "inference.video_names.make_file_name",
     "inference.outputs.read_manifest": "inference.manifest.read_manifest",
     "inference.outputs.slug": "core.file_names.slugify",
     "inference.pipeline_calls.VideoModel": "model_zoo.model.ModelInfo",

@@ -13,7 +13,8 @@ from typing import Final
 
 from demo_t2v.config import InferenceConfig
 from demo_t2v.inference.jobs import Job, derive_video_seed
-from demo_t2v.inference.outputs import OutputFolder, make_file_name
+from demo_t2v.inference.outputs import OutputFolder
+from demo_t2v.inference.video_names import make_file_name
 
 _GRID_COLUMN: Final = ", column "
 _FLOAT_ID: Final = re.compile(rf"((?:^|^row |{_GRID_COLUMN})-?\d+)\.0(?=(-\d+)?($|{_GRID_COLUMN}))")

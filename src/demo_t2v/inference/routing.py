@@ -32,7 +32,7 @@ from demo_t2v.inference.jobs import Job
 from demo_t2v.inference.legacy_ids import restore_float_ids
 from demo_t2v.inference.manifest import MANIFEST, get_record_settings, open_manifest
 from demo_t2v.inference.mixed_workload import MixedWorkload
-from demo_t2v.inference.outputs import make_file_name
+from demo_t2v.inference.video_names import make_file_name
 from demo_t2v.inference.workload import Workload
 from demo_t2v.loaders.model_folder import (
     BUILT_IN,

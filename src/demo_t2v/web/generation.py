@@ -23,7 +23,7 @@ from demo_t2v.inference.built_in_limits import warn_about_size
 from demo_t2v.inference.grid import PromptGrid
 from demo_t2v.inference.input_images import describe_crop
 from demo_t2v.inference.jobs import GeneratedVideo, Job, make_jobs, split_batches
-from demo_t2v.inference.outputs import OutputFolder, make_file_name
+from demo_t2v.inference.outputs import OutputFolder
 from demo_t2v.inference.pipeline_calls import (
     get_callback_tensor_names,
     get_calls,
@@ -31,6 +31,7 @@ from demo_t2v.inference.pipeline_calls import (
     warn_about_negative_prompts,
 )
 from demo_t2v.inference.runner import CancelledError, Runner, StepState
+from demo_t2v.inference.video_names import make_file_name
 from demo_t2v.inference.workload import warn_about_unused_options
 from demo_t2v.loaders.model_folder import get_built_in_folder
 from demo_t2v.model_zoo.model import VideoPipeline, get_model_info, is_demo_pipeline
