@@ -8,6 +8,8 @@ from PIL import Image
 
 from demo_t2v.core.messages import warn_once
 from demo_t2v.data.clips import ClipError, VideoClips
+from demo_t2v.data.video import VideoError
+from demo_t2v.data.video.images import read_rgb_image
 from demo_t2v.evaluation.videos import list_videos
 from helpers.numbered_videos import write_numbered
 
@@ -48,6 +50,21 @@ def test_the_still_of_a_live_photo_gets_no_hint(tmp_path, caplog):
     write_numbered(tmp_path / "IMG_1.mp4", 4, 10)
     assert len(VideoClips(tmp_path, tmp_path, **SMALL)) == 1
     assert HINT not in caplog.text
+
+
+def test_no_hint_is_given_once_the_plugin_is_registered(tmp_path, caplog, monkeypatch):
+    """Like pillow-heif, the stand-in registers the format HEIF. It finds every photo corrupt."""
+
+    def open_photo(*_):
+        raise OSError("corrupt photo")
+
+    monkeypatch.setattr(Image, "OPEN", dict(Image.OPEN))
+    Image.register_open("HEIF", open_photo, lambda prefix: prefix[4:12] == b"ftypheic")
+    write_numbered(tmp_path / "cat.mp4", 4, 10).with_suffix(".txt").write_text("a cat", "utf-8")
+    VideoClips(tmp_path, tmp_path, **SMALL)
+    with pytest.raises(VideoError) as raised:
+        read_rgb_image(tmp_path / "IMG_1.HEIC")
+    assert HINT not in caplog.text + str(raised.value)
 
 
 def test_videos_to_evaluate_get_no_hint(tmp_path, caplog):

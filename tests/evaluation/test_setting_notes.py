@@ -14,6 +14,7 @@ from demo_t2v.config import InferenceConfig
 from demo_t2v.config.inference import get_video_settings
 from demo_t2v.data.video import write_video
 from demo_t2v.data.video.writing import BENCHMARK_ENCODING
+from demo_t2v.evaluation.generation_settings import apply_video_settings
 from demo_t2v.evaluation.report.rendering import render_report
 from demo_t2v.evaluation.report.sections import make_sections
 from demo_t2v.evaluation.results import EvaluationResults, MetricResult, read_results, save_results
@@ -297,6 +298,31 @@ def test_rows_without_their_own_negative_prompt_are_compared(tmp_path, compare):
     label = "negative prompt of the rows without their own"
     assert "negative_prompt" not in first.settings["generation"]
     assert list_notes(compare(first, second)) == [f"For a: {label} empty. For b: {label} “static”."]
+
+
+def test_size_that_follows_the_input_image_is_the_setting(tmp_path, compare):
+    results = score_videos(tmp_path / "image", {"size": [48, 64]})
+    assert list_notes(compare(results, score_videos(tmp_path / "text", {}))) == [
+        "For image: height 48; width 64. For text: height 32; width 32."
+    ]
+
+
+@pytest.mark.parametrize("option", ["fp8", "vae_tiling"])
+def test_option_that_the_memory_planner_chose_for_a_later_video_is_stored(option, compare):
+    """A benchmark's command lacks the option, so only the manifest knows of it."""
+    records = [{"settings": USUAL}, {"settings": USUAL | {option: "max_memory"}}]
+    small_gpu = column("a", apply_video_settings(USUAL, records))
+    large_gpu = column("b", apply_video_settings(USUAL, records[:1]))
+    label = option.replace("_", " ")
+    assert list_notes(compare(small_gpu, large_gpu)) == [f"For a: {label} on. For b: {label} off."]
+
+
+def test_imported_scores_keep_their_model_family(tmp_path, compare):
+    """DEMO lacks VAE tiling, so Wan's use of it is not a difference."""
+    tiled = {"settings": USUAL | {"vae_tiling": True}, "sampling_revision": 1}
+    wan, demo = import_vbench(tmp_path / "wan", tiled), import_vbench(tmp_path / "demo", {})
+    assert [item.settings["family"] for item in (wan, demo)] == ["Wan or LTX", "DEMO"]
+    assert list_notes(compare(wan, demo)) == []
 
 
 def test_motion_of_the_rows_equals_the_option(tmp_path, compare):
