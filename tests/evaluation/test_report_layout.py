@@ -87,9 +87,9 @@ def get_section(tmp_path_factory):
     return get
 
 
-def typeset(folder, section, area):
+def typeset(folder, sections, area):
     """Compile the report, and return the log and each word with its right and bottom edges."""
-    (folder / "report.tex").write_text(render_report("tex", [section]), encoding="utf-8")
+    (folder / "report.tex").write_text(render_report("tex", sections), encoding="utf-8")
     (folder / "main.tex").write_text(DOCUMENT % area, encoding="utf-8")
     for command in ("pdflatex -halt-on-error main.tex", "pdftotext -raw -bbox main.pdf"):
         done = subprocess.run(command.split(), cwd=folder, capture_output=True, input=b"")
@@ -106,7 +106,7 @@ def typeset(folder, section, area):
 @pytest.mark.parametrize("case", CASES)
 def test_every_value_is_legible_inside_the_text_area(case, area, get_section, tmp_path):
     section = get_section(case)
-    log, words = typeset(tmp_path, section, area)
+    log, words = typeset(tmp_path, [section], area)
     visible = Counter()
     for word, left, right, bottom in words:
         is_legible = right - left >= 3 * sum(map(str.isdigit, word))  # 6 pt digits are 3 pt wide
@@ -121,7 +121,7 @@ def test_every_value_is_legible_inside_the_text_area(case, area, get_section, tm
 @pytest.mark.slow
 @needs_latex
 def test_names_stay_text_in_the_pdf(get_section, tmp_path):
-    _, words = typeset(tmp_path, get_section("odd names"), ARTICLE)
+    _, words = typeset(tmp_path, [get_section("odd names")], ARTICLE)
     text = "".join(word for word, *_ in words)
     for name in ODD_NAMES:
         assert name.replace(" ", "") in text
@@ -133,7 +133,7 @@ def test_number_of_tables_is_not_limited(get_section, tmp_path):
     """LaTeX holds back at most 52 floats."""
     section = get_section("seven models")
     tests = [(name, f"{pair} {n}", test) for n in range(4) for name, pair, test in section.tests]
-    _, words = typeset(tmp_path, replace(section, tests=tests), ARTICLE)
+    _, words = typeset(tmp_path, [replace(section, tests=tests)], ARTICLE)
     counts = Counter(word for word, *_ in words)
     assert counts["Table"] > 84
     assert counts["no"] + counts["yes"] >= len(tests)
@@ -157,6 +157,21 @@ def test_each_part_of_the_tests_names_its_models_once(get_section):
     parts = [part for part in split_floats(get_section("long")) if "significant" in part]
     assert len(parts) > 1
     assert {part.count("models/modelscopet2v minus models/demo") for part in parts} == {1}
+
+
+def test_each_part_has_the_video_counts_of_its_own_models(tmp_path):
+    (section,) = make_sections(save_all(tmp_path, build("table 5", MODELS[:5], 1)))
+    first, second, _ = (re.findall(r"\b1[78]\d\d\b", part) for part in split_floats(section))
+    assert (first, second) == (["1801", "1838", "1875"], ["1727", "1764"])
+
+
+@pytest.mark.slow
+@needs_latex
+def test_notes_follow_the_tables_of_the_previous_section(get_section, tmp_path):
+    second = replace(get_section("one model"), title="Second", notes=["Remark"])
+    _, words = typeset(tmp_path, [get_section("five models"), second], ARTICLE)
+    text = " ".join(word for word, *_ in words)
+    assert text.rindex("minus") < text.index("Second, notes. Remark")
 
 
 def test_all_parts_show_a_metric_that_only_one_model_has(get_section):

@@ -384,6 +384,7 @@ def test_record_fields_of_other_types_are_ignored(fields, tmp_path):
         {"guidance_scale": float("nan"), "num_inference_steps": "many", "fp8": "maybe"},
         {"motion": 5, "lora": {"name": "x"}, "lora_hash": ["ab"], "scheduler": {"type": "ddim"}},
         {"negative_prompt": ["ugly"], "fps": "fast", "encoding": {"codec": "h264"}},
+        {"dtype": None, "fps": None, "motion": [0.1, 0.5], "lora_strength": ["strong"]},
         {"resolution": 512, "steps": 3, "bypass_guidance_interval": [0, float("inf")]},
     ],
 )

@@ -64,8 +64,14 @@ def test_wide_letters_are_not_cut_off(text: str, anchor: str) -> None:
     def count_ink(label: Any) -> int:
         return int((255 - np.asarray(label.convert("L"), np.int64)).sum())
 
-    whole = sum(count_ink(draw_label(line, 900, 40, anchor)) for line in wrap_text(text, 300, 4))
+    lines = wrap_text(text, 300, 4, margin=8 if anchor == "rm" else 0)
+    whole = sum(count_ink(draw_label(line, 900, 40, anchor)) for line in lines)
     assert count_ink(draw_label(text, 300, 96, anchor)) == pytest.approx(whole, rel=0.005)
+
+
+def test_header_may_use_the_whole_width_of_its_column() -> None:
+    text = "a woman walks down a snowy mountain road at dawn with a brown dog and a wooden wagon"
+    assert len(wrap_text(text, 160, 6)) == 5
 
 
 def test_ordinary_captions_fill_their_lines() -> None:

@@ -14,15 +14,15 @@ _TEXT_FIELDS: Final = ("prompt", "motion", "negative_prompt", "image", "image_ha
 
 
 def drop_unexpected_values(record: Mapping[str, Any]) -> dict[str, Any]:
-    """Return a record without the fields that evaluation reads and that have another type."""
+    """Return a record without the fields whose type differs from what `generate` writes."""
     return {key: value for key, value in record.items() if _is_expected_field(key, value)}
 
 
 def is_expected_setting(key: str, value: Any) -> bool:
     """Return True if a recorded setting has a type that the option of this name accepts."""
-    if value is None:
-        return True
-    types = _list_option_types().get(key, {"string"})  # the other settings are hashes
+    types = {"string", "null"} if key.endswith("_hash") else _list_option_types()[key]
+    if value == []:
+        return any(name.startswith("array") for name in types)
     return _get_type(value) in types or ("boolean" in types and value == CHOSEN_BY_PLANNER)
 
 
@@ -40,14 +40,16 @@ def _is_expected_field(key: str, value: Any) -> bool:
 
 def _get_type(value: Any) -> str:
     """Return the JSON type of a value, or "" for one that no option has, such as NaN."""
+    if value is None:
+        return "null"
     if isinstance(value, bool):
         return "boolean"
     if isinstance(value, str):
         return "string"
     if isinstance(value, int) or (isinstance(value, float) and math.isfinite(value)):
         return "number"
-    if isinstance(value, list) and all(_get_type(item) in ("string", "number") for item in value):
-        return "array"
+    if isinstance(value, list) and len(types := {*map(_get_type, value)}) == 1:
+        return f"array of {types.pop()}"
     return ""
 
 
@@ -58,6 +60,9 @@ def _list_option_types() -> dict[str, set[str]]:
 
 
 def _collect_types(schema: Mapping[str, Any]) -> set[str]:
+    if schema.get("type") == "array":
+        item = schema.get("items") or schema["prefixItems"][0]
+        return {f"array of {name}" for name in _collect_types(item)}
     if "type" in schema:
         return {"number" if schema["type"] == "integer" else schema["type"]}
     choices = schema.get("anyOf") or schema.get("oneOf") or ()

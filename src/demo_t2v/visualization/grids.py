@@ -132,14 +132,14 @@ def _replace_missing_glyphs(text: str) -> str:
     return result
 
 
-def wrap_text(text: str, width: int, most: int | None) -> list[str]:
-    """Wrap text to fit `width` pixels, ending with an ellipsis after `most` lines, if set."""
+def wrap_text(text: str, width: int, most: int | None, margin: int = 0) -> list[str]:
+    """Wrap text to fit `width - margin` pixels, with an ellipsis after `most` lines, if set."""
     text = _replace_missing_glyphs(text)
     max_chars = (width - _MARGIN) // _CHAR_WIDTH
     while True:  # capitals and digits are wider than the average
         lines = textwrap.wrap(text, max_chars, max_lines=most, placeholder=_PLACEHOLDER)
         widest = max(map(load_label_font().getlength, lines), default=0)
-        if widest <= width - _MARGIN or max_chars == 1:
+        if widest <= width - margin or max_chars == 1:
             return lines
         max_chars -= 1
 
@@ -151,7 +151,8 @@ def draw_label(text: str, width: int, height: int, anchor: str = "rm") -> Image.
     `anchor` aligns the text to the right ("rm") or to the bottom center ("md").
     """
     image = Image.new("RGB", (width, height), "white")
-    lines = "\n".join(wrap_text(text, width, height // _LINE_HEIGHT))
+    margin = _MARGIN if anchor == "rm" else 0
+    lines = "\n".join(wrap_text(text, width, height // _LINE_HEIGHT, margin))
     position = (
         (width - _MARGIN, height / 2) if anchor == "rm" else (width / 2, height - _MARGIN / 2)
     )

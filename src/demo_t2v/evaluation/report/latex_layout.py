@@ -7,12 +7,14 @@ from __future__ import annotations
 
 import math
 import re
-from collections.abc import Iterable, Sequence
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from typing import Final
 
 from demo_t2v.evaluation.report.latex_text import FONT_SIZE
+from demo_t2v.evaluation.report.sections import Section
 from demo_t2v.evaluation.report.text_width import estimate_width, split_into_segments, wrap_to_width
+from demo_t2v.evaluation.results import EvaluationResults
 
 _TEXT_WIDTH: Final = 340 / FONT_SIZE  # of 345 pt, because each width is rounded up to whole points
 _MAX_HEIGHT: Final = 440 / FONT_SIZE  # leaves 110 pt of the page for the caption
@@ -32,6 +34,8 @@ _MAX_COLUMN_WIDTH: Final = 26.0
 
 Row = Sequence[str]
 """The cells of a row. A cell's confidence interval, if any, is on its second line."""
+Tabulate = Callable[[Section, Sequence[EvaluationResults]], Sequence[Row]]
+"""Builds the header and one row per metric for some of a section's columns."""
 
 
 @dataclass(frozen=True)
@@ -56,29 +60,30 @@ class TablePart:
         return _compute_heading_width(self.widths)
 
 
-def split_metric_table(head: Row, rows: Sequence[Row], num_quoted: int) -> list[TablePart]:
-    """Split a table whose columns are the metric, the video count, the models and the quoted ones.
-
-    Each part repeats the metric's name. The quoted columns stay together.
-    """
-    table = [head, *rows]
-    models = range(2, len(head) - num_quoted)
-    quoted = range(models.stop, len(head))
+def split_metric_table(section: Section, tabulate: Tabulate) -> list[TablePart]:
+    """Split a section's table of metrics. The quoted columns stay together."""
+    models = [column for column in section.columns if column.videos]
+    quoted = [column for column in section.columns if not column.videos]
     for count in range(1, len(models) + 1):
         size = math.ceil(len(models) / count)
-        parts = [[0, 1, *models[start : start + size]] for start in range(0, len(models), size)]
-        if all(_fits(_select(table, columns)) for columns in parts):
+        parts = [models[start : start + size] for start in range(0, len(models), size)]
+        if all(_fits(tabulate(section, columns)) for columns in parts):
             break
-    if not quoted or _fits(_select(table, [*parts[-1], *quoted])):
+    if quoted and _fits(tabulate(section, parts[-1] + quoted)):
         parts[-1] += quoted
-    else:
-        parts.append([0, *quoted])  # the video counts are not the paper's
+    elif quoted:
+        parts.append(quoted)
     found = []
     for columns in parts:
-        # A part keeps a row without values if the row shows that its models lack a metric.
-        peers = {*columns[2:], *models} if 1 in columns else quoted
-        kept = [row for row in rows if any(row[index] != "-" for index in peers)]
-        found += _split_rows(_select([head], columns)[0], [RowGroup("", _select(kept, columns))])
+        table = tabulate(section, columns)
+        shown = {name for column in columns for name in column.estimates}
+        if columns is quoted:
+            table = [[metric, *cells] for metric, _, *cells in table]  # they have no video counts
+        else:  # also show which metrics these models lack
+            shown |= {name for column in models for name in column.estimates}
+        head, *rows = table
+        rows = [row for name, row in zip(section.metrics, rows, strict=True) if name in shown]
+        found += _split_rows(head, [RowGroup("", rows)])
     return found
 
 
@@ -90,21 +95,17 @@ def split_test_table(head: Row, rows: Sequence[Row]) -> list[TablePart]:
     return _split_rows([head[0], *head[2:]], [RowGroup(*item) for item in by_models.items()])
 
 
-def _select(rows: Iterable[Row], columns: Sequence[int]) -> list[Row]:
-    return [[row[index] for index in columns] for row in rows]
-
-
-def _add_widths(widths: Sequence[float]) -> float:
+def _compute_table_width(widths: Sequence[float]) -> float:
     return sum(widths) + _COLUMN_GAP * (len(widths) - 1)
 
 
 def _compute_heading_width(widths: Sequence[float]) -> float:
-    """Stay below the estimated width of the table, which a wider heading would stretch."""
-    return 0.9 * _add_widths(widths)
+    """Return a width below the table's estimate, because a wider heading would stretch it."""
+    return 0.9 * _compute_table_width(widths)
 
 
 def _fits(table: Sequence[Row]) -> bool:
-    return _add_widths(_list_min_widths(table)) <= _TEXT_WIDTH
+    return _compute_table_width(_list_min_widths(table)) <= _TEXT_WIDTH
 
 
 def _list_min_widths(table: Sequence[Row]) -> list[float]:
@@ -130,7 +131,7 @@ def _choose_widths(table: Sequence[Row]) -> list[float]:
     """Give each column its minimum width, and the rest to the metrics and then to wrapped names."""
     widths = _list_min_widths(table)
     full = [max(map(_estimate_full_width, column)) for column in zip(*table, strict=True)]
-    available = _TEXT_WIDTH - _add_widths([0.0, *widths[1:]])
+    available = _TEXT_WIDTH - _compute_table_width(widths[1:]) - _COLUMN_GAP  # for the metrics
     widths[0] = min(full[0], available, _PREFERRED_METRIC_WIDTH)
     needed = [high - low for low, high in zip(widths, full, strict=True)]
     spare = available - widths[0]

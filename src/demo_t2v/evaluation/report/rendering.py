@@ -79,7 +79,7 @@ def render_report(
         strips=strips,
         missing=missing,
         section_tables=build_section_tables,
-        split_metric_table=split_metric_table,
+        split_metric_table=partial(split_metric_table, tabulate=_tabulate_metrics),
         split_test_table=split_test_table,
         plot_figures=layout_interval_plot,
         split_name=partial(split_to_fit, width=_NAME_WIDTH),
@@ -92,19 +92,8 @@ def render_report(
 
 def build_section_tables(section: Section) -> list[TextTable]:
     """Build a section's table of metrics and, if it has paired tests, a table of test results."""
-    rows = []
-    for metric, arrow in section.metrics.items():
-        estimates = [item.estimates.get(metric) for item in section.columns]
-        counts = sorted({estimate.count for estimate in estimates if estimate and estimate.count})
-        rows.append(
-            [
-                f"{metric}\N{NO-BREAK SPACE}{arrow}".strip(),
-                " or ".join(map(str, counts)),
-                *map(_format_estimate, estimates),
-            ]
-        )
+    head, *rows = _tabulate_metrics(section, section.columns)
     caption = f"{section.title}, with 95% confidence intervals in parentheses."
-    head = ["metric", "videos", *(item.subject for item in section.columns)]
     tests = [
         [
             metric,
@@ -119,6 +108,22 @@ def build_section_tables(section: Section) -> list[TextTable]:
     ]
     metric_table = TextTable(caption, head, rows)
     return [metric_table, TextTable(TEST_CAPTION, TEST_HEAD, tests)] if tests else [metric_table]
+
+
+def _tabulate_metrics(section: Section, columns: Sequence[EvaluationResults]) -> list[list[str]]:
+    """Build the header and one row per metric for some of a section's columns."""
+    rows = [["metric", "videos", *(item.subject for item in columns)]]
+    for metric, arrow in section.metrics.items():
+        estimates = [item.estimates.get(metric) for item in columns]
+        counts = sorted({estimate.count for estimate in estimates if estimate and estimate.count})
+        rows.append(
+            [
+                f"{metric}\N{NO-BREAK SPACE}{arrow}".strip(),
+                " or ".join(map(str, counts)),
+                *map(_format_estimate, estimates),
+            ]
+        )
+    return rows
 
 
 def _format_estimate(estimate: Estimate | None) -> str:
