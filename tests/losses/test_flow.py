@@ -244,3 +244,14 @@ def test_loading_raft_draws_no_random_numbers(tmp_path, monkeypatch):
     raft = Raft(tmp_path / "raft.pth")
     assert torch.equal(torch.get_rng_state(), before)
     assert_close(raft.network.state_dict(), state, rtol=0, atol=0)
+
+
+@pytest.mark.parametrize("dtype", [torch.float16, torch.bfloat16])
+@pytest.mark.parametrize("side", [4, 8])
+def test_half_precision_flow_is_resized_with_gradients_on_a_cpu(dtype, side) -> None:
+    """RAFT returns such a flow under autocast, which is the default on CPUs with bfloat16."""
+    flow = torch.full((1, 2, 8, 8), 2.0, dtype=dtype, requires_grad=True)
+    resized = resize_flow(flow, (side, side))
+    resized.sum().backward()
+    assert_close(resized, torch.full((1, 2, side, side), side / 4, dtype=dtype))
+    assert flow.grad.float().sum().item() == pytest.approx(2 * side**3 / 8, rel=0.01)
