@@ -81,6 +81,11 @@ def test_specs_still_provides_the_transformer_names() -> None:
     assert load("backbones.specs").TRANSFORMERS == ("transformer", "transformer_2")
 
 
+def test_former_latex_cell_needs_no_macro() -> None:
+    cell = load("evaluation.report.rendering").format_latex_cell("-1\n(-2 to 0)")
+    assert cell == r"$-$1 {\footnotesize ($-$2 to 0)}"
+
+
 def test_old_names_are_the_same_objects() -> None:
     for old, new in NAMES.items():
         old_module, _, old_name = old.rpartition(".")

@@ -171,7 +171,7 @@ def test_notes_follow_the_tables_of_the_previous_section(get_section, tmp_path):
     second = replace(get_section("one model"), title="Second", notes=["Remark"])
     _, words = typeset(tmp_path, [get_section("five models"), second], ARTICLE)
     text = " ".join(word for word, *_ in words)
-    assert text.rindex("minus") < text.index("Second, notes. Remark")
+    assert text.rindex("minus") < text.index("Notes (Second) Remark")
 
 
 def test_all_parts_show_a_metric_that_only_one_model_has(get_section):

@@ -1,6 +1,6 @@
 """Split a report's tables into parts that fit the text area of LaTeX's `article` class.
 
-Lengths are in em of the tables' type. The spacing must match that of `report.tex`.
+Lengths are relative to the font size. The spacing must match that of `report.tex`.
 """
 
 from __future__ import annotations
@@ -21,7 +21,7 @@ _MAX_HEIGHT: Final = 440 / FONT_SIZE  # leaves 110 pt of the page for the captio
 _LINE_HEIGHT: Final = 9.5 / FONT_SIZE
 _ROW_GAP: Final = 3 / FONT_SIZE
 _COLUMN_GAP: Final = 7 / FONT_SIZE
-_INTERVAL_SCALE: Final = 0.94  # digits are that much narrower at 7 pt
+_INTERVAL_SCALE: Final = 0.94  # width of a 7 pt digit relative to an 8 pt digit
 _MIN_METRIC_WIDTH: Final = 9.0
 _PREFERRED_METRIC_WIDTH: Final = 16.0
 _SHORT_TEXT_WIDTH: Final = 7.0
@@ -78,7 +78,7 @@ def split_metric_table(section: Section, tabulate: Tabulate) -> list[TablePart]:
         table = tabulate(section, columns)
         shown = {name for column in columns for name in column.estimates}
         if columns is quoted:
-            table = [[metric, *cells] for metric, _, *cells in table]  # they have no video counts
+            table = [[metric, *cells] for metric, _, *cells in table]  # drop the empty counts
         else:  # also show which metrics these models lack
             shown |= {name for column in models for name in column.estimates}
         head, *rows = table
@@ -100,7 +100,7 @@ def _compute_table_width(widths: Sequence[float]) -> float:
 
 
 def _compute_heading_width(widths: Sequence[float]) -> float:
-    """Return a width below the table's estimate, because a wider heading would stretch it."""
+    """Return the width of a heading, with a margin so that it cannot stretch the table."""
     return 0.9 * _compute_table_width(widths)
 
 

@@ -1,4 +1,4 @@
-"""Format a report's text and table cells for LaTeX. Widths are in em of the tables' type."""
+"""Format a report's text and table cells for LaTeX. Widths are relative to `FONT_SIZE`."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from typing import Final
 from demo_t2v.evaluation.report.text_width import estimate_width, split_to_fit
 
 FONT_SIZE: Final = 8
-"""The size of the tables' type in points, as set in `report.tex`."""
+"""The font size of the tables in points, as set in `report.tex`."""
 _ESCAPES: Final = str.maketrans(
     {
         "\\": r"\textbackslash{}",
@@ -63,7 +63,7 @@ def format_latex_box(text: str, width: float, baseline: str) -> str:
     return rf"\parbox[{baseline}]{{{format_latex_length(width)}}}{{\raggedleft {escaped}\strut}}"
 
 
-def format_latex_cell(text: str, width: float = math.inf) -> str:
+def format_latex_value(text: str, width: float) -> str:
     """Format a cell with proper minus signs, and with its interval below its value."""
     value, _, interval = text.partition("\n")
     if interval:

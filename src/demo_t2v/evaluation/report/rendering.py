@@ -20,10 +20,10 @@ from demo_t2v.evaluation.report.comparable import collect_comparison_settings
 from demo_t2v.evaluation.report.latex_layout import split_metric_table, split_test_table
 from demo_t2v.evaluation.report.latex_text import (
     format_latex_box,
-    format_latex_cell,
     format_latex_length,
     format_latex_note,
     format_latex_text,
+    format_latex_value,
 )
 from demo_t2v.evaluation.report.sections import Section, match_videos_across_results
 from demo_t2v.evaluation.report.text_width import split_to_fit, wrap_to_width
@@ -71,7 +71,7 @@ def render_report(
         {
             "latex_text": format_latex_text,
             "latex_box": format_latex_box,
-            "latex_cell": format_latex_cell,
+            "latex_value": format_latex_value,
             "latex_length": format_latex_length,
             "latex_note": format_latex_note,
         },
