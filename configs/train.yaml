@@ -1,7 +1,7 @@
 # Trains full-size DEMO from the official ModelScopeT2V weights on a caption CSV and a folder of
 # videos. This is a smaller run than the official recipe, configs/t2v_train_deepspeed.yaml;
 # docs/official.md lists the differences.
-# pip install -r requirements.txt
+# pip install -r requirements.txt  (installs torch 2.13.0; to keep yours, see docs/installation.md)
 # demo-t2v download base
 # bash scripts/train_deepspeed.sh -- --config configs/train.yaml [key=value ...]
 # See docs/reference/configuration.md for the defaults of omitted keys.

@@ -6,6 +6,7 @@ from importlib.metadata import PackageNotFoundError
 from pathlib import Path
 
 import pytest
+import torch
 from packaging.requirements import Requirement
 
 from demo_t2v.core import extras
@@ -14,6 +15,7 @@ from demo_t2v.core.shell import split_command
 from helpers.program import ROOT
 
 PROJECT = tomllib.loads((ROOT / "pyproject.toml").read_text("utf-8"))["project"]
+TORCH_PIN = f"torch=={torch.__version__.partition('+')[0]}"
 BY_NAME = re.compile(r"""\b(install|add|uvx|pipx run)( [^\s`]+)* ['"]?demo-t2v\b(?! @ git\+)""")
 """Matches installing this package by name, which is unsafe: anyone can register it on PyPI."""
 
@@ -23,7 +25,8 @@ def test_a_command_installs_the_packages_of_an_extra() -> None:
     for extra in known.keys() - {"dev"}:
         pip, install, *packages = split_command(get_install_command(extra))
         assert (pip, install) == ("pip", "install")
-        assert set(map(Requirement, packages)) == set(map(Requirement, known[extra]))
+        pins = [TORCH_PIN] if extra in ("evaluation", "raft") else []
+        assert set(map(Requirement, packages)) == set(map(Requirement, known[extra] + pins))
     both = split_command(get_install_command("lora", "train"))  # both extras include peft
     assert sum(word.startswith("peft") for word in both) == 1
 
@@ -55,8 +58,34 @@ def test_install_command_in_an_uninstalled_clone(monkeypatch: pytest.MonkeyPatch
 
     for function in ("requires", "metadata"):
         monkeypatch.setattr(extras, function, find_nothing)
-    assert split_command(get_install_command("train", "raft"))[2:] == ["-e", ".[train,raft]"]
+    assert split_command(get_install_command("train"))[2:] == ["-e", ".[train]"]
+    command = split_command(get_install_command("train", "raft"))
+    assert command[2:] == ["-e", ".[train,raft]", TORCH_PIN]
     assert get_repository_url() == "its repository"
+    monkeypatch.setattr(extras, "version", find_nothing)  # there is no torch to keep
+    assert split_command(get_install_command("raft"))[2:] == ["-e", ".[raft]"]
+
+
+@pytest.mark.parametrize(
+    ("installed", "pin"),
+    [("2.11.0+cu126", "torch==2.11.0"), ("2.16.0.dev20270101+cpu", "torch==2.16.0.dev20270101")],
+)
+def test_the_command_keeps_any_installed_torch(installed, pin, monkeypatch) -> None:
+    monkeypatch.setattr(extras, "version", {"torch": installed}.get)
+    assert split_command(get_install_command("evaluation", "raft"))[-1] == pin
+
+
+def test_guides_pin_torch_when_they_add_torchvision_and_link_to_the_rule() -> None:
+    pinned_pages = set()
+    for file in (ROOT / "docs").glob("*.md"):
+        text = file.read_text("utf-8")
+        for command in re.findall(r"pip install [^`\n]+", text):
+            is_pinned = "-c constraints.txt" in command or "-r requirements.txt" in command
+            assert is_pinned or not re.search(r"\[.*(raft|evaluation).*\]", command), file
+            if is_pinned:
+                assert "#choose-a-pytorch-build)" in text, file
+                pinned_pages.add(file.stem)
+    assert pinned_pages >= {"generation", "official", "reproduce", "training", "troubleshooting"}
 
 
 def test_nothing_installs_this_package_by_its_name() -> None:

@@ -115,9 +115,9 @@ def test_launcher_reports_missing_deepspeed(tmp_path: Path) -> None:
         (tmp_path / program).symlink_to(str(shutil.which(program)))
     done = run_script("train_deepspeed.sh", PATH=str(tmp_path))
     assert done.returncode == 2
-    assert (
-        done.stderr
-        == "demo-t2v: DeepSpeed is not installed. Run `pip install -r requirements.txt`.\n"
+    assert done.stderr == (
+        "demo-t2v: DeepSpeed is not installed. Run `pip install -r requirements.txt`. That command "
+        "replaces any torch other than 2.13.0. To keep yours, see docs/installation.md.\n"
     )
 
 

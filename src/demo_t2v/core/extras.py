@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import re
 from collections.abc import Iterable
+from contextlib import suppress
 from importlib.metadata import PackageNotFoundError, metadata, requires, version
 from typing import Final
 
@@ -21,14 +22,18 @@ _EXTRA_REQUIREMENT: Final = re.compile(r"""([^;]+); extra == ['"]([\w-]+)['"]"""
 
 
 def get_install_command(*extras: str) -> str:
-    """Return the pip command that installs the dependencies of the given extras."""
+    """Return the pip command that installs the given extras and keeps the installed torch."""
+    pins = []
+    if {"evaluation", "raft"} & set(extras):  # the newest torchvision may require a newer torch
+        with suppress(PackageNotFoundError):
+            pins.append(f"torch=={Version(version('torch')).public}")
     try:
         requirements = requires(_NAME) or []
     except PackageNotFoundError:  # running from an uninstalled clone
-        return join_command(["pip", "install", "-e", f".[{','.join(extras)}]"])
+        return join_command(["pip", "install", "-e", f".[{','.join(extras)}]", *pins])
     found = map(re.Match.groups, filter(None, map(_EXTRA_REQUIREMENT.fullmatch, requirements)))
     packages = dict.fromkeys(package for package, extra in found if extra in extras)
-    return join_command(["pip", "install", *packages])
+    return join_command(["pip", "install", *packages, *pins])
 
 
 def has_version(package: str, minimum: str) -> bool:
