@@ -1,5 +1,6 @@
 """Reports hide nothing in a PDF from pdfLaTeX, in a browser window, or on a printed page."""
 
+import random
 import re
 import shutil
 import subprocess
@@ -10,7 +11,11 @@ from itertools import pairwise
 
 import pytest
 
-from demo_t2v.evaluation.report.rendering import build_section_tables, render_report
+from demo_t2v.evaluation.report.rendering import (
+    build_section_tables,
+    layout_interval_plot,
+    render_report,
+)
 from demo_t2v.evaluation.report.sections import make_sections
 from demo_t2v.evaluation.results import MetricResult
 from demo_t2v.evaluation.statistics import Estimate
@@ -256,3 +261,37 @@ def test_each_row_of_a_plot_shows_its_whole_name(case, get_section, browser):
         while "".join(line["text"] for line in own).replace(" ", "") != name:
             own.append(next(remaining))
         assert own[0]["top"] < dot["top"] + dot["height"] / 2 < own[-1]["bottom"]
+
+
+@pytest.mark.parametrize(
+    ("interval", "labels"),
+    [
+        ((20, 60), ["20", "30", "40", "50", "60"]),
+        ((0.000631, 0.0006355), ["0.000631", "0.000633", "0.000635"]),
+    ],
+)
+def test_an_axis_omits_only_labels_that_would_overlap(interval, labels):
+    (column,) = build("mine", MODELS[:1])
+    column = add_metrics(column, {"error": Estimate(interval[0], interval, 12)})
+    _, ticks, _ = layout_interval_plot("error", [column], 172, 390)
+    assert [f"{tick:.6g}" for tick in ticks] == labels
+
+
+@pytest.mark.slow
+@needs_chromium
+def test_axis_labels_do_not_overlap(tmp_path, browser):
+    rng, figures = random.Random(0), {}
+    for number in range(300):
+        low = rng.choice((-1, 1)) * 10 ** rng.uniform(-7, 7)
+        high = low + abs(low) * 10 ** rng.uniform(-6, 1)
+        figures[f"metric {number}"] = Estimate(low, (low, high), 12)
+    columns = [add_metrics(item, figures) for item in build("mine", MODELS[:2])]
+    (section,) = make_sections(save_all(tmp_path, columns))
+    script = """plots => plots.map(plot => [...plot.querySelectorAll('.tick')].map(
+        label => label.getBoundingClientRect().toJSON()))"""
+    with open_report(browser, section, 1366) as page:
+        axes = page.locator("figure").evaluate_all(script)
+    assert len(axes) > 300
+    for labels in axes:
+        assert labels
+        assert all(left["right"] < right["left"] for left, right in pairwise(labels))

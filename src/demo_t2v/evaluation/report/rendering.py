@@ -44,6 +44,8 @@ TEST_CAPTION: Final = (
 TEST_HEAD: Final = ("metric", "models", "difference", "videos", "test", "p", "significant")
 _NAME_WIDTH: Final = 12.5
 """The width in em of a model's name in the HTML report. Screen fonts need up to 25% more."""
+_DIGIT_WIDTH: Final = 8
+"""The width in pixels of a digit in an axis label, with a wide font such as DejaVu Sans."""
 
 
 @dataclass(frozen=True)
@@ -236,7 +238,11 @@ def layout_interval_plot(
     margin = (high - low) / 20 or abs(high) / 20 or 1.0
     low, high = low - margin, high + margin
     scale = (right - left) / (high - low)
-    return rows, compute_ticks(low, high), lambda value: round(left + (value - low) * scale, 1)
+    ticks = compute_ticks(low, high)
+    label_width = _DIGIT_WIDTH * max((len(f"{tick:.6g}") for tick in ticks), default=0)
+    while len(ticks) > 1 and (ticks[1] - ticks[0]) * scale < label_width:
+        ticks = ticks[::2]
+    return rows, ticks, lambda value: round(left + (value - low) * scale, 1)
 
 
 def format_number(value: float) -> str:

@@ -145,7 +145,9 @@ class SourceScores:
         if self.role == REAL_CLIPS:
             notes.append("rendered clips of the same prompts, the upper bound")
         settings = {"role": self.role, "fingerprint": fingerprint, **options}
-        return EvaluationResults(self.name, "", settings, metrics, rows, {}, notes=notes)
+        is_ambiguous = self.role == REAL_CLIPS and self.name == "toys"  # also the name of a model
+        subject = REAL_CLIPS if is_ambiguous else self.name
+        return EvaluationResults(subject, "", settings, metrics, rows, {}, notes=notes)
 
     def as_json(self) -> dict[str, Any]:
         return {
