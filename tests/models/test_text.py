@@ -2,6 +2,7 @@
 
 import logging
 import unicodedata
+from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 import torch
@@ -9,7 +10,12 @@ from hypothesis import example, given, settings
 from hypothesis import strategies as st
 from transformers import CLIPTokenizer
 
-from demo_t2v.models.text import TextConditioner, encode_penultimate_hidden_states
+from demo_t2v.models.text import (
+    TextConditioner,
+    encode_penultimate_hidden_states,
+    record_truncations,
+    warn_truncated,
+)
 from demo_t2v.pipeline import DemoPipeline
 from helpers.tiny_networks import CAPTIONS
 
@@ -74,6 +80,30 @@ def test_long_prompt_is_truncated_with_a_warning(
     assert int(condition.find_eot_index(cut[None])) == LENGTH - 1
     assert len(caplog.records) == 1
     assert caplog.messages[0].endswith("longer than 14 tokens. Dropped text: 'slowly grows'")
+
+
+@pytest.mark.parametrize(
+    ("rest", "quoted"),
+    [
+        ("\u732b" * 80, "\u732b" * 80),
+        ("\u732b" * 81, "\u732b" * 77 + "..."),
+        ("a cat " * 20, "a cat " * 12 + "a ..."),
+    ],
+    ids=["short", "without spaces", "with spaces"],
+)
+def test_warning_quotes_the_start_of_the_dropped_text(rest, quoted, caplog) -> None:
+    warn_truncated(5, f"a prompt that ends with {rest}", rest)
+    assert caplog.messages == [f"Truncated a prompt longer than 5 tokens. Dropped text: '{quoted}'"]
+
+
+def test_truncations_of_other_threads_and_later_calls_are_not_recorded() -> None:
+    with record_truncations() as truncations, ThreadPoolExecutor(1) as pool:
+        pool.submit(warn_truncated, 1, "a dog", "dog").result()
+        warn_truncated(1, "a cat", "cat")
+    warn_truncated(1, "a cow", "cow")
+    assert truncations == [
+        ("a cat", "Truncated a prompt longer than 1 tokens. Dropped text: 'cat'")
+    ]
 
 
 def test_maximum_length_prompt_with_a_motion_token_is_not_truncated(

@@ -148,7 +148,9 @@ def test_speed_range_matches_the_calibration(tiny_pipeline, monkeypatch):
     [
         ({"prompt": " \n "}, "Enter a prompt"),
         ({"prompt": None}, "Enter a prompt"),
-        ({"prompt": "x" * 301}, "The prompt is longer than 300 characters"),
+        ({"prompt": "x" * 1801}, "The prompt is longer than 1800 characters"),
+        ({"motion": "x" * 1801}, "The motion prompt is longer than 1800 characters"),
+        ({"motions": "falls\n" + "x" * 1801}, "The motion prompt 2 is longer than 1800"),
         ({"prompt": "a car <IMG src=x>"}, "The prompt contains an HTML-like tag"),
         ({"prompt": "a \x00 car"}, "The prompt contains unprintable"),
         ({"prompt": "a \ud800 car"}, "The prompt contains unprintable"),
@@ -190,7 +192,7 @@ def test_speed_range_matches_the_calibration(tiny_pipeline, monkeypatch):
         ({"motions": None}, "Enter 1 to 3 motion prompts, one per line. You entered 0."),
         ({"motions": " \n "}, "Enter 1 to 3 motion prompts, one per line. You entered 0."),
         ({"prompt": "a\nb\nc\nd", "motions": "falls"}, "Enter 1 to 3 content prompts"),
-        ({"prompt": "a\n" + "x" * 301, "motions": "falls"}, "The content prompt 2 is longer than"),
+        ({"prompt": "a\n" + "x" * 1801, "motions": "falls"}, "The content prompt 2 is longer than"),
         (
             {"prompt": "a car <hop>", "motions": "falls"},
             "The content prompt 1 contains an HTML-like tag",
@@ -392,6 +394,7 @@ def test_prompts_survive_shell_and_cli_parsing(limits, tmp_path, monkeypatch):
         ([(0, "rises"), (8, "falls")], 8, (None, "")),
         ([(1, "rises"), (0, "falls")], 0, (0, "the first motion must begin at frame 0")),
         ([(0, "rises"), (None, ""), (8, " ")], 0, (2, "the motion prompt at frame 8 is empty")),
+        ([(0, "x" * 1800), (8, "x" * 1801)], 0, (1, "at most 1800 characters")),
         ([(0, "rises"), (None, "falls")], 0, (1, "Enter a start frame")),
         (
             [(0, "rises"), (16, "falls")],

@@ -68,14 +68,14 @@ MAX_THREADS: Final = 1024
 MAX_RAY_ACTORS: Final = 10_000
 """Ray actors."""
 
-MAX_PROMPT_CHARS: Final = 300
-"""Web UI: characters in a prompt."""
-MAX_MOTION_CHARS: Final = 6 * MAX_PROMPT_CHARS
+MAX_PROMPT_CHARS: Final = 1800
+"""Web UI: characters in a prompt, or in one line of the Grid tab."""
+MAX_MOTION_CHARS: Final = MAX_PROMPT_CHARS
 """Web UI: characters in a motion prompt or timeline."""
 MAX_KEY_CHARS: Final = 100
 """Web UI: characters in a visitor key, session ID or upload ID."""
 MAX_FIELD_CHARS: Final = 10_000
-"""Web UI: characters in any other field."""
+"""Web UI: characters that any field can hold."""
 MAX_REQUEST_BYTES: Final = 200_000
 """Web UI: size of a request, except for an upload."""
 MAX_UPLOAD_BYTES: Final = 50 * 10**6

@@ -5,17 +5,23 @@ from __future__ import annotations
 import logging
 import re
 import textwrap
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import contextmanager
+from contextvars import ContextVar
 from dataclasses import dataclass
 from functools import lru_cache
 from threading import get_ident
-from typing import Any
+from typing import Any, Final
 
 import torch
 from torch import Tensor
 from transformers import CLIPTextConfig, CLIPTextModel, CLIPTokenizer
 
+from demo_t2v.core.messages import quote_value, truncate_text
+
 logger = logging.getLogger(__name__)
+_TRUNCATION_MESSAGE: Final = "Truncated a prompt longer than %d tokens. Dropped text: %s"
+_truncations: ContextVar[list[tuple[str, str]]] = ContextVar("truncations")
 
 
 @dataclass(frozen=True)
@@ -132,11 +138,28 @@ def tokenize_prompts(
     return torch.tensor([ids + [config.pad_token_id] * (length - len(ids)) for ids in truncated])
 
 
-@lru_cache
-def warn_truncated(length: int, prompt: str, rest: str) -> None:  # noqa: ARG001
-    """Warn that a prompt was truncated. The warning is issued only once for each prompt."""
+@contextmanager
+def record_truncations() -> Iterator[list[tuple[str, str]]]:
+    """Collect the prompt and the message of each truncation in this thread, including repeats."""
+    token = _truncations.set([])
+    try:
+        yield _truncations.get()
+    finally:
+        _truncations.reset(token)
+
+
+def warn_truncated(length: int, prompt: str, rest: str) -> None:
+    """Warn that a prompt was truncated. The warning is logged only once for each prompt."""
     dropped = textwrap.shorten(rest, 80, placeholder=" ...")
-    logger.warning("Truncated a prompt longer than %d tokens. Dropped text: %r", length, dropped)
+    if dropped == "...":  # there is no space to cut at, as in Chinese
+        dropped = truncate_text(rest.strip(), 80)
+    _truncations.get([]).append((prompt, _TRUNCATION_MESSAGE % (length, quote_value(dropped))))
+    _log_truncation(length, prompt, dropped)
+
+
+@lru_cache
+def _log_truncation(length: int, prompt: str, dropped: str) -> None:  # noqa: ARG001
+    logger.warning(_TRUNCATION_MESSAGE, length, repr(dropped))
 
 
 class TextConditioner:

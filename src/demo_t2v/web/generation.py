@@ -35,6 +35,7 @@ from demo_t2v.inference.video_names import make_file_name
 from demo_t2v.inference.workload import warn_about_unused_options
 from demo_t2v.loaders.model_folder import get_built_in_folder
 from demo_t2v.model_zoo.model import VideoPipeline, get_model_info, is_demo_pipeline
+from demo_t2v.models.text import record_truncations
 from demo_t2v.visualization.frame_overlays import draw_attention, draw_flow, encode_gif_data_uri
 from demo_t2v.visualization.step_attention import AttentionRecorder
 from demo_t2v.visualization.step_attention import select_attention_steps as select_attention_steps
@@ -85,12 +86,21 @@ class GenerationTask:
         started = time.monotonic()
         get_calls(self.pipeline).configure_scheduler_and_cache(self.config)
         batches = self._plan_batches()
-        warnings = self._collect_warnings([job for _, jobs in batches for job in jobs])
-        videos = [
-            video
-            for number, (strength, jobs) in enumerate(batches)
-            for video in self._generate_batch(jobs, strength, number, len(batches))
-        ]
+        all_jobs = [job for _, jobs in batches for job in jobs]
+        warnings = self._collect_warnings(all_jobs)
+        config = get_model_info(self.pipeline).resolve_config(self.config)
+        with record_truncations() as truncations:
+            videos = [
+                video
+                for number, (strength, jobs) in enumerate(batches)
+                for video in self._generate_batch(jobs, strength, number, len(batches))
+            ]
+            # Without a motion prompt, Wan and LTX leave truncation to diffusers, which is silent.
+            get_calls(self.pipeline).check_motion_prompt_lengths(all_jobs, config)
+        # The negative prompt is a setting of the server, which a visitor cannot shorten.
+        warnings += dict.fromkeys(
+            message for prompt, message in truncations if prompt != config.negative_prompt
+        )
         if grid := self.request.grid:
             files: tuple[VideoFiles, ...] = (self._write_grid(grid, videos),)
         else:

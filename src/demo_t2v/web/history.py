@@ -8,8 +8,8 @@ from pathlib import Path
 from typing import Final
 
 from demo_t2v.config.inference import get_label
-from demo_t2v.core.messages import escape_control_characters
-from demo_t2v.web.request import MOTION_TABS, GenerationRequest
+from demo_t2v.core.messages import escape_control_characters, truncate_text
+from demo_t2v.web.request import MAX_QUOTED_CHARS, MOTION_TABS, GenerationRequest
 
 HISTORY_LENGTH: Final = 24
 """Number of results kept per visitor. Older results are deleted."""
@@ -46,7 +46,8 @@ class GenerationResult:
     def caption(self) -> str:
         """A one-line summary of the prompt and the main settings."""
         request, steps = self.request, self.request.options["num_inference_steps"]
-        parts = [request.prompt, f"seed {request.seed}", f"{steps} steps"]
+        prompt = truncate_text(request.prompt, MAX_QUOTED_CHARS)
+        parts = [prompt, f"seed {request.seed}", f"{steps} steps"]
         if request.model:
             parts.insert(1, request.model)
         if request.tab == "compare":

@@ -11,7 +11,7 @@ import gradio as gr
 from demo_t2v.conditioning.grammar import get_grammar
 from demo_t2v.config import InferenceConfig
 from demo_t2v.config.inference import PRESETS, get_inference_options, get_label
-from demo_t2v.core.limits import MAX_KEY_CHARS, MAX_MOTION_CHARS, MAX_PROMPT_CHARS
+from demo_t2v.core.limits import MAX_FIELD_CHARS, MAX_KEY_CHARS
 from demo_t2v.core.messages import escape_html
 from demo_t2v.inference.default_model import FALLBACK_MODEL
 from demo_t2v.web.examples import (
@@ -241,23 +241,12 @@ def _create_prompt_boxes(placeholder: str, first: Example | None) -> tuple[gr.Te
     with gr.Row():
         return (
             _create_text_box("Prompt", placeholder, first.prompt if first else ""),
-            _create_text_box(
-                "Motion prompt",
-                "Same as the prompt",
-                "",
-                visible=False,
-                max_length=MAX_MOTION_CHARS,
-            ),
+            _create_text_box("Motion prompt", "Same as the prompt", "", visible=False),
         )
 
 
 def _create_text_box(
-    name: str,
-    placeholder: str,
-    text: str,
-    visible: bool = True,
-    lines: int = 1,
-    max_length: int = MAX_PROMPT_CHARS,
+    name: str, placeholder: str, text: str, visible: bool = True, lines: int = 1
 ) -> gr.Textbox:
     return gr.Textbox(
         text,
@@ -265,7 +254,7 @@ def _create_text_box(
         placeholder=placeholder,
         lines=lines,  # Enter submits only a single-line box
         max_lines=4,
-        max_length=lines * max_length,
+        max_length=MAX_FIELD_CHARS,  # above the limit of a prompt, because browsers cut silently
         min_width=160,
         elem_id=name.lower().replace(" ", "-"),
         visible=visible,

@@ -13,7 +13,7 @@ from dataclasses import replace
 from typing import Final
 
 from demo_t2v.config import InferenceConfig
-from demo_t2v.core.messages import quote_value
+from demo_t2v.core.messages import quote_value, truncate_text
 from demo_t2v.inference.default_model import (
     OTHER_MODELS_HINT,
     ModelChoice,
@@ -24,7 +24,7 @@ from demo_t2v.inference.default_model import (
 from demo_t2v.loaders.model_folder import DEFAULT_MODEL
 from demo_t2v.web.examples import MODEL_NOTES
 from demo_t2v.web.fields import RequestError
-from demo_t2v.web.request import FormSpec, GenerationRequest
+from demo_t2v.web.request import MAX_QUOTED_CHARS, FormSpec, GenerationRequest
 
 AUTO: Final = "auto"
 """The entry in the model selector that chooses a model automatically for each prompt."""
@@ -118,7 +118,8 @@ def _substitute_grid(
             if nearest != row
         ]
     replacements = [
-        f"{model} does not know {quote_value(typed)}, so the grid uses {quote_value(used)}."
+        f"{model} does not know {quote_value(truncate_text(typed, MAX_QUOTED_CHARS))}, "
+        f"so the grid uses {quote_value(used)}."
         for typed, used in zip([*prompts, *motions], [*columns, *rows], strict=True)
         if typed != used
     ]
