@@ -142,6 +142,7 @@ def test_a_prompt_above_the_limit_is_refused_and_stays_in_its_box(visitor, tab, 
     visitor.status.get_by_text(f"The {name} is longer than 1800 characters.").wait_for()
     assert box.input_value() == prompt
     assert box.get_attribute("maxlength") == "10000"
+    assert box.bounding_box()["height"] < 300  # the text scrolls
 
 
 @pytest.mark.slow

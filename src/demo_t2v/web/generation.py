@@ -97,10 +97,10 @@ class GenerationTask:
             ]
             # Without a motion prompt, Wan and LTX leave truncation to diffusers, which is silent.
             get_calls(self.pipeline).check_motion_prompt_lengths(all_jobs, config)
-        # The negative prompt is a setting of the server, which a visitor cannot shorten.
-        warnings += dict.fromkeys(
-            message for prompt, message in truncations if prompt != config.negative_prompt
-        )
+        negative = config.negative_prompt  # a setting of the server, which visitors cannot shorten
+        if not is_demo_pipeline(self.pipeline):
+            negative = self.pipeline.clean_text(negative)
+        warnings += dict.fromkeys(message for prompt, message in truncations if prompt != negative)
         if grid := self.request.grid:
             files: tuple[VideoFiles, ...] = (self._write_grid(grid, videos),)
         else:
