@@ -82,7 +82,7 @@ def test_lora_run_resumes_refreshes_its_cache_and_leaves_nothing_behind(work: Pa
     assert "Resuming after step 1" in done.stderr
     run = work / "runs/my-clips"
     assert [path.parent.name for path in run.glob("checkpoints/*/state.json")] == ["00000004"]
-    assert not list(run.rglob(".*"))
+    assert [path.name for path in run.rglob(".*")] == [".pruned"]
     assert json.loads((run / "metrics.jsonl").read_bytes().splitlines()[-1])["memory"] > 0.1
     assert b"\\" not in (work / "runs/my-clips.yaml").read_bytes()
 

@@ -1,7 +1,8 @@
-"""A video that was edited in place is generated again, and the edit is kept."""
+"""A video that was edited in place or has no record is kept when it is generated again."""
 
 import errno
 import shutil
+from contextlib import suppress
 from dataclasses import replace
 from pathlib import Path
 from unittest.mock import Mock
@@ -26,6 +27,7 @@ SETTINGS = {"fps": 8, "height": 32, "width": 32, "dtype": "auto"}
 FRAMES = np.full((3, 32, 32, 3), 90, dtype=np.uint8)
 JOB = Job("7", "a rocket", 0, 123)
 WARNING = "Edited or corrupt videos will be generated again"
+UNRECORDED = "that manifest.jsonl does not list"
 QUICK = ("--steps", 1, "--frames", 2, "--device", "cpu")
 
 
@@ -169,7 +171,7 @@ def test_a_remote_folder_only_warns(tmp_path, caplog):
     folder = open_out(url)
     save(folder)
     folder.warn_about_changed_videos([JOB])
-    assert f"{video.name}). The changed files in {url} will be replaced." in caplog.text
+    assert f"{video.name}). The existing files in {url} will be replaced." in caplog.text
     assert hash_path(video) == original
     assert not (tmp_path / ".changed").exists()
 
@@ -211,3 +213,92 @@ def test_a_command_with_two_models_warns_once(tmp_path, flat_folder, caplog):
     (warning,) = (message for message in caplog.messages if WARNING in message)
     assert "2 in all" in warning
     assert {hash_path(file) for file in tmp_path.glob("out/.changed/1/*")} == edits
+    (tmp_path / "out/manifest.jsonl").unlink()
+    for video in tmp_path.glob("out/*.mp4"):
+        edit(video)
+    caplog.clear()
+    MixedWorkload.prepare_models(config, assignments).run(Mock())
+    (warning,) = (message for message in caplog.messages if "2 in all" in message)
+    assert UNRECORDED in warning
+
+
+def generate(folder, model, caplog, *options):
+    """Run `generate`, and return its warnings about unrecorded videos."""
+    caplog.clear()
+    done = in_process.run(folder, "generate", "a car", "--model", model, *QUICK, *options)
+    assert done.returncode == 0, done.stderr
+    assert WARNING not in caplog.text
+    return [message for message in caplog.messages if UNRECORDED in message]
+
+
+@pytest.mark.parametrize("video_format", ["mp4", "png"])
+def test_unrecorded_videos_are_kept_with_one_warning(tmp_path, flat_folder, caplog, video_format):
+    options = (tmp_path, flat_folder, caplog, "--repeat", 3, "--format", video_format)
+    assert generate(*options) == []
+    manifest = tmp_path / "outputs/manifest.jsonl"
+    same, *others = sorted(tmp_path.glob("outputs/1-a-car-*"))
+    for number in "12":
+        manifest.unlink()
+        mine = {edit(video, 50 * index + int(number)) for index, video in enumerate(others)}
+        (warning,) = generate(*options)
+        assert f"2 in all: {others[0].name}, {others[1].name})" in warning
+        assert "outputs/.changed" in warning
+        assert {hash_path(file) for file in tmp_path.glob(f"outputs/.changed/{number}/*")} == mine
+    manifest.unlink()  # as after a kill, the new videos are identical
+    assert generate(*options) == []
+    manifest.unlink()
+    edit(same)
+    assert generate(*options, "--overwrite") == []
+    assert len([*tmp_path.glob("outputs/.changed/*/*")]) == 4
+
+
+def test_an_interrupted_command_reports_its_backups(tmp_path, caplog):
+    edit(tmp_path / "7-a-rocket-0.mp4")
+    folder = open_out(tmp_path)
+    folder.find_missing_jobs([JOB])
+    with suppress(KeyboardInterrupt), folder.warn_about_unrecorded_videos():
+        replace(folder, new={**folder.new}).save(JOB, FRAMES, 1.0)  # as another process does
+        raise KeyboardInterrupt
+    assert "1 in all: 7-a-rocket-0.mp4). They were moved" in caplog.text
+
+
+def test_an_unrecorded_video_stays_if_it_cannot_be_moved(tmp_path, flat_folder, caplog):
+    (tmp_path / "outputs").mkdir()
+    (tmp_path / "outputs/.changed").touch()
+    mine = edit(video := tmp_path / "outputs/1-a-car-0.mp4")
+    assert generate(tmp_path, flat_folder, caplog) == []
+    assert "so the new video is saved as" in caplog.text
+    assert hash_path(video) == mine
+
+
+def test_a_remote_folder_warns_before_replacing_an_unrecorded_video(tmp_path, caplog):
+    mine = edit(video := tmp_path / "7-a-rocket-0.mp4")
+    folder = open_out(f"file://{tmp_path.as_posix()}")
+    folder.find_missing_jobs([JOB])
+    with folder.warn_about_unrecorded_videos():
+        assert "will be replaced. To keep them, stop this command" in caplog.text
+        folder.save(JOB, FRAMES, 1.0)
+    assert len(caplog.messages) == 1
+    assert hash_path(video) != mine
+    assert not (tmp_path / ".changed").exists()
+
+
+@pytest.mark.parametrize("suffix", ["", "/"])
+@pytest.mark.parametrize("key", ["model", "lora", "motion_word"])
+def test_overwrite_replaces_the_video_of_retrained_weights(tmp_path, key, suffix):
+    def write(name, digest, overwrite=False, **settings):
+        folder = open_out(tmp_path, variants=True).with_settings(**settings)
+        if name and key == "model":
+            folder = replace(folder, model=name, model_hash=digest)
+            folder = folder.with_settings(speed_calibration=digest)
+        elif name:
+            folder = folder.with_settings(**{key: name, f"{key}_hash": digest})
+        return save(folder, overwrite)
+
+    plain = write(None, None, lora=None, motion_word=[])
+    other = write("other", "0")
+    own = write("mine", "1")
+    assert len({plain, other, own}) == 3
+    assert write(f"mine{suffix}", "2", overwrite=True) == own
+    assert write("mine", "3") not in (plain, other, own)
+    assert write("mine", "4", overwrite=True, fps=12) == plain  # these settings have no video yet

@@ -95,7 +95,7 @@ def test_lora_of_a_pruned_checkpoint_remains_readable(base: Path, tmp_path: Path
         there = [folder.name for folder in sorted(saved.iterdir())]
         assert there == [f"{number:08}" for number in (step - 1, step) if number]
         assert find_lora_file(saved / there[0]).is_file()
-    assert len([*(saved / there[0]).iterdir()]) == 1
+    assert {file.name for file in (saved / there[0]).iterdir()} == {WEIGHT_NAME, ".pruned"}
 
 
 @pytest.mark.slow

@@ -2,13 +2,16 @@
 
 from __future__ import annotations
 
+import hashlib
+import os
+from contextlib import suppress
 from pathlib import Path
 from typing import Annotated
 
 import typer
 
 from demo_t2v.cli.terminal import progress_bar
-from demo_t2v.core.atomic_io import atomic_write, make_folder
+from demo_t2v.core.atomic_io import append_line, atomic_write, make_folder, move_to_backup
 
 
 def report(
@@ -22,7 +25,8 @@ def report(
         Path | None,
         typer.Option(
             metavar="FOLDER",
-            help="Output folder. Replaces any report.html, report.tex and report.md in it.",
+            help="Folder for report.html, report.tex and report.md. A file that you wrote or "
+            "edited is moved to .changed/ first.",
         ),
     ] = None,
     quote: Annotated[
@@ -58,6 +62,31 @@ def report(
             for extension in ("html", "tex", "md")
         }
     for name, text in texts.items():
-        with atomic_write(out / name) as partial:
-            partial.write_text(text, encoding="utf-8")
+        _write_report(out / name, text)
         typer.echo(out / name)
+
+
+def _write_report(file: Path, text: str) -> None:
+    """Write a report file and record its hash. An existing file with another hash is backed up."""
+    record = file.with_name(".report.sha256")
+    known = record.read_bytes() if record.is_file() and os.access(record, os.R_OK) else b""
+    with atomic_write(file) as partial:
+        partial.write_text(text, encoding="utf-8")
+        digest = _hash_lines(partial)
+        try:
+            if file.is_file() and _hash_lines(file) not in known + digest:
+                backup = move_to_backup(file)
+                typer.echo(f"demo-t2v: {file} may hold your text, so it is now {backup}.", err=True)
+        except OSError as error:
+            raise OSError(
+                f"{file} may hold your text, but cannot be backed up ({error.filename}: "
+                f"{error.strerror}). Rename the report, or choose another --out."
+            ) from None
+    if digest not in known:
+        with suppress(OSError):  # at worst, the next command makes a needless backup
+            append_line(record, digest)
+
+
+def _hash_lines(file: Path) -> bytes:
+    """Hash a text file, ignoring the style of its line endings."""
+    return hashlib.sha256(b"\n".join(file.read_bytes().splitlines())).hexdigest().encode()

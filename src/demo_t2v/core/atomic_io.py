@@ -19,6 +19,7 @@ import time
 import uuid
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import ExitStack, contextmanager, nullcontext, suppress
+from itertools import count
 from pathlib import Path
 from typing import Final
 
@@ -33,6 +34,8 @@ from demo_t2v.core.operating_system import (
     try_lock,
 )
 
+BACKUP_FOLDER: Final = ".changed"
+"""The subfolder for replaced files. It is hidden, so that evaluation and training skip it."""
 FRAME_PATTERN: Final = "[0-9]*.png"
 """Glob pattern for the frames of a video that is saved as a folder of images."""
 TEMPORARY_NAME_OVERHEAD: Final = len("..0123456789ab.partial")
@@ -357,6 +360,16 @@ def move_if_absent(partial: Path, path: Path) -> bool:
             raise
     sync_to_disk(path.parent)
     return True
+
+
+def move_to_backup(path: Path) -> Path:
+    """Move a file or folder to the first numbered backup folder that lacks its name."""
+    for number in count(1):
+        backup = path.parent / BACKUP_FOLDER / str(number) / path.name
+        backup.parent.mkdir(parents=True, exist_ok=True)
+        if move_if_absent(path, backup):
+            break
+    return backup
 
 
 def _replace(partial: Path, path: Path) -> None:

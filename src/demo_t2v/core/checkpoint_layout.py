@@ -8,8 +8,8 @@ optimizer.safetensors   optimizer state as <parameter>.<key> (DeepSpeed: `deepsp
 average.safetensors     EMA weights
 pytorch_lora_weights.safetensors    the LoRA in export format, if one is being trained
 data-0.json             position of rank 0 in its data stream, for streamed datasets
-state.json              step, sample position, metric sums that are not yet logged, and
-the models that the run started from
+state.json              step, sample position, metric sums that are not yet logged, the
+models that the run started from, and the settings that protect checkpoints
 """
 
 from __future__ import annotations

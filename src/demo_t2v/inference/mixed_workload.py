@@ -62,10 +62,11 @@ class MixedWorkload(Workload):
         remaining = {model: iter(part.jobs) for model, part in parts.items()}
         first = next(iter(parts.values()))
         changed = {job for part in parts.values() for job in part.folder.changed}
+        new = {job: found for part in parts.values() for job, found in part.folder.new.items()}
         work = MixedWorkload(
             model=first.model,
             config=first.config.model_copy(update={"model": ", ".join(parts)}),
-            folder=replace(first.folder, names={}, new={}, changed=changed),
+            folder=replace(first.folder, names={}, new=new, changed=changed),
             jobs=[next(remaining[model]) for model, _ in assignments],
             missing=[job for part in parts.values() for job in part.missing],
             coordinator=coordinator,

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Mapping
 from itertools import zip_longest
+from pathlib import PurePath
 from typing import Any
 
 from demo_t2v.config.inference import CHOSEN_BY_PLANNER, IMPLIED_SETTINGS
@@ -62,6 +63,19 @@ def find_mismatch(
             if _with_lf(recorded.get(key)) != _with_lf(value) and not exempt:
                 return key, recorded.get(key), value
     return None
+
+
+def assume_same_weights(entry: Mapping[str, Any], requested: Mapping[str, Any]) -> dict[str, Any]:
+    """Copy a record, and give it the requested hash of each model or LoRA with the same path."""
+    recorded = {**get_record_settings(entry), "model": entry.get("model")}
+    hashes = {
+        f"{key}_hash": requested[f"{key}_hash"]
+        for key, path in requested.items()
+        if f"{key}_hash" in requested and PurePath(str(path)) == PurePath(str(recorded.get(key)))
+    }
+    if "model_hash" in hashes:  # the calibration belongs to the model
+        hashes["speed_calibration"] = requested.get("speed_calibration")
+    return {**entry, **hashes, "settings": recorded | hashes}
 
 
 def explain_mismatch(mismatch: Mismatch, besides_shift: Mismatch | None) -> str:

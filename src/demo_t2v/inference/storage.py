@@ -50,6 +50,7 @@ class RemoteFolder(OutputFolder):
     local: Any = None
     """The `TemporaryDirectory` for `path`, deleted when this object is garbage-collected."""
     sent: _UploadState = field(default_factory=_UploadState)
+    keeps_backups = False  # a bucket can move a video only by copying it
 
     @classmethod
     def open(cls, location: str, model: str, settings: Mapping[str, Any], model_hash: str) -> Self:
@@ -76,12 +77,9 @@ class RemoteFolder(OutputFolder):
 
     def _describe_backup(self) -> str:
         return (
-            f"The changed files in {self.url} will be replaced. To keep them, stop this command "
+            f"The existing files in {self.url} will be replaced. To keep them, stop this command "
             "and copy them elsewhere."
         )
-
-    def _back_up(self, file: Path, sha256: str) -> None:
-        """Do nothing, because a bucket can move a video only by copying it."""
 
     def _fetch_manifest(self) -> None:
         """Merge the remote manifest into the local copy, keeping local-only records at the end."""

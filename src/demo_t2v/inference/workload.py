@@ -7,7 +7,7 @@ With a launcher, each process keeps claiming the next batch until none are left.
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from contextlib import suppress
+from contextlib import ExitStack, suppress
 from dataclasses import dataclass, field, replace
 from functools import partial
 from math import prod
@@ -207,9 +207,11 @@ class Workload:
         Raises:
             OSError: If the videos cannot be written. Other fatal errors also propagate.
         """
-        if self.coordinator.is_main:
-            self.folder.warn_about_changed_videos(self.missing)
-        self._generate(observer)
+        with ExitStack() as stack:
+            if self.coordinator.is_main:
+                self.folder.warn_about_changed_videos(self.missing)
+                stack.enter_context(self.folder.warn_about_unrecorded_videos())
+            self._generate(observer)
 
     def _generate(self, observer: GenerationObserver) -> None:
         if not self.missing:
