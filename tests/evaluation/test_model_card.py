@@ -19,6 +19,7 @@ from demo_t2v.evaluation.synthetic.score import (
     save_report,
 )
 from demo_t2v.loaders.model_folder import BUILT_IN
+from demo_t2v.model_zoo.fingerprint import compute_fingerprint
 from demo_t2v.visualization.grids import CAPTION_WIDTH, FRAME_HEIGHT, GAP
 from helpers import in_process
 from helpers.program import assert_one_line, slashes
@@ -185,3 +186,19 @@ def test_card_hides_credentials(workspace: Path) -> None:
     assert "hidden" not in text
     for part in ("token: REDACTED", "@example.org", ": cat", "num_steps: 7"):
         assert part in text
+
+
+@pytest.mark.parametrize(
+    ("recorded", "warns"), [("own", False), (None, False), ([1], False), ("0123", True)]
+)
+def test_scores_of_other_model_files_give_a_warning(workspace, tmp_path, caplog, recorded, warns):
+    own = compute_fingerprint(workspace / "model")
+    settings = {"model_hash": own if recorded == "own" else recorded} if recorded else {}
+    subjects = [
+        SourceScores("model", "a", [scored(False)], settings=settings),
+        SourceScores("base", "b", [scored(False)], settings={"model_hash": "4567"}),
+    ]
+    save_report(ScoreReport(0, subjects), tmp_path / "other.json")
+    metadata, _ = written(workspace, "--scores", tmp_path / "other.json")
+    assert "model-index" in metadata
+    assert ("other.json has the scores of other model files" in caplog.text) == warns

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
+from dataclasses import replace
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Any, Final
 
@@ -189,10 +190,14 @@ def _infer_dataset(model: str, fallback: DatasetName | None, needs_weights: bool
 
 
 def _score_folder(folder: Path, prompts: Sequence[SpritePrompt], processes: int) -> ScoreReport:
+    from demo_t2v.evaluation.mixed_videos import warn_about_mixed_videos
     from demo_t2v.evaluation.synthetic.scoring import score_folder
+    from demo_t2v.evaluation.videos import list_videos
 
     with progress_bar("scoring videos", len(prompts)) as bar:
         report = score_folder(folder, prompts, processes=processes, on_video=bar.advance)
+    ids = {prompt.id for prompt in prompts}
+    warn_about_mixed_videos(folder, (video for video in list_videos(folder) if video.id in ids))
     if missing := report.subjects[0].missing:
         typer.echo(
             f"demo-t2v: {len(missing)} of {len(prompts)} videos are missing from {folder}, "
@@ -279,6 +284,7 @@ def videos(
         from demo_t2v.evaluation.frame_rates import warn_about_other_rates
         from demo_t2v.evaluation.generation_settings import build_generation_settings
         from demo_t2v.evaluation.measurement import check_videos, compute_metrics
+        from demo_t2v.evaluation.mixed_videos import warn_about_mixed_videos
         from demo_t2v.evaluation.results import (
             build_results_table,
             get_folder_display_name,
@@ -306,6 +312,7 @@ def videos(
         real_files = list_videos(real) if real else []
         if real:
             warn_about_overlap(folder, (Path(video.label) for video in files), real, real_files)
+    notes = warn_about_mixed_videos(folder, files)
     settings: dict[str, Any] = {"frames": frames, "fps": fps, "resolution": resolution}
     settings |= build_encoding_settings(video.encoding for video in files)
     settings |= build_generation_settings([video.record for video in files])
@@ -341,6 +348,6 @@ def videos(
         )
     try:
         if out is not None:
-            save_results(results, out)
+            save_results(replace(results, notes=[*results.notes, *notes]), out)
     finally:  # print the scores even if the disk is full
         print_tables(build_results_table(results))

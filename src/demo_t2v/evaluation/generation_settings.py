@@ -37,7 +37,7 @@ def build_generation_settings(records: Sequence[Record]) -> dict[str, Any]:
 
     `generation` has the settings that all videos share, and `mixed_settings` names the others.
     """
-    videos = [_read_video_settings(record) for record in records]
+    videos = [read_video_settings(record) for record in records]
     if not videos or not all(videos):
         return {}
     shared, mixed = _split_settings(videos)
@@ -65,7 +65,7 @@ def apply_video_settings(requested: Mapping[str, Any], records: Sequence[Record]
 
     The negative prompt becomes None if the rows have several, and none of them uses the command's.
     """
-    videos = [_read_video_settings(record) for record in records]
+    videos = [read_video_settings(record) for record in records]
     shared, _ = _split_settings(videos)
     settings = dict(requested)
     for key in (NEGATIVE_PROMPT, "image", "image_hash"):
@@ -89,7 +89,7 @@ def shorten_source(source: Any) -> Any:
     return PureWindowsPath(path).name
 
 
-def _read_video_settings(record: Record) -> dict[str, Any]:
+def read_video_settings(record: Record) -> dict[str, Any]:
     """Return the recorded settings of a video, without defaults for the missing ones."""
     recorded = record.get("settings")
     if not isinstance(recorded, dict):

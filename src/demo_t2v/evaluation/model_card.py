@@ -17,6 +17,7 @@ from huggingface_hub import EvalResult, ModelCardData
 
 from demo_t2v.config import load
 from demo_t2v.core.atomic_io import atomic_write
+from demo_t2v.core.messages import warn_once
 from demo_t2v.evaluation.errors import EvaluationError
 from demo_t2v.evaluation.statistics import Proportion
 from demo_t2v.evaluation.synthetic.score import PAIRS, ScoreReport, compute_accuracies, read_report
@@ -85,6 +86,14 @@ def write_model_card(folder: Path, info: ModelCardInfo, overwrite: bool = False)
             raise EvaluationError(f"{file} already exists. Pass --overwrite to replace it.")
     _validate_card_info(info)
     report = read_report(info.scores) if info.scores else None
+    for subject in report.subjects if report else ():
+        scored = subject.settings.get("model_hash")
+        if subject.role == "model" and isinstance(scored, str) and scored != model.fingerprint:
+            warn_once(
+                f"{info.scores} has the scores of other model files than those in {folder}. Unless "
+                "one is a converted copy with the same weights, run `demo-t2v evaluate synthetic` "
+                "with this folder as --model, and write the card again."
+            )
     samples = _find_samples(folder, info.samples) if info.samples else []
     networks = read_component_infos(folder)
     recipe = load(AnyTrainConfig, info.recipe) if info.recipe else None

@@ -15,7 +15,10 @@ _TEXT_FIELDS: Final = ("prompt", "motion", "negative_prompt", "image", "image_ha
 
 def drop_unexpected_values(record: Mapping[str, Any]) -> dict[str, Any]:
     """Return a record without the fields whose type differs from what `generate` writes."""
-    return {key: value for key, value in record.items() if _is_expected_field(key, value)}
+    kept = {key: value for key, value in record.items() if _is_expected_field(key, value)}
+    if len(kept) < len(record):  # an incomplete record must not pass for one of `generate`
+        kept.pop("settings_hash", None)
+    return kept
 
 
 def is_expected_setting(key: str, value: Any) -> bool:
@@ -27,7 +30,7 @@ def is_expected_setting(key: str, value: Any) -> bool:
 
 
 def _is_expected_field(key: str, value: Any) -> bool:
-    if key in _TEXT_FIELDS:
+    if key in (*_TEXT_FIELDS, "model"):
         return isinstance(value, str)
     if key == "id":
         return _get_type(value) in ("string", "number")

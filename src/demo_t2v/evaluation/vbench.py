@@ -24,6 +24,8 @@ from demo_t2v.core.atomic_io import atomic_write
 from demo_t2v.core.messages import quote_value
 from demo_t2v.evaluation.errors import EvaluationError, convert_read_errors
 from demo_t2v.evaluation.generation_settings import apply_video_settings, build_family_setting
+from demo_t2v.evaluation.mixed_videos import warn_about_mixed_videos
+from demo_t2v.evaluation.record_types import drop_unexpected_values
 from demo_t2v.evaluation.results import read_json, write_json
 from demo_t2v.evaluation.templates import render_template
 from demo_t2v.evaluation.videos import FLOAT32_RETRY, VideoSource, check_min_frames
@@ -190,6 +192,11 @@ def export_videos(
     entries = _read_manifest_entries(folder)
     records = [entry for _, entry in entries]
     settings = apply_video_settings(_find_common_settings(records, folder / MANIFEST), records)
+    sources = (
+        VideoSource(r["file"], folder / r["file"], r["prompt"], str(r.get("id")), record=r)
+        for r in map(drop_unexpected_values, records)
+    )
+    warn_about_mixed_videos(folder, sources)  # a row of the prompt file may have been edited
     coverage = (
         suite.compute_coverage(Counter(entry["prompt"] for _, entry in entries)) if suite else {}
     )

@@ -83,6 +83,8 @@ TEXT_ENCODER: Final = ("clip", "clip_text_model")
 """The text encoder types to pass to `check_component`."""
 BASE_VERSION_KEY: Final = "base_model_version"
 """Distinguishes the weights of `tiny`, whose folder is the same in every release."""
+BASE_HASH_KEY: Final = "base_model_hash"
+"""Identifies the weights of a base model that is not built in. Added in version 0.24."""
 BASE_KEY: Final = "base_model"
 WEIGHT_NAME: Final = "pytorch_lora_weights.safetensors"
 """The diffusers file name for a LoRA."""

@@ -16,8 +16,14 @@ from demo_t2v.core.base_paths import format_base_path
 from demo_t2v.core.checkpoint_layout import MODEL_INDEX
 from demo_t2v.core.messages import silence_library_logs
 from demo_t2v.loaders.base_model import CUSTOM, NAME_FILE, identify_built_in_model, to_stored_name
-from demo_t2v.loaders.model_folder import BASE_KEY, BASE_VERSION_KEY, DEFAULT_KEYS, DEFAULT_MODEL
-from demo_t2v.model_zoo.fingerprint import FINGERPRINT, get_cached_folder
+from demo_t2v.loaders.model_folder import (
+    BASE_HASH_KEY,
+    BASE_KEY,
+    BASE_VERSION_KEY,
+    DEFAULT_KEYS,
+    DEFAULT_MODEL,
+)
+from demo_t2v.model_zoo.fingerprint import FINGERPRINT, get_cached_folder, hash_components
 from demo_t2v.model_zoo.model import ModelInfo
 from demo_t2v.pipeline import DemoPipeline
 
@@ -34,6 +40,8 @@ def save_adapted_model(pipeline: DemoPipeline, folder: Path, base: Path) -> None
     index |= {key: pipeline.config[key] for key in DEFAULT_KEYS}
     if (name := identify_built_in_model(base)) == DEFAULT_MODEL:
         index[BASE_VERSION_KEY] = to_stored_name(name)
+    if name == CUSTOM:
+        index[BASE_HASH_KEY] = hash_components(base)
     text = json.dumps(index, indent=2, sort_keys=True) + "\n"
     (folder / MODEL_INDEX).write_text(text, encoding="utf-8")
 

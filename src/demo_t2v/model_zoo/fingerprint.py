@@ -29,6 +29,7 @@ from demo_t2v.loaders.model_folder import (
 
 FINGERPRINT: Final = "fingerprint.txt"
 """The file in which a cached model folder stores its fingerprint."""
+DEMO_COMPONENTS: Final = ("unet", "motion_encoder", "content_encoder", "vae")
 _ADAPTED_VERSION: Final = 2  # increment when the way adapted models are merged changes
 _MIN_CACHED_BYTES: Final = 32 << 20
 """Hashes are cached for files of at least this many bytes."""
@@ -126,12 +127,17 @@ def fingerprint_weights(path: Path, components: Sequence[str]) -> str:
     """
     if path.is_file():
         return compute_short_hash(_hash_files([path]))
+    return _read_stored_fingerprint(path) or hash_components(path, components)
+
+
+def hash_components(folder: Path, components: Sequence[str] = DEMO_COMPONENTS) -> str:
+    """Hash the components' weight files. The result is the same inside and outside the cache."""
     files = [
         file
         for name in components
-        for file in list_component_weight_files(get_component_folder(path, name))
+        for file in list_component_weight_files(get_component_folder(folder, name))
     ]
-    return _read_stored_fingerprint(path) or compute_short_hash(_hash_files(files))
+    return compute_short_hash(_hash_files(files))
 
 
 def _read_stored_fingerprint(folder: Path) -> str | None:

@@ -42,12 +42,13 @@ from demo_t2v.diffusion.guidance import (
     make_guidance,
 )
 from demo_t2v.loaders.model_folder import (
+    BASE_HASH_KEY,
     ModelError,
     get_base_model_folder,
     get_pipeline_class_name,
     read_adapted_defaults,
 )
-from demo_t2v.model_zoo.fingerprint import compute_fingerprint
+from demo_t2v.model_zoo.fingerprint import compute_fingerprint, hash_components
 from demo_t2v.model_zoo.readers import read_json_object
 
 if TYPE_CHECKING:
@@ -109,6 +110,13 @@ class ModelInfo:
         index = read_json_object(folder / MODEL_INDEX)
         check_pipeline_class(name, index, demo_only)
         if base := get_base_model_folder(folder, index):
+            recorded = index.get(BASE_HASH_KEY)
+            if isinstance(recorded, str) and recorded != hash_components(base):
+                warn_once(
+                    f"The weight files in {base} have changed since {folder} was distilled from "
+                    "them, so its videos may differ. Unless you only changed their dtype or "
+                    "sharding, restore the files or distill again in a new `log_dir`."
+                )
             defaults = read_adapted_defaults(folder, index)
             index = read_json_object(base / MODEL_INDEX) | defaults
         spec = get_spec(index, name)

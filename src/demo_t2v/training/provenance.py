@@ -25,7 +25,7 @@ from demo_t2v.loaders.model_folder import (
     ModelError,
     get_built_in_folder,
 )
-from demo_t2v.model_zoo.fingerprint import fingerprint_weights
+from demo_t2v.model_zoo.fingerprint import DEMO_COMPONENTS, fingerprint_weights
 from demo_t2v.model_zoo.resolve import resolve
 from demo_t2v.model_zoo.training_runs import (
     Checkpoint,
@@ -38,7 +38,7 @@ from demo_t2v.models.unet import DemoUNet
 from demo_t2v.training.config import DenoiserTrainConfig, TrainConfig
 
 _COMPONENTS: Final[Mapping[str, tuple[str, ...]]] = {
-    "base": ("unet", "motion_encoder", "content_encoder", "vae"),
+    "base": DEMO_COMPONENTS,
     "autoencoder": ("vae",),
     "clip": ("content_encoder",),
     "pretrained_motion_encoder": ("motion_encoder",),

@@ -184,6 +184,12 @@ def _build_section(
     )
     notes += dict.fromkeys(f"{item.subject}: {text}." for item in results for text in item.notes)
     notes += length_notes
+    prompt_hashes = (item.settings.get("prompts_sha256") for item in results)
+    if len({digest for digest in prompt_hashes if isinstance(digest, str)}) > 1:
+        notes.append(
+            "The results come from prompt files that differ, for example in their motion column, "
+            "IDs or order. This can explain a difference in the scores."
+        )
     notes += describe_encodings(results)
     differences = describe_reading_differences(results)
     notes += differences

@@ -32,6 +32,7 @@ _UNSUPPORTED: Final = {
 _LABELS: Final = {
     NEGATIVE_PROMPT: "negative prompt",
     DEFAULT_NEGATIVE_PROMPT: "negative prompt of the rows without their own",
+    "prompt": "prompt",
     "lora": "LoRA",
     "lora_strength": "LoRA strength",
     "lora_expert": "LoRA expert",
@@ -66,7 +67,7 @@ def describe_setting_differences(
     for division, keys in by_division.items():
         sentences = ["Generation settings differ."]
         for group in division:
-            values = [f"{_get_label(key)} {_format_value(columns[group[0]], key)}" for key in keys]
+            values = [format_setting(columns[group[0]], key) for key in keys]
             subjects = " and ".join(names[index] for index in group)
             sentences.append(f"For {subjects}: {'; '.join(values)}.")
         notes.append(" ".join(sentences))
@@ -146,8 +147,10 @@ def _read_settings(results: EvaluationResults) -> dict[str, Any]:
     return settings
 
 
-def _get_label(key: str) -> str:
-    return _LABELS.get(key) or get_flag(key).removeprefix("--").replace("-", " ")
+def format_setting(settings: Mapping[str, Any], key: str) -> str:
+    """Format a setting's label and value, as in `guidance 3`."""
+    label = _LABELS.get(key) or get_flag(key).removeprefix("--").replace("-", " ")
+    return f"{label} {_format_value(settings, key)}"
 
 
 def _format_value(settings: Mapping[str, Any], key: str) -> str:
@@ -156,11 +159,11 @@ def _format_value(settings: Mapping[str, Any], key: str) -> str:
     if value is None:
         is_off = key in (*FILE_SETTINGS, "cache", "motion_prompt", "speed")
         return "none" if is_off else "default"
-    if key in FILE_SETTINGS:
+    if key in (*FILE_SETTINGS, "model"):
         hashes = " ".join(part[:8] for part in str(settings.get(f"{key}_hash", "")).split())
         names = _format_text(shorten_source(value))
         return f"{names} (hash {hashes})" if hashes else names
-    if key in (NEGATIVE_PROMPT, DEFAULT_NEGATIVE_PROMPT, "motion_prompt"):
+    if key in (NEGATIVE_PROMPT, DEFAULT_NEGATIVE_PROMPT, "motion_prompt", "prompt"):
         return _format_text(value)
     if isinstance(value, bool):
         return "on" if value else "off"

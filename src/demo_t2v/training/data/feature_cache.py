@@ -258,13 +258,19 @@ class _CacheWriter:
             if changed or not file.exists():
                 missing.append(name)
             self.changed |= dict.fromkeys(changed)
+        stored = self._iter_metadata(number)
+        if not self._any_videos and self._videos.is_shard_recaptioned(number, stored):
+            self.changed[CAPTIONS] = None
+            return list(self.made_by)  # the shard's videos may now be in another order
         return missing + self._list_mismatched_features(number, old)
+
+    def _iter_metadata(self, number: int) -> Iterator[dict[str, str]]:
+        files = (get_feature_path(self.folder, number, name) for name in self.made_by)
+        return (_read_metadata(file) for file in files if file.exists())
 
     def _select_rows(self, number: int) -> list[int] | None:
         """Select the rows to check for changes, which are the same for all features of a chunk."""
-        files = (get_feature_path(self.folder, number, name) for name in self.made_by)
-        stored = (_read_metadata(file) for file in files if file.exists())
-        return self._videos.select_rows(number, lambda: next(stored, {}))
+        return self._videos.select_rows(number, lambda: next(self._iter_metadata(number), {}))
 
     def _list_mismatched_features(self, number: int, old: list[str]) -> list[str]:
         """Return the `old` features whose frames would differ from those of a newer feature."""

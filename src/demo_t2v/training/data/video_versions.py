@@ -18,7 +18,7 @@ from demo_t2v.data.video.misread import (
 from demo_t2v.data.video.paths import find_video
 from demo_t2v.data.video.reading import was_misread_before_0_7
 from demo_t2v.data.video.sampling import ClipSamplingConfig
-from demo_t2v.training.data.chunks import CAPTIONS, PATHS, Chunks
+from demo_t2v.training.data.chunks import CAPTIONS, PATHS, Chunks, ShardChunks
 
 READER: Final = "reader"
 """The metadata key for the version of the video reader. Cache files from before 0.7 lack it."""
@@ -26,6 +26,8 @@ READER_VERSION: Final = 3
 """The current version of the video reader. Releases 0.7 and 0.8 have 1, and 0.9 has 2."""
 EVEN_GAPS_VERSION: Final = 2
 """The first version of the video reader that samples NTSC rates with even gaps."""
+_SHARD: Final = "shard"
+"""The metadata key for the version of a chunk's tar file."""
 _CHECKED_ROWS: Final = "checked_rows"
 """The metadata key for the rows of a long table whose files are checked for changes."""
 
@@ -86,12 +88,21 @@ class VideoChangeDetector:
         versions: dict[str, list[Any]] = {**self._chunks.get_file_stats(number, checked)}
         for video in versions.keys() - {CAPTIONS, PATHS}:
             versions[video] = [*versions[video], self.hash_video(video)]
+        shards = self._chunks if isinstance(self._chunks, ShardChunks) else None
         return {
             "videos": json.dumps(versions),
             "folder": str(self._folder),
             READER: str(READER_VERSION),
             **({} if checked is None else {_CHECKED_ROWS: json.dumps(checked)}),
+            **({_SHARD: shards.get_version(number)} if shards else {}),
         }
+
+    def is_shard_recaptioned(self, number: int, stored: Iterable[Mapping[str, str]]) -> bool:
+        """Return True if a shard's captions differ from the metadata of any of its cache files."""
+        chunks = self._chunks
+        return isinstance(chunks, ShardChunks) and any(
+            chunks.has_new_captions(number, metadata.get(_SHARD, "")) for metadata in stored
+        )
 
     def list_missing_videos(self, videos: Iterable[str]) -> list[str]:
         """Return the given videos that are still listed in the dataset but have no file."""

@@ -1,0 +1,119 @@
+"""Detect a folder whose videos were generated with different models or settings."""
+
+from __future__ import annotations
+
+import json
+import posixpath
+from collections import defaultdict
+from collections.abc import Iterable, Mapping, Sequence
+from contextlib import suppress
+from pathlib import Path
+from typing import Any, Final
+
+from demo_t2v.config import ConfigError, InferenceConfig, load
+from demo_t2v.config.inference import CHOSEN_BY_PLANNER
+from demo_t2v.core.messages import escape_control_characters, warn_once
+from demo_t2v.evaluation.generation_settings import FILE_SETTINGS, SETTINGS, read_video_settings
+from demo_t2v.evaluation.report.setting_notes import format_setting
+from demo_t2v.evaluation.videos import VideoSource
+from demo_t2v.inference.default_model import FALLBACK_MODEL, choose_model
+from demo_t2v.inference.manifest import get_record_settings
+from demo_t2v.loaders.model_folder import DEFAULT_MODEL
+
+_COMMAND_FIELDS: Final = ("model", "model_hash", "settings")
+_ROW_FIELDS: Final = ("prompt", "motion", "negative_prompt", "image", "image_hash")
+"""The record fields that one command's prompt file can vary from row to row."""
+_SETTINGS: Final = [key for key in (*SETTINGS, "prompt") if key not in ("seed", "format", "dtype")]
+"""Other seeds and formats add videos by design, and the dtype follows the device."""
+_MAX_VARIANTS_SHOWN: Final = 3
+
+
+def warn_about_mixed_videos(folder: Path, videos: Iterable[VideoSource]) -> list[str]:
+    """Warn if the videos' models, settings or rows conflict, and return the notes for the results.
+
+    Videos that `generate` did not record are ignored.
+    """
+    generated = [video for video in videos if _is_generated(video.record)]
+    by_model: dict[str, list[VideoSource]] = defaultdict(list)
+    by_row: dict[tuple[str, ...], list[VideoSource]] = defaultdict(list)
+    for video in generated:
+        by_model[video.record["model_hash"]].append(video)
+        by_row[posixpath.dirname(video.name), video.id, video.prompt].append(video)
+
+    # A command has one model unless it chooses per prompt, and each model has its own defaults.
+    is_automatic = len(by_model) == 2 and _has_automatic_models(generated)
+    models = "" if is_automatic else _describe_variants(generated, _COMMAND_FIELDS, ["model"])
+    settings = (_describe_variants(group, _COMMAND_FIELDS) for group in by_model.values())
+    if difference := models or next(filter(None, settings), ""):
+        note = f"mixes videos of different models or settings ({difference})"
+    elif rows := [*filter(None, (_describe_variants(row, _ROW_FIELDS) for row in by_row.values()))]:
+        note = f"mixes old and new videos of edited prompt rows ({len(rows):,} in all; {rows[0]})"
+    else:
+        return []
+    warn_once(
+        f"{folder} {note}. All of them are included. To score only one command's videos, run that "
+        "`demo-t2v generate` command with a new --out folder."
+    )
+    return [note]
+
+
+def _is_generated(record: Mapping[str, Any]) -> bool:
+    has_settings = isinstance(record.get("settings"), dict) and "format" in record["settings"]
+    return has_settings and record.keys() >= {"model_hash", "settings_hash"}
+
+
+def _describe_variants(
+    videos: Sequence[VideoSource], fields: Sequence[str], keys: Sequence[str] = _SETTINGS
+) -> str:
+    """Count the videos by the `keys` that differ in their records' `fields`, or return ""."""
+    by_fields: dict[str, list[str]] = defaultdict(list)
+    for video in videos:  # there are far fewer distinct records than videos
+        by_fields[json.dumps({key: video.record.get(key) for key in fields})].append(video.name)
+    if len(by_fields) < 2:
+        return ""
+    groups = [(_read_settings(json.loads(text)), names) for text, names in by_fields.items()]
+    differing = [key for key in keys if len({_identify(s, key) for s, _ in groups} - {None}) > 1]
+    by_values: dict[tuple[str | None, ...], list[str]] = defaultdict(list)
+    labels = {}
+    for settings, names in groups:
+        if known := [key for key in differing if _identify(settings, key) is not None]:
+            values = tuple(_identify(settings, key) for key in differing)
+            by_values[values] += names
+            labels[values] = " and ".join(format_setting(settings, key) for key in known)
+    parts = [f"{len(n):,} with {labels[key]}, such as {n[0]}" for key, n in by_values.items()]
+    if (others := len(parts) - _MAX_VARIANTS_SHOWN) > 0:
+        parts[_MAX_VARIANTS_SHOWN:] = [f"and {others:,} more"]
+    return escape_control_characters("; ".join(parts))
+
+
+def _read_settings(record: Mapping[str, Any]) -> dict[str, Any]:
+    """Return a record's prompt, model and settings, with defaults for the missing settings."""
+    settings: dict[str, Any] = {}
+    with suppress(ConfigError):  # conflicting keys
+        recorded = get_record_settings({"settings": record.get("settings", {})})
+        settings = read_video_settings({**record, "settings": {"image": None, **recorded}})
+    return settings | {key: record.get(key) for key in ("prompt", "model", "model_hash")}
+
+
+def _identify(settings: Mapping[str, Any], key: str) -> str | None:
+    """Return a text that is equal for equivalent values, or None if the value is not comparable."""
+    if settings.get(key, CHOSEN_BY_PLANNER) == CHOSEN_BY_PLANNER:
+        return None
+    if key in (*FILE_SETTINGS, "model") and settings[key]:
+        return settings.get(f"{key}_hash")
+    return format_setting(settings, key)
+
+
+def _has_automatic_models(videos: Sequence[VideoSource]) -> bool:
+    """Return True if a command without --model would have chosen the model of every prompt."""
+    requests = {(v.record.get("prompt", ""), v.record.get("motion")) for v in videos}
+    used = {(video.record.get("prompt", ""), video.record.get("model")) for video in videos}
+    if {model for _, model in used} != {DEFAULT_MODEL, FALLBACK_MODEL}:
+        return False
+    settings = next(v.record for v in videos if v.record["model"] == FALLBACK_MODEL)["settings"]
+    config = InferenceConfig()
+    with suppress(ConfigError):
+        options = {key: settings[key] for key in settings.keys() & {"speed", "fps", "num_frames"}}
+        config = load(InferenceConfig, None, (), options)
+    # A prompt keeps its model for other motions, so any of its rows may have decided.
+    return used <= {(text, choose_model(text, motion, config).name) for text, motion in requests}
