@@ -106,7 +106,7 @@ def test_existing_output_folder_keeps_its_euler_schedule(
 @pytest.mark.parametrize(
     ("words", "line"),
     [
-        ("--timestep-spacing trailing", "requires --scheduler euler or --scheduler heun"),
+        ("--timestep-spacing trailing", "requires the scheduler euler or heun"),
         ("--model sprites --vae-tiling", "sprites does not support `vae_tiling`"),
         ("--model sprites --fp8", "sprites does not support `fp8`"),
         ("--model sprites --offload group", "does not support --offload group"),

@@ -650,7 +650,7 @@ def test_a_model_that_is_too_large_is_not_downloaded(
 @pytest.mark.parametrize(
     ("words", "message"),
     [
-        (["--motion-guidance", "7"], "and --motion-guidance require a motion prompt"),
+        (["--motion-guidance", "7"], "require a motion prompt. Pass --motion-prompt"),
         (["--frames", "10"], "`num_frames` must be a multiple of 4 plus 1, such as 9 or 13"),
         (["--height", "40"], "`height` must be a multiple of 16, such as 32 or 48"),
         (["--speed", "2x"], "wan does not support `speed`. Remove the option or use a DEMO model."),

@@ -190,3 +190,14 @@ def test_half_precision_is_close_to_float32(folder: Path, model: str) -> None:
         (video,) = (folder / f"{model}-{dtype}").glob("*/")
         videos.append(read_frames(video).astype(int))
     assert np.abs(videos[0] - videos[1]).mean() < videos[0].std() / 4
+
+
+def test_a_second_image_replaces_the_first_with_a_warning(folder, tmp_path, caplog):
+    command = ("generate", "a car", "--model", "ltx", *SMALL, "--height", 32, "--width", 32)
+    for name, first in (("one", ()), ("two", ("--image=photos/high.png",))):
+        assert "--image" not in caplog.text
+        images = (*first, "--image", "photos/wide.png")
+        assert in_process.run(folder, *command, *images, "--out", tmp_path / name).returncode == 0
+    assert "Only the last --image is used" in caplog.text
+    one, two = (read_frames(next((tmp_path / name).glob("*/"))) for name in ("one", "two"))
+    assert np.array_equal(one, two)

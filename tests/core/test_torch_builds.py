@@ -149,6 +149,8 @@ class FakeDriver:
 @pytest.fixture
 def use_build(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Callable[[str | None], None]:
     """Return a function that makes torch 2.13.0 report a CUDA version."""
+    if sys.version_info >= (3, 15):
+        pytest.skip("torch 2.13.0 has no wheels for this Python")
     write_package(tmp_path, "torch", "2.13.0")
     monkeypatch.syspath_prepend(tmp_path)
     warn_once.cache_clear()
@@ -200,16 +202,26 @@ def test_driver_without_a_visible_gpu_is_not_reported(
     assert not caplog.messages
 
 
-@pytest.mark.parametrize(("installed", "advised"), [(14, 14), (15, 13), (16, 13)])
-def test_older_driver_gets_a_build_that_exists(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, installed: int, advised: int
-) -> None:
-    write_package(tmp_path, "torch", f"2.{installed}.0+cu132")
+@pytest.mark.parametrize(("driver", "build"), [(12040, "cu126"), (13020, "cu130")])
+@pytest.mark.parametrize(
+    ("python", "installed", "advised"),
+    [(11, 13, 13), (14, 14, 14), (14, 15, 13), (14, 16, 13), (15, 16, None)],
+)
+def test_hint_names_a_build_that_exists(
+    tmp_path, monkeypatch, python, installed, advised, driver, build
+):
+    write_package(tmp_path, "torch", f"2.{installed}.0+cpu")
     monkeypatch.syspath_prepend(tmp_path)
-    monkeypatch.setattr(torch.version, "cuda", "13.2")
-    monkeypatch.setattr(ctypes, "CDLL", lambda _: FakeDriver(12040))
-    packages = f"torch==2.{advised}.0+cu126 torchvision==0.{advised + 15}.0+cu126"
-    assert packages in diagnose_unused_gpu()
+    monkeypatch.setattr(torch.version, "cuda", None)
+    monkeypatch.setattr(ctypes, "CDLL", lambda _: FakeDriver(driver))
+    with monkeypatch.context() as patch:
+        patch.setattr(sys, "version_info", (3, python, 0))
+        hint = diagnose_unused_gpu()
+    if advised:
+        assert f"torch==2.{advised}.0+{build} torchvision==0.{advised + 15}.0+{build}" in hint
+    else:
+        assert "with Python 3.14 in a new environment" in hint
+        assert "pip" not in hint
 
 
 @pytest.mark.parametrize(

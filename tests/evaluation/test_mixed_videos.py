@@ -13,6 +13,7 @@ from markdown_it import MarkdownIt
 from demo_t2v.config import InferenceConfig
 from demo_t2v.config.inference import get_video_settings
 from demo_t2v.core.atomic_io import hash_path
+from demo_t2v.core.messages import warn_once
 from demo_t2v.data.video import write_video
 from demo_t2v.evaluation.mixed_videos import warn_about_mixed_videos
 from demo_t2v.evaluation.record_types import drop_unexpected_values
@@ -26,6 +27,11 @@ USUAL = get_video_settings(InferenceConfig(num_inference_steps=4, guidance_scale
 TINY = {"model": "tiny", "model_hash": "1111"}
 SPRITES = {"model": "sprites", "model_hash": "2222"}
 MIXES = "mixes videos of different models or settings"
+
+
+@pytest.fixture(autouse=True)
+def forget_warnings():
+    warn_once.cache_clear()
 
 
 def record(prompt="a dog runs", settings=None, **fields):

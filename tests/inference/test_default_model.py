@@ -261,3 +261,26 @@ def test_warning_shows_a_timeline_as_text_and_only_if_it_changed():
     assert "'0: it walks; 8: a dog jumps' instead of '0: it walks; 8: it flies'" in result.message
     result = substitute_prompt("tiny", "a deer", '["0: it walks", "8: it jumps"]')
     assert result.message == "Generating 'a horse' instead of 'a deer'. tiny cannot show 'deer'."
+
+
+@pytest.mark.parametrize(
+    ("prompt", "has_several"),
+    [
+        ("two dogs run", True),
+        ("3 Big Brown Dogs running", True),
+        ("two famous kittens play", True),
+        ("a group of people dancing", True),
+        ("a few fish swim", True),
+        ("three women walk", True),
+        ("one dog runs", False),
+        ("a dog runs for two seconds", False),
+        ("a dog jumps three times", False),
+        ("a two year old deer runs", False),
+        ("a 2-year-old deer runs", False),
+        ("after two seconds a fish swims", False),
+        ("the number 7 bus drives", False),
+        ("a dog runs past two houses", False),
+    ],
+)
+def test_counted_characters_get_a_warning(prompt: str, has_several: bool) -> None:
+    assert ("only one character" in substitute_prompt("tiny", prompt).message) == has_several

@@ -195,6 +195,16 @@ def test_assigned_guidance_scale_is_kept_but_callbacks_see_the_running_one(pipel
     assert assigned.guidance_scale == 3
 
 
+@pytest.mark.parametrize("is_subclass", [False, True])
+def test_first_assigned_guidance_scale_warns(pipeline, caplog, is_subclass) -> None:
+    warn_once.cache_clear()
+    kind = type("Subclass", (DemoPipeline,), {}) if is_subclass else DemoPipeline
+    assigned = kind(**pipeline.components)
+    assert "first assignment" not in caplog.text
+    assigned.guidance_scale = 7.0
+    assert ("first assignment to `pipe.guidance_scale`" in caplog.text) != is_subclass
+
+
 def test_guidance_scale_of_a_subclass_does_not_replace_the_argument(pipeline) -> None:
     class Subclass(DemoPipeline):
         guidance_scale = 7.0

@@ -541,6 +541,26 @@ def test_the_timeline_editor_writes_the_motion_prompt(visitor):
 
 
 @pytest.mark.slow
+def test_resetting_guidance_resets_both_branches(visitor):
+    visitor.tab("Motion control")
+    labels = [f"number input for {name} guidance" for name in ("Content", "Motion")]
+    box = visitor.page.get_by_label("number input for Guidance", exact=True)
+    visitor.settings(Steps=1, Frames=2)
+    default = box.input_value()
+    visitor.settings(Guidance=12)
+    expect_values(visitor, dict.fromkeys(labels, "12"))
+    box.locator("..").get_by_test_id("reset-button").click()
+    expect_values(visitor, dict.fromkeys(labels, default))
+    visitor.settings(**{"Content guidance": 7})
+    box.click()
+    box.press("Tab")  # passing through the box changes nothing
+    visitor.request("a car on the grass", "Motion control")
+    assert visitor.videos(1)
+    assert "--content-guidance 7" in visitor.command
+    assert "--motion-guidance" not in visitor.command
+
+
+@pytest.mark.slow
 def test_motion_controls_appear_in_the_command(visitor):
     load_example(visitor)
     visitor.tab("Motion control")

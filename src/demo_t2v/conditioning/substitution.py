@@ -25,6 +25,12 @@ _MAX_WORDS: Final = 30
 """Maximum prompt length in words. Longer prompts do not resemble any training caption."""
 _MAX_OBJECTS_SHOWN: Final = 3
 _COLOR_SYNONYMS: Final = {"golden": "gold", "grey": "gray", "silver": "gray", "violet": "purple"}
+_COUNTED_PLURAL: Final = re.compile(
+    r"\b(?:[2-9]|10|two|three|four|five|six|seven|eight|nine|ten|several|many|few"
+    r"|(?:couple|flock|group|herd|pack|pair) of) (?:(?!(?:an?|the|years?) )\w+ ){0,2}?"
+    r"(?=(\w+[^\Wsu]s|\w*men|people|children|deer|fish|geese|mice|sheep)\b)"
+)
+"""Finds the noun in "two big dogs", but not in "a two year old deer"."""
 _MOTION_TOKEN: Final = re.compile(r"<[^<>\s]+>")
 _ACTION_NAMES: Final = {"nearer": "come nearer", "away": "go away", "sink": "move down"}
 
@@ -95,6 +101,9 @@ class PromptRewriter:
             reasons += self._describe_objects(parse_prompt(text), character)
         for text in (prompt, *editable):
             reasons += self._describe_paths(parse_prompt(text), character, as_typed=True)
+            nouns = [look_up_phrase((noun,)) for noun in _COUNTED_PLURAL.findall(text.lower())]
+            if subject and any(noun.get("character") == subject for noun in nouns):
+                reasons.append(f"{self.name} shows only one character at a time.")
         kept = [text for text in editable if text not in replacements]
         if motion is None and new_prompt == prompt:
             kept.append(prompt)

@@ -210,9 +210,11 @@ def diagnose_unsupported_gpu(index: int) -> str | None:
 
 def _format_install_command(build: str) -> str:
     """Format the command that installs another build of torch, if possible of the same version."""
+    if sys.version_info >= (3, 15):  # needs torch 2.15 or newer
+        return f"Python 3.14 in a new environment, because `{build}` lacks wheels for newer Pythons"
     torch = _read_version("torch")
     assert torch is not None
-    if build == "cu126" and torch >= (2, 15):  # these builds ended with 2.14
+    if torch >= (2, 15):  # both builds ended with 2.14
         torch = _Version(2, 13, 0, build)  # the version in the installation guide
     torch = torch._replace(build=build)
     packages = f"torch=={torch}", f"torchvision=={torch.get_matching_torchvision()}"

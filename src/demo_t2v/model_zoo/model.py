@@ -262,7 +262,10 @@ class ModelInfo:
         if self.spec.flow_matching and config.scheduler in _SPACED_SCHEDULERS:
             changes["timestep_spacing"] = config.timestep_spacing or "trailing"
         elif config.timestep_spacing is not None:
-            raise ConfigError("--timestep-spacing requires --scheduler euler or --scheduler heun.")
+            raise ConfigError(
+                "The timestep spacing requires the scheduler euler or heun. Pass one of them to "
+                "--scheduler, or remove --timestep-spacing."
+            )
         if "fps" not in config.model_fields_set:
             changes["fps"] = defaults.fps
         resolved: ResolvedConfig = load(ResolvedConfig, None, (), config.model_dump() | changes)

@@ -34,8 +34,11 @@ from demo_t2v.web.routing import AUTO, route_request
 
 _HEARTBEAT_INTERVAL: Final = 0.5
 """If there is no progress for this many seconds, the last update is sent again."""
-_FLAG_ADVICE: Final = re.compile(r"(?:[:;,]|(?<=\.)) (?:(?!\. )[^:;,])*--[a-z].*")
+_FLAG_ADVICE: Final = re.compile(
+    r"(?<!^Generation failed)(?:[:;,]|(?<=\.)) (?:(?!\. )[^:;,])*--[a-z].*"
+)
 """Matches a trailing sentence or clause that suggests a CLI flag, which visitors cannot set."""
+_QUOTED: Final = re.compile(r"""(?<!\S)(['"]).*?\1(?!\w)""")
 _FOLDERS: Final = re.compile(
     r"""(?<![^\s'"`(\[=])(?:[A-Za-z]:)?[\\/]++(?:[^\\/\s'":,]++(?: [^\\/\s'":,]++){0,3}[\\/]++)+"""
 )
@@ -48,7 +51,10 @@ GenerateFunction = Callable[[GenerationRequest], Iterator[StepUpdate | Generatio
 
 def format_error_message(error: Exception) -> str:
     """Format an error for a visitor, on one line and without CLI flags or server paths."""
-    message = _FLAG_ADVICE.sub("", _describe_error(error))
+    message = _describe_error(error)
+    masked = _QUOTED.sub(lambda text: "_" * len(text[0]), message)  # a prompt may have `--ar 16:9`
+    if advice := _FLAG_ADVICE.search(masked):
+        message = message[: advice.start()]
     return message if isinstance(error, RequestError) else _FOLDERS.sub("", message)
 
 
