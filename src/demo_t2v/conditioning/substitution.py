@@ -26,11 +26,11 @@ _MAX_WORDS: Final = 30
 _MAX_OBJECTS_SHOWN: Final = 3
 _COLOR_SYNONYMS: Final = {"golden": "gold", "grey": "gray", "silver": "gray", "violet": "purple"}
 _COUNTED_PLURAL: Final = re.compile(
-    r"\b(?:[2-9]|10|two|three|four|five|six|seven|eight|nine|ten|several|many|few"
-    r"|(?:couple|flock|group|herd|pack|pair) of) (?:(?!(?:an?|the|years?) )\w+ ){0,2}?"
+    r"\b(?:(?<!\ba )(?<!\ban )(?:[2-9]|[1-9]\d|two|three|four|five|six|seven|eight|nine|ten|twelve)"
+    r"|dozen|few|many|several|(?:couple|group|pair) of) (?:(?!(?:an?|the|years?) )\w+,? ){0,3}?"
     r"(?=(\w+[^\Wsu]s|\w*men|people|children|deer|fish|geese|mice|sheep)\b)"
 )
-"""Finds the noun in "two big dogs", but not in "a two year old deer"."""
+"""Finds the noun in "two big dogs", but not in "a two week old deer"."""
 _MOTION_TOKEN: Final = re.compile(r"<[^<>\s]+>")
 _ACTION_NAMES: Final = {"nearer": "come nearer", "away": "go away", "sink": "move down"}
 

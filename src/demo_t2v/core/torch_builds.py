@@ -211,7 +211,7 @@ def diagnose_unsupported_gpu(index: int) -> str | None:
 def _format_install_command(build: str) -> str:
     """Format the command that installs another build of torch, if possible of the same version."""
     if sys.version_info >= (3, 15):  # needs torch 2.15 or newer
-        return f"Python 3.14 in a new environment, because `{build}` lacks wheels for newer Pythons"
+        return f"Python 3.14 in a new environment, because {build} lacks wheels for newer Pythons"
     torch = _read_version("torch")
     assert torch is not None
     if torch >= (2, 15):  # both builds ended with 2.14
