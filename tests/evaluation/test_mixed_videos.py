@@ -126,13 +126,14 @@ def test_values_of_unexpected_types_are_silent(value):
     ("records", "is_mixed"),
     [
         ([record(), record("a frog jumps", {"guidance_scale": 2.5}, **SPRITES)], False),
+        ([record(), record("a frog jumps", {"num_frames": 8}, **SPRITES)], True),
         ([record(), record("a rocket", **SPRITES)], True),
         ([record(), record("a rocket", **SPRITES), BOUNCING_ROCKET], False),
         ([record(), record("a dog runs", id="2", **SPRITES)], True),
         ([record("a frog sits"), record("a frog jumps", **SPRITES)], True),
         ([record(), record("a frog jumps", model="toys", model_hash="3")], True),
         ([record(), record(settings={"fps": 9}), record("a frog jumps", **SPRITES)], True),
-        ([record(), record("a frog", {"fps": 0, "speed": []}, motion="1s: x", **SPRITES)], False),
+        ([record(), record("a frog", {"fps": "x", "speed": []}, motion="1s: x", **SPRITES)], False),
     ],
 )
 def test_only_the_automatic_choice_of_models_is_silent(records, is_mixed):
@@ -145,6 +146,8 @@ def test_edited_rows_are_counted():
         "edited prompt rows (2 in all; 1 with motion prompt “walks”, such as 0; "
         "1 with motion prompt “jumps”, such as 1)"
     )
+    assert "prompt “a cat”" in check(record("a cat", id="pet"), record("a dog", id="pet"))
+    assert check(*(record(text, id="row 1, column 1") for text in ("a cat", "a dog"))) == ""
     assert "motion prompt none" in check(record(), record(motion="walks"))
     assert "prompt “a cat”" in check(record("a cat"), record("a dog"), prompt="a dog")
 

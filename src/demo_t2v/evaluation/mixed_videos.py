@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import posixpath
+import re
 from collections import defaultdict
 from collections.abc import Iterable, Mapping, Sequence
 from contextlib import suppress
@@ -25,6 +26,10 @@ _ROW_FIELDS: Final = ("prompt", "motion", "negative_prompt", "image", "image_has
 """The record fields that one command's prompt file can vary from row to row."""
 _SETTINGS: Final = [key for key in (*SETTINGS, "prompt") if key not in ("seed", "format", "dtype")]
 """Other seeds and formats add videos by design, and the dtype follows the device."""
+_SHARED_SETTINGS: Final = [k for k in _SETTINGS if "guidance" not in k and k != "scheduler"]
+"""The settings for which the automatically chosen models have the same defaults."""
+_NUMBERED_ID: Final = re.compile(r"\d|row \d")
+"""Matches the default IDs, which the prompts of unrelated commands share."""
 _MAX_VARIANTS_SHOWN: Final = 3
 
 
@@ -38,13 +43,14 @@ def warn_about_mixed_videos(folder: Path, videos: Iterable[VideoSource]) -> list
     by_row: dict[tuple[str, ...], list[VideoSource]] = defaultdict(list)
     for video in generated:
         by_model[video.record["model_hash"]].append(video)
-        by_row[posixpath.dirname(video.name), video.id, video.prompt].append(video)
+        prompt = video.prompt if _NUMBERED_ID.match(video.id) else ""
+        by_row[posixpath.dirname(video.name), video.id, prompt].append(video)
 
-    # A command has one model unless it chooses per prompt, and each model has its own defaults.
     is_automatic = len(by_model) == 2 and _has_automatic_models(generated)
-    models = "" if is_automatic else _describe_variants(generated, _COMMAND_FIELDS, ["model"])
-    settings = (_describe_variants(group, _COMMAND_FIELDS) for group in by_model.values())
-    if difference := models or next(filter(None, settings), ""):
+    shared = _SHARED_SETTINGS if is_automatic else ["model"]
+    across_models = _describe_variants(generated, _COMMAND_FIELDS, shared)
+    per_model = (_describe_variants(group, _COMMAND_FIELDS) for group in by_model.values())
+    if difference := across_models or next(filter(None, per_model), ""):
         note = f"mixes videos of different models or settings ({difference})"
     elif rows := [*filter(None, (_describe_variants(row, _ROW_FIELDS) for row in by_row.values()))]:
         note = f"mixes old and new videos of edited prompt rows ({len(rows):,} in all; {rows[0]})"

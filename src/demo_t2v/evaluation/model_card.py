@@ -91,8 +91,8 @@ def write_model_card(folder: Path, info: ModelCardInfo, overwrite: bool = False)
         if subject.role == "model" and isinstance(scored, str) and scored != model.fingerprint:
             warn_once(
                 f"{info.scores} has the scores of other model files than those in {folder}. Unless "
-                "one is a converted copy with the same weights, run `demo-t2v evaluate synthetic` "
-                "with this folder as --model, and write the card again."
+                "you scored a checkpoint or converted copy with the same weights, run `demo-t2v "
+                "evaluate synthetic` with this folder as --model, and write the card again."
             )
     samples = _find_samples(folder, info.samples) if info.samples else []
     networks = read_component_infos(folder)
