@@ -44,7 +44,7 @@ def test_own_and_edited_text_is_kept(tmp_path, name):
         file.write_bytes(texts[-1])
         done = report(tmp_path, "mine")
         (warning,) = (line for line in done.stderr.splitlines() if "report." in line)
-        assert warning.endswith(f"{name}.")
+        assert warning.count(name) == 2
         assert ".changed" in warning
         assert "mine" in file.read_text("utf-8")
     assert list_backups(tmp_path) == texts

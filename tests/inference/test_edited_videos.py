@@ -302,3 +302,11 @@ def test_overwrite_replaces_the_video_of_retrained_weights(tmp_path, key, suffix
     assert write(f"mine{suffix}", "2", overwrite=True) == own
     assert write("mine", "3") not in (plain, other, own)
     assert write("mine", "4", overwrite=True, fps=12) == plain  # these settings have no video yet
+
+
+def test_overwrite_recognizes_retrained_loras_under_other_spellings(tmp_path):
+    folder = open_out(tmp_path, variants=True)
+    save(replace(folder, names={}).with_settings(lora=None))
+    own = save(replace(folder, names={}).with_settings(lora=["a", "b"], lora_hash="1 2"))
+    retrained = folder.with_settings(lora=["./a/", str(Path("b").absolute())], lora_hash="1 3")
+    assert save(retrained, overwrite=True) == own

@@ -14,11 +14,12 @@ from demo_t2v.config import load
 from demo_t2v.loaders.model_folder import WEIGHT_NAME
 from demo_t2v.training.checkpointing import select_kept_steps, validate_checkpoint
 from demo_t2v.training.config import AnyTrainConfig
+from demo_t2v.training.config_record import prepare_recorded_config, record_config
 from demo_t2v.training.distributed.base import Engine
 from demo_t2v.training.trainer import train
 from helpers.program import ROOT
 from helpers.systems import needs_symlinks
-from helpers.tiny_task import TinyTask
+from helpers.tiny_task import TinyConfig, TinyTask
 from helpers.tiny_training import config
 
 NOTICE = "Earlier checkpoints in"
@@ -168,6 +169,18 @@ def test_a_later_setting_also_protects_the_checkpoints_that_it_found(run):
     assert run.train(6) == [2, 4, 6]
     assert run.train(7, keep_every=4, keep_last=1) == [4, 7]
     assert run.train(16) == [4, 12, 14, 16]
+
+
+@pytest.mark.parametrize("overrides", [[], ["keep_every=null"]])
+def test_defaults_in_a_config_record_do_not_count_as_settings(run, overrides):
+    run.train(4, keep_every=1)
+    later = config(run.root, num_steps=12, batch_size=1, save_ckp_interval=2)
+    record_config(later, later, "auto", step=4)
+    file = run.root / "run/effective_config.yaml"
+    recorded = load(TinyConfig, file, overrides)
+    prepare_recorded_config(recorded, file, overrides)
+    list(train(TinyTask(recorded), recorded))
+    assert run.list_steps() == [*([] if overrides else [2, 4]), 8, 10, 12]
 
 
 def test_a_forgotten_setting_that_kept_less_has_no_effect(run, caplog):

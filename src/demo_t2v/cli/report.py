@@ -76,7 +76,7 @@ def _write_report(file: Path, text: str) -> None:
         try:
             if file.is_file() and _hash_lines(file) not in known + digest:
                 backup = move_to_backup(file)
-                typer.echo(f"demo-t2v: {file} may hold your text, so it is now {backup}.", err=True)
+                typer.echo(f"demo-t2v: Moved {file} to {backup}. It may hold your text.", err=True)
         except OSError as error:
             raise OSError(
                 f"{file} may hold your text, but cannot be backed up ({error.filename}: "

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Mapping
 from itertools import zip_longest
-from pathlib import PurePath
+from pathlib import Path
 from typing import Any
 
 from demo_t2v.config.inference import CHOSEN_BY_PLANNER, IMPLIED_SETTINGS
@@ -71,11 +71,15 @@ def assume_same_weights(entry: Mapping[str, Any], requested: Mapping[str, Any]) 
     hashes = {
         f"{key}_hash": requested[f"{key}_hash"]
         for key, path in requested.items()
-        if f"{key}_hash" in requested and PurePath(str(path)) == PurePath(str(recorded.get(key)))
+        if f"{key}_hash" in requested and _list_paths(path) == _list_paths(recorded.get(key))
     }
     if "model_hash" in hashes:  # the calibration belongs to the model
         hashes["speed_calibration"] = requested.get("speed_calibration")
     return {**entry, **hashes, "settings": recorded | hashes}
+
+
+def _list_paths(value: Any) -> list[Path]:
+    return [Path(str(path)).absolute() for path in (value if isinstance(value, list) else [value])]
 
 
 def explain_mismatch(mismatch: Mismatch, besides_shift: Mismatch | None) -> str:

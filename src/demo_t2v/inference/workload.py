@@ -7,7 +7,7 @@ With a launcher, each process keeps claiming the next batch until none are left.
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from contextlib import ExitStack, suppress
+from contextlib import nullcontext, suppress
 from dataclasses import dataclass, field, replace
 from functools import partial
 from math import prod
@@ -207,10 +207,9 @@ class Workload:
         Raises:
             OSError: If the videos cannot be written. Other fatal errors also propagate.
         """
-        with ExitStack() as stack:
-            if self.coordinator.is_main:
-                self.folder.warn_about_changed_videos(self.missing)
-                stack.enter_context(self.folder.warn_about_unrecorded_videos())
+        if is_main := self.coordinator.is_main:
+            self.folder.warn_about_changed_videos(self.missing)
+        with self.folder.warn_about_unrecorded_videos() if is_main else nullcontext():
             self._generate(observer)
 
     def _generate(self, observer: GenerationObserver) -> None:

@@ -30,6 +30,7 @@ from demo_t2v.training.config_changes import (
 from demo_t2v.training.provenance import MODEL_KEYS
 
 CONFIG_FILE: Final = "effective_config.yaml"
+_UNSET_IF_DEFAULT: Final = ("_weight", "tensorboard", "keep_last", "keep_every")
 HISTORY_FILE: Final = "config_history.json"
 _HISTORY: Final = TypeAdapter(list[RunSettings])
 _IMPLICIT_KEYS: Final = {"num_workers", "world", "autoencoder", "clip"}
@@ -79,7 +80,7 @@ def record_config(
 
 
 def prepare_recorded_config(config: TrainConfig, file: Path, overrides: Sequence[str]) -> None:
-    """If `config` was loaded from an unedited record, unset defaults that would cause warnings.
+    """If `config` was loaded from an unedited record, unset defaults that must not look chosen.
 
     Raises ConfigError if the overrides do not replace all redacted dataset arguments.
     """
@@ -90,7 +91,7 @@ def prepare_recorded_config(config: TrainConfig, file: Path, overrides: Sequence
     overridden = {normalize_key(item.partition("=")[0].strip()) for item in overrides}
     for key, field in type(config).model_fields.items():
         is_default = getattr(config, key) == field.default
-        if key.endswith(("_weight", "tensorboard")) and is_default and key not in overridden:
+        if key.endswith(_UNSET_IF_DEFAULT) and is_default and key not in overridden:
             config.model_fields_set.discard(key)
 
 

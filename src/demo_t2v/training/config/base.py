@@ -98,8 +98,7 @@ class TrainConfig(StrictConfig):
     keep_last: Annotated[int, Field(ge=1)] = 3
     """Number of recent checkpoints to keep. Fewer are kept if the disk is nearly full."""
     keep_every: Annotated[int, Field(ge=1)] | None = None
-    """Also keep the first checkpoint at or after each multiple of this number of optimizer
-    steps."""
+    """Also keep the first checkpoint at or after each multiple of this optimizer step count."""
     max_bad_steps: Annotated[int, Field(ge=1)] = 10
     """Stop after this many consecutive steps with a non-finite loss or gradient. Gradient overflows
     in fp16 do not count while the loss scale can still be lowered."""
