@@ -12,10 +12,11 @@ import pytest
 
 from demo_t2v.config import load
 from demo_t2v.loaders.model_folder import WEIGHT_NAME
-from demo_t2v.training.checkpointing import select_kept_steps, validate_checkpoint
+from demo_t2v.training.checkpointing import validate_checkpoint
 from demo_t2v.training.config import AnyTrainConfig
 from demo_t2v.training.config_record import prepare_recorded_config, record_config
 from demo_t2v.training.distributed.base import Engine
+from demo_t2v.training.pruning import select_kept_steps
 from demo_t2v.training.trainer import train
 from helpers.program import ROOT
 from helpers.systems import needs_symlinks

@@ -4,7 +4,7 @@
 - `preflight`: validation before a run, using `requirements` (packages) and `networks` (values).
 - `tasks`: the model, batches, loss and export of each stage. `task` defines the interface.
 - `data`: the denoiser's data pipeline.
-- `trainer`: the training loop, which uses `checkpointing`, `provenance`, `metrics_file`,
+- `trainer`: the training loop, which uses `checkpointing`, `pruning`, `provenance`, `metrics_file`,
   `shutdown`, `logging` and `run_lock`.
 - `distributed`: single-process, DDP, FSDP2 and DeepSpeed engines. `deepspeed_json` reads the JSON.
 - `optimizers`, `muon`, `lion`: optimizers, learning rate schedules and EMA.
