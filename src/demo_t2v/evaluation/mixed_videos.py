@@ -9,7 +9,7 @@ from collections import defaultdict
 from collections.abc import Iterable, Mapping, Sequence
 from contextlib import suppress
 from pathlib import Path
-from typing import Any, Final
+from typing import Any, Final, NamedTuple
 
 from demo_t2v.config import ConfigError, InferenceConfig, load
 from demo_t2v.config.inference import CHOSEN_BY_PLANNER
@@ -33,26 +33,22 @@ _NUMBERED_ID: Final = re.compile(r"\d|row \d")
 _MAX_VARIANTS_SHOWN: Final = 3
 
 
+class _Variant(NamedTuple):
+    """The settings that some videos share, and the names of these videos."""
+
+    settings: Mapping[str, Any]
+    names: list[str]
+
+
 def warn_about_mixed_videos(folder: Path, videos: Iterable[VideoSource]) -> list[str]:
     """Warn if the videos' models, settings or rows conflict, and return the notes for the results.
 
     Videos that `generate` did not record are ignored.
     """
     generated = [video for video in videos if _is_generated(video.record)]
-    by_model: dict[str, list[VideoSource]] = defaultdict(list)
-    by_row: dict[tuple[str, ...], list[VideoSource]] = defaultdict(list)
-    for video in generated:
-        by_model[video.record["model_hash"]].append(video)
-        prompt = video.prompt if _NUMBERED_ID.match(video.id) else ""
-        by_row[posixpath.dirname(video.name), video.id, prompt].append(video)
-
-    is_automatic = len(by_model) == 2 and _has_automatic_models(generated)
-    shared = _SHARED_SETTINGS if is_automatic else ["model"]
-    across_models = _describe_variants(generated, _COMMAND_FIELDS, shared)
-    per_model = (_describe_variants(group, _COMMAND_FIELDS) for group in by_model.values())
-    if difference := across_models or next(filter(None, per_model), ""):
+    if difference := _compare_commands(generated):
         note = f"mixes videos of different models or settings ({difference})"
-    elif rows := [*filter(None, (_describe_variants(row, _ROW_FIELDS) for row in by_row.values()))]:
+    elif rows := _compare_rows(generated):
         note = f"mixes old and new videos of edited prompt rows ({len(rows):,} in all; {rows[0]})"
     else:
         return []
@@ -68,28 +64,67 @@ def _is_generated(record: Mapping[str, Any]) -> bool:
     return has_settings and record.keys() >= {"model_hash", "settings_hash"}
 
 
-def _describe_variants(
-    videos: Sequence[VideoSource], fields: Sequence[str], keys: Sequence[str] = _SETTINGS
-) -> str:
-    """Count the videos by the `keys` that differ in their records' `fields`, or return ""."""
+def _compare_commands(videos: Sequence[VideoSource]) -> str:
+    """Describe how the models differ, or else how one model's settings differ, or return ""."""
+    variants = _list_variants(videos, _COMMAND_FIELDS)
+    by_model: dict[str, list[_Variant]] = defaultdict(list)
+    for variant in variants:
+        by_model[variant.settings["model_hash"]].append(variant)
+    is_automatic = len(by_model) == 2 and _has_automatic_models(videos)
+    if difference := _describe_variants(variants, _SHARED_SETTINGS if is_automatic else ["model"]):
+        return difference
+    per_model = (_describe_variants(group, _SETTINGS) for group in by_model.values())
+    return next(filter(None, per_model), "")
+
+
+def _compare_rows(videos: Sequence[VideoSource]) -> list[str]:
+    """Describe each prompt row whose videos come from different versions of the row."""
+    by_row: dict[tuple[str, ...], list[VideoSource]] = defaultdict(list)
+    for video in videos:
+        prompt = video.prompt if _NUMBERED_ID.match(video.id) else ""
+        by_row[posixpath.dirname(video.name), video.id, prompt].append(video)
+    rows = (_list_variants(row, _ROW_FIELDS) for row in by_row.values())
+    return [*filter(None, (_describe_variants(row, _SETTINGS) for row in rows))]
+
+
+def _list_variants(videos: Sequence[VideoSource], fields: Sequence[str]) -> list[_Variant]:
+    """Group the videos by their records' `fields`, or return [] if these are all equal."""
     by_fields: dict[str, list[str]] = defaultdict(list)
-    for video in videos:  # there are far fewer distinct records than videos
+    for video in videos:  # reading settings is slow, but few records are distinct
         by_fields[json.dumps({key: video.record.get(key) for key in fields})].append(video.name)
     if len(by_fields) < 2:
+        return []
+    return [_Variant(_read_settings(json.loads(text)), names) for text, names in by_fields.items()]
+
+
+def _describe_variants(variants: Sequence[_Variant], keys: Sequence[str]) -> str:
+    """Count the videos for each value of the `keys` that differ, or return "" if none does."""
+    if len(variants) < 2:
         return ""
-    groups = [(_read_settings(json.loads(text)), names) for text, names in by_fields.items()]
-    differing = [key for key in keys if len({_identify(s, key) for s, _ in groups} - {None}) > 1]
-    by_values: dict[tuple[str | None, ...], list[str]] = defaultdict(list)
-    labels = {}
-    for settings, names in groups:
-        if known := [key for key in differing if _identify(settings, key) is not None]:
-            values = tuple(_identify(settings, key) for key in differing)
-            by_values[values] += names
-            labels[values] = " and ".join(format_setting(settings, key) for key in known)
-    parts = [f"{len(n):,} with {labels[key]}, such as {n[0]}" for key, n in by_values.items()]
-    if (others := len(parts) - _MAX_VARIANTS_SHOWN) > 0:
-        parts[_MAX_VARIANTS_SHOWN:] = [f"and {others:,} more"]
+    differing = [key for key in keys if _count_values(variants, key) > 1]
+    by_values: dict[tuple[str | None, ...], list[_Variant]] = defaultdict(list)
+    for variant in variants:
+        values = tuple(_identify(variant.settings, key) for key in differing)
+        if any(value is not None for value in values):
+            by_values[values].append(variant)
+    groups = [*by_values.values()]
+    parts = [_format_group(group, differing) for group in groups[:_MAX_VARIANTS_SHOWN]]
+    if others := len(groups) - len(parts):
+        parts.append(f"and {others:,} more")
     return escape_control_characters("; ".join(parts))
+
+
+def _count_values(variants: Sequence[_Variant], key: str) -> int:
+    return len({_identify(variant.settings, key) for variant in variants} - {None})
+
+
+def _format_group(group: Sequence[_Variant], keys: Sequence[str]) -> str:
+    """Describe variants that agree on `keys`, as in `2 with guidance 3, such as a.mp4`."""
+    settings = group[-1].settings
+    known = [key for key in keys if _identify(settings, key) is not None]
+    label = " and ".join(format_setting(settings, key) for key in known)
+    count = sum(len(variant.names) for variant in group)
+    return f"{count:,} with {label}, such as {group[0].names[0]}"
 
 
 def _read_settings(record: Mapping[str, Any]) -> dict[str, Any]:
