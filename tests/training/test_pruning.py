@@ -172,16 +172,25 @@ def test_a_later_setting_also_protects_the_checkpoints_that_it_found(run):
     assert run.train(16) == [4, 12, 14, 16]
 
 
-@pytest.mark.parametrize("overrides", [[], ["keep_every=null"]])
-def test_defaults_in_a_config_record_do_not_count_as_settings(run, overrides):
-    run.train(4, keep_every=1)
+@pytest.mark.parametrize("encoding", [None, "utf-8", "utf-8-sig", "utf-16"])
+@pytest.mark.parametrize("is_overridden", [False, True])
+@pytest.mark.parametrize(("key", "default"), [("keep_every", "null"), ("keep_last", 3)])
+def test_defaults_in_a_config_record_do_not_count_as_settings(
+    run, key, default, is_overridden, encoding
+):
+    overrides = [f"{key}={default}"] * is_overridden
+    run.train(4, **{key: 1 if key == "keep_every" else 5})
     later = config(run.root, num_steps=12, batch_size=1, save_ckp_interval=2)
     record_config(later, later, "auto", step=4)
     file = run.root / "run/effective_config.yaml"
+    if encoding:  # the user edits the record
+        text = file.read_text("utf-8").replace("num_steps: 12", "num_steps: 14")
+        file.write_text(f"# Train longer.\n{text}", encoding=encoding)
     recorded = load(TinyConfig, file, overrides)
     prepare_recorded_config(recorded, file, overrides)
     list(train(TinyTask(recorded), recorded))
-    assert run.list_steps() == [*([] if overrides else [2, 4]), 8, 10, 12]
+    latest = [10, 12, 14] if encoding else [8, 10, 12]
+    assert run.list_steps() == [*([] if overrides else [2, 4]), *latest]
 
 
 def test_a_forgotten_setting_that_kept_less_has_no_effect(run, caplog):
@@ -270,6 +279,48 @@ def test_a_linked_checkpoint_is_never_pruned(run, request, has_lora):
     run.get(2).symlink_to(target)
     assert run.train(10, keep_last=1) == [2, 10]
     assert {*target.iterdir()} == files
+
+
+@pytest.mark.parametrize(
+    ("others", "stays"),
+    [
+        (["sample.mp4"], True),
+        (["data-notes.json", "videos/state.json"], True),
+        (["sample.mp4", "state.json"], False),
+        (["weights.safetensors"], False),
+        (["average.safetensors"], False),
+        (["optimizer.safetensors"], False),
+        (["deepspeed/rank.pt"], False),
+        (["data-1.json"], False),
+        ([".pruned", "zero_to_fp32.py"], False),
+    ],
+)
+@pytest.mark.usefixtures("with_lora")
+def test_a_lora_stays_with_the_users_files_but_not_with_a_damaged_state(run, others, stays):
+    run.train(4)
+    run.keep_only_lora(2)
+    files = [run.get(2) / name for name in others]
+    for file in files:
+        file.parent.mkdir(exist_ok=True)
+        file.touch()
+    run.train(8, keep_last=1)
+    assert {file.exists() for file in (*files, run.get(2) / WEIGHT_NAME)} == {stays}
+
+
+@needs_symlinks
+@pytest.mark.parametrize("target", ["archive", "gone", "run/checkpoints/00000002.old"])
+def test_starting_over_twice_spares_the_target_of_a_link(run, target):
+    run.train(4)
+    archive = run.get(2).rename(run.root / target)
+    run.get(2).symlink_to(archive, target_is_directory=True)
+    files = {file: file.read_bytes() for file in archive.iterdir()}
+    run.train(4, resume="none", seed=2)
+    assert files == {file: file.read_bytes() for file in archive.iterdir()}
+    if target == "gone":
+        shutil.rmtree(archive)
+    assert run.train(4, resume="none", seed=3) == [2, 4]
+    assert run.list_names() == ["2", "2.old", "4", "4.old"]
+    assert target != "archive" or files == {file: file.read_bytes() for file in archive.iterdir()}
 
 
 @needs_symlinks

@@ -73,7 +73,10 @@ def describe_os_error(error: OSError, file: Path) -> str:
 
 def get_free_space(folder: Path) -> float:
     """Return the free bytes in `folder`, or infinity if its file system reports no sizes."""
-    usage = shutil.disk_usage(folder)
+    try:
+        usage = shutil.disk_usage(folder)
+    except OSError:
+        return float("inf")
     return float("inf") if usage == (0, 0, 0) else usage.free
 
 

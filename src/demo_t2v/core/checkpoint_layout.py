@@ -27,6 +27,11 @@ RAW_WEIGHTS: Final = "weights.safetensors"
 EMA_WEIGHTS: Final = "average.safetensors"
 OPTIMIZER_STATE: Final = "optimizer.safetensors"
 DEEPSPEED_STATE: Final = "deepspeed"
+CHECKPOINT_CONTENTS: Final = (
+    *(STATE_FILE, RAW_WEIGHTS, EMA_WEIGHTS, OPTIMIZER_STATE, DEEPSPEED_STATE),
+    "data-[0-9]*.json",
+)
+"""Glob patterns for the training state in a checkpoint, which excludes its LoRA file."""
 
 
 def format_step(step: int) -> str:

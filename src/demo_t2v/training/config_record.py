@@ -30,7 +30,9 @@ from demo_t2v.training.config_changes import (
 from demo_t2v.training.provenance import MODEL_KEYS
 
 CONFIG_FILE: Final = "effective_config.yaml"
-_UNSET_IF_DEFAULT: Final = ("_weight", "tensorboard", "keep_last", "keep_every")
+_HEADER_START: Final = "# Written by demo-t2v train. Pass this file to --config."
+_KEEP_KEYS: Final = ("keep_last", "keep_every")
+_UNSET_IF_DEFAULT: Final = ("_weight", "tensorboard", *_KEEP_KEYS)
 HISTORY_FILE: Final = "config_history.json"
 _HISTORY: Final = TypeAdapter(list[RunSettings])
 _IMPLICIT_KEYS: Final = {"num_workers", "world", "autoencoder", "clip"}
@@ -80,18 +82,22 @@ def record_config(
 
 
 def prepare_recorded_config(config: TrainConfig, file: Path, overrides: Sequence[str]) -> None:
-    """If `config` was loaded from an unedited record, unset defaults that must not look chosen.
+    """If `config` was loaded from a record, unset defaults that must not look chosen.
+
+    In an edited record, only the defaults that would delete protected checkpoints are unset.
 
     Raises ConfigError if the overrides do not replace all redacted dataset arguments.
     """
-    if not (file.is_file() and _is_unedited(file)):  # a pipe cannot be read twice
+    if not (file.is_file() and _is_record(file)):  # a pipe cannot be read twice
         return
-    if problem := describe_redacted_datasets(config):
+    is_unedited = _is_unedited(file)
+    if is_unedited and (problem := describe_redacted_datasets(config)):
         raise ConfigError(f"{file}: {problem}")
     overridden = {normalize_key(item.partition("=")[0].strip()) for item in overrides}
+    endings = _UNSET_IF_DEFAULT if is_unedited else _KEEP_KEYS
     for key, field in type(config).model_fields.items():
         is_default = getattr(config, key) == field.default
-        if key.endswith(_UNSET_IF_DEFAULT) and is_default and key not in overridden:
+        if key.endswith(endings) and is_default and key not in overridden:
             config.model_fields_set.discard(key)
 
 
@@ -135,6 +141,11 @@ def _write_config(folder: Path, values: dict[str, Any]) -> None:
         partial.write_text(f"{_build_header(body)}\n{body}", encoding="utf-8")
 
 
+def _is_record(file: Path) -> bool:
+    content = file.read_bytes().replace(b"\0", b"")  # an editor may have saved it as UTF-16
+    return _HEADER_START.encode() in content
+
+
 def _is_unedited(file: Path) -> bool:
     header, _, body = file.read_text("utf-8", "replace").partition("\n")
     return header == _build_header(body)
@@ -142,4 +153,4 @@ def _is_unedited(file: Path) -> bool:
 
 def _build_header(body: str) -> str:
     checksum = compute_short_hash(body)
-    return f"# Written by demo-t2v train. Pass this file to --config. Checksum: {checksum}"
+    return f"{_HEADER_START} Checksum: {checksum}"

@@ -14,8 +14,10 @@ about to load it. A marker file distinguishes such a folder from one that the us
 
 from __future__ import annotations
 
+import errno
 import json
 import logging
+import os
 import shutil
 from collections.abc import Collection
 from contextlib import suppress
@@ -26,7 +28,12 @@ from typing import Final, Literal, NamedTuple
 from pydantic import PositiveInt, TypeAdapter
 
 from demo_t2v.core.atomic_io import get_free_space
-from demo_t2v.core.checkpoint_layout import STATE_FILE, list_step_folders, parse_step
+from demo_t2v.core.checkpoint_layout import (
+    CHECKPOINT_CONTENTS,
+    STATE_FILE,
+    list_step_folders,
+    parse_step,
+)
 from demo_t2v.loaders.model_folder import WEIGHT_NAME
 from demo_t2v.training.config import TrainConfig
 
@@ -83,11 +90,45 @@ class CheckpointPruner:
             self.prune(step, is_disk_full=True)
             self.delete_pruned_loras()
 
+    def warn_about_full_disk(self, step: int) -> None:
+        """Warn if the next checkpoint will not fit, and `keep_every` prevents pruning."""
+        if not self._has_room(step):
+            self._advise_freeing_space(step)
+
+    def explain_failed_save(self, step: int, error: OSError) -> None:
+        """Warn if a save failed for lack of space, and `keep_every` prevents pruning."""
+        codes = (errno.ENOSPC, errno.EDQUOT)
+        if any(error.errno == code or os.strerror(code) in str(error) for code in codes):
+            self._advise_freeing_space(step)
+        elif error.errno is None:  # DeepSpeed may not report the reason
+            self.warn_about_full_disk(step)
+
     def delete_pruned_loras(self, after: int = 0) -> None:
         """Delete the LoRA files that pruning left behind at the steps after `after`."""
         for folder in filter(_is_pruned_lora, list_step_folders(self.folder)):
             if parse_step(folder) > after:
                 shutil.rmtree(folder, ignore_errors=True)
+
+    def _has_room(self, step: int) -> bool:
+        """Return True unless a new checkpoint would not fit even after `free_disk_space`."""
+        saved = list_checkpoints(self.folder)
+        if not saved:
+            return True
+        deletable = self._list_unprotected(self.collect_rules(step), is_disk_full=True)
+        deletable.update(filter(_is_pruned_lora, list_step_folders(self.folder)))
+        freed = sum(_measure_size(folder) for folder in deletable if not is_link(folder))
+        return get_free_space(self.folder) + freed >= _measure_size(saved[0])
+
+    def _advise_freeing_space(self, step: int) -> None:
+        older = {folder for folder in list_checkpoints(self.folder)[1:] if not is_link(folder)}
+        if older - self._list_unprotected(self.collect_rules(step), is_disk_full=True):
+            _log.warning(
+                "The disk has no room for another checkpoint in %s, and `keep_every` in this or an "
+                "earlier command protects older checkpoints. Free other disk space first. If you "
+                "cannot, resume with `keep_every=null`, which deletes older checkpoints and their "
+                "LoRAs.",
+                self.folder,
+            )
 
     def _list_unprotected(self, rules: KeepRules, is_disk_full: bool) -> set[Path]:
         saved = {parse_step(folder): folder for folder in list_checkpoints(self.folder)}
@@ -134,8 +175,9 @@ def list_checkpoints(folder: Path) -> list[Path]:
 
 
 def contains_only_lora(folder: Path) -> bool:
-    """Return True if `folder` is a checkpoint of which only the LoRA file is left."""
-    return folder.is_dir() and [path.name for path in folder.glob("[!.]*")] == [WEIGHT_NAME]
+    """Return True if only a checkpoint's LoRA file is left, apart from the user's own files."""
+    has_state = any(any(folder.glob(pattern)) for pattern in CHECKPOINT_CONTENTS)
+    return not has_state and any(folder.glob(WEIGHT_NAME))
 
 
 def is_link(folder: Path) -> bool:
@@ -148,7 +190,7 @@ def _is_pruned_lora(folder: Path) -> bool:
 
 
 def _measure_size(folder: Path) -> int:
-    return sum(file.stat().st_size for file in folder.rglob("*"))
+    return sum(file.stat().st_size for file in folder.rglob("*") if file.is_file())
 
 
 def _read_latest_rules(folder: Path) -> KeepRules:
