@@ -109,6 +109,24 @@ def test_an_older_cache_stays_valid_until_a_newer_feature_shows_a_change(shards)
     assert "a bell" in shards.cache(overrides=with_text)[0]
 
 
+@pytest.mark.parametrize("kind", ["zeros", "no tar file", "started copy", "zeroed caption"])
+def test_a_shard_without_readable_captions_keeps_its_features(shards, caplog, kind):
+    old, _ = shards.cache()
+    file = shards.folder / "shards/0.tar"
+    original = file.read_bytes()
+    start = {
+        "zeros": b"",
+        "no tar file": b"x" * 2000,
+        "started copy": original[:1024],
+        "zeroed caption": original[: original.index(b"a car")],
+    }[kind]
+    for content in (start.ljust(len(original), b"\0"), original):
+        file.write_bytes(content)
+        new, encoded = shards.cache()
+        assert (new.keys(), encoded) == (old.keys(), 0)
+    assert WARNING not in caplog.text
+
+
 def test_a_truncated_shard_is_reported_as_before(shards):
     shards.cache()
     file = shards.folder / "shards/0.tar"
