@@ -107,6 +107,23 @@ def test_ordinary_differences_are_silent(caplog, other):
     assert not caplog.messages
 
 
+@pytest.mark.parametrize(
+    ("options", "text"),
+    [
+        (["it jumps"], "it jumps"),
+        (["0: a", "1: b"], "0: a; 1: b"),
+        (["0: a", "1: b"], '["0: a", "1: b"]'),
+    ],
+)
+def test_both_motion_flags_are_one_setting(options, text):
+    first = record(settings={"motion": options})
+    assert check(first, record("a cat", {"motion_prompt": text})) == ""
+    assert check(first, record("a cat", {"motion_prompt": "it sits"}), record("a pig")) == (
+        f"{MIXES} (1 with motion prompt “{'; '.join(options)}”, such as 0; "
+        "1 with motion prompt “it sits”, such as 1; 1 with motion prompt none, such as 2)"
+    )
+
+
 def test_a_moved_lora_is_silent():
     assert check(record(settings=lora("a", "12")), record(settings=lora("b", "12"))) == ""
 

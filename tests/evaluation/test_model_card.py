@@ -202,3 +202,18 @@ def test_scores_of_other_model_files_give_a_warning(workspace, tmp_path, caplog,
     metadata, _ = written(workspace, "--scores", tmp_path / "other.json")
     assert "model-index" in metadata
     assert ("other.json has the scores of other model files" in caplog.text) == warns
+
+
+@pytest.mark.parametrize(
+    ("name", "warns"), [("eval/a.json", False), ("eval/old/a.json", True), ("a.json", True)]
+)
+def test_scores_that_change_the_fingerprint_are_not_checked(workspace, caplog, name, warns):
+    file = workspace / "model" / name
+    file.parent.mkdir(parents=True, exist_ok=True)
+    subject = SourceScores("model", "a", [scored(False)], settings={"model_hash": "0123"})
+    save_report(ScoreReport(0, [subject]), file)
+    try:
+        written(workspace, "--scores", f"model/{name}")
+    finally:
+        file.unlink()
+    assert ("has the scores of other model files" in caplog.text) == warns

@@ -11,6 +11,8 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Any, Final, NamedTuple
 
+from pydantic import TypeAdapter, ValidationError
+
 from demo_t2v.config import ConfigError, InferenceConfig, load
 from demo_t2v.config.inference import CHOSEN_BY_PLANNER
 from demo_t2v.core.messages import escape_control_characters, warn_once
@@ -18,6 +20,7 @@ from demo_t2v.evaluation.generation_settings import FILE_SETTINGS, SETTINGS, rea
 from demo_t2v.evaluation.report.setting_notes import format_setting
 from demo_t2v.evaluation.videos import VideoSource
 from demo_t2v.inference.default_model import FALLBACK_MODEL, choose_model
+from demo_t2v.inference.jobs import join_motion_options
 from demo_t2v.inference.manifest import get_record_settings
 from demo_t2v.loaders.model_folder import DEFAULT_MODEL
 
@@ -31,6 +34,7 @@ _SHARED_SETTINGS: Final = [k for k in _SETTINGS if "guidance" not in k and k != 
 _NUMBERED_ID: Final = re.compile(r"\d|row \d")
 """Matches the default IDs, which the prompts of unrelated commands share."""
 _MAX_VARIANTS_SHOWN: Final = 3
+_MOTION_LIST: Final = TypeAdapter(list[str])
 
 
 class _Variant(NamedTuple):
@@ -133,6 +137,10 @@ def _read_settings(record: Mapping[str, Any]) -> dict[str, Any]:
     with suppress(ConfigError):  # conflicting keys
         recorded = get_record_settings({"settings": record.get("settings", {})})
         settings = read_video_settings({**record, "settings": {"image": None, **recorded}})
+    if motion := join_motion_options(settings.pop("motion", None), settings.get("motion_prompt")):
+        with suppress(ValidationError):  # a JSON list means the same as its joined entries
+            motion = "; ".join(_MOTION_LIST.validate_json(motion))
+        settings["motion_prompt"] = motion
     return settings | {key: record.get(key) for key in ("prompt", "model", "model_hash")}
 
 

@@ -23,7 +23,7 @@ from demo_t2v.evaluation.statistics import Proportion
 from demo_t2v.evaluation.synthetic.score import PAIRS, ScoreReport, compute_accuracies, read_report
 from demo_t2v.evaluation.templates import render_template
 from demo_t2v.inference.manifest import get_record_settings, read_manifest
-from demo_t2v.loaders.model_folder import list_component_weight_files
+from demo_t2v.loaders.model_folder import MODEL_FILES, list_component_weight_files
 from demo_t2v.model_zoo.fingerprint import compute_fingerprint
 from demo_t2v.model_zoo.memory import read_component_infos
 from demo_t2v.model_zoo.model import ModelInfo
@@ -86,14 +86,8 @@ def write_model_card(folder: Path, info: ModelCardInfo, overwrite: bool = False)
             raise EvaluationError(f"{file} already exists. Pass --overwrite to replace it.")
     _validate_card_info(info)
     report = read_report(info.scores) if info.scores else None
-    for subject in report.subjects if report else ():
-        scored = subject.settings.get("model_hash")
-        if subject.role == "model" and isinstance(scored, str) and scored != model.fingerprint:
-            warn_once(
-                f"{info.scores} has the scores of other model files than those in {folder}. Unless "
-                "you scored a checkpoint or converted copy with the same weights, run `demo-t2v "
-                "evaluate synthetic` with this folder as --model, and write the card again."
-            )
+    if info.scores and report:
+        _warn_about_other_model(info.scores, report, model)
     samples = _find_samples(folder, info.samples) if info.samples else []
     networks = read_component_infos(folder)
     recipe = load(AnyTrainConfig, info.recipe) if info.recipe else None
@@ -166,6 +160,21 @@ def _list_scores(report: ScoreReport | None) -> list[tuple[str, str, Mapping[str
         for split, held_out in PAIRS.items()
         if (videos := subject.select_split(held_out))
     ]
+
+
+def _warn_about_other_model(file: Path, report: ScoreReport, model: ModelInfo) -> None:
+    """Warn if the scores in `file` record another fingerprint than the model's."""
+    hashed = (path for pattern in MODEL_FILES for path in model.folder.glob(pattern))
+    if file.resolve() in map(Path.resolve, hashed):  # saving the scores changed the fingerprint
+        return
+    for subject in report.subjects:
+        scored = subject.settings.get("model_hash")
+        if subject.role == "model" and isinstance(scored, str) and scored != model.fingerprint:
+            warn_once(
+                f"{file} has the scores of other model files than those in {model.folder}. Unless "
+                "you scored a checkpoint or converted copy with the same weights, run `demo-t2v "
+                "evaluate synthetic` with this folder as --model, and write the card again."
+            )
 
 
 def _validate_card_info(info: ModelCardInfo) -> None:

@@ -74,12 +74,13 @@ def format_latex_value(text: str, width: float) -> str:
 
 
 def format_latex_note(text: str) -> str:
-    """Escape a note. In quoted prompts, pdfLaTeX gets a placeholder for the text that it lacks.
+    """Escape a note, and give pdfLaTeX a placeholder for the user's text that it cannot typeset.
 
-    Wan's default negative prompt is in Chinese, for example, which would stop pdfLaTeX.
+    That text is in quoted prompts, such as Wan's Chinese negative prompt, and in the note about
+    mixed videos, which names files.
     """
 
     def guard(quoted: re.Match[str]) -> str:
         return _NON_LATIN_TEXT.sub(r"\\ifdefined\\Umathchar{}\g<0>\\else{[}...]\\fi{}", quoted[0])
 
-    return re.sub("“.*”", guard, format_latex_text(text))
+    return re.sub(": mixes .*|“.*”", guard, format_latex_text(text))
