@@ -541,16 +541,14 @@ def test_the_timeline_editor_writes_the_motion_prompt(visitor):
 
 
 @pytest.mark.slow
-def test_resetting_guidance_resets_both_branches(visitor):
+def test_guidance_sets_both_branches_and_has_no_reset_button(visitor):
     visitor.tab("Motion control")
     labels = [f"number input for {name} guidance" for name in ("Content", "Motion")]
     box = visitor.page.get_by_label("number input for Guidance", exact=True)
     visitor.settings(Steps=1, Frames=2)
-    default = box.input_value()
     visitor.settings(Guidance=12)
     expect_values(visitor, dict.fromkeys(labels, "12"))
-    box.locator("..").get_by_test_id("reset-button").click()
-    expect_values(visitor, dict.fromkeys(labels, default))
+    assert not visitor.page.get_by_test_id("reset-button").count()
     visitor.settings(**{"Content guidance": 7})
     box.click()
     box.press("Tab")  # passing through the box changes nothing

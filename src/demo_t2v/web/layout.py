@@ -322,7 +322,8 @@ def _create_field(name: str, limits: FormSpec) -> Any:
     }
     match field:
         case NumberField(low, high, step=step):
-            return gr.Slider(low, high, step=step, **kwargs)
+            # Gradio's reset button would restore the first value shown, not the model's default.
+            return gr.Slider(low, high, step=step, buttons=[], **kwargs)
         case ImageField():
             del kwargs["info"]
             sources: Any = ["upload", "clipboard"]  # no webcam

@@ -140,11 +140,3 @@ document.addEventListener("loadedmetadata", ({ target: video }) => {
   onMedia("pause", ([first, second], target) => target === first && second.pause());
   onMedia("play", ([first, second], target) => target === first && second.play().catch(() => {}));
 })();
-
-// Makes the reset button of Guidance send `input`, which updates the content and motion guidance.
-// Gradio's `release` event is unsuitable, because it also fires when the number box loses focus.
-document.addEventListener("click", ({ target }) => {
-  const button = target.closest?.("[data-testid=reset-button]");
-  const box = button?.parentElement.querySelector("[aria-label='number input for Guidance']");
-  if (box) setTimeout(() => box.dispatchEvent(new Event("input", { bubbles: true })));
-});
