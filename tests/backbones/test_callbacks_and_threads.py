@@ -8,7 +8,7 @@ from unittest.mock import Mock
 
 import pytest
 import torch
-from diffusers import FirstBlockCacheConfig
+from diffusers import FirstBlockCacheConfig, FlowMatchEulerDiscreteScheduler
 from diffusers.callbacks import PipelineCallback
 from peft import LoraConfig
 from PIL import Image
@@ -233,3 +233,18 @@ def test_missing_negative_half_is_reported_once(name, tensor, options, warnings,
     warn_once.cache_clear()
     generate(build(name), Mock(), callback_on_step_end_tensor_inputs=[tensor], **options)
     assert caplog.text.count("no negative half") == warnings
+
+
+@pytest.mark.parametrize("name", FAMILIES)
+def test_stochastic_scheduler_warns_that_it_ignores_the_generator(name, caplog):
+    warn_once.cache_clear()
+    pipe = build(name, scheduler=FlowMatchEulerDiscreteScheduler(stochastic_sampling=True))
+    generate(pipe, generator=None)
+    assert "seed" not in caplog.text
+    assert not torch.equal(generate(pipe), generate(pipe))
+    assert caplog.text.count("`stochastic_sampling` adds noise that ignores the seed") == 1
+    warn_once.cache_clear()
+    caplog.clear()
+    pipe.scheduler.register_to_config(stochastic_sampling=False)
+    assert torch.equal(generate(pipe), generate(pipe))
+    assert "seed" not in caplog.text

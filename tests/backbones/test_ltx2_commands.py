@@ -16,6 +16,7 @@ from numpy.typing import NDArray
 from PIL import Image
 
 from demo_t2v.config import InferenceConfig
+from demo_t2v.core.messages import warn_once
 from demo_t2v.data.video import Audio, write_video
 from demo_t2v.inference.jobs import Job
 from demo_t2v.inference.runner import Runner
@@ -111,6 +112,26 @@ def test_eight_unguided_steps_use_the_distilled_schedule(runner: Runner) -> None
     ):
         replace(runner, config=config).denoise([Job("1", "a dog", 0, 0)])
     assert timesteps == pytest.approx([1000, 993.75, 987.5, 981.25, 975, 909.375, 725, 421.875])
+
+
+@pytest.mark.parametrize(
+    ("distilled", "options", "warnings"),
+    [
+        (True, "--steps 2", 1),
+        (True, "--guidance 2", 1),
+        (True, "", 0),
+        (False, "--steps 2 --guidance 1", 0),
+    ],
+)
+def test_distilled_model_warns_if_it_loses_its_schedule(
+    tmp_path: Path, caplog: pytest.LogCaptureFixture, distilled: bool, options: str, warnings: int
+) -> None:
+    warn_once.cache_clear()
+    model = save_ltx2(tmp_path / "model", distilled=distilled)
+    size = ("--frames", 1, "--height", 64, "--width", 64)
+    done = in_process.run(tmp_path, "generate", "a dog", "--model", model, *size, *options.split())
+    assert done.returncode == 0, done.stderr
+    assert caplog.text.count("distilled for. Set --steps to 8 and --guidance to 1.") == warnings
 
 
 @pytest.mark.parametrize(("max_memory", "projections"), [(None, 2), (10**10, 4)])

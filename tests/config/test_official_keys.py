@@ -187,6 +187,20 @@ def test_bf16_in_the_generation_json_is_reported(caplog, section):
     assert "`dtype=bfloat16`" in caplog.text
 
 
+@pytest.mark.parametrize("section", ["bf16", "bfloat16"])
+def test_bf16_in_the_training_json_is_reported_without_deepspeed(caplog, section):
+    def get_precision(*overrides):
+        return load(AnyTrainConfig, TRAIN, overrides).mixed_precision
+
+    assert get_precision("deepspeed_config=null") == "fp16"
+    edit(TRAIN_JSON, {"fp16.enabled": False, f"{section}.enabled": True})
+    get_precision()
+    assert get_precision("deepspeed_config=null", "mixed_precision=bf16") == "bf16"
+    assert "bf16" not in caplog.text
+    assert get_precision("deepspeed_config=null") == "fp16"
+    assert caplog.text.count("To train in bf16, pass `mixed_precision=bf16`.") == 1
+
+
 @pytest.mark.parametrize(("file", "key"), [(GENERATE, "model"), (TRAIN, "base")])
 def test_checkpoint_that_loses_to_pretrained_is_reported(caplog, file, key):
     original = resolve(file)

@@ -13,6 +13,7 @@ from diffusers import DDIMScheduler, EulerDiscreteScheduler
 from torch import Tensor
 
 from demo_t2v.config import ConfigError, InferenceConfig, SchedulerName
+from demo_t2v.core.messages import warn_once
 from demo_t2v.diffusion.schedulers import (
     check_scheduler,
     disable_clipping_in_config,
@@ -250,3 +251,37 @@ def test_invalid_eta_is_rejected() -> None:
         get_step_kwargs(EulerDiscreteScheduler(), None, 0.5)
     with pytest.raises(ValueError, match=r"`eta` must be between 0 and 1, but got 2\.0"):
         get_step_kwargs(DDIMScheduler(), None, 2.0)
+
+
+@pytest.mark.parametrize(
+    ("name", "steps", "first", "warns"),
+    [
+        ("dpm++", 1000, 1, True),
+        ("unipc", 1000, 1, True),
+        ("dpm++", 100, 901, True),
+        ("euler", 400, 799, True),
+        ("euler", 100, 991, False),
+        ("dpm++", 2, 667, False),
+    ],
+)
+def test_many_leading_steps_warn_if_they_skip_the_noisiest_timesteps(
+    caplog: pytest.LogCaptureFixture, name: Any, steps: int, first: int, warns: bool
+) -> None:
+    warn_once.cache_clear()
+    scheduler = make_scheduler(name, make_modelscope_scheduler().config)
+    set_timesteps(scheduler, steps, None, CPU)
+    assert scheduler.timesteps[0] == first
+    assert (f"starts at timestep {first} of 1,000" in caplog.text) == warns
+
+
+def test_default_scheduler_and_usual_steps_are_silent(caplog: pytest.LogCaptureFixture) -> None:
+    warn_once.cache_clear()
+    official = make_modelscope_scheduler()
+    for steps in (*range(1, 200), 400, 500, 1000):
+        set_timesteps(official, steps, None, CPU)
+    built_in = [DDIMScheduler.load_config(folder / "scheduler") for folder in BUILT_IN.values()]
+    for config in (official.config, *built_in):
+        for name in get_args(SchedulerName):
+            for steps in (4, 20, 25, 50):
+                set_timesteps(make_scheduler(name, config), steps, None, CPU)
+    assert not caplog.messages

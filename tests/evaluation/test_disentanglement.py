@@ -197,6 +197,18 @@ def test_cli_writes_the_report_grid_and_chart(place):
         assert Image.open(place / "new" / name).format == "PNG"
 
 
+@pytest.mark.usefixtures("_skip_classifier")
+def test_variants_share_a_random_seed(place):
+    variants = ("--variant", "guidance_scale=1", "--variant", "seed=7")
+    words = (*SMALL[:-1], "random.json", "--frames", 1, "--seed", -1, *variants)
+    done = run(place, "evaluate", "disentanglement", *words)
+    assert done.returncode == 0, done.stderr
+    results = json.loads((place / "random.json").read_text("utf-8"))["variants"]
+    first, second, own = (result["settings"]["seed"] for result in results)
+    assert first == second >= 0
+    assert own == 7
+
+
 @pytest.mark.slow
 @pytest.mark.usefixtures("_skip_classifier")
 def test_default_model_is_tiny_for_every_variant(tmp_path):

@@ -16,6 +16,7 @@ from diffusers import LTXPipeline
 from demo_t2v.config import ConfigError, InferenceConfig
 from demo_t2v.config.inference import get_video_settings
 from demo_t2v.core.atomic_io import hash_path
+from demo_t2v.core.messages import warn_once
 from demo_t2v.data.video import write_video
 from demo_t2v.evaluation.all_metrics import FeatureExtractorConfig, make_metrics
 from demo_t2v.evaluation.benchmark_config import (
@@ -224,6 +225,17 @@ def prepare(folder: Path, *overrides: str, protocol: str = "tiny") -> BenchmarkR
     """Prepare a benchmark run for the model in the working directory."""
     settings = load_benchmark_config(find_benchmark_config(f"{protocol}.yaml"))
     return BenchmarkRun.prepare(settings, {}, folder, ["model=model", *overrides])
+
+
+def test_prompt_override_is_ignored_with_a_warning(
+    workspace: Path, tmp_path: Path, caplog: pytest.LogCaptureFixture
+) -> None:
+    warn_once.cache_clear()
+    with contextlib.chdir(workspace):
+        prepare(tmp_path)
+        assert "Ignoring" not in caplog.text
+        prepare(tmp_path, "prompt=a frog")
+    assert "Ignoring `prompt`, because the benchmark tiny has its own prompts." in caplog.text
 
 
 def test_each_model_and_option_set_gets_a_separate_folder(

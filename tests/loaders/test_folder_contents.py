@@ -6,6 +6,7 @@ from unittest import mock
 import pytest
 import torch
 
+from demo_t2v.core.messages import warn_once
 from demo_t2v.loaders.model_folder import has_weights, infer_variant, list_unused_weights
 from demo_t2v.model_zoo.resolve import load_pipeline
 from demo_t2v.motion_pipelines import LTXMotionPipeline
@@ -65,6 +66,20 @@ def test_saving_over_a_model_replaces_its_weights(
     for name, model in models.items():
         assert all(map(torch.equal, model.parameters(), getattr(loaded, name).parameters())), name
     assert other_variant.exists()
+
+
+@pytest.mark.parametrize(("before", "after"), [({}, {}), (SHARDED, {}), ({}, SHARDED)])
+def test_old_safetensors_that_hide_bin_files_are_reported(tmp_path, caplog, before, after):
+    warn_once.cache_clear()
+    pipeline = LTXMotionPipeline(**ltx_components())
+    pipeline.save_pretrained(tmp_path, safe_serialization=False)
+    pipeline.save_pretrained(tmp_path, **before)
+    pipeline.save_pretrained(tmp_path, safe_serialization=False, variant="ema")
+    assert not caplog.messages
+    pipeline.save_pretrained(tmp_path, safe_serialization=False, **after)
+    (message,) = caplog.messages
+    assert "has safetensors files from an earlier save" in message
+    assert any(tmp_path.glob("*/*.safetensors*"))
 
 
 def test_saving_keeps_the_shards_of_other_variants(tmp_path):

@@ -79,6 +79,7 @@ def disentanglement(
         check_writable(out)
     flags = collect_explicit_options(options)
     config = select_default_model(load(InferenceConfig, None, (), flags))
+    flags = {**flags, "seed": config.seed}  # -1 would draw another seed for each variant
     configs = {config.model: config} | {text: _load_variant(text, flags) for text in variant or ()}
     models = {
         name: resolve(select_weights_version(cfg), demo_only=True) for name, cfg in configs.items()

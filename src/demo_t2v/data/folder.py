@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import io
 import os
 import re
 import struct
@@ -216,13 +217,22 @@ def _is_animated(start: bytes) -> bool:
     return start[4:12] == b"ftypavis"
 
 
-def _detect_media_type(file: Path) -> MediaType | None:
+def is_still_image(content: bytes) -> bool:
+    """Return True if the content of a file is an image that is not animated."""
+    return not _is_animated(content[:_HEADER_BYTES]) and _is_image(io.BytesIO(content))
+
+
+def _is_image(source: Path | io.BytesIO) -> bool:
     try:
-        with Image.open(file) as image:
-            if image.format in _PILLOW_FORMATS:
-                return "picture"
+        with Image.open(source) as image:
+            return image.format in _PILLOW_FORMATS
     except (OSError, SyntaxError, ValueError, struct.error, Image.DecompressionBombError):
-        pass
+        return False
+
+
+def _detect_media_type(file: Path) -> MediaType | None:
+    if _is_image(file):
+        return "picture"
     return "video" if not requires_pillow(file) and is_video_file(file) else None
 
 

@@ -22,8 +22,10 @@ from diffusers import (
 from diffusers.schedulers.scheduling_ddim import DDIMScheduler  # so that mypy sees its methods
 from diffusers.schedulers.scheduling_utils import SchedulerMixin
 
+from demo_t2v.core.messages import warn_once
 from demo_t2v.diffusion.noise import PredictionType
 
+_USUAL_STEPS: Final = 50
 _SCHEDULER_CLASSES: Final[dict[str, Any]] = {
     "dpm++": DPMSolverMultistepScheduler,  # arXiv 2211.01095
     "ddim": DDIMScheduler,  # arXiv 2010.02502
@@ -275,6 +277,13 @@ def set_timesteps(
         scheduler.set_timesteps(steps, device=device)
         if type(scheduler) is DDIMScheduler and scheduler.config.timestep_spacing == "trailing":
             scheduler.timesteps = _make_ddim_timesteps(steps, count).to(device)
+        if steps > _USUAL_STEPS and scheduler.config.get("timestep_spacing") == "leading":
+            first = int(scheduler.timesteps[0])
+            if first < 0.91 * count:  # the stride is rounded down
+                warn_once(
+                    f"With {steps:,} steps, the `leading` spacing of {name} starts at timestep "
+                    f"{first} of {count:,} and skips the noisiest ones. Use {_USUAL_STEPS} steps."
+                )
         return
     if "timesteps" not in _get_parameters(scheduler.set_timesteps):
         raise ValueError(

@@ -13,7 +13,7 @@ from einops import rearrange
 from numpy.typing import NDArray
 from torch import Tensor, nn
 
-from demo_t2v.backbones.specs import get_spec_for_pipeline
+from demo_t2v.backbones.specs import LTX2, get_spec_for_pipeline
 from demo_t2v.conditioning.blend import MotionPromptError
 from demo_t2v.conditioning.pipeline_inputs import value_or_default, warn_about_unused_negatives
 from demo_t2v.config import ConfigError, InferenceConfig
@@ -123,8 +123,9 @@ class BackboneCalls:
             )
 
     def check_steps(self, config: ResolvedConfig) -> None:
-        """Warn if the steps do not suit the LoRAs."""
+        """Warn if the steps do not suit the LoRAs or a distilled model."""
         warn_about_lora_schedule(self.pipeline, config)
+        warn_about_distilled_schedule(self.pipeline, config)
 
     def check_motion_prompt_lengths(self, jobs: Iterable[Job], config: ResolvedConfig) -> None:
         """Raise MotionPromptError if a motion prompt is too long for the text encoder."""
@@ -227,6 +228,20 @@ def warn_about_lora_schedule(
                 "The low-noise LoRA has no effect, because every step uses the high-noise expert. "
                 "Increase --steps or lower --flow-shift."
             )
+
+
+def warn_about_distilled_schedule(
+    pipeline: MotionPromptMixin, config: ResolvedConfig, notify: Callable[[str], object] = warn_once
+) -> None:
+    """Warn if the guidance or the steps replace the noise schedule of a distilled LTX-2."""
+    defaults = get_model_info(pipeline).defaults
+    if get_spec_for_pipeline(pipeline) is not LTX2 or defaults.guidance > 1:  # not distilled
+        return
+    if config.guidance_scale > 1 or config.num_inference_steps != defaults.steps:
+        notify(
+            "With this guidance and number of steps, LTX-2 does not use the noise schedule that it "
+            f"was distilled for. Set --steps to {defaults.steps} and --guidance to 1."
+        )
 
 
 def get_callback_tensor_names(pipeline: VideoPipeline) -> list[str]:

@@ -10,6 +10,7 @@ from typing import Any, Final
 
 from torch import Tensor, nn
 
+from demo_t2v.core.messages import warn_once
 from demo_t2v.core.operating_system import LOCKS_OPEN_FILES
 from demo_t2v.loaders.model_folder import remove_local_paths
 
@@ -70,6 +71,20 @@ def _remove_stale_files(pipeline: Any, folder: Path, before: dict[Path, int]) ->
                 index.unlink(missing_ok=True)
             elif index in written and unsharded not in written:
                 unsharded.unlink(missing_ok=True)
+    new = {_strip_format(file) for file in written if ".bin" in file.suffixes}
+    old = {
+        _strip_format(file) for file in after.keys() - written if ".safetensors" in file.suffixes
+    }
+    if new & old:  # the old files stay, because a program may save both formats
+        warn_once(
+            f"{folder} also has safetensors files from an earlier save, which `from_pretrained` "
+            "prefers to the new .bin files. If the weights have changed, save to an empty folder."
+        )
+
+
+def _strip_format(file: Path) -> Path:
+    """Reduce the name of a weight file or shard index to its stem and variant."""
+    return file.with_name(re.sub(r"\.(safetensors|bin|index|json)\b", "", file.name))
 
 
 def _unmap_weights(pipeline: Any, folder: Path) -> None:

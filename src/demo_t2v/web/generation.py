@@ -27,6 +27,7 @@ from demo_t2v.inference.outputs import OutputFolder
 from demo_t2v.inference.pipeline_calls import (
     get_callback_tensor_names,
     get_calls,
+    warn_about_distilled_schedule,
     warn_about_lora_schedule,
     warn_about_negative_prompts,
 )
@@ -138,6 +139,7 @@ class GenerationTask:
         warn_about_negative_prompts(self.pipeline, jobs, config, warnings.append)
         if not is_demo_pipeline(self.pipeline):
             warn_about_lora_schedule(self.pipeline, config, warnings.append)
+            warn_about_distilled_schedule(self.pipeline, config, warnings.append)
         if config.image:
             with suppress(OSError, VideoError):  # reported when the image is loaded
                 width, height = read_image_size(Path(config.image))

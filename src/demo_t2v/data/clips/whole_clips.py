@@ -17,6 +17,7 @@ from numpy.typing import NDArray
 from PIL import Image, ImageOps
 
 from demo_t2v.core.atomic_io import describe_os_error, hash_path
+from demo_t2v.data.clips.stray_images import warn_about_stray_images
 from demo_t2v.data.errors import VideoError, prefix_errors
 from demo_t2v.data.folder import get_media_type, is_system_file
 from demo_t2v.data.video.images import read_image_aspect, read_image_size, read_rgb_image
@@ -160,7 +161,9 @@ def list_frames(folder: Path) -> list[Path]:
     images = natural_sort(file for file in files if get_media_type(file) == "picture")
     if not images:
         raise VideoError("The folder contains no images (png, jpg, webp, bmp).")
-    return [file for file in images if file.suffix.lower() == ".png"] or images
+    frames = [file for file in images if file.suffix.lower() == ".png"] or images
+    warn_about_stray_images(frames, images)
+    return frames
 
 
 def read_frames(source: Path) -> Frames:

@@ -179,7 +179,7 @@ def _pair_by_name(
     columns = collect_columns(records[:SAMPLE_ROWS])
     problem = f"{file} has no column of video paths"
     if finder is not None:
-        reader = RowReader(str(file), columns, (), options)
+        reader = RowReader(str(file), columns, (), options, is_training=not finder.is_restricted)
         texts = {record.number: pair for record in records for pair in reader.read([record])}
         checked = records if check_ids else ()
         pairing = pair_by_file_name(str(file), texts, finder, options.first_number, checked)

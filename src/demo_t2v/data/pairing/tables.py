@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import sys
+from collections import Counter
 from collections.abc import Iterable, Iterator, Sequence
 from itertools import chain, islice
 from pathlib import Path
@@ -46,6 +47,7 @@ from demo_t2v.data.table import (
 
 SAMPLE_ROWS: Final = 1000
 """Number of rows at the top of a table that are used to choose the columns."""
+_PARTS: Final = ("content", "motion")
 _MAX_ERROR_LENGTH: Final = 32
 """Maximum length of a spreadsheet error such as `#REF!`."""
 
@@ -111,7 +113,8 @@ def pair_with_table(
     path = choose_path_column(table, columns, finder, options.path_column, probe)
     if path is None:
         return None
-    reader = RowReader(table, columns, path.names, options)
+    is_training = not (finder and finder.is_restricted)
+    reader = RowReader(table, columns, path.names, options, is_training)
     method = table
     if sample[0].header:
         method += f" (paths in `{'/'.join(path.names)}`, {reader.describe()})"
@@ -127,6 +130,8 @@ def pair_with_table(
     if example is None and path.match.files:
         example = VideoCaptionPair(next(iter(path.match.files.values())), ())
     pairs = _resolve_pair_paths(table, reader.read(chain(sample, records), warn=True), path, finder)
+    if is_training and "settings_hash" in sample[0].header:  # a manifest of `generate`
+        pairs = _warn_about_regenerated_videos(table, pairs)
     return PairingResult(method, pairs, example)
 
 
@@ -141,14 +146,22 @@ class RowReader:
     """Chooses a table's caption column and converts its records to video-caption pairs."""
 
     def __init__(
-        self, table: str, columns: Columns, path: Sequence[str], options: PairingOptions
+        self,
+        table: str,
+        columns: Columns,
+        path: Sequence[str],
+        options: PairingOptions,
+        is_training: bool = False,
     ) -> None:
         self._table, self._path = table, path
         self._caption, self._alternatives = choose_caption_column(table, columns, path, options)
         self._parts = [
             name if any(map(is_text, columns.get(name, ()))) else None
-            for name in ("content", "motion")  # some datasets have a numeric motion score
+            for name in _PARTS  # some datasets have a numeric motion score
         ]
+        empty = {name for name in _PARTS if not parse_captions(columns.get(name))}
+        self._watched = empty if is_training else set()
+        """The parts that are ignored because they start empty, until a warning names them."""
         self._time_column: str | None = None
         cells = columns.get(self._caption or "", ())
         if "timestamp" in columns and any(len(parse_captions(cell)) > 1 for cell in cells):
@@ -179,10 +192,14 @@ class RowReader:
         for record in records:  # keep this loop fast: tables can have 10 million rows
             if record.header != header:
                 header = record.header
-                *folders, path, caption, content, motion = self._find_indices(header)
+                names = _normalize_header(header)
+                *folders, path, caption, content, motion = self._find_indices(names)
+                watched = {name: names.index(name) for name in names if name in self._watched}
                 has_parts = content >= 0 or motion >= 0
                 padding = [None] * (len(header) + 1)  # fills short rows; index -1 selects None
             cells = [*record.values, *padding]
+            if watched:
+                self._warn_about_late_parts(record.where, cells, watched)
             key, text = format_path(cells[path]), cells[caption]
             may_be_error = "#" in key or (isinstance(text, str) and len(text) < _MAX_ERROR_LENGTH)
             if (may_be_error or "Err:" in key) and (
@@ -208,13 +225,21 @@ class RowReader:
                 f"({len(uncaptioned):,} in total). Add captions or remove these rows."
             )
 
-    def _find_indices(self, header: Sequence[str]) -> list[int]:
-        """Return the indices of the chosen columns in a header.
+    def _warn_about_late_parts(self, where: str, cells: list[Any], indices: dict[str, int]) -> None:
+        for name, index in indices.items():
+            if cells[index] and name in self._watched and is_text(cells[index]):
+                self._watched.remove(name)
+                warn_once(
+                    f"{where}: Ignoring the `{name}` column, because its first {SAMPLE_ROWS:,} "
+                    "rows are empty. To use it in a new run, move this row to the top."
+                )
+
+    def _find_indices(self, names: Sequence[str | None]) -> list[int]:
+        """Return the indices of the chosen columns in a normalized header.
 
         The chosen columns are also found under their other conventional names, because JSON records
         may use different names for the same column.
         """
-        names: list[str | None] = [*_normalize_header(header)]
         *folders, path = self._path or [""]
         choices: list[Sequence[str | None]] = [
             *([folder] for folder in folders),
@@ -241,6 +266,22 @@ def _resolve_pair_paths(
     return (
         pairs if lookup is None or finder is None else _resolve_keys(table, pairs, lookup, finder)
     )
+
+
+def _warn_about_regenerated_videos(
+    table: str, pairs: Iterable[VideoCaptionPair]
+) -> Iterator[VideoCaptionPair]:
+    """Yield all pairs, because dropping the repeated ones would reorder a started run's data."""
+    counts = Counter[str]()
+    for pair in pairs:
+        counts[pair.key] += 1
+        yield pair
+    if repeated := [key for key, count in counts.items() if count > 1]:
+        warn_once(
+            f"{table}: A regenerated video counts once for each of its records ({len(repeated):,} "
+            f"in all: {format_examples(repeated)}). Before you start a new run, delete all but the "
+            "last record of each video from this file."
+        )
 
 
 def _report_folder_conflict(table: str, first: str, second: str, finder: VideoFinder) -> None:

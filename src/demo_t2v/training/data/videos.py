@@ -97,7 +97,7 @@ def open_stream(
     world: int = 1,
 ) -> ShardedClips:
     """Open one rank's portion of a sharded dataset, given a shard folder or a single shard."""
-    return ShardedClips(
+    stream = ShardedClips(
         shards,
         frames=config.num_frames,
         fps=dataset.sample_fps,
@@ -109,6 +109,9 @@ def open_stream(
         max_bad_share=dataset.max_bad_share,
         repeat_frames=dataset.repeat_frames,
     )
+    if config.stills:  # only one frame of each clip is used
+        stream.warns_about_photos = False
+    return stream
 
 
 class _BadVideoLog:
