@@ -160,7 +160,7 @@ def test_json_mode_reports_messages_as_events(
         repeated
         == "standard input: Column `id` contains duplicates. Renamed row 2 (line 3) to x-2."
     )
-    assert memory.startswith("max_memory on cpu")
+    assert memory.startswith("Memory plan for float32 on cpu")
     assert re.match(
         r"Truncated a prompt longer than \d+ tokens\. Dropped text: '.{60,76} \.\.\.'$", cut
     )

@@ -94,6 +94,13 @@ def test_model_help_omits_prompt_routing_where_there_is_none(name: str) -> None:
     assert "supports the prompt" not in entry
 
 
+@pytest.mark.parametrize("flag", ["--repeats", "--fps", "--frames", "--resolution"])
+def test_benchmark_help_states_no_default_that_a_benchmark_replaces(flag: str) -> None:
+    (entry,) = (rows[flag] for rows in option_groups("evaluate protocol").values() if flag in rows)
+    assert entry.count("(default") == 1
+    assert "(default: set by the benchmark" in entry
+
+
 def test_commands_with_few_options_have_one_group() -> None:
     assert [title for title, options in option_groups("info").items() if options] == ["Options"]
 

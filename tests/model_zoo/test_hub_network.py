@@ -1,6 +1,7 @@
 """Hub mirrors, offline use and single-component repositories."""
 
 import json
+import os
 import shutil
 import socket
 from collections.abc import Iterator
@@ -80,6 +81,23 @@ def test_cached_model_loads_without_network(
         assert resolve("org/name").folder == cached
         assert DemoPipeline.download("org/name") == str(cached)
     assert not Broken.waited
+
+
+@pytest.mark.parametrize("command", ["download", "download --to models", "generate a --model a/b"])
+@pytest.mark.parametrize("scheme", ["socks", "http"])
+def test_unusable_proxy_variable_is_named(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, command: str, scheme: str
+) -> None:
+    for name in [name for name in os.environ if name.lower().endswith("_proxy")]:
+        monkeypatch.delenv(name)
+    with refuse() as address:
+        proxies = {"HTTP_PROXY": address, "ALL_PROXY": address.replace("http", scheme)}
+        with hub_at(address, tmp_path, **proxies):
+            done = in_process.run(tmp_path, *command.split())
+    assert done.returncode
+    error = done.stderr.splitlines()[-1]
+    assert error.count("Unset ALL_PROXY, whose proxy") == (scheme == "socks"), error
+    assert ("Try again" in error) == (scheme == "http" and "download" in command)
 
 
 def _fail_dns(*_: object, **__: object) -> None:

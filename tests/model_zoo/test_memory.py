@@ -314,7 +314,7 @@ def test_plan_depends_on_the_limit_and_the_video_count(tiny_folder: Path) -> Non
     )
     plan, line = select_plan(model, config, 1)
     assert plan == MemoryPlan(1)
-    assert line.startswith("max_memory on cpu, float32: all components in memory, 1 frame decoded")
+    assert line.startswith("Memory plan for float32 on cpu: all components in memory, 1 frame ")
     with pytest.raises(ModelError, match="64 videos of 2 frames at 512x512"):
         select_plan(model, config, 64)
 

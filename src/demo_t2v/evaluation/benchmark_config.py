@@ -63,7 +63,10 @@ class Benchmark(StrictConfig):
     ] = None
     sprite_score: bool = False
     """Use the built-in prompts of the sprites dataset and compute the sprite score."""
-    repeats: Annotated[_Count, Option("Videos per prompt, each with a different seed.")] = 1
+    repeats: Annotated[
+        _Count,
+        Option("Videos per prompt, each with a different seed (default: set by the benchmark)."),
+    ] = 1
     fixed_classes: bool = False
     """The prompts are fixed classes, as in UCF-101, so intervals resample within each prompt."""
     seed: Annotated[
@@ -71,18 +74,24 @@ class Benchmark(StrictConfig):
     ] = 0
     num_frames: Annotated[
         Annotated[int, Field(ge=1, le=MAX_FRAMES)] | None,
-        Option("Frames per video (default: set by the model).", "frames"),
+        Option("Frames per video (default: set by the benchmark, or else by the model).", "frames"),
     ] = None
     fps: Annotated[
         int,
         Field(ge=1, le=120),
-        Option("Frame rate of generated videos and, without consecutive_frames, of real clips."),
+        Option(
+            "Frame rate of generated videos and, without consecutive_frames, of real clips "
+            "(default: set by the benchmark)."
+        ),
     ] = 8
     consecutive_frames: bool = False
     """Use the first frames of each real video as they are stored, instead of sampling at `fps`."""
     resolution: Annotated[
         Annotated[int, Field(ge=8, le=8192)] | None,
-        Option("Resize and crop all videos to this size in pixels (default: no resizing)."),
+        Option(
+            "Resize and crop all videos to this size in pixels (default: set by the benchmark, or "
+            "else no resizing)."
+        ),
     ] = None
     real: Annotated[
         OptionalPath,

@@ -285,7 +285,7 @@ def select_plan(
     summary = f"{plan}: about {format_size(peak)} of {format_size(config.max_memory)}"
     if added := " and ".join(_LOSSY_OPTIONS[key] for key in get_plan_settings(plan, config)):
         summary += f". Using {added} changes the output, but no lossless plan fits."
-    return plan, f"max_memory on {device}, {dtype}: {summary}"
+    return plan, f"Memory plan for {dtype} on {device}: {summary}"
 
 
 def get_plan_settings(plan: MemoryPlan, config: InferenceConfig) -> dict[str, str]:

@@ -61,6 +61,21 @@ def compute_lr_multiplier(config: TrainConfig, step: int) -> float:
     return max(0.0, 0.5 * (1.0 + math.cos(math.pi * progress)))
 
 
+def warn_about_collapsed_lr(config: TrainConfig) -> None:
+    """Warn if a zero leaves `one_cycle` without a cycle, or without a learning rate after it."""
+    floor, warmup = config.lr_floor, config.warmup_steps
+    if config.lr_schedule != "one_cycle" or floor is None or floor == 1:
+        return
+    remaining = config.num_steps - max(1, 2 * warmup)
+    if (floor == 0 or warmup == 0) and remaining > 1:  # a full cycle may end on the last step
+        warn_once(
+            f"With `lr_floor: {floor:g}` and `warmup_steps: {warmup}`, `one_cycle` holds the "
+            f"learning rate at {floor * config.lr:g} for the last {remaining:,} of "
+            f"{config.num_steps:,} steps. To decay from `lr` over the whole run, start a new run "
+            "with `lr_schedule=cosine`."
+        )
+
+
 def _interpolate_cosine(start: float, end: float, fraction: float) -> float:
     return end + (start - end) / 2 * (1 + math.cos(math.pi * fraction))
 

@@ -108,8 +108,11 @@ def download(files: HubFiles) -> Iterator[Path]:
             f"{', '.join(names)} from https://huggingface.co/{repository}"
             for repository, names in files.items()
         )
+        reasons = ", ".join(failures)
+        advice = hub.get_proxy_advice(reasons) or "Try again"
+        reasons = reasons.replace(f". {advice}", "")  # each failure repeats the proxy advice
         raise DownloadError(
-            f"Could not download {', '.join(failures)}. Try again, or download the following files "
+            f"Could not download {reasons}. {advice}, or download the following files "
             f"manually into one folder and use that folder as the model: {required_files}"
         )
 

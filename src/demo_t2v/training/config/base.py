@@ -66,8 +66,9 @@ class TrainConfig(StrictConfig):
     lr: Annotated[float, Field(gt=0)]
     """Peak learning rate."""
     lr_schedule: Literal["cosine", "one_cycle", "constant"] = "cosine"
-    """Learning rate schedule after warmup. `cosine` decays to zero, `one_cycle` to nearly zero or
-    to `lr_floor`, and `constant` holds the rate until the final `decay_steps`."""
+    """Learning rate schedule after warmup. `cosine` decays to zero and `one_cycle` to nearly zero,
+    but with `lr_floor`, `one_cycle` stays at that floor after twice `warmup_steps`. `constant`
+    holds the rate until the final `decay_steps`."""
     warmup_steps: Annotated[int, Field(ge=0, le=MAX_TRAINING_STEPS)] = 100
     """Number of learning rate warmup steps."""
     decay_steps: Annotated[int, Field(ge=0, le=MAX_TRAINING_STEPS)] = 0

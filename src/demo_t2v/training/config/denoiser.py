@@ -129,9 +129,9 @@ def _check_distillation(
 
 
 class DenoiserTrainConfig(TrainConfig):
-    """Config for training the UNet (stages 3 to 5).
+    """Config for training the UNet.
 
-    The three stages train an image denoiser (`temporal: false` in `model`), then the base video
+    A full recipe trains an image denoiser (`temporal: false` in `model`), then the base video
     model (`motion: false`), and finally DEMO. Each model is initialized from the one before it.
     """
 

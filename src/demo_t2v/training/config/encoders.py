@@ -37,7 +37,7 @@ class SingleFrameTrainConfig(SyntheticTrainConfig):
 
 
 class AutoencoderTrainConfig(SingleFrameTrainConfig):
-    """Config for training a VAE on single frames (stage 1)."""
+    """Config for training a VAE on single frames."""
 
     task: Literal["autoencoder"]
     kl_weight: Annotated[float, Field(ge=0)] = 1e-5
@@ -102,7 +102,7 @@ class DecoderTrainConfig(TrainConfig):
 
 
 class ClipTrainConfig(SingleFrameTrainConfig):
-    """Config for contrastive training of CLIP on captions and still frames (stage 2)."""
+    """Config for contrastive training of CLIP on captions and still frames."""
 
     task: Literal["clip"]
     vocab_size: Annotated[int, Field(ge=300, le=MAX_VOCABULARY_SIZE)] = 700

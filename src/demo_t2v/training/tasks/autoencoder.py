@@ -90,7 +90,7 @@ def mse_to_psnr(error: Tensor) -> float:
 
 
 class AutoencoderTask(SimpleTask):
-    """Stage 1: trains an AutoencoderKL on single frames with MSE and a small KL term.
+    """Trains an AutoencoderKL on single frames with MSE and a small KL term.
 
     To speed up training, the first `crop_steps` steps use crops instead of full frames. Synthetic
     frames are cropped around the object, because their background is easy to learn.

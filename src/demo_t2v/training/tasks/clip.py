@@ -40,7 +40,7 @@ TOKENIZER_SAMPLES: Final = 1000
 
 
 class ClipTask(SimpleTask):
-    """Stage 2: trains CLIP on captioned still frames.
+    """Trains CLIP on captioned still frames.
 
     Still frames show no motion, so the text encoder learns little about verbs.
 
