@@ -57,6 +57,16 @@ def test_the_advice_comes_before_the_first_step_and_works(tmp_path, monkeypatch,
     assert not caplog.messages
 
 
+def test_the_advice_works_under_a_quota_that_the_free_space_hides(tmp_path, monkeypatch):
+    run(tmp_path, 10, keep_every=1)
+    limit_disk(monkeypatch, tmp_path, 0.5)
+    monkeypatch.setattr(shutil, "disk_usage", lambda _: Mock(free=10**12))
+    with pytest.raises(OSError, match="No space left"):
+        run(tmp_path, 14)
+    assert run(tmp_path, 10) == [2, 4, 6, 8, 10]
+    assert run(tmp_path, 14, keep_every=None) == [8, 10, 14]  # the failed save at 12 makes room
+
+
 @pytest.mark.parametrize(
     ("settings", "room", "num_steps"),
     [

@@ -94,10 +94,10 @@ def prepare_recorded_config(config: TrainConfig, file: Path, overrides: Sequence
     if is_unedited and (problem := describe_redacted_datasets(config)):
         raise ConfigError(f"{file}: {problem}")
     overridden = {normalize_key(item.partition("=")[0].strip()) for item in overrides}
-    endings = _UNSET_IF_DEFAULT if is_unedited else _KEEP_KEYS
+    suffixes = _UNSET_IF_DEFAULT if is_unedited else _KEEP_KEYS
     for key, field in type(config).model_fields.items():
         is_default = getattr(config, key) == field.default
-        if key.endswith(endings) and is_default and key not in overridden:
+        if key.endswith(suffixes) and is_default and key not in overridden:
             config.model_fields_set.discard(key)
 
 

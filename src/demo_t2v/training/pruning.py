@@ -95,10 +95,12 @@ class CheckpointPruner:
         if not self._has_room(step):
             self._advise_freeing_space(step)
 
-    def explain_failed_save(self, step: int, error: OSError) -> None:
-        """Warn if a save failed for lack of space, and `keep_every` prevents pruning."""
+    def handle_failed_save(self, step: int, error: OSError) -> None:
+        """Prune as usual if a save failed for lack of space, and warn if `keep_every` limits it."""
         codes = (errno.ENOSPC, errno.EDQUOT)
         if any(error.errno == code or os.strerror(code) in str(error) for code in codes):
+            self.prune(step)  # `free_disk_space` cannot see a quota
+            self.delete_pruned_loras()
             self._advise_freeing_space(step)
         elif error.errno is None:  # DeepSpeed may not report the reason
             self.warn_about_full_disk(step)

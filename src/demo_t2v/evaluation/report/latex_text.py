@@ -27,8 +27,12 @@ _ESCAPES: Final = str.maketrans(
         "\N{ZERO WIDTH SPACE}": r"\allowbreak{}",
     }
 )
+_UNSUPPORTED: Final = (
+    r"(?:[^\x00-\u017fȘșȚț“”\u2013\u2014\u2018\u2019…]|[«»ÐÞðþĄąĐđĘęĦħĮįĸĿŀŉŊŋŦŧŲų\u017f])"
+)
+"""A character that pdfLaTeX cannot typeset in its default font encoding."""
 _NON_LATIN_TEXT: Final = re.compile(
-    r"[^\x00-\xff“”]+(?:(?:[ ,.]|\\allowbreak\{\})+[^\x00-\xff“”]+)*"
+    rf"{_UNSUPPORTED}+(?:(?:[ ,.]|\\allowbreak\{{\}})+{_UNSUPPORTED}+)*"
 )
 _MAX_WORD_WIDTH: Final = 30.0
 """The widest word that fits on a line of a caption or note."""
