@@ -49,7 +49,7 @@ def test_late_columns_are_named_with_their_first_row(tmp_path, caplog, name):
     assert "Ignoring the `content` column" in content
     assert "Ignoring the `motion` column" in motion
     caplog.clear()
-    assert read_parts(tmp_path / name, FULL[:1] + EMPTY + FULL[1:]) == {*FULL}
+    assert read_parts(tmp_path / name, EMPTY[1:] + FULL[:1] + FULL) == {*FULL}
     assert not caplog.messages
 
 
@@ -121,7 +121,7 @@ def test_regenerated_video_is_reported_only_for_training(tmp_path, flat_folder, 
     assert not caplog.messages
     assert read_captions() == ["a dog", "a dog", "a cat", "a cat", "a dog"]
     (message,) = caplog.messages
-    assert "(1 in all: 1-a-dog-0.mp4)" in message
+    assert "1-a-dog-0.mp4 (1 in total)" in message
 
     warn_once.cache_clear()
     caplog.clear()
@@ -145,6 +145,8 @@ def list_names(folder: Path, names):
         ([*JPEG, "Mask-03.jpg"], 13, "Mask-03.jpg counts as a frame"),
         ([*PNG, "preview.png"], 13, "preview.png counts as a frame"),
         ([*JPEG, "mask.png"], 1, "mask.png hides 12 numbered images"),
+        ([*JPEG, "logo.png", "mask.png"], 2, "logo.png hides 12 numbered images"),
+        ([*JPEG, "frame0_label.png", "frame1_label.png"], 2, "frame0_label.png hides 12"),
         ([*JPEG, "logo.png"], 1, "logo.png hides 12 numbered images"),
     ],
 )
@@ -162,6 +164,8 @@ def test_stray_image_is_reported_once_per_dataset(tmp_path, caplog, names, count
         PNG + JPEG,
         [*PNG, "thumbnail.jpg"],
         [*PNG, "shot2_0.png", "shot2_1.png"],
+        [*PNG, "seg2_0.png", "seg2_1.png"],
+        ["01_stand.png", "02_walk.png", "03_jump.png", "04_pose.png", "05_take_cover.png"],
         ["first.png", "middle.png", "last.png"],
         *(
             [pattern.format(number) for number in range(12)]

@@ -261,6 +261,20 @@ def check_scheduler(scheduler: Any, noise: Mapping[str, Any] | None = None) -> N
         )
 
 
+def warn_about_skipped_noise(
+    scheduler: Any, steps: int, notify: Callable[[str], object] = warn_once
+) -> None:
+    """Warn if `leading` spacing has rounded its stride down too far. Set the timesteps first."""
+    if steps <= _USUAL_STEPS or scheduler.config.get("timestep_spacing") != "leading":
+        return
+    first, count = int(scheduler.timesteps[0]), scheduler.config.num_train_timesteps
+    if first < 0.91 * count:
+        notify(
+            f"With {steps:,} steps, the `leading` spacing of {type(scheduler).__name__} starts at "
+            f"timestep {first} of {count:,} and skips the noisiest ones. Use {_USUAL_STEPS} steps."
+        )
+
+
 def set_timesteps(
     scheduler: Any, steps: int, timesteps: Sequence[int] | None, device: torch.device
 ) -> None:
@@ -277,13 +291,7 @@ def set_timesteps(
         scheduler.set_timesteps(steps, device=device)
         if type(scheduler) is DDIMScheduler and scheduler.config.timestep_spacing == "trailing":
             scheduler.timesteps = _make_ddim_timesteps(steps, count).to(device)
-        if steps > _USUAL_STEPS and scheduler.config.get("timestep_spacing") == "leading":
-            first = int(scheduler.timesteps[0])
-            if first < 0.91 * count:  # the stride is rounded down
-                warn_once(
-                    f"With {steps:,} steps, the `leading` spacing of {name} starts at timestep "
-                    f"{first} of {count:,} and skips the noisiest ones. Use {_USUAL_STEPS} steps."
-                )
+        warn_about_skipped_noise(scheduler, steps)
         return
     if "timesteps" not in _get_parameters(scheduler.set_timesteps):
         raise ValueError(

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from contextlib import ExitStack
 from pathlib import Path
 from typing import Any, Final
@@ -41,7 +41,10 @@ class SaveMixin:
 
         def finish_save() -> None:
             restore.close()
-            _remove_stale_files(self, folder, before)
+            after = _read_modification_times(self, folder)
+            written = {file for file in after if after[file] != before.get(file)}
+            _remove_stale_files(after, written)
+            _warn_about_hidden_weights(folder, after.keys() - written, written)
 
         with restore:
             self._finish_save = finish_save
@@ -60,25 +63,24 @@ class SaveMixin:
         remove_local_paths(Path(save_directory))
 
 
-def _remove_stale_files(pipeline: Any, folder: Path, before: dict[Path, int]) -> None:
+def _remove_stale_files(files: Iterable[Path], written: set[Path]) -> None:
     """Remove each shard index that an unsharded file has replaced, and vice versa."""
-    after = _read_modification_times(pipeline, folder)
-    written = {file for file in after if after[file] != before.get(file)}
-    for index in after:
+    for index in files:
         if match := _SHARD_INDEX.fullmatch(index.name):
             unsharded = index.with_name(match.expand(r"\1\3.\2"))
             if unsharded in written and index not in written:
                 index.unlink(missing_ok=True)
             elif index in written and unsharded not in written:
                 unsharded.unlink(missing_ok=True)
+
+
+def _warn_about_hidden_weights(folder: Path, earlier: set[Path], written: set[Path]) -> None:
     new = {_strip_format(file) for file in written if ".bin" in file.suffixes}
-    old = {
-        _strip_format(file) for file in after.keys() - written if ".safetensors" in file.suffixes
-    }
+    old = {_strip_format(file) for file in earlier if ".safetensors" in file.suffixes}
     if new & old:  # the old files stay, because a program may save both formats
         warn_once(
             f"{folder} also has safetensors files from an earlier save, which `from_pretrained` "
-            "prefers to the new .bin files. If the weights have changed, save to an empty folder."
+            "prefers to the new .bin files. To load the .bin files, save to an empty folder."
         )
 
 

@@ -19,6 +19,7 @@ from demo_t2v.config.inference import Offload, get_flag, get_inference_options, 
 from demo_t2v.data.clips.whole_clips import LazyFrames
 from demo_t2v.data.video import VideoError, write_video
 from demo_t2v.data.video.images import read_image_size
+from demo_t2v.diffusion.schedulers import warn_about_skipped_noise
 from demo_t2v.inference.built_in_limits import warn_about_size
 from demo_t2v.inference.grid import PromptGrid
 from demo_t2v.inference.input_images import describe_crop
@@ -101,6 +102,9 @@ class GenerationTask:
         negative = config.negative_prompt  # a setting of the server, which visitors cannot shorten
         if not is_demo_pipeline(self.pipeline):
             negative = self.pipeline.clean_text(negative)
+        else:
+            steps = config.num_inference_steps
+            warn_about_skipped_noise(self.pipeline.scheduler, steps, warnings.append)
         warnings += dict.fromkeys(message for prompt, message in truncations if prompt != negative)
         if grid := self.request.grid:
             files: tuple[VideoFiles, ...] = (self._write_grid(grid, videos),)

@@ -15,10 +15,12 @@ from demo_t2v.core.messages import warn_once
 _MIN_FRAMES: Final = 3
 """The number of numbered images that shows what a folder's frames look like."""
 _NOT_A_FRAME: Final = re.compile(
-    r"(?<![a-z])((depth|disparity|mask|matte|seg|segmentation|thumb|thumbnail)s?(_?map)?[\W_\d]*"
-    r"|(alpha|background|cover|edge|flow|grid|normal|pose|poster|preview|sheet)s?)$"
+    r"(?<![a-z])(depth|disparity|mask|matte|segmentation|thumb|thumbnail)s?(_?map)?[\W_\d]*$"
+    r"|(?<![a-z])(alpha|disp|edge|flow|label|normal|seg)s?(_?map)?$"
+    r"|^\D*(?<![a-z])(background|cover|grid|pose|poster|preview|sheet)s?$"
 )
-"""Matches the end of a name. The second group of words could also name a numbered shot."""
+"""Matches the end of a name. The words of the second line could name a shot if a number follows
+them, and those of the third line could describe a numbered frame."""
 _warned_datasets: set[Path] = set()
 """The parents of the reported folders. The other clips of a dataset are usually alike."""
 
@@ -30,7 +32,7 @@ def warn_about_stray_images(frames: Sequence[Path], images: Sequence[Path]) -> N
     if len(numbered) < _MIN_FRAMES or dataset in _warned_datasets:
         return
     hidden = {file.stem for file in numbered} - {file.stem for file in frames}
-    if len(hidden) >= _MIN_FRAMES and (len(frames) == 1 or all(map(_is_stray, frames))):
+    if len(hidden) >= _MIN_FRAMES and (len(frames) == 1 or {*frames}.isdisjoint(numbered)):
         problem = (
             f"{frames[0]} hides {len(hidden):,} numbered images, because PNG files take priority"
         )

@@ -231,7 +231,7 @@ class RowReader:
                 self._watched.remove(name)
                 warn_once(
                     f"{where}: Ignoring the `{name}` column, because its first {SAMPLE_ROWS:,} "
-                    "rows are empty. To use it in a new run, move this row to the top."
+                    "rows are empty. To use it in a new run, fill it in for one of those rows."
                 )
 
     def _find_indices(self, names: Sequence[str | None]) -> list[int]:
@@ -278,9 +278,9 @@ def _warn_about_regenerated_videos(
         yield pair
     if repeated := [key for key, count in counts.items() if count > 1]:
         warn_once(
-            f"{table}: A regenerated video counts once for each of its records ({len(repeated):,} "
-            f"in all: {format_examples(repeated)}). Before you start a new run, delete all but the "
-            "last record of each video from this file."
+            f"{table}: Regenerated videos have several records, and count once for each: "
+            f"{format_examples(repeated)} ({len(repeated):,} in total). Before you start a new run "
+            "or write shards, delete all but the last record of each video from this file."
         )
 
 
