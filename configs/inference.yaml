@@ -27,7 +27,7 @@ format: mp4                  # mp4, webm, gif or png
 # motion_strength: 1.0       # 0 disables the motion branch
 # device: auto               # auto, cpu, cuda, cuda:1, mps, xpu, ...
 # dtype: auto                # auto, float32, bfloat16 or float16
-# offload: none              # none (automatic), model, group or sequential
+# offload: none              # none (automatic), model, sequential, or group for Wan and LTX
 # max_memory: 8GB            # selects the decode chunk size and offloading strategy
 # lora: FILE                 # LoRA file, folder or Hub repository
 # lora_strength: 1.0

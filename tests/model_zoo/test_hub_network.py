@@ -6,6 +6,7 @@ import shutil
 import socket
 from collections.abc import Iterator
 from contextlib import ExitStack
+from importlib.util import find_spec
 from pathlib import Path
 from unittest.mock import Mock
 
@@ -98,6 +99,15 @@ def test_unusable_proxy_variable_is_named(
     error = done.stderr.splitlines()[-1]
     assert error.count("Unset ALL_PROXY, whose proxy") == (scheme == "socks"), error
     assert ("Try again" in error) == (scheme == "http" and "download" in command)
+
+
+@pytest.mark.skipif(find_spec("socksio") is not None, reason="socksio is installed")
+def test_socks5_proxy_needs_only_a_package(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    for name in [name for name in os.environ if name.lower().endswith("_proxy")]:
+        monkeypatch.delenv(name)
+    with refuse() as url, hub_at(url, tmp_path, ALL_PROXY=url.replace("http", "socks5")):
+        done = in_process.run(tmp_path, "download")
+    assert "Install socksio, or unset ALL_PROXY, or download" in done.stderr
 
 
 def _fail_dns(*_: object, **__: object) -> None:
