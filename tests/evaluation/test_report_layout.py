@@ -303,16 +303,18 @@ def test_axis_labels_do_not_overlap(tmp_path, browser):
     [
         "steps 2, such as 实验/1-a.mp4",
         "motion prompt “кошка”, such as второй опыт/1-кошка.mp4",
-        "motion prompt “«кошка»”, such as Dąbrowa/1-a.mp4",
+        "motion prompt “«кошка»”, such as Ħamrun/1-a.mp4",
         "motion 0: кошка, such as 1-a.mp4",  # as stored by 0.24
     ],
 )
 def test_the_note_about_mixed_videos_compiles_with_any_script(tmp_path, difference):
-    note = f"mixes videos of different models or settings (1 with {difference}; 2 in caféŁş/1.mp4)"
+    note = (
+        f"mixes videos of different models or settings (1 with {difference}; 2 in café«Łą»/1.mp4)"
+    )
     (results,) = build("mine", MODELS[:1])
     sections = make_sections(save_all(tmp_path, [replace(results, notes=[note])]))
     _, words = typeset(tmp_path, sections, ARTICLE)
     text = " ".join(word for word, *_ in words)
     assert "[...]" in text
     assert "2 in caf" in text
-    assert "caféŁş/1.mp4" in render_report("tex", sections)
+    assert "café«Łą»/1.mp4" in render_report("tex", sections)

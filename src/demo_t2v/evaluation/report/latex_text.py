@@ -27,10 +27,8 @@ _ESCAPES: Final = str.maketrans(
         "\N{ZERO WIDTH SPACE}": r"\allowbreak{}",
     }
 )
-_UNSUPPORTED: Final = (
-    r"(?:[^\x00-\u017fȘșȚț“”\u2013\u2014\u2018\u2019…]|[«»ÐÞðþĄąĐđĘęĦħĮįĸĿŀŉŊŋŦŧŲų\u017f])"
-)
-"""A character that pdfLaTeX cannot typeset in its default font encoding."""
+_UNSUPPORTED: Final = r"(?:[^\x00-\u017fȘșȚț“”„\u2013\u2014\u2018\u2019…]|[ĦħĸĿŀŉŦŧ\u017f])"
+"""A character that pdfLaTeX cannot typeset in the T1 font encoding, which reports require."""
 _NON_LATIN_TEXT: Final = re.compile(
     rf"{_UNSUPPORTED}+(?:(?:[ ,.]|\\allowbreak\{{\}})+{_UNSUPPORTED}+)*"
 )
