@@ -8,6 +8,8 @@ from dataclasses import dataclass, replace
 from itertools import pairwise
 from typing import TYPE_CHECKING, Final, Literal, NamedTuple, Self
 
+from demo_t2v.core.messages import warn_once
+
 if TYPE_CHECKING:  # the CLI imports this module, and torch is slow to import
     from torch import Tensor
 
@@ -105,6 +107,10 @@ class ContentMotionGuidance:
     motion: GuidanceScale = _UNIT_SCALE
     bypass: GuidanceScale = GuidanceScale(0.0)
     first: GuidanceOrder = "content"
+
+    def __post_init__(self) -> None:
+        if self.first not in ("content", "motion"):
+            warn_once(f"first={self.first!r} can turn guidance off. Pass 'content' or 'motion'.")
 
     @property
     def uses_negative_prompt(self) -> bool:

@@ -13,6 +13,7 @@ from einops import rearrange
 from torch import Tensor
 from torch.nn import functional as F
 
+from demo_t2v.core.messages import warn_once
 from demo_t2v.losses.optical_flow import FlowEstimator, resize, resize_flow, video_flow
 
 MIN_FLOW_NORM: Final = 1e-2
@@ -29,7 +30,7 @@ def diffusion_loss(prediction: Tensor, target: Tensor, weights: Tensor | None = 
     Args:
         prediction: Model output of shape (B, ...).
         target: Noise or velocity of the same shape.
-        weights: Optional per-sample weights of shape (B,).
+        weights: Optional weights of shape (B,), or with as many dimensions as `prediction`.
 
     Raises:
         ValueError: If the shapes differ.
@@ -64,14 +65,15 @@ def text_motion_loss(
             match the maps.
         size: Minimum length of a map's shorter side. Smaller maps are upsampled bilinearly, because
             optical flow cannot be estimated meaningfully from only a few pixels.
-        prompted: Boolean mask (B,) of the samples that have a motion prompt. All other samples
-            contribute 0, because the unconditional prompt describes no motion.
+        prompted: Mask (B,) that is True or 1 for the samples that have a motion prompt. All other
+            samples contribute 0, because the unconditional prompt describes no motion.
         together: Whether maps that are upsampled to the same size share one call of the estimator.
 
     Raises:
         ValueError: If `maps` is empty, or differs from `real_flow` in batch size or frame count.
     """
     if prompted is not None:
+        prompted = prompted.bool()  # integers would act as indices
         if not prompted.any():
             return attach_to_graph(real_flow.new_zeros(()), maps)
         chosen = [attention[prompted] for attention in maps]
@@ -98,14 +100,15 @@ def regularization_loss(motion: Tensor, image: Tensor, prompted: Tensor | None =
     Args:
         motion: The motion encoder's [eot] embeddings, of shape (B, D).
         image: CLIP image embeddings of each clip's middle frame, of shape (B, D).
-        prompted: Boolean mask (B,) of the samples that have a motion prompt. All other samples
-            contribute 0.
+        prompted: Mask (B,) that is True or 1 for the samples that have a motion prompt. All other
+            samples contribute 0.
 
     Raises:
         ValueError: If the shapes differ.
     """
     _check_shapes("motion embedding", motion, "image embedding", image)
     if prompted is not None:
+        prompted = prompted.bool()  # integers would act as indices
         if not prompted.any():
             return motion.new_zeros(())
         return prompted.float().mean() * regularization_loss(motion[prompted], image[prompted])
@@ -127,6 +130,10 @@ def video_motion_loss(
         ValueError: If the shapes differ or there are fewer than two frames.
     """
     _check_shapes("predicted", predicted, "real", real)
+    if real.ndim != 5:
+        warn_once("The video-motion loss may not compare frames. Pass latents as (B, C, F, H, W).")
+    if space not in ("x0", "eps"):
+        warn_once(f"Using 'x0' for the unknown video-motion space {space!r}. Pass 'x0' or 'eps'.")
     if real.shape[2] < 2:
         raise ValueError(f"The video-motion loss needs at least 2 frames, but got {real.shape[2]}.")
     differences = [latents.diff(dim=2) for latents in (predicted, real)]
@@ -181,7 +188,14 @@ def _normalize(attention: Tensor) -> Tensor:
 
 
 def _weighted_mean(errors: Tensor, weights: Tensor | None) -> Tensor:
-    """Average errors (B, ...) with optional per-sample weights (B,)."""
+    """Average errors (B, ...) with optional weights per sample, frame or pixel."""
+    if isinstance(weights, Tensor) and weights.numel() > 1 and weights.shape != errors.shape[:1]:
+        if weights.ndim == errors.ndim:
+            return (weights * errors).mean()
+        warn_once(
+            f"`weights` of shape {tuple(weights.shape)} may apply to the wrong dimension. Pass "
+            "shape (B,), or as many dimensions as the prediction has, such as (B, 1, F, 1, 1)."
+        )
     samples = errors.flatten(1).mean(dim=1)
     return samples.mean() if weights is None else (weights * samples).mean()
 

@@ -156,7 +156,7 @@ class Objective:
         clean, noise = self._noise.recover_latents_and_noise(prediction, noisy, batch.timesteps)
         if self._video_motion_space == "eps":
             return video_motion_loss(noise, batch.noise, "eps")
-        return video_motion_loss(clean, batch.latents, "x0")
+        return video_motion_loss(clean, batch.latents, self._video_motion_space)
 
 
 def _warn_about_skipped_loss(weight: str, field: str) -> None:

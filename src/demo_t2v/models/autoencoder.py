@@ -7,6 +7,8 @@ from diffusers import AutoencoderKL
 from einops import rearrange
 from torch import Tensor
 
+from demo_t2v.core.pixel_range import warn_about_normalized_clips
+
 
 def fix_modelscope_tile_size(vae: AutoencoderKL | None) -> None:
     """Give ModelScope's VAE tiles of 512 pixels instead of the diffusers default of 32.
@@ -42,7 +44,8 @@ def encode_frames(vae: AutoencoderKL, frames: Tensor, chunk: int | None = None) 
 
 
 def encode_clips(vae: AutoencoderKL, clips: Tensor, chunk: int | None = None) -> Tensor:
-    """Encode uint8 clips (B, F, H, W, 3) into scaled float32 posterior means (B, C, F, h, w)."""
+    """Encode [0, 255] clips (B, F, H, W, 3) into scaled float32 posterior means (B, C, F, h, w)."""
+    warn_about_normalized_clips(clips, "encode_clips")
     latents = encode_frames(vae, rearrange(clips, "b f h w c -> (b f) h w c"), chunk)
     return rearrange(latents, "(b f) c h w -> b c f h w", b=len(clips))
 

@@ -196,8 +196,9 @@ class TextConditioner:
         """Maximum prompt length in tokens, excluding the start and end tokens."""
         return int(self.content_encoder.config.max_position_embeddings) - 2
 
-    def tokenize(self, prompts: Sequence[str]) -> Tensor:
-        """Tokenize prompts into padded IDs (B, L), with a warning for each truncated prompt."""
+    def tokenize(self, prompts: str | Sequence[str]) -> Tensor:
+        """Tokenize one or more prompts into padded IDs (B, L), warning about each truncation."""
+        prompts = [prompts] if isinstance(prompts, str) else prompts
         length = self.max_tokens
         for prompt in dict.fromkeys(prompts):
             ids = self.tokenizer(prompt, add_special_tokens=False, verbose=False).input_ids
@@ -206,13 +207,14 @@ class TextConditioner:
                 warn_truncated(length, prompt, str(self.tokenizer.decode(dropped)))
         return tokenize_prompts(self.tokenizer, prompts, self.content_encoder.config)
 
-    def tokenize_motion(self, prompts: Sequence[str]) -> Tensor:
+    def tokenize_motion(self, prompts: str | Sequence[str]) -> Tensor:
         """Tokenize motion prompts into IDs (B, L), expanding learned motion tokens.
 
         The n-th learned embedding is assigned the ID V + n, where V is the vocabulary size.
         """
         if not self.motion_words:
             return self.tokenize(prompts)
+        prompts = [prompts] if isinstance(prompts, str) else prompts
         start = self.content_encoder.config.vocab_size
         words: dict[str, list[int]] = {}
         for name, vectors in self.motion_words.items():
@@ -273,9 +275,9 @@ class TextConditioner:
         return ends.int().argmax(dim=-1)
 
     def __call__(
-        self, content: Sequence[str], motion: Sequence[str] | None = None
+        self, content: str | Sequence[str], motion: str | Sequence[str] | None = None
     ) -> TextEmbeddings:
-        """Encode content and motion prompts. `motion` defaults to the content prompts."""
+        """Encode one or more content and motion prompts. `motion` defaults to `content`."""
         content_ids = self.tokenize(content)
         if motion is None and not self.motion_words:
             return self.encode_ids(content_ids)
