@@ -143,6 +143,8 @@ def list_names(folder: Path, names):
     [
         ([*PNG, "frame3_depth.png"], 13, "frame3_depth.png counts as a frame"),
         ([*JPEG, "Mask-03.jpg"], 13, "Mask-03.jpg counts as a frame"),
+        ([*JPEG, "flow_x_00001.jpg"], 13, "flow_x_00001.jpg counts as a frame"),
+        ([*JPEG, "flow_y_00001.jpg"], 13, "flow_y_00001.jpg counts as a frame"),
         ([*PNG, "preview.png"], 13, "preview.png counts as a frame"),
         ([*JPEG, "mask.png"], 1, "mask.png hides 12 numbered images"),
         ([*JPEG, "logo.png", "mask.png"], 2, "logo.png hides 12 numbered images"),
@@ -178,6 +180,8 @@ def test_stray_image_is_reported_once_per_dataset(tmp_path, caplog, names, count
                 "depth_{}.png",
                 "face_mask_{}.png",
                 "{}_flow.png",
+                "lava_flow_{}.png",
+                "flow_x_{:05}.jpg",
             )
         ),
         [f"{shot}_{number}.png" for shot in ("intro", "flow", "cover") for number in range(4)],

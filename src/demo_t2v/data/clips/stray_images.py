@@ -18,6 +18,7 @@ _NOT_A_FRAME: Final = re.compile(
     r"(?<![a-z])(depth|disparity|mask|matte|segmentation|thumb|thumbnail)s?(_?map)?[\W_\d]*$"
     r"|(?<![a-z])(alpha|disp|edge|flow|label|normal|seg)s?(_?map)?$"
     r"|^\D*(?<![a-z])(background|cover|grid|pose|poster|preview|sheet)s?$"
+    r"|^flow_[xy]_\d+$"  # MMAction2's optical flow
 )
 """Matches the end of a name. The words of the second line could name a shot if a number follows
 them, and those of the third line could describe a numbered frame."""

@@ -61,7 +61,8 @@ def pair_with_path_list(
     """Pair the captions in `file` with the video paths listed in another file in the same folder.
 
     CogVideoX and finetrainers use this layout. Returns None if there is no list of paths. Raises
-    ClipError if the two lists differ in length.
+    ClipError if the two lists differ in length. If videos are named after their prompts, another
+    list of prompts also matches them, and is ignored unless it could be a list of names.
     """
     stems = {strip_media_extension(posixpath.basename(clip)) for clip in finder.clips}
     siblings = [
@@ -69,6 +70,7 @@ def pair_with_path_list(
         for path in sort_paths(file.parent.glob("*.txt"))
         if path != file and path.stem not in stems and not is_system_file(path.name)
     ]
+    prompts = {normalize_name(line.values[0]) for line in lines}
     lists = {}
     for sibling in siblings[:_MAX_SIBLINGS]:
         try:
@@ -79,8 +81,13 @@ def pair_with_path_list(
             ]
         except ClipError:
             continue  # an unrelated file
-        if paths and finder.search(paths).files:
+        found = finder.search(paths).files.items() if paths else ()
+        if any(is_image(clip) or normalize_name(paths[row]) not in prompts for row, clip in found):
             lists[sibling] = paths
+    bare = {path for path in lists if all(strip_media_extension(p) == p for p in lists[path])}
+    named = _find_named_clips(lines, finder) if bare else {}
+    if 2 * len({*named.values()}) > len(prompts):
+        lists = {p: lists[p] for p in lists if p not in bare or len(lists[p]) == len(lines)}
     videos = [path for path in lists if not is_image(lists[path][0])] or [*lists]
     if not videos:
         return None
@@ -96,13 +103,37 @@ def pair_with_path_list(
     if not candidates:
         raise ClipError(
             f"{videos[0]} lists {len(lists[videos[0]]):,} videos, but {file} has {len(lines):,} "
-            "captions. Write one caption per line, in the same order."
+            f"captions. Write one caption per line, in the same order. If {videos[0].name} belongs "
+            f"to other videos, move {file.name} to another folder and pass its new path."
         )
     rows = zip(lists[candidates[0]], lines, strict=True)
     records = [line._replace(values=(path, line.values[0])) for path, line in rows]
+    if named and candidates[0] in bare and (lookup := finder.search(lists[candidates[0]]).lookup):
+        paired = {(clip, row.values[1]) for row in records for clip in lookup(row.values[0])}
+        if wrong := named.items() - paired:
+            warn_once(
+                f"Reading {candidates[0]} as the video names for {file}, so {min(wrong)[0]} does "
+                f"not get the prompt in its name. To pair by name, move {file.name} to another "
+                "folder and pass its new path."
+            )
     pairing = pair_with_table(str(candidates[0]), records, finder, PairingOptions())
     assert pairing is not None
     return replace(pairing, method=f"{file}, line by line with {candidates[0].name}")
+
+
+def _find_named_clips(lines: Sequence[Record], finder: VideoFinder) -> dict[str, str]:
+    """Map each clip that is named after a prompt in `lines` to that prompt."""
+    texts = [VideoCaptionPair("", (line.values[0],)) for line in lines]
+    rows = _match_prompts(texts, _collect_stems(finder))
+    return {clip: lines[row].values[0] for clip, row in rows.items()}
+
+
+def _collect_stems(finder: VideoFinder) -> dict[str, str]:
+    """Map each clip that can be paired by its name to that name without the extension."""
+    clips = finder.clips
+    if not finder.is_restricted:
+        clips = [clip for clip in clips if not is_image(clip)] or [*finder.frame_folders]
+    return {clip: strip_media_extension(posixpath.basename(clip)) for clip in clips}
 
 
 def pair_by_file_name(
@@ -125,16 +156,13 @@ def pair_by_file_name(
     Raises:
         AmbiguityError: If the numbers in the file names can be mapped to the list in several ways.
     """
-    clips, pairs = finder.clips, [*texts.values()]
-    if not finder.is_restricted:
-        clips = [clip for clip in clips if not is_image(clip)] or [*finder.frame_folders]
-    stems = {clip: strip_media_extension(posixpath.basename(clip)) for clip in clips}
+    stems, pairs = _collect_stems(finder), [*texts.values()]
     method, rows = "the prompt in each file name", _match_prompts(pairs, stems)
-    if len(rows) < len(clips) or first_number is not None:
+    if len(rows) < len(stems) or first_number is not None:
         numberings = [
             (start, found)
             for start, found in _iter_numberings(stems, [*texts], first_number)
-            if finder.is_restricted or (len(found) == len(clips) and _uses_every_text(found, pairs))
+            if finder.is_restricted or (len(found) == len(stems) and _uses_every_text(found, pairs))
         ]
         max_matches = max((len(found) for _, found in numberings), default=0)
         if max_matches > len(rows) or (max_matches and first_number is not None):
