@@ -1,7 +1,10 @@
-"""A run names `keep_every=null` only if that setting would make room on a full disk."""
+"""A run survives a full disk or an outage, and names only the settings that would make room."""
 
 import errno
+import os
+import re
 import shutil
+from pathlib import Path
 from unittest.mock import Mock
 
 import pytest
@@ -16,6 +19,8 @@ ADVICE = (
     "Free other disk space first. If you cannot, resume with `keep_every=null`, which deletes "
     "older checkpoints and their LoRAs."
 )
+NO_ERRNO = OSError("Cannot write the optimizer state (unexpected pos)")
+OVER_QUOTA = OSError(errno.EDQUOT, "Over quota")
 
 
 def run(root, num_steps, on_step=None, **settings):
@@ -29,16 +34,17 @@ def measure(folder):
     return sum(file.stat().st_size for file in folder.rglob("*") if file.is_file())
 
 
-def limit_disk(monkeypatch, root, room):
-    """Leave room for `room` more checkpoints."""
+def limit_disk(monkeypatch, root, room, quota_error=None):
+    """Leave room for `room` more checkpoints. A quota does not show in the free space."""
     folder = root / "run/checkpoints"
     capacity = measure(folder) + room * measure(max(folder.iterdir()))
 
     def sync(_):
         if measure(folder) > capacity:
-            raise OSError(errno.ENOSPC, "No space left on device")
+            raise quota_error or OSError(errno.ENOSPC, "No space left on device")
 
-    monkeypatch.setattr(shutil, "disk_usage", lambda _: Mock(free=capacity - measure(folder)))
+    size = 10**12 if quota_error else capacity
+    monkeypatch.setattr(shutil, "disk_usage", lambda _: Mock(free=size - measure(folder)))
     monkeypatch.setattr(checkpointing, "sync_tree", sync)
 
 
@@ -98,10 +104,10 @@ def test_no_advice_if_it_would_free_nothing(tmp_path, monkeypatch, caplog, is_li
 @pytest.mark.parametrize(
     ("error", "free", "has_advice"),
     [
-        (OSError(errno.EDQUOT, "Over quota"), 10**12, True),
+        (OVER_QUOTA, 10**12, True),
         (OSError("Rank 1 could not save its state: No space left on device"), 10**12, True),
-        (OSError("Cannot write the optimizer state (unexpected pos)"), 0, True),
-        (OSError("Cannot write the optimizer state (unexpected pos)"), 10**12, False),
+        (NO_ERRNO, 0, True),
+        (NO_ERRNO, 10**12, False),
         (PermissionError(errno.EACCES, "Permission denied"), 0, False),
     ],
 )
@@ -122,3 +128,106 @@ def test_unknown_free_space_stops_no_run(tmp_path, monkeypatch, caplog, usage):
     run(tmp_path, 4, keep_every=1)
     assert run(tmp_path, 8, keep_every=1) == [2, 4, 6, 8]
     assert not caplog.messages
+
+
+@pytest.mark.parametrize(("num_steps", "expected"), [(14, [8, 10, 14]), (11, [8, 10, 11])])
+def test_a_failure_without_an_errno_prunes(tmp_path, monkeypatch, caplog, num_steps, expected):
+    run(tmp_path, 10, keep_every=1)
+    limit_disk(monkeypatch, tmp_path, 0.5, NO_ERRNO)
+    assert run(tmp_path, num_steps, keep_every=None) == expected
+    assert "no room" not in caplog.text
+
+
+@pytest.mark.parametrize("num_steps", [8, 12])  # at 8, the first save is also the last one
+@pytest.mark.parametrize(
+    ("settings", "advice"),
+    [
+        ({"keep_every": 1}, {"keep_every": "null", "keep_last": "1"}),
+        ({}, {"keep_last": "1"}),
+        ({"keep_last": 9}, {"keep_last": "1"}),
+        ({"keep_every": 1, "keep_last": 1}, {"keep_every": "null"}),
+    ],
+)
+def test_the_advice_works_under_a_small_quota(
+    tmp_path, monkeypatch, caplog, settings, advice, num_steps
+):
+    assert run(tmp_path, 6, **settings) == [2, 4, 6]
+    shutil.rmtree(tmp_path / "run/final")
+    limit_disk(monkeypatch, tmp_path, 0.5, OVER_QUOTA)
+    with pytest.raises(OSError, match="Over quota"):
+        run(tmp_path, num_steps, **settings)
+    assert dict(re.findall(r"(keep_\w+)=(\w+)", caplog.text)) == advice
+    overrides = {key: None if value == "null" else int(value) for key, value in advice.items()}
+    assert run(tmp_path, num_steps, **settings | overrides) == [num_steps]
+    assert (tmp_path / "run/final").is_dir()
+
+
+def test_keep_last_is_not_advised_if_the_full_disk_overrides_it(tmp_path, monkeypatch, caplog):
+    run(tmp_path, 6, keep_every=1)
+    limit_disk(monkeypatch, tmp_path, 0.5)
+    with pytest.raises(OSError, match="No space left"):
+        run(tmp_path, 8)
+    assert ADVICE in caplog.text
+    assert "`keep_last" not in caplog.text
+
+
+@pytest.mark.parametrize("error", [NO_ERRNO, OVER_QUOTA])
+def test_a_failed_save_keeps_the_last_intact_checkpoint(tmp_path, monkeypatch, error):
+    run(tmp_path, 6)
+    weights = tmp_path / "run/checkpoints/00000006/weights.safetensors"
+    monkeypatch.setattr(checkpointing, "sync_tree", Mock(side_effect=error))
+    with pytest.raises(OSError, match=re.escape(str(error))):
+        run(tmp_path, 8, lambda _: weights.write_bytes(b"cut"), keep_last=1)
+    assert sorted(int(path.name) for path in weights.parents[1].iterdir()) == [4, 6]
+
+
+@pytest.mark.parametrize("error", [NO_ERRNO, OVER_QUOTA])
+def test_a_read_error_that_hides_the_rules_deletes_nothing(tmp_path, monkeypatch, error):
+    run(tmp_path, 10, keep_every=1)
+    read_text = Path.read_text
+
+    def read(path, **options):
+        if path.name == "state.json":
+            raise OSError(errno.EIO, "Input/output error")
+        return read_text(path, **options)
+
+    def fail(_):
+        monkeypatch.setattr(Path, "read_text", read)
+        raise error
+
+    monkeypatch.setattr(checkpointing, "sync_tree", fail)
+    with pytest.raises(OSError, match=re.escape(str(error))):
+        run(tmp_path, 12)
+    assert len([*tmp_path.glob("run/checkpoints/0*")]) == 5
+
+
+@pytest.mark.parametrize(
+    ("function", "error", "expected"),
+    [
+        ("sync_tree", NO_ERRNO, [2, 4, 8]),
+        ("sync_tree", OVER_QUOTA, [2, 4, 8]),
+        ("move_path", None, [4, 6, 8]),  # the outage starts once the checkpoint is saved
+    ],
+)
+def test_training_continues_after_an_outage(tmp_path, monkeypatch, function, error, expected):
+    run(tmp_path, 4)
+    original = getattr(checkpointing, function)
+    down = Mock(side_effect=OSError(errno.EIO, "Input/output error"))
+
+    def start_outage(*paths):
+        original(*paths)
+        for name in ("stat", "lstat", "scandir", "listdir"):
+            monkeypatch.setattr(os, name, down)
+        if error:
+            raise error
+
+    monkeypatch.setattr(checkpointing, function, start_outage)
+    run_config = config(tmp_path, num_steps=8, save_ckp_interval=2, batch_size=1)
+    try:
+        for _ in train(TinyTask(run_config), run_config):
+            if down.called:
+                monkeypatch.undo()
+    finally:
+        monkeypatch.undo()  # pytest needs the file system to report a failure
+    assert down.called
+    assert sorted(int(path.name) for path in tmp_path.glob("run/checkpoints/0*")) == expected

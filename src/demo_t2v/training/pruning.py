@@ -6,7 +6,7 @@ After each save, a run keeps these checkpoints:
 - The first one at or after each multiple of `keep_every`, even if the disk is full.
 - Those that an earlier command kept with one of these settings, unless the current command sets
   that key itself. The `keeps` field of `state.json` passes the rules on to later checkpoints.
-- Links, and folders that the user has reduced to their LoRA file.
+- The latest intact one, links, and folders that the user has reduced to their LoRA file.
 
 The LoRA file of a deleted checkpoint stays until the next save, because another process may be
 about to load it. A marker file distinguishes such a folder from one that the user has reduced.
@@ -19,7 +19,7 @@ import json
 import logging
 import os
 import shutil
-from collections.abc import Collection
+from collections.abc import Callable, Collection
 from contextlib import suppress
 from itertools import pairwise
 from pathlib import Path
@@ -38,6 +38,8 @@ from demo_t2v.loaders.model_folder import WEIGHT_NAME
 from demo_t2v.training.config import TrainConfig
 
 _PRUNED_MARKER: Final = ".pruned"
+_SIZE_MARGIN: Final = 1.1
+"""The free space that a save should find, as a multiple of the latest checkpoint's size."""
 _log = logging.getLogger(__name__)
 
 
@@ -55,9 +57,10 @@ KeepRules = dict[Literal["keep_last", "keep_every"], KeepRule]
 class CheckpointPruner:
     """Prunes a run's `checkpoints` folder. In each method, `step` is the run's current step."""
 
-    def __init__(self, folder: Path, config: TrainConfig) -> None:
+    def __init__(self, folder: Path, config: TrainConfig, check: Callable[[Path], object]) -> None:
         self.folder = folder
         self.config = config
+        self._list_problems = check
         self._has_reported_rules = False
 
     def collect_rules(self, step: int) -> KeepRules:
@@ -66,9 +69,14 @@ class CheckpointPruner:
 
     def prune(self, step: int, is_disk_full: bool = False) -> None:
         """Delete the checkpoints that neither the current nor the earlier rules protect."""
+        try:
+            saved = list_checkpoints(self.folder)
+            intact = next(f for f in saved if parse_step(f) == step or not self._list_problems(f))
+            earlier = self._read_earlier_rules(is_strict=True)
+        except (OSError, StopIteration):  # an outage may hide what must stay
+            return
         self.delete_pruned_loras()
-        earlier = self._read_earlier_rules()
-        unwanted = self._list_unprotected(self._get_current_rules(step), is_disk_full)
+        unwanted = self._list_unprotected(self._get_current_rules(step), is_disk_full) - {intact}
         deletable = unwanted & self._list_unprotected(earlier, is_disk_full)
         if deletable != unwanted and not self._has_reported_rules:
             self._has_reported_rules = True
@@ -85,8 +93,7 @@ class CheckpointPruner:
 
     def free_disk_space(self, step: int) -> None:
         """Delete older checkpoints if there is not enough disk space for a new checkpoint."""
-        saved = list_checkpoints(self.folder)
-        if saved and get_free_space(self.folder) < 1.1 * _measure_size(saved[0]):
+        if self._is_nearly_full():
             self.prune(step, is_disk_full=True)
             self.delete_pruned_loras()
 
@@ -95,21 +102,31 @@ class CheckpointPruner:
         if not self._has_room(step):
             self._advise_freeing_space(step)
 
-    def handle_failed_save(self, step: int, error: OSError) -> None:
-        """Prune as usual if a save failed for lack of space, and warn if `keep_every` limits it."""
+    def handle_failed_save(self, step: int, error: OSError) -> bool:
+        """Prune as usual if a save may have lacked space, and return True if this frees any."""
         codes = (errno.ENOSPC, errno.EDQUOT)
-        if any(error.errno == code or os.strerror(code) in str(error) for code in codes):
+        is_full = any(error.errno == code or os.strerror(code) in str(error) for code in codes)
+        if not is_full and error.errno is not None:  # DeepSpeed may not report the reason
+            return False
+        with suppress(OSError):  # the file system may be down
+            saved = list_checkpoints(self.folder)
             self.prune(step)  # `free_disk_space` cannot see a quota
-            self.delete_pruned_loras()
-            self._advise_freeing_space(step)
-        elif error.errno is None:  # DeepSpeed may not report the reason
-            self.warn_about_full_disk(step)
+            if list_checkpoints(self.folder) != saved:
+                self.delete_pruned_loras()
+                return True
+            if is_full or not self._has_room(step):
+                self._advise_freeing_space(step)
+        return False
 
     def delete_pruned_loras(self, after: int = 0) -> None:
         """Delete the LoRA files that pruning left behind at the steps after `after`."""
         for folder in filter(_is_pruned_lora, list_step_folders(self.folder)):
             if parse_step(folder) > after:
                 shutil.rmtree(folder, ignore_errors=True)
+
+    def _is_nearly_full(self) -> bool:
+        latest = list_checkpoints(self.folder)[:1]
+        return get_free_space(self.folder) < _SIZE_MARGIN * sum(map(_measure_size, latest))
 
     def _has_room(self, step: int) -> bool:
         """Return True unless a new checkpoint would not fit even after `free_disk_space`."""
@@ -123,13 +140,18 @@ class CheckpointPruner:
 
     def _advise_freeing_space(self, step: int) -> None:
         older = {folder for folder in list_checkpoints(self.folder)[1:] if not is_link(folder)}
-        if older - self._list_unprotected(self.collect_rules(step), is_disk_full=True):
+        rules = self.collect_rules(step)
+        is_disk_full = self._is_nearly_full()  # unlike a quota, this overrides `keep_last`
+        keys = [k for k in rules if older - self._list_unprotected({k: rules[k]}, is_disk_full)]
+        if keys:
             _log.warning(
-                "The disk has no room for another checkpoint in %s, and `keep_every` in this or an "
-                "earlier command protects older checkpoints. Free other disk space first. If you "
-                "cannot, resume with `keep_every=null`, which deletes older checkpoints and their "
-                "LoRAs.",
+                "The disk has no room for another checkpoint in %s, and `%s` in this or an earlier "
+                "command protects older checkpoints. Free other disk space first. If you cannot, "
+                "resume with `%s`, which deletes older checkpoints and their LoRAs.%s",
                 self.folder,
+                "keep_every" if "keep_every" in keys else "keep_last",
+                "keep_every=null" if "keep_every" in keys else "keep_last=1",
+                " Also pass `keep_last=1`, or the latest few stay." if len(keys) > 1 else "",
             )
 
     def _list_unprotected(self, rules: KeepRules, is_disk_full: bool) -> set[Path]:
@@ -144,10 +166,11 @@ class CheckpointPruner:
             rules["keep_every"] = KeepRule(self.config.keep_every, step)
         return rules
 
-    def _read_earlier_rules(self) -> KeepRules:
+    def _read_earlier_rules(self, is_strict: bool = False) -> KeepRules:
         """Return the recorded rules that keep more than a default that this config leaves unset."""
         earlier: KeepRules = {}
-        for key, rule in _read_latest_rules(self.folder).items():
+        for key, rule in _read_latest_rules(self.folder, is_strict).items():
+            # `prepare_recorded_config` removes a record's defaults from `model_fields_set`.
             if key in self.config.model_fields_set:
                 continue
             default = getattr(self.config, key)
@@ -195,10 +218,11 @@ def _measure_size(folder: Path) -> int:
     return sum(file.stat().st_size for file in folder.rglob("*") if file.is_file())
 
 
-def _read_latest_rules(folder: Path) -> KeepRules:
-    """Return the rules of the latest checkpoint that has a valid record of them."""
+def _read_latest_rules(folder: Path, is_strict: bool) -> KeepRules:
+    """Return the latest valid record of the rules. With `is_strict`, a read error is raised."""
+    unreadable = FileNotFoundError if is_strict else OSError
     for checkpoint in list_checkpoints(folder):
-        with suppress(OSError, ValueError, KeyError, TypeError):  # corrupt, or before 0.24
+        with suppress(unreadable, ValueError, KeyError, TypeError):  # corrupt, or before 0.24
             state = json.loads((checkpoint / STATE_FILE).read_text(encoding="utf-8"))
             return TypeAdapter(KeepRules).validate_python(state["keeps"])
     return {}
