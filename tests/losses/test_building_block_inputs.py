@@ -165,9 +165,20 @@ def test_clip_flow_refuses_channels_first(clips, channels, caplog):
     assert compute_flow(clips[:, :1].movedim(-1, 2)).shape == (1, 0, 2, 32, 32)
 
 
-def test_clip_flow_refuses_the_layout_of_latents():
-    with pytest.raises(ValueError, match="Move the channels to the end"):
-        compute_flow(torch.zeros(1, 3, 16, 32, 32, dtype=torch.uint8))
+@pytest.mark.parametrize("channels", [3, 4])
+def test_clip_flow_refuses_the_layout_of_latents(channels):
+    with pytest.raises(ValueError, match=r"`movedim\(1, -1\)` to \(B, 3, F, H, W\)"):
+        compute_flow(torch.zeros(1, channels, 16, 32, 32, dtype=torch.uint8))
+
+
+def test_checks_do_not_break_a_compiled_graph(clips):
+    def compute(clips):
+        flow = clip_flow(lambda first, second: (second - first)[:, :2], clips, (32, 32))
+        return video_motion_loss(flow.flatten(3), 0 * flow.flatten(3))
+
+    compiled = torch.compile(compute, backend="eager", fullgraph=True)
+    assert compiled(clips.float()) == compute(clips) > 0
+    assert compute(clips.float().to("meta")).is_meta
 
 
 class ForbidSynchronization(TorchDispatchMode):
@@ -199,6 +210,8 @@ def test_one_string_is_one_prompt(tiny_pipeline, motion, has_token):
     assert_close(text.tokenize("a frog"), text.tokenize(["a frog"]))
     expected = text(["a frog"], None if motion is None else [motion])
     assert_close(vars(text("a frog", motion)), vars(expected))
+    expected = text(["a frog", "a car"], None if motion is None else [motion, motion])
+    assert_close(vars(text(["a frog", "a car"], motion)), vars(expected))
 
 
 @pytest.mark.parametrize("part", ["model", "block"])
@@ -211,6 +224,15 @@ def test_compiled_base_is_copied(part, caplog):
         base.mid_block = torch.compile(base.mid_block, backend="eager")
     assert_close(DemoUNet.from_base(base).state_dict(), expected)
     assert not caplog.messages
+
+
+def test_compiled_block_receives_the_weights_of_a_compiled_base():
+    base, unet = tiny_unet(), tiny_unet().requires_grad_(False)
+    for weight in unet.parameters():
+        weight.zero_()
+    for model in (base, unet):
+        model.mid_block = torch.compile(model.mid_block, backend="eager")
+    assert_close(unet.init_from_base(base).state_dict(), base.state_dict())
 
 
 @pytest.mark.parametrize("library", ["diffusers", "peft"])

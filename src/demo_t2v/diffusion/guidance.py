@@ -110,7 +110,7 @@ class ContentMotionGuidance:
 
     def __post_init__(self) -> None:
         if self.first not in ("content", "motion"):
-            warn_once(f"first={self.first!r} can turn guidance off. Pass 'content' or 'motion'.")
+            warn_once(f"Unknown first={self.first!r} can turn CFG off. Pass 'content' or 'motion'.")
 
     @property
     def uses_negative_prompt(self) -> bool:

@@ -30,7 +30,7 @@ def diffusion_loss(prediction: Tensor, target: Tensor, weights: Tensor | None = 
     Args:
         prediction: Model output of shape (B, ...).
         target: Noise or velocity of the same shape.
-        weights: Optional weights of shape (B,), or with as many dimensions as `prediction`.
+        weights: Optional weights of shape (B,), or of the prediction's rank and broadcast to it.
 
     Raises:
         ValueError: If the shapes differ.
@@ -130,8 +130,8 @@ def video_motion_loss(
         ValueError: If the shapes differ or there are fewer than two frames.
     """
     _check_shapes("predicted", predicted, "real", real)
-    if real.ndim != 5:
-        warn_once("The video-motion loss may not compare frames. Pass latents as (B, C, F, H, W).")
+    if real.ndim != 5 and not torch.compiler.is_compiling():
+        warn_once(f"The video-motion loss expects (B, C, F, H, W), but got {real.ndim} dimensions.")
     if space not in ("x0", "eps"):
         warn_once(f"Using 'x0' for the unknown video-motion space {space!r}. Pass 'x0' or 'eps'.")
     if real.shape[2] < 2:

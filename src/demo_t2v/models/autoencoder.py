@@ -44,7 +44,7 @@ def encode_frames(vae: AutoencoderKL, frames: Tensor, chunk: int | None = None) 
 
 
 def encode_clips(vae: AutoencoderKL, clips: Tensor, chunk: int | None = None) -> Tensor:
-    """Encode [0, 255] clips (B, F, H, W, 3) into scaled float32 posterior means (B, C, F, h, w)."""
+    """Encode pixels (B, F, H, W, 3) in [0, 255] into scaled fp32 latent means (B, C, F, h, w)."""
     warn_about_normalized_clips(clips, "encode_clips")
     latents = encode_frames(vae, rearrange(clips, "b f h w c -> (b f) h w c"), chunk)
     return rearrange(latents, "(b f) c h w -> b c f h w", b=len(clips))

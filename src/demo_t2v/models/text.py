@@ -281,9 +281,9 @@ class TextConditioner:
         content_ids = self.tokenize(content)
         if motion is None and not self.motion_words:
             return self.encode_ids(content_ids)
-        return self.encode_ids(
-            content_ids, self.tokenize_motion(content if motion is None else motion)
-        )
+        motion = [motion] * len(content_ids) if isinstance(motion, str) else motion
+        motion_ids = self.tokenize_motion(content if motion is None else motion)
+        return self.encode_ids(content_ids, motion_ids)
 
     def encode_ids(self, content_ids: Tensor, motion_ids: Tensor | None = None) -> TextEmbeddings:
         """Encode token IDs (B, L). `motion_ids` defaults to `content_ids`."""
