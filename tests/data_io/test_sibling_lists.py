@@ -64,11 +64,31 @@ def test_a_longer_list_is_still_refused_if_few_captions_equal_a_name(pair):
 def test_a_list_that_could_be_either_is_used_with_advice_that_works(pair, caplog):
     paired = pair(BY_NAME, PROMPTS[:2], other=PROMPTS[2:])
     assert paired == {"a tram turns.mp4": "A kite rises.", "a leaf falls.mp4": "a boat drifts"}
-    (message,) = [message for message in caplog.messages if "To pair by name" in message]
+    (message,) = [message for message in caplog.messages if "If that file lists prompts" in message]
     assert "other.txt as the video names for" in message
     assert "prompts.txt, so A kite rises..mp4 does not get" in message
     paired = pair(BY_NAME, PROMPTS[:2], "moved/prompts.txt")
     assert paired == {f"{prompt}.mp4": prompt for prompt in PROMPTS[:2]}
+
+
+def test_a_missing_caption_is_refused_if_the_names_start_with_class_labels(pair):
+    names = ["cat_0", "cat_1", "dog_0", "dog_1"]
+    with pytest.raises(ClipError, match="lists 4 videos"):
+        pair([f"{name}.mp4" for name in names], ["cat", "cat", "dog"], names=names)
+
+
+@pytest.mark.parametrize(
+    "captions",
+    [
+        {"cat_1": "cat", "cat_2": "a black cat", "dog_1": "dog"},
+        {"a-woman-walks-on-the-beach-12": "A woman walks on the beach at sunset.", "b": "A dog."},
+        {"a-cat": "A cat.", "b": "a cat"},
+    ],
+)
+def test_names_that_resemble_the_captions_pair_silently(pair, caplog, captions):
+    expected = {f"{name}.mp4": caption for name, caption in captions.items()}
+    assert pair(expected, captions.values(), names=captions) == expected
+    assert not caplog.messages
 
 
 @pytest.mark.parametrize("suffix", ["", ".mp4"])

@@ -201,6 +201,28 @@ def test_a_read_error_that_hides_the_rules_deletes_nothing(tmp_path, monkeypatch
     assert len([*tmp_path.glob("run/checkpoints/0*")]) == 5
 
 
+def test_a_read_error_during_a_save_does_not_erase_the_rules(tmp_path, monkeypatch):
+    run(tmp_path, 10, keep_every=1)
+
+    def fail_at_step_12(step):
+        monkeypatch.undo()
+        if step == 12:
+            monkeypatch.setattr(Path, "read_text", Mock(side_effect=OSError(errno.EIO, "Error")))
+
+    assert run(tmp_path, 20, fail_at_step_12) == [2, 4, 6, 8, 10, 16, 18, 20]
+
+
+def test_the_last_save_uses_the_space_of_a_pruned_lora(tmp_path, monkeypatch):
+    run(tmp_path, 4)
+    limit_disk(monkeypatch, tmp_path, 1.2, OVER_QUOTA)
+    pruned = tmp_path / "run/checkpoints/00000001"
+    pruned.mkdir()
+    (pruned / ".pruned").touch()
+    size = measure(pruned.with_name("00000004"))
+    (pruned / "pytorch_lora_weights.safetensors").write_bytes(bytes(size))
+    assert run(tmp_path, 6) == [2, 4, 6]
+
+
 @pytest.mark.parametrize(
     ("function", "error", "expected"),
     [

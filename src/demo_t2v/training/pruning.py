@@ -21,7 +21,7 @@ import os
 import shutil
 from collections.abc import Callable, Collection
 from contextlib import suppress
-from itertools import pairwise
+from itertools import dropwhile, pairwise
 from pathlib import Path
 from typing import Final, Literal, NamedTuple
 
@@ -60,7 +60,7 @@ class CheckpointPruner:
     def __init__(self, folder: Path, config: TrainConfig, check: Callable[[Path], object]) -> None:
         self.folder = folder
         self.config = config
-        self._list_problems = check
+        self._list_problems = check  # empty for an intact checkpoint
         self._has_reported_rules = False
 
     def collect_rules(self, step: int) -> KeepRules:
@@ -69,14 +69,10 @@ class CheckpointPruner:
 
     def prune(self, step: int, is_disk_full: bool = False) -> None:
         """Delete the checkpoints that neither the current nor the earlier rules protect."""
-        try:
-            saved = list_checkpoints(self.folder)
-            intact = next(f for f in saved if parse_step(f) == step or not self._list_problems(f))
-            earlier = self._read_earlier_rules(is_strict=True)
-        except (OSError, StopIteration):  # an outage may hide what must stay
-            return
+        earlier = self._read_earlier_rules()  # a read error must stop all deletions
         self.delete_pruned_loras()
-        unwanted = self._list_unprotected(self._get_current_rules(step), is_disk_full) - {intact}
+        unwanted = self._list_unprotected(self._get_current_rules(step), is_disk_full)
+        unwanted &= self._list_superseded(step)
         deletable = unwanted & self._list_unprotected(earlier, is_disk_full)
         if deletable != unwanted and not self._has_reported_rules:
             self._has_reported_rules = True
@@ -99,20 +95,21 @@ class CheckpointPruner:
 
     def warn_about_full_disk(self, step: int) -> None:
         """Warn if the next checkpoint will not fit, and `keep_every` prevents pruning."""
-        if not self._has_room(step):
-            self._advise_freeing_space(step)
+        with suppress(OSError):
+            if not self._has_room(step):
+                self._advise_freeing_space(step)
 
     def handle_failed_save(self, step: int, error: OSError) -> bool:
         """Prune as usual if a save may have lacked space, and return True if this frees any."""
         codes = (errno.ENOSPC, errno.EDQUOT)
         is_full = any(error.errno == code or os.strerror(code) in str(error) for code in codes)
-        if not is_full and error.errno is not None:  # DeepSpeed may not report the reason
+        if not is_full and error.errno is not None:  # DeepSpeed reports a quota without an errno
             return False
         with suppress(OSError):  # the file system may be down
-            saved = list_checkpoints(self.folder)
+            before = list_step_folders(self.folder)
             self.prune(step)  # `free_disk_space` cannot see a quota
-            if list_checkpoints(self.folder) != saved:
-                self.delete_pruned_loras()
+            self.delete_pruned_loras()
+            if list_step_folders(self.folder) != before:
                 return True
             if is_full or not self._has_room(step):
                 self._advise_freeing_space(step)
@@ -139,20 +136,26 @@ class CheckpointPruner:
         return get_free_space(self.folder) + freed >= _measure_size(saved[0])
 
     def _advise_freeing_space(self, step: int) -> None:
-        older = {folder for folder in list_checkpoints(self.folder)[1:] if not is_link(folder)}
+        older = {folder for folder in self._list_superseded(step) if not is_link(folder)}
         rules = self.collect_rules(step)
         is_disk_full = self._is_nearly_full()  # unlike a quota, this overrides `keep_last`
         keys = [k for k in rules if older - self._list_unprotected({k: rules[k]}, is_disk_full)]
         if keys:
             _log.warning(
-                "The disk has no room for another checkpoint in %s, and `%s` in this or an earlier "
-                "command protects older checkpoints. Free other disk space first. If you cannot, "
-                "resume with `%s`, which deletes older checkpoints and their LoRAs.%s",
+                "The disk or quota has no room for another checkpoint in %s, and `%s` protects "
+                "older checkpoints. Free other disk space first. If you cannot, resume with `%s`, "
+                "which deletes older checkpoints and their LoRAs.%s",
                 self.folder,
                 "keep_every" if "keep_every" in keys else "keep_last",
                 "keep_every=null" if "keep_every" in keys else "keep_last=1",
-                " Also pass `keep_last=1`, or the latest few stay." if len(keys) > 1 else "",
+                " Also pass `keep_last=1` to keep only the latest one." if len(keys) > 1 else "",
             )
+
+    def _list_superseded(self, step: int) -> set[Path]:
+        """List the checkpoints before the latest intact one. One at `step` was just saved."""
+        saved = list_checkpoints(self.folder)
+        rest = [*dropwhile(lambda f: parse_step(f) != step and self._list_problems(f), saved)]
+        return {*rest[1:]}
 
     def _list_unprotected(self, rules: KeepRules, is_disk_full: bool) -> set[Path]:
         saved = {parse_step(folder): folder for folder in list_checkpoints(self.folder)}
@@ -166,10 +169,10 @@ class CheckpointPruner:
             rules["keep_every"] = KeepRule(self.config.keep_every, step)
         return rules
 
-    def _read_earlier_rules(self, is_strict: bool = False) -> KeepRules:
+    def _read_earlier_rules(self) -> KeepRules:
         """Return the recorded rules that keep more than a default that this config leaves unset."""
         earlier: KeepRules = {}
-        for key, rule in _read_latest_rules(self.folder, is_strict).items():
+        for key, rule in _read_latest_rules(self.folder).items():
             # `prepare_recorded_config` removes a record's defaults from `model_fields_set`.
             if key in self.config.model_fields_set:
                 continue
@@ -218,11 +221,10 @@ def _measure_size(folder: Path) -> int:
     return sum(file.stat().st_size for file in folder.rglob("*") if file.is_file())
 
 
-def _read_latest_rules(folder: Path, is_strict: bool) -> KeepRules:
-    """Return the latest valid record of the rules. With `is_strict`, a read error is raised."""
-    unreadable = FileNotFoundError if is_strict else OSError
+def _read_latest_rules(folder: Path) -> KeepRules:
+    """Return the latest valid record of the rules. Raises OSError if a record is unreadable."""
     for checkpoint in list_checkpoints(folder):
-        with suppress(unreadable, ValueError, KeyError, TypeError):  # corrupt, or before 0.24
+        with suppress(FileNotFoundError, ValueError, KeyError, TypeError):  # corrupt, or no record
             state = json.loads((checkpoint / STATE_FILE).read_text(encoding="utf-8"))
             return TypeAdapter(KeepRules).validate_python(state["keeps"])
     return {}

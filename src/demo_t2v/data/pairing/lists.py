@@ -82,11 +82,12 @@ def pair_with_path_list(
         except ClipError:
             continue  # an unrelated file
         found = finder.search(paths).files.items() if paths else ()
+        # Only videos can be paired by name instead, so a list of images always counts.
         if any(is_image(clip) or normalize_name(paths[row]) not in prompts for row, clip in found):
             lists[sibling] = paths
     bare = {path for path in lists if all(strip_media_extension(p) == p for p in lists[path])}
     named = _find_named_clips(lines, finder) if bare else {}
-    if 2 * len({*named.values()}) > len(prompts):
+    if 2 * len({*named.values()}) > len(prompts):  # a list without extensions may hold prompts
         lists = {p: lists[p] for p in lists if p not in bare or len(lists[p]) == len(lines)}
     videos = [path for path in lists if not is_image(lists[path][0])] or [*lists]
     if not videos:
@@ -100,21 +101,22 @@ def pair_with_path_list(
             f"Found two possible video lists for the captions in {file}: {candidates[0]} and "
             f"{candidates[1]}. Move the list that you do not want to use to another folder."
         )
+    move = f"move {file.name} to another folder and pass it with --captions or --prompts."
     if not candidates:
         raise ClipError(
             f"{videos[0]} lists {len(lists[videos[0]]):,} videos, but {file} has {len(lines):,} "
             f"captions. Write one caption per line, in the same order. If {videos[0].name} belongs "
-            f"to other videos, move {file.name} to another folder and pass its new path."
+            f"to other videos, {move}"
         )
     rows = zip(lists[candidates[0]], lines, strict=True)
     records = [line._replace(values=(path, line.values[0])) for path, line in rows]
     if named and candidates[0] in bare and (lookup := finder.search(lists[candidates[0]]).lookup):
-        paired = {(clip, row.values[1]) for row in records for clip in lookup(row.values[0])}
+        paired = {(clip, _slugify(r.values[1])) for r in records for clip in lookup(r.values[0])}
         if wrong := named.items() - paired:
             warn_once(
                 f"Reading {candidates[0]} as the video names for {file}, so {min(wrong)[0]} does "
-                f"not get the prompt in its name. To pair by name, move {file.name} to another "
-                "folder and pass its new path."
+                f"not get the prompt in its name. If that file lists prompts, {move} If it lists "
+                "videos, add their extensions."
             )
     pairing = pair_with_table(str(candidates[0]), records, finder, PairingOptions())
     assert pairing is not None
@@ -122,18 +124,11 @@ def pair_with_path_list(
 
 
 def _find_named_clips(lines: Sequence[Record], finder: VideoFinder) -> dict[str, str]:
-    """Map each clip that is named after a prompt in `lines` to that prompt."""
-    texts = [VideoCaptionPair("", (line.values[0],)) for line in lines]
-    rows = _match_prompts(texts, _collect_stems(finder))
-    return {clip: lines[row].values[0] for clip, row in rows.items()}
-
-
-def _collect_stems(finder: VideoFinder) -> dict[str, str]:
-    """Map each clip that can be paired by its name to that name without the extension."""
-    clips = finder.clips
-    if not finder.is_restricted:
-        clips = [clip for clip in clips if not is_image(clip)] or [*finder.frame_folders]
-    return {clip: strip_media_extension(posixpath.basename(clip)) for clip in clips}
+    """Map each clip whose name is a prompt, apart from case and punctuation, to its slug."""
+    slugs = {_slugify(line.values[0]) for line in lines}
+    clips = [*finder.clips, *finder.frame_folders]
+    names = {clip: _slugify(strip_media_extension(posixpath.basename(clip))) for clip in clips}
+    return {clip: name for clip, name in names.items() if name in slugs}
 
 
 def pair_by_file_name(
@@ -156,13 +151,16 @@ def pair_by_file_name(
     Raises:
         AmbiguityError: If the numbers in the file names can be mapped to the list in several ways.
     """
-    stems, pairs = _collect_stems(finder), [*texts.values()]
+    clips, pairs = finder.clips, [*texts.values()]
+    if not finder.is_restricted:
+        clips = [clip for clip in clips if not is_image(clip)] or [*finder.frame_folders]
+    stems = {clip: strip_media_extension(posixpath.basename(clip)) for clip in clips}
     method, rows = "the prompt in each file name", _match_prompts(pairs, stems)
-    if len(rows) < len(stems) or first_number is not None:
+    if len(rows) < len(clips) or first_number is not None:
         numberings = [
             (start, found)
             for start, found in _iter_numberings(stems, [*texts], first_number)
-            if finder.is_restricted or (len(found) == len(stems) and _uses_every_text(found, pairs))
+            if finder.is_restricted or (len(found) == len(clips) and _uses_every_text(found, pairs))
         ]
         max_matches = max((len(found) for _, found in numberings), default=0)
         if max_matches > len(rows) or (max_matches and first_number is not None):
