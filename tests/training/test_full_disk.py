@@ -4,12 +4,14 @@ import errno
 import os
 import re
 import shutil
+from contextlib import suppress
 from pathlib import Path
 from unittest.mock import Mock
 
 import pytest
 
 from demo_t2v.training import checkpointing
+from demo_t2v.training.pruning import CheckpointPruner
 from demo_t2v.training.trainer import train
 from helpers.systems import needs_symlinks
 from helpers.tiny_task import TinyTask
@@ -199,6 +201,23 @@ def test_a_read_error_that_hides_the_rules_deletes_nothing(tmp_path, monkeypatch
     with pytest.raises(OSError, match=re.escape(str(error))):
         run(tmp_path, 12)
     assert len([*tmp_path.glob("run/checkpoints/0*")]) == 5
+
+
+@pytest.mark.parametrize("code", [errno.EACCES, errno.ENOENT, errno.EIO])
+def test_a_listing_that_fails_once_deletes_nothing(tmp_path, monkeypatch, code):
+    run(tmp_path, 10, keep_every=1)
+    folder = tmp_path / "run/checkpoints"
+    pruner = CheckpointPruner(folder, config(tmp_path), lambda _: [])
+    failure = Mock(side_effect=OSError(code, os.strerror(code)))
+
+    def fail_once(function):
+        return lambda *args: function(*args) if failure.called else failure()
+
+    for name in ("scandir", "listdir"):
+        monkeypatch.setattr(os, name, fail_once(getattr(os, name)))
+    with suppress(OSError):
+        pruner.prune(12)
+    assert sorted(int(path.name) for path in folder.iterdir()) == [2, 4, 6, 8, 10]
 
 
 def test_a_read_error_during_a_save_does_not_erase_the_rules(tmp_path, monkeypatch):

@@ -30,6 +30,7 @@ from pydantic import PositiveInt, TypeAdapter
 from demo_t2v.core.atomic_io import get_free_space
 from demo_t2v.core.checkpoint_layout import (
     CHECKPOINT_CONTENTS,
+    CHECKPOINT_NAME_PATTERN,
     STATE_FILE,
     list_step_folders,
     parse_step,
@@ -223,7 +224,9 @@ def _measure_size(folder: Path) -> int:
 
 def _read_latest_rules(folder: Path) -> KeepRules:
     """Return the latest valid record of the rules. Raises OSError if a record is unreadable."""
-    for checkpoint in list_checkpoints(folder):
+    paths = folder.iterdir()  # `list_checkpoints` would report an unreadable folder as empty
+    checkpoints = [path for path in paths if CHECKPOINT_NAME_PATTERN.fullmatch(path.name)]
+    for checkpoint in sorted(checkpoints, key=parse_step, reverse=True):
         with suppress(FileNotFoundError, ValueError, KeyError, TypeError):  # corrupt, or no record
             state = json.loads((checkpoint / STATE_FILE).read_text(encoding="utf-8"))
             return TypeAdapter(KeepRules).validate_python(state["keeps"])
