@@ -231,6 +231,33 @@ def test_a_read_error_during_a_save_does_not_erase_the_rules(tmp_path, monkeypat
     assert run(tmp_path, 20, fail_at_step_12) == [2, 4, 6, 8, 10, 16, 18, 20]
 
 
+@pytest.mark.parametrize("code", [errno.ENOENT, errno.EIO])
+def test_a_read_error_during_the_last_save_loses_no_rule(tmp_path, monkeypatch, code):
+    run(tmp_path, 8, keep_last=4)
+    read_text = Path.read_text
+
+    def read(path, **options):
+        if path.name == "state.json":
+            raise OSError(code, os.strerror(code))
+        return read_text(path, **options)
+
+    def start_failing(_):
+        monkeypatch.setattr(Path, "read_text", read)
+
+    run(tmp_path, 10, start_failing, keep_every=10)
+    monkeypatch.undo()
+    assert run(tmp_path, 20) == [2, 4, 6, 8, 10, 16, 18, 20]
+
+
+def test_a_file_named_like_a_step_changes_no_pruning(tmp_path):
+    def add_file(step):
+        if step == 5:
+            (tmp_path / "run/checkpoints/20270104").touch()
+
+    assert run(tmp_path, 20, add_file, keep_every=8) == [8, 16, 18, 20]
+    assert run(tmp_path, 30) == [8, 16, 26, 28, 30]
+
+
 def test_the_last_save_uses_the_space_of_a_pruned_lora(tmp_path, monkeypatch):
     run(tmp_path, 4)
     limit_disk(monkeypatch, tmp_path, 1.2, OVER_QUOTA)

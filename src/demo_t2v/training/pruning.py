@@ -21,6 +21,7 @@ import os
 import shutil
 from collections.abc import Callable, Collection
 from contextlib import suppress
+from functools import cached_property
 from itertools import dropwhile, pairwise
 from pathlib import Path
 from typing import Final, Literal, NamedTuple
@@ -66,11 +67,11 @@ class CheckpointPruner:
 
     def collect_rules(self, step: int) -> KeepRules:
         """Return the rules that a new checkpoint records."""
-        return self._get_current_rules(step) | self._read_earlier_rules()
+        return self._get_current_rules(step) | self._earlier_rules
 
     def prune(self, step: int, is_disk_full: bool = False) -> None:
         """Delete the checkpoints that neither the current nor the earlier rules protect."""
-        earlier = self._read_earlier_rules()  # a read error must stop all deletions
+        earlier = self._earlier_rules  # a read error must stop all deletions
         self.delete_pruned_loras()
         unwanted = self._list_unprotected(self._get_current_rules(step), is_disk_full)
         unwanted &= self._list_superseded(step)
@@ -170,8 +171,9 @@ class CheckpointPruner:
             rules["keep_every"] = KeepRule(self.config.keep_every, step)
         return rules
 
-    def _read_earlier_rules(self) -> KeepRules:
-        """Return the recorded rules that keep more than a default that this config leaves unset."""
+    @cached_property
+    def _earlier_rules(self) -> KeepRules:
+        """The recorded rules that keep more than a default that this config leaves unset."""
         earlier: KeepRules = {}
         for key, rule in _read_latest_rules(self.folder).items():
             # `prepare_recorded_config` removes a record's defaults from `model_fields_set`.
@@ -223,11 +225,11 @@ def _measure_size(folder: Path) -> int:
 
 
 def _read_latest_rules(folder: Path) -> KeepRules:
-    """Return the latest valid record of the rules. Raises OSError if a record is unreadable."""
+    """Return the latest rules, skipping missing and corrupt records. Read errors raise OSError."""
     paths = folder.iterdir()  # `list_checkpoints` would report an unreadable folder as empty
     checkpoints = [path for path in paths if CHECKPOINT_NAME_PATTERN.fullmatch(path.name)]
     for checkpoint in sorted(checkpoints, key=parse_step, reverse=True):
-        with suppress(FileNotFoundError, ValueError, KeyError, TypeError):  # corrupt, or no record
+        with suppress(FileNotFoundError, NotADirectoryError, ValueError, KeyError, TypeError):
             state = json.loads((checkpoint / STATE_FILE).read_text(encoding="utf-8"))
             return TypeAdapter(KeepRules).validate_python(state["keeps"])
     return {}
