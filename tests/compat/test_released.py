@@ -93,6 +93,7 @@ PROGRAMS["f52c5a9"] = 6
 PROGRAMS["8a5f13b"] = 4
 PROGRAMS["c4207cc"] = 7
 PROGRAMS["b27eabb"] = 5
+PROGRAMS["3b4bf01"] = 6
 """Number of old programs per version. From 0.6 on, they also check all of its stored data."""
 LATEST_WITH_DATA = [name for name in PROGRAMS if (RELEASED / name / "stored.tar.xz").exists()][-1]
 """A version that changed no format has only programs."""
