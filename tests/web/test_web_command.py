@@ -18,16 +18,9 @@ from demo_t2v.web.proxies import bypass_proxies
 from helpers import in_process
 from helpers.hub import hub_at
 from helpers.processes import started
-from helpers.program import COMMAND, ENVIRONMENT, PYTHON, assert_one_line, free_port
+from helpers.program import COMMAND, ENVIRONMENT, assert_one_line, free_port
 from helpers.systems import IS_WINDOWS, needs_signals
 
-NEW_GRADIO = """
-import sys, tempfile, demo_t2v.__main__
-tempfile.tempdir = None  # so that TMPDIR is read again
-for name in [name for name in sys.modules if name.startswith(("gradio", "demo_t2v.web"))]:
-    del sys.modules[name]
-demo_t2v.__main__.main()
-"""
 PIPES = {"stdout": subprocess.PIPE, "stderr": subprocess.PIPE}
 
 
@@ -101,7 +94,7 @@ def test_serves_with_a_login_until_interrupted(flat_folder):
 
 @pytest.mark.slow
 def test_ignores_proxy_variables_and_supports_a_root_path(tmp_path, flat_folder, silent_proxy):
-    """Gradio reads the proxy variables at import time, so the subprocess imports it again.
+    """Gradio reads the proxy variables at import time, so this test avoids the fork server.
 
     A reverse proxy strips the root path, so the UI must add that path to all of its URLs.
     """
@@ -113,7 +106,9 @@ def test_ignores_proxy_variables_and_supports_a_root_path(tmp_path, flat_folder,
     }
     arguments = ("web", "--model", flat_folder, "--port", 0, "--root-path", "/demo")
     environment = ENVIRONMENT | {"TMPDIR": str(tmp_path)} | proxies
-    with started([PYTHON, "-c", NEW_GRADIO, *arguments], env=environment, **PIPES) as process:
+    with started(
+        [sys.executable, "-m", "demo_t2v", *arguments], env=environment, **PIPES
+    ) as process:
         line = process.stdout.readline()
         assert line.startswith("http://127.0.0.1:"), process.stderr.read()
         proxied = {"Host": "example.org", "X-Forwarded-Proto": "https"}

@@ -464,9 +464,12 @@ def test_requests_are_queued_and_rejected_when_the_queue_is_full(visitor, steps)
     assert "Too many" not in " ".join(other.page.evaluate("window.seen"))
     other.request(PROMPT)
     expect(other.status).to_contain_text("Waiting in the queue")
-    other.request(PROMPT, "Compare")  # one request may wait
-    expect(other.status).to_contain_text("Too many requests are waiting.")
-    expect(other.panel.get_by_role("button", name="Stop")).to_be_hidden()
+    third = visitor.popup(visitor.address)
+    third.request(PROMPT)  # one request may wait
+    expect(third.status).to_contain_text("Too many requests are waiting.")
+    expect(third.panel.get_by_role("button", name="Stop")).to_be_hidden()
+    expect(third.open_tab.locator("button.start")).to_be_enabled()
+    third.page.close()
     other.page.close()
     visitor.stop()
 

@@ -132,6 +132,8 @@ class PageLayout:
                     with gr.Column(visible=model_config == config, min_width=0) as panel:
                         self._add_examples(model_config)
                     self.example_panels[name] = panel
+        self.results.start_buttons += [*self.submit_buttons.values(), *self.motion_buttons]
+        self.results.start_buttons += [button for _, button in self.example_prompts]
 
     @property
     def inputs(self) -> list[gr.blocks.Block]:

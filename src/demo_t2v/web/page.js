@@ -140,3 +140,13 @@ document.addEventListener("loadedmetadata", ({ target: video }) => {
   onMedia("pause", ([first, second], target) => target === first && second.pause());
   onMedia("play", ([first, second], target) => target === first && second.play().catch(() => {}));
 })();
+
+// A button loses the focus while it is disabled. Give the focus back, unless the user has moved it.
+(() => {
+  let focused;
+  addEventListener("pointerdown", ({ target }) => { if (target !== focused) focused = null; }, true);
+  addEventListener("focusin", ({ target }) => { focused = target; });
+  new MutationObserver((changes) => {
+    if (changes.some(({ target }) => target === focused)) focused.focus({ preventScroll: true });
+  }).observe(document, { subtree: true, attributeFilter: ["disabled"] });
+})();

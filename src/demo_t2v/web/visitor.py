@@ -107,6 +107,11 @@ class Visitor:
     is_stopped: bool = False
     """True if the user has stopped the latest request."""
 
+    @property
+    def is_busy(self) -> bool:
+        """True while a request is waiting or running."""
+        return self.waits or (self.work is not None and self.work.is_running)
+
     def start(self, generate: Callable[[], Iterator[Update]]) -> BackgroundGeneration:
         """Start a generation and add its result to the history when it finishes."""
         self.work, self.waits = BackgroundGeneration(generate, self._add_to_history), False

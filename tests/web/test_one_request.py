@@ -1,0 +1,338 @@
+"""Browser tests of the rule that a page has one request at a time."""
+
+import re
+import threading
+from contextlib import contextmanager
+from urllib.parse import urlsplit
+
+import pytest
+
+from demo_t2v.web import guard
+from demo_t2v.web.examples import PROMPTS, TOY_EXAMPLES
+from demo_t2v.web.generation import GenerationTask, StepUpdate
+from helpers.browser import Visitor, chromium, needs_chromium, served
+
+expect = pytest.importorskip("playwright.sync_api").expect
+pytestmark = [needs_chromium, pytest.mark.slow]
+
+FIRST, SECOND, OTHER = "a dog runs", "a cat jumps", "a bird flies"
+WAITING, RUNNING, FINISHED = "Waiting in the queue", "Step 1 of 8", "1 video in"
+STARTS = "button.start, .example-prompts button"
+
+
+class Model:
+    """Records the requests that reach the model, and holds each one until it is released."""
+
+    def __init__(self):
+        self.requests, self.permits, self.error = [], threading.Semaphore(0), None
+
+    @property
+    def prompts(self):
+        return [request.prompt for request in self.requests]
+
+    def finish(self, tab, status=FINISHED):
+        expect(tab.status).to_contain_text(RUNNING)
+        self.permits.release()
+        expect_idle(tab, status)
+
+
+@pytest.fixture(autouse=True)
+def model(monkeypatch):
+    model, run = Model(), GenerationTask.run
+
+    def run_when_released(task):
+        model.requests.append(task.request)
+        while not model.permits.acquire(timeout=0.1):
+            task._check_cancelled()
+            task.on_update(StepUpdate(1, 8))
+        if model.error:
+            raise model.error
+        return run(task)
+
+    monkeypatch.setattr(GenerationTask, "run", run_when_released)
+    return model
+
+
+@pytest.fixture(scope="module")
+def context():
+    with chromium() as browser:
+        context = browser.new_context()
+        context.add_init_script("document.addEventListener('play', e => e.target.pause(), true)")
+        yield context
+
+
+@pytest.fixture(scope="module")
+def tabs(context, tmp_path_factory):
+    """Two visitors of a server on which one request may wait. Each test leaves them idle."""
+    with served(tmp_path_factory.mktemp("page"), model="toys") as address:
+        tabs = [Visitor(context.new_page(), address) for _ in range(2)]
+        yield tabs
+        for tab in tabs:
+            assert tab.errors == []
+            tab.page.close()
+
+
+@pytest.fixture
+def tab(tabs):
+    return tabs[0]
+
+
+@pytest.fixture
+def other(tabs):
+    """Another visitor, whose video is being generated."""
+    submit(tabs[1], OTHER, RUNNING)
+    return tabs[1]
+
+
+def submit(tab, prompt, status):
+    tab.request(prompt, Steps=1, Frames=2)
+    expect(tab.status).to_contain_text(status)
+
+
+def expect_busy(tab, status):
+    expect(tab.status).to_contain_text(status)
+    expect(tab.panel.get_by_role("button", name="Stop")).to_be_visible()
+    expect(tab.page.locator(STARTS).locator("visible=true").first).to_be_disabled()
+    expect(tab.page.locator(STARTS).and_(tab.page.locator(":enabled"))).to_have_count(0)
+
+
+def expect_idle(tab, status):
+    expect(tab.status).to_contain_text(status)
+    expect(tab.panel.get_by_role("button", name="Stop")).to_be_hidden()
+    expect(tab.page.locator(STARTS).and_(tab.page.locator(":disabled"))).to_have_count(0)
+
+
+@contextmanager
+def delayed(tab, url, text=""):
+    """Yield a function that waits for the first request to `url` with `text`, which is held."""
+    held = []
+
+    def handle(route):
+        if held or text not in route.request.post_data:
+            route.continue_()
+        else:
+            held.append(route)
+
+    def wait():
+        for _ in range(600):
+            if held:
+                return held[0]
+            tab.page.wait_for_timeout(100)
+        pytest.fail(f"No request to {url}.")
+
+    tab.page.route(re.compile(url), handle)
+    yield wait
+    tab.page.unroute_all()
+
+
+def test_nothing_submits_until_the_result_and_the_focus_returns(tab, model):
+    prompt = tab.page.get_by_label("Prompt", exact=True)
+    generate = tab.page.get_by_role("button", name="Generate", exact=True)
+    tab.settings(Steps=1, Frames=2)
+    prompt.fill(FIRST)
+    generate.press("Enter")
+    model.finish(tab)
+    expect(generate).to_be_focused()
+    tab.page.keyboard.press("Enter")
+    expect_busy(tab, RUNNING)
+    for name in ("Compare", "Motion control", "Grid", "Attention maps", "Generate"):
+        tab.tab(name)
+        expect(tab.open_tab.locator("button.start")).to_be_disabled()
+        expect_busy(tab, RUNNING)
+    prompt.fill(SECOND)
+    prompt.press("Enter")
+    model.finish(tab)
+    expect(prompt).to_be_focused()
+    expect(prompt).to_have_value(SECOND)
+    assert model.prompts == [FIRST, FIRST]
+
+
+@pytest.mark.parametrize("pause", [0, 150])
+@pytest.mark.parametrize("button", ["button.start", "#motions button"])
+def test_a_double_click_costs_one_video(tab, model, button, pause):
+    tab.tab("Motion control")
+    tab.settings(Steps=1, Frames=2)
+    tab.open_tab.locator(button).first.click(click_count=2, delay=pause / 2)
+    model.finish(tab)
+    tab.page.wait_for_timeout(700)
+    expect_idle(tab, FINISHED)
+    expect(tab.panel).not_to_contain_text("not submitted")
+    assert len(model.requests) == 1
+
+
+def test_a_removed_action_is_reported_until_the_next_request(tab, model):
+    tab.tab("Motion control")
+    tab.settings(Steps=1, Frames=2)
+    tab.page.get_by_label("Prompt", exact=True).fill("a rocket rises in space")
+    tab.open_tab.get_by_role("button", name="a rocket lands").click()
+    note = tab.panel.get_by_text("Removed the action from the prompt")
+    expect_busy(tab, RUNNING)
+    expect(note).to_be_visible()
+    model.finish(tab)
+    expect(note).to_be_visible()
+    (request,) = model.requests
+    assert (request.prompt, request.motion_prompt) == ("a rocket in space", "a rocket lands")
+    submit(tab, " ", "Enter a prompt")
+    expect(note).to_have_count(0)
+
+
+def test_the_buttons_return_after_invalid_input_a_refusal_and_a_failure(tab, model, monkeypatch):
+    tab.request("<b>")
+    expect_idle(tab, "HTML-like tag")
+    with monkeypatch.context() as patch:
+        patch.setattr(guard, "_MAX_BROWSER_STREAMS", 0)
+        tab.request(FIRST)
+        expect_idle(tab, "This browser already has requests")
+    model.error = RuntimeError("broken")
+    submit(tab, FIRST, RUNNING)
+    model.finish(tab, "Generation failed: broken")
+
+
+def test_the_buttons_return_after_a_full_queue(context, tab, other, model):
+    third = Visitor(context.new_page(), tab.address)
+    submit(third, SECOND, "queue: 1/1")
+    tab.request(FIRST)
+    expect_idle(tab, "Too many requests")
+    third.stop()
+    third.page.close()
+    submit(tab, FIRST, "queue: 1/1")
+    model.finish(other)
+    model.finish(tab)
+
+
+def test_a_queued_request_outlasts_an_example_and_a_history_entry(tabs, model):
+    tab, other = tabs
+    submit(tab, SECOND, RUNNING)
+    model.finish(tab)
+    submit(other, OTHER, RUNNING)
+    submit(tab, FIRST, "queue: 1/1")
+    prompt = tab.page.get_by_label("Prompt", exact=True)
+    tab.page.locator("#examples").get_by_role("button", name=TOY_EXAMPLES[0].name).click()
+    expect(prompt).to_have_value(TOY_EXAMPLES[0].prompt)
+    expect_busy(tab, WAITING)
+    tab.tab("History")
+    tab.open_tab.get_by_role("button", name=re.compile("Thumbnail")).first.click()
+    expect(prompt).to_have_value(SECOND)
+    expect_busy(tab, WAITING)
+    model.finish(other)
+    model.finish(tab)
+    assert model.prompts == [SECOND, OTHER, FIRST]
+
+
+def test_a_queued_request_outlasts_a_slow_example(tab, other):
+    with delayed(tab, "/run/") as wait:
+        tab.page.locator("#examples").get_by_role("button", name=TOY_EXAMPLES[0].name).click()
+        reply = wait().fetch()
+        submit(tab, FIRST, "queue: 1/1")
+        wait().fulfill(response=reply)
+    expect(tab.page.get_by_label("Prompt", exact=True)).to_have_value(TOY_EXAMPLES[0].prompt)
+    expect_busy(tab, WAITING)
+    tab.stop()
+    other.stop()
+
+
+@pytest.mark.parametrize("status", [WAITING, RUNNING])
+def test_a_request_right_after_stop_keeps_its_status(tabs, model, status):
+    tab, other = tabs
+    if status == WAITING:
+        submit(other, OTHER, RUNNING)
+    submit(tab, FIRST, "queue: 1/1" if status == WAITING else RUNNING)
+    tab.page.get_by_label("Prompt", exact=True).fill(SECOND)
+    tab.open_tab.locator("button.start").evaluate(
+        """start => new Promise(resolve => {
+            new MutationObserver((_, observer) => {
+                observer.disconnect();
+                resolve(start.click());
+            }).observe(start, {attributeFilter: ['disabled']});
+            document.querySelector('button.stop').click();
+        })"""
+    )
+    tab.page.wait_for_timeout(1500)  # lets late replies to Stop arrive
+    expect_busy(tab, status)
+    if status == WAITING:
+        model.finish(other)
+    model.finish(tab)
+    assert model.prompts == [OTHER if status == WAITING else FIRST, SECOND]
+
+
+def test_stop_works_before_gradio_has_queued_the_request(tab, model):
+    with delayed(tab, "/queue/join") as wait:
+        submit(tab, FIRST, WAITING)
+        tab.stop()
+        with tab.page.expect_response(re.compile("/queue/data")):
+            wait().continue_()
+    tab.page.wait_for_timeout(1500)
+    expect_idle(tab, "Stopped.")
+    submit(tab, SECOND, RUNNING)
+    model.finish(tab)
+    assert model.prompts == [SECOND]
+
+
+def test_a_reload_while_queued_restores_the_buttons(tab, other):
+    submit(tab, FIRST, "queue: 1/1")
+    tab.page.reload()
+    expect_idle(tab, "The connection was lost while your request was queued")
+    other.stop()
+
+
+def test_a_click_right_after_a_reload_is_refused_visibly(tab, model):
+    submit(tab, FIRST, RUNNING)
+    with delayed(tab, "/run/", '"generate"') as wait:
+        tab.page.reload()
+        loading = wait()
+        tab.open_tab.locator("button.start").click()
+        expect(tab.panel.get_by_role("note")).to_contain_text("was not submitted")
+        expect_busy(tab, RUNNING)
+        loading.continue_()
+    model.finish(tab)
+    assert model.prompts == [FIRST]
+
+
+def test_stop_after_a_reload_restores_the_buttons(tab, model):
+    submit(tab, FIRST, RUNNING)
+    tab.page.reload()
+    expect_busy(tab, RUNNING)
+    tab.stop()
+    expect_idle(tab, "Stopped.")
+    submit(tab, SECOND, RUNNING)
+    model.finish(tab)
+
+
+def test_the_second_of_two_quick_presets_applies(context, tmp_path):
+    with served(tmp_path, model="sprites") as address:
+        tab = Visitor(context.new_page(), address)
+        fast, best = (tab.page.get_by_role("radio", name=name) for name in ("Fast", "Best"))
+        steps = tab.page.get_by_label("number input for Steps")
+        tab.settings()
+        best.check()
+        expect(steps).not_to_have_value("8")
+        best_steps = steps.input_value()
+        with delayed(tab, "/run/", '"fast"') as wait:
+            fast.check()
+            first = wait()
+            best.check()
+            with tab.page.expect_response(lambda reply: reply.request == first.request):
+                first.continue_()
+        tab.page.wait_for_timeout(1000)  # lets the steps of Fast appear
+        expect(steps).to_have_value(best_steps)
+        expect(best).to_be_checked()
+        tab.page.close()
+
+
+def test_example_prompts_return_after_a_server_restart(
+    context, model, flat_folder, tmp_path, monkeypatch
+):
+    with served(tmp_path, model=str(flat_folder)) as address:
+        tab = Visitor(context.new_page(), address)
+        tab.page.get_by_role("button", name=PROMPTS[1]).click()
+        expect_busy(tab, RUNNING)
+        context.set_offline(True)
+        tab.page.evaluate("window.stop()")  # offline mode leaves open connections intact
+    monkeypatch.setattr("gradio.http_server.INITIAL_PORT_VALUE", urlsplit(address).port)
+    with served(tmp_path, model=str(flat_folder)):
+        context.set_offline(False)
+        expect_idle(tab, "The server was restarted")
+        tab.page.get_by_role("button", name=PROMPTS[0]).click()
+        model.finish(tab)
+        tab.page.close()
+    assert model.prompts == [PROMPTS[1], PROMPTS[0]]
