@@ -1,12 +1,14 @@
 """Options, `help` and `quit` in interactive mode."""
 
 import io
+import os
 
 import pytest
 import typer
 
 from demo_t2v.cli import app, prompt_loop
 from demo_t2v.config import InferenceConfig
+from helpers.systems import needs_posix
 
 
 @pytest.mark.parametrize(
@@ -109,3 +111,34 @@ def test_random_seed_is_resampled_for_each_line_until_a_seed_is_set(enter_lines,
     seeds = [config.seed for config in configs]
     assert len(set(seeds[:3])) == 3
     assert seeds[3:] == [0, 0]
+
+
+@needs_posix("pseudo-terminals")
+@pytest.mark.parametrize(
+    ("typed", "expected"),
+    [
+        ("one\n\ntwo\n \n\nthree\n\n", ["one", "two", "three"]),
+        ("\none\n\n\n", ["one"]),
+        ("one\n\nquit\n", ["one"]),
+        ("one\n\n\x04", ["one"]),
+        ("one\n\x04", ["one"]),
+    ],
+)
+def test_only_a_final_empty_line_quits(typed, expected, monkeypatch):
+    prompts = []
+    monkeypatch.setattr(prompt_loop, "_generate", lambda config, *_: prompts.append(config.prompt))
+    context = typer.main.get_command(app).commands["generate"].make_context("generate", [])
+    keyboard, end = os.openpty()
+    with os.fdopen(keyboard, "r+b", 0) as keys, os.fdopen(end, encoding="utf-8") as terminal:
+        monkeypatch.setattr("sys.stdin", terminal)
+        keys.write(typed.encode())
+        echo = b""
+        while echo.count(b"\n") < typed.count("\n"):  # the terminal receives keys asynchronously
+            echo += keys.read(100)
+        with pytest.raises(typer.Exit):
+            prompt_loop.run_interactive(context, InferenceConfig(), overwrite=False)
+    assert prompts == expected
+
+
+def test_an_empty_line_ends_piped_input(enter_lines):
+    assert [config.prompt for config in enter_lines(["one", "", "two"])] == ["one"]

@@ -80,6 +80,12 @@ def test_killed_run_resumes_and_produces_a_working_model(clips: Path, tmp_path: 
     plan = next(line for line in lines if "clips of 4 frames at 16x16 and 8 fps" in line)
     assert " steps on clips" in plan  # fixed step counts ignore the time budget
 
+    generate = ("generate", "a red box", "--steps", "1", "--out", "early", "--model")
+    for model in ("runs/mine", "runs/mine/final"):
+        early = in_process.run(tmp_path, *generate, model)
+        assert_one_line(early, 2, "runs/mine is unfinished. Use runs/mine/stills for")
+    assert in_process.run(tmp_path, *generate, "runs/mine/stills").returncode == 0
+
     done = in_process.run(tmp_path, *words, "base.num_steps=2", "--json")
     assert done.returncode == 0, done.stderr
     headings = [line for line in done.stderr.splitlines() if line.startswith("stage ")]
@@ -99,6 +105,23 @@ def test_killed_run_resumes_and_produces_a_working_model(clips: Path, tmp_path: 
     assert_one_line(in_process.run(tmp_path, *words, "resolution=32"), 2, "without resolution=32")
     lora = in_process.run(tmp_path, "train", "--clips", clips, "--name", "mine")
     assert_one_line(lora, 2, "was started with --from-scratch")
+
+
+@pytest.mark.parametrize("model", ["runs/mine", "runs/mine/final"])
+def test_an_unfinished_run_names_its_latest_usable_stage(tmp_path, monkeypatch, model) -> None:
+    monkeypatch.chdir(tmp_path)
+    for file, hint in [
+        ("clips/frames.bin", "No stage is usable yet"),
+        ("text/checkpoints/00000001/state.json", "No stage is usable yet"),
+        ("stills/final/model_index.json", "Use runs/mine/stills "),
+        ("base/metrics.jsonl", "Use runs/mine/stills "),
+        ("demo/checkpoints/00000001/state.json", "Use runs/mine/demo "),
+        ("base/final/model_index.json", "Use runs/mine/demo "),
+    ]:
+        Path("runs/mine", file).parent.mkdir(parents=True, exist_ok=True)
+        Path("runs/mine", file).touch()
+        for words in (["generate", "a box", "--model", model], ["convert", model, "out"]):
+            assert_one_line(in_process.run(tmp_path, *words), 2, "runs/mine is unfinished", hint)
 
 
 @pytest.mark.slow

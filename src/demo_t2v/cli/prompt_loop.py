@@ -19,6 +19,7 @@ from demo_t2v.config import InferenceConfig
 from demo_t2v.config.inference import get_flag, get_inference_options
 from demo_t2v.config.schema import build_key_map, normalize_key, resembles_key
 from demo_t2v.core.errors import UserError
+from demo_t2v.core.operating_system import has_typed_ahead
 from demo_t2v.core.shell import split_command
 
 if TYPE_CHECKING:
@@ -43,7 +44,7 @@ To list the characters, actions and scenes, quit and run `demo-t2v info`."""
 
 
 def run_interactive(context: Any, settings: InferenceConfig, overwrite: bool) -> None:
-    """Generate a video for each line that the user enters, stopping at an empty line.
+    """Generate a video for each line that the user enters, stopping at a final empty line.
 
     A prompt can be followed by `generate` options, which stay in effect for later prompts. A line
     with only options repeats the last prompt. `context` is the command's Typer context.
@@ -57,7 +58,9 @@ def run_interactive(context: Any, settings: InferenceConfig, overwrite: bool) ->
     initial, code = settings, 0
     loaded: dict[str, Runner] = {}
     try:
-        while line := input("> ").strip():
+        while (line := input("> ").strip()) or has_typed_ahead():
+            if not line:  # if the loop ended here, the shell would run the waiting lines
+                continue
             command = line.lower().removeprefix("/").removesuffix("()")
             if command in ("quit", "exit"):
                 break

@@ -240,3 +240,14 @@ def is_stdout_disconnected() -> bool:
         poller.register(1, select.POLLERR | select.POLLHUP)
         events = poller.poll(0)
     return bool(events)
+
+
+def has_typed_ahead() -> bool:
+    """Return True if text, and not just Ctrl-D, waits in the terminal. Always False on Windows."""
+    size = bytes(4)
+    if sys.platform != "win32" and sys.stdin.isatty():
+        import fcntl
+        import termios
+
+        size = fcntl.ioctl(sys.stdin, termios.FIONREAD, size)
+    return any(size)

@@ -12,7 +12,7 @@ from functools import partial
 from pathlib import Path
 
 from demo_t2v.core.errors import UserError
-from demo_t2v.core.messages import format_examples
+from demo_t2v.core.messages import format_examples, quote_value
 from demo_t2v.data.errors import ClipError
 from demo_t2v.data.file_types import strip_media_extension
 from demo_t2v.data.pairing import (
@@ -30,6 +30,7 @@ from demo_t2v.inference.legacy_ids import convert_float_id
 from demo_t2v.inference.manifest import MANIFEST
 from demo_t2v.inference.prompt_files import read_prompt_records
 
+_Rows = list[tuple[PromptRow, Record]]
 _log = logging.getLogger(__name__)
 
 
@@ -114,6 +115,7 @@ def _read_prompts(
     by_id = {row[0]: row[1] for row, _ in rows}
     prompts = _match_ids(videos, by_id) if options == PairingOptions() else {}
     _log_matches(f"{file} by the IDs in {MANIFEST}", prompts)
+    _warn_about_changed_prompts(videos, file, rows, prompts)
     if not (videos := [video for video in videos if video.name not in prompts]):
         return prompts
     if has_column := bool(options.caption_column):
@@ -148,7 +150,7 @@ def _read_prompts(
     return prompts | recorded
 
 
-def _read_source_table(videos: Sequence[VideoSource], file: Path) -> list[tuple[PromptRow, Record]]:
+def _read_source_table(videos: Sequence[VideoSource], file: Path) -> _Rows:
     """Read a WebVid table if all videos are generated, and at least one comes from its rows."""
     if not (file.is_file() and all(video.prompt for video in videos)):
         return []
@@ -188,6 +190,23 @@ def _match_ids(videos: Sequence[VideoSource], by_id: Mapping[str, str]) -> dict[
         if prompt and (is_reliable or prompt == video.prompt or not video.id.isdecimal()):
             prompts[video.name] = prompt
     return prompts
+
+
+def _warn_about_changed_prompts(
+    videos: Sequence[VideoSource], file: Path, rows: _Rows, prompts: Mapping[str, str]
+) -> None:
+    """Warn if `prompts` replace recorded prompts, unless their rows name the video files."""
+    matched = [video for video in videos if video.prompt and video.name in prompts]
+    changed = [video for video in matched if prompts[video.name].split() != video.prompt.split()]
+    if changed and not {"file_name", "filename"} & collect_columns([rows[0][1]]).keys():
+        named = {(row[1], Path(str(cell)).name) for row, record in rows for cell in record.values}
+        if changed := [v for v in changed if (prompts[v.name], Path(v.name).name) not in named]:
+            _log.warning(
+                "%s changes the prompts of %d of %d videos. For example, %s was generated with %s, "
+                "but is scored against %s. To use the recorded prompts, remove --prompts.",
+                *(file, len(changed), len(videos), changed[0].name),
+                *map(quote_value, (changed[0].prompt, prompts[changed[0].name])),
+            )
 
 
 def _map_prompts_to_captions(
