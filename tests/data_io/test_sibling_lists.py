@@ -114,3 +114,31 @@ def test_the_refusal_of_another_datasets_list_has_advice_that_works(pair):
     assert pair(samples, PROMPTS[:2], "moved/prompts.txt") == dict(
         zip(samples, PROMPTS[:2], strict=True)
     )
+
+
+@pytest.mark.parametrize("name", ["train_videos", "VideoList", "clips"])
+def test_an_ignored_list_of_videos_is_reported_with_advice_that_works(pair, caplog, name):
+    videos = ["1.mp4", "2.mp4", "3.mp4"]
+    assert pair(videos, "312", **{name: "123"}) == {"1.mp4": "1", "2.mp4": "2", "3.mp4": "3"}
+    (message,) = [message for message in caplog.messages if "Ignoring" in message]
+    assert f"{name}.txt, because" in message
+    assert "add their extensions" in message
+    caplog.clear()
+    assert pair(videos, "312", **{name: videos}) == {"1.mp4": "3", "2.mp4": "1", "3.mp4": "2"}
+    assert not caplog.messages
+
+
+def test_an_ignored_list_of_another_length_is_reported(pair, caplog):
+    assert len(pair(BY_NAME, PROMPTS[:3], my_videos=PROMPTS)) == 3
+    assert "my_videos.txt, because" in caplog.text
+
+
+@pytest.mark.parametrize("name", ["sorted_video_prompts", "video_captions", "text_to_video"])
+def test_prompts_of_videos_are_ignored_silently(pair, caplog, name):
+    assert pair(BY_NAME, PROMPTS, **{name: sorted(PROMPTS)}) == BY_NAME
+    assert not caplog.messages
+
+
+def test_the_list_of_another_split_is_ignored_silently(pair, caplog):
+    assert pair(BY_NAME, PROMPTS, train_videos=[*BY_NAME], val_videos=PROMPTS[:1]) == BY_NAME
+    assert not caplog.messages

@@ -83,6 +83,7 @@ def test_latents_without_five_dimensions_are_reported(shape, caplog):
     assert video_motion_loss(latents.view(shape), torch.zeros(shape)) == 9
     (message,) = caplog.messages
     assert "(B, C, F, H, W)" in message
+    assert "Reshape both tensors" in message
 
 
 @pytest.mark.parametrize("caller", ["function", "objective"])
@@ -249,7 +250,11 @@ def test_base_with_lora_is_reported_until_it_is_fused(library, caplog):
     if library == "peft":
         base = base.merge_and_unload()
     else:
+        assert "the UNet's `fuse_lora()` and `unload_lora()`" in message
         base.fuse_lora()
+        warn_once.cache_clear()
+        DemoUNet.from_base(base)
+        assert caplog.messages == [message, message]  # fusing alone is not enough
         base.unload_lora()
     warn_once.cache_clear()
     caplog.clear()

@@ -1,6 +1,7 @@
 """A run survives a full disk or an outage, and names only the settings that would make room."""
 
 import errno
+import json
 import os
 import re
 import shutil
@@ -13,7 +14,7 @@ import pytest
 from demo_t2v.training import checkpointing
 from demo_t2v.training.pruning import CheckpointPruner
 from demo_t2v.training.trainer import train
-from helpers.systems import needs_symlinks
+from helpers.systems import needs_linux, needs_symlinks
 from helpers.tiny_task import TinyTask
 from helpers.tiny_training import config
 
@@ -299,3 +300,37 @@ def test_training_continues_after_an_outage(tmp_path, monkeypatch, function, err
         monkeypatch.undo()  # pytest needs the file system to report a failure
     assert down.called
     assert sorted(int(path.name) for path in tmp_path.glob("run/checkpoints/0*")) == expected
+
+
+@pytest.mark.parametrize("free", [0, 10**12])  # a full disk also prunes before each save
+def test_a_lasting_read_error_is_reported_and_stops_no_save(tmp_path, monkeypatch, caplog, free):
+    def read_unless_denied(file, *arguments, read=Path.read_text, **options):
+        if file.parent.name == "00000002":
+            raise PermissionError(errno.EACCES, "Permission denied", str(file))
+        return read(file, *arguments, **options)
+
+    run(tmp_path, 6)
+    for file in tmp_path.glob("run/checkpoints/*/state.json"):
+        state = json.loads(file.read_bytes())
+        del state["keeps"]
+        file.write_text(json.dumps(state), encoding="utf-8")
+    monkeypatch.setattr(Path, "read_text", read_unless_denied)
+    monkeypatch.setattr(shutil, "disk_usage", lambda _: Mock(free=free))
+    assert run(tmp_path, 10) == [2, 4, 6, 8, 10]
+    assert re.search(r"not pruned: .*Permission denied.*00000002", caplog.text)
+    caplog.clear()
+    monkeypatch.setattr(checkpointing, "sync_tree", Mock(side_effect=OVER_QUOTA))
+    with pytest.raises(OSError, match="Over quota"):
+        run(tmp_path, 12)
+    assert "not pruned" in caplog.text
+    assert len([*tmp_path.glob("run/checkpoints/0*")]) == 5
+
+
+@needs_linux("the list of memory-mapped files")
+@pytest.mark.parametrize("optimizer", ["adamw", "muon"])
+def test_a_resumed_run_releases_its_checkpoint(tmp_path, optimizer):
+    run(tmp_path, 2, optimizer=optimizer)
+    maps = []
+    read_maps = Path("/proc/self/maps").read_bytes
+    run(tmp_path, 4, lambda _: maps.append(read_maps()), optimizer=optimizer)
+    assert [bytes(tmp_path) in mapped for mapped in maps] == [False, False]

@@ -14,7 +14,11 @@ from demo_t2v.config import load
 from demo_t2v.loaders.model_folder import WEIGHT_NAME
 from demo_t2v.training.checkpointing import validate_checkpoint
 from demo_t2v.training.config import AnyTrainConfig
-from demo_t2v.training.config_record import prepare_recorded_config, record_config
+from demo_t2v.training.config_record import (
+    prepare_recorded_config,
+    record_config,
+    warn_about_keep_every,
+)
 from demo_t2v.training.distributed.base import Engine
 from demo_t2v.training.pruning import select_kept_steps
 from demo_t2v.training.trainer import train
@@ -384,3 +388,36 @@ def test_official_config_names_the_unit_of_keep_every(
     loaded = load(AnyTrainConfig, tmp_path / "a.yaml", overrides)
     assert ("`keep_every` counts optimizer steps" in caplog.text) == has_notice
     assert loaded.keep_every == 10000 or not has_notice
+
+
+@pytest.mark.parametrize(
+    ("line", "value", "warns"),
+    [
+        ("keep_every: 4", 2, True),
+        ("keep-every: 4", 6, True),
+        ("keep_every: null", 2, True),
+        ("keep_every: 4", 4, False),
+        ("keep_every: 4", 8, False),
+        ("keep_every: 4", "null", False),
+        ("keep_every: 0", 2, False),
+        ("", 2, False),
+    ],
+)
+def test_a_temporary_keep_every_is_reported(tmp_path, caplog, line, value, warns):
+    file = tmp_path / "mine.yaml"
+    file.write_text(f"log_dir: run\nnum_steps: 2\nbatch_size: 1\nlr: 0.1\n{line}", encoding="utf-8")
+    warn_about_keep_every(load(TinyConfig, file, [f"keep_every={value}"]), file)
+    assert [f"Set it in {file}" in message for message in caplog.messages] == [True] * warns
+
+
+@pytest.mark.parametrize("is_edited", [False, True])
+@pytest.mark.parametrize("recorded", [None, 4])
+def test_keep_every_is_temporary_only_in_an_edited_record(run, caplog, recorded, is_edited):
+    run.train(2, keep_every=recorded)
+    file = run.root / "run/effective_config.yaml"
+    first = config(run.root, num_steps=8, batch_size=1, keep_every=recorded)
+    record_config(first, first, "auto", step=2)
+    if is_edited:
+        file.write_bytes(b"# Mine.\n" + file.read_bytes())
+    warn_about_keep_every(load(TinyConfig, file, ["keep_every=2"]), file)
+    assert ("applies only to this command" in caplog.text) == bool(is_edited and recorded)

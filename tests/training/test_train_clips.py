@@ -331,3 +331,15 @@ def test_columns_can_be_named(clips: Path, flat_folder: Path, tmp_path: Path) ->
         assert "1.mp4" in cached.metadata()["videos_of_clips"]
     config = yaml.safe_load((tmp_path / "runs/clips.yaml").read_text("utf-8"))
     assert config["train_dataset"]["path_column"] == "target"
+
+
+@pytest.mark.slow
+def test_only_a_later_override_of_keep_every_is_reported(one, flat_folder, tmp_path, caplog):
+    first = "--model", flat_folder, "preview_prompts=[]", "tensorboard=off"
+    train(tmp_path, one, *first, "num_steps=1", "keep_every=4")
+    assert "applies only to this command" not in caplog.text
+    train(tmp_path, one, "num_steps=2", "keep_every=2")
+    assert f"applies only to this command. Set it in {Path('runs/mine.yaml')}" in caplog.text
+    done = in_process.run(tmp_path, "train", "--config", "runs/mine.yaml", "keep_every=3")
+    assert done.returncode == 0, done.stderr
+    assert "`keep_every=3` applies only to this command" in caplog.text

@@ -153,9 +153,10 @@ def train(
             folder_override = {"train_dataset.folder": clips} if clips else None
             requested = load(AnyTrainConfig, config, overrides, folder_override)
             from demo_t2v.cli.training_display import show_training
-        from demo_t2v.training.config_record import prepare_recorded_config
+        from demo_t2v.training.config_record import prepare_recorded_config, warn_about_keep_every
 
         prepare_recorded_config(requested, config, overrides)
+        warn_about_keep_every(requested, config)
         show_training(requested, resume, clips, config, report if as_json else None)
 
 

@@ -129,13 +129,7 @@ def video_motion_loss(
     Raises:
         ValueError: If the shapes differ or there are fewer than two frames.
     """
-    _check_shapes("predicted", predicted, "real", real)
-    if real.ndim != 5 and not torch.compiler.is_compiling():
-        warn_once(f"The video-motion loss expects (B, C, F, H, W), but got {real.ndim} dimensions.")
-    if space not in ("x0", "eps"):
-        warn_once(f"Using 'x0' for the unknown video-motion space {space!r}. Pass 'x0' or 'eps'.")
-    if real.shape[2] < 2:
-        raise ValueError(f"The video-motion loss needs at least 2 frames, but got {real.shape[2]}.")
+    _check_video_motion_inputs(predicted, real, space)
     differences = [latents.diff(dim=2) for latents in (predicted, real)]
     if space == "eps":
         differences = [difference.abs() for difference in differences]
@@ -198,6 +192,19 @@ def _weighted_mean(errors: Tensor, weights: Tensor | None) -> Tensor:
         )
     samples = errors.flatten(1).mean(dim=1)
     return samples.mean() if weights is None else (weights * samples).mean()
+
+
+def _check_video_motion_inputs(predicted: Tensor, real: Tensor, space: str) -> None:
+    _check_shapes("predicted", predicted, "real", real)
+    if real.ndim != 5 and not torch.compiler.is_compiling():
+        warn_once(
+            f"The video-motion loss expects (B, C, F, H, W), but got {real.ndim} dimensions. "
+            "Reshape both tensors to that layout, for example with `x[None]` for a single clip."
+        )
+    if space not in ("x0", "eps"):
+        warn_once(f"Using 'x0' for the unknown video-motion space {space!r}. Pass 'x0' or 'eps'.")
+    if real.shape[2] < 2:
+        raise ValueError(f"The video-motion loss needs at least 2 frames, but got {real.shape[2]}.")
 
 
 def _check_shapes(name: str, tensor: Tensor, other_name: str, other: Tensor) -> None:

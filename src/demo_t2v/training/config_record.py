@@ -13,10 +13,13 @@ from pydantic import TypeAdapter, ValidationError
 from pydantic_core import PydanticSerializationError
 
 from demo_t2v.config import ConfigError
+from demo_t2v.config.field_types import resolve_scalars
+from demo_t2v.config.loader import read_yaml
 from demo_t2v.config.schema import normalize_key
 from demo_t2v.core.atomic_io import atomic_write
 from demo_t2v.core.errors import UserError
 from demo_t2v.core.file_names import compute_short_hash
+from demo_t2v.core.messages import warn_once
 from demo_t2v.training.checkpointing import Resume
 from demo_t2v.training.config import TrainConfig
 from demo_t2v.training.config.redaction import describe_redacted_datasets, redact
@@ -99,6 +102,21 @@ def prepare_recorded_config(config: TrainConfig, file: Path, overrides: Sequence
         is_default = getattr(config, key) == field.default
         if key.endswith(suffixes) and is_default and key not in overridden:
             config.model_fields_set.discard(key)
+
+
+def warn_about_keep_every(config: TrainConfig, file: Path) -> None:
+    """Warn if `config` keeps checkpoints that the `keep_every` in its `file` would delete."""
+    if not (config.keep_every and file.is_file()):  # a pipe cannot be read twice
+        return
+    values = {normalize_key(key): value for key, value in read_yaml(file).items()}
+    own = resolve_scalars(values.get("keep_every", config.keep_every))
+    is_rewritten = _is_unedited(file) and file.resolve().parent == config.log_dir.resolve()
+    is_lost = isinstance(own, int) and own > 0 and config.keep_every % own > 0
+    if (is_lost and not is_rewritten) or (own is None and not _is_record(file)):
+        warn_once(
+            f"`keep_every={config.keep_every}` applies only to this command. Set it in {file} "
+            "too, or the next command without it deletes the checkpoints that it has kept."
+        )
 
 
 def _list_implicit_keys(settings: RunSettings) -> set[str]:

@@ -19,8 +19,8 @@ import json
 import logging
 import os
 import shutil
-from collections.abc import Callable, Collection
-from contextlib import suppress
+from collections.abc import Callable, Collection, Iterator
+from contextlib import contextmanager, suppress
 from functools import cached_property
 from itertools import dropwhile, pairwise
 from pathlib import Path
@@ -107,7 +107,7 @@ class CheckpointPruner:
         is_full = any(error.errno == code or os.strerror(code) in str(error) for code in codes)
         if not is_full and error.errno is not None:  # DeepSpeed reports a quota without an errno
             return False
-        with suppress(OSError):  # the file system may be down
+        with self.warn_on_error():
             before = list_step_folders(self.folder)
             self.prune(step)  # `free_disk_space` cannot see a quota
             self.delete_pruned_loras()
@@ -116,6 +116,15 @@ class CheckpointPruner:
             if is_full or not self._has_room(step):
                 self._advise_freeing_space(step)
         return False
+
+    @contextmanager
+    def warn_on_error(self) -> Iterator[None]:
+        """Turn an OSError into a warning. The file system may be down only until the next save."""
+        try:
+            yield
+        except OSError as error:
+            advice = "If this repeats, make that path readable, or checkpoints will fill the disk."
+            _log.warning("Older checkpoints were not pruned: %s. %s", error, advice)
 
     def delete_pruned_loras(self, after: int = 0) -> None:
         """Delete the LoRA files that pruning left behind at the steps after `after`."""

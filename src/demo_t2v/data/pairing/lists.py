@@ -33,6 +33,7 @@ _FILE_AND_TEXT: Final = re.compile(
 )
 """Matches a file name followed by a separator and a caption, such as VGen's `file|||text`."""
 _ID_COLUMN: Final = re.compile(r"(^|_|video|prompt)(id|idx|index)$|^1$|^unnamed")
+_VIDEO_LIST_NAME: Final = re.compile(r"(?!.*(prompt|caption|text)).*(video|clips)", re.IGNORECASE)
 _MAX_SIBLINGS: Final = 20
 """Maximum number of text files that are searched for a list of paths."""
 _MIN_PREFIX: Final = 20
@@ -71,7 +72,7 @@ def pair_with_path_list(
         if path != file and path.stem not in stems and not is_system_file(path.name)
     ]
     prompts = {normalize_name(line.values[0]) for line in lines}
-    lists = {}
+    lists, likely = {}, {}
     for sibling in siblings[:_MAX_SIBLINGS]:
         try:
             paths = [
@@ -85,10 +86,18 @@ def pair_with_path_list(
         # Only videos can be paired by name instead, so a list of images always counts.
         if any(is_image(clip) or normalize_name(paths[row]) not in prompts for row, clip in found):
             lists[sibling] = paths
+        if found and _VIDEO_LIST_NAME.match(sibling.stem):
+            likely[sibling] = paths
     bare = {path for path in lists if all(strip_media_extension(p) == p for p in lists[path])}
     named = _find_named_clips(lines, finder) if bare else {}
     if 2 * len({*named.values()}) > len(prompts):  # a list without extensions may hold prompts
         lists = {p: lists[p] for p in lists if p not in bare or len(lists[p]) == len(lines)}
+    for path in sort_paths(likely.keys() - lists.keys()):
+        if len(likely[path]) == len(lines) or not likely.keys() & lists.keys():
+            warn_once(
+                f"Ignoring {path}, because it could be a list of prompts. If it lists videos, add "
+                "their extensions, such as .mp4."
+            )
     videos = [path for path in lists if not is_image(lists[path][0])] or [*lists]
     if not videos:
         return None
