@@ -133,7 +133,9 @@ def test_an_ignored_list_of_another_length_is_reported(pair, caplog):
     assert "my_videos.txt, because" in caplog.text
 
 
-@pytest.mark.parametrize("name", ["sorted_video_prompts", "video_captions", "text_to_video"])
+@pytest.mark.parametrize(
+    "name", ["sorted_video_prompts", "video_captions", "text_to_video", "videocrafter"]
+)
 def test_prompts_of_videos_are_ignored_silently(pair, caplog, name):
     assert pair(BY_NAME, PROMPTS, **{name: sorted(PROMPTS)}) == BY_NAME
     assert not caplog.messages

@@ -30,8 +30,9 @@ def attach(folder, text, **options):
     return [video.prompt for video in videos]
 
 
-def test_an_edited_row_is_used_with_a_warning(folder, caplog):
-    prompts = attach(folder, ORIGINAL.replace("deer runs", "fox digs"))
+@pytest.mark.parametrize("ids", ["id", "file_name"])
+def test_an_edited_row_is_used_with_a_warning(folder, caplog, ids):
+    prompts = attach(folder, ORIGINAL.replace("deer runs", "fox digs").replace("id,", f"{ids},"))
     assert prompts == ["a fox digs"] * 2 + ["a cat jumps"] * 4
     (message,) = [message for message in caplog.messages if WARNING in message]
     assert f"2 of 6 videos. For example, {list_videos(folder)[0].name} was generated" in message
@@ -50,7 +51,7 @@ def test_the_same_prompts_are_silent(folder, caplog, text):
     ("header", "row", "options"),
     [
         ("file_name,prompt", "{name},new", {}),
-        ("file_name,prompt", "{id},new", {}),
+        ("id,path,prompt", "{id},out\\{name},new", {}),
         ("id,path,prompt", "{id},out/{name},new", {}),
         ("id,prompt,long", "{id},{prompt},new", {"caption_column": "long"}),
     ],

@@ -107,6 +107,20 @@ def test_killed_run_resumes_and_produces_a_working_model(clips: Path, tmp_path: 
     assert_one_line(lora, 2, "was started with --from-scratch")
 
 
+@pytest.mark.slow
+def test_an_unfinished_run_provides_its_vae_and_repeats_its_preparation(clips, tmp_path) -> None:
+    run = tmp_path / "mine"
+    prepare_from_scratch(clips, run, overrides=SHORT)
+    other = prepare_from_scratch(
+        clips, tmp_path / "other", overrides=[*SHORT, f"autoencoder={run}"]
+    )
+    assert other.load_stage(other.config.stages[-1]).autoencoder.samefile(run)
+    for name in ("configs", "vae"):  # as after Ctrl-C while the VAE is fitted
+        shutil.rmtree(run / name)
+    prepare_from_scratch(clips, run, overrides=SHORT)
+    assert (run / "configs/recipe.yaml").is_file()
+
+
 @pytest.mark.parametrize("model", ["runs/mine", "runs/mine/final"])
 def test_an_unfinished_run_names_its_latest_usable_stage(tmp_path, monkeypatch, model) -> None:
     monkeypatch.chdir(tmp_path)

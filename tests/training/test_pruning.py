@@ -396,6 +396,8 @@ def test_official_config_names_the_unit_of_keep_every(
         ("keep_every: 4", 2, True),
         ("keep-every: 4", 6, True),
         ("keep_every: null", 2, True),
+        ("keep_every: 5e3", 1000, True),
+        ("keep_every: 5e3", 5000, False),
         ("keep_every: 4", 4, False),
         ("keep_every: 4", 8, False),
         ("keep_every: 4", "null", False),

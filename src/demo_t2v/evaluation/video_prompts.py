@@ -9,7 +9,7 @@ from collections import Counter, defaultdict
 from collections.abc import Mapping, Sequence
 from dataclasses import replace
 from functools import partial
-from pathlib import Path
+from pathlib import Path, PureWindowsPath
 
 from demo_t2v.core.errors import UserError
 from demo_t2v.core.messages import format_examples, quote_value
@@ -198,15 +198,15 @@ def _warn_about_changed_prompts(
     """Warn if `prompts` replace recorded prompts, unless their rows name the video files."""
     matched = [video for video in videos if video.prompt and video.name in prompts]
     changed = [video for video in matched if prompts[video.name].split() != video.prompt.split()]
-    if changed and not {"file_name", "filename"} & collect_columns([rows[0][1]]).keys():
-        named = {(row[1], Path(str(cell)).name) for row, record in rows for cell in record.values}
-        if changed := [v for v in changed if (prompts[v.name], Path(v.name).name) not in named]:
-            _log.warning(
-                "%s changes the prompts of %d of %d videos. For example, %s was generated with %s, "
-                "but is scored against %s. To use the recorded prompts, remove --prompts.",
-                *(file, len(changed), len(videos), changed[0].name),
-                *map(quote_value, (changed[0].prompt, prompts[changed[0].name])),
-            )
+    cells = [(row[1], str(cell)) for row, record in rows if changed for cell in record.values]
+    named = {(prompt, PureWindowsPath(cell.strip()).name) for prompt, cell in cells}
+    if changed := [v for v in changed if (prompts[v.name], Path(v.name).name) not in named]:
+        _log.warning(
+            "%s changes the prompts of %d of %d videos. For example, %s was generated with %s, but "
+            "is scored against %s. To use the recorded prompts, remove --prompts.",
+            *(file, len(changed), len(videos), changed[0].name),
+            *map(quote_value, (changed[0].prompt, prompts[changed[0].name])),
+        )
 
 
 def _map_prompts_to_captions(

@@ -144,14 +144,15 @@ def list_checkpoints(path: Path) -> list[Path]:
     return [*filter(is_checkpoint, list_step_folders(folder))]
 
 
-def check_run_output_exists(path: Path) -> None:
+def check_run_output_exists(path: Path, is_component: bool = False) -> None:
     """If `path` is a run's missing output, raise ModelError and name the latest weights."""
     run = get_run_folder(path)
     if run is not None and not path_exists(path) and (saved := list_checkpoints(run)):
         raise ModelError(f"{path} was not found. The latest checkpoint of this run is {saved[0]}.")
     run = path.parent if path.name == FINAL_FOLDER else path
+    # An unfinished from-scratch run has no model, but can provide a component such as its VAE.
     marks = (run / "configs/source.json", run / "clips/frames.bin")
-    if any(map(path_exists, marks)) and not path_exists(run / FINAL_FOLDER):
+    if not is_component and any(map(path_exists, marks)) and not path_exists(run / FINAL_FOLDER):
         stage = next(filter(is_training_output, (run / "demo", run / "base", run / "stills")), None)
         hint = f"Use {stage} for its latest weights." if stage else "No stage is usable yet."
         raise ModelError(f"The from-scratch run {run} is unfinished. {hint}")

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Collection, Sequence
+from contextlib import suppress
 from itertools import count
 from pathlib import Path
 from typing import Any, Final
@@ -110,12 +111,14 @@ def warn_about_keep_every(config: TrainConfig, file: Path) -> None:
         return
     values = {normalize_key(key): value for key, value in read_yaml(file).items()}
     own = resolve_scalars(values.get("keep_every", config.keep_every))
+    with suppress(TypeError, ValueError, OverflowError):
+        own = int(float(own))  # YAML reads 5e3 as text
     is_rewritten = _is_unedited(file) and file.resolve().parent == config.log_dir.resolve()
     is_lost = isinstance(own, int) and own > 0 and config.keep_every % own > 0
     if (is_lost and not is_rewritten) or (own is None and not _is_record(file)):
         warn_once(
             f"`keep_every={config.keep_every}` applies only to this command. Set it in {file} "
-            "too, or the next command without it deletes the checkpoints that it has kept."
+            "too. Otherwise, the next command without this override deletes the extra checkpoints."
         )
 
 

@@ -33,7 +33,9 @@ _FILE_AND_TEXT: Final = re.compile(
 )
 """Matches a file name followed by a separator and a caption, such as VGen's `file|||text`."""
 _ID_COLUMN: Final = re.compile(r"(^|_|video|prompt)(id|idx|index)$|^1$|^unnamed")
-_VIDEO_LIST_NAME: Final = re.compile(r"(?!.*(prompt|caption|text)).*(video|clips)", re.IGNORECASE)
+_VIDEO_LIST_NAME: Final = re.compile(
+    r"(?!.*(prompt|caption|text)).*(video|clips)(list|name|path|file|id)?s?(?![a-z])", re.IGNORECASE
+)
 _MAX_SIBLINGS: Final = 20
 """Maximum number of text files that are searched for a list of paths."""
 _MIN_PREFIX: Final = 20
@@ -96,7 +98,7 @@ def pair_with_path_list(
         if len(likely[path]) == len(lines) or not likely.keys() & lists.keys():
             warn_once(
                 f"Ignoring {path}, because it could be a list of prompts. If it lists videos, add "
-                "their extensions, such as .mp4."
+                "their extensions, such as .mp4. Otherwise, rename it to end in `_prompts.txt`."
             )
     videos = [path for path in lists if not is_image(lists[path][0])] or [*lists]
     if not videos:
