@@ -156,7 +156,7 @@ def test_a_double_click_costs_one_video(tab, model, button, pause):
     model.finish(tab)
     tab.page.wait_for_timeout(700)
     expect_idle(tab, FINISHED)
-    expect(tab.panel).not_to_contain_text("not submitted")
+    expect(tab.panel).not_to_contain_text("Ignored a click")
     assert len(model.requests) == 1
 
 
@@ -268,8 +268,37 @@ def test_stop_works_before_gradio_has_queued_the_request(tab, model):
     assert model.prompts == [SECOND]
 
 
-def test_a_reload_while_queued_restores_the_buttons(tab, other):
+def test_a_refused_click_does_not_hide_the_error_of_the_first(tab):
+    tab.tab("Motion control")
+    seed = tab.page.get_by_label("Seed", exact=True)
+    seed.fill("-5")
+    with delayed(tab, "/queue/join") as wait:
+        tab.page.locator("#motions button").evaluate_all("([a, b]) => [a.click(), b.click()]")
+        expect(tab.panel.get_by_role("note")).to_contain_text("Ignored a click")
+        wait().continue_()
+    expect_idle(tab, "Seed must be")
+    tab.page.wait_for_timeout(2000)  # a poll would replace the error
+    expect_idle(tab, "Seed must be")
+    seed.fill("")
+
+
+@pytest.mark.parametrize("is_duplicate", [False, True])
+def test_only_a_duplicated_tab_becomes_a_new_visitor(tab, is_duplicate):
+    """A duplicate starts like a page that was left without `pagehide` and then revisited."""
+    read_key = "sessionStorage.visitor"
+    key = tab.page.wait_for_function(read_key).json_value()
+    if is_duplicate:
+        tab.page.evaluate("addEventListener('pagehide', () => { sessionStorage.isOpen = true; })")
+    tab.page.goto("about:blank")
+    tab.page.go_back()
+    assert (tab.page.wait_for_function(read_key).json_value() != key) == is_duplicate
+
+
+@pytest.mark.parametrize("has_crashed", [False, True])
+def test_a_reload_while_queued_restores_the_buttons(tab, other, has_crashed):
     submit(tab, FIRST, "queue: 1/1")
+    if has_crashed:  # the page could not store its open tab
+        tab.page.evaluate("addEventListener('pagehide', () => delete sessionStorage.panel)")
     tab.page.reload()
     expect_idle(tab, "The connection was lost while your request was queued")
     other.stop()
@@ -281,7 +310,7 @@ def test_a_click_right_after_a_reload_is_refused_visibly(tab, model):
         tab.page.reload()
         loading = wait()
         tab.open_tab.locator("button.start").click()
-        expect(tab.panel.get_by_role("note")).to_contain_text("was not submitted")
+        expect(tab.panel.get_by_role("note")).to_contain_text("Ignored a click")
         expect_busy(tab, RUNNING)
         loading.continue_()
     model.finish(tab)

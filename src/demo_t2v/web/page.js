@@ -5,11 +5,15 @@
   try {
     tab = sessionStorage;
   } catch { /* storage is disabled */ }
-  if (performance.getEntriesByType("navigation")[0]?.type === "navigate") {
+  const type = performance.getEntriesByType("navigation")[0]?.type;
+  const isDuplicate = tab.isOpen && type !== "reload" && !document.wasDiscarded; // needs its own key
+  if (type === "navigate" || isDuplicate) {
     for (const name of ["visitor", "panel", "form"]) delete tab[name];
   }
+  addEventListener("pageshow", () => { tab.isOpen = true; });
   let model, ids, form;
   addEventListener("pagehide", () => {
+    delete tab.isOpen;
     if (!form) return;
     const panels = [...document.querySelectorAll("[role=tabpanel]")];
     tab.panel = panels.find((panel) => panel.offsetParent)?.id ?? "";
