@@ -288,9 +288,15 @@ def test_only_a_duplicated_tab_becomes_a_new_visitor(tab, is_duplicate):
     read_key = "sessionStorage.visitor"
     key = tab.page.wait_for_function(read_key).json_value()
     if is_duplicate:
-        tab.page.evaluate("addEventListener('pagehide', () => { sessionStorage.isOpen = true; })")
+        tab.page.evaluate(
+            """() => {
+                const copy = {...sessionStorage};
+                addEventListener('pagehide', () => Object.assign(sessionStorage, copy));
+            }"""
+        )
     tab.page.goto("about:blank")
     tab.page.go_back()
+    tab.page.get_by_label("Prompt", exact=True).wait_for()
     assert (tab.page.wait_for_function(read_key).json_value() != key) == is_duplicate
 
 

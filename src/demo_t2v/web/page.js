@@ -10,6 +10,7 @@
   if (type === "navigate" || isDuplicate) {
     for (const name of ["visitor", "panel", "form"]) delete tab[name];
   }
+  tab.isOpen = true;
   addEventListener("pageshow", () => { tab.isOpen = true; });
   let model, ids, form;
   addEventListener("pagehide", () => {
