@@ -144,3 +144,19 @@ def test_prompts_of_videos_are_ignored_silently(pair, caplog, name):
 def test_the_list_of_another_split_is_ignored_silently(pair, caplog):
     assert pair(BY_NAME, PROMPTS, train_videos=[*BY_NAME], val_videos=PROMPTS[:1]) == BY_NAME
     assert not caplog.messages
+
+
+def test_moving_an_ignored_list_of_prompts_works_in_automatic_mode(tmp_path, caplog):
+    for video in BY_NAME:
+        (tmp_path / video).touch()
+    (tmp_path / "prompts.txt").write_text("\n".join(PROMPTS), encoding="utf-8")
+    (tmp_path / "videos.txt").write_text("\n".join(PROMPTS[::-1]), encoding="utf-8")
+    warn_once.cache_clear()
+    before = [*pair_videos(tmp_path).pairs]
+    assert "Otherwise, move it to another folder." in caplog.text
+    (tmp_path / "lists").mkdir()
+    (tmp_path / "videos.txt").rename(tmp_path / "lists/videos.txt")
+    warn_once.cache_clear()
+    caplog.clear()
+    assert [*pair_videos(tmp_path).pairs] == before
+    assert not caplog.messages

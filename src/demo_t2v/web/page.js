@@ -42,11 +42,12 @@
     document.querySelector("#result").toggleAttribute("data-earlier", true);
     // Gradio's pop-up warnings bring their own live region, which screen readers can miss.
     document.querySelector(".toast-wrap")?.setAttribute("aria-live", "polite");
+    const panel = tab.panel || (tab.visitor ? "generate" : ""); // a crashed page has stored none
     tab.visitor ??= crypto.getRandomValues(new Uint32Array(4)).join("-");
     const [savedModel, saved] = JSON.parse(tab.form ?? "[]");
     const unchanged = { __type__: "update" };
     form = savedModel === model ? saved : ids.map((_, i) => (i ? unchanged : seed));
-    return [tab.visitor, tab.panel ?? "", ...form];
+    return [tab.visitor, panel, ...form];
   };
 })();
 

@@ -98,7 +98,7 @@ def pair_with_path_list(
         if len(likely[path]) == len(lines) or not likely.keys() & lists.keys():
             warn_once(
                 f"Ignoring {path}, because it could be a list of prompts. If it lists videos, add "
-                "their extensions, such as .mp4. Otherwise, rename it to end in `_prompts.txt`."
+                "their extensions, such as .mp4. Otherwise, move it to another folder."
             )
     videos = [path for path in lists if not is_image(lists[path][0])] or [*lists]
     if not videos:
