@@ -154,7 +154,8 @@ def check_run_output_exists(path: Path, is_component: bool = False) -> None:
     marks = (run / "configs/source.json", run / "clips/frames.bin")
     if not is_component and any(map(path_exists, marks)) and not path_exists(run / FINAL_FOLDER):
         stage = next(filter(is_training_output, (run / "demo", run / "base", run / "stills")), None)
-        hint = f"Use {stage} for its latest weights." if stage else "No stage is usable yet."
+        wait = "No stage is usable yet. Train until the `stills` stage has saved a checkpoint."
+        hint = f"Use {stage} for its latest weights." if stage else wait
         raise ModelError(f"The from-scratch run {run} is unfinished. {hint}")
 
 
