@@ -94,6 +94,7 @@ PROGRAMS["8a5f13b"] = 4
 PROGRAMS["c4207cc"] = 7
 PROGRAMS["b27eabb"] = 5
 PROGRAMS["3b4bf01"] = 6
+PROGRAMS["de0eb03"] = 3
 """Number of old programs per version. From 0.6 on, they also check all of its stored data."""
 LATEST_WITH_DATA = [name for name in PROGRAMS if (RELEASED / name / "stored.tar.xz").exists()][-1]
 """A version that changed no format has only programs."""
