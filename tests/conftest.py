@@ -180,16 +180,20 @@ def intel(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> It
 
 @pytest.fixture
 def ray_home(tmp_path_factory: pytest.TempPathFactory, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Use a home folder with a cluster config, without which Ray queries cloud metadata servers."""
+    """Keep Ray on 127.0.0.1, and add the cluster config that turns off its metadata queries."""
     from helpers.program import ENVIRONMENT
 
     # The tests of a process share the folder, because Ray writes its auth token there only once.
     home = tmp_path_factory.getbasetemp() / "ray-home"
     home.mkdir(exist_ok=True)
     (home / "ray_bootstrap_config.yaml").write_text("{}", "utf-8")
-    for name in ("HOME", "USERPROFILE"):
-        monkeypatch.setenv(name, str(home))
-        monkeypatch.setitem(ENVIRONMENT, name, str(home))
+    variables = {"HOME": str(home), "USERPROFILE": str(home)}
+    variables["RAY_ENABLE_WINDOWS_OR_OSX_CLUSTER"] = "0"  # selects 127.0.0.1 on Linux too
+    for name, value in variables.items():
+        monkeypatch.setenv(name, value)
+        monkeypatch.setitem(ENVIRONMENT, name, value)
+    monkeypatch.delenv("RAY_ADDRESS", raising=False)
+    monkeypatch.delitem(ENVIRONMENT, "RAY_ADDRESS", raising=False)
 
 
 @pytest.fixture

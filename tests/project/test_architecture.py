@@ -82,8 +82,18 @@ def test_errors_for_bad_input_share_one_base():
         (SYNTHETIC, "numpy", {"torch"}),
         ("import demo_t2v.backbones.specs", "demo_t2v.backbones.specs", {"torch"}),
         ("import demo_t2v.losses.motion", "torch", {"diffusers", "transformers"}),
+        ("import demo_t2v.inference.backends.ray_retries", "demo_t2v", HEAVY),
+        ("import demo_t2v.inference.backends.ray_data", "demo_t2v", {"torch"}),
     ],
-    ids=["help and usage errors", "generating", "synthetic datasets", "backbone specs", "losses"],
+    ids=[
+        "help and usage errors",
+        "generating",
+        "synthetic datasets",
+        "backbone specs",
+        "losses",
+        "retry limit",
+        "Ray actor before it counts its attempt",
+    ],
 )
 def test_heavy_packages_are_not_imported(code: str, needed: str, unwanted: set[str]):
     done = run(sys.executable, "-c", f"import sys\n{code}\nprint(*sys.modules, file=sys.stderr)")

@@ -1,7 +1,7 @@
 """Distributed inference with Ray Data, in which each actor loads its own copy of the model.
 
 If an actor or a node dies, Ray starts a replacement and retries the batch. The actors write
-the videos, and the driver process writes the manifest.
+the videos, and the driver process writes the manifest and shows their warnings and errors.
 """
 
 from __future__ import annotations
@@ -9,21 +9,23 @@ from __future__ import annotations
 import json
 import logging
 import os
-from collections.abc import Collection, Iterator, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from functools import partial
 from pathlib import Path
 from tempfile import TemporaryDirectory
-from typing import Any
+from typing import Any, Final
 
 from numpy.typing import NDArray
 
 from demo_t2v.config import ConfigError, InferenceConfig
 from demo_t2v.core.atomic_io import exists_uncached
-from demo_t2v.core.errors import UserError
+from demo_t2v.core.errors import CommandStopped, UserError
 from demo_t2v.core.extras import get_install_command
 from demo_t2v.core.launch import get_world_size
-from demo_t2v.core.messages import warn_once
+from demo_t2v.core.messages import quote_value, warn_once
 from demo_t2v.inference.backends.processes import create_marker_file
+from demo_t2v.inference.backends.ray_messages import WarningCollector, pack_error, unpack_error
+from demo_t2v.inference.backends.ray_retries import RetryLimit
 from demo_t2v.inference.folders import open_folder
 from demo_t2v.inference.jobs import (
     Job,
@@ -33,10 +35,10 @@ from demo_t2v.inference.jobs import (
     fit_batch_size,
 )
 from demo_t2v.inference.outputs import OutputFolder
-from demo_t2v.inference.runner import Runner
 from demo_t2v.loaders.model_folder import BUILT_IN
-from demo_t2v.model_zoo.convert.files import OfficialFiles
 from demo_t2v.model_zoo.resolve import is_official_checkpoint, resolve_for_config
+
+_ADVICE: Final = "If memory runs out, lower --workers or --batch-size, or choose a smaller --model."
 
 
 class GenerationActor:
@@ -51,6 +53,8 @@ class GenerationActor:
         new: Mapping[Job, bool],
         pictures: Mapping[str, Any],
         changed: Collection[Job] = (),
+        limit: Any = None,
+        typed: InferenceConfig | None = None,
     ) -> None:
         """Load the model and open the output folder.
 
@@ -62,29 +66,67 @@ class GenerationActor:
             new: The driver's `OutputFolder.new`.
             pictures: Ray object references to the input images, which may live on another node.
             changed: The driver's `OutputFolder.changed`.
+            limit: The handle of a `RetryLimit`. With it, warnings and errors become result rows.
+            typed: The config with its paths as typed, which messages use if they work on this node.
         """
         self.batches = batch_by_resolution(jobs, config.batch_size)
-        self.runner = Runner.plan_and_load(resolve_for_config(config), config, jobs)
-        self.folder = open_folder(*folder).with_settings(**self.runner.actual_settings)
-        self.folder.names.update(names)
-        self.folder.new.update(new)
-        self.folder.changed.update(changed)
-        self.folder.prepare()
         self.pictures = pictures
+        self.limit = limit
+        self.rows: list[tuple[str, Any]] = []
+        self.has_failed = False
+
+        def load() -> None:
+            from demo_t2v.inference.runner import Runner  # importing torch can fail or crash too
+
+            own = typed if typed and make_paths_absolute(typed) == config else config
+            model = resolve_for_config(own)
+            self.rows.clear()  # the driver has shown these warnings
+            warn_once.cache_clear()  # so that loading repeats the warnings about this node's GPU
+            self.runner = Runner.plan_and_load(model, own, jobs)
+            self.folder = open_folder(*folder).with_settings(**self.runner.actual_settings)
+            self.folder.names.update(names)
+            self.folder.new.update(new)
+            self.folder.changed.update(changed)
+            self.folder.prepare()
+
+        if limit:
+            WarningCollector(self.rows)
+        self._attempt(load, "loading the model")
 
     def __call__(self, rows: Mapping[str, NDArray[Any]]) -> dict[str, list[str]]:
         """Generate the batches listed in the `batch` column and return one result row per job."""
+        for index in () if self.has_failed else map(int, rows["batch"]):
+            task = f"generating {quote_value(self.batches[index][0].prompt[:60])}"
+            self._attempt(partial(self._generate, self.batches[index]), task, index)
+        results = [json.dumps(row) for row in self.rows]
+        self.rows.clear()
+        return {"result": results}
+
+    def _generate(self, batch: Sequence[Job]) -> None:
         import ray
 
-        batches = [self.batches[index] for index in rows["batch"]]
-        images = {job.image for batch in batches for job in batch if job.image}
         with TemporaryDirectory() as folder:
-            for index, image in enumerate(images):
+            for index, image in enumerate({job.image for job in batch if job.image}):
                 copy = Path(folder) / f"{index}{Path(image).suffix}"
                 copy.write_bytes(ray.get(self.pictures[image]))
                 self.runner.pictures[image] = str(copy)
-            results = self.runner.run(batches, partial(self.runner.write, folder=self.folder))
-        return {"result": [json.dumps(result) for result in results]}
+            write = partial(self.runner.write, folder=self.folder)
+            self.runner.run([batch], lambda result: self.rows.append(write(result)))
+
+    def _attempt(self, work: Callable[[], None], task: str, batch: int | None = None) -> None:
+        import ray
+
+        if not self.limit:
+            return work()
+        actor = ray.get_runtime_context().get_actor_id()
+        try:
+            if not ray.get(self.limit.start.remote(actor, batch)):
+                raise CommandStopped(f"The Ray actors keep dying while {task}. {_ADVICE}")
+            work()
+            ray.get(self.limit.finish.remote(actor, batch))
+        except Exception as error:  # Ray would bury it in its own tracebacks
+            self.rows.append(("error", pack_error(error)))
+            self.has_failed = True
 
 
 def run_on_ray(
@@ -149,7 +191,11 @@ def _run_actor_pool(
     folder_arguments = (location, folder.model, folder.settings, folder.model_hash)
     images = {job.image for job in jobs if job.image}
     pictures = {image: ray.put(Path(image).read_bytes()) for image in images}
-    shared_state = (folder.names, folder.new, pictures, folder.changed)
+    node = ray.get_runtime_context().get_node_id()  # the driver's node outlives the others
+    strategy = ray.util.scheduling_strategies.NodeAffinitySchedulingStrategy(node, soft=True)
+    options = {"num_cpus": 0, "max_restarts": -1, "max_task_retries": -1}
+    limit = ray.remote(scheduling_strategy=strategy, **options)(RetryLimit).remote()
+    shared_state = (folder.names, folder.new, pictures, folder.changed, limit, config)
     results = rows.map_batches(
         GenerationActor,
         fn_constructor_args=(jobs, make_paths_absolute(config), folder_arguments, *shared_state),
@@ -158,8 +204,19 @@ def _run_actor_pool(
         num_gpus=1 if gpus else 0,
         num_cpus=1,
     )
-    for row in results.iter_rows():
-        yield json.loads(row["result"])
+    shown: set[str] = set()  # every actor repeats the warnings about the model
+    # With prefetching, a finished batch would be recorded only after the next one.
+    for block in results.iter_batches(batch_size=None, prefetch_batches=0):
+        for kind, entry in map(json.loads, block["result"]):
+            if kind == "error":
+                raise unpack_error(entry)
+            if kind != "warning":
+                yield kind, entry
+            elif entry["msg"] not in shown:
+                shown.add(entry["msg"])
+                logger = logging.getLogger(entry["name"])
+                if logger.isEnabledFor(entry["levelno"]):
+                    logger.handle(logging.makeLogRecord(entry))
 
 
 def _check_shared_folder(ray: Any, folder: Path) -> None:
@@ -182,6 +239,7 @@ def _check_shared_folder(ray: Any, folder: Path) -> None:
 
 def make_paths_absolute(config: InferenceConfig) -> InferenceConfig:
     """Make the config's local paths absolute, as actors may have a different working directory."""
+    from demo_t2v.model_zoo.convert.files import OfficialFiles  # imports torch
 
     def absolute(name: str) -> str:
         return str(Path(name).resolve()) if Path(name).exists() else name

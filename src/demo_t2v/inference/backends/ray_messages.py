@@ -1,0 +1,53 @@
+"""Pass the warnings and errors of Ray actors to the driver, which does not show Ray's logs."""
+
+from __future__ import annotations
+
+import logging
+import pickle
+from contextlib import suppress
+from traceback import format_exception
+from typing import Any, Final
+
+from demo_t2v.core.errors import UserError
+from demo_t2v.core.unused_packages import diagnose_broken_package
+
+_BASES: Final = (UserError, OSError, RuntimeError, Exception)  # the CLI tells these apart
+
+
+class WarningCollector(logging.Handler):
+    """Appends this process's warnings to `rows`, as the fields of a log record."""
+
+    def __init__(self, rows: list[tuple[str, Any]]) -> None:
+        super().__init__(logging.WARNING)
+        self.rows = rows
+        logging.captureWarnings(True)
+        for name in ("", "diffusers", "transformers"):  # these libraries do not propagate
+            logging.getLogger(name).addHandler(self)
+
+    def emit(self, record: logging.LogRecord) -> None:
+        """Keep the source line too, by which the CLI groups similar warnings."""
+        keys = ("name", "levelno", "levelname", "pathname", "lineno")
+        fields = {key: getattr(record, key) for key in keys}
+        self.rows.append(("warning", fields | {"msg": self.format(record).rstrip()}))
+
+
+def pack_error(error: Exception) -> dict[str, Any]:
+    """Convert an error and its traceback to JSON values."""
+    trace = "".join(format_exception(error)).rstrip()
+    if not isinstance(error, UserError) and (problem := diagnose_broken_package(error)):
+        error = UserError(problem)  # the diagnosis needs the traceback's frames
+    base = [isinstance(error, base) for base in _BASES].index(True)
+    packed = {"name": type(error).__name__, "base": base, "text": str(error), "trace": trace}
+    with suppress(Exception):
+        packed["pickle"] = pickle.dumps(error).hex()
+    return packed
+
+
+def unpack_error(packed: dict[str, Any]) -> Exception:
+    """Restore an error, or imitate its class and text if they do not survive pickling."""
+    error: Exception = type(packed["name"], (_BASES[packed["base"]],), {})(packed["text"])
+    with suppress(Exception):
+        original = pickle.loads(bytes.fromhex(packed["pickle"]))
+        error = original if str(original) == packed["text"] else error
+    error.add_note(f"In a Ray actor:\n{packed['trace']}")
+    return error
