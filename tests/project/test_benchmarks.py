@@ -460,7 +460,7 @@ def test_raft_results_in_the_docs_match_the_stored_scores(monkeypatch):
     assert f"seeds ({min(gains):.2f} to {max(gains):.2f})" in page
 
 
-def test_the_readme_gives_one_effect_size_that_matches_the_stored_scores():
+def test_the_readme_gives_pan_speeds_that_match_the_stored_scores():
     scores = read_json(FOLDER / "footage_frozen_scores.json")["scores"]
     before, after = (
         f"{np.mean([run['held-out speed'] for run in scores[name]]):.0%}"
@@ -469,7 +469,17 @@ def test_the_readme_gives_one_effect_size_that_matches_the_stored_scores():
     readme = (ROOT / "README.md").read_text(encoding="utf-8")
     section = readme.partition("## Does the method help?")[2].partition("\n## ")[0]
     assert f"{after} of the correct speed with the losses, and {before} without" in section
-    assert re.findall(r"\d+%", section) == [after, before]
+    stored = read_json(FOLDER / "footage_scores.json")
+    speeds = [
+        [run["held-out speed"] for run in stored[name]]
+        for name in ("branch, all three losses", "base, same time")
+    ]
+    full, base = (f"{np.mean(runs):.0%}" for runs in speeds)
+    assert f"{full} of the correct speed with the full method, and {base} with the base" in section
+    assert "The difference is within the noise" in section
+    _, low, high = map(float, re.findall(r"[+-][\d.]+", format_difference(*speeds, ".3f")))
+    assert low < 0 < high
+    assert re.findall(r"\d+%", section) == [after, before, full, base]
 
 
 def test_summary_of_the_camera_pans_matches_the_stored_scores():

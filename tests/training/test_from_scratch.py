@@ -138,6 +138,18 @@ def test_an_unfinished_run_names_its_latest_usable_stage(tmp_path, monkeypatch, 
             assert_one_line(in_process.run(tmp_path, *words), 2, "runs/mine is unfinished", hint)
 
 
+def test_a_model_folder_may_hold_the_configs_of_its_run(flat_folder, tmp_path) -> None:
+    shared = shutil.copytree(flat_folder, tmp_path / "shared")
+    (shared / "configs").mkdir()
+    (shared / "configs/source.json").write_text("{}", "utf-8")
+    done = in_process.run(tmp_path, "convert", "shared", "served", "--for-servers")
+    assert done.returncode == 0, done.stderr
+    config = stages.load(tmp_path, stages.DENOISER, "run", f"base={shared}", "model={}")
+    assert resolve_models(config).base.samefile(shared)
+    missing = in_process.run(tmp_path, "generate", "a box", "--model", shared / "final")
+    assert_one_line(missing, 2, "shared/final' was not found")
+
+
 @pytest.mark.slow
 @pytest.mark.usefixtures("small_scratch_model")
 def test_time_budget_with_pretrained_models(clips, flat_folder, tmp_path, caplog) -> None:

@@ -6,9 +6,14 @@ from typing import Any
 import pytest
 
 from demo_t2v.conditioning.vocabulary import Vocabulary
+from demo_t2v.core.messages import warn_once
 from demo_t2v.data.clips import ClipError, VideoClips
+from demo_t2v.data.clips.shards import write_shards
+from demo_t2v.training.data.feature_cache import prepare_feature_cache
 from demo_t2v.training.data.overview import log_video_summary
 from demo_t2v.training.data.samples import open_samples
+from demo_t2v.training.tasks import make_task
+from helpers import stages
 from helpers.datasets import LATENTS, configure
 from helpers.numbered_videos import write_numbered
 
@@ -72,3 +77,64 @@ def test_truncated_captions_are_counted(
     expected = "1 of 3 captions exceed the text encoder's limit of 24 tokens and will be "
     expected += "truncated. For "
     assert f"{expected}example, 01.mp4 loses 'frog falls'." in caplog.text
+
+
+def write_captioned(tmp_path: Path, kind: str, words: int) -> dict[str, Any]:
+    """Write a dataset of the given type with two captions of `words` words, and a short one."""
+    data = write_clips(tmp_path / "clips", good=3)
+    for name in ("01", "02"):
+        (tmp_path / f"clips/{name}.txt").write_text("a " * words)
+    if kind == "shards":
+        write_shards(VideoClips(data["folder"], data["folder"]), tmp_path / "shards")
+        return data | {"type": "shards", "folder": str(tmp_path / "shards")}
+    if kind == "custom":
+        arguments = {"folder": data["folder"]}
+        return {"type": "custom", "class": f"{__name__}:OwnClips", "args": arguments}
+    return data
+
+
+class OwnClips(VideoClips):
+    def __init__(self, sampling, folder):
+        super().__init__(folder, folder, frames=sampling.frames, fps=10, resolution=32)
+
+
+@pytest.mark.parametrize("is_cached", [False, True])
+@pytest.mark.parametrize(
+    ("kind", "rank", "words", "expected"),
+    [
+        ("shards", 0, 23, 1),  # 25 tokens with BOS and EOS
+        ("shards", 1, 23, 1),
+        ("shards", 0, 22, 0),
+        ("custom", 1, 23, 1),
+        ("custom", 0, 22, 0),
+        ("folder", 0, 23, 1),
+        ("folder", 1, 23, 0),
+    ],
+)
+def test_truncation_is_reported_once(
+    world, tmp_path, caplog, monkeypatch, kind, rank, words, expected, is_cached
+):
+    warn_once.cache_clear()
+    for module in ("core.messages", "training.data.overview"):
+        monkeypatch.setattr(f"demo_t2v.{module}.get_rank", lambda: rank)
+    cache = f"latents={tmp_path / 'cache' if is_cached else 'null'}"
+    config = configure(world, tmp_path, write_captioned(tmp_path, kind, words), *LATENTS, cache)
+    if is_cached:
+        prepare_feature_cache(config)
+    samples = open_samples(config)
+    for number in range(6):
+        samples.sample(number)
+    assert caplog.text.count("limit of 24 tokens and will be truncated") == expected
+
+
+@pytest.mark.parametrize(("kind", "expected"), [("shards", 1), ("custom", 1), ("folder", 0)])
+def test_clip_task_reports_truncation_on_another_rank(
+    tmp_path, caplog, monkeypatch, kind, expected
+):
+    warn_once.cache_clear()
+    monkeypatch.setattr("demo_t2v.core.messages.get_rank", lambda: 1)
+    stage = stages.CLIP | {"train_dataset": write_captioned(tmp_path, kind, 23)}
+    task = make_task(stages.load(tmp_path, stage, "run"))
+    for _ in range(2):
+        task.tokenize(["a " * 23])
+    assert caplog.text.count("truncated to 24 tokens") == expected

@@ -282,22 +282,81 @@ def test_a_refused_click_does_not_hide_the_error_of_the_first(tab):
     seed.fill("")
 
 
+def read_key(visitor):
+    visitor.page.get_by_label("Prompt", exact=True).wait_for()
+    return visitor.page.wait_for_function("sessionStorage.visitor").json_value()
+
+
+def restore(context, address, storage):
+    """Open a page from its history entry, with `storage`, as a restored or duplicated tab does."""
+    visitor = Visitor(context.new_page(), address)
+    read_key(visitor)
+    visitor.page.goto(f"{address}theme.css")
+    visitor.page.evaluate("copy => void Object.assign(sessionStorage, copy)", storage)
+    visitor.page.add_init_script(
+        """let keptPage;
+        Object.defineProperty(window, 'keptPage', {
+            set: value => { keptPage = value; },
+            get: () => { window.hasKey = true; return keptPage; },
+        });"""
+    )
+    visitor.page.go_back()
+    visitor.page.wait_for_function("window.hasKey")
+    return visitor
+
+
 @pytest.mark.parametrize("is_duplicate", [False, True])
-def test_only_a_duplicated_tab_becomes_a_new_visitor(tab, is_duplicate):
-    """A duplicate starts like a page that was left without `pagehide` and then revisited."""
-    read_key = "sessionStorage.visitor"
-    key = tab.page.wait_for_function(read_key).json_value()
+def test_only_a_duplicated_tab_becomes_a_new_visitor(context, tab, is_duplicate):
+    """Both start with the storage of an open page, but only a duplicate has a live original."""
+    original = Visitor(context.new_page(), tab.address)
+    key = read_key(original)
+    storage = original.page.evaluate("({...sessionStorage})")
+    if not is_duplicate:
+        original.page.close()
+    copy = restore(context, tab.address, storage)
+    own_key = read_key(copy)
+    assert (own_key != key) == is_duplicate
     if is_duplicate:
-        tab.page.evaluate(
-            """() => {
-                const copy = {...sessionStorage};
-                addEventListener('pagehide', () => Object.assign(sessionStorage, copy));
-            }"""
-        )
-    tab.page.goto("about:blank")
-    tab.page.go_back()
-    tab.page.get_by_label("Prompt", exact=True).wait_for()
-    assert (tab.page.wait_for_function(read_key).json_value() != key) == is_duplicate
+        assert read_key(original) == key
+        original.page.close()
+    copy.page.reload()
+    copy.page.wait_for_function("window.hasKey")
+    assert read_key(copy) == own_key
+    assert copy.errors == []
+    copy.page.close()
+
+
+def test_the_page_works_if_storage_and_channels_are_refused(context, tab, model):
+    page = context.new_page()
+    page.add_init_script(
+        """function refuse() { throw new DOMException('Insecure', 'SecurityError'); }
+        Object.defineProperty(window, 'sessionStorage', {get: refuse});
+        window.BroadcastChannel = refuse;"""
+    )
+    visitor = Visitor(page, tab.address)
+    submit(visitor, FIRST, RUNNING)
+    model.finish(visitor)
+    assert visitor.errors == []
+    page.close()
+
+
+@pytest.mark.parametrize("has_left", [False, True])
+def test_an_iframe_returns_the_focus_only_if_it_has_it(context, tab, model, has_left):
+    page = context.new_page()
+    page.goto(f"{tab.address}theme.css")
+    page.set_content(f'<input><br><iframe src="{tab.address}" width=1200 height=650></iframe>')
+    frame = page.frame_locator("iframe")
+    generate = frame.get_by_role("button", name="Generate", exact=True)
+    frame.get_by_label("Prompt", exact=True).fill(FIRST)
+    generate.click()
+    expect(frame.locator("#result .block.status")).to_contain_text(RUNNING)
+    if has_left:
+        page.locator("input").click()
+    model.error = RuntimeError("broken")  # quicker than a video, and also enables the button
+    model.permits.release()
+    expect(generate).to_be_enabled()
+    expect(page.locator("input") if has_left else generate).to_be_focused()
+    page.close()
 
 
 @pytest.mark.parametrize("has_crashed", [False, True])

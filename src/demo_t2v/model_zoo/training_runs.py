@@ -152,7 +152,8 @@ def check_run_output_exists(path: Path, is_component: bool = False) -> None:
     run = path.parent if path.name == FINAL_FOLDER else path
     # An unfinished from-scratch run has no model, but can provide a component such as its VAE.
     marks = (run / "configs/source.json", run / "clips/frames.bin")
-    if not is_component and any(map(path_exists, marks)) and not path_exists(run / FINAL_FOLDER):
+    has_model = path_exists(run / FINAL_FOLDER) or path_exists(run / MODEL_INDEX)
+    if not is_component and any(map(path_exists, marks)) and not has_model:
         stage = next(filter(is_training_output, (run / "demo", run / "base", run / "stills")), None)
         wait = "No stage is usable yet. Train until the `stills` stage has saved a checkpoint."
         hint = f"Use {stage} for its latest weights." if stage else wait

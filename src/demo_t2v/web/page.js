@@ -6,15 +6,20 @@
     tab = sessionStorage;
   } catch { /* storage is disabled */ }
   const type = performance.getEntriesByType("navigation")[0]?.type;
-  const isDuplicate = tab.isOpen && type !== "reload" && !document.wasDiscarded; // needs its own key
-  if (type === "navigate" || isDuplicate) {
-    for (const name of ["visitor", "panel", "form"]) delete tab[name];
-  }
-  tab.isOpen = true;
-  addEventListener("pageshow", () => { tab.isOpen = true; });
-  let model, ids, form;
+  const forget = () => ["visitor", "panel", "form"].forEach((name) => delete tab[name]);
+  if (type === "navigate") forget();
+  let model, ids, form; // set once the page uses its key
+  // A duplicated tab needs its own key. Unlike a restored tab, it has an original that can answer.
+  try {
+    const tabs = new BroadcastChannel("demo_t2v");
+    tabs.onmessage = ({ data: { key, isTaken } }) => {
+      if (key !== tab.visitor) return;
+      if (ids && !isTaken) tabs.postMessage({ key, isTaken: true });
+      if (!ids && isTaken) forget();
+    };
+    if (tab.visitor && type !== "reload") tabs.postMessage({ key: tab.visitor });
+  } catch { /* Firefox refuses the channel if storage is disabled */ }
   addEventListener("pagehide", () => {
-    delete tab.isOpen;
     if (!form) return;
     const panels = [...document.querySelectorAll("[role=tabpanel]")];
     tab.panel = panels.find((panel) => panel.offsetParent)?.id ?? "";
@@ -153,6 +158,7 @@ document.addEventListener("loadedmetadata", ({ target: video }) => {
   addEventListener("pointerdown", ({ target }) => { if (target !== focused) focused = null; }, true);
   addEventListener("focusin", ({ target }) => { focused = target; });
   new MutationObserver((changes) => {
+    if (self !== top && !document.hasFocus()) return; // the user is in the page around this iframe
     if (changes.some(({ target }) => target === focused)) focused.focus({ preventScroll: true });
   }).observe(document, { subtree: true, attributeFilter: ["disabled"] });
 })();

@@ -26,7 +26,7 @@ from demo_t2v.loaders.model_folder import get_component_folder
 from demo_t2v.models.tokenizer import build_clip_vocabulary
 from demo_t2v.training.checkpointing import CheckpointManager
 from demo_t2v.training.config import ClipTrainConfig, MotionEncoderTrainConfig
-from demo_t2v.training.data.features import load_tokenizer
+from demo_t2v.training.data.features import has_unlisted_captions, load_tokenizer
 from demo_t2v.training.data.samples import Sample, SampleSource, StreamedSamples, derive_sample_seed
 from demo_t2v.training.data.stills import open_frame_samples, stack_frames
 from demo_t2v.training.networks import build_model
@@ -117,7 +117,8 @@ class ClipTask(SimpleTask):
         if may_be_cut and max(map(len, self.tokenizer(captions, verbose=False).input_ids)) > limit:
             warn_once(
                 f"Some captions are truncated to {limit} tokens. Shorten them, or increase "
-                "`model.text_config.max_position_embeddings`."
+                "`model.text_config.max_position_embeddings`.",
+                any_rank=has_unlisted_captions(self.config.train_dataset),
             )
         return ids
 
