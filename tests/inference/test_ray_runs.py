@@ -199,6 +199,8 @@ def test_run_survives_a_death_after_every_batch(workdir):
 
 
 def test_run_survives_a_dying_actor_while_another_is_busy(workdir):
+    if pytest.importorskip("ray.data.context").DEFAULT_WAIT_FOR_MIN_ACTORS_S > 0:
+        pytest.skip("This version of Ray starts no batch until every actor has loaded.")
     write_prompts(workdir, 8)
     done = run_on_ray(workdir, "--workers", "2", fault="die_while_loading_next_to_a_long_batch")
     assert done.returncode == 0, done.stderr

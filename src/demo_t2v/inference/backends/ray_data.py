@@ -10,6 +10,7 @@ import json
 import logging
 import os
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
+from contextlib import suppress
 from functools import partial
 from pathlib import Path
 from tempfile import TemporaryDirectory
@@ -209,6 +210,8 @@ def _run_actor_pool(
     for block in results.iter_batches(batch_size=None, prefetch_batches=0):
         for kind, entry in map(json.loads, block["result"]):
             if kind == "error":
+                with suppress(AttributeError):  # the only way to stop Ray Data 2.40 before Ray
+                    results.__del__()
                 raise unpack_error(entry)
             if kind != "warning":
                 yield kind, entry
