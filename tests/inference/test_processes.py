@@ -392,10 +392,11 @@ def test_ray_names_the_node_without_folder_access(
 @pytest.mark.extended
 @needs_proc
 def test_ray_replaces_a_process_that_dies(workdir: Path, reference: dict[str, str]) -> None:
+    command = [sys.executable, "-m", "demo_t2v"]  # Ray 2.40 cannot set the title of a fork
     with started(
-        [*COMMAND, *generate_args("ray", "--engine", "ray", "--json", "workers=2")],
+        [*command, *generate_args("ray", "--engine", "ray", "--json", "workers=2")],
         cwd=workdir,
-        env=ENVIRONMENT | RAY,
+        env=ENVIRONMENT | {"RAY_worker_niceness": "0"},
         stdout=subprocess.PIPE,
         stderr=subprocess.PIPE,
     ) as process:
