@@ -305,19 +305,28 @@ def restore(context, address, storage):
     return visitor
 
 
-@pytest.mark.parametrize("is_duplicate", [False, True])
-def test_only_a_duplicated_tab_becomes_a_new_visitor(context, tab, is_duplicate):
+@pytest.mark.parametrize("state", ["closed", "open", "reloading"])
+def test_only_a_duplicated_tab_becomes_a_new_visitor(context, tab, state):
     """Both start with the storage of an open page, but only a duplicate has a live original."""
     original = Visitor(context.new_page(), tab.address)
     key = read_key(original)
     storage = original.page.evaluate("({...sessionStorage})")
-    if not is_duplicate:
+    is_duplicate = state != "closed"
+    if state == "closed":
         original.page.close()
+    elif state == "reloading":  # keep the page in the state before it uses its key
+        original.page.add_init_script(
+            """Object.defineProperty(window, 'keptPage', {
+                set() {}, get() { window.isHeld = true; return () => new Promise(() => {}); },
+            })"""
+        )
+        original.page.reload()
+        original.page.wait_for_function("window.isHeld")
     copy = restore(context, tab.address, storage)
     own_key = read_key(copy)
     assert (own_key != key) == is_duplicate
     if is_duplicate:
-        assert read_key(original) == key
+        assert original.page.evaluate("sessionStorage.visitor") == key
         original.page.close()
     copy.page.reload()
     copy.page.wait_for_function("window.hasKey")

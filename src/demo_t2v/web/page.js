@@ -14,7 +14,7 @@
     const tabs = new BroadcastChannel("demo_t2v");
     tabs.onmessage = ({ data: { key, isTaken } }) => {
       if (key !== tab.visitor) return;
-      if (ids && !isTaken) tabs.postMessage({ key, isTaken: true });
+      if ((ids || type === "reload") && !isTaken) tabs.postMessage({ key, isTaken: true });
       if (!ids && isTaken) forget();
     };
     if (tab.visitor && type !== "reload") tabs.postMessage({ key: tab.visitor });
