@@ -66,8 +66,10 @@ def warn_in_two_actors():
     def warn(*_):
         Path(f"{os.getpid()}.pid").touch()
         _wait_until(lambda: len([*Path().glob("*.pid")]) == 2)
-        warnings.warn("A Python warning.", stacklevel=1)
+        for number in range(5):
+            warnings.warn(f"Python warning {number}.", stacklevel=1)
         logging.getLogger("diffusers.models").warning("A warning of %s.", "diffusers")
+        logging.getLogger("torch._dynamo.convert_frame").warning("A warning of torch.")
 
 
 def fail_one_prompt():
@@ -141,3 +143,19 @@ def break_one_node_in_a_batch():
         if _is_first_actor():
             _die()
         _wait_until(lambda: _count("deaths"))
+
+
+def fail_to_load_next_to_a_broken_node():
+    """Let one actor take the batches and keep dying, so that none reaches the failed actor."""
+
+    @_before("plan_and_load")
+    def fail(*_):
+        if not _is_first_actor():
+            _tally("waiting")
+            _wait_until(lambda: _count("deaths"))
+            raise MemoryError
+        _wait_until(lambda: _count("waiting"))
+        if _count("deaths"):
+            _die()
+
+    _before("denoise")(lambda *_: _die())

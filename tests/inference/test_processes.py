@@ -416,6 +416,8 @@ def test_ray_replaces_a_process_that_dies(workdir: Path, reference: dict[str, st
         stdout, stderr = process.communicate(timeout=TIMEOUT)
     assert process.returncode == 0, stderr
     assert len(json.loads(stdout)["videos"]) == 12
+    for file in workdir.glob("ray/.*.partial"):  # the actor may have been killed during a write
+        file.unlink()
     assert hashes(workdir / "ray") == reference
 
 

@@ -83,6 +83,11 @@ def count_deaths(folder):
     return (folder / "deaths").stat().st_size
 
 
+def skip_if_ray_waits_for_all_actors():
+    if pytest.importorskip("ray.data.context").DEFAULT_WAIT_FOR_MIN_ACTORS_S > 0:
+        pytest.skip("This version of Ray starts no batch until every actor has loaded.")
+
+
 def test_warnings_appear_once_as_in_a_local_run(workdir):
     prompts = [f"{'car ' * 11}{'bus ' * number}" for number in range(8, 16)]
     (workdir / "prompts.txt").write_text("\n".join(prompts), "utf-8")
@@ -95,9 +100,10 @@ def test_warnings_appear_once_as_in_a_local_run(workdir):
     assert done.returncode == local.returncode == 0, done.stderr
     assert all(json.loads(line)["event"] for line in done.stderr.splitlines())
     text = "\n".join(list_messages(done))
-    for part in ("videos will be wrong", "negative prompt has no effect", "UserWarning: A Python"):
+    for part in ("videos will be wrong", "negative prompt has no effect"):
         assert text.count(part) == 1, text
-    assert text.count("A warning of diffusers.") == 1
+    assert text.count("A warning of diffusers.") == text.count("A warning of torch.") == 1
+    assert text.count("UserWarning: Python warning") == 5
     assert "\nmodel/vae: The scales" in program.slashes(text)
     for output in (text, local.stderr):
         assert output.count("Truncated a prompt") == 4
@@ -190,6 +196,14 @@ def test_run_ends_if_only_a_broken_node_has_batches_left(workdir):
     assert 0 < len(read_records(workdir / "ray")) < 8
 
 
+def test_an_actor_that_failed_to_load_does_not_keep_the_run_alive(workdir):
+    skip_if_ray_waits_for_all_actors()
+    write_prompts(workdir, 2)
+    done = run_on_ray(workdir, "--workers", "2", fault="fail_to_load_next_to_a_broken_node")
+    assert done.returncode == 1, done.stderr
+    assert "keep dying while loading the model" in list_messages(done)[-1]
+
+
 def test_run_survives_a_death_after_every_batch(workdir):
     write_prompts(workdir, MANY_DEATHS + 1)
     done = run_on_ray(workdir, fault="die_after_every_batch")
@@ -199,8 +213,7 @@ def test_run_survives_a_death_after_every_batch(workdir):
 
 
 def test_run_survives_a_dying_actor_while_another_is_busy(workdir):
-    if pytest.importorskip("ray.data.context").DEFAULT_WAIT_FOR_MIN_ACTORS_S > 0:
-        pytest.skip("This version of Ray starts no batch until every actor has loaded.")
+    skip_if_ray_waits_for_all_actors()
     write_prompts(workdir, 8)
     done = run_on_ray(workdir, "--workers", "2", fault="die_while_loading_next_to_a_long_batch")
     assert done.returncode == 0, done.stderr

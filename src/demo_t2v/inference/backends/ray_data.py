@@ -81,7 +81,8 @@ class GenerationActor:
 
             own = typed if typed and make_paths_absolute(typed) == config else config
             model = resolve_for_config(own)
-            self.rows.clear()  # the driver has shown these warnings
+            if limit:
+                WarningCollector(self.rows)  # the driver has shown the earlier warnings
             warn_once.cache_clear()  # so that loading repeats the warnings about this node's GPU
             self.runner = Runner.plan_and_load(model, own, jobs)
             self.folder = open_folder(*folder).with_settings(**self.runner.actual_settings)
@@ -90,8 +91,6 @@ class GenerationActor:
             self.folder.changed.update(changed)
             self.folder.prepare()
 
-        if limit:
-            WarningCollector(self.rows)
         self._attempt(load, "loading the model")
 
     def __call__(self, rows: Mapping[str, NDArray[Any]]) -> dict[str, list[str]]:
@@ -118,16 +117,17 @@ class GenerationActor:
         import ray
 
         if not self.limit:
-            return work()
+            work()
+            return
         actor = ray.get_runtime_context().get_actor_id()
         try:
             if not ray.get(self.limit.start.remote(actor, batch)):
                 raise CommandStopped(f"The Ray actors keep dying while {task}. {_ADVICE}")
             work()
-            ray.get(self.limit.finish.remote(actor, batch))
         except Exception as error:  # Ray would bury it in its own tracebacks
             self.rows.append(("error", pack_error(error)))
             self.has_failed = True
+        ray.get(self.limit.finish.remote(actor, batch))
 
 
 def run_on_ray(

@@ -21,13 +21,18 @@ class WarningCollector(logging.Handler):
         super().__init__(logging.WARNING)
         self.rows = rows
         logging.captureWarnings(True)
-        for name in ("", "diffusers", "transformers"):  # these libraries do not propagate
-            logging.getLogger(name).addHandler(self)
+        logging.root.addHandler(self)
+        for name, logger in [*logging.root.manager.loggerDict.items()]:
+            is_internal = name.startswith(("ray", "torch.__"))  # a handler turns on `torch.__trace`
+            if isinstance(logger, logging.Logger) and not logger.propagate and not is_internal:
+                logger.addHandler(self)  # as in torch, diffusers and transformers
 
     def emit(self, record: logging.LogRecord) -> None:
         """Keep the source line too, by which the CLI groups similar warnings."""
         keys = ("name", "levelno", "levelname", "pathname", "lineno")
         fields = {key: getattr(record, key) for key in keys}
+        if record.name == "py.warnings":  # these all have the same source line
+            fields["each"] = True
         self.rows.append(("warning", fields | {"msg": self.format(record).rstrip()}))
 
 

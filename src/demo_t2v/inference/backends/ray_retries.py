@@ -25,7 +25,7 @@ class RetryLimit:
         return self.batches[batch] <= _MAX_DEATHS
 
     def finish(self, actor: str, batch: int | None) -> None:
-        """Reset the counts after a success. A successful load does not excuse a deadly batch."""
+        """Record that the actor survived. Surviving a load does not reset the batches' counts."""
         self.loads = Counter(dict.fromkeys(self.loads.keys() - {actor}, 0))
         if batch is not None:
             self.batches.clear()
