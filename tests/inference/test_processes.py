@@ -392,11 +392,10 @@ def test_ray_names_the_node_without_folder_access(
 @pytest.mark.extended
 @needs_proc
 def test_ray_replaces_a_process_that_dies(workdir: Path, reference: dict[str, str]) -> None:
-    command = [sys.executable, "-m", "demo_t2v"]  # Ray 2.40 cannot set the title of a fork
     with started(
-        [*command, *generate_args("ray", "--engine", "ray", "--json", "workers=2")],
+        [*COMMAND, *generate_args("ray", "--engine", "ray", "--json", "workers=2")],
         cwd=workdir,
-        env=ENVIRONMENT | {"RAY_worker_niceness": "0"},
+        env=ENVIRONMENT | RAY,
         stdout=subprocess.PIPE,
         stderr=subprocess.PIPE,
     ) as process:
@@ -407,7 +406,7 @@ def test_ray_replaces_a_process_that_dies(workdir: Path, reference: dict[str, st
             for name in Path("/proc").glob("[0-9]*/cwd")
             if name.resolve() == workdir
             and re.match(
-                r"ray::.*(MapBatches\(GenerationActor\)|_MapWorker)",
+                r"ray::.*MapBatches\(GenerationActor\)",
                 command_line(int(name.parent.name)),
             )
         ]

@@ -83,11 +83,6 @@ def count_deaths(folder):
     return (folder / "deaths").stat().st_size
 
 
-def skip_if_ray_waits_for_all_actors():
-    if pytest.importorskip("ray.data.context").DEFAULT_WAIT_FOR_MIN_ACTORS_S > 0:
-        pytest.skip("This version of Ray starts no batch until every actor has loaded.")
-
-
 def test_warnings_appear_once_as_in_a_local_run(workdir):
     prompts = [f"{'car ' * 11}{'bus ' * number}" for number in range(8, 16)]
     (workdir / "prompts.txt").write_text("\n".join(prompts), "utf-8")
@@ -150,6 +145,7 @@ def test_failing_prompt_fails_alone(workdir):
 
 @needs_proc
 def test_batch_is_recorded_at_once_and_ctrl_c_leaves_no_process(workdir):
+    program.run(workdir, "--version")  # or Ray would start the fork server, which outlives the run
     with started(
         [sys.executable, "-m", "demo_t2v", *GENERATE, *ON_RAY],
         cwd=workdir,
@@ -197,7 +193,6 @@ def test_run_ends_if_only_a_broken_node_has_batches_left(workdir):
 
 
 def test_an_actor_that_failed_to_load_does_not_keep_the_run_alive(workdir):
-    skip_if_ray_waits_for_all_actors()
     write_prompts(workdir, 2)
     done = run_on_ray(workdir, "--workers", "2", fault="fail_to_load_next_to_a_broken_node")
     assert done.returncode == 1, done.stderr
@@ -213,7 +208,6 @@ def test_run_survives_a_death_after_every_batch(workdir):
 
 
 def test_run_survives_a_dying_actor_while_another_is_busy(workdir):
-    skip_if_ray_waits_for_all_actors()
     write_prompts(workdir, 8)
     done = run_on_ray(workdir, "--workers", "2", fault="die_while_loading_next_to_a_long_batch")
     assert done.returncode == 0, done.stderr

@@ -10,7 +10,6 @@ import json
 import logging
 import os
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
-from contextlib import suppress
 from functools import partial
 from pathlib import Path
 from tempfile import TemporaryDirectory
@@ -25,7 +24,7 @@ from demo_t2v.core.extras import get_install_command
 from demo_t2v.core.launch import get_world_size
 from demo_t2v.core.messages import quote_value, warn_once
 from demo_t2v.inference.backends.processes import create_marker_file
-from demo_t2v.inference.backends.ray_messages import WarningCollector, pack_error, unpack_error
+from demo_t2v.inference.backends.ray_messages import WarningCollector, pack_error, read_outcomes
 from demo_t2v.inference.backends.ray_retries import RetryLimit
 from demo_t2v.inference.folders import open_folder
 from demo_t2v.inference.jobs import (
@@ -205,21 +204,8 @@ def _run_actor_pool(
         num_gpus=1 if gpus else 0,
         num_cpus=1,
     )
-    shown: set[str] = set()  # every actor repeats the warnings about the model
     # With prefetching, a finished batch would be recorded only after the next one.
-    for block in results.iter_batches(batch_size=None, prefetch_batches=0):
-        for kind, entry in map(json.loads, block["result"]):
-            if kind == "error":
-                with suppress(AttributeError):  # the only way to stop Ray Data 2.40 before Ray
-                    results.__del__()
-                raise unpack_error(entry)
-            if kind != "warning":
-                yield kind, entry
-            elif entry["msg"] not in shown:
-                shown.add(entry["msg"])
-                logger = logging.getLogger(entry["name"])
-                if logger.isEnabledFor(entry["levelno"]):
-                    logger.handle(logging.makeLogRecord(entry))
+    yield from read_outcomes(results.iter_batches(batch_size=None, prefetch_batches=0))
 
 
 def _check_shared_folder(ray: Any, folder: Path) -> None:

@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+import json
 import logging
 import pickle
+from collections.abc import Iterable, Iterator
 from contextlib import suppress
 from traceback import format_exception
 from typing import Any, Final
@@ -56,3 +58,17 @@ def unpack_error(packed: dict[str, Any]) -> Exception:
         error = original if str(original) == packed["text"] else error
     error.add_note(f"In a Ray actor:\n{packed['trace']}")
     return error
+
+
+def read_outcomes(blocks: Iterable[Any]) -> Iterator[tuple[Any, Any]]:
+    """Yield the outcomes in the actors' rows, log each warning once, and raise the first error."""
+    shown: set[str] = set()
+    for kind, entry in (json.loads(row) for block in blocks for row in block["result"]):
+        if kind == "error":
+            raise unpack_error(entry)
+        if kind != "warning":
+            yield kind, entry
+        elif entry["msg"] not in shown:
+            shown.add(entry["msg"])
+            if (logger := logging.getLogger(entry["name"])).isEnabledFor(entry["levelno"]):
+                logger.handle(logging.makeLogRecord(entry))
