@@ -406,8 +406,7 @@ def test_ray_replaces_a_process_that_dies(workdir: Path, reference: dict[str, st
             for name in Path("/proc").glob("[0-9]*/cwd")
             if name.resolve() == workdir
             and re.match(
-                r"ray::.*MapBatches\(GenerationActor\)",
-                command_line(int(name.parent.name)),
+                r"ray::.*MapBatches\(GenerationActor\)", command_line(int(name.parent.name))
             )
         ]
         assert actors

@@ -25,15 +25,15 @@ class WarningCollector(logging.Handler):
         logging.captureWarnings(True)
         logging.root.addHandler(self)
         for name, logger in [*logging.root.manager.loggerDict.items()]:
-            is_internal = name.startswith(("ray", "torch.__"))  # a handler turns on `torch.__trace`
+            is_internal = name.startswith(("ray", "torch.__"))  # a handler would enable tracing
             if isinstance(logger, logging.Logger) and not logger.propagate and not is_internal:
-                logger.addHandler(self)  # as in torch, diffusers and transformers
+                logger.addHandler(self)  # torch, diffusers and transformers bypass the root logger
 
     def emit(self, record: logging.LogRecord) -> None:
-        """Keep the source line too, by which the CLI groups similar warnings."""
+        """Store the warning with its source line, which the CLI uses to group similar ones."""
         keys = ("name", "levelno", "levelname", "pathname", "lineno")
         fields = {key: getattr(record, key) for key in keys}
-        if record.name == "py.warnings":  # these all have the same source line
+        if record.name == "py.warnings":  # share one source line, so do not group them
             fields["each"] = True
         self.rows.append(("warning", fields | {"msg": self.format(record).rstrip()}))
 
@@ -51,7 +51,7 @@ def pack_error(error: Exception) -> dict[str, Any]:
 
 
 def unpack_error(packed: dict[str, Any]) -> Exception:
-    """Restore an error, or imitate its class and text if they do not survive pickling."""
+    """Restore an error, or build one with the same class name and text if unpickling fails."""
     error: Exception = type(packed["name"], (_BASES[packed["base"]],), {})(packed["text"])
     with suppress(Exception):
         original = pickle.loads(bytes.fromhex(packed["pickle"]))

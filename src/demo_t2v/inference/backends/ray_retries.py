@@ -25,7 +25,7 @@ class RetryLimit:
         return self.batches[batch] <= _MAX_DEATHS
 
     def finish(self, actor: str, batch: int | None) -> None:
-        """Record that the actor survived. Surviving a load does not reset the batches' counts."""
+        """Reset the load counts after an attempt ends, and the batch counts after a batch ends."""
         self.loads = Counter(dict.fromkeys(self.loads.keys() - {actor}, 0))
         if batch is not None:
             self.batches.clear()
