@@ -1,3 +1,0 @@
-#!/usr/bin/env bash
-# Runs scripts/gpu/run.sh. Earlier releases documented this path.
-exec bash "$(dirname "${BASH_SOURCE[0]}")/gpu/run.sh" "$@"

@@ -1,1 +1,0 @@
-"""Import aliases and shims that keep code written for earlier releases working."""
