@@ -23,8 +23,7 @@ from safetensors import safe_open
 from safetensors.torch import load_file, save_file
 
 from demo_t2v.core.file_names import format_relative_path
-from demo_t2v.loaders.lora import WEIGHT_NAME
-from demo_t2v.loaders.model_folder import BUILT_IN
+from demo_t2v.loaders.model_folder import BUILT_IN, WEIGHT_NAME
 from demo_t2v.pipeline import DemoPipeline
 
 WIDTH, HEIGHT, MARGIN = 320, 180, 30

@@ -28,19 +28,16 @@ from diffusers import (
 from peft import LoraConfig
 from torch import Tensor, distributed
 
+from demo_t2v.backbones.activations import BatchSpec
 from demo_t2v.backbones.guided_transformer import FrameTextProcessor
+from demo_t2v.backbones.specs import DIFFUSERS_MODELS
 from demo_t2v.conditioning.blend import MotionPromptError
 from demo_t2v.config import InferenceConfig
 from demo_t2v.data.clips.whole_clips import read_frames
 from demo_t2v.diffusion.guidance import NEGATIVES, PROMPTS, Condition, make_guidance
 from demo_t2v.inference.pipeline_calls import configure_pipeline, get_pipeline_arguments
-from demo_t2v.model_zoo.memory import (
-    BatchSpec,
-    MemoryPlan,
-    estimate_activation_bytes,
-    read_component_infos,
-)
-from demo_t2v.model_zoo.model import DIFFUSERS_MODELS, get_model_info
+from demo_t2v.model_zoo.memory import MemoryPlan, estimate_activation_bytes, read_component_infos
+from demo_t2v.model_zoo.model import get_model_info
 from demo_t2v.model_zoo.resolve import resolve
 from demo_t2v.motion_pipelines import LTXMotionPipeline, WanMotionPipeline
 from demo_t2v.web.fields import RequestError

@@ -10,9 +10,9 @@ from pathlib import Path
 
 import numpy as np
 import pytest
+from demo_t2v.data.clips.captions import find_video, read_captions
 
 from demo_t2v.data.clips import BadVideoTracker, ClipError, VideoClips
-from demo_t2v.data.clips.captions import find_video, read_captions
 from demo_t2v.data.video import ClipSamplingConfig, VideoError, read_video, sample_video
 from demo_t2v.synthetic.sprites.export import write_sprite_dataset
 from demo_t2v.synthetic.sprites.sampling import sample_sprite_clip

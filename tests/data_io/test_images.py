@@ -12,8 +12,8 @@ import numpy as np
 import pytest
 from PIL import Image, ImageCms
 
+from demo_t2v.data.errors import VideoError
 from demo_t2v.data.video import ClipSamplingConfig, probe_video, read_video, sample_video
-from demo_t2v.data.video.decoding import VideoError
 from demo_t2v.data.video.images import read_rgb_image
 
 WIDE = Image.new("RGBA", (64, 32), "red")

@@ -14,7 +14,7 @@ import torch
 from safetensors.torch import load_file, save_file
 from transformers import VideoMAEConfig, VideoMAEForVideoClassification, VideoMAEModel
 
-from demo_t2v.core.errors import UserError
+from demo_t2v.core.errors import EvaluationError, UserError
 from demo_t2v.data.video import write_video
 from demo_t2v.evaluation import distances
 from demo_t2v.evaluation.distances import (
@@ -24,7 +24,7 @@ from demo_t2v.evaluation.distances import (
     inception_score,
     kernel_distance,
 )
-from demo_t2v.evaluation.errors import EvaluationError, TooFewVideosError
+from demo_t2v.evaluation.errors import TooFewVideosError
 from demo_t2v.evaluation.extractors import inception
 from demo_t2v.evaluation.extractors.base import VideoFeatureExtractor
 from demo_t2v.evaluation.extractors.i3d import I3D

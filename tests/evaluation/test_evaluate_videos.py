@@ -13,10 +13,10 @@ import pytest
 import torch
 from PIL import Image
 
-from demo_t2v.data.folder import strip_media_extension
+from demo_t2v.core.errors import EvaluationError
+from demo_t2v.data.file_types import strip_media_extension
 from demo_t2v.data.video import ClipSamplingConfig, write_video
 from demo_t2v.evaluation import measurement
-from demo_t2v.evaluation.errors import EvaluationError
 from demo_t2v.evaluation.extractors.flow import FlowStatisticsExtractor
 from demo_t2v.evaluation.extractors.i3d import I3D
 from demo_t2v.evaluation.measurement import compute_metrics

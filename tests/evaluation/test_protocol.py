@@ -16,6 +16,7 @@ from diffusers import LTXPipeline
 from demo_t2v.config import ConfigError, InferenceConfig
 from demo_t2v.config.inference import get_video_settings
 from demo_t2v.core.atomic_io import hash_path
+from demo_t2v.core.errors import EvaluationError
 from demo_t2v.core.messages import warn_once
 from demo_t2v.data.video import write_video
 from demo_t2v.evaluation.all_metrics import FeatureExtractorConfig, make_metrics
@@ -32,7 +33,6 @@ from demo_t2v.evaluation.benchmark_run import (
     hash_prompts,
     read_benchmark_prompts,
 )
-from demo_t2v.evaluation.errors import EvaluationError
 from demo_t2v.evaluation.measurement import compute_metrics
 from demo_t2v.evaluation.report.comparable import describe_settings_mismatch
 from demo_t2v.evaluation.results import EvaluationResults, read_results

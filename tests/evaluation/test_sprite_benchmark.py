@@ -18,9 +18,9 @@ import pytest
 from PIL import Image
 
 from demo_t2v.config import InferenceConfig
+from demo_t2v.core.errors import EvaluationError
 from demo_t2v.data.video import write_video
 from demo_t2v.evaluation import parallel
-from demo_t2v.evaluation.errors import EvaluationError
 from demo_t2v.evaluation.model_card import ModelCardInfo, build_front_matter
 from demo_t2v.evaluation.synthetic import prompts, scoring
 from demo_t2v.evaluation.synthetic.benchmark import evaluate, get_prompts

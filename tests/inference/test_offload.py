@@ -13,10 +13,11 @@ from accelerate.hooks import ModelHook, add_hook_to_module, remove_hook_from_mod
 from diffusers import DPMSolverMultistepScheduler
 from torch import nn
 
+from demo_t2v.backbones.activations import DENOISING_COMPONENTS, TEXT_COMPONENTS
 from demo_t2v.config import InferenceConfig
 from demo_t2v.inference.jobs import make_jobs
 from demo_t2v.inference.runner import Runner
-from demo_t2v.model_zoo.memory import DENOISING_COMPONENTS, TEXT_COMPONENTS, MemoryPlan
+from demo_t2v.model_zoo.memory import MemoryPlan
 from demo_t2v.model_zoo.resolve import load_pipeline, resolve
 from demo_t2v.pipeline import DemoPipeline
 from helpers import in_process

@@ -18,12 +18,14 @@ from hypothesis import strategies as st
 from numpy.typing import NDArray
 
 from demo_t2v.core.errors import UserError
+from demo_t2v.core.file_names import slugify
 from demo_t2v.data.video import VideoError, read_video
 from demo_t2v.inference.folders import open_folder
 from demo_t2v.inference.jobs import Job, make_jobs
 from demo_t2v.inference.manifest import MANIFEST, read_manifest
-from demo_t2v.inference.outputs import OutputFolder, make_file_name, slugify
+from demo_t2v.inference.outputs import OutputFolder
 from demo_t2v.inference.storage import RemoteFolder
+from demo_t2v.inference.video_names import make_file_name
 from helpers.disks import use_poor_disk
 from helpers.systems import needs_fork
 

@@ -17,6 +17,7 @@ from torch.utils.hooks import RemovableHandle
 
 from demo_t2v.config import ConfigError, InferenceConfig
 from demo_t2v.core.devices import is_thread_safe
+from demo_t2v.core.errors import is_out_of_memory
 from demo_t2v.diffusion.schedulers import make_scheduler
 from demo_t2v.inference.jobs import (
     GeneratedVideo,
@@ -27,7 +28,7 @@ from demo_t2v.inference.jobs import (
     split_batches,
 )
 from demo_t2v.inference.prompt_embeds import encode_prompts
-from demo_t2v.inference.runner import CancelledError, Runner, StepState, is_out_of_memory
+from demo_t2v.inference.runner import CancelledError, Runner, StepState
 from demo_t2v.model_zoo.convert.importer import make_modelscope_scheduler
 from demo_t2v.model_zoo.resolve import resolve
 from demo_t2v.pipeline import DemoPipeline

@@ -21,8 +21,8 @@ from demo_t2v.loaders.base_model import (
     read_base_model,
     read_empty_prompt_embedding,
 )
-from demo_t2v.loaders.lora import WEIGHT_NAME, add_lora
-from demo_t2v.loaders.model_folder import BUILT_IN, get_built_in_folder
+from demo_t2v.loaders.lora import add_lora
+from demo_t2v.loaders.model_folder import BUILT_IN, WEIGHT_NAME, get_built_in_folder
 from demo_t2v.loaders.motion_token_files import MotionToken, encode_empty_prompt
 from demo_t2v.model_zoo.resolve import resolve
 from demo_t2v.models.unet import DemoUNet

@@ -16,7 +16,9 @@ from safetensors.torch import load_file, save_file
 from torch import Tensor
 
 from demo_t2v.core.errors import UserError
-from demo_t2v.loaders.lora import WEIGHT_NAME, add_lora, find_lora_file
+from demo_t2v.loaders.lora import add_lora
+from demo_t2v.loaders.lora_files import find_lora_file
+from demo_t2v.loaders.model_folder import WEIGHT_NAME
 from demo_t2v.pipeline import DemoPipeline
 from helpers import in_process
 from helpers.loras import make_pipeline

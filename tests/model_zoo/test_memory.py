@@ -18,15 +18,13 @@ from hypothesis import strategies as st
 from safetensors.torch import save_file
 from transformers import CLIPTextConfig, CLIPTextModel
 
+from demo_t2v.backbones.activations import TEXT_COMPONENTS, BatchSpec, ComponentInfo
 from demo_t2v.config import ConfigError, InferenceConfig, load
 from demo_t2v.diffusion import caching
 from demo_t2v.diffusion.caching import CacheConfig, CacheName, StepCache
 from demo_t2v.loaders.model_folder import BUILT_IN, ModelError
 from demo_t2v.model_zoo import memory as memory_plans
 from demo_t2v.model_zoo.memory import (
-    TEXT_COMPONENTS,
-    BatchSpec,
-    ComponentInfo,
     MemoryPlan,
     build_batch_spec,
     estimate_activation_bytes,

@@ -5,8 +5,8 @@ from pathlib import Path
 
 import pytest
 
-from demo_t2v.conditioning.motion_text import warn_once
 from demo_t2v.config import InferenceConfig
+from demo_t2v.core.messages import warn_once
 from demo_t2v.inference.jobs import make_jobs
 from demo_t2v.inference.runner import Runner
 from demo_t2v.loaders.model_folder import BUILT_IN

@@ -5,11 +5,11 @@ import sys
 from functools import partial
 from types import SimpleNamespace
 
+import compare_encoders
 import pytest
 import torch
 from torch import nn
 
-import compare_encoders
 from demo_t2v.core.atomic_io import hash_path
 from demo_t2v.losses import optical_flow
 from demo_t2v.training import requirements

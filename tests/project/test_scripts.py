@@ -12,12 +12,12 @@ import tarfile
 from pathlib import Path
 from types import ModuleType
 
+import compare_encoders
 import pytest
 import torch
 import yaml
 from safetensors.torch import load_file
 
-import compare_encoders
 from demo_t2v.core.errors import UserError
 from demo_t2v.loaders.model_folder import BUILT_IN
 from demo_t2v.pipeline import DemoPipeline

@@ -4,7 +4,7 @@ import numpy as np
 import pytest
 from PIL import Image, ImageFilter
 
-from demo_t2v.evaluation.errors import EvaluationError
+from demo_t2v.core.errors import EvaluationError
 from demo_t2v.evaluation.synthetic.prompts import list_prompts
 from demo_t2v.synthetic.scene import compute_area_weights
 from demo_t2v.synthetic.sprites.background import estimate_scene

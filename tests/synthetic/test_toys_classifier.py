@@ -9,8 +9,8 @@ import numpy as np
 import pytest
 from PIL import Image, ImageFilter
 
+from demo_t2v.core.errors import EvaluationError
 from demo_t2v.data.video import write_video
-from demo_t2v.evaluation.errors import EvaluationError
 from demo_t2v.evaluation.synthetic.score import VideoScore, compute_accuracies, read_report
 from demo_t2v.evaluation.synthetic.toy_prompts import ToyPrompt, list_toy_prompts
 from demo_t2v.synthetic.toys.classifier import classify_toys

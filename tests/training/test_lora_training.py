@@ -11,7 +11,8 @@ from safetensors.torch import load_file
 
 from demo_t2v.config import ConfigError
 from demo_t2v.core.errors import UserError
-from demo_t2v.loaders.lora import WEIGHT_NAME, find_lora_file
+from demo_t2v.loaders.lora_files import find_lora_file
+from demo_t2v.loaders.model_folder import WEIGHT_NAME
 from demo_t2v.pipeline import DemoPipeline
 from demo_t2v.training.trainer import train
 from helpers import in_process, stages

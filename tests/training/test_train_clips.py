@@ -16,8 +16,7 @@ from safetensors import safe_open
 from demo_t2v.config import load
 from demo_t2v.data.video import write_video
 from demo_t2v.loaders.base_model import find_built_in_base
-from demo_t2v.loaders.lora import WEIGHT_NAME
-from demo_t2v.loaders.model_folder import BUILT_IN
+from demo_t2v.loaders.model_folder import BUILT_IN, WEIGHT_NAME
 from demo_t2v.model_zoo.resolve import resolve
 from demo_t2v.training import lora_config
 from demo_t2v.training.config import AnyTrainConfig, MotionWordTrainConfig

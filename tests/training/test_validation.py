@@ -8,7 +8,7 @@ import pytest
 
 from demo_t2v.config import ConfigError
 from demo_t2v.core.messages import warn_once
-from demo_t2v.data.clips.buckets import ClipShape
+from demo_t2v.data.video.sampling import ClipShape
 from demo_t2v.training.data.feature_cache import prepare_feature_cache
 from demo_t2v.training.data.order import ClipOrder
 from demo_t2v.training.data.samples import open_samples, split_validation_clips

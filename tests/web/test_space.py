@@ -17,7 +17,7 @@ import pytest
 import yaml
 from packaging.requirements import Requirement
 
-from demo_t2v.model_zoo.memory import ComponentInfo
+from demo_t2v.backbones.activations import ComponentInfo
 from demo_t2v.model_zoo.resolve import resolve
 from demo_t2v.web import zero_gpu
 from demo_t2v.web.request import BASIC_FIELDS, GenerationRequest

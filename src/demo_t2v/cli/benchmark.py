@@ -12,7 +12,7 @@ from demo_t2v.cli.options import Overwrite, add_config_options, collect_explicit
 from demo_t2v.cli.reporting import run_workload
 from demo_t2v.cli.terminal import print_tables, progress_bar
 from demo_t2v.config.inference import get_inference_options, get_schema_options
-from demo_t2v.core.errors import CommandStopped
+from demo_t2v.core.errors import CommandStopped, EvaluationError
 from demo_t2v.evaluation.benchmark_config import (
     FIXED,
     BenchmarkConfig,
@@ -21,7 +21,7 @@ from demo_t2v.evaluation.benchmark_config import (
     load_benchmark_config,
     split_overrides,
 )
-from demo_t2v.evaluation.errors import EvaluationError, UnreadableVideoError
+from demo_t2v.evaluation.errors import UnreadableVideoError
 from demo_t2v.inference.default_model import FALLBACK_MODEL
 from demo_t2v.loaders.model_folder import DEFAULT_MODEL
 

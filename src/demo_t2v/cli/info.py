@@ -15,6 +15,7 @@ from typing import Annotated, Any
 import typer
 from rich.table import Table
 
+from demo_t2v.backbones.activations import ITEM_BYTES
 from demo_t2v.cli.options import add_config_options, collect_explicit_options
 from demo_t2v.cli.terminal import print_tables
 from demo_t2v.conditioning.grammar import get_grammar
@@ -23,9 +24,9 @@ from demo_t2v.config import InferenceConfig, load
 from demo_t2v.core.devices import get_device_name_and_memory, resolve_device
 from demo_t2v.inference.default_model import select_default_model
 from demo_t2v.loaders.base_model import identify_built_in_model
+from demo_t2v.loaders.file_sources import OFFICIAL_REPOSITORIES
 from demo_t2v.loaders.model_folder import BUILT_IN, DEFAULT_MODEL
 from demo_t2v.model_zoo.memory import (
-    ITEM_BYTES,
     build_batch_spec,
     collect_component_infos,
     estimate_peak_memory,
@@ -34,7 +35,6 @@ from demo_t2v.model_zoo.memory import (
     iter_plans,
 )
 from demo_t2v.model_zoo.model import ModelInfo, resolve_device_for
-from demo_t2v.model_zoo.readers import OFFICIAL_REPOSITORIES
 from demo_t2v.model_zoo.resolve import resolve_for_config
 
 

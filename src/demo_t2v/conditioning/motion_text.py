@@ -19,7 +19,7 @@ from typing import Any
 from demo_t2v.conditioning.blend import Blend
 from demo_t2v.conditioning.timeline import MotionPrompt, Timeline, as_blend
 from demo_t2v.conditioning.timeline_reader import TimelineReader, is_timeline_entry
-from demo_t2v.core.messages import warn_once as warn_once
+from demo_t2v.core.messages import warn_once
 
 Entries = Sequence[tuple[int | str, str | Blend]] | Mapping[Any, Any]
 """A timeline given as (start frame or time, motion prompt) pairs, or as a mapping."""

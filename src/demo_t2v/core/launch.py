@@ -10,8 +10,6 @@ import sys
 from datetime import timedelta
 from typing import Any, Final, NoReturn
 
-from demo_t2v.core.operating_system import SHUTDOWN_SIGNALS as SHUTDOWN_SIGNALS
-
 _SINGLE_PROCESS: Final = {
     "RANK": "0",
     "LOCAL_RANK": "0",

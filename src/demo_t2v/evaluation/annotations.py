@@ -11,13 +11,12 @@ from typing import Final
 
 from pydantic import BaseModel, ValidationError
 
-from demo_t2v.core.errors import UserError
+from demo_t2v.core.errors import EvaluationError, UserError
 from demo_t2v.core.messages import warn_once
 from demo_t2v.core.text_files import read_json
 from demo_t2v.data.file_types import strip_media_extension
 from demo_t2v.data.table import Record, normalize_column_name
 from demo_t2v.evaluation.benchmark_config import Benchmark
-from demo_t2v.evaluation.errors import EvaluationError
 from demo_t2v.evaluation.synthetic.prompts import list_prompts
 from demo_t2v.inference.jobs import PromptRow, check_prompt
 from demo_t2v.inference.prompt_files import read_prompt_records, read_prompts

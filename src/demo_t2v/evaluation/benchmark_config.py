@@ -19,8 +19,8 @@ from demo_t2v.config import (
 )
 from demo_t2v.config.field_types import OptionalPath, PathOrName, none_if_off
 from demo_t2v.core.base_paths import ASSETS_FOLDER
+from demo_t2v.core.errors import EvaluationError
 from demo_t2v.core.limits import MAX_FRAMES
-from demo_t2v.evaluation.errors import EvaluationError
 
 FIXED: Final = frozenset(("infer_dataset", "out", "seed", "num_frames", "fps", "format"))
 """`InferenceConfig` options that are controlled by the benchmark config."""

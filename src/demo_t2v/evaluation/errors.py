@@ -7,8 +7,7 @@ from contextlib import contextmanager
 from pathlib import Path
 
 from demo_t2v.core.atomic_io import describe_os_error
-from demo_t2v.core.errors import EvaluationError as EvaluationError
-from demo_t2v.core.errors import UserError
+from demo_t2v.core.errors import EvaluationError, UserError
 
 
 class TooFewVideosError(EvaluationError):

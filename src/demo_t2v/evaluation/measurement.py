@@ -13,11 +13,12 @@ from typing import Any
 
 import numpy as np
 
+from demo_t2v.core.errors import EvaluationError
 from demo_t2v.core.progress import report_phase
 from demo_t2v.data.video import ClipSamplingConfig
 from demo_t2v.data.video.misread import was_misread_before_0_10
 from demo_t2v.data.video.sampling import ConsecutiveSampling
-from demo_t2v.evaluation.errors import EvaluationError, TooFewVideosError
+from demo_t2v.evaluation.errors import TooFewVideosError
 from demo_t2v.evaluation.measured_video import BenchmarkDesign, MeasuredVideo, MetricOutput
 from demo_t2v.evaluation.metrics.metric import Metric
 from demo_t2v.evaluation.parallel import map_in_processes

@@ -17,8 +17,8 @@ from huggingface_hub import EvalResult, ModelCardData
 
 from demo_t2v.config import load
 from demo_t2v.core.atomic_io import atomic_write
+from demo_t2v.core.errors import EvaluationError
 from demo_t2v.core.messages import warn_once
-from demo_t2v.evaluation.errors import EvaluationError
 from demo_t2v.evaluation.statistics import Proportion
 from demo_t2v.evaluation.synthetic.score import PAIRS, ScoreReport, compute_accuracies, read_report
 from demo_t2v.evaluation.templates import render_template
@@ -27,7 +27,7 @@ from demo_t2v.loaders.model_folder import MODEL_FILES, list_component_weight_fil
 from demo_t2v.model_zoo.fingerprint import compute_fingerprint
 from demo_t2v.model_zoo.memory import read_component_infos
 from demo_t2v.model_zoo.model import ModelInfo
-from demo_t2v.model_zoo.resolve import HUB_ID
+from demo_t2v.model_zoo.readers import HUB_ID
 from demo_t2v.synthetic import DEFAULT_DATASET
 from demo_t2v.synthetic.dataset import find_model_dataset
 from demo_t2v.training.config import AnyTrainConfig

@@ -15,7 +15,8 @@ from demo_t2v.core.messages import warn_once
 from demo_t2v.data.clips.whole_clips import Frames, read_clip
 from demo_t2v.data.errors import prefix_errors
 from demo_t2v.data.video import ClipSamplingConfig
-from demo_t2v.data.video.decoding import VideoReader, convert_ffmpeg_errors
+from demo_t2v.data.video.containers import convert_ffmpeg_errors
+from demo_t2v.data.video.decoding import VideoReader
 from demo_t2v.data.video.images import requires_pillow
 
 ANIMATION_EXTENSIONS: Final = (".gif", ".webp")

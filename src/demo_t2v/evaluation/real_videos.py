@@ -4,10 +4,10 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
+from demo_t2v.core.errors import EvaluationError
 from demo_t2v.core.messages import format_examples, warn_once
 from demo_t2v.evaluation.annotations import BenchmarkPrompts, get_video_id
 from demo_t2v.evaluation.benchmark_config import Benchmark
-from demo_t2v.evaluation.errors import EvaluationError
 from demo_t2v.evaluation.measured_video import BenchmarkDesign
 from demo_t2v.evaluation.videos import VideoSource, list_videos
 

@@ -20,8 +20,8 @@ from rich.text import Text
 
 from demo_t2v.core import text_files
 from demo_t2v.core.atomic_io import atomic_write
+from demo_t2v.core.errors import EvaluationError
 from demo_t2v.core.file_names import format_relative_path
-from demo_t2v.evaluation.errors import EvaluationError
 from demo_t2v.evaluation.metrics.metric import Better
 from demo_t2v.evaluation.statistics import Estimate
 

@@ -21,6 +21,7 @@ from torch import Tensor
 from torch.nn.functional import cosine_similarity
 from transformers import CLIPTextModel
 
+from demo_t2v.backbones.activations import DENOISING_COMPONENTS
 from demo_t2v.core.atomic_io import hash_path
 from demo_t2v.core.messages import silence_library_logs
 from demo_t2v.evaluation.results import get_package_versions, write_json
@@ -32,7 +33,6 @@ from demo_t2v.loaders.model_folder import (
     list_component_weight_files,
     load_component,
 )
-from demo_t2v.model_zoo.memory import DENOISING_COMPONENTS
 from demo_t2v.model_zoo.resolve import resolve, resolve_component
 from demo_t2v.models.text import TextConditioner
 from demo_t2v.training.data.features import load_tokenizer

@@ -21,8 +21,9 @@ from typing import Any, Final, Self
 from pydantic import TypeAdapter
 
 from demo_t2v.core.atomic_io import atomic_write
+from demo_t2v.core.errors import EvaluationError
 from demo_t2v.core.messages import quote_value
-from demo_t2v.evaluation.errors import EvaluationError, convert_read_errors
+from demo_t2v.evaluation.errors import convert_read_errors
 from demo_t2v.evaluation.generation_settings import apply_video_settings, build_family_setting
 from demo_t2v.evaluation.mixed_videos import warn_about_mixed_videos
 from demo_t2v.evaluation.record_types import drop_unexpected_values

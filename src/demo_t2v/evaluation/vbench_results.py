@@ -11,8 +11,8 @@ from typing import Any, Final
 
 import numpy as np
 
+from demo_t2v.core.errors import EvaluationError
 from demo_t2v.core.messages import quote_value
-from demo_t2v.evaluation.errors import EvaluationError
 from demo_t2v.evaluation.results import (
     EvaluationResults,
     MetricResult,

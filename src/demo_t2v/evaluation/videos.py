@@ -13,17 +13,18 @@ from typing import Any, Final
 import numpy as np
 
 from demo_t2v.config import ConfigError
+from demo_t2v.core.errors import EvaluationError
 from demo_t2v.core.file_names import sort_paths
 from demo_t2v.data.clips.whole_clips import Frames, hash_clip, read_clip
+from demo_t2v.data.file_types import VIDEO_EXTENSIONS
 from demo_t2v.data.folder import (
-    VIDEO_EXTENSIONS,
     find_frame_folders,
     get_media_type,
     list_files,
     warn_about_unused_files,
 )
 from demo_t2v.data.video import ClipSamplingConfig, VideoError
-from demo_t2v.evaluation.errors import EvaluationError, UnreadableVideoError, convert_read_errors
+from demo_t2v.evaluation.errors import UnreadableVideoError, convert_read_errors
 from demo_t2v.evaluation.measured_video import MeasuredVideo
 from demo_t2v.evaluation.pauses import read_with_pauses
 from demo_t2v.evaluation.record_types import drop_unexpected_values

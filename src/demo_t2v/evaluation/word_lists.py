@@ -11,7 +11,7 @@ import numpy as np
 from pydantic import model_validator
 
 from demo_t2v.config import load
-from demo_t2v.config.loader import StrictConfig
+from demo_t2v.config.schema import StrictConfig
 from demo_t2v.core.base_paths import ASSETS_FOLDER
 from demo_t2v.core.messages import warn_once
 

@@ -354,7 +354,7 @@ def build_manifest_settings(config: InferenceConfig, model: ModelInfo) -> dict[s
         settings[f"{name}_hash"] = hash_file(file.path)[:16]
     if config.lora is None:
         return settings
-    from demo_t2v.loaders.lora import find_lora_file  # imports diffusers
+    from demo_t2v.loaders.lora_files import find_lora_file  # imports diffusers
 
     files = [lora.file for lora in model.loras]
     files = files or [find_lora_file(lora.source) for lora in config.loras]

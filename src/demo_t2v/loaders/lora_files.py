@@ -54,8 +54,7 @@ from demo_t2v.loaders.lora_keys import (
     rename_text_encoder_key,
     rename_text_encoder_settings,
 )
-from demo_t2v.loaders.model_folder import WEIGHT_NAME as WEIGHT_NAME
-from demo_t2v.loaders.model_folder import ModelError
+from demo_t2v.loaders.model_folder import WEIGHT_NAME, ModelError
 from demo_t2v.models.state_dicts import StateDictError, select_component
 from demo_t2v.models.unet import DemoUNet
 

@@ -14,16 +14,16 @@ from typing import Final
 
 from demo_t2v.core.atomic_io import atomic_write
 from demo_t2v.core.errors import UserError
+from demo_t2v.core.file_names import compute_short_hash
+from demo_t2v.loaders.file_sources import is_official_checkpoint
 from demo_t2v.loaders.model_folder import BUILT_IN, DEFAULT_MODEL, FORMER_DEFAULT_MODEL, ModelError
 from demo_t2v.model_zoo.fingerprint import (
     FINGERPRINT,
-    compute_short_hash,
     fingerprint_weights,
     get_cache_root,
     get_cached_folder,
     log_conversion,
 )
-from demo_t2v.model_zoo.readers import is_official_checkpoint
 from demo_t2v.model_zoo.training_runs import Checkpoint, SourceModel, list_checkpoints, read_sources
 
 _VERSION: Final = 1  # increment when the conversion output changes

@@ -12,6 +12,7 @@ from typing import Any, Final
 
 import huggingface_hub as hub
 
+from demo_t2v.backbones.activations import ITEM_BYTES
 from demo_t2v.backbones.specs import DEMO, BackboneSpec, get_spec
 from demo_t2v.core.atomic_io import check_free_space, path_exists
 from demo_t2v.core.checkpoint_layout import MODEL_INDEX
@@ -28,7 +29,7 @@ from demo_t2v.loaders.model_folder import (
     select_files_to_load,
 )
 from demo_t2v.model_zoo.foreign_layouts import check_repository_layout
-from demo_t2v.model_zoo.memory import ITEM_BYTES, check_weights_fit
+from demo_t2v.model_zoo.memory import check_weights_fit
 from demo_t2v.model_zoo.memory_bounds import count_converted_bytes
 from demo_t2v.model_zoo.model import Dtype, resolve_device_for
 from demo_t2v.model_zoo.readers import read_json_object

@@ -9,8 +9,6 @@ from typing import TYPE_CHECKING, Any, Final
 
 from demo_t2v.core.errors import summarize_error
 from demo_t2v.core.weight_files import check_weight_file
-from demo_t2v.loaders.file_sources import OFFICIAL_REPOSITORIES as OFFICIAL_REPOSITORIES
-from demo_t2v.loaders.file_sources import is_official_checkpoint as is_official_checkpoint
 from demo_t2v.loaders.model_folder import ModelError
 
 if TYPE_CHECKING:

@@ -22,8 +22,10 @@ from demo_t2v.core.atomic_io import (
 )
 from demo_t2v.core.checkpoint_layout import MODEL_INDEX
 from demo_t2v.core.devices import resolve_device
+from demo_t2v.core.file_names import compute_short_hash
 from demo_t2v.core.messages import quote_value, warn_once
 from demo_t2v.loaders.base_model import find_built_in_base
+from demo_t2v.loaders.file_sources import OFFICIAL_REPOSITORIES, is_official_checkpoint
 from demo_t2v.loaders.model_folder import (
     DEFAULT_MODEL,
     FORMER_DEFAULT_MODEL,
@@ -33,18 +35,11 @@ from demo_t2v.loaders.model_folder import (
     resolve_model_name,
 )
 from demo_t2v.model_zoo.checkpoint_cache import get_cached_checkpoint
-from demo_t2v.model_zoo.fingerprint import (
-    compute_short_hash,
-    get_cache_root,
-    get_cached_folder,
-    log_conversion,
-)
+from demo_t2v.model_zoo.fingerprint import get_cache_root, get_cached_folder, log_conversion
 from demo_t2v.model_zoo.foreign_layouts import check_local_layout
 from demo_t2v.model_zoo.memory import count_weight_bytes, select_plan
 from demo_t2v.model_zoo.model import Dtype, ModelInfo, check_options, check_pipeline_class
-from demo_t2v.model_zoo.readers import HUB_ID as HUB_ID
-from demo_t2v.model_zoo.readers import OFFICIAL_REPOSITORIES, read_json_object
-from demo_t2v.model_zoo.readers import is_official_checkpoint as is_official_checkpoint
+from demo_t2v.model_zoo.readers import HUB_ID, read_json_object
 from demo_t2v.model_zoo.training_runs import (
     Checkpoint,
     check_run_output_exists,

@@ -12,8 +12,9 @@ from transformers import CLIPTextModel
 
 from demo_t2v.config import ConfigError
 from demo_t2v.loaders.lora import add_lora
-from demo_t2v.loaders.lora_files import WEIGHT_NAME, read_lora
+from demo_t2v.loaders.lora_files import read_lora
 from demo_t2v.loaders.lora_keys import check_layout
+from demo_t2v.loaders.model_folder import WEIGHT_NAME
 from demo_t2v.models.lora_targets import LoraTarget, get_lora_target_patterns
 from demo_t2v.models.state_dicts import StateDictError, check_state_dict, select_component
 from demo_t2v.models.unet import DemoUNet

@@ -16,12 +16,13 @@ from demo_t2v.core.extras import get_install_command
 from demo_t2v.core.launch import get_world_size
 from demo_t2v.core.operating_system import CAN_FORK, SUPPORTS_DEEPSPEED
 from demo_t2v.core.torch_builds import diagnose_unsupported_gpu, find_torchvision_mismatch
+from demo_t2v.loaders.file_sources import is_official_checkpoint
 from demo_t2v.loaders.lora import require_peft
 from demo_t2v.loaders.model_folder import (
     get_built_in_folder,
 )
 from demo_t2v.losses.optical_flow import Raft
-from demo_t2v.model_zoo.readers import HUB_ID, is_official_checkpoint
+from demo_t2v.model_zoo.readers import HUB_ID
 from demo_t2v.model_zoo.training_runs import is_training_output
 from demo_t2v.training.config import DenoiserTrainConfig, TrainConfig
 from demo_t2v.training.deepspeed_json import uses_cpu_adam

@@ -40,7 +40,6 @@ from demo_t2v.model_zoo.model import VideoPipeline, get_model_info, is_demo_pipe
 from demo_t2v.models.text import record_truncations
 from demo_t2v.visualization.frame_overlays import draw_attention, draw_flow, encode_gif_data_uri
 from demo_t2v.visualization.step_attention import AttentionRecorder
-from demo_t2v.visualization.step_attention import select_attention_steps as select_attention_steps
 from demo_t2v.visualization.video_grid import write_grid_video
 from demo_t2v.web.history import GenerationResult, VideoFiles
 from demo_t2v.web.request import GenerationRequest

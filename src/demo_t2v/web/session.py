@@ -20,8 +20,8 @@ from demo_t2v.conditioning.vocabulary import Vocabulary
 from demo_t2v.config import ConfigError, InferenceConfig
 from demo_t2v.config.inference import Offload
 from demo_t2v.core.devices import as_device_error, free_memory, resolve_device
-from demo_t2v.core.errors import summarize_error
-from demo_t2v.inference.runner import CancelledError, is_out_of_memory
+from demo_t2v.core.errors import is_out_of_memory, summarize_error
+from demo_t2v.inference.runner import CancelledError
 from demo_t2v.loaders.model_folder import DEFAULT_MODEL
 from demo_t2v.model_zoo.loading import move_to_device
 from demo_t2v.model_zoo.model import VideoPipeline

@@ -18,8 +18,7 @@ from demo_t2v.data.clips.whole_clips import probe_frame_folder
 from demo_t2v.data.folder import get_media_type
 from demo_t2v.data.video.images import read_image_aspect
 from demo_t2v.data.video.reading import probe_video, probe_video_length
-from demo_t2v.data.video.sampling import ClipSamplingConfig
-from demo_t2v.data.video.sampling import ClipShape as ClipShape
+from demo_t2v.data.video.sampling import ClipSamplingConfig, ClipShape
 
 
 class VideoMetadata(NamedTuple):

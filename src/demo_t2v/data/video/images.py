@@ -20,7 +20,7 @@ from PIL.JpegImagePlugin import JpegImageFile
 
 from demo_t2v.core.extras import get_install_command
 from demo_t2v.data.errors import VideoError
-from demo_t2v.data.video.decoding import compute_mean_fps
+from demo_t2v.data.video.timestamps import compute_mean_fps
 
 with suppress(ImportError):  # optional dependency for iPhone photos
     from pillow_heif import register_heif_opener

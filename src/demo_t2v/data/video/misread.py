@@ -8,7 +8,8 @@ from pathlib import Path
 from typing import Final
 
 from demo_t2v.data.errors import VideoError
-from demo_t2v.data.video.decoding import Timing, VideoReader, convert_ffmpeg_errors, open_video
+from demo_t2v.data.video.containers import convert_ffmpeg_errors, open_video
+from demo_t2v.data.video.decoding import Timing, VideoReader
 from demo_t2v.data.video.images import requires_pillow
 from demo_t2v.data.video.reading import probe_video_length
 from demo_t2v.data.video.sampling import ClipSamplingConfig

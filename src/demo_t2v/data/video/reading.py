@@ -20,7 +20,8 @@ from packaging.version import Version
 from PIL import Image
 
 from demo_t2v.data.errors import VideoError, prefix_errors
-from demo_t2v.data.video.decoding import VideoReader, convert_ffmpeg_errors
+from demo_t2v.data.video.containers import convert_ffmpeg_errors
+from demo_t2v.data.video.decoding import VideoReader
 from demo_t2v.data.video.hdr import to_sdr
 from demo_t2v.data.video.images import AnimatedImageReader, composite_on_white, requires_pillow
 from demo_t2v.data.video.sampling import ClipSamplingConfig, ConsecutiveSampling

@@ -11,9 +11,10 @@ import torch
 
 from demo_t2v.core.atomic_io import hash_path
 from demo_t2v.core.devices import resolve_device
+from demo_t2v.core.errors import EvaluationError
 from demo_t2v.core.weight_files import find_weight_file
 from demo_t2v.data.clips.whole_clips import Frames
-from demo_t2v.evaluation.errors import EvaluationError, MissingWeightsError, convert_read_errors
+from demo_t2v.evaluation.errors import MissingWeightsError, convert_read_errors
 from demo_t2v.evaluation.extractors.base import Features, VideoFeatureExtractor
 
 FILE: Final = "i3d_torchscript.pt"

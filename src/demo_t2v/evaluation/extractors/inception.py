@@ -13,10 +13,11 @@ from numpy.typing import NDArray
 
 from demo_t2v.core.atomic_io import hash_path
 from demo_t2v.core.devices import resolve_device
+from demo_t2v.core.errors import EvaluationError
 from demo_t2v.core.extras import get_install_command
 from demo_t2v.core.weight_files import check_legacy_format
 from demo_t2v.data.clips.whole_clips import Frames
-from demo_t2v.evaluation.errors import EvaluationError, MissingWeightsError, convert_read_errors
+from demo_t2v.evaluation.errors import MissingWeightsError, convert_read_errors
 from demo_t2v.evaluation.extractors.base import Features, VideoFeatureExtractor
 
 WEIGHTS: Final = (

@@ -10,9 +10,9 @@ from itertools import combinations
 from pathlib import Path
 from typing import Any, Final
 
+from demo_t2v.core.errors import EvaluationError
 from demo_t2v.core.messages import truncate_text
 from demo_t2v.data.video.writing import BENCHMARK_ENCODING
-from demo_t2v.evaluation.errors import EvaluationError
 from demo_t2v.evaluation.frame_rates import suggest_common_rate
 from demo_t2v.evaluation.report.reader_versions import were_read_differently
 from demo_t2v.evaluation.report.setting_notes import shorten_negative_prompts

@@ -8,7 +8,7 @@ from typing import Any, Final
 import yaml
 
 from demo_t2v.core.base_paths import ASSETS_FOLDER
-from demo_t2v.evaluation.errors import EvaluationError
+from demo_t2v.core.errors import EvaluationError
 from demo_t2v.evaluation.extractors import PAPER_CLIP
 from demo_t2v.evaluation.results import EvaluationResults, MetricResult, group_notes_by_text
 from demo_t2v.evaluation.statistics import Estimate

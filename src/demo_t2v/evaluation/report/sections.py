@@ -9,8 +9,8 @@ from itertools import combinations
 from pathlib import Path
 from typing import Any, Final
 
-from demo_t2v.data.folder import strip_media_extension
-from demo_t2v.evaluation.errors import EvaluationError
+from demo_t2v.core.errors import EvaluationError
+from demo_t2v.data.file_types import strip_media_extension
 from demo_t2v.evaluation.metrics.metric import Better
 from demo_t2v.evaluation.paired_tests import (
     PairedTestResult,

@@ -12,7 +12,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from demo_t2v.core.atomic_io import atomic_write
-from demo_t2v.evaluation.errors import EvaluationError
+from demo_t2v.core.errors import EvaluationError
 from demo_t2v.inference.jobs import derive_video_seed
 from demo_t2v.synthetic.sprites.captions import write_caption
 from demo_t2v.synthetic.sprites.classifier import classify_video

@@ -11,7 +11,7 @@ from typing import Any, Final, Self
 from pydantic import TypeAdapter
 from rich.table import Table
 
-from demo_t2v.evaluation.errors import EvaluationError
+from demo_t2v.core.errors import EvaluationError
 from demo_t2v.evaluation.results import (
     FORMAT,
     EvaluationResults,

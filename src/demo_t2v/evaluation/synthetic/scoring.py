@@ -14,9 +14,10 @@ from typing import Any, Final
 
 from demo_t2v.config import InferenceConfig
 from demo_t2v.config.inference import ResolvedConfig
+from demo_t2v.core.errors import EvaluationError
 from demo_t2v.core.messages import quote_value
 from demo_t2v.data.clips.whole_clips import get_evenly_spaced_indices
-from demo_t2v.evaluation.errors import EvaluationError, prefix_errors
+from demo_t2v.evaluation.errors import prefix_errors
 from demo_t2v.evaluation.measurement import check_videos, compute_metrics
 from demo_t2v.evaluation.metrics.metric import Metric
 from demo_t2v.evaluation.results import get_folder_display_name

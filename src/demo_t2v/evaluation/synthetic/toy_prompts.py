@@ -11,7 +11,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from demo_t2v.conditioning.vocabulary import Vocabulary
-from demo_t2v.evaluation.errors import EvaluationError
+from demo_t2v.core.errors import EvaluationError
 from demo_t2v.evaluation.synthetic.prompts import HELD_OUT, TRAINED, SpritePrompt
 from demo_t2v.inference.jobs import derive_video_seed
 from demo_t2v.synthetic.toys.captions import CaptionWriter

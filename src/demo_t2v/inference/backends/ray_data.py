@@ -35,8 +35,9 @@ from demo_t2v.inference.jobs import (
     fit_batch_size,
 )
 from demo_t2v.inference.outputs import OutputFolder
+from demo_t2v.loaders.file_sources import is_official_checkpoint
 from demo_t2v.loaders.model_folder import BUILT_IN
-from demo_t2v.model_zoo.resolve import is_official_checkpoint, resolve_for_config
+from demo_t2v.model_zoo.resolve import resolve_for_config
 
 _ADVICE: Final = "If memory runs out, lower --workers or --batch-size, or choose a smaller --model."
 

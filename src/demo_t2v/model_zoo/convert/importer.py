@@ -30,6 +30,7 @@ from demo_t2v.core.messages import format_examples
 from demo_t2v.core.progress import report_long_phase
 from demo_t2v.data.image_preprocessing import ImagePreprocessing
 from demo_t2v.diffusion.schedulers import ModelScopeDDIMScheduler
+from demo_t2v.loaders.file_sources import OFFICIAL_REPOSITORIES
 from demo_t2v.loaders.model_folder import (
     ModelError,
     get_init_arguments,
@@ -67,7 +68,7 @@ from demo_t2v.model_zoo.convert.openclip import (
     convert_text_from_openclip,
 )
 from demo_t2v.model_zoo.fingerprint import CONVERSION_LOG
-from demo_t2v.model_zoo.readers import OFFICIAL_REPOSITORIES, read_json_object
+from demo_t2v.model_zoo.readers import read_json_object
 from demo_t2v.models.state_dicts import StateDictError, check_state_dict, get_shapes, is_finite
 from demo_t2v.models.unet import DemoUNet
 from demo_t2v.pipeline import DemoPipeline
