@@ -8,7 +8,7 @@ from rich.table import Table
 from demo_t2v.cli.terminal import print_tables
 from demo_t2v.conditioning.blend import Blend, MotionPromptError, parse_blend
 from demo_t2v.conditioning.timeline import Timeline
-from demo_t2v.config import ConfigError, load
+from demo_t2v.config import ConfigError, InferenceConfig, load
 from demo_t2v.core import host_memory
 from demo_t2v.core.errors import UserError
 from demo_t2v.inference.prompt_files import read_prompts
@@ -98,6 +98,15 @@ def test_absurd_options_are_refused(tmp_path, command, message):
 def test_absurd_training_keys_are_refused(key):
     with pytest.raises(ConfigError, match=rf"{key.rpartition('.')[2]}.* (equal to|at most) \d"):
         load(DenoiserTrainConfig, None, [f"{key}={10**12}"], TRAINING)
+
+
+def test_values_at_the_limits_are_accepted():
+    limits = {"guidance_scale": 1000, "motion_strength": 1000, "batch_size": 10**6}
+    assert load(InferenceConfig, None, [], limits).model_dump().items() >= limits.items()
+    keys = [f"num_steps={10**10}", "num_workers=1024", "lora.rank=4096"]
+    config = load(DenoiserTrainConfig, None, [*keys, f"train_dataset.clips={10**8}"], TRAINING)
+    assert (config.num_steps, config.num_workers) == (10**10, 1024)
+    assert (config.lora.rank, config.train_dataset.clips) == (4096, 10**8)
 
 
 def test_training_clips_must_fit_in_memory(tmp_path):

@@ -1,5 +1,6 @@
 """Warnings and suggestions for words that a model was not trained on."""
 
+import json
 import logging
 from pathlib import Path
 
@@ -11,6 +12,7 @@ from demo_t2v.loaders.model_folder import BUILT_IN
 from demo_t2v.pipeline import DemoPipeline
 from demo_t2v.training.config import DenoiserTrainConfig
 from demo_t2v.training.tasks.pretrained import build_vocabulary
+from helpers import in_process
 
 SMALL = Vocabulary.from_captions(["a car falls", "a frog falls", "a frog rises"], {"toad": "frog"})
 assert SMALL is not None
@@ -163,3 +165,13 @@ def test_unseen_combinations_are_reported(prompt: str, apart: str, nearest: str)
     else:
         problem = f"The model was not trained on this combination: {apart}."
         assert line.startswith(f"{problem} {CLOSEST} '{nearest}'")
+
+
+@pytest.mark.parametrize(
+    ("model", "word"),
+    [("tiny", "penguin"), ("tiny-0.6", "penguin"), ("toys", "penguin"), ("sprites", "carrot")],
+)
+def test_info_lists_the_words_of_a_built_in_model(tmp_path, model, word):
+    done = in_process.run(tmp_path, "info", "--model", model, "--json")
+    assert done.returncode == 0, done.stderr
+    assert word in json.loads(done.stdout)["words"]

@@ -1,4 +1,4 @@
-"""`NoiseProcess` warns if a sampler is used to add the noise for training."""
+"""`NoiseProcess` in a custom training loop."""
 
 import diffusers
 import pytest
@@ -32,3 +32,14 @@ def test_only_timesteps_outside_a_sampling_schedule_warn(
     inputs = torch.zeros(2, 1), torch.ones(2, 1), timesteps
     assert torch.equal(NoiseProcess(scheduler).add_noise(*inputs), scheduler.add_noise(*inputs))
     assert ("DDPMScheduler.from_config" in caplog.text) == warns
+
+
+@pytest.mark.parametrize("kind", ["epsilon", "v_prediction", "sample"])
+def test_latents_and_noise_are_recovered_from_the_target(kind):
+    process = NoiseProcess(diffusers.DDPMScheduler(prediction_type=kind))
+    clean, noise = torch.randn(2, 2, 4, 3, 2, 5)
+    timesteps = torch.tensor([100, 600])
+    noisy = process.add_noise(clean, noise, timesteps)
+    target = process.get_target(clean, noise, timesteps)
+    recovered = process.recover_latents_and_noise(target, noisy, timesteps)
+    torch.testing.assert_close(recovered, (clean, noise), atol=1e-4, rtol=0)

@@ -4,6 +4,7 @@ import errno
 import io
 import json
 import re
+import sys
 import tracemalloc
 from unittest.mock import Mock
 
@@ -12,6 +13,7 @@ import numpy as np
 import pytest
 import torch
 from PIL import Image
+from transformers import BitImageProcessorPil, Dinov2Config, Dinov2Model
 
 from demo_t2v.core.errors import EvaluationError
 from demo_t2v.data.file_types import strip_media_extension
@@ -254,6 +256,39 @@ def test_short_real_video_is_ignored_if_no_metric_uses_it(tmp_path):
     sizes = ("--frames", 4, "--fps", 8, "--resolution", 32)
     done = run(tmp_path, "evaluate", "videos", "videos", "--real", "real", *sizes)
     assert done.returncode == 0, done.stderr
+
+
+@pytest.mark.parametrize(("first", "prompts"), [(0, ["a cat", "a fish"]), (1, ["a dog", "a cat"])])
+def test_first_number_selects_the_rows_of_numbered_videos(tmp_path, first, prompts):
+    write(tmp_path / "videos", **{"1": BLACK, "2": BLINKING})
+    (tmp_path / "a.txt").write_text("a dog\na cat\na fish\n", "utf-8")
+    options = ("--prompts", "a.txt", "--first-number", first, "--out", "r.json")
+    done = run(tmp_path, "evaluate", "videos", "videos", *options)
+    assert done.returncode == 0, done.stderr
+    rows = json.loads((tmp_path / "r.json").read_text("utf-8"))["videos"]
+    assert [row["prompt"] for row in rows] == prompts
+
+
+def test_dino_option_adds_subject_consistency(tmp_path):
+    sizes = {"hidden_size": 16, "num_hidden_layers": 1, "num_attention_heads": 2}
+    model = Dinov2Model(Dinov2Config(**sizes, image_size=32, patch_size=8))
+    for part in (model, BitImageProcessorPil(size={"shortest_edge": 32}, do_center_crop=False)):
+        part.save_pretrained(tmp_path / "net")
+    write(tmp_path / "videos", black=BLACK, blinking=BLINKING)
+    done = run(tmp_path, "evaluate", "videos", "videos", "--dino", "net", "--out", "r.json")
+    assert done.returncode == 0, done.stderr
+    rows = json.loads((tmp_path / "r.json").read_text("utf-8"))["videos"]
+    black, blinking = (row["subject consistency (net)"] for row in rows)
+    assert black == pytest.approx(1, abs=1e-5)
+    assert blinking < 0.99
+
+
+def test_install_command_for_raft_keeps_the_installed_torch(tmp_path, monkeypatch):
+    write(tmp_path / "videos", black=BLACK)
+    torch.save({"weight": torch.zeros(1)}, tmp_path / "raft.pth")
+    monkeypatch.setitem(sys.modules, "torchvision.models.optical_flow", None)
+    done = run(tmp_path, "evaluate", "videos", "videos", "--raft", "raft.pth")
+    assert_one_line(done, 2, "torchvision", f"torch=={torch.__version__.partition('+')[0]}")
 
 
 def test_documented_custom_metric_works(tmp_path):

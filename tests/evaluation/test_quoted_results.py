@@ -6,6 +6,7 @@ from demo_t2v.evaluation.report.rendering import build_section_tables
 from demo_t2v.evaluation.report.sections import make_sections
 from demo_t2v.evaluation.results import EvaluationResults, MetricResult, save_results
 from demo_t2v.evaluation.statistics import Estimate
+from helpers import in_process
 
 HUB = "openai/clip-vit-base-patch32"
 
@@ -65,6 +66,24 @@ def test_each_table_shares_only_the_same_metrics(tmp_path, benchmark, shared, se
     rows, _ = quote(tmp_path, benchmark, [*map(metric, [*names, "VBench dynamic degree"])])
     assert [paper for ours, paper in rows.values() if "-" not in (ours, paper)] == shared
     assert [paper for ours, paper in rows.values() if ours == "-"] == separate
+
+
+@pytest.mark.parametrize(
+    ("benchmark", "values"),
+    [
+        ("ucf-101", "| 37.55 | 37.21 | 36.35 |"),
+        ("webvid-10m", "| 508 | 461 | 351 |"),
+        ("evalcrafter", "| 2.51 | 2.72 | 4.89 |"),
+        ("vbench", "| 0.625 | 0.6375 | 0.689 |"),
+    ],
+)
+def test_baselines_are_quoted_before_demo(tmp_path, benchmark, values):
+    results = EvaluationResults("mine", "", {}, [metric("FID")], [{"name": "0.mp4"}], {})
+    save_results(results, tmp_path / "a.json")
+    words = ("evaluate", "report", "a.json", "--quote", benchmark, "--out", "report")
+    done = in_process.run(tmp_path, *words)
+    assert done.returncode == 0, done.stderr
+    assert values in (tmp_path / "report/report.md").read_text("utf-8")
 
 
 @pytest.mark.parametrize("count", [2048, 2990])

@@ -92,6 +92,14 @@ def get_section(tmp_path_factory):
     return get
 
 
+def test_a_copied_table_needs_only_the_two_documented_macros(get_section):
+    text = render_report("tex", [get_section("msr-vtt")])
+    definitions, _, tables = text.partition(r"\begin{table}")
+    defined = re.findall(r"\\providecommand\{(\\\w+)\}(\[\d\])?", definitions)
+    assert defined == [(r"\reportstyle", ""), (r"\reportvalue", "[2]")]
+    assert set(re.findall(r"\\report[a-z]+", tables)) == {r"\reportstyle", r"\reportvalue"}
+
+
 def typeset(folder, sections, area):
     """Compile the report, and return the log and each word with its right and bottom edges."""
     (folder / "report.tex").write_text(render_report("tex", sections), encoding="utf-8")

@@ -297,6 +297,7 @@ def test_rows_without_their_own_negative_prompt_are_compared(tmp_path, compare):
     second = score_videos(tmp_path / "b", own | flag, flag)
     label = "negative prompt of the rows without their own"
     assert "negative_prompt" not in first.settings["generation"]
+    assert second.settings["default_negative_prompt"] == "static"
     assert list_notes(compare(first, second)) == [f"For a: {label} empty. For b: {label} “static”."]
 
 

@@ -44,6 +44,23 @@ def test_unpickled_pipeline_encodes_prompts_in_another_process(pipe, tmp_path):
     torch.testing.assert_close(torch.load(tmp_path / "states.pt", weights_only=True), expected)
 
 
+def test_unet_can_be_compiled_as_a_whole(pipe):
+    def denoise():
+        generator = torch.Generator().manual_seed(0)
+        return pipe("a car falls", generator=generator, output_type="latent").frames
+
+    expected = denoise()
+    pipe.unet = torch.compile(pipe.unet, backend="eager")
+    with torch.compiler.set_stance("force_eager"):  # test only the wrapper, as tracing is slow
+        assert torch.equal(denoise(), expected)
+
+
+def test_decoder_gets_gradients_if_only_the_decoder_is_in_training_mode(pipe):
+    pipe.vae.decoder.train()
+    pipe.decode_latents(torch.randn(1, 4, 2, 4, 4)).mean().backward()
+    assert pipe.vae.decoder.conv_out.weight.grad.any()
+
+
 def test_new_adapter_of_the_vae_gets_gradients_until_eval(pipe):
     latents = torch.randn(1, 4, 2, 4, 4)
     pipe.vae.add_adapter(LoraConfig(r=2, target_modules=["conv1"]))

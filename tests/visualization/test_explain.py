@@ -150,6 +150,17 @@ def test_command_writes_a_png(workdir, words):
     assert against == (words[-1] if "--against" in words else None)
 
 
+def test_figure_follows_the_size_of_the_video(workdir):
+    widths = []
+    for width in (32, 64):
+        options = ("--height", 32, "--width", width, "--out", f"{width}.png")
+        done = in_process.run(workdir, *WORDS, "a car falls", *options)
+        assert done.returncode == 0, done.stderr
+        with Image.open(workdir / f"{width}.png") as figure:
+            widths.append(figure.width)
+    assert widths[0] < widths[1]
+
+
 @pytest.mark.parametrize(
     ("words", "line"),
     [
