@@ -302,19 +302,6 @@ def compare_networks(out: Path, steps: int, seeds: int, rows: Sequence[str] = ()
     return format_ablation("network", results, dict.fromkeys(FIGURES, "%"))
 
 
-def choose_folder(out: Path, steps: int) -> Path:
-    """Return the folder for the encoders and runs of one step count.
-
-    Versions before 0.12 wrote directly into `out`. Their runs are reused if `steps` matches.
-    """
-    logs = [scores.with_name("metrics.jsonl") for scores in out.glob("*/figures.json")]
-    lengths = {read_records(log)[-1]["step"] for log in logs if log.exists()}
-    has_flow_runs = any(out.glob(f"flow-{steps}-steps-*"))
-    if lengths == {steps} or (has_flow_runs and not lengths):
-        return out
-    return out / f"{steps}-steps"
-
-
 def main() -> None:
     parser = argparse.ArgumentParser(
         description=__doc__, formatter_class=argparse.RawTextHelpFormatter
@@ -335,7 +322,7 @@ def main() -> None:
     with handle_cli_errors():
         if args.raft_weights:
             Raft(args.raft_weights)  # refuses missing or wrong weights before any training
-        out = choose_folder(args.out, args.steps)
+        out = args.out / f"{args.steps}-steps"
         train_encoders(out, min(500, args.steps))
         if args.raft_weights:
             print(compare_estimators(args.raft_weights, out, args.steps, args.seeds))

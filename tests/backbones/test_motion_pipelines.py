@@ -35,7 +35,7 @@ from demo_t2v.conditioning.blend import MotionPromptError
 from demo_t2v.config import InferenceConfig
 from demo_t2v.data.clips.whole_clips import read_frames
 from demo_t2v.diffusion.guidance import NEGATIVES, PROMPTS, Condition, make_guidance
-from demo_t2v.inference.pipeline_calls import configure_pipeline, get_pipeline_arguments
+from demo_t2v.inference.pipeline_calls import get_calls
 from demo_t2v.model_zoo.memory import MemoryPlan, estimate_activation_bytes, read_component_infos
 from demo_t2v.model_zoo.model import get_model_info
 from demo_t2v.model_zoo.resolve import resolve
@@ -435,22 +435,22 @@ def test_both_wan_2_2_transformers_are_prepared(monkeypatch: pytest.MonkeyPatch)
     parts = wan_components() | {"transformer_2": wan_transformer(), "boundary_ratio": 0.875}
     pipeline = WanMotionPipeline(**parts)
     config = get_model_info(pipeline).resolve_config(InferenceConfig(compile=True))
-    configure_pipeline(pipeline, config)
+    get_calls(pipeline).configure_pipeline(config)
     assert compiled == [parts["transformer"], parts["transformer_2"]]
-    assert get_pipeline_arguments(pipeline, config)["guidance_scale_2"] == 3.0
+    assert get_calls(pipeline).get_pipeline_arguments(config)["guidance_scale_2"] == 3.0
     for change in (
         {"guidance_scale": 6.0},
         {"content_guidance_scale": 6.0},
         {"motion_guidance_scale": 6.0},
         {"guidance_interval": (0.5, 1.0)},
     ):
-        arguments = get_pipeline_arguments(pipeline, config.model_copy(update=change))
+        arguments = get_calls(pipeline).get_pipeline_arguments(config.model_copy(update=change))
         assert "guidance_scale_2" not in arguments, change
 
 
 def test_ltx_receives_fps_and_decoder_noise(ltx: LTXMotionPipeline) -> None:
-    arguments = get_pipeline_arguments(
-        ltx, get_model_info(ltx).resolve_config(InferenceConfig(fps=8))
+    arguments = get_calls(ltx).get_pipeline_arguments(
+        get_model_info(ltx).resolve_config(InferenceConfig(fps=8))
     )
     decoding = {"decode_timestep": 0.05, "decode_noise_scale": 0.025}
     assert arguments == {"fps": 8, "output_type": "np"} | decoding

@@ -22,7 +22,7 @@ from torch import Tensor
 from demo_t2v.config import ConfigError, InferenceConfig
 from demo_t2v.data.clips.whole_clips import read_frames
 from demo_t2v.diffusion.schedulers import make_flow_scheduler
-from demo_t2v.inference.pipeline_calls import get_pipeline_arguments
+from demo_t2v.inference.pipeline_calls import get_calls
 from demo_t2v.loaders.model_folder import ModelError
 from demo_t2v.model_zoo.model import ModelInfo, get_model_info
 from demo_t2v.model_zoo.resolve import resolve
@@ -265,7 +265,9 @@ def test_web_ui_has_a_flow_shift_field(folder: Path, tmp_path: Path) -> None:
         pipeline = session.get_model(None).pipeline
         config = get_model_info(pipeline).resolve_config(request.to_config(base, 1.0))
         assert (
-            config.flow_shift == get_pipeline_arguments(pipeline, config).get("flow_shift") == shift
+            config.flow_shift
+            == get_calls(pipeline).get_pipeline_arguments(config).get("flow_shift")
+            == shift
         )
         assert words in request.format_command(base)
         assert ("--flow-shift" in request.format_command(base)) == bool(words)

@@ -7,13 +7,13 @@ from typing import Any, ClassVar
 
 import pytest
 import yaml
-from demo_t2v.evaluation.protocol import BenchmarkConfig
 from hypothesis import given
 from hypothesis import strategies as st
 
-from demo_t2v.config import ConfigError, InferenceConfig, StrictConfig, canonicalize_keys, load
+from demo_t2v.config import ConfigError, InferenceConfig, canonicalize_keys, load
 from demo_t2v.config.inference import InferenceDatasetConfig, get_flag, get_inference_options
 from demo_t2v.core.errors import UserError
+from demo_t2v.evaluation.benchmark_config import BenchmarkConfig
 from demo_t2v.training.config import AnyTrainConfig
 from demo_t2v.training.recipe.config import Recipe
 
@@ -67,27 +67,11 @@ def test_override_drops_mutually_exclusive_keys_from_file(
     assert config.prompt is None or config.infer_dataset.csv_path is None
 
 
-def test_subclasses_can_use_either_name_for_mutually_exclusive_keys(tmp_path: Path) -> None:
-    conflicts = {"fps": ("seed",), "seed": ("fps",)}
+def test_an_override_replaces_a_mutually_exclusive_key(tmp_path: Path) -> None:
+    class Config(InferenceConfig):
+        mutually_exclusive: ClassVar = {"fps": ("seed",), "seed": ("fps",)}
 
-    class Old(InferenceConfig):
-        rivals: ClassVar = InferenceConfig.rivals | conflicts
-
-    class Unannotated(StrictConfig):
-        fps: int = 8
-        seed: int = 0
-        rivals = conflicts
-
-    class New(InferenceConfig):
-        mutually_exclusive: ClassVar = conflicts
-
-    class Derived(Old):
-        pass
-
-    for kind in (Old, Unannotated, New, Derived):
-        assert kind.rivals == kind.mutually_exclusive
-        assert load(kind, write(tmp_path, "fps: 9"), ["seed=1"]).model_fields_set == {"seed"}
-    assert "fps" not in InferenceConfig.mutually_exclusive
+    assert load(Config, write(tmp_path, "fps: 9"), ["seed=1"]).model_fields_set == {"seed"}
 
 
 def test_seed_minus_one_picks_a_random_seed(caplog: pytest.LogCaptureFixture) -> None:

@@ -10,10 +10,11 @@ from pathlib import Path
 
 import numpy as np
 import pytest
-from demo_t2v.data.clips.captions import find_video, read_captions
 
 from demo_t2v.data.clips import BadVideoTracker, ClipError, VideoClips
+from demo_t2v.data.pairing import PairingOptions, pair_videos
 from demo_t2v.data.video import ClipSamplingConfig, VideoError, read_video, sample_video
+from demo_t2v.data.video.paths import find_video
 from demo_t2v.synthetic.sprites.export import write_sprite_dataset
 from demo_t2v.synthetic.sprites.sampling import sample_sprite_clip
 from helpers.numbered_videos import damage, numbers, write_numbered
@@ -22,6 +23,13 @@ from helpers.systems import needs_linux
 
 DOC = ROOT / "docs/datasets.md"
 SMALL = {"frames": 4, "fps": 10.0, "resolution": 32}
+
+
+def read_captions(source, path_column="videoid", caption_column="name"):
+    """Yield a (path, caption) pair for each caption of a table or folder."""
+    folder, table = (source, None) if source.is_dir() else (None, source)
+    for pair in pair_videos(folder, table, PairingOptions(path_column, caption_column)).pairs:
+        yield from ((pair.key, caption) for caption in pair.captions or ("",))
 
 
 def write_csv(file: Path, rows: Sequence[Sequence[str]]) -> Path:
@@ -175,7 +183,9 @@ def test_content_and_motion_columns_reach_the_clip(clips: Path) -> None:
     found = [(clip.caption, clip.content, clip.motion) for clip in map(source.clip, (0, 1), (0, 0))]
     assert found == [("a dog runs", "a dog", "runs"), ("a cat", "", "")]
     (clips / "captions.csv").write_text(table.replace(",runs,", ",sprints,"))
-    assert VideoClips(clips, clips, **SMALL).checksum(range(2)) != source.checksum(range(2))
+    assert VideoClips(clips, clips, **SMALL).compute_checksum(range(2)) != source.compute_checksum(
+        range(2)
+    )
 
 
 def test_a_table_in_each_folder_of_videos(clips: Path) -> None:

@@ -21,7 +21,7 @@ from demo_t2v.diffusion.schedulers import (
     make_scheduler,
     set_timesteps,
 )
-from demo_t2v.inference.pipeline_calls import configure_scheduler_and_cache
+from demo_t2v.inference.pipeline_calls import get_calls
 from demo_t2v.loaders.model_folder import BUILT_IN
 from demo_t2v.model_zoo.convert.importer import make_modelscope_scheduler
 from demo_t2v.pipeline import DemoPipeline
@@ -120,7 +120,7 @@ def test_unsupported_scheduler_option_is_a_config_error(tiny_pipeline: DemoPipel
     scheduler = DDIMScheduler(prediction_type="sample", clip_sample=False)
     pipeline = changed(tiny_pipeline, scheduler=scheduler)
     with pytest.raises(ConfigError, match="does not support models with prediction_type=sample"):
-        configure_scheduler_and_cache(pipeline, InferenceConfig(scheduler="euler_a"))
+        get_calls(pipeline).configure_scheduler_and_cache(InferenceConfig(scheduler="euler_a"))
 
 
 def test_harmful_saved_options_are_overridden() -> None:

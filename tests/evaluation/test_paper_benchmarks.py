@@ -14,7 +14,7 @@ from demo_t2v.core.messages import warn_once
 from demo_t2v.data.video import read_video, write_video
 from demo_t2v.data.video.writing import BENCHMARK_ENCODING, write_benchmark_video
 from demo_t2v.evaluation.benchmark_config import find_benchmark_config, load_benchmark_config
-from demo_t2v.evaluation.benchmark_run import BenchmarkRun, read_benchmark_prompts
+from demo_t2v.evaluation.benchmark_run import BenchmarkRun, load_prompts
 from demo_t2v.evaluation.extractors.flow import FlowStatisticsExtractor
 from demo_t2v.evaluation.metrics import fvd, inception_score, kid
 from demo_t2v.evaluation.metrics.metric import describe_shortage
@@ -44,6 +44,10 @@ videoid,contentUrl,duration,page_dir,name
 13,https://example.com/13.mp4,PT00H00M09S,51_100,A café
 """
 NOISE = np.random.default_rng(0).integers(256, size=(4, 32, 32, 3), dtype=np.uint8)
+
+
+def read_benchmark_prompts(config):
+    return load_prompts(config).rows[: config.max_prompts]
 
 
 @pytest.fixture(autouse=True)

@@ -31,7 +31,7 @@ from demo_t2v.evaluation.benchmark_run import (
     RESIZING,
     BenchmarkRun,
     hash_prompts,
-    read_benchmark_prompts,
+    load_prompts,
 )
 from demo_t2v.evaluation.measurement import compute_metrics
 from demo_t2v.evaluation.report.comparable import describe_settings_mismatch
@@ -366,7 +366,7 @@ def test_built_in_benchmarks() -> None:
         "vbench": 4730,
         "webvid-10m": 5000,
     }
-    ucf = read_benchmark_prompts(found["ucf-101"].model_copy(update={"real": None}))
+    ucf = load_prompts(found["ucf-101"].model_copy(update={"real": None})).rows
     assert len({prompt for _, prompt in ucf}) == 101
     assert ("WalkingWithDog", "walking with dog") in ucf
 

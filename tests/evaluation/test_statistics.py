@@ -15,7 +15,6 @@ from demo_t2v.evaluation.paired_tests import (
     mcnemar_test,
     paired_test,
     run_paired_tests,
-    sign_flip_test,
 )
 from demo_t2v.evaluation.statistics import (
     Proportion,
@@ -25,6 +24,12 @@ from demo_t2v.evaluation.statistics import (
     summarize_mean,
     summarize_percentage,
 )
+
+
+def sign_flip_test(differences):
+    """Return the p-value for one video per prompt."""
+    prompts = [str(number) for number in range(len(differences))]
+    return run_paired_tests([(differences, np.zeros(len(differences)), prompts)])[0].p
 
 
 def test_mcnemar_is_a_binomial_test_on_discordant_pairs():

@@ -194,20 +194,6 @@ def test_commands_for_custom_prompts(tmp_path, clip):
     assert output[-1] == f"demo-t2v in {out} ours"
 
 
-def test_legacy_import_paths_can_export(tmp_path, clip):
-    from demo_t2v.evaluation.vbench.commands import vbench_commands
-    from demo_t2v.evaluation.vbench.suite import PromptSuite
-
-    generate(tmp_path / "mine", clip, ("a red bird", 0))
-    (tmp_path / "info.json").write_text('[{"prompt_en": "a red bird", "dimension": ["color"]}]')
-    suite = PromptSuite.read(tmp_path / "info.json")
-    assert suite.count_videos("a red bird") == 5
-    export = export_videos(tmp_path / "mine", tmp_path / "out", suite)
-    assert "vbench evaluate --videos_path videos --dimension color" in vbench_commands(
-        export, tmp_path
-    )
-
-
 @pytest.mark.parametrize("module", ["vbench", "vbench.scores"])
 def test_legacy_import_paths_can_import_results(module):
     assert importlib.import_module(f"demo_t2v.evaluation.{module}").import_scores is import_scores

@@ -10,9 +10,6 @@ from unittest.mock import Mock
 import numpy as np
 import pytest
 import torch
-from demo_t2v.evaluation.networks.clip import ClipEmbedder
-from demo_t2v.evaluation.networks.dino import DinoEmbedder
-from demo_t2v.evaluation.networks.flow import FlowStatisticsExtractor, compute_visibility_mask
 from sentencepiece import SentencePieceTrainer
 from torch import nn
 from torch.nn import functional as F
@@ -30,6 +27,9 @@ from transformers import (
 
 from demo_t2v.core.atomic_io import hash_path
 from demo_t2v.data.video import write_video
+from demo_t2v.evaluation.extractors.clip import ClipEmbedder
+from demo_t2v.evaluation.extractors.dino import DinoEmbedder
+from demo_t2v.evaluation.extractors.flow import FlowStatisticsExtractor, compute_visibility_mask
 from demo_t2v.evaluation.measurement import compute_metrics
 from demo_t2v.evaluation.metrics import clipsim as clipsim_file
 from demo_t2v.evaluation.metrics import dynamic_degree as dynamic_degree_file

@@ -9,7 +9,7 @@ import pytest
 import torch
 from torch import Tensor, nn
 
-from demo_t2v.diffusion.guidance import classifier_free_guidance, make_guidance
+from demo_t2v.diffusion.guidance import make_guidance
 from demo_t2v.diffusion.sampling import denoising_loop, sample
 from demo_t2v.models.autoencoder import decode_clips, encode_clips
 from demo_t2v.training.data import videos
@@ -80,9 +80,7 @@ def test_sampling_runs_every_scheduler_step() -> None:
     assert seen == [[0, 2, 2, 2, 4], [1, 1, 5, 5, 5]]
 
 
-def test_guidance_extrapolates_past_the_conditional_prediction() -> None:
-    guided = classifier_free_guidance(lambda twice, _: twice * torch.tensor([[1.0], [3.0]]), 2.5)
-    assert guided(torch.ones(1, 1), torch.tensor(0)).item() == 1 + 2.5 * (3 - 1)
+def test_each_guidance_scale_adds_a_prediction() -> None:
     assert [make_guidance(scale).max_predictions for scale in (1, 2)] == [1, 2]
     assert make_guidance(2, motion_guidance_scale=3).max_predictions == 3
 

@@ -1,6 +1,5 @@
 """`compare_encoders.py`: its row selection, its folders and the rows of the flow estimators."""
 
-import json
 import sys
 from functools import partial
 from types import SimpleNamespace
@@ -73,11 +72,7 @@ def test_rows_are_selected_and_kept_apart_by_step_count(tmp_path, monkeypatch, c
     monkeypatch.setattr(compare_encoders, "train_encoders", lambda out, _: encoders.add(out))
     monkeypatch.setattr(compare_encoders, "train_network", lambda *args: args[-1])
     monkeypatch.setattr(compare_encoders, "measure", scores)  # each run scores its step count
-    former = tmp_path / "two-encoders-0"  # the layout of 0.11
-    former.mkdir()
-    (former / "figures.json").write_text(json.dumps(scores(99)), "utf-8")
-    (former / "metrics.jsonl").write_text('{"step": 5}\n{"step": 10}\n', "utf-8")
-    assert [score(steps) for steps in (10, 30, 5, 10)] == ["99%", "30%", "5%", "99%"]
+    assert [score(steps) for steps in (10, 30, 5, 10)] == ["10%", "30%", "5%", "10%"]
     assert len(encoders) == 3
 
 

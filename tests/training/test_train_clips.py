@@ -9,7 +9,6 @@ from pathlib import Path
 import numpy as np
 import pytest
 import yaml
-from demo_t2v.training.motion_words import has_interrupted_run, learn_motion_word
 from PIL import Image
 from safetensors import safe_open
 
@@ -19,8 +18,9 @@ from demo_t2v.loaders.base_model import find_built_in_base
 from demo_t2v.loaders.model_folder import BUILT_IN, WEIGHT_NAME
 from demo_t2v.model_zoo.resolve import resolve
 from demo_t2v.training import lora_config
-from demo_t2v.training.config import AnyTrainConfig, MotionWordTrainConfig
+from demo_t2v.training.config import AnyTrainConfig, MotionTokenTrainConfig
 from demo_t2v.training.lora_config import write_lora_config
+from demo_t2v.training.motion_tokens import has_interrupted_run, learn_motion_token
 from demo_t2v.visualization.grids import FRAME_HEIGHT, GAP
 from helpers import in_process
 from helpers.program import assert_one_line
@@ -309,9 +309,11 @@ def test_local_folder_named_tiny_is_used_only_on_request(
 def test_motion_token_learned_on_tiny_records_its_base(tmp_path: Path) -> None:
     clip, out, model = tmp_path / "clip.mp4", tmp_path / "hop.safetensors", resolve("tiny")
     write_video(np.zeros((16, 32, 32, 3), np.uint8), clip, 8, "mp4")
-    config = MotionWordTrainConfig(name="hop", log_dir=tmp_path / "runs", num_steps=1, batch_size=1)
+    config = MotionTokenTrainConfig(
+        name="hop", log_dir=tmp_path / "runs", num_steps=1, batch_size=1
+    )
     assert not has_interrupted_run(config, model, [clip])
-    for _ in learn_motion_word(config, model, [clip], out):
+    for _ in learn_motion_token(config, model, [clip], out):
         assert has_interrupted_run(config, model, [clip])
         assert not has_interrupted_run(config, resolve("sprites"), [clip])
     assert find_built_in_base(out) == "tiny"

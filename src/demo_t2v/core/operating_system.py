@@ -188,12 +188,6 @@ def shield_new_processes() -> Iterator[None]:
             signal.pthread_sigmask(signal.SIG_SETMASK, previous_mask)
 
 
-def leave_process_group() -> None:
-    """Stop a forked process from receiving the signals that are sent to its parent's group."""
-    if sys.platform != "win32":
-        os.setpgid(0, 0)
-
-
 @contextmanager
 def block_shutdown_signals() -> Iterator[None]:
     """Hold back `SHUTDOWN_SIGNALS` from the processes started in the block, until they unblock."""
