@@ -19,7 +19,6 @@ ROOT: Final = Path(__file__).parents[2]
 ADDED: Final = (
     "CHANGELOG.md",
     "CONTRIBUTING.md",
-    "UPGRADING.md",
     "benchmarks/README.md",
     "benchmarks/*.png",
     "benchmarks/*.webp",

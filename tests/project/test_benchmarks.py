@@ -46,7 +46,10 @@ FOLDER = ROOT / "benchmarks"
             "motion_control.py --model toys --videos 1 --steps 1 --json a.json --sheet a.png",
             "branch off: doubled or missing character",
         ),
-        ("toy_timelines.py --videos 1", "two actions in one prompt"),
+        (
+            "motion_control.py --model toys --rows timeline then --videos 1",
+            "two actions in one prompt",
+        ),
         ("prompt_to_file.py --rounds 1", "imports"),
         ("known_motion.py --videos 1 --size 64 64", "| Pan by 6 px | 6.00 |"),
         ("pairing.py --clips 3", "3 rows: "),

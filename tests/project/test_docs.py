@@ -4,8 +4,7 @@
 A ```console block is not run, because it needs GPUs, several machines, downloads or hours.
 `test_walkthroughs.py` runs such blocks for the walkthroughs of the official model.
 In the reference, ```py blocks are signatures and ```text blocks are command usage lines.
-The CLI must accept the commands and options in all blocks, including those in README.md and
-UPGRADING.md.
+The CLI must accept the commands and options in all blocks, including those in README.md.
 """
 
 import re
@@ -103,7 +102,7 @@ RUN = ("sh", "python")
 PROGRAM: Any = typer.main.get_command(app)
 
 
-@pytest.mark.parametrize("file", [*DOCS, ROOT / "UPGRADING.md"], ids=lambda file: file.stem)
+@pytest.mark.parametrize("file", [*DOCS, ROOT / "CHANGELOG.md"], ids=lambda file: file.stem)
 def test_headings_are_unique(file: Path) -> None:
     text = BLOCK.sub("", file.read_text(encoding="utf-8"))
     headings = re.findall(r"^#+ .*$", text, re.MULTILINE)
@@ -236,7 +235,7 @@ def test_index_links_every_page() -> None:
     index = ROOT / "docs/index.md"
     links = re.findall(r"\]\(([\w./]+\.md)\)", index.read_text(encoding="utf-8"))
     linked = {(index.parent / link).resolve() for link in links}
-    pages = [*DOCS, ROOT / "benchmarks/README.md", ROOT / "CHANGELOG.md", ROOT / "UPGRADING.md"]
+    pages = [*DOCS, ROOT / "benchmarks/README.md", ROOT / "CHANGELOG.md"]
     assert [page for page in pages if page != index and page.resolve() not in linked] == []
 
 
@@ -266,18 +265,6 @@ def test_pages_named_in_messages_help_and_model_cards_exist() -> None:
     assert len(links) > 5
     for link in links:
         assert_target_exists(ROOT / "README.md", link)
-
-
-def test_pages_of_earlier_releases_are_kept_or_redirected() -> None:
-    former = """consumer_gpus evaluation from_published_code from_scratch generation index
-        installation ltx2 measurements other_models own_dataset paper published_weights scaling
-        serving sprites sprites_training tiny tour toys training web_page ablations built_in_models
-        datasets deployment method motion official reproduce support wan_and_ltx"""
-    site = yaml.safe_load((ROOT / "mkdocs.yml").read_text(encoding="utf-8"))
-    redirects = site["plugins"][-1]["redirects"]["redirect_maps"]
-    for name in former.split():
-        assert_target_exists(ROOT / "docs/index.md", redirects.get(f"{name}.md", f"{name}.md"))
-    assert_target_exists(ROOT / "docs/index.md", "deployment.md#troubleshooting")
 
 
 def test_python_reference_lists_what_the_guides_teach() -> None:

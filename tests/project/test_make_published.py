@@ -103,7 +103,7 @@ def test_device_and_options_are_checked_before_downloading(
     args: str,
     message: str | None,
 ) -> None:
-    recipe = dry_run("published", tmp_path, f"ARGS={args}")
+    recipe = dry_run("official", tmp_path, f"ARGS={args}")
     download = next(number for number, line in enumerate(recipe) if "demo_t2v download" in line)
     _, *command = shlex.split(recipe[download - 1])
     assert command[0] == "scripts/check_device.py"

@@ -10,10 +10,10 @@ from site_hooks import on_page_content, rewrite_links
 @pytest.mark.parametrize(
     ("source", "link", "expected"),
     [
-        ("docs/index.md", "../UPGRADING.md#training", "UPGRADING.md#training"),
+        ("docs/index.md", "../CONTRIBUTING.md#style", "CONTRIBUTING.md#style"),
         ("docs/reference/limits.md", "../../benchmarks/README.md", "../benchmarks/README.md"),
         ("docs/reference/limits.md", "../motion.md#speed", "../motion.md#speed"),
-        ("UPGRADING.md", "docs/reference/limits.md#memory", "reference/limits.md#memory"),
+        ("CHANGELOG.md", "docs/reference/limits.md#memory", "reference/limits.md#memory"),
         ("configs/README.md", "../docs/training.md", "../training.md"),
         ("configs/README.md", "../benchmarks/README.md", "../benchmarks/README.md"),
         ("CHANGELOG.md", "https://example.org/docs/a.md", "https://example.org/docs/a.md"),
