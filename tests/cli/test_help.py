@@ -114,7 +114,6 @@ def test_group_without_arguments_prints_its_help(tmp_path: Path, name: str) -> N
 @pytest.mark.parametrize(
     ("command", "current", "former"),
     [
-        ("convert", "--official", "--published"),
         ("generate", "--motion-token", "--motion-word"),
         ("web", "--motion-token", "--motion-word"),
     ],

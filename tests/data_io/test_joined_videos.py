@@ -6,8 +6,8 @@ from types import SimpleNamespace
 import pytest
 
 from demo_t2v.data.video import ClipSamplingConfig, decoding, sample_video
-from demo_t2v.data.video.misread import was_misread_before_0_10
 from demo_t2v.data.video.overlaps import Overlaps, find_few_overlaps
+from demo_t2v.data.video.reading import has_overlapping_timestamps
 from helpers.numbered_videos import numbers
 from helpers.remuxed_videos import join, remux, retime
 from helpers.video_kinds import RATE, Kind, write_kind
@@ -43,9 +43,9 @@ def test_clip_across_a_joint_keeps_its_speed(tmp_path, monkeypatch, is_scanned):
     """The joint hides frames 40 to 59."""
     monkeypatch.setattr(decoding, "_MAX_SCANNED_BYTES", is_scanned << 30)
     file = write_kind(tmp_path / "video", B_FRAMES)
-    assert not was_misread_before_0_10(file)
+    assert not has_overlapping_timestamps(file)
     remux(file, "mp4", join(2, 20))
-    assert was_misread_before_0_10(file)
+    assert has_overlapping_timestamps(file)
     clip = sample_video(file, ClipSamplingConfig(5, RATE / 16, 64), None)
     assert numbers(clip) == [0, 16, 32, 68, 84]
 
@@ -54,7 +54,7 @@ def test_guessed_timestamps_of_a_program_stream_are_not_a_joint(tmp_path):
     kind = Kind("mpeg", "mpeg2video", encoder={"bf": "3", "g": "12"})
     file = write_kind(tmp_path / "video", kind)
     assert numbers(sample_video(file, ClipSamplingConfig(100, RATE, 64), None)) == [*range(100)]
-    assert not was_misread_before_0_10(file)
+    assert not has_overlapping_timestamps(file)
 
 
 def test_swapped_pair_keeps_a_pause(tmp_path):

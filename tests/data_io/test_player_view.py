@@ -14,7 +14,8 @@ from demo_t2v.config.inference import get_video_settings
 from demo_t2v.data.errors import VideoError
 from demo_t2v.data.folder import get_media_type
 from demo_t2v.data.video import ClipSamplingConfig, read_video, sample_video
-from demo_t2v.data.video.reading import probe_video, was_misread_before_0_7
+from demo_t2v.data.video.reading import probe_video
+from demo_t2v.training.data.upgrades import was_misread_before_0_7
 from helpers import in_process
 from helpers.orientation import write_oriented
 

@@ -20,7 +20,7 @@ from demo_t2v.data.video import (
     read_video,
     sample_video,
 )
-from demo_t2v.data.video.misread import was_misread_before_0_9
+from demo_t2v.training.data.upgrades import was_misread_before_0_9
 from helpers.numbered_videos import numbers
 from helpers.remuxed_videos import XVID, add_empty_keyframe, cut_end, cut_start, pack, remux, retime
 from helpers.variations import slow_except

@@ -18,6 +18,7 @@ from demo_t2v.data.video import ClipSamplingConfig
 from demo_t2v.training.data import feature_cache
 from demo_t2v.training.data.feature_cache import cache_clip_features
 from demo_t2v.training.data.samples import open_samples
+from demo_t2v.training.data.upgrades import list_former_cache_keys
 from helpers.datasets import LATENTS, PARTS, configure
 from helpers.numbered_videos import numbers, write_numbered
 
@@ -131,8 +132,9 @@ def test_cache_from_an_earlier_release_keeps_its_clips(
     """Old caches have one clip per video, and features added later must use the same clips."""
     data: dict[str, Any] = {"type": "folder", "folder": str(clips), "sample_fps": 10}
     with monkeypatch.context() as earlier:
-        described = feature_cache.compute_cache_keys
-        earlier.setattr(feature_cache, "compute_cache_keys", lambda *given: described(*given)[1:])
+        earlier.setattr(
+            feature_cache, "compute_cache_key", lambda *a: list_former_cache_keys(*a)[0]
+        )
         earlier.setattr(VideoClips, "count_segments", lambda *_: 1)
         before = cache_clip_features(configure(world, tmp_path, data, *LATENTS))
     files = {file: file.stat().st_mtime_ns for file in (tmp_path / "latents").iterdir()}

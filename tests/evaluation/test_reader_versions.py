@@ -8,7 +8,7 @@ from demo_t2v.data.video import ClipSamplingConfig
 from demo_t2v.evaluation.extractors import DEFAULT_FLOW, FLOW_VERSION_KEY
 from demo_t2v.evaluation.measurement import compute_metrics
 from demo_t2v.evaluation.metrics import flicker
-from demo_t2v.evaluation.report.reader_versions import were_read_differently
+from demo_t2v.evaluation.report.comparable import were_read_differently
 from demo_t2v.evaluation.report.sections import make_sections
 from demo_t2v.evaluation.results import (
     EvaluationResults,

@@ -163,7 +163,7 @@ def test_training_run_exports_to_official_files(
     (tmp_path / "run").mkdir()
     link_or_copy(tmp_path / "run/final", converted)
     clip = Path(CLIP).absolute()
-    done = in_process.run(tmp_path, "convert", "run", "back", "--published", "--clip", clip)
+    done = in_process.run(tmp_path, "convert", "run", "back", "--official", "--clip", clip)
     assert done.returncode == 0, done.stderr
     assert set(os.listdir(tmp_path / "back")) == {"demo.pth", "motion_encoder.pth"}
     assert torch.load(tmp_path / "back/demo.pth", weights_only=True).keys() == {"unet_state_dict"}
@@ -399,7 +399,7 @@ def test_invalid_convert_arguments_are_rejected(
     with pytest.raises(UserError, match="old already exists"):
         convert(diffusers_folder, tmp_path / "old")
     demo = Path("models/demo").absolute()
-    published = (converted, "new", "--published")
+    published = (converted, "new", "--official")
     link_or_copy(tmp_path / "old" / "final", converted)
     for words, line in (
         ((demo, "new", "--start-motion"), "already has a motion branch"),
@@ -407,7 +407,7 @@ def test_invalid_convert_arguments_are_rejected(
         (("old", "new"), "old/final is already a model folder. Use --official"),
         (("none", "new"), "Cannot convert none because it does not exist"),
         ((tmp_path, "old"), "old already exists. Choose a new folder name."),
-        ((tmp_path, "new", "--published"), "not a model folder, a training run or"),
+        ((tmp_path, "new", "--official"), "not a model folder, a training run or"),
         ((*published, "--dtype", "float16"), "--dtype cannot be combined with --official"),
         ((*published, "--start-motion"), "--start-motion cannot be combined with --official"),
         ((*published, "--clip", tmp_path / "none"), "none does not exist"),

@@ -109,7 +109,8 @@ LARGER = AUTOENCODER["model"] | {
 TRAINING_RUNS: dict[str, dict[str, Any]] = {
     "autoencoder": AUTOENCODER,
     "student": {
-        "task": "student", "teacher": "autoencoder/final", "train": "decoder", "resolution": 64,
+        "task": "vae_distillation", "teacher": "autoencoder/final", "train": "decoder",
+        "resolution": 64,
         "model": LARGER,
     },
     "clip": CLIP,

@@ -15,7 +15,7 @@ from demo_t2v.data.clips.source import CaptionedClip
 from demo_t2v.data.errors import ClipError, VideoError
 from demo_t2v.data.video import write_video
 from demo_t2v.training.config import AnyDataset
-from demo_t2v.training.data.chunks import compute_cache_keys, open_chunks
+from demo_t2v.training.data.chunks import compute_cache_key, open_chunks
 from demo_t2v.training.data.features import FRAMES
 from demo_t2v.training.data.samples import open_samples
 from demo_t2v.visualization.training_clips import write_clip_sheet
@@ -94,7 +94,7 @@ def configure(inputs: Path, dataset: Any, **changes: Any) -> Any:
 def identify_cache(config: Any) -> tuple[str, Any]:
     """Return the cache key and the file statistics, which decide whether a chunk is reused."""
     chunks = open_chunks(config)
-    return compute_cache_keys(config, chunks)[0], chunks.get_file_stats(0)
+    return compute_cache_key(config, chunks), chunks.get_file_stats(0)
 
 
 def hash_samples(inputs: Path, dataset: Any, count: int = 4, num_frames: int = 2) -> list[str]:

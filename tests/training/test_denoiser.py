@@ -9,7 +9,7 @@ from typing import Any
 import pytest
 import torch
 from diffusers import AutoencoderKL, DDIMScheduler, DPMSolverMultistepScheduler
-from pydantic import ValidationError
+from pydantic import TypeAdapter
 
 from demo_t2v.config import ConfigError
 from demo_t2v.diffusion.schedulers import ModelScopeDDIMScheduler
@@ -19,7 +19,7 @@ from demo_t2v.model_zoo.model import read_defaults
 from demo_t2v.pipeline import DemoPipeline
 from demo_t2v.synthetic.sprites.captions import parse_motion_phrase
 from demo_t2v.training import requirements
-from demo_t2v.training.config import DenoiserTrainConfig, resolve_models
+from demo_t2v.training.config import AnyTrainConfig, DenoiserTrainConfig, resolve_models
 from demo_t2v.training.tasks.denoiser import DenoiserTask
 from demo_t2v.training.tasks.draws import Draws
 from demo_t2v.training.tasks.pretrained import (
@@ -337,17 +337,12 @@ def test_prompt_dropout_matches_the_reported_rates(
     keys: dict[str, float], rates: tuple[float, float, float]
 ) -> None:
     """The rates are for the content prompt only, the motion prompt only, and both."""
-    config = DenoiserTrainConfig(**NEEDED, **keys)
+    config = TypeAdapter(AnyTrainConfig).validate_python(NEEDED | keys)
     assert config.compute_dropout_fractions() == pytest.approx(rates)
     task: Any = SimpleNamespace(config=config)
     content, motion = DenoiserTask._sample_prompt_dropout(task, Draws(*torch.rand(6, 100_000)))
     drawn = [(content & ~motion), (motion & ~content), (content & motion)]
     assert [each.float().mean().item() for each in drawn] == pytest.approx(rates, abs=0.01)
-
-
-def test_legacy_and_current_dropout_keys_cannot_be_combined() -> None:
-    with pytest.raises(ValidationError, match="cannot be combined with `p_zero_both`"):
-        DenoiserTrainConfig(**NEEDED, p_zero_both=0.1, p_zero_content=0.1)
 
 
 def test_resolution_defaults_to_the_base(flat_folder: Path) -> None:

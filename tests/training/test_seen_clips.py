@@ -20,6 +20,7 @@ from demo_t2v.data.clips.decoded import decode_videos
 from demo_t2v.data.clips.shards import write_shards
 from demo_t2v.training.data import chunks, feature_cache, overview, samples, videos
 from demo_t2v.training.data.features import FeatureSpec
+from demo_t2v.training.data.upgrades import list_former_cache_keys
 from helpers.datasets import configure
 from helpers.numbered_videos import damage
 
@@ -219,8 +220,7 @@ def test_feature_added_to_an_unsplit_cache_uses_its_frames(
 ):
     data = make_dataset("folder", folder) | BUCKETS[buckets]
     with monkeypatch.context() as patch:  # the cache key and the clips of version 0.4
-        keys = feature_cache.compute_cache_keys
-        patch.setattr(feature_cache, "compute_cache_keys", lambda *args: keys(*args)[1:])
+        patch.setattr(feature_cache, "compute_cache_key", lambda *a: list_former_cache_keys(*a)[0])
         before = draw(make_config(data | {"split_videos": False}, True, "text_motion_weight=0"), 8)
     assert draw(make_config(data, True, "text_motion_weight=1"), 8) == before
 

@@ -19,7 +19,7 @@ from demo_t2v.core.errors import UserError
 from demo_t2v.data.clips import CaptionedClip, ClipError, VideoClips
 from demo_t2v.data.clips.shards import ShardedClips, write_shards
 from demo_t2v.training.data import samples
-from demo_t2v.training.data.chunks import compute_cache_keys, open_chunks
+from demo_t2v.training.data.chunks import open_chunks
 from demo_t2v.training.data.feature_cache import cache_clip_features
 from demo_t2v.training.data.sources import open_clip_source
 from helpers import program
@@ -71,14 +71,6 @@ def test_custom_dataset_receives_repeat_frames(importable: Path, tmp_path: Path)
     config = configure(importable, tmp_path, "custom", "train_dataset.repeat_frames=true")
     source: Any = open_clip_source(config, config.train_dataset)
     assert source.source.sampling.repeat_frames is True
-
-
-def test_legacy_cache_key_is_still_accepted(world: Path, tmp_path: Path) -> None:
-    config = configure(world, tmp_path, "webvid")
-    known = json.loads(compute_cache_keys(config, open_chunks(config))[-1])[0]
-    assert known.keys() == {
-        "data_seed", "type", "video_dir", "path_column", "caption_column", "sample_fps", "captions"
-    }  # fmt: skip
 
 
 @pytest.mark.parametrize(

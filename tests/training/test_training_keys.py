@@ -79,7 +79,6 @@ DIFFUSION = [
     change("noise_strength", 0.5),
     change("p_zero", 1),
     change("p_zero_both", 1),
-    change("p_zero_content", 1),
     change("negative_prompt", "a car", {"p_zero": 1}),
     change("sample_latents", True, {"encode_in_step": True}),
     change("stills", True, {"video_motion_weight": 0}),

@@ -16,20 +16,15 @@ import numpy as np
 from demo_t2v.core.errors import EvaluationError
 from demo_t2v.core.progress import report_phase
 from demo_t2v.data.video import ClipSamplingConfig
-from demo_t2v.data.video.misread import was_misread_before_0_10
+from demo_t2v.data.video.reading import has_overlapping_timestamps
 from demo_t2v.data.video.sampling import ConsecutiveSampling
 from demo_t2v.evaluation.errors import TooFewVideosError
 from demo_t2v.evaluation.measured_video import BenchmarkDesign, MeasuredVideo, MetricOutput
 from demo_t2v.evaluation.metrics.metric import Metric
 from demo_t2v.evaluation.parallel import map_in_processes
-from demo_t2v.evaluation.results import (
-    OVERLAPS_KEY,
-    READER_RELEASE,
-    EvaluationResults,
-    MetricResult,
-    get_package_versions,
-)
+from demo_t2v.evaluation.results import EvaluationResults, MetricResult, get_package_versions
 from demo_t2v.evaluation.stored_features import FeatureFile
+from demo_t2v.evaluation.upgrades import OVERLAPS_KEY, READER_RELEASE
 from demo_t2v.evaluation.videos import VideoClip, VideoSource, check_min_frames
 
 _Task = tuple[VideoSource, Sequence[Metric]]
@@ -91,7 +86,7 @@ def compute_metrics(
     versions = get_package_versions()
     is_timed = sampling is not None and not isinstance(sampling, ConsecutiveSampling)
     for video, row in measured:
-        if is_timed and isinstance(video.source, Path) and was_misread_before_0_10(video.source):
+        if is_timed and isinstance(video.source, Path) and has_overlapping_timestamps(video.source):
             versions[OVERLAPS_KEY] = READER_RELEASE
         first_label, first_size = first_label or video.label, first_size or _format_size(row)
         if fixed_size_metric and _format_size(row) != first_size:

@@ -11,7 +11,7 @@ from contextlib import suppress
 from dataclasses import asdict, dataclass, replace
 from importlib.metadata import PackageNotFoundError, version
 from pathlib import Path
-from typing import Any, Final
+from typing import Any, Final, TypeVar
 
 from pydantic import TypeAdapter
 from rich.console import Group
@@ -24,17 +24,9 @@ from demo_t2v.core.errors import EvaluationError
 from demo_t2v.core.file_names import format_relative_path
 from demo_t2v.evaluation.metrics.metric import Better
 from demo_t2v.evaluation.statistics import Estimate
+from demo_t2v.evaluation.upgrades import FORMAT, READER_KEY, READER_RELEASE, upgrade_results
 
-FORMAT: Final = 2
-"""Version of the JSON format.
-
-In version 1, `folder` was absolute or relative to the working directory.
-"""
-READER_KEY: Final = "frame reader"
-READER_RELEASE: Final = "0.10"
-"""The last release that changed which frames are read from a video, recorded in `versions`."""
-OVERLAPS_KEY: Final = "timestamp repair"
-"""A key of `versions` that exists only if a sampled video had a few overlapping timestamps."""
+T = TypeVar("T")
 _LABELS: Final = {
     "sides a second": "frame sizes per second",
     "visible": "fraction of pixels compared",
@@ -126,13 +118,14 @@ def read_json(file: Path) -> Any:
     return text_files.read_json(file, EvaluationError)
 
 
-def check_format_version(file: Path, version: Any) -> None:
-    """Raise EvaluationError if the file's format version is newer than FORMAT."""
-    if isinstance(version, int) and version > FORMAT:
-        raise EvaluationError(
-            f"{file} was written by a newer version of demo-t2v (format {version}, but this "
-            f"version supports up to {FORMAT}). Upgrade demo-t2v to read it."
-        )
+def parse_results(kind: type[T], file: Path, tree: Any) -> T | None:
+    """Upgrade and validate the content of a result or score file. Returns None if it is invalid."""
+    try:
+        return TypeAdapter(kind).validate_python(upgrade_results(file, tree))
+    except EvaluationError:
+        raise
+    except (AttributeError, KeyError, TypeError, ValueError):
+        return None
 
 
 def save_results(results: EvaluationResults, file: Path) -> None:
@@ -145,15 +138,11 @@ def save_results(results: EvaluationResults, file: Path) -> None:
 
 
 def read_results(file: Path) -> EvaluationResults:
-    """Read a file written by any version of `save_results`. Raises EvaluationError if invalid."""
+    """Read a file written by `save_results`. Raises EvaluationError if invalid."""
     tree = read_json(file)
     if not isinstance(tree, dict) or not {"format", "metrics"} <= tree.keys():
         raise EvaluationError(f"{file} is not a `demo-t2v evaluate` result file.")
-    check_format_version(file, tree["format"])
-    try:
-        results = TypeAdapter(EvaluationResults).validate_python(tree)
-    except ValueError:
-        results = None
+    results = parse_results(EvaluationResults, file, tree)
     if results is None or not results.videos:
         raise EvaluationError(
             f"{file} contains incomplete or invalid results. Run the evaluation again."
@@ -167,10 +156,9 @@ def read_results(file: Path) -> EvaluationResults:
                 raise EvaluationError(
                     f"{file} has an invalid `{key}` value for a video: {json.dumps(row[key])}"
                 )
-    if results.folder:
-        start = file.resolve().parent if results.format > 1 else Path()
-        results = replace(results, folder=os.path.abspath(start / results.folder))  # noqa: PTH100
-    return replace(results, format=FORMAT)
+    if not results.folder:
+        return results
+    return replace(results, folder=os.path.abspath(file.resolve().parent / results.folder))  # noqa: PTH100
 
 
 def group_notes_by_text(texts: Iterable[tuple[str, str]]) -> list[str]:

@@ -5,12 +5,13 @@ from __future__ import annotations
 import logging
 from collections.abc import Collection, Sequence
 from contextlib import suppress
+from dataclasses import replace
 from itertools import count
 from pathlib import Path
 from typing import Any, Final
 
 import yaml
-from pydantic import TypeAdapter, ValidationError
+from pydantic import TypeAdapter
 from pydantic_core import PydanticSerializationError
 
 from demo_t2v.config import ConfigError
@@ -24,6 +25,7 @@ from demo_t2v.core.messages import warn_once
 from demo_t2v.training.checkpointing import Resume
 from demo_t2v.training.config import TrainConfig
 from demo_t2v.training.config.redaction import describe_redacted_datasets, redact
+from demo_t2v.training.config.upgrades import upgrade_config
 from demo_t2v.training.config_changes import (
     SCHEDULER_KEY,
     RunSettings,
@@ -131,10 +133,11 @@ def _list_implicit_keys(settings: RunSettings) -> set[str]:
 
 def _read_history(file: Path) -> list[RunSettings]:
     try:
-        return _HISTORY.validate_json(file.read_bytes())
-    except FileNotFoundError:  # the run was started before version 0.10
+        history = _HISTORY.validate_json(file.read_bytes())
+        return [replace(entry, values=upgrade_config(entry.values)) for entry in history]
+    except FileNotFoundError:
         return []
-    except (OSError, ValidationError):
+    except (OSError, ValueError):
         _log.warning("%s is corrupt, so the run resumes without a check of its settings.", file)
         return []
 

@@ -54,7 +54,7 @@ def read_video(file: str | Path) -> tuple[NDArray[np.uint8], float]:
         OSError: If the file cannot be read.
     """
     file = Path(file) if isinstance(file, str) else file
-    with prefix_errors(file), convert_ffmpeg_errors(), closing(_open_reader(file)) as video:
+    with prefix_errors(file), convert_ffmpeg_errors(), closing(open_reader(file)) as video:
         frames = [*_iter_rgb_frames(video)]
         if not frames or not video.rate:
             raise VideoError("The video has no frames.")
@@ -68,7 +68,7 @@ def decode_frames(source: BinaryIO) -> Iterator[NDArray[np.uint8]]:
 
     Raises VideoError if decoding fails. The message does not name the file.
     """
-    with convert_ffmpeg_errors(), closing(_open_reader(source)) as video:
+    with convert_ffmpeg_errors(), closing(open_reader(source)) as video:
         yield from _iter_rgb_frames(video)
 
 
@@ -115,7 +115,7 @@ def sample_clip(
             message does not name the file.
         OSError: If the file cannot be read.
     """
-    with convert_ffmpeg_errors(), closing(_open_reader(source)) as video:
+    with convert_ffmpeg_errors(), closing(open_reader(source)) as video:
         if isinstance(sampling, ConsecutiveSampling) and isinstance(video, VideoReader):
             return _read_first_frames(video, sampling)
         retry_rng = deepcopy(rng)  # the segments of a video must get the same random offset
@@ -142,7 +142,7 @@ def _sample_by_time(
     sampling: ClipSamplingConfig,
     rng: np.random.Generator | None,
 ) -> tuple[NDArray[np.uint8], float]:
-    total, rate = _get_frame_count_and_rate(video, sampling)
+    total, rate = get_frame_count_and_rate(video, sampling)
     indices = sampling.sample_indices(total, rate, rng)
     # Aim at the middle of each frame so that timestamp rounding cannot select its neighbor.
     middles = [(index + Fraction(1, 2)) / rate for index in indices]
@@ -163,8 +163,8 @@ def _stack_resized(
 
 def probe_video_length(source: Path, sampling: ClipSamplingConfig) -> tuple[int, Fraction]:
     """Return a video's frame count and rate without decoding. See `probe_video` for errors."""
-    with convert_ffmpeg_errors(), closing(_open_reader(source)) as video:
-        return _get_frame_count_and_rate(video, sampling)
+    with convert_ffmpeg_errors(), closing(open_reader(source)) as video:
+        return get_frame_count_and_rate(video, sampling)
 
 
 def probe_video(source: Path, sampling: ClipSamplingConfig) -> tuple[float, int, Fraction]:
@@ -172,16 +172,17 @@ def probe_video(source: Path, sampling: ClipSamplingConfig) -> tuple[float, int,
 
     Raises VideoError if the file is not a video, or OSError if it cannot be read.
     """
-    with convert_ffmpeg_errors(), closing(_open_reader(source)) as video:
+    with convert_ffmpeg_errors(), closing(open_reader(source)) as video:
         frame = next(video.iter_frames_at([video.first]))
         aspect = frame.width * video.pixel_aspect / frame.height
         return (
             1 / aspect if _is_transposed(frame) else aspect,
-            *_get_frame_count_and_rate(video, sampling),
+            *get_frame_count_and_rate(video, sampling),
         )
 
 
-def _open_reader(source: str | Path | BinaryIO) -> VideoReader | AnimatedImageReader:
+def open_reader(source: str | Path | BinaryIO) -> VideoReader | AnimatedImageReader:
+    """Open a video or an animated image with the library that can decode it."""
     source = Path(source) if isinstance(source, str) else source
     return AnimatedImageReader(source) if requires_pillow(source) else VideoReader(source)
 
@@ -195,7 +196,7 @@ def _iter_rgb_frames(video: VideoReader | AnimatedImageReader) -> Iterator[NDArr
         )
 
 
-def _get_frame_count_and_rate(
+def get_frame_count_and_rate(
     video: VideoReader | AnimatedImageReader, sampling: ClipSamplingConfig
 ) -> tuple[int, Fraction]:
     """Return a video's frame count and frame rate.
@@ -220,21 +221,6 @@ def _find_peak_rate(times: Sequence[int | None], time_base: Fraction) -> Fractio
     known = sorted({time for time in times if time is not None})
     gaps = sorted(later - time for time, later in pairwise(known))
     return min(1 / (gaps[len(gaps) // 4] * time_base), _MAX_RATE) if gaps else Fraction(0)
-
-
-def was_misread_before_0_7(source: Path, sampling: ClipSamplingConfig) -> bool:
-    """Return True for a mirrored video, or one with pauses that were sampled at the mean rate."""
-    with (
-        suppress(VideoError, OSError),
-        convert_ffmpeg_errors(),
-        closing(_open_reader(source)) as video,
-    ):
-        total, rate = _get_frame_count_and_rate(video, sampling)
-        has_pauses = rate != video.rate and total != video.count_frames()
-        return (
-            has_pauses or sum(_get_orientation(next(video.iter_frames_at([video.first])))) % 2 == 1
-        )
-    return False
 
 
 def _resize_and_crop(
@@ -277,7 +263,7 @@ def _flatten_alpha(frame: av.VideoFrame) -> av.VideoFrame:
     return av.VideoFrame.from_ndarray(flattened, format="rgb24")
 
 
-def _get_orientation(frame: av.VideoFrame) -> tuple[bool, bool, bool]:
+def get_orientation(frame: av.VideoFrame) -> tuple[bool, bool, bool]:
     """Return whether to transpose the frame, and then whether to reverse its columns and rows.
 
     The display matrix maps the stored position (x, y) to (a x + c y, b x + d y).
@@ -297,13 +283,23 @@ def _get_orientation(frame: av.VideoFrame) -> tuple[bool, bool, bool]:
 
 def _is_transposed(frame: av.VideoFrame) -> bool:
     """Return True if the frame's width and height are swapped for display."""
-    return _get_orientation(frame)[0]
+    return get_orientation(frame)[0]
 
 
 def _prepare_for_display(rgb: NDArray[Any], frame: av.VideoFrame) -> NDArray[np.uint8]:
     """Convert the pixels to SDR, and rotate or mirror them as the display matrix specifies."""
     curve = getattr(frame, "color_trc", 0)  # not exposed by PyAV 16
     pixels: NDArray[np.uint8] = to_sdr(rgb, curve)
-    is_transposed, flips_columns, flips_rows = _get_orientation(frame)
+    is_transposed, flips_columns, flips_rows = get_orientation(frame)
     pixels = pixels.swapaxes(0, 1) if is_transposed else pixels
     return pixels[:: -1 if flips_rows else 1, :: -1 if flips_columns else 1]
+
+
+def has_overlapping_timestamps(source: Path) -> bool:
+    """Return True if a few of a video's timestamps overlap, as after joining two files."""
+    with suppress(VideoError, OSError), convert_ffmpeg_errors():
+        if source.is_dir() or requires_pillow(source):
+            return False
+        with closing(VideoReader(source)) as video:
+            return video.scan_for_overlaps()
+    return False

@@ -78,7 +78,7 @@ class FlowStatisticsExtractor(VideoFeatureExtractor):
         if not self.sha256:  # without weights, the version and settings identify cached features
             settings = {**self._depends_on, "boundary tolerance": boundary_tolerance}
             self.preprocessing = {**self.preprocessing, **settings}
-            self._cache_is_optional = True  # read-only caches from before 0.10 lack these features
+            self._cache_is_optional = True  # a read-only cache may lack these features
         self._estimator = estimator
         self._boundary_tolerance = boundary_tolerance
         self._device = resolve_device(device, "auto")[0]

@@ -14,9 +14,9 @@ from demo_t2v.core.errors import EvaluationError
 from demo_t2v.core.messages import truncate_text
 from demo_t2v.data.video.writing import BENCHMARK_ENCODING
 from demo_t2v.evaluation.frame_rates import suggest_common_rate
-from demo_t2v.evaluation.report.reader_versions import were_read_differently
 from demo_t2v.evaluation.report.setting_notes import shorten_negative_prompts
 from demo_t2v.evaluation.results import EvaluationResults
+from demo_t2v.evaluation.upgrades import do_readers_differ
 from demo_t2v.inference.manifest import ENCODING
 
 _SIZES: Final = ("frames", "height", "width", "fps")
@@ -96,6 +96,26 @@ def describe_settings_mismatch(one: EvaluationResults, other: EvaluationResults)
                     f"{_format_truncated(reference)}). {remedy}"
                 )
     return ""
+
+
+def were_read_differently(one: EvaluationResults, other: EvaluationResults) -> bool:
+    """Return True if a difference in a shared metric could come from reading the frames."""
+    if not one.estimates.keys() & other.estimates.keys():
+        return False
+    if one.settings.get("consecutive_frames") != other.settings.get("consecutive_frames"):
+        return True
+    return do_readers_differ(one, other)
+
+
+def describe_reading_differences(results: Sequence[EvaluationResults]) -> list[str]:
+    """Return a note for each pair of results that cannot be tested against each other."""
+    return [
+        f"{one.subject} and {other.subject} are not tested against each other, because their "
+        "frames may have been read differently. To compare their values, evaluate both with the "
+        "same release and benchmark settings."
+        for one, other in combinations(results, 2)
+        if were_read_differently(one, other)
+    ]
 
 
 def _needs_equal_lengths(one: EvaluationResults, other: EvaluationResults) -> bool:

@@ -21,16 +21,14 @@ from demo_t2v.evaluation.paired_tests import (
 from demo_t2v.evaluation.report.comparable import (
     describe_encodings,
     describe_frame_counts,
+    describe_reading_differences,
     describe_real_clips,
     merge_comparable_results,
+    were_read_differently,
 )
 from demo_t2v.evaluation.report.extractor_names import unify_extractor_names
 from demo_t2v.evaluation.report.flow_versions import separate_flow_versions
 from demo_t2v.evaluation.report.published import quote_paper
-from demo_t2v.evaluation.report.reader_versions import (
-    describe_reading_differences,
-    were_read_differently,
-)
 from demo_t2v.evaluation.report.setting_notes import describe_setting_differences
 from demo_t2v.evaluation.results import (
     EvaluationResults,
@@ -135,7 +133,7 @@ def make_sections(files: Sequence[Path], benchmark: str | None = None) -> list[S
 
 
 def read_results_or_scores(file: Path) -> list[EvaluationResults]:
-    """Read a result file or score file written by this or an earlier release.
+    """Read a result file or score file.
 
     A score file produces a separate result for each video source, such as the model or the
     baseline. Raises EvaluationError if the file is invalid.

@@ -8,20 +8,19 @@ from dataclasses import asdict, dataclass, field, fields
 from pathlib import Path
 from typing import Any, Final, Self
 
-from pydantic import TypeAdapter
 from rich.table import Table
 
 from demo_t2v.core.errors import EvaluationError
 from demo_t2v.evaluation.results import (
-    FORMAT,
     EvaluationResults,
     MetricResult,
-    check_format_version,
+    parse_results,
     read_json,
     write_json,
 )
 from demo_t2v.evaluation.statistics import Proportion
 from demo_t2v.evaluation.synthetic.prompts import SpritePrompt
+from demo_t2v.evaluation.upgrades import FORMAT
 
 BENCHMARK_VERSION: Final = 1
 """Version of the prompts, the renderer and the classifier.
@@ -227,17 +226,12 @@ def is_score_report(file: Path) -> bool:
 
 
 def read_report(file: Path) -> ScoreReport:
-    """Read a report written by `save_report` in this or an earlier release.
+    """Read a report written by `save_report`.
 
     Raises EvaluationError if the file is not a report or uses another benchmark version.
     """
-    tree = read_json(file)
-    check_format_version(file, tree.get("format") if isinstance(tree, dict) else None)
-    try:
-        report = TypeAdapter(ScoreReport).validate_python(tree)
-    except ValueError:
-        report = ScoreReport(None, [])
-    if all(subject.role != "model" for subject in report.subjects):
+    report = parse_results(ScoreReport, file, read_json(file))
+    if report is None or all(subject.role != "model" for subject in report.subjects):
         raise EvaluationError(
             f"{file} is not a report written by `demo-t2v evaluate synthetic --out`."
         )

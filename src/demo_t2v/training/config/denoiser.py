@@ -71,14 +71,6 @@ class DistillationOptions(StrictConfig):
     """Range from which the random motion strength is sampled."""
 
 
-def _check_p_zero_content(p: float | None, info: ValidationInfo) -> float | None:
-    if p is not None and info.data.get("p_zero_both"):
-        raise ValueError(
-            "This legacy key cannot be combined with `p_zero_both`. Remove one of them."
-        )
-    return p
-
-
 def _default_to_base(folder: Any, info: ValidationInfo) -> Any:
     if folder is None and info.data.get("base") is None:
         raise ValueError("This key is required unless `base` is set.")
@@ -198,12 +190,6 @@ class DenoiserTrainConfig(TrainConfig):
     training code uses 0. If None, both prompts are dropped together."""
     p_zero_both: Annotated[float, Field(ge=0, le=1)] = 0.0
     """Additional probability of dropping both prompts."""
-    p_zero_content: Annotated[
-        Annotated[float, Field(ge=0, le=1)] | None, AfterValidator(_check_p_zero_content)
-    ] = None
-    """Legacy key. If set, `p_zero` is the probability of dropping both prompts, and
-    `p_zero_content` and `p_zero_motion` (default 0) are the probabilities of dropping each prompt
-    in the remaining samples."""
     p_motion_phrase: Annotated[float, Field(ge=0, le=1)] = 0.0
     """Probability that the motion prompt describes only the action and omits the background. The
     motion prompt is then one phrase per clip for `sprites` and a per-frame timeline for `toys`.
@@ -309,23 +295,13 @@ class DenoiserTrainConfig(TrainConfig):
             configs.append(self.model_copy(update={"train_dataset": dataset, "latents": latents}))
         return configs
 
-    def get_dropout_probabilities(self) -> tuple[float, float | None, float]:
-        """Return the probabilities of dropping the content prompt, the motion prompt and both.
-
-        The motion prompt's probability is None if that prompt is not dropped independently, but
-        only when the content prompt is dropped.
-        """
-        if self.p_zero_content is None:
-            return self.p_zero, self.p_zero_motion, self.p_zero_both
-        return self.p_zero_content, self.p_zero_motion or 0.0, self.p_zero
-
     def compute_dropout_fractions(self) -> tuple[float, float, float]:
         """Return the fraction of samples affected by each kind of prompt dropout.
 
         The three values are, in order, the fractions of samples that lose only the content prompt,
         only the motion prompt, and both prompts.
         """
-        content, motion, both = self.get_dropout_probabilities()
+        content, motion, both = self.p_zero, self.p_zero_motion, self.p_zero_both
         if motion is None:
             return 0.0, 0.0, 1 - (1 - content) * (1 - both)
         others = 1 - both

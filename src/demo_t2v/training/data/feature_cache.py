@@ -34,7 +34,7 @@ from demo_t2v.data.errors import ClipError
 from demo_t2v.data.pairing.pairs import choose_caption
 from demo_t2v.training.config import AnyTrainConfig, DenoiserTrainConfig
 from demo_t2v.training.data.chunk_encoder import ChunkEncoder
-from demo_t2v.training.data.chunks import CAPTIONS, PATHS, compute_cache_keys, open_chunks
+from demo_t2v.training.data.chunks import CAPTIONS, PATHS, compute_cache_key, open_chunks
 from demo_t2v.training.data.features import FeatureExtractor, list_required_features
 from demo_t2v.training.data.overview import log_video_summary
 from demo_t2v.training.data.partial_feature import (
@@ -44,12 +44,13 @@ from demo_t2v.training.data.partial_feature import (
     hash_text,
     list_part_folders,
 )
-from demo_t2v.training.data.video_versions import (
-    EVEN_GAPS_VERSION,
-    READER,
-    READER_VERSION,
-    VideoChangeDetector,
+from demo_t2v.training.data.upgrades import (
+    ONE_CLIP_PER_VIDEO,
+    MisreadVideoFinder,
+    list_former_cache_keys,
+    upgrade_chunk,
 )
+from demo_t2v.training.data.video_versions import VideoChangeDetector
 from demo_t2v.training.data.videos import log_bad_videos
 from demo_t2v.training.networks import check_config
 
@@ -150,7 +151,7 @@ class FeatureCache:
     def get_sibling_indices(self, index: int) -> list[int]:
         """Return the indices of the clips that share a video and a chunk with clip `index`.
 
-        Older caches store only one clip per video, in which case the result is `[index]`.
+        If the cache does not record the videos, the result is `[index]`.
         """
         chunk, row = self._locate(index)
         names = self._read_video_keys(chunk)
@@ -159,7 +160,7 @@ class FeatureCache:
         return [index - row + other for other, name in enumerate(names) if name == names[row]]
 
     def read_video_key(self, index: int) -> str:
-        """Return the key of a clip's video, or "" if an older cache does not record it."""
+        """Return the key of a clip's video, or "" if the cache does not record it."""
         chunk, row = self._locate(index)
         return self._read_video_keys(chunk)[row]
 
@@ -169,9 +170,7 @@ class FeatureCache:
 
     @_retry_if_deleted
     def _read_video_keys(self, chunk: int) -> list[str]:
-        tokens = get_feature_path(self._folder, chunk, "tokens")
-        keys = _read_videos_of_clips(tokens)
-        return keys or [""] * len(json.loads(_read_metadata(tokens)["captions"]))
+        return _read_videos_of_clips(get_feature_path(self._folder, chunk, "tokens"))
 
     def _locate(self, index: int) -> tuple[int, int]:
         """Return the chunk that contains a clip and the clip's row in that chunk."""
@@ -221,15 +220,16 @@ class _CacheWriter:
         self._clip = config.clip
         self.chunks = open_chunks(config)
         self.extractor = FeatureExtractor(list_required_features(config), for_cache=True)
-        clips = compute_cache_keys(config, self.chunks)
-        self.made_by = {
-            name: [hash_text(f"{item} {feature.depends_on}") for item in clips]
-            for name, feature in self.extractor.features.items()
+        key, features = compute_cache_key(config, self.chunks), self.extractor.features
+        self.made_by = {name: hash_text(f"{key} {features[name].depends_on}") for name in features}
+        """For each feature, the hash of its inputs."""
+        self._former_hashes = {
+            hash_text(f"{former} {features[name].depends_on}"): self.made_by[name]
+            for former in set(list_former_cache_keys(config, self.chunks)) - {key}
+            for name in features
         }
-        """For each feature, the current hash of its inputs, followed by the legacy hashes."""
         self._videos = VideoChangeDetector(self.chunks)
-        self._find_misread = lru_cache(None)(self._list_misread_videos)
-        self._find_ntsc = lru_cache(None)(self._list_ntsc_videos)
+        self._misread = MisreadVideoFinder(self.folder, self.chunks)
         self.changed: dict[str, None] = {}
         """The videos that were added or replaced, as an ordered set. The set also contains the
         entry `captions` or `paths` if the captions or the video paths have changed."""
@@ -245,74 +245,45 @@ class _CacheWriter:
         versions = {}
         if not self._any_videos:
             versions = self.chunks.get_file_stats(number, self._select_rows(number))
-        missing = []
-        old = []
-        for name in self.made_by:
-            file = get_feature_path(self.folder, number, name)
-            changed = self._list_changes(file, name, versions) if file.exists() else []
-            if versions and file.exists():
-                reader = int(_read_metadata(file).get(READER, 0))
-                changed += self._find_misread(number, reader)
-                if reader < EVEN_GAPS_VERSION and not changed:
-                    old.append(name)
-            if changed or not file.exists():
-                missing.append(name)
+        stored, valid = dict(self._iter_metadata(number)), {}
+        for name, metadata in stored.items():
+            changed = self._list_changes(number, name, metadata, versions)
+            if versions:
+                changed += self._misread.list_misread(number, metadata)
+            if not changed:
+                valid[name] = metadata
             self.changed |= dict.fromkeys(changed)
-        stored = self._iter_metadata(number)
-        if not self._any_videos and self._videos.is_shard_recaptioned(number, stored):
+        missing = [name for name in self.made_by if name not in valid]
+        if self._any_videos:
+            return missing
+        if self._videos.is_shard_recaptioned(number, stored.values()):
             self.changed[CAPTIONS] = None
             return list(self.made_by)  # the shard's videos may now be in another order
-        return missing + self._list_mismatched_features(number, old)
+        of_frames = [name for name, item in self.extractor.features.items() if not item.of_caption]
+        mismatched, videos = self._misread.list_mismatched(number, valid, of_frames)
+        self.changed |= dict.fromkeys(videos)
+        return missing + mismatched
 
-    def _iter_metadata(self, number: int) -> Iterator[dict[str, str]]:
-        files = (get_feature_path(self.folder, number, name) for name in self.made_by)
-        return (_read_metadata(file) for file in files if file.exists())
+    def _iter_metadata(self, number: int) -> Iterator[tuple[str, dict[str, str]]]:
+        """Yield the name and metadata of each feature of a chunk that has a file."""
+        for name in self.made_by:
+            if (file := get_feature_path(self.folder, number, name)).exists():
+                yield name, _read_metadata(file, self._former_hashes)
 
     def _select_rows(self, number: int) -> list[int] | None:
         """Select the rows to check for changes, which are the same for all features of a chunk."""
-        return self._videos.select_rows(number, lambda: next(self._iter_metadata(number), {}))
+        stored = (metadata for _, metadata in self._iter_metadata(number))
+        return self._videos.select_rows(number, lambda: next(stored, {}))
 
-    def _list_mismatched_features(self, number: int, old: list[str]) -> list[str]:
-        """Return the `old` features whose frames would differ from those of a newer feature."""
-        features = self.extractor.features
-        of_frames = [name for name in features if not features[name].of_caption]
-        stale = [name for name in of_frames if name in old]
-        videos = self._find_ntsc(number) if 0 < len(stale) < len(of_frames) else []
-        self.changed |= dict.fromkeys(videos)
-        return stale if videos else []
-
-    def _list_ntsc_videos(self, number: int) -> list[str]:
-        return self._check_videos_once(number, "ntsc", self._videos.list_ntsc_videos)
-
-    def _list_misread_videos(self, number: int, reader: int) -> list[str]:
-        if reader >= READER_VERSION:
-            return []
-        return self._check_videos_once(
-            number,
-            f"{reader}-{READER_VERSION}",
-            lambda versions: self._videos.list_misread_videos(versions, reader),
-        )
-
-    def _check_videos_once(
-        self, number: int, label: str, check: Callable[[Mapping[str, list[int]]], list[str]]
+    def _list_changes(
+        self, number: int, name: str, metadata: Mapping[str, str], versions: Mapping[str, list[int]]
     ) -> list[str]:
-        """Check a chunk from an older reader, and in a large cache, mark it if it is correct."""
-        marker = self.folder / f".{number:05d}.checked-{label}"
-        if marker.exists():
-            return []
-        misread = check(self.chunks.get_file_stats(number))
-        if not misread and len(self.chunks) > 1:  # a small cache is quick to check again
-            with suppress(OSError):  # the cache may be read-only
-                marker.touch()
-        return misread
-
-    def _list_changes(self, file: Path, name: str, versions: Mapping[str, list[int]]) -> list[str]:
-        """List the changes to the videos and captions since `file` was written.
+        """List the changes to the videos and captions since a feature's file was written.
 
         Raises ConfigError if the file was computed from a different dataset or model.
         """
-        metadata, changes = _read_metadata(file), None
-        has_same_settings = metadata.get("made_by") in self.made_by[name]
+        file, changes = get_feature_path(self.folder, number, name), None
+        has_same_settings = metadata.get("made_by") == self.made_by[name]
         if has_same_settings:
             of_caption = self.extractor.features[name].of_caption
             changes = self._videos.list_changes(versions, metadata, of_caption)
@@ -375,14 +346,17 @@ class _CacheWriter:
         Returns False if the chunk's other features were outdated and must be encoded too.
         """
         source_metadata = self._videos.build_metadata(number, self._select_rows(number))
-        version = self._find_hash_index(number, names)
-        made_by = {name: self.made_by[name][version] for name in names}
+        # A feature that is added to a chunk must come from the same clips as the other features.
+        kept = [get_feature_path(self.folder, number, n) for n in self.made_by if n not in names]
+        stored = (_read_metadata(file, self._former_hashes) for file in kept)
+        has_segments = not any(ONE_CLIP_PER_VIDEO in metadata for metadata in stored)
+        if not has_segments:
+            source_metadata[ONE_CLIP_PER_VIDEO] = "true"
         features = {
-            name: PartialFeature(get_feature_path(self.folder, number, name), made_by[name])
+            name: PartialFeature(get_feature_path(self.folder, number, name), self.made_by[name])
             for name in names
         }
         chunk = ChunkEncoder(self.extractor, features)
-        has_segments = version == 0  # caches with a legacy key have one clip per video
         clips = chunk.iter_clips(self.chunks, number, has_segments, self._videos.hash_video)
         try:
             for key, clip in clips:
@@ -410,7 +384,7 @@ class _CacheWriter:
                 )
                 return False
         for name in sorted(names, key="tokens".__ne__):  # `tokens` first, as it records the clips
-            chunk.write(name, {"made_by": made_by[name], **source_metadata})
+            chunk.write(name, {"made_by": self.made_by[name], **source_metadata})
         return True
 
     @_retry_if_deleted
@@ -428,10 +402,11 @@ class _CacheWriter:
         if not tokens.exists():  # nothing records which replacements the other files hold
             return files if chunk.has_replacements else []
         videos = _read_videos_of_clips(tokens)
+        has_videos = any(videos)
         captions = json.loads(_read_metadata(tokens)["captions"])
         if "tokens" in names or captions == chunk.captions:
-            return files if videos and videos != chunk.videos else []
-        if videos and self._videos.source is not None:
+            return files if has_videos and videos != chunk.videos else []
+        if has_videos and self._videos.source is not None:
             return files
         raise ConfigError(
             f"{tokens} no longer matches the dataset because videos were added or removed. "
@@ -447,7 +422,7 @@ class _CacheWriter:
             if (file := get_feature_path(self.folder, number, "tokens")).exists()
             if {"tokens", "latents"}.isdisjoint(self.find_missing_features(number))
         )
-        cached = chain.from_iterable(map(_read_videos_of_clips, files))
+        cached = filter(None, chain.from_iterable(map(_read_videos_of_clips, files)))
         if missing := self._videos.list_missing_videos(cached):
             raise ConfigError(
                 f"This run needs a feature that {self.folder} lacks, but these cached videos no "
@@ -494,18 +469,6 @@ class _CacheWriter:
     def _list_absent_chunks(self, name: str, numbers: Sequence[int]) -> list[int]:
         """Return the chunks among `numbers` that have no file for the feature `name`."""
         return [n for n in numbers if not get_feature_path(self.folder, n, name).exists()]
-
-    def _find_hash_index(self, number: int, names: list[str]) -> int:
-        """Return the index in `made_by` of the cache key that a chunk's files were written with.
-
-        The index is 0 if the files use the current key or if the chunk has no files yet. The key
-        matters because older caches store only one clip per video, and any feature that is added to
-        such a cache must be computed from the same clips as its existing features.
-        """
-        for name in self.made_by.keys() - {*names}:
-            made_by = _read_metadata(get_feature_path(self.folder, number, name))["made_by"]
-            return self.made_by[name].index(made_by)
-        return 0
 
     def open(self) -> FeatureCache:
         return FeatureCache(
@@ -578,7 +541,7 @@ def open_cache(config: DenoiserTrainConfig) -> FeatureCache:
 def get_cached_video_sizes(folder: Path) -> dict[str, int]:
     """Return the size in bytes of each video in the first chunk, or {} if there is no cache."""
     files = sorted(folder.glob(get_feature_path(Path(), 0, "*").name))
-    videos = json.loads(_read_metadata(files[0]).get("videos", "{}")) if files else {}
+    videos = json.loads(_read_metadata(files[0])["videos"]) if files else {}
     return {video: stats[0] for video, stats in videos.items() if video not in (CAPTIONS, PATHS)}
 
 
@@ -587,11 +550,11 @@ def get_feature_path(folder: Path, number: int, name: str) -> Path:
     return folder / f"{number:05d}.{name}.safetensors"
 
 
-def _read_metadata(file: Path) -> dict[str, str]:
+def _read_metadata(file: Path, former_hashes: Mapping[str, str] | None = None) -> dict[str, str]:
     try:
         # The default backend opens the file twice, and another process may replace it in between.
         with safe_open(file, framework="pt", backend="pread") as stored:
-            return stored.metadata() or {}
+            return upgrade_chunk(file, stored.metadata() or {}, former_hashes or {})
     except SafetensorError:
         raise ConfigError(
             f"The cache file {file} is corrupt. Delete it and rerun the command to regenerate it."
@@ -599,8 +562,8 @@ def _read_metadata(file: Path) -> dict[str, str]:
 
 
 def _read_videos_of_clips(tokens: Path) -> list[str]:
-    """Return the video of each clip in a chunk, or [] if an older cache does not record them."""
-    return list(json.loads(_read_metadata(tokens).get("videos_of_clips", "[]")))
+    """Return the video of each clip in a chunk, or "" for a clip whose video is not recorded."""
+    return list(json.loads(_read_metadata(tokens)["videos_of_clips"]))
 
 
 def _list_tensor_names(stored: Any, name: str) -> list[str]:

@@ -5,40 +5,21 @@ from __future__ import annotations
 import json
 import math
 from collections.abc import Callable, Iterable, Mapping, Sequence
-from functools import partial
 from pathlib import Path
 from typing import Any, Final
 
 from demo_t2v.data.clips.whole_clips import hash_clip
-from demo_t2v.data.video.misread import (
-    had_uneven_gaps_before_0_9,
-    was_misread_before_0_9,
-    was_misread_before_0_10,
-)
 from demo_t2v.data.video.paths import find_video
-from demo_t2v.data.video.reading import was_misread_before_0_7
-from demo_t2v.data.video.sampling import ClipSamplingConfig
 from demo_t2v.training.data.chunks import CAPTIONS, PATHS, Chunks, ShardChunks
 
 READER: Final = "reader"
-"""The metadata key for the version of the video reader. Cache files from before 0.7 lack it."""
+"""The metadata key for the version of the video reader."""
 READER_VERSION: Final = 3
-"""The current version of the video reader. Releases 0.7 and 0.8 have 1, and 0.9 has 2."""
-EVEN_GAPS_VERSION: Final = 2
-"""The first version of the video reader that samples NTSC rates with even gaps."""
-_SHARD: Final = "shard"
+"""The current version of the video reader. Increment it if other frames are sampled."""
+SHARD: Final = "shard"
 """The metadata key for the version of a chunk's tar file."""
 _CHECKED_ROWS: Final = "checked_rows"
 """The metadata key for the rows of a long table whose files are checked for changes."""
-
-
-def was_misread(file: Path, sampling: ClipSamplingConfig, reader: int) -> bool:
-    """Return True if version `reader` of the video reader sampled wrong frames from a video."""
-    if reader < 1 and was_misread_before_0_7(file, sampling):
-        return True
-    if reader < 2 and was_misread_before_0_9(file):
-        return True
-    return reader < 3 and was_misread_before_0_10(file)
 
 
 class VideoChangeDetector:
@@ -53,7 +34,6 @@ class VideoChangeDetector:
         self._chunks = chunks
         self.source = chunks.videos
         self._folder = self.source.folder.absolute() if self.source else Path()
-        self._sampling = self.source.sampling if self.source else None
         self._digests: dict[str, str] = {}
 
     def select_rows(self, number: int, read: Callable[[], Mapping[str, str]]) -> list[int] | None:
@@ -94,14 +74,14 @@ class VideoChangeDetector:
             "folder": str(self._folder),
             READER: str(READER_VERSION),
             **({} if checked is None else {_CHECKED_ROWS: json.dumps(checked)}),
-            **({_SHARD: shards.get_version(number)} if shards else {}),
+            **({SHARD: shards.get_version(number)} if shards else {}),
         }
 
     def is_shard_recaptioned(self, number: int, stored: Iterable[Mapping[str, str]]) -> bool:
         """Return True if a shard's captions differ from the metadata of any of its cache files."""
         chunks = self._chunks
         return isinstance(chunks, ShardChunks) and any(
-            chunks.has_new_captions(number, metadata.get(_SHARD, "")) for metadata in stored
+            chunks.has_new_captions(number, metadata[SHARD]) for metadata in stored
         )
 
     def list_missing_videos(self, videos: Iterable[str]) -> list[str]:
@@ -112,29 +92,13 @@ class VideoChangeDetector:
         listed = map(self.source.get_display_name, range(len(self.source)))
         return sorted(missing.intersection(listed)) if missing else []
 
-    def list_misread_videos(self, versions: Mapping[str, list[int]], reader: int = 0) -> list[str]:
-        """List the videos among `versions` that version `reader` of the video reader misread."""
-        return self._filter_videos(versions, partial(was_misread, reader=reader))
-
-    def list_ntsc_videos(self, versions: Mapping[str, list[int]]) -> list[str]:
-        """List the videos among `versions` whose frames changed with `EVEN_GAPS_VERSION`."""
-        return self._filter_videos(versions, had_uneven_gaps_before_0_9)
-
-    def _filter_videos(
-        self, versions: Mapping[str, list[int]], test: Callable[[Path, ClipSamplingConfig], bool]
-    ) -> list[str]:
-        files = {v: find_video(self._folder, v) for v in versions if v not in (CAPTIONS, PATHS)}
-        return [
-            video for video, file in files.items() if self._sampling and test(file, self._sampling)
-        ]
-
     def list_changes(
         self, versions: Mapping[str, list[int]], metadata: Mapping[str, str], of_caption: bool
     ) -> list[str] | None:
         """List what changed since a cache file was written.
 
-        Removed videos are ignored. A cache file from an older release may lack some of the
-        metadata. Anything that it does not record is assumed to be unchanged.
+        Removed videos are ignored. Anything that the file does not record is assumed to be
+        unchanged.
 
         Args:
             versions: Current versions of the chunk's videos and captions.
@@ -146,7 +110,7 @@ class VideoChangeDetector:
             result is None if the file has no videos in common with the chunk, which suggests that
             the file belongs to a different dataset.
         """
-        stored, current = json.loads(metadata.get("videos", "{}")), {**versions}
+        stored, current = json.loads(metadata["videos"]), {**versions}
         if not stored or not current:
             return []
         captions, paths = (current.pop(key) for key in (CAPTIONS, PATHS))

@@ -16,7 +16,7 @@ class Draws(NamedTuple):
     p_zero: Tensor
     """Decides the dropout that `p_zero` controls."""
     other_dropout: Tensor
-    """Decides `p_zero_content` if it is set, and otherwise `p_zero_both`."""
+    """Decides the dropout that `p_zero_both` controls."""
     motion_dropout: Tensor
     timestep: Tensor
     """The quantile of the timestep distribution."""

@@ -1,0 +1,100 @@
+"""Read the result files of earlier releases.
+
+| Release | Sampled clips | Pauses in whole videos | Default flow estimator |
+|---|---|---|---|
+| 0.7 | Follow pauses and mirroring | Ignored | 1, not recorded |
+| 0.8 | Include an animation's final pause | Restored in all files | 2 |
+| 0.9 | Correct for Xvid, cut files and NTSC rates | Restored in animations | 2 |
+| 0.10 | Follow timestamps of which a few overlap | Restored in animations | 2 |
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Mapping, Sequence
+from pathlib import Path, PurePosixPath
+from typing import Any, Final, Protocol
+
+from demo_t2v.evaluation.errors import EvaluationError
+from demo_t2v.evaluation.extractors import DEFAULT_FLOW, FLOW_VERSION_KEY
+from demo_t2v.evaluation.pauses import ANIMATION_EXTENSIONS
+
+FORMAT: Final = 2
+"""Version of the JSON format of results and synthetic scores."""
+READER_KEY: Final = "frame reader"
+READER_RELEASE: Final = "0.10"
+"""The last release that changed which frames are read from a video, recorded in `versions`."""
+OVERLAPS_KEY: Final = "timestamp repair"
+"""A key of `versions` that exists only if a sampled video had a few overlapping timestamps."""
+_OLD_FLOW_NOTE: Final = (
+    f"the {DEFAULT_FLOW} metrics come from the old estimator (v1), which counts flicker as motion. "
+    "Evaluate the videos again to compare them with new results"
+)
+
+
+def upgrade_results(file: Path, tree: Mapping[str, Any]) -> dict[str, Any]:
+    """Return the content of a result or score file in today's format. The file is not changed.
+
+    Raises EvaluationError if a newer release wrote the file. For invalid content, the error can be
+    AttributeError, KeyError or TypeError.
+    """
+    version = tree.get("format", 1)
+    if version > FORMAT:
+        raise EvaluationError(
+            f"{file} was written by a newer version of demo-t2v (format {version}, but this "
+            f"version supports up to {FORMAT}). Upgrade demo-t2v to read it."
+        )
+    upgraded = {**tree, "format": FORMAT}
+    if version == 1 and tree.get("folder"):  # relative to the working directory, not to the file
+        upgraded["folder"] = str(Path.cwd() / tree["folder"])
+    flow_version = 0
+    upgraded["metrics"] = metrics = [dict(metric) for metric in tree.get("metrics", ())]
+    for metric in metrics:
+        if metric["name"].endswith(f" ({DEFAULT_FLOW})"):
+            metric["depends_on"] = {FLOW_VERSION_KEY: 1} | metric["depends_on"]
+            flow_version = flow_version or metric["depends_on"][FLOW_VERSION_KEY]
+    if flow_version == 1:
+        upgraded["notes"] = [*tree.get("notes", ()), _OLD_FLOW_NOTE]
+    versions = tree.get("versions", {})
+    if READER_KEY not in versions and (package := _parse_release(versions.get("demo-t2v", ""))):
+        # An editable install keeps its version number when the source is updated or rolled back.
+        newest = (0, 7) if flow_version == 1 else (0, 8)
+        reader = newest if flow_version > 1 else max((0, 6), min(package, newest))
+        upgraded["versions"] = {**versions, READER_KEY: ".".join(map(str, reader))}
+    return upgraded
+
+
+class _Results(Protocol):
+    @property
+    def settings(self) -> Mapping[str, Any]: ...
+    @property
+    def videos(self) -> Sequence[Mapping[str, Any]]: ...
+    @property
+    def versions(self) -> Mapping[str, str]: ...
+
+
+def do_readers_differ(one: _Results, other: _Results) -> bool:
+    """Return True if the frame readers of two results may read these videos differently."""
+    pair = one, other
+    older, newer = sorted(_parse_release(item.versions.get(READER_KEY, "")) for item in pair)
+    if not older or older == newer:
+        return False
+    if (older, newer) == ((0, 9), (0, 10)):
+        return any(OVERLAPS_KEY in item.versions for item in pair)
+    if any(item.settings.get("resolution") for item in pair):
+        return True  # results do not record the codecs and rates of sampled videos
+    if "role" in one.settings:
+        return newer >= (0, 8)  # synthetic scores record neither formats nor lengths
+    if len({tuple(row.get("frames", 0) for row in item.videos) for item in pair}) == 1:
+        return False  # a restored pause would have added frames
+    rows = (*one.videos, *other.videos)
+    extensions = {PurePosixPath(str(row.get("name"))).suffix.lower() for row in rows} - {""}
+    return any(_restores_pauses(older, e) != _restores_pauses(newer, e) for e in extensions)
+
+
+def _parse_release(text: str) -> tuple[int, ...]:
+    return tuple(map(int, re.findall(r"\d+", text)[:2]))
+
+
+def _restores_pauses(release: tuple[int, ...], extension: str) -> bool:
+    return release >= (0, 8) if extension in ANIMATION_EXTENSIONS else release == (0, 8)

@@ -1,0 +1,45 @@
+"""Convert the training configs of earlier releases, which run folders also contain."""
+
+from __future__ import annotations
+
+from typing import Annotated, Any, Final
+
+from pydantic import Field, TypeAdapter, ValidationError
+
+from demo_t2v.config.schema import normalize_key
+
+_RENAMED_TASKS: Final = {"student": "vae_distillation", "decoder": "vae_decoder_finetune"}
+"""The task names of 0.5."""
+_PROBABILITY: Final = TypeAdapter[float](Annotated[float, Field(ge=0, le=1)])
+
+
+def upgrade_config(tree: Any) -> Any:
+    """Return a copy of a config's mapping with today's task names and keys.
+
+    Versions 0.10 to 0.28 recorded `p_zero_content: null` for every denoiser run. A value selects
+    the meaning that the dropout keys had in 0.1, where `p_zero` dropped both prompts.
+
+    Raises ValueError if the dropout probabilities cannot be converted.
+    """
+    if not isinstance(tree, dict):
+        return tree
+    upgraded = dict(tree)
+    if isinstance(task := tree.get("task"), str) and task in _RENAMED_TASKS:
+        upgraded["task"] = _RENAMED_TASKS[task]
+    key = next((key for key in tree if normalize_key(key) == "p_zero_content"), None)
+    if (content := upgraded.pop(key, None)) is None:
+        return upgraded
+    if _read_probability("p_zero_both", tree.get("p_zero_both", 0)):
+        raise ValueError(f"`{key}` cannot be combined with `p_zero_both`. Remove one of them.")
+    return upgraded | {
+        "p_zero": _read_probability(key, content),
+        "p_zero_motion": tree.get("p_zero_motion") or 0.0,
+        "p_zero_both": _read_probability("p_zero", tree.get("p_zero", 0.1)),
+    }
+
+
+def _read_probability(key: object, value: object) -> float:
+    try:
+        return _PROBABILITY.validate_python(value)
+    except ValidationError:
+        raise ValueError(f"`{key}` must be a number from 0 to 1, but got {value}.") from None

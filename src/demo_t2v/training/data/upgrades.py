@@ -1,0 +1,220 @@
+"""Read the feature caches of earlier releases.
+
+| Release | Difference |
+|---|---|
+| 0.1, 0.2 | The videos are not recorded |
+| Before 0.5 | Other cache keys, one clip per video, and no video for each clip |
+| Before 0.7 | Reader 0 ignores mirroring and pauses |
+| 0.7, 0.8 | Reader 1 trusts wrong timestamps, and samples NTSC rates with uneven gaps |
+| 0.9 | Reader 2 ignores all timestamps if a few overlap |
+| Before 0.24 | The captions of shards are not recorded |
+"""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Collection, Mapping
+from contextlib import closing, suppress
+from functools import lru_cache
+from itertools import islice, pairwise
+from pathlib import Path
+from typing import Final
+
+from demo_t2v.config import ConfigError
+from demo_t2v.core.atomic_io import hash_path
+from demo_t2v.data.errors import VideoError
+from demo_t2v.data.video.containers import convert_ffmpeg_errors, open_video
+from demo_t2v.data.video.decoding import Timing, VideoReader
+from demo_t2v.data.video.images import requires_pillow
+from demo_t2v.data.video.paths import find_video
+from demo_t2v.data.video.reading import (
+    get_frame_count_and_rate,
+    get_orientation,
+    has_overlapping_timestamps,
+    open_reader,
+    probe_video_length,
+)
+from demo_t2v.data.video.sampling import ClipSamplingConfig
+from demo_t2v.training.config import DenoiserTrainConfig, SpritesDatasetConfig, WebvidDatasetConfig
+from demo_t2v.training.data.chunks import (
+    CAPTIONS,
+    PATHS,
+    Chunks,
+    collect_dataset_settings,
+    format_cache_key,
+)
+from demo_t2v.training.data.video_versions import READER, READER_VERSION, SHARD
+
+ONE_CLIP_PER_VIDEO: Final = "one_clip_per_video"
+"""A metadata key that marks a chunk whose long videos are not split."""
+_EVEN_GAPS_READER: Final = 2
+_CHECKED_FRAMES: Final = 600
+"""Number of frames to check, which covers two GOPs at the default settings of x264 and Xvid."""
+
+
+def upgrade_chunk(
+    file: Path, metadata: Mapping[str, str], hashes: Mapping[str, str]
+) -> dict[str, str]:
+    """Return the metadata of a cache file with today's keys. The file is not changed.
+
+    `hashes` maps the hashes of `list_former_cache_keys` to the current ones. Raises ConfigError if
+    a newer release wrote the file.
+    """
+    upgraded = {"videos": "{}", READER: "0", SHARD: "", **metadata}
+    if int(upgraded[READER]) > READER_VERSION:
+        raise ConfigError(
+            f"{file} was written by a newer version of demo-t2v. Upgrade demo-t2v, or set "
+            "`latents` to another folder."
+        )
+    if "captions" in metadata and "videos_of_clips" not in metadata:
+        upgraded["videos_of_clips"] = json.dumps([""] * len(json.loads(metadata["captions"])))
+    if current := hashes.get(metadata.get("made_by", "")):
+        upgraded |= {"made_by": current, ONE_CLIP_PER_VIDEO: "true"}
+    return upgraded
+
+
+def list_former_cache_keys(config: DenoiserTrainConfig, chunks: Chunks) -> list[str]:
+    """List the cache keys that earlier releases computed for this config."""
+    (dataset,) = config.datasets
+    settings = collect_dataset_settings(config, chunks)
+    variants = [settings]
+    if isinstance(dataset, SpritesDatasetConfig) and not dataset.poses:
+        variants.append(settings | {"poses": 0.0})
+    for key in settings.keys() & {"folder", "video_dir"}:  # the path may now be spelled differently
+        variants += [settings | {key: name} for name in _list_path_variants(Path(settings[key]))]
+    if isinstance(dataset, WebvidDatasetConfig):
+        variants.append(settings | {"captions": hash_path(dataset.csv_path)})
+    return [format_cache_key(config, variant) for variant in variants]
+
+
+def _list_path_variants(path: Path) -> list[str]:
+    """Return the absolute path, plus the relative path if `path` is under the working directory."""
+    absolute, cwd = path.absolute(), Path.cwd()
+    return [
+        str(absolute),
+        *([str(absolute.relative_to(cwd))] if absolute.is_relative_to(cwd) else []),
+    ]
+
+
+class MisreadVideoFinder:
+    """Finds the videos of a cache from which an earlier video reader sampled other frames."""
+
+    def __init__(self, folder: Path, chunks: Chunks) -> None:
+        self._folder, self._chunks = folder, chunks
+        self._find = lru_cache(None)(self._check_videos)
+
+    def list_misread(self, number: int, metadata: Mapping[str, str]) -> list[str]:
+        """List the videos of a chunk whose frames are wrong in the file with this metadata."""
+        reader = int(metadata[READER])
+        return self._find(number, reader, False) if reader < READER_VERSION else []
+
+    def list_mismatched(
+        self, number: int, valid: Mapping[str, Mapping[str, str]], names: Collection[str]
+    ) -> tuple[list[str], list[str]]:
+        """List the old features whose frames would differ from those of a newer feature.
+
+        Uneven gaps are not wrong, but all features of a clip must come from the same frames.
+
+        Args:
+            number: The chunk.
+            valid: The metadata of each feature that is otherwise up to date.
+            names: All features that are computed from the frames.
+
+        Returns:
+            The features, and the videos whose frames differ.
+        """
+        old = [n for n in names if n in valid and int(valid[n][READER]) < _EVEN_GAPS_READER]
+        videos = self._find(number, 0, True) if 0 < len(old) < len(names) else []
+        return old if videos else [], videos
+
+    def _check_videos(self, number: int, reader: int, checks_gaps: bool) -> list[str]:
+        """Open the videos of a chunk. In a large cache, mark the chunk if none is affected."""
+        label = "ntsc" if checks_gaps else f"{reader}-{READER_VERSION}"
+        marker, source = self._folder / f".{number:05d}.checked-{label}", self._chunks.videos
+        if source is None or marker.exists():
+            return []
+        found = []
+        for video in self._chunks.get_file_stats(number):
+            if video not in (CAPTIONS, PATHS):
+                file = find_video(source.folder.absolute(), video)
+                if (
+                    _had_uneven_gaps(file, source.sampling)
+                    if checks_gaps
+                    else was_misread(file, source.sampling, reader)
+                ):
+                    found.append(video)
+        if not found and len(self._chunks) > 1:  # a small cache is quick to check again
+            with suppress(OSError):  # the cache may be read-only
+                marker.touch()
+        return found
+
+
+def was_misread(file: Path, sampling: ClipSamplingConfig, reader: int) -> bool:
+    """Return True if version `reader` of the video reader sampled wrong frames from a video."""
+    if reader < 1 and was_misread_before_0_7(file, sampling):
+        return True
+    if reader < 2 and was_misread_before_0_9(file):
+        return True
+    return reader < 3 and has_overlapping_timestamps(file)
+
+
+def was_misread_before_0_7(source: Path, sampling: ClipSamplingConfig) -> bool:
+    """Return True for a mirrored video, or one with pauses that were sampled at the mean rate."""
+    with (
+        suppress(VideoError, OSError),
+        convert_ffmpeg_errors(),
+        closing(open_reader(source)) as video,
+    ):
+        total, rate = get_frame_count_and_rate(video, sampling)
+        has_pauses = rate != video.rate and total != video.count_frames()
+        return (
+            has_pauses or sum(get_orientation(next(video.iter_frames_at([video.first])))) % 2 == 1
+        )
+    return False
+
+
+def was_misread_before_0_9(source: Path) -> bool:
+    """Return True if the timestamps or the rate that FFmpeg reports do not match the frames."""
+    with suppress(VideoError, OSError), convert_ffmpeg_errors():
+        if source.is_dir() or requires_pillow(source):
+            return False
+        with closing(VideoReader(source)) as video:
+            return _has_wrong_packets(source, video) or _has_wrong_frame_times(video)
+    return False
+
+
+def _has_wrong_packets(source: Path, video: VideoReader) -> bool:
+    """Detect unusable timestamps, a wrong frame rate, and leading packets without a frame."""
+    container, stream = open_video(source)
+    with container:
+        if container.format.name == "gif":
+            return False
+        packets = islice(container.demux(stream), _CHECKED_FRAMES)
+        stored = (p.dts if video.uses_decode_order else p.pts for p in packets if not p.is_discard)
+        times = [time for time in stored if time is not None]
+        rate = stream.average_rate or stream.guessed_rate
+    if not times:  # raw streams have always been read in order
+        return False
+    return video.timing is Timing.COUNTED or video.rate != rate or min(times) < video.first
+
+
+def _has_wrong_frame_times(video: VideoReader) -> bool:
+    """Detect frames that are displayed at another time than their packet says."""
+    if video.timing is not Timing.SORTED:
+        return False
+    frames = islice(video.iter_timed_frames(), _CHECKED_FRAMES)
+    if not video.uses_decode_order:
+        return any(time != frame.pts for time, frame in frames)
+    # These frames were counted from a keyframe, which fails for open GOPs and timestamp gaps.
+    if any(time != frame.pts for time, frame in frames if frame.key_frame):
+        return True
+    times = [time for time in video.list_timestamps() if time is not None]
+    interval = round(1 / video.rate / video.time_base) if video.rate else 1
+    return any(later - time != interval for time, later in pairwise(times))
+
+
+def _had_uneven_gaps(source: Path, sampling: ClipSamplingConfig) -> bool:
+    """Return True for a rate such as 29.97 fps, whose stride readers 0 and 1 did not round."""
+    with suppress(VideoError, OSError):
+        return source.is_file() and sampling.rounds_stride(probe_video_length(source, sampling)[1])
+    return False

@@ -1,0 +1,74 @@
+"""Edge cases of the upgrade functions, which the stored archives do not contain."""
+
+import json
+
+import pytest
+
+from demo_t2v.config import ConfigError, load
+from demo_t2v.training.config import AnyTrainConfig
+from helpers import in_process
+from helpers.program import assert_one_line
+
+CONFIG = """
+task: denoiser
+base: sprites
+log_dir: run
+train_dataset: {type: sprites, clips: 2}
+num_steps: 1
+batch_size: 1
+lr: 0.1
+"""
+
+
+@pytest.mark.parametrize(
+    ("lines", "overrides", "expected"),
+    [
+        ("p_zero_content: null", [], (0.1, None, 0)),
+        ("p_zero_content: null\np_zero_both: 0.3", [], (0.1, None, 0.3)),
+        ("p_zero_content: 0", [], (0, 0, 0.1)),
+        ("P-Zero-Content: 2e-1\np_zero_both: 0", [], (0.2, 0, 0.1)),
+        ("p_zero_content: 0.2\np_zero_motion: 0.4", ["p_zero=0.3"], (0.2, 0.4, 0.3)),
+        ("p_zero: 0.3", ["p_zero_content=0.2"], (0.2, 0, 0.3)),
+        ("p_zero_content: 0.2", ["p_zero_content=null"], (0.1, None, 0)),
+    ],
+)
+def test_former_dropout_key_keeps_its_probabilities(tmp_path, lines, overrides, expected):
+    file = tmp_path / "train.yaml"
+    file.write_text(CONFIG + lines)
+    config = load(AnyTrainConfig, file, overrides)
+    assert (config.p_zero, config.p_zero_motion, config.p_zero_both) == expected
+    assert file.read_text() == CONFIG + lines
+
+
+@pytest.mark.parametrize(
+    ("lines", "named"),
+    [
+        ("p_zero_content: 0.1\np_zero_both: 0.1", "p_zero_both"),
+        ("p_zero_content: 5", "p_zero_content"),
+        ("p_zero_content: often", "p_zero_content"),
+        ("p_zero_content: 0.1\np_zero: 2", "p_zero`"),
+    ],
+)
+def test_invalid_former_dropout_is_refused(tmp_path, lines, named):
+    file = tmp_path / "train.yaml"
+    file.write_text(CONFIG + lines)
+    with pytest.raises(ConfigError, match=f"train.yaml: .*{named}"):
+        load(AnyTrainConfig, file)
+
+
+@pytest.mark.parametrize(
+    "tree",
+    [
+        {"format": "two", "metrics": []},
+        {"format": 1, "metrics": [], "folder": 3},
+        {"format": 2, "metrics": 3},
+        {"format": 2, "metrics": [{}]},
+        {"format": 2, "metrics": [{"name": 3}]},
+        {"format": 2, "metrics": [], "versions": []},
+        {"subjects": [], "versions": {"demo-t2v": 3}},
+    ],
+)
+def test_malformed_results_are_refused(tmp_path, tree):
+    (tmp_path / "scores.json").write_text(json.dumps(tree))
+    done = in_process.run(tmp_path, "evaluate", "report", "scores.json", "--out", "report")
+    assert_one_line(done, 2, "scores.json")
