@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 
 from demo_t2v.cli import app
-from demo_t2v.cli.terminal import replace_device_advice
+from demo_t2v.cli.terminal import advise_on_device_errors, handle_cli_errors
 from demo_t2v.conditioning.grammar import get_grammar
 from demo_t2v.core.errors import UserError
 from demo_t2v.core.messages import warn_once
@@ -77,8 +77,28 @@ def test_a_missing_final_folder_names_the_latest_checkpoint(tmp_path, run, comma
 
 def test_commands_without_a_device_option_do_not_recommend_it():
     advice = r"Set the environment variable DEMO_T2V_DEVICE to cpu, or set PYTORCH"
-    with pytest.raises(UserError, match=advice), replace_device_advice():
+    with pytest.raises(UserError, match=advice), advise_on_device_errors():
         raise NotImplementedError("Conv3D is not supported on MPS")
+
+
+@pytest.mark.parametrize(
+    ("text", "remedy"),
+    [
+        ("\"addmm\" not implemented for 'Half'", "Use `mixed_precision=no`."),
+        ("Conv3D is not supported on MPS", "Use a different --device, or set PYTORCH"),
+    ],
+)
+def test_advice_on_the_dtype_is_given_only_for_dtype_errors(text, remedy, capsys):
+    advice = advise_on_device_errors("Use `mixed_precision=no`", dtype_errors_only=True)
+    with pytest.raises(SystemExit), handle_cli_errors(), advice:
+        raise NotImplementedError(text)
+    assert f". {remedy}" in capsys.readouterr().err
+
+
+def test_other_errors_that_mention_the_device_option_are_unchanged():
+    message = "The prompt 'Use my --device' is too long."
+    with pytest.raises(UserError, match=message), advise_on_device_errors():
+        raise UserError(message)
 
 
 @pytest.mark.slow

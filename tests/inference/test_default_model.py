@@ -287,3 +287,11 @@ def test_warning_shows_a_timeline_as_text_and_only_if_it_changed():
 )
 def test_counted_characters_get_a_warning(prompt: str, has_several: bool) -> None:
     assert ("only one character" in substitute_prompt("tiny", prompt).message) == has_several
+
+
+def test_each_front_end_words_the_warning_without_changing_the_prompt() -> None:
+    substitute = substitute_prompt("tiny", "Generating a waterfall")
+    assert substitute.describe("Using", "in the list below") == (
+        f"Using '{substitute.prompt}' instead of 'Generating a waterfall'. "
+        "Name one of the characters in the list below."
+    )

@@ -154,7 +154,7 @@ def test_run_folder_stands_for_its_latest_weights(caplog: pytest.LogCaptureFixtu
     shutil.rmtree("run/final")
     (LAST / "average.safetensors").write_bytes(b"")
     assert resolve("run").fingerprint == resolve("run/checkpoints/00000002").fingerprint
-    assert f"{LAST / 'average.safetensors'} is corrupt" in caplog.text
+    assert f"{LAST / 'average.safetensors'} is corrupt. Skipping this checkpoint." in caplog.text
     assert "Using the latest checkpoint, run/checkpoints/00000002." in slashes(caplog.text)
     args = ("generate", "a car falls", "--model", "run", "--steps", 1, "--frames", 2)
     done = in_process.run(Path.cwd(), *args)

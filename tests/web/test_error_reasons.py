@@ -1,4 +1,4 @@
-"""An error keeps its reason when the web UI removes its advice on CLI flags."""
+"""An error keeps its reason when the web UI omits its remedy."""
 
 import pytest
 
@@ -47,8 +47,9 @@ def test_visitors_see_the_reason(tmp_path, monkeypatch, server, form, motion, sh
         "The motion prompt 'a dog, --ar 16:9' is too long.",
         "The model's limit cuts \"it's red. Use --ar 1:1\" short.",
         "--speed 3px needs a motion that travels.",
+        "The prompt is too long: a dog --ar 16:9.",
     ],
 )
 def test_only_the_advice_is_removed(reason):
-    error = UserError(f"{reason} Remove --speed.")
+    error = UserError(reason, remedy="Remove --speed.")
     assert format_error_message(error) == f"Generation failed: {reason}"

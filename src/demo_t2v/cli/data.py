@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Annotated, Any
 import typer
 
 from demo_t2v.cli.options import drop_none
-from demo_t2v.cli.terminal import progress_bar, replace_device_advice
+from demo_t2v.cli.terminal import advise_on_device_errors, progress_bar
 from demo_t2v.config import ConfigError, load
 from demo_t2v.core.atomic_io import path_exists
 from demo_t2v.core.host_memory import check_frames_fit
@@ -135,7 +135,7 @@ def encode(
         silence_library_logs()
     skipped: dict[str, None] = {}
     encoded = 0
-    with replace_device_advice(), progress_bar("encoding the clips", None) as bar:
+    with advise_on_device_errors(), progress_bar("encoding the clips", None) as bar:
 
         def count(clip: CaptionedClip) -> None:
             nonlocal encoded

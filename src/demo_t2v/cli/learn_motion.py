@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Annotated, Any
 import typer
 
 from demo_t2v.cli.options import add_config_options, collect_explicit_options, drop_none
-from demo_t2v.cli.terminal import progress_bar, replace_device_advice, reserve_stdout
+from demo_t2v.cli.terminal import advise_on_device_errors, progress_bar, reserve_stdout
 from demo_t2v.conditioning.motion_tokens import check_token_name
 from demo_t2v.config import InferenceConfig, load
 from demo_t2v.core.limits import MAX_TRAINING_STEPS
@@ -91,7 +91,7 @@ def learn_motion(
             from demo_t2v.training.motion_tokens import learn_motion_token
 
         file, losses = out or Path(f"{name}.safetensors"), list[float]()
-        with replace_device_advice(), progress_bar("steps", config.num_steps) as bar:
+        with advise_on_device_errors(), progress_bar("steps", config.num_steps) as bar:
             for line in learn_motion_token(config, model, clips, file, overwrite):
                 losses.append(line.get("loss", math.nan))  # absent if all steps were skipped
                 bar.update(int(line["step"]), f"loss {losses[-1]:.3f}")
@@ -117,8 +117,8 @@ def _choose_model_and_content(
     elif config.content:
         model, content = route_prompt(config.content, f"<{config.name}>", motions=())
         config = config.model_copy(update={"content": content.prompt})
-        if content.message:
-            warn_once(content.message.replace("Generating", "Using", 1))
+        if message := content.describe("Using"):
+            warn_once(message)
     else:
         model = find_video_model(clips[0]) or ModelChoice(DEFAULT_MODEL)
     if model.reason:

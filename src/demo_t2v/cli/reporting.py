@@ -20,6 +20,7 @@ from demo_t2v.core.devices import get_peak_memory, resolve_device
 from demo_t2v.core.errors import CommandStopped
 from demo_t2v.inference.backends.processes import ProgressCounts
 from demo_t2v.inference.jobs import (
+    PrecisionOverflowError,
     describe_job,
 )
 from demo_t2v.inference.workload import GenerationObserver, GenerationSummary, Workload
@@ -131,8 +132,8 @@ class _ProgressObserver:
             _emit_event("failed", failure)
             return
         reason = failure["reason"]
-        if self.retries_overflow:
-            reason = reason.partition(" Try --dtype float32")[0]
+        if self.retries_overflow and failure.get("overflow"):
+            reason = PrecisionOverflowError.problem
         self.bar.print_line(f"{describe_job(failure)}: {reason}")
 
 

@@ -11,7 +11,7 @@ from typing import Annotated, Final
 import typer
 
 from demo_t2v.cli.recipe import train_from_scratch, train_recipe
-from demo_t2v.cli.terminal import progress_bar, replace_device_advice, reserve_stdout
+from demo_t2v.cli.terminal import advise_on_device_errors, progress_bar, reserve_stdout
 from demo_t2v.config import ConfigError, load
 from demo_t2v.config.values import check_device
 from demo_t2v.core.devices import use_device
@@ -118,7 +118,9 @@ def train(
             if value
         ),
     ]
-    dtype_advice = replace_device_advice("Use `mixed_precision=no` or", "Use --dtype float32 or")
+    dtype_advice = advise_on_device_errors(
+        "Use `mixed_precision=no` or a different --device", dtype_errors_only=True
+    )
     # Building the training schemas is slow, so they are imported only for this command.
     if from_scratch or recipe is not None or minutes is not None:
         options = {"--config": config, "--model": model, "--resume": resume != "auto"}

@@ -45,6 +45,8 @@ class Substitution:
     changed: bool
     reasons: Sequence[str]
     """Sentences that explain how the video will differ from the request."""
+    lacks_character: bool
+    """Whether the prompts name no character that the model knows."""
 
 
 class PromptRewriter:
@@ -110,11 +112,12 @@ class PromptRewriter:
         for text in kept:
             reasons += self.describe_misread_nouns(text)
         if named is None:  # the whole prompt is replaced, so the details do not matter
-            option = "" if self.name == "tiny" else f" --model {self.name}"
-            reasons = [f"Name one of the characters that `demo-t2v info{option}` lists."]
+            reasons = []
         if changed and self._may_be_other_language(prompt):
             reasons.append("If the prompt is not in English, translate it.")
-        return Substitution(new_prompt, new_motion, changed, list(dict.fromkeys(reasons)))
+        return Substitution(
+            new_prompt, new_motion, changed, list(dict.fromkeys(reasons)), named is None
+        )
 
     def describe_limits(self, prompt: str, character: str = "") -> list[str]:
         """Describe the colors, weather and objects in `prompt` that the model ignores."""

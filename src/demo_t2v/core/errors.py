@@ -18,10 +18,24 @@ class UserError(ValueError):
 
     The message should say what is wrong, where (file, row or key) and how to fix it. The CLI exits
     with code 2 for this error and with code 1 for all others.
+
+    Args:
+        message: The description of the problem.
+        remedy: Advice that does not suit every front end, such as a sentence that names a CLI flag.
+            It is printed after the message. The web UI omits it, and a command may replace it.
     """
 
-    def __str__(self) -> str:
+    def __init__(self, message: str = "", *, remedy: str = "") -> None:
+        super().__init__(message)
+        self.remedy = remedy
+
+    @property
+    def problem(self) -> str:
+        """The message on one line, without the remedy."""
         return " ".join(super().__str__().splitlines())  # quoted input may contain newlines
+
+    def __str__(self) -> str:
+        return f"{self.problem} {self.remedy}" if self.remedy else self.problem
 
 
 class EvaluationError(UserError):
@@ -29,6 +43,10 @@ class EvaluationError(UserError):
 
     Model card errors use this class too.
     """
+
+
+class RankError(UserError):
+    """Raised with a message that names this process's rank, so the CLI does not add it."""
 
 
 class CommandStopped(Exception):  # noqa: N818 - not always an error

@@ -73,7 +73,7 @@ def describe_rank() -> str:
 def add_rank_prefix(error: str) -> str:
     """Name this process in an error message, if the launcher reports several nodes."""
     is_known = "LOCAL_WORLD_SIZE" in os.environ or "LOCAL_SIZE" in os.environ
-    if is_known and is_multi_node() and not error.lower().startswith(describe_rank().lower()):
+    if is_known and is_multi_node():
         return f"[{describe_rank()}] {error}"
     return error
 

@@ -113,6 +113,15 @@ class GeneratedVideo:
     audio: Audio | None = None
 
 
+class PrecisionOverflowError(ArithmeticError):
+    """Raised for NaN or infinite values that float32 may avoid."""
+
+    problem: Final = "The model produced NaN or infinite values."
+
+    def __str__(self) -> str:
+        return f"{self.problem} Try --dtype float32 with a different --out."
+
+
 @dataclass(frozen=True)
 class JobFailure:
     """A failed job and the exception that caused the failure."""
@@ -122,9 +131,13 @@ class JobFailure:
 
     @property
     def failure_record(self) -> dict[str, Any]:
-        """The job's fields, plus a `reason` field with the error message on one line."""
+        """The job's fields, plus a `reason` field with the error message on one line.
+
+        The field `overflow` is added if float32 may avoid the failure.
+        """
         reason = " ".join(str(self.error).split()) or type(self.error).__name__
-        return {**self.job.manifest_fields, "reason": reason}
+        overflow = {"overflow": True} if isinstance(self.error, PrecisionOverflowError) else {}
+        return {**self.job.manifest_fields, "reason": reason, **overflow}
 
 
 def describe_job(job: Mapping[str, Any]) -> str:

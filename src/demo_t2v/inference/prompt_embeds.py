@@ -111,7 +111,9 @@ def check_motion_support(
         except (MotionPromptError, MotionTokenError) as error:
             if job.motion == join_motion_options(config.motion, config.motion_prompt):
                 raise
-            raise type(error)(f"id {quote_value(job.id)}: {error}") from None
+            raise type(error)(
+                f"id {quote_value(job.id)}: {error.problem}", remedy=error.remedy
+            ) from None
 
 
 def check_separate_guidance(jobs: Sequence[Job], config: ResolvedConfig, model: ModelInfo) -> None:
@@ -119,9 +121,9 @@ def check_separate_guidance(jobs: Sequence[Job], config: ResolvedConfig, model: 
     separates = make_guidance(**config.guidance_kwargs).has_separate_scales
     if separates and not model.spec.has_motion_encoder and not any(job.motion for job in jobs):
         raise ConfigError(
-            f"With {config.model}, separate content and motion guidance require a motion prompt. "
-            "Pass --motion-prompt, or replace --content-guidance and --motion-guidance with "
-            "--guidance."
+            f"With {config.model}, separate content and motion guidance require a motion prompt.",
+            remedy="Pass --motion-prompt, or replace --content-guidance and --motion-guidance with "
+            "--guidance.",
         )
 
 
@@ -146,7 +148,9 @@ def _build_motion_prompt(
     if job.speed is None:
         return motion
     if calibration is None:
-        raise SpeedError(f"{config.model} has no speed calibration ({FILE}). Remove --speed.")
+        raise SpeedError(
+            f"{config.model} has no speed calibration ({FILE}).", remedy="Remove --speed."
+        )
     knob = calibration.speed_to_knob(job.speed, min(config.height, config.width), config.fps)
     return calibration.words.apply_speed(
         _wrap_as_literal_blend(job.prompt if motion is None else motion), knob

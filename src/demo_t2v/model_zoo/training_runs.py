@@ -82,7 +82,7 @@ class Checkpoint:
                     pass
         except (SafetensorError, OSError, ValueError, TypeError, AttributeError):
             problem = "corrupt" if file.exists() else "missing"
-            raise ModelError(f"{file} is {problem}. Use another checkpoint.") from None
+            raise ModelError(f"{file} is {problem}.", remedy="Use another checkpoint.") from None
         return cls(folder, files, state)
 
     @property
@@ -199,6 +199,6 @@ def find_latest_weights(path: Path, prefer_checkpoint: bool = False) -> Checkpoi
     if latest is None:
         raise errors[0] if errors else ModelError(f"{path} contains no checkpoints.")
     for error_ in errors:
-        warn_once(str(error_).replace("Use another checkpoint.", "Skipping this checkpoint."))
+        warn_once(f"{error_.problem} Skipping this checkpoint.")
     warn_once(f"Using the latest checkpoint, {latest.folder}.")
     return latest

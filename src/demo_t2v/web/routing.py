@@ -29,6 +29,7 @@ from demo_t2v.web.request import MAX_QUOTED_CHARS, FormSpec, GenerationRequest
 AUTO: Final = "auto"
 """The entry in the model selector that chooses a model automatically for each prompt."""
 SELECTABLE_MODELS: Final = tuple(MODEL_NOTES)
+_CHARACTER_LIST: Final = "in “Vocabulary of this model”, below the examples"
 
 
 def route_request(
@@ -55,7 +56,8 @@ def route_request(
         prompt, motion, changes = _substitute_grid(request, model.name, config)
     else:
         model, new = route_prompt(request.prompt, request.motion_prompt or None, config, selected)
-        prompt, motion, changes = new.prompt, new.motion or "", [new.message]
+        prompt, motion = new.prompt, new.motion or ""
+        changes = [new.describe("Generated", _CHARACTER_LIST)]  # notes appear with the result
     if any(changes):
         changes = [*changes, OTHER_MODELS_HINT]
     if selected is None and model.name != DEFAULT_MODEL:

@@ -20,7 +20,8 @@ from demo_t2v.conditioning.vocabulary import Vocabulary
 from demo_t2v.config import ConfigError, InferenceConfig
 from demo_t2v.config.inference import Offload
 from demo_t2v.core.devices import as_device_error, free_memory, resolve_device
-from demo_t2v.core.errors import is_out_of_memory, summarize_error
+from demo_t2v.core.errors import UserError, is_out_of_memory, summarize_error
+from demo_t2v.inference.jobs import PrecisionOverflowError
 from demo_t2v.inference.runner import CancelledError
 from demo_t2v.loaders.model_folder import DEFAULT_MODEL
 from demo_t2v.model_zoo.loading import move_to_device
@@ -34,11 +35,6 @@ from demo_t2v.web.routing import AUTO, route_request
 
 _HEARTBEAT_INTERVAL: Final = 0.5
 """If there is no progress for this many seconds, the last update is sent again."""
-_FLAG_ADVICE: Final = re.compile(
-    r"(?<!^Generation failed)(?:[:;,]|(?<=\.)) (?:(?!\. )[^:;,])*--[a-z].*"
-)
-"""Matches a trailing sentence or clause that suggests a CLI flag, which visitors cannot set."""
-_QUOTED: Final = re.compile(r"""(?<!\S)(['"]).*?\1(?!\w)""")
 _FOLDERS: Final = re.compile(
     r"""(?<![^\s'"`(\[=])(?:[A-Za-z]:)?[\\/]++(?:[^\\/\s'":,]++(?: [^\\/\s'":,]++){0,3}[\\/]++)+"""
 )
@@ -50,25 +46,25 @@ GenerateFunction = Callable[[GenerationRequest], Iterator[StepUpdate | Generatio
 
 
 def format_error_message(error: Exception) -> str:
-    """Format an error for a visitor, on one line and without CLI flags or server paths."""
+    """Format an error for a visitor, on one line and without its remedy or server paths."""
     message = _describe_error(error)
-    masked = _QUOTED.sub(lambda text: "_" * len(text[0]), message)  # a prompt may have `--ar 16:9`
-    if advice := _FLAG_ADVICE.search(masked):
-        message = message[: advice.start()]
     return message if isinstance(error, RequestError) else _FOLDERS.sub("", message)
 
 
 def _describe_error(error: Exception) -> str:
     if isinstance(error, gr.Error):  # raised by ZeroGPU or by `_generate_in_worker`
         return " ".join(str(error.message).split())
-    if isinstance(error, (RequestError, ConfigError, ArithmeticError)):
+    if isinstance(error, (RequestError, ConfigError, PrecisionOverflowError)):
+        return error.problem
+    if isinstance(error, ArithmeticError):
         return str(error)
     if is_out_of_memory(error):
         return "Out of memory. Reduce the number of videos, the number of frames or the resolution."
     if isinstance(error, OSError) and error.strerror:
         return f"Generation failed: {error.strerror.rstrip('.')}. Try again."
-    reason = summarize_error(as_device_error(error) or error).rstrip(".")
-    return f"Generation failed: {reason}."
+    error = as_device_error(error) or error
+    reason = error.problem if isinstance(error, UserError) else ""
+    return f"Generation failed: {(reason or summarize_error(error)).rstrip('.')}."
 
 
 @dataclass(frozen=True)

@@ -26,7 +26,7 @@ from typing import TYPE_CHECKING, Any, Final, Self
 
 from demo_t2v.core.atomic_io import exists_uncached, temporary_path
 from demo_t2v.core.devices import set_process_device
-from demo_t2v.core.errors import UserError
+from demo_t2v.core.errors import RankError, UserError
 from demo_t2v.core.launch import connect_to_store, get_rank, get_world_size
 from demo_t2v.inference.jobs import Job, Outcome
 from demo_t2v.inference.outputs import OutputFolder
@@ -183,7 +183,7 @@ class Coordinator:
                 )
             self._set(f"ready/{self.rank}", problem)
             if problem:
-                raise UserError(
+                raise RankError(
                     f"Rank {self.rank} on {socket.gethostname()} cannot start. {problem}"
                 )
             if self.is_main:

@@ -95,11 +95,15 @@ def download(files: HubFiles) -> Iterator[Path]:
         _count_missing_bytes(files),
         "Set HF_HOME to a folder on another disk.",
     )
-    failures = []
+    failures, advice = [], "Try again"
     for repository, names in files.items():
         for name in names:
             try:
                 yield _download(repository, name)
+            except hub.HubConnectionError as error:
+                failures.append(f"{name} ({error.problem})")
+                advice = error.proxy_advice or advice
+                break
             except (hub.RepositoryError, ConnectionError) as error:
                 failures.append(f"{name} ({summarize_error(error)})")
                 break
@@ -109,8 +113,6 @@ def download(files: HubFiles) -> Iterator[Path]:
             for repository, names in files.items()
         )
         reasons = ", ".join(failures)
-        advice = hub.get_proxy_advice(reasons) or "Try again"
-        reasons = reasons.replace(f". {advice}", "")  # each failure repeats the proxy advice
         raise DownloadError(
             f"Could not download {reasons}. {advice}, or download the following files "
             f"manually into one folder and use that folder as the model: {required_files}"

@@ -77,7 +77,7 @@ def download_to_folder(parent: Path, files: HubFiles) -> Iterator[Path]:
             for name, names in files.items()
             if name in failures
         )
-        advice = get_proxy_advice(failed_repositories) or "Try again"
+        advice = next(filter(None, map(get_proxy_advice, failures.values())), "Try again")
         raise DownloadError(
             f"Could not download {failed_repositories}. {advice}, or download the following files "
             f"manually: {required_files}."
