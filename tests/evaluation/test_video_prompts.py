@@ -244,3 +244,10 @@ def test_videos_that_are_paired_by_id_get_no_warning_about_positions(tmp_path, c
 def test_other_id_columns_get_the_warning_about_positions(column, tmp_path, caplog):
     attach(tmp_path, "v_0.mp4|v_1.mp4", f"{column},prompt\n1,{FISH}\n0,{CAT}\n", "a.csv")
     assert ("row position" in caplog.text) == (column != "seed")
+
+
+def test_name_of_the_table_does_not_change_the_pairing(tmp_path):
+    """The description of a pairing includes the table's name."""
+    folder = tmp_path / "sorted by file number"
+    text = "file_name,prompt\n1-cat-0.mp4,a dog\n1-dog-0.mp4,a pup"
+    assert attach_to_generated(folder, "1-dog-0 1-cat-0", text) == ["pup", "dog"]

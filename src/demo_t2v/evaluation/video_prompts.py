@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import logging
 import posixpath
-import re
 from collections import Counter, defaultdict
 from collections.abc import Mapping, Sequence
 from dataclasses import replace
@@ -22,6 +21,7 @@ from demo_t2v.data.pairing import (
     VideoCaptionPair,
     pair_videos,
 )
+from demo_t2v.data.pairing.pairs import SeveralTablesError
 from demo_t2v.data.pairing.tables import RowReader, collect_columns, read_records
 from demo_t2v.data.table import Record
 from demo_t2v.evaluation.videos import VideoSource
@@ -82,12 +82,12 @@ def _find_captions(folder: Path, names: Sequence[str], options: PairingOptions) 
             _select_first_prompts(pair_videos(folder, None, options, clips=names)) if names else {}
         )
     except UserError as error:
-        advice = "Pass the path of one to --prompts."
-        problem = re.sub("Choose one with --captions.*", advice, str(error))
+        if isinstance(error, SeveralTablesError):
+            error.remedy = "Pass the path of one to --prompts."
         if options != PairingOptions():
-            raise type(error)(problem) from None
+            raise
         if isinstance(error, AmbiguityError):
-            _log.warning("Evaluating without prompts. Pass --prompts to provide them. %s", problem)
+            _log.warning("Evaluating without prompts. Pass --prompts to provide them. %s", error)
         return {}
 
 
@@ -134,8 +134,7 @@ def _read_prompts(
         if not are_repeats or any(video.prompt not in captions for video in videos):
             raise
     else:
-        is_by_number = re.search(r" by (file|row) number", pairing.method)
-        if not (are_repeats and is_by_number and options.first_number is None):
+        if not (are_repeats and pairing.is_by_number and options.first_number is None):
             prompts |= _select_first_prompts(pairing)
         elif has_column:
             prompts |= _select_first_prompts(pairing)

@@ -56,8 +56,8 @@ def _read_content_captions(folder: Path, names: Sequence[str]) -> set[str]:
         pairing = pair_videos(folder, clips=names)
         contents |= {pair.key: pair.content for pair in pairing.pairs}
     except AmbiguityError as error:
-        problem = str(error).partition(" Choose one with --")[0]  # options of other commands
-        warn_once(f"Ignoring the captions. {problem} Describe the clips with --content.")
+        # The remedy would name the options of other commands.
+        warn_once(f"Ignoring the captions. {error.problem} Describe the clips with --content.")
     except ClipError:
         pass  # captions are optional
     else:

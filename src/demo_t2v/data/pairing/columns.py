@@ -161,8 +161,8 @@ def _choose_best_column(
             names = format_names("/".join(c.names) for c in (best, column))
             raise AmbiguityError(
                 f"{table}: The path column is ambiguous because two columns ({names}) refer to "
-                "different sets of existing files. Choose one with --path-column, or with "
-                "`path_column` in a config."
+                "different sets of existing files.",
+                remedy="Choose one with --path-column, or with `path_column` in a config.",
             )
     return best._replace(rivals=tuple(rivals))
 
@@ -251,13 +251,13 @@ def choose_caption_column(
     candidates = candidates or [name for name in texts if name.isdecimal()]  # no header
     if not candidates:
         raise ClipError(
-            f"{table} has no caption column. Found these columns: {', '.join(columns):.200}. "
-            "Choose one with --caption-column, or with `caption_column` in a config."
+            f"{table} has no caption column. Found these columns: {', '.join(columns):.200}.",
+            remedy="Choose one with --caption-column, or with `caption_column` in a config.",
         )
     if len(candidates) > 1:
         raise AmbiguityError(
-            f"{table}: Several columns could contain the captions ({format_names(candidates)}). "
-            "Choose one with --caption-column, or with `caption_column` in a config."
+            f"{table}: Several columns could contain the captions ({format_names(candidates)}).",
+            remedy="Choose one with --caption-column, or with `caption_column` in a config.",
         )
     return candidates[0], []
 

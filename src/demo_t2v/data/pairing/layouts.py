@@ -32,6 +32,7 @@ from demo_t2v.data.pairing.pairs import (
     AmbiguityError,
     PairingOptions,
     PairingResult,
+    SeveralTablesError,
     VideoCaptionPair,
 )
 from demo_t2v.data.pairing.sidecars import (
@@ -378,9 +379,9 @@ def _choose_table(
                 unmatched.append(pairing)
         with_videos = [t for t, p in found.items() if p.example and not is_image(p.example.key)]
         if len(best := with_videos or [*found]) > 1:
-            raise AmbiguityError(
-                f"{finder.folder} contains several caption tables ({format_examples(best)}). "
-                "Choose one with --captions, or with `captions` in a config."
+            raise SeveralTablesError(
+                f"{finder.folder} contains several caption tables ({format_examples(best)}).",
+                remedy="Choose one with --captions, or with `captions` in a config.",
             )
         if best:
             pairing = found[best[0]]
@@ -457,4 +458,4 @@ def _pair_splits(
     method = pairings[shown].method
     if len(parts) > 1:
         method += f", and likewise in {len(parts) - 1:,} more subfolder{'s' * (len(parts) > 2)}"
-    return PairingResult(method, pairs, example, sources)
+    return PairingResult(method, pairs, example, sources, pairings[shown].is_by_number)

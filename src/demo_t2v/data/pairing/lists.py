@@ -167,6 +167,7 @@ def pair_by_file_name(
         clips = [clip for clip in clips if not is_image(clip)] or [*finder.frame_folders]
     stems = {clip: strip_media_extension(posixpath.basename(clip)) for clip in clips}
     method, rows = "the prompt in each file name", _match_prompts(pairs, stems)
+    is_by_number = False
     if len(rows) < len(clips) or first_number is not None:
         numberings = [
             (start, found)
@@ -180,11 +181,12 @@ def pair_by_file_name(
             if check_prompt_folders(name, pairs, choices):
                 _check_numberings_agree(name, best, len(texts))
                 method, rows = best[0]
+                is_by_number = True
                 if first_number is None:
                     _warn_about_ids(name, [r for r in records if r.number in texts], stems, rows)
-    return PairingResult.from_pairs(
-        f"{name} by {method}", [pairs[rows[c]]._replace(key=c) for c in rows]
-    )
+    matched = [pairs[rows[clip]]._replace(key=clip) for clip in rows]
+    pairing = PairingResult.from_pairs(f"{name} by {method}", matched)
+    return replace(pairing, is_by_number=is_by_number)
 
 
 def _warn_about_ids(

@@ -28,6 +28,10 @@ class AmbiguityError(ClipError):
     """Raised when videos can be matched to captions in more than one plausible way."""
 
 
+class SeveralTablesError(AmbiguityError):
+    """Raised when a folder contains several tables that could hold the captions."""
+
+
 @dataclass(frozen=True)
 class PairingOptions:
     """Explicit settings that override auto-detection.
@@ -66,12 +70,14 @@ class PairingResult:
             once.
         example: A pair whose video exists, or None if no such pair was found.
         sources: The caption files or tables that were found by searching the folder.
+        is_by_number: Whether the numbers in the file names were taken as positions in a list.
     """
 
     method: str
     pairs: Iterable[VideoCaptionPair]
     example: VideoCaptionPair | None
     sources: Sequence[str] = ()
+    is_by_number: bool = False
 
     @classmethod
     def from_pairs(
