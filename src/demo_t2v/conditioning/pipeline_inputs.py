@@ -13,6 +13,8 @@ from demo_t2v.conditioning.timeline import Timeline
 from demo_t2v.core.messages import suggest_name, warn_once
 from demo_t2v.models.text import TextEmbeddings
 
+GUIDANCE_OPTION: Final = "`guidance_scale` (--guidance)"
+"""The name of the guidance scale in warnings that both Python and CLI users see."""
 P = ParamSpec("P")
 R = TypeVar("R")
 
@@ -116,13 +118,16 @@ def read_lora_scale(cross_attention_kwargs: Mapping[str, Any] | None) -> float:
 
 
 def warn_about_unused_negatives(
-    negatives: Iterable[str | None], default: str, notify: Callable[[str], object] = warn_once
+    negatives: Iterable[str | None],
+    default: str,
+    notify: Callable[[str], object] = warn_once,
+    guidance_option: str = GUIDANCE_OPTION,
 ) -> None:
     """Warn if a call without CFG has a negative prompt other than the model's default."""
     if any(negative and negative != default for negative in negatives):
         notify(
             "The negative prompt has no effect without classifier-free guidance (CFG). Remove it, "
-            "or set `guidance_scale` (--guidance) above 1."
+            f"or set {guidance_option} above 1."
         )
 
 

@@ -210,7 +210,10 @@ class Vocabulary:
         return [] if fits else [*sorted(characters), *sorted(others)]
 
     def format_warning(self, prompt: str) -> str:
-        """Return a warning about unknown words or word combinations in `prompt`, or "" if none."""
+        """Return a warning about unknown words or word combinations in `prompt`, or "" if none.
+
+        The warning omits `note`, which may name CLI flags.
+        """
         unknown, combination = self.find_unknown_words(prompt), self.find_unseen_combination(prompt)
         if not prompt.strip() or (not unknown and not combination and tokenize(prompt)):
             return ""
@@ -225,7 +228,7 @@ class Vocabulary:
             problem = "The prompt contains no words."
         known, is_near = self.find_nearest_prompt(prompt)
         suggestion = "The closest known prompt is" if is_near else "Try a prompt such as"
-        return f"{problem} {suggestion} {quote_value(known)}. {self.note}".rstrip(" ")
+        return f"{problem} {suggestion} {quote_value(known)}."
 
     @cached_property
     def _reported_words(self) -> set[str]:
@@ -246,6 +249,7 @@ class Vocabulary:
                 summary = (
                     "Other prompts also contain unknown words. Further warnings are suppressed."
                 )
+                message = f"{message} {self.note}".rstrip(" ")
                 _log.warning(
                     "%s", message if len(self._reported_words) <= _MAX_WARNINGS else summary
                 )

@@ -15,9 +15,13 @@ from torch import Tensor, nn
 
 from demo_t2v.backbones.specs import LTX2, get_spec_for_pipeline
 from demo_t2v.conditioning.blend import MotionPromptError
-from demo_t2v.conditioning.pipeline_inputs import value_or_default, warn_about_unused_negatives
+from demo_t2v.conditioning.pipeline_inputs import (
+    GUIDANCE_OPTION,
+    value_or_default,
+    warn_about_unused_negatives,
+)
 from demo_t2v.config import ConfigError, InferenceConfig
-from demo_t2v.config.inference import TRANSFORMERS, LoraOptions, ResolvedConfig
+from demo_t2v.config.inference import TRANSFORMERS, LoraOptions, ResolvedConfig, get_flag
 from demo_t2v.core.messages import quote_value, warn_once
 from demo_t2v.data.video.audio import Audio
 from demo_t2v.diffusion.caching import CacheConfig
@@ -140,7 +144,7 @@ class BackboneCalls:
                 )
             except MotionPromptError as error:
                 source = f"id {quote_value(job.id)}: " if job.motion else ""
-                raise type(error)(f"{source}{error}") from None
+                raise type(error)(f"{source}{error.problem}", remedy=error.remedy) from None
 
     def get_pipeline_arguments(self, config: ResolvedConfig) -> dict[str, Any]:
         """Return the call arguments that are specific to this backbone."""
@@ -192,18 +196,22 @@ def warn_about_negative_prompts(
     jobs: Sequence[Job],
     config: ResolvedConfig,
     notify: Callable[[str], object] = warn_once,
+    guidance_option: str = GUIDANCE_OPTION,
 ) -> None:
     """Warn if the user has set a negative prompt but CFG is disabled."""
     if make_guidance(**config.guidance_kwargs).uses_negative_prompt:
         return
     negatives = [value_or_default(job.negative_prompt, config.negative_prompt) for job in jobs]
     warn_about_unused_negatives(
-        negatives, get_model_info(pipeline).defaults.negative_prompt, notify
+        negatives, get_model_info(pipeline).defaults.negative_prompt, notify, guidance_option
     )
 
 
 def warn_about_lora_schedule(
-    pipeline: MotionPromptMixin, config: ResolvedConfig, notify: Callable[[str], object] = warn_once
+    pipeline: MotionPromptMixin,
+    config: ResolvedConfig,
+    notify: Callable[[str], object] = warn_once,
+    name_option: Callable[[str], str] = get_flag,
 ) -> None:
     """Warn if the noise schedule is a poor match for the loaded LoRAs.
 
@@ -216,7 +224,8 @@ def warn_about_lora_schedule(
     if config.scheduler is None and steps <= _MAX_DISTILLED_STEPS:
         notify(
             "Few-step LoRAs such as Wan2.2-Lightning were distilled with Euler steps at evenly "
-            "spaced noise levels, unlike this model's scheduler. Set --scheduler to euler."
+            "spaced noise levels, unlike this model's scheduler. "
+            f"Set {name_option('scheduler')} to euler."
         )
     high, low = ({*getattr(getattr(pipeline, n, None), "peft_config", ())} for n in TRANSFORMERS)
     if (boundary := pipeline.config.get("boundary_ratio")) and low - high:
@@ -226,12 +235,16 @@ def warn_about_lora_schedule(
         if scheduler.timesteps.min() >= boundary * scheduler.config.num_train_timesteps:
             notify(
                 "The low-noise LoRA has no effect, because every step uses the high-noise expert. "
-                "Increase --steps or lower --flow-shift."
+                f"Increase {name_option('num_inference_steps')} or lower "
+                f"{name_option('flow_shift')}."
             )
 
 
 def warn_about_distilled_schedule(
-    pipeline: MotionPromptMixin, config: ResolvedConfig, notify: Callable[[str], object] = warn_once
+    pipeline: MotionPromptMixin,
+    config: ResolvedConfig,
+    notify: Callable[[str], object] = warn_once,
+    name_option: Callable[[str], str] = get_flag,
 ) -> None:
     """Warn if the guidance or the steps replace the noise schedule of a distilled LTX-2."""
     defaults = get_model_info(pipeline).defaults
@@ -240,7 +253,8 @@ def warn_about_distilled_schedule(
     if config.guidance_scale > 1 or config.num_inference_steps != defaults.steps:
         notify(
             "With this guidance and number of steps, LTX-2 does not use the noise schedule that it "
-            f"was distilled for. Set --steps to {defaults.steps} and --guidance to 1."
+            f"was distilled for. Set {name_option('num_inference_steps')} to {defaults.steps} and "
+            f"{name_option('guidance_scale')} to 1."
         )
 
 

@@ -416,17 +416,19 @@ def check_speed(jobs: Sequence[Job], model: ModelInfo | None = None) -> None:
 
 
 def warn_about_unused_options(
-    config: InferenceConfig, notify: Callable[[str], object] = warn_once
+    config: InferenceConfig,
+    notify: Callable[[str], object] = warn_once,
+    name_option: Callable[[str], str] = get_flag,
 ) -> None:
     """Warn about options that are ignored because they depend on another option that is not set."""
     for key, other, is_set in (
-        ("lora_strength", "--lora", config.lora is not None),
-        ("lora_expert", "--lora", config.lora is not None),
-        ("cache_interval", "--cache", config.cache is not None),
-        ("workers", "--engine ray", config.engine == "ray"),
+        ("lora_strength", name_option("lora"), config.lora is not None),
+        ("lora_expert", name_option("lora"), config.lora is not None),
+        ("cache_interval", name_option("cache"), config.cache is not None),
+        ("workers", f"{name_option('engine')} ray", config.engine == "ray"),
     ):
         if not is_set and getattr(config, key) != InferenceConfig.model_fields[key].default:
-            notify(f"{get_flag(key)} has no effect without {other}.")
+            notify(f"{name_option(key)} has no effect without {other}.")
 
 
 def _format_cpu_fallback_warning(config: InferenceConfig) -> str:

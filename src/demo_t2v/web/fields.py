@@ -7,7 +7,10 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, Final, Protocol
 
-from demo_t2v.config import ConfigError, InferenceConfig, load
+from pydantic import ValidationError
+
+from demo_t2v.config import InferenceConfig
+from demo_t2v.config.validation_errors import format_validation_error
 from demo_t2v.config.values import Interval
 from demo_t2v.core.errors import UserError
 
@@ -130,12 +133,13 @@ class IntervalField:
 
     def check(self, name: str, value: Any) -> Interval:
         """Parse the text into a (low, high) pair of noise levels."""
-        key = "guidance_interval"
         try:
-            interval: Interval = getattr(load(InferenceConfig, None, (), {key: value or ""}), key)
-        except ConfigError as error:
-            raise RequestError(f"{name}: {str(error).rpartition(f'{key}: ')[2]}") from None
-        return interval
+            config = InferenceConfig.model_validate({"guidance_interval": value or ""})
+        except ValidationError as error:
+            message = format_validation_error(error.errors()[0], name, InferenceConfig)
+            raise RequestError(message) from None
+        assert config.guidance_interval is not None
+        return config.guidance_interval
 
     def to_form_value(self, value: Interval) -> str:
         """Format an interval as text."""

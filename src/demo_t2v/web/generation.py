@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import re
 import time
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import suppress
@@ -15,7 +14,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from demo_t2v.config import InferenceConfig
-from demo_t2v.config.inference import Offload, get_flag, get_inference_options, get_label
+from demo_t2v.config.inference import Offload, get_label
 from demo_t2v.data.clips.whole_clips import LazyFrames
 from demo_t2v.data.video import VideoError, write_video
 from demo_t2v.data.video.images import read_image_size
@@ -48,8 +47,6 @@ from demo_t2v.web.uploads import reduce_large_jpeg
 _PREVIEW_INTERVAL: Final = 6
 """Number of denoising steps between previews. The last step has no preview."""
 _PREVIEW_FRAMES: Final = 4
-_FLAG: Final = re.compile(r"`\w+` \((--[\w-]+)\)|--[\w-]+")
-"""Matches a CLI flag, together with the name of its Python argument if that precedes it."""
 COMPARE_LABELS: Final = ("Motion branch off", "Motion branch on")
 
 
@@ -137,19 +134,20 @@ class GenerationTask:
         model = replace(get_model_info(self.pipeline), folder=folder)
         config = model.resolve_config(self.config)
         warnings: list[str] = []
-        warn_about_size(model, config, warnings.append)
-        warn_about_unused_options(config, warnings.append)
-        warn_about_negative_prompts(self.pipeline, jobs, config, warnings.append)
+        warn_about_size(model, config, warnings.append, _quote_label)
+        warn_about_unused_options(config, warnings.append, _quote_label)
+        warn_about_negative_prompts(
+            self.pipeline, jobs, config, warnings.append, _quote_label("guidance_scale")
+        )
         if not is_demo_pipeline(self.pipeline):
-            warn_about_lora_schedule(self.pipeline, config, warnings.append)
-            warn_about_distilled_schedule(self.pipeline, config, warnings.append)
+            warn_about_lora_schedule(self.pipeline, config, warnings.append, _quote_label)
+            warn_about_distilled_schedule(self.pipeline, config, warnings.append, _quote_label)
         if config.image:
             with suppress(OSError, VideoError):  # reported when the image is loaded
                 width, height = read_image_size(Path(config.image))
                 if crop := describe_crop(width, height, (config.height, config.width)):
                     warnings.append(f"{get_label('image')}: {crop}.")
-        labels = {get_flag(key): f"“{get_label(key)}”" for key in get_inference_options()}
-        return [_FLAG.sub(lambda flag: labels[flag[1] or flag[0]], line) for line in warnings]
+        return warnings
 
     def _plan_batches(self) -> list[tuple[float, Sequence[Job]]]:
         """Return the motion strength and jobs of each batch."""
@@ -240,3 +238,8 @@ class GenerationTask:
         file = self.folder / f"{self.request.tab}.webp"
         figure.save(file, quality=90)
         return file
+
+
+def _quote_label(key: str) -> str:
+    """Name an option by the label of its form field."""
+    return f"“{get_label(key)}”"
