@@ -158,7 +158,7 @@ def test_json_mode_reports_messages_as_events(
     repeated, memory, cut = [event["text"] for event in events if event["event"] == "message"]
     assert (
         repeated
-        == "standard input: Column `id` contains duplicates. Renamed row 2 (line 3) to x-2."
+        == "standard input, row 2 (line 3): Column `id` contains duplicates. Renamed row 2 to x-2."
     )
     assert memory.startswith("Memory plan for float32 on cpu")
     assert re.match(

@@ -249,9 +249,9 @@ def test_unreadable_paths(tmp_path: Path) -> None:
 @pytest.mark.parametrize(
     ("text", "names", "line"),
     [
-        ('id,prompt\nA,"a\nb"\na,c\n', ["A", "a-2"], "row 2 (line 4) to a-2"),
-        ("id,prompt\n2,a\n,c\n", ["2", "2-2"], "row 2 (line 3) to 2-2"),
-        ("id,prompt\n1,a\n1,b\n1,c\n1-2,d\n", ["1", "1-3", "1-4", "1-2"], "row 3 (line 4) to 1-4"),
+        ('id,prompt\nA,"a\nb"\na,c\n', ["A", "a-2"], "row 2 to a-2"),
+        ("id,prompt\n2,a\n,c\n", ["2", "2-2"], "row 2 to 2-2"),
+        ("id,prompt\n1,a\n1,b\n1,c\n1-2,d\n", ["1", "1-3", "1-4", "1-2"], "row 3 to 1-4"),
         ("id,prompt\n" + "1,a\n" * 6, ["1", *(f"1-{n}" for n in range(2, 7))], "and 2 more"),
     ],
 )
@@ -260,7 +260,8 @@ def test_duplicate_ids_are_numbered(
 ) -> None:
     assert [name for name, _ in read("a.csv", text)] == names
     (record,) = caplog.records
-    assert record.getMessage().startswith("a.csv: Column `id` contains duplicates. Renamed row ")
+    assert record.getMessage().startswith("a.csv, row ")
+    assert ": Column `id` contains duplicates. Renamed row " in record.getMessage()
     assert line in record.getMessage()
 
 

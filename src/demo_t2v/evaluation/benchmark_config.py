@@ -65,7 +65,7 @@ class Benchmark(StrictConfig):
     """Use the built-in prompts of the sprites dataset and compute the sprite score."""
     repeats: Annotated[
         _Count,
-        Option("Videos per prompt, each with a different seed (default: set by the benchmark)."),
+        Option("Videos per prompt, each with a different seed.", default="set by the benchmark"),
     ] = 1
     fixed_classes: bool = False
     """The prompts are fixed classes, as in UCF-101, so intervals resample within each prompt."""
@@ -80,8 +80,8 @@ class Benchmark(StrictConfig):
         int,
         Field(ge=1, le=120),
         Option(
-            "Frame rate of generated videos and, without consecutive_frames, of real clips "
-            "(default: set by the benchmark)."
+            "Frame rate of generated videos and, without consecutive_frames, of real clips.",
+            default="set by the benchmark",
         ),
     ] = 8
     consecutive_frames: bool = False

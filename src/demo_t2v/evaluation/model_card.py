@@ -7,7 +7,7 @@ template is `assets/report/model_card.md`.
 from __future__ import annotations
 
 import re
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, Final
@@ -134,8 +134,7 @@ def build_front_matter(
             metric_name=f"{name} right",
             metric_value=accuracy[name].right / accuracy[name].count,
         )
-        for model, pairs, accuracy in _list_scores(report)
-        if model == "this model"
+        for _, pairs, accuracy in _list_scores(report, roles=("model",))
         for name in ("motion", "content")
     ]
     metadata = ModelCardData(
@@ -150,13 +149,15 @@ def build_front_matter(
     return str(metadata)
 
 
-def _list_scores(report: ScoreReport | None) -> list[tuple[str, str, Mapping[str, Proportion]]]:
+def _list_scores(
+    report: ScoreReport | None, roles: Sequence[str] = ("model", "base")
+) -> list[tuple[str, str, Mapping[str, Proportion]]]:
     """List (model, split, accuracies) for every split that has videos."""
     names = {"model": "this model", "base": "base model"}
     return [
         (names[subject.role], f"{split} pairs", compute_accuracies(videos))
         for subject in (report.subjects if report else ())
-        if subject.role in names
+        if subject.role in roles
         for split, held_out in PAIRS.items()
         if (videos := subject.select_split(held_out))
     ]

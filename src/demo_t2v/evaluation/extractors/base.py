@@ -206,8 +206,7 @@ class ImageFeatureExtractor(VideoFeatureExtractor):
         except ConnectionError as error:
             raise ConnectionError(f"{self.option} {error}") from None
         except (ModelError, ConfigError, OSError, ValueError) as error:
-            problem = summarize_error(error).removeprefix(f"{source}: ")
-            raise EvaluationError(f"{self.option} {source}: {problem}") from None
+            raise EvaluationError(f"{self.option} {source}: {summarize_error(error)}") from None
         self.model.to(resolve_device(device, "auto")[0])
         is_repository = HUB_ID.fullmatch(source) and not Path(source).exists()
         self.name = source if is_repository else self.folder.resolve().name
