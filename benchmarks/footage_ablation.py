@@ -56,9 +56,10 @@ from footage_variants import (
 from PIL import Image
 
 from demo_t2v.cli.terminal import handle_cli_errors
-from demo_t2v.config import ConfigError, load, read_json
+from demo_t2v.config import load, read_json
 from demo_t2v.core.atomic_io import atomic_write
 from demo_t2v.core.devices import is_cpu_training
+from demo_t2v.core.errors import ConfigError
 from demo_t2v.core.messages import silence_library_logs, warn_once
 from demo_t2v.data.video import write_video
 from demo_t2v.evaluation.ablation import Metrics, format_ablation, log_training, run_ablation

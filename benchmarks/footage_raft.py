@@ -12,8 +12,7 @@ import safetensors.torch
 import torch
 from torch import Tensor, nn
 
-from demo_t2v.config import ConfigError
-from demo_t2v.core.errors import UserError
+from demo_t2v.core.errors import ConfigError, UserError
 from demo_t2v.losses import optical_flow
 from demo_t2v.losses.optical_flow import Raft
 from demo_t2v.training.data import features

@@ -24,8 +24,9 @@ from typing import Any
 
 import torch
 
-from demo_t2v.config import ConfigError, load
+from demo_t2v.config import load
 from demo_t2v.core.atomic_io import atomic_write
+from demo_t2v.core.errors import ConfigError
 from demo_t2v.core.messages import silence_library_logs
 from demo_t2v.training.config import AnyTrainConfig, TrainConfig, resolve_models
 from demo_t2v.training.data.feature_cache import prepare_feature_cache

@@ -12,13 +12,13 @@ import torch
 from diffusers import DiffusionPipeline, LTXPipeline, WanPipeline
 from safetensors.torch import load_file, save_file
 
-from demo_t2v.config import ConfigError, InferenceConfig, load
+from demo_t2v.config import InferenceConfig, load
 from demo_t2v.config.inference import LoraOptions
+from demo_t2v.core.errors import ConfigError, ModelError
 from demo_t2v.core.messages import warn_once
 from demo_t2v.inference.backends.ray_data import make_paths_absolute
 from demo_t2v.loaders import lora as demo_lora
 from demo_t2v.loaders.lora_files import find_lora_file, is_lora
-from demo_t2v.loaders.model_folder import ModelError
 from demo_t2v.loaders.transformer_lora import add_lora, read_transformer_lora
 from demo_t2v.model_zoo.resolve import resolve_for_config
 from helpers import in_process

@@ -11,7 +11,7 @@ from diffusers.pipelines.ltx2.utils import DISTILLED_SIGMA_VALUES
 from PIL import Image
 from torch import Tensor
 
-from demo_t2v.conditioning.blend import MotionPromptError
+from demo_t2v.core.errors import MotionPromptError
 from demo_t2v.diffusion.guidance import make_guidance
 from demo_t2v.motion_pipelines import LTX2MotionPipeline
 from helpers.tiny_ltx2 import ltx2_components, ltx2_scheduler

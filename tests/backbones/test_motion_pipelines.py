@@ -31,8 +31,8 @@ from torch import Tensor, distributed
 from demo_t2v.backbones.activations import BatchSpec
 from demo_t2v.backbones.guided_transformer import FrameTextProcessor
 from demo_t2v.backbones.specs import DIFFUSERS_MODELS
-from demo_t2v.conditioning.blend import MotionPromptError
 from demo_t2v.config import InferenceConfig
+from demo_t2v.core.errors import MotionPromptError
 from demo_t2v.data.clips.whole_clips import read_frames
 from demo_t2v.diffusion.guidance import NEGATIVES, PROMPTS, Condition, make_guidance
 from demo_t2v.inference.pipeline_calls import get_calls

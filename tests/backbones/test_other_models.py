@@ -19,11 +19,11 @@ from diffusers import (
 from PIL import Image
 from torch import Tensor
 
-from demo_t2v.config import ConfigError, InferenceConfig
+from demo_t2v.config import InferenceConfig
+from demo_t2v.core.errors import ConfigError, ModelError
 from demo_t2v.data.clips.whole_clips import read_frames
 from demo_t2v.diffusion.schedulers import make_flow_scheduler
 from demo_t2v.inference.pipeline_calls import get_calls
-from demo_t2v.loaders.model_folder import ModelError
 from demo_t2v.model_zoo.model import ModelInfo, get_model_info
 from demo_t2v.model_zoo.resolve import resolve
 from demo_t2v.motion_pipelines import (

@@ -3,7 +3,8 @@
 import numpy as np
 import pytest
 
-from demo_t2v.config import ConfigError, InferenceConfig
+from demo_t2v.config import InferenceConfig
+from demo_t2v.core.errors import ConfigError
 from demo_t2v.inference.jobs import make_jobs
 from demo_t2v.inference.runner import Runner
 from demo_t2v.motion_pipelines import LTXMotionPipeline, WanMotionPipeline

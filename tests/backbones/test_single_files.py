@@ -13,8 +13,8 @@ from diffusers import GGUFQuantizationConfig, WanPipeline, WanTransformer3DModel
 from safetensors.torch import save_file
 
 from demo_t2v.config import InferenceConfig
-from demo_t2v.core.errors import UserError
-from demo_t2v.loaders.model_folder import DTYPE, ModelError
+from demo_t2v.core.errors import ModelError, UserError
+from demo_t2v.loaders.model_folder import DTYPE
 from demo_t2v.loaders.single_file import inspect_single_file, load_single_file
 from demo_t2v.model_zoo import custom_weights
 from demo_t2v.model_zoo.memory import collect_component_infos, get_weight_bytes, iter_plans

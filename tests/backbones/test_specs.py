@@ -16,7 +16,7 @@ from demo_t2v.backbones.specs import (
     get_spec_for_pipeline,
 )
 from demo_t2v.config import InferenceConfig
-from demo_t2v.loaders.model_folder import ModelError
+from demo_t2v.core.errors import ModelError
 from demo_t2v.model_zoo.model import ModelInfo, get_model_info
 from demo_t2v.pipeline import DemoPipeline, DemoVideoPipeline
 from helpers.tiny_video_models import wan_components

@@ -7,7 +7,8 @@ import numpy as np
 import pytest
 from PIL import Image
 
-from demo_t2v.config import ConfigError, InferenceConfig
+from demo_t2v.config import InferenceConfig
+from demo_t2v.core.errors import ConfigError
 from demo_t2v.data.clips.whole_clips import read_frames
 from demo_t2v.inference.input_images import attach_image_metadata
 from demo_t2v.inference.jobs import make_jobs

@@ -6,11 +6,11 @@ import pytest
 from rich.table import Table
 
 from demo_t2v.cli.terminal import print_tables
-from demo_t2v.conditioning.blend import Blend, MotionPromptError, parse_blend
+from demo_t2v.conditioning.blend import Blend, parse_blend
 from demo_t2v.conditioning.timeline import Timeline
-from demo_t2v.config import ConfigError, InferenceConfig, load
+from demo_t2v.config import InferenceConfig, load
 from demo_t2v.core import host_memory
-from demo_t2v.core.errors import UserError
+from demo_t2v.core.errors import ConfigError, MotionPromptError, UserError
 from demo_t2v.inference.prompt_files import read_prompts
 from demo_t2v.training.config import DenoiserTrainConfig
 from demo_t2v.training.preflight import prepare_config

@@ -4,7 +4,8 @@ import json
 
 import pytest
 
-from demo_t2v.config import ConfigError, load
+from demo_t2v.config import load
+from demo_t2v.core.errors import ConfigError
 from demo_t2v.training.config import AnyTrainConfig
 from helpers import in_process
 from helpers.program import assert_one_line

@@ -6,9 +6,10 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from demo_t2v.conditioning.blend import Blend, MotionPromptError, parse_blend
+from demo_t2v.conditioning.blend import Blend, parse_blend
 from demo_t2v.conditioning.motion_text import as_motion_prompts
 from demo_t2v.conditioning.timeline import Timeline
+from demo_t2v.core.errors import MotionPromptError
 
 
 @pytest.mark.parametrize(

@@ -13,11 +13,11 @@ from hypothesis import strategies as st
 
 from demo_t2v import pipeline as pipeline_module
 from demo_t2v.conditioning import blend, timeline_reader
-from demo_t2v.conditioning.blend import Blend, MotionPromptError
+from demo_t2v.conditioning.blend import Blend
 from demo_t2v.conditioning.motion_text import as_motion_prompts, parse_motion_prompt
 from demo_t2v.conditioning.timeline import MotionPrompt, Timeline
 from demo_t2v.config import InferenceConfig, load
-from demo_t2v.core.errors import UserError
+from demo_t2v.core.errors import MotionPromptError, UserError
 from demo_t2v.inference.jobs import Job, make_jobs
 from demo_t2v.inference.prompt_embeds import get_prompt_arguments
 from demo_t2v.inference.prompt_files import read_prompts

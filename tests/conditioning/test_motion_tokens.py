@@ -17,10 +17,10 @@ from safetensors import safe_open
 from safetensors.torch import load_file, save_file
 
 from demo_t2v.conditioning.blend import Blend, parse_blend
-from demo_t2v.conditioning.motion_tokens import MotionTokenError
 from demo_t2v.config import InferenceConfig, load
+from demo_t2v.core.errors import MotionTokenError, VideoError
 from demo_t2v.data.clips.whole_clips import read_evenly_spaced_frames
-from demo_t2v.data.video import VideoError, write_video
+from demo_t2v.data.video import write_video
 from demo_t2v.inference.jobs import make_jobs
 from demo_t2v.inference.manifest import read_manifest
 from demo_t2v.inference.runner import Runner

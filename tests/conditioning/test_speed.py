@@ -14,9 +14,10 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from demo_t2v.conditioning.blend import Blend, parse_blend
-from demo_t2v.conditioning.speed import FILE, SpeedAdverbs, SpeedCalibration, SpeedError
+from demo_t2v.conditioning.speed import FILE, SpeedAdverbs, SpeedCalibration
 from demo_t2v.conditioning.timeline import Timeline
 from demo_t2v.config import InferenceConfig
+from demo_t2v.core.errors import SpeedError
 from demo_t2v.data.video import write_video
 from demo_t2v.evaluation.synthetic.speed import (
     NONLINEAR_MOTIONS,

@@ -8,10 +8,11 @@ import torch
 from hypothesis import given
 from hypothesis import strategies as st
 
-from demo_t2v.conditioning.blend import Blend, MotionPromptError
+from demo_t2v.conditioning.blend import Blend
 from demo_t2v.conditioning.motion_text import as_motion_prompts
 from demo_t2v.conditioning.timeline import Timeline
 from demo_t2v.config import InferenceConfig
+from demo_t2v.core.errors import MotionPromptError
 from demo_t2v.inference.jobs import make_jobs
 from demo_t2v.inference.manifest import read_manifest
 from demo_t2v.inference.runner import Runner

@@ -10,9 +10,9 @@ import yaml
 from hypothesis import given
 from hypothesis import strategies as st
 
-from demo_t2v.config import ConfigError, InferenceConfig, canonicalize_keys, load
+from demo_t2v.config import InferenceConfig, canonicalize_keys, load
 from demo_t2v.config.inference import InferenceDatasetConfig, get_flag, get_inference_options
-from demo_t2v.core.errors import UserError
+from demo_t2v.core.errors import ConfigError, UserError
 from demo_t2v.evaluation.benchmark_config import BenchmarkConfig
 from demo_t2v.training.config import AnyTrainConfig
 from demo_t2v.training.recipe.config import Recipe

@@ -5,8 +5,9 @@ import re
 import pytest
 import yaml
 
-from demo_t2v.config import ConfigError, InferenceConfig, load
+from demo_t2v.config import InferenceConfig, load
 from demo_t2v.config.schema import iter_fields
+from demo_t2v.core.errors import ConfigError
 from demo_t2v.training.config import AnyTrainConfig, DenoiserTrainConfig
 from helpers import in_process
 from helpers.program import ROOT, assert_one_line

@@ -9,7 +9,8 @@ from typing import Any
 
 import pytest
 
-from demo_t2v.config import ConfigError, InferenceConfig, load
+from demo_t2v.config import InferenceConfig, load
+from demo_t2v.core.errors import ConfigError
 from demo_t2v.training.config import AnyTrainConfig, DenoiserTrainConfig
 from helpers.program import ROOT
 from helpers.released_checkout import DEEPSPEED, INFERENCE, NEGATIVE, TRAINING, write_configurations

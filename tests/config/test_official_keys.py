@@ -9,8 +9,9 @@ from typing import Any
 import pytest
 import yaml
 
-from demo_t2v.config import ConfigError, InferenceConfig, load
+from demo_t2v.config import InferenceConfig, load
 from demo_t2v.config.schema import flatten_keys, set_dotted_key
+from demo_t2v.core.errors import ConfigError
 from demo_t2v.core.messages import warn_once
 from demo_t2v.training.config import AnyTrainConfig
 from demo_t2v.training.distributed import deepspeed_config

@@ -6,8 +6,9 @@ from typing import Any
 
 import pytest
 
-from demo_t2v.config import ConfigError, InferenceConfig
+from demo_t2v.config import InferenceConfig
 from demo_t2v.config.inference import PresetName, get_video_settings
+from demo_t2v.core.errors import ConfigError
 from demo_t2v.inference.manifest import read_manifest
 from demo_t2v.inference.workload import Workload
 from demo_t2v.model_zoo.model import ModelInfo

@@ -2,7 +2,8 @@
 
 import pytest
 
-from demo_t2v.config import ConfigError, InferenceConfig, load
+from demo_t2v.config import InferenceConfig, load
+from demo_t2v.core.errors import ConfigError
 from demo_t2v.training.config import AnyTrainConfig
 from helpers.program import ROOT
 

@@ -13,13 +13,13 @@ import pytest
 import torch
 from PIL import Image
 
-from demo_t2v.config import ConfigError, InferenceConfig
+from demo_t2v.config import InferenceConfig
 from demo_t2v.core.build_tools import (
     check_compiler,
     warn_about_build_locks,
     warn_about_deepspeed_builds,
 )
-from demo_t2v.core.errors import UserError
+from demo_t2v.core.errors import ConfigError, UserError
 from demo_t2v.inference.runner import Runner
 from demo_t2v.loaders.lora import add_lora
 from demo_t2v.model_zoo.memory import MemoryPlan

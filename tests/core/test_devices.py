@@ -11,7 +11,7 @@ from unittest.mock import Mock
 import pytest
 import torch
 
-from demo_t2v.config import ConfigError, InferenceConfig, load
+from demo_t2v.config import InferenceConfig, load
 from demo_t2v.core import devices
 from demo_t2v.core.devices import (
     as_device_error,
@@ -20,12 +20,11 @@ from demo_t2v.core.devices import (
     is_cpu_training,
     resolve_device,
 )
-from demo_t2v.core.errors import UserError
+from demo_t2v.core.errors import ConfigError, ModelError, UserError
 from demo_t2v.core.host_memory import get_ram
 from demo_t2v.inference.backends.ray_data import run_on_ray
 from demo_t2v.inference.jobs import make_jobs
 from demo_t2v.inference.runner import Runner
-from demo_t2v.loaders.model_folder import ModelError
 from demo_t2v.model_zoo.memory import iter_plans
 from demo_t2v.model_zoo.resolve import load_pipeline, resolve
 from demo_t2v.models.unet import DemoUNet

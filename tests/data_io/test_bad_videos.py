@@ -3,7 +3,7 @@
 import numpy as np
 import pytest
 
-from demo_t2v.data.clips import ClipError
+from demo_t2v.core.errors import ClipError
 from demo_t2v.data.clips.bad_videos import BadVideoTracker
 
 

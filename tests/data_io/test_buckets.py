@@ -8,7 +8,7 @@ import numpy as np
 import pytest
 from PIL import Image
 
-from demo_t2v.config import ConfigError
+from demo_t2v.core.errors import ConfigError
 from demo_t2v.core.operating_system import CAN_FORK
 from demo_t2v.data.clips import VideoClips
 from demo_t2v.data.clips.buckets import ShapeBuckets, compute_visible_fraction

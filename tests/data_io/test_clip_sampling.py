@@ -6,7 +6,7 @@ from types import SimpleNamespace
 import numpy as np
 import pytest
 
-from demo_t2v.data.errors import VideoError
+from demo_t2v.core.errors import VideoError
 from demo_t2v.data.video.sampling import ClipSamplingConfig, ConsecutiveSampling
 
 SAMPLING = ClipSamplingConfig(frames=3, fps=4)

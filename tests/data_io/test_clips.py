@@ -11,9 +11,10 @@ from pathlib import Path
 import numpy as np
 import pytest
 
-from demo_t2v.data.clips import BadVideoTracker, ClipError, VideoClips
+from demo_t2v.core.errors import ClipError, VideoError
+from demo_t2v.data.clips import BadVideoTracker, VideoClips
 from demo_t2v.data.pairing import PairingOptions, pair_videos
-from demo_t2v.data.video import ClipSamplingConfig, VideoError, read_video, sample_video
+from demo_t2v.data.video import ClipSamplingConfig, read_video, sample_video
 from demo_t2v.data.video.paths import find_video
 from demo_t2v.synthetic.sprites.export import write_sprite_dataset
 from demo_t2v.synthetic.sprites.sampling import sample_sprite_clip

@@ -8,7 +8,8 @@ from pathlib import Path
 import pytest
 from PIL import Image
 
-from demo_t2v.data.clips import ClipError, VideoClips
+from demo_t2v.core.errors import ClipError
+from demo_t2v.data.clips import VideoClips
 from demo_t2v.data.clips.shards import list_shard_files
 from demo_t2v.data.clips.whole_clips import read_evenly_spaced_frames
 from demo_t2v.data.folder import find_clips, get_media_type, list_files

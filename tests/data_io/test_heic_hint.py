@@ -6,9 +6,9 @@ from pathlib import Path
 import pytest
 from PIL import Image
 
+from demo_t2v.core.errors import ClipError, VideoError
 from demo_t2v.core.messages import warn_once
-from demo_t2v.data.clips import ClipError, VideoClips
-from demo_t2v.data.video import VideoError
+from demo_t2v.data.clips import VideoClips
 from demo_t2v.data.video.images import read_rgb_image
 from demo_t2v.evaluation.videos import list_videos
 from helpers.numbered_videos import write_numbered

@@ -12,7 +12,7 @@ import numpy as np
 import pytest
 from PIL import Image, ImageCms
 
-from demo_t2v.data.errors import VideoError
+from demo_t2v.core.errors import VideoError
 from demo_t2v.data.video import ClipSamplingConfig, probe_video, read_video, sample_video
 from demo_t2v.data.video.images import read_rgb_image
 

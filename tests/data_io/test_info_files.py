@@ -4,7 +4,7 @@ import json
 
 import pytest
 
-from demo_t2v.data.errors import ClipError
+from demo_t2v.core.errors import ClipError
 from demo_t2v.data.pairing import pair_videos
 
 DESCRIPTION = "Follow me for more"

@@ -14,7 +14,8 @@ import pytest
 from PIL import Image
 from pyarrow import parquet
 
-from demo_t2v.data.clips import ClipError, VideoClips
+from demo_t2v.core.errors import ClipError
+from demo_t2v.data.clips import VideoClips
 from demo_t2v.data.clips.shards import ShardedClips, write_shards
 from demo_t2v.data.clips.whole_clips import hash_clip
 from demo_t2v.data.pairing import AmbiguityError, PairingOptions, pair_videos

@@ -11,7 +11,7 @@ import pytest
 
 from demo_t2v.config import InferenceConfig
 from demo_t2v.config.inference import get_video_settings
-from demo_t2v.data.errors import VideoError
+from demo_t2v.core.errors import VideoError
 from demo_t2v.data.folder import get_media_type
 from demo_t2v.data.video import ClipSamplingConfig, read_video, sample_video
 from demo_t2v.data.video.reading import probe_video

@@ -2,8 +2,8 @@
 
 import pytest
 
+from demo_t2v.core.errors import ClipError
 from demo_t2v.core.messages import warn_once
-from demo_t2v.data.errors import ClipError
 from demo_t2v.data.pairing import pair_videos
 from demo_t2v.data.video.paths import find_video
 

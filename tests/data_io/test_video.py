@@ -15,12 +15,12 @@ from hypothesis import strategies as st
 from numpy.typing import NDArray
 from PIL import Image
 
+from demo_t2v.core.errors import VideoError
 from demo_t2v.core.messages import warn_once
 from demo_t2v.data.clips.whole_clips import LazyFrames, read_frames
 from demo_t2v.data.video import (
     ClipSamplingConfig,
     Format,
-    VideoError,
     encode_gif,
     read_video,
     sample_clip,

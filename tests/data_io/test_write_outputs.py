@@ -8,7 +8,7 @@ import pytest
 import torch
 from PIL import Image
 
-from demo_t2v.data.errors import VideoError
+from demo_t2v.core.errors import VideoError
 from demo_t2v.data.video import read_video, write_video
 
 PIXELS = np.random.default_rng(0).integers(0, 256, (3, 16, 32, 3), dtype=np.uint8)

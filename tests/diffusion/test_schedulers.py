@@ -12,7 +12,8 @@ import torch
 from diffusers import DDIMScheduler, EulerDiscreteScheduler
 from torch import Tensor
 
-from demo_t2v.config import ConfigError, InferenceConfig, SchedulerName
+from demo_t2v.config import InferenceConfig, SchedulerName
+from demo_t2v.core.errors import ConfigError
 from demo_t2v.core.messages import warn_once
 from demo_t2v.diffusion.schedulers import (
     check_scheduler,

@@ -13,10 +13,10 @@ import numpy as np
 import pytest
 from diffusers import LTXPipeline
 
-from demo_t2v.config import ConfigError, InferenceConfig
+from demo_t2v.config import InferenceConfig
 from demo_t2v.config.inference import get_video_settings
 from demo_t2v.core.atomic_io import hash_path
-from demo_t2v.core.errors import EvaluationError
+from demo_t2v.core.errors import ConfigError, EvaluationError
 from demo_t2v.core.messages import warn_once
 from demo_t2v.data.video import write_video
 from demo_t2v.evaluation.all_metrics import FeatureExtractorConfig, make_metrics

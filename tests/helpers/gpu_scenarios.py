@@ -22,10 +22,10 @@ from PIL import Image
 import official_sizes
 from demo_t2v.backbones import specs
 from demo_t2v.config import InferenceConfig
+from demo_t2v.core.errors import ModelError
 from demo_t2v.data.video import write_video
 from demo_t2v.inference.jobs import make_jobs
 from demo_t2v.inference.runner import Runner
-from demo_t2v.loaders.model_folder import ModelError
 from demo_t2v.model_zoo import memory
 from demo_t2v.model_zoo.model import resolve_device_for
 from demo_t2v.model_zoo.resolve import resolve

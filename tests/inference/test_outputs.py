@@ -17,9 +17,9 @@ from hypothesis import given
 from hypothesis import strategies as st
 from numpy.typing import NDArray
 
-from demo_t2v.core.errors import UserError
+from demo_t2v.core.errors import UserError, VideoError
 from demo_t2v.core.file_names import slugify
-from demo_t2v.data.video import VideoError, read_video
+from demo_t2v.data.video import read_video
 from demo_t2v.inference.folders import open_folder
 from demo_t2v.inference.jobs import Job, make_jobs
 from demo_t2v.inference.manifest import MANIFEST, read_manifest

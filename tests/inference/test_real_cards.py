@@ -7,11 +7,11 @@ import numpy as np
 import pytest
 
 from demo_t2v.config import InferenceConfig
+from demo_t2v.core.errors import ModelError
 from demo_t2v.inference.jobs import make_jobs
 from demo_t2v.inference.planning import plan_jobs
 from demo_t2v.inference.runner import Runner
 from demo_t2v.inference.workload import Workload
-from demo_t2v.loaders.model_folder import ModelError
 from demo_t2v.model_zoo import memory
 from demo_t2v.model_zoo.resolve import resolve
 from demo_t2v.training import lora_config

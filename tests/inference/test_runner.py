@@ -15,9 +15,9 @@ from numpy.typing import NDArray
 from torch import nn
 from torch.utils.hooks import RemovableHandle
 
-from demo_t2v.config import ConfigError, InferenceConfig
+from demo_t2v.config import InferenceConfig
 from demo_t2v.core.devices import is_thread_safe
-from demo_t2v.core.errors import is_out_of_memory
+from demo_t2v.core.errors import ConfigError, is_out_of_memory
 from demo_t2v.diffusion.schedulers import make_scheduler
 from demo_t2v.inference.jobs import (
     GeneratedVideo,

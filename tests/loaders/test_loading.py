@@ -15,9 +15,9 @@ import torch
 from diffusers import DiffusionPipeline
 from numpy.typing import NDArray
 
-from demo_t2v.core.errors import UserError
+from demo_t2v.core.errors import ModelError, UserError
 from demo_t2v.core.weight_files import find_weight_file
-from demo_t2v.loaders.model_folder import ModelError, list_unused_weights
+from demo_t2v.loaders.model_folder import list_unused_weights
 from demo_t2v.model_zoo.model import read_defaults
 from demo_t2v.model_zoo.resolve import load_pipeline
 from demo_t2v.pipeline import DemoPipeline

@@ -13,8 +13,8 @@ from safetensors.torch import load_file, save_file
 from torch import Tensor
 from transformers import CLIPTextModel
 
-from demo_t2v.core.errors import UserError
-from demo_t2v.loaders.model_folder import BUILT_IN, CUSTOM_CLASSES, ModelError
+from demo_t2v.core.errors import ModelError, UserError
+from demo_t2v.loaders.model_folder import BUILT_IN, CUSTOM_CLASSES
 from demo_t2v.model_zoo.convert.exporter import export
 from demo_t2v.model_zoo.convert.files import read_torch_file
 from demo_t2v.model_zoo.convert.importer import convert

@@ -7,7 +7,7 @@ import pytest
 import torch
 from safetensors.torch import load_file
 
-from demo_t2v.loaders.model_folder import ModelError
+from demo_t2v.core.errors import ModelError
 from demo_t2v.model_zoo.convert.importer import convert
 from demo_t2v.model_zoo.resolve import resolve
 from helpers.published_layout import BASE, DEMO, write_published

@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from demo_t2v.loaders.model_folder import ModelError
+from demo_t2v.core.errors import ModelError
 from demo_t2v.model_zoo.fingerprint import compute_fingerprint, get_cache_root
 from demo_t2v.model_zoo.resolve import resolve
 from helpers.systems import needs_symlinks

@@ -19,10 +19,11 @@ from safetensors.torch import save_file
 from transformers import CLIPTextConfig, CLIPTextModel
 
 from demo_t2v.backbones.activations import TEXT_COMPONENTS, BatchSpec, ComponentInfo
-from demo_t2v.config import ConfigError, InferenceConfig, load
+from demo_t2v.config import InferenceConfig, load
+from demo_t2v.core.errors import ConfigError, ModelError
 from demo_t2v.diffusion import caching
 from demo_t2v.diffusion.caching import CacheConfig, CacheName, StepCache
-from demo_t2v.loaders.model_folder import BUILT_IN, ModelError
+from demo_t2v.loaders.model_folder import BUILT_IN
 from demo_t2v.model_zoo import memory as memory_plans
 from demo_t2v.model_zoo.memory import (
     MemoryPlan,

@@ -7,12 +7,11 @@ import pytest
 import torch
 from PIL import Image
 
-from demo_t2v.config import ConfigError, InferenceConfig
+from demo_t2v.config import InferenceConfig
 from demo_t2v.core import host_memory
-from demo_t2v.core.errors import UserError
+from demo_t2v.core.errors import ConfigError, ModelError, UserError
 from demo_t2v.core.messages import warn_once
 from demo_t2v.data.video import write_video
-from demo_t2v.loaders.model_folder import ModelError
 from demo_t2v.model_zoo import memory
 from demo_t2v.model_zoo.resolve import resolve
 from demo_t2v.pipeline import DemoPipeline

@@ -13,8 +13,8 @@ import pytest
 import torch
 
 from demo_t2v.config import InferenceConfig, load
+from demo_t2v.core.errors import ModelError
 from demo_t2v.inference.backends.ray_data import make_paths_absolute
-from demo_t2v.loaders.model_folder import ModelError
 from demo_t2v.model_zoo.convert import importer
 from demo_t2v.model_zoo.convert.files import OfficialFiles, read_torch_file
 from demo_t2v.model_zoo.resolve import resolve

@@ -17,7 +17,8 @@ import pytest
 import torch
 from safetensors.torch import load_file
 
-from demo_t2v.config import ConfigError, read_json
+from demo_t2v.config import read_json
+from demo_t2v.core.errors import ConfigError
 from demo_t2v.data.video import write_video
 from demo_t2v.evaluation.ablation import format_difference
 from demo_t2v.losses.optical_flow import video_flow

@@ -27,7 +27,8 @@ from tensorboard.backend.event_processing.event_accumulator import EventAccumula
 
 import demo_t2v
 from demo_t2v.cli import app
-from demo_t2v.config import ConfigError, InferenceConfig, load
+from demo_t2v.config import InferenceConfig, load
+from demo_t2v.core.errors import ConfigError
 from demo_t2v.data.video import read_video
 from demo_t2v.evaluation.benchmark_config import list_builtin_benchmarks
 from demo_t2v.evaluation.synthetic.score import read_report

@@ -5,7 +5,7 @@ from pathlib import Path
 
 import pytest
 
-from demo_t2v.config import ConfigError
+from demo_t2v.core.errors import ConfigError
 from demo_t2v.core.messages import warn_once
 from demo_t2v.loaders.model_folder import WEIGHT_NAME
 from demo_t2v.training.preflight import prepare_config

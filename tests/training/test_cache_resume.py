@@ -12,9 +12,10 @@ import torch
 from safetensors import safe_open
 from safetensors.torch import load_file, save_file
 
+from demo_t2v.core.errors import ClipError
 from demo_t2v.core.messages import warn_once
 from demo_t2v.core.signals import StopSignal
-from demo_t2v.data.clips import ClipError, VideoClips, video_clips
+from demo_t2v.data.clips import VideoClips, video_clips
 from demo_t2v.data.clips.shards import write_shards
 from demo_t2v.training.data import chunks, partial_feature, samples
 from demo_t2v.training.data.feature_cache import cache_clip_features, prepare_feature_cache

@@ -19,7 +19,7 @@ from unittest.mock import Mock, call
 import pytest
 import torch
 
-from demo_t2v.config import ConfigError
+from demo_t2v.core.errors import ConfigError
 from demo_t2v.training.checkpointing import validate_checkpoint
 from demo_t2v.training.distributed.base import Engine
 from demo_t2v.training.trainer import train

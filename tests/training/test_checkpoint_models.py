@@ -12,7 +12,8 @@ import yaml
 from safetensors.torch import load_file, save_file
 
 from demo_t2v.conditioning.vocabulary import Vocabulary
-from demo_t2v.loaders.model_folder import WEIGHT_NAME, ModelError
+from demo_t2v.core.errors import ModelError
+from demo_t2v.loaders.model_folder import WEIGHT_NAME
 from demo_t2v.model_zoo.fingerprint import get_cache_root
 from demo_t2v.model_zoo.resolve import load_pipeline, resolve
 from demo_t2v.pipeline import DemoPipeline

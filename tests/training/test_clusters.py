@@ -14,7 +14,7 @@ import pytest
 import torch
 from PIL import Image
 
-from demo_t2v.config import ConfigError
+from demo_t2v.core.errors import ConfigError
 from demo_t2v.core.messages import warn_once
 from demo_t2v.data.video import write_video
 from demo_t2v.training.config import FolderDatasetConfig

@@ -6,7 +6,8 @@ from pathlib import Path
 
 import pytest
 
-from demo_t2v.config import ConfigError, load
+from demo_t2v.config import load
+from demo_t2v.core.errors import ConfigError
 from demo_t2v.training import config_changes
 from demo_t2v.training.config import AnyTrainConfig, DenoiserTrainConfig
 from demo_t2v.training.config_record import (

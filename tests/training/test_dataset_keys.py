@@ -8,11 +8,11 @@ from typing import Any, get_args
 import numpy as np
 import pytest
 
+from demo_t2v.core.errors import ClipError, VideoError
 from demo_t2v.data.clips import VideoClips
 from demo_t2v.data.clips.decoded import decode_videos
 from demo_t2v.data.clips.shards import write_shards
 from demo_t2v.data.clips.source import CaptionedClip
-from demo_t2v.data.errors import ClipError, VideoError
 from demo_t2v.data.video import write_video
 from demo_t2v.training.config import AnyDataset
 from demo_t2v.training.data.chunks import compute_cache_key, open_chunks

@@ -8,8 +8,8 @@ from typing import Any
 import pytest
 import torch
 
-from demo_t2v.config import ConfigError, InferenceConfig
-from demo_t2v.core.errors import UserError
+from demo_t2v.config import InferenceConfig
+from demo_t2v.core.errors import ConfigError, UserError
 from demo_t2v.inference.backends.deepspeed import read_deepspeed_config
 from demo_t2v.training.distributed.deepspeed_config import (
     apply_deepspeed_config,

@@ -5,7 +5,7 @@ import json
 
 import pytest
 
-from demo_t2v.config import ConfigError
+from demo_t2v.core.errors import ConfigError
 from demo_t2v.training.distributed.deepspeed_config import (
     apply_deepspeed_config,
     build_deepspeed_settings,

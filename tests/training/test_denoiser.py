@@ -11,7 +11,7 @@ import torch
 from diffusers import AutoencoderKL, DDIMScheduler, DPMSolverMultistepScheduler
 from pydantic import TypeAdapter
 
-from demo_t2v.config import ConfigError
+from demo_t2v.core.errors import ConfigError
 from demo_t2v.diffusion.schedulers import ModelScopeDDIMScheduler
 from demo_t2v.model_zoo.convert import download
 from demo_t2v.model_zoo.convert.importer import make_modelscope_scheduler

@@ -16,8 +16,7 @@ import torch
 from diffusers import DDIMScheduler
 from safetensors.torch import load_file
 
-from demo_t2v.config import ConfigError
-from demo_t2v.core.errors import UserError
+from demo_t2v.core.errors import ConfigError, UserError
 from demo_t2v.diffusion.distillation import (
     compute_distillation_target,
     distillation_loss,

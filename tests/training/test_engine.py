@@ -10,7 +10,8 @@ import torch
 from safetensors.torch import load_file
 from torch import nn
 
-from demo_t2v.config import ConfigError, InferenceConfig
+from demo_t2v.config import InferenceConfig
+from demo_t2v.core.errors import ConfigError
 from demo_t2v.models.unet import DemoUNet
 from demo_t2v.training.distributed.model_weights import list_repeated_blocks
 from demo_t2v.training.optimizers import compute_lr_multiplier, make_ema

@@ -13,7 +13,7 @@ import torch
 from diffusers import AutoencoderKL
 from safetensors.torch import load_file
 
-from demo_t2v.config import ConfigError
+from demo_t2v.core.errors import ConfigError
 from demo_t2v.data.clips.shards import write_shards
 from demo_t2v.training.data import feature_cache
 from demo_t2v.training.data.chunks import SourceChunks

@@ -15,7 +15,8 @@ import torch
 from diffusers import DiffusionPipeline
 from PIL import Image
 
-from demo_t2v.config import ConfigError, load
+from demo_t2v.config import load
+from demo_t2v.core.errors import ConfigError
 from demo_t2v.core.messages import warn_once
 from demo_t2v.core.shell import split_command
 from demo_t2v.data.clips import VideoClips

@@ -13,7 +13,7 @@ import torch
 from safetensors.torch import load_file, save_file
 from torch import Tensor, nn
 
-from demo_t2v.data.errors import ClipError
+from demo_t2v.core.errors import ClipError
 from demo_t2v.losses.optical_flow import Raft
 from demo_t2v.model_zoo import fingerprint
 from demo_t2v.training.data import features, frozen_encoder

@@ -6,7 +6,8 @@ import shutil
 import pytest
 from PIL import Image
 
-from demo_t2v.data.clips import ClipError, VideoClips, video_clips
+from demo_t2v.core.errors import ClipError
+from demo_t2v.data.clips import VideoClips, video_clips
 from helpers.datasets import LATENTS, configure
 from helpers.numbered_videos import picture, write_numbered
 from helpers.stages import prepared_task

@@ -8,8 +8,8 @@ from typing import Any
 
 import pytest
 
+from demo_t2v.core.errors import ModelError
 from demo_t2v.data.image_preprocessing import ImagePreprocessing
-from demo_t2v.loaders.model_folder import ModelError
 from helpers.damage import spoil
 from helpers.stages import CLIP, DENOISER, load, prepared_task
 from helpers.systems import path_pattern

@@ -9,8 +9,7 @@ import pytest
 import torch
 from safetensors.torch import load_file
 
-from demo_t2v.config import ConfigError
-from demo_t2v.core.errors import UserError
+from demo_t2v.core.errors import ConfigError, UserError
 from demo_t2v.loaders.lora_files import find_lora_file
 from demo_t2v.loaders.model_folder import WEIGHT_NAME
 from demo_t2v.pipeline import DemoPipeline

@@ -9,7 +9,7 @@ import pytest
 import torch
 
 from demo_t2v import config as configs
-from demo_t2v.config import ConfigError
+from demo_t2v.core.errors import ConfigError
 from demo_t2v.pipeline import DemoPipeline
 from demo_t2v.synthetic.sprites.captions import parse_motion_phrase
 from demo_t2v.training.config import AnyTrainConfig, resolve_models

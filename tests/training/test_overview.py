@@ -6,8 +6,9 @@ from typing import Any
 import pytest
 
 from demo_t2v.conditioning.vocabulary import Vocabulary
+from demo_t2v.core.errors import ClipError
 from demo_t2v.core.messages import warn_once
-from demo_t2v.data.clips import ClipError, VideoClips
+from demo_t2v.data.clips import VideoClips
 from demo_t2v.data.clips.shards import write_shards
 from demo_t2v.training.data.feature_cache import prepare_feature_cache
 from demo_t2v.training.data.overview import log_video_summary

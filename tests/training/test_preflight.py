@@ -9,7 +9,8 @@ from typing import Any
 
 import pytest
 
-from demo_t2v.config import ConfigError, load
+from demo_t2v.config import load
+from demo_t2v.core.errors import ConfigError
 from demo_t2v.core.launch import set_default_environment
 from demo_t2v.training.config import AnyTrainConfig, CustomDatasetConfig
 from demo_t2v.training.data.sources import import_dataset_class

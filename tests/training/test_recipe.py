@@ -10,7 +10,8 @@ import pytest
 import torch
 import yaml
 
-from demo_t2v.config import ConfigError, load
+from demo_t2v.config import load
+from demo_t2v.core.errors import ConfigError
 from demo_t2v.core.messages import warn_once
 from demo_t2v.core.operating_system import IS_FORK_SAFE
 from demo_t2v.training.config import AnyTrainConfig, resolve_models

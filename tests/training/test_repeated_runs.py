@@ -9,7 +9,7 @@ import pytest
 from safetensors import safe_open
 from safetensors.torch import load_file, save_file
 
-from demo_t2v.config import ConfigError
+from demo_t2v.core.errors import ConfigError
 from demo_t2v.core.messages import warn_once
 from demo_t2v.data.video import write_video
 from demo_t2v.loaders.lora_files import METADATA

@@ -17,9 +17,7 @@ from PIL import Image
 from transformers import CLIPModel, CLIPTextModel
 from transformers.models.clip.image_processing_pil_clip import CLIPImageProcessorPil
 
-from demo_t2v.config import ConfigError
-from demo_t2v.core.errors import UserError
-from demo_t2v.data.clips import ClipError
+from demo_t2v.core.errors import ClipError, ConfigError, UserError
 from demo_t2v.data.image_preprocessing import ImagePreprocessing
 from demo_t2v.data.video import write_video
 from demo_t2v.losses.optical_flow import lucas_kanade, resize_flow, video_flow

@@ -11,9 +11,8 @@ import torch
 from safetensors import safe_open
 from safetensors.torch import load_file, save_file
 
-from demo_t2v.config import ConfigError
+from demo_t2v.core.errors import ClipError, ConfigError
 from demo_t2v.data.clips.shards import hash_shard_captions
-from demo_t2v.data.errors import ClipError
 from demo_t2v.training.data.feature_cache import cache_clip_features
 from helpers.datasets import LATENTS, configure, make_world
 

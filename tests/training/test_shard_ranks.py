@@ -8,7 +8,7 @@ from unittest.mock import Mock
 import datasets
 import pytest
 
-from demo_t2v.data.clips import ClipError
+from demo_t2v.core.errors import ClipError
 from demo_t2v.data.clips.shards import ShardedClips
 from helpers.numbered_videos import write_numbered
 

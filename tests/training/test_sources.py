@@ -14,9 +14,8 @@ from typing import Any
 import numpy as np
 import pytest
 
-from demo_t2v.config import ConfigError
-from demo_t2v.core.errors import UserError
-from demo_t2v.data.clips import CaptionedClip, ClipError, VideoClips
+from demo_t2v.core.errors import ClipError, ConfigError, UserError
+from demo_t2v.data.clips import CaptionedClip, VideoClips
 from demo_t2v.data.clips.shards import ShardedClips, write_shards
 from demo_t2v.training.data import samples
 from demo_t2v.training.data.chunks import open_chunks

@@ -14,7 +14,7 @@ from safetensors.torch import load_file
 from transformers import CLIPModel, CLIPTextModel, CLIPTokenizer
 
 from demo_t2v import config as configs
-from demo_t2v.config import ConfigError
+from demo_t2v.core.errors import ConfigError
 from demo_t2v.models.autoencoder import encode_clips as to_latents
 from demo_t2v.models.unet import DemoUNet
 from demo_t2v.pipeline import DemoPipeline

@@ -8,8 +8,7 @@ import pytest
 import torch
 from diffusers import AutoencoderKL
 
-from demo_t2v.config import ConfigError
-from demo_t2v.loaders.model_folder import ModelError
+from demo_t2v.core.errors import ConfigError, ModelError
 from demo_t2v.synthetic.toys.clips import ToyClips
 from demo_t2v.training.tasks import make_task
 from helpers.damage import spoil

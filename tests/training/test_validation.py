@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from demo_t2v.config import ConfigError
+from demo_t2v.core.errors import ConfigError
 from demo_t2v.core.messages import warn_once
 from demo_t2v.data.video.sampling import ClipShape
 from demo_t2v.training.data.feature_cache import prepare_feature_cache

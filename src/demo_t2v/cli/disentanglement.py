@@ -11,10 +11,11 @@ from rich.table import Table
 
 from demo_t2v.cli.options import add_config_options, check_png_path, collect_explicit_options
 from demo_t2v.cli.terminal import print_tables, progress_bar
-from demo_t2v.config import ConfigError, InferenceConfig, load
+from demo_t2v.config import InferenceConfig, load
 from demo_t2v.config.inference import IMPLIED_SETTINGS, get_inference_options, get_video_settings
 from demo_t2v.core.atomic_io import atomic_write, check_writable
 from demo_t2v.core.devices import free_memory
+from demo_t2v.core.errors import ConfigError
 from demo_t2v.core.shell import split_command
 from demo_t2v.evaluation.errors import prefix_errors
 from demo_t2v.inference.default_model import select_default_model

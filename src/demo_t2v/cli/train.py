@@ -12,9 +12,10 @@ import typer
 
 from demo_t2v.cli.recipe import train_from_scratch, train_recipe
 from demo_t2v.cli.terminal import advise_on_device_errors, progress_bar, reserve_stdout
-from demo_t2v.config import ConfigError, load
+from demo_t2v.config import load
 from demo_t2v.config.values import check_device
 from demo_t2v.core.devices import use_device
+from demo_t2v.core.errors import ConfigError
 from demo_t2v.core.launch import get_world_size
 from demo_t2v.core.limits import MAX_MINUTES
 from demo_t2v.core.nodes import join_nodes

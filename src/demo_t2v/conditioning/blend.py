@@ -14,7 +14,7 @@ import re
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Final
 
-from demo_t2v.core.errors import UserError
+from demo_t2v.core.errors import MotionPromptError
 from demo_t2v.core.limits import MAX_BLEND_TERMS, MAX_SCALE
 from demo_t2v.core.messages import quote_value
 
@@ -28,10 +28,6 @@ _PLUS: Final = re.compile(r"(?:^|(?<=[\s\d]))\+(?=\s|\w|$)")
 _LETTER: Final = re.compile(r"[^\W\d]|>")
 _COLON: Final = re.compile(r"\S:\S")
 _EXAMPLE: Final = "Use PROMPT:WEIGHT + PROMPT:WEIGHT, as in `falls:0.7 + spins:0.3`."
-
-
-class MotionPromptError(UserError):
-    """Raised when a motion prompt is invalid. The message is always a single line."""
 
 
 @dataclass(frozen=True)

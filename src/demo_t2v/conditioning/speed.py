@@ -19,7 +19,7 @@ from typing import Any, Final, Self
 from demo_t2v.conditioning.blend import Blend
 from demo_t2v.conditioning.timeline import MotionPrompt, Timeline, as_blend
 from demo_t2v.core.atomic_io import atomic_write
-from demo_t2v.core.errors import UserError
+from demo_t2v.core.errors import SpeedError
 from demo_t2v.core.messages import quote_value
 
 FILE: Final = "speed.json"
@@ -33,10 +33,6 @@ _RANGE_TOLERANCE: Final = 0.005
 
 Error messages show rounded limits, and those rounded values must pass the check.
 """
-
-
-class SpeedError(UserError):
-    """Raised when a requested speed is invalid or not supported by the model."""
 
 
 def parse_speed(speed: str) -> tuple[float, str]:

@@ -14,7 +14,8 @@ from dataclasses import dataclass, replace
 from itertools import pairwise
 from typing import TYPE_CHECKING, Final
 
-from demo_t2v.conditioning.blend import Blend, MotionPromptError, parse_blend
+from demo_t2v.conditioning.blend import Blend, parse_blend
+from demo_t2v.core.errors import MotionPromptError
 from demo_t2v.core.limits import MAX_TIMELINE_TERMS
 
 if TYPE_CHECKING:

@@ -10,8 +10,9 @@ from dataclasses import dataclass, replace
 from itertools import accumulate, pairwise
 from typing import Any, Final
 
-from demo_t2v.conditioning.blend import Blend, MotionPromptError, make_fade
+from demo_t2v.conditioning.blend import Blend, make_fade
 from demo_t2v.conditioning.timeline import Timeline, as_blend
+from demo_t2v.core.errors import MotionPromptError
 from demo_t2v.core.messages import quote_value
 
 # These patterns assume normalized whitespace. Possessive quantifiers (`++`) prevent backtracking,

@@ -11,12 +11,6 @@ import yaml
 from pydantic import BeforeValidator, Discriminator, PlainSerializer
 from pydantic_core import PydanticCustomError
 
-from demo_t2v.core.errors import UserError
-
-
-class ConfigError(UserError):
-    """Raised when a config is unreadable or invalid."""
-
 
 class UnquotedScalar(str):
     """An unquoted YAML scalar that has not been converted to a type yet."""

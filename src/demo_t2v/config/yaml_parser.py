@@ -12,7 +12,8 @@ from typing import Any, Final
 
 import yaml
 
-from demo_t2v.config.field_types import ConfigError, UnquotedScalar
+from demo_t2v.config.field_types import UnquotedScalar
+from demo_t2v.core.errors import ConfigError
 from demo_t2v.core.limits import (
     MAX_CONFIG_BYTES,
     MAX_CONFIG_VALUES,

@@ -38,6 +38,34 @@ class UserError(ValueError):
         return f"{self.problem} {self.remedy}" if self.remedy else self.problem
 
 
+class ClipError(UserError):
+    """Raised when a dataset's captions or videos are unusable. The message is a single line."""
+
+
+class ConfigError(UserError):
+    """Raised when a config is unreadable or invalid."""
+
+
+class ModelError(UserError):
+    """Raised with a one-line message when a model is missing, incomplete or unsupported."""
+
+
+class MotionPromptError(UserError):
+    """Raised when a motion prompt is invalid. The message is always a single line."""
+
+
+class MotionTokenError(UserError):
+    """Raised when a motion token cannot be learned, loaded or used."""
+
+
+class SpeedError(UserError):
+    """Raised when a requested speed is invalid or not supported by the model."""
+
+
+class VideoError(UserError):
+    """Raised when a video cannot be decoded or frames cannot be written."""
+
+
 class EvaluationError(UserError):
     """Raised when a model or video cannot be evaluated, or a report cannot be read or written.
 

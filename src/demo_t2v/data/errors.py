@@ -1,4 +1,4 @@
-"""Exceptions for unusable videos, images and captions."""
+"""Name the file in the errors of a video."""
 
 from __future__ import annotations
 
@@ -6,15 +6,7 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
 
-from demo_t2v.core.errors import UserError
-
-
-class VideoError(UserError):
-    """Raised when a video cannot be decoded or frames cannot be written."""
-
-
-class ClipError(UserError):
-    """Raised when a dataset's captions or videos are unusable. The message is a single line."""
+from demo_t2v.core.errors import VideoError
 
 
 @contextmanager

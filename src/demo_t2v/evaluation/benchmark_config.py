@@ -9,17 +9,10 @@ from typing import Annotated, Any, Final
 
 from pydantic import AfterValidator, BeforeValidator, Field
 
-from demo_t2v.config import (
-    ConfigError,
-    InferenceConfig,
-    Option,
-    StrictConfig,
-    canonicalize_keys,
-    load,
-)
+from demo_t2v.config import InferenceConfig, Option, StrictConfig, canonicalize_keys, load
 from demo_t2v.config.field_types import OptionalPath, PathOrName, none_if_off
 from demo_t2v.core.base_paths import ASSETS_FOLDER
-from demo_t2v.core.errors import EvaluationError
+from demo_t2v.core.errors import ConfigError, EvaluationError
 from demo_t2v.core.limits import MAX_FRAMES
 
 FIXED: Final = frozenset(("infer_dataset", "out", "seed", "num_frames", "fps", "format"))

@@ -13,8 +13,9 @@ from typing import Any, Final, NamedTuple
 
 from pydantic import TypeAdapter, ValidationError
 
-from demo_t2v.config import ConfigError, InferenceConfig, load
+from demo_t2v.config import InferenceConfig, load
 from demo_t2v.config.inference import CHOSEN_BY_PLANNER
+from demo_t2v.core.errors import ConfigError
 from demo_t2v.core.messages import escape_control_characters, warn_once
 from demo_t2v.evaluation.generation_settings import FILE_SETTINGS, SETTINGS, read_video_settings
 from demo_t2v.evaluation.report.setting_notes import format_setting

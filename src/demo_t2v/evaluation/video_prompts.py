@@ -10,9 +10,8 @@ from dataclasses import replace
 from functools import partial
 from pathlib import Path, PureWindowsPath
 
-from demo_t2v.core.errors import UserError
+from demo_t2v.core.errors import ClipError, UserError
 from demo_t2v.core.messages import format_examples, quote_value
-from demo_t2v.data.errors import ClipError
 from demo_t2v.data.file_types import strip_media_extension
 from demo_t2v.data.pairing import (
     AmbiguityError,

@@ -12,8 +12,7 @@ from typing import Any, Final
 
 import numpy as np
 
-from demo_t2v.config import ConfigError
-from demo_t2v.core.errors import EvaluationError
+from demo_t2v.core.errors import ConfigError, EvaluationError, VideoError
 from demo_t2v.core.file_names import sort_paths
 from demo_t2v.data.clips.whole_clips import Frames, hash_clip, read_clip
 from demo_t2v.data.file_types import VIDEO_EXTENSIONS
@@ -23,7 +22,7 @@ from demo_t2v.data.folder import (
     list_files,
     warn_about_unused_files,
 )
-from demo_t2v.data.video import ClipSamplingConfig, VideoError
+from demo_t2v.data.video import ClipSamplingConfig
 from demo_t2v.evaluation.errors import UnreadableVideoError, convert_read_errors
 from demo_t2v.evaluation.measured_video import MeasuredVideo
 from demo_t2v.evaluation.pauses import read_with_pauses

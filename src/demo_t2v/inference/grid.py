@@ -13,7 +13,7 @@ from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Final
 
-from demo_t2v.config import ConfigError, InferenceConfig
+from demo_t2v.config import InferenceConfig
 from demo_t2v.core.atomic_io import (
     FRAME_PATTERN,
     hash_path,
@@ -22,7 +22,7 @@ from demo_t2v.core.atomic_io import (
     move_path,
     temporary_path,
 )
-from demo_t2v.core.errors import UserError
+from demo_t2v.core.errors import ConfigError, UserError
 from demo_t2v.core.messages import warn_once
 from demo_t2v.inference.jobs import (
     PROMPT_FILE_EXTENSIONS,

@@ -12,8 +12,8 @@ from itertools import groupby
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final, Literal, Self, TypeVar
 
-from demo_t2v.config import ConfigError, InferenceConfig
-from demo_t2v.core.errors import UserError
+from demo_t2v.config import InferenceConfig
+from demo_t2v.core.errors import ConfigError, UserError
 from demo_t2v.core.limits import MAX_PROMPT_LENGTH, MAX_VIDEOS
 from demo_t2v.core.messages import quote_value
 from demo_t2v.data.file_types import TABLE_EXTENSIONS

@@ -14,14 +14,14 @@ from numpy.typing import NDArray
 from torch import Tensor, nn
 
 from demo_t2v.backbones.specs import LTX2, get_spec_for_pipeline
-from demo_t2v.conditioning.blend import MotionPromptError
 from demo_t2v.conditioning.pipeline_inputs import (
     GUIDANCE_OPTION,
     value_or_default,
     warn_about_unused_negatives,
 )
-from demo_t2v.config import ConfigError, InferenceConfig
+from demo_t2v.config import InferenceConfig
 from demo_t2v.config.inference import TRANSFORMERS, LoraOptions, ResolvedConfig, get_flag
+from demo_t2v.core.errors import ConfigError, MotionPromptError
 from demo_t2v.core.messages import quote_value, warn_once
 from demo_t2v.data.video.audio import Audio
 from demo_t2v.diffusion.caching import CacheConfig

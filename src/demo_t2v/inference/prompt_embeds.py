@@ -6,13 +6,13 @@ from collections.abc import Iterable, Mapping, Sequence
 from functools import partial, reduce
 from typing import TYPE_CHECKING, Any
 
-from demo_t2v.conditioning.blend import Blend, MotionPromptError
+from demo_t2v.conditioning.blend import Blend
 from demo_t2v.conditioning.motion_text import parse_motion_prompt
-from demo_t2v.conditioning.motion_tokens import MotionTokenError, check_motion_tokens
-from demo_t2v.conditioning.speed import FILE, SpeedCalibration, SpeedError
+from demo_t2v.conditioning.motion_tokens import check_motion_tokens
+from demo_t2v.conditioning.speed import FILE, SpeedCalibration
 from demo_t2v.conditioning.timeline import MotionPrompt, Timeline
-from demo_t2v.config import ConfigError
 from demo_t2v.config.inference import ResolvedConfig
+from demo_t2v.core.errors import ConfigError, MotionPromptError, MotionTokenError, SpeedError
 from demo_t2v.core.messages import quote_value
 from demo_t2v.diffusion.guidance import make_guidance
 from demo_t2v.inference.jobs import Job, Texts, join_motion_options, split_batches

@@ -15,10 +15,11 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any, Protocol, Self
 
 from demo_t2v.conditioning.speed import FILE as SPEED_FILE
-from demo_t2v.config import ConfigError, InferenceConfig
+from demo_t2v.config import InferenceConfig
 from demo_t2v.config.inference import ResolvedConfig, get_flag, get_video_settings
 from demo_t2v.core.atomic_io import hash_path
 from demo_t2v.core.devices import resolve_device
+from demo_t2v.core.errors import ConfigError
 from demo_t2v.core.launch import get_world_size, is_distributed_launch
 from demo_t2v.core.messages import quote_value, warn_once
 from demo_t2v.core.operating_system import SUPPORTS_DEEPSPEED

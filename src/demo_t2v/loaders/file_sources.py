@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Final
 from urllib.parse import unquote
 
 from demo_t2v.core.atomic_io import check_path_accessible, path_exists
-from demo_t2v.loaders.model_folder import ModelError
+from demo_t2v.core.errors import ModelError
 
 if TYPE_CHECKING:
     from demo_t2v.core.hub import Repository

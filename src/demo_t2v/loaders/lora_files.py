@@ -39,7 +39,7 @@ from demo_t2v.core.checkpoint_layout import (
     MODEL_INDEX,
     STATE_FILE,
 )
-from demo_t2v.core.errors import UserError
+from demo_t2v.core.errors import ModelError, UserError
 from demo_t2v.core.operating_system import SAFETENSORS_BACKEND
 from demo_t2v.core.text_files import read_json
 from demo_t2v.core.weight_files import (
@@ -54,7 +54,7 @@ from demo_t2v.loaders.lora_keys import (
     rename_text_encoder_key,
     rename_text_encoder_settings,
 )
-from demo_t2v.loaders.model_folder import WEIGHT_NAME, ModelError
+from demo_t2v.loaders.model_folder import WEIGHT_NAME
 from demo_t2v.models.state_dicts import StateDictError, select_component
 from demo_t2v.models.unet import DemoUNet
 

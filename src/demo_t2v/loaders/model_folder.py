@@ -26,7 +26,7 @@ from demo_t2v.core.checkpoint_layout import (
     MODEL_INDEX,
     RAW_WEIGHTS,
 )
-from demo_t2v.core.errors import UserError, summarize_error
+from demo_t2v.core.errors import ModelError, summarize_error
 from demo_t2v.core.extras import has_version
 from demo_t2v.core.messages import warn_once
 from demo_t2v.core.weight_files import check_weight_file
@@ -158,10 +158,6 @@ def get_weights_folder(component: Path) -> Path:
         if component.name == folder.name and component.resolve() == folder.resolve():
             return component if _group_weights(component.glob("*")) else component.parent / shared
     return component
-
-
-class ModelError(UserError):
-    """Raised with a one-line message when a model is missing, incomplete or unsupported."""
 
 
 def get_base_model_folder(folder: Path, index: Mapping[str, Any]) -> Path | None:

@@ -15,8 +15,9 @@ import torch
 from safetensors import SafetensorError, safe_open
 from torch import Tensor
 
-from demo_t2v.conditioning.motion_tokens import WEIGHT_NAME, MotionTokenError, check_token_name
+from demo_t2v.conditioning.motion_tokens import WEIGHT_NAME, check_token_name
 from demo_t2v.core.atomic_io import atomic_write
+from demo_t2v.core.errors import MotionTokenError
 from demo_t2v.core.operating_system import SAFETENSORS_BACKEND
 from demo_t2v.core.weight_files import find_weight_file, save_tensors
 from demo_t2v.loaders.base_model import (

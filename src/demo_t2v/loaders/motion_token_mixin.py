@@ -6,7 +6,8 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
-from demo_t2v.conditioning.motion_tokens import WEIGHT_NAME, MotionTokenError, check_token_name
+from demo_t2v.conditioning.motion_tokens import WEIGHT_NAME, check_token_name
+from demo_t2v.core.errors import MotionTokenError
 from demo_t2v.loaders.base_model import get_base_model_name, read_base_model
 
 if TYPE_CHECKING:

@@ -25,7 +25,7 @@ from demo_t2v.core.checkpoint_layout import (
     MODEL_INDEX,
     STATE_FILE,
 )
-from demo_t2v.core.errors import summarize_error
+from demo_t2v.core.errors import ModelError, summarize_error
 from demo_t2v.core.extras import get_repository_url
 from demo_t2v.core.shell import join_command
 from demo_t2v.loaders.base_model import set_base_model_name
@@ -37,7 +37,6 @@ from demo_t2v.loaders.model_folder import (
     HUB_OPTIONS,
     MODEL_FILES,
     OLD_DIFFUSERS,
-    ModelError,
     check_files,
     check_no_missing_tensors,
     check_weight_file_integrity,

@@ -20,9 +20,9 @@ from safetensors import SafetensorError
 from safetensors.torch import load_file
 from torch import Tensor, nn
 
-from demo_t2v.core.errors import summarize_error
+from demo_t2v.core.errors import ModelError, summarize_error
 from demo_t2v.core.messages import warn_once
-from demo_t2v.loaders.model_folder import DTYPE, ModelError
+from demo_t2v.loaders.model_folder import DTYPE
 from demo_t2v.loaders.original_keys import convert_connector_key, convert_keys
 from demo_t2v.models.float8 import FLOAT8_DTYPES, Float8Linear
 

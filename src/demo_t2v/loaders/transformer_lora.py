@@ -24,6 +24,7 @@ from typing import Any, Final
 import torch
 from torch import Tensor, nn
 
+from demo_t2v.core.errors import ModelError
 from demo_t2v.core.messages import warn_once
 from demo_t2v.loaders.file_sources import PEFT_CONFIG
 from demo_t2v.loaders.lora import ignore_second_lora_warning
@@ -33,7 +34,6 @@ from demo_t2v.loaders.lora_files import (
     is_missing_peft_settings,
     read_lora_file,
 )
-from demo_t2v.loaders.model_folder import ModelError
 from demo_t2v.loaders.original_keys import convert_keys
 
 TRANSFORMER: Final = "transformer"

@@ -13,10 +13,10 @@ from pathlib import Path
 from typing import Final
 
 from demo_t2v.core.atomic_io import atomic_write
-from demo_t2v.core.errors import UserError
+from demo_t2v.core.errors import ModelError, UserError
 from demo_t2v.core.file_names import compute_short_hash
 from demo_t2v.loaders.file_sources import is_official_checkpoint
-from demo_t2v.loaders.model_folder import BUILT_IN, DEFAULT_MODEL, FORMER_DEFAULT_MODEL, ModelError
+from demo_t2v.loaders.model_folder import BUILT_IN, DEFAULT_MODEL, FORMER_DEFAULT_MODEL
 from demo_t2v.model_zoo.fingerprint import (
     FINGERPRINT,
     fingerprint_weights,

@@ -19,11 +19,11 @@ from transformers import CLIPTextModel
 from demo_t2v.conditioning.speed import SpeedCalibration
 from demo_t2v.conditioning.vocabulary import Vocabulary
 from demo_t2v.core.atomic_io import atomic_write
+from demo_t2v.core.errors import ModelError
 from demo_t2v.core.messages import silence_library_logs
 from demo_t2v.loaders.lora_files import get_lora_scale
 from demo_t2v.loaders.model_folder import (
     CUSTOM_CLASSES,
-    ModelError,
     get_component_folder,
     get_init_arguments,
     load_component,

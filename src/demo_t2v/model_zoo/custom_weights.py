@@ -19,14 +19,15 @@ import torch
 from diffusers.loaders import PeftAdapterMixin
 
 from demo_t2v.backbones.specs import get_spec
-from demo_t2v.config import ConfigError, InferenceConfig
+from demo_t2v.config import InferenceConfig
 from demo_t2v.config.inference import TRANSFORMERS, LoraOptions, get_flag
+from demo_t2v.core.errors import ConfigError, ModelError
 from demo_t2v.core.extras import get_install_command
 from demo_t2v.core.messages import warn_once
 from demo_t2v.loaders.file_sources import find_file
 from demo_t2v.loaders.lora import require_peft
 from demo_t2v.loaders.lora_files import find_lora_file
-from demo_t2v.loaders.model_folder import ModelError, iter_components
+from demo_t2v.loaders.model_folder import iter_components
 from demo_t2v.loaders.single_file import CONNECTORS, TransformerFile, inspect_single_file
 from demo_t2v.loaders.transformer_lora import TRANSFORMER, add_lora, read_transformer_lora
 from demo_t2v.model_zoo.readers import read_json_object

@@ -15,12 +15,12 @@ from typing import Final
 from filelock import FileLock, SoftFileLock, Timeout
 
 from demo_t2v.core.atomic_io import atomic_write, describe_os_error, hash_path, remove_killed_write
+from demo_t2v.core.errors import ModelError
 from demo_t2v.core.file_names import compute_short_hash, sort_paths
 from demo_t2v.core.messages import format_bytes
 from demo_t2v.core.progress import report_phase
 from demo_t2v.loaders.model_folder import (
     MODEL_FILES,
-    ModelError,
     get_component_folder,
     get_weights_folder,
     list_component_weight_files,

@@ -8,7 +8,7 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Any, Final
 
-from demo_t2v.loaders.model_folder import ModelError
+from demo_t2v.core.errors import ModelError
 from demo_t2v.model_zoo.readers import read_json_object
 
 _WAN_NAME: Final = re.compile(

@@ -11,7 +11,7 @@ from diffusers.hooks import apply_group_offloading
 from demo_t2v.backbones.activations import TEXT_ENCODER
 from demo_t2v.config.inference import TRANSFORMERS
 from demo_t2v.core.devices import SHARED_MEMORY
-from demo_t2v.loaders.model_folder import ModelError
+from demo_t2v.core.errors import ModelError
 from demo_t2v.loaders.offload_mixin import offload_groups, remove_group_offloading
 
 if TYPE_CHECKING:

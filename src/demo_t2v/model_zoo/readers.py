@@ -7,9 +7,8 @@ import re
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final
 
-from demo_t2v.core.errors import summarize_error
+from demo_t2v.core.errors import ModelError, summarize_error
 from demo_t2v.core.weight_files import check_weight_file
-from demo_t2v.loaders.model_folder import ModelError
 
 if TYPE_CHECKING:
     from torch import Tensor

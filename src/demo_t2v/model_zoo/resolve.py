@@ -22,6 +22,7 @@ from demo_t2v.core.atomic_io import (
 )
 from demo_t2v.core.checkpoint_layout import MODEL_INDEX
 from demo_t2v.core.devices import resolve_device
+from demo_t2v.core.errors import ModelError
 from demo_t2v.core.file_names import compute_short_hash
 from demo_t2v.core.messages import quote_value, warn_once
 from demo_t2v.loaders.base_model import find_built_in_base
@@ -29,7 +30,6 @@ from demo_t2v.loaders.file_sources import OFFICIAL_REPOSITORIES, is_official_che
 from demo_t2v.loaders.model_folder import (
     DEFAULT_MODEL,
     FORMER_DEFAULT_MODEL,
-    ModelError,
     check_component,
     get_built_in_folder,
     resolve_model_name,

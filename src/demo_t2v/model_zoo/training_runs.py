@@ -28,9 +28,10 @@ from demo_t2v.core.checkpoint_layout import (
     is_checkpoint,
     list_step_folders,
 )
+from demo_t2v.core.errors import ModelError
 from demo_t2v.core.messages import warn_once
 from demo_t2v.core.shell import join_command
-from demo_t2v.loaders.model_folder import WEIGHT_NAME, ModelError
+from demo_t2v.loaders.model_folder import WEIGHT_NAME
 from demo_t2v.model_zoo.fingerprint import fingerprint_weights
 
 

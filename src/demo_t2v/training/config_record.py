@@ -14,12 +14,11 @@ import yaml
 from pydantic import TypeAdapter
 from pydantic_core import PydanticSerializationError
 
-from demo_t2v.config import ConfigError
 from demo_t2v.config.field_types import resolve_scalars
 from demo_t2v.config.loader import read_yaml
 from demo_t2v.config.schema import normalize_key
 from demo_t2v.core.atomic_io import atomic_write
-from demo_t2v.core.errors import UserError
+from demo_t2v.core.errors import ConfigError, UserError
 from demo_t2v.core.file_names import compute_short_hash
 from demo_t2v.core.messages import warn_once
 from demo_t2v.training.checkpointing import Resume

@@ -14,8 +14,7 @@ from functools import partial
 from importlib import import_module
 from typing import TYPE_CHECKING, Any, Final, Protocol, Self
 
-from demo_t2v.config import ConfigError
-from demo_t2v.core.errors import CommandStopped, summarize_error
+from demo_t2v.core.errors import CommandStopped, ConfigError, summarize_error
 from demo_t2v.core.extras import get_install_command
 from demo_t2v.core.file_names import compute_short_hash
 from demo_t2v.core.launch import get_world_size

@@ -10,7 +10,7 @@ from typing import Any, get_args
 from torch import nn
 from transformers import CLIPTextModel
 
-from demo_t2v.config import ConfigError
+from demo_t2v.core.errors import ConfigError
 from demo_t2v.loaders.lora import add_lora
 from demo_t2v.loaders.lora_files import read_lora
 from demo_t2v.loaders.lora_keys import check_layout

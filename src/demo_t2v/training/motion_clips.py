@@ -5,9 +5,9 @@ from __future__ import annotations
 from collections.abc import Sequence
 from pathlib import Path
 
+from demo_t2v.core.errors import ClipError
 from demo_t2v.core.file_names import sort_paths
 from demo_t2v.core.messages import format_examples, quote_value, warn_once
-from demo_t2v.data.errors import ClipError
 from demo_t2v.data.folder import find_clips, find_frame_folders, get_media_type, list_dataset_files
 from demo_t2v.data.pairing import AmbiguityError, pair_videos
 

@@ -11,7 +11,7 @@ import torch
 from diffusers.training_utils import EMAModel
 from torch import Tensor, nn
 
-from demo_t2v.config import ConfigError
+from demo_t2v.core.errors import ConfigError
 from demo_t2v.core.messages import suggest_name, warn_once
 from demo_t2v.training.config import TrainConfig
 from demo_t2v.training.lion import Lion

@@ -7,9 +7,9 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Final, TypeVar
 
-from demo_t2v.config import ConfigError
 from demo_t2v.core.base_paths import find_base_path
 from demo_t2v.core.checkpoint_layout import CHECKPOINTS_FOLDER, FINAL_FOLDER
+from demo_t2v.core.errors import ConfigError, ModelError
 from demo_t2v.core.messages import warn_once
 from demo_t2v.loaders.base_model import (
     CUSTOM,
@@ -22,7 +22,6 @@ from demo_t2v.loaders.model_folder import (
     BUILT_IN,
     DEFAULT_MODEL,
     FORMER_DEFAULT_MODEL,
-    ModelError,
     get_built_in_folder,
 )
 from demo_t2v.model_zoo.fingerprint import DEMO_COMPONENTS, fingerprint_weights

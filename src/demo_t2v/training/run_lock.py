@@ -8,8 +8,8 @@ from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import BinaryIO, Final
 
-from demo_t2v.config import ConfigError
 from demo_t2v.core.atomic_io import check_path_valid, make_folder
+from demo_t2v.core.errors import ConfigError
 from demo_t2v.core.launch import get_rank
 from demo_t2v.core.operating_system import LOCKS_OPEN_FILES, retry_while_in_use, try_lock
 

@@ -11,8 +11,8 @@ from contextlib import ExitStack, contextmanager
 from pathlib import Path
 from typing import Any
 
-from demo_t2v.config import ConfigError
 from demo_t2v.core.atomic_io import exists_uncached, temporary_path
+from demo_t2v.core.errors import ConfigError
 from demo_t2v.core.launch import (
     connect_to_store,
     describe_rank,

@@ -18,8 +18,8 @@ from numpy.typing import NDArray
 from PIL import Image
 from torch import Tensor
 
-from demo_t2v.config import ConfigError
 from demo_t2v.config.inference import ResolvedConfig
+from demo_t2v.core.errors import ConfigError, ModelError
 from demo_t2v.data.clips import whole_clips
 from demo_t2v.data.clips.whole_clips import Frames
 from demo_t2v.data.video import ClipSamplingConfig
@@ -27,7 +27,6 @@ from demo_t2v.diffusion.noise import NoiseProcess
 from demo_t2v.inference.jobs import Job
 from demo_t2v.inference.prompt_embeds import check_motion_support
 from demo_t2v.inference.runner import OnProgress, OnStep, Runner
-from demo_t2v.loaders.model_folder import ModelError
 from demo_t2v.model_zoo.model import ModelInfo
 from demo_t2v.models.autoencoder import encode_clips
 from demo_t2v.visualization.frame_overlays import (

@@ -15,8 +15,9 @@ from numpy.typing import NDArray
 
 from demo_t2v.config import InferenceConfig
 from demo_t2v.config.inference import Offload, get_label
+from demo_t2v.core.errors import VideoError
 from demo_t2v.data.clips.whole_clips import LazyFrames
-from demo_t2v.data.video import VideoError, write_video
+from demo_t2v.data.video import write_video
 from demo_t2v.data.video.images import read_image_size
 from demo_t2v.diffusion.schedulers import warn_about_skipped_noise
 from demo_t2v.inference.built_in_limits import warn_about_size

@@ -17,10 +17,10 @@ from typing import Any, Final
 import gradio as gr
 
 from demo_t2v.conditioning.vocabulary import Vocabulary
-from demo_t2v.config import ConfigError, InferenceConfig
+from demo_t2v.config import InferenceConfig
 from demo_t2v.config.inference import Offload
 from demo_t2v.core.devices import as_device_error, free_memory, resolve_device
-from demo_t2v.core.errors import UserError, is_out_of_memory, summarize_error
+from demo_t2v.core.errors import ConfigError, UserError, is_out_of_memory, summarize_error
 from demo_t2v.inference.jobs import PrecisionOverflowError
 from demo_t2v.inference.runner import CancelledError
 from demo_t2v.loaders.model_folder import DEFAULT_MODEL

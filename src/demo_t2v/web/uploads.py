@@ -9,13 +9,13 @@ from typing import BinaryIO, Final
 
 from PIL import Image
 
+from demo_t2v.core.errors import VideoError
 from demo_t2v.core.limits import (
     MAX_STORED_UPLOAD_BYTES,
     MAX_STORED_UPLOADS,
     MAX_UPLOAD_PIXELS,
     MAX_UPLOAD_RESOLUTION,
 )
-from demo_t2v.data.errors import VideoError
 from demo_t2v.data.video.images import is_baseline_jpeg, read_image_size, read_reduced_jpeg
 from demo_t2v.web.fields import RequestError
 

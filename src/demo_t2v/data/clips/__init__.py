@@ -12,14 +12,12 @@ if TYPE_CHECKING:
     from demo_t2v.data.clips.source import ClipDatasetAdapter as ClipDatasetAdapter
     from demo_t2v.data.clips.source import ClipSource as ClipSource
     from demo_t2v.data.clips.video_clips import VideoClips as VideoClips
-    from demo_t2v.data.errors import ClipError as ClipError
 
 __getattr__ = make_lazy_getattr(
     __name__,
     {
         "demo_t2v.data.clips.bad_videos": ("BadVideoTracker",),
         "demo_t2v.data.clips.source": ("CaptionedClip", "ClipDatasetAdapter", "ClipSource"),
-        "demo_t2v.data.errors": ("ClipError",),
         "demo_t2v.data.clips.video_clips": ("VideoClips",),
     },
 )

@@ -7,9 +7,9 @@ from collections.abc import Callable
 from dataclasses import dataclass, field
 from typing import Final
 
+from demo_t2v.core.errors import ClipError
 from demo_t2v.core.launch import get_world_size
 from demo_t2v.core.messages import format_examples
-from demo_t2v.data.errors import ClipError
 
 MIN_TRIED: Final = 100
 """Minimum number of reads before the bad-video limit is enforced.

@@ -24,11 +24,11 @@ import numpy as np
 from numpy.typing import NDArray
 
 from demo_t2v.core.atomic_io import atomic_write
+from demo_t2v.core.errors import ClipError, VideoError
 from demo_t2v.core.text_files import read_json
 from demo_t2v.data.clips.source import CaptionedClip
 from demo_t2v.data.clips.video_clips import VideoClips
 from demo_t2v.data.clips.whole_clips import sample_frame_folder
-from demo_t2v.data.errors import ClipError, VideoError
 from demo_t2v.data.video.images import read_image_as_clip
 from demo_t2v.data.video.reading import sample_clip
 from demo_t2v.data.video.sampling import ClipSamplingConfig

@@ -6,7 +6,7 @@ import re
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import Any, Final, NamedTuple
 
-from demo_t2v.data.errors import ClipError
+from demo_t2v.core.errors import ClipError
 from demo_t2v.data.file_types import strip_media_extension
 from demo_t2v.data.pairing.finder import ColumnMatch, VideoFinder, is_image
 from demo_t2v.data.pairing.pairs import AmbiguityError, PairingOptions, parse_captions

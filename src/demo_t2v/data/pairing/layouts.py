@@ -11,8 +11,8 @@ from itertools import chain, islice
 from pathlib import Path
 from typing import Final
 
+from demo_t2v.core.errors import ClipError
 from demo_t2v.core.messages import format_examples, warn_once
-from demo_t2v.data.errors import ClipError
 from demo_t2v.data.file_types import (
     IMAGE_EXTENSIONS,
     TABLE_EXTENSIONS,

@@ -11,9 +11,9 @@ from itertools import combinations, product
 from pathlib import Path
 from typing import Final
 
+from demo_t2v.core.errors import ClipError
 from demo_t2v.core.file_names import sort_paths
 from demo_t2v.core.messages import warn_once
-from demo_t2v.data.errors import ClipError
 from demo_t2v.data.file_types import IMAGE_EXTENSIONS, VIDEO_EXTENSIONS, strip_media_extension
 from demo_t2v.data.folder import is_system_file
 from demo_t2v.data.pairing.columns import format_path

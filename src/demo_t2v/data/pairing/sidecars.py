@@ -7,10 +7,9 @@ from collections.abc import Collection, Iterable, Mapping, Sequence
 from pathlib import Path
 from typing import Final
 
-from demo_t2v.core.errors import UserError
+from demo_t2v.core.errors import ClipError, UserError
 from demo_t2v.core.messages import format_examples
 from demo_t2v.core.text_files import read_json, read_text
-from demo_t2v.data.errors import ClipError
 from demo_t2v.data.file_types import has_common_extension
 from demo_t2v.data.folder import warn_about_unused_files
 from demo_t2v.data.pairing.columns import CAPTION_WORD

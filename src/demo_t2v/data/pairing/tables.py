@@ -10,9 +10,8 @@ from pathlib import Path
 from typing import Any, Final
 
 from demo_t2v.core.atomic_io import describe_os_error
-from demo_t2v.core.errors import UserError
+from demo_t2v.core.errors import ClipError, UserError
 from demo_t2v.core.messages import format_examples, warn_once
-from demo_t2v.data.errors import ClipError
 from demo_t2v.data.pairing.columns import (
     CAPTION_COLUMNS,
     CAPTION_SYNONYMS,

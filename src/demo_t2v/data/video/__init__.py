@@ -7,7 +7,6 @@ from typing import TYPE_CHECKING
 from demo_t2v.core.lazy_imports import make_lazy_getattr
 
 if TYPE_CHECKING:
-    from demo_t2v.data.errors import VideoError as VideoError
     from demo_t2v.data.video.audio import Audio as Audio
     from demo_t2v.data.video.reading import decode_frames as decode_frames
     from demo_t2v.data.video.reading import probe_video as probe_video
@@ -25,7 +24,6 @@ if TYPE_CHECKING:
 __getattr__ = make_lazy_getattr(
     __name__,
     {
-        "demo_t2v.data.errors": ("VideoError",),
         "demo_t2v.data.video.audio": ("Audio",),
         "demo_t2v.data.video.reading": (
             "decode_frames",

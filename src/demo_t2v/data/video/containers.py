@@ -14,8 +14,8 @@ from av.packet import Packet
 from av.stream import Disposition
 from packaging.version import Version
 
+from demo_t2v.core.errors import VideoError
 from demo_t2v.core.text_files import describe_wrong_format
-from demo_t2v.data.errors import VideoError
 
 Packets: TypeAlias = "Iterator[Packet[av.VideoStream]]"
 _SPLICE_WINDOW: Final = 3

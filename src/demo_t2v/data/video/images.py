@@ -18,8 +18,8 @@ from numpy.typing import NDArray
 from PIL import ExifTags, Image, ImageCms, ImageOps
 from PIL.JpegImagePlugin import JpegImageFile
 
+from demo_t2v.core.errors import VideoError
 from demo_t2v.core.extras import get_install_command
-from demo_t2v.data.errors import VideoError
 from demo_t2v.data.video.timestamps import compute_mean_fps
 
 with suppress(ImportError):  # optional dependency for iPhone photos

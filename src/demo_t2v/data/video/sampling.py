@@ -7,7 +7,7 @@ from dataclasses import dataclass
 from fractions import Fraction
 from typing import TYPE_CHECKING, Final, NamedTuple
 
-from demo_t2v.data.errors import VideoError
+from demo_t2v.core.errors import VideoError
 
 if TYPE_CHECKING:
     import numpy as np

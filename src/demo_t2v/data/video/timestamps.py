@@ -6,7 +6,7 @@ from collections.abc import Sequence
 from fractions import Fraction
 from typing import Final
 
-from demo_t2v.data.errors import VideoError
+from demo_t2v.core.errors import VideoError
 
 MAX_REORDER: Final = 32
 """Maximum distance, in frames, between a frame's decode position and its presentation position.

@@ -16,7 +16,7 @@ from av.video.reformatter import ColorRange, Colorspace
 from numpy.typing import ArrayLike, NDArray
 from PIL import Image
 
-from demo_t2v.data.errors import VideoError
+from demo_t2v.core.errors import VideoError
 from demo_t2v.data.video.audio import AUDIO_CODECS, Audio, add_audio_stream
 from demo_t2v.data.video.palette import apply_palette, compute_palette
 

@@ -19,20 +19,21 @@ from torch import Tensor
 from torch.nn import functional as F
 from transformers import AutoImageProcessor
 
-from demo_t2v.config import ConfigError
 from demo_t2v.core.atomic_io import atomic_write, describe_os_error, hash_path, make_folder
 from demo_t2v.core.devices import resolve_device
-from demo_t2v.core.errors import EvaluationError, UserError, summarize_error
+from demo_t2v.core.errors import (
+    ConfigError,
+    EvaluationError,
+    ModelError,
+    UserError,
+    summarize_error,
+)
 from demo_t2v.core.file_names import compute_short_hash
 from demo_t2v.core.messages import silence_library_logs, warn_once
 from demo_t2v.data.clips.whole_clips import Frames, get_evenly_spaced_indices
 from demo_t2v.evaluation.errors import MissingWeightsError, prefix_errors
 from demo_t2v.evaluation.videos import VideoClip
-from demo_t2v.loaders.model_folder import (
-    ModelError,
-    list_component_weight_files,
-    load_component,
-)
+from demo_t2v.loaders.model_folder import list_component_weight_files, load_component
 from demo_t2v.model_zoo.readers import HUB_ID, read_json_object
 from demo_t2v.model_zoo.resolve import resolve_component
 

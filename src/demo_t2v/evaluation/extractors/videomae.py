@@ -13,12 +13,12 @@ from torch.nn import functional as F
 
 from demo_t2v.core.atomic_io import hash_path
 from demo_t2v.core.devices import resolve_device
-from demo_t2v.core.errors import EvaluationError
+from demo_t2v.core.errors import EvaluationError, ModelError
 from demo_t2v.core.messages import silence_library_logs
 from demo_t2v.data.clips.whole_clips import Frames
 from demo_t2v.evaluation.errors import MissingWeightsError
 from demo_t2v.evaluation.extractors.base import Features, VideoFeatureExtractor
-from demo_t2v.loaders.model_folder import ModelError, list_component_weight_files, load_component
+from demo_t2v.loaders.model_folder import list_component_weight_files, load_component
 from demo_t2v.model_zoo.readers import read_json_object
 from demo_t2v.model_zoo.resolve import resolve_component
 

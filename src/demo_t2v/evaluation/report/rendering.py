@@ -12,9 +12,9 @@ from io import BytesIO
 from pathlib import Path
 from typing import Any, Final
 
+from demo_t2v.core.errors import VideoError
 from demo_t2v.core.file_names import format_relative_path
 from demo_t2v.data.clips.whole_clips import get_evenly_spaced_indices
-from demo_t2v.data.video import VideoError
 from demo_t2v.evaluation.charts import compute_ticks
 from demo_t2v.evaluation.report.comparable import collect_comparison_settings
 from demo_t2v.evaluation.report.latex_layout import split_metric_table, split_test_table

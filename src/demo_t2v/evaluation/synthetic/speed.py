@@ -8,7 +8,8 @@ from typing import Final
 import numpy as np
 from numpy.typing import NDArray
 
-from demo_t2v.conditioning.speed import SpeedAdverbs, SpeedCalibration, SpeedError
+from demo_t2v.conditioning.speed import SpeedAdverbs, SpeedCalibration
+from demo_t2v.core.errors import SpeedError
 from demo_t2v.inference.jobs import make_jobs
 from demo_t2v.inference.runner import Runner
 from demo_t2v.synthetic.sprites.captions import write_caption

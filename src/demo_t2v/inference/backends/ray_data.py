@@ -17,9 +17,9 @@ from typing import Any, Final
 
 from numpy.typing import NDArray
 
-from demo_t2v.config import ConfigError, InferenceConfig
+from demo_t2v.config import InferenceConfig
 from demo_t2v.core.atomic_io import exists_uncached
-from demo_t2v.core.errors import CommandStopped, UserError
+from demo_t2v.core.errors import CommandStopped, ConfigError, UserError
 from demo_t2v.core.extras import get_install_command
 from demo_t2v.core.launch import get_world_size
 from demo_t2v.core.messages import quote_value, warn_once

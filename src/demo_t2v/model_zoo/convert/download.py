@@ -18,8 +18,7 @@ from huggingface_hub import (
 
 from demo_t2v.core import hub
 from demo_t2v.core.atomic_io import check_free_space
-from demo_t2v.core.errors import UserError, summarize_error
-from demo_t2v.loaders.model_folder import ModelError
+from demo_t2v.core.errors import ModelError, UserError, summarize_error
 from demo_t2v.model_zoo.convert.files import (
     AUTOENCODER,
     BASE,

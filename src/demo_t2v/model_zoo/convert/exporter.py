@@ -18,8 +18,9 @@ from demo_t2v.core.checkpoint_layout import (
     RAW_WEIGHTS,
     is_checkpoint,
 )
+from demo_t2v.core.errors import ModelError
 from demo_t2v.core.shell import join_command
-from demo_t2v.loaders.model_folder import WEIGHT_NAME, ModelError
+from demo_t2v.loaders.model_folder import WEIGHT_NAME
 from demo_t2v.model_zoo.convert.dropped_weights import warn_about_dropped_weights
 from demo_t2v.model_zoo.convert.files import (
     AUTOENCODER,

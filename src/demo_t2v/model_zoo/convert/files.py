@@ -33,14 +33,11 @@ from huggingface_hub import try_to_load_from_cache
 from torch import Tensor
 
 from demo_t2v.core.atomic_io import describe_os_error
-from demo_t2v.core.errors import summarize_error
+from demo_t2v.core.errors import ModelError, summarize_error
 from demo_t2v.core.shell import join_command
 from demo_t2v.core.weight_files import check_legacy_format, diagnose_download, is_hub_cache_link
 from demo_t2v.loaders.file_sources import OFFICIAL_REPOSITORIES
-from demo_t2v.loaders.model_folder import (
-    ModelError,
-    list_component_weight_files,
-)
+from demo_t2v.loaders.model_folder import list_component_weight_files
 from demo_t2v.model_zoo.convert.key_maps import has_motion_keys
 from demo_t2v.model_zoo.readers import read_tensors
 

@@ -25,14 +25,13 @@ from demo_t2v.core.checkpoint_layout import (
     FINAL_FOLDER,
     MODEL_INDEX,
 )
-from demo_t2v.core.errors import summarize_error
+from demo_t2v.core.errors import ModelError, summarize_error
 from demo_t2v.core.messages import format_examples
 from demo_t2v.core.progress import report_long_phase
 from demo_t2v.data.image_preprocessing import ImagePreprocessing
 from demo_t2v.diffusion.schedulers import ModelScopeDDIMScheduler
 from demo_t2v.loaders.file_sources import OFFICIAL_REPOSITORIES
 from demo_t2v.loaders.model_folder import (
-    ModelError,
     get_init_arguments,
     get_pipeline_class_name,
     list_component_weight_files,

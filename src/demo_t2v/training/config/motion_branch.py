@@ -12,10 +12,10 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Any, Literal
 
-from demo_t2v.config import ConfigError
 from demo_t2v.core.checkpoint_layout import STATE_FILE
+from demo_t2v.core.errors import ConfigError, ModelError
 from demo_t2v.loaders.file_sources import is_official_checkpoint
-from demo_t2v.loaders.model_folder import ModelError, format_base_option
+from demo_t2v.loaders.model_folder import format_base_option
 from demo_t2v.model_zoo.readers import read_json_object
 from demo_t2v.model_zoo.training_runs import (
     has_teacher_without_motion,

@@ -24,13 +24,12 @@ from typing import Any, Final, ParamSpec, TypeVar
 from safetensors import SafetensorError, safe_open
 from torch import Tensor
 
-from demo_t2v.config import ConfigError
 from demo_t2v.core.atomic_io import check_free_space, get_free_space, make_folder
+from demo_t2v.core.errors import ClipError, ConfigError
 from demo_t2v.core.launch import get_local_rank, get_local_world_size
 from demo_t2v.core.messages import format_bytes, format_examples, warn_once
 from demo_t2v.core.operating_system import LOCKS_OPEN_FILES
 from demo_t2v.data.clips.source import CaptionedClip
-from demo_t2v.data.errors import ClipError
 from demo_t2v.data.pairing.pairs import choose_caption
 from demo_t2v.training.config import AnyTrainConfig, DenoiserTrainConfig
 from demo_t2v.training.data.chunk_encoder import ChunkEncoder

@@ -11,9 +11,9 @@ from typing import Final
 import numpy as np
 from numpy.typing import NDArray
 
+from demo_t2v.core.errors import ClipError, VideoError
 from demo_t2v.data.clips.video_clips import VideoClips
 from demo_t2v.data.clips.whole_clips import get_evenly_spaced_indices, read_frame_size
-from demo_t2v.data.errors import ClipError, VideoError
 from demo_t2v.data.video.reading import sample_video
 from demo_t2v.data.video.sampling import ClipSamplingConfig
 from demo_t2v.training.config import DenoiserTrainConfig, FolderDatasetConfig

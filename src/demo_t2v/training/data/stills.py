@@ -9,7 +9,7 @@ from typing import Final
 import torch
 from torch import Tensor
 
-from demo_t2v.config import ConfigError
+from demo_t2v.core.errors import ConfigError
 from demo_t2v.models.autoencoder import to_pixels
 from demo_t2v.training.config import DenoiserTrainConfig, SingleFrameTrainConfig
 from demo_t2v.training.data.features import FRAMES, FeatureExtractor

@@ -20,9 +20,8 @@ from itertools import islice, pairwise
 from pathlib import Path
 from typing import Final
 
-from demo_t2v.config import ConfigError
 from demo_t2v.core.atomic_io import hash_path
-from demo_t2v.data.errors import VideoError
+from demo_t2v.core.errors import ConfigError, VideoError
 from demo_t2v.data.video.containers import convert_ffmpeg_errors, open_video
 from demo_t2v.data.video.decoding import Timing, VideoReader
 from demo_t2v.data.video.images import requires_pillow

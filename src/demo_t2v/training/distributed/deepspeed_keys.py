@@ -10,7 +10,7 @@ from typing import Any, Final
 
 from pydantic import ValidationError
 
-from demo_t2v.config import ConfigError
+from demo_t2v.core.errors import ConfigError
 from demo_t2v.training.deepspeed_json import drop_auto_values, get_offload_device
 
 _TRANSLATED: Final = (

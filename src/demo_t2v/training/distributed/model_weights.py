@@ -10,7 +10,7 @@ import torch
 from torch import Tensor, nn
 from torch.distributed.tensor import DTensor, distribute_tensor
 
-from demo_t2v.config import ConfigError
+from demo_t2v.core.errors import ConfigError
 
 
 def iter_named_weights(model: nn.Module, frozen: bool = True) -> Iterator[tuple[str, Tensor]]:

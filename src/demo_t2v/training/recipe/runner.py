@@ -11,8 +11,7 @@ from contextlib import ExitStack, closing
 from dataclasses import dataclass
 from typing import Final
 
-from demo_t2v.config import ConfigError
-from demo_t2v.core.errors import CommandStopped
+from demo_t2v.core.errors import CommandStopped, ConfigError
 from demo_t2v.core.launch import get_world_size, make_rank_environments
 from demo_t2v.core.messages import warn_once
 from demo_t2v.core.operating_system import block_shutdown_signals

@@ -14,10 +14,10 @@ from torch import Tensor, nn
 from transformers import CLIPConfig, CLIPModel, CLIPTextModel, CLIPTokenizer
 
 from demo_t2v.conditioning.vocabulary import UNSPACED
-from demo_t2v.config import ConfigError
 from demo_t2v.core.checkpoint_layout import (
     RAW_WEIGHTS,
 )
+from demo_t2v.core.errors import ConfigError
 from demo_t2v.core.launch import get_world_size
 from demo_t2v.core.messages import warn_once
 from demo_t2v.core.weight_files import read_safetensors_header

@@ -8,7 +8,7 @@ from typing import Any, Final
 import torch
 from torch import Tensor
 
-from demo_t2v.config import ConfigError
+from demo_t2v.core.errors import ConfigError
 from demo_t2v.core.launch import get_world_size
 from demo_t2v.core.messages import warn_once
 from demo_t2v.diffusion.distillation import (

@@ -11,7 +11,7 @@ from torch import Tensor, nn
 from torch.nn import functional as F
 from transformers import CLIPTextConfig, CLIPTextModel
 
-from demo_t2v.config import ConfigError
+from demo_t2v.core.errors import ConfigError
 from demo_t2v.loaders.model_folder import get_component_folder
 from demo_t2v.models.text import TextConditioner, encode_penultimate_hidden_states
 from demo_t2v.synthetic.dataset import SyntheticClip, get_dataset
