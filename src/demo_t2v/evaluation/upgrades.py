@@ -15,7 +15,7 @@ from collections.abc import Mapping, Sequence
 from pathlib import Path, PurePosixPath
 from typing import Any, Final, Protocol
 
-from demo_t2v.evaluation.errors import EvaluationError
+from demo_t2v.core.errors import EvaluationError
 from demo_t2v.evaluation.extractors import DEFAULT_FLOW, FLOW_VERSION_KEY
 from demo_t2v.evaluation.pauses import ANIMATION_EXTENSIONS
 
