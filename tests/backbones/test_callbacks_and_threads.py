@@ -16,7 +16,7 @@ from torch.testing import assert_close
 
 from demo_t2v import motion_pipelines
 from demo_t2v.core.messages import warn_once
-from demo_t2v.diffusion.guidance import NEGATIVES, PROMPTS, make_guidance
+from demo_t2v.diffusion.guidance import make_guidance
 from helpers.tiny_video_models import ltx_components, wan_components, wan_transformer
 
 TIMELINE = {"motion_prompt": "0: falls; 9: rises"}
@@ -173,18 +173,6 @@ def test_separate_models_run_at_the_same_time():
     second = copy.deepcopy(first)
     with ThreadPoolExecutor(1) as pool:
         assert_close(generate(first, run_copy, **TIMELINE), results[0])
-
-
-@pytest.mark.parametrize("method", ["apply_guidance", "guided"])
-def test_apply_guidance_of_earlier_versions_guides_a_plain_call(method):
-    pipe = build("Wan")
-    transformer, expected = pipe.transformer, generate(pipe, guidance_scale=4)
-    inputs = {PROMPTS: {}, NEGATIVES: pipe.encode_texts([""], 16)}
-    with getattr(pipe, method)(inputs, {"transformer": make_guidance(4)}, 16):
-        assert pipe.transformers == {"transformer": transformer}
-        assert_close(generate(pipe, guidance_scale=1), expected, **TOLERANCE)
-        assert pipe.transformer is transformer  # so that diffusers can offload it
-    assert torch.equal(generate(pipe, guidance_scale=4), expected)
 
 
 @pytest.mark.parametrize("name", ["LTX", "LTXCondition", "LTX2"])

@@ -79,7 +79,7 @@ def test_audio_track_keeps_its_timing_and_channels(tmp_path: Path, kind: Any) ->
 def test_defaults_match_the_official_settings(
     tmp_path: Path, version: str, distilled: bool, steps: int, guidance: float
 ) -> None:
-    config = resolve(str(save_ltx2(tmp_path, version, distilled))).complete(InferenceConfig())
+    config = resolve(str(save_ltx2(tmp_path, version, distilled))).resolve_config(InferenceConfig())
     assert (config.num_inference_steps, config.guidance_scale) == (steps, guidance)
     assert (config.height, config.width, config.num_frames, config.fps) == (512, 768, 121, 24)
     assert config.negative_prompt == DEFAULT_NEGATIVE_PROMPT

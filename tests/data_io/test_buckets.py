@@ -52,7 +52,7 @@ def clips(tmp_path_factory: pytest.TempPathFactory) -> Path:
 def test_bucketing_preserves_frame_edges(clips: Path) -> None:
     small = {"frames": 4, "fps": 10.0, "resolution": 32}
     source = VideoClips(clips, clips, **small, multiple=8, lengths=(2,))
-    assert dict(zip(SHAPES, source.shapes(), strict=True)) == SHAPES
+    assert dict(zip(SHAPES, source.get_clip_shapes(), strict=True)) == SHAPES
     for row, (name, shape) in enumerate(SHAPES.items()):
         frames = source.clip(row, 0).frames
         assert frames.shape == (*shape, 3)
@@ -71,7 +71,7 @@ def test_corrupt_video_is_replaced_by_one_of_equal_length(tmp_path: Path) -> Non
     source = VideoClips(
         tmp_path, tmp_path, frames=4, fps=10.0, resolution=32, lengths=(2,), max_bad_share=1
     )
-    source.shapes()
+    source.get_clip_shapes()
     (tmp_path / "broken.mp4").write_bytes(b"no video")
     for seed in range(5):
         clip = source.clip(0, seed)

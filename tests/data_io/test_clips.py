@@ -296,9 +296,9 @@ def test_missing_videos_are_counted_and_skipped(
     assert {clips.clip(row, 0).key for row in range(0, 400, 40)} == {"1"}
     assert clips.bad.reasons == {}
     monkeypatch.setattr("demo_t2v.data.clips.video_clips._MAX_CHECKED_ROWS", 100)
-    assert "99 of 100 sampled videos are missing" in (clips.missing() or "")
+    assert "99 of 100 sampled videos are missing" in (clips.describe_missing() or "")
     with pytest.raises(ClipError, match=r"a\.csv: 100 of 100 .* are missing in .*Check the video"):
-        VideoClips(captions, tmp_path, **SMALL).missing()
+        VideoClips(captions, tmp_path, **SMALL).describe_missing()
 
 
 def test_too_many_bad_videos_raise(tmp_path: Path, videos: Path) -> None:
@@ -325,7 +325,7 @@ def test_a_bad_video_counts_once(tmp_path: Path, videos: Path, bad: int, ends: b
     clips = VideoClips(captions, tmp_path, **SMALL)
     with pytest.raises(ClipError, match="2 of 10 videos") if ends else nullcontext():
         [clips.clip(0, seed) for seed in range(120)]
-    assert (clips.bad.tried, clips.bad.failed) == (10, bad)
+    assert (clips.bad.tried, clips.bad.num_failed) == (10, bad)
 
 
 @pytest.mark.parametrize(

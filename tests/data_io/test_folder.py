@@ -64,7 +64,7 @@ def test_system_files_are_ignored(
             folder / name, image_bytes("PNG") if name.endswith("png") else video, "an old caption"
         )
     source = VideoClips(folder, folder, **SMALL)
-    assert [source.video(row)[0] for row in range(len(source))] == ["clip.mp4"]
+    assert [source.get_video(row)[0] for row in range(len(source))] == ["clip.mp4"]
     assert [entry.name for entry in list_videos(folder)] == ["clip.mp4"]
     assert caplog.messages == []
     (folder / "clip.txt").unlink()
@@ -109,7 +109,7 @@ def test_images_are_read_in_any_format_and_with_wrong_extensions(
         write_file(tmp_path / name, image_bytes(format_name), "red")
     write_file(tmp_path / "f.jpg", video, "a film")
     source = VideoClips(tmp_path, tmp_path, **SMALL)
-    assert [shape.frames for shape in source.shapes() if shape] == [1] * 6
+    assert [shape.frames for shape in source.get_clip_shapes() if shape] == [1] * 6
     for row in range(6):
         clip = source.clip(row, 0)
         assert (clip.skipped, len(clip.frames)) == ((), 1)
@@ -185,7 +185,7 @@ def test_unusual_folder_entries_are_handled(tmp_path: Path, video: bytes, name: 
     source = VideoClips(tmp_path, tmp_path, **SMALL, max_bad_share=1)
     assert {source.clip(row, 0).caption for row in range(5)} <= {"a dog", "a cat"}
     assert source.bad.reasons.keys() == {"empty.mp4", "text.mp4"}
-    assert "1 of 5 videos are missing" in (source.missing() or "")
+    assert "1 of 5 videos are missing" in (source.describe_missing() or "")
 
 
 def test_missing_folder_raises(tmp_path: Path) -> None:

@@ -507,9 +507,9 @@ def test_images_with_their_own_captions_stay_images(tmp_path: Path) -> None:
 
 def test_replaced_jpeg_frame_changes_the_clip_version(tmp_path: Path) -> None:
     build(tmp_path, "x/1.jpg x/2.jpg", {"x.txt": DOG})
-    before = VideoClips(tmp_path, tmp_path).versions(range(1)), hash_clip(tmp_path / "x")
+    before = VideoClips(tmp_path, tmp_path).get_file_stats(range(1)), hash_clip(tmp_path / "x")
     Image.new("RGB", (8, 8)).save(tmp_path / "x/2.jpg")
-    assert VideoClips(tmp_path, tmp_path).versions(range(1)) != before[0]
+    assert VideoClips(tmp_path, tmp_path).get_file_stats(range(1)) != before[0]
     assert hash_clip(tmp_path / "x") != before[1]
 
 

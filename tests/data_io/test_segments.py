@@ -54,7 +54,7 @@ def test_segments_cover_the_whole_video(
     floor((frames - 1) * stride) frames after its start. The difference is the largest possible
     gap, which is either ceil(stride) or ceil(stride) + 1.
     """
-    count = ClipSamplingConfig(frames, fps, repeat_frames=True).pieces(total, rate)
+    count = ClipSamplingConfig(frames, fps, repeat_frames=True).count_segments(total, rate)
     if count == 1:
         return
     shown = {0, total - 1}
@@ -70,7 +70,7 @@ def test_segments_cover_the_whole_video(
 
 def test_every_epoch_covers_the_video_at_a_different_offset(clips: Path) -> None:
     source = SegmentedClips(VideoClips(clips, clips, **SMALL, split=True, max_bad_share=1))
-    assert len(source) == len(source.shapes()) == 11 + 1 + 1
+    assert len(source) == len(source.get_clip_shapes()) == 11 + 1 + 1
     starts = []
     for seed in range(4):
         drawn = [source.clip(index, seed) for index in range(len(source))]

@@ -293,9 +293,9 @@ def test_indices_increase_and_stay_in_range(
     rng = np.random.default_rng(seed)
     if total < frames:
         with pytest.raises(VideoError, match=f"has {total} frames?, but a clip needs {frames}"):
-            ClipSamplingConfig(frames, fps).indices(total, rate, rng)
+            ClipSamplingConfig(frames, fps).sample_indices(total, rate, rng)
         return
-    chosen = ClipSamplingConfig(frames, fps).indices(total, rate, rng)
+    chosen = ClipSamplingConfig(frames, fps).sample_indices(total, rate, rng)
     assert len(chosen) == frames
     assert chosen[0] >= 0
     assert chosen[-1] < total
@@ -350,7 +350,7 @@ def test_only_what_the_clip_needs_is_decoded(tmp_path: Path) -> None:
     whole = damaged = 0
     for seed in range(40):
         rng = np.random.default_rng(seed)
-        first, *_, last = ClipSamplingConfig(8, 15.0).indices(180, Fraction(30), rng)
+        first, *_, last = ClipSamplingConfig(8, 15.0).sample_indices(180, Fraction(30), rng)
         if last < 28 or first >= 60:
             assert numbers(sample(file, 8, 15.0, seed=seed)) == list(range(first, first + 15, 2))
             whole += 1
@@ -369,7 +369,10 @@ def test_frames_after_a_corrupt_frame_are_rejected(tmp_path: Path) -> None:
     file = tmp_path / "a.mp4"
     write_video(np.stack([np.roll(texture, n, axis=1) for n in range(90)]), file, 30, "mp4")
     damage(file, 10, 10, intact=0.7)
-    assert ClipSamplingConfig(4, 30.0).indices(90, Fraction(30), np.random.default_rng(0))[0] == 74
+    assert (
+        ClipSamplingConfig(4, 30.0).sample_indices(90, Fraction(30), np.random.default_rng(0))[0]
+        == 74
+    )
     with pytest.raises(VideoError, match=r"corrupt|FFmpeg cannot read"):
         sample(file, 4, 30.0)
 
@@ -450,7 +453,9 @@ def test_pixels_that_are_not_square(tmp_path: Path) -> None:
     # Only the middle half is visible: four of the eight stripes, for bits 2 to 5.
     bits = clip[:, 32, [8, 24, 40, 56]].mean(-1) > 128
     seen = (bits @ (4 << np.arange(4))).tolist()
-    start = ClipSamplingConfig(4, 30.0).indices(20, Fraction(30), np.random.default_rng(0))[0]
+    start = ClipSamplingConfig(4, 30.0).sample_indices(20, Fraction(30), np.random.default_rng(0))[
+        0
+    ]
     assert seen == [(start + index) & 0b111100 for index in range(4)]
 
 

@@ -157,7 +157,7 @@ def test_model_is_scored_on_its_own_dataset(tmp_path: Path, words: list[str], na
     assert (done.returncode, done.stderr) == (0, "")
     model, clips = read_report(tmp_path / "r.json").subjects
     assert (model.name, clips.name) == (name, "toys")
-    assert model.videos[0].right["content"]
+    assert model.videos[0].criteria_met["content"]
 
 
 def test_model_with_an_unknown_dataset_needs_the_dataset_option(flat_folder: Path, tmp_path: Path):
@@ -201,8 +201,8 @@ def test_rendered_clips_are_scored_at_any_size_length_and_fps(tmp_path):
     assert subject.missing == [prompt.id for prompt in PROMPTS[4:]]
     for score, other in zip(subject.videos, [*PROMPTS[1:4], FIRST], strict=True):
         shuffled = replace(score, thing=other.thing, motion=other.motion)
-        assert not shuffled.right["motion"]
-        assert not shuffled.right["content"]
+        assert not shuffled.criteria_met["motion"]
+        assert not shuffled.criteria_met["content"]
 
 
 def test_videos_are_subsampled_to_8_fps_but_at_least_16_frames(monkeypatch):

@@ -5,7 +5,6 @@ The file formats follow VBench 0.1.5: `{prompt}-{index}.mp4`, `VBench_full_info.
 """
 
 import hashlib
-import importlib
 import json
 import os
 import re
@@ -22,7 +21,6 @@ from hypothesis import strategies as st
 from demo_t2v.data.video import write_video
 from demo_t2v.evaluation.results import read_results
 from demo_t2v.evaluation.vbench import CUSTOM, export_videos, format_video_name
-from demo_t2v.evaluation.vbench_results import import_scores
 from helpers.in_process import run
 from helpers.program import assert_one_line
 from helpers.systems import needs_bash
@@ -192,11 +190,6 @@ def test_commands_for_custom_prompts(tmp_path, clip):
     assert output[:3] == [f"python3.11 in {tmp_path} ours", *[f"pip in {tmp_path} vbench"] * 2]
     assert set(output[3:-1]) == {f"vbench in {out} vbench"}
     assert output[-1] == f"demo-t2v in {out} ours"
-
-
-@pytest.mark.parametrize("module", ["vbench", "vbench.scores"])
-def test_legacy_import_paths_can_import_results(module):
-    assert importlib.import_module(f"demo_t2v.evaluation.{module}").import_scores is import_scores
 
 
 def test_incomplete_coverage_is_reported(tmp_path, clip):

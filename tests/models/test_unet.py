@@ -122,7 +122,7 @@ def test_per_sample_motion_strength_matches_separate_scalar_calls(
 
 def test_conditioning_argument_matches_separate_arguments(unet: DemoUNet) -> None:
     x, content, motion = inputs()
-    conditioning = unet.prepare_conditioning(content, motion)
+    conditioning = content, motion
     assert torch.equal(
         unet(x, 7, conditioning=conditioning).sample, unet(x, 7, content, motion).sample
     )

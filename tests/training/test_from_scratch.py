@@ -372,7 +372,7 @@ def test_separate_captions_are_used_for_a_fraction_of_the_samples(
             for pair in torch.stack([batch.content_ids, batch.motion_ids], dim=1)
         }
         assert found == expected
-        states = task.condition.states(batch.content_ids).content
+        states = task.condition.encode_ids(batch.content_ids).content
         torch.testing.assert_close(task.encode_content(batch), states, atol=1e-2, rtol=1e-2)
 
 

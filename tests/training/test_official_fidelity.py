@@ -35,7 +35,7 @@ def test_latents_are_sampled_from_the_posterior(world: Path, tmp_path: Path) -> 
     assert torch.equal(batch.timesteps, means.timesteps)
     assert torch.equal(batch.latents, cached.batch(numbers).latents)
     assert torch.equal(batch.latents, uncached.batch(numbers).latents)
-    assert_close(in_step.with_latents(frames).latents, batch.latents, atol=5e-3, rtol=0)
+    assert_close(in_step.encode_batch_frames(frames).latents, batch.latents, atol=5e-3, rtol=0)
 
     pixels = rearrange(frames.frames, "b f h w c -> (b f) c h w") / 127.5 - 1
     std = AutoencoderKL.from_pretrained(world / "vae").encode(pixels).latent_dist.std

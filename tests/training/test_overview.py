@@ -48,7 +48,7 @@ def test_summary_describes_videos_and_suspicious_captions(
     write_numbered(folder / "02.mp4", 45, 10, (96, 48))
     for name, text in (("00", "IMG_0042"), ("01", "a dog falls"), ("02", "a dog, flying")):
         (folder / f"{name}.txt").write_text(text)
-    known = Vocabulary.of(["a frog falls"])
+    known = Vocabulary.from_captions(["a frog falls"])
     assert known is not None
     known.write(tmp_path)
     small = {"frames": 4, "fps": 10.0, "resolution": 32}

@@ -12,7 +12,6 @@ import yaml
 
 from demo_t2v.config import load
 from demo_t2v.core.errors import ConfigError
-from demo_t2v.core.messages import warn_once
 from demo_t2v.core.operating_system import IS_FORK_SAFE
 from demo_t2v.training.config import AnyTrainConfig, resolve_models
 from demo_t2v.training.data import samples
@@ -255,15 +254,6 @@ def test_from_scratch_precision_follows_the_gpu(monkeypatch, device, has_bf16, p
     monkeypatch.setattr(scratch_stages, "get_process_device", lambda: device)
     monkeypatch.setattr(torch.cuda, "is_bf16_supported", lambda **_: has_bf16)
     assert scratch_stages.choose_precision() == precision
-
-
-def test_override_of_the_former_stage_selects_the_former_recipe(tmp_path, caplog):
-    warn_once.cache_clear()
-    stages = load_stages(read("tiny", tmp_path, "demo.num_steps=6000"))
-    assert {name: config.num_steps for name, config in stages.items()} == {"demo": 6000}
-    assert "poses, details, clips" in caplog.text
-    with pytest.raises(ConfigError, match="demo"):
-        read("tiny", tmp_path, "demo.num_steps=6000", "clips.num_steps=1")
 
 
 @pytest.mark.slow

@@ -3,7 +3,6 @@
 import gc
 import json
 import os
-import warnings
 import weakref
 from itertools import islice
 from pathlib import Path
@@ -24,12 +23,10 @@ from demo_t2v.losses.optical_flow import lucas_kanade, resize_flow, video_flow
 from demo_t2v.models.text import encode_penultimate_hidden_states
 from demo_t2v.synthetic.sprites.clips import SpriteClips
 from demo_t2v.synthetic.sprites.sampling import sample_sprite_clip
-from demo_t2v.training.data import samples as data_samples
 from demo_t2v.training.data.feature_cache import cache_clip_features, prepare_feature_cache
 from demo_t2v.training.data.features import FeatureExtractor, list_required_features
 from demo_t2v.training.data.prefetch import Prefetcher
 from demo_t2v.training.data.samples import Sample, SampleSource, open_samples
-from demo_t2v.training.data.sources import open_clip_source
 from demo_t2v.training.distributed.engines import make_engine
 from demo_t2v.training.trainer import train
 from helpers.datasets import CLIPS, LATENTS, PARTS, configure
@@ -147,20 +144,6 @@ def test_cached_samples_equal_computed_ones(
     assert_same(cached, computed)
     again = epoch(open_samples(configure(world, tmp_path, kind, "seed=1")))
     assert [sample.caption for sample in again] != [sample.caption for sample in cached]
-
-
-def test_legacy_sample_classes_match_the_current_ones(world: Path, tmp_path: Path) -> None:
-    config = configure(world, tmp_path, "sprites", *LATENTS)
-    expected = epoch(open_prepared(config), 1)
-    with warnings.catch_warnings(action="error", category=DeprecationWarning):  # aliases are silent
-        cached = data_samples.CachedSamples(cache_clip_features(config), config.seed)
-        source = open_clip_source(config, config.train_dataset)
-        extractor = FeatureExtractor(list_required_features(config))
-        computed = data_samples.ComputedSamples(source, extractor, config.seed, 0)
-        order = data_samples.EpochOrder(config.seed, CLIPS)
-    assert_same(epoch(cached, 1), expected)
-    assert_same(epoch(computed, 1), expected)
-    assert sorted(order(number) for number in range(CLIPS)) == [(0, clip) for clip in range(CLIPS)]
 
 
 def test_uncached_clips_are_resampled_every_epoch(world: Path, tmp_path: Path) -> None:
