@@ -1,10 +1,10 @@
 """Files that version 0.6 made with `tiny` keep using its weights, and new files record a version.
 
-The files are made with `tiny-0.6`, and its name is then replaced by `tiny`, as 0.6 recorded it.
+The files are made with a versioned name, which is then replaced by `tiny`, as 0.6 recorded it.
 """
 
-import json
 import shutil
+import subprocess
 from pathlib import Path
 
 import pytest
@@ -13,20 +13,16 @@ from peft import LoraConfig
 from safetensors import safe_open
 from safetensors.torch import load_file, save_file
 
-from demo_t2v.config import load
-from demo_t2v.core.messages import warn_once
-from demo_t2v.inference.manifest import MANIFEST, read_manifest
-from demo_t2v.loaders.base_model import METADATA_KEY
-from demo_t2v.loaders.model_folder import BASE_VERSION_KEY, BUILT_IN, WEIGHT_NAME
-from demo_t2v.model_zoo.adapted import save_adapted_model
-from demo_t2v.model_zoo.resolve import resolve
-from demo_t2v.pipeline import DemoPipeline
-from demo_t2v.training.config import AnyTrainConfig
-from demo_t2v.training.preflight import prepare_config
-from helpers import in_process
+from demo_t2v import DemoPipeline
+from helpers.program import ENVIRONMENT, PYTHON, TIMEOUT
+from helpers.stored_data import read_json, read_manifest, succeed, unpack, write_json
 
-FORMER_HASH = "e07b161f193fccf6"  # from the manifests of 0.6
-QUICK = ("a dog runs", "--steps", 1, "--frames", 2)
+HASHES = {"tiny-0.6": "e07b161f193fccf6", "tiny-0.7": "b940798ddef15224"}
+"""The fingerprints in the manifests of 0.6 and 0.7."""
+BASES = [("old", "tiny-0.6"), ("new", "tiny-0.7")]
+LORA = "unet/pytorch_lora_weights.safetensors"
+BASE_KEY = "demo_t2v_base_model"
+GENERATE = "generate 'a dog runs' --steps 1 --frames 2"
 CONFIG = """
 task: denoiser
 log_dir: run
@@ -42,94 +38,107 @@ tensorboard: null
 """
 
 
-@pytest.fixture(autouse=True)
-def _repeat_warnings() -> None:
-    warn_once.cache_clear()
+def read_hashes(out: Path) -> list[str]:
+    return [record["model_hash"] for record in read_manifest(out)]
 
 
-def succeed(folder: Path, *words: object):
-    done = in_process.run(folder, *words)
-    assert done.returncode == 0, done.stderr
-    return done
+def read_metadata(file: Path) -> dict[str, str]:
+    with safe_open(file, "pt") as stored:
+        return stored.metadata()
 
 
-def read_hashes(folder: Path) -> list[str]:
-    return [record["model_hash"] for record in read_manifest(folder).values()]
-
-
-@pytest.fixture(scope="module")
-def adapted(tmp_path_factory) -> Path:
-    """An adapted model of today's `tiny` in `new`, and as 0.6 stored it in `old`."""
-    folder = tmp_path_factory.mktemp("adapted")
-    pipeline = DemoPipeline.from_pretrained("tiny", dtype=torch.float32)
-    pipeline.unet.add_adapter(LoraConfig(r=1, target_modules=["to_q"]))
-    save_adapted_model(pipeline, folder / "new", BUILT_IN["tiny"])
-    shutil.copytree(folder / "new", folder / "old")
-    with safe_open(folder / "new/unet" / WEIGHT_NAME, "pt") as file:
-        metadata = file.metadata()
-    assert metadata[METADATA_KEY] == "tiny-0.7"
-    weights = load_file(folder / "new/unet" / WEIGHT_NAME)
-    save_file(weights, folder / "old/unet" / WEIGHT_NAME, metadata | {METADATA_KEY: "tiny"})
-    index = json.loads((folder / "new/model_index.json").read_bytes())
-    del index[BASE_VERSION_KEY]
-    (folder / "old/model_index.json").write_text(json.dumps(index))
+@pytest.fixture
+def folder(tmp_path: Path) -> Path:
+    """A distilled model of `tiny` with the records of 0.7 in `new`, and of 0.6 in `old`."""
+    folder = unpack("0.7", tmp_path, "runs/distilled")
+    final = folder / "runs/distilled/final"
+    for age, name in (("new", "tiny-0.7"), ("old", "tiny")):
+        file = shutil.copytree(final, folder / age) / LORA
+        save_file(load_file(final / LORA), file, read_metadata(final / LORA) | {BASE_KEY: name})
+    index = read_json(final / "model_index.json")
+    del index["base_model_version"]
+    write_json(folder / "old/model_index.json", index)
+    (folder / "run.yaml").write_text(CONFIG)
     return folder
 
 
-def test_former_weights_keep_their_fingerprint() -> None:
-    assert resolve("tiny-0.6").fingerprint == FORMER_HASH != resolve("tiny").fingerprint
+def test_new_lora_records_the_version_of_its_base(tmp_path: Path) -> None:
+    pipeline = DemoPipeline.from_pretrained("tiny")
+    pipeline.unet.add_adapter(LoraConfig(r=1, target_modules=["to_q"]))
+    pipeline.save_lora_weights(tmp_path / "unet")
+    assert read_metadata(tmp_path / LORA)[BASE_KEY] == "tiny-0.7"
+
+
+def test_former_weights_keep_their_fingerprint(folder: Path) -> None:
+    succeed(folder, GENERATE, "--model", "tiny-0.6")
+    assert read_hashes(folder / "outputs") == [HASHES["tiny-0.6"]]
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("options", [(), ("--model", "tiny")])
-def test_a_lora_selects_its_weights(adapted: Path, tmp_path: Path, options) -> None:
-    for age in ("old", "new"):
-        succeed(tmp_path, "generate", *QUICK, *options, "--lora", adapted / age / "unet", "-o", age)
-    assert read_hashes(tmp_path / "old") == [FORMER_HASH]
-    assert read_hashes(tmp_path / "new") == [resolve("tiny").fingerprint]
-
-
-def test_python_warns_about_a_former_lora(adapted: Path, caplog) -> None:
-    DemoPipeline.from_pretrained("tiny").load_lora_weights(adapted / "old/unet")
-    assert 'from_pretrained("tiny-0.6")' in caplog.text
-
-
-def test_an_adapted_model_selects_its_weights(adapted: Path) -> None:
-    assert resolve(str(adapted / "old")).base == BUILT_IN["tiny-0.6"]
-    assert resolve(str(adapted / "new")).base == BUILT_IN["tiny"]
-
-
-@pytest.mark.parametrize(("age", "base"), [("old", "tiny-0.6"), ("new", "tiny")])
-def test_training_continues_a_lora_on_its_weights(
-    adapted: Path, tmp_path: Path, monkeypatch, age: str, base: str
-) -> None:
-    monkeypatch.chdir(tmp_path)
-    Path("run.yaml").write_text(CONFIG)
-    config = load(AnyTrainConfig, Path("run.yaml"), [f"lora.pretrained={adapted / age / 'unet'}"])
-    assert prepare_config(config, "auto").base == BUILT_IN[base]
+@pytest.mark.parametrize("options", ["", "--model tiny"])
+def test_a_lora_selects_its_weights(folder: Path, options: str) -> None:
+    for age, base in BASES:
+        succeed(folder, f"{GENERATE} {options} --lora {age}/unet --out outputs-{age}")
+        assert read_hashes(folder / f"outputs-{age}") == [HASHES[base]]
 
 
 @pytest.mark.slow
-def test_a_run_resumes_with_its_weights(tmp_path: Path, caplog, monkeypatch) -> None:
-    monkeypatch.setenv("XDG_CACHE_HOME", str(tmp_path / "cache"))  # a cache hit skips the search
-    (tmp_path / "run.yaml").write_text(CONFIG)
-    succeed(tmp_path, "train", "--config", "run.yaml", "base=tiny-0.6")
-    state = tmp_path / "run/checkpoints/00000001/state.json"
+def test_python_warns_about_a_former_lora(folder: Path) -> None:
+    code = (
+        "from demo_t2v import DemoPipeline\n"
+        "DemoPipeline.from_pretrained('tiny').load_lora_weights('old/unet')"
+    )
+    done = subprocess.run(
+        [PYTHON, "-c", code],
+        cwd=folder,
+        env=ENVIRONMENT,
+        capture_output=True,
+        text=True,
+        timeout=TIMEOUT,
+        check=True,
+    )
+    assert "tiny-0.6" in done.stderr
+
+
+def test_a_distilled_model_selects_its_weights(folder: Path) -> None:
+    def load_weights(model: str | Path) -> torch.Tensor:
+        encoder = DemoPipeline.from_pretrained(model).motion_encoder
+        return torch.nn.utils.parameters_to_vector(encoder.parameters())
+
+    old, new = load_weights(folder / "old"), load_weights(folder / "new")
+    assert torch.equal(old, load_weights("tiny-0.6"))
+    assert torch.equal(new, load_weights("tiny-0.7"))
+    assert not torch.equal(old, new)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(("age", "base"), BASES)
+def test_training_continues_a_lora_on_its_weights(folder: Path, age: str, base: str) -> None:
+    succeed(folder, f"train --config run.yaml lora.pretrained={age}/unet lora.rank=1")
+    succeed(folder, GENERATE, "--lora", "run/final")
+    assert read_hashes(folder / "outputs") == [HASHES[base]]
+
+
+@pytest.mark.slow
+def test_a_run_resumes_with_its_weights(folder: Path) -> None:
+    succeed(folder, "train --config run.yaml base=tiny-0.6")
+    state = folder / "run/checkpoints/00000001/state.json"
     text = state.read_text("utf-8").replace("tiny-0.6", "tiny").replace('0.6"', 'model"')
     state.write_text(text, "utf-8")
-    succeed(tmp_path, "generate", *QUICK, "--model", state.parent)
-    succeed(tmp_path, "train", "--config", "run.yaml", "num_steps=2")
-    assert "Resuming with tiny-0.6" in caplog.text
+    succeed(folder, GENERATE, "--model", state.parent)
+    done = succeed(folder, "train --config run.yaml num_steps=2", new_process=True)
+    assert "tiny-0.6" in done.stderr
 
 
 @pytest.mark.slow
-def test_videos_stay_finished_and_new_ones_use_the_new_weights(tmp_path: Path, caplog) -> None:
-    out, new_hash = tmp_path / "outputs", resolve("tiny").fingerprint
-    succeed(tmp_path, "generate", *QUICK, "--model", "tiny-0.6")
-    (out / MANIFEST).write_bytes((out / MANIFEST).read_bytes().replace(b"tiny-0.6", b"tiny"))
-    assert succeed(tmp_path, "generate", *QUICK).stdout == ""
-    succeed(tmp_path, "generate", *QUICK, "--repeat", 2)
-    assert "videos from an earlier version of tiny" in caplog.text
-    assert read_hashes(out) == [FORMER_HASH, new_hash]
-    succeed(tmp_path, "generate", *QUICK, "--overwrite")
-    assert read_hashes(out) == [new_hash, new_hash]
+def test_videos_stay_finished_and_new_ones_use_the_new_weights(folder: Path) -> None:
+    out, (former, current) = folder / "outputs", HASHES.values()
+    succeed(folder, GENERATE, "--model", "tiny-0.6")
+    manifest = out / "manifest.jsonl"
+    manifest.write_bytes(manifest.read_bytes().replace(b"tiny-0.6", b"tiny"))
+    assert succeed(folder, GENERATE).stdout == ""
+    done = succeed(folder, GENERATE, "--repeat", 2, new_process=True)
+    assert "earlier version" in done.stderr
+    assert read_hashes(out) == [former, current]
+    succeed(folder, GENERATE, "--overwrite")
+    assert read_hashes(out) == [current, current]

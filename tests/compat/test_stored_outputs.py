@@ -1,0 +1,223 @@
+"""Output folders of earlier releases stay finished, and a lost video comes back the same."""
+
+import os
+import re
+import subprocess
+from pathlib import Path
+
+import numpy as np
+import pytest
+
+from demo_t2v.data.video import read_video
+from helpers.program import COMMAND, ENVIRONMENT, TIMEOUT
+from helpers.stored_data import (
+    add_model_with_variants,
+    copy_files,
+    delete,
+    is_same,
+    locate,
+    read_frames,
+    read_json,
+    read_lines,
+    read_manifest,
+    read_records,
+    read_times,
+    run,
+    slow,
+    succeed,
+    unpack,
+    write_gray_video,
+)
+from helpers.systems import needs_posix
+
+FIRST, LAST, ALL = slice(1), slice(-1, None), slice(None)
+LOST_VIDEOS = {
+    "0.1": (FIRST, ()),
+    "0.2": (FIRST, ()),
+    "0.3": (FIRST, ()),
+    "0.4": (FIRST, ()),
+    "0.5": (FIRST, ("outputs-asked", "outputs-toys")),
+    "0.6": (FIRST, ("outputs-tiny",)),
+    "0.7": (LAST, ("outputs-tiny", "outputs-former", "outputs-lora", "outputs-token")),
+    "0.8": (FIRST, ()),
+    "0.9": (ALL, ()),
+    "0.10": (ALL, ()),
+    "0.28": (ALL, ()),
+}
+"""For each release with finished folders: the videos to delete, and the folders to leave alone.
+
+No command writes `outputs-asked`, and the other exceptions depend on the built-in weights.
+"""
+
+
+def read_commands(release: str, stored: Path) -> list[str]:
+    """Return the commands that wrote the output folders, which early archives do not include."""
+    file = stored / "commands.txt"
+    return read_lines(file if file.exists() else locate(release, "commands.txt"))
+
+
+def read_manifests(stored: Path) -> dict[Path, bytes]:
+    return {file: file.read_bytes() for file in stored.rglob("manifest.jsonl")}
+
+
+@pytest.mark.parametrize(
+    "release", [name if name == "0.28" else slow(name) for name in LOST_VIDEOS]
+)
+def test_finished_videos_are_not_generated_again(release: str, tmp_path: Path) -> None:
+    stored = unpack(release, tmp_path)
+    before = read_manifests(stored)
+    for command in read_commands(release, stored):
+        done = succeed(stored, command)
+        assert done.stdout == "" or command.startswith("grid"), command
+    assert read_manifests(stored) == before
+
+
+def test_videos_of_the_former_default_model_stay_finished(tmp_path: Path) -> None:
+    stored = unpack("0.6", tmp_path, "commands.txt", "prompts.csv", "outputs-tiny")
+    before = read_manifests(stored)
+    assert succeed(stored, read_commands("0.6", stored)[0]).stdout == ""
+    assert read_manifests(stored) == before
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("release", LOST_VIDEOS)
+def test_deleted_videos_come_back_the_same(release: str, tmp_path: Path) -> None:
+    stored = unpack(release, tmp_path)
+    selection, exceptions = LOST_VIDEOS[release]
+    patterns = ("*/manifest.jsonl", "inference/*/manifest.jsonl")  # without the benchmarks
+    folders = [file.parent for pattern in patterns for file in stored.glob(pattern)]
+    records = {
+        folder / record["file"]: record
+        for folder in folders
+        if folder.name not in exceptions
+        for record in read_manifest(folder)[selection]
+    }
+    assert records
+    frames = {video: read_frames(video) for video in records}
+    rates = {video: read_video(video)[1] for video in records if video.is_file()}
+    delete(records)
+    for command in read_commands(release, stored):
+        succeed(stored, command)
+    for video, record in records.items():
+        found = read_frames(video)
+        (new,) = (each for each in read_manifest(video.parent) if each["file"] == video.name)
+        assert new["seed"] == record["seed"], video
+        if video.is_dir():
+            assert is_same(found, frames[video]), video
+            continue
+        assert read_video(video)[1] == pytest.approx(rates[video], abs=0.01), video
+        if release in ("0.8", "0.28"):  # these videos come from built-in models
+            assert new["model_hash"] == record["model_hash"], video
+        elif release != "0.1":  # 0.1 used other codec settings
+            assert np.abs(found - frames[video]).mean() < 1, video
+
+
+def test_video_with_its_own_seed_comes_back_from_the_same_built_in_model(tmp_path: Path) -> None:
+    stored = unpack("0.28", tmp_path, "commands.txt", "prompts.csv", "outputs")
+    out, name = stored / "outputs", "2-a-carrot-falls-0.mp4"
+    before = {record["file"]: record for record in read_manifest(out)}
+    assert [record["model"] for record in before.values()].count("sprites") == 1
+    frames = read_frames(out / name)
+    (out / name).unlink()
+    kept = read_times(out, "*.mp4")
+    succeed(stored, *read_commands("0.28", stored))
+    assert kept.items() < read_times(out, "*.mp4").items()
+    after = {record["file"]: record for record in read_manifest(out)}
+    assert after.keys() == before.keys()
+    assert (after[name]["model"], after[name]["seed"]) == ("sprites", before[name]["seed"])
+    assert np.abs(read_frames(out / name) - frames).mean() < 1.5
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("release", ["0.11", "0.12", "0.15"])
+def test_unfinished_folder_gets_only_its_missing_video(release: str, tmp_path: Path) -> None:
+    stored = unpack(release, tmp_path)
+    if release == "0.11":
+        add_model_with_variants(stored)
+    for command in read_commands(release, stored):
+        out = stored / command.split()[-1]
+        kept = read_times(out, "*/*.png")
+        succeed(stored, command)
+        finished = read_times(out, "*/*.png")
+        assert kept.items() < finished.items(), command
+        (expected,) = (stored / "expected" / out.name).iterdir()
+        assert is_same(read_frames(out / expected.name), read_frames(expected)), command
+        assert succeed(stored, command).stdout == ""
+        assert read_times(out, "*/*.png") == finished, command
+        assert len(read_records(out / "manifest.jsonl")) == 2, command
+
+
+@pytest.mark.slow
+def test_fractional_frame_rate_is_kept(tmp_path: Path) -> None:
+    stored = unpack("0.7", tmp_path, "commands.txt", "model", "outputs-fps")
+    (video,) = stored.glob("outputs-fps/*.mp4")
+    video.unlink()
+    succeed(stored, *(line for line in read_commands("0.7", stored) if "outputs-fps" in line))
+    assert read_video(video)[1] == pytest.approx(12.5, abs=0.01)
+
+
+@pytest.mark.slow
+def test_new_settings_add_a_video_to_the_default_folder(tmp_path: Path) -> None:
+    stored = unpack("0.7", tmp_path, "commands.txt", "model", "outputs")
+    videos, kept = set(stored.glob("outputs/*")), read_times(stored, "outputs/*/*.png")
+    done = succeed(stored, read_commands("0.7", stored)[0], "--steps", 1)
+    video = stored / done.stdout.strip()
+    assert video.is_dir()
+    assert video not in videos
+    assert kept.items() < read_times(stored, "outputs/*/*.png").items()
+
+
+@pytest.mark.slow
+def test_explicit_setting_is_refused_if_the_folder_has_an_older_default(tmp_path: Path) -> None:
+    stored = unpack("0.4", tmp_path)
+    before = read_times(stored, "outputs-pictures/**/*")
+    done = run(stored, "generate --config pictures.yaml --flow-shift 5")
+    assert done.returncode == 2
+    assert re.search("flow[-_]shift", done.stderr)
+    assert read_times(stored, "outputs-pictures/**/*") == before
+
+
+@pytest.mark.slow
+@needs_posix("pseudo-terminals")
+def test_repeated_interactive_prompts_generate_nothing(tmp_path: Path) -> None:
+    stored = unpack("0.5", tmp_path)
+    manifest = stored / "outputs-asked/manifest.jsonl"
+    before = manifest.read_bytes(), sorted(manifest.parent.glob("*.mp4"))
+    keyboard, terminal = os.openpty()
+    try:
+        os.write(keyboard, b"a dog runs\na car drives --steps 1\n--seed 3\n\n")
+        done = subprocess.run(
+            [*COMMAND, "generate", "--model", "runs/model/final", "--out", "outputs-asked"],
+            cwd=stored,
+            env=ENVIRONMENT,
+            stdin=terminal,
+            stdout=terminal,
+            stderr=subprocess.PIPE,
+            text=True,
+            timeout=TIMEOUT,
+            check=False,
+        )
+    finally:
+        os.close(keyboard)
+        os.close(terminal)
+    assert done.returncode == 0, done.stderr
+    assert (manifest.read_bytes(), sorted(manifest.parent.glob("*.mp4"))) == before
+
+
+@pytest.mark.slow
+def test_backup_of_an_edited_video_is_kept_and_not_evaluated(tmp_path: Path) -> None:
+    stored = copy_files("0.21", tmp_path)
+    command = "generate 'a frog falls' --model sprites --frames 2 --height 32 --width 32 --steps 1"
+    succeed(stored, command, "--out", "made")
+    (video,) = stored.glob("made/*.mp4")
+    original = video.read_bytes()
+    backups = [stored / "made/.changed" / number / video.name for number in "12"]
+    backups[0].parent.mkdir(parents=True)
+    write_gray_video(backups[0], 50)
+    write_gray_video(video, 200)
+    edits = [backups[0].read_bytes(), video.read_bytes()]
+    succeed(stored, command, "--out", "made")
+    assert video.read_bytes() == original
+    assert [file.read_bytes() for file in backups] == edits
+    succeed(stored, "evaluate videos made --out new.json")
+    assert [row["name"] for row in read_json(stored / "new.json")["videos"]] == [video.name]
