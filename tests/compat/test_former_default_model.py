@@ -114,7 +114,8 @@ def test_a_distilled_model_selects_its_weights(folder: Path) -> None:
 @pytest.mark.slow
 @pytest.mark.parametrize(("age", "base"), BASES)
 def test_training_continues_a_lora_on_its_weights(folder: Path, age: str, base: str) -> None:
-    succeed(folder, f"train --config run.yaml lora.pretrained={age}/unet lora.rank=1")
+    lora = f"lora.pretrained={age}/unet lora.target=network lora.rank=1"
+    succeed(folder, f"train --config run.yaml {lora}")
     succeed(folder, GENERATE, "--lora", "run/final")
     assert read_hashes(folder / "outputs") == [HASHES[base]]
 

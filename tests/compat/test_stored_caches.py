@@ -7,14 +7,17 @@ from pathlib import Path
 
 import numpy as np
 import pytest
+from safetensors import safe_open
 from safetensors.numpy import load, save
 
+from helpers.program import assert_one_line
 from helpers.stored_data import (
     assert_losses,
     copy_files,
     delete,
     locate,
     read_times,
+    run,
     slow,
     succeed,
     unpack,
@@ -96,6 +99,17 @@ def test_encoding_writes_nothing_into_a_complete_cache(release, config, cache, t
     before = read_all_times(stored / cache)
     succeed(stored, f"data encode --config {config}")
     assert read_all_times(stored / cache) == before
+
+
+def test_cache_of_a_newer_release_is_refused(tmp_path: Path) -> None:
+    stored = unpack("0.28", tmp_path)
+    for file in stored.glob("latents/*.safetensors"):
+        with safe_open(file, "np") as opened:
+            metadata = opened.metadata() | {"reader": "99"}
+        file.write_bytes(save(load(file.read_bytes()), metadata))
+    before = read_all_times(stored / "latents")
+    assert_one_line(run(stored, "data encode --config finished.yaml"), 2, "latents", "newer")
+    assert read_all_times(stored / "latents") == before
 
 
 def test_feature_added_to_an_early_cache_has_one_clip_per_video(tmp_path: Path) -> None:
