@@ -10,8 +10,10 @@ import torch
 from safetensors.torch import load_file
 
 from demo_t2v.core.errors import ConfigError, UserError
+from demo_t2v.loaders.base_model import CUSTOM, get_public_base_name, read_base_model
 from demo_t2v.loaders.lora_files import find_lora_file
-from demo_t2v.loaders.model_folder import WEIGHT_NAME
+from demo_t2v.loaders.lora_record import read_lora_record
+from demo_t2v.loaders.model_folder import BUILT_IN, WEIGHT_NAME
 from demo_t2v.pipeline import DemoPipeline
 from demo_t2v.training.trainer import train
 from helpers import in_process, stages
@@ -65,6 +67,36 @@ def test_only_the_lora_is_trained_and_resumes_bit_exactly(base: Path, tmp_path: 
     pipeline.load_lora_weights(whole.log_dir / "final")
     assert torch.equal(latents_of(pipeline), latents_of(task.build_pipeline()))
     assert not torch.equal(latents_of(pipeline), before)
+
+
+def test_lora_records_its_training_without_local_paths(base: Path, tmp_path: Path) -> None:
+    config = adapter_stage(base, tmp_path, "run")
+    list(train(stages.prepared_task(config), config))
+    for folder, step in (("checkpoints/00000002", 2), ("final", 4)):
+        file = config.log_dir / folder / WEIGHT_NAME
+        record = read_lora_record(file)
+        assert (record.base, record.step, record.frames) == (base.name, step, config.num_frames)
+        assert (record.height, record.width) == (config.resolution, config.resolution)
+        assert read_base_model(file).name == CUSTOM
+        assert base.parent.name.encode() not in file.read_bytes()
+    state = json.loads((config.log_dir / "checkpoints/00000004/state.json").read_bytes())
+    assert record.base_fingerprint == state["sources"]["base"]["fingerprint"]
+
+
+@pytest.mark.parametrize(
+    ("name", "folder", "expected"),
+    [
+        ("sprites", BUILT_IN["sprites"], "sprites"),
+        ("Ryan-PR/DEMO", "/cache/demo-t2v/0123", "Ryan-PR/DEMO"),
+        ("org/model", "/cache/hub/models--org--model/snapshots/0123", "org/model"),
+        ("alice/model", "alice/model", "model"),
+        ("/data/alice/walk/final", "/data/alice/walk/final", "walk"),
+        ("/data/alice/walk/checkpoints/00000100", "/cache/demo-t2v/0123", "walk"),
+        ("/data/alice/a.pth,/data/alice/b.pth", "/cache/demo-t2v/0123", "b.pth"),
+    ],
+)
+def test_base_is_named_without_its_path(name: str, folder: str, expected: str) -> None:
+    assert get_public_base_name(Path(name), Path(folder)) == expected
 
 
 def test_lora_can_start_from_a_pretrained_lora(base: Path, tmp_path: Path) -> None:

@@ -13,6 +13,7 @@ from __future__ import annotations
 import json
 import logging
 import math
+import os
 import re
 import struct
 from collections.abc import Mapping
@@ -22,7 +23,9 @@ from pathlib import Path
 from typing import Any, Final
 
 from demo_t2v.conditioning.motion_tokens import WEIGHT_NAME as TOKEN_WEIGHT_NAME
+from demo_t2v.core.checkpoint_layout import get_run_folder
 from demo_t2v.core.weight_files import read_safetensors_header
+from demo_t2v.loaders.file_sources import OFFICIAL_REPOSITORIES
 from demo_t2v.loaders.model_folder import (
     BUILT_IN,
     DEFAULT_MODEL,
@@ -48,6 +51,7 @@ _FILE_NAMES: Final = (WEIGHT_NAME, "adapter_model.safetensors", TOKEN_WEIGHT_NAM
 # `sprites`.
 _LEGACY_LORA_BASES: Final = ("toys", "sprites-base", "sprites")
 _LEGACY_TOKEN_BASES: Final = ("toys", "sprites")
+_HUB_SNAPSHOT: Final = re.compile(r"/models--(?P<owner>[^/]+?)--(?P<name>[^/]+)/snapshots/[^/]+$")
 _LORA_KEY: Final = re.compile(r"(?P<layer>.+)\.lora[._](?P<matrix>A|B|down|up)\.weight")
 _UNET_PREFIX: Final = re.compile(r"^((unet\.)?base_model\.model\.|lora_unet_)")
 _log = logging.getLogger(__name__)
@@ -119,6 +123,21 @@ def identify_built_in_model(folder: Path) -> str:
         if (name := (folder / NAME_FILE).read_text(encoding="utf-8")) in BUILT_IN:
             return name
     return CUSTOM
+
+
+def get_public_base_name(name: Path, folder: Path) -> str:
+    """Name a base model without a local path. `folder` is what the user's `name` resolved to.
+
+    The result is a built-in name as files store it, a Hub ID, or else the name of a folder or file.
+    """
+    if (built_in := identify_built_in_model(folder)) != CUSTOM:
+        return to_stored_name(built_in)
+    if name.as_posix() in OFFICIAL_REPOSITORIES and not name.exists():
+        return name.as_posix()
+    if hub := _HUB_SNAPSHOT.search(folder.as_posix()):
+        return f"{hub['owner']}/{hub['name']}"
+    path = Path(os.path.abspath(name))  # noqa: PTH100 (a link keeps the name that the user chose)
+    return (get_run_folder(path) or path).name
 
 
 def set_base_model_name(unet: Any, folder: Path) -> None:

@@ -26,10 +26,11 @@ from demo_t2v.training.tasks.vae_distillation import VaeDistillationTask
 __all__ = ["make_task"]
 
 
-def make_task(config: AnyTrainConfig) -> Task:
+def make_task(config: AnyTrainConfig, requested: AnyTrainConfig | None = None) -> Task:
     """Create the task for a config, seeding new weights with `config.seed`.
 
-    If the config uses a feature cache, call `prepare_feature_cache` first.
+    If the config uses a feature cache, call `prepare_feature_cache` first. `requested` is the
+    config before its model names were resolved to folders, from which a LoRA names its base.
     Raises ConfigError if the config is invalid.
     """
     check_config(config)
@@ -46,6 +47,6 @@ def make_task(config: AnyTrainConfig) -> Task:
         case MotionEncoderTrainConfig():
             return MotionEncoderTask(config)
         case DenoiserTrainConfig(distillation=None):
-            return DenoiserTask(config)
+            return DenoiserTask(config, getattr(requested, "base", None))
         case DenoiserTrainConfig():
             return DistillationTask(config)
