@@ -71,6 +71,10 @@ def train(
     as_json: Annotated[
         bool, typer.Option("--json", help="Print each log record as a line of JSON.")
     ] = False,
+    caption: Annotated[
+        str | None,
+        typer.Option(metavar="TEXT", help="Caption for the --clips that have no caption."),
+    ] = None,
     captions: Annotated[
         Path | None,
         typer.Option(metavar="FILE", help="Caption table for --clips. Default: detected."),
@@ -110,7 +114,12 @@ def train(
         device = check_device(device)
     except ValueError as error:
         raise ConfigError(f"--device: {error}") from None
-    layout = {"captions": captions, "path_column": path_column, "caption_column": caption_column}
+    layout = {
+        "caption": caption,
+        "captions": captions,
+        "path_column": path_column,
+        "caption_column": caption_column,
+    }
     overrides = [
         *(overrides or []),
         *(

@@ -9,7 +9,12 @@ from typing import Any, Final, NamedTuple
 from demo_t2v.core.errors import ClipError
 from demo_t2v.data.file_types import strip_media_extension
 from demo_t2v.data.pairing.finder import ColumnMatch, VideoFinder, is_image
-from demo_t2v.data.pairing.pairs import AmbiguityError, PairingOptions, parse_captions
+from demo_t2v.data.pairing.pairs import (
+    AmbiguityError,
+    MissingCaptionsError,
+    PairingOptions,
+    parse_captions,
+)
 from demo_t2v.data.table import get_spreadsheet_error, normalize_column_name
 
 PATH_COLUMNS: Final = (
@@ -250,7 +255,7 @@ def choose_caption_column(
     candidates = [name for name in named if name in sentences] or sentences or named
     candidates = candidates or [name for name in texts if name.isdecimal()]  # no header
     if not candidates:
-        raise ClipError(
+        raise MissingCaptionsError(
             f"{table} has no caption column. Found these columns: {', '.join(columns):.200}.",
             remedy="Choose one with --caption-column, or with `caption_column` in a config.",
         )

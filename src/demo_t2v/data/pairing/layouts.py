@@ -21,6 +21,7 @@ from demo_t2v.data.file_types import (
 )
 from demo_t2v.data.folder import warn_about_unused_files
 from demo_t2v.data.pairing.columns import CAPTION_WORD, WEBVID_CAPTION, WEBVID_PATH
+from demo_t2v.data.pairing.default_caption import apply_default_caption
 from demo_t2v.data.pairing.finder import VideoFinder, is_image, is_info_file, normalize_name
 from demo_t2v.data.pairing.lists import (
     check_prompt_folders,
@@ -30,6 +31,7 @@ from demo_t2v.data.pairing.lists import (
 )
 from demo_t2v.data.pairing.pairs import (
     AmbiguityError,
+    MissingCaptionsError,
     PairingOptions,
     PairingResult,
     SeveralTablesError,
@@ -90,6 +92,13 @@ def pair_videos(
         ClipError: If the captions cannot be found or read.
     """
     options = options or PairingOptions()
+    if folder is not None and options.default_caption is not None:
+        whole = VideoFinder(folder, skips_info_files=True)
+        if texts is None:
+            found = _pair_with_folder_captions(whole, options)
+        else:
+            found = _pair_with_caption_file(texts, whole, options, records, probe=True)
+        return apply_default_caption(found, whole, options.default_caption)
     finder = None if folder is None else VideoFinder(folder, clips)
     if texts is not None:
         return _pair_with_caption_file(texts, finder, options, records, probe=clips is None)
@@ -290,6 +299,11 @@ def _pair_with_folder_captions(finder: VideoFinder, options: PairingOptions) -> 
     others = [table for table in tables if table not in top_level]
     if pairing := _choose_table(finder, others, options, errors, unmatched):
         return pairing
+    if options.default_caption is not None:  # `apply_default_caption` pairs the remaining clips
+        errors = [error for error in errors if not isinstance(error, MissingCaptionsError)]
+        if errors and not unmatched:
+            raise errors[0]
+        return unmatched[0] if unmatched else PairingResult.from_pairs("", [])
     if _is_complete(files) or not any(files.values()):
         if unmatched:
             # In a partially downloaded dataset, the existing videos may all be listed after the
@@ -368,7 +382,8 @@ def _choose_table(
             except AmbiguityError:
                 raise
             except ClipError as error:
-                if rank == 0 and "/" not in table:
+                has_default = options.default_caption and isinstance(error, MissingCaptionsError)
+                if rank == 0 and "/" not in table and not has_default:
                     raise
                 errors.extend([error] if is_likely else [])
                 continue
@@ -385,6 +400,8 @@ def _choose_table(
             )
         if best:
             pairing = found[best[0]]
+            if options.default_caption is not None:
+                return pairing
             return replace(
                 pairing, pairs=_warn_about_unpaired_clips(pairing.pairs, best[0], finder)
             )

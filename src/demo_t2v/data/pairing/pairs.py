@@ -32,6 +32,10 @@ class SeveralTablesError(AmbiguityError):
     """Raised when a folder contains several tables that could hold the captions."""
 
 
+class MissingCaptionsError(ClipError):
+    """Raised when clips have no caption, as opposed to captions that cannot be read."""
+
+
 @dataclass(frozen=True)
 class PairingOptions:
     """Explicit settings that override auto-detection.
@@ -40,11 +44,13 @@ class PairingOptions:
         path_column: Column with the video paths. `page_dir/videoid` joins two columns.
         caption_column: Column with the captions.
         first_number: For numbered video files, the number that corresponds to the first prompt.
+        default_caption: Caption for the clips in the folder that have none.
     """
 
     path_column: str | None = None
     caption_column: str | None = None
     first_number: int | None = None
+    default_caption: str | None = None
 
 
 class VideoCaptionPair(NamedTuple):

@@ -16,6 +16,7 @@ from demo_t2v.data.pairing.columns import CAPTION_WORD
 from demo_t2v.data.pairing.finder import VideoFinder, is_image, normalize_name
 from demo_t2v.data.pairing.pairs import (
     AmbiguityError,
+    MissingCaptionsError,
     PairingOptions,
     PairingResult,
     VideoCaptionPair,
@@ -206,9 +207,11 @@ def pair_with_sidecars(
             hint = f"Add a caption to {empty}, which does not contain one."
         elif (folder := clip.parent.as_posix()) in finder.frame_folders:
             hint += f" If {folder} holds the frames of one clip, add {folder}.txt instead."
-        raise ClipError(
+        raise MissingCaptionsError(
             f"{finder.folder}: {len(uncaptioned):,} of {len(files):,} clips have no caption "
-            f"({format_examples(uncaptioned)}). {hint}"
+            f"({format_examples(uncaptioned)}). {hint}",
+            remedy="To give these clips one caption, pass --caption TEXT to `demo-t2v train`, or "
+            "set `caption` in a `folder` dataset.",
         )
     used = {*pairs, *found.values()}
     unused = [f for f in finder.files if f not in used and posixpath.dirname(f) not in used]

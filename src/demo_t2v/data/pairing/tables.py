@@ -102,7 +102,7 @@ def pair_with_table(
     records = iter(records)
     sample = [*islice(records, SAMPLE_ROWS)]
     if not sample[0].header:
-        options = PairingOptions()
+        options = PairingOptions(default_caption=options.default_caption)
     elif finder and _is_data_row(sample[0].header, finder):
         numbers = tuple(str(index + 1) for index in range(len(sample[0].header)))
         sample.insert(0, Record(f"{table}, first row", sample[0].header, 0, ()))
@@ -153,6 +153,7 @@ class RowReader:
         is_training: bool = False,
     ) -> None:
         self._table, self._path = table, path
+        self._needs_captions = options.default_caption is None
         self._caption, self._alternatives = choose_caption_column(table, columns, path, options)
         self._parts = [
             name if any(map(is_text, columns.get(name, ()))) else None
@@ -215,7 +216,7 @@ class RowReader:
                 parts = [_format_part(cells[i], record.where, warn) for i in (content, motion)]
                 if self._caption is None:
                     captions = parse_captions(" ".join(parts))
-            if not captions:
+            if not captions and self._needs_captions:
                 uncaptioned.append(key or record.where)
             yield VideoCaptionPair(key, captions, *parts)
         if warn and uncaptioned and not is_info_file(self._table):  # many videos lack a description

@@ -118,6 +118,12 @@ class FileDatasetConfig(StoredDatasetConfig):
     sample one clip per video. Defaults to true for `folder` and false for `webvid`."""
 
 
+def _check_caption(caption: str) -> str:
+    if not caption.strip():
+        raise ValueError("The caption is empty. Describe the clips, or remove the option.")
+    return caption.strip()
+
+
 class FolderDatasetConfig(FileDatasetConfig):
     """A folder of captioned videos."""
 
@@ -132,6 +138,8 @@ class FolderDatasetConfig(FileDatasetConfig):
     """Column with the video paths. By default, the column whose values name existing files."""
     caption_column: str | None = None
     """Column with the captions. Detected by default."""
+    caption: Annotated[str, AfterValidator(_check_caption)] | None = None
+    """Caption for the clips in `folder` that have none in a caption file or table."""
 
     @property
     def caption_source(self) -> Path:

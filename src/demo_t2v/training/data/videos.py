@@ -47,7 +47,12 @@ def open_videos(
         split=splits_long_videos(dataset),
         path_column=dataset.path_column,
         caption_column=dataset.caption_column,
+        default_caption=_get_default_caption(dataset),
     )
+
+
+def _get_default_caption(dataset: FolderDatasetConfig | WebvidDatasetConfig) -> str | None:
+    return dataset.caption if isinstance(dataset, FolderDatasetConfig) else None
 
 
 def get_dataset_paths(dataset: FolderDatasetConfig | WebvidDatasetConfig) -> tuple[Path, Path]:
@@ -64,7 +69,9 @@ def iter_captions(dataset: FolderDatasetConfig | WebvidDatasetConfig) -> Iterato
     """Yield every caption of a dataset, including those of missing videos."""
     videos, captions = get_dataset_paths(dataset)
     folder, table = (captions, None) if captions.is_dir() else (videos, captions)
-    options = PairingOptions(dataset.path_column, dataset.caption_column)
+    options = PairingOptions(
+        dataset.path_column, dataset.caption_column, default_caption=_get_default_caption(dataset)
+    )
     for pair in pair_videos(folder, table, options).pairs:
         yield from pair.captions
         if pair.content or pair.motion:
