@@ -253,6 +253,7 @@ def test_each_model_and_option_set_gets_a_separate_folder(
         "model, scheduler=dpm++, num_inference_steps=2, content_guidance_interval=[0.5, 1.0], "
         "motion_guidance_interval=[0.5, 1.0]",
     ]
+    assert runs[1].subject_options == {"num_inference_steps": "1", "motion_strength": "0.0"}
     assert len({run.work.folder.path for run in runs}) == 3
 
 
@@ -300,7 +301,7 @@ def test_saving_does_not_overwrite_different_results(
     assert read_results(earlier) == results
     for unreadable in ('{"format": 99, "metrics": []}', '{"format": 1, "metr'):
         earlier.write_text(unreadable)
-        assert run.save(results).stem == f"{results_file.stem}-format-2"
+        assert run.save(results).stem == f"{results_file.stem}-format-3"
         assert earlier.read_text("utf-8") == unreadable
 
 
@@ -566,6 +567,7 @@ def test_overflowing_video_is_retried_in_float32(
         assert attempts == [("a", "float16"), ("b", "float16"), ("b", "float32")]
         assert "1 of the 2 videos in float32" in results.notes[0]
         assert "b-a-pear-grows-0.mp4" in results.notes[0]
+        assert results.float32_retries == 1
         assert results.estimates["temporal flickering"].count == 2
 
 

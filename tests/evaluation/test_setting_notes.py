@@ -17,7 +17,13 @@ from demo_t2v.data.video.writing import BENCHMARK_ENCODING
 from demo_t2v.evaluation.generation_settings import apply_video_settings
 from demo_t2v.evaluation.report.rendering import render_report
 from demo_t2v.evaluation.report.sections import make_sections
-from demo_t2v.evaluation.results import EvaluationResults, MetricResult, read_results, save_results
+from demo_t2v.evaluation.results import (
+    EvaluationResults,
+    MetricResult,
+    format_subject,
+    read_results,
+    save_results,
+)
 from demo_t2v.evaluation.statistics import Estimate
 from helpers.backbone_runs import save_wan
 from helpers.in_process import run
@@ -39,15 +45,30 @@ def column(subject, generation=None, frames=2, notes=(), **settings):
     return EvaluationResults(subject, "", settings, metrics, rows, {}, notes=notes)
 
 
+def with_options(results, **options):
+    """Name results like a benchmark run with non-default options."""
+    subject = format_subject(results.subject, options)
+    return replace(results, subject=subject, subject_options=options)
+
+
 @pytest.fixture
 def compare(tmp_path):
-    """Return a function that builds the report section for some results."""
+    """Return a function that builds the report section for some results.
+
+    The function also checks that the same results in format 2 give the same section.
+    """
 
     def build(*columns):
         files = [tmp_path / f"{number}.json" for number in range(len(columns))]
         for item, file in zip(columns, files, strict=True):
             save_results(item, file)
-        return make_sections(files)[0]
+        section = make_sections(files)[0]
+        for file in files:
+            tree = json.loads(file.read_bytes())
+            del tree["subject_options"], tree["float32_retries"]
+            file.write_text(json.dumps(tree | {"format": 2}))
+        assert make_sections(files)[0] == section
+        return section
 
     return build
 
@@ -124,7 +145,7 @@ def test_what_another_note_says_is_left_out(compare):
     overflow = "generated 1 of the 9 videos in float32 after an overflow in half precision (0.mp4)"
     changes = {"num_frames": 4, "encoding": "h264", "dtype": "float16, float32"}
     other = column("b", changes, frames=4, notes=[overflow], encoding="h264")
-    section = compare(column("a", {}), other)
+    section = compare(column("a", {}), replace(other, float32_retries=1))
     assert [note.split()[:3] for note in section.notes[:3]] == [
         ["b:", "generated", "1"],
         ["Video", "lengths", "differ:"],
@@ -166,7 +187,9 @@ def test_note_has_no_absolute_path_or_credential(compare):
         "https://huggingface.co/ada/hop/resolve/main/final?token=secret/ada",
     )
     columns = [
-        column(f"/home/ada/model, lora={source}", {"lora": source, "lora_hash": f"{number}" * 16})
+        with_options(
+            column("/home/ada/model", {"lora": source, "lora_hash": f"{number}" * 16}), lora=source
+        )
         for number, source in enumerate(sources, 1)
     ]
     assert list_notes(compare(*columns)) == [
@@ -175,7 +198,7 @@ def test_note_has_no_absolute_path_or_credential(compare):
 
 
 def test_prompt_stays_text_in_all_formats(compare):
-    named = column(f"b, negative_prompt={HOSTILE}", {"negative_prompt": HOSTILE})
+    named = with_options(column("b", {"negative_prompt": HOSTILE}), negative_prompt=HOSTILE)
     sections = [compare(column("a", {}), named)]
     shown = "“a|b 50% <script>alert(1)</script> \\input{x}\\nnext”"
     markdown = MarkdownIt("gfm-like", {"linkify": False}).render(render_report("md", sections))
@@ -203,7 +226,7 @@ def list_names(section):
 
 def test_column_names_omit_a_shared_negative_prompt_and_shorten_others(compare):
     shared = {"negative_prompt": NEGATIVE_PROMPT}
-    base = column(f"base, negative_prompt={NEGATIVE_PROMPT}, height=32", shared)
+    base = with_options(column("base", shared), **shared, height="32")
     short = "base, negative_prompt=Distorted, discon..., height=32"
     assert list_names(compare(base, column("demo", shared))) == ["base, height=32", "demo"]
     assert list_names(compare(base, column("demo", {}))) == [short, "demo"]
@@ -214,9 +237,9 @@ def test_column_names_omit_a_shared_negative_prompt_and_shorten_others(compare):
 @pytest.mark.parametrize("other", [column("tool"), column("tool", {"negative_prompt": None})])
 def test_column_without_a_recorded_prompt_does_not_bring_back_a_shared_one(compare, other):
     shared = {"negative_prompt": "static"}
-    base, demo = column("base, negative_prompt=static", shared), column("demo", shared)
+    base, demo = with_options(column("base", shared), **shared), column("demo", shared)
     assert list_names(compare(base, demo, other)) == ["base", "demo", "tool"]
-    named = replace(other, subject="old, negative_prompt=ugly")
+    named = with_options(replace(other, subject="old"), negative_prompt="ugly")
     assert list_names(compare(base, demo, named)) == ["base", "demo", named.subject]
     assert list_names(compare(base, column("demo", {}), other))[0] == base.subject
 
@@ -241,13 +264,32 @@ def test_new_folder_is_advised_only_for_a_benchmark_with_an_old_encoding(
 
 def test_columns_stay_distinct_after_shortening(compare):
     texts = [NEGATIVE_PROMPT, f"{NEGATIVE_PROMPT}, flat"]
-    similar = [column(f"m, negative_prompt={text}", {"negative_prompt": text}) for text in texts]
+    similar = [
+        with_options(column("m", {"negative_prompt": text}), negative_prompt=text) for text in texts
+    ]
     names = list_names(compare(*similar))
     assert names[0] != names[1]
     assert all(re.fullmatch(r"m, negative_prompt=Distorted, discon\.\.\. \w{8}", n) for n in names)
     same = {"negative_prompt": "x"}
-    first, second = column("m", same, fingerprint="1"), column("m, negative_prompt=x", same)
+    first, second = column("m", same, fingerprint="1"), with_options(column("m", same), **same)
     assert len({*list_names(compare(first, second))}) == 2
+
+
+def test_option_like_text_in_a_negative_prompt_is_part_of_the_prompt(compare):
+    shared = {"negative_prompt": "blurry, seed=1, a=1, a=2"}
+    base = with_options(column("base", shared), **shared, height="32")
+    assert list_names(compare(base, column("demo", shared))) == ["base, height=32", "demo"]
+
+
+def test_subject_renamed_by_hand_is_shown_as_written(tmp_path):
+    results = with_options(column("base", {}), negative_prompt="static", height="32")
+    save_results(replace(results, subject="Ours"), tmp_path / "r.json")
+    assert list_names(make_sections([tmp_path / "r.json"])[0]) == ["Ours"]
+
+
+def test_file_name_in_any_note_gets_a_placeholder_for_pdflatex(compare):
+    results = column("a", {}, notes=["skipped 实验.mp4"])
+    assert r"实验\else{[}...]" in render_report("tex", [compare(results)])
 
 
 def write_folder(folder: Path, *records):

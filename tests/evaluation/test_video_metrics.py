@@ -1,5 +1,6 @@
 """Tests for per-video metrics against known values."""
 
+import json
 import math
 import shutil
 import sys
@@ -10,6 +11,7 @@ from unittest.mock import Mock
 import numpy as np
 import pytest
 import torch
+from safetensors.torch import load_file, save_file
 from sentencepiece import SentencePieceTrainer
 from torch import nn
 from torch.nn import functional as F
@@ -26,6 +28,7 @@ from transformers import (
 )
 
 from demo_t2v.core.atomic_io import hash_path
+from demo_t2v.core.errors import EvaluationError
 from demo_t2v.data.video import write_video
 from demo_t2v.evaluation.extractors.clip import ClipEmbedder
 from demo_t2v.evaluation.extractors.dino import DinoEmbedder
@@ -383,6 +386,7 @@ def test_clipsim_counts_videos_with_a_prompt(embedder):
     )
     (result,) = compute_metrics([metric], videos, subject="").metrics
     assert "requires prompts, but no video has one" in result.not_computed
+    assert result.missing_option == "--prompts"
     found = estimate(metric, clip(moving_texture(1)), clip(moving_texture(1), prompt="a key"))
     notes = [
         "skipped 1 video without a prompt",
@@ -414,6 +418,23 @@ def test_results_name_the_variant_and_weights(tmp_path, clip_folder):
     clipsim = measured()["CLIPSIM"]
     assert clipsim.figure is None
     assert "openai/clip-vit-base-patch32" in clipsim.not_computed
+    tree = json.loads((tmp_path / "r.json").read_bytes())
+    options = [metric.pop("missing_option") for metric in tree["metrics"]]
+    assert {*options} == {
+        *("", "--clip", "--dino", "--raft", "--inception", "--clip-fid", "--i3d", "--videomae")
+    }
+    (tmp_path / "old.json").write_text(json.dumps(tree | {"format": 2}))
+    assert [each.missing_option for each in read_results(tmp_path / "old.json").metrics] == options
+
+
+def test_folder_with_missing_tensors_is_named_once(tmp_path, clip_folder):
+    folder = shutil.copytree(clip_folder, tmp_path / "partial")
+    weights = load_file(clip_folder / "model.safetensors")
+    del weights["logit_scale"]
+    save_file(weights, folder / "model.safetensors", metadata={"format": "pt"})
+    with pytest.raises(EvaluationError, match=r"^--clip.*logit_scale") as error:
+        ClipEmbedder(str(folder))
+    assert str(error.value).count(str(folder)) == 1
 
 
 def test_clip_loads_from_the_hub(tmp_path, clip_folder):
@@ -458,7 +479,7 @@ def test_raft_variant_is_inferred_from_the_weights(tmp_path, monkeypatch, size, 
     ("words", "problem"),
     [
         (["--clip", "nowhere"], "nowhere is neither a folder nor a Hub repository (org/name)"),
-        (["--clip", "empty"], "--clip empty: "),
+        (["--clip", "empty"], f"--clip: {Path('empty/config.json')} is missing"),
         (["--clip", "no-tokenizer"], "must contain either tokenizer.json"),
         (["--clip", "no-preprocessing"], "--clip no-preprocessing: "),
         (["--raft", "none.pth"], "--raft: Cannot read none.pth"),

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from typing import Final
 
 _OUT_OF_MEMORY_MESSAGES: Final = (
@@ -48,6 +49,14 @@ class ConfigError(UserError):
 
 class ModelError(UserError):
     """Raised with a one-line message when a model is missing, incomplete or unsupported."""
+
+
+class MissingTensorsError(ModelError):
+    """Raised when a model's weight files lack the tensors in `names`."""
+
+    def __init__(self, message: str, *, names: Sequence[str] = ()) -> None:
+        super().__init__(message)
+        self.names = names
 
 
 class MotionPromptError(UserError):

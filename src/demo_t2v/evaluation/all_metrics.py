@@ -49,13 +49,16 @@ def make_metrics(
             network = load()
         except (MissingWeightsError, ConnectionError) as error:
             names = [format_variant_name(metric.name, variant) for metric in group]
-            missing += [MetricResult(name, None, {}, str(error)) for name in names]
+            option = error.missing_option if isinstance(error, MissingWeightsError) else ""
+            missing += [
+                MetricResult(name, None, {}, str(error), missing_option=option) for name in names
+            ]
             continue
         for metric in group:
             bound = metric.with_extractor(network) if network else metric
             if metric.needs_real and not with_real:
                 reason = "This metric requires real videos. Pass their folder with --real."
-                missing.append(MetricResult(bound.name, None, {}, reason))
+                missing.append(MetricResult(bound.name, None, {}, reason, missing_option="--real"))
             else:
                 metrics.append(bound)
     return metrics, missing

@@ -2,13 +2,13 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
 from pathlib import Path
 from typing import Any, Final
 
 from demo_t2v.config.inference import ResolvedConfig, get_video_settings
 from demo_t2v.core.file_names import slugify, sort_paths
 from demo_t2v.core.messages import warn_once
+from demo_t2v.evaluation.results import format_subject
 from demo_t2v.inference.manifest import get_record_settings, read_manifest
 from demo_t2v.inference.workload import build_manifest_settings
 from demo_t2v.model_zoo.model import ModelInfo
@@ -18,12 +18,12 @@ NAME_LENGTH: Final = 40
 
 def select_video_folder(
     root: Path, model: ModelInfo, config: ResolvedConfig, default: ResolvedConfig, overwrite: bool
-) -> tuple[str, Path]:
-    """Return the run's label and the subfolder of `root` for its videos.
+) -> tuple[dict[str, Any], Path]:
+    """Return the options that differ from `default`, and the subfolder of `root` for the videos.
 
-    The folder is named after the model and the options that differ from `default`. The length and
-    frame rate are appended if other videos have taken that name. Unless `overwrite` is set, a
-    folder that was started with other paths to the same weights is preferred to a new folder.
+    The folder is named after the model and these options. The length and frame rate are appended
+    if other videos have taken that name. Unless `overwrite` is set, a folder that was started with
+    other paths to the same weights is preferred to a new folder.
     """
     expected = get_video_settings(default)
     options = {k: v for k, v in get_video_settings(config).items() if v != expected.get(k)}
@@ -34,8 +34,7 @@ def select_video_folder(
         name = f"{slugify(label, NAME_LENGTH)}-{model.fingerprint[:8]}"
         return root / name, root / f"{name}-{config.num_frames}-frames-{config.fps}-fps"
 
-    label = _format_label(config.model, options)
-    own = list_names(label)
+    own = list_names(format_subject(config.model, options))
     others = [] if overwrite else sort_paths(root.glob(f"*-{model.fingerprint[:8]}*"))
     for folder in dict.fromkeys((*own, *others)):
         for entry in read_manifest(folder).values():
@@ -43,14 +42,10 @@ def select_video_folder(
             if (stored["num_frames"], stored["fps"]) != (config.num_frames, config.fps):
                 continue
             if folder in own:
-                return label, folder
+                return options, folder
             paths = {key: stored[key] for key in hashes if stored.get(f"{key}_hash") == hashes[key]}
-            names = list_names(_format_label(entry.get("model", ""), options | paths))
+            names = list_names(format_subject(entry.get("model", ""), options | paths))
             if len(paths) == len(hashes) and folder in names:
                 warn_once(f"Reusing the videos in {folder}, which come from the same weights.")
-                return label, folder
-    return label, own[1] if read_manifest(own[0]) else own[0]
-
-
-def _format_label(model: str, options: Mapping[str, Any]) -> str:
-    return ", ".join([model, *(f"{key}={value}" for key, value in options.items())])
+                return options, folder
+    return options, own[1] if read_manifest(own[0]) else own[0]

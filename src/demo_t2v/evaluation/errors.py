@@ -10,7 +10,15 @@ from demo_t2v.core.atomic_io import describe_os_error
 from demo_t2v.core.errors import EvaluationError, UserError
 
 
-class TooFewVideosError(EvaluationError):
+class MetricUnavailableError(EvaluationError):
+    """Raised when a metric lacks an input. `missing_option` is the flag for it, if any."""
+
+    def __init__(self, message: str, *, missing_option: str = "") -> None:
+        super().__init__(message)
+        self.missing_option = missing_option
+
+
+class TooFewVideosError(MetricUnavailableError):
     """Raised when there are too few videos to compute a statistic."""
 
 
@@ -18,7 +26,7 @@ class UnreadableVideoError(EvaluationError):
     """Raised when a video cannot be decoded or is shorter than the requested clip."""
 
 
-class MissingWeightsError(EvaluationError):
+class MissingWeightsError(MetricUnavailableError):
     """Raised when a metric's weights were not specified.
 
     The message says where to download the weights.

@@ -195,14 +195,14 @@ def _aggregate_metric(
     metric: Metric, videos: Sequence[MeasuredVideo], real: Sequence[MeasuredVideo]
 ) -> MetricResult:
     """Aggregate a metric over all videos, or record why the metric cannot be computed."""
-    estimate, problem = None, ""
+    estimate, problem, option = None, "", ""
     try:
         with report_phase(f"computing {metric.name}"):
             estimate = metric.summary(metric.name, videos, real).clip_interval(*metric.bounds)
         estimate = replace(estimate, notes=[*estimate.notes, *metric.notes])
     except TooFewVideosError as error:
-        problem = str(error)
-    return MetricResult(metric.name, estimate, metric.depends_on, problem, metric.better)
+        problem, option = str(error), error.missing_option
+    return MetricResult(metric.name, estimate, metric.depends_on, problem, metric.better, option)
 
 
 def _hash_videos(videos: Sequence[VideoSource]) -> str:

@@ -5,10 +5,9 @@ from __future__ import annotations
 import json
 import os
 import platform
-import re
 from collections.abc import Iterable, Mapping, Sequence
 from contextlib import suppress
-from dataclasses import asdict, dataclass, replace
+from dataclasses import asdict, dataclass, field, replace
 from importlib.metadata import PackageNotFoundError, version
 from pathlib import Path
 from typing import Any, Final, TypeVar
@@ -36,7 +35,6 @@ _LABELS: Final = {
     "moving pairs a frame": "minimum fraction of moving frames",
 }
 """Display labels for stored keys that do not explain themselves."""
-_REQUIRED_OPTION: Final = re.compile(r"This metric requires .*? (--[a-z0-9-]+)")
 _ROUNDING_ERROR: Final = 1e-12
 _STRING_FIELDS: Final = ("name", "prompt", "sha256")
 _NUMERIC_FIELDS: Final = ("frames", "height", "width", "fps")
@@ -56,6 +54,13 @@ class MetricResult:
     not_computed: str = ""
     better: Better = ""
     """The direction in which the metric improves, or "" if neither direction is better."""
+    missing_option: str = ""
+    """The flag, such as `--real`, without which the metric could not be computed."""
+
+    @property
+    def short_reason(self) -> str:
+        """The advice to pass the missing option, or else the full reason in `not_computed`."""
+        return f"Pass {self.missing_option}." if self.missing_option else self.not_computed
 
 
 @dataclass(frozen=True)
@@ -63,7 +68,7 @@ class EvaluationResults:
     """The evaluation results for one set of videos."""
 
     subject: str
-    """Name of the evaluated model or folder."""
+    """Name of the evaluated model or folder, followed by any `subject_options`."""
     real: str
     """Folder of real videos, or "" if none was used."""
     settings: Mapping[str, Any]
@@ -81,12 +86,26 @@ class EvaluationResults:
     """Hash of the sorted hashes of all real videos, or "" if no real videos were used."""
     notes: Sequence[str] = ()
     """Caveats that apply to all metrics, one sentence each."""
+    subject_options: Mapping[str, str] = field(default_factory=dict)
+    """The non-default generation options of a benchmark run, as they appear in `subject`."""
+    float32_retries: int = 0
+    """Number of videos that were generated again in float32 after an overflow."""
     format: int = FORMAT
 
     @property
     def estimates(self) -> dict[str, Estimate]:
         """The estimates of all computed metrics, by name."""
         return {metric.name: metric.figure for metric in self.metrics if metric.figure is not None}
+
+    def split_subject(self) -> tuple[str, Mapping[str, str]]:
+        """Return the subject's name and options. A subject renamed by hand has no options."""
+        name = self.subject.removesuffix(format_subject("", self.subject_options))
+        return name, self.subject_options if name != self.subject else {}
+
+
+def format_subject(name: str, options: Mapping[str, Any]) -> str:
+    """Append generation options to a model's name, as in `tiny, height=32`."""
+    return ", ".join([name, *(f"{key}={value}" for key, value in options.items())])
 
 
 def get_package_versions() -> dict[str, str]:
@@ -175,18 +194,10 @@ def format_key(key: str) -> str:
     return metric + comma + _LABELS.get(name, name)
 
 
-def shorten_reason(reason: str) -> str:
-    """Reduce the reason why a metric was not computed to the missing option, if there is one."""
-    match = _REQUIRED_OPTION.match(reason)
-    return f"Pass {match[1]}." if match else reason
-
-
 def list_missing_metrics(metrics: Iterable[MetricResult]) -> list[str]:
     """List the metrics that have no value, grouped by reason."""
     return group_notes_by_text(
-        (metric.name, shorten_reason(metric.not_computed))
-        for metric in metrics
-        if not metric.figure
+        (metric.name, metric.short_reason) for metric in metrics if not metric.figure
     )
 
 

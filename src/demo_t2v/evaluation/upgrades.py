@@ -19,7 +19,7 @@ from demo_t2v.core.errors import EvaluationError
 from demo_t2v.evaluation.extractors import DEFAULT_FLOW, FLOW_VERSION_KEY
 from demo_t2v.evaluation.pauses import ANIMATION_EXTENSIONS
 
-FORMAT: Final = 2
+FORMAT: Final = 3
 """Version of the JSON format of results and synthetic scores."""
 READER_KEY: Final = "frame reader"
 READER_RELEASE: Final = "0.10"
@@ -29,6 +29,16 @@ OVERLAPS_KEY: Final = "timestamp repair"
 _OLD_FLOW_NOTE: Final = (
     f"the {DEFAULT_FLOW} metrics come from the old estimator (v1), which counts flicker as motion. "
     "Evaluate the videos again to compare them with new results"
+)
+# Formats 1 and 2 have the following details only as text.
+_MISSING_OPTION: Final = re.compile(r"This metric requires .*? (--[a-z0-9-]+)")
+_RETRY_NOTE: Final = re.compile(r"generated ([\d,]+) of .* in float32 after an overflow")
+_OPTION_START: Final = re.compile(r", (\w+)=")
+_OPTIONS_AFTER_NEGATIVE_PROMPT: Final = (
+    *("motion_prompt", "motion", "motion_crossfade", "motion_strength", "speed", "num_frames"),
+    *("window_frames", "window_stride", "height", "width", "fps", "format", "cache", "dtype"),
+    *("transformer", "transformer_2", "lora_expert", "timestep_spacing", "vae_tiling", "fp8"),
+    *("lora_strength", "cache_interval", "image"),
 )
 
 
@@ -53,6 +63,12 @@ def upgrade_results(file: Path, tree: Mapping[str, Any]) -> dict[str, Any]:
         if metric["name"].endswith(f" ({DEFAULT_FLOW})"):
             metric["depends_on"] = {FLOW_VERSION_KEY: 1} | metric["depends_on"]
             flow_version = flow_version or metric["depends_on"][FLOW_VERSION_KEY]
+        if version < 3 and (match := _MISSING_OPTION.match(metric.get("not_computed", ""))):
+            metric["missing_option"] = match[1]
+    if version < 3:
+        upgraded["subject_options"] = _parse_subject_options(tree.get("subject", ""))
+        retries = filter(None, map(_RETRY_NOTE.match, tree.get("notes", ())))
+        upgraded["float32_retries"] = sum(int(note[1].replace(",", "")) for note in retries)
     if flow_version == 1:
         upgraded["notes"] = [*tree.get("notes", ()), _OLD_FLOW_NOTE]
     versions = tree.get("versions", {})
@@ -62,6 +78,20 @@ def upgrade_results(file: Path, tree: Mapping[str, Any]) -> dict[str, Any]:
         reader = newest if flow_version > 1 else max((0, 6), min(package, newest))
         upgraded["versions"] = {**versions, READER_KEY: ".".join(map(str, reader))}
     return upgraded
+
+
+def _parse_subject_options(subject: str) -> dict[str, str]:
+    """Parse the options in `MODEL, KEY=VALUE, ...`. Text in a prompt can resemble an option."""
+    options: dict[str, str] = {}
+    _, *parts = _OPTION_START.split(subject)
+    current = ""
+    for key, value in zip(parts[::2], parts[1::2], strict=True):
+        is_in_prompt = current == "negative_prompt" and key not in _OPTIONS_AFTER_NEGATIVE_PROMPT
+        if is_in_prompt or key in options:
+            options[current] += f", {key}={value}"
+        else:
+            options[key], current = value, key
+    return options
 
 
 class _Results(Protocol):

@@ -26,7 +26,7 @@ from demo_t2v.core.checkpoint_layout import (
     MODEL_INDEX,
     RAW_WEIGHTS,
 )
-from demo_t2v.core.errors import ModelError, summarize_error
+from demo_t2v.core.errors import MissingTensorsError, ModelError, summarize_error
 from demo_t2v.core.extras import has_version
 from demo_t2v.core.messages import warn_once
 from demo_t2v.core.weight_files import check_weight_file
@@ -488,9 +488,10 @@ def remove_local_paths(folder: Path) -> None:
 def check_no_missing_tensors(folder: Path, missing: list[str]) -> None:
     """Raise ModelError if `missing`, the list of tensors absent from `folder`, is not empty."""
     if missing:
-        raise ModelError(
+        raise MissingTensorsError(
             f"{folder}: {len(missing)} tensors are missing ({', '.join(missing[:10])}). Download "
-            "the model again."
+            "the model again.",
+            names=missing,
         )
 
 

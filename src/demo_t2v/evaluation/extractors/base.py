@@ -193,7 +193,8 @@ class ImageFeatureExtractor(VideoFeatureExtractor):
         if source is None:
             raise MissingWeightsError(
                 f"This metric requires a pretrained model. Pass {self.option} with a model folder "
-                f"or Hub repository, such as {self.example}."
+                f"or Hub repository, such as {self.example}.",
+                missing_option=self.option,
             )
         silence_library_logs()
         try:
@@ -206,7 +207,9 @@ class ImageFeatureExtractor(VideoFeatureExtractor):
             )
         except ConnectionError as error:
             raise ConnectionError(f"{self.option} {error}") from None
-        except (ModelError, ConfigError, OSError, ValueError) as error:
+        except ModelError as error:  # names the folder or repository
+            raise EvaluationError(f"{self.option}: {error}") from None
+        except (ConfigError, OSError, ValueError) as error:
             raise EvaluationError(f"{self.option} {source}: {summarize_error(error)}") from None
         self.model.to(resolve_device(device, "auto")[0])
         is_repository = HUB_ID.fullmatch(source) and not Path(source).exists()

@@ -110,7 +110,8 @@ class FlowStatisticsExtractor(VideoFeatureExtractor):
             raise MissingWeightsError(
                 "This metric requires RAFT weights. Download torchvision's "
                 "raft_large_C_T_V1-22a6c225.pth from https://download.pytorch.org/models/ and pass "
-                "its path with --raft."
+                "its path with --raft.",
+                missing_option="--raft",
             )
         try:
             raft = Raft(weights)

@@ -50,7 +50,8 @@ class I3D(VideoFeatureExtractor):
         if source is None:
             raise MissingWeightsError(
                 f"This metric requires I3D weights. Download {WEIGHTS} and pass its path with "
-                "--i3d."
+                "--i3d.",
+                missing_option="--i3d",
             )
         self._file = file = find_weight_file(source, FILE, "TorchScript file", EvaluationError)
         self._device = resolve_device(device, "auto")[0]

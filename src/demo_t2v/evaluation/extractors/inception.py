@@ -60,7 +60,8 @@ class InceptionV3(VideoFeatureExtractor):
         if weights is None:
             raise MissingWeightsError(
                 f"This metric requires InceptionV3 weights. Download {WEIGHTS} and pass its path "
-                "with --inception."
+                "with --inception.",
+                missing_option="--inception",
             )
         with convert_read_errors(weights):
             self.sha256 = hash_path(weights)

@@ -13,7 +13,7 @@ from torch.nn import functional as F
 
 from demo_t2v.core.atomic_io import hash_path
 from demo_t2v.core.devices import resolve_device
-from demo_t2v.core.errors import EvaluationError, ModelError
+from demo_t2v.core.errors import EvaluationError, MissingTensorsError, ModelError
 from demo_t2v.core.messages import silence_library_logs
 from demo_t2v.data.clips.whole_clips import Frames
 from demo_t2v.evaluation.errors import MissingWeightsError
@@ -54,7 +54,8 @@ class VideoMAE(VideoFeatureExtractor):
         """
         if source is None:
             raise MissingWeightsError(
-                f"This metric requires VideoMAE weights. Set --videomae to {WEIGHTS}."
+                f"This metric requires VideoMAE weights. Set --videomae to {WEIGHTS}.",
+                missing_option="--videomae",
             )
         try:
             folder = resolve_component(str(source), "videomae")
@@ -105,9 +106,10 @@ def _load_model(folder: Path) -> Any:
     model_class = VideoMAEForVideoClassification if has_classifier else VideoMAEModel
     try:
         network = load_component(model_class, folder, dtype=torch.float32)
-    except ModelError as error:
+    except MissingTensorsError as error:
         installed = version("transformers")
-        if "query.bias" not in str(error) or Version(installed) >= Version(_MIN_TRANSFORMERS):
+        lacks_biases = any(name.endswith("query.bias") for name in error.names)
+        if not lacks_biases or Version(installed) >= Version(_MIN_TRANSFORMERS):
             raise
         raise ModelError(
             f"transformers {installed} cannot load the attention biases of the VideoMAE model in "

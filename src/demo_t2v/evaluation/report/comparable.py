@@ -14,7 +14,7 @@ from demo_t2v.core.errors import EvaluationError
 from demo_t2v.core.messages import truncate_text
 from demo_t2v.data.video.writing import BENCHMARK_ENCODING
 from demo_t2v.evaluation.frame_rates import suggest_common_rate
-from demo_t2v.evaluation.report.setting_notes import shorten_negative_prompts
+from demo_t2v.evaluation.report.columns import Column, name_columns
 from demo_t2v.evaluation.results import EvaluationResults
 from demo_t2v.evaluation.upgrades import do_readers_differ
 from demo_t2v.inference.manifest import ENCODING
@@ -188,13 +188,10 @@ def _format_sampling(results: EvaluationResults) -> str:
     return " ".join(f"--{key} {_format_truncated(settings.get(key))}" for key in _SAMPLING_KEYS)
 
 
-def merge_comparable_results(
-    files: Iterable[tuple[Path, EvaluationResults]],
-) -> list[EvaluationResults]:
+def merge_comparable_results(files: Iterable[tuple[Path, EvaluationResults]]) -> list[Column]:
     """Merge results for the same videos into one report column, and give each column a unique name.
 
     For example, the `evaluate videos` results and the VBench results for one folder share a column.
-    If two columns have the same name, the model hash or file name is appended to tell them apart.
 
     Raises EvaluationError if the results are not comparable or contain the same metric twice for
     the same videos.
@@ -220,11 +217,7 @@ def merge_comparable_results(
                 )
         else:
             columns.append((file, current))
-    shortened = shorten_negative_prompts([result for _, result in columns])
-    return [
-        _disambiguate_column_name(file, current, shortened)
-        for (file, _), current in zip(columns, shortened, strict=True)
-    ]
+    return name_columns(columns)
 
 
 def _get_video_set_key(results: EvaluationResults) -> list[Any]:
@@ -245,6 +238,7 @@ def _merge_results(one: EvaluationResults, other: EvaluationResults) -> Evaluati
         one,
         settings=settings,
         notes=[*dict.fromkeys((*one.notes, *other.notes))],
+        float32_retries=max(one.float32_retries, other.float32_retries),
         metrics=[
             metric
             for metric in (*one.metrics, *other.metrics)
@@ -253,22 +247,6 @@ def _merge_results(one: EvaluationResults, other: EvaluationResults) -> Evaluati
         videos=[{**values[row.get("name")], **row} for row in one.videos],
         versions={**other.versions, **one.versions},
     )
-
-
-def _disambiguate_column_name(
-    file: Path, results: EvaluationResults, all_results: Sequence[EvaluationResults]
-) -> EvaluationResults:
-    """Append a suffix to a column's name if another column has the same name."""
-    fingerprints = [
-        other.settings.get("fingerprint")
-        for other in all_results
-        if other.subject == results.subject
-    ]
-    if len(fingerprints) == 1:
-        return results
-    distinct = None not in fingerprints and len({*fingerprints}) == len(fingerprints)
-    suffix = results.settings["fingerprint"][:8] if distinct else file
-    return replace(results, subject=f"{results.subject} ({suffix})")
 
 
 def _format_truncated(value: Any) -> str:

@@ -76,13 +76,10 @@ def format_latex_value(text: str, width: float) -> str:
 
 
 def format_latex_note(text: str) -> str:
-    """Escape a note, and give pdfLaTeX a placeholder for the user's text that it cannot typeset.
+    r"""Escape a note, and give pdfLaTeX a placeholder for the user's text that it cannot typeset.
 
-    That text is in quoted prompts, such as Wan's Chinese negative prompt, and in the note about
-    mixed videos, which names files.
+    Notes quote file names and prompts, such as Wan's Chinese negative prompt. Only Unicode engines
+    define `\Umathchar`.
     """
-
-    def guard(quoted: re.Match[str]) -> str:
-        return _NON_LATIN_TEXT.sub(r"\\ifdefined\\Umathchar{}\g<0>\\else{[}...]\\fi{}", quoted[0])
-
-    return re.sub(": mixes .*|“.*”", guard, format_latex_text(text))
+    guarded = r"\\ifdefined\\Umathchar{}\g<0>\\else{[}...]\\fi{}"
+    return _NON_LATIN_TEXT.sub(guarded, format_latex_text(text))

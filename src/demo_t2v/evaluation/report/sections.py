@@ -18,6 +18,7 @@ from demo_t2v.evaluation.paired_tests import (
     has_too_many_tests,
     run_paired_tests,
 )
+from demo_t2v.evaluation.report.columns import Column
 from demo_t2v.evaluation.report.comparable import (
     describe_encodings,
     describe_frame_counts,
@@ -34,7 +35,6 @@ from demo_t2v.evaluation.results import (
     EvaluationResults,
     group_notes_by_text,
     read_results,
-    shorten_reason,
 )
 from demo_t2v.evaluation.synthetic.score import (
     BENCHMARK_VERSION,
@@ -100,7 +100,7 @@ def make_sections(files: Sequence[Path], benchmark: str | None = None) -> list[S
     videos = merge_comparable_results(
         (file, item) for file, item in found if "role" not in item.settings
     )
-    tables: list[tuple[str, list[EvaluationResults], str | None]] = []
+    tables: list[tuple[str, list[Column], str | None]] = []
     if videos:
         tables.append(("Videos", videos, benchmark))
     elif benchmark is not None:
@@ -169,14 +169,15 @@ def match_videos_across_results(
 
 def _build_section(
     title: str,
-    results: Sequence[EvaluationResults],
+    results: Sequence[Column],
     tests: Sequence[tuple[str, str, PairedTestResult]],
     benchmark: str | None,
 ) -> Section:
     """Build a section from results, tests and the benchmark's published results."""
     metrics = [metric for item in results for metric in item.metrics]
     length_notes = describe_frame_counts(results)
-    notes = describe_setting_differences(results, has_length_note=bool(length_notes))
+    short_names = [item.short_name for item in results]
+    notes = describe_setting_differences(results, short_names, has_length_note=bool(length_notes))
     notes += group_notes_by_text(
         (m.name, f"{note}.") for m in metrics if m.figure for note in m.figure.notes
     )
@@ -191,13 +192,14 @@ def _build_section(
     notes += describe_encodings(results)
     differences = describe_reading_differences(results)
     notes += differences
-    if title == "Videos" and any(item.versions != results[0].versions for item in results):
+    is_synthetic = "role" in results[0].settings
+    if not is_synthetic and any(item.versions != results[0].versions for item in results):
         notes.append("The results were computed with different package versions.")
     names = Counter(name for item in results for name in item.estimates)
     tested = {metric for metric, *_ in tests}
     untested = [name for name, count in names.items() if count > 1 and name not in tested]
     is_explained = bool(differences) and not tests
-    if untested and not is_explained and title == "Videos":  # synthetic scores are always paired
+    if untested and not is_explained and not is_synthetic:  # synthetic scores are always paired
         needs = "which requires per-video values for at least two matching prompts or names"
         notes.append(f"{', '.join(untested)}: no paired test, {needs}.")
     protocol = next((str(name) for r in results if (name := r.settings.get("protocol"))), "")
@@ -209,7 +211,7 @@ def _build_section(
         tests,
         notes,
         group_notes_by_text(
-            (m.name, f"Not computed. {shorten_reason(m.not_computed).rstrip('.')}.")
+            (m.name, f"Not computed. {m.short_reason.rstrip('.')}.")
             for m in metrics
             if not m.figure
         ),

@@ -2,9 +2,7 @@
 
 from __future__ import annotations
 
-import re
 from collections.abc import Mapping, Sequence
-from dataclasses import replace
 from typing import Any, Final
 
 from demo_t2v.backbones.specs import DEMO, WAN
@@ -24,7 +22,6 @@ from demo_t2v.evaluation.results import EvaluationResults
 from demo_t2v.inference.jobs import join_motion_options
 
 _MAX_VALUE_LENGTH: Final = 140  # fits DEMO's negative prompt
-_MAX_PROMPT_IN_NAME: Final = 20
 _UNSUPPORTED: Final = {
     DEMO_FAMILY: DEMO.unsupported_options,
     OTHER_FAMILY: WAN.unsupported_options,  # LTX lacks these too
@@ -37,15 +34,10 @@ _LABELS: Final = {
     "lora_strength": "LoRA strength",
     "lora_expert": "LoRA expert",
 }
-_OPTIONS_AFTER_PROMPT: Final = "|".join(SETTINGS[SETTINGS.index(NEGATIVE_PROMPT) + 1 :])
-_PROMPT_IN_NAME: Final = re.compile(
-    rf", {NEGATIVE_PROMPT}=(.*?)(?=, (?:{_OPTIONS_AFTER_PROMPT})=|\Z)", re.DOTALL
-)
-_ABSOLUTE_PATH: Final = re.compile(r"(^|\()([A-Za-z]:)?[\\/]|://")
 
 
 def describe_setting_differences(
-    results: Sequence[EvaluationResults], has_length_note: bool
+    results: Sequence[EvaluationResults], short_names: Sequence[str], has_length_note: bool
 ) -> list[str]:
     """Return notes on the generation settings that differ between the results that record them.
 
@@ -62,7 +54,10 @@ def describe_setting_differences(
                 groups.setdefault(str(identity), []).append(index)
         if len(groups) > 1:
             by_division.setdefault(tuple(map(tuple, groups.values())), []).append(key)
-    names = _list_short_names(results)
+    names = [
+        name if short_names.count(name) == 1 else f"{name} (column {number})"
+        for number, name in enumerate(short_names, 1)
+    ]
     notes = []
     for division, keys in by_division.items():
         sentences = ["Generation settings differ."]
@@ -74,35 +69,9 @@ def describe_setting_differences(
     return notes
 
 
-def shorten_negative_prompts(results: Sequence[EvaluationResults]) -> list[EvaluationResults]:
-    """Shorten the negative prompt in each column's name.
-
-    If several columns record a negative prompt and all of these agree, their names omit it.
-    """
-    prompts = [_read_settings(item).get(NEGATIVE_PROMPT) for item in results]
-    recorded = [text for text in prompts if text is not None]
-    is_shared = len(recorded) > 1 and all(text == recorded[0] for text in recorded)
-
-    named = {text for item in results for text in _PROMPT_IN_NAME.findall(item.subject)}
-    starts = {text: truncate_text(" ".join(text.split()), _MAX_PROMPT_IN_NAME) for text in named}
-
-    def shorten(match: re.Match[str]) -> str:
-        text = starts[match[1]]
-        if [*starts.values()].count(text) > 1:
-            text += f" {compute_short_hash(match[1])[:8]}"
-        return f", {NEGATIVE_PROMPT}={text}"
-
-    renamed = []
-    for item, prompt in zip(results, prompts, strict=True):
-        is_omitted = is_shared and prompt is not None
-        subject = _PROMPT_IN_NAME.sub("" if is_omitted else shorten, item.subject)
-        renamed.append(replace(item, subject=subject))
-    return renamed
-
-
 def _read_comparable_settings(results: Sequence[EvaluationResults]) -> list[dict[str, Any]]:
     """Return each column's settings, without those that only another column's model family has."""
-    columns = [_read_settings(item) for item in results]
+    columns = [read_settings(item) for item in results]
     families = [str(item.settings.get("family")) for item in results]
     models = [item.settings.get("fingerprint") for item in results]
     shifted = [model for model, c in zip(models, columns, strict=True) if c.get("flow_shift")]
@@ -116,7 +85,7 @@ def _read_comparable_settings(results: Sequence[EvaluationResults]) -> list[dict
     return columns
 
 
-def _read_settings(results: EvaluationResults) -> dict[str, Any]:
+def read_settings(results: EvaluationResults) -> dict[str, Any]:
     """Return the known generation settings, in a form in which equal values mean equal videos."""
     stored = results.settings
     recorded = stored if "role" in stored else stored.get("generation")  # as in synthetic scores
@@ -140,7 +109,7 @@ def _read_settings(results: EvaluationResults) -> dict[str, Any]:
     if settings.get(NEGATIVE_PROMPT) is None:
         settings.pop(NEGATIVE_PROMPT, None)
     dtypes = str(settings.pop("dtype", "auto")).split(", ")
-    if any("in float32 after an overflow" in note for note in results.notes):
+    if results.float32_retries:  # these videos have their own note
         dtypes = [name for name in dtypes if name != "float32"]
     if dtypes not in ([], ["auto"]):
         settings["dtype"] = " and ".join(dtypes)
@@ -179,17 +148,3 @@ def _format_text(value: Any) -> str:
     if len(text) <= _MAX_VALUE_LENGTH:
         return f"“{text}”" if text else "empty"
     return f"“{truncate_text(text, _MAX_VALUE_LENGTH)}” (hash {compute_short_hash(text)[:8]})"
-
-
-def _list_short_names(results: Sequence[EvaluationResults]) -> list[str]:
-    """Return the column names without options and absolute paths, numbering the ambiguous ones."""
-    names = []
-    for item in results:
-        name = re.split(r", \w+=", item.subject)[0]
-        if _ABSOLUTE_PATH.search(name):
-            name = shorten_source(name.partition(" (")[0])
-        names.append(name)
-    return [
-        name if names.count(name) == 1 else f"{name} (column {number})"
-        for number, name in enumerate(names, 1)
-    ]

@@ -1,0 +1,86 @@
+"""Give each column of a report a unique name, and a short name for the notes."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Sequence
+from dataclasses import dataclass, replace
+from pathlib import Path
+from typing import Final
+
+from demo_t2v.core.file_names import compute_short_hash
+from demo_t2v.core.messages import truncate_text
+from demo_t2v.evaluation.generation_settings import NEGATIVE_PROMPT, shorten_source
+from demo_t2v.evaluation.report.setting_notes import read_settings
+from demo_t2v.evaluation.results import EvaluationResults, format_subject
+
+_MAX_PROMPT_IN_NAME: Final = 20
+_ABSOLUTE_PATH: Final = re.compile(r"^([A-Za-z]:)?[\\/]|://")
+
+
+@dataclass(frozen=True)
+class Column(EvaluationResults):
+    """The results in one column of a report, whose header is `subject`."""
+
+    short_name: str = ""
+    """The header without options and absolute paths. Several columns can share a short name."""
+
+
+def name_columns(columns: Sequence[tuple[Path, EvaluationResults]]) -> list[Column]:
+    """Name the columns. If two have the same name, the model hash or file name is appended."""
+    shortened = _shorten_negative_prompts([results for _, results in columns])
+    named = []
+    for (file, _), results in zip(columns, shortened, strict=True):
+        suffix = _select_suffix(file, results, shortened)
+        subject = f"{results.subject} ({suffix})" if suffix else results.subject
+        name, options = results.split_subject()
+        short_name = name if options else subject
+        if _ABSOLUTE_PATH.search(name) or (not options and _ABSOLUTE_PATH.search(suffix)):
+            short_name = shorten_source(name)
+        named.append(Column(**vars(replace(results, subject=subject)), short_name=short_name))
+    return named
+
+
+def _shorten_negative_prompts(results: Sequence[EvaluationResults]) -> list[EvaluationResults]:
+    """Shorten the negative prompt in each column's name.
+
+    If several columns record a negative prompt and all of these agree, their names omit it.
+    """
+    prompts = [read_settings(item).get(NEGATIVE_PROMPT) for item in results]
+    recorded = [text for text in prompts if text is not None]
+    is_shared = len(recorded) > 1 and all(text == recorded[0] for text in recorded)
+
+    subjects = [item.split_subject() for item in results]
+    named = {options[NEGATIVE_PROMPT] for _, options in subjects if NEGATIVE_PROMPT in options}
+    starts = {text: truncate_text(" ".join(text.split()), _MAX_PROMPT_IN_NAME) for text in named}
+
+    def shorten(text: str) -> str:
+        is_unique = [*starts.values()].count(starts[text]) == 1
+        return starts[text] if is_unique else f"{starts[text]} {compute_short_hash(text)[:8]}"
+
+    renamed = []
+    for item, prompt, (name, stored) in zip(results, prompts, subjects, strict=True):
+        options = dict(stored)
+        if is_shared and prompt is not None:
+            options.pop(NEGATIVE_PROMPT, None)
+        elif NEGATIVE_PROMPT in options:
+            options[NEGATIVE_PROMPT] = shorten(options[NEGATIVE_PROMPT])
+        renamed.append(
+            replace(item, subject=format_subject(name, options), subject_options=options)
+        )
+    return renamed
+
+
+def _select_suffix(
+    file: Path, results: EvaluationResults, all_results: Sequence[EvaluationResults]
+) -> str:
+    """Return the text that distinguishes columns of the same name, or "" if the name is unique."""
+    fingerprints = [
+        other.settings.get("fingerprint")
+        for other in all_results
+        if other.subject == results.subject
+    ]
+    if len(fingerprints) == 1:
+        return ""
+    distinct = None not in fingerprints and len({*fingerprints}) == len(fingerprints)
+    return str(results.settings["fingerprint"][:8] if distinct else file)
