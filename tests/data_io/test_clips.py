@@ -240,7 +240,7 @@ def test_folders_without_videos_or_captions(clips: Path, tmp_path: Path) -> None
     def message(folder: Path) -> str:
         with pytest.raises(ClipError) as caught:
             VideoClips(folder, folder)
-        return str(caught.value).removeprefix(str(folder)).lstrip(": ")
+        return caught.value.problem.removeprefix(str(folder)).lstrip(": ")
 
     assert message(clips) == (
         "2 of 2 clips have no caption (b.MP4, day/a.mov). Add a text file next to each clip, "
@@ -252,7 +252,7 @@ def test_folders_without_videos_or_captions(clips: Path, tmp_path: Path) -> None
     (clips / "b.txt").unlink()
     for name in ("a.csv", "b.csv"):
         (clips / name).write_text("video,caption\nb.MP4,a dog\n")
-    assert message(clips).startswith("contains several caption tables (a.csv, b.csv). Choose one")
+    assert message(clips).startswith("contains several caption tables (a.csv, b.csv).")
     (tmp_path / "empty").mkdir()
     assert message(tmp_path / "empty").startswith("contains no videos (avi, gif, ")
 
@@ -412,6 +412,24 @@ def test_sprite_dataset_is_exported_as_videos(tmp_path: Path) -> None:
     frames, fps = read_video(tmp_path / "videos" / f"{name}.mp4")
     assert (frames.shape, fps) == ((6, 48, 48, 3), 8)
     assert len(list((tmp_path / "videos").iterdir())) == 4
+
+
+def test_sprite_export_keeps_edited_rows(tmp_path: Path) -> None:
+    options = {"resolution": 16, "frames": 2}
+    file = write_sprite_dataset(tmp_path, 5, **options)
+    generated = file.read_bytes().splitlines()
+    write_sprite_dataset(tmp_path, 3, **options)
+    assert file.read_bytes().splitlines() == generated[:4]
+    first = generated[1].partition(b",")[0] + b',"a caf\xe9, edited",5'
+    edited = [b"\xef\xbb\xbfvideoid,name,score", first, generated[3] + b",4"]  # without row 2
+    file.write_bytes(b"\n".join(edited))
+    write_sprite_dataset(tmp_path, 5, **options)
+    expected = [*edited, *(row + b"," for row in generated[4:])]
+    assert file.read_bytes().splitlines() == expected
+    for clips, seed in ((1, 0), (5, 1)):
+        with pytest.raises(ClipError, match="edited"):
+            write_sprite_dataset(tmp_path, clips, seed=seed, **options)
+    assert file.read_bytes().splitlines() == expected
 
 
 def test_sprite_export_rejects_invalid_input(tmp_path: Path) -> None:

@@ -43,7 +43,7 @@ def sprites(
 ) -> None:
     """Render the synthetic sprites dataset as MP4 files with a caption CSV.
 
-    Existing videos are skipped.
+    Existing videos and edited captions are kept.
     """
     from demo_t2v.synthetic.sprites.export import write_sprite_dataset
 
