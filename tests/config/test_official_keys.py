@@ -159,12 +159,37 @@ def test_added_training_keys_are_translated(caplog, values, expected):
 
 
 @pytest.mark.parametrize("overrides", [[], ["train_dataset={type: folder, folder: clips}"]])
-def test_sample_fps_of_a_built_in_dataset_is_reported(caplog, overrides):
+def test_sample_fps_of_a_built_in_dataset_is_applied(caplog, overrides):
     edit(TRAIN, {"sample_fps": 8} | ({} if overrides else {"train_dataset": FOLDER}))
     assert resolve(TRAIN, *overrides, "train_dataset.sample_fps=5")["train_dataset.sample_fps"] == 5
+    assert resolve(TRAIN, *overrides)["train_dataset.sample_fps"] == 8
+    assert resolve(TRAIN, *overrides, "sample_fps=6")["train_dataset.sample_fps"] == 6
     assert "sample_fps" not in caplog.text
-    assert resolve(TRAIN, *overrides)["train_dataset.sample_fps"] == 3
-    assert "Ignoring `sample_fps` (8)" in caplog.text
+
+
+@pytest.mark.parametrize("is_override", [False, True])
+def test_sample_fps_is_the_default_of_each_dataset_of_videos(is_override):
+    datasets = [FOLDER, FOLDER | {"sample_fps": 5}, {"type": "sprites"}]
+    datasets.append({"type": "shards", "folder": "shards"})
+    edit(TRAIN, {"sample_fps": 8} | ({} if is_override else {"train_dataset": datasets}))
+    overrides = [f"train_dataset={json.dumps(datasets)}"] if is_override else []
+    resolved = resolve(TRAIN, *overrides)["train_dataset"]
+    assert [dataset.get("sample_fps") for dataset in resolved] == [8, 5, None, 8]
+
+
+@pytest.mark.parametrize(
+    ("sections", "expected"),
+    [
+        ({"fp16": {"enabled": False}, "bf16": {"enabled": True}}, "bf16"),
+        ({"fp16": {"enabled": False}, "bfloat16": {"enabled": "true"}}, "bf16"),
+        ({"fp16": {"enabled": False}}, "no"),
+        ({"fp16": {"enabled": "auto"}}, "fp16"),
+    ],
+)
+def test_json_sets_the_precision_without_deepspeed(sections, expected):
+    edit(TRAIN_JSON, sections)
+    assert resolve(TRAIN, "deepspeed_config=null")["mixed_precision"] == expected
+    assert resolve(TRAIN, "deepspeed_config=null", "mixed_precision=no")["mixed_precision"] == "no"
 
 
 def test_batch_size_that_loses_to_the_json_is_reported(caplog):
@@ -186,20 +211,6 @@ def test_bf16_in_the_generation_json_is_reported(caplog, section):
     assert not caplog.text
     assert resolve(GENERATE)["dtype"] == "float32"
     assert "`dtype=bfloat16`" in caplog.text
-
-
-@pytest.mark.parametrize("section", ["bf16", "bfloat16"])
-def test_bf16_in_the_training_json_is_reported_without_deepspeed(caplog, section):
-    def get_precision(*overrides):
-        return load(AnyTrainConfig, TRAIN, overrides).mixed_precision
-
-    assert get_precision("deepspeed_config=null") == "fp16"
-    edit(TRAIN_JSON, {"fp16.enabled": False, f"{section}.enabled": True})
-    get_precision()
-    assert get_precision("deepspeed_config=null", "mixed_precision=bf16") == "bf16"
-    assert "bf16" not in caplog.text
-    assert get_precision("deepspeed_config=null") == "fp16"
-    assert caplog.text.count("To train in bf16, pass `mixed_precision=bf16`.") == 1
 
 
 @pytest.mark.parametrize(("file", "key"), [(GENERATE, "model"), (TRAIN, "base")])
