@@ -6,8 +6,6 @@ from concurrent.futures import ThreadPoolExecutor
 import pytest
 import torch
 
-from demo_t2v.core.messages import warn_once
-from demo_t2v.training.distributed.engines import make_engine
 from demo_t2v.training.distributed.threads import count_workers
 from demo_t2v.training.trainer import train
 from helpers.stages import (
@@ -83,13 +81,9 @@ def test_parts_run_concurrently_and_an_error_keeps_the_finished_steps(stages, tm
         assert pool.submit(torch.get_num_threads).result() == 3
 
 
-@pytest.mark.parametrize(
-    "remedy",
-    ["", "model.dropout=0", "threads=1", "parallel_threads=false", "gradient_checkpointing=false"],
-)
-def test_recomputed_dropout_masks_get_a_warning(stages, caplog, remedy):
-    warn_once.cache_clear()
-    options = "threads=2", "parallel_threads=true", "gradient_checkpointing=true"
-    config = load(stages, DENOISER, "threads", *options, *remedy.split())
-    make_engine(prepared_task(config), config)
-    assert ("different dropout masks" in caplog.text) == (not remedy)
+def test_checkpointing_with_dropout_gives_the_gradients_of_a_serial_run(stages, tmp_path):
+    """Threads share the random generator from which checkpointing recomputes the masks."""
+    options = "model.dropout=0.5", "gradient_checkpointing=true", "num_steps=2"
+    run(load_demo(stages, f"log_dir={tmp_path}/parallel", *options))
+    run(load_demo(stages, f"log_dir={tmp_path}/serial", *options, "parallel_threads=false"))
+    assert_same_weights(tmp_path / "parallel/final", tmp_path / "serial/final")

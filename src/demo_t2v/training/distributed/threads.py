@@ -14,7 +14,6 @@ from typing import TYPE_CHECKING, Any, Final
 import torch
 from torch import Tensor, nn
 
-from demo_t2v.core.messages import warn_once
 from demo_t2v.training.config import TrainConfig
 from demo_t2v.training.distributed.base import Engine, get_micro_batch_size
 from demo_t2v.training.task import Task
@@ -33,18 +32,21 @@ def count_workers(micro_batch_size: int, threads: int) -> int:
     return max(count for count in counts if micro_batch_size % count == 0)
 
 
+def _has_dropout(module: nn.Module) -> bool:
+    """Return True for an active dropout layer, or for CLIP's attention with dropout."""
+    p = module.p if isinstance(module, nn.Dropout) else vars(module).get("dropout")
+    return isinstance(p, int | float) and p > 0
+
+
 class ThreadedEngine(Engine):
     """Splits each micro-batch into equal parts and computes their gradients concurrently."""
 
     def __init__(self, task: Task, config: TrainConfig, accelerator: Accelerator) -> None:
         self._threads = torch.get_num_threads()
         self._workers = count_workers(get_micro_batch_size(config, 1), self._threads)
-        has_dropout = any(isinstance(m, nn.Dropout) and m.p for m in task.model.modules())
-        if self._workers > 1 and config.gradient_checkpointing and has_dropout:
-            warn_once(
-                "With `parallel_threads`, `gradient_checkpointing` recomputes different dropout "
-                "masks, so the gradients are incorrect. Set one of these two keys to false."
-            )
+        if config.gradient_checkpointing and any(map(_has_dropout, task.model.modules())):
+            # Checkpointing recomputes dropout masks from a random generator that threads share.
+            self._workers = 1
         parts = config.gradient_accumulation * self._workers
         config = config.model_copy(update={"gradient_accumulation": parts})
         super().__init__(task, config, accelerator)
