@@ -2,8 +2,7 @@
 
 import pytest
 
-from demo_t2v.core.messages import warn_once
-from demo_t2v.training.data.stills import open_frame_samples
+from demo_t2v.training.data import samples
 from demo_t2v.training.tasks import clip
 from helpers import stages
 from helpers.datasets import dataset
@@ -18,15 +17,14 @@ def test_equally_frequent_words_always_get_the_same_ids(limit, size):
     assert len(first) == size  # as in 0.13, whose checkpoints have one embedding per token
 
 
-@pytest.mark.parametrize(
-    ("kind", "ranks", "warns"), [("shards", 2, True), ("shards", 1, False), ("sprites", 2, False)]
-)
-def test_ranks_that_see_different_captions_get_a_warning(
-    world, tmp_path, monkeypatch, caplog, kind, ranks, warns
-):
-    warn_once.cache_clear()
-    monkeypatch.setattr(clip, "TOKENIZER_SAMPLES", 1)
-    monkeypatch.setattr(clip, "get_world_size", lambda: ranks)
-    config = stages.load(tmp_path, stages.CLIP | {"train_dataset": dataset(world, kind)}, "run")
-    clip.build_tokenizer(config, config.model["text_config"], open_frame_samples(config))
-    assert ("their token ids may differ" in caplog.text) == warns
+def test_all_ranks_train_the_tokenizer_of_a_single_process(world, tmp_path, monkeypatch):
+    monkeypatch.setattr(clip, "TOKENIZER_SAMPLES", 4)
+    keys = {"train_dataset": dataset(world, "shards"), "batch_size": 2}
+    config = stages.load(tmp_path, stages.CLIP | keys, "run")
+    vocabularies = []
+    for rank, ranks in ((0, 1), (0, 2), (1, 2)):
+        for module in (clip, samples):
+            monkeypatch.setattr(module, "get_world_size", lambda ranks=ranks: ranks)
+        monkeypatch.setattr(samples, "get_rank", lambda rank=rank: rank)
+        vocabularies.append(clip.ClipTask.from_config(config).tokenizer.get_vocab())
+    assert vocabularies[0] == vocabularies[1] == vocabularies[2]

@@ -11,17 +11,30 @@ from torch import Tensor
 
 from demo_t2v.core.errors import ConfigError
 from demo_t2v.models.autoencoder import to_pixels
-from demo_t2v.training.config import DenoiserTrainConfig, SingleFrameTrainConfig
+from demo_t2v.training.config import (
+    DenoiserTrainConfig,
+    ShardsDatasetConfig,
+    SingleFrameTrainConfig,
+)
 from demo_t2v.training.data.features import FRAMES, FeatureExtractor
-from demo_t2v.training.data.samples import Sample, SampleSource, open_uncached_samples
+from demo_t2v.training.data.samples import (
+    Sample,
+    SampleSource,
+    StreamedSamples,
+    open_uncached_samples,
+)
+from demo_t2v.training.data.videos import open_stream
 
 _DENOISER_OPTIONS: Final = ("aspect_ratio_buckets", "frame_buckets", "small_pictures")
 """Dataset options that depend on a trained VAE or produce clips of several shapes."""
 
 
-def open_frame_samples(config: SingleFrameTrainConfig) -> SampleSource | None:
+def open_frame_samples(
+    config: SingleFrameTrainConfig, all_shards: bool = False
+) -> SampleSource | None:
     """Open `train_dataset` as a source of one-frame samples, or return None if it is not set.
 
+    With `all_shards`, every rank streams the same samples as a single process would.
     Raises ConfigError for dataset options that only the denoiser task supports.
     """
     if config.train_dataset is None:
@@ -44,7 +57,10 @@ def open_frame_samples(config: SingleFrameTrainConfig) -> SampleSource | None:
                     f"`train_dataset.{key}` is only supported by the denoiser task. Remove this "
                     "key."
                 )
-    return open_uncached_samples(loading, FeatureExtractor([FRAMES]))
+    extractor = FeatureExtractor([FRAMES])
+    if all_shards and isinstance(shards := loading.datasets[0], ShardsDatasetConfig):
+        return StreamedSamples(open_stream(loading, shards, shards.folder), extractor, world=1)
+    return open_uncached_samples(loading, extractor)
 
 
 def stack_frames(samples: Sequence[Sample]) -> Tensor:

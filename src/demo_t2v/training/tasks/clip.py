@@ -74,7 +74,10 @@ class ClipTask(SimpleTask):
                 raise ConfigError(
                     "`model.text_config.max_position_embeddings` is required unless `text` is set."
                 )
-            tokenizer, sizes["text_config"] = build_tokenizer(config, text_config, samples)
+            shared = samples
+            if isinstance(samples, StreamedSamples) and get_world_size() > 1:
+                shared = open_frame_samples(config, all_shards=True)  # one tokenizer for all ranks
+            tokenizer, sizes["text_config"] = build_tokenizer(config, text_config, shared)
             model = build_model(_build_clip, sizes)
             if (std := config.token_embedding_std) is not None:
                 nn.init.normal_(model.text_model.embeddings.token_embedding.weight, std=std)
@@ -171,11 +174,6 @@ def build_tokenizer(
     The tokenizer is trained on captions from `samples`, or from the synthetic dataset if `samples`
     is None.
     """
-    if isinstance(samples, StreamedSamples) and get_world_size() > 1:
-        warn_once(
-            "Each process trains a tokenizer on its own shards, so their token ids may differ. "
-            "Run the `clip` task in a single process."
-        )
     if samples is None:
         numbers = range(SYNTHETIC_TOKENIZER_SAMPLES)
         clips = render_single_frame_clips(config.world, config.seed, numbers, 8)
