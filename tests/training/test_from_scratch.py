@@ -17,7 +17,6 @@ from PIL import Image
 
 from demo_t2v.config import load
 from demo_t2v.core.errors import ConfigError
-from demo_t2v.core.messages import warn_once
 from demo_t2v.core.shell import split_command
 from demo_t2v.data.clips import VideoClips
 from demo_t2v.data.clips.decoded import DecodedClips, decode_videos, read_index
@@ -25,9 +24,8 @@ from demo_t2v.data.video import ClipSamplingConfig, write_video
 from demo_t2v.models.autoencoder import encode_frames, to_pixels
 from demo_t2v.models.linear_autoencoder import LinearAutoencoder
 from demo_t2v.training.base_check import diagnose_base_model
-from demo_t2v.training.config import AnyTrainConfig, FolderDatasetConfig, resolve_models
+from demo_t2v.training.config import AnyTrainConfig, resolve_models
 from demo_t2v.training.data.feature_cache import prepare_feature_cache
-from demo_t2v.training.preflight import prepare_config
 from demo_t2v.training.recipe.from_scratch import prepare_from_scratch
 from demo_t2v.training.recipe.scratch_stages import choose_size
 from demo_t2v.training.reconstruction import measure_psnr
@@ -300,22 +298,6 @@ def test_every_frame_of_a_folder_is_decoded(tmp_path: Path, total: int) -> None:
         Image.new("RGB", (16, 16), (number,) * 3).save(tmp_path / f"dog/{number:04d}.png")
     decode_videos(VideoClips(tmp_path, tmp_path, frames=2, fps=8, resolution=16), tmp_path / ".out")
     assert set((tmp_path / ".out/frames.bin").read_bytes()) == set(range(total))
-
-
-def test_validation_on_decoded_clips_gets_a_warning(clips, flat_folder, tmp_path, caplog) -> None:
-    def warns(function, *arguments) -> bool:
-        warn_once.cache_clear()
-        caplog.clear()
-        function(*arguments)
-        return "can hide overfitting" in caplog.text
-
-    assert warns(prepare_from_scratch, clips, tmp_path, 30, ["validation_clips=1"])
-    config = load(AnyTrainConfig, tmp_path / "configs/stills.yaml", (), {"clip": flat_folder})
-    assert not warns(prepare_config, config)
-    config = config.model_copy(update={"validation_clips": 1})
-    assert warns(prepare_config, config)
-    videos = FolderDatasetConfig(type="folder", folder=clips)
-    assert not warns(prepare_config, config.model_copy(update={"train_dataset": videos}))
 
 
 def test_decoding_of_4k_videos_stops_at_the_time_limit(

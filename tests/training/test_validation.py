@@ -1,20 +1,25 @@
 """Tests for the validation loss."""
 
 import json
+import os
+import shutil
 import tracemalloc
 from pathlib import Path
 
 import pytest
+from PIL import Image
 
 from demo_t2v.core.errors import ConfigError
-from demo_t2v.core.messages import warn_once
-from demo_t2v.data.video.sampling import ClipShape
+from demo_t2v.data.clips.decoded import decode_videos
+from demo_t2v.data.clips.shards import write_shards
+from demo_t2v.data.clips.video_clips import VideoClips
+from demo_t2v.data.video.sampling import ClipSamplingConfig, ClipShape
 from demo_t2v.training.data.feature_cache import prepare_feature_cache
 from demo_t2v.training.data.order import ClipOrder
 from demo_t2v.training.data.samples import open_samples, split_validation_clips
 from demo_t2v.training.tasks import make_task
 from demo_t2v.training.trainer import train
-from helpers.datasets import LATENTS, configure, dataset
+from helpers.datasets import LATENTS, configure
 from helpers.numbered_videos import write_numbered
 from helpers.tiny_adapter import adapter_training
 
@@ -72,7 +77,7 @@ def write_table(folder: Path, problem: str, frames: int = 4) -> dict[str, object
     [pytest.param("missing", 4, marks=pytest.mark.slow), ("corrupt", 6), ("repeated", 4)],
 )
 def test_validation_videos_are_not_trained_on_through_other_rows(
-    world: Path, tmp_path: Path, caplog, problem: str, frames: int, cached: bool
+    world: Path, tmp_path: Path, problem: str, frames: int, cached: bool
 ) -> None:
     keys = [*LATENTS, "validation_clips=4", "num_frames=2", "resolution=16"]
     keys += [] if cached else ["latents=null"]
@@ -82,29 +87,6 @@ def test_validation_videos_are_not_trained_on_through_other_rows(
     held_out = {sample.caption for sample in samples.held_out}
     trained = {samples.sample(number).caption for number in range(40)}
     assert trained == {f"car {number}" for number in range(12) if number % 3 != 1} - held_out
-    warn_once.cache_clear()
-    samples.holdouts[0].warn_if_samples_change()
-    assert caplog.text.count("samples change") == 1
-
-
-@pytest.mark.parametrize(
-    ("problem", "is_old", "count"),
-    [("missing", True, 1), ("missing", False, 0), ("intact", True, 0)],
-)
-def test_only_an_affected_older_run_resumes_with_a_warning(
-    flat_folder: Path, tmp_path: Path, caplog, problem: str, is_old: bool, count: int
-) -> None:
-    keys = {"train_dataset": write_table(tmp_path, problem), "validation_clips": 1}
-    keys |= {"num_frames": 2, "resolution": 16, "batch_size": 1}
-    warn_once.cache_clear()
-    for steps in (1, 2):
-        config = adapter_training(flat_folder, tmp_path, num_steps=steps, **keys)
-        for file in config.log_dir.glob("checkpoints/*/state.json") if is_old else ():
-            state = json.loads(file.read_text("utf-8"))
-            del state["holds_out_videos"]
-            file.write_text(json.dumps(state))
-        list(train(make_task(config), config))
-    assert caplog.text.count("samples change") == count
 
 
 def test_holding_out_clips_needs_at_most_40_bytes_per_row() -> None:
@@ -117,26 +99,79 @@ def test_holding_out_clips_needs_at_most_40_bytes_per_row() -> None:
     assert peak <= 40 * 20_000
 
 
+def open_captions(world: Path, folder: Path, datasets: object, cached: bool, *keys: str):
+    """Return the captions of the validation clips and of the training samples."""
+    keys = (*LATENTS, "validation_clips=3", "num_frames=2", "resolution=16", *keys)
+    config = configure(world, folder, datasets, *keys, *([] if cached else ["latents=null"]))
+    prepare_feature_cache(config)
+    samples = open_samples(config)
+    trained = {samples.sample(number).caption for number in range(80)}
+    return {sample.caption for sample in samples.held_out}, trained
+
+
+@pytest.mark.parametrize("cached", [False, True])
 @pytest.mark.parametrize(
-    ("second", "cached", "count"),
-    [("same", False, 1), ("parent", True, 1), ("copy", False, 0), ("shards", True, 1)],
+    "spelling", ["same", "parent", "symlink", "hardlink", "replacement", "custom", "copy"]
 )
-def test_datasets_that_share_a_validation_video_warn(
-    world, tmp_path, caplog, second, cached, count
-):
+def test_validation_videos_are_held_out_of_all_datasets(
+    world: Path, tmp_path: Path, spelling: str, cached: bool
+) -> None:
     (tmp_path / "a").mkdir()
     first = write_table(tmp_path / "a", "intact")
-    table = tmp_path / "parent.csv"
-    table.write_text("videoid,name\n" + "".join(f"a/v{n}.mp4,car\n" for n in range(12)))
-    datasets = {
-        "same": [first, first | {"sample_fps": 6}],
-        "parent": [first, first | {"csv_path": str(table), "video_dir": str(tmp_path)}],
-        "copy": [first, write_table(tmp_path, "intact")],
-        "shards": [dataset(world, "shards")] * 2,
-    }[second]
-    keys = [*LATENTS, "validation_clips=3", "num_frames=2", "resolution=16"]
-    config = configure(world, tmp_path, datasets, *keys, *([] if cached else ["latents=null"]))
-    prepare_feature_cache(config)
-    warn_once.cache_clear()
-    open_samples(config)
-    assert caplog.text.count("trains on validation videos of another") == count
+    names = {"parent": "a/../a/v{}.mp4", "same": "a/v{}", "replacement": "a/v{}", "custom": "a/v{}"}
+    link = {"symlink": os.symlink, "hardlink": os.link, "copy": shutil.copy}.get(spelling)
+    for number in range(12) if link else ():
+        try:
+            link(tmp_path / f"a/v{number}.mp4", tmp_path / f"other{number}.mp4")
+        except OSError:
+            pytest.skip("This file system has no such links.")
+    rows = [f"{names.get(spelling, 'other{}').format(n)},car {n}\n" for n in range(12)]
+    rows += [f"a/gone{n},gone\n" for n in range(10) if spelling == "replacement"]
+    table = tmp_path / "second.csv"
+    table.write_text("videoid,name\n" + "".join(rows))
+    second = first | {"csv_path": str(table), "video_dir": str(tmp_path)}
+    if spelling == "same":
+        second = first | {"sample_fps": 6}
+    elif spelling == "custom":
+        args = {"table": str(table), "folder": str(tmp_path)}
+        second = {"type": "custom", "class": f"{__name__}:open_video_clips", "args": args}
+    held_out, trained = open_captions(world, tmp_path, [first, second], cached)
+    assert held_out
+    everything = {f"car {number}" for number in range(12)}
+    assert trained == everything - (set() if spelling == "copy" else held_out)
+
+
+def open_video_clips(table: str, folder: str, sampling: ClipSamplingConfig) -> VideoClips:
+    return VideoClips(table, folder, frames=sampling.frames, resolution=sampling.resolution)
+
+
+def test_shards_that_are_listed_twice_hold_out_the_same_videos(world: Path, tmp_path: Path) -> None:
+    write_table(tmp_path, "intact")
+    write_shards(VideoClips(tmp_path / "a.csv", tmp_path), tmp_path / "shards")
+    shards = {"type": "shards", "folder": str(tmp_path / "shards")}
+    held_out, trained = open_captions(world, tmp_path, [shards, shards | {"data_seed": 1}], True)
+    assert held_out
+    assert trained == {f"car {number}" for number in range(12)} - held_out
+
+
+@pytest.mark.parametrize("cached", [False, True])
+def test_every_stage_holds_out_the_same_decoded_videos(
+    world: Path, tmp_path: Path, cached: bool
+) -> None:
+    """The stages of --from-scratch differ in clip length, and only stills include the image."""
+    clips = tmp_path / "clips"
+    clips.mkdir()
+    for number, frames in enumerate((20, 4, 3, 12, 2, 5)):
+        write_numbered(clips / f"{number}.mp4", frames, 3, (16, 16))
+    Image.new("RGB", (16, 16)).save(clips / "6.png")
+    for number in range(7):
+        (clips / f"{number}.txt").write_text(f"car {number}")
+    decode_videos(VideoClips(clips, clips, frames=2, resolution=16), tmp_path / "decoded")
+    for name in ("videos", "stills"):
+        (tmp_path / name).mkdir()
+    decoded = {"type": "decoded", "folder": str(tmp_path / "decoded")}
+    held_out, trained = open_captions(world, tmp_path / "videos", decoded, cached)
+    assert len(held_out) == 3
+    assert trained == {f"car {number}" for number in range(6)} - held_out
+    stills = open_captions(world, tmp_path / "stills", decoded, cached, "num_frames=1")
+    assert stills == (held_out, trained | {"car 6"})

@@ -74,6 +74,7 @@ class DecodedClips:
     """
 
     def __init__(self, folder: Path, sampling: ClipSamplingConfig) -> None:
+        self.folder = folder
         self._file, self._sampling = folder / "frames.bin", sampling
         resolution, segments = read_index(folder)
         if resolution != sampling.resolution:
@@ -94,6 +95,11 @@ class DecodedClips:
 
     def __len__(self) -> int:
         return int(self._ends[-1])
+
+    def iter_keys(self) -> Iterator[str]:
+        """Yield the key of each clip's source video."""
+        for segment, count in zip(self.segments, np.diff(self._ends, prepend=0), strict=True):
+            yield from [segment.key] * int(count)
 
     def clip(self, index: int, seed: int) -> CaptionedClip:
         """Sample a clip from the segment that `index` refers to, starting at a random frame."""

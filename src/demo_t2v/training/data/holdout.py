@@ -1,106 +1,116 @@
 """Keep the videos of the validation clips out of training.
 
 Excluding a clip by its index is not enough, because an unusable row is replaced with another row's
-video, and because a table can list a video more than once.
+video, and because one or several datasets can list a video more than once.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Collection, Hashable, Iterable, Sequence
+from contextlib import suppress
 from dataclasses import dataclass, field
-from itertools import compress, permutations
 from pathlib import Path
+from typing import Final
 
-from demo_t2v.core.launch import get_rank
-from demo_t2v.core.messages import format_examples, warn_once
 from demo_t2v.data.clips.video_clips import VideoClips
 from demo_t2v.data.file_types import strip_media_extension
 from demo_t2v.data.pairing.finder import normalize_name
 from demo_t2v.data.video.paths import find_video
 from demo_t2v.data.video.sampling import ClipShape
 
+_MAX_IDENTIFIED_VIDEOS: Final = 100_000
+"""Number of a dataset's videos that are looked up on disk whatever their names. Further videos are
+looked up only if they are named like a validation video, because millions would take an hour."""
+
 
 @dataclass
 class VideoHoldout:
-    """The validation videos of one dataset of video files.
+    """The videos of one dataset, as needed to find the validation videos among them.
 
     Attributes:
         iter_keys: Yields the video that is listed for each clip, or "" if it is unknown.
         read_key: Returns the video that a validation clip is actually read from.
-        videos: The dataset, if it replaces unusable videos during training.
         folder: The folder that the keys are relative to.
+        videos: The dataset, if it replaces unusable videos during training.
         has_unique_keys: False for shards, in which different videos may have the same key.
+        candidates: If set, only the first clip of each of these videos can be a validation clip.
     """
 
     iter_keys: Callable[[], Iterable[str]]
     read_key: Callable[[int], str]
+    folder: Path
     videos: VideoClips | None = None
-    folder: Path = Path()
     has_unique_keys: bool = True
-    _keys: set[str] = field(default_factory=set)
-    _has_excluded_clips: bool = False
+    candidates: Collection[str] | None = None
+    _excluded: set[str] = field(default_factory=set)
 
-    def exclude_clips(self, held_out: Iterable[int], shapes: list[ClipShape | None]) -> None:
-        """Set the shape of every clip to None that shares a video with a `held_out` clip."""
-        self._keys = set(map(self.read_key, held_out)) - {""}
-        if not self.has_unique_keys:
+    def select_candidates(self, shapes: Sequence[ClipShape | None]) -> Sequence[ClipShape | None]:
+        """Return `shapes` with None for each clip that cannot be a validation clip."""
+        if self.candidates is None:
+            return shapes
+        remaining = set(self.candidates)
+        selected = []
+        for shape, key in zip(shapes, self.iter_keys(), strict=False):
+            selected.append(shape if key in remaining else None)
+            remaining.discard(key)
+        return selected
+
+    def exclude_clips(
+        self, videos: Collection[tuple[Path, str]], shapes: list[ClipShape | None]
+    ) -> None:
+        """Set the shape of every clip to None that comes from one of the (folder, key) `videos`."""
+        if not videos:
             return
-        for clip, key in enumerate(self.iter_keys()):
-            if key in self._keys and shapes[clip] is not None:
+        identities = {_identify_video(folder, key) for folder, key in videos}
+        stems = {_get_stem(key) for _, key in videos}
+        checked: set[str] = set()
+        for clip, key in zip(range(len(shapes)), self.iter_keys(), strict=False):
+            is_new = key and key not in checked
+            if is_new and (len(checked) < _MAX_IDENTIFIED_VIDEOS or _get_stem(key) in stems):
+                checked.add(key)
+                if _identify_video(self.folder, key) in identities:
+                    self._excluded.add(key)
+            if key in self._excluded:
                 shapes[clip] = None
-                self._has_excluded_clips = True
-
-    def find_validation_videos(self, folder: Path, keys: Iterable[str]) -> set[Path]:
-        """Return the validation videos that are among another dataset's `keys` in `folder`."""
-        stems = set(map(_get_stem, self._keys))
-        similar = {key for key in keys if _get_stem(key) in stems}  # avoids millions of lookups
-        own = {find_video(self.folder, key).resolve() for key in self._keys}
-        return own & {find_video(folder, key).resolve() for key in similar}
 
     def exclude_replacements(self) -> None:
         """Stop using the validation videos as replacements. Load the validation clips first."""
         if self.videos is not None:
-            self.videos.hold_out(self._keys)
-
-    def warn_if_samples_change(self) -> None:
-        """Warn a resumed run from before 0.12, which held out clips only by their index."""
-        if not self._keys or get_rank() != 0:
-            return
-        if self._has_excluded_clips or (self.videos and self.videos.describe_missing()):
-            _warn_about_changed_samples()
-        elif self.videos and (log := self.videos.bad.on_bad):
-
-            def on_bad(line: str) -> None:
-                log(line)
-                _warn_about_changed_samples()
-
-            self.videos.bad.on_bad = on_bad  # some videos fail only when they are decoded
-            self.videos.inspect_videos(0)
+            self.videos.hold_out(self._excluded)
 
 
-def warn_about_shared_videos(
-    holdouts: Sequence[VideoHoldout | None], shapes: Sequence[Sequence[ClipShape | None]]
+def exclude_validation_videos(
+    holdouts: Sequence[VideoHoldout | None],
+    held_out: Iterable[tuple[int, int]],
+    shapes: Sequence[list[ClipShape | None]],
 ) -> None:
-    """Warn if one dataset trains on a validation video of another. Unused clips have no shape."""
-    shared: set[Path] = set()
-    for (one, _), (other, used) in permutations(zip(holdouts, shapes, strict=False), 2):
-        if one and other:
-            shared |= one.find_validation_videos(other.folder, compress(other.iter_keys(), used))
-    if shared:
-        names = format_examples(sorted(file.name for file in shared))
-        warn_once(
-            f"One entry of `train_dataset` trains on validation videos of another ({names}), so "
-            "`validation_loss` may be too low. List each video in only one entry."
-        )
+    """Set the shapes to None, in all datasets, of the videos of the (dataset, clip) `held_out`."""
+    videos = [
+        (dataset, holdout.folder, key)
+        for dataset, clip in held_out
+        if (holdout := holdouts[dataset]) and (key := holdout.read_key(clip))
+    ]
+    for number, holdout in enumerate(holdouts):
+        if holdout:
+            is_unique = holdout.has_unique_keys
+            found = {(folder, key) for owner, folder, key in videos if is_unique or owner != number}
+            holdout.exclude_clips(found, shapes[number])
+
+
+def _identify_video(folder: Path, key: str) -> Hashable:
+    """Return a value that is equal for all paths and links to a video.
+
+    A video that is not a file, as in shards or decoded datasets, is identified by its path.
+    """
+    try:
+        file = find_video(folder, key)
+        with suppress(FileNotFoundError):
+            if (stat := file.stat()).st_ino:  # some network drives have no inode numbers
+                return stat.st_dev, stat.st_ino
+        return file.resolve()
+    except (OSError, RuntimeError, ValueError):  # an invalid name or a loop of links
+        return folder, key
 
 
 def _get_stem(key: str) -> str:
     return strip_media_extension(normalize_name(key).rpartition("/")[2])
-
-
-def _warn_about_changed_samples() -> None:
-    warn_once(
-        "This run started before version 0.12 and may have trained on its validation videos. They "
-        "are now excluded, so the training samples change. Start a new run for a reliable "
-        "`validation_loss`."
-    )
