@@ -147,7 +147,7 @@ def test_cards_for_built_in_models(tmp_path: Path) -> None:
     assert f"{expected}“ugly, \\<b\\>static”." in text
     assert_one_line(in_process.run(tmp_path, "card", "base"), 2, "README.md already exists")
     done = in_process.run(tmp_path, "card", BUILT_IN["sprites-fast"])
-    assert_one_line(done, 2, "fast contains only a LoRA, but a model card needs a full model")
+    assert_one_line(done, 2, "fast is a distilled model")
 
 
 def test_scores_are_attributed_to_the_dataset_of_the_model(workspace: Path, tmp_path: Path) -> None:

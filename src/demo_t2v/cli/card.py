@@ -9,7 +9,12 @@ import typer
 
 
 def card(
-    folder: Annotated[Path, typer.Argument(help="Model folder (contains model_index.json).")],
+    folder: Annotated[
+        Path,
+        typer.Argument(
+            help="Model folder (contains model_index.json), or a LoRA's folder or file."
+        ),
+    ],
     repo: Annotated[
         str | None, typer.Option(metavar="ORG/NAME", help="Hub repository ID of the model.")
     ] = None,
@@ -38,7 +43,7 @@ def card(
         bool, typer.Option("--overwrite", help="Overwrite an existing card.")
     ] = False,
 ) -> None:
-    """Write a Hugging Face model card to FOLDER/README.md.
+    """Write a Hugging Face model card for a model or LoRA to FOLDER/README.md.
 
     The card is built from the model's files and the options below, and empty sections are omitted.
     Prints the paths of the written files.

@@ -10,7 +10,7 @@ from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
 from pathlib import Path
 from tempfile import TemporaryDirectory
-from typing import Annotated, Any
+from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 from rich.table import Table
@@ -21,10 +21,13 @@ from demo_t2v.cli.terminal import print_tables
 from demo_t2v.conditioning.grammar import get_grammar
 from demo_t2v.conditioning.vocabulary import Vocabulary
 from demo_t2v.config import InferenceConfig, load
+from demo_t2v.core.atomic_io import path_exists
+from demo_t2v.core.checkpoint_layout import EMA_WEIGHTS, MODEL_INDEX, RAW_WEIGHTS, STATE_FILE
 from demo_t2v.core.devices import get_device_name_and_memory, resolve_device
 from demo_t2v.inference.default_model import select_default_model
 from demo_t2v.loaders.base_model import identify_built_in_model
 from demo_t2v.loaders.file_sources import OFFICIAL_REPOSITORIES
+from demo_t2v.loaders.lora_record import LoraRecord
 from demo_t2v.loaders.model_folder import BUILT_IN, DEFAULT_MODEL
 from demo_t2v.model_zoo.memory import (
     build_batch_spec,
@@ -36,6 +39,10 @@ from demo_t2v.model_zoo.memory import (
 )
 from demo_t2v.model_zoo.model import ModelInfo, resolve_device_for
 from demo_t2v.model_zoo.resolve import resolve_for_config
+from demo_t2v.model_zoo.training_runs import Checkpoint
+
+if TYPE_CHECKING:
+    from demo_t2v.model_zoo.lora_info import LoraInfo
 
 
 @add_config_options(
@@ -45,22 +52,61 @@ from demo_t2v.model_zoo.resolve import resolve_for_config
     batch_size=1,
 )
 def info(
+    lora: Annotated[
+        str | None,
+        typer.Option(metavar="PATH|HUB_ID", help="LoRA to describe. --model also accepts a LoRA."),
+    ] = None,
     as_json: Annotated[
         bool, typer.Option("--json", help="Print one JSON object to stdout.")
     ] = False,
     **options: Any,
 ) -> None:
-    """List a model's components, what it can show and its memory use, without loading it."""
-    config = select_default_model(
-        load(InferenceConfig, None, (), collect_explicit_options(options))
-    )
-    resolve_device(config.device, config.dtype)  # reject an unavailable device before downloading
-    with _describe_model(config) as model:
-        report, built_in = _build_report(model, config), identify_built_in_model(model.folder)
+    """List a model's components, what it can show and its memory use, without loading it.
+
+    For a LoRA, show its base model, rank, training step, frame count and size.
+    """
+    config = load(InferenceConfig, None, (), collect_explicit_options(options))
+    has_model = lora is None or "model" in config.model_fields_set
+    if lora is None and _is_local_lora(path := Path(config.model)):
+        lora = config.model
+        has_model = (path / STATE_FILE).is_file() and Checkpoint.read(path).is_complete_model
+    lora_info = None
+    if lora is not None:
+        from demo_t2v.model_zoo.lora_info import LoraInfo  # imports diffusers
+
+        lora_info = LoraInfo.read(lora)
+    report: dict[str, Any] = {}
+    if has_model:
+        config = select_default_model(config)
+        resolve_device(config.device, config.dtype)  # reject a missing device before downloading
+        with _describe_model(config) as model:
+            report, built_in = _build_report(model, config), identify_built_in_model(model.folder)
+        if not as_json:
+            _print_report(report, built_in)
+    if lora_info is not None:
+        report["lora"] = _build_lora_report(lora_info)
+        if not as_json:
+            table = Table("property", "value", title="LoRA")
+            for row in lora_info.list_facts().items():
+                table.add_row(*row)
+            print_tables(table)
     if as_json:
         typer.echo(json.dumps(report))
-    else:
-        _print_report(report, built_in)
+
+
+def _is_local_lora(path: Path) -> bool:
+    if path.as_posix() in BUILT_IN or not path_exists(path) or path_exists(path / MODEL_INDEX):
+        return False
+    from demo_t2v.loaders.lora_files import is_lora  # imports diffusers
+
+    is_checkpoint_file = path.name in (RAW_WEIGHTS, EMA_WEIGHTS)  # these have LoRA keys too
+    return not is_checkpoint_file and is_lora(path)
+
+
+def _build_lora_report(lora: LoraInfo) -> dict[str, Any]:
+    """Build a JSON-serializable report, with None for what the file does not record."""
+    record = lora.record.model_dump() if lora.record else dict.fromkeys(LoraRecord.model_fields)
+    return record | {"base": lora.base, "ranks": lora.ranks, "parameters": lora.parameters}
 
 
 @contextmanager

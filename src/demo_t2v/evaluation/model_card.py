@@ -1,14 +1,15 @@
 """Generate a Hugging Face model card (README.md with YAML front matter).
 
 The content comes from the model's files and a `ModelCardInfo`, and empty sections are omitted. The
-template is `assets/report/model_card.md`.
+templates are `model_card.md` and `lora_card.md` in `assets/report`.
 """
 
 from __future__ import annotations
 
 import re
+import shlex
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any, Final
 
@@ -17,14 +18,23 @@ from huggingface_hub import EvalResult, ModelCardData
 
 from demo_t2v.config import load
 from demo_t2v.core.atomic_io import atomic_write
+from demo_t2v.core.checkpoint_layout import get_run_folder
 from demo_t2v.core.errors import EvaluationError
 from demo_t2v.core.messages import warn_once
 from demo_t2v.evaluation.statistics import Proportion
 from demo_t2v.evaluation.synthetic.score import PAIRS, ScoreReport, compute_accuracies, read_report
 from demo_t2v.evaluation.templates import render_template
 from demo_t2v.inference.manifest import get_record_settings, read_manifest
-from demo_t2v.loaders.model_folder import MODEL_FILES, list_component_weight_files
-from demo_t2v.model_zoo.fingerprint import compute_fingerprint
+from demo_t2v.loaders.file_sources import OFFICIAL_REPOSITORIES
+from demo_t2v.loaders.lora_files import is_lora
+from demo_t2v.loaders.model_folder import (
+    BUILT_IN,
+    MODEL_FILES,
+    WEIGHT_NAME,
+    list_component_weight_files,
+)
+from demo_t2v.model_zoo.fingerprint import compute_fingerprint, hash_file
+from demo_t2v.model_zoo.lora_info import LoraInfo
 from demo_t2v.model_zoo.memory import read_component_infos
 from demo_t2v.model_zoo.model import ModelInfo
 from demo_t2v.model_zoo.readers import HUB_ID
@@ -60,10 +70,10 @@ class ModelCardInfo:
 
 
 def write_model_card(folder: Path, info: ModelCardInfo, overwrite: bool = False) -> list[Path]:
-    """Write a model card into a model folder, along with a contact sheet of any sample videos.
+    """Write a card into a model's or LoRA's folder, with a contact sheet of any sample videos.
 
     Args:
-        folder: The model folder.
+        folder: The model folder, or a LoRA file or its folder.
         info: Details to include in the card.
         overwrite: Replace existing files.
 
@@ -74,42 +84,22 @@ def write_model_card(folder: Path, info: ModelCardInfo, overwrite: bool = False)
         UserError: If the model, config, scores or samples are invalid, or a file already exists.
         OSError: If a file cannot be written.
     """
-    model = ModelInfo.read(str(folder), folder, demo_only=True)
-    if model.base:
-        raise EvaluationError(
-            f"{folder} contains only a LoRA, but a model card needs a full model. Save a full "
-            "model with DemoPipeline.from_pretrained(FOLDER).save_pretrained(NEW)."
-        )
+    lora = LoraInfo.read(folder) if folder.exists() and is_lora(folder) else None
+    if lora:
+        folder = lora.file.parent
+    _validate_card_info(info)
+    values = _describe_lora(lora, info) if lora else _describe_model(folder, info)
     files = [folder / CARD, *([folder / SAMPLES] if info.samples else [])]
     for file in files:
         if file.exists() and not overwrite:
             raise EvaluationError(f"{file} already exists. Pass --overwrite to replace it.")
-    _validate_card_info(info)
-    report = read_report(info.scores) if info.scores else None
-    if info.scores and report:
-        _warn_about_other_model(info.scores, report, model)
-    samples = _find_samples(folder, info.samples) if info.samples else []
-    networks = read_component_infos(folder)
-    recipe = load(AnyTrainConfig, info.recipe) if info.recipe else None
-    dataset = find_model_dataset(folder) if report else None
+    samples = values["samples"]
     text = render_template(
-        "model_card.md",
+        "lora_card.md" if lora else "model_card.md",
         {"yaml": lambda tree: yaml.safe_dump(tree, sort_keys=False, allow_unicode=True)},
-        metadata=build_front_matter(info, report, dataset.name if dataset else DEFAULT_DATASET),
-        name=(info.repo or folder.resolve().name).rpartition("/")[2],
         info=info,
-        defaults=model.defaults,
-        networks=networks,
-        sizes={
-            name: sum(file.stat().st_size for file in list_component_weight_files(folder / name))
-            for name in networks
-        },
-        samples=samples,
         picture=SAMPLES,
-        recipe=recipe
-        and _remove_private_values(recipe.model_dump(exclude_unset=True, by_alias=True)),
-        report=report,
-        scores=_list_scores(report),
+        **values,
     )
     if samples:
         sheet = draw_contact_sheet((entry["path"], entry["prompt"]) for entry in samples)
@@ -120,8 +110,72 @@ def write_model_card(folder: Path, info: ModelCardInfo, overwrite: bool = False)
     return files
 
 
+def _describe_model(folder: Path, info: ModelCardInfo) -> dict[str, Any]:
+    """Return the template values of a full model."""
+    model = ModelInfo.read(str(folder), folder, demo_only=True)
+    if model.base:
+        raise EvaluationError(
+            f"{folder} is a distilled model that depends on its base model. To write a card, save "
+            "a full model with DemoPipeline.from_pretrained(FOLDER).save_pretrained(NEW)."
+        )
+    report = read_report(info.scores) if info.scores else None
+    if info.scores and report:
+        _warn_about_other_model(info.scores, report, model)
+    networks = read_component_infos(folder)
+    dataset = find_model_dataset(folder) if report else None
+    return {
+        "metadata": build_front_matter(info, report, dataset.name if dataset else DEFAULT_DATASET),
+        "name": (info.repo or folder.resolve().name).rpartition("/")[2],
+        "defaults": model.defaults,
+        "networks": networks,
+        "sizes": {
+            name: sum(file.stat().st_size for file in list_component_weight_files(folder / name))
+            for name in networks
+        },
+        "samples": _find_samples(folder, info.samples) if info.samples else [],
+        "recipe": info.recipe and _read_recipe(info.recipe),
+        "report": report,
+        "scores": _list_scores(report),
+    }
+
+
+def _describe_lora(lora: LoraInfo, info: ModelCardInfo) -> dict[str, Any]:
+    """Return the template values of a LoRA."""
+    if info.scores:
+        raise EvaluationError(
+            "--scores needs a full model, because a score file does not identify its LoRA. Remove "
+            "the option."
+        )
+    folder = lora.file.parent.resolve()
+    hub_base = info.base_model or (None if lora.model in BUILT_IN else lora.model)
+    base = "BASE" if lora.needs_added_motion_branch else info.base_model or lora.model or "BASE"
+    source = info.repo or "FOLDER"
+    if lora.file.name != WEIGHT_NAME:
+        source += f"/{lora.file.name}"
+    options = ["--model", base, "--lora", source, *lora.list_generate_options()]
+    recipe = _read_recipe(info.recipe) if info.recipe else {}
+    datasets = recipe.get("train_dataset", [])
+    for dataset in datasets if isinstance(datasets, list) else [datasets]:
+        dataset.pop("args", None)  # any of them may be a path
+    return {
+        "metadata": build_front_matter(replace(info, base_model=hub_base), None, is_adapter=True),
+        "name": (info.repo or (get_run_folder(folder) or folder).name).rpartition("/")[2],
+        "lora": lora,
+        "base": base,
+        "source": source,
+        # `from_pretrained` reads neither the official files nor the models of other families.
+        "shows_python": lora.base is not None and base not in OFFICIAL_REPOSITORIES,
+        "command": f'demo-t2v generate "your prompt" {shlex.join(options)}',
+        "samples": _find_samples(lora.file, info.samples, of_lora=True) if info.samples else [],
+        "recipe": recipe,
+    }
+
+
 def build_front_matter(
-    info: ModelCardInfo, report: ScoreReport | None, dataset: str = DEFAULT_DATASET
+    info: ModelCardInfo,
+    report: ScoreReport | None,
+    dataset: str = DEFAULT_DATASET,
+    is_adapter: bool = False,
 ) -> str:
     """Build the card's YAML metadata, including the model's scores on the synthetic `dataset`."""
     results = [
@@ -141,8 +195,9 @@ def build_front_matter(
         license=info.license,
         library_name="diffusers",
         pipeline_tag="text-to-video",
-        tags=["text-to-video", "diffusers", "demo-t2v"],
+        tags=["text-to-video", "diffusers", "demo-t2v", *(["lora"] if is_adapter else [])],
         base_model=info.base_model,
+        base_model_relation="adapter" if is_adapter and info.base_model else None,
         model_name=(info.repo or "demo-t2v").rpartition("/")[2] if results else None,
         eval_results=results or None,
     )
@@ -192,33 +247,37 @@ def _validate_card_info(info: ModelCardInfo) -> None:
         raise EvaluationError("--data is empty. Describe the training data or remove the option.")
 
 
-def _find_samples(folder: Path, outputs: Path) -> list[dict[str, Any]]:
-    """Select up to `MAX_SAMPLES` videos that this model generated with identical settings."""
+def _find_samples(weights: Path, outputs: Path, of_lora: bool = False) -> list[dict[str, Any]]:
+    """Select up to `MAX_SAMPLES` videos that a model or LoRA generated with identical settings."""
     manifest = read_manifest(outputs)
     if not manifest:
         raise EvaluationError(
             f"{outputs} does not contain a manifest.jsonl file. Pass a folder created by "
             "`demo-t2v generate`."
         )
-    model = compute_fingerprint(folder)
-    entries = [
-        entry | {"path": outputs / file, "settings": get_record_settings(entry)}
-        for file, entry in manifest.items()
-        if entry.get("model_hash") == model
-        and not get_record_settings(entry)["lora"]
-        and (outputs / file).exists()
-    ]
+    fingerprint = hash_file(weights)[:16] if of_lora else compute_fingerprint(weights)
+    entries = []
+    for file, entry in manifest.items():
+        settings = dict(get_record_settings(entry))
+        if of_lora:
+            is_match = settings.get("lora_hash") == fingerprint
+            del settings["lora"]  # a local path
+        else:
+            is_match = entry.get("model_hash") == fingerprint and not settings["lora"]
+        if is_match and (outputs / file).exists():
+            entries.append(entry | {"path": outputs / file, "settings": settings})
     if not entries:
+        wanted = f"with only the LoRA {weights}" if of_lora else f"by {weights} without a LoRA"
         raise EvaluationError(
-            f"{outputs} contains no videos generated by {folder} without a LoRA. Generate sample "
-            "videos with that model and no LoRA first."
+            f"{outputs} contains no videos generated {wanted}. Generate such videos first."
         )
     settings = entries[0]["settings"]
     return [entry for entry in entries if entry["settings"] == settings][:MAX_SAMPLES]
 
 
-def _remove_private_values(settings: dict[str, Any]) -> dict[str, Any]:
-    """Drop the file paths in a training config and hide its credentials."""
+def _read_recipe(file: Path) -> dict[str, Any]:
+    """Read a training config without its file paths and credentials."""
+    settings = load(AnyTrainConfig, file).model_dump(exclude_unset=True, by_alias=True)
     return {key: redact(value) for key, value in _remove_paths(settings).items()}
 
 
