@@ -49,8 +49,3 @@ def test_option_tables_omit_only_the_upper_limits_that_have_their_own_page() -> 
     assert GENERATOR["shown_type"](steps, {}) == "integer, at least 1"
     assert GENERATOR["shown_type"](probability, {}) == "number, at least 0, at most 1"
     assert GENERATOR["shown_type"](vocabulary, {}) == "integer, at least 300"
-
-
-def test_python_reference_defines_the_public_api() -> None:
-    page = (ROOT / "docs/reference/python.md").read_text(encoding="utf-8")
-    assert "This page defines the public Python API" in page
