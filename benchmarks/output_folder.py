@@ -20,26 +20,36 @@ from pathlib import Path
 import numpy as np
 
 from demo_t2v.config import InferenceConfig
-from demo_t2v.config.inference import get_video_settings
 from demo_t2v.core.operating_system import get_peak_rss
 from demo_t2v.inference.jobs import Job, make_jobs
 from demo_t2v.inference.outputs import OutputFolder
-from demo_t2v.inference.video_names import make_file_name
+from demo_t2v.inference.planning import plan_videos
+from demo_t2v.inference.records import VideoRecord
+from demo_t2v.inference.request import Request, resolve_request
 
-SETTINGS = get_video_settings(InferenceConfig(height=32, width=32, num_frames=2))
+CONFIG = InferenceConfig(model="sprites", height=32, width=32, num_frames=2)
 FRAMES = np.zeros((2, 32, 32, 3), np.uint8)
 NEW = Job("new", "a new frog", 0, 5)
 
 
+def add_video(path: Path, request: Request) -> VideoRecord:
+    """Plan and write the video of `NEW`, and return its record."""
+    folder = OutputFolder(path)
+    name = plan_videos(request, folder).videos[NEW].file
+    folder.prepare(request.shared["settings"])
+    record = folder.write({**request.make_record(NEW), "file": name}, FRAMES)
+    folder.append_record(record)
+    return record
+
+
 def fill(path: Path, jobs: list[Job]) -> None:
     """Write the manifest and one copy of the same video for each job."""
-    folder = OutputFolder(path, "sprites", SETTINGS)
-    entry = folder.write(NEW, FRAMES, 1.0, "cpu")
+    entry = add_video(path, resolve_request(CONFIG, [NEW]))
     content = (path / entry["file"]).read_bytes()
     (path / entry["file"]).unlink()
     with (path / "manifest.jsonl").open("w", encoding="utf-8") as manifest:
         for job in jobs:
-            name = make_file_name(job, "mp4")
+            name = f"{job.id}.mp4"
             (path / name).write_bytes(content)
             manifest.write(json.dumps({**entry, **job.manifest_fields, "file": name}) + "\n")
 
@@ -47,16 +57,13 @@ def fill(path: Path, jobs: list[Job]) -> None:
 def measure(path: Path, jobs: list[Job]) -> tuple[float, float]:
     """Return the seconds and extra MB needed to verify `jobs`, or to add a video if it is empty."""
     with tempfile.TemporaryDirectory() as other:  # load FFmpeg before timing
-        OutputFolder(Path(other), "sprites", SETTINGS).save(NEW, FRAMES, 1.0)
+        add_video(Path(other), resolve_request(CONFIG, [NEW]))
+    request = resolve_request(CONFIG, jobs or [NEW])
     memory, start = get_peak_rss(), time.perf_counter()
-    folder = OutputFolder(path, "sprites", SETTINGS)
     if jobs:
-        assert not folder.find_missing_jobs(jobs)
+        assert not plan_videos(request, OutputFolder(path)).missing
     else:
-        assert folder.find_missing_jobs([NEW]) == [NEW]
-        folder.prepare()
-        folder.with_settings(dtype="float32").save(NEW, FRAMES, 1.0)
-        assert folder.get_video_path(NEW).exists()
+        add_video(path, request)
     seconds = time.perf_counter() - start
     return seconds, (get_peak_rss() - memory) / 1e6
 

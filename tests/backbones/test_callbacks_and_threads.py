@@ -17,7 +17,12 @@ from torch.testing import assert_close
 from demo_t2v import motion_pipelines
 from demo_t2v.core.messages import warn_once
 from demo_t2v.diffusion.guidance import make_guidance
-from helpers.tiny_video_models import ltx_components, wan_components, wan_transformer
+from helpers.tiny_video_models import (
+    follow_authors,
+    ltx_components,
+    wan_components,
+    wan_transformer,
+)
 
 TIMELINE = {"motion_prompt": "0: falls; 9: rises"}
 FAMILIES = ("Wan", "LTX", "LTX2")
@@ -186,7 +191,9 @@ def test_each_copy_gets_the_mask_of_its_own_prompt(name):
 def test_image_can_be_passed_with_latents(name):
     pipe, image = build(name), Image.new("RGB", (64, 64), "red")
     inputs = {"image": image, "latents": generate(pipe, image=image)}
-    expected = generate(type(pipe).__bases__[1](**pipe.components), prompt="a car falls", **inputs)
+    expected = generate(
+        follow_authors(type(pipe).__bases__[1])(**pipe.components), prompt="a car falls", **inputs
+    )
     assert_close(generate(pipe, motion_prompt="falls", **inputs), expected, **TOLERANCE)
 
 
@@ -224,15 +231,9 @@ def test_missing_negative_half_is_reported_once(name, tensor, options, warnings,
 
 
 @pytest.mark.parametrize("name", FAMILIES)
-def test_stochastic_scheduler_warns_that_it_ignores_the_generator(name, caplog):
-    warn_once.cache_clear()
+def test_stochastic_scheduler_uses_the_generator(name):
     pipe = build(name, scheduler=FlowMatchEulerDiscreteScheduler(stochastic_sampling=True))
-    generate(pipe, generator=None)
-    assert "seed" not in caplog.text
-    assert not torch.equal(generate(pipe), generate(pipe))
-    assert caplog.text.count("`stochastic_sampling` adds noise that ignores the seed") == 1
-    warn_once.cache_clear()
-    caplog.clear()
+    stochastic = generate(pipe)
+    assert torch.equal(generate(pipe), stochastic)
     pipe.scheduler.register_to_config(stochastic_sampling=False)
-    assert torch.equal(generate(pipe), generate(pipe))
-    assert "seed" not in caplog.text
+    assert not torch.equal(generate(pipe), stochastic)

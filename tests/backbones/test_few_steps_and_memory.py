@@ -13,7 +13,6 @@ from PIL import Image
 from safetensors.torch import save_file
 
 from demo_t2v.backbones.activations import BatchSpec, ComponentInfo
-from demo_t2v.core.messages import warn_once
 from demo_t2v.diffusion.schedulers import make_flow_scheduler
 from demo_t2v.model_zoo.memory import (
     build_batch_spec,
@@ -80,21 +79,19 @@ def test_euler_equals_diffusers_with_explicit_sigmas(root: Path) -> None:
     assert np.array_equal(run(load_runner(root / "wan", **options)), run_diffusers(pipeline))
 
 
-def test_existing_output_folder_keeps_its_euler_schedule(
-    root: Path, caplog: pytest.LogCaptureFixture
-) -> None:
+def test_old_euler_schedule_is_a_changed_setting_for_new_videos(root: Path) -> None:
     """Earlier versions used linspace spacing and did not record it."""
-    warn_once.cache_clear()
     words = (*GENERATE, "--scheduler", "euler", "--format", "png", "--batch-size", 1)
     linspace = ("--timestep-spacing", "linspace", "--repeat", 2)
     assert in_process.run(root, *words, *linspace, "--out", "old").returncode == 0
     first, second = read_records(root / "old")
-    del first["settings"]["timestep_spacing"]
+    del first["settings"]["timestep_spacing"], first["version"]
     (root / "old/manifest.jsonl").write_text(json.dumps(first) + "\n")
-    done = in_process.run(root, *words, "--repeat", 2, "--out", "old", "--json")
-    assert json.loads(done.stdout)["skipped"] == 1
+    assert "1 already existed" in in_process.run(root, *words, "--out", "old").stderr
+    done = in_process.run(root, *words, "--repeat", 2, "--out", "old")
+    assert_one_line(done, 2, "timestep_spacing 'linspace'")
+    assert in_process.run(root, *words, *linspace, "--out", "old").returncode == 0
     assert read_records(root / "old")[1]["sha256"] == second["sha256"]
-    assert "old contains videos generated with --timestep-spacing linspace" in caplog.text
     done = in_process.run(root, *words, "--timestep-spacing", "trailing", "--out", "old")
     assert_one_line(done, 2, "was generated with timestep_spacing 'linspace'")
     assert in_process.run(root, *words, "--out", "new").returncode == 0

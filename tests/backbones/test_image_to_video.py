@@ -21,7 +21,7 @@ from demo_t2v.motion_pipelines import (
     WanImageToVideoMotionPipeline,
 )
 from helpers.pipelines import seeded
-from helpers.tiny_video_models import ltx_components, wan_image_components
+from helpers.tiny_video_models import follow_authors, ltx_components, wan_image_components
 
 CONTENT, LEFT, UP = "in the sky, a car", "moves to the left", "rises"
 TIMELINE = [(0, LEFT), (9, UP)]
@@ -46,10 +46,10 @@ def is_ltx(model: str) -> bool:
 
 
 def plain(model: str) -> Any:
-    """Return the unmodified diffusers pipeline."""
+    """Return the diffusers pipeline."""
     kinds = {"LTX-Video": LTXImageToVideoPipeline, "LTX-Video 0.9.7": LTXConditionPipeline}
     kind: Any = kinds.get(model, WanImageToVideoPipeline)
-    return kind(**components(model))
+    return follow_authors(kind)(**components(model))
 
 
 def motion_pipeline(model: str) -> Any:

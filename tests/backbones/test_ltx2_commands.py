@@ -118,7 +118,7 @@ def test_eight_unguided_steps_use_the_distilled_schedule(runner: Runner) -> None
     ("distilled", "options", "warnings"),
     [
         (True, "--steps 2", 1),
-        (True, "--guidance 2", 1),
+        (True, "--guidance 2", 0),
         (True, "", 0),
         (False, "--steps 2 --guidance 1", 0),
     ],
@@ -131,7 +131,7 @@ def test_distilled_model_warns_if_it_loses_its_schedule(
     size = ("--frames", 1, "--height", 64, "--width", 64)
     done = in_process.run(tmp_path, "generate", "a dog", "--model", model, *size, *options.split())
     assert done.returncode == 0, done.stderr
-    assert caplog.text.count("distilled for. Set --steps to 8 and --guidance to 1.") == warnings
+    assert caplog.text.count("distilled for. Set --steps to 8.") == warnings
 
 
 @pytest.mark.parametrize(("max_memory", "projections"), [(None, 2), (10**10, 4)])
@@ -282,3 +282,12 @@ def test_old_diffusers_is_rejected_before_downloading_weights(
         done = in_process.run(tmp_path, "generate", "a dog", "--model", "org/name")
     assert_one_line(done, 2, "LTX-2 requires diffusers>=0.42. Run `pip install ")
     assert not downloaded_weights(repository)
+
+
+def test_distilled_model_keeps_its_schedule_with_cfg(tmp_path: Path) -> None:
+    model = save_ltx2(tmp_path / "model", distilled=True)
+    config = InferenceConfig(guidance_scale=2, num_frames=1, height=64, width=64)
+    runner = Runner.load(resolve(str(model)), config)
+    runner.denoise([Job("1", "a dog", 0, 0)])
+    expected = [1000, 993.75, 987.5, 981.25, 975, 909.375, 725, 421.875]
+    assert runner.pipeline.scheduler.timesteps.tolist() == pytest.approx(expected)

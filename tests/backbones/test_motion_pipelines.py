@@ -1,6 +1,5 @@
 """Motion prompts in the diffusers Wan and LTX-Video pipelines, tested with tiny models."""
 
-import inspect
 import json
 import multiprocessing
 import os
@@ -30,7 +29,6 @@ from torch import Tensor, distributed
 
 from demo_t2v.backbones.activations import BatchSpec
 from demo_t2v.backbones.guided_transformer import FrameTextProcessor
-from demo_t2v.backbones.specs import DIFFUSERS_MODELS
 from demo_t2v.config import InferenceConfig
 from demo_t2v.core.errors import MotionPromptError
 from demo_t2v.data.clips.whole_clips import read_frames
@@ -50,7 +48,12 @@ from helpers.hub import FolderHub, hub_at
 from helpers.pipelines import differ
 from helpers.program import ON_GPU, assert_one_line, run
 from helpers.systems import needs_fork, needs_sparse_files
-from helpers.tiny_video_models import ltx_components, wan_components, wan_transformer
+from helpers.tiny_video_models import (
+    follow_authors,
+    ltx_components,
+    wan_components,
+    wan_transformer,
+)
 
 CONTENT, LEFT, UP = "in the sky, a car", "moves to the left", "rises"
 LENGTH = 16
@@ -100,7 +103,7 @@ def test_single_motion_prompt_equals_the_concatenated_prompt(
 ) -> None:
     parts = components()
     pipeline = ours(**parts)
-    expected = latents(plain(**parts), f"{CONTENT} {LEFT}")
+    expected = latents(follow_authors(plain)(**parts), f"{CONTENT} {LEFT}")
     for options in ({}, {"guider": make_guidance(scale)}):
         assert torch.equal(latents(pipeline, f"{CONTENT} {LEFT}", **options), expected)
     for options in ({"motion_prompt": LEFT}, {"motion_prompt": [(0, LEFT), (9, LEFT)]}):
@@ -410,24 +413,6 @@ def test_arguments_that_conflict_with_motion_prompts_are_rejected(
         latents(ltx, motion_prompt=LEFT, **{name: value})
 
 
-@pytest.mark.parametrize("name", DIFFUSERS_MODELS)
-def test_call_defaults_match_diffusers(name: str) -> None:
-    plain = getattr(diffusers, name)
-    known = {
-        key: value.default for key, value in inspect.signature(plain.__call__).parameters.items()
-    }
-    defaults = DIFFUSERS_MODELS[name]
-    assert (defaults.side, defaults.width, defaults.frames) == (
-        known["height"],
-        known["width"],
-        known["num_frames"],
-    )
-    assert (defaults.steps, defaults.guidance) == (
-        known["num_inference_steps"],
-        known["guidance_scale"],
-    )
-
-
 def test_both_wan_2_2_transformers_are_prepared(monkeypatch: pytest.MonkeyPatch) -> None:
     """Both are compiled, and each keeps its default guidance scale unless one is configured."""
     compiled: list[Any] = []
@@ -438,14 +423,27 @@ def test_both_wan_2_2_transformers_are_prepared(monkeypatch: pytest.MonkeyPatch)
     get_calls(pipeline).configure_pipeline(config)
     assert compiled == [parts["transformer"], parts["transformer_2"]]
     assert get_calls(pipeline).get_pipeline_arguments(config)["guidance_scale_2"] == 3.0
-    for change in (
-        {"guidance_scale": 6.0},
-        {"content_guidance_scale": 6.0},
-        {"motion_guidance_scale": 6.0},
-        {"guidance_interval": (0.5, 1.0)},
+    for change, second in (
+        ({"guidance_scale": 6.0}, None),
+        ({"content_guidance_scale": 6.0, "motion_guidance_scale": 6.0}, None),
+        ({"motion_guidance_scale": 6.0}, 3.0),
+        ({"guidance_interval": (0.5, 1.0)}, 3.0),
     ):
         arguments = get_calls(pipeline).get_pipeline_arguments(config.model_copy(update=change))
-        assert "guidance_scale_2" not in arguments, change
+        assert arguments.get("guidance_scale_2") == second, change
+
+
+def test_motion_guidance_keeps_the_content_scale_of_each_expert() -> None:
+    parts = wan_components() | {"transformer_2": wan_transformer(), "boundary_ratio": 0.875}
+    pipeline = WanMotionPipeline(**parts)
+    config = get_model_info(pipeline).resolve_config(InferenceConfig(motion_guidance_scale=6.0))
+    arguments = get_calls(pipeline).get_pipeline_arguments(config)
+    del arguments["output_type"]
+    shared = {"steps": 4, "motion_prompt": LEFT}
+    found = latents(pipeline, guider=make_guidance(**config.guidance_kwargs), **arguments, **shared)
+    shared |= {"guidance_scale": 4.0, "motion_guidance_scale": 6.0, "flow_shift": config.flow_shift}
+    assert torch.equal(found, latents(pipeline, guidance_scale_2=3.0, **shared))
+    assert not torch.equal(found, latents(pipeline, **shared))
 
 
 def test_ltx_receives_fps_and_decoder_noise(ltx: LTXMotionPipeline) -> None:

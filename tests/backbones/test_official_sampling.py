@@ -121,7 +121,7 @@ def test_ltx2_vocoder_runs_in_float32_and_cannot_cost_the_frames(root: Path, cap
 
 
 def test_ltx2_videos_of_0_6_stay_finished_and_are_not_mixed_silently(
-    root: Path, tmp_path: Path, caplog: Any
+    root: Path, tmp_path: Path
 ) -> None:
     words = ("generate", "a", "--model", root / "ltx2", "--height", 64, "--width", 64)
     words += ("--frames", 9, "--steps", 1, "--guidance", 1, "--repeat")
@@ -130,12 +130,12 @@ def test_ltx2_videos_of_0_6_stay_finished_and_are_not_mixed_silently(
     manifest = tmp_path / "outputs" / MANIFEST
     records = [json.loads(line) for line in manifest.read_text("utf-8").splitlines()]
     for record in records:
-        del record["sampling_revision"]
+        del record["version"]
     manifest.write_text("".join(json.dumps(record) + "\n" for record in records))
     assert "0 generated, 2 already existed" in in_process.run(tmp_path, *words, 2).stderr
-    assert "before version 0.7" not in caplog.text
+    assert in_process.run(tmp_path, *words, 3, "--out", "outputs").returncode == 2
+    manifest.write_text("".join(json.dumps(r | {"sampling_revision": 1}) + "\n" for r in records))
     assert "1 generated, 2 already existed" in in_process.run(tmp_path, *words, 3).stderr
-    assert "before version 0.7, which corrected LTX-2's noise schedule" in caplog.text
 
 
 def test_ltx2_checkpoint_brings_its_own_connectors(tmp_path: Path, caplog: Any) -> None:

@@ -230,9 +230,7 @@ def test_cli_rejects_invalid_shift_or_scheduler(
     in_process.assert_refused(folder, line, *VIDEO, *words)
 
 
-def test_existing_output_folder_keeps_its_earlier_defaults(
-    folder: Path, caplog: pytest.LogCaptureFixture
-) -> None:
+def test_folder_with_earlier_defaults_stays_complete(folder: Path) -> None:
     """Older videos used the scheduler's shift, which their manifest does not record."""
     earlier = ("--guidance", "5", "--negative", "", "--flow-shift", "3")
     words = (*VIDEO, "--out", "earlier")
@@ -242,14 +240,13 @@ def test_existing_output_folder_keeps_its_earlier_defaults(
     manifest = folder / "earlier/manifest.jsonl"
     entry = json.loads(manifest.read_text("utf-8"))
     assert entry["settings"].pop("flow_shift") is None
+    del entry["version"]
     manifest.write_text(json.dumps(entry) + "\n")
     for options in ((), earlier):
         done = in_process.run(folder, *words, *options, "--json")
         assert json.loads(done.stdout)["skipped"] == 1
-    assert (
-        "earlier was created with the defaults of an older version, so its flow shift and "
-        "negative prompt" in caplog.text
-    )
+    assert_one_line(in_process.run(folder, *words, "--repeat", 2), 2, *refused)
+    assert in_process.run(folder, *words, *earlier, "--repeat", 2).returncode == 0
     assert_one_line(in_process.run(folder, *words, "--flow-shift", "8"), 2, *refused)
 
 

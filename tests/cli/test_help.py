@@ -83,7 +83,7 @@ def test_generate_lists_every_option_in_exactly_one_group() -> None:
 
 def test_model_help_names_the_command_line_default() -> None:
     entry = option_groups("generate")["Common options"]["--model"]
-    assert "(default: tiny, or sprites if only that model supports the prompt)" in entry
+    assert "(default: tiny, or sprites if only that model can show the prompts)" in entry
     assert InferenceConfig().model == "sprites"
 
 

@@ -15,6 +15,7 @@ from demo_t2v.inference.runner import Runner
 from demo_t2v.inference.workload import Workload
 from demo_t2v.model_zoo.resolve import resolve_for_config
 from demo_t2v.motion_pipelines import LTXMotionPipeline, WanImageToVideoMotionPipeline
+from helpers.folder_writer import store_video
 from helpers.http_server import serve
 from helpers.hub import FolderHub, hub_at
 from helpers.tiny_video_models import ltx_components, wan_image_components
@@ -48,7 +49,7 @@ def prepare(root, tmp_path):
 
 def finish(work):
     (job,) = work.missing
-    return work.folder.save(job, np.zeros((1, 16, 16, 3), np.uint8), 0)["file"]
+    return store_video(work.folder, work.plan, job, np.zeros((1, 16, 16, 3), np.uint8))["file"]
 
 
 def describe_plan(work):
@@ -59,22 +60,24 @@ def describe_plan(work):
 
 
 @pytest.mark.parametrize(
-    ("images", "options", "shift", "warns"),
+    ("images", "options", "shift"),
     [
-        (["wide"], {"height": 720}, 5, False),
-        (["tall"], {"width": 720}, 5, False),
-        (["tall"], {"height": 832}, None, False),  # None keeps the scheduler's shift of 3
-        (["tall", "square"], {"width": 832}, 5, False),
-        (["wide", "tall"], {}, None, False),
-        (["wide", "tall"], {"height": 720}, None, True),
-        (["wide", "tall"], {"height": 832}, 5, True),
-        (["wide", "tall"], {"height": 720, "flow_shift": 4}, 4, False),
+        (["wide"], {"height": 720}, 5),
+        (["tall"], {"width": 720}, 5),
+        (["tall"], {"height": 832}, None),  # None keeps the scheduler's shift of 3
+        (["tall", "square"], {"width": 832}, 5),
+        (["wide", "tall"], {}, None),
+        (["wide", "tall"], {"height": 720, "flow_shift": 4}, 4),
     ],
 )
-def test_flow_shift_follows_the_video_size(prepare, caplog, images, options, shift, warns):
+def test_flow_shift_follows_the_video_size(prepare, images, options, shift):
     work = prepare(*images, **options)
-    assert work.config.flow_shift == work.folder.settings["flow_shift"] == shift
-    assert (f"all videos of this command use {shift or 3}." in caplog.text) == warns
+    assert work.config.flow_shift == work.settings["flow_shift"] == shift
+
+
+def test_each_video_gets_the_flow_shift_that_it_has_alone(prepare):
+    work = prepare("wide", "tall", height=720)
+    assert [job.flow_shift or work.config.flow_shift for job in work.jobs] == [5, None]
 
 
 @pytest.mark.parametrize(
@@ -128,7 +131,7 @@ def test_a_row_without_an_image_keeps_its_size_and_stays_finished(prepare):
 def test_a_video_of_another_size_is_not_finished(prepare):
     first = finish(prepare("square"))
     standard = {"height": 480, "width": 832}
-    with pytest.raises(UserError, match=r"with size \[624, 624\], not \[480, 832\]"):
+    with pytest.raises(UserError, match=r"with height 624, not 480"):
         prepare("square", **standard)
     assert finish(prepare("square", allow_variants=True, **standard)) != first
     assert not prepare("square", allow_variants=True, **standard).missing

@@ -10,7 +10,7 @@ from diffusers import AutoencoderKLWan, WanTransformer3DModel
 
 from demo_t2v.cli import app
 from demo_t2v.config import InferenceConfig
-from demo_t2v.inference import runner
+from demo_t2v.inference import placement, runner
 from demo_t2v.inference.jobs import make_jobs
 from demo_t2v.models.unet import DemoUNet
 from helpers import loras
@@ -34,8 +34,8 @@ def limit_memory(kind, method, fits):
 def move(monkeypatch):
     """A mock that records the offloading strategies which a GPU would try."""
     monkeypatch.setattr(runner, "list_leaner_offloads", lambda *_: ["model", "group"])
-    monkeypatch.setattr(runner, "move_to_device", Mock())
-    return runner.move_to_device
+    monkeypatch.setattr(placement, "move_to_device", Mock())
+    return placement.move_to_device
 
 
 @pytest.mark.parametrize("command", ["generate car", "explain car", "grid --content a --motion b"])
@@ -88,7 +88,9 @@ def test_decoder_is_retried_once_and_fits_with_tiling(tmp_path, move):
 
 def test_batch_size_is_restored_after_offloading(move):
     config = InferenceConfig(batch_size=2, num_frames=1, guidance_scale=1)
-    generator = runner.Runner(loras.make_pipeline(), config, leaner_offloads=["model"])
+    generator = runner.Runner(
+        loras.make_pipeline(), config, placement=placement.Placement(["none", "model"])
+    )
     jobs = make_jobs([("1", "a car")], 4, 0)
     sizes = []
     with limit_memory(DemoUNet, "forward", lambda *_: move.called):

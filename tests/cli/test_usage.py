@@ -286,17 +286,14 @@ def test_broken_links(folder: Path, words: str) -> None:
     in_process.assert_refused(folder, "(its target gone does not exist)", *words.split())
 
 
-def test_flag_aliases_are_accepted(folder: Path, caplog: pytest.LogCaptureFixture) -> None:
+def test_flag_aliases_are_accepted(folder: Path) -> None:
     """Covers diffusers names, official names and config keys."""
     words = "--prompt 'x = a car' --model model --num-frames 2 --num_inference_steps 1"
-    words += " --cfg-scale 2 --negative_prompt b --output-dir other.mp4 --format GIF --decoder_bs 1"
+    words += " --cfg-scale 2 --negative_prompt b --output-dir other --format GIF --decoder_bs 1"
     done = in_process.run(folder, "generate", *shlex.split(words), "-q")
-    assert done.stdout == "other.mp4/1-x-a-car-0.gif\n", done.stderr
+    assert done.stdout == "other/1-x-a-car-0.gif\n", done.stderr
     assert "1 generated" not in done.stderr
-    assert (
-        "--out expects a folder, so the videos will be saved inside other.mp4." in caplog.messages
-    )
-    (entry,) = read_manifest(folder / "other.mp4").values()
+    (entry,) = read_manifest(folder / "other").values()
     assert entry["prompt"] == "x = a car"
     used = {"num_frames": 2, "num_inference_steps": 1, "guidance_scale": 2, "negative_prompt": "b"}
     assert entry["settings"].items() >= used.items()

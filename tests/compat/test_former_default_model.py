@@ -15,7 +15,7 @@ from safetensors.torch import load_file, save_file
 
 from demo_t2v import DemoPipeline
 from helpers.program import ENVIRONMENT, PYTHON, TIMEOUT
-from helpers.stored_data import read_json, read_manifest, succeed, unpack, write_json
+from helpers.stored_data import read_json, read_manifest, run, succeed, unpack, write_json
 
 HASHES = {"tiny-0.6": "e07b161f193fccf6", "tiny-0.7": "b940798ddef15224"}
 """The fingerprints in the manifests of 0.6 and 0.7."""
@@ -138,8 +138,6 @@ def test_videos_stay_finished_and_new_ones_use_the_new_weights(folder: Path) -> 
     manifest = out / "manifest.jsonl"
     manifest.write_bytes(manifest.read_bytes().replace(b"tiny-0.6", b"tiny"))
     assert succeed(folder, GENERATE).stdout == ""
-    done = succeed(folder, GENERATE, "--repeat", 2, new_process=True)
-    assert "earlier version" in done.stderr
-    assert read_hashes(out) == [former, current]
-    succeed(folder, GENERATE, "--overwrite")
-    assert read_hashes(out) == [current, current]
+    assert run(folder, GENERATE, "--repeat", 2, "--out", "outputs").returncode == 2
+    succeed(folder, GENERATE, "--repeat", 2)
+    assert read_hashes(out) == [former, current, current]

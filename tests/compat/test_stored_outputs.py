@@ -35,7 +35,7 @@ LOST_VIDEOS = {
     "0.1": (FIRST, ()),
     "0.2": (FIRST, ()),
     "0.3": (FIRST, ()),
-    "0.4": (FIRST, ()),
+    "0.4": (FIRST, ("outputs-pictures",)),
     "0.5": (FIRST, ("outputs-asked", "outputs-toys")),
     "0.6": (FIRST, ("outputs-tiny",)),
     "0.7": (LAST, ("outputs-tiny", "outputs-former", "outputs-lora", "outputs-token")),
@@ -46,7 +46,8 @@ LOST_VIDEOS = {
 }
 """For each release with finished folders: the videos to delete, and the folders to leave alone.
 
-No command writes `outputs-asked`, and the other exceptions depend on the built-in weights.
+No command writes `outputs-asked`, `outputs-pictures` has former defaults, and the other
+exceptions depend on the built-in weights.
 """
 
 
@@ -96,12 +97,23 @@ def test_deleted_videos_come_back_the_same(release: str, tmp_path: Path) -> None
     frames = {video: read_frames(video) for video in records}
     rates = {video: read_video(video)[1] for video in records if video.is_file()}
     delete(records)
-    for command in read_commands(release, stored):
-        succeed(stored, command)
-    for video, record in records.items():
-        found = read_frames(video)
+    commands = {
+        stored / line: command
+        for command in read_commands(release, stored)
+        for line in succeed(stored, command).stdout.splitlines()
+    }
+    for number, (video, record) in enumerate(records.items()):
         (new,) = (each for each in read_manifest(video.parent) if each["file"] == video.name)
-        assert new["seed"] == record["seed"], video
+        if "row_seed" in record:  # such a row now uses exactly its seed
+            assert new["seed"] == record["row_seed"] + record["repeat"], video
+            continue
+        if new["model_hash"] != record["model_hash"]:  # a command now uses one model
+            assert (record["model"], new["model"]) == ("sprites", "tiny"), video
+            continue
+        found = read_frames(video)
+        if new["seed"] != record["seed"]:  # a typed prompt needs the recorded seed
+            options = ("--seed", record["seed"], "--repeat", 1, "--out", f"again-{number}")
+            found = read_frames(stored / succeed(stored, commands[video], *options).stdout.strip())
         if video.is_dir():
             assert is_same(found, frames[video]), video
             continue
@@ -110,22 +122,6 @@ def test_deleted_videos_come_back_the_same(release: str, tmp_path: Path) -> None
             assert new["model_hash"] == record["model_hash"], video
         elif release != "0.1":  # 0.1 used other codec settings
             assert np.abs(found - frames[video]).mean() < 1, video
-
-
-def test_video_with_its_own_seed_comes_back_from_the_same_built_in_model(tmp_path: Path) -> None:
-    stored = unpack("0.28", tmp_path, "commands.txt", "prompts.csv", "outputs")
-    out, name = stored / "outputs", "2-a-carrot-falls-0.mp4"
-    before = {record["file"]: record for record in read_manifest(out)}
-    assert [record["model"] for record in before.values()].count("sprites") == 1
-    frames = read_frames(out / name)
-    (out / name).unlink()
-    kept = read_times(out, "*.mp4")
-    succeed(stored, *read_commands("0.28", stored))
-    assert kept.items() < read_times(out, "*.mp4").items()
-    after = {record["file"]: record for record in read_manifest(out)}
-    assert after.keys() == before.keys()
-    assert (after[name]["model"], after[name]["seed"]) == ("sprites", before[name]["seed"])
-    assert np.abs(read_frames(out / name) - frames).mean() < 1.5
 
 
 @pytest.mark.slow
@@ -221,3 +217,17 @@ def test_backup_of_an_edited_video_is_kept_and_not_evaluated(tmp_path: Path) -> 
     assert [file.read_bytes() for file in backups] == edits
     succeed(stored, "evaluate videos made --out new.json")
     assert [row["name"] for row in read_json(stored / "new.json")["videos"]] == [video.name]
+
+
+def test_mixed_folder_opens_but_gets_no_videos_of_one_model_only(tmp_path: Path) -> None:
+    stored = unpack("0.28", tmp_path, "commands.txt", "prompts.csv", "outputs")
+    out = stored / "outputs"
+    assert {record["model"] for record in read_manifest(out)} == {"tiny", "sprites"}
+    before = read_times(out, "*")
+    (command,) = (line for line in read_commands("0.28", stored) if "--prompts" in line)
+    assert succeed(stored, command).stdout == ""
+    done = run(stored, command, "--repeat", 2)
+    assert done.returncode == 2
+    assert "sprites" in done.stderr
+    succeed(stored, "evaluate videos outputs --out new.json")
+    assert read_times(out, "*") == before

@@ -226,4 +226,4 @@ def test_unsupported_operation_stops_the_run(
 def test_ray_rejects_device_index() -> None:
     config = InferenceConfig(device="cuda:1", engine="ray")
     with pytest.raises(ConfigError, match="Ray assigns a GPU to each actor"):
-        next(run_on_ray(None, [], config))  # type: ignore[arg-type]
+        next(run_on_ray(None, None, config, None))  # type: ignore[arg-type]

@@ -82,7 +82,7 @@ def test_every_named_scheduler_samples_a_gaussian(
     name: SchedulerName, saved: Mapping[str, Any]
 ) -> None:
     scheduler = make_scheduler(name, saved)
-    for key in ("beta_start", "beta_end", "prediction_type", "timestep_spacing"):
+    for key in ("beta_start", "beta_end", "prediction_type"):
         assert scheduler.config[key] == saved[key]
     latents = sample(scheduler, 48, 0.5, consistent=name == "lcm")
     assert float(latents.mean()) == pytest.approx(MEAN, abs=0.1)
@@ -143,7 +143,6 @@ def test_default_config_values_are_preserved(name: SchedulerName) -> None:
     source = DDIMScheduler()
     created = make_scheduler(name, source.config)
     assert torch.equal(created.alphas_cumprod, source.alphas_cumprod)
-    assert created.config["timestep_spacing"] == "leading"
 
 
 @pytest.mark.parametrize(
@@ -269,7 +268,8 @@ def test_many_leading_steps_warn_if_they_skip_the_noisiest_timesteps(
     caplog: pytest.LogCaptureFixture, name: Any, steps: int, first: int, warns: bool
 ) -> None:
     warn_once.cache_clear()
-    scheduler = make_scheduler(name, make_modelscope_scheduler().config)
+    config = make_modelscope_scheduler().config
+    scheduler = type(make_scheduler(name, config)).from_config(config, timestep_spacing="leading")
     set_timesteps(scheduler, steps, None, CPU)
     assert scheduler.timesteps[0] == first
     assert (f"starts at timestep {first} of 1,000" in caplog.text) == warns
@@ -286,3 +286,16 @@ def test_default_scheduler_and_usual_steps_are_silent(caplog: pytest.LogCaptureF
             for steps in (4, 20, 25, 50):
                 set_timesteps(make_scheduler(name, config), steps, None, CPU)
     assert not caplog.messages
+
+
+@pytest.mark.parametrize("name", ["dpm++", "unipc", "ddim", "euler", "euler_a", "heun", "ddpm"])
+@pytest.mark.parametrize("steps", [4, 61, 250, 500, 1000])
+def test_a_chosen_scheduler_starts_the_official_model_at_pure_noise(name: str, steps: int) -> None:
+    scheduler = make_scheduler(name, make_modelscope_scheduler().config)
+    set_timesteps(scheduler, steps, None, torch.device("cpu"))
+    assert scheduler.timesteps[0] >= 975
+    latents = torch.ones(1, 4, 2, 2, 2)
+    for timestep in scheduler.timesteps:
+        scheduler.scale_model_input(latents, timestep)
+        latents = scheduler.step(torch.zeros_like(latents), timestep, latents).prev_sample
+    assert latents.isfinite().all()

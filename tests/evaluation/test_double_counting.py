@@ -95,6 +95,6 @@ def test_a_benchmark_warns_if_its_videos_are_among_the_real_ones(flat_folder, ca
     work = BenchmarkRun.prepare(*arguments).work
     assert not caplog.text
     work.folder.path.mkdir(parents=True, exist_ok=True)
-    shutil.copy("made/a.mp4", work.folder.get_video_path(work.jobs[0]))
+    shutil.copy("made/a.mp4", work.list_files()[work.jobs[0]])
     BenchmarkRun.prepare(*arguments, overwrite=True)
     assert "both generated and real (1 in all" in caplog.text

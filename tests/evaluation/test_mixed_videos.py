@@ -5,6 +5,7 @@ import tarfile
 from dataclasses import replace
 from html import unescape
 from pathlib import Path
+from tempfile import TemporaryDirectory
 
 import numpy as np
 import pytest
@@ -16,7 +17,6 @@ from demo_t2v.core.atomic_io import hash_path
 from demo_t2v.core.messages import warn_once
 from demo_t2v.data.video import write_video
 from demo_t2v.evaluation.mixed_videos import warn_about_mixed_videos
-from demo_t2v.evaluation.record_types import drop_unexpected_values
 from demo_t2v.evaluation.results import read_results, save_results
 from demo_t2v.evaluation.videos import VideoSource
 from demo_t2v.inference.manifest import read_manifest
@@ -39,18 +39,19 @@ def record(prompt="a dog runs", settings=None, **fields):
     return base | {"settings": USUAL | (settings or {})} | fields
 
 
-BOUNCING_ROCKET = record("a rocket", id="2", motion="bounces", **SPRITES)
-
-
 def lora(name, digest):
     return {"lora": name, "lora_hash": digest, "lora_strength": 1.0}
 
 
 def check(*records, prompt=None):
     """Return the note for videos named 0, 1, and so on. `prompt` acts like --prompts."""
+    with TemporaryDirectory() as folder:
+        lines = (json.dumps(r | {"file": str(n)}) + "\n" for n, r in enumerate(records))
+        Path(folder, "manifest.jsonl").write_text("".join(lines))
+        records = read_manifest(Path(folder)).values()
     videos = [
         VideoSource(str(n), Path(), prompt or r.get("prompt", ""), str(r.get("id")), record=r)
-        for n, r in enumerate(map(drop_unexpected_values, records))
+        for n, r in enumerate(records)
     ]
     return "".join(warn_about_mixed_videos(Path("out"), videos))
 
@@ -136,25 +137,7 @@ def test_values_of_unexpected_types_are_silent(value):
     for key in usual["settings"]:
         note = check(usual, usual | {"settings": usual["settings"] | {key: value}})
         assert note == "" or not isinstance(value, list | dict), key  # the others may be valid
-    assert check(usual, usual | {"settings": USUAL | {"guide_scale": 2}}) == ""
-
-
-@pytest.mark.parametrize(
-    ("records", "is_mixed"),
-    [
-        ([record(), record("a frog jumps", {"guidance_scale": 2.5}, **SPRITES)], False),
-        ([record(), record("a frog jumps", {"num_frames": 8}, **SPRITES)], True),
-        ([record(), record("a rocket", **SPRITES)], True),
-        ([record(), record("a rocket", **SPRITES), BOUNCING_ROCKET], False),
-        ([record(), record("a dog runs", id="2", **SPRITES)], True),
-        ([record("a frog sits"), record("a frog jumps", **SPRITES)], True),
-        ([record(), record("a frog jumps", model="toys", model_hash="3")], True),
-        ([record(), record(settings={"fps": 9}), record("a frog jumps", **SPRITES)], True),
-        ([record(), record("a frog", {"fps": "x", "speed": []}, motion="1s: x", **SPRITES)], False),
-    ],
-)
-def test_only_the_automatic_choice_of_models_is_silent(records, is_mixed):
-    assert bool(check(*records)) == is_mixed
+    assert check(usual, usual | {"settings": usual["settings"] | {"guide_scale": 2}}) == ""
 
 
 def test_edited_rows_are_counted():
@@ -181,7 +164,10 @@ def test_folders_of_every_release_warn_only_if_they_are_mixed(tmp_path):
         if check(*read_manifest(folder).values())
     }
     assert len(folders) > 60
-    assert mixed == {"271dc34/outputs", "82e2f43/outputs-asked", "82e2f43/outputs-toys"}
+    assert mixed == {"271dc34/outputs", "82e2f43/outputs-asked", "82e2f43/outputs-toys"} | {
+        "bfdd60cb/outputs",
+        "f6555cb/outputs-tiny",
+    }
 
 
 def test_the_note_stays_text_in_every_report_and_changes_no_score(tmp_path, caplog):
@@ -245,3 +231,7 @@ def test_a_report_notes_different_prompt_files(tmp_path, hashes, has_note):
     done = run(tmp_path, "evaluate", "report", "0.json", "1.json")
     assert done.returncode == 0
     assert ("prompt files that differ" in done.stdout) == has_note
+
+
+def test_two_built_in_models_are_a_mixture():
+    assert "sprites" in check(record(), record("a frog jumps", **SPRITES))

@@ -521,7 +521,7 @@ def test_videos_are_reused_for_another_path_to_the_same_lora(
         folder.mkdir(exist_ok=True)
         settings = get_video_settings(config) | {"lora_hash": hash_path(file)[:16]}
         record = {"file": f"{name}.mp4", "model": model.name, "settings": settings}
-        OutputFolder(folder, model.name, settings).append_record(record)
+        OutputFolder(folder).append_record(record)
         folders.append(folder)
     assert folders[0] == folders[1] != folders[2]
 

@@ -350,7 +350,7 @@ def edit_manifest(old: str, new: str):
             edit_manifest('"seed": 1', '"seed": "one"'),
             "does not record a valid prompt and seed for 1.mp4",
         ),
-        (edit_manifest('"fps": 8', '"fps": 8, "dtype": "float32"'), "different `dtype` values"),
+        (edit_manifest('"fps": 8', '"fps": 8, "height": 64'), "different `height` values"),
         (edit_manifest('"fps": 8', '"fps": 9, "float32_retry": true'), "different `fps` values"),
         (edit_manifest("0.mp4", "0.gif"), "0.gif. Generate the videos in a new folder"),
         (lambda mine: (mine.parent / "vb").mkdir(), "vb already exists. Choose a new folder name."),

@@ -3,12 +3,14 @@
 The pipeline call is replaced by a stub, and each "video" is the JSON of the stub's inputs. The CLI,
 routing, naming, batching, file moves and the manifest are real. The rules are:
 
-- Every video of a successful command has the same inputs as in an empty folder, apart from the two
-  exceptions under "Output folders" in `docs/reference/generation_details.md`.
-- A finished video changes only if `--overwrite` requests its prompt and seed again.
-- A successful command succeeds again and generates nothing.
-- A command that works in an empty folder fails only to protect a batch from a video with other
-  settings, or because of a model that its prompt keeps.
+- Every video of a successful command has the same inputs as in an empty folder, and one model. Only
+  a row without an ID or seed may keep a video that it had in another position.
+- A finished video moves only if `--overwrite` requests it again, and is never deleted. In the
+  default folder, the new video must have the same settings.
+- No two commands store the same video twice.
+- A successful command succeeds again and generates nothing. So does the rerun of an interrupted
+  `--overwrite`, apart from the remaining videos.
+- A command that works in an empty folder fails only to protect a batch from other settings.
 """
 
 import copy
@@ -19,20 +21,18 @@ import shlex
 import shutil
 import tempfile
 from collections import Counter
-from contextlib import nullcontext
 from dataclasses import dataclass, replace
 from functools import cache
 from importlib import import_module
 from pathlib import Path
 from types import SimpleNamespace
-from unittest.mock import patch
 
 import torch
 from safetensors.torch import save_file
 
 from demo_t2v.conditioning.blend import Blend
 from demo_t2v.data.video import writing
-from demo_t2v.inference import default_model, runner
+from demo_t2v.inference import runner
 from demo_t2v.inference.outputs import OutputFolder
 from demo_t2v.loaders.base_model import build_base_model_metadata
 from demo_t2v.loaders.model_folder import BUILT_IN
@@ -179,17 +179,12 @@ class StubbedCli:
         self.calls.clear()
         self.unrecorded = None
         done = in_process.run(folder, *command.words)
-        jobs = () if done.returncode else self.work.jobs
-        return done, [folder / self.work.folder.get_video_path(job) for job in jobs]
+        files = {} if done.returncode else self.work.list_files()
+        return done, [folder / file for file in files.values()]
 
-    def _generate_fresh(self, command, kept_model=None):
+    def _generate_fresh(self, command):
         """Return a command's videos in an empty folder, or [] if the command fails there."""
-        choice = default_model.ModelChoice(kept_model)
-        forced = patch.object(default_model, "choose_model", lambda *_: choice)
-        with (
-            tempfile.TemporaryDirectory(dir=self.root) as name,
-            forced if kept_model else nullcontext(),
-        ):
+        with tempfile.TemporaryDirectory(dir=self.root) as name:
             return [read_video(path) for path in self.run(Path(name), command)[1]]
 
     def _interrupt_at(self, stage):
@@ -243,8 +238,8 @@ class StubbedCli:
         def keep_workload(*args, **options):
             self.work = generate(*args, **options)
 
-        def write_with_typed_prompt(folder, job, inputs, *rest):
-            return write(folder, job, inputs | {"typed": job.prompt}, *rest)
+        def write_with_typed_prompt(folder, record, inputs, *rest):
+            return write(folder, record, inputs | {"typed": record["prompt"]}, *rest)
 
         def append_record(folder, entry):
             self.unrecorded = folder.path / entry["file"]
@@ -265,7 +260,6 @@ class FolderChecker:
         self.cli = cli
         self.folder = folder
         self.unrecorded = set()
-        self.recorded = {}  # the inputs of each video, from before any corruption
 
     def damage(self, action, number):
         videos = list_videos(self.folder)
@@ -281,66 +275,64 @@ class FolderChecker:
         plain = replace(command, overwrite=False, stop=None)
         fresh = self.cli.generate_fresh(plain)
         before = {path: read_video(path) for path in list_videos(self.folder)}
-        kept = self._list_kept_models(command, before)
-        earlier = [self.recorded.get(path) for path in before]
         done, paths = self.cli.run(self.folder, command)
+        unrecorded = self.cli.unrecorded and self.folder / self.cli.unrecorded
         videos = [read_video(path) for path in paths]
         written = {self.folder / line for line in done.stdout.splitlines()}
-        self._check_nothing_lost(command, before, fresh, videos)
-        self._update_records(written)
+        self._check_nothing_lost(command, before, fresh)
+        self.unrecorded = self.unrecorded - written | {unrecorded}
+        if done.returncode == 130 and command.overwrite:
+            self._check_resume(
+                replace(plain, overwrite=command.stop[1] == 1), len(fresh) - len(written)
+            )
+        elif done.returncode and fresh and done.returncode != 130:
+            assert command.is_batch, done.stderr
+            assert not command.overwrite, done.stderr
+            assert "already exists" in done.stderr, done.stderr
         if done.returncode:
-            if fresh and done.returncode != 130:
-                self._check_refusal(command, plain, kept, done.stderr)
             return
         assert len(set(paths)) == len(paths), f"Two jobs share a file: {paths}"
         assert written <= set(paths), f"Unrequested videos: {written}"
         assert all(videos), f"Missing or corrupt videos among {paths}"
-        self._check_inputs(plain, videos, kept, earlier)
+        assert len({video["model"] for video in videos}) == 1
+        self._check_inputs(plain, zip(paths, videos, fresh, strict=True), before, written)
         again, paths = self.cli.run(self.folder, plain)
         assert (again.returncode, again.stdout) == (0, ""), f"Not finished: {again}"
         assert [*map(read_video, paths)] == videos, "A rerun reports other videos."
 
-    def _list_kept_models(self, command, before):
-        options = dict(command.options)
-        if "--model" in options or "--lora" in options:
-            return set()
-        out = options.get("--out", "outputs")
-        videos = [
-            before[path] or self.recorded.get(path) for path in before if path.parent.name == out
-        ]
-        return {(v["typed"], v["model"]) for v in videos if v and v["model"] in BUILT_IN}
-
-    def _update_records(self, written):
+    def _check_resume(self, command, remaining):
+        done, _ = self.cli.run(self.folder, command)
+        written = {self.folder / line for line in done.stdout.splitlines()}
         self.unrecorded -= written
-        if self.cli.unrecorded:
-            self.unrecorded.add(self.folder / self.cli.unrecorded)
-        for path in list_videos(self.folder):
-            if path not in self.unrecorded and (video := read_video(path)):
-                self.recorded[path] = video
+        assert done.returncode == 0, f"Cannot resume: {done.stderr}"
+        assert len(written) <= remaining, f"Generated {len(written)} videos, not {remaining}."
 
-    def _check_nothing_lost(self, command, before, fresh, videos):
-        requested = {(video["typed"], video["seed"]) for video in [*fresh, *videos] if video}
+    def _check_nothing_lost(self, command, before, fresh):
+        backups = [read_video(path) for path in self.folder.glob("*/.changed/*/*")]
         for path, old in before.items():
-            if old and path not in self.unrecorded and read_video(path) != old:
-                assert command.overwrite, f"{path.name} was replaced without --overwrite."
-                assert not fresh or (old["typed"], old["seed"]) in requested, f"Lost {path.name}."
+            if old and read_video(path) != old:
+                assert old in backups, f"{path.name} was deleted."
+                if path not in self.unrecorded:
+                    assert command.overwrite, f"{path.name} was moved without --overwrite."
+                    assert old["typed"] in {video["typed"] for video in fresh}, f"Lost {path.name}."
+                    assert command.is_batch or old in fresh, f"{path.name} had other settings."
 
-    def _check_refusal(self, command, plain, kept, error):
-        protects = command.is_batch and not command.overwrite and "already exists" in error
-        if not protects or "generated with seed" in error:  # another --seed adds videos
-            assert not all(self.cli.generate_fresh(plain, name) for _, name in kept), error
-
-    def _check_inputs(self, command, videos, kept, earlier):
-        for index, video in enumerate(videos):
-            expected = self.cli.generate_fresh(command)
-            if video not in expected and (video["typed"], video["model"]) in kept:  # exception 1
-                expected = self.cli.generate_fresh(command, video["model"])
-                if command.is_batch and video not in expected and video in earlier:  # exception 2
-                    options = (*command.options, ("--model", video["model"]))
-                    expected = self.cli.generate_fresh(replace(command, options=options))
-            if expected:
-                difference = sorted(video.items() ^ expected[index].items())
-                assert not difference, f"The video differs from an empty folder's: {difference}"
+    def _check_inputs(self, command, videos, before, written):
+        repeats = int(dict(command.options).get("--repeat", 1))
+        videos = [*videos]
+        for index, (path, video, expected) in enumerate(videos):
+            name, _, _, seed = (
+                ("1", "", "", "0") if command.prompt else command.rows[index // repeats]
+            )
+            if not (name or seed) and path not in written:  # the row may have moved
+                expected = expected | {"seed": video["seed"]}
+            difference = sorted(video.items() ^ expected.items())
+            assert not difference, f"The video differs from an empty folder's: {difference}"
+            if command.prompt and path in written and not command.overwrite:
+                copies = {
+                    old for old in before if before[old] == video and old.parent == path.parent
+                }
+                assert copies <= self.unrecorded | written, f"{path.name} is a second copy."
 
 
 def check_steps(cli, steps):

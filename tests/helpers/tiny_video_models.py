@@ -109,3 +109,27 @@ def ltx_components() -> dict[str, Any]:
         "transformer": transformer.eval(),
         "scheduler": scheduler,
     }
+
+
+def follow_authors(kind: Any) -> Any:
+    """Give a diffusers class the text mask, image compression and shift of the authors' code."""
+    if not kind.__name__.startswith("LTX"):
+        return kind
+    from diffusers import LTXConditionPipeline
+
+    from demo_t2v.backbones.ltx import compress_image
+    from demo_t2v.backbones.ltx2 import OFFICIAL_FLOW_SHIFT
+
+    def call(self: Any, *args: Any, **options: Any) -> Any:
+        if kind.__name__.startswith("LTX2"):
+            fixed = {"use_dynamic_shifting": False, "shift": OFFICIAL_FLOW_SHIFT}
+            self.scheduler = self.scheduler.from_config(self.scheduler.config, **fixed)
+        elif "image" in options:
+            options["image"] = compress_image(options["image"], options["height"], options["width"])
+        return kind.__call__(self, *args, **options)
+
+    methods = {
+        "__call__": call,
+        "_get_t5_prompt_embeds": LTXConditionPipeline._get_t5_prompt_embeds,
+    }
+    return type(kind.__name__, (kind,), methods)

@@ -2,45 +2,38 @@
 
 import errno
 import shutil
-from contextlib import suppress
 from dataclasses import replace
 from pathlib import Path
-from unittest.mock import Mock
 
 import numpy as np
 import pytest
 
-from demo_t2v.config import InferenceConfig, load
 from demo_t2v.core.atomic_io import hash_path
 from demo_t2v.data.folder import find_clips, list_dataset_files
 from demo_t2v.data.video import write_video
 from demo_t2v.evaluation.videos import list_videos
-from demo_t2v.inference.folders import open_folder
-from demo_t2v.inference.jobs import Job, make_jobs
-from demo_t2v.inference.mixed_workload import MixedWorkload
-from demo_t2v.inference.outputs import OutputFolder
+from demo_t2v.inference.jobs import Job
 from helpers import in_process
 from helpers.disks import use_poor_disk
-from helpers.systems import link_or_copy
+from helpers.folder_writer import FolderWriter
 
 SETTINGS = {"fps": 8, "height": 32, "width": 32, "dtype": "auto"}
 FRAMES = np.full((3, 32, 32, 3), 90, dtype=np.uint8)
 JOB = Job("7", "a rocket", 0, 123)
-WARNING = "Edited or corrupt videos will be generated again"
-UNRECORDED = "that manifest.jsonl does not list"
+WARNING = "Moved the"
 QUICK = ("--steps", 1, "--frames", 2, "--device", "cpu")
 
 
 def open_out(location: Path | str, video_format: str = "mp4", variants: bool = False):
     """Open a folder as a new command does."""
-    folder = open_folder(str(location), "sprites", SETTINGS | {"format": video_format}, "12ab")
+    folder = FolderWriter(str(location), "sprites", SETTINGS | {"format": video_format}, "12ab")
     return replace(folder, allows_variants=variants)
 
 
-def save(folder: OutputFolder, overwrite: bool = False) -> Path:
+def save(folder: FolderWriter, overwrite: bool = False) -> Path:
     assert folder.find_missing_jobs([JOB], overwrite) == [JOB]
     folder.prepare()
-    return folder.path / folder.save(JOB, FRAMES, 1.0)["file"]
+    return folder.path / folder.save(JOB, FRAMES)["file"]
 
 
 def edit(video: Path, gray: int = 10) -> str:
@@ -72,18 +65,6 @@ def test_every_edit_is_kept_where_no_command_reads_it(
     assert find_clips(list_dataset_files(tmp_path)) == clips
 
 
-def test_an_edit_stays_in_place_until_its_replacement_is_written(tmp_path):
-    video = save(open_out(tmp_path))
-    edited = edit(video)
-    folder = open_out(tmp_path)
-    folder.find_missing_jobs([JOB])
-    folder.prepare()
-    with pytest.raises(ValueError, match="Expected uint8"):
-        folder.save(JOB, FRAMES[0], 1.0)
-    assert hash_path(video) == edited
-    assert not (tmp_path / ".changed").exists()
-
-
 def test_images_added_to_a_frame_folder_are_kept(tmp_path):
     video = save(open_out(tmp_path, "png"))
     frames = {file.name for file in video.iterdir()}
@@ -95,23 +76,13 @@ def test_images_added_to_a_frame_folder_are_kept(tmp_path):
     assert {file.name for file in tmp_path.glob(".changed/1/*/*")} == frames | added
 
 
-def test_overwrite_keeps_nothing(tmp_path, caplog):
-    edit(save(open_out(tmp_path)))
-    folder = open_out(tmp_path)
-    folder.find_missing_jobs([JOB])
-    save(folder, overwrite=True)
-    folder.warn_about_changed_videos([JOB])
-    assert not (tmp_path / ".changed").exists()
-    assert not caplog.text
-
-
 def test_concurrent_commands_keep_only_the_edit(tmp_path):
     edited = edit(save(open_out(tmp_path)))
     folders = [open_out(tmp_path), open_out(tmp_path)]
     for folder in folders:
         folder.find_missing_jobs([JOB])
     for folder in folders:
-        folder.save(JOB, FRAMES, 1.0)
+        folder.save(JOB, FRAMES)
     assert [hash_path(file) for file in tmp_path.glob(".changed/*/*")] == [edited]
 
 
@@ -121,7 +92,7 @@ def test_an_edit_that_is_moved_away_during_the_run_needs_no_backup(tmp_path, cap
     folder = open_out(tmp_path)
     folder.find_missing_jobs([JOB])
     video.rename(tmp_path / "mine.mp4")
-    assert folder.save(JOB, FRAMES, 1.0)["file"] == video.name
+    assert folder.save(JOB, FRAMES)["file"] == video.name
     assert not caplog.text
 
 
@@ -137,7 +108,7 @@ def test_new_video_gets_another_name_if_the_edit_cannot_be_moved(
         edits[video] = edit(video, gray)
         video = save(open_out(tmp_path, video_format, variants))
         assert video not in edits
-        assert f"so the new video is saved as {video.name}." in caplog.text
+        assert "gets another name" in caplog.text
         later = open_out(tmp_path, video_format, variants)
         assert later.find_missing_jobs([JOB]) == []
         assert later.get_video_path(JOB) == video
@@ -161,19 +132,6 @@ def test_a_locked_edit_stays_and_leaves_no_empty_backup(tmp_path, monkeypatch):
     assert save(open_out(tmp_path)) != video
     assert hash_path(video) == edited
     assert not list(tmp_path.glob(".changed/*/*"))
-
-
-def test_a_remote_folder_only_warns(tmp_path, caplog):
-    url = f"file://{tmp_path.as_posix()}"
-    video = tmp_path / save(open_out(url)).name
-    original = hash_path(video)
-    edit(video)
-    folder = open_out(url)
-    save(folder)
-    folder.warn_about_changed_videos([JOB])
-    assert f"{video.name}). The existing files in {url} will be replaced." in caplog.text
-    assert hash_path(video) == original
-    assert not (tmp_path / ".changed").exists()
 
 
 @pytest.mark.parametrize(
@@ -201,88 +159,6 @@ def test_a_command_warns_once_and_only_about_edits(tmp_path, flat_folder, caplog
     assert run() == []
 
 
-def test_a_command_with_two_models_warns_once(tmp_path, flat_folder, caplog):
-    link_or_copy(tmp_path / "other", flat_folder)
-    options = {"out": str(tmp_path / "out"), "num_inference_steps": 1, "num_frames": 2}
-    config = load(InferenceConfig, None, (), options)
-    jobs = make_jobs([("1", "a car"), ("2", "a fish")], repeat=1, seed=0)
-    assignments = [(str(flat_folder), jobs[0]), (str(tmp_path / "other"), jobs[1])]
-    MixedWorkload.prepare_models(config, assignments).run(Mock())
-    edits = {edit(video, 50 * number) for number, video in enumerate(tmp_path.glob("out/*.mp4"))}
-    MixedWorkload.prepare_models(config, assignments).run(Mock())
-    (warning,) = (message for message in caplog.messages if WARNING in message)
-    assert "2 in all" in warning
-    assert {hash_path(file) for file in tmp_path.glob("out/.changed/1/*")} == edits
-    (tmp_path / "out/manifest.jsonl").unlink()
-    for video in tmp_path.glob("out/*.mp4"):
-        edit(video)
-    caplog.clear()
-    MixedWorkload.prepare_models(config, assignments).run(Mock())
-    (warning,) = (message for message in caplog.messages if "2 in all" in message)
-    assert UNRECORDED in warning
-
-
-def generate(folder, model, caplog, *options):
-    """Run `generate`, and return its warnings about unrecorded videos."""
-    caplog.clear()
-    done = in_process.run(folder, "generate", "a car", "--model", model, *QUICK, *options)
-    assert done.returncode == 0, done.stderr
-    assert WARNING not in caplog.text
-    return [message for message in caplog.messages if UNRECORDED in message]
-
-
-@pytest.mark.parametrize("video_format", ["mp4", "png"])
-def test_unrecorded_videos_are_kept_with_one_warning(tmp_path, flat_folder, caplog, video_format):
-    options = (tmp_path, flat_folder, caplog, "--repeat", 3, "--format", video_format)
-    assert generate(*options) == []
-    manifest = tmp_path / "outputs/manifest.jsonl"
-    same, *others = sorted(tmp_path.glob("outputs/1-a-car-*"))
-    for number in "12":
-        manifest.unlink()
-        mine = {edit(video, 50 * index + int(number)) for index, video in enumerate(others)}
-        (warning,) = generate(*options)
-        assert f"2 in all: {others[0].name}, {others[1].name})" in warning
-        assert "outputs/.changed" in warning
-        assert {hash_path(file) for file in tmp_path.glob(f"outputs/.changed/{number}/*")} == mine
-    manifest.unlink()  # as after a kill, the new videos are identical
-    assert generate(*options) == []
-    manifest.unlink()
-    edit(same)
-    assert generate(*options, "--overwrite") == []
-    assert len([*tmp_path.glob("outputs/.changed/*/*")]) == 4
-
-
-def test_an_interrupted_command_reports_its_backups(tmp_path, caplog):
-    edit(tmp_path / "7-a-rocket-0.mp4")
-    folder = open_out(tmp_path)
-    folder.find_missing_jobs([JOB])
-    with suppress(KeyboardInterrupt), folder.warn_about_unrecorded_videos():
-        replace(folder, new={**folder.new}).save(JOB, FRAMES, 1.0)  # as another process does
-        raise KeyboardInterrupt
-    assert "1 in all: 7-a-rocket-0.mp4). They were moved" in caplog.text
-
-
-def test_an_unrecorded_video_stays_if_it_cannot_be_moved(tmp_path, flat_folder, caplog):
-    (tmp_path / "outputs").mkdir()
-    (tmp_path / "outputs/.changed").touch()
-    mine = edit(video := tmp_path / "outputs/1-a-car-0.mp4")
-    assert generate(tmp_path, flat_folder, caplog) == []
-    assert "so the new video is saved as" in caplog.text
-    assert hash_path(video) == mine
-
-
-def test_a_remote_folder_warns_before_replacing_an_unrecorded_video(tmp_path, caplog):
-    mine = edit(video := tmp_path / "7-a-rocket-0.mp4")
-    folder = open_out(f"file://{tmp_path.as_posix()}")
-    folder.find_missing_jobs([JOB])
-    with folder.warn_about_unrecorded_videos():
-        assert "will be replaced. To keep them, stop this command" in caplog.text
-        folder.save(JOB, FRAMES, 1.0)
-    assert len(caplog.messages) == 1
-    assert hash_path(video) != mine
-    assert not (tmp_path / ".changed").exists()
-
-
 @pytest.mark.parametrize("suffix", ["", "/"])
 @pytest.mark.parametrize("key", ["model", "lora", "motion_word"])
 def test_overwrite_replaces_the_video_of_retrained_weights(tmp_path, key, suffix):
@@ -301,12 +177,30 @@ def test_overwrite_replaces_the_video_of_retrained_weights(tmp_path, key, suffix
     assert len({plain, other, own}) == 3
     assert write(f"mine{suffix}", "2", overwrite=True) == own
     assert write("mine", "3") not in (plain, other, own)
-    assert write("mine", "4", overwrite=True, fps=12) == plain  # these settings have no video yet
+    assert write("mine", "4", overwrite=True, fps=12) not in (plain, other, own)
 
 
 def test_overwrite_recognizes_retrained_loras_under_other_spellings(tmp_path):
     folder = open_out(tmp_path, variants=True)
-    save(replace(folder, names={}).with_settings(lora=None))
-    own = save(replace(folder, names={}).with_settings(lora=["a", "b"], lora_hash="1 2"))
+    save(replace(folder).with_settings(lora=None))
+    own = save(replace(folder).with_settings(lora=["a", "b"], lora_hash="1 2"))
     retrained = folder.with_settings(lora=["./a/", str(Path("b").absolute())], lora_hash="1 3")
     assert save(retrained, overwrite=True) == own
+
+
+@pytest.mark.parametrize("is_recorded", [True, False])
+@pytest.mark.parametrize("video_format", ["mp4", "png"])
+@pytest.mark.parametrize("scheme", ["", "file://"])
+def test_local_and_remote_folders_keep_what_they_replace(
+    tmp_path, scheme, video_format, is_recorded
+):
+    location = scheme + tmp_path.as_posix()
+    video = tmp_path / save(open_out(location, video_format)).name
+    original = hash_path(video)
+    mine = edit(video)
+    if not is_recorded:
+        (tmp_path / "manifest.jsonl").unlink()
+    save(open_out(location, video_format))
+    save(open_out(location, video_format), overwrite=True)
+    kept = [hash_path(tmp_path / ".changed" / number / video.name) for number in "12"]
+    assert [*kept, hash_path(video)] == [mine, original, original]

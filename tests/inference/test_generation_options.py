@@ -321,6 +321,8 @@ def test_column_overrides_the_option(generate, get_folder, column):
     if column == "image":
         given += " --image blue.png"
     video = generate(family, given, f"--prompts {column}.csv")
+    if column != "seed":
+        given += f" --seed {derive_video_seed(5, row.get('id', '1'), 0) if equivalent else 5}"
     assert differ(video, generate(family, given, PROMPT))
     if equivalent:
         assert np.array_equal(video, generate(family, given, equivalent))
@@ -334,7 +336,7 @@ def test_rows_of_one_batch_keep_their_own_cells(generate, get_folder, family):
     first, second = np.split(generate(family, "--prompts rows.csv"), 2)
     alone, _ = np.split(generate(family, "--prompts rows.csv --batch-size 1"), 2)
     assert not differ(first, alone)
-    assert not differ(second, generate(family, PROMPT))
+    assert not differ(second, generate(family, PROMPT, f"--seed {derive_video_seed(0, '1', 0)}"))
 
 
 @pytest.fixture(scope="module")
@@ -380,5 +382,7 @@ def combined(get_folder):
 @pytest.mark.parametrize("command", ["generate", "grid --content", "explain"])
 def test_combined_options_match_the_pipeline(get_folder, combined, command):
     options, expected = combined
+    if "grid" not in command:  # only a grid derives its seeds
+        options += f" --seed {derive_video_seed(11, '1', 0)}"
     frames = run_and_record(get_folder("demo"), *shlex.split(f"{command} {PROMPT} {options}"))
     assert not differ(frames[: len(expected)], expected)

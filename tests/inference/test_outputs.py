@@ -20,13 +20,12 @@ from numpy.typing import NDArray
 from demo_t2v.core.errors import UserError, VideoError
 from demo_t2v.core.file_names import slugify
 from demo_t2v.data.video import read_video
-from demo_t2v.inference.folders import open_folder
-from demo_t2v.inference.jobs import Job, make_jobs
+from demo_t2v.inference.jobs import Job
 from demo_t2v.inference.manifest import MANIFEST, read_manifest
-from demo_t2v.inference.outputs import OutputFolder
 from demo_t2v.inference.storage import RemoteFolder
 from demo_t2v.inference.video_names import make_file_name
 from helpers.disks import use_poor_disk
+from helpers.folder_writer import FolderWriter
 from helpers.systems import needs_fork
 
 SETTINGS = {"fps": 8, "format": "mp4", "height": 32, "width": 32, "guidance_scale": 7.5}
@@ -37,15 +36,15 @@ FISH = Job("8", "A fish", 1, 456)
 
 
 @pytest.fixture
-def folder(tmp_path: Path) -> OutputFolder:
-    made = OutputFolder(tmp_path / "out", "sprites", SETTINGS, "12ab")
+def folder(tmp_path: Path) -> FolderWriter:
+    made = FolderWriter(tmp_path / "out", "sprites", SETTINGS, "12ab")
     made.prepare()
     return made
 
 
 def test_file_names_are_readable() -> None:
-    assert make_file_name(ROCKET, "mp4") == "7-a-rocket-moves-up-quickly-0.mp4"
-    assert make_file_name(ROCKET, "png") == "7-a-rocket-moves-up-quickly-0"
+    assert make_file_name(ROCKET.id, ROCKET.prompt, 0, "mp4") == "7-a-rocket-moves-up-quickly-0.mp4"
+    assert make_file_name(ROCKET.id, ROCKET.prompt, 0, "png") == "7-a-rocket-moves-up-quickly-0"
     assert slugify("Café à la crème", 60) == "cafe-a-la-creme"
     assert re.fullmatch(r"[0-9a-f]{8}", slugify("猫が走る", 60))
     assert re.fullmatch(r"a-in-kyoto-[0-9a-f]{8}", slugify("a 猫 in Kyoto", 60))
@@ -67,9 +66,9 @@ def test_different_letters_give_different_slugs(one: str, other: str) -> None:
         assert slugify(one, 40) != slugify(other, 40)
 
 
-def test_saved_video_is_finished(folder: OutputFolder) -> None:
+def test_saved_video_is_finished(folder: FolderWriter) -> None:
     assert folder.find_missing_jobs([ROCKET, FISH]) == [ROCKET, FISH]
-    entry = folder.save(ROCKET, FRAMES, 1.25, "cuda")
+    entry = folder.save(ROCKET, FRAMES)
     file = folder.get_video_path(ROCKET)
     assert read_video(file)[0].shape == FRAMES.shape
     assert folder.find_missing_jobs([ROCKET, FISH]) == [FISH]
@@ -80,9 +79,9 @@ def test_saved_video_is_finished(folder: OutputFolder) -> None:
         "repeat": 0,
         "seed": 123,
         "file": "7-a-rocket-moves-up-quickly-0.mp4",
-        "seconds": 1.25,
         "sha256": hashlib.sha256(file.read_bytes()).hexdigest(),
-        "device": "cuda",
+        "version": 4,
+        "seconds": entry["seconds"],
         "model": "sprites",
         "model_hash": "12ab",
         "settings": SETTINGS,
@@ -91,9 +90,9 @@ def test_saved_video_is_finished(folder: OutputFolder) -> None:
     assert sorted(os.listdir(folder.path)) == [file.name, MANIFEST]
 
 
-def test_deleted_or_unrecorded_videos_are_missing(folder: OutputFolder) -> None:
+def test_deleted_or_unrecorded_videos_are_missing(folder: FolderWriter) -> None:
     for job in (ROCKET, FISH):
-        folder.save(job, FRAMES, 1.0)
+        folder.save(job, FRAMES)
     folder.get_video_path(FISH).unlink()
     assert folder.find_missing_jobs([ROCKET, FISH]) == [FISH]
     (folder.path / MANIFEST).unlink()
@@ -102,8 +101,8 @@ def test_deleted_or_unrecorded_videos_are_missing(folder: OutputFolder) -> None:
 
 @pytest.mark.parametrize("format", ["mp4", "png"])
 def test_corrupt_videos_are_missing(tmp_path: Path, format: str) -> None:  # noqa: A002
-    folder = OutputFolder(tmp_path, "sprites", {**SETTINGS, "format": format})
-    folder.save(ROCKET, FRAMES, 1.0)
+    folder = FolderWriter(tmp_path, "sprites", {**SETTINGS, "format": format})
+    folder.save(ROCKET, FRAMES)
     assert folder.find_missing_jobs([ROCKET]) == []
     file = (
         folder.get_video_path(ROCKET)
@@ -116,11 +115,11 @@ def test_corrupt_videos_are_missing(tmp_path: Path, format: str) -> None:  # noq
     assert folder.find_missing_jobs([ROCKET]) == [ROCKET]
 
 
-def test_only_stale_temporary_files_are_removed(folder: OutputFolder) -> None:
+def test_only_stale_temporary_files_are_removed(folder: FolderWriter) -> None:
     """Temporary files of other processes are kept until they are stale."""
-    theirs = folder.path / f".{folder.get_video_path(ROCKET).name}.partial"
+    theirs = folder.path / ".7-a-rocket-moves-up-quickly-0.mp4.partial"
     theirs.write_bytes(b"half")
-    folder.save(ROCKET, FRAMES, 1.0)
+    folder.save(ROCKET, FRAMES)
     folder.prepare()
     assert theirs.read_bytes() == b"half"
     os.utime(theirs, (time.time() - 2 * 24 * 3600,) * 2)
@@ -151,91 +150,48 @@ def test_concurrent_commands_share_a_folder(
         (given | {"guidance_scale": 4.0}, ROCKET, 40),
         (given | {"guidance_scale": 5.0}, ROCKET, 50),
     ]
-    folders = [open_folder(location, "sprites", settings, "12ab") for settings, _, _ in wanted]
+    folders = [FolderWriter(location, "sprites", settings, "12ab") for settings, _, _ in wanted]
     for folder, (_, job, _) in zip(folders, wanted, strict=True):
         assert folder.find_missing_jobs([job]) == [job]
         folder.prepare()
     names = []
     for folder, (_, job, gray) in zip(folders, wanted, strict=True):
-        made = folder.with_settings(dtype="float32").save(job, np.full_like(FRAMES, gray), 1.0)
+        made = folder.save(job, np.full_like(FRAMES, gray), dtype="float32")
         assert made["file"] == folder.get_video_path(job).name
         names.append(made["file"])
-    assert names[0] == names[1] == make_file_name(ROCKET, format)
+    assert names[0] == names[1] == make_file_name(ROCKET.id, ROCKET.prompt, 0, format)
     assert len(set(names)) == 6
     for settings, job, _ in wanted:
-        later = open_folder(location, "sprites", settings, "12ab")
+        later = FolderWriter(location, "sprites", settings, "12ab")
         assert later.find_missing_jobs([job]) == []
-    assert {entry["file"] for entry in later.read_records()} == set(names)
+    assert later.folder.read_records().keys() == set(names)
 
 
-def test_unrecorded_file_of_a_running_command_is_kept(folder: OutputFolder) -> None:
-    entry = replace(folder, new={}).write(ROCKET, FRAMES, 1.0, "cpu")
-    other = replace(ROCKET, prompt="a rocket moves up quickly")
-    for job in (other, FISH):
-        assert folder.find_missing_jobs([job]) == [job]
-    folder.append_record(entry)
-    assert folder.save(other, FRAMES, 1.0)["file"] != entry["file"]
-    assert replace(folder, names={}).find_missing_jobs([ROCKET, other]) == []
-
-
-def test_overwriting_frames_leaves_other_files_alone(tmp_path: Path) -> None:
-    folder = OutputFolder(tmp_path, "sprites", {**SETTINGS, "format": "png"})
-    folder.save(ROCKET, FRAMES, 1.0)
-    video = folder.get_video_path(ROCKET)
-    (video / "mine.mp4").write_bytes(b"mine")
-    (video / "notes").mkdir()
-    (video / "thumb.png").write_bytes(b"thumb")
-    assert folder.find_missing_jobs([ROCKET]) == []
-    (video / "0099.png").write_bytes(b"of a longer video")
-    assert folder.find_missing_jobs([ROCKET], overwrite=True) == [ROCKET]
-    folder.save(ROCKET, FRAMES[:2], 1.0)
-    assert sorted(os.listdir(video)) == ["0000.png", "0001.png", "mine.mp4", "notes", "thumb.png"]
-    assert folder.find_missing_jobs([ROCKET]) == []
-
-
-def test_manifest_with_official_key_names(folder: OutputFolder) -> None:
-    settings = {"seed": 3, **SETTINGS}
-    entry = replace(folder, settings=settings).write(ROCKET, FRAMES, 1.0, "cpu")
-    entry["settings"] = {"inference_seed": 3, "guide_scale": 7.5, "resolution": [32, 32]}
-    entry["settings"] |= {"fps": 8, "format": "mp4", "dtype": "float32"}
-    folder.append_record(entry)
-    assert replace(folder, settings=settings).find_missing_jobs([ROCKET]) == []
-    with pytest.raises(UserError, match="generated with seed 3, not 4"):
-        replace(folder, settings=settings | {"seed": 4}).find_missing_jobs([ROCKET])
-
-
-def test_manifest_with_flat_settings(folder: OutputFolder) -> None:
-    asked = replace(folder, settings={**SETTINGS, "negative_prompt": "blur"})
-    entry = asked.write(ROCKET, FRAMES, 1.0, "cpu")
-    folder.append_record(entry | entry.pop("settings"))
-    assert asked.find_missing_jobs([ROCKET]) == []
-
-
-def test_changed_negative_prompt_is_detected(folder: OutputFolder) -> None:
+def test_changed_negative_prompt_is_detected(folder: FolderWriter) -> None:
     own = replace(ROCKET, negative_prompt="blurry")
-    folder.save(own, FRAMES, 1.0)
+    folder.save(own, FRAMES)
     assert folder.find_missing_jobs([own]) == []
     with pytest.raises(UserError, match="generated with negative_prompt 'blurry', not None"):
         folder.find_missing_jobs([ROCKET])
 
 
-def test_motion_prompt_is_read_from_old_settings(folder: OutputFolder) -> None:
+def test_motion_prompt_is_read_from_old_settings(folder: FolderWriter) -> None:
     """Older manifests store the motion prompt only in the settings."""
     asked = replace(folder, settings={**SETTINGS, "motion_prompt": "falls"})
-    asked.save(ROCKET, FRAMES, 1.0)
+    asked.save(ROCKET, FRAMES)
     assert asked.find_missing_jobs([replace(ROCKET, motion="falls")]) == []
-    with pytest.raises(UserError, match="generated with motion 'falls', not 'rises'"):
+    with pytest.raises(UserError, match="generated with motion_prompt 'falls', not 'rises'"):
         asked.find_missing_jobs([replace(ROCKET, motion="rises")])
 
 
-def append_lines(folder: OutputFolder, name: str) -> None:
+def append_lines(folder: FolderWriter, name: str) -> None:
     for number in range(100):
-        folder.append_record({"file": f"{name}-{number}", "prompt": name * 500})
+        folder.folder.append_record({"file": f"{name}-{number}", "prompt": name * 500})
 
 
 @needs_fork
 @pytest.mark.usefixtures("forks")
-def test_several_processes_share_a_manifest(folder: OutputFolder) -> None:
+def test_several_processes_share_a_manifest(folder: FolderWriter) -> None:
     with multiprocessing.get_context("fork").Pool(4) as pool:
         pool.starmap(append_lines, [(folder, name) for name in "abcd"], chunksize=1)
         # `terminate` can hang if the workers inherit a SIGTERM handler, such as Ray's.
@@ -247,7 +203,7 @@ def test_several_processes_share_a_manifest(folder: OutputFolder) -> None:
 
 
 def settings(**changes: object) -> dict[str, object]:
-    """Return the `OutputFolder` fields for videos with these settings changed."""
+    """Return the `FolderWriter` fields for videos with these settings changed."""
     return {"settings": SETTINGS | changes}
 
 
@@ -272,9 +228,9 @@ WITH_LORA = settings(lora="a.safetensors", lora_hash="1")
     ],
 )
 def test_videos_with_other_settings_are_not_replaced(
-    folder: OutputFolder, saved: dict[str, Any], asked: dict[str, Any], difference: str
+    folder: FolderWriter, saved: dict[str, Any], asked: dict[str, Any], difference: str
 ) -> None:
-    replace(folder, **saved).save(ROCKET, FRAMES, 1.0)
+    replace(folder, **saved).save(ROCKET, FRAMES)
     other = replace(folder, **asked)
     if not difference:
         assert other.find_missing_jobs([FISH, ROCKET]) == [FISH]
@@ -283,83 +239,61 @@ def test_videos_with_other_settings_are_not_replaced(
     with pytest.raises(UserError, match=line):
         other.find_missing_jobs([FISH, ROCKET])
     assert other.find_missing_jobs([FISH, ROCKET], overwrite=True) == [FISH, ROCKET]
-    other.save(ROCKET, FRAMES, 2.0)
+    other.save(ROCKET, FRAMES)
     assert other.find_missing_jobs([FISH, ROCKET]) == [FISH]
 
 
-def test_different_seed_gets_a_new_name(folder: OutputFolder) -> None:
-    folder.save(ROCKET, FRAMES, 1.0)
+def test_different_seed_gets_a_new_name(folder: FolderWriter) -> None:
+    folder.save(ROCKET, FRAMES)
     asked = replace(folder, settings=SETTINGS | {"seed": 7})
     other = replace(ROCKET, seed=5)  # the per-video seed derived from 7
     assert asked.find_missing_jobs([other]) == [other]
-    name = asked.save(other, FRAMES, 1.0)["file"]
-    assert name == make_file_name(ROCKET, "mp4").replace(".mp4", "-seed-7.mp4")
+    name = asked.save(other, FRAMES)["file"]
+    assert name == make_file_name(ROCKET.id, ROCKET.prompt, 0, "mp4").replace(".mp4", "-seed-7.mp4")
     for known, job in ((folder, ROCKET), (asked, other)):
         assert replace(known).find_missing_jobs([job]) == []
 
 
 @pytest.mark.parametrize(("seed", "row_seed"), [(0, None), (7, 0)])
 def test_a_seed_of_zero_appears_in_the_name(
-    folder: OutputFolder, seed: int, row_seed: int | None
+    folder: FolderWriter, seed: int, row_seed: int | None
 ) -> None:
-    folder.save(ROCKET, FRAMES, 1.0)
+    folder.save(ROCKET, FRAMES)
     asked = replace(folder, settings=SETTINGS | {"seed": seed})
     other = replace(ROCKET, seed=5, row_seed=row_seed)
     assert asked.find_missing_jobs([other]) == [other]
     assert asked.get_video_path(other).name.endswith("-seed-0.mp4")
 
 
-def test_prompts_with_the_same_slug_get_different_names(folder: OutputFolder) -> None:
-    folder.save(ROCKET, FRAMES, 1.0)
+def test_prompts_with_the_same_slug_get_different_names(folder: FolderWriter) -> None:
+    folder.save(ROCKET, FRAMES)
     other = replace(ROCKET, prompt="a rocket moves up quickly")
     assert folder.find_missing_jobs([other]) == [other]
-    name = folder.save(other, FRAMES, 1.0)["file"]
+    name = folder.save(other, FRAMES)["file"]
     assert re.fullmatch(r"7-a-rocket-moves-up-quickly-0-[0-9a-f]{8}\.mp4", name)
     for jobs in ([other], [ROCKET, other], [other, ROCKET]):
-        assert replace(folder, names={}).find_missing_jobs(jobs) == []
+        assert replace(folder).find_missing_jobs(jobs) == []
     folder.get_video_path(ROCKET).unlink()
-    assert replace(folder, names={}).find_missing_jobs([other, ROCKET]) == [ROCKET]
+    assert replace(folder).find_missing_jobs([other, ROCKET]) == [ROCKET]
 
 
-def test_colliding_jobs_get_different_names(folder: OutputFolder) -> None:
+def test_colliding_jobs_get_different_names(folder: FolderWriter) -> None:
     jobs = [Job("1-a", "b", 0, 1), Job("1", "a b", 0, 2), Job("1 a", "b", 0, 3)]
     assert folder.find_missing_jobs(jobs) == jobs
-    assert len({folder.save(job, FRAMES, 1.0)["file"] for job in jobs}) == 3
+    assert len({folder.save(job, FRAMES)["file"] for job in jobs}) == 3
     for order in (jobs, jobs[::-1], jobs[1:]):
-        assert replace(folder, names={}).find_missing_jobs(order) == []
+        assert replace(folder).find_missing_jobs(order) == []
     asked = replace(folder, settings=SETTINGS | {"seed": 7})
-    with pytest.raises(UserError, match=r"IDs '2' and '2' would both be written to 2-a-0"):
-        asked.find_missing_jobs([Job("2", "a", 0, seed) for seed in range(4)])
+    asked.find_missing_jobs(jobs := [Job("2", "a", 0, seed) for seed in range(4)])
+    assert len({*map(asked.get_video_path, jobs)}) == 4
 
 
-def test_moved_rows_warn(folder: OutputFolder, caplog: pytest.LogCaptureFixture) -> None:
-    rows = [(str(number), f"a frog {number}") for number in range(1, 4)]
-    for job in make_jobs(rows, 1, 0):
-        folder.save(job, FRAMES, 1.0)
-    more = [*rows, ("4", "a car"), ("x", rows[0][1])]
-    assert len(folder.find_missing_jobs(make_jobs(more, 1, 0))) == 2
-    assert not caplog.records
-    moved = [("1", "a car"), *((str(int(number) + 1), prompt) for number, prompt in rows)]
-    assert len(folder.find_missing_jobs(make_jobs(moved, 1, 0))) == 4
-    (record,) = caplog.records
-    assert "lists 3 of these videos under different row numbers" in record.getMessage()
-
-
-def test_videos_with_old_names_are_recognized(folder: OutputFolder) -> None:
-    """Older versions put the seed in the name even if only the prompts differed."""
-    folder.save(ROCKET, FRAMES, 1.0)
-    other = replace(ROCKET, prompt="a rocket moves up quickly", seed=5)
-    stored = replace(folder, names={other: "7-a-rocket-moves-up-quickly-0-seed-5.mp4"})
-    stored.save(other, FRAMES, 1.0)
-    assert replace(folder, names={}).find_missing_jobs([ROCKET, other]) == []
-
-
-def test_truncated_line_affects_only_its_video(folder: OutputFolder) -> None:
-    folder.save(ROCKET, FRAMES, 1.0)
+def test_truncated_line_affects_only_its_video(folder: FolderWriter) -> None:
+    folder.save(ROCKET, FRAMES)
     manifest = folder.path / MANIFEST
     manifest.write_bytes(manifest.read_bytes() + b'{"id": "8", "file": "8-a-fi')
     assert folder.find_missing_jobs([ROCKET, FISH]) == [FISH]
-    folder.save(FISH, FRAMES, 1.0)
+    folder.save(FISH, FRAMES)
     assert folder.find_missing_jobs([ROCKET, FISH]) == []
     assert set(read_manifest(folder.path)) == {
         folder.get_video_path(ROCKET).name,
@@ -377,27 +311,17 @@ def test_corrupt_manifest_lines_are_ignored(
 
 
 def test_limited_file_system_is_supported(
-    folder: OutputFolder, monkeypatch: pytest.MonkeyPatch
+    folder: FolderWriter, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     use_poor_disk(monkeypatch)
     for job in (ROCKET, FISH, ROCKET):
-        folder.save(job, FRAMES, 1.0)
+        folder.save(job, FRAMES)
     assert folder.find_missing_jobs([ROCKET, FISH]) == []
-
-
-def test_failed_write_keeps_the_old_video(folder: OutputFolder) -> None:
-    folder.save(ROCKET, FRAMES, 1.0)
-    file = folder.get_video_path(ROCKET)
-    whole = file.read_bytes()
-    with pytest.raises(VideoError):
-        folder.save(ROCKET, FRAMES[:, :31, :31], 1.0)
-    assert file.read_bytes() == whole
-    assert sorted(os.listdir(folder.path)) == [file.name, MANIFEST]
 
 
 def test_read_only_manifest_is_rejected(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """The problem is detected before any video is generated."""
-    folder = OutputFolder(tmp_path, "m", SETTINGS)
+    folder = FolderWriter(tmp_path, "m", SETTINGS)
     folder.prepare()
     (tmp_path / MANIFEST).touch()
     monkeypatch.setattr(os, "access", lambda file, _: Path(file).name != MANIFEST)
@@ -411,18 +335,18 @@ def test_file_at_the_folder_path_is_rejected(tmp_path: Path) -> None:
     (tmp_path / "out").write_text("")
     for path in (tmp_path / "out", tmp_path / "out" / "deeper"):
         with pytest.raises(UserError, match="a file exists at that path"):
-            OutputFolder(path, "sprites", SETTINGS).prepare()
+            FolderWriter(path, "sprites", SETTINGS).prepare()
 
 
 def test_format_is_checked_before_creating_the_folder(tmp_path: Path) -> None:
     fast = {**SETTINGS, "format": "gif", "fps": 60}
     with pytest.raises(VideoError, match="at most 50"):
-        OutputFolder(tmp_path / "out", "sprites", fast).prepare()
+        FolderWriter(tmp_path / "out", "sprites", fast).prepare()
     assert not (tmp_path / "out").exists()
 
 
-def opened(target: str, format: str = "mp4") -> OutputFolder:  # noqa: A002
-    folder = open_folder(target, "sprites", {**SETTINGS, "format": format}, "12ab")
+def opened(target: str, format: str = "mp4") -> FolderWriter:  # noqa: A002
+    folder = FolderWriter(target, "sprites", {**SETTINGS, "format": format}, "12ab")
     folder.prepare()
     return folder
 
@@ -433,9 +357,9 @@ def test_folder_at_a_url(tmp_path: Path, format: str) -> None:  # noqa: A002
     folder = opened(url, format)
     assert folder.find_missing_jobs([ROCKET, FISH]) == [ROCKET, FISH]
     for job in (ROCKET, FISH):
-        folder.save(job, FRAMES, 1.0)
+        folder.save(job, FRAMES)
     video = bucket / folder.get_video_path(ROCKET).name
-    assert folder.get_display_path(folder.get_video_path(ROCKET)) == f"{url}/{video.name}"
+    assert folder.folder.get_display_path(video.name) == f"{url}/{video.name}"
     assert {file.name for file in bucket.iterdir()} == {
         video.name,
         folder.get_video_path(FISH).name,
@@ -451,12 +375,12 @@ def test_folder_at_a_url(tmp_path: Path, format: str) -> None:  # noqa: A002
         (video / "0000.png").write_bytes(b"x")
         (video / "mine.txt").write_text("mine")
     assert opened(url, format).find_missing_jobs([ROCKET, FISH]) == [ROCKET]
-    later.save(ROCKET, FRAMES, 1.0)
+    later.save(ROCKET, FRAMES)
     lines = (bucket / MANIFEST).read_text("utf-8").splitlines()
     assert [json.loads(line)["id"] for line in lines] == ["7", "8", "7"]
     assert opened(url, format).find_missing_jobs([ROCKET, FISH]) == []
-    assert format == "mp4" or (video / "mine.txt").is_file()
-    other = open_folder(url, "sprites", {**SETTINGS, "format": format}, "34cd")
+    assert format == "mp4" or (bucket / ".changed/1" / video.name / "mine.txt").is_file()
+    other = FolderWriter(url, "sprites", {**SETTINGS, "format": format}, "34cd")
     with pytest.raises(UserError, match=f"{re.escape(str(url))}/{video.name} already exists"):
         other.find_missing_jobs([ROCKET])
 
@@ -470,18 +394,18 @@ def read_lines(folder: str) -> list[bytes]:
 def test_in_memory_file_system() -> None:
     """Only the manifest is stored locally, and it is removed at the end."""
     folder = opened("memory://bucket/videos")
-    assert isinstance(folder, RemoteFolder)
-    folder.save(ROCKET, FRAMES, 1.0)
+    assert isinstance(folder.folder, RemoteFolder)
+    folder.save(ROCKET, FRAMES)
     names = {folder.get_video_path(ROCKET).name, MANIFEST}
     found = MemoryFileSystem().ls("/bucket/videos", detail=False)
     assert set(found) == {f"/bucket/videos/{name}" for name in names}
     assert opened("memory://bucket/videos").find_missing_jobs([ROCKET, FISH]) == [FISH]
-    opened("memory://bucket/videos").save(FISH, FRAMES, 1.0)
+    opened("memory://bucket/videos").save(FISH, FRAMES)
     assert opened("memory://bucket/videos").find_missing_jobs([ROCKET, FISH]) == []
     for number in range(100):  # the manifest is not uploaded after each record
-        folder.append_record({"file": f"{number}.mp4"})
+        folder.folder.append_record({"file": f"{number}.mp4"})
     assert len(read_lines("/bucket/videos")) == 2
-    folder.finish()
+    folder.folder.finish()
     assert len(read_lines("/bucket/videos")) == 102
     local = folder.path
     assert [file.name for file in local.iterdir()] == [MANIFEST]
@@ -491,4 +415,38 @@ def test_in_memory_file_system() -> None:
 
 def test_unknown_url_scheme_is_rejected() -> None:
     with pytest.raises(UserError, match=r"^Cannot write to s4://a/b.*\Z"):
-        open_folder("s4://a/b", "sprites", SETTINGS, "")
+        FolderWriter("s4://a/b", "sprites", SETTINGS, "")
+
+
+def rewrite_record(folder: FolderWriter, change: Any) -> None:
+    record = json.loads((folder.path / MANIFEST).read_bytes())
+    del record["version"]
+    (folder.path / MANIFEST).write_text(json.dumps(change(record)) + "\n")
+
+
+def test_old_layouts_of_the_settings_are_read(folder: FolderWriter) -> None:
+    official = {"guide_scale": 7.5, "resolution": [32, 32], "fps": 8, "format": "mp4"}
+    for change in (lambda r: r | {"settings": official}, lambda r: r | r.pop("settings")):
+        (folder.path / MANIFEST).unlink(missing_ok=True)
+        replace(folder).save(ROCKET, FRAMES, dtype="float32")
+        rewrite_record(folder, change)
+        assert folder.find_missing_jobs([ROCKET]) == []
+        with pytest.raises(UserError, match="guidance_scale"):
+            folder.with_settings(guidance_scale=2.0).find_missing_jobs([ROCKET])
+
+
+def test_manifest_of_a_newer_release_is_refused(folder: FolderWriter) -> None:
+    folder.save(ROCKET, FRAMES)
+    rewrite_record(folder, lambda record: record | {"version": 99})
+    with pytest.raises(UserError, match="newer release"):
+        folder.find_missing_jobs([FISH])
+
+
+def test_video_that_a_running_command_records_later_is_not_set_aside(folder: FolderWriter) -> None:
+    record = replace(folder).save(ROCKET, FRAMES)
+    (folder.path / MANIFEST).unlink()
+    other = replace(ROCKET, prompt="a rocket moves up quickly")
+    assert folder.find_missing_jobs([other]) == [other]
+    folder.folder.append_record(record)
+    assert folder.save(other, FRAMES)["file"] != record["file"]
+    assert folder.find_missing_jobs([ROCKET, other]) == []

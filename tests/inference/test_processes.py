@@ -495,8 +495,10 @@ def test_ray_gives_each_gpu_an_actor_and_a_batch(device: str, expected: tuple[in
     )
     jobs = make_jobs([("1", "a car")], 25, config.seed)
     with patch.dict("sys.modules", {"ray": ray, "ray.data": ray.data}):
-        list(run_on_ray(MagicMock(), jobs, config))
+        list(
+            run_on_ray(MagicMock(location=config.out), MagicMock(missing=jobs), config, MagicMock())
+        )
     options = ray.data.from_items().map_batches.call_args.kwargs
-    actor_jobs, actor_config, *_ = options["fn_constructor_args"]
+    plan, actor_config, *_ = options["fn_constructor_args"]
     assert (options["compute"], options["num_gpus"], actor_config.batch_size) == expected
-    assert (actor_jobs, actor_config.seed, actor_config.guidance_scale) == (jobs, 5, 2.5)
+    assert (plan.missing, actor_config.seed, actor_config.guidance_scale) == (jobs, 5, 2.5)

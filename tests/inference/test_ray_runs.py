@@ -219,11 +219,10 @@ def test_actor_without_a_retry_limit_returns_only_outcomes(workdir):
     def create(model):
         config = InferenceConfig(model=str(model), num_inference_steps=1, num_frames=2)
         jobs = make_jobs([("1", "car " * 90)], 1, 0)
-        folder = Workload.prepare(
+        plan = Workload.prepare(
             config.model_copy(update={"model": str(workdir / "model")}), jobs
-        ).folder
-        arguments = (str(workdir / "out"), folder.model, folder.settings, folder.model_hash)
-        return GenerationActor(jobs, config, arguments, {}, {}, {})
+        ).plan
+        return GenerationActor(plan, config, str(workdir / "out"), {})
 
     (row,) = create(workdir / "model")({"batch": [0]})["result"]
     kind, record = json.loads(row)

@@ -9,7 +9,7 @@ import pytest
 from demo_t2v.config import InferenceConfig
 from demo_t2v.core.errors import ModelError
 from demo_t2v.inference.jobs import make_jobs
-from demo_t2v.inference.planning import plan_jobs
+from demo_t2v.inference.placement import plan_jobs
 from demo_t2v.inference.runner import Runner
 from demo_t2v.inference.workload import Workload
 from demo_t2v.model_zoo import memory

@@ -1,4 +1,4 @@
-"""Commands without `--model`: mixed prompt files, manifests, LoRAs and a local folder `tiny`."""
+"""Commands without `--model`: prompt files, LoRAs and a local folder `tiny`."""
 
 import json
 import subprocess
@@ -13,9 +13,9 @@ import torch
 
 from demo_t2v.config import InferenceConfig
 from demo_t2v.data.video import write_video
-from demo_t2v.inference.jobs import make_jobs
-from demo_t2v.inference.manifest import MANIFEST, read_manifest
-from demo_t2v.inference.routing import prepare_workload, route_jobs
+from demo_t2v.inference.default_model import choose_common_model, route_prompt
+from demo_t2v.inference.manifest import read_manifest
+from demo_t2v.inference.prompt_files import read_prompts
 from demo_t2v.loaders.base_model import find_built_in_base
 from demo_t2v.loaders.lora import add_lora
 from demo_t2v.loaders.model_folder import BUILT_IN
@@ -26,7 +26,7 @@ from helpers.systems import link_or_copy, needs_launcher, needs_package
 
 SHORT = ("--steps", "1", "--frames", "2", "--device", "cpu")
 PROMPTS = ("a dog runs", "a strawberry falls", "a deer in the snow", "a frog jumps")
-MODELS = dict(zip(PROMPTS, ("tiny", "sprites", "tiny", "sprites"), strict=True))
+MODELS = dict.fromkeys(PROMPTS, "tiny")
 
 
 def succeed(folder: Path, *words: object) -> subprocess.CompletedProcess[str]:
@@ -49,7 +49,7 @@ def workdir(tmp_path: Path) -> Path:
     return tmp_path
 
 
-def test_a_prompt_file_mixes_models(workdir: Path, caplog: pytest.LogCaptureFixture) -> None:
+def test_a_prompt_file_uses_one_model(workdir: Path, caplog: pytest.LogCaptureFixture) -> None:
     command = ("generate", "--prompts", "mixed.txt", *SHORT)
     assert succeed(workdir, *command).stdout.splitlines() == [
         f"outputs/{number}-{prompt.replace(' ', '-')}-0.mp4"
@@ -59,15 +59,35 @@ def test_a_prompt_file_mixes_models(workdir: Path, caplog: pytest.LogCaptureFixt
     written = records(workdir / "outputs")
     assert "substitute" not in written["a dog runs"]
     assert written["a deer in the snow"]["substitute"] == "a horse in the snow"
-    assert "Using sprites for 2 of 4 prompts." in caplog.text
-    assert "Generating 'a horse in the snow' instead of 'a deer in the snow'." in caplog.text
+    assert "sprites" in caplog.text
 
     caplog.clear()
     (workdir / "outputs" / written["a frog jumps"]["file"]).unlink()
     report = json.loads(succeed(workdir, *command, "--json").stdout)
     assert [video["prompt"] for video in report["videos"]] == ["a frog jumps"]
-    assert (report["model"], report["skipped"], report["failed"]) == ("tiny, sprites", 3, 0)
+    assert (report["model"], report["skipped"], report["failed"]) == ("tiny", 3, 0)
     assert "deer" not in caplog.text
+
+
+@pytest.mark.parametrize(
+    ("prompts", "model"),
+    [
+        (["a frog bounces", "a strawberry falls"], "sprites"),
+        (["a frog bounces", "a car moves to the left"], "sprites"),
+        (["a frog bounces", "a dog runs"], "tiny"),
+        (["a car moves to the left"], "tiny"),
+    ],
+)
+def test_sprites_is_chosen_only_if_it_alone_shows_all_prompts(
+    prompts: list[str], model: str
+) -> None:
+    assert choose_common_model([(prompt, None) for prompt in prompts]).name == model
+
+
+def test_the_example_prompts_fit_the_default_model() -> None:
+    for _, prompt in read_prompts(Path(__file__).parents[2] / "prompts/examples.csv"):
+        model, substitute = route_prompt(prompt)
+        assert (model.name, substitute.message) == ("tiny", ""), prompt
 
 
 @pytest.mark.slow
@@ -81,30 +101,8 @@ def test_only_an_automatic_model_generates_the_substitute(workdir: Path) -> None
     typed = video("a deer runs", "typed", "--model", "tiny")
     assert "substitute" not in typed
     assert typed["sha256"] != automatic["sha256"]
-    assert video("a deer runs", "typed") == typed  # an existing video is not replaced
     command = ("generate", "a deer runs", *SHORT, "--out", "automatic", "--model", "tiny")
     program.assert_one_line(in_process.run(workdir, *command), 2, "substitute 'a horse runs'")
-
-
-def test_prompts_in_the_manifest_keep_their_model() -> None:
-    jobs = make_jobs([("1", "a deer"), ("2", "a car moves to the left"), ("3", "a cat")], 2, 0)
-    old = [
-        jobs[0].manifest_fields | {"model": "toys"},
-        jobs[2].manifest_fields | {"model": "sprites"},
-    ]
-    routes = route_jobs(InferenceConfig(), jobs, old)
-    assert [route.model.name for route in routes] == ["toys"] * 2 + ["sprites"] * 2 + ["tiny"] * 2
-    assert [route.job.substitute for route in routes[:2]] == [None, "a horse"]
-    overwritten = route_jobs(InferenceConfig(), jobs, old, overwrite=True)[0]
-    assert (overwritten.model.name, overwritten.job.substitute) == ("toys", "a horse")
-
-
-def test_a_remote_manifest_keeps_its_model(tmp_path: Path) -> None:
-    record = {"file": "other.mp4", "id": "9", "prompt": "a dog runs", "model": "toys"}
-    (tmp_path / MANIFEST).write_text(json.dumps(record) + "\n")
-    (tmp_path / "other.mp4").touch()
-    config = InferenceConfig(out=f"file://{tmp_path}")
-    assert prepare_workload(config, make_jobs([("1", "a dog runs")], 1, 0)).config.model == "toys"
 
 
 def test_a_local_folder_named_tiny_needs_the_model_option(workdir: Path, flat_folder: Path) -> None:
@@ -136,7 +134,7 @@ def test_loras_and_motion_tokens_select_their_base(workdir: Path, base: str) -> 
     assert models(workdir / "outputs") == {"a deer runs": base, "a car": base}
     assert "substitute" not in records(workdir / "outputs")["a deer runs"]
     config = InferenceConfig(motion_word=(str(workdir / "new.safetensors"),))
-    assert route_jobs(config, make_jobs([("1", "a frog")], 1, 0))[0].model.name == "tiny"
+    assert choose_common_model([("a frog", None)], config).name == "tiny"
     if base == "sprites":
         wrong = ("generate", "a dog", *SHORT, "--lora", "lora", "--model", "tiny")
         done = in_process.run(workdir, *wrong)
@@ -145,14 +143,14 @@ def test_loras_and_motion_tokens_select_their_base(workdir: Path, base: str) -> 
 
 
 @pytest.mark.slow
-def test_each_grid_column_has_one_model(workdir: Path) -> None:
+def test_a_grid_has_one_model(workdir: Path) -> None:
     contents = ("--content", "a dog", "--content", "a car")
     motions = ("--motion", "it moves to the left", "--motion", "it moves up")
     assert succeed(workdir, "grid", *contents, *motions, *SHORT).stdout.endswith("grid.mp4\n")
     written = read_manifest(workdir / "outputs").values()
     assert {(record["prompt"], record["model"]) for record in written} == {
         ("a dog", "tiny"),
-        ("a car", "sprites"),
+        ("a car", "tiny"),
     }
     assert [record.get("substitute_motion") for record in written].count("a dog jumps") == 1
 
@@ -197,7 +195,7 @@ def test_an_empty_prompt_is_an_error(workdir: Path) -> None:
 @pytest.mark.slow
 @pytest.mark.parametrize("backend", ["torchrun", pytest.param("ray", marks=needs_package("ray"))])
 @pytest.mark.usefixtures("ray_home")
-def test_distributed_backends_mix_models(workdir: Path, backend: str) -> None:
+def test_distributed_backends_use_one_model(workdir: Path, backend: str) -> None:
     words = ("generate", "--prompts", "mixed.txt", *SHORT, "--batch-size", "1", "--json")
     if backend == "ray":
         command = ("env", "RAY_worker_niceness=0", *program.COMMAND)

@@ -15,7 +15,7 @@ from torch.distributed import PrefixStore, TCPStore
 from demo_t2v.core.errors import UserError
 from demo_t2v.inference.backends.processes import Coordinator, LostProcessError, ProgressCounts
 from demo_t2v.inference.jobs import fit_batch_size, make_jobs
-from demo_t2v.inference.outputs import OutputFolder
+from helpers.folder_writer import FolderWriter
 from helpers.systems import needs_launcher
 
 pytestmark = needs_launcher
@@ -40,9 +40,9 @@ def group(stores: list[TCPStore], request: pytest.FixtureRequest) -> Group:
 
 
 @pytest.fixture
-def folder(tmp_path: Path) -> OutputFolder:
+def folder(tmp_path: Path) -> FolderWriter:
     settings = {"fps": 8, "format": "mp4", "height": 32, "width": 32}
-    return OutputFolder(tmp_path / "out", "sprites", settings, "12ab")
+    return FolderWriter(tmp_path / "out", "sprites", settings, "12ab")
 
 
 def run_concurrently(*calls: Callable[[], Any]) -> list[Any]:
@@ -58,11 +58,20 @@ def run_concurrently(*calls: Callable[[], Any]) -> list[Any]:
         return list(pool.map(caught, calls))
 
 
-def find_missing(group: Group, *folders: OutputFolder) -> list[Any]:
-    """Call `find_missing` on every rank and return the results or errors."""
+def share_plan(coordinator: Coordinator, writer: FolderWriter, jobs: Any) -> Any:
+    def make_plan() -> Any:
+        if writer.find_missing_jobs(jobs):
+            writer.prepare()
+        return writer.plan
+
+    return coordinator.share_plan(writer.make_request(jobs), writer.folder, make_plan)
+
+
+def find_missing(group: Group, *folders: FolderWriter) -> list[Any]:
+    """Call `share_plan` on every rank and return the results or errors."""
     pairs = zip(group, folders, strict=True)
     return run_concurrently(
-        *(lambda c=member, f=seen: c.find_missing(f, JOBS, False) for member, seen in pairs)
+        *(lambda c=member, f=seen: share_plan(c, f, JOBS).missing for member, seen in pairs)
     )
 
 
@@ -78,13 +87,13 @@ def test_lockstep_runs_equal_rounds_on_all_ranks(group: Group, count: int, round
     [
         ({"settings": {"fps": 9}}, "was launched with different prompts or settings than rank 0"),
         (
-            {"path": Path("elsewhere")},
+            {"location": Path("elsewhere")},
             f"cannot access the output folder {Path('elsewhere').absolute()}",
         ),
     ],
 )
 def test_only_the_mismatched_rank_reports_an_error(
-    group: Group, folder: OutputFolder, change: dict[str, Any], problem: str
+    group: Group, folder: FolderWriter, change: dict[str, Any], problem: str
 ) -> None:
     errors = find_missing(group, folder, replace(folder, **change), folder)
     assert all(isinstance(error, UserError) for error in errors)
@@ -95,24 +104,22 @@ def test_only_the_mismatched_rank_reports_an_error(
     assert "\n" not in second
 
 
-def test_all_ranks_agree_on_file_names(group: Group, folder: OutputFolder) -> None:
+def test_all_ranks_agree_on_file_names(group: Group, folder: FolderWriter) -> None:
     """Covers two prompts whose default file names collide."""
     jobs = make_jobs([("1", "a car"), ("1!", "a car?")], repeat=1, seed=0)
-    folders = [replace(folder, names={}) for _ in group]
+    folders = [replace(folder) for _ in group]
     pairs = zip(group, folders, strict=True)
     found = run_concurrently(
         *(
-            lambda c=member, f=rank_folder: c.find_missing(f, jobs, False)
+            lambda c=member, f=rank_folder: share_plan(c, f, jobs).videos
             for member, rank_folder in pairs
         )
     )
-    assert found == [jobs] * WORLD
-    names = {tuple(rank_folder.get_video_path(job).name for job in jobs) for rank_folder in folders}
-    assert len(names) == 1
-    assert len(set(*names)) == 2
+    assert found == [found[0]] * WORLD
+    assert len({video.file for video in found[0].values()}) == 2
 
 
-def test_error_on_rank_0_stops_all_ranks(group: Group, folder: OutputFolder) -> None:
+def test_error_on_rank_0_stops_all_ranks(group: Group, folder: FolderWriter) -> None:
     folder.path.write_text("a file in the way")
     errors = find_missing(group, folder, folder, folder)
     assert all(isinstance(error, UserError) for error in errors)
@@ -168,10 +175,10 @@ def test_rank_0_stays_until_all_ranks_know_that_nothing_is_missing(group, folder
     for rank in (1, 2):
         group[0].store.set(f"ready/{rank}", '""')
     with ThreadPoolExecutor(1) as pool:
-        first = pool.submit(group[0].find_missing, folder, [], False)
-        assert group[1].find_missing(folder, [], False) == []
+        first = pool.submit(share_plan, group[0], folder, [])
+        assert share_plan(group[1], folder, []).missing == []
         is_waiting = bool(wait([first], timeout=0.2).not_done)
-        assert group[2].find_missing(folder, [], False) == first.result() == []
+        assert share_plan(group[2], folder, []).missing == first.result().missing == []
     assert is_waiting
 
 
@@ -191,8 +198,17 @@ def test_folder_that_nfs_remembers_as_missing_is_found(group, folder, monkeypatc
 
     def run(member):
         client.is_stale = not member.is_main
-        return member.find_missing(folder, JOBS, False)
+        return share_plan(member, folder, JOBS).missing
 
     monkeypatch.setattr(os, "stat", cached_stat)
     monkeypatch.setattr(os, "scandir", refresh)
     assert run_concurrently(*(lambda each=each: run(each) for each in group)) == [JOBS] * WORLD
+
+
+def test_other_ranks_wait_until_rank_0_has_set_videos_aside(group):
+    with ThreadPoolExecutor(1) as pool:
+        other = pool.submit(group[1].run_on_main, pytest.fail)
+        is_waiting = bool(wait([other], timeout=0.2).not_done)
+        group[0].run_on_main(lambda: None)
+        other.result()
+    assert is_waiting

@@ -17,6 +17,7 @@ from demo_t2v.inference.grid import PromptGrid
 from demo_t2v.inference.jobs import PromptRow, make_jobs
 from demo_t2v.inference.prompt_files import read_prompts
 from demo_t2v.inference.routing import prepare_workload
+from helpers.folder_writer import store_video
 
 FORMATS = ["csv", "xlsx"]
 
@@ -234,9 +235,10 @@ def test_workbook_is_read_without_openpyxl(write, caplog):
 
 def store_videos(config, jobs):
     work = prepare_workload(config, jobs)
+    del work.plan.shared["version"]  # as in earlier releases
     for job in work.jobs:
-        work.folder.save(job, np.zeros((2, 16, 16, 3), np.uint8), 1.0)
-    return [work.folder.get_video_path(job) for job in work.jobs]
+        store_video(work.folder, work.plan, job, np.zeros((2, 16, 16, 3), np.uint8))
+    return [*work.list_files().values()]
 
 
 @pytest.mark.parametrize("options", [{}, {"model": "sprites"}])
@@ -261,10 +263,11 @@ def test_video_with_a_float_id_and_its_own_seed_stays_finished(write, tmp_path):
     assert not prepare_workload(config, make_jobs(rows, 1, 3)).missing
 
 
-def test_grid_column_with_a_float_id_keeps_its_seed(tmp_path):
+def test_grid_column_with_a_float_id_never_mixes_seeds(tmp_path):
     config = InferenceConfig(out=str(tmp_path), model="sprites", seed=3)
     old = PromptGrid([("1.0", "a frog")], [("1.0", "falls")]).make_jobs(3)
     store_videos(config, old)
     jobs = PromptGrid([("1", "a frog")], [("1", "falls"), ("2", "rises")]).make_jobs(3)
-    (missing,) = prepare_workload(config, jobs).missing
-    assert (missing.motion, missing.seed) == ("rises", old[0].seed)
+    assert not prepare_workload(config, jobs[:1]).missing
+    with pytest.raises(UserError, match="--overwrite"):
+        prepare_workload(config, jobs)

@@ -11,7 +11,7 @@ from PIL import Image
 from demo_t2v.config import InferenceConfig
 from demo_t2v.data.clips.whole_clips import get_evenly_spaced_indices
 from demo_t2v.data.video import write_video
-from demo_t2v.inference.jobs import Job, derive_video_seed
+from demo_t2v.inference.jobs import Job
 from demo_t2v.inference.runner import Runner
 from demo_t2v.visualization import explanation
 from demo_t2v.visualization.explanation import (
@@ -145,7 +145,7 @@ def test_command_writes_a_png(workdir, words):
     assert len(list((workdir / "new").iterdir())) == 1
     runner, *args = explain.call_args.args
     (job,) = (arg for arg in args if isinstance(arg, Job))
-    assert (job.seed, runner.config.guidance_scale) == (derive_video_seed(5, "1", 0), 2.5)
+    assert (job.seed, runner.config.guidance_scale) == (5, 2.5)
     against = args[2 if function is explain_video else 1]
     assert against == (words[-1] if "--against" in words else None)
 
@@ -215,3 +215,12 @@ def test_frame_indices_are_evenly_spaced() -> None:
     assert get_evenly_spaced_indices(2, 2) == [0, 1]
     assert get_evenly_spaced_indices(16, 6) == [0, 3, 6, 9, 12, 15]
     assert get_evenly_spaced_indices(4, 6) == [0, 1, 1, 2, 2, 3]
+
+
+def test_default_name_keeps_the_figure_of_another_prompt(workdir):
+    prompts = ("a car falls", "a pear grows", "a car falls")
+    first, second, again = (
+        in_process.run(workdir, *WORDS, text).stdout.strip() for text in prompts
+    )
+    assert first == again == "explanation.png"
+    assert (workdir / first).read_bytes() != (workdir / second).read_bytes()

@@ -64,7 +64,7 @@ def test_every_request_quotes_its_own_dropped_text_once(serve, tab, prompt, moti
 
 @pytest.mark.parametrize(
     ("save", "words", "tokens"),
-    [(save_wan, 510, 510), (save_ltx, 126, 126), (save_ltx2, 512, 1023)],
+    [(save_wan, 510, 510), (save_ltx, 254, 254), (save_ltx2, 512, 1023)],
     ids=["Wan", "LTX-Video", "LTX-2"],
 )
 def test_backbones_report_dropped_text_with_and_without_a_motion(

@@ -6,7 +6,7 @@ import threading
 import pytest
 from diffusers import DPMSolverMultistepScheduler
 
-from demo_t2v.web.examples import EXAMPLES, PROMPTS, TINY_EXAMPLES
+from demo_t2v.web.examples import EXAMPLE_SEED, EXAMPLES, PROMPTS, TINY_EXAMPLES
 from helpers.browser import PAUSE_AUTOPLAY, Visitor, chromium, needs_chromium, served
 
 expect = pytest.importorskip("playwright.sync_api").expect
@@ -44,7 +44,7 @@ def load_example(visitor, number=0):
     seed = visitor.page.get_by_label("Seed", exact=True)
     seed.fill("99")
     visitor.press(visitor.page.get_by_role("button", name=EXAMPLES[number].name))
-    expect(seed).to_have_value(str(EXAMPLES[number].seed))
+    expect(seed).to_have_value(str(EXAMPLE_SEED))
 
 
 @pytest.fixture

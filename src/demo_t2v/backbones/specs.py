@@ -137,12 +137,6 @@ class BackboneSpec:
     """Returns the default settings, given `model_index.json` and the denoiser, VAE and scheduler
     configs.
     """
-    call_defaults: ModelDefaults | None = None
-    """The default arguments of the diffusers pipeline's `__call__`.
-
-    Before version 0.5, this package used these defaults for some backbones. The field is None for
-    all other backbones.
-    """
     fps: Callable[[Config], int]
     """Returns the training frame rate, given `model_index.json`."""
 
@@ -267,11 +261,15 @@ def is_ltx_2_0(transformer: Config) -> bool:
     return not transformer.get("cross_attn_mod")
 
 
+def is_distilled_ltx2(scheduler: Config) -> bool:
+    """Return True for a distilled LTX-2, whose dynamic shift diffusers' converter turns off."""
+    return scheduler.get("base_shift") == 0.95 and not scheduler.get("use_dynamic_shifting")
+
+
 def _get_ltx2_defaults(
     _index: Config, transformer: Config, _vae: Config, scheduler: Config
 ) -> ModelDefaults:
-    # For distilled checkpoints, the diffusers conversion script turns LTX-2's dynamic shift off.
-    distilled = scheduler.get("base_shift") == 0.95 and not scheduler.get("use_dynamic_shifting")
+    distilled = is_distilled_ltx2(scheduler)
     return ModelDefaults(
         steps=8 if distilled else 40 if is_ltx_2_0(transformer) else 30,
         guidance=1.0 if distilled else 3.0,
@@ -314,7 +312,6 @@ WAN: Final = BackboneSpec(
     dtype_without_bfloat16="float16",
     float32_components=("vae",),  # as in the official code; half precision loses detail
     defaults=_get_wan_defaults,
-    call_defaults=_WAN_CALL_DEFAULTS,
     fps=_get_wan_fps,
     size_multiple=_get_wan_size_multiple,
     temporal_ratio=4,
@@ -341,7 +338,6 @@ LTX: Final = BackboneSpec(
     defaults=lambda index, *_configs: replace(
         _LTX_CALL_DEFAULTS, negative_prompt=_LTX_NEGATIVE_PROMPT, fps=get_frame_rate(index)
     ),
-    call_defaults=_LTX_CALL_DEFAULTS,
     fps=lambda _index: 25,
     size_multiple=lambda _transformer, _vae: 32,
     temporal_ratio=8,
@@ -380,10 +376,6 @@ SPECS: Final[Mapping[str, BackboneSpec]] = {
     spec.pipeline_class: spec for spec in (DEMO, WAN, WAN_IMAGE_TO_VIDEO, LTX, LTX_CONDITION, LTX2)
 }
 """The supported backbones by pipeline class."""
-DIFFUSERS_MODELS: Final[Mapping[str, ModelDefaults]] = {
-    name: spec.call_defaults for name, spec in SPECS.items() if spec.call_defaults is not None
-}
-"""The default `__call__` arguments of the diffusers pipelines extended in `motion_pipelines`."""
 
 
 def get_spec(index: Config, name: object = "The model") -> BackboneSpec:
@@ -426,14 +418,6 @@ def get_spec_for_components(networks: ComponentInfos) -> BackboneSpec:
         f"Cannot estimate memory usage because none of the model's components ({', '.join(kinds)}) "
         "is a supported denoiser."
     )
-
-
-def get_diffusers_defaults(index: Config, transformer: Config | None = None) -> ModelDefaults:
-    """Return the official generation settings of a diffusers model.
-
-    `transformer` is the config of the model's transformer, or of the first one if there are two.
-    """
-    return get_spec(index).defaults(index, transformer or {}, {}, {})
 
 
 def get_frame_rate(index: Config) -> int:

@@ -12,7 +12,7 @@ from demo_t2v.cli.options import add_config_options, check_png_path, collect_exp
 from demo_t2v.cli.terminal import progress_bar
 from demo_t2v.config import InferenceConfig, load
 from demo_t2v.config.inference import IMPLIED_SETTINGS, get_inference_options
-from demo_t2v.core.atomic_io import atomic_write
+from demo_t2v.core.atomic_io import atomic_write, make_unique_suffix, temporary_path
 from demo_t2v.core.errors import UserError
 from demo_t2v.core.messages import warn_once
 from demo_t2v.core.shell import join_command
@@ -22,11 +22,13 @@ from demo_t2v.inference.default_model import (
     get_built_in_model_option,
     route_prompt,
 )
-from demo_t2v.inference.jobs import check_prompt, join_motion_options, make_jobs
+from demo_t2v.inference.jobs import check_prompt, join_motion_options, make_prompt_jobs
+from demo_t2v.inference.outputs import move_to_free_name
+from demo_t2v.inference.request import check_speed
 from demo_t2v.inference.routing import find_video_model
-from demo_t2v.inference.workload import check_speed
 from demo_t2v.model_zoo.resolve import resolve, select_weights_version
 
+_DEFAULT_OUT: Final = Path("explanation.png")
 _UNSUPPORTED: Final = {"format", "cache", *IMPLIED_SETTINGS}
 
 
@@ -50,9 +52,13 @@ def explain(
         str | None,
         typer.Option(help="Motion prompt to compare against. Default: the negative prompt."),
     ] = None,
-    out: Annotated[Path, typer.Option(metavar="FILE.png", help="Output image.")] = Path(
-        "explanation.png"
-    ),
+    out: Annotated[
+        Path | None,
+        typer.Option(
+            metavar="FILE.png",
+            help="Output image. Default: explanation.png, with a suffix if that name is taken.",
+        ),
+    ] = None,
     **options: Any,
 ) -> None:
     """Visualize optical flow, motion attention and the effect of a second motion prompt."""
@@ -67,7 +73,7 @@ def explain(
         requested, text, against = _choose_model_and_prompts(requested, text, against, video)
     model = resolve(select_weights_version(requested), demo_only=True)
     config = model.resolve_config(requested)
-    jobs = make_jobs([("1", text)], 1, config.seed, config)
+    jobs = make_prompt_jobs(text, config)
     job = convert_speed_to_adverb(jobs, model, config)[0].with_substitutes_applied
     check_speed([job], model)
 
@@ -75,7 +81,7 @@ def explain(
         from demo_t2v.inference.runner import Runner
         from demo_t2v.visualization import explanation
 
-        check_png_path("--out", out)
+        check_png_path("--out", out or _DEFAULT_OUT)
         explanation.check_explainable(model, config, job, against, video is not None)
         warn_about_size(model, config)
         frames = None if video is None else explanation.read_clip(video, config)
@@ -89,8 +95,14 @@ def explain(
     second = config.negative_prompt if against is None else against
     motion = "; ".join(config.motion or ()) or config.motion_prompt
     title = f"{text}, with the motion prompt: {motion}" if motion else text
-    with atomic_write(out) as partial:
-        explanation.draw_explanation(result, title, second or "").save(partial, "PNG")
+    figure = explanation.draw_explanation(result, title, second or "")
+    if out is None:
+        with temporary_path(_DEFAULT_OUT, make_unique_suffix()) as partial:
+            figure.save(partial, "PNG")
+            out = move_to_free_name(partial, _DEFAULT_OUT)
+    else:
+        with atomic_write(out) as partial:
+            figure.save(partial, "PNG")
     typer.echo(out)
 
 

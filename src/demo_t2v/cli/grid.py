@@ -67,7 +67,7 @@ def grid(
     check_grid(settings)
     jobs = videos.make_jobs(settings.seed, settings)
     with progress_bar("preparing", None, quiet):
-        work = prepare_workload(settings, jobs, overwrite, share_model=True)
+        work = prepare_workload(settings, jobs, overwrite)
     finish = partial(_write_contact_sheet, videos, work, overwrite)
     with report_progress(work, as_json, finish, quiet) as display:
         work.run(display)
@@ -77,5 +77,9 @@ def _write_contact_sheet(grid: PromptGrid, work: Workload, overwrite: bool) -> d
     """Write the contact sheet next to the videos."""
     from demo_t2v.visualization.video_grid import write_grid_video  # imports PyAV
 
-    file = save_contact_sheet(work.folder, work.jobs, partial(write_grid_video, grid), overwrite)
+    videos = [*work.list_files().values()]
+    write = partial(
+        write_grid_video, grid, videos, fps=work.config.fps, video_format=work.config.format
+    )
+    file = save_contact_sheet(videos[0], write, overwrite)
     return {"grid": str(file)}

@@ -3,14 +3,12 @@
 from __future__ import annotations
 
 import json
-import logging
 import sys
 import time
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager, redirect_stdout
 from dataclasses import asdict, dataclass, field
-from pathlib import Path
-from typing import Any, Final
+from typing import Any
 
 import typer
 
@@ -26,9 +24,6 @@ from demo_t2v.inference.jobs import (
 from demo_t2v.inference.workload import GenerationObserver, GenerationSummary, Workload
 from demo_t2v.model_zoo.memory import format_size
 
-_VIDEO_EXTENSIONS: Final = (".mp4", ".webm", ".gif", ".mov")
-_log = logging.getLogger(__name__)
-
 
 @contextmanager
 def report_progress(
@@ -43,10 +38,6 @@ def report_progress(
     mapping from report keys to file paths. The command exits with code 1 if any video failed.
     """
     began = time.monotonic()
-    if work.coordinator.is_main and Path(work.config.out).suffix.lower() in _VIDEO_EXTENSIONS:
-        _log.warning(
-            "--out expects a folder, so the videos will be saved inside %s.", work.config.out
-        )
     try:
         with show_progress(work, as_json, quiet) as display:
             yield display

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import os
 import re
-from collections.abc import Mapping, Sequence
+from collections.abc import Mapping
 from dataclasses import replace
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final
@@ -25,7 +25,8 @@ from demo_t2v.inference.jobs import (
     PROMPT_FILE_EXTENSIONS,
     Job,
     check_prompt,
-    make_jobs,
+    make_prompt_jobs,
+    make_row_jobs,
 )
 from demo_t2v.inference.routing import prepare_workload
 from demo_t2v.inference.workload import Workload
@@ -79,7 +80,7 @@ def generate_videos(
         with report_phase("reading the prompts"):
             jobs = _build_jobs(settings)
         if label:
-            jobs = [replace(job, id=f"{job.id}-{label}") for job in jobs]
+            jobs = [replace(job, id=f"{job.id}-{label}", is_numbered=False) for job in jobs]
         work = prepare_workload(settings, jobs, overwrite, loaded, allow_variants=not is_batch)
     if settings.prompt is not None and not (as_json or quiet) and work.coordinator.is_main:
         _print_existing_videos(work)
@@ -90,12 +91,10 @@ def generate_videos(
 
 def _print_existing_videos(work: Workload) -> None:
     """Print to stderr, because scripts rely on stdout listing only new files."""
-    missing = set(work.missing)
-    for job in work.jobs:
-        if job not in missing:
-            path = work.folder.get_display_path(work.folder.get_video_path(job))
-            typer.echo(f"Already generated: {path}", err=True)
-    if not missing:
+    for video in work.plan.videos.values():
+        if video.action == "keep":
+            typer.echo(f"Already generated: {work.folder.get_display_path(video.file)}", err=True)
+    if not work.missing:
         typer.echo("Pass --seed -1 for a different video.", err=True)
 
 
@@ -164,14 +163,11 @@ def _build_jobs(config: InferenceConfig) -> list[Job]:
                 f"Both a prompt and the prompt file {source.csv_path} were given. Pass only one."
             )
         _reject_file_name(text)
-        prompts: Sequence[tuple[str, ...]] = [("1", check_prompt(text))]
-    elif source.csv_path is not None:
-        # slow import, only needed for files
-        from demo_t2v.inference.prompt_files import read_prompts
-
-        prompts = read_prompts(source.csv_path, max_lines=MAX_VIDEOS)
-    else:
+        return make_prompt_jobs(check_prompt(text), config)
+    if source.csv_path is None:
         raise UserError(
             "No prompt given. Pass a quoted prompt, or use --prompts FILE.csv or --config FILE."
         )
-    return make_jobs(prompts, source.repeat_times, config.seed, config)
+    from demo_t2v.inference.prompt_files import read_prompts  # slow import, only needed for files
+
+    return make_row_jobs(read_prompts(source.csv_path, max_lines=MAX_VIDEOS), config)

@@ -135,7 +135,8 @@ def make_scheduler(name: str, config: Mapping[str, Any]) -> SchedulerMixin:
     """Create the scheduler `name`, using the noise schedule from another scheduler's config.
 
     The new scheduler keeps the betas, `num_train_timesteps`, `prediction_type` and
-    `timestep_spacing` from `config`, and never clips latents.
+    `timestep_spacing` from `config`, and never clips latents. However, `leading` spacing becomes
+    `trailing`, because it would skip the noisiest timesteps.
 
     Raises:
         ValueError: If `name` is unknown, or if `config` describes a process that is not
@@ -150,6 +151,8 @@ def make_scheduler(name: str, config: Mapping[str, Any]) -> SchedulerMixin:
     scheduler_class = _SCHEDULER_CLASSES[name]
     accepted = _get_parameters(scheduler_class.__init__).keys() | config.keys()
     options = {key: value for key, value in _CONFIG_OVERRIDES.items() if key in accepted}
+    if config.get("timestep_spacing") == "leading":
+        options["timestep_spacing"] = "trailing"
     # diffusers would reset the keys listed in this entry to the new class's defaults.
     known = {key: value for key, value in config.items() if key != "_use_default_values"}
     scheduler: SchedulerMixin = scheduler_class.from_config(known | options)
@@ -261,17 +264,16 @@ def check_scheduler(scheduler: Any, noise: Mapping[str, Any] | None = None) -> N
         )
 
 
-def warn_about_skipped_noise(
-    scheduler: Any, steps: int, notify: Callable[[str], object] = warn_once
-) -> None:
-    """Warn if `leading` spacing has rounded its stride down too far. Set the timesteps first."""
+def _warn_about_skipped_noise(scheduler: Any, steps: int) -> None:
+    """Warn if a scheduler that the caller built has rounded its `leading` stride down too far."""
     if steps <= _USUAL_STEPS or scheduler.config.get("timestep_spacing") != "leading":
         return
     first, count = int(scheduler.timesteps[0]), scheduler.config.num_train_timesteps
     if first < 0.91 * count:
-        notify(
+        warn_once(
             f"With {steps:,} steps, the `leading` spacing of {type(scheduler).__name__} starts at "
-            f"timestep {first} of {count:,} and skips the noisiest ones. Use {_USUAL_STEPS} steps."
+            f"timestep {first} of {count:,} and skips the noisiest ones. Create it with "
+            'timestep_spacing="trailing".'
         )
 
 
@@ -291,7 +293,7 @@ def set_timesteps(
         scheduler.set_timesteps(steps, device=device)
         if type(scheduler) is DDIMScheduler and scheduler.config.timestep_spacing == "trailing":
             scheduler.timesteps = _make_ddim_timesteps(steps, count).to(device)
-        warn_about_skipped_noise(scheduler, steps)
+        _warn_about_skipped_noise(scheduler, steps)
         return
     if "timesteps" not in _get_parameters(scheduler.set_timesteps):
         raise ValueError(

@@ -30,6 +30,17 @@ def get_default_stride(window_frames: int, model_stride: int | None = None) -> i
     return max(1, min(window_frames, stride))
 
 
+def count_denoised_frames(num_frames: int, window_frames: int, window_stride: int) -> int:
+    """Return the number of frames to denoise, of which the first `num_frames` are kept.
+
+    Windows that do not overlap show unrelated positions, so averaging two of them gives a ghost
+    image. With such windows, the video is extended to the end of its last window.
+    """
+    if window_stride != window_frames or not 0 < window_frames < num_frames:
+        return num_frames
+    return -(-num_frames // window_frames) * window_frames
+
+
 def split_windows(
     num_frames: int, window_frames: int, window_stride: int | None = None
 ) -> list[slice]:

@@ -9,8 +9,8 @@ from demo_t2v.config.inference import ResolvedConfig, get_video_settings
 from demo_t2v.core.file_names import slugify, sort_paths
 from demo_t2v.core.messages import warn_once
 from demo_t2v.evaluation.results import format_subject
-from demo_t2v.inference.manifest import get_record_settings, read_manifest
-from demo_t2v.inference.workload import build_manifest_settings
+from demo_t2v.inference.manifest import read_manifest
+from demo_t2v.inference.request import build_manifest_settings
 from demo_t2v.model_zoo.model import ModelInfo
 
 NAME_LENGTH: Final = 40
@@ -38,8 +38,8 @@ def select_video_folder(
     others = [] if overwrite else sort_paths(root.glob(f"*-{model.fingerprint[:8]}*"))
     for folder in dict.fromkeys((*own, *others)):
         for entry in read_manifest(folder).values():
-            stored = get_record_settings(entry)
-            if (stored["num_frames"], stored["fps"]) != (config.num_frames, config.fps):
+            stored = entry.get("settings", {})
+            if (stored.get("num_frames"), stored.get("fps")) != (config.num_frames, config.fps):
                 continue
             if folder in own:
                 return options, folder

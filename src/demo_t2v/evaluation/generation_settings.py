@@ -10,25 +10,22 @@ from demo_t2v.config.inference import (
     CHOSEN_BY_PLANNER,
     IMPLIED_SETTINGS,
     TRANSFORMERS,
-    select_options,
 )
 from demo_t2v.evaluation.record_types import is_expected_setting
-from demo_t2v.inference.legacy_defaults import SAMPLING_REVISION
+from demo_t2v.inference.records import (
+    DEMO_FAMILY,
+    SETTINGS,
+    get_effective_settings,
+    identify_setting,
+)
 
 Record = Mapping[str, Any]
 """The manifest record of a video."""
 NEGATIVE_PROMPT: Final = "negative_prompt"
 DEFAULT_NEGATIVE_PROMPT: Final = "default_negative_prompt"
 """The result setting for the command's negative prompt, if only some of the videos used it."""
-DEMO_FAMILY: Final = "DEMO"
-OTHER_FAMILY: Final = "Wan or LTX"
 FILE_SETTINGS: Final = ("lora", "motion_word", *TRANSFORMERS, "image")
 """The settings that name files. The key `NAME_hash` identifies their content."""
-SETTINGS: Final = (
-    *select_options(lambda option: option.shapes_video),
-    *("lora_strength", "cache_interval", "image"),
-)
-"""The settings that affect a video."""
 _STORED_KEYS: Final = (*SETTINGS, *(f"{key}_hash" for key in FILE_SETTINGS))
 
 
@@ -54,10 +51,8 @@ def build_generation_settings(records: Sequence[Record]) -> dict[str, Any]:
 
 def build_family_setting(records: Sequence[Record]) -> dict[str, str]:
     """Build the result setting that names the videos' model family, or {} if they have several."""
-    is_other = {record.keys() >= SAMPLING_REVISION.keys() for record in records}
-    if len(is_other) != 1:
-        return {}
-    return {"family": OTHER_FAMILY if True in is_other else DEMO_FAMILY}
+    families = {record.get("family", DEMO_FAMILY) for record in records}
+    return {"family": families.pop()} if len(families) == 1 else {}
 
 
 def apply_video_settings(requested: Mapping[str, Any], records: Sequence[Record]) -> dict[str, Any]:
@@ -91,15 +86,7 @@ def shorten_source(source: Any) -> Any:
 
 def read_video_settings(record: Record) -> dict[str, Any]:
     """Return the recorded settings of a video, without defaults for the missing ones."""
-    recorded = record.get("settings")
-    if not isinstance(recorded, dict):
-        return {}
-    own = {key: record[key] for key in (NEGATIVE_PROMPT, "image", "image_hash") if record.get(key)}
-    merged = recorded | own
-    if record.get("motion"):
-        merged |= {"motion_prompt": record["motion"], "motion": None}
-    if record.get("size"):  # follows the input image
-        merged["height"], merged["width"] = record["size"]
+    merged = get_effective_settings(record) if "settings" in record else {}
     keys = [key for key in _STORED_KEYS if key in merged]
     return {key: merged[key] for key in keys if is_expected_setting(key, merged[key])}
 
@@ -111,14 +98,8 @@ def _split_settings(videos: Sequence[Mapping[str, Any]]) -> tuple[dict[str, Any]
     for key in _STORED_KEYS:
         if not any(key in video for video in videos):
             continue
-        values = [_get_identity(video, key) for video in videos]
-        if any(value != values[0] for value in values):
+        if len({identify_setting(video, key) for video in videos}) > 1:
             mixed.append(key)
         elif key in videos[0]:
             shared[key] = shorten_source(videos[0][key]) if key in FILE_SETTINGS else videos[0][key]
     return shared, mixed
-
-
-def _get_identity(video: Mapping[str, Any], key: str) -> Any:
-    """Return the value of a setting, or the hash of the files that it names."""
-    return video.get(f"{key}_hash") or video.get(key, IMPLIED_SETTINGS.get(key))

@@ -6,36 +6,24 @@ import json
 import posixpath
 import re
 from collections import defaultdict
-from collections.abc import Iterable, Mapping, Sequence
-from contextlib import suppress
+from collections.abc import Hashable, Iterable, Mapping, Sequence
 from pathlib import Path
 from typing import Any, Final, NamedTuple
 
-from pydantic import TypeAdapter, ValidationError
-
-from demo_t2v.config import InferenceConfig, load
-from demo_t2v.config.inference import CHOSEN_BY_PLANNER
-from demo_t2v.core.errors import ConfigError
 from demo_t2v.core.messages import escape_control_characters, warn_once
-from demo_t2v.evaluation.generation_settings import FILE_SETTINGS, SETTINGS, read_video_settings
+from demo_t2v.evaluation.generation_settings import FILE_SETTINGS, read_video_settings
 from demo_t2v.evaluation.report.setting_notes import format_setting
 from demo_t2v.evaluation.videos import VideoSource
-from demo_t2v.inference.default_model import FALLBACK_MODEL, choose_model
-from demo_t2v.inference.jobs import join_motion_options
-from demo_t2v.inference.manifest import get_record_settings
-from demo_t2v.loaders.model_folder import DEFAULT_MODEL
+from demo_t2v.inference.records import SETTINGS, get_setting, identify_setting, join_timeline
 
 _COMMAND_FIELDS: Final = ("model", "model_hash", "settings")
 _ROW_FIELDS: Final = ("prompt", "motion", "negative_prompt", "image", "image_hash")
 """The record fields that one command's prompt file can vary from row to row."""
 _SETTINGS: Final = [key for key in (*SETTINGS, "prompt") if key not in ("seed", "format", "dtype")]
 """Other seeds and formats add videos by design, and the dtype follows the device."""
-_SHARED_SETTINGS: Final = [k for k in _SETTINGS if "guidance" not in k and k != "scheduler"]
-"""The settings for which the automatically chosen models have the same defaults."""
 _NUMBERED_ID: Final = re.compile(r"\d|row \d")
 """Matches the default IDs, which the prompts of unrelated commands share."""
 _MAX_VARIANTS_SHOWN: Final = 3
-_MOTION_LIST: Final = TypeAdapter(list[str])
 
 
 class _Variant(NamedTuple):
@@ -72,14 +60,7 @@ def _is_generated(record: Mapping[str, Any]) -> bool:
 def _compare_commands(videos: Sequence[VideoSource]) -> str:
     """Describe how the models differ, or else how one model's settings differ, or return ""."""
     variants = _list_variants(videos, _COMMAND_FIELDS)
-    by_model: dict[str, list[_Variant]] = defaultdict(list)
-    for variant in variants:
-        by_model[variant.settings["model_hash"]].append(variant)
-    is_automatic = len(by_model) == 2 and _has_automatic_models(videos)
-    if difference := _describe_variants(variants, _SHARED_SETTINGS if is_automatic else ["model"]):
-        return difference
-    per_model = (_describe_variants(group, _SETTINGS) for group in by_model.values())
-    return next(filter(None, per_model), "")
+    return _describe_variants(variants, ["model"]) or _describe_variants(variants, _SETTINGS)
 
 
 def _compare_rows(videos: Sequence[VideoSource]) -> list[str]:
@@ -107,7 +88,7 @@ def _describe_variants(variants: Sequence[_Variant], keys: Sequence[str]) -> str
     if len(variants) < 2:
         return ""
     differing = [key for key in keys if _count_values(variants, key) > 1]
-    by_values: dict[tuple[str | None, ...], list[_Variant]] = defaultdict(list)
+    by_values: dict[tuple[Hashable, ...], list[_Variant]] = defaultdict(list)
     for variant in variants:
         values = tuple(_identify(variant.settings, key) for key in differing)
         if any(value is not None for value in values):
@@ -134,36 +115,18 @@ def _format_group(group: Sequence[_Variant], keys: Sequence[str]) -> str:
 
 def _read_settings(record: Mapping[str, Any]) -> dict[str, Any]:
     """Return a record's prompt, model and settings, with defaults for the missing settings."""
-    settings: dict[str, Any] = {}
-    with suppress(ConfigError):  # conflicting keys
-        recorded = get_record_settings({"settings": record.get("settings", {})})
-        settings = read_video_settings({**record, "settings": {"image": None, **recorded}})
-    if motion := join_motion_options(settings.pop("motion", None), settings.get("motion_prompt")):
-        with suppress(ValidationError):  # a JSON list means the same as its joined entries
-            motion = "; ".join(_MOTION_LIST.validate_json(motion))
+    fields = {key: value for key, value in record.items() if value is not None}
+    recorded = {key: get_setting(fields.get("settings", {}), key) for key in SETTINGS}
+    settings = read_video_settings({**fields, "settings": fields.get("settings", {}) | recorded})
+    if motion := join_timeline(settings.pop("motion", None), settings.get("motion_prompt")):
         settings["motion_prompt"] = motion
     return settings | {key: record.get(key) for key in ("prompt", "model", "model_hash")}
 
 
-def _identify(settings: Mapping[str, Any], key: str) -> str | None:
-    """Return a text that is equal for equivalent values, or None if the value is not comparable."""
-    if settings.get(key, CHOSEN_BY_PLANNER) == CHOSEN_BY_PLANNER:
+def _identify(settings: Mapping[str, Any], key: str) -> Hashable:
+    """Identify a setting, or return None if it is invalid or its file has no hash."""
+    if key not in settings:
         return None
-    if key in (*FILE_SETTINGS, "model") and settings[key]:
-        return settings.get(f"{key}_hash")
-    return format_setting(settings, key)
-
-
-def _has_automatic_models(videos: Sequence[VideoSource]) -> bool:
-    """Return True if a command without --model would have chosen the model of every prompt."""
-    requests = {(v.record.get("prompt", ""), v.record.get("motion")) for v in videos}
-    used = {(video.record.get("prompt", ""), video.record.get("model")) for video in videos}
-    if {model for _, model in used} != {DEFAULT_MODEL, FALLBACK_MODEL}:
-        return False
-    settings = next(v.record for v in videos if v.record["model"] == FALLBACK_MODEL)["settings"]
-    config = InferenceConfig()
-    with suppress(ConfigError):
-        options = {key: settings[key] for key in settings.keys() & {"speed", "fps", "num_frames"}}
-        config = load(InferenceConfig, None, (), options)
-    # A prompt keeps its model for other motions, so any of its rows may have decided.
-    return used <= {(text, choose_model(text, motion, config).name) for text, motion in requests}
+    if key in (*FILE_SETTINGS, "model") and settings[key] and not settings.get(f"{key}_hash"):
+        return None
+    return identify_setting(settings, key)

@@ -24,7 +24,8 @@ from demo_t2v.core.messages import warn_once
 from demo_t2v.evaluation.statistics import Proportion
 from demo_t2v.evaluation.synthetic.score import PAIRS, ScoreReport, compute_accuracies, read_report
 from demo_t2v.evaluation.templates import render_template
-from demo_t2v.inference.manifest import get_record_settings, read_manifest
+from demo_t2v.inference.manifest import read_manifest
+from demo_t2v.inference.records import SETTINGS, find_differences
 from demo_t2v.loaders.file_sources import OFFICIAL_REPOSITORIES
 from demo_t2v.loaders.lora_files import is_lora
 from demo_t2v.loaders.model_folder import (
@@ -256,23 +257,24 @@ def _find_samples(weights: Path, outputs: Path, of_lora: bool = False) -> list[d
             "`demo-t2v generate`."
         )
     fingerprint = hash_file(weights)[:16] if of_lora else compute_fingerprint(weights)
-    entries = []
+    entries: list[dict[str, Any]] = []
     for file, entry in manifest.items():
-        settings = dict(get_record_settings(entry))
+        settings = dict(entry.get("settings", {}))
         if of_lora:
             is_match = settings.get("lora_hash") == fingerprint
-            del settings["lora"]  # a local path
+            settings.pop("lora", None)  # a local path
         else:
-            is_match = entry.get("model_hash") == fingerprint and not settings["lora"]
+            is_match = entry.get("model_hash") == fingerprint and not settings.get("lora")
         if is_match and (outputs / file).exists():
-            entries.append(entry | {"path": outputs / file, "settings": settings})
+            entries.append({**entry, "path": outputs / file, "settings": settings})
     if not entries:
         wanted = f"with only the LoRA {weights}" if of_lora else f"by {weights} without a LoRA"
         raise EvaluationError(
             f"{outputs} contains no videos generated {wanted}. Generate such videos first."
         )
-    settings = entries[0]["settings"]
-    return [entry for entry in entries if entry["settings"] == settings][:MAX_SAMPLES]
+    first = entries[0]["settings"]
+    same = [entry for entry in entries if not find_differences(first, entry["settings"], SETTINGS)]
+    return same[:MAX_SAMPLES]
 
 
 def _read_recipe(file: Path) -> dict[str, Any]:

@@ -1,24 +1,14 @@
-"""Drop values of unexpected types from manifest records, which another tool may have written."""
+"""Check the types of recorded settings, which another tool may have written."""
 
 from __future__ import annotations
 
 import math
 from collections.abc import Mapping
 from functools import cache
-from typing import Any, Final
+from typing import Any
 
 from demo_t2v.config import InferenceConfig
 from demo_t2v.config.inference import CHOSEN_BY_PLANNER
-
-_TEXT_FIELDS: Final = ("prompt", "motion", "negative_prompt", "image", "image_hash", "model_hash")
-
-
-def drop_unexpected_values(record: Mapping[str, Any]) -> dict[str, Any]:
-    """Return a record without the fields whose type differs from what `generate` writes."""
-    kept = {key: value for key, value in record.items() if _is_expected_field(key, value)}
-    if len(kept) < len(record):  # an incomplete record must not pass for one of `generate`
-        kept.pop("settings_hash", None)
-    return kept
 
 
 def is_expected_setting(key: str, value: Any) -> bool:
@@ -27,18 +17,6 @@ def is_expected_setting(key: str, value: Any) -> bool:
     if value == []:
         return any(name.startswith("array") for name in types)
     return _get_type(value) in types or ("boolean" in types and value == CHOSEN_BY_PLANNER)
-
-
-def _is_expected_field(key: str, value: Any) -> bool:
-    if key in (*_TEXT_FIELDS, "model"):
-        return isinstance(value, str)
-    if key == "id":
-        return _get_type(value) in ("string", "number")
-    if key == "seed":
-        return type(value) is int
-    if key == "size":
-        return isinstance(value, list) and [*map(type, value)] == [int, int]
-    return True
 
 
 def _get_type(value: Any) -> str:

@@ -20,17 +20,17 @@ from typing import Any, Final, Self
 
 from pydantic import TypeAdapter
 
-from demo_t2v.core.atomic_io import atomic_write
+from demo_t2v.core.atomic_io import BACKUP_FOLDER, atomic_write
 from demo_t2v.core.errors import EvaluationError
 from demo_t2v.core.messages import quote_value
 from demo_t2v.evaluation.errors import convert_read_errors
 from demo_t2v.evaluation.generation_settings import apply_video_settings, build_family_setting
 from demo_t2v.evaluation.mixed_videos import warn_about_mixed_videos
-from demo_t2v.evaluation.record_types import drop_unexpected_values
 from demo_t2v.evaluation.results import read_json, write_json
 from demo_t2v.evaluation.templates import render_template
 from demo_t2v.evaluation.videos import FLOAT32_RETRY, VideoSource, check_min_frames
 from demo_t2v.inference.manifest import MANIFEST, read_manifest
+from demo_t2v.inference.records import find_differences
 
 VERSION: Final = "0.1.5"
 """The VBench version whose names and file formats we follow."""
@@ -195,7 +195,7 @@ def export_videos(
     settings = apply_video_settings(_find_common_settings(records, folder / MANIFEST), records)
     sources = (
         VideoSource(r["file"], folder / r["file"], r["prompt"], str(r.get("id")), record=r)
-        for r in map(drop_unexpected_values, records)
+        for r in records
     )
     warn_about_mixed_videos(folder, sources)  # a row of the prompt file may have been edited
     coverage = (
@@ -232,7 +232,12 @@ def _read_manifest_entries(folder: Path) -> list[tuple[int, dict[str, Any]]]:
     """
     manifest = folder / MANIFEST
     with convert_read_errors(manifest):
-        entries = list(read_manifest(folder).values())
+        replaced = {file.name for file in folder.glob(f"{BACKUP_FOLDER}/*/*")}
+        entries = [
+            dict[str, Any](entry)
+            for name, entry in read_manifest(folder).items()
+            if name not in replaced or (folder / name).exists()
+        ]
     if not entries:
         raise EvaluationError(
             f"{manifest} is missing or empty. Pass a folder created by `demo-t2v generate`."
@@ -269,7 +274,7 @@ def _find_common_settings(entries: Sequence[Mapping[str, Any]], manifest: Path) 
     first, expected = min(records, key=lambda record: FLOAT32_RETRY in record[1])
     common = dict(expected)
     for entry, settings in records:
-        different = {key for key in expected | settings if settings.get(key) != expected.get(key)}
+        different = set(find_differences(expected, settings, [*(expected | settings)]))
         allowed = {"seed", "dtype", FLOAT32_RETRY} if FLOAT32_RETRY in settings else {"seed"}
         if different - allowed:
             raise _make_mismatch_error(first, entry, min(different - allowed), manifest)

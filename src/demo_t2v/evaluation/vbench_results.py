@@ -30,7 +30,7 @@ from demo_t2v.evaluation.vbench import (
     parse_video_name,
     validate_json,
 )
-from demo_t2v.inference.manifest import ENCODING
+from demo_t2v.inference.records import ENCODING
 
 NOTES: Final = {
     "color": "videos in which the object is not detected are excluded",

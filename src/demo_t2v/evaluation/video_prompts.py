@@ -25,9 +25,9 @@ from demo_t2v.data.pairing.tables import RowReader, collect_columns, read_record
 from demo_t2v.data.table import Record
 from demo_t2v.evaluation.videos import VideoSource
 from demo_t2v.inference.jobs import STDIN_PATH, PromptRow
-from demo_t2v.inference.legacy_ids import convert_float_id
 from demo_t2v.inference.manifest import MANIFEST
 from demo_t2v.inference.prompt_files import read_prompt_records
+from demo_t2v.inference.upgrades import convert_float_id
 
 _Rows = list[tuple[PromptRow, Record]]
 _log = logging.getLogger(__name__)

@@ -12,7 +12,7 @@ from typing import Any, Final
 
 import numpy as np
 
-from demo_t2v.core.errors import ConfigError, EvaluationError, VideoError
+from demo_t2v.core.errors import EvaluationError, VideoError
 from demo_t2v.core.file_names import sort_paths
 from demo_t2v.data.clips.whole_clips import Frames, hash_clip, read_clip
 from demo_t2v.data.file_types import VIDEO_EXTENSIONS
@@ -26,9 +26,9 @@ from demo_t2v.data.video import ClipSamplingConfig
 from demo_t2v.evaluation.errors import UnreadableVideoError, convert_read_errors
 from demo_t2v.evaluation.measured_video import MeasuredVideo
 from demo_t2v.evaluation.pauses import read_with_pauses
-from demo_t2v.evaluation.record_types import drop_unexpected_values
 from demo_t2v.inference.grid import is_contact_sheet
-from demo_t2v.inference.manifest import ENCODING, get_record_settings, read_manifest
+from demo_t2v.inference.manifest import read_manifest
+from demo_t2v.inference.records import ENCODING, VideoRecord
 
 IMAGE_FOLDER_FPS: Final = 8.0
 """Frame rate assumed for image folders without a manifest. Matches the `generate` default."""
@@ -164,7 +164,7 @@ def _scan_folder(folder: Path, prompts: Mapping[str, str]) -> list[VideoSource]:
     warn_about_unused_files(
         folder, sort_paths(file for file in others if not is_contact_sheet(file.name))
     )
-    manifests: dict[Path, dict[str, dict[str, Any]]] = {}
+    manifests: dict[Path, dict[str, VideoRecord]] = {}
     videos = []
     for path in sort_paths(video_files | frame_folders):
         if path.parent not in manifests:
@@ -172,7 +172,7 @@ def _scan_folder(folder: Path, prompts: Mapping[str, str]) -> list[VideoSource]:
         manifest = manifests[path.parent]
         if manifest and path.name not in manifest and is_contact_sheet(path.name):
             continue
-        entry = drop_unexpected_values(manifest.get(path.name, {}))
+        entry = manifest.get(path.name, {})
         stem = path.name if path.is_dir() else path.stem
         key = str(entry.get("id", stem))
         prompt = prompts.get(stem, prompts.get(key, entry.get("prompt", "")))
@@ -191,10 +191,7 @@ def _scan_folder(folder: Path, prompts: Mapping[str, str]) -> list[VideoSource]:
 
 def _read_rate_and_encoding(entry: Mapping[str, Any]) -> tuple[float, str]:
     """Return a record's frame rate and encoding, with defaults for values that are unusable."""
-    try:
-        settings = get_record_settings(entry)
-    except ConfigError:  # another tool's keys, such as `resolution: 512`
-        settings = entry["settings"] if isinstance(entry.get("settings"), dict) else entry
+    settings = entry.get("settings", entry)  # other tools do not nest their settings
     encoding = settings.get(ENCODING)
     try:
         fps = float(Fraction(str(settings.get("fps"))))  # also reads FFmpeg's "30000/1001"

@@ -16,10 +16,9 @@ from typing import Final
 from demo_t2v.config import InferenceConfig
 from demo_t2v.core.atomic_io import (
     FRAME_PATTERN,
-    hash_path,
     make_unique_suffix,
-    move_if_absent,
     move_path,
+    sync_tree,
     temporary_path,
 )
 from demo_t2v.core.errors import ConfigError, UserError
@@ -32,8 +31,9 @@ from demo_t2v.inference.jobs import (
     check_prompt,
     make_jobs,
 )
-from demo_t2v.inference.outputs import OutputFolder
+from demo_t2v.inference.outputs import move_to_free_name
 from demo_t2v.inference.prompt_files import read_prompts
+from demo_t2v.inference.storage import split_output
 
 MAX_GRID_SIZE: Final = 32
 """Maximum number of rows or columns in a grid."""
@@ -113,41 +113,23 @@ def _read_rows(values: Sequence[str], option: str) -> list[PromptRow]:
     ]
 
 
-def get_contact_sheet_path(folder: OutputFolder, jobs: Sequence[Job]) -> Path:
-    """Return the contact sheet's path, which includes the seed if the videos' file names do."""
-    video_format = folder.settings["format"]
-    seed_suffix = f"-seed-{folder.settings.get('seed')}"
-    has_seed = (
-        folder.get_video_path(jobs[0]).name.removesuffix(f".{video_format}").endswith(seed_suffix)
-    )
-    name = CONTACT_SHEET_NAME + seed_suffix if has_seed else CONTACT_SHEET_NAME
-    return folder.path / (name if video_format == "png" else f"{name}.{video_format}")
-
-
 def save_contact_sheet(
-    folder: OutputFolder,
-    jobs: Sequence[Job],
-    write: Callable[[OutputFolder, Sequence[Job]], Path],
-    overwrite: bool = False,
+    first_video: Path, write: Callable[[Path], None], overwrite: bool = False
 ) -> Path:
-    """Write a grid's contact sheet, keeping any existing sheet unless `overwrite` is set.
+    """Write a grid's contact sheet next to its videos, and return the sheet's path.
 
-    The `write` callback, such as `write_grid_video`, must save the sheet to the path returned by
-    `get_contact_sheet_path`. If the folder already contains a different sheet with the same name, a
-    hash is appended to the name of the new sheet. Raises OSError if writing fails.
+    The name includes the seed if the videos' names do. Unless `overwrite` is set, a different sheet
+    of that name stays, and the new name gets a hash. Raises OSError if writing fails.
     """
-    file = get_contact_sheet_path(folder, jobs)
-    with temporary_path(file, make_unique_suffix()) as scratch:
-        scratch.mkdir()
-        videos = {job: f"../{folder.get_video_path(job).name}" for job in jobs}
-        sheet = write(replace(folder, path=scratch, names=videos), jobs)
-        sha256 = hash_path(sheet, FRAME_PATTERN)
+    seed = re.search(r"(-seed-\d+)?$", first_video.stem)
+    file = first_video.with_stem(CONTACT_SHEET_NAME + (seed[0] if seed else ""))
+    with temporary_path(file, make_unique_suffix()) as sheet:
+        write(sheet)
+        sync_tree(sheet)
         if overwrite or (file.is_dir() and not any(file.glob(FRAME_PATTERN))):
             move_path(sheet, file, FRAME_PATTERN)
-        elif not move_if_absent(sheet, file) and hash_path(file, FRAME_PATTERN) != sha256:
-            file = file.with_stem(f"{file.stem}-{sha256[:8]}")
-            move_path(sheet, file, FRAME_PATTERN)
-    return file
+            return file
+        return move_to_free_name(sheet, file)
 
 
 def is_contact_sheet(name: str) -> bool:
@@ -165,7 +147,7 @@ def check_grid(config: InferenceConfig) -> None:
             "The motion prompts of a grid must be passed with --motion. Remove the `motion` or "
             "`motion_prompt` config key."
         )
-    if "://" in config.out:
+    if "://" in config.out or split_output(config.out)[1]:
         raise ConfigError(f"A grid needs a local output folder, but got {config.out}.")
     unsupported = {
         "prompt": config.prompt is not None,

@@ -7,7 +7,7 @@ import json
 import math
 import re
 from collections.abc import Iterable, Mapping, Sequence
-from dataclasses import asdict, dataclass, replace
+from dataclasses import dataclass, replace
 from itertools import groupby
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final, Literal, Self, TypeVar
@@ -47,13 +47,16 @@ class Job:
         seed: The seed of this video.
         motion: The motion prompt or timeline as one string, or None to use `prompt`.
         negative_prompt: The negative prompt, or None for the model's default.
-        row_seed: The seed given in the prompt file, from which `seed` was derived.
+        row_seed: The seed given in the prompt file, if any.
         speed: The requested speed, such as `1.4x`.
         image: The path of the conditioning image for image-to-video.
         image_hash: The hash of the conditioning image.
         size: Height and width in pixels, or None for the configured size.
+        flow_shift: The flow shift for this size, or None for the configured shift.
         substitute: The content prompt passed to the model instead of `prompt`, if any.
         substitute_motion: The motion prompt passed to the model instead of `motion`, if any.
+        is_numbered: Whether the ID is only the prompt's position, so that the job may reuse a video
+            from another position. This field is not recorded.
     """
 
     id: str
@@ -67,8 +70,10 @@ class Job:
     image: str | None = None
     image_hash: str | None = None
     size: tuple[int, int] | None = None
+    flow_shift: float | None = None
     substitute: str | None = None
     substitute_motion: str | None = None
+    is_numbered: bool = False
 
     def with_substitute(self, prompt: str, motion: str | None) -> Self:
         """Return a copy of the job with substitute prompts. The job's file name does not change."""
@@ -96,7 +101,8 @@ class Job:
     @property
     def manifest_fields(self) -> dict[str, Any]:
         """The job's non-empty fields, in the form in which they are stored in the manifest."""
-        return {key: value for key, value in asdict(self).items() if value not in ("", None)}
+        fields = vars(self) | {"size": self.size and [*self.size], "is_numbered": None}
+        return {key: value for key, value in fields.items() if value not in ("", None)}
 
 
 @dataclass(frozen=True)
@@ -176,12 +182,14 @@ def describe_batch_size(size: int, requested: int) -> str:
 class PromptRow(tuple[str, ...]):
     """A row of a prompt file, represented as an (id, prompt) or (id, prompt, motion) tuple.
 
-    The row's seed, negative prompt and image are available as attributes.
+    The row's seed, negative prompt and image are available as attributes. `is_numbered` is True if
+    the row has no ID, so that its number serves as one.
     """
 
     seed: int | None
     negative_prompt: str | None
     image: str | None
+    is_numbered: bool
 
     def __new__(
         cls,
@@ -189,17 +197,19 @@ class PromptRow(tuple[str, ...]):
         seed: int | None = None,
         negative_prompt: str | None = None,
         image: str | None = None,
+        is_numbered: bool = False,
     ) -> Self:
         row = super().__new__(cls, texts)
         row.seed = seed
         row.negative_prompt = negative_prompt
         row.image = image
+        row.is_numbered = is_numbered
         return row
 
     @property
     def without_motion(self) -> Self:
         """A copy of the row without its motion prompt."""
-        return type(self)(self[:2], self.seed, self.negative_prompt, self.image)
+        return type(self)(self[:2], self.seed, self.negative_prompt, self.image, self.is_numbered)
 
 
 def check_prompt(prompt: str, where: str = "The prompt") -> str:
@@ -233,7 +243,7 @@ def make_jobs(
     seed: int,
     config: InferenceConfig | None = None,
 ) -> list[Job]:
-    """Create the jobs for a list of prompts.
+    """Create jobs whose seeds are derived from their IDs, as grids and benchmarks need them.
 
     Args:
         prompts: (id, prompt) or (id, prompt, motion) tuples, or `PromptRow`s.
@@ -280,6 +290,25 @@ def make_jobs(
             )
             jobs.append(job)
     return jobs
+
+
+def make_prompt_jobs(prompt: str, config: InferenceConfig) -> list[Job]:
+    """Create the jobs of a typed prompt. Repeat k gets the seed `config.seed + k`."""
+    jobs = make_jobs([("1", prompt)], config.infer_dataset.repeat_times, config.seed, config)
+    return [replace(job, seed=config.seed + job.repeat, is_numbered=True) for job in jobs]
+
+
+def make_row_jobs(rows: Sequence[PromptRow], config: InferenceConfig) -> list[Job]:
+    """Create the jobs of a prompt file. Repeat k of a row with its own seed gets `seed + k`."""
+    numbered = {row[0] for row in rows if row.is_numbered}
+    return [
+        replace(
+            job,
+            seed=job.seed if job.row_seed is None else job.row_seed + job.repeat,
+            is_numbered=job.id in numbered,
+        )
+        for job in make_jobs(rows, config.infer_dataset.repeat_times, config.seed, config)
+    ]
 
 
 def join_motion_options(motion: Sequence[str] | None, motion_prompt: str | None) -> str | None:

@@ -153,8 +153,12 @@ class BackboneCalls:
             arguments["flow_shift"] = config.flow_shift
         defaults = get_model_info(self.pipeline).defaults
         guidance = make_guidance(**config.guidance_kwargs)
-        if defaults.guidance_2 and guidance == make_guidance(defaults.guidance):
-            arguments["guidance_scale_2"] = defaults.guidance_2
+        if defaults.guidance_2 and config.guidance_scale == defaults.guidance:
+            if guidance.has_separate_scales:  # these apply to both experts
+                arguments["content_guidance_scale"] = config.content_guidance_scale
+                arguments["motion_guidance_scale"] = config.motion_guidance_scale
+            if guidance.has_separate_scales or guidance.content.value == defaults.guidance:
+                arguments["guidance_scale_2"] = defaults.guidance_2
         if self.pipeline.vae.config.get("timestep_conditioning"):  # LTX-Video 0.9.1 and later
             arguments |= {"decode_timestep": 0.05, "decode_noise_scale": 0.025}
         return arguments | dict(self.pipeline.get_call_arguments(config))
@@ -246,15 +250,14 @@ def warn_about_distilled_schedule(
     notify: Callable[[str], object] = warn_once,
     name_option: Callable[[str], str] = get_flag,
 ) -> None:
-    """Warn if the guidance or the steps replace the noise schedule of a distilled LTX-2."""
+    """Warn if the number of steps replaces the noise schedule of a distilled LTX-2."""
     defaults = get_model_info(pipeline).defaults
     if get_spec_for_pipeline(pipeline) is not LTX2 or defaults.guidance > 1:  # not distilled
         return
-    if config.guidance_scale > 1 or config.num_inference_steps != defaults.steps:
+    if config.num_inference_steps != defaults.steps:
         notify(
-            "With this guidance and number of steps, LTX-2 does not use the noise schedule that it "
-            f"was distilled for. Set {name_option('num_inference_steps')} to {defaults.steps} and "
-            f"{name_option('guidance_scale')} to 1."
+            "With this number of steps, LTX-2 does not use the noise schedule that it was "
+            f"distilled for. Set {name_option('num_inference_steps')} to {defaults.steps}."
         )
 
 

@@ -1,26 +1,47 @@
-"""An output folder on any fsspec file system, such as an S3 bucket."""
+"""Open the location that `--out` names: a local path, or a URL of any fsspec file system."""
 
 from __future__ import annotations
 
+import os
+import posixpath
 import tempfile
 import time
 from collections import Counter
 from collections.abc import Mapping
 from contextlib import suppress
 from dataclasses import dataclass, field
+from itertools import count
 from math import inf
 from pathlib import Path
 from typing import Any, Final, Self
 
-import fsspec
-
-from demo_t2v.core.atomic_io import FRAME_PATTERN, file_lock, hash_path
+from demo_t2v.core.atomic_io import BACKUP_FOLDER, FRAME_PATTERN, file_lock, hash_path
 from demo_t2v.core.errors import UserError
+from demo_t2v.data.file_types import VIDEO_EXTENSIONS
 from demo_t2v.inference.manifest import MANIFEST
 from demo_t2v.inference.outputs import OutputFolder
+from demo_t2v.inference.records import VideoRecord
 
 MANIFEST_UPLOAD_INTERVAL: Final = 60.0
 """Seconds between manifest uploads."""
+
+
+def open_folder(location: str, has_manifest: bool = True) -> OutputFolder:
+    """Open the folder at a local path or at a URL such as `s3://bucket/videos`.
+
+    Raises UserError if the URL's protocol is not available.
+    """
+    if "://" not in location:
+        return OutputFolder(Path(location), has_manifest)
+    return RemoteFolder.open(location, has_manifest)
+
+
+def split_output(out: str) -> tuple[str, str]:
+    """Split `--out` into a folder and a file name, which is "" unless it names a single video."""
+    folder, name = posixpath.split(out) if "://" in out else os.path.split(out)
+    if Path(name).suffix.lower() not in (*VIDEO_EXTENSIONS, ".gif", ".png"):
+        return out, ""
+    return (out, "") if open_folder(out).is_folder() else (folder or ".", name)
 
 
 @dataclass
@@ -50,43 +71,42 @@ class RemoteFolder(OutputFolder):
     local: Any = None
     """The `TemporaryDirectory` for `path`, deleted when this object is garbage-collected."""
     sent: _UploadState = field(default_factory=_UploadState)
-    keeps_backups = False  # a bucket can move a video only by copying it
 
     @classmethod
-    def open(cls, location: str, model: str, settings: Mapping[str, Any], model_hash: str) -> Self:
+    def open(cls, location: str, has_manifest: bool = True) -> Self:
         """Open the folder at a URL. Raises UserError if the URL's protocol is not available."""
+        import fsspec  # local folders do not need it
+
         try:
             files, root = fsspec.core.url_to_fs(location)
         except (ValueError, ImportError) as error:  # unknown protocol or missing backend
             raise UserError(f"Cannot write to {location} ({error}).") from None
         local = tempfile.TemporaryDirectory(prefix="demo-t2v-")
-        url = location.rstrip("/")
-        return cls(
-            Path(local.name),
-            model,
-            settings,
-            model_hash,
-            url=url,
-            root=root,
-            files=files,
-            local=local,
-        )
+        return cls(Path(local.name), has_manifest, location.rstrip("/"), root, files, local)
 
-    def get_display_path(self, file: Path) -> str:
-        return f"{self.url}/{file.name}"
+    @property
+    def location(self) -> str:
+        return self.url
 
-    def _describe_backup(self) -> str:
-        return (
-            f"The existing files in {self.url} will be replaced. To keep them, stop this command "
-            "and copy them elsewhere."
-        )
+    def get_display_path(self, name: str) -> str:
+        return f"{self.url}/{name}"
+
+    def read_records(self, name: str = "") -> dict[str, VideoRecord]:
+        self._fetch_manifest()
+        return super().read_records(name)
+
+    def set_marker(self, name: str, exists: bool) -> None:
+        if exists:
+            self.files.pipe_file(self._get_remote_path(name), b"")
+        elif self.has_file(name):
+            self.files.rm_file(self._get_remote_path(name))
 
     def _fetch_manifest(self) -> None:
         """Merge the remote manifest into the local copy, keeping local-only records at the end."""
         manifest = self.path / MANIFEST
         self.files.invalidate_cache()  # other commands may have changed the bucket
         # A crash can leave the manifest under its temporary name.
-        for remote in (self._get_remote_path(manifest), self._get_temporary_path(manifest)):
+        for remote in (self._get_remote_path(MANIFEST), self._get_temporary_path(MANIFEST)):
             if self.files.exists(remote):
                 remote_lines = self.files.cat_file(remote).splitlines()
                 local_lines = manifest.read_bytes().splitlines() if manifest.exists() else []
@@ -95,13 +115,13 @@ class RemoteFolder(OutputFolder):
                 manifest.write_bytes(b"".join(line + b"\n" for line in lines))
                 break
 
-    def prepare(self) -> None:
-        super().prepare()
+    def prepare(self, settings: Mapping[str, Any]) -> None:
+        super().prepare(settings)
         self.files.makedirs(self.root, exist_ok=True)
 
-    def append_record(self, entry: Mapping[str, Any]) -> None:
-        super().append_record(entry)
-        self.sent.complete = False
+    def append_record(self, record: Mapping[str, Any]) -> None:
+        super().append_record(record)
+        self.sent.complete = not self.has_manifest
         if time.monotonic() - self.sent.time > MANIFEST_UPLOAD_INTERVAL:
             self.finish()
 
@@ -109,7 +129,7 @@ class RemoteFolder(OutputFolder):
         if self.sent.complete:
             return
         manifest = self.path / MANIFEST
-        lock = self._get_remote_path(manifest.with_name(f".{MANIFEST}.lock"))
+        lock = self._get_remote_path(f".{MANIFEST}.lock")
         with file_lock(
             lambda token: self._create_exclusive(lock, token),
             lambda: self.files.cat_file(lock),
@@ -117,54 +137,63 @@ class RemoteFolder(OutputFolder):
             patience=MANIFEST_UPLOAD_INTERVAL,
         ):
             self._fetch_manifest()
-            self._move(manifest, manifest)
+            self._move(manifest, MANIFEST)
         self.sent.complete = True
         self.sent.time = time.monotonic()
 
-    def _list_files(self) -> set[str]:
+    def list_files(self) -> set[str]:
         self.files.invalidate_cache()
         try:
             return {Path(name).name for name in self.files.ls(self.root, detail=False)}
         except FileNotFoundError:
             return set()
 
-    def _exists(self, file: Path) -> bool:
-        return bool(self.files.exists(self._get_remote_path(file)))
+    def is_folder(self) -> bool:
+        return bool(self.files.isdir(self.root))
 
-    def _hash_file(self, file: Path) -> str:
+    def has_file(self, name: str) -> bool:
+        return bool(self.files.exists(self._get_remote_path(name)))
+
+    def hash_file(self, name: str) -> str:
         with tempfile.TemporaryDirectory() as scratch:
-            copy = Path(scratch) / file.name
-            remote = self._get_remote_path(file)
+            copy = Path(scratch) / name
+            remote = self._get_remote_path(name)
             self.files.get(remote, str(copy), recursive=self.files.isdir(remote))
             return hash_path(copy, FRAME_PATTERN)
 
-    def _move(self, source: Path, file: Path) -> None:
+    def _move(self, partial: Path, name: str) -> None:
         """Upload a file or folder. A file is uploaded under a temporary name and then renamed."""
-        remote = self._get_remote_path(file)
-        if source.is_dir():
-            for frame in self.files.glob(f"{remote}/{FRAME_PATTERN}"):
-                self.files.rm_file(frame)
-            self.files.put(f"{source}/", remote, recursive=True)
+        remote = self._get_remote_path(name)
+        if partial.is_dir():
+            self.files.put(f"{partial}/", remote, recursive=True)
             return
-        copy = self._get_temporary_path(file)
-        self.files.put_file(str(source), copy)
+        copy = self._get_temporary_path(name)
+        self.files.put_file(str(partial), copy)
         with suppress(OSError):
             self.files.mv(copy, remote)
         if self.files.exists(copy):  # `mv` does not overwrite on every file system
             self.files.rm_file(remote)
             self.files.mv(copy, remote)
 
-    def _move_if_absent(self, source: Path, file: Path) -> bool:
-        name = self._get_remote_path(file)
-        if source.is_dir():
-            self.files.makedirs(name, exist_ok=True)
-            name += f"/{min(source.iterdir()).name}"
+    def _move_if_absent(self, partial: Path, name: str) -> bool:
+        first = self._get_remote_path(name)
+        if partial.is_dir():
+            self.files.makedirs(first, exist_ok=True)
+            first += f"/{min(partial.iterdir()).name}"
         try:
-            self._create_exclusive(name, b"")
+            self._create_exclusive(first, b"")
         except FileExistsError:
             return False
-        self._move(source, file)
+        self._move(partial, name)
         return True
+
+    def _move_to_backup(self, name: str) -> None:
+        folders = (f"{BACKUP_FOLDER}/{number}" for number in count(1))
+        folder = next(folder for folder in folders if not self.has_file(f"{folder}/{name}"))
+        self.files.makedirs(self._get_remote_path(folder), exist_ok=True)
+        source = self._get_remote_path(name)
+        target = self._get_remote_path(f"{folder}/{name}")
+        self.files.mv(source, target, recursive=self.files.isdir(source))
 
     def _create_exclusive(self, name: str, content: bytes) -> None:
         """Create a remote file, or raise FileExistsError if the file already exists."""
@@ -176,8 +205,8 @@ class RemoteFolder(OutputFolder):
                 raise FileExistsError(name) from None
             self.files.pipe_file(name, content)
 
-    def _get_temporary_path(self, file: Path) -> str:
-        return self._get_remote_path(file.with_name(f".{file.name}.partial"))
+    def _get_temporary_path(self, name: str) -> str:
+        return self._get_remote_path(f".{name}.partial")
 
-    def _get_remote_path(self, file: Path) -> str:
-        return f"{self.root}/{file.name}"
+    def _get_remote_path(self, name: str) -> str:
+        return f"{self.root}/{name}"

@@ -3,74 +3,95 @@
 from __future__ import annotations
 
 import json
-from collections.abc import Mapping
-from typing import Any, Final, NamedTuple
+from collections.abc import Callable, Iterator
+from itertools import count
+from typing import Any, Final
 
 from demo_t2v.config.inference import get_flag, get_inference_options
 from demo_t2v.core.file_names import compute_short_hash, slugify
-from demo_t2v.inference.jobs import Job
-from demo_t2v.inference.manifest import ENCODING
+from demo_t2v.inference.records import (
+    LORA_SCALING,
+    SUBSTITUTES,
+    VideoRecord,
+    find_differences,
+    get_effective_settings,
+    get_setting,
+)
 
 _ID_LENGTH: Final = 40
 _SLUG_LENGTH: Final = 60
+_MAX_STEM_LENGTH: Final = 135  # encrypted file systems allow only 143 bytes per name
+_OFF_IF_NONE: Final = ("lora", "motion_word", "image", "cache", "motion", "motion_prompt")
 
 
-class CandidateNames(NamedTuple):
-    """A job's default file name, and the names with a suffix that it gets if that name is taken."""
-
-    default: str
-    with_seed: str
-    with_hash: str
-    """The name with a hash of the ID and prompt."""
-    with_hash_and_seed: str
-    unique: str
-    """The name with a hash of everything that affects the video."""
-
-
-def make_file_name(job: Job, format: str) -> str:  # noqa: A002
-    """Return a file name for the job that is valid on every file system.
-
-    For the `png` format, the result is the name of the folder that holds the frames.
-    """
-    return _make_stem(job) + _get_extension(format)
-
-
-def list_candidate_names(job: Job, settings: Mapping[str, Any], model_hash: str) -> CandidateNames:
-    """Return the candidate file names for a job in a folder with these settings."""
-    stem = _make_stem(job)
-    extension = _get_extension(settings["format"])
-    hashed = f"{stem}-{compute_short_hash(f'{job.id}/{job.prompt}')[:8]}"
-    seed = settings.get("seed", job.seed) if job.row_seed is None else job.row_seed
-    with_seed = f"-seed-{seed}{extension}"
-    # The dtype is excluded because it is `auto` until the model is loaded.
-    fields = {
-        **settings,
-        "dtype": None,
-        "job": job.manifest_fields,
-        "model": model_hash,
-    }
-    fields.pop(ENCODING, None)  # benchmarks select it after the names are assigned
-    unique = compute_short_hash(json.dumps(fields, sort_keys=True))
-    return CandidateNames(
-        stem + extension,
-        stem + with_seed,
-        hashed + extension,
-        hashed + with_seed,
-        f"{stem}-{unique}{extension}",
+def make_file_name(name: str, prompt: str, repeat: int, format: str) -> str:  # noqa: A002
+    """Return a file name that is valid on every file system. For `png`, it names a folder."""
+    return f"{slugify(name, _ID_LENGTH)}-{slugify(prompt, _SLUG_LENGTH)}-{repeat}" + (
+        "" if format == "png" else f".{format}"
     )
 
 
-def make_variant_name(name: str, format: str, key: str, value: Any) -> str:  # noqa: A002
-    """Append the setting that distinguishes a video from the one that already has this name."""
-    option = get_flag(key) if key in get_inference_options() else key.removesuffix("_hash")
-    label = f"{option} {'default' if value is None else value}"
-    extension = _get_extension(format)
-    return f"{name.removesuffix(extension)}-{slugify(label, _ID_LENGTH)}{extension}"
+def iter_file_names(
+    video: VideoRecord, get_holder: Callable[[str], VideoRecord | None]
+) -> Iterator[str]:
+    """Yield the names to try for a video, without end.
+
+    Each name appends what distinguishes the video from the holder of the previous name. If nothing
+    does, or the name gets too long, a hash is used.
+    """
+    name = make_file_name(
+        video["id"], video["prompt"], video["repeat"], video["settings"]["format"]
+    )
+    base, dot, extension = name.partition(".")
+    stem = base
+    while len(stem) <= _MAX_STEM_LENGTH:
+        yield stem + dot + extension
+        holder = get_holder(stem + dot + extension)
+        suffix = _describe_difference(video, holder) if holder else ""
+        if not suffix or suffix in stem.removeprefix(base):
+            break
+        stem += f"-{suffix}"
+    fields = {key: video.get(key) for key in ("id", "prompt", "seed")}
+    digest = compute_short_hash(json.dumps([fields, get_effective_settings(video)], sort_keys=True))
+    for number in count():
+        yield f"{base}-{digest}{f'-{number}' if number else ''}{dot}{extension}"
 
 
-def _make_stem(job: Job) -> str:
-    return f"{slugify(job.id, _ID_LENGTH)}-{slugify(job.prompt, _SLUG_LENGTH)}-{job.repeat}"
+def _format_option(key: str, value: Any) -> str:
+    """Describe an option's value for a file name, as in `steps-4` or `no-lora`."""
+    option = get_flag(key).removeprefix("--") if key in get_inference_options() else key
+    if value is None:
+        return f"no-{option}" if key in _OFF_IF_NONE else f"default-{option}"
+    if value is False or value == "":
+        return f"no-{option}"
+    return option if value is True else f"{option}-{value}"
 
 
-def _get_extension(format: str) -> str:  # noqa: A002
-    return "" if format == "png" else f".{format}"
+def _describe_difference(video: VideoRecord, holder: VideoRecord) -> str:
+    if (holder.get("id"), holder.get("prompt")) != (video["id"], video["prompt"]):
+        return compute_short_hash(f"{video['id']}/{video['prompt']}")[:8]
+    settings = get_effective_settings(video)
+    keys = find_differences(get_effective_settings(holder), settings)
+    given = _get_given_seed(video)
+    if holder.get("seed") != video["seed"] and (_get_given_seed(holder) != given or not keys):
+        return f"seed-{video['seed'] if video['seed'] == given + video['repeat'] else given}"
+    # The other settings may only follow from the first of these.
+    keys = next(
+        ([key] for key in keys if key in ("model", "lora", "cache", "image", "speed")), keys
+    )
+    labels = [
+        "as-typed"
+        if key in SUBSTITUTES and not settings.get(key)
+        else _format_option(key, get_setting(settings, key))
+        for key in keys
+        if key not in (LORA_SCALING, "speed_calibration")
+    ]
+    return slugify(" ".join(labels[:3]), _SLUG_LENGTH) if labels else ""
+
+
+def _get_given_seed(record: VideoRecord) -> int:
+    """Return the seed of the video's row or command."""
+    seed: int = record.get(
+        "row_seed", record.get("settings", {}).get("seed", record.get("seed", 0))
+    )
+    return seed

@@ -1,4 +1,4 @@
-"""Find out which of the requested videos are missing, generate them, and summarize the results.
+"""Plan the requested videos, generate the missing ones, and summarize the results.
 
 The work runs in a single process, on a Ray cluster, or in several processes started by a launcher.
 With a launcher, each process keeps claiming the next batch until none are left.
@@ -6,30 +6,26 @@ With a launcher, each process keeps claiming the next batch until none are left.
 
 from __future__ import annotations
 
+import logging
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from contextlib import nullcontext, suppress
+from contextlib import ExitStack, suppress
 from dataclasses import dataclass, field, replace
 from functools import partial
-from math import prod
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Protocol, Self
 
-from demo_t2v.conditioning.speed import FILE as SPEED_FILE
 from demo_t2v.config import InferenceConfig
-from demo_t2v.config.inference import ResolvedConfig, get_flag, get_video_settings
-from demo_t2v.core.atomic_io import hash_path
+from demo_t2v.config.inference import ResolvedConfig, get_flag
+from demo_t2v.core.atomic_io import BACKUP_FOLDER
 from demo_t2v.core.devices import resolve_device
 from demo_t2v.core.errors import ConfigError
 from demo_t2v.core.launch import get_world_size, is_distributed_launch
-from demo_t2v.core.messages import quote_value, warn_once
+from demo_t2v.core.messages import format_examples, warn_once
 from demo_t2v.core.operating_system import SUPPORTS_DEEPSPEED
 from demo_t2v.core.progress import report_phase
 from demo_t2v.data.video.audio import AUDIO_CODECS
-from demo_t2v.inference import legacy_defaults
 from demo_t2v.inference.backends.processes import Coordinator, ProgressCounts
-from demo_t2v.inference.built_in_limits import convert_speed_to_adverb, warn_about_size
-from demo_t2v.inference.folders import open_folder
-from demo_t2v.inference.input_images import attach_image_metadata, fit_flow_shift
+from demo_t2v.inference.built_in_limits import warn_about_size
 from demo_t2v.inference.jobs import (
     GeneratedVideo,
     Job,
@@ -40,17 +36,17 @@ from demo_t2v.inference.jobs import (
     describe_job,
     fit_batch_size,
 )
-from demo_t2v.inference.legacy_ids import restore_float_ids
 from demo_t2v.inference.outputs import OutputFolder
-from demo_t2v.inference.prompt_embeds import check_motion_support, check_separate_guidance
-from demo_t2v.loaders.model_folder import BUILT_IN, DEFAULT_MODEL, FORMER_DEFAULT_FINGERPRINT
-from demo_t2v.model_zoo.fingerprint import hash_file
+from demo_t2v.inference.planning import Plan, plan_file, plan_videos
+from demo_t2v.inference.request import resolve_request
+from demo_t2v.inference.storage import open_folder, split_output
 from demo_t2v.model_zoo.memory import check_video_fits
 from demo_t2v.model_zoo.model import ModelInfo, is_demo_pipeline
-from demo_t2v.model_zoo.resolve import resolve_for_config
 
 if TYPE_CHECKING:
     from demo_t2v.inference.runner import Runner
+
+_log = logging.getLogger(__name__)
 
 
 class GenerationObserver(Protocol):
@@ -90,9 +86,7 @@ class Workload:
     model: ModelInfo
     config: ResolvedConfig
     folder: OutputFolder
-    jobs: Sequence[Job]
-    missing: Sequence[Job]
-    """The jobs that still need to be generated."""
+    plan: Plan
     coordinator: Coordinator
     new_folders: Sequence[Path] = ()
     """Folders created for this workload, innermost first."""
@@ -108,20 +102,22 @@ class Workload:
         jobs: Sequence[Job],
         overwrite: bool = False,
         loaded: dict[str, Runner] | None = None,
-        coordinator: Coordinator | None = None,
         allow_variants: bool = False,
+        *,
+        is_routed: bool = False,
+        extra_settings: Mapping[str, Any] | None = None,
     ) -> Self:
-        """Resolve the model, connect to the other processes, and find the missing videos.
+        """Resolve the request, connect to the other processes, and plan the videos.
 
         Args:
             config: The generation settings.
             jobs: The requested videos.
             overwrite: Regenerate videos that already exist.
             loaded: The `loaded` cache of an earlier workload, whose model may be reused.
-            coordinator: The connection to the other processes. By default, a new connection is
-                opened.
             allow_variants: Write a new file if a video exists with other settings, instead of
                 raising an error.
+            is_routed: Whether `config.model` was chosen from the prompts.
+            extra_settings: Settings to record besides the options, such as an encoding.
 
         Returns:
             The workload. No weights have been loaded yet.
@@ -132,70 +128,74 @@ class Workload:
         """
         _check_device(config)  # fail before downloading anything
         warn_about_unused_options(config)
-        with report_phase("opening the model"):
-            model = resolve_for_config(config)
-        complete = model.resolve_config(config)
-        if model.accepts_image or any(job.image for job in jobs):
-            jobs = attach_image_metadata(jobs, model, config, complete)
-        # If only one dimension is set, the input images determine the number of pixels.
-        has_one_dimension = (config.height is None) != (config.width is None)
-        is_sized_by_images = has_one_dimension and any(job.size for job in jobs)
-        if is_sized_by_images:
-            complete = fit_flow_shift(jobs, model, config, complete)
-        jobs = convert_speed_to_adverb(jobs, model, complete)
-        effective = [job.with_substitutes_applied for job in jobs]
-        check_motion_support(effective, complete, model.speed_calibration, model.frames_per_latent)
-        check_speed(jobs, model)
-        if any(job.motion for job in jobs) and not model.has_motion:
-            raise ConfigError(
-                f"{config.model} has no motion branch and cannot use motion prompts. Remove them "
-                "or use a DEMO model."
-            )
-        check_separate_guidance(jobs, complete, model)
-        folder = open_folder(
-            config.out, model.name, build_manifest_settings(complete, model), model.fingerprint
-        )
-        former_hash = FORMER_DEFAULT_FINGERPRINT if model.folder == BUILT_IN[DEFAULT_MODEL] else ""
-        folder = replace(folder, allows_variants=allow_variants, former_hash=former_hash)
-        if not overwrite and complete.timestep_spacing and config.timestep_spacing is None:
-            complete = legacy_defaults.keep_timestep_spacing(complete, folder)
-            folder = folder.with_settings(timestep_spacing=complete.timestep_spacing)
-        had_other_defaults = model.spec.call_defaults is not None
-        if (
-            not overwrite
-            and had_other_defaults
-            and legacy_defaults.uses_legacy_defaults(folder, config)
-        ):
-            complete = legacy_defaults.apply_legacy_defaults(complete, model, config)
-            settings = build_manifest_settings(complete, model)
-            del settings[legacy_defaults.FLOW_SHIFT]  # keep the records in the legacy format
-            folder = replace(folder, settings=settings)
         if get_world_size() > 1 and "://" in config.out:  # a remote manifest allows one writer
             raise ConfigError(
                 f"Multiple processes cannot write to the URL {config.out}. Use a shared folder or "
                 "--engine ray."
             )
-        if is_sized_by_images:  # the folder's settings keep the configured size
-            jobs, complete = _use_largest_size(jobs, complete)
-        jobs = restore_float_ids(jobs, folder, config)
-        coordinator = coordinator or Coordinator.join()
+        location, file = split_output(config.out)
+        if file:
+            config = _use_format_of_file(config, file, len(jobs))
+        folder = open_folder(location, has_manifest=not file)
+        request = resolve_request(config, jobs, is_routed, extra_settings)
+        model, complete = request.model, request.config
+
+        def make_plan() -> Plan:
+            if file:
+                plan = plan_file(request, folder, file, overwrite)
+            else:
+                plan = plan_videos(request, folder, overwrite, allow_variants)
+            if plan.missing:
+                folder.prepare(plan.shared["settings"])
+            return plan
+
+        coordinator = Coordinator.join()
         new_folders = [path for path in (folder.path, *folder.path.parents) if not path.exists()]
         with report_phase("checking for existing videos"):
-            missing = coordinator.find_missing(folder, jobs, overwrite)
-        if missing:
+            plan = coordinator.share_plan(request, folder, make_plan)
+        if plan.missing:
             warn_about_size(model, complete)
-            if not overwrite:
-                legacy_defaults.warn_about_corrections(folder, model)
-            if len(missing) < len(jobs):
-                legacy_defaults.warn_about_former_weights(folder)
             if model.spec.has_audio and config.format not in AUDIO_CODECS:
                 warn_once(
                     f"The {config.format} format cannot store the generated audio, so it is "
                     "discarded. Use --format mp4 or webm to keep it."
                 )
-        shared = {} if loaded is None else loaded
-        work = cls(model, complete, folder, jobs, missing, coordinator, new_folders, shared)
-        return replace(work, will_reuse=loaded is not None)
+        cache = {} if loaded is None else loaded
+        return cls(
+            model,
+            complete,
+            folder,
+            plan,
+            coordinator,
+            new_folders,
+            cache,
+            will_reuse=loaded is not None,
+        )
+
+    @property
+    def jobs(self) -> list[Job]:
+        """The requested jobs, in order."""
+        return [*self.plan.videos]
+
+    @property
+    def missing(self) -> list[Job]:
+        """The jobs that need to be generated."""
+        return self.plan.missing
+
+    @property
+    def settings(self) -> dict[str, Any]:
+        """The settings that the records of the new videos share."""
+        return self.plan.shared["settings"]
+
+    def list_files(self) -> dict[Job, Path]:
+        """Return the local path of each job's video. After `run`, call this on rank 0."""
+        records = self.get_records("made") if self.missing else []
+        # A video gets another name than planned if a concurrent command takes that name.
+        made = {_identify_job(record): record["file"] for record in records}
+        return {
+            job: self.folder.path / made.get(_identify_job(job.manifest_fields), video.file)
+            for job, video in self.plan.videos.items()
+        }
 
     def run(self, observer: GenerationObserver) -> None:
         """Generate this process's share of the videos. Rank 0 also waits for the other ranks.
@@ -208,49 +208,31 @@ class Workload:
         Raises:
             OSError: If the videos cannot be written. Other fatal errors also propagate.
         """
-        if is_main := self.coordinator.is_main:
-            self.folder.warn_about_changed_videos(self.missing)
-        with self.folder.warn_about_unrecorded_videos() if is_main else nullcontext():
-            self._generate(observer)
-
-    def _generate(self, observer: GenerationObserver) -> None:
         if not self.missing:
             return
         try:
-            if self.config.engine == "ray":
-                self._run_on_ray(observer)
-            else:
-                with report_phase("loading the model"):
-                    runner = self._load(observer)
-                folder = self.folder.with_settings(**runner.actual_settings)
-
-                def finish(result: GeneratedVideo | JobFailure) -> None:
-                    self._record_outcome(observer, *runner.write(result, folder))
-
-                batches = self._iter_batches(runner, observer)
-                runner.run(batches, finish, partial(self._add_steps, observer))
+            with ExitStack() as stack:
+                stack.callback(self.coordinator.finish)
+                stack.callback(self.folder.finish)
+                (self._run_on_ray if self.config.engine == "ray" else self._run_here)(observer)
         except BaseException:
-            if get_world_size() == 1:  # other processes may still be writing
-                for path in self.new_folders:
-                    with suppress(OSError):  # not empty
-                        path.rmdir()
+            if get_world_size() == 1 and not self.get_records("made"):  # others may be writing
+                self._remove_new_folders()
             raise
-        finally:
-            self.coordinator.finish()
         if self.coordinator.is_main:
             self.coordinator.wait(partial(self._show_progress, observer))
+            if self.plan.marker and self.coordinator.get_counts().made >= len(self.missing):
+                self.folder.set_marker(self.plan.marker, exists=False)
 
     def summarize(self) -> GenerationSummary:
         """Summarize the results of all processes. Call this on rank 0 after `run`."""
         if not self.missing:
             return GenerationSummary([], len(self.jobs), 0, "")
-        order = {
-            self.folder.get_video_path(job).name: number for number, job in enumerate(self.jobs)
-        }
-        made = sorted(self.get_records("made"), key=lambda entry: order[entry["file"]])
+        order = {_identify_job(job.manifest_fields): n for n, job in enumerate(self.missing)}
+        made = sorted(self.get_records("made"), key=lambda entry: order[_identify_job(entry)])
         videos = [
             {key: entry[key] for key in ("id", "prompt", "repeat", "seed")}
-            | {"file": self.folder.get_display_path(self.folder.path / entry["file"])}
+            | {"file": self.folder.get_display_path(entry["file"])}
             | {"seconds": entry["seconds"]}
             for entry in made
         ]
@@ -271,10 +253,41 @@ class Workload:
         """Return the records of all generated videos or all failures, depending on `kind`."""
         return self.coordinator.get_records(kind)
 
+    def _run_here(self, observer: GenerationObserver) -> None:
+        with report_phase("loading the model"):
+            runner = self._load(observer)
+        if self.plan.replaced or self.plan.marker:  # only now, as the model might not have loaded
+            self.coordinator.run_on_main(self._set_videos_aside)
+
+        def finish(result: GeneratedVideo | JobFailure) -> None:
+            self._record_outcome(observer, *runner.write(result, self.folder, self.plan))
+
+        runner.run(self._iter_batches(runner, observer), finish, partial(self._add_steps, observer))
+
+    def _set_videos_aside(self) -> None:
+        """Move all replaced videos at once, so that an interrupted run leaves no mixture."""
+        if moved := self.folder.set_aside(self.plan.replaced):
+            _log.warning(
+                "Moved the %s to %s (%d in all: %s).",
+                "replaced videos" if self.plan.marker else "edited, corrupt or unlisted videos",
+                self.folder.get_display_path(BACKUP_FOLDER),
+                len(moved),
+                format_examples(moved),
+            )
+        if self.plan.marker:
+            self.folder.set_marker(self.plan.marker, exists=True)
+
+    def _remove_new_folders(self) -> None:
+        with suppress(OSError):  # not empty
+            if self.new_folders and self.plan.marker:
+                self.folder.set_marker(self.plan.marker, exists=False)
+            for path in self.new_folders:
+                path.rmdir()
+
     def _run_on_ray(self, observer: GenerationObserver) -> None:
         from demo_t2v.inference.backends.ray_data import run_on_ray
 
-        for kind, entry in run_on_ray(self.folder, self.missing, self.config):
+        for kind, entry in run_on_ray(self.folder, self.plan, self.config, self._set_videos_aside):
             self._add_steps(observer, self.config.num_inference_steps)
             self._record_outcome(observer, kind, entry)
 
@@ -321,8 +334,7 @@ class Workload:
     ) -> None:
         """Record a written video or a failure."""
         if kind == "made":
-            revision = {} if self.model.is_demo else legacy_defaults.SAMPLING_REVISION
-            self.folder.append_record({**entry, **revision})
+            self.folder.append_record(entry)
         self.coordinator.record_outcome(kind, entry)
         (observer.made if kind == "made" else observer.failed)(entry)
         self._show_progress(observer)
@@ -337,38 +349,29 @@ class Workload:
             observer.progress(self.coordinator.get_counts())
 
 
-def build_manifest_settings(config: InferenceConfig, model: ModelInfo) -> dict[str, Any]:
-    """Build the settings that are stored in the manifest.
-
-    Raises UserError if a LoRA or motion token is not found.
-    """
-    settings = get_video_settings(config)
-    # The model's fingerprint does not cover the speed calibration.
-    if config.speed is not None and model.speed_calibration is not None:
-        settings["speed_calibration"] = hash_file(model.components_folder / SPEED_FILE)[:16]
-    if config.motion_word:
-        from demo_t2v.loaders.motion_token_files import find_motion_token_file  # imports torch
-
-        hashes = [hash_path(find_motion_token_file(source))[:16] for source in config.motion_word]
-        settings["motion_word_hash"] = " ".join(hashes)
-    for name, file in model.single_files.items():
-        settings[f"{name}_hash"] = hash_file(file.path)[:16]
-    if config.lora is None:
-        return settings
-    from demo_t2v.loaders.lora_files import find_lora_file  # imports diffusers
-
-    files = [lora.file for lora in model.loras]
-    files = files or [find_lora_file(lora.source) for lora in config.loras]
-    return settings | {"lora_hash": " ".join(hash_file(file)[:16] for file in files)}
+def _use_format_of_file(config: InferenceConfig, file: str, videos: int) -> InferenceConfig:
+    """Return the config with the format of `--out FILE`. Raises ConfigError for a conflict."""
+    extension = Path(file).suffix.lower().removeprefix(".")
+    if videos > 1:
+        raise ConfigError(
+            f"--out {config.out} names one file, but the command generates {videos:,} videos. "
+            "Pass a folder without a file extension."
+        )
+    if extension not in ("mp4", "webm", "gif"):
+        raise ConfigError(
+            f"Cannot write a video to {config.out}. Use the file extension .mp4, .webm or .gif, "
+            "or pass a folder to --out."
+        )
+    if "format" in config.model_fields_set and config.format != extension:
+        raise ConfigError(
+            f"--format {config.format} does not match --out {config.out}. Remove --format, or "
+            "change the file extension."
+        )
+    return config.model_copy(update={"format": extension})
 
 
-def _use_largest_size(
-    jobs: Sequence[Job], config: ResolvedConfig
-) -> tuple[Sequence[Job], ResolvedConfig]:
-    """Give each job its own size, and the config the largest size, for which memory is planned."""
-    jobs = [replace(job, size=job.size or (config.height, config.width)) for job in jobs]
-    height, width = max((job.size for job in jobs if job.size), key=prod)
-    return jobs, config.model_copy(update={"height": height, "width": width})
+def _identify_job(fields: Mapping[str, Any]) -> tuple[Any, ...]:
+    return tuple(fields[key] for key in ("id", "prompt", "repeat", "seed"))
 
 
 def _check_device(config: InferenceConfig) -> None:
@@ -390,30 +393,6 @@ def _check_device(config: InferenceConfig) -> None:
             from demo_t2v.core.build_tools import check_compiler
 
             check_compiler(device)
-
-
-def check_speed(jobs: Sequence[Job], model: ModelInfo | None = None) -> None:
-    """Raise ConfigError if an absolute speed is requested for an in-place motion.
-
-    Absolute speeds are given in `px` or `sides/s` and apply only if the subject moves across the
-    frame. Whether a motion happens in place is looked up in the model's training dataset.
-    """
-    distances = {
-        (job.speed, job.with_substitutes_applied.motion or job.with_substitutes_applied.prompt)
-        for job in jobs
-        if job.speed is not None and job.speed.endswith(("px", "sides/s"))
-    }
-    if not distances or model is None:
-        return
-    from demo_t2v.synthetic.dataset import find_model_dataset  # imports numpy
-
-    dataset = find_model_dataset(model.folder)
-    for speed, text in distances:
-        if dataset is not None and dataset.moves_in_place(text):
-            raise ConfigError(
-                f"--speed {speed} applies only to motions that travel across the frame, but got "
-                f"{quote_value(text[:60])}. Use a multiple of the normal speed, such as 1.4x."
-            )
 
 
 def warn_about_unused_options(

@@ -63,11 +63,13 @@ class TextEmbeddings:
         return motion[torch.arange(len(ends), device=ends.device), ends]
 
     def select_frames(self, window: slice) -> TextEmbeddings:
-        """Select a range of frames. Embeddings shared by all frames are returned unchanged."""
+        """Select a range of per-frame embeddings, repeating the last frame beyond the end."""
         if not self.is_per_frame:
             return self
         assert self.motion is not None
-        return TextEmbeddings(self.content, self.motion[:, window], self.eot_index[:, window])
+        last = self.motion.shape[1] - 1
+        frames = [min(frame, last) for frame in range(window.start, window.stop)]
+        return TextEmbeddings(self.content, self.motion[:, frames], self.eot_index[:, frames])
 
     def repeat(self, count: int) -> TextEmbeddings:
         """Repeat each batch element `count` times, keeping its copies adjacent."""

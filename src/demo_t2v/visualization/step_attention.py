@@ -49,16 +49,17 @@ class AttentionRecorder:
         assert is_demo_pipeline(pipeline)
         length = config.window_frames or pipeline.unet.config.sample_frames
         default_stride = get_default_stride(length, pipeline.config.get("window_stride"))
-        windows = split_windows(config.num_frames, length, config.window_stride or default_stride)
+        latents = pipeline.append_padding(step.latents)
+        windows = split_windows(latents.shape[2], length, config.window_stride or default_stride)
 
         timesteps = pipeline.scheduler.timesteps
         timestep = timesteps[min(step.number, len(timesteps) - 1)]
-        noisy = pipeline.scheduler.scale_model_input(step.latents, timestep)
+        noisy = pipeline.scheduler.scale_model_input(latents, timestep)
         self._window_maps.clear()
         for window in windows:
             self._denoiser.select_frames(window)(noisy[:, :, window], timestep)
         merged = average_windows(self._window_maps, windows, dim=1)
-        attention: NDArray[np.float32] = merged[0].numpy()
+        attention: NDArray[np.float32] = merged[0, : config.num_frames].numpy()
         return attention
 
 

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass
 from itertools import chain
 from pathlib import Path
@@ -12,12 +12,11 @@ import numpy as np
 from numpy.typing import NDArray
 from PIL import Image, ImageOps
 
-from demo_t2v.core.atomic_io import FRAME_PATTERN, atomic_write
 from demo_t2v.data.clips.whole_clips import LazyFrames
 from demo_t2v.data.video import FrameSequence, write_video
-from demo_t2v.inference.grid import PromptGrid, get_contact_sheet_path
-from demo_t2v.inference.jobs import Job, split_batches
-from demo_t2v.inference.outputs import OutputFolder
+from demo_t2v.data.video.writing import Format
+from demo_t2v.inference.grid import PromptGrid
+from demo_t2v.inference.jobs import split_batches
 from demo_t2v.visualization.grids import draw_labeled_grid, resize_frame
 
 MAX_GRID_RESOLUTION: Final = 4096
@@ -25,23 +24,20 @@ MAX_GRID_RESOLUTION: Final = 4096
 _MIN_CELL_HEIGHT: Final = 160  # smaller videos are upscaled by an integer factor
 
 
-def write_grid_video(grid: PromptGrid, folder: OutputFolder, jobs: Sequence[Job]) -> Path:
-    """Tile the jobs' videos in `folder` into one grid video and return its path.
-
-    The grid has the same format and frame rate as the videos in the folder, and is named `grid.mp4`
-    by default.
+def write_grid_video(
+    grid: PromptGrid, files: Iterable[Path], out: Path, fps: float, video_format: Format
+) -> None:
+    """Tile the videos of a grid, given in row-major order, into the video `out`.
 
     Raises:
         VideoError: If a video cannot be decoded.
         OSError: If a file cannot be read or written.
     """
-    videos = [LazyFrames(folder.get_video_path(job)) for job in jobs]
+    videos = [LazyFrames(file) for file in files]
     rows, columns = ([text for _, text in texts] for texts in (grid.rows, grid.columns))
-    sheet = VideoGrid(split_batches(videos, len(columns)), rows, columns)
-    file, settings = get_contact_sheet_path(folder, jobs), folder.settings
-    with atomic_write(file, replaced=FRAME_PATTERN) as partial:
-        write_video(sheet, partial, settings["fps"], settings["format"])
-    return file
+    write_video(
+        VideoGrid(split_batches(videos, len(columns)), rows, columns), out, fps, video_format
+    )
 
 
 @dataclass(frozen=True)

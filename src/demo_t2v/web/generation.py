@@ -14,17 +14,15 @@ import numpy as np
 from numpy.typing import NDArray
 
 from demo_t2v.config import InferenceConfig
-from demo_t2v.config.inference import Offload, get_label
+from demo_t2v.config.inference import InferenceDatasetConfig, get_label
 from demo_t2v.core.errors import VideoError
 from demo_t2v.data.clips.whole_clips import LazyFrames
 from demo_t2v.data.video import write_video
 from demo_t2v.data.video.images import read_image_size
-from demo_t2v.diffusion.schedulers import warn_about_skipped_noise
 from demo_t2v.inference.built_in_limits import warn_about_size
 from demo_t2v.inference.grid import PromptGrid
 from demo_t2v.inference.input_images import describe_crop
-from demo_t2v.inference.jobs import GeneratedVideo, Job, make_jobs, split_batches
-from demo_t2v.inference.outputs import OutputFolder
+from demo_t2v.inference.jobs import GeneratedVideo, Job, make_prompt_jobs, split_batches
 from demo_t2v.inference.pipeline_calls import (
     get_callback_tensor_names,
     get_calls,
@@ -32,6 +30,7 @@ from demo_t2v.inference.pipeline_calls import (
     warn_about_lora_schedule,
     warn_about_negative_prompts,
 )
+from demo_t2v.inference.placement import Placement
 from demo_t2v.inference.runner import CancelledError, Runner, StepState
 from demo_t2v.inference.video_names import make_file_name
 from demo_t2v.inference.workload import warn_about_unused_options
@@ -75,7 +74,7 @@ class GenerationTask:
     on_update: Callable[[StepUpdate], None]
     is_cancelled: Callable[[], bool]
     attention: list[NDArray[np.float32]] = field(default_factory=list)
-    leaner_offloads: list[Offload] = field(default_factory=list)
+    placement: Placement = field(default_factory=Placement)
     _attention_labels: list[str] = field(default_factory=list, init=False)
     _reduced_batch_sizes: dict[tuple[int, int, int], int] = field(default_factory=dict, init=False)
 
@@ -99,9 +98,6 @@ class GenerationTask:
         negative = config.negative_prompt  # a setting of the server, which visitors cannot shorten
         if not is_demo_pipeline(self.pipeline):
             negative = self.pipeline.clean_text(negative)
-        else:
-            steps = config.num_inference_steps
-            warn_about_skipped_noise(self.pipeline.scheduler, steps, warnings.append)
         warnings += dict.fromkeys(message for prompt, message in truncations if prompt != negative)
         if grid := self.request.grid:
             files: tuple[VideoFiles, ...] = (self._write_grid(grid, videos),)
@@ -157,9 +153,11 @@ class GenerationTask:
             jobs = grid.make_jobs(request.seed, self.config)
             (strength,) = request.motion_strengths
             return [(strength, batch) for batch in split_batches(jobs, self.base.batch_size)]
-        # Per-video seeds depend on the prompt id, and the CLI gives a single prompt the id 1.
-        repeat = request.options["repeat_times"]
-        jobs = make_jobs([("1", *request.prompt_texts)], repeat, request.seed, self.config)
+        repeats = InferenceDatasetConfig(repeat_times=request.options["repeat_times"])
+        config = self.config.model_copy(update={"seed": request.seed, "infer_dataset": repeats})
+        prompt, *motion = request.prompt_texts
+        jobs = make_prompt_jobs(prompt, config)
+        jobs = [replace(job, motion=motion[0]) for job in jobs] if motion else jobs
         return [(strength, jobs) for strength in request.motion_strengths]
 
     def _generate_batch(
@@ -169,7 +167,7 @@ class GenerationTask:
         config = get_model_info(self.pipeline).resolve_config(
             self.request.to_config(self.base, strength)
         )
-        runner = Runner(self.pipeline, config, max_pending=0, leaner_offloads=self.leaner_offloads)
+        runner = Runner(self.pipeline, config, max_pending=0, placement=self.placement)
         runner.reduced_batch_sizes = self._reduced_batch_sizes  # shared by this request's batches
         recorder = AttentionRecorder(runner, jobs[0]) if self.request.shows_attention else None
         on_step = partial(self._after_step, batch, batches, recorder)
@@ -209,8 +207,11 @@ class GenerationTask:
 
     def _write_video_files(self, number: int, video: GeneratedVideo) -> VideoFiles:
         self._check_cancelled()
-        job = Job(f"demo-seed-{self.request.seed}", self.request.prompt, number, self.request.seed)
-        mp4, gif = (self.folder / make_file_name(job, extension) for extension in ("mp4", "gif"))
+        name = f"demo-seed-{video.job.seed}"
+        mp4, gif = (
+            self.folder / make_file_name(name, self.request.prompt, number, extension)
+            for extension in ("mp4", "gif")
+        )
         write_video(video.frames, mp4, self.config.fps, "mp4", video.audio)
         write_video(video.frames, gif, self.config.fps, "gif")
         return VideoFiles(mp4, gif)
@@ -218,13 +219,12 @@ class GenerationTask:
     def _write_grid(self, grid: PromptGrid, videos: Sequence[GeneratedVideo]) -> VideoFiles:
         """Write the videos and tile them into a grid, exactly as `demo-t2v grid` does."""
         fps = self.config.fps
-        folder = OutputFolder(self.folder, self.base.model, {"format": "mp4", "fps": fps})
-        jobs = grid.make_jobs(self.request.seed)
-        for job, video in zip(jobs, videos, strict=True):
+        files = [self.folder / f"cell-{number}.mp4" for number in range(len(videos))]
+        for file, video in zip(files, videos, strict=True):
             self._check_cancelled()
-            write_video(video.frames, folder.get_video_path(job), fps, "mp4")
-        mp4 = write_grid_video(grid, folder, jobs)
-        mp4 = mp4.rename(mp4.with_stem(f"demo-seed-{self.request.seed}-grid"))
+            write_video(video.frames, file, fps, "mp4")
+        mp4 = self.folder / f"demo-seed-{self.request.seed}-grid.mp4"
+        write_grid_video(grid, files, mp4, fps, "mp4")
         gif = mp4.with_suffix(".gif")
         write_video(LazyFrames(mp4), gif, fps, "gif")
         return VideoFiles(mp4, gif)

@@ -7,9 +7,9 @@ from that request reproduces the video.
 
 from __future__ import annotations
 
-from collections import Counter
 from collections.abc import Mapping, Sequence
 from dataclasses import replace
+from itertools import product
 from typing import Final
 
 from demo_t2v.config import InferenceConfig
@@ -17,7 +17,7 @@ from demo_t2v.core.messages import quote_value, truncate_text
 from demo_t2v.inference.default_model import (
     OTHER_MODELS_HINT,
     ModelChoice,
-    choose_model,
+    choose_common_model,
     route_prompt,
     substitute_prompt,
 )
@@ -81,13 +81,8 @@ def route_request(
 def _choose_grid_model(request: GenerationRequest, config: InferenceConfig) -> ModelChoice:
     """Choose one model for a whole grid, so that one command with `--model` reproduces it."""
     motions = request.motion_prompt.splitlines()
-    choices = [choose_model(prompt, motions, config) for prompt in request.prompt.splitlines()]
-    votes = Counter(choice.name for choice in choices)
-    ((model, _),) = votes.most_common(1)
-    if len(votes) > 1:
-        reason = f"These prompts need different models. The whole grid uses {model}."
-        return ModelChoice(model, reason)
-    return choices[0]
+    prompts = request.prompt.splitlines()
+    return choose_common_model(product(prompts, motions), config)
 
 
 def _transfer_settings(

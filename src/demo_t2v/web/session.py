@@ -7,7 +7,7 @@ import re
 import shutil
 import tempfile
 import threading
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager
 from dataclasses import dataclass, field, replace
 from pathlib import Path
@@ -18,15 +18,13 @@ import gradio as gr
 
 from demo_t2v.conditioning.vocabulary import Vocabulary
 from demo_t2v.config import InferenceConfig
-from demo_t2v.config.inference import Offload
-from demo_t2v.core.devices import as_device_error, free_memory, resolve_device
+from demo_t2v.core.devices import as_device_error, free_memory
 from demo_t2v.core.errors import ConfigError, UserError, is_out_of_memory, summarize_error
 from demo_t2v.inference.jobs import PrecisionOverflowError
+from demo_t2v.inference.placement import Placement
 from demo_t2v.inference.runner import CancelledError
 from demo_t2v.loaders.model_folder import DEFAULT_MODEL
-from demo_t2v.model_zoo.loading import move_to_device
 from demo_t2v.model_zoo.model import VideoPipeline
-from demo_t2v.model_zoo.offloading import disable_offload
 from demo_t2v.web.fields import RequestError
 from demo_t2v.web.generation import GenerationTask, StepUpdate
 from demo_t2v.web.history import GenerationResult
@@ -75,10 +73,7 @@ class ServedModel:
     config: InferenceConfig
     limits: FormSpec
     scheduler: Any
-    leaner_offloads: list[Offload] = field(default_factory=list)
-    """See `Runner.leaner_offloads`."""
-    offload: Offload = "none"
-    """The offloading strategy that the pipeline was loaded with."""
+    placement: Placement = field(default_factory=Placement)
 
     @classmethod
     def from_pipeline(cls, pipeline: VideoPipeline, config: InferenceConfig) -> ServedModel:
@@ -89,20 +84,6 @@ class ServedModel:
     def vocabulary(self) -> Vocabulary | None:
         """The model's training vocabulary, if it has one."""
         return getattr(self.pipeline, "vocabulary", None)
-
-    def restore_placement(self) -> list[Offload]:
-        """Return to the original offloading strategy, and list the strategies left to try."""
-        device = resolve_device(self.config.device, self.config.dtype)[0]
-        offloads = [self.offload, *self.leaner_offloads]
-        while True:
-            disable_offload(self.pipeline)
-            free_memory()
-            try:
-                move_to_device(self.pipeline, device, offloads.pop(0))
-                return offloads
-            except Exception as error:  # another program may have taken the memory
-                if not (offloads and is_out_of_memory(error)):
-                    raise
 
 
 def _share_fields(models: Mapping[str, ServedModel]) -> dict[str, ServedModel]:
@@ -129,8 +110,7 @@ class GenerationSession:
             given, errors are raised as `gr.Error`.
         selectable: The models offered by the model selector, by name, including the default
             model. If omitted, the session serves only `pipeline` and uses prompts as typed.
-        leaner_offloads: The offloading strategies to try if `pipeline` runs out of memory.
-        offload: The offloading strategy of `pipeline`, with which every request starts.
+        placement: The offloading strategies of `pipeline`. Every request starts with the first.
     """
 
     def __init__(
@@ -140,21 +120,19 @@ class GenerationSession:
         folder: Path,
         decorate: Callable[[GenerateFunction], GenerateFunction] | None = None,
         selectable: Mapping[str, ServedModel] | None = None,
-        leaner_offloads: Sequence[Offload] = (),
-        offload: Offload = "none",
+        placement: Placement | None = None,
     ) -> None:
         self.selectable = _share_fields(selectable or {})
         self._default = self.selectable.get(DEFAULT_MODEL) or replace(
             ServedModel.from_pipeline(pipeline, config),
-            leaner_offloads=[*leaner_offloads],
-            offload=offload,
+            placement=placement or Placement(),
         )
         self.config = config
         self.limits = self._default.limits
         self.motion_words = tuple(getattr(pipeline, "motion_words", ()))
         self.vocabulary = self._default.vocabulary
         self._folder = folder
-        self._needs_restore: dict[VideoPipeline, bool] = {}
+        self._stranded: set[VideoPipeline] = set()  # an unfinished call leaves weights on the GPU
         self._lock = threading.Lock()
         self._closed = threading.Event()
         self._generate_function = decorate(self._generate_in_worker) if decorate else self._generate
@@ -228,18 +206,15 @@ class GenerationSession:
             raise gr.Error(format_error_message(error), print_exception=False) from None
 
     @contextmanager
-    def _use_model(self, model: ServedModel) -> Iterator[list[Offload]]:
-        """Undo the previous request's changes, and yield the offloading strategies left to try."""
+    def _use_model(self, model: ServedModel) -> Iterator[None]:
+        """Undo the previous request's changes to the scheduler and the offloading strategy."""
         model.pipeline.scheduler = model.scheduler
-        leaner = [*model.leaner_offloads]
-        if self._needs_restore.get(model.pipeline):
-            leaner = model.restore_placement()
-        stranded = model.offload != "none"  # an unfinished call leaves offloaded weights on the GPU
-        try:
-            yield leaner
-            stranded = False
-        finally:
-            self._needs_restore[model.pipeline] = stranded or leaner != model.leaner_offloads
+        if model.placement.level or model.pipeline in self._stranded:
+            model.placement.restore(model.pipeline)
+        if model.placement.offloads[0] != "none":
+            self._stranded.add(model.pipeline)
+        yield
+        self._stranded.discard(model.pipeline)
 
     def _run(
         self,
@@ -258,7 +233,7 @@ class GenerationSession:
             try:
                 model = self.get_model(request.model)
                 with (
-                    self._use_model(model) as leaner,
+                    self._use_model(model),
                     _create_result_folder(self._folder) as folder,
                 ):
                     generation = GenerationTask(
@@ -268,7 +243,7 @@ class GenerationSession:
                         folder,
                         put,
                         is_cancelled,
-                        leaner_offloads=leaner,
+                        placement=model.placement,
                     )
                     put(generation.run())
             except Exception as error:

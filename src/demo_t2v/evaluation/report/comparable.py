@@ -17,7 +17,7 @@ from demo_t2v.evaluation.frame_rates import suggest_common_rate
 from demo_t2v.evaluation.report.columns import Column, name_columns
 from demo_t2v.evaluation.results import EvaluationResults
 from demo_t2v.evaluation.upgrades import do_readers_differ
-from demo_t2v.inference.manifest import ENCODING
+from demo_t2v.inference.records import ENCODING
 
 _SIZES: Final = ("frames", "height", "width", "fps")
 _SAMPLING_KEYS: Final = ("frames", "fps", "resolution")

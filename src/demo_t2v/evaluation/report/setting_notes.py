@@ -11,15 +11,13 @@ from demo_t2v.core.file_names import compute_short_hash
 from demo_t2v.core.messages import escape_control_characters, truncate_text
 from demo_t2v.evaluation.generation_settings import (
     DEFAULT_NEGATIVE_PROMPT,
-    DEMO_FAMILY,
     FILE_SETTINGS,
     NEGATIVE_PROMPT,
-    OTHER_FAMILY,
-    SETTINGS,
     shorten_source,
 )
 from demo_t2v.evaluation.results import EvaluationResults
 from demo_t2v.inference.jobs import join_motion_options
+from demo_t2v.inference.records import DEMO_FAMILY, OTHER_FAMILY, SETTINGS
 
 _MAX_VALUE_LENGTH: Final = 140  # fits DEMO's negative prompt
 _UNSUPPORTED: Final = {

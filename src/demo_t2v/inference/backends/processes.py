@@ -17,7 +17,7 @@ import uuid
 from collections import Counter, defaultdict
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import ExitStack, contextmanager
-from dataclasses import asdict, dataclass, field
+from dataclasses import astuple, dataclass
 from datetime import timedelta
 from functools import cached_property
 from pathlib import Path
@@ -28,8 +28,10 @@ from demo_t2v.core.atomic_io import exists_uncached, temporary_path
 from demo_t2v.core.devices import set_process_device
 from demo_t2v.core.errors import RankError, UserError
 from demo_t2v.core.launch import connect_to_store, get_rank, get_world_size
-from demo_t2v.inference.jobs import Job, Outcome
+from demo_t2v.inference.jobs import Outcome
 from demo_t2v.inference.outputs import OutputFolder
+from demo_t2v.inference.planning import Plan, PlannedVideo
+from demo_t2v.inference.request import Request
 
 if TYPE_CHECKING:
     from torch.distributed import Store  # type: ignore[attr-defined]
@@ -106,8 +108,6 @@ class Coordinator:
     world: int = 1
     timeout: float = TIMEOUT
     """Seconds to wait for the other processes before giving up."""
-    begun: list[tuple[OutputFolder, Sequence[Job]]] = field(default_factory=list)
-    """The folders prepared by `find_missing`, each paired with the jobs that remain to be run."""
 
     @classmethod
     def join(cls) -> Self:
@@ -130,44 +130,30 @@ class Coordinator:
         """Whether this process is rank 0."""
         return self.rank == 0
 
-    def find_missing(
-        self, folder: OutputFolder, jobs: Sequence[Job], overwrite: bool
-    ) -> Sequence[Job]:
-        """Return the jobs whose videos are missing from `folder`, and prepare the folder.
-
-        Rank 0 inspects the folder and broadcasts the result. Errors raised by
-        `folder.find_missing_jobs` or `folder.prepare` propagate to the caller.
+    def share_plan(
+        self, request: Request, folder: OutputFolder, make_plan: Callable[[], Plan]
+    ) -> Plan:
+        """Call `make_plan` on rank 0, and return its result on every rank.
 
         Raises:
             UserError: If this process has different jobs than rank 0 or cannot access the folder.
             OtherProcessError: If the error occurred in another process, which reports it.
         """
-        missing = self._find_missing(folder, jobs, overwrite)
-        self.begun.append((folder, missing))
-        return missing
-
-    def _find_missing(
-        self, folder: OutputFolder, jobs: Sequence[Job], overwrite: bool
-    ) -> Sequence[Job]:
         if self.world == 1:
-            return _find_missing(folder, jobs, overwrite)
-        signature = json.dumps([folder.model, folder.settings, [asdict(job) for job in jobs]])
+            return make_plan()
+        signature = json.dumps([request.shared, [job.manifest_fields for job in request.jobs]])
         digest = hashlib.sha256(signature.encode()).hexdigest()
         with ExitStack() as stack:
             if self.is_main:
                 work: dict[str, Any] | None = None  # None tells the other ranks that rank 0 failed
                 try:
-                    missing = _find_missing(folder, jobs, overwrite)
-                    marker_file = (
-                        stack.enter_context(create_marker_file(folder.path)).name if missing else ""
-                    )
-                    indices = {job: index for index, job in enumerate(jobs)}
-                    missing_indices = [indices[job] for job in missing]
-                    names = [(indices[job], name) for job, name in folder.names.items()]
-                    new = [(indices[job], had_file) for job, had_file in folder.new.items()]
-                    work = {"given": digest, "mark": marker_file, "missing": missing_indices}
-                    changed = [indices[job] for job in folder.changed]
-                    work |= {"names": names, "new": new, "changed": changed}
+                    plan = make_plan()
+                    marker = ""
+                    if plan.missing:
+                        marker = stack.enter_context(create_marker_file(folder.path)).name
+                    videos = [astuple(video) for video in plan.videos.values()]
+                    work = {"given": digest, "mark": marker, "videos": videos}
+                    work["rest"] = [plan.replaced, plan.marker]
                 finally:
                     self._set("work", work)
             work = self._get("work")
@@ -191,14 +177,25 @@ class Coordinator:
                 self._set("begin", not any(problems))
         if not self._get("begin"):
             raise OtherProcessError
-        if not work["missing"]:  # rank 0 may host the store, so it must be the last to exit
+        if not work["mark"]:  # rank 0 may host the store, so it must be the last to exit
             self._set(f"begun/{self.rank}", True)
             for rank in range(self.world) if self.is_main else ():
                 self._get(f"begun/{rank}")
-        folder.names.update({jobs[index]: name for index, name in work["names"]})
-        folder.new.update({jobs[index]: had_file for index, had_file in work["new"]})
-        folder.changed.update(jobs[index] for index in work["changed"])
-        return [jobs[index] for index in work["missing"]]
+        pairs = zip(dict.fromkeys(request.jobs), work["videos"], strict=True)
+        return Plan(
+            request.shared, {job: PlannedVideo(*video) for job, video in pairs}, *work["rest"]
+        )
+
+    def run_on_main(self, action: Callable[[], None]) -> None:
+        """Call `action` on rank 0, while the other ranks wait. Use this once per command."""
+        try:
+            if self.is_main:
+                action()
+        finally:
+            if self.world > 1 and self.is_main:
+                self._set("acted", True)
+        if not self.is_main:
+            self._get("acted")
 
     def iter_assigned_batches(self, count: int, lockstep: bool = False) -> Iterator[int | None]:
         """Yield the indices of the batches assigned to this process.
@@ -234,18 +231,8 @@ class Coordinator:
         return [json.loads(line) for line in lines]
 
     def finish(self) -> None:
-        """Finalize the output folders and mark this process as finished."""
-        try:
-            for folder, _ in self.begun:
-                folder.finish()
-        finally:
-            self.store.add("finished", 1)
-            self._collect_names()
-
-    def _collect_names(self) -> None:
-        """Collect the file names that all processes actually used. Only rank 0 does this."""
-        for folder, jobs in self.begun if self.is_main else ():
-            folder.update_names(jobs, self.get_records("made"))
+        """Mark this process as finished."""
+        self.store.add("finished", 1)
 
     def wait(self, on_poll: Callable[[], None]) -> None:
         """On rank 0, wait for all processes to finish. Raises LostProcessError if they stall."""
@@ -262,7 +249,6 @@ class Coordinator:
                     f"Timed out waiting for {self.world - finished} of {self.world} processes, "
                     f"which made no progress for {self.timeout:.0f} s."
                 )
-        self._collect_names()
 
     def _set(self, key: str, value: Any) -> None:
         self.store.set(key, json.dumps(value))
@@ -271,10 +257,3 @@ class Coordinator:
         """Wait until `key` is set and return its value."""
         self.store.wait([key], timedelta(seconds=self.timeout))
         return json.loads(self.store.get(key))
-
-
-def _find_missing(folder: OutputFolder, jobs: Sequence[Job], overwrite: bool) -> list[Job]:
-    missing = folder.find_missing_jobs(jobs, overwrite)
-    if missing:
-        folder.prepare()
-    return missing

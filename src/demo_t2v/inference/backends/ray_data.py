@@ -9,7 +9,7 @@ from __future__ import annotations
 import json
 import logging
 import os
-from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from functools import partial
 from pathlib import Path
 from tempfile import TemporaryDirectory
@@ -26,7 +26,6 @@ from demo_t2v.core.messages import quote_value, warn_once
 from demo_t2v.inference.backends.processes import create_marker_file
 from demo_t2v.inference.backends.ray_messages import WarningCollector, pack_error, read_outcomes
 from demo_t2v.inference.backends.ray_retries import RetryLimit
-from demo_t2v.inference.folders import open_folder
 from demo_t2v.inference.jobs import (
     Job,
     Outcome,
@@ -35,6 +34,8 @@ from demo_t2v.inference.jobs import (
     fit_batch_size,
 )
 from demo_t2v.inference.outputs import OutputFolder
+from demo_t2v.inference.planning import Plan
+from demo_t2v.inference.storage import open_folder
 from demo_t2v.loaders.file_sources import is_official_checkpoint
 from demo_t2v.loaders.model_folder import BUILT_IN
 from demo_t2v.model_zoo.resolve import resolve_for_config
@@ -47,30 +48,25 @@ class GenerationActor:
 
     def __init__(
         self,
-        jobs: Sequence[Job],
+        plan: Plan,
         config: InferenceConfig,
-        folder: Sequence[Any],
-        names: Mapping[Job, str],
-        new: Mapping[Job, bool],
+        location: str,
         pictures: Mapping[str, Any],
-        changed: Collection[Job] = (),
         limit: Any = None,
         typed: InferenceConfig | None = None,
     ) -> None:
         """Load the model and open the output folder.
 
         Args:
-            jobs: All jobs in the run, including those that other actors will process.
+            plan: The plan of the whole run, including the jobs that other actors will process.
             config: The inference config.
-            folder: The arguments for `open_folder`.
-            names: The driver's `OutputFolder.names`.
-            new: The driver's `OutputFolder.new`.
+            location: The absolute path or the URL of the output folder.
             pictures: Ray object references to the input images, which may live on another node.
-            changed: The driver's `OutputFolder.changed`.
             limit: The handle of a `RetryLimit`. With it, warnings and errors become result rows.
             typed: The config with its paths as typed, which messages use if they work on this node.
         """
-        self.batches = batch_by_resolution(jobs, config.batch_size)
+        self.plan = plan
+        self.batches = batch_by_resolution(plan.missing, config.batch_size)
         self.pictures = pictures
         self.limit = limit
         self.rows: list[tuple[str, Any]] = []
@@ -84,12 +80,9 @@ class GenerationActor:
             if limit:
                 WarningCollector(self.rows)  # the driver has shown the earlier warnings
             warn_once.cache_clear()  # so that loading repeats the warnings about this node's GPU
-            self.runner = Runner.plan_and_load(model, own, jobs)
-            self.folder = open_folder(*folder).with_settings(**self.runner.actual_settings)
-            self.folder.names.update(names)
-            self.folder.new.update(new)
-            self.folder.changed.update(changed)
-            self.folder.prepare()
+            self.runner = Runner.plan_and_load(model, own, plan.missing)
+            self.folder = open_folder(location, has_manifest=False)  # the driver records the videos
+            self.folder.prepare(plan.shared["settings"])
 
         self._attempt(load, "loading the model")
 
@@ -110,7 +103,7 @@ class GenerationActor:
                 copy = Path(folder) / f"{index}{Path(image).suffix}"
                 copy.write_bytes(ray.get(self.pictures[image]))
                 self.runner.pictures[image] = str(copy)
-            write = partial(self.runner.write, folder=self.folder)
+            write = partial(self.runner.write, folder=self.folder, plan=self.plan)
             self.runner.run([batch], lambda result: self.rows.append(write(result)))
 
     def _attempt(self, work: Callable[[], None], task: str, batch: int | None = None) -> None:
@@ -131,9 +124,11 @@ class GenerationActor:
 
 
 def run_on_ray(
-    folder: OutputFolder, jobs: Sequence[Job], config: InferenceConfig
+    folder: OutputFolder, plan: Plan, config: InferenceConfig, on_start: Callable[[], None]
 ) -> Iterator[tuple[Outcome, Mapping[str, Any]]]:
     """Run the jobs on the cluster at RAY_ADDRESS, or locally if that variable is unset.
+
+    `on_start` is called once the cluster has passed all checks, before any video is written.
 
     Yields each job's outcome together with its manifest record or failure details. The caller must
     write the records to the manifest. Raises ConfigError if Ray is not installed or the config is
@@ -159,7 +154,7 @@ def run_on_ray(
         ) from None
     ray.init(include_dashboard=False, log_to_driver=False, logging_level=logging.ERROR)
     try:
-        yield from _run_actor_pool(ray, folder, jobs, config)
+        yield from _run_actor_pool(ray, folder, plan, config, on_start)
     except ray.exceptions.RayError as error:
         raise _find_root_cause(error) from None
     finally:
@@ -167,8 +162,13 @@ def run_on_ray(
 
 
 def _run_actor_pool(
-    ray: Any, folder: OutputFolder, jobs: Sequence[Job], config: InferenceConfig
+    ray: Any,
+    folder: OutputFolder,
+    plan: Plan,
+    config: InferenceConfig,
+    on_start: Callable[[], None],
 ) -> Iterator[tuple[Outcome, Mapping[str, Any]]]:
+    jobs = plan.missing
     context = ray.data.DataContext.get_current()
     context.enable_progress_bars = False
     logging.getLogger("ray.data").setLevel(logging.ERROR)
@@ -185,21 +185,19 @@ def _run_actor_pool(
     rows = ray.data.from_items(
         [{"batch": index} for index in range(batches)], override_num_blocks=batches
     )
-    location = config.out
+    location = folder.location
     if "://" not in location:
-        location = str(Path(location).resolve())
         _check_shared_folder(ray, Path(location))
-    folder_arguments = (location, folder.model, folder.settings, folder.model_hash)
     images = {job.image for job in jobs if job.image}
     pictures = {image: ray.put(Path(image).read_bytes()) for image in images}
     node = ray.get_runtime_context().get_node_id()  # the driver's node outlives the others
     strategy = ray.util.scheduling_strategies.NodeAffinitySchedulingStrategy(node, soft=True)
     options = {"num_cpus": 0, "max_restarts": -1, "max_task_retries": -1}
     limit = ray.remote(scheduling_strategy=strategy, **options)(RetryLimit).remote()
-    shared_state = (folder.names, folder.new, pictures, folder.changed, limit, config)
+    on_start()
     results = rows.map_batches(
         GenerationActor,
-        fn_constructor_args=(jobs, make_paths_absolute(config), folder_arguments, *shared_state),
+        fn_constructor_args=(plan, make_paths_absolute(config), location, pictures, limit, config),
         batch_size=1,
         compute=ray.data.ActorPoolStrategy(size=workers),
         num_gpus=1 if gpus else 0,

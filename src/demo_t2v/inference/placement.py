@@ -1,0 +1,125 @@
+"""Choose a memory plan for a list of jobs, and offload more if memory still runs out."""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass
+from typing import TypeVar
+
+from demo_t2v.config.inference import Offload, ResolvedConfig
+from demo_t2v.core.devices import free_memory
+from demo_t2v.core.errors import ModelError, is_out_of_memory
+from demo_t2v.inference.jobs import Job
+from demo_t2v.inference.prompt_embeds import count_embeddings
+from demo_t2v.model_zoo import memory
+from demo_t2v.model_zoo.loading import move_to_device
+from demo_t2v.model_zoo.model import ModelInfo, VideoPipeline
+from demo_t2v.model_zoo.offloading import disable_offload
+
+R = TypeVar("R")
+_log = logging.getLogger(__name__)
+
+
+@dataclass
+class Placement:
+    """The offloading strategy of a loaded model. All users of a pipeline share one placement."""
+
+    offloads: Sequence[Offload] = ("none",)
+    """The planned strategy, followed by those to try if memory runs out."""
+    device: str = "cpu"
+    level: int = 0
+    """The index of the current strategy."""
+
+    @property
+    def next_offload(self) -> Offload | None:
+        """The strategy to try next, if any is left."""
+        return next(iter(self.offloads[self.level + 1 :]), None)
+
+    def attempt(
+        self, place: Callable[[Offload], R], notify: Callable[[str], object] = _log.warning
+    ) -> R:
+        """Call `place` with the current strategy, and with the next ones while memory runs out."""
+        while True:
+            try:
+                return place(self.offloads[self.level])
+            except Exception as error:
+                if not (self.next_offload and is_out_of_memory(error)):
+                    raise
+            free_memory()
+            self._advance(notify)
+
+    def offload_more(self, pipeline: VideoPipeline) -> None:
+        """Switch a loaded pipeline to the next strategy."""
+        self._advance(_log.warning)
+        self._move(pipeline)
+
+    def restore(self, pipeline: VideoPipeline) -> None:
+        """Return a loaded pipeline to the planned strategy, or to the first one that still fits."""
+        self.level = 0
+        self._move(pipeline)
+
+    def _advance(self, notify: Callable[[str], object]) -> None:
+        notify(
+            f"Out of memory. Retrying with {self.next_offload} offload, "
+            "which gives the same output."
+        )
+        self.level += 1
+
+    def _move(self, pipeline: VideoPipeline) -> None:
+        def place(offload: Offload) -> None:
+            disable_offload(pipeline)
+            free_memory()
+            move_to_device(pipeline, self.device, offload)
+
+        self.attempt(place)
+
+
+def plan_jobs(
+    model: ModelInfo,
+    requested: ResolvedConfig,
+    jobs: Sequence[Job],
+    notify: Callable[[str], object],
+    keep_text: bool,
+    will_reuse: bool,
+) -> tuple[ResolvedConfig, memory.MemoryPlan]:
+    """Return the config with a batch size and memory limit that fit, and its memory plan.
+
+    `keep_text` rules out dropping the text encoders. `will_reuse` does so if the device can offload
+    them instead.
+    """
+    videos = len(jobs) or 1
+    config = memory.limit_batch_size(model, requested, videos, keep_text)
+    config = memory.limit_memory_to_device(model, config, videos, keep_text)
+    plan, summary = memory.select_plan(model, config, videos, keep_text)
+    if plan.drop_text and _can_keep_text(model, config, videos):
+        prefers_offload = will_reuse and memory.list_leaner_offloads(model, config, plan)
+        if prefers_offload or _embeddings_exceed_encoder(model, config, jobs):
+            return plan_jobs(model, requested, jobs, notify, keep_text=True, will_reuse=will_reuse)
+    if config.batch_size < requested.batch_size:
+        notify(
+            f"Using a batch size of {config.batch_size} instead of {requested.batch_size} to save "
+            "memory. Seeds and file names are unchanged."
+        )
+    if summary:
+        notify(summary)
+    return config, plan
+
+
+def _can_keep_text(model: ModelInfo, config: ResolvedConfig, videos: int) -> bool:
+    """Return True if a plan that keeps the text encoders fits the memory limit."""
+    smallest = videos if config.compile else 1  # compilation rules out splitting and offloading
+    try:
+        plan, _ = memory.select_plan(model, config, smallest, keep_text=True)
+    except ModelError:
+        return False
+    return plan.offload == "none" or not config.compile
+
+
+def _embeddings_exceed_encoder(
+    model: ModelInfo, config: ResolvedConfig, jobs: Sequence[Job]
+) -> bool:
+    """Return True if storing a text encoder's outputs takes more memory than keeping it."""
+    encoder = memory.collect_component_infos(model)["content_encoder"]
+    size: int = encoder.config["max_position_embeddings"] * encoder.config["hidden_size"]
+    return size * count_embeddings(jobs, config, model.speed_calibration) > encoder.parameters

@@ -1,0 +1,176 @@
+"""Read the manifest records of earlier releases, and recognize the videos that they generated.
+
+| Version | Releases | What changed afterward |
+|---|---|---|
+| 1 | Before 0.5 | The defaults of Wan and LTX-Video |
+| 2 | Before 0.7, and DEMO models up to 0.28 | LoRAs of Wan and LTX; LTX-2's noise schedule |
+| 3 | Wan and LTX up to 0.28 | Seeds, the choice of a model, and `_was_corrected_in_version_4` |
+"""
+
+from __future__ import annotations
+
+import json
+import re
+from collections.abc import Sequence
+from contextlib import suppress
+from functools import lru_cache
+from itertools import accumulate
+from pathlib import Path
+from typing import TYPE_CHECKING, Any, Final, cast
+
+from demo_t2v.config import InferenceConfig, canonicalize_keys
+from demo_t2v.core.errors import ConfigError
+from demo_t2v.inference.jobs import Job, derive_video_seed
+from demo_t2v.inference.records import (
+    DEMO_FAMILY,
+    ENCODING,
+    OTHER_FAMILY,
+    SUBSTITUTES,
+    VideoRecord,
+    find_differences,
+    get_effective_settings,
+)
+from demo_t2v.loaders.model_folder import (
+    BUILT_IN,
+    DEFAULT_MODEL,
+    FORMER_DEFAULT_FINGERPRINT,
+    FORMER_DEFAULT_MODEL,
+)
+from demo_t2v.model_zoo.readers import read_json_object
+
+if TYPE_CHECKING:
+    from demo_t2v.inference.request import Request
+
+SAMPLING: Final = "sampling"
+"""The difference that a video has if a later fix changes it."""
+_GRID_COLUMN: Final = ", column "
+_FLOAT_ID: Final = re.compile(rf"((?:^|^row |{_GRID_COLUMN})-?\d+)\.0(?=(-\d+)?($|{_GRID_COLUMN}))")
+"""Matches `1.0`, also in a renamed duplicate (`1.0-2`) or a grid cell (`row 1.0, column 2.0`)."""
+
+
+def upgrade_record(record: dict[str, Any]) -> VideoRecord:
+    """Give a record the current fields. Records with equal settings share one dict of them."""
+    if "settings" not in record and "model_hash" in record:  # the settings were not nested
+        nested = {key: record[key] for key in record.keys() - VideoRecord.__optional_keys__}
+        record["settings"] = nested | {
+            key: record[key] for key in ("negative_prompt", "speed") if key in record
+        }
+    if "settings" in record:
+        record["settings"] = _canonicalize_settings(json.dumps(record["settings"]))
+    former = []
+    if record.get("model_hash") == FORMER_DEFAULT_FINGERPRINT:
+        former += ["model"] if record.get("model") != FORMER_DEFAULT_MODEL else []
+        record["model"] = FORMER_DEFAULT_MODEL
+    if "version" not in record and (settings := record.get("settings")):
+        is_revised = record.pop("sampling_revision", None) is not None
+        record["version"] = 3 if is_revised else 2 if "flow_shift" in settings else 1
+        record["family"] = OTHER_FAMILY if is_revised else DEMO_FAMILY
+        former += [key for key in ("timestep_spacing", ENCODING) if key not in settings]
+        if record["version"] == 1 or "size" in record:  # one shift served all sizes
+            former.append("flow_shift")
+    if former:
+        record["former_defaults"] = former
+    return cast(VideoRecord, record)
+
+
+@lru_cache(maxsize=256)
+def _canonicalize_settings(text: str) -> dict[str, Any]:
+    settings: dict[str, Any] = json.loads(text)
+    with suppress(ConfigError):  # another tool's keys, such as `resolution: 512`
+        settings, _ = canonicalize_keys(settings, InferenceConfig)
+    return settings
+
+
+def convert_float_id(name: str) -> str:
+    """Return the ID that a workbook row stored as `name` has today.
+
+    Before 0.9, the number 1 became the ID `1.0` if another ID in the workbook was not an integer.
+    """
+    return _FLOAT_ID.sub(r"\1", name)
+
+
+def has_former_seed(record: VideoRecord, job: Job, base_seed: int) -> bool:
+    """Return True if an earlier release gave the record's seed to the job in the record's row."""
+    if record.get("version", 0) >= 4:
+        return False
+    name = record.get("id", "")
+    if job.seed == base_seed + job.repeat:  # all seeds were derived
+        # Interactive mode appends options to the ID after the seed has been derived.
+        names = [*accumulate(name.split("-"), "{}-{}".format)]
+    else:
+        names = [name.rpartition(_GRID_COLUMN)[2]] if _FLOAT_ID.search(name) else []
+    return record.get("seed") in [derive_video_seed(base_seed, n, job.repeat) for n in names]
+
+
+def was_corrected(record: VideoRecord, request: Request, job: Job) -> bool:
+    """Return True if a fix of the sampling since the record was written changes the job's video."""
+    version, model = record.get("version", 0), request.model
+    if version < 3 and not model.is_demo and (model.spec.family == "LTX-2" or model.loras):
+        return True
+    if _GRID_COLUMN in job.id and record.get("seed") != job.seed:  # a column shares its seed
+        return True
+    return version < 4 and _was_corrected_in_version_4(request, job)
+
+
+def _was_corrected_in_version_4(request: Request, job: Job) -> bool:
+    model, config, defaults = request.model, request.config, request.model.defaults
+    if model.is_demo:
+        window = config.window_frames or defaults.frames
+        stride = config.window_stride or model.index.get("window_stride") or window // 2
+        had_ghost = stride >= window and config.num_frames > window and config.num_frames % window
+        return bool(had_ghost) or (
+            config.scheduler not in (None, "lcm") and _has_leading_spacing(model.folder)
+        )
+    if config.scheduler is None and model.scheduler.get("stochastic_sampling"):
+        return True
+    if model.spec.family == "LTX-Video":  # the text mask and length, and the image compression
+        return job.image is not None or model.pipeline_class_name != "LTXConditionPipeline"
+    if model.spec.family == "LTX-2":  # CFG replaced a distilled model's schedule
+        return defaults.guidance <= 1 < config.guidance_scale and config.num_inference_steps == 8
+    scales = (config.content_guidance_scale, config.motion_guidance_scale)
+    intervals = (config.guidance_interval, config.content_guidance_interval)
+    is_plain = {*scales} <= {None, defaults.guidance} and {
+        *intervals,
+        config.motion_guidance_interval,
+    } <= {None, defaults.guidance_interval}
+    uses_default = config.guidance_scale == defaults.guidance and None in scales
+    return bool(defaults.guidance_2) and uses_default and not is_plain  # the low-noise expert
+
+
+@lru_cache(maxsize=1)
+def _has_leading_spacing(folder: Path) -> bool:
+    scheduler = read_json_object(folder / "scheduler/scheduler_config.json")
+    return bool(scheduler.get("timestep_spacing", "leading") == "leading")
+
+
+def is_former_result(
+    record: VideoRecord, request: Request, job: Job, differences: Sequence[str]
+) -> bool:
+    """Return True if the request gave this video in the release that wrote the record."""
+    former = {SAMPLING, *record.get("former_defaults", ())}
+    if record.get("version", 0) == 1 and not request.model.is_demo:
+        former |= {"num_inference_steps", "guidance_scale", "negative_prompt"}
+    former -= {key for key, value in request.given if value is not None and key != "model"}
+    if request.model.folder != BUILT_IN[DEFAULT_MODEL]:
+        former.discard("model")
+    if request.is_routed and record.get("version", 0) < 4:
+        former.update(SUBSTITUTES)
+        if "model" in differences and (settings := _route_like_before(record, request, job)):
+            former |= {"model", "speed_calibration"}
+            differences = find_differences(get_effective_settings(record), settings)
+    return former.issuperset(differences)
+
+
+def _route_like_before(record: VideoRecord, request: Request, job: Job) -> dict[str, Any] | None:
+    """Return the job's settings with the record's model, if the command may have chosen it.
+
+    The default model has changed, and each prompt used to get its own model.
+    """
+    names = {str(folder): name for name, folder in BUILT_IN.items()} | {n: n for n in BUILT_IN}
+    name = names.get(record.get("model", ""))
+    is_single = all(other.text_inputs == job.text_inputs for other in request.jobs)
+    if name is None or (name == DEFAULT_MODEL and is_single):  # `tiny` was requested by name
+        return None
+    defaults = request.resolve_settings(name)
+    wanted = request.make_record(job)
+    return get_effective_settings({**wanted, "settings": wanted["settings"] | defaults})
