@@ -16,7 +16,6 @@ import numpy as np
 from av.sidedata.sidedata import SideDataContainer
 from av.video.reformatter import Colorspace, Interpolation, VideoReformatter
 from numpy.typing import NDArray
-from packaging.version import Version
 from PIL import Image
 
 from demo_t2v.core.errors import VideoError
@@ -29,13 +28,10 @@ from demo_t2v.data.video.sampling import ClipSamplingConfig, ConsecutiveSampling
 from demo_t2v.data.video.timestamps import TimestampError, compute_mean_fps
 
 _MAX_RATE: Final = Fraction(240)
-# By default, PyAV 16 always uses the BT.601 matrix when converting to RGB.
 _RGB: Final[dict[str, Any]] = {"format": "rgb24", "dst_colorspace": Colorspace.DEFAULT}
-# Without ACCURATE_RND and FULL_CHR_H_INT, swscale darkens small frames by up to 3/255.
-_SCALING: Final = _RGB | {"interpolation": Interpolation.AREA | 0x40000 | 0x2000}
-# PyAV 16 is single-threaded and does not expose the flags above by name.
-if Version(av.__version__).major > 16:
-    _SCALING["threads"] = 1
+# Without ACCURATE_RND and FULL_CHR_H_INT, swscale darkens frames by up to 3/255.
+_EXACT_ROUNDING: Final = 0x40000 | 0x2000  # PyAV 17 has no names for these flags
+_SCALING: Final = _RGB | {"interpolation": Interpolation.AREA | _EXACT_ROUNDING, "threads": 1}
 
 
 def read_video(file: str | Path) -> tuple[NDArray[np.uint8], float]:
@@ -193,7 +189,7 @@ def _iter_rgb_frames(video: VideoReader | AnimatedImageReader) -> Iterator[NDArr
     scaler = VideoReformatter()  # reused, since `to_ndarray` would create one per frame
     for frame in video.iter_frames():
         yield _prepare_for_display(
-            scaler.reformat(_flatten_alpha(frame), **_RGB).to_ndarray(), frame
+            scaler.reformat(_flatten_alpha(frame), **_SCALING).to_ndarray(), frame
         )
 
 
@@ -289,8 +285,7 @@ def _is_transposed(frame: av.VideoFrame) -> bool:
 
 def _prepare_for_display(rgb: NDArray[Any], frame: av.VideoFrame) -> NDArray[np.uint8]:
     """Convert the pixels to SDR, and rotate or mirror them as the display matrix specifies."""
-    curve = getattr(frame, "color_trc", 0)  # not exposed by PyAV 16
-    pixels: NDArray[np.uint8] = to_sdr(rgb, curve)
+    pixels: NDArray[np.uint8] = to_sdr(rgb, frame.color_trc)
     is_transposed, flips_columns, flips_rows = get_orientation(frame)
     pixels = pixels.swapaxes(0, 1) if is_transposed else pixels
     return pixels[:: -1 if flips_rows else 1, :: -1 if flips_columns else 1]

@@ -22,10 +22,12 @@ from demo_t2v.data.video.palette import apply_palette, compute_palette
 
 Format = Literal["mp4", "webm", "gif", "png"]
 
+_CENTERED_CHROMA: Final = "chromaloc=1"
+"""FFmpeg computes chroma for the middle of two columns, but untagged H.264 means the left one."""
 # The encoder, pixel format and options for each format. The quality is visually lossless.
 _CODECS: Final[dict[str, tuple[str, str, dict[str, str]]]] = {
     # x264's macroblock tree is nondeterministic on CPUs with AVX-512.
-    "mp4": ("libx264", "yuv420p", {"crf": "18", "mbtree": "0"}),
+    "mp4": ("libx264", "yuv420p", {"crf": "18", "mbtree": "0", "x264-params": _CENTERED_CHROMA}),
     "webm": ("libvpx-vp9", "yuv420p", {"crf": "20", "b": "0", "cpu-used": "2"}),
     "gif": ("gif", "pal8", {}),
 }
