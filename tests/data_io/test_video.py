@@ -479,3 +479,22 @@ def test_cover_art_is_ignored(tmp_path: Path, container: str) -> None:
 def test_invalid_sampling_raises(frames: int, fps: float, side: int) -> None:
     with pytest.raises(VideoError, match="frame count, frame rate and resolution must be positive"):
         ClipSamplingConfig(frames, fps, side)
+
+
+@pytest.mark.parametrize("extension", ["mp4", "webm"])
+def test_colors_survive_rounds_of_reading_and_writing(tmp_path, extension):
+    def find_column(frames):
+        redness = frames[0, ..., 0].astype(float) - frames[0, ..., 2]
+        return np.average(np.arange(64), weights=(redness - redness[0, 0]).sum(0))
+
+    original = np.full((2, 64, 64, 3), (100, 110, 121), np.uint8)
+    original[:, 24:40, 24:40] = (200, 100, 83)
+    file = tmp_path / f"video.{extension}"
+    sampling = ClipSamplingConfig(frames=2, fps=8, resolution=64)
+    for read in (lambda: read_video(file)[0], lambda: sample_video(file, sampling, None)):
+        frames = original
+        for _ in range(4):
+            write_video(frames, file)
+            frames = read()
+        assert find_column(frames) == pytest.approx(find_column(original), abs=0.5)
+        assert frames.mean() == pytest.approx(original.mean(), abs=1.5)

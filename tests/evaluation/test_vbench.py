@@ -382,10 +382,10 @@ IMPORT = "import y.json x.json --export vb"
     ("words", "content", "problem"),
     [
         (EXPORT, "{}", "x.json is not a valid VBench_full_info.json"),
-        (EXPORT, "no JSON", "x.json, line 1: Invalid JSON at `no JSON`"),
+        (EXPORT, "no JSON", "x.json, line 1: Invalid JSON"),
         (EXPORT, '[{"prompt_en": "a", "dimension": ["beauty"]}]', "'beauty' is not a VBench"),
         (EXPORT, '[{"prompt_en": "c", "dimension": ["color"]}]', "mine contains none of VBench's"),
-        (IMPORT, "no JSON", "x.json, line 1: Invalid JSON at `no JSON`"),
+        (IMPORT, "no JSON", "x.json, line 1: Invalid JSON"),
         (IMPORT, "[]", "x.json is not a VBench *_eval_results.json file"),
         (IMPORT, "{}", "x.json is not a VBench *_eval_results.json file"),
         (IMPORT, '{"i2v_subject": [1, []]}', "'i2v_subject' is not a VBench 0.1.5 dimension"),

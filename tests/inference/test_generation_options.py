@@ -20,11 +20,11 @@ from safetensors.torch import save_file
 from demo_t2v.conditioning.timeline import Timeline
 from demo_t2v.config.inference import get_flag, select_options
 from demo_t2v.core.messages import warn_once
+from demo_t2v.data.tables.columns import PROMPT_COLUMNS
 from demo_t2v.diffusion.guidance import ContentMotionGuidance, GuidanceScale
 from demo_t2v.diffusion.schedulers import make_scheduler
 from demo_t2v.inference import runner
 from demo_t2v.inference.jobs import derive_video_seed
-from demo_t2v.inference.prompt_files import COLUMNS
 from helpers import in_process
 from helpers.community_files import original_weights, save_lora
 from helpers.pipelines import load_saved, seeded
@@ -248,7 +248,7 @@ def test_every_option_has_a_case_or_a_reason():
 
 
 def test_every_column_has_a_case():
-    missing = sorted({column.names[0] for column in COLUMNS} - set(COLUMN_CASES))
+    missing = sorted({names[0] for names in PROMPT_COLUMNS} - set(COLUMN_CASES))
     assert not missing, f"Add {missing} to COLUMN_CASES, with a cell that changes the video."
 
 

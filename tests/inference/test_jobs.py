@@ -125,7 +125,7 @@ def test_prompts_are_read(name: str, text: str, prompts: list[tuple[str, str]]) 
         (
             "a.csv",
             "id,prompt\n1,schöne Flüße für Bären\n".encode() + b"\xff",
-            "contains invalid UTF-8 bytes",
+            "line 3: The text is not valid UTF-8",
         ),
         (
             "a.csv",
@@ -137,19 +137,10 @@ def test_prompts_are_read(name: str, text: str, prompts: list[tuple[str, str]]) 
         ("a.jsonl", '{"prompt": "a"}\n{}\n', "row 2: column `prompt` is empty"),
         ("a.jsonl", "[]", "contains no prompts"),
         ("a.jsonl", '{"prompt": "a"}\n3', "row 2: Expected a JSON object"),
-        (
-            "a.jsonl",
-            '{"prompt": "a"}\n{"prompt": "C:\\dir"}',
-            "line 2: Invalid JSON at `\\dir",
-        ),
-        ("a.json", '{"prompt": "C:\\dir"}', "Backslashes in strings must be doubled"),
-        (
-            "a.json",
-            '["a",\n"b\nc"]',
-            r'line 2: Invalid JSON at `"b`. Escape line breaks in strings',
-        ),
-        ("a.json", "{'prompt': 'a'}", "Strings must use straight double quotes"),
-        ("a.json", '[{"prompt": "a}]', 'at `"a}]`. The string has no closing quote'),
+        ("a.jsonl", '{"prompt": "a"}\n{"prompt": "C:\\dir"}', "line 2: Invalid JSON in column 15"),
+        ("a.json", '["a",\n"b\nc"]', "line 2: Invalid JSON"),
+        ("a.json", "{'prompt': 'a'}", "line 1: Invalid JSON"),
+        ("a.json", '[{"prompt": "a}]', "line 1: Invalid JSON"),
         (
             "a.csv",
             "id,prompt,motion\n1,a,#REF!\n",
@@ -172,7 +163,7 @@ def test_prompts_are_read(name: str, text: str, prompts: list[tuple[str, str]]) 
         ("a.txt", "{\\rtf1\\ansi\n\\f0 a frog}", "rich text (RTF) file. Save it as plain text"),
         ("a.txt", "\ufeff\n<!DOCTYPE html>\n<p>", "HTML page. Download the raw file"),
         ("a.txt", "version https://git-lfs.github.com/spec/v1\n", "is a Git LFS pointer"),
-        ("a.txt", "['a frog', 'a bell']", "Strings must use straight double quotes"),
+        ("a.txt", "['a frog', 'a bell']", "line 1: Invalid JSON"),
         ("-", '{"prompt": ""}', "standard input, row 1: column `prompt` is empty"),
         ("a.parquet", "PAR1 and no more", "Cannot read a.parquet as Parquet"),
         ("a.xlsx", b"PK\x03\x04 and no more", "Cannot read a.xlsx as a workbook"),
@@ -300,23 +291,23 @@ def test_seeds_depend_only_on_seed_id_and_repeat() -> None:
 
 
 @pytest.mark.parametrize(
-    ("encoding", "text"),
-    [
-        ("utf-8-sig", "ein Bär"),
-        ("utf-16", "ein Bär"),
-        ("utf-16-le", "ein Bär"),
-        ("cp1252", "un café près de l'église"),
-        ("cp1253", "ένας βάτραχος πέφτει"),
-        ("cp932", "カエルが空から落ちる"),
-        ("gb18030", "一只青蛙从天上掉下来"),
-    ],
+    "encoding", ["utf-8", "utf-8-sig", "utf-16", "utf-16-le", "utf-16-be", "utf-32", "utf-32-be"]
 )
-def test_encodings(encoding: str, text: str, caplog: pytest.LogCaptureFixture) -> None:
+def test_unicode_encodings_are_read(encoding: str) -> None:
+    text = "ein Bär, 一只青蛙 🐸"
     assert read("a.csv", f"id,prompt\r\n1,{text}\r\n".encode(encoding)) == [("1", text)]
-    logged = [record.getMessage() for record in caplog.records]
-    assert [line.split(".")[1] for line in logged] == (
-        [] if encoding.startswith("utf") else [f"csv is not UTF-8 and was read as {encoding}"]
-    )
+
+
+@pytest.mark.parametrize("name", ["a.csv", "a.txt", "-"])
+@pytest.mark.parametrize(("rows", "newline"), [(0, "\r\n"), (3000, "\n"), (40, "\r")])
+@pytest.mark.parametrize(
+    ("encoding", "text"),
+    [("cp1252", "a naïve robot"), ("cp932", "カエルが空から落ちる"), ("gbk", "海浪拍打着岩石")],
+)
+def test_code_pages_are_refused_with_their_line(name, rows, newline, encoding, text) -> None:
+    content = newline.join(["prompt", *["a dog runs"] * rows, text, "a cat"]).encode(encoding)
+    with pytest.raises(UserError, match=rf'line {rows + 2}: .*"CSV UTF-8"'):
+        read(name, content)
 
 
 def test_rows_can_set_seed_and_negative_prompt() -> None:

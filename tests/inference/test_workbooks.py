@@ -203,9 +203,7 @@ def test_caption_tables_have_merged_and_error_cells(write, caplog):
 def test_unreadable_cells_are_named(write, caplog):
     rows = [["prompt", "words"], ["#REF!"], [None, "#DIV/0!"], ["a", "#N/A"], ["#N/A"], ["=A4"]]
     assert read_prompts(write(rows)) == [("1", "a")]  # the ID that version 0.8 stored
-    assert (
-        "row 1 (line 2): Skipping this row because a cell contains the error #REF!" in caplog.text
-    )
+    assert "line 2: Skipping this row because a cell contains the error #REF!" in caplog.text
     assert "row 6: The formula in A6 has no stored result" in caplog.text
     with pytest.raises(UserError, match=r"row 1 \(line 2\): Column `seed` contains .* #REF!"):
         read_prompts(write([["prompt", "seed"], ["a", "#REF!"]]))

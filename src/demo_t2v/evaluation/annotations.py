@@ -15,11 +15,10 @@ from demo_t2v.core.errors import EvaluationError, UserError
 from demo_t2v.core.messages import warn_once
 from demo_t2v.core.text_files import read_json
 from demo_t2v.data.file_types import strip_media_extension
-from demo_t2v.data.table import Record, normalize_column_name
 from demo_t2v.evaluation.benchmark_config import Benchmark
 from demo_t2v.evaluation.synthetic.prompts import list_prompts
 from demo_t2v.inference.jobs import PromptRow, check_prompt
-from demo_t2v.inference.prompt_files import read_prompt_records, read_prompts
+from demo_t2v.inference.prompt_files import is_webvid_row, read_prompt_records, read_prompts
 
 _MSR_VTT: Final = ("msr-vtt", "msr-vtt-2048")
 _EXPECTED_FILES: Final = {
@@ -118,15 +117,9 @@ def _read_table(file: Path, protocol: Benchmark) -> BenchmarkPrompts:
     # Without an ID column, the IDs are row numbers, which name no videos.
     ids = [row[0] for row, record in records if record.indices[1] is not None]
     if protocol.subset and ids:  # a repeated ID got a suffix, but still names only one video
-        ids = [*{_get_id_cell(record): row[0] for row, record in records}.values()]
-    _, first = records[0]
-    names = [*map(normalize_column_name, map(str, first.header))]
-    is_webvid = bool(names) and names[first.indices[0] or 0] == "name"
+        ids = [*{str(record.cells[1]).strip(): row[0] for row, record in records}.values()]
+    is_webvid = is_webvid_row(records[0][1])
     return BenchmarkPrompts([row for row, _ in records], ids, selects_videos=is_webvid)
-
-
-def _get_id_cell(record: Record) -> str:
-    return str(dict(enumerate(record.values)).get(record.indices[1] or 0, "")).strip()
 
 
 def _read_msr_vtt(file: Path, protocol: Benchmark) -> BenchmarkPrompts | None:

@@ -6,6 +6,8 @@
 | 0.8 | Include an animation's final pause | Restored in all files | 2 |
 | 0.9 | Correct for Xvid, cut files and NTSC rates | Restored in animations | 2 |
 | 0.10 | Follow timestamps of which a few overlap | Restored in animations | 2 |
+
+Before 0.29, whole videos were read a level too dark, and mp4 files were written with shifted colors.
 """
 
 from __future__ import annotations
@@ -16,14 +18,15 @@ from pathlib import Path, PurePosixPath
 from typing import Any, Final, Protocol
 
 from demo_t2v.core.errors import EvaluationError
+from demo_t2v.data.file_types import ALL_VIDEO_EXTENSIONS
 from demo_t2v.evaluation.extractors import DEFAULT_FLOW, FLOW_VERSION_KEY
 from demo_t2v.evaluation.pauses import ANIMATION_EXTENSIONS
 
 FORMAT: Final = 3
 """Version of the JSON format of results and synthetic scores."""
 READER_KEY: Final = "frame reader"
-READER_RELEASE: Final = "0.10"
-"""The last release that changed which frames are read from a video, recorded in `versions`."""
+READER_RELEASE: Final = "0.29"
+"""The last release that changed the frames that are read from a video, recorded in `versions`."""
 OVERLAPS_KEY: Final = "timestamp repair"
 """A key of `versions` that exists only if a sampled video had a few overlapping timestamps."""
 _OLD_FLOW_NOTE: Final = (
@@ -109,6 +112,11 @@ def do_readers_differ(one: _Results, other: _Results) -> bool:
     older, newer = sorted(_parse_release(item.versions.get(READER_KEY, "")) for item in pair)
     if not older or older == newer:
         return False
+    if older < (0, 29) <= newer:
+        if _did_colors_change(one, other):
+            return True
+        if (newer := (0, 10)) == older:
+            return False
     if (older, newer) == ((0, 9), (0, 10)):
         return any(OVERLAPS_KEY in item.versions for item in pair)
     if any(item.settings.get("resolution") for item in pair):
@@ -120,6 +128,15 @@ def do_readers_differ(one: _Results, other: _Results) -> bool:
     rows = (*one.videos, *other.videos)
     extensions = {PurePosixPath(str(row.get("name"))).suffix.lower() for row in rows} - {""}
     return any(_restores_pauses(older, e) != _restores_pauses(newer, e) for e in extensions)
+
+
+def _did_colors_change(one: _Results, other: _Results) -> bool:
+    """Return True unless both results sampled videos of one encoding, or read only RGB formats."""
+    if one.settings.get("encoding") != other.settings.get("encoding"):
+        return True
+    whole = (item for item in (one, other) if not item.settings.get("resolution"))
+    names = (PurePosixPath(str(row.get("name"))) for item in whole for row in item.videos)
+    return any(name.suffix.lower() in ALL_VIDEO_EXTENSIONS - {".gif"} for name in names)
 
 
 def _parse_release(text: str) -> tuple[int, ...]:

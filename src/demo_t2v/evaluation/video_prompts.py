@@ -7,7 +7,6 @@ import posixpath
 from collections import Counter, defaultdict
 from collections.abc import Mapping, Sequence
 from dataclasses import replace
-from functools import partial
 from pathlib import Path, PureWindowsPath
 
 from demo_t2v.core.errors import ClipError, UserError
@@ -22,11 +21,11 @@ from demo_t2v.data.pairing import (
 )
 from demo_t2v.data.pairing.pairs import SeveralTablesError
 from demo_t2v.data.pairing.tables import RowReader, collect_columns, read_records
-from demo_t2v.data.table import Record
+from demo_t2v.data.tables import Record
 from demo_t2v.evaluation.videos import VideoSource
 from demo_t2v.inference.jobs import STDIN_PATH, PromptRow
 from demo_t2v.inference.manifest import MANIFEST
-from demo_t2v.inference.prompt_files import read_prompt_records
+from demo_t2v.inference.prompt_files import is_webvid_row, read_prompt_records
 from demo_t2v.inference.upgrades import convert_float_id
 
 _Rows = list[tuple[PromptRow, Record]]
@@ -94,23 +93,19 @@ def _read_prompts(
     folder: Path, videos: Sequence[VideoSource], file: Path, options: PairingOptions
 ) -> dict[str, str]:
     """Map video names to the prompts in a file."""
-    read = partial(read_prompt_records, file, warn_unused=False)
     try:
-        rows = [] if options.caption_column else read(allow_webvid=file == STDIN_PATH)
-    except UserError as error:  # the file may be a caption table, whose IDs can repeat
+        rows = [] if options.caption_column else read_prompt_records(file, warn_unused=False)
+    except UserError as error:  # the file may be a caption table with other column names
         if file == STDIN_PATH:
             raise
-        if not (rows := _read_source_table(videos, file)):
-            try:
-                return _select_first_prompts(
-                    pair_videos(folder, file, options, clips=[v.name for v in videos])
-                )
-            except AmbiguityError:
-                raise
-            except ClipError:
-                if not (file.is_file() and any(video.prompt for video in videos)):
-                    raise error from None
-                rows = read()  # unlike `pair_videos`, this accepts unquoted commas
+        try:
+            return _select_first_prompts(
+                pair_videos(folder, file, options, clips=[video.name for video in videos])
+            )
+        except AmbiguityError:
+            raise
+        except ClipError:
+            raise error from None
     by_id = {row[0]: row[1] for row, _ in rows}
     prompts = _match_ids(videos, by_id) if options == PairingOptions() else {}
     _log_matches(f"{file} by the IDs in {MANIFEST}", prompts)
@@ -146,18 +141,6 @@ def _read_prompts(
     recorded = {v.name: captions[v.prompt] for v in remaining if v.prompt in captions}
     _log_matches(f"{file} by the prompts in {MANIFEST}", recorded)
     return prompts | recorded
-
-
-def _read_source_table(videos: Sequence[VideoSource], file: Path) -> _Rows:
-    """Read a WebVid table if all videos are generated, and at least one comes from its rows."""
-    if not (file.is_file() and all(video.prompt for video in videos)):
-        return []
-    try:
-        rows = read_prompt_records(file, warn_unused=False)
-    except UserError:
-        return []
-    recorded = {(video.id, video.prompt) for video in videos}
-    return rows if any(row[:2] in recorded for row, _ in rows) else []
 
 
 def _match_ids(videos: Sequence[VideoSource], by_id: Mapping[str, str]) -> dict[str, str]:
@@ -240,6 +223,8 @@ def _get_stem(name: str) -> str:
 
 def _replace_with_cleaned_cells(row: PromptRow, record: Record) -> Record:
     """Replace a record's prompt and ID with the cleaned values that `generate` would use."""
+    if is_webvid_row(record):  # its IDs name real videos, and can repeat in other folders
+        return record
     values = [*record.values]
     for index, text in zip(record.indices, (row[1], row[0]), strict=False):
         if index is not None and index < len(values):

@@ -15,30 +15,16 @@ from demo_t2v.data.pairing.pairs import (
     PairingOptions,
     parse_captions,
 )
-from demo_t2v.data.table import get_spreadsheet_error, normalize_column_name
-
-PATH_COLUMNS: Final = (
-    *("videoid", "video_id", "video", "video_path", "path"),
-    *("file_name", "filename", "file", "id", "image_path"),
+from demo_t2v.data.tables.columns import (
+    CAPTION_COLUMNS,
+    PATH_COLUMNS,
+    TEXT_COLUMNS,
+    WEBVID_CAPTION,
+    WEBVID_PATH,
+    normalize_column_name,
 )
-"""Conventional names of the path column, in order of preference."""
-CAPTION_SYNONYMS: Final = ("caption", "text", "sentence", "prompt", "description")
-"""Interchangeable names of the caption column. These columns never hold video IDs."""
-CAPTION_COLUMNS: Final = (
-    *CAPTION_SYNONYMS,
-    "name",
-    "short_caption",  # the only MiraData caption column that fits in CLIP's 77 tokens
-)
-"""Conventional column names, in order of preference.
+from demo_t2v.data.tables.records import get_spreadsheet_error
 
-A column with any other name can still be recognized from its values.
-"""
-WEBVID_PATH: Final = "videoid"
-WEBVID_CAPTION: Final = "name"
-"""Default path and caption columns of `webvid` datasets.
-
-A requested column normally has to exist, but these two may be absent.
-"""
 CAPTION_WORD: Final = re.compile(r"caption|prompt|descri|sentence|(?<![a-z])(cap|text|label)s?\b")
 """Matches the name of a column or file that probably holds captions."""
 _NOT_CAPTIONS: Final = re.compile(r"negative|^(content|motion)$|(^|_)(id|url|path|file)$")
@@ -46,7 +32,7 @@ _TIME_COLUMN: Final = re.compile(r"(^|_)(start|begin|end|timestamp|(cut|span|seg
 _TIMES: Final = re.compile(r"""(?!\d{4}-\d\d-|\d{10})\W*+\d[\d\s.,:;'"()\[\]>ms-]*""")
 """Matches positions in a video, such as `0:01.5` or `[30, 90]`, but not dates or Unix times."""
 
-Columns = Mapping[str, Sequence[Any]]
+Cells = Mapping[str, Sequence[Any]]
 """A mapping from each normalized column name to the cells sampled from that column."""
 
 
@@ -77,7 +63,7 @@ def format_names(names: Iterable[str]) -> str:
 
 
 def choose_path_column(
-    table: str, columns: Columns, finder: VideoFinder | None, requested: str | None, probe: bool
+    table: str, columns: Cells, finder: VideoFinder | None, requested: str | None, probe: bool
 ) -> PathColumn | None:
     """Choose the column whose values match existing files.
 
@@ -203,7 +189,7 @@ def _is_id_column(name: str, values: Sequence[str]) -> bool:
     is_distinct = len({*values}) > 1 or len(values) == 1
     if all(value.replace(".", "").isdecimal() for value in values):
         is_distinct = len({*values}) == len(values) or (is_distinct and name.endswith("id"))
-    return is_distinct and name != "seed" and name not in CAPTION_SYNONYMS
+    return is_distinct and name != "seed" and name not in TEXT_COLUMNS
 
 
 def _contains_folder_names(values: Sequence[str], finder: VideoFinder) -> bool:
@@ -211,7 +197,7 @@ def _contains_folder_names(values: Sequence[str], finder: VideoFinder) -> bool:
     return any(finder.is_folder(value) for value in sample)
 
 
-def _find_column(table: str, columns: Columns, name: str) -> str:
+def _find_column(table: str, columns: Cells, name: str) -> str:
     if (normalized := normalize_column_name(name)) not in columns:
         raise ClipError(
             f"{table} has no `{name}` column. Found these columns: {', '.join(columns):.200}"
@@ -220,7 +206,7 @@ def _find_column(table: str, columns: Columns, name: str) -> str:
 
 
 def choose_caption_column(
-    table: str, columns: Columns, path: Sequence[str], options: PairingOptions
+    table: str, columns: Cells, path: Sequence[str], options: PairingOptions
 ) -> tuple[str | None, list[str]]:
     """Return the caption column and the other columns that also look like captions.
 
@@ -267,7 +253,7 @@ def choose_caption_column(
     return candidates[0], []
 
 
-def find_time_range_column(columns: Columns, path: Sequence[str]) -> str | None:
+def find_time_range_column(columns: Cells, path: Sequence[str]) -> str | None:
     """Return a column that assigns several time ranges to one video, if there is such a column."""
     videos = [*zip(*(map(format_path, columns[name]) for name in path), strict=True)]
     for name in filter(_TIME_COLUMN.search, columns):

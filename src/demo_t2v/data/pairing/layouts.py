@@ -20,7 +20,7 @@ from demo_t2v.data.file_types import (
     strip_media_extension,
 )
 from demo_t2v.data.folder import warn_about_unused_files
-from demo_t2v.data.pairing.columns import CAPTION_WORD, WEBVID_CAPTION, WEBVID_PATH
+from demo_t2v.data.pairing.columns import CAPTION_WORD
 from demo_t2v.data.pairing.default_caption import apply_default_caption
 from demo_t2v.data.pairing.finder import VideoFinder, is_image, is_info_file, normalize_name
 from demo_t2v.data.pairing.lists import (
@@ -51,7 +51,8 @@ from demo_t2v.data.pairing.tables import (
     pair_with_table,
     read_records,
 )
-from demo_t2v.data.table import Record
+from demo_t2v.data.tables import Record
+from demo_t2v.data.tables.columns import WEBVID_CAPTION, WEBVID_PATH
 
 _HF_METADATA_FILES: Final = ("dataset_dict", "dataset_info", "dataset_infos")
 """Metadata files of Hugging Face datasets, which are never caption tables."""

@@ -25,7 +25,7 @@ from demo_t2v.data.pairing.pairs import (
     VideoCaptionPair,
 )
 from demo_t2v.data.pairing.tables import collect_columns, pair_with_table, read_records
-from demo_t2v.data.table import Record
+from demo_t2v.data.tables import Record
 
 _EXTENSIONS: Final = "|".join(map(re.escape, sorted({*VIDEO_EXTENSIONS, *IMAGE_EXTENSIONS})))
 _FILE_AND_TEXT: Final = re.compile(

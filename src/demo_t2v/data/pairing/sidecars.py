@@ -23,7 +23,7 @@ from demo_t2v.data.pairing.pairs import (
     parse_captions,
 )
 from demo_t2v.data.pairing.tables import SAMPLE_ROWS, RowReader, collect_columns
-from demo_t2v.data.table import Record
+from demo_t2v.data.tables import Record
 
 TEXT_EXTENSIONS: Final = (".caption", ".txt")
 """Extensions of caption files. If a clip has both, `.txt` takes precedence."""

@@ -13,12 +13,7 @@ from demo_t2v.core.atomic_io import describe_os_error
 from demo_t2v.core.errors import ClipError, UserError
 from demo_t2v.core.messages import format_examples, warn_once
 from demo_t2v.data.pairing.columns import (
-    CAPTION_COLUMNS,
-    CAPTION_SYNONYMS,
-    PATH_COLUMNS,
-    WEBVID_CAPTION,
-    WEBVID_PATH,
-    Columns,
+    Cells,
     PathColumn,
     choose_caption_column,
     choose_path_column,
@@ -35,14 +30,9 @@ from demo_t2v.data.pairing.pairs import (
     VideoCaptionPair,
     parse_captions,
 )
-from demo_t2v.data.table import (
-    Record,
-    Table,
-    TableColumn,
-    get_spreadsheet_error,
-    normalize_column_name,
-    warn_about_spreadsheet_error,
-)
+from demo_t2v.data.tables import Columns, Record, iter_records, normalize_column_name
+from demo_t2v.data.tables.columns import CAPTION_COLUMNS, PATH_COLUMNS, TEXT_COLUMNS
+from demo_t2v.data.tables.records import get_spreadsheet_error, warn_about_spreadsheet_error
 
 SAMPLE_ROWS: Final = 1000
 """Number of rows at the top of a table that are used to choose the columns."""
@@ -53,22 +43,24 @@ _MAX_ERROR_LENGTH: Final = 32
 
 def read_records(file: Path, options: PairingOptions) -> Iterator[Record]:
     """Stream the rows of a table or the lines of a list. Raises ClipError if it is unreadable."""
-    path = (options.path_column or WEBVID_PATH).rpartition("/")[2]
-    requested = (path, options.caption_column or WEBVID_CAPTION)
-    columns = [TableColumn((normalize_column_name(name),), True) for name in requested]
-    others = [TableColumn(PATH_COLUMNS, True), TableColumn(CAPTION_COLUMNS, True)]
+    path = (options.path_column or "").rpartition("/")[2]
+    names = [
+        [*filter(None, [normalize_column_name(requested)]), *known]
+        for requested, known in (
+            (options.caption_column or "", CAPTION_COLUMNS),
+            (path, PATH_COLUMNS),
+        )
+    ]
     try:
         with file.open("rb") as stream:
-            yield from Table(str(file), columns, others=others, any_header=True).iter_records(
-                stream
-            )
+            yield from iter_records(stream, str(file), Columns(names, are_prompts=False))
     except OSError as error:
         raise ClipError(f"Cannot read {file}: {describe_os_error(error, file)}.") from None
     except UserError as error:
         raise ClipError(str(error)) from None
 
 
-def collect_columns(records: Sequence[Record]) -> Columns:
+def collect_columns(records: Sequence[Record]) -> Cells:
     """Transpose records into columns, allowing for JSON records that have different keys."""
     names = {header: _normalize_header(header) for header in {r.header for r in records}}
     columns: dict[str, list[Any]] = {
@@ -147,7 +139,7 @@ class RowReader:
     def __init__(
         self,
         table: str,
-        columns: Columns,
+        columns: Cells,
         path: Sequence[str],
         options: PairingOptions,
         is_training: bool = False,
@@ -244,7 +236,7 @@ class RowReader:
         choices: list[Sequence[str | None]] = [
             *([folder] for folder in folders),
             [path, *PATH_COLUMNS] if path else [],
-            [self._caption, *CAPTION_SYNONYMS] if self._caption else [],
+            [self._caption, *TEXT_COLUMNS] if self._caption else [],
             *([part] for part in self._parts),
         ]
         return [next((names.index(n) for n in choice if n in names), -1) for choice in choices]

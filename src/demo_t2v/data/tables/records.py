@@ -1,0 +1,59 @@
+"""A row of a table, and the lines and cells that hold no data."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Sequence
+from typing import Any, Final, NamedTuple
+
+from demo_t2v.core.messages import get_rank_zero_logger
+
+NON_DATA: Final = re.compile(r"\s*+(#(?=[\s#]|$)|//(?!\S*/)|```|~~~|[|+:=*_\s-]{3,}$)")
+"""Matches a comment, heading, code fence or horizontal rule."""
+MEDIA_FILE_NAME: Final = re.compile(
+    r"\.(avi|gif|jpe?g|m4v|mkv|mov|mp4|png|webm|webp)\s*$", re.IGNORECASE
+)
+"""Matches a video or image file name, which indicates a data row rather than a header."""
+_SHEET_ERROR: Final = re.compile(
+    r"\s*(#[\u00a1\u00bf]?[A-Z\xc0-\xde][A-Z\xc0-\xde/0_]*[!?]|#N/[A-Z]|#NV|Err:\d{3})\s*"
+)
+"""Matches spreadsheet error values such as `#REF!`."""
+_log = get_rank_zero_logger(__name__)
+
+
+class Record(NamedTuple):
+    """A non-blank row with all of its columns."""
+
+    where: str
+    """Location for messages, such as `a.csv, row 2 (line 3)`."""
+    values: Sequence[Any]
+    number: int
+    """1-based row number. Comment rows are counted too."""
+    header: tuple[str, ...]
+    """Column names as written in the file. Empty if the table has no header."""
+    indices: Sequence[int | None] = ()
+    """Index in `values` of each requested column."""
+
+    @property
+    def cells(self) -> list[Any]:
+        """The value of each requested column, or None if the row has no such cell."""
+        length = len(self.values)
+        return [None if i is None or i >= length else self.values[i] for i in self.indices]
+
+
+def get_spreadsheet_error(cell: Any) -> str | None:
+    """Return the spreadsheet error in a cell, such as `#REF!`, or None if there is no error."""
+    found = _SHEET_ERROR.fullmatch(cell) if isinstance(cell, str) else None
+    return found[1] if found else None
+
+
+def warn_about_spreadsheet_error(where: str, error: str) -> None:
+    """Warn that a row is skipped because of a spreadsheet error."""
+    _log.warning("%s: Skipping this row because a cell contains the error %s.", where, error)
+
+
+def warn_about_comments(table: str, lines: Sequence[int]) -> None:
+    """Warn about the comment lines that were skipped."""
+    if lines:
+        count = f"{len(lines)} line{'s' * (len(lines) > 1)} (comments, headings or code fences)"
+        _log.warning("%s: Skipped %s, starting at line %d.", table, count, lines[0])
