@@ -1,11 +1,13 @@
 """Edge cases of the upgrade functions, which the stored archives do not contain."""
 
 import json
+from unittest.mock import Mock
 
 import pytest
 
 from demo_t2v.config import load
 from demo_t2v.core.errors import ConfigError
+from demo_t2v.evaluation.upgrades import READER_KEY, READER_RELEASE, do_readers_differ
 from demo_t2v.training.config import AnyTrainConfig
 from helpers import in_process
 from helpers.program import assert_one_line
@@ -73,3 +75,22 @@ def test_malformed_results_are_refused(tmp_path, tree):
     (tmp_path / "scores.json").write_text(json.dumps(tree))
     done = in_process.run(tmp_path, "evaluate", "report", "scores.json", "--out", "report")
     assert_one_line(done, 2, "scores.json")
+
+
+@pytest.mark.parametrize(
+    ("name", "old", "new", "differ"),
+    [
+        ("a.mp4", {}, {}, True),
+        ("a.WEBM", {}, {}, True),
+        ("a.gif", {}, {}, False),
+        ("frames", {}, {}, False),
+        ("a.mp4", {"resolution": 64}, {"resolution": 64}, False),
+        ("a.mp4", {"resolution": 64, "encoding": "a"}, {"resolution": 64, "encoding": "b"}, True),
+        ("1", {"role": "model"}, {"role": "model"}, True),
+    ],
+)
+def test_results_from_before_the_color_fix_are_not_tested_against_new_ones(name, old, new, differ):
+    def make(settings, reader):
+        return Mock(settings=settings, videos=[{"name": name}], versions={READER_KEY: reader})
+
+    assert do_readers_differ(make(old, "0.10"), make(new, READER_RELEASE)) == differ

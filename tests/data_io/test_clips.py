@@ -331,7 +331,7 @@ def test_a_bad_video_counts_once(tmp_path: Path, videos: Path, bad: int, ends: b
 @pytest.mark.parametrize(
     ("content", "message"),
     [
-        ("", "is empty. Expected a table with a `videoid` column."),
+        ("", "is empty. Expected a table with a `name` column."),
         ("videoid,name\n", "has a header but lists no videos"),
         ("videoid,size\n1,a\n", "has no caption column. Found these columns: videoid, size"),
         (

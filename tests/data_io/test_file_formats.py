@@ -212,8 +212,9 @@ def test_repeated_theora_frames_are_found_by_seeking(monkeypatch, mode):
         if mode == "counted":
             video.ignore_timestamps()
         ticks = range(video.first, video.last + 1)
-        frames = [next(video.iter_frames_at([tick])).to_ndarray(format="rgb24") for tick in ticks]
-    np.testing.assert_array_equal(frames, read_video(THEORA)[0])
+        frames = [next(video.iter_frames_at([tick])).to_ndarray() for tick in ticks]
+    with closing(VideoReader(THEORA)) as video:
+        np.testing.assert_array_equal(frames, [frame.to_ndarray() for frame in video.iter_frames()])
 
 
 @pytest.mark.parametrize("resolution", [15, 32, 62, 96])

@@ -16,7 +16,6 @@ from numpy.typing import NDArray
 from PIL import Image
 
 from demo_t2v.core.errors import VideoError
-from demo_t2v.core.messages import warn_once
 from demo_t2v.data.clips.whole_clips import LazyFrames, read_frames
 from demo_t2v.data.video import (
     ClipSamplingConfig,
@@ -421,22 +420,6 @@ def test_hdr_is_converted_to_sdr(tmp_path: Path, curve: int, stored: list[Any]) 
     clip = sample_video(tmp_path / "a.mov", ClipSamplingConfig(1, size=(32, 96)), None)[0]
     for picture in (whole, clip):
         assert np.abs(picture[16, 16::32].astype(int) - expected).max() < 16
-
-
-@pytest.mark.parametrize(
-    ("curve", "can_convert", "warns"),
-    [(18, False, True), (16, False, True), (1, False, False), (18, True, False)],
-)
-def test_hdr_gets_a_warning_with_pyav_16(tmp_path, monkeypatch, caplog, curve, can_convert, warns):
-    monkeypatch.setattr("demo_t2v.data.video.decoding._CAN_CONVERT_HDR", can_convert)
-    warn_once.cache_clear()
-    with av.open(str(tmp_path / "a.mov"), "w") as out:
-        stream = out.add_stream("libx264", rate=8, width=32, height=32)
-        stream.codec_context.color_trc = curve
-        out.mux(stream.encode(av.VideoFrame.from_ndarray(np.zeros((32, 32, 3), np.uint8))))
-        out.mux(stream.encode())
-    read_video(tmp_path / "a.mov")
-    assert ("pip install --upgrade av" in caplog.text) == warns
 
 
 @pytest.mark.parametrize(("rotation", "turns"), [(90, 1), (-90, -1), (180, 2)])

@@ -7,7 +7,7 @@
 | 0.9 | Correct for Xvid, cut files and NTSC rates | Restored in animations | 2 |
 | 0.10 | Follow timestamps of which a few overlap | Restored in animations | 2 |
 
-Before 0.29, whole videos were read a level too dark, and mp4 files were written with shifted colors.
+Before 0.29, whole videos were read a level too dark, and mp4 files had shifted colors.
 """
 
 from __future__ import annotations
@@ -132,6 +132,8 @@ def do_readers_differ(one: _Results, other: _Results) -> bool:
 
 def _did_colors_change(one: _Results, other: _Results) -> bool:
     """Return True unless both results sampled videos of one encoding, or read only RGB formats."""
+    if "role" in one.settings:
+        return True  # synthetic scores record no formats
     if one.settings.get("encoding") != other.settings.get("encoding"):
         return True
     whole = (item for item in (one, other) if not item.settings.get("resolution"))
