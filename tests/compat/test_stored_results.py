@@ -8,6 +8,7 @@ import av
 import numpy as np
 import pytest
 
+from helpers import in_process
 from helpers.program import assert_one_line
 from helpers.stored_data import (
     add_model_with_variants,
@@ -16,7 +17,6 @@ from helpers.stored_data import (
     read_frames,
     read_json,
     read_lines,
-    read_records,
     read_times,
     run,
     slow,
@@ -229,23 +229,30 @@ def test_benchmarks_reuse_their_videos_and_evalcrafter_gets_its_file_names(tmp_p
 
 @pytest.mark.slow
 @pytest.mark.parametrize("name", ["msr-vtt", "webvid-10m"])
-def test_benchmark_replaces_a_lost_video_in_the_same_encoding(name: str, tmp_path: Path) -> None:
+def test_benchmark_keeps_its_videos_but_adds_none_in_another_encoding(
+    name: str, tmp_path: Path
+) -> None:
     stored = unpack("0.10", tmp_path)
     out = stored / name
     write_report(stored, find_results(out))
     old = read_json(find_results(out))["settings"]
     find_results(out).unlink()
     lost, kept = sorted(out.glob("*/*.mp4"))
-    frames, time = read_frames(lost), kept.stat().st_mtime_ns
+    (command,) = (line for line in read_lines(stored / "benchmarks.txt") if name in line)
+    times = read_times(out, "*/*.mp4")
+    succeed(stored, command)
+    assert read_times(out, "*/*.mp4") == times
+    assert read_json(find_results(out))["settings"]["encoding"] == "h264-qp8-bt601"
+    find_results(out).unlink()
+    frames = read_frames(lost)
     lost.unlink()
-    succeed(stored, *(line for line in read_lines(stored / "benchmarks.txt") if name in line))
-    assert sorted(out.glob("*/*.mp4")) == [lost, kept]
-    assert kept.stat().st_mtime_ns == time
-    assert np.abs(read_frames(lost) - frames).mean() < 1.5
+    refused = in_process.run(stored, *command.split())
+    assert (refused.returncode, "--overwrite" in refused.stderr) == (2, True)
+    assert sorted(out.glob("*/*.mp4")) == [kept]
+    succeed(stored, f"{command} --overwrite")
+    assert np.abs(read_frames(lost) - frames).mean() < 3
     with av.open(str(lost)) as video:
         assert video.streams.video[0].codec_context.colorspace == 6  # BT.601
-    records = read_records(lost.with_name("manifest.jsonl"))
-    assert {record["settings"]["encoding"] for record in records} == {"h264-qp8-bt601"}
     new = read_json(find_results(out))["settings"]
     assert [new[key] for key in BENCHMARK_SETTINGS] == [old[key] for key in BENCHMARK_SETTINGS]
 

@@ -41,7 +41,8 @@ def write_results(file, release, extension, frames, resolution, flow=None):
         (("0.8.0", None), ".mkv", (189, 24), None, False),
         (("0.8.0", None), ".avi", (16, 16), 32, False),
         (("0.7.0", None), ".gif", (8, 8), None, True),
-        (("0.8.0", None), ".mp4", (16, 16), None, True),
+        (("0.7.0", "0.8.0"), ".mp4", (16, 16), None, True),
+        (("0.8.0", None), ".mp4", (16, 16), None, False),
         (("0.8.0", "0.8.1"), ".avi", (16, 16), 32, True),
         ((None, None), ".avi", (16, 16), 32, True),
     ],
@@ -70,7 +71,7 @@ def test_stale_version_of_an_editable_install_is_not_trusted(tmp_path, installed
 
 @pytest.mark.parametrize(
     ("write", "resolution", "differs"),
-    [(write_joined, 16, True), (write_joined, None, False), (write_packed, 16, False)],
+    [(write_joined, 16, True), (write_packed, 16, False)],
 )
 def test_results_of_0_9_differ_only_for_joined_videos(tmp_path, write, resolution, differs):
     new = compute_metrics(

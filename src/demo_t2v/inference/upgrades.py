@@ -65,7 +65,8 @@ def upgrade_record(record: dict[str, Any]) -> VideoRecord:
         is_revised = record.pop("sampling_revision", None) is not None
         record["version"] = 3 if is_revised else 2 if "flow_shift" in settings else 1
         record["family"] = OTHER_FAMILY if is_revised else DEMO_FAMILY
-        former += [key for key in ("timestep_spacing", ENCODING) if key not in settings]
+        former += [] if "timestep_spacing" in settings else ["timestep_spacing"]
+        former.append(ENCODING)  # if there is one, it lacks the position of the chroma samples
         if record["version"] == 1 or "size" in record:  # one shift served all sizes
             former.append("flow_shift")
     if former:

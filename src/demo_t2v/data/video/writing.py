@@ -39,7 +39,7 @@ _BT709: Final = 1
 _BT601: Final = 6
 """FFmpeg's ID for the BT.601 color matrix (SMPTE 170M)."""
 _BENCHMARK_QP: Final = "8"
-BENCHMARK_ENCODING: Final = f"h264-qp{_BENCHMARK_QP}-bt601"
+BENCHMARK_ENCODING: Final = f"h264-qp{_BENCHMARK_QP}-bt601-centered"
 """The name under which manifests and results record the encoding of `write_benchmark_video`."""
 
 
@@ -194,7 +194,8 @@ def _encode(
     codec, pixels, options = _CODECS[format]
     if for_benchmark:
         # By default, these x264 parameters depend on the frame rate or the number of CPUs.
-        options = {"qp": _BENCHMARK_QP, "x264-params": "min-keyint=25:mvrange=64:threads=1"}
+        fixed = "min-keyint=25:mvrange=64:threads=1"
+        options = {"qp": _BENCHMARK_QP, "x264-params": f"{fixed}:{_CENTERED_CHROMA}"}
     muxing = {"mp4": {"movflags": "+faststart"}, "webm": {"fflags": "+bitexact"}}.get(format, {})
     with av.open(target, "w", format=format, options=muxing) as container:
         stream = container.add_stream(codec, rate=fps, options=options)
