@@ -8,11 +8,11 @@ import av
 import numpy as np
 import pytest
 
-from helpers import in_process
 from helpers.program import assert_one_line
 from helpers.stored_data import (
     add_model_with_variants,
     copy_files,
+    former_colors,
     locate,
     read_frames,
     read_json,
@@ -26,7 +26,7 @@ from helpers.stored_data import (
 )
 
 FLICKERING = "temporal flickering"
-BENCHMARK_SETTINGS = ("encoding", "prompts_sha256", "real_videos")
+BENCHMARK_SETTINGS = ("prompts_sha256", "real_videos")
 
 
 def write_report(stored: Path, *files: object, out: str = "report") -> str:
@@ -126,7 +126,8 @@ def test_results_of_a_newer_release_are_refused(command: str, tmp_path: Path) ->
 def test_same_metric_version_gives_the_same_value(release, videos, lengths, tmp_path) -> None:
     stored = unpack(release, tmp_path, videos, "videos.json")
     shutil.copytree(stored / videos, stored / "again")
-    succeed(stored, "evaluate videos again --out again.json")
+    with former_colors():
+        succeed(stored, "evaluate videos again --out again.json")
     assert [row["frames"] for row in read_json(stored / "again.json")["videos"]] == lengths
     new = read_metrics(stored / "again.json")
     for name, metric in read_metrics(stored / "videos.json").items():
@@ -165,7 +166,10 @@ def test_cached_dino_features_are_reused(tmp_path: Path) -> None:
     stored = unpack("0.4", tmp_path)
     (dino,) = (stored / "features").iterdir()
     before = read_times(dino, "**/*")
-    succeed(stored, "evaluate videos outputs --dino dino --feature-cache features --out new.json")
+    with former_colors():  # features are stored under the hash of their frames
+        succeed(
+            stored, "evaluate videos outputs --dino dino --feature-cache features --out new.json"
+        )
     assert read_times(dino, "**/*") == before
     succeed(stored, "evaluate videos outputs --feature-cache flow --out flow.json")
     (flow,) = (stored / "flow").iterdir()
@@ -246,7 +250,7 @@ def test_benchmark_keeps_its_videos_but_adds_none_in_another_encoding(
     find_results(out).unlink()
     frames = read_frames(lost)
     lost.unlink()
-    refused = in_process.run(stored, *command.split())
+    refused = run(stored, command)
     assert (refused.returncode, "--overwrite" in refused.stderr) == (2, True)
     assert sorted(out.glob("*/*.mp4")) == [kept]
     succeed(stored, f"{command} --overwrite")
@@ -266,10 +270,13 @@ def test_benchmark_finds_its_videos_under_the_fingerprint_of_the_model(tmp_path:
     for command in read_lines(stored / "benchmarks.txt"):
         out = stored / command.split()[-1]
         kept = read_times(out, "*/*.mp4")
-        succeed(stored, command)
+        if len(kept) < 2:  # the folder is found, and has another encoding
+            assert run(stored, command).returncode == 2
+        succeed(stored, command + " --overwrite" * (len(kept) < 2))
         videos = read_times(out, "*/*.mp4")
         assert len(videos) == 2
-        assert kept.items() <= videos.items()
+        assert kept.keys() <= videos.keys()
+        assert len(kept) < 2 or kept == videos
         for video in videos.keys() - kept.keys():
             expected = read_frames(stored / "expected" / video.relative_to(stored))
             assert np.abs(read_frames(video) - expected).mean() < 1.5

@@ -18,7 +18,7 @@ import numpy as np
 import pytest
 from PIL import Image
 
-from demo_t2v.data.video import read_video, write_video
+from demo_t2v.data.video import read_video, reading, write_video
 from helpers import in_process, program
 
 RELEASED = program.ROOT / "tests/data/released"
@@ -146,12 +146,18 @@ def read_cache_times(folder: Path) -> dict[Path, int]:
     return {file: file.stat().st_mtime_ns for file in folder.glob("**/*latents/**/*.safetensors")}
 
 
+def former_colors():
+    """Convert colors as 0.28 did, which ignores the chroma position that only new files record."""
+    return patch.object(reading, "_SCALING", reading._RGB)
+
+
 def read_frames(video: Path) -> np.ndarray:
     """Read a video file or a folder of frames as integers of shape (F, H, W, 3)."""
     if video.is_dir():
         frames = [np.asarray(Image.open(file)) for file in sorted(video.iterdir())]
         return np.stack(frames).astype(int)
-    return read_video(video)[0].astype(int)
+    with former_colors():
+        return read_video(video)[0].astype(int)
 
 
 def is_same(one: np.ndarray, other: np.ndarray) -> bool:
