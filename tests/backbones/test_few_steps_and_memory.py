@@ -162,7 +162,7 @@ def test_offloading_leaves_the_output_unchanged(root: Path, model: str, offload:
     """On a simulated GPU, with a timeline, a LoRA, fp8 weights and two batches."""
     words = (*GENERATE, "--format", "png", "--dtype", "float32", "--fp8", "--vae-tiling")
     words += ("--motion", "0:rises", "--motion", "5:falls", "--frames", 9, "--steps", 2)
-    words += ("--repeat", 2, "--batch-size", 1)
+    words += ("--repeat", 2, "--batch-size", 1, "--seed", 117735731707651)  # the control differs
     if model == "ltx2":
         words += (
             "--model",

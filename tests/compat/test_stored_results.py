@@ -211,8 +211,10 @@ def test_cached_flow_is_neither_rewritten_nor_stale(
 @pytest.mark.parametrize("release", ["0.3", "0.4"])
 def test_trial_of_a_benchmark_is_continued(release: str, tmp_path: Path) -> None:
     stored = unpack(release, tmp_path)
-    for options, videos in (("max_prompts=1", 1), ("", 2)):
-        succeed(stored, f"evaluate mine.yaml --model runs/model/final --out protocol {options}")
+    command = "evaluate mine.yaml --model runs/model/final --out protocol"
+    assert run(stored, command).returncode == 2  # the stored video has an earlier encoding
+    for options, videos in (("max_prompts=1", 1), ("--overwrite", 2)):
+        succeed(stored, f"{command} {options}")
         assert len(list(stored.glob("protocol/*/*.mp4"))) == videos
 
 

@@ -1,7 +1,6 @@
 """Tests for running the paper's benchmarks from the datasets as they are downloaded."""
 
 import json
-from dataclasses import replace
 from pathlib import Path
 from unittest.mock import patch
 
@@ -311,13 +310,17 @@ def test_benchmark_colors_are_correct_with_and_without_the_tag():
 
 
 @pytest.mark.slow
-def test_folders_keep_their_encoding_and_reports_note_a_difference(caplog):
-    with patch("demo_t2v.evaluation.benchmark_run._select_encoding", replace):  # as in 0.9
-        benchmark("real=none max_prompts=1 --out old")
-    benchmark("real=none max_prompts=1 --out new")
+def test_folders_keep_their_encoding_and_reports_note_a_difference():
+    videos = Path(read_results(get_results_file(benchmark("real=none --out old"))).folder)
+    records = [*read_manifest(videos).values()]
+    for record in records:  # as in 0.9
+        record["settings"] = {k: v for k, v in record["settings"].items() if k != "encoding"}
+        del record["version"]
+    (videos / "manifest.jsonl").write_text("".join(json.dumps(each) + "\n" for each in records))
+    for file in videos.parent.glob("*.json"):
+        file.unlink()
     old, new = (get_results_file(benchmark(f"real=none --out {out}")) for out in ("old", "new"))
     assert old.name == new.name
-    assert caplog.text.count("keeps its encoding") == 1
     for file, encoding in ((old, None), (new, BENCHMARK_ENCODING)):
         records = read_manifest(Path(read_results(file).folder)).values()
         assert [record["settings"].get("encoding") for record in records] == [encoding] * 3

@@ -295,7 +295,7 @@ class FolderChecker:
         assert written <= set(paths), f"Unrequested videos: {written}"
         assert all(videos), f"Missing or corrupt videos among {paths}"
         assert len({video["model"] for video in videos}) == 1
-        self._check_inputs(plain, zip(paths, videos, fresh, strict=True), before, written)
+        self._check_inputs(command, zip(paths, videos, fresh, strict=True), before, written)
         again, paths = self.cli.run(self.folder, plain)
         assert (again.returncode, again.stdout) == (0, ""), f"Not finished: {again}"
         assert [*map(read_video, paths)] == videos, "A rerun reports other videos."

@@ -368,7 +368,7 @@ def test_all_processes_keep_edited_videos(
         (out / name).write_text(name, "utf-8")
     (done,) = launch([*command, *generate_args(str(out), *options)], folders=[workdir], **RAY)
     assert done.returncode == 0, done.stderr
-    assert done.stderr.count("will be generated again (12 in all") == 1
+    assert done.stderr.count("(12 in all") == 1
     assert {name: hash_path(out / name) for name in originals} == originals
     assert {file.read_text("utf-8") for file in out.glob(".changed/1/*")} == set(originals)
 

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Hashable, Mapping, Sequence
 from typing import Any, Final
 
 from demo_t2v.backbones.specs import DEMO, WAN
@@ -17,7 +17,7 @@ from demo_t2v.evaluation.generation_settings import (
 )
 from demo_t2v.evaluation.results import EvaluationResults
 from demo_t2v.inference.jobs import join_motion_options
-from demo_t2v.inference.records import DEMO_FAMILY, OTHER_FAMILY, SETTINGS
+from demo_t2v.inference.records import DEMO_FAMILY, OTHER_FAMILY, SETTINGS, identify_setting
 
 _MAX_VALUE_LENGTH: Final = 140  # fits DEMO's negative prompt
 _UNSUPPORTED: Final = {
@@ -45,11 +45,10 @@ def describe_setting_differences(
     skipped = {"seed", "num_frames"} if has_length_note else {"seed"}
     by_division: dict[tuple[tuple[int, ...], ...], list[str]] = {}
     for key in (*SETTINGS, DEFAULT_NEGATIVE_PROMPT):
-        groups: dict[str, list[int]] = {}
+        groups: dict[Hashable, list[int]] = {}
         for index, settings in enumerate(columns):
             if key in settings and key not in skipped:
-                identity = settings.get(f"{key}_hash") or _format_value(settings, key)
-                groups.setdefault(str(identity), []).append(index)
+                groups.setdefault(identify_setting(settings, key), []).append(index)
         if len(groups) > 1:
             by_division.setdefault(tuple(map(tuple, groups.values())), []).append(key)
     names = [
