@@ -98,7 +98,7 @@ def test_variants_are_named_and_do_not_inherit_from_each_other(tmp_path: Path) -
         return [Path(line).name for line in done.stdout.splitlines()]
 
     assert run("--steps", 1, "--speed", "slow") == ["1-a-dog-runs-0.mp4"]
-    assert run("--steps", 1) == ["1-a-dog-runs-0-speed-default.mp4"]
+    assert run("--steps", 1) == ["1-a-dog-runs-0-default-speed.mp4"]
     assert run("--steps", 1, "--model", "toys") == ["1-a-dog-runs-0-model-toys.mp4"]
     (other,) = run("--steps", 2)
     records = read_manifest(tmp_path / "outputs")
@@ -106,7 +106,7 @@ def test_variants_are_named_and_do_not_inherit_from_each_other(tmp_path: Path) -
     assert run("--steps", 2, "--overwrite") == [other]
     assert run("--steps", 1, "--speed", "slow") == run("--steps", 1) == []
 
-    (tmp_path / "one.txt").write_text("a dog runs")
+    (tmp_path / "one.txt").write_text("prompt,seed\na dog runs,0")
     (tmp_path / "run.yaml").write_text("prompt: a dog runs")
     for words in (("a dog runs", "-o", "outputs"), ("--prompts", "one.txt"), ("--cfg", "run.yaml")):
         done = in_process.run(tmp_path, "generate", *words, "--frames", 3)
