@@ -311,7 +311,11 @@ def test_benchmark_colors_are_correct_with_and_without_the_tag():
 
 @pytest.mark.slow
 def test_folders_keep_their_encoding_and_reports_note_a_difference():
-    videos = Path(read_results(get_results_file(benchmark("real=none --out old"))).folder)
+    def write_plain(frames, file, fps, _audio):
+        write_video(frames, file, fps, "mp4")
+
+    with patch("demo_t2v.data.video.writing.write_benchmark_video", write_plain):
+        videos = Path(read_results(get_results_file(benchmark("real=none --out old"))).folder)
     records = [*read_manifest(videos).values()]
     for record in records:  # as in 0.9
         record["settings"] = {k: v for k, v in record["settings"].items() if k != "encoding"}
