@@ -92,7 +92,9 @@ def main() -> None:
         cases = once * args.seeds
         prompts = [a.caption if a is b else a.content for a, b in cases]
         motions = [a.caption if a is b else b.motion for a, b in cases]
-        clips = generate_clips(pipeline, prompts, motions, **options)
+        clips = generate_clips(
+            pipeline, prompts, motions if pipeline.motion_encoder else None, **options
+        )
         print(format_row(name, clips, cases, judge, mean_speed(clips) / real_speed), flush=True)
         for row in range(0, len(once), -(-len(once) // SHEET_ROWS)):
             windows = cases[row][1].windows()

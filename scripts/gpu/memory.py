@@ -153,7 +153,7 @@ def main() -> None:
     options |= dict(zip(("height", "width"), sides, strict=bool(args.size)))
     install(numbers=False, total_memory=1 << 40)
     # The placeholder weight files contain no data, so skip validation and initialization.
-    pipeline_folder.check_weights = lambda *_: None
+    pipeline_folder.check_loaded_weights = lambda *_: None
     initialization.TORCH_INIT_FUNCTIONS["normal_"] = lambda tensor, *_, **__: tensor
     # Without data, LTX-2.3 misreads its float32 STG mask as partial and interpolates with it.
     lerp = torch.lerp

@@ -18,8 +18,8 @@ from demo_t2v.core.errors import ConfigError, ModelError
 from demo_t2v.core.messages import warn_once
 from demo_t2v.inference.backends.ray_data import make_paths_absolute
 from demo_t2v.loaders import lora as demo_lora
-from demo_t2v.loaders.lora_files import find_lora_file, is_lora
-from demo_t2v.loaders.transformer_lora import add_lora, read_transformer_lora
+from demo_t2v.loaders.lora_files import find_lora_file, is_lora, read_lora
+from demo_t2v.loaders.transformer_lora import add_lora, match_transformer_lora
 from demo_t2v.model_zoo.resolve import resolve_for_config
 from helpers import in_process
 from helpers.backbone_runs import FLAGS, load_runner, run, run_diffusers, save_wan, wide_transformer
@@ -56,7 +56,9 @@ def predict(transformer: Any) -> torch.Tensor:
 
 def with_lora(transformer: Any, file: Path) -> Any:
     adapted = copy.deepcopy(transformer)
-    state = read_transformer_lora(file, {"transformer": transformer}, "wan")["transformer"]
+    state = match_transformer_lora(read_lora(file), {"transformer": transformer}, "wan")[
+        "transformer"
+    ]
     add_lora(adapted, state, "test")
     return adapted
 
@@ -221,7 +223,7 @@ def test_extracted_lora_with_differences_equals_diffusers(
     for key in [key for key in tensors if "lora_up" in key]:
         tensors[key.replace("lora_up.weight", "diff_b")] = torch.randn(len(tensors[key])) / 4
     extra = {"head.head.diff": torch.randn(16, 32) / 4, "head.head.diff_b": torch.randn(16)}
-    extra |= {"blocks.0.norm3.diff": torch.zeros(32), "blocks.0.diff_m": torch.ones(1, 6, 32)}
+    extra |= {"blocks.0.norm3.diff": torch.zeros(32)}
     tensors |= {f"diffusion_model.{key}": value for key, value in extra.items()}
     save_file(tensors, file)
     reference = with_diffusers_lora(transformer, file)
@@ -236,7 +238,7 @@ def test_extracted_lora_with_differences_equals_diffusers(
     adapted = with_lora(transformer, file)
     save_file(extra, file)  # Windows refuses to replace a mapped file
     assert torch.equal(predict(adapted), expected)
-    assert f"Ignoring 3 of {len(tensors)} tensors that cannot be applied to wan" in caplog.text
+    assert "Skipping 1 layers for image embeddings" in caplog.text
 
 
 @pytest.mark.parametrize("fp8", [False, True])

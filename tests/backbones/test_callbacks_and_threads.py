@@ -4,6 +4,7 @@ import copy
 import gc
 import weakref
 from concurrent.futures import ThreadPoolExecutor, wait
+from contextlib import nullcontext
 from unittest.mock import Mock
 
 import pytest
@@ -15,7 +16,6 @@ from PIL import Image
 from torch.testing import assert_close
 
 from demo_t2v import motion_pipelines
-from demo_t2v.core.messages import warn_once
 from demo_t2v.diffusion.guidance import make_guidance
 from helpers.tiny_video_models import (
     follow_authors,
@@ -125,7 +125,7 @@ def test_callback_frees_the_first_expert():
 @pytest.mark.parametrize("name", FAMILIES)
 def test_callback_object_selects_its_tensors(name):
     class Callback(PipelineCallback):
-        tensor_inputs = ("prompt_embeds",)
+        tensor_inputs = ("prompt_embeds",) if name == "Wan" else ("latents",)
 
         def callback_fn(self, pipeline, _step, _timestep, tensors):
             seen.append((pipeline, *tensors))
@@ -133,7 +133,7 @@ def test_callback_object_selects_its_tensors(name):
 
     pipe, seen = build(name), []
     expected = generate(pipe, callback_on_step_end=Callback(), **TIMELINE)
-    assert seen == [(pipe, "prompt_embeds")] * 3
+    assert seen == [(pipe, *Callback.tensor_inputs)] * 3
     assert torch.equal(
         generate(pipe, callback_on_step_end_tensor_inputs=None, **TIMELINE), expected
     )
@@ -198,7 +198,7 @@ def test_image_can_be_passed_with_latents(name):
 
 
 @pytest.mark.parametrize("name", ["LTX", "LTXCondition"])
-@pytest.mark.parametrize(("count", "tensor"), [(1, "prompt_embeds"), (2, "latents")])
+@pytest.mark.parametrize(("count", "tensor"), [(1, "latents"), (2, "latents")])
 def test_ltx_callback_may_return_embeddings_with_a_negative_half(name, count, tensor):
     def switch_prompt(pipe, *_):
         texts = ["a frog falls", "a car rises"][:count]
@@ -215,7 +215,7 @@ def test_ltx_callback_may_return_embeddings_with_a_negative_half(name, count, te
 
 
 @pytest.mark.parametrize(
-    ("name", "tensor", "options", "warnings"),
+    ("name", "tensor", "options", "is_refused"),
     [
         ("LTX", "prompt_embeds", TIMELINE, 1),
         ("LTX", "prompt_embeds", TIMELINE | {"guidance_scale": 1}, 0),
@@ -224,10 +224,9 @@ def test_ltx_callback_may_return_embeddings_with_a_negative_half(name, count, te
         ("Wan", "prompt_embeds", TIMELINE, 0),
     ],
 )
-def test_missing_negative_half_is_reported_once(name, tensor, options, warnings, caplog):
-    warn_once.cache_clear()
-    generate(build(name), Mock(), callback_on_step_end_tensor_inputs=[tensor], **options)
-    assert caplog.text.count("no negative half") == warnings
+def test_embeddings_without_their_negative_half_are_refused(name, tensor, options, is_refused):
+    with pytest.raises(ValueError, match="negative half") if is_refused else nullcontext():
+        generate(build(name), Mock(), callback_on_step_end_tensor_inputs=[tensor], **options)
 
 
 @pytest.mark.parametrize("name", FAMILIES)

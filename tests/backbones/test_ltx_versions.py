@@ -2,6 +2,7 @@
 
 import runpy
 import shutil
+from contextlib import nullcontext
 from unittest import mock
 
 import pytest
@@ -10,6 +11,7 @@ from diffusers import FlowMatchEulerDiscreteScheduler as Euler
 from safetensors.torch import save_file
 
 from demo_t2v.config import InferenceConfig
+from demo_t2v.core.errors import ModelError
 from demo_t2v.model_zoo.resolve import resolve, resolve_for_config
 from demo_t2v.model_zoo.server_folder import write_server_folder
 from helpers.backbone_runs import load_runner, run
@@ -70,10 +72,11 @@ def test_other_models_keep_their_schedule(root, tmp_path, model, scheduler):
 
 @pytest.mark.parametrize("model", ["old", "new", "condition"])
 @pytest.mark.parametrize("file", ["old", "new", "bare"])
-def test_file_with_another_vae_causes_a_warning(root, caplog, model, file):
+def test_file_with_another_vae_is_refused(root, model, file):
     transformer = str(root / f"{file}.safetensors")
-    resolve_for_config(InferenceConfig(model=str(root / model), transformer=transformer))
-    assert ("different VAE" in caplog.text) == (file == ("new" if model == "old" else "old"))
+    is_refused = file == ("new" if model == "old" else "old")
+    with pytest.raises(ModelError, match="different VAE") if is_refused else nullcontext():
+        resolve_for_config(InferenceConfig(model=str(root / model), transformer=transformer))
 
 
 @pytest.mark.parametrize(("model", "kind"), [("old", LTXPipeline), ("new", LTXConditionPipeline)])

@@ -159,8 +159,8 @@ def test_ltx2_checkpoint_brings_its_own_connectors(tmp_path: Path, caplog: Any) 
         load_runner(model, transformer=str(file), **SMALL)
     del tensors[projection]
     save_file(tensors, file := tmp_path / "partial.safetensors")
-    load_runner(model, transformer=str(file), **SMALL)
-    assert "lacks 1 tensors of the text connectors" in caplog.text
+    with pytest.raises(ModelError, match="lacks 1 tensors of the text connectors"):
+        load_runner(model, transformer=str(file), **SMALL)
 
 
 @pytest.mark.slow

@@ -3,6 +3,7 @@
 import json
 import shutil
 from collections.abc import Iterator
+from contextlib import nullcontext
 from pathlib import Path
 from typing import Any
 
@@ -13,7 +14,7 @@ from diffusers import GGUFQuantizationConfig, WanPipeline, WanTransformer3DModel
 from safetensors.torch import save_file
 
 from demo_t2v.config import InferenceConfig
-from demo_t2v.core.errors import ModelError, UserError
+from demo_t2v.core.errors import ConfigError, ModelError, UserError
 from demo_t2v.loaders.model_folder import DTYPE
 from demo_t2v.loaders.single_file import inspect_single_file, load_single_file
 from demo_t2v.model_zoo import custom_weights
@@ -98,7 +99,7 @@ def test_gguf_experts_with_a_lora_equal_diffusers(root: Path, dtype: str) -> Non
 
 
 @pytest.mark.parametrize(
-    ("model", "option", "name", "warns"),
+    ("model", "option", "name", "is_refused"),
     [
         ("a14b", "transformer", "a_low_noise.gguf", True),
         ("a14b", "transformer_2", "HighNoise/a.gguf", True),
@@ -106,14 +107,14 @@ def test_gguf_experts_with_a_lora_equal_diffusers(root: Path, dtype: str) -> Non
         ("wan", "transformer", "a_low_noise.gguf", False),
     ],
 )
-def test_file_named_for_the_other_expert_gets_a_warning(
-    root: Path, tmp_path: Path, caplog: Any, model: str, option: str, name: str, warns: bool
+def test_file_named_for_the_other_expert_is_refused(
+    root: Path, tmp_path: Path, model: str, option: str, name: str, is_refused: bool
 ) -> None:
     file = tmp_path / name
     file.parent.mkdir(exist_ok=True)
     shutil.copy(root / "low.gguf", file)
-    resolve_for_config(InferenceConfig(model=str(root / model), **{option: str(file)}))
-    assert (f"{file.name} is named for the" in caplog.text) == warns
+    with pytest.raises(ConfigError, match="is named for the") if is_refused else nullcontext():
+        resolve_for_config(InferenceConfig(model=str(root / model), **{option: str(file)}))
 
 
 def test_scaled_fp8_file_equals_its_decoded_weights(root: Path) -> None:

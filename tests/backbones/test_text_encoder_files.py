@@ -1,5 +1,6 @@
 """The text encoder weights and chat templates of Wan and LTX models."""
 
+from contextlib import nullcontext
 from pathlib import Path
 
 import pytest
@@ -7,6 +8,7 @@ import torch
 from diffusers import WanPipeline
 from safetensors.torch import load, save_file
 
+from demo_t2v.core.errors import ModelError
 from demo_t2v.model_zoo.fingerprint import compute_fingerprint
 from demo_t2v.motion_pipelines import LTXMotionPipeline
 from helpers.backbone_runs import load_runner
@@ -24,32 +26,28 @@ from helpers.tiny_video_models import wan_components
         ("shared", "token_embedding", "encoder.embed_tokens.weight"),
     ],
 )
-def test_random_text_encoder_weights_cause_a_warning(tmp_path, caplog, old, new, missing):
+def test_random_text_encoder_weights_are_refused(tmp_path, old, new, missing):
     WanPipeline(**wan_components()).save_pretrained(tmp_path)
     file = tmp_path / "text_encoder/model.safetensors"
     weights = {key.replace(old, new): value for key, value in load(file.read_bytes()).items()}
     weights["unused"] = weights["encoder.final_layer_norm.weight"].clone()
     save_file(weights, file)
-    load_runner(tmp_path, height=32, width=32, num_frames=9)
-    if missing:
-        assert f"{file.parent}: Weights such as {missing}" in caplog.text
-    else:
-        assert "randomly" not in caplog.text
-    assert "scales" not in caplog.text
+    with pytest.raises(ModelError, match=f"such as {missing}") if missing else nullcontext():
+        load_runner(tmp_path, height=32, width=32, num_frames=9)
 
 
 @pytest.mark.parametrize(
     ("component", "scale"), [("text_encoder", "scale_weight"), ("transformer", "weight_scale")]
 )
-def test_ignored_fp8_scales_cause_a_warning(tmp_path, caplog, component, scale):
+def test_ignored_fp8_scales_are_refused(tmp_path, component, scale):
     WanPipeline(**wan_components()).save_pretrained(tmp_path)
     (file,) = (tmp_path / component).glob("*.safetensors")
     weights = load(file.read_bytes())
     key = min(key for key in weights if key.endswith("q.weight"))
     weights[key.removesuffix("weight") + scale] = torch.tensor(0.5)
     save_file(weights, file)
-    load_runner(tmp_path, height=32, width=32, num_frames=9)
-    assert f"{file.parent}: The scales of these quantized weights are ignored" in caplog.text
+    with pytest.raises(ModelError, match=f"{component} has quantized weights"):
+        load_runner(tmp_path, height=32, width=32, num_frames=9)
 
 
 class Mirror(FolderHub):

@@ -1,12 +1,12 @@
 """Model folders that also contain unrelated files, or the files of an earlier save."""
 
 import shutil
+from pathlib import Path
 from unittest import mock
 
 import pytest
 import torch
 
-from demo_t2v.core.messages import warn_once
 from demo_t2v.loaders.model_folder import has_weights, infer_variant, list_unused_weights
 from demo_t2v.model_zoo.resolve import load_pipeline
 from demo_t2v.motion_pipelines import LTXMotionPipeline
@@ -69,17 +69,19 @@ def test_saving_over_a_model_replaces_its_weights(
 
 
 @pytest.mark.parametrize(("before", "after"), [({}, {}), (SHARDED, {}), ({}, SHARDED)])
-def test_old_safetensors_that_hide_bin_files_are_reported(tmp_path, caplog, before, after):
-    warn_once.cache_clear()
+def test_old_safetensors_do_not_hide_bin_files(tmp_path, before, after):
     pipeline = LTXMotionPipeline(**ltx_components())
-    pipeline.save_pretrained(tmp_path, safe_serialization=False)
     pipeline.save_pretrained(tmp_path, **before)
-    pipeline.save_pretrained(tmp_path, safe_serialization=False, variant="ema")
-    assert not caplog.messages
+    pipeline.save_pretrained(tmp_path, variant="ema")
+    weight = next(pipeline.transformer.parameters())
+    weight.data += 1
     pipeline.save_pretrained(tmp_path, safe_serialization=False, **after)
-    (message,) = caplog.messages
-    assert "has safetensors files from an earlier save" in message
-    assert any(tmp_path.glob("*/*.safetensors*"))
+    assert not any(tmp_path.glob("transformer/*model.safetensors*"))
+    assert any(tmp_path.glob("transformer/*.ema.safetensors"))
+    if not after:  # diffusers cannot load sharded .bin files
+        assert torch.equal(
+            next(pipeline.from_pretrained(tmp_path).transformer.parameters()), weight
+        )
 
 
 def test_saving_keeps_the_shards_of_other_variants(tmp_path):
@@ -119,7 +121,14 @@ def test_push_to_hub_uploads_the_finished_folder(
         pipe.vae.save_pretrained(tmp_path / "vae", variant=variant, **SHARDED)
     stale_index = tmp_path / "vae/diffusion_pytorch_model.safetensors.index.json"
     assert stale_index.exists()
+    card = tmp_path / "README.md"
+    card.write_text("My card")
+    template = mock.Mock(save=lambda path: Path(path).write_text("Template"))
+    monkeypatch.setattr(
+        "diffusers.pipelines.pipeline_utils.populate_model_card", lambda _: template
+    )
     pipe.save_pretrained(tmp_path, push_to_hub=True, repo_id="org/name")
+    assert uploaded[card] == b"My card"
     assert uploaded == read_folder()
     assert stale_index not in uploaded
     assert {file.suffix for file in uploaded if ".ema-" in file.name} == {".safetensors"}

@@ -218,7 +218,7 @@ def test_deleting_the_last_lora_restores_the_original_layers(
 
 
 def test_compiled_unet_rejects_lora(pipeline: DemoPipeline, saved: Path) -> None:
-    pipeline.unet._orig_mod = torch.nn.Identity()  # set by torch.compile
+    pipeline.unet = torch.compile(pipeline.unet, backend="eager")
     with pytest.raises(UserError, match=r"`unet` is already compiled.* torch\.compile"):
         pipeline.load_lora_weights(saved)
 
@@ -277,7 +277,7 @@ def test_invalid_lora_source_is_rejected(
     pipeline: DemoPipeline, saved: Path, tmp_path: Path
 ) -> None:
     (tmp_path / "pickle.bin").write_bytes(b"\x80\x04K\x01.")
-    for name, text in (("list", "[1]"), ("text", '{"unet.r": "x"}')):
+    for name, text in (("list", "[1]"), ("text", '{"unet.lora_alpha": "x"}')):
         save_file(load_file(saved / WEIGHT_NAME), tmp_path / name, {"lora_adapter_metadata": text})
     for source, message in (
         (tmp_path / "nowhere", "Could not find the LoRA .*. Use a file, a folder that contains"),
@@ -285,7 +285,7 @@ def test_invalid_lora_source_is_rejected(
         ("a/b/c", "Could not find the LoRA"),
         ("x/y.safetensors", "Could not find the LoRA"),  # must not query the Hub
         (tmp_path / "list", "must be a JSON object"),
-        (tmp_path / "text", "'<=' not supported"),
+        (tmp_path / "text", "must be numeric"),
         ({}, "No LoRA tensors"),
     ):
         with pytest.raises(UserError, match=message):

@@ -148,16 +148,12 @@ def test_hotswap_replaces_only_the_named_lora(folder: Path, expected: Tensor) ->
         pipeline.load_lora_weights(folder / "lora", "third", hotswap=True)
 
 
-def test_fused_lora_cannot_be_swapped_or_scaled(
-    folder: Path, caplog: pytest.LogCaptureFixture
-) -> None:
-    pipeline = adapt(make_sensitive_pipeline())
+def test_fused_lora_can_be_scaled_and_swapped(folder: Path, base: Tensor, expected: Tensor) -> None:
+    pipeline = load(folder / "other")
     pipeline.fuse_lora()
-    with pytest.raises(UserError, match="unfuse_lora"):
-        pipeline.load_lora_weights(folder / "lora", hotswap=True)
-    warn_once.cache_clear()
-    pipeline.encode_prompt("a car", lora_scale=0.5)
-    assert "no effect on a fused LoRA" in caplog.text
+    assert not differ(denoise(pipeline, cross_attention_kwargs={"scale": 0}), base)
+    pipeline.load_lora_weights(folder / "lora", hotswap=True)
+    assert not differ(denoise(pipeline), expected)
 
 
 @pytest.mark.slow
@@ -179,7 +175,6 @@ def test_offloaded_weights_can_be_changed_and_saved(
     assert not differ(denoise(pipeline), base)
     pipeline.enable_lora()
     pipeline.fuse_lora()
-    pipeline.disable_lora()  # as in diffusers, the LoRA stays fused until the next call
     pipeline.unload_lora_weights()
     assert not differ(denoise(pipeline), expected)
     pipeline.save_pretrained(tmp_path / "fused")
@@ -229,17 +224,4 @@ def test_fused_lora_can_be_rescaled_after_it_was_disabled(base: Tensor, change: 
     scale = 0.5 if change == "call" else 1
     assert not differ(denoise(pipeline, cross_attention_kwargs={"scale": scale}), half)
     pipeline.disable_lora()
-    assert not differ(denoise(pipeline), base)
-
-
-@pytest.mark.parametrize("is_enabled_again", [False, True])
-def test_deleting_a_fused_lora_that_was_disabled_restores_the_base(
-    base: Tensor, is_enabled_again: bool
-) -> None:
-    pipeline = adapt(make_sensitive_pipeline())
-    pipeline.fuse_lora()
-    pipeline.disable_lora()
-    if is_enabled_again:
-        pipeline.enable_lora()
-    pipeline.delete_adapters("default")
     assert not differ(denoise(pipeline), base)

@@ -11,7 +11,8 @@ from torch import Tensor
 
 from demo_t2v.core.errors import UserError
 from demo_t2v.loaders.lora import load_lora
-from demo_t2v.loaders.lora_files import METADATA, count_lora_parameters
+from demo_t2v.loaders.lora_files import METADATA
+from demo_t2v.loaders.lora_keys import count_lora_parameters
 from demo_t2v.model_zoo.convert.lora_export import export_lora
 from demo_t2v.pipeline import DemoPipeline
 from demo_t2v.training.config import LoraTrainingOptions

@@ -14,7 +14,7 @@ from safetensors.torch import load_file, save_file
 from torch import Tensor, nn
 
 from demo_t2v.core.errors import UserError
-from demo_t2v.loaders.lora_files import list_adaptable_layers
+from demo_t2v.loaders.lora_keys import list_adaptable_layers
 from demo_t2v.pipeline import DemoPipeline
 from helpers.http_server import serve
 from helpers.hub import FolderHub, hub_at

@@ -13,7 +13,7 @@ from safetensors.torch import load_file, save_file
 from torch import Tensor, nn
 
 from demo_t2v.loaders.lora import merge_lora
-from demo_t2v.loaders.lora_files import get_lora_scale
+from demo_t2v.loaders.lora_files import read_lora
 from demo_t2v.model_zoo.convert.lora_export import export_lora
 from demo_t2v.models.unet import DemoUNet
 from helpers.backbone_runs import load_runner
@@ -100,7 +100,9 @@ def test_each_lora_of_a_demo_model_has_its_own_strength(flat_folder: Path, tmp_p
     torch.testing.assert_close(get_weights(pipeline.unet), expected)
 
 
-def test_alpha_pattern_matches_whole_names_at_the_end() -> None:
+def test_alpha_pattern_matches_whole_names_at_the_end(tmp_path: Path) -> None:
     settings = {"lora_alpha": 3, "alpha_pattern": {"proj": 10}}
-    layers = ("proj", "net.proj", "time_emb_proj", "proj_out", "proj.0")
-    assert [get_lora_scale(settings, layer, 4) for layer in layers] == [2.5, 2.5, 0.75, 0.75, 0.75]
+    expected = {"proj": 10, "net.proj": 10, "time_emb_proj": 3, "proj_out": 3, "proj.0": 3}
+    tensors = {f"{layer}.lora_A.weight": torch.ones(4, 2) for layer in expected}
+    save_file(tensors, tmp_path / "a.safetensors", {"lora_config": json.dumps(settings)})
+    assert read_lora(tmp_path).alphas == expected

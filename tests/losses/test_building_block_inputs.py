@@ -10,6 +10,8 @@ from torch.utils._python_dispatch import TorchDispatchMode
 from demo_t2v.core.messages import warn_once
 from demo_t2v.data.clips import CaptionedClip
 from demo_t2v.diffusion.guidance import ContentMotionGuidance, make_guidance
+from demo_t2v.diffusion.noise import NoiseProcess
+from demo_t2v.diffusion.schedulers import make_scheduler
 from demo_t2v.losses.motion import (
     diffusion_loss,
     regularization_loss,
@@ -55,12 +57,12 @@ def test_weights_apply_per_sample_frame_or_pixel(errors, weights, expected, capl
     assert not caplog.messages
 
 
-@pytest.mark.parametrize(("size", "shape"), [(2, (2, 2)), (2, (2, 1, 1)), (2, (4, 2)), (1, (2,))])
-def test_ambiguous_weights_are_reported(errors, size, shape, caplog):
-    errors = errors[:size]
-    assert diffusion_loss(errors, 0 * errors, torch.ones(shape)) == errors.square().mean()
-    (message,) = caplog.messages
-    assert f"{shape} may apply to the wrong dimension" in message
+@pytest.mark.parametrize(
+    ("size", "shape"), [(2, (2, 2)), (2, (2, 1, 1)), (2, (4, 2)), (1, (2,)), (1, (2, 1, 1, 1, 1))]
+)
+def test_ambiguous_weights_are_refused(errors, size, shape):
+    with pytest.raises(ValueError, match="`weights`"):
+        diffusion_loss(errors[:size], 0 * errors[:size], torch.ones(shape))
 
 
 @pytest.mark.parametrize("dtype", [torch.bool, torch.uint8, torch.int32, torch.int64])
@@ -76,18 +78,16 @@ def test_prompt_mask_may_have_integers(dtype, caplog):
 
 
 @pytest.mark.parametrize("shape", [(1, 1, 2), (1, 1, 2, 1)])
-def test_latents_without_five_dimensions_are_reported(shape, caplog):
+def test_latents_without_five_dimensions_are_refused(shape, caplog):
     latents = torch.tensor([1.0, 4.0])
     assert video_motion_loss(latents.view(1, 1, 2, 1, 1), torch.zeros(1, 1, 2, 1, 1)) == 9
     assert not caplog.messages
-    assert video_motion_loss(latents.view(shape), torch.zeros(shape)) == 9
-    (message,) = caplog.messages
-    assert "(B, C, F, H, W)" in message
-    assert "Reshape both tensors" in message
+    with pytest.raises(ValueError, match=r"\(B, C, F, H, W\)"):
+        video_motion_loss(latents.view(shape), torch.zeros(shape))
 
 
 @pytest.mark.parametrize("caller", ["function", "objective"])
-def test_unknown_video_motion_space_is_reported(caller, caplog):
+def test_unknown_video_motion_space_is_refused(caller, caplog):
     latents, noise, prediction = torch.randn(3, 1, 4, 3, 4, 4)
     ids = torch.zeros(1, 5).long()
     batch = DenoiserBatch(latents, noise, torch.tensor([700]), ids, ids, torch.tensor([True]))
@@ -100,18 +100,34 @@ def test_unknown_video_motion_space_is_reported(caller, caplog):
 
     assert compute("x0") != compute("eps")
     assert not caplog.messages
-    assert compute("epsilon") == compute("x0")
-    (message,) = caplog.messages
-    assert "'epsilon'. Pass 'x0' or 'eps'" in message
+    with pytest.raises(ValueError, match="'epsilon'"):
+        compute("epsilon")
 
 
-def test_unknown_guidance_order_is_reported(caplog):
+@pytest.mark.parametrize("weight", ["text_motion_weight", "regularization_weight"])
+def test_loss_without_its_input_is_refused(weight):
+    latents, ids = torch.randn(1, 4, 3, 4, 4), torch.zeros(1, 5).long()
+    batch = DenoiserBatch(latents, latents, torch.tensor([7]), ids, ids, torch.tensor([True]))
+    with pytest.raises(ValueError, match=weight):
+        Objective(DDPMScheduler(), **{weight: 1})(batch, latents, DenoiserOutput(latents))
+
+
+@pytest.mark.parametrize("name", ["dpm++", "euler", "ddim"])
+def test_noise_process_ignores_the_schedule_of_a_sampler(name):
+    reference = DDPMScheduler(prediction_type="v_prediction")
+    sampler = make_scheduler(name, reference.config)
+    sampler.set_timesteps(8)
+    inputs = *torch.randn(2, 2, 4, 2, 2, 2), torch.tensor([100, 700])
+    assert torch.equal(NoiseProcess(sampler).add_noise(*inputs), reference.add_noise(*inputs))
+    assert torch.equal(NoiseProcess(sampler).get_target(*inputs), reference.get_velocity(*inputs))
+
+
+def test_unknown_guidance_order_is_refused(caplog):
     ContentMotionGuidance(first="content")
     make_guidance(5, guidance_order="motion")
     assert not caplog.messages
-    assert ContentMotionGuidance(first="Motion").first == "Motion"
-    (message,) = caplog.messages
-    assert "first='Motion'" in message
+    with pytest.raises(ValueError, match="'Motion'"):
+        ContentMotionGuidance(first="Motion")
 
 
 @pytest.fixture
@@ -135,25 +151,22 @@ def function(request, tiny_pipeline):
 
 def test_pixels_from_0_to_255_are_silent(function, clips, caplog):
     _, compute = function
-    for pixels in (clips, clips // 64, 0 * clips):
+    for pixels in (clips, clips // 64, clips // 128, 0 * clips):
         assert torch.equal(compute(pixels.float()), compute(pixels))
-    compute(clips // 128)  # nearly black, but uint8 cannot be normalized
     assert not caplog.messages
 
 
 @pytest.mark.parametrize(
     ("scale", "offset", "advice"), [(255, 0, "clips * 255"), (127.5, 1, "(clips + 1) * 127.5")]
 )
-def test_normalized_pixels_are_reported(function, clips, scale, offset, advice, caplog):
+def test_normalized_pixels_are_refused(function, clips, scale, offset, advice, caplog):
     name, compute = function
     normalized = clips / scale - offset
     assert_close(compute((normalized + offset) * scale), compute(clips), atol=1e-3, rtol=0)
     assert not caplog.messages
-    for _ in range(2):
-        assert not torch.allclose(compute(normalized), compute(clips), atol=1e-2)
-    (message,) = caplog.messages
-    assert f"`{name}`" in message
-    assert f"`{advice}`" in message
+    with pytest.raises(ValueError, match=name) as error:
+        compute(normalized)
+    assert f"`{advice}`" in str(error.value)
 
 
 @pytest.mark.parametrize("channels", [1, 3, 4])
@@ -175,7 +188,7 @@ def test_clip_flow_refuses_the_layout_of_latents(channels):
 def test_checks_do_not_break_a_compiled_graph(clips):
     def compute(clips):
         flow = clip_flow(lambda first, second: (second - first)[:, :2], clips, (32, 32))
-        return video_motion_loss(flow.flatten(3), 0 * flow.flatten(3))
+        return video_motion_loss(flow, 0 * flow)
 
     compiled = torch.compile(compute, backend="eager", fullgraph=True)
     assert compiled(clips.float()) == compute(clips) > 0
@@ -237,27 +250,20 @@ def test_compiled_block_receives_the_weights_of_a_compiled_base():
 
 
 @pytest.mark.parametrize("library", ["diffusers", "peft"])
-def test_base_with_lora_is_reported_until_it_is_fused(library, caplog):
+def test_base_with_lora_is_refused_until_it_is_fused(library, caplog):
     base = tiny_unet()
     lora = LoraConfig(r=2, target_modules=["to_q"], init_lora_weights=False)
     if library == "peft":
         base = get_peft_model(base, lora)
     else:
         base.add_adapter(lora)
-    DemoUNet.from_base(base)
-    (message,) = caplog.messages
-    assert "LoRA layers" in message
+    with pytest.raises(ValueError, match="LoRA layers"):
+        DemoUNet.from_base(base)
     if library == "peft":
         base = base.merge_and_unload()
     else:
-        assert "the UNet's `fuse_lora()` and `unload_lora()`" in message
         base.fuse_lora()
-        warn_once.cache_clear()
-        DemoUNet.from_base(base)
-        assert caplog.messages == [message, message]  # fusing alone is not enough
         base.unload_lora()
-    warn_once.cache_clear()
-    caplog.clear()
     assert_close(DemoUNet.from_base(base).state_dict(), base.state_dict())
     assert not caplog.messages
 

@@ -11,7 +11,6 @@ from einops import rearrange
 from torch import Tensor
 from torch.testing import assert_close
 
-from demo_t2v.core.messages import warn_once
 from demo_t2v.diffusion.noise import (
     add_noise_offset,
     compute_min_snr_weights,
@@ -204,33 +203,6 @@ def test_regularization_ignores_samples_without_a_motion_prompt(
     for prompted, expected in (((True, True), -0.8), ((False, True), -0.3), ((False, False), 0)):
         some = replace(batch, has_motion_prompt=torch.tensor(prompted))
         assert run(some, noisy, output)[1]["regularization"] == pytest.approx(expected)
-
-
-@pytest.mark.parametrize(
-    ("field", "loss"),
-    [("flow", "text_motion"), ("image", "regularization"), ("motion_state", "regularization")],
-)
-def test_skipped_loss_is_reported_once(
-    batch: DenoiserBatch, caplog: pytest.LogCaptureFixture, field: str, loss: str
-) -> None:
-    warn_once.cache_clear()
-    run = objective(text_motion_weight=0.1, regularization_weight=0.1)
-    output = DenoiserOutput(batch.noise, (torch.rand(2, 8, 8, 4),), torch.rand(2, 2))
-    assert loss in run(batch, batch.noise, output)[1]
-    frame = batch.noise[:, :, :1]
-    still = replace(batch, latents=frame, noise=frame, flow=None, image=None)
-    run(still, frame, DenoiserOutput(frame))
-    if field == "motion_state":
-        output = replace(output, motion_state=None)
-    else:
-        batch = replace(batch, **{field: None})
-    objective()(batch, batch.noise, output)
-    assert not caplog.messages
-    for _ in range(2):
-        assert loss not in run(batch, batch.noise, output)[1]
-    (message,) = caplog.messages
-    assert f"`{loss}_weight`" in message
-    assert f".{field}` is None" in message
 
 
 @pytest.mark.parametrize("prompted", [(True, True), (True, False), (False, False)])

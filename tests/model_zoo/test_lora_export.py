@@ -12,7 +12,7 @@ from peft import PeftModel
 from safetensors.torch import load_file, save_file
 
 from demo_t2v.loaders.lora import add_lora
-from demo_t2v.loaders.lora_files import list_adaptable_layers
+from demo_t2v.loaders.lora_keys import list_adaptable_layers
 from demo_t2v.model_zoo.convert.lora_export import export_lora
 from demo_t2v.models.unet import DemoUNet
 from demo_t2v.pipeline import DemoPipeline

@@ -72,7 +72,6 @@ def test_option_without_effect_is_logged_once(
         "Ignoring the motion prompts because this model has no motion branch."
     )
     assert others == (way == "evaluation")
-    assert "`motion_prompt` has no effect with this model." not in caplog.messages
 
 
 def test_invalid_size_is_rejected_before_loading_weights(tmp_path: Path, tiny_folder: Path) -> None:

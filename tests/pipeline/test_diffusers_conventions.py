@@ -102,6 +102,7 @@ def test_changed_guidance_scale_keeps_a_separate_scale(pipeline: DemoPipeline, n
         ({"callback": print}, "use `callback_on_step_end`"),
         ({"num_images_per_prompt": 2}, "did you mean num_videos_per_prompt"),
         ({"clip_skip": 2}, "remove it"),
+        ({"guidance_rescale": 0.7}, "`guidance_rescale`; remove it"),
         ({"cross_attention_kwargs": {"gligen": 1}}, "supports only `scale`"),
         ({"cross_attention_kwargs": {"scale": torch.nan}}, "`scale` must be finite"),
         ({"prompt_embeds": torch.zeros(1, 16, 24)}, "Create it with `encode_prompt`"),
@@ -177,32 +178,21 @@ def test_other_formats_name_the_convert_command(
         DemoPipeline.from_pretrained(name)
 
 
-def test_assigned_guidance_scale_is_kept_but_callbacks_see_the_running_one(pipeline) -> None:
-    seen = []
-
-    def record(pipe: DemoPipeline, *_: Any) -> dict[str, Any]:
-        seen.append(pipe.guidance_scale)
+def test_assigned_guidance_scale_takes_effect(pipeline) -> None:
+    def set_scale(pipe: DemoPipeline, *_: Any) -> dict[str, Any]:
+        pipe.guidance_scale += 1
         return {}
 
     assigned = make_sensitive_pipeline()
-    assigned.guidance_scale = 7.0
-    assigned.do_classifier_free_guidance = False
-    denoise(assigned, guidance_scale=2, callback_on_step_end=record)
-    assert torch.equal(denoise(assigned, callback_on_step_end=record), denoise(pipeline))
-    assert seen == [2, 3]
-    assert (assigned.guidance_scale, assigned.do_classifier_free_guidance) == (7, False)
-    del assigned.guidance_scale
-    assert assigned.guidance_scale == 3
-
-
-@pytest.mark.parametrize("is_subclass", [False, True])
-def test_first_assigned_guidance_scale_warns(pipeline, caplog, is_subclass) -> None:
-    warn_once.cache_clear()
-    kind = type("Subclass", (DemoPipeline,), {}) if is_subclass else DemoPipeline
-    assigned = kind(**pipeline.components)
-    assert "first assignment" not in caplog.text
-    assigned.guidance_scale = 7.0
-    assert ("first assignment to `pipe.guidance_scale`" in caplog.text) != is_subclass
+    for scale in (7, 4):
+        assigned.guidance_scale = scale
+        assert torch.equal(denoise(assigned), denoise(pipeline, guidance_scale=scale))
+    expected = denoise(assigned, num_inference_steps=2, callback_on_step_end=increase_guidance)
+    found = denoise(assigned, num_inference_steps=2, callback_on_step_end=set_scale)
+    assert torch.equal(found, expected)
+    assert assigned.config.guidance_scale == 4
+    with pytest.raises(ValueError, match="guidance"):
+        assigned.guidance_scale = torch.nan
 
 
 def test_guidance_scale_of_a_subclass_does_not_replace_the_argument(pipeline) -> None:
@@ -213,7 +203,7 @@ def test_guidance_scale_of_a_subclass_does_not_replace_the_argument(pipeline) ->
     assert torch.equal(latents, denoise(pipeline, guidance_scale=2))
 
 
-def test_custom_guider_needs_no_scales(pipeline, caplog) -> None:
+def test_custom_guider_needs_no_scales(pipeline) -> None:
     class Guider:
         uses_negative_prompt = True
         has_separate_scales = False
@@ -221,10 +211,10 @@ def test_custom_guider_needs_no_scales(pipeline, caplog) -> None:
 
     warn_once.cache_clear()
     expected = denoise(pipeline, guidance_scale=5, num_inference_steps=2)
-    for options in ({}, {"guidance_scale": 2, "callback_on_step_end": increase_guidance}):
-        latents = denoise(pipeline, guider=Guider(), num_inference_steps=2, **options)
-        assert torch.equal(latents, expected)
-        assert ("not applied to a custom guider" in caplog.text) == bool(options)
+    options = {"guider": Guider(), "num_inference_steps": 2}
+    assert torch.equal(denoise(pipeline, **options), expected)
+    with pytest.raises(ValueError, match="with_scales"):
+        denoise(pipeline, guidance_scale=2, callback_on_step_end=increase_guidance, **options)
 
 
 def test_override_of_check_inputs_receives_the_arguments_that_it_accepts(pipeline) -> None:

@@ -130,7 +130,8 @@ def test_base_pipeline_matches_zero_motion_strength(
     assert loaded.motion_encoder is None
     assert not (tmp_path / "motion_encoder").exists()
     latents = latents_of(loaded)
-    assert torch.equal(latents_of(base_pipeline, motion_prompt="snow"), latents)
+    with pytest.raises(ValueError, match="`motion_prompt`"):
+        latents_of(base_pipeline, motion_prompt="snow")
     assert torch.equal(latents_of(pipeline, motion_strength=0.0), latents)
     assert differ(latents_of(pipeline), latents)
     for scales in ({"motion_guidance_scale": 5.0}, {"bypass_guidance_scale": 1.0}):

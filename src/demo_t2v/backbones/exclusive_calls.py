@@ -9,6 +9,12 @@ from threading import RLock
 from typing import Any, Final
 from weakref import WeakKeyDictionary
 
+from diffusers.hooks import HookRegistry
+from diffusers.utils.torch_utils import unwrap_module
+from torch import nn
+
+from demo_t2v.loaders.lora_effects import scale_loras
+
 _LOCKS: Final[WeakKeyDictionary[Any, RLock]] = WeakKeyDictionary()
 """One lock per model. As an attribute, a lock would break `pickle` and `deepcopy`."""
 
@@ -21,13 +27,19 @@ def run_exclusively(call: Callable[..., Any]) -> Callable[..., Any]:
         with ExitStack() as stack:
             for lock in _list_locks(self):
                 stack.enter_context(lock)
+            # diffusers would not scale a fused LoRA, and resets the weights after a scale of 0.
+            attention = dict(options.get("attention_kwargs") or {})
+            if (scale := attention.pop("scale", None)) is not None:
+                options["attention_kwargs"] = attention or None
+            stack.enter_context(scale_loras(self.transformers.values(), scale))
             try:
                 return call(self, *args, **options)
             except BaseException:
                 # diffusers resets the state of `enable_cache` only after a successful call.
                 for transformer in self.transformers.values():
-                    if getattr(transformer, "_diffusers_hook", None):
-                        transformer._reset_stateful_cache()
+                    if isinstance(transformer, nn.Module):
+                        hooks = HookRegistry.check_if_exists_or_initialize(transformer)
+                        hooks.reset_stateful_hooks()
                 raise
 
     return exclusive_call
@@ -35,5 +47,5 @@ def run_exclusively(call: Callable[..., Any]) -> Callable[..., Any]:
 
 def _list_locks(pipeline: Any) -> list[RLock]:
     """List the locks in a fixed order. The pipeline's own covers a transformer assigned later."""
-    uncompiled = [getattr(each, "_orig_mod", each) for each in pipeline.transformers.values()]
+    uncompiled = map(unwrap_module, pipeline.transformers.values())
     return [_LOCKS.setdefault(owner, RLock()) for owner in (*sorted(uncompiled, key=id), pipeline)]

@@ -13,7 +13,6 @@ from einops import rearrange
 from torch import Tensor, nn
 from torch.nn import functional as F
 
-from demo_t2v.core.messages import warn_once
 from demo_t2v.diffusion.guidance import Condition, ContentMotionGuidance
 
 TextInputs = dict[str, Tensor]
@@ -186,10 +185,9 @@ class GuidedPipeline:
         self._guided.clear()  # lets the callback free a transformer
         expects_halves = self._pipeline.batches_cfg and self._pipeline.do_classifier_free_guidance
         if expects_halves and "prompt_embeds" in step[-1]:
-            warn_once(
-                "With `motion_prompt` or `guider`, a callback's `prompt_embeds` have no negative "
-                "half, although `do_classifier_free_guidance` is True. Do not split them. If the "
-                "callback returns both halves, only the positive half is used."
+            raise ValueError(
+                "With `motion_prompt` or `guider`, a callback cannot receive `prompt_embeds`, "
+                "which would lack their negative half. To end CFG, set `pipe._guidance_scale = 1`."
             )
         tensors = callback(self._pipeline, *step)
         if self._pipeline.batches_cfg and len(tensors.get("prompt_embeds", ())) == 2 * self._count:

@@ -25,7 +25,6 @@ _ALTERNATIVES: Final = {
     "cross_attention_kwargs": "attention_kwargs",
     "do_classifier_free_guidance": "negative_prompt",
     "frame_rate": "fps",
-    "guidance_rescale": "guidance_interval",
     "joint_attention_kwargs": "cross_attention_kwargs",
     "lora_scale": "cross_attention_kwargs",
     "num_steps": "num_inference_steps",
@@ -46,13 +45,13 @@ def as_list(prompt: str | Sequence[str]) -> list[str]:
 
 
 def check_prompt_type(prompt: object) -> None:
-    """Raise ValueError if `prompt` is a timeline, or warn if its keys can serve as prompts."""
-    advice = "Pass a string as `prompt`, and pass a timeline as `motion_prompt`."
+    """Raise ValueError if `prompt` is a dict or a timeline."""
     items = prompt if isinstance(prompt, list | tuple) else [prompt]
-    if isinstance(prompt, Mapping) and all(isinstance(key, str) for key in prompt):
-        warn_once(f"`prompt` is a dict, whose values are ignored. {advice}")
-    elif any(isinstance(item, Mapping | Timeline) for item in items):
-        raise ValueError(f"`prompt` cannot be a dict or a timeline. {advice}")
+    if any(isinstance(item, Mapping | Timeline) for item in items):
+        raise ValueError(
+            "`prompt` cannot be a dict or a timeline. Pass a string as `prompt`, and pass a "
+            "timeline as `motion_prompt`."
+        )
 
 
 def value_or_default(value: Any, default: Any) -> Any:
@@ -79,6 +78,8 @@ def check_arguments(names: Iterable[str], signature: inspect.Signature) -> None:
             continue
         if _ALTERNATIVES.get(name) in known:
             hint = f"use `{_ALTERNATIVES[name]}` instead."
+        elif name == "guidance_rescale":
+            hint = "remove it, because this pipeline does not rescale the guidance."
         elif name in _FIXED_ARGUMENTS:
             hint = "remove it, because the loaded model determines its value."
         else:

@@ -23,7 +23,7 @@ def compile_blocks(network: Any) -> None:
 
 def increase_recompile_limit() -> None:
     """Increase torch's recompilation limit (8 by default) so that every input shape is compiled."""
-    import torch._dynamo
+    import torch.compiler.config
 
-    config: Any = torch._dynamo.config
+    config: Any = torch.compiler.config
     config.recompile_limit = max(config.recompile_limit, _RECOMPILE_LIMIT)

@@ -158,13 +158,12 @@ def build_base_model_metadata(name: str | None) -> dict[str, str]:
 def is_base_mismatch(base: BaseModelRecord | None, model: str | None) -> bool:
     """Return True if the recorded or inferred `base` is known to differ from the loaded `model`.
 
-    A few-step variant such as `sprites-fast` is treated as the model it was derived from. A base
-    that was inferred rather than recorded is never reported as a mismatch with a custom model,
-    because the custom model may have the same tensor shapes.
+    A few-step variant such as `sprites-fast` is treated as the model it was derived from. A custom
+    model is never a known mismatch, because it may be a copy of the base.
     """
-    if base is None or model is None or (model == CUSTOM and not base.recorded):
+    if base is None or model in (None, CUSTOM):
         return False
-    return base.name.removesuffix("-fast") != model.removesuffix("-fast")
+    return base.name.removesuffix("-fast") != str(model).removesuffix("-fast")
 
 
 def have_same_shapes(first: str, second: str) -> bool:

@@ -1,45 +1,31 @@
-"""Find, recognize and read LoRA files, and compute their scale.
+"""Find and read the LoRA files of all model families.
 
-`transformer_lora` maps the keys of Wan and LTX LoRAs. For DEMO, every format is converted to
-`<component>.<layer>.lora_A.weight` and `lora_B.weight` tensors plus peft settings. DemoUNet uses
-the same layer names as diffusers' `UNet3DConditionModel`.
-
-- This package and diffusers: `pytorch_lora_weights.safetensors`, with keys prefixed by the
-  component (`unet.`). The settings are in the metadata, or alphas are stored next to the matrices.
-- peft folders, such as MCM (arXiv 2406.06890, huggingface.co/yhzhai/mcm): keys
-  `base_model.model.<layer>.lora_A.weight`, with the settings in `adapter_config.json`. MCM's
-  `unet_lora` folder repeats the same tensors with a `unet.` prefix.
-- kohya: `lora_unet_<layer>.lora_down.weight`, `lora_up.weight` and `alpha`, with each `.` in the
-  layer name replaced by `_`.
-- T2V-Turbo (arXiv 2405.18750, huggingface.co/jiachenli-ucsb/T2V-Turbo-MS): an unnamed list of the B
-  and A matrices of every linear and convolution layer in the diffusers UNet, in module order.
-
-The text encoder of a diffusers (`text_encoder.`) or kohya (`lora_te_`) LoRA is the content encoder.
+`read_lora` groups a file's tensors by layer, gives them peft's names and determines each layer's
+alpha. `lora_keys` and `transformer_lora` then match the layers to a model.
 """
 
 from __future__ import annotations
 
 import json
-import logging
 import math
 import re
 import warnings
 import zipfile
 from collections import Counter
-from collections.abc import Mapping, Sequence
+from collections.abc import Mapping
+from dataclasses import dataclass
 from pathlib import Path, PurePosixPath
 from typing import Any, Final
 
 import torch
-from diffusers.utils.state_dict_utils import convert_unet_state_dict_to_peft
 from safetensors import SafetensorError, safe_open
-from torch import Tensor, nn
+from torch import Tensor
 
 from demo_t2v.core.checkpoint_layout import (
     MODEL_INDEX,
     STATE_FILE,
 )
-from demo_t2v.core.errors import ModelError, UserError
+from demo_t2v.core.errors import ModelError
 from demo_t2v.core.operating_system import SAFETENSORS_BACKEND
 from demo_t2v.core.text_files import read_json
 from demo_t2v.core.weight_files import (
@@ -48,20 +34,11 @@ from demo_t2v.core.weight_files import (
     read_safetensors_header,
 )
 from demo_t2v.loaders.file_sources import PEFT_CONFIG, find_file, is_hub_source, select_file
-from demo_t2v.loaders.lora_keys import (
-    SUPPORTED_LAYOUTS,
-    is_motion_key,
-    rename_text_encoder_key,
-    rename_text_encoder_settings,
-)
 from demo_t2v.loaders.model_folder import WEIGHT_NAME
-from demo_t2v.models.state_dicts import StateDictError, select_component
-from demo_t2v.models.unet import DemoUNet
+from demo_t2v.models.state_dicts import select_component
 
 METADATA: Final = "lora_adapter_metadata"
 """The metadata key under which diffusers stores the peft settings."""
-SCALE_SETTINGS: Final = ("r", "lora_alpha", "rank_pattern", "alpha_pattern", "use_rslora")
-"""The peft settings that determine a LoRA's ranks and scales."""
 _FALLBACK_FILE_NAMES: Final = ("adapter_model.safetensors", "unet_lora.pt")  # peft, T2V-Turbo
 _PYTORCH_FILE_NAMES: Final = ("pytorch_lora_weights.bin", "adapter_model.bin")
 _PYTORCH_SUFFIXES: Final = (".bin", ".ckpt", ".pt", ".pth")
@@ -69,10 +46,45 @@ _LORA_KEY: Final = re.compile(r"lora[._](A|B|down|up)\b")
 _COMPILED: Final = re.compile(r"_orig_mod[._]")
 """Matches the name that `torch.compile` inserts into keys."""
 PEFT_PREFIX: Final = "base_model.model."
-KOHYA_PREFIX: Final = "lora_unet_"
-_GUIDANCE_EMBEDDING: Final = "time_embedding.cond_proj"
-_GUIDANCE_CHANNELS: Final = 256  # `time_cond_proj_dim` of T2V-Turbo
-_log = logging.getLogger(__name__)
+DOWN: Final = "lora_A.weight"
+UP: Final = "lora_B.weight"
+SUPPORTED_LAYOUTS: Final = (
+    "DEMO and ModelScopeT2V support the diffusers, peft (MCM), kohya (with diffusers layer names) "
+    "and T2V-Turbo layouts."
+)
+_MATRIX_KEY: Final = re.compile(
+    r"(?P<layer>.+?)[._]lora(_linear_layer)?[._](?P<matrix>A|B|down|up)(\.default)?"
+    r"\.(?P<kind>weight|bias)"
+)
+_OTHER_KEY: Final = re.compile(
+    r"(?P<layer>.+)\.(?P<part>alpha|diff|diff_b|diff_m|dora_scale|lora_magnitude_vector.*)"
+)
+
+Parts = dict[str, Tensor]
+"""The tensors of one layer, by names such as `lora_A.weight` or `diff_b`."""
+
+
+@dataclass(frozen=True)
+class Lora:
+    """The contents of a LoRA file or state dict."""
+
+    label: str
+    """The file's path, or "state dict"."""
+    layers: Mapping[str, Parts]
+    """The tensors by stored layer name. An unrecognized key is a layer with the one part ""."""
+    alphas: Mapping[str, float]
+    """The alpha of each layer with matrices, whose update is (alpha / rank) B A."""
+    lacks_config: bool = False
+    """True if peft saved the file, and the config that holds its alpha is missing."""
+
+    def check_config(self, remedy: str = "") -> None:
+        """Raise ModelError if the LoRA's strength is unknown."""
+        if self.lacks_config:
+            raise ModelError(
+                f"{Path(self.label).with_name(PEFT_CONFIG)} is missing. This file is required "
+                "because it stores the LoRA's rank and alpha.",
+                remedy=remedy,
+            )
 
 
 def find_lora_file(
@@ -139,38 +151,74 @@ def _may_be_lora_file(file: Path) -> bool:
         return True
 
 
-def get_lora_scale(settings: Mapping[str, Any], layer: str, rank: int) -> float:
-    """Return a layer's scale, alpha / rank (arXiv 2106.09685, section 4.1), given peft settings.
+def read_lora(source: str | Path | Mapping[str, Tensor], **options: Any) -> Lora:
+    """Read a LoRA in any supported format. `options` are forwarded to `find_lora_file`.
 
-    Alpha defaults to the rank. Rank-stabilized LoRAs divide by its square root instead.
+    Raises:
+        UserError: If the file is missing, or if the file or its settings are invalid.
     """
-    patterns = settings.get("alpha_pattern") or {}
-    found = (patterns[name] for name in patterns if re.fullmatch(rf"(.*\.)?({name})", layer))
-    alpha = float(next(found, settings.get("lora_alpha", rank)))
-    return alpha / (math.sqrt(rank) if settings.get("use_rslora") else rank)
+    label, stored, settings = "state dict", source, dict[str, Any]()
+    lacks_config = False
+    if not isinstance(stored, Mapping):
+        file = find_lora_file(stored, **options)
+        label, (stored, metadata) = str(file), _read_tensors(file)
+        settings = _read_header_settings(file, metadata) or _read_peft_settings(file, stored)
+        _check_alphas(file, settings)
+        has_alphas = settings or any(key.endswith(".alpha") for key in stored)
+        lacks_config = not has_alphas and any(key.startswith(PEFT_PREFIX) for key in stored)
+    layers: dict[str, Parts] = {}
+    for key, tensor in _dequantize(label, stored).items():
+        layer, part = _split_key(key)
+        layers.setdefault(layer, {})[part] = tensor
+    alphas = {}
+    for layer, parts in layers.items():
+        alpha = parts.pop("alpha", None)
+        if DOWN in parts and parts[DOWN].ndim:
+            rank = len(parts[DOWN])
+            alphas[layer] = _get_alpha(settings, layer, rank) if alpha is None else float(alpha)
+    return Lora(label, {name: p for name, p in layers.items() if p}, alphas, lacks_config)
 
 
-def count_lora_parameters(sources: Sequence[str | Path]) -> Counter[str]:
-    """Return the number of parameters that DEMO LoRAs add to each component."""
-    counts = Counter[str]()
-    for source in sources:
-        tensors, _ = _read_tensors(find_lora_file(source))
-        for key, tensor in tensors.items():
-            counts[get_lora_component(key)] += tensor.numel()
-    return counts
+def _split_key(key: str) -> tuple[str, str]:
+    """Split a key into the layer's name and peft's name of the tensor."""
+    if match := _MATRIX_KEY.fullmatch(key):
+        matrix = "A" if match["matrix"] in ("A", "down") else "B"
+        return match["layer"], f"lora_{matrix}.{match['kind']}"
+    match = _OTHER_KEY.fullmatch(key)
+    return (match["layer"], match["part"]) if match else (key, "")
 
 
-def adapts_motion_branch(source: str | Path) -> bool:
-    """Return True if a DEMO LoRA has layers for the motion transformers or the motion encoder."""
-    tensors, _ = _read_tensors(find_lora_file(source))
-    return any(map(is_motion_key, tensors))
+def _dequantize(label: str, stored: Mapping[str, Tensor]) -> dict[str, Tensor]:
+    """Convert fp8 tensors to float32, applying their scales."""
+    tensors = {_COMPILED.sub("", key): tensor for key, tensor in stored.items()}
+    for key in [key for key in tensors if _LORA_KEY.search(key) and key.endswith(".weight")]:
+        if not tensors[key].is_floating_point():
+            raise ModelError(
+                f"{label} has integer weights ({key}). Use an fp8 or unquantized LoRA."
+            )
+        if tensors[key].element_size() == 1:
+            scale = tensors.pop(f"{key}_scale", None)
+            scale = tensors.pop(f"{key.removesuffix('weight')}scale_weight", scale)
+            tensors[key] = tensors[key].float() * (1 if scale is None else scale.float())
+    return tensors
 
 
-def get_lora_component(key: str) -> str:
-    """Return the name of the component that a key belongs to, in any of the DEMO formats."""
-    if key.isdigit() or key.startswith((KOHYA_PREFIX, PEFT_PREFIX)):
-        return "unet"
-    return rename_text_encoder_key(key).partition(".")[0]
+def _get_alpha(settings: Mapping[str, Any], layer: str, rank: int) -> float:
+    """Look up a layer's alpha in peft settings, whose keys may start with a component's name.
+
+    Alpha defaults to the rank. A rank-stabilized LoRA is scaled by alpha / sqrt(rank).
+    """
+    component, _, path = layer.partition(".")
+    own = select_component(component, settings)
+    path = re.sub(rf"^({re.escape(PEFT_PREFIX)})?(text_model\.)?", "", path if own else layer)
+    own = {**settings, **(own or select_component("transformer", settings))}
+    alpha = own.get("lora_alpha", rank)
+    for pattern, value in (own.get("alpha_pattern") or {}).items():
+        name = re.sub(r"text_model\\?\.", "", pattern)
+        if re.fullmatch(rf"(.*\.)?({name})", path):
+            alpha = value
+            break
+    return float(alpha) * (math.sqrt(rank) if own.get("use_rslora") else 1)
 
 
 def _read_tensors(file: Path) -> tuple[dict[str, Tensor], dict[str, str]]:
@@ -204,29 +252,6 @@ def _read_pytorch_tensors(file: Path) -> dict[str, Tensor]:
             "LoRA in the safetensors format."
         )
     return {str(key): tensor.detach() for key, tensor in stored.items()}
-
-
-def read_lora_file(file: Path) -> tuple[dict[str, Tensor], dict[str, Any]]:
-    """Return the tensors of a LoRA file, with fp8 converted to float32, and its settings.
-
-    The peft settings come from the header or from `adapter_config.json`. Their keys are prefixed
-    with the component only if diffusers wrote them.
-
-    Raises:
-        ModelError: If the file or its settings are invalid.
-    """
-    stored, metadata = _read_tensors(file)
-    tensors = {_COMPILED.sub("", key): tensor for key, tensor in stored.items()}
-    for key in [key for key in tensors if _LORA_KEY.search(key) and key.endswith(".weight")]:
-        if not tensors[key].is_floating_point():
-            raise ModelError(f"{file} has integer weights ({key}). Use an fp8 or unquantized LoRA.")
-        if tensors[key].element_size() == 1:
-            scale = tensors.pop(f"{key}_scale", None)
-            scale = tensors.pop(f"{key.removesuffix('weight')}scale_weight", scale)
-            tensors[key] = tensors[key].float() * (1 if scale is None else scale.float())
-    settings = _read_header_settings(file, metadata) or _read_peft_settings(file, tensors)
-    _check_alphas(file, settings)
-    return tensors, settings
 
 
 def _read_header_settings(file: Path, metadata: Mapping[str, str]) -> dict[str, Any]:
@@ -280,129 +305,6 @@ def _check_alphas(file: Path, settings: Mapping[str, Any]) -> None:
             )
 
 
-def is_missing_peft_settings(tensors: Mapping[str, Tensor], settings: Mapping[str, Any]) -> bool:
-    """Return True if peft saved these tensors, and their alpha is unknown."""
-    has_alphas = settings or any(key.endswith(".alpha") for key in tensors)
-    return not has_alphas and any(key.startswith(PEFT_PREFIX) for key in tensors)
-
-
-def list_adaptable_layers(network: nn.Module) -> list[str]:
-    """Return the names of all layers that LoRA can adapt (linear and convolution layers)."""
-    kinds = nn.Linear | nn.Conv2d | nn.Conv3d
-    return [name for name, layer in network.named_modules() if isinstance(layer, kinds)]
-
-
-def read_lora(
-    source: str | Path | Mapping[str, Tensor],
-    weight_name: str,
-    unet: DemoUNet | None = None,
-    rename_text_encoder: bool = True,
-    **options: Any,
-) -> tuple[str, dict[str, Tensor], dict[str, Any]]:
-    """Read a LoRA and return its display name, its tensors and its peft settings.
-
-    The kohya and T2V-Turbo formats need `unet` to recover the layer names. `options` are forwarded
-    to `find_lora_file`.
-    """
-    if isinstance(source, Mapping):
-        return "state dict", *_convert_to_peft("state dict", source, {}, unet, rename_text_encoder)
-    file = find_lora_file(source, weight_name, **options)
-    tensors, settings = read_lora_file(file)
-    if is_missing_peft_settings(tensors, settings):
-        raise UserError(
-            f"{file.with_name(PEFT_CONFIG)} is missing. This file is required because it stores "
-            "the LoRA's rank and alpha."
-        )
-    return str(file), *_convert_to_peft(str(file), tensors, settings, unet, rename_text_encoder)
-
-
-def _convert_to_peft(
-    label: str,
-    tensors: Mapping[str, Tensor],
-    settings: dict[str, Any],
-    unet: DemoUNet | None,
-    rename_text_encoder: bool,
-) -> tuple[dict[str, Tensor], dict[str, Any]]:
-    """Convert the tensors and settings of any format to peft names with a component prefix."""
-    if unet is not None and "0" in tensors:  # T2V-Turbo
-        try:
-            tensors = _assign_layer_names(list(tensors.values()), unet)
-        except StateDictError as error:
-            raise UserError(
-                f"{label}: This list of tensors has an unsupported layout, such as "
-                f"MotionDirector's, or is a T2V-Turbo LoRA for another model. {error} "
-                f"{SUPPORTED_LAYOUTS}"
-            ) from None
-    if rename_text_encoder:
-        tensors = {rename_text_encoder_key(name): w for name, w in tensors.items()}
-        settings = rename_text_encoder_settings(settings)
-    if any(PEFT_PREFIX in name for name in tensors):
-        tensors = {_replace_peft_prefix(name): w for name, w in tensors.items()}
-        if "r" in settings:
-            components = dict.fromkeys(name.partition(".")[0] for name in tensors)
-            settings = {f"{name}.{key}": v for name in components for key, v in settings.items()}
-    if unet is not None and any(name.startswith(KOHYA_PREFIX) for name in tensors):
-        tensors = _convert_kohya_keys(tensors, unet)
-    described = {key.partition(".")[0] for key in settings if "." in key}
-    if not described:
-        return _infer_settings(tensors, settings)
-    converted, inferred = _infer_settings(tensors)
-    others = {key: value for key, value in inferred.items() if key.split(".")[0] not in described}
-    return converted, others | settings
-
-
-def _replace_peft_prefix(key: str) -> str:
-    """Remove peft's prefix. A key that does not name a component belongs to the UNet."""
-    if key.startswith(("unet.", "content_encoder.", "text_encoder.")):
-        return key.replace(PEFT_PREFIX, "")
-    return f"unet.{key.rpartition(PEFT_PREFIX)[2]}"
-
-
-def _convert_kohya_keys(tensors: Mapping[str, Tensor], unet: DemoUNet) -> dict[str, Tensor]:
-    """Convert kohya keys to diffusers keys, leaving unrecognized layer names unchanged."""
-    with torch.device("meta"):
-        layers = list_adaptable_layers(type(unet).from_config(unet.config))
-    names = {KOHYA_PREFIX + layer.replace(".", "_"): f"unet.{layer}" for layer in layers}
-    renamed = {}
-    for name, tensor in tensors.items():
-        layer, _, end = name.partition(".")
-        if layer in names:
-            name = f"{names[layer]}.{end.replace('lora_', 'lora.')}"
-        renamed[name] = tensor
-    return renamed
-
-
-def _infer_settings(
-    tensors: Mapping[str, Tensor], defaults: Mapping[str, Any] | None = None
-) -> tuple[dict[str, Tensor], dict[str, Any]]:
-    """Convert keys to peft names and infer the settings. Alpha tensors override `defaults`."""
-    # `convert_state_dict_to_diffusers` gives the layers of text encoders this name.
-    tensors = {name.replace(".lora_linear_layer.", ".lora."): w for name, w in tensors.items()}
-    found: dict[str, Tensor] = convert_unet_state_dict_to_peft(tensors)
-    alphas = {name: found.pop(name) for name in [*found] if name.endswith(".alpha")}
-    settings = dict[str, Any]()
-    for component in dict.fromkeys(name.partition(".")[0] for name in found):
-        prefix, end = f"{component}.", ".lora_A.weight"
-        ranks = {
-            name.removeprefix(prefix).removesuffix(end): len(tensor)
-            for name, tensor in found.items()
-            if name.startswith(prefix) and name.endswith(end) and tensor.ndim
-        }
-        scales = {
-            layer: float(
-                alphas.pop(
-                    f"{prefix}{layer}.alpha",
-                    rank * get_lora_scale(defaults or {}, layer, rank or 1),
-                )
-            )
-            for layer, rank in ranks.items()
-        }
-        settings |= {
-            f"{prefix}{key}": value for key, value in build_peft_settings(ranks, scales).items()
-        }
-    return found | alphas, settings
-
-
 def build_peft_settings(ranks: Mapping[str, int], alphas: Mapping[str, float]) -> dict[str, Any]:
     """Build peft settings from per-layer ranks and alphas.
 
@@ -418,79 +320,3 @@ def build_peft_settings(ranks: Mapping[str, int], alphas: Mapping[str, float]) -
             default = settings[key] = Counter(values.values()).most_common(1)[0][0]
             settings[pattern] = {layer: v for layer, v in values.items() if v != default}
     return settings
-
-
-def build_alpha_tensors(
-    tensors: Mapping[str, Tensor], settings: Mapping[str, Any]
-) -> dict[str, Tensor]:
-    """Return a `<component>.<layer>.alpha` tensor for each layer whose scale is not 1."""
-    alphas = {}
-    for key, down in tensors.items():
-        if key.endswith(".lora_A.weight"):
-            name = key.removesuffix(".lora_A.weight")
-            component, _, layer = name.partition(".")
-            scale = get_lora_scale(select_component(component, settings), layer, len(down))
-            if scale != 1:
-                alphas[f"{name}.alpha"] = torch.tensor(scale * len(down))
-    return alphas
-
-
-def _assign_layer_names(tensors: Sequence[Tensor], unet: DemoUNet) -> dict[str, Tensor]:
-    """Assign UNet layer names to a T2V-Turbo tensor list, or raise StateDictError.
-
-    T2V-Turbo also adapts a guidance scale embedding layer that DemoUNet does not have. The tensors
-    for that layer are skipped with a warning.
-    """
-    layers = _get_diffusers_layer_shapes(unet)
-    if len(tensors) != 2 * len(layers):
-        layers.pop(_GUIDANCE_EMBEDDING)
-    if len(tensors) != 2 * len(layers):
-        raise StateDictError(
-            f"Expected {2 * len(layers)} LoRA tensors for this UNet ({2 * len(layers) + 2} with a "
-            f"guidance scale embedding), but got {len(tensors)}."
-        )
-    named = dict[str, Tensor]()
-    pairs = zip(tensors[::2], tensors[1::2], strict=True)
-    for (name, shape), (up, down) in zip(layers.items(), pairs, strict=True):
-        if (up.shape[:1], down.shape[1:]) != (shape[:1], shape[1:]) or len(down) != up.shape[1]:
-            raise StateDictError(
-                f"The LoRA matrices of {name} have shapes {tuple(up.shape)} and "
-                f"{tuple(down.shape)}, which do not match the layer's weight shape {tuple(shape)}."
-            )
-        if name == _GUIDANCE_EMBEDDING:
-            _log.warning(
-                "Skipping the LoRA's guidance scale embedding (%s) because this UNet has no such "
-                "layer. Use a guidance scale of 1.",
-                name,
-            )
-            continue
-        named |= {f"unet.{name}.lora_A.weight": down, f"unet.{name}.lora_B.weight": up}
-    return named
-
-
-def _get_diffusers_layer_shapes(unet: DemoUNet) -> dict[str, torch.Size]:
-    """Return the layer names and weight shapes of the equivalent diffusers UNet, in order."""
-    from diffusers import UNet3DConditionModel  # slow to import and rarely needed
-
-    sizes = unet.config
-    down = [
-        "CrossAttnDownBlock3D" if has_attention else "DownBlock3D"
-        for has_attention in sizes.attention
-    ]
-    up = [
-        "CrossAttnUpBlock3D" if has_attention else "UpBlock3D"
-        for has_attention in reversed(sizes.attention)
-    ]
-    keys = ["in_channels", "out_channels", "layers_per_block", "cross_attention_dim"]
-    keys += ["attention_head_dim", "norm_num_groups", "block_out_channels"]
-    with torch.device("meta"):
-        network = UNet3DConditionModel(
-            down_block_types=tuple(down),
-            up_block_types=tuple(up),
-            time_cond_proj_dim=_GUIDANCE_CHANNELS,
-            **{key: sizes[key] for key in keys},
-        )
-    return {
-        name: network.get_parameter(f"{name}.weight").shape
-        for name in list_adaptable_layers(network)
-    }

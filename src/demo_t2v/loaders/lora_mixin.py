@@ -5,27 +5,28 @@ LoRA files are read and written by the `lora` module, which is imported on deman
 
 from __future__ import annotations
 
-import re
-from collections.abc import Callable, Iterable, Iterator, Mapping
-from contextlib import contextmanager
+from collections.abc import Callable, Mapping
 from functools import partial, wraps
-from itertools import count
 from pathlib import Path
 from types import MethodType
 from typing import Any, Final
 
+import torch
 from diffusers.loaders.lora_base import LoraBaseMixin
-from torch import Tensor, nn
+from torch import Tensor
 
 from demo_t2v.core.atomic_io import make_folder
 from demo_t2v.core.errors import UserError
-from demo_t2v.core.messages import suggest_name, warn_once
+from demo_t2v.loaders.adapter_mixin import (
+    AdapterMixin,
+    check_option_names,
+    choose_adapter_name,
+    select_file_options,
+)
 from demo_t2v.loaders.base_model import METADATA_KEY
-from demo_t2v.loaders.model_folder import HUB_OPTIONS, WEIGHT_NAME
-from demo_t2v.loaders.offload_mixin import onload_dora_weights, suspend_offloading
-from demo_t2v.models.lora_scales import list_lora_layers, scale_loras
+from demo_t2v.loaders.model_folder import WEIGHT_NAME
+from demo_t2v.loaders.offload_mixin import suspend_offloading
 
-_IGNORED_OPTIONS: Final = ("use_safetensors", "low_cpu_mem_usage", "proxies")
 _SAVE_OPTIONS: Final = ("is_main_process", "save_function", "safe_serialization")
 
 
@@ -48,38 +49,14 @@ class _ClassOrInstanceMethod:
         return call
 
 
-def _check_options(method: str, options: Iterable[str], known: list[str]) -> None:
-    for name in options:
-        if name not in known:
-            hint = suggest_name(name.replace("text_encoder", "content_encoder"), known)
-            raise TypeError(f"{method}() got an unexpected keyword argument {name!r}; {hint}")
-
-
-def _select_hub_options(method: str, options: Mapping[str, Any]) -> dict[str, Any]:
-    _check_options(method, options, [*HUB_OPTIONS, *_IGNORED_OPTIONS])
-    return {key: options[key] for key in HUB_OPTIONS if options.get(key) is not None}
-
-
-class LoraMixin(LoraBaseMixin):
+class LoraMixin(AdapterMixin, LoraBaseMixin):
     """Adds the diffusers LoRA API to a pipeline.
 
-    `set_adapters(names, weights)`, `enable_lora`, `disable_lora`, `delete_adapters`,
-    `unload_lora_weights` and `get_list_adapters` work as in diffusers. An adapter weight of 0
-    reproduces the base model, and a weight of 1 applies the LoRA at the strength it was trained
-    with.
+    An adapter weight of 0 reproduces the base model, and a weight of 1 applies the LoRA at the
+    strength it was trained with.
     """
 
     _lora_loadable_modules = ["unet", "content_encoder", "motion_encoder"]  # noqa: RUF012
-    _was_disabled_since_fusing = False
-
-    @property
-    def _lora_networks(self) -> dict[str, Any]:
-        return {name: getattr(self, name) for name in self._lora_loadable_modules}
-
-    def list_lora_names(self) -> list[str]:
-        """Return the sorted names of the loaded LoRAs."""
-        networks = self._lora_networks.values()
-        return sorted({name for net in networks for name in getattr(net, "peft_config", ())})
 
     def load_lora_weights(
         self,
@@ -91,7 +68,7 @@ class LoraMixin(LoraBaseMixin):
         hotswap: bool = False,
         **options: Any,
     ) -> None:
-        """Load a LoRA and activate it with weight 1, deactivating previously loaded LoRAs.
+        """Load a LoRA and activate it with weight 1, deactivating the LoRAs that are not fused.
 
         The diffusers, peft (MCM), kohya and T2V-Turbo formats are supported. Layers of their text
         encoder apply to the content encoder. If a LoRA has compatible shapes but was trained on a
@@ -123,24 +100,14 @@ class LoraMixin(LoraBaseMixin):
         """
         from demo_t2v.loaders.lora import load_lora, require_peft
 
-        hub_options = _select_hub_options("load_lora_weights", options)
+        options = select_file_options("load_lora_weights", weight_name, subfolder, options)
         require_peft()
-        self._unfuse_disabled_loras(will_change=True)
-        networks = self._lora_networks
-        layers = list_lora_layers(networks.values())
-        active = list(dict.fromkeys(name for layer in layers for name in layer.active_adapters))
         if hotswap:
             name = self._select_loaded_lora(adapter_name, "hot-swap")
-            if any(layer.merged for layer in layers):
-                raise UserError("Cannot hot-swap while a LoRA is fused. Call unfuse_lora() first.")
         else:
-            name = self._resolve_adapter_name(adapter_name)
-        load_lora(
-            networks, source, name, weight_name or WEIGHT_NAME, subfolder=subfolder, **hub_options
-        )
-        self.enable_lora()  # layers of earlier adapters may be disabled
-        for layer in list_lora_layers(networks.values()):
-            layer.set_adapter(active if hotswap else [name])
+            name = choose_adapter_name(adapter_name, self.list_lora_names())
+        with self._activate_new_lora(name, self._lora_networks.values(), hotswap):
+            load_lora(self._lora_networks, source, name, **options)
 
     @classmethod
     def lora_state_dict(
@@ -168,19 +135,18 @@ class LoraMixin(LoraBaseMixin):
         Raises:
             UserError: If the file does not exist or is corrupt.
         """
-        from demo_t2v.loaders.lora_files import build_alpha_tensors, read_lora
+        from demo_t2v.loaders.lora_keys import DemoLora
 
-        hub_options = _select_hub_options("lora_state_dict", options)
-        _, tensors, settings = read_lora(
-            source,
-            weight_name or WEIGHT_NAME,
-            rename_text_encoder=False,  # programs select layers by their stored names
-            subfolder=subfolder,
-            **hub_options,
-        )
+        options = select_file_options("lora_state_dict", weight_name, subfolder, options)
+        # Programs select the text encoder's layers by their stored names.
+        lora = DemoLora.read(source, rename_text_encoder=False, **options)
         if return_lora_metadata:
-            return tensors, settings
-        return tensors | build_alpha_tensors(tensors, settings)
+            settings: dict[str, Any] = {}
+            for name in {layer.partition(".")[0] for layer in lora.alphas}:
+                settings |= cls.pack_weights(lora.get_settings(name), name)
+            return lora.tensors, settings
+        scaled = (layer for layer, rank in lora.ranks.items() if lora.alphas[layer] != rank)
+        return lora.tensors | {f"{name}.alpha": torch.tensor(lora.alphas[name]) for name in scaled}
 
     @_ClassOrInstanceMethod
     def save_lora_weights(
@@ -233,7 +199,9 @@ class LoraMixin(LoraBaseMixin):
         layer_keys = {f"{name}_lora_layers": name for name in cls._lora_loadable_modules}
         metadata_keys = {f"{name}_lora_adapter_metadata": name for name in layer_keys.values()}
         options = {key: value for key, value in options.items() if value is not None}
-        _check_options("save_lora_weights", options, [*layer_keys, *metadata_keys, *_SAVE_OPTIONS])
+        check_option_names(
+            "save_lora_weights", options, [*layer_keys, *metadata_keys, *_SAVE_OPTIONS]
+        )
         layers = {name: options[key] for key, name in layer_keys.items() if options.get(key)}
         if not layers:
             raise UserError(
@@ -254,86 +222,6 @@ class LoraMixin(LoraBaseMixin):
         make_folder(folder)  # diffusers would only log that the path is a file
         cls._save_lora_weights(folder, layers, metadata, weight_name=weight_name, **save_options)
 
-    @contextmanager
-    def _apply_loras(self, networks: Iterable[Any], scale: float | None) -> Iterator[None]:
-        """Set up the LoRAs of `networks` for one call, multiplying their weights by `scale`."""
-        self._unfuse_disabled_loras(will_change=scale not in (None, 1))
-        layers = list_lora_layers(networks)
-        scale = 1.0 if scale is None else scale
-        if scale != 1 and any(layer.merged for layer in layers):
-            warn_once("The LoRA scale has no effect on a fused LoRA. Call unfuse_lora() first.")
-        with scale_loras(layers, scale), onload_dora_weights(layers):
-            yield
-
-    def fuse_lora(self, components: list[str] | None = None, *args: Any, **options: Any) -> None:
-        """Merge the active LoRAs into the base weights.
-
-        `options`, such as `lora_scale`, are forwarded to diffusers. To save the result as a regular
-        model, call `unload_lora_weights` after fusing.
-        """
-        self._unfuse_disabled_loras(will_change=True)
-        self._was_disabled_since_fusing = False
-        with suspend_offloading(self._lora_networks.values()):
-            super().fuse_lora(components or self._lora_loadable_modules, *args, **options)
-
-    def unfuse_lora(self, components: list[str] | None = None, **options: Any) -> None:
-        """Subtract the fused LoRAs from the base weights."""
-        with suspend_offloading(self._lora_networks.values()):
-            super().unfuse_lora(components or self._lora_loadable_modules, **options)
-
-    def set_adapters(self, adapter_names: list[str] | str, adapter_weights: Any = None) -> None:
-        """Activate the named LoRAs with the given weights, as in diffusers."""
-        self._unfuse_disabled_loras(will_change=True)
-        super().set_adapters(adapter_names, adapter_weights)
-
-    def disable_lora(self) -> None:
-        """Disable all LoRAs until `enable_lora` is called. The next call unfuses fused LoRAs."""
-        super().disable_lora()
-        self._was_disabled_since_fusing = True
-
-    def _unfuse_disabled_loras(self, will_change: bool = False) -> None:
-        """Unfuse disabled LoRAs before peft does so in `forward`, where weights are offloaded.
-
-        If the LoRAs or their scales `will_change`, LoRAs that were enabled again are also unfused.
-        Otherwise, peft would ignore the new scale, and later subtract the LoRA at the wrong scale.
-        """
-        if not self.num_fused_loras:
-            return
-        unfuses_all = will_change and self._was_disabled_since_fusing
-        for name, network in self._lora_networks.items():
-            layers = list_lora_layers([network])
-            if any(layer.merged and (unfuses_all or layer.disable_adapters) for layer in layers):
-                self.unfuse_lora([name])
-
-    def unload_lora_weights(self) -> None:
-        """Remove all LoRA layers. Fused LoRAs remain part of the base weights."""
-        with suspend_offloading(self._lora_networks.values()):
-            super().unload_lora_weights()
-
-    def delete_adapters(self, adapter_names: list[str] | str) -> None:
-        """Delete LoRAs as in diffusers, and restore the original layers once no LoRA remains."""
-        self._unfuse_disabled_loras(will_change=True)
-        with suspend_offloading(self._lora_networks.values()):
-            super().delete_adapters(adapter_names)
-            if not self.get_list_adapters():
-                self.unload_lora_weights()
-
-    def save_pretrained(self, *args: Any, **options: Any) -> None:
-        """Save the model.
-
-        Raises UserError if any LoRAs are loaded, because peft renames the weights of the adapted
-        layers.
-        """
-        networks = self._lora_networks.values()
-        keys = (key for net in networks if net is not None for key in net.state_dict())
-        if any(".base_layer." in key for key in keys):
-            raise UserError(
-                "Cannot save a pipeline with LoRAs loaded. Save them with save_lora_weights() or "
-                "merge them with fuse_lora(), then call unload_lora_weights()."
-            )
-        with suspend_offloading(self.components.values()):
-            super().save_pretrained(*args, **options)
-
     def _select_loaded_lora(self, requested: str | None, action: str) -> str:
         """Validate the name of a loaded LoRA, which may be omitted if only one is loaded."""
         names = self.list_lora_names()
@@ -342,24 +230,3 @@ class LoraMixin(LoraBaseMixin):
             hint = f"Choose one of: {', '.join(names)}." if names else "No LoRA is loaded."
             raise UserError(f"Cannot {action} the LoRA with adapter_name={name!r}. {hint}")
         return name
-
-    def _resolve_adapter_name(self, requested: str | None) -> str:
-        """Validate a requested adapter name, or return the first unused `default_<n>`."""
-        if requested:
-            try:
-                nn.ModuleDict({requested: nn.Identity()})  # peft stores LoRA layers in a ModuleDict
-            except KeyError:
-                suggestion = re.sub(r"\W", "_", requested)
-                suggestion = f"{suggestion}_1" if suggestion == requested else suggestion
-                raise UserError(
-                    f"adapter_name={requested!r} is not a valid PyTorch module name. Use "
-                    f"{suggestion!r} instead."
-                ) from None
-        taken = self.list_lora_names()
-        if requested in taken:
-            raise UserError(
-                f"adapter_name={requested!r} is already in use. Choose a different name. Loaded "
-                f"adapters: {', '.join(taken)}."
-            )
-        free = (name for name in map("default_{}".format, count()) if name not in taken)
-        return requested or next(free)

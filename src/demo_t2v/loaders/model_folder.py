@@ -74,7 +74,7 @@ CUSTOM_CLASSES: Final[Mapping[str, str]] = {
 """The component classes defined in this package, mapped to their modules."""
 MODEL_FILES: Final = (MODEL_INDEX, "*/*.json", "*/*.safetensors", "*/*.txt", "*/*.model")
 """Patterns of the files that make up a model folder."""
-EXTRA_FILES: Final = (SPEED_FILE, VOCABULARY_FILE)
+EXTRA_FILES: Final = (SPEED_FILE, VOCABULARY_FILE, "properties.json")
 """Files in a model folder that are not part of any component. Fingerprints exclude these files."""
 COMPONENT_FILES: Final = ("*.json", "*.safetensors", "*.bin", "*.txt", "*.model")
 """Patterns of the files in a single-component folder."""
@@ -360,12 +360,16 @@ def _follow_shard_index(files: list[Path]) -> list[Path]:
         return files
     if single := [file for file in files if re.fullmatch(r"model(\.\w+)?\.safetensors", file.name)]:
         return single
-    for index in sorted(files[0].parent.glob("[!.]*.index*.json")):
+    return _list_indexed_shards(files) or files
+
+
+def _list_indexed_shards(files: Sequence[Path]) -> list[Path]:
+    for index in sorted(files[0].parent.glob("[!.]*.index*.json")) if files else ():
         with suppress(OSError, ValueError, LookupError, TypeError, AttributeError):
             names = {*json.loads(index.read_bytes())["weight_map"].values()}
             if shards := [file for file in files if file.name in names]:
                 return shards
-    return files
+    return []
 
 
 def drop_duplicate_weights(repository: Repository, names: Sequence[str]) -> list[str]:
@@ -381,15 +385,18 @@ def drop_duplicate_weights(repository: Repository, names: Sequence[str]) -> list
     return [name for name in names if snapshot / name not in unused]
 
 
-def check_weight_file_integrity(
-    folder: Path, variant: str | None, without: Collection[str] = ()
-) -> None:
-    """Raise ModelError if a weight file of a model is truncated or is a Git LFS pointer."""
-    for component in list_component_folders(folder):
-        for file in (
-            () if component.name in without else list_variant_weight_files(component, variant)
-        ):
-            check_weight_file(file, ModelError)
+def list_hidden_weight_files(folder: Path, variant: str | None) -> list[list[Path]]:
+    """List the other copies of a component's weights in the loaded variant, which are not loaded.
+
+    Shards count only if an index names them, because repositories such as LTX-2 have leftovers.
+    """
+    loaded, weights = list_variant_weight_files(folder, variant), _group_weights(folder.glob("*"))
+    others = [file for file in weights.get(variant) or weights.get(None, []) if file not in loaded]
+    shards = [file for file in others if "-of-" in file.name]
+    copies = [[file] for file in others if file not in shards]
+    if len(loaded) == 1 and (indexed := _list_indexed_shards(shards)):
+        copies.append(indexed)
+    return copies
 
 
 def has_weights(folder: Path, without: Collection[str] = ()) -> bool:

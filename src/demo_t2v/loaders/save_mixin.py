@@ -10,12 +10,15 @@ from typing import Any, Final
 
 from torch import Tensor, nn
 
-from demo_t2v.core.messages import warn_once
 from demo_t2v.core.operating_system import LOCKS_OPEN_FILES
 from demo_t2v.loaders.model_folder import remove_local_paths
 
-_SHARD_INDEX: Final = re.compile(r"(\w+)\.(safetensors|bin)\.index(\.[^.]+)?\.json")
-"""Matches the name of a shard index. The groups are the stem, file extension and variant."""
+_WEIGHT_FILE: Final = re.compile(
+    r"(diffusion_pytorch_|pytorch_)?model(\.(?P<variant>[^.]+?))?(-\d+-of-\d+)?"
+    r"\.(?P<format>safetensors|bin)(\.index(\.(?P<index_variant>[^.]+))?\.json)?"
+)
+"""Matches the name of a weight file, shard or shard index that diffusers or transformers writes."""
+_CARD: Final = "README.md"
 _VARIANT_SHARD: Final = re.compile(r"\w+\.([^.]+)-\d{5}-of-\d{5}\.(safetensors|bin)")
 """Matches the name of a variant's shard. The first group is the variant."""
 
@@ -29,6 +32,8 @@ class SaveMixin:
 
     _finish_save: Callable[[], None] | None = None
     """Set only while `save_pretrained` writes the weights."""
+    _card: bytes | None = None
+    """The folder's own model card, while `save_pretrained` runs."""
 
     def save_pretrained(self, save_directory: str | Path, *args: Any, **options: Any) -> None:
         """Save the model. The arguments are those of diffusers' `save_pretrained`."""
@@ -43,9 +48,9 @@ class SaveMixin:
             restore.close()
             after = _read_modification_times(self, folder)
             written = {file for file in after if after[file] != before.get(file)}
-            _remove_stale_files(after, written)
-            _warn_about_hidden_weights(folder, after.keys() - written, written)
+            _remove_stale_files(after.keys() - written, written)
 
+        self._card = (folder / _CARD).read_bytes() if (folder / _CARD).is_file() else None
         with restore:
             self._finish_save = finish_save
             restore.callback(setattr, self, "_finish_save", None)
@@ -55,6 +60,12 @@ class SaveMixin:
                     restore.callback(renamed.replace, file)
             super().save_pretrained(str(save_directory), *args, **options)  # type: ignore[misc]
 
+    def _upload_folder(self, working_dir: str | Path, *args: Any, **options: Any) -> Any:
+        """Upload the folder with its own model card, which diffusers has just replaced."""
+        if self._card is not None:
+            (Path(working_dir) / _CARD).write_bytes(self._card)
+        return super()._upload_folder(working_dir, *args, **options)  # type: ignore[misc]
+
     def save_config(self, save_directory: str | Path, *args: Any, **options: Any) -> None:
         """Save `model_index.json`. diffusers does so after the weights and before any upload."""
         if self._finish_save is not None:
@@ -63,30 +74,20 @@ class SaveMixin:
         remove_local_paths(Path(save_directory))
 
 
-def _remove_stale_files(files: Iterable[Path], written: set[Path]) -> None:
-    """Remove each shard index that an unsharded file has replaced, and vice versa."""
-    for index in files:
-        if match := _SHARD_INDEX.fullmatch(index.name):
-            unsharded = index.with_name(match.expand(r"\1\3.\2"))
-            if unsharded in written and index not in written:
-                index.unlink(missing_ok=True)
-            elif index in written and unsharded not in written:
-                unsharded.unlink(missing_ok=True)
+def _remove_stale_files(earlier: Iterable[Path], written: Iterable[Path]) -> None:
+    """Remove the earlier weights that have another format or sharding than the new ones."""
+    layouts = dict(filter(None, map(_read_layout, written)))
+    for file in earlier:
+        if (found := _read_layout(file)) and layouts.get(found[0], found[1]) != found[1]:
+            file.unlink(missing_ok=True)
 
 
-def _warn_about_hidden_weights(folder: Path, earlier: set[Path], written: set[Path]) -> None:
-    new = {_strip_format(file) for file in written if ".bin" in file.suffixes}
-    old = {_strip_format(file) for file in earlier if ".safetensors" in file.suffixes}
-    if new & old:  # the old files stay, because a program may save both formats
-        warn_once(
-            f"{folder} also has safetensors files from an earlier save, which `from_pretrained` "
-            "prefers to the new .bin files. To load the .bin files, save to an empty folder."
-        )
-
-
-def _strip_format(file: Path) -> Path:
-    """Reduce the name of a weight file or shard index to its stem and variant."""
-    return file.with_name(re.sub(r"\.(safetensors|bin|index|json)\b", "", file.name))
+def _read_layout(file: Path) -> tuple[tuple[Path, str | None], tuple[str, bool]] | None:
+    """Return a weight file's component and variant, and its format and whether it is sharded."""
+    if (match := _WEIGHT_FILE.fullmatch(file.name)) is None:
+        return None
+    owner = file.parent, match["variant"] or match["index_variant"]
+    return owner, (match["format"], "-of-" in file.name or file.suffix == ".json")
 
 
 def _unmap_weights(pipeline: Any, folder: Path) -> None:

@@ -120,9 +120,9 @@ def _check_connectors(
                 "--model to the model that this file is based on."
             )
     if missing := [key for key in expected if key not in tensors]:
-        warn_once(
-            f"{file} lacks {len(missing)} tensors of the text connectors, such as {missing[0]}, so "
-            f"they are taken from {model_name}. Use a complete checkpoint if that model differs."
+        raise ModelError(
+            f"{file} lacks {len(missing)} tensors of the text connectors, such as {missing[0]}. "
+            "Use a checkpoint with all of the connectors or none."
         )
 
 

@@ -13,7 +13,6 @@ from einops import rearrange
 from torch import Tensor
 from torch.nn import functional as F
 
-from demo_t2v.core.messages import warn_once
 from demo_t2v.losses.optical_flow import FlowEstimator, resize, resize_flow, video_flow
 
 MIN_FLOW_NORM: Final = 1e-2
@@ -33,7 +32,7 @@ def diffusion_loss(prediction: Tensor, target: Tensor, weights: Tensor | None = 
         weights: Optional weights of shape (B,), or of the prediction's rank and broadcast to it.
 
     Raises:
-        ValueError: If the shapes differ.
+        ValueError: If the shapes differ, or `weights` has another shape.
     """
     _check_shapes("prediction", prediction, "target", target)
     return _weighted_mean((prediction - target).square(), weights)
@@ -127,7 +126,7 @@ def video_motion_loss(
             compares the absolute frame differences of the noise, as in the official code.
 
     Raises:
-        ValueError: If the shapes differ or there are fewer than two frames.
+        ValueError: If the shapes differ or are not those of videos, or if `space` is unknown.
     """
     _check_video_motion_inputs(predicted, real, space)
     differences = [latents.diff(dim=2) for latents in (predicted, real)]
@@ -184,25 +183,26 @@ def _normalize(attention: Tensor) -> Tensor:
 def _weighted_mean(errors: Tensor, weights: Tensor | None) -> Tensor:
     """Average errors (B, ...) with optional weights per sample, frame or pixel."""
     if isinstance(weights, Tensor) and weights.numel() > 1 and weights.shape != errors.shape[:1]:
-        if weights.ndim == errors.ndim:
-            return (weights * errors).mean()
-        warn_once(
-            f"`weights` of shape {tuple(weights.shape)} may apply to the wrong dimension. Pass "
-            "shape (B,), or as many dimensions as the prediction has, such as (B, 1, F, 1, 1)."
-        )
+        sizes = zip(weights.shape, errors.shape, strict=False)
+        if weights.ndim != errors.ndim or any(size not in (1, full) for size, full in sizes):
+            raise ValueError(
+                f"`weights` must have shape (B,) or match each dimension of {tuple(errors.shape)} "
+                f"or 1, such as (B, 1, F, 1, 1), but got {tuple(weights.shape)}."
+            )
+        return (weights * errors).mean()
     samples = errors.flatten(1).mean(dim=1)
     return samples.mean() if weights is None else (weights * samples).mean()
 
 
 def _check_video_motion_inputs(predicted: Tensor, real: Tensor, space: str) -> None:
     _check_shapes("predicted", predicted, "real", real)
-    if real.ndim != 5 and not torch.compiler.is_compiling():
-        warn_once(
+    if real.ndim != 5:
+        raise ValueError(
             f"The video-motion loss expects (B, C, F, H, W), but got {real.ndim} dimensions. "
             "Reshape both tensors to that layout, for example with `x[None]` for a single clip."
         )
     if space not in ("x0", "eps"):
-        warn_once(f"Using 'x0' for the unknown video-motion space {space!r}. Pass 'x0' or 'eps'.")
+        raise ValueError(f"The video-motion space must be 'x0' or 'eps', but got {space!r}.")
     if real.shape[2] < 2:
         raise ValueError(f"The video-motion loss needs at least 2 frames, but got {real.shape[2]}.")
 

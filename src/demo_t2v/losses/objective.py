@@ -14,7 +14,6 @@ from typing import Literal
 from diffusers import DDPMScheduler
 from torch import Tensor
 
-from demo_t2v.core.messages import warn_once
 from demo_t2v.diffusion.noise import NoiseProcess
 from demo_t2v.losses.motion import (
     attach_to_graph,
@@ -122,14 +121,14 @@ class Objective:
             value = self._text_motion_loss(output, batch.flow, prompted) if is_video else zero
             terms["text_motion"] = (self.text_motion_weight, value)
         elif self.text_motion_weight and is_video:
-            _warn_about_skipped_loss("text_motion_weight", "DenoiserBatch.flow")
+            raise _make_missing_input_error("text_motion_weight", "DenoiserBatch.flow")
         image, state = batch.image, output.motion_state
         if self.regularization_weight and image is not None and state is not None:
             value = regularization_loss(state, image, prompted)
             terms["regularization"] = (self.regularization_weight, value)
         elif self.regularization_weight and is_video:  # stills have no image embeddings
             missing = "DenoiserBatch.image" if image is None else "DenoiserOutput.motion_state"
-            _warn_about_skipped_loss("regularization_weight", missing)
+            raise _make_missing_input_error("regularization_weight", missing)
         total = sum((weight * value for weight, value in terms.values()), zero)
         if not is_video:  # another rank may have videos
             total = attach_to_graph(total, output.attention_maps)
@@ -159,8 +158,5 @@ class Objective:
         return video_motion_loss(clean, batch.latents, self._video_motion_space)
 
 
-def _warn_about_skipped_loss(weight: str, field: str) -> None:
-    warn_once(
-        f"Skipping the loss that `{weight}` enables, because `{field}` is None. Provide that "
-        "field, or set the weight to 0."
-    )
+def _make_missing_input_error(weight: str, field: str) -> ValueError:
+    return ValueError(f"`{weight}` requires `{field}`. Provide that field, or set the weight to 0.")

@@ -21,7 +21,6 @@ from demo_t2v.conditioning.vocabulary import Vocabulary
 from demo_t2v.core.atomic_io import atomic_write
 from demo_t2v.core.errors import ModelError
 from demo_t2v.core.messages import silence_library_logs
-from demo_t2v.loaders.lora_files import get_lora_scale
 from demo_t2v.loaders.model_folder import (
     CUSTOM_CLASSES,
     get_component_folder,
@@ -66,7 +65,7 @@ def describe_pipeline(
         "scheduler": json.loads(scheduler.to_json_string()),
         "components": dict(components),
         "defaults": {key: value for key, value in settings.items() if key != "scheduler"},
-        "lora_scale": lora and get_lora_scale(lora.to_dict(), "", lora.r),
+        "lora_scale": lora and lora.lora_alpha / lora.r,
         "vocabulary": vocabulary and asdict(vocabulary),
         "keeps_speed": keeps_speed,
     }

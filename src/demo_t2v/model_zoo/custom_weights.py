@@ -26,10 +26,11 @@ from demo_t2v.core.extras import get_install_command
 from demo_t2v.core.messages import warn_once
 from demo_t2v.loaders.file_sources import find_file
 from demo_t2v.loaders.lora import require_peft
-from demo_t2v.loaders.lora_files import find_lora_file
+from demo_t2v.loaders.lora_effects import change_loras
+from demo_t2v.loaders.lora_files import read_lora
 from demo_t2v.loaders.model_folder import iter_components
 from demo_t2v.loaders.single_file import CONNECTORS, TransformerFile, inspect_single_file
-from demo_t2v.loaders.transformer_lora import TRANSFORMER, add_lora, read_transformer_lora
+from demo_t2v.loaders.transformer_lora import TRANSFORMER, add_lora, match_transformer_lora
 from demo_t2v.model_zoo.readers import read_json_object
 
 if TYPE_CHECKING:
@@ -68,15 +69,18 @@ def find_custom_weights(
     networks = _build_meta_components(model_name, folder, index)
     has_experts = networks.keys() >= {*TRANSFORMERS}
     _check_options(model_name, has_experts, config)
-    loras = [_read_lora(model_name, options, networks) for options in config.loras]
+    has_strength = "lora_strength" in config.model_fields_set
+    loras = [_read_lora(model_name, options, networks, has_strength) for options in config.loras]
     files: dict[str, TransformerFile] = {}
     for name, source in config.transformer_files.items():
         path = find_file(source, "transformer file", (".gguf", ".safetensors"))
         expert = _find_named_expert(path)
-        if has_experts and expert and name not in _EXPERTS[expert]:
-            warn_once(
+        # One expert's file may serve as both transformers.
+        is_shared = [*config.transformer_files.values()].count(source) > 1
+        if has_experts and expert and name not in _EXPERTS[expert] and not is_shared:
+            raise ConfigError(
                 f"{source} is named for the {expert}-noise expert, but is used as "
-                f"{get_flag(name)}. That expert's option is {get_flag(_EXPERTS[expert][0])}."
+                f"{get_flag(name)}. Pass it as {get_flag(_EXPERTS[expert][0])}, or rename the file."
             )
         if path.suffix == ".gguf":
             _check_gguf_support(config)
@@ -89,12 +93,13 @@ def find_custom_weights(
 def apply_loras(pipeline: MotionPromptMixin, loras: Sequence[ValidatedLora]) -> None:
     """Load LoRAs into a pipeline. Call this before fp8 casting and offloading."""
     strengths: dict[str, dict[str, float]] = defaultdict(dict)
-    for number, lora in enumerate(loras):
-        for name, state in lora.states.items():
-            add_lora(getattr(pipeline, name), state, f"lora_{number}")
-            strengths[name][f"lora_{number}"] = lora.strength
-    for name, adapters in strengths.items():
-        getattr(pipeline, name).set_adapters([*adapters], [*adapters.values()])
+    with change_loras(getattr(pipeline, name) for name in {n for x in loras for n in x.states}):
+        for number, lora in enumerate(loras):
+            for name, state in lora.states.items():
+                add_lora(getattr(pipeline, name), state, f"lora_{number}")
+                strengths[name][f"lora_{number}"] = lora.strength
+        for name, adapters in strengths.items():
+            getattr(pipeline, name).set_adapters([*adapters], [*adapters.values()])
 
 
 def _check_options(model_name: str, has_experts: bool, config: InferenceConfig) -> None:
@@ -146,14 +151,21 @@ def _build_meta_components(
     return networks
 
 
-def _read_lora(model_name: str, options: LoraOptions, networks: Mapping[str, Any]) -> ValidatedLora:
-    file = find_lora_file(options.source)
-    has_experts = networks.keys() >= {*TRANSFORMERS}
+def _read_lora(
+    model_name: str, options: LoraOptions, networks: Mapping[str, Any], has_strength: bool
+) -> ValidatedLora:
+    lora = read_lora(options.source)
+    if not has_strength:
+        lora.check_config("Restore the file, or pass the LoRA's alpha / rank as --lora-strength.")
+    file, has_experts = Path(lora.label), networks.keys() >= {*TRANSFORMERS}
     expert = _select_expert(model_name, options, file) if has_experts else "both"
     states: dict[str, Mapping[str, torch.Tensor]] = {}
-    for component, state in read_transformer_lora(file, networks, model_name).items():
+    for component, state in match_transformer_lora(lora, networks, model_name).items():
         names = _EXPERTS[expert] if component == TRANSFORMER else (component,)
         states |= {name: state for name in names if name in networks}
+    updates = (w for state in states.values() for key, w in state.items() if "_A." not in key)
+    if not any(tensor.count_nonzero() for tensor in updates):
+        raise ModelError(f"The LoRA {file} has no effect because it is untrained (all zeros).")
     return ValidatedLora(file, options.strength, states)
 
 

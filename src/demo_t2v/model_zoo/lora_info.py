@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import re
 from collections.abc import Sequence
 from dataclasses import dataclass
 from pathlib import Path
@@ -12,12 +11,11 @@ from demo_t2v.core.checkpoint_layout import EMA_WEIGHTS, RAW_WEIGHTS, STATE_FILE
 from demo_t2v.core.errors import ModelError
 from demo_t2v.loaders.base_model import find_built_in_base
 from demo_t2v.loaders.file_sources import OFFICIAL_REPOSITORIES
-from demo_t2v.loaders.lora_files import find_lora_file, is_lora, read_lora_file
+from demo_t2v.loaders.lora_files import DOWN, find_lora_file, is_lora, read_lora
 from demo_t2v.loaders.lora_keys import is_motion_key
 from demo_t2v.loaders.lora_record import LoraRecord, read_lora_record
 from demo_t2v.model_zoo.readers import HUB_ID
 
-_DOWN_MATRIX: Final = re.compile(r"lora[._](A|down)\b")
 _DEFAULT_FPS: Final = 8
 _MIN_WINDOW_FRAMES: Final = 16
 """The built-in and official models denoise this many frames at once."""
@@ -44,17 +42,16 @@ class LoraInfo:
             file = find_lora_file(file.parent)  # a checkpoint's own weights are not in LoRA format
         if file.suffix == ".safetensors" and not is_lora(file):
             raise ModelError(f"{file} has no LoRA tensors. Pass a LoRA file or its folder.")
-        tensors, _ = read_lora_file(file)
+        lora = read_lora(file)
         record = read_lora_record(file)
         hub_id = record.base if record and HUB_ID.fullmatch(record.base) else None
-        down = (w for key, w in tensors.items() if _DOWN_MATRIX.search(key) and w.ndim > 1)
         return cls(
             file=file,
             model=find_built_in_base(file) or hub_id,
             record=record,
-            ranks=sorted({len(matrix) for matrix in down}),
-            parameters=sum(tensor.numel() for tensor in tensors.values()),
-            adapts_motion=any(map(is_motion_key, tensors)),
+            ranks=sorted({len(lora.layers[layer][DOWN]) for layer in lora.alphas}),
+            parameters=sum(w.numel() for parts in lora.layers.values() for w in parts.values()),
+            adapts_motion=any(map(is_motion_key, lora.layers)),
         )
 
     @property

@@ -7,7 +7,7 @@ from diffusers import AutoencoderKL
 from einops import rearrange
 from torch import Tensor
 
-from demo_t2v.core.pixel_range import warn_about_normalized_clips
+from demo_t2v.core.pixel_range import check_pixel_range
 
 
 def fix_modelscope_tile_size(vae: AutoencoderKL | None) -> None:
@@ -45,7 +45,7 @@ def encode_frames(vae: AutoencoderKL, frames: Tensor, chunk: int | None = None) 
 
 def encode_clips(vae: AutoencoderKL, clips: Tensor, chunk: int | None = None) -> Tensor:
     """Encode pixels (B, F, H, W, 3) in [0, 255] into scaled fp32 latent means (B, C, F, h, w)."""
-    warn_about_normalized_clips(clips, "encode_clips")
+    check_pixel_range(clips, "encode_clips")
     latents = encode_frames(vae, rearrange(clips, "b f h w c -> (b f) h w c"), chunk)
     return rearrange(latents, "(b f) c h w -> b c f h w", b=len(clips))
 

@@ -1,38 +1,11 @@
-"""Scale loaded LoRAs for one call, or block by block."""
+"""Scale a loaded LoRA block by block."""
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator, Mapping, Sequence
-from contextlib import contextmanager
+from collections.abc import Mapping
 from typing import Any
 
 from torch import nn
-
-
-def list_lora_layers(networks: Iterable[Any]) -> list[Any]:
-    """Return the peft LoRA layers of `networks`, skipping entries that are None."""
-    adapted = [network for network in networks if hasattr(network, "peft_config")]
-    return [layer for network in adapted for layer in network.modules() if hasattr(layer, "lora_A")]
-
-
-@contextmanager
-def scale_loras(layers: Sequence[Any], scale: float) -> Iterator[None]:
-    """Temporarily multiply the weights of the active LoRAs by `scale`.
-
-    The weights are restored from a copy, because `unscale_lora_layers` in diffusers rounds them,
-    and resets them to 1 after a scale of 0.
-    """
-    if scale == 1:
-        yield
-        return
-    originals = [dict(layer.scaling) for layer in layers]
-    try:
-        for layer in layers:
-            layer.scale_layer(scale)
-        yield
-    finally:
-        for layer, scaling in zip(layers, originals, strict=True):
-            layer.scaling.update(scaling)
 
 
 def expand_block_weights(unet: nn.Module, weights: Any) -> Any:

@@ -26,7 +26,7 @@ from demo_t2v.core.atomic_io import (
 from demo_t2v.core.checkpoint_layout import FINAL_FOLDER, MODEL_INDEX
 from demo_t2v.core.errors import UserError
 from demo_t2v.core.weight_files import has_same_weights
-from demo_t2v.loaders.lora_files import build_alpha_tensors, read_lora
+from demo_t2v.loaders.lora_files import read_lora
 from demo_t2v.loaders.model_folder import (
     BASE_KEY,
     DEFAULT_KEYS,
@@ -92,8 +92,7 @@ def _has_same_tensors(old: Path, new: Path) -> bool:
 
 
 def _read_alphas(lora: Path) -> dict[str, float]:
-    _, tensors, settings = read_lora(lora, WEIGHT_NAME)
-    return {name: float(alpha) for name, alpha in build_alpha_tensors(tensors, settings).items()}
+    return dict(read_lora(lora).alphas)
 
 
 def _can_keep(old: Path, new: Path, config: TrainConfig) -> bool:

@@ -12,9 +12,7 @@ from transformers import CLIPTextModel
 
 from demo_t2v.core.errors import ConfigError
 from demo_t2v.loaders.lora import add_lora
-from demo_t2v.loaders.lora_files import read_lora
-from demo_t2v.loaders.lora_keys import check_layout
-from demo_t2v.loaders.model_folder import WEIGHT_NAME
+from demo_t2v.loaders.lora_keys import DemoLora
 from demo_t2v.models.lora_targets import LoraTarget, get_lora_target_patterns
 from demo_t2v.models.state_dicts import StateDictError, check_state_dict, select_component
 from demo_t2v.models.unet import DemoUNet
@@ -41,22 +39,21 @@ def _load_pretrained(source: Path, networks: Mapping[str, Any], lora: LoraTraini
     adapted: dict[str, nn.Module] = {
         name: network for name, network in networks.items() if getattr(network, "peft_config", None)
     }
-    label, tensors, settings = read_lora(source, WEIGHT_NAME, networks["unet"])
-    check_layout(label, tensors)
+    stored = DemoLora.read(source, networks["unet"])
+    stored.check_layout()
+    label, tensors = stored.label, stored.tensors
     if select_component("content_encoder", tensors):
         raise ConfigError(
             f"The LoRA {label} (`lora.pretrained`) adapts the text encoder, which training keeps "
             "frozen. Append `lora.pretrained=null` to train a new LoRA."
         )
     rank, alpha = lora.rank, lora.alpha or lora.rank
-    for key, name, expected in (("r", "rank", rank), ("lora_alpha", "alpha", alpha)):
-        for component in adapted:
-            found = settings.get(f"{component}.{key}", expected)
-            if found != expected:
-                raise ConfigError(
-                    f"The LoRA {label} (`lora.pretrained`) has {name} {found:g}, but the config "
-                    f"specifies {expected:g}. Set `lora.{name}: {found:g}`."
-                )
+    for name, values, expected in (("rank", stored.ranks, rank), ("alpha", stored.alphas, alpha)):
+        for found in {*values.values()} - {expected}:
+            raise ConfigError(
+                f"The LoRA {label} (`lora.pretrained`) has {name} {found:g}, but the config "
+                f"specifies {expected:g}. Set `lora.{name}: {found:g}`."
+            )
     shapes = {
         f"{component}.{name}": tuple(tensor.shape)
         for component, network in adapted.items()

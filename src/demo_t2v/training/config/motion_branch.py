@@ -37,7 +37,7 @@ def find_motion_settings(config: DenoiserTrainConfig) -> dict[str, str]:
     if config.p_motion_off:
         settings["`p_motion_off`"] = "p_motion_off=0"
     if config.lora.pretrained is not None:
-        from demo_t2v.loaders.lora_files import adapts_motion_branch  # imports diffusers
+        from demo_t2v.loaders.lora_keys import adapts_motion_branch  # imports diffusers
 
         if adapts_motion_branch(config.lora.pretrained):
             settings["the motion layers of `lora.pretrained`"] = "lora.pretrained=null"

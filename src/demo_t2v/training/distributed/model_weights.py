@@ -83,13 +83,11 @@ def materialize_parameters(model: nn.Module) -> None:
     """Replace every parameter with an uninitialized float32 CPU parameter of the same shape."""
     replacements: dict[int, nn.Parameter] = {}
     for module in model.modules():
-        for name, weight in module._parameters.items():
-            if weight is None:
-                continue
+        for name, weight in [*module.named_parameters(recurse=False, remove_duplicate=False)]:
             if id(weight) not in replacements:
                 shape = getattr(weight, "ds_shape", weight.shape)  # `shape` is empty under ZeRO-3
                 replacements[id(weight)] = nn.Parameter(torch.empty(shape), weight.requires_grad)
-            module._parameters[name] = replacements[id(weight)]
+            module.register_parameter(name, replacements[id(weight)])
 
 
 def to_device(batch: Any, device: torch.device) -> Any:

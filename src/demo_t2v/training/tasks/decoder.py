@@ -136,7 +136,7 @@ class DecoderTask(SimpleTask):
         noisy = pipeline.scheduler.add_noise(clean, batch.noise, start)
         denoised: Any = pipeline(
             batch.captions,
-            motion_prompt=batch.motions,
+            motion_prompt=batch.motions if pipeline.unet.config.motion else None,
             latents=noisy,
             timesteps=self.timesteps[first:],
             output_type="latent",
