@@ -11,9 +11,9 @@ import typer
 
 from demo_t2v.cli.terminal import progress_bar
 from demo_t2v.core.atomic_io import check_path_unused
-from demo_t2v.core.checkpoint_layout import MODEL_INDEX
 from demo_t2v.core.errors import ModelError, UserError
 from demo_t2v.core.messages import silence_library_logs
+from demo_t2v.core.run_folder import MODEL_INDEX
 from demo_t2v.loaders.file_sources import is_official_checkpoint
 from demo_t2v.model_zoo.hub_download import download
 from demo_t2v.model_zoo.readers import HUB_ID

@@ -22,8 +22,8 @@ from demo_t2v.conditioning.grammar import get_grammar
 from demo_t2v.conditioning.vocabulary import Vocabulary
 from demo_t2v.config import InferenceConfig, load
 from demo_t2v.core.atomic_io import path_exists
-from demo_t2v.core.checkpoint_layout import EMA_WEIGHTS, MODEL_INDEX, RAW_WEIGHTS, STATE_FILE
 from demo_t2v.core.devices import get_device_name_and_memory, resolve_device
+from demo_t2v.core.run_folder import EMA_WEIGHTS, MODEL_INDEX, RAW_WEIGHTS, STATE_FILE
 from demo_t2v.inference.default_model import select_default_model
 from demo_t2v.loaders.base_model import identify_built_in_model
 from demo_t2v.loaders.file_sources import OFFICIAL_REPOSITORIES

@@ -12,10 +12,10 @@ from typing import TYPE_CHECKING, Final, TextIO
 import typer
 
 from demo_t2v.cli.terminal import progress_bar
-from demo_t2v.core.checkpoint_layout import (
+from demo_t2v.core.messages import silence_library_logs
+from demo_t2v.core.run_folder import (
     FINAL_FOLDER,
 )
-from demo_t2v.core.messages import silence_library_logs
 from demo_t2v.core.shell import join_command
 
 if TYPE_CHECKING:

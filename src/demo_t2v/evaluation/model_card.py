@@ -18,9 +18,9 @@ from huggingface_hub import EvalResult, ModelCardData
 
 from demo_t2v.config import load
 from demo_t2v.core.atomic_io import atomic_write
-from demo_t2v.core.checkpoint_layout import get_run_folder
 from demo_t2v.core.errors import EvaluationError
 from demo_t2v.core.messages import warn_once
+from demo_t2v.core.run_folder import get_run_folder
 from demo_t2v.evaluation.statistics import Proportion
 from demo_t2v.evaluation.synthetic.score import PAIRS, ScoreReport, compute_accuracies, read_report
 from demo_t2v.evaluation.templates import render_template

@@ -23,7 +23,7 @@ from pathlib import Path
 from typing import Any, Final
 
 from demo_t2v.conditioning.motion_tokens import WEIGHT_NAME as TOKEN_WEIGHT_NAME
-from demo_t2v.core.checkpoint_layout import get_run_folder
+from demo_t2v.core.run_folder import get_run_folder
 from demo_t2v.core.weight_files import read_safetensors_header
 from demo_t2v.loaders.file_sources import OFFICIAL_REPOSITORIES
 from demo_t2v.loaders.model_folder import (

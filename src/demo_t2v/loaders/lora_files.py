@@ -21,12 +21,12 @@ import torch
 from safetensors import SafetensorError, safe_open
 from torch import Tensor
 
-from demo_t2v.core.checkpoint_layout import (
+from demo_t2v.core.errors import ModelError
+from demo_t2v.core.operating_system import SAFETENSORS_BACKEND
+from demo_t2v.core.run_folder import (
     MODEL_INDEX,
     STATE_FILE,
 )
-from demo_t2v.core.errors import ModelError
-from demo_t2v.core.operating_system import SAFETENSORS_BACKEND
 from demo_t2v.core.text_files import read_json
 from demo_t2v.core.weight_files import (
     check_legacy_format,

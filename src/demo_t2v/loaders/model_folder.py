@@ -20,15 +20,15 @@ from demo_t2v.conditioning.speed import FILE as SPEED_FILE
 from demo_t2v.conditioning.vocabulary import FILE as VOCABULARY_FILE
 from demo_t2v.core.atomic_io import atomic_write
 from demo_t2v.core.base_paths import ASSETS_FOLDER, find_base_path
-from demo_t2v.core.checkpoint_layout import (
+from demo_t2v.core.errors import MissingTensorsError, ModelError, summarize_error
+from demo_t2v.core.extras import has_version
+from demo_t2v.core.messages import warn_once
+from demo_t2v.core.run_folder import (
     CHECKPOINTS_FOLDER,
     FINAL_FOLDER,
     MODEL_INDEX,
     RAW_WEIGHTS,
 )
-from demo_t2v.core.errors import MissingTensorsError, ModelError, summarize_error
-from demo_t2v.core.extras import has_version
-from demo_t2v.core.messages import warn_once
 from demo_t2v.core.weight_files import check_weight_file
 from demo_t2v.models.hub_kernels import disable_hub_kernels
 

@@ -20,13 +20,13 @@ from transformers import CLIPTextModel
 from demo_t2v.conditioning.speed import SpeedCalibration
 from demo_t2v.conditioning.vocabulary import Vocabulary
 from demo_t2v.core.atomic_io import make_readable, path_exists
-from demo_t2v.core.checkpoint_layout import (
+from demo_t2v.core.errors import ModelError, summarize_error
+from demo_t2v.core.extras import get_repository_url
+from demo_t2v.core.run_folder import (
     CHECKPOINTS_FOLDER,
     MODEL_INDEX,
     STATE_FILE,
 )
-from demo_t2v.core.errors import ModelError, summarize_error
-from demo_t2v.core.extras import get_repository_url
 from demo_t2v.core.shell import join_command
 from demo_t2v.loaders.base_model import set_base_model_name
 from demo_t2v.loaders.file_sources import is_official_checkpoint

@@ -13,8 +13,8 @@ import torch
 
 from demo_t2v.core.atomic_io import atomic_write, make_folder
 from demo_t2v.core.base_paths import format_base_path
-from demo_t2v.core.checkpoint_layout import MODEL_INDEX
 from demo_t2v.core.messages import silence_library_logs
+from demo_t2v.core.run_folder import MODEL_INDEX
 from demo_t2v.loaders.base_model import CUSTOM, NAME_FILE, identify_built_in_model, to_stored_name
 from demo_t2v.loaders.model_folder import (
     BASE_HASH_KEY,

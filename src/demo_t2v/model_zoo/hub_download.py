@@ -15,10 +15,10 @@ import huggingface_hub as hub
 from demo_t2v.backbones.activations import ITEM_BYTES
 from demo_t2v.backbones.specs import DEMO, BackboneSpec, get_spec
 from demo_t2v.core.atomic_io import check_free_space, path_exists
-from demo_t2v.core.checkpoint_layout import MODEL_INDEX
 from demo_t2v.core.errors import ModelError
 from demo_t2v.core.hub import Repository, RepositoryError
 from demo_t2v.core.hub import download as download_files
+from demo_t2v.core.run_folder import MODEL_INDEX
 from demo_t2v.loaders.model_folder import (
     COMPONENT_FILES,
     EXTRA_FILES,

@@ -7,8 +7,8 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Final
 
-from demo_t2v.core.checkpoint_layout import EMA_WEIGHTS, RAW_WEIGHTS, STATE_FILE
 from demo_t2v.core.errors import ModelError
+from demo_t2v.core.run_folder import EMA_WEIGHTS, RAW_WEIGHTS, STATE_FILE
 from demo_t2v.loaders.base_model import find_built_in_base
 from demo_t2v.loaders.file_sources import OFFICIAL_REPOSITORIES
 from demo_t2v.loaders.lora_files import DOWN, find_lora_file, is_lora, read_lora

@@ -20,11 +20,11 @@ from demo_t2v.core.atomic_io import (
     describe_broken_link,
     path_exists,
 )
-from demo_t2v.core.checkpoint_layout import MODEL_INDEX
 from demo_t2v.core.devices import resolve_device
 from demo_t2v.core.errors import ModelError
 from demo_t2v.core.file_names import compute_short_hash
 from demo_t2v.core.messages import quote_value, warn_once
+from demo_t2v.core.run_folder import MODEL_INDEX
 from demo_t2v.loaders.base_model import find_built_in_base
 from demo_t2v.loaders.file_sources import OFFICIAL_REPOSITORIES, is_official_checkpoint
 from demo_t2v.loaders.model_folder import (

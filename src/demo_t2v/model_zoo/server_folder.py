@@ -19,9 +19,9 @@ import torch
 
 from demo_t2v.backbones.specs import get_motion_pipeline_name, get_spec
 from demo_t2v.core.atomic_io import atomic_write
-from demo_t2v.core.checkpoint_layout import MODEL_INDEX
 from demo_t2v.core.errors import UserError
 from demo_t2v.core.messages import silence_library_logs
+from demo_t2v.core.run_folder import MODEL_INDEX
 from demo_t2v.loaders.model_folder import (
     EXTRA_FILES,
     get_base_model_folder,

@@ -17,7 +17,9 @@ from typing import Any
 from safetensors import SafetensorError, safe_open
 
 from demo_t2v.core.atomic_io import path_exists
-from demo_t2v.core.checkpoint_layout import (
+from demo_t2v.core.errors import ModelError
+from demo_t2v.core.messages import warn_once
+from demo_t2v.core.run_folder import (
     CHECKPOINTS_FOLDER,
     EMA_WEIGHTS,
     FINAL_FOLDER,
@@ -28,8 +30,6 @@ from demo_t2v.core.checkpoint_layout import (
     is_checkpoint,
     list_step_folders,
 )
-from demo_t2v.core.errors import ModelError
-from demo_t2v.core.messages import warn_once
 from demo_t2v.core.shell import join_command
 from demo_t2v.loaders.model_folder import WEIGHT_NAME
 from demo_t2v.model_zoo.fingerprint import fingerprint_weights

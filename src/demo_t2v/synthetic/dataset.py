@@ -18,8 +18,8 @@ from numpy.typing import NDArray
 
 from demo_t2v.conditioning.vocabulary import Vocabulary
 from demo_t2v.core.base_paths import find_base_path
-from demo_t2v.core.checkpoint_layout import MODEL_INDEX
 from demo_t2v.core.errors import UserError
+from demo_t2v.core.run_folder import MODEL_INDEX
 from demo_t2v.core.text_files import read_json
 from demo_t2v.data.clips.source import ClipSource
 from demo_t2v.synthetic import DATASET_NAMES, DatasetName

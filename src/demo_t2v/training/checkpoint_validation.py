@@ -13,7 +13,7 @@ from zipfile import BadZipFile, ZipFile
 
 from safetensors import SafetensorError, safe_open
 
-from demo_t2v.core.checkpoint_layout import DEEPSPEED_STATE, OPTIMIZER_STATE, RAW_WEIGHTS
+from demo_t2v.core.run_folder import DEEPSPEED_STATE, OPTIMIZER_STATE, RAW_WEIGHTS
 from demo_t2v.training.distributed.base import Engine
 
 _FILE_DESCRIPTIONS: Final = {

@@ -23,8 +23,8 @@ from demo_t2v.core.atomic_io import (
     sync_tree,
     temporary_path,
 )
-from demo_t2v.core.checkpoint_layout import FINAL_FOLDER, MODEL_INDEX
 from demo_t2v.core.errors import UserError
+from demo_t2v.core.run_folder import FINAL_FOLDER, MODEL_INDEX
 from demo_t2v.core.weight_files import has_same_weights
 from demo_t2v.loaders.lora_files import read_lora
 from demo_t2v.loaders.model_folder import (

@@ -12,7 +12,7 @@ from itertools import count
 from pathlib import Path
 
 from demo_t2v.core.atomic_io import move_path, path_exists, sync_to_disk, temporary_path
-from demo_t2v.core.checkpoint_layout import CHECKPOINTS_FOLDER, FINAL_FOLDER, list_step_folders
+from demo_t2v.core.run_folder import CHECKPOINTS_FOLDER, FINAL_FOLDER, list_step_folders
 from demo_t2v.loaders.model_folder import WEIGHT_NAME
 from demo_t2v.training.checkpointing import Resume
 from demo_t2v.training.config import TrainConfig

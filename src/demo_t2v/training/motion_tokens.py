@@ -16,12 +16,12 @@ from torch import Tensor, nn
 
 from demo_t2v.conditioning.motion_tokens import WEIGHT_NAME, check_content_prompt, check_token_name
 from demo_t2v.core.atomic_io import path_exists
-from demo_t2v.core.checkpoint_layout import (
-    FINAL_FOLDER,
-)
 from demo_t2v.core.devices import get_process_device, is_cpu_training
 from demo_t2v.core.errors import ConfigError, MotionTokenError, UserError
 from demo_t2v.core.launch import get_world_size
+from demo_t2v.core.run_folder import (
+    FINAL_FOLDER,
+)
 from demo_t2v.data.clips.whole_clips import read_evenly_spaced_frames
 from demo_t2v.diffusion.noise import compute_shifted_timesteps
 from demo_t2v.diffusion.schedulers import make_scheduler

@@ -8,9 +8,9 @@ from pathlib import Path
 from typing import Final, TypeVar
 
 from demo_t2v.core.base_paths import find_base_path
-from demo_t2v.core.checkpoint_layout import CHECKPOINTS_FOLDER, FINAL_FOLDER
 from demo_t2v.core.errors import ConfigError, ModelError
 from demo_t2v.core.messages import warn_once
+from demo_t2v.core.run_folder import CHECKPOINTS_FOLDER, FINAL_FOLDER
 from demo_t2v.loaders.base_model import (
     CUSTOM,
     find_built_in_base,

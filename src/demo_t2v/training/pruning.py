@@ -29,7 +29,7 @@ from typing import Final, Literal, NamedTuple
 from pydantic import PositiveInt, TypeAdapter
 
 from demo_t2v.core.atomic_io import get_free_space
-from demo_t2v.core.checkpoint_layout import (
+from demo_t2v.core.run_folder import (
     CHECKPOINT_CONTENTS,
     CHECKPOINT_NAME_PATTERN,
     STATE_FILE,

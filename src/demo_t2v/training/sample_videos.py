@@ -21,14 +21,14 @@ from numpy.typing import NDArray
 from safetensors.torch import load_file
 
 from demo_t2v.core.atomic_io import atomic_write, make_folder
-from demo_t2v.core.checkpoint_layout import (
-    EMA_WEIGHTS,
-    format_step,
-)
 from demo_t2v.core.devices import free_memory, get_process_device, is_cpu_training
 from demo_t2v.core.file_names import slugify
 from demo_t2v.core.launch import get_world_size
 from demo_t2v.core.progress import Advance, report_phase
+from demo_t2v.core.run_folder import (
+    EMA_WEIGHTS,
+    format_step,
+)
 from demo_t2v.data.video.writing import write_video
 from demo_t2v.losses.optical_flow import lucas_kanade, video_flow
 from demo_t2v.pipeline import DemoPipeline

@@ -9,8 +9,8 @@ from pathlib import Path
 from traceback import clear_frames
 from typing import Any, Self
 
-from demo_t2v.core.checkpoint_layout import parse_step
 from demo_t2v.core.operating_system import SHUTDOWN_SIGNALS
+from demo_t2v.core.run_folder import parse_step
 from demo_t2v.core.signals import StopRequest, watch_signals
 from demo_t2v.training.checkpointing import CheckpointManager, Resume, TrainState
 from demo_t2v.training.config import MotionTokenTrainConfig, TrainConfig

@@ -16,8 +16,8 @@ from pathlib import Path
 from typing import Final
 
 from demo_t2v.core.atomic_io import atomic_write
-from demo_t2v.core.checkpoint_layout import CHECKPOINTS_FOLDER, list_step_folders, parse_step
 from demo_t2v.core.errors import UserError
+from demo_t2v.core.run_folder import CHECKPOINTS_FOLDER, list_step_folders, parse_step
 from demo_t2v.training.config import TrainConfig
 from demo_t2v.training.deepspeed_json import read_deepspeed_config
 

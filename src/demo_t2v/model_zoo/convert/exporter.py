@@ -12,13 +12,13 @@ import torch
 from torch import Tensor
 
 from demo_t2v.core.atomic_io import atomic_write
-from demo_t2v.core.checkpoint_layout import (
+from demo_t2v.core.errors import ModelError
+from demo_t2v.core.run_folder import (
     EMA_WEIGHTS,
     FINAL_FOLDER,
     RAW_WEIGHTS,
     is_checkpoint,
 )
-from demo_t2v.core.errors import ModelError
 from demo_t2v.core.shell import join_command
 from demo_t2v.loaders.model_folder import WEIGHT_NAME
 from demo_t2v.model_zoo.convert.dropped_weights import warn_about_dropped_weights

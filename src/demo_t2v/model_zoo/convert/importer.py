@@ -21,13 +21,13 @@ from transformers.utils.constants import OPENAI_CLIP_MEAN, OPENAI_CLIP_STD
 
 from demo_t2v.config import read_json
 from demo_t2v.core.atomic_io import atomic_write
-from demo_t2v.core.checkpoint_layout import (
-    FINAL_FOLDER,
-    MODEL_INDEX,
-)
 from demo_t2v.core.errors import ModelError, summarize_error
 from demo_t2v.core.messages import format_examples
 from demo_t2v.core.progress import report_long_phase
+from demo_t2v.core.run_folder import (
+    FINAL_FOLDER,
+    MODEL_INDEX,
+)
 from demo_t2v.data.image_preprocessing import ImagePreprocessing
 from demo_t2v.diffusion.schedulers import ModelScopeDDIMScheduler
 from demo_t2v.loaders.file_sources import OFFICIAL_REPOSITORIES

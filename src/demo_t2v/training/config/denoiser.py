@@ -9,9 +9,6 @@ from pydantic import AfterValidator, BeforeValidator, Field, ValidationInfo
 from demo_t2v.config import Aliases, StrictConfig
 from demo_t2v.config.field_types import ExpandedPath, OptionalPath
 from demo_t2v.config.values import Interval
-from demo_t2v.core.checkpoint_layout import (
-    FINAL_FOLDER,
-)
 from demo_t2v.core.limits import (
     MAX_CLIP_FRAMES,
     MAX_CLIPS,
@@ -19,6 +16,9 @@ from demo_t2v.core.limits import (
     MAX_LORA_RANK,
     MAX_RESOLUTION,
     MAX_SCALE,
+)
+from demo_t2v.core.run_folder import (
+    FINAL_FOLDER,
 )
 from demo_t2v.loaders.model_folder import (
     format_base_option,

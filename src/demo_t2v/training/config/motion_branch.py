@@ -12,8 +12,8 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Any, Literal
 
-from demo_t2v.core.checkpoint_layout import STATE_FILE
 from demo_t2v.core.errors import ConfigError, ModelError
+from demo_t2v.core.run_folder import STATE_FILE
 from demo_t2v.loaders.file_sources import is_official_checkpoint
 from demo_t2v.loaders.model_folder import format_base_option
 from demo_t2v.model_zoo.readers import read_json_object

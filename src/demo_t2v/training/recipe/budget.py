@@ -17,10 +17,10 @@ from typing import Final
 
 from demo_t2v.config import read_json
 from demo_t2v.core.atomic_io import atomic_write
-from demo_t2v.core.checkpoint_layout import (
+from demo_t2v.core.messages import warn_once
+from demo_t2v.core.run_folder import (
     FINAL_FOLDER,
 )
-from demo_t2v.core.messages import warn_once
 from demo_t2v.training.checkpointing import CheckpointManager
 from demo_t2v.training.config import TrainConfig
 from demo_t2v.training.optimizers import compute_lr_multiplier

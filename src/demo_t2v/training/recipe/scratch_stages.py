@@ -9,11 +9,11 @@ from typing import Any, Final
 
 import torch
 
-from demo_t2v.core.checkpoint_layout import (
-    FINAL_FOLDER,
-)
 from demo_t2v.core.cpus import count_cpus
 from demo_t2v.core.devices import get_process_device, is_cpu_training
+from demo_t2v.core.run_folder import (
+    FINAL_FOLDER,
+)
 from demo_t2v.training.recipe.config import Stage
 
 GPU_CORES: Final = 40

@@ -14,12 +14,12 @@ from torch import Tensor, nn
 from transformers import CLIPConfig, CLIPModel, CLIPTextModel, CLIPTokenizer
 
 from demo_t2v.conditioning.vocabulary import UNSPACED
-from demo_t2v.core.checkpoint_layout import (
-    RAW_WEIGHTS,
-)
 from demo_t2v.core.errors import ConfigError
 from demo_t2v.core.launch import get_world_size
 from demo_t2v.core.messages import warn_once
+from demo_t2v.core.run_folder import (
+    RAW_WEIGHTS,
+)
 from demo_t2v.core.weight_files import read_safetensors_header
 from demo_t2v.data.image_preprocessing import ImagePreprocessing
 from demo_t2v.loaders.model_folder import get_component_folder
