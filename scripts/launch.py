@@ -179,22 +179,22 @@ def check(command: str, *args: str) -> None:
     # These imports take seconds, so they run after the signal handlers are installed.
     from demo_t2v.inference.prompt_files import read_prompts
     from demo_t2v.model_zoo.resolve import resolve_for_config
-    from demo_t2v.training.config import AnyTrainConfig
 
     others, overrides, resume = extract_overrides(args)
     others = [arg for arg in others if arg != "--overwrite"]
     if len(others) != 2 or others[0] not in ("--config", "--cfg"):
         return  # other arguments are validated by the launched processes
-    kind = InferenceConfig if command == "generate" else AnyTrainConfig
     with log_only_conversions():
-        config = load(kind, Path(others[1]), overrides)
         if command == "train":
             from demo_t2v.training.checkpointing import parse_resume
             from demo_t2v.training.preflight import prepare_config
+            from demo_t2v.training.settings import load_run
 
             source = parse_resume(resume[-1] if resume else "auto")
-            prepare_config(config, source, before_launch=True)
+            requested = load_run(Path(others[1]), overrides, source).config
+            prepare_config(requested, source, before_launch=True)
             return
+        config = load(InferenceConfig, Path(others[1]), overrides)
         if config.infer_dataset.csv_path:
             read_prompts(config.infer_dataset.csv_path)
         resolve_for_config(config)

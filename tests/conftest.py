@@ -12,7 +12,6 @@ To save time, the tests differ from real runs in these ways:
 - `cached_loading` unties tied weights, and `quick_models` also turns off oneDNN.
 - Most workflow tests of the official model use the two-level UNet of `helpers/shallow_layout.py`.
 - The quick comparison with the official trainer saves no checkpoints.
-- The programs of earlier releases reuse the VAE's output for identical weights and latents.
 
 Fixtures import their dependencies lazily so that the xdist controller starts quickly.
 """
@@ -38,7 +37,7 @@ from helpers.systems import link_or_copy
 if TYPE_CHECKING:
     from demo_t2v.pipeline import DemoPipeline
 
-LONG_FILES = ("test_released.py", "test_web_page.py")
+LONG_FILES = ("test_web_page.py",)
 """Files that take long even without their `slow` tests."""
 FEW_CAPTIONS = ("demo_t2v.training.tasks.clip.SYNTHETIC_TOKENIZER_SAMPLES", 200)
 

@@ -9,12 +9,12 @@ import pytest
 from safetensors import safe_open
 from safetensors.torch import load_file, save_file
 
+from demo_t2v.core.checkpoint_state import SourceModel
 from demo_t2v.core.errors import ConfigError
 from demo_t2v.core.messages import warn_once
 from demo_t2v.data.video import write_video
 from demo_t2v.loaders.lora_files import METADATA
 from demo_t2v.loaders.model_folder import BUILT_IN, WEIGHT_NAME
-from demo_t2v.model_zoo.training_runs import SourceModel
 from demo_t2v.training.config import DenoiserTrainConfig, resolve_models
 from demo_t2v.training.provenance import check_sources, fingerprint_sources, pin_recorded_models
 from helpers import in_process

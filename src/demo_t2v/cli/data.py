@@ -9,7 +9,6 @@ import typer
 
 from demo_t2v.cli.options import drop_none
 from demo_t2v.cli.terminal import advise_on_device_errors, progress_bar
-from demo_t2v.config import load
 from demo_t2v.core.atomic_io import path_exists
 from demo_t2v.core.errors import ConfigError
 from demo_t2v.core.host_memory import check_frames_fit
@@ -123,9 +122,10 @@ def encode(
     An interrupted run resumes where it stopped. Several processes can run in parallel.
     """
     with progress_bar("starting", None):
-        from demo_t2v.training.config import AnyTrainConfig, DenoiserTrainConfig, resolve_models
+        from demo_t2v.training.config import DenoiserTrainConfig, resolve_models
+        from demo_t2v.training.settings import load_run
 
-        settings = resolve_models(load(AnyTrainConfig, config, overrides or []))
+        settings = resolve_models(load_run(config, overrides or []).config)
         if not isinstance(settings, DenoiserTrainConfig):
             raise ConfigError(
                 f"`demo-t2v data encode` supports only denoiser training configs, but {config} "

@@ -13,9 +13,7 @@ import typer
 
 from demo_t2v.cli.terminal import progress_bar
 from demo_t2v.core.messages import silence_library_logs
-from demo_t2v.core.run_folder import (
-    FINAL_FOLDER,
-)
+from demo_t2v.core.run_folder import RunFolder
 from demo_t2v.core.shell import join_command
 
 if TYPE_CHECKING:
@@ -44,14 +42,17 @@ def train_from_scratch(
     with progress_bar("preparing the clips", None):
         recipe = prepare_from_scratch(clips, out, minutes, overrides)
     last = recipe.load_stage(recipe.config.stages[-1])
-    if (out / FINAL_FOLDER).exists():
+    final = RunFolder(out).final
+    has_stages = all(recipe.load_stage(stage).log_dir.exists() for stage in recipe.config.stages)
+    is_unchanged = {*recipe.overrides} <= {*recipe.config.overrides}
+    if final.exists() and not has_stages and is_unchanged:  # the user has freed their disk space
         typer.echo(f"{out} is already finished. To train again, choose another --name.", err=True)
     else:
-        _show_training_clips(last, out)
+        if not final.exists():
+            _show_training_clips(last, out)
         train_recipe(recipe, minutes, spent=time.monotonic() - start, report=report)
     prompts = getattr(last, "preview_prompts", ())
-    model = (out / FINAL_FOLDER).as_posix()
-    command = ["demo-t2v", "generate", (*prompts, "PROMPT")[0], "--model", model]
+    command = ["demo-t2v", "generate", (*prompts, "PROMPT")[0], "--model", final.as_posix()]
     command += list_fps_options(last)
     typer.echo(f"To generate a video, run: {join_command(command)}", err=True)
 
@@ -65,7 +66,7 @@ def _show_training_clips(config: AnyTrainConfig, out: Path) -> None:
     write_clip_sheet(config, sheet := out.with_suffix(".jpg"))
     message = f"{sheet} shows the clips as the model sees them."
     if config.preview_prompts:
-        message += f" Previews will be in {config.log_dir / 'samples'}."
+        message += f" Previews will be in {RunFolder(config.log_dir).samples}."
     typer.echo(message, err=True)
 
 
@@ -90,6 +91,13 @@ def train_recipe(
         silence_library_logs()
     start, count = time.monotonic(), len(recipe.config.stages)
     stage = recipe.config.stages[0]
+    remembered = [
+        f"{item.name}.{override}"
+        for item in recipe.config.stages
+        for override in recipe.load_request(item).remembered.values()
+    ]
+    if remembered:
+        typer.echo(f"Using the overrides of earlier commands: {join_command(remembered)}", err=True)
 
     def get_advice() -> str:
         config = apply_deepspeed_config(recipe.load_stage(stage), world=1)

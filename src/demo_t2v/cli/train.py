@@ -3,26 +3,29 @@
 from __future__ import annotations
 
 import json
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from contextlib import ExitStack
 from pathlib import Path
-from typing import Annotated, Final
+from typing import TYPE_CHECKING, Annotated, Final
 
 import typer
 
 from demo_t2v.cli.recipe import train_from_scratch, train_recipe
 from demo_t2v.cli.terminal import advise_on_device_errors, progress_bar, reserve_stdout
-from demo_t2v.config import load
 from demo_t2v.config.values import check_device
 from demo_t2v.core.devices import use_device
 from demo_t2v.core.errors import ConfigError
 from demo_t2v.core.launch import get_world_size
 from demo_t2v.core.limits import MAX_MINUTES
 from demo_t2v.core.nodes import join_nodes
+from demo_t2v.core.shell import join_command
+
+if TYPE_CHECKING:
+    from demo_t2v.training.settings import RunRequest
 
 _EXAMPLES: Final = """Examples:
 
-demo-t2v train --clips my-clips --name my-motion
+demo-t2v train --clips my-clips --name my-motion --steps 400
 
 demo-t2v train --clips my-clips --from-scratch --minutes 30
 
@@ -60,6 +63,17 @@ def train(
             metavar="NAME|FOLDER|HUB_ID",
             help="Base model for --clips. Default: tiny, or the model of an existing run.",
         ),
+    ] = None,
+    steps: Annotated[
+        str | None,
+        typer.Option(metavar="N", help="Total number of training steps. Sets `num_steps`."),
+    ] = None,
+    lr: Annotated[str | None, typer.Option(metavar="RATE", help="Peak learning rate.")] = None,
+    batch_size: Annotated[
+        str | None, typer.Option(metavar="N", help="Clips per step, across all processes.")
+    ] = None,
+    rank: Annotated[
+        str | None, typer.Option(metavar="N", help="LoRA rank. Sets `lora.rank`.")
     ] = None,
     resume: Annotated[
         str,
@@ -108,7 +122,8 @@ def train(
 ) -> None:
     """Train a LoRA, fine-tune a model, or train a new model from scratch.
 
-    Run the same command again to resume from the latest checkpoint.
+    Run the same command again to resume from the latest checkpoint. A run remembers its options and
+    KEY=VALUE overrides.
     """
     try:
         device = check_device(device)
@@ -120,7 +135,9 @@ def train(
         "path_column": path_column,
         "caption_column": caption_column,
     }
+    flags = {"num_steps": steps, "lr": lr, "batch_size": batch_size, "lora.rank": rank}
     overrides = [
+        *(f"{key}={value}" for key, value in flags.items() if value is not None),
         *(overrides or []),
         *(
             f"train_dataset.{key}={json.dumps(str(value), ensure_ascii=False)}"
@@ -134,6 +151,7 @@ def train(
     # Building the training schemas is slow, so they are imported only for this command.
     if from_scratch or recipe is not None or minutes is not None:
         options = {"--config": config, "--model": model, "--resume": resume != "auto"}
+        options["--rank"] = from_scratch and rank
         _check_recipe_options(from_scratch, recipe, minutes, clips, name, options)
         with reserve_stdout() as report, dtype_advice, use_device(device):
             records = report if as_json else None
@@ -147,29 +165,59 @@ def train(
     join_nodes()  # one node may lack the device, the config or the clips
     with reserve_stdout() as report, dtype_advice, use_device(device), ExitStack() as stack:
         with progress_bar("starting", None):
-            from demo_t2v.training.config import AnyTrainConfig
+            from demo_t2v.cli.training_display import show_training
+            from demo_t2v.training import lora_config
+            from demo_t2v.training.checkpointing import parse_resume
+            from demo_t2v.training.finished_run import FinishedRunError
+            from demo_t2v.training.recipe.config import get_relocation_overrides
+            from demo_t2v.training.settings import format_override, load_run
 
+            source = {"--config": config, "--clips": clips, "--name": name, "--model": model}
             if clips is not None and config is None:
-                from demo_t2v.training.lora_config import discard_rejected_config, write_lora_config
-
-                stack.enter_context(discard_rejected_config(clips, name))
-                config = write_lora_config(clips, name, model, overrides)
+                stack.enter_context(lora_config.discard_rejected_config(clips, name))
+                config = lora_config.write_lora_config(clips, name, model, overrides)
+                implied = [format_override("train_dataset.folder", str(clips))]
             elif config is None or (clips, name, model) != (None, None, None):
                 raise ConfigError(
                     "Pass either --config FILE or --clips FOLDER. The options --name and --model "
                     "require --clips."
                 )
-            from demo_t2v.training.recipe.config import get_relocation_overrides
+            else:
+                implied = get_relocation_overrides(config)
+            request = load_run(config, [*implied, *overrides], parse_resume(resume))
+            if clips and (previews := lora_config.list_preview_overrides(request.config)):
+                request = load_run(config, [*implied, *overrides, *previews], parse_resume(resume))
+        try:
+            show_training(request, resume, clips, config, report if as_json else None)
+        except FinishedRunError as error:
+            words = [str(word) for pair in source.items() if pair[1] for word in pair]
+            words += ["--device", device] * (device != "auto")
+            error.remedy = _suggest_next_commands(words, overrides, request, error.num_steps)
+            raise
 
-            overrides = [*get_relocation_overrides(config), *overrides]
-            folder_override = {"train_dataset.folder": clips} if clips else None
-            requested = load(AnyTrainConfig, config, overrides, folder_override)
-            from demo_t2v.cli.training_display import show_training
-        from demo_t2v.training.config_record import prepare_recorded_config, warn_about_keep_every
 
-        prepare_recorded_config(requested, config, overrides)
-        warn_about_keep_every(requested, config)
-        show_training(requested, resume, clips, config, report if as_json else None)
+def _suggest_next_commands(
+    options: Sequence[str], overrides: Sequence[str], request: RunRequest, num_steps: int | None
+) -> str:
+    """Give the commands that continue a finished run and that start it over."""
+    from demo_t2v.training.config.redaction import redact
+
+    steps = [f"num_steps={num_steps * request.step_unit}"] if num_steps else []
+    skipped = ["num_steps"] * (request.config.num_steps < request.config_steps)  # only a trial
+    restart = [text for key, text in request.remembered.items() if key not in skipped]
+    restart += ["--resume", "none"]
+    values = request.config.model_dump(mode="json")
+    # The launcher's command is unknown, and a secret must not be printed.
+    if get_world_size() > 1 or redact(values) != values:
+        verb, command, others = "append", [], []
+    else:
+        verb, command = "run", ["demo-t2v", "train", *options]
+        others = [item for item in overrides if item.partition("=")[0] != "num_steps"]
+        restart = [*overrides, *restart]
+    resume = f"To continue, {verb} `{join_command([*command, *others, *steps])}`. " if steps else ""
+    return (
+        f"{resume}To start over and keep this model, {verb} `{join_command([*command, *restart])}`."
+    )
 
 
 def _check_recipe_options(
@@ -183,7 +231,7 @@ def _check_recipe_options(
     """Raise ConfigError if `--from-scratch`, `--recipe` or `--minutes` is used incorrectly."""
     if not from_scratch and recipe is None:
         raise ConfigError(
-            "--minutes requires --from-scratch or --recipe. For other runs, set num_steps=N."
+            "--minutes requires --from-scratch or --recipe. For other runs, pass --steps N."
         )
     if minutes is not None and not 0 < minutes < float("inf"):
         raise ConfigError(f"--minutes must be greater than 0, but got {minutes:g}.")

@@ -27,6 +27,17 @@ class FlagKey(str):
         return self
 
 
+class ScopedOverride(str):
+    """An override that the user typed with a prefix, such as a stage name, which errors repeat."""
+
+    scope: str
+
+    def __new__(cls, override: str, scope: str = "") -> Self:
+        self = super().__new__(cls, override)
+        self.scope = scope
+        return self
+
+
 def resolve_scalars(value: Any) -> Any:
     """Recursively apply YAML 1.1 typing, so that `no` becomes False and `3` becomes an int."""
     if isinstance(value, UnquotedScalar):

@@ -7,7 +7,7 @@ that each value can be converted according to the type of its config field.
 from __future__ import annotations
 
 import re
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 from typing import Any, Final
 
 import yaml
@@ -60,7 +60,9 @@ class _Loader(yaml.SafeLoader):
         return mapping
 
 
-def _check_size(events: Iterable[Any], source: str, max_values: int, max_length: int) -> None:
+def _check_size(
+    events: Iterable[Any], locate: Callable[[Any], str], max_values: int, max_length: int
+) -> None:
     """Raise ConfigError if a document is too large, counting aliases without expanding them."""
     values = 0
     length = 0
@@ -95,7 +97,7 @@ def _check_size(events: Iterable[Any], source: str, max_values: int, max_length:
             )
             problem = f"The YAML exceeds the limit of {limit}, counting repetitions by aliases."
         if problem:
-            raise ConfigError(f"{source}, line {event.start_mark.line + 1}: {problem}")
+            raise ConfigError(f"{locate(event.start_mark)}: {problem}")
 
 
 _Loader.add_constructor("tag:yaml.org,2002:str", _Loader.construct_text)
@@ -103,7 +105,11 @@ _Loader.add_implicit_resolver("tag:yaml.org,2002:null", re.compile("None$"), ["N
 
 
 def parse_yaml(
-    text: str, source: str, max_values: int = MAX_CONFIG_VALUES, max_length: int = MAX_CONFIG_BYTES
+    text: str,
+    source: str,
+    max_values: int = MAX_CONFIG_VALUES,
+    max_length: int = MAX_CONFIG_BYTES,
+    names_line: bool = True,
 ) -> Any:
     """Parse a YAML string. Raises ConfigError with `source` as the message prefix.
 
@@ -111,13 +117,17 @@ def parse_yaml(
     """
     if len(text) > max_length:
         raise ConfigError(f"{source}: The YAML exceeds the limit of {max_length:,} characters.")
+
+    def locate(mark: Any) -> str:
+        return f"{source}, line {mark.line + 1}" if names_line else source
+
     if "\t" in text:
         text = text.expandtabs() if text.lstrip()[:1] in ("{", "[") else _TAB.sub(" ", text)
     try:
         try:
-            _check_size(yaml.parse(str(text), _FAST_LOADER), source, max_values, max_length)
+            _check_size(yaml.parse(str(text), _FAST_LOADER), locate, max_values, max_length)
         except yaml.YAMLError:  # LibYAML rejects some documents that PyYAML accepts
-            _check_size(yaml.parse(text, _Loader), source, max_values, max_length)
+            _check_size(yaml.parse(text, _Loader), locate, max_values, max_length)
         return yaml.load(text, _Loader)
     except ConfigError:
         raise
@@ -126,7 +136,7 @@ def parse_yaml(
         problem = str(error.problem)
         if type(error) is not yaml.MarkedYAMLError:  # raised by PyYAML rather than by `_Loader`
             problem = f"Invalid YAML.{_suggest_fix(text, mark, problem)}"
-        raise ConfigError(f"{source}, line {mark.line + 1}: {problem}") from None
+        raise ConfigError(f"{locate(mark)}: {problem}") from None
     except Exception:  # a mismatched tag such as `!!int abc` can raise anything
         raise ConfigError(f"{source}: Invalid YAML.") from None
 

@@ -75,6 +75,16 @@ class VideoError(UserError):
     """Raised when a video cannot be decoded or frames cannot be written."""
 
 
+class NewerFormatError(UserError):
+    """Raised when a stored file has a format that only a newer release can read."""
+
+    def __init__(self, path: object, version: object, supported: int) -> None:
+        super().__init__(
+            f"{path} was written by a newer version of demo-t2v (format {version}, but this "
+            f"version supports up to {supported}). Upgrade demo-t2v to read it."
+        )
+
+
 class EvaluationError(UserError):
     """Raised when a model or video cannot be evaluated, or a report cannot be read or written.
 

@@ -23,7 +23,7 @@ from pathlib import Path
 from typing import Any, Final
 
 from demo_t2v.conditioning.motion_tokens import WEIGHT_NAME as TOKEN_WEIGHT_NAME
-from demo_t2v.core.run_folder import get_run_folder
+from demo_t2v.core.run_folder import RunFolder
 from demo_t2v.core.weight_files import read_safetensors_header
 from demo_t2v.loaders.file_sources import OFFICIAL_REPOSITORIES
 from demo_t2v.loaders.model_folder import (
@@ -137,7 +137,7 @@ def get_public_base_name(name: Path, folder: Path) -> str:
     if hub := _HUB_SNAPSHOT.search(folder.as_posix()):
         return f"{hub['owner']}/{hub['name']}"
     path = Path(os.path.abspath(name))  # noqa: PTH100 (a link keeps the name that the user chose)
-    return (get_run_folder(path) or path).name
+    return (run.path if (run := RunFolder.containing(path)) else path).name
 
 
 def set_base_model_name(unet: Any, folder: Path) -> None:

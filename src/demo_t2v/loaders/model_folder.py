@@ -23,12 +23,7 @@ from demo_t2v.core.base_paths import ASSETS_FOLDER, find_base_path
 from demo_t2v.core.errors import MissingTensorsError, ModelError, summarize_error
 from demo_t2v.core.extras import has_version
 from demo_t2v.core.messages import warn_once
-from demo_t2v.core.run_folder import (
-    CHECKPOINTS_FOLDER,
-    FINAL_FOLDER,
-    MODEL_INDEX,
-    RAW_WEIGHTS,
-)
+from demo_t2v.core.run_folder import LORA_WEIGHTS, MODEL_INDEX, RAW_WEIGHTS, RunFolder
 from demo_t2v.core.weight_files import check_weight_file
 from demo_t2v.models.hub_kernels import disable_hub_kernels
 
@@ -86,7 +81,7 @@ BASE_VERSION_KEY: Final = "base_model_version"
 BASE_HASH_KEY: Final = "base_model_hash"
 """Identifies the weights of a base model that is not built in. Added in version 0.24."""
 BASE_KEY: Final = "base_model"
-WEIGHT_NAME: Final = "pytorch_lora_weights.safetensors"
+WEIGHT_NAME: Final = LORA_WEIGHTS
 """The diffusers file name for a LoRA."""
 HUB_OPTIONS: Final = ("cache_dir", "force_download", "local_files_only", "revision", "token")
 """The diffusers loading options that `core.hub.download` accepts."""
@@ -95,9 +90,9 @@ DEFAULT_KEYS: Final = ("num_inference_steps", "guidance_scale", "negative_prompt
 _TRAINING_SOURCE_FILES: Final = (
     "**/config.json",
     MODEL_INDEX,
-    f"{FINAL_FOLDER}/{MODEL_INDEX}",
+    (RunFolder(Path()).final / MODEL_INDEX).as_posix(),
     RAW_WEIGHTS,
-    f"{CHECKPOINTS_FOLDER}/*/{RAW_WEIGHTS}",
+    (RunFolder(Path()).checkpoints / "*" / RAW_WEIGHTS).as_posix(),
     "*.pth",
     "*/*.pth",
 )

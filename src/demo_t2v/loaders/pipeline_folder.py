@@ -22,11 +22,7 @@ from demo_t2v.conditioning.vocabulary import Vocabulary
 from demo_t2v.core.atomic_io import make_readable, path_exists
 from demo_t2v.core.errors import ModelError, summarize_error
 from demo_t2v.core.extras import get_repository_url
-from demo_t2v.core.run_folder import (
-    CHECKPOINTS_FOLDER,
-    MODEL_INDEX,
-    STATE_FILE,
-)
+from demo_t2v.core.run_folder import MODEL_INDEX, STATE_FILE, RunFolder
 from demo_t2v.core.shell import join_command
 from demo_t2v.loaders.base_model import set_base_model_name
 from demo_t2v.loaders.file_sources import is_official_checkpoint
@@ -326,7 +322,7 @@ def _check_format(name: str, folder: Path) -> None:
     """Raise ModelError for training outputs and official files, before any download."""
     if (folder / MODEL_INDEX).is_file():
         return
-    if (folder / STATE_FILE).is_file() or (folder / CHECKPOINTS_FOLDER).is_dir():
+    if (folder / STATE_FILE).is_file() or RunFolder(folder).checkpoints.is_dir():
         raise ModelError(
             f"{name} is a training run or checkpoint, not a model folder. Load it with "
             "demo_t2v.model_zoo.resolve.load_pipeline."

@@ -13,10 +13,10 @@ from pathlib import Path
 from typing import Final
 
 from demo_t2v.core.atomic_io import atomic_write
+from demo_t2v.core.checkpoint_state import SourceModel
 from demo_t2v.core.errors import ModelError, UserError
 from demo_t2v.core.file_names import compute_short_hash
 from demo_t2v.loaders.file_sources import is_official_checkpoint
-from demo_t2v.loaders.model_folder import BUILT_IN, DEFAULT_MODEL, FORMER_DEFAULT_MODEL
 from demo_t2v.model_zoo.fingerprint import (
     FINGERPRINT,
     fingerprint_weights,
@@ -24,7 +24,7 @@ from demo_t2v.model_zoo.fingerprint import (
     get_cached_folder,
     log_conversion,
 )
-from demo_t2v.model_zoo.training_runs import Checkpoint, SourceModel, list_checkpoints, read_sources
+from demo_t2v.model_zoo.training_runs import Checkpoint, has_source_weights, list_checkpoint_models
 
 _VERSION: Final = 1  # increment when the conversion output changes
 _PREFIX: Final = "checkpoint-"
@@ -56,10 +56,10 @@ def get_cached_checkpoint(
     Raises:
         ModelError: If a source model is missing or has changed since training.
     """
-    sources = read_sources(checkpoint.state)
+    sources, model = checkpoint.state.sources or {}, checkpoint.state.model or {}
     hashes = [fingerprint_weights(file, ()) for file in checkpoint.files]
     hashes += [source.fingerprint for source in sources.values()]
-    fingerprint = compute_short_hash(json.dumps([_VERSION, hashes, checkpoint.state["model"]]))
+    fingerprint = compute_short_hash(json.dumps([_VERSION, hashes, model]))
 
     @cache
     def locate(key: str) -> Path:
@@ -76,7 +76,7 @@ def get_cached_checkpoint(
         return locate("clip")
 
     def write(folder: Path) -> None:
-        for key, _ in checkpoint.state["model"]["components"].values():
+        for key, _ in model["components"].values():
             locate(key)  # report a missing source before the slow import
         from demo_t2v.model_zoo.checkpoint_pipeline import copy_image_encoder, load_checkpoint
 
@@ -110,17 +110,15 @@ def _locate_source(
 
     def list_candidates() -> Iterator[Path]:
         yield Path(source.folder)
-        if source.name == DEFAULT_MODEL:
-            yield BUILT_IN[FORMER_DEFAULT_MODEL]
         for name in (base.as_posix(), source.name) if base else (source.name,):
-            related = (Path(name), *list_checkpoints(Path(name)))
+            related = (Path(name), *list_checkpoint_models(Path(name)))
             if checkpoint.folder.resolve() not in map(Path.resolve, related):  # avoid a cycle
                 with suppress(UserError):
                     yield resolve(name)
 
     problem = "was not found"
     for folder in filter(Path.is_dir, list_candidates()):
-        if source.matches(folder):
+        if has_source_weights(folder, source):
             return folder
         problem = "has changed since training"
     raise ModelError(

@@ -78,7 +78,8 @@ def load_checkpoint(checkpoint: Checkpoint, locate: Callable[[str], Path]) -> De
     ModelError if a source model is unavailable or the weights are incomplete.
     """
     silence_library_logs()
-    model = checkpoint.state["model"]
+    model = checkpoint.state.model
+    assert model is not None
     trained = {key: value for file in checkpoint.files for key, value in read_tensors(file).items()}
     folders = {
         name: get_component_folder(locate(key), subfolder)

@@ -24,7 +24,7 @@ from demo_t2v.core.devices import resolve_device
 from demo_t2v.core.errors import ModelError
 from demo_t2v.core.file_names import compute_short_hash
 from demo_t2v.core.messages import quote_value, warn_once
-from demo_t2v.core.run_folder import MODEL_INDEX
+from demo_t2v.core.run_folder import MODEL_INDEX, RunFolder
 from demo_t2v.loaders.base_model import find_built_in_base
 from demo_t2v.loaders.file_sources import OFFICIAL_REPOSITORIES, is_official_checkpoint
 from demo_t2v.loaders.model_folder import (
@@ -228,7 +228,7 @@ def _find_folder(
         hint = suggest_clone(folder) or hint
         if is_folder and _holds_lora(folder):
             problem, hint = "is a LoRA, not a model", suggest_lora_usage(folder)
-        elif is_folder and (folder / "metrics.jsonl").is_file():
+        elif is_folder and RunFolder(folder).metrics.is_file():
             problem = "is a training run without a checkpoint"
             hint = "Wait for its first checkpoint, or stop the run with Ctrl-C to save one."
         raise ModelError(f"The model {quote_value(name)} {problem}. {hint}")

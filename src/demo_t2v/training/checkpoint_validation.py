@@ -6,14 +6,14 @@ Every rank checks the files of all ranks, so that all ranks resume from the same
 from __future__ import annotations
 
 import json
-from collections.abc import Mapping
 from pathlib import Path
-from typing import Any, Final
+from typing import Final
 from zipfile import BadZipFile, ZipFile
 
 from safetensors import SafetensorError, safe_open
 
-from demo_t2v.core.run_folder import DEEPSPEED_STATE, OPTIMIZER_STATE, RAW_WEIGHTS
+from demo_t2v.core.checkpoint_state import CheckpointState
+from demo_t2v.core.run_folder import DEEPSPEED_STATE
 from demo_t2v.training.distributed.base import Engine
 
 _FILE_DESCRIPTIONS: Final = {
@@ -28,23 +28,20 @@ _LEGACY_TORCH_HEADER: Final = b"\x80\x02\x8a\x0a"
 """The first bytes of a file that `torch.save` wrote in its format without a ZIP index."""
 
 
-def list_required_files(folder: Path, state: Mapping[str, Any]) -> list[Path]:
-    """List the files that are needed to resume, given the contents of `state.json`."""
-    is_zero = state["kind"] != Engine.kind
-    version_1_names = (RAW_WEIGHTS, DEEPSPEED_STATE if is_zero else OPTIMIZER_STATE)
-    files = [folder / name for name in state.get("files", version_1_names)]
-    if is_zero and any((folder / DEEPSPEED_STATE).glob("*")):
-        stage = int(state["kind"].removeprefix("ZeRO stage "))
+def list_required_files(folder: Path, state: CheckpointState) -> list[Path]:
+    """List the files that are needed to resume."""
+    files = [folder / name for name in state.files]
+    if state.kind != Engine.kind and any((folder / DEEPSPEED_STATE).glob("*")):
+        stage = int(state.kind.removeprefix("ZeRO stage "))
         files += _list_zero_files(folder / DEEPSPEED_STATE, stage, state)
     return files
 
 
-def _list_zero_files(folder: Path, stage: int, state: Mapping[str, Any]) -> list[Path]:
+def _list_zero_files(folder: Path, stage: int, state: CheckpointState) -> list[Path]:
     """List the files that DeepSpeed writes for all ranks."""
-    # Checkpoints before version 4 do not record the precision.
-    is_bf16 = state.get("precision") == "bf16" or any(folder.glob("bf16_*"))
+    is_bf16 = state.precision == "bf16" or any(folder.glob("bf16_*"))  # it may be unrecorded
     prefix = "bf16_" if is_bf16 else ""
-    shards = [f"zero_pp_rank_{rank}_mp_rank_00" for rank in range(state["processes"])]
+    shards = [f"zero_pp_rank_{rank}_mp_rank_00" for rank in range(state.processes)]
     models = shards if stage == 3 else ["mp_rank_00"]
     return [
         *(folder / f"{name}_model_states.pt" for name in models),

@@ -1,4 +1,4 @@
-"""Export a trained model to `final/`, without changing the files of a finished run.
+"""Export a trained model to `final/`, without replacing another model or changing a finished one.
 
 Output folders identify their model and LoRA by file hashes. Another version of this package or of a
 library writes slightly different files for the same weights, which would count as another model.
@@ -10,7 +10,7 @@ import ast
 import json
 import logging
 from pathlib import Path
-from typing import Final
+from typing import Final, Literal
 
 import torch
 from safetensors import SafetensorError, safe_open
@@ -19,13 +19,16 @@ from demo_t2v.core.atomic_io import (
     make_folder,
     move_path,
     remove_replaced_files,
-    sync_to_disk,
     sync_tree,
     temporary_path,
 )
-from demo_t2v.core.errors import UserError
-from demo_t2v.core.run_folder import FINAL_FOLDER, MODEL_INDEX
-from demo_t2v.core.weight_files import has_same_weights
+from demo_t2v.core.errors import ConfigError, UserError
+from demo_t2v.core.run_folder import (
+    MODEL_INDEX,
+    RunFolder,
+    choose_backup_folder,
+    rename_output,
+)
 from demo_t2v.loaders.lora_files import read_lora
 from demo_t2v.loaders.model_folder import (
     BASE_KEY,
@@ -35,6 +38,8 @@ from demo_t2v.loaders.model_folder import (
     iter_components,
 )
 from demo_t2v.training.config import TrainConfig
+from demo_t2v.training.config_record import read_recorded_config
+from demo_t2v.training.provenance import NEW_RUN_ADVICE
 from demo_t2v.training.task import Task
 
 _SAMPLING_KEYS: Final = (*DEFAULT_KEYS, "guidance_interval")
@@ -43,52 +48,68 @@ _log = logging.getLogger(__name__)
 
 
 def export_model(task: Task, config: TrainConfig, was_finished: bool) -> None:
-    """Atomically export the trained model, keeping other files in `final/` such as a model card.
+    """Export the trained model to `final/`.
 
-    If the run `was_finished` before this command and `final/` has its weights, only missing or
-    corrupt files are written, and files for which `config` sets other defaults or `model` keys.
+    A model with other weights is moved to `final-previous-N` first. If `final/` already has these
+    weights, only the files that are missing, corrupt or have other sampling defaults are written.
+
+    Raises:
+        ConfigError: If the run `was_finished` before this command, and only its LoRA scale differs.
     """
-    final = config.log_dir / FINAL_FOLDER
+    final = RunFolder(config.log_dir).final
     with temporary_path(final) as partial:
         task.export(partial)
+        sync_tree(partial)
         files = [file for file in partial.rglob("*") if file.is_file()]
         pairs = [(final / file.relative_to(partial), file) for file in files]
-        weights = [(old, new) for old, new in pairs if new.suffix == ".safetensors"]
-        if was_finished and weights and all(_has_same_tensors(*pair) for pair in weights):
-            for old, new in pairs:
-                if new.suffix != ".safetensors" and not _can_keep(old, new, config):
-                    _log.warning("Writing %s, which is missing, corrupt or out of date.", old)
-                    make_folder(old.parent)
-                    sync_to_disk(new)
-                    move_path(new, old)
-                elif old in (final / MODEL_INDEX, final / "unet/config.json"):
-                    _warn_about_kept_values(old, new)
-        else:
-            old = final / WEIGHT_NAME
-            new = partial / WEIGHT_NAME
-            if old.is_file() and new.is_file() and has_same_weights(old, new):
-                new.unlink()
-            sync_tree(partial)
+        weights = {old: _compare(old, new) for old, new in pairs if new.suffix == ".safetensors"}
+        if was_finished and "scale" in weights.values():
+            raise ConfigError(
+                f"The LoRA in {final} was trained with another `lora.alpha`. Restore that value. "
+                f"{NEW_RUN_ADVICE}"
+            )
+        is_lora = [*weights] == [final / WEIGHT_NAME]
+        holds_base = is_lora and (final / MODEL_INDEX).is_file()
+        unmatched = not holds_base and {*final.glob("**/*.safetensors")} - weights.keys()
+        if {"other", "scale"} & {*weights.values()} or (
+            unmatched and "same" not in weights.values()
+        ):
+            backup = choose_backup_folder(final)
+            moved = WEIGHT_NAME if holds_base else ""
+            rename_output(final / moved, backup / moved)
+            _log.warning("The previous model was moved to %s.", backup)
+        if not final.exists():
             move_path(partial, final)
+            return
+        for old, new in pairs:
+            is_valid = weights[old] == "same" if old in weights else _can_keep(old, new, config)
+            if not (is_valid and old.exists()):
+                if was_finished:
+                    _log.warning("Writing %s, which is missing, corrupt or out of date.", old)
+                make_folder(old.parent)
+                move_path(new, old)
     remove_replaced_files(final)
 
 
-def _has_same_tensors(old: Path, new: Path) -> bool:
+def _compare(old: Path, new: Path) -> Literal["same", "scale", "other", "unusable"]:
     """Compare two weight files one tensor at a time, and the metadata that affects the result."""
     try:
         with safe_open(old, "pt") as stored, safe_open(new, "pt") as exported:
             names = exported.keys()
             if stored.keys() != names:
-                return False
+                return "other"
             if not all(torch.equal(stored.get_tensor(n), exported.get_tensor(n)) for n in names):
-                return False
+                return "other"
             if new.name == WEIGHT_NAME:  # the other peft settings depend on the version of peft
-                return _read_alphas(old) == _read_alphas(new)
+                return "same" if _read_alphas(old) == _read_alphas(new) else "scale"
             metadata = stored.metadata() or {}
             expected = exported.metadata() or {}
-            return all(metadata[key] == expected[key] for key in metadata.keys() & expected.keys())
-    except _READ_ERRORS:
-        return False
+            shared = metadata.keys() & expected.keys()
+            return "same" if all(metadata[key] == expected[key] for key in shared) else "other"
+    except (FileNotFoundError, SafetensorError):
+        return "unusable"
+    except _READ_ERRORS:  # the file may be intact, so it must be kept
+        return "other"
 
 
 def _read_alphas(lora: Path) -> dict[str, float]:
@@ -117,34 +138,16 @@ def _can_keep(old: Path, new: Path, config: TrainConfig) -> bool:
 
 
 def _can_keep_index(old: Path, new: Path, config: TrainConfig) -> bool:
-    """Return True if an index names all components and has the defaults that `config` sets."""
+    """Return True if an index names all components and has the config's sampling defaults.
+
+    A default that neither this config nor the run's previous one sets stays as it was exported.
+    """
     stored = json.loads(old.read_bytes())
     exported = json.loads(new.read_bytes())
     get_base_model_folder(old.parent, stored)  # raises ModelError if the base model has moved
     required = {name for name, _, _ in iter_components(exported)}
     required |= exported.keys() & {"_class_name", BASE_KEY}
     defaults = stored.keys() & _SAMPLING_KEYS
-    requested = [key for key in defaults if getattr(config, key, None) is not None]
+    configs = dict(config), read_recorded_config(RunFolder(config.log_dir))
+    requested = [key for key in defaults if any(item.get(key) is not None for item in configs)]
     return required <= stored.keys() and all(stored[key] == exported.get(key) for key in requested)
-
-
-def _warn_about_kept_values(old: Path, new: Path) -> None:
-    """Warn if a kept file has values that a new export would not have, as for a removed key."""
-    stored = json.loads(old.read_bytes())
-    exported = json.loads(new.read_bytes())
-    keys = (
-        _SAMPLING_KEYS
-        if new.name == MODEL_INDEX
-        else [k for k in exported if not k.startswith("_")]
-    )
-    kept = [
-        f"{key}={json.dumps(stored[key], ensure_ascii=False)}"
-        for key in keys
-        if stored.get(key) not in (None, exported.get(key))
-    ]
-    if kept:
-        _log.warning(
-            "%s keeps %s, which the config does not set. To export the default instead, move "
-            "this file elsewhere and run the command again.",
-            *(old, ", ".join(kept)),
-        )

@@ -20,7 +20,7 @@ from demo_t2v.core.devices import get_process_device, is_cpu_training
 from demo_t2v.core.errors import ConfigError, MotionTokenError, UserError
 from demo_t2v.core.launch import get_world_size
 from demo_t2v.core.run_folder import (
-    FINAL_FOLDER,
+    RunFolder,
 )
 from demo_t2v.data.clips.whole_clips import read_evenly_spaced_frames
 from demo_t2v.diffusion.noise import compute_shifted_timesteps
@@ -197,7 +197,7 @@ def learn_motion_token(
     run = config.log_dir / _compute_run_name(config, model, clips)
     config = config.model_copy(update={"log_dir": run})
     yield from train(MotionTokenTask(config, pipeline, _encode_clips(pipeline, clips)), config)
-    MotionToken.read(run / FINAL_FOLDER / WEIGHT_NAME).save(out)
+    MotionToken.read(RunFolder(run).final / WEIGHT_NAME).save(out)
     shutil.rmtree(run)
 
 

@@ -30,8 +30,6 @@ ELEMENTWISE_OPTIMIZERS: Final[Mapping[str, type[torch.optim.Optimizer]]] = {
 """Optimizers that update each weight independently and therefore work on sharded weights."""
 SHARED_ARGUMENTS: Final = ("lr", "betas", "eps", "weight_decay")
 """Optimizer arguments that have their own config keys."""
-_COUPLED_OPTIMIZERS: Final = ("adam", "adamax", "nadam", "radam", "rmsprop")
-"""Optimizers that add the weight decay to the gradient and then normalize the sum."""
 
 
 def compute_lr_multiplier(config: TrainConfig, step: int) -> float:
@@ -87,15 +85,7 @@ def get_optimizer_defaults(name: str) -> dict[str, Any]:
 
 
 def check_optimizer(config: TrainConfig) -> None:
-    """Raise ConfigError if the optimizer rejects `optimizer_args`, and warn about L2 decay."""
-    has_default_decay = config.weight_decay and "weight_decay" not in config.model_fields_set
-    is_decoupled = config.optimizer_args.get("decoupled_weight_decay")
-    if has_default_decay and config.optimizer in _COUPLED_OPTIMIZERS and not is_decoupled:
-        warn_once(
-            f"`optimizer: {config.optimizer}` adds the default `weight_decay` of "
-            f"{config.weight_decay:g} to the gradient as an L2 penalty, which can shrink "
-            "pretrained weights to zero. Set `weight_decay: 0` or `optimizer: adamw`."
-        )
+    """Raise ConfigError if the optimizer rejects `optimizer_args`."""
     if not config.optimizer_args:
         return
     if config.optimizer not in ELEMENTWISE_OPTIMIZERS:

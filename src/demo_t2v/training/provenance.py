@@ -8,9 +8,10 @@ from pathlib import Path
 from typing import Final, TypeVar
 
 from demo_t2v.core.base_paths import find_base_path
+from demo_t2v.core.checkpoint_state import SourceModel
 from demo_t2v.core.errors import ConfigError, ModelError
 from demo_t2v.core.messages import warn_once
-from demo_t2v.core.run_folder import CHECKPOINTS_FOLDER, FINAL_FOLDER
+from demo_t2v.core.run_folder import RunFolder
 from demo_t2v.loaders.base_model import (
     CUSTOM,
     find_built_in_base,
@@ -28,10 +29,9 @@ from demo_t2v.model_zoo.fingerprint import DEMO_COMPONENTS, fingerprint_weights
 from demo_t2v.model_zoo.resolve import resolve
 from demo_t2v.model_zoo.training_runs import (
     Checkpoint,
-    SourceModel,
+    has_source_weights,
     is_training_output,
-    list_checkpoints,
-    read_sources,
+    list_checkpoint_models,
 )
 from demo_t2v.models.unet import DemoUNet
 from demo_t2v.training.config import DenoiserTrainConfig, TrainConfig
@@ -47,8 +47,8 @@ _COMPONENTS: Final[Mapping[str, tuple[str, ...]]] = {
 """The config keys that name pretrained models, and the components that each one provides."""
 MODEL_KEYS: Final = tuple(_COMPONENTS)
 NEW_RUN_ADVICE: Final = (
-    "To start a new run instead of resuming, choose another --name (with --clips), set a new "
-    "`log_dir` and, if used, `latents` (with --config), or rename the stage's folder (in a recipe)."
+    "To start over and keep the earlier work, pass --resume none, or in a recipe, rename the "
+    "stage's folder."
 )
 _INITIAL_LORA: Final = "lora.pretrained"
 Config = TypeVar("Config", bound=TrainConfig)
@@ -118,14 +118,18 @@ def _find_recorded_folder(name: str, source: SourceModel | None) -> Path | None:
     folder = Path(source.folder)
     is_hub_model = f"models--{name.replace('/', '--')}" in folder.parts
     is_ambiguous = name in BUILT_IN or (is_hub_model and Path(name).exists())
-    if is_ambiguous and not source.matches(Path(name)) and source.matches(folder):
+    if (
+        is_ambiguous
+        and not has_source_weights(Path(name), source)
+        and has_source_weights(folder, source)
+    ):
         return folder
     return None
 
 
 def _was_built_in(name: str, source: SourceModel | None) -> bool:
     """Return True if a run started from the built-in model `name`, and not from a local folder."""
-    if source is None:  # before version 0.6, a run folder or checkpoint could not be a base model
+    if source is None:  # such a run cannot have started from a run folder or checkpoint
         return not any(any(Path(name).glob(files)) for files in ("config.json", "*/config.json"))
     folder = find_base_path(Path(), source.folder)
     if folder.is_relative_to(BUILT_IN[name].resolve().parent):  # includes `tiny-0.6` for `tiny`
@@ -135,14 +139,14 @@ def _was_built_in(name: str, source: SourceModel | None) -> bool:
 
 
 def keep_former_default_model(config: Config, recorded: Mapping[str, SourceModel]) -> Config:
-    """Return a resolved config that uses the weights of `tiny` that a run of 0.6 started from."""
+    """Return a resolved config that uses the weights of `tiny` that its run started from."""
     current, former = BUILT_IN[DEFAULT_MODEL], BUILT_IN[FORMER_DEFAULT_MODEL]
     keys = [
         key
         for key, source in recorded.items()
         if getattr(config, key, None) == current
-        and not source.matches(current)
-        and source.matches(former)
+        and not has_source_weights(current, source)
+        and has_source_weights(former, source)
     ]
     if keys:
         warn_once(f"Resuming with {FORMER_DEFAULT_MODEL}, the weights that this run started from.")
@@ -187,45 +191,51 @@ def check_sources(
         raise ConfigError(f"{checkpoint} was trained {origin}, but {problem}. {NEW_RUN_ADVICE}")
 
 
-def check_base_outside_log_dir(config: TrainConfig) -> None:
-    """Raise ConfigError if the run would overwrite a base model that it or its result needs."""
-    for key in ("base", "teacher"):
-        if (folder := getattr(config, key, None)) is not None:
-            _check_final_folder(config, _find_lora_base(folder) or folder)
-    base: Path | None = getattr(config, "base", None)
-    if base is None or not is_training_output(base):
-        return
-    log_dir, path = config.log_dir.resolve(), base.resolve()
-    if path == log_dir or path.is_relative_to(log_dir / CHECKPOINTS_FOLDER):
-        raise ConfigError(
-            f"The base model {base} belongs to this run's own `log_dir`. Set a new `log_dir` to "
-            "start a new run from these weights, or restore the original `base` (`pretrained`) to "
-            "resume."
-        )
+def check_base_outside_log_dir(config: TrainConfig, is_resumed: bool) -> None:
+    """Raise ConfigError if the run would move or replace a model that it starts from.
+
+    A LoRA may be trained for a model in the run's own `final/`, to which it only adds a file.
+    """
+    run = RunFolder(config.log_dir)
+    for key, folder in list_source_paths(config).items():
+        is_own_run = folder.resolve() == run.path.resolve() and is_training_output(folder)
+        is_in_final = folder.resolve().is_relative_to(run.final.resolve())
+        if is_in_final and key != _INITIAL_LORA and is_lora_run(config):
+            continue
+        if is_resumed and key == _INITIAL_LORA:  # the checkpoint replaces its weights
+            continue
+        if is_in_final and is_resumed and getattr(config, "distillation", None) is None:
+            continue  # the export keeps that model
+        if is_own_run or (folder.exists() and run.holds_output(folder)):
+            raise ConfigError(
+                f"The run in {run.path} would replace {folder}, which it starts from (`{key}`). To "
+                "start a new run from these weights, choose another --name or `log_dir`. To "
+                f"resume, restore the original `{key}`."
+            )
+
+
+def list_source_paths(config: TrainConfig) -> dict[str, Path]:
+    """Return the paths of the pretrained models that a run needs, by config key."""
+    paths = {key: getattr(config, key, None) for key in MODEL_KEYS}
+    paths[_INITIAL_LORA] = getattr(getattr(config, "lora", None), "pretrained", None)
+    sources = {key: path for key, path in paths.items() if path is not None}
+    base = _find_lora_base(sources["base"]) if "base" in sources else None
+    if base and RunFolder(config.log_dir).holds_output(base):
+        sources["base"] = base
+    return sources
+
+
+def is_lora_run(config: TrainConfig) -> bool:
+    """Return True if a run exports only a LoRA file."""
+    return bool(getattr(config, "lora", None) and not getattr(config, "distillation", None))
 
 
 def _find_lora_base(path: Path) -> Path | None:
     """Return the base model of a LoRA run or checkpoint, or None for any other model."""
     if is_training_output(path):
         with suppress(ModelError):  # reported when the model is resolved
-            state = Checkpoint.read(max(list_checkpoints(path), default=path)).state
-            base = read_sources(state).get("base")
-            if base and state.get("model", {}).get("lora_scale"):
+            state = Checkpoint.read(max(list_checkpoint_models(path), default=path)).state
+            base = state.get_source("base")
+            if base and (state.model or {}).get("lora_scale"):
                 return Path(base.folder)
     return None
-
-
-def _check_final_folder(config: TrainConfig, source: Path) -> None:
-    """If the export would overwrite `source`, refuse distillation and warn about other runs."""
-    final = config.log_dir / FINAL_FOLDER
-    if not (source.is_dir() and final.is_dir() and source.samefile(final)):
-        return
-    if getattr(config, "distillation", None) is not None:
-        raise ConfigError(
-            f"Distillation would overwrite its teacher's weights in {final}. Set a new `log_dir`."
-        )
-    if getattr(config, "lora", None) is None:  # a LoRA only adds a file, which the model ignores
-        warn_once(
-            f"This run will overwrite the weights that it starts from, in {final}. To keep them, "
-            "stop the run and set a new `log_dir`."
-        )

@@ -2,10 +2,9 @@
 
 After each save, a run keeps these checkpoints:
 
-- The latest `keep_last`. Before a save that may not fit on the disk, only the latest one stays.
-- The first one at or after each multiple of `keep_every`, even if the disk is full.
-- Those that an earlier command kept with one of these settings, unless the current command sets
-  that key itself. The `keeps` field of `state.json` passes the rules on to later checkpoints.
+- The latest `keep_last`. If the user has not set this key and a save may not fit on the disk, only
+  the latest one stays.
+- The first one at or after each multiple of `keep_every`.
 - The latest intact one, links, and folders that the user has reduced to their LoRA file.
 
 The LoRA file of a deleted checkpoint stays until the next save, because another process may be
@@ -15,28 +14,17 @@ about to load it. A marker file distinguishes such a folder from one that the us
 from __future__ import annotations
 
 import errno
-import json
 import logging
 import os
 import shutil
-from collections.abc import Callable, Collection, Iterator
-from contextlib import contextmanager, suppress
-from functools import cached_property
+from collections.abc import Callable, Collection
+from contextlib import suppress
 from itertools import dropwhile, pairwise
 from pathlib import Path
-from typing import Final, Literal, NamedTuple
-
-from pydantic import PositiveInt, TypeAdapter
+from typing import Final
 
 from demo_t2v.core.atomic_io import get_free_space
-from demo_t2v.core.run_folder import (
-    CHECKPOINT_CONTENTS,
-    CHECKPOINT_NAME_PATTERN,
-    STATE_FILE,
-    list_step_folders,
-    parse_step,
-)
-from demo_t2v.loaders.model_folder import WEIGHT_NAME
+from demo_t2v.core.run_folder import LORA_WEIGHTS, RunFolder, contains_only_lora, parse_step
 from demo_t2v.training.config import TrainConfig
 
 _PRUNED_MARKER: Final = ".pruned"
@@ -45,47 +33,22 @@ _SIZE_MARGIN: Final = 1.1
 _log = logging.getLogger(__name__)
 
 
-class KeepRule(NamedTuple):
-    """A `keep_last` or `keep_every` setting, which `state.json` stores as a pair of numbers."""
-
-    value: PositiveInt
-    last_step: PositiveInt
-    """The last step whose checkpoint the setting applies to."""
-
-
-KeepRules = dict[Literal["keep_last", "keep_every"], KeepRule]
-
-
 class CheckpointPruner:
-    """Prunes a run's `checkpoints` folder. In each method, `step` is the run's current step."""
+    """Prunes the checkpoints of a run. In each method, `step` is the run's current step."""
 
-    def __init__(self, folder: Path, config: TrainConfig, check: Callable[[Path], object]) -> None:
-        self.folder = folder
+    def __init__(self, config: TrainConfig, check: Callable[[Path], object]) -> None:
+        self.run = RunFolder(config.log_dir)
         self.config = config
         self._list_problems = check  # empty for an intact checkpoint
-        self._has_reported_rules = False
-
-    def collect_rules(self, step: int) -> KeepRules:
-        """Return the rules that a new checkpoint records."""
-        return self._get_current_rules(step) | self._earlier_rules
+        is_chosen = "keep_last" in config.model_fields_set
+        self._keep_last_on_full_disk = config.keep_last if is_chosen else 1
 
     def prune(self, step: int, is_disk_full: bool = False) -> None:
-        """Delete the checkpoints that neither the current nor the earlier rules protect."""
-        earlier = self._earlier_rules  # a read error must stop all deletions
+        """Delete the checkpoints that the settings do not protect."""
         self.delete_pruned_loras()
-        unwanted = self._list_unprotected(self._get_current_rules(step), is_disk_full)
-        unwanted &= self._list_superseded(step)
-        deletable = unwanted & self._list_unprotected(earlier, is_disk_full)
-        if deletable != unwanted and not self._has_reported_rules:
-            self._has_reported_rules = True
-            _log.warning(
-                "Earlier checkpoints in %s stay, because a previous command set `%s`. New ones are "
-                "pruned as usual. To delete the earlier ones at the next save, pass `%s`.",
-                self.folder,
-                " ".join(f"{key}={rule.value}" for key, rule in earlier.items()),
-                " ".join(f"{key}={getattr(self.config, key) or 'null'}" for key in earlier),
-            )
-        for folder in sorted(deletable, key=parse_step):
+        keep_last = self._keep_last_on_full_disk if is_disk_full else self.config.keep_last
+        unwanted = self._list_unprotected(keep_last, self.config.keep_every)
+        for folder in sorted(unwanted & self._list_superseded(step), key=parse_step):
             with suppress(OSError):  # in use, or the disk is full; the next call tries again
                 _delete_checkpoint(folder)
 
@@ -96,9 +59,9 @@ class CheckpointPruner:
             self.delete_pruned_loras()
 
     def warn_about_full_disk(self, step: int) -> None:
-        """Warn if the next checkpoint will not fit, and `keep_every` prevents pruning."""
+        """Warn if the next checkpoint will not fit, and a setting prevents pruning."""
         with suppress(OSError):
-            if not self._has_room(step):
+            if not self._has_room():
                 self._advise_freeing_space(step)
 
     def handle_failed_save(self, step: int, error: OSError) -> bool:
@@ -107,117 +70,71 @@ class CheckpointPruner:
         is_full = any(error.errno == code or os.strerror(code) in str(error) for code in codes)
         if not is_full and error.errno is not None:  # DeepSpeed reports a quota without an errno
             return False
-        with self.warn_on_error():
-            before = list_step_folders(self.folder)
+        with suppress(OSError):  # the file system may be down
+            before = self.run.list_step_folders()
             self.prune(step)  # `free_disk_space` cannot see a quota
             self.delete_pruned_loras()
-            if list_step_folders(self.folder) != before:
+            if self.run.list_step_folders() != before:
                 return True
-            if is_full or not self._has_room(step):
+            if is_full or not self._has_room():
                 self._advise_freeing_space(step)
         return False
 
-    @contextmanager
-    def warn_on_error(self) -> Iterator[None]:
-        """Turn an OSError into a warning. The file system may be down only until the next save."""
-        try:
-            yield
-        except OSError as error:
-            advice = "If this repeats, make that path readable, or checkpoints will fill the disk."
-            _log.warning("Older checkpoints were not pruned: %s. %s", error, advice)
-
     def delete_pruned_loras(self, after: int = 0) -> None:
         """Delete the LoRA files that pruning left behind at the steps after `after`."""
-        for folder in filter(_is_pruned_lora, list_step_folders(self.folder)):
+        for folder in filter(_is_pruned_lora, self.run.list_step_folders()):
             if parse_step(folder) > after:
                 shutil.rmtree(folder, ignore_errors=True)
 
     def _is_nearly_full(self) -> bool:
-        latest = list_checkpoints(self.folder)[:1]
-        return get_free_space(self.folder) < _SIZE_MARGIN * sum(map(_measure_size, latest))
+        needed = sum(map(_measure_size, self.run.list_checkpoints()[:1]))
+        return get_free_space(self.run.checkpoints) < _SIZE_MARGIN * needed
 
-    def _has_room(self, step: int) -> bool:
+    def _has_room(self) -> bool:
         """Return True unless a new checkpoint would not fit even after `free_disk_space`."""
-        saved = list_checkpoints(self.folder)
+        saved = self.run.list_checkpoints()
         if not saved:
             return True
-        deletable = self._list_unprotected(self.collect_rules(step), is_disk_full=True)
-        deletable.update(filter(_is_pruned_lora, list_step_folders(self.folder)))
+        deletable = self._list_unprotected(self._keep_last_on_full_disk, self.config.keep_every)
+        deletable.update(filter(_is_pruned_lora, self.run.list_step_folders()))
         freed = sum(_measure_size(folder) for folder in deletable if not is_link(folder))
-        return get_free_space(self.folder) + freed >= _measure_size(saved[0])
+        return get_free_space(self.run.checkpoints) + freed >= _measure_size(saved[0])
 
     def _advise_freeing_space(self, step: int) -> None:
         older = {folder for folder in self._list_superseded(step) if not is_link(folder)}
-        rules = self.collect_rules(step)
-        is_disk_full = self._is_nearly_full()  # unlike a quota, this overrides `keep_last`
-        keys = [k for k in rules if older - self._list_unprotected({k: rules[k]}, is_disk_full)]
-        if keys:
+        is_disk_full = self._is_nearly_full()  # unlike a quota
+        keep_last = self._keep_last_on_full_disk if is_disk_full else self.config.keep_last
+        rules = {"keep_every=null": (1, self.config.keep_every), "keep_last=1": (keep_last, None)}
+        if fixes := [fix for fix, rule in rules.items() if older - self._list_unprotected(*rule)]:
             _log.warning(
-                "The disk or quota has no room for another checkpoint in %s, and `%s` protects "
+                "The disk or quota has no room for another checkpoint in %s, and the run keeps "
                 "older checkpoints. Free other disk space first. If you cannot, resume with `%s`, "
-                "which deletes older checkpoints and their LoRAs.%s",
-                self.folder,
-                "keep_every" if "keep_every" in keys else "keep_last",
-                "keep_every=null" if "keep_every" in keys else "keep_last=1",
-                " Also pass `keep_last=1` to keep only the latest one." if len(keys) > 1 else "",
+                "which deletes older checkpoints and their LoRAs.",
+                *(self.run.checkpoints, " ".join(fixes)),
             )
 
     def _list_superseded(self, step: int) -> set[Path]:
         """List the checkpoints before the latest intact one. One at `step` was just saved."""
-        saved = list_checkpoints(self.folder)
+        saved = self.run.list_checkpoints()
         rest = [*dropwhile(lambda f: parse_step(f) != step and self._list_problems(f), saved)]
         return {*rest[1:]}
 
-    def _list_unprotected(self, rules: KeepRules, is_disk_full: bool) -> set[Path]:
-        saved = {parse_step(folder): folder for folder in list_checkpoints(self.folder)}
-        loras = {*map(parse_step, list_step_folders(self.folder))} - saved.keys()
-        kept = select_kept_steps(saved, loras, rules, is_disk_full)
+    def _list_unprotected(self, keep_last: int, keep_every: int | None) -> set[Path]:
+        saved = {parse_step(folder): folder for folder in self.run.list_checkpoints()}
+        loras = {*map(parse_step, self.run.list_step_folders())} - saved.keys()
+        kept = select_kept_steps(saved, loras, keep_last, keep_every)
         return {folder for step, folder in saved.items() if step not in kept}
-
-    def _get_current_rules(self, step: int) -> KeepRules:
-        rules: KeepRules = {"keep_last": KeepRule(self.config.keep_last, step)}
-        if self.config.keep_every:
-            rules["keep_every"] = KeepRule(self.config.keep_every, step)
-        return rules
-
-    @cached_property
-    def _earlier_rules(self) -> KeepRules:
-        """The recorded rules that keep more than a default that this config leaves unset."""
-        earlier: KeepRules = {}
-        for key, rule in _read_latest_rules(self.folder).items():
-            # `prepare_recorded_config` removes a record's defaults from `model_fields_set`.
-            if key in self.config.model_fields_set:
-                continue
-            default = getattr(self.config, key)
-            if default is None or rule.value > default:
-                earlier[key] = rule
-        return earlier
 
 
 def select_kept_steps(
-    steps: Collection[int], loras: Collection[int], rules: KeepRules, is_disk_full: bool = False
+    steps: Collection[int], loras: Collection[int], keep_last: int, keep_every: int | None
 ) -> set[int]:
     """Return the `steps` to keep. `loras` are the steps of which the user has kept only a LoRA."""
-    kept = set(sorted(steps)[-1:])
-    for key, (value, last_step) in rules.items():
-        covered = sorted(step for step in steps if step <= last_step)
-        if key == "keep_every":
-            neighbors = pairwise(sorted([0, *covered, *loras]))
-            kept.update(step for before, step in neighbors if step // value > before // value)
-        elif not is_disk_full:
-            kept.update(covered[-value:])
+    kept = set(sorted(steps)[-keep_last:])
+    if keep_every:
+        pairs = pairwise(sorted([0, *steps, *loras]))
+        kept.update(step for before, step in pairs if step // keep_every > before // keep_every)
     return kept.intersection(steps)
-
-
-def list_checkpoints(folder: Path) -> list[Path]:
-    """List the checkpoints in `folder`, latest first, including corrupt ones."""
-    return [path for path in list_step_folders(folder) if not contains_only_lora(path)]
-
-
-def contains_only_lora(folder: Path) -> bool:
-    """Return True if only a checkpoint's LoRA file is left, apart from the user's own files."""
-    has_state = any(any(folder.glob(pattern)) for pattern in CHECKPOINT_CONTENTS)
-    return not has_state and any(folder.glob(WEIGHT_NAME))
 
 
 def is_link(folder: Path) -> bool:
@@ -233,26 +150,15 @@ def _measure_size(folder: Path) -> int:
     return sum(file.stat().st_size for file in folder.rglob("*") if file.is_file())
 
 
-def _read_latest_rules(folder: Path) -> KeepRules:
-    """Return the latest rules, skipping missing and corrupt records. Read errors raise OSError."""
-    paths = folder.iterdir()  # `list_checkpoints` would report an unreadable folder as empty
-    checkpoints = [path for path in paths if CHECKPOINT_NAME_PATTERN.fullmatch(path.name)]
-    for checkpoint in sorted(checkpoints, key=parse_step, reverse=True):
-        with suppress(FileNotFoundError, NotADirectoryError, ValueError, KeyError, TypeError):
-            state = json.loads((checkpoint / STATE_FILE).read_text(encoding="utf-8"))
-            return TypeAdapter(KeepRules).validate_python(state["keeps"])
-    return {}
-
-
 def _delete_checkpoint(folder: Path) -> None:
     """Delete a checkpoint except for its LoRA file. A link is left alone."""
     if is_link(folder):
         return
     partial = folder.with_name(f".{folder.name}.partial")
-    if (folder / WEIGHT_NAME).exists():
+    if (folder / LORA_WEIGHTS).exists():
         partial.mkdir(exist_ok=True)
         (folder / _PRUNED_MARKER).touch()
-        for path in [p for p in folder.iterdir() if p.name not in (WEIGHT_NAME, _PRUNED_MARKER)]:
+        for path in [p for p in folder.iterdir() if p.name not in (LORA_WEIGHTS, _PRUNED_MARKER)]:
             path.rename(partial / path.name)
     else:
         folder.rename(partial)

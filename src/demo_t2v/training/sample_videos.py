@@ -27,6 +27,7 @@ from demo_t2v.core.launch import get_world_size
 from demo_t2v.core.progress import Advance, report_phase
 from demo_t2v.core.run_folder import (
     EMA_WEIGHTS,
+    RunFolder,
     format_step,
 )
 from demo_t2v.data.video.writing import write_video
@@ -84,7 +85,7 @@ class PreviewGenerator:
         Any previews that an earlier run generated after `step` are moved to the `old` subfolder.
         """
         self._checked_step = step
-        saved = list((self._config.log_dir / "samples").glob("*-*.mp4"))
+        saved = list(RunFolder(self._config.log_dir).samples.glob("*-*.mp4"))
         for file in saved:
             file_step = file.name.partition("-")[0]
             if file_step.isdecimal() and (not step or int(file_step) > step):
@@ -184,7 +185,7 @@ class PreviewGenerator:
     def _get_file(self, name: str, step: int) -> Path:
         prompt, _, variant = name.rpartition("/")
         slug = slugify(prompt, _MAX_SLUG_LENGTH)
-        return self._config.log_dir / "samples" / f"{format_step(step)}-{slug}-{variant}.mp4"
+        return RunFolder(self._config.log_dir).samples / f"{format_step(step)}-{slug}-{variant}.mp4"
 
     def _save_preview(self, preview: Preview, step: int) -> None:
         file = self._get_file(preview.name, step)

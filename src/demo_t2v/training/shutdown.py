@@ -9,10 +9,11 @@ from pathlib import Path
 from traceback import clear_frames
 from typing import Any, Self
 
+from demo_t2v.core.checkpoint_state import TrainState
 from demo_t2v.core.operating_system import SHUTDOWN_SIGNALS
-from demo_t2v.core.run_folder import parse_step
+from demo_t2v.core.run_folder import RunFolder, parse_step
 from demo_t2v.core.signals import StopRequest, watch_signals
-from demo_t2v.training.checkpointing import CheckpointManager, Resume, TrainState
+from demo_t2v.training.checkpointing import CheckpointManager, Resume
 from demo_t2v.training.config import MotionTokenTrainConfig, TrainConfig
 from demo_t2v.training.data.prefetch import DataStalledError
 from demo_t2v.training.deepspeed_json import list_deepspeed_keys
@@ -154,7 +155,7 @@ def explain_stop(
     if checkpoints.is_ruined:
         if isinstance(config, MotionTokenTrainConfig):  # another rate starts a new run
             return f"{problem}. Run again with --lr below {config.lr:g}.", 1
-        losses = _compare_losses(config.log_dir / "metrics.jsonl", checkpoints.find("auto"))
+        losses = _compare_losses(checkpoints.run.metrics, checkpoints.find("auto"))
         return f"{problem}. {_suggest_lower_rate(config)} and {format_resume_hint()}{losses}.", 1
     if state.bad and not trained and not _has_finished_with_updates(state, config):
         if config.mixed_precision == "fp16":
@@ -175,7 +176,7 @@ def explain_stop(
         return (
             f"{state.all_skipped} of {state.step} steps were skipped because the loss or gradient "
             f"was not finite. The weights are saved in {checkpoints.find('auto')}. To start over, "
-            f"rename {checkpoints.folder}."
+            f"rename {checkpoints.run.checkpoints}."
         ), 1
     return None
 
@@ -194,7 +195,7 @@ def _has_finished_with_updates(state: TrainState, config: TrainConfig) -> bool:
     if state.step < config.num_steps:
         return False
     if config.mixed_precision == "fp16":  # `all_skipped` omits the steps that lower the loss scale
-        return any("loss" in record for record in read_records(config.log_dir / "metrics.jsonl"))
+        return any("loss" in record for record in read_records(RunFolder(config.log_dir).metrics))
     return state.all_skipped < state.step
 
 

@@ -17,7 +17,7 @@ from typing import Final
 
 from demo_t2v.core.atomic_io import atomic_write
 from demo_t2v.core.errors import UserError
-from demo_t2v.core.run_folder import CHECKPOINTS_FOLDER, list_step_folders, parse_step
+from demo_t2v.core.run_folder import RunFolder, parse_step
 from demo_t2v.training.config import TrainConfig
 from demo_t2v.training.deepspeed_json import read_deepspeed_config
 
@@ -42,7 +42,7 @@ def read_recorded_name(log_dir: Path) -> str | None:
 def claim_tensorboard_folder(config: TrainConfig, resume: str | Path) -> None:
     """Choose and record the run's folder. Call this on rank 0, before any writer opens."""
     log_dir = config.log_dir
-    latest = list_step_folders(log_dir / CHECKPOINTS_FOLDER)[:1]
+    latest = RunFolder(log_dir).list_step_folders()[:1]
     if resume == "auto" and latest and parse_step(latest[0]) >= config.num_steps:
         return  # repeating a finished command changes nothing
     root, default = _get_default_location(config)
@@ -77,9 +77,9 @@ def claim_tensorboard_folder(config: TrainConfig, resume: str | Path) -> None:
 def _continues_run(log_dir: Path, resume: str | Path) -> bool:
     if resume == "none":
         return False
-    if list_step_folders(log_dir / CHECKPOINTS_FOLDER):
+    if RunFolder(log_dir).list_step_folders():
         return True
-    return resume != "auto" and (log_dir / "metrics.jsonl").exists()
+    return resume != "auto" and RunFolder(log_dir).metrics.exists()
 
 
 def _get_default_location(config: TrainConfig) -> tuple[Path, str]:

@@ -15,8 +15,8 @@ from demo_t2v.core.atomic_io import atomic_write
 from demo_t2v.core.errors import ModelError
 from demo_t2v.core.run_folder import (
     EMA_WEIGHTS,
-    FINAL_FOLDER,
     RAW_WEIGHTS,
+    RunFolder,
     is_checkpoint,
 )
 from demo_t2v.core.shell import join_command
@@ -154,7 +154,8 @@ def _read_source_weights(source: Path, base: Path | None) -> tuple[_Weights, _We
 
 def _find_weights(source: Path) -> Path:
     """Return the model folder or checkpoint with the latest weights in `source`."""
-    found: Checkpoint | Path = source / FINAL_FOLDER if (source / FINAL_FOLDER).is_dir() else source
+    final = RunFolder(source).final
+    found: Checkpoint | Path = final if final.is_dir() else source
     with suppress(ModelError):  # a checkpoint's weight files are enough
         found = find_latest_weights(source)
     return found.folder if isinstance(found, Checkpoint) else found

@@ -25,8 +25,8 @@ from demo_t2v.core.errors import ModelError, summarize_error
 from demo_t2v.core.messages import format_examples
 from demo_t2v.core.progress import report_long_phase
 from demo_t2v.core.run_folder import (
-    FINAL_FOLDER,
     MODEL_INDEX,
+    RunFolder,
 )
 from demo_t2v.data.image_preprocessing import ImagePreprocessing
 from demo_t2v.diffusion.schedulers import ModelScopeDDIMScheduler
@@ -162,8 +162,7 @@ def _open_source(source: Path | OfficialFiles) -> SourceComponents:
     if files is None:
         if not source.exists():
             raise ModelError(f"Cannot convert {source} because it does not exist.")
-        if (source / FINAL_FOLDER / MODEL_INDEX).is_file():
-            model = source / FINAL_FOLDER
+        if ((model := RunFolder(source).final) / MODEL_INDEX).is_file():
             raise ModelError(
                 f"{model} is already a model folder. Use --official to export it as .pth files."
             )

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import re
 from pathlib import Path
-from typing import Annotated, Any, Literal, Self
+from typing import Annotated, Any, Final, Literal, Self
 
 from pydantic import AfterValidator, BeforeValidator, Field
 
@@ -19,6 +19,16 @@ from demo_t2v.core.limits import (
     MAX_TRAINING_STEPS,
     MAX_VIDEOS,
 )
+
+_WEIGHT_DECAY: Final = 0.01
+_COUPLED_OPTIMIZERS: Final = ("adam", "adamax", "nadam", "radam", "rmsprop")
+"""Optimizers that normalize the sum of the gradient and the decay, which can erase weights."""
+
+
+def _choose_weight_decay(keys: dict[str, Any]) -> float:
+    is_decoupled = keys.get("optimizer_args", {}).get("decoupled_weight_decay")
+    is_coupled = keys.get("optimizer") in _COUPLED_OPTIMIZERS and not is_decoupled
+    return 0.0 if is_coupled else _WEIGHT_DECAY
 
 
 def _check_model_sizes(sizes: dict[str, Any]) -> dict[str, Any]:
@@ -69,17 +79,22 @@ class TrainConfig(StrictConfig):
     """Learning rate schedule after warmup. `cosine` decays to zero and `one_cycle` to nearly zero,
     but with `lr_floor`, `one_cycle` stays at that floor after twice `warmup_steps`. `constant`
     holds the rate until the final `decay_steps`."""
-    warmup_steps: Annotated[int, Field(ge=0, le=MAX_TRAINING_STEPS)] = 100
-    """Number of learning rate warmup steps."""
+    warmup_steps: Annotated[int, Field(ge=0, le=MAX_TRAINING_STEPS)] = Field(
+        default_factory=lambda keys: min(100, keys.get("num_steps", 0) // 10),
+        json_schema_extra={"default": 100},
+    )
+    """Number of learning rate warmup steps. The default is at most a tenth of `num_steps`."""
     decay_steps: Annotated[int, Field(ge=0, le=MAX_TRAINING_STEPS)] = 0
     """With the `constant` schedule, decay the learning rate linearly to zero over this many final
     steps."""
     lr_floor: Annotated[float, Field(ge=0, le=1)] | None = None
     """With `one_cycle`, the fraction of the peak learning rate used at the start and again after
     twice `warmup_steps`, as in DeepSpeed's OneCycle. If None, follow PyTorch's OneCycleLR."""
-    weight_decay: Annotated[float, Field(ge=0)] = 0.01
+    weight_decay: Annotated[float, Field(ge=0)] = Field(
+        default_factory=_choose_weight_decay, json_schema_extra={"default": _WEIGHT_DECAY}
+    )
     """Weight decay. It is decoupled for `adamw`, `adamw8bit`, `lion` and `muon`. The other
-    optimizers add it to the gradient as an L2 penalty."""
+    optimizers add it to the gradient as an L2 penalty, so except for `sgd`, they default to 0."""
     betas: tuple[Annotated[float, Field(ge=0, lt=1)], Annotated[float, Field(ge=0, lt=1)]] = (
         0.9,
         0.99,
@@ -97,7 +112,8 @@ class TrainConfig(StrictConfig):
     save_ckp_interval: Annotated[int, Field(ge=1)] = 500
     """Number of steps between checkpoints."""
     keep_last: Annotated[int, Field(ge=1)] = 3
-    """Number of recent checkpoints to keep. Fewer are kept if the disk is nearly full."""
+    """Number of recent checkpoints to keep. Unless this key is set, fewer are kept if the disk is
+    nearly full."""
     keep_every: Annotated[int, Field(ge=1)] | None = None
     """Also keep the first checkpoint at or after each multiple of this optimizer step count."""
     max_bad_steps: Annotated[int, Field(ge=1)] = 10

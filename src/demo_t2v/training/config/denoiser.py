@@ -2,9 +2,10 @@
 
 from __future__ import annotations
 
+from enum import StrEnum
 from typing import Annotated, Any, Literal, Self
 
-from pydantic import AfterValidator, BeforeValidator, Field, ValidationInfo
+from pydantic import AfterValidator, BeforeValidator, Discriminator, Field, Tag, ValidationInfo
 
 from demo_t2v.config import Aliases, StrictConfig
 from demo_t2v.config.field_types import ExpandedPath, OptionalPath
@@ -18,7 +19,7 @@ from demo_t2v.core.limits import (
     MAX_SCALE,
 )
 from demo_t2v.core.run_folder import (
-    FINAL_FOLDER,
+    RunFolder,
 )
 from demo_t2v.loaders.model_folder import (
     format_base_option,
@@ -26,6 +27,12 @@ from demo_t2v.loaders.model_folder import (
 from demo_t2v.models.lora_targets import LoraTarget
 from demo_t2v.training.config.base import TrainConfig
 from demo_t2v.training.config.datasets import AnyDataset, OneOrMoreDatasets
+
+
+class PromptSource(StrEnum):
+    """A value of `preview_prompts`. A `Literal` would make its overrides text, not lists."""
+
+    CAPTIONS = "captions"
 
 
 class LoraTrainingOptions(StrictConfig):
@@ -255,9 +262,13 @@ class DenoiserTrainConfig(TrainConfig):
     validation_clips: Annotated[int, Field(ge=0, le=MAX_CLIPS)] = 0
     """Number of clips to hold out for validation. Their loss is logged as `validation_loss`, using
     fixed noise and timesteps."""
-    preview_prompts: tuple[str, ...] = ()
+    preview_prompts: Annotated[
+        Annotated[tuple[str, ...], Tag("list")] | Annotated[PromptSource, Tag("word")],
+        Discriminator(lambda value: "word" if value == PromptSource.CAPTIONS else "list"),
+    ] = ()
     """Prompts for preview videos, which are written to `log_dir/samples` and TensorBoard before,
-    during and after training, with the motion branch both on and off."""
+    during and after training, with the motion branch both on and off. `captions` uses the first two
+    captions of a `folder` or `webvid` dataset."""
     preview_interval: Annotated[int, Field(ge=1)] = 500
     """Number of steps between previews. A preview that is due is generated at the next logging
     step."""
@@ -315,7 +326,7 @@ class DenoiserTrainConfig(TrainConfig):
 def build_generate_command(config: DenoiserTrainConfig) -> list[str]:
     """Build the command line that generates a video with the trained model or LoRA."""
     prompt = config.preview_prompts[0] if config.preview_prompts else "PROMPT"
-    final = (config.log_dir / FINAL_FOLDER).as_posix()
+    final = RunFolder(config.log_dir).final.as_posix()
     if config.lora is None or config.base is None or config.distillation is not None:
         return ["demo-t2v", "generate", prompt, "--model", final]
     base = format_base_option(config.base)

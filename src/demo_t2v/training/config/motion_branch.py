@@ -7,21 +7,19 @@ changes the teacher's predictions.
 
 from __future__ import annotations
 
-from collections.abc import Mapping
 from contextlib import suppress
 from pathlib import Path
-from typing import Any, Literal
+from typing import Literal
 
-from demo_t2v.core.errors import ConfigError, ModelError
-from demo_t2v.core.run_folder import STATE_FILE
+from demo_t2v.core.checkpoint_state import CheckpointState
+from demo_t2v.core.errors import ConfigError
+from demo_t2v.core.run_folder import RunFolder
 from demo_t2v.loaders.file_sources import is_official_checkpoint
 from demo_t2v.loaders.model_folder import format_base_option
-from demo_t2v.model_zoo.readers import read_json_object
 from demo_t2v.model_zoo.training_runs import (
+    has_source_weights,
     has_teacher_without_motion,
     is_lora_without_motion,
-    list_checkpoints,
-    read_sources,
 )
 from demo_t2v.training.config.denoiser import DenoiserTrainConfig
 
@@ -73,18 +71,19 @@ def should_add_motion_branch(
         )
     from demo_t2v.model_zoo.resolve import resolve
 
-    # Until version 0.9, even a run with `model.motion: false` recorded the base with a branch.
+    # A run with `model.motion: false` may still have recorded the base with a branch.
     original = resolve(name, to_train=True, add_motion=False)
-    return not read_sources(state)["base"].matches(original.folder)
+    base = state.get_source("base")
+    return base is None or not has_source_weights(original.folder, base)
 
 
 def _read_resumed_state(
     log_dir: Path, resume: Path | Literal["auto", "none"]
-) -> Mapping[str, Any] | None:
-    """Return the `state.json` of the checkpoint to resume from, or None for a new run."""
+) -> CheckpointState | None:
+    """Return the state of the checkpoint to resume from, or None for a new run."""
     if resume == "none":
         return None
-    for folder in list_checkpoints(log_dir) if resume == "auto" else [resume]:
-        with suppress(ModelError):  # the trainer reports corrupt checkpoints
-            return read_json_object(folder / STATE_FILE)
+    for folder in RunFolder(log_dir).list_checkpoints() if resume == "auto" else [resume]:
+        with suppress(OSError, ValueError):  # the trainer reports corrupt checkpoints
+            return CheckpointState.read(folder)
     return None

@@ -8,7 +8,7 @@ from typing import Any, Final
 from demo_t2v.config.schema import flatten_keys
 from demo_t2v.training.config.base import TrainConfig
 
-_REDACTED: Final = "REDACTED"
+REDACTED: Final = "REDACTED"
 _SECRET_KEY: Final = re.compile(
     r"secret|passw|passphrase|credential|cookie|authorization|connection.?string|token$|^key$"
     r"|(^|[_-])(auth|pass|pwd|sas)$|(api|access|account|auth|private|hf|wandb).?key",
@@ -32,10 +32,10 @@ def redact(value: Any, is_secret: bool = False) -> Any:
     if isinstance(value, list):
         return [redact(inner, is_secret) for inner in value]
     if is_secret and value and value is not True:
-        return _REDACTED
+        return REDACTED
     if isinstance(value, str):
         for pattern in _SECRET_TEXT:
-            value = pattern.sub(rf"\1{_REDACTED}", value)
+            value = pattern.sub(rf"\1{REDACTED}", value)
     return value
 
 
@@ -44,14 +44,14 @@ def describe_redacted_datasets(config: TrainConfig) -> str:
     datasets = config.model_dump(include={"train_dataset"}).get("train_dataset")
     is_list = isinstance(datasets, tuple)
     tree = {"train_dataset": dict(enumerate(datasets or ())) if is_list else datasets}
-    keys = [key for key, value in flatten_keys(tree).items() if _REDACTED in str(value)]
+    keys = [key for key, value in flatten_keys(tree).items() if REDACTED in str(value)]
     if not keys:
         return ""
     overrides = " ".join(f"{key}=VALUE" for key in keys)
     if is_list:  # an override cannot address a list item
         overrides = "train_dataset=[...]"
     return (
-        f"The config has the placeholder {_REDACTED} in {', '.join(keys)}, because config records "
+        f"The config has the placeholder {REDACTED} in {', '.join(keys)}, because config records "
         f"omit values that may be credentials. Append `{overrides}` to pass the original values, "
         "or use the original config file."
     )

@@ -544,6 +544,13 @@ def get_cached_video_sizes(folder: Path) -> dict[str, int]:
     return {video: stats[0] for video, stats in videos.items() if video not in (CAPTIONS, PATHS)}
 
 
+@_retry_if_deleted
+def read_cached_captions(folder: Path) -> set[str]:
+    """Return the captions in the first chunk, or an empty set if there is no cache."""
+    tokens = get_feature_path(folder, 0, "tokens")
+    return set(json.loads(_read_metadata(tokens)["captions"])) if tokens.exists() else set()
+
+
 def get_feature_path(folder: Path, number: int, name: str) -> Path:
     """Return the path of the cache file that stores feature `name` for the given chunk."""
     return folder / f"{number:05d}.{name}.safetensors"

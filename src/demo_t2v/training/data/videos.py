@@ -51,6 +51,18 @@ def open_videos(
     )
 
 
+def list_videos(dataset: FolderDatasetConfig | WebvidDatasetConfig) -> VideoClips:
+    """Pair a dataset's videos with their captions, without the settings for sampling clips."""
+    videos, captions = get_dataset_paths(dataset)
+    return VideoClips(
+        captions,
+        videos,
+        path_column=dataset.path_column,
+        caption_column=dataset.caption_column,
+        default_caption=_get_default_caption(dataset),
+    )
+
+
 def _get_default_caption(dataset: FolderDatasetConfig | WebvidDatasetConfig) -> str | None:
     return dataset.caption if isinstance(dataset, FolderDatasetConfig) else None
 

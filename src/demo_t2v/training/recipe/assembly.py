@@ -11,10 +11,10 @@ from diffusers import AutoencoderKL
 
 from demo_t2v.core.atomic_io import atomic_write, move_path, remove_killed_write
 from demo_t2v.core.errors import UserError
+from demo_t2v.core.run_folder import choose_backup_folder
 from demo_t2v.loaders.model_folder import load_component
 from demo_t2v.model_zoo.resolve import load_pipeline
 from demo_t2v.pipeline import DemoPipeline
-from demo_t2v.training.model_backup import choose_backup_folder
 from demo_t2v.training.recipe.config import Recipe, Stage
 
 _log = logging.getLogger(__name__)

@@ -18,9 +18,7 @@ from typing import Final
 from demo_t2v.config import read_json
 from demo_t2v.core.atomic_io import atomic_write
 from demo_t2v.core.messages import warn_once
-from demo_t2v.core.run_folder import (
-    FINAL_FOLDER,
-)
+from demo_t2v.core.run_folder import RunFolder
 from demo_t2v.training.checkpointing import CheckpointManager
 from demo_t2v.training.config import TrainConfig
 from demo_t2v.training.optimizers import compute_lr_multiplier
@@ -84,6 +82,8 @@ class TimeBudget(RunListener):
         minutes: Time for the whole recipe.
         spent: Seconds of the budget that were already used, for example to decode videos.
         clock: Returns the current time in seconds.
+        pending: Maps each stage that has to train to whether it starts over. By default, these are
+            the stages without a final model.
     """
 
     def __init__(
@@ -92,7 +92,9 @@ class TimeBudget(RunListener):
         minutes: float,
         spent: float = 0.0,
         clock: Callable[[], float] = time.monotonic,
+        pending: Mapping[str, bool] | None = None,
     ) -> None:
+        self._pending = pending or {}
         self._recipe, self._clock, self.plans = recipe, clock, read_plans(recipe)
         stages = recipe.config.stages
         self._weights = {
@@ -110,7 +112,9 @@ class TimeBudget(RunListener):
     def _get_remaining_fraction(self, stage: Stage) -> float:
         """Return the fraction of a stage that remains to be trained."""
         config = self._recipe.load_stage(stage, self.plans.get(stage.name, ()))
-        if (config.log_dir / FINAL_FOLDER).exists():
+        if self._pending.get(stage.name):
+            return 1.0
+        if RunFolder(config.log_dir).final.exists() and stage.name not in self._pending:
             return 0.0
         checkpoint = CheckpointManager(config).find("auto")
         return max(1e-3, 1 - int(checkpoint.name) / config.num_steps) if checkpoint else 1.0
@@ -121,14 +125,16 @@ class TimeBudget(RunListener):
 
     def start_stage(self, stage: Stage) -> Sequence[str]:
         """Start the time slot of a stage and return its initial plan."""
-        weight = self._weights.pop(stage.name)
-        self._slot = self.get_remaining_seconds() * weight / (weight + sum(self._weights.values()))
+        weight = self._weights[stage.name]
+        names = [*self._weights]
+        later = sum(self._weights[name] for name in names[names.index(stage.name) + 1 :])
+        self._slot = self.get_remaining_seconds() * weight / (weight + later)
         self._stage_end = self._clock() + self._slot
         self._paces.clear()
         overridden = {item.partition("=")[0] for item in self._recipe.get_stage_overrides(stage)}
         self._is_fixed = self._recipe.has_fixed_steps(stage)
         config = self._recipe.load_stage(stage)
-        if not config.log_dir.exists():  # a deleted stage starts over with a new plan
+        if not RunFolder(config.log_dir).list_checkpoints():  # starting over needs a new plan
             self.plans.pop(stage.name, None)
         if not self._is_fixed:
             self._warn_about_short_slot(stage, weight)
@@ -153,7 +159,7 @@ class TimeBudget(RunListener):
         warn_once(
             f"Most of --minutes is used up, so training is cut short from the stage {stage.name} "
             f"on. To get the full time, stop the run, rename {folders} and "
-            f"{recipe.out / FINAL_FOLDER} if they exist, and repeat the command. If this warning "
+            f"{RunFolder(recipe.out).final} if they exist, and repeat the command. If this warning "
             "appears again, also increase --minutes."
         )
 
@@ -169,7 +175,7 @@ class TimeBudget(RunListener):
                 f"Encoding the clips has used most of the time for the stage in {self._log_dir}, "
                 "so it will train for few steps. Stop the run and repeat the command with a larger "
                 "--minutes; the feature cache is kept. If the stage has finished, first rename "
-                f"its folder, the folders of later stages and {self._recipe.out / FINAL_FOLDER}."
+                f"its folder, the folders of later stages and {RunFolder(self._recipe.out).final}."
             )
 
     def update(

@@ -5,21 +5,24 @@ from __future__ import annotations
 import json
 import subprocess
 import sys
-from collections.abc import Iterator, Sequence
+from collections.abc import Collection, Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, closing
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import Final
 
+from demo_t2v.core.atomic_io import make_folder
 from demo_t2v.core.errors import CommandStopped, ConfigError
 from demo_t2v.core.launch import get_world_size, make_rank_environments
 from demo_t2v.core.messages import warn_once
 from demo_t2v.core.operating_system import block_shutdown_signals
+from demo_t2v.core.run_folder import RunFolder
 from demo_t2v.core.signals import watch_signals
 from demo_t2v.core.supervisor import kill_trees, supervise
 from demo_t2v.training.recipe.assembly import assemble_models
 from demo_t2v.training.recipe.budget import MEASURING, PLANNED_KEYS, TimeBudget
 from demo_t2v.training.recipe.config import Recipe, Stage
+from demo_t2v.training.recipe.status import StageStatus
 from demo_t2v.training.requirements import check_requirements
 from demo_t2v.training.run import Record, train_stage
 from demo_t2v.training.run_lock import lock_run
@@ -49,6 +52,8 @@ def run_recipe(
 ) -> Iterator[RecipeProgress]:
     """Train the unfinished stages of a recipe and save its models under `recipe.out`.
 
+    A stage starts over if an earlier stage has changed the weights that it started from.
+
     Args:
         recipe: The recipe to run.
         minutes: Time budget, which determines the step counts. Defaults to the recipe's budget.
@@ -59,35 +64,91 @@ def run_recipe(
         A progress event at the start of each stage, and another for each log record.
 
     Raises:
-        ConfigError: If the arguments or a stage config are invalid.
+        ConfigError: If the arguments or a stage config are invalid, or a finished stage was trained
+            with other settings or data.
         CommandStopped: If training is interrupted or fails. Call this function again to resume.
     """
-    minutes = minutes or recipe.config.minutes
+    stages = recipe.config.stages
+    earlier_minutes = recipe.load_request(stages[-1]).settings.minutes
+    minutes = minutes or earlier_minutes or recipe.config.minutes
     if get_world_size() > 1:
         raise ConfigError("A recipe cannot run under a distributed launcher. Start it directly.")
     if minutes is not None and processes > 1:
         raise ConfigError("A time budget requires a single process.")
-    stages = recipe.config.stages
     for stage in stages:
         check_requirements(recipe.load_stage(stage))
     with lock_run(recipe.out):
-        budget = None if minutes is None else TimeBudget(recipe, minutes, spent)
+        pending = _list_pending_stages(recipe)
+        is_timed = not all(map(recipe.has_fixed_steps, stages))
+        if not pending and is_timed and earlier_minutes not in (None, minutes):
+            raise ConfigError(
+                f"The run in {recipe.out} has finished with --minutes {earlier_minutes:g}, but "
+                f"this command asks for {minutes:g}. To train longer, append "
+                f"`{stages[-1].name}.num_steps=N`, or start a new run in another folder."
+            )
+        _remember_settings(recipe, pending, minutes)
+        budget = None if minutes is None else TimeBudget(recipe, minutes, spent, pending=pending)
+        trained: set[str] = set()
         for number, stage in enumerate(stages, start=1):
-            is_finished = recipe.get_final_folder(stage.name).exists()
+            status = StageStatus(recipe, stage)
+            is_stale = stage.name in pending and status.is_stale(trained)
+            is_finished = status.is_finished and not is_stale
             yield RecipeProgress(stage, number, is_finished)
-            if not is_finished:
-                _warn_about_finished_dependents(recipe, stage)
+            if is_stale:
+                _start_over(status.run)
+            if is_finished:
+                _export_finished_stage(status, is_checked=stage.name not in pending)
             later = stages[number:]
             is_timed = budget is not None and not all(map(recipe.has_fixed_steps, later))
             steps = _count_equivalent_steps(recipe, later, stage)
             for num_steps, record in (
                 () if is_finished else _train(recipe, stage, budget, processes)
             ):
+                trained.add(stage.name)
                 left = record["seconds_left"] + steps * record["seconds_per_step"]
                 if budget and is_timed:
                     left = max(record["seconds_left"], budget.get_remaining_seconds())
                 yield RecipeProgress(stage, number, False, record, num_steps, left)
             assemble_models(recipe, stage)
+
+
+def _list_pending_stages(recipe: Recipe) -> dict[str, bool]:
+    """Map each stage that may have to train to whether it may start over, and check the others."""
+    pending: dict[str, bool] = {}
+    for stage in recipe.config.stages:
+        status = StageStatus(recipe, stage)
+        may_restart = not pending.keys().isdisjoint(status.inputs.values()) or status.is_stale(())
+        if may_restart or not status.is_finished:
+            pending[stage.name] = may_restart
+        else:
+            status.check_unchanged()
+    return pending
+
+
+def _remember_settings(recipe: Recipe, pending: Collection[str], minutes: float | None) -> None:
+    """Store this command's settings, also for the stages that it may be stopped before."""
+    for stage in recipe.config.stages:
+        request = recipe.load_request(stage)
+        run = RunFolder(request.config.log_dir)
+        if stage.name in pending:
+            make_folder(run.path)
+            replace(request.settings, minutes=minutes).write(run)
+        elif run.settings.exists():
+            request.settings.write(run)
+
+
+def _start_over(run: RunFolder) -> None:
+    with lock_run(run.path):
+        kept = run.set_aside(0, with_model=True)
+    warn_once(f"An earlier stage has changed, so {run.path} starts over. It was moved to {kept}.")
+
+
+def _export_finished_stage(status: StageStatus, is_checked: bool) -> None:
+    if not is_checked:
+        status.check_unchanged()
+    if status.needs_export():
+        for _ in train_stage(status.request, planned_keys=status.free_keys):
+            pass
 
 
 def _count_equivalent_steps(recipe: Recipe, stages: Sequence[Stage], current: Stage) -> float:
@@ -111,12 +172,13 @@ def _train(
         return
     plan: Sequence[str] | None = budget.start_stage(stage) if budget else ()
     while plan is not None:
-        config, is_measuring = recipe.load_stage(stage, plan), plan is MEASURING
+        request, is_measuring = recipe.load_request(stage, plan), plan is MEASURING
+        config = request.config
         if is_measuring and hasattr(config, "preview_prompts"):
             config = config.model_copy(update=_NO_PREVIEWS)
         plan = None
         records = train_stage(
-            config,
+            replace(request, config=config),
             listener=budget,
             planned_keys=PLANNED_KEYS if budget else (),
             shared_keys=recipe.list_shared_keys(stage),
@@ -154,15 +216,3 @@ def _train_in_processes(recipe: Recipe, stage: Stage, processes: int) -> Iterato
         raise CommandStopped(f"The stage {stage.name} did not finish.", code)
     if request.signum:
         raise CommandStopped(f"Stopped after the stage {stage.name}.", 128 + request.signum)
-
-
-def _warn_about_finished_dependents(recipe: Recipe, stage: Stage) -> None:
-    """Warn about finished stages that started from weights that `stage` is about to train."""
-    final = recipe.get_final_folder(stage.name)
-    for other in recipe.config.stages:
-        config = recipe.load_stage(other)
-        if final in dict(config).values() and recipe.get_final_folder(other.name).exists():
-            warn_once(
-                f"The stage {other.name} is already finished, so it will not use the new weights "
-                f"of {stage.name}. To train it again, rename {config.log_dir}."
-            )

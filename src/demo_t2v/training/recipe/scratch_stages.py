@@ -14,6 +14,7 @@ from demo_t2v.core.devices import get_process_device, is_cpu_training
 from demo_t2v.core.run_folder import (
     FINAL_FOLDER,
 )
+from demo_t2v.training.config_record import SCRATCH_KEEP_LAST
 from demo_t2v.training.recipe.config import Stage
 
 GPU_CORES: Final = 40
@@ -95,7 +96,7 @@ def build_stage_configs(
         "decay_steps": 900,
         "lr_schedule": "constant",
         "ema_decay": None,
-        "keep_last": 2,
+        "keep_last": SCRATCH_KEEP_LAST,
     }
     tower = {"hidden_size": TEXT_WIDTH, "intermediate_size": 2 * TEXT_WIDTH}
     tower |= {"num_hidden_layers": 2, "num_attention_heads": 4}

@@ -1,0 +1,110 @@
+"""Decide which stages of a recipe are finished, and whether their inputs are still the same."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Collection
+from dataclasses import replace
+from pathlib import Path
+
+from safetensors import SafetensorError, safe_open
+
+from demo_t2v.core.checkpoint_state import CheckpointState
+from demo_t2v.core.errors import ConfigError
+from demo_t2v.core.run_folder import MODEL_INDEX, RunFolder
+from demo_t2v.loaders.model_folder import DEFAULT_KEYS, iter_components
+from demo_t2v.training.checkpointing import CheckpointManager
+from demo_t2v.training.config import adapt_config_to_device, resolve_models
+from demo_t2v.training.config_record import ConfigRecord, read_recorded_config
+from demo_t2v.training.distributed.deepspeed_config import apply_deepspeed_config
+from demo_t2v.training.finished_run import FinishedRunError, check_finished_run
+from demo_t2v.training.metrics_file import read_records
+from demo_t2v.training.provenance import MODEL_KEYS, fingerprint_sources, list_source_paths
+from demo_t2v.training.recipe.budget import PLANNED_KEYS, read_plans
+from demo_t2v.training.recipe.config import Recipe, Stage
+
+
+class StageStatus:
+    """The state of one stage's run folder, compared with the recipe."""
+
+    def __init__(self, recipe: Recipe, stage: Stage) -> None:
+        self._recipe, self._stage = recipe, stage
+        self.request = recipe.load_request(stage)
+        config = self.request.config
+        self.run = RunFolder(config.log_dir)
+        self._checkpoint = CheckpointManager(config).find("auto")
+        self._state = CheckpointState.read(self._checkpoint) if self._checkpoint else None
+        self.free_keys = recipe.list_device_keys(stage)
+        """The keys that the machine or the time budget chooses, and that may therefore differ."""
+        if stage.name in read_plans(recipe):
+            self.free_keys |= {*PLANNED_KEYS} - recipe.list_chosen_keys(stage)
+        logged = read_records(self.run.metrics)[-1:]
+        self._step = int(logged[0]["step"]) if logged else config.num_steps
+        self._step = self._state.progress.step if self._state else self._step
+        if "num_steps" in self.free_keys and self.run.final.exists():
+            config = config.model_copy(update={"num_steps": self._step})
+            self.request = replace(self.request, config=config)
+        self.is_finished = self.run.final.exists() and self._step >= config.num_steps
+        earlier = recipe.config.stages[: recipe.config.stages.index(stage)]
+        self.inputs = {
+            key: other.name
+            for key, path in list_source_paths(config).items()
+            for other in earlier
+            if path.is_relative_to(recipe.get_final_folder(other.name))
+        }
+        """The earlier stage that provides the model of each config key."""
+
+    def is_stale(self, trained: Collection[str]) -> bool:
+        """Return True if the stage started from other weights than its earlier stages now have.
+
+        If no checkpoint records these weights, the stages in `trained` count as changed.
+        """
+        recorded = self._state.sources if self._state else None
+        if recorded is None:
+            has_started = bool(self._checkpoint) or self.run.final.exists()
+            return has_started and any(name in trained for name in self.inputs.values())
+        config = self.request.config
+        others = dict.fromkeys(dict(config).keys() & MODEL_KEYS - self.inputs.keys())
+        current = fingerprint_sources(resolve_models(config.model_copy(update=others)))
+        keys = self.inputs.keys() & recorded.keys()
+        return any(recorded[key].fingerprint != current[key].fingerprint for key in keys)
+
+    def check_unchanged(self) -> None:
+        """Raise ConfigError if the finished stage was trained with other settings or data."""
+        requested = self.request.config
+        config = adapt_config_to_device(apply_deepspeed_config(requested, world=1))
+        checkpoint = self._checkpoint or self.run.get_checkpoint(self._step)
+        record = ConfigRecord(config, requested, checkpoint, self._step)
+        ignored = self.free_keys | ({"resolution"} - requested.model_fields_set)  # from the base
+        try:
+            check_finished_run(self.request, config, record, self._step, self._state, ignored)
+        except FinishedRunError as error:
+            steps = f"{self._stage.name}.num_steps={error.num_steps}"
+            resume = f"To continue, append `{steps}`. " if error.num_steps and self._state else ""
+            restart = f"To train this stage again, rename {self.run.path}."
+            raise ConfigError(error.problem, remedy=resume + restart) from None
+
+    def needs_export(self) -> bool:
+        """Return True if the finished stage's `final/` is damaged, or may be out of date."""
+        if self._checkpoint is None:
+            return False
+        recorded = read_recorded_config(self.run)
+        current = self.request.config.model_dump(mode="json")
+        keys = recorded.keys() & {*DEFAULT_KEYS, "guidance_interval", *MODEL_KEYS} - {*self.inputs}
+        return any(recorded[key] != current[key] for key in keys) or _is_damaged(self.run.final)
+
+
+def _is_damaged(model: Path) -> bool:
+    """Return True if a file is unreadable, or the weights of a component are missing."""
+    try:
+        configs = {file: json.loads(file.read_bytes()) for file in model.rglob("[!.]*.json")}
+        weights = [*model.rglob("[!.]*.safetensors")]
+        for file in weights:
+            with safe_open(file, "pt"):
+                pass
+    except (OSError, SafetensorError, ValueError):
+        return True
+    folders = {file.parent for file in configs if file.name == "config.json"}
+    components = iter_components(configs.get(model / MODEL_INDEX, {}))
+    is_missing = any(not (model / name).is_dir() for name, _, _ in components)
+    return is_missing or not weights or folders > {file.parent for file in weights}

@@ -1,0 +1,25 @@
+"""Random sequences of training commands follow the rules in `helpers/run_model.py`."""
+
+import pytest
+
+from helpers.run_model import check_sequence
+from helpers.sensitive_model import save_sensitive_model
+
+SEEDS = [
+    *range(4),
+    *(pytest.param(seed, marks=pytest.mark.slow) for seed in range(4, 30)),
+    *(
+        pytest.param(seed, marks=[pytest.mark.slow, pytest.mark.extended])
+        for seed in range(30, 200)
+    ),
+]
+
+
+@pytest.fixture(scope="module")
+def base(tmp_path_factory):
+    return save_sensitive_model(tmp_path_factory.mktemp("base"))
+
+
+@pytest.mark.parametrize("seed", SEEDS)
+def test_run_keeps_its_settings_and_models(seed, tmp_path, base):
+    check_sequence(seed, tmp_path, base)
