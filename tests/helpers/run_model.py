@@ -155,7 +155,7 @@ class RunModel:
 
         clock, days = time.monotonic, itertools.count(step=86_400 * disk_fails)
         with (
-            patch("demo_t2v.training.tasks.make_task", lambda _: SumTask(stop_after)),
+            patch("demo_t2v.training.tasks.make_task", lambda *_: SumTask(stop_after)),
             patch.object(Engine, "save_extra_state", save),
             patch.object(time, "monotonic", lambda: clock() + next(days)),
         ):
