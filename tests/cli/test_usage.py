@@ -81,8 +81,8 @@ def folder(files: Path) -> Iterator[Path]:
         ("generate a --duration 2", "No such option: --duration; use --frames and --fps"),
         ("generate a --prompt b", "but got 'a' and 'b'. Put the whole prompt in quotes"),
         (
-            "train --config clip.yaml --lr 1",
-            "No such option: --lr; did you mean the config key lr?",
+            "train --config clip.yaml --seed 1",
+            "No such option: --seed; did you mean the config key seed?",
         ),
         ("web --port 99999", "Invalid value for '--port': "),
         ("web --model nowhere", "'nowhere' was not found"),

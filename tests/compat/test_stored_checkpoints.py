@@ -72,7 +72,7 @@ def resume_and_compare(stored: Path, name: str, command: str, entry: str = "") -
 
 
 def assert_no_change_is_reported(messages: str) -> None:
-    for name in ("config_history", "effective_config", "p_zero"):
+    for name in ("config_history", "effective_config", "p_zero", "Changed since"):
         assert name not in messages
 
 
@@ -140,6 +140,9 @@ def test_runs_without_a_config_record_resume(release, name, options, losses, tmp
         slow("0.11", "split-cached", "--config runs/split-cached/effective_config.yaml"),
         slow("0.12", "holdout", "--config runs/holdout/effective_config.yaml"),
         ("0.28", "unfinished", "--config runs/unfinished/effective_config.yaml"),
+        # The run remembers the overrides of its second command.
+        ("0.28", "unfinished", "--config unfinished.yaml"),
+        ("0.28", "clips-unfinished", "--clips clips --name clips-unfinished"),
         ("0.28", "unfinished", f"--config unfinished.yaml num_steps=8 {LATER_OVERRIDES}"),
         (
             "0.28",
@@ -184,7 +187,7 @@ def test_first_config_record_resumes_its_run(tmp_path: Path) -> None:
 
 
 @pytest.mark.slow
-def test_forgotten_override_is_reported_and_an_edited_record_is_kept(tmp_path: Path) -> None:
+def test_change_is_reported_and_an_edited_record_is_kept(tmp_path: Path) -> None:
     stored = unpack("0.10", tmp_path)
     record = stored / "runs/changed/effective_config.yaml"
     edited = record.read_bytes() + b"# my note\n"
@@ -205,6 +208,8 @@ def test_forgotten_override_is_reported_and_an_edited_record_is_kept(tmp_path: P
         slow("0.9", "finished", "--config finished.yaml"),
         ("0.28", "finished", f"--config finished.yaml num_steps=4 {LATER_OVERRIDES}"),
         slow("0.28", "finished", "--config runs/finished/effective_config.yaml"),
+        ("0.28", "finished", "--config finished.yaml"),
+        ("0.28", "clips-finished", "--clips clips --name clips-finished"),
         slow(
             "0.28",
             "clips-finished",
@@ -218,6 +223,35 @@ def test_finished_run_stays_untouched(release, name, options, tmp_path) -> None:
     before = read_times(folder, *patterns), read_records(folder / "metrics.jsonl")
     succeed(stored, f"train {options}")
     assert (read_times(folder, *patterns), read_records(folder / "metrics.jsonl")) == before
+
+
+def test_finished_run_ignores_an_unrelated_file_in_a_copy_of_its_clips(tmp_path: Path) -> None:
+    stored = unpack("0.28", tmp_path)
+    shutil.copytree(stored / "clips", stored / "copy")
+    (stored / "copy/README.md").write_text("My clips.", "utf-8")
+    succeed(stored, "train --clips copy --name clips-finished")
+
+
+@pytest.mark.parametrize("rules", [None, "all", {"keep_every": 1}, {"keep_last": ["x"], "a": [1]}])
+def test_invalid_keep_rules_leave_the_checkpoint_usable(tmp_path: Path, rules: object) -> None:
+    stored = unpack("0.28", tmp_path)
+    state = stored / "runs/finished/checkpoints/00000004/state.json"
+    write_json(state, read_json(state) | {"keeps": rules})
+    assert "Already finished" in succeed(stored, "train --config finished.yaml").stderr
+
+
+def test_finished_run_notices_an_edited_caption_and_previews_it(tmp_path: Path) -> None:
+    stored = unpack("0.28", tmp_path)
+    caption, config = stored / "clips/long.txt", stored / "runs/clips-finished.yaml"
+    previews = f"preview_prompts: [{caption.read_text('utf-8').strip()}]"  # as 0.28 writes it
+    config.write_text(config.read_text("utf-8").replace("preview_prompts: []", previews), "utf-8")
+    record = stored / "runs/clips-finished/effective_config.yaml"
+    record.unlink()  # it has no prompts either
+    caption.write_text("a cat jumps", "utf-8")
+    command = "train --clips clips --name clips-finished lr=0.03"
+    assert_one_line(run(stored, f"{command} --steps 4"), 2, "files in clips")
+    assert "a cat jumps" in succeed(stored, f"{command} --steps 5").stderr
+    assert [*record.parent.glob("samples/*5-a-cat-jumps*")]
 
 
 @pytest.mark.slow
@@ -351,6 +385,7 @@ def test_recorded_keep_rules_protect_checkpoints(tmp_path: Path) -> None:
     # No command sets `keep_every`, so only this record of `keep_every=3` can protect step 3.
     state = latest / "state.json"
     write_json(state, read_json(state) | read_json(locate("0.24", "keeps.json")))
+    (folder / "settings.json").unlink()
     succeed(stored, "train --config train.yaml num_steps=4 keep_last=1")
     assert list_checkpoints(folder) == [3, 4]
     assert (reduced / LORA).exists()
@@ -370,6 +405,7 @@ def test_recorded_keep_rules_outlive_a_read_error(tmp_path: Path) -> None:
     for step, file in states.items():
         state = {key: value for key, value in read_json(file).items() if key != "keeps"}
         write_json(file, state | read_json(locate("0.26", "keeps.json"))[str(step)])
+    (folder / "settings.json").unlink()
     real_open = open
 
     def open_or_fail(file, *arguments, **options):
@@ -378,10 +414,10 @@ def test_recorded_keep_rules_outlive_a_read_error(tmp_path: Path) -> None:
         return real_open(file, *arguments, **options)
 
     with patch("io.open", open_or_fail), patch("builtins.open", open_or_fail):
-        succeed(stored, "train --config train.yaml num_steps=5")
-    assert {2, 5} <= set(list_checkpoints(folder))
-    succeed(stored, "train --config train.yaml num_steps=6")
-    assert list_checkpoints(folder) == [2, 6]
+        assert run(stored, "train --config train.yaml num_steps=5").returncode == 1
+    assert list_checkpoints(folder) == [2, 3, 4]
+    succeed(stored, "train --config train.yaml num_steps=6 keep_last=1")
+    assert list_checkpoints(folder) == [2, 4, 6]
 
 
 @pytest.mark.slow

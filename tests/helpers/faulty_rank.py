@@ -19,7 +19,7 @@ from demo_t2v.training.data.prefetch import Prefetcher
 from helpers.tiny_task import TinyConfig, TinyTask
 
 
-def make_task(_):
+def make_task(*_):
     os.environ.pop("GLOO_SOCKET_IFNAME", None)  # the training group always connects, as NCCL would
     if fault == "no dataset":
         raise OSError("The dataset is not mounted.")
@@ -59,6 +59,8 @@ if __name__ == "__main__":
         Prefetcher.__exit__ = lambda *args: signal.raise_signal(signal.SIGTERM) or close(*args)
     elif fault == "full disk":
         checkpointing.sync_tree = Mock(side_effect=OSError("No space left on device"))
+    elif fault == "fast clock":
+        checkpointing.MAX_OUTAGE_SECONDS = -1
     elif fault == "nan":
         sys.modules["wandb"] = Mock(__spec__=ModuleSpec("wandb", None))
         sys.modules["wandb"].init().finish = upload_forever

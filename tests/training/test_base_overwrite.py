@@ -18,8 +18,7 @@ from helpers.systems import needs_symlinks
 
 LORA = {"lora.target": "network"}
 RUN = Path("runs/mine")
-MESSAGE = "would overwrite its teacher"
-WARNING = "will overwrite the weights"
+MESSAGE = "would replace"
 
 
 @pytest.fixture(autouse=True)
@@ -38,7 +37,7 @@ def read_tree():
 
 
 @pytest.mark.parametrize("keys", [DISTILLED, DISTILLED | LORA])
-def test_distillation_is_refused_before_any_file_changes(keys, caplog):
+def test_distillation_is_refused_before_any_file_changes(keys):
     before = read_tree()
     config = configure(keys | {"latents": "cache"})
     for run in (train_stage(config), train_stage(config, "none"), train(None, config)):
@@ -46,7 +45,6 @@ def test_distillation_is_refused_before_any_file_changes(keys, caplog):
             next(run)
     assert read_tree() == before
     prepare_config(configure(keys, RUN / "fast"))
-    assert WARNING not in caplog.text
 
 
 @needs_symlinks
@@ -67,18 +65,17 @@ def test_refused_clips_run_saves_no_config():
 @pytest.mark.parametrize(
     ("name", "key"), [("motion", "base"), ("decoder", "base"), ("vae_distillation", "teacher")]
 )
-def test_self_contained_result_only_gets_a_warning(name, key, caplog):
-    prepare_config(make_config(RUNS[name] | {key: "@final"}, RUN, RUN))
-    assert WARNING in caplog.text
+def test_run_that_would_replace_its_own_base_is_refused(name, key):
+    with pytest.raises(ConfigError, match=MESSAGE):
+        prepare_config(make_config(RUNS[name] | {key: "@final"}, RUN, RUN))
 
 
 @pytest.mark.usefixtures("quick_models")
-def test_lora_run_leaves_its_base_intact(caplog):
+def test_lora_run_leaves_its_base_intact():
     before = read_tree()
     list(train_stage(configure(LORA | {"tensorboard": None})))
     assert (RUN / "final" / WEIGHT_NAME).is_file()
     assert before.items() <= read_tree().items()
-    assert WARNING not in caplog.text
 
     # As a teacher, this LoRA still needs its base model.
     Path("lora").mkdir()

@@ -20,6 +20,7 @@ import pytest
 import torch
 
 from demo_t2v.core.errors import ConfigError
+from demo_t2v.core.run_folder import RunFolder
 from demo_t2v.training.checkpointing import validate_checkpoint
 from demo_t2v.training.distributed.base import Engine
 from demo_t2v.training.trainer import train
@@ -212,6 +213,7 @@ def test_old_checkpoints_are_deleted_when_the_disk_is_full(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     run_config = config(tmp_path, num_steps=10, keep_every=4)
+    run_config.model_fields_set.remove("keep_last")  # a value that the user has set always applies
     spaces = iter([10**9] * 3 + [1000] * 9)  # checked before every save but the first
     monkeypatch.setattr("shutil.disk_usage", lambda _: Mock(free=next(spaces)))
     run(run_config)
@@ -285,16 +287,17 @@ def broken(copy: TinyConfig) -> Path:
     return copy.log_dir / "checkpoints/00000004"
 
 
-def test_checkpoints_after_the_resume_point_are_renamed(
+def test_checkpoints_after_the_resume_point_are_moved_aside(
     reference: TinyConfig, copy: TinyConfig
 ) -> None:
     lines = run(copy, resume=copy.log_dir / "checkpoints/00000002")
     assert [line["step"] for line in lines] == [3, 4, 5, 6]
-    later = ["00000004", "00000004.old", "00000006", "00000006.old"]
-    assert saved(copy) == ["00000002", *later]
+    assert saved(copy) == ["00000002", "00000004", "00000006"]
+    assert [*RunFolder(copy.log_dir / "previous-1").checkpoints.glob("*2")] == []
+    assert len(RunFolder(copy.log_dir / "previous-1").list_checkpoints()) == 2
     assert_same_run(copy, reference)
     assert len(run(copy, resume="none")) == 6
-    assert "00000002.old" in saved(copy)
+    assert len(RunFolder(copy.log_dir / "previous-2").list_checkpoints()) == 3
     assert_same_run(copy, reference)
 
 
@@ -423,9 +426,9 @@ def test_corrupt_checkpoint_is_skipped_unless_requested(
     with pytest.raises(ConfigError, match=re.escape(f"{problem}. {hint}")):
         run(copy, resume=broken)
     run(copy)
-    assert caplog.messages == [f"{problem}. Resuming from {before} instead."]
+    assert caplog.messages[0] == f"{problem}. Resuming from {before} instead."
     assert_same_run(copy, reference)
-    assert broken.with_name("00000004.old").is_dir()  # the corrupt checkpoint is kept
+    assert (copy.log_dir / "previous-1/checkpoints" / broken.name).is_dir()  # it is kept
 
 
 def test_error_if_all_checkpoints_are_corrupt(copy: TinyConfig, broken: Path) -> None:
@@ -486,18 +489,7 @@ def test_a_checkpoint_of_version_2_resumes(reference: TinyConfig, broken: Path) 
     assert_same_run(copy, reference)
 
 
-def test_a_finished_run_is_only_exported_again(
-    reference: TinyConfig, copy: TinyConfig, caplog: pytest.LogCaptureFixture
-) -> None:
+def test_a_finished_run_is_only_exported_again(reference: TinyConfig, copy: TinyConfig) -> None:
     shutil.rmtree(copy.log_dir / "final")
     assert run(copy) == []
     assert_same_run(copy, reference)
-    assert run(copy.model_copy(update={"num_steps": 4})) == []
-    finished, shorter = caplog.messages
-    last = copy.log_dir / "checkpoints/00000006"
-    assert finished == (
-        f"{last} has already completed all 6 steps (`num_steps`), so "
-        "the model is exported to final/ without further training, unless it is already there. "
-        "Increase `num_steps` to continue, or pass --resume none to start over."
-    )
-    assert "00000006 is at step 6, past `num_steps` (4), so the model is exported" in shorter

@@ -2,6 +2,7 @@
 
 import json
 import os
+import re
 import shutil
 from pathlib import Path
 from typing import Any
@@ -35,7 +36,9 @@ LAST = Path("run/checkpoints/00000003")
 
 
 def train(*args: str) -> Any:
-    return in_process.run(Path.cwd(), "train", "--config", "train.yaml", *args)
+    done = in_process.run(Path.cwd(), "train", "--config", "train.yaml", *args)
+    done.stderr = re.sub(r"\AUsing the overrides .*\n", "", done.stderr)
+    return done
 
 
 def train_ok(*args: str) -> None:
@@ -93,7 +96,7 @@ def test_resuming_from_other_weights_is_rejected(key: str, component: str) -> No
     shutil.copytree("base", "other")
     change_weights(Path("other", component))
     problem = "is now other, which has different weights"
-    fix = "set a new `log_dir`"
+    fix = "--resume none"
     assert_one_line(
         train(f"{key}=other"), 2, f"{LAST} was trained from base, but {key}", problem, fix
     )
@@ -216,4 +219,4 @@ def test_distillation_starts_from_a_pretrained_lora() -> None:
     )
     train_ok(*shared, "log_dir=second")  # the checkpoint no longer needs `lora.pretrained`
     done = train(*shared, "log_dir=first", "lora.pretrained=second/final/unet")
-    assert_one_line(done, 2, "was trained without lora.pretrained", "a new `log_dir`")
+    assert_one_line(done, 2, "was trained without lora.pretrained", "--resume none")

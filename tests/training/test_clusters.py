@@ -156,6 +156,23 @@ def train_on_two_nodes(file, *folders):
     return [(node.returncode, error) for node, error in zip(nodes, errors, strict=True)]
 
 
+@pytest.mark.slow
+@needs_launcher
+def test_finished_run_accepts_more_processes_but_no_other_settings(tmp_path):
+    load(tmp_path, AUTOENCODER, "vae")
+    file = tmp_path / "vae.yaml"
+    words = "batch_size=1", "log_dir=run", "num_steps=1"
+    done = in_process.run(tmp_path, "train", "--config", file, *words)
+    assert done.returncode == 0, done.stderr
+    before = {path: path.read_bytes() for path in tmp_path.rglob("*.safetensors")}
+    for code, error in train_on_two_nodes(file, tmp_path, tmp_path):
+        assert code == 0, error
+    file.write_text(f"{file.read_text()}\nseed: 5\n")
+    for code, error in train_on_two_nodes(file, tmp_path, tmp_path):
+        assert code == 2, error
+    assert before == {path: path.read_bytes() for path in tmp_path.rglob("*.safetensors")}
+
+
 @needs_launcher
 def test_nodes_train_only_if_they_share_the_run_folder(tmp_path):
     load(tmp_path, AUTOENCODER, "vae")

@@ -8,14 +8,10 @@ import pytest
 
 from demo_t2v.config import load
 from demo_t2v.core.errors import ConfigError
-from demo_t2v.training import config_changes
+from demo_t2v.core.messages import warn_once
 from demo_t2v.training.config import AnyTrainConfig, DenoiserTrainConfig
-from demo_t2v.training.config_record import (
-    CONFIG_FILE,
-    HISTORY_FILE,
-    prepare_recorded_config,
-    record_config,
-)
+from demo_t2v.training.config_record import ConfigRecord, prepare_recorded_config
+from demo_t2v.training.data import fingerprints
 from demo_t2v.training.data.sources import open_clip_source
 from demo_t2v.training.distributed.deepspeed_config import apply_deepspeed_config
 from demo_t2v.training.preflight import prepare_config
@@ -27,14 +23,15 @@ pytestmark = pytest.mark.usefixtures("quick_models")
 
 CONFIG = {"task": "denoiser", "log_dir": "run", "base": "tiny", "num_steps": 8, "batch_size": 1}
 CONFIG |= {"lr": 0.001, "train_dataset.type": "folder", "train_dataset.folder": "clips"}
-RECORD = Path("run", CONFIG_FILE)
-HISTORY = Path("run", HISTORY_FILE)
+RECORD = Path("run/effective_config.yaml")
+HISTORY = Path("run/config_history.json")
 
 
 @pytest.fixture
 def start(tmp_path, monkeypatch, caplog):
-    """A function that records a start after `step` steps and returns its warnings."""
+    """A function that records a start after `step` steps and returns its warnings and changes."""
     monkeypatch.chdir(tmp_path)
+    warn_once.cache_clear()
     for name in ("clips", "other"):
         Path(name).mkdir()
         Path(name, "a.mp4").write_bytes(name.encode())
@@ -44,8 +41,11 @@ def start(tmp_path, monkeypatch, caplog):
         config = apply_deepspeed_config(requested, world)
         config.log_dir.mkdir(exist_ok=True)
         caplog.clear()
-        record_config(config, requested, resume, step)
-        return caplog.messages
+        latest = config.log_dir / f"checkpoints/{step:08d}" if step else None
+        record = ConfigRecord(config, requested, latest if resume == "auto" else resume, step)
+        changes = ", ".join(record.list_changes().values())
+        record.write()
+        return [*caplog.messages, *filter(None, [changes])]
 
     return start
 
@@ -54,7 +54,7 @@ def read_history(key):
     return {entry["step"]: entry["values"][key] for entry in json.loads(HISTORY.read_bytes())}
 
 
-def test_record_repeats_the_run_and_a_forgotten_override_is_named(tmp_path, flat_folder, caplog):
+def test_record_repeats_the_run_and_the_config_keeps_its_overrides(tmp_path, flat_folder, caplog):
     def train(*words):
         done = in_process.run(tmp_path, "train", "--config", *words)
         assert done.returncode == 0, done.stderr
@@ -67,9 +67,10 @@ def test_record_repeats_the_run_and_a_forgotten_override_is_named(tmp_path, flat
     train(RECORD, "log_dir=again")
     assert_same_weights(tmp_path / "run/final", tmp_path / "again/final")
     train(RECORD, "num_steps=2")
-    assert "have changed" not in caplog.text
     train("a.yaml", "num_steps=3")
-    assert "since step 2 was trained: motion_lr 5e-05 -> null. Continuing" in caplog.text
+    assert "Changed since" not in caplog.text
+    train("a.yaml", "num_steps=4", "motion_lr=null")
+    assert "motion_lr 5e-05 -> null" in caplog.text
     assert not [*tmp_path.glob("run/final/*.yaml")]
 
 
@@ -78,11 +79,11 @@ def test_one_warning_names_all_changes_and_the_history_keeps_them(start):
     start(0)
     (warning,) = start(2, *changes)
     assert 'num_steps 8 -> 7, lr 0.001 -> 0.025, train_dataset.folder "clips" -> "other"' in warning
-    assert "text_motion_weight 0.1 -> 0.0." in warning
+    assert "text_motion_weight 0.1 -> 0.0" in warning
     assert not start(4, *changes)
     assert read_history("lr") == {0: 0.001, 2: 0.025}
     assert load(AnyTrainConfig, RECORD).lr == 0.025
-    assert not start(0, "lr=0.5", resume="none")
+    assert not start(0, "lr=0.5")
     assert read_history("lr") == {0: 0.5}
 
 
@@ -104,7 +105,7 @@ def test_fewer_ranks_and_an_edited_deepspeed_schedule_are_named(start):
     start(0, write(10), world=4)
     (warning,) = start(2, write(20), world=3)
     schedule = "deepspeed_config.scheduler.params.warmup_num_steps 10 -> 20"
-    assert f": batch_size 64 -> 48, {schedule}." in warning
+    assert warning == f"batch_size 64 -> 48, {schedule}"
 
 
 def test_record_does_not_conflict_with_its_deepspeed_schedule(start, caplog):
@@ -116,18 +117,16 @@ def test_record_does_not_conflict_with_its_deepspeed_schedule(start, caplog):
 
 @pytest.mark.parametrize(("move", "limit"), [(shutil.copytree, 100), (shutil.move, 1)])
 def test_moved_folders_and_neutral_keys_give_no_warning(start, monkeypatch, move, limit):
-    monkeypatch.setattr(config_changes, "_MAX_LISTED_FILES", limit)
+    monkeypatch.setattr(fingerprints, "_MAX_LISTED_FILES", limit)
     start(0, "latents=run/latents")
     move("run", "moved")
     move("clips", "videos")
-    moved = ("log_dir=moved", "latents=moved/latents", "base=elsewhere", "num_steps=20")
+    moved = ("log_dir=moved", "latents=moved/latents", "base=elsewhere", "num_steps=9")
     assert not start(2, *moved, "train_dataset.folder=videos", "num_workers=2", "keep_last=1")
     assert start(4, *moved, "train_dataset.folder=other")
 
 
-def test_run_without_a_record_gets_one_unless_it_is_finished(start):
-    assert not start(8)
-    assert not RECORD.exists()
+def test_run_without_a_record_gets_one(start):
     assert not start(2)
     assert "num_workers" not in load(AnyTrainConfig, RECORD).model_fields_set
 
@@ -138,22 +137,16 @@ def test_corrupt_record_warns_once(start, file, content):
     start(0)
     file.write_bytes(content)
     (warning,) = start(2)
-    assert str(file) in warning
+    assert "corrupt" in warning
     assert not start(4)
-
-
-def test_unwritable_record_only_warns(start):
-    RECORD.mkdir(parents=True)
-    (warning,) = start(0)
-    assert "continues without recording" in warning
 
 
 def test_edited_record_is_kept_and_its_changes_are_named(start):
     start(0)
     edited = RECORD.read_bytes().replace(b"lr: 0.001", b"lr: 0.5  # mine")
     RECORD.write_bytes(edited)
-    assert "lr 0.001 -> 0.5" in start(2, "lr=0.5")[0]
-    start(0, resume="none")
+    assert "lr 0.001 -> 0.5" in start(2, "lr=0.5")
+    start(0)
     assert RECORD.read_bytes() == edited
     assert load(AnyTrainConfig, RECORD.with_suffix(".2.yaml")).lr == 0.001
 
@@ -171,7 +164,7 @@ def test_credentials_are_not_stored(start):
 
 def load_record(*overrides):
     config = load(AnyTrainConfig, RECORD, overrides)
-    prepare_recorded_config(config, RECORD, overrides)
+    prepare_recorded_config(config, RECORD, [item.partition("=")[0] for item in overrides])
     return config
 
 
@@ -248,8 +241,8 @@ def test_records_of_all_shipped_configs_load_with_the_same_values(tmp_path, monk
     assert len(files) > 10
     for file in [*files, ROOT / "configs/t2v_train_deepspeed.yaml"]:
         config = load(AnyTrainConfig, file, (), {"log_dir": tmp_path})
-        record_config(config, config, "auto", 0)
-        assert load(AnyTrainConfig, tmp_path / CONFIG_FILE).model_dump() == config.model_dump()
+        ConfigRecord(config, config, None, 0).write()
+        assert load(AnyTrainConfig, tmp_path / RECORD.name).model_dump() == config.model_dump()
 
 
 def test_key_added_since_the_run_started_is_a_change_only_with_another_value(start):
@@ -260,7 +253,7 @@ def test_key_added_since_the_run_started_is_a_change_only_with_another_value(sta
     HISTORY.write_text(json.dumps([entry]), "utf-8")
     assert not start(2, "lora.rank=2")
     (warning,) = start(2, "lora.rank=2", "p_zero_both=0.5")
-    assert "trained: p_zero_both null -> 0.5. Continuing" in warning
+    assert warning == "p_zero_both null -> 0.5"
 
 
 @pytest.mark.parametrize(

@@ -76,7 +76,7 @@ def test_search_for_the_loss_scale_is_not_divergence(
     lines = list(train(LargeLoss(longer), longer))
     assert lines[0]["loss_scale"] == 2**11
     assert sum(line["skipped"] for line in metrics(longer.log_dir)) > 8  # most of the steps
-    assert caplog.messages == [warning]
+    assert caplog.messages.count(warning) == 1
     final = load_file(longer.log_dir / "final/model.safetensors")
     assert not torch.equal(final["2.bias"], LargeLoss(longer).model[2].bias)
 

@@ -156,7 +156,7 @@ def test_time_budget_with_pretrained_models(clips, flat_folder, tmp_path, caplog
     done = in_process.run(tmp_path, "train", "--clips", clips, "--from-scratch", *words)
     assert done.returncode == 0, done.stderr
     assert "stage 1 of 3, stills" in done.stderr
-    assert "settings have changed" not in caplog.text
+    assert "Changed since" not in caplog.text
     run = tmp_path / "runs" / clips.name
     assert (
         json.loads((run / "final/vae/config.json").read_text("utf-8"))["_class_name"]
@@ -217,9 +217,19 @@ def test_run_with_a_photo_prints_json_and_is_not_repeated(clips, tmp_path, capfd
     times = {file: file.stat().st_mtime_ns for file in run.rglob("*.safetensors")}
     again = in_process.run(tmp_path, *words)
     assert (again.returncode, capfd.readouterr().out) == (0, "")
-    assert "is already finished. To train again, choose another --name." in again.stderr
+    assert again.stderr.count(": finished") == 4
     assert "--model runs/mine/final" in again.stderr.splitlines()[-1]
     assert times == {file: file.stat().st_mtime_ns for file in run.rglob("*.safetensors")}
+
+    assert in_process.run(tmp_path, *words, "base.lr=0.5").returncode == 2
+    for extra in (["base.num_steps=2"], []):
+        longer = in_process.run(tmp_path, *words[:5], *extra)
+        assert longer.returncode == 0, longer.stderr
+        assert sorted(path.relative_to(run).as_posix() for path in run.rglob("*previous-*")) == [
+            "base/final-previous-1",
+            "demo/previous-1",
+            "final-previous-1",
+        ]
 
 
 def test_existing_files_in_the_run_folder_are_kept(clips: Path, tmp_path: Path) -> None:
@@ -376,7 +386,7 @@ def test_vae_and_clip_train_on_any_dataset(
 
 
 @pytest.mark.slow
-def test_lora_run_warns_twice_if_the_base_model_cannot_learn_the_clips(tmp_path: Path) -> None:
+def test_lora_run_warns_once_if_the_base_model_cannot_learn_the_clips(tmp_path: Path) -> None:
     folder = tmp_path / "noise"
     folder.mkdir()
     blocks = np.random.default_rng(0).integers(256, size=(2, 16, 16, 3), dtype=np.uint8)
@@ -393,9 +403,10 @@ def test_lora_run_warns_twice_if_the_base_model_cannot_learn_the_clips(tmp_path:
     assert done.returncode == 0, done.stderr
     lines = done.stderr.splitlines()
     first_step = next(n for n, line in enumerate(lines) if line.startswith("step 1 "))
-    assert lines[-2] in lines[:first_step]
+    (warning,) = [line for line in lines if "cannot learn" in line]
+    assert warning in lines[:first_step]
     for part in ("cannot learn", " dB", "50% of the words", "--from-scratch", "Ryan-PR/DEMO"):
-        assert part in lines[-2]
+        assert part in warning
 
 
 def test_base_model_accepts_its_own_dataset(tmp_path: Path) -> None:

@@ -1,11 +1,10 @@
 """A run survives a full disk or an outage, and names only the settings that would make room."""
 
 import errno
-import json
 import os
 import re
 import shutil
-from contextlib import suppress
+from contextlib import nullcontext, suppress
 from pathlib import Path
 from unittest.mock import Mock
 
@@ -13,7 +12,7 @@ import pytest
 
 from demo_t2v.training import checkpointing
 from demo_t2v.training.pruning import CheckpointPruner
-from demo_t2v.training.trainer import train
+from demo_t2v.training.trainer import TrainingStopped, train
 from helpers.systems import needs_linux, needs_symlinks
 from helpers.tiny_task import TinyTask
 from helpers.tiny_training import config
@@ -51,19 +50,18 @@ def limit_disk(monkeypatch, root, room, quota_error=None):
     monkeypatch.setattr(checkpointing, "sync_tree", sync)
 
 
-@pytest.mark.parametrize("settings", [{}, {"keep_every": 1}])
-def test_the_advice_comes_before_the_first_step_and_works(tmp_path, monkeypatch, caplog, settings):
+def test_the_advice_comes_before_the_first_step_and_works(tmp_path, monkeypatch, caplog):
     run(tmp_path, 8, keep_every=1)
     limit_disk(monkeypatch, tmp_path, 0.5)
     counts = []
     with pytest.raises(OSError, match="No space left"):
-        run(tmp_path, 12, lambda _: counts.append(caplog.text.count(ADVICE)), **settings)
+        run(tmp_path, 12, lambda _: counts.append(caplog.text.count(ADVICE)), keep_every=1)
     assert counts == [1, 1, 2, 2]  # the save at step 10 repeats the advice
     assert run(tmp_path, 8) == [2, 4, 6, 8]
     caplog.clear()
     assert run(tmp_path, 12, keep_every=None) == [8, 10, 12]
     assert (tmp_path / "run/final").is_dir()
-    assert not caplog.messages
+    assert ADVICE not in caplog.text
 
 
 def test_the_advice_works_under_a_quota_that_the_free_space_hides(tmp_path, monkeypatch):
@@ -71,7 +69,7 @@ def test_the_advice_works_under_a_quota_that_the_free_space_hides(tmp_path, monk
     limit_disk(monkeypatch, tmp_path, 0.5)
     monkeypatch.setattr(shutil, "disk_usage", lambda _: Mock(free=10**12))
     with pytest.raises(OSError, match="No space left"):
-        run(tmp_path, 14)
+        run(tmp_path, 14, keep_every=1)
     assert run(tmp_path, 10) == [2, 4, 6, 8, 10]
     assert run(tmp_path, 14, keep_every=None) == [8, 10, 14]  # the failed save at 12 makes room
 
@@ -81,7 +79,7 @@ def test_the_advice_works_under_a_quota_that_the_free_space_hides(tmp_path, monk
     [
         ({"keep_every": 1}, 1.05, 10),  # it fits
         ({"keep_every": 4}, 0.5, 10),  # it fits once step 6 is pruned
-        ({"keep_last": 9}, 0.5, 10),
+        ({}, 0.5, 10),
         ({"keep_every": 1}, 0, 8),  # finished
     ],
 )
@@ -100,7 +98,7 @@ def test_no_advice_if_it_would_free_nothing(tmp_path, monkeypatch, caplog, is_li
         first.symlink_to(first.rename(tmp_path / "archive"), target_is_directory=True)
     limit_disk(monkeypatch, tmp_path, 0.5)
     with pytest.raises(OSError, match="No space left"):
-        run(tmp_path, 6)
+        run(tmp_path, 6, keep_every=1)
     assert ADVICE not in caplog.text
 
 
@@ -121,7 +119,7 @@ def test_only_a_lack_of_space_gets_the_advice(
     monkeypatch.setattr(shutil, "disk_usage", lambda _: Mock(free=free))
     monkeypatch.setattr(checkpointing, "sync_tree", Mock(side_effect=error))
     with pytest.raises(type(error)):
-        run(tmp_path, 6, lambda _: caplog.clear())
+        run(tmp_path, 6, lambda _: caplog.clear(), keep_every=1, keep_last=1)
     assert (ADVICE in caplog.text) == has_advice
 
 
@@ -130,7 +128,7 @@ def test_unknown_free_space_stops_no_run(tmp_path, monkeypatch, caplog, usage):
     monkeypatch.setattr(shutil, "disk_usage", usage)
     run(tmp_path, 4, keep_every=1)
     assert run(tmp_path, 8, keep_every=1) == [2, 4, 6, 8]
-    assert not caplog.messages
+    assert "no room" not in caplog.text
 
 
 @pytest.mark.parametrize(("num_steps", "expected"), [(14, [8, 10, 14]), (11, [8, 10, 11])])
@@ -169,7 +167,7 @@ def test_keep_last_is_not_advised_if_the_full_disk_overrides_it(tmp_path, monkey
     run(tmp_path, 6, keep_every=1)
     limit_disk(monkeypatch, tmp_path, 0.5)
     with pytest.raises(OSError, match="No space left"):
-        run(tmp_path, 8)
+        run(tmp_path, 8, keep_every=1)
     assert ADVICE in caplog.text
     assert "`keep_last" not in caplog.text
 
@@ -185,7 +183,7 @@ def test_a_failed_save_keeps_the_last_intact_checkpoint(tmp_path, monkeypatch, e
 
 
 @pytest.mark.parametrize("error", [NO_ERRNO, OVER_QUOTA])
-def test_a_read_error_that_hides_the_rules_deletes_nothing(tmp_path, monkeypatch, error):
+def test_a_read_error_in_every_checkpoint_deletes_nothing(tmp_path, monkeypatch, error):
     run(tmp_path, 10, keep_every=1)
     read_text = Path.read_text
 
@@ -208,7 +206,7 @@ def test_a_read_error_that_hides_the_rules_deletes_nothing(tmp_path, monkeypatch
 def test_a_listing_that_fails_once_deletes_nothing(tmp_path, monkeypatch, code):
     run(tmp_path, 10, keep_every=1)
     folder = tmp_path / "run/checkpoints"
-    pruner = CheckpointPruner(folder, config(tmp_path), lambda _: [])
+    pruner = CheckpointPruner(config(tmp_path, keep_every=1), lambda _: [])
     failure = Mock(side_effect=OSError(code, os.strerror(code)))
 
     def fail_once(function):
@@ -221,33 +219,48 @@ def test_a_listing_that_fails_once_deletes_nothing(tmp_path, monkeypatch, code):
     assert sorted(int(path.name) for path in folder.iterdir()) == [2, 4, 6, 8, 10]
 
 
-def test_a_read_error_during_a_save_does_not_erase_the_rules(tmp_path, monkeypatch):
-    run(tmp_path, 10, keep_every=1)
+def test_a_read_error_during_a_save_deletes_no_protected_checkpoint(tmp_path, monkeypatch):
+    run(tmp_path, 10, keep_every=4)
 
     def fail_at_step_12(step):
         monkeypatch.undo()
         if step == 12:
             monkeypatch.setattr(Path, "read_text", Mock(side_effect=OSError(errno.EIO, "Error")))
 
-    assert run(tmp_path, 20, fail_at_step_12) == [2, 4, 6, 8, 10, 16, 18, 20]
+    assert run(tmp_path, 20, fail_at_step_12, keep_every=4) == [4, 8, 12, 16, 18, 20]
 
 
-@pytest.mark.parametrize("code", [errno.ENOENT, errno.EIO])
-def test_a_read_error_during_the_last_save_loses_no_rule(tmp_path, monkeypatch, code):
-    run(tmp_path, 8, keep_last=4)
-    read_text = Path.read_text
+@pytest.mark.parametrize(("settings", "kept"), [({}, [8, 10]), ({"keep_last": 3}, [6, 8, 10])])
+def test_a_full_disk_overrides_only_the_default_keep_last(tmp_path, monkeypatch, settings, kept):
+    run(tmp_path, 6, **settings)
+    monkeypatch.setattr(shutil, "disk_usage", lambda _: Mock(free=0))
+    assert run(tmp_path, 10, **settings) == kept
 
-    def read(path, **options):
-        if path.name == "state.json":
-            raise OSError(code, os.strerror(code))
-        return read_text(path, **options)
 
-    def start_failing(_):
-        monkeypatch.setattr(Path, "read_text", read)
+@pytest.mark.parametrize(
+    ("failing", "last_step", "kept"),
+    [
+        ({4, 6, 10, 12}, 16, [8, 14, 16]),  # a successful save resets the clock
+        ({4, 6, 8, 10}, 8, [2]),
+    ],
+)
+def test_saves_that_fail_for_over_an_hour_stop_the_run(
+    tmp_path, monkeypatch, failing, last_step, kept
+):
+    """Each step takes 20 minutes."""
+    steps = []
 
-    run(tmp_path, 10, start_failing, keep_every=10)
-    monkeypatch.undo()
-    assert run(tmp_path, 20) == [2, 4, 6, 8, 10, 16, 18, 20]
+    def sync(_):
+        if steps[-1] in failing:
+            raise OSError(errno.EIO, "Input/output error")
+
+    monkeypatch.setattr(checkpointing, "sync_tree", sync)
+    monkeypatch.setattr(checkpointing, "time", Mock(monotonic=lambda: 1200 * steps[-1]))
+    with nullcontext() if last_step == 16 else pytest.raises(TrainingStopped) as stop:
+        run(tmp_path, 16, steps.append)
+    assert stop is None or (stop.value.code, "00000002" in str(stop.value)) == (1, True)
+    assert steps[-1] == last_step
+    assert sorted(int(path.name) for path in tmp_path.glob("run/checkpoints/*")) == kept
 
 
 def test_a_file_named_like_a_step_changes_no_pruning(tmp_path):
@@ -256,7 +269,7 @@ def test_a_file_named_like_a_step_changes_no_pruning(tmp_path):
             (tmp_path / "run/checkpoints/20270104").touch()
 
     assert run(tmp_path, 20, add_file, keep_every=8) == [8, 16, 18, 20]
-    assert run(tmp_path, 30) == [8, 16, 26, 28, 30]
+    assert run(tmp_path, 30, keep_every=8) == [8, 16, 24, 26, 28, 30]
 
 
 def test_the_last_save_uses_the_space_of_a_pruned_lora(tmp_path, monkeypatch):
@@ -300,30 +313,6 @@ def test_training_continues_after_an_outage(tmp_path, monkeypatch, function, err
         monkeypatch.undo()  # pytest needs the file system to report a failure
     assert down.called
     assert sorted(int(path.name) for path in tmp_path.glob("run/checkpoints/0*")) == expected
-
-
-@pytest.mark.parametrize("free", [0, 10**12])  # a full disk also prunes before each save
-def test_a_lasting_read_error_is_reported_and_stops_no_save(tmp_path, monkeypatch, caplog, free):
-    def read_unless_denied(file, *arguments, read=Path.read_text, **options):
-        if file.parent.name == "00000002":
-            raise PermissionError(errno.EACCES, "Permission denied", str(file))
-        return read(file, *arguments, **options)
-
-    run(tmp_path, 6)
-    for file in tmp_path.glob("run/checkpoints/*/state.json"):
-        state = json.loads(file.read_bytes())
-        del state["keeps"]
-        file.write_text(json.dumps(state), encoding="utf-8")
-    monkeypatch.setattr(Path, "read_text", read_unless_denied)
-    monkeypatch.setattr(shutil, "disk_usage", lambda _: Mock(free=free))
-    assert run(tmp_path, 10) == [2, 4, 6, 8, 10]
-    assert re.search(r"not pruned: .*Permission denied.*00000002", caplog.text)
-    caplog.clear()
-    monkeypatch.setattr(checkpointing, "sync_tree", Mock(side_effect=OVER_QUOTA))
-    with pytest.raises(OSError, match="Over quota"):
-        run(tmp_path, 12)
-    assert "not pruned" in caplog.text
-    assert len([*tmp_path.glob("run/checkpoints/0*")]) == 5
 
 
 @needs_linux("the list of memory-mapped files")

@@ -16,12 +16,14 @@ from safetensors.torch import save_file
 from demo_t2v.cli import training_display
 from demo_t2v.config import load
 from demo_t2v.core.errors import UserError
+from demo_t2v.core.messages import warn_once
 from demo_t2v.model_zoo.resolve import resolve
 from demo_t2v.training.config import DenoiserTrainConfig, resolve_models
 from demo_t2v.training.networks import has_motion_branch
 from demo_t2v.training.preflight import prepare_config
 from demo_t2v.training.provenance import fingerprint_sources
 from demo_t2v.training.run import RunListener
+from demo_t2v.training.settings import RunRequest
 from helpers import in_process
 from helpers.http_server import refuse
 from helpers.hub import hub_at
@@ -38,6 +40,8 @@ CONFIG = {
     "batch_size": 1,
     "lr": 1e-3,
 }
+STATE = {"progress": {"step": 1}, "kind": "torch", "processes": 1, "optimizer": "adamw"}
+STATE |= {"averaged_steps": 0, "scaler": {}}
 NEED_A_BRANCH = [
     "model.motion=true",
     "lora.target=motion",
@@ -78,6 +82,7 @@ def test_branch_is_added_if_the_run_needs_it(override: str) -> None:
 
 @pytest.mark.slow
 def test_warning_names_the_override_that_restores_a_motion_loss(caplog) -> None:
+    warn_once.cache_clear()
     prepare_config(configure())
     prepare_config(configure("video_motion_weight=1", "model.motion=true"))
     assert "ignores" not in caplog.text
@@ -92,13 +97,13 @@ def test_resumed_run_follows_its_checkpoint(tmp_path: Path) -> None:
     file = tmp_path / "checkpoints/00000001/state.json"
     file.parent.mkdir(parents=True)
     config = configure(f"log_dir={tmp_path}")
-    file.write_text("{}")  # before version 0.6
+    file.write_text(json.dumps(STATE))  # before version 0.6
     assert resolve_models(config).base == added.base
     assert resolve_models(config, "none").base == plain.base
     for used, motion in ((added, True), (added, False), (plain, False)):
         sources = {"base": asdict(fingerprint_sources(used)["base"])}
         model = {"lora_scale": 1, "unet": {"motion": motion}}
-        file.write_text(json.dumps({"sources": sources, "model": model}))
+        file.write_text(json.dumps(STATE | {"sources": sources, "model": model}))
         assert resolve_models(config).base == used.base
     with pytest.raises(UserError, match=r"has no motion branch.* `--resume none`"):
         resolve_models(configure("model.motion=true"), file.parent)
@@ -144,8 +149,8 @@ def test_hub_id_points_to_the_downloaded_files(
 
 @pytest.fixture
 def _skip_training(monkeypatch: pytest.MonkeyPatch) -> None:
-    def prepare(config: DenoiserTrainConfig, _: object, listener: RunListener) -> list[object]:
-        listener.on_prepared(resolve_models(config))
+    def prepare(request: RunRequest, _: object, listener: RunListener) -> list[object]:
+        listener.on_prepared(resolve_models(request.config))
         return []
 
     monkeypatch.setattr(training_display, "train_stage", prepare)
@@ -161,7 +166,9 @@ def test_printed_prompt_is_a_preview_prompt_or_a_caption(
         (tmp_path / f"{name}.txt").write_text(caption, "utf-8")
     dataset = ("train_dataset.type=folder", f"train_dataset.folder={tmp_path}")
     config = configure("base=sprites", "num_frames=1", f"preview_prompts={previews}", *dataset)
-    training_display.show_training(config, "auto", tmp_path, Path("run.yaml"), None)
+    training_display.show_training(
+        RunRequest.from_config(config), "auto", tmp_path, Path("run.yaml"), None
+    )
     assert f"demo-t2v generate {prompt} --model" in capsys.readouterr().err
 
 
@@ -181,7 +188,9 @@ def test_printed_command_has_the_training_settings(
     capsys: pytest.CaptureFixture[str], override: str, options: str
 ) -> None:
     config = configure("base=sprites", override)
-    training_display.show_training(config, "auto", None, Path("run.yaml"), None)
+    training_display.show_training(
+        RunRequest.from_config(config), "auto", None, Path("run.yaml"), None
+    )
     assert capsys.readouterr().err.endswith(f"--model sprites --lora run/final{options}\n")
 
 
@@ -192,9 +201,11 @@ def test_old_run_that_removed_the_added_branch_prints_the_original_model(
 ) -> None:
     file = tmp_path / "checkpoints/00000001/state.json"
     file.parent.mkdir(parents=True)
-    file.write_text("{}")
+    file.write_text(json.dumps(STATE))
     config = configure(f"log_dir={tmp_path}", "model.motion=false")
-    training_display.show_training(config, "auto", None, Path("run.yaml"), None)
+    training_display.show_training(
+        RunRequest.from_config(config), "auto", None, Path("run.yaml"), None
+    )
     printed = capsys.readouterr().err
     assert "--model models/modelscopet2v --lora" in printed
     assert "--motion-strength" not in printed

@@ -1,6 +1,7 @@
-"""A run that does not continue its finished model keeps it, or warns before replacing it."""
+"""Extending, rewinding or restarting a run keeps its earlier model."""
 
 import errno
+import os
 import shutil
 from pathlib import Path
 from unittest.mock import Mock
@@ -9,16 +10,14 @@ import pytest
 
 from demo_t2v.loaders.model_folder import WEIGHT_NAME
 from demo_t2v.training.run import train_stage
-from demo_t2v.training.trainer import train
 from helpers.short_runs import UNET, make_config
 from helpers.systems import needs_symlinks
-from helpers.tiny_task import TinyTask, run
+from helpers.tiny_task import run
 from helpers.tiny_training import checkpointed
 
 RUN = Path("run")
 FINAL = RUN / "final"
-BACKUP = RUN / "final-previous-1"
-NOTICE = f"will replace the model in {FINAL}"
+WEIGHTS = Path("model.safetensors")
 
 
 def configure(**keys):
@@ -28,16 +27,6 @@ def configure(**keys):
 def read_files(folder):
     files = filter(Path.is_file, folder.rglob("*"))
     return {file.relative_to(folder): file.read_bytes() for file in files}
-
-
-def list_backups():
-    return sorted(RUN.glob("*final-previous*"))
-
-
-def stop_before_training():
-    config = configure()
-    with pytest.raises(KeyboardInterrupt):
-        next(train(TinyTask(config), config, on_start=Mock(side_effect=KeyboardInterrupt)))
 
 
 @pytest.fixture(autouse=True)
@@ -50,88 +39,109 @@ def finished(tmp_path, monkeypatch):
     return read_files(FINAL)
 
 
-@pytest.mark.parametrize("has_hard_links", [True, False])
-def test_model_without_checkpoints_is_kept(finished, monkeypatch, caplog, has_hard_links):
-    if not has_hard_links:
-        monkeypatch.setattr(Path, "hardlink_to", Mock(side_effect=PermissionError))
+COMMANDS = {
+    "start over": ({"lr": 0.1}, "none", "previous-1/final"),
+    "rewind": ({"lr": 0.1}, RUN / "checkpoints/00000002", "previous-1/final"),
+    "extend": ({"num_steps": 8}, "auto", "final-previous-1"),
+}
+
+
+@pytest.mark.parametrize("name", COMMANDS)
+def test_earlier_model_is_kept_with_the_users_files(finished, caplog, name):
+    keys, resume, kept = COMMANDS[name]
+    run(configure(**keys), resume=resume)
+    assert read_files(RUN / kept) == finished
+    assert read_files(FINAL)[WEIGHTS] != finished[WEIGHTS]
+    (message,) = caplog.messages
+    assert str(RUN / Path(kept).parts[0]) in message
+
+
+@pytest.mark.parametrize("name", COMMANDS)
+def test_kill_at_any_file_operation_loses_no_work(monkeypatch, name):
+    """A copy of the folder before an operation is what a kill at that time would leave."""
+    keys, resume, _ = COMMANDS[name]
+    work = {data for file, data in read_files(RUN).items() if file.suffix != ".jsonl"}
+    metrics, states = (RUN / "metrics.jsonl").read_bytes(), []
+
+    def record(operation):
+        def call(*arguments, **options):
+            if (state := read_files(RUN)) not in states:
+                states.append(state)
+            return operation(*arguments, **options)
+
+        return call
+
+    with monkeypatch.context() as patch:
+        for operation in ("replace", "rename", "unlink", "rmdir", "mkdir"):
+            patch.setattr(os, operation, record(getattr(os, operation)))
+        run(configure(**keys), resume=resume)
+    expected = read_files(FINAL)[WEIGHTS]
+    assert len(states) > 5
+    for state in states:
+        shutil.rmtree(RUN)
+        for file, data in state.items():
+            if not file.name.endswith(".lock.partial"):  # waiting for it would take 10 s
+                (RUN / file).parent.mkdir(parents=True, exist_ok=True)
+                (RUN / file).write_bytes(data)
+        run(configure(**keys), resume=resume)
+        for files in (state, read_files(RUN)):
+            visible = {data for file, data in files.items() if ".partial" not in str(file)}
+            assert work <= visible
+            assert any(data.startswith(metrics) for data in visible)
+        assert read_files(FINAL)[WEIGHTS] == expected
+
+
+def test_every_model_without_checkpoints_is_kept(finished):
     shutil.rmtree(RUN / "checkpoints")
-    stop_before_training()
-    assert read_files(FINAL) == read_files(BACKUP) == finished
-    assert f"{NOTICE}, because the checkpoints are gone. That model is kept in {BACKUP}." in (
-        caplog.text
-    )
-
-    (FINAL / "notes/README.md").write_bytes(b"edited in place")
-    assert read_files(BACKUP) == finished
     run(configure(lr=0.1))
-    assert read_files(BACKUP) == finished
-    assert (FINAL / "model.safetensors").read_bytes() != finished[Path("model.safetensors")]
-
-
-def test_only_a_different_model_gets_another_backup(finished):
-    shutil.rmtree(RUN / "checkpoints")
-    stop_before_training()
-    run(configure(lr=0.1))
-    assert list_backups() == [BACKUP]
-
     second = read_files(FINAL)
     shutil.rmtree(RUN / "checkpoints")
     run(configure(lr=0.2))
-    assert [*map(read_files, list_backups())] == [finished, second]
+    assert [*map(read_files, sorted(RUN.glob("previous-*/final")))] == [finished, second]
 
 
-def test_failed_backup_is_reported_and_training_continues(monkeypatch, caplog):
+def test_full_disk_does_not_prevent_keeping_the_model(finished, monkeypatch):
     full = OSError(errno.ENOSPC, "No space left on device")
     monkeypatch.setattr(shutil, "copyfile", Mock(side_effect=full))
-    shutil.rmtree(RUN / "checkpoints")
-    assert run(configure())[-1]["step"] == 6
-    (warning,) = caplog.messages
-    assert NOTICE in warning
-    assert "The backup failed (No space left on device)" in warning
-    assert list_backups() == []
+    run(configure(lr=0.1), resume="none")
+    assert read_files(RUN / "previous-1/final") == finished
 
 
-@pytest.mark.parametrize("resume", ["none", RUN / "checkpoints/00000002"], ids=["none", "earlier"])
-def test_explicit_restart_only_warns(caplog, resume):
-    run(configure(), resume=resume)
-    assert NOTICE in caplog.text
-    assert list_backups() == []
-    assert run(configure(num_steps=7), resume=RUN / "checkpoints/00000006.old")[0]["step"] == 7
-
-
-def test_checkpoint_of_another_run_gets_a_warning(caplog):
+@pytest.mark.parametrize("other", ["other", "run/previous-1"])
+def test_checkpoint_of_another_run_keeps_this_run(finished, other):
     shutil.copytree(RUN, "other")
-    run(configure(num_steps=8), resume=Path("other/checkpoints/00000006"))
-    assert NOTICE in caplog.text
+    run(configure(lr=0.1), resume="none")
+    second = read_files(FINAL)
+    records = run(configure(num_steps=7), resume=Path(other, "checkpoints/00000006"))
+    assert [record["step"] for record in records] == [7]
+    assert [*map(read_files, sorted(RUN.glob("previous-*/final")))] == [finished, second]
 
 
-def test_repeated_and_continued_runs_get_no_warning(caplog):
+def test_repeated_command_moves_nothing(finished):
     run(configure())
-    run(configure(num_steps=8))
-    run(configure(num_steps=10), resume=(RUN / "checkpoints/00000008").resolve())
-    assert NOTICE not in caplog.text
-    assert list_backups() == []
+    run(configure(), resume=(RUN / "checkpoints/00000006").resolve())
+    assert read_files(FINAL) == finished
+    assert not [*RUN.glob("*previous*")]
 
 
 @needs_symlinks
-def test_backup_holds_the_targets_of_symlinks(finished):
-    for name in ("notes", "model.safetensors"):
-        (FINAL / name).rename(name)
-        (FINAL / name).symlink_to(Path("../..", name), target_is_directory=name == "notes")
-    shutil.rmtree(RUN / "checkpoints")
-    stop_before_training()
-    shutil.rmtree("notes")
-    Path("model.safetensors").unlink()
-    assert read_files(BACKUP) == finished
+@pytest.mark.parametrize("name", COMMANDS)
+@pytest.mark.parametrize("linked", ["final", "final/model.safetensors", "final/notes"])
+def test_kept_model_still_reaches_the_targets_of_its_links(finished, linked, name):
+    keys, resume, kept = COMMANDS[name]
+    link = RUN / linked
+    target = link.rename("archive")
+    link.symlink_to(os.path.relpath(target, link.parent), target_is_directory=target.is_dir())
+    run(configure(**keys), resume=resume)
+    assert {file: (RUN / kept / file).read_bytes() for file in finished} == finished
 
 
 @pytest.mark.slow
 @pytest.mark.usefixtures("quick_models")
-def test_lora_run_backs_up_only_an_earlier_lora(flat_folder):
+def test_lora_without_checkpoints_is_kept(flat_folder):
     keys = UNET | {"base": str(flat_folder), "lora.target": "network", "tensorboard": None}
-    config = make_config(keys, flat_folder, RUN)
-    for backups in ([], [BACKUP]):
+    for _ in range(2):
         shutil.rmtree(RUN / "checkpoints")
-        list(train_stage(config))
-        assert list_backups() == backups
-    assert (BACKUP / WEIGHT_NAME).is_file()
+        list(train_stage(make_config(keys, flat_folder, RUN)))
+    assert (RUN / "previous-1/final" / WEIGHTS).is_file()
+    assert (RUN / "previous-2/final" / WEIGHT_NAME).is_file()

@@ -125,6 +125,15 @@ def test_reason_is_printed_although_the_launcher_interrupts_wandb(start):
 
 
 @slow
+def test_long_outage_stops_both_nodes_although_their_clocks_disagree(start, tmp_path):
+    faults = enumerate(("full disk", "fast clock"))
+    ranks = [start(rank, fault, "save_ckp_interval=1") for rank, fault in faults]
+    assert [rank.wait() for rank in ranks] == [1, 1]
+    assert "over an hour" in ranks[0].read_log()
+    assert not (tmp_path / "run/final").exists()
+
+
+@slow
 def test_data_error_is_printed_although_the_checkpoint_fails(start):
     first, second = start(0, "full disk"), start(1, "data error")
     assert (first.wait(), second.wait()) == (1, 1)

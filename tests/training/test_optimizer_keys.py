@@ -6,9 +6,8 @@ from typing import Any
 import pytest
 import torch
 
-from demo_t2v.core.messages import warn_once
 from demo_t2v.training.distributed.engines import make_engine
-from demo_t2v.training.optimizers import ELEMENTWISE_OPTIMIZERS, check_optimizer, make_optimizer
+from demo_t2v.training.optimizers import ELEMENTWISE_OPTIMIZERS, make_optimizer
 from helpers.tiny_task import TinyTask
 from helpers.tiny_training import config
 
@@ -36,15 +35,11 @@ def test_optimizer_applies_its_keys(name: str) -> None:
     assert ignored == UNSUPPORTED.get(name, set())
 
 
-def test_only_the_default_coupled_weight_decay_logs_a_warning(caplog) -> None:
-    warn_once.cache_clear()
+def test_optimizers_with_an_l2_penalty_default_to_no_decay() -> None:
+    undecayed = [name for name in NAMES if not config(Path(), optimizer=name).weight_decay]
+    assert undecayed == ["adam", "adamax", "nadam", "radam", "rmsprop"]
     for keys in ({"weight_decay": 0.01}, {"optimizer_args": {"decoupled_weight_decay": True}}):
-        check_optimizer(config(Path(), optimizer="adam", **keys))
-    assert not caplog.messages
-    for name in 2 * NAMES:
-        check_optimizer(config(Path(), optimizer=name))
-    warned = [message.split()[1].strip("`") for message in caplog.messages]
-    assert warned == ["adam", "adamax", "nadam", "radam", "rmsprop"]
+        assert config(Path(), optimizer="adam", **keys).weight_decay == 0.01
 
 
 @pytest.mark.parametrize(

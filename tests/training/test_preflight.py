@@ -59,7 +59,7 @@ def test_deepspeed_config_is_checked_first(
         ("gradient_accumulation=3", "auto", r"`batch_size` \(2\) must be divisible"),
         ("seed=0", Path("nowhere"), "nowhere is not a checkpoint"),
         ("train_dataset={type: custom, class: 'typo:Clips'}", "auto", "SyntaxError: .*line 1"),
-        ("base=run/checkpoints/00000001", "none", "belongs to this run's own `log_dir`"),
+        ("base=run/checkpoints/00000001", "none", "would replace run"),
     ],
 )
 def test_options_are_checked_first(override: str, resume: Any, message: str) -> None:

@@ -154,11 +154,12 @@ def test_advice_after_an_overrun_restores_the_time_of_later_stages(tmp_path, cap
     assert budget.get_remaining_seconds() == pytest.approx(600 * sum(minutes[1:]) / sum(minutes))
 
 
-def test_deleted_stage_does_not_keep_its_planned_steps(tmp_path: Path) -> None:
+def test_deleted_stage_does_not_keep_its_planned_steps(tmp_path: Path, monkeypatch) -> None:
     recipe = read("tiny", tmp_path)
     plan = ["num_steps=3", "warmup_steps=0", "decay_steps=1"]
     (tmp_path / "plan.json").write_text(json.dumps({"poses": plan, "details": plan}))
-    (tmp_path / "poses").mkdir()
+    (tmp_path / "poses/checkpoints/00000001").mkdir(parents=True)
+    monkeypatch.setattr(TimeBudget, "_get_remaining_fraction", lambda *_: 1)
     budget = TimeBudget(recipe, minutes=10)
     assert [budget.start_stage(stage) for stage in recipe.config.stages[:2]] == [plan, MEASURING]
 
@@ -280,7 +281,7 @@ def test_new_stage_replaces_the_final_model_and_keeps_the_old_one(world, tmp_pat
     assert_same_weights(tmp_path / "final-previous-1/unet", tmp_path / "train/final/unet")
     shutil.rmtree(tmp_path / "train")
     train("train", "more")
-    assert "The stage more is already finished" in caplog.text
+    assert not [*tmp_path.glob("more/previous-*")]  # its base has the same weights again
     assert not (tmp_path / "final-previous-2").exists()
 
 

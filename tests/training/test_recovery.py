@@ -208,10 +208,10 @@ def test_failed_last_checkpoint_is_an_error(jobs: Jobs, engine: str) -> None:
 def test_all_ranks_fall_back_to_the_earlier_checkpoint(jobs: Jobs, engine: str, case: str) -> None:
     job = jobs[engine, case]
     outcome = read_success(job)
-    (warning,) = outcome["warnings"]
+    warning, _moved = outcome["warnings"]
     assert (job.truncated or job.deleted) in warning
     assert [record["step"] for record in outcome["records"]] == [3, 4, 5, 6]
-    assert "00000004.old" in list_checkpoints(job)
+    assert (job.config.log_dir / "previous-1/checkpoints/00000004").is_dir()
     assert_uninterrupted(jobs, engine, case)
 
 

@@ -95,32 +95,40 @@ def test_corrupt_model_is_repaired(final, tmp_path, damage):
     assert read_files(final) == before
 
 
-def test_other_weights_are_replaced(final, finished, tmp_path):
+def test_other_weights_are_moved_aside(final, finished, tmp_path):
     before = read_files(final)
     tensors = load_file(finished / "run/final" / UNET)
     tensors["conv_out.bias"] = tensors["conv_out.bias"] + 1e-6
     save_file(tensors, final / UNET, {"format": "pt"})
+    other = (final / UNET).read_bytes()
     train(tmp_path)
     assert read_files(final) == before
+    assert (final.with_name("final-previous-1") / UNET).read_bytes() == other
 
 
-def test_removed_keys_are_named_until_their_files_are_deleted(final, tmp_path, caplog):
-    before = read_files(final)
-    train(tmp_path, "guidance_scale=2.5", "model.sample_frames=5")
+def test_edited_sampling_defaults_change_no_weights(final, tmp_path):
+    before, config = read_files(final), json.loads((tmp_path / "train.yaml").read_bytes())
+    edited = config | {"guidance_scale": 2.5, "model": {"sample_frames": 5}}
+    (tmp_path / "train.yaml").write_text(json.dumps(edited), "utf-8")
+    train(tmp_path)
     assert json.loads((final / "unet/config.json").read_bytes())["sample_frames"] == 5
     assert json.loads((final / "model_index.json").read_bytes())["guidance_scale"] == 2.5
-    assert " keeps " not in caplog.text
+    assert (final / UNET).read_bytes() == before[final / UNET]
+    (tmp_path / "train.yaml").write_text(json.dumps(config), "utf-8")
     train(tmp_path)
-    assert "model_index.json keeps guidance_scale=2.5, which" in caplog.text
-    assert "config.json keeps sample_frames=5, which" in caplog.text
-    (final / "model_index.json").unlink()
-    (final / "unet/config.json").unlink()
+    assert read_files(final) == before
+    assert not [*final.parent.glob("*previous*")]
+
+
+def test_missing_model_is_written_again(final, tmp_path):
+    before = read_files(final)
+    shutil.rmtree(final)
     train(tmp_path)
     assert read_files(final) == before
 
 
 @pytest.mark.usefixtures("final")
-def test_lora_of_another_peft_version_is_kept_unless_its_alpha_differs(tmp_path):
+def test_lora_of_another_peft_version_is_kept_and_its_scale_cannot_change(tmp_path):
     words = ("log_dir=lora", "lora.rank=1")
     train(tmp_path, *words)
     file = tmp_path / "lora/final" / WEIGHT_NAME
@@ -131,12 +139,15 @@ def test_lora_of_another_peft_version_is_kept_unless_its_alpha_differs(tmp_path)
     before = file.read_bytes()
     train(tmp_path, *words)
     assert file.read_bytes() == before
-    train(tmp_path, *words, "lora.alpha=3")
-    assert file.read_bytes() != before
+    for _ in ("with the history", "without it, as in early releases"):
+        done = in_process.run(tmp_path, "train", "--config", "train.yaml", *words, "lora.alpha=3")
+        assert (done.returncode, "lora.alpha" in done.stderr) == (2, True)
+        assert file.read_bytes() == before
+        (tmp_path / "lora/config_history.json").unlink(missing_ok=True)
 
 
 @pytest.mark.slow
-def test_lora_run_resumes_next_to_a_run_named_like_its_base(tmp_path, caplog):
+def test_lora_run_resumes_next_to_a_run_named_like_its_base(tmp_path):
     warn_once.cache_clear()
     (tmp_path / "clips").mkdir()
     write_video(np.full((2, 32, 32, 3), 120, np.uint8), tmp_path / "clips/a.mp4")
@@ -146,11 +157,6 @@ def test_lora_run_resumes_next_to_a_run_named_like_its_base(tmp_path, caplog):
     train(tmp_path, *words, "num_steps=1", "lr=0.003")
     shutil.copytree(tmp_path / "runs/clips", tmp_path / "tiny")
     assert "--model ./tiny" not in train(tmp_path, *words, "num_steps=2")
-    assert "was missing" not in caplog.text
-    (tmp_path / "runs/clips.yaml").unlink()
-    train(tmp_path, *words, "num_steps=3")
-    assert "clips.yaml was missing" in caplog.text
-    assert "lr=0.007" in caplog.text
 
 
 def record_sources(base: str, recorded=None) -> dict[str, SourceModel]:

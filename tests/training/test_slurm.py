@@ -154,21 +154,16 @@ def test_only_independent_tasks_warn(tmp_path, monkeypatch, caplog, variables, c
     assert caplog.text.count("torchrun") == count
 
 
-def test_run_that_starts_over_names_its_latest_checkpoint(tmp_path, monkeypatch, caplog):
+def test_requeued_job_that_starts_over_says_where_its_work_went(tmp_path, monkeypatch, caplog):
     settings = checkpointed(tmp_path)
-    folder = settings.log_dir / "checkpoints"
     monkeypatch.delenv("SLURM_RESTART_COUNT", raising=False)
     run(settings, resume="none")
-    run(settings, resume=folder / "00000004")
-    assert "starts over" not in caplog.text
-    caplog.clear()
     run(settings, resume="none")
     monkeypatch.setenv("SLURM_RESTART_COUNT", "1")
-    run(settings, resume=folder / "00000004")
-    renamed = [message for message in caplog.messages if "*.old" in message]
-    for step, message in zip((0, 4), renamed, strict=True):
-        assert f"starts over from step {step}" in message
-        assert str(folder / "00000006") in message
+    run(settings, resume=settings.log_dir / "checkpoints/00000004")
+    for number, message in zip((1, 2), caplog.messages, strict=True):
+        assert str(settings.log_dir / f"previous-{number}") in message
+        assert ("--resume" in message) == (number == 2)
 
 
 @needs_deepspeed

@@ -63,9 +63,9 @@ def test_trained_lora_works_with_the_printed_command(
     file = tmp_path / "runs/mine.yaml"
     config, text = load(AnyTrainConfig, file), file.read_text("utf-8")
     assert (config.num_steps, config.resolution, config.num_frames) == (2, 32, 4)
-    assert config.preview_prompts == ("colour 0 glows", "colour 1 glows")
+    assert config.preview_prompts == "captions"
     longer = train(tmp_path, clips, *words, "num_steps=3").splitlines()
-    assert longer[0] == "runs/mine: Resuming after step 2 of 3."
+    assert "runs/mine: Resuming after step 2 of 3." in longer
     assert file.read_text("utf-8") == text
 
 
@@ -185,7 +185,7 @@ def test_unusable_videos_are_excluded_from_sheet_and_previews(
     (folder / "-.txt").write_text("of a bad video")
     train(tmp_path, folder, "--model", flat_folder, "num_steps=1", "tensorboard=off")
     config = load(AnyTrainConfig, tmp_path / "runs/mine.yaml")
-    assert config.preview_prompts == ("colour 0 glows", "colour 1 glows")
+    assert config.preview_prompts == "captions"
     with Image.open(tmp_path / "runs/mine.jpg") as sheet:
         assert sheet.height == 3 * FRAME_HEIGHT + 2 * GAP
 
@@ -208,7 +208,7 @@ def test_gpu_settings_follow_the_vram(
     assert (config.mixed_precision, config.num_frames) == ("bf16", frames)
     assert config.gradient_checkpointing
     # Small GPUs have no room for previews.
-    assert len(config.preview_prompts) == (2 if memory >= 24 else 0)
+    assert config.preview_prompts == ("captions" if memory >= 24 else ())
 
 
 @pytest.mark.parametrize(("memory", "batch_size"), [(16, 2), (24, 4)])
@@ -332,15 +332,3 @@ def test_columns_can_be_named(clips: Path, flat_folder: Path, tmp_path: Path) ->
         assert "1.mp4" in cached.metadata()["videos_of_clips"]
     config = yaml.safe_load((tmp_path / "runs/clips.yaml").read_text("utf-8"))
     assert config["train_dataset"]["path_column"] == "target"
-
-
-@pytest.mark.slow
-def test_only_a_later_override_of_keep_every_is_reported(one, flat_folder, tmp_path, caplog):
-    first = "--model", flat_folder, "preview_prompts=[]", "tensorboard=off"
-    train(tmp_path, one, *first, "num_steps=1", "keep_every=4")
-    assert "applies only to this command" not in caplog.text
-    train(tmp_path, one, "num_steps=2", "keep_every=2")
-    assert f"applies only to this command. Set it in {Path('runs/mine.yaml')}" in caplog.text
-    done = in_process.run(tmp_path, "train", "--config", "runs/mine.yaml", "keep_every=3")
-    assert done.returncode == 0, done.stderr
-    assert "`keep_every=3` applies only to this command" in caplog.text

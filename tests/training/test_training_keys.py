@@ -270,7 +270,7 @@ def hash_weights(inputs: Path, tmp_path_factory: pytest.TempPathFactory) -> Iter
 
     with pytest.MonkeyPatch.context() as patch:  # these would take longer than the training steps
         patch.setattr(Engine, "evaluate_probe", lambda *_: 1.0)
-        patch.setattr("demo_t2v.training.trainer._describe_run", lambda *_, **__: {})
+        patch.setattr("demo_t2v.training.trainer._collect_sources", lambda *_, **__: {})
         patch.setattr(CheckpointManager, "save", lambda *_, **__: None)
         patch.setattr("demo_t2v.training.trainer.export_model", lambda *_, **__: None)
         patch.setattr("demo_t2v.training.tasks.clip.SYNTHETIC_TOKENIZER_SAMPLES", 200)

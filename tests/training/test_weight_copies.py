@@ -93,7 +93,9 @@ def test_merge_holds_one_copy_and_changes_no_source(base, tmp_path, kind):
     task = make_task(configure(base, "lora={target: network, rank: 2, alpha: 3}"))
     lora = {k: torch.randn(v.shape) for k, v in task.model.named_parameters() if v.requires_grad}
     save_file(lora, tmp_path / "lora")
-    checkpoint = SimpleNamespace(state={"model": task.describe_model()}, files=[tmp_path / "lora"])
+    checkpoint = SimpleNamespace(
+        state=SimpleNamespace(model=task.describe_model()), files=[tmp_path / "lora"]
+    )
     with HostBytes() as memory:
         unet = load_checkpoint(checkpoint, lambda _: base).unet
     for key, weight in unet.state_dict().items():

@@ -65,15 +65,15 @@ def train(
         ),
     ] = None,
     steps: Annotated[
-        str | None,
+        int | None,
         typer.Option(metavar="N", help="Total number of training steps. Sets `num_steps`."),
     ] = None,
-    lr: Annotated[str | None, typer.Option(metavar="RATE", help="Peak learning rate.")] = None,
+    lr: Annotated[float | None, typer.Option(metavar="RATE", help="Peak learning rate.")] = None,
     batch_size: Annotated[
-        str | None, typer.Option(metavar="N", help="Clips per step, across all processes.")
+        int | None, typer.Option(metavar="N", help="Clips per step, across all processes.")
     ] = None,
     rank: Annotated[
-        str | None, typer.Option(metavar="N", help="LoRA rank. Sets `lora.rank`.")
+        int | None, typer.Option(metavar="N", help="LoRA rank. Sets `lora.rank`.")
     ] = None,
     resume: Annotated[
         str,
@@ -151,7 +151,7 @@ def train(
     # Building the training schemas is slow, so they are imported only for this command.
     if from_scratch or recipe is not None or minutes is not None:
         options = {"--config": config, "--model": model, "--resume": resume != "auto"}
-        options["--rank"] = from_scratch and rank
+        options["--rank"] = from_scratch and rank is not None
         _check_recipe_options(from_scratch, recipe, minutes, clips, name, options)
         with reserve_stdout() as report, dtype_advice, use_device(device):
             records = report if as_json else None
@@ -175,7 +175,9 @@ def train(
             source = {"--config": config, "--clips": clips, "--name": name, "--model": model}
             if clips is not None and config is None:
                 stack.enter_context(lora_config.discard_rejected_config(clips, name))
-                config = lora_config.write_lora_config(clips, name, model, overrides)
+                config = lora_config.write_lora_config(
+                    clips, name, model, overrides, resume == "none"
+                )
                 implied = [format_override("train_dataset.folder", str(clips))]
             elif config is None or (clips, name, model) != (None, None, None):
                 raise ConfigError(
@@ -186,12 +188,13 @@ def train(
                 implied = get_relocation_overrides(config)
             request = load_run(config, [*implied, *overrides], parse_resume(resume))
             if clips and (previews := lora_config.list_preview_overrides(request.config)):
-                request = load_run(config, [*implied, *overrides, *previews], parse_resume(resume))
+                request = load_run(config, [*implied, *previews, *overrides], parse_resume(resume))
         try:
             show_training(request, resume, clips, config, report if as_json else None)
         except FinishedRunError as error:
             words = [str(word) for pair in source.items() if pair[1] for word in pair]
             words += ["--device", device] * (device != "auto")
+            words += ["--resume", resume] * (resume != "auto")
             error.remedy = _suggest_next_commands(words, overrides, request, error.num_steps)
             raise
 
@@ -201,8 +204,9 @@ def _suggest_next_commands(
 ) -> str:
     """Give the commands that continue a finished run and that start it over."""
     from demo_t2v.training.config.redaction import redact
+    from demo_t2v.training.recipe.config import get_top_level_key
 
-    steps = [f"num_steps={num_steps * request.step_unit}"] if num_steps else []
+    total = (num_steps or 0) * request.step_unit
     skipped = ["num_steps"] * (request.config.num_steps < request.config_steps)  # only a trial
     restart = [text for key, text in request.remembered.items() if key not in skipped]
     restart += ["--resume", "none"]
@@ -210,11 +214,12 @@ def _suggest_next_commands(
     # The launcher's command is unknown, and a secret must not be printed.
     if get_world_size() > 1 or redact(values) != values:
         verb, command, others = "append", [], []
+        steps = [f"num_steps={total}"]  # unlike --steps, this replaces an earlier override
     else:
         verb, command = "run", ["demo-t2v", "train", *options]
-        others = [item for item in overrides if item.partition("=")[0] != "num_steps"]
-        restart = [*overrides, *restart]
-    resume = f"To continue, {verb} `{join_command([*command, *others, *steps])}`. " if steps else ""
+        others = [item for item in overrides if get_top_level_key(item) != "num_steps"]
+        steps, restart = ["--steps", str(total)], [*overrides, *restart]
+    resume = f"To continue, {verb} `{join_command([*command, *others, *steps])}`. " if total else ""
     return (
         f"{resume}To start over and keep this model, {verb} `{join_command([*command, *restart])}`."
     )

@@ -28,7 +28,7 @@ from itertools import count
 from pathlib import Path
 from typing import Final
 
-from demo_t2v.core.atomic_io import path_exists, sync_to_disk
+from demo_t2v.core.atomic_io import path_exists, sync_to_disk, temporary_path
 from demo_t2v.core.operating_system import retry_while_in_use
 
 FINAL_FOLDER: Final = "final"
@@ -174,8 +174,20 @@ def rename_output(source: Path, target: Path) -> None:
         target.symlink_to(os.path.realpath(source), target_is_directory=source.is_dir())
         source.unlink()
     else:
+        if source.parent != target.parent:
+            for link in [path for path in source.rglob("*") if path.is_symlink()]:
+                _pin_link(link, source)
         retry_while_in_use(lambda: source.replace(target))
     sync_to_disk(target.parent)
+
+
+def _pin_link(link: Path, folder: Path) -> None:
+    """Make a relative link absolute if it leads out of `folder`, which is about to move."""
+    destination = Path(os.path.realpath(link))
+    if not (link.readlink().is_absolute() or destination.is_relative_to(folder.resolve())):
+        with temporary_path(link) as partial:
+            partial.symlink_to(destination, target_is_directory=link.is_dir())
+            partial.replace(link)
 
 
 def format_step(step: int) -> str:

@@ -12,6 +12,7 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
+from contextlib import suppress
 from pathlib import Path
 from typing import Any, Final
 
@@ -29,13 +30,14 @@ def upgrade_state(checkpoint: Path, stored: Mapping[str, Any]) -> dict[str, Any]
     if (version := stored.get("version", 1)) > CHECKPOINT_FORMAT:
         raise NewerFormatError(checkpoint, version, CHECKPOINT_FORMAT)
     optimizer_file = DEEPSPEED_STATE if stored["kind"].startswith("ZeRO") else OPTIMIZER_STATE
-    state = {"files": [RAW_WEIGHTS, optimizer_file], "finished": False}
+    state: dict[str, Any] = {"files": [RAW_WEIGHTS, optimizer_file], "finished": False}
     state |= dict.fromkeys(("precision", "sources", "model")) | dict(stored)
     if "sources" in stored:
         state["sources"] = {key: _rename_tiny(item) for key, item in stored["sources"].items()}
-    rules = stored.get("keeps")
-    if isinstance(rules, dict):
-        state["kept_by"] = {key: rule[0] for key, rule in rules.items()}
+    state["kept_by"] = {}
+    for key in ("keep_last", "keep_every"):
+        with suppress(LookupError, TypeError, ValueError):  # the checkpoint is usable without it
+            state["kept_by"][key] = int(stored["keeps"][key][0])
     return state
 
 

@@ -20,7 +20,7 @@ from demo_t2v.config import load
 from demo_t2v.core.atomic_io import atomic_write
 from demo_t2v.core.errors import EvaluationError
 from demo_t2v.core.messages import warn_once
-from demo_t2v.core.run_folder import get_run_folder
+from demo_t2v.core.run_folder import RunFolder
 from demo_t2v.evaluation.statistics import Proportion
 from demo_t2v.evaluation.synthetic.score import PAIRS, ScoreReport, compute_accuracies, read_report
 from demo_t2v.evaluation.templates import render_template
@@ -160,7 +160,9 @@ def _describe_lora(lora: LoraInfo, info: ModelCardInfo) -> dict[str, Any]:
         dataset.pop("args", None)  # any of them may be a path
     return {
         "metadata": build_front_matter(replace(info, base_model=hub_base), None, is_adapter=True),
-        "name": (info.repo or (get_run_folder(folder) or folder).name).rpartition("/")[2],
+        "name": (
+            info.repo or (RunFolder.containing(folder) or RunFolder(folder)).path.name
+        ).rpartition("/")[2],
         "lora": lora,
         "base": base,
         "source": source,

@@ -11,9 +11,7 @@ from pathlib import Path
 from typing import Any, Final
 
 from demo_t2v.config.schema import flatten_keys
-from demo_t2v.training.config import (
-    TrainConfig,
-)
+from demo_t2v.training.config import TrainConfig
 from demo_t2v.training.data.fingerprints import fingerprint_dataset, fingerprint_path
 from demo_t2v.training.deepspeed_json import read_deepspeed_config
 from demo_t2v.training.provenance import MODEL_KEYS
@@ -127,7 +125,7 @@ def list_changes(
             name for name, before, after in parts if before and after and before != after
         ]:
             folder = new.values.get(f"{key}.folder") or new.values[f"{key}.video_dir"]
-            changes[key] = f"the {changed[0]} in {folder}"
+            changes[key] = f"{changed[0]} in {folder}"
     for key in old.values | new.values:
         dataset, _, name = key.rpartition(".")
         before, after = old.values.get(key), new.values.get(key)
@@ -135,7 +133,7 @@ def list_changes(
         if key not in ignored and not is_located and not _is_equivalent(key, old, new):
             values = (json.dumps(value, ensure_ascii=False) for value in (before, after))
             changes[key] = (
-                f"the files in {after}" if before == after else f"{key} {' -> '.join(values)}"
+                f"files in {after}" if before == after else f"{key} {' -> '.join(values)}"
             )
     return changes
 

@@ -35,14 +35,16 @@ SOURCE_FILE: Final = "source.json"
 """The file next to the configs that `--from-scratch` has written."""
 SCRATCH_KEEP_LAST: Final = 2
 """The `keep_last` in these configs."""
+SAMPLING_KEYS: Final = (*DEFAULT_KEYS, "guidance_interval")
+"""The config keys that set the exported model's default call arguments."""
 _HEADER_START: Final = "# Written by demo-t2v train. Pass this file to --config."
 _UNSET_IF_DEFAULT: Final = ("_weight", "tensorboard", "keep_last")
 _HISTORY: Final = TypeAdapter(list[TrainedSettings])
 _IMPLICIT_KEYS: Final = {"num_workers", "world", "autoencoder", "clip"}
 """Keys whose defaults depend on the machine or on other keys, so setting them has an effect."""
 _KEYS_OF_FINISHED_RUNS: Final = {
-    *DEFAULT_KEYS,
-    "guidance_interval",
+    *SAMPLING_KEYS,
+    "model",
     "num_steps",
     "keep_last",
     "keep_every",
@@ -68,10 +70,16 @@ class ConfigRecord:
         origin = RunFolder.containing(checkpoint.resolve()) if checkpoint else None
         if checkpoint and self._run.has_checkpoint(checkpoint):
             origin = self._run
-        history = read_history(origin) if origin else []
-        self._history = [
-            entry for entry in history if entry.step < step
-        ]  # later steps are repeated
+        try:
+            history = read_history(origin) if origin else []
+        except ConfigError:
+            if step >= config.num_steps:
+                raise
+            _log.warning(
+                "The history of %s is corrupt, so changes are not reported.", config.log_dir
+            )
+            history = []
+        self._history = [entry for entry in history if entry.step < step]  # the rest is repeated
 
     @cached_property
     def _values(self) -> dict[str, Any]:
@@ -124,7 +132,7 @@ def prepare_recorded_config(config: TrainConfig, file: Path, overridden: Collect
     is_scratch_default = config.keep_last == SCRATCH_KEEP_LAST and "keep_last" not in overridden
     if is_scratch_default and file.with_name(SOURCE_FILE).is_file():
         config.model_fields_set.discard("keep_last")
-    if not (file.is_file() and _is_record(file)):  # a pipe cannot be read twice
+    if not _is_record(file):
         return
     is_unedited = _is_unedited(file)
     if is_unedited and (problem := describe_redacted_datasets(config)):

@@ -32,17 +32,15 @@ from demo_t2v.core.run_folder import (
 from demo_t2v.loaders.lora_files import read_lora
 from demo_t2v.loaders.model_folder import (
     BASE_KEY,
-    DEFAULT_KEYS,
     WEIGHT_NAME,
     get_base_model_folder,
     iter_components,
 )
 from demo_t2v.training.config import TrainConfig
-from demo_t2v.training.config_record import read_recorded_config
+from demo_t2v.training.config_record import SAMPLING_KEYS, read_recorded_config
 from demo_t2v.training.provenance import NEW_RUN_ADVICE
 from demo_t2v.training.task import Task
 
-_SAMPLING_KEYS: Final = (*DEFAULT_KEYS, "guidance_interval")
 _READ_ERRORS: Final = (OSError, SafetensorError, SyntaxError, UserError, ValueError)
 _log = logging.getLogger(__name__)
 
@@ -131,7 +129,11 @@ def _can_keep(old: Path, new: Path, config: TrainConfig) -> bool:
         if not (isinstance(content, dict) and content.keys() & expected):
             return False
         if new.parent.name == "unet":
-            return all(content[key] == expected.get(key) for key in content.keys() & config.model)
+            keys = {
+                *config.model,
+                *read_recorded_config(RunFolder(config.log_dir)).get("model", ()),
+            }
+            return all(content[key] == expected.get(key) for key in content.keys() & keys)
         return new.name != MODEL_INDEX or _can_keep_index(old, new, config)
     except _READ_ERRORS:
         return False
@@ -147,7 +149,8 @@ def _can_keep_index(old: Path, new: Path, config: TrainConfig) -> bool:
     get_base_model_folder(old.parent, stored)  # raises ModelError if the base model has moved
     required = {name for name, _, _ in iter_components(exported)}
     required |= exported.keys() & {"_class_name", BASE_KEY}
-    defaults = stored.keys() & _SAMPLING_KEYS
+    defaults = (stored.keys() | config.model_fields_set) & {*SAMPLING_KEYS}
     configs = dict(config), read_recorded_config(RunFolder(config.log_dir))
     requested = [key for key in defaults if any(item.get(key) is not None for item in configs)]
-    return required <= stored.keys() and all(stored[key] == exported.get(key) for key in requested)
+    is_current = all(stored.get(key) == exported.get(key) for key in requested)
+    return required <= stored.keys() and is_current

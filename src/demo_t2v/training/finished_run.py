@@ -16,6 +16,8 @@ from demo_t2v.training.upgrades import list_unchanged_folders
 
 _ARCHITECTURE_KEYS: Final = ("lora.rank", "lora.target", "model.", "task")
 """The starts of the keys that a checkpoint cannot continue with after a change."""
+DEFAULT_SIZE_KEYS: Final = ("sample_frames", "sample_size")
+"""The keys of a denoiser's `model` that only set the default size of its videos."""
 
 
 class FinishedRunError(ConfigError):
@@ -50,15 +52,15 @@ def check_finished_run(
         state: The state of that step's checkpoint, if it still exists.
         ignored: Keys that may differ.
     """
-    finished = f"The run in {config.log_dir} has finished {step:,} steps"
+    finished = f"The run in {config.log_dir} finished at step {step:,}"
     neutral = _list_neutral_keys(request, config, record, state)
     changes = record.list_changes({"num_steps", *neutral, *ignored})
     if step > config.num_steps:
         changes["num_steps"] = f"num_steps {step} -> {config.num_steps}"
     if changes:
-        is_fixed = any(key.startswith(_ARCHITECTURE_KEYS) for key in changes)
+        is_fixed = any(key.startswith(_ARCHITECTURE_KEYS) for key in {*changes} - {"model.dropout"})
         raise FinishedRunError(
-            f"{finished}, but this command differs in {', '.join(changes.values())}.",
+            f"{finished}, but its settings or data have changed: {', '.join(changes.values())}.",
             None if is_fixed else max(2 * step, request.config_steps),
         )
     if step < request.config_steps:
@@ -83,4 +85,5 @@ def _list_neutral_keys(
     if isinstance(config, DenoiserTrainConfig):
         is_used = config.distillation is not None or any(config.compute_dropout_fractions())
         keys += [] if is_used else ["negative_prompt"]
+        keys += [f"model.{key}" for key in DEFAULT_SIZE_KEYS]
     return keys

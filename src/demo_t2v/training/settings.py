@@ -7,6 +7,7 @@ notice such an edit, the run stores a hash of the file's value next to the overr
 from __future__ import annotations
 
 import json
+import os
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field, replace
@@ -24,6 +25,7 @@ from demo_t2v.core.atomic_io import atomic_write
 from demo_t2v.core.errors import ConfigError, NewerFormatError
 from demo_t2v.core.file_names import compute_short_hash
 from demo_t2v.core.run_folder import RunFolder
+from demo_t2v.core.shell import join_command
 from demo_t2v.training.checkpointing import Resume
 from demo_t2v.training.config import AnyTrainConfig
 from demo_t2v.training.config.redaction import redact
@@ -46,6 +48,8 @@ class Override:
     value: Any
     config_hash: str
     """The hash of the config file's value when the override was given, or "" if unknown."""
+    written_as: str = ""
+    """The official format's key that was translated into this override, if any."""
 
 
 @dataclass(frozen=True)
@@ -58,6 +62,8 @@ class RunSettings:
     """The default that each unset key had when the run first used it."""
     minutes: float | None = None
     """The time budget of the recipe that this run is a stage of."""
+    config_minutes: float | None = None
+    """The budget in the recipe file at that time. An edit of that value replaces `minutes`."""
     format: int = FORMAT
 
     @classmethod
@@ -138,9 +144,8 @@ def load_run(
         run = RunFolder(TypeAdapter(ExpandedPath).validate_python(given.tree.get("log_dir")))
     except ValidationError:
         return RunRequest(given.validate())  # names the problem
-    explicit = source.list_explicit_keys(overrides)
-    plain = source.merge([item for item in overrides if source.is_for_one_command(item)], given)
-    keys = [*explicit, *_iter_changed_keys(plain.tree, given.tree, explicit)]
+    plain = source.merge([item for item in overrides if _get_key(item) in COMMAND_KEYS], given)
+    keys = source.list_overridden_keys(overrides, given)
 
     # 1. Keep the earlier overrides that neither this command nor an edit has replaced
     is_record = is_current_record(file, run)
@@ -160,7 +165,7 @@ def load_run(
         key: replace(item, config_hash=hash_value(key) or item.config_hash)
         for key, item in stored.overrides.items()
         if "" in (item.config_hash, hash_value(key)) or item.config_hash == hash_value(key)
-        if not any(_is_within(key, other) for other in keys)
+        if item.written_as not in keys and not any(_is_within(key, other) for other in keys)
     }
 
     # 2. Load the config with these overrides and the run's defaults
@@ -169,18 +174,29 @@ def load_run(
         key: format_override(key, _move_paths(item.value, _RUN, run.path.as_posix()), unit)
         for key, item in kept.items()
     }
-    merged = source.merge([*texts.values(), *overrides]) if texts else given
-    config = merged.validate()
-    defaults = dict(stored.defaults)
+    try:
+        merged = source.merge([*texts.values(), *overrides]) if texts else given
+        config = merged.validate()
+    except ConfigError as error:
+        if not texts:
+            raise
+        earlier = join_command([*texts.values()])
+        raise ConfigError(
+            f"{str(error).rstrip('.')}. {run.path} also uses the overrides of earlier commands: "
+            f"{earlier}"
+        ) from None
+    has_trained = origin is not None and (origin.list_checkpoints() or origin.final.exists())
+    defaults = dict(stored.defaults) if has_trained else {}
     config = _apply_defaults(config, defaults)
 
     # 3. Add this command's overrides
     dumped = config.model_dump(mode="json", by_alias=True, exclude_unset=True)
-    for key in keys:
+    redacted = {key: redact(value) for key, value in dumped.items()}  # secrets are never stored
+    for key, written_as in keys.items():
         value = _look_up(dumped, key)
-        is_secret = redact({key.rpartition(".")[2]: value}) != {key.rpartition(".")[2]: value}
-        if value != _MISSING and key not in COMMAND_KEYS and not is_secret:
-            kept[key] = Override(_move_paths(value, run.path.as_posix(), _RUN), hash_value(key))
+        if value != _MISSING and key not in COMMAND_KEYS and value == _look_up(redacted, key):
+            value = _move_paths(value, run.path.as_posix(), _RUN)
+            kept[key] = Override(value, hash_value(key), written_as)
     prepare_recorded_config(config, file, merged.explicit_keys)
     changed = {
         key: text
@@ -233,7 +249,7 @@ def _apply_defaults(config: Config, defaults: dict[str, Any]) -> Config:
 
 @dataclass(frozen=True)
 class _ConfigSource:
-    """A config file that is read only once, because it may be a pipe."""
+    """The contents of a config file, and the `fixed` overrides that count as part of it."""
 
     file: Path
     content: dict[str, Any]
@@ -248,13 +264,15 @@ class _ConfigSource:
                 raise
             return replace(fallback, tree=self._get_written_values())
 
-    def list_explicit_keys(self, overrides: Sequence[str]) -> Sequence[str]:
-        """List the dotted keys of overrides, with aliases replaced."""
-        names = dict.fromkeys(item.partition("=")[0].strip() for item in overrides)
-        return [*canonicalize_keys(names, AnyTrainConfig)[0]]
-
-    def is_for_one_command(self, override: str) -> bool:
-        return self.list_explicit_keys([override])[0] in COMMAND_KEYS
+    def list_overridden_keys(self, overrides: Sequence[str], given: MergedConfig) -> dict[str, str]:
+        """Map each key that `overrides` set to the official key that stands for it, or to ""."""
+        explicit = [*map(_get_key, overrides)]
+        keys = dict.fromkeys(explicit, "")
+        for name in explicit:
+            if _look_up(given.tree, name) == _MISSING:
+                without = self.merge([item for item in overrides if _get_key(item) != name], given)
+                keys |= dict.fromkeys(_iter_changed_keys(without.tree, given.tree, explicit), name)
+        return keys
 
     def hash_value(self, key: str, plain: MergedConfig) -> str:
         """Hash the file's value for a key. Another `type` changes all keys of a section."""
@@ -274,6 +292,11 @@ class _ConfigSource:
 
     def _get_written_values(self) -> dict[str, Any]:
         return expand_dotted_keys(canonicalize_keys(self.content, AnyTrainConfig)[0])
+
+
+def _get_key(override: str) -> str:
+    """Return the dotted key of an override, with an alias replaced."""
+    return next(iter(canonicalize_keys({override.partition("=")[0].strip(): 0}, AnyTrainConfig)[0]))
 
 
 def _find_origin(run: RunFolder, resume: Resume, is_stage: bool) -> RunFolder | None:
@@ -324,5 +347,5 @@ def _move_paths(value: Any, old: str, new: str) -> Any:
     """Replace the folder `old` at the start of a path, or of the paths in a list."""
     if isinstance(value, list):
         return [_move_paths(item, old, new) for item in value]
-    is_inside = isinstance(value, str) and value.startswith(f"{old}/")
-    return new + value.removeprefix(old) if is_inside else value
+    path = value.replace(os.sep, "/") if isinstance(value, str) else ""
+    return new + path.removeprefix(old) if path.startswith(f"{old}/") else value

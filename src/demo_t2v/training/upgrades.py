@@ -10,14 +10,18 @@ from typing import Any, Final
 
 from demo_t2v.config.loader import MergedConfig
 from demo_t2v.core.checkpoint_state import CheckpointState
-from demo_t2v.core.errors import ConfigError
+from demo_t2v.core.errors import ConfigError, NewerFormatError
 from demo_t2v.core.run_folder import RunFolder
-from demo_t2v.data.folder import list_dataset_files, list_files
+from demo_t2v.data.file_types import TABLE_EXTENSIONS
+from demo_t2v.data.folder import get_media_type, list_dataset_files, list_files
+from demo_t2v.data.pairing.sidecars import TEXT_EXTENSIONS
 from demo_t2v.training.config import FolderDatasetConfig, TrainConfig
 from demo_t2v.training.config.redaction import REDACTED
 from demo_t2v.training.config_changes import COMMAND_KEYS
 from demo_t2v.training.config_record import find_record, read_history, read_recorded_config
+from demo_t2v.training.data.fingerprints import fingerprint_path
 
+_CAPTION_EXTENSIONS: Final = {*TABLE_EXTENSIONS, *TEXT_EXTENSIONS}
 _FORMER_DEFAULTS: Final = {"warmup_steps": 100, "weight_decay": 0.01}
 _DEEPSPEED_KEYS: Final = (
     *("batch_size", "gradient_accumulation", "mixed_precision", "grad_clip"),
@@ -65,38 +69,54 @@ def upgrade_settings(
             skipped.add("resolution")
         unset = defaults.keys() - config.model_fields_set
         skipped.update(key for key in unset if recorded.get(key) == defaults[key])
-        is_edited = not file.is_file() or file.stat().st_mtime > record.stat().st_mtime
-        earlier = [entry.values for entry in read_history(run)[:-1]]
+        is_edited = file.stat().st_mtime > record.stat().st_mtime
+        earlier = []
+        with suppress(ConfigError):  # `ConfigRecord` reports a corrupt history
+            earlier = [entry.values for entry in read_history(run)[:-1]]
         for key, value, configured in _iter_differences(recorded, current):
             was_trained = any(key in values and values[key] == configured for values in earlier)
             if key not in skipped and REDACTED not in str(value) and (was_trained or not is_edited):
                 overrides[key] = value
     for checkpoint in run.list_checkpoints():
-        with suppress(FileNotFoundError, NotADirectoryError, ValueError):
-            if rules := CheckpointState.read(checkpoint).kept_by:
-                unset = rules.keys() - config.model_fields_set
-                overrides |= {key: rules[key] for key in unset if rules[key] > (current[key] or 0)}
-                break
+        if rules := _read_keep_rules(checkpoint):
+            unset = rules.keys() - config.model_fields_set
+            overrides |= {key: rules[key] for key in unset if rules[key] > (current[key] or 0)}
+            break
     return overrides, defaults
 
 
 def list_unchanged_folders(config: TrainConfig) -> list[str]:
-    """List the dataset keys whose recorded fingerprint may differ only by this package's outputs.
+    """List the dataset keys whose recorded fingerprint may differ only by files that are no data.
 
     Before 0.29, a fingerprint covered every file of a folder, such as the run itself if the command
-    was typed in the folder of clips.
+    was typed in the folder of clips, or notes that were added later.
     """
     run = RunFolder(config.log_dir)
     dataset, history = getattr(config, "train_dataset", None), read_history(run)
     if not history or history[-1].datasets or not isinstance(dataset, FolderDatasetConfig):
         return []
-    if history[-1].values.get("train_dataset.folder") == dataset.folder.as_posix():
-        with suppress(OSError):
-            files, recorded = list_dataset_files(dataset.folder), run.history.stat().st_mtime
-            has_outputs = files != list_files(dataset.folder)
-            if has_outputs and all(file.stat().st_mtime <= recorded for file in files):
-                return ["train_dataset.folder"]
+    key, folder = "train_dataset.folder", dataset.folder.resolve()
+    with suppress(OSError):
+        files, everything = list_dataset_files(folder), list_files(folder)
+        data = {f for f in files if get_media_type(f) or f.suffix.lower() in _CAPTION_EXTENSIONS}
+        fingerprint = fingerprint_path(folder, {*everything} - data)
+        if fingerprint and fingerprint == history[-1].fingerprints.get(key):
+            return [key]
+        is_in_place = history[-1].values.get(key) == dataset.folder.as_posix()
+        recorded = run.history.stat().st_mtime
+        if is_in_place and files != everything and all(f.stat().st_mtime <= recorded for f in data):
+            return [key]
     return []
+
+
+def _read_keep_rules(checkpoint: Path) -> Mapping[str, int]:
+    """Return {} for a corrupt checkpoint. A read error is raised, because it may hide a rule."""
+    try:
+        return CheckpointState.read(checkpoint).kept_by
+    except NewerFormatError:
+        raise
+    except (FileNotFoundError, NotADirectoryError, ValueError):
+        return {}
 
 
 def _has_plan(run: RunFolder) -> bool:

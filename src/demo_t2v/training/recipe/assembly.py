@@ -3,18 +3,23 @@
 from __future__ import annotations
 
 import glob
+import json
 import logging
+from collections.abc import Mapping, Sequence
 from pathlib import Path
+from typing import Any
 
 import torch
 from diffusers import AutoencoderKL
 
 from demo_t2v.core.atomic_io import atomic_write, move_path, remove_killed_write
 from demo_t2v.core.errors import UserError
-from demo_t2v.core.run_folder import choose_backup_folder
+from demo_t2v.core.run_folder import MODEL_INDEX, choose_backup_folder
 from demo_t2v.loaders.model_folder import load_component
 from demo_t2v.model_zoo.resolve import load_pipeline
 from demo_t2v.pipeline import DemoPipeline
+from demo_t2v.training.config_record import SAMPLING_KEYS
+from demo_t2v.training.finished_run import DEFAULT_SIZE_KEYS
 from demo_t2v.training.recipe.config import Recipe, Stage
 
 _log = logging.getLogger(__name__)
@@ -38,11 +43,23 @@ def assemble_models(recipe: Recipe, finished: Stage) -> None:
         for partial in folder.parent.glob(f".{glob.escape(folder.name)}.????????????.partial"):
             remove_killed_write(partial)
         if folder.exists() and _has_weights_of(folder, pipeline):
+            _update_defaults(folder / MODEL_INDEX, pipeline.config, SAMPLING_KEYS)
+            _update_defaults(folder / "unet/config.json", pipeline.unet.config, DEFAULT_SIZE_KEYS)
             continue
         with atomic_write(folder) as partial:
             pipeline.save_pretrained(partial)
             if folder.exists():
                 _keep_previous_model(folder)
+
+
+def _update_defaults(file: Path, config: Mapping[str, Any], keys: Sequence[str]) -> None:
+    """Give the sampling defaults in a model's config file the values in `config`."""
+    stored = json.loads(file.read_bytes())
+    values = json.loads(json.dumps({key: config.get(key) for key in keys}))
+    if changes := {key: value for key, value in values.items() if stored.get(key) != value}:
+        with atomic_write(file) as partial:
+            text = json.dumps(stored | changes, indent=2, sort_keys=True)
+            partial.write_text(f"{text}\n", encoding="utf-8")
 
 
 def _has_weights_of(folder: Path, pipeline: DemoPipeline) -> bool:

@@ -5,14 +5,14 @@ from __future__ import annotations
 import json
 import subprocess
 import sys
-from collections.abc import Collection, Iterator, Sequence
+from collections.abc import Collection, Generator, Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import ExitStack, closing
+from contextlib import ExitStack, closing, contextmanager
 from dataclasses import dataclass, replace
 from typing import Final
 
 from demo_t2v.core.atomic_io import make_folder
-from demo_t2v.core.errors import CommandStopped, ConfigError
+from demo_t2v.core.errors import CommandStopped, ConfigError, UserError
 from demo_t2v.core.launch import get_world_size, make_rank_environments
 from demo_t2v.core.messages import warn_once
 from demo_t2v.core.operating_system import block_shutdown_signals
@@ -26,6 +26,7 @@ from demo_t2v.training.recipe.status import StageStatus
 from demo_t2v.training.requirements import check_requirements
 from demo_t2v.training.run import Record, train_stage
 from demo_t2v.training.run_lock import lock_run
+from demo_t2v.training.settings import RunSettings
 
 _NO_PREVIEWS: Final = {"preview_prompts": ()}
 
@@ -69,26 +70,28 @@ def run_recipe(
         CommandStopped: If training is interrupted or fails. Call this function again to resume.
     """
     stages = recipe.config.stages
-    earlier_minutes = recipe.load_request(stages[-1]).settings.minutes
-    minutes = minutes or earlier_minutes or recipe.config.minutes
+    earlier = recipe.load_request(stages[-1]).settings
+    if earlier.config_minutes == recipe.config.minutes:
+        minutes = minutes or earlier.minutes
+    minutes = minutes or recipe.config.minutes
     if get_world_size() > 1:
         raise ConfigError("A recipe cannot run under a distributed launcher. Start it directly.")
     if minutes is not None and processes > 1:
         raise ConfigError("A time budget requires a single process.")
     for stage in stages:
         check_requirements(recipe.load_stage(stage))
-    with lock_run(recipe.out):
+    with lock_run(recipe.out), ExitStack() as stack:
         pending = _list_pending_stages(recipe)
         is_timed = not all(map(recipe.has_fixed_steps, stages))
-        if not pending and is_timed and earlier_minutes not in (None, minutes):
+        if not pending and is_timed and earlier.minutes not in (None, minutes):
             raise ConfigError(
-                f"The run in {recipe.out} has finished with --minutes {earlier_minutes:g}, but "
-                f"this command asks for {minutes:g}. To train longer, append "
+                f"The run in {recipe.out} has finished with --minutes {earlier.minutes:g}, but "
+                f"this command asks for {minutes or 0:g}. To train longer, append "
                 f"`{stages[-1].name}.num_steps=N`, or start a new run in another folder."
             )
-        _remember_settings(recipe, pending, minutes)
-        budget = None if minutes is None else TimeBudget(recipe, minutes, spent, pending=pending)
         trained: set[str] = set()
+        stack.enter_context(_remember_settings(recipe, pending, minutes, trained))
+        budget = None if minutes is None else TimeBudget(recipe, minutes, spent, pending=pending)
         for number, stage in enumerate(stages, start=1):
             status = StageStatus(recipe, stage)
             is_stale = stage.name in pending and status.is_stale(trained)
@@ -115,26 +118,49 @@ def run_recipe(
 def _list_pending_stages(recipe: Recipe) -> dict[str, bool]:
     """Map each stage that may have to train to whether it may start over, and check the others."""
     pending: dict[str, bool] = {}
+    changing: set[str] = set()  # the stages whose `final/` may not be usable yet
     for stage in recipe.config.stages:
         status = StageStatus(recipe, stage)
-        may_restart = not pending.keys().isdisjoint(status.inputs.values()) or status.is_stale(())
+        may_restart = not changing.isdisjoint(status.inputs.values()) or status.is_stale(())
         if may_restart or not status.is_finished:
             pending[stage.name] = may_restart
         else:
             status.check_unchanged()
+        if stage.name in pending or status.needs_export():
+            changing.add(stage.name)
     return pending
 
 
-def _remember_settings(recipe: Recipe, pending: Collection[str], minutes: float | None) -> None:
-    """Store this command's settings, also for the stages that it may be stopped before."""
+@contextmanager
+def _remember_settings(
+    recipe: Recipe, pending: Collection[str], minutes: float | None, trained: Collection[str]
+) -> Iterator[None]:
+    """Store this command's settings, also for the stages that it may be stopped before.
+
+    They are forgotten again if the command is rejected before any stage is `trained`.
+    """
+    earlier: dict[RunFolder, RunSettings | None] = {}
     for stage in recipe.config.stages:
         request = recipe.load_request(stage)
         run = RunFolder(request.config.log_dir)
+        earlier[run] = RunSettings.read(run)
         if stage.name in pending:
             make_folder(run.path)
-            replace(request.settings, minutes=minutes).write(run)
-        elif run.settings.exists():
+            budget = replace(
+                request.settings, minutes=minutes, config_minutes=recipe.config.minutes
+            )
+            budget.write(run)
+        elif earlier[run]:
             request.settings.write(run)
+    try:
+        yield
+    except UserError:
+        for run, settings in () if trained else earlier.items():
+            if settings:
+                settings.write(run)
+            else:
+                run.settings.unlink(missing_ok=True)
+        raise
 
 
 def _start_over(run: RunFolder) -> None:
@@ -167,8 +193,12 @@ def _train(
 ) -> Iterator[tuple[int, Record]]:
     """Train one stage, yielding each log record together with the planned number of steps."""
     if processes > 1 and not stage.one_process:
-        num_steps = recipe.load_stage(stage).num_steps
-        yield from ((num_steps, record) for record in _train_in_processes(recipe, stage, processes))
+        request = recipe.load_request(stage)
+        try:
+            with closing(_train_in_processes(recipe, stage, processes)) as records:
+                yield from ((request.config.num_steps, record) for record in records)
+        finally:  # the processes have also stored the recipe's own overrides
+            request.settings.write(RunFolder(request.config.log_dir))
         return
     plan: Sequence[str] | None = budget.start_stage(stage) if budget else ()
     while plan is not None:
@@ -191,7 +221,7 @@ def _train(
                     break
 
 
-def _train_in_processes(recipe: Recipe, stage: Stage, processes: int) -> Iterator[Record]:
+def _train_in_processes(recipe: Recipe, stage: Stage, processes: int) -> Generator[Record]:
     """Train a stage in several processes, and yield the log records of rank 0."""
     command = [sys.executable, "-m", "demo_t2v", "train", "--json"]
     command += [f"--config={recipe.get_config_path(stage)}", *recipe.get_stage_overrides(stage)]

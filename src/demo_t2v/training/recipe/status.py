@@ -12,12 +12,12 @@ from safetensors import SafetensorError, safe_open
 from demo_t2v.core.checkpoint_state import CheckpointState
 from demo_t2v.core.errors import ConfigError
 from demo_t2v.core.run_folder import MODEL_INDEX, RunFolder
-from demo_t2v.loaders.model_folder import DEFAULT_KEYS, iter_components
+from demo_t2v.loaders.model_folder import iter_components
 from demo_t2v.training.checkpointing import CheckpointManager
 from demo_t2v.training.config import adapt_config_to_device, resolve_models
-from demo_t2v.training.config_record import ConfigRecord, read_recorded_config
+from demo_t2v.training.config_record import SAMPLING_KEYS, ConfigRecord, read_recorded_config
 from demo_t2v.training.distributed.deepspeed_config import apply_deepspeed_config
-from demo_t2v.training.finished_run import FinishedRunError, check_finished_run
+from demo_t2v.training.finished_run import DEFAULT_SIZE_KEYS, FinishedRunError, check_finished_run
 from demo_t2v.training.metrics_file import read_records
 from demo_t2v.training.provenance import MODEL_KEYS, fingerprint_sources, list_source_paths
 from demo_t2v.training.recipe.budget import PLANNED_KEYS, read_plans
@@ -38,6 +38,7 @@ class StageStatus:
         """The keys that the machine or the time budget chooses, and that may therefore differ."""
         if stage.name in read_plans(recipe):
             self.free_keys |= {*PLANNED_KEYS} - recipe.list_chosen_keys(stage)
+            self.request = replace(self.request, config_steps=0)  # a budget ignores that value
         logged = read_records(self.run.metrics)[-1:]
         self._step = int(logged[0]["step"]) if logged else config.num_steps
         self._step = self._state.progress.step if self._state else self._step
@@ -90,8 +91,11 @@ class StageStatus:
             return False
         recorded = read_recorded_config(self.run)
         current = self.request.config.model_dump(mode="json")
-        keys = recorded.keys() & {*DEFAULT_KEYS, "guidance_interval", *MODEL_KEYS} - {*self.inputs}
-        return any(recorded[key] != current[key] for key in keys) or _is_damaged(self.run.final)
+        keys = recorded.keys() & {*SAMPLING_KEYS, *MODEL_KEYS} - {*self.inputs}
+        old, new = recorded.get("model", {}), current["model"]
+        is_resized = any(old.get(key) != new.get(key) for key in DEFAULT_SIZE_KEYS)
+        is_edited = is_resized or any(recorded[key] != current[key] for key in keys)
+        return is_edited or _is_damaged(self.run.final)
 
 
 def _is_damaged(model: Path) -> bool:
@@ -107,4 +111,5 @@ def _is_damaged(model: Path) -> bool:
     folders = {file.parent for file in configs if file.name == "config.json"}
     components = iter_components(configs.get(model / MODEL_INDEX, {}))
     is_missing = any(not (model / name).is_dir() for name, _, _ in components)
-    return is_missing or not weights or folders > {file.parent for file in weights}
+    has_index = (model / MODEL_INDEX).exists() or not (model / "scheduler").exists()
+    return is_missing or not (weights and has_index) or folders > {file.parent for file in weights}

@@ -1,0 +1,121 @@
+"""Repeating a recipe trains what has changed, and keeps the earlier models."""
+
+import json
+import shutil
+from pathlib import Path
+
+import pytest
+import yaml
+
+from helpers import in_process
+from helpers.short_runs import UNET
+from helpers.stages import assert_same_weights
+
+pytestmark = pytest.mark.usefixtures("quick_models")
+
+WEIGHTS = "unet/diffusion_pytorch_model.safetensors"
+RECIPE = {
+    "out": "out",
+    "stages": [{"name": name, "description": name, "minutes": 1} for name in ("one", "two")],
+    "models": {"final": {"stage": "two"}},
+}
+
+
+def train(folder, words="", code=0):
+    done = in_process.run(folder, "train", "--recipe", "recipe.yaml", *words.split())
+    assert done.returncode == code, done.stderr
+    return done.stderr
+
+
+def write_recipe(folder, base, **keys):
+    (folder / "recipe.yaml").write_text(yaml.safe_dump(RECIPE | keys), "utf-8")
+    for name, source in (("one", str(base)), ("two", "out/one/final")):
+        stage = UNET | {"base": source, "log_dir": f"out/{name}", "log_interval": 1}
+        (folder / f"{name}.yaml").write_text(yaml.safe_dump(stage), "utf-8")
+
+
+def read_models(folder):
+    return {file.relative_to(folder): file.read_bytes() for file in folder.rglob(WEIGHTS)}
+
+
+def read_rates(stage):
+    return [json.loads(line)["lr"] for line in (stage / "metrics.jsonl").read_bytes().splitlines()]
+
+
+@pytest.fixture(scope="module")
+def finished(tmp_path_factory, flat_folder):
+    folder = tmp_path_factory.mktemp("recipe")
+    write_recipe(folder, flat_folder, overrides=["tensorboard=off", "lr_schedule=constant"])
+    train(folder, "two.lr=0.5e-2")
+    return folder
+
+
+@pytest.fixture
+def out(finished, tmp_path) -> Path:
+    shutil.copytree(finished, tmp_path, dirs_exist_ok=True)
+    return tmp_path / "out"
+
+
+def test_finished_recipe_refuses_other_settings_and_its_advice_works(out, tmp_path):
+    before = read_models(out)
+    assert "two.lr=0.005" in train(tmp_path)
+    assert "`two.num_steps=2`" in train(tmp_path, "two.lr=0.002", code=2)
+    assert read_models(out) == before
+    train(tmp_path, "two.lr=0.002 two.num_steps=2")
+    train(tmp_path)
+    assert read_rates(out / "two") == [0.005, 0.002]
+    assert_same_weights(out / "final/unet", out / "two/final/unet")
+    assert read_models(out / "final-previous-1") == {Path(WEIGHTS): before[Path("final", WEIGHTS)]}
+
+
+def test_later_stage_starts_over_after_an_earlier_one_is_extended(out, tmp_path):
+    before = read_models(out)
+    train(tmp_path, "one.num_steps=2")
+    after = read_models(out)
+    assert after[Path("two/previous-1/final", WEIGHTS)] == before[Path("two/final", WEIGHTS)]
+    assert after[Path("final", WEIGHTS)] != before[Path("final", WEIGHTS)]
+    assert {*before.values()} <= {*after.values()}
+    assert read_rates(out / "two") == [0.005]
+    train(tmp_path)
+    assert read_models(out) == after
+
+
+@pytest.mark.parametrize("name", [f"one/final/{WEIGHTS}", "two/final/model_index.json", "final"])
+def test_damaged_model_is_written_again_without_training(out, tmp_path, name):
+    before = read_models(out)
+    shutil.rmtree(out / name) if name == "final" else (out / name).unlink()
+    train(tmp_path)
+    assert read_models(out) == before
+    assert (out / name).exists()
+
+
+def test_edited_sampling_defaults_reach_the_assembled_model(out, tmp_path):
+    before = read_models(out)
+    train(tmp_path, "two.guidance_scale=2.5 two.model.sample_frames=5")
+    assert json.loads((out / "final/model_index.json").read_bytes())["guidance_scale"] == 2.5
+    assert json.loads((out / "final/unet/config.json").read_bytes())["sample_frames"] == 5
+    assert read_models(out) == before
+
+
+@pytest.mark.usefixtures("out")
+def test_rejected_override_is_not_remembered(tmp_path):
+    train(tmp_path, "two.num_steps=2 two.optimizer=sgd", code=2)
+    assert "optimizer" not in train(tmp_path)
+
+
+@pytest.mark.slow
+def test_stage_of_a_time_budget_is_extended_and_stays_finished(tmp_path, flat_folder):
+    write_recipe(tmp_path, flat_folder, overrides=["tensorboard=off"], minutes=0.001)
+    stage = yaml.safe_load((tmp_path / "two.yaml").read_bytes()) | {"num_steps": 1000}
+    (tmp_path / "two.yaml").write_text(yaml.safe_dump(stage), "utf-8")
+    train(tmp_path)
+    train(tmp_path)
+    assert "--minutes" in train(tmp_path, "--minutes 5", code=2)
+    train(tmp_path, "two.num_steps=8")
+    before = read_models(tmp_path)
+    train(tmp_path)
+    assert read_models(tmp_path) == before
+    assert read_rates(tmp_path / "out/two")
+    recipe = yaml.safe_load((tmp_path / "recipe.yaml").read_bytes()) | {"minutes": 5}
+    (tmp_path / "recipe.yaml").write_text(yaml.safe_dump(recipe), "utf-8")
+    assert "--minutes" in train(tmp_path, code=2)
