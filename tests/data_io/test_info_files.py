@@ -71,24 +71,6 @@ def test_downloads_without_captions_get_an_error_that_asks_for_them(tmp_path, te
         read(tmp_path)
 
 
-@pytest.mark.parametrize(
-    ("template", "keys"), [(BY_ID, ["id0"]), (f"{BY_ID}/{BY_ID}", ["id0/id0", "id1/id1"])]
-)
-def test_info_file_as_the_only_table_is_used_with_one_warning(tmp_path, caplog, template, keys):
-    download(tmp_path, template, len(keys))
-    assert read(tmp_path) == dict.fromkeys(keys, DESCRIPTION)
-    assert caplog.text.count("yt-dlp's metadata") == 1
-    assert f"{keys[0]}.info.json" in caplog.text
-
-
-def test_folder_that_trains_on_a_description_changes_only_after_the_advice(tmp_path, caplog):
-    write_table(tmp_path, "tables/train.csv", download(tmp_path, BY_ID, 1))
-    assert read(tmp_path) == {"id0": DESCRIPTION}
-    assert "move all .info.json files out of the folder" in caplog.text
-    (tmp_path / "id0.info.json").unlink()
-    assert read(tmp_path) == {"id0.mp4": "a dog runs"}
-
-
 def test_table_named_after_an_image_folder_is_found_next_to_info_files(tmp_path):
     images = ["train/id0.jpg", "train/id1.jpg"]
     for image in images:
@@ -98,11 +80,10 @@ def test_table_named_after_an_image_folder_is_found_next_to_info_files(tmp_path)
     assert read(tmp_path) == dict.fromkeys(images, "a dog")
 
 
-def test_a_discarded_search_prints_no_warning(tmp_path, caplog):
-    videos = download(tmp_path, f"a/{BY_ID}", 1) + download(tmp_path, f"b/{BY_ID}", 3)
-    for number in range(3):
-        videos.append(f"a/own{number}.mp4")
-        write(tmp_path, videos[-1], "")
+@pytest.mark.parametrize(("template", "count"), [(BY_ID, 1), (f"{BY_ID}/{BY_ID}", 2)])
+def test_a_description_is_never_a_caption(tmp_path, template, count):
+    videos = download(tmp_path, template, count)
+    with pytest.raises(ClipError, match="have no caption"):
+        read(tmp_path)
     write_table(tmp_path, "tables/train.csv", videos)
     assert read(tmp_path) == dict.fromkeys(videos, "a dog runs")
-    assert not caplog.text

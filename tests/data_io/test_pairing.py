@@ -19,6 +19,7 @@ from demo_t2v.data.clips import VideoClips
 from demo_t2v.data.clips.shards import ShardedClips, write_shards
 from demo_t2v.data.clips.whole_clips import hash_clip
 from demo_t2v.data.pairing import AmbiguityError, PairingOptions, pair_videos
+from demo_t2v.data.pairing import VideoCaptionPair as Pair
 from demo_t2v.data.pairing.pairs import parse_captions
 from demo_t2v.data.pairing.tables import SAMPLE_ROWS
 from demo_t2v.data.video import write_video
@@ -180,6 +181,7 @@ LAYOUTS = {
     "unknown column names": ("a.mp4 b.mp4", {"a.csv": f"Nr;Datei;Inhalt\n1;a;{DOG}\n2;b;{CAT}"}),
     "no header": ("a.mp4 b.mp4", {"a.csv": csv("", "a,@,16", "b,@,32")}),
     "unquoted commas": ("a.mp4 b.mp4", {"a.csv": f"a.mp4,{DOG}\nb.mp4,{CAT}"}),
+    "title without header": ("a.mp4 b.mp4", {"a.csv": csv("My clips", "a.mp4,@", "b.mp4,@")}),
     "numbered list": ("0.mp4 1.mp4", {"prompts.txt": f"{DOG}\n{CAT}"}),
     "one of two tables fits": (
         "a.mp4 b.mp4",
@@ -284,7 +286,7 @@ def test_conventional_columns_keep_their_precedence(
     """These tables loaded in version 0.5, and must give the same clips."""
     table = csv(",video,control,caption,motion", "0,a.mp4,c.mp4,@,0.5", "1,b.mp4,d.mp4,@,1.5")
     build(tmp_path, "a.mp4 rejected/b.mp4 c.mp4 d.mp4 0.mp4 1.mp4", {"a.csv": table})
-    assert [*pair_videos(tmp_path).pairs] == [("a.mp4", (DOG,), "", ""), ("b.mp4", (CAT,), "", "")]
+    assert [*pair_videos(tmp_path).pairs] == [Pair("a.mp4", (DOG,)), Pair("b.mp4", (CAT,))]
     assert "Using the videos in `video` rather than those in `control`" in caplog.text
 
 
@@ -356,43 +358,6 @@ def test_one_caption_is_sampled_per_epoch(tmp_path: Path, caplog: pytest.LogCapt
     assert "The caption is empty for b.mp4 (1 in total). Add captions or remove" in caplog.text
 
 
-def test_captions_of_uncut_panda_videos_are_reported(
-    tmp_path: Path, caplog: pytest.LogCaptureFixture
-) -> None:
-    table = """videoID,timestamp,caption\nx,"[['0:01', '0:02'], ['0:05', '0:09']]","['a', 'b']" """
-    assert read(build(tmp_path, "x.mp4", {"panda.csv": table.strip()})) == [("x", "a", "b")]
-    assert "seems to describe one `timestamp` range" in caplog.text
-
-
-@pytest.mark.parametrize(
-    ("column", "first", "second", "warns"),
-    [
-        ("start_time", "0", "0.5", True),
-        ("End Frame", "30", "90", True),
-        ("timestamp", "0:00-0:04", "0:04-0:09", True),
-        ("cut", '"[0, 30]"', '"[30, 90]"', True),
-        ("timestamps", '"[[0, 2], [2, 5]]"', "", True),
-        ("start_time", "3", "3", False),
-        ("start_time", "3", "", False),
-        ("start_image", "1.png", "2.png", False),
-        ("timestamp", "2024-05-01 10:00", "2024-05-02 11:00", False),
-        ("rating", "1", "2", False),
-    ],
-)
-def test_several_time_ranges_of_a_video_are_reported(
-    tmp_path: Path,
-    caplog: pytest.LogCaptureFixture,
-    column: str,
-    first: str,
-    second: str,
-    warns: bool,
-) -> None:
-    table = csv(f"video,{column},caption", f"a.mp4,{first},@", f"a.mp4,{second},@")
-    build(tmp_path, "a.mp4 b.mp4", {"captions.csv": f"{table}\nb.mp4,7,a bird"})
-    assert read(tmp_path) == [("a.mp4", DOG), ("a.mp4", CAT), ("b.mp4", "a bird")]
-    assert ("whole video" in caplog.text) == warns
-
-
 @pytest.mark.parametrize("delimiter", ",;\t|")
 @pytest.mark.parametrize(
     "caption", ["It reads@ “Open”\n\nA pan", 'A "sign"\n«Open»\nor@ “Shut”@ red']
@@ -421,13 +386,13 @@ def build_long_table(folder: Path, videos: str, prefix: str, last: str) -> None:
     ],
 )
 def test_rows_of_two_folders_cannot_share_a_video(
-    tmp_path: Path, caplog: pytest.LogCaptureFixture, video: str, prefix: str, last: str
+    tmp_path: Path, video: str, prefix: str, last: str
 ) -> None:
     build_long_table(tmp_path, video, prefix, last)
     with pytest.raises(AmbiguityError, match=r"train` and in `.*val` match the same videos"):
         read(tmp_path)
-    assert len([*pair_videos(tmp_path, clips=[video]).pairs]) == 1
-    assert "match the same videos" in caplog.text
+    with pytest.raises(AmbiguityError):  # in evaluation
+        list(pair_videos(tmp_path, clips=[video]).pairs)
     build(tmp_path, "", {"captions.csv": f"file,caption\n{last},{CAT}"})
     assert read(tmp_path) == [(video, CAT)]
 
@@ -461,17 +426,9 @@ def test_folders_of_different_sizes_may_share_one_caption(tmp_path: Path) -> Non
     assert [caption for _, caption in read(tmp_path)] == [DOG] * 3
 
 
-def test_many_conflicting_folders_get_one_warning(
-    tmp_path: Path, caplog: pytest.LogCaptureFixture
-) -> None:
-    build_long_table(tmp_path, "val/0.mp4", "train", "test/0.mp4,a fish\nval/0.mp4")
-    assert len([*pair_videos(tmp_path, clips=["val/0.mp4"]).pairs]) == 1
-    assert caplog.text.count("match the same videos") == 1
-
-
 def test_content_and_motion_make_up_a_missing_caption(tmp_path: Path) -> None:
     build(tmp_path, "a.mp4", {"a.csv": "file,content,motion\na.mp4,a dog,runs"})
-    assert [*pair_videos(tmp_path).pairs] == [("a.mp4", ("a dog runs",), "a dog", "runs")]
+    assert [*pair_videos(tmp_path).pairs] == [Pair("a.mp4", ("a dog runs",), "a dog", "runs")]
 
 
 @pytest.mark.parametrize(
@@ -529,3 +486,62 @@ def test_shards_keep_caption_lists_and_motion_captions(tmp_path: Path) -> None:
     stream = ShardedClips(tmp_path / "shards", **SMALL)
     found = {(clip.caption, clip.content, clip.motion) for _ in range(6) for clip in stream}
     assert found == {(DOG, "a pet", "moves"), (CAT, "a pet", "moves")}
+
+
+def write_code_page(folder: Path, name: str, text: str) -> None:
+    (folder / name).write_bytes(text.encode("cp1252"))
+
+
+@pytest.mark.parametrize("options", [{}, {"default_caption": "x"}])
+@pytest.mark.parametrize(
+    ("name", "text", "files"),
+    [
+        ("train.csv", "file,text\na.mp4,un café", {"val.csv": "file,text\nb.mp4,x"}),
+        ("list.txt", "a.mp4|||x\nb.mp4|||un café", {}),
+        ("videos.txt", "b.mp4\né.mp4", {"prompts.txt": "a\nb"}),
+    ],
+)
+def test_table_in_a_code_page_is_not_passed_over(tmp_path, name, text, files, options):
+    write_code_page(build(tmp_path, "a.mp4 b.mp4", files), name, text)
+    with pytest.raises(AmbiguityError, match=rf"{name}, line 2: .*UTF-8"):
+        read(tmp_path, **options)
+
+
+def test_other_text_in_a_code_page_is_ignored(tmp_path):
+    build(tmp_path, "0.mp4", {"texts/prompts.txt": DOG})
+    for name in ("README.txt", "texts/README.txt"):
+        write_code_page(tmp_path, name, "Mes vidéos")
+    assert read(tmp_path) == [("0.mp4", DOG)]
+
+
+@pytest.mark.parametrize("default", [None, "x"])
+@pytest.mark.parametrize(("extension", "template"), [("txt", "{}"), ("json", '{{"text": "{}"}}')])
+def test_undecodable_caption_file_is_a_bad_clip(tmp_path, caplog, extension, template, default):
+    for name in "abc":
+        write_numbered(tmp_path / f"{name}.mp4", 4, 10)
+        write_code_page(tmp_path, f"{name}.{extension}", template.format(name.replace("a", "é")))
+    clips = VideoClips(tmp_path, tmp_path, **SMALL, default_caption=default)
+    assert f"a.{extension}, line 1" in caplog.text
+    assert clips.clip(0, 0).caption in ("b", "c")
+    assert "UTF-8" in clips.bad.reasons["a.mp4"]
+    for name in "bc":
+        write_code_page(tmp_path, f"{name}.{extension}", template.format("é"))
+    with pytest.raises(ClipError, match="UTF-8"):
+        VideoClips(tmp_path, tmp_path, default_caption=default)
+
+
+@pytest.mark.parametrize(
+    ("files", "key", "found"),
+    [
+        ("3.webm", "3", "3.webm"),
+        ("3.MOV 3.gif", "3", "3.MOV"),
+        ("3.webm 3.mp4", "3", "3.mp4"),
+        ("3.jpg 3.mp4.part", "3", None),
+        ("3.gif", "3.mp4", None),
+    ],
+)
+def test_bare_id_finds_any_video_format(tmp_path, files, key, found):
+    build(tmp_path, f"1.mp4 {files}", {"a.csv": csv("videoid,name", "1,@", f"{key},@")})
+    clips = VideoClips(tmp_path / "a.csv", tmp_path)
+    assert clips.is_missing(1) == (found is None)
+    assert found is None or clips.get_video(1)[1].samefile(tmp_path / found)

@@ -50,20 +50,3 @@ def test_table_without_sampled_videos_warns_and_is_still_packed(
     assert first in caplog.text
     with tarfile.open(tmp_path / "out/00000.tar") as tar:
         assert len(tar.getnames()) == 2
-
-
-@pytest.mark.parametrize(
-    ("other", "warns"),
-    [("v1.webm", True), ("v1.MOV", True), ("v1.jpg", False), ("v1.mp4.part", False)],
-)
-def test_missing_video_in_another_format_gets_a_warning(tmp_path, caplog, other, warns):
-    (tmp_path / "videos").mkdir()
-    video = write_numbered(tmp_path / "videos/v0.mp4", 2)
-    video.with_name(other).write_bytes(video.read_bytes())
-    command = ("data", "shards", "--csv", "a.csv", "--videos", "videos", "--out")
-    (tmp_path / "a.csv").write_text("videoid,name\nv0,a car\nv1,a dog\n", encoding="utf-8")
-    assert "\n1 videos" in run(tmp_path, *command, "first").stderr
-    assert (f"{other.lower()} exists" in caplog.text.lower()) == warns
-    if warns:  # follow the advice
-        (tmp_path / "a.csv").write_text(f"videoid,name\nv0,a car\n{other},a dog\n", "utf-8")
-        assert "\n2 videos" in run(tmp_path, *command, "second").stderr

@@ -61,16 +61,6 @@ def test_a_longer_list_is_still_refused_if_few_captions_equal_a_name(pair):
         pair(["cat.mp4", "a.mp4", "b.mp4"], ["cat", "a dog"], names=["cat", "a", "b"])
 
 
-def test_a_list_that_could_be_either_is_used_with_advice_that_works(pair, caplog):
-    paired = pair(BY_NAME, PROMPTS[:2], other=PROMPTS[2:])
-    assert paired == {"a tram turns.mp4": "A kite rises.", "a leaf falls.mp4": "a boat drifts"}
-    (message,) = [message for message in caplog.messages if "If that file lists prompts" in message]
-    assert "other.txt as the video names for" in message
-    assert "prompts.txt, so A kite rises..mp4 does not get" in message
-    paired = pair(BY_NAME, PROMPTS[:2], "moved/prompts.txt")
-    assert paired == {f"{prompt}.mp4": prompt for prompt in PROMPTS[:2]}
-
-
 def test_a_missing_caption_is_refused_if_the_names_start_with_class_labels(pair):
     names = ["cat_0", "cat_1", "dog_0", "dog_1"]
     with pytest.raises(ClipError, match="lists 4 videos"):
@@ -116,23 +106,6 @@ def test_the_refusal_of_another_datasets_list_has_advice_that_works(pair):
     )
 
 
-@pytest.mark.parametrize("name", ["train_videos", "VideoList", "clips"])
-def test_an_ignored_list_of_videos_is_reported_with_advice_that_works(pair, caplog, name):
-    videos = ["1.mp4", "2.mp4", "3.mp4"]
-    assert pair(videos, "312", **{name: "123"}) == {"1.mp4": "1", "2.mp4": "2", "3.mp4": "3"}
-    (message,) = [message for message in caplog.messages if "Ignoring" in message]
-    assert f"{name}.txt, because" in message
-    assert "add their extensions" in message
-    caplog.clear()
-    assert pair(videos, "312", **{name: videos}) == {"1.mp4": "3", "2.mp4": "1", "3.mp4": "2"}
-    assert not caplog.messages
-
-
-def test_an_ignored_list_of_another_length_is_reported(pair, caplog):
-    assert len(pair(BY_NAME, PROMPTS[:3], my_videos=PROMPTS)) == 3
-    assert "my_videos.txt, because" in caplog.text
-
-
 @pytest.mark.parametrize(
     "name", ["sorted_video_prompts", "video_captions", "text_to_video", "videocrafter"]
 )
@@ -146,17 +119,16 @@ def test_the_list_of_another_split_is_ignored_silently(pair, caplog):
     assert not caplog.messages
 
 
-def test_moving_an_ignored_list_of_prompts_works_in_automatic_mode(tmp_path, caplog):
-    for video in BY_NAME:
-        (tmp_path / video).touch()
-    (tmp_path / "prompts.txt").write_text("\n".join(PROMPTS), encoding="utf-8")
-    (tmp_path / "videos.txt").write_text("\n".join(PROMPTS[::-1]), encoding="utf-8")
-    warn_once.cache_clear()
-    before = [*pair_videos(tmp_path).pairs]
-    assert "Otherwise, move it to another folder." in caplog.text
-    (tmp_path / "lists").mkdir()
-    (tmp_path / "videos.txt").rename(tmp_path / "lists/videos.txt")
-    warn_once.cache_clear()
-    caplog.clear()
-    assert [*pair_videos(tmp_path).pairs] == before
-    assert not caplog.messages
+def test_a_list_that_contradicts_the_prompts_in_the_names_is_refused(pair):
+    with pytest.raises(ClipError, match=r"other\.txt .*--captions"):
+        pair(BY_NAME, PROMPTS[:2], other=PROMPTS[2:])
+    paired = pair(BY_NAME, PROMPTS[:2], "moved/prompts.txt")
+    assert paired == {f"{prompt}.mp4": prompt for prompt in PROMPTS[:2]}
+
+
+@pytest.mark.parametrize("name", ["train_videos", "VideoList", "clips"])
+def test_a_list_of_videos_that_could_hold_prompts_needs_extensions(pair, name):
+    videos = ["1.mp4", "2.mp4", "3.mp4"]
+    with pytest.raises(ClipError, match="add their extensions"):
+        pair(videos, "312", **{name: "123"})
+    assert pair(videos, "312", **{name: videos}) == {"1.mp4": "3", "2.mp4": "1", "3.mp4": "2"}

@@ -36,7 +36,7 @@ def test_an_edited_row_is_used_with_a_warning(folder, caplog, ids):
     assert prompts == ["a fox digs"] * 2 + ["a cat jumps"] * 4
     (message,) = [message for message in caplog.messages if WARNING in message]
     assert f"2 of 6 videos. For example, {list_videos(folder)[0].name} was generated" in message
-    assert "with 'a deer runs', but is scored against 'a fox digs'" in message
+    assert "with 'a deer runs', but its row has 'a fox digs'" in message
     assert "remove --prompts" in message
     assert attach_prompts(list_videos(folder), None)[0].prompt == "a deer runs"
 

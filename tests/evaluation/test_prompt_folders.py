@@ -2,7 +2,7 @@
 
 import pytest
 
-from demo_t2v.data.pairing import PairingOptions
+from demo_t2v.data.pairing import AmbiguityError, PairingOptions
 from demo_t2v.evaluation.video_prompts import attach_prompts
 from demo_t2v.evaluation.videos import list_videos
 
@@ -40,10 +40,9 @@ def attach(request, tmp_path):
         "x_{prompt}_cfg7/s{seed}.mp4",
     ],
 )
-def test_sample_numbers_do_not_select_prompts(attach, caplog, layout):
-    assert set(attach(layout)[0].values()) == {""}
-    assert caplog.text.count("named after different prompts") == 1
-    assert "`file_name`" in caplog.text
+def test_sample_numbers_do_not_select_prompts(attach, layout):
+    with pytest.raises(AmbiguityError, match="`file_name`"):
+        attach(layout)
 
 
 @pytest.mark.parametrize(
@@ -64,7 +63,6 @@ def test_other_layouts_are_paired(attach, caplog, layout):
 @pytest.mark.parametrize(
     ("names", "table", "expected"),
     [
-        ("x_狗/0 x_猫/0", "id,prompt;0,狗;1,猫", ","),
         (
             "dog/0 dog_runs/1 dog_runs/2",
             "prompt;dog;dog runs;dog runs on",
@@ -76,7 +74,7 @@ def test_other_layouts_are_paired(attach, caplog, layout):
             "cat,cat,dog",
         ),
     ],
-    ids=["single words", "truncated folder names", "explicit paths"],
+    ids=["truncated folder names", "explicit paths"],
 )
 def test_folder_names_overrule_only_numbers_that_contradict_them(tmp_path, names, table, expected):
     for name in names.split():

@@ -82,7 +82,7 @@ def test_each_video_gets_its_own_prompt(
 
 
 def test_numbering_that_could_start_at_0_or_1_is_rejected(tmp_path: Path) -> None:
-    with pytest.raises(UserError, match=r"a\.txt: .* such as 1\.mp4, .* pass --first-number 0 or"):
+    with pytest.raises(UserError, match=r"a\.txt: .* 1\.mp4, .* pass --first-number 0 or"):
         attach(tmp_path, "1.mp4|2.mp4", LIST)
     assert attach(tmp_path, "1.mp4|2.mp4", LIST, first_number=0) == [CAT, FISH]
     assert attach(tmp_path, "1.mp4|2.mp4", LIST, first_number=1) == [DOG, CAT]
@@ -105,10 +105,12 @@ def test_shared_and_missing_prompts_are_reported(
     assert "a.csv has no prompt for 1 of 3 videos (dog.mp4). List them" in caplog.text
 
 
-def test_generated_videos_are_matched_by_manifest_id(tmp_path: Path) -> None:
+def test_only_an_id_replaces_a_recorded_prompt(tmp_path: Path) -> None:
     record = {"file": "2-a-bell-0.mp4", "id": "2", "prompt": "a bell"}
     (touch(tmp_path / "videos", record["file"]) / "manifest.jsonl").write_text(json.dumps(record))
-    assert attach(tmp_path, record["file"], LIST) == [CAT]
+    assert attach(tmp_path, record["file"], f"id,prompt\n2,{CAT}", "a.csv") == [CAT]
+    with pytest.raises(UserError, match="remove --prompts"):
+        attach(tmp_path, record["file"], LIST)
 
 
 def test_captions_in_the_folder_are_used_without_a_prompt_file(
@@ -157,12 +159,10 @@ def attach_to_generated(folder: Path, videos: str, text: str, **options: object)
         ("1-dog-0 1-cat-0", "a pup\na kitten", "dog cat", 2),
         ("1-dog-0 2-cat-0", "a cat\na dog", "dog cat", 0),
         ("1-dog-0 2-cat-0", "a cat", "dog cat", 1),
-        ("1-dog-0 2-cat-0", "a dog\na kitten", "dog kitten", 0),
-        ("1-dog-0 2-cat-0", "a dog\na dog", "dog dog", 0),
-        ("1-dog-0 2-cat-0 3-dog-0", "a dog\na kitten\na pup", "dog kitten pup", 0),
+        ("1-dog-0 2-cat-0", "id,prompt\n1,a dog\n2,a kitten", "dog kitten", 0),
         ("1-dog-0 2-dog-0 3-cat-0", "a dog\na cat", "dog dog cat", 0),
         ("1-dog-0 3-cow-0 3-cow-1", "a dog\na cat", "dog cow cow", 2),
-        ("x/1-dog-0 y/1-hound-0", "a pup", "pup pup", 0),
+        ("x/1-dog-0 y/1-hound-0", "id,prompt\n1,a pup", "pup pup", 0),
         ("x-dog-0 y-cat-0", "id,prompt\nx,a cat\ny,a dog", "cat dog", 0),
         ("1-dog-0 1-cat-0", "file_name,prompt\n1-cat-0.mp4,a dog\n1-dog-0.mp4,a pup", "pup dog", 0),
     ],
@@ -199,51 +199,14 @@ def test_caption_column_is_found_by_the_recorded_prompt(tmp_path, caplog, text, 
 @pytest.mark.parametrize(
     ("text", "expected"),
     [
-        ("original,note\na kitten,x\na lion,y", "kitten lion"),
+        ("original,note\na kitten,x\na lion,y", "cat cat"),
         ("prompt,original\na cat,a kitten", "kitten kitten"),
         ("file_name,original\n1-cat-0.mp4,a kitten\n1-cat-1.mp4,a kitten", "kitten kitten"),
     ],
 )
-def test_caption_column_warns_if_repeat_numbers_select_rows(tmp_path, caplog, text, expected):
+def test_repeat_numbers_do_not_select_rows(tmp_path, text, expected):
     prompts = attach_to_generated(tmp_path, "1-cat-0 1-cat-1", text, caption_column="original")
     assert prompts == expected.split()
-    assert ("repeats of one prompt" in caplog.text) == ("lion" in expected)
-
-
-@pytest.mark.parametrize(
-    ("ids", "numbers", "warns"),
-    [
-        ("1 3 4 5", "1 3 4 5", True),
-        ("3 1 2", "1 2 3", True),
-        ("2 0 1", "0 1", True),
-        ("1 3 4", "1 2 3 4", True),
-        ("2 1 3", "1_0 1_1 2_0 2_1 3_0 3_1", True),
-        ("1 2 3", "1_1 1_2 2_1 2_2 3_1 3_2", False),
-        ("1 2 3", "1 2 3", False),
-        ("1 2 3", "0 1 2", False),
-        ("0 1 2", "1 2 3", False),
-        ("1 3 9", "1 2 3", False),
-    ],
-)
-def test_file_numbers_that_are_ids_of_other_rows_get_a_warning(
-    ids, numbers, warns, tmp_path, caplog
-):
-    table = "id,prompt\n" + "".join(f"{key},a dog runs {key} laps\n" for key in ids.split())
-    names = "|".join(f"video_{number}.mp4" for number in numbers.split())
-    assert attach(tmp_path, names, table, "a.csv")[0] == f"a dog runs {ids[0]} laps"
-    assert ("`id` column" in caplog.text) == warns
-
-
-def test_videos_that_are_paired_by_id_get_no_warning_about_positions(tmp_path, caplog):
-    table = f"id,prompt\n3,{FISH}\n2,{CAT}\n"
-    assert attach(tmp_path, "1.mp4|2.mp4|3.mp4", table, "a.csv") == ["", CAT, FISH]
-    assert "row position" not in caplog.text
-
-
-@pytest.mark.parametrize("column", ["Unnamed: 0", "", "prompt_id", "index", "seed"])
-def test_other_id_columns_get_the_warning_about_positions(column, tmp_path, caplog):
-    attach(tmp_path, "v_0.mp4|v_1.mp4", f"{column},prompt\n1,{FISH}\n0,{CAT}\n", "a.csv")
-    assert ("row position" in caplog.text) == (column != "seed")
 
 
 def test_name_of_the_table_does_not_change_the_pairing(tmp_path):
@@ -251,3 +214,36 @@ def test_name_of_the_table_does_not_change_the_pairing(tmp_path):
     folder = tmp_path / "sorted by file number"
     text = "file_name,prompt\n1-cat-0.mp4,a dog\n1-dog-0.mp4,a pup"
     assert attach_to_generated(folder, "1-dog-0 1-cat-0", text) == ["pup", "dog"]
+
+
+@pytest.mark.parametrize("column", ["id", "Unnamed: 0", "prompt_id", "index"])
+@pytest.mark.parametrize(
+    ("ids", "numbers", "expected"),
+    [
+        ("1 3 4 5", "1 3 4 5", "1 3 4 5"),
+        ("3 1 2", "1 2 3", "1 2 3"),
+        ("2 0 1", "0 1", "0 1"),
+        ("1 3 4", "1 2 3 4", "1  3 4"),
+        ("2 1", "1_0 1_1 2_0 2_1", "1 1 2 2"),
+        ("1 2 3", "0 1 2", "1 2 3"),
+        ("7 9 8", "1 2 3", "7 9 8"),
+        ("1 3 9", "1 2 3", None),
+        ("2 3 1", "0 1 2", None),
+    ],
+)
+def test_file_numbers_are_ids_or_else_positions(column, ids, numbers, expected, tmp_path):
+    table = f"{column},prompt\n" + "".join(f"{key},a dog {key}\n" for key in ids.split())
+    arguments = tmp_path, "|".join(f"video_{n}.mp4" for n in numbers.split()), table, "a.csv"
+    options = {}
+    if expected is None:
+        with pytest.raises(UserError, match="--first-number"):
+            attach(*arguments)
+        options, expected = {"first_number": int(numbers[0])}, ids
+    assert " ".join(p.removeprefix("a dog ") for p in attach(*arguments, **options)) == expected
+
+
+def test_ambiguous_captions_in_the_folder_are_refused(tmp_path):
+    for name in "ab":
+        (tmp_path / f"{name}.csv").write_text(f"file,text\n{name}.mp4,a dog")
+    with pytest.raises(UserError, match="--prompts"):
+        attach_prompts(list_videos(touch(tmp_path, "a.mp4|b.mp4")), None)

@@ -54,7 +54,7 @@ def count_segments(serial):
 def stand_ins():
     """Replace the decoder and the encoders, and shrink the chunks."""
 
-    def read_clip(_self, file, _shape, piece, _rng):
+    def read_clip(_self, file, _row, _shape, piece, _rng):
         return np.array([int(file.read_text()), ANYWHERE if piece is None else piece])
 
     def read_layout(self, row):

@@ -296,7 +296,7 @@ def test_a_rank_continues_after_epochs_with_only_dead_links(tmp_path, monkeypatc
 def test_shards_without_any_mp4_file_are_refused(world, tmp_path, video) -> None:
     write_downloads(tmp_path / "a.tar", [video] * 2, "webm")
     for shards in (tmp_path, tmp_path / "a.tar"):
-        with pytest.raises(ClipError, match=r"no sample has an \.mp4 file"):
+        with pytest.raises(ClipError, match=r"No sample has an \.mp4 file"):
             list(ShardedClips(shards, **SMALL))
     config = configure(world, tmp_path, {"type": "shards", "folder": str(tmp_path)}, *LATENTS)
     with pytest.raises(ClipError, match=r"no sample has an \.mp4 file"):
@@ -327,18 +327,16 @@ def test_third_party_shards_with_txt_captions_are_read(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize(
-    ("names", "count", "cause"),
+    ("names", "count"),
     [
-        ("a.mp4 a.txt b.txt c.mp4 b.mp4 c.txt", 1, "the files of b are not adjacent"),
-        ("v1.0/a.mp4 v1.0/b.mp4 v1.0/a.txt v1.0/b.txt", 0, "the files of v1.0/a are not adjacent"),
-        ("a.mp4 a.txt b.102.mp4 b.102.txt", 1, "b.102.mp4 is not read as a video"),
-        ("a.mp4 a.txt b.mp4 b.mp4.txt", 1, "b.mp4.txt is not read as a caption"),
-        ("x/._a.mp4 x/a.mp4 x/._a.txt x/a.txt x/a.small.mp4 x/dead.txt", 1, None),
+        ("a.mp4 a.txt b.txt c.mp4 b.mp4 c.txt", 1),
+        ("v1.0/a.mp4 v1.0/b.mp4 v1.0/a.txt v1.0/b.txt", 0),
+        ("a.mp4 a.txt b.102.mp4 b.102.txt", 1),
+        ("a.mp4 a.txt b.mp4 b.mp4.txt", 1),
+        ("x/._a.mp4 x/a.mp4 x/._a.txt x/a.txt x/a.small.mp4 x/dead.txt", 1),
     ],
 )
-def test_shard_from_plain_tar_gets_one_warning_with_the_cause(
-    tmp_path, caplog, names, count, cause
-) -> None:
+def test_shard_from_plain_tar_gets_one_warning_with_the_rule(tmp_path, caplog, names, count):
     video = write_numbered(tmp_path / "a.mp4", 30).read_bytes()
     write_downloads(tmp_path / "0.tar", [None])
     for shard in ("1.tar", "2.tar"):
@@ -347,9 +345,8 @@ def test_shard_from_plain_tar_gets_one_warning_with_the_cause(
                 add(tar, name, video if name.endswith(".mp4") else b"a car falls")
     stream = ShardedClips(tmp_path, **SMALL)
     assert len(list(stream)) == 2 * count
-    assert caplog.text.count("WebDataset") == (cause is not None)
-    assert cause is None or f".tar, {cause}" in caplog.text
-    assert all("adjacent to its video" in reason for reason in stream.bad.reasons.values())
+    assert caplog.text.count("WebDataset") == 1
+    assert all("WebDataset" in reason for reason in stream.bad.reasons.values())
 
 
 def test_shard_with_only_dotted_names_is_refused_until_it_is_repacked(tmp_path) -> None:
@@ -359,7 +356,7 @@ def test_shard_with_only_dotted_names_is_refused_until_it_is_repacked(tmp_path) 
     (clips / "a.102.txt").write_text("a car falls")
     with tarfile.open(tmp_path / "0.tar", "w") as tar:
         tar.add(clips, ".")
-    with pytest.raises(ClipError, match=r"a\.102\.mp4 .* first dot .*`demo-t2v data shards"):
+    with pytest.raises(ClipError, match=r"no dot .*`demo-t2v data shards"):
         list(ShardedClips(tmp_path, **SMALL))
     write_shards(VideoClips(clips, clips), tmp_path / "new")
     assert [clip.caption for clip in ShardedClips(tmp_path / "new", **SMALL)] == ["a car falls"]

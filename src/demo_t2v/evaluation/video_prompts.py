@@ -74,7 +74,7 @@ def attach_prompts(
 
 
 def _find_captions(folder: Path, names: Sequence[str], options: PairingOptions) -> dict[str, str]:
-    """Look for captions in the video folder. Captions are optional, so errors are not fatal."""
+    """Look for captions in the video folder. Captions are optional, but must not be ambiguous."""
     try:
         return (
             _select_first_prompts(pair_videos(folder, None, options, clips=names)) if names else {}
@@ -82,10 +82,8 @@ def _find_captions(folder: Path, names: Sequence[str], options: PairingOptions) 
     except UserError as error:
         if isinstance(error, SeveralTablesError):
             error.remedy = "Pass the path of one to --prompts."
-        if options != PairingOptions():
+        if options != PairingOptions() or isinstance(error, AmbiguityError):
             raise
-        if isinstance(error, AmbiguityError):
-            _log.warning("Evaluating without prompts. Pass --prompts to provide them. %s", error)
         return {}
 
 
@@ -109,10 +107,10 @@ def _read_prompts(
     by_id = {row[0]: row[1] for row, _ in rows}
     prompts = _match_ids(videos, by_id) if options == PairingOptions() else {}
     _log_matches(f"{file} by the IDs in {MANIFEST}", prompts)
-    _warn_about_changed_prompts(videos, file, rows, prompts)
+    _check_changed_prompts(videos, file, rows, prompts)
     if not (videos := [video for video in videos if video.name not in prompts]):
         return prompts
-    if has_column := bool(options.caption_column):
+    if options.caption_column:
         records = list(read_records(file, options))
         captions = _map_prompts_to_captions(videos, file, records, options)
     else:
@@ -130,13 +128,6 @@ def _read_prompts(
     else:
         if not (are_repeats and pairing.is_by_number and options.first_number is None):
             prompts |= _select_first_prompts(pairing)
-        elif has_column:
-            prompts |= _select_first_prompts(pairing)
-            _log.warning(
-                "Videos with the same ID (%s) are matched to different rows of %s by their file "
-                "numbers. If they are repeats of one prompt, list them in a `file_name` column.",
-                *(format_examples(names), file),
-            )
     remaining = [video for video in videos if video.name not in prompts]
     recorded = {v.name: captions[v.prompt] for v in remaining if v.prompt in captions}
     _log_matches(f"{file} by the prompts in {MANIFEST}", recorded)
@@ -173,21 +164,30 @@ def _match_ids(videos: Sequence[VideoSource], by_id: Mapping[str, str]) -> dict[
     return prompts
 
 
-def _warn_about_changed_prompts(
+def _check_changed_prompts(
     videos: Sequence[VideoSource], file: Path, rows: _Rows, prompts: Mapping[str, str]
 ) -> None:
-    """Warn if `prompts` replace recorded prompts, unless their rows name the video files."""
+    """Warn if `prompts` replace recorded prompts, unless their rows name the video files.
+
+    Raises AmbiguityError if only the position of a row ties it to such a video.
+    """
     matched = [video for video in videos if video.prompt and video.name in prompts]
     changed = [video for video in matched if prompts[video.name].split() != video.prompt.split()]
     cells = [(row[1], str(cell)) for row, record in rows if changed for cell in record.values]
     named = {(prompt, PureWindowsPath(cell.strip()).name) for prompt, cell in cells}
-    if changed := [v for v in changed if (prompts[v.name], Path(v.name).name) not in named]:
-        _log.warning(
-            "%s changes the prompts of %d of %d videos. For example, %s was generated with %s, but "
-            "is scored against %s. To use the recorded prompts, remove --prompts.",
-            *(file, len(changed), len(videos), changed[0].name),
-            *map(quote_value, (changed[0].prompt, prompts[changed[0].name])),
-        )
+    changed = [v for v in changed if (prompts[v.name], Path(v.name).name) not in named]
+    numbered = {row[0] for row, _ in rows if row.is_numbered}
+    if not changed:
+        return
+    video = next((video for video in changed if video.id in numbered), changed[0])
+    problem = (
+        f"{file} changes the prompts of {len(changed)} of {len(videos)} videos. For example, "
+        f"{video.name} was generated with {quote_value(video.prompt)}, but its row has "
+        f"{quote_value(prompts[video.name])}. To use the recorded prompts, remove --prompts."
+    )
+    if video.id in numbered:
+        raise AmbiguityError(f"{problem} To replace them, add an `id` or `file_name` column.")
+    _log.warning("%s", problem)
 
 
 def _map_prompts_to_captions(

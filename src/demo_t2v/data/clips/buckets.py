@@ -48,13 +48,6 @@ class ShapeBuckets:
         """True if the clip shape depends on the video."""
         return self.multiple > 0 or bool(self.lengths)
 
-    def read_shape(self, file: Path) -> ClipShape:
-        """Return the clip shape that crops the file the least. An image counts as a one-frame clip.
-
-        Raises VideoError or OSError if the file cannot be read.
-        """
-        return self.select_shape(self.read_metadata(file))
-
     def read_metadata(self, file: Path, *, with_aspect: bool = False) -> VideoMetadata:
         """Read the metadata of a video, image or frame folder.
 

@@ -178,10 +178,11 @@ _Segments = Iterator[tuple[NDArray[np.uint8], float, bool]]
 
 def _iter_segments(videos: VideoClips, row: int) -> _Segments:
     """Yield `(frames, fps, is_last)` for the segments of one video, in random order."""
-    sampling, name = videos.sampling, videos.get_display_name(row)
+    sampling = replace(videos.sampling, time_range=videos.get_time_range(row))
+    name = videos.get_display_name(row)
     try:
         file = videos.get_video(row)[1]
-        _, total, rate = videos.buckets.read_metadata(file)
+        _, total, rate = videos.read_metadata(row)
         videos.bad.record_attempt(name)
         if not rate:
             yield read_image_as_clip(file, (sampling.resolution,) * 2)[:1], sampling.fps, True

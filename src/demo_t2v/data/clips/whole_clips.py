@@ -2,10 +2,11 @@
 
 from __future__ import annotations
 
+import hashlib
 import io
 import re
 from collections.abc import Iterable, Iterator, Sequence
-from contextlib import closing
+from contextlib import closing, suppress
 from dataclasses import dataclass
 from fractions import Fraction
 from functools import cached_property
@@ -18,7 +19,7 @@ from PIL import Image, ImageOps
 
 from demo_t2v.core.atomic_io import describe_os_error, hash_path
 from demo_t2v.core.errors import VideoError
-from demo_t2v.data.clips.stray_images import warn_about_stray_images
+from demo_t2v.core.file_names import sort_paths
 from demo_t2v.data.errors import prefix_errors
 from demo_t2v.data.folder import get_media_type, is_system_file
 from demo_t2v.data.video.images import read_image_aspect, read_image_size, read_rgb_image
@@ -27,9 +28,6 @@ from demo_t2v.data.video.sampling import ClipSamplingConfig
 
 Frames = NDArray[np.uint8]
 """RGB video frames of shape (F, H, W, 3)."""
-_PNG_FILES: Final = "*.[pP][nN][gG]"
-_OTHER_IMAGE_FILES: Final = "[!.]*.[jJwWbB]*[gGpP]"
-"""Matches `.jpg`, `.jpeg`, `.webp` and `.bmp` files in either case."""
 _SPREAD_FPS: Final = 1e-3
 """A frame rate low enough that the sampled frames are always spread over the whole video."""
 
@@ -99,13 +97,12 @@ def _sample_images(
         if len({frame.shape for frame in frames}) > 1:
             raise VideoError("All frames must have the same size.")
         return np.stack(frames), float(rate)
-    indices = sampling.sample_indices(len(images), rate, rng)
+    indices, fps = sampling.select_frames(len(images), rate, rng)
     height, width = sampling.size or (sampling.resolution, sampling.resolution)
     # keep only one full-size image in memory
     opened = (_load_image(images[index]) for index in indices)
     cropped = [ImageOps.fit(image, (width, height), Image.Resampling.BOX) for image in opened]
-    clip = np.stack([np.asarray(image) for image in cropped])
-    return clip, sampling.compute_clip_fps(len(images), rate)
+    return np.stack([np.asarray(image) for image in cropped]), fps
 
 
 def _load_image(image: Path | Frames) -> Image.Image:
@@ -149,22 +146,65 @@ def sample_frame_folder(
 
 def hash_clip(source: Path) -> str:
     """Return the SHA-256 of a video file, or of the images that `list_frames` finds in a folder."""
-    has_png = source.is_dir() and any(source.glob(_PNG_FILES))
-    return hash_path(source, _PNG_FILES if has_png else _OTHER_IMAGE_FILES)
+    if not source.is_dir():
+        return hash_path(source)
+    digest = hashlib.sha256()
+    with suppress(VideoError):  # reported when the frames are read
+        for file in sort_paths(list_frames(source)):
+            digest.update(file.read_bytes())
+    return digest.hexdigest()
+
+
+def list_images(folder: Path) -> list[Path]:
+    """List the images in a folder in natural order."""
+    files = (file for file in folder.iterdir() if not is_system_file(file.name))
+    return natural_sort(file for file in files if get_media_type(file) == "picture")
 
 
 def list_frames(folder: Path) -> list[Path]:
-    """List a folder's PNG files in natural order, or all its images if there are no PNG files.
+    """List the largest series of like names among a folder's images, in natural order.
 
-    Raises VideoError if there are no images. The message does not name the folder.
+    Raises VideoError if there are no images or two such series. The message omits the folder.
     """
-    files = [file for file in folder.iterdir() if not is_system_file(file.name)]
-    images = natural_sort(file for file in files if get_media_type(file) == "picture")
-    if not images:
+    if not (images := list_images(folder)):
         raise VideoError("The folder contains no images (png, jpg, webp, bmp).")
-    frames = [file for file in images if file.suffix.lower() == ".png"] or images
-    warn_about_stray_images(frames, images)
+    series = _group_into_series(images)
+    size = max(map(len, series))
+    if size == 1:
+        return [file for file in images if _is_png(file)] or images
+    # `0.png` wins over its copy `0.jpg`, and both win over `0_mask.png`.
+    frames, *others = sorted(
+        (files for files in series if len(files) == size),
+        key=lambda files: (len(_get_pattern(files[0])), not _is_png(files[0])),
+    )
+    for other, *_ in others:
+        if _get_pattern(frames[0]) not in _get_pattern(other):
+            raise VideoError(
+                f"The images named like {frames[0].name} and like {other.name} could both be the "
+                "frames. Keep one series in the folder."
+            )
     return frames
+
+
+def _group_into_series(images: Sequence[Path]) -> list[list[Path]]:
+    """Group images by the text before their number, and by the rest if the numbers repeat."""
+    groups: dict[tuple[str, bool], list[Path]] = {}
+    for file in images:
+        groups.setdefault((_get_pattern(file).partition("0")[0], _is_png(file)), []).append(file)
+    series: dict[object, list[Path]] = {}
+    for key, files in groups.items():
+        has_repeats = len({tuple(re.findall(r"\d+", file.stem)) for file in files}) < len(files)
+        for file in files:
+            series.setdefault((key, has_repeats and _get_pattern(file)), []).append(file)
+    return [*series.values()]
+
+
+def _get_pattern(image: Path) -> str:
+    return re.sub(r"\d+", "0", image.stem.lower())
+
+
+def _is_png(image: Path) -> bool:
+    return image.suffix.lower() == ".png"
 
 
 def read_frames(source: Path) -> Frames:

@@ -28,9 +28,6 @@ from demo_t2v.data.tables.records import get_spreadsheet_error
 CAPTION_WORD: Final = re.compile(r"caption|prompt|descri|sentence|(?<![a-z])(cap|text|label)s?\b")
 """Matches the name of a column or file that probably holds captions."""
 _NOT_CAPTIONS: Final = re.compile(r"negative|^(content|motion)$|(^|_)(id|url|path|file)$")
-_TIME_COLUMN: Final = re.compile(r"(^|_)(start|begin|end|timestamp|(cut|span|segment|range)$)")
-_TIMES: Final = re.compile(r"""(?!\d{4}-\d\d-|\d{10})\W*+\d[\d\s.,:;'"()\[\]>ms-]*""")
-"""Matches positions in a video, such as `0:01.5` or `[30, 90]`, but not dates or Unix times."""
 
 Cells = Mapping[str, Sequence[Any]]
 """A mapping from each normalized column name to the cells sampled from that column."""
@@ -251,18 +248,6 @@ def choose_caption_column(
             remedy="Choose one with --caption-column, or with `caption_column` in a config.",
         )
     return candidates[0], []
-
-
-def find_time_range_column(columns: Cells, path: Sequence[str]) -> str | None:
-    """Return a column that assigns several time ranges to one video, if there is such a column."""
-    videos = [*zip(*(map(format_path, columns[name]) for name in path), strict=True)]
-    for name in filter(_TIME_COLUMN.search, columns):
-        rows = zip(videos, map(format_path, columns[name]), strict=False)
-        times = {(video, time) for video, time in rows if any(video) and _TIMES.fullmatch(time)}
-        has_range_list = any(time.count("[") > 2 for _, time in times)  # [[0, 2], [2, 5]]
-        if has_range_list or len(times) > len({video for video, _ in times}):
-            return name
-    return None
 
 
 def is_text(cell: Any) -> bool:

@@ -27,10 +27,10 @@ def apply_default_caption(
     """Add the clips that `pairing` lacks, and give `caption` to each clip that has no caption."""
     pairs = [*pairing.pairs]
     pairs += _pair_unlisted_clips(replace(pairing, pairs=pairs), finder)
-    count = sum(not pair.captions for pair in pairs)
+    count = sum(not pair.captions and not pair.problem for pair in pairs)
     methods = [pairing.method or "their caption files"] if count < len(pairs) else []
     methods += [f"the default caption ({count:,} of {len(pairs):,})"] if count else []
-    pairs = [pair._replace(captions=pair.captions or (caption,)) for pair in pairs]
+    pairs = [p if p.captions or p.problem else p._replace(captions=(caption,)) for p in pairs]
     example = pairing.example if pairing.has_captions else pairs[-1] if pairs else None
     return replace(pairing, method=" and ".join(methods), pairs=pairs, example=example)
 

@@ -7,7 +7,7 @@ import posixpath
 import re
 from collections.abc import Callable, Iterator, Sequence
 from functools import cached_property, partial
-from itertools import filterfalse, takewhile
+from itertools import takewhile
 from pathlib import Path
 from typing import Final, NamedTuple
 from unicodedata import normalize
@@ -39,14 +39,11 @@ class VideoFinder:
     """Resolves names to the clips in a folder, listing the folder only when needed.
 
     If `clips` is given, only those relative paths can match, and a name that occurs in several
-    subfolders matches all of them. If `skips_info_files` is set, `files` omits yt-dlp's metadata.
+    subfolders matches all of them.
     """
 
-    def __init__(
-        self, folder: Path, clips: Sequence[str] | None = None, skips_info_files: bool = False
-    ) -> None:
+    def __init__(self, folder: Path, clips: Sequence[str] | None = None) -> None:
         self.folder = folder
-        self.skips_info_files = skips_info_files
         self.is_restricted = clips is not None
         self._is_folder: dict[str, bool] = {}
         if clips is not None:
@@ -62,9 +59,9 @@ class VideoFinder:
 
     @cached_property
     def files(self) -> list[str]:
-        """The relative paths of all files."""
+        """The relative paths of all files, except for yt-dlp's metadata, which is no caption."""
         files = self._make_relative(self._paths)
-        return [*filterfalse(is_info_file, files)] if self.skips_info_files else files
+        return [file for file in files if not file.lower().endswith(".info.json")]
 
     @cached_property
     def clips(self) -> list[str]:
@@ -93,7 +90,7 @@ class VideoFinder:
     def exists(self, value: str) -> bool:
         """Return True if `value` is the path of a clip, with or without `.mp4`."""
         try:
-            path = find_video(self.folder, value)
+            path = find_video(self.folder, value, any_format=False)
             return bool(value) and path.exists() and (path.is_dir() or bool(get_media_type(path)))
         except (OSError, ValueError):  # a caption can be too long for a file name
             return False
@@ -208,11 +205,6 @@ class VideoFinder:
 def is_image(path: str) -> bool:
     """Return True if the path has a common image extension."""
     return path.lower().endswith(IMAGE_EXTENSIONS)
-
-
-def is_info_file(path: str) -> bool:
-    """Return True if the path is named like the metadata of a video or playlist from yt-dlp."""
-    return path.lower().endswith(".info.json")
 
 
 def normalize_name(name: str) -> str:

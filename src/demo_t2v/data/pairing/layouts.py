@@ -3,11 +3,9 @@
 from __future__ import annotations
 
 import posixpath
-from collections import Counter
+import re
 from collections.abc import Iterable, Iterator, Mapping, Sequence
-from contextlib import suppress
 from dataclasses import replace
-from itertools import chain, islice
 from pathlib import Path
 from typing import Final
 
@@ -22,21 +20,18 @@ from demo_t2v.data.file_types import (
 from demo_t2v.data.folder import warn_about_unused_files
 from demo_t2v.data.pairing.columns import CAPTION_WORD
 from demo_t2v.data.pairing.default_caption import apply_default_caption
-from demo_t2v.data.pairing.finder import VideoFinder, is_image, is_info_file, normalize_name
-from demo_t2v.data.pairing.lists import (
-    check_prompt_folders,
-    pair_by_file_name,
-    pair_with_path_list,
-    split_names_and_captions,
-)
+from demo_t2v.data.pairing.finder import VideoFinder, is_image, normalize_name
+from demo_t2v.data.pairing.lists import split_names_and_captions
 from demo_t2v.data.pairing.pairs import (
     AmbiguityError,
+    CodePageError,
     MissingCaptionsError,
     PairingOptions,
     PairingResult,
     SeveralTablesError,
     VideoCaptionPair,
 )
+from demo_t2v.data.pairing.rules import is_plain_list, pair_with_file
 from demo_t2v.data.pairing.sidecars import (
     JSON_EXTENSIONS,
     TEXT_EXTENSIONS,
@@ -45,10 +40,6 @@ from demo_t2v.data.pairing.sidecars import (
     pair_with_sidecars,
 )
 from demo_t2v.data.pairing.tables import (
-    SAMPLE_ROWS,
-    RowReader,
-    collect_columns,
-    pair_with_table,
     read_records,
 )
 from demo_t2v.data.tables import Record
@@ -93,166 +84,17 @@ def pair_videos(
         ClipError: If the captions cannot be found or read.
     """
     options = options or PairingOptions()
-    if folder is not None and options.default_caption is not None:
-        whole = VideoFinder(folder, skips_info_files=True)
-        if texts is None:
-            found = _pair_with_folder_captions(whole, options)
-        else:
-            found = _pair_with_caption_file(texts, whole, options, records, probe=True)
-        return apply_default_caption(found, whole, options.default_caption)
-    finder = None if folder is None else VideoFinder(folder, clips)
+    has_default = folder is not None and options.default_caption is not None
+    finder = None if folder is None else VideoFinder(folder, None if has_default else clips)
     if texts is not None:
-        return _pair_with_caption_file(texts, finder, options, records, probe=clips is None)
-    if finder is None:
-        raise ValueError("Either `folder` or `texts` is required.")
-    if any(map(is_info_file, finder.files)):
-        if pairing := _pair_with_info_files(finder, options):
-            return pairing
-        finder = VideoFinder(finder.folder, clips, skips_info_files=True)
-    return _pair_with_folder_captions(finder, options)
-
-
-def _pair_with_info_files(finder: VideoFinder, options: PairingOptions) -> PairingResult | None:
-    """Search a folder without ignoring yt-dlp's metadata, and return None if that finds no caption.
-
-    A metadata file is a valid table of one row, so existing runs may depend on its description.
-    """
-    try:
+        pairing = pair_with_file(texts, finder, options, records, probe=clips is None)
+    elif finder is not None:
         pairing = _pair_with_folder_captions(finder, options)
-    except ClipError:
-        return None
-    if not pairing.has_captions:
-        return None
-    if files := [*filter(is_info_file, pairing.sources)]:
-        warn_once(
-            f"{finder.folder}: What looks like yt-dlp's metadata is read as captions "
-            f"({format_examples(files)}), so nearby videos may be unused or lose their own "
-            "captions. To use your own captions, move all .info.json files out of the folder."
-        )
-    return pairing
-
-
-def _pair_with_caption_file(
-    file: Path,
-    finder: VideoFinder | None,
-    options: PairingOptions,
-    records: Iterable[Record] | None = None,
-    probe: bool = False,
-) -> PairingResult:
-    """Pair videos with the entries of a caption file.
-
-    The file's path column is used if it has one. Otherwise, the videos are matched by file name.
-    """
-    rows = iter(read_records(file, options) if records is None else records)
-    sample = [*islice(rows, SAMPLE_ROWS)]
-    if not sample:
-        raise ClipError(f"{file} has a header but lists no videos.")
-    if _is_plain_list(sample):
-        sample += rows
-        if not (split := split_names_and_captions(sample)):
-            return _pair_with_caption_list(file, sample, finder, options)
-        sample = split
-    if finder and finder.is_restricted:
-        return _pair_by_path_or_name(file, [*sample, *rows], finder, options)
-    if pairing := pair_with_table(str(file), chain(sample, rows), finder, options, probe):
+    else:
+        raise ValueError("Either `folder` or `texts` is required.")
+    if finder is None or options.default_caption is None:
         return pairing
-    return _pair_by_name(file, [*read_records(file, options)], finder, options)
-
-
-def _is_plain_list(records: Sequence[Record]) -> bool:
-    return all(not record.header and len(record.values) == 1 for record in records)
-
-
-def _pair_with_caption_list(
-    file: Path, lines: Sequence[Record], finder: VideoFinder | None, options: PairingOptions
-) -> PairingResult:
-    """Pair videos with a plain list of captions or prompts."""
-    if all(strip_media_extension(line.values[0]) != line.values[0] for line in lines):
-        raise ClipError(
-            f"{file} lists file names but no captions. Pass the file that contains the captions "
-            "instead."
-        )
-    is_numbered = options.first_number is not None
-    if finder and not is_numbered and (pairing := pair_with_path_list(file, lines, finder)):
-        return pairing
-    records = [line._replace(header=("caption",)) for line in lines]
-    return _pair_by_name(file, records, finder, PairingOptions(first_number=options.first_number))
-
-
-def _pair_by_name(
-    file: Path,
-    records: Sequence[Record],
-    finder: VideoFinder | None,
-    options: PairingOptions,
-    check_ids: bool = True,
-) -> PairingResult:
-    """Pair videos with the rows of a table that has no path column, using the video file names."""
-    columns = collect_columns(records[:SAMPLE_ROWS])
-    problem = f"{file} has no column of video paths"
-    if finder is not None:
-        reader = RowReader(str(file), columns, (), options, is_training=not finder.is_restricted)
-        texts = {record.number: pair for record in records for pair in reader.read([record])}
-        checked = records if check_ids else ()
-        pairing = pair_by_file_name(str(file), texts, finder, options.first_number, checked)
-        if pairing.example or finder.is_restricted:
-            return pairing
-        problem = f"{file} does not match any of the videos in {finder.folder}"
-    raise ClipError(
-        f"{problem}. Found these columns: {', '.join(columns):.200}. Add a column of paths, or "
-        "choose one with --path-column, or with `path_column` in a config."
-    )
-
-
-def _pair_by_path_or_name(
-    file: Path, records: Sequence[Record], finder: VideoFinder, options: PairingOptions
-) -> PairingResult:
-    """Pair generated videos by path column or by file name, whichever matches more videos."""
-    table = (
-        None
-        if options.first_number is not None
-        else pair_with_table(str(file), records, finder, options)
-    )
-    by_path = {pair.key: pair for pair in table.pairs} if table else {}
-    if table is None or not (by_path or options.path_column):
-        return _pair_by_name(file, records, finder, options)
-    if not options.path_column and _are_ids_sample_numbers(file, records, by_path, options):
-        return PairingResult.from_pairs(table.method, [])
-    if len(by_path) < len(finder.clips) and not options.path_column:
-        with suppress(AmbiguityError):
-            pairing = _pair_by_name(file, records, finder, options, check_ids=False)
-            by_name = {pair.key: pair for pair in pairing.pairs}
-            if len(by_name) > len(by_path):
-                for key in by_name.keys() & by_path.keys():
-                    if by_name[key].captions != by_path[key].captions:
-                        raise ClipError(
-                            f"{file}: Matching by ID and matching by row order assign different "
-                            f"prompts to {key}. Pass --path-column to match by ID, or "
-                            "--first-number to match by row order."
-                        )
-                return pairing
-    return PairingResult.from_pairs(table.method, [*by_path.values()])
-
-
-def _are_ids_sample_numbers(
-    file: Path,
-    records: Sequence[Record],
-    pairs: dict[str, VideoCaptionPair],
-    options: PairingOptions,
-) -> bool:
-    """Return True if an ID such as `0` has matched a sample in each prompt's folder."""
-    videos = Counter(pair.captions for pair in pairs.values())
-    if len(videos) == len(pairs):
-        return False
-    try:
-        reader = RowReader(str(file), collect_columns(records[:SAMPLE_ROWS]), (), options)
-    except ClipError:
-        return False
-    texts = list(reader.read(records))
-    rows = Counter(text.captions for text in texts)
-    shared = {
-        key: p.captions for key, p in pairs.items() if 0 < rows[p.captions] < videos[p.captions]
-    }
-    return not check_prompt_folders(str(file), texts, [shared])
+    return apply_default_caption(pairing, finder, options.default_caption)
 
 
 def _pair_with_folder_captions(finder: VideoFinder, options: PairingOptions) -> PairingResult:
@@ -369,17 +211,11 @@ def _choose_table(
             file = finder.folder / table
             is_likely = _is_likely_table(table)
             try:
-                records = None
                 # A text file that is unlikely to be a table is used only if it lists video names.
-                if not is_likely:
-                    lines = [*read_records(file, options)]
-                    if not (
-                        records := split_names_and_captions(lines)
-                        if _is_plain_list(lines)
-                        else lines
-                    ):
-                        continue
-                pairing = _pair_with_caption_file(file, finder, options, records)
+                records = None if is_likely else _read_named_lines(file, options)
+                if records == []:
+                    continue
+                pairing = pair_with_file(file, finder, options, records)
             except AmbiguityError:
                 raise
             except ClipError as error:
@@ -409,6 +245,17 @@ def _choose_table(
         if rank == 0 and unmatched:
             break
     return None
+
+
+def _read_named_lines(file: Path, options: PairingOptions) -> list[Record]:
+    """Read a text file that may be a table, or return [] if it is other text."""
+    try:
+        lines = [*read_records(file, options)]
+    except CodePageError:
+        if re.search(rb"(?i)\.(avi|gif|mkv|mov|mp4|webm)\s*[,;|\t]", file.read_bytes()):
+            raise
+        return []  # such as a README file
+    return (split_names_and_captions(lines) or []) if is_plain_list(lines) else lines
 
 
 def _warn_about_unpaired_clips(
@@ -456,12 +303,9 @@ def _pair_splits(
         clips = None
         if finder.is_restricted:
             clips = [c.removeprefix(f"{part}/") for c in finder.clips if c.startswith(f"{part}/")]
-        subfolder = VideoFinder(finder.folder / part, clips, finder.skips_info_files)
+        subfolder = VideoFinder(finder.folder / part, clips)
         return _pair_with_folder_captions(subfolder, options)
 
-    if any(map(is_info_file, finder.files)):
-        for part in parts:  # a failed search is repeated, so fail before reading the pairs warns
-            pair_part(part)
     pairs: list[VideoCaptionPair] = []
     sources: list[str] = []
     pairings = {}

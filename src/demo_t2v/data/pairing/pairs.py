@@ -16,6 +16,7 @@ import numpy as np
 
 from demo_t2v.core.errors import ClipError
 from demo_t2v.core.messages import quote_value
+from demo_t2v.data.video.sampling import TimeRange
 
 _STRING: Final = re.compile(r"""'(?:[^'\\]|\\.)*+'|"(?:[^"\\]|\\.)*+\"""", re.DOTALL)
 _STRING_LIST: Final = re.compile(rf"\[\s*+(?:(?:{_STRING.pattern})\s*+,?\s*+)*+\]", re.DOTALL)
@@ -30,6 +31,10 @@ class AmbiguityError(ClipError):
 
 class SeveralTablesError(AmbiguityError):
     """Raised when a folder contains several tables that could hold the captions."""
+
+
+class CodePageError(AmbiguityError):
+    """Raised when a table is not in a Unicode encoding, so that it must not be passed over."""
 
 
 class MissingCaptionsError(ClipError):
@@ -64,6 +69,10 @@ class VideoCaptionPair(NamedTuple):
     """Caption that describes only the appearance."""
     motion: str = ""
     """Caption that describes only the motion."""
+    time_range: TimeRange | None = None
+    """The part of the video that the captions describe, if the table gives one."""
+    problem: str = ""
+    """Why the captions cannot be read. Such a video counts as unusable."""
 
 
 @dataclass(frozen=True)
@@ -90,7 +99,7 @@ class PairingResult:
         cls, method: str, pairs: Sequence[VideoCaptionPair], sources: Sequence[str] = ()
     ) -> PairingResult:
         """Build a result from a list of pairs. The video of every pair must exist."""
-        return cls(method, pairs, pairs[0] if pairs else None, sources)
+        return cls(method, pairs, next((p for p in pairs if not p.problem), None), sources)
 
     @property
     def has_captions(self) -> bool:

@@ -4,18 +4,20 @@ from __future__ import annotations
 
 import posixpath
 from collections.abc import Collection, Iterable, Mapping, Sequence
+from contextlib import suppress
 from pathlib import Path
-from typing import Final
+from typing import Any, Final
 
 from demo_t2v.core.errors import ClipError, UserError
-from demo_t2v.core.messages import format_examples
-from demo_t2v.core.text_files import read_json, read_text
+from demo_t2v.core.messages import format_examples, warn_once
+from demo_t2v.core.text_files import EncodingError, read_json, read_text
 from demo_t2v.data.file_types import has_common_extension
 from demo_t2v.data.folder import warn_about_unused_files
 from demo_t2v.data.pairing.columns import CAPTION_WORD
 from demo_t2v.data.pairing.finder import VideoFinder, is_image, normalize_name
 from demo_t2v.data.pairing.pairs import (
     AmbiguityError,
+    CodePageError,
     MissingCaptionsError,
     PairingOptions,
     PairingResult,
@@ -77,8 +79,9 @@ class SidecarFinder:
             [c for c in clips if c not in found], {*found.values()}
         )
         for folder in found.keys() & finder.frame_folders.keys():
-            if is_image(read_text(finder.folder / found[folder]).strip()):
-                del found[folder]  # `images.txt` lists the files in `images/`
+            with suppress(EncodingError):  # reported when the caption is read
+                if is_image(read_text(finder.folder / found[folder]).strip()):
+                    del found[folder]  # `images.txt` lists the files in `images/`
         whole = {
             folder
             for folder, images in finder.frame_folders.items()
@@ -173,39 +176,47 @@ def list_uncaptioned_clips(clips: Iterable[str], captioned: Collection[str]) -> 
 def pair_with_sidecars(
     finder: VideoFinder, files: Mapping[str, str | None], options: PairingOptions
 ) -> PairingResult:
-    """Read the caption file of each clip. Raises ClipError if a clip has no caption."""
+    """Read the caption file of each clip. Raises ClipError if a clip has no caption.
+
+    A clip whose caption file is not UTF-8 gets a `problem` instead of captions.
+    """
     found = {clip: file for clip, file in files.items() if file}
     first = next(iter(found.values()), "")
     method = f"one caption file per clip, such as {finder.folder / first}"
-    try:
-        if first.lower().endswith(JSON_EXTENSIONS):
-            records = [_read_record(finder.folder / file) for file in found.values()]
-            reader = RowReader(
-                records[0].where, collect_columns(records[:SAMPLE_ROWS]), (), options
-            )
-            texts = [next(reader.read([record]), VideoCaptionPair("", ())) for record in records]
-            method += f" ({reader.describe()})"
-        else:
-            texts = [
-                VideoCaptionPair("", parse_captions(read_text(finder.folder / f)))
-                for f in found.values()
-            ]
-    except UserError as error:
-        raise error if isinstance(error, ClipError) else ClipError(str(error)) from None
-    pairs = {
-        clip: text._replace(key=clip)
-        for clip, text in zip(found, texts, strict=True)
-        if text.captions
-    }
+    is_json = first.lower().endswith(JSON_EXTENSIONS)
+    contents: dict[str, Any] = {}
+    texts: dict[str, VideoCaptionPair] = {}
+    for clip, file in found.items():
+        try:
+            contents[clip] = (_read_record if is_json else read_text)(finder.folder / file)
+        except EncodingError as error:
+            texts[clip] = VideoCaptionPair(clip, (), problem=str(error))
+        except UserError as error:
+            raise ClipError(str(error)) from None
+    if problems := [text.problem for text in texts.values()]:
+        if not contents and not finder.is_restricted:
+            raise CodePageError(problems[0])
+        names = format_examples([found[clip] for clip in texts])
+        warn_once(
+            f"Skipping {len(texts):,} of {len(found):,} caption files ({names}). {problems[0]}"
+        )
+    if is_json and contents:
+        records = [*contents.values()]
+        reader = RowReader(records[0].where, collect_columns(records[:SAMPLE_ROWS]), (), options)
+        texts |= {c: pair._replace(key=c) for c in contents for pair in reader.read([contents[c]])}
+        method += f" ({reader.describe()})"
+    else:
+        texts |= {clip: VideoCaptionPair(clip, parse_captions(t)) for clip, t in contents.items()}
+    pairs = {c: texts[c] for c in found if c in texts and (texts[c].captions or texts[c].problem)}
     pairing = PairingResult.from_pairs(method, [*pairs.values()], [*found.values()])
     if finder.is_restricted:
         return pairing
     if uncaptioned := list_uncaptioned_clips(files, pairs):
-        clip = Path(uncaptioned[0])
-        hint = f"Add a text file next to each clip, such as {clip.stem}.txt for {clip.name}."
+        path = Path(uncaptioned[0])
+        hint = f"Add a text file next to each clip, such as {path.stem}.txt for {path.name}."
         if empty := found.get(uncaptioned[0]):
             hint = f"Add a caption to {empty}, which does not contain one."
-        elif (folder := clip.parent.as_posix()) in finder.frame_folders:
+        elif (folder := path.parent.as_posix()) in finder.frame_folders:
             hint += f" If {folder} holds the frames of one clip, add {folder}.txt instead."
         raise MissingCaptionsError(
             f"{finder.folder}: {len(uncaptioned):,} of {len(files):,} clips have no caption "

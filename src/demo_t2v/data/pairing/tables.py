@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import sys
-from collections import Counter
 from collections.abc import Iterable, Iterator, Sequence
 from itertools import chain, islice
 from pathlib import Path
@@ -12,27 +11,30 @@ from typing import Any, Final
 from demo_t2v.core.atomic_io import describe_os_error
 from demo_t2v.core.errors import ClipError, UserError
 from demo_t2v.core.messages import format_examples, warn_once
+from demo_t2v.core.text_files import EncodingError
 from demo_t2v.data.pairing.columns import (
     Cells,
     PathColumn,
     choose_caption_column,
     choose_path_column,
-    find_time_range_column,
     format_names,
     format_path,
     is_text,
 )
-from demo_t2v.data.pairing.finder import Lookup, VideoFinder, is_info_file, normalize_name
+from demo_t2v.data.pairing.finder import Lookup, VideoFinder, normalize_name
 from demo_t2v.data.pairing.pairs import (
     AmbiguityError,
+    CodePageError,
     PairingOptions,
     PairingResult,
     VideoCaptionPair,
     parse_captions,
 )
+from demo_t2v.data.pairing.time_ranges import find_time_columns
 from demo_t2v.data.tables import Columns, Record, iter_records, normalize_column_name
 from demo_t2v.data.tables.columns import CAPTION_COLUMNS, PATH_COLUMNS, TEXT_COLUMNS
 from demo_t2v.data.tables.records import get_spreadsheet_error, warn_about_spreadsheet_error
+from demo_t2v.data.video.sampling import TimeRange
 
 SAMPLE_ROWS: Final = 1000
 """Number of rows at the top of a table that are used to choose the columns."""
@@ -56,6 +58,8 @@ def read_records(file: Path, options: PairingOptions) -> Iterator[Record]:
             yield from iter_records(stream, str(file), Columns(names, are_prompts=False))
     except OSError as error:
         raise ClipError(f"Cannot read {file}: {describe_os_error(error, file)}.") from None
+    except EncodingError as error:
+        raise CodePageError(str(error)) from None
     except UserError as error:
         raise ClipError(str(error)) from None
 
@@ -121,8 +125,8 @@ def pair_with_table(
     if example is None and path.match.files:
         example = VideoCaptionPair(next(iter(path.match.files.values())), ())
     pairs = _resolve_pair_paths(table, reader.read(chain(sample, records), warn=True), path, finder)
-    if is_training and "settings_hash" in sample[0].header:  # a manifest of `generate`
-        pairs = _warn_about_regenerated_videos(table, pairs)
+    if "model_hash" in sample[0].header:  # in a manifest of `generate`, the last record counts
+        pairs = [*{pair.key: pair for pair in pairs}.values()]
     return PairingResult(method, pairs, example)
 
 
@@ -142,56 +146,39 @@ class RowReader:
         columns: Cells,
         path: Sequence[str],
         options: PairingOptions,
-        is_training: bool = False,
+        reads_times: bool = False,
     ) -> None:
         self._table, self._path = table, path
         self._needs_captions = options.default_caption is None
         self._caption, self._alternatives = choose_caption_column(table, columns, path, options)
-        self._parts = [
-            name if any(map(is_text, columns.get(name, ()))) else None
-            for name in _PARTS  # some datasets have a numeric motion score
-        ]
-        empty = {name for name in _PARTS if not parse_captions(columns.get(name))}
-        self._watched = empty if is_training else set()
-        """The parts that are ignored because they start empty, until a warning names them."""
-        self._time_column: str | None = None
-        cells = columns.get(self._caption or "", ())
-        if "timestamp" in columns and any(len(parse_captions(cell)) > 1 for cell in cells):
-            warn_once(
-                f"{table}: Each caption in a list seems to describe one `timestamp` range, but the "
-                "captions are sampled for the whole video. Cut the videos into captioned clips, as "
-                "video2dataset does for Panda-70M."
-            )
-        else:
-            self._time_column = find_time_range_column(columns, path)
+        self._text_parts = [name for name in _PARTS if any(map(is_text, columns.get(name, ())))]
+        """In the other parts, only cells with text count, since `motion` may be a score."""
+        self._times = find_time_columns(table, columns, path) if reads_times else None
 
     def describe(self) -> str:
         """Describe the chosen caption column and its alternatives."""
-        names = [self._caption] if self._caption else [*filter(None, self._parts)]
+        names = [self._caption] if self._caption else self._text_parts
         others = format_names(self._alternatives)
         hint = f"; --caption-column selects {others} instead" if others else ""
-        return f"captions in {format_names(names)}{hint}"
+        times = f"times in {format_names(self._times.names)}, " if self._times else ""
+        return f"{times}captions in {format_names(names)}{hint}"
 
     def read(self, records: Iterable[Record], warn: bool = False) -> Iterator[VideoCaptionPair]:
         """Yield a video-caption pair for each record, skipping records with a spreadsheet error."""
-        if warn and self._time_column:
-            warn_once(
-                f"{self._table}: The time ranges in `{self._time_column}` are ignored, so each "
-                "caption applies to the whole video. Cut the videos into one file per range, and "
-                "list those files instead."
-            )
         header, uncaptioned = None, []
         for record in records:  # keep this loop fast: tables can have 10 million rows
             if record.header != header:
                 header = record.header
                 names = _normalize_header(header)
                 *folders, path, caption, content, motion = self._find_indices(names)
-                watched = {name: names.index(name) for name in names if name in self._watched}
+                times = (
+                    [names.index(n) if n in names else -1 for n in self._times.names]
+                    if self._times
+                    else []
+                )
                 has_parts = content >= 0 or motion >= 0
                 padding = [None] * (len(header) + 1)  # fills short rows; index -1 selects None
             cells = [*record.values, *padding]
-            if watched:
-                self._warn_about_late_parts(record.where, cells, watched)
             key, text = format_path(cells[path]), cells[caption]
             may_be_error = "#" in key or (isinstance(text, str) and len(text) < _MAX_ERROR_LENGTH)
             if (may_be_error or "Err:" in key) and (
@@ -203,28 +190,28 @@ class RowReader:
             captions = parse_captions(text)
             if folders:
                 key = "/".join(filter(None, (*(format_path(cells[i]) for i in folders), key)))
-            parts: Sequence[str] = ()
+            parts: Sequence[str] = ("", "")
             if has_parts:
-                parts = [_format_part(cells[i], record.where, warn) for i in (content, motion)]
+                parts = [
+                    _format_part(cells[i], record.where, warn)
+                    if name in self._text_parts or (cells[i] and is_text(cells[i]))
+                    else ""
+                    for name, i in zip(_PARTS, (content, motion), strict=True)
+                ]
                 if self._caption is None:
                     captions = parse_captions(" ".join(parts))
             if not captions and self._needs_captions:
                 uncaptioned.append(key or record.where)
-            yield VideoCaptionPair(key, captions, *parts)
-        if warn and uncaptioned and not is_info_file(self._table):  # many videos lack a description
+            pair = VideoCaptionPair(key, captions, parts[0], parts[1])
+            if self._times and (ranges := self._times.parse([cells[i] for i in times])):
+                yield from _split_by_range(pair, ranges)
+            else:
+                yield pair
+        if warn and uncaptioned:
             warn_once(
                 f"{self._table}: The caption is empty for {format_examples(uncaptioned)} "
                 f"({len(uncaptioned):,} in total). Add captions or remove these rows."
             )
-
-    def _warn_about_late_parts(self, where: str, cells: list[Any], indices: dict[str, int]) -> None:
-        for name, index in indices.items():
-            if cells[index] and name in self._watched and is_text(cells[index]):
-                self._watched.remove(name)
-                warn_once(
-                    f"{where}: Ignoring the `{name}` column, because its first {SAMPLE_ROWS:,} "
-                    "rows are empty. To use it in a new run, fill it in for one of those rows."
-                )
 
     def _find_indices(self, names: Sequence[str | None]) -> list[int]:
         """Return the indices of the chosen columns in a normalized header.
@@ -237,9 +224,23 @@ class RowReader:
             *([folder] for folder in folders),
             [path, *PATH_COLUMNS] if path else [],
             [self._caption, *TEXT_COLUMNS] if self._caption else [],
-            *([part] for part in self._parts),
+            *([part] for part in _PARTS),
         ]
         return [next((names.index(n) for n in choice if n in names), -1) for choice in choices]
+
+
+def _split_by_range(
+    pair: VideoCaptionPair, ranges: Sequence[TimeRange]
+) -> Iterator[VideoCaptionPair]:
+    """Yield one pair per range. A row of Panda-70M has a list of ranges and one of captions."""
+    if len(ranges) == 1 or len(pair.captions) <= 1:
+        yield from (pair._replace(time_range=found) for found in ranges)
+    elif len(ranges) == len(pair.captions):
+        for caption, found in zip(pair.captions, ranges, strict=True):
+            yield pair._replace(captions=(caption,), time_range=found)
+    else:
+        problem = f"The row has {len(ranges)} time ranges, but {len(pair.captions)} captions."
+        yield pair._replace(captions=(), problem=problem)
 
 
 def _format_part(cell: Any, where: str, warn: bool) -> str:
@@ -260,33 +261,6 @@ def _resolve_pair_paths(
     )
 
 
-def _warn_about_regenerated_videos(
-    table: str, pairs: Iterable[VideoCaptionPair]
-) -> Iterator[VideoCaptionPair]:
-    """Yield all pairs, because dropping the repeated ones would reorder a started run's data."""
-    counts = Counter[str]()
-    for pair in pairs:
-        counts[pair.key] += 1
-        yield pair
-    if repeated := [key for key, count in counts.items() if count > 1]:
-        warn_once(
-            f"{table}: Regenerated videos have several records, and count once for each: "
-            f"{format_examples(repeated)} ({len(repeated):,} in total). Before you start a new run "
-            "or write shards, delete all but the last record of each video from this file."
-        )
-
-
-def _report_folder_conflict(table: str, first: str, second: str, finder: VideoFinder) -> None:
-    """Raise AmbiguityError, or only warn if each clip uses just its last row, as in evaluation."""
-    message = (
-        f"{table}: Paths in `{first}` and in `{second}` match the same videos in {finder.folder}, "
-        "which mixes up their captions. Remove the rows of the folders that you do not have."
-    )
-    if not finder.is_restricted:
-        raise AmbiguityError(message)
-    warn_once(message)
-
-
 def _resolve_keys(
     table: str, pairs: Iterable[VideoCaptionPair], lookup: Lookup, finder: VideoFinder
 ) -> Iterator[VideoCaptionPair]:
@@ -298,8 +272,11 @@ def _resolve_keys(
         if checks_folders and (files := finder.find_by_path(pair.key) or found):
             folder = sys.intern(normalize_name(pair.key).rpartition("/")[0] or ".")
             if folders.setdefault(files[0], folder) != folder:
-                _report_folder_conflict(table, folders[files[0]], folder, finder)
-                checks_folders = False  # one warning is enough
+                raise AmbiguityError(
+                    f"{table}: Paths in `{folders[files[0]]}` and in `{folder}` match the same "
+                    f"videos in {finder.folder}, which mixes up their captions. Remove the rows of "
+                    "the folders that you do not have."
+                )
         if finder.is_restricted:
             exact = [clip for clip in found if clip == pair.key and "/" in clip]
             yield from (pair._replace(key=clip) for clip in exact or found)

@@ -140,12 +140,11 @@ def _sample_by_time(
     rng: np.random.Generator | None,
 ) -> tuple[NDArray[np.uint8], float]:
     total, rate = get_frame_count_and_rate(video, sampling)
-    indices = sampling.sample_indices(total, rate, rng)
+    indices, fps = sampling.select_frames(total, rate, rng)
     # Aim at the middle of each frame so that timestamp rounding cannot select its neighbor.
     middles = [(index + Fraction(1, 2)) / rate for index in indices]
     ticks = [video.first + int(time / video.time_base) for time in middles]
-    frames = _stack_resized(video.iter_frames_at(ticks), sampling, video)
-    return frames, sampling.compute_clip_fps(total, rate)
+    return _stack_resized(video.iter_frames_at(ticks), sampling, video), fps
 
 
 def _stack_resized(

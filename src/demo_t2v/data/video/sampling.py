@@ -17,6 +17,41 @@ _RATE_TOLERANCE: Final = 0.01
 _STRIDE_TOLERANCE: Final = Fraction(2, 1000)
 """Relative distance within which a stride is rounded to an integer. NTSC rates are 0.1% off."""
 
+_RANGE_TOLERANCE: Final = 0.5
+"""Seconds by which a clip that was cut from a longer video may differ from its time range."""
+
+
+class TimeRange(NamedTuple):
+    """The part of a video that a caption describes."""
+
+    start: float
+    end: float
+    in_frames: bool = False
+    """Whether `start` and `end` count frames instead of seconds."""
+    is_uncut: bool = False
+    """Whether the video has other ranges too. Otherwise, it may already be cut to this one."""
+
+    def locate(self, total: int, rate: Fraction) -> range:
+        """Return the frames that the range covers in a video of `total` frames at `rate` fps.
+
+        The times of a clip that is already cut refer to its source, so all frames are returned.
+        Raises VideoError if the range contains no frames.
+        """
+        scale = 1 if self.in_frames else float(rate)
+        start, end = self.start * scale, self.end * scale
+        if not self.is_uncut and start <= end:
+            # A cut clip is as long as its range, whereas a source video reaches the range's end.
+            misfit = max(end - total if end < math.inf else 0, _RANGE_TOLERANCE * rate)
+            if start >= total or start == end or abs(total - (end - start)) <= misfit:
+                return range(total)
+        if frames := range(math.ceil(start - 1e-3), math.ceil(min(end, total) - 1e-3)):
+            return frames
+        unit = "frames" if self.in_frames else "s"
+        raise VideoError(
+            f"The time range from {self.start:g} to {self.end:g} {unit} is invalid or outside the "
+            f"video, which lasts {total / scale:g} {unit}."
+        )
+
 
 class ClipShape(NamedTuple):
     """The frame count, height and width of a clip."""
@@ -38,6 +73,7 @@ class ClipSamplingConfig:
         size: Optional (height, width) that overrides `resolution`.
         piece: Index of the segment to sample from a long video (see `count_segments`). If None, the
             clip can start anywhere.
+        time_range: The part of the video to sample from. If None, the whole video is used.
 
     Raises:
         VideoError: If `frames`, `fps` or `resolution` is not positive.
@@ -49,6 +85,7 @@ class ClipSamplingConfig:
     repeat_frames: bool = False
     size: tuple[int, int] | None = None
     piece: int | None = None
+    time_range: TimeRange | None = None
 
     def __post_init__(self) -> None:
         if self.frames < 1 or self.resolution < 1 or not 0 < self.fps < math.inf:
@@ -56,6 +93,14 @@ class ClipSamplingConfig:
             raise VideoError(
                 f"The frame count, frame rate and resolution must be positive, but got {values}."
             )
+
+    def select_frames(
+        self, total: int, rate: Fraction, rng: np.random.Generator | None
+    ) -> tuple[list[int], float]:
+        """Apply `sample_indices` within `time_range`, and also return the clip's frame rate."""
+        frames = self.time_range.locate(total, rate) if self.time_range else range(total)
+        indices = self.sample_indices(len(frames), rate, rng)
+        return [frames[index] for index in indices], self.compute_clip_fps(len(frames), rate)
 
     def sample_indices(
         self, total: int, rate: Fraction, rng: np.random.Generator | None

@@ -129,7 +129,7 @@ def open_stream(
         repeat_frames=dataset.repeat_frames,
     )
     if config.stills:  # only one frame of each clip is used
-        stream.warns_about_photos = False
+        stream.skips_photos = False
     return stream
 
 

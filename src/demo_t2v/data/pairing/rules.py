@@ -1,0 +1,161 @@
+"""Pair videos with the rows of one caption table or prompt file.
+
+The first of these rules that fits is used:
+
+1. A path, file name or ID in a column, or at the start of each line (`tables`, `lists`).
+2. A second list with one video per line (`lists`).
+3. The prompt in the video's name, which may be cut off if it fits only one prompt (`file_names`).
+4. The number in the video's name, as an ID or else as a row position (`file_names`).
+
+If two rules contradict each other, the error names the option that decides.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Iterable, Sequence
+from contextlib import suppress
+from itertools import chain, islice
+from pathlib import Path
+
+from demo_t2v.core.errors import ClipError
+from demo_t2v.data.file_types import strip_media_extension
+from demo_t2v.data.pairing.file_names import check_prompt_folders, pair_by_file_name
+from demo_t2v.data.pairing.finder import VideoFinder
+from demo_t2v.data.pairing.lists import pair_with_path_list, split_names_and_captions
+from demo_t2v.data.pairing.pairs import (
+    AmbiguityError,
+    PairingOptions,
+    PairingResult,
+    VideoCaptionPair,
+)
+from demo_t2v.data.pairing.tables import (
+    SAMPLE_ROWS,
+    RowReader,
+    collect_columns,
+    pair_with_table,
+    read_records,
+)
+from demo_t2v.data.tables import Record
+
+
+def pair_with_file(
+    file: Path,
+    finder: VideoFinder | None,
+    options: PairingOptions,
+    records: Iterable[Record] | None = None,
+    probe: bool = False,
+) -> PairingResult:
+    """Pair videos with the rows of a file, or with its `records` if they were read before."""
+    rows = iter(read_records(file, options) if records is None else records)
+    sample = [*islice(rows, SAMPLE_ROWS)]
+    if not sample:
+        raise ClipError(f"{file} has a header but lists no videos.")
+    if is_plain_list(sample):
+        sample += rows
+        if not (split := split_names_and_captions(sample)):
+            return _pair_with_caption_list(file, sample, finder, options)
+        sample = split
+    if finder and finder.is_restricted:
+        return _pair_by_path_or_name(file, [*sample, *rows], finder, options)
+    if pairing := pair_with_table(str(file), chain(sample, rows), finder, options, probe):
+        return pairing
+    return _pair_by_name(file, [*read_records(file, options)], finder, options)
+
+
+def is_plain_list(records: Sequence[Record]) -> bool:
+    """Return True if the records are the lines of a list without columns."""
+    return all(not record.header and len(record.values) == 1 for record in records)
+
+
+def _pair_with_caption_list(
+    file: Path, lines: Sequence[Record], finder: VideoFinder | None, options: PairingOptions
+) -> PairingResult:
+    """Pair videos with a plain list of captions or prompts."""
+    if all(strip_media_extension(line.values[0]) != line.values[0] for line in lines):
+        raise ClipError(
+            f"{file} lists file names but no captions. Pass the file that contains the captions "
+            "instead."
+        )
+    is_numbered = options.first_number is not None
+    if finder and not is_numbered and (pairing := pair_with_path_list(file, lines, finder)):
+        return pairing
+    records = [line._replace(header=("caption",)) for line in lines]
+    return _pair_by_name(file, records, finder, PairingOptions(first_number=options.first_number))
+
+
+def _pair_by_name(
+    file: Path,
+    records: Sequence[Record],
+    finder: VideoFinder | None,
+    options: PairingOptions,
+    check_ids: bool = True,
+) -> PairingResult:
+    """Pair videos with the rows of a table that has no path column, using the video file names."""
+    columns = collect_columns(records[:SAMPLE_ROWS])
+    problem = f"{file} has no column of video paths"
+    if finder is not None:
+        reader = RowReader(str(file), columns, (), options)
+        texts = {record.number: pair for record in records for pair in reader.read([record])}
+        checked = records if check_ids else ()
+        pairing = pair_by_file_name(str(file), texts, finder, options.first_number, checked)
+        if pairing.example or finder.is_restricted:
+            return pairing
+        problem = f"{file} does not match any of the videos in {finder.folder}"
+    raise ClipError(
+        f"{problem}. Found these columns: {', '.join(columns):.200}. Add a column of paths, or "
+        "choose one with --path-column, or with `path_column` in a config."
+    )
+
+
+def _pair_by_path_or_name(
+    file: Path, records: Sequence[Record], finder: VideoFinder, options: PairingOptions
+) -> PairingResult:
+    """Pair generated videos by path column or by file name, whichever matches more videos."""
+    table = (
+        None
+        if options.first_number is not None
+        else pair_with_table(str(file), records, finder, options)
+    )
+    by_path = {pair.key: pair for pair in table.pairs} if table else {}
+    if table is None or not (by_path or options.path_column):
+        return _pair_by_name(file, records, finder, options)
+    if not options.path_column:
+        _check_ids_against_folders(file, records, by_path, options)
+    numbered = PairingResult.from_pairs("", [])
+    if len(by_path) < len(finder.clips) and not options.path_column:
+        with suppress(AmbiguityError):  # the IDs decide
+            numbered = _pair_by_name(file, records, finder, options, check_ids=False)
+    by_name = {pair.key: pair for pair in numbered.pairs}
+    if len(by_name) > len(by_path):
+        for key in by_name.keys() & by_path.keys():
+            if by_name[key].captions != by_path[key].captions:
+                raise AmbiguityError(
+                    f"{file}: Matching by ID and matching by row order assign different prompts "
+                    f"to {key}. Pass --path-column to match by ID, or --first-number to match by "
+                    "row order."
+                )
+        return numbered
+    return PairingResult.from_pairs(table.method, [*by_path.values()])
+
+
+def _check_ids_against_folders(
+    file: Path,
+    records: Sequence[Record],
+    pairs: dict[str, VideoCaptionPair],
+    options: PairingOptions,
+) -> None:
+    """Raise AmbiguityError if an ID such as `0` has matched a sample in each prompt's folder."""
+    videos = Counter(pair.captions for pair in pairs.values())
+    if len(videos) == len(pairs):
+        return
+    try:
+        reader = RowReader(str(file), collect_columns(records[:SAMPLE_ROWS]), (), options)
+    except ClipError:
+        return
+    texts = list(reader.read(records))
+    rows = Counter(text.captions for text in texts)
+    shared = {
+        key: p.captions for key, p in pairs.items() if 0 < rows[p.captions] < videos[p.captions]
+    }
+    check_prompt_folders(str(file), texts, [shared])

@@ -1,0 +1,118 @@
+"""Tables with start and end times give clips from inside each range."""
+
+import numpy as np
+import pytest
+
+from demo_t2v.core.errors import ClipError
+from demo_t2v.data.clips import VideoClips
+from demo_t2v.data.clips.decoded import DecodedClips, decode_videos
+from demo_t2v.data.clips.segments import SegmentedClips
+from demo_t2v.data.clips.shards import ShardedClips, write_shards
+from demo_t2v.data.video import write_video
+
+SIZE = {"frames": 4, "fps": 8, "resolution": 16}
+SCENES = {"night": range(24), "day": range(24, 60)}
+
+
+@pytest.fixture
+def open_table(tmp_path):
+    """`film.mp4` lasts 7.5 s at 8 fps, and the brightness of a frame tells its index."""
+    frames = np.arange(0, 240, 4, dtype=np.uint8)[:, None, None, None] + np.zeros((16, 16, 3), "u1")
+    write_video(frames, tmp_path / "film.mp4", 8)
+
+    def open_text(text, **options):
+        (tmp_path / "table.csv").write_text(text.replace(" / ", "\n").replace("@", "film.mp4"))
+        return VideoClips(tmp_path / "table.csv", tmp_path, **SIZE, **options)
+
+    return open_text
+
+
+def find_frames(clips):
+    """Return the indices of the frames that the clips of each caption show."""
+    found = {}
+    for clip in clips:
+        found.setdefault(clip.caption, set()).update(round(f.mean() / 4) for f in clip.frames)
+    return found
+
+
+def sample(source, seeds=12):
+    return find_frames(source.clip(row, n) for row in range(len(source)) for n in range(seeds))
+
+
+def assert_own_scenes(found):
+    assert found.keys() == SCENES.keys()
+    assert all(found[name] <= {*SCENES[name]} for name in found)
+
+
+TABLES = [
+    "file,start_time,end_time,caption / @,0,3,night / @,3,7.5,day",
+    "file,Start,End,caption / @,,0:03,night / @,00:00:03.0,,day",
+    "file;begin;end;caption / @;0;2,9;night / @;3,1;9;day",
+    "file,start_frame,end_frame,caption / @,0,24,night / @,24,60,day",
+    "file,start_ms,end_ms,caption / @,0,3000,night / @,3000,7500,day",
+    "file,timestamp,caption / @,0:00-0:03,night / @,0:03-0:07,day",
+    'file,cut,caption / @,"[0, 24]",night / @,"[24, 60]",day',
+    """video,timestamp,text / film,"[['0:00', '0:03'], ['0:03', '0:07']]",['night' 'day']""",
+]
+
+
+@pytest.mark.parametrize("table", TABLES)
+def test_clips_come_from_their_range(open_table, table):
+    assert_own_scenes(sample(open_table(table)))
+
+
+def test_segments_buckets_decoded_clips_and_shards_keep_the_ranges(open_table, tmp_path):
+    found = sample(SegmentedClips(open_table(TABLES[0], split=True, lengths=[2])), 4)
+    assert_own_scenes(found)
+    assert len(found["day"]) > 30
+    videos = open_table(TABLES[0])
+    decode_videos(videos, tmp_path / "decoded")
+    assert_own_scenes(sample(DecodedClips(tmp_path / "decoded", videos.sampling)))
+    write_shards(videos, tmp_path / "shards")
+    stream = ShardedClips(tmp_path / "shards", **SIZE)
+    assert_own_scenes(find_frames(clip for _ in range(6) for clip in stream))
+
+
+@pytest.mark.parametrize(
+    ("times", "frames"),
+    [
+        ("2,4", range(16, 32)),
+        ("6,8", range(48, 60)),
+        ("2,9.5", range(60)),  # the clip is already cut
+        ("2,9.3", range(60)),
+        ("5,15", range(60)),
+        ("600,603", range(60)),
+        ("0,0", range(60)),
+        (",", range(60)),
+    ],
+)
+def test_single_range_applies_unless_the_clip_is_already_cut(open_table, times, frames):
+    videos = open_table(f"file,start,end,caption / @,{times},day")
+    assert videos.read_metadata(0).frames == len(frames)
+    assert sample(videos)["day"] <= {*frames}
+
+
+@pytest.mark.parametrize("times", ["20,30", "5,4", "soon,4"])
+def test_row_with_an_impossible_range_is_a_bad_clip(open_table, times):
+    videos = open_table(f"file,start,end,caption / @,{times},day / @,0,3,night")
+    assert videos.clip(0, 0).caption == "night"
+    assert "time range" in videos.bad.reasons["film.mp4"]
+
+
+def test_times_without_an_end_are_refused(open_table):
+    with pytest.raises(ClipError, match="`end_time`"):
+        open_table("file,start_time,caption / @,0,night / @,3,day")
+
+
+@pytest.mark.parametrize(
+    ("column", "first", "second"),
+    [
+        ("start_time", "3", "3"),
+        ("start_image", "1.png", "2.png"),
+        ("timestamp", "2024-05-01 10:00", "2024-05-02 11:00"),
+        ("rating", "1", "2"),
+    ],
+)
+def test_other_columns_are_not_ranges(open_table, column, first, second):
+    videos = open_table(f"file,{column},caption / @,{first},night / @,{second},day")
+    assert videos.get_time_range(0) is None
