@@ -12,7 +12,6 @@ from unittest.mock import patch
 
 import numpy as np
 import torch
-from safetensors import safe_open
 
 from demo_t2v.data.clips import VideoClips
 from demo_t2v.training.config import FolderDatasetConfig, WebvidDatasetConfig
@@ -88,7 +87,7 @@ class Dataset:
         self.videos.mkdir()
         self.is_table, self.has_labels, self.flow = (rng.random() < p for p in (0.7, 0.3, 0.3))
         self.missing = rng.choice([0, 0.15]) * self.is_table
-        self.serial, self.rows, self.captions_of = 0, [], {}
+        self.serial, self.rows, self.captions_of, self.name_of = 0, [], {}, {}
         for _ in range(rng.randint(5, 16)):
             self.add()
 
@@ -100,6 +99,7 @@ class Dataset:
 
     def write(self, name):
         self.serial += 1
+        self.name_of[self.serial] = name
         self.path(name).write_text(f"{self.serial:06d}")
         os.utime(self.path(name), (self.serial, self.serial))
 
@@ -130,21 +130,8 @@ class Dataset:
                 self.rows.remove(row)
 
     def replace(self):
-        """Overwrite a video, unless another chunk holds it in place of a missing video.
-
-        That chunk does not track the file, which is a documented limit of the cache.
-        """
         for name, _ in self.pick():
-            if not self.is_replacement(name):
-                self.write(name)
-
-    def is_replacement(self, name):
-        for file in self.root.glob("cache/*.tokens.safetensors"):
-            with safe_open(file, "pt", backend="pread") as stored:
-                metadata = stored.metadata()
-            if name in metadata["videos_of_clips"] and name not in metadata["videos"]:
-                return True
-        return False
+            self.write(name)
 
     def rename(self):
         for row in self.pick():
@@ -159,8 +146,7 @@ class Dataset:
 
     def download(self):
         for name, _ in self.pick(exists=False):
-            if not self.is_replacement(name):
-                self.write(name)
+            self.write(name)
 
     def touch(self):
         for name, _ in self.pick():

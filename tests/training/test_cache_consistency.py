@@ -41,6 +41,10 @@ def assert_consistent(data, config, clips):
         assert features.get("flow", features["latents"]) == features["latents"]
         assert caption in data.captions_of[features["latents"][0]]
         assert features["tokens"] == (hash_caption(caption),)
+    serials = {(serial, caption) for (serial, _), caption in current}
+    for caption, features in clips:  # also if the clip replaces a missing video of another chunk
+        name = data.name_of[features["latents"][0]]
+        assert not data.path(name).exists() or (features["latents"][0], caption) in serials
     assert current <= {(features["latents"], caption) for caption, features in clips}
     assert refresh(config, lambda _: pytest.fail("A complete cache was encoded again.")) == clips
     assert not list(config.latents.glob(".*tokens*"))
@@ -301,14 +305,14 @@ def test_encoder_recovers_after_deleting_the_new_files_of_another(downloaded, mo
 
 def test_encoder_does_not_wait_for_files_that_it_can_write(table, monkeypatch):
     """Another process deletes a chunk as outdated while this one hashes the chunk's videos."""
-    build_metadata = feature_cache.VideoChangeDetector.build_metadata
+    record_videos = feature_cache.VideoChangeDetector.record_videos
 
-    def delete_and_build(self, number, checked):
+    def delete_and_build(self, number):
         for file in table.root.glob(f"cache/{number:05d}.*.safetensors"):
             file.unlink()
-        return build_metadata(self, number, checked)
+        return record_videos(self, number)
 
-    monkeypatch.setattr(feature_cache.VideoChangeDetector, "build_metadata", delete_and_build)
+    monkeypatch.setattr(feature_cache.VideoChangeDetector, "record_videos", delete_and_build)
     clock = SimpleNamespace(sleep=lambda _: pytest.fail("The encoder waited."))
     monkeypatch.setattr(feature_cache, "time", clock)
     add_flow(table)

@@ -1,6 +1,7 @@
 """Tests for feature caches that are interrupted, shared by several writers, or extended."""
 
 import errno
+import json
 import os
 import shutil
 import signal
@@ -9,6 +10,7 @@ from types import SimpleNamespace
 
 import pytest
 import torch
+from PIL import Image
 from safetensors import safe_open
 from safetensors.torch import load_file, save_file
 
@@ -17,7 +19,7 @@ from demo_t2v.core.messages import warn_once
 from demo_t2v.core.signals import StopSignal
 from demo_t2v.data.clips import VideoClips, video_clips
 from demo_t2v.data.clips.shards import write_shards
-from demo_t2v.training.data import chunks, partial_feature, samples
+from demo_t2v.training.data import cache_ranks, chunks, partial_feature, samples
 from demo_t2v.training.data.feature_cache import cache_clip_features, prepare_feature_cache
 from demo_t2v.training.data.features import FeatureExtractor
 from helpers.datasets import LATENTS, configure, dataset
@@ -206,9 +208,9 @@ def test_corrupt_videos_after_a_long_one_are_refused_only_above_the_limit(config
     assert encode(config) == 11
 
 
-@pytest.mark.parametrize("from_0_11", [False, True])
-def test_appending_rows_encodes_only_their_chunk(world, tmp_path, monkeypatch, from_0_11):
-    """Every third file is checked in 21 rows, and every fourth in 22 rows."""
+@pytest.mark.parametrize("from_0_28", [False, True])
+def test_every_video_of_a_long_table_is_checked(world, tmp_path, monkeypatch, from_0_28):
+    """Release 0.28 recorded every third of these 21 files."""
     monkeypatch.setattr(video_clips, "_MAX_CHECKED_ROWS", 7)
     monkeypatch.setattr(chunks, "CHUNK_SIZE", 9)
     video, table = add_video(tmp_path / "videos", "spare", 4), tmp_path / "table.csv"
@@ -218,17 +220,28 @@ def test_appending_rows_encodes_only_their_chunk(world, tmp_path, monkeypatch, f
     source = {"type": "webvid", "csv_path": str(table), "video_dir": str(video.parent)}
     config = configure(world, tmp_path, source, *SMALL)
     assert encode(config) == 21
-    for file in list(config.latents.iterdir()) if from_0_11 else ():
+    for file in list(config.latents.iterdir()) if from_0_28 else ():
         with safe_open(file, "pt", backend="pread") as stored:
             metadata = stored.metadata()
-        del metadata["checked_rows"]
+        del metadata["inputs"]
+        videos = json.loads(metadata["videos"]).items()
+        kept = {name: stats for name, stats in videos if name[0] != "v" or int(name[1:]) % 3 == 0}
+        metadata |= {"videos": json.dumps(kept), "reader": "3"}
         save_file(load_file(file, backend="pread"), file, metadata)
     table.write_text(table.read_text("utf-8") + "v21,car 21\n")
     assert encode(config) == 4
     shutil.copy(video, video.with_stem("v6"))
     assert encode(config) == 9
-    write_numbered(video.with_stem("v15"), 6, 3, (16, 16))
+    write_numbered(video.with_stem("v16"), 6, 3, (16, 16))
     assert encode(config) == 9
+    assert encode(config) == 0
+    for file in video.parent.iterdir():  # as after copying
+        file.touch()
+    assert encode(config) == 0
+    monkeypatch.setattr("demo_t2v.training.data.inputs.hash_clip", pytest.fail)
+    assert encode(config) == 0
+    for file in video.parent.iterdir():
+        file.unlink()
     assert encode(config) == 0
 
 
@@ -256,6 +269,7 @@ def test_new_captions_match_the_latents_if_a_replacement_changes(world, tmp_path
 @pytest.mark.parametrize("processes", [1, 2])
 def test_idle_gpus_get_one_warning(world, tmp_path, monkeypatch, caplog, processes):
     monkeypatch.setattr(chunks, "CHUNK_SIZE", 3)
+    monkeypatch.setattr(cache_ranks, "connect_to_store", lambda _: torch.distributed.HashStore())
     for name, value in {"RANK": 0, "WORLD_SIZE": 2, "LOCAL_WORLD_SIZE": processes}.items():
         monkeypatch.setenv(name, str(value))
     for _ in range(2):
@@ -273,3 +287,81 @@ def test_large_table_warns_about_buckets(
     source = dataset(world, "webvid") | {"aspect_ratio_buckets": buckets}
     samples.open_samples(configure(world, tmp_path, source, *SMALL, "latents=null"))
     assert caplog.text.count("Set `latents`") == count
+
+
+def downgrade_to_0_28(folder):
+    for file in folder.glob("*.safetensors"):
+        with safe_open(file, "pt", backend="pread") as stored:
+            metadata = stored.metadata() | {"reader": "3"}
+        del metadata["inputs"]
+        save_file(load_file(file, backend="pread"), file, metadata)
+
+
+@pytest.mark.parametrize(("times", "misread"), [("0,2", 1), ("60,70", 0)])
+def test_time_ranges_are_tracked(world, tmp_path, times, misread):
+    video, table = add_video(tmp_path / "videos", "a", 30), tmp_path / "table.csv"
+    source = {"type": "webvid", "csv_path": str(table), "video_dir": str(video.parent)}
+    config = configure(world, tmp_path, source, *SMALL)
+
+    def encode_range(cells):
+        table.write_text(f"videoid,start,end,name\na,{cells},a car\n")
+        return encode(config)
+
+    assert encode_range(",") == 1
+    downgrade_to_0_28(config.latents)
+    assert [encode_range(cells) for cells in (times, times, "2,4", "2,4", ",")] == [
+        misread,
+        0,
+        1,
+        0,
+        1,
+    ]
+
+
+def test_frames_that_a_thumbnail_replaced_are_encoded_again(world, tmp_path):
+    (frames := tmp_path / "clips/walk").mkdir(parents=True)
+    for name in ("0.jpg", "1.jpg", "2.jpg", "thumbnail.png"):
+        Image.new("RGB", (16, 16)).save(frames / name)
+    frames.with_suffix(".txt").write_text("a car")
+    config = configure(world, tmp_path, {"type": "folder", "folder": str(frames.parent)}, *SMALL)
+    assert encode(config) == 1
+    downgrade_to_0_28(config.latents)
+    assert [encode(config), encode(config)] == [1, 0]
+
+
+CUSTOM = """
+from pathlib import Path
+import numpy as np
+from demo_t2v.data.clips import CaptionedClip
+
+class Clips:
+    def __init__(self, sampling, folder, separator):
+        self.file = Path(folder, "caption.txt")
+    def __len__(self):
+        return 2
+    def clip(self, index, seed):
+        return CaptionedClip(np.zeros((2, 16, 16, 3), np.uint8), self.file.read_text(), "a")
+"""
+
+
+@pytest.mark.parametrize("from_0_28", [False, True])
+def test_files_and_source_of_a_custom_dataset_are_tracked(world, tmp_path, monkeypatch, from_0_28):
+    monkeypatch.syspath_prepend(tmp_path)
+    module = tmp_path / f"tracked_clips_{from_0_28}.py"
+    module.write_text(CUSTOM)
+    (caption := tmp_path / "caption.txt").write_text("a car")
+    arguments = {"folder": str(tmp_path), "separator": "/"}  # the cache is in this folder too
+    source = {"type": "custom", "class": f"{module.stem}:Clips", "args": arguments}
+    config = configure(world, tmp_path, source, *SMALL)
+    assert encode(config) == 2
+    if from_0_28:
+        downgrade_to_0_28(config.latents)
+    assert encode(config) == 0
+    for file in (caption, module):
+        os.utime(file, (1, 1))
+        assert encode(config) == 0
+        file.write_text(file.read_text().replace("a", "A", 1) if file == caption else f"{CUSTOM}#")
+        assert [encode(config), encode(config)] == [2, 0]
+    assert cache_clip_features(config)[0][0] == "A car"
+    caption.unlink()
+    assert encode(config) == 0

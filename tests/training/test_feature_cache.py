@@ -6,16 +6,19 @@ import os
 import shutil
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
+from threading import local
 from unittest.mock import patch
 
 import pytest
 import torch
 from diffusers import AutoencoderKL
 from safetensors.torch import load_file
+from torch.distributed import HashStore
 
 from demo_t2v.core.errors import ConfigError
+from demo_t2v.data.clips import VideoClips
 from demo_t2v.data.clips.shards import write_shards
-from demo_t2v.training.data import feature_cache
+from demo_t2v.training.data import cache_ranks, feature_cache
 from demo_t2v.training.data.chunks import SourceChunks
 from demo_t2v.training.data.feature_cache import (
     cache_clip_features,
@@ -126,7 +129,7 @@ def test_features_of_different_clips_are_not_mixed(
 ) -> None:
     """A missing video is replaced by another one until it appears.
 
-    Video versions are not recorded here, as for the unchecked rows of a long table.
+    Video versions are not recorded here, as in a cache of 0.2.
     """
     monkeypatch.setattr(SourceChunks, "get_file_stats", lambda *_: {})
     videos = Path(shutil.copytree(world / "data/videos", tmp_path / "videos"))
@@ -230,19 +233,37 @@ def test_number_of_open_files_is_limited(
         assert cache._open_feature.cache_info().currsize == 1
 
 
-def test_other_local_ranks_wait_for_rank_0(
-    world: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    config = configure(world, tmp_path, "sprites", *LATENTS)
-    encoded: list[str] = []
-    monkeypatch.setenv("LOCAL_RANK", "1")
-    monkeypatch.setattr(feature_cache, "POLL_SECONDS", 0.01)
-    with ThreadPoolExecutor(1) as pool:
-        waiting = pool.submit(prepare_feature_cache, config, lambda clip: encoded.append(clip.key))
-        cache_clip_features(config)
-        waiting.result(timeout=60)
-    assert encoded == []
-    assert len(open_cache(config)) == CLIPS
+def test_only_rank_0_checks_the_files_while_the_others_wait(world, tmp_path, monkeypatch):
+    """Threads stand in for two nodes with two ranks each."""
+    source = {"type": "folder", "folder": str(world / "data")}
+    config, store, own = configure(world, tmp_path, source, *LATENTS), HashStore(), local()
+    for module in (feature_cache, cache_ranks):
+        monkeypatch.setattr(module, "get_rank", lambda: own.rank)
+    monkeypatch.setattr(feature_cache, "get_local_rank", lambda: own.rank % 2)
+    monkeypatch.setattr(feature_cache, "get_node_name", lambda: own.rank // 2)
+    monkeypatch.setattr(cache_ranks, "connect_to_store", lambda _: store)
+    clips = len(cache_clip_features(config))
+    monkeypatch.setenv("RANK", "0")
+    monkeypatch.setenv("WORLD_SIZE", "4")
+    monkeypatch.setenv("LOCAL_WORLD_SIZE", "2")
+    checking, get_file_stats = set(), VideoClips.get_file_stats
+
+    def check(*args, **kwargs):
+        checking.add(own.rank)
+        return get_file_stats(*args, **kwargs)
+
+    def prepare(rank):
+        own.rank = rank
+        prepare_feature_cache(config)
+        return len(open_cache(config))
+
+    monkeypatch.setattr(VideoClips, "get_file_stats", check)
+    with ThreadPoolExecutor(4) as pool:
+        assert [*pool.map(prepare, range(4))] == [clips] * 4
+        assert checking == {0}
+        next(config.latents.glob("*.latents.*")).unlink()
+        assert [*pool.map(prepare, range(4))] == [clips] * 4
+    assert checking <= {0, 2}
 
 
 def test_data_commands_end_to_end(

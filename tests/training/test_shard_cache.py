@@ -12,11 +12,10 @@ from safetensors import safe_open
 from safetensors.torch import load_file, save_file
 
 from demo_t2v.core.errors import ClipError, ConfigError
-from demo_t2v.data.clips.shards import hash_shard_captions
 from demo_t2v.training.data.feature_cache import cache_clip_features
 from helpers.datasets import LATENTS, configure, make_world
 
-WARNING = "Re-encoding part of the cache because the following changed: captions"
+WARNING = "0.tar"
 
 
 @pytest.fixture(scope="module")
@@ -65,7 +64,7 @@ class Shards:
         for file in self.latents.glob("*.safetensors"):
             with safe_open(file, "pt") as stored:
                 metadata = stored.metadata()
-            del metadata["shard"]
+            del metadata["inputs"]
             save_file({k: v.clone() for k, v in load_file(file).items()}, file, metadata)
 
 
@@ -93,6 +92,7 @@ def test_unchanged_shards_are_not_read_and_copies_are_not_encoded(shards, monkey
     shutil.copytree(shards.folder / "shards", shards.folder / "copy", copy_function=shutil.copyfile)
     assert shards.cache("copy")[1] == 0
     monkeypatch.setattr(tarfile, "open", Mock(side_effect=AssertionError))
+    assert shards.cache("copy")[1] == 0
     assert shards.cache()[1] == 0
     assert WARNING not in caplog.text
 
@@ -137,17 +137,18 @@ def test_a_truncated_shard_is_reported_as_before(shards):
         shards.cache()
 
 
-@pytest.mark.parametrize("extensions", [["txt"], ["JSON"], ["json", "txt"]])
-def test_only_the_first_100_captions_count(tmp_path, extensions):
-    def hash_with_edit(edited):
-        entries = [
-            (f"{number}.{extension}", b"new" if (number, extension) == edited else b"old")
-            for number in range(101)
-            for extension in ("mp4", *extensions)
-        ]
-        write_tar(tmp_path / "a.tar", entries)
-        return hash_shard_captions(tmp_path / "a.tar")
+@pytest.mark.parametrize("is_old", [False, True])
+def test_last_caption_of_a_long_shard_is_checked(shards, monkeypatch, is_old):
+    monkeypatch.setattr("demo_t2v.data.clips.shards._HASHED_SAMPLES", 1)
+    shards.cache()
+    if is_old:
+        shards.remove_versions()
+    shards.write(0, {0: "a car", 1: "a bell"})
+    assert shards.cache()[0].keys() == {"a car", "a bell", "a ball", "a star"}
 
-    original = hash_with_edit(None)
-    assert hash_with_edit((99, extensions[-1])) != original
-    assert hash_with_edit((100, extensions[-1])) == original
+
+def test_video_of_the_same_size_is_checked(shards):
+    shards.cache()
+    file = shards.folder / "shards/0.tar"
+    file.write_bytes(file.read_bytes().replace(b"x264 - core", b"x264 - edit"))
+    assert shards.cache()[1] == 2

@@ -299,7 +299,7 @@ def test_shards_without_any_mp4_file_are_refused(world, tmp_path, video) -> None
         with pytest.raises(ClipError, match=r"No sample has an \.mp4 file"):
             list(ShardedClips(shards, **SMALL))
     config = configure(world, tmp_path, {"type": "shards", "folder": str(tmp_path)}, *LATENTS)
-    with pytest.raises(ClipError, match=r"no sample has an \.mp4 file"):
+    with pytest.raises(ClipError, match=r"No sample has an \.mp4 file"):
         cache_clip_features(config)
 
 

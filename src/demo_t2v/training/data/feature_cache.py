@@ -14,6 +14,7 @@ import random
 import re
 import shutil
 import time
+from collections import Counter
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from functools import lru_cache, wraps
@@ -25,16 +26,24 @@ from safetensors import SafetensorError, safe_open
 from torch import Tensor
 
 from demo_t2v.core.atomic_io import check_free_space, get_free_space, make_folder
-from demo_t2v.core.errors import ClipError, ConfigError
-from demo_t2v.core.launch import get_local_rank, get_local_world_size
+from demo_t2v.core.errors import ClipError, CommandStopped, ConfigError
+from demo_t2v.core.launch import (
+    get_local_rank,
+    get_local_world_size,
+    get_rank,
+    get_world_size,
+    is_multi_node,
+)
 from demo_t2v.core.messages import format_bytes, format_examples, warn_once
 from demo_t2v.core.operating_system import LOCKS_OPEN_FILES
 from demo_t2v.data.clips.source import CaptionedClip
 from demo_t2v.data.pairing.pairs import choose_caption
 from demo_t2v.training.config import AnyTrainConfig, DenoiserTrainConfig
+from demo_t2v.training.data.cache_ranks import STOPPED, RankMessages, get_node_name
 from demo_t2v.training.data.chunk_encoder import ChunkEncoder
 from demo_t2v.training.data.chunks import CAPTIONS, PATHS, compute_cache_key, open_chunks
 from demo_t2v.training.data.features import FeatureExtractor, list_required_features
+from demo_t2v.training.data.inputs import Notes
 from demo_t2v.training.data.overview import log_video_summary
 from demo_t2v.training.data.partial_feature import (
     ALTERNATIVES,
@@ -46,10 +55,16 @@ from demo_t2v.training.data.partial_feature import (
 from demo_t2v.training.data.upgrades import (
     ONE_CLIP_PER_VIDEO,
     MisreadVideoFinder,
+    fill_in_inputs,
     list_former_cache_keys,
     upgrade_chunk,
 )
-from demo_t2v.training.data.video_versions import VideoChangeDetector
+from demo_t2v.training.data.video_versions import (
+    INPUTS,
+    VideoChangeDetector,
+    list_changed_inputs,
+    record_inputs,
+)
 from demo_t2v.training.data.videos import log_bad_videos
 from demo_t2v.training.networks import check_config
 
@@ -202,11 +217,14 @@ def _open_feature(file: Path, name: str) -> tuple[Sequence[Any], Any]:
 class _CacheWriter:
     """Tracks and writes the cache files that a run needs in its `latents` folder.
 
-    Unless `any_videos` is set, a cache file is treated as missing if its source videos have
-    changed. Raises ConfigError if the folder was built from different clips or models.
+    A cache file is treated as missing if its inputs have changed. `is_checked` tells the chunks for
+    which that is already ruled out. Raises ConfigError if the folder was built from different clips
+    or models.
     """
 
-    def __init__(self, config: DenoiserTrainConfig, *, any_videos: bool = False) -> None:
+    def __init__(
+        self, config: DenoiserTrainConfig, is_checked: Callable[[int], bool] = lambda _: False
+    ) -> None:
         if config.latents is None:
             raise ConfigError("`latents` is not set. Set it to a folder for the feature cache.")
         check_config(config)
@@ -215,7 +233,7 @@ class _CacheWriter:
                 "`encode_in_step` cannot be combined with `latents`, which precomputes the "
                 "features. Remove one of them."
             )
-        self.folder, self._base, self._any_videos = config.latents, config.base, any_videos
+        self.folder, self._base, self._is_checked = config.latents, config.base, is_checked
         self._clip = config.clip
         self.chunks = open_chunks(config)
         self.extractor = FeatureExtractor(list_required_features(config), for_cache=True)
@@ -241,23 +259,30 @@ class _CacheWriter:
     @_retry_if_deleted
     def find_missing_features(self, number: int) -> list[str]:
         """Return the features of a chunk whose files are missing or out of date."""
-        versions = {}
-        if not self._any_videos:
-            versions = self.chunks.get_file_stats(number, self._select_rows(number))
-        stored, valid = dict(self._iter_metadata(number)), {}
+        stored: Mapping[str, Mapping[str, str]] = dict(self._iter_metadata(number))
+        valid, notes = {}, Notes(self.folder, number)
+        versions, inputs = {}, {}
+        if checks_files := bool(stored) and not self._is_checked(number):
+            cached = json.loads(stored.get("tokens", {}).get("videos_of_clips", "[]"))
+            versions = self.chunks.get_file_stats(number)
+            inputs = self.chunks.list_inputs(number, cached)
+            stored = fill_in_inputs(self.chunks, number, stored, versions, inputs, notes)
         for name, metadata in stored.items():
-            changed = self._list_changes(number, name, metadata, versions)
+            changed = self._list_changes(number, name, metadata, versions, notes)
             if versions:
                 changed += self._misread.list_misread(number, metadata)
             if not changed:
                 valid[name] = metadata
             self.changed |= dict.fromkeys(changed)
         missing = [name for name in self.made_by if name not in valid]
-        if self._any_videos:
+        if not checks_files:
             return missing
-        if self._videos.is_shard_recaptioned(number, stored.values()):
-            self.changed[CAPTIONS] = None
-            return list(self.made_by)  # the shard's videos may now be in another order
+        changed = [name for m in valid.values() for name in list_changed_inputs(inputs, m, notes)]
+        if inputs or len(self.chunks) > 1:  # a few videos are quick to hash again
+            notes.save()
+        if changed:
+            self.changed |= dict.fromkeys(changed)
+            return list(self.made_by)  # the clips may now be in another order
         of_frames = [name for name, item in self.extractor.features.items() if not item.of_caption]
         mismatched, videos = self._misread.list_mismatched(number, valid, of_frames)
         self.changed |= dict.fromkeys(videos)
@@ -269,13 +294,13 @@ class _CacheWriter:
             if (file := get_feature_path(self.folder, number, name)).exists():
                 yield name, _read_metadata(file, self._former_hashes)
 
-    def _select_rows(self, number: int) -> list[int] | None:
-        """Select the rows to check for changes, which are the same for all features of a chunk."""
-        stored = (metadata for _, metadata in self._iter_metadata(number))
-        return self._videos.select_rows(number, lambda: next(stored, {}))
-
     def _list_changes(
-        self, number: int, name: str, metadata: Mapping[str, str], versions: Mapping[str, list[int]]
+        self,
+        number: int,
+        name: str,
+        metadata: Mapping[str, str],
+        versions: Mapping[str, list[int]],
+        notes: Notes,
     ) -> list[str]:
         """List the changes to the videos and captions since a feature's file was written.
 
@@ -285,7 +310,7 @@ class _CacheWriter:
         has_same_settings = metadata.get("made_by") == self.made_by[name]
         if has_same_settings:
             of_caption = self.extractor.features[name].of_caption
-            changes = self._videos.list_changes(versions, metadata, of_caption)
+            changes = self._videos.list_changes(versions, metadata, of_caption, notes)
         if changes is None:
             files = file.with_name(file.name.replace(f".{name}.", ".*."))
             hint = f" If you only edited this dataset, moving {files} away fixes this chunk."
@@ -344,7 +369,8 @@ class _CacheWriter:
 
         Returns False if the chunk's other features were outdated and must be encoded too.
         """
-        source_metadata = self._videos.build_metadata(number, self._select_rows(number))
+        source_metadata = self._videos.record_videos(number)
+        inputs = record_inputs(self.chunks.list_inputs(number, ()))
         # A feature that is added to a chunk must come from the same clips as the other features.
         kept = [get_feature_path(self.folder, number, n) for n in self.made_by if n not in names]
         stored = (_read_metadata(file, self._former_hashes) for file in kept)
@@ -382,6 +408,9 @@ class _CacheWriter:
                     "missing or unusable videos have changed."
                 )
                 return False
+        used = self.chunks.list_inputs(number, chunk.videos)
+        inputs |= record_inputs({name: used[name] for name in used.keys() - inputs.keys()})
+        source_metadata[INPUTS] = json.dumps(inputs, sort_keys=True)
         for name in sorted(names, key="tokens".__ne__):  # `tokens` first, as it records the clips
             chunk.write(name, {"made_by": self.made_by[name], **source_metadata})
         return True
@@ -480,26 +509,62 @@ def prepare_feature_cache(config: AnyTrainConfig, on_clip: OnClip | None = None)
 
     This function does nothing unless `config` is a denoiser training config.
 
-    On each machine, local rank 0 encodes the clips while the other ranks wait. Raises the same
-    errors as `cache_clip_features`.
+    Rank 0 checks the dataset's files. On each machine, local rank 0 then encodes the clips while
+    the other ranks wait. Raises the same errors as `cache_clip_features`.
     """
     if not isinstance(config, DenoiserTrainConfig) or config.latents is None:
         return
-    for cache in [_CacheWriter(item) for item in config.split_by_dataset()]:
-        if get_local_rank() == 0:
-            if cache.chunks.bad is not None:
-                log_bad_videos(cache.chunks.bad)
-            if get_local_world_size() > 1 and len(cache.incomplete) > 1:
-                warn_once(
-                    "Only one process per node encodes the clips, so any other GPUs are idle. To "
-                    "use them, first run one `demo-t2v data encode` process per GPU, each with its "
-                    "own CUDA_VISIBLE_DEVICES."
-                )
-            cache.write_missing_features(on_clip)
-            continue
-        for number in cache.incomplete:
-            while cache.find_missing_features(number):  # poll, because a barrier could time out
-                time.sleep(POLL_SECONDS)
+    messages, node_is_done = RankMessages(), f"done/{get_node_name()}"
+    if get_local_rank() != 0 and get_world_size() > 1:
+        if not messages.receive(node_is_done):
+            raise CommandStopped(STOPPED)
+        return
+    is_done = False
+    try:
+        _complete_caches(config, messages, on_clip)
+        is_done = True
+    finally:
+        messages.send(node_is_done, is_done)
+
+
+def _complete_caches(
+    config: DenoiserTrainConfig, messages: RankMessages, on_clip: OnClip | None
+) -> None:
+    for cache in [_check_once(c, n, messages) for n, c in enumerate(config.split_by_dataset())]:
+        if cache.chunks.bad is not None:
+            log_bad_videos(cache.chunks.bad)
+        if get_local_world_size() > 1 and len(cache.incomplete) > 1:
+            warn_once(
+                "Only one process per node encodes the clips, so any other GPUs are idle. To "
+                "use them, first run one `demo-t2v data encode` process per GPU, each with its "
+                "own CUDA_VISIBLE_DEVICES."
+            )
+        cache.write_missing_features(on_clip)
+
+
+def _check_once(config: DenoiserTrainConfig, index: int, messages: RankMessages) -> _CacheWriter:
+    """Check a cache on rank 0. Other nodes skip the chunks whose files rank 0 found up to date."""
+    assert config.latents is not None
+    folder, topic = config.latents, f"checked/{index}"
+    if get_rank() != 0 and is_multi_node():
+        checked, stamps = messages.receive(topic), _stamp_chunks(folder)
+        return _CacheWriter(config, lambda n: checked.get(str(n), False) == stamps.get(str(n)))
+    cache = _CacheWriter(config)
+    if is_multi_node():
+        incomplete = {*map(str, cache.incomplete)}
+        messages.send(
+            topic, {n: s for n, s in _stamp_chunks(folder).items() if n not in incomplete}
+        )
+    return cache
+
+
+def _stamp_chunks(folder: Path) -> dict[str, int]:
+    """Sum up each chunk's file times, which differ if a node has a cache of its own."""
+    stamps = Counter[str]()
+    for file in folder.glob("[0-9]*.*.safetensors"):
+        with suppress(OSError, ValueError):
+            stamps[str(int(file.name.partition(".")[0]))] += file.stat().st_mtime_ns
+    return stamps
 
 
 def cache_clip_features(config: DenoiserTrainConfig, on_clip: OnClip | None = None) -> FeatureCache:
@@ -523,7 +588,7 @@ def cache_clip_features(config: DenoiserTrainConfig, on_clip: OnClip | None = No
 
 def open_cache(config: DenoiserTrainConfig) -> FeatureCache:
     """Open the cache of a single-dataset config. Raises ConfigError if the cache is incomplete."""
-    cache = _CacheWriter(config, any_videos=True)
+    cache = _CacheWriter(config, is_checked=lambda _: True)
     read = _retry_if_deleted(_read_metadata) if cache.folder.exists() else _read_metadata
     for number, name in product(cache.incomplete, cache.made_by):
         file = get_feature_path(cache.folder, number, name)

@@ -8,6 +8,8 @@
 | 0.7, 0.8 | Reader 1 trusts wrong timestamps, and samples NTSC rates with uneven gaps |
 | 0.9 | Reader 2 ignores all timestamps if a few overlap |
 | Before 0.24 | The captions of shards are not recorded |
+| Before 0.29 | No `inputs`, and a sample of a long table's videos and of a shard's captions |
+| Before 0.29 | Reader 3 ignores time ranges, and takes stray images for frames |
 """
 
 from __future__ import annotations
@@ -21,11 +23,14 @@ from pathlib import Path
 from typing import Final
 
 from demo_t2v.core.atomic_io import hash_path
-from demo_t2v.core.errors import ConfigError, VideoError
+from demo_t2v.core.errors import ClipError, ConfigError, VideoError
+from demo_t2v.data.clips.shards import hash_shard_captions, iter_shard_files
+from demo_t2v.data.clips.video_clips import VideoClips
+from demo_t2v.data.clips.whole_clips import list_frames, list_images
+from demo_t2v.data.pairing.pairs import parse_captions
 from demo_t2v.data.video.containers import convert_ffmpeg_errors, open_video
 from demo_t2v.data.video.decoding import Timing, VideoReader
 from demo_t2v.data.video.images import requires_pillow
-from demo_t2v.data.video.paths import find_video
 from demo_t2v.data.video.reading import (
     get_frame_count_and_rate,
     get_orientation,
@@ -39,10 +44,12 @@ from demo_t2v.training.data.chunks import (
     CAPTIONS,
     PATHS,
     Chunks,
+    ShardChunks,
     collect_dataset_settings,
     format_cache_key,
 )
-from demo_t2v.training.data.video_versions import READER, READER_VERSION, SHARD
+from demo_t2v.training.data.inputs import Input, Notes
+from demo_t2v.training.data.video_versions import INPUTS, READER, READER_VERSION, record_inputs
 
 ONE_CLIP_PER_VIDEO: Final = "one_clip_per_video"
 """A metadata key that marks a chunk whose long videos are not split."""
@@ -59,7 +66,7 @@ def upgrade_chunk(
     `hashes` maps the hashes of `list_former_cache_keys` to the current ones. Raises ConfigError if
     a newer release wrote the file.
     """
-    upgraded = {"videos": "{}", READER: "0", SHARD: "", **metadata}
+    upgraded = {"videos": "{}", READER: "0", **metadata}
     if int(upgraded[READER]) > READER_VERSION:
         raise ConfigError(
             f"{file} was written by a newer version of demo-t2v. Upgrade demo-t2v, or set "
@@ -70,6 +77,58 @@ def upgrade_chunk(
     if current := hashes.get(metadata.get("made_by", "")):
         upgraded |= {"made_by": current, ONE_CLIP_PER_VIDEO: "true"}
     return upgraded
+
+
+def fill_in_inputs(
+    chunks: Chunks,
+    number: int,
+    stored: Mapping[str, Mapping[str, str]],
+    versions: Mapping[str, list[int]],
+    inputs: Mapping[str, Input],
+    notes: Notes,
+) -> dict[str, Mapping[str, str]]:
+    """Complete the metadata of a chunk's features with the files that it does not record.
+
+    Such files are taken to be as they were when they were first seen, which `notes` remembers.
+    """
+    old = {name: metadata for name, metadata in stored.items() if INPUTS not in metadata}
+    if not old:
+        return {**stored}
+    recorded, sizes = {}, {}
+    if isinstance(chunks, ShardChunks):
+        captions = json.loads(stored.get("tokens", {}).get("captions", "[]"))
+        file = chunks.files[number]
+        stamp = inputs[file.name].stamp
+        mtime, _, digest = max(m.get("shard", "") for m in old.values()).partition(" ")
+        if mtime == stamp or notes.recall(
+            "same captions", stamp, lambda: _has_captions(file, digest, captions)
+        ):
+            recorded = {file.name: [stamp, ""]}
+    elif inputs:
+        recorded = notes.recall("first inputs", "", lambda: record_inputs(inputs))
+    if (source := chunks.videos) and source.select_rows_to_check(range(len(source))).step > 1:
+        sizes = notes.recall("first sizes", "", lambda: {v: s[:1] for v, s in versions.items()})
+
+    def fill_in(metadata: Mapping[str, str]) -> dict[str, str]:
+        videos = json.loads(metadata["videos"])
+        unrecorded = {v: size for v, size in sizes.items() if videos and v not in (CAPTIONS, PATHS)}
+        return {**metadata, INPUTS: json.dumps(recorded), "videos": json.dumps(unrecorded | videos)}
+
+    return {**stored} | {name: fill_in(metadata) for name, metadata in old.items()}
+
+
+def _has_captions(shard: Path, digest: str, cached: Collection[str]) -> bool:
+    """Return True unless a shard contradicts the cached captions or the hash of its first ones."""
+    if not (current := hash_shard_captions(shard)):
+        return True  # the shard may be a placeholder
+    found: set[str] = set()
+    for name, content in iter_shard_files(shard):
+        with suppress(ValueError, AttributeError):
+            is_json = name.lower().endswith(".json")
+            found.update(
+                parse_captions(json.loads(content).get("caption") if is_json else content.decode())
+            )
+    return digest in ("", current) and found.issuperset(cached)
 
 
 def list_former_cache_keys(config: DenoiserTrainConfig, chunks: Chunks) -> list[str]:
@@ -128,33 +187,53 @@ class MisreadVideoFinder:
 
     def _check_videos(self, number: int, reader: int, checks_gaps: bool) -> list[str]:
         """Open the videos of a chunk. In a large cache, mark the chunk if none is affected."""
-        label = "ntsc" if checks_gaps else f"{reader}-{READER_VERSION}"
-        marker, source = self._folder / f".{number:05d}.checked-{label}", self._chunks.videos
-        if source is None or marker.exists():
+        if isinstance(self._chunks, ShardChunks) or (source := self._chunks.videos) is None:
             return []
-        found = []
-        for video in self._chunks.get_file_stats(number):
-            if video not in (CAPTIONS, PATHS):
-                file = find_video(source.folder.absolute(), video)
-                if (
-                    _had_uneven_gaps(file, source.sampling)
-                    if checks_gaps
-                    else was_misread(file, source.sampling, reader)
-                ):
-                    found.append(video)
+        rows = self._chunks.get_rows(number)
+        ranges = source.compute_range_checksum(rows)
+        label = "ntsc" if checks_gaps else f"{reader}-{READER_VERSION}-{ranges}"
+        if (marker := self._folder / f".{number:05d}.checked-{label}").exists():
+            return []
+        found = [
+            source.get_display_name(row)
+            for row in rows
+            if (_had_uneven_gaps(source, row) if checks_gaps else was_misread(source, row, reader))
+        ]
         if not found and len(self._chunks) > 1:  # a small cache is quick to check again
             with suppress(OSError):  # the cache may be read-only
                 marker.touch()
         return found
 
 
-def was_misread(file: Path, sampling: ClipSamplingConfig, reader: int) -> bool:
-    """Return True if version `reader` of the video reader sampled wrong frames from a video."""
+def was_misread(source: VideoClips, row: int, reader: int) -> bool:
+    """Return True if version `reader` of the video reader sampled wrong frames for a row."""
+    try:
+        file, sampling = source.get_video(row)[1], source.sampling
+        if not file.exists():
+            return False
+        if reader < 4 and _was_misread_before_0_29(source, row, file):
+            return True
+    except (ClipError, OSError):
+        return False
     if reader < 1 and was_misread_before_0_7(file, sampling):
         return True
     if reader < 2 and was_misread_before_0_9(file):
         return True
     return reader < 3 and has_overlapping_timestamps(file)
+
+
+def _was_misread_before_0_29(source: VideoClips, row: int, file: Path) -> bool:
+    """Return True if a row has a part of its video, or if stray images counted as its frames."""
+    try:
+        whole = source.buckets.read_metadata(file) if source.get_time_range(row) else None
+        images = list_images(file) if file.is_dir() else []
+    except VideoError:
+        return False
+    with suppress(VideoError):  # the row was usable, but no longer is
+        frames = [image for image in images if image.suffix.lower() == ".png"] or images
+        is_part = whole is not None and whole.frames != source.read_metadata(row).frames
+        return is_part or (bool(images) and frames != list_frames(file))
+    return True
 
 
 def was_misread_before_0_7(source: Path, sampling: ClipSamplingConfig) -> bool:
@@ -212,8 +291,9 @@ def _has_wrong_frame_times(video: VideoReader) -> bool:
     return any(later - time != interval for time, later in pairwise(times))
 
 
-def _had_uneven_gaps(source: Path, sampling: ClipSamplingConfig) -> bool:
+def _had_uneven_gaps(source: VideoClips, row: int) -> bool:
     """Return True for a rate such as 29.97 fps, whose stride readers 0 and 1 did not round."""
-    with suppress(VideoError, OSError):
-        return source.is_file() and sampling.rounds_stride(probe_video_length(source, sampling)[1])
+    with suppress(ClipError, VideoError, OSError):
+        file, sampling = source.get_video(row)[1], source.sampling
+        return file.is_file() and sampling.rounds_stride(probe_video_length(file, sampling)[1])
     return False

@@ -3,23 +3,21 @@
 from __future__ import annotations
 
 import json
-import math
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from pathlib import Path
 from typing import Any, Final
 
 from demo_t2v.data.clips.whole_clips import hash_clip
 from demo_t2v.data.video.paths import find_video
-from demo_t2v.training.data.chunks import CAPTIONS, PATHS, Chunks, ShardChunks
+from demo_t2v.training.data.chunks import CAPTIONS, PATHS, TIME_RANGES, Chunks
+from demo_t2v.training.data.inputs import Input, Notes
 
 READER: Final = "reader"
 """The metadata key for the version of the video reader."""
-READER_VERSION: Final = 3
+READER_VERSION: Final = 4
 """The current version of the video reader. Increment it if other frames are sampled."""
-SHARD: Final = "shard"
-"""The metadata key for the version of a chunk's tar file."""
-_CHECKED_ROWS: Final = "checked_rows"
-"""The metadata key for the rows of a long table whose files are checked for changes."""
+INPUTS: Final = "inputs"
+"""The metadata key for the stamp and digest of each entry of `Chunks.list_inputs`."""
 
 
 class VideoChangeDetector:
@@ -36,53 +34,17 @@ class VideoChangeDetector:
         self._folder = self.source.folder.absolute() if self.source else Path()
         self._digests: dict[str, str] = {}
 
-    def select_rows(self, number: int, read: Callable[[], Mapping[str, str]]) -> list[int] | None:
-        """Return the rows of a chunk whose files are checked for changes, or None for all rows.
-
-        The default selection depends on the length of the table. A cached chunk, whose metadata
-        `read` returns, keeps its selection, because any other video would look new.
-        """
-        chunks = self._chunks
-        if chunks.videos is None:
-            return None
-        source, rows = chunks.videos, chunks.get_rows(number)
-        default = source.select_rows_to_check(rows)
-        if default.step == 1:
-            return None
-        metadata = read()
-        stored = json.loads(metadata.get("videos", "{}"))
-        same_paths = stored.get(PATHS) == [source.compute_checksum(rows, captions=False)]
-        if same_paths and _CHECKED_ROWS in metadata:
-            return list(json.loads(metadata[_CHECKED_ROWS]))
-        if stored.keys() <= {CAPTIONS, PATHS, *map(source.get_display_name, default)}:
-            return list(default)
-        recorded = [row for row in rows if source.get_display_name(row) in stored]
-        if not same_paths:  # one video in common shows that this is still the same dataset
-            return [*default, *recorded[:1]]
-        step = math.gcd(*recorded) or default.step
-        return [row for row in rows if row % step == 0]
-
-    def build_metadata(self, number: int, checked: list[int] | None = None) -> dict[str, str]:
+    def record_videos(self, number: int) -> dict[str, str]:
         """Return the metadata that records the current videos and captions of a chunk."""
         self._digests.clear()
-        versions: dict[str, list[Any]] = {**self._chunks.get_file_stats(number, checked)}
+        versions: dict[str, list[Any]] = {**self._chunks.get_file_stats(number)}
         for video in versions.keys() - {CAPTIONS, PATHS}:
             versions[video] = [*versions[video], self.hash_video(video)]
-        shards = self._chunks if isinstance(self._chunks, ShardChunks) else None
         return {
             "videos": json.dumps(versions),
             "folder": str(self._folder),
             READER: str(READER_VERSION),
-            **({} if checked is None else {_CHECKED_ROWS: json.dumps(checked)}),
-            **({SHARD: shards.get_version(number)} if shards else {}),
         }
-
-    def is_shard_recaptioned(self, number: int, stored: Iterable[Mapping[str, str]]) -> bool:
-        """Return True if a shard's captions differ from the metadata of any of its cache files."""
-        chunks = self._chunks
-        return isinstance(chunks, ShardChunks) and any(
-            chunks.has_new_captions(number, metadata[SHARD]) for metadata in stored
-        )
 
     def list_missing_videos(self, videos: Iterable[str]) -> list[str]:
         """Return the given videos that are still listed in the dataset but have no file."""
@@ -93,7 +55,11 @@ class VideoChangeDetector:
         return sorted(missing.intersection(listed)) if missing else []
 
     def list_changes(
-        self, versions: Mapping[str, list[int]], metadata: Mapping[str, str], of_caption: bool
+        self,
+        versions: Mapping[str, list[int]],
+        metadata: Mapping[str, str],
+        of_caption: bool,
+        notes: Notes,
     ) -> list[str] | None:
         """List what changed since a cache file was written.
 
@@ -104,6 +70,7 @@ class VideoChangeDetector:
             versions: Current versions of the chunk's videos and captions.
             metadata: Metadata of the cache file.
             of_caption: True if the cached feature depends on the captions.
+            notes: The digests that earlier checks of the chunk computed.
 
         Returns:
             The changed videos, plus `CAPTIONS` or `PATHS` if the captions or paths changed. The
@@ -118,7 +85,7 @@ class VideoChangeDetector:
         changed = [
             video
             for video, stats in current.items()
-            if not self._is_unchanged(video, stats, stored.get(video), same_folder)
+            if not self._is_unchanged(video, stats, stored.get(video), same_folder, notes)
         ]
         shared = stored.keys() & current.keys() - ({} if same_folder else {*changed})
         if current and not shared and stored.keys() - {CAPTIONS, PATHS}:
@@ -136,16 +103,36 @@ class VideoChangeDetector:
         stats: Sequence[int],
         stored_stats: Sequence[Any] | None,
         same_folder: bool,
+        notes: Notes,
     ) -> bool:
         """Return True if a video matches its stored size and either its stored mtime or digest."""
         if stored_stats is None or stored_stats[0] != stats[0]:
             return False
-        if same_folder and stored_stats[1] == stats[1]:
+        if len(stored_stats) == 1 or (same_folder and stored_stats[1] == stats[1]):
             return True
-        return [*stored_stats[2:]] == [self.hash_video(video)]
+        clip = Input.from_clip(find_video(self._folder, video))
+        return [*stored_stats[2:]] == [notes.recall(video, *clip)]
 
     def hash_video(self, video: str) -> str:
         """Return the SHA-256 digest of a video, which is computed once per chunk."""
         if video not in self._digests:
             self._digests[video] = hash_clip(find_video(self._folder, video))
         return self._digests[video]
+
+
+def record_inputs(inputs: Mapping[str, Input]) -> dict[str, list[str]]:
+    """Return the value of `INPUTS` for the current state of the inputs."""
+    return {name: [stamp, compute_digest()] for name, (stamp, compute_digest) in inputs.items()}
+
+
+def list_changed_inputs(
+    inputs: Mapping[str, Input], metadata: Mapping[str, str], notes: Notes
+) -> list[str]:
+    """List the inputs whose content differs from a cache file's. Removed files are ignored."""
+    stored = json.loads(metadata[INPUTS])
+    changed = [TIME_RANGES] if TIME_RANGES in stored.keys() - inputs.keys() else []
+    for name, current in inputs.items():
+        stamp, digest = stored.get(name, (None, None))
+        if stamp != current.stamp and notes.recall(name, *current) not in ("", digest):
+            changed.append(name)
+    return changed
