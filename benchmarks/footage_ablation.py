@@ -65,7 +65,6 @@ from demo_t2v.data.video import write_video
 from demo_t2v.evaluation.ablation import Metrics, format_ablation, log_training, run_ablation
 from demo_t2v.evaluation.held_out_loss import compute_held_out_loss
 from demo_t2v.losses.objective import Objective
-from demo_t2v.model_zoo.resolve import load_pipeline
 from demo_t2v.pipeline import DemoPipeline
 from demo_t2v.training import trainer
 from demo_t2v.training.config import AnyTrainConfig, DenoiserTrainConfig
@@ -75,6 +74,7 @@ from demo_t2v.training.recipe.config import Recipe
 from demo_t2v.training.recipe.from_scratch import prepare_from_scratch
 from demo_t2v.training.run import train_stage
 from demo_t2v.training.tasks.denoiser import DenoiserTask
+from demo_t2v.weights.resolve import load_pipeline
 
 PRETRAINING: Final = {"text": 0.3, "stills": 0.85, "base": 0.45}
 """Steps of the stages that all variants share, as multiples of --steps."""

@@ -29,13 +29,13 @@ from demo_t2v.config import InferenceConfig
 from demo_t2v.core.devices import get_peak_memory
 from demo_t2v.inference.jobs import make_jobs
 from demo_t2v.inference.runner import Runner
-from demo_t2v.model_zoo.convert.importer import make_modelscope_scheduler
-from demo_t2v.model_zoo.convert.key_maps import build_modelscope_vae
-from demo_t2v.model_zoo.convert.openclip import build_openclip_tokenizer
-from demo_t2v.model_zoo.memory import select_plan
-from demo_t2v.model_zoo.resolve import resolve
 from demo_t2v.models.unet import DemoUNet
 from demo_t2v.pipeline import DemoPipeline
+from demo_t2v.weights.convert.importer import make_modelscope_scheduler
+from demo_t2v.weights.convert.key_maps import build_modelscope_vae
+from demo_t2v.weights.convert.openclip import build_openclip_tokenizer
+from demo_t2v.weights.memory import select_plan
+from demo_t2v.weights.resolve import resolve
 
 TEXT = CLIPTextConfig(
     hidden_size=1024, intermediate_size=4096, num_hidden_layers=24, num_attention_heads=16,

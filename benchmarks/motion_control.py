@@ -52,9 +52,9 @@ from demo_t2v.evaluation.synthetic.motion_control import (
 )
 from demo_t2v.inference.jobs import make_jobs
 from demo_t2v.inference.runner import Runner
-from demo_t2v.model_zoo.model import ModelInfo
-from demo_t2v.model_zoo.resolve import resolve
 from demo_t2v.synthetic.dataset import find_model_dataset
+from demo_t2v.weights.model import ModelInfo
+from demo_t2v.weights.resolve import resolve
 
 SHEET_VIDEOS = 8
 """Videos per model and row on the contact sheet. Failed videos come first."""

@@ -80,7 +80,7 @@ def time_phases(model: str, prompt: str, file: Path) -> dict[str, float]:
 
     import demo_t2v.pipeline  # noqa: F401 - counted as an import, not as loading
     from demo_t2v.data.video import write_video
-    from demo_t2v.model_zoo.resolve import load_pipeline
+    from demo_t2v.weights.resolve import load_pipeline
 
     done("imports")
     pipeline = load_pipeline(model, "cpu")

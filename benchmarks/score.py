@@ -26,7 +26,7 @@ from demo_t2v.evaluation.synthetic.benchmark import evaluate
 from demo_t2v.evaluation.synthetic.score import compute_accuracies
 from demo_t2v.inference.jobs import make_jobs
 from demo_t2v.inference.runner import Runner
-from demo_t2v.model_zoo.resolve import resolve
+from demo_t2v.weights.resolve import resolve
 
 VARIANTS = (
     "scheduler=ddim num_inference_steps=50 guidance_interval=0-1",

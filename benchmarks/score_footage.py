@@ -37,7 +37,7 @@ from PIL import Image
 from torch import Tensor
 
 from demo_t2v.core.messages import silence_library_logs
-from demo_t2v.model_zoo.resolve import load_pipeline
+from demo_t2v.weights.resolve import load_pipeline
 
 Case = tuple[RealVideo, RealVideo]
 """The videos whose content and motion a clip should show."""

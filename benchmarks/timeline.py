@@ -30,7 +30,6 @@ from demo_t2v.evaluation.statistics import Proportion
 from demo_t2v.evaluation.synthetic.speed import LINEAR_MOTIONS
 from demo_t2v.inference.jobs import make_jobs
 from demo_t2v.inference.runner import Runner
-from demo_t2v.model_zoo.resolve import resolve
 from demo_t2v.synthetic.sprites.background import estimate_scene
 from demo_t2v.synthetic.sprites.captions import write_caption
 from demo_t2v.synthetic.sprites.classifier import (
@@ -47,6 +46,7 @@ from demo_t2v.synthetic.sprites.renderer import (
     sample_trajectory,
 )
 from demo_t2v.synthetic.sprites.tracker import find_objects
+from demo_t2v.weights.resolve import resolve
 
 Frames = NDArray[np.uint8]
 """RGB frames of shape (F, H, W, 3)."""

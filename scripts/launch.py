@@ -162,7 +162,7 @@ def with_free_port(options: Sequence[str]) -> list[str]:
 @contextmanager
 def log_only_conversions() -> Iterator[None]:
     """Hide the warnings that rank 0 will repeat. It finds the weights already converted."""
-    from demo_t2v.model_zoo.fingerprint import CONVERSION_LOG
+    from demo_t2v.weights.fingerprint import CONVERSION_LOG
 
     package = logging.getLogger("demo_t2v")
     package.setLevel(logging.CRITICAL)
@@ -178,7 +178,7 @@ def check(command: str, *args: str) -> None:
     """Validate `command --config FILE [KEY=VALUE]...`, raising UserError if it would fail."""
     # These imports take seconds, so they run after the signal handlers are installed.
     from demo_t2v.inference.prompt_files import read_prompts
-    from demo_t2v.model_zoo.resolve import resolve_for_config
+    from demo_t2v.weights.resolve import resolve_for_config
 
     others, overrides, resume = extract_overrides(args)
     others = [arg for arg in others if arg != "--overwrite"]

@@ -26,7 +26,7 @@ from version_checks import (
     install,
 )
 
-TESTS = ("backbones", "loaders/test_lora.py", "data_io/test_images.py", "inference/test_jobs.py")
+TESTS = ("backbones", "weights/test_lora.py", "data_io/test_images.py", "inference/test_jobs.py")
 LTX2_PINS = ("diffusers==0.42", "transformers==5.10.*")
 """LTX-2 has higher minimum versions, which `backbones/specs.py` checks at run time."""
 LTX2_TESTS = "ltx2 or ltx-2"

@@ -69,7 +69,7 @@ jobs:
         # The full-size conversion writes more than the 14 GB of disk that a runner guarantees.
         run: >-
           .venv/bin/python -m pytest --numprocesses auto --dist loadfile -m ""
-          --deselect tests/model_zoo/test_full_size.py::test_full_size_conversion_is_complete_and_uses_little_memory
+          --deselect tests/weights/test_full_size.py::test_full_size_conversion_is_complete_and_uses_little_memory
 
   parity:
     name: Parity with the official code

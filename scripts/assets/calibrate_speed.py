@@ -17,7 +17,7 @@ from numpy.typing import NDArray
 from demo_t2v.config import InferenceConfig
 from demo_t2v.evaluation.synthetic.speed import SPEED_CONTROL_VALUES, calibrate_speed
 from demo_t2v.inference.runner import Runner
-from demo_t2v.model_zoo.resolve import resolve
+from demo_t2v.weights.resolve import resolve
 
 
 def print_speeds(knob: float, speeds: NDArray[np.float64]) -> None:

@@ -23,8 +23,8 @@ from safetensors import safe_open
 from safetensors.torch import load_file, save_file
 
 from demo_t2v.core.file_names import format_relative_path
-from demo_t2v.loaders.model_folder import BUILT_IN, WEIGHT_NAME
 from demo_t2v.pipeline import DemoPipeline
+from demo_t2v.weights.model_folder import BUILT_IN, WEIGHT_NAME
 
 WIDTH, HEIGHT, MARGIN = 320, 180, 30
 

@@ -27,8 +27,8 @@ from PIL import Image, ImageDraw, ImageFont
 
 from demo_t2v.data.video import read_video
 from demo_t2v.inference.runner import to_uint8
-from demo_t2v.model_zoo.resolve import load_pipeline
 from demo_t2v.pipeline import DemoPipeline
+from demo_t2v.weights.resolve import load_pipeline
 
 PROMPTS: Final = (
     "a rocket moves up quickly at night",

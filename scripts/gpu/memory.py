@@ -32,8 +32,12 @@ from demo_t2v.config.values import parse_size
 from demo_t2v.data.video import write_video
 from demo_t2v.inference.jobs import make_jobs
 from demo_t2v.inference.runner import Runner
-from demo_t2v.loaders import pipeline_folder
-from demo_t2v.model_zoo.memory import (
+from demo_t2v.models.unet import DemoUNet
+from demo_t2v.training.distributed import model_weights
+from demo_t2v.training.lora_config import GPU_SETTINGS
+from demo_t2v.training.tasks import denoiser
+from demo_t2v.weights import pipeline_folder
+from demo_t2v.weights.memory import (
     RESERVE,
     MemoryPlan,
     build_batch_spec,
@@ -43,11 +47,7 @@ from demo_t2v.model_zoo.memory import (
     iter_plans,
     select_plan,
 )
-from demo_t2v.model_zoo.resolve import resolve, resolve_for_config
-from demo_t2v.models.unet import DemoUNet
-from demo_t2v.training.distributed import model_weights
-from demo_t2v.training.lora_config import GPU_SETTINGS
-from demo_t2v.training.tasks import denoiser
+from demo_t2v.weights.resolve import resolve, resolve_for_config
 from fake_gpu import KIND, gpu, install
 from official_sizes import MODELS, save
 

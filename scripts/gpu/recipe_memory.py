@@ -30,13 +30,13 @@ from transformers import CLIPConfig, CLIPImageProcessorPil
 from demo_t2v.config import load
 from demo_t2v.core.messages import silence_library_logs
 from demo_t2v.losses.objective import DenoiserBatch
-from demo_t2v.model_zoo.memory import RESERVE
 from demo_t2v.models.unet import DemoUNet
 from demo_t2v.training.config import AnyTrainConfig
 from demo_t2v.training.data import features
 from demo_t2v.training.distributed.base import LossModule
 from demo_t2v.training.distributed.model_weights import enable_gradient_checkpointing, to_device
 from demo_t2v.training.tasks import denoiser, pretrained
+from demo_t2v.weights.memory import RESERVE
 from fake_gpu import KIND, gpu, install
 from official_sizes import save
 

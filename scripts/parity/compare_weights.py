@@ -45,7 +45,7 @@ RECORDER_FILES = (
     "scripts/parity/record_chain.py",
     "scripts/parity/record_video.py",
     "scripts/parity/recorders.py",
-    "src/demo_t2v/model_zoo/convert/files.py",
+    "src/demo_t2v/weights/convert/files.py",
     "tests/helpers/reference_packages.py",
 )
 """Our code that runs on the official side."""

@@ -17,7 +17,7 @@ import numpy as np
 import torch
 from torch import Tensor
 
-from demo_t2v.model_zoo.convert.files import _load_checkpoint
+from demo_t2v.weights.convert.files import _load_checkpoint
 from parity.official_on_cpu import (
     Function,
     announce,

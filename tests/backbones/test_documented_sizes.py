@@ -15,7 +15,7 @@ from torch.nn import functional
 from demo_t2v import motion_pipelines
 from demo_t2v.config import InferenceConfig
 from demo_t2v.evaluation.benchmark_config import Benchmark
-from demo_t2v.loaders.single_file import TransformerFile, load_connectors
+from demo_t2v.weights.single_file import TransformerFile, load_connectors
 from helpers.community_files import save_gguf
 from helpers.tiny_ltx2 import ltx2_components, ltx2_scheduler
 from helpers.tiny_video_models import ltx_components, wan_components, wan_transformer

@@ -14,14 +14,14 @@ from safetensors.torch import save_file
 
 from demo_t2v.backbones.activations import BatchSpec, ComponentInfo
 from demo_t2v.diffusion.schedulers import make_flow_scheduler
-from demo_t2v.model_zoo.memory import (
+from demo_t2v.weights.memory import (
     build_batch_spec,
     collect_component_infos,
     estimate_peak_memory,
     find_fastest_plan,
     iter_plans,
 )
-from demo_t2v.model_zoo.resolve import resolve
+from demo_t2v.weights.resolve import resolve
 from helpers import in_process, program
 from helpers.backbone_runs import (
     FLAGS,

@@ -20,11 +20,11 @@ from demo_t2v.core.messages import warn_once
 from demo_t2v.data.video import Audio, write_video
 from demo_t2v.inference.jobs import Job
 from demo_t2v.inference.runner import Runner
-from demo_t2v.model_zoo.memory import read_component_infos
-from demo_t2v.model_zoo.resolve import resolve
 from demo_t2v.motion_pipelines import LTX2MotionPipeline
 from demo_t2v.web.generation import GenerationTask
 from demo_t2v.web.request import FormSpec
+from demo_t2v.weights.memory import read_component_infos
+from demo_t2v.weights.resolve import resolve
 from helpers import in_process
 from helpers.http_server import serve
 from helpers.hub import FolderHub, hub_at

@@ -12,8 +12,8 @@ from safetensors.torch import save_file
 
 from demo_t2v.config import InferenceConfig
 from demo_t2v.core.errors import ModelError
-from demo_t2v.model_zoo.resolve import resolve, resolve_for_config
-from demo_t2v.model_zoo.server_folder import write_server_folder
+from demo_t2v.weights.resolve import resolve, resolve_for_config
+from demo_t2v.weights.server_folder import write_server_folder
 from helpers.backbone_runs import load_runner, run
 from helpers.community_files import original_weights
 from helpers.tiny_video_models import ltx_components

@@ -34,13 +34,13 @@ from demo_t2v.core.errors import MotionPromptError
 from demo_t2v.data.clips.whole_clips import read_frames
 from demo_t2v.diffusion.guidance import NEGATIVES, PROMPTS, Condition, make_guidance
 from demo_t2v.inference.pipeline_calls import get_calls
-from demo_t2v.model_zoo.memory import MemoryPlan, estimate_activation_bytes, read_component_infos
-from demo_t2v.model_zoo.model import get_model_info
-from demo_t2v.model_zoo.resolve import resolve
 from demo_t2v.motion_pipelines import LTXMotionPipeline, WanMotionPipeline
 from demo_t2v.web.fields import RequestError
 from demo_t2v.web.history import GenerationResult
 from demo_t2v.web.server import open_session
+from demo_t2v.weights.memory import MemoryPlan, estimate_activation_bytes, read_component_infos
+from demo_t2v.weights.model import get_model_info
+from demo_t2v.weights.resolve import resolve
 from helpers import in_process
 from helpers.backbone_runs import amplify_text_attention
 from helpers.http_server import refuse, serve
@@ -552,7 +552,7 @@ def test_cli_downloads_a_hub_repository(
     caplog: pytest.LogCaptureFixture,
 ) -> None:
     """Large downloads are announced. The threshold is lowered to 10 kB here."""
-    monkeypatch.setattr("demo_t2v.model_zoo.hub_download._LARGE_DOWNLOAD_BYTES", 10_000)
+    monkeypatch.setattr("demo_t2v.weights.hub_download._LARGE_DOWNLOAD_BYTES", 10_000)
     words = ("generate", CONTENT, "--motion-prompt", LEFT, *SMALL, "--model", "org/wan", "--json")
     done = in_process.run(tmp_path, *words)
     assert done.returncode == 0, done.stderr
@@ -573,7 +573,7 @@ def test_cli_downloads_a_hub_repository(
 def test_memory_options_are_checked_before_the_download(
     hub: type[FolderHub], tmp_path: Path, monkeypatch: pytest.MonkeyPatch, option: str, line: str
 ) -> None:
-    monkeypatch.setattr("demo_t2v.model_zoo.hub_download._LARGE_DOWNLOAD_BYTES", 10_000)
+    monkeypatch.setattr("demo_t2v.weights.hub_download._LARGE_DOWNLOAD_BYTES", 10_000)
     words = ("generate", CONTENT, "--model", "org/wan", "--device", "cpu", option)
     assert_one_line(in_process.run(tmp_path, *words), 2, line)
     assert hub.sent
@@ -602,8 +602,8 @@ def test_resumed_download_needs_space_only_for_missing_files(
 
 @pytest.mark.usefixtures("hub")
 def test_weights_that_can_stay_memory_mapped_are_downloaded(tmp_path, monkeypatch, caplog) -> None:
-    monkeypatch.setattr("demo_t2v.model_zoo.hub_download._LARGE_DOWNLOAD_BYTES", 0)
-    monkeypatch.setattr("demo_t2v.model_zoo.memory.get_ram_and_swap", lambda: 999)
+    monkeypatch.setattr("demo_t2v.weights.hub_download._LARGE_DOWNLOAD_BYTES", 0)
+    monkeypatch.setattr("demo_t2v.weights.memory.get_ram_and_swap", lambda: 999)
     words = ("generate", CONTENT, *SMALL, "--model", "org/wan", "--dtype", "float32")
     done = in_process.run(tmp_path, *words)
     assert done.returncode == 0, done.stderr
@@ -633,7 +633,7 @@ def test_a_model_that_is_too_large_is_not_downloaded(
     weights.write_bytes(len(header).to_bytes(8, "little") + header)
     os.truncate(weights, 8 + len(header) + 20 * 10**9)  # a sparse file
     monkeypatch.setattr(shutil, "disk_usage", lambda _: SimpleNamespace(free=disk * 10**9))
-    monkeypatch.setattr("demo_t2v.model_zoo.memory.get_ram_and_swap", lambda: memory * 10**9)
+    monkeypatch.setattr("demo_t2v.weights.memory.get_ram_and_swap", lambda: memory * 10**9)
     monkeypatch.setattr("demo_t2v.core.host_memory.HAS_GROWING_SWAP", False)
     words = ("generate", CONTENT, "--model", "org/wan", "--device", "cpu", "--dtype", dtype)
     done = in_process.run(tmp_path, *words)

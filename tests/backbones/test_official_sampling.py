@@ -17,8 +17,8 @@ from demo_t2v import motion_pipelines
 from demo_t2v.core.errors import ModelError
 from demo_t2v.inference.jobs import Job
 from demo_t2v.inference.manifest import MANIFEST
-from demo_t2v.loaders.model_folder import list_component_weight_files
-from demo_t2v.model_zoo.resolve import resolve
+from demo_t2v.weights.model_folder import list_component_weight_files
+from demo_t2v.weights.resolve import resolve
 from helpers import in_process
 from helpers.backbone_runs import load_runner, run, save_wan
 from helpers.community_files import original_weights

@@ -24,8 +24,6 @@ from demo_t2v.core.errors import ConfigError, ModelError
 from demo_t2v.data.clips.whole_clips import read_frames
 from demo_t2v.diffusion.schedulers import make_flow_scheduler
 from demo_t2v.inference.pipeline_calls import get_calls
-from demo_t2v.model_zoo.model import ModelInfo, get_model_info
-from demo_t2v.model_zoo.resolve import resolve
 from demo_t2v.motion_pipelines import (
     LTXConditionMotionPipeline,
     LTXMotionPipeline,
@@ -33,6 +31,8 @@ from demo_t2v.motion_pipelines import (
     WanMotionPipeline,
 )
 from demo_t2v.web.server import open_session
+from demo_t2v.weights.model import ModelInfo, get_model_info
+from demo_t2v.weights.resolve import resolve
 from helpers import in_process
 from helpers.http_server import refuse, serve
 from helpers.hub import FolderHub, hub_at
@@ -348,10 +348,10 @@ def test_cli_generates_with_ltx_video_0_9_7(tmp_path: Path) -> None:
 def test_info_reports_the_precision_of_generation_on_a_gpu(
     folder: Path, monkeypatch: pytest.MonkeyPatch, has_bfloat16: bool, dtype: str
 ) -> None:
-    for module in map(import_module, ("demo_t2v.cli.info", "demo_t2v.model_zoo.model")):
+    for module in map(import_module, ("demo_t2v.cli.info", "demo_t2v.weights.model")):
         monkeypatch.setattr(module, "resolve_device", lambda *_: ("cuda:0", "float16"))
         monkeypatch.setattr(module, "get_device_name_and_memory", lambda _: ("GPU", 16 << 30))
-    monkeypatch.setattr("demo_t2v.model_zoo.model.has_native_bfloat16", lambda _: has_bfloat16)
+    monkeypatch.setattr("demo_t2v.weights.model.has_native_bfloat16", lambda _: has_bfloat16)
     done = in_process.run(folder, "info", "--model", "wan", "--json")
     assert done.returncode == 0, done.stderr
     report = json.loads(done.stdout)

@@ -17,8 +17,8 @@ from demo_t2v.backbones.specs import (
 )
 from demo_t2v.config import InferenceConfig
 from demo_t2v.core.errors import ModelError
-from demo_t2v.model_zoo.model import ModelInfo, get_model_info
 from demo_t2v.pipeline import DemoPipeline, DemoVideoPipeline
+from demo_t2v.weights.model import ModelInfo, get_model_info
 from helpers.tiny_video_models import wan_components
 
 

@@ -13,8 +13,8 @@ from demo_t2v.data.clips.whole_clips import read_frames
 from demo_t2v.inference.input_images import attach_image_metadata
 from demo_t2v.inference.jobs import make_jobs
 from demo_t2v.inference.runner import Runner
-from demo_t2v.model_zoo.resolve import resolve
 from demo_t2v.motion_pipelines import LTXMotionPipeline, WanImageToVideoMotionPipeline
+from demo_t2v.weights.resolve import resolve
 from helpers import in_process
 from helpers.browser import Visitor, chromium, needs_chromium, served
 from helpers.program import ON_GPU, assert_one_line, run

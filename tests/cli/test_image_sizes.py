@@ -13,8 +13,8 @@ from demo_t2v.core.messages import warn_once
 from demo_t2v.inference.jobs import PromptRow, make_jobs
 from demo_t2v.inference.runner import Runner
 from demo_t2v.inference.workload import Workload
-from demo_t2v.model_zoo.resolve import resolve_for_config
 from demo_t2v.motion_pipelines import LTXMotionPipeline, WanImageToVideoMotionPipeline
+from demo_t2v.weights.resolve import resolve_for_config
 from helpers.folder_writer import store_video
 from helpers.http_server import serve
 from helpers.hub import FolderHub, hub_at
@@ -104,7 +104,7 @@ def test_a_download_is_not_refused_if_the_video_fits(prepare, root, tmp_path, mo
     (plan,) = describe_plan(prepare("tall", height=256, max_memory="64GB"))
     enough = re.search(r"about (\S+)", plan)[1]
     options = {"model": "org/wan", "height": 256, "num_frames": 1, "max_memory": enough} | source
-    monkeypatch.setattr("demo_t2v.model_zoo.hub_download._LARGE_DOWNLOAD_BYTES", 0)
+    monkeypatch.setattr("demo_t2v.weights.hub_download._LARGE_DOWNLOAD_BYTES", 0)
     handler = type("Hub", (FolderHub,), {"folder": root / "wan", "sent": []})
     with serve(handler) as address, hub_at(address, tmp_path):
         for too_large in ({"width": 832}, {"max_memory": "100MB"}):

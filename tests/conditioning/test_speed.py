@@ -28,12 +28,12 @@ from demo_t2v.evaluation.synthetic.speed import (
 )
 from demo_t2v.inference.jobs import GeneratedVideo, Job, derive_video_seed
 from demo_t2v.inference.manifest import read_manifest
-from demo_t2v.loaders.model_folder import BUILT_IN
-from demo_t2v.model_zoo.fingerprint import compute_fingerprint
-from demo_t2v.model_zoo.resolve import resolve
 from demo_t2v.pipeline import DemoPipeline
 from demo_t2v.synthetic.sprites.captions import write_caption
 from demo_t2v.synthetic.sprites.renderer import SPEEDS, Trajectory, render_clip
+from demo_t2v.weights.fingerprint import compute_fingerprint
+from demo_t2v.weights.model_folder import BUILT_IN
+from demo_t2v.weights.resolve import resolve
 from helpers import in_process
 from helpers.sensitive_model import save_sensitive_model
 

@@ -16,9 +16,9 @@ from demo_t2v.core.errors import MotionPromptError
 from demo_t2v.inference.jobs import make_jobs
 from demo_t2v.inference.manifest import read_manifest
 from demo_t2v.inference.runner import Runner
-from demo_t2v.model_zoo.memory import MemoryPlan
-from demo_t2v.model_zoo.resolve import resolve
 from demo_t2v.pipeline import DemoPipeline
+from demo_t2v.weights.memory import MemoryPlan
+from demo_t2v.weights.resolve import resolve
 from helpers import in_process
 from helpers.pipelines import changed, differ, latents_of, load_saved
 from helpers.sensitive_model import make_sensitive_pipeline, save_sensitive_model

@@ -11,7 +11,7 @@ from demo_t2v.config.inference import PresetName, get_video_settings
 from demo_t2v.core.errors import ConfigError
 from demo_t2v.inference.manifest import read_manifest
 from demo_t2v.inference.workload import Workload
-from demo_t2v.model_zoo.model import ModelInfo
+from demo_t2v.weights.model import ModelInfo
 from helpers import in_process
 
 

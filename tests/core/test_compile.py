@@ -21,10 +21,10 @@ from demo_t2v.core.build_tools import (
 )
 from demo_t2v.core.errors import ConfigError, UserError
 from demo_t2v.inference.runner import Runner
-from demo_t2v.loaders.lora import add_lora
-from demo_t2v.model_zoo.memory import MemoryPlan
-from demo_t2v.model_zoo.resolve import resolve
 from demo_t2v.pipeline import DemoPipeline
+from demo_t2v.weights.lora.demo import add_lora
+from demo_t2v.weights.memory import MemoryPlan
+from demo_t2v.weights.resolve import resolve
 from helpers import in_process
 from helpers.pipelines import changed, in_one_step, latents_of, load_saved
 from helpers.program import messages, run

@@ -25,10 +25,10 @@ from demo_t2v.core.host_memory import get_ram
 from demo_t2v.inference.backends.ray_data import run_on_ray
 from demo_t2v.inference.jobs import make_jobs
 from demo_t2v.inference.runner import Runner
-from demo_t2v.model_zoo.memory import iter_plans
-from demo_t2v.model_zoo.resolve import load_pipeline, resolve
 from demo_t2v.models.unet import DemoUNet
 from demo_t2v.pipeline import DemoPipeline
+from demo_t2v.weights.memory import iter_plans
+from demo_t2v.weights.resolve import load_pipeline, resolve
 from helpers import in_process
 
 pytestmark = pytest.mark.usefixtures("auto_device")

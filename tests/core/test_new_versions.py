@@ -14,11 +14,11 @@ from demo_t2v.core.errors import UserError
 from demo_t2v.core.launch import exit_process
 from demo_t2v.evaluation.extractors.i3d import I3D
 from demo_t2v.evaluation.extractors.inception import InceptionV3
-from demo_t2v.loaders.file_sources import find_file
-from demo_t2v.loaders.lora_files import find_lora_file
-from demo_t2v.model_zoo.convert.files import read_torch_file
-from demo_t2v.model_zoo.resolve import resolve
 from demo_t2v.pipeline import DemoPipeline
+from demo_t2v.weights.convert.files import read_torch_file
+from demo_t2v.weights.lora.files import find_lora_file
+from demo_t2v.weights.resolve import resolve
+from demo_t2v.weights.sources import find_file
 from helpers.tiny_i3d import write_tiny_i3d
 
 

@@ -15,8 +15,8 @@ from demo_t2v.diffusion import caching
 from demo_t2v.diffusion.caching import CacheConfig, CacheName, CachingMixin, PassCache
 from demo_t2v.diffusion.guidance import ContentMotionGuidance, GuidanceScale
 from demo_t2v.inference.runner import Runner
-from demo_t2v.model_zoo.resolve import resolve
 from demo_t2v.pipeline import DemoPipeline
+from demo_t2v.weights.resolve import resolve
 from helpers import in_process
 from helpers.pipelines import changed, differ, in_one_step, latents_of, seeded
 from helpers.tiny_networks import tiny_unet

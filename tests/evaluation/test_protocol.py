@@ -44,9 +44,9 @@ from demo_t2v.inference.jobs import derive_video_seed
 from demo_t2v.inference.manifest import read_manifest
 from demo_t2v.inference.outputs import OutputFolder
 from demo_t2v.inference.runner import Runner
-from demo_t2v.model_zoo.resolve import resolve
 from demo_t2v.pipeline import DemoPipeline
 from demo_t2v.synthetic.sprites.renderer import render_clip, sample_trajectory
+from demo_t2v.weights.resolve import resolve
 from helpers import in_process, program
 from helpers.backbone_runs import save_wan
 from helpers.numbered_videos import numbers, write_numbered

@@ -36,11 +36,11 @@ from demo_t2v.evaluation.videos import VideoClip
 from demo_t2v.inference.jobs import derive_video_seed
 from demo_t2v.inference.prompt_files import read_prompts
 from demo_t2v.inference.runner import Runner
-from demo_t2v.loaders.model_folder import BUILT_IN
-from demo_t2v.model_zoo.resolve import resolve
 from demo_t2v.synthetic.sprites.classifier import VideoClassification
 from demo_t2v.synthetic.sprites.renderer import OBJECTS, SHEET, render_clip, sample_trajectory
 from demo_t2v.synthetic.sprites.sampling import is_held_out_pair
+from demo_t2v.weights.model_folder import BUILT_IN
+from demo_t2v.weights.resolve import resolve
 from helpers.in_process import run
 from helpers.processes import descendants, needs_proc, started
 from helpers.program import ENVIRONMENT, PYTHON, TIMEOUT, assert_one_line

@@ -5,7 +5,7 @@ from pathlib import Path
 from diffusers import AutoencoderKL, DDIMScheduler, UNet3DConditionModel
 from transformers import CLIPTextConfig, CLIPTextModel
 
-from demo_t2v.model_zoo.resolve import load_pipeline
+from demo_t2v.weights.resolve import load_pipeline
 from helpers.tiny_networks import shake
 
 

@@ -10,7 +10,7 @@ from demo_t2v.inference.planning import plan_videos
 from demo_t2v.inference.records import RECORD_VERSION, make_record
 from demo_t2v.inference.request import Request
 from demo_t2v.inference.storage import open_folder
-from demo_t2v.model_zoo.resolve import resolve
+from demo_t2v.weights.resolve import resolve
 
 
 @cache

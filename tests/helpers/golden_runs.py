@@ -6,16 +6,16 @@ import torch
 
 from demo_t2v.diffusion.guidance import make_guidance
 from demo_t2v.losses.motion import diffusion_loss, video_motion_loss
-from demo_t2v.model_zoo.convert.importer import convert, make_modelscope_scheduler
-from demo_t2v.model_zoo.convert.key_maps import (
+from demo_t2v.models.unet import DemoUNet
+from demo_t2v.pipeline import DemoPipeline
+from demo_t2v.weights.convert.importer import convert, make_modelscope_scheduler
+from demo_t2v.weights.convert.key_maps import (
     AUTOENCODER_PREFIX,
     build_vae_from_state_dict,
     convert_unet_from_official,
     convert_unet_to_official,
     convert_vae_from_official,
 )
-from demo_t2v.models.unet import DemoUNet
-from demo_t2v.pipeline import DemoPipeline
 from helpers.golden import (
     LATENTS,
     make_input,

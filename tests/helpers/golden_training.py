@@ -9,14 +9,14 @@ from torch.optim.optimizer import register_optimizer_step_pre_hook
 
 from demo_t2v.config import load
 from demo_t2v.losses.optical_flow import Raft
-from demo_t2v.model_zoo.convert.exporter import export
-from demo_t2v.model_zoo.convert.importer import convert
-from demo_t2v.model_zoo.convert.key_maps import map_official_names
-from demo_t2v.model_zoo.convert.openclip import convert_to_openclip
 from demo_t2v.training.config import AnyTrainConfig
 from demo_t2v.training.preflight import prepare_config
 from demo_t2v.training.tasks import make_task
 from demo_t2v.training.trainer import train
+from demo_t2v.weights.convert.exporter import export
+from demo_t2v.weights.convert.importer import convert
+from demo_t2v.weights.convert.key_maps import map_official_names
+from demo_t2v.weights.convert.openclip import convert_to_openclip
 from helpers.golden import DATA, write_weights
 from helpers.golden_training_setup import (
     SETUP,

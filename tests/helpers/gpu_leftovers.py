@@ -13,10 +13,10 @@ from PIL import Image
 from demo_t2v.config import InferenceConfig
 from demo_t2v.inference.jobs import make_jobs
 from demo_t2v.inference.runner import CancelledError, Runner
-from demo_t2v.model_zoo.resolve import resolve
 from demo_t2v.pipeline import DemoPipeline
 from demo_t2v.training.sample_videos import PreviewGenerator
 from demo_t2v.training.trainer import train
+from demo_t2v.weights.resolve import resolve
 from fake_gpu import KIND, gpu
 from helpers.short_runs import DISTILLED, UNET, make_config
 from helpers.stages import prepared_task

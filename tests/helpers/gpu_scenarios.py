@@ -26,12 +26,12 @@ from demo_t2v.core.errors import ModelError
 from demo_t2v.data.video import write_video
 from demo_t2v.inference.jobs import make_jobs
 from demo_t2v.inference.runner import Runner
-from demo_t2v.model_zoo import memory
-from demo_t2v.model_zoo.model import resolve_device_for
-from demo_t2v.model_zoo.resolve import resolve
 from demo_t2v.pipeline import DemoPipeline
 from demo_t2v.training.lora_config import write_lora_config
 from demo_t2v.web.server import open_session
+from demo_t2v.weights import memory
+from demo_t2v.weights.model import resolve_device_for
+from demo_t2v.weights.resolve import resolve
 from fake_gpu import KIND, gpu, install
 from helpers import in_process, loras
 from helpers.backbone_runs import save_wan

@@ -14,9 +14,9 @@ import torch
 from torch import Tensor
 from transformers import CLIPConfig, CLIPModel
 
-from demo_t2v.model_zoo.convert.key_maps import AUTOENCODER_PREFIX, convert_unet_to_official
-from demo_t2v.model_zoo.convert.openclip import convert_to_openclip
 from demo_t2v.models.unet import DemoUNet
+from demo_t2v.weights.convert.key_maps import AUTOENCODER_PREFIX, convert_unet_to_official
+from demo_t2v.weights.convert.openclip import convert_to_openclip
 from helpers.golden import manifest
 
 FULL_TEXT = {"hidden_size": 1024, "intermediate_size": 4096, "num_attention_heads": 16}

@@ -9,8 +9,8 @@ from typing import Any
 import pytest
 
 from demo_t2v.cli import main
-from demo_t2v.model_zoo.convert import key_maps
 from demo_t2v.models.unet import DemoUNet
+from demo_t2v.weights.convert import key_maps
 from helpers import published_layout
 from helpers.published_layout import BASE, DEMO
 

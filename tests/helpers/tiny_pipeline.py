@@ -3,9 +3,9 @@
 from diffusers import AutoencoderKL, DDIMScheduler
 from transformers import CLIPTextConfig, CLIPTextModel
 
-from demo_t2v.model_zoo.convert.importer import make_modelscope_scheduler
 from demo_t2v.pipeline import DemoPipeline
 from demo_t2v.training.tasks.clip import train_tokenizer
+from demo_t2v.weights.convert.importer import make_modelscope_scheduler
 from helpers.tiny_networks import CAPTIONS, shake, tiny_unet
 
 

@@ -15,11 +15,11 @@ from demo_t2v.conditioning.motion_text import parse_motion_prompt
 from demo_t2v.conditioning.vocabulary import Vocabulary
 from demo_t2v.config import InferenceConfig
 from demo_t2v.inference.default_model import choose_model, select_default_model, substitute_prompt
-from demo_t2v.loaders.model_folder import BUILT_IN
 from demo_t2v.synthetic.sprites.captions import write_caption
 from demo_t2v.synthetic.sprites.renderer import MOTIONS, OBJECTS
 from demo_t2v.synthetic.toys.captions import list_canonical_captions
 from demo_t2v.synthetic.toys.renderer import CHARACTERS
+from demo_t2v.weights.model_folder import BUILT_IN
 
 VOCABULARIES: dict[str, Any] = {
     name: Vocabulary.read(BUILT_IN[name]) for name in ("tiny", "sprites")

@@ -12,9 +12,9 @@ from demo_t2v.cli import app, prompt_loop
 from demo_t2v.config import InferenceConfig
 from demo_t2v.evaluation.synthetic import benchmark
 from demo_t2v.inference.jobs import JobFailure, make_jobs
-from demo_t2v.model_zoo.model import ModelInfo
 from demo_t2v.models.unet import DemoUNet
 from demo_t2v.web.server import open_session
+from demo_t2v.weights.model import ModelInfo
 from helpers import in_process
 from helpers.backbone_runs import load_runner, save_wan
 from helpers.lifetimes import without_automatic_collection

@@ -17,9 +17,9 @@ from demo_t2v.backbones.activations import DENOISING_COMPONENTS, TEXT_COMPONENTS
 from demo_t2v.config import InferenceConfig
 from demo_t2v.inference.jobs import make_jobs
 from demo_t2v.inference.runner import Runner
-from demo_t2v.model_zoo.memory import MemoryPlan
-from demo_t2v.model_zoo.resolve import load_pipeline, resolve
 from demo_t2v.pipeline import DemoPipeline
+from demo_t2v.weights.memory import MemoryPlan
+from demo_t2v.weights.resolve import load_pipeline, resolve
 from helpers import in_process
 from helpers.pipelines import latents_of, seeded
 from helpers.program import messages

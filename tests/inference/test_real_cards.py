@@ -12,9 +12,9 @@ from demo_t2v.inference.jobs import make_jobs
 from demo_t2v.inference.placement import plan_jobs
 from demo_t2v.inference.runner import Runner
 from demo_t2v.inference.workload import Workload
-from demo_t2v.model_zoo import memory
-from demo_t2v.model_zoo.resolve import resolve
 from demo_t2v.training import lora_config
+from demo_t2v.weights import memory
+from demo_t2v.weights.resolve import resolve
 from helpers.program import ROOT
 from helpers.sensitive_model import save_sensitive_model
 from helpers.systems import needs_sparse_files

@@ -29,9 +29,9 @@ from demo_t2v.inference.jobs import (
 )
 from demo_t2v.inference.prompt_embeds import encode_prompts
 from demo_t2v.inference.runner import CancelledError, Runner, StepState
-from demo_t2v.model_zoo.convert.importer import make_modelscope_scheduler
-from demo_t2v.model_zoo.resolve import resolve
 from demo_t2v.pipeline import DemoPipeline
+from demo_t2v.weights.convert.importer import make_modelscope_scheduler
+from demo_t2v.weights.resolve import resolve
 from helpers.pipelines import changed, in_one_step
 from helpers.sensitive_model import make_sensitive_pipeline
 

@@ -10,9 +10,9 @@ from einops import rearrange
 from torch import Tensor, nn
 from torch.nn import functional as F
 
-from demo_t2v.model_zoo.convert.key_maps import convert_unet_from_official, convert_unet_to_official
 from demo_t2v.models.attention import TransformerBlock
 from demo_t2v.models.unet import DemoUNet
+from demo_t2v.weights.convert.key_maps import convert_unet_from_official, convert_unet_to_official
 from helpers.golden import manifest, recorded, relative_error
 from helpers.golden_runs import official_state, run_full_unet, run_small_unet
 from helpers.tiny_networks import tiny_unet, without_motion

@@ -4,8 +4,8 @@ import pytest
 import torch
 from diffusers import AutoencoderKL
 
-from demo_t2v.model_zoo.convert.key_maps import build_modelscope_vae
 from demo_t2v.pipeline import DemoPipeline
+from demo_t2v.weights.convert.key_maps import build_modelscope_vae
 
 
 def make_pipeline(vae):

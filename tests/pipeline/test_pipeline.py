@@ -22,9 +22,9 @@ from torch import Tensor, nn
 from demo_t2v.conditioning.vocabulary import Vocabulary
 from demo_t2v.diffusion.guidance import make_guidance
 from demo_t2v.inference.modular_blocks import DemoBlocks
-from demo_t2v.model_zoo.model import get_model_info, read_defaults
-from demo_t2v.model_zoo.resolve import load_pipeline
 from demo_t2v.pipeline import DemoPipeline
+from demo_t2v.weights.model import get_model_info, read_defaults
+from demo_t2v.weights.resolve import load_pipeline
 from helpers.pipelines import (
     changed,
     differ,

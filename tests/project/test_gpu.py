@@ -15,8 +15,8 @@ from PIL import Image
 from yaml import safe_dump
 
 from demo_t2v.inference.runner import Runner
-from demo_t2v.model_zoo.memory import OVERHEAD, RESERVE
 from demo_t2v.motion_pipelines import LTXMotionPipeline, WanMotionPipeline
+from demo_t2v.weights.memory import OVERHEAD, RESERVE
 from helpers import in_process
 from helpers.numbered_videos import write_numbered
 from helpers.program import ENVIRONMENT, ON_GPU, PYTHON, ROOT, TIMEOUT, build_python_path, run

@@ -11,7 +11,7 @@ import pytest
 import torch
 
 import check_device
-from demo_t2v.model_zoo.convert import importer
+from demo_t2v.weights.convert import importer
 from helpers import in_process
 from helpers.http_server import serve
 from helpers.hub import FolderHub, hub_at

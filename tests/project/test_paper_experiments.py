@@ -19,10 +19,10 @@ from demo_t2v.cli.options import collect_explicit_options
 from demo_t2v.config import InferenceConfig, load, read_json
 from demo_t2v.config.inference import get_video_settings
 from demo_t2v.evaluation.benchmark_config import split_overrides
-from demo_t2v.model_zoo.resolve import resolve
 from demo_t2v.training.config import AnyTrainConfig
 from demo_t2v.training.distributed.deepspeed_config import apply_deepspeed_config
 from demo_t2v.training.metrics_file import read_records
+from demo_t2v.weights.resolve import resolve
 from helpers import in_process, program, published_layout
 from helpers.program import ROOT
 from helpers.published_layout import BASE, NEGATIVE_PROMPT

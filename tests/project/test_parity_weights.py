@@ -15,7 +15,7 @@ from filelock import FileLock
 from PIL import Image
 
 from check_device import parse_options as parse_like_generate
-from demo_t2v.model_zoo.convert.files import OfficialFiles
+from demo_t2v.weights.convert.files import OfficialFiles
 from helpers.program import COMMAND, PYTHON, ROOT, build_python_path
 from helpers.released_checkout import write_models
 from helpers.shallow_layout import use_shallow_unet

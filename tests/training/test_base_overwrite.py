@@ -7,10 +7,10 @@ import pytest
 
 from demo_t2v.core.errors import ConfigError
 from demo_t2v.core.messages import warn_once
-from demo_t2v.loaders.model_folder import WEIGHT_NAME
 from demo_t2v.training.preflight import prepare_config
 from demo_t2v.training.run import train_stage
 from demo_t2v.training.trainer import train
+from demo_t2v.weights.model_folder import WEIGHT_NAME
 from helpers import in_process
 from helpers.numbered_videos import write_numbered
 from helpers.short_runs import DISTILLED, RUNS, UNET, make_config

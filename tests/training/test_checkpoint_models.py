@@ -14,10 +14,10 @@ from safetensors.torch import load_file, save_file
 
 from demo_t2v.conditioning.vocabulary import Vocabulary
 from demo_t2v.core.errors import ModelError
-from demo_t2v.loaders.model_folder import WEIGHT_NAME
-from demo_t2v.model_zoo.fingerprint import get_cache_root
-from demo_t2v.model_zoo.resolve import load_pipeline, resolve
 from demo_t2v.pipeline import DemoPipeline
+from demo_t2v.weights.fingerprint import get_cache_root
+from demo_t2v.weights.model_folder import WEIGHT_NAME
+from demo_t2v.weights.resolve import load_pipeline, resolve
 from helpers import in_process
 from helpers.pipelines import differ, latents_of
 from helpers.program import assert_one_line, slashes

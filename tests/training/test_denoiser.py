@@ -13,9 +13,6 @@ from pydantic import TypeAdapter
 
 from demo_t2v.core.errors import ConfigError
 from demo_t2v.diffusion.schedulers import ModelScopeDDIMScheduler
-from demo_t2v.model_zoo.convert import download
-from demo_t2v.model_zoo.convert.importer import make_modelscope_scheduler
-from demo_t2v.model_zoo.model import read_defaults
 from demo_t2v.pipeline import DemoPipeline
 from demo_t2v.synthetic.sprites.captions import parse_motion_phrase
 from demo_t2v.training import requirements
@@ -28,6 +25,9 @@ from demo_t2v.training.tasks.pretrained import (
     make_noise_scheduler,
 )
 from demo_t2v.training.trainer import train
+from demo_t2v.weights.convert import download
+from demo_t2v.weights.convert.importer import make_modelscope_scheduler
+from demo_t2v.weights.model import read_defaults
 from helpers.stages import DENOISER, load, prepared_task
 
 pytestmark = pytest.mark.usefixtures("cached_loading", "small_chunks")

@@ -26,13 +26,13 @@ from demo_t2v.diffusion.distillation import (
 )
 from demo_t2v.diffusion.schedulers import check_scheduler, make_scheduler, set_timesteps
 from demo_t2v.inference.manifest import read_manifest
-from demo_t2v.loaders.lora import merge_lora
-from demo_t2v.loaders.model_folder import BUILT_IN, WEIGHT_NAME
-from demo_t2v.model_zoo.resolve import ModelError, load_pipeline, resolve
 from demo_t2v.pipeline import DemoPipeline
 from demo_t2v.training.config import DenoiserTrainConfig
 from demo_t2v.training.tasks.pretrained import make_noise_scheduler
 from demo_t2v.training.trainer import train
+from demo_t2v.weights.lora.demo import merge_lora
+from demo_t2v.weights.model_folder import BUILT_IN, WEIGHT_NAME
+from demo_t2v.weights.resolve import ModelError, load_pipeline, resolve
 from helpers import in_process
 from helpers.pipelines import differ, latents_of
 from helpers.program import ENVIRONMENT, ROOT, TIMEOUT

@@ -17,13 +17,13 @@ from demo_t2v.cli import training_display
 from demo_t2v.config import load
 from demo_t2v.core.errors import UserError
 from demo_t2v.core.messages import warn_once
-from demo_t2v.model_zoo.resolve import resolve
 from demo_t2v.training.config import DenoiserTrainConfig, resolve_models
 from demo_t2v.training.networks import has_motion_branch
 from demo_t2v.training.preflight import prepare_config
 from demo_t2v.training.provenance import fingerprint_sources
 from demo_t2v.training.run import RunListener
 from demo_t2v.training.settings import RunRequest
+from demo_t2v.weights.resolve import resolve
 from helpers import in_process
 from helpers.http_server import refuse
 from helpers.hub import hub_at

@@ -8,8 +8,8 @@ from unittest.mock import Mock
 
 import pytest
 
-from demo_t2v.loaders.model_folder import WEIGHT_NAME
 from demo_t2v.training.run import train_stage
+from demo_t2v.weights.model_folder import WEIGHT_NAME
 from helpers.short_runs import UNET, make_config
 from helpers.systems import needs_symlinks
 from helpers.tiny_task import run

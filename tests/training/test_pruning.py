@@ -10,12 +10,12 @@ from unittest.mock import Mock
 import pytest
 
 from demo_t2v.config import load
-from demo_t2v.loaders.model_folder import WEIGHT_NAME
 from demo_t2v.training.checkpointing import validate_checkpoint
 from demo_t2v.training.config import AnyTrainConfig
 from demo_t2v.training.distributed.base import Engine
 from demo_t2v.training.pruning import select_kept_steps
 from demo_t2v.training.trainer import train
+from demo_t2v.weights.model_folder import WEIGHT_NAME
 from helpers.program import ROOT
 from helpers.systems import needs_symlinks
 from helpers.tiny_task import TinyTask

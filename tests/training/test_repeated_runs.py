@@ -13,10 +13,10 @@ from demo_t2v.core.checkpoint_state import SourceModel
 from demo_t2v.core.errors import ConfigError
 from demo_t2v.core.messages import warn_once
 from demo_t2v.data.video import write_video
-from demo_t2v.loaders.lora_files import METADATA
-from demo_t2v.loaders.model_folder import BUILT_IN, WEIGHT_NAME
 from demo_t2v.training.config import DenoiserTrainConfig, resolve_models
 from demo_t2v.training.provenance import check_sources, fingerprint_sources, pin_recorded_models
+from demo_t2v.weights.lora.files import METADATA
+from demo_t2v.weights.model_folder import BUILT_IN, WEIGHT_NAME
 from helpers import in_process
 
 pytestmark = pytest.mark.usefixtures("quick_models")
@@ -191,7 +191,7 @@ def test_built_in_model_does_not_replace_a_local_base(flat_folder, tmp_path, mon
 def test_new_folder_does_not_replace_a_hub_model(flat_folder, tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
     snapshot = shutil.copytree(flat_folder, tmp_path / "models--org--name/snapshots/0123")
-    monkeypatch.setattr("demo_t2v.model_zoo.hub_download.download", lambda *_: snapshot)
+    monkeypatch.setattr("demo_t2v.weights.hub_download.download", lambda *_: snapshot)
     recorded = record_sources("org/name")
     Path("org/name").mkdir(parents=True)
     assert record_sources("org/name", recorded) == recorded

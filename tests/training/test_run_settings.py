@@ -17,9 +17,9 @@ from demo_t2v.config import load
 from demo_t2v.core.errors import ConfigError
 from demo_t2v.core.run_folder import RunFolder
 from demo_t2v.data.video import write_video
-from demo_t2v.loaders.model_folder import WEIGHT_NAME
 from demo_t2v.training.config import AnyTrainConfig, DenoiserTrainConfig
 from demo_t2v.training.settings import load_run
+from demo_t2v.weights.model_folder import WEIGHT_NAME
 from helpers import in_process
 from helpers.program import ROOT
 from helpers.run_model import CONFIG, WEIGHTS, SumTask, read_weight

@@ -14,14 +14,14 @@ from safetensors import safe_open
 
 from demo_t2v.config import load
 from demo_t2v.data.video import write_video
-from demo_t2v.loaders.base_model import find_built_in_base
-from demo_t2v.loaders.model_folder import BUILT_IN, WEIGHT_NAME
-from demo_t2v.model_zoo.resolve import resolve
 from demo_t2v.training import lora_config
 from demo_t2v.training.config import AnyTrainConfig, MotionTokenTrainConfig
 from demo_t2v.training.lora_config import write_lora_config
 from demo_t2v.training.motion_tokens import has_interrupted_run, learn_motion_token
 from demo_t2v.visualization.grids import FRAME_HEIGHT, GAP
+from demo_t2v.weights.base_model import find_built_in_base
+from demo_t2v.weights.model_folder import BUILT_IN, WEIGHT_NAME
+from demo_t2v.weights.resolve import resolve
 from helpers import in_process
 from helpers.program import assert_one_line
 

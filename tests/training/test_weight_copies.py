@@ -9,12 +9,12 @@ import torch
 from safetensors.torch import load_file, save_file
 
 from demo_t2v.config import load
-from demo_t2v.model_zoo.checkpoint_pipeline import load_checkpoint
 from demo_t2v.models.state_dicts import is_finite
 from demo_t2v.training.config import AnyTrainConfig
 from demo_t2v.training.distributed.engines import make_engine
 from demo_t2v.training.tasks import make_task
 from demo_t2v.training.tasks.pretrained import make_denoiser
+from demo_t2v.weights.checkpoint_pipeline import load_checkpoint
 from helpers.live_bytes import LiveBytes
 
 CONFIG = {

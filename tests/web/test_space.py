@@ -18,9 +18,9 @@ import yaml
 from packaging.requirements import Requirement
 
 from demo_t2v.backbones.activations import ComponentInfo
-from demo_t2v.model_zoo.resolve import resolve
 from demo_t2v.web import zero_gpu
 from demo_t2v.web.request import BASIC_FIELDS, GenerationRequest
+from demo_t2v.weights.resolve import resolve
 from helpers.http_server import serve
 from helpers.program import ENVIRONMENT, PYTHON, ROOT, build_python_path
 from helpers.reference_packages import FOLDER, needs_references

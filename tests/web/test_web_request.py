@@ -16,7 +16,6 @@ from demo_t2v.core.shell import split_command
 from demo_t2v.inference.grid import PromptGrid
 from demo_t2v.inference.jobs import make_jobs
 from demo_t2v.inference.workload import Workload
-from demo_t2v.model_zoo.resolve import resolve
 from demo_t2v.web.examples import (
     EXAMPLES,
     TINY_EXAMPLES,
@@ -28,6 +27,7 @@ from demo_t2v.web.examples import (
 from demo_t2v.web.fields import NumberField, RequestError
 from demo_t2v.web.request import BASIC_FIELDS, SAMPLING_FIELDS, TABS, FormSpec, GenerationRequest
 from demo_t2v.web.timeline_editor import find_row_error
+from demo_t2v.weights.resolve import resolve
 from helpers import in_process
 from helpers.systems import IS_WINDOWS, needs_bash
 

@@ -1,7 +1,7 @@
 """Estimate each backbone's activation memory from its configs, without importing torch.
 
 The formulas are fitted to the tensor sizes of full-size models (`scripts/gpu/memory.py`) and small
-models (`tests/model_zoo/test_memory.py`). Attention is assumed to use fused kernels, which do not
+models (`tests/weights/test_memory.py`). Attention is assumed to use fused kernels, which do not
 materialize the score matrix.
 """
 

@@ -14,11 +14,11 @@ from demo_t2v.core.atomic_io import check_path_unused
 from demo_t2v.core.errors import ModelError, UserError
 from demo_t2v.core.messages import silence_library_logs
 from demo_t2v.core.run_folder import MODEL_INDEX
-from demo_t2v.loaders.file_sources import is_official_checkpoint
-from demo_t2v.model_zoo.hub_download import download
-from demo_t2v.model_zoo.readers import HUB_ID
-from demo_t2v.model_zoo.resolve import resolve, resolve_training_output
-from demo_t2v.model_zoo.training_runs import (
+from demo_t2v.weights.hub_download import download
+from demo_t2v.weights.readers import HUB_ID
+from demo_t2v.weights.resolve import resolve, resolve_training_output
+from demo_t2v.weights.sources import is_official_checkpoint
+from demo_t2v.weights.training_runs import (
     Checkpoint,
     check_run_output_exists,
     find_latest_weights,
@@ -90,15 +90,15 @@ def convert(
     check_path_unused(out)  # before anything is downloaded or read
     with progress_bar("converting", None):
         if for_servers:
-            from demo_t2v.model_zoo.server_folder import check_servable, write_server_folder
+            from demo_t2v.weights.server_folder import check_servable, write_server_folder
 
             write_server_folder(resolve(source.as_posix(), check_index=check_servable).folder, out)
         elif published:
-            from demo_t2v.model_zoo.convert.exporter import export
+            from demo_t2v.weights.convert.exporter import export
 
             export(_resolve_checkpoint(source, base), out, clip, base)
         elif is_lora(source):
-            from demo_t2v.model_zoo.convert.lora_export import export_lora
+            from demo_t2v.weights.convert.lora_export import export_lora
 
             if start_motion:
                 raise UserError(f"--start-motion requires a base model, but {source} is a LoRA.")
@@ -110,12 +110,12 @@ def convert(
                     "Remove --start-motion."
                 )
             folder = resolve_training_output(checkpoint.files[-1], base=base)
-            from demo_t2v.model_zoo.checkpoint_pipeline import save_model_copy
+            from demo_t2v.weights.checkpoint_pipeline import save_model_copy
 
             save_model_copy(folder, out, (dtype or Precision.float32).value)
         else:
-            from demo_t2v.model_zoo.convert.importer import check_convertible
-            from demo_t2v.model_zoo.convert.importer import convert as convert_files
+            from demo_t2v.weights.convert.importer import check_convertible
+            from demo_t2v.weights.convert.importer import convert as convert_files
 
             name = source.as_posix()  # may be a Hub ID
             if HUB_ID.fullmatch(name) and not source.exists() and not is_official_checkpoint(name):
@@ -139,6 +139,6 @@ def _resolve_checkpoint(source: Path, base: Path | None) -> Path:
 
 def is_lora(source: Path) -> bool:
     """Return True if `source` is a LoRA file or folder rather than a model."""
-    from demo_t2v.loaders import lora_files  # imports diffusers
+    from demo_t2v.weights.lora import files as lora_files  # imports diffusers
 
     return lora_files.is_lora(source) and not (source.is_file() and is_training_output(source))

@@ -19,9 +19,9 @@ from demo_t2v.core.errors import ConfigError
 from demo_t2v.core.shell import split_command
 from demo_t2v.evaluation.errors import prefix_errors
 from demo_t2v.inference.default_model import select_default_model
-from demo_t2v.loaders.model_folder import DEFAULT_MODEL
-from demo_t2v.model_zoo.resolve import resolve, select_weights_version
 from demo_t2v.synthetic import DEFAULT_DATASET
+from demo_t2v.weights.model_folder import DEFAULT_MODEL
+from demo_t2v.weights.resolve import resolve, select_weights_version
 
 if TYPE_CHECKING:
     from demo_t2v.evaluation.synthetic.disentanglement import DistanceSummary, VariantResult

@@ -45,9 +45,9 @@ def download(
     """
     with progress_bar("starting", None):
         from demo_t2v.losses.raft_weights import download_default_weights
-        from demo_t2v.model_zoo.convert.download import HUB_FILES, DownloadError, describe_licenses
-        from demo_t2v.model_zoo.convert.download import download as download_files
-        from demo_t2v.model_zoo.convert.folder_download import download_to_folder
+        from demo_t2v.weights.convert.download import HUB_FILES, DownloadError, describe_licenses
+        from demo_t2v.weights.convert.download import download as download_files
+        from demo_t2v.weights.convert.folder_download import download_to_folder
 
     requested = models or [OfficialModel.demo]
     files: dict[str, tuple[str, ...]] = {}

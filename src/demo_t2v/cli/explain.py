@@ -26,7 +26,7 @@ from demo_t2v.inference.jobs import check_prompt, join_motion_options, make_prom
 from demo_t2v.inference.outputs import move_to_free_name
 from demo_t2v.inference.request import check_speed
 from demo_t2v.inference.routing import find_video_model
-from demo_t2v.model_zoo.resolve import resolve, select_weights_version
+from demo_t2v.weights.resolve import resolve, select_weights_version
 
 _DEFAULT_OUT: Final = Path("explanation.png")
 _UNSUPPORTED: Final = {"format", "cache", *IMPLIED_SETTINGS}

@@ -25,11 +25,9 @@ from demo_t2v.core.atomic_io import path_exists
 from demo_t2v.core.devices import get_device_name_and_memory, resolve_device
 from demo_t2v.core.run_folder import EMA_WEIGHTS, MODEL_INDEX, RAW_WEIGHTS, STATE_FILE
 from demo_t2v.inference.default_model import select_default_model
-from demo_t2v.loaders.base_model import identify_built_in_model
-from demo_t2v.loaders.file_sources import OFFICIAL_REPOSITORIES
-from demo_t2v.loaders.lora_record import LoraRecord
-from demo_t2v.loaders.model_folder import BUILT_IN, DEFAULT_MODEL
-from demo_t2v.model_zoo.memory import (
+from demo_t2v.weights.base_model import identify_built_in_model
+from demo_t2v.weights.lora_record import LoraRecord
+from demo_t2v.weights.memory import (
     build_batch_spec,
     collect_component_infos,
     estimate_peak_memory,
@@ -37,12 +35,14 @@ from demo_t2v.model_zoo.memory import (
     get_weight_bytes,
     iter_plans,
 )
-from demo_t2v.model_zoo.model import ModelInfo, resolve_device_for
-from demo_t2v.model_zoo.resolve import resolve_for_config
-from demo_t2v.model_zoo.training_runs import Checkpoint
+from demo_t2v.weights.model import ModelInfo, resolve_device_for
+from demo_t2v.weights.model_folder import BUILT_IN, DEFAULT_MODEL
+from demo_t2v.weights.resolve import resolve_for_config
+from demo_t2v.weights.sources import OFFICIAL_REPOSITORIES
+from demo_t2v.weights.training_runs import Checkpoint
 
 if TYPE_CHECKING:
-    from demo_t2v.model_zoo.lora_info import LoraInfo
+    from demo_t2v.weights.lora.info import LoraInfo
 
 
 @add_config_options(
@@ -72,7 +72,7 @@ def info(
         has_model = (path / STATE_FILE).is_file() and Checkpoint.read(path).is_complete_model
     lora_info = None
     if lora is not None:
-        from demo_t2v.model_zoo.lora_info import LoraInfo  # imports diffusers
+        from demo_t2v.weights.lora.info import LoraInfo  # imports diffusers
 
         lora_info = LoraInfo.read(lora)
     report: dict[str, Any] = {}
@@ -97,7 +97,7 @@ def info(
 def _is_local_lora(path: Path) -> bool:
     if path.as_posix() in BUILT_IN or not path_exists(path) or path_exists(path / MODEL_INDEX):
         return False
-    from demo_t2v.loaders.lora_files import is_lora  # imports diffusers
+    from demo_t2v.weights.lora.files import is_lora  # imports diffusers
 
     is_checkpoint_file = path.name in (RAW_WEIGHTS, EMA_WEIGHTS)  # these have LoRA keys too
     return not is_checkpoint_file and is_lora(path)
@@ -113,8 +113,8 @@ def _build_lora_report(lora: LoraInfo) -> dict[str, Any]:
 def _describe_model(config: InferenceConfig) -> Iterator[ModelInfo]:
     """Resolve the model, or describe an official model from its architecture if it is missing."""
     if config.model in OFFICIAL_REPOSITORIES and not Path(config.model).exists():
-        from demo_t2v.model_zoo.convert.architecture import describe_official_model  # imports torch
-        from demo_t2v.model_zoo.convert.download import is_downloaded
+        from demo_t2v.weights.convert.architecture import describe_official_model  # imports torch
+        from demo_t2v.weights.convert.download import is_downloaded
 
         if not is_downloaded(config.model):
             with TemporaryDirectory() as folder:

@@ -21,9 +21,9 @@ from demo_t2v.inference.default_model import (
     route_prompt,
 )
 from demo_t2v.inference.routing import find_video_model
-from demo_t2v.loaders.model_folder import DEFAULT_MODEL, FORMER_DEFAULT_MODEL
-from demo_t2v.model_zoo.fingerprint import get_cache_root
-from demo_t2v.model_zoo.resolve import resolve
+from demo_t2v.weights.fingerprint import get_cache_root
+from demo_t2v.weights.model_folder import DEFAULT_MODEL, FORMER_DEFAULT_MODEL
+from demo_t2v.weights.resolve import resolve
 
 if TYPE_CHECKING:
     from demo_t2v.training.config import MotionTokenTrainConfig

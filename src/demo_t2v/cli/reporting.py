@@ -22,7 +22,7 @@ from demo_t2v.inference.jobs import (
     describe_job,
 )
 from demo_t2v.inference.workload import GenerationObserver, GenerationSummary, Workload
-from demo_t2v.model_zoo.memory import format_size
+from demo_t2v.weights.memory import format_size
 
 
 @contextmanager

@@ -11,7 +11,7 @@ from demo_t2v.core.messages import warn_once
 from demo_t2v.evaluation.results import format_subject
 from demo_t2v.inference.manifest import read_manifest
 from demo_t2v.inference.request import build_manifest_settings
-from demo_t2v.model_zoo.model import ModelInfo
+from demo_t2v.weights.model import ModelInfo
 
 NAME_LENGTH: Final = 40
 

@@ -26,24 +26,24 @@ from demo_t2v.evaluation.synthetic.score import PAIRS, ScoreReport, compute_accu
 from demo_t2v.evaluation.templates import render_template
 from demo_t2v.inference.manifest import read_manifest
 from demo_t2v.inference.records import SETTINGS, find_differences
-from demo_t2v.loaders.file_sources import OFFICIAL_REPOSITORIES
-from demo_t2v.loaders.lora_files import is_lora
-from demo_t2v.loaders.model_folder import (
-    BUILT_IN,
-    MODEL_FILES,
-    WEIGHT_NAME,
-    list_component_weight_files,
-)
-from demo_t2v.model_zoo.fingerprint import compute_fingerprint, hash_file
-from demo_t2v.model_zoo.lora_info import LoraInfo
-from demo_t2v.model_zoo.memory import read_component_infos
-from demo_t2v.model_zoo.model import ModelInfo
-from demo_t2v.model_zoo.readers import HUB_ID
 from demo_t2v.synthetic import DEFAULT_DATASET
 from demo_t2v.synthetic.dataset import find_model_dataset
 from demo_t2v.training.config import AnyTrainConfig
 from demo_t2v.training.config.redaction import redact
 from demo_t2v.visualization.grids import draw_contact_sheet
+from demo_t2v.weights.fingerprint import compute_fingerprint, hash_file
+from demo_t2v.weights.lora.files import is_lora
+from demo_t2v.weights.lora.info import LoraInfo
+from demo_t2v.weights.memory import read_component_infos
+from demo_t2v.weights.model import ModelInfo
+from demo_t2v.weights.model_folder import (
+    BUILT_IN,
+    MODEL_FILES,
+    WEIGHT_NAME,
+    list_component_weight_files,
+)
+from demo_t2v.weights.readers import HUB_ID
+from demo_t2v.weights.sources import OFFICIAL_REPOSITORIES
 
 CARD: Final = "README.md"
 SAMPLES: Final = "samples.png"

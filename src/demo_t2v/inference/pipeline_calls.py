@@ -29,7 +29,7 @@ from demo_t2v.diffusion.guidance import make_guidance
 from demo_t2v.diffusion.schedulers import make_flow_scheduler, make_scheduler, set_timesteps
 from demo_t2v.inference.jobs import Job
 from demo_t2v.inference.prompt_embeds import get_prompt_arguments
-from demo_t2v.model_zoo.model import VideoPipeline, get_model_info, is_demo_pipeline
+from demo_t2v.weights.model import VideoPipeline, get_model_info, is_demo_pipeline
 
 if TYPE_CHECKING:
     from demo_t2v.backbones.motion_prompts import MotionPromptMixin

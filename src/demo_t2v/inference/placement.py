@@ -12,10 +12,10 @@ from demo_t2v.core.devices import free_memory
 from demo_t2v.core.errors import ModelError, is_out_of_memory
 from demo_t2v.inference.jobs import Job
 from demo_t2v.inference.prompt_embeds import count_embeddings
-from demo_t2v.model_zoo import memory
-from demo_t2v.model_zoo.loading import move_to_device
-from demo_t2v.model_zoo.model import ModelInfo, VideoPipeline
-from demo_t2v.model_zoo.offloading import disable_offload
+from demo_t2v.weights import memory
+from demo_t2v.weights.loading import move_to_device
+from demo_t2v.weights.model import ModelInfo, VideoPipeline
+from demo_t2v.weights.offloading import disable_offload
 
 R = TypeVar("R")
 _log = logging.getLogger(__name__)

@@ -20,9 +20,9 @@ from demo_t2v.inference.jobs import Job, Texts, join_motion_options, split_batch
 if TYPE_CHECKING:
     from torch import Tensor
 
-    from demo_t2v.model_zoo.model import ModelInfo
     from demo_t2v.models.text import TextEmbeddings
     from demo_t2v.pipeline import DemoPipeline
+    from demo_t2v.weights.model import ModelInfo
 
 PromptEmbeds = tuple["TextEmbeddings", "TextEmbeddings | None"]
 """The `prompt_embeds` and `negative_prompt_embeds` of one prompt, each with a batch size of 1."""
@@ -131,7 +131,7 @@ def _read_token_names(sources: Sequence[str]) -> list[str]:
     """Return the names of the motion tokens in `sources`, raising an error for invalid files."""
     if not sources:
         return []
-    from demo_t2v.loaders.motion_token_files import (
+    from demo_t2v.weights.motion_token_files import (
         MotionToken,
     )  # imports torch
 

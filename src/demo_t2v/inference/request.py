@@ -31,10 +31,10 @@ from demo_t2v.inference.records import (
     VideoRecord,
     make_record,
 )
-from demo_t2v.loaders.file_sources import PEFT_CONFIG
-from demo_t2v.model_zoo.fingerprint import hash_file
-from demo_t2v.model_zoo.model import ModelInfo
-from demo_t2v.model_zoo.resolve import resolve, resolve_for_config
+from demo_t2v.weights.fingerprint import hash_file
+from demo_t2v.weights.model import ModelInfo
+from demo_t2v.weights.resolve import resolve, resolve_for_config
+from demo_t2v.weights.sources import PEFT_CONFIG
 
 _SCALING_KEYS: Final = ("r", "lora_alpha", "rank_pattern", "alpha_pattern", "use_rslora")
 
@@ -121,7 +121,7 @@ def build_manifest_settings(config: InferenceConfig, model: ModelInfo) -> dict[s
     if config.speed is not None and model.speed_calibration is not None:
         settings["speed_calibration"] = hash_file(model.components_folder / SPEED_FILE)[:16]
     if config.motion_word:
-        from demo_t2v.loaders.motion_token_files import find_motion_token_file  # imports torch
+        from demo_t2v.weights.motion_token_files import find_motion_token_file  # imports torch
 
         hashes = [hash_path(find_motion_token_file(source))[:16] for source in config.motion_word]
         settings["motion_word_hash"] = " ".join(hashes)
@@ -129,7 +129,7 @@ def build_manifest_settings(config: InferenceConfig, model: ModelInfo) -> dict[s
         settings[f"{name}_hash"] = hash_file(file.path)[:16]
     if config.lora is None:
         return settings
-    from demo_t2v.loaders.lora_files import find_lora_file  # imports diffusers
+    from demo_t2v.weights.lora.files import find_lora_file  # imports diffusers
 
     files = [lora.file for lora in model.loras]
     files = files or [find_lora_file(lora.source) for lora in config.loras]

@@ -21,7 +21,7 @@ from demo_t2v.inference.default_model import (
 from demo_t2v.inference.jobs import Job
 from demo_t2v.inference.manifest import MANIFEST, read_manifest
 from demo_t2v.inference.workload import Workload
-from demo_t2v.loaders.model_folder import BUILT_IN, DEFAULT_MODEL
+from demo_t2v.weights.model_folder import BUILT_IN, DEFAULT_MODEL
 
 if TYPE_CHECKING:
     from demo_t2v.inference.runner import Runner

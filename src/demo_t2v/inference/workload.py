@@ -40,8 +40,8 @@ from demo_t2v.inference.outputs import OutputFolder
 from demo_t2v.inference.planning import Plan, plan_file, plan_videos
 from demo_t2v.inference.request import resolve_request
 from demo_t2v.inference.storage import open_folder, split_output
-from demo_t2v.model_zoo.memory import check_video_fits
-from demo_t2v.model_zoo.model import ModelInfo, is_demo_pipeline
+from demo_t2v.weights.memory import check_video_fits
+from demo_t2v.weights.model import ModelInfo, is_demo_pipeline
 
 if TYPE_CHECKING:
     from demo_t2v.inference.runner import Runner

@@ -18,7 +18,6 @@ from demo_t2v.core.atomic_io import atomic_write
 from demo_t2v.core.errors import ConfigError
 from demo_t2v.core.file_names import compute_short_hash
 from demo_t2v.core.run_folder import RunFolder
-from demo_t2v.loaders.model_folder import DEFAULT_KEYS
 from demo_t2v.training.config import TrainConfig
 from demo_t2v.training.config.redaction import describe_redacted_datasets, redact
 from demo_t2v.training.config.upgrades import upgrade_config
@@ -30,6 +29,7 @@ from demo_t2v.training.config_changes import (
     list_changes,
 )
 from demo_t2v.training.provenance import MODEL_KEYS
+from demo_t2v.weights.model_folder import DEFAULT_KEYS
 
 SOURCE_FILE: Final = "source.json"
 """The file next to the configs that `--from-scratch` has written."""

@@ -29,17 +29,17 @@ from demo_t2v.core.run_folder import (
     choose_backup_folder,
     rename_output,
 )
-from demo_t2v.loaders.lora_files import read_lora
-from demo_t2v.loaders.model_folder import (
+from demo_t2v.training.config import TrainConfig
+from demo_t2v.training.config_record import SAMPLING_KEYS, read_recorded_config
+from demo_t2v.training.provenance import NEW_RUN_ADVICE
+from demo_t2v.training.task import Task
+from demo_t2v.weights.lora.files import read_lora
+from demo_t2v.weights.model_folder import (
     BASE_KEY,
     WEIGHT_NAME,
     get_base_model_folder,
     iter_components,
 )
-from demo_t2v.training.config import TrainConfig
-from demo_t2v.training.config_record import SAMPLING_KEYS, read_recorded_config
-from demo_t2v.training.provenance import NEW_RUN_ADVICE
-from demo_t2v.training.task import Task
 
 _READ_ERRORS: Final = (OSError, SafetensorError, SyntaxError, UserError, ValueError)
 _log = logging.getLogger(__name__)

@@ -11,12 +11,12 @@ from torch import nn
 from transformers import CLIPTextModel
 
 from demo_t2v.core.errors import ConfigError
-from demo_t2v.loaders.lora import add_lora
-from demo_t2v.loaders.lora_keys import DemoLora
 from demo_t2v.models.lora_targets import LoraTarget, get_lora_target_patterns
 from demo_t2v.models.state_dicts import StateDictError, check_state_dict, select_component
 from demo_t2v.models.unet import DemoUNet
 from demo_t2v.training.config import LoraTrainingOptions
+from demo_t2v.weights.lora.demo import add_lora
+from demo_t2v.weights.lora.demo_keys import DemoLora
 
 
 def add_trainable_lora(

@@ -25,10 +25,7 @@ from demo_t2v.core.run_folder import (
 from demo_t2v.data.clips.whole_clips import read_evenly_spaced_frames
 from demo_t2v.diffusion.noise import compute_shifted_timesteps
 from demo_t2v.diffusion.schedulers import make_scheduler
-from demo_t2v.loaders.base_model import get_base_model_name
-from demo_t2v.loaders.motion_token_files import MotionToken, encode_empty_prompt
 from demo_t2v.losses.objective import DenoiserBatch, DenoiserOutput, Objective
-from demo_t2v.model_zoo.model import ModelInfo
 from demo_t2v.models.autoencoder import encode_clips
 from demo_t2v.models.text import TextConditioner
 from demo_t2v.pipeline import DemoPipeline
@@ -36,6 +33,9 @@ from demo_t2v.training.config import MotionTokenTrainConfig
 from demo_t2v.training.data.samples import derive_sample_seed
 from demo_t2v.training.task import SimpleTask
 from demo_t2v.training.trainer import train
+from demo_t2v.weights.base_model import get_base_model_name
+from demo_t2v.weights.model import ModelInfo
+from demo_t2v.weights.motion_token_files import MotionToken, encode_empty_prompt
 
 MAX_CLIPS: Final = 8
 

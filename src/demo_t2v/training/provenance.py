@@ -12,29 +12,29 @@ from demo_t2v.core.checkpoint_state import SourceModel
 from demo_t2v.core.errors import ConfigError, ModelError
 from demo_t2v.core.messages import warn_once
 from demo_t2v.core.run_folder import RunFolder
-from demo_t2v.loaders.base_model import (
+from demo_t2v.models.unet import DemoUNet
+from demo_t2v.training.config import DenoiserTrainConfig, TrainConfig
+from demo_t2v.weights.base_model import (
     CUSTOM,
     find_built_in_base,
     identify_built_in_model,
     to_stored_name,
 )
-from demo_t2v.loaders.lora_files import find_lora_file
-from demo_t2v.loaders.model_folder import (
+from demo_t2v.weights.fingerprint import DEMO_COMPONENTS, fingerprint_weights
+from demo_t2v.weights.lora.files import find_lora_file
+from demo_t2v.weights.model_folder import (
     BUILT_IN,
     DEFAULT_MODEL,
     FORMER_DEFAULT_MODEL,
     get_built_in_folder,
 )
-from demo_t2v.model_zoo.fingerprint import DEMO_COMPONENTS, fingerprint_weights
-from demo_t2v.model_zoo.resolve import resolve
-from demo_t2v.model_zoo.training_runs import (
+from demo_t2v.weights.resolve import resolve
+from demo_t2v.weights.training_runs import (
     Checkpoint,
     has_source_weights,
     is_training_output,
     list_checkpoint_models,
 )
-from demo_t2v.models.unet import DemoUNet
-from demo_t2v.training.config import DenoiserTrainConfig, TrainConfig
 
 _COMPONENTS: Final[Mapping[str, tuple[str, ...]]] = {
     "base": DEMO_COMPONENTS,

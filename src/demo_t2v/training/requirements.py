@@ -15,17 +15,17 @@ from demo_t2v.core.extras import get_install_command
 from demo_t2v.core.launch import get_world_size
 from demo_t2v.core.operating_system import CAN_FORK, SUPPORTS_DEEPSPEED
 from demo_t2v.core.torch_builds import diagnose_unsupported_gpu, find_torchvision_mismatch
-from demo_t2v.loaders.file_sources import is_official_checkpoint
-from demo_t2v.loaders.lora import require_peft
-from demo_t2v.loaders.model_folder import (
-    get_built_in_folder,
-)
 from demo_t2v.losses.optical_flow import Raft
-from demo_t2v.model_zoo.readers import HUB_ID
-from demo_t2v.model_zoo.training_runs import is_training_output
 from demo_t2v.training.config import DenoiserTrainConfig, TrainConfig
 from demo_t2v.training.deepspeed_json import uses_cpu_adam
 from demo_t2v.training.networks import has_motion_branch
+from demo_t2v.weights.lora.demo import require_peft
+from demo_t2v.weights.model_folder import (
+    get_built_in_folder,
+)
+from demo_t2v.weights.readers import HUB_ID
+from demo_t2v.weights.sources import is_official_checkpoint
+from demo_t2v.weights.training_runs import is_training_output
 
 _AVOID_RAFT: Final = "set `flow: lucas_kanade` and `flow_resolution: 32`"
 _PACKAGES: Final = {

@@ -27,7 +27,6 @@ from demo_t2v.diffusion.noise import NoiseProcess
 from demo_t2v.inference.jobs import Job
 from demo_t2v.inference.prompt_embeds import check_motion_support
 from demo_t2v.inference.runner import OnProgress, OnStep, Runner
-from demo_t2v.model_zoo.model import ModelInfo
 from demo_t2v.models.autoencoder import encode_clips
 from demo_t2v.visualization.frame_overlays import (
     EXPLANATION_COLUMNS,
@@ -40,6 +39,7 @@ from demo_t2v.visualization.frame_overlays import (
 )
 from demo_t2v.visualization.grids import GAP, draw_labeled_grid, make_image_grid
 from demo_t2v.visualization.step_attention import AttentionRecorder, build_unguided_denoiser
+from demo_t2v.weights.model import ModelInfo
 
 NOISE_LEVELS: Final = (0.25, 0.5, 0.75)
 """Timesteps at which noise is added to an input video, as fractions of the noise schedule."""

@@ -15,7 +15,7 @@ from demo_t2v.diffusion.windows import average_windows, get_default_stride, spli
 from demo_t2v.inference.jobs import Job
 from demo_t2v.inference.prompt_embeds import get_prompt_arguments
 from demo_t2v.inference.runner import Runner, StepState
-from demo_t2v.model_zoo.model import is_demo_pipeline
+from demo_t2v.weights.model import is_demo_pipeline
 
 
 @dataclass

@@ -34,8 +34,6 @@ from demo_t2v.inference.placement import Placement
 from demo_t2v.inference.runner import CancelledError, Runner, StepState
 from demo_t2v.inference.video_names import make_file_name
 from demo_t2v.inference.workload import warn_about_unused_options
-from demo_t2v.loaders.model_folder import get_built_in_folder
-from demo_t2v.model_zoo.model import VideoPipeline, get_model_info, is_demo_pipeline
 from demo_t2v.models.text import record_truncations
 from demo_t2v.visualization.frame_overlays import draw_attention, draw_flow, encode_gif_data_uri
 from demo_t2v.visualization.step_attention import AttentionRecorder
@@ -43,6 +41,8 @@ from demo_t2v.visualization.video_grid import write_grid_video
 from demo_t2v.web.history import GenerationResult, VideoFiles
 from demo_t2v.web.request import GenerationRequest
 from demo_t2v.web.uploads import reduce_large_jpeg
+from demo_t2v.weights.model import VideoPipeline, get_model_info, is_demo_pipeline
+from demo_t2v.weights.model_folder import get_built_in_folder
 
 _PREVIEW_INTERVAL: Final = 6
 """Number of denoising steps between previews. The last step has no preview."""

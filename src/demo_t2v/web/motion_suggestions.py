@@ -9,8 +9,8 @@ from demo_t2v.conditioning.grammar import Grammar, get_grammar
 from demo_t2v.conditioning.prompt_parser import Motion, ParsedPrompt, parse_prompt
 from demo_t2v.conditioning.vocabulary import Vocabulary
 from demo_t2v.inference.default_model import choose_model
-from demo_t2v.loaders.model_folder import DEFAULT_MODEL
 from demo_t2v.web.examples import get_built_in_name
+from demo_t2v.weights.model_folder import DEFAULT_MODEL
 
 MAX_SUGGESTIONS: Final = 3
 _MOTIONS: Final = (

@@ -21,10 +21,10 @@ from demo_t2v.inference.default_model import (
     route_prompt,
     substitute_prompt,
 )
-from demo_t2v.loaders.model_folder import DEFAULT_MODEL
 from demo_t2v.web.examples import MODEL_NOTES
 from demo_t2v.web.fields import RequestError
 from demo_t2v.web.request import MAX_QUOTED_CHARS, FormSpec, GenerationRequest
+from demo_t2v.weights.model_folder import DEFAULT_MODEL
 
 AUTO: Final = "auto"
 """The entry in the model selector that chooses a model automatically for each prompt."""

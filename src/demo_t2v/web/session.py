@@ -23,13 +23,13 @@ from demo_t2v.core.errors import ConfigError, UserError, is_out_of_memory, summa
 from demo_t2v.inference.jobs import PrecisionOverflowError
 from demo_t2v.inference.placement import Placement
 from demo_t2v.inference.runner import CancelledError
-from demo_t2v.loaders.model_folder import DEFAULT_MODEL
-from demo_t2v.model_zoo.model import VideoPipeline
 from demo_t2v.web.fields import RequestError
 from demo_t2v.web.generation import GenerationTask, StepUpdate
 from demo_t2v.web.history import GenerationResult
 from demo_t2v.web.request import FormSpec, GenerationRequest
 from demo_t2v.web.routing import AUTO, route_request
+from demo_t2v.weights.model import VideoPipeline
+from demo_t2v.weights.model_folder import DEFAULT_MODEL
 
 _HEARTBEAT_INTERVAL: Final = 0.5
 """If there is no progress for this many seconds, the last update is sent again."""

@@ -33,9 +33,9 @@ from demo_t2v.core.messages import silence_library_logs, warn_once
 from demo_t2v.data.clips.whole_clips import Frames, get_evenly_spaced_indices
 from demo_t2v.evaluation.errors import MissingWeightsError, prefix_errors
 from demo_t2v.evaluation.videos import VideoClip
-from demo_t2v.loaders.model_folder import list_component_weight_files, load_component
-from demo_t2v.model_zoo.readers import HUB_ID, read_json_object
-from demo_t2v.model_zoo.resolve import resolve_component
+from demo_t2v.weights.model_folder import list_component_weight_files, load_component
+from demo_t2v.weights.readers import HUB_ID, read_json_object
+from demo_t2v.weights.resolve import resolve_component
 
 Features = NDArray[np.float32]
 """Feature vectors (N, D), either one per frame or one for the whole video."""

@@ -18,9 +18,9 @@ from demo_t2v.core.messages import silence_library_logs
 from demo_t2v.data.clips.whole_clips import Frames
 from demo_t2v.evaluation.errors import MissingWeightsError
 from demo_t2v.evaluation.extractors.base import Features, VideoFeatureExtractor
-from demo_t2v.loaders.model_folder import list_component_weight_files, load_component
-from demo_t2v.model_zoo.readers import read_json_object
-from demo_t2v.model_zoo.resolve import resolve_component
+from demo_t2v.weights.model_folder import list_component_weight_files, load_component
+from demo_t2v.weights.readers import read_json_object
+from demo_t2v.weights.resolve import resolve_component
 
 WEIGHTS: Final = (
     "a VideoMAE model in Transformers format, such as MCG-NJU/videomae-base-finetuned-ssv2 "

@@ -31,10 +31,10 @@ from demo_t2v.evaluation.synthetic.toy_prompts import list_toy_prompts
 from demo_t2v.evaluation.videos import VideoSource
 from demo_t2v.inference.jobs import make_jobs
 from demo_t2v.inference.runner import Runner
-from demo_t2v.model_zoo.model import ModelInfo
-from demo_t2v.model_zoo.resolve import resolve
 from demo_t2v.synthetic import DatasetName
 from demo_t2v.synthetic.dataset import find_model_dataset
+from demo_t2v.weights.model import ModelInfo
+from demo_t2v.weights.resolve import resolve
 
 
 def get_prompts(

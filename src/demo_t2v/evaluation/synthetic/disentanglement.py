@@ -26,7 +26,6 @@ from demo_t2v.evaluation.statistics import Proportion
 from demo_t2v.evaluation.synthetic.score import BENCHMARK_VERSION
 from demo_t2v.inference.jobs import Job, split_batches
 from demo_t2v.inference.runner import Runner
-from demo_t2v.model_zoo.model import is_demo_pipeline
 from demo_t2v.synthetic import DatasetName
 from demo_t2v.synthetic.sprites.captions import write_caption
 from demo_t2v.synthetic.sprites.classifier import VideoClassification, classify_video
@@ -36,6 +35,7 @@ from demo_t2v.synthetic.toys.captions import CaptionWriter, get_verb_phrase
 from demo_t2v.synthetic.toys.classifier import classify_toys
 from demo_t2v.synthetic.toys.renderer import ActionSegment
 from demo_t2v.visualization.grids import draw_label, draw_labeled_grid, make_image_grid, wrap_text
+from demo_t2v.weights.model import is_demo_pipeline
 
 CONTENTS: Final = (
     ("car", "in the sky"),

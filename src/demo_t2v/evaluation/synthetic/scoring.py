@@ -30,8 +30,8 @@ from demo_t2v.evaluation.synthetic.score import (
     VideoScore,
 )
 from demo_t2v.evaluation.videos import VideoClip, VideoSource, find_common_model, list_videos
-from demo_t2v.model_zoo.model import ModelInfo
 from demo_t2v.synthetic.scene import CLASSIFIER_RESOLUTION
+from demo_t2v.weights.model import ModelInfo
 
 FPS: Final = 8
 """Frame rate of the synthetic clips."""

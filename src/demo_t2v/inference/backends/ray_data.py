@@ -36,9 +36,9 @@ from demo_t2v.inference.jobs import (
 from demo_t2v.inference.outputs import OutputFolder
 from demo_t2v.inference.planning import Plan
 from demo_t2v.inference.storage import open_folder
-from demo_t2v.loaders.file_sources import is_official_checkpoint
-from demo_t2v.loaders.model_folder import BUILT_IN
-from demo_t2v.model_zoo.resolve import resolve_for_config
+from demo_t2v.weights.model_folder import BUILT_IN
+from demo_t2v.weights.resolve import resolve_for_config
+from demo_t2v.weights.sources import is_official_checkpoint
 
 _ADVICE: Final = "If memory runs out, lower --workers or --batch-size, or choose a smaller --model."
 
@@ -227,7 +227,7 @@ def _check_shared_folder(ray: Any, folder: Path) -> None:
 
 def make_paths_absolute(config: InferenceConfig) -> InferenceConfig:
     """Make the config's local paths absolute, as actors may have a different working directory."""
-    from demo_t2v.model_zoo.convert.files import OfficialFiles  # imports torch
+    from demo_t2v.weights.convert.files import OfficialFiles  # imports torch
 
     def absolute(name: str) -> str:
         return str(Path(name).resolve()) if Path(name).exists() else name

@@ -21,12 +21,12 @@ from demo_t2v.core.limits import (
 from demo_t2v.core.run_folder import (
     RunFolder,
 )
-from demo_t2v.loaders.model_folder import (
-    format_base_option,
-)
 from demo_t2v.models.lora_targets import LoraTarget
 from demo_t2v.training.config.base import TrainConfig
 from demo_t2v.training.config.datasets import AnyDataset, OneOrMoreDatasets
+from demo_t2v.weights.model_folder import (
+    format_base_option,
+)
 
 
 class PromptSource(StrEnum):

@@ -14,14 +14,14 @@ from typing import Literal
 from demo_t2v.core.checkpoint_state import CheckpointState
 from demo_t2v.core.errors import ConfigError
 from demo_t2v.core.run_folder import RunFolder
-from demo_t2v.loaders.file_sources import is_official_checkpoint
-from demo_t2v.loaders.model_folder import format_base_option
-from demo_t2v.model_zoo.training_runs import (
+from demo_t2v.training.config.denoiser import DenoiserTrainConfig
+from demo_t2v.weights.model_folder import format_base_option
+from demo_t2v.weights.sources import is_official_checkpoint
+from demo_t2v.weights.training_runs import (
     has_source_weights,
     has_teacher_without_motion,
     is_lora_without_motion,
 )
-from demo_t2v.training.config.denoiser import DenoiserTrainConfig
 
 
 def find_motion_settings(config: DenoiserTrainConfig) -> dict[str, str]:
@@ -35,7 +35,7 @@ def find_motion_settings(config: DenoiserTrainConfig) -> dict[str, str]:
     if config.p_motion_off:
         settings["`p_motion_off`"] = "p_motion_off=0"
     if config.lora.pretrained is not None:
-        from demo_t2v.loaders.lora_keys import adapts_motion_branch  # imports diffusers
+        from demo_t2v.weights.lora.demo_keys import adapts_motion_branch  # imports diffusers
 
         if adapts_motion_branch(config.lora.pretrained):
             settings["the motion layers of `lora.pretrained`"] = "lora.pretrained=null"
@@ -69,7 +69,7 @@ def should_add_motion_branch(
             f"{' and '.join(settings)}. Append `{' '.join(settings.values())}` to resume it, or "
             "`--resume none` to start over."
         )
-    from demo_t2v.model_zoo.resolve import resolve
+    from demo_t2v.weights.resolve import resolve
 
     # A run with `model.motion: false` may still have recorded the base with a branch.
     original = resolve(name, to_train=True, add_motion=False)

@@ -19,10 +19,10 @@ from demo_t2v.data.clips.buckets import VideoMetadata
 from demo_t2v.data.clips.source import ClipSource
 from demo_t2v.data.clips.video_clips import MAX_INSPECTED_VIDEOS, VideoClips
 from demo_t2v.data.file_types import infer_media_type_from_extension
-from demo_t2v.loaders.model_folder import get_component_folder
 from demo_t2v.training.data.chunks import Chunks, SourceChunks
 from demo_t2v.training.data.features import load_tokenizer
 from demo_t2v.training.data.videos import is_split_without_cache
+from demo_t2v.weights.model_folder import get_component_folder
 
 _log = logging.getLogger(__name__)
 _MAX_SQUARE_ASPECT: Final = 1.1

@@ -15,12 +15,12 @@ from diffusers import AutoencoderKL
 from demo_t2v.core.atomic_io import atomic_write, move_path, remove_killed_write
 from demo_t2v.core.errors import UserError
 from demo_t2v.core.run_folder import MODEL_INDEX, choose_backup_folder
-from demo_t2v.loaders.model_folder import load_component
-from demo_t2v.model_zoo.resolve import load_pipeline
 from demo_t2v.pipeline import DemoPipeline
 from demo_t2v.training.config_record import SAMPLING_KEYS
 from demo_t2v.training.finished_run import DEFAULT_SIZE_KEYS
 from demo_t2v.training.recipe.config import Recipe, Stage
+from demo_t2v.weights.model_folder import load_component
+from demo_t2v.weights.resolve import load_pipeline
 
 _log = logging.getLogger(__name__)
 

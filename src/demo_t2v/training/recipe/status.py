@@ -12,7 +12,6 @@ from safetensors import SafetensorError, safe_open
 from demo_t2v.core.checkpoint_state import CheckpointState
 from demo_t2v.core.errors import ConfigError
 from demo_t2v.core.run_folder import MODEL_INDEX, RunFolder
-from demo_t2v.loaders.model_folder import iter_components
 from demo_t2v.training.checkpointing import CheckpointManager
 from demo_t2v.training.config import adapt_config_to_device, resolve_models
 from demo_t2v.training.config_record import SAMPLING_KEYS, ConfigRecord, read_recorded_config
@@ -22,6 +21,7 @@ from demo_t2v.training.metrics_file import read_records
 from demo_t2v.training.provenance import MODEL_KEYS, fingerprint_sources, list_source_paths
 from demo_t2v.training.recipe.budget import PLANNED_KEYS, read_plans
 from demo_t2v.training.recipe.config import Recipe, Stage
+from demo_t2v.weights.model_folder import iter_components
 
 
 class StageStatus:

@@ -11,10 +11,6 @@ import torch
 from torch import Tensor
 from torch.nn import functional as F
 
-from demo_t2v.loaders.model_folder import (
-    format_base_option,
-)
-from demo_t2v.model_zoo.resolve import load_pipeline
 from demo_t2v.models.autoencoder import encode_clips, to_pixels
 from demo_t2v.synthetic.dataset import get_dataset
 from demo_t2v.training.config import DecoderTrainConfig
@@ -23,6 +19,10 @@ from demo_t2v.training.networks import check_crop
 from demo_t2v.training.task import SimpleTask
 from demo_t2v.training.tasks.autoencoder import mse_to_psnr, select_memory_format
 from demo_t2v.training.tasks.vae_distillation import compute_foreground_masks, weighted_mean
+from demo_t2v.weights.model_folder import (
+    format_base_option,
+)
+from demo_t2v.weights.resolve import load_pipeline
 
 INTERVAL: Final = 4
 """Decode only every fourth frame, because consecutive frames are similar."""

@@ -24,13 +24,13 @@ from demo_t2v.diffusion.noise import NoiseProcess
 from demo_t2v.diffusion.schedulers import make_scheduler
 from demo_t2v.losses.motion import video_motion_loss
 from demo_t2v.losses.objective import DenoiserBatch
-from demo_t2v.model_zoo.adapted import save_adapted_model
-from demo_t2v.model_zoo.checkpoint_pipeline import describe_pipeline
 from demo_t2v.models.text import TextEmbeddings
 from demo_t2v.pipeline import DemoPipeline
 from demo_t2v.training.config import DenoiserTrainConfig, DistillationOptions
 from demo_t2v.training.lora_setup import add_trainable_lora
 from demo_t2v.training.tasks.denoiser import DenoiserTask
+from demo_t2v.weights.adapted import save_adapted_model
+from demo_t2v.weights.checkpoint_pipeline import describe_pipeline
 
 _LOSS_WEIGHTS: Final = ("video_motion_weight",)
 """The loss weights that `DistillationTask.loss` applies."""

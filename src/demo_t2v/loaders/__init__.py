@@ -1,1 +1,0 @@
-"""Storage formats and loading of model folders, LoRAs and motion tokens."""

@@ -1,1 +1,0 @@
-"""Model lookup, download, memory planning and loading. Start with `resolve.py`."""

@@ -1,0 +1,1 @@
+"""Locate, inspect, fetch, load and save models, LoRAs and motion tokens."""

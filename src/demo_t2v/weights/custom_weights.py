@@ -1,0 +1,198 @@
+"""Find, validate and apply the LoRAs and single-file transformers of a third-party backbone.
+
+Validation needs only the model's config files, so it runs before the weights are downloaded.
+Importing this module imports torch.
+"""
+
+from __future__ import annotations
+
+import re
+from collections import defaultdict
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass
+from importlib import import_module
+from importlib.util import find_spec
+from pathlib import Path
+from typing import TYPE_CHECKING, Any, Final
+
+import torch
+from diffusers.loaders import PeftAdapterMixin
+
+from demo_t2v.backbones.specs import get_spec
+from demo_t2v.config import InferenceConfig
+from demo_t2v.config.inference import TRANSFORMERS, LoraOptions, get_flag
+from demo_t2v.core.errors import ConfigError, ModelError
+from demo_t2v.core.extras import get_install_command
+from demo_t2v.core.messages import warn_once
+from demo_t2v.weights.lora.demo import require_peft
+from demo_t2v.weights.lora.effects import change_loras
+from demo_t2v.weights.lora.files import read_lora
+from demo_t2v.weights.lora.transformer import TRANSFORMER, add_lora, match_transformer_lora
+from demo_t2v.weights.model_folder import iter_components
+from demo_t2v.weights.readers import read_json_object
+from demo_t2v.weights.single_file import CONNECTORS, TransformerFile, inspect_single_file
+from demo_t2v.weights.sources import find_file
+
+if TYPE_CHECKING:
+    from demo_t2v.backbones.motion_prompts import MotionPromptMixin
+
+_EXPERTS: Final = {"high": TRANSFORMERS[:1], "low": TRANSFORMERS[1:], "both": TRANSFORMERS}
+_EXPERT_NAME: Final = re.compile(r"(?<![a-z])(high|low)[ _-]?noise")
+
+
+@dataclass(frozen=True)
+class ValidatedLora:
+    """A LoRA that has been read from its file and checked against the model."""
+
+    file: Path
+    strength: float
+    states: Mapping[str, Mapping[str, torch.Tensor]]
+    """The peft state dict of each component that the LoRA applies to."""
+
+    def count_parameters(self, component: str) -> int:
+        """Return the number of parameters that the LoRA adds to a component."""
+        return sum(tensor.numel() for tensor in self.states.get(component, {}).values())
+
+
+def find_custom_weights(
+    model_name: str, folder: Path, index: Mapping[str, Any], config: InferenceConfig
+) -> tuple[list[ValidatedLora], dict[str, TransformerFile]]:
+    """Return the LoRAs and transformer files named in `config`, downloading them if needed.
+
+    `folder` holds the model's configs, and `index` is its `model_index.json`.
+
+    Raises:
+        UserError: If a file is missing, corrupt or incompatible with the model, if the model lacks
+            the requested expert, or if a required package is not installed.
+        ConnectionError: If a file is on the Hub and the Hub is unreachable.
+    """
+    networks = _build_meta_components(model_name, folder, index)
+    has_experts = networks.keys() >= {*TRANSFORMERS}
+    _check_options(model_name, has_experts, config)
+    has_strength = "lora_strength" in config.model_fields_set
+    loras = [_read_lora(model_name, options, networks, has_strength) for options in config.loras]
+    files: dict[str, TransformerFile] = {}
+    for name, source in config.transformer_files.items():
+        path = find_file(source, "transformer file", (".gguf", ".safetensors"))
+        expert = _find_named_expert(path)
+        # One expert's file may serve as both transformers.
+        is_shared = [*config.transformer_files.values()].count(source) > 1
+        if has_experts and expert and name not in _EXPERTS[expert] and not is_shared:
+            raise ConfigError(
+                f"{source} is named for the {expert}-noise expert, but is used as "
+                f"{get_flag(name)}. Pass it as {get_flag(_EXPERTS[expert][0])}, or rename the file."
+            )
+        if path.suffix == ".gguf":
+            _check_gguf_support(config)
+        files[name] = inspect_single_file(
+            path, networks[name], model_name, networks.get(CONNECTORS)
+        )
+    return loras, files
+
+
+def apply_loras(pipeline: MotionPromptMixin, loras: Sequence[ValidatedLora]) -> None:
+    """Load LoRAs into a pipeline. Call this before fp8 casting and offloading."""
+    strengths: dict[str, dict[str, float]] = defaultdict(dict)
+    with change_loras(getattr(pipeline, name) for name in {n for x in loras for n in x.states}):
+        for number, lora in enumerate(loras):
+            for name, state in lora.states.items():
+                add_lora(getattr(pipeline, name), state, f"lora_{number}")
+                strengths[name][f"lora_{number}"] = lora.strength
+        for name, adapters in strengths.items():
+            getattr(pipeline, name).set_adapters([*adapters], [*adapters.values()])
+
+
+def _check_options(model_name: str, has_experts: bool, config: InferenceConfig) -> None:
+    """Run the option checks that do not require downloading a file."""
+    if not has_experts:
+        for key, is_set in (
+            ("transformer_2", config.transformer_2 is not None),
+            ("lora_expert", any(lora.expert in ("high", "low") for lora in config.loras)),
+        ):
+            if is_set:
+                raise ConfigError(
+                    f"{model_name} has a single transformer rather than separate high-noise and "
+                    f"low-noise experts. Remove {get_flag(key)} or use a Wan 2.2 A14B model."
+                )
+    if config.loras:
+        require_peft()
+    sources = config.transformer_files.values()
+    if any(".gguf" in source for source in sources):
+        _check_gguf_support(config)
+
+
+def _check_gguf_support(config: InferenceConfig) -> None:
+    if not find_spec("gguf"):
+        raise ModelError(f"GGUF files require gguf. Run `{get_install_command('gguf')}`.")
+    if config.offload == "sequential":
+        raise ConfigError("GGUF files do not support --offload sequential. Use --offload group.")
+
+
+def _build_meta_components(
+    model_name: str, folder: Path, index: Mapping[str, Any]
+) -> dict[str, Any]:
+    """Build the components that accept LoRAs on the meta device."""
+    networks = {}
+    for name, library, kind in iter_components(index):
+        if name not in get_spec(index).networks or library == "transformers":
+            continue
+        module = library if library == "diffusers" else f"diffusers.pipelines.{library}"
+        try:
+            network_class = getattr(import_module(module), kind)
+        except (ImportError, AttributeError):
+            raise ModelError(
+                f"{model_name} requires {kind}, which is not available in the installed version of "
+                "diffusers. Run `pip install -U diffusers`."
+            ) from None
+        if issubclass(network_class, PeftAdapterMixin):
+            config = read_json_object(folder / name / "config.json")
+            with torch.device("meta"):
+                networks[name] = network_class.from_config(config)
+    return networks
+
+
+def _read_lora(
+    model_name: str, options: LoraOptions, networks: Mapping[str, Any], has_strength: bool
+) -> ValidatedLora:
+    lora = read_lora(options.source)
+    if not has_strength:
+        lora.check_config("Restore the file, or pass the LoRA's alpha / rank as --lora-strength.")
+    file, has_experts = Path(lora.label), networks.keys() >= {*TRANSFORMERS}
+    expert = _select_expert(model_name, options, file) if has_experts else "both"
+    states: dict[str, Mapping[str, torch.Tensor]] = {}
+    for component, state in match_transformer_lora(lora, networks, model_name).items():
+        names = _EXPERTS[expert] if component == TRANSFORMER else (component,)
+        states |= {name: state for name in names if name in networks}
+    updates = (w for state in states.values() for key, w in state.items() if "_A." not in key)
+    if not any(tensor.count_nonzero() for tensor in updates):
+        raise ModelError(f"The LoRA {file} has no effect because it is untrained (all zeros).")
+    return ValidatedLora(file, options.strength, states)
+
+
+def _find_named_expert(file: Path) -> str | None:
+    names = ({*_EXPERT_NAME.findall(name.lower())} for name in (file.name, file.parent.name))
+    found = next(filter(None, names), set[str]())
+    return found.pop() if len(found) == 1 else None
+
+
+def _select_expert(model_name: str, options: LoraOptions, file: Path) -> str:
+    """Return the requested expert, or else the one that the file or its folder is named for."""
+    named = _find_named_expert(file)
+    if options.expert is not None:
+        if named not in (None, options.expert):
+            warn_once(
+                f"{options.source} is named for the {named}-noise expert, but is applied with "
+                f"--lora-expert {options.expert}."
+            )
+        return options.expert
+    if named is None:
+        warn_once(
+            f"{options.source} is applied to both experts of {model_name}. If it was trained for "
+            "one expert, add --lora-expert high or --lora-expert low."
+        )
+        return "both"
+    warn_once(
+        f"{options.source} is applied to the {named}-noise expert because of its name. Pass "
+        "--lora-expert to override this."
+    )
+    return named

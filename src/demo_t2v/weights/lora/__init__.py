@@ -1,0 +1,1 @@
+"""Read LoRA files, match them to a model, and keep their effect consistent."""

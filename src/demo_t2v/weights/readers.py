@@ -1,0 +1,45 @@
+"""Repository names and file readers (JSON and safetensors) shared across `weights`."""
+
+from __future__ import annotations
+
+import json
+import re
+from pathlib import Path
+from typing import TYPE_CHECKING, Any, Final
+
+from demo_t2v.core.errors import ModelError, summarize_error
+from demo_t2v.core.weight_files import check_weight_file
+
+if TYPE_CHECKING:
+    from torch import Tensor
+
+HUB_ID: Final = re.compile(r"(?!(models|datasets|spaces)/)[\w-][\w.-]*/[\w-][\w.-]*", re.ASCII)
+"""Matches a Hub repository ID. The Hub reserves the prefixes `models/`, `datasets/` and `spaces/`,
+so a name such as `models/demo` is treated as a local folder.
+"""
+
+
+def read_json_object(file: Path) -> dict[str, Any]:
+    """Read a JSON object from a model file, or raise ModelError."""
+    try:
+        tree = json.loads(file.read_text(encoding="utf-8"))
+    except (FileNotFoundError, NotADirectoryError):
+        raise ModelError(f"{file} is missing, so the model folder is incomplete.") from None
+    except (ValueError, RecursionError):
+        tree = None
+    if not isinstance(tree, dict):
+        raise ModelError(f"{file} is not a valid model config. Expected a JSON object.")
+    return tree
+
+
+def read_tensors(file: Path) -> dict[str, Tensor]:
+    """Memory-map the tensors of a safetensors file, or raise ModelError."""
+    from safetensors import SafetensorError
+    from safetensors.torch import load_file
+
+    check_weight_file(file, ModelError)
+    try:
+        tensors: dict[str, Tensor] = load_file(file)
+    except (OSError, SafetensorError) as error:
+        raise ModelError(f"{file} cannot be read ({summarize_error(error)}).") from None
+    return tensors

@@ -1,0 +1,142 @@
+"""Refuse the weight files that diffusers and transformers would apply in part or not at all."""
+
+from __future__ import annotations
+
+import logging
+import re
+from collections.abc import Collection, Iterator, Mapping
+from contextlib import contextmanager, suppress
+from pathlib import Path
+from typing import Any, Final
+
+import torch
+from safetensors.torch import load_file
+from torch import Tensor
+
+from demo_t2v.core.errors import ModelError
+from demo_t2v.core.weight_files import check_weight_file, read_safetensors_header
+from demo_t2v.models.state_dicts import is_finite
+from demo_t2v.weights.model_folder import (
+    check_no_missing_tensors,
+    list_component_folders,
+    list_hidden_weight_files,
+    list_variant_weight_files,
+)
+
+_COMPARED_VALUES: Final = 4096
+"""How many values at each end of a tensor are compared, so that large files are barely read."""
+_RESTORE: Final = "Restore this folder from the model's diffusers repository."
+
+
+def check_model_files(folder: Path, variant: str | None, without: Collection[str] = ()) -> None:
+    """Run `check_component_files` on each component of a model, except those in `without`."""
+    for component in list_component_folders(folder):
+        if component.name not in without:
+            check_component_files(component, variant)
+
+
+def check_component_files(folder: Path, variant: str | None) -> None:
+    """Raise ModelError if a component's weights are truncated, ambiguous or need scales."""
+    files = list_variant_weight_files(folder, variant)
+    for file in files:
+        check_weight_file(file, ModelError)
+    for hidden in list_hidden_weight_files(folder, variant):
+        if _have_other_values(files, hidden):
+            raise ModelError(
+                f"{folder} has two different sets of weights, in {files[0].name} and "
+                f"{hidden[0].name}. Move the set that you do not want out of the folder, including "
+                "its index file."
+            )
+    if any(re.search(r"\.(scale_weight|weight_scale)", key) for key in _read_names(files, False)):
+        config = folder / "config.json"
+        if config.is_file() and b'"quantization_config"' not in config.read_bytes():
+            raise ModelError(
+                f"{folder} has quantized weights whose scales cannot be applied. {_RESTORE}"
+            )
+
+
+def check_loaded_weights(folder: Path, network: Any, variant: str | None = None) -> None:
+    """Raise ModelError unless every weight of a component was loaded from a file and is finite."""
+    stored, weights = _read_names(list_variant_weight_files(folder, variant)), network.state_dict()
+    check_no_missing_tensors(folder, [name for name in weights if name not in stored])
+    if non_finite := [name for name, weight in weights.items() if not is_finite(weight)]:
+        raise ModelError(
+            f"{folder}: {non_finite[0]} contains NaN or infinite values. The weights are either "
+            "corrupt or too large for float16. Try `--dtype float32`."
+        )
+
+
+def check_no_unused_blocks(folder: Path, denoiser: Any, variant: str | None) -> None:
+    """Raise ModelError if a denoiser's files have layers that its config does not describe."""
+    stored = _read_names(list_variant_weight_files(folder, variant))
+    ignored = denoiser._keys_to_ignore_on_load_unexpected or ()
+    for key in sorted(stored - denoiser.state_dict().keys()):
+        if re.search(r"blocks?\.", key) and not any(re.search(p, key) for p in ignored):
+            raise ModelError(
+                f"{folder} has weights such as {key}, for which its config.json has no layer. Use "
+                "the config that belongs to these weights."
+            )
+
+
+@contextmanager
+def refuse_random_weights() -> Iterator[None]:
+    """Raise ModelError if transformers reports that it initialized weights randomly.
+
+    Unlike a comparison of key names, its report allows for tied weights and renamed legacy keys.
+    """
+    problems = []
+
+    def read_report(record: logging.LogRecord) -> bool:
+        source = re.search(r"LOAD REPORT.* from: (.+)", record.getMessage())
+        missing = re.findall(r"(?m)^(.+?) *\| \S*MISSING", record.getMessage())
+        if source and missing:
+            problems.append(f"{source[1]}: Weights such as {min(missing)} are missing")
+        return True
+
+    log = logging.getLogger("transformers.modeling_utils")
+    level = log.level
+    log.setLevel(min(log.getEffectiveLevel(), logging.WARNING))
+    log.filters.insert(0, read_report)  # before the filter of `silence_library_logs`
+    try:
+        yield
+    finally:
+        log.removeFilter(read_report)
+        log.setLevel(level)
+    if problems:
+        raise ModelError(f"{problems[0]} or have other names. {_RESTORE}")
+
+
+def _map_tensors(files: Collection[Path]) -> dict[str, Tensor]:
+    tensors: dict[str, Tensor] = {}
+    for file in files:
+        is_pickle = file.suffix == ".bin"
+        tensors |= (
+            torch.load(file, "cpu", weights_only=True, mmap=True) if is_pickle else load_file(file)
+        )
+    return {name.removeprefix("text_model."): tensor for name, tensor in tensors.items()}
+
+
+def _read_names(files: Collection[Path], with_pickles: bool = True) -> set[str]:
+    names = {*_map_tensors([file for file in files if file.suffix == ".bin" and with_pickles])}
+    for file in files:
+        with suppress(OSError, ValueError):  # a pickle file, or one that loading will report
+            names |= {key.removeprefix("text_model.") for key in read_safetensors_header(file)[0]}
+    return names - {"__metadata__"}
+
+
+def _have_other_values(files: Collection[Path], others: Collection[Path]) -> bool:
+    """Return True if two sets of files have different values for a tensor, apart from rounding."""
+    try:
+        second: Mapping[str, Tensor] = _map_tensors(others)
+    except Exception:  # such as a Git LFS pointer, which holds no weights
+        return False
+    first = _map_tensors(files)
+    for name in first.keys() & second.keys():
+        if first[name].numel() != second[name].numel():
+            return True
+        pair = first[name].flatten(), second[name].flatten()
+        one, other = (torch.cat([w[:_COMPARED_VALUES], w[-_COMPARED_VALUES:]]) for w in pair)
+        tolerances = (0.0, 0.0) if one.dtype == other.dtype else (2**-7, 1e-7)
+        if not torch.allclose(one.float(), other.float(), *tolerances, equal_nan=True):
+            return True
+    return False

@@ -1,0 +1,156 @@
+"""Every tensor of a model or LoRA is applied, or loading fails."""
+
+import shutil
+from copy import deepcopy
+
+import pytest
+import torch
+from diffusers import DiffusionPipeline, WanPipeline, WanTransformer3DModel
+from safetensors.torch import load_file, save_file
+
+from demo_t2v.config import InferenceConfig
+from demo_t2v.core.errors import ModelError
+from demo_t2v.motion_pipelines import WanMotionPipeline
+from demo_t2v.pipeline import DemoPipeline
+from demo_t2v.weights.model_folder import EXTRA_FILES
+from demo_t2v.weights.resolve import resolve, resolve_for_config
+from helpers.backbone_runs import save_wan, wide_transformer
+from helpers.community_files import lora_tensors, original_name, random_lora, save_lora
+from helpers.tiny_video_models import wan_components
+
+IMAGE_KEYS = (
+    "blocks.0.cross_attn.k_img.diff_b",
+    "blocks.0.cross_attn.norm_k_img.diff",
+    "blocks.0.cross_attn.v_img.lora_down.weight",
+    "blocks.0.cross_attn.v_img.lora_up.weight",
+    "img_emb.proj.0.diff",
+    "img_emb.proj.1.lora_up.weight",
+)
+
+
+def extract_lora(transformer, modulation):
+    """Return a LoRA for every parameter, as lightx2v extracts them, and the merged weights."""
+    lora, merged = random_lora(transformer, pattern="."), deepcopy(transformer).state_dict()
+    tensors = lora_tensors(transformer, lora, "lightx2v")
+    for key, weight in merged.items():
+        if pair := lora.get(key.removesuffix(".weight")):
+            weight += pair[1] @ pair[0]
+            continue
+        layer, _, kind = original_name(transformer, key).rpartition(".")
+        part = {"weight": "diff", "bias": "diff_b", "modulation": modulation}[kind]
+        tensors[f"diffusion_model.{layer}.{part}"] = difference = torch.randn_like(weight) / 4
+        weight += difference
+    return tensors, merged
+
+
+@pytest.mark.parametrize("modulation", ["diff_m", "modulation.diff"])
+def test_extracted_wan_lora_changes_every_parameter(modulation, caplog):
+    pipe = WanMotionPipeline(**wan_components())
+    base = deepcopy(pipe.transformer.state_dict())
+    tensors, merged = extract_lora(pipe.transformer, modulation)
+    tensors |= {f"diffusion_model.{key}": torch.ones(2, 2) for key in IMAGE_KEYS}
+    pipe.load_lora_weights(tensors)
+    assert "image embeddings" in caplog.text or modulation != "diff_m"
+    pipe.unload_lora_weights()
+    torch.testing.assert_close(pipe.transformer.state_dict(), base, atol=0, rtol=0)
+    pipe.load_lora_weights(tensors)
+    pipe.fuse_lora()
+    pipe.unload_lora_weights()
+    torch.testing.assert_close(pipe.transformer.state_dict(), merged)
+
+
+@pytest.mark.parametrize(("trained", "used"), [(4, 12), (12, 4)])
+def test_patch_embedding_carries_over_between_text_and_image_models(trained, used):
+    parts = wan_components()
+    config = {**parts["transformer"].config, "in_channels": used, "_use_default_values": []}
+    transformer = WanTransformer3DModel.from_config(config)
+    before = transformer.patch_embedding.weight.detach().clone()
+    difference = torch.randn(len(before), trained, *before.shape[2:])
+    tensors = lora_tensors(transformer, random_lora(transformer))
+    pipe = WanMotionPipeline(**parts | {"transformer": transformer})
+    pipe.load_lora_weights(tensors | {"diffusion_model.patch_embedding.diff": difference})
+    before[:, :4] += difference[:, :4]
+    torch.testing.assert_close(transformer.patch_embedding.weight.data, before)
+
+
+@pytest.mark.parametrize(
+    "key",
+    [
+        "diffusion_model.blocks.0.self_attn.q.dora_scale",
+        "diffusion_model.blocks.0.self_attn.q.lora_magnitude_vector",
+        "diffusion_model.blocks.0.self_attn.q.lokr_w1",
+        "diffusion_model.blocks.0.self_attn.norm_q.diff",
+        "diffusion_model.ref_conv.diff",
+        "text_encoder.encoder.block.0.q.lora_B.weight",
+    ],
+)
+def test_wan_lora_with_a_tensor_that_cannot_be_applied_is_refused(key):
+    pipe = WanMotionPipeline(**wan_components())
+    tensors = lora_tensors(pipe.transformer, random_lora(pipe.transformer))
+    with pytest.raises(ModelError, match="state dict"):
+        pipe.load_lora_weights(tensors | {key: torch.ones(3, 3)})
+    assert not pipe.get_list_adapters()
+
+
+def test_peft_lora_without_its_config_needs_a_strength(tmp_path):
+    model = str(save_wan(tmp_path / "wan", experts=1))
+    file = save_lora(tmp_path / "adapter_model.safetensors", wide_transformer(), layout="peft")
+    with pytest.raises(ModelError, match=r"adapter_config\.json.*--lora-strength"):
+        resolve_for_config(InferenceConfig(model=model, lora=file))
+    assert resolve_for_config(InferenceConfig(model=model, lora=file, lora_strength=1.0)).loras
+
+
+@pytest.mark.parametrize("name", ["diffusion_pytorch_model.safetensors", "tuned.safetensors"])
+def test_two_different_sets_of_weights_are_refused(tmp_path, name):
+    pipe = WanPipeline(**wan_components())
+    pipe.save_pretrained(tmp_path, max_shard_size="30KB")
+    weights, file = pipe.transformer.state_dict(), tmp_path / "transformer" / name
+    save_file({key: weight.bfloat16() for key, weight in weights.items()}, file)
+    WanMotionPipeline.from_pretrained(tmp_path)  # a rounded copy is the same model
+    weights["blocks.0.attn1.to_q.weight"] += 1e-4
+    file.unlink()
+    save_file(weights, file)
+    with pytest.raises(ModelError, match=name):
+        WanMotionPipeline.from_pretrained(tmp_path)
+
+
+def test_layers_that_the_config_lacks_are_refused(flat_folder, tmp_path):
+    folder = shutil.copytree(flat_folder, tmp_path / "model")
+    (file,) = folder.glob("unet/*.safetensors")
+    extra = {"up_blocks.7.resnets.0.conv1.bias": torch.ones(2)}
+    save_file(load_file(flat_folder / "unet" / file.name) | extra, file)
+    with pytest.raises(ModelError, match=r"up_blocks\.7"):
+        DemoPipeline.from_pretrained(folder)
+
+
+@pytest.mark.parametrize("name", ["tiny", pytest.param("sprites", marks=pytest.mark.slow)])
+def test_properties_survive_a_round_trip_through_diffusers(tmp_path, name):
+    original = resolve(name)
+    DemoPipeline.from_pretrained(name).save_pretrained(tmp_path / "first")
+    loaded = DiffusionPipeline.from_pretrained(tmp_path / "first", trust_remote_code=True)
+    loaded.save_pretrained(tmp_path / "second")
+    for file in EXTRA_FILES:
+        assert (tmp_path / "second" / file).exists() == (original.folder / file).exists()
+    assert resolve(str(tmp_path / "second")).properties == original.properties
+    assert original.properties.grammar == name
+
+
+@pytest.mark.parametrize("text", ["{", '{"version": 2}', '{"lora": {"lr": -1}}'])
+def test_invalid_properties_are_refused(flat_folder, tmp_path, text):
+    folder = shutil.copytree(flat_folder, tmp_path / "model")
+    fingerprint = resolve(str(folder)).fingerprint
+    (folder / "properties.json").write_text(text)
+    assert resolve(str(folder)).fingerprint == fingerprint
+    with pytest.raises(ModelError, match=r"properties\.json"):
+        DemoPipeline.from_pretrained(folder)
+
+
+def test_saving_keeps_the_users_code(flat_folder, tmp_path):
+    code = "from demo_t2v import DemoPipeline\n\n\nclass Mine(DemoPipeline):\n    pass\n"
+    (tmp_path / "pipeline.py").write_text(code)
+    for _ in range(2):
+        DemoPipeline.from_pretrained(flat_folder).save_pretrained(tmp_path)
+    assert (tmp_path / "pipeline.py").read_text() == code
+    assert len([*tmp_path.glob("*.py")]) == 2
+    loaded = DiffusionPipeline.from_pretrained(tmp_path, trust_remote_code=True)
+    assert isinstance(loaded, DemoPipeline)
