@@ -275,6 +275,9 @@ def test_poor_data_and_short_budgets_get_a_warning(
     assert warning in caplog.text
     assert "no `content` and `motion` columns" in caplog.text
     write_table(folder, [(f"{number}.mp4", "dusk") for number in range(count)])
+    prepare_from_scratch(folder, out)
+    assert {segment.captions[0] for segment in read_index(out / "clips")[1]} == {"dusk"}
+    write_ramp(folder / "0.mp4", 16, 8)
     with pytest.raises(ConfigError, match="different videos or captions"):
         prepare_from_scratch(folder, out)
 

@@ -59,7 +59,8 @@ def _fingerprint_clips(videos: VideoClips) -> list[str]:
         with suppress(OSError, VideoError):  # reported when the clip is read
             file = find_video(videos.folder, name)
             digest.update(_read_ends(list_frames(file)[0] if file.is_dir() else file))
-    return [str(videos.compute_checksum(rows)), digest.hexdigest()[:16] if sizes else ""]
+    checksum = videos.compute_checksum(rows) ^ videos.compute_range_checksum(rows)
+    return [str(checksum), digest.hexdigest()[:16] if sizes else ""]
 
 
 def _fingerprint_shards(folder: Path) -> list[str]:
