@@ -159,12 +159,12 @@ def test_values_are_case_insensitive_and_size_suffix_is_optional() -> None:
         ("out: |\n  a\n", r"contains backslashes (got 'a\n')"),
         (
             'fps: 8\nout: "D:\\users"',
-            "line 2: Invalid YAML. Use single quotes or no quotes",
+            "line 2: Invalid YAML in column 11",
         ),
-        ("prompt: a frog: it falls", "line 1: Invalid YAML. Put the whole value in quotes"),
-        ("fps: 8\nprompt: 'a frog's leg'", "line 2: Invalid YAML. Put the whole value in quo"),
+        ("prompt: a frog: it falls", "line 1: Invalid YAML in column 15"),
+        ("fps: 8\nprompt: 'a frog's leg'", "line 2: Invalid YAML"),
         ("infer_dataset: {type:csv}", "line 1: Add a space after the colon in `type:csv`"),
-        ("fps:\xa08\nout: a", "Use a regular space after each colon, not a non-breaking"),
+        ("fps:\xa08\nout: a", "line 2: Invalid YAML"),
         ("motion: {0: rises, 4: }", "motion: The motion prompt at timeline position 4 is empty"),
         (
             f"negative_prompt: {'a' * 10_001}",

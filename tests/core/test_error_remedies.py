@@ -7,7 +7,6 @@ import pytest
 from demo_t2v.cli.terminal import handle_cli_errors
 from demo_t2v.core.devices import DeviceError
 from demo_t2v.core.errors import RankError, UserError
-from demo_t2v.core.hub import HubConnectionError
 from demo_t2v.inference.jobs import Job, JobFailure, PrecisionOverflowError
 
 
@@ -22,7 +21,6 @@ def test_remedy_follows_the_problem_on_one_line():
     [
         UserError("It failed.", remedy="Pass --retry."),
         DeviceError("It failed.", "Use --dtype float32", is_dtype_error=True),
-        HubConnectionError("It failed.", "Unset ALL_PROXY"),
         PrecisionOverflowError(),
     ],
     ids=lambda error: type(error).__name__,

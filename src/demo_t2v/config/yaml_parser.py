@@ -25,8 +25,6 @@ _FAST_LOADER: Final = getattr(yaml, "CSafeLoader", yaml.SafeLoader)
 _TAB: Final = re.compile(r"(?<=\S)( *\t)+")
 """Tabs that follow other text on a line, which PyYAML rejects."""
 _IN_CURLY_QUOTES: Final = re.compile("[\u201c\u201e]([^\u201c-\u201e]*)[\u201c\u201d]")
-_NEEDS_QUOTES: Final = re.compile(r"""\s*(- )?[\w-]+:\s+(["'@%*&!`].|.*:\s)""")
-"""A line whose value contains YAML syntax characters and therefore needs quotes."""
 
 
 class _Loader(yaml.SafeLoader):
@@ -135,19 +133,7 @@ def parse_yaml(
         mark: Any = error.problem_mark
         problem = str(error.problem)
         if type(error) is not yaml.MarkedYAMLError:  # raised by PyYAML rather than by `_Loader`
-            problem = f"Invalid YAML.{_suggest_fix(text, mark, problem)}"
+            problem = f"Invalid YAML in column {mark.column + 1} ({problem})."
         raise ConfigError(f"{locate(mark)}: {problem}") from None
     except Exception:  # a mismatched tag such as `!!int abc` can raise anything
         raise ConfigError(f"{source}: Invalid YAML.") from None
-
-
-def _suggest_fix(text: str, mark: yaml.Mark, problem: str) -> str:
-    """Suggest a fix for common mistakes, such as tab indentation or quoted Windows paths."""
-    line = "".join(text.splitlines()[mark.line : mark.line + 1])
-    if line[: mark.column + 1].endswith("\t"):
-        return " Indent with spaces, not tabs."
-    if "escape" in problem:
-        return " Use single quotes or no quotes for a value that contains backslashes."
-    if ":\xa0" in text:
-        return " Use a regular space after each colon, not a non-breaking space."
-    return " Put the whole value in quotes." if _NEEDS_QUOTES.match(line) else ""

@@ -94,15 +94,11 @@ def download(files: HubFiles) -> Iterator[Path]:
         _count_missing_bytes(files),
         "Set HF_HOME to a folder on another disk.",
     )
-    failures, advice = [], "Try again"
+    failures = []
     for repository, names in files.items():
         for name in names:
             try:
                 yield _download(repository, name)
-            except hub.HubConnectionError as error:
-                failures.append(f"{name} ({error.problem})")
-                advice = error.proxy_advice or advice
-                break
             except (hub.RepositoryError, ConnectionError) as error:
                 failures.append(f"{name} ({summarize_error(error)})")
                 break
@@ -113,7 +109,7 @@ def download(files: HubFiles) -> Iterator[Path]:
         )
         reasons = ", ".join(failures)
         raise DownloadError(
-            f"Could not download {reasons}. {advice}, or download the following files "
+            f"Could not download {reasons}. Try again, or download the following files "
             f"manually into one folder and use that folder as the model: {required_files}"
         )
 

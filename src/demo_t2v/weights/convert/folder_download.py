@@ -16,7 +16,7 @@ from huggingface_hub.utils import build_hf_headers  # type: ignore[attr-defined]
 
 from demo_t2v.core.atomic_io import describe_broken_link, make_folder, sync_to_disk
 from demo_t2v.core.errors import UserError, summarize_error
-from demo_t2v.core.hub import get_proxy_advice, remove_killed_downloads
+from demo_t2v.core.hub import remove_killed_downloads
 from demo_t2v.core.progress import report_long_phase
 from demo_t2v.weights.convert.download import FOLDERS, DownloadError, HubFiles, check_disk_space
 
@@ -77,10 +77,9 @@ def download_to_folder(parent: Path, files: HubFiles) -> Iterator[Path]:
             for name, names in files.items()
             if name in failures
         )
-        advice = next(filter(None, map(get_proxy_advice, failures.values())), "Try again")
         raise DownloadError(
-            f"Could not download {failed_repositories}. {advice}, or download the following files "
-            f"manually: {required_files}."
+            f"Could not download {failed_repositories}. Try again, or download the following "
+            f"files manually: {required_files}."
         )
 
 
