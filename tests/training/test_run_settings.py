@@ -21,8 +21,9 @@ from demo_t2v.training.config import AnyTrainConfig, DenoiserTrainConfig
 from demo_t2v.training.settings import load_run
 from demo_t2v.weights.model_folder import WEIGHT_NAME
 from helpers import in_process
-from helpers.program import ROOT
+from helpers.program import PYTHON, ROOT, free_port, run
 from helpers.run_model import CONFIG, WEIGHTS, SumTask, read_weight
+from helpers.systems import needs_deepspeed, needs_launcher
 
 pytestmark = pytest.mark.usefixtures("quick_models")
 
@@ -56,9 +57,9 @@ def list_advice(message):
 def remember(words, file=FILE):
     """Load a config and store its settings, like a command that has saved a checkpoint."""
     request = load_run(file, shlex.split(words))
-    run = RunFolder(request.config.log_dir)
-    run.get_checkpoint(1).mkdir(parents=True, exist_ok=True)
-    request.settings.write(run)
+    folder = RunFolder(request.config.log_dir)
+    folder.get_checkpoint(1).mkdir(parents=True, exist_ok=True)
+    request.settings.write(folder)
     return request.config
 
 
@@ -146,6 +147,30 @@ def test_trial_of_the_official_config_does_not_count_as_finished(flat_folder):
     assert resume.endswith(f"--steps {total}")
     assert "num_steps" not in restart
     train(trial)
+
+
+@pytest.mark.slow
+@needs_launcher
+@pytest.mark.usefixtures("official")
+@pytest.mark.parametrize(
+    "engine",
+    ["deepspeed_config=null", pytest.param("deepspeed_config=zero.json", marks=needs_deepspeed)],
+)
+def test_finished_official_run_accepts_another_number_of_processes(flat_folder, engine):
+    """The official config sets the batch size per process."""
+    zero = {"train_micro_batch_size_per_gpu": 1, "zero_optimization": {"stage": 2}}
+    Path("zero.json").write_text(json.dumps(zero))
+    words = ["train", "--config", OFFICIAL, engine, f"pretrained={flat_folder.as_posix()}"]
+    words += ["num_steps=1", "resolution=32", "num_frames=2", "tensorboard=off", "motion_lr=null"]
+    words += ["train_dataset={type: folder, folder: clips}", "flow=lucas_kanade"]
+    words += ["text_motion_weight=0", "regularization_weight=0", "stop_grad_index=0"]
+    two = (PYTHON, "-m", "torch.distributed.run", "--nproc-per-node", "2", "--master-port")
+    done = run(Path.cwd(), *words, command=(*two, str(free_port()), "-m", "demo_t2v"))
+    assert done.returncode == 0, done.stderr
+    before = {file: file.read_bytes() for file in Path("workspace").rglob("*.safetensors")}
+    done = run(Path.cwd(), *words)
+    assert done.returncode == 0, done.stderr
+    assert before == {file: file.read_bytes() for file in Path("workspace").rglob("*.safetensors")}
 
 
 def test_copied_run_uses_its_own_folders():
