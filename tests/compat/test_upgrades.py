@@ -9,6 +9,7 @@ from demo_t2v.config import load
 from demo_t2v.core.errors import ConfigError
 from demo_t2v.evaluation.upgrades import READER_KEY, READER_RELEASE, do_readers_differ
 from demo_t2v.training.config import AnyTrainConfig
+from demo_t2v.training.settings import load_run
 from helpers import in_process
 from helpers.program import assert_one_line
 
@@ -57,6 +58,32 @@ def test_invalid_former_dropout_is_refused(tmp_path, lines, named):
     file.write_text(CONFIG + lines)
     with pytest.raises(ConfigError, match=f"train.yaml: .*{named}"):
         load(AnyTrainConfig, file)
+
+
+@pytest.mark.parametrize(
+    ("lines", "override"),
+    [("", "p_zero_content=0.3"), ("", "p-zero-content=0"), ("p_zero_content: 0.3", "p_zero=0.05")],
+)
+def test_override_with_two_meanings_is_refused(tmp_path, lines, override):
+    (tmp_path / "train.yaml").write_text(CONFIG + lines)
+    done = in_process.run(tmp_path, "train", "--config", "train.yaml", override)
+    assert_one_line(done, 2, "p_zero_content", "p_zero_both")
+
+
+@pytest.mark.parametrize(
+    ("lines", "override", "expected"),
+    [
+        ("p_zero_content: 0.3", "p_zero_both=0.05", (0.3, 0, 0.05)),
+        ("p_zero_content: null", "p_zero=0.05", (0.05, None, 0)),
+    ],
+)
+def test_overrides_apply_to_the_converted_config(tmp_path, monkeypatch, lines, override, expected):
+    monkeypatch.chdir(tmp_path)
+    (file := tmp_path / "train.yaml").write_text(CONFIG + lines)
+    request = load_run(file, [override])
+    config = request.config
+    assert (config.p_zero, config.p_zero_motion, config.p_zero_both) == expected
+    assert [item.value for item in request.settings.overrides.values()] == [0.05]
 
 
 @pytest.mark.parametrize(

@@ -29,6 +29,7 @@ from demo_t2v.core.shell import join_command
 from demo_t2v.training.checkpointing import Resume
 from demo_t2v.training.config import AnyTrainConfig
 from demo_t2v.training.config.redaction import redact
+from demo_t2v.training.config.upgrades import upgrade_config_file
 from demo_t2v.training.config_changes import COMMAND_KEYS
 from demo_t2v.training.config_record import is_current_record, prepare_recorded_config
 from demo_t2v.training.provenance import MODEL_KEYS
@@ -138,7 +139,8 @@ def load_run(
     Raises:
         UserError: If the config or the run's settings are invalid.
     """
-    source = _ConfigSource(file, read_yaml(file), stage_overrides or ())
+    content = upgrade_config_file(file, read_yaml(file), map(_get_key, overrides))
+    source = _ConfigSource(file, content, stage_overrides or ())
     given = source.merge(overrides)
     try:
         run = RunFolder(TypeAdapter(ExpandedPath).validate_python(given.tree.get("log_dir")))

@@ -2,11 +2,14 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterable
+from pathlib import Path
 from typing import Annotated, Any, Final
 
 from pydantic import Field, TypeAdapter, ValidationError
 
 from demo_t2v.config.schema import normalize_key
+from demo_t2v.core.errors import ConfigError
 
 _RENAMED_TASKS: Final = {"student": "vae_distillation", "decoder": "vae_decoder_finetune"}
 """The task names of 0.5."""
@@ -26,7 +29,7 @@ def upgrade_config(tree: Any) -> Any:
     upgraded = dict(tree)
     if isinstance(task := tree.get("task"), str) and task in _RENAMED_TASKS:
         upgraded["task"] = _RENAMED_TASKS[task]
-    key = next((key for key in tree if normalize_key(key) == "p_zero_content"), None)
+    key = _find_content_key(tree)
     if (content := upgraded.pop(key, None)) is None:
         return upgraded
     if _read_probability("p_zero_both", tree.get("p_zero_both", 0)):
@@ -36,6 +39,29 @@ def upgrade_config(tree: Any) -> Any:
         "p_zero_motion": tree.get("p_zero_motion") or 0.0,
         "p_zero_both": _read_probability("p_zero", tree.get("p_zero", 0.1)),
     }
+
+
+def upgrade_config_file(file: Path, content: dict[str, Any], overridden: Iterable[str]) -> Any:
+    """Upgrade a config before its `overridden` keys are set, so that a run remembers today's keys.
+
+    Raises ConfigError if an override could have either meaning of `p_zero`.
+    """
+    keys = {*map(normalize_key, overridden)}
+    has_former_meaning = content.get(_find_content_key(content) or "") is not None
+    if "p_zero_content" in keys or (has_former_meaning and "p_zero" in keys):
+        raise ConfigError(
+            "`p_zero_content` is no longer supported with overrides. In the command and in "
+            f"{file}, rename `p_zero` to `p_zero_both` (formerly 0.1 by default) and "
+            "`p_zero_content` to `p_zero`, and set `p_zero_motion` (formerly 0 by default)."
+        )
+    try:
+        return upgrade_config(content)
+    except ValueError as error:
+        raise ConfigError(f"{file}: {error}") from None
+
+
+def _find_content_key(tree: dict[str, Any]) -> str | None:
+    return next((key for key in tree if normalize_key(key) == "p_zero_content"), None)
 
 
 def _read_probability(key: object, value: object) -> float:
