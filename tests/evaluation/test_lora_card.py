@@ -82,6 +82,10 @@ def test_card_has_a_working_command_and_no_local_path(
     frames, fps = read_video(next((tmp_path / "videos").glob("*.mp4")))
     assert (frames.shape, fps) == ((3, 16, 16, 3), 5)
 
+    manifest = tmp_path / "videos/manifest.jsonl"
+    record = json.loads(manifest.read_text("utf-8").splitlines()[-1])
+    record["settings"]["motion_word"] = [str(run / "token.safetensors")]
+    manifest.write_text(json.dumps(record) + "\n")
     custom = {"type": "custom", "class": "a:B", "args": {"folder": str(run)}}
     config = tmp_path / "train.yaml"
     keys = yaml.safe_load(run.with_suffix(".yaml").read_bytes())
@@ -96,6 +100,10 @@ def test_card_has_a_working_command_and_no_local_path(
     other = run / "checkpoints/00000001"
     refused = in_process.run(tmp_path, "card", other, "--samples", "videos")
     assert_one_line(refused, 2, "contains no videos generated")
+
+
+def test_card_of_a_run_folder_names_its_lora(run: Path) -> None:
+    assert_one_line(in_process.run(run, "card", run), 2, str(run / "final"))
 
 
 def test_card_links_a_base_on_the_hub(run: Path, tmp_path: Path) -> None:

@@ -188,6 +188,18 @@ def test_card_hides_credentials(workspace: Path) -> None:
         assert part in text
 
 
+@pytest.mark.parametrize("path", ["/home/alice/clips", "~alice/clips", r"C:\Users\alice\clips"])
+def test_card_omits_paths_in_dataset_arguments(workspace: Path, path: str) -> None:
+    (workspace / "paths.yaml").write_text(
+        "task: denoiser\nbase: c\nlog_dir: run\nnum_steps: 7\nbatch_size: 2\nlr: 1.0e-3\n"
+        "train_dataset:\n  type: custom\n  class: my_data:Clips\n"
+        f"  args: {{folder: '{path}', more: ['{path}'], split: a/b}}\n"
+    )
+    _, text = written(workspace, "--config", "paths.yaml", "--overwrite")
+    assert "alice" not in text
+    assert "split: a/b" in text
+
+
 @pytest.mark.parametrize(
     ("recorded", "warns"), [("own", False), (None, False), ([1], False), ("0123", True)]
 )

@@ -20,7 +20,7 @@ from demo_t2v.config import load
 from demo_t2v.core.atomic_io import atomic_write
 from demo_t2v.core.errors import EvaluationError
 from demo_t2v.core.messages import warn_once
-from demo_t2v.core.run_folder import RunFolder
+from demo_t2v.core.run_folder import MODEL_INDEX, RunFolder
 from demo_t2v.evaluation.statistics import Proportion
 from demo_t2v.evaluation.synthetic.score import PAIRS, ScoreReport, compute_accuracies, read_report
 from demo_t2v.evaluation.templates import render_template
@@ -48,6 +48,9 @@ from demo_t2v.weights.sources import OFFICIAL_REPOSITORIES
 CARD: Final = "README.md"
 SAMPLES: Final = "samples.png"
 MAX_SAMPLES: Final = 8
+_FILE_SETTINGS: Final = ("lora", "motion_word", "image", "transformer", "transformer_2")
+"""The generation settings that may be local paths."""
+_ABSOLUTE_PATH: Final = re.compile(r"[/\\]|~[\w.-]*[/\\]|[A-Za-z]:[/\\]|file:/")
 
 
 @dataclass(frozen=True)
@@ -85,6 +88,8 @@ def write_model_card(folder: Path, info: ModelCardInfo, overwrite: bool = False)
         UserError: If the model, config, scores or samples are invalid, or a file already exists.
         OSError: If a file cannot be written.
     """
+    if (final := RunFolder(folder).final).is_dir() and not (folder / MODEL_INDEX).exists():
+        raise EvaluationError(f"{folder} is a run folder. Pass its model or LoRA, {final}.")
     lora = LoraInfo.read(folder) if folder.exists() and is_lora(folder) else None
     if lora:
         folder = lora.file.parent
@@ -261,10 +266,9 @@ def _find_samples(weights: Path, outputs: Path, of_lora: bool = False) -> list[d
     fingerprint = hash_file(weights)[:16] if of_lora else compute_fingerprint(weights)
     entries: list[dict[str, Any]] = []
     for file, entry in manifest.items():
-        settings = dict(entry.get("settings", {}))
+        settings = entry.get("settings", {})
         if of_lora:
             is_match = settings.get("lora_hash") == fingerprint
-            settings.pop("lora", None)  # a local path
         else:
             is_match = entry.get("model_hash") == fingerprint and not settings.get("lora")
         if is_match and (outputs / file).exists():
@@ -276,7 +280,8 @@ def _find_samples(weights: Path, outputs: Path, of_lora: bool = False) -> list[d
         )
     first = entries[0]["settings"]
     same = [entry for entry in entries if not find_differences(first, entry["settings"], SETTINGS)]
-    return same[:MAX_SAMPLES]
+    shown = {key: value for key, value in first.items() if not (key in _FILE_SETTINGS and value)}
+    return [entry | {"settings": shown} for entry in same[:MAX_SAMPLES]]
 
 
 def _read_recipe(file: Path) -> dict[str, Any]:
@@ -288,7 +293,12 @@ def _read_recipe(file: Path) -> dict[str, Any]:
 def _remove_paths(settings: Any) -> Any:
     """Convert settings to plain YAML types with string keys, and drop all file paths."""
     if isinstance(settings, tuple | list):
-        return [_remove_paths(value) for value in settings if not isinstance(value, Path)]
+        return [_remove_paths(value) for value in settings if not _is_path(value)]
     if isinstance(settings, dict):
-        return {str(k): _remove_paths(v) for k, v in settings.items() if not isinstance(v, Path)}
+        return {str(k): _remove_paths(v) for k, v in settings.items() if not _is_path(v)}
     return settings
+
+
+def _is_path(value: object) -> bool:
+    """Return True for a path. In a custom dataset's `args`, paths are plain strings."""
+    return isinstance(value, Path) or (isinstance(value, str) and bool(_ABSOLUTE_PATH.match(value)))
