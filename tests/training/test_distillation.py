@@ -28,6 +28,7 @@ from demo_t2v.diffusion.schedulers import check_scheduler, make_scheduler, set_t
 from demo_t2v.inference.manifest import read_manifest
 from demo_t2v.pipeline import DemoPipeline
 from demo_t2v.training.config import DenoiserTrainConfig
+from demo_t2v.training.tasks import make_task
 from demo_t2v.training.tasks.pretrained import make_noise_scheduler
 from demo_t2v.training.trainer import train
 from demo_t2v.weights.lora.demo import merge_lora
@@ -159,6 +160,13 @@ def test_loss_is_zero_if_the_student_matches_the_teacher(stages: Path) -> None:
         optimizer.step()
         losses.append(loss.item())
     assert losses[-1] < 0.9 * losses[0]
+
+
+def test_checkpoint_lora_names_the_requested_teacher(stages: Path) -> None:
+    config = student_stage(stages, "student-name", "latents=null", lora={"target": "network"})
+    requested = config.model_copy(update={"base": Path("Ryan-PR/DEMO")})
+    (record,) = make_task(config, requested).describe_lora(1).values()
+    assert json.loads(record)["base"] == "Ryan-PR/DEMO"
 
 
 @pytest.mark.slow

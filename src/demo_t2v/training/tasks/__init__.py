@@ -49,4 +49,4 @@ def make_task(config: AnyTrainConfig, requested: AnyTrainConfig | None = None) -
         case DenoiserTrainConfig(distillation=None):
             return DenoiserTask(config, getattr(requested, "base", None))
         case DenoiserTrainConfig():
-            return DistillationTask(config)
+            return DistillationTask(config, getattr(requested, "base", None))

@@ -56,13 +56,13 @@ class DistillationTask(DenoiserTask):
     Only the UNet is trained. The student shares the teacher's encoders.
     """
 
-    def __init__(self, config: DenoiserTrainConfig) -> None:
+    def __init__(self, config: DenoiserTrainConfig, base_name: Path | None = None) -> None:
         assert config.distillation is not None
         assert config.base is not None
         self.options: DistillationOptions = config.distillation
         _warn_about_unused_losses(config)
         _warn_about_unused_keys(config)
-        super().__init__(config)
+        super().__init__(config, base_name)
         self.teacher = DemoPipeline.from_pretrained(config.base, dtype=torch.float32)
         for network in self.teacher.components.values():
             if isinstance(network, torch.nn.Module):
