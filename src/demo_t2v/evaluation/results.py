@@ -19,7 +19,7 @@ from rich.text import Text
 
 from demo_t2v.core import text_files
 from demo_t2v.core.atomic_io import atomic_write
-from demo_t2v.core.errors import EvaluationError
+from demo_t2v.core.errors import EvaluationError, NewerFormatError
 from demo_t2v.core.file_names import format_relative_path
 from demo_t2v.evaluation.metrics.metric import Better
 from demo_t2v.evaluation.statistics import Estimate
@@ -141,7 +141,7 @@ def parse_results(kind: type[T], file: Path, tree: Any) -> T | None:
     """Upgrade and validate the content of a result or score file. Returns None if it is invalid."""
     try:
         return TypeAdapter(kind).validate_python(upgrade_results(file, tree))
-    except EvaluationError:
+    except NewerFormatError:
         raise
     except (AttributeError, KeyError, TypeError, ValueError):
         return None
@@ -157,7 +157,7 @@ def save_results(results: EvaluationResults, file: Path) -> None:
 
 
 def read_results(file: Path) -> EvaluationResults:
-    """Read a file written by `save_results`. Raises EvaluationError if invalid."""
+    """Read a file written by `save_results`. Raises UserError if it is invalid or newer."""
     tree = read_json(file)
     if not isinstance(tree, dict) or not {"format", "metrics"} <= tree.keys():
         raise EvaluationError(f"{file} is not a `demo-t2v evaluate` result file.")

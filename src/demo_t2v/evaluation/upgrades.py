@@ -17,7 +17,7 @@ from collections.abc import Mapping, Sequence
 from pathlib import Path, PurePosixPath
 from typing import Any, Final, Protocol
 
-from demo_t2v.core.errors import EvaluationError
+from demo_t2v.core.errors import NewerFormatError
 from demo_t2v.data.file_types import ALL_VIDEO_EXTENSIONS
 from demo_t2v.evaluation.extractors import DEFAULT_FLOW, FLOW_VERSION_KEY
 from demo_t2v.evaluation.pauses import ANIMATION_EXTENSIONS
@@ -48,15 +48,12 @@ _OPTIONS_AFTER_NEGATIVE_PROMPT: Final = (
 def upgrade_results(file: Path, tree: Mapping[str, Any]) -> dict[str, Any]:
     """Return the content of a result or score file in today's format. The file is not changed.
 
-    Raises EvaluationError if a newer release wrote the file. For invalid content, the error can be
+    Raises NewerFormatError if a newer release wrote the file. For invalid content, the error can be
     AttributeError, KeyError or TypeError.
     """
     version = tree.get("format", 1)
     if version > FORMAT:
-        raise EvaluationError(
-            f"{file} was written by a newer version of demo-t2v (format {version}, but this "
-            f"version supports up to {FORMAT}). Upgrade demo-t2v to read it."
-        )
+        raise NewerFormatError(file, version, FORMAT)
     upgraded = {**tree, "format": FORMAT}
     if version == 1 and tree.get("folder"):  # relative to the working directory, not to the file
         upgraded["folder"] = str(Path.cwd() / tree["folder"])

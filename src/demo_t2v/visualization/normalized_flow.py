@@ -16,10 +16,7 @@ from torch.nn import functional as F
 from demo_t2v.losses.optical_flow import MIN_PYRAMID_SIZE, resize, resize_flow, warp
 
 VERSION: Final = 2
-"""Version recorded in evaluation results. Increment it whenever the estimated flow changes.
-
-Version 1 is the training estimator, which evaluation used before release 0.8.
-"""
+"""Version recorded in evaluation results. Increment it whenever the estimated flow changes."""
 _WINDOW: Final = 7
 _ITERATIONS: Final = 2  # per pyramid level
 _SMOOTHNESS: Final = 2e-2
