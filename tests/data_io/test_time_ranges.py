@@ -48,6 +48,7 @@ TABLES = [
     "file,start_time,end_time,caption / @,0,3,night / @,3,7.5,day",
     "file,Start,End,caption / @,,0:03,night / @,00:00:03.0,,day",
     "file;begin;end;caption / @;0;2,9;night / @;3,1;9;day",
+    "file,start,end,caption / @,1e-05,3.0E+00,night / @,3.0E+00,7.5s,day",
     "file,start_frame,end_frame,caption / @,0,24,night / @,24,60,day",
     "file,start_ms,end_ms,caption / @,0,3000,night / @,3000,7500,day",
     "file,timestamp,caption / @,0:00-0:03,night / @,0:03-0:07,day",

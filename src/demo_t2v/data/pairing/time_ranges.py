@@ -14,9 +14,9 @@ from demo_t2v.data.pairing.pairs import AmbiguityError
 from demo_t2v.data.video.sampling import TimeRange
 
 _TIME_COLUMN: Final = re.compile(r"(^|_)(start|begin|end|timestamp|(cut|span|segment|range)$)")
-_TIMES: Final = re.compile(r"""(?!\d{4}-\d\d-|\d{10})\W*+\d[\d\s.,:;'"()\[\]>\u2013ms-]*""")
+_TIMES: Final = re.compile(r"""(?!\d{4}-\d\d-|\d{10})\W*+\d[\d\s.,:;'"()\[\]>\u2013eEms+-]*""")
 """Matches positions in a video, such as `0:01.5` or `[30, 90]`, but not dates or Unix times."""
-_TIME: Final = re.compile(r"\d+(?::\d+){0,2}(?:\.\d+)?")
+_TIME: Final = re.compile(r"\d+(?::\d+){0,2}(?:\.\d+)?(?:[eE][-+]?\d+)?")
 _START: Final = re.compile("start|begin")
 
 
