@@ -5,16 +5,18 @@ import shutil
 import tempfile
 from dataclasses import replace
 from pathlib import Path
-from unittest.mock import patch
+from unittest.mock import Mock, patch
 
 import pytest
 from fsspec.implementations.local import LocalFileSystem
 
 from demo_t2v.config import InferenceConfig
-from demo_t2v.inference.jobs import derive_video_seed, make_jobs
+from demo_t2v.inference import planning
+from demo_t2v.inference.jobs import PromptRow, derive_video_seed, make_jobs, make_row_jobs
 from demo_t2v.inference.manifest import MANIFEST, read_manifest
 from demo_t2v.inference.routing import prepare_workload
 from helpers import in_process
+from helpers.folder_writer import FolderWriter
 from helpers.output_model import (
     Command,
     StubbedCli,
@@ -194,6 +196,37 @@ def test_moved_rows_of_one_prompt_keep_their_own_motions(cli, folder):
     walks, jumps, runs = (("", "a dog", f"it {verb}", "") for verb in ("walks", "jumps", "runs"))
     run(cli, folder, generate((walks, jumps)))
     assert len(run(cli, folder, generate((runs, walks, jumps)))) == 1
+    run(cli, folder, generate((runs, walks, jumps), steps=3), overwrite=True)
+    assert list_inputs(folder, "num_inference_steps") == ["3"] * 3
+
+
+@pytest.mark.parametrize("column", ["id", "motion", "seed", "motion with one seed"])
+def test_planning_many_rows_of_one_prompt_takes_linear_work(tmp_path, column):
+    def make_row(position, value):
+        motion = f"it walks {value}" if "motion" in column else ""
+        seed = {"seed": value, "motion with one seed": 1}.get(column)
+        name = f"row {value}" if column == "id" else str(position)
+        return PromptRow((name, "a dog", motion), seed, is_numbered=column != "id")
+
+    def count_calls(count, seed, steps):
+        old, new = (
+            make_row_jobs([make_row(*pair) for pair in enumerate(values, 1)], config)
+            for values, config in (
+                (range(count), InferenceConfig()),
+                (range(count, -1, -1), InferenceConfig(seed=seed)),
+            )
+        )
+        writer = FolderWriter(tmp_path, "a", {"format": "mp4", "seed": 0})
+        request = writer.make_request(old)
+        records = {str(n): request.make_record(job) | {"file": str(n)} for n, job in enumerate(old)}
+        folder = Mock(list_files=lambda: {*records}, read_records=lambda: records)
+        request = writer.with_settings(seed=seed, num_inference_steps=steps).make_request(new)
+        with patch.object(planning, "_Match", wraps=planning._Match) as match:
+            planning.plan_videos(request, folder, overwrite=True)
+        return match.call_count
+
+    for seed, steps in ((0, None), (0, 3), (1, None)):
+        assert count_calls(60, seed, steps) <= 3.5 * count_calls(20, seed, steps)
 
 
 @pytest.mark.parametrize("overwrite", [False, True])
@@ -233,6 +266,13 @@ def test_names_say_what_differs(cli, folder):
     assert run(cli, folder, generate("a dog", steps=2, fps=4)) == [
         "1-a-dog-0-no-lora-steps-2-fps-4.mp4"
     ]
+
+
+def test_a_name_keeps_the_sign_of_a_strength(cli, folder):
+    command = generate("a dog", lora="../a.safetensors")
+    run(cli, folder, command)
+    (name,) = run(cli, folder, command, options=(*command.options, ("--lora-strength", "-1")))
+    assert "strength-minus-1" in name
 
 
 def test_an_edited_alpha_is_a_changed_setting(cli, folder):
@@ -294,6 +334,7 @@ def test_out_names_the_file_of_a_single_video(cli, folder, name):
         "generate dog --format gif --out dog.mp4",
         "generate dog --out dog.mov",
         "generate dog --out dog.png",
+        "generate dog --out dog.webp",
         "grid --content dog --motion runs --out dog.mp4",
     ],
 )

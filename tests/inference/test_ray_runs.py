@@ -6,18 +6,12 @@ import signal
 import subprocess
 import sys
 import time
-from pathlib import Path
 
 import pytest
 import torch
 from safetensors.torch import load_file, save_file
 
-from demo_t2v.config import InferenceConfig
-from demo_t2v.core.errors import UserError
-from demo_t2v.inference.backends.ray_data import GenerationActor
-from demo_t2v.inference.jobs import make_jobs
 from demo_t2v.inference.manifest import MANIFEST
-from demo_t2v.inference.workload import Workload
 from helpers import program
 from helpers.processes import accept_interrupts, command_line, descendants, needs_proc, started
 from helpers.program import COMMAND, ENVIRONMENT, PYTHON, ROOT, TIMEOUT, build_python_path
@@ -121,6 +115,18 @@ def test_error_while_loading_is_reported_as_in_a_local_run(workdir):
     assert not (workdir / "ray").exists()
 
 
+def test_replaced_videos_return_if_the_model_cannot_be_loaded(workdir):
+    write_wan_lora(workdir)
+    assert program.run(workdir, *GENERATE, "--out", "ray").returncode == 0
+
+    def read_files():
+        return {file: file.read_bytes() for file in (workdir / "ray").rglob("*") if file.is_file()}
+
+    before = read_files()
+    assert run_on_ray(workdir, "--lora", "wan.safetensors", "--overwrite").returncode == 2
+    assert read_files() == before
+
+
 def test_development_mode_shows_the_actors_traceback(workdir):
     write_wan_lora(workdir)
     command = (sys.executable, "-X", "dev", "-m", "demo_t2v")
@@ -213,20 +219,3 @@ def test_run_survives_a_dying_actor_while_another_is_busy(workdir):
     assert done.returncode == 0, done.stderr
     assert count_deaths(workdir) >= MANY_DEATHS
     assert len(read_records(workdir / "ray")) == 8
-
-
-def test_actor_without_a_retry_limit_returns_only_outcomes(workdir):
-    def create(model):
-        config = InferenceConfig(model=str(model), num_inference_steps=1, num_frames=2)
-        jobs = make_jobs([("1", "car " * 90)], 1, 0)
-        plan = Workload.prepare(
-            config.model_copy(update={"model": str(workdir / "model")}), jobs
-        ).plan
-        return GenerationActor(plan, config, str(workdir / "out"), {})
-
-    (row,) = create(workdir / "model")({"batch": [0]})["result"]
-    kind, record = json.loads(row)
-    assert kind == "made"
-    assert Path(workdir, "out", record["file"]).is_file()
-    with pytest.raises(UserError, match="was not found"):
-        create(workdir / "missing")

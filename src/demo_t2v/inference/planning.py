@@ -18,7 +18,7 @@ from __future__ import annotations
 
 import json
 from collections import defaultdict
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Hashable, Iterable, Iterator, Sequence
 from dataclasses import dataclass, field
 from functools import cache, cached_property
 from itertools import zip_longest
@@ -29,7 +29,7 @@ from demo_t2v.core.errors import UserError
 from demo_t2v.core.file_names import compute_short_hash
 from demo_t2v.core.messages import quote_value
 from demo_t2v.inference import upgrades
-from demo_t2v.inference.jobs import Job, derive_video_seed, join_motion_options
+from demo_t2v.inference.jobs import Job, derive_video_seed
 from demo_t2v.inference.outputs import OutputFolder
 from demo_t2v.inference.records import (
     ENCODING,
@@ -38,6 +38,7 @@ from demo_t2v.inference.records import (
     find_differences,
     get_effective_settings,
     get_setting,
+    join_timeline,
     normalize_text,
 )
 from demo_t2v.inference.request import Request
@@ -46,6 +47,7 @@ from demo_t2v.inference.video_names import iter_file_names
 Action = Literal["keep", "generate", "overwrite"]
 """`overwrite` replaces the file without setting it aside, and is used only for `--out FILE`."""
 _MARKER_PREFIX: Final = ".overwrite-"
+_CELLS: Final = ("motion", "negative_prompt", "image_hash")
 
 
 @dataclass(frozen=True)
@@ -113,7 +115,9 @@ def plan_videos(
     if allow_variants:
         replaced |= matcher.claim(lambda match: overwrite and match.is_retrained)
     else:
-        for job, match in matcher.claim(lambda match: match.is_same_row).items():
+        # After rows have moved, their cells identify them better than their numbers.
+        changed = matcher.claim(lambda match: match.is_same_row and match.has_same_cells)
+        for job, match in (changed | matcher.claim(lambda match: match.is_same_row)).items():
             # A command that is killed after writing a video leaves the old video's record.
             if not overwrite and not (is_resumed and not is_intact(match.file)):
                 raise UserError(f"{folder.get_display_path(match.file)} {match.explain()}")
@@ -171,17 +175,13 @@ class _Match:
         return keys
 
     @property
+    def has_same_cells(self) -> bool:
+        return _read_cells(self.record) == _read_cells(self.request.make_record(self.job))
+
+    @property
     def is_same_row(self) -> bool:
         """Whether the job's row made the video, although the row may have moved since."""
-        if self.has_same_id:
-            return True
-        if (
-            self.job.row_seed is None
-            and self.job.seed == self.request.config.seed + self.job.repeat
-        ):
-            return False  # a typed prompt has no row
-        wanted = self.request.make_record(self.job)
-        return _read_cells(self.record) == _read_cells(wanted)
+        return self.has_same_id or (self.has_same_cells and not self.request.is_typed(self.job))
 
     @property
     def is_former_result(self) -> bool:
@@ -203,11 +203,8 @@ class _Match:
     @property
     def keeps_name(self) -> bool:
         """Whether the file's name also describes the job's video."""
-        is_same = (self.record.get("id"), self.record.get("repeat")) == (
-            self.job.id,
-            self.job.repeat,
-        )
-        return is_same and self.is_retrained
+        position = (self.record.get("id"), self.record.get("repeat"))
+        return position == (self.job.id, self.job.repeat) and self.is_retrained
 
     def explain(self) -> str:
         """Say how the stored video differs, and how to proceed."""
@@ -236,14 +233,13 @@ class _Matcher:
         self.request = request
         self.open_jobs = dict.fromkeys(request.jobs)
         self._claimed: set[str] = set()
-        self._by_seed: dict[tuple[str, int], list[VideoRecord]] = defaultdict(list)
-        self._by_repeat: dict[tuple[str, int], list[VideoRecord]] = defaultdict(list)
         video_format = request.shared["settings"]["format"]
-        for record in records.values():
-            if record.get("settings", {}).get("format") == video_format and "seed" in record:
-                prompt = normalize_text(record.get("prompt", ""))
-                self._by_seed[prompt, record["seed"]].append(record)
-                self._by_repeat[prompt, record.get("repeat", 0)].append(record)
+        self._records = [
+            record
+            for record in records.values()
+            if record.get("settings", {}).get("format") == video_format and "seed" in record
+        ]
+        self._get_index = cache(self._build_index)
 
     def claim(
         self, accepts: Callable[[_Match], bool], every_job: bool = False
@@ -253,7 +249,8 @@ class _Matcher:
         taken = set(self._claimed)
         for has_moved in (False, True):  # a row that stayed in place keeps its video
             for job in [job for job in self.open_jobs if job not in found]:
-                matches = (m for m in self._iter_matches(job, has_moved) if m.file not in taken)
+                free = (r for r in self._iter_records(job, has_moved) if r["file"] not in taken)
+                matches = (_Match(self.request, job, record) for record in free)
                 if match := next(filter(accepts, matches), None):
                     found[job] = match
                     taken.add(match.file)
@@ -263,41 +260,55 @@ class _Matcher:
         self.open_jobs = {job: None for job in self.open_jobs if job not in found}
         return found
 
-    def _iter_matches(self, job: Job, has_moved: bool) -> Iterator[_Match]:
+    def _iter_records(self, job: Job, has_moved: bool) -> Iterator[VideoRecord]:
+        """Yield the records that have the job's seed, or a seed that stands for it."""
         if has_moved and not job.is_numbered:
             return
-        prompt = normalize_text(job.prompt)
-        base = self.request.config.seed if job.row_seed is None else job.row_seed
-        is_derived = job.seed != base + job.repeat
-        for record in self._by_seed.get((prompt, job.seed), ()):
-            if (match := _Match(self.request, job, record)).has_same_id != has_moved:
-                yield match
-        for record in self._by_repeat.get((prompt, job.repeat), ()):
-            match = _Match(self.request, job, record)
-            if record["seed"] == job.seed or match.has_same_id == has_moved:
-                continue
-            name = record.get("id", "")
-            if has_moved and not (name.isdecimal() and (is_derived or job.row_seed is not None)):
-                continue
-            if upgrades.has_former_seed(record, job, base) or (
-                has_moved
-                and is_derived
-                and record["seed"] == derive_video_seed(base, name, job.repeat)
-            ):
-                yield match
+        index = self._get_index(has_moved)
+        for row in _identify_row(self.request.make_record(job), has_moved):
+            yield from index.get((row, job.seed), ())
+            if not has_moved:
+                base = self.request.config.seed if job.row_seed is None else job.row_seed
+                others = index.get((row, job.repeat, None), ())
+                yield from (old for old in others if upgrades.has_former_seed(old, job, base))
+            elif not self.request.is_typed(job):
+                yield from index.get((row, job.repeat, job.row_seed), ())
+
+    def _build_index(self, has_moved: bool) -> dict[Hashable, list[VideoRecord]]:
+        index: dict[Hashable, list[VideoRecord]] = defaultdict(list)
+        for record in self._records:
+            name, repeat = record.get("id", ""), record.get("repeat", 0)
+            base = record.get("row_seed", self.request.config.seed)
+            for row in _identify_row(record, has_moved):
+                index[row, record["seed"]].append(record)
+                if not has_moved:
+                    index[row, repeat, None].append(record)
+                elif name.isdecimal() and record["seed"] == derive_video_seed(base, name, repeat):
+                    index[row, repeat, record.get("row_seed")].append(record)
+        return index
 
 
-def _read_cells(record: VideoRecord) -> list[object]:
+def _identify_row(record: VideoRecord, has_moved: bool) -> Iterable[Hashable]:
+    """Return the keys of a video's row: its prompt with its ID, or with its cells if it moved."""
+    name = record.get("id", "")
+    keys: Sequence[Hashable] = (name, upgrades.convert_float_id(name))
+    if has_moved:  # another command may give the same values as options
+        keys = (tuple(map(record.get, _CELLS)), _read_cells(record)[: len(_CELLS)])
+    return dict.fromkeys((normalize_text(record.get("prompt", "")), key) for key in keys)
+
+
+def _read_cells(record: VideoRecord) -> tuple[object, ...]:
     """Return the values that a video's row of the prompt file gave it, besides the prompt."""
     settings = record["settings"]
-    from_command = {
-        "motion": join_motion_options(settings.get("motion"), settings.get("motion_prompt")),
-        "negative_prompt": settings.get("negative_prompt"),
-    }
-    return [
-        None if record.get(key) == from_command.get(key) else record.get(key)
-        for key in ("motion", "negative_prompt", "image_hash", "row_seed")
-    ]
+    cells = {key: record.get(key) for key in (*_CELLS, "row_seed")}
+    motion = join_timeline(settings.get("motion"), settings.get("motion_prompt"))
+    if join_timeline(None, cells["motion"]) == motion:
+        cells["motion"] = None
+    if cells["negative_prompt"] == settings.get("negative_prompt"):
+        cells["negative_prompt"] = None
+    if settings.get("image") and record.get("image") == settings["image"]:
+        cells["image_hash"] = None
+    return tuple(cells.values())
 
 
 def _list_paths(value: Any) -> Sequence[Path]:

@@ -58,6 +58,10 @@ class Request:
         """Return the record of a requested video."""
         return make_record(job, self.shared)
 
+    def is_typed(self, job: Job) -> bool:
+        """Return True if the job's prompt was typed, rather than read from a row of a file."""
+        return job.row_seed is None and job.seed == self.config.seed + job.repeat
+
     def resolve_settings(self, name: str) -> dict[str, Any]:
         """Return the settings with the defaults of another built-in model, if it accepts them."""
         if name not in self._settings:
@@ -147,7 +151,7 @@ def _read_lora_scaling(file: Path) -> dict[str, Any]:
     return {}
 
 
-def check_speed(jobs: Sequence[Job], model: ModelInfo | None = None) -> None:
+def check_speed(jobs: Sequence[Job], model: ModelInfo) -> None:
     """Raise ConfigError if an absolute speed is requested for an in-place motion.
 
     Absolute speeds are given in `px` or `sides/s` and apply only if the subject moves across the
@@ -158,7 +162,7 @@ def check_speed(jobs: Sequence[Job], model: ModelInfo | None = None) -> None:
         for job in jobs
         if job.speed is not None and job.speed.endswith(("px", "sides/s"))
     }
-    if not distances or model is None:
+    if not distances:
         return
     from demo_t2v.synthetic.dataset import find_model_dataset  # imports numpy
 

@@ -10,14 +10,13 @@ from collections import Counter
 from collections.abc import Mapping
 from contextlib import suppress
 from dataclasses import dataclass, field
-from itertools import count
 from math import inf
 from pathlib import Path
 from typing import Any, Final, Self
 
-from demo_t2v.core.atomic_io import BACKUP_FOLDER, FRAME_PATTERN, file_lock, hash_path
+from demo_t2v.core.atomic_io import FRAME_PATTERN, file_lock, hash_path
 from demo_t2v.core.errors import UserError
-from demo_t2v.data.file_types import VIDEO_EXTENSIONS
+from demo_t2v.data.file_types import IMAGE_EXTENSIONS, VIDEO_EXTENSIONS
 from demo_t2v.inference.manifest import MANIFEST
 from demo_t2v.inference.outputs import OutputFolder
 from demo_t2v.inference.records import VideoRecord
@@ -39,7 +38,7 @@ def open_folder(location: str, has_manifest: bool = True) -> OutputFolder:
 def split_output(out: str) -> tuple[str, str]:
     """Split `--out` into a folder and a file name, which is "" unless it names a single video."""
     folder, name = posixpath.split(out) if "://" in out else os.path.split(out)
-    if Path(name).suffix.lower() not in (*VIDEO_EXTENSIONS, ".gif", ".png"):
+    if Path(name).suffix.lower() not in (*VIDEO_EXTENSIONS, *IMAGE_EXTENSIONS):
         return out, ""
     return (out, "") if open_folder(out).is_folder() else (folder or ".", name)
 
@@ -187,13 +186,13 @@ class RemoteFolder(OutputFolder):
         self._move(partial, name)
         return True
 
-    def _move_to_backup(self, name: str) -> None:
-        folders = (f"{BACKUP_FOLDER}/{number}" for number in count(1))
-        folder = next(folder for folder in folders if not self.has_file(f"{folder}/{name}"))
-        self.files.makedirs(self._get_remote_path(folder), exist_ok=True)
-        source = self._get_remote_path(name)
-        target = self._get_remote_path(f"{folder}/{name}")
-        self.files.mv(source, target, recursive=self.files.isdir(source))
+    def rename(self, source: str, target: str) -> bool:
+        if self.has_file(target):
+            return False
+        old, new = map(self._get_remote_path, (source, target))
+        self.files.makedirs(posixpath.dirname(new), exist_ok=True)
+        self.files.mv(old, new, recursive=self.files.isdir(old))
+        return True
 
     def _create_exclusive(self, name: str, content: bytes) -> None:
         """Create a remote file, or raise FileExistsError if the file already exists."""

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import re
 from collections.abc import Callable, Iterator
 from itertools import count
 from typing import Any, Final
@@ -64,6 +65,8 @@ def _format_option(key: str, value: Any) -> str:
         return f"no-{option}" if key in _OFF_IF_NONE else f"default-{option}"
     if value is False or value == "":
         return f"no-{option}"
+    if key == "lora_strength":  # a slug would drop the sign
+        value = re.sub(r"(?<!e)-", "minus-", str(value))
     return option if value is True else f"{option}-{value}"
 
 

@@ -264,7 +264,7 @@ class Workload:
 
         runner.run(self._iter_batches(runner, observer), finish, partial(self._add_steps, observer))
 
-    def _set_videos_aside(self) -> None:
+    def _set_videos_aside(self) -> dict[str, str]:
         """Move all replaced videos at once, so that an interrupted run leaves no mixture."""
         if moved := self.folder.set_aside(self.plan.replaced):
             _log.warning(
@@ -272,10 +272,18 @@ class Workload:
                 "replaced videos" if self.plan.marker else "edited, corrupt or unlisted videos",
                 self.folder.get_display_path(BACKUP_FOLDER),
                 len(moved),
-                format_examples(moved),
+                format_examples([*moved]),
             )
         if self.plan.marker:
             self.folder.set_marker(self.plan.marker, exists=True)
+        return moved
+
+    def _restore_videos(self, moved: Mapping[str, str]) -> None:
+        with suppress(OSError):  # the error that ended the run matters more
+            if sum(self.folder.rename(path, name) for name, path in moved.items()):
+                _log.warning("Moved the videos back, because no new video was generated.")
+                if self.plan.marker:
+                    self.folder.set_marker(self.plan.marker, exists=False)
 
     def _remove_new_folders(self) -> None:
         with suppress(OSError):  # not empty
@@ -287,9 +295,20 @@ class Workload:
     def _run_on_ray(self, observer: GenerationObserver) -> None:
         from demo_t2v.inference.backends.ray_data import run_on_ray
 
-        for kind, entry in run_on_ray(self.folder, self.plan, self.config, self._set_videos_aside):
-            self._add_steps(observer, self.config.num_inference_steps)
-            self._record_outcome(observer, kind, entry)
+        moved: dict[str, str] = {}
+        outcomes = run_on_ray(
+            self.folder, self.plan, self.config, lambda: moved.update(self._set_videos_aside())
+        )
+        try:
+            for kind, entry in outcomes:
+                self._add_steps(observer, self.config.num_inference_steps)
+                self._record_outcome(observer, kind, entry)
+        except Exception:  # the actors load the model only after the videos have been set aside
+            if not self.coordinator.get_counts().made:
+                self._restore_videos(moved)
+            raise
+        finally:
+            outcomes.close()
 
     def _load(self, observer: GenerationObserver) -> Runner:
         """Load the model according to its memory plan, or shard it with DeepSpeed."""
@@ -355,12 +374,12 @@ def _use_format_of_file(config: InferenceConfig, file: str, videos: int) -> Infe
     if videos > 1:
         raise ConfigError(
             f"--out {config.out} names one file, but the command generates {videos:,} videos. "
-            "Pass a folder without a file extension."
+            "Pass a folder without a file extension, or end its name with a slash."
         )
     if extension not in ("mp4", "webm", "gif"):
         raise ConfigError(
             f"Cannot write a video to {config.out}. Use the file extension .mp4, .webm or .gif, "
-            "or pass a folder to --out."
+            "or end the name with a slash to use it as a folder."
         )
     if "format" in config.model_fields_set and config.format != extension:
         raise ConfigError(

@@ -186,7 +186,7 @@ class Coordinator:
             request.shared, {job: PlannedVideo(*video) for job, video in pairs}, *work["rest"]
         )
 
-    def run_on_main(self, action: Callable[[], None]) -> None:
+    def run_on_main(self, action: Callable[[], object]) -> None:
         """Call `action` on rank 0, while the other ranks wait. Use this once per command."""
         try:
             if self.is_main:

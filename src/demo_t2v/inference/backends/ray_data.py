@@ -9,7 +9,7 @@ from __future__ import annotations
 import json
 import logging
 import os
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Generator, Iterator, Mapping, Sequence
 from functools import partial
 from pathlib import Path
 from tempfile import TemporaryDirectory
@@ -52,8 +52,8 @@ class GenerationActor:
         config: InferenceConfig,
         location: str,
         pictures: Mapping[str, Any],
-        limit: Any = None,
-        typed: InferenceConfig | None = None,
+        limit: Any,
+        typed: InferenceConfig,
     ) -> None:
         """Load the model and open the output folder.
 
@@ -62,7 +62,7 @@ class GenerationActor:
             config: The inference config.
             location: The absolute path or the URL of the output folder.
             pictures: Ray object references to the input images, which may live on another node.
-            limit: The handle of a `RetryLimit`. With it, warnings and errors become result rows.
+            limit: The handle of a `RetryLimit`.
             typed: The config with its paths as typed, which messages use if they work on this node.
         """
         self.plan = plan
@@ -75,10 +75,9 @@ class GenerationActor:
         def load() -> None:
             from demo_t2v.inference.runner import Runner  # importing torch can fail or crash too
 
-            own = typed if typed and make_paths_absolute(typed) == config else config
+            own = typed if make_paths_absolute(typed) == config else config
             model = resolve_for_config(own)
-            if limit:
-                WarningCollector(self.rows)  # the driver has shown the earlier warnings
+            WarningCollector(self.rows)  # the driver has shown the earlier warnings
             warn_once.cache_clear()  # so that loading repeats the warnings about this node's GPU
             self.runner = Runner.plan_and_load(model, own, plan.missing)
             self.folder = open_folder(location, has_manifest=False)  # the driver records the videos
@@ -109,9 +108,6 @@ class GenerationActor:
     def _attempt(self, work: Callable[[], None], task: str, batch: int | None = None) -> None:
         import ray
 
-        if not self.limit:
-            work()
-            return
         actor = ray.get_runtime_context().get_actor_id()
         try:
             if not ray.get(self.limit.start.remote(actor, batch)):
@@ -125,7 +121,7 @@ class GenerationActor:
 
 def run_on_ray(
     folder: OutputFolder, plan: Plan, config: InferenceConfig, on_start: Callable[[], None]
-) -> Iterator[tuple[Outcome, Mapping[str, Any]]]:
+) -> Generator[tuple[Outcome, Mapping[str, Any]], None, None]:
     """Run the jobs on the cluster at RAY_ADDRESS, or locally if that variable is unset.
 
     `on_start` is called once the cluster has passed all checks, before any video is written.
