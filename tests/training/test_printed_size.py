@@ -3,11 +3,13 @@
 import numpy as np
 import pytest
 import yaml
+from safetensors.numpy import save_file
 
 from demo_t2v.config import InferenceConfig
 from demo_t2v.core.shell import split_command
 from demo_t2v.data.video import read_video, write_video
 from demo_t2v.inference.built_in_limits import warn_about_size
+from demo_t2v.weights.lora_record import LoraRecord
 from demo_t2v.weights.resolve import resolve
 from helpers import in_process
 
@@ -44,10 +46,38 @@ def test_printed_command_has_the_training_size(
     assert read_video(video)[0].shape[1:3] == size
 
 
-@pytest.mark.parametrize("lora", [None, "run/final"])
-def test_size_warning_allows_for_the_training_size_of_a_lora(lora):
+@pytest.mark.parametrize("lora", [None, "final"])
+def test_size_warning_allows_for_the_training_size_of_a_lora(lora, tmp_path):
+    lora = lora and str(tmp_path / lora)
     model = resolve("tiny")
     config = model.resolve_config(InferenceConfig(height=160, width=96))
     warnings = []
     warn_about_size(model, config.model_copy(update={"lora": lora}), warnings.append)
     assert ("unless the LoRA was trained at this size" in warnings[0]) == bool(lora)
+
+
+@pytest.mark.parametrize(
+    ("trained", "requested", "is_silent"),
+    [
+        ((8, 128), (8, 128), True),
+        ((8, 128), (12, 128), True),
+        ((16, 64), (16, 64), True),
+        ((8, 128), (4, 128), False),
+        ((16, 128), (8, 128), False),
+        ((16, 128), (16, 64), False),
+        (None, (8, 128), False),
+    ],
+)
+def test_warnings_are_silent_only_for_what_a_lora_learned(trained, requested, is_silent, tmp_path):
+    metadata = None
+    if trained:
+        sizes = {"frames": trained[0], "height": trained[1], "width": trained[1]}
+        metadata = LoraRecord(
+            base="tiny", base_fingerprint="", step=1, fps=8, **sizes
+        ).to_metadata()
+    file = tmp_path / "a.safetensors"
+    save_file({"unet.conv_in.lora_A.weight": np.ones(1)}, file, metadata)
+    (frames, side), model, warnings = requested, resolve("tiny"), []
+    config = InferenceConfig(lora=str(file), num_frames=frames, height=side, width=side)
+    warn_about_size(model, model.resolve_config(config), warnings.append)
+    assert len(warnings) == (not is_silent)
