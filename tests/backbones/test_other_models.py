@@ -65,7 +65,7 @@ def model(
     ("published", "size", "steps", "guidance", "shift"),
     [
         (model(WAN, SMALL), (480, 832, 81, 16), 50, (6.0, None), 8.0),
-        (model(WAN, LARGE), (480, 832, 81, 16), 50, (5.0, None), None),
+        (model(WAN, LARGE), (480, 832, 81, 16), 50, (5.0, None), 5.0),
         (model(I2V, LARGE), (480, 832, 81, 16), 40, (5.0, None), None),
         (
             model(WAN | {"boundary_ratio": 0.875}, LARGE),
@@ -108,14 +108,14 @@ def test_defaults_match_the_official_settings(
 
 
 @pytest.mark.parametrize("index", [WAN, I2V])
-def test_the_flow_shift_of_wan_2_1_14b_depends_on_the_size(index: dict[str, Any]) -> None:
+def test_only_wan_2_1_i2v_has_a_lower_shift_at_480p(index: dict[str, Any]) -> None:
     wan = model(index, LARGE)
 
     def shift(**options: Any) -> float | None:
         return wan.resolve_config(InferenceConfig(**options)).flow_shift
 
     assert shift(height=720, width=1280) == shift(height=1280, width=720) == 5.0
-    assert shift(height=832, width=480) is None
+    assert shift(height=832, width=480) == (5.0 if index is WAN else None)
     assert shift(height=720, width=1280, flow_shift=3.0) is None
     assert shift(flow_shift=7.5) == 7.5
 
@@ -248,6 +248,25 @@ def test_folder_with_earlier_defaults_stays_complete(folder: Path) -> None:
     assert_one_line(in_process.run(folder, *words, "--repeat", 2), 2, *refused)
     assert in_process.run(folder, *words, *earlier, "--repeat", 2).returncode == 0
     assert_one_line(in_process.run(folder, *words, "--flow-shift", "8"), 2, *refused)
+
+
+@pytest.mark.parametrize(("side", "code"), [(16, 0), (960, 2)])
+def test_old_14b_videos_with_the_shift_of_i2v_stay_finished(
+    folder: Path, side: int, code: int, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("demo_t2v.backbones.specs._WAN_1_3B_WIDTH", 0)
+    words = (*VIDEO, "--out", f"14b-{side}")
+    assert in_process.run(folder, *words, "--flow-shift", 3).returncode == 0
+    assert in_process.run(folder, *words).returncode == 2
+    manifest = folder / f"14b-{side}/manifest.jsonl"
+    entry = json.loads(manifest.read_text("utf-8")) | {"sampling_revision": 1}
+    entry["settings"] |= {"height": side, "width": side}  # 3 was never the default at 720p
+    del entry["version"]
+    manifest.write_text(json.dumps(entry) + "\n")
+    words += ("--height", str(side), "--width", str(side))
+    done = in_process.run(folder, *words)
+    assert (done.returncode, done.stdout) == (code, "")
+    assert_one_line(in_process.run(folder, *words, "--repeat", 2), 2, "--flow-shift")
 
 
 def test_web_ui_has_a_flow_shift_field(folder: Path, tmp_path: Path) -> None:

@@ -10,7 +10,7 @@ from PIL import Image
 from demo_t2v.config import InferenceConfig
 from demo_t2v.core.errors import UserError
 from demo_t2v.core.messages import warn_once
-from demo_t2v.inference.jobs import PromptRow, make_jobs
+from demo_t2v.inference.jobs import PromptRow, batch_by_resolution, make_jobs
 from demo_t2v.inference.runner import Runner
 from demo_t2v.inference.workload import Workload
 from demo_t2v.motion_pipelines import LTXMotionPipeline, WanImageToVideoMotionPipeline
@@ -77,7 +77,18 @@ def test_flow_shift_follows_the_video_size(prepare, images, options, shift):
 
 def test_each_video_gets_the_flow_shift_that_it_has_alone(prepare):
     work = prepare("wide", "tall", height=720)
-    assert [job.flow_shift or work.config.flow_shift for job in work.jobs] == [5, None]
+    runner = Runner.load(work.model, work.config)
+    shifts = []
+
+    def record_shift(pipeline, *_args, **_options):
+        shifts.append(pipeline.scheduler.shift)
+        raise StopIteration
+
+    with patch.object(WanImageToVideoMotionPipeline, "prepare_latents", record_shift):
+        for batch in batch_by_resolution(work.jobs, 2):
+            with pytest.raises(StopIteration):
+                runner.denoise(batch)
+    assert shifts == [5, 3]
 
 
 @pytest.mark.parametrize(

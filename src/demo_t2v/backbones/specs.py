@@ -233,10 +233,11 @@ def _get_wan_defaults(index: Config, transformer: Config, *_configs: Config) -> 
             return replace(defaults, guidance=3.5, flow_shift=5.0)
         return replace(defaults, guidance=4.0, guidance_2=3.0, flow_shift=12.0)
     if from_image:
-        defaults = replace(defaults, steps=40, negative_prompt=_CAMERA_SHAKE + _WAN_NEGATIVE_PROMPT)
+        negative = _CAMERA_SHAKE + _WAN_NEGATIVE_PROMPT
+        defaults = replace(defaults, steps=40, negative_prompt=negative, flow_shift_480p=3.0)
     elif transformer and _get_hidden_size(transformer) <= _WAN_1_3B_WIDTH:
         return replace(defaults, guidance=6.0, flow_shift=8.0)
-    return replace(defaults, flow_shift=5.0, flow_shift_480p=3.0)
+    return replace(defaults, flow_shift=5.0)
 
 
 def _get_hidden_size(transformer: Config) -> int:

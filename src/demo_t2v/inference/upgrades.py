@@ -4,7 +4,7 @@
 |---|---|---|
 | 1 | Before 0.5 | The defaults of Wan and LTX-Video |
 | 2 | Before 0.7, and DEMO models up to 0.28 | LoRAs of Wan and LTX; LTX-2's noise schedule |
-| 3 | Wan and LTX up to 0.28 | Seeds, the choice of a model, and `_was_corrected_in_version_4` |
+| 3 | Wan and LTX up to 0.28 | Seeds, model choice, a shift, `_was_corrected_in_version_4` |
 """
 
 from __future__ import annotations
@@ -13,6 +13,7 @@ import json
 import re
 from collections.abc import Sequence
 from contextlib import suppress
+from dataclasses import replace
 from functools import lru_cache
 from itertools import accumulate
 from pathlib import Path
@@ -151,6 +152,8 @@ def is_former_result(
     former = {SAMPLING, *record.get("former_defaults", ())}
     if record.get("version", 0) == 1 and not request.model.is_demo:
         former |= {"num_inference_steps", "guidance_scale", "negative_prompt"}
+    if record.get("version", 0) < 4 and _had_shift_of_480p(record, request):
+        former.add("flow_shift")
     former -= {key for key, value in request.given if value is not None and key != "model"}
     if request.model.folder != BUILT_IN[DEFAULT_MODEL]:
         former.discard("model")
@@ -160,6 +163,15 @@ def is_former_result(
             former |= {"model", "speed_calibration"}
             differences = find_differences(get_effective_settings(record), settings)
     return former.issuperset(differences)
+
+
+def _had_shift_of_480p(record: VideoRecord, request: Request) -> bool:
+    """Return True for a video of Wan 2.1 T2V 14B with the shift of 3 that only I2V should get."""
+    model, config = request.model, request.config
+    if model.accepts_image or model.defaults.flow_shift != 5:
+        return False
+    shift = replace(model.defaults, flow_shift_480p=3.0).get_flow_shift(config.height, config.width)
+    return shift == 3 and record["settings"].get("flow_shift") is None  # the scheduler's own
 
 
 def _route_like_before(record: VideoRecord, request: Request, job: Job) -> dict[str, Any] | None:
