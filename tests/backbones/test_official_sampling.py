@@ -108,7 +108,7 @@ def test_collapsed_schedule_is_refused(wan: Path) -> None:
     in_process.assert_refused(wan.parent, "noise levels of 40 steps are too close together", *words)
 
 
-def test_ltx2_vocoder_runs_in_float32_and_cannot_cost_the_frames(root: Path, caplog: Any) -> None:
+def test_ltx2_vocoder_runs_in_float32_and_cannot_cost_the_frames(root: Path) -> None:
     runner = load_runner(root / "ltx2", dtype="bfloat16", num_inference_steps=1, **SMALL)
     assert (runner.dtype, runner.pipeline.vocoder.dtype) == ("bfloat16", torch.float32)
     (video,) = runner.generate_videos([Job("1", "a dog", 0, 0)])
@@ -117,7 +117,7 @@ def test_ltx2_vocoder_runs_in_float32_and_cannot_cost_the_frames(root: Path, cap
     (silent,) = runner.generate_videos([Job("1", "a dog", 0, 0)])
     assert silent.audio is None
     assert np.array_equal(silent.frames, video.frames)
-    assert "so the video has no sound" in caplog.text
+    assert silent.has_lost_audio
 
 
 def test_ltx2_videos_of_0_6_stay_finished_and_are_not_mixed_silently(

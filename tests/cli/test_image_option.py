@@ -153,14 +153,12 @@ def test_invalid_image_input_is_rejected(
     in_process.assert_refused(folder, message, "generate", "a cat", *words)
 
 
-def test_text_only_model_ignores_image_column(
-    folder: Path, caplog: pytest.LogCaptureFixture
-) -> None:
+def test_image_column_is_refused_by_a_text_to_video_model(folder: Path) -> None:
     (folder / "cats.csv").write_text("prompt,image\na cat,https://example.org/cat.png\n")
     words = ("generate", "--prompts", "cats.csv", "--steps", "1", "--out", "sprites")
     done = in_process.run(folder, *words, "--frames", "1")
-    assert done.returncode == 0, done.stderr
-    assert "Ignoring the `image` column" in caplog.text
+    assert done.returncode == 2
+    assert "`image` column" in done.stderr
 
 
 @pytest.mark.slow
@@ -193,12 +191,8 @@ def test_half_precision_is_close_to_float32(folder: Path, model: str) -> None:
     assert np.abs(videos[0] - videos[1]).mean() < videos[0].std() / 4
 
 
-def test_a_second_image_replaces_the_first_with_a_warning(folder, tmp_path, caplog):
-    command = ("generate", "a car", "--model", "ltx", *SMALL, "--height", 32, "--width", 32)
-    for name, first in (("one", ()), ("two", ("--image=photos/high.png",))):
-        assert "--image" not in caplog.text
-        images = (*first, "--image", "photos/wide.png")
-        assert in_process.run(folder, *command, *images, "--out", tmp_path / name).returncode == 0
-    assert "Only the last --image is used" in caplog.text
-    one, two = (read_frames(next((tmp_path / name).glob("*/"))) for name in ("one", "two"))
-    assert np.array_equal(one, two)
+def test_a_second_image_is_refused(folder):
+    images = ("--image=photos/high.png", "--image", "photos/wide.png")
+    done = in_process.run(folder, "generate", "a car", "--model", "ltx", *images)
+    assert done.returncode == 2
+    assert "one --image" in done.stderr

@@ -31,6 +31,7 @@ from demo_t2v.training.config import DenoiserTrainConfig
 from demo_t2v.training.tasks import make_task
 from demo_t2v.training.tasks.pretrained import make_noise_scheduler
 from demo_t2v.training.trainer import train
+from demo_t2v.weights.base_model import read_base_model
 from demo_t2v.weights.lora.demo import merge_lora
 from demo_t2v.weights.model_folder import BUILT_IN, WEIGHT_NAME
 from demo_t2v.weights.resolve import ModelError, load_pipeline, resolve
@@ -186,7 +187,9 @@ def test_distilled_lora_is_saved_as_a_small_loadable_model(
             torch.nn.init.normal_(weight, std=0.1)
     list(train(task, config))
     folder = config.log_dir / "final"
-    assert {file.name for file in folder.rglob("*") if file.is_file()} == {
+    own = (file for file in folder.rglob("*") if not file.is_relative_to(folder / "base"))
+    assert read_base_model(folder / "unet").recorded
+    assert {file.name for file in own if file.is_file()} == {
         "model_index.json", "scheduler_config.json", WEIGHT_NAME,
     }  # fmt: skip
     model = resolve(str(folder))

@@ -191,7 +191,7 @@ def test_built_in_model_does_not_replace_a_local_base(flat_folder, tmp_path, mon
 def test_new_folder_does_not_replace_a_hub_model(flat_folder, tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
     snapshot = shutil.copytree(flat_folder, tmp_path / "models--org--name/snapshots/0123")
-    monkeypatch.setattr("demo_t2v.weights.hub_download.download", lambda *_: snapshot)
+    monkeypatch.setattr("demo_t2v.weights.hub_download.download", lambda *_, **__: snapshot)
     recorded = record_sources("org/name")
     Path("org/name").mkdir(parents=True)
     assert record_sources("org/name", recorded) == recorded

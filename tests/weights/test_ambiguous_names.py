@@ -1,4 +1,4 @@
-"""A local folder may have the name of a built-in model. Each caller keeps its own precedence."""
+"""A local folder may have the name of a built-in model. Every caller prefers the folder."""
 
 import shutil
 from pathlib import Path
@@ -9,8 +9,6 @@ from demo_t2v.core.messages import warn_once
 from demo_t2v.pipeline import DemoPipeline
 from demo_t2v.training.config import DenoiserTrainConfig, resolve_models
 from demo_t2v.training.config.denoiser import build_generate_command
-from demo_t2v.weights.adapted import save_adapted_model
-from demo_t2v.weights.lora.demo import add_lora
 from demo_t2v.weights.model_folder import BUILT_IN
 from demo_t2v.weights.resolve import resolve
 
@@ -25,24 +23,24 @@ def _local_toys(tmp_path: Path, flat_folder: Path, monkeypatch: pytest.MonkeyPat
     warn_once.cache_clear()
 
 
-def test_generation_prefers_the_built_in_model(caplog) -> None:
+def test_generation_prefers_the_folder(caplog) -> None:
     assert resolve("./toys").folder == Path("toys")
     assert resolve("sprites").folder == BUILT_IN["sprites"]
     assert not caplog.messages
-    assert resolve("toys").folder == BUILT_IN["toys"]
-    assert "To use the folder, write ./toys" in caplog.text
+    assert resolve("toys").folder == Path("toys")
+    assert "rename the folder" in caplog.text
 
 
 def test_from_pretrained_prefers_the_folder(caplog) -> None:
     assert DemoPipeline.from_pretrained("toys").unet.num_parameters() < 1_000_000
-    assert "Using the folder." in caplog.text
+    assert "rename the folder" in caplog.text
 
 
 def test_printed_command_names_the_base_that_was_trained(caplog) -> None:
     config = DenoiserTrainConfig(**LORA)
     assert resolve_models(config).base == Path("toys")
-    assert "Using the folder." in caplog.text
-    assert build_generate_command(config)[3:5] == ["--model", "./toys"]
+    assert "rename the folder" in caplog.text
+    assert build_generate_command(config)[3:5] == ["--model", "toys"]
     shutil.rmtree("toys")
     assert resolve_models(config).base == BUILT_IN["toys"]
     assert build_generate_command(config)[3:5] == ["--model", "toys"]
@@ -53,11 +51,3 @@ def test_training_prefers_a_local_run_folder() -> None:
     Path("toys").rename("sprites/final")
     config = DenoiserTrainConfig(**LORA | {"base": "./sprites"})
     assert resolve_models(config).base.samefile("sprites/final")
-
-
-def test_distilled_model_stores_no_local_path_of_a_built_in_base() -> None:
-    pipeline = DemoPipeline.from_pretrained("./toys")
-    add_lora(pipeline.unet, pipeline.motion_encoder, "network", 1)
-    save_adapted_model(pipeline, Path("fast"), BUILT_IN["toys"])
-    assert '"demo_t2v/assets/toys/model"' in Path("fast/model_index.json").read_text("utf-8")
-    assert resolve("fast").base.samefile(BUILT_IN["toys"])

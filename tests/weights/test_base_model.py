@@ -21,12 +21,12 @@ from demo_t2v.weights.base_model import (
     get_base_model_name,
     identify_built_in_model,
     read_base_model,
-    read_empty_prompt_embedding,
 )
 from demo_t2v.weights.lora.demo import add_lora
 from demo_t2v.weights.model_folder import BUILT_IN, WEIGHT_NAME, get_built_in_folder
 from demo_t2v.weights.motion_token_files import MotionToken, encode_empty_prompt
 from demo_t2v.weights.resolve import resolve
+from demo_t2v.weights.upgrades import read_empty_prompt_embedding
 from helpers import in_process
 
 MODELS = ("tiny", "toys", "sprites", "sprites-base")

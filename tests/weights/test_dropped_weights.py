@@ -1,4 +1,4 @@
-"""An export in the official format warns if it drops a fine-tuned text encoder or VAE."""
+"""An export in the official format is refused if it would drop a fine-tuned text encoder or VAE."""
 
 from pathlib import Path
 
@@ -7,7 +7,8 @@ import torch
 from safetensors.torch import save_file
 from torch import Tensor
 
-from demo_t2v.weights.convert.dropped_weights import warn_about_dropped_weights
+from demo_t2v.core.errors import ModelError
+from demo_t2v.weights.convert.dropped_weights import check_dropped_weights
 from demo_t2v.weights.convert.files import AUTOENCODER, CLIP
 from demo_t2v.weights.convert.key_maps import build_vae_from_state_dict, convert_vae_from_official
 from demo_t2v.weights.convert.openclip import convert_to_openclip
@@ -29,7 +30,7 @@ def check(folder: Path, weights: dict[str, Tensor], component: str = "content_en
     save_file(
         {name: w.clone() for name, w in weights.items()}, folder / component / "model.safetensors"
     )
-    warn_about_dropped_weights(folder, folder / CLIP, folder / AUTOENCODER)
+    check_dropped_weights(folder, folder / CLIP, folder / AUTOENCODER)
 
 
 @pytest.mark.parametrize("dtype", [torch.float32, torch.float16, torch.bfloat16])
@@ -47,10 +48,10 @@ def test_rounding_and_the_unused_layer_are_ignored(tmp_path, encoder, caplog, dt
         ("text_encoder", "encoder.layers.0.self_attn.k_proj"),
     ],
 )
-def test_small_change_in_one_row_is_reported(tmp_path, encoder, caplog, component, layer) -> None:
+def test_small_change_in_one_row_is_refused(tmp_path, encoder, component, layer) -> None:
     encoder[f"{layer}.weight"][3] += 1e-5
-    check(tmp_path, encoder, component)
-    assert "text encoder (content encoder) differs" in caplog.text
+    with pytest.raises(ModelError, match="text encoder"):
+        check(tmp_path, encoder, component)
 
 
 def test_missing_original_is_reported(tmp_path, encoder, caplog) -> None:
@@ -59,8 +60,8 @@ def test_missing_original_is_reported(tmp_path, encoder, caplog) -> None:
     assert "with `--clip`" in caplog.text
 
 
-def test_fine_tuned_vae_is_reported(tmp_path, caplog) -> None:
+def test_fine_tuned_vae_is_refused(tmp_path) -> None:
     state = write_published(tmp_path, AUTOENCODER)[AUTOENCODER]
     weights = convert_vae_from_official(state, build_vae_from_state_dict(state))
-    check(tmp_path, weights | {"decoder.conv_out.bias": torch.ones(3)}, "vae")
-    assert "VAE differs" in caplog.text
+    with pytest.raises(ModelError, match="VAE differs"):
+        check(tmp_path, weights | {"decoder.conv_out.bias": torch.ones(3)}, "vae")

@@ -14,18 +14,17 @@ import torch
 from huggingface_hub import constants
 
 from demo_t2v.core.errors import ModelError, UserError
-from demo_t2v.core.weight_files import find_weight_file
 from demo_t2v.pipeline import DemoPipeline
 from demo_t2v.weights.convert.files import (
     BASE_REPOSITORY,
     DEMO_REPOSITORY,
     OfficialFiles,
 )
-from demo_t2v.weights.hub_download import download
 from demo_t2v.weights.lora.files import find_lora_file
 from demo_t2v.weights.model_folder import BUILT_IN
 from demo_t2v.weights.motion_token_files import find_motion_token_file
-from demo_t2v.weights.resolve import resolve
+from demo_t2v.weights.resolve import resolve, resolve_component
+from demo_t2v.weights.sources import find_file
 from helpers import in_process
 from helpers.diffusers_folder import write_text_to_video_folder
 from helpers.http_server import refuse, serve
@@ -42,7 +41,7 @@ def test_unknown_model_name_is_rejected(name: str) -> None:
 
 
 def config_file(source: str) -> Path:
-    return find_weight_file(source, "config.json", "model", UserError)
+    return find_file(source, "model", ["config.json"])
 
 
 @needs_symlinks
@@ -54,7 +53,7 @@ def config_file(source: str) -> Path:
         find_motion_token_file,
         config_file,
         resolve,
-        lambda name: download(name, ["config.json"]),
+        resolve_component,
         DemoPipeline.from_pretrained,
     ],
 )

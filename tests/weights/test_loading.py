@@ -16,11 +16,11 @@ from diffusers import DiffusionPipeline
 from numpy.typing import NDArray
 
 from demo_t2v.core.errors import ModelError, UserError
-from demo_t2v.core.weight_files import find_weight_file
 from demo_t2v.pipeline import DemoPipeline
 from demo_t2v.weights.model import read_defaults
 from demo_t2v.weights.model_folder import list_unused_weights
 from demo_t2v.weights.resolve import load_pipeline
+from demo_t2v.weights.sources import find_file
 from helpers import in_process, program
 from helpers.damage import spoil
 from helpers.http_server import serve
@@ -226,7 +226,7 @@ def test_failed_download_names_the_cause(folder: Path, damage: Any, cause: str) 
     ):
         DemoPipeline.from_pretrained(folder)
     with pytest.raises(UserError, match=cause):
-        find_weight_file(file, file.name, "LoRA", UserError)
+        find_file(file, "LoRA", [file.name])
 
 
 @pytest.mark.parametrize("part", ["unet", "vae", "content_encoder", "motion_encoder"])

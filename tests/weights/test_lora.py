@@ -1,7 +1,6 @@
 """Adding, saving, loading, scaling and removing LoRAs."""
 
 import json
-import re
 import shutil
 import subprocess
 import sys
@@ -296,19 +295,15 @@ def test_invalid_lora_source_is_rejected(
         pipeline.save_lora_weights(tmp_path)
 
 
-def test_error_suggests_another_lora_from_the_same_run(saved: Path, tmp_path: Path) -> None:
-    """Covers a run folder and a checkpoint that the run has already deleted."""
+def test_run_folder_stands_for_its_latest_lora(saved: Path, tmp_path: Path) -> None:
     checkpoints = tmp_path / "checkpoints"
     for step in (200, 300):
         shutil.copytree(saved, checkpoints / f"{step:08}")
-    for source in (tmp_path, checkpoints / "00000100"):
-        with pytest.raises(
-            UserError, match=rf"Use {path_pattern(checkpoints)}.00000300, the latest"
-        ):
-            find_lora_file(source)
+    assert find_lora_file(tmp_path).parent == checkpoints / "00000300"
+    with pytest.raises(UserError, match=rf"latest is in {path_pattern(checkpoints)}.00000300"):
+        find_lora_file(checkpoints / "00000100")
     shutil.copytree(saved, tmp_path / "final")
-    with pytest.raises(UserError, match=rf"Use {re.escape(str(tmp_path / 'final'))}\.$"):
-        find_lora_file(tmp_path)
+    assert find_lora_file(tmp_path).parent == tmp_path / "final"
 
 
 def test_model_without_motion_branch_rejects_motion_lora(pipeline: DemoPipeline) -> None:

@@ -10,7 +10,6 @@ from demo_t2v.core.messages import warn_once
 from demo_t2v.inference.jobs import make_jobs
 from demo_t2v.inference.runner import Runner
 from demo_t2v.pipeline import DemoPipeline
-from demo_t2v.weights.model_folder import BUILT_IN
 from demo_t2v.weights.resolve import resolve
 from helpers import in_process
 from helpers.pipelines import changed
@@ -18,17 +17,16 @@ from helpers.sensitive_model import make_sensitive_pipeline
 from helpers.tiny_networks import without_motion
 
 
-def test_local_folder_named_sprites_takes_precedence_only_in_python(
+def test_local_folder_named_sprites_takes_precedence(
     tmp_path: Path, tiny_folder: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """`from_pretrained` prefers the folder, as in diffusers. `--model` prefers the built-in."""
     monkeypatch.chdir(tmp_path)
     (tmp_path / "sprites").mkdir()
     (tmp_path / "sprites/clip.mp4").touch()
     assert DemoPipeline.from_pretrained("sprites").unet.config.sample_frames == 16
     shutil.copytree(tiny_folder, tmp_path / "sprites", dirs_exist_ok=True)
     assert DemoPipeline.from_pretrained("sprites").unet.config.sample_frames == 4
-    assert resolve("sprites").folder == BUILT_IN["sprites"]
+    assert resolve("sprites").folder == Path("sprites")
     assert resolve("./sprites").defaults.frames == 4
 
 

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from enum import StrEnum
-from functools import partial
 from pathlib import Path
 from typing import Annotated
 
@@ -13,11 +12,10 @@ from demo_t2v.cli.terminal import progress_bar
 from demo_t2v.core.atomic_io import check_path_unused
 from demo_t2v.core.errors import ModelError, UserError
 from demo_t2v.core.messages import silence_library_logs
-from demo_t2v.core.run_folder import MODEL_INDEX
-from demo_t2v.weights.hub_download import download
-from demo_t2v.weights.readers import HUB_ID
-from demo_t2v.weights.resolve import resolve, resolve_training_output
-from demo_t2v.weights.sources import is_official_checkpoint
+from demo_t2v.weights.hub_download import HubModel
+from demo_t2v.weights.readers import read_json_object
+from demo_t2v.weights.resolve import ModelFiles, resolve, resolve_training_output
+from demo_t2v.weights.sources import is_hub_id, is_official_checkpoint, locate
 from demo_t2v.weights.training_runs import (
     Checkpoint,
     check_run_output_exists,
@@ -92,7 +90,8 @@ def convert(
         if for_servers:
             from demo_t2v.weights.server_folder import check_servable, write_server_folder
 
-            write_server_folder(resolve(source.as_posix(), check_index=check_servable).folder, out)
+            check_servable(ModelFiles(locate(source.as_posix())).read_index())
+            write_server_folder(resolve(source.as_posix()).folder, out)
         elif published:
             from demo_t2v.weights.convert.exporter import export
 
@@ -118,9 +117,11 @@ def convert(
             from demo_t2v.weights.convert.importer import convert as convert_files
 
             name = source.as_posix()  # may be a Hub ID
-            if HUB_ID.fullmatch(name) and not source.exists() and not is_official_checkpoint(name):
-                check = partial(check_convertible, name)
-                source = download(name, {MODEL_INDEX: check})
+            if is_hub_id(name) and not is_official_checkpoint(name):
+                model = HubModel(name)
+                check_convertible(name, read_json_object(model.fetch_index()))
+                model.read_large_download()
+                source = model.fetch()
             silence_library_logs()
             convert_files(source, out, dtype.value if dtype else None, start_motion)
     typer.echo(out)

@@ -20,8 +20,9 @@ from demo_t2v.core.shell import split_command
 from demo_t2v.evaluation.errors import prefix_errors
 from demo_t2v.inference.default_model import select_default_model
 from demo_t2v.synthetic import DEFAULT_DATASET
+from demo_t2v.weights.base_model import select_weights_version
 from demo_t2v.weights.model_folder import DEFAULT_MODEL
-from demo_t2v.weights.resolve import resolve, select_weights_version
+from demo_t2v.weights.resolve import resolve
 
 if TYPE_CHECKING:
     from demo_t2v.evaluation.synthetic.disentanglement import DistanceSummary, VariantResult
@@ -83,7 +84,8 @@ def disentanglement(
     flags = {**flags, "seed": config.seed}  # -1 would draw another seed for each variant
     configs = {config.model: config} | {text: _load_variant(text, flags) for text in variant or ()}
     models = {
-        name: resolve(select_weights_version(cfg), demo_only=True) for name, cfg in configs.items()
+        name: resolve(select_weights_version(cfg.model, cfg.adapter_sources), demo_only=True)
+        for name, cfg in configs.items()
     }
 
     from demo_t2v.evaluation.synthetic.disentanglement import (

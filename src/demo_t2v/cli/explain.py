@@ -26,7 +26,8 @@ from demo_t2v.inference.jobs import check_prompt, join_motion_options, make_prom
 from demo_t2v.inference.outputs import move_to_free_name
 from demo_t2v.inference.request import check_speed
 from demo_t2v.inference.routing import find_video_model
-from demo_t2v.weights.resolve import resolve, select_weights_version
+from demo_t2v.weights.base_model import select_weights_version
+from demo_t2v.weights.resolve import resolve
 
 _DEFAULT_OUT: Final = Path("explanation.png")
 _UNSUPPORTED: Final = {"format", "cache", *IMPLIED_SETTINGS}
@@ -71,7 +72,9 @@ def explain(
     requested: InferenceConfig = load(InferenceConfig, None, (), collect_explicit_options(options))
     if "model" not in requested.model_fields_set:
         requested, text, against = _choose_model_and_prompts(requested, text, against, video)
-    model = resolve(select_weights_version(requested), demo_only=True)
+    model = resolve(
+        select_weights_version(requested.model, requested.adapter_sources), demo_only=True
+    )
     config = model.resolve_config(requested)
     jobs = make_prompt_jobs(text, config)
     job = convert_speed_to_adverb(jobs, model, config)[0].with_substitutes_applied

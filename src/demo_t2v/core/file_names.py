@@ -7,7 +7,10 @@ import os
 import re
 import unicodedata
 from collections.abc import Iterable
-from pathlib import Path
+from pathlib import Path, PureWindowsPath
+from typing import Final
+
+_GENERIC_NAME: Final = re.compile(r"final|checkpoints|\d{8}|unet|pytorch_lora_weights\.safetensors")
 
 
 def slugify(text: str, length: int) -> str:
@@ -42,3 +45,24 @@ def format_relative_path(path: str | Path, start: str | Path = ".") -> str:
         return Path(os.path.relpath(path, start)).as_posix()
     except ValueError:
         return Path(path).absolute().as_posix()
+
+
+def get_public_name(name: str) -> str:
+    """Return the name of a model, LoRA, image or URL without local folders or credentials.
+
+    Use it for all text that users share or show. A relative path below the working directory stays
+    as it is. Any other path is reduced to its last part, together with the folders that tell a
+    run's outputs apart.
+    """
+    if "://" in name:  # a query may hold a token
+        return re.sub(r"(?<=://)[^/]*@", "", name.partition("?")[0])
+    if re.search(r"\.(pth|bin),", name):  # a list of official files
+        return ",".join(map(get_public_name, name.split(",")))
+    path = PureWindowsPath(name)  # splits at both kinds of slash
+    if not (path.anchor or name.startswith("~") or ".." in path.parts):
+        return name
+    parts = [part for part in path.parts[bool(path.anchor) :] if part != ".."]
+    start = len(parts) - 1
+    while start > 2 and _GENERIC_NAME.fullmatch(parts[start]):  # never reach a home folder's name
+        start -= 1
+    return "/".join(parts[start:]) or "."

@@ -5,12 +5,12 @@ from __future__ import annotations
 from pathlib import Path
 from typing import Any, Final
 
-from demo_t2v.config.inference import ResolvedConfig, get_video_settings
+from demo_t2v.config.inference import ResolvedConfig
 from demo_t2v.core.file_names import slugify, sort_paths
 from demo_t2v.core.messages import warn_once
 from demo_t2v.evaluation.results import format_subject
 from demo_t2v.inference.manifest import read_manifest
-from demo_t2v.inference.request import build_manifest_settings
+from demo_t2v.inference.request import build_manifest_settings, get_public_settings
 from demo_t2v.weights.model import ModelInfo
 
 NAME_LENGTH: Final = 40
@@ -25,8 +25,8 @@ def select_video_folder(
     if other videos have taken that name. Unless `overwrite` is set, a folder that was started with
     other paths to the same weights is preferred to a new folder.
     """
-    expected = get_video_settings(default)
-    options = {k: v for k, v in get_video_settings(config).items() if v != expected.get(k)}
+    expected = get_public_settings(default)
+    options = {k: v for k, v in get_public_settings(config).items() if v != expected.get(k)}
     settings = build_manifest_settings(config, model)
     hashes = {key: settings[f"{key}_hash"] for key in options if f"{key}_hash" in settings}
 
@@ -34,7 +34,7 @@ def select_video_folder(
         name = f"{slugify(label, NAME_LENGTH)}-{model.fingerprint[:8]}"
         return root / name, root / f"{name}-{config.num_frames}-frames-{config.fps}-fps"
 
-    own = list_names(format_subject(config.model, options))
+    own = list_names(format_subject(model.public_name, options))
     others = [] if overwrite else sort_paths(root.glob(f"*-{model.fingerprint[:8]}*"))
     for folder in dict.fromkeys((*own, *others)):
         for entry in read_manifest(folder).values():

@@ -42,8 +42,7 @@ from demo_t2v.weights.model_folder import (
     WEIGHT_NAME,
     list_component_weight_files,
 )
-from demo_t2v.weights.readers import HUB_ID
-from demo_t2v.weights.sources import OFFICIAL_REPOSITORIES
+from demo_t2v.weights.sources import HUB_ID, OFFICIAL_REPOSITORIES
 
 CARD: Final = "README.md"
 SAMPLES: Final = "samples.png"

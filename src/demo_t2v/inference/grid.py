@@ -22,6 +22,7 @@ from demo_t2v.core.atomic_io import (
     temporary_path,
 )
 from demo_t2v.core.errors import ConfigError, UserError
+from demo_t2v.core.file_names import get_public_name
 from demo_t2v.core.messages import warn_once
 from demo_t2v.inference.jobs import (
     PROMPT_FILE_EXTENSIONS,
@@ -148,7 +149,9 @@ def check_grid(config: InferenceConfig) -> None:
             "`motion_prompt` config key."
         )
     if "://" in config.out or split_output(config.out)[1]:
-        raise ConfigError(f"A grid needs a local output folder, but got {config.out}.")
+        raise ConfigError(
+            f"A grid needs a local output folder, but got {get_public_name(config.out)}."
+        )
     unsupported = {
         "prompt": config.prompt is not None,
         "prompts": config.infer_dataset.csv_path is not None,

@@ -14,6 +14,7 @@ from typing import TYPE_CHECKING, Any, Final, Literal, Self, TypeVar
 
 from demo_t2v.config import InferenceConfig
 from demo_t2v.core.errors import ConfigError, UserError
+from demo_t2v.core.file_names import get_public_name
 from demo_t2v.core.limits import MAX_PROMPT_LENGTH, MAX_VIDEOS
 from demo_t2v.core.messages import quote_value
 from demo_t2v.data.file_types import TABLE_EXTENSIONS
@@ -102,6 +103,7 @@ class Job:
     def manifest_fields(self) -> dict[str, Any]:
         """The job's non-empty fields, in the form in which they are stored in the manifest."""
         fields = vars(self) | {"size": self.size and [*self.size], "is_numbered": None}
+        fields["image"] = self.image and get_public_name(self.image)
         return {key: value for key, value in fields.items() if value not in ("", None)}
 
 
@@ -117,6 +119,8 @@ class GeneratedVideo:
     frames: NDArray[np.uint8]
     seconds: float
     audio: Audio | None = None
+    has_lost_audio: bool = False
+    """True if the audio was invalid. The frames are still written, but the job fails."""
 
 
 class PrecisionOverflowError(ArithmeticError):

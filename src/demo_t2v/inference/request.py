@@ -12,10 +12,10 @@ from typing import Any, Final
 
 from demo_t2v.conditioning.speed import FILE as SPEED_FILE
 from demo_t2v.config import InferenceConfig
-from demo_t2v.config.inference import ResolvedConfig, get_video_settings
+from demo_t2v.config.inference import FILE_OPTIONS, ResolvedConfig, get_video_settings
 from demo_t2v.core.atomic_io import hash_path
 from demo_t2v.core.errors import ConfigError, UserError
-from demo_t2v.core.file_names import compute_short_hash
+from demo_t2v.core.file_names import compute_short_hash, get_public_name
 from demo_t2v.core.messages import quote_value
 from demo_t2v.core.progress import report_phase
 from demo_t2v.inference.built_in_limits import convert_speed_to_adverb
@@ -77,13 +77,14 @@ def resolve_request(
     jobs: Sequence[Job],
     is_routed: bool = False,
     extra_settings: Mapping[str, Any] | None = None,
+    model: ModelInfo | None = None,
 ) -> Request:
-    """Open the model, fill in its defaults, and check the jobs. No weights are loaded.
+    """Open the model unless it is given, fill in its defaults, and check the jobs.
 
     Raises UserError if the settings, prompts or model are invalid.
     """
     with report_phase("opening the model"):
-        model = resolve_for_config(config)
+        model = model or resolve_for_config(config)
     complete = model.resolve_config(config)
     if model.accepts_image or any(job.image for job in jobs):
         jobs = attach_image_metadata(jobs, model, config, complete)
@@ -103,7 +104,7 @@ def resolve_request(
         )
     check_separate_guidance(jobs, complete, model)
     shared = VideoRecord(
-        model=model.name,
+        model=model.public_name,
         model_hash=model.fingerprint,
         family=DEMO_FAMILY if model.is_demo else OTHER_FAMILY,
         settings={**build_manifest_settings(complete, model), **(extra_settings or {})},
@@ -115,12 +116,23 @@ def resolve_request(
     return Request(model, complete, jobs, shared, config, is_routed)
 
 
+def get_public_settings(config: InferenceConfig) -> dict[str, Any]:
+    """Return `get_video_settings` with the public name of each file."""
+    settings = get_video_settings(config)
+    for key in settings.keys() & FILE_OPTIONS:
+        if isinstance(names := settings[key], list):
+            settings[key] = [*map(get_public_name, names)]
+        elif names:
+            settings[key] = get_public_name(names)
+    return settings
+
+
 def build_manifest_settings(config: InferenceConfig, model: ModelInfo) -> dict[str, Any]:
     """Build the settings that are stored in the manifest.
 
     Raises UserError if a LoRA or motion token is not found.
     """
-    settings = get_video_settings(config)
+    settings = get_public_settings(config)
     # The model's fingerprint does not cover the speed calibration.
     if config.speed is not None and model.speed_calibration is not None:
         settings["speed_calibration"] = hash_file(model.components_folder / SPEED_FILE)[:16]

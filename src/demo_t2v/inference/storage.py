@@ -16,6 +16,7 @@ from typing import Any, Final, Self
 
 from demo_t2v.core.atomic_io import FRAME_PATTERN, file_lock, hash_path
 from demo_t2v.core.errors import UserError
+from demo_t2v.core.file_names import get_public_name
 from demo_t2v.data.file_types import IMAGE_EXTENSIONS, VIDEO_EXTENSIONS
 from demo_t2v.inference.manifest import MANIFEST
 from demo_t2v.inference.outputs import OutputFolder
@@ -79,7 +80,7 @@ class RemoteFolder(OutputFolder):
         try:
             files, root = fsspec.core.url_to_fs(location)
         except (ValueError, ImportError) as error:  # unknown protocol or missing backend
-            raise UserError(f"Cannot write to {location} ({error}).") from None
+            raise UserError(f"Cannot write to {get_public_name(location)} ({error}).") from None
         local = tempfile.TemporaryDirectory(prefix="demo-t2v-")
         return cls(Path(local.name), has_manifest, location.rstrip("/"), root, files, local)
 
@@ -88,7 +89,7 @@ class RemoteFolder(OutputFolder):
         return self.url
 
     def get_display_path(self, name: str) -> str:
-        return f"{self.url}/{name}"
+        return f"{get_public_name(self.url)}/{name}"
 
     def read_records(self, name: str = "") -> dict[str, VideoRecord]:
         self._fetch_manifest()

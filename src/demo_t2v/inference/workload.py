@@ -19,6 +19,7 @@ from demo_t2v.config.inference import ResolvedConfig, get_flag
 from demo_t2v.core.atomic_io import BACKUP_FOLDER
 from demo_t2v.core.devices import resolve_device
 from demo_t2v.core.errors import ConfigError
+from demo_t2v.core.file_names import get_public_name
 from demo_t2v.core.launch import get_world_size, is_distributed_launch
 from demo_t2v.core.messages import format_examples, warn_once
 from demo_t2v.core.operating_system import SUPPORTS_DEEPSPEED
@@ -106,6 +107,7 @@ class Workload:
         *,
         is_routed: bool = False,
         extra_settings: Mapping[str, Any] | None = None,
+        model: ModelInfo | None = None,
     ) -> Self:
         """Resolve the request, connect to the other processes, and plan the videos.
 
@@ -118,6 +120,7 @@ class Workload:
                 raising an error.
             is_routed: Whether `config.model` was chosen from the prompts.
             extra_settings: Settings to record besides the options, such as an encoding.
+            model: The result of `resolve_for_config`, if the caller already has it.
 
         Returns:
             The workload. No weights have been loaded yet.
@@ -130,14 +133,13 @@ class Workload:
         warn_about_unused_options(config)
         if get_world_size() > 1 and "://" in config.out:  # a remote manifest allows one writer
             raise ConfigError(
-                f"Multiple processes cannot write to the URL {config.out}. Use a shared folder or "
-                "--engine ray."
+                "Multiple processes cannot write to a URL. Use a shared folder or --engine ray."
             )
         location, file = split_output(config.out)
         if file:
             config = _use_format_of_file(config, file, len(jobs))
         folder = open_folder(location, has_manifest=not file)
-        request = resolve_request(config, jobs, is_routed, extra_settings)
+        request = resolve_request(config, jobs, is_routed, extra_settings, model)
         model, complete = request.model, request.config
 
         def make_plan() -> Plan:
@@ -370,20 +372,21 @@ class Workload:
 
 def _use_format_of_file(config: InferenceConfig, file: str, videos: int) -> InferenceConfig:
     """Return the config with the format of `--out FILE`. Raises ConfigError for a conflict."""
+    out = get_public_name(config.out) if "://" in config.out else config.out
     extension = Path(file).suffix.lower().removeprefix(".")
     if videos > 1:
         raise ConfigError(
-            f"--out {config.out} names one file, but the command generates {videos:,} videos. "
+            f"--out {out} names one file, but the command generates {videos:,} videos. "
             "Pass a folder without a file extension, or end its name with a slash."
         )
     if extension not in ("mp4", "webm", "gif"):
         raise ConfigError(
-            f"Cannot write a video to {config.out}. Use the file extension .mp4, .webm or .gif, "
+            f"Cannot write a video to {out}. Use the file extension .mp4, .webm or .gif, "
             "or end the name with a slash to use it as a folder."
         )
     if "format" in config.model_fields_set and config.format != extension:
         raise ConfigError(
-            f"--format {config.format} does not match --out {config.out}. Remove --format, or "
+            f"--format {config.format} does not match --out {out}. Remove --format, or "
             "change the file extension."
         )
     return config.model_copy(update={"format": extension})

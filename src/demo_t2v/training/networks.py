@@ -34,7 +34,6 @@ from demo_t2v.weights.model_folder import (
     AUTOENCODER,
     TEXT_ENCODER,
     check_component,
-    format_base_option,
     get_component_folder,
     get_init_arguments,
 )
@@ -153,7 +152,7 @@ def check_lora_adds_no_weights(config: DenoiserTrainConfig, is_resumed: bool) ->
         return
     keys = [f"`model.{key}`" for key, value in config.model.items() if value != base.config[key]]
     problem = (
-        f"`model` adds weights that {format_base_option(config.base)} lacks, such as {min(added)}. "
+        f"`model` adds weights that {config.base.as_posix()} lacks, such as {min(added)}. "
         "A LoRA neither trains nor saves them, so it will not work with its base model."
     )
     fix = f"without {' and '.join(keys)}, or train the full model with a config without `lora`."

@@ -16,8 +16,8 @@ from demo_t2v.models.unet import DemoUNet
 from demo_t2v.training.config import DenoiserTrainConfig, TrainConfig
 from demo_t2v.weights.base_model import (
     CUSTOM,
-    find_built_in_base,
     identify_built_in_model,
+    select_weights_version,
     to_stored_name,
 )
 from demo_t2v.weights.fingerprint import DEMO_COMPONENTS, fingerprint_weights
@@ -111,7 +111,7 @@ def pin_recorded_models(config: Config, recorded: Mapping[str, SourceModel]) -> 
 def _find_recorded_folder(name: str, source: SourceModel | None) -> Path | None:
     """Return the folder that `name` referred to, or None if `name` can be resolved as usual."""
     if name in BUILT_IN and _was_built_in(name, source):
-        is_shadowed = get_built_in_folder(name, "local component") is None
+        is_shadowed = get_built_in_folder(name) is None
         return resolve(str(BUILT_IN[name]), to_train=True).folder if is_shadowed else None
     if source is None or source.name != name:
         return None
@@ -156,14 +156,10 @@ def keep_former_default_model(config: Config, recorded: Mapping[str, SourceModel
 def select_base_of_initial_lora(config: Config) -> Config:
     """Return a resolved config that continues a LoRA of 0.6 on the weights it was trained on."""
     lora = getattr(config, "lora", None)
-    if (
-        not (lora and lora.pretrained)
-        or getattr(config, "base", None) != BUILT_IN[DEFAULT_MODEL]
-        or find_built_in_base(Path(lora.pretrained)) != FORMER_DEFAULT_MODEL
-    ):
+    if not (lora and lora.pretrained) or getattr(config, "base", None) != BUILT_IN[DEFAULT_MODEL]:
         return config
-    warn_once(f"Using {FORMER_DEFAULT_MODEL} because it is the base model of {lora.pretrained}.")
-    return config.model_copy(update={"base": BUILT_IN[FORMER_DEFAULT_MODEL]})
+    name = select_weights_version(DEFAULT_MODEL, [lora.pretrained])
+    return config.model_copy(update={"base": BUILT_IN[name]})
 
 
 def check_sources(

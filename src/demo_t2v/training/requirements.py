@@ -23,8 +23,7 @@ from demo_t2v.weights.lora.demo import require_peft
 from demo_t2v.weights.model_folder import (
     get_built_in_folder,
 )
-from demo_t2v.weights.readers import HUB_ID
-from demo_t2v.weights.sources import is_official_checkpoint
+from demo_t2v.weights.sources import is_hub_id, is_official_checkpoint
 from demo_t2v.weights.training_runs import is_training_output
 
 _AVOID_RAFT: Final = "set `flow: lucas_kanade` and `flow_resolution: 32`"
@@ -118,10 +117,10 @@ def uses_raft(config: TrainConfig) -> TypeGuard[DenoiserTrainConfig]:
         return bool(config.model.get("motion", True))
     if is_official_checkpoint(str(config.base)) and not (config.base / "unet").is_dir():
         return config.lora is None or config.lora.target == "motion"
-    base = get_built_in_folder(config.base.as_posix(), "local component") or config.base
+    base = get_built_in_folder(config.base.as_posix()) or config.base
     if (base / "unet" / "config.json").is_file():
         return has_motion_branch(config.model_copy(update={"base": base}))
-    return not (HUB_ID.fullmatch(base.as_posix()) or is_training_output(base))
+    return not (is_hub_id(base.as_posix()) or is_training_output(base))
 
 
 def needs_cpu_adam_build(config: TrainConfig) -> bool:

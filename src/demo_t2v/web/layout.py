@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import base64
 from collections.abc import Mapping, Sequence
+from pathlib import Path
 from typing import Any, Final
 
 import gradio as gr
@@ -11,6 +12,7 @@ import gradio as gr
 from demo_t2v.conditioning.grammar import get_grammar
 from demo_t2v.config import InferenceConfig
 from demo_t2v.config.inference import PRESETS, get_inference_options, get_label
+from demo_t2v.core.file_names import get_public_name
 from demo_t2v.core.limits import MAX_FIELD_CHARS, MAX_KEY_CHARS
 from demo_t2v.core.messages import escape_html
 from demo_t2v.inference.default_model import FALLBACK_MODEL
@@ -87,6 +89,7 @@ class PageLayout:
         self,
         config: InferenceConfig,
         limits: FormSpec,
+        folder: Path,
         selectable: Mapping[str, InferenceConfig] | None = None,
     ) -> None:
         # The browser tab stores the visitor key, and the tab that was open before a reload.
@@ -98,8 +101,8 @@ class PageLayout:
         self.example_panels: dict[str, gr.Column] = {}
         examples = get_example_videos(config)
         first = examples[0] if examples else None
-        if first:  # Gradio would serve a copy, which a cleanup of temporary files can delete
-            gr.set_static_paths([first.file])
+        if first:  # Gradio would serve another copy, which `copy_to` could not restore
+            gr.set_static_paths([first.copy_to(folder)])
         gr.HTML(
             f"<h1>DEMO: text to video</h1><p>{_INTRODUCTION}</p>", elem_id="head", padding=False
         )
@@ -126,7 +129,9 @@ class PageLayout:
                 self.settings, self.last_seed = _create_settings(limits, self.image)
             with gr.Column(elem_id="result", min_width=0):
                 command = first.to_request(limits).format_command(config) if first else ""
-                self.results = ResultsPanel(VideoFiles(first.file) if first else None, command)
+                self.results = ResultsPanel(
+                    VideoFiles(first.copy_to(folder)) if first else None, command
+                )
             with gr.Column(elem_id="examples", min_width=0):
                 for name, model_config in (selectable or {config.model: config}).items():
                     with gr.Column(visible=model_config == config, min_width=0) as panel:
@@ -225,7 +230,7 @@ def render_model_note(config: InferenceConfig, selection: str | None) -> str:
     """Render the model's description as HTML, or just its name if there is no model selector."""
     note = MODEL_NOTES.get(get_built_in_name(config.model) or "", "")
     if selection is None:
-        return note or f"Model: <b>{escape_html(config.model)}</b>"
+        return note or f"Model: <b>{escape_html(get_public_name(config.model))}</b>"
     return f"{note} {_AUTO_NOTE}" if selection == AUTO else note
 
 

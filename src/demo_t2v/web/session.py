@@ -131,7 +131,7 @@ class GenerationSession:
         self.limits = self._default.limits
         self.motion_words = tuple(getattr(pipeline, "motion_words", ()))
         self.vocabulary = self._default.vocabulary
-        self._folder = folder
+        self.folder = folder
         self._stranded: set[VideoPipeline] = set()  # an unfinished call leaves weights on the GPU
         self._lock = threading.Lock()
         self._closed = threading.Event()
@@ -234,7 +234,7 @@ class GenerationSession:
                 model = self.get_model(request.model)
                 with (
                     self._use_model(model),
-                    _create_result_folder(self._folder) as folder,
+                    _create_result_folder(self.folder) as folder,
                 ):
                     generation = GenerationTask(
                         model.pipeline,

@@ -9,7 +9,6 @@ import gradio as gr
 from starlette.middleware import Middleware
 
 from demo_t2v.core.limits import MAX_UPLOAD_BYTES
-from demo_t2v.web.examples import EXAMPLES_FOLDER, TINY_EXAMPLES_FOLDER, TOY_EXAMPLES_FOLDER
 from demo_t2v.web.guard import RequestGuard
 
 _SYSTEM_FONTS: Final = ("system-ui", "sans-serif")
@@ -28,9 +27,6 @@ def get_launch_options() -> dict[str, Any]:
         "theme": _build_theme(),
         "css_paths": [folder / "page.css"],
         "head": f"<script>{script}</script>",
-        "allowed_paths": [
-            str(path) for path in (TINY_EXAMPLES_FOLDER, TOY_EXAMPLES_FOLDER, EXAMPLES_FOLDER)
-        ],
         "footer_links": [],
         "max_file_size": MAX_UPLOAD_BYTES,  # lets the browser refuse a file before sending it
         "app_kwargs": {"middleware": [Middleware(RequestGuard)]},

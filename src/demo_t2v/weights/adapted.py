@@ -1,67 +1,100 @@
-"""Save adapted models (a LoRA plus a reference to its base model) and merge them for training.
+"""Read and write adapted models, such as `sprites-fast`: a LoRA and a reference to its base model.
 
-See `get_base_model_folder` for the folder format.
+An adapted model stores a DDIM scheduler and, in its `unet` folder, a LoRA instead of full weights.
+Its `model_index.json` holds the default call arguments and the path of the base model, which is
+either built in or in the subfolder `base`.
 """
 
 from __future__ import annotations
 
 import json
+import os
+import shutil
+from collections.abc import Mapping
 from contextlib import suppress
 from pathlib import Path
+from typing import Any, Final
 
-import torch
-
-from demo_t2v.core.atomic_io import atomic_write, make_folder
-from demo_t2v.core.base_paths import format_base_path
-from demo_t2v.core.messages import silence_library_logs
+from demo_t2v.core.atomic_io import make_folder
+from demo_t2v.core.base_paths import find_base_path, format_base_path
+from demo_t2v.core.errors import ModelError
 from demo_t2v.core.run_folder import MODEL_INDEX
-from demo_t2v.pipeline import DemoPipeline
-from demo_t2v.weights.base_model import CUSTOM, NAME_FILE, identify_built_in_model, to_stored_name
-from demo_t2v.weights.fingerprint import FINGERPRINT, get_cached_folder, hash_components
-from demo_t2v.weights.model import ModelInfo
+from demo_t2v.weights.fingerprint import hash_components
 from demo_t2v.weights.model_folder import (
-    BASE_HASH_KEY,
+    BASE_FOLDER,
     BASE_KEY,
-    BASE_VERSION_KEY,
+    BUILT_IN,
     DEFAULT_KEYS,
     DEFAULT_MODEL,
+    EXTRA_FILES,
+    iter_components,
+    remove_local_paths,
 )
+from demo_t2v.weights.readers import read_json_object
+from demo_t2v.weights.upgrades import upgrade_base
+
+_VERSION_KEY: Final = "base_model_version"
+"""Distinguishes the weights of `tiny`, whose folder is the same in every release."""
+_HASH_KEY: Final = "base_model_hash"
+"""Identifies the weights of a base model that is not built in."""
 
 
-def save_adapted_model(pipeline: DemoPipeline, folder: Path, base: Path) -> None:
-    """Save a pipeline's UNet LoRA, scheduler and default settings as an adapted model.
+def get_base_model_folder(folder: Path, index: Mapping[str, Any]) -> Path | None:
+    """Return the base model folder of an adapted model, or None for a complete model.
 
-    `base` is the folder of the model that the LoRA was trained on.
+    Raises:
+        ModelError: If the base is not a complete model, or its weights have changed.
     """
+    if (name := index.get(BASE_KEY)) is None:
+        return None
+    base, file = find_base_path(folder, str(name)), folder / MODEL_INDEX
+    if not (base / "unet" / "config.json").is_file():
+        raise ModelError(
+            f"`base_model` in {file} points to {name}, which is not a complete model folder."
+        )
+    if isinstance(recorded := index.get(_HASH_KEY), str) and recorded != hash_components(base):
+        raise ModelError(
+            f"The weights in {base} have changed since {folder} was distilled from them. Restore "
+            f"them, or if only their dtype or sharding changed, remove `{_HASH_KEY}` from {file}."
+        )
+    if base.resolve() == BUILT_IN[DEFAULT_MODEL].resolve():
+        return BUILT_IN.get(str(upgrade_base(index.get(_VERSION_KEY, DEFAULT_MODEL))), base)
+    return base
+
+
+def read_adapted_defaults(folder: Path, index: Mapping[str, Any]) -> dict[str, Any]:
+    """Return an adapted model's default call arguments, or raise ModelError if any are missing."""
+    if missing := [key for key in DEFAULT_KEYS if key not in index]:
+        raise ModelError(f"{folder / MODEL_INDEX} is missing required keys: {', '.join(missing)}.")
+    return {key: index[key] for key in DEFAULT_KEYS}
+
+
+def write_adapted_index(folder: Path, base: Path, config: Mapping[str, Any]) -> None:
+    """Write an adapted model's index from a pipeline's config, and include a custom `base`."""
+    index = {"_class_name": "DemoPipeline"} | {key: config[key] for key in DEFAULT_KEYS}
+    if base.resolve() in map(Path.resolve, BUILT_IN.values()):
+        index[BASE_KEY] = format_base_path(base)
+        if base.resolve() == BUILT_IN[DEFAULT_MODEL].resolve():
+            index[_VERSION_KEY] = "tiny-0.7"
+    else:
+        _link_model(base, folder / BASE_FOLDER)
+        index |= {BASE_KEY: BASE_FOLDER, _HASH_KEY: hash_components(base)}
     make_folder(folder)
-    pipeline.save_lora_weights(folder / "unet")
-    pipeline.scheduler.save_pretrained(folder / "scheduler")
-    index = {"_class_name": type(pipeline).__name__, BASE_KEY: format_base_path(base)}
-    index |= {key: pipeline.config[key] for key in DEFAULT_KEYS}
-    if (name := identify_built_in_model(base)) == DEFAULT_MODEL:
-        index[BASE_VERSION_KEY] = to_stored_name(name)
-    if name == CUSTOM:
-        index[BASE_HASH_KEY] = hash_components(base)
     text = json.dumps(index, indent=2, sort_keys=True) + "\n"
     (folder / MODEL_INDEX).write_text(text, encoding="utf-8")
 
 
-def materialize_adapted_model(model: ModelInfo) -> Path:
-    """Return a cached copy of an adapted model with its LoRA merged in, for use in training."""
-
-    def write(complete: Path) -> None:
-        pipeline = DemoPipeline.from_pretrained(model.folder, dtype=torch.float32)
-        with atomic_write(complete) as partial:
-            pipeline.save_pretrained(partial)
-            # Keep the source's fingerprint, because rounding, paths and library versions make the
-            # merged files differ between machines.
-            (partial / FINGERPRINT).write_text(model.fingerprint, encoding="utf-8")
-
-    silence_library_logs()
-    folder = get_cached_folder(model.fingerprint, write)
-    name = identify_built_in_model(model.folder)
-    if name != identify_built_in_model(folder) and name != CUSTOM:
-        # Write this file separately, because folders cached by earlier versions do not have it.
-        with suppress(OSError), atomic_write(folder / NAME_FILE) as partial:
-            partial.write_text(name, encoding="utf-8")
-    return folder
+def _link_model(source: Path, target: Path) -> None:
+    """Copy a model's files. The weights are hard-linked if possible, so they take no space."""
+    files = [source / name for name in (MODEL_INDEX, *EXTRA_FILES)]
+    for name, _, _ in iter_components(read_json_object(source / MODEL_INDEX)):
+        files += (source / name).glob("[!.]*")
+    for file in filter(Path.is_file, files):
+        copy = target / file.relative_to(source)
+        make_folder(copy.parent)
+        if file.suffix == ".safetensors":  # an editor would change a config through its link
+            with suppress(OSError):
+                os.link(file.resolve(), copy)
+        if not copy.exists():
+            shutil.copyfile(file, copy)
+    remove_local_paths(target)

@@ -1,59 +1,50 @@
 """Identify the base model that a LoRA or a motion token was trained on, without importing torch.
 
 LoRA and motion token files record their base model in the safetensors metadata under
-`METADATA_KEY`. The value is the name of a built-in model, or `CUSTOM` for any other model. Files
-written before version 0.6 have no such record, so their base model is inferred. For a LoRA, it is
-inferred from the tensor shapes. For a motion token, shapes do not help because all built-in models
-have the same embedding width, so the base model is inferred from the empty-prompt embedding stored
-in the file.
+`METADATA_KEY`. The value is the name of a built-in model, or `CUSTOM` for any other model.
 """
 
 from __future__ import annotations
 
-import json
 import logging
-import math
 import os
 import re
 import struct
-from collections.abc import Mapping
+from collections.abc import Iterator, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, Final
 
 from demo_t2v.conditioning.motion_tokens import WEIGHT_NAME as TOKEN_WEIGHT_NAME
-from demo_t2v.core.run_folder import RunFolder
+from demo_t2v.core.checkpoint_state import CheckpointState
+from demo_t2v.core.errors import ModelError
+from demo_t2v.core.messages import warn_once
+from demo_t2v.core.run_folder import MODEL_INDEX, RunFolder
 from demo_t2v.core.weight_files import read_safetensors_header
+from demo_t2v.weights.adapted import get_base_model_folder
+from demo_t2v.weights.fingerprint import fingerprint_weights
+from demo_t2v.weights.lora_record import read_lora_record
 from demo_t2v.weights.model_folder import (
     BUILT_IN,
     DEFAULT_MODEL,
-    FORMER_DEFAULT_MODEL,
     WEIGHT_NAME,
-    list_component_weight_files,
+    get_built_in_folder,
 )
+from demo_t2v.weights.readers import read_json_object
 from demo_t2v.weights.sources import OFFICIAL_REPOSITORIES
+from demo_t2v.weights.training_runs import has_source_weights
+from demo_t2v.weights.upgrades import read_layer_shapes, upgrade_base
 
 METADATA_KEY: Final = "demo_t2v_base_model"
 CUSTOM: Final = "custom"
 """The name recorded for a custom base model. For privacy, the model's path is never stored."""
 NAME_FILE: Final = "built_in.txt"
 """The file that records the model name in a cached, self-contained copy of a built-in model."""
-MIN_COSINE: Final = 0.99
-"""Minimum cosine similarity at which two empty-prompt embeddings are considered to come from the
-same model. The margin allows for bfloat16 rounding.
-"""
 
 _BASE_MODEL_ATTRIBUTE: Final = "_demo_t2v_base_model"
 _FILE_NAMES: Final = (WEIGHT_NAME, "adapter_model.safetensors", TOKEN_WEIGHT_NAME)
-# `tiny` is omitted: it has the same shapes as `toys`, but all files without a recorded base predate
-# it. `sprites-base` is tried before `sprites` because its layers are a subset of those in
-# `sprites`.
-_LEGACY_LORA_BASES: Final = ("toys", "sprites-base", "sprites")
-_LEGACY_TOKEN_BASES: Final = ("toys", "sprites")
 _HUB_SNAPSHOT: Final = re.compile(r"/models--(?P<owner>[^/]+?)--(?P<name>[^/]+)/snapshots/[^/]+$")
-_LORA_KEY: Final = re.compile(r"(?P<layer>.+)\.lora[._](?P<matrix>A|B|down|up)\.weight")
-_UNET_PREFIX: Final = re.compile(r"^((unet\.)?base_model\.model\.|lora_unet_)")
 _log = logging.getLogger(__name__)
 
 
@@ -70,11 +61,6 @@ class BaseModelRecord:
 def to_stored_name(name: str) -> str:
     """Return the name that files record for a model. For `tiny`, it includes the version."""
     return "tiny-0.7" if name == DEFAULT_MODEL else name
-
-
-def from_stored_name(name: str) -> str:
-    """Invert `to_stored_name`. Only version 0.6 recorded `tiny` without a version."""
-    return {DEFAULT_MODEL: FORMER_DEFAULT_MODEL, "tiny-0.7": DEFAULT_MODEL}.get(name, name)
 
 
 def find_built_in_base(path: Path) -> str | None:
@@ -99,18 +85,68 @@ def read_base_model(path: Path) -> BaseModelRecord | None:
             path = next((path / name for name in _FILE_NAMES if (path / name).is_file()), path)
         if not path.is_file():
             return None
-        header, data_offset = read_safetensors_header(path)
-        metadata = header.pop("__metadata__", None) or {}
-        if metadata.get(METADATA_KEY) == "":  # bare layers were saved, so the base is unknown
-            return None
-        if name := metadata.get(METADATA_KEY):
-            return BaseModelRecord(from_stored_name(name) if name in BUILT_IN else CUSTOM, True)
-        if "null_state" in header:
-            name = _infer_token_base(path, header["null_state"], data_offset)
-        else:
-            name = _infer_lora_base(header)
-        return None if name is None else BaseModelRecord(name, recorded=False)
+        stored = (read_safetensors_header(path)[0].get("__metadata__") or {}).get(METADATA_KEY)
+        if name := upgrade_base(stored, path):  # "" means that bare layers were saved
+            return BaseModelRecord(name if name in BUILT_IN else CUSTOM, stored is not None)
     return None
+
+
+def select_weights_version(model: str, sources: Sequence[str | Path]) -> str:
+    """Return `model`, or the earlier version that the first LoRA or motion token needs."""
+    if not sources or model != DEFAULT_MODEL or get_built_in_folder(model) is None:
+        return model
+    if (base := find_built_in_base(Path(sources[0])) or "").startswith(f"{model}-"):
+        warn_once(f"Using {base} because it is the base model of {sources[0]}.")
+        return base
+    return model
+
+
+def find_base(file: Path, kind: str) -> str | None:
+    """Return the name or folder of the model that a LoRA or motion token was trained on.
+
+    A custom base is looked up in the distilled model or training run that holds the file.
+
+    Returns:
+        None if the file does not tell.
+
+    Raises:
+        ModelError: If the base is a custom model that cannot be found.
+    """
+    base = read_base_model(file)
+    if base is not None and base.name != CUSTOM:
+        return base.name
+    record, owner = read_lora_record(file), file.parent.parent
+    is_distilled = file.parent.name == "unet" and (owner / MODEL_INDEX).is_file()
+    if is_distilled and (
+        folder := get_base_model_folder(owner, read_json_object(owner / MODEL_INDEX))
+    ):
+        return str(folder)
+    run = RunFolder.containing(file) or RunFolder(owner)  # the latter for `final-previous-N`
+    for folder in _list_bases(run):
+        if record is None or record.base_fingerprint == fingerprint_lora_base(folder):
+            return str(folder)
+    if base is None:
+        return None
+    raise ModelError(
+        f"The {kind} {file} was trained on {record.base if record else 'a custom model'}.",
+        remedy="Pass that model with --model.",
+    )
+
+
+def fingerprint_lora_base(folder: Path) -> str:
+    """Hash the components of a model that a trained LoRA can adapt."""
+    return fingerprint_weights(folder, ("unet", "motion_encoder"))
+
+
+def _list_bases(run: RunFolder) -> Iterator[Path]:
+    """Yield the complete models that a run's checkpoints started from, if they are unchanged."""
+    for checkpoint in run.list_checkpoints():
+        with suppress(OSError, ValueError):
+            if (source := CheckpointState.read(checkpoint).get_source("base")) is None:
+                continue
+            for folder in map(Path, (source.name, source.folder)):
+                if (folder / MODEL_INDEX).is_file() and has_source_weights(folder, source):
+                    yield folder
 
 
 def identify_built_in_model(folder: Path) -> str:
@@ -168,7 +204,7 @@ def is_base_mismatch(base: BaseModelRecord | None, model: str | None) -> bool:
 
 def have_same_shapes(first: str, second: str) -> bool:
     """Return True if both names are built-in models whose weights have identical shapes."""
-    return {first, second} <= BUILT_IN.keys() and _read_layer_shapes(first) == _read_layer_shapes(
+    return {first, second} <= BUILT_IN.keys() and read_layer_shapes(first) == read_layer_shapes(
         second
     )
 
@@ -206,60 +242,3 @@ def _suggest_fix(base: BaseModelRecord) -> str:
     if base.name == CUSTOM:
         return "Pass its base model with `--model`."
     return f'Use `--model {base.name}`, or `from_pretrained("{base.name}")` in Python.'
-
-
-def _read_layer_shapes(model: str) -> dict[str, list[int]]:
-    """Return a built-in model's weight shapes, keyed by kohya-style layer names."""
-    shapes = {}
-    for component in ("unet", "content_encoder", "motion_encoder"):
-        for file in list_component_weight_files(BUILT_IN[model.removesuffix("-fast")] / component):
-            for key, entry in read_safetensors_header(file)[0].items():
-                if key.endswith(".weight"):
-                    layer = key.removeprefix("text_model.").removesuffix(".weight")
-                    shapes[f"{component}.{layer}".replace(".", "_")] = entry["shape"]
-    return shapes
-
-
-def _infer_lora_base(header: Mapping[str, Any]) -> str | None:
-    """Infer the base model of a LoRA that does not record one, by comparing layer shapes."""
-    matrices = [
-        (_UNET_PREFIX.sub("unet.", match["layer"]).replace(".", "_"), match["matrix"], entry)
-        for key, entry in header.items()
-        if (match := _LORA_KEY.fullmatch(key))
-    ]
-
-    def fits(weight: list[int] | None, matrix: str, shape: list[int]) -> bool:
-        if weight is None:
-            return False
-        return shape[1:] == weight[1:] if matrix in ("A", "down") else shape[0] == weight[0]
-
-    for model in _LEGACY_LORA_BASES if matrices else ():
-        weights = _read_layer_shapes(model)
-        if all(fits(weights.get(layer), which, entry["shape"]) for layer, which, entry in matrices):
-            return model
-    return None
-
-
-def _infer_token_base(file: Path, entry: Mapping[str, Any], data_offset: int) -> str | None:
-    """Infer the base model of a motion token that does not record one, from its `null_state`."""
-    for model in _LEGACY_TOKEN_BASES:
-        reference = read_empty_prompt_embedding(model)
-        if entry["dtype"] != "F32" or entry["shape"] != [len(reference)]:
-            continue
-        with file.open("rb") as stream:
-            stream.seek(data_offset + entry["data_offsets"][0])
-            state = struct.unpack(f"<{len(reference)}f", stream.read(4 * len(reference)))
-        dot = sum(a * b for a, b in zip(state, reference, strict=True))
-        if dot > MIN_COSINE * math.hypot(*state) * math.hypot(*reference):
-            return model
-    return None
-
-
-def read_empty_prompt_embedding(model: str) -> list[float]:
-    """Return the stored empty-prompt embedding of the built-in model `toys` or `sprites`.
-
-    The embedding was precomputed with `motion_token_files.encode_empty_prompt`.
-    """
-    file = BUILT_IN[model].parent / "null_state.json"
-    state: list[float] = json.loads(file.read_text(encoding="utf-8"))
-    return state

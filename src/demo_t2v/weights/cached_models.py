@@ -1,32 +1,51 @@
-"""Convert training checkpoints to complete model folders in the cache."""
+"""Build complete model folders in the cache from checkpoints, LoRAs and official weights."""
 
 from __future__ import annotations
 
+import errno
 import json
 import os
 import shutil
 import time
 from collections.abc import Callable, Iterator
-from contextlib import suppress
-from functools import cache
+from contextlib import contextmanager, suppress
+from functools import cache, partial
 from pathlib import Path
-from typing import Final
+from typing import TYPE_CHECKING, Final
 
 from demo_t2v.core.atomic_io import atomic_write
 from demo_t2v.core.checkpoint_state import SourceModel
 from demo_t2v.core.errors import ModelError, UserError
 from demo_t2v.core.file_names import compute_short_hash
+from demo_t2v.core.messages import silence_library_logs
+from demo_t2v.core.run_folder import LORA_WEIGHTS
+from demo_t2v.weights.base_model import CUSTOM, NAME_FILE, find_base, identify_built_in_model
 from demo_t2v.weights.fingerprint import (
     FINGERPRINT,
+    compute_fingerprint,
     fingerprint_weights,
     get_cache_root,
     get_cached_folder,
     log_conversion,
 )
-from demo_t2v.weights.sources import is_official_checkpoint
-from demo_t2v.weights.training_runs import Checkpoint, has_source_weights, list_checkpoint_models
+from demo_t2v.weights.model_folder import BUILT_IN, get_component_folder
+from demo_t2v.weights.sources import OFFICIAL_REPOSITORIES, find_file, is_official_checkpoint
+from demo_t2v.weights.training_runs import (
+    Checkpoint,
+    has_source_weights,
+    has_teacher_without_motion,
+    is_lora_without_motion,
+    list_checkpoint_models,
+    suggest_lora_usage,
+)
+
+if TYPE_CHECKING:
+    from demo_t2v.pipeline import DemoPipeline
+    from demo_t2v.weights.convert.files import OfficialFiles
+    from demo_t2v.weights.model import ModelInfo
 
 _VERSION: Final = 1  # increment when the conversion output changes
+_OFFICIAL_VERSION: Final = 2  # the same for official weights
 _PREFIX: Final = "checkpoint-"
 _MAX_UNUSED_SECONDS: Final = 24 * 3600
 """How long, in seconds, an unused model copy stays in the cache.
@@ -34,28 +53,27 @@ _MAX_UNUSED_SECONDS: Final = 24 * 3600
 Copies made for inference expire because each copy is as large as the model. Copies used as the
 starting point of a training run never expire.
 """
+Resolver = Callable[[str, bool], Path]
+"""Maps the name of a model and `add_motion` to the folder that training would use."""
 
 
-def get_cached_checkpoint(
-    checkpoint: Checkpoint,
-    resolve: Callable[[str], Path],
-    to_train: bool,
-    base: Path | None,
-    resolve_original: Callable[[str], Path] | None = None,
+def convert_checkpoint(
+    checkpoint: Checkpoint, resolve: Resolver, to_train: bool, base: Path | None
 ) -> Path:
     """Return the cached model folder for a checkpoint, creating the folder if necessary.
 
     Args:
-        checkpoint: A checkpoint whose `state.json` describes a complete pipeline.
-        resolve: A function that maps the name of a source model to its folder. It is called if the
-            source model is no longer at its recorded path.
+        checkpoint: The checkpoint.
+        resolve: Finds a source model that is no longer at its recorded path.
         to_train: Whether to include CLIP's image tower, if the training run used one.
         base: An additional path to search for the source models.
-        resolve_original: Like `resolve`, but without adding a motion branch. It is tried first.
 
     Raises:
-        ModelError: If a source model is missing or has changed since training.
+        ModelError: If the checkpoint is incomplete, or a source model is missing or has changed.
     """
+    checkpoint.check_model_is_complete()
+    state = checkpoint.state
+    lacks_motion = is_lora_without_motion(state) or has_teacher_without_motion(state)
     sources, model = checkpoint.state.sources or {}, checkpoint.state.model or {}
     hashes = [fingerprint_weights(file, ()) for file in checkpoint.files]
     hashes += [source.fingerprint for source in sources.values()]
@@ -63,38 +81,148 @@ def get_cached_checkpoint(
 
     @cache
     def locate(key: str) -> Path:
-        if resolve_original is not None:
+        if lacks_motion:
             with suppress(ModelError):
-                return _locate_source(checkpoint, sources[key], resolve_original, base)
-        return _locate_source(checkpoint, sources[key], resolve, base)
+                return _locate_source(checkpoint, sources[key], lambda n: resolve(n, False), base)
+        return _locate_source(checkpoint, sources[key], lambda n: resolve(n, True), base)
 
     def locate_image_encoder() -> Path:
         # A run without a motion branch used a copy of the official weights without the image tower.
-        if resolve_original is not None and is_official_checkpoint(sources["clip"].name):
+        if lacks_motion and is_official_checkpoint(sources["clip"].name):
             with suppress(UserError):
-                return resolve(sources["clip"].name)
+                return resolve(sources["clip"].name, True)
         return locate("clip")
 
-    def write(folder: Path) -> None:
+    def build() -> DemoPipeline:
         for key, _ in model["components"].values():
             locate(key)  # report a missing source before the slow import
-        from demo_t2v.weights.checkpoint_pipeline import copy_image_encoder, load_checkpoint
+        from demo_t2v.weights.checkpoint_pipeline import load_checkpoint
 
+        return load_checkpoint(checkpoint, locate)
+
+    clip = locate_image_encoder if to_train else None
+    return _cache_pipeline(checkpoint.folder, fingerprint, build, clip)
+
+
+def merge_lora_into_base(path: Path, resolve: Resolver, to_train: bool) -> Path:
+    """Return a cached copy of a LoRA's base model with the LoRA merged in.
+
+    Raises ModelError if the base model is unknown or missing.
+    """
+    file, name = find_file(path, "LoRA", [LORA_WEIGHTS]), None
+    with suppress(ModelError):
+        name = find_base(file, "LoRA")
+    if name is None:
+        raise ModelError(f"{path} is a LoRA, not a model. {suggest_lora_usage(path)}")
+    base = resolve(str(BUILT_IN.get(name, name)), False)
+    hashes = [_VERSION, fingerprint_weights(file, ()), compute_fingerprint(base)]
+
+    def build() -> DemoPipeline:
+        pipeline = _load_pipeline(base)
+        pipeline.load_lora_weights(file)
+        pipeline.fuse_lora()
+        pipeline.unload_lora_weights()
+        return pipeline
+
+    fingerprint = compute_short_hash(json.dumps(hashes))
+    return _cache_pipeline(path, fingerprint, build, (lambda: base) if to_train else None)
+
+
+def merge_adapted_model(model: ModelInfo) -> Path:
+    """Return a cached copy of an adapted model with its LoRA merged in, for use in training."""
+    build = partial(_load_pipeline, model.folder)
+    folder = _cache_pipeline(model.folder, model.fingerprint, build, lambda: model.folder)
+    name = identify_built_in_model(model.folder)
+    if name not in (identify_built_in_model(folder), CUSTOM):
+        with suppress(OSError), atomic_write(folder / NAME_FILE) as file:
+            file.write_text(name, encoding="utf-8")
+    return folder
+
+
+def convert_official_weights(name: str, to_train: bool, add_motion: bool) -> Path:
+    """Return a converted copy of the official weights, rebuilding it if a source file changed."""
+    from demo_t2v.weights.convert.importer import convert
+
+    files = find_official_files(name)
+    if files.motion_encoder is None and not add_motion:
+        to_train = False  # only a motion branch needs the image tower
+    states = [(str(file.resolve()), file.stat().st_size, file.stat().st_mtime_ns) for file in files]
+    source = [_OFFICIAL_VERSION, states, "to train"] if to_train else [_OFFICIAL_VERSION, states]
+    start_motion = to_train and files.motion_encoder is None
+
+    def write(folder: Path) -> None:
+        announce = partial(log_conversion, name, folder)
+        with atomic_write(folder) as new:  # a unique name, as the lock may not reach other nodes
+            convert(files, new, start_motion=start_motion, image_tower=to_train, on_write=announce)
+
+    with _convert_disk_full_error(name):
+        return get_cached_folder(compute_short_hash(json.dumps(source)), write)
+
+
+def find_official_files(name: str) -> OfficialFiles:
+    """Return the official weight files that `name` refers to, or raise ModelError."""
+    from demo_t2v.weights.convert.download import find_downloaded_files, resolve_official_paths
+    from demo_t2v.weights.convert.files import OfficialFiles
+
+    if name in OFFICIAL_REPOSITORIES and not Path(name).exists():
+        files: OfficialFiles | None = find_downloaded_files(name)
+    else:
+        files = OfficialFiles.find(
+            Path(name if Path(name).exists() else resolve_official_paths(name))
+        )
+    if files is None:
+        raise ModelError(f"{name} contains .pth files, but none of them is a UNet checkpoint.")
+    return files
+
+
+def _load_pipeline(folder: Path) -> DemoPipeline:
+    from demo_t2v.pipeline import DemoPipeline
+
+    silence_library_logs()
+    return DemoPipeline.from_pretrained(folder)
+
+
+def _cache_pipeline(
+    source: Path,
+    fingerprint: str,
+    build: Callable[[], DemoPipeline],
+    locate_clip: Callable[[], Path] | None,
+) -> Path:
+    """Save a pipeline in the cache. Only a copy for training has `locate_clip`."""
+
+    def write(folder: Path) -> None:
         _delete_unused_copies()
-        pipeline = load_checkpoint(checkpoint, locate)
+        pipeline = build()
         networks = [part for part in pipeline.components.values() if hasattr(part, "parameters")]
         size = sum(weight.nbytes for network in networks for weight in network.parameters())
-        log_conversion(checkpoint.folder, folder, size)
-        with atomic_write(folder) as partial:
-            pipeline.save_pretrained(partial)
-            if to_train:
-                copy_image_encoder(locate_image_encoder(), partial)
-            (partial / FINGERPRINT).write_text(fingerprint, encoding="utf-8")
+        log_conversion(source, folder, size)
+        with atomic_write(folder) as new:
+            pipeline.save_pretrained(new)
+            clip = locate_clip and get_component_folder(locate_clip(), "clip")
+            if clip and (clip / "config.json").is_file():  # for the regularization loss
+                shutil.copytree(clip, new / "clip")
+            # Rounding, paths and library versions make the files differ between machines.
+            (new / FINGERPRINT).write_text(fingerprint, encoding="utf-8")
 
-    folder = get_cached_folder(fingerprint if to_train else _PREFIX + fingerprint, write)
+    with _convert_disk_full_error(str(source)):
+        folder = get_cached_folder(fingerprint if locate_clip else _PREFIX + fingerprint, write)
     with suppress(OSError):  # the cache may be read-only
         os.utime(folder)
     return folder
+
+
+@contextmanager
+def _convert_disk_full_error(name: str) -> Iterator[None]:
+    """Raise ModelError if the disk fills up while the model `name` is written to the cache."""
+    try:
+        yield
+    except OSError as error:
+        if error.errno not in (errno.ENOSPC, errno.EDQUOT):
+            raise
+        raise ModelError(
+            f"Not enough disk space in {get_cache_root()} to convert {name}. Free up several GB, "
+            "or set XDG_CACHE_HOME to a folder on another disk."
+        ) from None
 
 
 def _locate_source(

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import json
-import shutil
 from collections import Counter
 from collections.abc import Callable, Mapping
 from dataclasses import asdict
@@ -35,6 +34,7 @@ from demo_t2v.weights.model_folder import (
     get_init_arguments,
     load_component,
 )
+from demo_t2v.weights.model_properties import ModelProperties
 from demo_t2v.weights.readers import read_tensors
 from demo_t2v.weights.training_runs import Checkpoint
 
@@ -120,6 +120,8 @@ def load_checkpoint(checkpoint: Checkpoint, locate: Callable[[str], Path]) -> De
         **model["defaults"],
     )
     pipeline.vocabulary = model["vocabulary"] and Vocabulary(**model["vocabulary"])
+    if "unet" in folders:
+        pipeline.properties = ModelProperties.read(locate("base"))
     if model["keeps_speed"]:
         pipeline.speed_calibration = SpeedCalibration.read(locate("base"))
     return pipeline
@@ -131,13 +133,6 @@ def save_model_copy(folder: Path, out: Path, dtype: str) -> None:
     pipeline = DemoPipeline.from_pretrained(folder, dtype=getattr(torch, dtype))
     with atomic_write(out, new_folder=True) as partial:
         pipeline.save_pretrained(partial)
-
-
-def copy_image_encoder(source: Path, folder: Path) -> None:
-    """Copy the CLIP model that the regularization loss needs to `folder`, if `source` has one."""
-    clip = get_component_folder(source, "clip")
-    if (clip / "config.json").is_file():
-        shutil.copytree(clip, folder / "clip")
 
 
 def _apply_trained_weights(

@@ -73,7 +73,7 @@ def find_custom_weights(
     loras = [_read_lora(model_name, options, networks, has_strength) for options in config.loras]
     files: dict[str, TransformerFile] = {}
     for name, source in config.transformer_files.items():
-        path = find_file(source, "transformer file", (".gguf", ".safetensors"))
+        path = find_file(source, "transformer file", (), (".gguf", ".safetensors"))
         expert = _find_named_expert(path)
         # One expert's file may serve as both transformers.
         is_shared = [*config.transformer_files.values()].count(source) > 1

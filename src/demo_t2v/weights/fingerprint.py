@@ -20,7 +20,9 @@ from demo_t2v.core.file_names import compute_short_hash, sort_paths
 from demo_t2v.core.messages import format_bytes
 from demo_t2v.core.progress import report_phase
 from demo_t2v.weights.model_folder import (
+    BASE_FOLDER,
     MODEL_FILES,
+    WEIGHT_NAME,
     get_component_folder,
     get_weights_folder,
     list_component_weight_files,
@@ -110,7 +112,9 @@ def compute_fingerprint(
         files |= {component / file.name: file for file in shared}
     for path in sort_paths(files):
         is_replaced = path.parent.name in replaced and path.name != "config.json"
-        if is_replaced or path.name.startswith("._"):  # macOS writes these on foreign drives
+        # A held base has its own fingerprint, and macOS writes `._` files on foreign drives.
+        is_held = path.parent == folder / BASE_FOLDER and (folder / "unet" / WEIGHT_NAME).exists()
+        if is_replaced or is_held or path.name.startswith("._"):
             continue
         combined.update(
             f"{path.relative_to(folder).as_posix()} {_hash_files([files[path]])}\n".encode()

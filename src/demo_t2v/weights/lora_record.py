@@ -18,7 +18,7 @@ class LoraRecord(BaseModel, frozen=True):
     base: str
     """A built-in name, a Hub ID, or else the name of the base model's folder."""
     base_fingerprint: str
-    """The result of `fingerprint_weights` for the base model's UNet and motion encoder."""
+    """The result of `fingerprint_lora_base` for the base model."""
     step: int
     frames: PositiveInt
     height: PositiveInt

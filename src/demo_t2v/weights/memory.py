@@ -99,9 +99,10 @@ class MemoryPlan:
         frames = "1 frame" if self.decode_chunk_size == 1 else f"{self.decode_chunk_size} frames"
         return f"{description}, {frames} decoded at once"
 
-    def with_options(self, vae_tiling: bool, fp8: bool) -> Self:
-        """Return a copy of the plan that also enables VAE tiling and fp8, if requested."""
-        return replace(self, vae_tiling=self.vae_tiling or vae_tiling, fp8=self.fp8 or fp8)
+    def with_options(self, vae_tiling: bool | None, fp8: bool | None) -> Self:
+        """Return a copy of the plan with VAE tiling and fp8 as requested. None keeps the plan's."""
+        tiles = self.vae_tiling if vae_tiling is None else vae_tiling
+        return replace(self, vae_tiling=tiles, fp8=self.fp8 if fp8 is None else fp8)
 
 
 def read_component_infos(folder: Path) -> dict[str, ComponentInfo]:
@@ -224,8 +225,8 @@ def find_fastest_plan(
     device: str,
     limit: int,
     *,
-    vae_tiling: bool = False,
-    fp8: bool = False,
+    vae_tiling: bool | None = None,
+    fp8: bool | None = None,
     keep_text: bool = False,
 ) -> tuple[MemoryPlan, int]:
     """Return the fastest plan that fits in `limit` bytes, and its estimated peak memory.
@@ -265,7 +266,8 @@ def select_plan(
     """
     requested = {key: getattr(config, key) for key in _LOSSY_OPTIONS}
     if config.max_memory is None:
-        return MemoryPlan(config.decode_chunk_size, offload=config.offload, **requested), ""
+        plan = MemoryPlan(config.decode_chunk_size, offload=config.offload)
+        return plan.with_options(**requested), ""
     if config.offload != "none":
         raise ConfigError(
             "`max_memory` cannot be combined with `offload` because it selects the offloading "
@@ -439,7 +441,9 @@ def check_video_fits(model: ModelInfo, config: ResolvedConfig) -> None:
     device, _ = resolve_device(config.device, config.dtype)
     uses_ram = device.partition(":")[0] in SHARED_MEMORY
     available = get_allocatable_memory() if uses_ram else get_device_name_and_memory(device)[1]
-    can_tile = config.vae_tiling or config.max_memory is not None or not uses_ram
+    can_tile = config.vae_tiling
+    if can_tile is None:
+        can_tile = config.max_memory is not None or not uses_ram
     leanest = MemoryPlan(decode_chunk_size=1, vae_tiling=can_tile)
     request = build_batch_spec(model, config, videos=1)
     networks = collect_component_infos(model)

@@ -34,19 +34,16 @@ from demo_t2v.config.inference import (
 from demo_t2v.core.devices import get_device_name_and_memory, has_native_bfloat16, resolve_device
 from demo_t2v.core.errors import ConfigError, ModelError
 from demo_t2v.core.extras import check_versions
+from demo_t2v.core.file_names import get_public_name
 from demo_t2v.core.messages import warn_once
 from demo_t2v.core.run_folder import MODEL_INDEX
 from demo_t2v.diffusion.guidance import (
     NO_MOTION_BRANCH,
     make_guidance,
 )
-from demo_t2v.weights.fingerprint import compute_fingerprint, hash_components
-from demo_t2v.weights.model_folder import (
-    BASE_HASH_KEY,
-    get_base_model_folder,
-    get_pipeline_class_name,
-    read_adapted_defaults,
-)
+from demo_t2v.weights.adapted import get_base_model_folder, read_adapted_defaults
+from demo_t2v.weights.fingerprint import compute_fingerprint
+from demo_t2v.weights.model_folder import BUILT_IN, get_pipeline_class_name
 from demo_t2v.weights.model_properties import ModelProperties
 from demo_t2v.weights.readers import read_json_object
 
@@ -109,13 +106,6 @@ class ModelInfo:
         index = read_json_object(folder / MODEL_INDEX)
         check_pipeline_class(name, index, demo_only)
         if base := get_base_model_folder(folder, index):
-            recorded = index.get(BASE_HASH_KEY)
-            if isinstance(recorded, str) and recorded != hash_components(base):
-                warn_once(
-                    f"The weight files in {base} have changed since {folder} was distilled from "
-                    "them, so its videos may differ. Unless you only changed their dtype or "
-                    "sharding, restore the files or distill again in a new `log_dir`."
-                )
             defaults = read_adapted_defaults(folder, index)
             index = read_json_object(base / MODEL_INDEX) | defaults
         spec = get_spec(index, name)
@@ -151,6 +141,12 @@ class ModelInfo:
                     "file's version of LTX-Video, or to version 0.9.5 for a later 2B file."
                 )
         return replace(self, loras=loras, single_files=files)
+
+    @property
+    def public_name(self) -> str:
+        """The name under which the model appears in text that users share."""
+        built_in = (name for name, folder in BUILT_IN.items() if str(folder) == self.name)
+        return next(built_in, None) or get_public_name(self.name)
 
     @property
     def components_folder(self) -> Path:
@@ -247,7 +243,7 @@ class ModelInfo:
             return config
         check_options(self.spec, config)
         for key in self.unsupported_options:
-            if getattr(config, key) != InferenceConfig.model_fields[key].default:
+            if _is_set(config, key):
                 warn_once(f"`{key}` has no effect with this model.")
         defaults, preset = self.defaults, self._resolve_preset(config)
         values = {
@@ -484,8 +480,7 @@ def check_options(spec: BackboneSpec, config: InferenceConfig) -> None:
     if isinstance(config, ResolvedConfig):  # already checked before the defaults were filled in
         return
     for key in spec.unsupported_options:
-        is_set = getattr(config, key) != InferenceConfig.model_fields[key].default
-        if is_set and key not in _IGNORED_OPTIONS:
+        if _is_set(config, key) and key not in _IGNORED_OPTIONS:
             families = {s.family for s in SPECS.values() if key not in s.unsupported_options}
             raise ConfigError(
                 f"{config.model} does not support `{key}`. Remove the option or use a "
@@ -496,6 +491,11 @@ def check_options(spec: BackboneSpec, config: InferenceConfig) -> None:
             f"{config.model} does not support --offload group. Use --offload model or --offload "
             "sequential."
         )
+
+
+def _is_set(config: InferenceConfig, key: str) -> bool:
+    value = getattr(config, key)
+    return value is not False and value != InferenceConfig.model_fields[key].default
 
 
 def read_defaults(folder: Path) -> ModelDefaults:

@@ -14,15 +14,14 @@ from importlib import import_module
 from itertools import chain
 from pathlib import Path
 from pickle import UnpicklingError
-from typing import TYPE_CHECKING, Any, Final, Literal
+from typing import TYPE_CHECKING, Any, Final
 
 from demo_t2v.conditioning.speed import FILE as SPEED_FILE
 from demo_t2v.conditioning.vocabulary import FILE as VOCABULARY_FILE
 from demo_t2v.core.atomic_io import atomic_write
-from demo_t2v.core.base_paths import ASSETS_FOLDER, find_base_path
+from demo_t2v.core.base_paths import ASSETS_FOLDER
 from demo_t2v.core.errors import MissingTensorsError, ModelError, summarize_error
 from demo_t2v.core.extras import has_version
-from demo_t2v.core.messages import warn_once
 from demo_t2v.core.run_folder import LORA_WEIGHTS, MODEL_INDEX, RAW_WEIGHTS, RunFolder
 from demo_t2v.core.weight_files import check_weight_file
 from demo_t2v.models.hub_kernels import disable_hub_kernels
@@ -52,10 +51,6 @@ _SHARED_WEIGHTS: Final = {
 """Maps the folder of each built-in component that reuses another model's weights to the folder that
 stores those weights. The second path is relative to the folder of the model that reuses them.
 """
-Precedence = Literal["built-in", "local model", "local component"]
-"""What wins if a name is ambiguous: the built-in model (generation), a local folder with a complete
-model (`from_pretrained`), or a local folder with any component or checkpoint (training).
-"""
 DEFAULT_MODEL: Final = "tiny"
 FORMER_DEFAULT_MODEL: Final = "tiny-0.6"
 FORMER_DEFAULT_FINGERPRINT: Final = "e07b161f193fccf6"
@@ -76,19 +71,18 @@ COMPONENT_FILES: Final = ("*.json", "*.safetensors", "*.bin", "*.txt", "*.model"
 AUTOENCODER: Final = ("AutoencoderKL", "LinearAutoencoder")
 TEXT_ENCODER: Final = ("clip", "clip_text_model")
 """The text encoder types to pass to `check_component`."""
-BASE_VERSION_KEY: Final = "base_model_version"
-"""Distinguishes the weights of `tiny`, whose folder is the same in every release."""
-BASE_HASH_KEY: Final = "base_model_hash"
-"""Identifies the weights of a base model that is not built in. Added in version 0.24."""
 BASE_KEY: Final = "base_model"
+BASE_FOLDER: Final = "base"
+"""The subfolder in which an adapted model holds a base model that is not built in."""
 WEIGHT_NAME: Final = LORA_WEIGHTS
 """The diffusers file name for a LoRA."""
 HUB_OPTIONS: Final = ("cache_dir", "force_download", "local_files_only", "revision", "token")
 """The diffusers loading options that `core.hub.download` accepts."""
 DEFAULT_KEYS: Final = ("num_inference_steps", "guidance_scale", "negative_prompt")
 """The pipeline config keys that store default call arguments."""
-_TRAINING_SOURCE_FILES: Final = (
-    "**/config.json",
+_LOCAL_MODEL_FILES: Final = (
+    "config.json",
+    "*/config.json",
     MODEL_INDEX,
     (RunFolder(Path()).final / MODEL_INDEX).as_posix(),
     RAW_WEIGHTS,
@@ -96,7 +90,7 @@ _TRAINING_SOURCE_FILES: Final = (
     "*.pth",
     "*/*.pth",
 )
-"""Patterns of the files that mark a folder as something that training can start from."""
+"""Patterns of the files that mark a folder as a model, a component or a training run."""
 _TOKENIZER_FILES: Final = (("tokenizer.json",), ("vocab.json", "merges.txt"), ("spiece.model",))
 _Weights = Mapping[str | None, list[Path]]
 """Maps each variant, such as `fp16`, to a component's weight files in that variant."""
@@ -107,40 +101,11 @@ DTYPE: Final = "torch_dtype" if OLD_DIFFUSERS else "dtype"
 """The name of the dtype argument of diffusers' `from_pretrained`."""
 
 
-def get_built_in_folder(name: str, precedence: Precedence = "built-in") -> Path | None:
-    """Return the folder of the built-in model `name`, or None if `name` refers to something else.
-
-    `precedence` decides between a built-in model and a local folder of the same name.
-    """
-    if name not in BUILT_IN:
+def get_built_in_folder(name: str) -> Path | None:
+    """Return the folder of the built-in model `name`, unless a local model has that name."""
+    if name not in BUILT_IN or any(any(Path(name).glob(files)) for files in _LOCAL_MODEL_FILES):
         return None
-    # Before the built-in `tiny` was added, `--model tiny` referred to a local folder.
-    is_preferred = precedence != "built-in" or name == DEFAULT_MODEL
-    return None if is_preferred and _holds_model(Path(name), precedence) else BUILT_IN[name]
-
-
-def resolve_model_name(name: str, precedence: Precedence = "built-in") -> Path:
-    """Return the built-in folder or local path that `name` refers to. Warn if it could be both."""
-    built_in = get_built_in_folder(name, precedence)
-    if name in BUILT_IN and _holds_model(Path(name), precedence):
-        choice = "folder. To use the built-in model, rename the folder"
-        if built_in is not None:
-            choice = f"built-in model. To use the folder, write ./{name}"
-        warn_once(f"{name} is both a built-in model and a local folder. Using the {choice}.")
-    return built_in or Path(name)
-
-
-def format_base_option(base: Path) -> str:
-    """Return the `--model` value that selects the model that training uses for `base`."""
-    name = base.as_posix()
-    is_shadowed = name in BUILT_IN and get_built_in_folder(name, "local component") is None
-    return f"./{name}" if is_shadowed else name
-
-
-def _holds_model(folder: Path, precedence: Precedence) -> bool:
-    if precedence == "local component":
-        return any(any(folder.glob(pattern)) for pattern in _TRAINING_SOURCE_FILES)
-    return (folder / MODEL_INDEX).is_file()
+    return BUILT_IN[name]
 
 
 def get_weights_folder(component: Path) -> Path:
@@ -153,38 +118,6 @@ def get_weights_folder(component: Path) -> Path:
         if component.name == folder.name and component.resolve() == folder.resolve():
             return component if _group_weights(component.glob("*")) else component.parent / shared
     return component
-
-
-def get_base_model_folder(folder: Path, index: Mapping[str, Any]) -> Path | None:
-    """Return the base model folder of an adapted model, or None for a complete model.
-
-    An adapted model stores a DDIM scheduler and, in its `unet` folder, a LoRA (arXiv 2106.09685)
-    instead of full weights. Its `model_index.json` holds the default call arguments and
-    `base_model`, which is the path of the base model (see `find_base_path`).
-
-    Raises:
-        ModelError: If the base is not a complete model.
-    """
-    if (name := index.get(BASE_KEY)) is None:
-        return None
-    base = find_base_path(folder, str(name))
-    if not (base / "unet" / "config.json").is_file():
-        raise ModelError(
-            f"`base_model` in {folder / 'model_index.json'} points to {name}, which is not a "
-            "complete model folder."
-        )
-    if BASE_VERSION_KEY not in index and base.resolve() == BUILT_IN[DEFAULT_MODEL].resolve():
-        return BUILT_IN[FORMER_DEFAULT_MODEL]
-    return base
-
-
-def read_adapted_defaults(folder: Path, index: Mapping[str, Any]) -> dict[str, Any]:
-    """Return an adapted model's default call arguments, or raise ModelError if any are missing."""
-    if missing := [key for key in DEFAULT_KEYS if key not in index]:
-        raise ModelError(
-            f"{folder / 'model_index.json'} is missing required keys: {', '.join(missing)}."
-        )
-    return {key: index[key] for key in DEFAULT_KEYS}
 
 
 def get_pipeline_class_name(index: Mapping[str, Any]) -> str:
@@ -407,6 +340,8 @@ def has_weights(folder: Path, without: Collection[str] = ()) -> bool:
     try:
         index = json.loads((folder / MODEL_INDEX).read_text(encoding="utf-8"))
         check_files(folder, index, without)
+        if index.get(BASE_KEY) == BASE_FOLDER:
+            return (folder / "unet" / WEIGHT_NAME).is_file() and has_weights(folder / BASE_FOLDER)
     except ValueError:  # includes ModelError
         return False
     return all(
@@ -442,15 +377,9 @@ def select_files_to_load(
     ]
 
 
-def drop_unlisted_folders(
-    names: Iterable[str], index: Mapping[str, Any], without: Collection[str] = ()
-) -> list[str]:
-    """Keep only the files of components that are listed in `index` and are not in `without`.
-
-    This filter is needed because a repository may also contain alternative transformers or
-    components of other pipelines.
-    """
-    folders = {name for name, _, _ in iter_components(index)} - {*without}
+def drop_unlisted_folders(names: Iterable[str], index: Mapping[str, Any]) -> list[str]:
+    """Drop the folders that `index` does not list, such as alternative transformers."""
+    folders = {name for name, _, _ in iter_components(index)}
     return [name for name in names if "/" not in name or name.partition("/")[0] in folders]
 
 

@@ -19,20 +19,20 @@ from demo_t2v.conditioning.motion_tokens import WEIGHT_NAME, check_token_name
 from demo_t2v.core.atomic_io import atomic_write
 from demo_t2v.core.errors import MotionTokenError
 from demo_t2v.core.operating_system import SAFETENSORS_BACKEND
-from demo_t2v.core.weight_files import find_weight_file, save_tensors
+from demo_t2v.core.weight_files import save_tensors
 from demo_t2v.models.text import TextConditioner
 from demo_t2v.weights.base_model import (
     CUSTOM,
     METADATA_KEY,
-    MIN_COSINE,
     BaseModelRecord,
     build_base_model_metadata,
     describe_mismatch,
-    from_stored_name,
     have_same_shapes,
     is_base_mismatch,
     warn_on_base_mismatch,
 )
+from demo_t2v.weights.sources import find_file
+from demo_t2v.weights.upgrades import MIN_COSINE, upgrade_base
 
 MAX_BYTES: Final = 200_000
 _VERSION_KEY: Final = "motion_word_version"
@@ -114,7 +114,7 @@ class MotionToken:
             )
         try:
             name, base_model = metadata.get("name", ""), metadata.get(METADATA_KEY)
-            base_model = base_model and from_stored_name(base_model)
+            base_model = upgrade_base(base_model)
             return cls(name, tensors["vectors"], tensors["null_state"], base_model)
         except MotionTokenError as error:
             raise MotionTokenError(f"{file}: {error}") from None
@@ -127,7 +127,7 @@ def find_motion_token_file(source: str | Path, weight_name: str = WEIGHT_NAME) -
         MotionTokenError: If there is no such token.
         ConnectionError: If the Hub is unreachable.
     """
-    return find_weight_file(source, weight_name, "motion token", MotionTokenError)
+    return find_file(source, "motion token", [weight_name], error=MotionTokenError)
 
 
 def encode_empty_prompt(encode: TextConditioner) -> Tensor:

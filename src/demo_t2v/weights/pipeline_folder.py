@@ -9,7 +9,7 @@ from collections.abc import Mapping, Set
 from contextlib import nullcontext, suppress
 from importlib import import_module
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, Final, Self
+from typing import Any, Final, Self
 
 import torch
 from accelerate import dispatch_model
@@ -19,12 +19,13 @@ from transformers import CLIPTextModel
 
 from demo_t2v.conditioning.speed import SpeedCalibration
 from demo_t2v.conditioning.vocabulary import Vocabulary
-from demo_t2v.core.atomic_io import make_readable, path_exists
+from demo_t2v.core.atomic_io import make_readable
 from demo_t2v.core.errors import ModelError, summarize_error
 from demo_t2v.core.extras import get_repository_url
-from demo_t2v.core.run_folder import MODEL_INDEX, STATE_FILE, RunFolder
+from demo_t2v.core.run_folder import MODEL_INDEX
 from demo_t2v.core.shell import join_command
 from demo_t2v.models.hub_kernels import disable_hub_kernels
+from demo_t2v.weights.adapted import get_base_model_folder, read_adapted_defaults
 from demo_t2v.weights.base_model import set_base_model_name
 from demo_t2v.weights.model_folder import (
     CUSTOM_CLASSES,
@@ -33,31 +34,21 @@ from demo_t2v.weights.model_folder import (
     HUB_OPTIONS,
     MODEL_FILES,
     check_files,
-    drop_duplicate_weights,
-    drop_unlisted_folders,
-    get_base_model_folder,
     get_pipeline_class_name,
     get_weights_folder,
-    has_weights,
     infer_variant,
     iter_components,
     load_component,
-    read_adapted_defaults,
-    resolve_model_name,
-    select_files_to_load,
 )
 from demo_t2v.weights.model_properties import ModelProperties
 from demo_t2v.weights.save_mixin import SaveMixin
-from demo_t2v.weights.sources import is_official_checkpoint
+from demo_t2v.weights.sources import locate
 from demo_t2v.weights.weight_checks import (
     check_loaded_weights,
     check_model_files,
     check_no_unused_blocks,
     refuse_random_weights,
 )
-
-if TYPE_CHECKING:
-    from demo_t2v.core.hub import Repository
 
 _STUB: Final = '''"""{name} for diffusers' from_pretrained with trust_remote_code=True."""
 
@@ -80,17 +71,14 @@ class DownloadMixin:
     and it loads cached models without network access.
     """
 
-    listed_components_only = False
-    """If True, folders that `model_index.json` does not list are not downloaded."""
     foreign_components: tuple[str, ...] = ()
     """Components that `model_index.json` may list, but that only other pipelines load."""
 
     @classmethod
     def from_pretrained(cls, pretrained_model_name_or_path: str | Path, **options: Any) -> Self:
         """Load a pipeline as in diffusers. Raises ModelError unless all its weights are applied."""
-        name, folder = pretrained_model_name_or_path, Path(pretrained_model_name_or_path)
-        if not folder.is_dir():
-            folder = Path(cls.download(name, **options))
+        name = pretrained_model_name_or_path
+        folder = cls._fetch(name, options)
         variant = options.get("variant")
         check_model_files(folder, variant, (*options, *cls.foreign_components))
         with nullcontext() if issubclass(cls, FolderMixin) else refuse_random_weights():
@@ -115,29 +103,28 @@ class DownloadMixin:
             ModelError: If the repository is not accessible.
             ConnectionError: If the Hub is unreachable and the model is not cached.
         """
-        from demo_t2v.core.hub import RepositoryError, download
+        from demo_t2v.weights.hub_download import HubModel  # imports the Hub client
 
-        def choose(repository: Repository) -> list[str]:
-            patterns = (*MODEL_FILES, "*/*.bin", "*/*.jinja", *EXTRA_FILES)
-            files = select_files_to_load(repository.files, patterns, options.get("variant"))
-            if cls.listed_components_only and MODEL_INDEX in files:
-                index = cls.load_config(repository.download([MODEL_INDEX]))  # type: ignore[attr-defined]
-                files = drop_unlisted_folders(files, index, cls.foreign_components)
-            files = [file for file in files if file.partition("/")[0] not in options]
-            return drop_duplicate_weights(repository, files)
+        model = HubModel(
+            str(pretrained_model_name),
+            without=(*options, *cls.foreign_components),
+            patterns=(*MODEL_FILES, "*/*.bin", "*/*.jinja", *EXTRA_FILES),
+            variant=options.get("variant"),
+            options={key: options[key] for key in HUB_OPTIONS if options.get(key) is not None},
+        )
+        return str(model.fetch())
 
-        hub_options = {key: options[key] for key in HUB_OPTIONS if options.get(key) is not None}
-        try:
-            folder = download(
-                str(pretrained_model_name),
-                choose,
-                lambda folder: has_weights(folder, (*options, *cls.foreign_components)),
-                EXTRA_FILES,
-                **hub_options,
-            )
-        except RepositoryError as error:
-            raise ModelError(str(error)) from None
-        return str(folder)
+    @classmethod
+    def _fetch(cls, name: str | Path, options: Mapping[str, Any]) -> Path:
+        """Return the folder of any model that the CLI accepts."""
+        source = locate(name.as_posix() if isinstance(name, Path) else name)
+        if source.kind == "hub":
+            return Path(cls.download(source.name, **options))
+        if source.kind == "folder":
+            return source.path
+        from demo_t2v.weights.resolve import ModelFiles  # which imports the pipelines
+
+        return ModelFiles(source).fetch()
 
 
 class FolderMixin(DownloadMixin, SaveMixin):
@@ -158,14 +145,15 @@ class FolderMixin(DownloadMixin, SaveMixin):
 
     @classmethod
     def from_pretrained(cls, pretrained_model_name_or_path: str | Path, **options: Any) -> Self:
-        """Load a built-in model, a model folder or a Hub repository.
+        """Load any DEMO model that `--model` accepts.
 
         If a folder contains only a LoRA and a reference to its base model, as `sprites-fast` does,
         the base model is loaded and the LoRA is merged into it.
 
         Args:
-            pretrained_model_name_or_path: A built-in name such as `tiny`, a folder or a repository
-                ID. A local model folder takes precedence over a built-in model of the same name.
+            pretrained_model_name_or_path: A built-in name such as `tiny`, a model folder, a
+                repository ID, official weights, or a training run, its `final/` or a checkpoint. A
+                local model takes precedence over a built-in model of the same name.
             **options: The options of diffusers' `from_pretrained`. `dtype` defaults to float32.
                 `variant` can be omitted if the weights exist in only one variant, such as `fp16`.
 
@@ -182,18 +170,13 @@ class FolderMixin(DownloadMixin, SaveMixin):
         dtypes = [options.pop(key, None) for key in ("dtype", "torch_dtype")]
         options[DTYPE] = dtypes[0] or dtypes[1] or torch.float32
         diffusers_class: Any = cls  # the mixin does not declare DiffusionPipeline's methods
-        folder = resolve_model_name(str(name), "local model")
-        _check_format(str(name), folder)
-        if not folder.is_dir():
-            if path_exists(folder):
-                raise ModelError(
-                    f"{name} is not a model folder. Expected a folder that contains "
-                    "model_index.json."
-                )
-            folder = Path(diffusers_class.download(name, **options))
+        folder = cls._fetch(name, options)
         index = diffusers_class.load_config(folder)
         if get_pipeline_class_name(index) == "TextToVideoSDPipeline" and "unet" not in options:
-            raise _make_conversion_error(str(name), "a TextToVideoSDPipeline")
+            command = join_command(["demo-t2v", "convert", str(name), "OUT"])
+            raise ModelError(
+                f"{name} is a TextToVideoSDPipeline. Run `{command}`, and then load the folder OUT."
+            )
         if (base := get_base_model_folder(folder, index)) is not None:
             adapted = cls.from_pretrained(base, **options)
             _apply_adapted_model(adapted, folder, index, options.keys())
@@ -316,24 +299,6 @@ def _is_import_stub(file: Path) -> bool:
         has_code = any(isinstance(n, ast.ClassDef | ast.FunctionDef | ast.Lambda) for n in nodes)
         return len(nodes) == 1 or (modules == ["demo_t2v"] and not has_code)
     return False
-
-
-def _check_format(name: str, folder: Path) -> None:
-    """Raise ModelError for training outputs and official files, before any download."""
-    if (folder / MODEL_INDEX).is_file():
-        return
-    if (folder / STATE_FILE).is_file() or RunFolder(folder).checkpoints.is_dir():
-        raise ModelError(
-            f"{name} is a training run or checkpoint, not a model folder. Load it with "
-            "demo_t2v.weights.resolve.load_pipeline."
-        )
-    if is_official_checkpoint(name):
-        raise _make_conversion_error(name, "in the format of the official code")
-
-
-def _make_conversion_error(name: str, description: str) -> ModelError:
-    command = join_command(["demo-t2v", "convert", name, "OUT"])
-    return ModelError(f"{name} is {description}. Run `{command}`, and then load the folder OUT.")
 
 
 def _apply_device_map(

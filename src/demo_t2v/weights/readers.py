@@ -1,22 +1,16 @@
-"""Repository names and file readers (JSON and safetensors) shared across `weights`."""
+"""Read a model's JSON and safetensors files."""
 
 from __future__ import annotations
 
 import json
-import re
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, Final
+from typing import TYPE_CHECKING, Any
 
 from demo_t2v.core.errors import ModelError, summarize_error
 from demo_t2v.core.weight_files import check_weight_file
 
 if TYPE_CHECKING:
     from torch import Tensor
-
-HUB_ID: Final = re.compile(r"(?!(models|datasets|spaces)/)[\w-][\w.-]*/[\w-][\w.-]*", re.ASCII)
-"""Matches a Hub repository ID. The Hub reserves the prefixes `models/`, `datasets/` and `spaces/`,
-so a name such as `models/demo` is treated as a local folder.
-"""
 
 
 def read_json_object(file: Path) -> dict[str, Any]:

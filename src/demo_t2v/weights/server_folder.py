@@ -23,10 +23,10 @@ from demo_t2v.core.errors import UserError
 from demo_t2v.core.messages import silence_library_logs
 from demo_t2v.core.run_folder import MODEL_INDEX
 from demo_t2v.pipeline import DemoPipeline
+from demo_t2v.weights.adapted import get_base_model_folder
 from demo_t2v.weights.model import ModelInfo
 from demo_t2v.weights.model_folder import (
     EXTRA_FILES,
-    get_base_model_folder,
     infer_variant,
     iter_components,
     list_variant_weight_files,

@@ -1,15 +1,28 @@
-"""Locate a single weight file, such as a LoRA or a GGUF transformer, locally or on the Hub."""
+"""Locate a model or a weight file by name, without importing torch.
+
+`locate` is the first of the three steps from a name to a model. `resolve` has the other two.
+"""
 
 from __future__ import annotations
 
 import re
-from collections.abc import Iterable, Sequence
+from collections.abc import Callable, Collection, Iterable, Sequence
+from contextlib import suppress
+from dataclasses import dataclass
 from pathlib import Path, PurePosixPath
-from typing import TYPE_CHECKING, Final
+from typing import TYPE_CHECKING, Any, Final, Literal
 from urllib.parse import unquote
 
-from demo_t2v.core.atomic_io import check_path_accessible, path_exists
-from demo_t2v.core.errors import ModelError
+from demo_t2v.config.official import suggest_clone
+from demo_t2v.core.atomic_io import check_path_accessible, describe_broken_link, path_exists
+from demo_t2v.core.checkpoint_state import CheckpointState
+from demo_t2v.core.errors import ModelError, UserError
+from demo_t2v.core.messages import quote_value, warn_once
+from demo_t2v.core.run_folder import LORA_WEIGHTS, MODEL_INDEX, RunFolder
+from demo_t2v.core.weight_files import check_weight_file
+from demo_t2v.weights.foreign_layouts import check_local_layout
+from demo_t2v.weights.model_folder import BUILT_IN, DEFAULT_MODEL, get_built_in_folder
+from demo_t2v.weights.training_runs import check_run_output_exists, is_training_output
 
 if TYPE_CHECKING:
     from demo_t2v.core.hub import Repository
@@ -18,77 +31,84 @@ OFFICIAL_REPOSITORIES: Final = ("ali-vilab/modelscope-damo-text-to-video-synthes
 """The Hub repositories of the official weights: the base model and DEMO."""
 PEFT_CONFIG: Final = "adapter_config.json"
 """The name of the config file that accompanies a peft LoRA and stores its alpha."""
-_REPOSITORY: Final = r"(?P<repository>[\w-][\w.-]*/[\w-][\w.-]*)"
-_HUB_PATH: Final = re.compile(rf"{_REPOSITORY}(/(?P<file>.+))?")
+HUB_ID: Final = re.compile(
+    r"(?!(models|datasets|spaces|runs|outputs)/)[\w-][\w.-]*/[\w-][\w.-]*", re.ASCII
+)
+"""Matches the form of a Hub ID. The excluded prefixes are reserved, or are our own folders."""
+_HUB_FILE: Final = re.compile(rf"(?P<repository>{HUB_ID.pattern})(/(?P<file>.+))?", re.ASCII)
 _HUB_URL: Final = re.compile(
-    rf"https://(huggingface|hf)\.co/{_REPOSITORY}/(blob|resolve)/(?P<revision>[^/]+)/"
+    r"https://(huggingface|hf)\.co/(?P<repository>[^/]+/[^/]+)/(blob|resolve)/(?P<revision>[^/]+)/"
     r"(?P<file>[^?]+)(\?.*)?"
 )
+_WEIGHT_SUFFIXES: Final = (".safetensors", ".gguf", ".bin", ".pt", ".pth", ".ckpt")
 
 
-def find_file(source: str, what: str, suffixes: Sequence[str]) -> Path:
-    """Return the local path of a weight file, downloading only that file if it is on the Hub.
+@dataclass(frozen=True)
+class Source:
+    """Where a model's files are."""
 
-    Args:
-        source: A local file, a Hub path such as `org/name/path/to/file`, a Hub URL, or a folder or
-            repository that contains exactly one file with an accepted extension.
-        what: The kind of file, for error messages.
-        suffixes: The accepted file extensions.
+    name: str
+    kind: Literal["folder", "hub", "run", "lora", "official"]
+    """A model folder, a Hub repository, a training run or checkpoint, a LoRA that stands for its
+    base model with the LoRA merged in, or files in the official format."""
+    path: Path
+
+
+def locate(name: str) -> Source:
+    """Find out what a model name refers to, without using the network.
+
+    A local model takes precedence over a built-in model or a Hub repository of the same name.
 
     Raises:
-        ModelError: If `source` does not identify exactly one file with an accepted extension.
-        ConnectionError: If the Hub is unreachable and the file is not cached.
+        ModelError: If the name refers to no model.
     """
-    path = Path(source)
-    check_path_accessible(path)
-    if path.is_dir():
-        return path / select_file(source, (file.name for file in path.iterdir()), suffixes)
-    if path.is_file():
-        _check_suffix(source, what, suffixes)
-        return path
-    missing = ModelError(
-        f"Could not find the {what} {source}. Pass a local file or a file on the Hub "
-        "(org/name/FILE)."
+    path = get_built_in_folder(name) or Path(name)
+    if name in BUILT_IN and path != BUILT_IN[name]:
+        warn_once(f"Using the local folder {name}. To use the built-in model, rename the folder.")
+    check_path_accessible(path / MODEL_INDEX)
+    if name and (path / MODEL_INDEX).is_file():
+        return Source(name, "folder", path)
+    if name and is_training_output(path):
+        return Source(name, "run", path)
+    if name and any((each / LORA_WEIGHTS).is_file() for each in (path, RunFolder(path).final)):
+        return Source(name, "lora", path)
+    check_run_output_exists(path)
+    check_local_layout(name, path)
+    if is_official_checkpoint(name):
+        return Source(name, "official", path)
+    if is_hub_id(name):
+        return Source(name, "hub", path)
+    accepted = (
+        f"a built-in model such as `{DEFAULT_MODEL}`, a folder with model_index.json, or a Hub "
+        "repository (org/name)"
     )
-    match = _HUB_URL.fullmatch(source) or _HUB_PATH.fullmatch(source)
-    if match is None or match["repository"].endswith(tuple(suffixes)):
-        raise missing
-    if path_exists(path.parent) and path.suffix in suffixes:  # a mistyped local file name
-        raise missing
-    name = unquote(match["file"] or "")
-    if name:
-        _check_suffix(name, what, suffixes)
-
-    def choose(repository: Repository) -> list[str]:
-        if name and name not in repository.files:
-            raise missing
-        file = name or select_file(source, repository.files, suffixes)
-        config = PurePosixPath(file).with_name(PEFT_CONFIG).as_posix()
-        chosen.append(file)
-        return [file, config] if config in repository.files else [file]
-
-    from demo_t2v.core.hub import GatedRepositoryError, RepositoryError, download
-
-    chosen = [name] if name else []
-    try:
-        folder = download(
-            match["repository"],
-            choose,
-            lambda cached: (cached / name).is_file() if name else bool(_list_cached(cached)),
-            [name] if name else [],
-            revision=match.groupdict().get("revision"),
-        )
-    except GatedRepositoryError as gated:
-        raise type(missing)(str(gated)) from None
-    except RepositoryError:
-        raise missing from None
-    return folder / (chosen[0] if chosen else select_file(source, _list_cached(folder), suffixes))
+    problem, hint = "was not found", f"Use {accepted}."
+    if path.parent == Path("models"):  # the weights folder of the official code
+        hint = f"Run `demo-t2v download base demo --to models`, or use {accepted}."
+    hint = suggest_clone(path) or hint
+    if link := describe_broken_link(path):
+        problem = f"cannot be read: {link}"
+    elif name and RunFolder(path).metrics.is_file():
+        problem = "is a training run without a checkpoint"
+        hint = "Wait for its first checkpoint, or stop the run with Ctrl-C to save one."
+    elif name and path.is_dir():
+        problem = "is a folder without model_index.json"
+        if any(path.glob("*.safetensors")) and not (path / "config.json").exists():
+            hint += " For a LoRA, use `demo-t2v generate PROMPT --model BASE --lora FOLDER`."
+    elif HUB_ID.fullmatch(name):
+        hint = f"Check its spelling. It is not a Hub ID here, because {path.parent} is a folder."
+    raise ModelError(f"The model {quote_value(name)} {problem}. {hint}")
 
 
-def is_hub_source(source: str) -> bool:
-    """Return True if `source` has the form of a Hub URL or path, and is not in a local folder."""
-    is_path = _HUB_PATH.fullmatch(source) and not path_exists(Path(source.partition("/")[0]))
-    return bool(is_path or _HUB_URL.fullmatch(source))
+def is_hub_id(name: str) -> bool:
+    """Return True if `name` may be requested from the Hub, unlike a mistyped local path."""
+    if not HUB_ID.fullmatch(name) or path_exists(Path(name)):
+        return False
+    if not Path(name).parent.is_dir():
+        return True
+    from demo_t2v.core.hub import find_cached_snapshot
+
+    return find_cached_snapshot(name, {}) is not None
 
 
 def is_official_checkpoint(name: str) -> bool:
@@ -101,30 +121,136 @@ def is_official_checkpoint(name: str) -> bool:
     return name in OFFICIAL_REPOSITORIES
 
 
-def _list_cached(folder: Path) -> list[str]:
-    return [file.relative_to(folder).as_posix() for file in folder.rglob("*") if file.is_file()]
+def find_file(
+    source: str | Path,
+    what: str,
+    names: Sequence[str] = (),
+    suffixes: tuple[str, ...] = (),
+    *,
+    error: type[UserError] = ModelError,
+    subfolder: str | None = None,
+    accept: Callable[[Path], bool] = Path.is_file,
+    **options: Any,
+) -> Path:
+    """Return the local path of a weight file, downloading only that file if it is on the Hub.
 
+    Args:
+        source: A file, a folder, a training run, a Hub repository, `org/name/FILE` or a Hub URL.
+        what: The kind of file, for error messages, such as "LoRA".
+        names: The standard file names in a folder or repository, in order of preference.
+        suffixes: If none of `names` exists, the only file with such an extension is used.
+        error: The exception class to raise.
+        subfolder: The subfolder that contains the file.
+        accept: Tests whether a local file with one of the `suffixes` is of the right kind.
+        **options: Passed to `core.hub.download`.
 
-def _check_suffix(name: str, what: str, suffixes: Sequence[str]) -> None:
-    if not name.endswith(tuple(suffixes)):
-        raise ModelError(f"{name}: The {what} must be a {' or '.join(suffixes)} file.")
-
-
-def select_file(source: str, names: Iterable[str], suffixes: Sequence[str]) -> str:
-    """Return the one file name that has an accepted extension, ignoring macOS `._` files.
-
-    Raises ModelError if there is no such name or more than one.
+    Raises:
+        UserError: An instance of `error`, if the file is missing, truncated or ambiguous.
+        ConnectionError: If the Hub is unreachable and the file is not cached.
     """
-    candidates = sorted(
-        name
-        for name in names
-        if name.endswith(tuple(suffixes)) and not PurePosixPath(name).name.startswith("._")
+    path, inside = Path(source), PurePosixPath(subfolder or "")
+    check_path_accessible(path)
+    folders = f"a folder that contains {names[0]}, " if names else ""
+    missing = error(
+        f"Could not find the {what} {path}. Use a file, {folders}or a file on the Hub "
+        "(org/name/FILE)."
     )
-    if not candidates:
-        raise ModelError(f"{source} contains no {' or '.join(suffixes)} file.")
-    if len(candidates) > 1:
-        raise ModelError(
-            f"{source} contains {len(candidates)} weight files. Specify which one to load, such as "
-            f"{source.rstrip('/')}/{candidates[0]}."
-        )
-    return candidates[0]
+
+    def select(files: Collection[str], others: Iterable[str]) -> str | None:
+        if standard := [str(inside / name) for name in names if str(inside / name) in files]:
+            return standard[0]
+        found = sorted(f for f in others if f.endswith(suffixes) and "/._" not in f"/{f}")
+        if len(found) > 1:
+            raise error(
+                f"{path.as_posix()} contains {len(found)} weight files. Specify which one to load, "
+                f"such as {path.as_posix()}/{found[0]}."
+            )
+        return found[0] if found else None
+
+    file: Path | None = path if path.is_file() else None
+    if path.is_dir():
+        standard = [str(inside / name) for name in names if (path / inside / name).is_file()]
+        others = (f for f in (path / inside).glob("*") if f.suffix in suffixes and accept(f))
+        name = select(standard, (str(inside / other.name) for other in others))
+        file = path / name if name else _find_latest_output(RunFolder.at(path), names)
+    elif file is None and (run := RunFolder.containing(path)) and run.path.is_dir():
+        if latest := _find_latest_output(run, names):
+            raise error(
+                f"Could not find the {what} {path}. This run's latest is in {latest.parent}."
+            )
+    elif file is None and (match := _match_hub_file(str(source))):
+        try:
+            file = _download_file(match, select, [str(inside / name) for name in names], options)
+        except ModelError as problem:
+            raise error(str(problem)) from None
+    if file is None:
+        raise missing
+    if not names and not file.name.endswith(suffixes):
+        raise error(f"{file}: The {what} must be a {' or '.join(suffixes)} file.")
+    check_weight_file(file, error)
+    return file
+
+
+def _find_latest_output(run: RunFolder, names: Sequence[str]) -> Path | None:
+    """Return a run's exported file, or that of a checkpoint that has been trained further."""
+    folders = [run.final, *run.list_step_folders()]
+    with suppress(OSError, ValueError, IndexError):
+        if not CheckpointState.read(folders[1]).finished:
+            folders.append(folders.pop(0))
+    files = (folder / name for folder in folders for name in names)
+    return next(filter(Path.is_file, files), None)
+
+
+def _match_hub_file(source: str) -> re.Match[str] | None:
+    if match := _HUB_URL.fullmatch(source):
+        return match
+    match = _HUB_FILE.fullmatch(source.replace("\\", "/"))
+    if match is None or match["repository"].endswith(_WEIGHT_SUFFIXES):
+        return None
+    names_file = not match["file"] or match["file"].endswith(_WEIGHT_SUFFIXES)
+    return match if names_file and is_hub_id(match["repository"]) else None
+
+
+def _download_file(
+    match: re.Match[str],
+    select: Callable[[Collection[str], Iterable[str]], str | None],
+    names: Sequence[str],
+    options: dict[str, Any],
+) -> Path | None:
+    """Download the named or selected file and its peft config, or return None if there is none."""
+    from demo_t2v.core.hub import GatedRepositoryError, RepositoryError, download
+
+    named = unquote(match["file"] or "")
+    chosen: list[str] = []
+
+    def choose_from(files: Collection[str]) -> str | None:
+        return (named if named in files else None) if named else select(files, files)
+
+    def choose(repository: Repository) -> list[str]:
+        if (file := choose_from(repository.files)) is None:
+            raise RepositoryError
+        chosen.append(file)
+        config = str(PurePosixPath(file).with_name(PEFT_CONFIG))
+        return [file, config] if config in repository.files else [file]
+
+    def find_cached(folder: Path) -> str | None:
+        files = filter(Path.is_file, folder.rglob("*"))
+        return choose_from([file.relative_to(folder).as_posix() for file in files])
+
+    def is_complete(folder: Path) -> bool:
+        with suppress(UserError):  # several files are cached
+            return find_cached(folder) is not None
+        return False
+
+    probed = [named] if named else [*names]
+    probed += {str(PurePosixPath(name).with_name(PEFT_CONFIG)) for name in probed}
+    if revision := match.groupdict().get("revision"):
+        options = {"revision": revision, **options}
+    try:
+        folder = download(match["repository"], choose, is_complete, probed, **options)
+    except GatedRepositoryError as gated:
+        raise ModelError(str(gated)) from None
+    except RepositoryError:
+        return None
+    is_downloaded = chosen and (folder / chosen[0]).is_file()
+    return folder / (chosen[0] if is_downloaded else str(find_cached(folder)))

@@ -34,8 +34,9 @@ from demo_t2v.data.clips.whole_clips import Frames, get_evenly_spaced_indices
 from demo_t2v.evaluation.errors import MissingWeightsError, prefix_errors
 from demo_t2v.evaluation.videos import VideoClip
 from demo_t2v.weights.model_folder import list_component_weight_files, load_component
-from demo_t2v.weights.readers import HUB_ID, read_json_object
+from demo_t2v.weights.readers import read_json_object
 from demo_t2v.weights.resolve import resolve_component
+from demo_t2v.weights.sources import is_hub_id
 
 Features = NDArray[np.float32]
 """Feature vectors (N, D), either one per frame or one for the whole video."""
@@ -212,7 +213,7 @@ class ImageFeatureExtractor(VideoFeatureExtractor):
         except (ConfigError, OSError, ValueError) as error:
             raise EvaluationError(f"{self.option} {source}: {summarize_error(error)}") from None
         self.model.to(resolve_device(device, "auto")[0])
-        is_repository = HUB_ID.fullmatch(source) and not Path(source).exists()
+        is_repository = is_hub_id(source)
         self.name = source if is_repository else self.folder.resolve().name
         self._hashes = {
             file.name: hash_path(file) for file in list_component_weight_files(self.folder)

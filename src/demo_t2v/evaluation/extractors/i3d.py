@@ -12,10 +12,10 @@ import torch
 from demo_t2v.core.atomic_io import hash_path
 from demo_t2v.core.devices import resolve_device
 from demo_t2v.core.errors import EvaluationError
-from demo_t2v.core.weight_files import find_weight_file
 from demo_t2v.data.clips.whole_clips import Frames
 from demo_t2v.evaluation.errors import MissingWeightsError, convert_read_errors
 from demo_t2v.evaluation.extractors.base import Features, VideoFeatureExtractor
+from demo_t2v.weights.sources import find_file
 
 FILE: Final = "i3d_torchscript.pt"
 WEIGHTS: Final = (
@@ -53,7 +53,7 @@ class I3D(VideoFeatureExtractor):
                 "--i3d.",
                 missing_option="--i3d",
             )
-        self._file = file = find_weight_file(source, FILE, "TorchScript file", EvaluationError)
+        self._file = file = find_file(source, "TorchScript file", [FILE], error=EvaluationError)
         self._device = resolve_device(device, "auto")[0]
         # torch 2.16 no longer exports this function, but the reference weights are TorchScript.
         from torch.jit._serialization import load

@@ -36,7 +36,7 @@ from demo_t2v.inference.jobs import (
 from demo_t2v.inference.outputs import OutputFolder
 from demo_t2v.inference.planning import Plan
 from demo_t2v.inference.storage import open_folder
-from demo_t2v.weights.model_folder import BUILT_IN
+from demo_t2v.weights.model_folder import get_built_in_folder
 from demo_t2v.weights.resolve import resolve_for_config
 from demo_t2v.weights.sources import is_official_checkpoint
 
@@ -235,7 +235,7 @@ def make_paths_absolute(config: InferenceConfig) -> InferenceConfig:
     }
     if is_official_checkpoint(config.model) and (files := OfficialFiles.find(Path(config.model))):
         changes["model"] = ",".join(str(file.resolve()) for file in files)
-    elif config.model not in BUILT_IN:  # built-in names take precedence over folders
+    elif get_built_in_folder(config.model) is None:
         changes["model"] = absolute(config.model)
     return config.model_copy(update=changes)
 

@@ -24,9 +24,6 @@ from demo_t2v.core.run_folder import (
 from demo_t2v.models.lora_targets import LoraTarget
 from demo_t2v.training.config.base import TrainConfig
 from demo_t2v.training.config.datasets import AnyDataset, OneOrMoreDatasets
-from demo_t2v.weights.model_folder import (
-    format_base_option,
-)
 
 
 class PromptSource(StrEnum):
@@ -329,5 +326,5 @@ def build_generate_command(config: DenoiserTrainConfig) -> list[str]:
     final = RunFolder(config.log_dir).final.as_posix()
     if config.lora is None or config.base is None or config.distillation is not None:
         return ["demo-t2v", "generate", prompt, "--model", final]
-    base = format_base_option(config.base)
+    base = config.base.as_posix()
     return ["demo-t2v", "generate", prompt, "--model", base, "--lora", final]

@@ -15,7 +15,6 @@ from demo_t2v.core.checkpoint_state import CheckpointState
 from demo_t2v.core.errors import ConfigError
 from demo_t2v.core.run_folder import RunFolder
 from demo_t2v.training.config.denoiser import DenoiserTrainConfig
-from demo_t2v.weights.model_folder import format_base_option
 from demo_t2v.weights.sources import is_official_checkpoint
 from demo_t2v.weights.training_runs import (
     has_source_weights,
@@ -51,7 +50,7 @@ def should_add_motion_branch(
     """
     if config.base is None or (config.lora is None and config.distillation is None):
         return True
-    name = format_base_option(config.base)
+    name = config.base.as_posix()
     if not is_official_checkpoint(name):
         return True
     state = _read_resumed_state(config.log_dir, resume)

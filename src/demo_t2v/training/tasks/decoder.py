@@ -19,9 +19,6 @@ from demo_t2v.training.networks import check_crop
 from demo_t2v.training.task import SimpleTask
 from demo_t2v.training.tasks.autoencoder import mse_to_psnr, select_memory_format
 from demo_t2v.training.tasks.vae_distillation import compute_foreground_masks, weighted_mean
-from demo_t2v.weights.model_folder import (
-    format_base_option,
-)
 from demo_t2v.weights.resolve import load_pipeline
 
 INTERVAL: Final = 4
@@ -63,7 +60,7 @@ class DecoderTask(SimpleTask):
     def __init__(self, config: DecoderTrainConfig) -> None:
         self.config = config
         self.dataset = get_dataset("toys")
-        self.pipeline = load_pipeline(format_base_option(config.base), "cpu", "float32")
+        self.pipeline = load_pipeline(config.base.as_posix(), "cpu", "float32")
         self.pipeline.set_progress_bar_config(disable=True)
         self.pipeline.vocabulary = None  # the captions contain deliberate typos
         self.steps = int(self.pipeline.config.num_inference_steps)

@@ -29,8 +29,9 @@ from demo_t2v.pipeline import DemoPipeline
 from demo_t2v.training.config import DenoiserTrainConfig, DistillationOptions
 from demo_t2v.training.lora_setup import add_trainable_lora
 from demo_t2v.training.tasks.denoiser import DenoiserTask
-from demo_t2v.weights.adapted import save_adapted_model
+from demo_t2v.weights.adapted import write_adapted_index
 from demo_t2v.weights.checkpoint_pipeline import describe_pipeline
+from demo_t2v.weights.lora.demo import write_lora
 
 _LOSS_WEIGHTS: Final = ("video_motion_weight",)
 """The loss weights that `DistillationTask.loss` applies."""
@@ -207,6 +208,7 @@ class DistillationTask(DenoiserTask):
         pipeline = DemoPipeline(**components | self._get_pipeline_settings())
         pipeline.speed_calibration = self.teacher.speed_calibration
         pipeline.vocabulary = self.teacher.vocabulary
+        pipeline.properties = self.teacher.properties
         return pipeline
 
     def describe_model(self) -> dict[str, Any]:
@@ -239,7 +241,10 @@ class DistillationTask(DenoiserTask):
             self.build_pipeline().save_pretrained(folder)
         else:
             assert self.config.base is not None
-            save_adapted_model(self.build_pipeline(), folder, self.config.base.resolve())
+            record = self.describe_lora(self.config.num_steps)
+            write_lora(folder / "unet", {"unet": self.unet}, metadata=record)
+            self.scheduler.save_pretrained(folder / "scheduler")
+            write_adapted_index(folder, self.config.base, self._get_pipeline_settings())
 
 
 def _warn_about_unused_keys(config: DenoiserTrainConfig) -> None:

@@ -1,4 +1,4 @@
-"""Warn if an export drops fine-tuned weights.
+"""Refuse an export that would drop fine-tuned weights.
 
 An export in the official format has no content encoder or VAE, and is loaded with the originals.
 """
@@ -14,7 +14,7 @@ from typing import Final
 import torch
 from torch import Tensor
 
-from demo_t2v.core.errors import UserError
+from demo_t2v.core.errors import ModelError, UserError
 from demo_t2v.weights.convert.files import CLIP, read_torch_file, read_weights
 from demo_t2v.weights.convert.key_maps import build_vae_from_state_dict, convert_vae_from_official
 from demo_t2v.weights.convert.openclip import (
@@ -24,17 +24,18 @@ from demo_t2v.weights.convert.openclip import (
 
 _SMALLEST_FLOAT16: Final = 2.0**-24
 _DROPPED: Final = (
-    "The model's %s differs from the one in %s and is not exported, so the exported files will "
-    "generate different videos. To keep it, use the source model with `--model`."
+    "The model's {} differs from the one in {}, and the official format cannot store it. Share "
+    "the model folder instead."
 )
 _log = logging.getLogger(__name__)
 
 
-def warn_about_dropped_weights(model: Path, clip: Path, autoencoder: Path) -> None:
-    """Compare a model folder with the official OpenCLIP and VAE files, which may be missing."""
+def check_dropped_weights(model: Path, clip: Path, autoencoder: Path) -> None:
+    """Raise ModelError if a model differs from the official OpenCLIP or VAE file, if they exist."""
+    problem = None
     try:
         if _has_other_text_encoder(model, clip):
-            _log.warning(_DROPPED, "text encoder (content encoder)", clip)
+            problem = _DROPPED.format("text encoder (content encoder)", clip)
     except UserError:
         _log.warning(
             "The text encoder (content encoder) is not exported. To check that it has not been "
@@ -43,7 +44,9 @@ def warn_about_dropped_weights(model: Path, clip: Path, autoencoder: Path) -> No
         )
     with suppress(UserError):
         if _has_other_vae(model, autoencoder):
-            _log.warning(_DROPPED, "VAE", autoencoder)
+            problem = _DROPPED.format("VAE", autoencoder)
+    if problem:
+        raise ModelError(problem)
 
 
 def _has_other_text_encoder(model: Path, clip: Path) -> bool:

@@ -26,7 +26,7 @@ from demo_t2v.models.state_dicts import (
     get_shapes,
     select_component,
 )
-from demo_t2v.weights.convert.dropped_weights import warn_about_dropped_weights
+from demo_t2v.weights.convert.dropped_weights import check_dropped_weights
 from demo_t2v.weights.convert.files import (
     AUTOENCODER,
     BASE,
@@ -96,13 +96,13 @@ def export(source: Path, out: Path, clip: Path | None = None, base: Path | None 
             DEMO: {"unet_state_dict": denoiser},
             MOTION_ENCODER: _build_motion_encoder_state(source, encoder, clip),
         }
-    with atomic_write(out, new_folder=True) as folder:
-        for name, content in files.items():
-            write_torch_file(content, folder / name)
     model = source if (source / "unet").is_dir() else base
     if model is not None:
         autoencoder = locate_shared_file(AUTOENCODER, original_clip.parent)
-        warn_about_dropped_weights(model, original_clip, autoencoder)
+        check_dropped_weights(model, original_clip, autoencoder)
+    with atomic_write(out, new_folder=True) as folder:
+        for name, content in files.items():
+            write_torch_file(content, folder / name)
 
 
 def write_torch_file(content: Any, file: Path) -> None:

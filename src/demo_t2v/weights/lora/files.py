@@ -14,7 +14,7 @@ import zipfile
 from collections import Counter
 from collections.abc import Mapping
 from dataclasses import dataclass
-from pathlib import Path, PurePosixPath
+from pathlib import Path
 from typing import Any, Final
 
 import torch
@@ -25,17 +25,16 @@ from demo_t2v.core.errors import ModelError
 from demo_t2v.core.operating_system import SAFETENSORS_BACKEND
 from demo_t2v.core.run_folder import (
     MODEL_INDEX,
-    STATE_FILE,
+    is_checkpoint,
 )
 from demo_t2v.core.text_files import read_json
 from demo_t2v.core.weight_files import (
     check_legacy_format,
-    find_weight_file,
     read_safetensors_header,
 )
 from demo_t2v.models.state_dicts import select_component
 from demo_t2v.weights.model_folder import WEIGHT_NAME
-from demo_t2v.weights.sources import PEFT_CONFIG, find_file, is_hub_source, select_file
+from demo_t2v.weights.sources import PEFT_CONFIG, find_file
 
 METADATA: Final = "lora_adapter_metadata"
 """The metadata key under which diffusers stores the peft settings."""
@@ -92,38 +91,32 @@ def find_lora_file(
 ) -> Path:
     """Return the local path of the LoRA file in `source`, downloading it if necessary.
 
-    In a folder or repository, the file names used by diffusers, peft and T2V-Turbo take precedence.
-    Otherwise, it must contain exactly one LoRA. `source` may also be `org/name/FILE` or a Hub URL.
-    `subfolder` is relative to the folder or Hub repository, and `options` are forwarded to
-    `core.hub.download`.
-
-    Raises:
-        UserError: If the LoRA does not exist or is ambiguous.
-        ConnectionError: If the Hub is unreachable.
+    In a folder or repository, the file names of diffusers, peft and T2V-Turbo take precedence.
+    Otherwise, it must contain exactly one LoRA. The other arguments are those of `find_file`.
     """
-    names = weight_name, *_FALLBACK_FILE_NAMES, PEFT_CONFIG
-    first, *others, settings = (str(PurePosixPath(subfolder or "", name)) for name in names)
+    path, names, suffixes = Path(source), [weight_name], tuple[str, ...]()
+    if path.is_file() and is_checkpoint(path):  # its own weights are not in a LoRA format
+        source = path = path.parent
+    if weight_name == WEIGHT_NAME:
+        names += (*_FALLBACK_FILE_NAMES, f"unet/{WEIGHT_NAME}", *_PYTORCH_FILE_NAMES)
+        suffixes = () if is_checkpoint(path) else (".safetensors",)
     try:
-        return find_weight_file(source, first, "LoRA", ModelError, others, [settings], **options)
-    except (ModelError, ConnectionError):  # a file with another name may be cached
-        path, is_default = Path(source), weight_name == WEIGHT_NAME
-        folder = path / (subfolder or "")
-        if not is_default or any((path / name).is_file() for name in (first, *others)):
-            raise
-        if files := _list_lora_files(folder):
-            return folder / select_file(folder.as_posix(), files, (".safetensors",))
-        for name in _PYTORCH_FILE_NAMES:
-            if (folder / name).is_file():
-                return find_lora_file(folder / name)
-        if other := min(folder.glob("*_unet.pt"), default=None):
+        return find_file(
+            source,
+            "LoRA",
+            names,
+            suffixes,
+            subfolder=subfolder,
+            accept=_may_be_lora_file,
+            **options,
+        )
+    except ModelError:
+        if other := min(path.glob("*_unet.pt"), default=None):
             raise ModelError(
-                f"{folder} contains {other.name}, like a LoRA in MotionDirector's unsupported "
+                f"{path} contains {other.name}, like a LoRA in MotionDirector's unsupported "
                 f"layout. {SUPPORTED_LAYOUTS} If the file has one of them, pass its path."
             ) from None
-        is_file_or_repository = path.suffix or len(path.parts) == 2
-        if subfolder or options or not is_file_or_repository or not is_hub_source(str(source)):
-            raise
-    return find_file(str(source), "LoRA", (".safetensors",))
+        raise
 
 
 def is_lora(path: Path) -> bool:
@@ -132,13 +125,8 @@ def is_lora(path: Path) -> bool:
         return path.name in _FALLBACK_FILE_NAMES or _may_be_lora_file(path)
     has_standard_name = any((path / n).is_file() for n in (WEIGHT_NAME, *_FALLBACK_FILE_NAMES))
     is_model = (path / MODEL_INDEX).is_file()
-    return not is_model and (has_standard_name or bool(_list_lora_files(path)))
-
-
-def _list_lora_files(folder: Path) -> list[str]:
-    if (folder / STATE_FILE).is_file():  # the weights of a checkpoint have LoRA keys too
-        return []
-    return [file.name for file in folder.glob("[!.]*.safetensors") if _may_be_lora_file(file)]
+    files = () if is_checkpoint(path) else path.glob("[!.]*.safetensors")
+    return not is_model and (has_standard_name or any(map(_may_be_lora_file, files)))
 
 
 def _may_be_lora_file(file: Path) -> bool:

@@ -8,13 +8,11 @@ from pathlib import Path
 from typing import Final
 
 from demo_t2v.core.errors import ModelError
-from demo_t2v.core.run_folder import EMA_WEIGHTS, RAW_WEIGHTS, STATE_FILE
 from demo_t2v.weights.base_model import find_built_in_base
 from demo_t2v.weights.lora.demo_keys import is_motion_key
 from demo_t2v.weights.lora.files import DOWN, find_lora_file, is_lora, read_lora
 from demo_t2v.weights.lora_record import LoraRecord, read_lora_record
-from demo_t2v.weights.readers import HUB_ID
-from demo_t2v.weights.sources import OFFICIAL_REPOSITORIES
+from demo_t2v.weights.sources import HUB_ID, OFFICIAL_REPOSITORIES
 
 _DEFAULT_FPS: Final = 8
 _MIN_WINDOW_FRAMES: Final = 16
@@ -38,8 +36,6 @@ class LoraInfo:
     def read(cls, source: str | Path) -> LoraInfo:
         """Read a LoRA file or folder. Raises UserError if it is missing, corrupt or not a LoRA."""
         file = find_lora_file(source)
-        if file.name in (RAW_WEIGHTS, EMA_WEIGHTS) and file.with_name(STATE_FILE).is_file():
-            file = find_lora_file(file.parent)  # a checkpoint's own weights are not in LoRA format
         if file.suffix == ".safetensors" and not is_lora(file):
             raise ModelError(f"{file} has no LoRA tensors. Pass a LoRA file or its folder.")
         lora = read_lora(file)
