@@ -1,6 +1,7 @@
 """Models, LoRAs and motion tokens of earlier releases load, and generate the same frames."""
 
 import json
+import shlex
 import shutil
 from importlib.resources import files
 from pathlib import Path
@@ -14,6 +15,7 @@ from safetensors.torch import load, save
 
 from demo_t2v import DemoPipeline
 from demo_t2v.inference.modular_blocks import DemoBlocks
+from helpers import in_process
 from helpers.stored_data import (
     copy_files,
     is_same,
@@ -291,7 +293,7 @@ def test_distilled_model_finds_its_built_in_base(release, base, tmp_path) -> Non
 
 
 @pytest.mark.slow
-def test_distilled_model_warns_if_its_base_has_changed(tmp_path: Path) -> None:
+def test_distilled_model_is_refused_if_its_base_has_changed(tmp_path: Path) -> None:
     stored = copy_files("0.24", tmp_path)
     base = shutil.copytree(PACKAGE / "assets/sprites/model", stored / "teacher")
     write_lora_config(
@@ -304,9 +306,9 @@ def test_distilled_model_warns_if_its_base_has_changed(tmp_path: Path) -> None:
     index = read_json(locate("0.24", "model_index.json")) | {"base_model": str(base)}
     write_json(stored / "run/final/model_index.json", index)
     command = "generate 'a frog falls' --model run/final --frames 2 --height 32 --width 32 --out"
-    assert base.name not in succeed(stored, command, "before", new_process=True).stderr
+    assert base.name not in succeed(stored, command, "before").stderr
     (file,) = (base / "unet").glob("*.safetensors")
     changed = {name: tensor + 0.01 for name, tensor in load(file.read_bytes()).items()}
     (stored / "changed.safetensors").write_bytes(save(changed, {"format": "pt"}))
     (stored / "changed.safetensors").replace(file)
-    assert base.name in succeed(stored, command, "after", new_process=True).stderr
+    in_process.assert_refused(stored, "have changed", *shlex.split(command), "after")

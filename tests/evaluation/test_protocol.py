@@ -14,8 +14,6 @@ import pytest
 from diffusers import LTXPipeline
 
 from demo_t2v.config import InferenceConfig
-from demo_t2v.config.inference import get_video_settings
-from demo_t2v.core.atomic_io import hash_path
 from demo_t2v.core.errors import ConfigError, EvaluationError
 from demo_t2v.core.messages import warn_once
 from demo_t2v.data.video import write_video
@@ -43,6 +41,7 @@ from demo_t2v.evaluation.videos import VideoClip, VideoSource
 from demo_t2v.inference.jobs import derive_video_seed
 from demo_t2v.inference.manifest import read_manifest
 from demo_t2v.inference.outputs import OutputFolder
+from demo_t2v.inference.request import build_manifest_settings
 from demo_t2v.inference.runner import Runner
 from demo_t2v.pipeline import DemoPipeline
 from demo_t2v.synthetic.sprites.renderer import render_clip, sample_trajectory
@@ -519,8 +518,8 @@ def test_videos_are_reused_for_another_path_to_the_same_lora(
         config = default.model_copy(update={"lora": str(file)})
         _, folder = select_video_folder(tmp_path, model, config, default, overwrite=False)
         folder.mkdir(exist_ok=True)
-        settings = get_video_settings(config) | {"lora_hash": hash_path(file)[:16]}
-        record = {"file": f"{name}.mp4", "model": model.name, "settings": settings}
+        settings = build_manifest_settings(config, model)
+        record = {"file": f"{name}.mp4", "model": model.public_name, "settings": settings}
         OutputFolder(folder).append_record(record)
         folders.append(folder)
     assert folders[0] == folders[1] != folders[2]

@@ -318,12 +318,11 @@ def test_column_overrides_the_option(generate, get_folder, column):
     row = {"prompt": "a car falls", column: cell}
     (get_folder(family) / f"{column}.csv").write_text(f"{','.join(row)}\n{','.join(row.values())}")
     given = "--seed 5 --negative 'a fish' --motion-prompt 'a car moves'"
-    if column == "image":
-        given += " --image blue.png"
-    video = generate(family, given, f"--prompts {column}.csv")
+    overridden = "--image blue.png" if column == "image" else ""
+    video = generate(family, given, overridden, f"--prompts {column}.csv")
     if column != "seed":
         given += f" --seed {derive_video_seed(5, row.get('id', '1'), 0) if equivalent else 5}"
-    assert differ(video, generate(family, given, PROMPT))
+    assert differ(video, generate(family, given, overridden, PROMPT))
     if equivalent:
         assert np.array_equal(video, generate(family, given, equivalent))
 

@@ -274,7 +274,7 @@ def test_multiple_processes_reject_bucket_output(
 ) -> None:
     monkeypatch.setenv("RANK", "0")
     monkeypatch.setenv("WORLD_SIZE", "2")
-    line = f"Multiple processes cannot write to the URL file://{workdir}/bucket. Use a shared"
+    line = "Multiple processes cannot write to a URL"
     in_process.assert_refused(workdir, line, *generate_args(f"file://{workdir}/bucket"))
 
 

@@ -19,7 +19,6 @@ from demo_t2v.inference.prompt_files import read_prompts
 from demo_t2v.pipeline import DemoPipeline
 from demo_t2v.weights.base_model import find_built_in_base
 from demo_t2v.weights.lora.demo import add_lora
-from demo_t2v.weights.model_folder import BUILT_IN
 from demo_t2v.weights.motion_token_files import MotionToken, encode_empty_prompt
 from helpers import in_process, program
 from helpers.systems import link_or_copy, needs_launcher, needs_package
@@ -110,7 +109,7 @@ def test_a_local_folder_named_tiny_needs_the_model_option(workdir: Path, flat_fo
     succeed(workdir, "generate", "a dog runs", *SHORT)
     succeed(workdir, "generate", "a cat runs", *SHORT, "--model", "tiny")
     written = records(workdir / "outputs")
-    assert written["a dog runs"]["model"] == str(BUILT_IN["tiny"])
+    assert written["a dog runs"]["model_hash"] != written["a cat runs"]["model_hash"]
     assert [record["settings"]["height"] for record in written.values()] == [128, 32]
     assert succeed(workdir, "generate", "a dog runs", *SHORT).stdout == ""
     assert json.loads(succeed(workdir, "info", "--json").stdout)["video"]["height"] == 128

@@ -120,6 +120,10 @@ def test_mistyped_path_is_not_requested_from_the_hub(tmp_path, monkeypatch, find
         ("~/photos/cat.png", "cat.png"),
         ("../../ada/model", "model"),
         ("/home/ada/a.pth,/home/ada/b.bin", "a.pth,b.bin"),
+        ("/home/ada/runs/a/final-previous-2", "a/final-previous-2"),
+        ("/home/ada/style/adapter_model.safetensors", "style/adapter_model.safetensors"),
+        ("s3://key:se/cr?et@bucket/videos", "s3://bucket/videos"),
+        ("https://host:8080/a@main/cat.png", "https://host:8080/a@main/cat.png"),
         ("ftp://ada:p@ss@host/videos?token=1", "ftp://host/videos"),
     ],
 )

@@ -10,7 +10,12 @@ from collections.abc import Iterable
 from pathlib import Path, PureWindowsPath
 from typing import Final
 
-_GENERIC_NAME: Final = re.compile(r"final|checkpoints|\d{8}|unet|pytorch_lora_weights\.safetensors")
+_GENERIC_NAME: Final = re.compile(
+    r"final(-previous-\d+)?|checkpoints|\d{8}|unet"
+    r"|(pytorch_lora_weights|adapter_model|weights|average)\.safetensors"
+)
+_CREDENTIALS: Final = re.compile(r"(?<=://)([^/@]*:(?!\d+/).*|[^/?]*)@")
+"""Matches the login of a URL. A password may contain `/` and `?`, as secret keys do."""
 
 
 def slugify(text: str, length: int) -> str:
@@ -55,7 +60,7 @@ def get_public_name(name: str) -> str:
     run's outputs apart.
     """
     if "://" in name:  # a query may hold a token
-        return re.sub(r"(?<=://)[^/]*@", "", name.partition("?")[0])
+        return _CREDENTIALS.sub("", name).partition("?")[0]
     if re.search(r"\.(pth|bin),", name):  # a list of official files
         return ",".join(map(get_public_name, name.split(",")))
     path = PureWindowsPath(name)  # splits at both kinds of slash
