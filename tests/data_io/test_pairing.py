@@ -182,6 +182,25 @@ LAYOUTS = {
     "no header": ("a.mp4 b.mp4", {"a.csv": csv("", "a,@,16", "b,@,32")}),
     "unquoted commas": ("a.mp4 b.mp4", {"a.csv": f"a.mp4,{DOG}\nb.mp4,{CAT}"}),
     "title without header": ("a.mp4 b.mp4", {"a.csv": csv("My clips", "a.mp4,@", "b.mp4,@")}),
+    "pandas index": ("1.mp4 0.mp4", {"a.csv": csv(",caption", "1,@", "0,@")}),
+    "pandas index with named files": (
+        "clip_1.mp4 clip_2.mp4",
+        {"a.csv": csv(",caption", "0,@", "1,@")},
+    ),
+    "IDs from 1": ("1.mp4 2.mp4", {"a.csv": csv("id,caption", "1,@", "2,@")}),
+    "JSON per clip and of a failed download": (
+        "1.mp4 8.mp4",
+        {
+            "1.json": {"caption": DOG, "fps": 8},
+            "2.json": {"caption": "a fish", "fps": 8},
+            "8.json": {"caption": CAT, "fps": 8},
+        },
+    ),
+    "EvalCrafter": ("0000.mp4 0001.mp4", {"prompts.txt": f"{DOG}\n{CAT}"}),
+    "UCF-101": (
+        "Biking/v_Biking_g01_c01.avi Diving/v_Diving_g01_c01.avi",
+        {"metadata.csv": csv("video,caption", "v_Biking_g01_c01,@", "v_Diving_g01_c01,@")},
+    ),
     "numbered list": ("0.mp4 1.mp4", {"prompts.txt": f"{DOG}\n{CAT}"}),
     "one of two tables fits": (
         "a.mp4 b.mp4",
@@ -241,6 +260,18 @@ def test_partial_download_may_start_late_in_the_table(tmp_path: Path) -> None:
             {"path_column": "clip"},
         ),
         (
+            "0.mp4 1.mp4 2.mp4",
+            {"a.csv": "id,text\n1,a dog\n2,a cat\n3,a car"},
+            "--path-column",
+            {"path_column": "id"},
+        ),
+        (
+            "001.mp4 002.mp4",
+            {"a.csv": "videoid,text\n0,a dog\n1,a cat"},
+            "--path-column",
+            {"path_column": "videoid"},
+        ),
+        (
             "a.mp4",
             {"a.csv": "video,en,de\na.mp4,a dog,ein Hund"},
             r"\(`en`, `de`\).*--caption-column",
@@ -278,6 +309,12 @@ def test_ambiguous_layout_names_the_fix(
     with pytest.raises(AmbiguityError, match=message):
         read(build(tmp_path, videos, files))
     assert options is None or read(tmp_path, **options)
+
+
+@pytest.mark.parametrize("videos", ["1.mp4 2.mp4", "0.mp4 1.mp4 2.mp4 3.mp4", "1.mp4 2.mp4 9.mp4"])
+def test_ids_decide_if_the_row_positions_do_not_fit(tmp_path: Path, videos: str) -> None:
+    build(tmp_path, videos, {"a.csv": "id,text\n1,a dog\n2,a cat\n3,a car"})
+    assert read(tmp_path) == [("1", "a dog"), ("2", "a cat"), ("3", "a car")]
 
 
 def test_conventional_columns_keep_their_precedence(

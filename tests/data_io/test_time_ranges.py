@@ -51,6 +51,7 @@ TABLES = [
     "file,start,end,caption / @,1e-05,3.0E+00,night / @,3.0E+00,7.5s,day",
     "file,start_frame,end_frame,caption / @,0,24,night / @,24,60,day",
     "file,start_ms,end_ms,caption / @,0,3000,night / @,3000,7500,day",
+    "file,Start (ms),End (ms),caption / @,0,3000,night / @,3000,7500,day",
     "file,timestamp,caption / @,0:00-0:03,night / @,0:03-0:07,day",
     'file,cut,caption / @,"[0, 24]",night / @,"[24, 60]",day',
     """video,timestamp,text / film,"[['0:00', '0:03'], ['0:03', '0:07']]",['night' 'day']""",
@@ -111,6 +112,7 @@ def test_times_without_an_end_are_refused(open_table):
         ("start_time", "3", "3"),
         ("start_image", "1.png", "2.png"),
         ("timestamp", "2024-05-01 10:00", "2024-05-02 11:00"),
+        ("timestamp", "20240501-100000", "20240502-110000"),
         ("rating", "1", "2"),
     ],
 )

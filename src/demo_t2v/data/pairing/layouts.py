@@ -39,9 +39,7 @@ from demo_t2v.data.pairing.sidecars import (
     list_uncaptioned_clips,
     pair_with_sidecars,
 )
-from demo_t2v.data.pairing.tables import (
-    read_records,
-)
+from demo_t2v.data.pairing.tables import read_records
 from demo_t2v.data.tables import Record
 from demo_t2v.data.tables.columns import WEBVID_CAPTION, WEBVID_PATH
 
@@ -177,7 +175,10 @@ def _list_tables(finder: VideoFinder) -> list[str]:
         ) and stem not in _HF_METADATA_FILES:
             tables.append(file)
     # A lone sidecar may be a table instead: `train.json` may describe the videos in `train/`.
-    return tables + sidecars if len(sidecars) == 1 else tables
+    if len(sidecars) == 1:
+        return tables + sidecars
+    series = {re.sub(r"\d+", "0", file) for file in sidecars}  # `2.json` may lack its video
+    return [table for table in tables if re.sub(r"\d+", "0", table) not in series]
 
 
 def _rank_table(table: str) -> int:

@@ -20,6 +20,7 @@ from pathlib import Path
 
 from demo_t2v.core.errors import ClipError
 from demo_t2v.data.file_types import strip_media_extension
+from demo_t2v.data.pairing.columns import format_path
 from demo_t2v.data.pairing.file_names import check_prompt_folders, pair_by_file_name
 from demo_t2v.data.pairing.finder import VideoFinder
 from demo_t2v.data.pairing.lists import pair_with_path_list, split_names_and_captions
@@ -36,7 +37,8 @@ from demo_t2v.data.pairing.tables import (
     pair_with_table,
     read_records,
 )
-from demo_t2v.data.tables import Record
+from demo_t2v.data.tables import Record, normalize_column_name
+from demo_t2v.data.tables.columns import WEBVID_PATH
 
 
 def pair_with_file(
@@ -59,8 +61,44 @@ def pair_with_file(
     if finder and finder.is_restricted:
         return _pair_by_path_or_name(file, [*sample, *rows], finder, options)
     if pairing := pair_with_table(str(file), chain(sample, rows), finder, options, probe):
+        if finder and _may_count_rows(sample, pairing, options):
+            _check_ids_against_positions(file, finder, options)
         return pairing
     return _pair_by_name(file, [*read_records(file, options)], finder, options)
+
+
+def _may_count_rows(
+    sample: Sequence[Record], pairing: PairingResult, options: PairingOptions
+) -> bool:
+    """Return True if a table starts with video 1, by a bare ID in a column that was detected."""
+    names = {*map(normalize_column_name, sample[0].header)}
+    if not names or options.path_column not in {None, WEBVID_PATH} - names:
+        return False
+    name = strip_media_extension(Path(pairing.example.key).name) if pairing.example else ""
+    cells = [*map(format_path, sample[0].values)]
+    has_file_names = any(strip_media_extension(cell) != cell for cell in cells)
+    return name.lstrip("0") == "1" and not has_file_names
+
+
+def _check_ids_against_positions(file: Path, finder: VideoFinder, options: PairingOptions) -> None:
+    """Raise AmbiguityError if the IDs start at 1 and the file numbers at 0, or the reverse."""
+    records = [*read_records(file, options)]
+    table = pair_with_table(str(file), records, finder, options)
+    keys = [pair.key for pair in table.pairs] if table else []
+    missing = [row for row, key in enumerate(keys) if not finder.find_by_path(key)]
+    if len(keys) < 2 or missing not in ([0], [len(keys) - 1]):
+        return
+    try:
+        numbered = _pair_by_name(file, records, finder, options, check_ids=False)
+    except ClipError:  # the positions do not fit either
+        return
+    if numbered.is_by_number:
+        raise AmbiguityError(
+            f"{file}: Matching by ID and matching by row order assign different captions to the "
+            f"videos in {finder.folder}, and ID {keys[missing[0]]} has no video.",
+            remedy="To match by ID, pass --path-column, or set `path_column` in a config. To match "
+            "by row order, remove the column of IDs.",
+        )
 
 
 def is_plain_list(records: Sequence[Record]) -> bool:

@@ -14,7 +14,9 @@ from demo_t2v.data.pairing.pairs import AmbiguityError
 from demo_t2v.data.video.sampling import TimeRange
 
 _TIME_COLUMN: Final = re.compile(r"(^|_)(start|begin|end|timestamp|(cut|span|segment|range)$)")
-_TIMES: Final = re.compile(r"""(?!\d{4}-\d\d-|\d{10})\W*+\d[\d\s.,:;'"()\[\]>\u2013eEms+-]*""")
+_TIMES: Final = re.compile(
+    r"""(?!\d{4}-\d\d-|\d{8}[- ]\d{4}|\d{10})\W*+\d[\d\s.,:;'"()\[\]>\u2013eEms+-]*"""
+)
 """Matches positions in a video, such as `0:01.5` or `[30, 90]`, but not dates or Unix times."""
 _TIME: Final = re.compile(r"\d+(?::\d+){0,2}(?:\.\d+)?(?:[eE][-+]?\d+)?")
 _START: Final = re.compile("start|begin")
@@ -43,7 +45,7 @@ class TimeColumns:
         if not times or len(times) % 2:
             return [TimeRange(0, 0)]
         name = self.names[0]
-        scale = 1000 if name.endswith("ms") or "milli" in name else 1
+        scale = 1000 if re.search(r"(?<![a-z])ms(ec)?(?![a-z])|ms$|milli", name) else 1
         in_frames = "frame" in name or name == "cut"  # as in Open-Sora-Plan
         return [
             TimeRange(start / scale, end / scale, in_frames)

@@ -167,7 +167,8 @@ def _find_caption_header(rows: Sequence[Line], _table: str, is_text_file: bool) 
         return None
     data = [row.split("\t") for row in data] if is_text_file else data
     for row in data:
-        is_header = row.known and (len(row.filled) > 1 or (row is data[0] and len(row.cells) == 1))
+        is_only_name = row is data[0] and row.filled == [len(row.cells) - 1]  # pandas' `,caption`
+        is_header = row.known and (len(row.filled) > 1 or is_only_name)
         if is_header and not row.has_file_name:
             return row
         if row is wide and not row.delimiter:  # in a worksheet, no comma can have split a title

@@ -46,6 +46,10 @@ class TimeRange(NamedTuple):
                 return range(total)
         if frames := range(math.ceil(start - 1e-3), math.ceil(min(end, total) - 1e-3)):
             return frames
+        if not self.start and not self.end:
+            raise VideoError(
+                "The time range is empty or unreadable. Write times as seconds, MM:SS or HH:MM:SS."
+            )
         unit = "frames" if self.in_frames else "s"
         raise VideoError(
             f"The time range from {self.start:g} to {self.end:g} {unit} is invalid or outside the "
