@@ -90,7 +90,6 @@ def test_complete_cache_needs_neither_its_videos_nor_write_access(
         slow("0.5", "runs/my-motion.yaml", "runs/my-motion/latents"),
         slow("0.7", "runs/my-motion.yaml", "runs/my-motion/latents"),
         slow("0.9", "cached.yaml", "runs/cached/latents"),
-        slow("0.11", "shards-cached.yaml", "runs/shards-cached/latents"),
         ("0.28", "finished.yaml", "latents"),
     ],
 )
@@ -99,6 +98,18 @@ def test_encoding_writes_nothing_into_a_complete_cache(release, config, cache, t
     before = read_all_times(stored / cache)
     succeed(stored, f"data encode --config {config}")
     assert read_all_times(stored / cache) == before
+
+
+@pytest.mark.slow
+def test_checking_unrecorded_shards_once_keeps_their_features(tmp_path: Path) -> None:
+    stored = unpack("0.11", tmp_path)
+    cache = stored / "runs/shards-cached/latents"
+    features = read_times(cache, "*.safetensors")
+    succeed(stored, "data encode --config shards-cached.yaml")
+    assert read_times(cache, "*.safetensors") == features
+    checked = read_all_times(cache)
+    succeed(stored, "data encode --config shards-cached.yaml")
+    assert read_all_times(cache) == checked
 
 
 def test_cache_of_a_newer_release_is_refused(tmp_path: Path) -> None:

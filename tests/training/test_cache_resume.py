@@ -318,6 +318,17 @@ def test_time_ranges_are_tracked(world, tmp_path, times, misread):
     ]
 
 
+def test_saved_parts_of_another_time_range_are_not_reused(world, tmp_path):
+    video, table = add_video(tmp_path / "videos", "a", 60), tmp_path / "videos/table.csv"
+    video.with_suffix(".txt").unlink()
+    config = configure(world, tmp_path, {"type": "folder", "folder": str(video.parent)}, *SMALL)
+    table.write_text("file,start,end,caption\na.mp4,0,8,a car\n")
+    assert encode(config, stop=5) == 5
+    table.write_text("file,start,end,caption\na.mp4,8,16,a car\n")
+    encode(config)
+    assert_complete(config)
+
+
 def test_frames_that_a_thumbnail_replaced_are_encoded_again(world, tmp_path):
     (frames := tmp_path / "clips/walk").mkdir(parents=True)
     for name in ("0.jpg", "1.jpg", "2.jpg", "thumbnail.png"):
@@ -350,6 +361,7 @@ def test_files_and_source_of_a_custom_dataset_are_tracked(world, tmp_path, monke
     module = tmp_path / f"tracked_clips_{from_0_28}.py"
     module.write_text(CUSTOM)
     (caption := tmp_path / "caption.txt").write_text("a car")
+    (video := tmp_path / "a.mp4").write_text("frames")
     arguments = {"folder": str(tmp_path), "separator": "/"}  # the cache is in this folder too
     source = {"type": "custom", "class": f"{module.stem}:Clips", "args": arguments}
     config = configure(world, tmp_path, source, *SMALL)
@@ -363,5 +375,6 @@ def test_files_and_source_of_a_custom_dataset_are_tracked(world, tmp_path, monke
         file.write_text(file.read_text().replace("a", "A", 1) if file == caption else f"{CUSTOM}#")
         assert [encode(config), encode(config)] == [2, 0]
     assert cache_clip_features(config)[0][0] == "A car"
-    caption.unlink()
-    assert encode(config) == 0
+    for file in (video, caption):
+        file.unlink()
+        assert encode(config) == 0

@@ -147,6 +147,13 @@ def test_last_caption_of_a_long_shard_is_checked(shards, monkeypatch, is_old):
     assert shards.cache()[0].keys() == {"a car", "a bell", "a ball", "a star"}
 
 
+def test_swapped_captions_are_noticed_in_an_older_cache(shards):
+    old, _ = shards.cache()
+    shards.remove_versions()
+    shards.write(0, {0: "a fish", 1: "a car"})
+    assert torch.equal(shards.cache()[0]["a fish"], old["a car"])
+
+
 def test_video_of_the_same_size_is_checked(shards):
     shards.cache()
     file = shards.folder / "shards/0.tar"

@@ -6,6 +6,7 @@ import json
 import zlib
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import replace
+from typing import Final
 
 import numpy as np
 from torch import Tensor
@@ -15,7 +16,9 @@ from demo_t2v.training.data.chunks import Chunks
 from demo_t2v.training.data.features import FeatureExtractor
 from demo_t2v.training.data.partial_feature import ALTERNATIVES, PartialFeature, hash_text
 from demo_t2v.training.data.sources import derive_epoch_seed
-from demo_t2v.training.data.video_versions import READER_VERSION
+
+_SEGMENT_VERSION: Final = 3
+"""Part of the key of a saved segment. Increment it if a file and time range give other frames."""
 
 
 class ChunkEncoder:
@@ -54,7 +57,10 @@ class ChunkEncoder:
                 yield _hash_clip(clip, row, segment), clip
                 continue
             clip = source.add_captions(np.empty(0, np.uint8), row, seed, ())
-            key = _hash_clip(clip, row, segment, hash_video(clip.key), READER_VERSION)
+            time_range = source.get_time_range(row) or ()
+            key = _hash_clip(
+                clip, row, segment, hash_video(clip.key), _SEGMENT_VERSION, *time_range
+            )
             if all(key in feature for feature in self._features.values()):
                 source.bad.record_attempt(clip.key)
             else:

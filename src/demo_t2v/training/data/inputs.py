@@ -76,14 +76,22 @@ def list_custom_inputs(dataset: CustomDatasetConfig, outputs: Collection[Path]) 
 
 
 def list_path_inputs(paths: dict[str, Path], outputs: Collection[Path] = ()) -> dict[str, Input]:
-    """Describe the named files and folders that exist, without the `outputs` inside them."""
-    inputs = {}
+    """Describe the named files and folders that exist, without the `outputs` inside them.
+
+    Each file type in a folder is a separate input, so that its videos can be deleted.
+    """
+    groups: dict[str, list[Path]] = {}
     for name, path in paths.items():
         with suppress(OSError, ValueError):  # most arguments are not paths
-            files = [path] if path.is_file() else _list_data_files(path.resolve(), outputs)
-            if files:
-                inputs[name] = Input(_stamp_files(files), cache(partial(_hash_files, files)))
-    return inputs
+            if path.is_file():
+                groups[name] = [path]
+                continue
+            for file in _list_data_files(path.resolve(), outputs):
+                groups.setdefault(f"{name} (*{file.suffix})", []).append(file)
+    return {
+        name: Input(_stamp_files(files), cache(partial(_hash_files, files)))
+        for name, files in groups.items()
+    }
 
 
 def _iter_paths(value: Any) -> Iterator[str]:

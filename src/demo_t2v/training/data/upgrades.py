@@ -15,7 +15,7 @@
 from __future__ import annotations
 
 import json
-from collections.abc import Collection, Mapping
+from collections.abc import Collection, Iterator, Mapping, Sequence
 from contextlib import closing, suppress
 from functools import lru_cache
 from itertools import islice, pairwise
@@ -96,7 +96,7 @@ def fill_in_inputs(
         return {**stored}
     recorded, sizes = {}, {}
     if isinstance(chunks, ShardChunks):
-        captions = json.loads(stored.get("tokens", {}).get("captions", "[]"))
+        captions = json.loads(stored.get("tokens", {}).get("captions", "null"))
         file = chunks.files[number]
         stamp = inputs[file.name].stamp
         mtime, _, digest = max(m.get("shard", "") for m in old.values()).partition(" ")
@@ -117,18 +117,23 @@ def fill_in_inputs(
     return {**stored} | {name: fill_in(metadata) for name, metadata in old.items()}
 
 
-def _has_captions(shard: Path, digest: str, cached: Collection[str]) -> bool:
+def _has_captions(shard: Path, digest: str, cached: Sequence[str] | None) -> bool:
     """Return True unless a shard contradicts the cached captions or the hash of its first ones."""
     if not (current := hash_shard_captions(shard)):
         return True  # the shard may be a placeholder
-    found: set[str] = set()
+    if digest not in ("", current) or (cached == [] and not digest):
+        return False
+    captions = _iter_shard_captions(shard)  # in the order of the cached clips, with unusable ones
+    return all(caption in captions for caption in cached or ())
+
+
+def _iter_shard_captions(shard: Path) -> Iterator[str]:
     for name, content in iter_shard_files(shard):
         with suppress(ValueError, AttributeError):
             is_json = name.lower().endswith(".json")
-            found.update(
-                parse_captions(json.loads(content).get("caption") if is_json else content.decode())
+            yield from parse_captions(
+                json.loads(content).get("caption") if is_json else content.decode()
             )
-    return digest in ("", current) and found.issuperset(cached)
 
 
 def list_former_cache_keys(config: DenoiserTrainConfig, chunks: Chunks) -> list[str]:
