@@ -277,8 +277,13 @@ def test_poor_data_and_short_budgets_get_a_warning(
     write_table(folder, [(f"{number}.mp4", "dusk") for number in range(count)])
     prepare_from_scratch(folder, out)
     assert {segment.captions[0] for segment in read_index(out / "clips")[1]} == {"dusk"}
-    write_ramp(folder / "0.mp4", 16, 8)
-    with pytest.raises(ConfigError, match="different videos or captions"):
+    write_ramp(folder / "forgotten.mp4", 8, 8)
+    write_table(folder, [(file.name, "dusk") for file in sorted(folder.glob("*.mp4"))])
+    prepare_from_scratch(folder, out)
+    assert "forgotten.mp4" in {segment.key for segment in read_index(out / "clips")[1]}
+    for file in folder.glob("*.mp4"):
+        write_ramp(file, 16, 8)
+    with pytest.raises(ConfigError, match="--name"):
         prepare_from_scratch(folder, out)
 
 
