@@ -69,6 +69,17 @@ def test_lora_of_a_custom_model_asks_for_a_base_that_it_cannot_find(project, tmp
     assert in_process.run(tmp_path, *command, "--model", "tiny").returncode == 0
 
 
+def test_custom_base_may_have_the_name_of_a_built_in_model(project, tmp_path, monkeypatch):
+    shutil.copytree(project / "copy", tmp_path / "toys")
+    shutil.copytree(project / "runs", tmp_path / "runs")
+    monkeypatch.chdir(tmp_path)
+    state = Path(OUTPUTS[2], "state.json")
+    state.write_text(state.read_text("utf-8").replace('"copy"', '"toys"'), "utf-8")
+    assert resolve(select_default_model(InferenceConfig(lora="runs/a")).model).folder == Path(
+        "toys"
+    )
+
+
 def test_manifest_of_a_copy_has_a_speed_and_no_local_path(project, tmp_path):
     paths = ("--model", project / "copy", "--lora", project / "runs/a/final")
     command = ("generate", "a dog walks", *SMALL, *paths, "--speed", "slow", "--out", "out")
