@@ -4,6 +4,7 @@ import contextlib
 import csv
 import io
 import json
+import re
 from collections.abc import Iterator, Sequence
 from pathlib import Path
 from unittest.mock import patch
@@ -487,13 +488,11 @@ def test_row_values_override_the_config() -> None:
         ("a frog | 2 bells", ""),
     ],
 )
-def test_options_of_other_tools_are_reported(
-    line: str, option: str, caplog: pytest.LogCaptureFixture
-) -> None:
-    assert read("a.txt", f"a bell\n{line}") == [("1", "a bell"), ("2", line)]
-    expected = (
-        f"a.txt, line 2: '{option}' looks like an option of another tool, but is read as part of "
-        "the prompt (1 of 2 prompts). Remove it, or use a CSV file with the columns `prompt`, "
-        "`seed` and `negative_prompt`."
-    )
-    assert caplog.messages == ([expected] if option else [])
+def test_options_of_other_tools_are_refused_without_a_header(line: str, option: str) -> None:
+    expected = [("1", "a bell"), ("2", line)]
+    assert read("a.txt", f"prompt\na bell\n{line}") == expected
+    if option:
+        with pytest.raises(UserError, match=re.escape(f"a.txt, line 2: '{option}'")):
+            read("a.txt", f"a bell\n{line}")
+    else:
+        assert read("a.txt", f"a bell\n{line}") == expected
