@@ -25,6 +25,7 @@ from safetensors.torch import load_file, save_file
 from demo_t2v.core.file_names import format_relative_path
 from demo_t2v.pipeline import DemoPipeline
 from demo_t2v.weights.model_folder import BUILT_IN, WEIGHT_NAME
+from demo_t2v.weights.model_properties import ModelProperties
 
 WIDTH, HEIGHT, MARGIN = 320, 180, 30
 
@@ -64,6 +65,7 @@ def ship(source: Path, vae: Path, name: str) -> None:
     shipped.register_modules(vae=better)
     if name == "tiny":  # overlapping windows disagree about the character's position
         shipped.register_to_config(window_stride=shipped.unet.config.sample_frames)
+    shipped.properties = ModelProperties.read(BUILT_IN[name])
     shipped.save_pretrained(BUILT_IN[name])
     remove_origin(BUILT_IN[name])
     if name == "sprites-base":  # it loads the VAE weights of `sprites`

@@ -257,7 +257,7 @@ def test_truncated_files_are_rejected(root: Path, tmp_path: Path, name: str) -> 
     content, transformer = (root / name).read_bytes(), wide_transformer()
     for size in (0, 3, 20, 200, len(content) // 2, len(content) - 40):
         (tmp_path / name).write_bytes(content[:size])
-        with pytest.raises(ModelError, match=r"is truncated or is not a \w+ file\. Download it"):
+        with pytest.raises(ModelError, match=r" is (truncated|empty)"):
             inspect_single_file(tmp_path / name, transformer, "wan")
 
 

@@ -1,6 +1,7 @@
 """Every tensor of a model or LoRA is applied, or loading fails."""
 
 import shutil
+from contextlib import nullcontext
 from copy import deepcopy
 
 import pytest
@@ -14,8 +15,16 @@ from demo_t2v.motion_pipelines import WanMotionPipeline
 from demo_t2v.pipeline import DemoPipeline
 from demo_t2v.weights.model_folder import EXTRA_FILES
 from demo_t2v.weights.resolve import resolve, resolve_for_config
+from demo_t2v.weights.single_file import inspect_single_file
 from helpers.backbone_runs import save_wan, wide_transformer
-from helpers.community_files import lora_tensors, original_name, random_lora, save_lora
+from helpers.community_files import (
+    lora_tensors,
+    original_name,
+    original_weights,
+    random_lora,
+    save_lora,
+)
+from helpers.loras import make_adapted
 from helpers.tiny_video_models import wan_components
 
 IMAGE_KEYS = (
@@ -57,6 +66,21 @@ def test_extracted_wan_lora_changes_every_parameter(modulation, caplog):
     pipe.fuse_lora()
     pipe.unload_lora_weights()
     torch.testing.assert_close(pipe.transformer.state_dict(), merged)
+
+
+@pytest.mark.parametrize(
+    "layer", ["blocks.0.ffn.net.0.proj", "condition_embedder.time_proj", "proj_out"]
+)
+def test_full_difference_of_a_linear_layer_is_applied_at_its_smaller_rank(layer):
+    pipe = WanMotionPipeline(**wan_components())
+    weight = pipe.transformer.get_parameter(f"{layer}.weight")
+    expected = weight.detach() + (difference := torch.randn_like(weight))
+    tensors = lora_tensors(pipe.transformer, random_lora(pipe.transformer, pattern="attn"))
+    name = original_name(pipe.transformer, layer)
+    pipe.load_lora_weights(tensors | {f"diffusion_model.{name}.diff": difference}, "a")
+    assert pipe.transformer.get_submodule(layer).r["a"] == min(weight.shape)
+    pipe.fuse_lora()
+    torch.testing.assert_close(weight.detach(), expected)
 
 
 @pytest.mark.parametrize(("trained", "used"), [(4, 12), (12, 4)])
@@ -114,13 +138,46 @@ def test_two_different_sets_of_weights_are_refused(tmp_path, name):
         WanMotionPipeline.from_pretrained(tmp_path)
 
 
-def test_layers_that_the_config_lacks_are_refused(flat_folder, tmp_path):
+def test_fine_tune_next_to_a_single_file_is_refused_but_a_lora_is_not(flat_folder, tmp_path):
     folder = shutil.copytree(flat_folder, tmp_path / "model")
     (file,) = folder.glob("unet/*.safetensors")
-    extra = {"up_blocks.7.resnets.0.conv1.bias": torch.ones(2)}
-    save_file(load_file(flat_folder / "unet" / file.name) | extra, file)
-    with pytest.raises(ModelError, match=r"up_blocks\.7"):
+    make_adapted().save_lora_weights(folder / "unet")
+    DemoPipeline.from_pretrained(folder)
+    save_file({k: w + 1 for k, w in load_file(file).items()}, file.with_stem("tuned"))
+    with pytest.raises(ModelError, match="tuned"):
         DemoPipeline.from_pretrained(folder)
+
+
+@pytest.mark.parametrize("key", ["up_blocks.7.resnets.0.conv1.bias", "fps_embedding.weight"])
+def test_layers_that_the_config_lacks_are_refused(flat_folder, tmp_path, key):
+    folder = shutil.copytree(flat_folder, tmp_path / "model")
+    (file,) = folder.glob("unet/*.safetensors")
+    save_file(load_file(flat_folder / "unet" / file.name) | {key: torch.ones(2)}, file)
+    with pytest.raises(ModelError, match=key):
+        DemoPipeline.from_pretrained(folder)
+
+
+@pytest.mark.parametrize(
+    ("key", "is_refused"),
+    [
+        ("model_type.Wan2_1-FLF2V-14B-720P", False),
+        ("vae.decoder.conv1.weight", False),
+        ("img_emb.proj.1.weight", False),
+        ("img_emb.emb_pos", True),
+        ("fps_embedding.weight", True),
+    ],
+)
+def test_transformer_file_may_have_only_extra_tensors_without_effect(tmp_path, key, is_refused):
+    transformer, file = wide_transformer(), tmp_path / "wan.safetensors"
+    save_file(original_weights(transformer) | {key: torch.ones(2)}, file)
+    with pytest.raises(ModelError, match="has no") if is_refused else nullcontext():
+        assert inspect_single_file(file, transformer, "wan").sizes
+
+
+def test_cached_copy_for_training_gets_the_properties_that_it_lacks(tmp_path, monkeypatch):
+    monkeypatch.setenv("XDG_CACHE_HOME", str(tmp_path))
+    (resolve("sprites-fast", to_train=True).folder / "properties.json").unlink()
+    assert resolve("sprites-fast", to_train=True).properties == resolve("sprites").properties
 
 
 @pytest.mark.parametrize("name", ["tiny", pytest.param("sprites", marks=pytest.mark.slow)])

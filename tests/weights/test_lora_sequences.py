@@ -15,9 +15,10 @@ import torch
 from torch import Tensor
 
 from demo_t2v.core.errors import UserError
-from demo_t2v.motion_pipelines import LTXMotionPipeline, WanMotionPipeline
+from demo_t2v.motion_pipelines import LTX2MotionPipeline, LTXMotionPipeline, WanMotionPipeline
 from helpers.loras import denoise, make_adapted, make_pipeline
 from helpers.pipelines import differ
+from helpers.tiny_ltx2 import ltx2_components
 from helpers.tiny_video_models import ltx_components, wan_components
 
 NAMES = ("style", "camera", "speed")
@@ -30,6 +31,11 @@ LAYERS = {
     ),
     "Wan": tuple(f"transformer.blocks.0.{name}" for name in TRANSFORMER_LAYERS),
     "LTX": tuple(f"transformer.transformer_blocks.0.{name}" for name in TRANSFORMER_LAYERS),
+    "LTX-2": (
+        "transformer.transformer_blocks.0.attn1.to_q",
+        "transformer.transformer_blocks.0.audio_attn1.to_k",
+        "connectors.text_proj_in",
+    ),
 }
 NORM = "transformer.blocks.0.attn1.norm_q"
 
@@ -40,6 +46,8 @@ def build(family: str) -> Any:
         return make_pipeline()
     if family == "Wan":
         return WanMotionPipeline(**wan_components())
+    if family == "LTX-2":
+        return LTX2MotionPipeline(**ltx2_components())
     return LTXMotionPipeline(**ltx_components())
 
 

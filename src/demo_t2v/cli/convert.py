@@ -140,6 +140,6 @@ def _resolve_checkpoint(source: Path, base: Path | None) -> Path:
 
 def is_lora(source: Path) -> bool:
     """Return True if `source` is a LoRA file or folder rather than a model."""
-    from demo_t2v.weights.lora import files as lora_files  # imports diffusers
+    from demo_t2v.weights.lora import files  # imports diffusers
 
-    return lora_files.is_lora(source) and not (source.is_file() and is_training_output(source))
+    return files.is_lora(source) and not (source.is_file() and is_training_output(source))

@@ -8,10 +8,8 @@ either built in or in the subfolder `base`.
 from __future__ import annotations
 
 import json
-import os
 import shutil
 from collections.abc import Mapping
-from contextlib import suppress
 from pathlib import Path
 from typing import Any, Final
 
@@ -28,6 +26,7 @@ from demo_t2v.weights.model_folder import (
     DEFAULT_MODEL,
     EXTRA_FILES,
     iter_components,
+    link_or_copy,
     remove_local_paths,
 )
 from demo_t2v.weights.readers import read_json_object
@@ -92,9 +91,6 @@ def _link_model(source: Path, target: Path) -> None:
     for file in filter(Path.is_file, files):
         copy = target / file.relative_to(source)
         make_folder(copy.parent)
-        if file.suffix == ".safetensors":  # an editor would change a config through its link
-            with suppress(OSError):
-                os.link(file.resolve(), copy)
-        if not copy.exists():
-            shutil.copyfile(file, copy)
+        # An editor would change a config through its link.
+        (link_or_copy if file.suffix == ".safetensors" else shutil.copyfile)(file, copy)
     remove_local_paths(target)

@@ -124,7 +124,7 @@ def find_base(file: Path, kind: str) -> str | None:
     run = RunFolder.containing(file) or RunFolder(owner)  # the latter for `final-previous-N`
     for folder in _list_bases(run):
         if record is None or record.base_fingerprint == fingerprint_lora_base(folder):
-            return str(folder)
+            return f"./{folder}" if str(folder) in BUILT_IN else str(folder)
     if base is None:
         return None
     raise ModelError(

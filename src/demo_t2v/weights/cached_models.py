@@ -29,6 +29,7 @@ from demo_t2v.weights.fingerprint import (
     log_conversion,
 )
 from demo_t2v.weights.model_folder import BUILT_IN, get_component_folder
+from demo_t2v.weights.model_properties import ModelProperties
 from demo_t2v.weights.sources import OFFICIAL_REPOSITORIES, find_file, is_official_checkpoint
 from demo_t2v.weights.training_runs import (
     Checkpoint,
@@ -132,6 +133,9 @@ def merge_adapted_model(model: ModelInfo) -> Path:
     """Return a cached copy of an adapted model with its LoRA merged in, for use in training."""
     build = partial(_load_pipeline, model.folder)
     folder = _cache_pipeline(model.folder, model.fingerprint, build, lambda: model.folder)
+    if ModelProperties.read(folder) is None and model.properties != ModelProperties():
+        with suppress(OSError):  # the fingerprint that names the copy excludes the properties
+            model.properties.write(folder)
     name = identify_built_in_model(model.folder)
     if name not in (identify_built_in_model(folder), CUSTOM):
         with suppress(OSError), atomic_write(folder / NAME_FILE) as file:

@@ -448,11 +448,6 @@ def get_model_info(pipeline: VideoPipeline) -> ModelInfo:
     )
 
 
-def accepts_image(index: Mapping[str, Any]) -> bool:
-    """Return True if the model described by `model_index.json` accepts an input image."""
-    return get_spec(index).supports_image(index)
-
-
 def check_pipeline_class(
     name: str | Path,
     index: Mapping[str, Any],

@@ -7,7 +7,9 @@ tokenizer with an empty one. The functions in this module raise ModelError in th
 from __future__ import annotations
 
 import json
+import os
 import re
+import shutil
 from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from importlib import import_module
@@ -95,10 +97,10 @@ _TOKENIZER_FILES: Final = (("tokenizer.json",), ("vocab.json", "merges.txt"), ("
 _Weights = Mapping[str | None, list[Path]]
 """Maps each variant, such as `fp16`, to a component's weight files in that variant."""
 _WEIGHTS: Final = re.compile(r"[^.]+?(\.(?P<variant>[^.]+?))?(-\d+-of-\d+)?\.(safetensors|bin)")
-OLD_DIFFUSERS: Final = not has_version("diffusers", "0.40")
-"""True for diffusers versions before 0.40, such as the version that SGLang requires."""
-DTYPE: Final = "torch_dtype" if OLD_DIFFUSERS else "dtype"
-"""The name of the dtype argument of diffusers' `from_pretrained`."""
+_SINGLE_FILE: Final = re.compile(r"(diffusion_)?(pytorch_)?model\.[\w.]+")
+"""Matches the names of the unsharded weight files that diffusers and transformers load."""
+DTYPE: Final = "dtype" if has_version("diffusers", "0.40") else "torch_dtype"
+"""The name of the dtype argument of diffusers' `from_pretrained`. SGLang needs an old version."""
 
 
 def get_built_in_folder(name: str) -> Path | None:
@@ -313,15 +315,17 @@ def drop_duplicate_weights(repository: Repository, names: Sequence[str]) -> list
     return [name for name in names if snapshot / name not in unused]
 
 
-def list_hidden_weight_files(folder: Path, variant: str | None) -> list[list[Path]]:
-    """List the other copies of a component's weights in the loaded variant, which are not loaded.
+def list_weight_sets(folder: Path, variant: str | None) -> list[list[Path]]:
+    """List the copies of a component's weights in the loaded variant, the loaded copy first.
 
     Shards count only if an index names them, because repositories such as LTX-2 have leftovers.
     """
-    loaded, weights = list_variant_weight_files(folder, variant), _group_weights(folder.glob("*"))
+    files = list_variant_weight_files(folder, variant)
+    loaded = [file for file in files if _SINGLE_FILE.fullmatch(file.name)] or files
+    weights = _group_weights(folder.glob("*"))
     others = [file for file in weights.get(variant) or weights.get(None, []) if file not in loaded]
     shards = [file for file in others if "-of-" in file.name]
-    copies = [[file] for file in others if file not in shards]
+    copies = [loaded, *([file] for file in others if file not in shards)]
     if len(loaded) == 1 and (indexed := _list_indexed_shards(shards)):
         copies.append(indexed)
     return copies
@@ -401,6 +405,16 @@ def list_unused_weights(names: Iterable[str], variant: str | None = None) -> lis
         for network in weights
         for file in {*chain(*network.values())} - {*_select_files(network, variant)}
     ]
+
+
+def link_or_copy(source: Path, target: Path) -> int:
+    """Hard-link a weight file, falling back to a copy, and return the number of bytes copied."""
+    try:
+        os.link(source.resolve(), target)  # files in the Hub cache are symlinks
+    except OSError:
+        shutil.copyfile(source, target)
+        return target.stat().st_size
+    return 0
 
 
 def remove_local_paths(folder: Path) -> None:

@@ -46,7 +46,7 @@ from demo_t2v.weights.sources import locate
 from demo_t2v.weights.weight_checks import (
     check_loaded_weights,
     check_model_files,
-    check_no_unused_blocks,
+    check_no_unused_layers,
     refuse_random_weights,
 )
 
@@ -85,7 +85,7 @@ class DownloadMixin:
             pipeline: Any = super().from_pretrained(folder, **options)  # type: ignore[misc]
         for key in pipeline.config.keys() & {"unet", "transformer", "transformer_2"} - {*options}:
             if (denoiser := getattr(pipeline, key)) is not None:
-                check_no_unused_blocks(folder / key, denoiser, variant)
+                check_no_unused_layers(folder / key, denoiser, variant)
         pipeline.register_to_config(_name_or_path=str(name))
         loaded: Self = pipeline
         return loaded

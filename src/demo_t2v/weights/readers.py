@@ -34,6 +34,10 @@ def read_tensors(file: Path) -> dict[str, Tensor]:
     check_weight_file(file, ModelError)
     try:
         tensors: dict[str, Tensor] = load_file(file)
-    except (OSError, SafetensorError) as error:
+    except SafetensorError:
+        raise ModelError(
+            f"{file} is truncated or is not a safetensors file. Download it again."
+        ) from None
+    except (OSError, RuntimeError) as error:
         raise ModelError(f"{file} cannot be read ({summarize_error(error)}).") from None
     return tensors

@@ -9,7 +9,6 @@ from __future__ import annotations
 
 import json
 import logging
-import os
 import shutil
 from collections.abc import Mapping
 from pathlib import Path
@@ -29,6 +28,7 @@ from demo_t2v.weights.model_folder import (
     EXTRA_FILES,
     infer_variant,
     iter_components,
+    link_or_copy,
     list_variant_weight_files,
     remove_local_paths,
 )
@@ -93,7 +93,7 @@ def _write_component(source: Path, target: Path, variant: str | None) -> int:
     weights = list_variant_weight_files(source, variant)
     suffix = f".{variant}" if variant else ""
     for file in weights:
-        copied += _link_or_copy(file, target / file.name.replace(suffix, "", 1))
+        copied += link_or_copy(file, target / file.name.replace(suffix, "", 1))
     for file in (file for pattern in _TEXT_FILE_PATTERNS for file in source.glob(pattern)):
         if file.name.startswith("._"):
             continue
@@ -104,16 +104,6 @@ def _write_component(source: Path, target: Path, variant: str | None) -> int:
             text = text.replace(suffix.encode(), b"")
         (target / file.name.replace(suffix, "", 1)).write_bytes(text)
     return copied
-
-
-def _link_or_copy(source: Path, target: Path) -> int:
-    """Hard-link a file, falling back to a copy, and return the number of bytes copied."""
-    try:
-        os.link(source.resolve(), target)  # files in the Hub cache are symlinks
-    except OSError:
-        shutil.copyfile(source, target)
-        return target.stat().st_size
-    return 0
 
 
 def _write_pipeline_class(folder: Path, kind: str) -> None:

@@ -16,15 +16,14 @@ from typing import Any, Final
 import torch
 from diffusers import GGUFQuantizationConfig
 from diffusers.models.model_loading_utils import load_gguf_checkpoint
-from safetensors import SafetensorError
-from safetensors.torch import load_file
 from torch import Tensor, nn
 
-from demo_t2v.core.errors import ModelError, summarize_error
-from demo_t2v.core.messages import warn_once
+from demo_t2v.core.errors import ModelError
 from demo_t2v.models.float8 import FLOAT8_DTYPES, Float8Linear
 from demo_t2v.weights.model_folder import DTYPE
 from demo_t2v.weights.original_keys import convert_connector_key, convert_keys
+from demo_t2v.weights.readers import read_tensors
+from demo_t2v.weights.weight_checks import list_unused_layers
 
 CONNECTORS: Final = "connectors"
 """The LTX-2 component that projects the text embeddings. Checkpoints include its weights."""
@@ -72,7 +71,7 @@ def inspect_single_file(
     if file.suffix == ".gguf":
         stored, stored_bytes = _read_gguf_header(file)
     else:
-        stored = _read_safetensors(file)
+        stored = read_tensors(file)
     keys = _map_keys(stored, transformer)
     tensors = {key: stored[stored_key] for key, stored_key in keys.items()}
     _check_dtypes(file, tensors)
@@ -96,7 +95,7 @@ def inspect_single_file(
 
 def load_connectors(file: TransformerFile, connectors: nn.Module) -> None:
     """Overwrite the weights of LTX-2's text connectors with those that the file includes."""
-    read = _read_gguf_connectors if file.is_gguf else _read_safetensors
+    read = _read_gguf_connectors if file.is_gguf else read_tensors
     tensors = _select_connector_tensors(read(file.path))
     for key, weight in connectors.state_dict().items():
         if key in tensors:
@@ -149,7 +148,7 @@ def load_single_file(
 
     with init_empty_weights():
         transformer = transformer_class.from_config(transformer_class.load_config(config_folder))
-    stored = load_gguf_checkpoint(str(file.path)) if file.is_gguf else _read_safetensors(file.path)
+    stored = load_gguf_checkpoint(str(file.path)) if file.is_gguf else read_tensors(file.path)
     tensors = {key: stored[name] for key, name in _map_keys(stored, transformer).items()}
     float32_modules = set(transformer._keep_in_fp32_modules or ())
     weights = {}
@@ -195,19 +194,6 @@ def _list_quantizable_weights(transformer: Any) -> list[str]:
         for name, layer in transformer.named_modules()
         if isinstance(layer, nn.Linear) and float32_modules.isdisjoint(name.split("."))
     ]
-
-
-def _read_safetensors(file: Path) -> dict[str, Tensor]:
-    """Memory-map a safetensors file, or raise ModelError."""
-    try:
-        tensors: dict[str, Tensor] = load_file(file)
-    except SafetensorError:
-        raise ModelError(
-            f"{file} is truncated or is not a safetensors file. Download it again."
-        ) from None
-    except (OSError, RuntimeError) as error:
-        raise ModelError(f"{file} cannot be read ({summarize_error(error)}).") from None
-    return tensors
 
 
 def _read_gguf_header(file: Path) -> tuple[dict[str, Tensor], dict[str, int]]:
@@ -274,12 +260,7 @@ def _check_shapes(
 ) -> None:
     """Raise ModelError unless `tensors` match the weight shapes of `transformer`."""
     expected = transformer.state_dict()
-    ignored = transformer._keys_to_ignore_on_load_unexpected or ()
-    extra = [
-        key
-        for key in tensors
-        if key.removesuffix(_SCALE) not in expected and not any(re.search(p, key) for p in ignored)
-    ]
+    extra = [key for key in tensors if key.removesuffix(_SCALE) not in expected]
     if any("lora" in key for key in extra):
         raise ModelError(f"{file} is a LoRA, not a transformer. Pass it with --lora.")
     # GGUF tools drop dimensions of size 1.
@@ -289,14 +270,9 @@ def _check_shapes(
         if key in tensors and tensors[key].squeeze().shape != weight.squeeze().shape
     ]
     problems += [f"{key} is missing" for key in expected if key not in tensors]
-    problems += [f"the model has no {key}" for key in extra if "blocks." in key]
+    problems += [f"the model has no {key}" for key in list_unused_layers(extra, transformer)]
     if problems:
         raise ModelError(
             f"{file} does not match the transformer of {model_name} ({problems[0]}). Set --model "
             "to the model that this file is based on."
-        )
-    if extra:
-        warn_once(
-            f"{file}: Ignoring {len(extra)} tensors that the model does not use, such as "
-            f"{extra[0]}."
         )

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import logging
 import re
-from collections.abc import Collection, Iterator, Mapping
+from collections.abc import Collection, Iterable, Iterator, Mapping
 from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import Any, Final
@@ -19,12 +19,15 @@ from demo_t2v.models.state_dicts import is_finite
 from demo_t2v.weights.model_folder import (
     check_no_missing_tensors,
     list_component_folders,
-    list_hidden_weight_files,
-    list_variant_weight_files,
+    list_weight_sets,
 )
 
 _COMPARED_VALUES: Final = 4096
 """How many values at each end of a tensor are compared, so that large files are barely read."""
+_LAYER: Final = re.compile(r"blocks?\.|\.(weight|bias|pos_embed|emb_pos)$")
+_OTHER_COMPONENT: Final = (
+    r"^((audio_)?vae|vocoder|text_encoders|duration_head)\.|image_embedder\.(norm|ff)"
+)
 _RESTORE: Final = "Restore this folder from the model's diffusers repository."
 
 
@@ -37,10 +40,10 @@ def check_model_files(folder: Path, variant: str | None, without: Collection[str
 
 def check_component_files(folder: Path, variant: str | None) -> None:
     """Raise ModelError if a component's weights are truncated, ambiguous or need scales."""
-    files = list_variant_weight_files(folder, variant)
+    files, *copies = list_weight_sets(folder, variant)
     for file in files:
         check_weight_file(file, ModelError)
-    for hidden in list_hidden_weight_files(folder, variant):
+    for hidden in copies:
         if _have_other_values(files, hidden):
             raise ModelError(
                 f"{folder} has two different sets of weights, in {files[0].name} and "
@@ -57,7 +60,7 @@ def check_component_files(folder: Path, variant: str | None) -> None:
 
 def check_loaded_weights(folder: Path, network: Any, variant: str | None = None) -> None:
     """Raise ModelError unless every weight of a component was loaded from a file and is finite."""
-    stored, weights = _read_names(list_variant_weight_files(folder, variant)), network.state_dict()
+    stored, weights = _read_names(list_weight_sets(folder, variant)[0]), network.state_dict()
     check_no_missing_tensors(folder, [name for name in weights if name not in stored])
     if non_finite := [name for name, weight in weights.items() if not is_finite(weight)]:
         raise ModelError(
@@ -66,16 +69,24 @@ def check_loaded_weights(folder: Path, network: Any, variant: str | None = None)
         )
 
 
-def check_no_unused_blocks(folder: Path, denoiser: Any, variant: str | None) -> None:
+def check_no_unused_layers(folder: Path, denoiser: Any, variant: str | None) -> None:
     """Raise ModelError if a denoiser's files have layers that its config does not describe."""
-    stored = _read_names(list_variant_weight_files(folder, variant))
-    ignored = denoiser._keys_to_ignore_on_load_unexpected or ()
-    for key in sorted(stored - denoiser.state_dict().keys()):
-        if re.search(r"blocks?\.", key) and not any(re.search(p, key) for p in ignored):
-            raise ModelError(
-                f"{folder} has weights such as {key}, for which its config.json has no layer. Use "
-                "the config that belongs to these weights."
-            )
+    stored = _read_names(list_weight_sets(folder, variant)[0])
+    if unused := list_unused_layers(stored - denoiser.state_dict().keys(), denoiser):
+        raise ModelError(
+            f"{folder} has weights such as {unused[0]}, for which its config.json has no layer. "
+            "Use the config that belongs to these weights."
+        )
+
+
+def list_unused_layers(keys: Iterable[str], denoiser: Any) -> list[str]:
+    """Select the weights that could affect the videos from stored keys that `denoiser` lacks.
+
+    Public files also hold markers, and the weights of components that the denoiser never runs.
+    """
+    ignored = (*(denoiser._keys_to_ignore_on_load_unexpected or ()), _OTHER_COMPONENT)
+    layers = filter(_LAYER.search, keys)
+    return sorted(key for key in layers if not any(re.search(p, key) for p in ignored))
 
 
 @contextmanager

@@ -1,7 +1,7 @@
 """Add, load, save and merge LoRAs (arXiv 2106.09685).
 
 Files use the diffusers format: safetensors whose keys are prefixed with the component (`unet.`,
-`content_encoder.`, `motion_encoder.`), with the peft config as JSON in the metadata. `lora_keys`
+`content_encoder.`, `motion_encoder.`), with the peft config as JSON in the metadata. `demo_keys`
 also reads the formats of other tools. peft is optional and is imported on demand.
 """
 
@@ -186,7 +186,7 @@ def load_lora(
 ) -> None:
     """Load a LoRA into the models in `networks`, a mapping from component name to model or None.
 
-    `options` are forwarded to `lora_files.find_lora_file`. Logs a warning if the LoRA has
+    `options` are forwarded to `files.find_lora_file`. Logs a warning if the LoRA has
     compatible shapes but was trained on a different base model. A loaded LoRA with the same name is
     replaced. If the UNet or the text encoders are not loaded, their tensors are skipped.
 

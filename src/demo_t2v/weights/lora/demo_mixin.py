@@ -1,6 +1,6 @@
 """The LoRA methods of `DemoPipeline`.
 
-LoRA files are read and written by the `lora` module, which is imported on demand.
+LoRA files are read and written by the `demo` module, which is imported on demand.
 """
 
 from __future__ import annotations

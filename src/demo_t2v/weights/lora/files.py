@@ -1,7 +1,7 @@
 """Find and read the LoRA files of all model families.
 
 `read_lora` groups a file's tensors by layer, gives them peft's names and determines each layer's
-alpha. `lora_keys` and `transformer_lora` then match the layers to a model.
+alpha. `demo_keys` and `transformer` then match the layers to a model.
 """
 
 from __future__ import annotations

@@ -223,7 +223,8 @@ def _convert_layer(parts: Parts, layer: Any, scale: float) -> Parts:
             down = parts.pop(DOWN)
             pairs.append((parts.pop(UP), down if scale == 1 else down.float() * scale))
         if is_linear and "weight" in parts:  # a full-rank LoRA also suits quantized weights
-            pairs.append((torch.eye(expected[0]), parts.pop("weight")))
+            full, identity = parts.pop("weight"), torch.eye(min(expected))
+            pairs.append((identity, full) if expected[0] < expected[1] else (full, identity))
         pairs = pairs or [(torch.zeros(expected[0], 1), torch.zeros(1, expected[1]))]
         for up, down in pairs:
             shape = [*up.shape[:1], *down.shape[1:]]
