@@ -1,6 +1,7 @@
 """Sparse columns, photos in shards, regenerated videos and stray images among frames."""
 
 import json
+import os
 from pathlib import Path
 
 import numpy as np
@@ -10,8 +11,9 @@ from PIL import Image
 from demo_t2v.core.errors import VideoError
 from demo_t2v.core.messages import warn_once
 from demo_t2v.data.clips import VideoClips
+from demo_t2v.data.clips.decoded import decode_videos, read_index
+from demo_t2v.data.clips.frame_folders import list_frames
 from demo_t2v.data.clips.shards import write_shards
-from demo_t2v.data.clips.whole_clips import list_frames
 from demo_t2v.data.pairing import pair_videos
 from demo_t2v.data.video import write_video
 from demo_t2v.training.config import DenoiserTrainConfig
@@ -137,3 +139,29 @@ def test_frames_are_the_largest_series_of_like_names(tmp_path, frames, others):
 def test_two_series_of_frames_are_refused(tmp_path):
     with pytest.raises(VideoError, match=r"left0\.png.*right0\.png"):
         list_names(tmp_path, number("left{}.png") + number("right{}.png"))
+
+
+def test_long_folder_of_frames_is_listed_again_only_if_it_changes(tmp_path, monkeypatch):
+    def add_frames(numbers):
+        for index in numbers:
+            Image.new("RGB", (8, 8), (index % 256, index // 256, 0)).save(folder / f"{index}.png")
+        os.utime(folder, (numbers.stop, numbers.stop))
+
+    def read_numbers(clip):
+        return [int(frame[0, 0, 0]) + 256 * int(frame[0, 0, 1]) for frame in clip.frames]
+
+    (folder := tmp_path / "clips/walk").mkdir(parents=True)
+    folder.with_suffix(".txt").write_text("a dog walks", "utf-8")
+    add_frames(range(300))
+    videos = VideoClips(folder.parent, folder.parent, frames=4, resolution=8, split=True)
+    listed, iterdir = [], Path.iterdir
+    monkeypatch.setattr(Path, "iterdir", lambda path: listed.append(path) or iterdir(path))
+    clips = [read_numbers(videos.clip(0, 0, piece)) for piece in range(videos.count_segments(0))]
+    assert all(clip == [*range(clip[0], clip[0] + 4)] for clip in clips)
+    assert {index for clip in clips for index in clip} == {*range(300)}
+    decode_videos(videos, tmp_path / "decoded")
+    assert len(read_index(tmp_path / "decoded")[1]) > 1
+    assert listed.count(folder) == 1
+    add_frames(range(300, 400))
+    assert max(read_numbers(videos.clip(0, seed))[0] for seed in range(30)) > 300
+    assert listed.count(folder) == 2

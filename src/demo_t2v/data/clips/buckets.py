@@ -8,13 +8,13 @@ as the square crop (SDXL, arXiv 2307.01952, Sec. 2.3).
 from __future__ import annotations
 
 from collections.abc import Sequence
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 from fractions import Fraction
 from functools import cached_property
 from pathlib import Path
 from typing import NamedTuple
 
-from demo_t2v.data.clips.whole_clips import probe_frame_folder
+from demo_t2v.data.clips.frame_folders import FrameListCache
 from demo_t2v.data.folder import get_media_type
 from demo_t2v.data.video.images import read_image_aspect
 from demo_t2v.data.video.reading import probe_video, probe_video_length
@@ -42,6 +42,7 @@ class ShapeBuckets:
     sampling: ClipSamplingConfig
     multiple: int = 0
     lengths: Sequence[int] = ()
+    frame_folders: FrameListCache = field(default_factory=FrameListCache, compare=False)
 
     @property
     def has_variable_shape(self) -> bool:
@@ -55,7 +56,9 @@ class ShapeBuckets:
         set. Raises VideoError or OSError if the file cannot be read.
         """
         if file.is_dir():
-            return VideoMetadata(*probe_frame_folder(file), Fraction(self.sampling.fps))
+            images = self.frame_folders.list_frames(file)
+            rate = Fraction(self.sampling.fps)
+            return VideoMetadata(read_image_aspect(images[0]), len(images), rate)
         if get_media_type(file) == "picture":
             return VideoMetadata(read_image_aspect(file) if self.multiple else 1.0, 1, Fraction(0))
         if self.has_variable_shape or with_aspect:

@@ -28,7 +28,7 @@ from demo_t2v.core.errors import ClipError, VideoError
 from demo_t2v.core.text_files import read_json
 from demo_t2v.data.clips.source import CaptionedClip
 from demo_t2v.data.clips.video_clips import VideoClips
-from demo_t2v.data.clips.whole_clips import sample_frame_folder
+from demo_t2v.data.clips.whole_clips import sample_images
 from demo_t2v.data.video.images import read_image_as_clip
 from demo_t2v.data.video.reading import sample_clip
 from demo_t2v.data.video.sampling import ClipSamplingConfig
@@ -196,9 +196,10 @@ def _iter_segments(videos: VideoClips, row: int) -> _Segments:
             range(1, segment.count_segments(total, rate))
         )
         if not len(pieces):
-            yield *_read_frames(file, replace(segment, frames=-(-total // stride))), True
+            yield *_read_frames(videos, file, replace(segment, frames=-(-total // stride))), True
         for piece in pieces:
-            yield *_read_frames(file, replace(segment, piece=int(piece))), piece == pieces[-1]
+            part = replace(segment, piece=int(piece))
+            yield *_read_frames(videos, file, part), piece == pieces[-1]
     except FileNotFoundError:
         pass  # reported by `VideoClips.describe_missing`
     except (ClipError, VideoError, OSError) as error:
@@ -206,10 +207,13 @@ def _iter_segments(videos: VideoClips, row: int) -> _Segments:
         videos.bad.add(name, error)
 
 
-def _read_frames(file: Path, sampling: ClipSamplingConfig) -> tuple[NDArray[np.uint8], float]:
+def _read_frames(
+    videos: VideoClips, file: Path, sampling: ClipSamplingConfig
+) -> tuple[NDArray[np.uint8], float]:
     """Read a segment of a video or of a folder of frames, and return it with its frame rate."""
     if file.is_dir():
-        return sample_frame_folder(file, sampling, None), sampling.fps
+        images = videos.buckets.frame_folders.list_frames(file)
+        return sample_images(images, sampling, Fraction(sampling.fps), None)[0], sampling.fps
     return sample_clip(file, sampling, None)
 
 

@@ -4,8 +4,7 @@ from __future__ import annotations
 
 import hashlib
 import io
-import re
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Iterator, Sequence
 from contextlib import closing, suppress
 from dataclasses import dataclass
 from fractions import Fraction
@@ -20,9 +19,10 @@ from PIL import Image, ImageOps
 from demo_t2v.core.atomic_io import describe_os_error, hash_path
 from demo_t2v.core.errors import VideoError
 from demo_t2v.core.file_names import sort_paths
+from demo_t2v.data.clips.frame_folders import list_frames
 from demo_t2v.data.errors import prefix_errors
-from demo_t2v.data.folder import get_media_type, is_system_file
-from demo_t2v.data.video.images import read_image_aspect, read_image_size, read_rgb_image
+from demo_t2v.data.folder import get_media_type
+from demo_t2v.data.video.images import read_image_size, read_rgb_image
 from demo_t2v.data.video.reading import decode_frames, read_video, sample_clip
 from demo_t2v.data.video.sampling import ClipSamplingConfig
 
@@ -72,20 +72,20 @@ def read_clip(
         VideoError: If the source is missing, cannot be decoded, or has too few frames.
     """
     if not isinstance(source, Path):
-        return _sample_images(source, sampling, picture_rate, rng)
+        return sample_images(source, sampling, picture_rate, rng)
     try:
         if sampling is None and not source.is_dir():
             return read_video(source)
         with prefix_errors(source):
             if source.is_dir():
-                return _sample_images(list_frames(source), sampling, picture_rate, rng)
+                return sample_images(list_frames(source), sampling, picture_rate, rng)
             assert sampling is not None
             return sample_clip(source, sampling, rng)
     except OSError as error:
         raise VideoError(f"Cannot read {source}: {describe_os_error(error, source)}.") from None
 
 
-def _sample_images(
+def sample_images(
     images: Sequence[Path] | Frames,
     sampling: ClipSamplingConfig | None,
     rate: Fraction,
@@ -109,12 +109,6 @@ def _load_image(image: Path | Frames) -> Image.Image:
     return read_rgb_image(image) if isinstance(image, Path) else Image.fromarray(image)
 
 
-def probe_frame_folder(folder: Path) -> tuple[float, int]:
-    """Return the aspect ratio and frame count of a folder of frames, or raise VideoError."""
-    frames = list_frames(folder)
-    return read_image_aspect(frames[0]), len(frames)
-
-
 def read_frame_size(source: Path) -> tuple[int, int]:
     """Return the (height, width) of a video, image or folder of frames.
 
@@ -131,19 +125,6 @@ def read_frame_size(source: Path) -> tuple[int, int]:
     raise VideoError("The video has no frames.")
 
 
-def sample_frame_folder(
-    folder: Path, sampling: ClipSamplingConfig, rng: np.random.Generator | None
-) -> Frames:
-    """Sample a clip from a folder of images.
-
-    The clip consists of consecutive images, because a folder has no frame rate. If `rng` is None,
-    the clip has no random offset.
-
-    Raises VideoError on failure.
-    """
-    return _sample_images(list_frames(folder), sampling, Fraction(sampling.fps), rng)[0]
-
-
 def hash_clip(source: Path) -> str:
     """Return the SHA-256 of a video file, or of the images that `list_frames` finds in a folder."""
     if not source.is_dir():
@@ -153,58 +134,6 @@ def hash_clip(source: Path) -> str:
         for file in sort_paths(list_frames(source)):
             digest.update(file.read_bytes())
     return digest.hexdigest()
-
-
-def list_images(folder: Path) -> list[Path]:
-    """List the images in a folder in natural order."""
-    files = (file for file in folder.iterdir() if not is_system_file(file.name))
-    return natural_sort(file for file in files if get_media_type(file) == "picture")
-
-
-def list_frames(folder: Path) -> list[Path]:
-    """List the largest series of like names among a folder's images, in natural order.
-
-    Raises VideoError if there are no images or two such series. The message omits the folder.
-    """
-    if not (images := list_images(folder)):
-        raise VideoError("The folder contains no images (png, jpg, webp, bmp).")
-    series = _group_into_series(images)
-    size = max(map(len, series))
-    if size == 1:
-        return [file for file in images if _is_png(file)] or images
-    # `0.png` wins over its copy `0.jpg`, and both win over `0_mask.png`.
-    frames, *others = sorted(
-        (files for files in series if len(files) == size),
-        key=lambda files: (len(_get_pattern(files[0])), not _is_png(files[0])),
-    )
-    for other, *_ in others:
-        if _get_pattern(frames[0]) not in _get_pattern(other):
-            raise VideoError(
-                f"The images named like {frames[0].name} and like {other.name} could both be the "
-                "frames. Keep one series in the folder."
-            )
-    return frames
-
-
-def _group_into_series(images: Sequence[Path]) -> list[list[Path]]:
-    """Group images by the text before their number, and by the rest if the numbers repeat."""
-    groups: dict[tuple[str, bool], list[Path]] = {}
-    for file in images:
-        groups.setdefault((_get_pattern(file).partition("0")[0], _is_png(file)), []).append(file)
-    series: dict[object, list[Path]] = {}
-    for key, files in groups.items():
-        has_repeats = len({tuple(re.findall(r"\d+", file.stem)) for file in files}) < len(files)
-        for file in files:
-            series.setdefault((key, has_repeats and _get_pattern(file)), []).append(file)
-    return [*series.values()]
-
-
-def _get_pattern(image: Path) -> str:
-    return re.sub(r"\d+", "0", image.stem.lower())
-
-
-def _is_png(image: Path) -> bool:
-    return image.suffix.lower() == ".png"
 
 
 def read_frames(source: Path) -> Frames:
@@ -239,13 +168,3 @@ class LazyFrames:
         """The shape (F, H, W, 3)."""
         first, *others = (frame.shape for frame in self)
         return 1 + len(others), *first
-
-
-def natural_sort(frames: Iterable[Path]) -> list[Path]:
-    """Sort files in natural order, so that `frame2.png` comes before `frame10.png`."""
-
-    def key(file: Path) -> tuple[list[str | int], str]:
-        texts = re.split(r"(\d+)", file.name)  # odd positions hold the numbers
-        return [int(text) if index % 2 else text for index, text in enumerate(texts)], file.name
-
-    return sorted(frames, key=key)

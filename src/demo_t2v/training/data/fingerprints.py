@@ -13,9 +13,9 @@ from typing import Final
 
 from demo_t2v.core.atomic_io import hash_path
 from demo_t2v.core.errors import UserError, VideoError
+from demo_t2v.data.clips.frame_folders import list_frames
 from demo_t2v.data.clips.shards import hash_shard_captions, list_shard_files
 from demo_t2v.data.clips.video_clips import VideoClips
-from demo_t2v.data.clips.whole_clips import list_frames
 from demo_t2v.data.video.paths import find_video
 from demo_t2v.training.config import FolderDatasetConfig, ShardsDatasetConfig, WebvidDatasetConfig
 from demo_t2v.training.data.videos import get_dataset_paths, list_videos

@@ -24,9 +24,9 @@ from typing import Final
 
 from demo_t2v.core.atomic_io import hash_path
 from demo_t2v.core.errors import ClipError, ConfigError, VideoError
+from demo_t2v.data.clips.frame_folders import list_frames, list_images
 from demo_t2v.data.clips.shards import hash_shard_captions, iter_shard_files
 from demo_t2v.data.clips.video_clips import VideoClips
-from demo_t2v.data.clips.whole_clips import list_frames, list_images
 from demo_t2v.data.pairing.pairs import parse_captions
 from demo_t2v.data.video.containers import convert_ffmpeg_errors, open_video
 from demo_t2v.data.video.decoding import Timing, VideoReader
