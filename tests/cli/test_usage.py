@@ -118,7 +118,7 @@ def folder(files: Path) -> Iterator[Path]:
         ("generate 'a bell swings' --speed 3px", "3px applies only to motions that travel"),
         (
             "generate --prompts 'my two.csv' --repeat 1000000",
-            "2 prompts with 1,000,000 videos per prompt",
+            "2 or more prompts with 1,000,000 videos per prompt",
         ),
         ("generate a --negative=~/x --speed 2", "Invalid speed '2'"),
         (f"generate '{'a car ' * 2000}'", "prompt has 11,999 characters, but the limit is 10,000"),

@@ -17,7 +17,6 @@ from demo_t2v.cli.terminal import progress_bar
 from demo_t2v.config import InferenceConfig, load
 from demo_t2v.config.schema import resembles_key
 from demo_t2v.core.errors import UserError
-from demo_t2v.core.limits import MAX_VIDEOS
 from demo_t2v.core.messages import quote_value
 from demo_t2v.core.progress import report_phase
 from demo_t2v.core.shell import join_command
@@ -170,4 +169,4 @@ def _build_jobs(config: InferenceConfig) -> list[Job]:
         )
     from demo_t2v.inference.prompt_files import read_prompts  # slow import, only needed for files
 
-    return make_row_jobs(read_prompts(source.csv_path, max_lines=MAX_VIDEOS), config)
+    return make_row_jobs(read_prompts(source.csv_path, source.repeat_times), config)

@@ -17,7 +17,7 @@ MAX_TIMELINE_TERMS: Final = 1024
 MAX_TEXT_FILE_BYTES: Final = 10**9
 """Size of a prompt file or JSON file. Caption tables have no limit, unless they are YAML."""
 MAX_PROMPT_FILE_LINES: Final = 5_000_000
-"""Lines or rows in a prompt file. `generate` accepts a million, except in `.json` and YAML."""
+"""Lines or rows in a prompt file. `generate` accepts a million prompts."""
 MAX_CONFIG_BYTES: Final = 10**6
 """Size of a YAML or DeepSpeed config, also after expanding aliases."""
 MAX_CONFIG_VALUES: Final = 20_000

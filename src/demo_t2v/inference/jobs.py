@@ -241,6 +241,17 @@ def derive_video_seed(seed: int, name: str, repeat: int) -> int:
     return int.from_bytes(digest[:6], "big")
 
 
+def check_video_count(prompts: int, repeat: int) -> None:
+    """Raise UserError if `repeat` videos for each of `prompts` prompts exceed `MAX_VIDEOS`."""
+    if prompts * repeat > MAX_VIDEOS:
+        repeats = f" with {repeat:,} videos per prompt" if repeat > 1 else ""
+        raise UserError(
+            f"{MAX_VIDEOS // repeat + 1:,} or more prompts{repeats} exceed the limit of "
+            f"{MAX_VIDEOS:,} videos per command. Split the prompt file"
+            f"{' or lower --repeat' if repeats else ''}."
+        )
+
+
 def make_jobs(
     prompts: Iterable[tuple[str, ...]],
     repeat: int,
@@ -268,11 +279,7 @@ def make_jobs(
         raise ConfigError("--motion and --motion-prompt cannot be combined. Remove one of them.")
     default_motion = join_motion_options(config.motion, config.motion_prompt)
     prompts = [*prompts]
-    if len(prompts) * repeat > MAX_VIDEOS:
-        raise UserError(
-            f"{len(prompts):,} prompts with {repeat:,} videos per prompt would exceed the limit of "
-            f"{MAX_VIDEOS:,} videos per command. Split the prompt file or lower --repeat."
-        )
+    check_video_count(len(prompts), repeat)
     jobs = []
     for row in prompts:
         row = row if isinstance(row, PromptRow) else PromptRow(row)

@@ -13,7 +13,7 @@ from demo_t2v.core.extras import get_install_command
 from demo_t2v.core.limits import MAX_YAML_TABLE_LENGTH, MAX_YAML_TABLE_VALUES
 from demo_t2v.core.text_files import parse_json_values
 from demo_t2v.data.tables.columns import Columns
-from demo_t2v.data.tables.records import MEDIA_FILE_NAME, Record
+from demo_t2v.data.tables.records import MEDIA_FILE_NAME, CheckCount, Record
 
 
 def convert_mappings(
@@ -33,7 +33,7 @@ def convert_mappings(
 
 
 def unwrap_rows(
-    rows: Iterator[dict[str, Any]], name: str, columns: Columns
+    rows: Iterator[dict[str, Any]], name: str, columns: Columns, check_count: CheckCount
 ) -> Iterator[dict[str, Any]]:
     """Yield the rows, unwrapping them if they are nested in an outer object.
 
@@ -61,8 +61,10 @@ def unwrap_rows(
     if is_row or not lists:
         yield from [first] if first else []
     elif len(lists) == 1:
+        check_count(len(lists[0]))
         yield from convert_to_rows(lists[0], name)
     elif len(lists) == len(first) and len(set(map(len, lists))) == 1:
+        check_count(len(lists[0]))
         yield from (dict(zip(first, row, strict=True)) for row in zip(*lists, strict=True))
     else:  # COCO-style annotations have several lists, and only one holds the captions
         nested = [
@@ -74,14 +76,19 @@ def unwrap_rows(
     yield from rows
 
 
-def read_json(text: TextIO, name: str) -> Iterator[dict[str, Any]]:
+def read_json(text: TextIO, name: str, check_count: CheckCount) -> Iterator[dict[str, Any]]:
     """Yield rows from a JSON array or a sequence of JSON objects.
 
     A bare string is treated as a row with a single `prompt` column.
     """
-    values = _iter_json_values(text, name)
-    rows = chain.from_iterable(value if isinstance(value, list) else [value] for value in values)
-    yield from convert_to_rows(rows, name)
+    lists = (_as_list(value, check_count) for value in _iter_json_values(text, name))
+    yield from convert_to_rows(chain.from_iterable(lists), name)
+
+
+def _as_list(value: Any, check_count: CheckCount) -> list[Any]:
+    rows = value if isinstance(value, list) else [value]
+    check_count(len(rows))
+    return rows
 
 
 def convert_to_rows(values: Iterable[Any], name: str) -> Iterator[dict[str, Any]]:
@@ -94,14 +101,14 @@ def convert_to_rows(values: Iterable[Any], name: str) -> Iterator[dict[str, Any]
         yield row
 
 
-def read_yaml(text: TextIO, name: str) -> Iterator[dict[str, Any]]:
+def read_yaml(text: TextIO, name: str, check_count: CheckCount) -> Iterator[dict[str, Any]]:
     """Yield rows from a YAML list or a single YAML mapping. Raises UserError on failure."""
     from demo_t2v.config.yaml_parser import parse_yaml  # pydantic is slow to import
 
     document = text.read(MAX_YAML_TABLE_LENGTH + 1)
     content = parse_yaml(document, name, MAX_YAML_TABLE_VALUES, MAX_YAML_TABLE_LENGTH)
     if content is not None:
-        yield from convert_to_rows(content if isinstance(content, list) else [content], name)
+        yield from convert_to_rows(_as_list(content, check_count), name)
 
 
 def _iter_json_values(text: TextIO, name: str) -> Iterator[Any]:
@@ -117,7 +124,7 @@ def _iter_json_values(text: TextIO, name: str) -> Iterator[Any]:
         yield value
 
 
-def read_parquet(stream: BinaryIO, name: str) -> Iterator[dict[str, Any]]:
+def read_parquet(stream: BinaryIO, name: str, check_count: CheckCount) -> Iterator[dict[str, Any]]:
     """Yield the rows of a Parquet file. Raises UserError on failure."""
     try:
         from pyarrow import ArrowException, parquet
@@ -127,6 +134,7 @@ def read_parquet(stream: BinaryIO, name: str) -> Iterator[dict[str, Any]]:
         ) from None
     try:
         file = parquet.ParquetFile(stream)
+        check_count(file.metadata.num_rows)
         for batch in file.iter_batches():
             yield from batch.to_pylist()
     except (ArrowException, OSError):

@@ -8,7 +8,7 @@ from itertools import pairwise
 from typing import Final
 
 from demo_t2v.data.tables.columns import Columns
-from demo_t2v.data.tables.records import NON_DATA, Record, warn_about_comments
+from demo_t2v.data.tables.records import NON_DATA, CheckCount, Record, warn_about_comments
 
 _BULLETS: Final = (
     r"[-*+>\xb7\u2013\u2014\u2022\u2023\u25a0-\u25ff\u2610-\u2612\u2713\u2714\uf0b7]|o(?=\t)"
@@ -26,15 +26,18 @@ _IN_QUOTES: Final = re.compile(
 """Matches a quoted item with an optional trailing comma."""
 
 
-def parse_list(lines: Iterable[str], name: str, columns: Columns) -> Iterator[Record]:
+def parse_list(
+    lines: Iterable[str], name: str, columns: Columns, check_count: CheckCount
+) -> Iterator[Record]:
     """Yield one row per line of a plain list, stripping bullets, numbers and quotes.
 
     Comments, headings and code fences are skipped, as are lines that end in a colon and
     introduce an item or a fence. If the text contains a single list, surrounding prose is also
     skipped, provided that a blank line separates the prose from the list.
     """
-    filled = [(line, text) for line, text in enumerate(lines, start=1) if text.strip()]
-    texts = [_BOLD.sub(r"\1", text.strip()) for _, text in filled]
+    stripped = [*map(str.strip, lines)]
+    filled = [line for line, text in enumerate(stripped, start=1) if text]
+    texts = [_BOLD.sub(r"\1", text) if "**" in text else text for text in stripped if text]
     starts = [_LIST_MARKER.match(text) for text in texts]
     numbers = [int(start[1]) for start in starts if start and start[1]]
     if any(current not in (1, before + 1) for before, current in pairwise([0, *numbers])):
@@ -51,12 +54,11 @@ def parse_list(lines: Iterable[str], name: str, columns: Columns) -> Iterator[Re
     prose = {index for index, start in enumerate(starts) if not start} - comments
     edges = [(items[0] - 1, items[0]), (items[-1], items[-1] + 1)] if items else []
     apart = all(
-        filled[after][0] - filled[before][0] > 1
-        for before, after in edges
-        if {before, after} & prose
+        filled[after] - filled[before] > 1 for before, after in edges if {before, after} & prose
     )
     if len(items) > 1 and apart and not any(items[0] < index < items[-1] for index in prose):
         comments |= prose  # a chatbot's remarks before and after its list
+    check_count(len(texts) - len(comments))
     for index, text in enumerate(texts):
         if index in comments:
             continue
@@ -64,5 +66,5 @@ def parse_list(lines: Iterable[str], name: str, columns: Columns) -> Iterator[Re
             text = text[start.end() :]
         if inner := _IN_QUOTES.fullmatch(text):
             text = "".join(filter(None, inner.groups())).replace('""', '"')
-        yield Record(f"{name}, line {filled[index][0]}", [text], index + 1, (), indices)
-    warn_about_comments(name, [filled[index][0] for index in sorted(comments)])
+        yield Record(f"{name}, line {filled[index]}", [text], index + 1, (), indices)
+    warn_about_comments(name, [filled[index] for index in sorted(comments)])

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from typing import Any, Final, NamedTuple
 
 from demo_t2v.core.messages import get_rank_zero_logger
@@ -19,6 +19,9 @@ _SHEET_ERROR: Final = re.compile(
 )
 """Matches spreadsheet error values such as `#REF!`."""
 _log = get_rank_zero_logger(__name__)
+
+CheckCount = Callable[[int], None]
+"""Raises an error if a table may not have this many rows."""
 
 
 class Record(NamedTuple):

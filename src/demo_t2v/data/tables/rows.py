@@ -23,6 +23,7 @@ from demo_t2v.data.tables.header import MAX_HEADER_ROWS, Line, find_header, spli
 from demo_t2v.data.tables.lists import parse_list
 from demo_t2v.data.tables.records import (
     NON_DATA,
+    CheckCount,
     Record,
     warn_about_comments,
     warn_about_spreadsheet_error,
@@ -39,25 +40,31 @@ _HEADER_SEPARATOR: Final = re.compile(r"(?=[|:+\s]*[=-])[|:+=\s-]+$")
 _log = get_rank_zero_logger(__name__)
 
 
-def iter_records(stream: BinaryIO, name: str, columns: Columns) -> Iterator[Record]:
+def iter_records(
+    stream: BinaryIO, name: str, columns: Columns, check_count: CheckCount = lambda _: None
+) -> Iterator[Record]:
     """Yield the rows of a seekable stream that holds the file `name`.
 
     The format and delimiter are detected from the content. A title above the header is skipped, as
     are blank rows, code fences, horizontal rules and comments (`#` or `//` followed by a space).
+    If the number of rows is known in advance, it is passed to `check_count` before any is parsed.
     Raises UserError if the table is unreadable, has no prompts, or has a row with too many cells.
     """
     start = stream.read(4)
     stream.seek(0)
     if start in _WORKBOOK_SIGNATURES:
-        yield from _read_sheet(read_worksheet(stream, name), name, columns)
+        yield from _read_sheet(read_worksheet(stream, name), name, columns, check_count)
     elif start == _PARQUET_SIGNATURE:
-        yield from documents.convert_mappings(documents.read_parquet(stream, name), name, columns)
+        rows = documents.read_parquet(stream, name, check_count)
+        yield from documents.convert_mappings(rows, name, columns)
     else:
         with open_text(stream, name) as text:
-            yield from _read_text(text, name, columns)
+            yield from _read_text(text, name, columns, check_count)
 
 
-def _read_text(text: TextIO, name: str, columns: Columns) -> Iterator[Record]:
+def _read_text(
+    text: TextIO, name: str, columns: Columns, check_count: CheckCount
+) -> Iterator[Record]:
     extension = name.lower().rpartition(".")[2]
     is_text_file = extension == "txt" or (extension == "md" and columns.are_prompts)
     is_prompt_list = is_text_file and columns.are_prompts
@@ -71,14 +78,16 @@ def _read_text(text: TextIO, name: str, columns: Columns) -> Iterator[Record]:
     is_json = _JSON.match(start) or (not is_prompt_list and start.lstrip()[:1] in ("{", "["))
     if is_json or extension in ("json", "jsonl", "yaml", "yml"):
         read = documents.read_yaml if extension in ("yaml", "yml") else documents.read_json
-        mappings = documents.unwrap_rows(read(text, name), name, columns)
+        mappings = documents.unwrap_rows(read(text, name, check_count), name, columns, check_count)
         return documents.convert_mappings(mappings, name, columns)
     head = [*islice(text, MAX_HEADER_ROWS)]
     rows = split_lines(head, columns)
     if not rows and not is_prompt_list:
         columns.check_header((), name)
     if (header := find_header(rows, name, is_text_file)) is None:
-        return _read_list(chain(head, text), name, columns, is_expected=is_text_file)
+        if not is_text_file:
+            _warn_about_missing_header(name, columns)
+        return parse_list(chain(head, text), name, columns, check_count)
     lines = chain(head[header.number :], text)
     return _read_body(read_csv_records(lines, header.delimiter, name, header.number), name, header)
 
@@ -89,7 +98,9 @@ def _peek(text: TextIO) -> str:
     return start
 
 
-def _read_sheet(sheet: Worksheet, name: str, columns: Columns) -> Iterator[Record]:
+def _read_sheet(
+    sheet: Worksheet, name: str, columns: Columns, check_count: CheckCount
+) -> Iterator[Record]:
     texts = [[str(convert_to_csv_value(cell)).strip() for cell in row] for row in sheet.rows]
     lines = [" ".join(filter(None, cells)) for cells in texts]
     numbers = [number for number, line in enumerate(lines, start=1) if line]
@@ -98,7 +109,8 @@ def _read_sheet(sheet: Worksheet, name: str, columns: Columns) -> Iterator[Recor
     if header is None:
         if not rows or not sheet.is_only_sheet:  # the first sheet may hold notes rather than a list
             columns.check_header(rows[0].cells if rows else (), name)
-        return _read_list(lines, name, columns, is_expected=False)
+        _warn_about_missing_header(name, columns)
+        return parse_list(lines, name, columns, check_count)
     values = sheet.fill_merged_cells(header.number)
 
     def iter_rows() -> Iterator[tuple[int, list[Any], list[str]]]:
@@ -111,12 +123,9 @@ def _read_sheet(sheet: Worksheet, name: str, columns: Columns) -> Iterator[Recor
     return _read_body(iter_rows(), name, header)
 
 
-def _read_list(
-    lines: Iterable[str], name: str, columns: Columns, is_expected: bool
-) -> Iterator[Record]:
-    if columns.are_prompts and not is_expected:
+def _warn_about_missing_header(name: str, columns: Columns) -> None:
+    if columns.are_prompts:
         _log.warning("%s has no header, so each line is read as one entry.", name)
-    return parse_list(lines, name, columns)
 
 
 def _read_body(
