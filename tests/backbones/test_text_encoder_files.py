@@ -50,21 +50,13 @@ def test_ignored_fp8_scales_are_refused(tmp_path, component, scale):
         load_runner(tmp_path, height=32, width=32, num_frames=9)
 
 
-class Mirror(FolderHub):
-    """Serves files but no file listing."""
-
-    def _send_listing(self, _):
-        self._send(404, {})
-
-
-@pytest.mark.parametrize("hub", [FolderHub, Mirror])
-def test_chat_template_is_downloaded_but_not_hashed(tmp_path, hub):
+def test_chat_template_is_downloaded_but_not_hashed(tmp_path):
     folder = tmp_path / "repository"
     (folder / "processor").mkdir(parents=True)
     (folder / "model_index.json").write_text('{"processor": ["transformers", "Gemma3Processor"]}')
     fingerprint = compute_fingerprint(folder)
     (folder / "processor/chat_template.jinja").write_text("{{ messages }}")
-    handler = type("Hub", (hub,), {"folder": folder, "sent": []})
+    handler = type("Hub", (FolderHub,), {"folder": folder, "sent": []})
     with serve(handler) as address, hub_at(address, tmp_path):
         downloaded = Path(LTXMotionPipeline.download("org/name"))
     assert (downloaded / "processor/chat_template.jinja").is_file()

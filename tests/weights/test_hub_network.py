@@ -120,18 +120,6 @@ class Unlisted(FolderHub):
         self._send(200, {}, json.dumps({"id": "org/name", "sha": COMMIT}).encode())
 
 
-class Mirror(FolderHub):
-    """Serves files but no API endpoints."""
-
-    def do_GET(self) -> None:  # noqa: N802
-        if self.path.startswith("/api/"):
-            self._send(404, {})
-        else:
-            super().do_GET()
-
-    do_HEAD = do_GET  # noqa: N815
-
-
 @pytest.fixture(scope="module")
 def repositories(flat_folder: Path, tmp_path_factory: pytest.TempPathFactory) -> Path:
     """A folder with a sharded model, two single components and an empty repository."""
@@ -156,15 +144,20 @@ def hub(request: pytest.FixtureRequest, repositories: Path, tmp_path: Path) -> I
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("hub", [FolderHub, Unlisted, Mirror], indirect=True)
-def test_mirror_without_file_listing_works(hub: Path) -> None:
-    """Includes sharded weights."""
+def test_sharded_model_is_downloaded_whole(hub: Path) -> None:
     assert len(list((hub / "org/name/unet").glob("*.safetensors"))) > 1
     found, source = (
         {file.relative_to(folder).as_posix() for file in folder.rglob("*") if file.is_file()}
         for folder in (resolve("org/name").folder, hub / "org/name")
     )
     assert found == {name for name in source if not name.endswith(".py")}
+
+
+@pytest.mark.usefixtures("hub")
+@pytest.mark.parametrize("hub", [Unlisted], indirect=True)
+def test_mirror_without_file_listing_is_refused() -> None:
+    with pytest.raises(ConnectionError, match="HF_ENDPOINT"):
+        hub_module.download("org/name", lambda _: ["model_index.json"], lambda _: False)
 
 
 TRAIN = """

@@ -106,7 +106,6 @@ class HubModel:
                 self.name,
                 choose_and_keep,
                 self._is_complete,
-                EXTRA_FILES,
                 listing=self._repository,
                 is_last=is_last,
                 **self.options,

@@ -180,7 +180,7 @@ def find_file(
             )
     elif file is None and (match := _match_hub_file(str(source))):
         try:
-            file = _download_file(match, select, [str(inside / name) for name in names], options)
+            file = _download_file(match, select, options)
         except ModelError as problem:
             raise error(str(problem)) from None
     if file is None:
@@ -214,7 +214,6 @@ def _match_hub_file(source: str) -> re.Match[str] | None:
 def _download_file(
     match: re.Match[str],
     select: Callable[[Collection[str], Iterable[str]], str | None],
-    names: Sequence[str],
     options: dict[str, Any],
 ) -> Path | None:
     """Download the named or selected file and its peft config, or return None if there is none."""
@@ -242,12 +241,10 @@ def _download_file(
             return find_cached(folder) is not None
         return False
 
-    probed = [named] if named else [*names]
-    probed += {str(PurePosixPath(name).with_name(PEFT_CONFIG)) for name in probed}
     if revision := match.groupdict().get("revision"):
         options = {"revision": revision, **options}
     try:
-        folder = download(match["repository"], choose, is_complete, probed, **options)
+        folder = download(match["repository"], choose, is_complete, **options)
     except GatedRepositoryError as gated:
         raise ModelError(str(gated)) from None
     except RepositoryError:

@@ -137,9 +137,7 @@ def _count_missing_bytes(files: HubFiles) -> int:
 
 
 def _download(repository: str, name: str) -> Path:
-    folder = hub.download(
-        repository, lambda _: [name], lambda folder: (folder / name).is_file(), [name]
-    )
+    folder = hub.download(repository, lambda _: [name], lambda folder: (folder / name).is_file())
     return folder / name
 
 
