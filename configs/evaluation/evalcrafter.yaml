@@ -13,6 +13,9 @@ prompts: data/evalcrafter/prompt700.txt
 num_prompts: 700
 repeats: 1
 seed: 0
+negative_prompt: >-  # DEMO's, which the official inference code also gives to ModelScopeT2V
+  Distorted, discontinuous, Ugly, blurry, low resolution, motionless, static, disfigured,
+  disconnected limbs, Ugly faces, incomplete arms
 num_frames: 16
 fps: 8
 resolution: null

@@ -17,6 +17,9 @@ prompts: data/msr-vtt/prompts.csv  # id,prompt; or pass prompts=test_videodatain
 num_prompts: 2990
 repeats: 1
 seed: 0
+negative_prompt: >-  # DEMO's, which the official inference code also gives to ModelScopeT2V
+  Distorted, discontinuous, Ugly, blurry, low resolution, motionless, static, disfigured,
+  disconnected limbs, Ugly faces, incomplete arms
 num_frames: 16
 fps: 3
 resolution: 256

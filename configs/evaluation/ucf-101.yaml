@@ -18,6 +18,9 @@ num_prompts: 101
 repeats: 100
 fixed_classes: true
 seed: 0
+negative_prompt: >-  # DEMO's, which the official inference code also gives to ModelScopeT2V
+  Distorted, discontinuous, Ugly, blurry, low resolution, motionless, static, disfigured,
+  disconnected limbs, Ugly faces, incomplete arms
 num_frames: 16
 fps: 25
 consecutive_frames: true

@@ -14,6 +14,9 @@ prompts: data/vbench/all_dimension.txt
 num_prompts: 946
 repeats: 5
 seed: 0
+negative_prompt: >-  # DEMO's, which the official inference code also gives to ModelScopeT2V
+  Distorted, discontinuous, Ugly, blurry, low resolution, motionless, static, disfigured,
+  disconnected limbs, Ugly faces, incomplete arms
 num_frames: 16
 fps: 8
 resolution: null

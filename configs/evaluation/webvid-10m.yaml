@@ -12,6 +12,9 @@ prompts: data/webvid/validation.csv
 num_prompts: 5000
 repeats: 1
 seed: 0
+negative_prompt: >-  # DEMO's, which the official inference code also gives to ModelScopeT2V
+  Distorted, discontinuous, Ugly, blurry, low resolution, motionless, static, disfigured,
+  disconnected limbs, Ugly faces, incomplete arms
 num_frames: 16
 fps: 3
 resolution: 256

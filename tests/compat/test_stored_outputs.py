@@ -229,5 +229,6 @@ def test_mixed_folder_opens_but_gets_no_videos_of_one_model_only(tmp_path: Path)
     done = run(stored, command, "--repeat", 2)
     assert done.returncode == 2
     assert "sprites" in done.stderr
-    succeed(stored, "evaluate videos outputs --out new.json")
+    succeed(stored, "evaluate videos outputs --out new")
+    assert len([*stored.glob("new/*.json")]) == 2
     assert read_times(out, "*") == before

@@ -74,7 +74,7 @@ def test_value_follows_clean_fid(folder, options, indices):
 def test_only_its_own_option_computes_it_and_caches_stay_apart(folder):
     estimates, output = evaluate(folder, "--clip net --feature-cache cache")
     assert not [name for name in estimates if name.startswith("FID")]
-    assert "FID (CLIP): Pass --clip-fid." in output
+    assert "--clip-fid" in output.partition("Not computed")[2]
 
     both, _ = evaluate(folder, "--clip net --clip-fid net --feature-cache cache")
     assert both["FID (net)"].value == pytest.approx(compute_reference(folder, slice(12)), rel=1e-4)
@@ -91,5 +91,5 @@ def test_other_models_are_refused_before_generation(folder, tmp_path, command, k
     (tmp_path / "other").mkdir()
     (tmp_path / "other/config.json").write_text(json.dumps({"model_type": kind}), "utf-8")
     done = in_process.run(tmp_path, "evaluate", *(w.format(folder) for w in command.split()))
-    assert_one_line(done, 2, "--clip-fid other", f"of type clip, but found {kind}")
+    assert_one_line(done, 2, "--clip-fid: ", "other", f"of type clip, but found {kind}")
     assert not [*Path(tmp_path).rglob("*.mp4")]

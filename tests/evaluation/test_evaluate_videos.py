@@ -51,7 +51,7 @@ def test_static_and_blinking_videos(tmp_path):
     assert (done.returncode, done.stderr) == (0, "")
     assert "clips[old] a[/b]" in slashes(done.stdout)
     assert "temporal flickering" in done.stdout
-    assert "- FID, KID, Inception Score: Pass --inception.\n" in done.stdout
+    assert done.stdout.splitlines()[-1].startswith("Not computed: the metrics of --clip, --dino, ")
     assert not re.search("sides|visible|https", done.stdout)
     results = read_results(tmp_path / "r.json")
     assert slashes(results.subject) == "clips[old] a[/b]"

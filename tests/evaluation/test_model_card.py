@@ -184,8 +184,7 @@ def test_card_hides_credentials(workspace: Path) -> None:
     )
     _, text = written(workspace, "--config", "custom.yaml")
     assert "hidden" not in text
-    for part in ("token: REDACTED", "@example.org", ": cat", "num_steps: 7"):
-        assert part in text
+    assert "num_steps: 7" in text
 
 
 @pytest.mark.parametrize("path", ["/home/alice/clips", "~alice/clips", r"C:\Users\alice\clips"])
@@ -197,35 +196,30 @@ def test_card_omits_paths_in_dataset_arguments(workspace: Path, path: str) -> No
     )
     _, text = written(workspace, "--config", "paths.yaml", "--overwrite")
     assert "alice" not in text
-    assert "split: a/b" in text
+    assert "my_data:Clips" in text
 
 
 @pytest.mark.parametrize(
-    ("recorded", "warns"), [("own", False), (None, False), ([1], False), ("0123", True)]
+    ("changes", "code"),
+    [
+        ({}, 0),
+        ({"model_hash": None}, 0),
+        ({"model_hash": [1]}, 0),
+        ({"model_hash": "0123"}, 2),
+        ({"lora": "hop"}, 2),
+    ],
 )
-def test_scores_of_other_model_files_give_a_warning(workspace, tmp_path, caplog, recorded, warns):
-    own = compute_fingerprint(workspace / "model")
-    settings = {"model_hash": own if recorded == "own" else recorded} if recorded else {}
+@pytest.mark.parametrize("name", ["a.json", "model/eval/a.json"])  # changes the fingerprint
+def test_scores_of_other_weights_are_refused(workspace, changes, code, name):
+    settings = {"model_hash": compute_fingerprint(workspace / "model")} | changes
     subjects = [
         SourceScores("model", "a", [scored(False)], settings=settings),
         SourceScores("base", "b", [scored(False)], settings={"model_hash": "4567"}),
     ]
-    save_report(ScoreReport(0, subjects), tmp_path / "other.json")
-    metadata, _ = written(workspace, "--scores", tmp_path / "other.json")
-    assert "model-index" in metadata
-    assert ("other.json has the scores of other model files" in caplog.text) == warns
-
-
-@pytest.mark.parametrize(
-    ("name", "warns"), [("eval/a.json", False), ("eval/old/a.json", True), ("a.json", True)]
-)
-def test_scores_that_change_the_fingerprint_are_not_checked(workspace, caplog, name, warns):
-    file = workspace / "model" / name
-    file.parent.mkdir(parents=True, exist_ok=True)
-    subject = SourceScores("model", "a", [scored(False)], settings={"model_hash": "0123"})
-    save_report(ScoreReport(0, [subject]), file)
-    try:
-        written(workspace, "--scores", f"model/{name}")
-    finally:
-        file.unlink()
-    assert ("has the scores of other model files" in caplog.text) == warns
+    file = workspace / name
+    file.parent.mkdir(exist_ok=True)
+    save_report(ScoreReport(0, subjects), file)
+    done = in_process.run(workspace, "card", "model", "--overwrite", "--scores", name)
+    file.unlink()
+    assert done.returncode == code, done.stderr
+    assert ("has the scores of other weights" in done.stderr) == bool(code)

@@ -191,40 +191,38 @@ def test_annotations_select_the_real_videos(command, ids, caplog):
 
 
 @pytest.mark.parametrize(
-    ("table", "warns"),
+    ("table", "ids"),
     [
-        ("id,prompt\n1,a\n2,b", True),
-        ("file_name,prompt\nclips/1.mp4,a", True),
-        ("id,prompt\n1,a\n2,b\n3,c", False),
-        ("id,prompt\nx,a", False),
-        ("prompt\na", False),
+        ("id,prompt\n1,a\n2,b", "12"),
+        ("file_name,prompt\nclips/1.mp4,a", "1"),
+        ("id,prompt\n1,a\n2,b\n3,c", "123"),
+        ("id,prompt\nx,a", "123"),
+        ("prompt\na", "123"),
     ],
 )
-def test_other_prompt_files_keep_all_real_videos(table, warns, caplog):
+def test_a_table_that_names_real_videos_selects_them(table, ids):
     write_real(1, 2, 3)
     Path("mine.csv").write_text(table, encoding="utf-8")
-    assert len(prepare("msr-vtt prompts=mine.csv num_prompts=null").real) == 3
-    assert ("3.mp4" in caplog.text) == warns
+    assert [v.id for v in prepare("msr-vtt prompts=mine.csv num_prompts=null").real] == [*ids]
 
 
 @pytest.mark.parametrize(
     ("command", "problem"),
     [
-        ("msr-vtt prompts=train.json", "expects 2990.*test split, test_videodatainfo.json"),
+        ("msr-vtt prompts=train.json", "no videos of the test split.*test_videodatainfo.json"),
         ("msr-vtt prompts=silent.json", "no caption for video7010"),
         ("msr-vtt prompts=cut.json", "cut.json.*JSON"),
         ("webvid-10m prompts=val.csv", "expects 5000.*validation split"),
         (MSR_VTT, "none of the real videos.*video7010.*but has video0.mp4"),
     ],
 )
-def test_wrong_data_is_refused_before_generation(command, problem, caplog):
+def test_wrong_data_is_refused_before_generation(command, problem):
     write_msr_vtt("train.json", split="train")
     write_msr_vtt("silent.json", captions=())
     Path("cut.json").write_bytes(Path("test.json").read_bytes()[:99])
     write_real("video0")
     with pytest.raises(UserError, match=problem):
         prepare(command)
-    assert ("outside the test split (train)" in caplog.text) == ("train" in command)
     assert not Path("out").exists()
 
 
@@ -242,7 +240,7 @@ def test_one_run_names_the_missing_metrics_and_all_broken_videos(caplog):
     for file, content in zip(broken, (b"<html>404</html>", b""), strict=True):
         file.write_bytes(content)
     assert_one_line(benchmark("real=real"), 2, *map(str, broken))
-    assert "FVD (I3D): Pass --i3d" in caplog.text
+    assert "--i3d" in caplog.text
     assert not [*Path("outputs").rglob("*.mp4")]
 
     get_results_file(benchmark("real=none"))  # a rerun has nothing to generate

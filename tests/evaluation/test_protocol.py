@@ -15,8 +15,8 @@ from diffusers import LTXPipeline
 
 from demo_t2v.config import InferenceConfig
 from demo_t2v.core.errors import ConfigError, EvaluationError
-from demo_t2v.core.messages import warn_once
 from demo_t2v.data.video import write_video
+from demo_t2v.data.video.writing import BENCHMARK_ENCODING
 from demo_t2v.evaluation.all_metrics import FeatureExtractorConfig, make_metrics
 from demo_t2v.evaluation.benchmark_config import (
     find_benchmark_config,
@@ -226,15 +226,10 @@ def prepare(folder: Path, *overrides: str, protocol: str = "tiny") -> BenchmarkR
     return BenchmarkRun.prepare(settings, {}, folder, ["model=model", *overrides])
 
 
-def test_prompt_override_is_ignored_with_a_warning(
-    workspace: Path, tmp_path: Path, caplog: pytest.LogCaptureFixture
-) -> None:
-    warn_once.cache_clear()
-    with contextlib.chdir(workspace):
-        prepare(tmp_path)
-        assert "Ignoring" not in caplog.text
-        prepare(tmp_path, "prompt=a frog")
-    assert "Ignoring `prompt`, because the benchmark tiny has its own prompts." in caplog.text
+def test_prompt_override_is_refused(workspace: Path) -> None:
+    done = in_process.run(workspace, "evaluate", "tiny.yaml", "--model", "model", "prompt=a frog")
+    assert done.returncode == 2
+    assert "benchmark" in done.stderr
 
 
 def test_each_model_and_option_set_gets_a_separate_folder(
@@ -290,9 +285,13 @@ def test_saving_does_not_overwrite_different_results(
     without_fvd = [each for each in results.metrics if each.name != "FVD (I3D)"]
     for suffix, change in (
         ("", {}),
-        ("-prompts-01234567", {"settings": other_prompts}),
-        ("-real-abcdefab", {"real_sha256": "abcdefabcdef"}),
-        ("-without-fvd-i3d", {"metrics": without_fvd}),
+        ("-2", {"settings": other_prompts}),
+        ("-3", {"real_sha256": "abcdefabcdef"}),
+        ("-4", {"metrics": without_fvd}),
+        ("-5", {"videos": results.videos[:1]}),
+        ("-6", {"settings": {**results.settings, "resolution": 8}}),
+        ("-7", {"settings": {**results.settings, "protocol_version": 9}}),
+        ("", {}),
     ):
         saved = run.save(replace(results, **change))
         assert saved == tmp_path / f"{results_file.stem}{suffix}.json"
@@ -300,7 +299,7 @@ def test_saving_does_not_overwrite_different_results(
     assert read_results(earlier) == results
     for unreadable in ('{"format": 99, "metrics": []}', '{"format": 1, "metr'):
         earlier.write_text(unreadable)
-        assert run.save(results).stem == f"{results_file.stem}-format-3"
+        assert run.save(results) != earlier
         assert earlier.read_text("utf-8") == unreadable
 
 
@@ -518,7 +517,7 @@ def test_videos_are_reused_for_another_path_to_the_same_lora(
         config = default.model_copy(update={"lora": str(file)})
         _, folder = select_video_folder(tmp_path, model, config, default, overwrite=False)
         folder.mkdir(exist_ok=True)
-        settings = build_manifest_settings(config, model)
+        settings = build_manifest_settings(config, model) | {"encoding": BENCHMARK_ENCODING}
         record = {"file": f"{name}.mp4", "model": model.public_name, "settings": settings}
         OutputFolder(folder).append_record(record)
         folders.append(folder)

@@ -35,15 +35,16 @@ def test_an_untouched_report_is_updated_silently(tmp_path, line_ending):
 
 
 @pytest.mark.parametrize("name", NAMES)
-def test_own_and_edited_text_is_kept(tmp_path, name):
+def test_own_and_edited_text_is_kept(tmp_path, name, caplog):
     file = tmp_path / "out" / name
     file.parent.mkdir()
     texts = []
     for _ in range(2):
         texts.append((file.read_bytes() if texts else b"") + b"caf\xe9")
         file.write_bytes(texts[-1])
-        done = report(tmp_path, "mine")
-        (warning,) = (line for line in done.stderr.splitlines() if "report." in line)
+        caplog.clear()
+        report(tmp_path, "mine")
+        (warning,) = (line for line in caplog.messages if "report." in line)
         assert warning.count(name) == 2
         assert ".changed" in warning
         assert "mine" in file.read_text("utf-8")

@@ -192,9 +192,14 @@ def test_note_has_no_absolute_path_or_credential(compare):
         )
         for number, source in enumerate(sources, 1)
     ]
-    assert list_notes(compare(*columns)) == [
-        " ".join(f"For model (column {n}): LoRA “final” (hash {n * 8})." for n in "123")
-    ]
+    for number, item in enumerate(columns):
+        columns[number] = replace(item, videos=[{**item.videos[0], "sha256": str(number)}])
+    section = compare(*columns)
+    headers = [item.subject for item in section.columns]
+    assert len({*headers}) == 3
+    assert not re.search("home|Users|secret", " ".join([*headers, *section.notes]))
+    (note,) = list_notes(section)
+    assert "For model (column 2): LoRA “run/final” (hash 22222222)." in note
 
 
 def test_prompt_stays_text_in_all_formats(compare):
@@ -391,7 +396,8 @@ def test_folder_stores_shared_settings_without_paths(tmp_path):
     first = USUAL | lora | {"lora_hash": "ab cd", "fp8": True}
     second = first | {"lora": ["a.safetensors", "b"], "num_inference_steps": 3, "fp8": False}
     settings = score_videos(tmp_path / "mixed", {"settings": first}, {"settings": second}).settings
-    expected = USUAL | {"lora": ["a.safetensors", "b"], "lora_hash": "ab cd"}
+    names = ["a.safetensors", "https://hf.co/o/r/resolve/main/b"]
+    expected = USUAL | {"lora": names, "lora_hash": "ab cd"}
     del expected["num_inference_steps"]
     assert settings["generation"] == expected
     assert settings["mixed_settings"] == ["num_inference_steps", "fp8"]

@@ -281,7 +281,7 @@ def bad_folders(tmp_path_factory):
     (folder / "broken").mkdir()
     (folder / "broken" / "trained-000.mp4").write_bytes(b"no video" * 100)
     save(folder / "twice" / "a", "trained-000", black)
-    save(folder / "twice" / "b", "trained-000", black)
+    save(folder / "twice" / "b", "trained-000", black + 9)
     save(folder / "changed", "trained-000", black)
     entry = {"file": "trained-000", "prompt": "a dog"}
     (folder / "changed" / "manifest.jsonl").write_text(json.dumps(entry) + "\n")

@@ -31,7 +31,7 @@ def attach(
         video.name: video.prompt
         for video in attach_prompts(videos, folder / file, PairingOptions(**options))
     }
-    return [prompts[name] for name in names.split("|")]
+    return [prompts.get(name, "skipped") for name in names.split("|")]
 
 
 @pytest.mark.parametrize(
@@ -105,14 +105,6 @@ def test_shared_and_missing_prompts_are_reported(
     assert "a.csv has no prompt for 1 of 3 videos (dog.mp4). List them" in caplog.text
 
 
-def test_only_an_id_replaces_a_recorded_prompt(tmp_path: Path) -> None:
-    record = {"file": "2-a-bell-0.mp4", "id": "2", "prompt": "a bell"}
-    (touch(tmp_path / "videos", record["file"]) / "manifest.jsonl").write_text(json.dumps(record))
-    assert attach(tmp_path, record["file"], f"id,prompt\n2,{CAT}", "a.csv") == [CAT]
-    with pytest.raises(UserError, match="remove --prompts"):
-        attach(tmp_path, record["file"], LIST)
-
-
 def test_captions_in_the_folder_are_used_without_a_prompt_file(
     tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
@@ -147,59 +139,57 @@ def attach_to_generated(folder: Path, videos: str, text: str, **options: object)
             print(
                 json.dumps({"file": file.name, "id": key, "prompt": f"a {prompt}"}), file=manifest
             )
-    prompts = attach(folder, "|".join(names), text, "a.csv" if "," in text else "a.txt", **options)
+    file = "a.csv" if "," in text else "a.txt"
+    try:
+        prompts = attach(folder, "|".join(names), text, file, **options)
+    except UserError as error:
+        return ["refused" if "remove --prompts" in str(error) else str(error)]
     return [prompt.removeprefix("a ") for prompt in prompts]
 
 
 @pytest.mark.parametrize(
-    ("videos", "text", "expected", "unmatched"),
+    ("videos", "text", "expected"),
     [
-        ("1-dog-0 1-cat-0", "a dog\na cat", "dog cat", 0),
-        ("1-cat-0 1-cat-1", "a dog\na cat", "cat cat", 0),
-        ("1-dog-0 1-cat-0", "a pup\na kitten", "dog cat", 2),
-        ("1-dog-0 2-cat-0", "a cat\na dog", "dog cat", 0),
-        ("1-dog-0 2-cat-0", "a cat", "dog cat", 1),
-        ("1-dog-0 2-cat-0", "id,prompt\n1,a dog\n2,a kitten", "dog kitten", 0),
-        ("1-dog-0 2-dog-0 3-cat-0", "a dog\na cat", "dog dog cat", 0),
-        ("1-dog-0 3-cow-0 3-cow-1", "a dog\na cat", "dog cow cow", 2),
-        ("x/1-dog-0 y/1-hound-0", "id,prompt\n1,a pup", "pup pup", 0),
-        ("x-dog-0 y-cat-0", "id,prompt\nx,a cat\ny,a dog", "cat dog", 0),
-        ("1-dog-0 1-cat-0", "file_name,prompt\n1-cat-0.mp4,a dog\n1-dog-0.mp4,a pup", "pup dog", 0),
+        ("1-dog-0 1-cat-0", "a dog\na cat", "dog cat"),
+        ("1-cat-0 1-cat-1", "a dog\na cat", "cat cat"),
+        ("1-dog-0 1-cat-0", "a pup\na kitten", "refused"),
+        ("1-dog-0 2-cat-0", "a cat\na dog", "dog cat"),
+        ("1-dog-0 2-cat-0", "a cat", "skipped cat"),
+        ("1-dog-0 2-cat-0", "id,prompt\n1,a dog\n2,a kitten", "dog skipped"),
+        ("1-dog-0 2-dog-0 3-cat-0", "a dog\na cat", "dog dog cat"),
+        ("1-dog-0 3-cow-0 3-cow-1", "a dog\na cat", "dog skipped skipped"),
+        ("x/1-dog-0 y/1-hound-0", "id,prompt\n1,a pup", "refused"),
+        ("x-dog-0 y-cat-0", "id,prompt\nx,a cat\ny,a dog", "dog cat"),
+        ("1-dog-0 1-cat-0", "file_name,prompt\n1-cat-0.mp4,a dog\n1-dog-0.mp4,a pup", "pup dog"),
     ],
 )
-def test_row_numbers_replace_only_the_prompts_of_the_same_rows(
-    tmp_path, caplog, videos, text, expected, unmatched
-):
+def test_only_a_file_name_replaces_a_recorded_prompt(tmp_path, videos, text, expected):
     assert attach_to_generated(tmp_path, videos, text) == expected.split()
-    assert ("no unambiguous row" in caplog.text) == bool(unmatched)
-    assert not unmatched or f"row for {unmatched} of" in caplog.text
-
-
-@pytest.mark.parametrize(
-    ("text", "expected", "warns"),
-    [
-        ("prompt,original\na cat,a kitten\na dog,a pup", "pup kitten", False),
-        ("original,extended\na pup,a dog\na dog,a cat", "pup dog", False),
-        ("prompt,original\na dog,a pup\na cat,", "pup cat", True),
-        ("prompt,original\na dog,a pup\na cat,a kitten\na cat,a lion", "pup cat", True),
-        (
-            "file_name,prompt,original\n2-cat-0.mp4,a dog,a pup\nx.mp4,a cat,a lion",
-            "pup pup",
-            False,
-        ),
-        ("a pup\na kitten", "dog cat", True),
-    ],
-)
-def test_caption_column_is_found_by_the_recorded_prompt(tmp_path, caplog, text, expected, warns):
-    prompts = attach_to_generated(tmp_path, "1-dog-0 2-cat-0", text, caption_column="original")
-    assert prompts == expected.split()
-    assert ("(2-cat-0.mp4), so" in caplog.text.replace("1-dog-0.mp4, ", "")) == warns
 
 
 @pytest.mark.parametrize(
     ("text", "expected"),
     [
-        ("original,note\na kitten,x\na lion,y", "cat cat"),
+        ("prompt,original\na cat,a kitten\na dog,a pup", "pup kitten"),
+        ("original,extended\na pup,a dog\na dog,a cat", "pup dog"),
+        ("prompt,original\na dog,a pup\na cat,", "pup skipped"),
+        ("prompt,original\na dog,a pup\na cat,a kitten\na cat,a lion", "pup skipped"),
+        (
+            "file_name,prompt,original\n2-cat-0.mp4,a dog,a pup\nx.mp4,a cat,a lion",
+            "pup pup",
+        ),
+        ("a pup\na kitten", "refused"),
+    ],
+)
+def test_caption_column_is_found_by_the_recorded_prompt(tmp_path, text, expected):
+    prompts = attach_to_generated(tmp_path, "1-dog-0 2-cat-0", text, caption_column="original")
+    assert prompts == expected.split()
+
+
+@pytest.mark.parametrize(
+    ("text", "expected"),
+    [
+        ("original,note\na kitten,x\na lion,y", "refused"),
         ("prompt,original\na cat,a kitten", "kitten kitten"),
         ("file_name,original\n1-cat-0.mp4,a kitten\n1-cat-1.mp4,a kitten", "kitten kitten"),
     ],

@@ -90,15 +90,14 @@ def test_worksheet_prefers_a_later_header_with_a_prompt_column(tmp_path):
     assert read_prompts(tmp_path / "a.xlsx") == [("2", "a dog")]
 
 
-def test_generated_videos_get_edited_captions_by_their_ids(tmp_path, flat_folder, caplog):
+def test_generated_videos_of_edited_captions_are_skipped(tmp_path, flat_folder):
     file = tmp_path / "table.csv"
     table = "videoid,name\n1001,a dog\n1002,{}\n"
     file.write_text(table.format("a cat runs and " * 6 + "jumps"), encoding="utf-8")
     in_process.run(tmp_path, "generate", "--prompts", file, "--model", flat_folder, "--steps", 1)
     file.write_text(table.format("a cat"), encoding="utf-8")
     videos = attach_prompts(list_videos(tmp_path / "outputs"), file)
-    assert [video.prompt for video in videos] == ["a dog", "a cat"]
-    assert "no unambiguous row" not in caplog.text
+    assert [video.prompt for video in videos] == ["a dog"]
 
     file.write_text("videoid,name\n1001,a dog, 4k\n1002,a cat, 4k\n", encoding="utf-8")
     videos = attach_prompts(list_videos(tmp_path / "outputs"), file)

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from collections.abc import Collection
+from dataclasses import replace
 from pathlib import Path
 from typing import Annotated, Any, Final
 
@@ -15,6 +17,7 @@ from demo_t2v.config.inference import get_inference_options, get_schema_options
 from demo_t2v.core.errors import CommandStopped, EvaluationError
 from demo_t2v.evaluation.benchmark_config import (
     FIXED,
+    OVERRIDABLE,
     BenchmarkConfig,
     find_benchmark_config,
     list_builtin_benchmarks,
@@ -61,7 +64,7 @@ def protocol(
         list[str] | None,
         typer.Argument(
             metavar="[KEY=VALUE]...",
-            help="Benchmark and generation settings, except out, format and infer_dataset.",
+            help="Benchmark and generation settings, except prompt, out, format and infer_dataset.",
             show_default=False,
         ),
     ] = None,
@@ -83,7 +86,7 @@ def protocol(
     """
     file = find_benchmark_config(source)
     benchmark_overrides, generation = split_overrides(overrides or [])
-    keys, flags = BenchmarkConfig.model_fields, collect_explicit_options(options, _OPTIONS)
+    keys, flags = OVERRIDABLE, collect_explicit_options(options, _OPTIONS)
     settings = load_benchmark_config(
         file, benchmark_overrides, {k: v for k, v in flags.items() if k in keys}
     )
@@ -101,9 +104,10 @@ def protocol(
             overwrite,
         )
     is_main = run.work.coordinator.is_main
+    announced: Collection[str] = ()
     if run.work.missing and is_main:
         with progress_bar("checking videos", len(run.real)) as bar:
-            run.run_preflight_checks(bar.advance)
+            announced = run.run_preflight_checks(bar.advance)
     run_workload(run.work, retries_overflow=run.work.config.dtype == "auto")
     if not is_main:
         return
@@ -125,7 +129,8 @@ def protocol(
     try:
         file_written = run.save(results)
     finally:  # print the scores even if the disk is full
-        print_tables(build_results_table(results))
+        shown = [m for m in results.metrics if m.figure or m.name not in announced]
+        print_tables(build_results_table(replace(results, metrics=shown)))
     typer.echo(file_written)
     if settings.name == "evalcrafter":
         typer.echo(f"demo-t2v: Videos for EvalCrafter: {run.export_numbered_videos()}", err=True)

@@ -88,6 +88,7 @@ def disentanglement(
         for name, cfg in configs.items()
     }
 
+    from demo_t2v.evaluation.result_files import check_output
     from demo_t2v.evaluation.synthetic.disentanglement import (
         PROMPT_MODES,
         VariantResult,
@@ -100,6 +101,8 @@ def disentanglement(
     from demo_t2v.inference.runner import Runner
     from demo_t2v.synthetic.dataset import find_model_dataset
 
+    if out is not None:
+        check_output(out, [model.folder for model in models.values()])
     resolved = {}
     for name, model in models.items():  # validate all variants before generating
         with prefix_errors(name):

@@ -55,11 +55,13 @@ def sensitivity(
     plot: Annotated[Path | None, typer.Option(metavar="FILE.png", help="Save a bar chart.")] = None,
 ) -> None:
     """Measure how sensitive text encoders are to nouns, verbs and other parts of speech."""
+    from demo_t2v.evaluation.result_files import check_output
     from demo_t2v.evaluation.word_lists import read_word_lists
 
     if plot is not None:
         check_png_path("--plot", plot)
     if out is not None:
+        check_output(out, [words, *(model or ()), *(clip or ())])
         check_writable(out)
     models = list(model or ([] if clip else [DEFAULT_MODEL]))
     name = words or _choose_word_lists(models)

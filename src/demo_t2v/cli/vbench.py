@@ -67,15 +67,17 @@ def import_(
     ] = None,
 ) -> None:
     """Convert VBench results to the `demo-t2v evaluate` format."""
-    from demo_t2v.evaluation.results import build_results_table, save_results
+    from demo_t2v.evaluation.result_files import check_output, replace_results
+    from demo_t2v.evaluation.results import build_results_table
     from demo_t2v.evaluation.vbench import read_export
     from demo_t2v.evaluation.vbench_results import import_scores
 
     if out is not None:
+        check_output(out, [*files, export])
         check_writable(out)
     results = import_scores(files, read_export(export) if export else None, vbench_version)
     try:
         if out is not None:
-            save_results(results, out)
+            replace_results(results, out)
     finally:  # print the scores even if the disk is full
         print_tables(build_results_table(results))

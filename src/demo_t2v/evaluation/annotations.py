@@ -12,13 +12,12 @@ from typing import Final
 from pydantic import BaseModel, ValidationError
 
 from demo_t2v.core.errors import EvaluationError, UserError
-from demo_t2v.core.messages import warn_once
 from demo_t2v.core.text_files import read_json
 from demo_t2v.data.file_types import strip_media_extension
 from demo_t2v.evaluation.benchmark_config import Benchmark
 from demo_t2v.evaluation.synthetic.prompts import list_prompts
 from demo_t2v.inference.jobs import PromptRow, check_prompt
-from demo_t2v.inference.prompt_files import is_webvid_row, read_prompt_records, read_prompts
+from demo_t2v.inference.prompt_files import is_webvid_row, read_prompt_records
 
 _MSR_VTT: Final = ("msr-vtt", "msr-vtt-2048")
 _EXPECTED_FILES: Final = {
@@ -131,17 +130,24 @@ def _read_msr_vtt(file: Path, protocol: Benchmark) -> BenchmarkPrompts | None:
     except (UserError, ValidationError):
         return None
     is_msr_vtt = protocol.name in _MSR_VTT
-    splits = sorted({video.split for video in annotations.videos} - {"test"})
-    if is_msr_vtt and splits:
-        warn_once(f"{file} lists videos outside the test split ({', '.join(splits)}).")
-    ids = [*dict.fromkeys(video.video_id for video in annotations.videos)]
+    ids = [
+        *dict.fromkeys(
+            v.video_id for v in annotations.videos if v.split == "test" or not is_msr_vtt
+        )
+    ]
+    if is_msr_vtt and not ids:
+        raise _make_error(protocol, f"{file} has no videos of the test split.")
+    excluded = {video.video_id for video in annotations.videos} - {*ids}
+    sentences = [item for item in annotations.sentences if item.video_id not in excluded]
     is_unrestricted = protocol.num_prompts is None and protocol.subset is None
-    if is_unrestricted or protocol.num_prompts == len(annotations.sentences):  # keep every caption
+    if is_unrestricted or protocol.num_prompts == len(sentences):  # keep every caption
         if not is_msr_vtt:
             return None
-        return BenchmarkPrompts(read_prompts(file), ids, selects_videos=True)
+        records = read_prompt_records(file)
+        kept = [row for row, record in records if record.cells[1] not in excluded]
+        return BenchmarkPrompts(kept, ids, selects_videos=True)
     captions = defaultdict(list)
-    for sentence in annotations.sentences:
+    for sentence in sentences:
         captions[sentence.video_id].append(sentence.caption)
     rows = []
     for video_id in ids:

@@ -15,7 +15,7 @@ from demo_t2v.core.base_paths import ASSETS_FOLDER
 from demo_t2v.core.errors import ConfigError, EvaluationError
 from demo_t2v.core.limits import MAX_FRAMES
 
-FIXED: Final = frozenset(("infer_dataset", "out", "seed", "num_frames", "fps", "format"))
+FIXED: Final = frozenset(("prompt", "infer_dataset", "out", "seed", "num_frames", "fps", "format"))
 """`InferenceConfig` options that are controlled by the benchmark config."""
 _Count = Annotated[int, Field(ge=1)]
 _OptionalName = Annotated[PathOrName | None, BeforeValidator(none_if_off)]
@@ -77,6 +77,11 @@ class Benchmark(StrictConfig):
             default="set by the benchmark",
         ),
     ] = 8
+    negative_prompt: str | None = None
+    """Negative prompt for all DEMO-type models, instead of each model's default.
+
+    Wan and LTX keep their own. `--negative` overrides the prompt for any model.
+    """
     consecutive_frames: bool = False
     """Use the first frames of each real video as they are stored, instead of sampling at `fps`."""
     resolution: Annotated[
@@ -154,6 +159,10 @@ class BenchmarkConfig(FeatureExtractorConfig, Benchmark):
         return {key: value for key, value in current.items() if value != original[key]}
 
 
+OVERRIDABLE: Final = BenchmarkConfig.model_fields.keys() - {"negative_prompt"}
+"""The keys whose overrides change the benchmark. Any other override is a generation option."""
+
+
 def list_builtin_benchmarks() -> dict[str, Path]:
     """Map the names of the built-in benchmarks to their files.
 
@@ -206,7 +215,7 @@ def split_overrides(overrides: Iterable[str]) -> tuple[list[str], list[str]]:
     for override in overrides:
         key = override.partition("=")[0].strip().partition(".")[0]
         (name, *_), _ = canonicalize_keys({key: [None, None]}, InferenceConfig)
-        if name not in InferenceConfig.model_fields or key in BenchmarkConfig.model_fields:
+        if name not in InferenceConfig.model_fields or key in OVERRIDABLE:
             benchmark.append(override)
         elif name in FIXED:
             keys = ", ".join(BenchmarkConfig.model_fields)

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
-from pathlib import PureWindowsPath
 from typing import Any, Final
 
 from demo_t2v.config.inference import (
@@ -11,6 +10,7 @@ from demo_t2v.config.inference import (
     IMPLIED_SETTINGS,
     TRANSFORMERS,
 )
+from demo_t2v.core.file_names import get_public_name
 from demo_t2v.evaluation.record_types import is_expected_setting
 from demo_t2v.inference.records import (
     DEMO_FAMILY,
@@ -75,13 +75,10 @@ def apply_video_settings(requested: Mapping[str, Any], records: Sequence[Record]
 
 
 def shorten_source(source: Any) -> Any:
-    """Reduce a path or URL of any system, or each one in a list, to its last component."""
+    """Return the public name of a path or URL, or of each one in a list."""
     if isinstance(source, list):
         return [shorten_source(item) for item in source]
-    if not isinstance(source, str):
-        return source
-    path = source.partition("?")[0] if "://" in source else source  # a query may hold a token
-    return PureWindowsPath(path).name
+    return get_public_name(source) if isinstance(source, str) else source
 
 
 def read_video_settings(record: Record) -> dict[str, Any]:

@@ -50,6 +50,8 @@ class MeasuredVideo(Mapping[str, Any]):
     width: int = 0
     fps: float = 0.0
     seed: int | None = None
+    motion: str | None = None
+    """The motion prompt of the video's row in the prompt file."""
     findings: Mapping[str, MetricOutput] = field(default_factory=dict)
     """The outputs, keyed by metric name.
 
@@ -60,8 +62,7 @@ class MeasuredVideo(Mapping[str, Any]):
     @cached_property
     def _values(self) -> dict[str, Any]:
         values = {k: v for k, v in vars(self).items() if k not in ("findings", "design")}
-        if self.seed is None:
-            del values["seed"]
+        values = {key: value for key, value in values.items() if value is not None}
         for metric, finding in self.findings.items():
             values[metric] = finding.value
             values |= {f"{metric}, {name}": value for name, value in finding.further.items()}

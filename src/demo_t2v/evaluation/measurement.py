@@ -42,7 +42,7 @@ def compute_metrics(
     settings: Mapping[str, Any] | None = None,
     not_computed: Sequence[MetricResult] = (),
     processes: int = 1,
-    on_video: Callable[[], None] | None = None,
+    on_video: Callable[[], object] | None = None,
     design: BenchmarkDesign | None = None,
 ) -> EvaluationResults:
     """Compute all metrics on `videos`.
@@ -114,7 +114,7 @@ def compute_metrics(
         [row.as_json() for row in rows],
         versions,
         folder=os.path.abspath(folder) if folder else "",  # noqa: PTH100 (keeps links)
-        real_sha256=_hash_videos(real) if real else "",
+        real_sha256=hash_videos(real) if real else "",
     )
 
 
@@ -122,13 +122,12 @@ def check_videos(
     metrics: Sequence[Metric],
     videos: Iterable[VideoSource],
     sampling: ClipSamplingConfig | None = None,
-    on_video: Callable[[], None] | None = None,
-    on_clip: Callable[[VideoClip], None] | None = None,
+    on_video: Callable[[], object] | None = None,
 ) -> dict[str, float]:
     """Decode every video and raise an EvaluationError that names all corrupt or short ones.
 
     Decoding is much faster than evaluation, so this check finds unusable files early. Returns the
-    frame rate at which each video is read, by its label. `on_clip` receives each usable clip.
+    frame rate at which each video is read, by its label.
     """
     rates = {}
     problems: dict[str, str] = {}
@@ -139,8 +138,6 @@ def check_videos(
             problems[video.label] = str(error)
         else:
             rates[video.label] = clip.fps
-            if on_clip:
-                on_clip(clip)
         if on_video:
             on_video()
     if not problems:
@@ -205,6 +202,7 @@ def _aggregate_metric(
     return MetricResult(metric.name, estimate, metric.depends_on, problem, metric.better, option)
 
 
-def _hash_videos(videos: Sequence[VideoSource]) -> str:
+def hash_videos(videos: Sequence[VideoSource]) -> str:
+    """Return a hash of the videos' contents, which does not depend on their order."""
     hashes = sorted(video.sha256 for video in videos)
     return hashlib.sha256("".join(hashes).encode()).hexdigest()

@@ -19,8 +19,8 @@ from huggingface_hub import EvalResult, ModelCardData
 from demo_t2v.config import load
 from demo_t2v.core.atomic_io import atomic_write
 from demo_t2v.core.errors import EvaluationError
-from demo_t2v.core.messages import warn_once
 from demo_t2v.core.run_folder import MODEL_INDEX, RunFolder
+from demo_t2v.core.shell import join_command
 from demo_t2v.evaluation.statistics import Proportion
 from demo_t2v.evaluation.synthetic.score import PAIRS, ScoreReport, compute_accuracies, read_report
 from demo_t2v.evaluation.templates import render_template
@@ -38,7 +38,6 @@ from demo_t2v.weights.memory import read_component_infos
 from demo_t2v.weights.model import ModelInfo
 from demo_t2v.weights.model_folder import (
     BUILT_IN,
-    MODEL_FILES,
     WEIGHT_NAME,
     list_component_weight_files,
 )
@@ -49,7 +48,7 @@ SAMPLES: Final = "samples.png"
 MAX_SAMPLES: Final = 8
 _FILE_SETTINGS: Final = ("lora", "motion_word", "image", "transformer", "transformer_2")
 """The generation settings that may be local paths."""
-_ABSOLUTE_PATH: Final = re.compile(r"[/\\]|~[\w.-]*[/\\]|[A-Za-z]:[/\\]|file:/")
+_LOCAL_PATH: Final = re.compile(r"[/\\]|(~[\w.-]*|\.\.)[/\\]|[A-Za-z]:[/\\]|file:/")
 
 
 @dataclass(frozen=True)
@@ -125,7 +124,7 @@ def _describe_model(folder: Path, info: ModelCardInfo) -> dict[str, Any]:
         )
     report = read_report(info.scores) if info.scores else None
     if info.scores and report:
-        _warn_about_other_model(info.scores, report, model)
+        _check_scored_model(info.scores, report, model)
     networks = read_component_infos(folder)
     dataset = find_model_dataset(folder) if report else None
     return {
@@ -158,10 +157,6 @@ def _describe_lora(lora: LoraInfo, info: ModelCardInfo) -> dict[str, Any]:
     if lora.file.name != WEIGHT_NAME:
         source += f"/{lora.file.name}"
     options = ["--model", base, "--lora", source, *lora.list_generate_options()]
-    recipe = _read_recipe(info.recipe) if info.recipe else {}
-    datasets = recipe.get("train_dataset", [])
-    for dataset in datasets if isinstance(datasets, list) else [datasets]:
-        dataset.pop("args", None)  # any of them may be a path
     return {
         "metadata": build_front_matter(replace(info, base_model=hub_base), None, is_adapter=True),
         "name": (
@@ -174,7 +169,7 @@ def _describe_lora(lora: LoraInfo, info: ModelCardInfo) -> dict[str, Any]:
         "shows_python": lora.base is not None and base not in OFFICIAL_REPOSITORIES,
         "command": f'demo-t2v generate "your prompt" {shlex.join(options)}',
         "samples": _find_samples(lora.file, info.samples, of_lora=True) if info.samples else [],
-        "recipe": recipe,
+        "recipe": info.recipe and _read_recipe(info.recipe),
     }
 
 
@@ -225,18 +220,18 @@ def _list_scores(
     ]
 
 
-def _warn_about_other_model(file: Path, report: ScoreReport, model: ModelInfo) -> None:
-    """Warn if the scores in `file` record another fingerprint than the model's."""
-    hashed = (path for pattern in MODEL_FILES for path in model.folder.glob(pattern))
-    if file.resolve() in map(Path.resolve, hashed):  # saving the scores changed the fingerprint
-        return
-    for subject in report.subjects:
-        scored = subject.settings.get("model_hash")
-        if subject.role == "model" and isinstance(scored, str) and scored != model.fingerprint:
-            warn_once(
-                f"{file} has the scores of other model files than those in {model.folder}. Unless "
-                "you scored a checkpoint or converted copy with the same weights, run `demo-t2v "
-                "evaluate synthetic` with this folder as --model, and write the card again."
+def _check_scored_model(file: Path, report: ScoreReport, model: ModelInfo) -> None:
+    """Raise EvaluationError if the scores in `file` are those of other weights, or of a LoRA."""
+    accepted = {model.fingerprint}
+    if file.resolve().parent.parent == model.folder.resolve():  # the file changed the fingerprint
+        accepted.add(compute_fingerprint(model.folder, replaced=[file.resolve().parent.name]))
+    for settings in (subject.settings for subject in report.subjects if subject.role == "model"):
+        scored = settings.get("model_hash")
+        if settings.get("lora") or (isinstance(scored, str) and scored not in accepted):
+            command = ["demo-t2v", "evaluate", "synthetic", "--model", str(model.folder)]
+            raise EvaluationError(
+                f"{file} has the scores of other weights than those in {model.folder}. Run "
+                f"`{join_command([*command, '--out', str(file)])}`, or remove --scores."
             )
 
 
@@ -294,10 +289,12 @@ def _remove_paths(settings: Any) -> Any:
     if isinstance(settings, tuple | list):
         return [_remove_paths(value) for value in settings if not _is_path(value)]
     if isinstance(settings, dict):
-        return {str(k): _remove_paths(v) for k, v in settings.items() if not _is_path(v)}
+        return {  # any of a custom dataset's `args` may be a path
+            str(k): _remove_paths(v) for k, v in settings.items() if k != "args" and not _is_path(v)
+        }
     return settings
 
 
 def _is_path(value: object) -> bool:
-    """Return True for a path. In a custom dataset's `args`, paths are plain strings."""
-    return isinstance(value, Path) or (isinstance(value, str) and bool(_ABSOLUTE_PATH.match(value)))
+    """Return True for a path. Options that also accept names store paths as strings."""
+    return isinstance(value, Path) or (isinstance(value, str) and bool(_LOCAL_PATH.match(value)))

@@ -3,17 +3,23 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
+from pathlib import Path
 
 from demo_t2v.core.errors import EvaluationError
 from demo_t2v.core.messages import format_examples, warn_once
 from demo_t2v.evaluation.annotations import BenchmarkPrompts, get_video_id
 from demo_t2v.evaluation.benchmark_config import Benchmark
+from demo_t2v.evaluation.benchmark_folder import NUMBERED_SUFFIX
 from demo_t2v.evaluation.measured_video import BenchmarkDesign
 from demo_t2v.evaluation.videos import VideoSource, list_videos
 
 
-def list_real_videos(protocol: Benchmark, prompts: BenchmarkPrompts) -> list[VideoSource]:
-    """List the videos that an annotation file names, or all videos for any other prompt file.
+def list_real_videos(
+    protocol: Benchmark, prompts: BenchmarkPrompts, out: Path
+) -> list[VideoSource]:
+    """List the videos that the prompt file names, or all videos if it names none.
+
+    If the benchmark's folder `out` lies among the real videos, its own videos are left out.
 
     Raises EvaluationError if the config is invalid or the folder has none of these videos.
     """
@@ -28,18 +34,25 @@ def list_real_videos(protocol: Benchmark, prompts: BenchmarkPrompts) -> list[Vid
             f"The path to the real videos, {protocol.real}, is not a folder. Pass real=FOLDER, or "
             "real=none to skip the metrics that need real videos."
         )
-    videos = list_videos(protocol.real)
+    videos, out = list_videos(protocol.real), out.resolve()
+    if out.is_relative_to(protocol.real.resolve()):
+        videos = [video for video in videos if not _is_output(video, out)]
     if prompts.selects_videos:
         return _select_named_videos(protocol, videos, prompts.video_ids)
     ids = {get_video_id(name) for name in prompts.video_ids}
-    others = [video.name for video in videos if video.id not in ids]
-    if 0 < len(others) < len(videos):
+    named = [video for video in videos if video.id in ids] or videos
+    if len(named) < len(videos):
         warn_once(
-            f"{protocol.prompts} does not name {len(others):,} of the {len(videos):,} real videos "
-            f"in {protocol.real} ({format_examples(others)}). They count toward FID, KID and FVD, "
-            "so move them out of the folder if they belong to another split."
+            f"Using the {len(named):,} of {len(videos):,} real videos in {protocol.real} that "
+            f"{protocol.prompts} names."
         )
-    return videos
+    return named
+
+
+def _is_output(video: VideoSource, out: Path) -> bool:
+    """Return True for a video that a benchmark wrote into `out`, which is a resolved path."""
+    folder = Path(video.label).parent.resolve()
+    return folder.parent == out and (video.is_generated or folder.name.endswith(NUMBERED_SUFFIX))
 
 
 def build_design(

@@ -57,11 +57,6 @@ class MetricResult:
     missing_option: str = ""
     """The flag, such as `--real`, without which the metric could not be computed."""
 
-    @property
-    def short_reason(self) -> str:
-        """The advice to pass the missing option, or else the full reason in `not_computed`."""
-        return f"Pass {self.missing_option}." if self.missing_option else self.not_computed
-
 
 @dataclass(frozen=True)
 class EvaluationResults:
@@ -115,11 +110,6 @@ def get_package_versions() -> dict[str, str]:
         with suppress(PackageNotFoundError):
             versions[name] = version(name)
     return versions
-
-
-def get_folder_display_name(folder: Path) -> str:
-    """Return a folder's display name. Absolute paths are shortened to hide any username."""
-    return (folder.is_absolute() and folder.name) or str(folder)
 
 
 def write_json(tree: Any, file: Path) -> None:
@@ -194,11 +184,15 @@ def format_key(key: str) -> str:
     return metric + comma + _LABELS.get(name, name)
 
 
-def list_missing_metrics(metrics: Iterable[MetricResult]) -> list[str]:
-    """List the metrics that have no value, grouped by reason."""
-    return group_notes_by_text(
-        (metric.name, metric.short_reason) for metric in metrics if not metric.figure
+def describe_missing_metrics(metrics: Iterable[MetricResult]) -> str:
+    """Say in one line which metrics have no value and why, or return "" if all have one."""
+    missing = [metric for metric in metrics if not metric.figure]
+    reasons = group_notes_by_text(
+        (metric.name, metric.not_computed) for metric in missing if not metric.missing_option
     )
+    if options := dict.fromkeys(filter(None, (metric.missing_option for metric in missing))):
+        reasons.insert(0, f"the metrics of {', '.join(options)}.")
+    return f"Not computed: {' '.join(reasons)}" if reasons else ""
 
 
 def drop_rounding_error(value: float) -> float:
@@ -213,7 +207,7 @@ def _format_value(value: float) -> str:
 def build_results_table(results: EvaluationResults) -> Group:
     """Build a console table with each metric's value, 95% interval, video count and notes.
 
-    Metrics that were not computed are listed below the table, grouped by reason.
+    Metrics that were not computed take one line below the table.
     """
     table = Table("metric", "value", "95% CI", "videos", "notes", title=results.subject)
     for metric in results.metrics:
@@ -226,9 +220,10 @@ def build_results_table(results: EvaluationResults) -> Group:
         notes += [f"{format_key(k)}: {_format_value(v)}" for k, v in estimate.extra.items()]
         notes += estimate.notes
         table.add_row(metric.name, value, interval, str(estimate.count), "; ".join(notes))
-    missing = list_missing_metrics(results.metrics)
-    if not missing:
-        return Group(table)
-    lines = "\n- ".join(["Not computed:", *missing])
-    # Disable wrapping so that URLs can be copied.
-    return Group(table, Text(lines, overflow="ignore", no_wrap=True))
+    return Group(table, *format_missing_metrics(results.metrics))
+
+
+def format_missing_metrics(metrics: Iterable[MetricResult]) -> list[Text]:
+    """Return `describe_missing_metrics` as a console line that does not wrap, if there is one."""
+    line = describe_missing_metrics(metrics)
+    return [Text(line, overflow="ignore", no_wrap=True)] if line else []

@@ -25,7 +25,6 @@ from demo_t2v.core.errors import EvaluationError
 from demo_t2v.core.messages import quote_value
 from demo_t2v.evaluation.errors import convert_read_errors
 from demo_t2v.evaluation.generation_settings import apply_video_settings, build_family_setting
-from demo_t2v.evaluation.mixed_videos import warn_about_mixed_videos
 from demo_t2v.evaluation.results import read_json, write_json
 from demo_t2v.evaluation.templates import render_template
 from demo_t2v.evaluation.videos import FLOAT32_RETRY, VideoSource, check_min_frames
@@ -193,11 +192,6 @@ def export_videos(
     entries = _read_manifest_entries(folder)
     records = [entry for _, entry in entries]
     settings = apply_video_settings(_find_common_settings(records, folder / MANIFEST), records)
-    sources = (
-        VideoSource(r["file"], folder / r["file"], r["prompt"], str(r.get("id")), record=r)
-        for r in records
-    )
-    warn_about_mixed_videos(folder, sources)  # a row of the prompt file may have been edited
     coverage = (
         suite.compute_coverage(Counter(entry["prompt"] for _, entry in entries)) if suite else {}
     )
@@ -303,7 +297,7 @@ def _export_video(
             f"VBench requires MP4 files, but got {path}. Generate the videos in a new folder with "
             "`demo-t2v generate ... --format mp4 --out FOLDER`."
         )
-    video = VideoSource(name, path, prompt, seed=entry["seed"])
+    video = VideoSource(name, path, prompt, seed=entry["seed"], record=entry)
     clip = video.read()
     check_min_frames(clip, 2)
     if entry.get("sha256") not in (None, video.sha256):

@@ -12,11 +12,11 @@ from typing import Any, Final
 import numpy as np
 
 from demo_t2v.core.errors import EvaluationError
+from demo_t2v.core.file_names import get_public_name
 from demo_t2v.core.messages import quote_value
 from demo_t2v.evaluation.results import (
     EvaluationResults,
     MetricResult,
-    get_folder_display_name,
     read_json,
 )
 from demo_t2v.evaluation.statistics import Estimate, Proportion, estimate_mean
@@ -127,7 +127,7 @@ def import_scores(
     in_order = [metrics[dimension] for dimension in DIMENSIONS if dimension in metrics]
     measured = in_order, [*rows.values()], versions
     if export is None:
-        return EvaluationResults(str(files[0]), "", {}, *measured)
+        return EvaluationResults(get_public_name(files[0].as_posix()), "", {}, *measured)
     provenance = {"model": export.model, "fingerprint": export.model_hash}
     settings = {**provenance, "generation": export.settings}
     if export.family:
@@ -135,7 +135,7 @@ def import_scores(
     if ENCODING in export.settings:
         settings[ENCODING] = export.settings[ENCODING]
     return EvaluationResults(
-        get_folder_display_name(Path(export.folder)), "", settings, *measured, folder=export.folder
+        get_public_name(export.folder), "", settings, *measured, folder=export.folder
     )
 
 

@@ -3,11 +3,10 @@
 from __future__ import annotations
 
 import logging
-import posixpath
 from collections import Counter, defaultdict
 from collections.abc import Mapping, Sequence
 from dataclasses import replace
-from pathlib import Path, PureWindowsPath
+from pathlib import Path
 
 from demo_t2v.core.errors import ClipError, UserError
 from demo_t2v.core.messages import format_examples, quote_value
@@ -22,11 +21,11 @@ from demo_t2v.data.pairing import (
 from demo_t2v.data.pairing.pairs import SeveralTablesError
 from demo_t2v.data.pairing.tables import RowReader, collect_columns, read_records
 from demo_t2v.data.tables import Record
+from demo_t2v.evaluation.current_rows import match_named_files, select_current_videos
 from demo_t2v.evaluation.videos import VideoSource
 from demo_t2v.inference.jobs import STDIN_PATH, PromptRow
 from demo_t2v.inference.manifest import MANIFEST
 from demo_t2v.inference.prompt_files import is_webvid_row, read_prompt_records
-from demo_t2v.inference.upgrades import convert_float_id
 
 _Rows = list[tuple[PromptRow, Record]]
 _log = logging.getLogger(__name__)
@@ -37,8 +36,8 @@ def attach_prompts(
 ) -> list[VideoSource]:
     """Return the videos with their prompts, and log how the prompts were assigned.
 
-    Videos created by `generate` are matched to prompts by their manifest ID. The remaining videos
-    are matched with `pair_videos`, and then by their recorded prompts.
+    A video whose prompt is recorded is kept only if `file` still has its row, or names its file.
+    The remaining videos are matched with `pair_videos`.
 
     Args:
         videos: The result of `list_videos`.
@@ -57,12 +56,7 @@ def attach_prompts(
         )
     else:
         prompts = _read_prompts(folder, videos, file, options)
-        if kept := [video.name for video in videos if video.prompt and video.name not in prompts]:
-            _log.warning(
-                "%s has no unambiguous row for %d of %d videos (%s), so their recorded prompts are "
-                "used. List them in a table with a `file_name` column.",
-                *(file, len(kept), len(videos), format_examples(kept)),
-            )
+        videos = _drop_unlisted_videos(folder, videos, file, prompts)
     videos = [replace(video, prompt=prompts.get(video.name, video.prompt)) for video in videos]
     if (file or prompts) and (missing := [video.name for video in videos if not video.prompt]):
         _log.warning(
@@ -87,6 +81,25 @@ def _find_captions(folder: Path, names: Sequence[str], options: PairingOptions) 
         return {}
 
 
+def _drop_unlisted_videos(
+    folder: Path, videos: Sequence[VideoSource], file: Path, prompts: Mapping[str, str]
+) -> list[VideoSource]:
+    """Drop the videos whose recorded prompts are in no row. Raises AmbiguityError if all are."""
+    names = [video.name for video in videos if video.prompt and video.name not in prompts]
+    if len(names) == len(videos):
+        raise AmbiguityError(
+            f"No row of {file} generated a video in {folder}. For example, {names[0]} has the "
+            f"prompt {quote_value(videos[0].prompt)}. To use the recorded prompts, remove "
+            "--prompts. To replace them, list the videos in a `file_name` column."
+        )
+    if names:
+        _log.warning(
+            "Skipping the videos that no current row of %s generated (%d of %d: %s).",
+            *(file, len(names), len(videos), format_examples(names)),
+        )
+    return [video for video in videos if video.name in prompts or not video.prompt]
+
+
 def _read_prompts(
     folder: Path, videos: Sequence[VideoSource], file: Path, options: PairingOptions
 ) -> dict[str, str]:
@@ -97,97 +110,59 @@ def _read_prompts(
         if file == STDIN_PATH:
             raise
         try:
-            return _select_first_prompts(
-                pair_videos(folder, file, options, clips=[video.name for video in videos])
-            )
+            pairing = pair_videos(folder, file, options, clips=[video.name for video in videos])
         except AmbiguityError:
             raise
         except ClipError:
             raise error from None
-    by_id = {row[0]: row[1] for row, _ in rows}
-    prompts = _match_ids(videos, by_id) if options == PairingOptions() else {}
-    _log_matches(f"{file} by the IDs in {MANIFEST}", prompts)
-    _check_changed_prompts(videos, file, rows, prompts)
-    if not (videos := [video for video in videos if video.name not in prompts]):
-        return prompts
+        return _select_reliable_prompts(pairing, videos, options)
+    prompts: dict[str, str] = {}
+    if options == PairingOptions():
+        prompts = _match_recorded_videos([video for video in videos if video.prompt], file, rows)
+        if not (videos := [video for video in videos if not video.prompt]):
+            return prompts
     if options.caption_column:
         records = list(read_records(file, options))
         captions = _map_prompts_to_captions(videos, file, records, options)
     else:
         records = [_replace_with_cleaned_cells(*row) for row in rows]
-        captions = {prompt: prompt for prompt in by_id.values()}
+        captions = {row[1]: row[1] for row, _ in rows}
         if header := records[0].header:
             options = replace(options, caption_column=header[records[0].indices[0] or 0])
-    are_repeats = all(video.prompt and video.id == videos[0].id for video in videos)
     names = [video.name for video in videos]
     try:
         pairing = pair_videos(folder, file, options, clips=names, records=records)
     except AmbiguityError:  # repeat numbers look like row numbers that start at 0 or at 1
-        if not are_repeats or any(video.prompt not in captions for video in videos):
+        if any(video.prompt not in captions for video in videos):
             raise
     else:
-        if not (are_repeats and pairing.is_by_number and options.first_number is None):
-            prompts |= _select_first_prompts(pairing)
+        prompts |= _select_reliable_prompts(pairing, videos, options)
     remaining = [video for video in videos if video.name not in prompts]
     recorded = {v.name: captions[v.prompt] for v in remaining if v.prompt in captions}
     _log_matches(f"{file} by the prompts in {MANIFEST}", recorded)
     return prompts | recorded
 
 
-def _match_ids(videos: Sequence[VideoSource], by_id: Mapping[str, str]) -> dict[str, str]:
-    """Map the names of generated videos to the prompts that their manifest IDs select.
-
-    A numeric ID may be a row number of another file, or the 1 that every single prompt gets. Such
-    an ID does not replace a recorded prompt if other prompts in the video's folder have the same
-    ID, or if one of that folder's prompts has moved to another ID in `by_id`.
-    """
-    generated = [video for video in videos if video.prompt or video.id != _get_stem(video.name)]
-    selected = {v.name: by_id.get(v.id) or by_id.get(convert_float_id(v.id)) for v in generated}
-    ids = defaultdict(list)
-    for key, text in by_id.items():
-        ids[text].append(key)
-    recorded: dict[tuple[str, str], set[str]] = defaultdict(set)
-    for video in generated:
-        recorded[posixpath.dirname(video.name), video.id].add(video.prompt)
-    renumbered = set()
-    for video in (video for video in generated if video.prompt != selected[video.name]):
-        folder = posixpath.dirname(video.name)
-        if any(video.prompt not in recorded[folder, key] for key in ids[video.prompt]):
-            renumbered.add(folder)
-    prompts = {}
-    for video in generated:
-        folder = posixpath.dirname(video.name)
-        is_reliable = folder not in renumbered and len(recorded[folder, video.id]) == 1
-        prompt = selected[video.name]
-        if prompt and (is_reliable or prompt == video.prompt or not video.id.isdecimal()):
-            prompts[video.name] = prompt
-    return prompts
+def _match_recorded_videos(
+    videos: Sequence[VideoSource], file: Path, rows: _Rows
+) -> dict[str, str]:
+    """Map the names of videos with recorded prompts to their prompts in the file's current rows."""
+    named = match_named_files(videos, rows)
+    _log_matches(f"{file} by file name", named)
+    others = [video for video in videos if video.name not in named]
+    current = select_current_videos(others, [row for row, _ in rows])
+    return named | {video.name: video.prompt for video in current}
 
 
-def _check_changed_prompts(
-    videos: Sequence[VideoSource], file: Path, rows: _Rows, prompts: Mapping[str, str]
-) -> None:
-    """Warn if `prompts` replace recorded prompts, unless their rows name the video files.
-
-    Raises AmbiguityError if only the position of a row ties it to such a video.
-    """
-    matched = [video for video in videos if video.prompt and video.name in prompts]
-    changed = [video for video in matched if prompts[video.name].split() != video.prompt.split()]
-    cells = [(row[1], str(cell)) for row, record in rows if changed for cell in record.values]
-    named = {(prompt, PureWindowsPath(cell.strip()).name) for prompt, cell in cells}
-    changed = [v for v in changed if (prompts[v.name], Path(v.name).name) not in named]
-    numbered = {row[0] for row, _ in rows if row.is_numbered}
-    if not changed:
-        return
-    video = next((video for video in changed if video.id in numbered), changed[0])
-    problem = (
-        f"{file} changes the prompts of {len(changed)} of {len(videos)} videos. For example, "
-        f"{video.name} was generated with {quote_value(video.prompt)}, but its row has "
-        f"{quote_value(prompts[video.name])}. To use the recorded prompts, remove --prompts."
-    )
-    if video.id in numbered:
-        raise AmbiguityError(f"{problem} To replace them, add an `id` or `file_name` column.")
-    _log.warning("%s", problem)
+def _select_reliable_prompts(
+    pairing: PairingResult, videos: Sequence[VideoSource], options: PairingOptions
+) -> dict[str, str]:
+    """Return the paired prompts. A row's position alone never replaces a recorded prompt."""
+    prompts = _select_first_prompts(pairing)
+    if not pairing.is_by_number or options.first_number is not None:
+        return prompts
+    recorded = {video.name: video.prompt for video in videos if video.prompt}
+    return {name: text for name, text in prompts.items() if recorded.get(name, text) == text}
 
 
 def _map_prompts_to_captions(

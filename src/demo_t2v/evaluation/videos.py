@@ -28,7 +28,7 @@ from demo_t2v.evaluation.measured_video import MeasuredVideo
 from demo_t2v.evaluation.pauses import read_with_pauses
 from demo_t2v.inference.grid import is_contact_sheet
 from demo_t2v.inference.manifest import read_manifest
-from demo_t2v.inference.records import ENCODING, VideoRecord
+from demo_t2v.inference.records import ENCODING, VideoRecord, join_timeline, normalize_text
 
 IMAGE_FOLDER_FPS: Final = 8.0
 """Frame rate assumed for image folders without a manifest. Matches the `generate` default."""
@@ -80,6 +80,20 @@ class VideoSource:
         path = self.source
         return path.parents[self.name.count("/")] if isinstance(path, Path) else None
 
+    @property
+    def is_generated(self) -> bool:
+        """Whether the video has a complete record that `demo-t2v generate` wrote."""
+        has_hashes = self.record.keys() >= {"model_hash", "settings_hash"}
+        return has_hashes and "format" in self.record.get("settings", {})
+
+    @property
+    def own_motion(self) -> str | None:
+        """The motion prompt of the video's row, or None if it has none or only the command's."""
+        settings = self.record.get("settings", {})
+        motion = join_timeline(None, self.record.get("motion"))
+        shared = join_timeline(settings.get("motion"), settings.get("motion_prompt"))
+        return normalize_text(motion) if motion and motion != shared else None
+
     @cached_property
     def sha256(self) -> str:
         """The SHA-256 of the video's content. Raises OSError if the file is unreadable."""
@@ -105,7 +119,7 @@ class VideoSource:
         """Build the metadata to record in the results for this video and its decoded clip."""
         frames, height, width, _ = clip.frames.shape
         metadata = self.name, self.prompt, self.sha256
-        return MeasuredVideo(*metadata, frames, height, width, clip.fps, self.seed)
+        return MeasuredVideo(*metadata, frames, height, width, clip.fps, self.seed, self.own_motion)
 
 
 def find_common_model(videos: Iterable[VideoSource]) -> str:

@@ -2,20 +2,18 @@
 
 from __future__ import annotations
 
-import re
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Final
 
-from demo_t2v.core.file_names import compute_short_hash
+from demo_t2v.core.file_names import compute_short_hash, get_public_name
 from demo_t2v.core.messages import truncate_text
-from demo_t2v.evaluation.generation_settings import NEGATIVE_PROMPT, shorten_source
+from demo_t2v.evaluation.generation_settings import NEGATIVE_PROMPT
 from demo_t2v.evaluation.report.setting_notes import read_settings
 from demo_t2v.evaluation.results import EvaluationResults, format_subject
 
 _MAX_PROMPT_IN_NAME: Final = 20
-_ABSOLUTE_PATH: Final = re.compile(r"^([A-Za-z]:)?[\\/]|://")
 
 
 @dataclass(frozen=True)
@@ -23,20 +21,21 @@ class Column(EvaluationResults):
     """The results in one column of a report, whose header is `subject`."""
 
     short_name: str = ""
-    """The header without options and absolute paths. Several columns can share a short name."""
+    """The header without options. Several columns can share a short name."""
 
 
 def name_columns(columns: Sequence[tuple[Path, EvaluationResults]]) -> list[Column]:
     """Name the columns. If two have the same name, the model hash or file name is appended."""
     shortened = _shorten_negative_prompts([results for _, results in columns])
     named = []
-    for (file, _), results in zip(columns, shortened, strict=True):
-        suffix = _select_suffix(file, results, shortened)
+    names = [get_public_name(file.as_posix()) for file, _ in columns]
+    keys = [(name, item.subject) for name, item in zip(names, shortened, strict=True)]
+    for number, (key, results) in enumerate(zip(keys, shortened, strict=True), 1):
+        source = key[0] if keys.count(key) == 1 else f"column {number}"
+        suffix = _select_suffix(source, results, shortened)
         subject = f"{results.subject} ({suffix})" if suffix else results.subject
         name, options = results.split_subject()
         short_name = name if options else subject
-        if _ABSOLUTE_PATH.search(name) or (not options and _ABSOLUTE_PATH.search(suffix)):
-            short_name = shorten_source(name)
         named.append(Column(**vars(replace(results, subject=subject)), short_name=short_name))
     return named
 
@@ -72,7 +71,7 @@ def _shorten_negative_prompts(results: Sequence[EvaluationResults]) -> list[Eval
 
 
 def _select_suffix(
-    file: Path, results: EvaluationResults, all_results: Sequence[EvaluationResults]
+    name: str, results: EvaluationResults, all_results: Sequence[EvaluationResults]
 ) -> str:
     """Return the text that distinguishes columns of the same name, or "" if the name is unique."""
     fingerprints = [
@@ -83,4 +82,4 @@ def _select_suffix(
     if len(fingerprints) == 1:
         return ""
     distinct = None not in fingerprints and len({*fingerprints}) == len(fingerprints)
-    return str(results.settings["fingerprint"][:8] if distinct else file)
+    return str(results.settings["fingerprint"][:8] if distinct else name)

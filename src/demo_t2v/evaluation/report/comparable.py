@@ -95,7 +95,34 @@ def describe_settings_mismatch(one: EvaluationResults, other: EvaluationResults)
                     f"Mismatch in {name} ({_format_truncated(actual)} vs. "
                     f"{_format_truncated(reference)}). {remedy}"
                 )
+    return _describe_row_mismatch(one, other)
+
+
+def _describe_row_mismatch(one: EvaluationResults, other: EvaluationResults) -> str:
+    """Describe a difference between prompt files with the same prompts, or return ""."""
+    hashes = [item.settings.get("prompts_sha256") for item in (one, other)]
+    if all(isinstance(digest, str) for digest in hashes) and hashes[0] != hashes[1]:
+        return (
+            "Mismatch in the prompt files, for example in their motion column, IDs or order. "
+            "Run the benchmark for both with the same file."
+        )
+    expected, found = _list_motions(one), _list_motions(other)
+    for prompt, motions in found.items():
+        if motions != expected.get(prompt, motions):
+            return (
+                f"Mismatch in the motion prompts of {_format_truncated(prompt)}. Generate both "
+                "with the same prompt file."
+            )
     return ""
+
+
+def _list_motions(results: EvaluationResults) -> dict[str, set[str]]:
+    """Map each prompt to the motion prompts that its rows have."""
+    motions: dict[str, set[str]] = {}
+    for row in results.videos:
+        if "motion" in row:
+            motions.setdefault(row.get("prompt", ""), set()).add(str(row["motion"]))
+    return motions
 
 
 def were_read_differently(one: EvaluationResults, other: EvaluationResults) -> bool:
@@ -167,17 +194,17 @@ def describe_encodings(results: Sequence[EvaluationResults]) -> list[str]:
     return [note]
 
 
-def describe_real_clips(results: Sequence[EvaluationResults]) -> list[str]:
-    """Return a note for each pair of results that sampled the real videos differently."""
-    with_real = [item for item in results if item.real_sha256]
-    return [
-        f"The real videos were sampled differently for {one.subject} ({_format_sampling(one)}) and "
-        f"{other.subject} ({_format_sampling(other)}), which affects FID, KID and FVD. "
-        f"{_REMEDIES['frames']}"
-        for one, other in combinations(with_real, 2)
-        if _format_sampling(one) != _format_sampling(other)
-        and one.estimates.keys() & other.estimates.keys()
-    ]
+def check_real_clips(files: Sequence[tuple[Path, EvaluationResults]]) -> None:
+    """Raise EvaluationError if two results with a shared metric sampled real videos differently."""
+    with_real = [(file, item) for file, item in files if item.real_sha256]
+    for (first, one), (file, other) in combinations(with_real, 2):
+        samplings = _format_sampling(other), _format_sampling(one)
+        is_shared = one.estimates.keys() & other.estimates.keys()
+        if is_shared and samplings[0] != samplings[1]:
+            raise EvaluationError(
+                f"{file} is not comparable with {first}: Mismatch in the sampling of the real "
+                f"videos. {_REMEDIES['frames']} They used {' and '.join(samplings)}."
+            )
 
 
 def _format_sampling(results: EvaluationResults) -> str:

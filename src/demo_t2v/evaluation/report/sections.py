@@ -15,22 +15,23 @@ from demo_t2v.evaluation.metrics.metric import Better
 from demo_t2v.evaluation.paired_tests import (
     PairedTestResult,
     PairedValues,
-    has_too_many_tests,
     run_paired_tests,
 )
 from demo_t2v.evaluation.report.columns import Column
 from demo_t2v.evaluation.report.comparable import (
+    check_real_clips,
     describe_encodings,
     describe_frame_counts,
     describe_reading_differences,
-    describe_real_clips,
+    describe_settings_mismatch,
     merge_comparable_results,
     were_read_differently,
 )
 from demo_t2v.evaluation.report.extractor_names import unify_extractor_names
 from demo_t2v.evaluation.report.flow_versions import separate_flow_versions
+from demo_t2v.evaluation.report.public_names import hide_local_paths
 from demo_t2v.evaluation.report.published import quote_paper
-from demo_t2v.evaluation.report.setting_notes import describe_setting_differences
+from demo_t2v.evaluation.report.setting_notes import describe_models, describe_setting_differences
 from demo_t2v.evaluation.results import (
     EvaluationResults,
     group_notes_by_text,
@@ -55,10 +56,10 @@ class Section:
     columns: Sequence[EvaluationResults]
     """The results in each column. Results quoted from a publication have no per-video values."""
     tests: Sequence[tuple[str, str, PairedTestResult]]
-    """A (metric, `A minus B` label, test result) tuple for each pair of measured columns."""
+    """A (metric, `A minus B` label, test result) tuple for each tested pair of columns."""
     notes: Sequence[str]
-    not_computed: Sequence[str]
-    """The metrics that were not computed, each with the reason."""
+    untested: Sequence[str] = ()
+    """The `notes` that say why a column is not tested against the baseline."""
 
     @property
     def metrics(self) -> dict[str, str]:
@@ -94,6 +95,8 @@ def make_sections(files: Sequence[Path], benchmark: str | None = None) -> list[S
             )
     found = [(file, item) for file in files for item in read_results_or_scores(file)]
     found = unify_extractor_names(separate_flow_versions(found))
+    found = [(file, hide_local_paths(item)) for file, item in found]
+    check_real_clips(found)
     scores = merge_comparable_results(
         (file, item) for file, item in found if "role" in item.settings
     )
@@ -110,26 +113,31 @@ def make_sections(files: Sequence[Path], benchmark: str | None = None) -> list[S
     if scores:
         scores.sort(key=lambda item: item.settings["role"] == REAL_CLIPS)
         tables.append((f"Sprite score, version {BENCHMARK_VERSION}", scores, None))
-    pairs = [_collect_paired_values(results) for _, results, _ in tables]
-    all_tests = run_paired_tests([values for item in pairs for *_, values in item])
-    tests = iter(all_tests)
-    sections = [
+    pairs = [_collect_paired_values([*combinations(results, 2)]) for _, results, _ in tables]
+    tests = iter(run_paired_tests([values for item in pairs for *_, values in item]))
+    return [
         _build_section(
             title, results, [(metric, models, next(tests)) for metric, models, _ in item], name
         )
         for (title, results, name), item in zip(tables, pairs, strict=True)
     ]
-    # A merged column keeps the settings of only one file, so check the files instead.
-    notes = describe_real_clips([item for _, item in found])
-    if has_too_many_tests(all_tests):
-        notes.append(
-            f"With {len(all_tests):,} tests, no sign-flip test can be significant after Holm's "
-            "correction, however large the difference or the number of prompts. Compare fewer "
-            "models in one report."
-        )
-    if notes:
-        sections[0] = replace(sections[0], notes=[*sections[0].notes, *dict.fromkeys(notes)])
-    return sections
+
+
+def compare_with_baseline(results: Sequence[EvaluationResults]) -> Section:
+    """Build a section that tests each result against the first, if the two are comparable."""
+    columns = [Column(**vars(item), short_name=item.subject) for item in results]
+    baseline, *others = columns
+    mismatches = [describe_settings_mismatch(baseline, item) for item in others]
+    compared = [*zip(others, mismatches, strict=True)]
+    pairs = _collect_paired_values([(item, baseline) for item, problem in compared if not problem])
+    outcomes = run_paired_tests([values for *_, values in pairs])
+    tests = [(pair[0], pair[1], test) for pair, test in zip(pairs, outcomes, strict=True)]
+    notes = [
+        f"{item.subject} is not tested against {baseline.subject}. {problem}"
+        for item, problem in compared
+        if problem
+    ]
+    return _build_section("Videos", columns, tests, None, notes)
 
 
 def read_results_or_scores(file: Path) -> list[EvaluationResults]:
@@ -172,23 +180,19 @@ def _build_section(
     results: Sequence[Column],
     tests: Sequence[tuple[str, str, PairedTestResult]],
     benchmark: str | None,
+    mismatches: Sequence[str] = (),
 ) -> Section:
     """Build a section from results, tests and the benchmark's published results."""
     metrics = [metric for item in results for metric in item.metrics]
     length_notes = describe_frame_counts(results)
     short_names = [item.short_name for item in results]
-    notes = describe_setting_differences(results, short_names, has_length_note=bool(length_notes))
+    notes = [*mismatches, *describe_models(results, short_names)]
+    notes += describe_setting_differences(results, short_names, has_length_note=bool(length_notes))
     notes += group_notes_by_text(
         (m.name, f"{note}.") for m in metrics if m.figure for note in m.figure.notes
     )
     notes += dict.fromkeys(f"{item.subject}: {text}." for item in results for text in item.notes)
     notes += length_notes
-    prompt_hashes = (item.settings.get("prompts_sha256") for item in results)
-    if len({digest for digest in prompt_hashes if isinstance(digest, str)}) > 1:
-        notes.append(
-            "The results come from prompt files that differ, for example in their motion column, "
-            "IDs or order. This can explain a difference in the scores."
-        )
     notes += describe_encodings(results)
     differences = describe_reading_differences(results)
     notes += differences
@@ -198,28 +202,19 @@ def _build_section(
     names = Counter(name for item in results for name in item.estimates)
     tested = {metric for metric, *_ in tests}
     untested = [name for name, count in names.items() if count > 1 and name not in tested]
-    is_explained = bool(differences) and not tests
+    is_explained = bool(differences or mismatches) and not tests
     if untested and not is_explained and not is_synthetic:  # synthetic scores are always paired
         needs = "which requires per-video values for at least two matching prompts or names"
         notes.append(f"{', '.join(untested)}: no paired test, {needs}.")
     protocol = next((str(name) for r in results if (name := r.settings.get("protocol"))), "")
     quoted, quote_notes = quote_paper(results, benchmark or protocol, is_requested=bool(benchmark))
     notes += quote_notes
-    return Section(
-        f"{title}: {protocol}" if protocol else title,
-        [*results, *quoted],
-        tests,
-        notes,
-        group_notes_by_text(
-            (m.name, f"Not computed. {m.short_reason.rstrip('.')}.")
-            for m in metrics
-            if not m.figure
-        ),
-    )
+    title = f"{title}: {protocol}" if protocol else title
+    return Section(title, [*results, *quoted], tests, notes, mismatches)
 
 
 def _collect_paired_values(
-    results: Sequence[EvaluationResults],
+    compared: Sequence[tuple[EvaluationResults, EvaluationResults]],
 ) -> list[tuple[str, str, PairedValues]]:
     """Collect the paired per-video values for every metric and every pair of models.
 
@@ -228,10 +223,11 @@ def _collect_paired_values(
     """
     pairs = [
         (f"{one.subject} minus {other.subject}", match_videos_across_results([one, other]))
-        for one, other in combinations(results, 2)
+        for one, other in compared
         if not were_read_differently(one, other)
     ]
     found: list[tuple[str, str, PairedValues]] = []
+    results = [item for pair in compared for item in pair]
     for metric in dict.fromkeys(name for item in results for name in item.estimates):
         for models, videos in pairs:
             rows = [

@@ -17,7 +17,13 @@ from demo_t2v.evaluation.generation_settings import (
 )
 from demo_t2v.evaluation.results import EvaluationResults
 from demo_t2v.inference.jobs import join_motion_options
-from demo_t2v.inference.records import DEMO_FAMILY, OTHER_FAMILY, SETTINGS, identify_setting
+from demo_t2v.inference.records import (
+    DEMO_FAMILY,
+    LORA_SCALING,
+    OTHER_FAMILY,
+    SETTINGS,
+    identify_setting,
+)
 
 _MAX_VALUE_LENGTH: Final = 140  # fits DEMO's negative prompt
 _UNSUPPORTED: Final = {
@@ -27,7 +33,8 @@ _UNSUPPORTED: Final = {
 _LABELS: Final = {
     NEGATIVE_PROMPT: "negative prompt",
     DEFAULT_NEGATIVE_PROMPT: "negative prompt of the rows without their own",
-    "prompt": "prompt",
+    LORA_SCALING: "LoRA scaling",
+    "speed_calibration": "speed calibration",
     "lora": "LoRA",
     "lora_strength": "LoRA strength",
     "lora_expert": "LoRA expert",
@@ -51,10 +58,7 @@ def describe_setting_differences(
                 groups.setdefault(identify_setting(settings, key), []).append(index)
         if len(groups) > 1:
             by_division.setdefault(tuple(map(tuple, groups.values())), []).append(key)
-    names = [
-        name if short_names.count(name) == 1 else f"{name} (column {number})"
-        for number, name in enumerate(short_names, 1)
-    ]
+    names = _number_repeated_names(short_names)
     notes = []
     for division, keys in by_division.items():
         sentences = ["Generation settings differ."]
@@ -64,6 +68,28 @@ def describe_setting_differences(
             sentences.append(f"For {subjects}: {'; '.join(values)}.")
         notes.append(" ".join(sentences))
     return notes
+
+
+def describe_models(results: Sequence[EvaluationResults], short_names: Sequence[str]) -> list[str]:
+    """Return a note that names each column's model and LoRAs, unless the headers do so."""
+    columns: dict[str, list[str]] = {}
+    is_needed = False
+    for item, name in zip(results, _number_repeated_names(short_names), strict=True):
+        if model := item.settings.get("model"):
+            loras = read_settings(item).get("lora") or []
+            sources = [model, *([loras] if isinstance(loras, str) else loras)]
+            is_needed |= any(str(source) not in item.subject for source in sources)
+            text = " with the LoRA ".join(map(_format_text, sources))
+            columns.setdefault(text, []).append(name)
+    sentences = (f"For {' and '.join(names)}: {text}." for text, names in columns.items())
+    return [" ".join(["Models.", *sentences])] if is_needed else []
+
+
+def _number_repeated_names(names: Sequence[str]) -> list[str]:
+    return [
+        name if names.count(name) == 1 else f"{name} (column {number})"
+        for number, name in enumerate(names, 1)
+    ]
 
 
 def _read_comparable_settings(results: Sequence[EvaluationResults]) -> list[dict[str, Any]]:
@@ -129,7 +155,7 @@ def _format_value(settings: Mapping[str, Any], key: str) -> str:
         hashes = " ".join(part[:8] for part in str(settings.get(f"{key}_hash", "")).split())
         names = _format_text(shorten_source(value))
         return f"{names} (hash {hashes})" if hashes else names
-    if key in (NEGATIVE_PROMPT, DEFAULT_NEGATIVE_PROMPT, "motion_prompt", "prompt"):
+    if key in (NEGATIVE_PROMPT, DEFAULT_NEGATIVE_PROMPT, "motion_prompt"):
         return _format_text(value)
     if isinstance(value, bool):
         return "on" if value else "off"

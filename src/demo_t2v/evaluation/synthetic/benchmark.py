@@ -105,7 +105,7 @@ def evaluate(
             for video in runner.generate_videos(jobs)
         )
         settings = {"model_hash": info.fingerprint, **get_video_settings(runner.config)}
-        results = score(videos, subject=info.name, settings=settings)
+        results = score(videos, subject=info.public_name, settings=settings)
         subjects.append(SourceScores.from_results(role, prompts, results))
         del runner, videos
         free_memory()  # before the next model loads

@@ -21,6 +21,7 @@ from PIL import Image, ImageOps
 
 from demo_t2v.data.clips.whole_clips import Frames, get_evenly_spaced_indices
 from demo_t2v.evaluation.charts import GROUP_WIDTH, draw_bar_chart
+from demo_t2v.evaluation.result_files import keep_other_results
 from demo_t2v.evaluation.results import get_package_versions, write_json
 from demo_t2v.evaluation.statistics import Proportion
 from demo_t2v.evaluation.synthetic.score import BENCHMARK_VERSION
@@ -277,7 +278,10 @@ def save_variants(variants: Sequence[VariantResult], file: Path) -> None:
         for variant in variants
     ]
     versions = get_package_versions()
-    write_json({"version": BENCHMARK_VERSION, "variants": trees, "versions": versions}, file)
+    tree = {"version": BENCHMARK_VERSION, "variants": trees, "versions": versions}
+    if len(variants) == 1:  # later calls extend the command's own file
+        keep_other_results(tree, file)
+    write_json(tree, file)
 
 
 def plot_accuracy(variants: Sequence[VariantResult]) -> Image.Image:

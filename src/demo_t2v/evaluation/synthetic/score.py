@@ -11,6 +11,7 @@ from typing import Any, Final, Self
 from rich.table import Table
 
 from demo_t2v.core.errors import EvaluationError
+from demo_t2v.evaluation.result_files import keep_other_results
 from demo_t2v.evaluation.results import (
     EvaluationResults,
     MetricResult,
@@ -216,6 +217,7 @@ def save_report(report: ScoreReport, file: Path) -> None:
         "seed": report.seed,
         "subjects": [subject.as_json() for subject in report.subjects],
     }
+    keep_other_results(tree, file)
     write_json(tree, file)
 
 

@@ -15,12 +15,14 @@ from typing import Any, Final
 from demo_t2v.config import InferenceConfig
 from demo_t2v.config.inference import ResolvedConfig
 from demo_t2v.core.errors import EvaluationError
-from demo_t2v.core.messages import quote_value
+from demo_t2v.core.file_names import get_public_name
+from demo_t2v.core.messages import format_examples, quote_value
 from demo_t2v.data.clips.whole_clips import get_evenly_spaced_indices
+from demo_t2v.evaluation.copies import CopyFinder
 from demo_t2v.evaluation.errors import prefix_errors
+from demo_t2v.evaluation.generation_settings import build_generation_settings
 from demo_t2v.evaluation.measurement import check_videos, compute_metrics
 from demo_t2v.evaluation.metrics.metric import Metric
-from demo_t2v.evaluation.results import get_folder_display_name
 from demo_t2v.evaluation.statistics import summarize_percentage
 from demo_t2v.evaluation.synthetic.prompts import SpritePrompt
 from demo_t2v.evaluation.synthetic.score import (
@@ -29,6 +31,7 @@ from demo_t2v.evaluation.synthetic.score import (
     SourceScores,
     VideoScore,
 )
+from demo_t2v.evaluation.video_groups import group_videos
 from demo_t2v.evaluation.videos import VideoClip, VideoSource, find_common_model, list_videos
 from demo_t2v.synthetic.scene import CLASSIFIER_RESOLUTION
 from demo_t2v.weights.model import ModelInfo
@@ -69,18 +72,19 @@ def score_folder(
     without a video are listed in `missing`.
 
     Raises:
-        EvaluationError: If no video matches, two videos have the same id, a video's recorded prompt
-            differs from the benchmark prompt with that id, or a video is unreadable, too small or
-            too short.
+        EvaluationError: If no video matches, the videos mix models or settings, two videos have
+            the same id, a video's recorded prompt differs from the benchmark prompt with that id,
+            or a video is unreadable, too small or too short.
     """
     metrics, videos = [make_accuracy_metric(prompts)], _match_videos(folder, prompts)
     check_videos(metrics, videos)
     model = find_common_model(videos)
+    settings = build_generation_settings([video.record for video in videos]).get("generation", {})
     results = compute_metrics(
         metrics,
         videos,
-        subject=get_folder_display_name(folder),
-        settings={"model_hash": model} if model else {},
+        subject=get_public_name(folder.as_posix()),
+        settings={"model_hash": model, **settings} if model else {},
         processes=processes,
         on_video=on_video,
     )
@@ -92,16 +96,24 @@ def _match_videos(folder: Path, prompts: Iterable[SpritePrompt]) -> list[VideoSo
     """Return the videos whose IDs match one of `prompts`, with the prompt text attached."""
     requested = {prompt.id: prompt.prompt for prompt in prompts}
     videos_by_id: dict[str, VideoSource] = {}
-    for video in list_videos(folder):
-        if video.id not in requested:
-            continue
+    copies = CopyFinder()
+    listed = copies.drop_copies_of_generated(list_videos(folder))
+    groups = group_videos(video for video in listed if video.id in requested)
+    if len(groups) > 1:
+        labels = format_examples([f"[{group.label}]" for group in groups])
+        raise EvaluationError(
+            f"{folder} mixes videos of different models or settings: {labels}. Generate the videos "
+            "of each in a separate folder."
+        )
+    named = [replace(v, prompt=v.prompt or requested[v.id]) for g in groups for v in g.videos]
+    for video in copies.drop_copies(named):
         other = videos_by_id.setdefault(video.id, video)
         if other is not video:
             raise EvaluationError(
                 f"{other.name} and {video.name} in {folder} both have the ID {video.id}. Keep only "
                 "one video per prompt."
             )
-        if video.prompt not in ("", requested[video.id]):
+        if video.prompt != requested[video.id]:
             raise EvaluationError(
                 f"{video.label} was generated from the prompt {quote_value(video.prompt)}, but "
                 f"benchmark version {BENCHMARK_VERSION} expects {quote_value(requested[video.id])} "
@@ -113,7 +125,7 @@ def _match_videos(folder: Path, prompts: Iterable[SpritePrompt]) -> list[VideoSo
             f"{folder} contains no videos named after a benchmark prompt ID, such as {example_id}. "
             "Use --write-prompts FILE.csv to list the IDs and prompts."
         )
-    return [replace(video, prompt=requested[key]) for key, video in videos_by_id.items()]
+    return [*videos_by_id.values()]
 
 
 def make_accuracy_metric(prompts: Iterable[SpritePrompt]) -> Metric:

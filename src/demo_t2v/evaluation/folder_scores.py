@@ -1,0 +1,203 @@
+"""Score folders of videos with one set of metrics, and write their results and report."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Sequence
+from contextlib import suppress
+from dataclasses import dataclass
+from functools import cached_property
+from pathlib import Path
+from typing import Any, Final
+
+from demo_t2v.core.atomic_io import check_folder_writable, make_folder
+from demo_t2v.core.devices import free_memory
+from demo_t2v.core.errors import EvaluationError, UserError
+from demo_t2v.core.file_names import compute_short_hash, get_public_name, slugify
+from demo_t2v.core.progress import report_phase
+from demo_t2v.data.video import ClipSamplingConfig
+from demo_t2v.evaluation.all_metrics import make_metrics
+from demo_t2v.evaluation.benchmark_config import FeatureExtractorConfig
+from demo_t2v.evaluation.frame_rates import warn_about_other_rates
+from demo_t2v.evaluation.generation_settings import build_generation_settings
+from demo_t2v.evaluation.measurement import check_videos, compute_metrics, hash_videos
+from demo_t2v.evaluation.metrics.metric import Metric
+from demo_t2v.evaluation.report.files import write_report, write_report_file
+from demo_t2v.evaluation.report.score_table import format_score_table
+from demo_t2v.evaluation.report.sections import Section, compare_with_baseline
+from demo_t2v.evaluation.result_files import replace_results
+from demo_t2v.evaluation.results import (
+    EvaluationResults,
+    MetricResult,
+    get_package_versions,
+    read_results,
+)
+from demo_t2v.evaluation.video_selection import LabeledFolder, VideoSet, select_videos
+from demo_t2v.evaluation.videos import build_encoding_settings, find_common_model, list_videos
+
+__all__ = ["FolderScorer", "FolderScores", "LabeledFolder", "score_folders", "score_sets"]
+SCORE_TABLE: Final = "scores.csv"
+_NAME_LENGTH: Final = 60
+
+
+@dataclass(frozen=True)
+class FolderScores:
+    """The results of several folders."""
+
+    results: Sequence[EvaluationResults]
+    """The results of each column."""
+    sections: Sequence[Section]
+    """The content of the report."""
+    files: Sequence[Path]
+    """The result files, followed by the table of per-video scores and the report."""
+
+
+@dataclass
+class FolderScorer:
+    """Scores sets of videos. The metric networks are loaded once, when they are first needed."""
+
+    networks: FeatureExtractorConfig
+    device: str = "auto"
+    real: Path | None = None
+    sampling: ClipSamplingConfig | None = None
+
+    @cached_property
+    def _metrics(self) -> tuple[list[Metric], list[MetricResult]]:
+        with report_phase("loading the metrics"):
+            return make_metrics(self.networks, self.real is not None, self.device)
+
+    def check(self, num_frames: int) -> None:
+        """Check that videos of this length can be scored, before any time is spent on generation.
+
+        No network stays loaded. Raises UserError if the length, a network or the real folder is
+        invalid.
+        """
+        if self.real:
+            list_videos(self.real)
+        for metric in make_metrics(self.networks, self.real is not None, self.device)[0]:
+            if num_frames < metric.min_frames:
+                raise EvaluationError(
+                    f"The metric {metric.name} requires at least {metric.min_frames} frames, but "
+                    f"got {num_frames}. Increase --frames."
+                )
+        free_memory()
+
+    def check_videos(self, sets: Sequence[VideoSet]) -> None:
+        """Decode all videos, and raise EvaluationError if any is unreadable or too short."""
+        metrics, sampling = self._metrics[0], self.sampling
+        compared = [metric for metric in metrics if metric.needs_real]
+        videos, real = [video for item in sets for video in item.videos], sets[0].real
+        with report_phase("checking videos", len(videos) + len(real)) as advance:
+            # The length of the real videos only matters for metrics that need real videos.
+            real_sampling = sampling if compared else None
+            real_rates = check_videos(compared, real, real_sampling, lambda: advance(1))
+            rates = check_videos(metrics, videos, sampling, lambda: advance(1))
+        if sampling:
+            has_fvd = any(metric.name.startswith("FVD") for metric in metrics)
+            warn_about_other_rates(rates | real_rates if compared else rates, sampling, has_fvd)
+
+    def score(self, item: VideoSet) -> EvaluationResults:
+        """Compute all metrics for a set of videos. Raises EvaluationError on failure."""
+        metrics, not_computed = self._metrics
+        with report_phase(f"scoring {item.label}", len(item.videos) + len(item.real)) as advance:
+            return compute_metrics(
+                metrics,
+                item.videos,
+                subject=item.label,
+                real=item.real,
+                real_subject=self._real_name,
+                sampling=self.sampling,
+                settings=self._collect_settings(item),
+                not_computed=not_computed,
+                on_video=lambda: advance(1),
+            )
+
+    def read_if_current(self, item: VideoSet, file: Path) -> EvaluationResults | None:
+        """Return the results in `file` if scoring the videos again would give the same."""
+        metrics, not_computed = self._metrics
+        uses_real = any(metric.needs_real for metric in metrics)
+        with suppress(UserError, OSError):
+            stored = read_results(file)
+            found = (
+                (stored.subject, stored.real, stored.real_sha256, stored.settings),
+                {metric.name: metric.depends_on for metric in stored.metrics},
+                [(row.get("name"), row.get("prompt"), row.get("sha256")) for row in stored.videos],
+            )
+            real_hash = hash_videos(item.real) if uses_real else ""
+            expected = (
+                (item.label, self._real_name, real_hash, self._collect_settings(item)),
+                {metric.name: metric.depends_on for metric in metrics}
+                | {metric.name: {} for metric in not_computed},
+                [(video.name, video.prompt, video.sha256) for video in item.videos],
+            )
+            is_equal = json.dumps(found, sort_keys=True) == json.dumps(expected, sort_keys=True)
+            folder = item.videos[0].folder
+            is_current = get_package_versions().items() <= stored.versions.items()
+            if is_equal and is_current and folder and folder.samefile(stored.folder):
+                return stored
+        return None
+
+    @property
+    def _real_name(self) -> str:
+        return get_public_name(self.real.as_posix()) if self.real else ""
+
+    def _collect_settings(self, item: VideoSet) -> dict[str, Any]:
+        keys, videos = ("frames", "fps", "resolution"), item.videos
+        settings = {key: self.sampling and getattr(self.sampling, key) for key in keys}
+        settings |= build_encoding_settings(video.encoding for video in videos)
+        settings |= build_generation_settings([video.record for video in videos])
+        if fingerprint := find_common_model(videos):
+            settings["fingerprint"] = fingerprint
+            if name := videos[0].record.get("model"):
+                settings["model"] = get_public_name(name)
+        return settings
+
+
+def score_folders(
+    folders: Sequence[LabeledFolder], out: Path | None, scorer: FolderScorer
+) -> FolderScores:
+    """Score the folders, and compare each with the first. See `score_sets`."""
+    with report_phase("listing the videos"):
+        sets = select_videos(folders, scorer.real)
+    return score_sets(sets, out, scorer)
+
+
+def score_sets(sets: Sequence[VideoSet], out: Path | None, scorer: FolderScorer) -> FolderScores:
+    """Score the sets, and write their results, the per-video scores and a report into `out`.
+
+    Each result is saved as soon as it is computed, and is reused while it is valid. Without `out`,
+    nothing is written.
+
+    Raises:
+        UserError: If a video or a metric's weights are invalid, or `out` cannot be created.
+        OSError: If a file cannot be written.
+    """
+    files = []
+    if out is not None:
+        make_folder(out)
+        check_folder_writable(out)
+        files = [out / name for name in _name_result_files([item.label for item in sets])]
+    stored = [scorer.read_if_current(item, file) for item, file in zip(sets, files, strict=False)]
+    stored = stored or [None] * len(sets)
+    if missing := [item for item, found in zip(sets, stored, strict=True) if found is None]:
+        scorer.check_videos(missing)
+    results = []
+    for index, (item, found) in enumerate(zip(sets, stored, strict=True)):
+        results.append(found or scorer.score(item))
+        if files and found is None:
+            replace_results(results[-1], files[index])
+    with report_phase("comparing the results"):
+        sections = [compare_with_baseline(results)]
+    if out is not None:
+        write_report_file(out / SCORE_TABLE, format_score_table(results))
+        files += [out / SCORE_TABLE, *write_report(sections, out)]
+    return FolderScores(results, sections, files)
+
+
+def _name_result_files(labels: Sequence[str]) -> list[str]:
+    names: list[str] = []
+    for label in labels:
+        stem = slugify(label, _NAME_LENGTH)
+        suffix = f"-{compute_short_hash(label)[:8]}" if f"{stem}.json" in names else ""
+        names.append(f"{stem}{suffix}.json")
+    return names

@@ -1,0 +1,68 @@
+"""Write the files of a report, keeping any that the user wrote or edited."""
+
+from __future__ import annotations
+
+import hashlib
+import logging
+import os
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager, suppress
+from pathlib import Path
+
+from demo_t2v.core.atomic_io import append_line, atomic_write, move_to_backup
+from demo_t2v.core.progress import report_phase
+from demo_t2v.evaluation.report.rendering import render_report, render_samples
+from demo_t2v.evaluation.report.sections import Section
+
+_log = logging.getLogger(__name__)
+
+
+def write_report(sections: Sequence[Section], out: Path) -> list[Path]:
+    """Write report.html, report.tex and report.md into an existing folder, and return them."""
+    with report_phase("reading sample frames"):
+        strips, missing = render_samples(
+            [column for section in sections for column in section.columns]
+        )
+    for text in missing:
+        _log.warning("%s", text)
+    with report_phase("rendering the report"):
+        texts = {
+            out / f"report.{extension}": render_report(extension, sections, strips, missing)
+            for extension in ("html", "tex", "md")
+        }
+    for file, text in texts.items():
+        write_report_file(file, text)
+    return [*texts]
+
+
+def write_report_file(file: Path, text: str) -> None:
+    """Write a text file with `replace_report_file`."""
+    with replace_report_file(file) as partial:
+        partial.write_text(text, encoding="utf-8", errors="replace")
+
+
+@contextmanager
+def replace_report_file(file: Path) -> Iterator[Path]:
+    """Yield a path to write the new file to. An old file that no report wrote is backed up."""
+    record = file.with_name(".report.sha256")
+    known = record.read_bytes() if record.is_file() and os.access(record, os.R_OK) else b""
+    with atomic_write(file) as partial:
+        yield partial
+        digest = _hash_lines(partial)
+        try:
+            if file.is_file() and _hash_lines(file) not in known + digest:
+                backup = move_to_backup(file)
+                _log.warning("Moved %s to %s. It may hold your text.", file, backup)
+        except OSError as error:
+            raise OSError(
+                f"{file} may hold your text, but cannot be backed up ({error.filename}: "
+                f"{error.strerror}). Rename the report, or choose another --out."
+            ) from None
+    if digest not in known:
+        with suppress(OSError):  # at worst, the next command makes a needless backup
+            append_line(record, digest)
+
+
+def _hash_lines(file: Path) -> bytes:
+    """Hash a file, ignoring the style of its line endings."""
+    return hashlib.sha256(b"\n".join(file.read_bytes().splitlines())).hexdigest().encode()
