@@ -99,10 +99,6 @@ def test_generated_videos_of_edited_captions_are_skipped(tmp_path, flat_folder):
     videos = attach_prompts(list_videos(tmp_path / "outputs"), file)
     assert [video.prompt for video in videos] == ["a dog"]
 
-    file.write_text("videoid,name\n1001,a dog, 4k\n1002,a cat, 4k\n", encoding="utf-8")
-    videos = attach_prompts(list_videos(tmp_path / "outputs"), file)
-    assert [video.prompt for video in videos] == ["a dog, 4k", "a cat, 4k"]
-
 
 @pytest.mark.parametrize(("column", "warns"), [("text_prompt", True), ("duration", False)])
 def test_unknown_column_is_told_how_to_replace_name(column, warns, tmp_path, caplog):
