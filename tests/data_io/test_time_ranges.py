@@ -52,6 +52,8 @@ TABLES = [
     "file,start_frame,end_frame,caption / @,0,24,night / @,24,60,day",
     "file,start_ms,end_ms,caption / @,0,3000,night / @,3000,7500,day",
     "file,Start (ms),End (ms),caption / @,0,3000,night / @,3000,7500,day",
+    "file,clip_start,clip_end,caption / @,0,3,night / @,3,7.5,day",
+    "file,narration_start_sec,narration_end_sec,caption / @,0,3,night / @,3,7.5,day",
     "file,timestamp,caption / @,0:00-0:03,night / @,0:03-0:07,day",
     'file,cut,caption / @,"[0, 24]",night / @,"[24, 60]",day',
     """video,timestamp,text / film,"[['0:00', '0:03'], ['0:03', '0:07']]",['night' 'day']""",
@@ -101,9 +103,16 @@ def test_row_with_an_impossible_range_is_a_bad_clip(open_table, times):
     assert "time range" in videos.bad.reasons["film.mp4"]
 
 
-def test_times_without_an_end_are_refused(open_table):
+@pytest.mark.parametrize(
+    "table",
+    [
+        "file,start_time,caption / @,0,night / @,3,day",
+        "file,start_idx,end_idx,caption / @,0,3,night / @,3,6,day",
+    ],
+)
+def test_times_without_an_end_or_a_unit_are_refused(open_table, table):
     with pytest.raises(ClipError, match="`end_time`"):
-        open_table("file,start_time,caption / @,0,night / @,3,day")
+        open_table(table)
 
 
 @pytest.mark.parametrize(
@@ -113,6 +122,12 @@ def test_times_without_an_end_are_refused(open_table):
         ("start_image", "1.png", "2.png"),
         ("timestamp", "2024-05-01 10:00", "2024-05-02 11:00"),
         ("timestamp", "20240501-100000", "20240502-110000"),
+        ("timestamp", "01.05.2024", "02.05.2024"),
+        ("timestamp", "01-05-2024 10:00", "02-05-2024 11:00"),
+        ("timestamp", "2024:05:01 10:00:00", "2024:05:02 11:00:00"),
+        ("timestamp", "01.05.24", "01.05.24"),
+        ("age_range", "2-5", "2-5"),
+        ("start_x,end_x", "2,5", "2,5"),
         ("rating", "1", "2"),
     ],
 )

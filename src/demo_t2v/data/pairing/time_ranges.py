@@ -14,9 +14,13 @@ from demo_t2v.data.pairing.pairs import AmbiguityError
 from demo_t2v.data.video.sampling import TimeRange
 
 _TIME_COLUMN: Final = re.compile(r"(^|_)(start|begin|end|timestamp|(cut|span|segment|range)$)")
-_TIMES: Final = re.compile(
-    r"""(?!\d{4}-\d\d-|\d{8}[- ]\d{4}|\d{10})\W*+\d[\d\s.,:;'"()\[\]>\u2013eEms+-]*"""
+_TIME_NAME: Final = re.compile(
+    r".*(time|frame|sec|milli|(?<![a-z])ms(?![a-z])).*|(?:[\W_]|start|begin|end|cut|span|segment"
+    r"|range|action|caption|clip|event|scene|shot|video|offset|ms|at|s|t)+"
 )
+"""Matches `clip_start` or `narration_start_sec`, but not `start_x` or `age_range`."""
+_DATE: Final = r"\d{4}[-:]\d\d[-:]|\d{4}\.\d\d?\.|\d\d?([-.])\d\d?\1\d{4}|\d{8}[- ]\d{4}|\d{10}"
+_TIMES: Final = re.compile(rf"""(?!{_DATE})\W*+\d[\d\s.,:;'"()\[\]>\u2013eEms+-]*""")
 """Matches positions in a video, such as `0:01.5` or `[30, 90]`, but not dates or Unix times."""
 _TIME: Final = re.compile(r"\d+(?::\d+){0,2}(?:\.\d+)?(?:[eE][-+]?\d+)?")
 _START: Final = re.compile("start|begin")
@@ -68,11 +72,13 @@ def find_time_columns(table: str, columns: Cells, path: Sequence[str]) -> TimeCo
         for name in sorted(filter(_TIME_COLUMN.search, columns), key=lambda name: "frame" in name)
         if any(map(_TIMES.fullmatch, texts := [*map(format_path, columns[name])]))
     }
-    for name in filter(_START.search, times):
+    certain = [*filter(_TIME_NAME.fullmatch, times)]
+    for name in filter(_START.search, certain):
         for end in (_START.sub(word, name) for word in ("end", "stop")):
             if end in columns:
                 return TimeColumns((name, end))
-    for name, texts in times.items():
+    for name in certain:
+        texts = [text for text in times[name] if not re.match(r"\d+([-.])\d+\1", text)]  # dates
         counts = [len(_TIME.findall(text)) for text in texts if _TIMES.fullmatch(text)]
         if 2 * sum(count % 2 == 0 for count in counts) > len(counts):
             return TimeColumns((name,))
@@ -83,8 +89,8 @@ def find_time_columns(table: str, columns: Cells, path: Sequence[str]) -> TimeCo
         }
         if len(rows) > len({video for video, _ in rows}):
             raise AmbiguityError(
-                f"{table}: The rows of a video have different times in `{name}`, but no start and "
-                "end. Add the columns `start_time` and `end_time` in seconds, or rename "
+                f"{table}: The rows of a video have different times in `{name}`, but no clear "
+                "start and end. Add the columns `start_time` and `end_time` in seconds, or rename "
                 f"`{name}` if the captions describe the whole video."
             )
     return None
