@@ -16,6 +16,7 @@ from demo_t2v.pipeline import DemoPipeline
 from demo_t2v.weights.model_folder import EXTRA_FILES
 from demo_t2v.weights.resolve import resolve, resolve_for_config
 from demo_t2v.weights.single_file import inspect_single_file
+from demo_t2v.weights.weight_checks import check_component_files
 from helpers.backbone_runs import save_wan, wide_transformer
 from helpers.community_files import (
     lora_tensors,
@@ -114,6 +115,26 @@ def test_wan_lora_with_a_tensor_that_cannot_be_applied_is_refused(key):
     with pytest.raises(ModelError, match="state dict"):
         pipe.load_lora_weights(tensors | {key: torch.ones(3, 3)})
     assert not pipe.get_list_adapters()
+
+
+def test_fp8_markers_of_a_lora_are_ignored_but_text_encoder_layers_are_not():
+    pipe = WanMotionPipeline(**wan_components())
+    tensors = lora_tensors(pipe.transformer, random_lora(pipe.transformer))
+    with pytest.raises(ModelError, match="text encoder"):
+        pipe.load_lora_weights(tensors | {"lora_te_encoder_q.lora_up.weight": torch.ones(3, 3)})
+    pipe.load_lora_weights(tensors | {"scaled_fp8": torch.zeros(2)}, "a")
+    assert pipe.get_active_adapters() == ["a"]
+
+
+@pytest.mark.parametrize("dtype", [torch.float16, torch.bfloat16, torch.float8_e4m3fn])
+def test_rounded_copy_is_not_another_set_of_weights(tmp_path, dtype):
+    weight, copy = torch.randn(64, 64) / 50, tmp_path / "copy.safetensors"
+    save_file({"weight": weight}, tmp_path / "model.safetensors")
+    save_file({"weight": weight.to(dtype)}, copy)
+    check_component_files(tmp_path, None)
+    save_file({"weight": (weight + 0.005).to(dtype)}, copy)
+    with pytest.raises(ModelError, match="two different sets"):
+        check_component_files(tmp_path, None)
 
 
 def test_peft_lora_without_its_config_needs_a_strength(tmp_path):

@@ -4,13 +4,16 @@ from __future__ import annotations
 
 import json
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, Final
 
 from demo_t2v.core.errors import ModelError, summarize_error
 from demo_t2v.core.weight_files import check_weight_file
 
 if TYPE_CHECKING:
     from torch import Tensor
+
+FP8_METADATA_KEYS: Final = ("scaled_fp8", ".scale_input", ".input_scale", ".comfy_quant")
+"""Entries of ComfyUI's fp8 files that are not needed to restore the weights."""
 
 
 def read_json_object(file: Path) -> dict[str, Any]:

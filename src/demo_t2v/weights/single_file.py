@@ -22,7 +22,7 @@ from demo_t2v.core.errors import ModelError
 from demo_t2v.models.float8 import FLOAT8_DTYPES, Float8Linear
 from demo_t2v.weights.model_folder import DTYPE
 from demo_t2v.weights.original_keys import convert_connector_key, convert_keys
-from demo_t2v.weights.readers import read_tensors
+from demo_t2v.weights.readers import FP8_METADATA_KEYS, read_tensors
 from demo_t2v.weights.weight_checks import list_unused_layers
 
 CONNECTORS: Final = "connectors"
@@ -33,8 +33,6 @@ and other components.
 """
 _SCALE: Final = "_scale"
 """The suffix that turns the key of a quantized weight into the key of its scale factor."""
-_METADATA_KEYS: Final = ("scaled_fp8", ".scale_input", ".input_scale", ".comfy_quant")
-"""Entries of ComfyUI's fp8 files that are not needed to restore the weights."""
 
 
 @dataclass(frozen=True)
@@ -223,7 +221,7 @@ def _strip_keys(keys: Iterable[str]) -> dict[str, str]:
     return {
         _PREFIX.sub("", key).replace(".scale_weight", f".weight{_SCALE}"): key
         for key in keys
-        if not key.endswith(_METADATA_KEYS)
+        if not key.endswith(FP8_METADATA_KEYS)
     }
 
 

@@ -96,7 +96,7 @@ def locate(name: str) -> Source:
         if any(path.glob("*.safetensors")) and not (path / "config.json").exists():
             hint += " For a LoRA, use `demo-t2v generate PROMPT --model BASE --lora FOLDER`."
     elif HUB_ID.fullmatch(name):
-        hint = f"Check its spelling. It is not a Hub ID here, because {path.parent} is a folder."
+        hint = f"Check its spelling. If it is a Hub ID, rename the local folder {path.parent}."
     raise ModelError(f"The model {quote_value(name)} {problem}. {hint}")
 
 

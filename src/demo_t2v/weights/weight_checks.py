@@ -147,7 +147,11 @@ def _have_other_values(files: Collection[Path], others: Collection[Path]) -> boo
             return True
         pair = first[name].flatten(), second[name].flatten()
         one, other = (torch.cat([w[:_COMPARED_VALUES], w[-_COMPARED_VALUES:]]) for w in pair)
-        tolerances = (0.0, 0.0) if one.dtype == other.dtype else (2**-7, 1e-7)
-        if not torch.allclose(one.float(), other.float(), *tolerances, equal_nan=True):
+        rtol = atol = 0.0
+        if one.dtype != other.dtype:
+            kinds = [torch.finfo(w.dtype) for w in pair if w.is_floating_point()]
+            rtol = max([2**-7, *(kind.eps for kind in kinds)])
+            atol = max([1e-7, *(kind.eps * kind.tiny for kind in kinds)])
+        if not torch.allclose(one.float(), other.float(), rtol, atol, equal_nan=True):
             return True
     return False

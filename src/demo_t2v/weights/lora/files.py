@@ -34,6 +34,7 @@ from demo_t2v.core.weight_files import (
 )
 from demo_t2v.models.state_dicts import select_component
 from demo_t2v.weights.model_folder import WEIGHT_NAME
+from demo_t2v.weights.readers import FP8_METADATA_KEYS
 from demo_t2v.weights.sources import PEFT_CONFIG, find_file
 
 METADATA: Final = "lora_adapter_metadata"
@@ -178,7 +179,8 @@ def _split_key(key: str) -> tuple[str, str]:
 
 def _dequantize(label: str, stored: Mapping[str, Tensor]) -> dict[str, Tensor]:
     """Convert fp8 tensors to float32, applying their scales."""
-    tensors = {_COMPILED.sub("", key): tensor for key, tensor in stored.items()}
+    keys = (key for key in stored if not key.endswith(FP8_METADATA_KEYS))
+    tensors = {_COMPILED.sub("", key): stored[key] for key in keys}
     for key in [key for key in tensors if _LORA_KEY.search(key) and key.endswith(".weight")]:
         if not tensors[key].is_floating_point():
             raise ModelError(

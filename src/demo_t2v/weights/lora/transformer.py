@@ -45,6 +45,7 @@ _KOHYA_SEPARATOR: Final = re.compile(r"_(?=\d)|(?<=\d)_|(?<=attn)_|(?<=^head)_|(
 """
 _IMAGE_LAYER: Final = re.compile(r"[kv]_img|img_emb|add_[kv]_proj|norm_added_k|image_embedder")
 """Matches Wan's layers for the CLIP embedding of an input image, which some models never get."""
+_TEXT_LAYER: Final = re.compile(r"lora_te\d?_|text_encoders?\.")
 
 
 class TransformerLoraMixin(AdapterMixin):
@@ -129,6 +130,11 @@ def match_transformer_lora(
                 )
             elif (parts.get(UP, tensor) if part == DOWN else tensor).float().count_nonzero():
                 (skipped if _IMAGE_LAYER.search(name) else unmatched)[name] = part
+    if scales and (text_layers := [*filter(_TEXT_LAYER.match, unmatched)]):
+        raise ModelError(
+            f"The LoRA {lora.label} also adapts the text encoder ({text_layers[0]}), which is not "
+            "supported. Use a LoRA for the transformer only."
+        )
     if unmatched or not scales:
         names = [*(unmatched or lora.layers)]
         raise mismatch(
