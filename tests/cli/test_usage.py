@@ -140,8 +140,8 @@ def folder(files: Path) -> Iterator[Path]:
         (f"generate {'b' * 200} --model none", "'none' was not found"),
         ("generate a --model dir", "'dir' is a folder without model_index.json"),
         ("generate a --model run", "run/final/model_index.json is not a valid model config"),
-        ("generate a --model adapted/final", "is a LoRA, not a model. Apply the LoRA"),
-        ("generate a --lora adapted", ". Use adapted/final."),
+        ("generate a --model adapted/final", "safetensors cannot be loaded because it is empty"),
+        ("generate a --lora adapted", "final/pytorch_lora_weights.safetensors cannot be loaded"),
         (
             "generate a --model model --height 34",
             "must be a multiple of 16, such as 32 or 48, but got 34",

@@ -232,7 +232,7 @@ def test_generate_command_loads_motion_tokens(file: Path, model: Path, tmp_path:
         assert done.returncode == 0, done.stderr
         entries += read_manifest(tmp_path / out).values()
     assert entries[0]["sha256"] == entries[1]["sha256"] != entries[2]["sha256"]
-    assert entries[0]["settings"]["motion_word"] == [str(file)]
+    assert entries[0]["settings"]["motion_word"] == [file.name]
     assert len(entries[0]["settings"]["motion_word_hash"]) == 16
     unknown = ("--motion", "0: <hop>", "--motion", "2: <x>")
     in_process.assert_refused(tmp_path, "Unknown motion token <x>", *words, "a car", *unknown)

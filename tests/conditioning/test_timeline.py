@@ -131,10 +131,10 @@ def test_encoding_without_a_unet_requires_num_frames(flat_folder: Path) -> None:
         encoders.encode_prompt("a car", RAMP)
 
 
-def test_base_model_rejects_timelines_and_blends(pipeline: DemoPipeline) -> None:
+def test_base_model_rejects_motion_prompts(pipeline: DemoPipeline) -> None:
     base = changed(pipeline, unet=without_motion(pipeline.unet), motion_encoder=None)
-    for motion in ([(0, RISES), (2, FALLS)], f"{RISES}:0.5 + {FALLS}:0.5"):
-        with pytest.raises(MotionPromptError, match=r"the model has no motion encoder. Use a"):
+    for motion in (RISES, [(0, RISES), (2, FALLS)], f"{RISES}:0.5 + {FALLS}:0.5"):
+        with pytest.raises(MotionPromptError, match="has no motion branch"):
             latents(base, [motion, FALLS])
 
 

@@ -79,7 +79,12 @@ def test_export_deletes_old_weights_only_after_replacing_them(tmp_path: Path) ->
     with pytest.raises(MemoryError):
         export_model(Mock(export=Mock(side_effect=MemoryError)), config, True)
     assert unet.exists()
-    export_model(Mock(export=lambda folder: (folder / "unet").mkdir(parents=True)), config, True)
+
+    def export(folder: Path) -> None:
+        (folder / "unet").mkdir(parents=True)
+        (folder / "unet/model.safetensors").touch()
+
+    export_model(Mock(export=export), config, True)
     assert {*(tmp_path / "final").iterdir()} == {tmp_path / "final/unet", vae}
 
 

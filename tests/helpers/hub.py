@@ -61,18 +61,19 @@ class FolderHub(BaseHTTPRequestHandler):
 
     def _send_file(self, file: Path, name: str) -> None:
         size = file.stat().st_size
-        requested = re.fullmatch(r"bytes=(\d+)-", self.headers.get("Range", ""))
+        requested = re.fullmatch(r"bytes=(\d+)-(\d*)", self.headers.get("Range", ""))
         start = int(requested[1]) if requested else 0
+        end = min(size, int(requested[2]) + 1) if requested and requested[2] else size
         headers = {
             "ETag": f'"{_oid(file)}"',
             "X-Repo-Commit": COMMIT,
-            "Content-Length": size - start,
+            "Content-Length": end - start,
         }
-        if start:
-            headers["Content-Range"] = f"bytes {start}-{size - 1}/{size}"
+        if is_partial := end - start < size:
+            headers["Content-Range"] = f"bytes {start}-{end - 1}/{size}"
         if self.command == "GET":
             self.sent.append((name, start))
-        self._send(206 if start else 200, headers, self.content(file)[start:])
+        self._send(206 if is_partial else 200, headers, self.content(file)[start:end])
 
     def _send_listing(self, repository: Path) -> None:
         files = [file for file in repository.rglob("*") if file.is_file()]

@@ -89,7 +89,7 @@ def test_lora_preset_matches_the_nominal_vram(monkeypatch, card):
     mib, *_, preset = CARDS[card]
     monkeypatch.setattr(lora_config, "is_cpu_training", lambda: False)
     monkeypatch.setattr(lora_config, "get_device_name_and_memory", lambda _: (card, mib << 20))
-    settings = lora_config._choose_device_settings("models/demo")
+    settings = lora_config._choose_device_settings(fits_any_device=False)
     assert settings.items() >= lora_config.GPU_SETTINGS[preset].items()
 
 

@@ -45,7 +45,7 @@ def test_official_deepspeed_config_keeps_fp16(tmp_path, monkeypatch, caplog):
 def test_lora_uses_fp16_before_ampere(monkeypatch):
     monkeypatch.setattr(lora_config, "is_cpu_training", lambda: False)
     monkeypatch.setattr(lora_config, "has_native_bfloat16", lambda _: False)
-    assert lora_config._choose_device_settings("demo")["mixed_precision"] == "fp16"
+    assert lora_config._choose_device_settings(False)["mixed_precision"] == "fp16"
 
 
 def test_from_scratch_model_is_larger_for_the_same_time(monkeypatch):
