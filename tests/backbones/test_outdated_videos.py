@@ -1,0 +1,63 @@
+"""A fix of the sampling outdates only the videos of earlier releases that it changes."""
+
+import json
+from pathlib import Path
+from typing import Any
+
+from demo_t2v.config import InferenceConfig
+from demo_t2v.inference.jobs import make_prompt_jobs
+from demo_t2v.inference.records import RECORD_VERSION
+from demo_t2v.inference.request import resolve_request
+from demo_t2v.inference.upgrades import was_corrected
+from helpers.backbone_runs import save_wan, wide_transformer
+from helpers.community_files import save_lora
+from helpers.sensitive_model import save_sensitive_model
+from helpers.tiny_ltx2 import save_ltx2
+
+
+def edit_scheduler(model: Path, **changes: Any) -> None:
+    file = model / "scheduler/scheduler_config.json"
+    file.write_text(json.dumps(json.loads(file.read_bytes()) | changes), "utf-8")
+
+
+def is_outdated(model: Path, version: int, **options: Any) -> bool:
+    """Return True if a fix has changed the video since the record version `version`."""
+    config = InferenceConfig(model=str(model), **options)
+    request = resolve_request(config, make_prompt_jobs("a car", config))
+    (job,) = request.jobs
+    record = request.make_record(job)
+    assert record["version"] == RECORD_VERSION
+    assert not was_corrected(record, request, job)
+    return was_corrected(record | {"version": version}, request, job)
+
+
+def test_wan_videos_from_before_0_7_are_outdated_only_with_a_lora(tmp_path: Path) -> None:
+    model, file = save_wan(tmp_path / "wan", experts=1), tmp_path / "style.safetensors"
+    save_lora(file, wide_transformer(), 0, layout="lightx2v", alpha=2.0)
+    assert is_outdated(model, 2, lora=str(file))
+    assert not is_outdated(model, 2)
+    assert not is_outdated(model, 3, lora=str(file))
+
+
+def test_only_a_chosen_scheduler_outdates_a_model_with_leading_spacing(tmp_path: Path) -> None:
+    model = save_sensitive_model(tmp_path)
+    edit_scheduler(model, timestep_spacing="leading")
+    assert is_outdated(model, 2, scheduler="euler")
+    assert not is_outdated(model, 2)
+
+
+def test_only_another_scale_of_the_low_noise_expert_outdates_a_video(tmp_path: Path) -> None:
+    model = save_wan(tmp_path)
+    assert is_outdated(model, 3, motion_prompt="falls", motion_guidance_scale=6.0)
+    assert is_outdated(model, 3, guidance_interval=(0.5, 1.0))
+    assert not is_outdated(model, 3, guidance_interval=(0.5, 1.0), guidance_scale=5.0)
+    assert not is_outdated(model, 3)
+
+
+def test_only_cfg_and_unseeded_noise_outdate_a_distilled_ltx2(tmp_path: Path) -> None:
+    model = save_ltx2(tmp_path, distilled=True)
+    assert is_outdated(model, 3, guidance_scale=2.0)
+    assert not is_outdated(model, 3, guidance_scale=2.0, num_inference_steps=20)
+    assert not is_outdated(model, 3)
+    edit_scheduler(model, stochastic_sampling=True)
+    assert is_outdated(model, 3)
