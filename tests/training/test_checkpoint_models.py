@@ -176,8 +176,11 @@ def test_new_run_can_start_from_a_checkpoint() -> None:
     torch.testing.assert_close(continued, weights(Path("run/final")))
     done = train("base=run/checkpoints/00000000", "log_dir=next")
     assert_one_line(done, 2, f"The latest checkpoint of this run is {LAST}")
-    with pytest.raises(ModelError, match=r"training run or checkpoint.*load_pipeline"):
-        DemoPipeline.from_pretrained(LAST)
+
+
+def test_python_loads_a_checkpoint() -> None:
+    loaded, final = (DemoPipeline.from_pretrained(path).unet for path in (LAST, "run/final"))
+    torch.testing.assert_close(loaded.state_dict(), final.state_dict())
 
 
 def test_unused_copies_are_deleted_from_the_cache() -> None:

@@ -230,7 +230,7 @@ def test_gpu_batch_size_allows_accumulation(
         ("--clips nowhere --name a", "--clips nowhere is not a folder"),
         ("--clips empty --name a", "empty contains no videos (avi, "),
         ("--clips torn --name a", "torn: 1 of 1 videos could not be used"),
-        ("--clips CLIPS --name a lora.pretrained=runs", "LoRA runs/pytorch_lora_weights.safe"),
+        ("--clips CLIPS --name a lora.pretrained=runs", "Could not find the LoRA runs."),
         ("--clips CLIPS gradient_accumulation=3", "`batch_size` (2) must be divisible"),
         ("--clips CLIPS resolution=51", "`resolution` (51) gives an invalid latent size"),
         ("--clips CLIPS optimizer=adamw optimizer_args.fuse=1", "`optimizer_args.fuse` is not"),
