@@ -165,17 +165,10 @@ def test_derived_pipelines_inherit_all_defaults(pipeline: DemoPipeline, tmp_path
     assert DemoBlocks().init_pipeline(str(tmp_path)).config.window_stride == 3
 
 
-@pytest.mark.parametrize("name", ["official", "official/demo.pth", "Ryan-PR/DEMO", "."])
-def test_other_formats_name_the_convert_command(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, name: str
-) -> None:
-    monkeypatch.chdir(tmp_path)
-    monkeypatch.setattr(DemoPipeline, "download", None)
-    Path("official").mkdir()
-    Path("official/demo.pth").touch()
-    Path("model_index.json").write_bytes(b'{"_class_name": "TextToVideoSDPipeline"}')
-    with pytest.raises(UserError, match=f"demo-t2v convert {name} OUT"):
-        DemoPipeline.from_pretrained(name)
+def test_base_model_in_diffusers_format_names_the_convert_command(tmp_path: Path) -> None:
+    (tmp_path / "model_index.json").write_bytes(b'{"_class_name": "TextToVideoSDPipeline"}')
+    with pytest.raises(UserError, match=r"demo-t2v convert .+ OUT"):
+        DemoPipeline.from_pretrained(tmp_path)
 
 
 def test_assigned_guidance_scale_takes_effect(pipeline) -> None:

@@ -2,12 +2,14 @@
 
 import logging
 import shutil
+from pathlib import Path
 
 import pytest
 import torch
 from safetensors.torch import load_file
 
 from demo_t2v.core.errors import ModelError
+from demo_t2v.pipeline import DemoPipeline
 from demo_t2v.weights.convert.importer import convert
 from demo_t2v.weights.resolve import resolve
 from helpers.published_layout import BASE, DEMO, write_published
@@ -31,6 +33,16 @@ def files(original, tmp_path, monkeypatch):
     monkeypatch.setenv("XDG_CACHE_HOME", str(tmp_path / "cache"))
     shutil.copytree(original[0], "models")
     return original[1]
+
+
+@pytest.mark.usefixtures("files")
+def test_from_pretrained_shares_the_converted_copy_of_the_cli():
+    pipeline = DemoPipeline.from_pretrained("models")
+    stored = load_file(
+        resolve("models/demo.pth").folder / "unet/diffusion_pytorch_model.safetensors"
+    )
+    torch.testing.assert_close(pipeline.unet.state_dict(), stored, check_dtype=False)
+    assert len([*Path("cache").rglob("model_index.json")]) == 1
 
 
 def test_extra_tensors_get_one_warning_and_change_no_weight(files, tmp_path, caplog):
