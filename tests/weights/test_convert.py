@@ -419,13 +419,11 @@ def test_invalid_convert_arguments_are_rejected(
 
 
 @pytest.mark.slow
-def test_export_warns_about_a_fine_tuned_text_encoder(
-    converted: Path, tmp_path: Path, caplog: pytest.LogCaptureFixture
-) -> None:
+def test_export_refuses_a_fine_tuned_text_encoder(converted: Path, tmp_path: Path) -> None:
     model = shutil.copytree(converted, tmp_path / "model", copy_function=os.link)
     weights = {name: 1.5 * w for name, w in tensors(model / "content_encoder").items()}
     (model / "content_encoder/model.safetensors").unlink()
     save_file(weights, model / "content_encoder/model.safetensors")
-    export(model, tmp_path / "back", Path(CLIP))
-    (message,) = caplog.messages
-    assert "text encoder (content encoder) differs" in message
+    with pytest.raises(ModelError, match="text encoder"):
+        export(model, tmp_path / "back", Path(CLIP))
+    assert not (tmp_path / "back").exists()
