@@ -546,3 +546,15 @@ def test_only_the_official_inception_file_skips_the_weights_check(tmp_path, monk
         InceptionV3(file)
     network.assert_not_called()
     assert InceptionV3(file).sha256 == official
+
+
+@pytest.mark.parametrize(("count", "smallest"), [(300, 1), (300, 1e-7), (65, 1e-3), (20, 1)])
+def test_frechet_distance_is_accurate_for_nearly_singular_covariances(count, smallest):
+    rng = np.random.default_rng(0)
+    rotation = np.linalg.qr(rng.normal(size=(64, 64)))[0]
+    sets = rng.normal(size=(2, count, 64)) * np.geomspace(1, smallest, 64) @ rotation
+    first, second = (sets - sets.mean(axis=1, keepdims=True)) / (count - 1) ** 0.5
+    root = np.linalg.norm(first @ second.T, "nuc")
+    expected = np.square(first).sum() + np.square(second).sum() - 2 * root
+    found = frechet_distance(np.zeros(64), first.T @ first, np.zeros(64), second.T @ second)
+    assert found == pytest.approx(expected, abs=1e-6)

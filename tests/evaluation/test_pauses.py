@@ -9,7 +9,7 @@ from PIL import Image
 
 from demo_t2v.data.video import ClipSamplingConfig
 from demo_t2v.data.video.sampling import ConsecutiveSampling
-from demo_t2v.evaluation import pauses
+from demo_t2v.evaluation import frame_stream, pauses
 from demo_t2v.evaluation.videos import VideoSource
 
 
@@ -21,12 +21,14 @@ def write_animation(file, levels, duration=100):
 
 def read_levels(file, sampling=None):
     clip = VideoSource(file.name, file).read(sampling)
-    return np.rint(clip.frames[:, 0, 0, 0] / 20).tolist(), clip.fps
+    return np.rint(np.stack([*clip.frames])[:, 0, 0, 0] / 20).tolist(), clip.fps
 
 
 @pytest.mark.parametrize("name", ["a.gif", "a.webp"])
 @pytest.mark.parametrize("levels", [[0, 1, 2, 2, 2, 2], [0, 0, 0, 0, 0, 1], [0, 1, 1, 2, 2, 3]])
-def test_merged_frames_are_restored(tmp_path, name, levels):
+@pytest.mark.parametrize("limit", [0, 10**6])
+def test_merged_frames_are_restored(tmp_path, monkeypatch, name, levels, limit):
+    monkeypatch.setattr(frame_stream, "MAX_DECODED_BYTES", limit)
     file = write_animation(tmp_path / name, levels)
     assert read_levels(file) == (levels, 10)
     assert read_levels(file, ClipSamplingConfig(3, 5, 16)) == (levels[::2], 5)

@@ -303,3 +303,18 @@ def test_p_value_below_float_range_keeps_its_interval():
     (test,) = run_paired_tests([([100.0] * 2400 + [0.0] * 600, [0.0] * 3000, ())])
     assert 0 < test.p < 1e-299
     assert 78 < test.interval[0] < test.difference < test.interval[1] < 82
+
+
+def test_a_large_difference_is_significant_among_over_500_tests():
+    zeros, values = np.zeros(30), np.random.default_rng(0).normal(size=(600, 30))
+    tests = run_paired_tests([(row, zeros, ()) for row in (values[0] + 9, *values)])
+    assert [test.p < 0.05 for test in tests[:3]] == [True, False, False]
+    assert tests[0].interval[0] > 0
+
+
+def test_batched_tests_keep_their_order_and_p_values():
+    rng = np.random.default_rng(0)
+    pairs = [(rng.normal(0.5, 1, count), np.zeros(count), ()) for count in (20, 9, 20, 30, 9)]
+    alone, together = [paired_test(*pair) for pair in pairs], run_paired_tests(pairs)
+    assert [test.difference for test in together] == [test.difference for test in alone]
+    assert [test.p for test in together] == apply_holm_correction([test.p for test in alone])

@@ -13,8 +13,8 @@ import numpy as np
 
 from demo_t2v.core.errors import VideoError
 from demo_t2v.core.messages import format_examples, warn_once
-from demo_t2v.data.clips.whole_clips import LazyFrames
 from demo_t2v.data.file_types import strip_media_extension
+from demo_t2v.evaluation.frame_stream import open_frames
 from demo_t2v.evaluation.videos import VideoSource
 from demo_t2v.inference.records import normalize_text
 
@@ -89,9 +89,10 @@ def _hash_frames(path: str, limit: int | None) -> Hashable:
     """Hash a video's first `limit` frames. An unreadable video equals no other."""
     digest = hashlib.sha256()
     try:
-        for frame in islice(LazyFrames(Path(path)), limit):
-            digest.update(np.ascontiguousarray(frame).data)
-    except (VideoError, OSError):  # reported when the videos are checked
+        with open_frames(Path(path)) as (frames, _):
+            for frame in islice(frames, limit):
+                digest.update(np.ascontiguousarray(frame).data)
+    except VideoError:  # reported when the videos are checked
         return (path,)
     return digest.digest()
 

@@ -219,8 +219,12 @@ def frechet_distance(
     tr((C1 C2)^(1/2)) equals the sum of the singular values of F1^T F2, where C = F F^T. This
     identity also holds for singular covariances.
     """
-    product = _factorize_covariance(covariance).T @ _factorize_covariance(other_covariance)
-    root = np.linalg.svd(product, compute_uv=False).sum()
+    try:
+        product = np.linalg.cholesky(covariance).T @ np.linalg.cholesky(other_covariance)
+        root = np.sqrt(np.linalg.eigvalsh(product.T @ product).clip(0)).sum()
+    except np.linalg.LinAlgError:  # slower, but accurate for singular values near 0
+        product = _factorize_covariance(covariance).T @ _factorize_covariance(other_covariance)
+        root = np.linalg.svd(product, compute_uv=False).sum()
     difference = mean - other_mean
     traces = np.trace(covariance) + np.trace(other_covariance)
     return float(difference @ difference + traces - 2 * root)

@@ -47,7 +47,7 @@ def compute_metrics(
 ) -> EvaluationResults:
     """Compute all metrics on `videos`.
 
-    Only one video is in memory at a time, so `videos` may be generated lazily.
+    The videos are read one at a time, so `videos` may be generated lazily.
 
     Args:
         metrics: The metrics to compute.

@@ -7,7 +7,7 @@ from contextlib import closing
 from fractions import Fraction
 from pathlib import Path
 from statistics import mean
-from typing import Final
+from typing import Final, cast
 
 from PIL import Image, ImageSequence
 
@@ -18,6 +18,7 @@ from demo_t2v.data.video import ClipSamplingConfig
 from demo_t2v.data.video.containers import convert_ffmpeg_errors
 from demo_t2v.data.video.decoding import VideoReader
 from demo_t2v.data.video.images import requires_pillow
+from demo_t2v.evaluation.frame_stream import ClipFrames, scan_video
 
 ANIMATION_EXTENSIONS: Final = (".gif", ".webp")
 _MIN_PAUSE: Final = 1.75
@@ -25,23 +26,25 @@ _MIN_PAUSE: Final = 1.75
 _MAX_ADDED_BYTES: Final = 1 << 30
 
 
-def read_with_pauses(file: Path, sampling: ClipSamplingConfig | None) -> tuple[Frames, float]:
+def read_with_pauses(file: Path, sampling: ClipSamplingConfig | None) -> tuple[ClipFrames, float]:
     """Read a file like `read_clip`, but repeat an animation's frames for as long as they are shown.
 
     Raises VideoError if the video cannot be decoded or is too short.
     """
     # In a video container, uneven timestamps also come from jitter and from cuts.
     if file.suffix.lower() not in ANIMATION_EXTENSIONS:
-        return read_clip(file, sampling, Fraction(1))
-    frames, fps = read_clip(file, None, Fraction(1))
+        return read_clip(file, sampling, Fraction(1)) if sampling else scan_video(file)
+    frames, fps = scan_video(file)
     with prefix_errors(file), convert_ffmpeg_errors():
         repeats, rate = _count_repeats(_read_durations(file))
         added = sum(repeats) - len(repeats)
-        if added * frames[0].nbytes > _MAX_ADDED_BYTES:
+        if added * math.prod(frames.shape[1:]) > _MAX_ADDED_BYTES:
             warn_once(f"The pauses in {file} are too long to restore. Scoring it without them.")
         elif added and len(repeats) == len(frames):
-            frames = frames.repeat(repeats, axis=0)
-            return read_clip(frames, sampling, rate) if sampling else (frames, float(rate))
+            frames = frames[[index for index, count in enumerate(repeats) for _ in range(count)]]
+            if sampling is None:
+                return frames, float(rate)
+            return read_clip(cast("Frames", frames), sampling, rate)  # reads single frames
     return read_clip(file, sampling, Fraction(1)) if sampling else (frames, fps)
 
 

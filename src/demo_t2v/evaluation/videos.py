@@ -24,6 +24,7 @@ from demo_t2v.data.folder import (
 )
 from demo_t2v.data.video import ClipSamplingConfig
 from demo_t2v.evaluation.errors import UnreadableVideoError, convert_read_errors
+from demo_t2v.evaluation.frame_stream import ClipFrames, scan_video
 from demo_t2v.evaluation.measured_video import MeasuredVideo
 from demo_t2v.evaluation.pauses import read_with_pauses
 from demo_t2v.inference.grid import is_contact_sheet
@@ -38,13 +39,13 @@ FLOAT32_RETRY: Final = "float32_retry"
 
 @dataclass(frozen=True, eq=False)
 class VideoClip:
-    """A decoded video. `name` appears in error messages, and `prompt` is empty if unknown.
+    """A readable video. `name` appears in error messages, and `prompt` is empty if unknown.
 
     Clips compare by identity so that they can serve as cache keys.
     """
 
     name: str
-    frames: Frames
+    frames: ClipFrames
     fps: float
     prompt: str = ""
 
@@ -109,6 +110,8 @@ class VideoSource:
         try:
             if isinstance(self.source, Path) and self.source.is_file():
                 frames, fps = read_with_pauses(self.source, sampling)
+            elif isinstance(self.source, Path) and sampling is None:
+                frames, fps = scan_video(self.source)[0], float(self.fps)
             else:
                 frames, fps = read_clip(self.source, sampling, Fraction(self.fps))
         except VideoError as error:

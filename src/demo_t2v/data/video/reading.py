@@ -52,7 +52,7 @@ def read_video(file: str | Path) -> tuple[NDArray[np.uint8], float]:
     """
     file = Path(file) if isinstance(file, str) else file
     with prefix_errors(file), convert_ffmpeg_errors(), closing(open_reader(file)) as video:
-        frames = [*_iter_rgb_frames(video)]
+        frames = [*iter_rgb_frames(video)]
         if not frames or not video.rate:
             raise VideoError("The video has no frames.")
         if len({frame.shape for frame in frames}) > 1:
@@ -66,7 +66,7 @@ def decode_frames(source: BinaryIO) -> Iterator[NDArray[np.uint8]]:
     Raises VideoError if decoding fails. The message does not name the file.
     """
     with convert_ffmpeg_errors(), closing(open_reader(source)) as video:
-        yield from _iter_rgb_frames(video)
+        yield from iter_rgb_frames(video)
 
 
 def sample_video(
@@ -183,7 +183,7 @@ def open_reader(source: str | Path | BinaryIO) -> VideoReader | AnimatedImageRea
     return AnimatedImageReader(source) if requires_pillow(source) else VideoReader(source)
 
 
-def _iter_rgb_frames(video: VideoReader | AnimatedImageReader) -> Iterator[NDArray[np.uint8]]:
+def iter_rgb_frames(video: VideoReader | AnimatedImageReader) -> Iterator[NDArray[np.uint8]]:
     """Yield every frame as a display-ready RGB array (H, W, 3)."""
     scaler = VideoReformatter()  # reused, since `to_ndarray` would create one per frame
     for frame in video.iter_frames():

@@ -30,8 +30,9 @@ from demo_t2v.core.errors import (
 )
 from demo_t2v.core.file_names import compute_short_hash
 from demo_t2v.core.messages import silence_library_logs, warn_once
-from demo_t2v.data.clips.whole_clips import Frames, get_evenly_spaced_indices
+from demo_t2v.data.clips.whole_clips import get_evenly_spaced_indices
 from demo_t2v.evaluation.errors import MissingWeightsError, prefix_errors
+from demo_t2v.evaluation.frame_stream import ClipFrames, iter_batches
 from demo_t2v.evaluation.videos import VideoClip
 from demo_t2v.weights.model_folder import list_component_weight_files, load_component
 from demo_t2v.weights.readers import read_json_object
@@ -85,7 +86,7 @@ class VideoFeatureExtractor(ABC):
         self.features = lru_cache(maxsize=2)(self._compute_features)
 
     @abstractmethod
-    def extract(self, frames: Frames) -> Features:
+    def extract(self, frames: ClipFrames) -> Features:
         """Compute features (N, D) from uint8 RGB frames (F, H, W, 3).
 
         Raises EvaluationError if the model does not support the input.
@@ -117,7 +118,7 @@ class VideoFeatureExtractor(ABC):
         with prefix_errors(clip.name):
             return self.extract(frames) if self._cache is None else self._extract_with_cache(frames)
 
-    def _extract_with_cache(self, frames: Frames) -> Features:
+    def _extract_with_cache(self, frames: ClipFrames) -> Features:
         """Return the frames' cached features, computing and caching them first if necessary.
 
         Cache entries are keyed by a hash of the frames. The cache lets interrupted evaluations
@@ -125,7 +126,8 @@ class VideoFeatureExtractor(ABC):
         """
         assert self._cache
         content = hashlib.sha256(f"{frames.shape} ".encode())
-        content.update(np.ascontiguousarray(frames).data)
+        for frame in frames:
+            content.update(np.ascontiguousarray(frame).data)
         key = content.hexdigest()
         file = self._cache / key[:2] / f"{key}.npy"
         features: Features
@@ -237,16 +239,16 @@ class ImageFeatureExtractor(VideoFeatureExtractor):
         """Return the unit-norm embeddings (F, D) of a clip's frames."""
         return torch.from_numpy(self.features(clip))
 
-    def extract(self, frames: Frames) -> Features:
+    def extract(self, frames: ClipFrames) -> Features:
         """Compute unit-norm embeddings (F, D) from frames (F, H, W, 3)."""
         features: Features = F.normalize(self._embed_in_batches(frames), dim=-1).cpu().numpy()
         return features
 
     @torch.no_grad()
-    def _embed_in_batches(self, frames: Frames) -> Tensor:
+    def _embed_in_batches(self, frames: ClipFrames) -> Tensor:
         embeddings = []
-        for start in range(0, len(frames), BATCH):
-            images = [Image.fromarray(frame) for frame in frames[start : start + BATCH]]
+        for batch in iter_batches(frames, BATCH):
+            images = [Image.fromarray(frame) for frame in batch]
             embeddings.append(self.embed(self._preprocess(images).to(self.model.device)))
         return torch.cat(embeddings)
 

@@ -9,9 +9,9 @@ from PIL import Image
 from torch import Tensor
 from transformers import CLIPModel
 
-from demo_t2v.data.clips.whole_clips import Frames
 from demo_t2v.evaluation.extractors import PAPER_CLIP
 from demo_t2v.evaluation.extractors.base import Features, ImageFeatureExtractor
+from demo_t2v.evaluation.frame_stream import ClipFrames
 
 
 class ClipFidExtractor(ImageFeatureExtractor):
@@ -29,7 +29,7 @@ class ClipFidExtractor(ImageFeatureExtractor):
         embeddings: Tensor = self.model.get_image_features(pixel_values=pixels).pooler_output
         return embeddings
 
-    def extract(self, frames: Frames) -> Features:
+    def extract(self, frames: ClipFrames) -> Features:
         """Compute unnormalized embeddings (F, D) from frames (F, H, W, 3)."""
         features: Features = self._embed_in_batches(frames).cpu().numpy()
         return features

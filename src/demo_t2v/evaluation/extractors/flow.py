@@ -17,10 +17,10 @@ from torch.nn import functional as F
 from demo_t2v.core.atomic_io import hash_path
 from demo_t2v.core.devices import resolve_device
 from demo_t2v.core.errors import EvaluationError
-from demo_t2v.data.clips.whole_clips import Frames
 from demo_t2v.evaluation.errors import MissingWeightsError
 from demo_t2v.evaluation.extractors import DEFAULT_FLOW, FLOW_VERSION_KEY
 from demo_t2v.evaluation.extractors.base import Features, VideoFeatureExtractor
+from demo_t2v.evaluation.frame_stream import ClipFrames, iter_batches
 from demo_t2v.evaluation.videos import VideoClip
 from demo_t2v.losses.optical_flow import FlowEstimator, Raft, warp
 from demo_t2v.visualization import normalized_flow
@@ -133,7 +133,7 @@ class FlowStatisticsExtractor(VideoFeatureExtractor):
         return FlowStatistics(*self.features(clip).astype(np.float64))
 
     @torch.no_grad()
-    def extract(self, frames: Frames) -> Features:
+    def extract(self, frames: ClipFrames) -> Features:
         """Compute the `FlowStatistics` fields (4, F - 1) from frames (F, H, W, 3)."""
         parts = []
         for first, second in _iter_frame_pairs(frames, self._device):
@@ -183,11 +183,10 @@ def compute_visibility_mask(
     return consistent & smooth & inside
 
 
-def _iter_frame_pairs(frames: Frames, device: str) -> Iterator[tuple[Tensor, Tensor]]:
+def _iter_frame_pairs(frames: ClipFrames, device: str) -> Iterator[tuple[Tensor, Tensor]]:
     """Yield batches of (frames, next frames), each of shape (N, 3, H, W) in [-1, 1]."""
     size = max(1, _MAX_BATCH_PIXELS // (frames.shape[1] * frames.shape[2]))
-    for start in range(0, len(frames) - 1, size):
-        part = frames[start : start + size + 1].copy()  # torch warns about read-only arrays
+    for part in iter_batches(frames, size, overlap=1):
         chunk = torch.from_numpy(part).to(device)
         pixels = rearrange(chunk, "n h w c -> n c h w").contiguous().float() / 127.5 - 1
         yield pixels[:-1], pixels[1:]

@@ -7,14 +7,15 @@ from collections.abc import Mapping
 from pathlib import Path
 from typing import Any, Final
 
+import numpy as np
 import torch
 
 from demo_t2v.core.atomic_io import hash_path
 from demo_t2v.core.devices import resolve_device
 from demo_t2v.core.errors import EvaluationError
-from demo_t2v.data.clips.whole_clips import Frames
 from demo_t2v.evaluation.errors import MissingWeightsError, convert_read_errors
 from demo_t2v.evaluation.extractors.base import Features, VideoFeatureExtractor
+from demo_t2v.evaluation.frame_stream import ClipFrames
 from demo_t2v.weights.sources import find_file
 
 FILE: Final = "i3d_torchscript.pt"
@@ -70,9 +71,9 @@ class I3D(VideoFeatureExtractor):
         self._network = network.eval()
         super().__init__(feature_cache)
 
-    def extract(self, frames: Frames) -> Features:
+    def extract(self, frames: ClipFrames) -> Features:
         """Compute logits (1, 400) from frames (F, H, W, 3). Raises EvaluationError on failure."""
-        video = torch.from_numpy(frames.copy()).to(self._device)
+        video = torch.from_numpy(np.stack([*frames])).to(self._device)
         batch = video.movedim(-1, 0)[None].contiguous().float()  # the layout in StyleGAN-V
         try:
             with torch.no_grad():

@@ -16,9 +16,9 @@ from demo_t2v.core.devices import resolve_device
 from demo_t2v.core.errors import EvaluationError
 from demo_t2v.core.extras import get_install_command
 from demo_t2v.core.weight_files import check_legacy_format
-from demo_t2v.data.clips.whole_clips import Frames
 from demo_t2v.evaluation.errors import MissingWeightsError, convert_read_errors
 from demo_t2v.evaluation.extractors.base import Features, VideoFeatureExtractor
+from demo_t2v.evaluation.frame_stream import ClipFrames, iter_batches
 
 WEIGHTS: Final = (
     "torch-fidelity's weights-inception-2015-12-05-6726825d.pth "
@@ -80,14 +80,11 @@ class InceptionV3(VideoFeatureExtractor):
         super().__init__(feature_cache, max_frames)
         self.variant = ""  # result files store these metrics without a suffix
 
-    def extract(self, frames: Frames) -> Features:
+    def extract(self, frames: ClipFrames) -> Features:
         """Compute features (F, 2048) from frames (F, H, W, 3)."""
-        images = torch.from_numpy(frames.copy()).movedim(-1, 1)
+        images = (torch.from_numpy(part).movedim(-1, 1) for part in iter_batches(frames, BATCH))
         with torch.no_grad():
-            batches = [
-                self._network(images[start : start + BATCH].to(self._device))[0].cpu()
-                for start in range(0, len(images), BATCH)
-            ]
+            batches = [self._network(batch.to(self._device))[0].cpu() for batch in images]
         features: Features = torch.cat(batches).numpy()
         return features
 

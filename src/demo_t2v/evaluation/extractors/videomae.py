@@ -6,6 +6,7 @@ from importlib.metadata import version
 from pathlib import Path
 from typing import Any, Final
 
+import numpy as np
 import torch
 from packaging.version import Version
 from torch import nn
@@ -15,9 +16,9 @@ from demo_t2v.core.atomic_io import hash_path
 from demo_t2v.core.devices import resolve_device
 from demo_t2v.core.errors import EvaluationError, MissingTensorsError, ModelError
 from demo_t2v.core.messages import silence_library_logs
-from demo_t2v.data.clips.whole_clips import Frames
 from demo_t2v.evaluation.errors import MissingWeightsError
 from demo_t2v.evaluation.extractors.base import Features, VideoFeatureExtractor
+from demo_t2v.evaluation.frame_stream import ClipFrames
 from demo_t2v.weights.model_folder import list_component_weight_files, load_component
 from demo_t2v.weights.readers import read_json_object
 from demo_t2v.weights.resolve import resolve_component
@@ -77,7 +78,7 @@ class VideoMAE(VideoFeatureExtractor):
             "without normalization"
         ]
 
-    def extract(self, frames: Frames) -> Features:
+    def extract(self, frames: ClipFrames) -> Features:
         """Compute features (1, D) from frames (F, H, W, 3). F must match the model's config."""
         length = self._network.config.num_frames
         if len(frames) != length:
@@ -85,7 +86,7 @@ class VideoMAE(VideoFeatureExtractor):
                 f"VideoMAE requires {length} frames, but got {len(frames)}. Pass --frames "
                 f"{length} together with --fps and --resolution."
             )
-        pixels = torch.from_numpy(frames.copy()).to(self._device).movedim(-1, 1)
+        pixels = torch.from_numpy(np.stack([*frames])).to(self._device).movedim(-1, 1)
         size = (self._size, self._size)
         pixels = F.interpolate(pixels.float() / 255, size, mode="bilinear", align_corners=False)
         mean, std = (pixels.new_tensor(v)[:, None, None] for v in self._normalization.values())

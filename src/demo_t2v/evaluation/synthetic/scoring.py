@@ -12,6 +12,8 @@ from functools import partial
 from pathlib import Path
 from typing import Any, Final
 
+import numpy as np
+
 from demo_t2v.config import InferenceConfig
 from demo_t2v.config.inference import ResolvedConfig
 from demo_t2v.core.errors import EvaluationError
@@ -158,8 +160,9 @@ def _score_video(clip: VideoClip, prompts: Mapping[str, SpritePrompt]) -> dict[s
         )
     length = len(clip.frames)
     count = min(length, max(FRAMES, round(length * FPS / clip.fps)))
+    indices = get_evenly_spaced_indices(length, count)
     with prefix_errors(clip.name):
-        seen = prompt.classify_video(clip.frames[get_evenly_spaced_indices(length, count)])
+        seen = prompt.classify_video(np.stack([*clip.frames[indices]]))
     correct = VideoScore.from_metrics(prompt, seen).criteria_met
     split = "held out" if prompt.held_out else "trained"
     criteria = {f"{name}, {split}": 100.0 * passed for name, passed in correct.items()}

@@ -1,0 +1,117 @@
+"""Read videos of any length in constant memory."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator, Sequence
+from contextlib import closing, contextmanager
+from dataclasses import dataclass, replace
+from itertools import islice
+from pathlib import Path
+from typing import Final, Self, overload
+
+import numpy as np
+
+from demo_t2v.core.atomic_io import describe_os_error
+from demo_t2v.core.errors import VideoError
+from demo_t2v.data.clips.whole_clips import Frames, list_frames
+from demo_t2v.data.errors import prefix_errors
+from demo_t2v.data.video.containers import convert_ffmpeg_errors
+from demo_t2v.data.video.images import read_rgb_image
+from demo_t2v.data.video.reading import iter_rgb_frames, open_reader
+
+MAX_DECODED_BYTES: Final = 16 << 20
+"""A video up to this decoded size stays in memory. A larger one is decoded again for each pass."""
+
+
+@dataclass(frozen=True)
+class FrameStream:
+    """Frames (F, H, W, 3) of a file or folder, which are decoded one at a time on each iteration.
+
+    Indexing with a slice or a list of indices, which must not decrease, gives another stream.
+    Iteration raises VideoError if the video has become unreadable or shorter.
+    """
+
+    source: Path
+    indices: Sequence[int]
+    """The index of each frame in the source."""
+    frame_shape: tuple[int, ...]
+
+    @property
+    def shape(self) -> tuple[int, ...]:
+        """The shape (F, H, W, 3)."""
+        return len(self), *self.frame_shape
+
+    def __len__(self) -> int:
+        return len(self.indices)
+
+    @overload
+    def __getitem__(self, key: int) -> Frames: ...
+    @overload
+    def __getitem__(self, key: slice | list[int]) -> Self: ...
+    def __getitem__(self, key: int | slice | list[int]) -> Frames | Self:
+        if isinstance(key, slice):
+            return replace(self, indices=self.indices[key])
+        if isinstance(key, list):
+            return replace(self, indices=[self.indices[index] for index in key])
+        return next(iter(self[[key]]))
+
+    def __iter__(self) -> Iterator[Frames]:
+        with open_frames(self.source) as (frames, _):
+            position = -1
+            for index in self.indices:
+                if index > position:
+                    frame, position = next(islice(frames, index - position - 1, None), None), index
+                if frame is None:
+                    raise VideoError("The video has changed during the evaluation. Run it again.")
+                yield frame
+
+
+ClipFrames = Frames | FrameStream
+"""RGB frames (F, H, W, 3) that may not fit in memory. Iterate, or use `iter_batches`."""
+
+
+def iter_batches(frames: Iterable[Frames], size: int, overlap: int = 0) -> Iterator[Frames]:
+    """Yield new arrays of up to `size` further frames, after the last `overlap` earlier ones."""
+    remaining = iter(frames)
+    kept = [*islice(remaining, overlap)]
+    while batch := [*islice(remaining, size)]:
+        batch = kept + batch
+        kept = batch[len(batch) - overlap :]
+        yield np.stack(batch)
+
+
+def scan_video(source: Path) -> tuple[ClipFrames, float]:
+    """Decode a video once, and return its frames and rate. The rate of a folder of frames is 0.
+
+    Raises VideoError if the video is unreadable, is empty, or has frames of different sizes.
+    """
+    kept, shapes, count = [], set(), 0
+    with open_frames(source) as (frames, fps):
+        for count, frame in enumerate(frames, 1):
+            shapes.add(frame.shape)
+            if count * frame.nbytes <= MAX_DECODED_BYTES:
+                kept.append(frame)
+        if not count or not (fps or source.is_dir()):
+            raise VideoError("The video has no frames.")
+        if len(shapes) > 1:
+            raise VideoError("All frames must have the same size.")
+        if len(kept) == count:
+            return np.stack(kept), fps
+        return FrameStream(source, range(count), shapes.pop()), fps
+
+
+@contextmanager
+def open_frames(source: Path) -> Iterator[tuple[Iterator[Frames], float]]:
+    """Yield the frames of a file or folder, and the frame rate, or 0 if there is none.
+
+    Any error in the block that concerns the video becomes a VideoError that names it.
+    """
+    try:
+        with prefix_errors(source), convert_ffmpeg_errors():
+            if source.is_dir():
+                yield (np.asarray(read_rgb_image(file)) for file in list_frames(source)), 0
+            else:
+                with closing(open_reader(source)) as video:
+                    yield iter_rgb_frames(video), float(video.rate or 0)
+    except OSError as error:
+        raise VideoError(f"Cannot read {source}: {describe_os_error(error, source)}.") from None
