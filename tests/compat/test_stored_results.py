@@ -377,17 +377,3 @@ def test_report_shows_the_note_about_a_mixed_folder(tmp_path: Path) -> None:
     results = read_json(stored / "results.json") | read_json(stored / "notes.json")
     write_json(stored / "results.json", results)
     assert "1-a-frog-falls-0.mp4" in write_report(stored, "results.json")  # only in the note
-
-
-@pytest.mark.slow
-def test_new_results_note_a_mixed_folder(tmp_path: Path) -> None:
-    stored = copy_files("0.24", tmp_path)
-    command = "generate --model sprites --frames 2 --height 32 --width 32 --out made"
-    counts = []
-    for prompt, steps in (("a frog falls", 1), ("a bell falls", 2)):
-        succeed(stored, command, prompt, "--steps", steps)
-        succeed(stored, f"evaluate videos made --out {steps}.json")
-        results = read_json(stored / f"{steps}.json")
-        counts.append(len(results["notes"]))
-    assert len(results["videos"]) == 2
-    assert counts[1] > counts[0]

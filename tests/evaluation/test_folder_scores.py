@@ -1,6 +1,7 @@
 """`evaluate videos A B --out FOLDER` writes results, per-video scores and a report."""
 
 import csv
+import shutil
 from pathlib import Path
 
 import pytest
@@ -14,14 +15,20 @@ from helpers.in_process import run
 from helpers.recorded_videos import record, write_folder
 
 FLOW = "flow score (Lucas-Kanade)"
-RECORDS = [record(f"prompt {number}") for number in range(3)]
+RECORDS = [record(f"prompt {number}") for number in range(9)]
+
+
+@pytest.fixture(scope="module")
+def videos(tmp_path_factory):
+    root = tmp_path_factory.mktemp("videos")
+    write_folder(root / "slow", *RECORDS)
+    write_folder(root / "fast", *RECORDS, speed=2)
+    return root
 
 
 @pytest.fixture(autouse=True)
-def _workspace(tmp_path, monkeypatch):
-    monkeypatch.chdir(tmp_path)
-    write_folder(Path("slow"), *RECORDS)
-    write_folder(Path("fast"), *RECORDS, speed=2)
+def _workspace(videos, tmp_path, monkeypatch):
+    monkeypatch.chdir(shutil.copytree(videos, tmp_path, dirs_exist_ok=True))
 
 
 def evaluate(*words, code=0):
@@ -46,6 +53,8 @@ def test_each_folder_gets_the_scores_of_a_separate_command():
     assert {file.name for file in Path("out").glob("[!.]*")} == names
     assert (done.stdout + done.stderr).count("Not computed") == 1
     assert not any("ot computed" in file.read_text("utf-8") for file in Path().glob("out/report.*"))
+    (row,) = (line for line in done.stdout.splitlines() if " fast " in line)
+    assert row.count(" *") >= 2  # flow and flicker
     expected = []
     for name in ("slow", "fast"):
         evaluate(name, "--out", f"{name}.json")
@@ -72,6 +81,16 @@ def test_incomparable_folders_get_scores_but_no_test(records, options):
     assert [FLOW in column.estimates for column in section.columns] == [True] * 3
     assert {pair for _, pair, _ in section.tests} == {"fast minus slow"}
     assert section.untested[0].startswith("other is not tested against slow.")
+
+
+def test_too_few_prompts_get_a_note_instead_of_tests():
+    for speed, name in enumerate("ab"):
+        write_folder(Path(name), *RECORDS[:7], speed=speed)
+    (section,) = score("a", "b").sections
+    assert not section.tests
+    assert [note for note in section.notes if "aired" in note] == [
+        "Paired tests of these columns need at least 8 prompts, but there are 7."
+    ]
 
 
 def test_a_rerun_scores_only_the_changed_folder_and_keeps_its_old_results(monkeypatch):
@@ -117,7 +136,8 @@ def test_a_report_names_the_checkpoint_of_each_column():
     score("early", "late")
     report = Path("out/report.md").read_text("utf-8")
     assert "For early: “a/checkpoints/00000001”" in report
-    assert "For late: “tiny” with the LoRA “a/checkpoints/00000002”" in report
+    assert "For late: LoRA “a/checkpoints/00000002”" in report
+    assert report.count("00000002") == 1
 
 
 def test_other_results_in_the_output_file_are_kept(caplog):

@@ -1,6 +1,7 @@
 """Long videos are scored without holding their frames in memory."""
 
 import tracemalloc
+from dataclasses import replace
 
 import numpy as np
 import pytest
@@ -34,7 +35,7 @@ def test_streaming_changes_no_score_and_no_cache_key(tmp_path, monkeypatch, name
     file = write(tmp_path / name, 11, video_format)
     in_memory = score(file, tmp_path / "first")
     monkeypatch.setattr(frame_stream, "MAX_DECODED_BYTES", 5000)
-    assert isinstance(VideoSource(name, file).read().frames, FrameStream)
+    assert isinstance(VideoSource(name, file).read().stream, FrameStream)
     assert score(file, tmp_path / "second") == in_memory
     first, second = ({f.name for f in tmp_path.glob(f"{n}/**/*.npy")} for n in ("first", "second"))
     assert first == second != set()
@@ -72,3 +73,12 @@ def test_a_video_that_was_replaced_by_a_shorter_one_is_named(tmp_path):
     stream = FrameStream(write(tmp_path / "a.mp4", 3), range(7), (32, 32, 3))
     with pytest.raises(VideoError, match=r"a\.mp4: The video has changed"):
         list(stream)
+
+
+def test_a_custom_metric_still_gets_an_array(tmp_path, monkeypatch):
+    video = VideoSource("a.mp4", write(tmp_path / "a.mp4", 5))
+    expected = video.read().frames
+    monkeypatch.setattr(frame_stream, "MAX_DECODED_BYTES", 0)
+    clip = video.read()
+    assert clip.frames.mean() == expected.mean()
+    assert len(replace(clip, frames=clip.frames[:2]).stream) == 2

@@ -26,6 +26,7 @@ from helpers import in_process
 from helpers.http_server import serve
 from helpers.hub import FolderHub, hub_at
 from helpers.program import assert_one_line
+from helpers.published_layout import NEGATIVE_PROMPT
 from helpers.systems import link_or_copy
 from helpers.tiny_clip import write_tiny_clip
 from helpers.tiny_i3d import write_tiny_i3d
@@ -94,6 +95,34 @@ def benchmark(options):
 def get_results_file(done):
     assert done.returncode == 0, done.stderr
     return Path(done.stdout.splitlines()[-1])
+
+
+@pytest.mark.parametrize(
+    "name", ["msr-vtt", "msr-vtt-2048", "ucf-101", "webvid-10m", "evalcrafter", "vbench.yaml"]
+)
+def test_the_benchmarks_have_demos_negative_prompt(name):
+    assert load(name).negative_prompt == NEGATIVE_PROMPT
+
+
+def test_the_negative_prompt_replaces_the_models_default_and_shares_its_folder():
+    def run_with(*overrides):
+        config = load(f"{MSR_VTT} real=none")
+        return BenchmarkRun.prepare(config, {}, Path("out"), ["model=model", *overrides])
+
+    default, pasted = run_with(), run_with(f"negative_prompt='{NEGATIVE_PROMPT}'")
+    assert default.work.config.negative_prompt == NEGATIVE_PROMPT
+    assert (default.subject, default.work.folder.path) == ("model", pasted.work.folder.path)
+    chosen = run_with("negative_prompt=rain")
+    assert chosen.work.config.negative_prompt == "rain"
+    assert chosen.subject == "model, negative_prompt=rain"
+    assert chosen.work.folder.path != default.work.folder.path
+
+
+def test_msr_vtt_keeps_only_the_test_split():
+    tree = json.loads(Path("test.json").read_bytes())
+    tree["videos"][0]["split"] = "train"
+    Path("all.json").write_text(json.dumps(tree), encoding="utf-8")
+    assert [*load_prompts(load("msr-vtt prompts=all.json num_prompts=2")).video_ids] == [*IDS[1:]]
 
 
 def test_msr_vtt_always_picks_the_same_caption_of_each_video():

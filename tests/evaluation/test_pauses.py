@@ -21,7 +21,7 @@ def write_animation(file, levels, duration=100):
 
 def read_levels(file, sampling=None):
     clip = VideoSource(file.name, file).read(sampling)
-    return np.rint(np.stack([*clip.frames])[:, 0, 0, 0] / 20).tolist(), clip.fps
+    return np.rint(clip.frames[:, 0, 0, 0] / 20).tolist(), clip.fps
 
 
 @pytest.mark.parametrize("name", ["a.gif", "a.webp"])

@@ -16,7 +16,6 @@ from diffusers import LTXPipeline
 from demo_t2v.config import InferenceConfig
 from demo_t2v.core.errors import ConfigError, EvaluationError
 from demo_t2v.data.video import write_video
-from demo_t2v.data.video.writing import BENCHMARK_ENCODING
 from demo_t2v.evaluation.all_metrics import FeatureExtractorConfig, make_metrics
 from demo_t2v.evaluation.benchmark_config import (
     find_benchmark_config,
@@ -517,7 +516,7 @@ def test_videos_are_reused_for_another_path_to_the_same_lora(
         config = default.model_copy(update={"lora": str(file)})
         _, folder = select_video_folder(tmp_path, model, config, default, overwrite=False)
         folder.mkdir(exist_ok=True)
-        settings = build_manifest_settings(config, model) | {"encoding": BENCHMARK_ENCODING}
+        settings = build_manifest_settings(config, model)
         record = {"file": f"{name}.mp4", "model": model.public_name, "settings": settings}
         OutputFolder(folder).append_record(record)
         folders.append(folder)

@@ -219,7 +219,7 @@ def test_fine_tuned_base_has_no_motion_branch(clone) -> None:
 
 
 @pytest.mark.slow
-def test_report_notes_the_negative_prompt_only_if_the_baseline_omits_it(clone: Path) -> None:
+def test_report_notes_the_negative_prompt_only_if_it_is_overridden(clone: Path) -> None:
     train(clone, "fine-tuned")
     Path("prompts.txt").write_text("a dog runs\n", encoding="utf-8")
     small = "prompts=prompts.txt num_prompts=1 clip=null --frames 2 --steps 1 height=32 width=32"
@@ -237,7 +237,7 @@ def test_report_notes_the_negative_prompt_only_if_the_baseline_omits_it(clone: P
     assert f"| {MODELSCOPE}, num" in fair
     assert "negative" not in fair
     assert "settings differ" not in fair
-    default = evaluate(base.partition("--negative")[0])
+    default = evaluate(f"{base} --negative ''")
     unfair = in_process.run(clone, "evaluate", "report", default, *files).stdout
     assert unfair.count("settings differ") == 1
     assert ": negative prompt empty. For models/demo" in unfair

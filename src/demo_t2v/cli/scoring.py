@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterator
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Any, Final
 
@@ -17,9 +18,11 @@ from demo_t2v.evaluation.benchmark_config import FeatureExtractorConfig
 
 if TYPE_CHECKING:
     from demo_t2v.evaluation.folder_scores import FolderScores
+    from demo_t2v.evaluation.report.sections import Section
 
 METRIC_OPTIONS: Final = get_schema_options(FeatureExtractorConfig)
 """The options that select the metric networks, for `add_config_options(more=...)`."""
+_METRICS_PER_TABLE: Final = 4  # fits 80 characters
 RealVideos = Annotated[
     Path | None, typer.Option(metavar="FOLDER", help="Real reference videos to compare with.")
 ]
@@ -39,20 +42,35 @@ def pop_metric_options(options: dict[str, Any]) -> FeatureExtractorConfig:
 
 
 def print_scores(scores: FolderScores) -> None:
-    """Print the scores side by side, the paired tests, and the paths of the written files."""
-    from demo_t2v.evaluation.report.rendering import build_section_tables  # imports numpy
-    from demo_t2v.evaluation.results import build_results_table, format_missing_metrics
+    """Print the scores of all columns, and the paths of the written files."""
+    from demo_t2v.evaluation.results import build_results_table, format_missing_metrics  # numpy
 
     if len(scores.results) == 1:
         print_tables(build_results_table(scores.results[0]))
     else:
         for section in scores.sections:
-            for content in build_section_tables(section):
-                table = Table(*content.head)
-                for row in content.rows:
-                    table.add_row(*row)
-                print_tables(table)
+            legend = f"* differs significantly from {section.columns[0].subject} (p < 0.05)."
+            print_tables(*_build_tables(section), *[legend] * bool(section.tests))
             print_tables(*section.untested)
         print_tables(*format_missing_metrics(m for item in scores.results for m in item.metrics))
     for file in scores.files:
         typer.echo(file)
+
+
+def _build_tables(section: Section) -> Iterator[Table]:
+    """Yield tables with one row for each of the report's columns, without the intervals."""
+    from demo_t2v.evaluation.report.rendering import format_number
+    from demo_t2v.evaluation.report.sections import format_pair
+    from demo_t2v.evaluation.statistics import ALPHA
+
+    significant = {(metric, pair) for metric, pair, test in section.tests if test.p < ALPHA}
+    metrics = [*section.metrics]
+    for start in range(0, len(metrics), _METRICS_PER_TABLE):
+        names = metrics[start : start + _METRICS_PER_TABLE]
+        table = Table("", *(f"{name} {section.metrics[name]}".strip() for name in names))
+        for item in section.columns:
+            pair = format_pair(item, section.columns[0])
+            values = {name: format_number(found.value) for name, found in item.estimates.items()}
+            cells = (values.get(name, "-") + " *" * ((name, pair) in significant) for name in names)
+            table.add_row(item.subject, *cells)
+        yield table

@@ -39,15 +39,39 @@ FLOAT32_RETRY: Final = "float32_retry"
 
 @dataclass(frozen=True, eq=False)
 class VideoClip:
-    """A readable video. `name` appears in error messages, and `prompt` is empty if unknown.
+    """A decoded video. `name` appears in error messages, and `prompt` is empty if unknown.
 
     Clips compare by identity so that they can serve as cache keys.
     """
 
     name: str
-    frames: ClipFrames
+    frames: Frames
     fps: float
     prompt: str = ""
+
+    @property
+    def stream(self) -> ClipFrames:
+        """The frames for reading in order. Unlike `frames`, this never loads a long video whole."""
+        return self.frames
+
+
+class StreamedClip(VideoClip):
+    """A clip whose frames are loaded into one array only if a metric reads `frames`."""
+
+    _stream: ClipFrames
+
+    def __init__(self, name: str, frames: ClipFrames, fps: float, prompt: str = "") -> None:
+        vars(self).update(name=name, _stream=frames, fps=fps, prompt=prompt)
+
+    @property
+    def stream(self) -> ClipFrames:
+        return self._stream
+
+    @cached_property
+    def frames(self) -> Frames:  # type: ignore[override]
+        """All frames (F, H, W, 3)."""
+        stream = self._stream
+        return stream if isinstance(stream, np.ndarray) else np.stack([*stream])
 
 
 @dataclass(frozen=True, eq=False)
@@ -116,11 +140,11 @@ class VideoSource:
                 frames, fps = read_clip(self.source, sampling, Fraction(self.fps))
         except VideoError as error:
             raise UnreadableVideoError(str(error)) from None
-        return VideoClip(self.label, frames, fps, self.prompt)
+        return StreamedClip(self.label, frames, fps, self.prompt)
 
     def build_metadata(self, clip: VideoClip) -> MeasuredVideo:
         """Build the metadata to record in the results for this video and its decoded clip."""
-        frames, height, width, _ = clip.frames.shape
+        frames, height, width, _ = clip.stream.shape
         metadata = self.name, self.prompt, self.sha256
         return MeasuredVideo(*metadata, frames, height, width, clip.fps, self.seed, self.own_motion)
 
@@ -142,10 +166,10 @@ def build_encoding_settings(encodings: Iterable[str]) -> dict[str, str]:
 
 def check_min_frames(clip: VideoClip, least: int) -> None:
     """Raise EvaluationError if the clip has fewer than `least` frames."""
-    if len(clip.frames) < least:
+    if len(clip.stream) < least:
         raise EvaluationError(
             f"{clip.name} is too short. Evaluation requires at least {least} frames, but got "
-            f"{len(clip.frames)}."
+            f"{len(clip.stream)}."
         )
 
 

@@ -112,7 +112,7 @@ class VideoFeatureExtractor(ABC):
 
     def _compute_features(self, clip: VideoClip) -> Features:
         """Compute a clip's features, prefixing any error with the clip's name."""
-        frames = clip.frames
+        frames = clip.stream
         if self._max_frames is not None and self._max_frames < len(frames):
             frames = frames[get_evenly_spaced_indices(len(frames), self._max_frames)]
         with prefix_errors(clip.name):

@@ -5,13 +5,12 @@ VBench's definition uses RAFT large as the flow estimator.
 
 from __future__ import annotations
 
-from dataclasses import replace
 from typing import Final
 
 from demo_t2v.evaluation.extractors.flow import TOP_FLOW_FRACTION, FlowStatisticsExtractor
 from demo_t2v.evaluation.metrics.metric import Metric
 from demo_t2v.evaluation.statistics import summarize_percentage
-from demo_t2v.evaluation.videos import VideoClip
+from demo_t2v.evaluation.videos import StreamedClip, VideoClip
 
 FPS: Final = 8
 """Videos with a higher frame rate are subsampled to this rate."""
@@ -41,14 +40,16 @@ def dynamic_degree(clip: VideoClip, network: FlowStatisticsExtractor) -> float:
     in proportion to the time between them.
     """
     target_interval = max(1, round(clip.fps / FPS))
-    interval = min(target_interval, len(clip.frames) - 1)
+    interval = min(target_interval, len(clip.stream) - 1)
     # Reuse the original clip object if possible, so that its cached flow is shared with other
     # metrics.
-    subsampled = clip if interval == 1 else replace(clip, frames=clip.frames[::interval])
+    subsampled = (
+        clip if interval == 1 else StreamedClip(clip.name, clip.stream[::interval], clip.fps)
+    )
     flow = network.compute_statistics(subsampled).largest
-    threshold = THRESHOLD * min(clip.frames.shape[1:3]) * max(1, FPS / clip.fps)
+    threshold = THRESHOLD * min(clip.stream.shape[1:3]) * max(1, FPS / clip.fps)
     threshold *= interval / target_interval
-    needed = max(1, round(MOVING_PAIRS * len(subsampled.frames)))
+    needed = max(1, round(MOVING_PAIRS * len(subsampled.stream)))
     return 100.0 * bool((flow > threshold).sum() >= needed)
 
 

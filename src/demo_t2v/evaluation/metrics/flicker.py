@@ -18,7 +18,7 @@ def temporal_flickering(clip: VideoClip) -> float:
 
     A static video scores 100, and one that alternates between black and white scores 0.
     """
-    pairs = pairwise(clip.frames)  # one pair at a time, to bound memory use
+    pairs = pairwise(clip.stream)  # one pair at a time, to bound memory use
     difference = np.mean(
         [np.abs(first.astype(np.int16) - second).mean() for first, second in pairs]
     )

@@ -27,7 +27,7 @@ def flow_score(clip: VideoClip, network: FlowStatisticsExtractor) -> dict[str, f
     return {
         "pixels": pixels,
         "sides a second": pixels
-        * _compute_flow_normalization_factor(clip.fps, *clip.frames.shape[1:3]),
+        * _compute_flow_normalization_factor(clip.fps, *clip.stream.shape[1:3]),
     }
 
 

@@ -15,6 +15,7 @@ from demo_t2v.evaluation.metrics.metric import Better
 from demo_t2v.evaluation.paired_tests import (
     PairedTestResult,
     PairedValues,
+    describe_prompt_shortage,
     run_paired_tests,
 )
 from demo_t2v.evaluation.report.columns import Column
@@ -130,14 +131,23 @@ def compare_with_baseline(results: Sequence[EvaluationResults]) -> Section:
     mismatches = [describe_settings_mismatch(baseline, item) for item in others]
     compared = [*zip(others, mismatches, strict=True)]
     pairs = _collect_paired_values([(item, baseline) for item, problem in compared if not problem])
-    outcomes = run_paired_tests([values for *_, values in pairs])
-    tests = [(pair[0], pair[1], test) for pair, test in zip(pairs, outcomes, strict=True)]
     notes = [
         f"{item.subject} is not tested against {baseline.subject}. {problem}"
         for item, problem in compared
         if problem
     ]
+    tests = []
+    if shortage := describe_prompt_shortage([values for *_, values in pairs]):
+        notes.append(shortage)
+    else:
+        outcomes = run_paired_tests([values for *_, values in pairs])
+        tests = [(pair[0], pair[1], test) for pair, test in zip(pairs, outcomes, strict=True)]
     return _build_section("Videos", columns, tests, None, notes)
+
+
+def format_pair(one: EvaluationResults, other: EvaluationResults) -> str:
+    """Return the label of the tests between two columns."""
+    return f"{one.subject} minus {other.subject}"
 
 
 def read_results_or_scores(file: Path) -> list[EvaluationResults]:
@@ -222,7 +232,7 @@ def _collect_paired_values(
     been read differently.
     """
     pairs = [
-        (f"{one.subject} minus {other.subject}", match_videos_across_results([one, other]))
+        (format_pair(one, other), match_videos_across_results([one, other]))
         for one, other in compared
         if not were_read_differently(one, other)
     ]

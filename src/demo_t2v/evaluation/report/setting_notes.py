@@ -71,18 +71,24 @@ def describe_setting_differences(
 
 
 def describe_models(results: Sequence[EvaluationResults], short_names: Sequence[str]) -> list[str]:
-    """Return a note that names each column's model and LoRAs, unless the headers do so."""
+    """Return a note that names each column's model and LoRAs, unless the report already does."""
+    settings = [read_settings(item) for item in results]
+    do_loras_differ = len({identify_setting(s, "lora") for s in settings if "lora" in s}) > 1
     columns: dict[str, list[str]] = {}
     is_needed = False
-    for item, name in zip(results, _number_repeated_names(short_names), strict=True):
+    for item, own, name in zip(results, settings, _number_repeated_names(short_names), strict=True):
         if model := item.settings.get("model"):
-            loras = read_settings(item).get("lora") or []
+            loras = [] if do_loras_differ else own.get("lora") or []  # these get their own note
             sources = [model, *([loras] if isinstance(loras, str) else loras)]
             is_needed |= any(str(source) not in item.subject for source in sources)
             text = " with the LoRA ".join(map(_format_text, sources))
             columns.setdefault(text, []).append(name)
+    if not is_needed:
+        return []
+    if [*map(len, columns.values())] == [len(results)]:
+        return [f"Model: {next(iter(columns))}."]
     sentences = (f"For {' and '.join(names)}: {text}." for text, names in columns.items())
-    return [" ".join(["Models.", *sentences])] if is_needed else []
+    return [" ".join(["Models.", *sentences])]
 
 
 def _number_repeated_names(names: Sequence[str]) -> list[str]:

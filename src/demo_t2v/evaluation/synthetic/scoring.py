@@ -158,11 +158,11 @@ def _score_video(clip: VideoClip, prompts: Mapping[str, SpritePrompt]) -> dict[s
         raise EvaluationError(
             f"{clip.name}: {quote_value(clip.prompt)} is not one of the benchmark prompts."
         )
-    length = len(clip.frames)
+    length = len(clip.stream)
     count = min(length, max(FRAMES, round(length * FPS / clip.fps)))
     indices = get_evenly_spaced_indices(length, count)
     with prefix_errors(clip.name):
-        seen = prompt.classify_video(np.stack([*clip.frames[indices]]))
+        seen = prompt.classify_video(np.stack([*clip.stream[indices]]))
     correct = VideoScore.from_metrics(prompt, seen).criteria_met
     split = "held out" if prompt.held_out else "trained"
     criteria = {f"{name}, {split}": 100.0 * passed for name, passed in correct.items()}
