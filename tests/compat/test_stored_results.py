@@ -1,5 +1,6 @@
 """Results, benchmark folders and evaluation caches of earlier releases open next to new ones."""
 
+import json
 import shutil
 from pathlib import Path
 from typing import Any
@@ -60,6 +61,21 @@ def read_values(results: Path) -> dict[str, float]:
     return {name: metric["figure"]["value"] for name, metric in read_metrics(results).items()}
 
 
+def copy_as_one_group(source: Path, target: Path) -> None:
+    """Copy videos, and give all the same model and settings, so that they get one score."""
+    manifest = shutil.copytree(source, target) / "manifest.jsonl"
+    if manifest.exists():
+        records = [json.loads(line) for line in read_lines(manifest)]
+        shared = {key: records[0].get(key) for key in ("model", "model_hash", "settings")}
+        manifest.write_text("".join(json.dumps(each | shared) + "\n" for each in records), "utf-8")
+
+
+def read_benchmark_commands(stored: Path) -> list[str]:
+    """Return the stored commands, with the model's own negative prompt that they once used."""
+    lines = read_lines(stored / "benchmarks.txt")
+    return [line.replace(" --out ", " --negative= --out ") for line in lines]
+
+
 def find_results(folder: Path) -> Path:
     (file,) = folder.glob("*.json")
     return file
@@ -78,9 +94,13 @@ def find_results(folder: Path) -> Path:
 )
 def test_synthetic_scores_go_into_cards_and_reports(release, model, scores, tmp_path) -> None:
     stored = unpack(release, tmp_path)
-    succeed(stored, f"card {model} --scores {scores}")
     assert write_report(stored, scores)
     assert not shows_frames(stored)  # the scored videos were not kept
+    tree = read_json(stored / scores)
+    if tree["subjects"][0].get("settings", {}).pop("model_hash", None):  # of a built-in model
+        assert_one_line(run(stored, f"card {model} --scores {scores}"), 2, "other weights")
+        write_json(stored / scores, tree)
+    succeed(stored, f"card {model} --scores {scores}")
 
 
 @pytest.mark.parametrize(
@@ -125,7 +145,7 @@ def test_results_of_a_newer_release_are_refused(command: str, tmp_path: Path) ->
 )
 def test_same_metric_version_gives_the_same_value(release, videos, lengths, tmp_path) -> None:
     stored = unpack(release, tmp_path, videos, "videos.json")
-    shutil.copytree(stored / videos, stored / "again")
+    copy_as_one_group(stored / videos, stored / "again")
     with former_colors():
         succeed(stored, "evaluate videos again --out again.json")
     assert [row["frames"] for row in read_json(stored / "again.json")["videos"]] == lengths
@@ -194,7 +214,7 @@ def test_cached_flow_is_neither_rewritten_nor_stale(
     release, videos, results, options, tmp_path
 ) -> None:
     stored = unpack(release, tmp_path, videos, results, "features")
-    shutil.copytree(stored / videos, stored / "again")
+    copy_as_one_group(stored / videos, stored / "again")
     before = read_times(stored, "features/**/*.npy")
     succeed(stored, f"evaluate videos again {options} --out fresh.json")
     succeed(stored, f"evaluate videos again {options} --feature-cache features --out cached.json")
@@ -224,7 +244,7 @@ def test_benchmarks_reuse_their_videos_and_evalcrafter_gets_its_file_names(tmp_p
     (numbered,) = stored.glob("evalcrafter/*-numbered")
     expected = {name: (numbered / name).read_bytes() for name in ("0000.mp4", "0001.mp4")}
     shutil.rmtree(numbered)
-    for command in read_lines(stored / "benchmarks.txt"):
+    for command in read_benchmark_commands(stored):
         out = stored / command.split()[-1]
         write_report(stored, find_results(out))
         before = read_times(out, "*/*-0.mp4")
@@ -244,7 +264,7 @@ def test_benchmark_keeps_its_videos_but_adds_none_in_another_encoding(
     old = read_json(find_results(out))["settings"]
     find_results(out).unlink()
     lost, kept = sorted(out.glob("*/*.mp4"))
-    (command,) = (line for line in read_lines(stored / "benchmarks.txt") if name in line)
+    (command,) = (line for line in read_benchmark_commands(stored) if name in line)
     times = read_times(out, "*/*.mp4")
     succeed(stored, command)
     assert read_times(out, "*/*.mp4") == times
@@ -269,7 +289,7 @@ def test_benchmark_finds_its_videos_under_the_fingerprint_of_the_model(tmp_path:
     add_model_with_variants(stored)
     write_report(stored, find_results(stored / "msr-vtt"))
     old = read_json(find_results(stored / "msr-vtt"))["settings"]
-    for command in read_lines(stored / "benchmarks.txt"):
+    for command in read_benchmark_commands(stored):
         out = stored / command.split()[-1]
         kept = read_times(out, "*/*.mp4")
         if len(kept) < 2:  # the folder is found, and has another encoding

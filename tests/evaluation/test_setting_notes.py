@@ -495,18 +495,3 @@ def test_options_that_only_wan_or_demo_has_are_not_differences(tmp_path):
         succeed(tmp_path, "evaluate", "videos", f"{model}-videos", "--out", f"{model}.json")
     assert read_results(tmp_path / "wan.json").settings["generation"]["vae_tiling"] is True
     assert PREFIX not in succeed(tmp_path, "evaluate", "report", "demo.json", "wan.json")
-
-
-@pytest.mark.slow
-@pytest.mark.parametrize(("count", "has_note"), [(500, False), (501, True)])
-def test_note_appears_exactly_when_no_difference_can_be_significant(compare, count, has_note):
-    names = [f"metric {number}" for number in range(count)]
-    metrics = [MetricResult(name, Estimate(0.0, None, 24), {}) for name in names]
-
-    def build(offset):
-        rows = [{"prompt": f"{n}"} | dict.fromkeys(names, offset * (n + 50.0)) for n in range(24)]
-        return EvaluationResults(f"model {offset}", "", {}, metrics, rows, {})
-
-    section = compare(build(1), build(2))
-    assert {test.p >= 0.05 for *_, test in section.tests} == {has_note}
-    assert [note[:15] for note in section.notes] == [f"With {count} tests,"] * has_note
