@@ -68,7 +68,7 @@ class StreamedClip(VideoClip):
         return self._stream
 
     @cached_property
-    def frames(self) -> Frames:  # type: ignore[override]
+    def frames(self) -> Frames:
         """All frames (F, H, W, 3)."""
         stream = self._stream
         return stream if isinstance(stream, np.ndarray) else np.stack([*stream])
