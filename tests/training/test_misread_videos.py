@@ -36,6 +36,7 @@ def test_unfinished_run_decodes_its_clips_again_and_resumes(tmp_path: Path, chan
     if change == "caption":
         (tmp_path / "packed.txt").write_text("un café", encoding="utf-8")
         assert in_process.run(tmp_path, *words).returncode == 2  # the run is finished
+        shutil.rmtree(run / "stills/final")  # as if stopped between the last step and the export
     shutil.rmtree(run / "final")
     done = in_process.run(tmp_path, *words, "demo.num_steps=2")
     assert done.returncode == 0, done.stderr

@@ -210,7 +210,7 @@ def _train(
         records = train_stage(
             replace(request, config=config),
             listener=budget,
-            planned_keys=PLANNED_KEYS if budget else (),
+            planned_keys={*(PLANNED_KEYS if budget else ()), *recipe.list_prepared_keys(stage)},
             shared_keys=recipe.list_shared_keys(stage),
         )
         with closing(records):  # closing saves a checkpoint

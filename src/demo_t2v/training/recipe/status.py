@@ -13,7 +13,7 @@ from demo_t2v.core.checkpoint_state import CheckpointState
 from demo_t2v.core.errors import ConfigError
 from demo_t2v.core.run_folder import MODEL_INDEX, RunFolder
 from demo_t2v.training.checkpointing import CheckpointManager
-from demo_t2v.training.config import DecodedDatasetConfig, adapt_config_to_device, resolve_models
+from demo_t2v.training.config import adapt_config_to_device, resolve_models
 from demo_t2v.training.config_record import SAMPLING_KEYS, ConfigRecord, read_recorded_config
 from demo_t2v.training.distributed.deepspeed_config import apply_deepspeed_config
 from demo_t2v.training.finished_run import DEFAULT_SIZE_KEYS, FinishedRunError, check_finished_run
@@ -34,8 +34,8 @@ class StageStatus:
         self.run = RunFolder(config.log_dir)
         self._checkpoint = CheckpointManager(config).find("auto")
         self._state = CheckpointState.read(self._checkpoint) if self._checkpoint else None
-        self.free_keys = recipe.list_device_keys(stage)
-        """The keys that the machine or the time budget chooses, and that may therefore differ."""
+        self.free_keys = recipe.list_device_keys(stage) | recipe.list_prepared_keys(stage)
+        """The keys that may differ, because the machine, time budget or preparation sets them."""
         if stage.name in read_plans(recipe):
             self.free_keys |= {*PLANNED_KEYS} - recipe.list_chosen_keys(stage)
             self.request = replace(self.request, config_steps=0)  # a budget ignores that value
@@ -77,9 +77,6 @@ class StageStatus:
         checkpoint = self._checkpoint or self.run.get_checkpoint(self._step)
         record = ConfigRecord(config, requested, checkpoint, self._step)
         ignored = self.free_keys | ({"resolution"} - requested.model_fields_set)  # from the base
-        dataset = getattr(config, "train_dataset", None)
-        if isinstance(dataset, DecodedDatasetConfig) and dataset.folder.parent == self._recipe.out:
-            ignored.add("train_dataset.folder")  # `prepare_from_scratch` checks and updates it
         try:
             check_finished_run(self.request, config, record, self._step, self._state, ignored)
         except FinishedRunError as error:
