@@ -86,6 +86,7 @@ class GuidedDenoiser:
             motion_strength=motion_strength,
             eot_index=None if attention is None else states.eot_index,
             cache=self.cache and self.cache.get_next_pass_cache((conditions, motion_strength)),
+            num_conditions=len(conditions),
         )
         if attention is not None:
             maps = output.mean_eot_attention.chunk(len(conditions))

@@ -124,18 +124,24 @@ class TransformerBlock(nn.Module):
         self.ff = FeedForward(channels)
 
     def forward(
-        self, x: Tensor, encoder_hidden_states: Tensor | None, token_index: Tensor | None
+        self,
+        x: Tensor,
+        encoder_hidden_states: Tensor | None,
+        token_index: Tensor | None,
+        copies: int = 1,
     ) -> tuple[Tensor, Tensor | None]:
         """Apply the block to x (N, T, C), whose N sequences are grouped by sample.
 
         `encoder_hidden_states` has shape (B, L, D), where B divides N, and `token_index` has shape
-        (B,). For per-frame conditioning, the shapes are (B, T, L, D) and (B, T).
+        (B,). For per-frame conditioning, the shapes are (B, T, L, D) and (B, T). If `copies`
+        conditions share the input, x holds only N / `copies` sequences, which are repeated after
+        the self-attention.
 
         Returns:
             The output (N, T, C) and the attention map (B, N/B*T) of the selected token. The map is
             None if `token_index` is None.
         """
-        x = x + self.attn1(self.norm1(x))
+        x = repeat_batch(x + self.attn1(self.norm1(x)), copies)
         token_map = None
         if encoder_hidden_states is None:
             x = x + self.attn2(self.norm2(x))
@@ -170,6 +176,11 @@ class TransformerBlock(nn.Module):
         if token_map is not None:
             token_map = rearrange(token_map, "(b f) s -> b (s f)", f=frames)
         return rearrange(attended, "(b f) s c -> (b s) f c", f=frames), token_map
+
+
+def repeat_batch(x: Tensor, copies: int) -> Tensor:
+    """Concatenate copies of x along the batch dimension, preserving the memory format."""
+    return x if copies == 1 else torch.cat([x] * copies)
 
 
 def frames_to_clips(x: Tensor, num_frames: int) -> Tensor:
@@ -214,11 +225,13 @@ class Transformer(nn.Module):
         encoder_hidden_states: Tensor | None = None,
         token_index: Tensor | None = None,
         strength: float | Tensor = 1.0,
+        copies: int = 1,
     ) -> tuple[Tensor, Tensor | None]:
         """Add the transformer's output, scaled by `strength`, to x (B*F, C, H, W).
 
         `encoder_hidden_states` has shape (B, L, D), or (B, F, L, D) for per-frame conditioning. It
-        should be None for temporal transformers, which use only self-attention.
+        should be None for temporal transformers, which use only self-attention. If `copies`
+        conditions share the input, x holds only B / `copies` samples.
 
         Returns:
             The output and an attention map. If this is a motion transformer and `token_index` (B,)
@@ -232,7 +245,7 @@ class Transformer(nn.Module):
             h = self.norm(frames_to_clips(x, num_frames))
             h = rearrange(h, "b c f s -> (b s) f c")
         h, token_map = self.transformer_blocks[0](
-            self.proj_in(h), encoder_hidden_states, token_index
+            self.proj_in(h), encoder_hidden_states, token_index, copies
         )
         h = self.proj_out(h)
         # These reshapes are views, so the sum reads h without a copy and keeps x's memory format.
@@ -242,7 +255,7 @@ class Transformer(nn.Module):
             h = rearrange(h, "(b h w) f c -> b f c h w", h=height, w=width)
         if token_map is not None:
             token_map = rearrange(token_map, "b (h w f) -> b h w f", h=height, w=width)
-        clips = rearrange(x, "(b f) c h w -> b f c h w", f=num_frames)
+        clips = rearrange(repeat_batch(x, copies), "(b f) c h w -> b f c h w", f=num_frames)
         if isinstance(strength, Tensor):
             h = h * strength.to(h.dtype).view(-1, 1, 1, 1, 1)
             strength = 1.0

@@ -5,17 +5,25 @@ from __future__ import annotations
 import torch
 from diffusers import AutoencoderKL
 from einops import rearrange
-from torch import Tensor
+from torch import Tensor, nn
 
 from demo_t2v.core.pixel_range import check_pixel_range
+from demo_t2v.models.upsampling import use_subpixel_convs
 
 
-def fix_modelscope_tile_size(vae: AutoencoderKL | None) -> None:
+def prepare_vae(vae: AutoencoderKL | None) -> None:
+    """Adapt a pipeline's VAE in place, without changing its config or weights."""
+    if isinstance(vae, nn.Module):
+        use_subpixel_convs(vae)
+        _fix_modelscope_tile_size(vae)
+
+
+def _fix_modelscope_tile_size(vae: AutoencoderKL) -> None:
     """Give ModelScope's VAE tiles of 512 pixels instead of the diffusers default of 32.
 
     The config's `sample_size` stays unchanged, because the config is part of the model's hash.
     """
-    if vae is None or getattr(vae, "tile_sample_min_size", None) != 32:
+    if getattr(vae, "tile_sample_min_size", None) != 32:
         return
     widths = vae.config.get("block_out_channels", ())
     multipliers = [width / widths[0] for width in widths]

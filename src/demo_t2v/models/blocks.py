@@ -14,10 +14,10 @@ from diffusers.models.downsampling import Downsample2D
 from diffusers.models.resnet import ResnetBlock2D
 from einops import rearrange
 from torch import Tensor, nn
-from torch.nn import functional as F
 
-from demo_t2v.models.attention import Transformer, TransformerKind, frames_to_clips
+from demo_t2v.models.attention import Transformer, TransformerKind, frames_to_clips, repeat_batch
 from demo_t2v.models.device_layers import FrameConv, use_spatial_convs
+from demo_t2v.models.upsampling import Upsample
 
 
 @dataclass(frozen=True)
@@ -68,6 +68,10 @@ class ForwardContext:
     eot_index: Tensor | None  # (B,), or (B, F) with per-frame motion embeddings
     cache: DeepFeatureCache | None = None
     eot_attention: list[Tensor] = field(default_factory=list)  # (B, H, W, F) per layer
+
+    def count_copies(self, x: Tensor) -> int:
+        """Return how many conditions share x, which is one after the first cross-attention."""
+        return len(self.temb) // len(x)
 
 
 class Block(nn.Module):
@@ -132,12 +136,12 @@ class Block(nn.Module):
         self, index: int, x: Tensor, run: ForwardContext
     ) -> tuple[Tensor, Tensor | None]:
         eot_map = None
-        x = self.resnets[index](x, run.temb)
+        x = self.resnets[index](x, run.temb[: len(x)])
         if self.temporal:
             x = self.temp_convs[index](x, run.num_frames)
         if index >= len(self.attentions):
             return x, None
-        x, _ = self.attentions[index](x, run.num_frames, run.content)
+        x, _ = self.attentions[index](x, run.num_frames, run.content, copies=run.count_copies(x))
         if self.motion and (isinstance(run.motion_strength, Tensor) or run.motion_strength != 0):
             x, eot_map = self.motion_attentions[index](
                 x, run.num_frames, run.motion, run.eot_index, run.motion_strength
@@ -216,6 +220,7 @@ class UpBlock(Block):
         for index in layers:
             if run.cache is not None and run.cache.complete and self.is_last(index):
                 run.cache.store(x)
+            inputs[0] = repeat_batch(inputs[0], run.count_copies(inputs[0]))
             x = self.run_layer(index, torch.cat([x, inputs.pop(0)], dim=1), run)
         for upsample in getattr(self, "upsamplers", ()):
             x = upsample(x)
@@ -246,18 +251,6 @@ class TemporalConv(nn.Module):
         h = frames_to_clips(x, num_frames)
         h = self.conv4(self.conv3(self.conv2(self.conv1(h))))
         return x + rearrange(h, "b c f (h w) -> (b f) c h w", h=height)  # type: ignore[no-any-return]
-
-
-class Upsample(nn.Module):
-    """2x nearest-neighbor upsampling followed by a convolution."""
-
-    def __init__(self, channels: int) -> None:
-        super().__init__()
-        self.conv = nn.Conv2d(channels, channels, 3, padding=1)
-
-    def forward(self, x: Tensor) -> Tensor:
-        """Upsample x from (N, C, H, W) to (N, C, 2H, 2W)."""
-        return self.conv(F.interpolate(x, scale_factor=2.0, mode="nearest"))  # type: ignore[no-any-return]
 
 
 def get_timestep_embedding(timesteps: Tensor, channels: int) -> Tensor:
