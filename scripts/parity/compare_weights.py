@@ -88,7 +88,9 @@ def run_ours(files: WeightFiles, options: Sequence[str]) -> tuple[np.ndarray, di
     command = [*GENERATE, *(f"--{key}={value}" for key, value in VIDEO.items())]
     command += [f"--model={files['demo/demo.pth']}", f"--out={out}", "--format=png"]
     if not any(option.startswith("--device=") for option in options):
-        command.append("--device=cpu")  # where the default dtype is float32
+        command += ["--device=cpu"]
+    if "--device=cpu" in (*command, *options):  # an explicit --dtype follows, and overrides this
+        command += ["--dtype=float32"]
     with create_workspace() as cache:
         environment = os.environ | {"XDG_CACHE_HOME": str(cache)}
         code = subprocess.run([*command, *options], env=environment, check=False).returncode

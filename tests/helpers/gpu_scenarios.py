@@ -172,7 +172,9 @@ def main(demo: str) -> dict[str, Any]:
     turing = SimpleNamespace(name="Tesla T4", total_memory=15 * GIB, major=7)
     with mock.patch.object(gpu, "get_device_properties", return_value=turing):
         families = (specs.WAN, specs.LTX2, specs.DEMO)
-        seen["dtypes"] = {s.family: resolve_device_for(s, "auto", "auto")[1] for s in families}
+        seen["dtypes"] = {
+            s.family: resolve_device_for(s, "auto", "auto", True)[1] for s in families
+        }
         Path("clips").mkdir()
         Path("clip.mp4").rename("clips/a.mp4")
         Path("clips/a.txt").write_text("a car", encoding="utf-8")

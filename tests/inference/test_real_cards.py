@@ -62,8 +62,8 @@ def plan(describe, monkeypatch):
     def plan(mib, prompts=20, name="DEMO", device="cuda", used=0, will_reuse=False, **options):
         model, networks = describe(name)
         monkeypatch.setattr(memory, "collect_component_infos", lambda *_: networks)
-        for function in ("resolve_device", "resolve_device_for"):
-            monkeypatch.setattr(memory, function, lambda *_: (device, "float16"))
+        for owner in (memory, type(model)):
+            monkeypatch.setattr(owner, "resolve_device", lambda *_: (device, "float16"))
         monkeypatch.setattr(memory, "get_device_name_and_memory", lambda _: ("GPU", mib << 20))
         monkeypatch.setattr(memory, "get_usable_memory", lambda _: (mib - used) << 20)
         config = model.resolve_config(InferenceConfig(**options))

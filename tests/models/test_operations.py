@@ -30,7 +30,7 @@ count_flops = runpy.run_path(str(TIMING))["count_flops"]
 
 # FLOPs (counting a multiply-add as two) and operator calls of one forward pass, for one sample at
 # the model's native size.
-FORWARD_PASS = 3_987_056_640, 838
+FORWARD_PASS = 3_892_684_800, 852
 
 # Forward passes and total samples for one default `sprites` video: six guided steps with two
 # samples each, and two unguided steps with one.
@@ -229,6 +229,41 @@ def test_bf16_training_attention_matches_torch(extra_keys: int) -> None:
         )
     expected = nn.functional.scaled_dot_product_attention(query.float(), keys, values)
     torch.testing.assert_close(attended, expected.bfloat16(), atol=0.02, rtol=0.02)
+
+
+@pytest.fixture(
+    params=[("AMD EPYC", "avx512_bf16"), ("AMD EPYC", "avx2"), ("Intel Xeon", "amx_bf16")],
+    ids=" ".join,
+)
+def cpu(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> tuple[str, str]:
+    name, capability = request.param
+    monkeypatch.setattr(torch.cpu, "get_capabilities", lambda: {"cpu_name": name, capability: True})
+    monkeypatch.setattr(device_layers, "is_intel_cpu", device_layers.is_intel_cpu.__wrapped__)
+    return name, capability
+
+
+@pytest.mark.parametrize("chunk_size", [1, 60, 200, 1 << 22], ids=["row", "rows", "batch", "all"])
+@torch.no_grad()
+def test_bf16_inference_attention_matches_fp32(cpu, monkeypatch, chunk_size) -> None:
+    monkeypatch.setattr(device_layers, "ATTENTION_CHUNK_SIZE", chunk_size)
+    query, (keys, values) = torch.randn(3, 2, 7, 8), torch.randn(2, 3, 2, 6, 8)
+    with torch.profiler.profile() as profiled:
+        attended = device_layers.scaled_dot_product_attention(
+            query.bfloat16(), keys.bfloat16(), values.bfloat16()
+        )
+    expected = nn.functional.scaled_dot_product_attention(query, keys, values)
+    torch.testing.assert_close(attended, expected.bfloat16(), atol=0.03, rtol=0.03)
+    is_fused = any("scaled_dot_product" in event.name for event in profiled.events())
+    assert is_fused == (cpu != ("AMD EPYC", "avx512_bf16"))
+
+
+@torch.no_grad()
+def test_bf16_spatial_conv_is_a_matmul_only_with_native_bf16(cpu) -> None:
+    layer, x = device_layers.SpatialConv(5, 24, 3, padding=1), torch.randn(2, 5, 3, 4)
+    expected = nn.Conv2d.forward(layer, x).bfloat16()
+    with torch.profiler.profile() as profiled:
+        torch.testing.assert_close(layer.bfloat16()(x.bfloat16()), expected, atol=0.03, rtol=0.03)
+    assert any("conv" in event.name for event in profiled.events()) == ("avx2" in cpu)
 
 
 def test_chunked_feed_forward_matches_unchunked() -> None:

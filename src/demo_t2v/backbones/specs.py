@@ -90,6 +90,10 @@ class ModelDefaults:
         return self.flow_shift_480p if is_small and self.flow_shift_480p else self.flow_shift
 
 
+def _get_hidden_size(transformer: Config) -> int:
+    return int(transformer["num_attention_heads"] * transformer["attention_head_dim"])
+
+
 @dataclass(frozen=True, kw_only=True)
 class BackboneSpec:
     """Describes one pipeline class: its components, defaults, constraints and memory use.
@@ -124,10 +128,12 @@ class BackboneSpec:
     """True if the motion prompt has its own text encoder. If False, the motion prompt is appended
     to the content prompt and both are encoded together.
     """
+    width: Callable[[Config], int] = _get_hidden_size
+    """Returns the largest number of channels in the denoiser, given its config."""
     float32_components: tuple[str, ...] = ()
     """Components that stay in float32 regardless of `--dtype`."""
     half_dtype: str = "bfloat16"
-    """The 16-bit dtype that `--dtype auto` selects."""
+    """The 16-bit dtype that `--dtype auto` selects on a GPU."""
     dtype_without_bfloat16: str = "float32"
     """What `--dtype auto` selects instead of bfloat16 on a GPU that lacks it. This is float16 only
     if the model is known not to overflow in it."""
@@ -240,10 +246,6 @@ def _get_wan_defaults(index: Config, transformer: Config, *_configs: Config) -> 
     return replace(defaults, flow_shift=5.0)
 
 
-def _get_hidden_size(transformer: Config) -> int:
-    return int(transformer["num_attention_heads"] * transformer["attention_head_dim"])
-
-
 def _get_wan_size_multiple(transformer: Config, vae: Config) -> int:
     factor = vae.get("scale_factor_spatial", 8)  # not stored in Wan 2.1 configs
     return max(16, int(factor * transformer["patch_size"][1]))
@@ -291,6 +293,7 @@ DEMO: Final = BackboneSpec(
     denoiser_class="DemoUNet",
     networks=(*activations.TEXT_COMPONENTS, *activations.DENOISING_COMPONENTS),
     has_motion_encoder=True,
+    width=lambda unet: max(unet["block_out_channels"]),
     half_dtype="float16",
     defaults=_get_demo_defaults,
     fps=lambda _index: 8,

@@ -35,7 +35,7 @@ from demo_t2v.weights.memory import (
     get_weight_bytes,
     iter_plans,
 )
-from demo_t2v.weights.model import ModelInfo, resolve_device_for
+from demo_t2v.weights.model import ModelInfo
 from demo_t2v.weights.model_folder import BUILT_IN, DEFAULT_MODEL
 from demo_t2v.weights.resolve import resolve_for_config
 from demo_t2v.weights.sources import OFFICIAL_REPOSITORIES
@@ -128,7 +128,7 @@ def _build_report(model: ModelInfo, config: InferenceConfig) -> dict[str, Any]:
     vocabulary = Vocabulary.read(model.components_folder)
     networks = collect_component_infos(model, config)
     request = build_batch_spec(model, model.resolve_config(config), config.batch_size)
-    device, dtype = resolve_device_for(model.spec, config.device, config.dtype)
+    device, dtype = model.resolve_device(config.device, config.dtype)
     name, memory = get_device_name_and_memory(device)
     peaks = [
         (plan, estimate_peak_memory(networks, request, plan, device))

@@ -8,6 +8,7 @@ from __future__ import annotations
 import ctypes
 import errno
 import os
+import platform
 import re
 import select
 import signal
@@ -35,6 +36,7 @@ Windows has neither, but sends SIGBREAK for Ctrl-Break.
 CAN_FORK: Final = not _IS_WINDOWS
 IS_FORK_SAFE: Final = CAN_FORK and sys.platform != "darwin"
 """False on macOS too, where the system libraries can crash in a forked process."""
+HAS_GLIBC: Final = sys.platform == "linux" and platform.libc_ver()[0] == "glibc"
 SUPPORTS_DEEPSPEED: Final = not _IS_WINDOWS
 HAS_GROWING_SWAP: Final = _IS_WINDOWS or sys.platform == "darwin"
 """True if the system adds swap space on demand."""

@@ -331,7 +331,9 @@ class Workload:
 
         assert is_demo_pipeline(runner.pipeline)
         # Shard on the CPU, because the whole denoiser may not fit on one device.
-        sharded = shard_denoiser(runner.pipeline, self.config)
+        sharded = shard_denoiser(
+            runner.pipeline, self.config.model_copy(update={"dtype": runner.dtype})
+        )
         runner.pipeline.to(resolve_device(self.config.device, self.config.dtype)[0])
         return replace(runner, max_pending=0, lockstep=True) if sharded else runner
 

@@ -41,7 +41,7 @@ from demo_t2v.core.messages import format_bytes, warn_once
 from demo_t2v.core.weight_files import check_weight_file, read_safetensors_header
 from demo_t2v.diffusion.guidance import make_guidance
 from demo_t2v.weights.memory_bounds import count_converted_bytes, count_min_activation_bytes
-from demo_t2v.weights.model import ModelInfo, resolve_device_for
+from demo_t2v.weights.model import ModelInfo
 from demo_t2v.weights.model_folder import (
     check_safetensors,
     infer_variant,
@@ -273,7 +273,7 @@ def select_plan(
             "`max_memory` cannot be combined with `offload` because it selects the offloading "
             "strategy automatically. Remove one of the two options."
         )
-    device, dtype = resolve_device_for(model.spec, config.device, config.dtype)
+    device, dtype = model.resolve_device(config.device, config.dtype)
     networks = collect_component_infos(model, config)
     request = build_batch_spec(model, config, videos)
     plan, peak = find_fastest_plan(
@@ -400,7 +400,7 @@ def count_weight_bytes(
     model: ModelInfo, config: InferenceConfig, names: Collection[str] | None = None
 ) -> int:
     """Return the RAM that loading the components in `names`, or all components, takes."""
-    item = ITEM_BYTES[resolve_device_for(model.spec, config.device, config.dtype)[1]]
+    item = ITEM_BYTES[model.resolve_device(config.device, config.dtype)[1]]
     return sum(
         get_weight_bytes(
             _build_component_info(model, name, kind),
@@ -471,7 +471,7 @@ def check_ram(model: ModelInfo, config: InferenceConfig, plan: MemoryPlan) -> No
     check_video_fits(model, model.resolve_config(config))
     if plan.drop_text:
         return
-    precision = resolve_device_for(model.spec, config.device, config.dtype)[1]
+    precision = model.resolve_device(config.device, config.dtype)[1]
     size = count_weight_bytes(model, config)
     allocated = 0 if plan.offload == "none" else _count_allocated_bytes(model, precision)
     check_weights_fit(model.name, size, allocated, precision)
@@ -497,7 +497,7 @@ def build_batch_spec(model: ModelInfo, config: ResolvedConfig, videos: int) -> B
 
     window = config.window_frames or model.defaults.frames
     windows = split_windows(config.num_frames, window, config.window_stride)
-    dtype = resolve_device_for(model.spec, config.device, config.dtype)[1]
+    dtype = model.resolve_device(config.device, config.dtype)[1]
     copies = {None: 0, "deep": 1, "forecast": 2}[config.cache]
     return BatchSpec(
         batch=min(config.batch_size, videos),

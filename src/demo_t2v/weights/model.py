@@ -31,7 +31,12 @@ from demo_t2v.config.inference import (
     Preset,
     ResolvedConfig,
 )
-from demo_t2v.core.devices import get_device_name_and_memory, has_native_bfloat16, resolve_device
+from demo_t2v.core.devices import (
+    get_device_name_and_memory,
+    has_bfloat16_cpu,
+    has_native_bfloat16,
+    resolve_device,
+)
 from demo_t2v.core.errors import ConfigError, ModelError
 from demo_t2v.core.extras import check_versions
 from demo_t2v.core.file_names import get_public_name
@@ -61,6 +66,8 @@ Dtype = Literal["auto", "float32", "bfloat16", "float16"]
 
 _IGNORED_OPTIONS: Final = ("motion_strength", "decode_chunk_size")
 """Options that cause a warning rather than an error when the model does not support them."""
+_MIN_LARGE_WIDTH: Final = 1024
+"""Narrower denoisers are fast enough on a CPU to keep the precision of float32."""
 _SPACED_SCHEDULERS: Final = ("euler", "heun")
 """The flow-matching schedulers whose noise levels depend on the `timestep_spacing` setting."""
 _MAX_SHIFTED_STEPS: Final = 1e6
@@ -229,6 +236,11 @@ class ModelInfo:
         """The model's stored properties, or the defaults. Raises ModelError if they are invalid."""
         return ModelProperties.read(self.components_folder) or ModelProperties()
 
+    def resolve_device(self, device: str, dtype: str) -> tuple[str, str]:
+        """Return the device and the dtype on which the model runs with these options."""
+        is_large = self.spec.width(self.denoiser) >= _MIN_LARGE_WIDTH
+        return resolve_device_for(self.spec, device, dtype, is_large)
+
     def resolve_config(self, config: InferenceConfig) -> ResolvedConfig:
         """Fill the unset options of `config` from its preset and the model's defaults.
 
@@ -362,7 +374,7 @@ class ModelInfo:
 
         Args:
             device: The target device, as in `devices.resolve_device`.
-            dtype: The precision, as in `devices.resolve_device`.
+            dtype: The precision, as in `resolve_device_for`.
             offload: Keep components (`model`), transformer blocks (`group`) or layers
                 (`sequential`) in CPU memory until the GPU needs them.
             without: Components to skip.
@@ -375,7 +387,7 @@ class ModelInfo:
             UserError: If the model cannot be loaded or cannot run on the device.
         """
         _ = self.defaults  # fail early if the defaults are invalid
-        device, precision = resolve_device_for(self.spec, device, dtype)
+        device, precision = self.resolve_device(device, dtype)
         from demo_t2v.weights.loading import (  # imports torch and diffusers
             load_backbone,
             load_pipeline_folder,
@@ -416,9 +428,13 @@ def _needs_linear_quadratic_schedule(vae: Mapping[str, Any], scheduler: Mapping[
     return "LTXVideo095DownBlock3D" in vae.get("down_block_types", ()) and not has_own_schedule
 
 
-def resolve_device_for(spec: BackboneSpec, device: str, dtype: str) -> tuple[str, str]:
-    """Call `resolve_device`, resolving `auto` to a dtype that the GPU and the backbone support."""
+def resolve_device_for(
+    spec: BackboneSpec, device: str, dtype: str, is_large: bool
+) -> tuple[str, str]:
+    """Call `resolve_device`, resolving `auto` to the dtype that suits the device and the model."""
     device, precision = resolve_device(device, dtype)
+    if dtype == "auto" and device == "cpu" and is_large and has_bfloat16_cpu():
+        return device, "bfloat16"
     if dtype == "auto" and precision == "float16":
         precision = spec.half_dtype
     if precision != "bfloat16" or has_native_bfloat16(device):

@@ -95,7 +95,7 @@ class ModelFiles:
         if not headers:
             return
         spec = get_spec(self.read_index())
-        precision = resolve_device_for(spec, config.device, config.dtype)[1]
+        precision = resolve_device_for(spec, config.device, config.dtype, is_large=True)[1]
         sizes: dict[str, dict[str, int]] = defaultdict(dict)
         converted: dict[str, int] = defaultdict(int)
         for file, header in headers.items():

@@ -10,7 +10,7 @@ from typing import Any, Final
 import torch
 
 from demo_t2v.core.cpus import count_cpus
-from demo_t2v.core.devices import get_process_device, is_cpu_training
+from demo_t2v.core.devices import get_process_device, has_bfloat16_cpu, is_cpu_training
 from demo_t2v.core.run_folder import (
     FINAL_FOLDER,
 )
@@ -66,8 +66,7 @@ def choose_size(core_minutes: float, seconds: float) -> ModelSize:
 def choose_precision() -> str:
     """Return `bf16` if this machine has bfloat16 matrix instructions, and `no` otherwise."""
     if is_cpu_training():
-        capabilities = torch.cpu.get_capabilities()
-        is_fast = capabilities.get("amx_bf16") or capabilities.get("avx512_bf16")
+        is_fast = has_bfloat16_cpu()
     else:
         is_cuda = get_process_device().startswith("cuda")
         is_fast = is_cuda and torch.cuda.is_bf16_supported(including_emulation=False)
