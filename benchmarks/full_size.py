@@ -59,15 +59,14 @@ def save_random(network: Any, seed: int, folder: Path) -> None:
     network.save_pretrained(folder)
 
 
-def make_model(folder: Path) -> None:
-    """Save a pipeline with the official architecture and random weights."""
+def make_model(folder: Path, motion: bool = True) -> None:
+    """Save DEMO with random weights, or ModelScopeT2V if `motion` is False."""
     with torch.device("meta"), torch.no_grad():
         networks = {
-            "unet": DemoUNet(),
+            "unet": DemoUNet(motion=motion),
             "vae": build_modelscope_vae(),
             "content_encoder": CLIPTextModel(TEXT),
-            "motion_encoder": CLIPTextModel(TEXT),
-        }
+        } | ({"motion_encoder": CLIPTextModel(TEXT)} if motion else {})
     others = {"tokenizer": build_openclip_tokenizer(), "scheduler": make_modelscope_scheduler()}
     DemoPipeline(**networks, **others).save_config(folder)
     for name, component in others.items():

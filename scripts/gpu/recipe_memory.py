@@ -39,6 +39,7 @@ from demo_t2v.training.tasks import denoiser, pretrained
 from demo_t2v.weights.memory import RESERVE
 from fake_gpu import KIND, gpu, install
 from official_sizes import save
+from operations import measure_peak
 
 CONFIG: Final = Path("configs/t2v_train_deepspeed.yaml")
 GPU_SIZES: Final = (12, 16, 24, 32, 40, 48, 80)
@@ -114,15 +115,6 @@ def count_bucket_bytes(file: Path) -> int:
     zero = json.loads(file.read_text(encoding="utf-8"))["zero_optimization"]
     buckets = 2 if zero.get("overlap_comm") else 1
     return int(2 * buckets * zero.get("reduce_bucket_size", _DEFAULT_BUCKET_SIZE))
-
-
-def measure_peak(run: Callable[[], Any]) -> int:
-    """Return the peak bytes that `run` allocates in addition to the existing tensors."""
-    gc.collect()
-    gpu.reset_peak_memory_stats()
-    before = gpu.memory_allocated()
-    run()
-    return gpu.max_memory_allocated() - before
 
 
 def run_step(task: denoiser.DenoiserTask, batch: DenoiserBatch) -> None:
