@@ -91,7 +91,7 @@ def find_custom_weights(
 
 
 def apply_loras(pipeline: MotionPromptMixin, loras: Sequence[ValidatedLora]) -> None:
-    """Load LoRAs into a pipeline. Call this before fp8 casting and offloading."""
+    """Load LoRAs into a pipeline. Call this before fp8 casting."""
     strengths: dict[str, dict[str, float]] = defaultdict(dict)
     with change_loras(getattr(pipeline, name) for name in {n for x in loras for n in x.states}):
         for number, lora in enumerate(loras):
