@@ -3,12 +3,17 @@
 from __future__ import annotations
 
 import sys
-from typing import Annotated, Any, Final
+from typing import Any, Final
 
 import typer
 
 from demo_t2v.cli.options import AsJson, ConfigFile, Overwrite, Quiet, add_config_options
-from demo_t2v.cli.videos import build_inference_config, generate_videos
+from demo_t2v.cli.videos import (
+    PromptArguments,
+    PromptOption,
+    build_inference_config,
+    generate_videos,
+)
 from demo_t2v.core.launch import is_distributed_launch
 
 _EXAMPLES: Final = """Examples:
@@ -24,18 +29,8 @@ SETTINGS: Final = {"epilog": _EXAMPLES}
 @add_config_options()
 def generate(
     context: typer.Context,
-    words: Annotated[
-        list[str] | None,
-        typer.Argument(
-            metavar="[PROMPT] [KEY=VALUE]...",
-            help="The prompt in quotes, followed by any config overrides.",
-            show_default=False,
-        ),
-    ] = None,
-    prompt: Annotated[
-        str | None,
-        typer.Option(metavar="TEXT", help="The prompt, as an alternative to the argument."),
-    ] = None,
+    words: PromptArguments = None,
+    prompt: PromptOption = None,
     config: ConfigFile = None,
     overwrite: Overwrite = False,
     as_json: AsJson = False,

@@ -20,7 +20,7 @@ _ACCUMULATION: Final = "gradient_accumulation_steps"
 _SMALLER_BATCH: Final = "Lower --batch-size or --frames, or choose a smaller --model."
 _USE_CPU: Final = f"If the GPU is full, set the environment variable {DEVICE_VARIABLE} to cpu."
 _COMMAND_ADVICE: Final = {
-    **dict.fromkeys(("generate", "grid", "protocol", "disentanglement"), _SMALLER_BATCH),
+    **dict.fromkeys(("generate", "compare", "grid", "protocol", "disentanglement"), _SMALLER_BATCH),
     "explain": "Lower --height and --width, or --frames.",
     "web": "Choose a smaller --model, or serve fewer models.",
     "train": "Close other programs, or lower `resolution` or `num_frames`.",

@@ -62,11 +62,15 @@ def run_workload(work: Workload, retries_overflow: bool = False) -> None:
 
 @contextmanager
 def show_progress(
-    work: Workload, as_json: bool = False, quiet: bool = False, retries_overflow: bool = False
+    work: Workload,
+    as_json: bool = False,
+    quiet: bool = False,
+    retries_overflow: bool = False,
+    label: str = "",
 ) -> Iterator[GenerationObserver]:
     """Show generation progress on stderr, as a progress bar or as JSON events."""
     videos, steps = len(work.missing), work.config.num_inference_steps
-    title = f"{videos} video{'s' * (videos != 1)}"
+    title = label or f"{videos} video{'s' * (videos != 1)}"
     total = videos * (steps + 1)  # one extra step for decoding and saving
     # Reserve stdout for the report, and send library output to stderr.
     with redirect_stdout(sys.stderr), progress_bar(title, total, quiet) as bar:

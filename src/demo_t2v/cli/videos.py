@@ -4,10 +4,10 @@ from __future__ import annotations
 
 import os
 import re
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import replace
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, Final
+from typing import TYPE_CHECKING, Annotated, Any, Final
 
 import typer
 
@@ -23,6 +23,7 @@ from demo_t2v.core.shell import join_command
 from demo_t2v.inference.jobs import (
     PROMPT_FILE_EXTENSIONS,
     Job,
+    PromptRow,
     check_prompt,
     make_prompt_jobs,
     make_row_jobs,
@@ -39,6 +40,17 @@ _CURLY_QUOTES: Final = ("\u201c", "\u201d", "\u201e")
 FILE_OPTIONS: Final = dict.fromkeys(PROMPT_FILE_EXTENSIONS, "--prompts") | dict.fromkeys(
     (".yaml", ".yml"), "--config"
 )
+PromptArguments = Annotated[
+    list[str] | None,
+    typer.Argument(
+        metavar="[PROMPT] [KEY=VALUE]...",
+        help="The prompt in quotes, followed by any config overrides.",
+        show_default=False,
+    ),
+]
+PromptOption = Annotated[
+    str | None, typer.Option(metavar="TEXT", help="The prompt, as an alternative to the argument.")
+]
 
 
 def build_inference_config(
@@ -77,7 +89,7 @@ def generate_videos(
     is_batch = has_config_file or settings.prompt is None or "out" in settings.model_fields_set
     with progress_bar("preparing", None, quiet):
         with report_phase("reading the prompts"):
-            jobs = _build_jobs(settings)
+            jobs = build_jobs(settings)
         if label:
             jobs = [replace(job, id=f"{job.id}-{label}", is_numbered=False) for job in jobs]
         work = prepare_workload(settings, jobs, overwrite, loaded, allow_variants=not is_batch)
@@ -154,7 +166,17 @@ def _reject_file_name(text: str) -> None:
         )
 
 
-def _build_jobs(config: InferenceConfig) -> list[Job]:
+def read_prompt_file(file: Path, repeats: int) -> list[PromptRow]:
+    """Read the rows of `--prompts`."""
+    from demo_t2v.inference.prompt_files import read_prompts  # slow import, only needed for files
+
+    return read_prompts(file, repeats)
+
+
+def build_jobs(
+    config: InferenceConfig, read: Callable[[Path, int], Sequence[PromptRow]] = read_prompt_file
+) -> list[Job]:
+    """Create the jobs of the prompt or prompt file."""
     text, source = config.prompt, config.infer_dataset
     if text is not None:
         if source.csv_path is not None:
@@ -167,6 +189,4 @@ def _build_jobs(config: InferenceConfig) -> list[Job]:
         raise UserError(
             "No prompt given. Pass a quoted prompt, or use --prompts FILE.csv or --config FILE."
         )
-    from demo_t2v.inference.prompt_files import read_prompts  # slow import, only needed for files
-
-    return make_row_jobs(read_prompts(source.csv_path, source.repeat_times), config)
+    return make_row_jobs(read(source.csv_path, source.repeat_times), config)

@@ -33,6 +33,8 @@ MAX_YAML_DEPTH: Final = 100
 
 MAX_VIDEOS: Final = 1_000_000
 """Videos per command, and batch sizes."""
+MAX_COMPARED_VALUES: Final = 16
+"""Values of `compare --vary`."""
 MAX_RESOLUTION: Final = 8192
 """Height, width, resolution and crop size in pixels."""
 MAX_FRAMES: Final = 1025

@@ -4,10 +4,11 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Iterable, Sequence
-from functools import cache
+from functools import cache, partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Final
 
+from demo_t2v.conditioning.speed import NAMED_SPEEDS
 from demo_t2v.config import InferenceConfig
 from demo_t2v.core.messages import warn_once
 from demo_t2v.inference.default_model import (
@@ -39,22 +40,54 @@ def prepare_workload(
     allow_variants: bool = False,
 ) -> Workload:
     """Call `Workload.prepare`, first choosing the model and prompts if no model is set."""
-    if "model" in config.model_fields_set:
-        work = Workload.prepare(config, jobs, overwrite, loaded, allow_variants)
-        prompts = dict.fromkeys(job.prompt for job in work.missing if config.lora is None)
-        notes = [note for text in prompts if (note := describe_limits(config.model, text))]
+    return prepare_workloads([(config, jobs)], overwrite, loaded, allow_variants)[0]
+
+
+def prepare_workloads(
+    requests: Sequence[tuple[InferenceConfig, Sequence[Job]]],
+    overwrite: bool = False,
+    loaded: dict[str, Runner] | None = None,
+    allow_variants: bool = False,
+) -> list[Workload]:
+    """Prepare several (config, jobs) requests. If they set no model, choose one for all."""
+    if all("model" in config.model_fields_set for config, _ in requests):
+        workloads = [
+            Workload.prepare(*item, overwrite, loaded, allow_variants) for item in requests
+        ]
+        notes = [
+            note
+            for (config, _), work in zip(requests, workloads, strict=True)
+            for text in dict.fromkeys(job.prompt for job in work.missing if config.lora is None)
+            if (note := describe_limits(config.model, text))
+        ]
         for note in [*notes, OTHER_MODELS_HINT] if notes else ():
             warn_once(note)
-        return work
-    model = choose_common_model([(job.prompt, job.motion) for job in jobs], config)
-    substitute = cache(lambda prompt, motion: substitute_prompt(model.name, prompt, motion, config))
-    pairs = ((job, substitute(job.prompt, job.motion)) for job in jobs)
-    jobs = [job.with_substitute(new.prompt, new.motion) for job, new in pairs]
-    routed = config.model_copy(update={"model": get_built_in_model_option(model.name)})
-    work = Workload.prepare(routed, jobs, overwrite, loaded, allow_variants, is_routed=True)
-    if work.missing and work.coordinator.is_main:
-        _log_choices(model, (substitute(job.prompt, job.motion).message for job in work.missing))
-    return work
+        return workloads
+    model = choose_model_for_requests(requests)
+    workloads, messages = [], []
+    for config, jobs in requests:
+        substitute = cache(partial(substitute_prompt, model.name, config=config))
+        pairs = ((job, substitute(job.prompt, job.motion)) for job in jobs)
+        replaced = [job.with_substitute(new.prompt, new.motion) for job, new in pairs]
+        routed = config.model_copy(update={"model": get_built_in_model_option(model.name)})
+        work = Workload.prepare(routed, replaced, overwrite, loaded, allow_variants, is_routed=True)
+        workloads.append(work)
+        messages += [substitute(job.prompt, job.motion).message for job in work.missing]
+    if messages and workloads[0].coordinator.is_main:
+        _log_choices(model, messages)
+    return workloads
+
+
+def choose_model_for_requests(
+    requests: Sequence[tuple[InferenceConfig, Sequence[Job]]],
+) -> ModelChoice:
+    """Choose one model for all prompts, as required by the LoRAs or the speed of any request."""
+    strictest = max(
+        (config for config, _ in requests),
+        key=lambda config: (len(config.adapter_sources), config.speed not in (None, *NAMED_SPEEDS)),
+    )
+    prompts = [(job.prompt, job.motion) for _, jobs in requests for job in jobs]
+    return choose_common_model(prompts, strictest)
 
 
 def _log_choices(model: ModelChoice, substitutions: Iterable[str]) -> None:

@@ -199,6 +199,16 @@ class Workload:
             for job, video in self.plan.videos.items()
         }
 
+    def load_model(self) -> None:
+        """Load the model into `loaded`. Raises UserError if it refuses the settings or prompts."""
+        check_video_fits(self.model, self.config)
+        from demo_t2v.inference.runner import Runner
+
+        with report_phase("loading the model"):
+            Runner.plan_and_load(
+                self.model, self.config, self.missing, lambda _: None, self.loaded, self.will_reuse
+            )
+
     def run(self, observer: GenerationObserver) -> None:
         """Generate this process's share of the videos. Rank 0 also waits for the other ranks.
 

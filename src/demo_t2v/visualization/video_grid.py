@@ -6,22 +6,27 @@ from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass
 from itertools import chain
 from pathlib import Path
-from typing import ClassVar, Final
+from typing import ClassVar, Final, TypeVar
 
 import numpy as np
 from numpy.typing import NDArray
 from PIL import Image, ImageOps
 
-from demo_t2v.data.clips.whole_clips import LazyFrames
+from demo_t2v.data.clips.whole_clips import LazyFrames, get_evenly_spaced_indices
 from demo_t2v.data.video import FrameSequence, write_video
 from demo_t2v.data.video.writing import Format
 from demo_t2v.inference.grid import PromptGrid
 from demo_t2v.inference.jobs import split_batches
+from demo_t2v.visualization.aligned_videos import TimedVideo, align_videos
 from demo_t2v.visualization.grids import draw_labeled_grid, resize_frame
 
 MAX_GRID_RESOLUTION: Final = 4096
 """Approximate limit on a grid video's width and height, so that H.264 players can decode it."""
 _MIN_CELL_HEIGHT: Final = 160  # smaller videos are upscaled by an integer factor
+MAX_SHOWN_ROWS: Final = 12
+"""Maximum number of videos per column in a side-by-side video or a report."""
+
+T = TypeVar("T")
 
 
 def write_grid_video(
@@ -40,6 +45,35 @@ def write_grid_video(
     )
 
 
+def write_comparison_video(
+    prompts: Sequence[str],
+    labels: Sequence[str],
+    columns: Sequence[Sequence[Path]],
+    rates: Sequence[float],
+    out: Path,
+) -> None:
+    """Tile evenly spaced rows of a comparison into the mp4 file `out`.
+
+    Each column has a label, one video per prompt and a frame rate. Raises the same errors as
+    `write_grid_video`.
+    """
+    rows = select_evenly(range(len(prompts)), MAX_SHOWN_ROWS)
+    timed = [
+        TimedVideo.probe(files[row], fps)
+        for row in rows
+        for files, fps in zip(columns, rates, strict=True)
+    ]
+    videos = align_videos(timed)
+    title = f"{len(rows)} of {len(prompts):,} videos per column" * (len(rows) < len(prompts))
+    grid = VideoGrid(split_batches(videos, len(labels)), [prompts[n] for n in rows], labels, title)
+    write_video(grid, out, videos[0].fps, "mp4")
+
+
+def select_evenly(items: Sequence[T], count: int) -> list[T]:
+    """Select up to `count` evenly spaced items, starting with the first."""
+    return [items[n] for n in get_evenly_spaced_indices(len(items), min(count, len(items)))]
+
+
 @dataclass(frozen=True)
 class VideoGrid:
     """A frame sequence that tiles several videos into a labeled grid.
@@ -52,6 +86,7 @@ class VideoGrid:
     videos: Sequence[Sequence[FrameSequence]]
     rows: Sequence[str]
     columns: Sequence[str]
+    title: str = ""
     dtype: ClassVar[np.dtype[np.uint8]] = np.dtype(np.uint8)
 
     def __len__(self) -> int:
@@ -73,7 +108,7 @@ class VideoGrid:
     def _draw_frame(self, images: Sequence[Image.Image]) -> Image.Image:
         """Render one frame of the grid from its cells, given in row-major order."""
         rows = zip(self.rows, split_batches(images, len(self.columns)), strict=True)
-        sheet = draw_labeled_grid(list(rows), self.columns)
+        sheet = draw_labeled_grid(list(rows), self.columns, self.title)
         return ImageOps.expand(sheet, (0, 0, sheet.width % 2, sheet.height % 2), "white")
 
     @property
