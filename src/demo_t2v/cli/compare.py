@@ -170,14 +170,14 @@ def _make_scorer(
     from demo_t2v.evaluation.folder_scores import FolderScorer  # imports torch
 
     configs = [work.config for work in workloads]
-    frames, sampling = min(config.num_frames for config in configs), None
+    sampling = None
     if resolution is not None:  # the longest clip that every column contains
         fps = min(config.fps for config in configs)
         frames = min(int((config.num_frames - 1) * fps / config.fps) + 1 for config in configs)
         sampling = ClipSamplingConfig(frames, fps, resolution)
     scorer = FolderScorer(networks, configs[0].device, real, sampling)
     if any(work.missing for work in workloads):
-        scorer.check(frames)
+        scorer.check()
     return scorer
 
 

@@ -166,20 +166,6 @@ def load_label_font() -> Any:
     return ImageFont.load_default(16)
 
 
-def draw_frame_strip(file: Path) -> Image.Image:
-    """Draw `COLUMNS` evenly spaced frames of a video file or PNG folder in one row.
-
-    The result is RGBA, with transparent gaps between the frames.
-
-    Raises:
-        VideoError: If the video cannot be decoded.
-        OSError: If the file cannot be read.
-    """
-    return make_image_grid(
-        [sample_thumbnails(read_frames(file))], gap=2, mode="RGBA", fill="#00000000"
-    )
-
-
 def draw_contact_sheet(videos: Iterable[tuple[Path, str]]) -> Image.Image:
     """Draw one row per (file, prompt) pair: the prompt, followed by evenly spaced frames.
 

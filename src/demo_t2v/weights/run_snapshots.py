@@ -41,7 +41,7 @@ class RunSnapshots:
                 if has_source_weights(resolve(name).folder, self.source):
                     return name
         raise ModelError(
-            f"The run started from {self.source.name}, which is missing, incomplete or has changed.",
+            f"The run's base model, {self.source.name}, is missing, incomplete or has changed.",
             remedy="Pass the baseline with --model.",
         )
 

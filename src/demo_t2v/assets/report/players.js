@@ -28,6 +28,7 @@ for (const player of document.querySelectorAll(".player")) {
     });
   };
 
+  player.classList.add("ready");
   video.controls = false;
   for (const name of ["loadeddata", "playing", "seeked"]) video.addEventListener(name, draw);
   button.addEventListener("click", () => {

@@ -11,7 +11,8 @@ from pathlib import Path
 
 from demo_t2v.core.atomic_io import append_line, atomic_write, move_to_backup
 from demo_t2v.core.progress import report_phase
-from demo_t2v.evaluation.report.rendering import render_report, render_samples
+from demo_t2v.evaluation.report.players import build_gallery
+from demo_t2v.evaluation.report.rendering import render_report
 from demo_t2v.evaluation.report.sections import Section
 
 _log = logging.getLogger(__name__)
@@ -19,15 +20,13 @@ _log = logging.getLogger(__name__)
 
 def write_report(sections: Sequence[Section], out: Path) -> list[Path]:
     """Write report.html, report.tex and report.md into an existing folder, and return them."""
-    with report_phase("reading sample frames"):
-        strips, missing = render_samples(
-            [column for section in sections for column in section.columns]
-        )
-    for text in missing:
+    with report_phase("embedding the videos"):
+        gallery = build_gallery([column for section in sections for column in section.columns])
+    for text in gallery.problems:
         _log.warning("%s", text)
     with report_phase("rendering the report"):
         texts = {
-            out / f"report.{extension}": render_report(extension, sections, strips, missing)
+            out / f"report.{extension}": render_report(extension, sections, gallery)
             for extension in ("html", "tex", "md")
         }
     for file, text in texts.items():
@@ -52,10 +51,10 @@ def replace_report_file(file: Path) -> Iterator[Path]:
         try:
             if file.is_file() and _hash_lines(file) not in known + digest:
                 backup = move_to_backup(file)
-                _log.warning("Moved %s to %s. It may hold your text.", file, backup)
+                _log.warning("Moved %s to %s. It may hold your changes.", file, backup)
         except OSError as error:
             raise OSError(
-                f"{file} may hold your text, but cannot be backed up ({error.filename}: "
+                f"{file} may hold your changes, but cannot be backed up ({error.filename}: "
                 f"{error.strerror}). Rename the report, or choose another --out."
             ) from None
     if digest not in known:

@@ -6,6 +6,7 @@ the tiles into a layout that wraps on narrow screens.
 
 from __future__ import annotations
 
+import hashlib
 import math
 from base64 import b64encode
 from collections import defaultdict
@@ -17,6 +18,7 @@ from typing import Any, ClassVar, Final
 
 import numpy as np
 
+from demo_t2v.core.base_paths import ASSETS_FOLDER
 from demo_t2v.core.errors import VideoError
 from demo_t2v.core.file_names import format_relative_path, get_public_name
 from demo_t2v.data.clips.whole_clips import Frames
@@ -64,6 +66,16 @@ class Gallery:
     """The number of players that all videos would need."""
     problems: Sequence[str] = ()
     """A warning for each column whose videos are missing or have changed since evaluation."""
+
+    @property
+    def script(self) -> str:
+        """The JavaScript code of the players."""
+        return (ASSETS_FOLDER / "report" / "players.js").read_text(encoding="utf-8")
+
+    @property
+    def script_hash(self) -> str:
+        """The hash with which the page's Content Security Policy allows only `script`."""
+        return b64encode(hashlib.sha256(self.script.encode()).digest()).decode()
 
 
 def build_gallery(results: Sequence[EvaluationResults]) -> Gallery:

@@ -1,20 +1,13 @@
-"""Render a report as Markdown, LaTeX, or a self-contained HTML page without scripts."""
+"""Render a report as Markdown, LaTeX, or a self-contained HTML page."""
 
 from __future__ import annotations
 
-from base64 import b64encode
-from collections import defaultdict
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 from decimal import Decimal
 from functools import partial
-from io import BytesIO
-from pathlib import Path
 from typing import Any, Final
 
-from demo_t2v.core.errors import VideoError
-from demo_t2v.core.file_names import format_relative_path
-from demo_t2v.data.clips.whole_clips import get_evenly_spaced_indices
 from demo_t2v.evaluation.charts import compute_ticks
 from demo_t2v.evaluation.report.comparable import collect_comparison_settings
 from demo_t2v.evaluation.report.latex_layout import split_metric_table, split_test_table
@@ -25,16 +18,13 @@ from demo_t2v.evaluation.report.latex_text import (
     format_latex_text,
     format_latex_value,
 )
-from demo_t2v.evaluation.report.sections import Section, match_videos_across_results
+from demo_t2v.evaluation.report.players import Gallery
+from demo_t2v.evaluation.report.sections import Section
 from demo_t2v.evaluation.report.text_width import split_to_fit, wrap_to_width
 from demo_t2v.evaluation.results import EvaluationResults, drop_rounding_error, format_key
 from demo_t2v.evaluation.statistics import Estimate
 from demo_t2v.evaluation.templates import render_template
-from demo_t2v.evaluation.videos import VideoSource
-from demo_t2v.visualization.grids import draw_frame_strip
 
-SAMPLES: Final = 4
-"""Number of sample videos per model shown in the HTML report."""
 TEST_CAPTION: Final = (
     "Paired tests over prompts: mean difference (first model minus second) with its 95% "
     "confidence interval. P-values and intervals are Holm-adjusted for all tests in this "
@@ -57,15 +47,10 @@ class TextTable:
     rows: Sequence[Sequence[str]]
 
 
-def render_report(
-    ending: str,
-    sections: Sequence[Section],
-    strips: Sequence[tuple[str, Mapping[str, str]]] = (),
-    missing: Sequence[str] = (),
-) -> str:
+def render_report(ending: str, sections: Sequence[Section], gallery: Gallery | None = None) -> str:
     """Render the report as `html`, `md` or `tex` (which requires the booktabs package).
 
-    The HTML version also includes the frames from `render_samples` and all evaluation settings.
+    The HTML version also includes the videos of `gallery` and all evaluation settings.
     Non-UTF-8 bytes in file names are replaced with question marks.
     """
     text = render_template(
@@ -78,8 +63,7 @@ def render_report(
             "latex_note": format_latex_note,
         },
         sections=sections,
-        strips=strips,
-        missing=missing,
+        gallery=gallery or Gallery(),
         section_tables=build_section_tables,
         split_metric_table=partial(split_metric_table, tabulate=_tabulate_metrics),
         split_test_table=split_test_table,
@@ -135,56 +119,6 @@ def _format_estimate(estimate: Estimate | None) -> str:
 def _format_with_interval(value: float, interval: tuple[float, float] | None) -> str:
     ends = f"\n({format_number(interval[0])} to {format_number(interval[1])})" if interval else ""
     return format_number(value) + ends
-
-
-def render_samples(
-    results: Sequence[EvaluationResults],
-) -> tuple[list[tuple[str, dict[str, str]]], list[str]]:
-    """Render frame strips for up to `SAMPLES` videos that appear in every set of results.
-
-    If no video appears in every set, the first video of each set is used instead. Results that
-    record no video folder are skipped.
-
-    Returns:
-        A list of (prompt or name, {subject: data URI}) pairs, and a warning for each subject
-        (model or folder) whose videos are missing or have changed since evaluation.
-    """
-    stored = [item for item in results if item.folder]
-    videos = [
-        (text, [*zip(stored, rows, strict=True)])
-        for text, rows in match_videos_across_results(stored)
-    ]
-    if not videos:
-        videos = [
-            (match_videos_across_results([item])[0][0], [(item, item.videos[0])]) for item in stored
-        ]
-    chosen = [videos[n] for n in get_evenly_spaced_indices(len(videos), min(SAMPLES, len(videos)))]
-    strips, problems = [], defaultdict(list)
-    for text, rows in chosen:
-        found = {}
-        for item, row in rows:
-            try:
-                found[item.subject] = _render_frame_strip(item.folder, row)
-            except (VideoError, OSError) as error:
-                problems[item.subject].append(str(error))
-        if found:
-            strips.append((text, found))
-    return strips, [
-        f"{subject}: Cannot show {len(item)} of {len(chosen)} sample videos: {item[0]}"
-        for subject, item in problems.items()
-    ]
-
-
-def _render_frame_strip(folder: str, row: Mapping[str, Any]) -> str:
-    """Render a video's frames as one image. Raises VideoError if the file is missing or changed."""
-    file = Path(format_relative_path(folder)) / str(row.get("name", ""))
-    if not file.exists():
-        raise VideoError(f"The video {file} is missing.")
-    if VideoSource(file.name, file).sha256 != row.get("sha256"):
-        raise VideoError(f"The video {file} has changed since it was evaluated.")
-    stream = BytesIO()
-    draw_frame_strip(file).save(stream, "WebP", quality=80)
-    return f"data:image/webp;base64,{b64encode(stream.getvalue()).decode()}"
 
 
 def format_settings(results: EvaluationResults) -> dict[str, str]:
