@@ -90,7 +90,7 @@ def compare(
         str | None,
         typer.Option(
             metavar="FOLDER",
-            show_default="outputs/compare-NAME",
+            show_default="outputs/compare-NAME-PROMPTS",
             help="Folder for the videos, scores and report.",
         ),
     ] = None,
@@ -145,7 +145,9 @@ def _make_comparison(
 
 def _choose_folder(settings: InferenceConfig, comparison: Comparison) -> Path:
     if "out" not in settings.model_fields_set:
-        return Path(settings.out, f"compare-{slugify(comparison.name, 40)}")
+        file = settings.infer_dataset.csv_path
+        prompts = settings.prompt or (file.stem if file else "")
+        return Path(settings.out, slugify(f"compare {comparison.name} {prompts}", 60))
     if "://" in settings.out or split_output(settings.out)[1]:
         raise ConfigError(
             f"A comparison needs a local output folder, but got {get_public_name(settings.out)}."
@@ -170,14 +172,14 @@ def _make_scorer(
     from demo_t2v.evaluation.folder_scores import FolderScorer  # imports torch
 
     configs = [work.config for work in workloads]
-    sampling = None
+    frames, sampling = min(config.num_frames for config in configs), None
     if resolution is not None:  # the longest clip that every column contains
         fps = min(config.fps for config in configs)
         frames = min(int((config.num_frames - 1) * fps / config.fps) + 1 for config in configs)
         sampling = ClipSamplingConfig(frames, fps, resolution)
     scorer = FolderScorer(networks, configs[0].device, real, sampling)
     if any(work.missing for work in workloads):
-        scorer.check()
+        scorer.check(frames)
     return scorer
 
 

@@ -27,7 +27,7 @@ from demo_t2v.evaluation.errors import UnreadableVideoError, convert_read_errors
 from demo_t2v.evaluation.frame_stream import ClipFrames, scan_video
 from demo_t2v.evaluation.measured_video import MeasuredVideo
 from demo_t2v.evaluation.pauses import read_with_pauses
-from demo_t2v.inference.grid import is_contact_sheet
+from demo_t2v.inference.grid import SIDE_BY_SIDE_NAME, is_contact_sheet
 from demo_t2v.inference.manifest import read_manifest
 from demo_t2v.inference.records import ENCODING, VideoRecord, join_timeline, normalize_text
 
@@ -176,7 +176,7 @@ def check_min_frames(clip: VideoClip, least: int) -> None:
 def list_videos(folder: Path, prompts: Mapping[str, str] | None = None) -> list[VideoSource]:
     """List the videos in a folder recursively, sorted by name.
 
-    A subfolder of frames counts as one video. Preview images and grid contact sheets are skipped.
+    A subfolder of frames counts as one video. Preview images and tiled videos are skipped.
 
     Args:
         folder: The folder to search, or a single video file.
@@ -212,6 +212,8 @@ def _scan_folder(folder: Path, prompts: Mapping[str, str]) -> list[VideoSource]:
             manifests[path.parent] = read_manifest(path.parent)
         manifest = manifests[path.parent]
         if manifest and path.name not in manifest and is_contact_sheet(path.name):
+            continue
+        if path.name == SIDE_BY_SIDE_NAME and path.with_name("report.html").exists():
             continue
         entry = manifest.get(path.name, {})
         stem = path.name if path.is_dir() else path.stem

@@ -142,7 +142,7 @@ def compare_with_baseline(results: Sequence[EvaluationResults]) -> Section:
     else:
         outcomes = run_paired_tests([values for *_, values in pairs])
         tests = [(pair[0], pair[1], test) for pair, test in zip(pairs, outcomes, strict=True)]
-    return _build_section("Videos", columns, tests, None, notes)
+    return _build_section("Scores", columns, tests, None, notes)
 
 
 def format_pair(one: EvaluationResults, other: EvaluationResults) -> str:

@@ -1,0 +1,222 @@
+"""`demo-t2v compare`."""
+
+import csv
+import shlex
+import shutil
+from html import escape
+from unittest.mock import patch
+
+import pytest
+
+from demo_t2v.config import InferenceConfig
+from demo_t2v.data.video import read_video
+from demo_t2v.evaluation.results import read_results
+from demo_t2v.evaluation.videos import list_videos
+from demo_t2v.inference.comparison import compare_values, parse_variation
+from demo_t2v.inference.manifest import read_manifest
+from demo_t2v.inference.runner import Runner
+from demo_t2v.training.tasks import make_task
+from demo_t2v.training.trainer import train
+from helpers import in_process
+from helpers.program import assert_one_line
+from helpers.systems import link_or_copy
+from helpers.tiny_adapter import adapter_training
+from helpers.tiny_clip import write_tiny_clip
+
+COMMON = "--model model --steps 2 --prompts three.csv"
+
+
+@pytest.fixture
+def work(tmp_path, flat_folder):
+    link_or_copy(tmp_path / "model", flat_folder)
+    (tmp_path / "three.csv").write_text("prompt\na car falls\na fish falls\na pear falls\n")
+    return tmp_path
+
+
+@pytest.fixture
+def loads():
+    with patch.object(Runner, "load", wraps=Runner.load) as load:
+        yield load
+
+
+def run(folder, line):
+    done = in_process.run(folder, *shlex.split(line))
+    assert done.returncode == 0, done.stderr
+    return done
+
+
+def read_files(folder):
+    return {file.name: file.read_bytes() for file in folder.glob("*.mp4")}
+
+
+def read_scores(folder):
+    with (folder / "scores.csv").open(encoding="utf-8-sig", newline="") as stream:
+        return [*csv.DictReader(stream)]
+
+
+def list_columns(folder):
+    return [*dict.fromkeys(row["column"] for row in read_scores(folder))]
+
+
+def test_column_equals_the_separate_commands(work, loads):
+    write_tiny_clip(work / "clip")
+    run(work, f"compare {COMMON} --vary guidance=1,4 --clip clip")
+    assert loads.call_count == 1
+    run(work, f"generate {COMMON} --guidance 4 --out alone")
+    run(work, "evaluate videos alone --clip clip --out alone.json")
+    out = work / "outputs/compare-guidance-scale-three"
+    assert read_files(out / "guidance_scale-4") == read_files(work / "alone")
+    assert read_files(out / "guidance_scale-1") != read_files(work / "alone")
+    column, alone = read_results(out / "guidance-scale-4.json"), read_results(work / "alone.json")
+    assert any(name.startswith("CLIPSIM") for name in column.estimates)
+    assert (column.estimates, column.videos) == (alone.estimates, alone.videos)
+    assert len(list_videos(out)) == 6  # without the side-by-side video
+
+
+def test_added_value_generates_only_its_column(work, loads):
+    run(work, f"compare {COMMON} --vary guidance_scale=1,2 --out out")
+    next((work / "out/guidance_scale-2").glob("*.mp4")).unlink()
+    done = run(work, f"compare {COMMON} --vary guidance_scale=1,2.0,3 --out out")
+    for line in ("=1: 3 reused", "=2: 1 generated", "=3: 3 generated"):
+        assert line in done.stderr
+    page = (work / "out/report.md").read_text("utf-8")
+    assert r"=3 minus guidance\_scale=1" in page
+    assert r"minus guidance\_scale=2" not in page
+    loads.reset_mock()
+    run(work, f"compare {COMMON} --vary guidance_scale=3,1 --out out")
+    assert not loads.called
+    assert list_columns(work / "out") == ["guidance_scale=3", "guidance_scale=1"]
+    assert not (work / "out/.changed").exists()
+
+
+def test_only_the_current_prompts_and_settings_are_scored(work):
+    run(work, f"compare {COMMON} --vary guidance_scale=1,2 --out out")
+    (work / "three.csv").write_text("prompt\na car falls\na hat falls\n")
+    run(work, f"compare {COMMON} --vary guidance_scale=1,2 --steps 1 --out out")
+    assert [row["prompt"] for row in read_scores(work / "out")] == [
+        "a car falls",
+        "a hat falls",
+    ] * 2
+    assert len(read_files(work / "out/guidance_scale-1")) == 5
+
+
+def test_random_seed_is_shared(work):
+    run(work, "compare 'a car' --model model --vary steps=1,2 --seed -1 --out out")
+    seeds = [
+        record["seed"] for f in work.glob("out/*-[12]") for record in read_manifest(f).values()
+    ]
+    assert seeds == [seeds[0]] * 2
+
+
+def test_one_model_is_chosen_for_all_columns(tmp_path):
+    """Only `sprites` knows a cactus."""
+    sizes = "--steps 1 --frames 2 --height 32 --width 32"
+    run(tmp_path, f"compare 'a cactus' --vary 'motion_prompt=it jumps,it grows' {sizes} --out out")
+    assert [video.record["model"] for video in list_videos(tmp_path / "out")] == ["sprites"] * 2
+
+
+@pytest.mark.parametrize("lora", [{"rank": 2}, None])
+def test_run_gives_its_base_checkpoints_and_final_weights(work, loads, lora):
+    keys = {"num_steps": 3, "save_ckp_interval": 1}
+    config = adapter_training(work / "model", work, lora=lora, **keys)
+    for _ in train(make_task(config), config):
+        pass
+    model = "--model model" if lora else ""
+    run(work, "compare 'a car' --steps 1 --run run --out out")
+    assert list_columns(work / "out") == ["base", "step 1", "step 2", "final (step 3)"]
+    assert lora is None or loads.call_count == 1
+    for name, options in (
+        ("base", "--model model"),
+        ("step-1", "--model run/checkpoints/00000001"),
+        ("final-step-3", f"{model} {'--lora' if lora else '--model'} run/final"),
+    ):
+        run(work, f"generate 'a car' --steps 1 {options} --out {name}")
+        assert read_files(work / "out" / name) == read_files(work / name)
+    assert read_files(work / "base") != read_files(work / "final-step-3")
+
+
+@pytest.mark.parametrize(
+    ("options", "message"),
+    [
+        ("", "Pass either one --vary"),
+        ("--vary seed=1,2 --vary fps=4,8", "Pass either one --vary"),
+        ("--vary seed=1,2 --run model", "Pass either one --vary"),
+        ("--run model", "holds no checkpoint"),
+        ("--run missing", "holds no checkpoint"),
+        ("--vary seed", "Expected an option and its values"),
+        ("--vary guidence_scale=1,2", "Did you mean guidance_scale?"),
+        ("--vary prompt=a,b", "All columns have the same prompts"),
+        ("--vary batch_size=1,2", "does not change a video"),
+        ("--vary seed=1", "at least two values"),
+        (f"--vary seed={','.join(map(str, range(17)))}", "at most 16 values"),
+        ("--vary guidance_scale=2,2.0", "twice"),
+        ("--vary guidance_scale=2,high", "high"),
+        ("--vary 'negative=\"a,b'", "Cannot split"),
+        ("--vary steps=1,2", "both set and varied"),
+        ("--vary height=32,33", "33"),
+        ("--vary flow_shift=1,2", "does not support"),
+        ("--vary lora=none,missing.safetensors", "missing.safetensors"),
+        ("--vary lora_strength=0.5,1", "give the same videos"),
+        ("--vary frames=4,1", "at least 2 frames"),
+        ("--vary seed=1,2 --real missing", "missing"),
+        ("--vary seed=1,2 --out video.mp4", "needs a local output folder"),
+    ],
+)
+def test_bad_input_is_refused_before_generation(work, options, message):
+    done = in_process.run(work, "compare", *shlex.split(f"{COMMON} {options}"))
+    assert done.returncode == 2, done.stderr
+    assert message in done.stderr.splitlines()[-1]
+    assert not (work / "outputs").exists()
+
+
+def test_steps_that_the_scheduler_refuses_stop_all_columns(work):
+    done = in_process.run(
+        work, "compare", "a car", "--model", "model", "--vary", "steps=1,1000", "--scheduler", "lcm"
+    )
+    assert_one_line(done, 2, "num_inference_steps=1000")
+    assert not (work / "outputs").exists()
+
+
+def test_values_can_contain_commas_and_equal_signs():
+    key, values = parse_variation('motion_prompt="it jumps, then falls",a=b,"say ""hi""",A=B')
+    assert values == ["it jumps, then falls", "a=b", 'say "hi"', "A=B"]
+    columns = compare_values(InferenceConfig(), key, values).columns
+    assert [column.config.motion_prompt for column in columns] == values
+    assert len({column.name.lower() for column in columns}) == 4
+
+
+def test_paths_can_contain_commas_and_equal_signs(work, tiny_folder):
+    link_or_copy(work / "lr=1,b", tiny_folder)
+    run(work, "compare 'a car' --steps 1 --vary 'model=model,\"lr=1,b\"' --out out")
+    assert list_columns(work / "out") == ["model=model", "model=lr=1,b"]
+
+
+@pytest.mark.parametrize(("values", "length"), [("frames=4,6", 6), ("resolution=32,32x48", 4)])
+def test_other_sizes_and_lengths_play_but_are_not_tested(work, values, length):
+    done = run(work, f"compare {COMMON} --vary {values} --out out")
+    assert len(read_video(work / "out/side-by-side.mp4")[0]) == length
+    page = (work / "out/report.html").read_text("utf-8")
+    assert page.count("<canvas") == 6
+    assert "Significance tests" not in page
+    assert "is not tested against" in page
+    assert "is not tested against" in done.stdout
+
+
+def test_prompts_stay_text(work):
+    prompts = ["=1+1", "<b>a car</b> & {{ 7 }}"]
+    (work / "three.csv").write_text("\n".join(["prompt", *prompts]))
+    run(work, f"compare {COMMON} --vary seed=1,2 --out out")
+    assert [row["prompt"] for row in read_scores(work / "out")] == ["'=1+1", prompts[1]] * 2
+    page = (work / "out/report.html").read_text("utf-8")
+    assert all(f"<h3>{escape(prompt)}</h3>" in page for prompt in prompts)
+    assert str(work) not in page
+
+
+def test_moved_folder_is_reused_and_a_foreign_video_is_kept(work, loads):
+    run(work, f"compare {COMMON} --vary seed=1,2 --out out")
+    shutil.move(work / "out", work / "moved")
+    (work / "moved/side-by-side.mp4").write_bytes(b"mine")
+    run(work, f"compare {COMMON} --vary seed=1,2 --out moved")
+    assert loads.call_count == 1
+    assert (work / "moved/report.html").read_text("utf-8").count("<video") == 3
+    assert [file.read_bytes() for file in work.glob("moved/.changed/*/*")] == [b"mine"]
