@@ -19,10 +19,12 @@ from demo_t2v.training.tasks import make_task
 from demo_t2v.training.trainer import train
 from helpers import in_process
 from helpers.program import assert_one_line
+from helpers.quick_models import cached_loading, quick_models  # noqa: F401
 from helpers.systems import link_or_copy
 from helpers.tiny_adapter import adapter_training
 from helpers.tiny_clip import write_tiny_clip
 
+pytestmark = pytest.mark.usefixtures("quick_models")
 COMMON = "--model model --steps 2 --prompts three.csv"
 
 
@@ -115,9 +117,9 @@ def test_one_model_is_chosen_for_all_columns(tmp_path):
     assert [video.record["model"] for video in list_videos(tmp_path / "out")] == ["sprites"] * 2
 
 
-@pytest.mark.parametrize("lora", [{"rank": 2}, None])
+@pytest.mark.parametrize("lora", [{"rank": 2}, pytest.param(None, marks=pytest.mark.slow)])
 def test_run_gives_its_base_checkpoints_and_final_weights(work, loads, lora):
-    keys = {"num_steps": 3, "save_ckp_interval": 1}
+    keys = {"num_steps": 3, "save_ckp_interval": 1, "lr": 0.3 if lora else 0.01}
     config = adapter_training(work / "model", work, lora=lora, **keys)
     for _ in train(make_task(config), config):
         pass
@@ -191,8 +193,8 @@ def test_paths_can_contain_commas_and_equal_signs(work, tiny_folder):
     assert list_columns(work / "out") == ["model=model", "model=lr=1,b"]
 
 
-@pytest.mark.parametrize(("values", "length"), [("frames=4,6", 6), ("resolution=32,32x48", 4)])
-def test_other_sizes_and_lengths_play_but_are_not_tested(work, values, length):
+@pytest.mark.parametrize(("values", "length"), [("fps=4,8", 8), ("resolution=32,32x48", 4)])
+def test_other_sizes_and_durations_play_but_are_not_tested(work, values, length):
     done = run(work, f"compare {COMMON} --vary {values} --out out")
     assert len(read_video(work / "out/side-by-side.mp4")[0]) == length
     page = (work / "out/report.html").read_text("utf-8")
@@ -200,6 +202,12 @@ def test_other_sizes_and_lengths_play_but_are_not_tested(work, values, length):
     assert "Significance tests" not in page
     assert "is not tested against" in page
     assert "is not tested against" in done.stdout
+
+
+def test_other_lengths_play_side_by_side(work):
+    run(work, f"compare {COMMON} --vary frames=4,6 --out out")
+    assert len(read_video(work / "out/side-by-side.mp4")[0]) == 6
+    assert "Video lengths differ" in (work / "out/report.html").read_text("utf-8")
 
 
 def test_prompts_stay_text(work):

@@ -1,6 +1,5 @@
 """A loaded model serves other LoRAs and schedulers, and gives the same videos as a fresh one."""
 
-from pathlib import Path
 from unittest.mock import patch
 
 import numpy as np
@@ -35,9 +34,11 @@ def load(family, loaded=None, **options):
 
 
 @pytest.mark.parametrize("family", ["demo", "wan"])
-@pytest.mark.parametrize("offload", ["none", "model"])
+@pytest.mark.parametrize("offload", ["none", "group", "sequential"])
+@loras.cpu_as_accelerator
 def test_reused_model_equals_a_fresh_one(root, family, offload, monkeypatch):
     monkeypatch.chdir(root / family)
+    monkeypatch.setattr("demo_t2v.weights.loading.check_offload", lambda *_: None)
     changes = [{"lora": "0"}, {"lora": "1"}, {"lora": ["0", "1"], "lora_strength": 0.5}, {}]
     changes += [{"scheduler": "euler"}, {"lora": "0", "lora_strength": 2}]
     expected = [run(load(family, offload=offload, **options)) for options in changes]
@@ -54,5 +55,5 @@ def test_refused_lora_leaves_no_other_lora_behind(root, monkeypatch):
     loaded = {}
     plain = run(load("demo", loaded))
     with pytest.raises(UserError):
-        load("demo", loaded, lora=["0", str(Path("../wan/0"))])
+        load("demo", loaded, lora=["0", "../wan/0"])
     assert np.array_equal(run(load("demo", loaded)), plain)

@@ -31,6 +31,6 @@ def test_corrupt_checkpoint_is_skipped(tmp_path, caplog):
     run = RunFolder(tmp_path)
     for folder in (run.get_checkpoint(1), run.get_checkpoint(2), run.final):
         write_lora(folder)
-    (run.get_checkpoint(2) / LORA_WEIGHTS).write_bytes(b"cut")
+    (run.get_checkpoint(2) / LORA_WEIGHTS).write_bytes(b"")
     assert [*read_run_snapshots(tmp_path).snapshots] == ["step 1", "final"]
     assert "Skipping this checkpoint" in caplog.text
