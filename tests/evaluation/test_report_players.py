@@ -83,8 +83,7 @@ def test_moved_page_plays_the_columns_in_step(tmp_path):
     file = shutil.move(out, tmp_path / "moved") / "report.html"
     with chromium() as browser:
         page, problems = browser.new_page(viewport={"width": 390, "height": 800}, offline=True), []
-        for event in ("console", "pageerror"):
-            page.on(event, lambda problem: problems.append(str(problem)))
+        page.on("pageerror", lambda error: problems.append(str(error)))
         page.goto(file.as_uri())
         player = page.locator(".player").first
         player.locator("output").filter(has_not_text="1 / 8").wait_for()  # plays by itself

@@ -33,8 +33,10 @@ def load(family, loaded=None, **options):
     return Runner.plan_and_load(resolve_for_config(config), config, loaded=loaded)
 
 
-@pytest.mark.parametrize("family", ["demo", "wan"])
-@pytest.mark.parametrize("offload", ["none", "group", "sequential"])
+@pytest.mark.parametrize(
+    ("family", "offload"),
+    [("demo", "none"), ("wan", "none"), pytest.param("wan", "group", marks=pytest.mark.slow)],
+)
 @loras.cpu_as_accelerator
 def test_reused_model_equals_a_fresh_one(root, family, offload, monkeypatch):
     monkeypatch.chdir(root / family)

@@ -99,6 +99,21 @@ def test_gpu_videos_match_cpu_videos(place: Path, flat_folder: Path, words: str)
     assert np.abs(frames(place / "gpu") - frames(place / "cpu")).max() <= 1
 
 
+@pytest.mark.slow
+@pytest.mark.parametrize("offload", ["model", "sequential"])
+def test_compare_exchanges_loras_in_an_offloaded_model(tmp_path: Path, offload: str) -> None:
+    loras.make_pipeline().save_pretrained(tmp_path / "model")
+    for seed, name in enumerate("ab"):
+        loras.make_adapted(seed).save_lora_weights(tmp_path / name)
+    shared = ("compare", "a car", "--model", "model", "--vary", "lora=a,none,b", "--frames", 2)
+    shared += ("--format", "png", "--dtype", "float32")
+    result = run(tmp_path, *shared, "--offload", offload, "--out", "gpu", command=ON_GPU)
+    assert result.returncode == 0, result.stderr
+    assert in_process.run(tmp_path, *shared, "--device", "cpu", "--out", "cpu").returncode == 0
+    assert np.abs(frames(tmp_path / "gpu") - frames(tmp_path / "cpu")).max() <= 1
+    assert np.abs(frames(tmp_path / "gpu/lora-a") - frames(tmp_path / "gpu/lora-b")).max() > 1
+
+
 MODELS = {"autoencoder": "autoencoder/final", "clip": "clip/final", "latents": "latents"}
 ON_DEMO = DENOISER | MODELS | {"base": "demo/final", "model": {}}
 LARGER = AUTOENCODER["model"] | {
