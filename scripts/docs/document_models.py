@@ -13,6 +13,7 @@ The parts run in this order:
     examples         the example videos for the web UI
     animations       docs/motion.webp, tiny.webp, timeline.webp and handles.webp
     explanation      docs/explain.webp
+    comparison       docs/compare.webp and report.webp, from the README's run in runs/backward
     sensitivity      the sensitivity table and chart in benchmarks/
     disentanglement  the disentanglement table, chart and grids in benchmarks/
     page             docs/web.png, captured with Debian's Chromium
@@ -35,7 +36,7 @@ from typing import Any
 from PIL import Image
 
 from demo_t2v.core.atomic_io import atomic_write
-from demo_t2v.data.video import write_video
+from demo_t2v.data.video import read_video, write_video
 from demo_t2v.evaluation.results import EvaluationResults, read_results
 from demo_t2v.evaluation.statistics import Proportion
 from demo_t2v.evaluation.synthetic.benchmark import evaluate, render_reference
@@ -128,6 +129,28 @@ def explanation() -> None:
         save_webp(picture, DOCS / "explain.webp")
 
 
+def comparison() -> None:
+    from playwright.sync_api import sync_playwright
+
+    with tempfile.TemporaryDirectory() as folder, sync_playwright() as playwright:
+        out = Path(folder)
+        command = "-m", "demo_t2v", "compare", "--out", out
+        run(*command, "a tiger walks in the city", "--run", "runs/backward")
+        frames, fps = read_video(out / "side-by-side.mp4")
+        first, *others = map(Image.fromarray, frames)
+        options = {"duration": round(1000 / fps), "loop": 0, "quality": 80, "method": 6}
+        first.save(DOCS / "compare.webp", save_all=True, append_images=others, **options)
+        run(*command, "--prompts", "prompts/examples.csv", "--vary", "num_inference_steps=8,2")
+        browser = playwright.chromium.launch(
+            executable_path=shutil.which("chromium"), args=["--no-sandbox", "--disable-gpu"]
+        )
+        tab = browser.new_page(viewport={"width": 1120, "height": 945})
+        tab.goto((out / "report.html").as_uri())
+        tab.wait_for_timeout(3000)  # let the videos start
+        tab.screenshot(path=out / "report.png")
+        save_webp(out / "report.png", DOCS / "report.webp")
+
+
 def sensitivity() -> None:
     with tempfile.TemporaryDirectory() as folder:
         file = Path(folder) / "sensitivity.json"
@@ -196,6 +219,7 @@ PARTS = {
     "examples": examples,
     "animations": animations,
     "explanation": explanation,
+    "comparison": comparison,
     "sensitivity": sensitivity,
     "disentanglement": disentanglement,
     "page": page,

@@ -4,10 +4,9 @@ python scripts/docs/motion_pictures.py --method docs/motion.webp --model tiny
 python scripts/docs/motion_pictures.py --figures docs/tiny.webp --model tiny
 python scripts/docs/motion_pictures.py --timelines docs/timeline.webp
 python scripts/docs/motion_pictures.py --handles docs/handles.webp
-python scripts/docs/motion_pictures.py --lora docs/lora.webp --model tiny
 python scripts/docs/motion_pictures.py --token docs/token.webp
 
-`--lora` and `--token` read the outputs of the examples in docs/training.md and docs/motion.md.
+`--token` reads the outputs of the example in docs/motion.md.
 The default model is `sprites`. Without a flag, its motion branch is compared off and on.
 """
 
@@ -94,11 +93,6 @@ MOTION_OVERRIDES: Final = (
 ACTION_TIMELINES: Final = (
     ("a horse in the field", ("it walks to the right", "it jumps")),
     ("a car in the desert", ("it drives to the left", "it drives to the right")),
-)
-LORA_PROMPTS: Final = (
-    "a tiger walks in the city",
-    "an elephant walks in the field",
-    "a woman walks in the park",
 )
 TOKEN_PROMPTS: Final = ("a car at night", "a mushroom on the sand")
 COLUMNS: Final = 4
@@ -218,15 +212,6 @@ def method(pipeline: DemoPipeline) -> list[Panel]:
     ]
 
 
-def lora(pipeline: DemoPipeline) -> list[Panel]:
-    """Compare characters that are not in the training clips without and with the LoRA."""
-    before = make_videos(pipeline, LORA_PROMPTS)
-    pipeline.load_lora_weights("runs/backward/final")
-    after = make_videos(pipeline, LORA_PROMPTS)
-    captions = [[prompt] for prompt in LORA_PROMPTS]
-    return draw_pairs(("Before", "With the LoRA"), [before, after], captions)
-
-
 def token(pipeline: DemoPipeline) -> list[Panel]:
     """Show a clip that a motion token was learned from, and other objects with that token."""
     clip, _ = read_video(min(Path("outputs/frog").glob("*.mp4")))
@@ -300,7 +285,7 @@ def main() -> None:
     parser.add_argument("file", type=Path)
     parser.add_argument("--model", default="sprites")
     kinds = parser.add_mutually_exclusive_group()
-    for kind in (method, timelines, handles, figures, lora, token):
+    for kind in (method, timelines, handles, figures, token):
         flag = f"--{kind.__name__}"
         kinds.add_argument(flag, dest="kind", action="store_const", const=kind)
     parser.set_defaults(kind=motion_branch)

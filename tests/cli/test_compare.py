@@ -1,6 +1,7 @@
 """`demo-t2v compare`."""
 
 import csv
+import re
 import shlex
 import shutil
 from html import escape
@@ -66,10 +67,10 @@ def test_column_equals_the_separate_commands(work, loads):
     assert loads.call_count == 1
     run(work, f"generate {COMMON} --guidance 4 --out alone")
     run(work, "evaluate videos alone --clip clip --out alone.json")
-    out = work / "outputs/compare-guidance-scale-three"
-    assert read_files(out / "guidance_scale-4") == read_files(work / "alone")
-    assert read_files(out / "guidance_scale-1") != read_files(work / "alone")
-    column, alone = read_results(out / "guidance-scale-4.json"), read_results(work / "alone.json")
+    out = work / "outputs/compare-guidance-three"
+    assert read_files(out / "guidance-4") == read_files(work / "alone")
+    assert read_files(out / "guidance-1") != read_files(work / "alone")
+    column, alone = read_results(out / "guidance-4.json"), read_results(work / "alone.json")
     assert any(name.startswith("CLIPSIM") for name in column.estimates)
     assert (column.estimates, column.videos) == (alone.estimates, alone.videos)
     assert len(list_videos(out)) == 6  # without the side-by-side video
@@ -77,18 +78,22 @@ def test_column_equals_the_separate_commands(work, loads):
 
 def test_added_value_generates_only_its_column(work, loads):
     run(work, f"compare {COMMON} --vary guidance_scale=1,2 --out out")
-    next((work / "out/guidance_scale-2").glob("*.mp4")).unlink()
+    next((work / "out/guidance-2").glob("*.mp4")).unlink()
     done = run(work, f"compare {COMMON} --vary guidance_scale=1,2.0,3 --out out")
     for line in ("=1: 3 reused", "=2: 1 generated", "=3: 3 generated"):
         assert line in done.stderr
-    page = (work / "out/report.md").read_text("utf-8")
-    assert r"=3 minus guidance\_scale=1" in page
-    assert r"minus guidance\_scale=2" not in page
     loads.reset_mock()
     run(work, f"compare {COMMON} --vary guidance_scale=3,1 --out out")
     assert not loads.called
-    assert list_columns(work / "out") == ["guidance_scale=3", "guidance_scale=1"]
+    assert list_columns(work / "out") == ["guidance=3", "guidance=1"]
     assert not (work / "out/.changed").exists()
+
+
+def test_columns_are_tested_against_the_first_if_there_are_enough_prompts(work):
+    (work / "three.csv").write_text("prompt\n" + "".join(f"car {n}\n" for n in range(9)))
+    run(work, f"compare {COMMON} --vary seed=2,1,3 --frames 2 --batch-size 9 --out out")
+    pairs = re.findall(r"seed=(\d) minus seed=(\d)", (work / "out/report.md").read_text("utf-8"))
+    assert set(pairs) == {("1", "2"), ("3", "2")}
 
 
 def test_only_the_current_prompts_and_settings_are_scored(work):
@@ -99,7 +104,7 @@ def test_only_the_current_prompts_and_settings_are_scored(work):
         "a car falls",
         "a hat falls",
     ] * 2
-    assert len(read_files(work / "out/guidance_scale-1")) == 5
+    assert len(read_files(work / "out/guidance-1")) == 5
 
 
 def test_random_seed_is_shared(work):
@@ -175,7 +180,7 @@ def test_steps_that_the_scheduler_refuses_stop_all_columns(work):
     done = in_process.run(
         work, "compare", "a car", "--model", "model", "--vary", "steps=1,1000", "--scheduler", "lcm"
     )
-    assert_one_line(done, 2, "num_inference_steps=1000")
+    assert_one_line(done, 2, "steps=1000")
     assert not (work / "outputs").exists()
 
 
@@ -199,7 +204,6 @@ def test_other_sizes_and_durations_play_but_are_not_tested(work, values, length)
     assert len(read_video(work / "out/side-by-side.mp4")[0]) == length
     page = (work / "out/report.html").read_text("utf-8")
     assert page.count("<canvas") == 6
-    assert "Significance tests" not in page
     assert "is not tested against" in page
     assert "is not tested against" in done.stdout
 

@@ -82,7 +82,7 @@ SHORTCUTS = {
     "train_deepspeed": "num_steps=2",  # one optimizer step
     "t2v_": "",  # the test provides small official configs
     "generate.*(--motion |outputs/frog)": SMALL,  # these need all frames
-    "t2v (generate|grid|explain)": f"{SMALL} --frames 2",
+    "t2v (generate|compare|grid|explain)": f"{SMALL} --frames 2",
     "learn-motion": "--steps 1",
     "mine.yaml$": "--steps 1 num_frames=2 height=32 width=32",
     "--from-scratch": "num_steps=1 batch_size=2 num_inference_steps=1 resolution=32 num_frames=2",

@@ -17,7 +17,7 @@ from yaml import safe_dump
 from demo_t2v.inference.runner import Runner
 from demo_t2v.motion_pipelines import LTXMotionPipeline, WanMotionPipeline
 from demo_t2v.weights.memory import OVERHEAD, RESERVE
-from helpers import in_process
+from helpers import in_process, loras
 from helpers.numbered_videos import write_numbered
 from helpers.program import ENVIRONMENT, ON_GPU, PYTHON, ROOT, TIMEOUT, build_python_path, run
 from helpers.stages import AUTOENCODER, CLIP, DENOISER, SHARED

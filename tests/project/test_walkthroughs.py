@@ -24,6 +24,7 @@ from helpers.systems import link_or_copy, needs_bash
 pytestmark = [pytest.mark.slow, needs_bash]
 SHORTCUTS = {
     "generate": "--steps 1 --frames 2 --height 64 --width 64",
+    "compare": "--steps 1 --frames 2 --height 64 --width 64",
     "train": "num_steps=2 resolution=64 num_frames=2 num_inference_steps=1",
 }
 
@@ -99,7 +100,7 @@ def test_fine_tune_the_official_model():
         shutil.copy(ROOT / f"data/webvid/videos/{number}.mp4", f"clips/{name}.mp4")
         Path(f"clips/{name}.txt").write_text(caption, encoding="utf-8")
     follow_walkthrough("training.md")
-    first, second = (read_video(file)[0] for file in Path("outputs").glob("*/*.mp4"))
+    first, second = (read_video(file)[0] for file in Path("outputs").glob("*/*/*.mp4"))
     assert (first != second).any()
 
 

@@ -158,24 +158,20 @@ def _find_varied_key(name: str) -> str:
 
 def compare_values(config: InferenceConfig, key: str, values: Sequence[str]) -> Comparison:
     """Make one column for each value of an option. Raises ConfigError for an invalid value."""
+    option = key if key in InferenceConfig.pairs else get_flag(key).removeprefix("--")
     columns: list[Column] = []
     for value in values:
         own = _set_option(config, key, value)
         if isinstance(number := getattr(own, key, None), float) and value != UNSET:
             value = f"{number:.15g}"
-        name = _name_folder(key, value)
+        shown = get_public_name(value) if key in FILE_OPTIONS else value or '""'
+        name = f"{option}-{value}"
+        if not _PLAIN_VALUE.fullmatch(value):
+            name = f"{slugify(f'{option} {shown}', 50)}-{compute_short_hash(value)[:8]}"
         if any(column.name == name for column in columns):
             raise ConfigError(f"--vary {key} has the value {quote_value(value)} twice.")
-        shown = get_public_name(value) if key in FILE_OPTIONS else value or '""'
-        columns.append(Column(f"{key}={shown}", name, own))
-    return Comparison(key, _drop_unused_options(columns), key in FILE_OPTIONS)
-
-
-def _name_folder(key: str, value: str) -> str:
-    if _PLAIN_VALUE.fullmatch(value):
-        return f"{key}-{value}"
-    public = get_public_name(value) if key in FILE_OPTIONS else value
-    return f"{slugify(f'{key} {public}', 50)}-{compute_short_hash(value)[:8]}"
+        columns.append(Column(f"{option}={shown}", name, own))
+    return Comparison(option, _drop_unused_options(columns), key in FILE_OPTIONS)
 
 
 def _set_option(config: InferenceConfig, key: str, value: str) -> InferenceConfig:
