@@ -125,7 +125,7 @@ def test_one_model_is_chosen_for_all_columns(tmp_path):
 @pytest.mark.parametrize("lora", [{"rank": 2}, pytest.param(None, marks=pytest.mark.slow)])
 def test_run_gives_its_base_checkpoints_and_final_weights(work, loads, lora):
     keys = {"num_steps": 3, "save_ckp_interval": 1, "lr": 0.3 if lora else 0.01}
-    config = adapter_training(work / "model", work, lora=lora, **keys)
+    config = adapter_training(work / "model", work, lora=lora, num_frames=3, **keys)
     for _ in train(make_task(config), config):
         pass
     model = "--model model" if lora else ""
@@ -137,7 +137,7 @@ def test_run_gives_its_base_checkpoints_and_final_weights(work, loads, lora):
         ("step-1", "--model run/checkpoints/00000001"),
         ("final-step-3", f"{model} {'--lora' if lora else '--model'} run/final"),
     ):
-        run(work, f"generate 'a car' --steps 1 {options} --out {name}")
+        run(work, f"generate 'a car' --steps 1 --frames 3 {options} --out {name}")
         assert read_files(work / "out" / name) == read_files(work / name)
     assert read_files(work / "base") != read_files(work / "final-step-3")
 

@@ -219,6 +219,8 @@ def compare_run(config: InferenceConfig, path: Path) -> Comparison:
             f"The columns of {path} are LoRAs. Remove {get_flag(key)}, or compare other LoRAs with "
             "--vary lora=none,FIRST,SECOND."
         )
+    if run.is_lora:
+        config = _adopt_clip_shape(config, [*run.snapshots.values()][-1])
     columns = [
         Column(label, slugify(label, 40), _update(config, {key: str(folder)}))
         for label, folder in run.snapshots.items()
@@ -235,6 +237,18 @@ def compare_run(config: InferenceConfig, path: Path) -> Comparison:
     if not run.is_lora:
         columns[0] = _adopt_defaults(columns[0], columns[-1].config)
     return Comparison(path.resolve().name, _drop_unused_options(columns), varies_files=True)
+
+
+def _adopt_clip_shape(config: InferenceConfig, lora: Path) -> InferenceConfig:
+    """Default to the size, length and frame rate of the clips that a LoRA was trained on."""
+    from demo_t2v.weights.lora.info import LoraInfo  # imports diffusers
+
+    info = LoraInfo.read(lora)
+    trained = info.get_call_arguments() | ({"fps": info.record.fps} if info.record else {})
+    for keys in (("height", "width"), ("num_frames", "window_frames"), ("fps",)):
+        if config.model_fields_set.isdisjoint(keys):
+            config = _update(config, {key: trained[key] for key in keys if key in trained})
+    return config
 
 
 def _adopt_defaults(base: Column, trained: InferenceConfig) -> Column:
