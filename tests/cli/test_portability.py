@@ -70,7 +70,7 @@ def test_commands_work_in_a_folder_with_spaces_and_non_ascii_letters(work: Path)
     succeed(work, "evaluate", "videos", out, "--out", "results/videos.json")
     assert json.loads((work / "results/videos.json").read_bytes())["folder"] == "../vidéos 猫"
     succeed(work, "evaluate", "report", "results/videos.json", "--out", "report")
-    assert b"data:image/webp" in (work / "report/report.html").read_bytes()
+    assert b"data:video/mp4" in (work / "report/report.html").read_bytes()
 
 
 def test_lora_run_resumes_refreshes_its_cache_and_leaves_nothing_behind(work: Path) -> None:

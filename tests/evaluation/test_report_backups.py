@@ -72,7 +72,7 @@ def test_text_that_cannot_be_backed_up_stays(tmp_path):
     file = tmp_path / "out/report.html"
     file.write_bytes(b"mine")
     done = report(tmp_path, "first")
-    done.stderr = done.stderr.splitlines()[-1] + "\n"  # after the note on missing sample frames
+    done.stderr = done.stderr.splitlines()[-1] + "\n"  # after the note on missing sample videos
     assert_one_line(done, 1, "report.html may hold your changes, but cannot be backed up")
     assert ".changed" in done.stderr
     assert file.read_bytes() == b"mine"

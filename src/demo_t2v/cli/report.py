@@ -36,7 +36,7 @@ def report(
         ),
     ] = None,
 ) -> None:
-    """Compare models with tables, paired tests, plots and sample frames."""
+    """Compare models with tables, paired tests, plots and sample videos."""
     with progress_bar("comparing the results", None):
         from demo_t2v.evaluation.report.files import write_report
         from demo_t2v.evaluation.report.rendering import render_report
