@@ -567,6 +567,15 @@ def test_undecodable_caption_file_is_a_bad_clip(tmp_path, caplog, extension, tem
         VideoClips(tmp_path, tmp_path, default_caption=default)
 
 
+def test_class_numbers_of_a_split_are_never_captions(tmp_path):
+    split = "Biking/v_1.avi 11\nDiving/v_2.avi 26\n"
+    build(tmp_path, "Biking/v_1.avi Diving/v_2.avi", {"trainlist01.txt": split})
+    with pytest.raises(ClipError, match="2 of 2 clips have no caption"):
+        VideoClips(tmp_path, tmp_path)
+    (tmp_path / "trainlist01.txt").write_text(split.replace(" ", " route "), encoding="utf-8")
+    assert VideoClips(tmp_path, tmp_path).get_video(0)[2] == "route 11"
+
+
 @pytest.mark.parametrize(
     ("files", "key", "found"),
     [

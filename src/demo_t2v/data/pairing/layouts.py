@@ -256,7 +256,11 @@ def _read_named_lines(file: Path, options: PairingOptions) -> list[Record]:
         if re.search(rb"(?i)\.(avi|gif|mkv|mov|mp4|webm)\s*[,;|\t]", file.read_bytes()):
             raise
         return []  # such as a README file
-    return (split_names_and_captions(lines) or []) if is_plain_list(lines) else lines
+    if not is_plain_list(lines):
+        return lines
+    if all(re.fullmatch(r"\S+\s+\d+", line.values[0]) for line in lines):
+        return []  # a split with class numbers, such as UCF-101's trainlist01.txt
+    return split_names_and_captions(lines) or []
 
 
 def _warn_about_unpaired_clips(
