@@ -4,12 +4,16 @@ The actors keep their state in files in the working directory, which they share 
 """
 
 import errno
+import json
 import logging
 import os
 import time
 import warnings
 from pathlib import Path
 
+from demo_t2v.config import InferenceConfig
+from demo_t2v.inference.backends import ray_data
+from demo_t2v.inference.backends.ray_data import GenerationActor
 from demo_t2v.inference.runner import Runner
 
 MANY_DEATHS = 6
@@ -159,3 +163,82 @@ def fail_to_load_next_to_a_broken_node():
             _die()
 
     _before("denoise")(lambda *_: _die())
+
+
+def die_before_returning_videos():
+    """Die after writing the first video, and after finishing the last batch. Retries differ."""
+    write, call = Runner.write, GenerationActor.__call__
+
+    def write_and_die(runner, result, *arguments, **options):
+        result.frames[...] ^= 16 * _count("deaths")
+        outcome = write(runner, result, *arguments, **options)
+        if _tally("writes") == 1:
+            _die()
+        return outcome
+
+    def call_and_die(actor, rows):
+        results = call(actor, rows)
+        if 2 in rows["batch"] and _count("deaths") == 1:
+            _die()
+        return results
+
+    Runner.write, GenerationActor.__call__ = write_and_die, call_and_die
+
+
+def describe_environment():
+    @_before("plan_and_load")
+    def describe(*_):
+        Path("environment.json").write_text(json.dumps(dict(os.environ)), "utf-8")
+
+    hang_in_second_batch()
+
+
+def give_one_node_its_own_disk():
+    """Hide the output folder from the node `unshared`, and hang in the second batch elsewhere."""
+    if os.environ.get("NODE_NAME") == "unshared":
+        open_folder = ray_data.open_folder
+        ray_data.open_folder = lambda path, **options: open_folder(f"{path}-unshared", **options)
+    hang_in_second_batch()
+
+
+def use_cpu_as_gpu():
+    """Record the GPUs that Ray assigns to an actor, and generate on the CPU."""
+    initialize = GenerationActor.__init__
+
+    def on_cpu(value):
+        is_config = isinstance(value, InferenceConfig)
+        return value.model_copy(update={"device": "cpu"}) if is_config else value
+
+    def start(actor, *arguments):
+        import ray
+
+        resources = ray.get_runtime_context().get_assigned_resources()
+        Path("resources.json").write_text(json.dumps(resources), "utf-8")
+        initialize(actor, *map(on_cpu, arguments))
+
+    GenerationActor.__init__ = start
+
+
+def die_while_loading_next_to_a_lost_node():
+    """Hang while loading on the node `spot`, whose actor never returns, and die on other nodes."""
+    initialize = GenerationActor.__init__
+
+    def start(actor, *arguments):
+        import ray
+
+        is_lost = Path(f"{ray.get_runtime_context().get_actor_id()}.spot")
+        if os.environ["NODE_NAME"] == "spot":
+            is_lost.touch()
+        elif is_lost.exists():
+            _die("refused restarts")
+        initialize(actor, *arguments)
+
+    @_before("plan_and_load")
+    def die(*_):
+        if os.environ["NODE_NAME"] == "spot":
+            _tally("loading")
+            _wait_until(lambda: False)
+        _wait_until(lambda: _count("loading"))
+        _die()
+
+    GenerationActor.__init__ = start

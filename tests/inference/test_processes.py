@@ -13,7 +13,6 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from pathlib import Path
 from typing import Any
-from unittest.mock import MagicMock, patch
 
 import numpy as np
 import pytest
@@ -25,8 +24,7 @@ from demo_t2v.config import load as load_config
 from demo_t2v.core.atomic_io import hash_path
 from demo_t2v.core.devices import use_device
 from demo_t2v.inference.backends.processes import Coordinator
-from demo_t2v.inference.backends.ray_data import make_paths_absolute, run_on_ray
-from demo_t2v.inference.jobs import make_jobs
+from demo_t2v.inference.backends.ray_data import make_paths_absolute
 from demo_t2v.inference.manifest import MANIFEST
 from demo_t2v.training.config import AnyTrainConfig, adapt_config_to_device
 from helpers import in_process
@@ -376,19 +374,6 @@ def test_all_processes_keep_edited_videos(
 @needs_package("ray")
 @pytest.mark.usefixtures("ray_home")
 @pytest.mark.slow
-def test_ray_names_the_node_without_folder_access(
-    workdir: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr("demo_t2v.inference.backends.ray_data.exists_uncached", lambda _: False)
-    for name, value in RAY.items():
-        monkeypatch.setenv(name, value)
-    done = in_process.run(workdir, *generate_args("unseen", "--engine", "ray"))
-    assert_one_line(done, 2, f"cannot access the output folder {workdir}/unseen. Use a")
-
-
-@needs_package("ray")
-@pytest.mark.usefixtures("ray_home")
-@pytest.mark.slow
 @pytest.mark.extended
 @needs_proc
 def test_ray_replaces_a_process_that_dies(workdir: Path, reference: dict[str, str]) -> None:
@@ -483,22 +468,3 @@ def test_single_batch_is_split_and_resumes_in_one_process(workdir: Path) -> None
     (workdir / "split" / min(hashes(workdir / "split"))).unlink()
     report = json.loads(in_process.run(workdir, *words).stdout)
     assert (report["skipped"], len(report["videos"])) == (11, 1)
-
-
-@pytest.mark.parametrize(("device", "expected"), [("auto", (4, 1, 7)), ("cpu", (2, 0, 16))])
-def test_ray_gives_each_gpu_an_actor_and_a_batch(device: str, expected: tuple[int, ...]) -> None:
-    ray = MagicMock()
-    ray.cluster_resources.return_value = {"GPU": 4, "CPU": 32}
-    ray.data.ActorPoolStrategy = lambda size: size
-    config = InferenceConfig(
-        batch_size=16, device=device, out="memory://videos", seed=5, guidance_scale=2.5
-    )
-    jobs = make_jobs([("1", "a car")], 25, config.seed)
-    with patch.dict("sys.modules", {"ray": ray, "ray.data": ray.data}):
-        list(
-            run_on_ray(MagicMock(location=config.out), MagicMock(missing=jobs), config, MagicMock())
-        )
-    options = ray.data.from_items().map_batches.call_args.kwargs
-    plan, actor_config, *_ = options["fn_constructor_args"]
-    assert (options["compute"], options["num_gpus"], actor_config.batch_size) == expected
-    assert (plan.missing, actor_config.seed, actor_config.guidance_scale) == (jobs, 5, 2.5)

@@ -1,21 +1,29 @@
 """A run on Ray reports what a local run reports, and ends if its actors keep dying."""
 
+import ipaddress
 import json
+import re
 import shutil
 import signal
+import socket
 import subprocess
 import sys
 import time
+from contextlib import contextmanager
+from pathlib import Path
 
+import psutil
 import pytest
 import torch
 from safetensors.torch import load_file, save_file
 
+from demo_t2v.core.atomic_io import hash_path
 from demo_t2v.inference.manifest import MANIFEST
 from helpers import program
 from helpers.processes import accept_interrupts, command_line, descendants, needs_proc, started
 from helpers.program import COMMAND, ENVIRONMENT, PYTHON, ROOT, TIMEOUT, build_python_path
 from helpers.ray_faults import MANY_DEATHS
+from helpers.ray_nodes import start_head
 from helpers.systems import needs_package
 
 pytestmark = [needs_package("ray"), pytest.mark.slow, pytest.mark.usefixtures("ray_home")]
@@ -24,6 +32,7 @@ GENERATE = ("generate", "--prompts", "prompts.txt", "--model", "model", "--steps
 GENERATE += ("--frames", "2", "--device", "cpu", "--batch-size", "1")
 ON_RAY = ("--engine", "ray", "--workers", "1", "--out", "ray")
 ADVICE = "If memory runs out, lower --workers or --batch-size, or choose a smaller --model."
+ADVICE += " If nodes were lost, run the command again."
 
 
 @pytest.fixture
@@ -59,6 +68,42 @@ def run_on_ray(folder, *words, fault=None, command=COMMAND):
         encoding="utf-8",
         timeout=TIMEOUT,
     )
+
+
+@contextmanager
+def start_on_ray(folder, *words, fault=None, variables=None):
+    """Start a run in a real process, which writes its messages to the file `stderr`."""
+    program.run(folder, "--version")  # or Ray would start the fork server, which outlives the run
+    with (
+        (folder / "stderr").open("w") as stderr,
+        started(
+            [sys.executable, "-m", "demo_t2v", *GENERATE, *ON_RAY, *words],
+            cwd=folder,
+            env=make_environment(fault) | (variables or {}),
+            stderr=stderr,
+            preexec_fn=accept_interrupts,
+        ) as process,
+    ):
+        yield process
+
+
+def read_stderr(folder):
+    return (folder / "stderr").read_text("utf-8")
+
+
+def wait_until(condition, process, folder):
+    deadline = time.monotonic() + TIMEOUT
+    while not condition():
+        assert process.poll() is None, read_stderr(folder)
+        assert time.monotonic() < deadline, read_stderr(folder)
+        time.sleep(0.1)
+
+
+@pytest.fixture
+def nodes(workdir):
+    program.run(workdir, "--version")  # starts the fork server
+    with start_head(workdir, make_environment(None)) as nodes:
+        yield nodes
 
 
 def list_messages(done):
@@ -150,22 +195,16 @@ def test_failing_prompt_fails_alone(workdir):
 
 
 @needs_proc
-def test_batch_is_recorded_at_once_and_ctrl_c_leaves_no_process(workdir):
-    program.run(workdir, "--version")  # or Ray would start the fork server, which outlives the run
-    with started(
-        [sys.executable, "-m", "demo_t2v", *GENERATE, *ON_RAY],
-        cwd=workdir,
-        env=make_environment("hang_in_second_batch"),
-        stderr=subprocess.PIPE,
-        preexec_fn=accept_interrupts,
-    ) as process:
-        while process.poll() is None and not read_records(workdir / "ray"):
-            time.sleep(0.1)
+@pytest.mark.parametrize(("signum", "code"), [(signal.SIGINT, 130), (signal.SIGTERM, 143)])
+def test_batch_is_recorded_at_once_and_a_signal_leaves_no_process(workdir, signum, code):
+    with start_on_ray(workdir, fault="hang_in_second_batch") as process:
+        wait_until(lambda: read_records(workdir / "ray"), process, workdir)
         processes = descendants(process.pid)
-        process.send_signal(signal.SIGINT)
-        _, stderr = process.communicate(timeout=TIMEOUT)
-    assert process.returncode == 130, stderr
+        process.send_signal(signum)
+        assert process.wait(TIMEOUT) == code, read_stderr(workdir)
+    assert "Traceback" not in read_stderr(workdir)
     assert len(read_records(workdir / "ray")) == 1
+    assert not [*workdir.glob("ray/.*")]
     assert processes
     deadline = time.monotonic() + 60
     while any(map(command_line, processes)) and time.monotonic() < deadline:
@@ -219,3 +258,106 @@ def test_run_survives_a_dying_actor_while_another_is_busy(workdir):
     assert done.returncode == 0, done.stderr
     assert count_deaths(workdir) >= MANY_DEATHS
     assert len(read_records(workdir / "ray")) == 8
+
+
+@needs_proc
+def test_private_cluster_listens_on_loopback_without_an_api_server(workdir):
+    cache = {"HF_HOME": str(workdir / "hub"), "PYTHONUSERBASE": str(workdir / "packages")}
+    with start_on_ray(workdir, fault="describe_environment", variables=cache) as process:
+        wait_until(lambda: read_records(workdir / "ray"), process, workdir)
+        commands = {pid: command_line(pid) for pid in [process.pid, *descendants(process.pid)]}
+        # The actors are children of the fork server, but work in the same folder.
+        owners = {
+            *commands,
+            *(p.pid for p in psutil.process_iter(["cwd"]) if p.info["cwd"] == str(workdir)),
+        }
+        listening = [
+            (connection.laddr, command_line(connection.pid)[:150])
+            for connection in psutil.net_connections()
+            if connection.pid in owners and connection.status == psutil.CONN_LISTEN
+        ]
+    print(*(command[:150] for command in commands.values()), *listening, sep="\n")
+    assert any("gcs_server" in command for _, command in listening)
+    for address, command in listening:
+        assert ipaddress.ip_address(address.ip.removeprefix("::ffff:")).is_loopback, command
+    assert not [c for c in commands.values() if re.search(r"dashboard\.py|ray-dashboard-", c)]
+    actor = json.loads((workdir / "environment.json").read_text("utf-8"))
+    assert actor.items() >= (cache | {"HOME": ENVIRONMENT["HOME"]}).items()
+    assert actor["RAY_AUTH_MODE"] == "token"
+    assert not any(actor["RAY_AUTH_TOKEN"] in command for command in commands.values())
+    assert not Path(ENVIRONMENT["HOME"], ".ray").exists()
+
+
+def test_one_process_can_start_two_private_clusters(workdir):
+    code = (
+        "from demo_t2v.inference.backends.ray_cluster import open_cluster\n"
+        "for number in range(2):\n"
+        "    with open_cluster() as ray:\n"
+        "        assert ray.get(ray.remote(lambda x: -x).remote(number)) == -number"
+    )
+    command = [sys.executable, "-c", code]
+    program.run(workdir, "--version")  # starts the fork server
+    subprocess.run(command, env=make_environment(None), timeout=TIMEOUT, check=True)
+
+
+def test_retried_batches_leave_one_video_per_prompt(workdir):
+    done = run_on_ray(workdir, fault="die_before_returning_videos")
+    assert done.returncode == 0, done.stderr
+    assert count_deaths(workdir) == 2
+    assert (workdir / "writes").stat().st_size == 4  # the finished batch is not generated again
+    records = {record["file"]: record["sha256"] for record in read_records(workdir / "ray")}
+    assert len(records) == 3
+    assert {file.name: hash_path(file) for file in workdir.glob("ray/*.mp4")} == records
+
+
+def test_late_node_must_share_the_output_folder(workdir, nodes):
+    fault = "give_one_node_its_own_disk"
+    with start_on_ray(workdir, fault=fault, variables=nodes.variables) as process:
+        wait_until(lambda: "Waiting for a node" in read_stderr(workdir), process, workdir)
+        nodes.add("shared")
+        wait_until(lambda: read_records(workdir / "ray"), process, workdir)
+        nodes.kill("shared")
+        wait_until(lambda: read_stderr(workdir).count("Waiting for a") == 2, process, workdir)
+        nodes.add("unshared")
+        assert process.wait(TIMEOUT) == 2, read_stderr(workdir)
+    assert "cannot access the output folder" in read_stderr(workdir).splitlines()[-1]
+    (record,) = read_records(workdir / "ray")
+    assert {file.name for file in (workdir / "ray").iterdir()} == {MANIFEST, record["file"]}
+    assert not (workdir / "ray-unshared").exists()
+
+
+def test_cuda_waits_for_a_gpu_node(workdir, nodes):
+    nodes.add("without a GPU")
+    options = {"fault": "use_cpu_as_gpu", "variables": nodes.variables}
+    with start_on_ray(workdir, "--device", "cuda", **options) as process:
+        wait_until(lambda: "for a node with a GPU" in read_stderr(workdir), process, workdir)
+        nodes.add("with a GPU", gpus=1)
+        assert process.wait(TIMEOUT) == 0, read_stderr(workdir)
+    assert json.loads((workdir / "resources.json").read_text("utf-8"))["GPU"] == 1
+    assert len(read_records(workdir / "ray")) == 3
+
+
+def test_run_ends_if_a_node_is_lost_and_the_other_is_broken(workdir, nodes):
+    nodes.add("spot")
+    nodes.add("broken")
+    options = {"fault": "die_while_loading_next_to_a_lost_node", "variables": nodes.variables}
+    with start_on_ray(workdir, "--workers", "2", **options) as process:
+        wait_until(lambda: (workdir / "deaths").exists(), process, workdir)
+        nodes.kill("spot")
+        assert process.wait(TIMEOUT) == 1, read_stderr(workdir)
+    assert "keep dying while loading the model" in read_stderr(workdir).splitlines()[-1]
+
+
+@pytest.mark.parametrize(
+    ("address", "code", "problem"),
+    [("127.0.0.1:{port}", 1, "Cannot connect to a Ray cluster"), ("127.0.0.1", 2, "is invalid")],
+)
+def test_unusable_address_ends_the_run(workdir, address, code, problem):
+    with socket.socket() as closed:
+        closed.bind(("127.0.0.1", 0))  # reserves the port without listening
+        variables = {"RAY_ADDRESS": address.format(port=closed.getsockname()[1])}
+        with start_on_ray(workdir, variables=variables) as process:
+            assert process.wait(TIMEOUT) == code, read_stderr(workdir)
+    assert problem in read_stderr(workdir).splitlines()[-1]
+    assert "Traceback" not in read_stderr(workdir)
+    assert not (workdir / "ray").exists()

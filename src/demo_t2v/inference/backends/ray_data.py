@@ -8,8 +8,10 @@ from __future__ import annotations
 
 import json
 import logging
-import os
-from collections.abc import Callable, Generator, Iterator, Mapping, Sequence
+import socket
+import uuid
+from collections.abc import Callable, Generator, Mapping, Sequence
+from contextlib import closing, suppress
 from functools import partial
 from pathlib import Path
 from tempfile import TemporaryDirectory
@@ -19,13 +21,17 @@ from numpy.typing import NDArray
 
 from demo_t2v.config import InferenceConfig
 from demo_t2v.core.atomic_io import exists_uncached
+from demo_t2v.core.devices import resolve_device
 from demo_t2v.core.errors import CommandStopped, ConfigError, UserError
-from demo_t2v.core.extras import get_install_command
 from demo_t2v.core.launch import get_world_size
 from demo_t2v.core.messages import quote_value, warn_once
-from demo_t2v.inference.backends.processes import create_marker_file
+from demo_t2v.inference.backends.ray_cluster import (
+    get_cluster_address,
+    open_cluster,
+    report_missing_nodes,
+)
 from demo_t2v.inference.backends.ray_messages import WarningCollector, pack_error, read_outcomes
-from demo_t2v.inference.backends.ray_retries import RetryLimit
+from demo_t2v.inference.backends.ray_retries import RetryLimit, Rows
 from demo_t2v.inference.jobs import (
     Job,
     Outcome,
@@ -35,12 +41,16 @@ from demo_t2v.inference.jobs import (
 )
 from demo_t2v.inference.outputs import OutputFolder
 from demo_t2v.inference.planning import Plan
-from demo_t2v.inference.storage import open_folder
+from demo_t2v.inference.storage import RemoteFolder, open_folder
 from demo_t2v.weights.model_folder import get_built_in_folder
 from demo_t2v.weights.resolve import resolve_for_config
 from demo_t2v.weights.sources import is_official_checkpoint
 
-_ADVICE: Final = "If memory runs out, lower --workers or --batch-size, or choose a smaller --model."
+_ADVICE: Final = (
+    "If memory runs out, lower --workers or --batch-size, or choose a smaller --model. If nodes "
+    "were lost, run the command again."
+)
+_SHARING_ADVICE: Final = "Use a file system that all nodes share, or write to a bucket."
 
 
 class GenerationActor:
@@ -51,6 +61,7 @@ class GenerationActor:
         plan: Plan,
         config: InferenceConfig,
         location: str,
+        marker: str,
         pictures: Mapping[str, Any],
         limit: Any,
         typed: InferenceConfig,
@@ -61,6 +72,7 @@ class GenerationActor:
             plan: The plan of the whole run, including the jobs that other actors will process.
             config: The inference config.
             location: The absolute path or the URL of the output folder.
+            marker: The name of a file that the driver keeps in the output folder.
             pictures: Ray object references to the input images, which may live on another node.
             limit: The handle of a `RetryLimit`.
             typed: The config with its paths as typed, which messages use if they work on this node.
@@ -69,10 +81,16 @@ class GenerationActor:
         self.batches = batch_by_resolution(plan.missing, config.batch_size)
         self.pictures = pictures
         self.limit = limit
-        self.rows: list[tuple[str, Any]] = []
+        self.rows: Rows = []
         self.has_failed = False
 
         def load() -> None:
+            self.folder = open_folder(location, has_manifest=False)  # the driver records the videos
+            if not _can_see(self.folder, marker):
+                raise UserError(
+                    f"Node {socket.gethostname()} cannot access the output folder "
+                    f"{self.folder.get_display_path('').rstrip('/')}. {_SHARING_ADVICE}"
+                )
             from demo_t2v.inference.runner import Runner  # importing torch can fail or crash too
 
             own = typed if make_paths_absolute(typed) == config else config
@@ -80,7 +98,6 @@ class GenerationActor:
             WarningCollector(self.rows)  # the driver has shown the earlier warnings
             warn_once.cache_clear()  # so that loading repeats the warnings about this node's GPU
             self.runner = Runner.plan_and_load(model, own, plan.missing)
-            self.folder = open_folder(location, has_manifest=False)  # the driver records the videos
             self.folder.prepare(plan.shared["settings"])
 
         self._attempt(load, "loading the model")
@@ -89,10 +106,31 @@ class GenerationActor:
         """Generate the batches listed in the `batch` column and return one result row per job."""
         for index in () if self.has_failed else map(int, rows["batch"]):
             task = f"generating {quote_value(self.batches[index][0].prompt[:60])}"
-            self._attempt(partial(self._generate, self.batches[index]), task, index)
+            self._attempt(partial(self._run_batch, index), task, index)
         results = [json.dumps(row) for row in self.rows]
         self.rows.clear()
         return {"result": results}
+
+    def _run_batch(self, index: int) -> None:
+        import ray
+
+        earlier = ray.get(self.limit.claim_batch.remote(index))
+        if earlier:  # the driver may have recorded these videos already, so they must not change
+            self.rows.extend(earlier)
+            return
+        if earlier is not None:
+            self._set_unrecorded_aside(self.batches[index])
+        self._generate(self.batches[index])
+        outcomes = [row for row in self.rows if row[0] != "warning"]
+        ray.get(self.limit.store_outcomes.remote(index, outcomes))
+
+    def _set_unrecorded_aside(self, batch: Sequence[Job]) -> None:
+        """Free the names that a dead actor took. Another node's videos can differ in a few bits."""
+        for video in (self.plan.videos[job] for job in batch):
+            if video.action == "generate" and _can_see(self.folder, video.file):
+                record = self.folder.read_records(video.file).get(video.file)
+                if record is None or record.get("sha256") != self.folder.hash_file(video.file):
+                    self.folder.set_aside({video.file: record})
 
     def _generate(self, batch: Sequence[Job]) -> None:
         import ray
@@ -108,9 +146,15 @@ class GenerationActor:
     def _attempt(self, work: Callable[[], None], task: str, batch: int | None = None) -> None:
         import ray
 
-        actor = ray.get_runtime_context().get_actor_id()
+        context = ray.get_runtime_context()
+        actor = context.get_actor_id()
         try:
-            if not ray.get(self.limit.start.remote(actor, batch)):
+            if batch is None:
+                live_nodes = [node["NodeID"] for node in ray.nodes() if node["Alive"]]
+                may_start = self.limit.start_load.remote(actor, context.get_node_id(), live_nodes)
+            else:
+                may_start = self.limit.start_batch.remote(actor, batch)
+            if not ray.get(may_start):
                 raise CommandStopped(f"The Ray actors keep dying while {task}. {_ADVICE}")
             work()
         except Exception as error:  # Ray would bury it in its own tracebacks
@@ -122,9 +166,9 @@ class GenerationActor:
 def run_on_ray(
     folder: OutputFolder, plan: Plan, config: InferenceConfig, on_start: Callable[[], None]
 ) -> Generator[tuple[Outcome, Mapping[str, Any]], None, None]:
-    """Run the jobs on the cluster at RAY_ADDRESS, or locally if that variable is unset.
+    """Run the jobs on the cluster at RAY_ADDRESS, or on a private one if that variable is unset.
 
-    `on_start` is called once the cluster has passed all checks, before any video is written.
+    `on_start` is called once the cluster is available, before any video is written.
 
     Yields each job's outcome together with its manifest record or failure details. The caller must
     write the records to the manifest. Raises ConfigError if Ray is not installed or the config is
@@ -140,38 +184,48 @@ def run_on_ray(
             "--device cannot include a GPU index with --engine ray, because Ray assigns a GPU to "
             "each actor. Remove the index from --device."
         )
-    os.environ.setdefault("RAY_USAGE_STATS_ENABLED", "0")
-    try:
-        import ray
-        import ray.data
-    except ImportError:
-        raise ConfigError(
-            f"--engine ray requires Ray. Run `{get_install_command('cluster')}`."
-        ) from None
-    ray.init(include_dashboard=False, log_to_driver=False, logging_level=logging.ERROR)
-    try:
-        yield from _run_actor_pool(ray, folder, plan, config, on_start)
-    except ray.exceptions.RayError as error:
-        raise _find_root_cause(error) from None
-    finally:
-        ray.shutdown()
+    if config.device not in ("auto", "cpu") and get_cluster_address() is None:
+        resolve_device(config.device, config.dtype)  # no other node will join
+    marker = f".{uuid.uuid4().hex}.partial"  # if this process is killed, a later run removes it
+    with open_cluster() as ray:
+        try:
+            folder.set_marker(marker, exists=True)
+            with closing(_run_actor_pool(ray, folder, marker, plan, config, on_start)) as outcomes:
+                for kind, entry in outcomes:
+                    if kind == "made":
+                        _check_video_arrived(folder, entry["file"])
+                    yield kind, entry
+                    folder.set_marker(marker, exists=True)  # or it counts as stale after a day
+        except ray.exceptions.RayError as error:
+            raise _find_root_cause(error) from None
+        finally:
+            with suppress(OSError):
+                folder.set_marker(marker, exists=False)
 
 
 def _run_actor_pool(
     ray: Any,
     folder: OutputFolder,
+    marker: str,
     plan: Plan,
     config: InferenceConfig,
     on_start: Callable[[], None],
-) -> Iterator[tuple[Outcome, Mapping[str, Any]]]:
+) -> Generator[tuple[Outcome, Mapping[str, Any]], None, None]:
     jobs = plan.missing
     context = ray.data.DataContext.get_current()
     context.enable_progress_bars = False
     logging.getLogger("ray.data").setLevel(logging.ERROR)
     resources = ray.cluster_resources()
     gpus = int(resources.get("GPU", 0)) if config.device != "cpu" else 0
-    if not gpus and config.device == "auto":  # run the actors on CPUs
+    if not gpus and config.device == "cuda" and get_cluster_address():
+        gpus = config.workers or 1  # an autoscaler adds GPU nodes only if they are requested
+    if not gpus and config.device == "auto":
         config = config.model_copy(update={"device": "cpu"})
+        if get_cluster_address():
+            warn_once(
+                "The Ray cluster has no GPU, so the actors run on CPUs. To request GPU nodes from "
+                "an autoscaler, pass --device cuda."
+            )
     size = fit_batch_size(jobs, config.batch_size, min(config.workers or gpus, gpus))
     if size < config.batch_size:
         warn_once(describe_batch_size(size, config.batch_size))
@@ -181,9 +235,6 @@ def _run_actor_pool(
     rows = ray.data.from_items(
         [{"batch": index} for index in range(batches)], override_num_blocks=batches
     )
-    location = folder.location
-    if "://" not in location:
-        _check_shared_folder(ray, Path(location))
     images = {job.image for job in jobs if job.image}
     pictures = {image: ray.put(Path(image).read_bytes()) for image in images}
     node = ray.get_runtime_context().get_node_id()  # the driver's node outlives the others
@@ -191,34 +242,34 @@ def _run_actor_pool(
     options = {"num_cpus": 0, "max_restarts": -1, "max_task_retries": -1}
     limit = ray.remote(scheduling_strategy=strategy, **options)(RetryLimit).remote()
     on_start()
+    absolute = make_paths_absolute(config)
     results = rows.map_batches(
         GenerationActor,
-        fn_constructor_args=(plan, make_paths_absolute(config), location, pictures, limit, config),
+        fn_constructor_args=(plan, absolute, folder.location, marker, pictures, limit, config),
         batch_size=1,
         compute=ray.data.ActorPoolStrategy(size=workers),
         num_gpus=1 if gpus else 0,
         num_cpus=1,
     )
-    # With prefetching, a finished batch would be recorded only after the next one.
-    yield from read_outcomes(results.iter_batches(batch_size=None, prefetch_batches=0))
+    with report_missing_nodes(ray, needs_gpu=gpus > 0):
+        # With prefetching, a finished batch would be recorded only after the next one.
+        yield from read_outcomes(results.iter_batches(batch_size=None, prefetch_batches=0))
 
 
-def _check_shared_folder(ray: Any, folder: Path) -> None:
-    """Raise UserError if any node in the cluster cannot access `folder`."""
-    from ray.util.scheduling_strategies import NodeAffinitySchedulingStrategy
+def _can_see(folder: OutputFolder, name: str) -> bool:
+    """Return whether the folder has a file, even if another node has just written it."""
+    if isinstance(folder, RemoteFolder):
+        folder.files.invalidate_cache()
+        return folder.has_file(name)
+    return exists_uncached(folder.path / name)
 
-    with create_marker_file(folder) as mark:
-        for node in ray.nodes():
-            if node["Alive"] and node["Resources"].get("CPU"):
-                strategy = NodeAffinitySchedulingStrategy(node["NodeID"], soft=False)
-                probe = ray.remote(exists_uncached).options(
-                    num_cpus=0, scheduling_strategy=strategy
-                )
-                if not ray.get(probe.remote(str(mark))):
-                    raise UserError(
-                        f"Node {node['NodeManagerHostname']} cannot access the output folder "
-                        f"{folder}. Use a file system that all nodes share, or write to a bucket."
-                    )
+
+def _check_video_arrived(folder: OutputFolder, name: str) -> None:
+    if not _can_see(folder, name):
+        raise UserError(
+            f"A Ray actor wrote {folder.get_display_path(name)}, but this machine cannot see the "
+            f"file. {_SHARING_ADVICE}"
+        )
 
 
 def make_paths_absolute(config: InferenceConfig) -> InferenceConfig:
