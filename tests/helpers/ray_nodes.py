@@ -8,6 +8,7 @@ import sys
 import tempfile
 from contextlib import contextmanager
 from pathlib import Path
+from unittest.mock import patch
 
 
 class Nodes:
@@ -56,7 +57,10 @@ def serve():
 
     cluster, nodes = Cluster(), {}
     try:
-        cluster.add_node(num_cpus=0, include_dashboard=False)
+        # Unless `ray.init` starts the head, its API server tells Ray's makers that usage
+        # statistics are off. `ray_home` does not prevent that report.
+        with patch("ray._private.node.Node.start_api_server"):
+            cluster.add_node(num_cpus=0, include_dashboard=False)
         print(cluster.address, flush=True)
         for action, name, gpus in map(json.loads, sys.stdin):
             if action == "add":

@@ -19,7 +19,7 @@ from demo_t2v.inference.backends.ray_data import run_on_ray
 from demo_t2v.inference.jobs import make_jobs
 from demo_t2v.inference.storage import open_folder
 from helpers.program import ENVIRONMENT
-from helpers.systems import needs_package
+from helpers.systems import needs_package, needs_signals
 
 RECORD_TWO_STARTS = """
 import json, os
@@ -160,6 +160,7 @@ def test_only_videos_that_the_driver_sees_are_recorded(ray, tmp_path, scheme):
     assert [file.name for file in tmp_path.iterdir()] == ["seen.mp4"]
 
 
+@needs_signals
 def test_sigterm_while_ray_starts_stops_the_run(ray):
     def init(**_):
         signal.signal(signal.SIGTERM, lambda signum, _: sys.exit(signum))

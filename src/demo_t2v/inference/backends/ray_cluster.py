@@ -14,7 +14,6 @@ from unittest.mock import patch
 
 from demo_t2v.core.errors import CommandStopped, ConfigError, summarize_error
 from demo_t2v.core.extras import get_install_command
-from demo_t2v.core.operating_system import SHUTDOWN_SIGNALS
 from demo_t2v.core.signals import StopSignal
 
 _DEFAULT_VARIABLES: Final = {
@@ -26,6 +25,7 @@ _INIT_OPTIONS: Final = {
     "log_to_driver": False,
     "logging_level": logging.ERROR,
 }
+_TERMINATE: Final[int] = getattr(signal, "SIGBREAK", signal.SIGTERM)  # Ray's choice on Windows
 _POLL_SECONDS: Final = 2.0
 _log = logging.getLogger(__name__)
 
@@ -50,7 +50,7 @@ def open_cluster() -> Iterator[Any]:
         if address is None:
             stack.enter_context(_make_cluster_private())
         stack.callback(ray.shutdown)
-        with _keep_signal_handlers():
+        with _replace_signal_handler(stack):
             if address is None:
                 # Ray would describe a TPU by querying Google's metadata address.
                 ray.init(address="local", resources={"TPU": 0}, **_INIT_OPTIONS)
@@ -143,17 +143,25 @@ def _connect(ray: Any, address: str) -> None:
 
 
 @contextmanager
-def _keep_signal_handlers() -> Iterator[None]:
-    """Undo the SIGTERM handler of `ray.init`, which exits with the bare signal number."""
-    is_main = threading.current_thread() is threading.main_thread()
-    handlers = {signum: signal.getsignal(signum) for signum in SHUTDOWN_SIGNALS if is_main}
+def _replace_signal_handler(stack: ExitStack) -> Iterator[None]:
+    """Replace the SIGTERM handler of `ray.init`, which exits with the bare signal number.
+
+    Until `stack` closes, the signal raises StopSignal, unless the program has its own handler.
+    """
+    if threading.current_thread() is not threading.main_thread():  # Ray sets no handler either
+        yield
+        return
+    previous = signal.getsignal(_TERMINATE) or signal.SIG_DFL  # None if it was installed from C
+    stack.callback(signal.signal, _TERMINATE, previous)
     try:
         yield
-    except SystemExit as stop:  # the signal arrived during `ray.init`
-        if stop.code in handlers:
-            raise StopSignal(stop.code) from None
+    except SystemExit as stop:
+        if stop.code == _TERMINATE:  # the signal arrived during `ray.init`
+            raise StopSignal(_TERMINATE) from None
         raise
     finally:
-        for signum, handler in handlers.items():
-            if handler is not None:  # None if it was installed from C
-                signal.signal(signum, handler)
+        signal.signal(_TERMINATE, _raise_stop_signal if previous == signal.SIG_DFL else previous)
+
+
+def _raise_stop_signal(signum: int, _: object) -> None:
+    raise StopSignal(signum)
