@@ -74,6 +74,7 @@ def report_missing_nodes(ray: Any, needs_gpu: bool) -> Iterator[None]:
                     "Waiting for a node with a %s to join the Ray cluster. If the cluster does not "
                     "autoscale, add a node or press Ctrl-C.",
                     kind,
+                    extra={"each": True},  # the CLI hides a repeated warning otherwise
                 )
             had_node = has_node
             finished.wait(_POLL_SECONDS)
