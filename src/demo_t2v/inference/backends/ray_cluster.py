@@ -120,7 +120,7 @@ def _make_cluster_private() -> Iterator[None]:
 
 
 def _reload_authentication() -> None:
-    from ray._raylet import AuthenticationTokenLoader, Config
+    from ray._raylet import AuthenticationTokenLoader, Config  # type: ignore[attr-defined]
 
     Config.initialize("")
     AuthenticationTokenLoader.instance().reset_cache()

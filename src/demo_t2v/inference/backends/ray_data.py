@@ -150,7 +150,8 @@ class GenerationActor:
         actor = context.get_actor_id()
         try:
             if batch is None:
-                live_nodes = [node["NodeID"] for node in ray.nodes() if node["Alive"]]
+                nodes = ray.nodes()  # type: ignore[no-untyped-call]
+                live_nodes = [node["NodeID"] for node in nodes if node["Alive"]]
                 may_start = self.limit.start_load.remote(actor, context.get_node_id(), live_nodes)
             else:
                 may_start = self.limit.start_batch.remote(actor, batch)
