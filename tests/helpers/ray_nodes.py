@@ -65,6 +65,7 @@ def serve():
         for action, name, gpus in map(json.loads, sys.stdin):
             if action == "add":
                 os.environ["NODE_NAME"] = name
+                os.environ["CUDA_VISIBLE_DEVICES"] = "simulated" if gpus else ""  # no real GPU
                 nodes[name] = cluster.add_node(num_cpus=1, num_gpus=gpus)
             else:
                 cluster.remove_node(nodes[name], allow_graceful=False)
