@@ -38,7 +38,7 @@ def write_report(stored: Path, *files: object, out: str = "report") -> str:
 
 def shows_frames(stored: Path) -> bool:
     """Return True if the latest report found the evaluated videos."""
-    return "data:image/webp" in (stored / "report/report.html").read_text("utf-8")
+    return "data:video/mp4" in (stored / "report/report.html").read_text("utf-8")
 
 
 def list_rows(report: str) -> list[list[str]]:
