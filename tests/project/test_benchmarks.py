@@ -389,8 +389,8 @@ def format_seeds(runs, measure):
 
 
 def read_summary_row(anchor):
-    page = (ROOT / "docs/method.md").read_text(encoding="utf-8")
-    return re.search(rf"^\| .*ablations.md#{anchor}\).*", page, re.MULTILINE)[0]
+    page = (ROOT / "docs/ablations.md").read_text(encoding="utf-8")
+    return re.search(rf"^\| .*\(#{anchor}\).*", page, re.MULTILINE)[0]
 
 
 def test_moving_object_tables_in_the_docs_match_the_stored_scores():
