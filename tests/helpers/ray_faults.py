@@ -66,6 +66,10 @@ def _is_first_actor():
 
 
 def warn_in_two_actors():
+    _before("plan_and_load")(
+        lambda *_: logging.getLogger("demo_t2v").warning("A warning while loading.")
+    )
+
     @_before("denoise")
     def warn(*_):
         Path(f"{os.getpid()}.pid").touch()

@@ -15,7 +15,7 @@ from pathlib import Path
 import psutil
 import pytest
 import torch
-from safetensors.torch import load_file, save_file
+from safetensors.torch import save_file
 
 from demo_t2v.core.atomic_io import hash_path
 from demo_t2v.inference.manifest import MANIFEST
@@ -125,20 +125,16 @@ def count_deaths(folder):
 def test_warnings_appear_once_as_in_a_local_run(workdir):
     prompts = [f"{'car ' * 11}{'bus ' * number}" for number in range(8, 16)]
     (workdir / "prompts.txt").write_text("\n".join(prompts), "utf-8")
-    (weights,) = workdir.glob("model/vae/*.safetensors")
-    tensors = {name: tensor.clone() for name, tensor in load_file(weights).items()}
-    save_file(tensors | {"decoder.conv_in.scale_weight": torch.ones(1)}, weights)
     words = ("--guidance", "1", "--negative", "snow", "--json")
     local = program.run(workdir, *GENERATE, *words, "--out", "local")
     done = run_on_ray(workdir, *words, "--workers", "2", fault="warn_in_two_actors")
     assert done.returncode == local.returncode == 0, done.stderr
     assert all(json.loads(line)["event"] for line in done.stderr.splitlines())
     text = "\n".join(list_messages(done))
-    for part in ("videos will be wrong", "negative prompt has no effect"):
+    for part in ("A warning while loading", "negative prompt has no effect"):
         assert text.count(part) == 1, text
     assert text.count("A warning of diffusers.") == text.count("A warning of torch.") == 1
     assert text.count("UserWarning: Python warning") == 5
-    assert "\nmodel/vae: The scales" in program.slashes(text)
     for output in (text, local.stderr):
         assert output.count("Truncated a prompt") == 4
         assert "Suppressed 5 similar warnings" in output
