@@ -268,7 +268,8 @@ def test_benchmark_keeps_its_videos_but_adds_none_in_another_encoding(
     times = read_times(out, "*/*.mp4")
     succeed(stored, command)
     assert read_times(out, "*/*.mp4") == times
-    assert read_json(find_results(out))["settings"]["encoding"] == "h264-qp8-bt601"
+    reused = read_json(find_results(out))["settings"]
+    assert reused["encoding"] == reused["generation"]["encoding"] == "h264-qp8-bt601"
     find_results(out).unlink()
     frames = read_frames(lost)
     lost.unlink()
