@@ -135,7 +135,7 @@ class FlowStatisticsExtractor(VideoFeatureExtractor):
     @torch.no_grad()
     def extract(self, frames: ClipFrames) -> Features:
         """Compute the `FlowStatistics` fields (4, F - 1) from frames (F, H, W, 3)."""
-        parts = []
+        rows = []  # plain numbers, because small tensors would fragment the heap of a long video
         for first, second in _iter_frame_pairs(frames, self._device):
             forward, backward = self._estimator(first, second), self._estimator(second, first)
             magnitude = forward.square().sum(dim=1).sqrt()  # `norm` is much slower on a CPU
@@ -144,18 +144,9 @@ class FlowStatisticsExtractor(VideoFeatureExtractor):
             counted = visible | ~visible.any(dim=(1, 2), keepdim=True)
             mean_error = (error * counted).sum(dim=(1, 2)) / counted.sum(dim=(1, 2))
             visible_fraction = visible.float().mean(dim=(1, 2))
-            parts.append(
-                torch.stack(
-                    [
-                        magnitude.mean(dim=(1, 2)),
-                        _average_top_fraction(magnitude),
-                        mean_error,
-                        visible_fraction,
-                    ]
-                )
-            )
-        statistics: Features = torch.cat(parts, dim=1).cpu().numpy()
-        return statistics
+            means = magnitude.mean(dim=(1, 2)), _average_top_fraction(magnitude)
+            rows += torch.stack([*means, mean_error, visible_fraction], dim=1).tolist()
+        return np.array(rows, dtype=np.float32).T.copy()
 
 
 def compute_visibility_mask(
