@@ -140,7 +140,7 @@ def comparison() -> None:
         first, *others = map(Image.fromarray, frames)
         options = {"duration": round(1000 / fps), "loop": 0, "quality": 80, "method": 6}
         first.save(DOCS / "compare.webp", save_all=True, append_images=others, **options)
-        run(*command, "--prompts", "prompts/examples.csv", "--vary", "num_inference_steps=8,2")
+        run(*command, "--prompts", "prompts/examples.csv", "--vary", "guidance_scale=2,6")
         browser = playwright.chromium.launch(
             executable_path=shutil.which("chromium"), args=["--no-sandbox", "--disable-gpu"]
         )
