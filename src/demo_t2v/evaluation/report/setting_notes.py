@@ -6,38 +6,24 @@ from collections.abc import Hashable, Mapping, Sequence
 from typing import Any, Final
 
 from demo_t2v.backbones.specs import DEMO, WAN
-from demo_t2v.config.inference import CHOSEN_BY_PLANNER, IMPLIED_SETTINGS, get_flag
-from demo_t2v.core.file_names import compute_short_hash
-from demo_t2v.core.messages import escape_control_characters, truncate_text
+from demo_t2v.config.inference import CHOSEN_BY_PLANNER, IMPLIED_SETTINGS
 from demo_t2v.evaluation.generation_settings import (
     DEFAULT_NEGATIVE_PROMPT,
-    FILE_SETTINGS,
     NEGATIVE_PROMPT,
-    shorten_source,
 )
 from demo_t2v.evaluation.results import EvaluationResults
+from demo_t2v.evaluation.setting_labels import format_setting, format_text
 from demo_t2v.inference.jobs import join_motion_options
 from demo_t2v.inference.records import (
     DEMO_FAMILY,
-    LORA_SCALING,
     OTHER_FAMILY,
     SETTINGS,
     identify_setting,
 )
 
-_MAX_VALUE_LENGTH: Final = 140  # fits DEMO's negative prompt
 _UNSUPPORTED: Final = {
     DEMO_FAMILY: DEMO.unsupported_options,
     OTHER_FAMILY: WAN.unsupported_options,  # LTX lacks these too
-}
-_LABELS: Final = {
-    NEGATIVE_PROMPT: "negative prompt",
-    DEFAULT_NEGATIVE_PROMPT: "negative prompt of the rows without their own",
-    LORA_SCALING: "LoRA scaling",
-    "speed_calibration": "speed calibration",
-    "lora": "LoRA",
-    "lora_strength": "LoRA strength",
-    "lora_expert": "LoRA expert",
 }
 
 
@@ -81,7 +67,7 @@ def describe_models(results: Sequence[EvaluationResults], short_names: Sequence[
             loras = [] if do_loras_differ else own.get("lora") or []  # these get their own note
             sources = [model, *([loras] if isinstance(loras, str) else loras)]
             is_needed |= any(str(source) not in item.subject for source in sources)
-            text = " with the LoRA ".join(map(_format_text, sources))
+            text = " with the LoRA ".join(map(format_text, sources))
             columns.setdefault(text, []).append(name)
     if not is_needed:
         return []
@@ -143,37 +129,3 @@ def read_settings(results: EvaluationResults) -> dict[str, Any]:
     if dtypes not in ([], ["auto"]):
         settings["dtype"] = " and ".join(dtypes)
     return settings
-
-
-def format_setting(settings: Mapping[str, Any], key: str) -> str:
-    """Format a setting's label and value, as in `guidance 3`."""
-    label = _LABELS.get(key) or get_flag(key).removeprefix("--").replace("-", " ")
-    return f"{label} {_format_value(settings, key)}"
-
-
-def _format_value(settings: Mapping[str, Any], key: str) -> str:
-    """Format a setting on one line. Different values give different text."""
-    value = settings[key]
-    if value is None:
-        is_off = key in (*FILE_SETTINGS, "cache", "motion_prompt", "speed")
-        return "none" if is_off else "default"
-    if key in (*FILE_SETTINGS, "model"):
-        hashes = " ".join(part[:8] for part in str(settings.get(f"{key}_hash", "")).split())
-        names = _format_text(shorten_source(value))
-        return f"{names} (hash {hashes})" if hashes else names
-    if key in (NEGATIVE_PROMPT, DEFAULT_NEGATIVE_PROMPT, "motion_prompt"):
-        return _format_text(value)
-    if isinstance(value, bool):
-        return "on" if value else "off"
-    items = value if isinstance(value, list) else [value]
-    separator = " to " if key.endswith("guidance_interval") else ", "
-    return separator.join(str(item).removesuffix(".0") for item in items)
-
-
-def _format_text(value: Any) -> str:
-    """Quote a text or a list of texts. A truncated text gets a hash, which keeps it distinct."""
-    text = ", ".join(map(str, value)) if isinstance(value, list) else str(value)
-    text = escape_control_characters(text.replace("\r\n", "\n")).replace("\n", r"\n")
-    if len(text) <= _MAX_VALUE_LENGTH:
-        return f"“{text}”" if text else "empty"
-    return f"“{truncate_text(text, _MAX_VALUE_LENGTH)}” (hash {compute_short_hash(text)[:8]})"
