@@ -70,9 +70,14 @@ def check_tree(tree: str) -> None:
         assert Path(*parts).exists()
 
 
-def follow_walkthrough(page: str) -> None:
-    """Run and check the blocks of a page's first section."""
-    section = (ROOT / "docs" / page).read_text(encoding="utf-8").split("\n## ")[1]
+def read_section(page: str, heading: str) -> str:
+    text = (ROOT / "docs" / page).read_text(encoding="utf-8")
+    _, rest = text.split(f"\n## {heading}\n")
+    return rest.partition("\n## ")[0]
+
+
+def follow_walkthrough(section: str) -> None:
+    """Run and check the blocks of a section."""
     printed = ""
     for kind, text in re.findall(r"^```(\w+)\n(.*?)^```$", section, re.MULTILINE | re.DOTALL):
         if kind == "console":
@@ -89,7 +94,7 @@ def follow_walkthrough(page: str) -> None:
 def test_generate_with_the_official_model(monkeypatch):
     small = {"num_inference_steps": 1, "num_frames": 2, "height": 64, "width": 64}
     monkeypatch.setattr(DemoPipeline, "__call__", partialmethod(DemoPipeline.__call__, **small))
-    follow_walkthrough("generation.md")
+    follow_walkthrough(read_section("official.md", "Generate with the official model"))
     assert read_video(Path("horse.gif"))[0].shape == (2, 64, 64, 3)
 
 
@@ -99,7 +104,7 @@ def test_fine_tune_the_official_model():
     for number, (name, caption) in enumerate(re.findall(r"── (\w+)\.txt +(.*)", page), start=1):
         shutil.copy(ROOT / f"data/webvid/videos/{number}.mp4", f"clips/{name}.mp4")
         Path(f"clips/{name}.txt").write_text(caption, encoding="utf-8")
-    follow_walkthrough("training.md")
+    follow_walkthrough(read_section("training.md", "Fine-tune the official model"))
     first, second = (read_video(file)[0] for file in Path("outputs").glob("*/*/*.mp4"))
     assert (first != second).any()
 
