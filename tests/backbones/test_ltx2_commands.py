@@ -21,8 +21,8 @@ from demo_t2v.data.video import Audio, write_video
 from demo_t2v.inference.jobs import Job
 from demo_t2v.inference.runner import Runner
 from demo_t2v.motion_pipelines import LTX2MotionPipeline
+from demo_t2v.web.form import FormSpec
 from demo_t2v.web.generation import GenerationTask
-from demo_t2v.web.request import FormSpec
 from demo_t2v.weights.memory import read_component_infos
 from demo_t2v.weights.resolve import resolve
 from helpers import in_process

@@ -24,7 +24,7 @@ from demo_t2v.inference.prompt_files import read_prompts
 from demo_t2v.inference.workload import Workload
 from demo_t2v.pipeline import DemoPipeline
 from demo_t2v.web.fields import RequestError
-from demo_t2v.web.request import FormSpec
+from demo_t2v.web.form import FormSpec
 from demo_t2v.web.timeline_editor import format_rows, parse_timeline_rows
 from helpers import in_process
 from helpers.program import ROOT

@@ -25,7 +25,8 @@ from demo_t2v.web.examples import (
     sample_prompt,
 )
 from demo_t2v.web.fields import NumberField, RequestError
-from demo_t2v.web.request import BASIC_FIELDS, SAMPLING_FIELDS, TABS, FormSpec, GenerationRequest
+from demo_t2v.web.form import SAMPLING_FIELDS, FormSpec
+from demo_t2v.web.request import BASIC_FIELDS, TABS, GenerationRequest
 from demo_t2v.web.timeline_editor import find_row_error
 from demo_t2v.weights.resolve import resolve
 from helpers import in_process

@@ -26,15 +26,14 @@ from demo_t2v.web.examples import (
     get_example_videos,
 )
 from demo_t2v.web.fields import ChoiceField, ImageField, IntervalField, NumberField
+from demo_t2v.web.form import SAMPLING_FIELDS, FormSpec
 from demo_t2v.web.history import HISTORY_LENGTH, VideoFiles
 from demo_t2v.web.motion_suggestions import MAX_SUGGESTIONS
 from demo_t2v.web.request import (
     ADVANCED_FIELDS,
     BASIC_FIELDS,
     MAX_GRID_SIZE,
-    SAMPLING_FIELDS,
     TABS,
-    FormSpec,
     Tab,
     get_option_key,
 )

@@ -23,7 +23,8 @@ from demo_t2v.inference.default_model import (
 )
 from demo_t2v.web.examples import MODEL_NOTES
 from demo_t2v.web.fields import RequestError
-from demo_t2v.web.request import MAX_QUOTED_CHARS, FormSpec, GenerationRequest
+from demo_t2v.web.form import FormSpec
+from demo_t2v.web.request import MAX_QUOTED_CHARS, GenerationRequest
 from demo_t2v.weights.model_folder import DEFAULT_MODEL
 
 AUTO: Final = "auto"

@@ -24,9 +24,10 @@ from demo_t2v.inference.jobs import PrecisionOverflowError
 from demo_t2v.inference.placement import Placement
 from demo_t2v.inference.runner import CancelledError
 from demo_t2v.web.fields import RequestError
+from demo_t2v.web.form import FormSpec
 from demo_t2v.web.generation import GenerationTask, StepUpdate
 from demo_t2v.web.history import GenerationResult
-from demo_t2v.web.request import FormSpec, GenerationRequest
+from demo_t2v.web.request import GenerationRequest
 from demo_t2v.web.routing import AUTO, route_request
 from demo_t2v.weights.model import VideoPipeline
 from demo_t2v.weights.model_folder import DEFAULT_MODEL
