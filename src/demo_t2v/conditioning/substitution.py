@@ -31,6 +31,7 @@ _COUNTED_PLURAL: Final = re.compile(
     r"(?=(\w+[^\Wsu]s|\w*men|people|children|deer|fish|geese|mice|sheep)\b)"
 )
 """Finds the noun in "two big dogs", but not in "a two week old deer"."""
+_NEGATION: Final = re.compile(r"\b(?:not|never|cannot|without|no longer|\w+n['\u2019]t)\b", re.I)
 _MOTION_TOKEN: Final = re.compile(r"<[^<>\s]+>")
 _ACTION_NAMES: Final = {"nearer": "come nearer", "away": "go away", "sink": "move down"}
 
@@ -109,6 +110,10 @@ class PromptRewriter:
         kept = [text for text in editable if text not in replacements]
         if motion is None and new_prompt == prompt:
             kept.append(prompt)
+        for text in (prompt, *editable):
+            if negation := _NEGATION.search(text):
+                word = quote_value(negation[0])
+                reasons.append(f"{self.name} does not understand negation, so it ignores {word}.")
         for text in kept:
             reasons += self.describe_misread_nouns(text)
         if named is None:  # the whole prompt is replaced, so the details do not matter
