@@ -180,7 +180,7 @@ def page() -> None:
     command = [sys.executable, "-m", "demo_t2v", "web", "--port", "0"]
     with (
         tempfile.TemporaryDirectory() as folder,
-        subprocess.Popen(command, stdout=subprocess.PIPE, text=True) as server,
+        subprocess.Popen(command, cwd=folder, stdout=subprocess.PIPE, text=True) as server,
         sync_playwright() as playwright,
         ExitStack() as cleanup,
     ):

@@ -21,8 +21,8 @@ from demo_t2v.data.video import Audio, write_video
 from demo_t2v.inference.jobs import Job
 from demo_t2v.inference.runner import Runner
 from demo_t2v.motion_pipelines import LTX2MotionPipeline
-from demo_t2v.web.form import FormSpec
 from demo_t2v.web.generation import GenerationTask
+from demo_t2v.web.served_model import ServedModel
 from demo_t2v.weights.memory import read_component_infos
 from demo_t2v.weights.resolve import resolve
 from helpers import in_process
@@ -184,14 +184,13 @@ def test_format_without_audio_warns(
 
 def test_web_ui_writes_audio_and_hides_motion_guidance(tmp_path: Path, runner: Runner) -> None:
     base = InferenceConfig(model=runner.config.model)
-    form = FormSpec.from_pipeline(runner.pipeline, base)
+    model = ServedModel.from_pipeline(runner.pipeline, resolve(base.model), base)
+    form = model.limits
     assert {"motion_guidance_scale", "guidance_interval"} <= {*form.hidden}
     values = form.get_initial_values(guidance_scale=5, motion_guidance_scale=3)
     request = form.read_form("decompose", "a dog", "0: sleeps; 9: barks", *values)
     request = replace(request, options={**request.options, **SETTINGS})
-    generation = GenerationTask(
-        runner.pipeline, base, request, tmp_path, lambda _: None, lambda: False
-    )
+    generation = GenerationTask(model, request, tmp_path, lambda _: None, lambda: False)
     (files,) = generation.run().videos
     assert read_audio(files.mp4)[0].any()
 

@@ -270,12 +270,12 @@ def test_old_14b_videos_with_the_shift_of_i2v_stay_finished(
 
 
 def test_web_ui_has_a_flow_shift_field(folder: Path, tmp_path: Path) -> None:
-    """A value of 0 selects the model's default."""
+    """An empty field selects the model's default."""
     session = open_session(InferenceConfig(model=str(folder / "wan"), device="cpu"), tmp_path)
     limits = session.limits
     assert {"flow_shift", "scheduler"}.isdisjoint(limits.hidden)
     base = session.config
-    for value, shift, words in ((0, 8.0, ""), (3, None, "--flow-shift 3"), (6.5, 6.5, "6.5")):
+    for value, shift, words in ((None, 8.0, ""), (3, None, "--flow-shift 3"), (6.5, 6.5, "6.5")):
         values = limits.get_initial_values(flow_shift=value, scheduler="unipc")
         request = limits.read_form("generate", "a car", "", *values)
         pipeline = session.get_model(None).pipeline

@@ -25,7 +25,7 @@ from demo_t2v.inference.workload import Workload
 from demo_t2v.pipeline import DemoPipeline
 from demo_t2v.web.fields import RequestError
 from demo_t2v.web.form import FormSpec
-from demo_t2v.web.timeline_editor import format_rows, parse_timeline_rows
+from demo_t2v.web.timeline_editor import format_as_rows
 from helpers import in_process
 from helpers.program import ROOT
 from helpers.regex_work import CountingPattern
@@ -408,8 +408,8 @@ def test_all_entry_points_agree_on_arbitrary_text(
 
 @given(texts)
 def test_timeline_editor_rows_round_trip(text: str) -> None:
-    if rows := parse_timeline_rows(text, 16, 8):
-        assert read(format_rows(rows)) == read(text)
+    if rows := format_as_rows(text, 16, 8):
+        assert read(rows) == read(text)
 
 
 @given(

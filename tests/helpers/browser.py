@@ -54,14 +54,14 @@ def chromium():
 
 
 @contextmanager
-def served(folder, model_selector=False, max_queue=1, **settings):
+def served(folder, model_selector=False, max_queue=1, saving=None, **settings):
     """Serve the web UI and yield its URL."""
     with pytest.MonkeyPatch.context() as patch:
         patch.setenv("GRADIO_TEMP_DIR", str(folder))  # restores what `open_session` overwrites
         session = open_session(
             InferenceConfig(device="cpu", **settings), folder, model_selector=model_selector
         )
-        page = build_page(session, max_queue)
+        page = build_page(session, max_queue, saving)
         _, address, _ = page.launch(quiet=True, prevent_thread_lock=True, **get_launch_options())
         try:
             yield address
@@ -86,7 +86,7 @@ class Visitor:
         self.page, self.address = page, address
         self.errors, self.foreign = [], []
         self.panel = page.locator("#result")
-        self.status = self.panel.locator(".block.status")
+        self.status = page.locator("#status")
         self.open_tab = page.get_by_role("tabpanel")
         page.set_default_timeout(WAIT)
         page.add_init_script(DISABLE_TRANSITIONS)
@@ -103,10 +103,11 @@ class Visitor:
             self.foreign.append(request.url)
 
     def open(self):
-        """Load the page from scratch, with CSS transitions disabled."""
+        """Open the server's address, with CSS transitions disabled."""
         self._old = []  # video URLs before the last `press`
         self.page.goto(self.address)
         self.page.get_by_label("Prompt", exact=True).wait_for()
+        self.page.locator("#result[data-earlier]").wait_for()  # the page has its visitor key
 
     def popup(self, address):
         """Open a second visitor in a popup, which is cheaper than a new browser process."""
@@ -132,20 +133,20 @@ class Visitor:
         opened = self.page.locator("button[role=tab][aria-selected=true]", has_text=name)
         opened.wait_for(state="attached")
 
+    def field(self, label):
+        """Locate a text box by its label, which its help text may follow."""
+        name = self.page.locator("[data-testid=block-info]").filter(
+            has_text=re.compile(rf"^\s*{label}\s*$")
+        )
+        boxes = self.page.locator("label", has=name).locator("input, textarea")
+        return boxes.or_(self.page.locator(f".timeline-row [aria-label='{label}']"))
+
     def settings(self, **values):
-        """Expand the settings and fill in numeric fields by label."""
-        if not self.page.get_by_label("number input for Steps").is_visible():
+        """Expand the settings and fill in fields by label."""
+        if not self.field("Steps").is_visible():
             self.page.get_by_role("button", name=re.compile("^Settings")).click()
-        boxes = {
-            self.page.get_by_label(f"number input for {name}", exact=True): str(value)
-            for name, value in values.items()
-        }
-        # Gradio may reset a slider while it mounts, so retry until the values stick.
-        while wrong := [box for box, value in boxes.items() if box.input_value() != value]:
-            for box in wrong:
-                box.fill(boxes[box])
-                box.press("Tab")
-            self.page.wait_for_timeout(200)
+        for label, value in values.items():
+            self.field(label).fill(str(value))
 
     def advanced_settings(self):
         """Expand the advanced settings."""

@@ -143,7 +143,7 @@ def test_speed_without_a_calibration(
 @pytest.mark.parametrize(
     ("prompt", "speed", "error"),
     [
-        ("a dog sits", "3px", "tiny supports --speed only for actions that travel"),
+        ("a dog sits", "3px", "only of actions that travel"),
         (PROMPT, "3", "Invalid speed '3'."),
         ("a bell swings", "3px", "applies only to motions that travel across the frame"),
     ],

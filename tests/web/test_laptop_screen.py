@@ -32,17 +32,21 @@ def test_motion_prompt_reaches_visible_maps_and_is_reported_elsewhere(visitor):
     expect(visitor.status.get_by_role("note").first).to_contain_text("Motion prompt")
 
 
-def test_one_click_replaces_the_timeline_and_generates_a_motion(visitor):
+def test_one_click_completes_the_timeline_and_generates_it(visitor):
     visitor.tab("Motion control")
     visitor.settings(Steps=1, Frames=2)
     visitor.page.get_by_label("Prompt", exact=True).fill("a rocket rises in space")
+    visitor.field("Motion prompt").fill("")
+    expect(visitor.page.locator("#timeline-check [data-frames='2']")).to_be_attached()
     visitor.page.get_by_role("button", name="Add motion").click()
     rows = visitor.page.locator(".timeline-row:visible")
     expect(rows).to_have_count(2)
     visitor.press(visitor.open_tab.get_by_role("button", name="a rocket lands"))
     visitor.videos(1)
-    assert "'--motion-prompt=a rocket lands'" in visitor.command
-    expect(rows).to_have_count(0)
+    timeline = visitor.field("Motion prompt").input_value()
+    assert timeline == "0: a rocket rises in space; 1: a rocket lands"
+    assert "; 1: a rocket " in visitor.command
+    expect(rows).to_have_count(2)
 
 
 def test_history_shows_all_rows(visitor):
@@ -52,7 +56,7 @@ def test_history_shows_all_rows(visitor):
     visitor.tab("History")
     expect(visitor.open_tab.locator("img").nth(3)).to_be_visible()
     clipped = "box => box.scrollHeight - box.clientHeight"
-    assert visitor.open_tab.locator(".grid-wrap").evaluate(clipped) <= 1
+    assert visitor.open_tab.locator(".entries").evaluate(clipped) <= 1
 
 
 def test_errors_are_red_in_dark_mode(visitor):

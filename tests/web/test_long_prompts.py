@@ -35,7 +35,7 @@ def serve(tmp_path, monkeypatch):
 
 def generate(session, prompt, motion="", tab="generate"):
     request = GenerationRequest(tab, prompt, motion, OPTIONS)
-    *_, result = session.generate(session.route(request, None))
+    *_, result = session.generate(request)
     return result
 
 
@@ -86,9 +86,10 @@ def test_backbones_report_dropped_text_with_and_without_a_motion(
 def test_captions_and_notes_shorten_a_long_prompt(serve):
     prompt = "a fox leaps into a snowdrift " * 60
     caption = generate(serve(model="sprites"), prompt).caption
-    assert caption == f"{prompt[:297]}... · seed 7 · 1 steps"
-    request = GenerationRequest("grid", prompt, "it jumps", OPTIONS)
-    notes = serve(model_selector=True).route(request, "tiny").notes
+    assert caption == f"{prompt[:297]}... · seed 7 · 1 step"
+    session = serve(model_selector=True)
+    values = session.limits.get_initial_values()
+    notes = session.read_form("tiny", "grid", prompt, "it jumps", *values).notes
     assert notes[0].startswith(f"tiny does not know '{prompt[:297]}...', so the grid uses 'a ")
 
 
@@ -96,6 +97,12 @@ def test_captions_and_notes_shorten_a_long_prompt(serve):
 def visitor(tmp_path_factory):
     with served(tmp_path_factory.mktemp("page"), model="sprites") as url, chromium() as browser:
         yield Visitor(browser.new_page(viewport={"width": 390, "height": 844}), url)
+
+
+def reopen(visitor):
+    """Open the page as a new visitor."""
+    visitor.page.evaluate("addEventListener('pagehide', () => sessionStorage.clear())")
+    visitor.open()
 
 
 def paste(visitor, label, text):
@@ -135,7 +142,7 @@ def test_a_prompt_at_the_limit_is_used_and_its_note_is_text_that_fits_a_phone(vi
 )
 def test_a_prompt_above_the_limit_is_refused_and_stays_in_its_box(visitor, tab, label, name):
     prompt = "a car " * 300 + "s"
-    visitor.open()
+    reopen(visitor)
     visitor.tab(tab)
     box = paste(visitor, label, prompt)
     visitor.open_tab.locator("button.start").click()
@@ -151,12 +158,12 @@ def test_a_prompt_above_the_limit_is_refused_and_stays_in_its_box(visitor, tab, 
 def test_a_timeline_row_with_an_overlong_prompt_can_be_removed(visitor, length):
     from playwright.sync_api import expect
 
-    visitor.open()
+    reopen(visitor)
     visitor.tab("Motion control")
     paste(visitor, "Prompt", "x" * length)
     visitor.page.get_by_role("button", name="Add motion").click()
     rows = visitor.page.locator(".timeline-row:visible")
     expect(rows).to_have_count(2)
-    expect(rows.first).to_contain_text("at most 1800 characters")
+    expect(visitor.open_tab.get_by_role("alert")).to_contain_text("longer than")
     visitor.page.get_by_role("button", name="Remove").first.click()
     expect(rows).to_have_count(1)

@@ -405,11 +405,10 @@ def test_the_second_of_two_quick_presets_applies(context, tmp_path):
     with served(tmp_path, model="sprites") as address:
         tab = Visitor(context.new_page(), address)
         fast, best = (tab.page.get_by_role("radio", name=name) for name in ("Fast", "Best"))
-        steps = tab.page.get_by_label("number input for Steps")
+        steps = tab.field("Steps")
         tab.settings()
         best.check()
-        expect(steps).not_to_have_value("8")
-        best_steps = steps.input_value()
+        expect(steps).to_have_attribute("placeholder", "Default: 16")
         with delayed(tab, "/run/", '"fast"') as wait:
             fast.check()
             first = wait()
@@ -417,7 +416,7 @@ def test_the_second_of_two_quick_presets_applies(context, tmp_path):
             with tab.page.expect_response(lambda reply: reply.request == first.request):
                 first.continue_()
         tab.page.wait_for_timeout(1000)  # lets the steps of Fast appear
-        expect(steps).to_have_value(best_steps)
+        expect(steps).to_have_attribute("placeholder", "Default: 16")
         expect(best).to_be_checked()
         tab.page.close()
 

@@ -45,7 +45,7 @@ def test_reduced_motion_plays_only_the_video_that_the_visitor_starts(visitor):
     assert_nothing_plays(page)
     page.reload()
     assert_nothing_plays(page)
-    visitor.panel.get_by_label("play-pause-replay-button").press("Enter")
+    visitor.panel.locator("video").press("Space")
     page.wait_for_function(f"{PLAYING} === 1")
 
 
@@ -89,8 +89,8 @@ def test_focused_fields_have_a_visible_ring(visitor, scheme):
     expect(page.locator("body.dark")).to_have_count(int(scheme == "dark"))
     visitor.settings()
     visitor.advanced_settings()
-    for label in ("Prompt", "Seed", "number input for Steps", "Scheduler", "Guidance interval"):
-        field = page.get_by_label(label).locator("visible=true").first
+    for label in ("Prompt", "Seed", "Steps", "Scheduler", "Guidance interval"):
+        field = page.get_by_label(label) if label == "Scheduler" else visitor.field(label)
         field.focus()
         ring, *backgrounds = field.evaluate(FOCUS_COLORS)
         field.blur()

@@ -150,13 +150,17 @@ def test_only_oversized_single_scan_jpegs_are_reduced(tmp_path, kind):
 
 def test_an_upload_works_after_the_folder_is_deleted(web, folder):
     shutil.rmtree(folder)
-    assert Path(web.upload(encode()).json()[0]).is_file()
+    (name,) = web.upload(encode()).json()
+    assert not Path(name).is_absolute()
+    assert web.http.get(f"/gradio_api/file={name}").content == encode()
 
 
 def test_the_status_explains_a_refusal(web):
-    web.send(web.submit, FORM | {"Image": {"path": "expired.png", **META}})
+    key = {web.submit["inputs"][0]: "key"}
+    web.send(next(event for event in web.events if event["id"] == web.submit["trigger_after"]), key)
+    web.send(web.submit, FORM | key | {"Image": {"path": "expired.png", **META}})
     failure = next(event for event in web.events if event["trigger_only_on_failure"])
-    assert "Upload it again" in web.send(failure, {}).text
+    assert "Upload it again" in web.send(failure, key).text
 
 
 def test_bad_uploads_are_not_stored(web, text_only, folder):
@@ -172,10 +176,10 @@ def test_bad_uploads_are_not_stored(web, text_only, folder):
 
 
 @pytest.mark.parametrize("limit", [("MAX_STORED_UPLOADS", 2), ("MAX_STORED_UPLOAD_BYTES", 25e6)])
-def test_the_oldest_uploads_are_deleted(web, monkeypatch, limit):
+def test_the_oldest_uploads_are_deleted(web, folder, monkeypatch, limit):
     monkeypatch.setattr(uploads, *limit)
     paths = [web.upload(encode((size, 8)) + bytes(10**7)).json()[0] for size in (1, 2, 3)]
-    assert [Path(path).exists() for path in paths] == [False, True, True]
+    assert [(folder / path).exists() for path in paths] == [False, True, True]
 
 
 def test_requests_that_the_page_never_sends_are_refused(web):
@@ -192,7 +196,7 @@ def test_requests_that_the_page_never_sends_are_refused(web):
 def test_idle_visitors_are_forgotten_first(monkeypatch):
     monkeypatch.setattr(visitor, "MAX_VISITORS", 3)
     registry = visitor.VisitorRegistry()
-    registry["a"].start(lambda: iter(()))
+    registry["a"].submit()
     for key in "bcde":
         registry[key]
     assert [key for key in "abcde" if key in registry] == ["a", "d", "e"]

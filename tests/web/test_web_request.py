@@ -25,9 +25,9 @@ from demo_t2v.web.examples import (
     sample_prompt,
 )
 from demo_t2v.web.fields import NumberField, RequestError
-from demo_t2v.web.form import SAMPLING_FIELDS, FormSpec
+from demo_t2v.web.form import FormSpec
 from demo_t2v.web.request import BASIC_FIELDS, TABS, GenerationRequest
-from demo_t2v.web.timeline_editor import find_row_error
+from demo_t2v.web.timeline_editor import render_timeline_check
 from demo_t2v.weights.resolve import resolve
 from helpers import in_process
 from helpers.systems import IS_WINDOWS, needs_bash
@@ -40,6 +40,12 @@ def limits(tiny_pipeline):
 
 OPTIONS = dict(zip(BASIC_FIELDS, (7, 2, 3, 4, 32, 32, 8, 2.5), strict=True))
 REQUEST = GenerationRequest("generate", "a car falls", "", OPTIONS)
+
+
+def resubmit(limits, request):
+    """Read the form again after History has loaded `request` into it."""
+    form = request.form
+    return limits.read_form(request.tab, form.prompt, form.motion_prompt, *form.fields.values())
 
 
 def test_limits_follow_from_the_model(limits):
@@ -61,7 +67,7 @@ def test_a_form_becomes_a_request(limits):
     assert request.motion_strengths == [0.5]
     assert (request.seed, request.options["repeat_times"]) == (7, 1)
     assert isinstance(request.seed, int)
-    assert limits.read_form("decompose", *limits.to_form_values(request)) == request
+    assert resubmit(limits, request) == request
     plain = limits.read_form("generate", "a car falls", "spins", *form)
     assert (plain.motion_prompt, plain.changed_motion_controls, plain.options["repeat_times"]) == (
         "",
@@ -120,12 +126,12 @@ def test_unchanged_motion_controls_keep_the_config_defaults(limits):
     )
     assert moved.to_config(base, 1.0).content_guidance_scale == 0.5
     assert "--content-guidance 0.5" in moved.format_command(base)
-    # A control at its initial value still applies if it differs from the guidance scale.
-    start = limits.fields["content_guidance_scale"].start
+    # A typed value still applies if it equals the default of the guidance scale.
+    start = limits.fields["guidance_scale"].start
     values = limits.get_initial_values(guidance_scale=5.0, content_guidance_scale=start)
     kept = limits.read_form("decompose", "a car", "", *values)
     assert kept.to_config(base, 1.0).guidance_kwargs["content_guidance_scale"] == start
-    assert limits.read_form("decompose", *limits.to_form_values(kept)) == kept
+    assert resubmit(limits, kept) == kept
 
 
 def test_speed_range_matches_the_calibration(tiny_pipeline, monkeypatch):
@@ -137,8 +143,7 @@ def test_speed_range_matches_the_calibration(tiny_pipeline, monkeypatch):
     calibration = SpeedCalibration(words, (-1.0, 0.0, 1.0), (0.01, 0.02, 0.03), factors)
     monkeypatch.setattr(tiny_pipeline, "speed_calibration", calibration)
     limits = FormSpec.from_pipeline(tiny_pipeline, InferenceConfig())
-    bound = limits.fields["speed"]
-    assert (bound.low, bound.start, bound.high) == pytest.approx((0.7, 1.0, 1.4))
+    assert limits.fields["speed"].expected == "slow, fast or a number from 0.7 to 1.4"
     request = limits.read_form("decompose", "a car", "", *limits.get_initial_values(speed=1.2))
     assert request.to_config(InferenceConfig(), 1.0).speed == "1.2x"
     assert shlex.split(request.format_command(InferenceConfig()))[-1] == "--speed=1.2x"
@@ -155,17 +160,17 @@ def test_speed_range_matches_the_calibration(tiny_pipeline, monkeypatch):
         ({"prompt": "a car <IMG src=x>"}, "The prompt contains an HTML-like tag"),
         ({"prompt": "a \x00 car"}, "The prompt contains unprintable"),
         ({"prompt": "a \ud800 car"}, "The prompt contains unprintable"),
-        ({"num_inference_steps": 0}, "Steps must be between 1 and 100"),
-        ({"num_frames": 9}, "Frames must be between 2 and 8"),
+        ({"num_inference_steps": 0}, "Steps must be an integer from 1 to 100, but got '0'."),
+        ({"num_frames": 9}, "Frames must be an integer from 2 to 8"),
         ({"width": 40}, "Width must be a multiple of 16"),
-        ({"seed": -2}, "Seed must be between 0 and 9007199254740991"),
+        ({"seed": -2}, "Seed must be an integer from 0 to 9007199254740991"),
         ({"num_inference_steps": 2.5}, "Steps must be an integer"),
-        ({"seed": "1; rm"}, "Seed must be between"),
-        ({"motion_strength": float("nan")}, "Motion strength must be between"),
-        ({"cache_interval": 0}, "Cache interval must be between 1 and 8"),
-        ({"scheduler": "flow"}, "Scheduler must be one of: model default, dpm++, ddim"),
+        ({"seed": "1; rm"}, "Seed must be an integer"),
+        ({"motion_strength": float("nan")}, "Motion strength must be a number from 0 to 3"),
+        ({"cache_interval": 0}, "Cache interval must be an integer from 1 to 8"),
+        ({"scheduler": "flow"}, "Scheduler must be one of: default, dpm++, ddim"),
         ({"cache": ["deep"]}, "Cache must be one of: none, deep, forecast"),
-        ({"guidance_interval": None}, "Guidance interval: Input should be a range of noise levels"),
+        ({"guidance_interval": "x"}, "Guidance interval: Input should be a range of noise levels"),
         (
             {"guidance_interval": "1-0.3"},
             "Guidance interval: The lower noise level must come first",
@@ -229,7 +234,7 @@ def test_advanced_settings_apply_to_all_tabs(limits):
         assert request.options.items() >= settings.items()
         config = request.to_config(base, 1.0)
         assert {key: getattr(config, key) for key in settings} == settings
-        assert limits.read_form(tab, *limits.to_form_values(request)) == request
+        assert resubmit(limits, request) == request
         for line in request.format_command(base).splitlines():
             words = "--scheduler=ddim --guidance-interval=0.25-1 --cache=deep --cache-interval 3"
             assert words in line
@@ -239,7 +244,7 @@ def test_server_options_set_the_initial_values(tiny_pipeline):
     base = InferenceConfig(scheduler="ddim", cache="deep", cache_interval=12)
     limits = FormSpec.from_pipeline(tiny_pipeline, base)
     shown = dict(zip(limits.fields, limits.get_initial_values(), strict=True))
-    assert (shown["scheduler"], shown["cache"], shown["cache_interval"]) == ("ddim", "deep", 12)
+    assert (shown["scheduler"], shown["cache"], shown["cache_interval"]) == ("ddim", "deep", "")
     unchanged = limits.read_form("generate", "a car", "", *limits.get_initial_values())
     assert set(unchanged.options) == set(BASIC_FIELDS)
     assert "--scheduler=ddim --cache=deep --cache-interval 12" in unchanged.format_command(base)
@@ -253,21 +258,18 @@ def test_server_options_set_the_initial_values(tiny_pipeline):
 
 @pytest.mark.parametrize("preset", PRESETS)
 def test_presets_match_the_cli(limits, tiny_folder, preset):
-    values = dict(zip(limits.fields, limits.get_initial_values(), strict=True))
-    values |= zip(SAMPLING_FIELDS, limits.get_preset_values(preset), strict=True)
-    request = limits.read_form("generate", "a car", "", *values.values())
+    request = limits.read_form("generate", "a car", "", *limits.get_initial_values(preset=preset))
     model = resolve(str(tiny_folder))
     expected = model.resolve_config(InferenceConfig(preset=preset))
     assert model.resolve_config(request.to_config(InferenceConfig(), 1.0)) == expected.model_copy(
         update={"seed": request.seed}
     )
-    assert limits.find_preset(*limits.get_preset_values(preset)) == preset
 
 
-def test_custom_settings_match_no_preset(limits):
-    steps, *others = limits.get_preset_values("fast")
-    assert limits.find_preset(steps + 1, *others) is None
-    assert limits.find_preset(steps, "ddim", "0.") is None
+def test_a_typed_value_overrides_the_preset(limits):
+    steps = limits.fields["num_inference_steps"].start
+    values = limits.get_initial_values(preset="best", num_inference_steps=steps)
+    assert limits.read_form("generate", "a", "", *values).options["num_inference_steps"] == steps
 
 
 def test_a_model_without_guidance_has_no_presets(tiny_pipeline, monkeypatch):
@@ -289,11 +291,9 @@ def test_loaded_motion_tokens_are_not_rejected_as_tags(limits):
 
 
 def test_ignored_start_frame_triggers_a_warning(limits):
-    lines = []
-    limits.read_form(
-        "decompose", "a car", "[1: falls]", *limits.get_initial_values(), notify=lines.append
-    )
-    assert lines == ["The timeline has no motion before frame 1, so 'falls' starts at frame 0."]
+    request = limits.read_form("decompose", "a car", "[1: falls]", *limits.get_initial_values())
+    (note,) = request.notes
+    assert note == "The timeline has no motion before frame 1, so 'falls' starts at frame 0."
 
 
 def test_grid_reads_one_prompt_per_line(limits):
@@ -305,7 +305,7 @@ def test_grid_reads_one_prompt_per_line(limits):
         [("1", "0: rises; 0.25s: falls"), ("2", "rises:0.5 + falls:0.5")],
     )
     assert (request.options["repeat_times"], request.changed_motion_controls) == (1, {})
-    assert limits.read_form("grid", *limits.to_form_values(request)) == request
+    assert resubmit(limits, request) == request
     assert "--content= -a = b car" in shlex.split(request.format_command(InferenceConfig()))
 
 
@@ -388,28 +388,24 @@ def test_prompts_survive_shell_and_cli_parsing(limits, tmp_path, monkeypatch):
 
 
 @pytest.mark.parametrize(
-    ("rows", "crossfade", "error"),
+    ("text", "crossfade", "error"),
     [
-        ([], 0, (None, "")),
-        ([(0, "rises"), (8, "falls"), (None, "")], 0, (None, "")),
-        ([(0, "rises"), (8, "falls")], 8, (None, "")),
-        ([(1, "rises"), (0, "falls")], 0, (0, "the first motion must begin at frame 0")),
-        ([(0, "rises"), (None, ""), (8, " ")], 0, (2, "the motion prompt at frame 8 is empty")),
-        ([(0, "x" * 1800), (8, "x" * 1801)], 0, (1, "at most 1800 characters")),
-        ([(0, "rises"), (None, "falls")], 0, (1, "Enter a start frame")),
-        (
-            [(0, "rises"), (16, "falls")],
-            0,
-            (1, "frame 16 is past the end of the video. The last frame is"),
-        ),
-        ([(0, "rises"), (8, "falls; 9: grows")], 0, (1, "Remove `;`")),
-        ([(0, "rises"), (8, "falls"), (12, "grows")], 5, (2, "the segment at frame 8 is only 4")),
+        ("", "", ""),
+        ("0: rises; 4: falls; 6: ", "", ""),
+        ("0: rises; 4: falls", "2", ""),
+        ("0: rises; 4: falls", "x", ""),
+        ("1: rises; 4: falls", "", "the first motion must begin at frame 0"),
+        ("0: " + "x" * 1801, "", "longer than 1800 characters"),
+        ("0: rises; 8: falls", "", "frame 8 is past the end of the video"),
+        ("0: rises; 2.5: falls", "", "2.5"),
+        ("0: rises; 4: falls; 5: grows", "2", "the segment at frame 4 is only 1"),
     ],
+    ids=range(9),
 )
-def test_first_invalid_timeline_row_is_reported(rows, crossfade, error):
-    row, line = find_row_error(rows, 16, crossfade) or (None, "")
-    assert row == error[0]
-    assert error[1] in line
+def test_timeline_is_checked_while_the_user_types(limits, text, crossfade, error):
+    _, found, message = render_timeline_check(limits, text, "8", "", crossfade).partition("alert")
+    assert bool(found) == bool(error)
+    assert error in message
 
 
 @pytest.mark.parametrize(

@@ -7,9 +7,8 @@ import time
 
 import pytest
 
-from demo_t2v.web import guard, visitor
-from demo_t2v.web.generation import StepUpdate
-from demo_t2v.web.session import GenerationSession
+from demo_t2v.web import guard, request_events, visitor
+from demo_t2v.web.generation import GenerationTask, StepUpdate
 from helpers.browser import Visitor, chromium, needs_chromium, served
 
 expect = pytest.importorskip("playwright.sync_api").expect
@@ -30,16 +29,17 @@ def canceled(monkeypatch):
     """Make generations endless, and return a semaphore that counts the canceled ones."""
     count = threading.Semaphore(0)
 
-    def generate(*_):
+    def run(task):
         try:
             while True:
-                yield StepUpdate(1, 8)
+                task._check_cancelled()
+                task.on_update(StepUpdate(1, 8))
                 time.sleep(0.2)
         finally:
             count.release()
 
-    monkeypatch.setattr(GenerationSession, "generate", generate)
-    monkeypatch.setattr(visitor, "_DISCONNECT_TIMEOUT", 8)
+    monkeypatch.setattr(GenerationTask, "run", run)
+    monkeypatch.setattr(request_events, "_DISCONNECT_TIMEOUT", 8)
     return count
 
 
@@ -69,7 +69,7 @@ def test_stopping_and_closing_work_with_requests_in_many_tabs(
     for tab in reversed(waiting):
         tab.page.close(run_before_unload=True)
     with monkeypatch.context() as patch:
-        patch.setattr(visitor, "_DISCONNECT_TIMEOUT", 2)
+        patch.setattr(request_events, "_DISCONNECT_TIMEOUT", 2)
         assert canceled.acquire(timeout=60)
     submit(extra, "Step 1 of 8")
     assert closed.wait(60)
@@ -98,8 +98,9 @@ def test_the_page_works_after_its_folder_is_deleted(open_tab, tmp_path):
     shutil.rmtree(tmp_path)
     tab.page.reload()
     expect(tab.status).to_contain_text("have expired")
-    example = tab.panel.locator("video").evaluate("video => video.src")
-    assert tab.page.request.get(example).ok
+    tab.page.locator("#examples button").first.click()
+    assert tab.page.request.get(tab.panel.locator("video").evaluate("video => video.src")).ok
+    tab.settings(Steps=1, Frames=2)
     submit(tab, "1 video in")
     tab.page.wait_for_function("document.querySelector('#result video').videoWidth > 0")
     tab.tab("History")

@@ -1,11 +1,17 @@
-"""Form fields of the web UI, with their validation and initial values."""
+"""Form fields of the web UI, with their validation and defaults.
+
+Numbers are typed into text boxes, because Gradio's sliders and number boxes clamp, round or drop
+what the user types, and cannot be empty. An empty box follows the default.
+"""
 
 from __future__ import annotations
 
+import re
 import secrets
 from dataclasses import dataclass
+from decimal import Decimal
 from pathlib import Path
-from typing import Any, Final, Protocol
+from typing import Any, Final
 
 from pydantic import ValidationError
 
@@ -13,76 +19,115 @@ from demo_t2v.config import InferenceConfig
 from demo_t2v.config.validation_errors import format_validation_error
 from demo_t2v.config.values import Interval
 from demo_t2v.core.errors import UserError
+from demo_t2v.core.messages import quote_value, truncate_text
 
-RANDOM_SEED: Final = -1
-"""A sentinel that requests a random seed, just as an empty seed field does."""
 NO_IMAGE_INPUT: Final = "This model does not accept an input image."
+_NUMBER: Final = re.compile(r"[+-]?(\d+\.?\d*|\.\d+)", re.ASCII)
+_NAMED_SPEEDS: Final = ("slow", "fast")
 
 
 class RequestError(UserError):
     """Raised when a form value is invalid."""
 
 
-class Field(Protocol):
-    """The interface of a form field."""
+class Field:
+    """A form field. `start` is the option's value while the user has not set the field."""
+
+    start: Any
 
     @property
-    def start(self) -> Any:
-        """The initial value."""
+    def initial(self) -> Any:
+        """What the field holds when the page opens, and after a reset."""
+        return ""
+
+    @property
+    def expected(self) -> str:
+        """The accepted values, worded to follow "must be", or "" if the label explains them."""
+        return ""
 
     def check(self, name: str, value: Any) -> Any:
         """Convert a form value to an option value, or raise a RequestError that mentions `name`."""
+        text = "" if value is None else str(value).strip()
+        return self._parse(name, text) if text else self.start
 
     def to_form_value(self, value: Any) -> Any:
         """Convert an option value to the value displayed in the form."""
+        return "" if value is None else str(value).removesuffix(".0")
+
+    def _parse(self, name: str, text: str) -> Any:
+        raise NotImplementedError
+
+    def _refuse(self, name: str, text: str) -> RequestError:
+        typed = quote_value(truncate_text(text, 30))
+        return RequestError(f"{name} must be {self.expected}, but got {typed}.")
 
 
 @dataclass(frozen=True)
-class NumberField:
-    """A numeric field with an inclusive range, an initial value `start` and a step size."""
+class NumberField(Field):
+    """A number in an inclusive range. With a `step`, it is an integer `low + k * step`."""
 
     low: float
     high: float
-    start: float
-    step: float = 1
+    start: float | None
+    step: int | None = 1
 
-    def check(self, name: str, value: Any) -> Any:
-        """Validate the number and return it, as an int if the step is an integer."""
-        number = value if isinstance(value, int | float) else self.low - 1
-        if not self.low <= number <= self.high:  # also rejects NaN
-            raise RequestError(f"{name} must be between {self.low:g} and {self.high:.16g}.")
-        if self.step != int(self.step):
+    @property
+    def expected(self) -> str:
+        """The kind of number and its range."""
+        kind = "a number" if self.step is None else "an integer"
+        if self.step and self.step > 1:
+            offset = self.low % self.step
+            kind = f"a multiple of {self.step}" + (f" plus {offset:g}" if offset else "")
+        return f"{kind} from {self.low:g} to {self.high:.16g}"
+
+    def _parse(self, name: str, text: str) -> float:
+        low, high = Decimal(str(self.low)), Decimal(str(self.high))
+        if not _NUMBER.fullmatch(text) or not low <= (number := Decimal(text)) <= high:
+            raise self._refuse(name, text)
+        if self.step is None:
             return float(number)
-        if (number - self.low) % self.step:
-            offset = f" plus {self.low % self.step:g}" if self.low % self.step else ""
-            expected = "an integer" if self.step == 1 else f"a multiple of {self.step:g}{offset}"
-            raise RequestError(f"{name} must be {expected}.")
+        if number != int(number) or (number - low) % self.step:
+            raise self._refuse(name, text)
         return int(number)
-
-    def to_form_value(self, value: Any) -> Any:
-        """Return the number unchanged."""
-        return value
 
 
 @dataclass(frozen=True)
 class SeedField(NumberField):
-    """A seed field limited to JavaScript's safe integers. An empty field requests a random seed."""
+    """A seed, which is random if there is no default or the user types -1."""
 
     def check(self, name: str, value: Any) -> Any:
-        """Validate the seed, or sample a new one if the field is empty."""
-        if value in (None, RANDOM_SEED):
-            # Avoid `random`, because the host program may have seeded it.
-            return secrets.randbelow(2**32)
-        return super().check(name, value)
-
-    def to_form_value(self, value: Any) -> Any:
-        """Return the seed, or None (an empty field) for a random seed."""
-        return None if value == RANDOM_SEED else value
+        """Validate the seed, or sample a new one."""
+        seed = None if str(value).strip() == "-1" else super().check(name, value)
+        # Avoid `random`, because the host program may have seeded it.
+        return secrets.randbelow(2**32) if seed is None else seed
 
 
 @dataclass(frozen=True)
-class ChoiceField:
-    """A dropdown whose value is one of `names` or None.
+class SpeedField(Field):
+    """`slow`, `fast` or, if the model is calibrated, one of the `factors` of the normal speed."""
+
+    start: str | None
+    factors: NumberField | None
+
+    @property
+    def expected(self) -> str:
+        """The names, and the range of the factors."""
+        return f"slow, fast or {self.factors.expected}" if self.factors else "slow or fast"
+
+    def _parse(self, name: str, text: str) -> str | None:
+        if text.lower() in _NAMED_SPEEDS:
+            return text.lower()
+        if self.factors is None or not (number := text.removesuffix("x").strip()):
+            raise self._refuse(name, text)
+        try:
+            return f"{self.factors.check(name, number):.15g}x"
+        except RequestError:
+            raise self._refuse(name, text) from None
+
+
+@dataclass(frozen=True)
+class ChoiceField(Field):
+    """A choice of one of `names` or None.
 
     The `none` attribute holds the label of the entry that stands for None.
     """
@@ -93,26 +138,35 @@ class ChoiceField:
 
     @property
     def choices(self) -> tuple[str, ...]:
-        """The entries of the dropdown."""
-        return (self.none, *self.names)
+        """The entries to choose from."""
+        return self.names if self.none in self.names else (self.none, *self.names)
 
-    def check(self, name: str, value: Any) -> str | None:
-        """Validate the selected entry and return its option value."""
-        if value not in self.choices:
-            raise RequestError(f"{name} must be one of: {', '.join(self.choices)}.")
-        return None if value == self.none else str(value)
+    @property
+    def initial(self) -> str:
+        """The entry of the default."""
+        return self.to_form_value(self.start)
 
     def to_form_value(self, value: str | None) -> str:
-        """Return the dropdown entry for an option value."""
+        """Return the entry for an option value."""
         return self.none if value is None else value
+
+    def _parse(self, name: str, text: str) -> str | None:
+        if text not in self.choices:
+            raise RequestError(f"{name} must be one of: {', '.join(self.choices)}.")
+        return None if text == self.none else text
 
 
 @dataclass(frozen=True)
-class ImageField:
+class ImageField(Field):
     """A field for the path of an uploaded image. The image is required if `needed` is True."""
 
     needed: bool
     start: None = None
+
+    @property
+    def initial(self) -> None:
+        """No image."""
+        return None
 
     def check(self, name: str, value: Any) -> str | None:
         """Return the image path, or raise RequestError if a required image is missing."""
@@ -126,21 +180,18 @@ class ImageField:
 
 
 @dataclass(frozen=True)
-class IntervalField:
-    """A text field for a guidance interval, such as `0.3-1`."""
+class IntervalField(Field):
+    """A guidance interval, such as `0.3-1`."""
 
     start: Interval
 
-    def check(self, name: str, value: Any) -> Interval:
-        """Parse the text into a (low, high) pair of noise levels."""
+    def to_form_value(self, value: Interval) -> str:
+        """Format an interval as text."""
+        return "{:.15g}-{:.15g}".format(*value)
+
+    def _parse(self, name: str, text: str) -> Interval | None:
         try:
-            config = InferenceConfig.model_validate({"guidance_interval": value or ""})
+            return InferenceConfig.model_validate({"guidance_interval": text}).guidance_interval
         except ValidationError as error:
             message = format_validation_error(error.errors()[0], name, InferenceConfig)
             raise RequestError(message) from None
-        assert config.guidance_interval is not None
-        return config.guidance_interval
-
-    def to_form_value(self, value: Interval) -> str:
-        """Format an interval as text."""
-        return "{:g}-{:g}".format(*value)

@@ -4,14 +4,14 @@ from __future__ import annotations
 
 import math
 import re
-from collections.abc import Callable, Collection, Iterator, Mapping
+from collections.abc import Collection, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from functools import reduce
 from pathlib import Path
 from typing import Any, Final, get_args
 
 from demo_t2v.conditioning.motion_text import parse_motion_prompt
-from demo_t2v.conditioning.speed import SpeedCalibration, parse_speed
+from demo_t2v.conditioning.speed import SpeedCalibration
 from demo_t2v.conditioning.timeline import MotionPrompt, Timeline
 from demo_t2v.config import InferenceConfig
 from demo_t2v.config.inference import (
@@ -22,12 +22,10 @@ from demo_t2v.config.inference import (
 )
 from demo_t2v.core.errors import MotionPromptError
 from demo_t2v.core.limits import MAX_MOTION_CHARS, MAX_PROMPT_CHARS
-from demo_t2v.core.messages import warn_once
 from demo_t2v.data.video.images import read_image_size
 from demo_t2v.inference.input_images import fit_size_to_aspect
 from demo_t2v.web.fields import (
     NO_IMAGE_INPUT,
-    RANDOM_SEED,
     ChoiceField,
     Field,
     ImageField,
@@ -35,6 +33,7 @@ from demo_t2v.web.fields import (
     NumberField,
     RequestError,
     SeedField,
+    SpeedField,
 )
 from demo_t2v.web.request import (
     ADVANCED_FIELDS,
@@ -44,6 +43,7 @@ from demo_t2v.web.request import (
     MAX_VIDEOS,
     MOTION_TABS,
     TABS,
+    FormValues,
     GenerationRequest,
     Tab,
     get_option_key,
@@ -58,7 +58,7 @@ _INHERITED_CONTROLS: Final = (
 )
 """The motion controls that come from the session's config if a request omits them."""
 SAMPLING_FIELDS: Final = ("num_inference_steps", "scheduler", "guidance_interval")
-"""The fields that a preset controls."""
+"""The fields whose defaults depend on the preset."""
 
 
 @dataclass(frozen=True)
@@ -66,7 +66,7 @@ class FormSpec:
     """Describes the web UI form for one model: its fields, presets and available tabs."""
 
     fields: Mapping[str, Field]
-    """The fields by option name: `BASIC_FIELDS`, `ADVANCED_FIELDS`, then the motion controls."""
+    """The fields by name: `preset`, `BASIC_FIELDS`, `ADVANCED_FIELDS`, then the motion controls."""
     presets: Mapping[PresetName, tuple[Any, ...]]
     """The `SAMPLING_FIELDS` values of each preset. Empty for models that do not use CFG."""
     tabs: Collection[Tab] = TABS
@@ -78,13 +78,16 @@ class FormSpec:
     """The motion controls that the config changes. A request includes them even if untouched."""
 
     @classmethod
-    def from_pipeline(cls, pipeline: VideoPipeline, config: InferenceConfig) -> FormSpec:
+    def from_pipeline(
+        cls, pipeline: VideoPipeline, config: InferenceConfig, has_adverbs: bool = False
+    ) -> FormSpec:
         """Build the form for a pipeline.
 
         The form allows videos of up to twice the model's default length and resolution.
 
-        The steps, size, frames and guidance scale start at the model's defaults. The other initial
-        values come from `config`, if it sets them.
+        The steps, size, frames and guidance scale default to the model's values. The other
+        defaults come from `config`, if it sets them. `has_adverbs` says whether the model was
+        trained on "slowly" and "quickly".
         """
         model = get_model_info(pipeline)
         defaults, latent, explicit = (
@@ -95,37 +98,42 @@ class FormSpec:
         interval = config.guidance_interval or defaults.guidance_interval
         strength = config.motion_strength
         fields: dict[str, Field] = {
-            "seed": SeedField(0, 2**53 - 1, config.seed if "seed" in explicit else RANDOM_SEED),
+            "preset": ChoiceField(tuple(PRESETS), None, "balanced"),
+            "seed": SeedField(0, 2**53 - 1, config.seed if "seed" in explicit else None),
             "repeat_times": NumberField(1, MAX_VIDEOS, config.infer_dataset.repeat_times),
             "num_inference_steps": NumberField(1, max(100, 2 * defaults.steps), defaults.steps),
             "num_frames": NumberField(1 + latent, 2 * defaults.frames, defaults.frames, latent),
             "width": _build_size_field(defaults.width or defaults.side, model.size_multiple),
             "height": _build_size_field(defaults.side, model.size_multiple),
             "fps": NumberField(1, 30, config.fps if "fps" in explicit else defaults.fps),
-            "guidance_scale": NumberField(1, 20, defaults.guidance, 0.5),
+            "guidance_scale": NumberField(1, 20, defaults.guidance, None),
             "image": ImageField(model.needs_image),
-            "scheduler": ChoiceField(tuple(model.schedulers), config.scheduler, "model default"),
-            "flow_shift": NumberField(0, 20, config.flow_shift or 0, 0.5),
+            "scheduler": ChoiceField(tuple(model.schedulers), config.scheduler, "default"),
+            "flow_shift": NumberField(0.1, 20, config.flow_shift, None),
             "guidance_interval": IntervalField(interval),
             "cache": ChoiceField(get_args(CacheName), config.cache, "none"),
             "cache_interval": NumberField(1, max(8, config.cache_interval), config.cache_interval),
-            "motion_strength": NumberField(0, max(3, strength), strength, 0.1),
+            "motion_strength": NumberField(0, max(3, strength), strength, None),
             "motion_crossfade": NumberField(0, defaults.frames // 2, config.motion_crossfade),
-            "content_guidance_scale": NumberField(0, 20, defaults.guidance, 0.5),
-            "motion_guidance_scale": NumberField(0, 20, defaults.guidance, 0.5),
-            "bypass_guidance_scale": NumberField(0, 5, config.bypass_guidance_scale, 0.1),
         }
         for name in BRANCH_GUIDANCE_FIELDS:
-            if (scale := getattr(config, name)) is not None:
-                fields[name] = NumberField(0, max(20, scale), scale, 0.5)
-        if pipeline.speed_calibration is not None:
-            fields["speed"] = _build_speed_field(pipeline.speed_calibration, config.speed)
+            fields[name] = NumberField(
+                0, max(20, getattr(config, name) or 0), getattr(config, name), None
+            )
+        fields["bypass_guidance_scale"] = NumberField(0, 5, config.bypass_guidance_scale, None)
+        if (calibration := pipeline.speed_calibration) is not None or has_adverbs:
+            factors = _build_factor_field(calibration) if calibration else None
+            fields["speed"] = SpeedField(config.speed, factors)
         has_presets = defaults.guidance > 1 and "preset" not in model.unsupported_options
+        is_offered = {"image": model.accepts_image, "preset": has_presets}
         return cls(
             fields,
             presets={name: _resolve_preset(model, name) for name in PRESETS if has_presets},
             tabs=_get_supported_tabs(model),
-            hidden=[*model.unsupported_options, *([] if model.accepts_image else ["image"])],
+            hidden=[
+                *model.unsupported_options,
+                *(name for name, is_on in is_offered.items() if not is_on),
+            ],
             frames_per_latent=latent,
             configured=[
                 name
@@ -137,49 +145,30 @@ class FormSpec:
     @property
     def motion_control_names(self) -> list[str]:
         """The names of the fields that appear only in the Motion control tab."""
-        return [name for name in self.fields if name not in (*BASIC_FIELDS, *ADVANCED_FIELDS)]
-
-    def get_initial_values(self, **others: Any) -> list[Any]:
-        """Return the initial form values of all fields, with the overrides in `others` applied.
-
-        Overriding `guidance_scale` also overrides the fields in `BRANCH_GUIDANCE_FIELDS`.
-        """
-        if "guidance_scale" in others:
-            others = dict.fromkeys(BRANCH_GUIDANCE_FIELDS, others["guidance_scale"]) | others
         return [
-            field.to_form_value(others.get(name, field.start))
+            name for name in self.fields if name not in ("preset", *BASIC_FIELDS, *ADVANCED_FIELDS)
+        ]
+
+    def get_initial_values(self, **options: Any) -> list[Any]:
+        """Return the form values of all fields, of which only the given `options` are set."""
+        return [
+            field.to_form_value(options[name]) if name in options else field.initial
             for name, field in self.fields.items()
         ]
 
-    def to_form_values(self, request: GenerationRequest) -> tuple[Any, ...]:
-        """Convert a request back to the form values that `read_form` accepts."""
-        return (request.prompt, request.motion_prompt, *self.get_initial_values(**request.options))
+    def get_defaults(self, preset: Any = None) -> dict[str, Any]:
+        """Return the value that each unset field has with a preset."""
+        defaults = {name: field.start for name, field in self.fields.items()}
+        if preset != "balanced" and preset in self.presets:
+            defaults |= zip(SAMPLING_FIELDS, self.presets[preset], strict=True)
+        return defaults
 
-    def compute_video_size(self, image: str) -> list[int]:
-        """Compute the video width and height for an input image, as `generate --image` does."""
-        width, height = (self.fields[name] for name in ("width", "height"))
-        assert isinstance(width, NumberField)
-        size = read_image_size(Path(image))
-        dimensions = fit_size_to_aspect(
-            size[0] / size[1], int(width.start * height.start), int(width.step)
-        )
-        return [min(dimension, int(width.high)) for dimension in reversed(dimensions)]
-
-    def get_preset_values(self, preset: PresetName) -> list[Any]:
-        """Return the form values of the `SAMPLING_FIELDS` fields for a preset."""
-        values = zip(SAMPLING_FIELDS, self.presets[preset], strict=True)
-        return [self.fields[name].to_form_value(value) for name, value in values]
-
-    def find_preset(self, *values: Any) -> PresetName | None:
-        """Return the preset whose `SAMPLING_FIELDS` fields have the given values, or None."""
-        return next(
-            (name for name in self.presets if self.get_preset_values(name) == [*values]), None
-        )
-
-    def find_request_preset(self, request: GenerationRequest) -> PresetName | None:
-        """Return the preset that matches a request, if any."""
-        values = dict(zip(self.fields, self.to_form_values(request)[2:], strict=True))
-        return self.find_preset(*(values[name] for name in SAMPLING_FIELDS))
+    def unset_hidden(self, values: Sequence[Any]) -> list[Any]:
+        """Unset the hidden fields, which may hold a value for another model."""
+        return [
+            field.initial if name in self.hidden and name != "image" else value
+            for (name, field), value in zip(self.fields.items(), values, strict=True)
+        ]
 
     def read_form(
         self,
@@ -188,7 +177,6 @@ class FormSpec:
         motion_prompt: Any,
         *others: Any,
         motion_words: Collection[str] = (),
-        notify: Callable[[str], object] = warn_once,
     ) -> GenerationRequest:
         """Validate the form values and build a request.
 
@@ -201,18 +189,15 @@ class FormSpec:
             *others: The values of `fields`, in order.
             motion_words: Names of the loaded motion tokens, which motion prompts may reference as
                 `<name>`. Any other name in angle brackets is rejected.
-            notify: Receives warnings about the motion prompt.
 
         Raises:
             RequestError: If a value is invalid.
         """
-        values = {
-            name: field.check(get_label(get_option_key(name)), value)
-            for (name, field), value in zip(self.fields.items(), others, strict=True)
-        }
-        if values["image"] is not None and "image" in self.hidden:
-            raise RequestError(NO_IMAGE_INPUT)
-        notes = tuple(self._describe_ignored_values(tab, motion_prompt, values))
+        typed = dict(zip(self.fields, self.unset_hidden(others), strict=True))
+        values = self._read_values(typed)
+        typed["seed"] = self.fields["seed"].to_form_value(values["seed"])
+        form = FormValues(prompt, motion_prompt, typed)
+        notes = [*self._describe_ignored_values(tab, motion_prompt, values)]
         if tab != "generate":
             values["repeat_times"] = 1
         optional = (
@@ -220,10 +205,7 @@ class FormSpec:
             if tab in MOTION_TABS
             else ADVANCED_FIELDS
         )
-        if BRANCH_GUIDANCE_FIELDS[0] in self.hidden:  # a hidden slider may hold a stale value
-            values |= dict.fromkeys(BRANCH_GUIDANCE_FIELDS, values["guidance_scale"])
         initial = {name: field.start for name, field in self.fields.items()}
-        initial |= dict.fromkeys(BRANCH_GUIDANCE_FIELDS, values["guidance_scale"])
         options = {name: values[name] for name in BASIC_FIELDS} | {
             name: values[name]
             for name in optional
@@ -248,19 +230,46 @@ class FormSpec:
                     options["fps"],
                     options["num_frames"],
                     None if tab == "grid" else content,
-                    notify,
+                    notes.append,
                 )
-                self._check_timeline(motion_prompt, options)
+                self.check_timeline(motion_prompt, options)
             except MotionPromptError as error:
                 prefix = f"Motion prompt {number}: " if tab == "grid" else ""
                 raise RequestError(f"{prefix}{error}") from None
-        return GenerationRequest(tab, content, motion, options, notes=notes)
+        return GenerationRequest(tab, content, motion, options, notes=tuple(notes), form=form)
+
+    def _read_values(self, typed: Mapping[str, Any]) -> dict[str, Any]:
+        """Validate the fields, and give the unset ones their defaults."""
+        values = {
+            name: field.check(get_label(get_option_key(name)), typed[name])
+            for name, field in self.fields.items()
+        }
+        defaults = self.get_defaults(values["preset"])
+        if values["image"] is not None:
+            if "image" in self.hidden:
+                raise RequestError(NO_IMAGE_INPUT)
+            if _is_empty(typed["width"]) and _is_empty(typed["height"]):
+                values["width"], values["height"] = self._fit_size_to_image(values["image"])
+        for name in SAMPLING_FIELDS if values["preset"] else ():
+            if _is_empty(typed[name]) or values[name] is None:
+                values[name] = defaults[name]
+        return values
+
+    def _fit_size_to_image(self, image: str) -> list[int]:
+        """Compute the video width and height for an input image, as `generate --image` does."""
+        width = self.fields["width"]
+        assert isinstance(width, NumberField)
+        size = read_image_size(Path(image))
+        pixels = self.fields["width"].start * self.fields["height"].start
+        dimensions = fit_size_to_aspect(size[0] / size[1], pixels, width.step or 1)
+        return [min(dimension, int(width.high)) for dimension in reversed(dimensions)]
 
     def _describe_ignored_values(
         self, tab: Tab, motion_prompt: Any, values: Mapping[str, Any]
     ) -> Iterator[str]:
         """Describe the values that the user has entered but that `tab` cannot honor."""
-        ignored = [get_label(name) for name in self._list_changed_controls(values)]
+        controls = self.motion_control_names
+        ignored = [get_label(name) for name in controls if values[name] != self.fields[name].start]
         if tab != "grid" and str(motion_prompt or "").strip():
             ignored.insert(0, "Motion prompt")
         if ignored and tab not in MOTION_TABS:
@@ -272,15 +281,7 @@ class FormSpec:
         elif tab == "attention" and values["cache"]:
             yield "The explain command uses no cache. To get the same maps, set Cache to none."
 
-    def _list_changed_controls(self, values: Mapping[str, Any]) -> Iterator[str]:
-        """Yield the visible motion controls whose values differ from the session's config."""
-        for name in self.motion_control_names:
-            follows_guidance = name in BRANCH_GUIDANCE_FIELDS and name not in self.configured
-            initial = values["guidance_scale"] if follows_guidance else self.fields[name].start
-            if name not in self.hidden and values[name] != initial:
-                yield name
-
-    def _check_timeline(self, motion: MotionPrompt, options: Mapping[str, Any]) -> None:
+    def check_timeline(self, motion: MotionPrompt, options: Mapping[str, Any]) -> None:
         """Raise MotionPromptError if a timeline does not fit within the requested video length."""
         if isinstance(motion, Timeline):
             latents = (options["num_frames"] - 1) // self.frames_per_latent + 1
@@ -313,13 +314,15 @@ def _build_size_field(size: int, step: int) -> NumberField:
     return NumberField(min(2 * step, size), 2 * size, size, step)
 
 
-def _build_speed_field(calibration: SpeedCalibration, speed: str | None) -> NumberField:
-    """Build the speed field, whose value is a multiple of the normal speed."""
+def _build_factor_field(calibration: SpeedCalibration) -> NumberField:
+    """Build the field for the multiples of the normal speed that a calibration covers."""
     low = math.ceil(calibration.factors[0] * 20) / 20
     high = math.floor(calibration.factors[-1] * 20) / 20
-    factor, unit = parse_speed(speed) if speed and speed.endswith("x") else (1.0, "x")
-    start = factor if unit == "x" else 1.0
-    return NumberField(min(low, start), max(high, start), start, step=0.05)
+    return NumberField(low, high, None, None)
+
+
+def _is_empty(value: Any) -> bool:
+    return value is None or not str(value).strip()
 
 
 def _parse_prompt_lines(name: str, text: Any, motion_words: Collection[str] | None = None) -> str:

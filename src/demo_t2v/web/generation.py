@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import time
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field, replace
 from functools import cached_property, partial
@@ -19,10 +19,11 @@ from demo_t2v.core.errors import VideoError
 from demo_t2v.data.clips.whole_clips import LazyFrames
 from demo_t2v.data.video import write_video
 from demo_t2v.data.video.images import read_image_size
-from demo_t2v.inference.built_in_limits import warn_about_size
+from demo_t2v.inference.built_in_limits import convert_speed_to_adverb, warn_about_size
 from demo_t2v.inference.grid import PromptGrid
 from demo_t2v.inference.input_images import describe_crop
 from demo_t2v.inference.jobs import GeneratedVideo, Job, make_prompt_jobs, split_batches
+from demo_t2v.inference.outputs import OutputFolder
 from demo_t2v.inference.pipeline_calls import (
     get_callback_tensor_names,
     get_calls,
@@ -30,7 +31,6 @@ from demo_t2v.inference.pipeline_calls import (
     warn_about_lora_schedule,
     warn_about_negative_prompts,
 )
-from demo_t2v.inference.placement import Placement
 from demo_t2v.inference.runner import CancelledError, Runner, StepState
 from demo_t2v.inference.video_names import make_file_name
 from demo_t2v.inference.workload import warn_about_unused_options
@@ -40,9 +40,10 @@ from demo_t2v.visualization.step_attention import AttentionRecorder
 from demo_t2v.visualization.video_grid import write_grid_video
 from demo_t2v.web.history import GenerationResult, VideoFiles
 from demo_t2v.web.request import GenerationRequest
+from demo_t2v.web.saving import VideoSaver
+from demo_t2v.web.served_model import ServedModel
 from demo_t2v.web.uploads import reduce_large_jpeg
 from demo_t2v.weights.model import VideoPipeline, get_model_info, is_demo_pipeline
-from demo_t2v.weights.model_folder import get_built_in_folder
 
 _PREVIEW_INTERVAL: Final = 6
 """Number of denoising steps between previews. The last step has no preview."""
@@ -61,20 +62,18 @@ class StepUpdate:
 
 @dataclass
 class GenerationTask:
-    """Generates the videos of one request and writes them to `folder`.
+    """Generates the videos of one request and writes them to the temporary `folder`.
 
-    `base` provides the model, device and dtype. `on_update` is called after each denoising step.
+    `on_update` is called after each denoising step.
     `is_cancelled` is polled after each step and before each file is written.
     """
 
-    pipeline: VideoPipeline
-    base: InferenceConfig
+    model: ServedModel
     request: GenerationRequest
     folder: Path
     on_update: Callable[[StepUpdate], None]
     is_cancelled: Callable[[], bool]
     attention: list[NDArray[np.float32]] = field(default_factory=list)
-    placement: Placement = field(default_factory=Placement)
     _attention_labels: list[str] = field(default_factory=list, init=False)
     _reduced_batch_sizes: dict[tuple[int, int, int], int] = field(default_factory=dict, init=False)
 
@@ -110,16 +109,27 @@ class GenerationTask:
             folder=self.folder,
             videos=files,
             picture=self._write_figure([video.frames for video in videos]),
-            command=self.request.format_command(self.base),
+            command=self.request.format_command(self.model.config),
             seconds=time.monotonic() - started,
+            save_problem=self._saver.problem if self._saver else "",
         )
         self._check_cancelled()
         return result
 
+    @property
+    def pipeline(self) -> VideoPipeline:
+        """The loaded pipeline."""
+        return self.model.pipeline
+
+    @cached_property
+    def _saver(self) -> VideoSaver | None:
+        out = self.request.out
+        return None if out is None else VideoSaver(self.model, OutputFolder(out))
+
     @cached_property
     def config(self) -> InferenceConfig:
         """The inference config of the request, with the motion strength fixed at 1."""
-        return self.request.to_config(self.base, 1.0)
+        return self.request.to_config(self.model.config, 1.0)
 
     def _check_cancelled(self) -> None:
         if self.is_cancelled():
@@ -127,9 +137,8 @@ class GenerationTask:
 
     def _collect_warnings(self, jobs: Sequence[Job]) -> list[str]:
         """Return the CLI's warnings about the settings, with form labels instead of flags."""
-        folder = get_built_in_folder(self.base.model) or Path(self.base.model)
-        model = replace(get_model_info(self.pipeline), folder=folder)
-        config = model.resolve_config(self.config)
+        model = self.model.info
+        config = get_model_info(self.pipeline).resolve_config(self.config)
         warnings: list[str] = []
         warn_about_size(model, config, warnings.append, _quote_label)
         warn_about_unused_options(config, warnings.append, _quote_label)
@@ -152,7 +161,9 @@ class GenerationTask:
         if grid := request.grid:
             jobs = grid.make_jobs(request.seed, self.config)
             (strength,) = request.motion_strengths
-            return [(strength, batch) for batch in split_batches(jobs, self.base.batch_size)]
+            return [
+                (strength, batch) for batch in split_batches(jobs, self.model.config.batch_size)
+            ]
         repeats = InferenceDatasetConfig(repeat_times=request.options["repeat_times"])
         config = self.config.model_copy(update={"seed": request.seed, "infer_dataset": repeats})
         prompt, *motion = request.prompt_texts
@@ -162,22 +173,30 @@ class GenerationTask:
 
     def _generate_batch(
         self, jobs: Sequence[Job], strength: float, batch: int, batches: int
-    ) -> Iterator[GeneratedVideo]:
+    ) -> list[GeneratedVideo]:
         """Generate one batch of videos. `batch` is its index, and `batches` is the total count."""
-        config = get_model_info(self.pipeline).resolve_config(
-            self.request.to_config(self.base, strength)
-        )
-        runner = Runner(self.pipeline, config, max_pending=0, placement=self.placement)
+        requested = self.request.to_config(self.model.config, strength)
+        config = get_model_info(self.pipeline).resolve_config(requested)
+        effective = convert_speed_to_adverb(jobs, self.model.info, config)
+        runner = Runner(self.pipeline, config, max_pending=0, placement=self.model.placement)
         runner.reduced_batch_sizes = self._reduced_batch_sizes  # shared by this request's batches
-        recorder = AttentionRecorder(runner, jobs[0]) if self.request.shows_attention else None
+        recorder = (
+            AttentionRecorder(runner, effective[0].with_substitutes_applied)
+            if self.request.shows_attention
+            else None
+        )
         on_step = partial(self._after_step, batch, batches, recorder)
         size = max(config.height, config.width)
         with reduce_large_jpeg(config.image, self.folder, size) as image:
-            jobs = [replace(job, image=image) for job in jobs]
-            yield from runner.generate_videos(jobs, on_step=on_step)
+            effective = [replace(job, image=image) for job in effective]
+            videos = list(runner.generate_videos(effective, on_step=on_step))
+            if self._saver:
+                jobs = [replace(job, image=image) for job in jobs]
+                self._saver.save_videos(runner, requested, jobs, videos)
         if recorder:
             self.attention.extend(recorder.maps.values())
             self._attention_labels.extend(recorder.maps)
+        return videos
 
     def _after_step(
         self, batch: int, batches: int, recorder: AttentionRecorder | None, step: StepState
@@ -200,7 +219,7 @@ class GenerationTask:
         assert is_demo_pipeline(self.pipeline)
         stride = -(-self.request.options["num_frames"] // _PREVIEW_FRAMES)
         videos = self.pipeline.decode_latents(
-            step.clean[:, :, ::stride], self.base.decode_chunk_size
+            step.clean[:, :, ::stride], self.model.config.decode_chunk_size
         )
         frames = (videos * 255).round().byte().cpu().numpy()  # (B, F', H, W, 3)
         return tuple(encode_gif_data_uri(video, self.config.fps / stride) for video in frames)
@@ -208,10 +227,10 @@ class GenerationTask:
     def _write_video_files(self, number: int, video: GeneratedVideo) -> VideoFiles:
         self._check_cancelled()
         name = f"demo-seed-{video.job.seed}"
-        mp4, gif = (
-            self.folder / make_file_name(name, self.request.prompt, number, extension)
-            for extension in ("mp4", "gif")
-        )
+        mp4 = self.folder / make_file_name(name, self.request.prompt, number, "mp4")
+        if self.request.tab == "compare":
+            mp4 = mp4.with_stem(mp4.stem.removesuffix(str(number)) + ("off", "on")[number])
+        gif = mp4.with_suffix(".gif")
         write_video(video.frames, mp4, self.config.fps, "mp4", video.audio)
         write_video(video.frames, gif, self.config.fps, "gif")
         return VideoFiles(mp4, gif)
@@ -225,6 +244,8 @@ class GenerationTask:
             write_video(video.frames, file, fps, "mp4")
         mp4 = self.folder / f"demo-seed-{self.request.seed}-grid.mp4"
         write_grid_video(grid, files, mp4, fps, "mp4")
+        if self._saver:
+            self._saver.save_grid(mp4)
         gif = mp4.with_suffix(".gif")
         write_video(LazyFrames(mp4), gif, fps, "gif")
         return VideoFiles(mp4, gif)
@@ -236,7 +257,7 @@ class GenerationTask:
             figure = draw_attention(videos[0], self.attention, self._attention_labels)
         else:
             return None
-        file = self.folder / f"{self.request.tab}.webp"
+        file = self.folder / f"demo-seed-{self.request.seed}-{self.request.tab}.webp"
         figure.save(file, quality=90)
         return file
 

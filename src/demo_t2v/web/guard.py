@@ -2,20 +2,25 @@
 
 Gradio enforces `max_length` only in the browser, and opens the paths and URLs in an event's inputs
 before the event's handler runs. The handlers therefore cannot do these checks themselves.
+
+Gradio addresses files by their absolute paths. Visitors get paths relative to the served folder.
 """
 
 from __future__ import annotations
 
 import json
+import os
 import re
 from collections.abc import AsyncIterator
 from io import BytesIO
+from pathlib import Path
 from tempfile import TemporaryFile
 from typing import IO, Any, Final
+from urllib.parse import quote
 
 import gradio as gr
 from starlette.concurrency import run_in_threadpool
-from starlette.datastructures import UploadFile
+from starlette.datastructures import MutableHeaders, UploadFile
 from starlette.requests import ClientDisconnect, Request
 from starlette.responses import JSONResponse, PlainTextResponse, Response
 from starlette.types import ASGIApp, Message, Receive, Scope, Send
@@ -37,7 +42,10 @@ _EVENT_ROUTES: Final = re.compile(rf"{_QUEUE_ROUTE}|/gradio_api/(run|api)/[^/]+"
 _CONTROL_ROUTES: Final = ("/login", "/gradio_api/cancel", "/gradio_api/reset")
 _REMOTE_FILE_ROUTES: Final = re.compile(r"/gradio_api/(proxy=|file[=/].*://)", re.DOTALL)
 """The routes on which Gradio would download a URL for the visitor."""
+FILE_ROUTE: Final = "/gradio_api/file="
 _REFUSAL_KEY: Final = "demo_t2v.refusal"
+_STREAM_KEY: Final = "demo_t2v.has_stream"
+_QUEUE_FULL: Final = "Too many requests are waiting. Try again later."
 _BROWSER_COOKIE: Final = "demo_t2v_browser"
 _MAX_BROWSER_STREAMS: Final = 5
 """A tab with a request holds one of a browser's six HTTP/1 connections, and Stop needs another."""
@@ -48,8 +56,13 @@ class _TooLargeError(RequestError):
 
 
 def get_refusal(request: gr.Request) -> str:
-    """Return why the guard refused the last queued event of a request's session, or ""."""
+    """Return why the last queued event of a request's session was refused, or ""."""
     return str(request.request.scope.get(_REFUSAL_KEY, "")) if request.request else ""
+
+
+def has_progress_stream(request: gr.Request) -> bool:
+    """Return True if a request's session is listening for the progress of a queued event."""
+    return bool(request.request and request.request.scope.get(_STREAM_KEY))
 
 
 class RequestGuard:
@@ -85,19 +98,25 @@ class RequestGuard:
         if request.method == "GET" and route == _STREAM_ROUTE:
             await self._forward_stream(request, send)
         elif request.method in ("GET", "HEAD", "OPTIONS") and not _REMOTE_FILE_ROUTES.search(route):
+            if route.startswith(FILE_ROUTE):
+                served = f"{FILE_ROUTE}{request.app.uploaded_file_dir}/"
+                request.scope["path"] = request.scope["path"].replace(FILE_ROUTE, served, 1)
             await self._app(request.scope, request.receive, send)
         elif route == _UPLOAD_ROUTE:
             await self._forward_upload(request, send)
         elif route in _CONTROL_ROUTES or _EVENT_ROUTES.fullmatch(route):
             body = b"".join([chunk async for chunk in _iter_body(request, MAX_REQUEST_BYTES)])
-            if route not in _CONTROL_ROUTES:
-                body = self._check_event(request, body, is_queued=route == _QUEUE_ROUTE)
-            await self._app(request.scope, _replay(BytesIO(body), request).__anext__, send)
+            if route in _CONTROL_ROUTES:
+                await self._app(request.scope, _replay(BytesIO(body), request).__anext__, send)
+            else:
+                await self._forward_event(request, body, send, is_queued=route == _QUEUE_ROUTE)
         else:
             raise RequestError("The web UI does not offer this route.")
 
-    def _check_event(self, request: Request, body: bytes, is_queued: bool) -> bytes:
-        """Validate an event, and return a body that contains only the validated inputs."""
+    async def _forward_event(
+        self, request: Request, body: bytes, send: Send, is_queued: bool
+    ) -> None:
+        """Validate an event, and pass on only its validated inputs."""
         try:
             event = json.loads(body)
             components = request.app.get_blocks().fns[event["fn_index"]].inputs
@@ -109,18 +128,37 @@ class RequestGuard:
         if is_queued:
             self._refusals.pop(session, None)
         request.scope[_REFUSAL_KEY] = self._refusals.get(session, "")
+        request.scope[_STREAM_KEY] = any(tab == session for _, tab in self._streams)
         try:
             if is_queued:
                 self._check_free_connection(request, session)
-            event["data"] = [self._check_input(component, value) for component, value in inputs]
+            event["data"] = [self._check_input(request, *pair) for pair in inputs]
         except RequestError as error:
             if is_queued:
-                self._refusals[session] = str(error)
-                if len(self._refusals) > MAX_VISITORS:
-                    del self._refusals[next(iter(self._refusals))]
+                self._record_refusal(session, str(error))
             raise
         event["batched"] = False
-        return json.dumps(event).encode()
+        start, content = await self._call(
+            request, _replay(BytesIO(json.dumps(event).encode()), request)
+        )
+        if is_queued and start["status"] == 503:
+            self._record_refusal(session, _QUEUE_FULL)
+        await _send_without_folder(request, start, content, send)
+
+    def _record_refusal(self, session: str, reason: str) -> None:
+        self._refusals[session] = reason
+        if len(self._refusals) > MAX_VISITORS:
+            del self._refusals[next(iter(self._refusals))]
+
+    async def _call(self, request: Request, body: AsyncIterator[Message]) -> tuple[Message, bytes]:
+        """Pass a request to Gradio, and return the first message and the body of its response."""
+        response: list[Message] = []
+
+        async def collect(message: Message) -> None:
+            response.append(message)
+
+        await self._app(request.scope, body.__anext__, collect)
+        return response[0], b"".join(message["body"] for message in response[1:])
 
     async def _forward_stream(self, request: Request, send: Send) -> None:
         stream = (request.cookies.get(_BROWSER_COOKIE), request.query_params.get("session_hash"))
@@ -140,12 +178,13 @@ class RequestGuard:
                 "finish, or stop it."
             )
 
-    def _check_input(self, component: Any, value: Any) -> Any:
+    def _check_input(self, request: Request, component: Any, value: Any) -> Any:
         """Validate the value of one component, and return the value that Gradio may see."""
         if isinstance(component, gr.Image) and value is not None:
             if not component.visible:
                 raise RequestError(NO_IMAGE_INPUT)
-            path = self._uploads.use(value.get("path") if isinstance(value, dict) else None)
+            name = value.get("path") if isinstance(value, dict) else None
+            path = self._uploads.use(f"{_get_folder_prefix(request)}{name}")
             return {"path": path, "meta": {"_type": "gradio.FileData"}}  # drops any data URL
         name = component.label or "A hidden field"
         if isinstance(value, dict | list):
@@ -159,19 +198,28 @@ class RequestGuard:
         if not any(isinstance(block, gr.Image) and block.visible for block in components):
             raise RequestError(NO_IMAGE_INPUT)
         _check_length("The upload ID", request.query_params.get("upload_id", ""), MAX_KEY_CHARS)
-        response: list[Message] = []
-
-        async def collect(message: Message) -> None:
-            response.append(message)
-
         with TemporaryFile() as body:
-            await self._app(request.scope, _receive_upload(request, body).__anext__, collect)
+            start, content = await self._call(request, _receive_upload(request, body))
             size = body.tell()
-        if response[0]["status"] == 200:
-            for path in json.loads(b"".join(message["body"] for message in response[1:])):
+        if start["status"] == 200:
+            for path in json.loads(content):
                 self._uploads.add(path, size)
-        for message in response:
-            await send(message)
+        await _send_without_folder(request, start, content, send)
+
+
+def _get_folder_prefix(request: Request) -> str:
+    return f"{Path(request.app.uploaded_file_dir)}{os.sep}"
+
+
+async def _send_without_folder(request: Request, start: Message, body: bytes, send: Send) -> None:
+    """Send a JSON response in which the paths and URLs of files are relative to their folder."""
+    prefix = _get_folder_prefix(request)
+    for text in (prefix, quote(prefix)):
+        for ensure_ascii in (True, False):
+            body = body.replace(json.dumps(text, ensure_ascii=ensure_ascii)[1:-1].encode(), b"")
+    MutableHeaders(scope=start)["content-length"] = str(len(body))
+    await send(start)
+    await send({"type": "http.response.body", "body": body})
 
 
 def _check_length(name: str, text: str, limit: int) -> None:

@@ -12,7 +12,7 @@ from demo_t2v.core.messages import escape_control_characters, truncate_text
 from demo_t2v.web.request import MAX_QUOTED_CHARS, MOTION_TABS, GenerationRequest
 
 HISTORY_LENGTH: Final = 24
-"""Number of results kept per visitor. Older results are deleted."""
+"""Number of results kept per visitor. Older results lose their temporary files."""
 
 
 @dataclass(frozen=True)
@@ -25,7 +25,7 @@ class VideoFiles:
 
 @dataclass(frozen=True)
 class GenerationResult:
-    """The output of a request, stored in its own `folder`."""
+    """The output of a request, stored in its own temporary `folder`."""
 
     request: GenerationRequest
     folder: Path
@@ -35,19 +35,26 @@ class GenerationResult:
     command: str
     """Shell commands that reproduce the videos."""
     seconds: float
+    save_problem: str = ""
+    """Why the videos could not be saved to `request.out`, if saving failed."""
+
+    @property
+    def files(self) -> list[Path]:
+        """The temporary files that the page shows or offers for download."""
+        files = [file for video in self.videos for file in (video.mp4, video.gif)]
+        return [file for file in (*files, self.picture) if file is not None]
 
     @property
     def files_exist(self) -> bool:
         """True if all files still exist. The server deletes files after one day."""
-        files = [file for video in self.videos for file in (video.mp4, video.gif)]
-        return all(file.exists() for file in [*files, self.picture] if file is not None)
+        return all(file.exists() for file in self.files)
 
     @property
     def caption(self) -> str:
         """A one-line summary of the prompt and the main settings."""
         request, steps = self.request, self.request.options["num_inference_steps"]
         prompt = truncate_text(request.prompt, MAX_QUOTED_CHARS)
-        parts = [prompt, f"seed {request.seed}", f"{steps} steps"]
+        parts = [prompt, f"seed {request.seed}", f"{steps} step{'s' * (steps != 1)}"]
         if request.model:
             parts.insert(1, request.model)
         if request.tab == "compare":
@@ -57,7 +64,7 @@ class GenerationResult:
         if request.tab in (*MOTION_TABS, "grid"):
             parts += [f"“{request.motion_prompt}”"] if request.motion_prompt else []
             parts += [
-                f"{get_label(name).lower()} {value:g}"
+                f"{get_label(name).lower()} {str(value).removesuffix('.0')}"
                 for name, value in request.changed_motion_controls.items()
             ]
         return escape_control_characters(" · ".join(parts).replace("\n", " / "))
@@ -87,6 +94,6 @@ class History:
         for result in self.results:
             shutil.rmtree(result.folder, ignore_errors=True)
 
-    def list_gallery_items(self) -> list[tuple[str, str]]:
-        """Return a (GIF path, caption) pair for the last video of each result."""
-        return [(str(result.videos[-1].gif), result.caption) for result in self.results]
+    def find(self, name: object) -> GenerationResult | None:
+        """Return the result whose folder has this name, if it is still in the history."""
+        return next((result for result in self.results if result.folder.name == name), None)

@@ -3,15 +3,13 @@
 from __future__ import annotations
 
 import base64
-from collections.abc import Mapping, Sequence
-from pathlib import Path
+from collections.abc import Sequence
 from typing import Any, Final
 
 import gradio as gr
 
 from demo_t2v.conditioning.grammar import get_grammar
 from demo_t2v.config import InferenceConfig
-from demo_t2v.config.inference import PRESETS, get_inference_options, get_label
 from demo_t2v.core.file_names import get_public_name
 from demo_t2v.core.limits import MAX_FIELD_CHARS, MAX_KEY_CHARS
 from demo_t2v.core.messages import escape_html
@@ -20,14 +18,14 @@ from demo_t2v.web.examples import (
     COMPARE_NOTES,
     MODEL_NOTES,
     Example,
+    ShownExample,
     get_built_in_name,
     get_example_grid,
     get_example_prompts,
     get_example_videos,
 )
-from demo_t2v.web.fields import ChoiceField, ImageField, IntervalField, NumberField
-from demo_t2v.web.form import SAMPLING_FIELDS, FormSpec
-from demo_t2v.web.history import HISTORY_LENGTH, VideoFiles
+from demo_t2v.web.field_components import create_field, describe_fields
+from demo_t2v.web.form import FormSpec
 from demo_t2v.web.motion_suggestions import MAX_SUGGESTIONS
 from demo_t2v.web.request import (
     ADVANCED_FIELDS,
@@ -35,18 +33,13 @@ from demo_t2v.web.request import (
     MAX_GRID_SIZE,
     TABS,
     Tab,
-    get_option_key,
 )
 from demo_t2v.web.results_panel import LIVE_REGION, ResultsPanel
 from demo_t2v.web.routing import AUTO
-from demo_t2v.web.timeline_editor import TimelineEditor
+from demo_t2v.web.saving import SavePolicy
+from demo_t2v.web.session import GenerationSession
+from demo_t2v.web.timeline_editor import create_timeline_check, create_timeline_rows
 
-_HELP: Final = {
-    **dict.fromkeys(("width", "height"), "Models work best at their training size, the default."),
-    "speed": "Multiple of the motion's normal speed.",
-    "flow_shift": "Higher values spend more steps at high noise. 0 uses the model's default.",
-}
-"""Help texts that the form shows for certain options instead of their CLI help."""
 _INTRODUCTION: Final = (
     "DEMO is a text-to-video diffusion method that encodes and conditions on content and motion "
     'separately (<a href="https://arxiv.org/abs/2410.24219" target="_blank" rel="noopener">paper'
@@ -64,7 +57,7 @@ _DEFAULT_COMPARE_NOTE: Final = (
 )
 _DECOMPOSE_TEXT: Final = (
     "The prompt sets what you see, and the motion prompt sets how it moves. Type a motion prompt, "
-    "add motions to build a timeline, or click an example:"
+    "or add motions to build a timeline."
 )
 _GRID_TEXT: Final = (
     "Combines every content prompt (columns) with every motion prompt or timeline (rows). All "
@@ -73,35 +66,36 @@ _GRID_TEXT: Final = (
 _ATTENTION_TEXT: Final = (
     "Shows where the motion branch attends to the motion prompt's end-of-text token, which "
     "summarizes that prompt. Each row is one denoising step, and brighter means more attention. "
-    "The sliders of the Motion control tab apply here too."
+    "The settings of the Motion control tab apply here too."
 )
+_SELECT_ENTRY: Final = """element.addEventListener('click', ({ target }) => {
+    const entry = target.closest('[data-result]');
+    if (entry) trigger('select', { result: entry.dataset.result });
+});"""
 
 
 class PageLayout:
     """Creates the components of the web UI. Instantiate it inside `gr.Blocks`.
 
-    `config` and `limits` describe the initially selected model. `selectable` maps the names in the
-    model selector to their configs.
+    Text that arrives while the user types appears below the submit buttons, so that a button does
+    not move during a click.
     """
 
-    def __init__(
-        self,
-        config: InferenceConfig,
-        limits: FormSpec,
-        folder: Path,
-        selectable: Mapping[str, InferenceConfig] | None = None,
-    ) -> None:
+    def __init__(self, session: GenerationSession, saving: SavePolicy) -> None:
+        config, limits = session.config, session.limits
+        selectable = {name: model.config for name, model in session.selectable.items()}
         # The browser tab stores the visitor key, and the tab that was open before a reload.
         self.visitor = gr.Textbox(visible=False, max_length=MAX_KEY_CHARS)
         self.opened_tab = gr.Textbox(visible=False, max_length=MAX_KEY_CHARS)
-        self.poll_timer = gr.Timer(1, active=False)  # polls a running generation after a reload
-        self.example_videos: list[tuple[Example, gr.HTML]] = []
-        self.example_prompts: list[tuple[str, gr.Button]] = []
+        self.ticket = gr.Textbox(visible=False, max_length=MAX_KEY_CHARS)
+        self.fields: dict[str, Any] = dict.fromkeys(limits.fields)
+        """The component of each field, in the order of `FormSpec.fields`."""
+        self.example_videos: dict[str | None, tuple[Example, gr.HTML]] = {}
+        self.example_prompts: list[gr.Button] = []
         self.example_panels: dict[str, gr.Column] = {}
-        examples = get_example_videos(config)
-        first = examples[0] if examples else None
-        if first:  # Gradio would serve another copy, which `copy_to` could not restore
-            gr.set_static_paths([first.copy_to(folder)])
+        self._limits = limits
+        self._labels = describe_fields(session, AUTO if selectable else None)
+        first = next(iter(get_example_videos(config)), None)
         gr.HTML(
             f"<h1>DEMO: text to video</h1><p>{_INTRODUCTION}</p>", elem_id="head", padding=False
         )
@@ -118,56 +112,65 @@ class PageLayout:
                 self.model_note = gr.HTML(note, elem_id="model-note", padding=False)
                 placeholder = get_example_prompts(config)[0]
                 self.prompt, self.motion_prompt = _create_prompt_boxes(placeholder, first)
-                self.image = _create_field("image", limits)
+                self._add_fields("image")
+                history = self._create_tabs(limits, config)
                 self.hint = gr.HTML(elem_id="hint", padding=False, js_on_load=LIVE_REGION)
                 self.suggestion_button = gr.Button(
                     "Use suggested prompt", size="sm", visible=False, elem_id="nearest"
                 )
-                self._create_tabs(limits, config)
-                self.preset = _create_preset_selector(limits)
-                self.settings, self.last_seed = _create_settings(limits, self.image)
+                self._create_settings()
+            buttons = [*self.submit_buttons.values(), *self.motion_buttons]
             with gr.Column(elem_id="result", min_width=0):
-                command = first.to_request(limits).format_command(config) if first else ""
-                self.results = ResultsPanel(
-                    VideoFiles(first.copy_to(folder)) if first else None, command
-                )
+                shown = None
+                if first:
+                    shown = ShownExample(first, first.to_request(limits).format_command(config))
+                self.results = ResultsPanel(session.folder, shown, buttons, history, saving)
             with gr.Column(elem_id="examples", min_width=0):
                 for name, model_config in (selectable or {config.model: config}).items():
                     with gr.Column(visible=model_config == config, min_width=0) as panel:
                         self._add_examples(model_config)
                     self.example_panels[name] = panel
-        self.results.start_buttons += [*self.submit_buttons.values(), *self.motion_buttons]
-        self.results.start_buttons += [button for _, button in self.example_prompts]
+        self.results.start_buttons = [*buttons, *self.example_prompts]
 
     @property
-    def inputs(self) -> list[gr.blocks.Block]:
-        """The form components, in the order of `FormSpec.to_form_values`."""
-        return [self.prompt, self.motion_prompt, *self.settings.values(), *self.handles.values()]
+    def settings(self) -> list[Any]:
+        """The components of all fields except the input image."""
+        return [component for name, component in self.fields.items() if name != "image"]
 
-    @property
-    def sampling_inputs(self) -> list[Any]:
-        """The components that a preset controls, in the order of `SAMPLING_FIELDS`."""
-        return [self.settings[name] for name in SAMPLING_FIELDS]
+    def _add_fields(self, *names: str) -> None:
+        for name in names:
+            self.fields[name] = create_field(name, self._limits, self._labels.get(name, {}))
 
-    @property
-    def grid_inputs(self) -> list[gr.blocks.Block]:
-        """The form components of the Grid tab, in the order of `FormSpec.to_form_values`."""
-        return [*self.grid_prompts, *self.inputs[2:]]
+    def _create_settings(self) -> None:
+        """Create the settings that all tabs share."""
+        self._add_fields("preset")
+        with gr.Row():
+            self._add_fields("seed")
+            self.random_seed, self.last_seed = (
+                gr.Button(text, size="sm", min_width=70, scale=1, elem_classes="seed")
+                for text in ("Random seed", "Last seed")
+            )
+        with gr.Accordion("Settings", open=False), gr.Row(elem_classes="fields"):
+            self._add_fields(*(name for name in BASIC_FIELDS if name != "seed"))
+        with gr.Accordion("Advanced settings", open=False), gr.Row(elem_classes="fields"):
+            self._add_fields(*(name for name in ADVANCED_FIELDS if name != "image"))
+        self.reset = gr.Button("Reset settings", size="sm", elem_id="reset")
 
     def _add_examples(self, config: InferenceConfig) -> None:
         """Create the example videos, example prompts and vocabulary list for one model."""
         name = get_built_in_name(config.model)
         if examples := get_example_videos(config):
             gr.HTML(f"<h2>Examples generated by {name}</h2>", padding=False)
-            self.example_videos += _create_example_videos(examples, len(self.example_videos))
+            pairs = _create_example_videos(examples, len(self.example_videos))
+            self.example_videos |= {pair[1].elem_id: pair for pair in pairs}
         else:
             gr.HTML("<h2>Example prompts</h2>", padding=False)
             self.example_prompts += _create_example_prompts(get_example_prompts(config))
         if name:
             _create_vocabulary_list(name)
 
-    def _create_tabs(self, limits: FormSpec, config: InferenceConfig) -> None:
-        """Create the tabs with their controls and submit buttons."""
+    def _create_tabs(self, limits: FormSpec, config: InferenceConfig) -> gr.HTML:
+        """Create the tabs with their controls and submit buttons, and return the history."""
         self.submit_buttons: dict[Tab, gr.Button] = {}
         available = {tab: tab in limits.tabs for tab in TABS}
         with gr.Tabs(selected="generate") as self.tabs:
@@ -186,18 +189,17 @@ class PageLayout:
                 visible=available["decompose"],
             ) as decompose:
                 gr.Markdown(_DECOMPOSE_TEXT)
+                create_timeline_rows()
+                self.submit_buttons["decompose"] = _create_submit_button(
+                    "Generate with this motion"
+                )
                 with gr.Row(elem_classes="example-prompts", elem_id="motions"):
                     self.motion_buttons = [
                         gr.Button("", size="sm", visible=False) for _ in range(MAX_SUGGESTIONS)
                     ]
-                self.timeline = TimelineEditor()
-                self.submit_buttons["decompose"] = _create_submit_button(
-                    "Generate with this motion"
-                )
-                with gr.Row():
-                    self.handles = {
-                        name: _create_field(name, limits) for name in limits.motion_control_names
-                    }
+                self.timeline_check = create_timeline_check(limits)
+                with gr.Row(elem_classes="fields"):
+                    self._add_fields(*limits.motion_control_names)
             with gr.Tab("Grid", id="grid", elem_id="grid", visible=available["grid"]) as grid:
                 gr.Markdown(_GRID_TEXT)
                 with gr.Row():
@@ -220,9 +222,10 @@ class PageLayout:
             ) as attention:
                 gr.Markdown(_ATTENTION_TEXT)
                 self.submit_buttons["attention"] = _create_submit_button("Show attention maps")
-            with gr.Tab("History", id="history", elem_id="history") as self.history_tab:
-                self.gallery = _create_gallery()
-        self.tab_items = [generate, compare, decompose, grid, attention, self.history_tab]
+            with gr.Tab("History", id="history", elem_id="history") as results:
+                history = gr.HTML(elem_classes="history", js_on_load=_SELECT_ENTRY)
+        self.tab_items = [generate, compare, decompose, grid, attention, results]
+        return history
 
 
 def render_model_note(config: InferenceConfig, selection: str | None) -> str:
@@ -271,75 +274,6 @@ def _create_submit_button(text: str) -> gr.Button:
     return gr.Button(text, variant="primary", elem_classes="start")
 
 
-def _create_preset_selector(limits: FormSpec) -> gr.Radio:
-    """Create the preset selector and preselect the preset that matches the initial settings."""
-    _, option = get_inference_options()["preset"]
-    fields = limits.fields
-    return gr.Radio(
-        [(name.capitalize(), name) for name in PRESETS],
-        value=limits.find_preset(
-            *(fields[name].to_form_value(fields[name].start) for name in SAMPLING_FIELDS)
-        ),
-        label=get_label("preset"),
-        info=option.help,
-        visible=bool(limits.presets),
-    )
-
-
-def _create_settings(limits: FormSpec, image: gr.Image) -> tuple[dict[str, Any], gr.Button]:
-    """Create the settings controls that all tabs share.
-
-    Returns the components, keyed by option name, and the "Last seed" button.
-    """
-    seeds = limits.fields["seed"]
-    with gr.Row():
-        seed = gr.Number(
-            label="Seed",
-            placeholder="Random",
-            value=seeds.to_form_value(seeds.start),
-            precision=0,
-            min_width=100,
-            scale=3,
-        )
-        buttons = [
-            gr.Button(text, size="sm", min_width=70, scale=1, elem_classes="seed")
-            for text in ("Random seed", "Last seed")
-        ]
-    buttons[0].click(None, None, seed, js="() => null")
-    with gr.Accordion("Settings", open=False):
-        settings = {name: _create_field(name, limits) for name in BASIC_FIELDS if name != "seed"}
-    with gr.Accordion("Advanced settings", open=False):
-        advanced = {
-            name: _create_field(name, limits) for name in ADVANCED_FIELDS if name != "image"
-        }
-    return {"seed": seed, **settings, "image": image, **advanced}, buttons[1]
-
-
-def _create_field(name: str, limits: FormSpec) -> Any:
-    """Create the component for an option, using the label and help from the config schema."""
-    field, key = limits.fields[name], get_option_key(name)
-    _, option = get_inference_options()[key]
-    kwargs: dict[str, Any] = {
-        "value": field.to_form_value(field.start),
-        "label": get_label(key),
-        "info": _HELP.get(key, option.help),
-        "min_width": 220,
-        "visible": name not in limits.hidden,
-    }
-    match field:
-        case NumberField(low, high, step=step):
-            # Gradio's reset button would restore the first value shown, not the model's default.
-            return gr.Slider(low, high, step=step, buttons=[], **kwargs)
-        case ImageField():
-            del kwargs["info"]
-            sources: Any = ["upload", "clipboard"]  # no webcam
-            return gr.Image(type="filepath", image_mode=None, sources=sources, height=200, **kwargs)
-        case ChoiceField():
-            return gr.Dropdown(list(field.choices), **kwargs)
-        case IntervalField():
-            return gr.Textbox(max_lines=1, placeholder="0.3-1", max_length=20, **kwargs)
-
-
 def _create_example_videos(
     examples: Sequence[Example], first_number: int
 ) -> list[tuple[Example, gr.HTML]]:
@@ -359,10 +293,10 @@ def _render_example(example: Example) -> str:
     )
 
 
-def _create_example_prompts(prompts: Sequence[str]) -> list[tuple[str, gr.Button]]:
+def _create_example_prompts(prompts: Sequence[str]) -> list[gr.Button]:
     """Create a button for each example prompt."""
     with gr.Row(elem_classes="example-prompts"):
-        return [(text, gr.Button(text, size="sm")) for text in prompts]
+        return [gr.Button(text, size="sm") for text in prompts]
 
 
 def _create_vocabulary_list(model: str) -> None:
@@ -370,21 +304,3 @@ def _create_vocabulary_list(model: str) -> None:
     lines = get_grammar(model).describe()
     with gr.Accordion("Vocabulary of this model", open=False):
         gr.Markdown("\n\n".join(line.replace("  ", "- ") for line in lines))
-
-
-def _create_gallery() -> gr.Gallery:
-    """Create the gallery of the History tab."""
-    gr.Markdown(
-        f"Your last {HISTORY_LENGTH} results are kept for up to a day, until you close this "
-        "page. Only you can see them. Select one to load its videos and settings."
-    )
-    return gr.Gallery(
-        show_label=False,
-        columns=3,
-        height="auto",
-        object_fit="contain",
-        elem_classes="history",
-        allow_preview=False,
-        interactive=False,
-        buttons=[],
-    )

@@ -1,5 +1,5 @@
 // Keeps the visitor key, the open tab and the form in sessionStorage, because Gradio reloads the page
-// after a lost connection. A fresh navigation clears the stored values, because the user may have changed.
+// after a lost connection.
 (() => {
   let tab = {};
   try {
@@ -7,7 +7,6 @@
   } catch { /* storage is disabled */ }
   const type = performance.getEntriesByType("navigation")[0]?.type;
   const forget = () => ["visitor", "panel", "form"].forEach((name) => delete tab[name]);
-  if (type === "navigate") forget();
   let model, ids, form; // set once the page uses its key
   // A duplicated tab needs its own key. Unlike a restored tab, it has an original that can answer.
   try {
@@ -24,7 +23,7 @@
     const panels = [...document.querySelectorAll("[role=tabpanel]")];
     tab.panel = panels.find((panel) => panel.offsetParent)?.id ?? "";
     // Gradio reports no changes while disconnected, so read the text boxes directly.
-    const texts = ids.map((id) => id && document.querySelector(`#${id} textarea`)?.value);
+    const texts = ids.map((id) => id && document.querySelector(`#${id} :is(textarea, input[type=text])`)?.value);
     tab.form = JSON.stringify([model, form.map((value, i) => texts[i] ?? value)]);
   });
   window.keepForm = (...values) => {
@@ -41,9 +40,9 @@
     });
     return [];
   };
-  // Returns the visitor key, the open tab and the form values. A first visit sets only the seed.
-  window.keptPage = (pageModel, pageIds, seed) => {
-    [model, ids] = [pageModel, pageIds];
+  // Returns the visitor key, the open tab and the form values.
+  window.keptPage = (pageModel, pageIds) => {
+    [model, ids] = [`${pageModel} ${pageIds}`, pageIds];
     document.querySelector("#result").toggleAttribute("data-earlier", true);
     // Gradio's pop-up warnings bring their own live region, which screen readers can miss.
     document.querySelector(".toast-wrap")?.setAttribute("aria-live", "polite");
@@ -51,7 +50,7 @@
     tab.visitor ??= crypto.getRandomValues(new Uint32Array(4)).join("-");
     const [savedModel, saved] = JSON.parse(tab.form ?? "[]");
     const unchanged = { __type__: "update" };
-    form = savedModel === model ? saved : ids.map((_, i) => (i ? unchanged : seed));
+    form = savedModel === model ? saved : ids.map(() => unchanged);
     return [tab.visitor, panel, ...form];
   };
 })();
@@ -74,6 +73,37 @@ window.showResult = (isEarlier) => {
   const { top } = result.getBoundingClientRect();
   const { bottom } = result.querySelector(".stage").getBoundingClientRect();
   if (top < 0 || bottom > innerHeight) result.scrollIntoView();
+};
+
+// Playback competes with generation for the CPU, so all videos pause while a request runs.
+window.awaitResult = () => {
+  showResult(true);
+  for (const video of document.querySelectorAll("video")) {
+    if (!video.paused) video.dataset.resume = "";
+    video.pause();
+  }
+};
+
+// Called after each change of the status. Replies can overtake each other, so an outdated one asks
+// the server for the current state.
+(() => {
+  let latest = 0;
+  window.onStatus = (element, refresh) => {
+    const { revision, busy } = element.querySelector("[data-revision]").dataset;
+    if (Number(revision) < latest) refresh();
+    latest = Number(revision);
+    if (busy !== undefined) return;
+    for (const video of document.querySelectorAll("video[data-resume]")) {
+      delete video.dataset.resume;
+      video.play().catch(() => {});
+    }
+  };
+})();
+
+// Submits the open tab. History has no button of its own, so it generates the prompt above it.
+window.submitTab = () => {
+  const buttons = [...document.querySelectorAll("button.start")];
+  (buttons.find((button) => button.offsetParent) ?? buttons[0]).click();
 };
 
 // Plays results inline instead of full screen on phones. Browsers allow autoplay only when muted.

@@ -7,24 +7,26 @@ from that request reproduces the video.
 
 from __future__ import annotations
 
+import re
 from collections.abc import Mapping, Sequence
 from dataclasses import replace
 from itertools import product
-from typing import Final
+from typing import Any, Final
 
+from demo_t2v.conditioning.prompt_parser import parse_prompt
 from demo_t2v.config import InferenceConfig
 from demo_t2v.core.messages import quote_value, truncate_text
 from demo_t2v.inference.default_model import (
+    FALLBACK_MODEL,
     OTHER_MODELS_HINT,
     ModelChoice,
     choose_common_model,
-    route_prompt,
     substitute_prompt,
 )
 from demo_t2v.web.examples import MODEL_NOTES
 from demo_t2v.web.fields import RequestError
 from demo_t2v.web.form import FormSpec
-from demo_t2v.web.request import MAX_QUOTED_CHARS, GenerationRequest
+from demo_t2v.web.request import MAX_QUOTED_CHARS, GenerationRequest, Tab
 from demo_t2v.weights.model_folder import DEFAULT_MODEL
 
 AUTO: Final = "auto"
@@ -33,67 +35,73 @@ SELECTABLE_MODELS: Final = tuple(MODEL_NOTES)
 _CHARACTER_LIST: Final = "in “Vocabulary of this model”, below the examples"
 
 
-def route_request(
-    request: GenerationRequest, selection: str, limits: Mapping[str, FormSpec]
+def route_form(
+    limits: Mapping[str, FormSpec],
+    selection: str,
+    tab: Tab,
+    prompt: str,
+    motion_prompt: str,
+    *values: Any,
 ) -> GenerationRequest:
-    """Resolve the selected model and replace unknown subjects and actions with known ones.
+    """Choose the model, read the form for it, and replace unknown subjects and actions.
 
     Args:
-        request: The request as submitted.
+        limits: The form of each selectable model.
         selection: `AUTO` or one of `SELECTABLE_MODELS`.
-        limits: The form limits of each selectable model.
+        tab: The tab from which the form was submitted.
+        prompt: The prompt, or the content prompts of a grid.
+        motion_prompt: The motion prompt, or the motion prompts of a grid.
+        *values: The values of the fields.
 
     Returns:
-        The adapted request, whose `notes` explain each change to the user.
+        The request, whose `notes` explain each change to the user.
 
     Raises:
-        RequestError: If a setting is invalid for the automatically chosen model.
+        RequestError: If a value is invalid for the chosen model.
     """
-    submitted = replace(request, model=selection)
+    shown = limits.get(selection, limits[DEFAULT_MODEL])
+    form = (tab, prompt, motion_prompt, *shown.unset_hidden(values))
+    model = ModelChoice(selection)
+    if selection == AUTO:
+        model = _choose_model(get_auto_form(limits).read_form(*form))
+    try:
+        request = limits[model.name].read_form(*form)
+    except RequestError as error:
+        if selection != AUTO:
+            raise
+        raise RequestError(f"Auto uses the {model.name} model for this prompt. {error}") from None
     config = request.to_config(InferenceConfig(), 1.0)
-    selected = None if selection == AUTO else ModelChoice(selection)
-    if request.tab == "grid":
-        model = selected or _choose_grid_model(request, config)
-        prompt, motion, changes = _substitute_grid(request, model.name, config)
+    if tab == "grid":
+        prompt, motion_prompt, changes = _substitute_grid(request, model.name, config)
     else:
-        model, new = route_prompt(request.prompt, request.motion_prompt or None, config, selected)
-        prompt, motion = new.prompt, new.motion or ""
+        new = substitute_prompt(model.name, request.prompt, request.motion_prompt or None, config)
+        prompt, motion_prompt = new.prompt, new.motion or ""
         changes = [new.describe("Generated", _CHARACTER_LIST)]  # notes appear with the result
     if any(changes):
         changes = [*changes, OTHER_MODELS_HINT]
-    if selected is None and model.name != DEFAULT_MODEL:
-        try:
-            request = _transfer_settings(request, limits[DEFAULT_MODEL], limits[model.name])
-        except RequestError as error:
-            raise RequestError(
-                f"This prompt requires the {model.name} model, which does not support the current "
-                f"settings. {error}"
-            ) from None
     return replace(
         request,
         prompt=prompt,
-        motion_prompt=motion,
+        motion_prompt=motion_prompt,
         model=model.name,
-        notes=tuple(dict.fromkeys(filter(None, [*submitted.notes, model.reason, *changes]))),
-        submitted=submitted,
+        notes=tuple(dict.fromkeys(filter(None, [*request.notes, model.reason, *changes]))),
+        form=request.form and replace(request.form, selection=selection),
     )
 
 
-def _choose_grid_model(request: GenerationRequest, config: InferenceConfig) -> ModelChoice:
-    """Choose one model for a whole grid, so that one command with `--model` reproduces it."""
-    motions = request.motion_prompt.splitlines()
-    prompts = request.prompt.splitlines()
-    return choose_common_model(product(prompts, motions), config)
+def get_auto_form(limits: Mapping[str, FormSpec]) -> FormSpec:
+    """Return the default model's form with the speeds of the model that `AUTO` can switch to."""
+    default = limits[DEFAULT_MODEL]
+    return replace(
+        default, fields={**default.fields, "speed": limits[FALLBACK_MODEL].fields["speed"]}
+    )
 
 
-def _transfer_settings(
-    request: GenerationRequest, source: FormSpec, target: FormSpec
-) -> GenerationRequest:
-    """Switch every setting that the user left unchanged to the target model's default."""
-    prompt, motion_prompt, *submitted = source.to_form_values(request)
-    rows = zip(submitted, source.get_initial_values(), target.get_initial_values(), strict=True)
-    values = [new if value == old else value for value, old, new in rows]
-    return target.read_form(request.tab, prompt, motion_prompt, *values, notify=lambda _: None)
+def _choose_model(request: GenerationRequest) -> ModelChoice:
+    """Choose one model for all videos, so that one command with `--model` reproduces a grid."""
+    motions = request.motion_prompt.splitlines() if request.grid else [request.motion_prompt]
+    pairs = product(request.prompt.splitlines(), [motion or None for motion in motions])
+    return choose_common_model(pairs, request.to_config(InferenceConfig(), 1.0))
 
 
 def _substitute_grid(
@@ -109,11 +117,17 @@ def _substitute_grid(
         ]
         # A row uses one motion for all columns, so keep the motion if any subject can perform it.
         row = motion if motion in substitutes else substitutes[0] or motion
-        rows.append(row)
+        # A substitute names the first column's character, but the row labels every column.
+        subject = parse_prompt(columns[0]).subject
+        is_shared = row != motion and len(columns) > 1
+        rows.append(
+            re.sub(rf"\ban? {subject.concept}\b", "it", row) if is_shared and subject else row
+        )
         notes += [
-            f"{model} was not trained on {quote_value(column)} with the motion {quote_value(row)}."
+            f"{model} was not trained on {quote_value(column)} with the motion "
+            f"{quote_value(rows[-1])}."
             for column, nearest in zip(columns, substitutes, strict=True)
-            if nearest != row
+            if _parse_actions(nearest or "") != _parse_actions(row)
         ]
     replacements = [
         f"{model} does not know {quote_value(truncate_text(typed, MAX_QUOTED_CHARS))}, "
@@ -122,3 +136,8 @@ def _substitute_grid(
         if typed != used
     ]
     return "\n".join(columns), "\n".join(rows), [*replacements, *notes]
+
+
+def _parse_actions(motion: str) -> list[tuple[str, str]]:
+    """Return the actions and directions of a motion prompt, whichever character it names."""
+    return [(each.action, each.direction) for each in parse_prompt(motion).motions]

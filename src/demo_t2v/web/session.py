@@ -4,31 +4,34 @@ from __future__ import annotations
 
 import logging
 import re
+import secrets
 import shutil
-import tempfile
 import threading
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager
-from dataclasses import dataclass, field, replace
+from dataclasses import replace
 from pathlib import Path
 from queue import Empty, SimpleQueue
 from typing import Any, Final
 
 import gradio as gr
 
-from demo_t2v.conditioning.vocabulary import Vocabulary
-from demo_t2v.config import InferenceConfig
 from demo_t2v.core.devices import as_device_error, free_memory
-from demo_t2v.core.errors import ConfigError, UserError, is_out_of_memory, summarize_error
+from demo_t2v.core.errors import (
+    ConfigError,
+    SpeedError,
+    UserError,
+    is_out_of_memory,
+    summarize_error,
+)
 from demo_t2v.inference.jobs import PrecisionOverflowError
-from demo_t2v.inference.placement import Placement
 from demo_t2v.inference.runner import CancelledError
 from demo_t2v.web.fields import RequestError
-from demo_t2v.web.form import FormSpec
 from demo_t2v.web.generation import GenerationTask, StepUpdate
 from demo_t2v.web.history import GenerationResult
-from demo_t2v.web.request import GenerationRequest
-from demo_t2v.web.routing import AUTO, route_request
+from demo_t2v.web.request import GenerationRequest, Tab
+from demo_t2v.web.routing import AUTO, route_form
+from demo_t2v.web.served_model import ServedModel
 from demo_t2v.weights.model import VideoPipeline
 from demo_t2v.weights.model_folder import DEFAULT_MODEL
 
@@ -53,7 +56,7 @@ def format_error_message(error: Exception) -> str:
 def _describe_error(error: Exception) -> str:
     if isinstance(error, gr.Error):  # raised by ZeroGPU or by `_generate_in_worker`
         return " ".join(str(error.message).split())
-    if isinstance(error, (RequestError, ConfigError, PrecisionOverflowError)):
+    if isinstance(error, (RequestError, ConfigError, SpeedError, PrecisionOverflowError)):
         return error.problem
     if isinstance(error, ArithmeticError):
         return str(error)
@@ -66,101 +69,81 @@ def _describe_error(error: Exception) -> str:
     return f"Generation failed: {(reason or summarize_error(error)).rstrip('.')}."
 
 
-@dataclass(frozen=True)
-class ServedModel:
-    """A loaded pipeline with its base config, form and default scheduler."""
-
-    pipeline: VideoPipeline
-    config: InferenceConfig
-    limits: FormSpec
-    scheduler: Any
-    placement: Placement = field(default_factory=Placement)
-
-    @classmethod
-    def from_pipeline(cls, pipeline: VideoPipeline, config: InferenceConfig) -> ServedModel:
-        """Wrap a pipeline, saving its current scheduler as the model's default scheduler."""
-        return cls(pipeline, config, FormSpec.from_pipeline(pipeline, config), pipeline.scheduler)
-
-    @property
-    def vocabulary(self) -> Vocabulary | None:
-        """The model's training vocabulary, if it has one."""
-        return getattr(self.pipeline, "vocabulary", None)
-
-
-def _share_fields(models: Mapping[str, ServedModel]) -> dict[str, ServedModel]:
-    """Give all models the same form fields, and hide the fields that a model does not support."""
-    fields = {key: item for model in models.values() for key, item in model.limits.fields.items()}
-    shared = {}
-    for name, model in models.items():
-        limits = model.limits
-        hidden = [*limits.hidden, *(fields.keys() - limits.fields.keys())]
-        limits = replace(limits, fields={**fields, **limits.fields}, hidden=hidden)
-        shared[name] = replace(model, limits=limits)
-    return shared
-
-
 class GenerationSession:
     """Serves generation requests one at a time.
 
     Args:
-        pipeline: The loaded pipeline with its default scheduler. Each request sets its own
-            scheduler and cache.
-        config: The model, device and dtype, and the initial values of the form.
+        model: The default model. Each request sets its own scheduler and cache.
         folder: An existing folder in which each result gets a subfolder.
         decorate: Wraps the generation function, as ZeroGPU's `spaces.GPU` does. If a wrapper is
             given, errors are raised as `gr.Error`.
         selectable: The models offered by the model selector, by name, including the default
-            model. If omitted, the session serves only `pipeline` and uses prompts as typed.
-        placement: The offloading strategies of `pipeline`. Every request starts with the first.
+            model. If omitted, the session serves only `model` and uses prompts as typed.
     """
 
     def __init__(
         self,
-        pipeline: VideoPipeline,
-        config: InferenceConfig,
+        model: ServedModel,
         folder: Path,
         decorate: Callable[[GenerateFunction], GenerateFunction] | None = None,
         selectable: Mapping[str, ServedModel] | None = None,
-        placement: Placement | None = None,
     ) -> None:
-        self.selectable = _share_fields(selectable or {})
-        self._default = self.selectable.get(DEFAULT_MODEL) or replace(
-            ServedModel.from_pipeline(pipeline, config),
-            placement=placement or Placement(),
-        )
-        self.config = config
+        self.selectable = dict(selectable or {})
+        self._default = self.selectable.get(DEFAULT_MODEL, model)
+        self.config = model.config
         self.limits = self._default.limits
-        self.motion_words = tuple(getattr(pipeline, "motion_words", ()))
+        self.motion_words = tuple(getattr(model.pipeline, "motion_words", ()))
         self.vocabulary = self._default.vocabulary
         self.folder = folder
         self._stranded: set[VideoPipeline] = set()  # an unfinished call leaves weights on the GPU
         self._lock = threading.Lock()
         self._closed = threading.Event()
-        self._generate_function = decorate(self._generate_in_worker) if decorate else self._generate
+        self._decorated = decorate(self._generate_in_worker) if decorate else None
 
     def get_model(self, selection: str | None) -> ServedModel:
         """Return the model for a selector entry, or the default model for `AUTO` and None."""
         return self.selectable.get(selection or "", self._default)
 
-    def route(self, request: GenerationRequest, selection: str | None) -> GenerationRequest:
-        """Apply `route_request`, or return the request unchanged if there is no selector."""
+    @property
+    def models(self) -> list[ServedModel]:
+        """All served models."""
+        return [*self.selectable.values()] or [self._default]
+
+    def read_form(self, selection: str | None, tab: Tab, *form: Any) -> GenerationRequest:
+        """Build the request for the selected model. Raises RequestError for an invalid value."""
         if not self.selectable:
-            return request
+            return self.limits.read_form(tab, *form, motion_words=self.motion_words)
         limits = {name: model.limits for name, model in self.selectable.items()}
-        return route_request(request, selection or AUTO, limits)
+        return route_form(limits, selection or AUTO, tab, *form)
 
-    def generate(self, request: GenerationRequest) -> Iterator[StepUpdate | GenerationResult]:
-        """Yield a progress update after each step, then the result.
+    def run(
+        self,
+        request: GenerationRequest,
+        on_update: Callable[[StepUpdate], None],
+        is_cancelled: Callable[[], bool],
+    ) -> GenerationResult:
+        """Generate a request's videos in the calling thread. Errors are logged and re-raised.
 
-        During a long step and while files are being written, the most recent update is yielded
-        again periodically. Closing the iterator cancels the generation within two steps and deletes
-        its files. Errors are logged and re-raised.
+        Args:
+            request: The request.
+            on_update: Called after each step.
+            is_cancelled: Polled after each step. If it returns True, the temporary files are
+                deleted.
 
         Raises:
+            CancelledError: If the request was canceled or the session was closed.
             ConfigError: If the model does not support the settings, such as the video size.
             ArithmeticError: If the computation overflows.
         """
-        return self._generate_function(request)
+        if self._decorated is None:
+            return self._run(request, on_update, is_cancelled)
+        for update in self._decorated(request):  # leaving the loop closes the generator
+            if isinstance(update, GenerationResult):
+                return update
+            if is_cancelled():
+                break
+            on_update(update)
+        raise CancelledError
 
     def close(self) -> None:
         """Cancel the current and all future generations, and wait for the running step to end."""
@@ -168,12 +151,22 @@ class GenerationSession:
         with self._lock:
             pass
 
-    def _generate(self, request: GenerationRequest) -> Iterator[StepUpdate | GenerationResult]:
-        # The pipeline reports progress through callbacks, but Gradio needs a generator. Run the
-        # pipeline in a thread and pass its updates through a queue.
+    def generate(self, request: GenerationRequest) -> Iterator[StepUpdate | GenerationResult]:
+        """Generate in a thread, and yield a progress update after each step, then the result.
+
+        ZeroGPU needs this form of `run`. During a long step and while files are being written, the
+        latest update is yielded again periodically. Closing the iterator cancels the generation.
+        """
         updates: SimpleQueue[StepUpdate | GenerationResult | Exception] = SimpleQueue()
         stop = threading.Event()
-        threading.Thread(target=self._run, args=(request, updates.put, stop), daemon=True).start()
+
+        def work() -> None:
+            try:
+                updates.put(self._run(request, updates.put, stop.is_set))
+            except Exception as error:
+                updates.put(error)
+
+        threading.Thread(target=work, daemon=True).start()
         last: StepUpdate | None = None
         try:
             while True:
@@ -197,12 +190,12 @@ class GenerationSession:
     def _generate_in_worker(
         self, request: GenerationRequest
     ) -> Iterator[StepUpdate | GenerationResult]:
-        """Run `_generate` in a ZeroGPU worker, converting errors to `gr.Error`.
+        """Run `generate` in a ZeroGPU worker, converting errors to `gr.Error`.
 
         ZeroGPU does not forward the messages of other exception types.
         """
         try:
-            yield from self._generate(request)
+            yield from self.generate(request)
         except Exception as error:
             raise gr.Error(format_error_message(error), print_exception=False) from None
 
@@ -220,13 +213,11 @@ class GenerationSession:
     def _run(
         self,
         request: GenerationRequest,
-        put: Callable[[StepUpdate | GenerationResult | Exception], None],
-        stop: threading.Event,
-    ) -> None:
-        """Run the generation and report its updates, result or error through `put`."""
-
-        def is_cancelled() -> bool:
-            return stop.is_set() or self._closed.is_set()
+        on_update: Callable[[StepUpdate], None],
+        is_cancelled: Callable[[], bool],
+    ) -> GenerationResult:
+        def should_stop() -> bool:
+            return is_cancelled() or self._closed.is_set()
 
         # A canceled generation keeps using the scheduler until its current step ends. The lock also
         # covers `free_memory`, because only one thread at a time may use an MPS device.
@@ -237,33 +228,27 @@ class GenerationSession:
                     self._use_model(model),
                     _create_result_folder(self.folder) as folder,
                 ):
-                    generation = GenerationTask(
-                        model.pipeline,
-                        model.config,
-                        request,
-                        folder,
-                        put,
-                        is_cancelled,
-                        placement=model.placement,
-                    )
-                    put(generation.run())
+                    return GenerationTask(model, request, folder, on_update, should_stop).run()
             except Exception as error:
                 if is_out_of_memory(error):
                     error.__traceback__ = None  # the traceback keeps tensors alive
                     free_memory()
-                if is_out_of_memory(error) or isinstance(error, (ConfigError, ArithmeticError)):
+                if is_out_of_memory(error) or isinstance(
+                    error, (ConfigError, SpeedError, ArithmeticError)
+                ):
                     reason = summarize_error(error)
                     _log.error("Video generation failed: %s", reason, extra={"each": True})
                 elif not isinstance(error, CancelledError):
                     _log.exception("Video generation failed.", extra={"each": True})
-                put(error)
+                raise
 
 
 @contextmanager
 def _create_result_folder(parent: Path) -> Iterator[Path]:
     """Create a subfolder of `parent`, and delete the subfolder if the `with` block fails."""
     parent.mkdir(mode=0o700, parents=True, exist_ok=True)  # systems clean up temporary folders
-    folder = Path(tempfile.mkdtemp(dir=parent))
+    folder = parent / secrets.token_hex(16)  # only the visitor learns this name
+    folder.mkdir()
     try:
         yield folder
     except BaseException:

@@ -22,7 +22,7 @@ def get_launch_options() -> dict[str, Any]:
     hosts.
     """
     folder = Path(__file__).parent
-    script = (folder / "page.js").read_text(encoding="utf-8")
+    script = "".join((folder / name).read_text("utf-8") for name in ("page.js", "timeline.js"))
     return {
         "theme": _build_theme(),
         "css_paths": [folder / "page.css"],

@@ -85,9 +85,9 @@ class UploadStore:
                 Path(oldest).unlink(missing_ok=True)
                 Path(oldest).parent.rmdir()
 
-    def use(self, path: object) -> str:
+    def use(self, path: str) -> str:
         """Mark an upload as used and return its path. Raises RequestError for any other path."""
-        if not isinstance(path, str) or path not in self._sizes or not Path(path).is_file():
+        if path not in self._sizes or not Path(path).is_file():
             raise RequestError("The image was not uploaded or has expired. Upload it again.")
         self._sizes[path] = self._sizes.pop(path)
         return path

@@ -2,130 +2,114 @@
 
 from __future__ import annotations
 
+import secrets
 import threading
 import time
-from collections.abc import Callable, Iterator
-from contextvars import copy_context
 from dataclasses import dataclass, field, replace
 from typing import Final
 
 from demo_t2v.core.limits import MAX_VISITORS
-from demo_t2v.web.fields import RequestError
+from demo_t2v.web.examples import ShownExample
 from demo_t2v.web.generation import StepUpdate
 from demo_t2v.web.history import GenerationResult, History
+from demo_t2v.web.states import BUSY_STATES, TRANSITIONS, Event, State
 
-Update = StepUpdate | GenerationResult
-_UPDATE_INTERVAL: Final = 0.5
-"""Seconds between UI updates. More frequent updates slow down the generation."""
-_DISCONNECT_TIMEOUT: Final = 60.0
-"""How long a generation keeps running after its browser tab disconnects, in seconds."""
 _VISITOR_LIFETIME: Final = 3600.0
 """Seconds after which the state of a closed browser tab is discarded."""
-_ABANDONED: Final = (
-    "The generation was canceled because this page was offline or inactive for a minute. Submit "
-    "the request again."
-)
-
-
-class BackgroundGeneration:
-    """Runs a generation in a background thread and passes its result to `keep`.
-
-    The generation is canceled if no browser tab polls it for a minute.
-    """
-
-    def __init__(
-        self,
-        generate: Callable[[], Iterator[Update]],
-        keep: Callable[[GenerationResult], object],
-    ) -> None:
-        self.last: Update | Exception | None = None
-        """The latest progress update with the newest previews, or the final result or error."""
-        self._generate, self._on_result = generate, keep
-        self._stopped = False
-        self._last_polled = time.monotonic()
-        # ZeroGPU reads the visitor's HTTP request from the Gradio event's context variables.
-        context = copy_context()
-        self._thread = threading.Thread(target=context.run, args=(self._run,), daemon=True)
-        self._thread.start()
-
-    @property
-    def is_running(self) -> bool:
-        """True while more updates can arrive."""
-        return self._thread.is_alive()
-
-    def stop(self) -> None:
-        """Cancel the generation within two steps and discard its result."""
-        self._stopped = True
-
-    def poll(self) -> Update | Exception | None:
-        """Return the latest update and reset the disconnect timeout."""
-        self._last_polled = time.monotonic()
-        return self.last
-
-    def stream_updates(self) -> Iterator[Update | Exception | None]:
-        """Yield the latest update twice per second, and once more when the generation ends."""
-        is_running = True
-        while is_running:
-            self._thread.join(_UPDATE_INTERVAL)
-            is_running = self.is_running
-            yield self.poll()
-
-    def _run(self) -> None:
-        previews: tuple[str, ...] = ()
-        try:
-            for update in self._generate():  # leaving the loop closes the generator
-                if isinstance(update, GenerationResult):
-                    if self._stopped:
-                        History((update,)).delete_files()
-                        break
-                    self._on_result(update)
-                    self.last = update
-                elif self._stopped:
-                    break
-                elif time.monotonic() - self._last_polled > _DISCONNECT_TIMEOUT:
-                    self.last = RequestError(_ABANDONED)
-                    break
-                else:
-                    previews = update.previews or previews
-                    self.last = replace(update, previews=previews)
-        except Exception as error:
-            self.last = error
-        if not isinstance(self.last, GenerationResult | Exception):
-            self.last = RequestError("Stopped.")
 
 
 @dataclass
 class Visitor:
-    """The history and the latest generation of one browser tab."""
+    """The request and the results of one browser tab. Change them only through the methods."""
 
+    state: State = State.IDLE
+    ticket: str = ""
+    """Identifies the latest request, so that late events of an earlier one are ignored."""
+    progress: StepUpdate | None = None
+    """The latest step of the running request, with the newest previews."""
+    error: str = ""
+    """Why the request failed."""
+    notice: str = ""
+    """A message that stays until the next request."""
+    shown: GenerationResult | ShownExample | None = None
+    """What the results panel shows, or None for its initial content."""
     history: History = field(default_factory=History)
-    work: BackgroundGeneration | None = None
-    waits: bool = False
-    """True while a request is waiting in the queue."""
-    seen: float = 0.0
-    """The time at which the tab last sent a request or was closed."""
-    is_stopped: bool = False
-    """True if the user has stopped the latest request."""
+    revision: int = 0
+    """Counts the changes, so that the page can recognize a reply that arrives too late."""
+    is_owner: bool = False
+    """Whether the visitor is the user who started the server."""
+    seen: float = field(default_factory=time.monotonic)
+    """The time at which the tab was last in contact or was closed."""
+    submitted: float = 0.0
+    """The time at which the latest request was submitted."""
+    lock: threading.RLock = field(default_factory=threading.RLock)
 
     @property
     def is_busy(self) -> bool:
         """True while a request is waiting or running."""
-        return self.waits or (self.work is not None and self.work.is_running)
+        return self.state in BUSY_STATES
 
-    def start(self, generate: Callable[[], Iterator[Update]]) -> BackgroundGeneration:
-        """Start a generation and add its result to the history when it finishes."""
-        self.work, self.waits = BackgroundGeneration(generate, self._add_to_history), False
-        return self.work
+    def is_running(self, ticket: str) -> bool:
+        """Return True if the request with this ticket should keep generating."""
+        return (self.state, self.ticket) == (State.RUNNING, ticket)
+
+    def submit(self, notice: str = "") -> str:
+        """Begin a request and return its ticket, or return "" if another one is unfinished."""
+        ticket, now = secrets.token_hex(8), time.monotonic()
+        changes = {"ticket": ticket, "notice": notice, "progress": None, "submitted": now}
+        return ticket if self._handle(Event.SUBMIT, None, **changes) else ""
+
+    def drop(self, reason: str) -> None:
+        """Fail a request that the queue has refused or lost."""
+        self._handle(Event.DROP, None, error=reason)
+
+    def start(self, ticket: str) -> bool:
+        """Mark a request as running, or return False if it is no longer wanted."""
+        return self._handle(Event.START, ticket)
+
+    def report(self, ticket: str, step: StepUpdate) -> None:
+        """Record the progress of a request."""
+        previews = step.previews or (self.progress.previews if self.progress else ())
+        self._handle(Event.PROGRESS, ticket, progress=replace(step, previews=previews))
+
+    def finish(self, ticket: str, result: GenerationResult) -> None:
+        """Show a result and add it to the history, or discard it if its request was stopped."""
+        with self.lock:
+            if self._handle(Event.FINISH, ticket, shown=result):
+                self.history = self.history.add(result)
+            else:
+                History((result,)).delete_files()
+
+    def fail(self, ticket: str, reason: str) -> None:
+        """Fail a running request."""
+        self._handle(Event.FAIL, ticket, error=reason)
 
     def stop(self) -> None:
-        """Cancel and discard the current generation."""
-        if self.work:
-            self.work.stop()
-        self.work, self.waits = None, False
-        self.is_stopped = True
+        """Cancel the request. A running generation ends within two steps."""
+        self._handle(Event.STOP, None)
 
-    def _add_to_history(self, result: GenerationResult) -> None:
-        self.history = self.history.add(result)
+    def show(self, shown: GenerationResult | ShownExample) -> None:
+        """Show an earlier result or an example. An unfinished request keeps its status."""
+        with self.lock:
+            self._handle(Event.SHOW, None, notice="")
+            self._update(shown=shown)
+
+    def notify(self, notice: str) -> None:
+        """Show a message below the status."""
+        self._update(notice=notice)
+
+    def _handle(self, event: Event, sender: str | None, **changes: object) -> bool:
+        """Apply an event and `changes`, unless the state or the ticket `sender` rules it out."""
+        sources, target = TRANSITIONS[event]
+        with self.lock:
+            is_accepted = self.state in sources and sender in (None, self.ticket)
+            if is_accepted:
+                self._update(state=target, **changes)
+        return is_accepted
+
+    def _update(self, **changes: object) -> None:
+        with self.lock:
+            vars(self).update(changes, revision=self.revision + 1)
 
 
 class VisitorRegistry:
@@ -173,7 +157,7 @@ class VisitorRegistry:
 
     def _get_priority(self, key: str) -> tuple[bool, float]:
         visitor = self._visitors[key]
-        return bool(visitor.history.results or visitor.work), visitor.seen
+        return bool(visitor.history.results or visitor.is_busy), visitor.seen
 
     def _discard(self, key: str) -> None:
         visitor = self._visitors.pop(key)

@@ -1,0 +1,52 @@
+"""A model that the web UI has loaded."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from dataclasses import dataclass, field
+from functools import cached_property
+from typing import Any
+
+from demo_t2v.conditioning.vocabulary import Vocabulary
+from demo_t2v.config import InferenceConfig
+from demo_t2v.inference.placement import Placement
+from demo_t2v.inference.request import build_manifest_settings
+from demo_t2v.web.form import FormSpec
+from demo_t2v.weights.model import ModelInfo, VideoPipeline
+
+
+@dataclass(frozen=True)
+class ServedModel:
+    """A loaded pipeline with its description, base config, form and default scheduler."""
+
+    pipeline: VideoPipeline
+    info: ModelInfo
+    config: InferenceConfig
+    limits: FormSpec
+    scheduler: Any
+    placement: Placement = field(default_factory=Placement)
+
+    @classmethod
+    def from_pipeline(
+        cls, pipeline: VideoPipeline, info: ModelInfo, config: InferenceConfig
+    ) -> ServedModel:
+        """Wrap a pipeline, saving its current scheduler as the model's default scheduler."""
+        has_adverbs = info.properties.grammar is not None and info.has_motion
+        limits = FormSpec.from_pipeline(pipeline, config, has_adverbs)
+        return cls(pipeline, info, config, limits, pipeline.scheduler)
+
+    @property
+    def vocabulary(self) -> Vocabulary | None:
+        """The model's training vocabulary, if it has one."""
+        return getattr(self.pipeline, "vocabulary", None)
+
+    @cached_property
+    def weight_settings(self) -> Mapping[str, Any]:
+        """The manifest settings that identify the loaded LoRAs and other weight files.
+
+        The first access hashes these files and the model, so it should follow loading.
+        """
+        _ = self.info.fingerprint
+        settings = build_manifest_settings(self.config, self.info)
+        names = [name for name in settings if name.startswith("lora") or name.endswith("_hash")]
+        return {name: settings[name] for name in names}

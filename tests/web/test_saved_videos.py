@@ -1,0 +1,208 @@
+"""The web UI saves its owner's videos in an output folder, and by default nobody else's."""
+
+import errno
+import re
+import shutil
+from pathlib import Path
+from types import SimpleNamespace
+from unittest.mock import Mock
+
+import httpx
+import pytest
+
+from demo_t2v.config import InferenceConfig
+from demo_t2v.data.video import read_video
+from demo_t2v.inference.outputs import OutputFolder
+from demo_t2v.inference.runner import Runner
+from demo_t2v.web import history, server, visitor
+from demo_t2v.web.request import TABS
+from demo_t2v.web.saving import DEFAULT_FOLDER, SavePolicy
+from helpers import in_process
+from helpers.browser import served
+from helpers.program import assert_one_line
+from helpers.sensitive_model import save_sensitive_model
+from helpers.web_events import HTTP, KEY, create_page, restore_paths, submit
+
+PRIVATE = SavePolicy(is_private=True)
+PROXIED = SimpleNamespace(headers=HTTP.headers | {"x-forwarded-for": "192.0.2.1"}, request=None)
+
+
+@pytest.fixture(scope="module")
+def model(tmp_path_factory):
+    return str(save_sensitive_model(tmp_path_factory.mktemp("models") / "mine"))
+
+
+@pytest.fixture(autouse=True)
+def _work_in_a_new_folder(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setenv("GRADIO_TEMP_DIR", str(tmp_path))  # restores what `open_session` overwrites
+
+
+@pytest.fixture
+def session(model, tmp_path):
+    return server.open_session(InferenceConfig(model=model, device="cpu"), tmp_path / "served")
+
+
+def read_records(folder=DEFAULT_FOLDER):
+    """Return the manifest's records, after checking that each one has its video."""
+    records = OutputFolder(folder).read_records()
+    assert all((folder / name).is_file() for name in records)
+    return records
+
+
+def get_result(page):
+    return page.requests.visitors[KEY].history.results[0]
+
+
+@pytest.mark.parametrize("tab", TABS)
+def test_saved_videos_equal_those_of_the_displayed_command(session, model, tmp_path, tab):
+    page = create_page(session, PRIVATE)
+    status = submit(page, tab, "a car", "it falls", seed=3, repeat_times=2)
+    assert "Saved in outputs/web" in status
+    saved = [read_video(DEFAULT_FOLDER / name)[0].tobytes() for name in read_records()]
+    assert len(saved) == (2 if tab in ("generate", "compare") else 1)
+    result, reproduced = get_result(page), []
+    for line in result.command.splitlines():
+        done = in_process.run(tmp_path, *restore_paths(line, model))
+        assert done.returncode == 0, done.stderr
+        files = [file for file in done.stdout.splitlines() if file.endswith(".mp4")]
+        reproduced += [read_video(tmp_path / file)[0].tobytes() for file in files]
+    shown = [read_video(files.mp4)[0].tobytes() for files in result.videos]
+    assert {*saved, *shown} <= {*reproduced}
+    assert bool([*DEFAULT_FOLDER.glob("grid*.mp4")]) == (tab == "grid")
+
+
+def test_random_seeds_are_recorded_and_no_video_is_replaced(session):
+    page = create_page(session, PRIVATE)
+    submit(page)
+    seed = get_result(page).request.seed
+    for steps in (1, 2):
+        submit(page, seed=seed, num_inference_steps=steps)
+    assert [record["seed"] for record in read_records().values()] == [seed, seed]
+
+
+def test_a_full_history_and_a_closed_page_delete_no_saved_video(session, monkeypatch):
+    monkeypatch.setattr(history, "HISTORY_LENGTH", 1)
+    monkeypatch.setattr(visitor, "_VISITOR_LIFETIME", -1)
+    page = create_page(session, PRIVATE)
+    for seed in (1, 2):
+        submit(page, seed=seed)
+    page.requests.visitors.start_session("other", "other")
+    assert not [*session.folder.rglob("*.mp4")]
+    assert len(read_records()) == 2
+
+
+@pytest.mark.parametrize(
+    ("headers", "is_owner"),
+    [
+        ({}, True),
+        ({"host": "localhost:7860", "origin": "http://localhost:7860"}, True),
+        ({"host": "[::1]:7860"}, True),
+        ({"host": "example.org"}, False),
+        ({"host": "["}, False),
+        ({"origin": "https://example.org"}, False),
+        *(({name: "x"}, False) for name in ("forwarded", "via", "x-forwarded-for", "x-real-ip")),
+    ],
+)
+def test_a_request_through_a_proxy_is_not_the_owners(headers, is_owner):
+    assert PRIVATE.is_owner(HTTP.headers | headers) == is_owner
+
+
+@pytest.mark.parametrize(
+    ("saving", "http"), [(None, HTTP), (PRIVATE, PROXIED)], ids=["Space", "proxy"]
+)
+def test_videos_of_other_people_are_not_saved(session, saving, http):
+    status = submit(create_page(session, saving), http=http)
+    assert "1 video in" in status
+    assert "Saved" not in status
+    assert not Path("outputs").exists()
+
+
+@pytest.mark.parametrize("out", [None, "kept"])
+@pytest.mark.parametrize(
+    "options", ["", "--host 0.0.0.0", "--share", "--auth ada:pw", "--root-path /demo"]
+)
+def test_the_terminal_says_whether_videos_are_saved(model, tmp_path, monkeypatch, options, out):
+    build_page = Mock()
+    monkeypatch.setattr(server, "build_page", build_page)
+    monkeypatch.setattr(server, "_resolve_port", Mock())
+    monkeypatch.setattr(server, "_launch", Mock())
+    monkeypatch.setattr(server, "SHUTDOWN_SIGNALS", ())
+    monkeypatch.setattr(server, "time", Mock(sleep=Mock(side_effect=KeyboardInterrupt)))
+    arguments = [*options.split(), *(["--out", out] if out else [])]
+    done = in_process.run(tmp_path, "web", "--model", model, *arguments)
+    folder = out or (None if options else "outputs/web")
+    assert (f"Saving videos to {folder}." if folder else "pass --out") in done.stdout
+    saving = build_page.call_args.args[2]
+    assert saving.get_folder(saving.is_owner(HTTP.headers)) == (folder and Path(folder))
+
+
+@pytest.mark.parametrize("out", ["", "a.mp4", "s3://bucket/videos", "file"])
+def test_out_must_be_a_local_folder(tmp_path, out):
+    Path("file").touch()
+    assert_one_line(in_process.run(tmp_path, "web", "--out", out), 2, "must be a local folder")
+
+
+@pytest.mark.parametrize("is_owner", [True, False])
+@pytest.mark.parametrize("fault", ["read-only", "full", "full manifest", "file"])
+def test_a_video_that_cannot_be_saved_is_still_shown(
+    session, tmp_path, monkeypatch, fault, is_owner
+):
+    out = tmp_path / "secret" / "videos"
+    if fault == "file":
+        out.parent.touch()
+    else:
+        owner, name, code = {
+            "read-only": (OutputFolder, "prepare", errno.EROFS),
+            "full": (Runner, "write", errno.ENOSPC),
+            "full manifest": (OutputFolder, "append_record", errno.ENOSPC),
+        }[fault]
+        monkeypatch.setattr(owner, name, Mock(side_effect=OSError(code, "Refused", str(out))))
+    page = create_page(session, SavePolicy(out, is_private=is_owner))
+    status = submit(page)
+    assert "1 video in" in status
+    assert "was not saved" in status
+    assert ("secret" in status) == is_owner
+    assert get_result(page).files_exist
+
+
+def test_saving_continues_after_the_folder_is_deleted(session):
+    page = create_page(session, PRIVATE)
+    submit(page)
+    shutil.rmtree("outputs")
+    assert "Saved in" in submit(page)
+    assert len(read_records()) == 1
+
+
+def test_visitors_get_only_their_own_files_and_no_server_path(model, tmp_path):
+    out = Path("archive")
+    with (
+        served(tmp_path / "served", model=model, saving=SavePolicy(out)) as url,
+        httpx.Client(base_url=url, trust_env=False, timeout=120) as http,
+    ):
+        config = http.get("/config").json()
+        fields = {part["id"]: part["props"] for part in config["components"]}
+        event = next(e for e in config["dependencies"] if e["backend_fn"] and e["queue"])
+
+        def generate(key, prompt):
+            form = {"Prompt": prompt, "Steps": "1"}
+            inputs = [fields[number] for number in event["inputs"][1:]]
+            data = [key, *(form.get(field.get("label"), field.get("value")) for field in inputs)]
+            body = {"fn_index": event["id"], "data": data, "session_hash": key}
+            http.post("/gradio_api/queue/join", json=body).raise_for_status()
+            return http.get("/gradio_api/queue/data", params={"session_hash": key}).text
+
+        first, second = generate("ada", "a frog"), generate("bob", "a car")
+        assert "frog" not in second
+        assert "Saved on the server" in first
+        for hidden in (tmp_path.name, Path(model).parent.name, out.name):
+            assert hidden not in first + str(config)
+        assert http.get(re.search(r"gradio_api/file=[^\"\\]+mp4", first)[0]).status_code == 200
+        names = [*read_records(out), "manifest.jsonl"]
+        assert len(names) == 3
+        for name in names:
+            assert (out / name).is_file()
+            for path in (name, f"{out}/{name}", f"%2E%2E/{out}/{name}", (out / name).resolve()):
+                for route in ("file=", "file/"):
+                    response = http.get(f"/gradio_api/{route}{path}", follow_redirects=True)
+                    assert response.status_code in (403, 404)
