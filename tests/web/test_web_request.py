@@ -14,7 +14,7 @@ from demo_t2v.core.errors import UserError
 from demo_t2v.core.messages import escape_control_characters
 from demo_t2v.core.shell import split_command
 from demo_t2v.inference.grid import PromptGrid
-from demo_t2v.inference.jobs import make_jobs
+from demo_t2v.inference.jobs import make_prompt_jobs
 from demo_t2v.inference.workload import Workload
 from demo_t2v.web.examples import (
     EXAMPLES,
@@ -379,12 +379,11 @@ def test_prompts_survive_shell_and_cli_parsing(limits, tmp_path, monkeypatch):
         assert escape_control_characters(command) == command
         done = in_process.run(tmp_path, *words)
         assert done.stderr == "demo-t2v: enough\n", command
-        jobs = (
-            request.grid.make_jobs(7)
-            if request.grid
-            else make_jobs([("1", *request.prompt_texts)], 1, 7)
-        )
-        assert read.pop() == jobs
+        if request.grid:
+            assert read.pop() == request.grid.make_jobs(7)
+        else:
+            (job,) = make_prompt_jobs(request.prompt, InferenceConfig(seed=7))
+            assert read.pop() == [replace(job, motion=request.motion_prompt)]
 
 
 @pytest.mark.parametrize(
