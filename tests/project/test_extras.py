@@ -85,7 +85,7 @@ def test_guides_pin_torch_when_they_add_torchvision_and_link_to_the_rule() -> No
             if is_pinned:
                 assert "#choose-a-pytorch-build)" in text, file
                 pinned_pages.add(file.stem)
-    assert pinned_pages >= {"official", "reproduce", "training", "troubleshooting"}
+    assert pinned_pages >= {"official", "reproduce", "troubleshooting"}
 
 
 def test_nothing_installs_this_package_by_its_name() -> None:

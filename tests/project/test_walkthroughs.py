@@ -99,19 +99,21 @@ def test_generate_with_the_official_model(monkeypatch):
 
 
 def test_fine_tune_the_official_model():
-    page = (ROOT / "docs/training.md").read_text(encoding="utf-8")
+    section = read_section("official.md", "Fine-tune the official model")
     Path("clips").mkdir()
-    for number, (name, caption) in enumerate(re.findall(r"── (\w+)\.txt +(.*)", page), start=1):
+    for number, (name, caption) in enumerate(re.findall(r"── (\w+)\.txt +(.*)", section), start=1):
         shutil.copy(ROOT / f"data/webvid/videos/{number}.mp4", f"clips/{name}.mp4")
         Path(f"clips/{name}.txt").write_text(caption, encoding="utf-8")
-    follow_walkthrough(read_section("training.md", "Fine-tune the official model"))
+    run_command("demo-t2v download --to models")
+    follow_walkthrough(section)
+    assert Path("runs/horses.jpg").is_file()
     first, second = (read_video(file)[0] for file in Path("outputs").glob("*/*/*.mp4"))
     assert (first != second).any()
 
 
 def test_full_fine_tuning_starts_from_the_official_motion_weights():
-    page = (ROOT / "docs/training.md").read_text(encoding="utf-8").replace("\\\n", " ")
-    (command,) = re.findall(r"^demo-t2v train --config configs/train.yaml .*", page, re.MULTILINE)
+    section = read_section("official.md", "A smaller training config").replace("\\\n", " ")
+    (command,) = re.findall(r"^demo-t2v train .* base=models/demo .*", section, re.MULTILINE)
     for name in ("configs", "data"):
         link_or_copy(Path(name), ROOT / name)
     run_command("demo-t2v download --to models")
