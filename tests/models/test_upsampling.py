@@ -15,7 +15,7 @@ from torch import nn
 from torch.nn import functional as F
 from torch.utils.flop_counter import FlopCounterMode
 
-from demo_t2v.models.upsampling import Upsample
+from demo_t2v.models.upsampling import Upsample, use_subpixel_convs
 from helpers.pipelines import differ, load_saved
 from helpers.tiny_pipeline import make_tiny_pipeline
 
@@ -147,3 +147,28 @@ def test_vae_of_a_pipeline_needs_fewer_flops_and_saves_as_a_plain_vae(tmp_path):
     ours.save_pretrained(tmp_path / "again")
     saved = load_file(tmp_path / "again/diffusion_pytorch_model.safetensors")
     torch.testing.assert_close(saved, dict(plain.state_dict()), atol=0, rtol=0)
+
+
+@pytest.mark.parametrize(
+    "hook",
+    [
+        lambda model: cpu_offload(model, torch.device("cpu")),
+        lambda model: apply_group_offloading(model, torch.device("cpu"), offload_type="leaf_level"),
+        lambda model: apply_layerwise_casting(model, torch.float64, torch.float32),
+    ],
+    ids=["sequential", "group", "casting"],
+)
+@torch.no_grad()
+def test_model_that_already_has_hooks_gives_the_same_output(x, hook):
+    model = nn.Sequential(Upsample2D(6, use_conv=True))
+    expected = model(x)
+    hook(model)
+    use_subpixel_convs(model)
+    torch.testing.assert_close(model(x), expected)
+
+
+@torch.no_grad()
+def test_circular_padding_of_seamless_tiles_applies(layer, x):
+    layer.conv.padding_mode = "circular"
+    padded = F.pad(F.interpolate(x, scale_factor=2.0), (1, 1, 1, 1), mode="circular")
+    torch.testing.assert_close(layer(x), F.conv2d(padded, *layer.parameters()))

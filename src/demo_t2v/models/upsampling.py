@@ -60,18 +60,25 @@ class Upsample(Upsample2D):  # type: ignore[misc]
     def forward(self, x: Tensor, output_size: int | None = None) -> Tensor:
         """Upsample x from (N, C, H, W) to (N, C, 2H, 2W).
 
-        The layer upsamples first if a LoRA has wrapped the convolution, and with gradients, where
-        autograd would keep the four kernels and copy the output's gradient for each phase.
+        The layer upsamples first if the convolution has a LoRA or a padding other than zeros. It
+        also does so with gradients, because autograd would keep the four kernels and copy the
+        output's gradient for each phase.
         """
-        if isinstance(self.conv, SubpixelConv) and not (output_size or torch.is_grad_enabled()):
+        is_plain = isinstance(self.conv, SubpixelConv) and self.conv.padding_mode == "zeros"
+        if is_plain and not (output_size or torch.is_grad_enabled()):
             return self.conv(x, upsample=True)  # type: ignore[no-any-return]
         return super().forward(x, output_size)  # type: ignore[no-any-return]
 
 
 def use_subpixel_convs(model: nn.Module) -> None:
-    """Switch the upsamplers of a diffusers model to `Upsample`, keeping their weights and hooks."""
+    """Switch the upsamplers of a diffusers model to `Upsample`, keeping their weights.
+
+    A layer stays unchanged if a hook, such as for offloading, has wrapped its `forward` method. The
+    hook would keep calling the method of the former class.
+    """
     for module in model.modules():
         conv = getattr(module, "conv", None)
         is_3x3 = type(conv) is nn.Conv2d and (conv.kernel_size, conv.padding) == ((3, 3), (1, 1))
-        if is_3x3 and type(module) is Upsample2D and module.interpolate and not module.norm:
+        is_plain = type(module) is Upsample2D and module.interpolate and not module.norm
+        if is_3x3 and is_plain and "forward" not in vars(conv):
             module.__class__, module.conv.__class__ = Upsample, SubpixelConv
