@@ -9,6 +9,7 @@ import pytest
 
 from demo_t2v.core import allocator
 from demo_t2v.core.operating_system import HAS_GLIBC
+from helpers.systems import needs_package
 
 PROGRAM = """
 import json, sys
@@ -36,6 +37,44 @@ sys.argv[1:] = ["generate", "a car", "--model", model, "--repeat", str(count), "
 sys.argv += ["--batch-size", "1", "--device", "cpu"]
 getattr(cli, entry)()
 """
+IDLE_PROGRAM = """
+import builtins, sys
+from pathlib import Path
+import torch
+from demo_t2v import cli
+from demo_t2v.inference.runner import Runner
+
+def get_mib():
+    return int(Path("/proc/self/statm").read_text().split()[1]) // 256
+
+def denoise(*arguments, original=Runner.denoise, **options):
+    sizes.append(get_mib())
+    [torch.ones(1 << 23, dtype=torch.uint8) for _ in range(128)]
+    return original(*arguments, **options)
+
+def report():
+    Path("growth").write_text(str(get_mib() - sizes[0]))
+    return "quit"
+
+entry, model = sys.argv[1:]
+Runner.denoise, sizes = denoise, []
+if entry == "web":
+    from demo_t2v.config import InferenceConfig
+    from demo_t2v.web.request import BASIC_FIELDS, GenerationRequest
+    from demo_t2v.web.server import open_session
+
+    cli.allow_allocator_changes()
+    session = open_session(InferenceConfig(model=model, device="cpu"), Path.cwd())
+    options = dict(zip(BASIC_FIELDS, (7, 1, 2, 4, 32, 32, 8, 2.5)))
+    list(session.generate(GenerationRequest("generate", "a car", "", options)))
+    session.close()
+    report()
+else:
+    sys.stdin.isatty = sys.stdout.isatty = lambda: True
+    builtins.input = lambda _: report() if sizes else "a car"
+    sys.argv[1:] = ["generate", "--model", model, "--steps=1", "--device=cpu"]
+    cli.main()
+"""
 needs_glibc = pytest.mark.skipif(not HAS_GLIBC, reason="other allocators are left unchanged")
 
 
@@ -57,6 +96,16 @@ def test_cli_reuses_freed_memory_and_stays_flat_over_100_videos(flat_folder, tmp
 def test_a_host_program_keeps_its_allocator(flat_folder, tmp_path):
     _, kept, _ = generate(tmp_path, "app", flat_folder, 1)
     assert kept < 100
+
+
+@needs_glibc
+@pytest.mark.parametrize(
+    "entry", ["interactive", pytest.param("web", marks=needs_package("gradio"))]
+)
+def test_idle_process_returns_the_gib_that_a_video_needed(flat_folder, tmp_path, entry):
+    command = [sys.executable, "-c", IDLE_PROGRAM, entry, flat_folder]
+    subprocess.run(command, cwd=tmp_path, stdin=subprocess.DEVNULL, check=True)
+    assert int((tmp_path / "growth").read_text("utf-8")) < 300
 
 
 def test_nothing_is_called_without_glibc(monkeypatch):

@@ -18,6 +18,7 @@ from demo_t2v.cli.videos import build_inference_config, generate_videos, is_over
 from demo_t2v.config import InferenceConfig
 from demo_t2v.config.inference import get_flag, get_inference_options
 from demo_t2v.config.schema import build_key_map, normalize_key, resembles_key
+from demo_t2v.core.allocator import release_freed_memory
 from demo_t2v.core.errors import UserError
 from demo_t2v.core.operating_system import has_typed_ahead
 from demo_t2v.core.shell import split_command
@@ -75,6 +76,7 @@ def run_interactive(context: Any, settings: InferenceConfig, overwrite: bool) ->
                     replaces = overwrite or "--overwrite" in line.split()
                     _generate(changed, replaces, loaded, initial, bool(context.params["config"]))
                 settings = changed  # not reached if the line failed
+            release_freed_memory()  # the next line may be hours away
     except (EOFError, KeyboardInterrupt) as end:
         typer.echo()
         code = 130 if isinstance(end, KeyboardInterrupt) else 0

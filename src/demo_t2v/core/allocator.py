@@ -27,7 +27,7 @@ def allow_allocator_changes() -> None:
 
 
 def keep_freed_memory() -> None:
-    """Keep freed memory in the process for reuse, until `release_freed_memory` is called."""
+    """Keep freed memory in the process for reuse. Call `release_freed_memory` before idling."""
     if _is_allowed:
         for parameter, value in _SETTINGS.items():
             ctypes.CDLL(None).mallopt(parameter, value)

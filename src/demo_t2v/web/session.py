@@ -16,6 +16,7 @@ from typing import Any, Final
 
 import gradio as gr
 
+from demo_t2v.core.allocator import release_freed_memory
 from demo_t2v.core.devices import as_device_error, free_memory
 from demo_t2v.core.errors import (
     ConfigError,
@@ -241,6 +242,8 @@ class GenerationSession:
                 elif not isinstance(error, CancelledError):
                     _log.exception("Video generation failed.", extra={"each": True})
                 raise
+            finally:
+                release_freed_memory()  # or an idle server keeps the RAM of its largest request
 
 
 @contextmanager
