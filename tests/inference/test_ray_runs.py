@@ -2,6 +2,7 @@
 
 import ipaddress
 import json
+import os
 import re
 import shutil
 import signal
@@ -9,7 +10,7 @@ import socket
 import subprocess
 import sys
 import time
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from pathlib import Path
 
 import psutil
@@ -206,6 +207,24 @@ def test_batch_is_recorded_at_once_and_a_signal_leaves_no_process(workdir, signu
     while any(map(command_line, processes)) and time.monotonic() < deadline:
         time.sleep(0.1)
     assert not [*filter(None, map(command_line, processes))]
+
+
+@needs_proc
+def test_run_resumes_after_sigterm_to_all_its_processes(workdir):
+    """Slurm signals every process. Ray's native code may then end the driver with code 1."""
+    with start_on_ray(workdir, "--format", "png", fault="hang_in_second_batch") as process:
+        wait_until(lambda: read_records(workdir / "ray"), process, workdir)
+        for pid in [process.pid, *descendants(process.pid)]:
+            with suppress(ProcessLookupError):
+                os.kill(pid, signal.SIGTERM)
+        assert process.wait(TIMEOUT) in (1, 143), read_stderr(workdir)
+    (first,) = read_records(workdir / "ray")
+    done = run_on_ray(workdir, "--format", "png", "--json")
+    assert done.returncode == 0, done.stderr
+    assert len(json.loads(done.stdout)["videos"]) == 2
+    records = read_records(workdir / "ray")
+    assert first in records
+    assert sorted(workdir.glob("ray/[!.]*/")) == [workdir / "ray" / r["file"] for r in records]
 
 
 def test_deadly_batch_ends_the_run(workdir):
