@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import csv
 import re
+from collections import defaultdict
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, replace
 from itertools import combinations
@@ -18,7 +19,7 @@ from demo_t2v.config.schema import build_key_map, normalize_key
 from demo_t2v.core.errors import ConfigError, UserError
 from demo_t2v.core.file_names import compute_short_hash, get_public_name, slugify
 from demo_t2v.core.limits import MAX_COMPARED_VALUES
-from demo_t2v.core.messages import quote_value
+from demo_t2v.core.messages import quote_value, warn_once
 from demo_t2v.inference.default_model import choose_base_model, get_built_in_model_option
 from demo_t2v.inference.jobs import Job
 from demo_t2v.inference.records import find_differences, get_effective_settings, make_record
@@ -86,6 +87,13 @@ class Comparison:
             requests = [(c.model_copy(update={"model": model}), jobs) for c, jobs in requests]
         loaded: dict[str, Runner] = {}
         workloads = prepare_workloads(requests, overwrite, loaded, allow_variants=True)
+        if not _have_same_seeds(workloads):
+            warn_once(
+                "Rows of the prompt file have moved. Generating their videos again, so that all "
+                "columns have the same seeds."
+            )
+            requests = [(c, [replace(j, is_numbered=False) for j in jobs]) for c, jobs in requests]
+            workloads = prepare_workloads(requests, overwrite, loaded, allow_variants=True)
         pairs = combinations(zip(self.columns, workloads, strict=True), 2)
         for (one, first), (other, second) in pairs:
             if not self.varies_files and _have_same_videos(first, second):
@@ -269,6 +277,17 @@ def _check_common_base(columns: Sequence[Column]) -> None:
             f"{one.label} was trained on {first}, but {other.label} on {second}. To apply each "
             "LoRA to its own base, pass their folders to --vary model=FIRST,SECOND."
         )
+
+
+def _have_same_seeds(workloads: Sequence[Workload]) -> bool:
+    """Return False if only some columns reuse a moved row's video, which has its earlier seed."""
+    seeds: dict[tuple[str, int], set[int]] = defaultdict(set)
+    for work in workloads:
+        records = work.folder.read_records()
+        for job, video in work.plan.videos.items():
+            used = records[video.file]["seed"] if video.action == "keep" else job.seed
+            seeds[job.id, job.seed].add(used)
+    return all(len(used) == 1 for used in seeds.values())
 
 
 def _have_same_videos(first: Workload, second: Workload) -> bool:
