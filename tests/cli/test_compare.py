@@ -140,6 +140,8 @@ def test_run_gives_its_base_checkpoints_and_final_weights(work, loads, lora):
         run(work, f"generate 'a car' --steps 1 --frames 3 {options} --out {name}")
         assert read_files(work / "out" / name) == read_files(work / name)
     assert read_files(work / "base") != read_files(work / "final-step-3")
+    refused = in_process.run(work, "compare", "a car", "--run", "run", "--out", "run")
+    assert_one_line(refused, 2, "is the run itself")
 
 
 @pytest.mark.parametrize(
@@ -166,6 +168,8 @@ def test_run_gives_its_base_checkpoints_and_final_weights(work, loads, lora):
         ("--vary lora_strength=0.5,1", "give the same videos"),
         ("--vary frames=4,1", "at least 2 frames"),
         ("--vary seed=1,2 --real missing", "missing"),
+        ("--vary seed=1,2 --real model --out model", "would count as real videos"),
+        ("--vary seed=1,2 --real .", "would count as real videos"),
         ("--vary seed=1,2 --out video.mp4", "needs a local output folder"),
     ],
 )
@@ -206,12 +210,34 @@ def test_other_sizes_and_durations_play_but_are_not_tested(work, values, length)
     assert page.count("<canvas") == 6
     assert "is not tested against" in page
     assert "is not tested against" in done.stdout
+    assert "Add --resolution" in page
+    assert "--fps" not in done.stdout  # a varied option cannot be set
+    done = run(work, f"compare {COMMON} --vary {values} --out out --resolution 32")
+    assert "is not tested against" not in done.stdout
 
 
 def test_other_lengths_play_side_by_side(work):
     run(work, f"compare {COMMON} --vary frames=4,6 --out out")
     assert len(read_video(work / "out/side-by-side.mp4")[0]) == 6
     assert "Video lengths differ" in (work / "out/report.html").read_text("utf-8")
+
+
+def test_columns_keep_the_same_seeds_after_rows_move(work):
+    def list_seeds(values):
+        done = run(work, f"compare {COMMON} --vary guidance={values} --out out")
+        return {(row["prompt"], row["seed"]) for row in read_scores(work / "out")}, done.stderr
+
+    before, _ = list_seeds("1,2")
+    (work / "three.csv").write_text("prompt\na car falls\na pear falls\n")
+    seeds, messages = list_seeds("1,2")
+    assert seeds < before
+    assert "generated" not in messages
+    seeds, messages = list_seeds("1,2,3")
+    assert len(seeds) == 2
+    assert re.findall(r"(\d) generated", messages) == ["1", "1", "2"]
+    again, messages = list_seeds("1,2,3")
+    assert again == seeds
+    assert "generated" not in messages
 
 
 def test_prompts_stay_text(work):

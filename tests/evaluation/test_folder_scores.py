@@ -89,7 +89,7 @@ def test_too_few_prompts_get_a_note_instead_of_tests():
     (section,) = score("a", "b").sections
     assert not section.tests
     assert [note for note in section.notes if "aired" in note] == [
-        "Paired tests of these columns need at least 8 prompts, but there are 7."
+        "Paired tests of these columns need at least 8 prompts, but got 7."
     ]
 
 

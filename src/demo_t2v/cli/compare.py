@@ -62,6 +62,7 @@ demo-t2v compare "a dog runs in the park" --vary guidance_scale=1,2,4
 demo-t2v compare --prompts prompts/examples.csv --vary model=tiny,toys"""
 SETTINGS: Final = {"epilog": _EXAMPLES}
 _MAX_BAR_LABEL: Final = 20
+_SIZE_REMEDY: Final = "Add --resolution PIXELS to score all columns at one size and frame rate."
 _OMITTED_OPTIONS: Final = ("out", "deepspeed_config")
 
 
@@ -112,6 +113,7 @@ def compare(
     with ExitStack() as stack, progress_bar("preparing", None):
         comparison = _make_comparison(settings, vary or [], run, has_file=config is not None)
         folder = _choose_folder(settings, comparison)
+        _check_folder(folder, run, real)
         new_folders = [folder / column.name for column in comparison.columns]
         new_folders = [
             path for path in (*new_folders, folder, *folder.parents) if not path.exists()
@@ -153,6 +155,16 @@ def _choose_folder(settings: InferenceConfig, comparison: Comparison) -> Path:
             f"A comparison needs a local output folder, but got {get_public_name(settings.out)}."
         )
     return Path(settings.out)
+
+
+def _check_folder(folder: Path, run: Path | None, real: Path | None) -> None:
+    """Raise ConfigError if the videos would end up in the run's models or among the real videos."""
+    if run and folder.resolve() == run.resolve():
+        raise ConfigError(f"--out {folder} is the run itself. Pass --out {folder / 'comparison'}.")
+    if real and folder.resolve().is_relative_to(real.resolve()):
+        raise ConfigError(
+            f"The videos in {folder} would count as real videos. Pass an --out outside of {real}."
+        )
 
 
 def _remove_empty_folders(folders: Sequence[Path]) -> None:
@@ -223,5 +235,5 @@ def _write_results(
         for label, work, own in zip(labels, workloads, files, strict=True)
     ]
     with progress_bar("scoring", None):
-        scores = score_folders(columns, folder, scorer)
+        scores = score_folders(columns, folder, scorer, _SIZE_REMEDY)
     print_scores(replace(scores, files=[video, *scores.files]))

@@ -154,19 +154,21 @@ class FolderScorer:
 
 
 def score_folders(
-    folders: Sequence[LabeledFolder], out: Path | None, scorer: FolderScorer
+    folders: Sequence[LabeledFolder], out: Path | None, scorer: FolderScorer, size_remedy: str = ""
 ) -> FolderScores:
     """Score the folders, and compare each with the first. See `score_sets`."""
     with report_phase("listing the videos"):
         sets = select_videos(folders, scorer.real)
-    return score_sets(sets, out, scorer)
+    return score_sets(sets, out, scorer, size_remedy)
 
 
-def score_sets(sets: Sequence[VideoSet], out: Path | None, scorer: FolderScorer) -> FolderScores:
+def score_sets(
+    sets: Sequence[VideoSet], out: Path | None, scorer: FolderScorer, size_remedy: str = ""
+) -> FolderScores:
     """Score the sets, and write their results, the per-video scores and a report into `out`.
 
     Each result is saved as soon as it is computed, and is reused while it is valid. Without `out`,
-    nothing is written.
+    nothing is written. For `size_remedy`, see `describe_settings_mismatch`.
 
     Raises:
         UserError: If a video or a metric's weights are invalid, or `out` cannot be created.
@@ -187,7 +189,7 @@ def score_sets(sets: Sequence[VideoSet], out: Path | None, scorer: FolderScorer)
         if files and found is None:
             replace_results(results[-1], files[index])
     with report_phase("comparing the results"):
-        sections = [compare_with_baseline(results)]
+        sections = [compare_with_baseline(results, size_remedy)]
     if out is not None:
         write_report_file(out / SCORE_TABLE, format_score_table(results))
         files += [out / SCORE_TABLE, *write_report(sections, out)]

@@ -66,8 +66,13 @@ def collect_comparison_settings(results: EvaluationResults) -> dict[str, Sequenc
     }
 
 
-def describe_settings_mismatch(one: EvaluationResults, other: EvaluationResults) -> str:
-    """Describe the first mismatched setting and how to fix it, or return "" if all match."""
+def describe_settings_mismatch(
+    one: EvaluationResults, other: EvaluationResults, size_remedy: str = ""
+) -> str:
+    """Describe the first mismatched setting and how to fix it, or return "" if all match.
+
+    `size_remedy` replaces the advice for videos of other sizes, lengths or frame rates.
+    """
     expected = collect_comparison_settings(one)
     if not _needs_equal_lengths(one, other):
         expected.pop("frames", None)
@@ -83,19 +88,27 @@ def describe_settings_mismatch(one: EvaluationResults, other: EvaluationResults)
             if actual != reference and not rounded:
                 remedy = _REMEDIES.get(name, "Use the same feature extractor and options for both.")
                 if name in _SIZES:
-                    remedy += (
-                        f" For example, {_find_video(other, name, actual)} differs from "
-                        f"{_find_video(one, name, reference)}."
-                    )
-                rows = (*one.videos, *other.videos)
-                if name == "fps" and all(row.get("frames") for row in rows):
-                    clips = [(row["frames"], row["fps"]) for row in rows]
-                    remedy += " " + suggest_common_rate(clips, _both_have_fvd(one, other))
+                    remedy = size_remedy or _suggest_sampling(one, other, name, reference, actual)
                 return (
                     f"Mismatch in {name} ({_format_truncated(actual)} vs. "
                     f"{_format_truncated(reference)}). {remedy}"
                 )
     return _describe_row_mismatch(one, other)
+
+
+def _suggest_sampling(
+    one: EvaluationResults, other: EvaluationResults, key: str, reference: float, actual: float
+) -> str:
+    """Name two videos that differ in `key`, and the options that read both alike."""
+    remedy = (
+        f"{_REMEDIES[key]} For example, {_find_video(other, key, actual)} differs from "
+        f"{_find_video(one, key, reference)}."
+    )
+    rows = (*one.videos, *other.videos)
+    if key == "fps" and all(row.get("frames") for row in rows):
+        clips = [(row["frames"], row["fps"]) for row in rows]
+        remedy += " " + suggest_common_rate(clips, _both_have_fvd(one, other))
+    return remedy
 
 
 def _describe_row_mismatch(one: EvaluationResults, other: EvaluationResults) -> str:

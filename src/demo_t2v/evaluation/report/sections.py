@@ -124,11 +124,11 @@ def make_sections(files: Sequence[Path], benchmark: str | None = None) -> list[S
     ]
 
 
-def compare_with_baseline(results: Sequence[EvaluationResults]) -> Section:
+def compare_with_baseline(results: Sequence[EvaluationResults], size_remedy: str = "") -> Section:
     """Build a section that tests each result against the first, if the two are comparable."""
     columns = [Column(**vars(item), short_name=item.subject) for item in results]
     baseline, *others = columns
-    mismatches = [describe_settings_mismatch(baseline, item) for item in others]
+    mismatches = [describe_settings_mismatch(baseline, item, size_remedy) for item in others]
     compared = [*zip(others, mismatches, strict=True)]
     pairs = _collect_paired_values([(item, baseline) for item, problem in compared if not problem])
     notes = [
