@@ -240,6 +240,14 @@ def test_columns_keep_the_same_seeds_after_rows_move(work):
     assert "generated" not in messages
 
 
+def test_terminal_table_breaks_no_word(work, monkeypatch):
+    monkeypatch.setenv("COLUMNS", "80")
+    done = run(work, "compare 'a car' --model model --steps 1 --vary scheduler=ddim,euler")
+    assert "scheduler=euler " in done.stdout
+    assert done.stdout.count("(Lucas-Kanade)") == 3
+    assert max(len(line) for line in done.stdout.splitlines() if "│" in line) <= 80
+
+
 def test_prompts_stay_text(work):
     prompts = ["=1+1", "<b>a car</b> & {{ 7 }}"]
     (work / "three.csv").write_text("\n".join(["prompt", *prompts]))

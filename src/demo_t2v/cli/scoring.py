@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Any, Final
 
 import typer
-from rich.table import Table
+from rich.cells import cell_len
+from rich.console import Console
+from rich.table import Column, Table
 
 from demo_t2v.cli.options import collect_explicit_options
 from demo_t2v.cli.terminal import print_tables
@@ -22,7 +24,9 @@ if TYPE_CHECKING:
 
 METRIC_OPTIONS: Final = get_schema_options(FeatureExtractorConfig)
 """The options that select the metric networks, for `add_config_options(more=...)`."""
-_METRICS_PER_TABLE: Final = 4  # fits 80 characters
+_MAX_LABEL_WIDTH: Final = 30
+_NUMBER_WIDTH: Final = len("0.0001234 *")
+_CELL_PADDING: Final = 3
 RealVideos = Annotated[
     Path | None, typer.Option(metavar="FOLDER", help="Real reference videos to compare with.")
 ]
@@ -64,13 +68,26 @@ def _build_tables(section: Section) -> Iterator[Table]:
     from demo_t2v.evaluation.statistics import ALPHA
 
     significant = {(metric, pair) for metric, pair, test in section.tests if test.p < ALPHA}
-    metrics = [*section.metrics]
-    for start in range(0, len(metrics), _METRICS_PER_TABLE):
-        names = metrics[start : start + _METRICS_PER_TABLE]
-        table = Table("", *(f"{name} {section.metrics[name]}".strip() for name in names))
+    label_width = min(max(cell_len(item.subject) for item in section.columns), _MAX_LABEL_WIDTH)
+    widths = {name: max(_NUMBER_WIDTH, *map(len, name.split())) for name in section.metrics}
+    for names in _split_to_fit(widths, Console().width - label_width - _CELL_PADDING - 1):
+        table = Table(Column(width=label_width))
+        for name in names:
+            table.add_column(f"{name} {section.metrics[name]}".strip(), width=widths[name])
         for item in section.columns:
             pair = format_pair(item, section.columns[0])
             values = {name: format_number(found.value) for name, found in item.estimates.items()}
             cells = (values.get(name, "-") + " *" * ((name, pair) in significant) for name in names)
             table.add_row(item.subject, *cells)
         yield table
+
+
+def _split_to_fit(widths: Mapping[str, int], available: int) -> list[list[str]]:
+    """Divide the metrics into tables that fit the terminal without breaking a word."""
+    tables: list[list[str]] = []
+    for name in widths:
+        if tables and sum(widths[key] + _CELL_PADDING for key in (*tables[-1], name)) <= available:
+            tables[-1].append(name)
+        else:
+            tables.append([name])
+    return tables
