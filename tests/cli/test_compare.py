@@ -10,6 +10,7 @@ from unittest.mock import patch
 import pytest
 
 from demo_t2v.config import InferenceConfig
+from demo_t2v.data.folder import find_clips, list_dataset_files
 from demo_t2v.data.video import read_video
 from demo_t2v.evaluation.results import read_results
 from demo_t2v.evaluation.videos import list_videos
@@ -246,6 +247,14 @@ def test_terminal_table_breaks_no_word(work, monkeypatch):
     assert "scheduler=euler " in done.stdout
     assert done.stdout.count("(Lucas-Kanade)") == 3
     assert max(len(line) for line in done.stdout.splitlines() if "│" in line) <= 80
+
+
+def test_side_by_side_video_is_neither_trained_on_nor_scored(work):
+    run(work, "compare 'a car' --model model --steps 1 --vary seed=1,2 --out data/out")
+    (work / "data/out/report.html").unlink()  # as after an interruption
+    assert len(list_videos(work / "data")) == 2
+    shutil.copy(next(work.glob("data/out/seed-1/*.mp4")), work / "data/mine.mp4")
+    assert find_clips(list_dataset_files(work / "data")) == [work / "data/mine.mp4"]
 
 
 def test_prompts_stay_text(work):

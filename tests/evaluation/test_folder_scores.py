@@ -47,6 +47,15 @@ def read_table():
         return [*csv.DictReader(stream)]
 
 
+def test_score_table_inside_a_folder_is_no_caption_table():
+    shutil.copytree("fast", "plain", ignore=shutil.ignore_patterns("*.jsonl"))
+    evaluate("plain", "slow", "--out", "plain/out")
+    before = Path("plain/out/scores.csv").read_bytes()
+    done = evaluate("plain", "slow", "--out", "plain/out")
+    assert Path("plain/out/scores.csv").read_bytes() == before
+    assert not any(word in done.stderr for word in ("Paired videos", "Ignoring", "Moved"))
+
+
 def test_each_folder_gets_the_scores_of_a_separate_command():
     done = evaluate("slow", "fast", "--out", "out")
     names = {"slow.json", "fast.json", "scores.csv", "report.html", "report.md", "report.tex"}

@@ -232,6 +232,13 @@ def test_file_numbers_are_ids_or_else_positions(column, ids, numbers, expected, 
     assert " ".join(p.removeprefix("a dog ") for p in attach(*arguments, **options)) == expected
 
 
+@pytest.mark.parametrize("numbers", ['"steps": 1', '"steps": 1, "gpu": 0'])
+def test_settings_file_of_another_tool_has_no_captions(numbers, tmp_path):
+    (tmp_path / "args.json").write_text(f'{{{numbers}, "model": "wan 2"}}')
+    videos = attach_prompts(list_videos(touch(tmp_path, "0.mp4|1.mp4")), None)
+    assert [video.prompt for video in videos] == ["", ""]
+
+
 def test_ambiguous_captions_in_the_folder_are_refused(tmp_path):
     for name in "ab":
         (tmp_path / f"{name}.csv").write_text(f"file,text\n{name}.mp4,a dog")

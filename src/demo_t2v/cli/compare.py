@@ -45,7 +45,6 @@ from demo_t2v.inference.comparison import (
     compare_values,
     parse_variation,
 )
-from demo_t2v.inference.grid import SIDE_BY_SIDE_NAME
 from demo_t2v.inference.storage import split_output
 from demo_t2v.inference.workload import Workload
 
@@ -217,6 +216,7 @@ def _write_results(
     comparison: Comparison, workloads: Sequence[Workload], folder: Path, scorer: FolderScorer
 ) -> None:
     """Write the side-by-side video, the scores and the report."""
+    from demo_t2v.data.folder import SIDE_BY_SIDE_NAME
     from demo_t2v.evaluation.folder_scores import LabeledFolder, score_folders
     from demo_t2v.evaluation.report.files import replace_report_file
     from demo_t2v.visualization.video_grid import write_comparison_video

@@ -15,6 +15,7 @@ from demo_t2v.core.devices import free_memory
 from demo_t2v.core.errors import EvaluationError, UserError
 from demo_t2v.core.file_names import compute_short_hash, get_public_name, slugify
 from demo_t2v.core.progress import report_phase
+from demo_t2v.data.folder import SCORE_TABLE
 from demo_t2v.data.video import ClipSamplingConfig
 from demo_t2v.evaluation.all_metrics import make_metrics
 from demo_t2v.evaluation.benchmark_config import FeatureExtractorConfig
@@ -36,7 +37,6 @@ from demo_t2v.evaluation.video_selection import LabeledFolder, VideoSet, select_
 from demo_t2v.evaluation.videos import build_encoding_settings, find_common_model, list_videos
 
 __all__ = ["FolderScorer", "FolderScores", "LabeledFolder", "score_folders", "score_sets"]
-SCORE_TABLE: Final = "scores.csv"
 _NAME_LENGTH: Final = 60
 
 

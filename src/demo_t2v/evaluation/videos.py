@@ -19,6 +19,7 @@ from demo_t2v.data.file_types import VIDEO_EXTENSIONS
 from demo_t2v.data.folder import (
     find_frame_folders,
     get_media_type,
+    is_report_file,
     list_files,
     warn_about_unused_files,
 )
@@ -27,7 +28,7 @@ from demo_t2v.evaluation.errors import UnreadableVideoError, convert_read_errors
 from demo_t2v.evaluation.frame_stream import ClipFrames, scan_video
 from demo_t2v.evaluation.measured_video import MeasuredVideo
 from demo_t2v.evaluation.pauses import read_with_pauses
-from demo_t2v.inference.grid import SIDE_BY_SIDE_NAME, is_contact_sheet
+from demo_t2v.inference.grid import is_contact_sheet
 from demo_t2v.inference.manifest import read_manifest
 from demo_t2v.inference.records import ENCODING, VideoRecord, join_timeline, normalize_text
 
@@ -192,7 +193,7 @@ def list_videos(folder: Path, prompts: Mapping[str, str] | None = None) -> list[
 
 def _scan_folder(folder: Path, prompts: Mapping[str, str]) -> list[VideoSource]:
     if folder.is_dir():
-        files = list_files(folder)
+        files = [file for file in list_files(folder) if not is_report_file(file)]
     elif get_media_type(folder) == "video" and folder.is_file():
         files, folder = [folder], folder.parent
     else:
@@ -212,8 +213,6 @@ def _scan_folder(folder: Path, prompts: Mapping[str, str]) -> list[VideoSource]:
             manifests[path.parent] = read_manifest(path.parent)
         manifest = manifests[path.parent]
         if manifest and path.name not in manifest and is_contact_sheet(path.name):
-            continue
-        if path.name == SIDE_BY_SIDE_NAME and path.with_name("report.html").exists():
             continue
         entry = manifest.get(path.name, {})
         stem = path.name if path.is_dir() else path.stem

@@ -40,8 +40,6 @@ MAX_GRID_SIZE: Final = 32
 """Maximum number of rows or columns in a grid."""
 CONTACT_SHEET_NAME: Final = "grid"
 """File name of the contact sheet, without the seed and the extension."""
-SIDE_BY_SIDE_NAME: Final = "side-by-side.mp4"
-"""File name of the video that tiles the columns of a comparison."""
 
 
 @dataclass(frozen=True)

@@ -6,6 +6,7 @@ import posixpath
 import re
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import replace
+from itertools import islice
 from pathlib import Path
 from typing import Final
 
@@ -214,7 +215,7 @@ def _choose_table(
             try:
                 # A text file that is unlikely to be a table is used only if it lists video names.
                 records = None if is_likely else _read_named_lines(file, options)
-                if records == []:
+                if records == [] or (rank and _holds_settings(file, finder, options)):
                     continue
                 pairing = pair_with_file(file, finder, options, records)
             except AmbiguityError:
@@ -246,6 +247,18 @@ def _choose_table(
         if rank == 0 and unmatched:
             break
     return None
+
+
+def _holds_settings(file: Path, finder: VideoFinder, options: PairingOptions) -> bool:
+    """Return True for a config or result file among videos whose captions are optional.
+
+    Such a file is one JSON record that names no video, although `"steps": 1` matches `1.mp4`.
+    """
+    if not finder.is_restricted or len(finder.clips) < 2 or file.suffix.lower() != ".json":
+        return False
+    records = [*islice(read_records(file, options), 2)]
+    cells = (str(cell) for record in records for cell in record.values)
+    return len(records) == 1 and all(strip_media_extension(cell) == cell for cell in cells)
 
 
 def _read_named_lines(file: Path, options: PairingOptions) -> list[Record]:

@@ -11,6 +11,7 @@ from pathlib import Path
 
 from demo_t2v.core.atomic_io import append_line, atomic_write, move_to_backup
 from demo_t2v.core.progress import report_phase
+from demo_t2v.data.folder import REPORT_HASHES
 from demo_t2v.evaluation.report.players import build_gallery
 from demo_t2v.evaluation.report.rendering import render_report
 from demo_t2v.evaluation.report.sections import Section
@@ -43,7 +44,7 @@ def write_report_file(file: Path, text: str) -> None:
 @contextmanager
 def replace_report_file(file: Path) -> Iterator[Path]:
     """Yield a path to write the new file to. An old file that no report wrote is backed up."""
-    record = file.with_name(".report.sha256")
+    record = file.with_name(REPORT_HASHES)
     known = record.read_bytes() if record.is_file() and os.access(record, os.R_OK) else b""
     with atomic_write(file) as partial:
         yield partial
