@@ -12,6 +12,7 @@ from subprocess import CompletedProcess
 import pytest
 import torch
 import typer
+import yaml
 from safetensors.torch import load_file
 
 from demo_t2v.cli import app
@@ -163,9 +164,14 @@ def test_all_models_on_the_page_generate_with_the_same_settings(clone: Path) -> 
             command = command.commands["protocol"]
         options = command.make_context(name, arguments).params
         assert not split_overrides(options.pop("overrides", None) or [])[1]
-        for key in ("source", "out"):
-            options.pop(key, None)
+        source = options.pop("source", None)
+        options.pop("out", None)
         flags = collect_explicit_options({key: value for key, value in options.items() if value})
+        if name == "evaluate":  # a benchmark has its own negative prompt
+            file = ROOT / "configs/evaluation" / Path(source).with_suffix(".yaml")
+            flags = {
+                "negative_prompt": yaml.safe_load(file.read_bytes())["negative_prompt"]
+            } | flags
         if run := re.fullmatch(r"runs/paper/(.*)/final", flags["model"]):
             train(clone, run[1])
         config = load(InferenceConfig, None, (), flags)
