@@ -107,6 +107,7 @@ def test_ray_has_no_other_metadata_query():
 def ray(monkeypatch):
     """A stand-in for Ray that is connected to a cluster."""
     ray = MagicMock()
+    ray.available_resources = ray.cluster_resources
     ray.exceptions.RayError = type("RayError", (Exception,), {})
     ray.cluster_resources.return_value = {"CPU": 32}
     ray.data.ActorPoolStrategy = lambda size: size

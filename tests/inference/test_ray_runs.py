@@ -352,6 +352,19 @@ def test_cuda_waits_for_a_gpu_node(workdir, nodes):
     assert len(read_records(workdir / "ray")) == 3
 
 
+def test_run_says_that_it_waits_for_a_busy_cluster(workdir, nodes, tmp_path_factory):
+    other = shutil.copytree(workdir, tmp_path_factory.mktemp("other"), dirs_exist_ok=True)
+    nodes.add("busy")
+    with start_on_ray(workdir, fault="hang_in_second_batch", variables=nodes.variables) as first:
+        wait_until(lambda: read_records(workdir / "ray"), first, workdir)
+        with start_on_ray(other, variables=nodes.variables) as second:
+            wait_until(lambda: "Waiting for a free CPU" in read_stderr(other), second, other)
+            nodes.add("free")
+            assert second.wait(TIMEOUT) == 0, read_stderr(other)
+    assert "Waiting" not in read_stderr(workdir)
+    assert len(read_records(other / "ray")) == 3
+
+
 def test_run_ends_if_a_node_is_lost_and_the_other_is_broken(workdir, nodes):
     nodes.add("spot")
     nodes.add("broken")

@@ -61,8 +61,11 @@ def open_cluster() -> Iterator[Any]:
 
 @contextmanager
 def report_missing_nodes(ray: Any, needs_gpu: bool) -> Iterator[None]:
-    """Warn whenever the cluster is left without a node that can run an actor."""
+    """Warn if all nodes are busy at the start, and whenever no node is left to run an actor."""
     needed, kind = ({"CPU", "GPU"}, "GPU") if needs_gpu else ({"CPU"}, "CPU")
+    is_shared = get_cluster_address() is not None and kind in ray.cluster_resources()
+    if is_shared and ray.available_resources().get(kind, 0) < 1:
+        _log.warning("Waiting for a free %s, because other jobs occupy the Ray cluster.", kind)
     finished = threading.Event()
 
     def watch() -> None:
