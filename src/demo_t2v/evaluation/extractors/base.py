@@ -17,7 +17,6 @@ from numpy.typing import NDArray
 from PIL import Image
 from torch import Tensor
 from torch.nn import functional as F
-from transformers import AutoImageProcessor
 
 from demo_t2v.core.atomic_io import atomic_write, describe_os_error, hash_path, make_folder
 from demo_t2v.core.devices import resolve_device
@@ -176,8 +175,8 @@ class ImageFeatureExtractor(VideoFeatureExtractor):
 
     option: str
     """CLI option that selects the model."""
-    kinds: Mapping[str, Any]
-    """Supported model classes, keyed by the config's `model_type`."""
+    kinds: Mapping[str, str]
+    """Names of the supported classes of transformers, keyed by the config's `model_type`."""
     example: str
     """Example Hub repository to suggest in error messages."""
 
@@ -200,12 +199,15 @@ class ImageFeatureExtractor(VideoFeatureExtractor):
                 missing_option=self.option,
             )
         silence_library_logs()
+        import transformers  # slow, and the default metrics do not need it
+
         try:
             self.folder = resolve_component(source, *self.kinds)
-            kind = self.kinds[read_json_object(self.folder / "config.json")["model_type"]]
+            model_type = read_json_object(self.folder / "config.json")["model_type"]
+            kind = getattr(transformers, self.kinds[model_type])
             self.model = load_component(kind, self.folder, dtype=torch.float32).eval()
             self.tokenizer = self.load_tokenizer()
-            self._processor = AutoImageProcessor.from_pretrained(  # type: ignore[no-untyped-call]
+            self._processor = transformers.AutoImageProcessor.from_pretrained(  # type: ignore[no-untyped-call]
                 self.folder, backend="pil"
             )
         except ConnectionError as error:

@@ -8,22 +8,24 @@ from typing import Any
 import torch
 from torch import Tensor
 from torch.nn import functional as F
-from transformers import CLIPModel, SiglipModel, SiglipTokenizer
 
 from demo_t2v.evaluation.extractors import PAPER_CLIP
 from demo_t2v.evaluation.extractors.base import ImageFeatureExtractor
-from demo_t2v.training.data.features import load_tokenizer
 
 
 class ClipEmbedder(ImageFeatureExtractor):
     """Wraps a transformers CLIP (arXiv 2103.00020) or SigLIP (arXiv 2303.15343) model."""
 
     option = "--clip"
-    kinds: Mapping[str, Any] = {"clip": CLIPModel, "siglip": SiglipModel}
+    kinds: Mapping[str, str] = {"clip": "CLIPModel", "siglip": "SiglipModel"}
     example = PAPER_CLIP
 
     def load_tokenizer(self) -> Any:
-        if isinstance(self.model, SiglipModel):
+        from transformers import SiglipTokenizer
+
+        from demo_t2v.training.data.features import load_tokenizer  # imports diffusers
+
+        if self.model.config.model_type == "siglip":
             return SiglipTokenizer.from_pretrained(self.folder)
         return load_tokenizer(self.folder)
 
@@ -36,7 +38,7 @@ class ClipEmbedder(ImageFeatureExtractor):
         """Return the unit-norm embedding (D,) of a prompt, truncated to the context length."""
         # SigLIP pools the last token position, so prompts must be padded to the length used in
         # training.
-        padding = "max_length" if isinstance(self.model, SiglipModel) else False
+        padding = "max_length" if self.model.config.model_type == "siglip" else False
         length = self.model.config.text_config.max_position_embeddings
         ids = self.tokenizer(
             prompt, max_length=length, truncation=True, padding=padding, return_tensors="pt"

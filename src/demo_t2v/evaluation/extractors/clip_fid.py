@@ -7,7 +7,6 @@ from typing import Any
 
 from PIL import Image
 from torch import Tensor
-from transformers import CLIPModel
 
 from demo_t2v.evaluation.extractors import PAPER_CLIP
 from demo_t2v.evaluation.extractors.base import Features, ImageFeatureExtractor
@@ -18,7 +17,7 @@ class ClipFidExtractor(ImageFeatureExtractor):
     """Extracts CLIP's projected image embedding for each frame, without normalizing it."""
 
     option = "--clip-fid"
-    kinds: Mapping[str, Any] = {"clip": CLIPModel}
+    kinds: Mapping[str, str] = {"clip": "CLIPModel"}
     example = PAPER_CLIP
 
     @property

@@ -3,10 +3,8 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
-from typing import Any
 
 from torch import Tensor
-from transformers import Dinov2Model
 
 from demo_t2v.evaluation.extractors.base import ImageFeatureExtractor
 
@@ -15,7 +13,7 @@ class DinoEmbedder(ImageFeatureExtractor):
     """Extracts DINOv2's class token embedding for each frame (arXiv 2304.07193)."""
 
     option = "--dino"
-    kinds: Mapping[str, Any] = {"dinov2": Dinov2Model}
+    kinds: Mapping[str, str] = {"dinov2": "Dinov2Model"}
     example = "facebook/dinov2-small"
 
     def embed(self, pixels: Tensor) -> Tensor:
