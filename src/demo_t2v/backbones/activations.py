@@ -102,7 +102,8 @@ def estimate_demo_activations(
     active["unet"] = request.effective_batch_size * positions * (working + cached)
     first, second = _get_first_two_widths(vae)
     chunk = min(decode_chunk_size, request.batch * request.frames)
-    active["vae"] = chunk * pixels * (4 * first + second + 1)
+    kernels = 25 * max(vae["block_out_channels"]) ** 2  # derived in each call of `SubpixelConv`
+    active["vae"] = chunk * pixels * (4 * first + second + 1) + kernels
     sizes = {name: count * request.item for name, count in active.items()}
     # Each decoded chunk is held twice in the model's dtype and twice in float32. All finished
     # frames are kept as uint8.

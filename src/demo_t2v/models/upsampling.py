@@ -31,10 +31,10 @@ class SubpixelConv(nn.Conv2d):
         is_channels_last = x.stride(1) == 1
         layout = torch.channels_last if is_channels_last else torch.contiguous_format
         padded = F.pad(x, (1, 1, 1, 1))
-        weight = self.weight.contiguous(memory_format=torch.channels_last)
         # Along each axis, the taps (a, b, c) become (a, a + b, b + c, c). The even outputs use the
         # even ones of these sums, and the odd outputs the odd ones.
-        sums = F.avg_pool2d(weight, 2, stride=1, padding=1, divisor_override=1)
+        sums = self.weight.contiguous(memory_format=torch.channels_last)
+        sums = F.avg_pool2d(sums, 2, stride=1, padding=1, divisor_override=1)
         output = None
         for row, column in product((0, 1), repeat=2):
             kernel = sums[..., row::2, column::2].contiguous(memory_format=torch.channels_last)
