@@ -228,6 +228,16 @@ def test_cached_flow_is_neither_rewritten_nor_stale(
 
 
 @pytest.mark.slow
+def test_unchanged_mixed_folder_gets_a_column_for_each_group(tmp_path: Path) -> None:
+    stored = unpack("0.28", tmp_path, "outputs", "videos.json")
+    succeed(stored, "evaluate videos outputs --out scores")
+    columns = [read_json(file)["videos"] for file in stored.glob("scores/*.json")]
+    assert len(columns) > 1
+    expected = [row["name"] for row in read_json(stored / "videos.json")["videos"]]
+    assert sorted(row["name"] for rows in columns for row in rows) == sorted(expected)
+
+
+@pytest.mark.slow
 @pytest.mark.parametrize("release", ["0.3", "0.4"])
 def test_trial_of_a_benchmark_is_continued(release: str, tmp_path: Path) -> None:
     stored = unpack(release, tmp_path)
