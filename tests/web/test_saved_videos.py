@@ -206,3 +206,4 @@ def test_visitors_get_only_their_own_files_and_no_server_path(model, tmp_path):
                 for route in ("file=", "file/"):
                     response = http.get(f"/gradio_api/{route}{path}", follow_redirects=True)
                     assert response.status_code in (403, 404)
+                    assert "served" not in response.text

@@ -46,6 +46,7 @@ FILE_ROUTE: Final = "/gradio_api/file="
 _REFUSAL_KEY: Final = "demo_t2v.refusal"
 _STREAM_KEY: Final = "demo_t2v.has_stream"
 _QUEUE_FULL: Final = "Too many requests are waiting. Try again later."
+_FILE_MISSING: Final = "This file does not exist or has expired. Generate the video again."
 _BROWSER_COOKIE: Final = "demo_t2v_browser"
 _MAX_BROWSER_STREAMS: Final = 5
 """A tab with a request holds one of a browser's six HTTP/1 connections, and Stop needs another."""
@@ -99,9 +100,9 @@ class RequestGuard:
             await self._forward_stream(request, send)
         elif request.method in ("GET", "HEAD", "OPTIONS") and not _REMOTE_FILE_ROUTES.search(route):
             if route.startswith(FILE_ROUTE):
-                served = f"{FILE_ROUTE}{request.app.uploaded_file_dir}/"
-                request.scope["path"] = request.scope["path"].replace(FILE_ROUTE, served, 1)
-            await self._app(request.scope, request.receive, send)
+                await self._forward_download(request, send)
+            else:
+                await self._app(request.scope, request.receive, send)
         elif route == _UPLOAD_ROUTE:
             await self._forward_upload(request, send)
         elif route in _CONTROL_ROUTES or _EVENT_ROUTES.fullmatch(route):
@@ -112,6 +113,22 @@ class RequestGuard:
                 await self._forward_event(request, body, send, is_queued=route == _QUEUE_ROUTE)
         else:
             raise RequestError("The web UI does not offer this route.")
+
+    async def _forward_download(self, request: Request, send: Send) -> None:
+        """Serve a file of the served folder. Gradio's refusal would quote the absolute path."""
+        served = f"{FILE_ROUTE}{request.app.uploaded_file_dir}/"
+        request.scope["path"] = request.scope["path"].replace(FILE_ROUTE, served, 1)
+        is_refused = False
+
+        async def send_unless_refused(message: Message) -> None:
+            nonlocal is_refused
+            is_refused = is_refused or message.get("status") == 403
+            if not is_refused:
+                await send(message)
+
+        await self._app(request.scope, request.receive, send_unless_refused)
+        if is_refused:
+            await PlainTextResponse(_FILE_MISSING, 403)(request.scope, request.receive, send)
 
     async def _forward_event(
         self, request: Request, body: bytes, send: Send, is_queued: bool
