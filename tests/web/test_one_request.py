@@ -287,6 +287,13 @@ def read_key(visitor):
     return visitor.page.wait_for_function("sessionStorage.visitor").json_value()
 
 
+def expect_history(visitor, prompts):
+    visitor.tab("History")
+    expect(visitor.open_tab).to_contain_text("This tab lists your last")
+    entries = visitor.open_tab.locator("[data-result]")
+    expect(entries).to_have_text([re.compile(f"^{prompt} · ") for prompt in prompts])
+
+
 def restore(context, address, storage):
     """Open a page from its history entry, with `storage`, as a restored or duplicated tab does."""
     visitor = Visitor(context.new_page(), address)
@@ -306,10 +313,12 @@ def restore(context, address, storage):
 
 
 @pytest.mark.parametrize("state", ["closed", "open", "reloading"])
-def test_only_a_duplicated_tab_becomes_a_new_visitor(context, tab, state):
+def test_a_restored_tab_keeps_its_history_and_a_duplicate_gets_its_own(context, tab, model, state):
     """Both start with the storage of an open page, but only a duplicate has a live original."""
     original = Visitor(context.new_page(), tab.address)
     key = read_key(original)
+    submit(original, FIRST, RUNNING)
+    model.finish(original)
     storage = original.page.evaluate("({...sessionStorage})")
     is_duplicate = state != "closed"
     if state == "closed":
@@ -323,14 +332,20 @@ def test_only_a_duplicated_tab_becomes_a_new_visitor(context, tab, state):
         original.page.reload()
         original.page.wait_for_function("window.isHeld")
     copy = restore(context, tab.address, storage)
-    own_key = read_key(copy)
-    assert (own_key != key) == is_duplicate
+    inherited = [] if is_duplicate else [FIRST]
+    expect_history(copy, inherited)
+    submit(copy, SECOND, RUNNING)
+    model.finish(copy)
     if is_duplicate:
         assert original.page.evaluate("sessionStorage.visitor") == key
+        if state == "open":
+            original.page.reload()
+            expect(original.status).to_contain_text(FINISHED)
+            expect_history(original, [FIRST])
         original.page.close()
     copy.page.reload()
-    copy.page.wait_for_function("window.hasKey")
-    assert read_key(copy) == own_key
+    expect(copy.status).to_contain_text(FINISHED)
+    expect_history(copy, [SECOND, *inherited])
     assert copy.errors == []
     copy.page.close()
 
