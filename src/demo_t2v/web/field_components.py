@@ -18,7 +18,7 @@ from demo_t2v.web.session import GenerationSession
 
 _HELP: Final = {
     **dict.fromkeys(("width", "height"), "Models work best at their default size."),
-    "preset": "Fast halves the default steps, and Best doubles them.",
+    "preset": "Fast halves the default steps, and Best doubles them. Values that you set stay.",
     "guidance_scale": "Classifier-free guidance (CFG) scale; 1 is off.",
     "speed": "A name, or a multiple of the normal speed.",
     "flow_shift": "Higher values spend more steps at high noise.",

@@ -57,7 +57,7 @@ _INHERITED_CONTROLS: Final = (
     *("bypass_guidance_scale", "motion_crossfade", "speed"),
 )
 """The motion controls that come from the session's config if a request omits them."""
-SAMPLING_FIELDS: Final = ("num_inference_steps", "scheduler", "guidance_interval")
+_SAMPLING_FIELDS: Final = ("num_inference_steps", "scheduler", "guidance_interval")
 """The fields whose defaults depend on the preset."""
 
 
@@ -68,7 +68,7 @@ class FormSpec:
     fields: Mapping[str, Field]
     """The fields by name: `preset`, `BASIC_FIELDS`, `ADVANCED_FIELDS`, then the motion controls."""
     presets: Mapping[PresetName, tuple[Any, ...]]
-    """The `SAMPLING_FIELDS` values of each preset. Empty for models that do not use CFG."""
+    """The `_SAMPLING_FIELDS` values of each preset. Empty for models that do not use CFG."""
     tabs: Collection[Tab] = TABS
     """The tabs that the model supports."""
     hidden: Collection[str] = ()
@@ -160,7 +160,7 @@ class FormSpec:
         """Return the value that each unset field has with a preset."""
         defaults = {name: field.start for name, field in self.fields.items()}
         if preset != "balanced" and preset in self.presets:
-            defaults |= zip(SAMPLING_FIELDS, self.presets[preset], strict=True)
+            defaults |= zip(_SAMPLING_FIELDS, self.presets[preset], strict=True)
         return defaults
 
     def unset_hidden(self, values: Sequence[Any]) -> list[Any]:
@@ -250,7 +250,7 @@ class FormSpec:
                 raise RequestError(NO_IMAGE_INPUT)
             if _is_empty(typed["width"]) and _is_empty(typed["height"]):
                 values["width"], values["height"] = self._fit_size_to_image(values["image"])
-        for name in SAMPLING_FIELDS if values["preset"] else ():
+        for name in _SAMPLING_FIELDS if values["preset"] else ():
             if _is_empty(typed[name]) or values[name] is None:
                 values[name] = defaults[name]
         return values
@@ -304,9 +304,9 @@ def _get_supported_tabs(model: ModelInfo) -> Collection[Tab]:
 
 
 def _resolve_preset(model: ModelInfo, preset: PresetName) -> tuple[Any, ...]:
-    """Return the values that a preset assigns to the `SAMPLING_FIELDS` fields for this model."""
+    """Return the values that a preset assigns to the `_SAMPLING_FIELDS` fields for this model."""
     config = model.resolve_config(InferenceConfig(preset=preset))
-    return tuple(getattr(config, name) for name in SAMPLING_FIELDS)
+    return tuple(getattr(config, name) for name in _SAMPLING_FIELDS)
 
 
 def _build_size_field(size: int, step: int) -> NumberField:

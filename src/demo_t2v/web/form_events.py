@@ -26,7 +26,6 @@ from demo_t2v.web.examples import (
 )
 from demo_t2v.web.field_components import describe_fields
 from demo_t2v.web.fields import ImageField
-from demo_t2v.web.form import SAMPLING_FIELDS
 from demo_t2v.web.layout import PageLayout, describe_comparison, render_model_note
 from demo_t2v.web.motion_suggestions import MAX_SUGGESTIONS, suggest_motions
 from demo_t2v.web.request import MOTION_TABS, GenerationRequest
@@ -113,8 +112,6 @@ class FormEvents:
         )
         layout.random_seed.click(None, None, fields["seed"], js="() => ''")
         layout.last_seed.click(None, None, fields["seed"], js=_LAST_SEED)
-        sampling = [fields[name] for name in SAMPLING_FIELDS]
-        fields["preset"].input(None, None, sampling, js=_return([initial[box] for box in sampling]))
 
         def show_defaults(selection: str | None, preset: str) -> Updates:
             described = describe_fields(self.session, selection, preset)
