@@ -101,7 +101,7 @@ def hang_in_second_batch():
     @_before("denoise")
     def hang(*_):
         if _tally("batches") == 2:
-            _wait_until(lambda: False)
+            _wait_until(Path("released").exists)
 
 
 def die_after_first_batch():

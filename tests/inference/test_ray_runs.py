@@ -119,6 +119,14 @@ def read_records(folder):
     return sorted(({**json.loads(line), "seconds": 0} for line in lines), key=lambda r: r["id"])
 
 
+def assert_processes_end(processes):
+    assert processes
+    deadline = time.monotonic() + 60
+    while any(map(command_line, processes)) and time.monotonic() < deadline:
+        time.sleep(0.1)
+    assert not [*filter(None, map(command_line, processes))]
+
+
 def count_deaths(folder):
     return (folder / "deaths").stat().st_size
 
@@ -202,11 +210,7 @@ def test_batch_is_recorded_at_once_and_a_signal_leaves_no_process(workdir, signu
     assert "Traceback" not in read_stderr(workdir)
     assert len(read_records(workdir / "ray")) == 1
     assert not [*workdir.glob("ray/.*")]
-    assert processes
-    deadline = time.monotonic() + 60
-    while any(map(command_line, processes)) and time.monotonic() < deadline:
-        time.sleep(0.1)
-    assert not [*filter(None, map(command_line, processes))]
+    assert_processes_end(processes)
 
 
 @needs_proc
@@ -214,10 +218,13 @@ def test_run_resumes_after_sigterm_to_all_its_processes(workdir):
     """Slurm signals every process. Ray's native code may then end the driver with code 1."""
     with start_on_ray(workdir, "--format", "png", fault="hang_in_second_batch") as process:
         wait_until(lambda: read_records(workdir / "ray"), process, workdir)
-        for pid in [process.pid, *descendants(process.pid)]:
+        processes = [process.pid, *descendants(process.pid)]
+        for pid in processes:
             with suppress(ProcessLookupError):
                 os.kill(pid, signal.SIGTERM)
         assert process.wait(TIMEOUT) in (1, 143), read_stderr(workdir)
+    (workdir / "released").touch()  # without a raylet to kill it, an actor finishes its batch
+    assert_processes_end(processes)
     (first,) = read_records(workdir / "ray")
     done = run_on_ray(workdir, "--format", "png", "--json")
     assert done.returncode == 0, done.stderr
