@@ -429,7 +429,8 @@ def check_weights_fit(name: str, size: int, allocated: int, precision: str) -> N
     """
     if problem := describe_ram_shortage(name, size, precision):
         if exceeds_memory(allocated, get_ram_and_swap()):
-            raise ModelError(problem)
+            mapped = " On a CPU, --dtype float32 reads float32 files from disk as needed."
+            raise ModelError(problem + mapped * (precision == "bfloat16"))
         warn_once(f"{problem} Continuing, because the weights may be read from disk as needed.")
 
 
