@@ -49,6 +49,8 @@ def amplify_text_attention(folder: Path) -> Path:
     Otherwise, the biases and hundreds of padding tokens outweigh the few tokens of a prompt.
     """
     for file in list(folder.glob("*/diffusion_pytorch_model.safetensors")):
+        if file.parent.name == "text_encoder":  # LTX-2's second copy must equal the first
+            continue
         weights = load_file(file, backend="pread")
         for name, weight in weights.items():
             if name.endswith(("bias", "learnable_registers")):
