@@ -8,7 +8,6 @@ import json
 import shutil
 from contextlib import closing
 from pathlib import Path
-from unittest.mock import Mock, PropertyMock
 from zipfile import ZipFile
 
 import av
@@ -16,7 +15,6 @@ import numpy as np
 import openpyxl
 import pyarrow as pa
 import pytest
-import python_calamine
 import yaml
 from PIL import Image
 from pyarrow import parquet
@@ -155,25 +153,6 @@ def test_caption_table_is_found_and_read(tmp_path, extension):
     clips = VideoClips(tmp_path, tmp_path)
     videos = map(clips.get_video, range(len(clips)))
     assert [(file.stem, caption) for _, file, caption in videos] == ROWS
-
-
-def test_ods_is_read_if_calamine_refuses_its_merged_cells(tmp_path, monkeypatch):
-    """Imitates python-calamine 0.12."""
-    file = write_table(tmp_path / "prompts.ods")
-    unsupported = type("MergedCellsNotSupported", (python_calamine.CalamineError,), {})
-    sheet = Mock(to_python=Mock(return_value=[HEADER, *ROWS]))
-    type(sheet).merged_cell_ranges = PropertyMock(side_effect=unsupported)
-
-    def get_sheet(_, load_merged_cells=False):
-        if load_merged_cells:
-            raise unsupported
-        return sheet
-
-    metadata = Mock(visible=python_calamine.SheetVisibleEnum.Visible)
-    book = Mock(sheets_metadata=[metadata], get_sheet_by_name=get_sheet)
-    monkeypatch.setattr(python_calamine, "MergedCellsNotSupported", unsupported, raising=False)
-    monkeypatch.setattr(python_calamine, "CalamineWorkbook", Mock(from_filelike=lambda _: book))
-    assert read_prompts(file) == ROWS
 
 
 @pytest.mark.parametrize(

@@ -212,16 +212,8 @@ def test_unreadable_cells_are_named(write, caplog):
 
 
 def test_newer_errors_are_never_prompts(write, caplog):
-    try:
-        prompts = read_prompts(write([["prompt"], ["a"], ["#SPILL!"]]))
-    except UserError as error:  # older versions of Calamine cannot read the sheet
-        message = str(error)
-        expected = "row 3: Cell A3 contains the spreadsheet error #SPILL!"
-    else:
-        assert prompts == [("1", "a")]
-        message = caplog.text
-        expected = "(line 3): Skipping this row because a cell contains the error #SPILL!"
-    assert expected in message
+    assert read_prompts(write([["prompt"], ["a"], ["#SPILL!"]])) == [("1", "a")]
+    assert "line 3: Skipping this row because a cell contains the error #SPILL!" in caplog.text
 
 
 def test_workbook_is_read_without_openpyxl(write, caplog):

@@ -11,7 +11,6 @@ import warnings
 from collections.abc import Collection, Iterator, Sequence
 from contextlib import closing
 from dataclasses import dataclass, replace
-from inspect import signature
 from typing import Any, BinaryIO, Final
 from zipfile import ZipFile
 
@@ -69,6 +68,7 @@ def read_worksheet(stream: BinaryIO, name: str) -> Worksheet:
         from python_calamine import (
             CalamineError,
             CalamineWorkbook,
+            MergedCellsNotSupported,
             PasswordError,
             SheetVisibleEnum,
         )
@@ -83,7 +83,11 @@ def read_worksheet(stream: BinaryIO, name: str) -> Worksheet:
         book = CalamineWorkbook.from_filelike(stream)
         titles = [s.name for s in book.sheets_metadata if s.visible == SheetVisibleEnum.Visible]
         for title in titles:
-            content, merged = _load_sheet(book, title)
+            try:
+                content = book.get_sheet_by_name(title, load_merged_cells=True)
+                merged = content.merged_cell_ranges or ()
+            except MergedCellsNotSupported:  # such as in an ODS file
+                content, merged = book.get_sheet_by_name(title, load_merged_cells=False), ()
             rows = content.to_python(skip_empty_area=False)
             sheet = Worksheet(rows, merged, len(titles) == 1)
             if any(map(any, rows)):
@@ -92,12 +96,6 @@ def read_worksheet(stream: BinaryIO, name: str) -> Worksheet:
         stream.seek(0)
         if isinstance(error, PasswordError) or _ENCRYPTED in stream.read():
             raise UserError(f"{name} is password-protected. Save it without a password.") from None
-        for cell in _find_error_cells(stream, name, title):
-            if cell.value in str(error):  # Calamine rejects newer errors such as #SPILL!
-                raise UserError(
-                    f"{name}, row {cell.row}: Cell {cell.coordinate} contains the spreadsheet "
-                    f"error {cell.value}. Fix or clear the cell."
-                ) from None
         raise UserError(f"Cannot read {name} as a workbook ({error}). Save it as CSV.") from None
     if len(titles) > 1:
         _log.warning("%s has several sheets. Only %s is read.", name, quote_value(title))
@@ -106,19 +104,6 @@ def read_worksheet(stream: BinaryIO, name: str) -> Worksheet:
     for cell in errors:
         sheet.rows[cell.row - 1][cell.column - 1] = cell.value
     return replace(sheet, error_lines=lines)
-
-
-def _load_sheet(book: Any, title: str) -> tuple[Any, Sequence[tuple[Position, Position]]]:
-    """Load a sheet and its merged cells, which newer versions of Calamine load only on request."""
-    import python_calamine
-
-    needs_request = "load_merged_cells" in signature(book.get_sheet_by_name).parameters
-    options = {"load_merged_cells": True} if needs_request else {}
-    try:
-        sheet = book.get_sheet_by_name(title, **options)
-        return sheet, sheet.merged_cell_ranges or ()
-    except getattr(python_calamine, "MergedCellsNotSupported", ()):  # such as in an ODS file
-        return book.get_sheet_by_name(title, load_merged_cells=False), ()
 
 
 def _find_error_cells(stream: BinaryIO, name: str, title: str) -> list[Any]:
