@@ -164,16 +164,17 @@ def test_image_column_is_refused_by_a_text_to_video_model(folder: Path) -> None:
 @pytest.mark.slow
 @needs_chromium
 def test_web_ui_generates_from_an_uploaded_image(folder: Path, tmp_path: Path) -> None:
-    """The upload sets the aspect ratio, and the copyable command names the uploaded file."""
+    """The size follows the upload by default, and the copyable command names the uploaded file."""
     with served(tmp_path, model=str(folder / "ltx")) as address, chromium() as browser:
         visitor = Visitor(browser.new_page(), address)
         page = visitor.page
         page.locator("#form input[type=file]").set_input_files(folder / "photos/wide.png")
-        width = page.get_by_label("number input for Width", exact=True)
         visitor.settings(Steps=1, Frames=9)
-        page.wait_for_function("box => box.value === '864'", arg=width.element_handle())
-        visitor.request("a cat", Width=128, Height=64)
+        assert "to fit the image" in visitor.field("Width").get_attribute("placeholder")
+        page.locator("#form img[src*='wide.png']").wait_for()
+        visitor.request("a cat")
         visitor.videos(1)
+        assert "--width 864 --height 416" in visitor.command
         assert "--image=wide.png" in visitor.command
         assert visitor.errors == visitor.foreign == []
 

@@ -24,7 +24,7 @@ def write_report(sections: Sequence[Section], out: Path) -> list[Path]:
     with report_phase("embedding the videos"):
         gallery = build_gallery([column for section in sections for column in section.columns])
     for text in gallery.problems:
-        _log.warning("%s", text)
+        _log.warning("%s", text.encode(errors="replace").decode())  # a name may not be UTF-8
     with report_phase("rendering the report"):
         texts = {
             out / f"report.{extension}": render_report(extension, sections, gallery)
