@@ -10,6 +10,7 @@ from demo_t2v.cli import LazyCommands
 from helpers.in_process import run
 
 TEXT_FLAGS = {
+    "--vary",
     *("--prompt", "--negative", "--motion", "--motion-prompt", "--content", "--against", "--data"),
     *("--name", "--caption-column", "--path-column", "--variant", "--speed", "--max-memory"),
     *("--device", "--host", "--auth", "--root-path", "--repo", "--base-model", "--license"),

@@ -373,10 +373,10 @@ def _match_phrases(tokens: Sequence[tuple[str, int]]) -> list[_PhraseMatch]:
     unlisted: list[tuple[int, bool]] = []
     index, after_preposition, has_subject = 0, False, False
     while index < len(words):
-        if words[index : index + 2] == ["does", "not"]:  # not the plural of "doe"
+        length, meanings = _find_longest_phrase(words, index)
+        if length < 2 and words[index : index + 2] == ["does", "not"]:  # not the plural of "doe"
             index += 2
             continue
-        length, meanings = _find_longest_phrase(words, index)
         last = index + length - 1
         after_article = index > 0 and words[index - 1] in _ARTICLES
         role = _choose_role(meanings, words[index], after_article, after_preposition, has_subject)
