@@ -268,10 +268,12 @@ def test_stop_works_before_gradio_has_queued_the_request(tab, model):
     assert model.prompts == [SECOND]
 
 
-def test_a_refused_click_does_not_hide_the_error_of_the_first(tab):
+def test_a_refused_click_does_not_hide_the_error_of_the_first(tab, request):
     tab.tab("Motion control")
     seed = tab.page.get_by_label("Seed", exact=True)
+    request.addfinalizer(lambda: seed.fill(""))  # the other tests share this page
     seed.fill("-5")
+    tab.page.wait_for_timeout(2000)  # so that the click, and no earlier event, is delayed
     with delayed(tab, "/queue/join") as wait:
         tab.page.locator("#motions button").evaluate_all("([a, b]) => [a.click(), b.click()]")
         expect(tab.panel.get_by_role("note")).to_contain_text("Ignored a click")
@@ -279,7 +281,6 @@ def test_a_refused_click_does_not_hide_the_error_of_the_first(tab):
     expect_idle(tab, "Seed must be")
     tab.page.wait_for_timeout(2000)  # a poll would replace the error
     expect_idle(tab, "Seed must be")
-    seed.fill("")
 
 
 def read_key(visitor):
