@@ -68,7 +68,7 @@ from demo_t2v.losses.objective import Objective
 from demo_t2v.pipeline import DemoPipeline
 from demo_t2v.training import trainer
 from demo_t2v.training.config import AnyTrainConfig, DenoiserTrainConfig
-from demo_t2v.training.metrics_file import read_records
+from demo_t2v.training.metrics import read_records
 from demo_t2v.training.preflight import prepare_config
 from demo_t2v.training.recipe.config import Recipe
 from demo_t2v.training.recipe.from_scratch import prepare_from_scratch

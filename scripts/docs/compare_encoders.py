@@ -73,7 +73,7 @@ from demo_t2v.training.config import (
     resolve_models,
 )
 from demo_t2v.training.data.feature_cache import prepare_feature_cache
-from demo_t2v.training.metrics_file import read_records
+from demo_t2v.training.metrics import read_records
 from demo_t2v.training.tasks import make_task
 from demo_t2v.training.tasks.denoiser import DenoiserTask
 from demo_t2v.training.tasks.motion_encoder import MotionEncoderTask

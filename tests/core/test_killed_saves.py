@@ -15,7 +15,7 @@ import torch
 
 from demo_t2v.core.atomic_io import atomic_write, make_unique_suffix, remove_stale_temp_files
 from demo_t2v.training.export import export_model
-from demo_t2v.training.recipe import assembly
+from demo_t2v.training.recipe import runner
 from demo_t2v.weights.convert.exporter import write_torch_file
 from demo_t2v.weights.fingerprint import get_cache_root, get_cached_folder
 from helpers.program import ENVIRONMENT, TIMEOUT
@@ -91,10 +91,10 @@ def test_export_deletes_old_weights_only_after_replacing_them(tmp_path: Path) ->
 def test_recipe_deletes_the_killed_save_of_its_model(tmp_path, monkeypatch) -> None:
     leave_partial(tmp_path / "a")
     kept = {leave_partial(tmp_path / "a", host="other-node"), leave_partial(tmp_path / "a.b")}
-    monkeypatch.setattr(assembly, "load_pipeline", lambda *_: Mock(save_pretrained=Path.mkdir))
+    monkeypatch.setattr(runner, "load_pipeline", lambda *_: Mock(save_pretrained=Path.mkdir))
     stage = SimpleNamespace(name="first")
     config = Mock(stages=[stage], models={"a": Mock(stage="first", vae=None)})
-    assembly.assemble_models(Mock(out=tmp_path, config=config), stage)
+    runner.assemble_models(Mock(out=tmp_path, config=config), stage)
     assert {*tmp_path.glob(".*")} == kept
 
 

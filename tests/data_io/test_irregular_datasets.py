@@ -17,7 +17,7 @@ from demo_t2v.data.clips.shards import write_shards
 from demo_t2v.data.pairing import pair_videos
 from demo_t2v.data.video import write_video
 from demo_t2v.training.config import DenoiserTrainConfig
-from demo_t2v.training.data.videos import open_stream
+from demo_t2v.training.data.sources import open_stream
 from helpers import in_process
 
 EMPTY, FULL = [("", "")] * 1000, [("a dog", "runs")] * 2

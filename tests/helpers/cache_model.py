@@ -15,7 +15,7 @@ import torch
 
 from demo_t2v.data.clips import VideoClips
 from demo_t2v.training.config import FolderDatasetConfig, WebvidDatasetConfig
-from demo_t2v.training.data import chunks, feature_cache, partial_feature
+from demo_t2v.training.data import chunk_encoder, chunks, feature_cache
 from demo_t2v.training.data.features import FeatureSpec
 
 EDITS = (
@@ -69,7 +69,7 @@ def stand_ins():
             (VideoClips, "_cache_row_layout", read_layout),
             (VideoClips, "_can_open", can_open),
             (chunks, "CHUNK_SIZE", 6),
-            (partial_feature, "PART_SIZE", 2),
+            (chunk_encoder, "PART_SIZE", 2),
             (feature_cache, "list_required_features", list_features),
             (feature_cache, "check_config", lambda _: None),
             (feature_cache, "log_video_summary", lambda *_, **__: None),

@@ -12,8 +12,8 @@ from torch import Tensor, nn
 from demo_t2v.diffusion.guidance import make_guidance
 from demo_t2v.diffusion.sampling import denoising_loop, sample
 from demo_t2v.models.autoencoder import decode_clips, encode_clips
-from demo_t2v.training.data import videos
-from demo_t2v.training.validation import compute_validation_loss
+from demo_t2v.training.data import sources
+from demo_t2v.training.metrics import compute_validation_loss
 
 
 class FakeVAE:
@@ -102,14 +102,14 @@ def test_validation_loss_is_the_mean_over_all_clips(world: int) -> None:
 
 
 def test_long_videos_are_split_only_in_small_datasets(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(videos, "MAX_SPLIT_VIDEOS", 2)
-    monkeypatch.setattr(videos, "SegmentedClips", lambda source: ("pieces", len(source)))
+    monkeypatch.setattr(sources, "MAX_SPLIT_VIDEOS", 2)
+    monkeypatch.setattr(sources, "SegmentedClips", lambda source: ("pieces", len(source)))
 
     class Source(list[int]):
         split = True
 
-    assert videos.split_videos(Source([1, 2])) == ("pieces", 2)
-    assert videos.split_videos(Source([1, 2, 3])) == [1, 2, 3]
+    assert sources.split_videos(Source([1, 2])) == ("pieces", 2)
+    assert sources.split_videos(Source([1, 2, 3])) == [1, 2, 3]
     whole = Source([1])
     whole.split = False
-    assert videos.split_videos(whole) is whole
+    assert sources.split_videos(whole) is whole

@@ -30,7 +30,7 @@ from demo_t2v.synthetic.sprites.renderer import (
     sample_trajectory,
 )
 from demo_t2v.training.data.features import make_flow_estimator
-from demo_t2v.training.metrics_file import read_records
+from demo_t2v.training.metrics import read_records
 from helpers.program import PYTHON, ROOT
 
 FOLDER = ROOT / "benchmarks"

@@ -39,7 +39,7 @@ from demo_t2v.training.config import (
     OneOrMoreDatasets,
     WebvidDatasetConfig,
 )
-from demo_t2v.training.metrics_file import read_records
+from demo_t2v.training.metrics import read_records
 from helpers import in_process
 from helpers.ignored_files import list_unignored_files
 from helpers.program import ENVIRONMENT, PYTHON, ROOT, TIMEOUT

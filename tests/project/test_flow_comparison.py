@@ -12,7 +12,7 @@ from torch import nn
 from demo_t2v.core.atomic_io import hash_path
 from demo_t2v.losses import optical_flow
 from demo_t2v.training import requirements
-from demo_t2v.training.metrics_file import read_records
+from demo_t2v.training.metrics import read_records
 
 
 class SmallRaft(nn.Conv2d):

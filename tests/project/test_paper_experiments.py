@@ -22,7 +22,7 @@ from demo_t2v.config.inference import get_video_settings
 from demo_t2v.evaluation.benchmark_config import split_overrides
 from demo_t2v.training.config import AnyTrainConfig
 from demo_t2v.training.distributed.deepspeed_config import apply_deepspeed_config
-from demo_t2v.training.metrics_file import read_records
+from demo_t2v.training.metrics import read_records
 from demo_t2v.weights.resolve import resolve
 from helpers import in_process, program, published_layout
 from helpers.program import ROOT

@@ -19,7 +19,7 @@ from demo_t2v.core.messages import warn_once
 from demo_t2v.core.signals import StopSignal
 from demo_t2v.data.clips import VideoClips, video_clips
 from demo_t2v.data.clips.shards import write_shards
-from demo_t2v.training.data import cache_ranks, chunks, partial_feature, samples
+from demo_t2v.training.data import chunk_encoder, chunks, samples
 from demo_t2v.training.data.feature_cache import cache_clip_features, prepare_feature_cache
 from demo_t2v.training.data.features import FeatureExtractor
 from helpers.datasets import LATENTS, configure, dataset
@@ -41,7 +41,7 @@ def small_parts(monkeypatch):
         return {name: tokens if name == "tokens" else frames for name in names}
 
     monkeypatch.setattr(FeatureExtractor, "__call__", extract)
-    monkeypatch.setattr(partial_feature, "PART_SIZE", 4)
+    monkeypatch.setattr(chunk_encoder, "PART_SIZE", 4)
 
 
 def add_video(folder, name, frames, **options):
@@ -116,7 +116,7 @@ def test_full_disk_does_not_hide_a_stop_signal(config, monkeypatch):
     def fill_disk(*_):
         raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
 
-    monkeypatch.setattr(partial_feature, "save_file", fill_disk)
+    monkeypatch.setattr(chunk_encoder, "save_file", fill_disk)
     assert encode(config, 3, KeyboardInterrupt) == 3
 
 
@@ -126,16 +126,16 @@ def test_slow_encoder_saves_parts_before_a_kill(config, monkeypatch):
     monkeypatch.setattr(
         FeatureExtractor, "__call__", lambda *args: encoded.append(args) or extract(*args)
     )
-    monkeypatch.setattr(partial_feature, "PART_SIZE", 100)
+    monkeypatch.setattr(chunk_encoder, "PART_SIZE", 100)
     clock = SimpleNamespace(monotonic=lambda: 8 * len(encoded))
-    monkeypatch.setattr(partial_feature, "time", clock)
+    monkeypatch.setattr(chunk_encoder, "time", clock)
     encode(config, stop=11)
     assert encode(config) == CLIPS - 8
     assert_complete(config)
 
 
 def test_only_the_last_part_stays_in_memory(tmp_path):
-    feature = partial_feature.PartialFeature(tmp_path / "a.safetensors", "settings")
+    feature = chunk_encoder.PartialFeature(tmp_path / "a.safetensors", "settings")
     for number in range(9):
         feature.add(str(number), torch.full((2,), number).half())
     assert list(feature.unsaved) == ["8"]
@@ -180,17 +180,17 @@ def test_writer_continues_after_another_one_deletes_the_parts(config):
     ("function", "calls", "left"), [("save_file", 4, CLIPS - 8), ("move_path", 1, CLIPS - 12)]
 )
 def test_encoding_continues_after_a_full_disk(config, monkeypatch, function, calls, left):
-    write, allowed = getattr(partial_feature, function), iter(range(calls))
+    write, allowed = getattr(chunk_encoder, function), iter(range(calls))
 
     def fill_disk(*args):
         if next(allowed, None) is None:
             raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
         write(*args)
 
-    monkeypatch.setattr(partial_feature, function, fill_disk)
+    monkeypatch.setattr(chunk_encoder, function, fill_disk)
     with pytest.raises(OSError, match=r"No space left .* Free some space and rerun .*latents"):
         encode(config)
-    monkeypatch.setattr(partial_feature, function, write)
+    monkeypatch.setattr(chunk_encoder, function, write)
     assert encode(config) == left
     assert_complete(config)
 
@@ -238,7 +238,7 @@ def test_every_video_of_a_long_table_is_checked(world, tmp_path, monkeypatch, fr
     for file in video.parent.iterdir():  # as after copying
         file.touch()
     assert encode(config) == 0
-    monkeypatch.setattr("demo_t2v.training.data.inputs.hash_clip", pytest.fail)
+    monkeypatch.setattr("demo_t2v.training.data.fingerprints.hash_clip", pytest.fail)
     assert encode(config) == 0
     for file in video.parent.iterdir():
         file.unlink()
@@ -269,7 +269,10 @@ def test_new_captions_match_the_latents_if_a_replacement_changes(world, tmp_path
 @pytest.mark.parametrize("processes", [1, 2])
 def test_idle_gpus_get_one_warning(world, tmp_path, monkeypatch, caplog, processes):
     monkeypatch.setattr(chunks, "CHUNK_SIZE", 3)
-    monkeypatch.setattr(cache_ranks, "connect_to_store", lambda _: torch.distributed.HashStore())
+    monkeypatch.setattr(
+        "demo_t2v.training.distributed.store.connect_to_store",
+        lambda _: torch.distributed.HashStore(),
+    )
     for name, value in {"RANK": 0, "WORLD_SIZE": 2, "LOCAL_WORLD_SIZE": processes}.items():
         monkeypatch.setenv(name, str(value))
     for _ in range(2):

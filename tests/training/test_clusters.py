@@ -20,7 +20,7 @@ from demo_t2v.data.video import write_video
 from demo_t2v.training.config import FolderDatasetConfig
 from demo_t2v.training.data import samples
 from demo_t2v.training.data.feature_cache import prepare_feature_cache
-from demo_t2v.training.data.workers import map_in_workers
+from demo_t2v.training.data.prefetch import map_in_workers
 from demo_t2v.training.distributed import engines
 from helpers import in_process
 from helpers.datasets import LATENTS, configure
@@ -256,7 +256,7 @@ def test_skipped_backward_pass_frees_the_activations(tmp_path, monkeypatch):
 def test_program_exits_while_it_holds_a_stuck_worker(tmp_path):
     program = """if True:
         import time
-        from demo_t2v.training.data.workers import map_in_workers
+        from demo_t2v.training.data.prefetch import map_in_workers
         results = map_in_workers(time.sleep, iter([0, 10_000]), 1)
         next(results)
     """

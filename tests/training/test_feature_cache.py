@@ -18,7 +18,7 @@ from torch.distributed import HashStore
 from demo_t2v.core.errors import ConfigError
 from demo_t2v.data.clips import VideoClips
 from demo_t2v.data.clips.shards import write_shards
-from demo_t2v.training.data import cache_ranks, feature_cache
+from demo_t2v.training.data import feature_cache
 from demo_t2v.training.data.chunks import SourceChunks
 from demo_t2v.training.data.feature_cache import (
     cache_clip_features,
@@ -26,6 +26,7 @@ from demo_t2v.training.data.feature_cache import (
     prepare_feature_cache,
 )
 from demo_t2v.training.data.samples import open_samples
+from demo_t2v.training.distributed import store as rank_store
 from helpers.datasets import CLIPS, LATENTS, PARTS, configure, dataset
 from helpers.in_process import run
 from helpers.numbered_videos import write_numbered
@@ -237,11 +238,11 @@ def test_only_rank_0_checks_the_files_while_the_others_wait(world, tmp_path, mon
     """Threads stand in for two nodes with two ranks each."""
     source = {"type": "folder", "folder": str(world / "data")}
     config, store, own = configure(world, tmp_path, source, *LATENTS), HashStore(), local()
-    for module in (feature_cache, cache_ranks):
+    for module in (feature_cache, rank_store):
         monkeypatch.setattr(module, "get_rank", lambda: own.rank)
     monkeypatch.setattr(feature_cache, "get_local_rank", lambda: own.rank % 2)
     monkeypatch.setattr(feature_cache, "get_node_name", lambda: own.rank // 2)
-    monkeypatch.setattr(cache_ranks, "connect_to_store", lambda _: store)
+    monkeypatch.setattr(rank_store, "connect_to_store", lambda _: store)
     clips = len(cache_clip_features(config))
     monkeypatch.setenv("RANK", "0")
     monkeypatch.setenv("WORLD_SIZE", "4")

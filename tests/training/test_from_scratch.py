@@ -23,12 +23,11 @@ from demo_t2v.data.clips.decoded import DecodedClips, decode_videos, read_index
 from demo_t2v.data.video import ClipSamplingConfig, write_video
 from demo_t2v.models.autoencoder import encode_frames, to_pixels
 from demo_t2v.models.linear_autoencoder import LinearAutoencoder
-from demo_t2v.training.base_check import diagnose_base_model
+from demo_t2v.training.base_check import diagnose_base_model, measure_psnr
 from demo_t2v.training.config import AnyTrainConfig, resolve_models
 from demo_t2v.training.data.feature_cache import prepare_feature_cache
 from demo_t2v.training.recipe.from_scratch import prepare_from_scratch
 from demo_t2v.training.recipe.scratch_stages import choose_size
-from demo_t2v.training.reconstruction import measure_psnr
 from demo_t2v.training.tasks import make_task
 from helpers import in_process, stages
 from helpers.program import COMMAND, ENVIRONMENT, assert_one_line

@@ -27,7 +27,7 @@ from demo_t2v.core.errors import ConfigError
 from demo_t2v.data.video import write_video
 from demo_t2v.pipeline import DemoPipeline
 from demo_t2v.synthetic.sprites.renderer import Trajectory, render_clip
-from demo_t2v.training import metrics_file, sample_videos
+from demo_t2v.training import metrics, sample_videos
 from demo_t2v.training.config import CustomDatasetConfig, DenoiserTrainConfig
 from demo_t2v.training.logging import RunLogger, WandbBackend
 from demo_t2v.training.sample_videos import (
@@ -413,9 +413,9 @@ def test_large_counts_are_printed_in_full():
 
 def test_full_disk_is_not_reported_at_every_logged_step(tmp_path, monkeypatch, caplog) -> None:
     full = OSError(errno.ENOSPC, "No space left on device")
-    monkeypatch.setattr(metrics_file, "append_line", Mock(side_effect=full))
+    monkeypatch.setattr(metrics, "append_line", Mock(side_effect=full))
     for step in range(3):
-        metrics_file.append_record(tmp_path / "metrics.jsonl", {"step": step})
+        metrics.append_record(tmp_path / "metrics.jsonl", {"step": step})
     (warning,) = caplog.messages
     assert warning.endswith("metrics.jsonl: No space left on device")
 

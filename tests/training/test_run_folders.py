@@ -19,7 +19,7 @@ from demo_t2v.data.folder import list_dataset_files
 from demo_t2v.data.video import write_video
 from demo_t2v.pipeline import DemoPipeline
 from demo_t2v.training.config import AnyTrainConfig
-from demo_t2v.training.data.framing import warn_about_framing
+from demo_t2v.training.data.overview import warn_about_framing
 from demo_t2v.training.requirements import uses_raft
 from demo_t2v.training.tasks import clip
 from demo_t2v.training.tasks.clip import train_tokenizer

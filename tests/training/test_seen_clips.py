@@ -18,7 +18,7 @@ import torch
 from demo_t2v.data.clips import VideoClips, video_clips
 from demo_t2v.data.clips.decoded import decode_videos
 from demo_t2v.data.clips.shards import write_shards
-from demo_t2v.training.data import chunks, feature_cache, overview, samples, videos
+from demo_t2v.training.data import chunks, feature_cache, overview, samples, sources
 from demo_t2v.training.data.features import FeatureSpec
 from demo_t2v.training.data.upgrades import list_former_cache_keys
 from helpers.datasets import configure
@@ -152,7 +152,7 @@ def assert_coverage(seen, has_whole_videos):
 def test_video_files_are_covered(
     make_config, folder, monkeypatch, caplog, kind, buckets, cached, missing, limit
 ):
-    monkeypatch.setattr(videos, "MAX_SPLIT_VIDEOS", limit)
+    monkeypatch.setattr(sources, "MAX_SPLIT_VIDEOS", limit)
     data = make_dataset(kind, folder, missing) | BUCKETS[buckets]
     seen = draw(make_config(data, cached), 30)
     assert_coverage(seen, kind == "folder" or not cached)
@@ -171,7 +171,7 @@ def test_other_dataset_types_are_covered(make_config, folder, kind, cached, miss
 @pytest.mark.parametrize("fault", ["missing", "corrupt"])
 @pytest.mark.parametrize(("kind", "limit"), SPLIT_LIMITS)
 def test_replacements_vary_within_an_epoch(make_config, folder, monkeypatch, kind, limit, fault):
-    monkeypatch.setattr(videos, "MAX_SPLIT_VIDEOS", limit)
+    monkeypatch.setattr(sources, "MAX_SPLIT_VIDEOS", limit)
     data = make_dataset(kind, folder, missing=37) | {"max_bad_share": 1}
     for video in range(3, 40) if fault == "corrupt" else ():
         (folder / f"v{video}.mp4").touch()

@@ -13,7 +13,7 @@ import pytest
 
 from demo_t2v.config import load
 from demo_t2v.core.signals import stop_on_signals
-from demo_t2v.training import trainer, watchdog
+from demo_t2v.training import shutdown, trainer
 from demo_t2v.training.config import AnyTrainConfig, MotionTokenTrainConfig
 from demo_t2v.training.motion_tokens import has_interrupted_run
 from helpers import in_process, program
@@ -99,7 +99,7 @@ class Ticks(threading.Event):
 def ticks(monkeypatch):
     ticks = Ticks()
     fake = Mock(wraps=threading, Event=lambda: ticks)
-    monkeypatch.setattr(watchdog, "threading", fake)
+    monkeypatch.setattr(shutdown, "threading", fake)
     return ticks
 
 
@@ -107,7 +107,7 @@ def ticks(monkeypatch):
 def exits(ticks, monkeypatch):
     """The watchdog's calls to `exit_by_force`."""
     exit_by_force = Mock(side_effect=lambda *_: ticks.set())
-    monkeypatch.setattr(watchdog, "exit_by_force", exit_by_force)
+    monkeypatch.setattr(shutdown, "exit_by_force", exit_by_force)
     return exit_by_force.call_args_list
 
 

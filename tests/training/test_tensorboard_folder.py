@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 from tensorboard.backend.event_processing.event_multiplexer import EventMultiplexer
 
-from demo_t2v.training.metrics_file import read_records
+from demo_t2v.training.metrics import read_records
 from demo_t2v.training.run import train_stage
 from demo_t2v.training.tensorboard_folder import (
     OWNER_FILE,

@@ -6,7 +6,7 @@ from contextlib import ExitStack
 
 from torch.utils.data.dataloader import _MultiProcessingDataLoaderIter
 
-from demo_t2v.training.data.workers import map_in_workers
+from demo_t2v.training.data.prefetch import map_in_workers
 from helpers.systems import needs_linux
 
 

@@ -12,7 +12,7 @@ from torch import Tensor
 from demo_t2v.core.errors import UserError
 from demo_t2v.pipeline import DemoPipeline
 from demo_t2v.training.config import LoraTrainingOptions
-from demo_t2v.training.lora_setup import add_trainable_lora
+from demo_t2v.training.tasks.pretrained import add_trainable_lora
 from demo_t2v.weights.convert.lora_export import export_lora
 from demo_t2v.weights.lora.demo import load_lora
 from demo_t2v.weights.lora.demo_keys import count_lora_parameters

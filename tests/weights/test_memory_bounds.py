@@ -14,7 +14,7 @@ from demo_t2v.core.messages import warn_once
 from demo_t2v.data.video import write_video
 from demo_t2v.pipeline import DemoPipeline
 from demo_t2v.training.config import DenoiserTrainConfig
-from demo_t2v.training.data.clip_memory import check_datasets_fit
+from demo_t2v.training.data.sources import check_datasets_fit
 from demo_t2v.weights import memory
 from demo_t2v.weights.resolve import resolve
 from helpers.live_bytes import LiveBytes
@@ -77,7 +77,7 @@ def test_swap_space_can_grow_into_the_free_disk_space(monkeypatch):
 @pytest.mark.parametrize("buckets", [{}, {"aspect_ratio_buckets": True}, {"frame_buckets": [4]}])
 def test_longest_clip_of_a_folder_has_to_fit(tmp_path, monkeypatch, caplog, buckets, on_cpu):
     monkeypatch.setattr(host_memory, "get_ram_and_swap", lambda: 64 * 64 * 3 * 4)  # one frame
-    monkeypatch.setattr("demo_t2v.training.data.clip_memory.is_cpu_training", lambda: on_cpu)
+    monkeypatch.setattr("demo_t2v.training.data.sources.is_cpu_training", lambda: on_cpu)
     Image.new("RGB", (32, 32)).save(tmp_path / "a.jpg")
     (tmp_path / "a.txt").write_text("a dog", "utf-8")
     keys = {"task": "denoiser", "base": "tiny", "lr": 1, "num_steps": 1, "batch_size": 1}

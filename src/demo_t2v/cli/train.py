@@ -168,7 +168,7 @@ def train(
             from demo_t2v.cli.training_display import show_training
             from demo_t2v.training import lora_config
             from demo_t2v.training.checkpointing import parse_resume
-            from demo_t2v.training.finished_run import FinishedRunError
+            from demo_t2v.training.preflight import FinishedRunError
             from demo_t2v.training.recipe.config import get_relocation_overrides
             from demo_t2v.training.settings import format_override, load_run
 

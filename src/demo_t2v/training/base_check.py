@@ -1,23 +1,26 @@
-"""Check whether a base model's VAE or vocabulary is unsuitable for the user's clips."""
+"""Check whether a model's VAE or vocabulary is unsuitable for the user's clips."""
 
 from __future__ import annotations
 
+import math
 import re
+from collections.abc import Sequence
 from pathlib import Path
 from typing import Final
+
+import numpy as np
+import torch
+from diffusers import AutoencoderKL
+from torch import Tensor
 
 from demo_t2v.conditioning.vocabulary import Vocabulary, tokenize
 from demo_t2v.core.devices import get_process_device
 from demo_t2v.core.shell import join_command
+from demo_t2v.data.clips.source import CaptionedClip, ClipSource
+from demo_t2v.models.autoencoder import decode_clips, encode_clips
 from demo_t2v.models.linear_autoencoder import LinearAutoencoder
 from demo_t2v.training.config import DenoiserTrainConfig, ShardsDatasetConfig
 from demo_t2v.training.data.sources import open_clip_source
-from demo_t2v.training.reconstruction import (
-    MIN_PSNR,
-    measure_psnr,
-    sample_single_frame_clips,
-    stack_first_frames,
-)
 from demo_t2v.training.tasks.pretrained import load_vae
 
 NUM_FRAMES: Final = 8
@@ -30,6 +33,9 @@ dataset and 18 to 26 dB on other footage. Linear VAEs are checked against the lo
 MAX_UNKNOWN_FRACTION: Final = 0.25
 """Maximum fraction of caption words that may be outside the model's vocabulary. Above this
 fraction, the model cannot reliably tell the captions apart."""
+MIN_PSNR: Final = 22.0
+"""Minimum acceptable PSNR in dB. Below this value, reconstructions no longer resemble the original
+frames."""
 
 
 def diagnose_base_model(config: DenoiserTrainConfig, clips: Path) -> str | None:
@@ -80,3 +86,21 @@ def _format_train_command(
         if value := getattr(config.datasets[0], key, None):
             command += [f"--{key.replace('_', '-')}", str(value)]
     return join_command(command)
+
+
+def sample_single_frame_clips(source: ClipSource, count: int, seed: int = 0) -> list[CaptionedClip]:
+    """Sample `count` evenly spaced clips from a source of single-frame clips."""
+    return [source.clip(n * len(source) // count, seed * count + n) for n in range(count)]
+
+
+def stack_first_frames(stills: Sequence[CaptionedClip]) -> Tensor:
+    """Stack the first frame of each clip into a uint8 tensor (N, H, W, 3)."""
+    return torch.from_numpy(np.stack([still.frames[0] for still in stills]))
+
+
+@torch.no_grad()
+def measure_psnr(vae: AutoencoderKL, frames: Tensor) -> float:
+    """Return the PSNR in dB of the VAE's reconstruction of uint8 frames (N, H, W, 3)."""
+    clip = frames[None].to(vae.device)
+    rebuilt = decode_clips(vae, encode_clips(vae, clip, chunk=8), chunk=8)
+    return -10 * math.log10(max(float((rebuilt - clip / 255).square().mean()), 1e-10))

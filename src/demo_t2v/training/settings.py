@@ -30,8 +30,7 @@ from demo_t2v.training.checkpointing import Resume
 from demo_t2v.training.config import AnyTrainConfig
 from demo_t2v.training.config.redaction import redact
 from demo_t2v.training.config.upgrades import upgrade_config_file
-from demo_t2v.training.config_changes import COMMAND_KEYS
-from demo_t2v.training.config_record import is_current_record, prepare_recorded_config
+from demo_t2v.training.config_record import COMMAND_KEYS, is_current_record, prepare_recorded_config
 from demo_t2v.training.provenance import MODEL_KEYS
 from demo_t2v.training.upgrades import upgrade_settings
 

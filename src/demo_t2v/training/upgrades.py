@@ -17,8 +17,12 @@ from demo_t2v.data.folder import get_media_type, list_dataset_files, list_files
 from demo_t2v.data.pairing.sidecars import TEXT_EXTENSIONS
 from demo_t2v.training.config import FolderDatasetConfig, TrainConfig
 from demo_t2v.training.config.redaction import REDACTED
-from demo_t2v.training.config_changes import COMMAND_KEYS
-from demo_t2v.training.config_record import find_record, read_history, read_recorded_config
+from demo_t2v.training.config_record import (
+    COMMAND_KEYS,
+    find_record,
+    read_history,
+    read_recorded_config,
+)
 from demo_t2v.training.data.fingerprints import fingerprint_path
 
 _CAPTION_EXTENSIONS: Final = {*TABLE_EXTENSIONS, *TEXT_EXTENSIONS}

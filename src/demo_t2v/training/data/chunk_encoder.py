@@ -1,24 +1,48 @@
-"""Encode the clips of one cache chunk, reusing the work of interrupted runs."""
+"""Encode the clips of one cache chunk on disk, so that encoding resumes and needs little RAM.
+
+The tensors are saved in parts, in a hidden folder next to the cache file. Each tensor's name is a
+hash of its input, and a part never changes. Outdated tensors are therefore never requested, and
+several processes can share the folder without locks.
+"""
 
 from __future__ import annotations
 
 import json
+import math
+import shutil
+import time
 import zlib
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from contextlib import suppress
 from dataclasses import replace
-from typing import Final
+from itertools import chain, groupby
+from pathlib import Path
+from typing import Any, Final, NamedTuple
 
 import numpy as np
+import torch
+from safetensors import SafetensorError, safe_open
+from safetensors.torch import save_file
 from torch import Tensor
 
+from demo_t2v.core.atomic_io import atomic_write, make_unique_suffix, move_path
+from demo_t2v.core.file_names import compute_short_hash
 from demo_t2v.data.clips.source import CaptionedClip
 from demo_t2v.training.data.chunks import Chunks
 from demo_t2v.training.data.features import FeatureExtractor
-from demo_t2v.training.data.partial_feature import ALTERNATIVES, PartialFeature, hash_text
 from demo_t2v.training.data.sources import derive_epoch_seed
 
 _SEGMENT_VERSION: Final = 3
 """Part of the key of a saved segment. Increment it if a file and time range give other frames."""
+PART_SIZE: Final = 100
+"""Number of tensors per part, and so the maximum number of clips that a killed process loses."""
+PART_SECONDS: Final = 30
+"""Time after which a smaller part is saved, because a pretrained VAE can take seconds per clip."""
+ALTERNATIVES: Final = "alternatives"
+"""Name of both the tensor and the metadata entry that store the captions of clips with more than
+one caption."""
+_DTYPES: Final = {"F16": torch.half, "F32": torch.float, "I32": torch.int32, "U8": torch.uint8}
+_DTYPE_NAMES: Final = {dtype: name for name, dtype in _DTYPES.items()}
 
 
 class ChunkEncoder:
@@ -118,3 +142,122 @@ def _hash_clip(clip: CaptionedClip, *origin: object) -> str:
     checksums = [(array.shape, zlib.crc32(array.tobytes())) for array in arrays]
     inputs = origin, checksums, clip.caption, clip.motions, clip.needs_motion_prompt
     return hash_text(ascii(inputs))
+
+
+class _Entry(NamedTuple):
+    part: Path | None
+    """The file that holds the tensor, or None if the tensor is still in memory."""
+    dtype: str
+    shape: tuple[int, ...]
+
+
+class PartialFeature:
+    """The tensors computed so far for the cache file `file`, with the settings hash `made_by`."""
+
+    def __init__(self, file: Path, made_by: str) -> None:
+        self.file = file
+        self.unsaved: dict[str, Tensor] = {}
+        self._folder = file.with_name(f".{file.stem}.parts")
+        self._prefix = made_by
+        self._saved_at = time.monotonic()
+        self._entries: dict[str, _Entry] = {}
+        for part in list(self._folder.glob("[!.]*")):
+            if not (part.name.startswith(made_by) and self._index_part(part)):
+                part.unlink(missing_ok=True)
+
+    def __contains__(self, key: str) -> bool:
+        return key in self._entries
+
+    def add(self, key: str, tensor: Tensor) -> None:
+        """Add a tensor, and save a part if there are enough tensors or enough time has passed."""
+        self._entries[key] = _Entry(None, _DTYPE_NAMES[tensor.dtype], tuple(tensor.shape))
+        self.unsaved[key] = tensor.clone()  # safetensors rejects tensors that share memory
+        if len(self.unsaved) >= PART_SIZE or time.monotonic() - self._saved_at >= PART_SECONDS:
+            self.save_part()
+
+    def save_part(self) -> None:
+        """Move the tensors that are still in memory to a new part."""
+        if not self.unsaved:
+            return
+        part = self._folder / (self._prefix + hash_text("".join(self.unsaved)))
+        self._folder.mkdir(exist_ok=True)
+        if not part.exists():  # another process may be encoding the same clips
+            with atomic_write(part) as partial:
+                save_file(self.unsaved, partial)
+        self._entries |= {name: self._entries[name]._replace(part=part) for name in self.unsaved}
+        self.unsaved.clear()
+        self._saved_at = time.monotonic()
+
+    def count_bytes(self, keys: Iterable[str]) -> int:
+        """Return the total size of the given tensors."""
+        entries = (self._entries[key] for key in keys)
+        return sum(_DTYPES[entry.dtype].itemsize * math.prod(entry.shape) for entry in entries)
+
+    def finish(
+        self, name: str, clips: Sequence[str], captions: Sequence[str], metadata: Mapping[str, str]
+    ) -> None:
+        """Write the cache file from the given clips and alternative captions, and delete the parts.
+
+        The safetensors format is written directly, because `save_file` needs all tensors at once.
+        """
+        groups = {name: clips}
+        if len({self._entries[key].shape for key in clips}) > 1:
+            groups = {f"{name}.{row}": [key] for row, key in enumerate(clips)}
+        if captions:
+            groups[ALTERNATIVES] = captions
+        header: dict[str, Any] = {"__metadata__": metadata}
+        end = 0
+        for group, keys in groups.items():
+            _, dtype, shape = self._entries[keys[0]] if keys else _Entry(None, "F32", ())
+            if group in (name, ALTERNATIVES):
+                shape = (len(keys), *shape)
+            start, end = end, end + self.count_bytes(keys)
+            header[group] = {"dtype": dtype, "shape": shape, "data_offsets": [start, end]}
+        text = json.dumps(header, ensure_ascii=False, separators=(",", ":")).encode()
+        text += b" " * (-len(text) % 8)  # align the tensors
+
+        # Merge inside the folder, so that what a killed process leaves is deleted with the parts.
+        self._folder.mkdir(exist_ok=True)
+        merged = self._folder / make_unique_suffix()
+        try:
+            with atomic_write(merged) as partial, partial.open("wb") as stream:
+                stream.write(len(text).to_bytes(8, "little") + text)
+                for tensor in self._iter_tensors(chain(clips, captions)):
+                    stream.write(tensor.numpy().tobytes())
+        except OSError as error:
+            if str(error.filename) == str(merged):  # name the cache file, not its temporary copy
+                error.filename = str(self.file)
+            with suppress(OSError):  # the folder stays if it holds parts
+                self._folder.rmdir()
+            raise
+        move_path(merged, self.file)
+        shutil.rmtree(self._folder, ignore_errors=True)
+
+    def _index_part(self, part: Path) -> bool:
+        """Record the tensors of a part, or return False if the part is corrupt."""
+        try:
+            with safe_open(part, framework="pt", backend="pread") as stored:
+                for key in stored.keys():  # noqa: SIM118
+                    tensor = stored.get_slice(key)
+                    self._entries[key] = _Entry(part, tensor.get_dtype(), tuple(tensor.get_shape()))
+        except SafetensorError:
+            return False
+        return True
+
+    def _iter_tensors(self, keys: Iterable[str]) -> Iterator[Tensor]:
+        for part, group in groupby(keys, lambda key: self._entries[key].part):
+            if part is None:
+                yield from (self.unsaved[key] for key in group)
+            else:
+                with safe_open(part, framework="pt", backend="pread") as stored:
+                    yield from map(stored.get_tensor, group)
+
+
+def list_part_folders(cache: Path, names: Iterable[str]) -> list[Path]:
+    """List the folders with unfinished work on the features `names`."""
+    return [folder for name in names for folder in cache.glob(f".*.{name}.parts")]
+
+
+def hash_text(text: str) -> str:
+    """Return a short hash of a text."""
+    return compute_short_hash(text)

@@ -39,19 +39,19 @@ from demo_t2v.core.operating_system import LOCKS_OPEN_FILES
 from demo_t2v.data.clips.source import CaptionedClip
 from demo_t2v.data.pairing.pairs import choose_caption
 from demo_t2v.training.config import AnyTrainConfig, DenoiserTrainConfig
-from demo_t2v.training.data.cache_ranks import STOPPED, RankMessages, get_node_name
-from demo_t2v.training.data.chunk_encoder import ChunkEncoder
-from demo_t2v.training.data.chunks import CAPTIONS, PATHS, compute_cache_key, open_chunks
-from demo_t2v.training.data.features import FeatureExtractor, list_required_features
-from demo_t2v.training.data.inputs import Notes
-from demo_t2v.training.data.overview import log_video_summary
-from demo_t2v.training.data.partial_feature import (
+from demo_t2v.training.data.chunk_encoder import (
     ALTERNATIVES,
     PART_SIZE,
+    ChunkEncoder,
     PartialFeature,
     hash_text,
     list_part_folders,
 )
+from demo_t2v.training.data.chunks import CAPTIONS, PATHS, compute_cache_key, open_chunks
+from demo_t2v.training.data.features import FeatureExtractor, list_required_features
+from demo_t2v.training.data.fingerprints import Notes
+from demo_t2v.training.data.overview import log_video_summary
+from demo_t2v.training.data.sources import log_bad_videos
 from demo_t2v.training.data.upgrades import (
     ONE_CLIP_PER_VIDEO,
     MisreadVideoFinder,
@@ -65,7 +65,7 @@ from demo_t2v.training.data.video_versions import (
     list_changed_inputs,
     record_inputs,
 )
-from demo_t2v.training.data.videos import log_bad_videos
+from demo_t2v.training.distributed.store import STOPPED, RankMessages, get_node_name
 from demo_t2v.training.networks import check_config
 
 POLL_SECONDS = 0.5

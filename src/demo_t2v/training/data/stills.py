@@ -23,7 +23,7 @@ from demo_t2v.training.data.samples import (
     StreamedSamples,
     open_uncached_samples,
 )
-from demo_t2v.training.data.videos import open_stream
+from demo_t2v.training.data.sources import open_stream
 
 _DENOISER_OPTIONS: Final = ("aspect_ratio_buckets", "frame_buckets", "small_pictures")
 """Dataset options that depend on a trained VAE or produce clips of several shapes."""

@@ -48,7 +48,7 @@ from demo_t2v.training.data.chunks import (
     collect_dataset_settings,
     format_cache_key,
 )
-from demo_t2v.training.data.inputs import Input, Notes
+from demo_t2v.training.data.fingerprints import Input, Notes
 from demo_t2v.training.data.video_versions import INPUTS, READER, READER_VERSION, record_inputs
 
 ONE_CLIP_PER_VIDEO: Final = "one_clip_per_video"

@@ -16,8 +16,8 @@ from demo_t2v.training.checkpointing import CheckpointManager
 from demo_t2v.training.config import adapt_config_to_device, resolve_models
 from demo_t2v.training.config_record import SAMPLING_KEYS, ConfigRecord, read_recorded_config
 from demo_t2v.training.distributed.deepspeed_config import apply_deepspeed_config
-from demo_t2v.training.finished_run import DEFAULT_SIZE_KEYS, FinishedRunError, check_finished_run
-from demo_t2v.training.metrics_file import read_records
+from demo_t2v.training.metrics import read_records
+from demo_t2v.training.preflight import DEFAULT_SIZE_KEYS, FinishedRunError, check_finished_run
 from demo_t2v.training.provenance import MODEL_KEYS, fingerprint_sources, list_source_paths
 from demo_t2v.training.recipe.budget import PLANNED_KEYS, read_plans
 from demo_t2v.training.recipe.config import Recipe, Stage

@@ -27,8 +27,8 @@ from demo_t2v.losses.objective import DenoiserBatch
 from demo_t2v.models.text import TextEmbeddings
 from demo_t2v.pipeline import DemoPipeline
 from demo_t2v.training.config import DenoiserTrainConfig, DistillationOptions
-from demo_t2v.training.lora_setup import add_trainable_lora
 from demo_t2v.training.tasks.denoiser import DenoiserTask
+from demo_t2v.training.tasks.pretrained import add_trainable_lora
 from demo_t2v.weights.adapted import write_adapted_index
 from demo_t2v.weights.checkpoint_pipeline import describe_pipeline
 from demo_t2v.weights.lora.demo import write_lora
