@@ -76,8 +76,8 @@ from demo_t2v.training.data.feature_cache import prepare_feature_cache
 from demo_t2v.training.metrics import read_records
 from demo_t2v.training.tasks import make_task
 from demo_t2v.training.tasks.denoiser import DenoiserTask
-from demo_t2v.training.tasks.motion_encoder import MotionEncoderTask
 from demo_t2v.training.tasks.pretrained import load_encoder
+from demo_t2v.training.tasks.synthetic.motion_encoder import MotionEncoderTask
 from demo_t2v.training.trainer import train
 
 CONFIGS: Final = Path(__file__).parents[2] / "configs" / "sprites"

@@ -8,9 +8,9 @@ import pytest
 
 from demo_t2v.cli import app
 from demo_t2v.cli.terminal import advise_on_device_errors, handle_cli_errors
-from demo_t2v.conditioning.grammar import get_grammar
 from demo_t2v.core.errors import UserError
 from demo_t2v.core.messages import warn_once
+from demo_t2v.synthetic.prompts.grammar import get_grammar
 from demo_t2v.weights.model_folder import WEIGHT_NAME
 from helpers import in_process
 from helpers.program import assert_one_line

@@ -10,11 +10,15 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from demo_t2v.conditioning.grammar import get_grammar
 from demo_t2v.conditioning.motion_text import parse_motion_prompt
 from demo_t2v.conditioning.vocabulary import Vocabulary
 from demo_t2v.config import InferenceConfig
-from demo_t2v.inference.default_model import choose_model, select_default_model, substitute_prompt
+from demo_t2v.inference.synthetic.default_model import (
+    choose_model,
+    select_default_model,
+    substitute_prompt,
+)
+from demo_t2v.synthetic.prompts.grammar import get_grammar
 from demo_t2v.synthetic.sprites.captions import write_caption
 from demo_t2v.synthetic.sprites.renderer import MOTIONS, OBJECTS
 from demo_t2v.synthetic.toys.captions import list_canonical_captions
@@ -249,7 +253,7 @@ def test_any_prompt_ends_up_in_the_vocabulary(prompt: str, motion: str | None) -
 
 def test_routing_does_not_import_torch() -> None:
     code = (
-        "import sys; from demo_t2v.inference.default_model import *\n"
+        "import sys; from demo_t2v.inference.synthetic.default_model import *\n"
         "substitute_prompt(choose_model('a deer').name, 'a deer', '0: runs; 8: naps')\n"
         "assert 'torch' not in sys.modules"
     )

@@ -2,10 +2,10 @@
 
 import pytest
 
-from demo_t2v.conditioning.grammar import get_grammar
 from demo_t2v.conditioning.vocabulary import Vocabulary
 from demo_t2v.config import InferenceConfig
-from demo_t2v.inference.default_model import ModelChoice, route_prompt
+from demo_t2v.inference.synthetic.default_model import ModelChoice, route_prompt
+from demo_t2v.synthetic.prompts.grammar import get_grammar
 from demo_t2v.web.examples import get_example_grid, get_example_prompts
 from demo_t2v.web.motion_suggestions import remove_competing_action, suggest_motions
 from demo_t2v.weights.model_folder import BUILT_IN

@@ -8,7 +8,7 @@ from safetensors.torch import load_file, save_file
 
 from demo_t2v.config import InferenceConfig
 from demo_t2v.core.errors import ModelError
-from demo_t2v.inference.default_model import select_default_model
+from demo_t2v.inference.synthetic.default_model import select_default_model
 from demo_t2v.pipeline import DemoPipeline
 from demo_t2v.weights.adapted import write_adapted_index
 from demo_t2v.weights.lora.demo import add_lora

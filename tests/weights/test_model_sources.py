@@ -10,8 +10,8 @@ import torch
 from demo_t2v.config import InferenceConfig
 from demo_t2v.core.errors import ModelError
 from demo_t2v.core.file_names import get_public_name
-from demo_t2v.inference.default_model import select_default_model
 from demo_t2v.inference.storage import open_folder
+from demo_t2v.inference.synthetic.default_model import select_default_model
 from demo_t2v.pipeline import DemoPipeline
 from demo_t2v.weights.lora.files import find_lora_file
 from demo_t2v.weights.motion_token_files import find_motion_token_file

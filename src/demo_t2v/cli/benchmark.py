@@ -25,7 +25,7 @@ from demo_t2v.evaluation.benchmark_config import (
     split_overrides,
 )
 from demo_t2v.evaluation.errors import UnreadableVideoError
-from demo_t2v.inference.default_model import FALLBACK_MODEL
+from demo_t2v.inference.synthetic.default_model import FALLBACK_MODEL
 from demo_t2v.weights.model_folder import DEFAULT_MODEL
 
 _COMMAND: Final = "protocol"

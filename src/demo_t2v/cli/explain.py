@@ -16,16 +16,16 @@ from demo_t2v.core.atomic_io import atomic_write, make_unique_suffix, temporary_
 from demo_t2v.core.errors import UserError
 from demo_t2v.core.messages import warn_once
 from demo_t2v.core.shell import join_command
-from demo_t2v.inference.built_in_limits import convert_speed_to_adverb, warn_about_size
-from demo_t2v.inference.default_model import (
-    choose_base_model,
-    get_built_in_model_option,
-    route_prompt,
-)
 from demo_t2v.inference.jobs import check_prompt, join_motion_options, make_prompt_jobs
 from demo_t2v.inference.outputs import move_to_free_name
 from demo_t2v.inference.request import check_speed
 from demo_t2v.inference.routing import find_video_model
+from demo_t2v.inference.synthetic.default_model import (
+    choose_base_model,
+    get_built_in_model_option,
+    route_prompt,
+)
+from demo_t2v.inference.synthetic.limits import convert_speed_to_adverb, warn_about_size
 from demo_t2v.weights.base_model import select_weights_version
 from demo_t2v.weights.resolve import resolve
 

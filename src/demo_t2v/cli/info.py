@@ -18,13 +18,13 @@ from rich.table import Table
 from demo_t2v.backbones.activations import ITEM_BYTES
 from demo_t2v.cli.options import add_config_options, collect_explicit_options
 from demo_t2v.cli.terminal import print_tables
-from demo_t2v.conditioning.grammar import get_grammar
 from demo_t2v.conditioning.vocabulary import Vocabulary
 from demo_t2v.config import InferenceConfig, load
 from demo_t2v.core.atomic_io import path_exists
 from demo_t2v.core.devices import get_device_name_and_memory, resolve_device
 from demo_t2v.core.run_folder import EMA_WEIGHTS, MODEL_INDEX, RAW_WEIGHTS, STATE_FILE
-from demo_t2v.inference.default_model import select_default_model
+from demo_t2v.inference.synthetic.default_model import select_default_model
+from demo_t2v.synthetic.prompts.grammar import get_grammar
 from demo_t2v.weights.base_model import identify_built_in_model
 from demo_t2v.weights.lora_record import LoraRecord
 from demo_t2v.weights.memory import (

@@ -14,13 +14,13 @@ from demo_t2v.conditioning.motion_tokens import check_token_name
 from demo_t2v.config import InferenceConfig, load
 from demo_t2v.core.limits import MAX_TRAINING_STEPS
 from demo_t2v.core.messages import warn_once
-from demo_t2v.inference.default_model import (
+from demo_t2v.inference.routing import find_video_model
+from demo_t2v.inference.synthetic.default_model import (
     FALLBACK_MODEL,
     ModelChoice,
     get_built_in_model_option,
     route_prompt,
 )
-from demo_t2v.inference.routing import find_video_model
 from demo_t2v.weights.fingerprint import get_cache_root
 from demo_t2v.weights.model_folder import DEFAULT_MODEL, FORMER_DEFAULT_MODEL
 from demo_t2v.weights.resolve import resolve

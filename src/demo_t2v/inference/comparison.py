@@ -20,10 +20,10 @@ from demo_t2v.core.errors import ConfigError, UserError
 from demo_t2v.core.file_names import compute_short_hash, get_public_name, slugify
 from demo_t2v.core.limits import MAX_COMPARED_VALUES
 from demo_t2v.core.messages import quote_value, warn_once
-from demo_t2v.inference.default_model import choose_base_model, get_built_in_model_option
 from demo_t2v.inference.jobs import Job
 from demo_t2v.inference.records import find_differences, get_effective_settings, make_record
 from demo_t2v.inference.routing import choose_model_for_requests, prepare_workloads
+from demo_t2v.inference.synthetic.default_model import choose_base_model, get_built_in_model_option
 from demo_t2v.inference.workload import Workload
 from demo_t2v.weights.resolve import resolve_for_config
 from demo_t2v.weights.run_snapshots import read_run_snapshots

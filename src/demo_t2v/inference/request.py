@@ -18,8 +18,6 @@ from demo_t2v.core.errors import ConfigError, UserError
 from demo_t2v.core.file_names import compute_short_hash, get_public_name
 from demo_t2v.core.messages import quote_value
 from demo_t2v.core.progress import report_phase
-from demo_t2v.inference.built_in_limits import convert_speed_to_adverb
-from demo_t2v.inference.default_model import get_built_in_model_option
 from demo_t2v.inference.input_images import attach_image_metadata, fit_flow_shift
 from demo_t2v.inference.jobs import Job
 from demo_t2v.inference.prompt_embeds import check_motion_support, check_separate_guidance
@@ -31,6 +29,8 @@ from demo_t2v.inference.records import (
     VideoRecord,
     make_record,
 )
+from demo_t2v.inference.synthetic.default_model import get_built_in_model_option
+from demo_t2v.inference.synthetic.limits import convert_speed_to_adverb
 from demo_t2v.weights.fingerprint import hash_file
 from demo_t2v.weights.model import ModelInfo
 from demo_t2v.weights.resolve import resolve, resolve_for_config

@@ -11,7 +11,9 @@ from typing import TYPE_CHECKING, Final
 from demo_t2v.conditioning.speed import NAMED_SPEEDS
 from demo_t2v.config import InferenceConfig
 from demo_t2v.core.messages import warn_once
-from demo_t2v.inference.default_model import (
+from demo_t2v.inference.jobs import Job
+from demo_t2v.inference.manifest import MANIFEST, read_manifest
+from demo_t2v.inference.synthetic.default_model import (
     OTHER_MODELS_HINT,
     ModelChoice,
     choose_common_model,
@@ -19,8 +21,6 @@ from demo_t2v.inference.default_model import (
     get_built_in_model_option,
     substitute_prompt,
 )
-from demo_t2v.inference.jobs import Job
-from demo_t2v.inference.manifest import MANIFEST, read_manifest
 from demo_t2v.inference.workload import Workload
 from demo_t2v.weights.model_folder import BUILT_IN, DEFAULT_MODEL
 

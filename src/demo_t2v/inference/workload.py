@@ -26,7 +26,6 @@ from demo_t2v.core.operating_system import SUPPORTS_DEEPSPEED
 from demo_t2v.core.progress import report_phase
 from demo_t2v.data.video.audio import AUDIO_CODECS
 from demo_t2v.inference.backends.processes import Coordinator, ProgressCounts
-from demo_t2v.inference.built_in_limits import warn_about_size
 from demo_t2v.inference.jobs import (
     GeneratedVideo,
     Job,
@@ -41,6 +40,7 @@ from demo_t2v.inference.outputs import OutputFolder
 from demo_t2v.inference.planning import Plan, plan_file, plan_videos
 from demo_t2v.inference.request import resolve_request
 from demo_t2v.inference.storage import open_folder, split_output
+from demo_t2v.inference.synthetic.limits import warn_about_size
 from demo_t2v.weights.memory import check_video_fits
 from demo_t2v.weights.model import ModelInfo, is_demo_pipeline
 

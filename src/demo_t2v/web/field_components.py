@@ -9,7 +9,7 @@ import gradio as gr
 
 from demo_t2v.config.inference import get_inference_options, get_label
 from demo_t2v.core.limits import MAX_FIELD_CHARS
-from demo_t2v.inference.default_model import FALLBACK_MODEL
+from demo_t2v.inference.synthetic.default_model import FALLBACK_MODEL
 from demo_t2v.web.fields import ChoiceField, ImageField
 from demo_t2v.web.form import FormSpec
 from demo_t2v.web.request import BRANCH_GUIDANCE_FIELDS, get_option_key

@@ -19,7 +19,6 @@ from demo_t2v.core.errors import VideoError
 from demo_t2v.data.clips.whole_clips import LazyFrames
 from demo_t2v.data.video import write_video
 from demo_t2v.data.video.images import read_image_size
-from demo_t2v.inference.built_in_limits import convert_speed_to_adverb, warn_about_size
 from demo_t2v.inference.grid import PromptGrid
 from demo_t2v.inference.input_images import describe_crop
 from demo_t2v.inference.jobs import GeneratedVideo, Job, make_prompt_jobs, split_batches
@@ -32,6 +31,7 @@ from demo_t2v.inference.pipeline_calls import (
     warn_about_negative_prompts,
 )
 from demo_t2v.inference.runner import CancelledError, Runner, StepState
+from demo_t2v.inference.synthetic.limits import convert_speed_to_adverb, warn_about_size
 from demo_t2v.inference.video_names import make_file_name
 from demo_t2v.inference.workload import warn_about_unused_options
 from demo_t2v.models.text import record_truncations

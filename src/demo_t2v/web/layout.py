@@ -8,12 +8,12 @@ from typing import Any, Final
 
 import gradio as gr
 
-from demo_t2v.conditioning.grammar import get_grammar
 from demo_t2v.config import InferenceConfig
 from demo_t2v.core.file_names import get_public_name
 from demo_t2v.core.limits import MAX_FIELD_CHARS, MAX_KEY_CHARS
 from demo_t2v.core.messages import escape_html
-from demo_t2v.inference.default_model import FALLBACK_MODEL
+from demo_t2v.inference.synthetic.default_model import FALLBACK_MODEL
+from demo_t2v.synthetic.prompts.grammar import get_grammar
 from demo_t2v.web.examples import (
     COMPARE_NOTES,
     MODEL_NOTES,

@@ -5,10 +5,10 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import Final
 
-from demo_t2v.conditioning.grammar import Grammar, get_grammar
-from demo_t2v.conditioning.prompt_parser import Motion, ParsedPrompt, parse_prompt
 from demo_t2v.conditioning.vocabulary import Vocabulary
-from demo_t2v.inference.default_model import choose_model
+from demo_t2v.inference.synthetic.default_model import choose_model
+from demo_t2v.synthetic.prompts.grammar import Grammar, get_grammar
+from demo_t2v.synthetic.prompts.prompt_parser import Motion, ParsedPrompt, parse_prompt
 from demo_t2v.web.examples import get_built_in_name
 from demo_t2v.weights.model_folder import DEFAULT_MODEL
 

@@ -1,8 +1,8 @@
 """Adapt requests to the built-in models offered by the model selector.
 
-Model choice and prompt substitution follow the same rules as the CLI (`inference.default_model`).
-The adapted request contains the model and prompts that are actually used, so the CLI command built
-from that request reproduces the video.
+Model choice and prompt substitution follow the same rules as the CLI
+(`inference.synthetic.default_model`). The adapted request contains the model and prompts that are
+actually used, so the CLI command built from that request reproduces the video.
 """
 
 from __future__ import annotations
@@ -13,16 +13,16 @@ from dataclasses import replace
 from itertools import product
 from typing import Any, Final
 
-from demo_t2v.conditioning.prompt_parser import parse_prompt
 from demo_t2v.config import InferenceConfig
 from demo_t2v.core.messages import quote_value, truncate_text
-from demo_t2v.inference.default_model import (
+from demo_t2v.inference.synthetic.default_model import (
     FALLBACK_MODEL,
     OTHER_MODELS_HINT,
     ModelChoice,
     choose_common_model,
     substitute_prompt,
 )
+from demo_t2v.synthetic.prompts.prompt_parser import parse_prompt
 from demo_t2v.web.examples import MODEL_NOTES
 from demo_t2v.web.fields import RequestError
 from demo_t2v.web.form import FormSpec

@@ -17,11 +17,11 @@ from demo_t2v.training.networks import check_config
 from demo_t2v.training.task import Task
 from demo_t2v.training.tasks.autoencoder import AutoencoderTask
 from demo_t2v.training.tasks.clip import ClipTask
-from demo_t2v.training.tasks.decoder import DecoderTask
 from demo_t2v.training.tasks.denoiser import DenoiserTask
 from demo_t2v.training.tasks.distillation import DistillationTask
-from demo_t2v.training.tasks.motion_encoder import MotionEncoderTask
-from demo_t2v.training.tasks.vae_distillation import VaeDistillationTask
+from demo_t2v.training.tasks.synthetic.decoder import DecoderTask
+from demo_t2v.training.tasks.synthetic.motion_encoder import MotionEncoderTask
+from demo_t2v.training.tasks.synthetic.vae_distillation import VaeDistillationTask
 
 __all__ = ["make_task"]
 

@@ -2,7 +2,11 @@
 
 import pytest
 
-from demo_t2v.inference.default_model import describe_limits, route_prompt, substitute_prompt
+from demo_t2v.inference.synthetic.default_model import (
+    describe_limits,
+    route_prompt,
+    substitute_prompt,
+)
 
 
 @pytest.mark.parametrize(

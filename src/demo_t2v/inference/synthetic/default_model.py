@@ -12,17 +12,17 @@ from functools import cache
 from pathlib import Path
 from typing import Final
 
-from demo_t2v.conditioning.grammar import get_grammar
 from demo_t2v.conditioning.motion_segments import format_motion, get_segment_texts
 from demo_t2v.conditioning.motion_text import parse_motion_prompt
-from demo_t2v.conditioning.prompt_parser import Motion, parse_prompt
 from demo_t2v.conditioning.speed import NAMED_SPEEDS
-from demo_t2v.conditioning.substitution import PromptRewriter
 from demo_t2v.conditioning.timeline import MotionPrompt, Timeline
 from demo_t2v.conditioning.vocabulary import Vocabulary
 from demo_t2v.config import InferenceConfig
 from demo_t2v.core.errors import MotionPromptError
 from demo_t2v.core.messages import quote_value
+from demo_t2v.synthetic.prompts.grammar import get_grammar
+from demo_t2v.synthetic.prompts.prompt_parser import Motion, parse_prompt
+from demo_t2v.synthetic.prompts.substitution import PromptRewriter
 from demo_t2v.weights.base_model import find_base, find_built_in_base
 from demo_t2v.weights.model_folder import BUILT_IN, DEFAULT_MODEL, get_built_in_folder
 

@@ -10,15 +10,15 @@ from dataclasses import replace
 from functools import cache
 from typing import Final
 
-from demo_t2v.conditioning.grammar import get_grammar
 from demo_t2v.conditioning.motion_segments import format_motion, rewrite_segments
 from demo_t2v.conditioning.motion_text import parse_motion_prompt
-from demo_t2v.conditioning.prompt_parser import Motion, parse_prompt
 from demo_t2v.conditioning.speed import NAMED_SPEEDS, parse_speed
 from demo_t2v.config.inference import ResolvedConfig, get_flag
 from demo_t2v.core.errors import SpeedError, UserError
 from demo_t2v.core.messages import quote_value, warn_once
 from demo_t2v.inference.jobs import Job
+from demo_t2v.synthetic.prompts.grammar import get_grammar
+from demo_t2v.synthetic.prompts.prompt_parser import Motion, parse_prompt
 from demo_t2v.weights.base_model import identify_built_in_model
 from demo_t2v.weights.lora_record import LoraRecord, read_lora_record
 from demo_t2v.weights.model import ModelInfo

@@ -3,7 +3,7 @@
 import pytest
 
 from demo_t2v.config import InferenceConfig
-from demo_t2v.inference.default_model import route_prompt
+from demo_t2v.inference.synthetic.default_model import route_prompt
 
 
 @pytest.mark.parametrize(

@@ -15,8 +15,11 @@ from demo_t2v.diffusion.noise import compute_shifted_timesteps
 from demo_t2v.training.config import DenoiserTrainConfig
 from demo_t2v.training.data.features import get_motion_phrase_or_caption
 from demo_t2v.training.data.samples import Sample
-from demo_t2v.training.distractor import compute_distractor_noise, compute_signal_canceling_noise
 from demo_t2v.training.tasks.draws import Draws
+from demo_t2v.training.tasks.synthetic.distractor import (
+    compute_distractor_noise,
+    compute_signal_canceling_noise,
+)
 
 
 @dataclass(frozen=True)

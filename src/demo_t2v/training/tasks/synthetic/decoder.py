@@ -18,7 +18,10 @@ from demo_t2v.training.data.samples import derive_sample_seed
 from demo_t2v.training.networks import check_crop
 from demo_t2v.training.task import SimpleTask
 from demo_t2v.training.tasks.autoencoder import mse_to_psnr, select_memory_format
-from demo_t2v.training.tasks.vae_distillation import compute_foreground_masks, weighted_mean
+from demo_t2v.training.tasks.synthetic.vae_distillation import (
+    compute_foreground_masks,
+    weighted_mean,
+)
 from demo_t2v.weights.resolve import load_pipeline
 
 INTERVAL: Final = 4

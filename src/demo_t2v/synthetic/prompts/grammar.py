@@ -8,7 +8,7 @@ from functools import cache
 from typing import Final
 
 from demo_t2v.conditioning.lexicon import ASSETS, read_yaml
-from demo_t2v.conditioning.prompt_parser import TRAVEL_ACTIONS, Motion
+from demo_t2v.synthetic.prompts.prompt_parser import TRAVEL_ACTIONS, Motion
 
 _NIGHT: Final = "at night"
 

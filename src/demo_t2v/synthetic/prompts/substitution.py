@@ -13,13 +13,18 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import Final
 
-from demo_t2v.conditioning.grammar import Grammar
 from demo_t2v.conditioning.lexicon import get_paths, get_word_list, look_up_phrase
 from demo_t2v.conditioning.motion_segments import get_segment_texts, rewrite_segments
-from demo_t2v.conditioning.prompt_parser import TRAVEL_ACTIONS, Motion, ParsedPrompt, parse_prompt
 from demo_t2v.conditioning.timeline import MotionPrompt
 from demo_t2v.conditioning.vocabulary import Vocabulary, tokenize
 from demo_t2v.core.messages import quote_value
+from demo_t2v.synthetic.prompts.grammar import Grammar
+from demo_t2v.synthetic.prompts.prompt_parser import (
+    TRAVEL_ACTIONS,
+    Motion,
+    ParsedPrompt,
+    parse_prompt,
+)
 
 _MAX_WORDS: Final = 30
 """Maximum prompt length in words. Longer prompts do not resemble any training caption."""

@@ -4,7 +4,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from demo_t2v.conditioning.prompt_parser import parse_prompt
+from demo_t2v.synthetic.prompts.prompt_parser import parse_prompt
 
 
 @pytest.mark.parametrize(

@@ -1,0 +1,1 @@
+"""The tasks and training steps that only the built-in cartoon models use."""
