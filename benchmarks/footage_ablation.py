@@ -54,6 +54,8 @@ from footage_variants import (
     format_comparisons,
 )
 from PIL import Image
+from support.ablation import Metrics, format_ablation, log_training, run_ablation
+from support.held_out_loss import compute_held_out_loss
 
 from demo_t2v.cli.terminal import handle_cli_errors
 from demo_t2v.config import load, read_json
@@ -62,8 +64,6 @@ from demo_t2v.core.devices import is_cpu_training
 from demo_t2v.core.errors import ConfigError
 from demo_t2v.core.messages import silence_library_logs, warn_once
 from demo_t2v.data.video import write_video
-from demo_t2v.evaluation.ablation import Metrics, format_ablation, log_training, run_ablation
-from demo_t2v.evaluation.held_out_loss import compute_held_out_loss
 from demo_t2v.losses.objective import Objective
 from demo_t2v.pipeline import DemoPipeline
 from demo_t2v.training import trainer

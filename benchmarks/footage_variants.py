@@ -17,9 +17,10 @@ from pathlib import Path
 from statistics import fmean
 from typing import Any, Final
 
+from support.ablation import Metrics, format_difference
+
 from demo_t2v.cli.terminal import handle_cli_errors
 from demo_t2v.config import read_json
-from demo_t2v.evaluation.ablation import Metrics, format_difference
 
 LOSSES: Final = ("text_motion", "video_motion", "regularization")
 MEASURES: Final = {"held-out speed": ".3f", "held-out loss": ".4f"}

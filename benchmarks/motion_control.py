@@ -36,13 +36,7 @@ from typing import Any
 import numpy as np
 from numpy.typing import NDArray
 from PIL import Image, ImageDraw
-
-from demo_t2v.config import InferenceConfig
-from demo_t2v.core.atomic_io import check_writable
-from demo_t2v.core.errors import UserError
-from demo_t2v.evaluation.results import write_json
-from demo_t2v.evaluation.statistics import Proportion
-from demo_t2v.evaluation.synthetic.motion_control import (
+from support.motion_control import (
     DEFAULT_ROWS,
     ROWS,
     CaseResult,
@@ -50,6 +44,12 @@ from demo_t2v.evaluation.synthetic.motion_control import (
     make_cases,
     summarize_cases,
 )
+
+from demo_t2v.config import InferenceConfig
+from demo_t2v.core.atomic_io import check_writable
+from demo_t2v.core.errors import UserError
+from demo_t2v.evaluation.results import write_json
+from demo_t2v.evaluation.statistics import Proportion
 from demo_t2v.inference.jobs import make_jobs
 from demo_t2v.inference.runner import Runner
 from demo_t2v.synthetic.dataset import find_model_dataset

@@ -27,7 +27,6 @@ from numpy.typing import NDArray
 from demo_t2v.config import InferenceConfig
 from demo_t2v.diffusion.windows import split_windows
 from demo_t2v.evaluation.statistics import Proportion
-from demo_t2v.evaluation.synthetic.speed import LINEAR_MOTIONS
 from demo_t2v.inference.jobs import make_jobs
 from demo_t2v.inference.runner import Runner
 from demo_t2v.synthetic.sprites.background import estimate_scene
@@ -40,6 +39,7 @@ from demo_t2v.synthetic.sprites.classifier import (
 )
 from demo_t2v.synthetic.sprites.renderer import (
     BACKGROUNDS,
+    LINEAR_MOTIONS,
     MOTIONS,
     OBJECTS,
     SPEEDS,

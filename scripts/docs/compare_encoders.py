@@ -32,6 +32,7 @@ from __future__ import annotations
 
 import argparse
 import os
+import sys
 from collections.abc import Mapping, Sequence
 from itertools import combinations, product
 from pathlib import Path
@@ -50,14 +51,6 @@ from demo_t2v.core.cpus import count_cpus
 from demo_t2v.core.messages import silence_library_logs
 from demo_t2v.data.clips import CaptionedClip
 from demo_t2v.data.video import ClipSamplingConfig
-from demo_t2v.evaluation.ablation import (
-    Metrics,
-    format_ablation,
-    format_difference,
-    log_training,
-    run_ablation,
-)
-from demo_t2v.evaluation.held_out_loss import compute_held_out_loss
 from demo_t2v.losses.objective import DenoiserBatch
 from demo_t2v.losses.optical_flow import Raft
 from demo_t2v.models.text import encode_penultimate_hidden_states
@@ -79,6 +72,16 @@ from demo_t2v.training.tasks.denoiser import DenoiserTask
 from demo_t2v.training.tasks.pretrained import load_encoder
 from demo_t2v.training.tasks.synthetic.motion_encoder import MotionEncoderTask
 from demo_t2v.training.trainer import train
+
+sys.path.append(str(Path(__file__).resolve().parents[2] / "benchmarks"))
+from support.ablation import (
+    Metrics,
+    format_ablation,
+    format_difference,
+    log_training,
+    run_ablation,
+)
+from support.held_out_loss import compute_held_out_loss
 
 CONFIGS: Final = Path(__file__).parents[2] / "configs" / "sprites"
 BASE: Final = "sprites-base"

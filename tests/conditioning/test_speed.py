@@ -13,19 +13,19 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from demo_t2v.conditioning.blend import Blend, parse_blend
-from demo_t2v.conditioning.speed import FILE, SpeedAdverbs, SpeedCalibration
-from demo_t2v.conditioning.timeline import Timeline
-from demo_t2v.config import InferenceConfig
-from demo_t2v.core.errors import SpeedError
-from demo_t2v.data.video import write_video
-from demo_t2v.evaluation.synthetic.speed import (
+from assets.calibrate_speed import (
     NONLINEAR_MOTIONS,
     WORDS,
     calibrate_speed,
     measure_speed,
     sample_cases,
 )
+from demo_t2v.conditioning.blend import Blend, parse_blend
+from demo_t2v.conditioning.speed import FILE, SpeedAdverbs, SpeedCalibration
+from demo_t2v.conditioning.timeline import Timeline
+from demo_t2v.config import InferenceConfig
+from demo_t2v.core.errors import SpeedError
+from demo_t2v.data.video import write_video
 from demo_t2v.inference.jobs import GeneratedVideo, Job, derive_video_seed
 from demo_t2v.inference.manifest import read_manifest
 from demo_t2v.pipeline import DemoPipeline

@@ -16,11 +16,11 @@ import numpy as np
 import pytest
 import torch
 from safetensors.torch import load_file
+from support.ablation import format_difference
 
 from demo_t2v.config import read_json
 from demo_t2v.core.errors import ConfigError
 from demo_t2v.data.video import write_video
-from demo_t2v.evaluation.ablation import format_difference
 from demo_t2v.losses.optical_flow import video_flow
 from demo_t2v.synthetic.sprites.renderer import (
     MOTIONS,

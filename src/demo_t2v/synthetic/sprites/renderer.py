@@ -53,6 +53,8 @@ MOTIONS: Final[dict[str, tuple[str, ...]]] = {
     "shakes": ("shakes", "trembles", "is shaking"),
     "still": ("stands still", "stays still", "does not move"),
 }
+LINEAR_MOTIONS: Final = tuple(MOTIONS)[:8]
+"""Motions along a straight line at constant speed."""
 
 SPEEDS: Final = ("slowly", "", "quickly")
 

@@ -18,7 +18,6 @@ import numpy as np
 from numpy.typing import NDArray
 
 from demo_t2v.evaluation.statistics import Proportion
-from demo_t2v.evaluation.synthetic.pixel_error import MAX_PIXEL_ERROR, measure_pixel_error
 from demo_t2v.synthetic.toys.captions import CaptionWriter
 from demo_t2v.synthetic.toys.classifier import (
     ToyClassification,
@@ -33,6 +32,7 @@ from demo_t2v.synthetic.toys.sampling import (
     sample_direction,
     sample_scene,
 )
+from support.pixel_error import MAX_PIXEL_ERROR, measure_pixel_error
 
 ROWS: Final = ("plain", "contradiction", "branch-off", "timeline", "seeds", "then")
 """The names of the test conditions.

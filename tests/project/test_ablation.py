@@ -5,8 +5,8 @@ from pathlib import Path
 from threading import Barrier
 
 import pytest
+from support.ablation import run_ablation
 
-from demo_t2v.evaluation.ablation import run_ablation
 from helpers.program import TIMEOUT
 
 EXPECTED = {"a": [{"score": 10}, {"score": 11}], "b, c": [{"score": 40}, {"score": 41}]}

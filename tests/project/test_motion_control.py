@@ -5,8 +5,7 @@ from __future__ import annotations
 from dataclasses import replace
 
 import pytest
-
-from demo_t2v.evaluation.synthetic.motion_control import (
+from support.motion_control import (
     ROWS,
     BenchmarkCase,
     classify_case,
@@ -14,6 +13,7 @@ from demo_t2v.evaluation.synthetic.motion_control import (
     make_cases,
     summarize_cases,
 )
+
 from demo_t2v.synthetic.dataset import get_dataset
 from demo_t2v.synthetic.toys.renderer import ActionSegment, compute_track, render_clip
 from demo_t2v.synthetic.toys.sampling import is_held_out_pair

@@ -2,8 +2,8 @@
 
 import numpy as np
 import pytest
+from support.pixel_error import MAX_PIXEL_ERROR, measure_pixel_error
 
-from demo_t2v.evaluation.synthetic.pixel_error import MAX_PIXEL_ERROR, measure_pixel_error
 from demo_t2v.synthetic.toys.renderer import ActionSegment, compute_track, render_clip, render_scene
 
 ACTS = (ActionSegment("walk"),)

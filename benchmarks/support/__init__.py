@@ -1,0 +1,1 @@
+"""Code that the benchmark scripts share, and that the package does not need."""
