@@ -27,7 +27,7 @@ from PIL import Image, ImageDraw
 from demo_t2v.cli.terminal import handle_cli_errors
 from demo_t2v.core.atomic_io import atomic_write, hash_path
 from demo_t2v.core.errors import UserError
-from demo_t2v.inference.manifest import read_manifest
+from demo_t2v.inference.outputs import read_manifest
 from parity.check_clone import read_git
 from parity.check_inputs import OUT, WeightFiles, find_weights, parse_options
 from parity.recorders import PACKAGES, describe_exit, run_recorder

@@ -16,7 +16,7 @@ from safetensors.torch import save_file
 from demo_t2v import motion_pipelines
 from demo_t2v.core.errors import ModelError
 from demo_t2v.inference.jobs import Job
-from demo_t2v.inference.manifest import MANIFEST
+from demo_t2v.inference.outputs import MANIFEST
 from demo_t2v.weights.model_folder import list_component_weight_files
 from demo_t2v.weights.resolve import resolve
 from helpers import in_process

@@ -20,7 +20,7 @@ import pytest
 from demo_t2v.cli import app, escape_unencodable_output, main
 from demo_t2v.core.launch import get_world_size
 from demo_t2v.data.video import read_video
-from demo_t2v.inference.manifest import MANIFEST, read_manifest
+from demo_t2v.inference.outputs import MANIFEST, read_manifest
 from demo_t2v.inference.runner import Runner
 from helpers import in_process
 from helpers.processes import accept_interrupts, started

@@ -15,7 +15,7 @@ from demo_t2v.data.video import read_video
 from demo_t2v.evaluation.results import read_results
 from demo_t2v.evaluation.videos import list_videos
 from demo_t2v.inference.comparison import compare_values, parse_variation
-from demo_t2v.inference.manifest import read_manifest
+from demo_t2v.inference.outputs import read_manifest
 from demo_t2v.inference.runner import Runner
 from demo_t2v.training.tasks import make_task
 from demo_t2v.training.trainer import train

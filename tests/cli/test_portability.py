@@ -17,7 +17,7 @@ from demo_t2v.core.operating_system import describe_invalid_windows_name
 from demo_t2v.core.shell import split_command
 from demo_t2v.data.folder import list_files
 from demo_t2v.data.video import write_video
-from demo_t2v.inference.manifest import read_manifest
+from demo_t2v.inference.outputs import read_manifest
 from demo_t2v.training.run_lock import lock_run
 from helpers import in_process
 from helpers.processes import started

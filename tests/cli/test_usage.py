@@ -12,7 +12,7 @@ import typer
 from demo_t2v.cli import app
 from demo_t2v.cli.flag_names import normalize_flag
 from demo_t2v.core.shell import join_command
-from demo_t2v.inference.manifest import read_manifest
+from demo_t2v.inference.outputs import read_manifest
 from helpers import in_process
 from helpers.systems import IS_WINDOWS, needs_deepspeed, needs_symlinks
 

@@ -22,7 +22,7 @@ from demo_t2v.core.errors import MotionTokenError, VideoError
 from demo_t2v.data.clips.whole_clips import read_evenly_spaced_frames
 from demo_t2v.data.video import write_video
 from demo_t2v.inference.jobs import make_jobs
-from demo_t2v.inference.manifest import read_manifest
+from demo_t2v.inference.outputs import read_manifest
 from demo_t2v.inference.runner import Runner
 from demo_t2v.models.unet import DemoUNet
 from demo_t2v.pipeline import DemoPipeline

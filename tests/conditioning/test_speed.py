@@ -27,7 +27,7 @@ from demo_t2v.config import InferenceConfig
 from demo_t2v.core.errors import SpeedError
 from demo_t2v.data.video import write_video
 from demo_t2v.inference.jobs import GeneratedVideo, Job, derive_video_seed
-from demo_t2v.inference.manifest import read_manifest
+from demo_t2v.inference.outputs import read_manifest
 from demo_t2v.pipeline import DemoPipeline
 from demo_t2v.synthetic.sprites.captions import write_caption
 from demo_t2v.synthetic.sprites.renderer import SPEEDS, Trajectory, render_clip

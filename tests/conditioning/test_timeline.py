@@ -14,7 +14,7 @@ from demo_t2v.conditioning.timeline import Timeline
 from demo_t2v.config import InferenceConfig
 from demo_t2v.core.errors import MotionPromptError
 from demo_t2v.inference.jobs import make_jobs
-from demo_t2v.inference.manifest import read_manifest
+from demo_t2v.inference.outputs import read_manifest
 from demo_t2v.inference.runner import Runner
 from demo_t2v.pipeline import DemoPipeline
 from demo_t2v.weights.memory import MemoryPlan

@@ -9,7 +9,7 @@ import pytest
 from demo_t2v.config import InferenceConfig
 from demo_t2v.config.inference import PresetName, get_video_settings
 from demo_t2v.core.errors import ConfigError
-from demo_t2v.inference.manifest import read_manifest
+from demo_t2v.inference.outputs import read_manifest
 from demo_t2v.inference.workload import Workload
 from demo_t2v.weights.model import ModelInfo
 from helpers import in_process

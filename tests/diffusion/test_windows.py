@@ -18,7 +18,7 @@ from demo_t2v.diffusion.windows import (
     reschedule_noise,
     split_windows,
 )
-from demo_t2v.inference.manifest import read_manifest
+from demo_t2v.inference.outputs import read_manifest
 from demo_t2v.pipeline import DemoPipeline
 from helpers import in_process
 from helpers.pipelines import differ, latents_of, seeded

@@ -19,7 +19,7 @@ from demo_t2v.evaluation.metrics import fvd, inception_score, kid
 from demo_t2v.evaluation.metrics.metric import describe_shortage
 from demo_t2v.evaluation.results import read_results
 from demo_t2v.evaluation.videos import VideoClip
-from demo_t2v.inference.manifest import read_manifest
+from demo_t2v.inference.outputs import read_manifest
 from demo_t2v.inference.prompt_files import read_prompts
 from demo_t2v.visualization import normalized_flow
 from helpers import in_process

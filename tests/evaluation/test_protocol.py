@@ -38,8 +38,7 @@ from demo_t2v.evaluation.synthetic.prompts import list_prompts
 from demo_t2v.evaluation.synthetic.scoring import make_accuracy_metric
 from demo_t2v.evaluation.videos import VideoClip, VideoSource
 from demo_t2v.inference.jobs import derive_video_seed
-from demo_t2v.inference.manifest import read_manifest
-from demo_t2v.inference.outputs import OutputFolder
+from demo_t2v.inference.outputs import OutputFolder, read_manifest
 from demo_t2v.inference.request import build_manifest_settings
 from demo_t2v.inference.runner import Runner
 from demo_t2v.pipeline import DemoPipeline

@@ -11,7 +11,7 @@ import pytest
 from demo_t2v.evaluation.results import read_results
 from demo_t2v.evaluation.video_groups import group_videos
 from demo_t2v.evaluation.videos import VideoSource
-from demo_t2v.inference.manifest import read_manifest
+from demo_t2v.inference.outputs import read_manifest
 from helpers.in_process import run
 from helpers.program import ROOT
 from helpers.recorded_videos import USUAL, record, write_folder

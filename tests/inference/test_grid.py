@@ -14,7 +14,7 @@ from demo_t2v.data.video import read_video
 from demo_t2v.evaluation.videos import list_videos
 from demo_t2v.inference.grid import PromptGrid, read_grid
 from demo_t2v.inference.jobs import derive_video_seed, make_jobs
-from demo_t2v.inference.manifest import read_manifest
+from demo_t2v.inference.outputs import read_manifest
 from demo_t2v.inference.runner import Runner
 from demo_t2v.pipeline import DemoPipeline
 from demo_t2v.visualization import video_grid

@@ -13,7 +13,7 @@ from fsspec.implementations.local import LocalFileSystem
 from demo_t2v.config import InferenceConfig
 from demo_t2v.inference import planning
 from demo_t2v.inference.jobs import PromptRow, derive_video_seed, make_jobs, make_row_jobs
-from demo_t2v.inference.manifest import MANIFEST, read_manifest
+from demo_t2v.inference.outputs import MANIFEST, read_manifest
 from demo_t2v.inference.routing import prepare_workload
 from helpers import in_process
 from helpers.folder_writer import FolderWriter

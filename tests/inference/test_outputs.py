@@ -21,9 +21,8 @@ from demo_t2v.core.errors import UserError, VideoError
 from demo_t2v.core.file_names import slugify
 from demo_t2v.data.video import read_video
 from demo_t2v.inference.jobs import Job
-from demo_t2v.inference.manifest import MANIFEST, read_manifest
+from demo_t2v.inference.outputs import MANIFEST, make_file_name, read_manifest
 from demo_t2v.inference.storage import RemoteFolder
-from demo_t2v.inference.video_names import make_file_name
 from helpers.disks import use_poor_disk
 from helpers.folder_writer import FolderWriter
 from helpers.systems import needs_fork

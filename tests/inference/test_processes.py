@@ -25,7 +25,7 @@ from demo_t2v.core.atomic_io import hash_path
 from demo_t2v.core.devices import use_device
 from demo_t2v.inference.backends.processes import Coordinator
 from demo_t2v.inference.backends.ray_data import make_paths_absolute
-from demo_t2v.inference.manifest import MANIFEST
+from demo_t2v.inference.outputs import MANIFEST
 from demo_t2v.training.config import AnyTrainConfig, adapt_config_to_device
 from helpers import in_process
 from helpers.processes import children, command_line, needs_proc, started

@@ -11,7 +11,7 @@ import torch
 from demo_t2v.cli.memory_advice import explain_out_of_memory
 from demo_t2v.cli.terminal import handle_cli_errors
 from demo_t2v.core.errors import CommandStopped, ModelError, UserError
-from demo_t2v.inference.backends.ray_messages import pack_error, unpack_error
+from demo_t2v.inference.backends.ray_supervision import pack_error, unpack_error
 
 
 class TwoArgumentError(RuntimeError):

@@ -1,6 +1,6 @@
 """When the retry limit of a run on Ray gives up. An attempt without `finish` is a death."""
 
-from demo_t2v.inference.backends.ray_retries import RetryLimit
+from demo_t2v.inference.backends.ray_supervision import RetryLimit
 
 LOAD = None
 

@@ -19,7 +19,7 @@ import torch
 from safetensors.torch import save_file
 
 from demo_t2v.core.atomic_io import hash_path
-from demo_t2v.inference.manifest import MANIFEST
+from demo_t2v.inference.outputs import MANIFEST
 from helpers import program
 from helpers.processes import accept_interrupts, command_line, descendants, needs_proc, started
 from helpers.program import COMMAND, ENVIRONMENT, PYTHON, ROOT, TIMEOUT, build_python_path

@@ -9,7 +9,7 @@ from typing import Any
 import pytest
 
 from demo_t2v.core.messages import warn_once
-from demo_t2v.inference.manifest import read_manifest
+from demo_t2v.inference.outputs import read_manifest
 from demo_t2v.weights.resolve import resolve
 from helpers import in_process
 from helpers.program import ROOT, assert_one_line

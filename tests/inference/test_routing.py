@@ -13,7 +13,7 @@ import torch
 
 from demo_t2v.config import InferenceConfig
 from demo_t2v.data.video import write_video
-from demo_t2v.inference.manifest import read_manifest
+from demo_t2v.inference.outputs import read_manifest
 from demo_t2v.inference.prompt_files import read_prompts
 from demo_t2v.inference.synthetic.default_model import choose_common_model, route_prompt
 from demo_t2v.pipeline import DemoPipeline

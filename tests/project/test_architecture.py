@@ -82,7 +82,7 @@ def test_errors_for_bad_input_share_one_base():
         (SYNTHETIC, "numpy", {"torch"}),
         ("import demo_t2v.backbones.specs", "demo_t2v.backbones.specs", {"torch"}),
         ("import demo_t2v.losses.motion", "torch", {"diffusers", "transformers"}),
-        ("import demo_t2v.inference.backends.ray_retries", "demo_t2v", HEAVY),
+        ("import demo_t2v.inference.backends.ray_supervision", "demo_t2v", HEAVY),
         ("import demo_t2v.inference.backends.ray_data", "demo_t2v", {"torch"}),
     ],
     ids=[

@@ -25,7 +25,7 @@ from demo_t2v.diffusion.distillation import (
     solve_ode,
 )
 from demo_t2v.diffusion.schedulers import check_scheduler, make_scheduler, set_timesteps
-from demo_t2v.inference.manifest import read_manifest
+from demo_t2v.inference.outputs import read_manifest
 from demo_t2v.pipeline import DemoPipeline
 from demo_t2v.training.config import DenoiserTrainConfig
 from demo_t2v.training.tasks import make_task

@@ -1,8 +1,8 @@
-"""The options and the output that the commands that score folders of videos share."""
+"""`demo-t2v evaluate videos`, whose metric options and score tables `compare` also uses."""
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Any, Final
 
@@ -11,16 +11,23 @@ from rich.cells import cell_len
 from rich.console import Console
 from rich.table import Column, Table
 
-from demo_t2v.cli.options import collect_explicit_options
-from demo_t2v.cli.terminal import print_tables
-from demo_t2v.config import load
+from demo_t2v.cli.options import add_config_options, collect_explicit_options
+from demo_t2v.cli.terminal import print_tables, progress_bar
+from demo_t2v.config import InferenceConfig, load
 from demo_t2v.config.inference import get_schema_options
-from demo_t2v.core.limits import MAX_RESOLUTION
+from demo_t2v.core.atomic_io import check_writable
+from demo_t2v.core.devices import resolve_device
+from demo_t2v.core.errors import EvaluationError
+from demo_t2v.core.file_names import get_public_name
+from demo_t2v.core.limits import MAX_CLIP_FPS, MAX_CLIP_FRAMES, MAX_RESOLUTION
+from demo_t2v.core.messages import format_examples
+from demo_t2v.core.shell import join_command
 from demo_t2v.evaluation.benchmark_config import FeatureExtractorConfig
 
 if TYPE_CHECKING:
     from demo_t2v.evaluation.folder_scores import FolderScores
     from demo_t2v.evaluation.report.sections import Section
+    from demo_t2v.evaluation.video_selection import VideoSet
 
 METRIC_OPTIONS: Final = get_schema_options(FeatureExtractorConfig)
 """The options that select the metric networks, for `add_config_options(more=...)`."""
@@ -36,6 +43,138 @@ Resolution = Annotated[
         min=1, max=MAX_RESOLUTION, help="Score clips of this size in pixels, at --frames and --fps."
     ),
 ]
+
+
+@add_config_options("device", more=METRIC_OPTIONS)
+def videos(
+    context: typer.Context,
+    folders: Annotated[
+        list[Path],
+        typer.Argument(
+            metavar="FOLDER...",
+            help="Folders of videos, or single videos. The first is the baseline.",
+        ),
+    ],
+    *,
+    real: RealVideos = None,
+    prompts: Annotated[
+        Path | None,
+        typer.Option(
+            metavar="FILE",
+            help="Prompts of the videos. Of generated videos, only those of its current rows are "
+            "scored. Default: the manifest or captions in FOLDER.",
+        ),
+    ] = None,
+    path_column: Annotated[
+        str | None,
+        typer.Option(help="Column of --prompts with the video paths. Default: detected."),
+    ] = None,
+    caption_column: Annotated[
+        str | None, typer.Option(help="Column of --prompts with the prompts. Default: detected.")
+    ] = None,
+    first_number: Annotated[
+        int | None,
+        typer.Option(min=0, help="Number of the video for the first prompt. Default: detected."),
+    ] = None,
+    frames: Annotated[
+        int | None,
+        typer.Option(
+            min=1, max=MAX_CLIP_FRAMES, help="Frames per video. Requires --fps and --resolution."
+        ),
+    ] = None,
+    fps: Annotated[
+        float | None,
+        typer.Option(max=MAX_CLIP_FPS, help="Sampling rate. Requires --frames and --resolution."),
+    ] = None,
+    resolution: Resolution = None,
+    out: Annotated[
+        Path | None,
+        typer.Option(
+            metavar="FOLDER|FILE.json",
+            help="Folder for the results, the per-video scores and a report, or a file for the "
+            "results of one folder.",
+        ),
+    ] = None,
+    **options: Any,
+) -> None:
+    """Compute quality and motion metrics for folders of videos, and compare them.
+
+    A folder that mixes models or settings gets one column for each.
+    """
+    with progress_bar("starting", None):
+        from demo_t2v.data.pairing import PairingOptions
+        from demo_t2v.data.video import ClipSamplingConfig
+        from demo_t2v.evaluation.folder_scores import FolderScorer, score_sets
+        from demo_t2v.evaluation.result_files import check_output, replace_results
+        from demo_t2v.evaluation.results import build_results_table
+        from demo_t2v.evaluation.video_selection import LabeledFolder, select_videos
+
+        networks = pop_metric_options(options)
+        config = load(InferenceConfig, None, (), collect_explicit_options(options))
+        device, _ = resolve_device(config.device, "auto")
+    sampling = None
+    if frames is not None and fps is not None and resolution is not None:
+        sampling = ClipSamplingConfig(frames, fps, resolution)
+    elif (frames, fps, resolution) != (None, None, None):
+        raise EvaluationError("Pass --frames, --fps and --resolution together, or omit all three.")
+    _check_folders(folders, prompts)
+    file = out if out and (out.suffix.lower() == ".json" or out.is_file()) else None
+    if out:
+        weights = [value for _, value in networks if isinstance(value, str | Path)]
+        check_output(out, [*folders, real, prompts, *weights])
+    if file:
+        check_writable(file)
+    pairing = PairingOptions(path_column, caption_column, first_number)
+    labeled = [
+        LabeledFolder(get_public_name(folder.as_posix()), folder, None, prompts, pairing)
+        for folder in folders
+    ]
+    with progress_bar("listing the videos", None):
+        sets = select_videos(labeled, real)
+    scorer = FolderScorer(networks, device, real, sampling)
+    if file is None:
+        with progress_bar("scoring videos", None):
+            scores = score_sets(sets, out, scorer)
+        print_scores(scores)
+        return
+    if len(sets) > 1:
+        raise _make_several_results_error(context, sets, file)
+    with progress_bar("scoring videos", None):
+        scorer.check_videos(sets)
+        results = scorer.score(sets[0])
+    try:
+        replace_results(results, file)
+    finally:  # print the scores even if the disk is full
+        print_tables(build_results_table(results))
+
+
+def _check_folders(folders: Sequence[Path], prompts: Path | None) -> None:
+    """Raise EvaluationError if a folder is repeated, or standard input would be read twice."""
+    resolved = [folder.resolve() for folder in folders]
+    for index, folder in enumerate(folders):
+        if resolved[index] in resolved[:index]:
+            raise EvaluationError(f"{folder} was passed more than once. Pass each folder once.")
+    if len(folders) > 1 and prompts == Path("-"):
+        raise EvaluationError("Several folders need their --prompts in a file. Pass its path.")
+
+
+def _make_several_results_error(
+    context: typer.Context, sets: Sequence[VideoSet], file: Path
+) -> EvaluationError:
+    """Build an error with the user's command, in which a folder replaces the result file."""
+    folder = file.with_suffix("")
+    while folder.exists():
+        folder = folder.with_name(f"{folder.name}-scores")
+    values = {**context.params, "out": folder}
+    words = ["demo-t2v", "evaluate", "videos", *map(str, values.pop("folders"))]
+    for option in context.command.params:
+        if (value := values.get(option.name or "")) is not None:
+            words += [option.opts[0], str(value)]
+    labels = format_examples([f"[{item.label}]" for item in sets])
+    return EvaluationError(
+        f"{file} can hold the results of one folder, model and set of settings, but there are "
+        f"{len(sets)}: {labels}. To get a column for each, run `{join_command(words)}`."
+    )
 
 
 def pop_metric_options(options: dict[str, Any]) -> FeatureExtractorConfig:

@@ -9,7 +9,7 @@ from demo_t2v.config.inference import ResolvedConfig
 from demo_t2v.core.file_names import slugify, sort_paths
 from demo_t2v.core.messages import warn_once
 from demo_t2v.evaluation.results import format_subject
-from demo_t2v.inference.manifest import read_manifest
+from demo_t2v.inference.outputs import read_manifest
 from demo_t2v.inference.request import build_manifest_settings, get_public_settings
 from demo_t2v.weights.model import ModelInfo
 

@@ -28,7 +28,7 @@ from demo_t2v.evaluation.generation_settings import apply_video_settings, build_
 from demo_t2v.evaluation.results import read_json, write_json
 from demo_t2v.evaluation.templates import render_template
 from demo_t2v.evaluation.videos import FLOAT32_RETRY, VideoSource, check_min_frames
-from demo_t2v.inference.manifest import MANIFEST, read_manifest
+from demo_t2v.inference.outputs import MANIFEST, read_manifest
 from demo_t2v.inference.records import find_differences
 
 VERSION: Final = "0.1.5"

@@ -24,7 +24,7 @@ from demo_t2v.data.tables import Record
 from demo_t2v.evaluation.current_rows import match_named_files, select_current_videos
 from demo_t2v.evaluation.videos import VideoSource
 from demo_t2v.inference.jobs import STDIN_PATH, PromptRow
-from demo_t2v.inference.manifest import MANIFEST
+from demo_t2v.inference.outputs import MANIFEST
 from demo_t2v.inference.prompt_files import is_webvid_row, read_prompt_records
 
 _Rows = list[tuple[PromptRow, Record]]

@@ -1,21 +1,30 @@
-"""Choose a memory plan for a list of jobs, and offload more if memory still runs out."""
+"""Decide how a model is loaded: its memory plan, its offloading, and whether it can be reused."""
 
 from __future__ import annotations
 
+import json
 import logging
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass
+from pathlib import Path
 from typing import TypeVar
 
-from demo_t2v.config.inference import Offload, ResolvedConfig
+from demo_t2v.conditioning.speed import FILE as SPEED_FILE
+from demo_t2v.config import InferenceConfig
+from demo_t2v.config.inference import Offload, ResolvedConfig, select_options
 from demo_t2v.core.devices import free_memory
 from demo_t2v.core.errors import ModelError, is_out_of_memory
 from demo_t2v.inference.jobs import Job
 from demo_t2v.inference.prompt_embeds import count_embeddings
 from demo_t2v.weights import memory
+from demo_t2v.weights.fingerprint import hash_file
 from demo_t2v.weights.loading import move_to_device
+from demo_t2v.weights.lora.files import find_lora_file
+from demo_t2v.weights.memory import MemoryPlan
 from demo_t2v.weights.model import ModelInfo, VideoPipeline
+from demo_t2v.weights.motion_token_files import find_motion_token_file
 from demo_t2v.weights.offloading import disable_offload
+from demo_t2v.weights.sources import PEFT_CONFIG
 
 R = TypeVar("R")
 _log = logging.getLogger(__name__)
@@ -123,3 +132,32 @@ def _embeddings_exceed_encoder(
     encoder = memory.collect_component_infos(model)["content_encoder"]
     size: int = encoder.config["max_position_embeddings"] * encoder.config["hidden_size"]
     return size * count_embeddings(jobs, config, model.speed_calibration) > encoder.parameters
+
+
+def identify_loaded_model(model: ModelInfo, config: InferenceConfig, plan: MemoryPlan) -> str:
+    """Identify a loaded model by its load options and the contents of the files that it read.
+
+    LoRAs can be exchanged later, unless they must be added before compilation or quantization.
+    """
+    keys = select_options(lambda option: option.load_time)
+    options = config.model_dump(mode="json", include=set(keys))
+    options |= {"offload": plan.offload, "vae_tiling": plan.vae_tiling, "fp8": plan.fp8}
+    if config.compile or plan.fp8 or any(f.quantized_bytes for f in model.single_files.values()):
+        options["loras"] = identify_loras(config)
+    files = [model.components_folder / SPEED_FILE]
+    files += [file.path for file in model.single_files.values()]
+    files += [find_motion_token_file(source) for source in config.motion_word or ()]
+    return json.dumps([str(model.folder), model.fingerprint, options, _hash_files(files)])
+
+
+def identify_loras(config: InferenceConfig) -> list[object]:
+    """Identify the requested LoRAs by their options and the contents of their files."""
+    files = (find_lora_file(lora.source) for lora in config.loras)
+    return [
+        [*vars(lora).values(), _hash_files([file, file.with_name(PEFT_CONFIG)])]
+        for lora, file in zip(config.loras, files, strict=True)
+    ]
+
+
+def _hash_files(files: Iterable[Path]) -> list[str]:
+    return [hash_file(file) for file in files if file.is_file()]

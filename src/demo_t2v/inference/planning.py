@@ -30,7 +30,7 @@ from demo_t2v.core.file_names import compute_short_hash
 from demo_t2v.core.messages import quote_value
 from demo_t2v.inference import upgrades
 from demo_t2v.inference.jobs import Job, derive_video_seed
-from demo_t2v.inference.outputs import OutputFolder
+from demo_t2v.inference.outputs import OutputFolder, iter_file_names
 from demo_t2v.inference.records import (
     ENCODING,
     LORA_SCALING,
@@ -42,7 +42,6 @@ from demo_t2v.inference.records import (
     normalize_text,
 )
 from demo_t2v.inference.request import Request
-from demo_t2v.inference.video_names import iter_file_names
 
 Action = Literal["keep", "generate", "overwrite"]
 """`overwrite` replaces the file without setting it aside, and is used only for `--out FILE`."""

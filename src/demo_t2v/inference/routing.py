@@ -12,7 +12,7 @@ from demo_t2v.conditioning.speed import NAMED_SPEEDS
 from demo_t2v.config import InferenceConfig
 from demo_t2v.core.messages import warn_once
 from demo_t2v.inference.jobs import Job
-from demo_t2v.inference.manifest import MANIFEST, read_manifest
+from demo_t2v.inference.outputs import MANIFEST, read_manifest
 from demo_t2v.inference.synthetic.default_model import (
     OTHER_MODELS_HINT,
     ModelChoice,

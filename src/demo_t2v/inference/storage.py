@@ -18,8 +18,7 @@ from demo_t2v.core.atomic_io import FRAME_PATTERN, file_lock, hash_path
 from demo_t2v.core.errors import UserError
 from demo_t2v.core.file_names import get_public_name
 from demo_t2v.data.file_types import IMAGE_EXTENSIONS, VIDEO_EXTENSIONS
-from demo_t2v.inference.manifest import MANIFEST
-from demo_t2v.inference.outputs import OutputFolder
+from demo_t2v.inference.outputs import MANIFEST, OutputFolder
 from demo_t2v.inference.records import VideoRecord
 
 MANIFEST_UPLOAD_INTERVAL: Final = 60.0

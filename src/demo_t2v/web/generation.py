@@ -22,7 +22,7 @@ from demo_t2v.data.video.images import read_image_size
 from demo_t2v.inference.grid import PromptGrid
 from demo_t2v.inference.input_images import describe_crop
 from demo_t2v.inference.jobs import GeneratedVideo, Job, make_prompt_jobs, split_batches
-from demo_t2v.inference.outputs import OutputFolder
+from demo_t2v.inference.outputs import OutputFolder, make_file_name
 from demo_t2v.inference.pipeline_calls import (
     get_callback_tensor_names,
     get_calls,
@@ -32,7 +32,6 @@ from demo_t2v.inference.pipeline_calls import (
 )
 from demo_t2v.inference.runner import CancelledError, Runner, StepState
 from demo_t2v.inference.synthetic.limits import convert_speed_to_adverb, warn_about_size
-from demo_t2v.inference.video_names import make_file_name
 from demo_t2v.inference.workload import warn_about_unused_options
 from demo_t2v.models.text import record_truncations
 from demo_t2v.visualization.frame_overlays import draw_attention, draw_flow, encode_gif_data_uri

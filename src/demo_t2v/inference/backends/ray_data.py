@@ -30,8 +30,13 @@ from demo_t2v.inference.backends.ray_cluster import (
     open_cluster,
     report_missing_nodes,
 )
-from demo_t2v.inference.backends.ray_messages import WarningCollector, pack_error, read_outcomes
-from demo_t2v.inference.backends.ray_retries import RetryLimit, Rows
+from demo_t2v.inference.backends.ray_supervision import (
+    RetryLimit,
+    Rows,
+    WarningCollector,
+    pack_error,
+    read_outcomes,
+)
 from demo_t2v.inference.jobs import (
     Job,
     Outcome,
