@@ -22,8 +22,8 @@ import torch
 
 from demo_t2v.cli.recipe import train_recipe
 from demo_t2v.cli.terminal import handle_cli_errors
-from demo_t2v.core.cpus import count_cpus
 from demo_t2v.core.devices import use_device
+from demo_t2v.core.host_resources import count_cpus
 from demo_t2v.core.signals import stop_unless_hosted
 from demo_t2v.training.recipe.budget import read_plans
 from demo_t2v.training.recipe.config import Recipe

@@ -12,7 +12,7 @@ from contextlib import suppress
 from pathlib import Path
 
 from demo_t2v.core.errors import UserError
-from demo_t2v.core.host_memory import _read_limits
+from demo_t2v.core.host_resources import _read_limits
 from demo_t2v.core.shell import join_command
 from demo_t2v.core.weight_files import diagnose_download
 

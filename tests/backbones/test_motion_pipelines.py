@@ -634,7 +634,7 @@ def test_a_model_that_is_too_large_is_not_downloaded(
     os.truncate(weights, 8 + len(header) + 20 * 10**9)  # a sparse file
     monkeypatch.setattr(shutil, "disk_usage", lambda _: SimpleNamespace(free=disk * 10**9))
     monkeypatch.setattr("demo_t2v.weights.memory.get_ram_and_swap", lambda: memory * 10**9)
-    monkeypatch.setattr("demo_t2v.core.host_memory.HAS_GROWING_SWAP", False)
+    monkeypatch.setattr("demo_t2v.core.host_resources.HAS_GROWING_SWAP", False)
     words = ("generate", CONTENT, "--model", "org/wan", "--device", "cpu", "--dtype", dtype)
     done = in_process.run(tmp_path, *words)
     assert_one_line(done, 2, line)

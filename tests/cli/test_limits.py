@@ -9,7 +9,7 @@ from demo_t2v.cli.terminal import print_tables
 from demo_t2v.conditioning.blend import Blend, parse_blend
 from demo_t2v.conditioning.timeline import Timeline
 from demo_t2v.config import InferenceConfig, load
-from demo_t2v.core import host_memory
+from demo_t2v.core import host_resources
 from demo_t2v.core.errors import ConfigError, MotionPromptError, UserError
 from demo_t2v.inference.prompt_files import read_prompts
 from demo_t2v.training.config import DenoiserTrainConfig
@@ -45,8 +45,8 @@ FILES = {
 
 @pytest.fixture(autouse=True)
 def _four_gigabytes(monkeypatch):
-    monkeypatch.setattr(host_memory, "get_ram_and_swap", lambda: 4 << 30)
-    monkeypatch.setattr(host_memory, "HAS_GROWING_SWAP", False)
+    monkeypatch.setattr(host_resources, "get_ram_and_swap", lambda: 4 << 30)
+    monkeypatch.setattr(host_resources, "HAS_GROWING_SWAP", False)
 
 
 @pytest.mark.parametrize(

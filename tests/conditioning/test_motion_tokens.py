@@ -29,7 +29,7 @@ from demo_t2v.pipeline import DemoPipeline
 from demo_t2v.training.config import MotionTokenTrainConfig
 from demo_t2v.training.motion_tokens import MotionTokenTask, learn_motion_token
 from demo_t2v.weights.memory import MemoryPlan
-from demo_t2v.weights.motion_token_files import MAX_BYTES, MotionToken, encode_empty_prompt
+from demo_t2v.weights.motion_tokens import MAX_BYTES, MotionToken, encode_empty_prompt
 from demo_t2v.weights.resolve import resolve
 from helpers import in_process, program
 from helpers.numbered_videos import numbers, picture, write_numbered

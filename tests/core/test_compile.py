@@ -14,7 +14,7 @@ import torch
 from PIL import Image
 
 from demo_t2v.config import InferenceConfig
-from demo_t2v.core.build_tools import (
+from demo_t2v.core.compiler import (
     check_compiler,
     warn_about_build_locks,
     warn_about_deepspeed_builds,
@@ -114,7 +114,7 @@ def test_stale_build_lock_is_reported(
 
 
 def test_compile_rejects_offloading(tiny_folder: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("demo_t2v.core.build_tools.check_compiler", lambda _: None)
+    monkeypatch.setattr("demo_t2v.core.compiler.check_compiler", lambda _: None)
     config = InferenceConfig(compile=True)
     with pytest.raises(ConfigError, match="--compile cannot be used with CPU offloading"):
         Runner.load(resolve(str(tiny_folder)), config, MemoryPlan(1, offload="model"))

@@ -21,7 +21,7 @@ from demo_t2v.core.devices import (
     resolve_device,
 )
 from demo_t2v.core.errors import ConfigError, ModelError, UserError
-from demo_t2v.core.host_memory import get_ram
+from demo_t2v.core.host_resources import get_ram
 from demo_t2v.inference.backends.ray_data import run_on_ray
 from demo_t2v.inference.jobs import make_jobs
 from demo_t2v.inference.runner import Runner

@@ -5,7 +5,7 @@ from types import SimpleNamespace
 import psutil
 import pytest
 
-from demo_t2v.core.host_memory import get_allocatable_memory, get_ram, get_ram_and_swap
+from demo_t2v.core.host_resources import get_allocatable_memory, get_ram, get_ram_and_swap
 
 V2 = "sys/fs/cgroup"
 V1 = "sys/fs/cgroup/memory"

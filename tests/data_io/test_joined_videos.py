@@ -6,8 +6,8 @@ from types import SimpleNamespace
 import pytest
 
 from demo_t2v.data.video import ClipSamplingConfig, decoding, sample_video
-from demo_t2v.data.video.overlaps import Overlaps, find_few_overlaps
 from demo_t2v.data.video.reading import has_overlapping_timestamps
+from demo_t2v.data.video.timestamps import Overlaps, find_few_overlaps
 from helpers.numbered_videos import numbers
 from helpers.remuxed_videos import join, remux, retime
 from helpers.video_kinds import RATE, Kind, write_kind

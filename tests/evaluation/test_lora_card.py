@@ -15,7 +15,7 @@ from safetensors.torch import load_file, save_file
 
 from demo_t2v.data.video import read_video
 from demo_t2v.synthetic.sprites.export import write_sprite_dataset
-from demo_t2v.weights.lora_record import RECORD_KEY
+from demo_t2v.weights.base_model import RECORD_KEY
 from demo_t2v.weights.model_folder import WEIGHT_NAME
 from helpers import in_process
 from helpers.program import assert_one_line

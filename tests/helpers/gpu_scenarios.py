@@ -182,7 +182,7 @@ def main(demo: str) -> dict[str, Any]:
         seen["dtypes"]["LoRA"] = lora["mixed_precision"]
     with (
         mock.patch.object(memory, "get_ram_and_swap", return_value=16 * 10**9),
-        mock.patch("demo_t2v.core.host_memory.HAS_GROWING_SWAP", False),
+        mock.patch("demo_t2v.core.host_resources.HAS_GROWING_SWAP", False),
     ):
         try:
             load("Wan 2.2 5B", offload="group")

@@ -10,7 +10,7 @@ from torch import nn
 
 from demo_t2v.conditioning.speed import SpeedAdverbs, SpeedCalibration
 from demo_t2v.pipeline import DemoPipeline
-from demo_t2v.weights.motion_token_files import MotionToken, encode_empty_prompt
+from demo_t2v.weights.motion_tokens import MotionToken, encode_empty_prompt
 from helpers.pipelines import in_one_step
 from helpers.tiny_networks import FLAT
 from helpers.tiny_pipeline import make_tiny_pipeline

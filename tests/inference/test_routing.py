@@ -19,7 +19,7 @@ from demo_t2v.inference.synthetic.default_model import choose_common_model, rout
 from demo_t2v.pipeline import DemoPipeline
 from demo_t2v.weights.base_model import find_built_in_base
 from demo_t2v.weights.lora.demo import add_lora
-from demo_t2v.weights.motion_token_files import MotionToken, encode_empty_prompt
+from demo_t2v.weights.motion_tokens import MotionToken, encode_empty_prompt
 from helpers import in_process, program
 from helpers.systems import link_or_copy, needs_launcher, needs_package
 

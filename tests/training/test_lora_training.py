@@ -12,9 +12,13 @@ from safetensors.torch import load_file
 from demo_t2v.core.errors import ConfigError, UserError
 from demo_t2v.pipeline import DemoPipeline
 from demo_t2v.training.trainer import train
-from demo_t2v.weights.base_model import CUSTOM, get_public_base_name, read_base_model
+from demo_t2v.weights.base_model import (
+    CUSTOM,
+    get_public_base_name,
+    read_base_model,
+    read_lora_record,
+)
 from demo_t2v.weights.lora.files import find_lora_file
-from demo_t2v.weights.lora_record import read_lora_record
 from demo_t2v.weights.model_folder import BUILT_IN, WEIGHT_NAME
 from helpers import in_process, stages
 from helpers.pipelines import changed, latents_of, load_saved

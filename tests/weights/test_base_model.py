@@ -24,7 +24,7 @@ from demo_t2v.weights.base_model import (
 )
 from demo_t2v.weights.lora.demo import add_lora
 from demo_t2v.weights.model_folder import BUILT_IN, WEIGHT_NAME, get_built_in_folder
-from demo_t2v.weights.motion_token_files import MotionToken, encode_empty_prompt
+from demo_t2v.weights.motion_tokens import MotionToken, encode_empty_prompt
 from demo_t2v.weights.resolve import resolve
 from demo_t2v.weights.upgrades import read_empty_prompt_embedding
 from helpers import in_process

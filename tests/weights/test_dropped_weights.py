@@ -8,7 +8,7 @@ from safetensors.torch import save_file
 from torch import Tensor
 
 from demo_t2v.core.errors import ModelError
-from demo_t2v.weights.convert.dropped_weights import check_dropped_weights
+from demo_t2v.weights.convert.exporter import check_dropped_weights
 from demo_t2v.weights.convert.files import AUTOENCODER, CLIP
 from demo_t2v.weights.convert.key_maps import build_vae_from_state_dict, convert_vae_from_official
 from demo_t2v.weights.convert.openclip import convert_to_openclip

@@ -22,7 +22,7 @@ from demo_t2v.weights.convert.files import (
 )
 from demo_t2v.weights.lora.files import find_lora_file
 from demo_t2v.weights.model_folder import BUILT_IN
-from demo_t2v.weights.motion_token_files import find_motion_token_file
+from demo_t2v.weights.motion_tokens import find_motion_token_file
 from demo_t2v.weights.resolve import resolve, resolve_component
 from demo_t2v.weights.sources import find_file
 from helpers import in_process

@@ -8,7 +8,7 @@ import torch
 from PIL import Image
 
 from demo_t2v.config import InferenceConfig
-from demo_t2v.core import host_memory
+from demo_t2v.core import host_resources
 from demo_t2v.core.errors import ConfigError, ModelError, UserError
 from demo_t2v.core.messages import warn_once
 from demo_t2v.data.video import write_video
@@ -22,7 +22,7 @@ from helpers.live_bytes import LiveBytes
 
 @pytest.fixture(autouse=True)
 def _fixed_swap(monkeypatch):
-    monkeypatch.setattr(host_memory, "HAS_GROWING_SWAP", False)
+    monkeypatch.setattr(host_resources, "HAS_GROWING_SWAP", False)
     warn_once.cache_clear()
 
 
@@ -55,7 +55,7 @@ def test_offloaded_weights_are_refused_only_if_they_are_converted(flat_folder, m
 
 
 def test_frames_of_cached_clips_do_not_have_to_fit(tmp_path, monkeypatch, caplog):
-    monkeypatch.setattr(host_memory, "get_ram_and_swap", lambda: 1000)
+    monkeypatch.setattr(host_resources, "get_ram_and_swap", lambda: 1000)
     keys = {"task": "denoiser", "base": "tiny", "train_dataset": {"type": "sprites"}, "lr": 1}
     config = DenoiserTrainConfig(**keys, log_dir="run", latents=tmp_path, num_steps=1, batch_size=1)
     with pytest.raises(UserError, match="Reduce `resolution`"):
@@ -67,16 +67,16 @@ def test_frames_of_cached_clips_do_not_have_to_fit(tmp_path, monkeypatch, caplog
 
 def test_swap_space_can_grow_into_the_free_disk_space(monkeypatch):
     monkeypatch.setattr("shutil.disk_usage", lambda _: SimpleNamespace(free=5))
-    assert host_memory.exceeds_memory(11, 10)
-    monkeypatch.setattr(host_memory, "HAS_GROWING_SWAP", True)
-    assert not host_memory.exceeds_memory(15, 10)
-    assert host_memory.exceeds_memory(16, 10)
+    assert host_resources.exceeds_memory(11, 10)
+    monkeypatch.setattr(host_resources, "HAS_GROWING_SWAP", True)
+    assert not host_resources.exceeds_memory(15, 10)
+    assert host_resources.exceeds_memory(16, 10)
 
 
 @pytest.mark.parametrize("on_cpu", [True, False])
 @pytest.mark.parametrize("buckets", [{}, {"aspect_ratio_buckets": True}, {"frame_buckets": [4]}])
 def test_longest_clip_of_a_folder_has_to_fit(tmp_path, monkeypatch, caplog, buckets, on_cpu):
-    monkeypatch.setattr(host_memory, "get_ram_and_swap", lambda: 64 * 64 * 3 * 4)  # one frame
+    monkeypatch.setattr(host_resources, "get_ram_and_swap", lambda: 64 * 64 * 3 * 4)  # one frame
     monkeypatch.setattr("demo_t2v.training.data.sources.is_cpu_training", lambda: on_cpu)
     Image.new("RGB", (32, 32)).save(tmp_path / "a.jpg")
     (tmp_path / "a.txt").write_text("a dog", "utf-8")

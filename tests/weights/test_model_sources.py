@@ -14,7 +14,7 @@ from demo_t2v.inference.storage import open_folder
 from demo_t2v.inference.synthetic.default_model import select_default_model
 from demo_t2v.pipeline import DemoPipeline
 from demo_t2v.weights.lora.files import find_lora_file
-from demo_t2v.weights.motion_token_files import find_motion_token_file
+from demo_t2v.weights.motion_tokens import find_motion_token_file
 from demo_t2v.weights.resolve import resolve, resolve_component
 from helpers import in_process
 from helpers.loras import adapt

@@ -25,8 +25,7 @@ from demo_t2v.core.devices import get_device_name_and_memory, resolve_device
 from demo_t2v.core.run_folder import EMA_WEIGHTS, MODEL_INDEX, RAW_WEIGHTS, STATE_FILE
 from demo_t2v.inference.synthetic.default_model import select_default_model
 from demo_t2v.synthetic.prompts.grammar import get_grammar
-from demo_t2v.weights.base_model import identify_built_in_model
-from demo_t2v.weights.lora_record import LoraRecord
+from demo_t2v.weights.base_model import LoraRecord, identify_built_in_model
 from demo_t2v.weights.memory import (
     build_batch_spec,
     collect_component_infos,

@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager
+from pathlib import Path
 from typing import Final
 
 _OUT_OF_MEMORY_MESSAGES: Final = (
@@ -115,3 +117,12 @@ def is_out_of_memory(error: Exception) -> bool:
 def summarize_error(error: BaseException) -> str:
     """Return the first line of an exception's message, falling back to its class name."""
     return (str(error).strip().splitlines() or [type(error).__name__])[0]
+
+
+@contextmanager
+def prefix_errors(source: Path) -> Iterator[None]:
+    """Prefix the message of any VideoError with the name of `source`."""
+    try:
+        yield
+    except VideoError as error:
+        raise VideoError(f"{source}: {error}") from None

@@ -12,10 +12,9 @@ from typing import Final, Self, overload
 import numpy as np
 
 from demo_t2v.core.atomic_io import describe_os_error
-from demo_t2v.core.errors import VideoError
+from demo_t2v.core.errors import VideoError, prefix_errors
 from demo_t2v.data.clips.frame_folders import list_frames
 from demo_t2v.data.clips.whole_clips import Frames
-from demo_t2v.data.errors import prefix_errors
 from demo_t2v.data.video.containers import convert_ffmpeg_errors
 from demo_t2v.data.video.images import read_rgb_image
 from demo_t2v.data.video.reading import iter_rgb_frames, open_reader

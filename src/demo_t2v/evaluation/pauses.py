@@ -11,9 +11,9 @@ from typing import Final, cast
 
 from PIL import Image, ImageSequence
 
+from demo_t2v.core.errors import prefix_errors
 from demo_t2v.core.messages import warn_once
 from demo_t2v.data.clips.whole_clips import Frames, read_clip
-from demo_t2v.data.errors import prefix_errors
 from demo_t2v.data.video import ClipSamplingConfig
 from demo_t2v.data.video.containers import convert_ffmpeg_errors
 from demo_t2v.data.video.decoding import VideoReader

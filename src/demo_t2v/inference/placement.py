@@ -22,7 +22,7 @@ from demo_t2v.weights.loading import move_to_device
 from demo_t2v.weights.lora.files import find_lora_file
 from demo_t2v.weights.memory import MemoryPlan
 from demo_t2v.weights.model import ModelInfo, VideoPipeline
-from demo_t2v.weights.motion_token_files import find_motion_token_file
+from demo_t2v.weights.motion_tokens import find_motion_token_file
 from demo_t2v.weights.offloading import disable_offload
 from demo_t2v.weights.sources import PEFT_CONFIG
 

@@ -137,7 +137,7 @@ def build_manifest_settings(config: InferenceConfig, model: ModelInfo) -> dict[s
     if config.speed is not None and model.speed_calibration is not None:
         settings["speed_calibration"] = hash_file(model.components_folder / SPEED_FILE)[:16]
     if config.motion_word:
-        from demo_t2v.weights.motion_token_files import find_motion_token_file  # imports torch
+        from demo_t2v.weights.motion_tokens import find_motion_token_file  # imports torch
 
         hashes = [hash_path(find_motion_token_file(source))[:16] for source in config.motion_word]
         settings["motion_word_hash"] = " ".join(hashes)

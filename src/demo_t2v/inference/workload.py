@@ -424,7 +424,7 @@ def _check_device(config: InferenceConfig) -> None:
     if config.compile or config.device not in ("auto", "cpu"):
         device, _ = resolve_device(config.device, config.dtype)
         if config.compile:
-            from demo_t2v.core.build_tools import check_compiler
+            from demo_t2v.core.compiler import check_compiler
 
             check_compiler(device)
 

@@ -35,7 +35,7 @@ from demo_t2v.training.task import SimpleTask
 from demo_t2v.training.trainer import train
 from demo_t2v.weights.base_model import get_base_model_name
 from demo_t2v.weights.model import ModelInfo
-from demo_t2v.weights.motion_token_files import MotionToken, encode_empty_prompt
+from demo_t2v.weights.motion_tokens import MotionToken, encode_empty_prompt
 
 MAX_CLIPS: Final = 8
 

@@ -8,7 +8,7 @@ from typing import Final, TypeGuard
 import torch
 from torch.distributed import is_nccl_available
 
-from demo_t2v.core.build_tools import check_extension_compiler, is_extension_built
+from demo_t2v.core.compiler import check_extension_compiler, is_extension_built
 from demo_t2v.core.devices import get_process_device
 from demo_t2v.core.errors import ConfigError, UserError
 from demo_t2v.core.extras import get_install_command

@@ -13,9 +13,8 @@ from typing import ClassVar, Final
 import numpy as np
 from PIL import Image, ImageOps
 
-from demo_t2v.core.errors import VideoError
+from demo_t2v.core.errors import VideoError, prefix_errors
 from demo_t2v.data.clips.whole_clips import Frames, LazyFrames
-from demo_t2v.data.errors import prefix_errors
 from demo_t2v.data.video.containers import convert_ffmpeg_errors
 from demo_t2v.data.video.reading import open_reader
 

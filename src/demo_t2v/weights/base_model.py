@@ -1,7 +1,8 @@
 """Identify the base model that a LoRA or a motion token was trained on, without importing torch.
 
 LoRA and motion token files record their base model in the safetensors metadata under
-`METADATA_KEY`. The value is the name of a built-in model, or `CUSTOM` for any other model.
+`METADATA_KEY`. The value is the name of a built-in model, or `CUSTOM` for any other model. A
+trained LoRA also stores a `LoraRecord` under `RECORD_KEY`.
 """
 
 from __future__ import annotations
@@ -16,6 +17,8 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, Final
 
+from pydantic import BaseModel, PositiveFloat, PositiveInt
+
 from demo_t2v.conditioning.motion_tokens import WEIGHT_NAME as TOKEN_WEIGHT_NAME
 from demo_t2v.core.checkpoint_state import CheckpointState
 from demo_t2v.core.errors import ModelError
@@ -24,7 +27,6 @@ from demo_t2v.core.run_folder import MODEL_INDEX, RunFolder
 from demo_t2v.core.weight_files import read_safetensors_header
 from demo_t2v.weights.adapted import get_base_model_folder
 from demo_t2v.weights.fingerprint import fingerprint_weights
-from demo_t2v.weights.lora_record import read_lora_record
 from demo_t2v.weights.model_folder import (
     BUILT_IN,
     DEFAULT_MODEL,
@@ -46,6 +48,8 @@ _BASE_MODEL_ATTRIBUTE: Final = "_demo_t2v_base_model"
 _FILE_NAMES: Final = (WEIGHT_NAME, "adapter_model.safetensors", TOKEN_WEIGHT_NAME)
 _HUB_SNAPSHOT: Final = re.compile(r"/models--(?P<owner>[^/]+?)--(?P<name>[^/]+)/snapshots/[^/]+$")
 _log = logging.getLogger(__name__)
+
+RECORD_KEY: Final = "demo_t2v_training"
 
 
 @dataclass(frozen=True)
@@ -242,3 +246,31 @@ def _suggest_fix(base: BaseModelRecord) -> str:
     if base.name == CUSTOM:
         return "Pass its base model with `--model`."
     return f'Use `--model {base.name}`, or `from_pretrained("{base.name}")` in Python.'
+
+
+class LoraRecord(BaseModel, frozen=True):
+    """How a LoRA was trained. Users share LoRAs, so no field may hold a local path."""
+
+    base: str
+    """A built-in name, a Hub ID, or else the name of the base model's folder."""
+    base_fingerprint: str
+    """The result of `fingerprint_lora_base` for the base model."""
+    step: int
+    frames: PositiveInt
+    height: PositiveInt
+    width: PositiveInt
+    fps: PositiveFloat
+    """The frame rate at which videos move as fast as the training clips."""
+
+    def to_metadata(self) -> dict[str, str]:
+        """Return the safetensors metadata that stores this record."""
+        return {RECORD_KEY: self.model_dump_json()}
+
+
+def read_lora_record(file: Path) -> LoraRecord | None:
+    """Return the record of a LoRA file, or None if it has no valid record."""
+    try:
+        metadata = read_safetensors_header(file)[0]["__metadata__"]
+        return LoraRecord.model_validate_json(metadata[RECORD_KEY])
+    except (OSError, ValueError, LookupError, TypeError):
+        return None

@@ -15,7 +15,6 @@ from demo_t2v.core.atomic_io import check_free_space
 from demo_t2v.core.errors import ModelError
 from demo_t2v.core.hub import Repository, RepositoryError, download
 from demo_t2v.core.run_folder import MODEL_INDEX
-from demo_t2v.weights.foreign_layouts import check_repository_layout
 from demo_t2v.weights.model_folder import (
     BASE_FOLDER,
     BASE_KEY,
@@ -28,6 +27,7 @@ from demo_t2v.weights.model_folder import (
     select_files_to_load,
 )
 from demo_t2v.weights.readers import read_json_object
+from demo_t2v.weights.sources import check_repository_layout
 
 _LARGE_DOWNLOAD_BYTES: Final = 1 << 30
 """The tensor headers of downloads above this size are read first."""

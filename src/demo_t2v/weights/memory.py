@@ -36,7 +36,7 @@ from demo_t2v.core.devices import (
     resolve_device,
 )
 from demo_t2v.core.errors import ConfigError, ModelError
-from demo_t2v.core.host_memory import exceeds_memory, get_allocatable_memory, get_ram_and_swap
+from demo_t2v.core.host_resources import exceeds_memory, get_allocatable_memory, get_ram_and_swap
 from demo_t2v.core.messages import format_bytes, warn_once
 from demo_t2v.core.weight_files import check_weight_file, read_safetensors_header
 from demo_t2v.diffusion.guidance import make_guidance

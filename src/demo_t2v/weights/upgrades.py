@@ -97,7 +97,7 @@ def _infer_token_base(file: Path, entry: Mapping[str, Any], data_offset: int) ->
 def read_empty_prompt_embedding(model: str) -> list[float]:
     """Return the stored empty-prompt embedding of the built-in model `toys` or `sprites`.
 
-    The embedding was precomputed with `motion_token_files.encode_empty_prompt`.
+    The embedding was precomputed with `motion_tokens.encode_empty_prompt`.
     """
     file = BUILT_IN[model].parent / "null_state.json"
     state: list[float] = json.loads(file.read_text(encoding="utf-8"))

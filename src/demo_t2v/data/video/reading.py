@@ -18,8 +18,7 @@ from av.video.reformatter import Colorspace, Interpolation, VideoReformatter
 from numpy.typing import NDArray
 from PIL import Image
 
-from demo_t2v.core.errors import VideoError
-from demo_t2v.data.errors import prefix_errors
+from demo_t2v.core.errors import VideoError, prefix_errors
 from demo_t2v.data.video.containers import convert_ffmpeg_errors
 from demo_t2v.data.video.decoding import VideoReader
 from demo_t2v.data.video.hdr import to_sdr

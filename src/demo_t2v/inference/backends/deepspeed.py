@@ -7,7 +7,7 @@ from typing import Any
 
 from demo_t2v.config import InferenceConfig
 from demo_t2v.config.loader import read_deepspeed_json
-from demo_t2v.core.build_tools import warn_about_build_locks, warn_about_deepspeed_builds
+from demo_t2v.core.compiler import warn_about_build_locks, warn_about_deepspeed_builds
 from demo_t2v.core.devices import get_process_device, resolve_device
 from demo_t2v.core.errors import ConfigError
 from demo_t2v.core.extras import get_install_command

@@ -186,7 +186,7 @@ def choose_base_model(config: InferenceConfig) -> ModelChoice | None:
         return None
     if (base := find_built_in_base(Path(source))) is None:
         from demo_t2v.weights.lora.files import find_lora_file  # imports torch
-        from demo_t2v.weights.motion_token_files import find_motion_token_file
+        from demo_t2v.weights.motion_tokens import find_motion_token_file
 
         find = find_lora_file if config.loras else find_motion_token_file
         base = find_base(find(source), weights_type)

@@ -6,9 +6,9 @@ import os
 
 import torch
 
-from demo_t2v.core.cpus import count_cpus
 from demo_t2v.core.devices import get_process_device, is_cpu_training
 from demo_t2v.core.errors import ConfigError
+from demo_t2v.core.host_resources import count_cpus
 from demo_t2v.core.launch import get_local_rank, get_local_world_size, get_world_size
 from demo_t2v.core.nodes import COLLECTIVE_TIMEOUT
 from demo_t2v.training.config import DenoiserTrainConfig, TrainConfig

@@ -9,8 +9,8 @@ from typing import Any, Final
 
 import torch
 
-from demo_t2v.core.cpus import count_cpus
 from demo_t2v.core.devices import get_process_device, has_bfloat16_cpu, is_cpu_training
+from demo_t2v.core.host_resources import count_cpus
 from demo_t2v.core.run_folder import (
     FINAL_FOLDER,
 )

@@ -51,7 +51,7 @@ from demo_t2v.weights.lora.demo_keys import (
 )
 from demo_t2v.weights.lora.files import METADATA
 from demo_t2v.weights.model_folder import WEIGHT_NAME
-from demo_t2v.weights.offload_mixin import suspend_offloading
+from demo_t2v.weights.offloading import suspend_offloading
 
 _NO_MOTION_BRANCH: Final = (
     "This LoRA adapts a motion branch, which the loaded model does not have. If it was trained on "

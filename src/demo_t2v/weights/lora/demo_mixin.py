@@ -25,7 +25,7 @@ from demo_t2v.weights.lora.mixin import (
     select_file_options,
 )
 from demo_t2v.weights.model_folder import WEIGHT_NAME
-from demo_t2v.weights.offload_mixin import suspend_offloading
+from demo_t2v.weights.offloading import suspend_offloading
 
 _SAVE_OPTIONS: Final = ("is_main_process", "save_function", "safe_serialization")
 

@@ -15,7 +15,7 @@ from typing import Any, Final
 import torch
 from torch import Tensor, nn
 
-from demo_t2v.weights.offload_mixin import onload_dora_weights, suspend_offloading
+from demo_t2v.weights.offloading import onload_dora_weights, suspend_offloading
 
 _FUSION: Final = "_demo_t2v_fusion"
 _DIFFERENCES: Final = "_demo_t2v_differences"

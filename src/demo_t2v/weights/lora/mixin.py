@@ -23,7 +23,7 @@ from demo_t2v.weights.lora.effects import (
     list_lora_layers,
 )
 from demo_t2v.weights.model_folder import HUB_OPTIONS, WEIGHT_NAME
-from demo_t2v.weights.offload_mixin import suspend_offloading
+from demo_t2v.weights.offloading import suspend_offloading
 
 _IGNORED_OPTIONS: Final = ("use_safetensors", "low_cpu_mem_usage", "proxies")
 

@@ -1,20 +1,26 @@
-"""Query the RAM and swap space that this process may use.
+"""Query the RAM, swap space and CPU cores that this process may use.
 
-Docker, Kubernetes, Slurm and systemd limit memory with Linux control groups (cgroups). psutil
-ignores these limits and reports the memory of the whole machine.
+Docker, Kubernetes, Slurm and systemd limit them with Linux control groups (cgroups). psutil ignores
+these limits and reports the resources of the whole machine.
 """
 
 from __future__ import annotations
 
+import math
 import os
 import shutil
 from collections.abc import Iterator
 from contextlib import suppress
 from pathlib import Path, PurePosixPath
+from typing import Final
 
 from demo_t2v.core.errors import UserError
 from demo_t2v.core.messages import format_bytes, warn_once
 from demo_t2v.core.operating_system import HAS_GROWING_SWAP
+
+_CGROUP_ROOT: Final = Path("/sys/fs/cgroup")
+_QUOTA_FILES: Final = (("cpu.max",), ("cpu/cpu.cfs_quota_us", "cpu/cpu.cfs_period_us"))
+"""The files that hold a container's CPU quota and its period, in cgroup v2 and v1."""
 
 
 def get_ram(root: Path = Path("/")) -> int:
@@ -130,3 +136,21 @@ def _read_lines(file: Path) -> list[str]:
         return os.fsdecode(file.read_bytes()).splitlines()
     except OSError:
         return []
+
+
+def count_cpus() -> int:
+    """Return the number of cores that the CPU affinity and the container's CPU quota allow."""
+    get_affinity = getattr(os, "sched_getaffinity", None)  # missing on Windows and macOS
+    cores = len(get_affinity(0)) if get_affinity else os.cpu_count() or 1
+    return min(cores, _read_quota() or cores)
+
+
+def _read_quota() -> int | None:
+    """Return the quota that `docker run --cpus` sets, rounded up, or None if there is none."""
+    for names in _QUOTA_FILES:
+        with suppress(OSError, ValueError):  # cgroup v2 writes "max" for no quota, and v1 writes -1
+            text = " ".join((_CGROUP_ROOT / name).read_text(encoding="ascii") for name in names)
+            quota, period = map(int, text.split())
+            if quota > 0:
+                return math.ceil(quota / period)
+    return None
