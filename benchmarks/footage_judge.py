@@ -18,7 +18,7 @@ from torch import Tensor
 from torch.nn import functional as F
 
 from demo_t2v.data.video import read_video
-from demo_t2v.evaluation.metrics.flicker import temporal_flickering
+from demo_t2v.evaluation.metrics.motion import temporal_flickering
 from demo_t2v.evaluation.videos import VideoClip
 from demo_t2v.losses.optical_flow import clip_flow
 from demo_t2v.pipeline import DemoPipeline

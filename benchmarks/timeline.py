@@ -29,13 +29,13 @@ from demo_t2v.diffusion.windows import split_windows
 from demo_t2v.evaluation.statistics import Proportion
 from demo_t2v.inference.jobs import make_jobs
 from demo_t2v.inference.runner import Runner
-from demo_t2v.synthetic.sprites.background import estimate_scene
 from demo_t2v.synthetic.sprites.captions import write_caption
 from demo_t2v.synthetic.sprites.classifier import (
     MAX_DEVIATION,
     MIN_EXPLAINED,
     TOLERANCE,
     classify_video,
+    estimate_scene,
 )
 from demo_t2v.synthetic.sprites.renderer import (
     BACKGROUNDS,

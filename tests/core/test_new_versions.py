@@ -12,8 +12,8 @@ import torch
 
 from demo_t2v.core.errors import UserError
 from demo_t2v.core.launch import exit_process
-from demo_t2v.evaluation.extractors.i3d import I3D
 from demo_t2v.evaluation.extractors.inception import InceptionV3
+from demo_t2v.evaluation.extractors.video_encoders import I3D
 from demo_t2v.pipeline import DemoPipeline
 from demo_t2v.weights.convert.files import read_torch_file
 from demo_t2v.weights.lora.files import find_lora_file

@@ -12,7 +12,7 @@ import pytest
 from demo_t2v.core.text_files import read_text
 from demo_t2v.data.pairing import PairingOptions, pair_videos
 from demo_t2v.data.pairing.tables import SAMPLE_ROWS, read_records
-from demo_t2v.evaluation.stored_features import FeatureFile
+from demo_t2v.evaluation.measured_video import FeatureFile
 from demo_t2v.inference.prompt_files import read_prompts
 
 

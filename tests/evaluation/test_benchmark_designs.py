@@ -7,21 +7,24 @@ from pathlib import Path
 import numpy as np
 import pytest
 
-from demo_t2v.evaluation.annotations import BenchmarkPrompts
 from demo_t2v.evaluation.benchmark_config import (
     Benchmark,
     list_builtin_benchmarks,
     load_benchmark_config,
 )
+from demo_t2v.evaluation.benchmark_data import BenchmarkPrompts, build_design
 from demo_t2v.evaluation.distances import (
     compute_video_frechet_distance,
     inception_score,
     kernel_distance,
 )
-from demo_t2v.evaluation.measured_video import BenchmarkDesign, MeasuredVideo, MetricOutput
-from demo_t2v.evaluation.real_videos import build_design
+from demo_t2v.evaluation.measured_video import (
+    BenchmarkDesign,
+    FeatureFile,
+    MeasuredVideo,
+    MetricOutput,
+)
 from demo_t2v.evaluation.statistics import FIXED_CLASSES_NOTE, summarize_mean, summarize_percentage
-from demo_t2v.evaluation.stored_features import FeatureFile
 from demo_t2v.evaluation.videos import VideoSource
 from demo_t2v.inference.jobs import PromptRow
 from helpers.program import ROOT

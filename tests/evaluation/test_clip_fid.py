@@ -11,7 +11,7 @@ from PIL import Image
 from transformers import CLIPModel
 
 from demo_t2v.data.video import write_video
-from demo_t2v.evaluation.extractors.clip_fid import ClipFidExtractor
+from demo_t2v.evaluation.extractors.image_encoders import ClipFidExtractor
 from demo_t2v.evaluation.results import read_results
 from helpers import in_process
 from helpers.program import assert_one_line

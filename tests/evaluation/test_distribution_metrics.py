@@ -27,16 +27,12 @@ from demo_t2v.evaluation.distances import (
 from demo_t2v.evaluation.errors import TooFewVideosError
 from demo_t2v.evaluation.extractors import inception
 from demo_t2v.evaluation.extractors.base import VideoFeatureExtractor
-from demo_t2v.evaluation.extractors.i3d import I3D
 from demo_t2v.evaluation.extractors.inception import InceptionV3
-from demo_t2v.evaluation.extractors.videomae import VideoMAE
-from demo_t2v.evaluation.measured_video import MeasuredVideo, MetricOutput
+from demo_t2v.evaluation.extractors.video_encoders import I3D, VideoMAE
+from demo_t2v.evaluation.measured_video import FeatureFile, MeasuredVideo, MetricOutput
 from demo_t2v.evaluation.measurement import compute_metrics
-from demo_t2v.evaluation.metrics import fid as fid_file
-from demo_t2v.evaluation.metrics import fvd as fvd_file
-from demo_t2v.evaluation.metrics import kid as kid_file
+from demo_t2v.evaluation.metrics.distribution import FID, FVD, KID
 from demo_t2v.evaluation.results import read_results
-from demo_t2v.evaluation.stored_features import FeatureFile
 from demo_t2v.evaluation.videos import VideoClip, VideoSource
 from helpers.in_process import run
 from helpers.reference_packages import needs_references, run_with_references
@@ -238,7 +234,7 @@ def test_repeats_of_a_prompt_do_not_narrow_intervals():
 
 def test_metrics_of_one_network_share_its_features():
     network = Pixels(max_frames=3)
-    metrics = [each.METRIC.with_extractor(network) for each in (fid_file, kid_file)]
+    metrics = [each.with_extractor(network) for each in (FID, KID)]
     ramp = np.arange(9, dtype=np.uint8)[:, None, None, None] * np.ones((1, 1, 3), np.uint8)
     videos = [VideoSource(str(number), ramp) for number in range(4)]
     fid, kid = compute_metrics(metrics, videos, real=videos, subject="").metrics
@@ -267,7 +263,7 @@ def test_memory_does_not_grow_with_the_number_of_videos():
 
 
 def test_non_finite_features_raise():
-    metric = fid_file.METRIC.with_extractor(Pixels(scale=np.nan))
+    metric = FID.with_extractor(Pixels(scale=np.nan))
     with pytest.raises(EvaluationError, match="features of mine contain NaN or infinite values"):
         compute_metrics([metric], [source("mine")], subject="")
 
@@ -311,7 +307,7 @@ def test_corrupt_cache_entry_is_recomputed(tmp_path):
 
 
 def test_fvd_requires_one_size_and_notes_mixed_frame_rates():
-    metric = fvd_file.METRIC.with_extractor(Pixels())
+    metric = FVD.with_extractor(Pixels())
     assert metric.name == "FVD (pixels)"
     real = [source("real", seed=number) for number in range(3)]
     for changes, size in (({"frames": 3}, "3 frames of 2x2"), ({"size": 4}, "2 frames of 4x4")):
@@ -475,7 +471,9 @@ def test_videomae_without_a_classifier_needs_all_its_weights(tmp_path):
     [("5.6.0", 'pip install "transformers>='), ("5.23.0", "Download the model again")],
 )
 def test_missing_videomae_biases_name_the_fix(tmp_path, monkeypatch, installed, advice):
-    monkeypatch.setattr("demo_t2v.evaluation.extractors.videomae.version", lambda _: installed)
+    monkeypatch.setattr(
+        "demo_t2v.evaluation.extractors.video_encoders.version", lambda _: installed
+    )
     weights = VideoMAEModel(VIDEOMAE).state_dict()
     del weights["encoder.layer.0.attention.attention.query.bias"]
     VIDEOMAE.save_pretrained(tmp_path)

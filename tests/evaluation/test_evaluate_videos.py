@@ -20,10 +20,10 @@ from demo_t2v.data.file_types import strip_media_extension
 from demo_t2v.data.video import ClipSamplingConfig, write_video
 from demo_t2v.evaluation import measurement
 from demo_t2v.evaluation.extractors.flow import FlowStatisticsExtractor
-from demo_t2v.evaluation.extractors.i3d import I3D
+from demo_t2v.evaluation.extractors.video_encoders import I3D
 from demo_t2v.evaluation.measurement import compute_metrics
-from demo_t2v.evaluation.metrics.flicker import temporal_flickering
 from demo_t2v.evaluation.metrics.metric import Metric
+from demo_t2v.evaluation.metrics.motion import temporal_flickering
 from demo_t2v.evaluation.results import read_results
 from demo_t2v.evaluation.videos import VideoClip, VideoSource, list_videos
 from helpers.in_process import run
@@ -297,7 +297,7 @@ def test_documented_custom_metric_works(tmp_path):
     names = {}
     exec(code, names)
     videos = list_videos(write(tmp_path / "videos", black=BLACK, blinking=BLINKING))
-    results = compute_metrics([names["METRIC"]], videos, subject="")
+    results = compute_metrics([names["BRIGHTNESS"]], videos, subject="")
     assert [row["brightness"] for row in results.videos] == [0, 50]
     assert results.metrics[0].figure.value == 25
 

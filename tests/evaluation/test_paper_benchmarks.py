@@ -15,7 +15,7 @@ from demo_t2v.data.video.writing import BENCHMARK_ENCODING, write_benchmark_vide
 from demo_t2v.evaluation.benchmark_config import find_benchmark_config, load_benchmark_config
 from demo_t2v.evaluation.benchmark_run import BenchmarkRun, load_prompts
 from demo_t2v.evaluation.extractors.flow import FlowStatisticsExtractor
-from demo_t2v.evaluation.metrics import fvd, inception_score, kid
+from demo_t2v.evaluation.metrics.distribution import FVD, INCEPTION_SCORE, KID
 from demo_t2v.evaluation.metrics.metric import describe_shortage
 from demo_t2v.evaluation.results import read_results
 from demo_t2v.evaluation.videos import VideoClip
@@ -290,17 +290,17 @@ def test_too_few_videos_are_named_before_generation(caplog):
 
 
 @pytest.mark.parametrize(
-    ("module", "enough", "too_few", "problem"),
+    ("metric", "enough", "too_few", "problem"),
     [
-        (fvd, ("aa", 2), ("aa", 1), "2 real videos"),
-        (kid, ("abcd", 4), ("abcabc", 4), "4 distinct prompts"),
-        (kid, ("abcd", 4), ("abcd", 3), "4 real videos"),
-        (inception_score, ("a" * 10, 0), ("a" * 9, 0), "10 generated videos"),
+        (FVD, ("aa", 2), ("aa", 1), "2 real videos"),
+        (KID, ("abcd", 4), ("abcabc", 4), "4 distinct prompts"),
+        (KID, ("abcd", 4), ("abcd", 3), "4 real videos"),
+        (INCEPTION_SCORE, ("a" * 10, 0), ("a" * 9, 0), "10 generated videos"),
     ],
 )
-def test_metrics_name_what_they_lack(module, enough, too_few, problem):
-    assert not describe_shortage(module.METRIC, *enough)
-    assert problem in describe_shortage(module.METRIC, *too_few)
+def test_metrics_name_what_they_lack(metric, enough, too_few, problem):
+    assert not describe_shortage(metric, *enough)
+    assert problem in describe_shortage(metric, *too_few)
 
 
 def test_benchmark_frames_do_not_depend_on_the_frame_rate():

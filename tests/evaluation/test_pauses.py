@@ -9,7 +9,7 @@ from PIL import Image
 
 from demo_t2v.data.video import ClipSamplingConfig
 from demo_t2v.data.video.sampling import ConsecutiveSampling
-from demo_t2v.evaluation import frame_stream, pauses
+from demo_t2v.evaluation import frame_stream
 from demo_t2v.evaluation.videos import VideoSource
 
 
@@ -56,6 +56,6 @@ def test_variable_rate_video_is_read_as_stored_unless_sampled(tmp_path):
 
 
 def test_oversized_pause_is_skipped_with_a_warning(tmp_path, monkeypatch, caplog):
-    monkeypatch.setattr(pauses, "_MAX_ADDED_BYTES", 1000)
+    monkeypatch.setattr(frame_stream, "_MAX_ADDED_BYTES", 1000)
     assert read_levels(write_animation(tmp_path / "a.gif", [0, 1, 1, 1]))[0] == [0, 1]
     assert "a.gif are too long to restore" in caplog.text

@@ -23,12 +23,12 @@ from demo_t2v.evaluation.benchmark_config import (
     load_benchmark_config,
     split_overrides,
 )
-from demo_t2v.evaluation.benchmark_folder import select_video_folder
 from demo_t2v.evaluation.benchmark_run import (
     RESIZING,
     BenchmarkRun,
     hash_prompts,
     load_prompts,
+    select_video_folder,
 )
 from demo_t2v.evaluation.measurement import compute_metrics
 from demo_t2v.evaluation.report.comparable import describe_settings_mismatch

@@ -4,7 +4,7 @@ import numpy as np
 import pytest
 
 from demo_t2v.data.video import ClipSamplingConfig, write_video
-from demo_t2v.evaluation.frame_rates import warn_about_other_rates
+from demo_t2v.evaluation.folder_scores import warn_about_other_rates
 from helpers.in_process import run
 from helpers.tiny_i3d import write_tiny_i3d
 

@@ -7,7 +7,7 @@ import pytest
 from demo_t2v.data.video import ClipSamplingConfig
 from demo_t2v.evaluation.extractors import DEFAULT_FLOW, FLOW_VERSION_KEY
 from demo_t2v.evaluation.measurement import compute_metrics
-from demo_t2v.evaluation.metrics import flicker
+from demo_t2v.evaluation.metrics.motion import FLICKER
 from demo_t2v.evaluation.report.comparable import were_read_differently
 from demo_t2v.evaluation.report.sections import make_sections
 from demo_t2v.evaluation.results import (
@@ -75,7 +75,7 @@ def test_stale_version_of_an_editable_install_is_not_trusted(tmp_path, installed
 )
 def test_results_of_0_9_differ_only_for_joined_videos(tmp_path, write, resolution, differs):
     new = compute_metrics(
-        [flicker.METRIC],
+        [FLICKER],
         list_videos(write(tmp_path / "a.mp4")),
         subject="a",
         sampling=resolution and ClipSamplingConfig(4, 5, resolution),

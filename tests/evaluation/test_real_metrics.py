@@ -8,10 +8,8 @@ from huggingface_hub import hf_hub_download
 from numpy.typing import NDArray
 from PIL import Image
 
-from demo_t2v.evaluation.extractors.clip import ClipEmbedder
-from demo_t2v.evaluation.extractors.dino import DinoEmbedder
-from demo_t2v.evaluation.metrics.clipsim import clipsim
-from demo_t2v.evaluation.metrics.subject_consistency import subject_consistency
+from demo_t2v.evaluation.extractors.image_encoders import ClipEmbedder, DinoEmbedder
+from demo_t2v.evaluation.metrics.embeddings import clipsim, subject_consistency
 from demo_t2v.evaluation.videos import VideoClip
 from helpers.reference_packages import FOLDER, needs_references
 

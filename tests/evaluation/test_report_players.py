@@ -11,8 +11,12 @@ from demo_t2v.evaluation.report import players
 from demo_t2v.evaluation.report.files import write_report
 from demo_t2v.evaluation.report.sections import compare_with_baseline
 from demo_t2v.evaluation.videos import VideoSource
-from demo_t2v.visualization.aligned_videos import TimedVideo, align_videos
-from demo_t2v.visualization.video_grid import MAX_SHOWN_ROWS, write_comparison_video
+from demo_t2v.visualization.video_grid import (
+    MAX_SHOWN_ROWS,
+    TimedVideo,
+    align_videos,
+    write_comparison_video,
+)
 from helpers.browser import chromium, needs_chromium
 from helpers.report_results import make_results
 

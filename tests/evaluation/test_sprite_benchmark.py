@@ -20,7 +20,7 @@ from PIL import Image
 from demo_t2v.config import InferenceConfig
 from demo_t2v.core.errors import EvaluationError
 from demo_t2v.data.video import write_video
-from demo_t2v.evaluation import parallel
+from demo_t2v.evaluation import measurement
 from demo_t2v.evaluation.model_card import ModelCardInfo, build_front_matter
 from demo_t2v.evaluation.synthetic import prompts, scoring
 from demo_t2v.evaluation.synthetic.benchmark import evaluate, get_prompts
@@ -238,8 +238,8 @@ def test_generated_videos_are_matched_by_the_manifest(tmp_path):
 def test_videos_are_scored_in_several_processes(tmp_path, monkeypatch):
     """Forks to skip the imports. The next test spawns real worker processes."""
     fork = multiprocessing.get_context("fork")
-    monkeypatch.setattr(parallel, "get_context", lambda _: fork)
-    monkeypatch.setattr(parallel, "MIN_ITEMS_PER_PROCESS", 1)
+    monkeypatch.setattr(measurement, "get_context", lambda _: fork)
+    monkeypatch.setattr(measurement, "MIN_ITEMS_PER_PROCESS", 1)
     for prompt in PROMPTS[:2]:
         save(tmp_path, prompt.id, clip(prompt))
     done: list[None] = []
@@ -255,7 +255,7 @@ def test_videos_are_scored_in_several_processes(tmp_path, monkeypatch):
 @needs_proc
 def test_ctrl_c_prints_one_line_while_workers_start(tmp_path):
     """Signals the whole process group, as a terminal does, while the workers are importing."""
-    for prompt in list_prompts()[: 2 * parallel.MIN_ITEMS_PER_PROCESS]:
+    for prompt in list_prompts()[: 2 * measurement.MIN_ITEMS_PER_PROCESS]:
         save(tmp_path / "videos", f"{prompt.id}.gif", np.zeros((8, 32, 32, 3), np.uint8), 8, "gif")
     program = "import os, runpy; os.setsid(); print(os.getpid(), flush=True); "
     program += "runpy.run_module('demo_t2v', run_name='__main__', alter_sys=True)"

@@ -30,20 +30,23 @@ from transformers import (
 from demo_t2v.core.atomic_io import hash_path
 from demo_t2v.core.errors import EvaluationError
 from demo_t2v.data.video import write_video
-from demo_t2v.evaluation.extractors.clip import ClipEmbedder
-from demo_t2v.evaluation.extractors.dino import DinoEmbedder
 from demo_t2v.evaluation.extractors.flow import FlowStatisticsExtractor, compute_visibility_mask
+from demo_t2v.evaluation.extractors.image_encoders import ClipEmbedder, DinoEmbedder
 from demo_t2v.evaluation.measurement import compute_metrics
-from demo_t2v.evaluation.metrics import clipsim as clipsim_file
-from demo_t2v.evaluation.metrics import dynamic_degree as dynamic_degree_file
-from demo_t2v.evaluation.metrics import flow_score as flow_score_file
-from demo_t2v.evaluation.metrics.clip_consistency import clip_consistency
-from demo_t2v.evaluation.metrics.clipsim import clipsim
-from demo_t2v.evaluation.metrics.dynamic_degree import dynamic_degree
-from demo_t2v.evaluation.metrics.flow_score import flow_score
+from demo_t2v.evaluation.metrics.embeddings import (
+    CLIPSIM,
+    clip_consistency,
+    clipsim,
+    subject_consistency,
+)
 from demo_t2v.evaluation.metrics.metric import Metric
-from demo_t2v.evaluation.metrics.subject_consistency import subject_consistency
-from demo_t2v.evaluation.metrics.warp_error import warp_error
+from demo_t2v.evaluation.metrics.motion import (
+    DYNAMIC_DEGREE,
+    FLOW_SCORE,
+    dynamic_degree,
+    flow_score,
+    warp_error,
+)
 from demo_t2v.evaluation.results import MetricResult, read_results
 from demo_t2v.evaluation.statistics import Estimate
 from demo_t2v.evaluation.videos import VideoClip, VideoSource
@@ -109,7 +112,7 @@ def estimate(metric: Metric, *clips: VideoClip) -> Estimate:
 
 
 def test_the_flow_score_of_a_translation_is_its_step(flow):
-    metric = flow_score_file.METRIC.with_extractor(flow)
+    metric = FLOW_SCORE.with_extractor(flow)
     assert metric.name == "flow score (Lucas-Kanade)"
     for step in (1, 3):
         found = estimate(metric, clip(moving_texture(step)))
@@ -145,7 +148,7 @@ def test_flow_statistics_of_a_small_moving_region():
 
 
 def test_flow_interval_is_not_negative(flow):
-    metric = flow_score_file.METRIC.with_extractor(flow)
+    metric = FLOW_SCORE.with_extractor(flow)
     assert estimate(metric, clip(moving_texture(0)), clip(moving_texture(3))).interval[0] == 0
 
 
@@ -197,7 +200,7 @@ def test_a_video_moves_if_a_quarter_of_its_pairs_do():
 
     flow = FlowStatisticsExtractor("levels", estimator)
     assert [dynamic_degree(video(pairs), flow) for pairs in (3, 4)] == [0, 100]
-    found = estimate(dynamic_degree_file.METRIC.with_extractor(flow), video(3), video(4))
+    found = estimate(DYNAMIC_DEGREE.with_extractor(flow), video(3), video(4))
     assert (found.value, found.interval) == (50, pytest.approx((9.45, 90.55), abs=0.01))
 
 
@@ -381,7 +384,7 @@ def test_hashes_cover_all_weight_shards(tmp_path, clip_folder):
 
 def test_clipsim_counts_videos_with_a_prompt(embedder):
     metric, videos = (
-        clipsim_file.METRIC.with_extractor(embedder),
+        CLIPSIM.with_extractor(embedder),
         [VideoSource("one", moving_texture(1))],
     )
     (result,) = compute_metrics([metric], videos, subject="").metrics

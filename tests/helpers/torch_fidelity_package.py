@@ -14,7 +14,7 @@ import torch
 
 from demo_t2v.evaluation.extractors.inception import InceptionV3
 from demo_t2v.evaluation.measurement import compute_metrics
-from demo_t2v.evaluation.metrics.fid import METRIC
+from demo_t2v.evaluation.metrics.distribution import FID
 from demo_t2v.evaluation.videos import VideoSource
 from helpers.reference_packages import import_references
 
@@ -55,7 +55,7 @@ def from_frames(weights: Path) -> dict[str, tuple[Any, Any]]:
         statistics.append(metric_fid.fid_features_to_statistics(features))
     (theirs,) = metric_fid.fid_statistics_to_metric(*statistics, verbose=False).values()
     (fid,) = compute_metrics(
-        [METRIC.with_extractor(network)], videos[0], real=videos[1], subject=""
+        [FID.with_extractor(network)], videos[0], real=videos[1], subject=""
     ).metrics
     assert fid.figure
     ours = network.compute_logits(features.double().numpy())

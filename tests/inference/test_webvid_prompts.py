@@ -3,8 +3,8 @@
 import pytest
 
 from demo_t2v.core.errors import UserError
-from demo_t2v.evaluation.annotations import load_prompts
 from demo_t2v.evaluation.benchmark_config import Benchmark
+from demo_t2v.evaluation.benchmark_data import load_prompts
 from demo_t2v.evaluation.video_prompts import attach_prompts
 from demo_t2v.evaluation.videos import list_videos
 from demo_t2v.inference.prompt_files import read_prompts

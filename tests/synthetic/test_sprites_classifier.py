@@ -7,8 +7,7 @@ from PIL import Image, ImageFilter
 from demo_t2v.core.errors import EvaluationError
 from demo_t2v.evaluation.synthetic.prompts import list_prompts
 from demo_t2v.synthetic.scene import compute_area_weights
-from demo_t2v.synthetic.sprites.background import estimate_scene
-from demo_t2v.synthetic.sprites.classifier import classify_video
+from demo_t2v.synthetic.sprites.classifier import classify_video, estimate_scene
 from demo_t2v.synthetic.sprites.renderer import (
     BACKGROUNDS,
     MOTIONS,

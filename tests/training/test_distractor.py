@@ -2,7 +2,7 @@
 
 import torch
 
-from demo_t2v.training.tasks.synthetic.distractor import compute_distractor_noise
+from demo_t2v.training.tasks.synthetic.samples import compute_distractor_noise
 
 
 def blend_weights(alpha_bar: float, seed: int) -> torch.Tensor:

@@ -6,9 +6,7 @@ import torch
 from torch.nn import functional as F
 
 from demo_t2v.evaluation.extractors.flow import FlowStatisticsExtractor
-from demo_t2v.evaluation.metrics.dynamic_degree import dynamic_degree
-from demo_t2v.evaluation.metrics.flow_score import flow_score
-from demo_t2v.evaluation.metrics.warp_error import warp_error
+from demo_t2v.evaluation.metrics.motion import dynamic_degree, flow_score, warp_error
 from demo_t2v.evaluation.videos import VideoClip
 from demo_t2v.losses.optical_flow import resize, warp
 from demo_t2v.visualization import normalized_flow

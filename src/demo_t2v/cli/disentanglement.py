@@ -88,7 +88,7 @@ def disentanglement(
         for name, cfg in configs.items()
     }
 
-    from demo_t2v.evaluation.result_files import check_output
+    from demo_t2v.evaluation.results import check_output
     from demo_t2v.evaluation.synthetic.disentanglement import (
         PROMPT_MODES,
         VariantResult,

@@ -105,8 +105,7 @@ def videos(
         from demo_t2v.data.pairing import PairingOptions
         from demo_t2v.data.video import ClipSamplingConfig
         from demo_t2v.evaluation.folder_scores import FolderScorer, score_sets
-        from demo_t2v.evaluation.result_files import check_output, replace_results
-        from demo_t2v.evaluation.results import build_results_table
+        from demo_t2v.evaluation.results import build_results_table, check_output, replace_results
         from demo_t2v.evaluation.video_selection import LabeledFolder, select_videos
 
         networks = pop_metric_options(options)

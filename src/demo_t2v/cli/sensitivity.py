@@ -55,7 +55,7 @@ def sensitivity(
     plot: Annotated[Path | None, typer.Option(metavar="FILE.png", help="Save a bar chart.")] = None,
 ) -> None:
     """Measure how sensitive text encoders are to nouns, verbs and other parts of speech."""
-    from demo_t2v.evaluation.result_files import check_output
+    from demo_t2v.evaluation.results import check_output
     from demo_t2v.evaluation.word_lists import read_word_lists
 
     if plot is not None:

@@ -67,8 +67,7 @@ def import_(
     ] = None,
 ) -> None:
     """Convert VBench results to the `demo-t2v evaluate` format."""
-    from demo_t2v.evaluation.result_files import check_output, replace_results
-    from demo_t2v.evaluation.results import build_results_table
+    from demo_t2v.evaluation.results import build_results_table, check_output, replace_results
     from demo_t2v.evaluation.vbench import read_export
     from demo_t2v.evaluation.vbench_results import import_scores
 

@@ -7,30 +7,21 @@ from collections.abc import Callable, Iterator, Sequence
 from demo_t2v.evaluation.benchmark_config import FeatureExtractorConfig
 from demo_t2v.evaluation.errors import MissingWeightsError
 from demo_t2v.evaluation.extractors.base import VideoFeatureExtractor
-from demo_t2v.evaluation.extractors.clip import ClipEmbedder
-from demo_t2v.evaluation.extractors.clip_fid import ClipFidExtractor
-from demo_t2v.evaluation.extractors.dino import DinoEmbedder
 from demo_t2v.evaluation.extractors.flow import FlowStatisticsExtractor
-from demo_t2v.evaluation.extractors.i3d import I3D
-from demo_t2v.evaluation.extractors.inception import InceptionV3
-from demo_t2v.evaluation.extractors.videomae import VideoMAE
-from demo_t2v.evaluation.metrics import (
-    clip_consistency,
-    clipsim,
-    dynamic_degree,
-    fid,
-    flicker,
-    flow_score,
-    fvd,
-    inception_score,
-    kid,
-    subject_consistency,
-    warp_error,
+from demo_t2v.evaluation.extractors.image_encoders import (
+    ClipEmbedder,
+    ClipFidExtractor,
+    DinoEmbedder,
 )
+from demo_t2v.evaluation.extractors.inception import InceptionV3
+from demo_t2v.evaluation.extractors.video_encoders import I3D, VideoMAE
+from demo_t2v.evaluation.metrics.distribution import FID, FVD, INCEPTION_SCORE, KID
+from demo_t2v.evaluation.metrics.embeddings import CLIP_CONSISTENCY, CLIPSIM, SUBJECT_CONSISTENCY
 from demo_t2v.evaluation.metrics.metric import Metric, format_variant_name
+from demo_t2v.evaluation.metrics.motion import DYNAMIC_DEGREE, FLICKER, FLOW_SCORE, WARP_ERROR
 from demo_t2v.evaluation.results import MetricResult
 
-_FLOW_METRICS = (flow_score.METRIC, dynamic_degree.METRIC, warp_error.METRIC)
+_FLOW_METRICS = (FLOW_SCORE, DYNAMIC_DEGREE, WARP_ERROR)
 
 
 def make_metrics(
@@ -75,10 +66,10 @@ def _iter_metric_groups(
     yield (
         "",
         lambda: ClipEmbedder(networks.clip, cache, device),
-        (clipsim.METRIC, clip_consistency.METRIC),
+        (CLIPSIM, CLIP_CONSISTENCY),
     )
-    yield "", lambda: DinoEmbedder(networks.dino, cache, device), (subject_consistency.METRIC,)
-    yield "", lambda: None, (flicker.METRIC,)
+    yield "", lambda: DinoEmbedder(networks.dino, cache, device), (SUBJECT_CONSISTENCY,)
+    yield "", lambda: None, (FLICKER,)
     yield (
         "",
         lambda: FlowStatisticsExtractor.from_lucas_kanade(device, feature_cache=cache),
@@ -92,12 +83,12 @@ def _iter_metric_groups(
     yield (
         "",
         lambda: InceptionV3(networks.inception, cache, networks.image_frames, device),
-        (fid.METRIC, kid.METRIC, inception_score.METRIC),
+        (FID, KID, INCEPTION_SCORE),
     )
     yield (
         "CLIP",
         lambda: ClipFidExtractor(networks.clip_fid, cache, device, networks.image_frames),
-        (fid.METRIC,),
+        (FID,),
     )
-    yield "I3D", lambda: I3D(networks.i3d, cache, device), (fvd.METRIC,)
-    yield "VideoMAE", lambda: VideoMAE(networks.videomae, cache, device), (fvd.METRIC,)
+    yield "I3D", lambda: I3D(networks.i3d, cache, device), (FVD,)
+    yield "VideoMAE", lambda: VideoMAE(networks.videomae, cache, device), (FVD,)

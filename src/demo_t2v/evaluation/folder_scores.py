@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 import json
-from collections.abc import Sequence
+import logging
+from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 from functools import cached_property
@@ -14,30 +15,31 @@ from demo_t2v.core.atomic_io import check_folder_writable, make_folder
 from demo_t2v.core.devices import free_memory
 from demo_t2v.core.errors import EvaluationError, UserError
 from demo_t2v.core.file_names import compute_short_hash, get_public_name, slugify
+from demo_t2v.core.messages import format_examples
 from demo_t2v.core.progress import report_phase
 from demo_t2v.data.folder import SCORE_TABLE
 from demo_t2v.data.video import ClipSamplingConfig
 from demo_t2v.evaluation.all_metrics import make_metrics
 from demo_t2v.evaluation.benchmark_config import FeatureExtractorConfig
-from demo_t2v.evaluation.frame_rates import warn_about_other_rates
 from demo_t2v.evaluation.generation_settings import build_generation_settings
 from demo_t2v.evaluation.measurement import check_videos, compute_metrics, hash_videos
 from demo_t2v.evaluation.metrics.metric import Metric
-from demo_t2v.evaluation.report.files import write_report, write_report_file
-from demo_t2v.evaluation.report.score_table import format_score_table
+from demo_t2v.evaluation.report.comparable import suggest_common_rate
+from demo_t2v.evaluation.report.files import format_score_table, write_report, write_report_file
 from demo_t2v.evaluation.report.sections import Section, compare_with_baseline
-from demo_t2v.evaluation.result_files import replace_results
 from demo_t2v.evaluation.results import (
     EvaluationResults,
     MetricResult,
     get_package_versions,
     read_results,
+    replace_results,
 )
 from demo_t2v.evaluation.video_selection import LabeledFolder, VideoSet, select_videos
 from demo_t2v.evaluation.videos import build_encoding_settings, find_common_model, list_videos
 
 __all__ = ["FolderScorer", "FolderScores", "LabeledFolder", "score_folders", "score_sets"]
 _NAME_LENGTH: Final = 60
+_log = logging.getLogger(__name__)
 
 
 @dataclass(frozen=True)
@@ -203,3 +205,19 @@ def _name_result_files(labels: Sequence[str]) -> list[str]:
         suffix = f"-{compute_short_hash(label)[:8]}" if f"{stem}.json" in names else ""
         names.append(f"{stem}{suffix}.json")
     return names
+
+
+def warn_about_other_rates(
+    rates: Mapping[str, float], sampling: ClipSamplingConfig, has_fvd: bool = False
+) -> None:
+    """Warn if any of the rates at which the videos were read is not the requested rate."""
+    others = [f"{name} at {fps:.3g} fps" for name, fps in rates.items() if fps != sampling.fps]
+    if others:
+        advice = suggest_common_rate(
+            [(sampling.frames, r) for r in (sampling.fps, *rates.values())], has_fvd
+        )
+        _log.warning(
+            "%d of %d videos are not read at %g fps, because they are too short or have a lower "
+            "frame rate (%s). %s",
+            *(len(others), len(rates), sampling.fps, format_examples(others), advice),
+        )

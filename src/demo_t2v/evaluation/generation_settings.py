@@ -1,19 +1,24 @@
-"""Derive the generation settings that a result file stores from the videos' manifest records."""
+"""Read the generation settings of videos from their manifest records, for results and labels."""
 
 from __future__ import annotations
 
+import math
 from collections.abc import Mapping, Sequence
+from functools import cache
 from typing import Any, Final
 
+from demo_t2v.config import InferenceConfig
 from demo_t2v.config.inference import (
     CHOSEN_BY_PLANNER,
     IMPLIED_SETTINGS,
     TRANSFORMERS,
+    get_flag,
 )
-from demo_t2v.core.file_names import get_public_name
-from demo_t2v.evaluation.record_types import is_expected_setting
+from demo_t2v.core.file_names import compute_short_hash, get_public_name
+from demo_t2v.core.messages import escape_control_characters, truncate_text
 from demo_t2v.inference.records import (
     DEMO_FAMILY,
+    LORA_SCALING,
     SETTINGS,
     get_effective_settings,
     identify_setting,
@@ -27,6 +32,16 @@ DEFAULT_NEGATIVE_PROMPT: Final = "default_negative_prompt"
 FILE_SETTINGS: Final = ("lora", "motion_word", *TRANSFORMERS, "image")
 """The settings that name files. The key `NAME_hash` identifies their content."""
 _STORED_KEYS: Final = (*SETTINGS, *(f"{key}_hash" for key in FILE_SETTINGS))
+_MAX_VALUE_LENGTH: Final = 140  # fits DEMO's negative prompt
+_LABELS: Final = {
+    NEGATIVE_PROMPT: "negative prompt",
+    DEFAULT_NEGATIVE_PROMPT: "negative prompt of the rows without their own",
+    LORA_SCALING: "LoRA scaling",
+    "speed_calibration": "speed calibration",
+    "lora": "LoRA",
+    "lora_strength": "LoRA strength",
+    "lora_expert": "LoRA expert",
+}
 
 
 def build_generation_settings(records: Sequence[Record]) -> dict[str, Any]:
@@ -100,3 +115,76 @@ def _split_settings(videos: Sequence[Mapping[str, Any]]) -> tuple[dict[str, Any]
         elif key in videos[0]:
             shared[key] = shorten_source(videos[0][key]) if key in FILE_SETTINGS else videos[0][key]
     return shared, mixed
+
+
+def is_expected_setting(key: str, value: Any) -> bool:
+    """Return True if a recorded setting has a type that the option of this name accepts."""
+    types = {"string", "null"} if key.endswith("_hash") else _list_option_types()[key]
+    if value == []:
+        return any(name.startswith("array") for name in types)
+    return _get_type(value) in types or ("boolean" in types and value == CHOSEN_BY_PLANNER)
+
+
+def _get_type(value: Any) -> str:
+    """Return the JSON type of a value, or "" for one that no option has, such as NaN."""
+    if value is None:
+        return "null"
+    if isinstance(value, bool):
+        return "boolean"
+    if isinstance(value, str):
+        return "string"
+    if isinstance(value, int) or (isinstance(value, float) and math.isfinite(value)):
+        return "number"
+    if isinstance(value, list) and len(types := {*map(_get_type, value)}) == 1:
+        return f"array of {types.pop()}"
+    return ""
+
+
+@cache
+def _list_option_types() -> dict[str, set[str]]:
+    properties = InferenceConfig.model_json_schema(by_alias=False)["properties"]
+    return {key: _collect_types(schema) for key, schema in properties.items()}
+
+
+def _collect_types(schema: Mapping[str, Any]) -> set[str]:
+    if schema.get("type") == "array":
+        item = schema.get("items") or schema["prefixItems"][0]
+        return {f"array of {name}" for name in _collect_types(item)}
+    if "type" in schema:
+        return {"number" if schema["type"] == "integer" else schema["type"]}
+    choices = schema.get("anyOf") or schema.get("oneOf") or ()
+    return {name for choice in choices for name in _collect_types(choice)}
+
+
+def format_setting(settings: Mapping[str, Any], key: str) -> str:
+    """Format a setting's label and value, as in `guidance 3`."""
+    label = _LABELS.get(key) or get_flag(key).removeprefix("--").replace("-", " ")
+    return f"{label} {_format_value(settings, key)}"
+
+
+def _format_value(settings: Mapping[str, Any], key: str) -> str:
+    """Format a setting on one line. Different values give different text."""
+    value = settings[key]
+    if value is None:
+        is_off = key in (*FILE_SETTINGS, "cache", "motion_prompt", "speed")
+        return "none" if is_off else "default"
+    if key in (*FILE_SETTINGS, "model"):
+        hashes = " ".join(part[:8] for part in str(settings.get(f"{key}_hash", "")).split())
+        names = format_text(shorten_source(value))
+        return f"{names} (hash {hashes})" if hashes else names
+    if key in (NEGATIVE_PROMPT, DEFAULT_NEGATIVE_PROMPT, "motion_prompt"):
+        return format_text(value)
+    if isinstance(value, bool):
+        return "on" if value else "off"
+    items = value if isinstance(value, list) else [value]
+    separator = " to " if key.endswith("guidance_interval") else ", "
+    return separator.join(str(item).removesuffix(".0") for item in items)
+
+
+def format_text(value: Any) -> str:
+    """Quote a text or a list of texts. A truncated text gets a hash, which keeps it distinct."""
+    text = ", ".join(map(str, value)) if isinstance(value, list) else str(value)
+    text = escape_control_characters(text.replace("\r\n", "\n")).replace("\n", r"\n")
+    if len(text) <= _MAX_VALUE_LENGTH:
+        return f"“{text}”" if text else "empty"
+    return f"“{truncate_text(text, _MAX_VALUE_LENGTH)}” (hash {compute_short_hash(text)[:8]})"

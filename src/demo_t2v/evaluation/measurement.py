@@ -4,31 +4,42 @@ from __future__ import annotations
 
 import hashlib
 import os
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from concurrent.futures import ProcessPoolExecutor
 from dataclasses import replace
 from functools import partial
 from itertools import chain
+from multiprocessing import get_context
 from pathlib import Path
-from typing import Any
+from typing import Any, Final, TypeVar
 
 import numpy as np
 
 from demo_t2v.core.errors import EvaluationError
+from demo_t2v.core.operating_system import MAX_POOL_SIZE, shield_new_processes
 from demo_t2v.core.progress import report_phase
 from demo_t2v.data.video import ClipSamplingConfig
 from demo_t2v.data.video.reading import has_overlapping_timestamps
 from demo_t2v.data.video.sampling import ConsecutiveSampling
 from demo_t2v.evaluation.errors import TooFewVideosError
-from demo_t2v.evaluation.measured_video import BenchmarkDesign, MeasuredVideo, MetricOutput
+from demo_t2v.evaluation.measured_video import (
+    BenchmarkDesign,
+    FeatureFile,
+    MeasuredVideo,
+    MetricOutput,
+)
 from demo_t2v.evaluation.metrics.metric import Metric
-from demo_t2v.evaluation.parallel import map_in_processes
 from demo_t2v.evaluation.results import EvaluationResults, MetricResult, get_package_versions
-from demo_t2v.evaluation.stored_features import FeatureFile
 from demo_t2v.evaluation.upgrades import OVERLAPS_KEY, READER_RELEASE
 from demo_t2v.evaluation.videos import VideoClip, VideoSource, check_min_frames
 
 _Task = tuple[VideoSource, Sequence[Metric]]
 """A video and the metrics to compute for it."""
+MIN_ITEMS_PER_PROCESS: Final = 16
+"""Minimum number of items per worker process, so that each process is worth its startup cost."""
+
+T = TypeVar("T")
+R = TypeVar("R")
 
 
 def compute_metrics(
@@ -206,3 +217,20 @@ def hash_videos(videos: Sequence[VideoSource]) -> str:
     """Return a hash of the videos' contents, which does not depend on their order."""
     hashes = sorted(video.sha256 for video in videos)
     return hashlib.sha256("".join(hashes).encode()).hexdigest()
+
+
+def map_in_processes(function: Callable[[T], R], items: Sequence[T], processes: int) -> Iterator[R]:
+    """Apply `function` to the items in parallel and yield the results in order."""
+    processes = min(processes, len(items) // MIN_ITEMS_PER_PROCESS, MAX_POOL_SIZE)
+    if processes < 2:
+        yield from map(function, items)
+        return
+    # Workers run faster if each is limited to a single BLAS thread.
+    os.environ.setdefault("OPENBLAS_NUM_THREADS", "1")
+    pool = ProcessPoolExecutor(processes, get_context("spawn"))
+    try:
+        with shield_new_processes():  # Ctrl-C reaches only the parent, which stops the workers
+            results = pool.map(function, items)
+        yield from results
+    finally:
+        pool.shutdown(cancel_futures=True)

@@ -1,8 +1,9 @@
-"""Evaluation results and their JSON format, which records the settings of each metric."""
+"""Evaluation results and their JSON files, which record the settings of each metric."""
 
 from __future__ import annotations
 
 import json
+import logging
 import os
 import platform
 from collections.abc import Iterable, Mapping, Sequence
@@ -18,12 +19,18 @@ from rich.table import Table
 from rich.text import Text
 
 from demo_t2v.core import text_files
-from demo_t2v.core.atomic_io import atomic_write
-from demo_t2v.core.errors import EvaluationError, NewerFormatError
+from demo_t2v.core.atomic_io import atomic_write, move_to_backup
+from demo_t2v.core.errors import EvaluationError, NewerFormatError, UserError
 from demo_t2v.core.file_names import format_relative_path
 from demo_t2v.evaluation.metrics.metric import Better
 from demo_t2v.evaluation.statistics import Estimate
-from demo_t2v.evaluation.upgrades import FORMAT, READER_KEY, READER_RELEASE, upgrade_results
+from demo_t2v.evaluation.upgrades import (
+    FORMAT,
+    READER_KEY,
+    READER_RELEASE,
+    do_readers_differ,
+    upgrade_results,
+)
 
 T = TypeVar("T")
 _LABELS: Final = {
@@ -42,6 +49,12 @@ _PACKAGES: Final = (
     *("demo-t2v", "torch", "numpy", "diffusers", "transformers", "av"),
     *("torchvision", "torch-fidelity"),  # for RAFT and FID, if installed
 )
+_METHOD: Final = (
+    *("protocol", "protocol_version", "prompts_sha256", "fingerprint"),
+    *("frames", "fps", "resolution", "consecutive_frames"),
+)
+"""The settings that distinguish two results for the same files."""
+_log = logging.getLogger(__name__)
 
 
 @dataclass(frozen=True)
@@ -227,3 +240,74 @@ def format_missing_metrics(metrics: Iterable[MetricResult]) -> list[Text]:
     """Return `describe_missing_metrics` as a console line that does not wrap, if there is one."""
     line = describe_missing_metrics(metrics)
     return [Text(line, overflow="ignore", no_wrap=True)] if line else []
+
+
+def check_output(out: Path, inputs: Iterable[Path | str | None]) -> None:
+    """Raise EvaluationError if `out` is an input, or a file in one that holds no results.
+
+    Such a file may be a video, a manifest, a table of captions or a model's config.
+    """
+    for path in (Path(source) for source in inputs if source):
+        is_input = False
+        with suppress(OSError, ValueError):  # a missing file, or a name on the Hub
+            is_inside = out.is_file() and path.resolve() in out.resolve().parents
+            is_input = out.samefile(path) or (is_inside and not _holds_results(out))
+        if is_input:
+            raise EvaluationError(f"--out {out} is an input of this command. Choose another --out.")
+
+
+def _holds_results(file: Path) -> bool:
+    with suppress(UserError):
+        tree = read_json(file) if file.suffix.lower() == ".json" else None
+        return isinstance(tree, dict) and bool({"metrics", "versions"} & tree.keys())
+    return False
+
+
+def replace_results(results: EvaluationResults, file: Path) -> None:
+    """Save the results. A file with other results is moved to the backup folder first."""
+    if not can_replace(results, file):
+        _set_aside(file)
+    save_results(results, file)
+
+
+def can_replace(results: EvaluationResults, file: Path) -> bool:
+    """Return True if `file` is missing, or has only scores that `results` has computed again."""
+    if not file.exists():
+        return True
+    try:
+        old = read_results(file)
+    except UserError:
+        return False
+    metrics = {m.name: m.depends_on for m in results.metrics if m.figure}
+    return (
+        _identify_videos(old) == _identify_videos(results)
+        and old.real_sha256 in ("", results.real_sha256)
+        and all(old.settings.get(key) == results.settings.get(key) for key in _METHOD)
+        and all(_as_json(metrics.get(m.name)) == m.depends_on for m in old.metrics if m.figure)
+        and not do_readers_differ(old, results)
+    )
+
+
+def keep_other_results(tree: dict[str, Any], file: Path) -> None:
+    """Move `file` to the backup folder unless it equals `tree`, apart from package versions."""
+    with suppress(UserError):
+        old = read_json(file)
+        if isinstance(old, dict) and old | {"versions": 0} == _as_json(tree) | {"versions": 0}:
+            return
+    if file.exists():
+        _set_aside(file)
+
+
+def _identify_videos(results: EvaluationResults) -> list[Any]:
+    """Identify the videos by their content or, if that is unknown, by their scores."""
+    return [
+        (row.get("name"), row.get("prompt"), row.get("sha256") or row) for row in results.videos
+    ]
+
+
+def _as_json(value: Any) -> Any:
+    return json.loads(json.dumps(value))
+
+
+def _set_aside(file: Path) -> None:
+    _log.warning("Moved %s to %s, because it holds other results.", file, move_to_backup(file))

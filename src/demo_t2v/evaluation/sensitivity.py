@@ -24,8 +24,7 @@ from transformers import CLIPTextModel
 from demo_t2v.backbones.activations import DENOISING_COMPONENTS
 from demo_t2v.core.atomic_io import hash_path
 from demo_t2v.core.messages import silence_library_logs
-from demo_t2v.evaluation.result_files import keep_other_results
-from demo_t2v.evaluation.results import get_package_versions, write_json
+from demo_t2v.evaluation.results import get_package_versions, keep_other_results, write_json
 from demo_t2v.evaluation.statistics import Estimate, estimate_mean
 from demo_t2v.evaluation.word_lists import WordLists
 from demo_t2v.models.text import TextConditioner

@@ -20,7 +20,7 @@ from typing import Any, Final, Protocol
 from demo_t2v.core.errors import NewerFormatError
 from demo_t2v.data.file_types import ALL_VIDEO_EXTENSIONS
 from demo_t2v.evaluation.extractors import DEFAULT_FLOW, FLOW_VERSION_KEY
-from demo_t2v.evaluation.pauses import ANIMATION_EXTENSIONS
+from demo_t2v.evaluation.frame_stream import ANIMATION_EXTENSIONS
 
 FORMAT: Final = 3
 """Version of the JSON format of results and synthetic scores."""

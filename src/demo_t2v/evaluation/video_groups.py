@@ -7,8 +7,7 @@ from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any, Final
 
-from demo_t2v.evaluation.generation_settings import read_video_settings
-from demo_t2v.evaluation.setting_labels import format_setting
+from demo_t2v.evaluation.generation_settings import format_setting, read_video_settings
 from demo_t2v.evaluation.videos import VideoSource
 from demo_t2v.inference.records import (
     LORA_SCALING,

@@ -1,18 +1,27 @@
-"""Select the videos of a folder that are scored, and divide them into the columns of a report."""
+"""Select the videos of a folder that are scored, each once, and divide them into report columns."""
 
 from __future__ import annotations
 
-from collections.abc import Collection, Sequence
+import hashlib
+from collections import defaultdict
+from collections.abc import Collection, Hashable, Iterable, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field, replace
+from functools import cache
+from itertools import islice
 from pathlib import Path
 
+import numpy as np
+
+from demo_t2v.core.errors import VideoError
 from demo_t2v.core.messages import format_examples, warn_once
+from demo_t2v.data.file_types import strip_media_extension
 from demo_t2v.data.pairing import PairingOptions
-from demo_t2v.evaluation.copies import CopyFinder
+from demo_t2v.evaluation.frame_stream import open_frames
 from demo_t2v.evaluation.video_groups import group_videos
 from demo_t2v.evaluation.video_prompts import attach_prompts
 from demo_t2v.evaluation.videos import VideoSource, list_videos
+from demo_t2v.inference.records import normalize_text
 
 
 @dataclass(frozen=True)
@@ -105,3 +114,99 @@ def _hash_file(video: VideoSource) -> str | None:
     with suppress(OSError):  # reported when the videos are checked
         return video.sha256
     return None
+
+
+class CopyFinder:
+    """Drops copies from lists of videos. Only videos with equal first frames are fully decoded."""
+
+    def __init__(self) -> None:
+        self._hash_frames = cache(_hash_frames)
+
+    def drop_copies_of_generated(self, videos: Sequence[VideoSource]) -> list[VideoSource]:
+        """Drop the videos that have no manifest record and are copies of videos that have one."""
+        generated = [video for video in videos if video.is_generated]
+        if len(generated) in (0, len(videos)):
+            return [*videos]
+        index = self._index(generated)
+        return _drop(videos, {v for v in videos if not v.is_generated and self._find(v, index)})
+
+    def drop_copies(self, videos: Sequence[VideoSource]) -> list[VideoSource]:
+        """Keep one version of each video in a `VideoGroup`, preferring MP4.
+
+        Equal videos for different prompts or recorded seeds are the model's fault, and are kept.
+        """
+        index: dict[Hashable, list[VideoSource]] = defaultdict(list)
+        copies = set()
+        for video in sorted(videos, key=_rank):
+            if video.is_generated:
+                keys = [_identify_job(video)]
+                is_copy = keys[0] in index
+            else:
+                keys = self._list_keys(video)
+                is_copy = bool(self._find(video, index))
+            if is_copy:
+                copies.add(video)
+                continue
+            for key in keys:
+                index[key].append(video)
+        return _drop(videos, copies)
+
+    def _index(self, videos: Iterable[VideoSource]) -> dict[Hashable, list[VideoSource]]:
+        index = defaultdict(list)
+        for video in videos:
+            for key in self._list_keys(video):
+                index[key].append(video)
+        return index
+
+    def _list_keys(self, video: VideoSource) -> list[Hashable]:
+        """Return the name without its extension, and the hash of the first frame."""
+        return [strip_media_extension(video.name), self._hash_frames(video.label, 1)]
+
+    def _find(
+        self, video: VideoSource, index: dict[Hashable, list[VideoSource]]
+    ) -> VideoSource | None:
+        """Return an indexed video with the same name or frames, and without another prompt."""
+        same_name, same_start = (
+            (
+                other
+                for other in index.get(key, ())
+                if other.prompt == video.prompt or not (other.prompt and video.prompt)
+            )
+            for key in self._list_keys(video)
+        )
+        same_frames = (
+            other
+            for other in same_start
+            if self._hash_frames(other.label, None) == self._hash_frames(video.label, None)
+        )
+        return next(same_name, None) or next(same_frames, None)
+
+
+def _hash_frames(path: str, limit: int | None) -> Hashable:
+    """Hash a video's first `limit` frames. An unreadable video equals no other."""
+    digest = hashlib.sha256()
+    try:
+        with open_frames(Path(path)) as (frames, _):
+            for frame in islice(frames, limit):
+                digest.update(np.ascontiguousarray(frame).data)
+    except VideoError:  # reported when the videos are checked
+        return (path,)
+    return digest.digest()
+
+
+def _identify_job(video: VideoSource) -> Hashable:
+    """Return a value that only the formats and dtypes of one generated video share."""
+    keys = ("prompt", "seed", "motion", "negative_prompt", "image_hash")
+    return tuple(normalize_text(str(video.record.get(key))) for key in keys)
+
+
+def _rank(video: VideoSource) -> tuple[bool, ...]:
+    """Order the versions of a video. A GIF has the fewest colors."""
+    name = video.name.lower()
+    return not video.prompt, not name.endswith(".mp4"), name.endswith(".gif"), "/" in name
+
+
+def _drop(videos: Sequence[VideoSource], copies: set[VideoSource]) -> list[VideoSource]:
+    if names := [video.label for video in videos if video in copies]:
+        warn_once(f"Skipping copies of other videos ({len(names):,}: {format_examples(names)}).")
+    return [video for video in videos if video not in copies]

@@ -25,9 +25,8 @@ from demo_t2v.data.folder import (
 )
 from demo_t2v.data.video import ClipSamplingConfig
 from demo_t2v.evaluation.errors import UnreadableVideoError, convert_read_errors
-from demo_t2v.evaluation.frame_stream import ClipFrames, scan_video
+from demo_t2v.evaluation.frame_stream import ClipFrames, read_with_pauses, scan_video
 from demo_t2v.evaluation.measured_video import MeasuredVideo
-from demo_t2v.evaluation.pauses import read_with_pauses
 from demo_t2v.inference.grid import is_contact_sheet
 from demo_t2v.inference.outputs import read_manifest
 from demo_t2v.inference.records import ENCODING, VideoRecord, join_timeline, normalize_text

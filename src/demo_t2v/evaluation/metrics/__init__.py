@@ -1,1 +1,1 @@
-"""Video metrics, one per file. Start with `metric.py`."""
+"""Video metrics. Start with `metric.py`."""

@@ -13,7 +13,6 @@ from typing import Any, Final
 from demo_t2v.core.errors import EvaluationError
 from demo_t2v.core.messages import truncate_text
 from demo_t2v.data.video.writing import BENCHMARK_ENCODING
-from demo_t2v.evaluation.frame_rates import suggest_common_rate
 from demo_t2v.evaluation.report.columns import Column, name_columns
 from demo_t2v.evaluation.results import EvaluationResults
 from demo_t2v.evaluation.upgrades import do_readers_differ
@@ -293,3 +292,18 @@ def _format_truncated(value: Any) -> str:
     """Format a value, truncating it to 40 characters."""
     text = f"{value:g}" if isinstance(value, float) else " ".join(str(value).split())
     return truncate_text(text, 40)
+
+
+def suggest_common_rate(clips: Sequence[tuple[int, float]], has_fvd: bool = False) -> str:
+    """Suggest options that read clips, given as (frames, fps), at the same frame rate."""
+    if has_fvd:
+        return (
+            "FVD depends on the number of frames, so keep --frames. Choose an --fps at which every "
+            "video has that many frames, or move the shorter videos out of the folder."
+        )
+    rate = min(fps for _, fps in clips)
+    seconds = min((frames - 1) / fps for frames, fps in clips)
+    count = int(round(seconds * rate, 6)) + 1
+    if count < 2:
+        return f"Move away the videos that are too short for two frames at {rate:g} fps."
+    return f"With `--frames {count} --fps {rate:g}`, all of these videos are read at one rate."

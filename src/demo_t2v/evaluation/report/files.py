@@ -2,12 +2,15 @@
 
 from __future__ import annotations
 
+import csv
 import hashlib
+import io
 import logging
 import os
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager, suppress
 from pathlib import Path
+from typing import Any, Final
 
 from demo_t2v.core.atomic_io import append_line, atomic_write, move_to_backup
 from demo_t2v.core.progress import report_phase
@@ -15,8 +18,11 @@ from demo_t2v.data.folder import REPORT_HASHES
 from demo_t2v.evaluation.report.players import build_gallery
 from demo_t2v.evaluation.report.rendering import render_report
 from demo_t2v.evaluation.report.sections import Section
+from demo_t2v.evaluation.results import EvaluationResults, format_key
 
 _log = logging.getLogger(__name__)
+_FIRST_KEYS: Final = ("column", "name", "prompt")
+_FORMULA_STARTS: Final = ("=", "+", "-", "@", "\t", "\r")
 
 
 def write_report(sections: Sequence[Section], out: Path) -> list[Path]:
@@ -66,3 +72,19 @@ def replace_report_file(file: Path) -> Iterator[Path]:
 def _hash_lines(file: Path) -> bytes:
     """Hash a file, ignoring the style of its line endings."""
     return hashlib.sha256(b"\n".join(file.read_bytes().splitlines())).hexdigest().encode()
+
+
+def format_score_table(results: Sequence[EvaluationResults]) -> str:
+    """Return a table with one row per video. Its byte order mark tells Excel the encoding."""
+    rows = [{"column": item.subject, **row} for item in results for row in item.videos]
+    keys = dict.fromkeys((*_FIRST_KEYS, *(key for row in rows for key in row if key != "sha256")))
+    stream = io.StringIO()
+    writer = csv.writer(stream, lineterminator="\n", quoting=csv.QUOTE_NONNUMERIC)
+    writer.writerow(map(format_key, keys))
+    writer.writerows([_escape(row.get(key, "")) for key in keys] for row in rows)
+    return "\N{BYTE ORDER MARK}" + stream.getvalue()
+
+
+def _escape(value: Any) -> Any:
+    """Prefix text that a spreadsheet would run as a formula with an apostrophe."""
+    return f"'{value}" if isinstance(value, str) and value.startswith(_FORMULA_STARTS) else value

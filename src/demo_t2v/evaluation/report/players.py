@@ -26,10 +26,12 @@ from demo_t2v.data.video import write_video
 from demo_t2v.evaluation.report.sections import match_videos_across_results
 from demo_t2v.evaluation.results import EvaluationResults
 from demo_t2v.evaluation.videos import IMAGE_FOLDER_FPS, VideoSource
-from demo_t2v.visualization.aligned_videos import AlignedVideo, TimedVideo, align_videos
 from demo_t2v.visualization.video_grid import (
     MAX_GRID_RESOLUTION,
     MAX_SHOWN_ROWS,
+    AlignedVideo,
+    TimedVideo,
+    align_videos,
     compute_cell_height,
     select_evenly,
 )

@@ -10,13 +10,14 @@ from typing import Any, Final
 
 from demo_t2v.evaluation.charts import compute_ticks
 from demo_t2v.evaluation.report.comparable import collect_comparison_settings
-from demo_t2v.evaluation.report.latex_layout import split_metric_table, split_test_table
-from demo_t2v.evaluation.report.latex_text import (
+from demo_t2v.evaluation.report.latex import (
     format_latex_box,
     format_latex_length,
     format_latex_note,
     format_latex_text,
     format_latex_value,
+    split_metric_table,
+    split_test_table,
 )
 from demo_t2v.evaluation.report.players import Gallery
 from demo_t2v.evaluation.report.sections import Section

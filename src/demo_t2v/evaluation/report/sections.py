@@ -18,7 +18,7 @@ from demo_t2v.evaluation.paired_tests import (
     describe_prompt_shortage,
     run_paired_tests,
 )
-from demo_t2v.evaluation.report.columns import Column
+from demo_t2v.evaluation.report.columns import Column, hide_local_paths
 from demo_t2v.evaluation.report.comparable import (
     check_real_clips,
     describe_encodings,
@@ -28,9 +28,7 @@ from demo_t2v.evaluation.report.comparable import (
     merge_comparable_results,
     were_read_differently,
 )
-from demo_t2v.evaluation.report.extractor_names import unify_extractor_names
-from demo_t2v.evaluation.report.flow_versions import separate_flow_versions
-from demo_t2v.evaluation.report.public_names import hide_local_paths
+from demo_t2v.evaluation.report.metric_names import separate_flow_versions, unify_extractor_names
 from demo_t2v.evaluation.report.published import quote_paper
 from demo_t2v.evaluation.report.setting_notes import describe_models, describe_setting_differences
 from demo_t2v.evaluation.results import (

@@ -10,9 +10,10 @@ from demo_t2v.config.inference import CHOSEN_BY_PLANNER, IMPLIED_SETTINGS
 from demo_t2v.evaluation.generation_settings import (
     DEFAULT_NEGATIVE_PROMPT,
     NEGATIVE_PROMPT,
+    format_setting,
+    format_text,
 )
 from demo_t2v.evaluation.results import EvaluationResults
-from demo_t2v.evaluation.setting_labels import format_setting, format_text
 from demo_t2v.inference.jobs import join_motion_options
 from demo_t2v.inference.records import (
     DEMO_FAMILY,

@@ -21,8 +21,7 @@ from PIL import Image, ImageOps
 
 from demo_t2v.data.clips.whole_clips import Frames, get_evenly_spaced_indices
 from demo_t2v.evaluation.charts import GROUP_WIDTH, draw_bar_chart
-from demo_t2v.evaluation.result_files import keep_other_results
-from demo_t2v.evaluation.results import get_package_versions, write_json
+from demo_t2v.evaluation.results import get_package_versions, keep_other_results, write_json
 from demo_t2v.evaluation.statistics import Proportion
 from demo_t2v.evaluation.synthetic.score import BENCHMARK_VERSION
 from demo_t2v.inference.jobs import Job, split_batches

@@ -11,10 +11,10 @@ from typing import Any, Final, Self
 from rich.table import Table
 
 from demo_t2v.core.errors import EvaluationError
-from demo_t2v.evaluation.result_files import keep_other_results
 from demo_t2v.evaluation.results import (
     EvaluationResults,
     MetricResult,
+    keep_other_results,
     parse_results,
     read_json,
     write_json,

@@ -20,7 +20,6 @@ from demo_t2v.core.errors import EvaluationError
 from demo_t2v.core.file_names import get_public_name
 from demo_t2v.core.messages import format_examples, quote_value
 from demo_t2v.data.clips.whole_clips import get_evenly_spaced_indices
-from demo_t2v.evaluation.copies import CopyFinder
 from demo_t2v.evaluation.errors import prefix_errors
 from demo_t2v.evaluation.generation_settings import build_generation_settings
 from demo_t2v.evaluation.measurement import check_videos, compute_metrics
@@ -34,6 +33,7 @@ from demo_t2v.evaluation.synthetic.score import (
     VideoScore,
 )
 from demo_t2v.evaluation.video_groups import group_videos
+from demo_t2v.evaluation.video_selection import CopyFinder
 from demo_t2v.evaluation.videos import VideoClip, VideoSource, find_common_model, list_videos
 from demo_t2v.synthetic.scene import CLASSIFIER_RESOLUTION
 from demo_t2v.weights.model import ModelInfo
