@@ -236,7 +236,8 @@ def test_report_notes_the_negative_prompt_only_if_it_is_overridden(clone: Path) 
         assert done.returncode == 0, done.stderr
         return done.stdout.splitlines()[-1]
 
-    base, *others = re.findall(r"^demo-t2v (evaluate evalcrafter .*)", PAGE, re.MULTILINE)
+    others = re.findall(r"^demo-t2v (evaluate evalcrafter .*)", PAGE, re.MULTILINE)
+    base = others[0].replace("models/demo", MODELSCOPE)
     files = [evaluate(line) for line in others]
     assert len(files) == 2
     fair = in_process.run(clone, "evaluate", "report", evaluate(base), *files).stdout

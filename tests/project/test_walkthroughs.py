@@ -95,6 +95,7 @@ def test_generate_with_the_official_model(monkeypatch):
     small = {"num_inference_steps": 1, "num_frames": 2, "height": 64, "width": 64}
     monkeypatch.setattr(DemoPipeline, "__call__", partialmethod(DemoPipeline.__call__, **small))
     follow_walkthrough(read_section("official.md", "Generate with the official model"))
+    assert len(list(Path("outputs/official").glob("*.mp4"))) == 3
     assert read_video(Path("horse.gif"))[0].shape == (2, 64, 64, 3)
 
 
