@@ -12,7 +12,8 @@ import numpy as np
 import pytest
 
 from demo_t2v.core.errors import ClipError, VideoError
-from demo_t2v.data.clips import BadVideoTracker, VideoClips
+from demo_t2v.data.clips import VideoClips
+from demo_t2v.data.clips.bad_videos import BadVideoTracker
 from demo_t2v.data.pairing import PairingOptions, pair_videos
 from demo_t2v.data.video import ClipSamplingConfig, read_video, sample_video
 from demo_t2v.data.video.paths import find_video

@@ -13,8 +13,9 @@ import pytest
 from PIL import Image, ImageCms
 
 from demo_t2v.core.errors import VideoError
-from demo_t2v.data.video import ClipSamplingConfig, probe_video, read_video, sample_video
+from demo_t2v.data.video import ClipSamplingConfig, read_video, sample_video
 from demo_t2v.data.video.images import read_rgb_image
+from demo_t2v.data.video.reading import probe_video
 
 WIDE = Image.new("RGBA", (64, 32), "red")
 WIDE.paste((0, 0, 255, 0), (32, 0, 64, 32))  # the right half is fully transparent blue

@@ -203,7 +203,6 @@ def test_weights_are_copied_across_file_systems(
 
     monkeypatch.setattr(os, "link", link)
     write_server_folder(flat_folder, tmp_path / "served")
-    (line,) = caplog.messages
-    assert line.startswith(f"{tmp_path / 'served'}: Copied ")
+    assert not caplog.messages
     weights = "unet/diffusion_pytorch_model.safetensors"
     assert (tmp_path / "served" / weights).read_bytes() == (flat_folder / weights).read_bytes()

@@ -26,7 +26,7 @@ from demo_t2v.backbones.activations import (
     ComponentInfo,
     ComponentInfos,
 )
-from demo_t2v.backbones.specs import SPECS, get_spec_for_components
+from demo_t2v.backbones.specs import get_spec_for_components
 from demo_t2v.config import InferenceConfig
 from demo_t2v.config.inference import CHOSEN_BY_PLANNER, TRANSFORMERS, Offload, ResolvedConfig
 from demo_t2v.core.devices import (
@@ -49,8 +49,6 @@ from demo_t2v.weights.model_folder import (
     list_variant_weight_files,
 )
 
-NETWORKS: Final = tuple(dict.fromkeys(name for spec in SPECS.values() for name in spec.networks))
-"""The names of all components with weights, across all backbones."""
 RESERVE: Final[Mapping[str, int]] = {"cpu": 512 << 20, "gpu": 768 << 20}
 """Memory needed in addition to weights and activations, in bytes, by device type.
 

@@ -407,14 +407,12 @@ def list_unused_weights(names: Iterable[str], variant: str | None = None) -> lis
     ]
 
 
-def link_or_copy(source: Path, target: Path) -> int:
-    """Hard-link a weight file, falling back to a copy, and return the number of bytes copied."""
+def link_or_copy(source: Path, target: Path) -> None:
+    """Hard-link a weight file, falling back to a copy."""
     try:
         os.link(source.resolve(), target)  # files in the Hub cache are symlinks
     except OSError:
         shutil.copyfile(source, target)
-        return target.stat().st_size
-    return 0
 
 
 def remove_local_paths(folder: Path) -> None:

@@ -8,7 +8,6 @@ folder it is a [file, class] list, because `DiffusionPipeline` needs that form t
 from __future__ import annotations
 
 import json
-import logging
 import shutil
 from collections.abc import Mapping
 from pathlib import Path
@@ -35,7 +34,6 @@ from demo_t2v.weights.model_folder import (
 from demo_t2v.weights.pipeline_folder import write_import_stub, write_import_stubs
 from demo_t2v.weights.readers import read_json_object
 
-_log = logging.getLogger(__name__)
 _TEXT_FILE_PATTERNS: Final = ("*.json", "*.txt", "*.model")
 
 
@@ -62,11 +60,10 @@ def write_server_folder(model: Path, folder: Path) -> None:
     index = read_json_object(model / MODEL_INDEX)
     check_servable(index)
     variant = infer_variant(model)
-    copied = 0
     with atomic_write(folder, new_folder=True) as partial:
         for name, _, _ in iter_components(index):
             (partial / name).mkdir()
-            copied += _write_component(model / name, partial / name, variant)
+            _write_component(model / name, partial / name, variant)
         for name in (MODEL_INDEX, *EXTRA_FILES):
             if (model / name).is_file():
                 shutil.copyfile(model / name, partial / name)
@@ -75,25 +72,14 @@ def write_server_folder(model: Path, folder: Path) -> None:
             DemoPipeline.from_pretrained(model, dtype=torch.float32).save_pretrained(partial)
         remove_local_paths(partial)
         _write_pipeline_class(partial, ModelInfo.read(str(model), model).pipeline_class_name)
-    if copied:
-        _log.warning(
-            "%s: Copied %.1f MB of weights because hard links to %s could not be created.",
-            folder,
-            copied / 1e6,
-            model,
-        )
 
 
-def _write_component(source: Path, target: Path, variant: str | None) -> int:
-    """Write a component's files, hard-linking the weights if possible.
-
-    Returns the total size in bytes of the weights that had to be copied instead.
-    """
-    copied = 0
+def _write_component(source: Path, target: Path, variant: str | None) -> None:
+    """Write a component's files, hard-linking the weights if possible."""
     weights = list_variant_weight_files(source, variant)
     suffix = f".{variant}" if variant else ""
     for file in weights:
-        copied += link_or_copy(file, target / file.name.replace(suffix, "", 1))
+        link_or_copy(file, target / file.name.replace(suffix, "", 1))
     for file in (file for pattern in _TEXT_FILE_PATTERNS for file in source.glob(pattern)):
         if file.name.startswith("._"):
             continue
@@ -103,7 +89,6 @@ def _write_component(source: Path, target: Path, variant: str | None) -> int:
                 continue
             text = text.replace(suffix.encode(), b"")
         (target / file.name.replace(suffix, "", 1)).write_bytes(text)
-    return copied
 
 
 def _write_pipeline_class(folder: Path, kind: str) -> None:

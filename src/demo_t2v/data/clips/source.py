@@ -60,16 +60,3 @@ class ClipSource(Protocol):
             The clip and its caption.
         """
         ...
-
-
-@dataclass(frozen=True)
-class ClipDatasetAdapter:
-    """Adapts a `ClipSource` to a PyTorch `DataLoader` whose sampler yields (index, seed) pairs."""
-
-    source: ClipSource
-
-    def __len__(self) -> int:
-        return len(self.source)
-
-    def __getitem__(self, item: tuple[int, int]) -> CaptionedClip:
-        return self.source.clip(*item)

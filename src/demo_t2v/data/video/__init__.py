@@ -8,8 +8,6 @@ from demo_t2v.core.lazy_imports import make_lazy_getattr
 
 if TYPE_CHECKING:
     from demo_t2v.data.video.audio import Audio as Audio
-    from demo_t2v.data.video.reading import decode_frames as decode_frames
-    from demo_t2v.data.video.reading import probe_video as probe_video
     from demo_t2v.data.video.reading import probe_video_length as probe_video_length
     from demo_t2v.data.video.reading import read_video as read_video
     from demo_t2v.data.video.reading import sample_clip as sample_clip
@@ -17,7 +15,6 @@ if TYPE_CHECKING:
     from demo_t2v.data.video.sampling import ClipSamplingConfig as ClipSamplingConfig
     from demo_t2v.data.video.writing import Format as Format
     from demo_t2v.data.video.writing import FrameSequence as FrameSequence
-    from demo_t2v.data.video.writing import check_format as check_format
     from demo_t2v.data.video.writing import encode_gif as encode_gif
     from demo_t2v.data.video.writing import write_video as write_video
 
@@ -26,8 +23,6 @@ __getattr__ = make_lazy_getattr(
     {
         "demo_t2v.data.video.audio": ("Audio",),
         "demo_t2v.data.video.reading": (
-            "decode_frames",
-            "probe_video",
             "probe_video_length",
             "read_video",
             "sample_clip",
@@ -37,7 +32,6 @@ __getattr__ = make_lazy_getattr(
         "demo_t2v.data.video.writing": (
             "Format",
             "FrameSequence",
-            "check_format",
             "encode_gif",
             "write_video",
         ),

@@ -7,7 +7,6 @@ import shutil
 from collections.abc import Iterator
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Final
 
 from filelock import FileLock
 from huggingface_hub import get_hf_file_metadata, hf_hub_url, try_to_load_from_cache
@@ -18,10 +17,8 @@ from demo_t2v.core.atomic_io import describe_broken_link, make_folder, sync_to_d
 from demo_t2v.core.errors import UserError, summarize_error
 from demo_t2v.core.hub import remove_killed_downloads
 from demo_t2v.core.progress import report_long_phase
+from demo_t2v.core.weight_files import is_lfs_pointer
 from demo_t2v.weights.convert.download import FOLDERS, DownloadError, HubFiles, check_disk_space
-
-_LFS_HEADER: Final = b"version https://git-lfs"
-_MAX_LFS_POINTER_BYTES: Final = 1024
 
 
 def download_to_folder(parent: Path, files: HubFiles) -> Iterator[Path]:
@@ -167,5 +164,4 @@ class _Download:
 
 def _is_placeholder(file: Path) -> bool:
     """Return True if `file` is empty, or a pointer that `git clone` leaves without Git LFS."""
-    is_small = file.is_file() and file.stat().st_size < _MAX_LFS_POINTER_BYTES
-    return is_small and file.read_bytes()[: len(_LFS_HEADER)] in (b"", _LFS_HEADER)
+    return file.is_file() and (not file.stat().st_size or is_lfs_pointer(file))

@@ -67,7 +67,6 @@ def add_lora(
     target: LoraTarget = "motion",
     rank: int = 8,
     alpha: float | None = None,
-    adapter_name: str = "default",
 ) -> None:
     """Add a new LoRA to the `target` layers and freeze all other UNet and motion encoder weights.
 
@@ -93,7 +92,7 @@ def add_lora(
     for name, pattern in get_lora_target_patterns(target, depth).items():
         layers = list_adaptable_layers(components[name]) if target == "network" else pattern
         config = LoraConfig(r=rank, lora_alpha=alpha or rank, target_modules=layers)  # type: ignore[arg-type]
-        components[name].add_adapter(config, adapter_name)
+        components[name].add_adapter(config, "default")
 
 
 def get_layer_ranks(
