@@ -9,7 +9,7 @@ import pytest
 from rich.table import Table
 
 from demo_t2v.cli.terminal import limit_repeated_warnings, print_tables, progress_bar
-from demo_t2v.core.messages import escape_control_characters, quote_value, warn_once
+from demo_t2v.core.messages import escape_control_characters, inform, quote_value, warn_once
 from demo_t2v.inference.prompt_files import read_prompts
 from helpers import in_process
 from helpers.program import ENVIRONMENT, PYTHON, assert_one_line
@@ -131,3 +131,23 @@ def test_unrelated_warnings_do_not_hide_each_other(capsys, monkeypatch) -> None:
     lines = capsys.readouterr().err.splitlines()
     assert lines[3] == "An unrelated problem."
     assert lines[4].startswith("Suppressed 2 similar warnings.")
+
+
+@pytest.mark.parametrize(
+    ("level", "rank", "any_rank", "is_shown"),
+    [
+        (logging.WARNING, "0", False, True),
+        (logging.ERROR, "0", False, False),
+        (logging.WARNING, "1", False, False),
+        (logging.WARNING, "1", True, True),
+    ],
+)
+def test_information_is_printed_where_warnings_are(
+    level, rank, any_rank, is_shown, monkeypatch, capsys
+):
+    monkeypatch.setenv("RANK", rank)
+    log = logging.Logger("without a handler", level)
+    with limit_repeated_warnings():
+        for _ in range(2):
+            inform("100% done", log, any_rank=any_rank)
+    assert capsys.readouterr().err == "100% done\n" * is_shown

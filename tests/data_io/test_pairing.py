@@ -317,14 +317,12 @@ def test_ids_decide_if_the_row_positions_do_not_fit(tmp_path: Path, videos: str)
     assert read(tmp_path) == [("1", "a dog"), ("2", "a cat"), ("3", "a car")]
 
 
-def test_conventional_columns_keep_their_precedence(
-    tmp_path: Path, caplog: pytest.LogCaptureFixture
-) -> None:
+def test_conventional_columns_keep_their_precedence(tmp_path: Path) -> None:
     """These tables loaded in version 0.5, and must give the same clips."""
     table = csv(",video,control,caption,motion", "0,a.mp4,c.mp4,@,0.5", "1,b.mp4,d.mp4,@,1.5")
     build(tmp_path, "a.mp4 rejected/b.mp4 c.mp4 d.mp4 0.mp4 1.mp4", {"a.csv": table})
     assert [*pair_videos(tmp_path).pairs] == [Pair("a.mp4", (DOG,)), Pair("b.mp4", (CAT,))]
-    assert "Using the videos in `video` rather than those in `control`" in caplog.text
+    assert "--path-column selects `control`" in pair_videos(tmp_path).describe()
 
 
 def test_first_caption_may_span_lines(tmp_path: Path) -> None:

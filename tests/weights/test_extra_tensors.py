@@ -45,13 +45,13 @@ def test_from_pretrained_shares_the_converted_copy_of_the_cli():
     assert len([*Path("cache").rglob("model_index.json")]) == 1
 
 
-def test_extra_tensors_get_one_warning_and_change_no_weight(files, tmp_path, caplog):
+def test_extra_tensors_are_reported_once_and_change_no_weight(files, tmp_path, caplog):
     unusable = {"scale": torch.tensor(torch.nan), "step": torch.tensor(3)}
     state = unusable | files["demo.pth"] | EXTRA
     torch.save({"unet_state_dict": state}, "models/demo.pth")
     convert(tmp_path / "models", tmp_path / "out")
     (record,) = caplog.records
-    assert record.levelno == logging.WARNING
+    assert record.levelno == logging.INFO
     assert "demo.pth has 7 extra tensors" in record.message
     assert "(scale, step, input_blocks.1.2.text_reweight.0, ...)" in record.message
     unet = load_file("out/unet/diffusion_pytorch_model.safetensors")
@@ -61,7 +61,7 @@ def test_extra_tensors_get_one_warning_and_change_no_weight(files, tmp_path, cap
 
 
 @pytest.mark.slow
-def test_checkpoint_of_the_official_trainer_warns_once_per_conversion(files, caplog):
+def test_checkpoint_of_the_official_trainer_is_reported_once_per_conversion(files, caplog):
     torch.save({"unet_state_dict": files["demo.pth"] | EXTRA}, "models/non_ema_7.pth")
     shutil.copy("models/motion_encoder.pth", "models/non_ema_7_motion_encoder.pth")
     for _ in range(2):

@@ -12,6 +12,7 @@ from pathlib import Path
 from typing import Any, Final
 
 from demo_t2v.core.errors import UserError
+from demo_t2v.core.messages import inform
 from demo_t2v.core.operating_system import CXX_COMPILER, TRITON_NEEDS_COMPILER, TRITON_PACKAGE
 
 _RECOMPILE_LIMIT: Final = 64
@@ -101,22 +102,22 @@ def warn_about_build_locks() -> None:
 
 
 def warn_about_deepspeed_builds(device: str = "", cpu_adam: bool = False) -> None:
-    """Log a warning for each operator that DeepSpeed is about to compile."""
+    """Announce the operators that DeepSpeed will compile, and warn if the build may fail."""
     from torch.utils.cpp_extension import TORCH_LIB_PATH
 
-    advice = ""
-    if " " in TORCH_LIB_PATH:  # torch passes this path to the linker without quotes
-        advice = (
-            f" The build will probably fail, because {TORCH_LIB_PATH} contains a space. If it "
-            "does, create the Python environment in another folder."
-        )
     needed = {"deepspeed_shm_comm": device == "cpu", "cpu_adam": cpu_adam}
-    for name in (name for name in needed if needed[name] and not is_extension_built(name)):
+    missing = [name for name in needed if needed[name] and not is_extension_built(name)]
+    for name in missing:
+        inform(
+            f"DeepSpeed is compiling its {name} operator. This happens once per PyTorch build and "
+            "can take several minutes.",
+            any_rank=True,
+        )
+    if missing and " " in TORCH_LIB_PATH:  # torch passes this path to the linker without quotes
         _log.warning(
-            "DeepSpeed is compiling its %s operator. This happens once per PyTorch build and can "
-            "take several minutes.%s",
-            name,
-            advice,
+            "The build will probably fail, because %s contains a space. If it does, create the "
+            "Python environment in another folder.",
+            TORCH_LIB_PATH,
         )
 
 

@@ -5,7 +5,6 @@ The ranks wait in the barriers of an extra Gloo group, which fail as soon as a p
 
 from __future__ import annotations
 
-import logging
 import socket
 from concurrent.futures import Future, wait
 from contextlib import suppress
@@ -23,7 +22,7 @@ from demo_t2v.core.launch import (
     is_multi_node,
     uses_torchrun_store,
 )
-from demo_t2v.core.messages import warn_once
+from demo_t2v.core.messages import inform, warn_once
 
 COLLECTIVE_TIMEOUT: Final = timedelta(days=1)
 """Timeout for collective operations. NCCL's default of ten minutes is too short if rank 0 generates
@@ -36,7 +35,6 @@ restart they may never find each other."""
 _KEEPALIVE_SECONDS: Final = 60
 _joining: list[Future[tuple[Any, Any]]] = []
 """The store and the group, once `join_nodes` was called. Both stay open until the process exits."""
-_log = logging.getLogger(__name__)
 
 
 def join_nodes() -> None:
@@ -60,7 +58,7 @@ def wait_for_nodes() -> None:
     """After `join_nodes`, wait for all ranks, and raise CommandStopped if one has exited."""
     if not (_joining and is_multi_node()):
         return
-    warn_once("Waiting for the other nodes.")
+    inform("Waiting for the other nodes.")
     _, group = _joining[0].result()
     if group is None:
         warn_once(
@@ -84,7 +82,9 @@ def wait_for_nodes() -> None:
 def finish_joining() -> None:
     """Delay the exit of a failed rank until the other nodes are connected and can notice it."""
     if wait(_joining, timeout=5).not_done:
-        _log.warning("This process exits once the others have joined, so that they stop too.")
+        inform(
+            "This process exits once the others have joined, so that they stop too.", any_rank=True
+        )
         wait(_joining, timeout=_TORCHRUN_JOIN_SECONDS if uses_torchrun_store() else None)
 
 

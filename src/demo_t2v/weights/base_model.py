@@ -22,7 +22,7 @@ from pydantic import BaseModel, PositiveFloat, PositiveInt
 from demo_t2v.conditioning.motion_tokens import WEIGHT_NAME as TOKEN_WEIGHT_NAME
 from demo_t2v.core.checkpoint_state import CheckpointState
 from demo_t2v.core.errors import ModelError
-from demo_t2v.core.messages import warn_once
+from demo_t2v.core.messages import inform
 from demo_t2v.core.run_folder import MODEL_INDEX, RunFolder
 from demo_t2v.core.weight_files import read_safetensors_header
 from demo_t2v.weights.adapted import get_base_model_folder
@@ -100,7 +100,7 @@ def select_weights_version(model: str, sources: Sequence[str | Path]) -> str:
     if not sources or model != DEFAULT_MODEL or get_built_in_folder(model) is None:
         return model
     if (base := find_built_in_base(Path(sources[0])) or "").startswith(f"{model}-"):
-        warn_once(f"Using {base} because it is the base model of {sources[0]}.")
+        inform(f"Using {base} because it is the base model of {sources[0]}.")
         return base
     return model
 

@@ -23,7 +23,7 @@ from demo_t2v.config import InferenceConfig
 from demo_t2v.config.inference import TRANSFORMERS, LoraOptions, get_flag
 from demo_t2v.core.errors import ConfigError, ModelError
 from demo_t2v.core.extras import get_install_command
-from demo_t2v.core.messages import warn_once
+from demo_t2v.core.messages import inform, warn_once
 from demo_t2v.weights.lora.demo import require_peft
 from demo_t2v.weights.lora.effects import change_loras
 from demo_t2v.weights.lora.files import read_lora
@@ -191,7 +191,7 @@ def _select_expert(model_name: str, options: LoraOptions, file: Path) -> str:
             "one expert, add --lora-expert high or --lora-expert low."
         )
         return "both"
-    warn_once(
+    inform(
         f"{options.source} is applied to the {named}-noise expert because of its name. Pass "
         "--lora-expert to override this."
     )

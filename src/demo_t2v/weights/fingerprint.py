@@ -17,7 +17,7 @@ from filelock import FileLock, SoftFileLock, Timeout
 from demo_t2v.core.atomic_io import atomic_write, describe_os_error, hash_path, remove_killed_write
 from demo_t2v.core.errors import ModelError
 from demo_t2v.core.file_names import compute_short_hash, sort_paths
-from demo_t2v.core.messages import format_bytes
+from demo_t2v.core.messages import format_bytes, inform
 from demo_t2v.core.progress import report_phase
 from demo_t2v.weights.model_folder import (
     BASE_FOLDER,
@@ -70,9 +70,11 @@ def get_cached_folder(name: str, write: Callable[[Path], object]) -> Path:
 
 def log_conversion(source: str | Path, folder: Path, size: int) -> None:
     """Announce that `size` bytes of converted weights are about to be written to the cache."""
-    CONVERSION_LOG.warning(
-        "Converting the weights of %s to %s (%s). Later commands reuse this copy.",
-        *(source, folder, format_bytes(size)),
+    inform(
+        f"Converting the weights of {source} to {folder} ({format_bytes(size)}). Later commands "
+        "reuse this copy.",
+        CONVERSION_LOG,
+        any_rank=True,
     )
 
 

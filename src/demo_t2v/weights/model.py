@@ -40,7 +40,7 @@ from demo_t2v.core.devices import (
 from demo_t2v.core.errors import ConfigError, ModelError
 from demo_t2v.core.extras import check_versions
 from demo_t2v.core.file_names import get_public_name
-from demo_t2v.core.messages import warn_once
+from demo_t2v.core.messages import inform, warn_once
 from demo_t2v.core.run_folder import MODEL_INDEX
 from demo_t2v.diffusion.guidance import (
     NO_MOTION_BRANCH,
@@ -443,7 +443,7 @@ def resolve_device_for(
     if dtype != "auto":
         warn_once(f"{problem}, so it needs far more memory than planned. Remove --dtype.")
         return device, precision
-    warn_once(f"{problem}, so {spec.family} runs in {spec.dtype_without_bfloat16}.")
+    inform(f"{problem}, so {spec.family} runs in {spec.dtype_without_bfloat16}.")
     return device, spec.dtype_without_bfloat16
 
 

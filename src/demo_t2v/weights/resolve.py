@@ -6,7 +6,6 @@ before any weights are downloaded or converted. Loading is `ModelInfo.load`.
 
 from __future__ import annotations
 
-import logging
 import math
 from collections import defaultdict
 from collections.abc import Collection, Mapping
@@ -22,6 +21,7 @@ from demo_t2v.config import InferenceConfig
 from demo_t2v.core.atomic_io import path_exists
 from demo_t2v.core.devices import resolve_device
 from demo_t2v.core.errors import ModelError
+from demo_t2v.core.messages import inform
 from demo_t2v.core.run_folder import MODEL_INDEX
 from demo_t2v.weights.base_model import select_weights_version
 from demo_t2v.weights.cached_models import (
@@ -48,8 +48,6 @@ from demo_t2v.weights.training_runs import Checkpoint, find_latest_weights, is_t
 if TYPE_CHECKING:
     from demo_t2v.pipeline import DemoPipeline
     from demo_t2v.weights.hub_download import HubModel
-
-_log = logging.getLogger(__name__)
 
 
 class ModelFiles:
@@ -111,8 +109,10 @@ class ModelFiles:
         # DEMO can load its text encoders and its UNet in turn.
         allocated = max(converted.values(), default=0) if spec is DEMO else sum(converted.values())
         check_weights_fit(self.source.name, size, allocated, precision)
-        message = "%s: Downloading %.1f GB of weights, which need %.1f GB of memory."
-        _log.warning(message, self.source.name, missing / 1e9, size / 1e9)
+        inform(
+            f"{self.source.name}: Downloading {missing / 1e9:.1f} GB of weights, which need "
+            f"{size / 1e9:.1f} GB of memory."
+        )
 
     def fetch(self) -> Path:
         """Return the complete model folder, downloading or converting the model if necessary."""

@@ -15,7 +15,7 @@ from safetensors import SafetensorError, safe_open
 from demo_t2v.core.atomic_io import path_exists
 from demo_t2v.core.checkpoint_state import CheckpointState, SourceModel
 from demo_t2v.core.errors import ModelError, NewerFormatError
-from demo_t2v.core.messages import warn_once
+from demo_t2v.core.messages import inform, warn_once
 from demo_t2v.core.run_folder import (
     EMA_WEIGHTS,
     FINAL_FOLDER,
@@ -176,5 +176,5 @@ def find_latest_weights(path: Path, prefer_checkpoint: bool = False) -> Checkpoi
         raise errors[0] if errors else ModelError(f"{path} contains no checkpoints.")
     for error_ in errors:
         warn_once(f"{error_.problem} Skipping this checkpoint.")
-    warn_once(f"Using the latest checkpoint, {latest.folder}.")
+    inform(f"Using the latest checkpoint, {latest.folder}.")
     return latest

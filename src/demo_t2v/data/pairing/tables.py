@@ -112,12 +112,8 @@ def pair_with_table(
     reader = RowReader(table, columns, path.names, options, is_training)
     method = table
     if sample[0].header:
-        method += f" (paths in `{'/'.join(path.names)}`, {reader.describe()})"
-    if path.rivals:
-        warn_once(
-            f"{table}: Using the videos in `{path.names[-1]}` rather than those in "
-            f"{format_names(path.rivals)}. Pass --path-column to choose another column."
-        )
+        hint = f"; --path-column selects {format_names(path.rivals)} instead" if path.rivals else ""
+        method += f" (paths in `{'/'.join(path.names)}`, {reader.describe()}{hint})"
     matched = _resolve_pair_paths(
         table, reader.read(sample[row] for row in path.match.files), path, finder
     )

@@ -10,7 +10,7 @@ from itertools import pairwise
 from typing import Final
 
 from demo_t2v.core.errors import UserError
-from demo_t2v.core.messages import get_rank_zero_logger, quote_value
+from demo_t2v.core.messages import get_rank_zero_logger, inform, quote_value
 from demo_t2v.data.tables.columns import Columns
 from demo_t2v.data.tables.delimited import DELIMITERS, split_record
 from demo_t2v.data.tables.records import MEDIA_FILE_NAME, NON_DATA
@@ -195,7 +195,7 @@ def _skip_title(rows: Sequence[Line], table: str) -> Line:
         if len(row.filled) <= len(first.filled):
             raise _make_ambiguity_error(first, table)
         if index:
-            _log.warning("%s: Skipped the lines above the header in line %d.", table, row.number)
+            inform(f"{table}: Skipped the lines above the header in line {row.number}.")
         return row
     if len(first.filled) == 1:
         _check_single_column(first, below, table)

@@ -8,7 +8,7 @@ from itertools import pairwise
 from typing import Final
 
 from demo_t2v.data.tables.columns import Columns
-from demo_t2v.data.tables.records import NON_DATA, CheckCount, Record, warn_about_comments
+from demo_t2v.data.tables.records import NON_DATA, CheckCount, Record, report_comments
 
 _BULLETS: Final = (
     r"[-*+>\xb7\u2013\u2014\u2022\u2023\u25a0-\u25ff\u2610-\u2612\u2713\u2714\uf0b7]|o(?=\t)"
@@ -67,4 +67,4 @@ def parse_list(
         if inner := _IN_QUOTES.fullmatch(text):
             text = "".join(filter(None, inner.groups())).replace('""', '"')
         yield Record(f"{name}, line {filled[index]}", [text], index + 1, (), indices)
-    warn_about_comments(name, [filled[index] for index in sorted(comments)])
+    report_comments(name, [filled[index] for index in sorted(comments)])

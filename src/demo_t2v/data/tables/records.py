@@ -6,7 +6,7 @@ import re
 from collections.abc import Callable, Sequence
 from typing import Any, Final, NamedTuple
 
-from demo_t2v.core.messages import get_rank_zero_logger
+from demo_t2v.core.messages import get_rank_zero_logger, inform
 
 NON_DATA: Final = re.compile(r"\s*+(#(?=[\s#]|$)|//(?!\S*/)|```|~~~|[|+:=*_\s-]{3,}$)")
 """Matches a comment, heading, code fence or horizontal rule."""
@@ -55,8 +55,8 @@ def warn_about_spreadsheet_error(where: str, error: str) -> None:
     _log.warning("%s: Skipping this row because a cell contains the error %s.", where, error)
 
 
-def warn_about_comments(table: str, lines: Sequence[int]) -> None:
-    """Warn about the comment lines that were skipped."""
+def report_comments(table: str, lines: Sequence[int]) -> None:
+    """Report the comment lines that were skipped."""
     if lines:
         count = f"{len(lines)} line{'s' * (len(lines) > 1)} (comments, headings or code fences)"
-        _log.warning("%s: Skipped %s, starting at line %d.", table, count, lines[0])
+        inform(f"{table}: Skipped {count}, starting at line {lines[0]}.")

@@ -9,7 +9,7 @@ from itertools import chain, islice
 from typing import Any, BinaryIO, Final, TextIO
 
 from demo_t2v.core.errors import UserError
-from demo_t2v.core.messages import get_rank_zero_logger, quote_value
+from demo_t2v.core.messages import get_rank_zero_logger, inform, quote_value
 from demo_t2v.core.text_files import open_text, strip_code_fence
 from demo_t2v.data.tables import documents
 from demo_t2v.data.tables.columns import Columns, normalize_column_name
@@ -25,7 +25,7 @@ from demo_t2v.data.tables.records import (
     NON_DATA,
     CheckCount,
     Record,
-    warn_about_comments,
+    report_comments,
     warn_about_spreadsheet_error,
 )
 from demo_t2v.data.tables.workbooks import Worksheet, convert_to_csv_value, read_worksheet
@@ -86,7 +86,7 @@ def _read_text(
         columns.check_header((), name)
     if (header := find_header(rows, name, is_text_file)) is None:
         if not is_text_file:
-            _warn_about_missing_header(name, columns)
+            _report_missing_header(name, columns)
         return parse_list(chain(head, text), name, columns, check_count)
     lines = chain(head[header.number :], text)
     return _read_body(read_csv_records(lines, header.delimiter, name, header.number), name, header)
@@ -109,7 +109,7 @@ def _read_sheet(
     if header is None:
         if not rows or not sheet.is_only_sheet:  # the first sheet may hold notes rather than a list
             columns.check_header(rows[0].cells if rows else (), name)
-        _warn_about_missing_header(name, columns)
+        _report_missing_header(name, columns)
         return parse_list(lines, name, columns, check_count)
     values = sheet.fill_merged_cells(header.number)
 
@@ -123,9 +123,9 @@ def _read_sheet(
     return _read_body(iter_rows(), name, header)
 
 
-def _warn_about_missing_header(name: str, columns: Columns) -> None:
+def _report_missing_header(name: str, columns: Columns) -> None:
     if columns.are_prompts:
-        _log.warning("%s has no header, so each line is read as one entry.", name)
+        inform(f"{name} has no header, so each line is read as one entry.")
 
 
 def _read_body(
@@ -156,7 +156,7 @@ def _read_body(
         else:
             values = _fit_cells(cells, text, header, where) if header.delimiter else cells
             yield Record(where, values, number, written, found)
-    warn_about_comments(name, comments)
+    report_comments(name, comments)
 
 
 def _fit_cells(cells: list[str], text: list[str], header: Line, where: str) -> list[str]:

@@ -16,7 +16,7 @@ from zipfile import ZipFile
 
 from demo_t2v.core.errors import UserError, summarize_error
 from demo_t2v.core.extras import get_install_command
-from demo_t2v.core.messages import get_rank_zero_logger, quote_value
+from demo_t2v.core.messages import get_rank_zero_logger, inform, quote_value
 
 _ENCRYPTED: Final = "EncryptedPackage".encode("utf-16-le")
 """Name of the internal stream whose presence indicates that a workbook is password-protected."""
@@ -98,7 +98,7 @@ def read_worksheet(stream: BinaryIO, name: str) -> Worksheet:
             raise UserError(f"{name} is password-protected. Save it without a password.") from None
         raise UserError(f"Cannot read {name} as a workbook ({error}). Save it as CSV.") from None
     if len(titles) > 1:
-        _log.warning("%s has several sheets. Only %s is read.", name, quote_value(title))
+        inform(f"{name} has several sheets. Only {quote_value(title)} is read.")
     errors = _find_error_cells(stream, name, title)
     lines = {cell.row for cell in errors if not "".join(map(str, sheet.rows[cell.row - 1])).strip()}
     for cell in errors:

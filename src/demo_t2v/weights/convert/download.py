@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import logging
 from collections.abc import Iterator, Mapping
 from contextlib import suppress
 from pathlib import Path
@@ -19,6 +18,7 @@ from huggingface_hub import (
 from demo_t2v.core import hub
 from demo_t2v.core.atomic_io import check_free_space
 from demo_t2v.core.errors import ModelError, UserError, summarize_error
+from demo_t2v.core.messages import inform
 from demo_t2v.weights.convert.files import (
     AUTOENCODER,
     BASE,
@@ -31,7 +31,6 @@ from demo_t2v.weights.convert.files import (
     OfficialFiles,
 )
 
-_log = logging.getLogger(__name__)
 HubFiles = Mapping[str, tuple[str, ...]]
 """Maps each Hub repository to a list of file names."""
 HUB_FILES: Final[Mapping[Literal["base", "demo"], HubFiles]] = {
@@ -118,7 +117,7 @@ def check_disk_space(folder: Path, missing: int, remedy: str) -> None:
     """Log the download size, or raise UserError if fewer than `missing` bytes are free on disk."""
     folder = check_free_space(folder, missing, remedy)
     if missing:
-        _log.warning("Downloading %.1f GB to %s.", missing / 1e9, folder)
+        inform(f"Downloading {missing / 1e9:.1f} GB to {folder}.")
 
 
 def _count_missing_bytes(files: HubFiles) -> int:

@@ -72,8 +72,8 @@ def export(source: Path, out: Path, clip: Path | None = None, base: Path | None 
     """Export a model to a new folder as `.pth` files for the official code.
 
     A DEMO model is written as `demo.pth` and `motion_encoder.pth`. For a base model, only the UNet
-    checkpoint is written. The content encoder and the VAE are not exported, so a warning is logged
-    if they differ from the official ones.
+    checkpoint is written. The content encoder and the VAE are not exported, so they must equal
+    the official ones.
 
     Args:
         source: A model folder, a training run's `log_dir`, or a checkpoint such as

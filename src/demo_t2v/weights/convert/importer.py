@@ -22,7 +22,7 @@ from transformers.utils.constants import OPENAI_CLIP_MEAN, OPENAI_CLIP_STD
 from demo_t2v.config import read_json
 from demo_t2v.core.atomic_io import atomic_write
 from demo_t2v.core.errors import ModelError, summarize_error
-from demo_t2v.core.messages import format_examples
+from demo_t2v.core.messages import format_examples, inform
 from demo_t2v.core.progress import report_long_phase
 from demo_t2v.core.run_folder import (
     MODEL_INDEX,
@@ -110,8 +110,7 @@ def convert(
     """Convert official checkpoints to a DemoPipeline folder.
 
     DEMO is saved with its official negative prompt. The base model is saved with an empty negative
-    prompt, as in its original pipeline. Extra tensors in DEMO's UNet file are ignored with a
-    warning.
+    prompt, as in its original pipeline. Extra tensors in DEMO's UNet file are ignored.
 
     Args:
         source: The official checkpoint files, the folder that contains them, their repository ID
@@ -195,11 +194,12 @@ def _open_official_checkpoint(files: OfficialFiles) -> SourceComponents:
             convert_text_from_openclip,
         )
     if ignored := list_ignored_keys(read_torch_file(denoiser), sources["unet"].network):
-        CONVERSION_LOG.warning(
-            "%s has %d extra %s that the UNet does not use (%s). Extra tensors are ignored, as in "
-            "the official code.",
-            *(denoiser, len(ignored), "tensor" if len(ignored) == 1 else "tensors"),
-            format_examples(ignored),
+        inform(
+            f"{denoiser} has {len(ignored)} extra tensor{'s' * (len(ignored) > 1)} that the UNet "
+            f"does not use ({format_examples(ignored)}). Extra tensors are ignored, as in the "
+            "official code.",
+            CONVERSION_LOG,
+            any_rank=True,
         )
     return sources
 
