@@ -188,6 +188,11 @@ LAYOUTS = {
         {"a.csv": csv(",caption", "0,@", "1,@")},
     ),
     "IDs from 1": ("1.mp4 2.mp4", {"a.csv": csv("id,caption", "1,@", "2,@")}),
+    "IDs in names": ("video_1.mp4 video_2.mp4", {"a.csv": csv("id,caption", "1,@", "2,@")}),
+    "IDs in padded names, in another order": (
+        "x/take-007.webm x/take-003.mp4",
+        {"a.csv": csv("video_id,caption", "7.0,@", "3.0,@")},
+    ),
     "JSON per clip and of a failed download": (
         "1.mp4 8.mp4",
         {
@@ -238,6 +243,24 @@ def test_valid_paths_need_no_folder_listing(
     assert [pair.key for pair in pairs] == ["001_050/11", "051_100/12"]
 
 
+@pytest.mark.parametrize(
+    ("videos", "options", "keys"),
+    [
+        ("v1.mp4 v2.mp4 v9.mp4", {}, ["v1.mp4", "v1.mp4", "v2.mp4"]),
+        ("v2.mp4", {}, ["1", "1", "v2.mp4"]),
+        ("v0.mp4 v1.mp4", {"path_column": "id"}, ["v1.mp4", "v1.mp4", "2"]),
+        ("v7.mp4 v8.mp4", {}, ["1", "1", "2"]),
+        ("x/v1.mp4 y/v1.mp4 y/v2.mp4", {}, ["1", "1", "2"]),
+        ("v1_2.mp4 v2_1.mp4", {}, ["1", "1", "2"]),
+    ],
+)
+def test_ids_find_the_number_in_a_name_and_keep_their_times(tmp_path, videos, options, keys):
+    build(tmp_path, videos, {"a.csv": "id,text,start,end\n1,a dog,0,1\n1,a cat,1,2\n2,a car,2,3"})
+    pairs = pair_videos(tmp_path, options=PairingOptions(**options)).pairs
+    found = [(pair.key, *pair.captions, pair.time_range.start) for pair in pairs]
+    assert found == [*zip(keys, ("a dog", "a cat", "a car"), range(3), strict=True)]
+
+
 def test_partial_download_may_start_late_in_the_table(tmp_path: Path) -> None:
     rows = "".join(f"{n},v{n}.mp4,a dog\n" for n in range(1200))
     build(tmp_path, "part9/v1100.mp4", {"a.csv": f"video_id,clip,caption\n{rows}"})
@@ -263,6 +286,12 @@ def test_partial_download_may_start_late_in_the_table(tmp_path: Path) -> None:
             "0.mp4 1.mp4 2.mp4",
             {"a.csv": "id,text\n1,a dog\n2,a cat\n3,a car"},
             "--path-column",
+            {"path_column": "id"},
+        ),
+        (
+            "video_0.mp4 video_1.mp4",
+            {"a.csv": "id,text\n1,a dog\n2,a cat"},
+            r"video_0\.mp4.*--path-column",
             {"path_column": "id"},
         ),
         (

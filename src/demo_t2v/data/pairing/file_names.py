@@ -85,6 +85,38 @@ def pair_by_file_name(
     return replace(pairing, is_by_number=rows is not named)
 
 
+def match_ids_to_numbers(
+    name: str, pairing: PairingResult, finder: VideoFinder, is_certain: bool
+) -> PairingResult:
+    """Resolve IDs that name no file, such as `1`, to videos such as `video_1.mp4`.
+
+    Raises AmbiguityError if both IDs and numbers are left over, because the numbers may then be row
+    positions, unless `is_certain` is set.
+    """
+    clips = [clip for clip in finder.clips if not is_image(clip)] or [*finder.frame_folders]
+    stems = {c: strip_media_extension(posixpath.basename(c)) for c in clips or finder.clips}
+    fields = [] if any(map(str.isdecimal, stems.values())) else _find_number_fields(stems)
+    if len(fields) != 1:
+        return pairing
+    videos = {number: clip for clip, number in fields[0].items()}
+    pairs = [*pairing.pairs]
+    ids = {p.key: int(text) for p in pairs if (text := p.key.removesuffix(".0")).isdecimal()}
+    files = {key: videos[number] for key, number in ids.items() if number in videos}
+    if len(videos) < len(stems) or not files:
+        return replace(pairing, pairs=pairs)
+
+    if len(files) < len(ids) and (others := videos.keys() - {*ids.values()}) and not is_certain:
+        raise AmbiguityError(
+            f"{name}: The numbers in the file names may be row positions instead of IDs, because "
+            f"ID {min(ids.keys() - files.keys())} has no video and {videos[min(others)]} no row.",
+            remedy="To match by ID, pass --path-column, or set `path_column` in a config. "
+            "Otherwise, list the videos in a `file_name` column.",
+        )
+    example = next(p._replace(key=files[p.key]) for p in pairs if p.key in files)
+    pairs = [pair._replace(key=files.get(pair.key, pair.key)) for pair in pairs]
+    return PairingResult(f"{pairing.method} by the number in each file name", pairs, example)
+
+
 def _read_ids(records: Sequence[Record]) -> dict[str, dict[int, int]]:
     """Map the name of each column of distinct integer IDs to the row index of each ID."""
     found = {}

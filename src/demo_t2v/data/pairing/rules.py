@@ -21,7 +21,11 @@ from pathlib import Path
 from demo_t2v.core.errors import ClipError
 from demo_t2v.data.file_types import strip_media_extension
 from demo_t2v.data.pairing.columns import format_path
-from demo_t2v.data.pairing.file_names import check_prompt_folders, pair_by_file_name
+from demo_t2v.data.pairing.file_names import (
+    check_prompt_folders,
+    match_ids_to_numbers,
+    pair_by_file_name,
+)
 from demo_t2v.data.pairing.finder import VideoFinder
 from demo_t2v.data.pairing.lists import pair_with_path_list, split_names_and_captions
 from demo_t2v.data.pairing.pairs import (
@@ -61,18 +65,27 @@ def pair_with_file(
     if finder and finder.is_restricted:
         return _pair_by_path_or_name(file, [*sample, *rows], finder, options)
     if pairing := pair_with_table(str(file), chain(sample, rows), finder, options, probe):
+        if finder and pairing.example is None:
+            return match_ids_to_numbers(
+                str(file), pairing, finder, _has_chosen_ids(sample, options)
+            )
         if finder and _may_count_rows(sample, pairing, options):
             _check_ids_against_positions(file, finder, options)
         return pairing
     return _pair_by_name(file, [*read_records(file, options)], finder, options)
 
 
+def _has_chosen_ids(sample: Sequence[Record], options: PairingOptions) -> bool:
+    """Return True if the user or a `webvid` dataset has named the table's path column."""
+    names = {*map(normalize_column_name, sample[0].header)}
+    return options.path_column not in {None, WEBVID_PATH} - names
+
+
 def _may_count_rows(
     sample: Sequence[Record], pairing: PairingResult, options: PairingOptions
 ) -> bool:
     """Return True if a table starts with video 1, by a bare ID in a column that was detected."""
-    names = {*map(normalize_column_name, sample[0].header)}
-    if not names or options.path_column not in {None, WEBVID_PATH} - names:
+    if not sample[0].header or _has_chosen_ids(sample, options):
         return False
     name = strip_media_extension(Path(pairing.example.key).name) if pairing.example else ""
     cells = [*map(format_path, sample[0].values)]
