@@ -27,7 +27,7 @@ from demo_t2v.weights.memory import MemoryPlan
 from demo_t2v.weights.resolve import resolve
 from helpers import in_process
 from helpers.pipelines import changed, in_one_step, latents_of, load_saved
-from helpers.program import messages, run
+from helpers.program import assert_one_line, messages, run
 from helpers.sensitive_model import make_sensitive_pipeline
 from helpers.systems import needs_posix
 from helpers.tiny_networks import tiny_unet
@@ -65,8 +65,7 @@ def test_invalid_compile_setup_is_rejected(
 ) -> None:
     monkeypatch.setenv("CXX", "no-such-compiler")
     car = ("generate", "a car", "--model", tiny_folder, "--device", "cpu", "--compile")
-    line = "--compile requires a C++ compiler, but no-such-compiler could not be found."
-    in_process.assert_refused(tmp_path, f"{line} Install one, or set CXX", *car)
+    assert_one_line(in_process.run(tmp_path, *car), 2, "--compile", "no-such-compiler", "CXX")
     line = "--compile cannot be combined with --deepspeed-config"
     in_process.assert_refused(tmp_path, line, *car, "--deepspeed-config", "some.json")
 

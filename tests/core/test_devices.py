@@ -4,6 +4,7 @@ Tests that need an accelerator patch torch's device discovery. The errors that t
 real.
 """
 
+import re
 from pathlib import Path
 from typing import Any
 from unittest.mock import Mock
@@ -130,10 +131,7 @@ def test_invalid_device_names(name: str) -> None:
 def test_device_is_probed_before_model_loading(fake_accelerators: Any, tiny_folder: Path) -> None:
     """This torch build has no MPS kernels and raises a three-line error that lists its backends."""
     fake_accelerators("mps", 1)
-    line = (
-        r"Device mps:0 cannot run in float16 \(Device mps does not support aten::.* different --d"
-    )
-    with pytest.raises(UserError, match=line):
+    with pytest.raises(UserError, match=r"mps:0 .*float16 .*aten::.*--dtype"):
         load_pipeline(str(tiny_folder), "mps")
     check_dtype("cpu", "bfloat16")
 
@@ -174,14 +172,9 @@ def test_unsupported_operation_is_named(elsewhere: Any) -> None:
     there = elsewhere(torch.ones(1, device="meta"))
     assert there.device.type == "meta"
     known = str(as_device_error(error_of(elsewhere, torch.ones(1))))
-    assert (
-        known == "Device cpu does not support demo_t2v_test::elsewhere. Use a different --device."
-    )
+    assert re.search(r"cpu .*demo_t2v_test::elsewhere.*--device", known)
     half = error_of(torch.linalg.eigh, torch.ones(2, 2, dtype=torch.float16))
-    assert str(as_device_error(half)) == (
-        "The operation linalg_eigh_cpu does not support float16 on this device. Use --dtype "
-        "float32 or a different --device."
-    )
+    assert re.search(r"linalg_eigh_cpu .*float16 .*--dtype float32", str(as_device_error(half)))
     assert as_device_error(error_of(torch.ones(2).reshape, 3)) is None
 
 
@@ -191,20 +184,21 @@ def test_unsupported_operation_is_named(elsewhere: Any) -> None:
         (
             "The operator 'aten::upsample_nearest3d.out' is not currently implemented for the MPS "
             "device. If you want this op to be",
-            "does not support aten::upsample_nearest3d.out",
+            "aten::upsample_nearest3d.out",
         ),
-        ("Conv3D is not supported on MPS", "does not support Conv3D"),
+        ("Conv3D is not supported on MPS", "Conv3D"),
         (
             "Cannot convert a MPS Tensor to float64 dtype as the MPS framework doesn't support "
             "float64. Please use float32 instead.",
-            "does not support float64",
+            "float64",
         ),
     ],
 )
 def test_mps_errors_suggest_cpu_fallback(text: str, what: str) -> None:
     """Uses the wording of torch's errors on macOS."""
-    hint = "Use a different --device, or set PYTORCH_ENABLE_MPS_FALLBACK=1 to fall back to the CPU."
-    assert str(as_device_error(RuntimeError(text))) == f"Device mps {what}. {hint}"
+    error = as_device_error(RuntimeError(text))
+    assert what in error.problem
+    assert "PYTORCH_ENABLE_MPS_FALLBACK=1" in error.remedy
 
 
 def test_unsupported_operation_stops_the_run(

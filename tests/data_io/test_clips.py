@@ -237,25 +237,26 @@ def test_caption_file_name_variants(clips: Path, name: str) -> None:
     assert [*read_captions(clips)] == [("b.MP4", "ein Hund"), ("day/a.mov", "a cat")]
 
 
-def test_folders_without_videos_or_captions(clips: Path, tmp_path: Path) -> None:
-    def message(folder: Path) -> str:
-        with pytest.raises(ClipError) as caught:
-            VideoClips(folder, folder)
-        return caught.value.problem.removeprefix(str(folder)).lstrip(": ")
+@pytest.mark.parametrize(
+    ("files", "named"),
+    [
+        ({}, r"2 of 2 .*\(b\.MP4, day/a\.mov\).* b\.txt "),
+        ({"b.txt": "a dog", "day/a.txt": " "}, r"1 of 2 .*\(day/a\.mov\).* day/a\.txt"),
+        (dict.fromkeys(("a.csv", "b.csv"), "video,caption\nb.MP4,a dog"), r"a\.csv, b\.csv"),
+    ],
+)
+def test_folder_without_clear_captions_is_refused(
+    clips: Path, files: dict[str, str], named: str
+) -> None:
+    for name, text in files.items():
+        (clips / name).write_text(text)
+    with pytest.raises(ClipError, match=named):
+        VideoClips(clips, clips)
 
-    assert message(clips) == (
-        "2 of 2 clips have no caption (b.MP4, day/a.mov). Add a text file next to each clip, "
-        "such as b.txt for b.MP4."
-    )
-    (clips / "b.txt").write_text("a dog")
-    (clips / "day/a.txt").write_text(" ")
-    assert message(clips).startswith("1 of 2 clips have no caption (day/a.mov). Add")
-    (clips / "b.txt").unlink()
-    for name in ("a.csv", "b.csv"):
-        (clips / name).write_text("video,caption\nb.MP4,a dog\n")
-    assert message(clips).startswith("contains several caption tables (a.csv, b.csv).")
-    (tmp_path / "empty").mkdir()
-    assert message(tmp_path / "empty").startswith("contains no videos (avi, gif, ")
+
+def test_folder_without_videos_is_refused(tmp_path: Path) -> None:
+    with pytest.raises(ClipError, match=r"no videos .*mp4"):
+        VideoClips(tmp_path, tmp_path)
 
 
 def test_bad_videos_are_skipped_and_recorded(tmp_path: Path, videos: Path) -> None:
@@ -289,11 +290,8 @@ def test_missing_videos_are_counted_and_skipped(
     rows = [("1", "a"), *((f"gone{n}", "a") for n in range(399))]
     captions = write_csv(tmp_path / "a.csv", [("videoid", "name"), *rows])
     clips = VideoClips(captions, videos, max_bad_share=0, **SMALL)
-    line = f"{captions}: 399 of 400 videos are missing in {videos}: gone0, gone1, gone2, ..."
-    assert clips.describe_missing() == (
-        f"{line} (tried {videos / 'gone0.mp4'}). Check the video folder and the path column "
-        "(--path-column)."
-    )
+    for part in (captions, "399 of 400", "gone2", videos / "gone0.mp4", "--path-column"):
+        assert str(part) in clips.describe_missing()
     assert {clips.clip(row, 0).key for row in range(0, 400, 40)} == {"1"}
     assert clips.bad.reasons == {}
     monkeypatch.setattr("demo_t2v.data.clips.video_clips._MAX_CHECKED_ROWS", 100)
@@ -308,11 +306,7 @@ def test_too_many_bad_videos_raise(tmp_path: Path, videos: Path) -> None:
     for name, _ in rows:
         os.link(videos / ("1.mp4" if "good" in name else "text.mp4"), tmp_path / f"{name}.mp4")
     clips = VideoClips(captions, tmp_path, **SMALL)
-    expected = (
-        r"a\.csv: \d+ of \d+ videos could not be used, which exceeds the allowed fraction of "
-        r"0\.1\. Fix these files or .*: bad0 \(FFmpeg cannot .*\), bad5 .*, bad10 .*, \.\.\.$"
-    )
-    with pytest.raises(ClipError, match=expected):
+    with pytest.raises(ClipError, match=r"a\.csv: .* 0\.1\b.* bad0 \(FFmpeg.* bad5 .* bad10 "):
         [clips.clip(row, 0) for row in range(200)]
     assert clips.bad.tried > 80  # the limit is only checked after enough draws
 

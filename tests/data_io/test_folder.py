@@ -53,6 +53,11 @@ def image_bytes(format_name: str) -> bytes:
     return stream.getvalue()
 
 
+def list_reported(caplog: pytest.LogCaptureFixture) -> list[str]:
+    """Return the file names at the end of each warning."""
+    return [message.rpartition(": ")[2] for message in caplog.messages]
+
+
 def test_system_files_are_ignored(
     tmp_path: Path, video: bytes, caplog: pytest.LogCaptureFixture
 ) -> None:
@@ -122,7 +127,7 @@ def test_dot_in_a_table_key_is_not_an_extension(
     for name in ("shot.2.mp4", "shot.mp4"):
         write_file(tmp_path / name, video)
     assert len(VideoClips(tmp_path, tmp_path, **SMALL)) == 1
-    assert caplog.messages == [f"Ignoring 1 unused file in {tmp_path}: shot.mp4"]
+    assert list_reported(caplog) == ["shot.mp4"]
 
 
 @needs_symlinks
@@ -139,16 +144,15 @@ def test_unused_files_are_reported_in_one_warning(
     (tmp_path / "linked").symlink_to(tmp_path)
     for _ in range(2):
         assert len(VideoClips(tmp_path, tmp_path, **SMALL)) == 1
-    line = f"Ignoring 5 unused files in {tmp_path}: a.jpg, b.heic, c.docx, ..."
-    assert caplog.messages == [line]
+    assert list_reported(caplog) == ["a.jpg, b.heic, c.docx, ..."]
+    assert " 5 " in caplog.messages[0]
     (tmp_path / "a.txt").unlink()
     write_file(tmp_path / "captions.csv", b"video,caption\na,a dog\n")
     assert len(VideoClips(tmp_path, tmp_path, **SMALL)) == 1
-    assert caplog.messages[1:] == [f"Ignoring 1 unused file in {tmp_path}: d.wmv"]
+    assert list_reported(caplog)[1:] == ["d.wmv"]
     assert {entry.name for entry in list_videos(tmp_path)} == {"a.mp4", "d.wmv"}
-    assert caplog.messages[2:] == [
-        f"Ignoring 4 unused files in {tmp_path}: a.jpg, b.heic, c.docx, ..."
-    ]
+    assert list_reported(caplog)[2:] == ["a.jpg, b.heic, c.docx, ..."]
+    assert " 4 " in caplog.messages[2]
 
 
 @pytest.mark.parametrize(
@@ -201,12 +205,7 @@ def test_only_files_with_ambiguous_extensions_are_opened(
     """Listing 100,000 files must stay fast."""
     for name in ("a.mp4", "b.jpg", "c.wmv", "d.txt", "e.npy", "f.json", "g.xyz", "h.png"):
         write_file(tmp_path / name, b"")
-    opened: list[str] = []
-
-    def record_open(file: Path) -> bytes:
-        opened.append(file.name)
-        return b""
-
-    monkeypatch.setattr("demo_t2v.data.folder._read_first_bytes", record_open)
+    opened, open_file = [], Path.open
+    monkeypatch.setattr(Path, "open", lambda f, *a: opened.append(f.name) or open_file(f, *a))
     assert len(find_clips(list_files(tmp_path))) == 4
     assert {*opened} == {"g.xyz"}

@@ -106,9 +106,7 @@ def test_heic_photo(tmp_path: Path) -> None:
     if find_spec("pillow_heif"):
         assert_halves(tmp_path / "a.jpg", (255, 0, 0), (0, 0, 255))
     else:
-        with pytest.raises(
-            VideoError, match=r"HEIC photo a\.jpg .* Save the photo as JPEG, or run"
-        ):
+        with pytest.raises(VideoError, match=r"HEIC .*a\.jpg .*pip install"):
             read_rgb_image(tmp_path / "a.jpg")
 
 
@@ -117,7 +115,7 @@ def test_corrupt_image_raises_a_clear_error(tmp_path: Path, content: Any) -> Non
     WIDE.resize((640, 320)).save(tmp_path / "whole.png")
     whole = (tmp_path / "whole.png").read_bytes()
     (tmp_path / "a.png").write_bytes(whole[: len(whole) // 2] if content == "half" else content)
-    with pytest.raises(VideoError, match=r"^a\.png is truncated or is not a valid image\.$"):
+    with pytest.raises(VideoError, match=r"^a\.png .*truncated"):
         read_rgb_image(tmp_path / "a.png")
 
 

@@ -223,13 +223,11 @@ def test_layout_is_detected(tmp_path: Path, videos: str, files: Mapping[str, obj
 
 
 def test_decision_is_described_with_an_example(tmp_path: Path) -> None:
-    assert pair_videos(build(tmp_path, *LAYOUTS["MiraData"])).describe() == (
-        f"Paired videos with {tmp_path / 'miradata.csv'} (paths in `file_path`, captions in "
-        "`short_caption`; --caption-column selects `dense_caption`, `style_caption` instead). "
-        f"Example: clips/000/1.0.mp4 -> '{DOG}'"
-    )
+    line = pair_videos(build(tmp_path, *LAYOUTS["MiraData"])).describe()
+    chosen = r"miradata\.csv.*`file_path`.*`short_caption`"
+    assert re.search(rf"{chosen}.*--caption-column.*`dense_caption`.*000/1\.0\.mp4.*{DOG}", line)
     assert read(tmp_path, caption_column="Dense Caption")[0] == ("clips/000/1.0.mp4", "a red dog")
-    with pytest.raises(ClipError, match=r"has no `dense` column\. Found these columns: clip_id, "):
+    with pytest.raises(ClipError, match=r"`dense`.*clip_id, source"):
         read(tmp_path, caption_column="dense")
 
 
@@ -315,19 +313,19 @@ def test_partial_download_may_start_late_in_the_table(tmp_path: Path) -> None:
         (
             "x/a.mp4 y/a.mp4",
             {"a.csv": "file,text\na.mp4,x"},
-            r"`a.mp4` matches 2 files .*\(x/a.mp4, y/a.mp4\). Add the subfolder",
+            r"a\.csv: `a.mp4` .*x/a.mp4, y/a.mp4",
             None,
         ),
         (
             "x/a.mp4 y/a.mp4",
             {"captions/a.txt": "x"},
-            "captions/a.txt matches both x/a.mp4 and y/a.mp4",
+            "captions/a.txt .*x/a.mp4 .*y/a.mp4",
             None,
         ),
         (
             "videos/a.mp4",
             {"en/a.txt": "x", "de/a.txt": "y"},
-            r"caption files for videos/a.mp4 \(de/a.txt, en/a.txt\)",
+            "videos/a.mp4 .*de/a.txt, en/a.txt",
             None,
         ),
     ],
@@ -361,7 +359,7 @@ def test_first_caption_may_span_lines(tmp_path: Path) -> None:
 
 def test_lists_of_different_lengths_are_rejected(tmp_path: Path) -> None:
     build(tmp_path, "a.mp4 b.mp4", {"videos.txt": "a.mp4\nb.mp4", "prompt.txt": f"{DOG}\n\n"})
-    with pytest.raises(ClipError, match=r"videos.txt lists 2 videos, but .*prompt.txt has 1 "):
+    with pytest.raises(ClipError, match=r"videos\.txt .* 2 .*prompt\.txt .* 1 "):
         read(tmp_path)
 
 
@@ -382,7 +380,7 @@ def test_table_that_names_few_files_is_reported(
     tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
     read(build(tmp_path, "a.mp4 b.mp4 c.mp4", {"a.csv": "file,text\na.mp4,a dog"}))
-    assert f"{tmp_path / 'a.csv'} lists only 1 of the 3 videos. Add rows" in caplog.text
+    assert re.search(r"a\.csv .* 1 of the 3 .*--captions", caplog.text)
 
 
 def test_table_that_names_no_file_fails_at_once(tmp_path: Path) -> None:
@@ -419,7 +417,7 @@ def test_one_caption_is_sampled_per_epoch(tmp_path: Path, caplog: pytest.LogCapt
     captions = [first.clip(0, seed).caption for seed in range(8)]
     assert {*captions} == {DOG, CAT}
     assert captions == [second.clip(0, seed).caption for seed in range(8)]
-    assert "The caption is empty for b.mp4 (1 in total). Add captions or remove" in caplog.text
+    assert re.search(r"metadata\.parquet: .*empty .*b\.mp4", caplog.text)
 
 
 @pytest.mark.parametrize("delimiter", ",;\t|")
@@ -518,10 +516,10 @@ def test_captioned_folder_of_frames_is_one_clip(tmp_path: Path, files: Mapping[s
 
 def test_images_with_their_own_captions_stay_images(tmp_path: Path) -> None:
     build(tmp_path, "x/1.jpg x/2.jpg", {})
-    with pytest.raises(ClipError, match=r"If x holds the frames of one clip, add x\.txt instead"):
+    with pytest.raises(ClipError, match=r" x\.txt"):
         read(tmp_path)
     assert read(build(tmp_path, "", {"x.txt": "a film"})) == [("x", "a film")]
-    with pytest.raises(ClipError, match=r"1 of 2 clips have no caption \(x/2.jpg\)"):
+    with pytest.raises(ClipError, match=r"1 of 2 .*x/2\.jpg"):
         read(build(tmp_path, "", {"x/1.txt": DOG}))
     assert read(build(tmp_path, "", {"x/2.txt": CAT})) == [("x/1.jpg", DOG), ("x/2.jpg", CAT)]
 

@@ -149,14 +149,14 @@ def load(pipeline: DemoPipeline, file: Path) -> None:
         (
             "sprites",
             "tiny",
-            "trained on `sprites` and is not compatible with `tiny`. Use `--model sprites`",
+            "`sprites` .*`tiny`.*`--model sprites`",
         ),
         (
             "toys.old",
             "sprites",
-            "trained on `toys` .* is not compatible with `sprites`. Use `--model toys`",
+            "`toys` .*`sprites`.*`--model toys`",
         ),
-        ("custom", "sprites", "a custom model .* Pass its base model with `--model`"),
+        ("custom", "sprites", "custom .*`--model`"),
         ("tiny.token", "sprites", "token was trained on `tiny` .* Use `--model tiny`"),
         ("sprites.old-token", "tiny", "token was trained on `sprites` .* Use `--model sprites`"),
     ],

@@ -110,7 +110,9 @@ def test_lora_of_a_built_in_model_stands_for_the_merged_model(tmp_path, monkeypa
     ],
 )
 def test_mistyped_path_is_not_requested_from_the_hub(tmp_path, monkeypatch, find, name):
-    monkeypatch.setattr("demo_t2v.core.hub._list_repository", lambda *_: pytest.fail("requested"))
+    monkeypatch.setattr(
+        "huggingface_hub.HfApi.model_info", lambda *_, **__: pytest.fail("requested")
+    )
     monkeypatch.chdir(tmp_path)
     Path("clients").mkdir()
     with pytest.raises(ValueError, match="secret") as error:

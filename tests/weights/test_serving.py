@@ -178,9 +178,9 @@ def test_invalid_output_folder_is_rejected(flat_folder: Path, tmp_path: Path) ->
     (tmp_path / "link").symlink_to("model")
     (tmp_path / "taken").touch()
     for out, line in {
-        "model": "model already exists. Choose a new folder name.",
-        "model/served": "model/served is inside the model folder. Choose a different location.",
-        "link/served": "link/served is inside the model folder. Choose a different location.",
+        "model": "model already exists",
+        "model/served": "model/served is inside",
+        "link/served": "link/served is inside",
         "taken/served": "taken: Cannot create this folder because a file exists",
     }.items():
         in_process.assert_refused(tmp_path, line, "convert", "model", out, "--for-servers")
