@@ -22,6 +22,7 @@ _ENCRYPTED: Final = "EncryptedPackage".encode("utf-16-le")
 """Name of the internal stream whose presence indicates that a workbook is password-protected."""
 _ERROR_OR_FORMULA: Final = re.compile(rb"""t=["']e["']|[<:]f[\s/>]""")
 """Matches the XML of an error cell or a formula."""
+_NO_RESULT: Final = "#NO_RESULT!"
 _ROUNDED_FROM: Final = 1e16
 """Workbooks store numbers as doubles, so integers of this size have lost their last digits."""
 _log = get_rank_zero_logger(__name__)
@@ -100,22 +101,27 @@ def read_worksheet(stream: BinaryIO, name: str) -> Worksheet:
     if len(titles) > 1:
         inform(f"{name} has several sheets. Only {quote_value(title)} is read.")
     errors = _find_error_cells(stream, name, title)
-    lines = {cell.row for cell in errors if not "".join(map(str, sheet.rows[cell.row - 1])).strip()}
-    for cell in errors:
-        sheet.rows[cell.row - 1][cell.column - 1] = cell.value
-    return replace(sheet, error_lines=lines)
+    rows = sheet.rows
+    if errors:  # calamine omits the empty cells after the last value
+        width = max([*map(len, rows), *(column + 1 for _, column in errors)])
+        rows += [[]] * (max(row for row, _ in errors) + 1 - len(rows))
+        rows = [row + [""] * (width - len(row)) for row in rows]
+    lines = {row + 1 for row, _ in errors if not "".join(map(str, rows[row])).strip()}
+    for (row, column), error_value in errors.items():
+        rows[row][column] = error_value
+    return replace(sheet, rows=rows, error_lines=lines)
 
 
-def _find_error_cells(stream: BinaryIO, name: str, title: str) -> list[Any]:
-    """Return openpyxl's error cells of a sheet, and warn about formulas that have no result."""
-    errors = []
+def _find_error_cells(stream: BinaryIO, name: str, title: str) -> dict[Position, str]:
+    """Return the errors in a sheet's cells. A formula without a stored result counts as one."""
+    errors = {}
     blank = set()
     try:
         if not title or not _has_errors_or_formulas(stream):
-            return []
+            return {}
         for cell in _iter_cells(stream, title, data_only=True):
             if cell.data_type == "e" and cell.value:
-                errors.append(cell)
+                errors[cell.row - 1, cell.column - 1] = cell.value
             elif cell.data_type == "n" and cell.value is None:
                 blank.add(cell.coordinate)
         cells = _iter_cells(stream, title, data_only=False) if blank else ()
@@ -128,14 +134,14 @@ def _find_error_cells(stream: BinaryIO, name: str, title: str) -> list[Any]:
             f"{name}: Cells with errors such as #REF! are read as empty "
             f"({summarize_error(error)}). {advice} to have them reported."
         )
-        return []
+        return {}
     if formulas:
         _log.warning(
             f"{name}, row {formulas[0].row}: The formula in {formulas[0].coordinate} has no stored "
-            f"result and is read as empty ({len(formulas):,} in total). Open the workbook in Excel "
-            "or LibreOffice and save it."
+            f"result and is read as {_NO_RESULT} ({len(formulas):,} in total). Open the workbook "
+            "in Excel or LibreOffice and save it."
         )
-    return errors
+    return errors | {(cell.row - 1, cell.column - 1): _NO_RESULT for cell in formulas}
 
 
 def _has_errors_or_formulas(stream: BinaryIO) -> bool:
