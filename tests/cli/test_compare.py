@@ -108,6 +108,14 @@ def test_only_the_current_prompts_and_settings_are_scored(work):
     assert len(read_files(work / "out/guidance-1")) == 5
 
 
+def test_varied_paths_may_start_in_the_home_folder(work, monkeypatch):
+    for name in ("HOME", "USERPROFILE"):
+        monkeypatch.setenv(name, str(work))
+    link_or_copy(work / "other", work / "model")
+    run(work, "compare 'a car' --steps 1 --vary model=~/model,~/other --out out")
+    assert len(list_videos(work / "out")) == 2
+
+
 def test_random_seed_is_shared(work):
     run(work, "compare 'a car' --model model --vary steps=1,2 --seed -1 --out out")
     seeds = [

@@ -163,18 +163,25 @@ def test_videos_are_listed_even_if_the_sheet_fails(
     assert line == "demo-t2v: outputs/grid.mp4: No space left on device"
 
 
-def test_each_grid_in_a_folder_keeps_its_own_sheet(
-    workdir: Path, caplog: pytest.LogCaptureFixture
-) -> None:
-    words = (*WORDS, "--frames", "2", "--motion", "a car falls")
+@pytest.mark.parametrize(
+    ("override", "named"),
+    [("repeat=2", "repeat=1"), ("prompt=car", "--content"), ("prompts=a.csv", "--content")],
+)
+def test_options_that_a_grid_cannot_apply_are_refused(workdir: Path, override, named) -> None:
+    words = (*WORDS, "--content", "a car", "--motion", "falls", override)
+    in_process.assert_refused(workdir, named, *words)
+
+
+def test_each_grid_in_a_folder_keeps_its_own_sheet(workdir: Path) -> None:
+    (workdir / "shared.yaml").write_text("prompt: a hat")  # --content replaces it
+    words = (*WORDS, "--frames", "2", "--motion", "a car falls", "--config", "shared.yaml")
     sheets = {}
     for content in ("a car", "a frog", "a car", "a frog"):
-        done = in_process.run(workdir, *words, "--content", content, "fps=5", "repeat=2")
+        done = in_process.run(workdir, *words, "--content", content, "fps=5")
         assert done.returncode == 0, done.stderr
         file = workdir / done.stdout.splitlines()[-1]
         assert sheets.setdefault(content, file) == file
     assert "0 generated, 1 already existed" in done.stderr
-    assert "Ignoring repeat: a grid has one video" in caplog.text
     assert sheets["a car"] == workdir / "outputs/grid.mp4"
     assert {*(workdir / "outputs").glob("grid*")} == {*sheets.values()}
     assert sheets["a car"].read_bytes() != sheets["a frog"].read_bytes()

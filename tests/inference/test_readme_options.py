@@ -1,5 +1,6 @@
 """Every option that the README advertises works on its prompt with the default model."""
 
+import logging
 import re
 import shlex
 import shutil
@@ -154,17 +155,31 @@ def test_unsupported_speeds(tmp_path: Path, prompt: str, speed: str, error: str)
 
 @pytest.mark.slow
 @pytest.mark.parametrize(
-    ("options", "warning"),
+    ("options", "named"),
     [
-        ("--speed 3px", "Using 4px per frame for --speed 3px"),
-        ("--height 64 --width 64", "tiny was trained only at 128x128. At 64x64,"),
-        ("--frames 17", "tiny was trained on 16 frames. In longer videos"),
-        ("--frames 2", "tiny was trained on 16 frames. Shorter videos"),
+        ("--speed 3px", ["4px"]),
+        ("--height 64 --width 64", ["128x128"]),
+        ("--frames 17", ["timeline"]),
+        ("--frames 17 --motion-prompt 'it walks'", ["timeline"]),
+        ("--frames 17 --motion '0: it walks; 16: it sits'", []),
+        ("--frames 17 --window-frames 17", []),
+        ("--frames 2", ["16 frames"]),
     ],
 )
-def test_untrained_settings_warn(
-    tmp_path: Path, options: str, warning: str, caplog: pytest.LogCaptureFixture
-) -> None:
+def test_only_untrained_settings_warn(tmp_path: Path, options, named, caplog) -> None:
     generate(tmp_path, options)
-    (message,) = caplog.messages
-    assert message.startswith(warning)
+    assert len(caplog.messages) == len(named)
+    assert all(word in caplog.text for word in named)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("quiet", [False, True])
+def test_decisions_are_no_warnings_and_quiet_hides_them(tmp_path: Path, quiet, caplog, monkeypatch):
+    words = ("generate", "a frog bounces", "--steps", 1, "--overwrite", *["--quiet"] * quiet)
+    logger = logging.getLogger("demo_t2v")
+    in_process.run(tmp_path, *words)
+    assert [record.levelname for record in caplog.records] == ([] if quiet else ["INFO"])
+    monkeypatch.setattr(logger, "propagate", False)  # bypass pytest's handlers
+    done = in_process.run(tmp_path, *words)
+    assert done.returncode == 0, done.stderr
+    assert ["Using sprites" in done.stderr, ".changed" in done.stderr] == [not quiet] * 2

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import logging
 import os
 from pathlib import Path
 from typing import Annotated, Any, Final
@@ -31,6 +32,7 @@ from demo_t2v.weights.resolve import resolve
 
 _DEFAULT_OUT: Final = Path("explanation.png")
 _UNSUPPORTED: Final = {"format", "cache", *IMPLIED_SETTINGS}
+_log = logging.getLogger(__name__)
 
 
 @add_config_options(
@@ -86,7 +88,7 @@ def explain(
 
         check_png_path("--out", out or _DEFAULT_OUT)
         explanation.check_explainable(model, config, job, against, video is not None)
-        warn_about_size(model, config)
+        warn_about_size(model, config, jobs=[job])
         frames = None if video is None else explanation.read_clip(video, config)
         runner = Runner.plan_and_load(model, config)
     if frames is None:
@@ -118,7 +120,9 @@ def _choose_model_and_prompts(
     motions = [motion or prompt, *filter(None, [against])]
     model, first = route_prompt(prompt, motion, config, known, motions)
     _, second = route_prompt(first.prompt, against, config, model)
-    for line in filter(None, (model.reason, first.message, second.message)):
+    if model.reason:
+        _log.info("%s", model.reason)
+    for line in filter(None, (first.message, second.message)):
         warn_once(line)
     changes: dict[str, Any] = {"model": get_built_in_model_option(model.name)}
     if first.motion != motion:

@@ -64,7 +64,7 @@ def grid(
         InferenceConfig, config, overrides or [], collect_explicit_options(options)
     )
     videos = read_grid(content, motion)
-    check_grid(settings)
+    check_grid(settings, has_config_file=config is not None)
     jobs = videos.make_jobs(settings.seed, settings)
     with progress_bar("preparing", None, quiet):
         work = prepare_workload(settings, jobs, overwrite)

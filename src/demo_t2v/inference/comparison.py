@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import csv
+import logging
 import re
 from collections import defaultdict
 from collections.abc import Callable, Mapping, Sequence
@@ -19,7 +20,7 @@ from demo_t2v.config.schema import build_key_map, normalize_key
 from demo_t2v.core.errors import ConfigError, UserError
 from demo_t2v.core.file_names import compute_short_hash, get_public_name, slugify
 from demo_t2v.core.limits import MAX_COMPARED_VALUES
-from demo_t2v.core.messages import quote_value, warn_once
+from demo_t2v.core.messages import quote_value
 from demo_t2v.inference.jobs import Job
 from demo_t2v.inference.records import find_differences, get_effective_settings, make_record
 from demo_t2v.inference.routing import choose_model_for_requests, prepare_workloads
@@ -44,6 +45,7 @@ _DEPENDENT_OPTIONS: Final = {
 """Maps options to the option without which they have no effect."""
 _TRAINED_DEFAULTS: Final = ("num_frames", "height", "width", "fps", "negative_prompt")
 """The settings in which a trained model's defaults can differ from those of its base."""
+_log = logging.getLogger(__name__)
 
 
 @dataclass(frozen=True)
@@ -88,7 +90,7 @@ class Comparison:
         loaded: dict[str, Runner] = {}
         workloads = prepare_workloads(requests, overwrite, loaded, allow_variants=True)
         if not _have_same_seeds(workloads):
-            warn_once(
+            _log.info(
                 "Rows of the prompt file have moved. Generating their videos again, so that all "
                 "columns have the same seeds."
             )

@@ -23,7 +23,6 @@ from demo_t2v.core.atomic_io import (
 )
 from demo_t2v.core.errors import ConfigError, UserError
 from demo_t2v.core.file_names import get_public_name
-from demo_t2v.core.messages import warn_once
 from demo_t2v.inference.jobs import (
     PROMPT_FILE_EXTENSIONS,
     STDIN_PATH,
@@ -141,8 +140,8 @@ def is_contact_sheet(name: str) -> bool:
     )
 
 
-def check_grid(config: InferenceConfig) -> None:
-    """Raise ConfigError for options that a grid does not support. Warn about ignored options."""
+def check_grid(config: InferenceConfig, has_config_file: bool = False) -> None:
+    """Raise ConfigError for unsupported options. The grid replaces a config file's prompts."""
     if config.motion or config.motion_prompt is not None:
         raise ConfigError(
             "The motion prompts of a grid must be passed with --motion. Remove the `motion` or "
@@ -152,10 +151,13 @@ def check_grid(config: InferenceConfig) -> None:
         raise ConfigError(
             f"A grid needs a local output folder, but got {get_public_name(config.out)}."
         )
-    unsupported = {
-        "prompt": config.prompt is not None,
-        "prompts": config.infer_dataset.csv_path is not None,
-        "repeat": config.infer_dataset.repeat_times > 1,
-    }
-    if ignored := ", ".join(key for key, is_given in unsupported.items() if is_given):
-        warn_once(f"Ignoring {ignored}: a grid has one video for each --content and --motion.")
+    if config.infer_dataset.repeat_times > 1:
+        raise ConfigError(
+            "A grid has one video for each --content and --motion, so it cannot repeat them. Pass "
+            "repeat=1, and use another --seed for each grid."
+        )
+    if not has_config_file and (config.prompt, config.infer_dataset.csv_path) != (None, None):
+        raise ConfigError(
+            "The prompts of a grid must be passed with --content. Remove the `prompt` or `prompts` "
+            "config key."
+        )

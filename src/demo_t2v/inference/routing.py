@@ -92,7 +92,9 @@ def choose_model_for_requests(
 
 def _log_choices(model: ModelChoice, substitutions: Iterable[str]) -> None:
     messages = [*filter(None, dict.fromkeys(substitutions))]
-    lines = [*filter(None, [model.reason]), *messages[:_MAX_MESSAGES]]
+    if model.reason:
+        _log.log(logging.WARNING if model.is_compromise else logging.INFO, "%s", model.reason)
+    lines = messages[:_MAX_MESSAGES]
     if len(messages) > _MAX_MESSAGES:
         lines.append(
             f"{len(messages) - _MAX_MESSAGES:,} more videos differ from their prompts. {MANIFEST} "

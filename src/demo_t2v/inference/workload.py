@@ -156,7 +156,7 @@ class Workload:
         with report_phase("checking for existing videos"):
             plan = coordinator.share_plan(request, folder, make_plan)
         if plan.missing:
-            warn_about_size(model, complete)
+            warn_about_size(model, complete, jobs=plan.missing)
             if model.spec.has_audio and config.format not in AUDIO_CODECS:
                 warn_once(
                     f"The {config.format} format cannot store the generated audio, so it is "
@@ -279,7 +279,8 @@ class Workload:
     def _set_videos_aside(self) -> dict[str, str]:
         """Move all replaced videos at once, so that an interrupted run leaves no mixture."""
         if moved := self.folder.set_aside(self.plan.replaced):
-            _log.warning(
+            _log.log(
+                logging.INFO if self.plan.marker else logging.WARNING,  # `overwrite` asks for this
                 "Moved the %s to %s (%d in all: %s).",
                 "replaced videos" if self.plan.marker else "edited, corrupt or unlisted videos",
                 self.folder.get_display_path(BACKUP_FOLDER),
@@ -293,7 +294,7 @@ class Workload:
     def _restore_videos(self, moved: Mapping[str, str]) -> None:
         with suppress(OSError):  # the error that ended the run matters more
             if sum(self.folder.rename(path, name) for name, path in moved.items()):
-                _log.warning("Moved the videos back, because no new video was generated.")
+                _log.info("Moved the videos back, because no new video was generated.")
                 if self.plan.marker:
                     self.folder.set_marker(self.plan.marker, exists=False)
 
@@ -331,7 +332,7 @@ class Workload:
             if line and self.coordinator.is_main:
                 observer.message(line)
 
-        notify(_format_cpu_fallback_warning(self.config))
+        notify(_describe_cpu_fallback(self.config))
         runner = Runner.plan_and_load(
             self.model, self.config, self.missing, notify, self.loaded, self.will_reuse
         )
@@ -445,7 +446,7 @@ def warn_about_unused_options(
             notify(f"{name_option(key)} has no effect without {other}.")
 
 
-def _format_cpu_fallback_warning(config: InferenceConfig) -> str:
-    """Return a warning if a distributed launch found no GPU, or "" if no warning is needed."""
+def _describe_cpu_fallback(config: InferenceConfig) -> str:
+    """Return a message if a distributed launch found no GPU, and "" otherwise."""
     on_cpu = config.device == "auto" and resolve_device(config.device, config.dtype)[0] == "cpu"
     return "No GPU found. Generating on the CPU." if on_cpu and is_distributed_launch() else ""

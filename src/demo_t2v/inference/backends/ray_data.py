@@ -56,6 +56,7 @@ _ADVICE: Final = (
     "were lost, run the command again."
 )
 _SHARING_ADVICE: Final = "Use a file system that all nodes share, or write to a bucket."
+_log = logging.getLogger(__name__)
 
 
 class GenerationActor:
@@ -234,7 +235,7 @@ def _run_actor_pool(
             )
     size = fit_batch_size(jobs, config.batch_size, min(config.workers or gpus, gpus))
     if size < config.batch_size:
-        warn_once(describe_batch_size(size, config.batch_size))
+        _log.info("%s", describe_batch_size(size, config.batch_size))
         config = config.model_copy(update={"batch_size": size})
     batches = len(batch_by_resolution(jobs, size))
     workers = min(config.workers or gpus or int(resources.get("CPU", 1)), batches)

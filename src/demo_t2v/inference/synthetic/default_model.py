@@ -44,6 +44,8 @@ class ModelChoice:
     name: str
     reason: str = ""
     """The explanation shown to the user, if the choice needs one."""
+    is_compromise: bool = False
+    """Whether another built-in model would show some of the prompts better."""
 
 
 @dataclass(frozen=True)
@@ -145,6 +147,7 @@ def choose_common_model(
             DEFAULT_MODEL,
             f"Using {DEFAULT_MODEL} for all prompts, although it {limitation}. Generate such "
             f"prompts separately to use {FALLBACK_MODEL}.",
+            is_compromise=True,
         )
     return ModelChoice(
         FALLBACK_MODEL, f"Using {FALLBACK_MODEL} because {DEFAULT_MODEL} {limitation}."

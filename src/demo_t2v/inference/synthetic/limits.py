@@ -13,6 +13,7 @@ from typing import Final
 from demo_t2v.conditioning.motion_segments import format_motion, rewrite_segments
 from demo_t2v.conditioning.motion_text import parse_motion_prompt
 from demo_t2v.conditioning.speed import NAMED_SPEEDS, parse_speed
+from demo_t2v.conditioning.timeline import Timeline
 from demo_t2v.config.inference import ResolvedConfig, get_flag
 from demo_t2v.core.errors import SpeedError, UserError
 from demo_t2v.core.messages import quote_value, warn_once
@@ -36,6 +37,7 @@ def warn_about_size(
     config: ResolvedConfig,
     notify: Callable[[str], object] = warn_once,
     name_option: Callable[[str], str] = get_flag,
+    jobs: Sequence[Job] = (),
 ) -> None:
     """Warn if the requested resolution or length differs from a built-in model's training data."""
     name = identify_built_in_model(model.folder)
@@ -54,7 +56,9 @@ def warn_about_size(
             f"video may be unrecognizable. Set {name_option('width')} and {name_option('height')} "
             f"to {side} for a usable result{unless.format('size')}."
         )
-    if config.num_frames > frames:  # a LoRA does not lengthen the windows
+    # A LoRA does not lengthen the windows.
+    has_windows = config.num_frames > max(frames, config.window_frames or 0)
+    if has_windows and not (jobs and all(_has_timeline(job, config) for job in jobs)):
         notify(
             f"{name} was trained on {frames} frames. In longer videos the motion restarts or "
             f"stalls. For best results, use a timeline with one motion per {frames} frames."
@@ -64,6 +68,12 @@ def warn_about_size(
             f"{name} was trained on {frames} frames. Shorter videos may end "
             f"mid-motion{unless.format('length')}."
         )
+
+
+def _has_timeline(job: Job, config: ResolvedConfig) -> bool:
+    return job.motion is not None and isinstance(
+        parse_motion_prompt(job.motion, config.fps, config.num_frames, job.prompt), Timeline
+    )
 
 
 def _find_lora_record(source: str) -> LoraRecord | None:
