@@ -83,7 +83,7 @@ def test_remote_runner_uses_local_image_copies(folder: Path) -> None:
     runner = Runner.load(model, config.model_copy(update={"height": 32, "width": 32}))
     with pytest.raises(ConfigError, match=r"Cannot load the input image gone\.png: No such file"):
         runner.denoise([job])
-    runner.pictures["gone.png"] = str(folder / "photos/wide.png")
+    runner.images["gone.png"] = str(folder / "photos/wide.png")
     assert runner.denoise([job]).jobs == [job]
 
 

@@ -21,7 +21,6 @@ class _WanMixin(MotionPromptMixin):
 
     clean_text = staticmethod(prompt_clean)
     vae_scale_factor_temporal: int
-    vae_scale_factor_spatial: int
     transformer: Any
     transformer_2: Any
 

@@ -45,7 +45,7 @@ from demo_t2v.inference.comparison import (
     compare_values,
     parse_variation,
 )
-from demo_t2v.inference.storage import split_output
+from demo_t2v.inference.storage import is_local_folder
 from demo_t2v.inference.workload import Workload
 
 if TYPE_CHECKING:
@@ -149,7 +149,7 @@ def _choose_folder(settings: InferenceConfig, comparison: Comparison) -> Path:
         file = settings.infer_dataset.csv_path
         prompts = settings.prompt or (file.stem if file else "")
         return Path(settings.out, slugify(f"compare {comparison.name} {prompts}", 60))
-    if "://" in settings.out or split_output(settings.out)[1]:
+    if not is_local_folder(settings.out):
         raise ConfigError(
             f"A comparison needs a local output folder, but got {get_public_name(settings.out)}."
         )

@@ -9,9 +9,13 @@ from typing import Annotated, Any, Final
 
 import typer
 
-from demo_t2v.cli.options import add_config_options, check_png_path, collect_explicit_options
+from demo_t2v.cli.options import (
+    add_config_options,
+    check_png_path,
+    load_flags,
+)
 from demo_t2v.cli.terminal import progress_bar
-from demo_t2v.config import InferenceConfig, load
+from demo_t2v.config import InferenceConfig
 from demo_t2v.config.inference import IMPLIED_SETTINGS, get_inference_options
 from demo_t2v.core.atomic_io import atomic_write, make_unique_suffix, temporary_path
 from demo_t2v.core.errors import UserError
@@ -71,7 +75,7 @@ def explain(
     is_file = os.path.exists(source)  # noqa: PTH110 - a prompt may be too long for Path.exists
     video = file if is_file or get_media_type(file) == "video" else None
     text = _resolve_prompt(source, video, prompt)
-    requested: InferenceConfig = load(InferenceConfig, None, (), collect_explicit_options(options))
+    requested = load_flags(options)
     if "model" not in requested.model_fields_set:
         requested, text, against = _choose_model_and_prompts(requested, text, against, video)
     model = resolve(

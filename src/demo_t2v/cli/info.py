@@ -16,10 +16,10 @@ import typer
 from rich.table import Table
 
 from demo_t2v.backbones.activations import ITEM_BYTES
-from demo_t2v.cli.options import add_config_options, collect_explicit_options
+from demo_t2v.cli.options import add_config_options, load_flags
 from demo_t2v.cli.terminal import print_tables
 from demo_t2v.conditioning.vocabulary import Vocabulary
-from demo_t2v.config import InferenceConfig, load
+from demo_t2v.config import InferenceConfig
 from demo_t2v.core.atomic_io import path_exists
 from demo_t2v.core.devices import get_device_name_and_memory, resolve_device
 from demo_t2v.core.run_folder import EMA_WEIGHTS, MODEL_INDEX, RAW_WEIGHTS, STATE_FILE
@@ -64,7 +64,7 @@ def info(
 
     For a LoRA, show its base model, rank, training step, frame count and size.
     """
-    config = load(InferenceConfig, None, (), collect_explicit_options(options))
+    config = load_flags(options)
     has_model = lora is None or "model" in config.model_fields_set
     if lora is None and _is_local_lora(path := Path(config.model)):
         lora = config.model

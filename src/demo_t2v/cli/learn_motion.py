@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 
-from demo_t2v.cli.options import add_config_options, collect_explicit_options, drop_none
+from demo_t2v.cli.options import add_config_options, drop_none, load_flags
 from demo_t2v.cli.terminal import advise_on_device_errors, progress_bar, reserve_stdout
 from demo_t2v.conditioning.motion_tokens import check_token_name
 from demo_t2v.config import InferenceConfig, load
@@ -80,9 +80,7 @@ def learn_motion(
 
             check_token_name(name)
             clips, content = resolve_motion_clips(clips, content)
-            base: InferenceConfig = load(
-                InferenceConfig, None, (), collect_explicit_options(options)
-            )
+            base = load_flags(options)
             settings = drop_none(num_steps=steps, num_vectors=vectors, lr=lr)
             settings |= {"name": name, "content": content, "seed": base.seed}
             settings["log_dir"] = get_cache_root() / "motion-words"

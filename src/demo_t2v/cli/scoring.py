@@ -11,9 +11,9 @@ from rich.cells import cell_len
 from rich.console import Console
 from rich.table import Column, Table
 
-from demo_t2v.cli.options import add_config_options, collect_explicit_options
+from demo_t2v.cli.options import add_config_options, collect_explicit_options, load_flags
 from demo_t2v.cli.terminal import print_tables, progress_bar
-from demo_t2v.config import InferenceConfig, load
+from demo_t2v.config import load
 from demo_t2v.config.inference import get_schema_options
 from demo_t2v.core.atomic_io import check_writable
 from demo_t2v.core.devices import resolve_device
@@ -109,7 +109,7 @@ def videos(
         from demo_t2v.evaluation.video_selection import LabeledFolder, select_videos
 
         networks = pop_metric_options(options)
-        config = load(InferenceConfig, None, (), collect_explicit_options(options))
+        config = load_flags(options)
         device, _ = resolve_device(config.device, "auto")
     sampling = None
     if frames is not None and fps is not None and resolution is not None:

@@ -25,7 +25,7 @@ from demo_t2v.inference.jobs import Job
 from demo_t2v.inference.records import find_differences, get_effective_settings, make_record
 from demo_t2v.inference.routing import choose_model_for_requests, prepare_workloads
 from demo_t2v.inference.synthetic.default_model import choose_base_model, get_built_in_model_option
-from demo_t2v.inference.workload import Workload
+from demo_t2v.inference.workload import DEPENDENT_OPTIONS, Workload
 from demo_t2v.weights.resolve import resolve_for_config
 from demo_t2v.weights.run_snapshots import read_run_snapshots
 
@@ -37,12 +37,6 @@ UNSET: Final = "default"
 _EXAMPLE: Final = "--vary guidance_scale=1,2,4"
 _PLAIN_VALUE: Final = re.compile(r"[a-z0-9_.-]{0,39}[a-z0-9]")
 """A value that can be part of a folder's name on every system."""
-_DEPENDENT_OPTIONS: Final = {
-    "lora_strength": "lora",
-    "lora_expert": "lora",
-    "cache_interval": "cache",
-}
-"""Maps options to the option without which they have no effect."""
 _TRAINED_DEFAULTS: Final = ("num_frames", "height", "width", "fps", "negative_prompt")
 """The settings in which a trained model's defaults can differ from those of its base."""
 _log = logging.getLogger(__name__)
@@ -207,7 +201,7 @@ def _drop_unused_options(columns: Sequence[Column]) -> list[Column]:
     """Remove options such as the LoRA strength from the columns in which they have no effect."""
     used = {
         key: other
-        for key, other in _DEPENDENT_OPTIONS.items()
+        for key, other in DEPENDENT_OPTIONS.items()
         if any(getattr(column.config, other) for column in columns)
     }
     return [

@@ -33,7 +33,7 @@ from demo_t2v.inference.jobs import (
 )
 from demo_t2v.inference.outputs import move_to_free_name
 from demo_t2v.inference.prompt_files import read_prompts
-from demo_t2v.inference.storage import split_output
+from demo_t2v.inference.storage import is_local_folder
 
 MAX_GRID_SIZE: Final = 32
 """Maximum number of rows or columns in a grid."""
@@ -147,7 +147,7 @@ def check_grid(config: InferenceConfig, has_config_file: bool = False) -> None:
             "The motion prompts of a grid must be passed with --motion. Remove the `motion` or "
             "`motion_prompt` config key."
         )
-    if "://" in config.out or split_output(config.out)[1]:
+    if not is_local_folder(config.out):
         raise ConfigError(
             f"A grid needs a local output folder, but got {get_public_name(config.out)}."
         )

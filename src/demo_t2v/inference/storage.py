@@ -43,6 +43,11 @@ def split_output(out: str) -> tuple[str, str]:
     return (out, "") if open_folder(out).is_folder() else (folder or ".", name)
 
 
+def is_local_folder(out: str) -> bool:
+    """Return True if `--out` is neither a URL nor the name of a single video."""
+    return "://" not in out and not split_output(out)[1]
+
+
 @dataclass
 class _UploadState:
     """The upload state of the manifest."""

@@ -12,7 +12,7 @@ from contextlib import ExitStack, suppress
 from dataclasses import dataclass, field, replace
 from functools import partial
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, Protocol, Self
+from typing import TYPE_CHECKING, Any, Final, Protocol, Self
 
 from demo_t2v.config import InferenceConfig
 from demo_t2v.config.inference import ResolvedConfig, get_flag
@@ -47,6 +47,12 @@ from demo_t2v.weights.model import ModelInfo, is_demo_pipeline
 if TYPE_CHECKING:
     from demo_t2v.inference.runner import Runner
 
+DEPENDENT_OPTIONS: Final = {
+    "lora_strength": "lora",
+    "lora_expert": "lora",
+    "cache_interval": "cache",
+}
+"""Maps options to the option without which they have no effect."""
 _log = logging.getLogger(__name__)
 
 
@@ -436,13 +442,11 @@ def warn_about_unused_options(
     name_option: Callable[[str], str] = get_flag,
 ) -> None:
     """Warn about options that are ignored because they depend on another option that is not set."""
-    for key, other, is_set in (
-        ("lora_strength", name_option("lora"), config.lora is not None),
-        ("lora_expert", name_option("lora"), config.lora is not None),
-        ("cache_interval", name_option("cache"), config.cache is not None),
-        ("workers", f"{name_option('engine')} ray", config.engine == "ray"),
-    ):
-        if not is_set and getattr(config, key) != InferenceConfig.model_fields[key].default:
+    unset = {k: name_option(v) for k, v in DEPENDENT_OPTIONS.items() if getattr(config, v) is None}
+    if config.engine != "ray":
+        unset["workers"] = f"{name_option('engine')} ray"
+    for key, other in unset.items():
+        if getattr(config, key) != InferenceConfig.model_fields[key].default:
             notify(f"{name_option(key)} has no effect without {other}.")
 
 

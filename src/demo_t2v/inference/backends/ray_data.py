@@ -68,7 +68,7 @@ class GenerationActor:
         config: InferenceConfig,
         location: str,
         marker: str,
-        pictures: Mapping[str, Any],
+        images: Mapping[str, Any],
         limit: Any,
         typed: InferenceConfig,
     ) -> None:
@@ -79,13 +79,13 @@ class GenerationActor:
             config: The inference config.
             location: The absolute path or the URL of the output folder.
             marker: The name of a file that the driver keeps in the output folder.
-            pictures: Ray object references to the input images, which may live on another node.
+            images: Ray object references to the input images, which may live on another node.
             limit: The handle of a `RetryLimit`.
             typed: The config with its paths as typed, which messages use if they work on this node.
         """
         self.plan = plan
         self.batches = batch_by_resolution(plan.missing, config.batch_size)
-        self.pictures = pictures
+        self.images = images
         self.limit = limit
         self.rows: Rows = []
         self.has_failed = False
@@ -144,8 +144,8 @@ class GenerationActor:
         with TemporaryDirectory() as folder:
             for index, image in enumerate({job.image for job in batch if job.image}):
                 copy = Path(folder) / f"{index}{Path(image).suffix}"
-                copy.write_bytes(ray.get(self.pictures[image]))
-                self.runner.pictures[image] = str(copy)
+                copy.write_bytes(ray.get(self.images[image]))
+                self.runner.images[image] = str(copy)
             write = partial(self.runner.write, folder=self.folder, plan=self.plan)
             self.runner.run([batch], lambda result: self.rows.append(write(result)))
 
@@ -242,8 +242,8 @@ def _run_actor_pool(
     rows = ray.data.from_items(
         [{"batch": index} for index in range(batches)], override_num_blocks=batches
     )
-    images = {job.image for job in jobs if job.image}
-    pictures = {image: ray.put(Path(image).read_bytes()) for image in images}
+    paths = {job.image for job in jobs if job.image}
+    images = {path: ray.put(Path(path).read_bytes()) for path in paths}
     node = ray.get_runtime_context().get_node_id()  # the driver's node outlives the others
     strategy = ray.util.scheduling_strategies.NodeAffinitySchedulingStrategy(node, soft=True)
     options = {"num_cpus": 0, "max_restarts": -1, "max_task_retries": -1}
@@ -252,7 +252,7 @@ def _run_actor_pool(
     absolute = make_paths_absolute(config)
     results = rows.map_batches(
         GenerationActor,
-        fn_constructor_args=(plan, absolute, folder.location, marker, pictures, limit, config),
+        fn_constructor_args=(plan, absolute, folder.location, marker, images, limit, config),
         batch_size=1,
         compute=ray.data.ActorPoolStrategy(size=workers),
         num_gpus=1 if gpus else 0,
