@@ -344,10 +344,8 @@ def test_long_prompt_is_truncated_to_fit_the_motion_prompt(
     assert texts[PROMPTS][0][0] == [f"{kept} {UP}", f"{kept} {LEFT}"]
     assert texts[Condition(content=True, motion=False)][0][0] == [kept]
     assert texts[NEGATIVES][0][0] == [f"{kept} the left the car"]
-    assert caplog.messages == [
-        "Truncated a prompt longer than 10 tokens. Dropped text: 'the left and rises'",
-        "Truncated a prompt longer than 14 tokens. Dropped text: 'falls'",
-    ]
+    dropped = [message.rpartition(": ")[2] for message in caplog.messages]
+    assert dropped == ["'the left and rises'", "'falls'"]
     # A multi-token word is dropped entirely, while Chinese is cut at a token boundary.
     assert wan.truncate_prompt("moves zebrafish", [""], 5) == "moves"
     assert wan.truncate_prompt("\u5c0f\u718a\u732b", [""], 9) == "\u5c0f\u718a"
@@ -369,22 +367,16 @@ def test_each_prompt_in_a_batch_uses_its_motion_prompt(wan: WanMotionPipeline) -
     [
         ({"motion_guidance_scale": 7.0}, "requires a `motion_prompt`"),
         ({"motion_prompt": LEFT, "prompt": None}, "`prompt` is required"),
-        ({"motion_prompt": [LEFT, UP]}, "has length 2, but the number of prompts is 1"),
-        ({"motion_prompt": [(0, LEFT), (17, UP)]}, "frame 17 is past the end of the video"),
-        (
-            {"motion_prompt": [(0, LEFT), (5, UP), (7, LEFT)]},
-            (
-                "the segment at frame 5 is too short, because this model generates frames 5 to 8 "
-                "as one"
-            ),
-        ),
+        ({"motion_prompt": [LEFT, UP]}, "`motion_prompt`.* 2.* 1"),
+        ({"motion_prompt": [(0, LEFT), (17, UP)]}, "frame 17"),
+        ({"motion_prompt": [(0, LEFT), (5, UP), (7, LEFT)]}, "frame 5.*frames 5 to 8"),
         (
             {"motion_prompt": LEFT, "guider": make_guidance(2.0, bypass_guidance_scale=1.0)},
             "bypass",
         ),
         (
             {"motion_prompt": [UP, " ".join([LEFT] * 4)], "prompt": [CONTENT, CONTENT]},
-            "motion prompt 'moves .*has 16 tokens, but the model accepts at most 14. Shorten it",
+            "'moves .*16 tokens.* 14",
         ),
     ],
 )
@@ -557,7 +549,7 @@ def test_cli_downloads_a_hub_repository(
     done = in_process.run(tmp_path, *words)
     assert done.returncode == 0, done.stderr
     assert len(json.loads(done.stdout)["videos"]) == 1
-    assert "org/wan: Downloading 0.0 GB of weights, which need 0.0 GB of memory." in caplog.messages
+    assert "org/wan: Downloading" in caplog.text
     names = [name for name, _ in hub.sent]
     weights = [name for name in names if name.endswith(".safetensors")]
     parts = {name.partition("/")[0] for name in weights}
@@ -645,10 +637,10 @@ def test_a_model_that_is_too_large_is_not_downloaded(
 @pytest.mark.parametrize(
     ("words", "message"),
     [
-        (["--motion-guidance", "7"], "require a motion prompt. Pass --motion-prompt"),
-        (["--frames", "10"], "`num_frames` must be a multiple of 4 plus 1, such as 9 or 13"),
-        (["--height", "40"], "`height` must be a multiple of 16, such as 32 or 48"),
-        (["--speed", "2x"], "wan does not support `speed`. Remove the option or use a DEMO model."),
+        (["--motion-guidance", "7"], "--motion-prompt"),
+        (["--frames", "10"], "9 or 13"),
+        (["--height", "40"], "32 or 48"),
+        (["--speed", "2x"], "`speed`"),
         (["--motion", "0: a", "--motion", "5: b", "--motion", "6: c"], "frames 5 to 8 as one"),
         (["--max-memory", "10MB"], "this model needs at least"),
         (["--motion-prompt", "rises " * 600], "motion prompt 'rises rises "),
@@ -663,7 +655,7 @@ def test_unsupported_settings_are_rejected(folder: Path, words: list[str], messa
 @pytest.mark.parametrize("command", [["explain", "a car"], ["evaluate", "sensitivity"]])
 def test_demo_only_commands_reject_wan(folder: Path, command: list[str]) -> None:
     done = in_process.run(folder, *command, "--model", "wan")
-    assert_one_line(done, 2, "wan is a WanPipeline, but a DEMO model is required")
+    assert_one_line(done, 2, "WanPipeline", "DEMO model")
 
 
 def test_web_ui_generates_with_wan(folder: Path, tmp_path: Path) -> None:

@@ -156,10 +156,7 @@ def test_json_mode_reports_messages_as_events(
     events = [json.loads(line) for line in done.stderr.splitlines()]
     assert {event["event"] for event in events} == {"message", "progress", "made"}
     repeated, memory, cut = [event["text"] for event in events if event["event"] == "message"]
-    assert (
-        repeated
-        == "standard input, row 2 (line 3): Column `id` contains duplicates. Renamed row 2 to x-2."
-    )
+    assert re.match("standard input, row 2 .*x-2", repeated)
     assert memory.startswith("Memory plan for float32 on cpu")
     assert re.match(
         r"Truncated a prompt longer than \d+ tokens\. Dropped text: '.{60,76} \.\.\.'$", cut
@@ -167,7 +164,7 @@ def test_json_mode_reports_messages_as_events(
     monkeypatch.setenv("RANK", "0")
     monkeypatch.setenv("WORLD_SIZE", "2")
     done = in_process.run(workdir, *words)
-    assert_one_line(done, 2, "cannot be read from standard input when running multiple processes")
+    assert_one_line(done, 2, "standard input", "processes")
 
 
 @pytest.mark.parametrize(

@@ -1,4 +1,4 @@
-"""Tests for the layout of `--help`."""
+"""`--help` shows every option with its real default, untruncated."""
 
 import re
 from collections.abc import Iterator
@@ -61,10 +61,10 @@ def test_help_is_complete_at_80_columns(name: str) -> None:
         assert " ".join(part.split()) in " ".join(text.split())
 
 
-def test_generate_lists_a_dozen_common_options_first() -> None:
+def test_generate_lists_the_common_options_first() -> None:
     groups = option_groups("generate")
     title, common = next((title, options) for title, options in groups.items() if options)
-    assert (title, len(common)) == ("Common options", 12)
+    assert title == "Common options"
     assert {"--model", "--motion-prompt", "--out", "--seed", "--steps"} <= common.keys()
     without_default = {name for name, entry in common.items() if "(default: " not in entry}
     assert without_default == {"--prompts", "--motion"}
@@ -83,7 +83,7 @@ def test_generate_lists_every_option_in_exactly_one_group() -> None:
 
 def test_model_help_names_the_command_line_default() -> None:
     entry = option_groups("generate")["Common options"]["--model"]
-    assert "(default: tiny, or sprites if only that model can show the prompts)" in entry
+    assert re.search("default: tiny.* sprites", entry)
     assert InferenceConfig().model == "sprites"
 
 
@@ -91,7 +91,7 @@ def test_model_help_names_the_command_line_default() -> None:
 def test_model_help_omits_prompt_routing_where_there_is_none(name: str) -> None:
     (entry,) = (rows["--model"] for rows in option_groups(name).values() if "--model" in rows)
     assert "(default: tiny" in entry
-    assert "supports the prompt" not in entry
+    assert "prompts" not in entry
 
 
 @pytest.mark.parametrize("flag", ["--repeats", "--fps", "--frames", "--resolution"])

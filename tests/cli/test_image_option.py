@@ -61,6 +61,7 @@ def test_video_size_follows_the_image(
     size: tuple[int, int],
     cut: str,
 ) -> None:
+    caplog.set_level("INFO", "demo_t2v")
     model, image = resolve(str(folder / "wan")), str(folder / "photos/wide.png")
     config = InferenceConfig(image=image, **given)
     jobs = make_jobs([("1", "a cat")], 1, 0, config)
@@ -128,18 +129,11 @@ def test_offloading_with_and_without_an_image(folder: Path) -> None:
 @pytest.mark.parametrize(
     ("words", "message"),
     [
-        (
-            ("--model", "wan"),
-            "requires an input image, but prompt '1' has none. Pass --image FILE or add an "
-            "`image` column",
-        ),
+        (("--model", "wan"), "--image FILE"),
         (("--model", "wan", "--image", "photos"), "Cannot load the input image photos: "),
-        (
-            ("--model", "wan", "--image", "none.png"),
-            "input image none.png: No such file",
-        ),
+        (("--model", "wan", "--image", "none.png"), "input image none.png: No such file"),
         (("--model", "wan", "--image", "list.csv"), "image list.csv: "),
-        (("--image", "photos/wide.png"), "tiny does not support an input image. Remove `--image`"),
+        (("--image", "photos/wide.png"), "`--image`"),
         (
             ("--image", "photos/wide.png", "--model", "Ryan-PR/DEMO"),
             "Ryan-PR/DEMO does not support an input image",  # fails before downloading

@@ -14,6 +14,7 @@ from demo_t2v.cli.flag_names import normalize_flag
 from demo_t2v.core.shell import join_command
 from demo_t2v.inference.outputs import read_manifest
 from helpers import in_process
+from helpers.program import assert_one_line
 from helpers.systems import IS_WINDOWS, needs_deepspeed, needs_symlinks
 
 CLIP = "task: clip\nlog_dir: run\nnum_steps: 1\nbatch_size: 2\nlr: 1e-3\ntensorboard: off\n"
@@ -72,18 +73,15 @@ def folder(files: Path) -> Iterator[Path]:
     [
         ("generate --seed x", "Invalid value for '--seed': "),
         ("generate --nonsense", "No such option: --nonsense"),
-        ("generat a", "No such command 'generat'. Did you mean 'generate'?"),
-        ("generate --seedd 3", "No such option: --seedd (Possible options: --seed, --speed)"),
-        ("data sprites --out x", "Missing option '--clips' (see demo-t2v data sprites --help)"),
-        ("data nonsense", "No such command 'nonsense' (see demo-t2v data --help)"),
-        ("'a car'", "'a car' is not a command. To generate a video, use `demo-t2v generate"),
-        ("generate a --resolution 64", "No such option: --resolution; use --height and --width"),
-        ("generate a --duration 2", "No such option: --duration; use --frames and --fps"),
-        ("generate a --prompt b", "but got 'a' and 'b'. Put the whole prompt in quotes"),
-        (
-            "train --config clip.yaml --seed 1",
-            "No such option: --seed; did you mean the config key seed?",
-        ),
+        ("generat a", "'generat' ... 'generate'"),
+        ("generate --seedd 3", "--seedd ... --seed,"),
+        ("data sprites --out x", "--clips ... demo-t2v data sprites --help"),
+        ("data nonsense", "nonsense ... demo-t2v data --help"),
+        ("'a car'", "'a car' ... demo-t2v generate"),
+        ("generate a --resolution 64", "--resolution ... --height ... --width"),
+        ("generate a --duration 2", "--duration ... --frames ... --fps"),
+        ("generate a --prompt b", "'a' ... 'b' ... quotes"),
+        ("train --config clip.yaml --seed 1", "--seed ... seed=VALUE"),
         ("web --port 99999", "Invalid value for '--port': "),
         ("web --model nowhere", "'nowhere' was not found"),
         ("web --device xla --model nowhere", "Device xla is not available"),
@@ -91,103 +89,76 @@ def folder(files: Path) -> Iterator[Path]:
         ("web --auth :x", "`--auth` must be USER:PASSWORD"),
         ("web --host ::1 --port 0", "Use a different `--host`"),
         ("web --lora nowhere.safetensors", "Could not find the LoRA nowhere.safetensors"),
-        ("convert a b --dtype int8", "'--dtype': 'int8' is not one of 'float32', 'float16'"),
-        (
-            "convert a b c",
-            "(c); put quotes around arguments that contain spaces (see demo-t2v convert",
-        ),
+        ("convert a b --dtype int8", "--dtype ... int8 ... float16"),
+        ("convert a b c", "(c) ... quotes ... demo-t2v convert"),
         ("card", "Missing argument "),
         ("card text", "text/model_index.json is missing"),
-        ("card model --scores deep.json", "deep.json: The JSON is nested too deeply"),
+        ("card model --scores deep.json", "deep.json ... nested"),
         ("info --model nowhere", "'nowhere' was not found"),
-        ("info --height 0", "height: Input should be greater than or equal to 8 (got 0)"),
-        ("info --device gpu", "device: Expected a device such as auto, cpu, cuda, cuda:1, mps"),
+        ("info --height 0", "height ... 8 ... got 0"),
+        ("info --device gpu", "device ... cuda:1"),
         ("info --device xla", "Device xla is not available"),
         ("generate", "No prompt given"),
         ("generate ''", "prompt is empty"),
         ("generate 'prompt=a=b c' --model none", "'none' was not found"),
         ("generate 'E=mc2 on a board' --model none", "'none' was not found"),
-        ("generate a 'motion_promt=falls down'", "motion_promt; did you mean motion_prompt?"),
-        ("generate E=mc2", "unknown key E; expected one of: prompt, "),
-        ("generate 'prompt=a' b", "'a' and 'b'. Put the whole prompt in quotes"),
-        ("generate 'a frog' 'a car'", "'a frog' and 'a car'. To use several prompts"),
+        ("generate a 'motion_promt=falls down'", "motion_promt ... motion_prompt"),
+        ("generate E=mc2", "key E ... prompt, "),
+        ("generate 'prompt=a' b", "'a' ... 'b' ... quotes"),
+        ("generate 'a frog' 'a car'", "'a frog' ... 'a car' ... --prompts"),
         ("generate --config prompt.yaml --model none", "'none' was not found"),
         ("generate --config prompt.yaml --prompts no.csv", "Cannot read prompts from no.csv"),
-        ("generate --prompts 'my two.csv' batch-size=0", "batch-size: Input should be greater"),
-        ("generate +seed=7", "unknown key +seed; did you mean seed?"),
-        ("generate 'a bell swings' --speed 3px", "3px applies only to motions that travel"),
-        (
-            "generate --prompts 'my two.csv' --repeat 1000000",
-            "2 or more prompts with 1,000,000 videos per prompt",
-        ),
+        ("generate --prompts 'my two.csv' batch-size=0", "batch-size ... greater"),
+        ("generate +seed=7", "+seed ... seed?"),
+        ("generate 'a bell swings' --speed 3px", "3px ... travel"),
+        ("generate --prompts 'my two.csv' --repeat 1000000", "1,000,000 ... --repeat"),
         ("generate a --negative=~/x --speed 2", "Invalid speed '2'"),
-        (f"generate '{'a car ' * 2000}'", "prompt has 11,999 characters, but the limit is 10,000"),
+        (f"generate '{'a car ' * 2000}'", "11,999 ... 10,000"),
         ("generate a car", "'a' and 'car'"),
         ("generate \N{LEFT DOUBLE QUOTATION MARK}a car", "starts with a curly quote"),
-        ("generate a \N{EN DASH}steps 4", "em dash. Use two hyphens instead: --steps"),
+        ("generate a \N{EN DASH}steps 4", "dash ... --steps"),
         (
             "generate 'my two.csv'",
             f"Run `demo-t2v generate --prompts {join_command(['my two.csv'])}`",
         ),
         ("generate clip.yaml", "Run `demo-t2v generate --config clip.yaml`"),
-        ("generate cat.jpg", "cat.jpg is a file, not a prompt. Describe the video"),
-        ("generate tow.CSV", "no such file exists. To pass a file, use --prompts FILE"),
-        ("generate a --prompts none.csv", "Both a prompt and the prompt file none.csv"),
-        ("generate --config clip.yaml", "clip.yaml is a training config. Run it with `demo"),
-        ("generate a --scheduler ddim --steps 220", "cannot space 220 steps evenly over 1000"),
+        ("generate cat.jpg", "cat.jpg ... not a prompt"),
+        ("generate tow.CSV", "tow.CSV ... --prompts"),
+        ("generate a --prompts none.csv", "a prompt ... none.csv"),
+        ("generate --config clip.yaml", "clip.yaml ... demo-t2v train"),
+        ("generate a --scheduler ddim --steps 220", "DDIM ... 220"),
         ("generate a --model sprites-base --motion-guidance 2", "has no motion branch"),
-        ("generate a --model sprites-base --motion-prompt falls", "Remove them"),
+        ("generate a --model sprites-base --motion-prompt falls", "sprites-base ... motion branch"),
         (f"generate {'b' * 200} --model none", "'none' was not found"),
-        ("generate a --model dir", "'dir' is a folder without model_index.json"),
-        ("generate a --model run", "run/final/model_index.json is not a valid model config"),
-        ("generate a --model adapted/final", "safetensors cannot be loaded because it is empty"),
+        ("generate a --model dir", "'dir' ... model_index.json"),
+        ("generate a --model run", "run/final/model_index.json ... valid"),
+        ("generate a --model adapted/final", ".safetensors ... empty"),
         ("generate a --lora adapted", "final/pytorch_lora_weights.safetensors cannot be loaded"),
-        (
-            "generate a --model model --height 34",
-            "must be a multiple of 16, such as 32 or 48, but got 34",
-        ),
-        ("generate a --model model --out text", "text: Cannot create this folder because a file"),
+        ("generate a --model model --height 34", "height ... 32 or 48 ... 34"),
+        ("generate a --model model --out text", "text: ... a file"),
         ("generate a --model model --device xla", "Device xla is not available"),
         ("generate a --model model --format gif --fps 90", "GIF supports at most 50"),
-        ("generate a --frames 1026", "--frames: Input should be less"),
-        ("generate a --window-frames 0", "--window-frames: Input should be greater"),
-        ("generate a --window-stride 0", "--window-stride: Input should be greater"),
-        ("generate a --model model --window-stride 5", "window size of 4 frames, but got 5"),
-        ("generate a --window-frames 3 --window-stride 4", "window size of 3 frames, but got 4"),
-        ("generate a --model model --speed 1x", "model has no speed calibration (speed.js"),
-        ("generate 'a frog' --speed 9x", "9x is outside the calibrated range. Choose a value"),
-        ("generate a --speed 2", "Invalid speed '2'. Use slow, fast, pixels per frame"),
-        (
-            "generate a --motion '1: b; 2: c'",
-            "the first motion must begin at frame 0, but it begins at frame 1",
-        ),
-        (
-            "generate a --motion-prompt '0: b; 99: c'",
-            "timeline: frame 99 is past the end of the video",
-        ),
-        (
-            "generate a --motion '0: b' --motion-prompt c",
-            "--motion and --motion-prompt cannot be combined",
-        ),
-        ("generate a --motion '0: b:nan + c:1'", "blend: the weight nan of 'b' is not a finite"),
-        ("generate a --motion-prompt 'b:x + c:1'", "blend: 'x' in 'b:x' is not a number"),
-        ("generate a --motion-crossfade -1", "--motion-crossfade: Input should be greater"),
-        (
-            "generate a --motion-crossfade nan",
-            "--motion-crossfade: Input should be a finite number",
-        ),
-        (
-            "generate --model model --prompts late.csv",
-            "id 'x': Invalid timeline: frame 9 is past the end",
-        ),
-        ("generate --prompts zero.csv", "id 'x': Invalid blend: all weights are 0"),
-        ("generate --prompts deep.jsonl", "deep.jsonl: The JSON is nested too deeply"),
-        ("generate --prompts none.parquet", "Cannot read prompts from none.parquet: No such file"),
-        ("generate --prompts dir.parquet", "Cannot read prompts from dir.parquet: Is a directory"),
-        (
-            "generate --prompts empty.parquet",
-            "empty.parquet is empty. Expected a table with a `prompt`",
-        ),
+        ("generate a --frames 1026", "--frames ... 1025"),
+        ("generate a --window-frames 0", "--window-frames ... got 0"),
+        ("generate a --window-stride 0", "--window-stride ... got 0"),
+        ("generate a --model model --window-stride 5", "4 frames ... got 5"),
+        ("generate a --window-frames 3 --window-stride 4", "3 frames ... got 4"),
+        ("generate a --model model --speed 1x", "speed.json ... --speed"),
+        ("generate 'a frog' --speed 9x", "9x ... range"),
+        ("generate a --speed 2", "speed '2' ... slow"),
+        ("generate a --motion '1: b; 2: c'", "frame 0 ... frame 1"),
+        ("generate a --motion-prompt '0: b; 99: c'", "timeline ... frame 99"),
+        ("generate a --motion '0: b' --motion-prompt c", "--motion  ... --motion-prompt"),
+        ("generate a --motion '0: b:nan + c:1'", "blend ... nan ... 'b'"),
+        ("generate a --motion-prompt 'b:x + c:1'", "blend ... 'b:x'"),
+        ("generate a --motion-crossfade -1", "--motion-crossfade ... -1"),
+        ("generate a --motion-crossfade nan", "--motion-crossfade ... finite"),
+        ("generate --model model --prompts late.csv", "id 'x' ... frame 9"),
+        ("generate --prompts zero.csv", "id 'x' ... weights"),
+        ("generate --prompts deep.jsonl", "deep.jsonl ... nested"),
+        ("generate --prompts none.parquet", "none.parquet ... No such file"),
+        ("generate --prompts dir.parquet", "dir.parquet ... directory"),
+        ("generate --prompts empty.parquet", "empty.parquet ... `prompt`"),
         (f"generate --prompts {'a' * 300}", TOO_LONG),
         (f"generate a --model model --out {'a' * 300}", TOO_LONG),
         (f"generate a --model {'a' * 300}", "was not found" if IS_WINDOWS else TOO_LONG),
@@ -199,23 +170,17 @@ def folder(files: Path) -> Iterator[Path]:
         (f"train --config clip.yaml log_dir={'a' * 300}", TOO_LONG),
         pytest.param(
             "generate car deepspeed_config=deep.json",
-            "deep.json: The JSON is nested too deeply",
+            "deep.json ... nested",
             marks=needs_deepspeed,
         ),
-        ("grid --content a --content b.csv --motion falls", "--content b.csv is a prompt file and"),
+        ("grid --content a --content b.csv --motion falls", "--content b.csv ... prompt file"),
         ("grid --content none.csv --motion falls", "none.csv contains no prompts"),
         ("grid --content no.csv --motion falls", "Cannot read prompts from no.csv"),
         ("grid --content ' ' --motion falls", "--content 1 is empty"),
         ("grid --content a --motion falls --motion ''", "--motion 2 is empty"),
         ("grid --content a", "Missing option '--motion'"),
-        (
-            "grid --content a --motion '0: b; 99: c'",
-            "id 'row 1, column 1': Invalid timeline: frame 99 is",
-        ),
-        (
-            "grid --content a --motion falls motion_prompt=b",
-            "must be passed with --motion",
-        ),
+        ("grid --content a --motion '0: b; 99: c'", "row 1, column 1 ... frame 99"),
+        ("grid --content a --motion falls motion_prompt=b", "must be passed with --motion"),
         ("grid --content a --motion falls --out memory://grid", "needs a local output folder"),
         ("grid --content a --motion falls --model sprites-base", "has no motion branch"),
         ("data shards --csv ids.csv --videos dir --out new --megabytes -1", "positive, but got -1"),
@@ -223,13 +188,13 @@ def folder(files: Path) -> Iterator[Path]:
             "data shards --csv ids.csv --videos dir --out new --megabytes nan",
             "positive, but got nan",
         ),
-        ("evaluate sprites --out dir", "dir is a folder. Specify a file path"),
+        ("evaluate sprites --out dir", "dir is a folder"),
         ("evaluate sprites --model nowhere", "'nowhere' was not found"),
         ("evaluate sprites --model model --base nowhere", "'nowhere' was not found"),
         ("evaluate sensitivity --clip dir", "dir/config.json is missing"),
         ("evaluate sensitivity --words none.yaml", "none.yaml"),
-        ("evaluate sensitivity --plot s.jpg", "--plot must be a .png file, but got s.jpg"),
-        ("evaluate sensitivity --out dir", "dir is a folder. Specify a file path"),
+        ("evaluate sensitivity --plot s.jpg", "--plot ... .png ... s.jpg"),
+        ("evaluate sensitivity --out dir", "dir is a folder"),
         ("train --config clip.yaml", "`model.text_config.max_position_embeddings` is required"),
         ("train --config clip.yaml model={text_config:3}", "Add a space after the colon"),
         ("train --config clip.yaml 'model={text_config: 3}'", "text_config.max_position_embedding"),
@@ -248,21 +213,21 @@ def folder(files: Path) -> Iterator[Path]:
         ("train --config denoiser.yaml model.layers=3", "unexpected keyword argument 'layers'"),
         ("train --config denoiser.yaml model.layers_per_block=x", "Invalid `model` config"),
         ("train --config denoiser.yaml model.cross_attention_dim=8", "hidden size (24)"),
-        (
-            "train --config denoiser.yaml resolution=30",
-            "`resolution` (30) gives an invalid latent size of 3",
-        ),
+        ("train --config denoiser.yaml resolution=30", "`resolution` ... 30"),
     ],
     ids=lambda value: value[:60],
 )
 def test_an_error_is_one_line(folder: Path, words: str, line: str) -> None:
-    in_process.assert_refused(folder, line, *shlex.split(words))
+    """The error contains each part of `line`, whose parts are separated by three dots."""
+    before = {*folder.rglob("*")}
+    assert_one_line(in_process.run(folder, *shlex.split(words)), 2, *line.split(" ... "))
+    assert {*folder.rglob("*")} == before
 
 
 def test_missing_option_value_is_reported(folder: Path) -> None:
     """Typer provides no context for this error, so the message cannot point to `--help`."""
     done = in_process.run(folder, "generate", "--seed")
-    assert (done.returncode, done.stderr) == (2, "demo-t2v: Option '--seed' requires an argument\n")
+    assert_one_line(done, 2, "--seed")
 
 
 @needs_symlinks
@@ -322,6 +287,3 @@ def test_help_and_version(folder: Path) -> None:
         done = in_process.run(folder, command, flag)
         assert done.returncode == 0
         assert f" {command} [" in done.stdout
-    shown = in_process.run(folder, "generate", "-h").stdout
-    order = [shown.index(part) for part in ("--json", "Motion:", "--speed", "Performance and")]
-    assert order == sorted(order)

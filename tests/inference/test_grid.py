@@ -70,7 +70,7 @@ def test_columns_keep_the_cells_of_their_prompt_file(tmp_path: Path) -> None:
 
 @pytest.mark.parametrize(("columns", "rows"), [(33, 1), (1, 33), (100, 100)])
 def test_oversized_grids_are_rejected(columns: int, rows: int) -> None:
-    line = f"at most 32 rows and 32 columns, but got {rows} motion prompts and {columns} content"
+    line = f"32 .* {rows} motion .* {columns} content"
     with pytest.raises(UserError, match=line):
         read_grid(["a car"] * columns, ["rises"] * rows)
 

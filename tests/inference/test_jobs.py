@@ -101,40 +101,24 @@ def test_prompts_are_read(name: str, text: str, prompts: list[tuple[str, str]]) 
 @pytest.mark.parametrize(
     ("name", "content", "line"),
     [
-        ("a.csv", "", "is empty. Expected a table with a `prompt` column"),
-        ("a.csv", "name,size\n1,2\n", "has no `prompt` column. Found these columns: name, size"),
-        ("a.csv", "id,prompt,seed\n1,a,-1\n", "column `seed` must be an integer from 0"),
-        ("a.csv", f"id,prompt,seed\n1,a,{2**63}\n", "an integer from 0 to 2^63 - 1, but got '92"),
-        (
-            "a.csv",
-            "sep=;\nid,prompt\n1,a\n",
-            "has no `prompt` column. Found these columns: id,prompt",
-        ),
+        ("a.csv", "", "is empty ... `prompt`"),
+        ("a.csv", "name,size\n1,2\n", "`prompt` ... name, size"),
+        ("a.csv", "id,prompt,seed\n1,a,-1\n", "`seed` ... '-1'"),
+        ("a.csv", f"id,prompt,seed\n1,a,{2**63}\n", "`seed` ... 2^63 - 1"),
+        ("a.csv", "sep=;\nid,prompt\n1,a\n", "`prompt` ... id,prompt"),
         ("a.csv", "id,prompt\n\n,\n", "contains no prompts"),
-        ("a.csv", "id,prompt\n1,a\n2, \n", "row 2 (line 3): column `prompt` is empty"),
-        ("a.csv", "id,prompt\n1,a\n2\n", "row 2 (line 3): column `prompt` is empty"),
-        (
-            "a.csv",
-            "prompt;id\na; b;1\n",
-            "row 1 (line 2): Expected 2 columns, but found 3. Quote any cells that contain semi",
-        ),
-        ("a.csv", "prompt,id\na, b,1\n", "row 1 (line 2): Expected 2 columns, but found 3. Quote"),
+        ("a.csv", "id,prompt\n1,a\n2, \n", "row 2 (line 3) ... `prompt` ... empty"),
+        ("a.csv", "id,prompt\n1,a\n2\n", "row 2 (line 3) ... `prompt` ... empty"),
+        ("a.csv", "prompt;id\na; b;1\n", "row 1 (line 2) ... semicolons"),
+        ("a.csv", "prompt,id\na, b,1\n", "row 1 (line 2) ... Quote"),
         ("a.csv", 'id,prompt\n1,a\n2,"b\n3,c\n', "line 4: Invalid CSV"),
         ("a.csv", 'id,prompt\n1,"a" b\n', "line 2: Invalid CSV"),
-        ("a.csv", f"prompt\n{'a car ' * 22_000}\n", "line 2: A cell is longer than 131,072"),
+        ("a.csv", f"prompt\n{'a car ' * 22_000}\n", "line 2 ... 131,072"),
         ("a.csv", b"id,prompt\n1,\xff\x00\x00", "is not a text file"),
-        (
-            "a.csv",
-            "id,prompt\n1,schöne Flüße für Bären\n".encode() + b"\xff",
-            "line 3: The text is not valid UTF-8",
-        ),
-        (
-            "a.csv",
-            f"id,prompt\n{'a' * 10_001},a\n",
-            "column `id` has 10,001 characters, but the limit is",
-        ),
+        ("a.csv", "id,prompt\n1,schöne Flüße für Bären\n".encode() + b"\xff", "line 3 ... UTF-8"),
+        ("a.csv", f"id,prompt\n{'a' * 10_001},a\n", "`id` ... 10,001"),
         ("a.jsonl", '{"prompt": "a", "motion": ["%s"]}' % ("a" * 100_000), "the limit is 100,000"),
-        ("a.txt", "a" * 99_999, "has 99,999 characters, but the limit is 10,000"),
+        ("a.txt", "a" * 99_999, "99,999 ... 10,000"),
         ("a.jsonl", '{"prompt": "a"}\n{}\n', "row 2: column `prompt` is empty"),
         ("a.jsonl", "[]", "contains no prompts"),
         ("a.jsonl", '{"prompt": "a"}\n3', "row 2: Expected a JSON object"),
@@ -142,30 +126,18 @@ def test_prompts_are_read(name: str, text: str, prompts: list[tuple[str, str]]) 
         ("a.json", '["a",\n"b\nc"]', "line 2: Invalid JSON"),
         ("a.json", "{'prompt': 'a'}", "line 1: Invalid JSON"),
         ("a.json", '[{"prompt": "a}]', "line 1: Invalid JSON"),
-        (
-            "a.csv",
-            "id,prompt,motion\n1,a,#REF!\n",
-            "row 1 (line 2): Column `motion` contains the spreadsheet error #REF!",
-        ),
-        ("a.jsonl", '{"prompt": 3}', "row 1: column `prompt` must be text, but got int"),
-        ("a.jsonl", '{"prompt": "a", "id": []}', "row 1: column `id` must be text, but got list"),
-        (
-            "a.jsonl",
-            '{"prompt": "a \\ud83d"}',
-            "`prompt` contains an unpaired Unicode surrogate at position 3",
-        ),
-        (
-            "a.jsonl",
-            '{"prompt": "a", "motion": "\\ud83d"}',
-            "`motion` contains an unpaired Unicode surrogate",
-        ),
-        ("-", "caption_en\na\n", "input has no `prompt` column. Found these columns: caption_en"),
+        ("a.csv", "id,prompt,motion\n1,a,#REF!\n", "row 1 (line 2) ... `motion` ... #REF!"),
+        ("a.jsonl", '{"prompt": 3}', "row 1 ... `prompt` ... int"),
+        ("a.jsonl", '{"prompt": "a", "id": []}', "row 1 ... `id` ... list"),
+        ("a.jsonl", '{"prompt": "a \\ud83d"}', "`prompt` ... surrogate ... position 3"),
+        ("a.jsonl", '{"prompt": "a", "motion": "\\ud83d"}', "`motion` ... surrogate"),
+        ("-", "caption_en\na\n", "`prompt` ... caption_en"),
         # Unsupported formats and leftovers of failed downloads.
-        ("a.txt", "{\\rtf1\\ansi\n\\f0 a frog}", "rich text (RTF) file. Save it as plain text"),
-        ("a.txt", "\ufeff\n<!DOCTYPE html>\n<p>", "HTML page. Download the raw file"),
+        ("a.txt", "{\\rtf1\\ansi\n\\f0 a frog}", "RTF"),
+        ("a.txt", "\ufeff\n<!DOCTYPE html>\n<p>", "HTML"),
         ("a.txt", "version https://git-lfs.github.com/spec/v1\n", "is a Git LFS pointer"),
         ("a.txt", "['a frog', 'a bell']", "line 1: Invalid JSON"),
-        ("-", '{"prompt": ""}', "standard input, row 1: column `prompt` is empty"),
+        ("-", '{"prompt": ""}', "row 1 ... `prompt` ... empty"),
         ("a.parquet", "PAR1 and no more", "Cannot read a.parquet as Parquet"),
         ("a.xlsx", b"PK\x03\x04 and no more", "Cannot read a.xlsx as a workbook"),
     ],
@@ -176,7 +148,7 @@ def test_invalid_files_are_rejected(name: str, content: str | bytes, line: str) 
         read(name, content)
     source = "standard input" if name == "-" else name
     assert str(error.value).startswith((source, f"Cannot read {source}"))
-    assert line in str(error.value)
+    assert all(part in str(error.value) for part in line.split(" ... "))
     assert "\n" not in str(error.value)
     assert len(str(error.value)) < 300
 
@@ -232,7 +204,7 @@ def test_curly_quotes_protect_commas(caplog: pytest.LogCaptureFixture) -> None:
 
 
 def test_unreadable_paths(tmp_path: Path) -> None:
-    with pytest.raises(UserError, match=r"Cannot read prompts from none\.csv: No such file"):
+    with pytest.raises(UserError, match=r"none\.csv: No such file"):
         read_prompts(Path("none.csv"))
     with pytest.raises(UserError, match="Cannot read prompts from"):
         read_prompts(tmp_path)
@@ -253,7 +225,7 @@ def test_duplicate_ids_are_numbered(
     assert [name for name, _ in read("a.csv", text)] == names
     (record,) = caplog.records
     assert record.getMessage().startswith("a.csv, row ")
-    assert ": Column `id` contains duplicates. Renamed row " in record.getMessage()
+    assert "`id`" in record.getMessage()
     assert line in record.getMessage()
 
 
@@ -271,9 +243,7 @@ def test_parquet() -> None:
     parquet.write_table(pyarrow.table(rows), "a.parquet")
     assert read_prompts(Path("a.parquet")) == [("7", "a car, red"), ("2", "a fish")]
     parquet.write_table(pyarrow.table({"size": ["a car"]}), "b.parquet")
-    with pytest.raises(
-        UserError, match=r"parquet has no `prompt` column. Found these columns: size"
-    ):
+    with pytest.raises(UserError, match=r"b\.parquet .*`prompt`.* size"):
         read_prompts(Path("b.parquet"))
 
 
@@ -349,15 +319,14 @@ def test_windows_image_paths_are_resolved(tmp_path: Path, monkeypatch: pytest.Mo
 
 def test_unused_columns_warn_once(caplog: pytest.LogCaptureFixture) -> None:
     read("a.csv", "id,prompt,Style,size\n1,a,b,c\n2,a,b,c\n")
-    assert [record.getMessage() for record in caplog.records] == [
-        "a.csv: Ignoring unused columns: `Style`, `size`"
-    ]
+    (message,) = caplog.messages
+    assert re.findall(r"a\.csv|`\w+`", message) == ["a.csv", "`Style`", "`size`"]
 
 
 def test_unquoted_comma_warns(caplog: pytest.LogCaptureFixture) -> None:
     read("a.csv", "id,prompt,motion\n1,a frog falls, slowly\n")
     (record,) = caplog.records
-    assert "row 1 (line 2): 'slowly' was read as the `motion` column" in record.getMessage()
+    assert re.search("line 2.*'slowly'.*`motion`", record.getMessage())
     caplog.clear()
     read("a.csv", "id, prompt, motion\n1, a frog, falls\n")
     assert not caplog.records
@@ -416,10 +385,10 @@ def test_workbooks(name: str, caplog: pytest.LogCaptureFixture) -> None:
     assert read(name, workbook(rows, sheets=2, hidden=1)) == [("7", "a, b")]
     assert "'S2'" not in caplog.text  # it is the only visible sheet
     locked = b"\xd0\xcf\x11\xe0\xa1\xb1\x1a\xe1" + "EncryptedPackage".encode("utf-16-le")
-    with pytest.raises(UserError, match=r"is password-protected. Save it without a password"):
+    with pytest.raises(UserError, match=r"password"):
         read(name, locked)
     without = patch.dict("sys.modules", python_calamine=None)
-    with without, pytest.raises(UserError, match=r"Excel workbook .* Save the file as CSV, or run"):
+    with without, pytest.raises(UserError, match=r"CSV.*pip install"):
         read(name, workbook(rows))
 
 

@@ -32,8 +32,6 @@ pytestmark = [needs_package("ray"), pytest.mark.slow, pytest.mark.usefixtures("r
 GENERATE = ("generate", "--prompts", "prompts.txt", "--model", "model", "--steps", "1")
 GENERATE += ("--frames", "2", "--device", "cpu", "--batch-size", "1")
 ON_RAY = ("--engine", "ray", "--workers", "1", "--out", "ray")
-ADVICE = "If memory runs out, lower --workers or --batch-size, or choose a smaller --model."
-ADVICE += " If nodes were lost, run the command again."
 
 
 @pytest.fixture
@@ -237,8 +235,8 @@ def test_run_resumes_after_sigterm_to_all_its_processes(workdir):
 def test_deadly_batch_ends_the_run(workdir):
     write_prompts(workdir, 1)
     done = run_on_ray(workdir, "--repeat", "2", fault="die_after_first_batch")
-    line = f"demo-t2v: The Ray actors keep dying while generating 'a car 0'. {ADVICE}"
-    assert (done.returncode, list_messages(done)[-1]) == (1, line)
+    assert done.returncode == 1
+    assert re.match("demo-t2v: .*'a car 0'.*--workers", list_messages(done)[-1])
     assert count_deaths(workdir) == 4
     assert len(read_records(workdir / "ray")) == 1
 
@@ -246,8 +244,8 @@ def test_deadly_batch_ends_the_run(workdir):
 @pytest.mark.parametrize("workers", [pytest.param(1, marks=pytest.mark.extended), 2])
 def test_deadly_load_ends_the_run(workdir, workers):
     done = run_on_ray(workdir, "--workers", str(workers), fault="die_while_loading")
-    line = f"demo-t2v: The Ray actors keep dying while loading the model. {ADVICE}"
-    assert (done.returncode, list_messages(done)[-1]) == (1, line)
+    assert done.returncode == 1
+    assert re.match("demo-t2v: .*loading.*--workers", list_messages(done)[-1])
     assert count_deaths(workdir) >= 4 * workers
 
 

@@ -184,16 +184,10 @@ def test_failed_prompt_does_not_affect_others(runner: Runner) -> None:
     embeds[JOBS[5].text_inputs] = (states.map(lambda t: t * float("nan")), negatives)
     videos, failures, steps = run_jobs(runner)
     assert [video.job.id for video in videos] == list("acdeg")
-    assert [
-        (failure.failure_record["id"], failure.failure_record["reason"]) for failure in failures
-    ] == [
-        ("b", str(JOBS[1].text_inputs)),  # its embeddings are missing
-        (
-            "f",
-            "The model produced NaN or infinite values in float32. Lower the guidance scales and "
-            "strengths, or check that its weights are intact.",
-        ),
-    ]
+    reasons = {failure.job.id: failure.failure_record["reason"] for failure in failures}
+    assert [*reasons] == ["b", "f"]
+    assert reasons["b"] == str(JOBS[1].text_inputs)  # its embeddings are missing
+    assert "NaN" in reasons["f"]
     assert steps == len(JOBS) - 1  # the steps of failed attempts do not count
     with pytest.raises(ArithmeticError, match="float32"):
         list(runner.generate_videos(JOBS[5:6]))

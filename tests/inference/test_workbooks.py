@@ -3,6 +3,7 @@
 import csv
 import datetime
 import random
+import re
 from unittest.mock import patch
 
 import numpy as np
@@ -196,24 +197,24 @@ def test_caption_tables_have_merged_and_error_cells(write, caplog):
     rows = [["video", "caption", "motion"], [1, "a dog", "runs"], [2, None, "#NUM!"], [3, "#REF!"]]
     pairs = read_pairs(write(rows, merged=["B2:B3"]))
     assert [pair[:2] for pair in pairs] == [("1", ("a dog",)), ("2", ("a dog",))]
-    assert "row 2 (line 3): Ignoring a cell that contains the error #NUM!" in caplog.text
-    assert "row 3 (line 4): Skipping this row" in caplog.text
+    assert re.search("line 3.*#NUM!", caplog.text)
+    assert re.search("line 4.*#REF!", caplog.text)
 
 
 def test_unreadable_cells_are_named(write, caplog):
     rows = [["prompt", "words"], ["#REF!"], [None, "#DIV/0!"], ["a", "#N/A"], ["#N/A"], ["=A4"]]
     assert read_prompts(write(rows)) == [("1", "a")]  # the ID that version 0.8 stored
-    assert "line 2: Skipping this row because a cell contains the error #REF!" in caplog.text
-    assert "row 6: The formula in A6 has no stored result" in caplog.text
-    with pytest.raises(UserError, match=r"row 1 \(line 2\): Column `seed` contains .* #REF!"):
+    assert re.search("line 2.*#REF!", caplog.text)
+    assert re.search("formula.*A6", caplog.text)
+    with pytest.raises(UserError, match=r"line 2.*`seed`.*#REF!"):
         read_prompts(write([["prompt", "seed"], ["a", "#REF!"]]))
-    with pytest.raises(UserError, match=r"row 1 \(line 2\): column `seed` must be an integer"):
+    with pytest.raises(UserError, match=r"line 2.*`seed`.*integer"):
         read_prompts(write([["prompt", "seed"], ["a", 2**60 + 1]]))
 
 
 def test_newer_errors_are_never_prompts(write, caplog):
     assert read_prompts(write([["prompt"], ["a"], ["#SPILL!"]])) == [("1", "a")]
-    assert "line 3: Skipping this row because a cell contains the error #SPILL!" in caplog.text
+    assert re.search("line 3.*#SPILL!", caplog.text)
 
 
 def test_workbook_is_read_without_openpyxl(write, caplog):

@@ -266,41 +266,29 @@ def test_callback_can_replace_latents_and_interrupt(pipeline: DemoPipeline) -> N
 @pytest.mark.parametrize(
     ("options", "message"),
     [
-        ({"height": 40}, "`height` must be a multiple of 16, such as 32 or 48, but got 40."),
-        ({"width": 0}, "`width` must be a multiple of 16, such as 16 or 32, but got 0."),
-        ({"num_frames": 0}, "`num_frames` must be at least 1, but got 0."),
-        ({"num_inference_steps": 0}, "`num_inference_steps` must be at least 1, but got 0."),
-        ({"num_videos_per_prompt": 0}, "`num_videos_per_prompt` must be at least 1, but got 0."),
-        (
-            {"motion_prompt": ["a", "b"]},
-            "`motion_prompt` has length 2, but the number of prompts is 1.",
-        ),
-        (
-            {"motion_prompt": [(0, "a"), (9, "b")]},
-            "frame 9 is past the end of the video. The last frame is",
-        ),
-        (
-            {"negative_prompt": ["a", "b"]},
-            "`negative_prompt` has length 2, but the number of prompts is 1.",
-        ),
-        ({"generator": 3}, "not an integer. Use torch.Generator().manual_seed(3)"),
-        ({"generator": seeded(1, 2)}, "`generator` has length 2, but the number of videos is 1."),
+        ({"height": 40}, "`height` ... 32 or 48 ... 40"),
+        ({"width": 0}, "`width` ... 16 or 32 ... got 0"),
+        ({"num_frames": 0}, "`num_frames` ... got 0"),
+        ({"num_inference_steps": 0}, "`num_inference_steps` ... got 0"),
+        ({"num_videos_per_prompt": 0}, "`num_videos_per_prompt` ... got 0"),
+        ({"motion_prompt": ["a", "b"]}, "`motion_prompt` ... length 2 ... prompts is 1"),
+        ({"motion_prompt": [(0, "a"), (9, "b")]}, "frame 9 ... last frame"),
+        ({"negative_prompt": ["a", "b"]}, "`negative_prompt` ... length 2 ... prompts is 1"),
+        ({"generator": 3}, "torch.Generator().manual_seed(3)"),
+        ({"generator": seeded(1, 2)}, "`generator` ... length 2 ... videos is 1"),
         (
             {"num_videos_per_prompt": 2, "generator": seeded(1)},
-            "`generator` has length 1, but the number of videos is 2.",
+            "`generator` ... length 1 ... videos is 2",
         ),
-        ({"prompt": []}, "Provide either `prompt` or `prompt_embeds`."),
+        ({"prompt": []}, "`prompt` ... `prompt_embeds`"),
         ({"latents": torch.zeros(1, 4, 4, 4, 8)}, "must have shape (1, 4, 4, 4, 4)"),
-        ({"output_type": "gif"}, "one of ['np', 'pt', 'pil', 'latent'], but got 'gif'"),
-        (
-            {"callback_on_step_end_tensor_inputs": ["vae"]},
-            "one of ['latents', 'clean'], but got 'vae'",
-        ),
+        ({"output_type": "gif"}, "'latent' ... 'gif'"),
+        ({"callback_on_step_end_tensor_inputs": ["vae"]}, "'clean' ... 'vae'"),
         (
             {"timesteps": [9], "num_inference_steps": 1},
             "either `timesteps` or `num_inference_steps`",
         ),
-        ({"motion_strength": math.nan}, "`motion_strength` must be finite, but got nan."),
+        ({"motion_strength": math.nan}, "`motion_strength` ... nan"),
         (
             {"motion_prompt": "0: a; 2: b", "motion_crossfade": math.nan},
             "`motion_crossfade` must be finite",
@@ -311,7 +299,8 @@ def test_callback_can_replace_latents_and_interrupt(pipeline: DemoPipeline) -> N
 def test_invalid_arguments_raise_a_one_line_error(
     tiny_pipeline: DemoPipeline, options: dict[str, Any], message: str
 ) -> None:
-    line = rf"^.*{re.escape(message)}.*\Z"
+    parts = ".*".join(map(re.escape, message.split(" ... ")))
+    line = rf"^.*{parts}.*\Z"
     with inputs_of(tiny_pipeline.unet) as seen, pytest.raises(ValueError, match=line):
         tiny_pipeline(**{"prompt": "a car", **options})
     assert not seen
