@@ -257,13 +257,28 @@ def test_bf16_inference_attention_matches_fp32(cpu, monkeypatch, chunk_size) -> 
     assert is_fused == (cpu != ("AMD EPYC", "avx512_bf16"))
 
 
-@torch.no_grad()
-def test_bf16_spatial_conv_is_a_matmul_only_with_native_bf16(cpu) -> None:
-    layer, x = device_layers.SpatialConv(5, 24, 3, padding=1), torch.randn(2, 5, 3, 4)
-    expected = nn.Conv2d.forward(layer, x).bfloat16()
-    with torch.profiler.profile() as profiled:
+@pytest.mark.parametrize(
+    ("out_features", "bias", "grad", "is_conv"),
+    [
+        (20, True, False, True),
+        (12, True, False, True),
+        (8, True, False, False),
+        (20, False, False, False),
+        (20, True, True, False),
+    ],
+)
+def test_bf16_linear_is_a_convolution_only_where_that_is_faster(
+    cpu, monkeypatch, out_features, bias, grad, is_conv
+) -> None:
+    monkeypatch.setattr(device_layers, "has_onednn", lambda: True)
+    layer, x = Linear(12, out_features, bias=bias), torch.randn(2, 3, 12)
+    expected = nn.Linear.forward(layer, x).bfloat16()
+    with (
+        torch.set_grad_enabled(grad),
+        mock.patch.object(nn.functional, "conv2d", wraps=nn.functional.conv2d) as conv,
+    ):
         torch.testing.assert_close(layer.bfloat16()(x.bfloat16()), expected, atol=0.03, rtol=0.03)
-    assert any("conv" in event.name for event in profiled.events()) == ("avx2" in cpu)
+    assert conv.called == (is_conv and cpu == ("AMD EPYC", "avx512_bf16"))
 
 
 def test_chunked_feed_forward_matches_unchunked() -> None:
