@@ -13,7 +13,12 @@ import ast
 import json
 import re
 from collections.abc import Iterable
+from dataclasses import is_dataclass
 from pathlib import Path
+
+from docs_reference import fields, find, find_member, help_records, list_parameters
+
+from demo_t2v.config.schema import get_aliases
 
 ROOT = Path(__file__).parents[2]
 LIST = ROOT / "tests/data/documented_names.json"
@@ -53,25 +58,27 @@ IN_PROSE: Names = {
 """Names and parameters that the docs show in a sentence or table, without a signature."""
 
 
-def list_parameters(source: str) -> list[str]:
-    """Return the parameters of a `def`. Those after "*" are keyword-only."""
-    arguments = ast.parse(f"{source}: ...").body[0].args
-    names = [item.arg for item in arguments.args if item.arg not in ("self", "cls")]
-    return names + ["*"] * bool(arguments.kwonlyargs) + [item.arg for item in arguments.kwonlyargs]
+def read_sections(page: str, kind: str) -> list[str]:
+    """Return the sources of a page's generated sections of one kind, such as `options`."""
+    return re.findall(rf"<!-- (?:{kind}): (.*?) -->", (REFERENCE / page).read_text("utf-8"))
 
 
 def read_python_reference() -> tuple[Names, Names]:
-    """Return the parameters of each name in `python.md`, and the fields of each class."""
-    names, fields = {}, {}
-    text = (REFERENCE / "python.md").read_text("utf-8")
-    for block in re.findall(r"<!-- api: .*?<!-- end -->", text, re.S):
-        module, owner = re.search(r"`from (\S+) import (\w+)`", block).groups()
-        for title, body in re.findall(r"^#{3,4} `(\S+)`\n(.*?)(?=^#{3}|\Z)", block, re.S | re.M):
-            signature = re.search(r"```py\n(def .*?)\n```", body, re.S)
-            names[f"{module}:{title}"] = list_parameters(signature[1]) if signature else []
-            if title == owner and (found := re.findall(r"^- `(\w+): ", body, re.M)):
-                fields[f"{module}:{title}"] = found
-    return names, fields
+    """Return the parameters of each name in `python.md`, and the fields of each dataclass.
+
+    The parameters after "*" are keyword-only.
+    """
+    names, field_names = {}, {}
+    for module, *members in map(str.split, read_sections("python.md", "api|brief")):
+        for name in members:
+            found, place = find_member(module, name), f"{module}:{name}"
+            parameters = list_parameters(found) or []
+            keywords = [item.name for item in parameters if item.kind is item.KEYWORD_ONLY]
+            names[place] = [p.name for p in parameters if p.kind is p.POSITIONAL_OR_KEYWORD]
+            names[place] += ["*", *keywords] if keywords else []
+            if is_dataclass(found):
+                field_names[place] = [field for field in fields(found) if field[0] != "_"]
+    return names, field_names
 
 
 def list_imports(files: Iterable[Path]) -> list[str]:
@@ -87,50 +94,37 @@ def list_imports(files: Iterable[Path]) -> list[str]:
     return sorted(places)
 
 
-def read_config_tables() -> dict[str, str]:
-    """Map the import path of each class in `configuration.md` to its table."""
-    text = (REFERENCE / "configuration.md").read_text("utf-8")
-    return dict(re.findall(r"<!-- options: (\S+) -->(.*?)<!-- end -->", text, re.S))
-
-
-def read_config_reference() -> tuple[Names, list[str]]:
-    """Return the keys of each config class by its name, and the generation flags."""
-    keys, flags = {}, []
-    for path, table in read_config_tables().items():
-        name = path.rpartition(".")[2]
-        keys[name] = re.findall(r"^\| `(\w+)`", table, re.M) + re.findall(r"Alias: `(\w+)`", table)
-        if name.startswith("Inference"):
-            flags += re.findall(r"^\| `\w+`, `(--[\w-]+)`", table, re.M)
+def read_config_reference() -> Names:
+    """Return the keys of each config class in `configuration.md` by the name of the class."""
+    keys = {}
+    for model in map(find, read_sections("configuration.md", "options")):
+        own = {name: field for name, field in model.model_fields.items() if name in fields(model)}
+        keys[model.__name__] = [field.alias or name for name, field in own.items()]
+        keys[model.__name__] += [alias for field in own.values() for alias in get_aliases(field)]
     keys["InferenceConfig"].append("resolution")
-    return keys, flags
+    return keys
 
 
-def read_command_reference(generation_flags: list[str]) -> Names:
+def read_command_reference() -> Names:
     """Return the flags of each command in `command_line.md`."""
-    commands = {}
-    text = (REFERENCE / "command_line.md").read_text("utf-8")
-    for name, body in re.findall(r"<!-- command: (.*?) -->(.*?)<!-- end -->", text, re.S):
-        options = " ".join(re.findall(r"^- `(-.*?)`", body, re.M))
-        flags = FLAG.findall(options)
-        if shared := re.search(r"^\[Generation options\]\S+ (.*)", body, re.M):
-            named = re.findall(r"`(--[\w-]+)`", shared[1])
-            is_all = shared[1].startswith("all")
-            flags += [flag for flag in generation_flags if (flag in named) != is_all]
-        commands[name] = sorted(set(flags))
-    return {"": ["--help", "--version"], **commands}
+    commands = {"": ["--help", "--version"]}
+    page = (REFERENCE / "command_line.md").read_text("utf-8")
+    for name in re.findall(r"^## ([a-z].*)", page, re.M):
+        forms = " ".join(form for form, _ in help_records(name)[2].values())
+        commands[name] = sorted({*FLAG.findall(forms)})
+    return commands
 
 
 def main() -> None:
-    names, fields = read_python_reference()
+    names, field_names = read_python_reference()
     patterns = ("README.md", "docs/**/*.md", "tools/**/*.py", "examples/*.py", "examples/*.ipynb")
     guides = [file for pattern in (*patterns, "src/**/*.md") for file in ROOT.glob(pattern)]
     names = {name: [] for name in list_imports(guides)} | IN_PROSE | names
-    keys, generation_flags = read_config_reference()
     sections = {
         "python": dict(sorted(names.items())),
-        "fields": fields,
-        "commands": read_command_reference(generation_flags),
-        "config": keys,
+        "fields": field_names,
+        "commands": read_command_reference(),
+        "config": read_config_reference(),
     }
     LIST.write_text(json.dumps(sections, indent=1) + "\n", encoding="utf-8")
 

@@ -9,7 +9,7 @@ import json
 import re
 
 import pytest
-from documented_names import FLAG, LIST, read_config_tables
+from documented_names import FLAG, LIST, read_sections
 from pydantic import ValidationError
 
 from demo_t2v.core.errors import UserError
@@ -62,7 +62,9 @@ def test_help_shows_the_flags(command, tmp_path):
 
 @pytest.mark.parametrize("name", DOCUMENTED["config"])
 def test_config_keys_are_accepted(name):
-    (path,) = (path for path in read_config_tables() if path.endswith(f".{name}"))
+    (path,) = (
+        path for path in read_sections("configuration.md", "options") if path.endswith(f".{name}")
+    )
     kind = find(":".join(path.rsplit(".", 1)))
 
     def is_unknown(key):

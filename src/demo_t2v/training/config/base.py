@@ -49,98 +49,98 @@ class TrainConfig(StrictConfig):
     log_dir: ExpandedPath
     """Output folder for checkpoints, metrics and the trained weights (`final/`)."""
     seed: Annotated[int, Field(ge=0, lt=2**63)] = 0
-    """Random seed for weight initialization, noise and sample order. `train_dataset.data_seed` sets
-    that dataset's clip starts, caption choices, synthetic clips and order of streamed shards."""
+    """Seed for weight initialization, noise and sample order."""
     num_steps: Annotated[int, Field(ge=1, le=MAX_TRAINING_STEPS)]
     """Total number of training steps."""
     batch_size: Annotated[int, Field(ge=1, le=MAX_VIDEOS)]
-    """Global batch size: samples per step across all processes and micro-batches."""
+    """Samples per step, across all processes and micro-batches."""
     gradient_accumulation: Annotated[int, Field(ge=1, le=MAX_VIDEOS)] = 1
-    """Number of micro-batches per step on each process."""
+    """Micro-batches per step on each process."""
     mixed_precision: Literal["no", "bf16", "fp16"] = "no"
     """Autocast precision. Trainable weights stay in float32."""
     gradient_checkpointing: bool = False
     """Recompute activations in the backward pass. Saves memory but takes about a third longer."""
     deepspeed_config: OptionalPath = None
-    """Path to a DeepSpeed JSON config (see `configs/deepspeed/`). If None, DeepSpeed is not
-    used."""
+    """DeepSpeed JSON config; see `configs/deepspeed/`."""
     fsdp: bool = False
-    """Shard the weights across processes with FSDP2 instead of replicating them with DDP."""
+    """Shard the weights with FSDP2 instead of replicating them with DDP."""
     optimizer: Literal[
         "adamw", "adamw8bit", "muon", "lion", "sgd", "adam", "adamax", "nadam", "radam", "rmsprop"
     ] = "adamw"
-    """Optimizer. `adamw8bit` (bitsandbytes) stores 2 bytes of state per weight instead of 8.
-    `adamw8bit` and `muon` cannot be combined with FSDP or ZeRO."""
+    """`adamw8bit` (bitsandbytes) stores 2 bytes of state per weight instead of 8. `adamw8bit` and
+    `muon` do not support FSDP or ZeRO."""
     optimizer_args: UntypedMapping = Field(default_factory=dict)
     """More optimizer arguments, such as `momentum` for `sgd`. Not for `muon` or `adamw8bit`."""
     lr: Annotated[float, Field(gt=0)]
     """Peak learning rate."""
     lr_schedule: Literal["cosine", "one_cycle", "constant"] = "cosine"
-    """Learning rate schedule after warmup. `cosine` decays to zero and `one_cycle` to nearly zero,
-    but with `lr_floor`, `one_cycle` stays at that floor after twice `warmup_steps`. `constant`
-    holds the rate until the final `decay_steps`."""
+    """Schedule after warmup. `cosine` decays to zero, and `one_cycle` to nearly zero or
+    `lr_floor`."""
     warmup_steps: Annotated[int, Field(ge=0, le=MAX_TRAINING_STEPS)] = Field(
         default_factory=lambda keys: min(100, keys.get("num_steps", 0) // 10),
         json_schema_extra={"default": 100},
     )
-    """Number of learning rate warmup steps. The default is at most a tenth of `num_steps`."""
+    """Warmup steps. The default is at most a tenth of `num_steps`."""
     decay_steps: Annotated[int, Field(ge=0, le=MAX_TRAINING_STEPS)] = 0
-    """With the `constant` schedule, decay the learning rate linearly to zero over this many final
-    steps."""
+    """With `constant`, decay linearly to zero over this many final steps."""
     lr_floor: Annotated[float, Field(ge=0, le=1)] | None = None
-    """With `one_cycle`, the fraction of the peak learning rate used at the start and again after
-    twice `warmup_steps`, as in DeepSpeed's OneCycle. If None, follow PyTorch's OneCycleLR."""
+    """With `one_cycle`, the fraction of `lr` at the start and from twice `warmup_steps` on, as in
+    DeepSpeed. If unset, follow PyTorch's OneCycleLR."""
     weight_decay: Annotated[float, Field(ge=0)] = Field(
         default_factory=_choose_weight_decay, json_schema_extra={"default": _WEIGHT_DECAY}
     )
-    """Weight decay. It is decoupled for `adamw`, `adamw8bit`, `lion` and `muon`. The other
-    optimizers add it to the gradient as an L2 penalty, so except for `sgd`, they default to 0."""
+    """Decoupled for `adamw`, `adamw8bit`, `lion` and `muon`. For the others, an L2 penalty that
+    defaults to 0, except for `sgd`."""
     betas: tuple[Annotated[float, Field(ge=0, lt=1)], Annotated[float, Field(ge=0, lt=1)]] = (
         0.9,
         0.99,
     )
-    """AdamW betas: decay rates of the first and second moment estimates."""
+    """AdamW betas."""
     eps: Annotated[float, Field(gt=0)] = 1e-8
     """AdamW epsilon."""
     grad_clip: Annotated[float, Field(ge=0)] = 1.0
-    """Maximum gradient norm for clipping. Set to 0 to disable clipping."""
+    """Maximum gradient norm; 0 disables clipping."""
     ema_decay: Annotated[float, Field(ge=0, lt=1)] | None = 0.999
-    """Upper limit of the EMA decay, which rises to 0.99 at about step 460 and to 0.999 at step
-    10,000. The exported model uses the EMA weights. Set to None to disable EMA."""
+    """Maximum EMA decay, or `null` for no EMA. The saved model uses the EMA weights.
+
+    The decay rises to 0.99 at about step 460 and to 0.999 at step 10,000."""
     log_interval: Annotated[int, Field(ge=1)] = 50
-    """Number of steps between log records. The last step is always logged."""
+    """Steps between log records."""
     save_ckp_interval: Annotated[int, Field(ge=1)] = 500
-    """Number of steps between checkpoints."""
+    """Steps between checkpoints."""
     keep_last: Annotated[int, Field(ge=1)] = 3
-    """Number of recent checkpoints to keep. Unless this key is set, fewer are kept if the disk is
-    nearly full."""
+    """Recent checkpoints to keep. If unset, fewer are kept on a nearly full disk."""
     keep_every: Annotated[int, Field(ge=1)] | None = None
     """Also keep the first checkpoint at or after each multiple of this optimizer step count."""
     max_bad_steps: Annotated[int, Field(ge=1)] = 10
-    """Stop after this many consecutive steps with a non-finite loss or gradient. Gradient overflows
-    in fp16 do not count while the loss scale can still be lowered."""
+    """Stop after this many consecutive steps with a non-finite loss or gradient.
+
+    Gradient overflows in fp16 do not count while the loss scale can still be lowered."""
     stall_timeout: Annotated[float, Field(gt=0)] | None = None
-    """Exit with code 1, without saving, if no step finishes for this many seconds. Allow for
-    checkpoints, validation and previews, which count. Time before the first step has finished,
-    after the last step or while the job is suspended does not count. Only the command line applies
-    this limit, so it never ends a notebook or another Python program. `null` turns it off."""
+    """Exit the CLI with code 1, without saving, if no step finishes for this many seconds. Allow
+    time for checkpoints, validation and previews.
+
+    Time before the first step has finished, after the last step or while the job is suspended does
+    not count. The limit never ends a notebook or another Python program."""
     tensorboard: OptionalPath = Path("tensorboard_log")
-    """TensorBoard log folder, or `off`. The run is named after `log_dir`. A DeepSpeed JSON that
-    enables TensorBoard chooses the folder instead. If another run already uses that folder, a new
-    run gets a subfolder."""
+    """TensorBoard folder, or `off`. A DeepSpeed JSON that enables TensorBoard takes precedence.
+
+    The run is named after `log_dir`. If another run already uses that folder, a new run gets a
+    subfolder."""
     wandb: Annotated[str | None, BeforeValidator(none_if_off)] = None
     """Weights & Biases project to log to."""
     threads: Annotated[int, Field(ge=1, le=MAX_THREADS)] | None = None
-    """Number of CPU threads. If None, use PyTorch's default."""
+    """CPU threads. Defaults to PyTorch's choice."""
     num_workers: Annotated[int, Field(ge=0, le=MAX_THREADS)] = 0
-    """Number of data loader workers per training process. With 0, batches are loaded in a
-    background thread. This setting does not change which samples are loaded. Workers need Linux.
-    If it is not set and a GPU encodes uncached video files, up to 8 workers decode them. Must be 0
-    for uncached shards."""
+    """Data loader workers per process (Linux only; not for uncached shards). If unset, up to 8 are
+    used when a GPU encodes uncached video files.
+
+    With 0, batches are loaded in a background thread. This setting does not change which samples
+    are loaded."""
     resolution: Annotated[int, Field(ge=8, le=MAX_RESOLUTION)] = 64
-    """Height and width of the frames in pixels. A denoiser with a `base` inherits its size."""
+    """Frame height and width in pixels. A denoiser inherits the size of its `base`."""
     num_frames: Annotated[int, Field(ge=1, le=MAX_CLIP_FRAMES), Aliases("max_frames")] = 16
-    """Number of frames per clip."""
+    """Frames per clip."""
     model: Annotated[UntypedMapping, AfterValidator(_check_model_sizes)] = Field(
         default_factory=dict
     )

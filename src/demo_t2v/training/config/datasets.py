@@ -35,8 +35,7 @@ class DatasetConfig(StrictConfig):
     """Options common to every dataset of captioned clips."""
 
     data_seed: int = Field(0, ge=0)
-    """Seed that selects where each clip starts in its video. For shards, this seed also sets the
-    shard order. The top-level `seed` controls weights, noise and sample order."""
+    """Seed for clip starts, caption choices, synthetic clips and the order of shards."""
     weight: Annotated[float, Field(gt=0)] = 1.0
     """Relative sampling weight when several datasets are mixed."""
 
@@ -50,7 +49,7 @@ class SpritesDatasetConfig(DatasetConfig):
     emphasis: Annotated[
         dict[str, Annotated[int, Field(ge=1, le=MAX_CLIPS)]], AfterValidator(_check_emphasis_names)
     ] = Field(default_factory=dict)
-    """Relative sampling frequency of objects and motions, by name. The default for each is 1."""
+    """Relative frequency of objects and motions, by name; 1 if unlisted."""
     poses: Annotated[float, Field(ge=0, le=1)] = 0.0
     """Fraction of clips that show a static object, usually at a random angle."""
 
@@ -68,33 +67,38 @@ class ToysDatasetConfig(DatasetConfig):
     clips: Annotated[int, Field(ge=1, le=MAX_CLIPS)] = 16_000
     """Number of distinct clips."""
     figures: Annotated[tuple[str, ...], AfterValidator(_check_character_names)] = ()
-    """Characters to include. If empty, all are used."""
+    """Characters to include. Defaults to all."""
     small_pictures: bool = False
-    """Render the latents directly instead of encoding frames. These latents are the low-resolution
-    images that the VAE of the `toys` recipe is trained on."""
+    """Render the latents directly instead of encoding frames.
+
+    These latents are the low-resolution images that the VAE of the `toys` recipe is trained on."""
     decomposed: bool = False
-    """Give each caption a random action or no action, so that only the motion prompt describes the
-    actual motion. Use with `p_motion_phrase: 1`. If the prompts do not specify a scene, the scene
+    """Describe the true motion only in the motion prompt. Use with `p_motion_phrase: 1`.
+
+    Each caption gets a random action or no action. If the prompts do not specify a scene, the scene
     is chosen at random."""
     balanced: Annotated[bool, AfterValidator(_require_decomposed)] = False
-    """Oversample timelines, jumps and left-facing poses. `p_motion_off` then applies only to clips
-    with one action that is at normal speed and does not go left. Requires `decomposed`."""
+    """Oversample timelines, jumps and left-facing poses. Requires `decomposed`.
+
+    `p_motion_off` then applies only to clips with one action that is at normal speed and does not
+    go left."""
     p_open_scene: Annotated[
         float | None, Field(gt=0, le=1), AfterValidator(_require_decomposed)
     ] = None
-    """Fraction of captions that name no scene; 0.3 if not set. The scene of these clips is random,
-    so they may add gradient noise. Requires `decomposed`."""
+    """Fraction of captions without a scene; 0.3 if unset. Requires `decomposed`.
+
+    The scene of these clips is random, so they may add gradient noise."""
 
 
 class VideoDatasetConfig(DatasetConfig):
     """Options for datasets that sample clips from videos."""
 
     sample_fps: Annotated[float, Field(gt=0, le=MAX_CLIP_FPS)] = 3.0
-    """Frame rate at which clips are sampled from the videos."""
+    """Frame rate at which clips are sampled. Short videos get a higher rate."""
     repeat_frames: bool = False
-    """Repeat frames of videos that have fewer than `num_frames` frames, which are otherwise
-    unusable. The repeats are uneven, and the last frame appears only once. Other short videos are
-    sampled above `sample_fps`."""
+    """Repeat frames of videos with fewer than `num_frames` frames, instead of skipping them.
+
+    The repeats are uneven, and the last frame appears only once."""
 
 
 class StoredDatasetConfig(VideoDatasetConfig):
@@ -108,14 +112,14 @@ class FileDatasetConfig(StoredDatasetConfig):
     """Options for datasets of video and image files. An image is treated as a single-frame clip."""
 
     aspect_ratio_buckets: bool = False
-    """Group videos by aspect ratio instead of cropping them to a square. A frame has at most as
-    many pixels as the square crop, and all clips in a batch have the same size."""
+    """Batch videos by aspect ratio instead of cropping them to a square. A frame has at most the
+    square's pixel count."""
     frame_buckets: tuple[Annotated[int, Field(ge=1, le=MAX_CLIP_FRAMES)], ...] = ()
-    """Clip lengths to use in addition to `num_frames`. Each video uses the longest length for which
-    it has enough frames at `sample_fps`, and all clips in a batch have the same length."""
+    """Clip lengths in addition to `num_frames`. Each video uses the longest that it fills at
+    `sample_fps`."""
     split_videos: bool | None = None
-    """Split videos longer than two clips so that each epoch covers the whole video. If false,
-    sample one clip per video. Defaults to true for `folder` and false for `webvid`."""
+    """Split videos longer than two clips, so that each epoch covers them whole. Default: true for
+    `folder`, false for `webvid`."""
 
 
 def _check_caption(caption: str) -> str:
@@ -129,17 +133,15 @@ class FolderDatasetConfig(FileDatasetConfig):
 
     type: Literal["folder"]
     folder: ExpandedPath
-    """Folder to search recursively for videos. Captions come from `.txt` files with matching names,
-    from a caption table, or from another layout in docs/datasets.md."""
+    """Folder to search recursively for videos and captions."""
     captions: ExpandedPath | None = None
-    """The caption table or list to use if the folder has several. A relative path is looked up in
-    `folder` first."""
+    """Caption table to use if the folder has several. Looked up in `folder` first."""
     path_column: str | None = None
-    """Column with the video paths. By default, the column whose values name existing files."""
+    """Column with the video paths. Detected by default."""
     caption_column: str | None = None
     """Column with the captions. Detected by default."""
     caption: Annotated[str, AfterValidator(_check_caption)] | None = None
-    """Caption for the clips in `folder` that have none in a caption file or table."""
+    """Caption for the clips that have none."""
 
     @property
     def caption_source(self) -> Path:
@@ -155,15 +157,14 @@ class WebvidDatasetConfig(FileDatasetConfig):
 
     type: Literal["webvid"]
     csv_path: ExpandedPath
-    """Path to the caption CSV."""
+    """The caption CSV."""
     video_dir: ExpandedPath
     """Folder that contains the videos."""
     path_column: str = "videoid"
-    """Column with the video path relative to `video_dir`, with or without `.mp4`. Join several
-    column names with slashes to build the path from them. If `videoid` names no files, the column
-    is detected."""
+    """Column with paths relative to `video_dir`, with or without `.mp4`. `a/b` joins two columns.
+    Detected if `videoid` names no files."""
     caption_column: str = "name"
-    """Column with the caption. If there is no `name` column, the column is detected."""
+    """Column with the captions. Detected if there is no `name` column."""
 
 
 class ShardsDatasetConfig(StoredDatasetConfig):
@@ -195,9 +196,9 @@ class CustomDatasetConfig(VideoDatasetConfig):
 
     type: Literal["custom"]
     source: Annotated[str, Field(alias="class"), AfterValidator(_check_class_path)]
-    """Import path in the form `package.module:Name`. The class is called with `sampling` and the
-    keyword arguments in `args`."""
+    """Import path, as `package.module:Name`. The class is called with `sampling` and `args`."""
     args: UntypedMapping = Field(default_factory=dict)
+    """Keyword arguments for the class."""
 
 
 AnyDataset = Annotated[

@@ -18,9 +18,7 @@ from demo_t2v.core.limits import (
     MAX_RESOLUTION,
     MAX_SCALE,
 )
-from demo_t2v.core.run_folder import (
-    RunFolder,
-)
+from demo_t2v.core.run_folder import RunFolder
 from demo_t2v.models.lora_targets import LoraTarget
 from demo_t2v.training.config.base import TrainConfig
 from demo_t2v.training.config.datasets import AnyDataset, OneOrMoreDatasets
@@ -43,7 +41,7 @@ class LoraTrainingOptions(StrictConfig):
     alpha: Annotated[float, Field(gt=0)] | None = None
     """LoRA alpha. The update is scaled by `alpha / rank`. Defaults to `rank`."""
     pretrained: OptionalPath = None
-    """An existing LoRA to initialize from. It must have the same target, rank and alpha."""
+    """A LoRA to start from, with the same target, rank and alpha."""
 
 
 class DistillationOptions(StrictConfig):
@@ -54,25 +52,25 @@ class DistillationOptions(StrictConfig):
     """
 
     highest_noise_level: Annotated[float, Field(gt=0, le=1)] = 0.8
-    """Noise level of the first step, as a fraction of the training timesteps. Latents above this
-    level are effectively pure noise."""
+    """Noise level of the first step, as a fraction of the training timesteps.
+
+    Latents above this level are effectively pure noise."""
     solver_steps: Annotated[int, Field(ge=1, le=MAX_INFERENCE_STEPS)] = 3
-    """Number of DPM-Solver++ teacher steps per step of the distilled model."""
+    """DPM-Solver++ steps of the teacher per distilled step."""
     guidance_scale: Annotated[float, Field(ge=0, le=MAX_SCALE)] | None = None
-    """Guidance scale of the teacher. If None, use the teacher's default."""
+    """CFG scale of the teacher. Defaults to the teacher's own."""
     p_real: Annotated[float, Field(ge=0, le=1)] = 0.5
-    """Probability of using the noised real clip as the input at every step. For the remaining
-    samples, the input follows the distilled model's own trajectory from pure noise (mixed
-    trajectory distillation, arXiv 2406.06890)."""
+    """Probability that the input is the noised real clip instead of the distilled model's own
+    trajectory (arXiv 2406.06890)."""
     p_other_motion: Annotated[float, Field(ge=0, le=1)] = 0.1
-    """Probability of replacing the motion prompt with another clip's motion prompt."""
+    """Probability of using another clip's motion prompt."""
     p_motion_strength: Annotated[float, Field(ge=0, le=1)] = 0.3
     """Probability that a batch uses a random motion strength instead of 1."""
     motion_strength: tuple[Annotated[float, Field(ge=0)], Annotated[float, Field(ge=0)]] = (
         0.5,
         1.5,
     )
-    """Range from which the random motion strength is sampled."""
+    """Range of the random motion strength."""
 
 
 def _default_to_base(folder: Any, info: ValidationInfo) -> Any:
@@ -133,154 +131,158 @@ class DenoiserTrainConfig(TrainConfig):
 
     task: Literal["denoiser"]
     base: OptionalPath = None
-    """Pretrained model to start from. If None, the UNet is initialized randomly. `base`,
-    `autoencoder` and `clip` accept the same values as `--model`. `autoencoder` and `clip` also
-    accept a single model component."""
+    """Model to start from, as for `--model`. If unset, the UNet is initialized randomly."""
     autoencoder: PathDefaultingToBase = Field(None, validate_default=True)
-    """Model that provides the VAE (`vae`). Defaults to `base`."""
+    """Model or single component that provides the VAE. Defaults to `base`."""
     clip: PathDefaultingToBase = Field(None, validate_default=True)
-    """Model that provides `tokenizer`, `content_encoder` and, for the regularization loss, `clip`.
-    Defaults to `base`."""
+    """Model or single component that provides `tokenizer`, `content_encoder` and, for the
+    regularization loss, `clip`. Defaults to `base`."""
     pretrained_motion_encoder: OptionalPath = None
-    """Folder whose `motion_encoder` initializes the motion encoder. Defaults to the motion encoder
-    of `base`, or to the content encoder if `base` has no motion encoder."""
+    """Folder with the initial `motion_encoder`. Defaults to the motion encoder of `base`, or else
+    the content encoder."""
     train_dataset: OneOrMoreDatasets
-    """Training data: one dataset or a list of datasets."""
+    """Training data."""
     latents: OptionalPath = None
-    """Folder for the feature cache, with one subfolder per dataset when several datasets are mixed.
-    Cached clips are the same in every epoch. If None, clips are encoded on the fly and resampled
-    from the videos every epoch."""
+    """Folder for the feature cache. Cached clips are the same in every epoch; uncached clips are
+    resampled.
+
+    Each of several datasets gets a subfolder."""
     encode_in_step: bool = False
-    """Encode each micro-batch with the VAE inside the training step instead of clip by clip in the
-    data loader. Cannot be combined with `latents`."""
+    """Run the VAE on each micro-batch instead of in the data loader. Not with `latents`."""
     sample_latents: bool = False
-    """Sample the latents from the VAE's posterior in every step, as the official code does, instead
-    of using the posterior mean."""
+    """Sample from the VAE's posterior, as the official code does, instead of using its mean."""
     encode_text: bool = False
-    """Also cache the content embeddings. This needs much more disk space but removes the content
-    encoder from the training step."""
+    """Also cache the content embeddings, which needs much more disk space.
+
+    This removes the content encoder from the training step."""
     parallel_threads: bool = False
-    """Split the batch among up to four CPU threads, which is faster for small UNets. With dropout,
-    runs are then not exactly reproducible. Has no effect on a GPU, with DeepSpeed or with several
-    processes."""
+    """Split the batch among up to four CPU threads: faster for small UNets, but not exactly
+    reproducible with dropout.
+
+    Has no effect on a GPU, with DeepSpeed or with several processes."""
     stills: bool = False
-    """Train on one random frame per clip. This produces an image denoiser that can initialize a
-    video model, just as Stable Diffusion initialized ModelScopeT2V. With `frame_embedding` in
-    `model`, the UNet also receives the frame index and learns what a clip shows at each point in
-    time."""
+    """Train on one random frame per clip, to initialize a video model.
+
+    Stable Diffusion initialized ModelScopeT2V in the same way. With `frame_embedding` in `model`,
+    the UNet also receives the frame index and learns what a clip shows at each point in time."""
     frame_interval: Annotated[int, Field(ge=2, le=MAX_CLIP_FRAMES)] | None = None
-    """Train on every n-th frame, starting at a random offset. More clips then fit into a step, and
-    a UNet with `frame_embedding` learns trajectories faster. If None, use all frames."""
+    """Train on every n-th frame, from a random offset.
+
+    More clips then fit into a step, and a UNet with `frame_embedding` learns trajectories
+    faster."""
     prediction_type: Literal["epsilon", "v_prediction", "sample"] | None = None
-    """Prediction target. Defaults to the value in `base`, or to `v_prediction` without a base.
+    """Prediction target. Default: from `base`, or `v_prediction`. The `euler_a` scheduler does not
+    support `sample`.
+
     `sample` predicts the clean latents, so a narrow UNet does not have to carry the noise through
-    its layers (arXiv 2511.13720). The `euler_a` scheduler does not support `sample`."""
+    its layers (arXiv 2511.13720)."""
     beta_end: Annotated[float, Field(gt=0, lt=1)] | None = None
-    """Final beta of the noise schedule. Defaults to the value in `base`, or to 0.012 without a
-    base. Small latents with many similar frames need more noise, or else the motion is visible at
-    almost every timestep and is not learned from the caption (arXiv 2301.11093)."""
+    """Final beta of the noise schedule. Default: from `base`, or 0.012.
+
+    Small latents with many similar frames need more noise, or else the motion is visible at almost
+    every timestep and is not learned from the caption (arXiv 2301.11093)."""
     timestep_shift: Annotated[float, Field(ge=1)] = 1.0
-    """Values above 1 sample high-noise timesteps more often (arXiv 2403.03206, eq. 23). These
-    timesteps determine the motion, and a UNet pretrained on still frames has already learned the
-    low-noise timesteps."""
+    """Values above 1 favor the high-noise timesteps, which determine the motion (arXiv 2403.03206,
+    eq. 23).
+
+    A UNet pretrained on still frames has already learned the low-noise timesteps."""
     negative_prompt: str | None = None
-    """The unconditional prompt. It replaces dropped prompts for CFG training and becomes the saved
-    pipeline's default negative prompt. Defaults to the value in `base`, or to the empty string
-    without a base."""
+    """The unconditional prompt, and the saved model's default negative prompt. Default: from
+    `base`, or empty."""
     p_zero: Annotated[float, Field(ge=0, le=1)] = 0.1
     """Probability of replacing the content prompt with the unconditional prompt."""
     p_zero_motion: Annotated[float, Field(ge=0, le=1)] | None = None
-    """Probability of dropping the motion prompt, independently of the content prompt. The official
-    training code uses 0. If None, both prompts are dropped together."""
+    """Probability of dropping the motion prompt independently. If unset, both prompts are dropped
+    together.
+
+    The official training code uses 0."""
     p_zero_both: Annotated[float, Field(ge=0, le=1)] = 0.0
     """Additional probability of dropping both prompts."""
     p_motion_phrase: Annotated[float, Field(ge=0, le=1)] = 0.0
-    """Probability that the motion prompt describes only the action and omits the background. The
-    motion prompt is then one phrase per clip for `sprites` and a per-frame timeline for `toys`.
-    Requires synthetic datasets."""
+    """Probability that the motion prompt names only the action. Synthetic datasets only.
+
+    The motion prompt is then one phrase per clip for `sprites` and a per-frame timeline for
+    `toys`."""
     p_separate_prompts: Annotated[float, Field(ge=0, le=1)] = 0.5
-    """Probability that a sample uses its `content` caption as the content prompt and its `motion`
-    caption as the motion prompt, instead of the full caption for both. Without such samples, a
-    model ignores separate motion prompts. Applies only to clips that have these captions, and only
-    to a model with a motion branch."""
+    """Probability of using a clip's `content` and `motion` captions, if it has them, instead of the
+    full caption for both encoders.
+
+    Without such samples, a model ignores separate motion prompts. Applies only to a model with a
+    motion branch."""
     p_motion_off: Annotated[float, Field(ge=0, le=1)] = 0.0
-    """Probability that a sample skips the motion transformers. This keeps the model usable with
-    `motion_strength=0` when the whole UNet is fine-tuned. Samples with a timeline never skip them.
-    Requires a motion branch and is not supported with `distillation`."""
+    """Probability of skipping the motion branch, which keeps `motion_strength=0` usable after a
+    full fine-tune.
+
+    Samples with a timeline never skip the branch. Not supported with `distillation`."""
     p_distractor: Annotated[float, Field(ge=0, le=1)] = 0.0
-    """Probability that another clip of the same character is blended into a sample's noisy input,
-    which teaches the model to remove ghosting. Requires a `toys` dataset with `decomposed` and
-    `small_pictures`."""
+    """Probability of blending another clip into the input. Only for `toys` with `decomposed` and
+    `small_pictures`.
+
+    The other clip shows the same character. This teaches the model to remove ghosting."""
     p_pure_noise: Annotated[float, Field(ge=0, le=1)] = 0.0
-    """Probability that a sample is trained on pure noise at the last timestep, as in the first
-    sampling step, which teaches the model to follow its prompts. Takes precedence over
-    `p_distractor` and has the same requirements."""
+    """Probability of training on pure noise. Same requirements as `p_distractor`.
+
+    This matches the first sampling step, and teaches the model to follow its prompts. Takes
+    precedence over `p_distractor`."""
     noise_strength: Annotated[float, Field(ge=0)] = 0.0
     """Strength of the offset noise, which is shared by all pixels of a frame."""
     min_snr_gamma: Annotated[float, Field(gt=0)] | None = None
-    """Gamma for min-SNR loss weighting (arXiv 2303.09556), typically 5. If None, all timesteps are
-    weighted equally."""
+    """Gamma of min-SNR loss weighting (arXiv 2303.09556), typically 5."""
     freeze_unet: bool = False
     """Freeze the UNet except for its motion transformers."""
     stop_grad_index: Annotated[int, Field(ge=0)] = 0
     """Index of the first trainable layer of the motion encoder. Values above 0 also freeze its
     embeddings and final layer norm."""
     lora: Annotated[LoraTrainingOptions | None, AfterValidator(_check_lora)] = None
-    """Train a LoRA instead of the full model. `final/` then contains only the LoRA file."""
+    """Train a LoRA instead of the full model; see below."""
     distillation: Annotated[DistillationOptions | None, AfterValidator(_check_distillation)] = None
-    """Distill `base` into a few-step model that needs no CFG. Can be combined with `lora` if the
-    target is `network`."""
+    """Distill `base` into a few-step model without CFG; see below. With `lora`, the target must be
+    `network`."""
     motion_lr: Annotated[float, Field(gt=0)] | None = None
-    """Learning rate of the motion encoder. Defaults to `lr`. Not used with `lora.target: network`,
-    which freezes this encoder."""
+    """Learning rate of the motion encoder, which `lora.target: network` freezes. Defaults to
+    `lr`."""
     video_motion_weight: Annotated[float, Field(ge=0)] = 0.1
-    """Weight of the video-motion loss (arXiv 2410.24219, eq. 10). All three motion loss weights are
-    ignored if the UNet has no motion transformers."""
+    """Weight of the video-motion loss (arXiv 2410.24219, eq. 10). This loss and the next two need a
+    motion branch."""
     text_motion_weight: Annotated[float, Field(ge=0)] = 0.1
-    """Weight of the text-motion loss, which uses the optical flow of the real clips. A LoRA from
-    `--clips` sets this weight and `regularization_weight` to 0."""
+    """Weight of the text-motion loss; 0 for a LoRA from `--clips`."""
     regularization_weight: Annotated[float, Field(ge=0)] = 0.1
-    """Weight of the regularization loss, which uses the image encoder in `clip` to embed the middle
-    frame."""
+    """Weight of the regularization loss; 0 for a LoRA from `--clips`."""
     video_motion_space: Literal["x0", "eps"] | None = None
-    """Space in which the video-motion loss is computed: clean latents (`x0`) as in the paper, or
-    noise (`eps`) as in the official code. Defaults to `x0`, except for epsilon-prediction models,
-    which use `eps` because `x0` amplifies their errors."""
+    """Compute the video-motion loss on clean latents (paper) or on noise (official code). Default:
+    `eps` for epsilon prediction, or else `x0`.
+
+    `x0` amplifies the errors of a model that predicts noise."""
     flow: Literal["lucas_kanade", "raft"] = "lucas_kanade"
     """Optical flow estimator: Lucas-Kanade, which needs no weights, or RAFT-small."""
     flow_resolution: Annotated[int, Field(ge=8, le=MAX_RESOLUTION)] = 32
-    """Resolution at which the text-motion loss compares the optical flow of the attention maps and
-    of the real clips. The official code uses 128."""
+    """Resolution at which the text-motion loss compares flows. The official code uses 128."""
     flow_downscale: Annotated[int, Field(ge=1, le=MAX_RESOLUTION)] = 1
     """Shrink the real frames by this factor to estimate their optical flow faster."""
     raft_weights: OptionalPath = None
-    """Path to torchvision RAFT weights, used only with `flow: raft`. If None, use the RAFT-small
-    weights in the torch.hub cache, which training or `demo-t2v download raft` downloads."""
+    """torchvision weights for `flow: raft`. By default, RAFT-small is downloaded to the torch.hub
+    cache."""
     validation_clips: Annotated[int, Field(ge=0, le=MAX_CLIPS)] = 0
-    """Number of clips to hold out for validation. Their loss is logged as `validation_loss`, using
-    fixed noise and timesteps."""
+    """Clips to hold out for `validation_loss`, which uses fixed noise and timesteps."""
     preview_prompts: Annotated[
         Annotated[tuple[str, ...], Tag("list")] | Annotated[PromptSource, Tag("word")],
         Discriminator(lambda value: "word" if value == PromptSource.CAPTIONS else "list"),
     ] = ()
-    """Prompts for preview videos, which are written to `log_dir/samples` and TensorBoard before,
-    during and after training, with the motion branch both on and off. `captions` uses the first two
-    captions of a `folder` or `webvid` dataset."""
+    """Prompts for the preview videos in `log_dir/samples` and TensorBoard. `captions` uses the
+    first two captions of a `folder` or `webvid` dataset."""
     preview_interval: Annotated[int, Field(ge=1)] = 500
-    """Number of steps between previews. A preview that is due is generated at the next logging
-    step."""
+    """Steps between previews."""
     num_inference_steps: Annotated[
         Annotated[int, Field(ge=1, le=MAX_INFERENCE_STEPS)] | None, Aliases("ddim_timesteps")
     ] = None
-    """Default number of denoising steps of the saved pipeline. Defaults to the value in `base`, or
-    20."""
+    """Denoising steps of the saved model. Default: from `base`, or 20."""
     guidance_scale: Annotated[
         Annotated[float, Field(ge=0, le=MAX_SCALE)] | None, Aliases("guide_scale")
     ] = None
-    """Default guidance scale of the saved pipeline. Defaults to the value in `base`, or 4."""
+    """CFG scale of the saved model. Default: from `base`, or 4."""
     guidance_interval: Interval | None = None
-    """Range of noise levels in which the saved pipeline applies guidance by default (arXiv
-    2404.07724). Defaults to the value in `base`, or to all levels."""
+    """Noise levels at which the saved model applies CFG (arXiv 2404.07724). Default: from `base`,
+    or all."""
 
     @property
     def datasets(self) -> tuple[AnyDataset, ...]:

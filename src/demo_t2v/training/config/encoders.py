@@ -18,15 +18,14 @@ class SyntheticTrainConfig(TrainConfig):
     """Options for tasks that train on synthetic clips rendered on the fly."""
 
     world: DatasetName = "sprites"
-    """Synthetic dataset: `sprites` (moving objects) or `toys` (animated characters)."""
+    """Synthetic dataset to render."""
 
 
 class SingleFrameTrainConfig(SyntheticTrainConfig):
     """Options for tasks that train on single frames from any dataset."""
 
     train_dataset: OneOrMoreDatasets | None = None
-    """Training data: one dataset or a list of datasets. Each sample is a random frame. If None,
-    frames are rendered from the synthetic dataset in `world`."""
+    """Data to use instead of `world`. Each sample is a random frame."""
 
 
 class AutoencoderTrainConfig(SingleFrameTrainConfig):
@@ -34,12 +33,14 @@ class AutoencoderTrainConfig(SingleFrameTrainConfig):
 
     task: Literal["autoencoder"]
     kl_weight: Annotated[float, Field(ge=0)] = 1e-5
-    """Weight of the KL divergence in the loss."""
+    """Weight of the KL divergence."""
     crop: Annotated[int, Field(ge=8, le=MAX_RESOLUTION)] | None = None
-    """Size in pixels of the square crops, which speed up the first `crop_steps` steps. Crops are
-    centered on the object with `world`, and placed at random with `train_dataset`."""
+    """Crop size in pixels.
+
+    Crops speed up training. They are centered on the object with `world`, and placed at random with
+    `train_dataset`."""
     crop_steps: Annotated[int, Field(ge=0, le=MAX_TRAINING_STEPS)] = 0
-    """Number of initial steps that train on crops."""
+    """Initial steps that train on crops."""
 
 
 def _check_teacher(teacher: Path | None, info: ValidationInfo) -> Path | None:
@@ -65,23 +66,25 @@ class VaeDistillationTrainConfig(SyntheticTrainConfig):
     teacher: Annotated[OptionalPath, AfterValidator(_check_teacher)] = Field(
         None, validate_default=True
     )
-    """The teacher VAE, or a model that contains it as `vae`. The VAE's `sample_size` sets the
-    teacher's input resolution. Must be None for `toys`."""
+    """Teacher VAE, or a model that contains it. Required, except for `toys`.
+
+    The VAE's `sample_size` sets the teacher's input resolution."""
     base: OptionalPath = None
-    """Folder of the VAE to start from, produced by an earlier run of this task. If None, a new VAE
-    is initialized from the teacher's tensors wherever names and shapes match."""
+    """VAE from an earlier run of this task to start from.
+
+    If None, a new VAE is initialized from the teacher's tensors wherever names and shapes match."""
     train: Literal["decoder", "encoder"]
-    """Which half of the VAE to train. The other half is frozen."""
+    """The half of the VAE to train."""
     latent_noise: Annotated[float, Field(ge=0)] = 0.15
-    """Maximum noise added to the decoder's input, relative to the standard deviation of the
-    latents."""
+    """Maximum noise on the decoder's input, relative to the latents' standard deviation."""
     thing_weight: Annotated[float, Field(ge=1)] = 5.0
-    """Weight of foreground pixels in the decoder loss, relative to the background."""
+    """Loss weight of foreground pixels."""
     crop: Annotated[int, Field(ge=8, le=MAX_RESOLUTION)] | None = None
-    """Size in pixels of the square crops around the object. Cropping speeds up the first
-    `crop_steps` steps of decoder training. Must be a multiple of the VAE's downsampling factor."""
+    """Crop size in pixels; a multiple of the VAE's downsampling factor.
+
+    Crops around the object speed up decoder training."""
     crop_steps: Annotated[int, Field(ge=0, le=MAX_TRAINING_STEPS)] = 0
-    """Number of initial steps that train on crops."""
+    """Initial steps that train on crops."""
 
 
 class DecoderTrainConfig(TrainConfig):
@@ -89,9 +92,9 @@ class DecoderTrainConfig(TrainConfig):
 
     task: Literal["vae_decoder_finetune"]
     base: ExpandedPath
-    """The model to fine-tune. `resolution` must be set to this model's video resolution."""
+    """Model to fine-tune. Set `resolution` to its video size."""
     thing_weight: Annotated[float, Field(ge=1)] = 3.0
-    """Weight of the character's pixels in the loss, relative to the background."""
+    """Loss weight of foreground pixels."""
 
 
 class ClipTrainConfig(SingleFrameTrainConfig):
@@ -99,13 +102,14 @@ class ClipTrainConfig(SingleFrameTrainConfig):
 
     task: Literal["clip"]
     vocab_size: Annotated[int, Field(ge=300, le=MAX_VOCABULARY_SIZE)] = 700
-    """Vocabulary size when a new tokenizer is trained."""
+    """Vocabulary size of a new tokenizer."""
     text: OptionalPath = None
-    """Folder with a pretrained `tokenizer` and `content_encoder`. If set, only the image encoder is
-    trained."""
+    """Folder with a trained `tokenizer` and `content_encoder`, to train only the image encoder."""
     token_embedding_std: Annotated[float, Field(gt=0)] | None = None
-    """Standard deviation of the initial token embeddings. If None, use CLIP's 0.02. A value near 1
-    keeps words distinct even if the dataset is too small to teach their differences."""
+    """Standard deviation of the initial token embeddings. Defaults to 0.02.
+
+    A value near 1 keeps words distinct even if the dataset is too small to teach their
+    differences."""
 
 
 class MotionEncoderTrainConfig(SyntheticTrainConfig):
@@ -113,11 +117,12 @@ class MotionEncoderTrainConfig(SyntheticTrainConfig):
 
     task: Literal["motion_encoder"]
     clip: OptionalPath = None
-    """Folder of a trained CLIP that provides the `tokenizer` and the encoder architecture, which
-    `model` can override. If None, a new tokenizer is trained, `model` defines the architecture, and
-    the trained encoder initializes both text encoders."""
+    """Trained CLIP that provides the tokenizer and the architecture.
+
+    `model` can override the architecture. If None, a new tokenizer is trained, `model` defines the
+    architecture, and the trained encoder initializes both text encoders."""
     vocab_size: Annotated[int, Field(ge=300, le=MAX_VOCABULARY_SIZE)] = 700
-    """Vocabulary size when a new tokenizer is trained."""
+    """Vocabulary size of a new tokenizer."""
 
 
 class MotionTokenTrainConfig(TrainConfig):
