@@ -28,7 +28,7 @@ from transformers import CLIPTextConfig, CLIPTextModel, initialization
 
 from demo_t2v.cli.train import train
 from demo_t2v.config import InferenceConfig
-from demo_t2v.config.values import parse_size
+from demo_t2v.config.field_types import parse_size
 from demo_t2v.data.video import write_video
 from demo_t2v.inference.jobs import make_jobs
 from demo_t2v.inference.runner import Runner

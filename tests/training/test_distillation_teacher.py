@@ -8,7 +8,7 @@ import pytest
 from demo_t2v.config import load
 from demo_t2v.core.messages import warn_once
 from demo_t2v.training.config import AnyTrainConfig
-from demo_t2v.training.config.motion_branch import should_add_motion_branch
+from demo_t2v.training.config.pretrained_models import should_add_motion_branch
 from demo_t2v.training.networks import has_motion_branch
 from demo_t2v.training.preflight import prepare_config
 from demo_t2v.training.run import train_stage

@@ -12,7 +12,7 @@ import typer
 
 from demo_t2v.cli.recipe import train_from_scratch, train_recipe
 from demo_t2v.cli.terminal import advise_on_device_errors, progress_bar, reserve_stdout
-from demo_t2v.config.values import check_device
+from demo_t2v.config.field_types import check_device
 from demo_t2v.core.devices import use_device
 from demo_t2v.core.errors import ConfigError
 from demo_t2v.core.launch import get_world_size

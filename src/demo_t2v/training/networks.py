@@ -28,7 +28,7 @@ from demo_t2v.training.config import (
     MotionEncoderTrainConfig,
     VaeDistillationTrainConfig,
 )
-from demo_t2v.training.config.motion_branch import find_motion_settings
+from demo_t2v.training.config.pretrained_models import find_motion_settings
 from demo_t2v.weights.lora.files import find_lora_file
 from demo_t2v.weights.model_folder import (
     AUTOENCODER,

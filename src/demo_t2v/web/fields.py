@@ -16,8 +16,8 @@ from typing import Any, Final
 from pydantic import ValidationError
 
 from demo_t2v.config import InferenceConfig
+from demo_t2v.config.field_types import Interval
 from demo_t2v.config.validation_errors import format_validation_error
-from demo_t2v.config.values import Interval
 from demo_t2v.core.errors import UserError
 from demo_t2v.core.messages import quote_value, truncate_text
 

@@ -8,8 +8,7 @@ from typing import Annotated, Any, Literal, Self
 from pydantic import AfterValidator, BeforeValidator, Discriminator, Field, Tag, ValidationInfo
 
 from demo_t2v.config import Aliases, StrictConfig
-from demo_t2v.config.field_types import ExpandedPath, OptionalPath
-from demo_t2v.config.values import Interval
+from demo_t2v.config.field_types import ExpandedPath, Interval, OptionalPath
 from demo_t2v.core.limits import (
     MAX_CLIP_FRAMES,
     MAX_CLIPS,
