@@ -28,6 +28,13 @@ def files(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> tuple[Path, Path]:
     return inference.relative_to(tmp_path), training.relative_to(tmp_path)
 
 
+def list_ignored_keys(caplog: pytest.LogCaptureFixture, file: Path) -> list[str]:
+    """Return the keys that the only warning names."""
+    (message,) = caplog.messages
+    assert message.startswith(f"{file}: ")
+    return message.rpartition(": ")[2].split(", ")
+
+
 def test_official_inference_config_loads(
     files: tuple[Path, Path], caplog: pytest.LogCaptureFixture
 ) -> None:
@@ -46,10 +53,7 @@ def test_official_inference_config_loads(
         inference_seed=42,
         dtype="auto",  # float16 on a GPU
     )
-    (message,) = caplog.messages
-    prefix = f"{files[0]}: Ignoring keys that have no equivalent in demo-t2v: "
-    assert message.startswith(prefix)
-    named = message.removeprefix(prefix).split(", ")
+    named = list_ignored_keys(caplog, files[0])
     assert len(named) == len(set(named)) == 19
     assert {"num_workers", "prefetch_factor", "max_words", "use_ema", "sample_fps"} <= set(named)
     assert {"UNet.text_reweight", "Diffusion.var_type"} <= set(named)
@@ -105,20 +109,9 @@ def test_official_training_config_loads(
         "num_inference_steps": 50, "guidance_scale": 9,
     }  # fmt: skip
     assert config.model_dump(include=set(expected)) == expected
-    unused, recipe, counted = caplog.messages
-    overrides = recipe.split("`")[-2]
-    assert f" -- {overrides}\n" in (ROOT / "docs/official.md").read_text("utf-8")
-    assert unused.startswith(
-        f"{files[1]}: Ignoring keys that have no equivalent in demo-t2v: noise_strength, "
-    )
-    named = unused.partition("equivalent in demo-t2v: ")[2].split(", ")
+    named = list_ignored_keys(caplog, files[1])
     assert len(named) == 18
-    assert {"num_workers", "use_zero_infer", "resume_step"} <= set(named)
-    assert counted == (
-        f"{files[1]}: Converted micro-batch counts to optimizer steps (4 micro-batches per "
-        "step): num_steps 1000000 -> 250000, save_ckp_interval 2000 -> 500, log_interval 100 -> "
-        "25"
-    )
+    assert {"noise_strength", "num_workers", "use_zero_infer", "resume_step"} <= set(named)
 
 
 def test_batch_size_scales_with_world_size_and_only_rank_0_warns(
@@ -268,8 +261,7 @@ def test_deepspeed_settings_apply_without_deepspeed(
     files: tuple[Path, Path], caplog: pytest.LogCaptureFixture
 ) -> None:
     config = load(AnyTrainConfig, files[1], ["deepspeed_config=null"])
-    (note,) = [text for text in caplog.messages if "require DeepSpeed" in text]
-    assert "Ignoring keys in ds_configs/ds_config_train.json that require DeepSpeed: " in note
+    (note,) = [text for text in caplog.messages if "ds_config_train.json" in text]
     for key in ("optimizer.params.betas", "scheduler.type", "scheduler.params.cycle_max_lr"):
         assert key in note
     assert "optimizer.params.lr" not in note

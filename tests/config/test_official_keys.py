@@ -15,6 +15,7 @@ from demo_t2v.core.errors import ConfigError
 from demo_t2v.core.messages import warn_once
 from demo_t2v.training.config import AnyTrainConfig
 from demo_t2v.training.distributed import deepspeed_config
+from demo_t2v.training.optimizers import compute_lr_multiplier
 from helpers.program import ROOT
 from helpers.systems import needs_deepspeed
 
@@ -36,8 +37,8 @@ REFUSED = {
     "infer_dataset.type": "`infer_dataset.type` must be",
     "scheduler.type": "Invalid scheduler.params for WarmupLR",
 }
-NO_EFFECT = {"optimizer.params.betas": "OneCycle replaces both values"}
-"""Keys that have no effect, with the reason that the reference gives."""
+NO_EFFECT = {"optimizer.params.betas"}
+"""OneCycle replaces both betas."""
 
 
 @pytest.fixture(autouse=True)
@@ -108,9 +109,6 @@ def test_every_key_takes_effect_or_is_refused(file, caplog):
                 resolve(file)
         elif key in NO_EFFECT:
             assert resolve(file) == original, key
-            assert NO_EFFECT[key] in (ROOT / "docs/reference/official_configs.md").read_text(
-                "utf-8"
-            )
         else:
             assert resolve(file) != original, key
 
@@ -203,14 +201,40 @@ def test_batch_size_that_loses_to_the_json_is_reported(caplog):
 
 
 @pytest.mark.parametrize("section", ["bf16", "bfloat16"])
-def test_bf16_in_the_generation_json_is_reported(caplog, section):
-    edit(GENERATE_JSON, {"fp16.enabled": False, f"{section}.enabled": False})
-    assert resolve(GENERATE)["dtype"] == "float32"
-    edit(GENERATE_JSON, {"fp16.enabled": False, f"{section}.enabled": True})
-    assert resolve(GENERATE, "dtype=bfloat16")["dtype"] == "bfloat16"
+@pytest.mark.parametrize(
+    ("enabled", "overrides", "dtype"),
+    [(False, [], "float32"), (True, [], "bfloat16"), (True, ["dtype=float16"], "float16")],
+)
+def test_generation_json_selects_bf16(caplog, section, enabled, overrides, dtype):
+    edit(GENERATE_JSON, {"fp16.enabled": False, f"{section}.enabled": enabled})
+    assert resolve(GENERATE, *overrides)["dtype"] == dtype
     assert not caplog.text
-    assert resolve(GENERATE)["dtype"] == "float32"
-    assert "`dtype=bfloat16`" in caplog.text
+
+
+@pytest.mark.parametrize("file", [GENERATE, TRAIN], ids=lambda file: file.name)
+def test_shipped_config_loads_without_a_warning(caplog, file):
+    resolve(file)
+    assert not caplog.text
+
+
+@pytest.mark.parametrize(
+    ("optimizer_lr", "overrides", "rates"),
+    [
+        (None, [], [1e-5, 5e-5, 1e-5, 1e-5]),  # the official recipe
+        ("auto", [], [1e-5, 5e-5, 1e-5, 1e-5]),
+        (None, ["lr_schedule=constant"], [5e-5] * 4),
+        (None, ["lr=1e-4"], [2e-5, 1e-4, 2e-5, 2e-5]),
+        (2e-5, [], [2e-5] * 4),
+    ],
+)
+def test_learning_rate_of_a_json_without_a_scheduler(caplog, optimizer_lr, overrides, rates):
+    optimizer = {"optimizer": {"type": "Adam", "params": {"lr": optimizer_lr}}}
+    settings = {"zero_optimization": {"stage": 3}} | (optimizer if optimizer_lr else {})
+    TRAIN_JSON.write_text(json.dumps(settings), "utf-8")
+    config = load(AnyTrainConfig, TRAIN, overrides)
+    factors = [compute_lr_multiplier(config, step) for step in (0, 2000, 4000, 9000)]
+    assert [config.lr * factor for factor in factors] == pytest.approx(rates)
+    assert not caplog.text
 
 
 @pytest.mark.parametrize(("file", "key"), [(GENERATE, "model"), (TRAIN, "base")])

@@ -15,7 +15,6 @@ from demo_t2v.models.unet import DemoUNet
 from demo_t2v.training import requirements
 from demo_t2v.training.config import AnyTrainConfig
 from demo_t2v.training.distributed.deepspeed_config import apply_deepspeed_config
-from demo_t2v.training.optimizers import compute_lr_multiplier
 from demo_t2v.training.recipe import runner
 from demo_t2v.training.trainer import TrainingStopped
 from helpers import in_process, tiny_task, tiny_training
@@ -165,22 +164,6 @@ def test_script_overwrites_videos(tmp_path, flat_folder):
     assert "Pass --overwrite" in in_process.run(tmp_path, *split(words)[1]).stderr
     for advice in (["--out", "new"], ["--overwrite"]):
         assert in_process.run(tmp_path, *split([*words, *advice])[1]).returncode == 0
-
-
-def test_overrides_restore_the_schedule_of_the_recipe(caplog):
-    def load_recipe(*overrides):
-        caplog.clear()
-        config = load(AnyTrainConfig, RECIPE, overrides)
-        rates = [config.lr * compute_lr_multiplier(config, n) for n in (0, 2000, 4000, 9000)]
-        return rates, [line for line in caplog.messages if "no scheduler" in line]
-
-    stage = "deepspeed_config=configs/deepspeed/train_zero3.json"
-    rates, (warning,) = load_recipe(stage)
-    assert rates == [5e-5] * 4
-    assert load_recipe(stage, *follow(warning)) == (pytest.approx([1e-5, 5e-5, 1e-5, 1e-5]), [])
-    assert not load_recipe()[1]
-    JSON.write_text('{"optimizer": {"type": "Adam", "params": {"lr": 2e-5}}}')
-    assert load_recipe() == ([2e-5] * 4, [])
 
 
 def test_diverged_motion_token_names_its_flag(tmp_path, flat_folder):
