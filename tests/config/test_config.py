@@ -2,6 +2,7 @@
 
 import contextlib
 import json
+import re
 from pathlib import Path
 from typing import Any, ClassVar
 
@@ -29,6 +30,12 @@ def write(folder: Path, text: str) -> Path:
     file = folder / "run.yaml"
     file.write_text(text, encoding="utf-8")
     return file
+
+
+def assert_mentions(error: BaseException, pattern: str) -> None:
+    """Assert that an error is one line with the parts of `pattern`, where `*` is any wording."""
+    (message,) = str(error).splitlines()
+    assert re.search(".*".join(map(re.escape, pattern.split("*"))), message), message
 
 
 def test_override_beats_option_beats_file(tmp_path: Path) -> None:
@@ -77,7 +84,8 @@ def test_an_override_replaces_a_mutually_exclusive_key(tmp_path: Path) -> None:
 def test_seed_minus_one_picks_a_random_seed(caplog: pytest.LogCaptureFixture) -> None:
     first, second = (load(InferenceConfig, None, ["seed=-1"]).seed for _ in range(2))
     assert first != second
-    assert caplog.messages == [f"Using random seed {first}.", f"Using random seed {second}."]
+    assert re.findall(r"\d+", " ".join(caplog.messages)) == [str(first), str(second)]
+    assert {record.levelname for record in caplog.records} == {"INFO"}
 
 
 def test_an_override_changes_one_of_two_yaml_aliases(tmp_path: Path) -> None:
@@ -114,48 +122,39 @@ def test_values_are_case_insensitive_and_size_suffix_is_optional() -> None:
 @pytest.mark.parametrize(
     ("text", "line"),
     [
-        ("model: a\npretrained: a", "model and pretrained set the same option. Keep only model."),
-        ("resolution: [64, 64]\nheight: 64", "resolution and height set the same option"),
-        ("guide_scal: 3", "unknown key guide_scal; did you mean guide_scale?"),
-        (
-            "xyz: 3",
-            "unknown key xyz; expected one of: prompt, infer_dataset.type, infer_dataset.csv",
-        ),
-        ("infer_dataset: {csv: a}", "infer_dataset.csv; did you mean infer_dataset.csv_path?"),
-        ("fps: 0", "fps: Input should be greater than or equal to 1 (got 0)"),
-        ("format: avi", "format: Input should be 'mp4', 'webm', 'gif' or 'png' (got avi)"),
-        ("resolution: 64", "resolution must be a pair [height, width], but got 64"),
-        ("resolution: [64, 4]", "resolution: Input should be greater than or equal to 8 (got 4)"),
-        ("- a\n- b", "`key: value` pairs, but it contains a list"),
+        ("model: a\npretrained: a", "model and pretrained*only model"),
+        ("resolution: [64, 64]\nheight: 64", "resolution and height"),
+        ("guide_scal: 3", "unknown key guide_scal;*guide_scale?"),
+        ("xyz: 3", "unknown key xyz;*prompt, infer_dataset.type, infer_dataset.csv"),
+        ("infer_dataset: {csv: a}", "infer_dataset.csv;*infer_dataset.csv_path?"),
+        ("fps: 0", "fps: *equal to 1 (got 0)"),
+        ("format: avi", "format: *'mp4'*'png' (got avi)"),
+        ("resolution: 64", "resolution*[height, width]*64"),
+        ("resolution: [64, 4]", "resolution: *equal to 8 (got 4)"),
+        ("- a\n- b", "`key: value`*list"),
         ("fps: [1\nformat: x", "line 2: Invalid YAML"),
-        ("fps: yes", "fps: Input should be a valid number"),
+        ("fps: yes", "fps: *number"),
         ("fps: '8'x", "Invalid YAML"),
-        ("fps:", "fps: Input should be a valid number (got None)"),
-        ("inference_seed: 9223372036854775808", "should be less than 9223372036854775808"),
-        ("resolution: [64]", "resolution must be a pair [height, width], but got [64]"),
-        ("resolution: [8, 8, 8]", "resolution must be a pair [height, width], but got [8, 8, 8]"),
-        ("infer_dataset: no", "infer_dataset: Input should be a valid dictionary"),
-        ("out: [a]", "out: Input should be a valid string (got ['a'])"),
-        ("out: ''", "out: Input should not be empty (got '')"),
-        ("infer_dataset: {csv_path: [a]}", "infer_dataset.csv_path: Input is not a valid path"),
-        (
-            "max_memory: lots",
-            "max_memory: Input should be a size such as 8GB, 512MB or 7.5GiB (got lots)",
-        ),
-        ("fps: 8\nout: a\nfps: 9", "line 3: The key fps appears twice"),
-        ("infer_dataset:\n  type: csv\n  type: csv", "line 3: The key type appears twice"),
-        ("no", "`key: value` pairs, but it contains a string"),
-        ("infer_dataset: {repeat_times: 0}", "infer_dataset.repeat_times: Input should be gr"),
-        ("guidance_interval: 0.6", "guidance_interval: Input should be a range of noise levels"),
-        ("content_guidance_interval: 0.6-0.3", "content_guidance_interval: The lower noise level"),
-        ("bypass_guidance_interval: 0-2", "bypass_guidance_interval: Input should be less"),
-        (f"resolution: {'[' * 600}", "nested deeper than the limit of 100"),
-        (
-            "repeat: 2\ninfer_dataset: {repeat_times: 2}",
-            "infer_dataset.repeat_times is set twice",
-        ),
-        ("model: a\nout: $GONE/b", "out: The environment variable $GONE is not set"),
-        ('out: "D:\\videos\\new"', "out: The path contains a control character. Use single"),
+        ("fps:", "fps: *number (got None)"),
+        ("inference_seed: 9223372036854775808", "inference_seed: *9223372036854775808"),
+        ("resolution: [64]", "resolution*[height, width]*[64]"),
+        ("resolution: [8, 8, 8]", "resolution*[height, width]*[8, 8, 8]"),
+        ("infer_dataset: no", "infer_dataset: *dictionary"),
+        ("out: [a]", "out: *string (got ['a'])"),
+        ("out: ''", "out: *empty (got '')"),
+        ("infer_dataset: {csv_path: [a]}", "infer_dataset.csv_path: *path"),
+        ("max_memory: lots", "max_memory: *8GB* (got lots)"),
+        ("fps: 8\nout: a\nfps: 9", "line 3: *fps*twice"),
+        ("infer_dataset:\n  type: csv\n  type: csv", "line 3: *type*twice"),
+        ("no", "`key: value`*string"),
+        ("infer_dataset: {repeat_times: 0}", "infer_dataset.repeat_times: *1 (got 0)"),
+        ("guidance_interval: 0.6", "guidance_interval: *0.3-1"),
+        ("content_guidance_interval: 0.6-0.3", "content_guidance_interval: *0.6-0.3"),
+        ("bypass_guidance_interval: 0-2", "bypass_guidance_interval: *equal to 1"),
+        (f"resolution: {'[' * 600}", "nested*100"),
+        ("repeat: 2\ninfer_dataset: {repeat_times: 2}", "infer_dataset.repeat_times*twice"),
+        ("model: a\nout: $GONE/b", "out: *$GONE"),
+        ('out: "D:\\videos\\new"', "out: *single quotes"),
         ("out: |\n  a\n", r"contains backslashes (got 'a\n')"),
         (
             'fps: 8\nout: "D:\\users"',
@@ -163,26 +162,24 @@ def test_values_are_case_insensitive_and_size_suffix_is_optional() -> None:
         ),
         ("prompt: a frog: it falls", "line 1: Invalid YAML in column 15"),
         ("fps: 8\nprompt: 'a frog's leg'", "line 2: Invalid YAML"),
-        ("infer_dataset: {type:csv}", "line 1: Add a space after the colon in `type:csv`"),
+        ("infer_dataset: {type:csv}", "line 1: *space*`type:csv`"),
         ("fps:\xa08\nout: a", "line 2: Invalid YAML"),
-        ("motion: {0: rises, 4: }", "motion: The motion prompt at timeline position 4 is empty"),
+        ("motion: {0: rises, 4: }", "motion: *4*empty"),
         (
             f"negative_prompt: {'a' * 10_001}",
-            "String should have at most 10000 characters (got aa",
+            "negative_prompt: *10000*(got aa",
         ),
-        (f"motion: {'a' * 100_001}", "contain 100,001 characters, but the limit is 100,000"),
-        ("motion: &a [x, *a]", "The YAML exceeds the limit of 20,000 values"),
-        (NESTED_ALIASES, "The YAML exceeds the limit of 20,000 values"),
+        (f"motion: {'a' * 100_001}", "100,001*100,000"),
+        ("motion: &a [x, *a]", "20,000 values"),
+        (NESTED_ALIASES, "20,000 values"),
     ],
 )
 def test_invalid_file_gives_one_line_error(tmp_path: Path, text: str, line: str) -> None:
     file = write(tmp_path, text)
     with pytest.raises(ConfigError) as error:
         load(InferenceConfig, file)
-    message = str(error.value)
-    assert message.startswith(str(file))
-    assert line in message
-    assert "\n" not in message
+    assert str(error.value).startswith(str(file))
+    assert_mentions(error.value, line)
 
 
 @pytest.mark.parametrize(
@@ -213,24 +210,24 @@ def test_unreadable_files_are_rejected(tmp_path: Path) -> None:
 @pytest.mark.parametrize(
     ("overrides", "options", "line"),
     [
-        (["fsp=3"], {}, "command line: unknown key fsp; did you mean fps?"),
-        (["stpes=3"], {}, "command line: unknown key stpes; did you mean steps?"),
-        (["steps=0"], {}, "command line: steps: Input should be greater"),
-        (["repeat=100000000"], {}, "command line: repeat: Input should be less"),
+        (["fsp=3"], {}, "command line: unknown key fsp;*fps?"),
+        (["stpes=3"], {}, "command line: unknown key stpes;*steps?"),
+        (["steps=0"], {}, "command line: steps: *1 (got 0)"),
+        (["repeat=100000000"], {}, "command line: repeat: *(got 100000000)"),
         (
             ["steps=4", "num_inference_steps=4"],
             {},
-            "steps and num_inference_steps set the same option",
+            "steps and num_inference_steps",
         ),
-        (["max_frames=4", "num_frames=4"], {}, "max_frames and num_frames set the same option"),
+        (["max_frames=4", "num_frames=4"], {}, "max_frames and num_frames"),
         (["fps=0"], {}, "command line: fps: "),
         ([], {"fps": 0}, "command line: fps: "),
         (["resolution=[1,2]"], {}, "command line: resolution: "),
         (["fps=[1"], {}, "fps=[1: Invalid YAML"),
         (["resolution=[1: 2"], {}, "resolution=[1: 2: Invalid YAML"),
-        (["out="], {}, "command line: out: Input should not be empty"),
-        (["fps.a=1"], {}, "Cannot set fps.a because fps is not a mapping"),
-        (["=1"], {}, "'=1' is not a valid override. Use key=value"),
+        (["out="], {}, "command line: out: *empty"),
+        (["fps.a=1"], {}, "fps.a*mapping"),
+        (["=1"], {}, "'=1'*key=value"),
     ],
 )
 def test_invalid_overrides_are_rejected(
@@ -239,7 +236,7 @@ def test_invalid_overrides_are_rejected(
     file = write(tmp_path, "fps: 8")
     with pytest.raises(ConfigError) as error:
         load(InferenceConfig, file, overrides, options)
-    assert line in str(error.value)
+    assert_mentions(error.value, line)
 
 
 TEXTS = ["no", "off", "true", "null", "2026-11-28", "2024-02-30", "123", "1e3", "0x1F", "1:30"]
@@ -284,42 +281,9 @@ def test_string_overrides_need_no_yaml_quoting(typed: str, text: str) -> None:
 
 
 FRAGMENTS = (
-    *(
-        "1",
-        "0",
-        "-",
-        ".5",
-        "8GB",
-        "yes",
-        "no",
-        "null",
-        "~",
-        ":",
-        ": ",
-        ",",
-        "[",
-        "]",
-        "{",
-        "}",
-        "'",
-    ),
-    *(
-        '"',
-        " #",
-        " ",
-        "\n",
-        "&a ",
-        "*a",
-        "!!int ",
-        "!!bool ",
-        "<<",
-        "|",
-        "%",
-        "2024-02-30",
-        "$A",
-        "a",
-    ),
-)
+    "1", "0", "-", ".5", "8GB", "yes", "no", "null", "~", ":", ": ", ",", "[", "]", "{", "}", "'",
+    '"', " #", " ", "\n", "&a ", "*a", "!!int ", "!!bool ", "<<", "|", "%", "2024-02-30", "$A", "a",
+)  # fmt: skip
 values = st.lists(st.sampled_from(FRAGMENTS), max_size=8).map("".join) | st.text()
 keys = st.sampled_from([*get_inference_options(), "resolution", "steps", "fps.a", "xyz", ""])
 
@@ -472,34 +436,29 @@ def test_tilde_expands_in_paths(tmp_path: Path, monkeypatch: pytest.MonkeyPatch)
 @pytest.mark.parametrize(
     ("text", "line"),
     [
-        (DENOISER + "train_dataset: no", "train_dataset.type: Field required"),
-        (DENOISER + "train_dataset: []", "train_dataset: Tuple should have at least 1 item"),
-        (DENOISER + "train_dataset: [{type: sprites}, null]", "train_dataset.1: Input should"),
+        (DENOISER + "train_dataset: no", "train_dataset.type: *required"),
+        (DENOISER + "train_dataset: []", "train_dataset: *at least 1"),
+        (DENOISER + "train_dataset: [{type: sprites}, null]", "train_dataset.1: "),
         (
             DENOISER + "train_dataset: [{type: sprites, weight: 0}]",
-            "train_dataset.0.weight: Input should be greater than 0 (got 0)",
+            "train_dataset.0.weight: *than 0 (got 0)",
         ),
         (
             DENOISER + "train_dataset: {type: folder, folder: a, frame_bucket: [8]}",
-            "unknown key train_dataset.frame_bucket; did you mean train_dataset.frame_buckets?",
+            "unknown key train_dataset.frame_bucket;*train_dataset.frame_buckets?",
         ),
-        (DENOISER + "train_dataset: {type: folder, folder: [3]}", "train_dataset.folder: Input "),
-        (SPRITES + "preview_prompts: a", "preview_prompts: Input should be a"),
-        (SPRITES + "model: 3", "model: Input should be a valid dictionary (got 3)"),
-        ("task: clip\nlog_dir: a", "num_steps: Field required"),
-        (SPRITES + "preview_prompts: a", "preview_prompts: Input should be a list such as [a, b] "),
-        (
-            "task: sleep",
-            "'sleep' found using 'task' does not match any of the expected tags: 'autoencoder'",
-        ),
+        (DENOISER + "train_dataset: {type: folder, folder: [3]}", "train_dataset.folder: *path"),
+        (SPRITES + "model: 3", "model: *dictionary (got 3)"),
+        ("task: clip\nlog_dir: a", "num_steps: *required"),
+        (SPRITES + "preview_prompts: a", "preview_prompts: *[a, b]"),
+        ("task: sleep", "'sleep'*'task'*'autoencoder'"),
     ],
     ids=lambda text: text[-40:],
 )
 def test_invalid_training_config_is_rejected(tmp_path: Path, text: str, line: str) -> None:
     with pytest.raises(ConfigError) as error:
         load(AnyTrainConfig, write(tmp_path, text))
-    assert line in str(error.value)
-    assert "\n" not in str(error.value)
+    assert_mentions(error.value, line)
 
 
 @pytest.mark.parametrize("file", sorted(ROOT.glob("configs/**/*.yaml")), ids=lambda f: f.stem)

@@ -148,3 +148,13 @@ def test_unknown_option_names_its_replacement(tmp_path, command, hint):
 def test_hint_fits_a_shipped_config(option, file, word, hint, caplog):
     assert_one_line(in_process.run(ROOT, "train", option, f"configs/{file}", word), 2, hint)
     assert not caplog.text
+
+
+@pytest.mark.parametrize("section", ["{enable: false}", "{inner: {enable: false}}", "[1]"])
+@pytest.mark.parametrize("name", ["t2v_train_deepspeed", "t2v_inference_deepspeed", "train"])
+def test_unknown_section_is_named(tmp_path, monkeypatch, name, section):
+    monkeypatch.chdir(ROOT)
+    text = (ROOT / f"configs/{name}.yaml").read_text("utf-8")
+    (file := tmp_path / "config.yaml").write_text(f"{text}\nmy_method: {section}\n", "utf-8")
+    with pytest.raises(ConfigError, match="unknown key my_method;"):
+        load(AnyTrainConfig if "train" in name else InferenceConfig, file)

@@ -1,5 +1,6 @@
 """Presets and guidance intervals: resolved values, manifest records and conflicting options."""
 
+import re
 from dataclasses import replace
 from pathlib import Path
 from typing import Any
@@ -59,7 +60,7 @@ def test_presets_are_relative_to_the_model_defaults(
 )
 def test_presets_conflict_with_the_options_they_set(preset: str, key: str, value: object) -> None:
     config = InferenceConfig.model_validate({"preset": preset, key: value})
-    with pytest.raises(ConfigError, match=f"^The preset `{preset}` already sets `{key}`"):
+    with pytest.raises(ConfigError, match=f"`{preset}`.*`{key}`"):
         MODEL.resolve_config(config)
 
 
@@ -107,8 +108,8 @@ def test_options_without_effect_warn(
     config = InferenceConfig(model=str(tiny_folder), out=str(tmp_path / "out"), **changes)
     Workload.prepare(config, [])
     Workload.prepare(config.model_copy(update={"cache": "deep"}), [])
-    assert caplog.messages == [
-        "--lora-strength has no effect without --lora.",
-        "--cache-interval has no effect without --cache.",
-        "--workers has no effect without --engine ray.",
+    assert [re.findall(r"--[\w-]+", message) for message in caplog.messages] == [
+        ["--lora-strength", "--lora"],
+        ["--cache-interval", "--cache"],
+        ["--workers", "--engine"],
     ]

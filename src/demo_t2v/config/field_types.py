@@ -19,6 +19,7 @@ from pydantic_core import PydanticCustomError
 
 from demo_t2v.core.launch import get_world_size
 from demo_t2v.core.limits import MAX_MOTION_PROMPT_LENGTH
+from demo_t2v.core.messages import inform
 
 _log = logging.getLogger(__name__)
 _SIZE: Final = re.compile(r"(\d{1,18}(?:\.\d+)?)\s*([KMGT])(?:(i?)B)?", re.ASCII | re.IGNORECASE)
@@ -227,7 +228,7 @@ def resolve_seed(value: Any) -> Any:
             "A random seed (-1) cannot be used with multiple processes. Pass a non-negative seed."
         )
     seed = random.randrange(2**32)
-    _log.warning("Using random seed %d.", seed)
+    inform(f"Using random seed {seed}.", _log)
     return seed
 
 
