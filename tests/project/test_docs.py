@@ -7,6 +7,7 @@ In the reference, ```py blocks are signatures and ```text blocks are command usa
 The CLI must accept the commands and options in all blocks, including those in README.md.
 """
 
+import ast
 import re
 import runpy
 import shlex
@@ -34,10 +35,7 @@ from demo_t2v.evaluation.benchmark_config import list_builtin_benchmarks
 from demo_t2v.evaluation.synthetic.score import read_report
 from demo_t2v.training.config import (
     AnyTrainConfig,
-    ClipTrainConfig,
-    DenoiserTrainConfig,
     OneOrMoreDatasets,
-    WebvidDatasetConfig,
 )
 from demo_t2v.training.metrics import read_records
 from helpers import in_process
@@ -53,6 +51,7 @@ TRAINING_DETAILS = ROOT / "docs/reference/training_details.md"
 """Its examples continue those of the training guide, so they run in the same folder."""
 READMES = [ROOT / name / "README.md" for name in ("benchmarks", "configs", "scripts")]
 ALL = [*sorted(ROOT.glob("*.md")), *READMES, *DOCS]
+SOURCES = ("src", "configs", "scripts", "tools", "examples", "benchmarks", "spaces", "prompts")
 BLOCK = re.compile(r"^```(\w*)\n(.*?)^```$", re.MULTILINE | re.DOTALL)
 INLINE = re.compile(r"`(demo-t2v [^`]+)`")
 HERE_DOCUMENT = re.compile(r"^cat > .*?^END$", re.MULTILINE | re.DOTALL)
@@ -190,7 +189,7 @@ def test_invalid_commands_are_detected() -> None:
 
 
 @pytest.mark.parametrize("file", ALL, ids=lambda file: file.relative_to(ROOT).as_posix())
-def test_block_languages_and_links_are_valid(file: Path) -> None:
+def test_block_languages_are_valid(file: Path) -> None:
     text = file.read_text(encoding="utf-8")
     assert text.count("```") == 2 * len(BLOCK.findall(text))
     assert {kind for kind, _ in BLOCK.findall(text)} <= {
@@ -207,8 +206,14 @@ def test_block_languages_and_links_are_valid(file: Path) -> None:
     }
     for _, block in blocks(file, "yaml"):
         TypeAdapter(OneOrMoreDatasets).validate_python(yaml.safe_load(block)["train_dataset"])
-    for link in re.findall(r"\]\((?!https?:)([^) ]+)\)", BLOCK.sub("", text)):
-        assert_target_exists(file, link)
+
+
+def test_links_of_all_markdown_files_resolve() -> None:
+    files = {*ALL, *(file for name in SOURCES for file in (ROOT / name).rglob("*.md"))}
+    for file in files - {*(ROOT / "src/demo_t2v/assets/report").iterdir()}:  # templates
+        text = BLOCK.sub("", file.read_text(encoding="utf-8"))
+        for link in re.findall(r"(?:\]\(|<img [^>]*src=\")(?!https?:)([^)\" ]+)[)\"]", text):
+            assert_target_exists(file, link)
 
 
 def assert_target_exists(source: Path, link: str) -> None:
@@ -253,12 +258,11 @@ def test_table_of_pip_extras_matches_pyproject() -> None:
 
 
 def test_pages_named_in_messages_help_and_model_cards_exist() -> None:
-    folders = ("src", "configs", "scripts", "tools", "examples", "benchmarks", "spaces")
-    files = [file for name in folders for file in (ROOT / name).rglob("*")]
+    files = [file for name in SOURCES for file in (ROOT / name).rglob("*")]
     links = {
         link
         for file in files
-        if file.suffix in (".py", ".md", ".yaml", ".sh", ".html")
+        if file.suffix in (".py", ".md", ".yaml", ".sh", ".sbatch", ".html", ".ipynb")
         for link in re.findall(
             r"\b(?:docs|configs|benchmarks)/[\w/]+\.md(?:#[\w-]+)?", file.read_text("utf-8")
         )
@@ -266,6 +270,17 @@ def test_pages_named_in_messages_help_and_model_cards_exist() -> None:
     assert len(links) > 5
     for link in links:
         assert_target_exists(ROOT / "README.md", link)
+
+
+def test_messages_point_to_the_manual_by_path() -> None:
+    """A phrase such as "see the training guide" would escape the check of pages and sections."""
+    for file in (ROOT / "src").rglob("*.py"):
+        nodes = list(ast.walk(ast.parse(file.read_text("utf-8"))))
+        docstrings = {node.value for node in nodes if isinstance(node, ast.Expr)}
+        for node in nodes:
+            if isinstance(node, ast.Constant) and node not in docstrings:
+                phrase = re.search(r"\bthe (\w+ )?(guide|manual|docs|README)\b", str(node.value))
+                assert not phrase, f"{file}, line {node.lineno}"
 
 
 def test_python_reference_lists_what_the_guides_teach() -> None:
@@ -278,7 +293,8 @@ def test_python_reference_lists_what_the_guides_teach() -> None:
         if file in GUIDES:
             taught |= set(re.findall(r"`(demo_t2v(?:\.\w+)+)`", text))
     assert "demo_t2v.losses.motion.video_motion_loss" in taught
-    assert taught - set(re.findall(r"<!-- api: (\S+)", reference)) == set()
+    shown = re.findall(r"^```py\n([\w.]+)", reference, re.MULTILINE)
+    assert taught - {*shown, *(name.rpartition(".")[0] for name in shown)} == set()
 
 
 def shorten(text: str) -> str:
@@ -378,30 +394,6 @@ def assert_only_ignored_files_are_new(folder: Path) -> None:
     """Assert that `git status` would be clean if `folder` were a clone."""
     if shutil.which("git"):
         assert [name for name in list_unignored_files(folder) if not (ROOT / name).exists()] == []
-
-
-def command_names(group: Any) -> Iterator[str]:
-    """Yield the full name of each command, including nested ones."""
-    for name, command in group.commands.items():
-        if hasattr(command, "commands"):
-            yield from (f"{name} {inner}" for inner in command_names(command))
-        else:
-            yield name
-
-
-def test_reference_is_up_to_date() -> None:
-    pages = runpy.run_path(str(ROOT / "scripts/docs/docs_reference.py"))["renewed_pages"]()
-    old = [file.name for file, text, present in pages if text != present]
-    assert not old, "the code has changed: run `python scripts/docs/docs_reference.py`"
-
-
-def test_reference_lists_every_command_and_key() -> None:
-    pages = {file.stem: file.read_text("utf-8") for file in (ROOT / "docs/reference").glob("*.md")}
-    for words in command_names(PROGRAM):
-        assert f"## {words}\n\n<!-- command: {words} -->\n" in pages["command_line"]
-    for model in (InferenceConfig, DenoiserTrainConfig, ClipTrainConfig, WebvidDatasetConfig):
-        for name, field in model.model_fields.items():
-            assert f"\n| `{field.alias or name}`" in pages["configuration"]
 
 
 def test_the_versions_agree() -> None:

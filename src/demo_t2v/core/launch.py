@@ -41,7 +41,7 @@ def warn_about_independent_tasks() -> None:
     if tasks != "1" and os.environ.get("SLURM_PROCID") == "1" and not is_distributed_launch():
         logging.getLogger(__name__).warning(
             "srun started %s independent tasks, which may each repeat the same work. To share "
-            "the work, run torchrun once per node (see Slurm in the training guide).",
+            "the work, run torchrun once per node (see docs/deployment.md#slurm).",
             tasks,
         )
 
