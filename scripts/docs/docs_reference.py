@@ -41,8 +41,8 @@ from demo_t2v.core import limits
 from demo_t2v.evaluation.benchmark_config import Benchmark, FeatureExtractorConfig
 
 PAGES = Path(__file__).parents[2] / "docs" / "reference"
-TAG = re.compile(r"(```.*?```|`[^`]*`)|<(?=\w)", re.DOTALL)
-"""Matches code (group 1), or a `<` outside code that Markdown would treat as an HTML tag."""
+MARKUP = re.compile(r"(```.*?```|`[^`]*`)|(?<![\w-])(--[a-z][\w-]*)|<(?=\w)", re.DOTALL)
+"""Matches code (group 1), a flag outside code (group 2), or a `<` that would start an HTML tag."""
 PART = re.compile(r"(<!-- (\w+): ([\w. -]+?) -->\n).*?(?=<!-- end -->)", re.DOTALL)
 KINDS = {
     "array": "list",
@@ -118,7 +118,8 @@ def renew(page: str) -> str:
 
     def fill(part: re.Match[str]) -> str:
         text = renderers[part[2]](part[3])
-        return f"{part[1]}\n{TAG.sub(lambda found: found[1] or '&lt;', text)}\n\n"
+        text = MARKUP.sub(lambda found: f"`{found[2]}`" if found[2] else found[1] or "&lt;", text)
+        return f"{part[1]}\n{text}\n\n"
 
     return PART.sub(fill, page)
 
@@ -135,7 +136,7 @@ def first_paragraph(text: str) -> str:
 
 
 def fields(kind: Any) -> dict[str, str]:
-    """Map each field that a class or module itself declares to its docstring's summary."""
+    """Map each field that a class or module itself declares to its docstring."""
     found = {}
     tree: Any = ast.parse(dedent(inspect.getsource(kind)))
     body = tree.body if inspect.ismodule(kind) else tree.body[0].body
@@ -143,7 +144,7 @@ def fields(kind: Any) -> dict[str, str]:
         if isinstance(statement, ast.AnnAssign) and isinstance(statement.target, ast.Name):
             match following:
                 case ast.Expr(value=ast.Constant(value=str(text))):
-                    description = first_paragraph(text)
+                    description = text
                 case _:
                     description = ""
             found[statement.target.id] = description
@@ -156,7 +157,7 @@ def options_table(path: str) -> str:
     schema = model.model_json_schema()
     title = "Key, flag" if list_flags(model) else "Key"
     rows = [f"| {title} | Type | Default | Description |", "|---|---|---|---|"]
-    for name, description in fields(model).items():
+    for name, text in fields(model).items():
         if (field := model.model_fields.get(name)) is None:
             continue
         key = field.alias or name
@@ -164,6 +165,7 @@ def options_table(path: str) -> str:
         if "const" in entry and field.is_required():
             continue  # the heading names it
         names, value = f"`{key}`", shown_type(entry, schema)
+        description = first_paragraph(text)
         default = "required" if field.is_required() else shown_default(entry)
         for option in (item for item in field.metadata if isinstance(item, Option)):
             names += f", `--{option.flag or name.replace('_', '-')}`"
@@ -187,7 +189,7 @@ def limits_table(path: str) -> str:
     for name, description in fields(module).items():
         value = getattr(module, name)
         maximum = f"{value / 1e6:,g} MB" if name.endswith("_BYTES") else f"{value:,}"
-        rows.append(f"| {description.removesuffix('.')} | {maximum} |")
+        rows.append(f"| {first_paragraph(description).removesuffix('.')} | {maximum} |")
     return "\n".join(rows)
 
 
@@ -294,7 +296,7 @@ def docstrings(words: str, brief: bool = False) -> str:
         sections.append(f"```py\n{signature(name if is_method else f'{module}.{name}', obj)}\n```")
         sections.append(first_paragraph(inspect.getdoc(obj) or "") if brief else docstring(obj))
         if inspect.isclass(obj) and not brief:
-            described = {key: text for key, text in fields(obj).items() if text and key[0] != "_"}
+            described = {key: " ".join(text.split()) for key, text in fields(obj).items() if text}
             if described:
                 sections.append(f"**Attributes:**\n\n{listed(described)}")
     return "\n\n".join(filter(None, sections))

@@ -36,10 +36,7 @@ class Benchmark(StrictConfig):
     name: Annotated[str, AfterValidator(_check_name)]
     """Benchmark name, used in results and folder names. May contain a-z, 0-9, dots and dashes."""
     version: _Count
-    """Version number, to be incremented whenever the benchmark changes.
-
-    Results from different versions are not comparable.
-    """
+    """Increment this when the benchmark changes. Different versions are not comparable."""
     prompts: Annotated[
         OptionalPath,
         Option("Prompt file as for generate, or MSR-VTT or WebVid annotations.", metavar="FILE"),
@@ -47,10 +44,8 @@ class Benchmark(StrictConfig):
     num_prompts: _Count | None = None
     """Expected number of prompts. A prompt file with a different number of prompts is rejected."""
     subset: _Count | None = None
-    """Use this many of the prompt file's video IDs, and only the real videos with these IDs.
-
-    A hash selects the IDs, so the subset is the same on every machine.
-    """
+    """Use this many of the prompt file's video IDs, and only their real videos. A hash selects the
+    same IDs on every machine."""
     max_prompts: Annotated[
         _Count | None, Option("Use only the first N prompts, for a quick trial (default: all).")
     ] = None
@@ -78,10 +73,8 @@ class Benchmark(StrictConfig):
         ),
     ] = 8
     negative_prompt: str | None = None
-    """Negative prompt for all DEMO-type models, instead of each model's default.
-
-    Wan and LTX keep their own. `--negative` overrides the prompt for any model.
-    """
+    """Negative prompt for all DEMO-type models. Wan and LTX keep their own. `--negative` overrides
+    the prompt for any model."""
     consecutive_frames: bool = False
     """Use the first frames of each real video as they are stored, instead of sampling at `fps`."""
     resolution: Annotated[

@@ -270,7 +270,7 @@ class DenoiserTrainConfig(TrainConfig):
     """Prompts for the preview videos in `log_dir/samples` and TensorBoard. `captions` uses the
     first two captions of a `folder` or `webvid` dataset."""
     preview_interval: Annotated[int, Field(ge=1)] = 500
-    """Steps between previews."""
+    """Steps between previews, which wait for the next logging step."""
     num_inference_steps: Annotated[
         Annotated[int, Field(ge=1, le=MAX_INFERENCE_STEPS)] | None, Aliases("ddim_timesteps")
     ] = None
