@@ -323,11 +323,11 @@ def test_unused_columns_warn_once(caplog: pytest.LogCaptureFixture) -> None:
     assert re.findall(r"a\.csv|`\w+`", message) == ["a.csv", "`Style`", "`size`"]
 
 
-def test_unquoted_comma_warns(caplog: pytest.LogCaptureFixture) -> None:
-    read("a.csv", "id,prompt,motion\n1,a frog falls, slowly\n")
-    (record,) = caplog.records
-    assert re.search("line 2.*'slowly'.*`motion`", record.getMessage())
-    caplog.clear()
+def test_unquoted_comma_is_refused(caplog: pytest.LogCaptureFixture) -> None:
+    with pytest.raises(UserError, match=r"a\.csv, row 1 .*'slowly'.*`motion`"):
+        read("a.csv", "id,prompt,motion\n1,a frog falls, slowly\n")
+    read("a.csv", 'id,prompt,motion\n1,"a frog falls, slowly"\n2,a frog falls,slowly\n')
+    read("a.csv", "id,prompt,seed\n1,a frog falls, 7\n")
     read("a.csv", "id, prompt, motion\n1, a frog, falls\n")
     assert not caplog.records
 

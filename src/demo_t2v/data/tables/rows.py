@@ -9,7 +9,7 @@ from itertools import chain, islice
 from typing import Any, BinaryIO, Final, TextIO
 
 from demo_t2v.core.errors import UserError
-from demo_t2v.core.messages import get_rank_zero_logger, inform, quote_value
+from demo_t2v.core.messages import inform, quote_value
 from demo_t2v.core.text_files import open_text, strip_code_fence
 from demo_t2v.data.tables import documents
 from demo_t2v.data.tables.columns import Columns, normalize_column_name
@@ -37,7 +37,6 @@ _JSON: Final = re.compile(r'\s*[\[{]\s*["\'\[{\]}]')
 """Matches the start of JSON or a Python list, but not a prompt such as `{big|small} car`."""
 _HEADER_SEPARATOR: Final = re.compile(r"(?=[|:+\s]*[=-])[|:+=\s-]+$")
 """Matches the separator line under the header of a Markdown table."""
-_log = get_rank_zero_logger(__name__)
 
 
 def iter_records(
@@ -173,10 +172,11 @@ def _fit_cells(cells: list[str], text: list[str], header: Line, where: str) -> l
         )
     # A prompt that starts with a space can only be the rest of another text column.
     may_be_split = len(cells) - 1 != found[0] or len(cells) - 2 in found[2:]
-    if header.columns.are_prompts and may_be_split and has_unquoted_delimiter(text, delimiter):
-        _log.warning(
-            "%s: %s was read as the `%s` column. If it belongs to the previous cell, put the whole "
-            "cell in quotes.",
-            *(where, quote_value(cells[-1]), header.cells[len(cells) - 1].strip()),
+    is_text = header.columns.are_prompts and re.search(r"[^\d\s]", cells[-1])
+    if is_text and may_be_split and has_unquoted_delimiter(text, delimiter):
+        column = header.cells[len(cells) - 1].strip()
+        raise UserError(
+            f"{where}: {quote_value(cells[-1])} could be the `{column}` column or the rest of the "
+            "previous cell. Remove the space before it, or put the whole cell in quotes."
         )
     return cells
