@@ -10,6 +10,7 @@ from transformers import CLIPConfig, CLIPModel, CLIPTextModel
 
 from demo_t2v.data.clips import VideoClips
 from demo_t2v.data.clips.shards import write_shards
+from demo_t2v.data.image_preprocessing import ImagePreprocessing
 from demo_t2v.synthetic.sprites.export import write_sprite_dataset
 from demo_t2v.synthetic.sprites.sampling import sample_sprite_clip
 from demo_t2v.training.tasks.clip import train_tokenizer
@@ -52,6 +53,7 @@ def make_world(folder: Path) -> Path:
     text = {f"{name}_token_id": getattr(tokenizer, f"{name}_token_id") for name in ("bos", "eos")}
     text |= CLIP["model"]["text_config"] | {"vocab_size": len(tokenizer)}
     CLIPModel(CLIPConfig(**CLIP["model"] | {"text_config": text})).save_pretrained(folder / "clip")
+    ImagePreprocessing.from_resolution(32).save(folder / "clip")
     CLIPTextModel.from_pretrained(folder / "clip").save_pretrained(folder / "content_encoder")
     csv = write_sprite_dataset(folder / "data", CLIPS, resolution=32, frames=30, fps=10)
     # Write one video per shard.

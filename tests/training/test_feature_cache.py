@@ -267,9 +267,7 @@ def test_only_rank_0_checks_the_files_while_the_others_wait(world, tmp_path, mon
     assert checking <= {0, 2}
 
 
-def test_data_commands_end_to_end(
-    world: Path, tmp_path: Path, caplog: pytest.LogCaptureFixture
-) -> None:
+def test_data_commands_end_to_end(world: Path, tmp_path: Path) -> None:
     size = ("--resolution", 32, "--frames", 8, "--fps", 5, "--seed", 3)
     done = run(tmp_path, "data", "sprites", "--clips", 3, "--out", "made", *size)
     assert (done.returncode, slashes(done.stdout), done.stderr) == (0, "made/captions.csv\n", "")
@@ -293,7 +291,6 @@ def test_data_commands_end_to_end(
     encode = ("data", "encode", "--config", "train.yaml", "latents=kept")
     done = run(tmp_path, *encode)
     assert (done.returncode, done.stdout) == (0, "kept\n"), done.stderr
-    assert "preprocessor_config.json is missing. Images will be resized to 32 pixels" in caplog.text
     assert done.stderr.splitlines() == [
         "Skipped gone: No such file or directory",
         "4 clips cached (4 newly encoded).",

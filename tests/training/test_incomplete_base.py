@@ -8,7 +8,7 @@ from typing import Any
 
 import pytest
 
-from demo_t2v.core.errors import ModelError
+from demo_t2v.core.errors import ModelError, UserError
 from demo_t2v.data.image_preprocessing import ImagePreprocessing
 from helpers.damage import spoil
 from helpers.stages import CLIP, DENOISER, load, prepared_task
@@ -100,12 +100,8 @@ def test_clip_stage_rejects_an_incomplete_tokenizer(base: Path) -> None:
         prepared_task(load(base.parent, CLIP, "image", f"text={base}"))
 
 
-def test_preprocessing_round_trips_and_warns_if_missing(
-    tmp_path: Path, caplog: pytest.LogCaptureFixture
-) -> None:
+def test_preprocessing_round_trips_and_is_required(tmp_path: Path) -> None:
+    with pytest.raises(UserError, match=r"preprocessor_config\.json"):
+        ImagePreprocessing.read(tmp_path, 32)
     ImagePreprocessing.from_resolution(48).save(tmp_path)
     assert ImagePreprocessing.read(tmp_path, 32) == ImagePreprocessing.from_resolution(48)
-    assert caplog.messages == []
-    (tmp_path / "preprocessor_config.json").unlink()
-    assert ImagePreprocessing.read(tmp_path, 32) == ImagePreprocessing.from_resolution(32)
-    assert "preprocessor_config.json is missing. Images will be resized to 32" in caplog.messages[0]

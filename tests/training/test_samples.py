@@ -92,7 +92,7 @@ def test_flow_is_stored_downscaled(world: Path, tmp_path: Path) -> None:
 def test_images_are_preprocessed_for_clip(tmp_path: Path) -> None:
     frame = sample_sprite_clip(np.random.default_rng(0), 50, 1).frames[0]
     square = torch.from_numpy(frame).permute(2, 0, 1)[None]
-    plain = ImagePreprocessing.read(tmp_path, 50)(square)
+    plain = ImagePreprocessing.from_resolution(50)(square)
     torch.testing.assert_close(plain, square / 127.5 - 1)
     for size, crop in ((32, 32), (64, 60)):
         processor = CLIPImageProcessorPil(

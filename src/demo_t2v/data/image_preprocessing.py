@@ -8,7 +8,6 @@ values, which would change cached embeddings.
 from __future__ import annotations
 
 import json
-import logging
 from collections.abc import Sequence
 from dataclasses import dataclass
 from pathlib import Path
@@ -18,8 +17,6 @@ from torch import Tensor
 from torch.nn import functional as F
 
 from demo_t2v.core.errors import UserError
-
-_log = logging.getLogger(__name__)
 
 
 @dataclass(frozen=True)
@@ -33,18 +30,16 @@ class ImagePreprocessing:
 
     @classmethod
     def read(cls, folder: Path, side: int) -> ImagePreprocessing:
-        """Load the folder's `preprocessor_config.json`, falling back to `from_resolution(side)`.
+        """Load the folder's `preprocessor_config.json`, whose size defaults to `side`.
 
-        Raises UserError if the configured size is not square.
+        Raises UserError if the file is missing or its size is not square.
         """
         file = folder / "preprocessor_config.json"
         if not file.exists():
-            _log.warning(
-                "%s is missing. Images will be resized to %d pixels and scaled to [-1, 1].",
-                file,
-                side,
+            raise UserError(
+                f"{file} is missing, so the image normalization is unknown. Copy the file from "
+                "the CLIP model's repository."
             )
-            return cls.from_resolution(side)
         saved = json.loads(file.read_text(encoding="utf-8"))
         size = _parse_size(saved.get("size", side), file)
         crop_size = _parse_size(saved["crop_size"], file) if saved.get("crop_size") else size
