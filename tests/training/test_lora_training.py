@@ -96,7 +96,8 @@ def test_lora_records_its_training_without_local_paths(base: Path, tmp_path: Pat
         ("alice/model", "alice/model", "model"),
         ("/data/alice/walk/final", "/data/alice/walk/final", "walk"),
         ("/data/alice/walk/checkpoints/00000100", "/cache/demo-t2v/0123", "walk"),
-        ("/data/alice/a.pth,/data/alice/b.pth", "/cache/demo-t2v/0123", "b.pth"),
+        ("/data/alice/a.pth,/data/alice/b.pth", "/cache/demo-t2v/0123", "a.pth,b.pth"),
+        ("/home/alice/final", "/home/alice/final", "final"),
     ],
 )
 def test_base_is_named_without_its_path(name: str, folder: str, expected: str) -> None:

@@ -22,6 +22,7 @@ from pydantic import BaseModel, PositiveFloat, PositiveInt
 from demo_t2v.conditioning.motion_tokens import WEIGHT_NAME as TOKEN_WEIGHT_NAME
 from demo_t2v.core.checkpoint_state import CheckpointState
 from demo_t2v.core.errors import ModelError
+from demo_t2v.core.file_names import get_public_name
 from demo_t2v.core.messages import inform
 from demo_t2v.core.run_folder import MODEL_INDEX, RunFolder
 from demo_t2v.core.weight_files import read_safetensors_header
@@ -177,7 +178,7 @@ def get_public_base_name(name: Path, folder: Path) -> str:
     if hub := _HUB_SNAPSHOT.search(folder.as_posix()):
         return f"{hub['owner']}/{hub['name']}"
     path = Path(os.path.abspath(name))  # noqa: PTH100 (a link keeps the name that the user chose)
-    return (run.path if (run := RunFolder.containing(path)) else path).name
+    return get_public_name(str(path)).partition("/")[0]  # with a slash, it would pass for a Hub ID
 
 
 def set_base_model_name(unet: Any, folder: Path) -> None:
