@@ -1,5 +1,7 @@
 """Each video counts once, and a real video never counts as generated."""
 
+import cProfile
+import pstats
 import shutil
 from pathlib import Path
 
@@ -9,7 +11,8 @@ import pytest
 from demo_t2v.data.video import read_video, write_video
 from demo_t2v.evaluation.benchmark_config import BenchmarkConfig
 from demo_t2v.evaluation.benchmark_run import BenchmarkRun
-from demo_t2v.evaluation.video_selection import LabeledFolder, select_videos
+from demo_t2v.evaluation.video_selection import CopyFinder, LabeledFolder, select_videos
+from demo_t2v.evaluation.videos import list_videos
 from helpers.recorded_videos import record, write_folder
 from helpers.systems import needs_symlinks
 
@@ -67,6 +70,25 @@ def test_equal_videos_of_different_seeds_all_count():
     write_folder(Path("out"), record(), record())
     shutil.copy("out/0.mp4", "out/1.mp4")
     assert select("out")[0] == "0.mp4 1.mp4"
+
+
+def test_work_is_linear_if_all_videos_share_their_first_frame():
+    """Image-to-video models start every video with the input image."""
+    Path("same").mkdir()
+    for number in range(120):
+        frames = np.zeros((2, 4, 4, 3), np.uint8)
+        frames[1] = number % 100
+        write_video(frames, Path(f"same/{number:03d}"), 8, "png")
+    videos = list_videos(Path("same"))
+
+    def count_calls(count):
+        profile = cProfile.Profile()
+        kept = profile.runcall(CopyFinder().drop_copies, videos[:count])
+        assert kept == videos[: min(count, 100)]
+        calls = pstats.Stats(profile).stats
+        return sum(row[0] for key, row in calls.items() if key[0].endswith("video_selection.py"))
+
+    assert count_calls(120) < 5 * count_calls(30)
 
 
 def test_a_real_dataset_keeps_its_duplicates():

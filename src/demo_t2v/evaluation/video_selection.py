@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 import hashlib
-from collections import defaultdict
-from collections.abc import Collection, Hashable, Iterable, Sequence
+from collections import Counter, defaultdict
+from collections.abc import Collection, Hashable, Iterable, Mapping, Sequence, Set
 from contextlib import suppress
 from dataclasses import dataclass, field, replace
 from functools import cache
@@ -127,59 +127,59 @@ class CopyFinder:
         generated = [video for video in videos if video.is_generated]
         if len(generated) in (0, len(videos)):
             return [*videos]
-        index = self._index(generated)
-        return _drop(videos, {v for v in videos if not v.is_generated and self._find(v, index)})
+        others = [video for video in videos if not video.is_generated]
+        starts = {*map(self._hash_start, generated)} & {*map(self._hash_start, others)}
+        prompts: dict[Hashable, set[str]] = defaultdict(set)
+        for video in generated:
+            for key in self._list_keys(video, starts):
+                prompts[key].add(video.prompt)
+        return _drop(
+            videos, {v for v in others if _is_copy(v, self._list_keys(v, starts), prompts)}
+        )
 
     def drop_copies(self, videos: Sequence[VideoSource]) -> list[VideoSource]:
         """Keep one version of each video in a `VideoGroup`, preferring MP4.
 
         Equal videos for different prompts or recorded seeds are the model's fault, and are kept.
         """
-        index: dict[Hashable, list[VideoSource]] = defaultdict(list)
+        counts = Counter(self._hash_start(video) for video in videos if not video.is_generated)
+        starts = {start for start, count in counts.items() if count > 1}
+        prompts: dict[Hashable, set[str]] = defaultdict(set)
         copies = set()
         for video in sorted(videos, key=_rank):
             if video.is_generated:
                 keys = [_identify_job(video)]
-                is_copy = keys[0] in index
+                is_copy = keys[0] in prompts
             else:
-                keys = self._list_keys(video)
-                is_copy = bool(self._find(video, index))
+                keys = self._list_keys(video, starts)
+                is_copy = _is_copy(video, keys, prompts)
             if is_copy:
                 copies.add(video)
                 continue
             for key in keys:
-                index[key].append(video)
+                prompts[key].add(video.prompt)
         return _drop(videos, copies)
 
-    def _index(self, videos: Iterable[VideoSource]) -> dict[Hashable, list[VideoSource]]:
-        index = defaultdict(list)
-        for video in videos:
-            for key in self._list_keys(video):
-                index[key].append(video)
-        return index
+    def _hash_start(self, video: VideoSource) -> Hashable:
+        return self._hash_frames(video.label, 1)
 
-    def _list_keys(self, video: VideoSource) -> list[Hashable]:
-        """Return the name without its extension, and the hash of the first frame."""
-        return [strip_media_extension(video.name), self._hash_frames(video.label, 1)]
+    def _list_keys(self, video: VideoSource, shared_starts: Set[Hashable]) -> list[Hashable]:
+        """Return the name without its extension and, if the start is shared, the frames' hash."""
+        keys: list[Hashable] = [strip_media_extension(video.name)]
+        if self._hash_start(video) in shared_starts:
+            keys.append(self._hash_frames(video.label, None))
+        return keys
 
-    def _find(
-        self, video: VideoSource, index: dict[Hashable, list[VideoSource]]
-    ) -> VideoSource | None:
-        """Return an indexed video with the same name or frames, and without another prompt."""
-        same_name, same_start = (
-            (
-                other
-                for other in index.get(key, ())
-                if other.prompt == video.prompt or not (other.prompt and video.prompt)
-            )
-            for key in self._list_keys(video)
-        )
-        same_frames = (
-            other
-            for other in same_start
-            if self._hash_frames(other.label, None) == self._hash_frames(video.label, None)
-        )
-        return next(same_name, None) or next(same_frames, None)
+
+def _is_copy(
+    video: VideoSource, keys: Iterable[Hashable], prompts: Mapping[Hashable, Set[str]]
+) -> bool:
+    """Return True if a kept video has one of the keys, and does not have another prompt."""
+    return any(
+        not video.prompt or not prompts[key].isdisjoint((video.prompt, ""))
+        for key in keys
+        if key in prompts
+    )
 
 
 def _hash_frames(path: str, limit: int | None) -> Hashable:
