@@ -1,5 +1,6 @@
 """Tests for videos that store a pause as one long frame."""
 
+import tracemalloc
 from fractions import Fraction
 
 import av
@@ -55,7 +56,14 @@ def test_variable_rate_video_is_read_as_stored_unless_sampled(tmp_path):
     assert read_levels(tmp_path / "a.mkv", ConsecutiveSampling(3, 5, 16)) == ([0, 1, 4], 10)
 
 
-def test_oversized_pause_is_skipped_with_a_warning(tmp_path, monkeypatch, caplog):
-    monkeypatch.setattr(frame_stream, "_MAX_ADDED_BYTES", 1000)
-    assert read_levels(write_animation(tmp_path / "a.gif", [0, 1, 1, 1]))[0] == [0, 1]
-    assert "a.gif are too long to restore" in caplog.text
+def test_long_pause_is_restored_without_copies_in_memory(tmp_path):
+    """The pause of one minute is 1.9 GB of frames."""
+    images = [Image.new("RGB", (1024, 1024), (level,) * 3) for level in (0, 20, 40)]
+    file = tmp_path / "a.gif"
+    images[0].save(file, save_all=True, append_images=images[1:], duration=[100, 60_000, 100])
+    tracemalloc.start()
+    levels = [frame[0, 0, 0] for frame in VideoSource(file.name, file).read(None).stream]
+    _, peak = tracemalloc.get_traced_memory()
+    tracemalloc.stop()
+    assert levels == [0, *[20] * 600, 40]
+    assert peak < 100e6

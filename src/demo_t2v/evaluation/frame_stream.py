@@ -17,7 +17,6 @@ from PIL import Image, ImageSequence
 
 from demo_t2v.core.atomic_io import describe_os_error
 from demo_t2v.core.errors import VideoError, prefix_errors
-from demo_t2v.core.messages import warn_once
 from demo_t2v.data.clips.frame_folders import list_frames
 from demo_t2v.data.clips.whole_clips import Frames, read_clip
 from demo_t2v.data.video import ClipSamplingConfig
@@ -31,7 +30,6 @@ MAX_DECODED_BYTES: Final = 16 << 20
 ANIMATION_EXTENSIONS: Final = (".gif", ".webp")
 _MIN_PAUSE: Final = 1.75
 """Shortest pause, in frame intervals. Rounded GIF delays differ by a factor of up to 1.5."""
-_MAX_ADDED_BYTES: Final = 1 << 30
 
 
 @dataclass(frozen=True)
@@ -139,10 +137,9 @@ def read_with_pauses(file: Path, sampling: ClipSamplingConfig | None) -> tuple[C
     frames, fps = scan_video(file)
     with prefix_errors(file), convert_ffmpeg_errors():
         repeats, rate = _count_repeats(_read_durations(file))
-        added = sum(repeats) - len(repeats)
-        if added * math.prod(frames.shape[1:]) > _MAX_ADDED_BYTES:
-            warn_once(f"The pauses in {file} are too long to restore. Scoring it without them.")
-        elif added and len(repeats) == len(frames):
+        if sum(repeats) > len(repeats) == len(frames):
+            if sum(repeats) * math.prod(frames.shape[1:]) > MAX_DECODED_BYTES:
+                frames = FrameStream(file, range(len(frames)), frames.shape[1:])
             frames = frames[[index for index, count in enumerate(repeats) for _ in range(count)]]
             if sampling is None:
                 return frames, float(rate)
