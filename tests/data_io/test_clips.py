@@ -242,7 +242,7 @@ def test_caption_file_name_variants(clips: Path, name: str) -> None:
     [
         ({}, r"2 of 2 .*\(b\.MP4, day/a\.mov\).* b\.txt "),
         ({"b.txt": "a dog", "day/a.txt": " "}, r"1 of 2 .*\(day/a\.mov\).* day/a\.txt"),
-        (dict.fromkeys(("a.csv", "b.csv"), "video,caption\nb.MP4,a dog"), r"a\.csv, b\.csv"),
+        ({f"{n}.csv": f"video,caption\nb.MP4,dog {n}" for n in "ab"}, r"a\.csv, b\.csv"),
     ],
 )
 def test_folder_without_clear_captions_is_refused(

@@ -116,6 +116,28 @@ def test_captions_in_the_folder_are_used_without_a_prompt_file(
 
 
 @pytest.mark.parametrize(
+    ("name", "text", "is_equal"),
+    [
+        ("copy.csv", "file_name,prompt\na.mp4,a dog\nb.mp4,a cat", True),
+        ("copy.tsv", "caption\tvideo\na dog\ta.mp4\na cat\tb.mp4", True),
+        ("other.csv", "file_name,prompt\na.mp4,a dog\nb.mp4,a fish", False),
+        ("other.csv", "file_name,prompt\na.mp4,a dog", False),
+    ],
+)
+def test_two_caption_tables_are_ambiguous_only_if_they_differ(
+    tmp_path: Path, name: str, text: str, is_equal: bool
+) -> None:
+    videos = list_videos(touch(tmp_path, "a.mp4|b.mp4"))
+    (tmp_path / "first.csv").write_text("file_name,prompt\na.mp4,a dog\nb.mp4,a cat")
+    (tmp_path / name).write_text(text)
+    if is_equal:
+        assert [video.prompt for video in attach_prompts(videos, None)] == ["a dog", "a cat"]
+    else:
+        with pytest.raises(UserError, match=rf"first\.csv, {name}.*--prompts"):
+            attach_prompts(videos, None)
+
+
+@pytest.mark.parametrize(
     ("files", "videos"),
     [
         ("day/a.mp4|day/a.png|day/b.mp4|day/b_preview.png", ["day/a.mp4", "day/b.mp4"]),

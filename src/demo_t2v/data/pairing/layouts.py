@@ -7,7 +7,7 @@ import re
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import replace
-from itertools import islice
+from itertools import islice, zip_longest
 from pathlib import Path
 from typing import Final
 
@@ -232,13 +232,8 @@ def _choose_table(
             elif is_likely:
                 unmatched.append(pairing)
         with_videos = [t for t, p in found.items() if p.example and not is_image(p.example.key)]
-        if len(best := with_videos or [*found]) > 1:
-            raise SeveralTablesError(
-                f"{finder.folder} contains several caption tables ({format_examples(best)}).",
-                remedy="Choose one with --captions, or with `captions` in a config.",
-            )
-        if best:
-            pairing = found[best[0]]
+        if best := with_videos or [*found]:
+            pairing = _merge_equal_tables({table: found[table] for table in best}, finder.folder)
             if options.default_caption is not None:
                 return pairing
             return replace(
@@ -247,6 +242,22 @@ def _choose_table(
         if rank == 0 and unmatched:
             break
     return None
+
+
+def _merge_equal_tables(found: dict[str, PairingResult], folder: Path) -> PairingResult:
+    """Return the first table's pairing. Raises SeveralTablesError if another one differs."""
+    first, *others = found.values()
+    if not others:
+        return first
+    pairs = []
+    for pair, *copies in zip_longest(first.pairs, *(other.pairs for other in others)):
+        if any(copy != pair for copy in copies):
+            raise SeveralTablesError(
+                f"{folder} contains several caption tables ({format_examples([*found])}).",
+                remedy="Choose one with --captions, or with `captions` in a config.",
+            )
+        pairs.append(pair)
+    return replace(first, pairs=pairs)
 
 
 def _holds_settings(file: Path, finder: VideoFinder, options: PairingOptions) -> bool:
