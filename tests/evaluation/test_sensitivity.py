@@ -110,15 +110,12 @@ def test_words_of_the_paper_give_its_prompts(tmp_path: Path, monkeypatch):
     assert prompts == ["A big cat walks quickly across the river."]
 
 
-def test_a_local_file_named_paper_is_still_used(tmp_path: Path, monkeypatch, caplog):
+@pytest.mark.parametrize("name", ["paper", "english"])
+def test_a_path_selects_a_file_with_a_built_in_name(tmp_path: Path, monkeypatch, name):
     monkeypatch.chdir(tmp_path)
-    for name in ("paper", "english"):
-        Path(name).write_text(json.dumps(LISTS.model_dump()), encoding="utf-8")
-    assert read_word_lists("english") != LISTS  # older built-in names keep their precedence
-    assert read_word_lists("paper") == LISTS
-    assert "rename the file" in caplog.text
-    Path("paper").rename("mine.yaml")
-    assert "briskly" in read_word_lists("paper").motion["adverb"]
+    Path(name).write_text(json.dumps(LISTS.model_dump()), encoding="utf-8")
+    assert read_word_lists(name) != LISTS
+    assert read_word_lists(f"./{name}") == LISTS
 
 
 @pytest.mark.parametrize(

@@ -13,7 +13,6 @@ from pydantic import model_validator
 from demo_t2v.config import load
 from demo_t2v.config.schema import StrictConfig
 from demo_t2v.core.base_paths import ASSETS_FOLDER
-from demo_t2v.core.messages import warn_once
 
 _FOLDER: Final = ASSETS_FOLDER / "words"
 WORD_LISTS: Final[Mapping[str, Path]] = {file.stem: file for file in sorted(_FOLDER.glob("*.yaml"))}
@@ -82,15 +81,7 @@ class WordLists(StrictConfig):
 
 def read_word_lists(name: str) -> WordLists:
     """Load built-in word lists by name, or a YAML file by path. Raises ConfigError if invalid."""
-    file = WORD_LISTS.get(name, Path(name))
-    # Before the built-in `paper` was added, this name referred to a local file.
-    if name == "paper" and Path(name).is_file():
-        warn_once(
-            "paper is both a built-in word list and a local file. Using the file. To use the "
-            "built-in list, rename the file."
-        )
-        file = Path(name)
-    lists: WordLists = load(WordLists, file)
+    lists: WordLists = load(WordLists, WORD_LISTS.get(name, Path(name)))
     return lists
 
 
