@@ -48,7 +48,9 @@ def test_equal_frames_are_copies_unless_their_prompts_differ(prompts, kept):
 def test_the_mp4_wins_over_other_formats(name, video_format, caplog):
     write_video(255 - read_video("made/a.mp4")[0], Path("made", name), 8, video_format)
     assert select("made")[0] == "a.mp4 b.mp4"
-    assert caplog.messages == [f"Skipping copies of other videos (1: {Path('made', name)})."]
+    (notice,) = caplog.records
+    assert notice.levelname == "INFO"
+    assert str(Path("made", name)) in notice.message
 
 
 @pytest.mark.parametrize("name", ["c.gif", "a.2.gif", "other/a.gif"])

@@ -78,7 +78,8 @@ def test_each_video_gets_its_own_prompt(
     tmp_path: Path, names: str, text: str, file: str, caplog: pytest.LogCaptureFixture
 ) -> None:
     assert attach(tmp_path, names, text, file) == [*PROMPTS]
-    assert f"Paired videos with {tmp_path / file}" in caplog.text
+    assert str(tmp_path / file) in caplog.text
+    assert {record.levelname for record in caplog.records} == {"INFO"}
 
 
 def test_numbering_that_could_start_at_0_or_1_is_rejected(tmp_path: Path) -> None:

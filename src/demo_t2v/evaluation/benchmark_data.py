@@ -15,7 +15,7 @@ from typing import Final
 from pydantic import BaseModel, ValidationError
 
 from demo_t2v.core.errors import EvaluationError, UserError
-from demo_t2v.core.messages import format_examples, warn_once
+from demo_t2v.core.messages import format_examples, inform, warn_once
 from demo_t2v.core.text_files import read_json
 from demo_t2v.data.file_types import strip_media_extension
 from demo_t2v.evaluation.benchmark_config import Benchmark
@@ -196,14 +196,16 @@ def list_real_videos(
     videos, out = list_videos(protocol.real), out.resolve()
     if out.is_relative_to(protocol.real.resolve()):
         videos = [video for video in videos if not _is_output(video, out)]
+    source = f"the subset of {protocol.prompts}" if protocol.subset else str(protocol.prompts)
     if prompts.selects_videos:
-        return _select_named_videos(protocol, videos, prompts.video_ids)
-    ids = {get_video_id(name) for name in prompts.video_ids}
-    named = [video for video in videos if video.id in ids] or videos
+        named = _select_named_videos(videos, prompts.video_ids, protocol.real, source)
+    else:
+        ids = {get_video_id(name) for name in prompts.video_ids}
+        named = [video for video in videos if video.id in ids] or videos
     if len(named) < len(videos):
-        warn_once(
+        inform(
             f"Using the {len(named):,} of {len(videos):,} real videos in {protocol.real} that "
-            f"{protocol.prompts} names."
+            f"{source} names."
         )
     return named
 
@@ -226,10 +228,9 @@ def build_design(
 
 
 def _select_named_videos(
-    protocol: Benchmark, videos: Sequence[VideoSource], ids: Sequence[str]
+    videos: Sequence[VideoSource], ids: Sequence[str], folder: Path, source: str
 ) -> list[VideoSource]:
-    """Select one video per ID, and warn about duplicate, missing and unused videos."""
-    source = f"the subset of {protocol.prompts}" if protocol.subset else protocol.prompts
+    """Select one video per ID that `source` names, and warn about duplicate and missing videos."""
     wanted = set(ids)
     selected: dict[str, VideoSource] = {}
     duplicates = []
@@ -241,20 +242,15 @@ def _select_named_videos(
     if not selected:
         found = format_examples([video.name for video in videos])
         raise EvaluationError(
-            f"{protocol.real} has none of the real videos that {source} names "
+            f"{folder} has none of the real videos that {source} names "
             f"({format_examples(ids)}), but has {found}. Pass the videos of the same split with "
             "real=FOLDER, or real=none to skip the metrics that need real videos."
-        )
-    if len(selected) < len(videos):
-        warn_once(
-            f"Using the {len(selected):,} of {len(videos):,} real videos in {protocol.real} that "
-            f"{source} names."
         )
     if duplicates:
         warn_once(f"Ignoring real videos with a duplicate ID ({format_examples(duplicates)}).")
     if missing := [name for name in ids if name not in selected]:
         warn_once(
-            f"{protocol.real} is missing {len(missing):,} of the {len(ids):,} real videos that "
+            f"{folder} is missing {len(missing):,} of the {len(ids):,} real videos that "
             f"{source} names ({format_examples(missing)}). FID, KID and FVD use the "
             f"remaining {len(selected):,}."
         )

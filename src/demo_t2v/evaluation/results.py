@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import json
-import logging
 import os
 import platform
 from collections.abc import Iterable, Mapping, Sequence
@@ -22,6 +21,7 @@ from demo_t2v.core import text_files
 from demo_t2v.core.atomic_io import atomic_write, move_to_backup
 from demo_t2v.core.errors import EvaluationError, NewerFormatError, UserError
 from demo_t2v.core.file_names import format_relative_path
+from demo_t2v.core.messages import inform
 from demo_t2v.evaluation.metrics.metric import Better
 from demo_t2v.evaluation.statistics import Estimate
 from demo_t2v.evaluation.upgrades import (
@@ -54,7 +54,6 @@ _METHOD: Final = (
     *("frames", "fps", "resolution", "consecutive_frames"),
 )
 """The settings that distinguish two results for the same files."""
-_log = logging.getLogger(__name__)
 
 
 @dataclass(frozen=True)
@@ -310,4 +309,4 @@ def _as_json(value: Any) -> Any:
 
 
 def _set_aside(file: Path) -> None:
-    _log.warning("Moved %s to %s, because it holds other results.", file, move_to_backup(file))
+    inform(f"Moved {file} to {move_to_backup(file)}, because it holds other results.")

@@ -10,7 +10,7 @@ from pathlib import Path, PureWindowsPath
 from typing import NamedTuple
 
 from demo_t2v.core.errors import ClipError, UserError
-from demo_t2v.core.messages import format_examples, quote_value
+from demo_t2v.core.messages import format_examples, inform, quote_value
 from demo_t2v.data.file_types import strip_media_extension
 from demo_t2v.data.pairing import (
     AmbiguityError,
@@ -96,9 +96,9 @@ def _drop_unlisted_videos(
             "--prompts. To replace them, list the videos in a `file_name` column."
         )
     if names:
-        _log.warning(
-            "Skipping the videos that no current row of %s generated (%d of %d: %s).",
-            *(file, len(names), len(videos), format_examples(names)),
+        inform(
+            f"Skipping the videos that no current row of {file} generated ({len(names)} of "
+            f"{len(videos)}: {format_examples(names)})."
         )
     return [video for video in videos if video.name in prompts or not video.prompt]
 
@@ -192,7 +192,7 @@ def _map_prompts_to_captions(
 
 def _log_matches(method: str, prompts: Mapping[str, str]) -> None:
     if pairs := [VideoCaptionPair(name, (prompt,)) for name, prompt in prompts.items()]:
-        _log.warning("%s", PairingResult.from_pairs(method, pairs).describe())
+        inform(PairingResult.from_pairs(method, pairs).describe())
 
 
 def _get_stem(name: str) -> str:
@@ -214,7 +214,7 @@ def _select_first_prompts(pairing: PairingResult) -> dict[str, str]:
     """Return the first prompt of each video, and log how the prompts were matched."""
     pairs = [pair for pair in pairing.pairs if pair.captions]
     if pairs:
-        _log.warning("%s", pairing.describe())
+        inform(pairing.describe())
     prompts: dict[str, str] = {}
     for pair in pairs:
         prompts.setdefault(pair.key, pair.captions[0])

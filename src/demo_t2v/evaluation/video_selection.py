@@ -14,7 +14,7 @@ from pathlib import Path
 import numpy as np
 
 from demo_t2v.core.errors import VideoError
-from demo_t2v.core.messages import format_examples, warn_once
+from demo_t2v.core.messages import format_examples, inform
 from demo_t2v.data.file_types import strip_media_extension
 from demo_t2v.data.pairing import PairingOptions
 from demo_t2v.evaluation.frame_stream import open_frames
@@ -104,9 +104,7 @@ def _drop_real_videos(
     if 0 < len(others) < len(videos):
         kept = set(others)
         names = [video.label for video in videos if video not in kept]
-        warn_once(
-            f"Not scoring real videos as generated ({len(names):,}: {format_examples(names)})."
-        )
+        inform(f"Not scoring real videos as generated ({len(names):,}: {format_examples(names)}).")
     return others
 
 
@@ -208,5 +206,5 @@ def _rank(video: VideoSource) -> tuple[bool, ...]:
 
 def _drop(videos: Sequence[VideoSource], copies: set[VideoSource]) -> list[VideoSource]:
     if names := [video.label for video in videos if video in copies]:
-        warn_once(f"Skipping copies of other videos ({len(names):,}: {format_examples(names)}).")
+        inform(f"Skipping copies of other videos ({len(names):,}: {format_examples(names)}).")
     return [video for video in videos if video not in copies]
