@@ -230,8 +230,9 @@ def _check_scored_model(file: Path, report: ScoreReport, model: ModelInfo) -> No
         if settings.get("lora") or (isinstance(scored, str) and scored not in accepted):
             command = ["demo-t2v", "evaluate", "synthetic", "--model", str(model.folder)]
             raise EvaluationError(
-                f"{file} has the scores of other weights than those in {model.folder}. Run "
-                f"`{join_command([*command, '--out', str(file)])}`, or remove --scores."
+                f"{file} has the scores of other weights or config files than those in "
+                f"{model.folder}. Run `{join_command([*command, '--out', str(file)])}`, or remove "
+                "--scores."
             )
 
 
