@@ -2,6 +2,7 @@
 
 import json
 import logging
+from dataclasses import replace
 from pathlib import Path
 
 import pytest
@@ -14,8 +15,9 @@ from demo_t2v.training.tasks.pretrained import build_vocabulary
 from demo_t2v.weights.model_folder import BUILT_IN
 from helpers import in_process
 
-SMALL = Vocabulary.from_captions(["a car falls", "a frog falls", "a frog rises"], {"toad": "frog"})
+SMALL = Vocabulary.from_captions(["a car falls", "a frog falls", "a frog rises"])
 assert SMALL is not None
+SMALL = replace(SMALL, similar={"toad": "frog"})
 SPRITES = Vocabulary.read(BUILT_IN["sprites"])
 assert SPRITES is not None
 UNKNOWN = "The model was not trained on these words:"

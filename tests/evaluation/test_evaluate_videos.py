@@ -62,18 +62,17 @@ def test_static_and_blinking_videos(tmp_path):
     assert estimate.interval == (0, 100)
 
 
-def test_prompts_come_from_the_argument_or_the_manifest(tmp_path):
-    """Prompts are matched by file name or by ID."""
+def test_prompts_and_ids_come_from_the_manifest(tmp_path):
     write(tmp_path / "all" / "mine", one=BLACK, two=BLACK)
     entries = {"file": "one", "prompt": "a dog, running"}, {"file": "two", "id": "frog"}
     lines = [json.dumps(entry) for entry in entries]
     (tmp_path / "all" / "mine" / "manifest.jsonl").write_text("\n".join(lines))
     write_video(BLACK, tmp_path / "all" / "three.mp4", 5, "mp4")
-    videos = list_videos(tmp_path / "all", {"three": "a cat", "frog": "a red frog"})
-    assert [(v.name, v.prompt) for v in videos] == [
-        ("mine/one", "a dog, running"),
-        ("mine/two", "a red frog"),
-        ("three.mp4", "a cat"),
+    videos = list_videos(tmp_path / "all")
+    assert [(v.name, v.id, v.prompt) for v in videos] == [
+        ("mine/one", "one", "a dog, running"),
+        ("mine/two", "frog", ""),
+        ("three.mp4", "three", ""),
     ]
     assert videos[2].read().fps == 5
 
@@ -82,8 +81,7 @@ def test_dots_in_names(tmp_path):
     """Files have extensions, but folders of frames do not."""
     folder = write(tmp_path / "all", **{"shot": BLACK, "shot.2": BLACK})
     write_video(BLACK, folder / "take.1.mp4", 8, "mp4")
-    videos = list_videos(folder, {"shot": "a cat", "shot.2": "a dog", "take.1": "a frog"})
-    assert [video.prompt for video in videos] == ["a cat", "a dog", "a frog"]
+    assert [video.id for video in list_videos(folder)] == ["shot", "shot.2", "take.1"]
     names = [strip_media_extension(name) for name in ("a/shot.2", "take.1.mp4", "take.WebP")]
     assert names == ["a/shot.2", "take.1", "take"]
 

@@ -13,7 +13,6 @@ from demo_t2v.evaluation.paired_tests import (
     SIGN_FLIPS,
     apply_holm_correction,
     mcnemar_test,
-    paired_test,
     run_paired_tests,
 )
 from demo_t2v.evaluation.statistics import (
@@ -24,6 +23,10 @@ from demo_t2v.evaluation.statistics import (
     summarize_mean,
     summarize_percentage,
 )
+
+
+def paired_test(first, second, prompts=()):
+    return run_paired_tests([(first, second, prompts)])[0]
 
 
 def sign_flip_test(differences):

@@ -29,9 +29,6 @@ def test_dataset_implements_the_interface(name):
     assert clip.frames.shape == (8, 64, 64, 3)
     assert clip.motions[0][0] == 0
     assert (np.abs(clip.frames[0] - clip.render_background(64)) < 1).mean() > 0.7
-    result = dataset.classify(clip.frames)
-    assert result.character in dataset.characters
-    assert result.action in dataset.actions
     pair = dataset.sample_frame_pair(np.random.default_rng(1), 32, 8)
     channels = dataset.latent_channels
     assert pair.taught.shape == ((channels, 8, 8) if channels else (8, 8, 3))

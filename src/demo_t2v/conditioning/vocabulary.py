@@ -67,18 +67,8 @@ class Vocabulary:
     parts: Sequence[Sequence[str]] = field(default_factory=list)
 
     @classmethod
-    def from_captions(
-        cls, captions: Iterable[str], similar: Mapping[str, str] | None = None
-    ) -> Self | None:
-        """Build a vocabulary from training captions.
-
-        Args:
-            captions: The captions.
-            similar: Maps unknown words to known replacements.
-
-        Returns:
-            The vocabulary, or None if the captions have more than `MAX_WORDS` distinct words.
-        """
+    def from_captions(cls, captions: Iterable[str]) -> Self | None:
+        """Build a vocabulary, or return None if the captions exceed `MAX_WORDS` distinct words."""
         words: dict[str, None] = {}
         prompts: dict[str, None] = {}
         for caption in captions:
@@ -87,7 +77,7 @@ class Vocabulary:
                 return None
             if len(prompts) < MAX_PROMPTS:
                 prompts[caption] = None
-        return cls(sorted(words), list(prompts), similar or {})
+        return cls(sorted(words), list(prompts))
 
     def merge(self, other: Vocabulary) -> Vocabulary:
         """Merge this vocabulary with `other`, whose note and prompts take precedence."""

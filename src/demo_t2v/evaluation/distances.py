@@ -115,7 +115,7 @@ def compute_video_frechet_distance(
 def kernel_distance(
     metric: str, videos: Sequence[MeasuredVideo], real: Sequence[MeasuredVideo]
 ) -> Estimate:
-    """Average `polynomial_mmd` over random subsets of the generated and real videos.
+    """Average the squared MMD over random subsets of the generated and real videos.
 
     The estimate is unbiased for any number of videos and can be negative. Each subset contains one
     video per prompt and at most half of the prompts.
@@ -249,19 +249,15 @@ def compute_jackknife_estimate(
     return (max(0.0, float(value - error)), float(value + error)), float(extrapolated)
 
 
-def polynomial_mmd(some: Sequence[Matrix], others: Sequence[Matrix]) -> float:
-    """Compute the unbiased squared MMD between two sets of videos with features (n, D) each.
-
-    The kernel is (x . y / D + 1)^3 (arXiv 1801.01401, eq. 4 and Section 4). Pairs of vectors from
-    the same video are excluded because they are not independent.
-    """
-    return _compute_mmd_with_contributions(some, others)[0]
-
-
 def _compute_mmd_with_contributions(
     first_set: Sequence[Matrix], second_set: Sequence[Matrix]
 ) -> tuple[float, Matrix, Matrix]:
-    """Compute `polynomial_mmd` along with each video's contribution to the estimate."""
+    """Compute the unbiased squared MMD between two sets of videos with features (n, D) each.
+
+    The kernel is (x . y / D + 1)^3 (arXiv 1801.01401, eq. 4 and Section 4). Pairs of vectors from
+    the same video are excluded because they are not independent. Returns the estimate and
+    the contribution of each video in either set.
+    """
     cross = _polynomial_kernel(np.concatenate(first_set), np.concatenate(second_set))
     value, contributions = 0.0, []
     for videos, across in ((first_set, cross.mean(axis=1)), (second_set, cross.mean(axis=0))):

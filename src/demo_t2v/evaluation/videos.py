@@ -173,24 +173,20 @@ def check_min_frames(clip: VideoClip, least: int) -> None:
         )
 
 
-def list_videos(folder: Path, prompts: Mapping[str, str] | None = None) -> list[VideoSource]:
+def list_videos(folder: Path) -> list[VideoSource]:
     """List the videos in a folder recursively, sorted by name.
 
     A subfolder of frames counts as one video. Preview images and tiled videos are skipped.
-
-    Args:
-        folder: The folder to search, or a single video file.
-        prompts: Prompts keyed by file name (without extension) or by manifest ID. Videos without an
-            entry use the prompt from the `demo-t2v generate` manifest.
+    `folder` may also be a single video file. Prompts come from the `demo-t2v generate` manifest.
 
     Raises:
         EvaluationError: If the folder is unreadable or contains no videos.
     """
     with convert_read_errors(folder):
-        return _scan_folder(folder, prompts or {})
+        return _scan_folder(folder)
 
 
-def _scan_folder(folder: Path, prompts: Mapping[str, str]) -> list[VideoSource]:
+def _scan_folder(folder: Path) -> list[VideoSource]:
     if folder.is_dir():
         files = [file for file in list_files(folder) if not is_report_file(file)]
     elif get_media_type(folder) == "video" and folder.is_file():
@@ -216,7 +212,7 @@ def _scan_folder(folder: Path, prompts: Mapping[str, str]) -> list[VideoSource]:
         entry = manifest.get(path.name, {})
         stem = path.name if path.is_dir() else path.stem
         key = str(entry.get("id", stem))
-        prompt = prompts.get(stem, prompts.get(key, entry.get("prompt", "")))
+        prompt = entry.get("prompt", "")
         name, seed = path.relative_to(folder).as_posix(), entry.get("seed")
         model = entry.get("model_hash", "")
         fps, encoding = _read_rate_and_encoding(entry)

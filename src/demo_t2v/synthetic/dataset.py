@@ -85,22 +85,10 @@ class DistillationPair:
     """Center (x, y) of the character, as fractions of the frame size."""
 
 
-@dataclass(frozen=True)
-class Classification:
-    """The character, action and scene that a dataset's classifier recognizes in a video."""
-
-    character: str | None
-    """The recognized character, or None if no character is recognized."""
-    action: str | None
-    """The recognized action, or None if no action is recognized."""
-    scene: str
-
-
 class SyntheticDataset(ABC):
     """Interface for a procedurally rendered dataset.
 
-    A dataset provides clips, motion prompts, a vocabulary, a classifier and, optionally,
-    precomputed latents.
+    A dataset provides clips, motion prompts, a vocabulary and, optionally, precomputed latents.
 
     Released weights and feature caches depend on the exact sequence of random numbers that each
     dataset draws.
@@ -160,14 +148,6 @@ class SyntheticDataset(ABC):
     @abstractmethod
     def get_common_words(self) -> Collection[str]:
         """Return the words that every model trained on this dataset knows."""
-
-    @abstractmethod
-    def classify(self, frames: NDArray[np.uint8]) -> Classification:
-        """Classify a uint8 RGB video (F, H, W, 3) by template matching.
-
-        Raises:
-            EvaluationError: If the video has an invalid shape or is smaller than 32x32.
-        """
 
     def extract_motion_phrase(self, caption: str) -> str | None:  # noqa: ARG002
         """Return the part of a caption that describes the motion, or None if it cannot be parsed.

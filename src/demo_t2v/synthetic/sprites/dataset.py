@@ -7,12 +7,10 @@ from collections.abc import Collection, Iterable
 from typing import Any, Final
 
 import numpy as np
-from numpy.typing import NDArray
 
 from demo_t2v.conditioning.vocabulary import Vocabulary
-from demo_t2v.synthetic.dataset import Classification, DistillationPair, SyntheticDataset
+from demo_t2v.synthetic.dataset import DistillationPair, SyntheticDataset
 from demo_t2v.synthetic.sprites.captions import parse_motion_phrase
-from demo_t2v.synthetic.sprites.classifier import classify_video
 from demo_t2v.synthetic.sprites.clips import SpriteClips
 from demo_t2v.synthetic.sprites.renderer import MOTIONS, OBJECTS, SHEET, render_clip
 from demo_t2v.synthetic.sprites.sampling import SpriteClip, sample_sprite_clip, sample_static_clip
@@ -68,10 +66,6 @@ class SyntheticSpritesDataset(SyntheticDataset):
 
     def get_common_words(self) -> Collection[str]:
         return self.build_vocabulary().words
-
-    def classify(self, frames: NDArray[np.uint8]) -> Classification:
-        result = classify_video(frames)
-        return Classification(result.thing, result.motion, result.background)
 
     def extract_motion_phrase(self, caption: str) -> str | None:
         try:

@@ -7,12 +7,10 @@ from dataclasses import replace
 from typing import Any, Final
 
 import numpy as np
-from numpy.typing import NDArray
 
 from demo_t2v.conditioning.vocabulary import Vocabulary, tokenize
-from demo_t2v.synthetic.dataset import Classification, DistillationPair, SyntheticDataset
+from demo_t2v.synthetic.dataset import DistillationPair, SyntheticDataset
 from demo_t2v.synthetic.toys import captions
-from demo_t2v.synthetic.toys.classifier import classify_toys
 from demo_t2v.synthetic.toys.clips import ToyClips
 from demo_t2v.synthetic.toys.latents import CHANNELS, compute_latents
 from demo_t2v.synthetic.toys.renderer import CHARACTERS
@@ -71,11 +69,6 @@ class SyntheticToysDataset(SyntheticDataset):
 
     def get_common_words(self) -> Collection[str]:
         return {word for phrase in captions.iter_phrases(()) for word in tokenize(phrase)}
-
-    def classify(self, frames: NDArray[np.uint8]) -> Classification:
-        result = classify_toys(frames)
-        action = result.acts[0].act.action if result.acts else None
-        return Classification(result.figure, action, result.scene)
 
 
 DATASET: Final = SyntheticToysDataset()
