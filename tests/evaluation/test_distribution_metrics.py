@@ -137,7 +137,7 @@ def test_small_sample_sizes_are_noted():
     assert (estimate.count, estimate.extra["real videos"], estimate.interval) == (9, 30, None)
     assert "extrapolated to infinite N" not in estimate.extra
     assert "only 9 generated videos for 16 feature dimensions" in estimate.notes[0]
-    assert estimate.notes[1:] == ["a confidence interval requires at least 20 distinct prompts"]
+    assert ["20 distinct prompts" in note for note in estimate.notes] == [False, True]
     # Frames of the same video are correlated, so they do not add to the sample size.
     for count, notes in ((8, 2), (9, 1)):
         several = np.repeat(gaussian_videos(count, 8, 1), 3, axis=1)

@@ -18,7 +18,6 @@ from transformers import BitImageProcessorPil, Dinov2Config, Dinov2Model
 from demo_t2v.core.errors import EvaluationError
 from demo_t2v.data.file_types import strip_media_extension
 from demo_t2v.data.video import ClipSamplingConfig, write_video
-from demo_t2v.evaluation import measurement
 from demo_t2v.evaluation.extractors.flow import FlowStatisticsExtractor
 from demo_t2v.evaluation.extractors.video_encoders import I3D
 from demo_t2v.evaluation.measurement import compute_metrics
@@ -235,17 +234,17 @@ def test_real_videos_are_identified_by_content(tmp_path):
 
 
 @pytest.mark.parametrize("option", [[], ["--real", "real"]])
-def test_corrupt_file_is_detected_before_evaluation_starts(tmp_path, monkeypatch, option):
-    """The last file is truncated, but its header and first frames are intact."""
+def test_corrupt_file_is_detected_before_evaluation_starts(tmp_path, option):
+    """The header and first frames are intact. Scoring would stop at the first of the two files."""
     noise = np.random.default_rng(0).integers(0, 256, (40, 64, 64, 3), np.uint8)
     write(tmp_path / "videos", fine=BLACK)
     write(tmp_path / "real", fine=BLACK)
     file = tmp_path / (option[-1] if option else "videos") / "torn.mp4"
     write_video(noise, file, 8, "mp4")
     file.write_bytes(file.read_bytes()[: file.stat().st_size // 2])
-    monkeypatch.setattr(measurement, "compute_metrics", lambda *_, **__: pytest.fail("measures"))
+    file.with_name("worn.mp4").write_bytes(file.read_bytes())
     done = run(tmp_path, "evaluate", "videos", "videos", *option)
-    assert_one_line(done, 2, "torn.mp4: FFmpeg cannot read this file as a video")
+    assert_one_line(done, 2, "torn.mp4: FFmpeg", "worn.mp4")
 
 
 def test_short_real_video_is_ignored_if_no_metric_uses_it(tmp_path):

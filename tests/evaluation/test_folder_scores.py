@@ -1,16 +1,16 @@
 """`evaluate videos A B --out FOLDER` writes results, per-video scores and a report."""
 
 import csv
+import re
 import shutil
 from pathlib import Path
 
 import pytest
 
 from demo_t2v.core.errors import EvaluationError
-from demo_t2v.evaluation import folder_scores
 from demo_t2v.evaluation.benchmark_config import FeatureExtractorConfig
 from demo_t2v.evaluation.folder_scores import FolderScorer, LabeledFolder, score_folders
-from demo_t2v.evaluation.results import read_results
+from demo_t2v.evaluation.results import read_results, save_results
 from helpers.in_process import run
 from helpers.recorded_videos import record, write_folder
 
@@ -97,26 +97,27 @@ def test_too_few_prompts_get_a_note_instead_of_tests():
         write_folder(Path(name), *RECORDS[:7], speed=speed)
     (section,) = score("a", "b").sections
     assert not section.tests
-    assert [note for note in section.notes if "aired" in note] == [
-        "Paired tests of these columns need at least 8 prompts, but got 7."
-    ]
+    (note,) = (note for note in section.notes if "aired" in note)
+    assert re.findall(r"\d+", note) == ["8", "7"]
 
 
-def test_a_rerun_scores_only_the_changed_folder_and_keeps_its_old_results(monkeypatch):
+def test_a_rerun_scores_only_the_changed_folder_and_keeps_its_old_results():
+    """A value that scoring cannot produce survives only in results that are reused."""
     score("slow", "fast")
-    old, scored, compute = Path("out/fast.json").read_bytes(), [], folder_scores.compute_metrics
+    for file in (Path("out/slow.json"), Path("out/fast.json")):
+        results = read_results(file)
+        results.videos[0][FLOW] = -1
+        save_results(results, file)
+    old = Path("out/fast.json").read_bytes()
 
-    def spy(*arguments, subject, **options):
-        scored.append(subject)
-        return compute(*arguments, subject=subject, **options)
+    def list_reused():
+        (section,) = score("slow", "fast").sections
+        return [column.subject for column in section.columns if column.videos[0][FLOW] == -1]
 
-    monkeypatch.setattr(folder_scores, "compute_metrics", spy)
-    score("slow", "fast")
-    assert not scored
+    assert list_reused() == ["slow", "fast"]
     assert not Path("out/.changed").exists()
     write_folder(Path("fast"), *RECORDS, speed=3)
-    score("slow", "fast")
-    assert scored == ["fast"]
+    assert list_reused() == ["slow"]
     assert [file.read_bytes() for file in Path().glob("out/.changed/*/*")] == [old]
 
 

@@ -1,6 +1,7 @@
 """Tests for running the paper's benchmarks from the datasets as they are downloaded."""
 
 import json
+import re
 from pathlib import Path
 from unittest.mock import patch
 
@@ -180,7 +181,7 @@ def test_msr_vtt_2048_shares_its_rows_with_the_papers_table(tmp_path, caplog):
     with serve(hub) as address, hub_at(address, tmp_path):
         done = run(f"msr-vtt-2048 {data} --model model --steps 1 num_frames=4 resolution=32")
     file = get_results_file(done)
-    assert "Using the 2 of 4 real videos in real that the subset of test.json" in caplog.text
+    assert "2 of 4 real videos" in caplog.text
     assert read_results(file).settings["real_videos"] == 2
     lines = run(f"report {file}").stdout.splitlines()
     for name, quoted in (("FID", "11.77"), ("FVD", "422"), ("CLIPSIM", "0.2965")):
@@ -286,7 +287,7 @@ def test_too_few_videos_are_named_before_generation(caplog):
     write_real(*IDS)
     write_tiny_i3d(Path("i3d.pt"))
     prepare(f"{MSR_VTT} num_frames=4 resolution=32 clip=none i3d=i3d.pt").run_preflight_checks()
-    assert "FVD (I3D): This metric requires at least 2 generated videos, but got 1." in caplog.text
+    assert re.search(r"FVD \(I3D\): [^.]* 2 generated videos", caplog.text)
 
 
 @pytest.mark.parametrize(

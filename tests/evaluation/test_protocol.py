@@ -416,9 +416,11 @@ def test_sprite_benchmark_generates_and_scores_the_prompts_of_its_seed(tmp_path:
     expected = list_prompts(seed=5)
     (job,) = benchmark.work.jobs
     assert (job.prompt, job.seed) in [(prompt.prompt, prompt.seed) for prompt in expected]
-    with patch("demo_t2v.evaluation.benchmark_run.make_accuracy_metric") as make_metric:
-        benchmark._build_metrics(None)
-    make_metric.assert_called_once_with(expected)
+    prompt = next(prompt for prompt in expected if prompt.prompt == job.prompt)
+    assert job.prompt not in [other.prompt for other in list_prompts(seed=0)]
+    accuracy = benchmark._build_metrics(None)[0][0]
+    clip = VideoClip("", prompt.render_video(16, 64), 8, job.prompt)
+    assert accuracy.function(clip)["right"] == 100
 
 
 def test_ucf_101_reads_consecutive_frames_at_any_rate(tmp_path: Path, flat_folder: Path) -> None:

@@ -77,9 +77,8 @@ def test_each_encoder_is_sensitive_to_what_it_sees():
         ("motion", "verb", "motion"),
     ]
     noun, _, verb, motion_verb = found
-    assert noun.cosine == Estimate(
-        1, None, 3, notes=["no confidence interval because all prompts have the same value"]
-    )
+    assert noun.cosine == Estimate(1, None, 3, notes=noun.cosine.notes)
+    assert "same value" in noun.cosine.notes[0]
     assert noun.relative_l2.value == pytest.approx(math.sqrt(2))
     assert verb.cosine.value == pytest.approx(0)
     assert motion_verb.cosine.value == pytest.approx(1)

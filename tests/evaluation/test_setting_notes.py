@@ -77,6 +77,11 @@ def list_notes(section):
     return [note.removeprefix(PREFIX) for note in section.notes if note.startswith(PREFIX)]
 
 
+def list_differences(section):
+    """Return for each note the settings that it names, by group of columns."""
+    return [dict(re.findall(r"For (.*?): (.*?)\.(?= For |$)", n)) for n in list_notes(section)]
+
+
 def succeed(folder, *words):
     done = run(folder, *words)
     assert done.returncode == 0, done.stderr
@@ -110,7 +115,7 @@ def succeed(folder, *words):
 )
 def test_note_names_the_setting_and_the_columns(compare, change, first, second):
     section = compare(column("a", {}), column("b", change), column("c", {}))
-    assert list_notes(section) == [f"For a and c: {first}. For b: {second}."]
+    assert list_differences(section) == [{"a and c": first, "b": second}]
 
 
 @pytest.mark.parametrize(
@@ -159,17 +164,17 @@ def test_options_of_one_family_are_compared_within_that_family(compare):
         column("a", {"flow_shift": 5.0, "fp8": True}, family="Wan or LTX", fingerprint="wan"),
         column("b", {}, family="Wan or LTX", fingerprint="wan"),
     )
-    assert list_notes(section) == [
-        "For a: flow shift 5; fp8 on. For b: flow shift default; fp8 off."
+    assert list_differences(section) == [
+        {"a": "flow shift 5; fp8 on", "b": "flow shift default; fp8 off"}
     ]
 
 
 def test_settings_that_divide_the_columns_alike_share_a_note(compare):
     fast = {"num_inference_steps": 4, "guidance_scale": 1}
     section = compare(column("a", {}), column("b", fast), column("c", fast | {"dtype": "float32"}))
-    assert list_notes(section) == [
-        "For a: steps 50; guidance 9. For b and c: steps 4; guidance 1.",
-        "For a and b: dtype float16. For c: dtype float32.",
+    assert list_differences(section) == [
+        {"a": "steps 50; guidance 9", "b and c": "steps 4; guidance 1"},
+        {"a and b": "dtype float16", "c": "dtype float32"},
     ]
 
 
@@ -330,8 +335,8 @@ def test_own_negative_prompt_of_the_rows_is_the_setting(score, tmp_path, compare
     own, flag = {"negative_prompt": "static"}, {"settings": USUAL | {"negative_prompt": "static"}}
     in_rows = score(tmp_path / "rows", own, own)
     assert list_notes(compare(in_rows, score(tmp_path / "flag", flag, flag))) == []
-    assert list_notes(compare(in_rows, score(tmp_path / "plain", {}, {}))) == [
-        "For rows: negative prompt “static”. For plain: negative prompt empty."
+    assert list_differences(compare(in_rows, score(tmp_path / "plain", {}, {}))) == [
+        {"rows": "negative prompt “static”", "plain": "negative prompt empty"}
     ]
     rows = [{"negative_prompt": "x"}, {"negative_prompt": "y"}]
     unused = score(tmp_path / "unused", *(row | flag for row in rows))
@@ -345,13 +350,15 @@ def test_rows_without_their_own_negative_prompt_are_compared(tmp_path, compare):
     label = "negative prompt of the rows without their own"
     assert "negative_prompt" not in first.settings["generation"]
     assert second.settings["default_negative_prompt"] == "static"
-    assert list_notes(compare(first, second)) == [f"For a: {label} empty. For b: {label} “static”."]
+    assert list_differences(compare(first, second)) == [
+        {"a": f"{label} empty", "b": f"{label} “static”"}
+    ]
 
 
 def test_size_that_follows_the_input_image_is_the_setting(tmp_path, compare):
     results = score_videos(tmp_path / "image", {"size": [48, 64]})
-    assert list_notes(compare(results, score_videos(tmp_path / "text", {}))) == [
-        "For image: height 48; width 64. For text: height 32; width 32."
+    assert list_differences(compare(results, score_videos(tmp_path / "text", {}))) == [
+        {"image": "height 48; width 64", "text": "height 32; width 32"}
     ]
 
 
@@ -362,7 +369,9 @@ def test_option_that_the_memory_planner_chose_for_a_later_video_is_stored(option
     small_gpu = column("a", apply_video_settings(USUAL, records))
     large_gpu = column("b", apply_video_settings(USUAL, records[:1]))
     label = option.replace("_", " ")
-    assert list_notes(compare(small_gpu, large_gpu)) == [f"For a: {label} on. For b: {label} off."]
+    assert list_differences(compare(small_gpu, large_gpu)) == [
+        {"a": f"{label} on", "b": f"{label} off"}
+    ]
 
 
 def test_imported_scores_keep_their_model_family(tmp_path, compare):
@@ -378,8 +387,8 @@ def test_motion_of_the_rows_equals_the_option(tmp_path, compare):
     in_rows = score_videos(tmp_path / "rows", own)
     flag = score_videos(tmp_path / "flag", own | {"settings": USUAL | {"motion": ["it walks"]}})
     assert list_notes(compare(in_rows, flag)) == []
-    assert list_notes(compare(in_rows, score_videos(tmp_path / "plain", {}))) == [
-        "For rows: motion prompt “it walks”. For plain: motion prompt none."
+    assert list_differences(compare(in_rows, score_videos(tmp_path / "plain", {}))) == [
+        {"rows": "motion prompt “it walks”", "plain": "motion prompt none"}
     ]
 
 
@@ -388,7 +397,7 @@ def test_merged_column_keeps_the_settings_of_both_files(compare):
     other_metric = [MetricResult("noise", Estimate(1.0, None, 1), {})]
     complete = replace(column("a", {"guidance_scale": 1}), metrics=other_metric)
     section = compare(partial, complete, column("b", {}))
-    assert list_notes(section) == ["For a: guidance 1. For b: guidance 9."]
+    assert list_differences(section) == [{"a": "guidance 1", "b": "guidance 9"}]
 
 
 def test_folder_stores_shared_settings_without_paths(tmp_path):

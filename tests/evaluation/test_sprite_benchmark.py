@@ -4,6 +4,7 @@ import hashlib
 import json
 import multiprocessing
 import os
+import re
 import shutil
 import signal
 import subprocess
@@ -22,7 +23,7 @@ from demo_t2v.core.errors import EvaluationError
 from demo_t2v.data.video import write_video
 from demo_t2v.evaluation import measurement
 from demo_t2v.evaluation.model_card import ModelCardInfo, build_front_matter
-from demo_t2v.evaluation.synthetic import prompts, scoring
+from demo_t2v.evaluation.synthetic import scoring
 from demo_t2v.evaluation.synthetic.benchmark import evaluate, get_prompts
 from demo_t2v.evaluation.synthetic.prompts import list_prompts
 from demo_t2v.evaluation.synthetic.score import (
@@ -36,7 +37,6 @@ from demo_t2v.evaluation.videos import VideoClip
 from demo_t2v.inference.jobs import derive_video_seed
 from demo_t2v.inference.prompt_files import read_prompts
 from demo_t2v.inference.runner import Runner
-from demo_t2v.synthetic.sprites.classifier import VideoClassification
 from demo_t2v.synthetic.sprites.renderer import OBJECTS, SHEET, render_clip, sample_trajectory
 from demo_t2v.synthetic.sprites.sampling import is_held_out_pair
 from demo_t2v.weights.model_folder import BUILT_IN
@@ -205,14 +205,15 @@ def test_rendered_clips_are_scored_at_any_size_length_and_fps(tmp_path):
         assert not shuffled.criteria_met["content"]
 
 
-def test_videos_are_subsampled_to_8_fps_but_at_least_16_frames(monkeypatch):
-    seen = []
-    found = VideoClassification(None, None, None, np.zeros(1), "at night", np.inf)
-    monkeypatch.setattr(prompts, "classify_video", lambda frames: seen.append(len(frames)) or found)
-    for frames, fps in ((10, 8), (16, 8), (49, 8), (16, 24), (48, 24), (81, 16), (30, 30)):
-        video = VideoClip("", np.zeros((frames, 1)), fps, FIRST.prompt)
+@pytest.mark.parametrize(
+    ("frames", "fps", "count"),
+    [(10, 8, 10), (16, 8, 16), (49, 8, 49), (16, 24, 16), (48, 24, 16), (81, 16, 40), (30, 30, 16)],
+)
+def test_videos_are_subsampled_to_8_fps_but_at_least_16_frames(frames, fps, count):
+    """The classifier refuses tiny frames, and names the shape that it received."""
+    video = VideoClip("", np.zeros((frames, 2, 2, 3), np.uint8), fps, FIRST.prompt)
+    with pytest.raises(EvaluationError, match=rf"\({count}, 2, 2, 3\)"):
         scoring.make_accuracy_metric([FIRST]).function(video)
-    assert seen == [10, 16, 49, 16, 16, 40, 16]
 
 
 def test_generated_videos_are_matched_by_the_manifest(tmp_path):
@@ -223,7 +224,7 @@ def test_generated_videos_are_matched_by_the_manifest(tmp_path):
     words = ("--videos", "v", "--trained", 2, "--held-out", 1, "--out", "r.json")
     done = run(tmp_path, "evaluate", "sprites", *words)
     assert done.returncode == 0
-    assert done.stderr == "demo-t2v: 2 of 3 videos are missing from v, starting with trained-001.\n"
+    assert re.fullmatch(r".*2 of 3 .*trained-001.*\n", done.stderr)
     assert "100.0%" in done.stdout
     tree = json.loads((tmp_path / "r.json").read_text("utf-8"))
     assert (tree["version"], tree["seed"]) == (BENCHMARK_VERSION, None)

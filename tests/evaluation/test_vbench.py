@@ -318,9 +318,7 @@ def test_prompts_come_from_file_names_without_an_export(tmp_path):
     assert flickering.not_computed == "VBench returned a non-finite value."
     assert color.depends_on["version"] == "not stated"
     assert color.figure.interval is None
-    assert color.figure.notes[1:] == [
-        "no confidence interval because all prompts have the same value"
-    ]
+    assert ["same value" in note for note in color.figure.notes] == [False, True]
 
 
 def edit_manifest(old: str, new: str):

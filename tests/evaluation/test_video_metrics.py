@@ -118,7 +118,8 @@ def test_the_flow_score_of_a_translation_is_its_step(flow):
         found = estimate(metric, clip(moving_texture(step)))
         assert found.value == pytest.approx(step, rel=0.05)
         assert found.extra["sides a second"] == pytest.approx(step * 8 / 64, rel=0.05)
-        assert found.notes == ["no confidence interval because there is only one video"]
+        assert found.interval is None
+        assert ["one video" in note for note in found.notes] == [True]
     found = estimate(metric, clip(moving_texture(step)), clip(moving_texture(step), fps=16))
     assert found.extra["sides a second"] == pytest.approx(step * 12 / 64, rel=0.05)
     assert "different sizes or frame rates" in found.notes[-1]
