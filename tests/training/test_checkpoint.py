@@ -21,7 +21,7 @@ import torch
 
 from demo_t2v.core.errors import ConfigError
 from demo_t2v.core.run_folder import RunFolder
-from demo_t2v.training.checkpointing import validate_checkpoint
+from demo_t2v.training.checkpoint_validation import validate_checkpoint
 from demo_t2v.training.distributed.base import Engine
 from demo_t2v.training.trainer import train
 from helpers import in_process

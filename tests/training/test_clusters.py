@@ -227,9 +227,9 @@ def test_ranks_that_find_different_checkpoints_do_not_train(tmp_path):
     program = """if True:
         import os
         from demo_t2v.cli import main
-        from demo_t2v.training import checkpointing
+        from demo_t2v.training import checkpoint_validation
         if os.environ["RANK"] == "1":
-            checkpointing.find_damage = lambda file: "Stale" * file.match("00000002/*")
+            checkpoint_validation.find_damage = lambda file: "Stale" * file.match("00000002/*")
         main()
     """
     (tmp_path / "stale.py").write_text(program)

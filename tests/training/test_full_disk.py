@@ -206,7 +206,7 @@ def test_a_read_error_in_every_checkpoint_deletes_nothing(tmp_path, monkeypatch,
 def test_a_listing_that_fails_once_deletes_nothing(tmp_path, monkeypatch, code):
     run(tmp_path, 10, keep_every=1)
     folder = tmp_path / "run/checkpoints"
-    pruner = CheckpointPruner(config(tmp_path, keep_every=1), lambda _: [])
+    pruner = CheckpointPruner(config(tmp_path, keep_every=1))
     failure = Mock(side_effect=OSError(code, os.strerror(code)))
 
     def fail_once(function):

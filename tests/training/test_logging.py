@@ -30,8 +30,8 @@ from demo_t2v.synthetic.sprites.renderer import Trajectory, render_clip
 from demo_t2v.training import metrics, sample_videos
 from demo_t2v.training.config import CustomDatasetConfig, DenoiserTrainConfig
 from demo_t2v.training.logging import RunLogger, WandbBackend
+from demo_t2v.training.playback import DEFAULT_FPS
 from demo_t2v.training.sample_videos import (
-    PREVIEW_FPS,
     Preview,
     PreviewGenerator,
     make_previews,
@@ -259,7 +259,7 @@ def test_previews_are_saved_with_and_without_sharding(flat_folder: Path, tmp_pat
         pipeline = load_saved(flat_folder)
         pipeline.load_lora_weights(config.log_dir / adapter)
         first = next(make_previews(pipeline, config.preview_prompts, config.seed))
-        write_video(first.frames, tmp_path / "first.mp4", PREVIEW_FPS, "mp4")
+        write_video(first.frames, tmp_path / "first.mp4", DEFAULT_FPS, "mp4")
         assert (tmp_path / "first.mp4").read_bytes() == previews[f"{step}-a-pig-falls-motion.mp4"]
 
     for name in names[4:]:

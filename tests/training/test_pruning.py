@@ -10,7 +10,7 @@ from unittest.mock import Mock
 import pytest
 
 from demo_t2v.config import load
-from demo_t2v.training.checkpointing import validate_checkpoint
+from demo_t2v.training.checkpoint_validation import validate_checkpoint
 from demo_t2v.training.config import AnyTrainConfig
 from demo_t2v.training.distributed.base import Engine
 from demo_t2v.training.pruning import select_kept_steps

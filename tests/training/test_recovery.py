@@ -12,7 +12,7 @@ import pytest
 import torch
 from safetensors.torch import load_file
 
-from demo_t2v.training.checkpointing import validate_checkpoint
+from demo_t2v.training.checkpoint_validation import validate_checkpoint
 from helpers import in_process
 from helpers.program import assert_one_line
 from helpers.stages import CLIP, assert_same_weights, load

@@ -12,7 +12,7 @@ import pytest
 import yaml
 
 from demo_t2v.core.signals import DUPLICATE_SECONDS
-from demo_t2v.training.checkpointing import validate_checkpoint
+from demo_t2v.training.checkpoint_validation import validate_checkpoint
 from helpers.datasets import configure
 from helpers.forked_jobs import start_job
 from helpers.pdsh import install_pdsh

@@ -26,5 +26,5 @@ def test_all_ranks_train_the_tokenizer_of_a_single_process(world, tmp_path, monk
         for module in (clip, samples):
             monkeypatch.setattr(module, "get_world_size", lambda ranks=ranks: ranks)
         monkeypatch.setattr(samples, "get_rank", lambda rank=rank: rank)
-        vocabularies.append(clip.ClipTask.from_config(config).tokenizer.get_vocab())
+        vocabularies.append(clip.ClipTask(config).tokenizer.get_vocab())
     assert vocabularies[0] == vocabularies[1] == vocabularies[2]

@@ -15,8 +15,9 @@ from demo_t2v.data.clips.shards import write_shards
 from demo_t2v.data.clips.video_clips import VideoClips
 from demo_t2v.data.video.sampling import ClipSamplingConfig, ClipShape
 from demo_t2v.training.data.feature_cache import prepare_feature_cache
+from demo_t2v.training.data.holdout import split_validation_clips
 from demo_t2v.training.data.order import ClipOrder
-from demo_t2v.training.data.samples import open_samples, split_validation_clips
+from demo_t2v.training.data.samples import open_samples
 from demo_t2v.training.tasks import make_task
 from demo_t2v.training.trainer import train
 from helpers.datasets import LATENTS, configure

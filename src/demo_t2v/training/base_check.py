@@ -20,8 +20,8 @@ from demo_t2v.data.clips.source import CaptionedClip, ClipSource
 from demo_t2v.models.autoencoder import decode_clips, encode_clips
 from demo_t2v.models.linear_autoencoder import LinearAutoencoder
 from demo_t2v.training.config import DenoiserTrainConfig, ShardsDatasetConfig
+from demo_t2v.training.data.features import load_model_vae
 from demo_t2v.training.data.sources import open_clip_source
-from demo_t2v.training.tasks.pretrained import load_vae
 
 NUM_FRAMES: Final = 8
 """Number of frames used to measure the VAE's reconstruction quality."""
@@ -54,7 +54,7 @@ def diagnose_base_model(config: DenoiserTrainConfig, clips: Path) -> str | None:
     problems = []
 
     frames = stack_first_frames(stills[:: len(stills) // NUM_FRAMES][:NUM_FRAMES])
-    vae = load_vae(config).to(get_process_device())
+    vae = load_model_vae(config.autoencoder).to(get_process_device())
     psnr = measure_psnr(vae, frames)
     is_distorted = psnr < (MIN_PSNR if isinstance(vae, LinearAutoencoder) else MIN_TRAINED_PSNR)
     if is_distorted:

@@ -13,7 +13,8 @@ from zipfile import BadZipFile, ZipFile
 from safetensors import SafetensorError, safe_open
 
 from demo_t2v.core.checkpoint_state import CheckpointState
-from demo_t2v.core.run_folder import DEEPSPEED_STATE
+from demo_t2v.core.errors import NewerFormatError
+from demo_t2v.core.run_folder import DEEPSPEED_STATE, STATE_FILE
 from demo_t2v.training.distributed.base import Engine
 
 _FILE_DESCRIPTIONS: Final = {
@@ -24,11 +25,42 @@ _FILE_DESCRIPTIONS: Final = {
     "average": "EMA weights",
     "data": "data stream position",
 }
+_MAX_LISTED_FILES: Final = 20
 _LEGACY_TORCH_HEADER: Final = b"\x80\x02\x8a\x0a"
 """The first bytes of a file that `torch.save` wrote in its format without a ZIP index."""
 
 
-def list_required_files(folder: Path, state: CheckpointState) -> list[Path]:
+def validate_checkpoint(folder: Path) -> str | None:
+    """Describe a checkpoint's missing or corrupt files, or return None if all are intact.
+
+    Raises:
+        NewerFormatError: If the checkpoint uses a newer format.
+    """
+    return join_problems(list_problems(folder)) or None
+
+
+def join_problems(problems: list[str]) -> str:
+    """Join the results of `list_problems` into sentences."""
+    listed = problems[:_MAX_LISTED_FILES]
+    if others := len(problems) - len(listed):
+        listed.append(f"Other missing or corrupt files: {others}")
+    return ". ".join(listed)
+
+
+def list_problems(folder: Path) -> list[str]:
+    """Describe each missing or corrupt file of a checkpoint."""
+    try:
+        files = _list_required_files(folder, CheckpointState.read(folder))
+        return list(filter(None, map(find_damage, files)))
+    except NewerFormatError:
+        raise
+    except FileNotFoundError:
+        return [f"{_describe_file(folder / STATE_FILE)} is missing"]
+    except (OSError, KeyError, ValueError):
+        return [f"{_describe_file(folder / STATE_FILE)} is corrupt"]
+
+
+def _list_required_files(folder: Path, state: CheckpointState) -> list[Path]:
     """List the files that are needed to resume."""
     files = [folder / name for name in state.files]
     if state.kind != Engine.kind and any((folder / DEEPSPEED_STATE).glob("*")):
@@ -62,9 +94,9 @@ def find_damage(file: Path) -> str | None:
         else:
             next(file.iterdir())
     except (FileNotFoundError, StopIteration):
-        return f"{describe_file(file)} is missing"
+        return f"{_describe_file(file)} is missing"
     except (BadZipFile, SafetensorError, OSError, ValueError):
-        return f"{describe_file(file)} is corrupt"
+        return f"{_describe_file(file)} is corrupt"
     return None
 
 
@@ -78,7 +110,7 @@ def _read_zip_index(file: Path) -> None:
                 archive.open(member).close()
 
 
-def describe_file(file: Path) -> str:
+def _describe_file(file: Path) -> str:
     """Return the path of a checkpoint file, followed by what the file stores."""
     kind = DEEPSPEED_STATE if file.suffix == ".pt" else file.stem.partition("-")[0]
     return f"{file} ({_FILE_DESCRIPTIONS[kind]})"

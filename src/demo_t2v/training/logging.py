@@ -9,9 +9,10 @@ import io
 import logging
 import re
 import threading
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping
 from functools import partial
 from importlib import import_module
+from operator import methodcaller
 from typing import TYPE_CHECKING, Any, Final, Protocol, Self
 
 from demo_t2v.core.errors import CommandStopped, ConfigError, summarize_error
@@ -105,12 +106,9 @@ class RunLogger:
     def _log_previews(self, samples: Iterable[tuple[int, Preview]]) -> None:
         try:
             for step, video in samples:
-                self._log_preview(step, video)
+                self._call_backends(methodcaller("log_video", step, video))
         except Exception as error:
             _log.warning("Skipping this round of previews: %s", summarize_error(error))
-
-    def _log_preview(self, step: int, video: Preview) -> None:
-        self._call_backends(lambda backend: backend.log_video(step, video))
 
     def _call_backends(self, action: Callable[[LoggingBackend], None]) -> None:
         """Apply `action` to each logging backend, and disable any backend that fails."""
@@ -172,8 +170,18 @@ class TensorBoardBackend:
             self._open(step).add_scalar(name, value, step)
 
     def log_video(self, step: int, video: Preview) -> None:
-        first_new_step = step + 1 if step else 0  # a resumed run keeps the metrics of `step`
-        log_previews(self._open(first_new_step), [video], step, video.fps)
+        # PyTorch's `add_video` silently does nothing if moviepy is not installed.
+        from tensorboard.compat.proto.summary_pb2 import Summary
+
+        writer = self._open(step + 1 if step else 0)  # a resumed run keeps the metrics of `step`
+        height, width = video.frames.shape[1:3]
+        gif = encode_gif(video.frames, video.fps)
+        image = Summary.Image(height=height, width=width, colorspace=3, encoded_image_string=gif)
+        summary = Summary(value=[Summary.Value(tag=f"video/{video.name}", image=image)])
+        writer._get_file_writer().add_summary(summary, step)  # type: ignore[no-untyped-call]
+        writer.add_scalar(f"flow/{video.name}", video.flow, step)
+        writer.add_scalar(f"flicker/{video.name}", video.flicker, step)
+        writer.flush()
 
     def close(self, failed: bool = False) -> None:  # noqa: ARG002
         if self._writer is not None:
@@ -230,23 +238,3 @@ def _import_backend(module: str, hint: str) -> Any:
     except ImportError:
         name = module.rpartition(".")[2]
         raise ConfigError(f"{name} is not installed. {hint}") from None
-
-
-def log_previews(writer: SummaryWriter, previews: Sequence[Preview], step: int, fps: float) -> None:
-    """Log previews to TensorBoard as GIFs, along with their flow and flicker metrics."""
-    # PyTorch's `add_video` silently does nothing if moviepy is not installed.
-    from tensorboard.compat.proto.summary_pb2 import Summary
-
-    for preview in previews:
-        height, width = preview.frames.shape[1:3]
-        image = Summary.Image(
-            height=height,
-            width=width,
-            colorspace=3,
-            encoded_image_string=encode_gif(preview.frames, fps),
-        )
-        video = Summary(value=[Summary.Value(tag=f"video/{preview.name}", image=image)])
-        writer._get_file_writer().add_summary(video, step)  # type: ignore[no-untyped-call]
-        writer.add_scalar(f"flow/{preview.name}", preview.flow, step)
-        writer.add_scalar(f"flicker/{preview.name}", preview.flicker, step)
-    writer.flush()

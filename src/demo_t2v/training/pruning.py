@@ -17,7 +17,7 @@ import errno
 import logging
 import os
 import shutil
-from collections.abc import Callable, Collection
+from collections.abc import Collection
 from contextlib import suppress
 from itertools import dropwhile, pairwise
 from pathlib import Path
@@ -25,6 +25,7 @@ from typing import Final
 
 from demo_t2v.core.atomic_io import get_free_space
 from demo_t2v.core.run_folder import LORA_WEIGHTS, RunFolder, contains_only_lora, parse_step
+from demo_t2v.training.checkpoint_validation import list_problems
 from demo_t2v.training.config import TrainConfig
 
 _PRUNED_MARKER: Final = ".pruned"
@@ -36,10 +37,9 @@ _log = logging.getLogger(__name__)
 class CheckpointPruner:
     """Prunes the checkpoints of a run. In each method, `step` is the run's current step."""
 
-    def __init__(self, config: TrainConfig, check: Callable[[Path], object]) -> None:
+    def __init__(self, config: TrainConfig) -> None:
         self.run = RunFolder(config.log_dir)
         self.config = config
-        self._list_problems = check  # empty for an intact checkpoint
         is_chosen = "keep_last" in config.model_fields_set
         self._keep_last_on_full_disk = config.keep_last if is_chosen else 1
 
@@ -116,7 +116,7 @@ class CheckpointPruner:
     def _list_superseded(self, step: int) -> set[Path]:
         """List the checkpoints before the latest intact one. One at `step` was just saved."""
         saved = self.run.list_checkpoints()
-        rest = [*dropwhile(lambda f: parse_step(f) != step and self._list_problems(f), saved)]
+        rest = [*dropwhile(lambda f: parse_step(f) != step and list_problems(f), saved)]
         return {*rest[1:]}
 
     def _list_unprotected(self, keep_last: int, keep_every: int | None) -> set[Path]:

@@ -41,7 +41,6 @@ from demo_t2v.training.playback import DEFAULT_FPS, choose_playback_fps
 from demo_t2v.training.task import Task
 from demo_t2v.training.tasks import make_task
 
-PREVIEW_FPS: Final = DEFAULT_FPS
 _MAX_SLUG_LENGTH: Final = 60
 
 
@@ -56,7 +55,7 @@ class Preview:
     """Mean optical flow magnitude between consecutive frames, in pixels."""
     flicker: float
     """Mean absolute difference between consecutive frames, on a scale of 0 to 255."""
-    fps: float = PREVIEW_FPS
+    fps: float = DEFAULT_FPS
 
 
 class PreviewGenerator:

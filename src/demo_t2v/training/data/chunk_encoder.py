@@ -99,7 +99,7 @@ class ChunkEncoder:
             if texts not in self._starts:  # the segments of a video share their captions
                 self._starts[texts] = len(self._caption_keys)
                 for text in texts:
-                    text_key = hash_text(ascii(text))
+                    text_key = compute_short_hash(ascii(text))
                     self._caption_keys.append(text_key)
                     self._encode(text_key, replace(clip, caption=text), self._text_names)
             self._alternatives[len(self.videos)] = clip.key, self._starts[texts], texts
@@ -141,7 +141,7 @@ def _hash_clip(clip: CaptionedClip, *origin: object) -> str:
     arrays = [array for array in (clip.frames, clip.latents, clip.distractor) if array is not None]
     checksums = [(array.shape, zlib.crc32(array.tobytes())) for array in arrays]
     inputs = origin, checksums, clip.caption, clip.motions, clip.needs_motion_prompt
-    return hash_text(ascii(inputs))
+    return compute_short_hash(ascii(inputs))
 
 
 class _Entry(NamedTuple):
@@ -179,7 +179,7 @@ class PartialFeature:
         """Move the tensors that are still in memory to a new part."""
         if not self.unsaved:
             return
-        part = self._folder / (self._prefix + hash_text("".join(self.unsaved)))
+        part = self._folder / (self._prefix + compute_short_hash("".join(self.unsaved)))
         self._folder.mkdir(exist_ok=True)
         if not part.exists():  # another process may be encoding the same clips
             with atomic_write(part) as partial:
@@ -256,8 +256,3 @@ class PartialFeature:
 def list_part_folders(cache: Path, names: Iterable[str]) -> list[Path]:
     """List the folders with unfinished work on the features `names`."""
     return [folder for name in names for folder in cache.glob(f".*.{name}.parts")]
-
-
-def hash_text(text: str) -> str:
-    """Return a short hash of a text."""
-    return compute_short_hash(text)

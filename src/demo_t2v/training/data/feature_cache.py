@@ -27,6 +27,7 @@ from torch import Tensor
 
 from demo_t2v.core.atomic_io import check_free_space, get_free_space, make_folder
 from demo_t2v.core.errors import ClipError, CommandStopped, ConfigError
+from demo_t2v.core.file_names import compute_short_hash
 from demo_t2v.core.launch import (
     get_local_rank,
     get_local_world_size,
@@ -44,7 +45,6 @@ from demo_t2v.training.data.chunk_encoder import (
     PART_SIZE,
     ChunkEncoder,
     PartialFeature,
-    hash_text,
     list_part_folders,
 )
 from demo_t2v.training.data.chunks import CAPTIONS, PATHS, compute_cache_key, open_chunks
@@ -238,10 +238,12 @@ class _CacheWriter:
         self.chunks = open_chunks(config)
         self.extractor = FeatureExtractor(list_required_features(config), for_cache=True)
         key, features = compute_cache_key(config, self.chunks), self.extractor.features
-        self.made_by = {name: hash_text(f"{key} {features[name].depends_on}") for name in features}
+        self.made_by = {
+            name: compute_short_hash(f"{key} {features[name].depends_on}") for name in features
+        }
         """For each feature, the hash of its inputs."""
         self._former_hashes = {
-            hash_text(f"{former} {features[name].depends_on}"): self.made_by[name]
+            compute_short_hash(f"{former} {features[name].depends_on}"): self.made_by[name]
             for former in set(list_former_cache_keys(config, self.chunks)) - {key}
             for name in features
         }

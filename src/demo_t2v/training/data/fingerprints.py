@@ -16,6 +16,7 @@ from typing import Any, Final, NamedTuple
 
 from demo_t2v.core.atomic_io import atomic_write, hash_path
 from demo_t2v.core.errors import UserError, VideoError
+from demo_t2v.core.file_names import compute_short_hash
 from demo_t2v.data.clips.frame_folders import list_frames
 from demo_t2v.data.clips.shards import hash_shard_captions, list_shard_files
 from demo_t2v.data.clips.video_clips import VideoClips
@@ -80,7 +81,7 @@ def _fingerprint_shards(folder: Path) -> list[str]:
     files = list_shard_files(folder)
     sizes = json.dumps([(file.name, file.stat().st_size) for file in files])
     captions = "".join(map(hash_shard_captions, files[:: len(files) // _SAMPLED_SHARDS + 1]))
-    return [text and hashlib.sha256(text.encode()).hexdigest()[:16] for text in (sizes, captions)]
+    return [text and compute_short_hash(text) for text in (sizes, captions)]
 
 
 def _read_ends(file: Path) -> bytes:
@@ -213,4 +214,4 @@ def _hash_files(files: Sequence[Path]) -> str:
 
 
 def _hash_json(value: object) -> str:
-    return hashlib.sha256(json.dumps(value).encode()).hexdigest()[:16]
+    return compute_short_hash(json.dumps(value))

@@ -9,9 +9,11 @@ from __future__ import annotations
 from collections.abc import Callable, Collection, Hashable, Iterable, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field
+from itertools import chain
 from pathlib import Path
 from typing import Final
 
+from demo_t2v.core.errors import ConfigError
 from demo_t2v.data.clips.video_clips import VideoClips
 from demo_t2v.data.file_types import strip_media_extension
 from demo_t2v.data.pairing.finder import normalize_name
@@ -79,7 +81,7 @@ class VideoHoldout:
             self.videos.hold_out(self._excluded)
 
 
-def exclude_validation_videos(
+def _exclude_validation_videos(
     holdouts: Sequence[VideoHoldout | None],
     held_out: Iterable[tuple[int, int]],
     shapes: Sequence[list[ClipShape | None]],
@@ -114,3 +116,50 @@ def _identify_video(folder: Path, key: str) -> Hashable:
 
 def _get_stem(key: str) -> str:
     return strip_media_extension(normalize_name(key).rpartition("/")[2])
+
+
+def split_validation_clips(
+    shapes: Sequence[Sequence[ClipShape | None]],
+    count: int,
+    of_same_video: Sequence[Callable[[int], Iterable[int]]] = (),
+    holdouts: Sequence[VideoHoldout | None] = (),
+) -> tuple[Sequence[Sequence[ClipShape | None]], Sequence[tuple[int, int]]]:
+    """Hold out `count` evenly spaced clips for validation. The choice is independent of the seed.
+
+    Any clip that comes from the same video as a validation clip is also excluded from training,
+    in all datasets. These clips are found by each dataset's `of_same_video` and `holdouts`.
+
+    Returns:
+        `shapes` with the excluded clips set to None, and the (dataset, clip) indices of the
+        validation clips.
+
+    Raises:
+        ConfigError: If no clips remain for training.
+    """
+    if not count:
+        return shapes, []
+    holdouts = holdouts or [None] * len(shapes)
+    candidates = [
+        holdout.select_candidates(clips) if holdout else clips
+        for holdout, clips in zip(holdouts, shapes, strict=True)
+    ]
+    usable = (
+        (dataset, clip)
+        for dataset, clips in enumerate(candidates)
+        for clip, shape in enumerate(clips)
+        if shape is not None
+    )
+    total = sum(shape is not None for shape in chain(*candidates))
+    positions = {(2 * n + 1) * total // (2 * count) for n in range(count)}
+    held_out = [index for position, index in enumerate(usable) if position in positions]
+    rest = [[*clips] for clips in shapes]
+    for dataset, clip in held_out:
+        for same in (clip, *(of_same_video[dataset](clip) if of_same_video else ())):
+            rest[dataset][same] = None
+    _exclude_validation_videos(holdouts, held_out, rest)
+    if not any(shape is not None for clips in rest for shape in clips):
+        raise ConfigError(
+            f"`validation_clips` is too large: holding out {count} of {total} clips leaves "
+            "none to train on. Reduce it or add more videos."
+        )
+    return rest, held_out

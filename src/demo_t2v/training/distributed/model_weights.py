@@ -125,3 +125,8 @@ def enable_gradient_checkpointing(model: nn.Module) -> None:
         raise ConfigError(
             "This model does not support `gradient_checkpointing`. Remove the option."
         )
+
+
+def select_lora_models(models: Iterable[tuple[str, nn.Module | None]]) -> dict[str, Any]:
+    """Return the named models that have a LoRA."""
+    return {name: model for name, model in models if getattr(model, "peft_config", None)}

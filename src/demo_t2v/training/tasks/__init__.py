@@ -43,7 +43,7 @@ def make_task(config: AnyTrainConfig, requested: AnyTrainConfig | None = None) -
         case DecoderTrainConfig():
             return DecoderTask(config)
         case ClipTrainConfig():
-            return ClipTask.from_config(config)
+            return ClipTask(config)
         case MotionEncoderTrainConfig():
             return MotionEncoderTask(config)
         case DenoiserTrainConfig(distillation=None):

@@ -6,7 +6,7 @@ import json
 import unicodedata
 from collections.abc import Sequence
 from pathlib import Path
-from typing import Any, Final, Self
+from typing import Any, Final
 
 import torch
 from tokenizers import pre_tokenizers
@@ -49,20 +49,7 @@ class ClipTask(SimpleTask):
     (arXiv 2111.07991), because DEMO's regularization loss compares the two.
     """
 
-    def __init__(
-        self,
-        config: ClipTrainConfig,
-        tokenizer: CLIPTokenizer,
-        model: CLIPModel,
-        samples: SampleSource | None = None,
-    ) -> None:
-        self.config = config
-        self.samples = samples
-        self.tokenizer = tokenizer
-        self.model = model
-
-    @classmethod
-    def from_config(cls, config: ClipTrainConfig) -> Self:
+    def __init__(self, config: ClipTrainConfig) -> None:
         """Build the task. The tokenizer is loaded from `text` or trained on the captions.
 
         Raises ConfigError if the `model` section is invalid.
@@ -91,7 +78,10 @@ class ClipTask(SimpleTask):
                 f"`resolution` ({config.resolution}) must equal `vision_config.image_size` "
                 f"({side})."
             )
-        return cls(config, tokenizer, model, samples)
+        self.config = config
+        self.samples = samples
+        self.tokenizer = tokenizer
+        self.model = model
 
     def batch(self, numbers: range) -> tuple[Tensor, Tensor]:
         """Return token ids (B, L) and images (B, 3, H, W) in [-1, 1]."""
