@@ -31,6 +31,7 @@ from demo_t2v.training.recipe.scratch_stages import choose_size
 from demo_t2v.training.tasks import make_task
 from helpers import in_process, stages
 from helpers.program import COMMAND, ENVIRONMENT, assert_one_line
+from helpers.run_files import list_warnings
 
 ROWS = [("a red box", "rises"), ("a red box", "falls"), ("a green box", "rises")]
 SHORT = ["num_steps=2", "batch_size=2", "tensorboard=off", "num_inference_steps=2"]
@@ -271,8 +272,10 @@ def test_poor_data_and_short_budgets_get_a_warning(
         write_ramp(folder / f"{number}.mp4", 8, 8)
     write_table(folder, [(f"{number}.mp4", "dawn") for number in range(count)])
     prepare_from_scratch(folder, out, minutes)
-    assert warning in caplog.text
-    assert "no `content` and `motion` columns" in caplog.text
+    assert warning in " ".join(list_warnings(caplog))
+    assert [record.levelname for record in caplog.records if "`motion`" in record.message] == [
+        "INFO"
+    ]
     write_table(folder, [(f"{number}.mp4", "dusk") for number in range(count)])
     prepare_from_scratch(folder, out)
     assert {segment.captions[0] for segment in read_index(out / "clips")[1]} == {"dusk"}

@@ -17,6 +17,7 @@ from demo_t2v.training.tasks import make_task
 from helpers import stages
 from helpers.datasets import LATENTS, configure
 from helpers.numbered_videos import write_numbered
+from helpers.run_files import list_warnings
 
 
 def write_clips(folder: Path, good: int, short: int = 0) -> dict[str, Any]:
@@ -36,7 +37,7 @@ def test_too_many_short_videos_fail_before_the_first_step(
     words = (*LATENTS, "latents=null", "batch_size=2")
     with pytest.raises(ClipError, match=r"3 of 20 videos .*: 00\.mp4 \(The video has 2 frames"):
         open_samples(configure(world, tmp_path, data, *words, "num_steps=50"))
-    assert "Skipped 02.mp4: The video has 2 frames, but a clip needs 4" in caplog.text
+    assert any("02.mp4" in text and "2 frames" in text for text in list_warnings(caplog))
     open_samples(configure(world, tmp_path, data, *words, "num_steps=4"))
 
 
@@ -53,14 +54,14 @@ def test_summary_describes_videos_and_suspicious_captions(
     known.write(tmp_path)
     small = {"frames": 4, "fps": 10.0, "resolution": 32}
     log_video_summary(VideoClips(folder, folder, **small, split=True), tmp_path)
-    assert caplog.messages == [
-        f"Paired videos with one caption file per clip, such as {folder / '00.txt'}. Example: "
-        "00.mp4 -> 'IMG_0042'",
-        f"{folder}: 3 videos of 2.0 to 4.5 s (2 square, 1 portrait), in 25 clips",
-        f"{folder}: 1 caption looks like a file name: IMG_0042",
-        f"{folder}: The captions contain 4 words that the model was not trained on: dog, img, "
-        "0042, ...",
+    expected = [
+        ("INFO", "00.mp4 -> 'IMG_0042'"),
+        ("INFO", "3 videos of 2.0 to 4.5 s (2 square, 1 portrait), in 25 clips"),
+        ("WARNING", "file name: IMG_0042"),
+        ("WARNING", ": dog, img, 0042, ..."),
     ]
+    for record, (level, facts) in zip(caplog.records, expected, strict=True):
+        assert (record.levelname, facts in record.getMessage()) == (level, True)
     caplog.clear()
     log_video_summary(VideoClips(folder, folder, **small), None)
     assert len(caplog.messages) == 3
@@ -75,9 +76,8 @@ def test_truncated_captions_are_counted(
     )  # 24 tokens include BOS and EOS
     (tmp_path / "clips/02.txt").write_text("a " * 22)
     open_samples(configure(world, tmp_path, data, *LATENTS, "latents=null"))
-    expected = "1 of 3 captions exceed the text encoder's limit of 24 tokens and will be "
-    expected += "truncated. For "
-    assert f"{expected}example, 01.mp4 loses 'frog falls'." in caplog.text
+    (warning,) = list_warnings(caplog)
+    assert all(fact in warning for fact in ("1 of 3", "24 tokens", "01.mp4", "'frog falls'"))
 
 
 def write_captioned(tmp_path: Path, kind: str, words: int) -> dict[str, Any]:

@@ -129,16 +129,15 @@ def test_new_job_name_applies_only_when_a_run_starts_over():
     assert simulate("run", deepspeed_config=file, resume="none") == ROOT / "second"
 
 
-def test_resumed_runs_without_a_record_keep_the_default_folder(caplog):
+def test_only_one_resumed_run_without_a_record_keeps_the_default_folder():
     file = write_json()
     for name in ("a", "b"):
         Path(name, "checkpoints/00000001").mkdir(parents=True)
     (ROOT / "demo").mkdir(parents=True)
     (ROOT / "demo/events.out.tfevents.0").touch()
     assert simulate("new", deepspeed_config=file) == ROOT / "demo/new"
-    caplog.clear()
-    assert {simulate(name, deepspeed_config=file) for name in "abab"} == {ROOT / "demo"}
-    assert [message[:15] for message in caplog.messages] == ["This run shares"] * 2  # only b
+    folders = [simulate(name, deepspeed_config=file) for name in "abab"]
+    assert folders == [ROOT / "demo", ROOT / "demo/b"] * 2
 
 
 def test_run_without_a_record_that_resumes_from_a_moved_checkpoint_keeps_its_folder():

@@ -24,6 +24,7 @@ from demo_t2v.weights.model_folder import BUILT_IN, WEIGHT_NAME
 from demo_t2v.weights.resolve import resolve
 from helpers import in_process
 from helpers.program import assert_one_line
+from helpers.run_files import list_warnings
 
 pytestmark = pytest.mark.usefixtures("quick_models")
 
@@ -67,6 +68,21 @@ def test_trained_lora_works_with_the_printed_command(
     longer = train(tmp_path, clips, *words, "num_steps=3").splitlines()
     assert "runs/mine: Resuming after step 2 of 3." in longer
     assert file.read_text("utf-8") == text
+
+
+def test_repeating_continuing_and_restarting_a_healthy_run_logs_no_warning(
+    clips: Path, flat_folder: Path, tmp_path: Path, caplog: pytest.LogCaptureFixture
+) -> None:
+    for words, fact in (
+        ("--steps 1", "0.mp4 -> 'colour 0 glows'"),
+        ("--steps 1", ""),
+        ("--steps 2 --lr 0.125", "-> 0.125"),
+        ("--resume none", "previous-1"),
+    ):
+        caplog.clear()
+        train(tmp_path, clips, "--model", flat_folder, "preview_prompts=[]", *words.split())
+        assert fact in caplog.text
+        assert list_warnings(caplog) == []
 
 
 @pytest.fixture

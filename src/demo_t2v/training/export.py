@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import ast
 import json
-import logging
 from pathlib import Path
 from typing import Final, Literal
 
@@ -23,6 +22,7 @@ from demo_t2v.core.atomic_io import (
     temporary_path,
 )
 from demo_t2v.core.errors import ConfigError, UserError
+from demo_t2v.core.messages import inform
 from demo_t2v.core.run_folder import (
     MODEL_INDEX,
     RunFolder,
@@ -38,7 +38,6 @@ from demo_t2v.weights.lora.files import read_lora
 from demo_t2v.weights.model_folder import BASE_KEY, WEIGHT_NAME, iter_components
 
 _READ_ERRORS: Final = (OSError, SafetensorError, SyntaxError, UserError, ValueError)
-_log = logging.getLogger(__name__)
 
 
 def export_model(task: Task, config: TrainConfig, was_finished: bool) -> None:
@@ -71,7 +70,7 @@ def export_model(task: Task, config: TrainConfig, was_finished: bool) -> None:
             backup = choose_backup_folder(final)
             moved = WEIGHT_NAME if holds_base else ""
             rename_output(final / moved, backup / moved)
-            _log.warning("The previous model was moved to %s.", backup)
+            inform(f"The previous model was moved to {backup}.")
         if not final.exists():
             move_path(partial, final)
             return
@@ -79,7 +78,7 @@ def export_model(task: Task, config: TrainConfig, was_finished: bool) -> None:
             is_valid = weights[old] == "same" if old in weights else _can_keep(old, new, config)
             if not (is_valid and old.exists()):
                 if was_finished:
-                    _log.warning("Writing %s, which is missing, corrupt or out of date.", old)
+                    inform(f"Writing {old}, which is missing, corrupt or out of date.")
                 make_folder(old.parent)
                 move_path(new, old)
     remove_replaced_files(final)

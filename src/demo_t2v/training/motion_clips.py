@@ -7,7 +7,7 @@ from pathlib import Path
 
 from demo_t2v.core.errors import ClipError
 from demo_t2v.core.file_names import sort_paths
-from demo_t2v.core.messages import format_examples, quote_value, warn_once
+from demo_t2v.core.messages import format_examples, inform, quote_value, warn_once
 from demo_t2v.data.folder import find_clips, find_frame_folders, get_media_type, list_dataset_files
 from demo_t2v.data.pairing import AmbiguityError, pair_videos
 
@@ -28,10 +28,10 @@ def resolve_motion_clips(
         names = [clip.relative_to(path).as_posix() for clip in found]
         if names:
             count = f"{len(names):,} clip{'s' * (len(names) > 1)}"
-            warn_once(f"Using {count} in {path}: {format_examples(names)}")
+            inform(f"Using {count} in {path}: {format_examples(names)}")
         contents |= _read_content_captions(path, names) if names and content is None else {""}
     if content is None and len(contents) == 1 and (shared := contents.pop()):
-        warn_once(f"Using {quote_value(shared)} from the `content` column as --content.")
+        inform(f"Using {quote_value(shared)} from the `content` column as --content.")
         return clips, shared
     return clips, content
 
@@ -62,5 +62,5 @@ def _read_content_captions(folder: Path, names: Sequence[str]) -> set[str]:
         pass  # captions are optional
     else:
         if any(contents.values()):
-            warn_once(pairing.describe())
+            inform(pairing.describe())
     return {*contents.values()}

@@ -10,7 +10,7 @@ from typing import Final, TypeVar
 from demo_t2v.core.base_paths import find_base_path
 from demo_t2v.core.checkpoint_state import SourceModel
 from demo_t2v.core.errors import ConfigError, ModelError
-from demo_t2v.core.messages import warn_once
+from demo_t2v.core.messages import inform
 from demo_t2v.core.run_folder import RunFolder
 from demo_t2v.models.unet import DemoUNet
 from demo_t2v.training.config import DenoiserTrainConfig, TrainConfig
@@ -103,7 +103,7 @@ def pin_recorded_models(config: Config, recorded: Mapping[str, SourceModel]) -> 
             continue
         name = Path(path).as_posix()
         if (folder := _find_recorded_folder(name, recorded.get(key))) is not None:
-            warn_once(f"{name} is ambiguous. Using {folder} to resume this run.")
+            inform(f"{name} is ambiguous. Using {folder} to resume this run.")
             folders[key] = folder
     return config.model_copy(update=folders)
 
@@ -149,7 +149,7 @@ def keep_former_default_model(config: Config, recorded: Mapping[str, SourceModel
         and has_source_weights(former, source)
     ]
     if keys:
-        warn_once(f"Resuming with {FORMER_DEFAULT_MODEL}, the weights that this run started from.")
+        inform(f"Resuming with {FORMER_DEFAULT_MODEL}, the weights that this run started from.")
     return config.model_copy(update=dict.fromkeys(keys, former))
 
 

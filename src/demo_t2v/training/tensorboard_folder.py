@@ -8,7 +8,6 @@ paths are relative, so the folders can be moved.
 from __future__ import annotations
 
 import json
-import logging
 import os
 from contextlib import suppress
 from itertools import chain, count
@@ -17,6 +16,7 @@ from typing import Final
 
 from demo_t2v.core.atomic_io import atomic_write
 from demo_t2v.core.errors import UserError
+from demo_t2v.core.messages import inform
 from demo_t2v.core.run_folder import RunFolder, parse_step
 from demo_t2v.training.config import TrainConfig
 from demo_t2v.training.deepspeed_json import read_deepspeed_config
@@ -25,7 +25,6 @@ RECORD_FILE: Final = "tensorboard.json"
 """In a run folder: the run's folder of curves, relative to the root of the TensorBoard logs."""
 OWNER_FILE: Final = ".run.json"
 """In a folder of curves: the relative path of the run folder."""
-_log = logging.getLogger(__name__)
 
 
 def get_tensorboard_folder(config: TrainConfig) -> Path:
@@ -54,19 +53,12 @@ def claim_tensorboard_folder(config: TrainConfig, resume: str | Path) -> None:
         name = None  # the run starts over under another name
     if name is None and is_resumed:
         name = default
-        if _belongs_to_another_run(root, name, log_dir):
-            _log.warning(
-                "This run shares %s with another run, so their TensorBoard curves can hide each "
-                "other. Each run's metrics.jsonl stays correct.",
-                root / name,
-            )
-            return
-    elif name is None or _belongs_to_another_run(root, name, log_dir):
+    if name is None or _belongs_to_another_run(root, name, log_dir):
         name = _find_unused_name(root, default, log_dir)
         if name != default:
-            _log.warning(
-                "%s is already in use, so this run's TensorBoard curves go to %s.",
-                *(root / default, root / name),
+            inform(
+                f"{root / default} is already in use, so this run's TensorBoard curves go to "
+                f"{root / name}."
             )
     with suppress(OSError, UserError):  # the logger and the checkpoints report unusable folders
         _write_path(log_dir / RECORD_FILE, name)

@@ -35,7 +35,7 @@ from demo_t2v.core.launch import (
     get_world_size,
     is_multi_node,
 )
-from demo_t2v.core.messages import format_bytes, format_examples, warn_once
+from demo_t2v.core.messages import format_bytes, format_examples, inform
 from demo_t2v.core.operating_system import LOCKS_OPEN_FILES
 from demo_t2v.data.clips.source import CaptionedClip
 from demo_t2v.data.pairing.pairs import choose_caption
@@ -68,7 +68,7 @@ from demo_t2v.training.data.video_versions import (
 from demo_t2v.training.distributed.store import STOPPED, RankMessages, get_node_name
 from demo_t2v.training.networks import check_config
 
-POLL_SECONDS = 0.5
+_POLL_SECONDS: Final = 0.5
 _MAX_POLLS: Final = 60
 """Number of times to retry reading a file that another process may be about to write again."""
 _log = logging.getLogger(__name__)
@@ -92,7 +92,7 @@ def _retry_if_deleted(read: Callable[P, T]) -> Callable[P, T]:
         for _ in range(_MAX_POLLS):
             with suppress(FileNotFoundError):
                 return read(*args, **kwargs)
-            time.sleep(POLL_SECONDS)
+            time.sleep(_POLL_SECONDS)
         return read(*args, **kwargs)
 
     return retry
@@ -337,10 +337,9 @@ class _CacheWriter:
             log_video_summary(self.chunks, self._base, clip=self._clip)
         self._check_cached_videos_exist(self.incomplete)
         if self.changed:
-            _log.warning(
-                "%s: Re-encoding part of the cache because the following changed: %s",
-                self.folder,
-                format_examples(list(self.changed)),
+            inform(
+                f"{self.folder}: Re-encoding part of the cache because the following changed: "
+                f"{format_examples(list(self.changed))}"
             )
         for number in random.sample(self.incomplete, len(self.incomplete)):
             self._complete_chunk(number, on_clip)
@@ -405,7 +404,7 @@ class _CacheWriter:
             for file in self._list_files_of_other_clips(number, names, chunk):
                 file.unlink(missing_ok=True)
             if len(names) < len(self.made_by):
-                warn_once(
+                inform(
                     f"{self.folder}: Re-encoding part of the cache because the replacements for "
                     "missing or unusable videos have changed."
                 )
@@ -536,10 +535,10 @@ def _complete_caches(
         if cache.chunks.bad is not None:
             log_bad_videos(cache.chunks.bad)
         if get_local_world_size() > 1 and len(cache.incomplete) > 1:
-            warn_once(
-                "Only one process per node encodes the clips, so any other GPUs are idle. To "
-                "use them, first run one `demo-t2v data encode` process per GPU, each with its "
-                "own CUDA_VISIBLE_DEVICES."
+            inform(
+                "Only one process per node encodes the clips, so any other GPUs are idle. To use "
+                "them, first run one `demo-t2v data encode` process per GPU, each with its own "
+                "CUDA_VISIBLE_DEVICES."
             )
         cache.write_missing_features(on_clip)
 

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import logging
 from collections.abc import Callable
 from functools import cached_property
 from typing import Any
@@ -10,9 +9,8 @@ from typing import Any
 from torch import Tensor, nn
 
 from demo_t2v.core.devices import is_cpu_training
+from demo_t2v.core.messages import inform
 from demo_t2v.training.config import DenoiserTrainConfig
-
-_log = logging.getLogger(__name__)
 
 
 class FrozenEncoder:
@@ -41,7 +39,7 @@ class FrozenEncoder:
         output = encode(self.model.to(inputs.device), inputs)
         if not self.is_half or output.cpu().isfinite().all():
             return output
-        _log.warning("The %s overflowed in fp16, so it now runs in fp32.", self._name)
+        inform(f"The {self._name} overflowed in fp16, so it now runs in fp32.", any_rank=True)
         self.is_half = False
         self.model.float().load_state_dict(self._load().state_dict())  # undo the rounding
         return encode(self.model, inputs)

@@ -19,7 +19,7 @@ from transformers import CLIPTextConfig
 from demo_t2v.conditioning.vocabulary import Vocabulary
 from demo_t2v.core.errors import ClipError, VideoError
 from demo_t2v.core.launch import get_rank
-from demo_t2v.core.messages import format_examples, quote_value
+from demo_t2v.core.messages import format_examples, inform, quote_value
 from demo_t2v.data.clips.buckets import VideoMetadata
 from demo_t2v.data.clips.source import ClipSource
 from demo_t2v.data.clips.video_clips import MAX_INSPECTED_VIDEOS, VideoClips
@@ -76,7 +76,7 @@ def log_video_summary(
     missing = source.describe_missing()
     if get_rank() != 0:
         return
-    _log.warning("%s", source.pairing)
+    inform(source.pairing)
     if missing:
         _log.warning("%s", missing)
     if usable := source.inspect_videos(len(source) if samples is None else samples):
@@ -84,18 +84,17 @@ def log_video_summary(
         vocabulary = Vocabulary.read(base) if base else None
         is_split = is_cached or is_split_without_cache(source)
         clips = sum(map(source.count_segments_from_metadata, files)) if is_split else len(files)
+        inform(f"{source.bad.where}: {_summarize_files(files, clips, len(source))}")
+        if any(any(source.get_prompts(row)) for row in range(len(source))[:_MAX_TOKENIZED_ROWS]):
+            inform(
+                f"{source.bad.where}: Using the content and motion columns as separate prompts "
+                "(p_separate_prompts)."
+            )
         for line in (
-            _summarize_files(files, clips, len(source)),
-            *_describe_separate_captions(source),
             *_check_captions(captions, vocabulary),
             *(_check_caption_lengths(source, clip) if clip else ()),
         ):
             _log.warning("%s: %s", source.bad.where, line, extra={"each": True})
-
-
-def _describe_separate_captions(source: VideoClips) -> Iterator[str]:
-    if any(any(source.get_prompts(row)) for row in range(min(len(source), _MAX_TOKENIZED_ROWS))):
-        yield "Using the content and motion columns as separate prompts (p_separate_prompts)."
 
 
 def _summarize_files(files: Sequence[VideoMetadata], clips: int, rows: int) -> str:

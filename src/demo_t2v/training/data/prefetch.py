@@ -27,7 +27,7 @@ from torch import Tensor
 from torch.utils.data import DataLoader
 
 from demo_t2v.core.devices import is_thread_safe
-from demo_t2v.core.messages import warn_once
+from demo_t2v.core.messages import inform, warn_once
 from demo_t2v.core.operating_system import (
     IS_FORK_SAFE,
     SHUTDOWN_SIGNALS,
@@ -177,7 +177,7 @@ def map_in_workers(
     if not workers:
         return map(load, numbers)
     if not IS_FORK_SAFE:
-        warn_once("Loading data in a thread, because `num_workers` is only supported on Linux.")
+        inform("Loading data in a thread, because `num_workers` is only supported on Linux.")
         return map(load, numbers)
     os.environ.setdefault("TOKENIZERS_PARALLELISM", "false")  # silences the fork warning
     is_main_thread = threading.current_thread() is threading.main_thread()

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import glob
 import json
-import logging
 import subprocess
 import sys
 from collections.abc import Collection, Generator, Iterator, Mapping, Sequence
@@ -20,7 +19,7 @@ from diffusers import AutoencoderKL
 from demo_t2v.core.atomic_io import atomic_write, make_folder, move_path, remove_killed_write
 from demo_t2v.core.errors import CommandStopped, ConfigError, UserError
 from demo_t2v.core.launch import get_world_size, make_rank_environments
-from demo_t2v.core.messages import warn_once
+from demo_t2v.core.messages import inform
 from demo_t2v.core.operating_system import block_shutdown_signals
 from demo_t2v.core.run_folder import MODEL_INDEX, RunFolder, choose_backup_folder
 from demo_t2v.core.signals import watch_signals
@@ -39,8 +38,6 @@ from demo_t2v.weights.model_folder import load_component
 from demo_t2v.weights.resolve import load_pipeline
 
 _NO_PREVIEWS: Final = {"preview_prompts": ()}
-
-_log = logging.getLogger(__name__)
 
 
 @dataclass(frozen=True)
@@ -178,7 +175,7 @@ def _remember_settings(
 def _start_over(run: RunFolder) -> None:
     with lock_run(run.path):
         kept = run.set_aside(0, with_model=True)
-    warn_once(f"An earlier stage has changed, so {run.path} starts over. It was moved to {kept}.")
+    inform(f"An earlier stage has changed, so {run.path} starts over. It was moved to {kept}.")
 
 
 def _export_finished_stage(status: StageStatus, is_checked: bool) -> None:
@@ -318,4 +315,4 @@ def _collect_weights(pipeline: DemoPipeline) -> dict[str, dict[str, torch.Tensor
 def _keep_previous_model(folder: Path) -> None:
     previous = choose_backup_folder(folder)
     move_path(folder, previous)
-    _log.warning("Replacing %s with the new weights. The old model is now in %s.", folder, previous)
+    inform(f"Replacing {folder} with the new weights. The old model is now in {previous}.")

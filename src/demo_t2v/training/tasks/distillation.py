@@ -61,7 +61,6 @@ class DistillationTask(DenoiserTask):
         assert config.distillation is not None
         assert config.base is not None
         self.options: DistillationOptions = config.distillation
-        _warn_about_unused_losses(config)
         _warn_about_unused_keys(config)
         super().__init__(config, base_name)
         self.teacher = DemoPipeline.from_pretrained(config.base, dtype=torch.float32)
@@ -249,12 +248,10 @@ class DistillationTask(DenoiserTask):
 
 def _warn_about_unused_keys(config: DenoiserTrainConfig) -> None:
     """Warn about each key that the config changes, but distillation does not read."""
-    for key in config.model_dump(include=set(_UNUSED_KEYS), exclude_defaults=True):
-        warn_once(f"Distillation ignores `{key}`, because {_UNUSED_KEYS[key]}. Remove this key.")
-
-
-def _warn_about_unused_losses(config: DenoiserTrainConfig) -> None:
-    """Warn about each loss that the config turns on, but distillation lacks."""
+    changed = config.model_dump(include=set(_UNUSED_KEYS), exclude_defaults=True)
+    reasons = {key: _UNUSED_KEYS[key] for key in changed}
     for key, value in config.model_dump(exclude_unset=True).items():
         if key.endswith("_weight") and value and key not in _LOSS_WEIGHTS:
-            warn_once(f"Distillation ignores `{key}`, because it does not compute this loss.")
+            reasons[key] = "it does not compute this loss"
+    for key, reason in reasons.items():
+        warn_once(f"Distillation ignores `{key}`, because {reason}. Remove this key.")
