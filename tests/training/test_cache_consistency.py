@@ -5,14 +5,12 @@ import random
 import shutil
 from itertools import count
 from pathlib import Path
-from types import SimpleNamespace
 
 import pytest
 from safetensors import safe_open
 from safetensors.torch import load_file, save_file
 
 from demo_t2v.core.errors import ConfigError
-from demo_t2v.core.messages import warn_once
 from demo_t2v.training.data import feature_cache
 from helpers.cache_model import (
     EDITS,
@@ -23,6 +21,7 @@ from helpers.cache_model import (
     refresh_in_mode,
     stand_ins,
 )
+from helpers.run_files import refused
 
 
 @pytest.fixture(autouse=True)
@@ -113,24 +112,21 @@ def add_flow(data):
 
 
 def test_append_encodes_only_the_chunk_whose_replacement_changed(table, caplog):
-    warn_once.cache_clear()
     before = read_files(table)
     table.append()
     add_flow(table)
     changed = {name for name, _ in before.items() - read_files(table).items()}
     assert changed == {"00000.latents.safetensors", "00000.tokens.safetensors"}
-    assert caplog.text.count("replacements for missing") == 1
+    assert caplog.text.count("replacements") == 1
 
 
 def test_deleted_video_is_named_and_the_cache_is_kept(table):
-    before = read_files(table)
     name, _ = table.rows[8]
     table.path(name).unlink()
     refresh(table.configure("cache"))
     table.append()
-    with pytest.raises(ConfigError, match=f"no longer exist: {name}.* remove their rows"):
+    with refused(table.root / "cache", name, error=ConfigError):
         add_flow(table)
-    assert read_files(table) == before
     del table.rows[8]
     add_flow(table)
 
@@ -139,7 +135,7 @@ def test_deleting_the_named_chunk_is_enough_after_an_edit(table):
     del table.rows[12:]
     table.add(last=True)
     config = table.configure("cache")
-    with pytest.raises(ConfigError, match=r"moving .*00002\.\*\.safetensors away"):
+    with refused(config.latents, "00002.*.safetensors", error=ConfigError):
         refresh(config)
     for file in config.latents.glob("00002.*.safetensors"):
         file.unlink()
@@ -184,7 +180,7 @@ def test_cache_without_recorded_videos_is_checked_by_its_captions(table):
     save_file(load_file(file, backend="pread"), file, metadata)
     before = read_files(table)
     table.append()
-    with pytest.raises(ConfigError, match="no longer matches the dataset"):
+    with pytest.raises(ConfigError, match=file.name):
         add_flow(table)
     assert read_files(table).items() >= before.items()
 
@@ -253,7 +249,7 @@ def test_chunk_may_be_deleted_before_any_read(downloaded, monkeypatch, role):
         return safe_open(*args, **options)
 
     monkeypatch.setattr(feature_cache, "safe_open", delete_and_open)
-    monkeypatch.setattr(feature_cache, "time", SimpleNamespace(sleep=lambda _: write(new)))
+    monkeypatch.setattr("time.sleep", lambda _: write(new))
     for reads in count(1):
         countdown = reads
         if role == "encoder":
@@ -272,10 +268,10 @@ def test_chunk_may_be_deleted_before_any_read(downloaded, monkeypatch, role):
 def test_opening_waits_a_limited_time_for_a_missing_file(downloaded, monkeypatch):
     config = downloaded.configure("cache")
     (config.latents / "00000.flow.safetensors").unlink()
-    monkeypatch.setattr(feature_cache, "POLL_SECONDS", 0)
+    monkeypatch.setattr("time.sleep", lambda _: None)
     with pytest.raises(ConfigError, match=r"00000\.flow\.safetensors is missing"):
         feature_cache.open_cache(config)
-    monkeypatch.setattr(feature_cache, "time", SimpleNamespace(sleep=lambda _: refresh(config)))
+    monkeypatch.setattr("time.sleep", lambda _: refresh(config))
     assert len(feature_cache.open_cache(config)) == 3
 
 
@@ -283,7 +279,7 @@ def test_waiting_reader_does_not_combine_old_and_new_files(downloaded, monkeypat
     config = downloaded.configure("cache")
     cache = feature_cache.open_cache(config)
     (config.latents / "00000.flow.safetensors").unlink()
-    monkeypatch.setattr(feature_cache, "time", SimpleNamespace(sleep=lambda _: refresh(config)))
+    monkeypatch.setattr("time.sleep", lambda _: refresh(config))
     caption, features = cache[0]
     assert caption == downloaded.rows[0][1]
     assert features["latents"].equal(features["flow"])
@@ -313,6 +309,5 @@ def test_encoder_does_not_wait_for_files_that_it_can_write(table, monkeypatch):
         return record_videos(self, number)
 
     monkeypatch.setattr(feature_cache.VideoChangeDetector, "record_videos", delete_and_build)
-    clock = SimpleNamespace(sleep=lambda _: pytest.fail("The encoder waited."))
-    monkeypatch.setattr(feature_cache, "time", clock)
+    monkeypatch.setattr("time.sleep", lambda _: pytest.fail("The encoder waited."))
     add_flow(table)

@@ -6,7 +6,8 @@ import os
 import shutil
 import signal
 from contextlib import suppress
-from types import SimpleNamespace
+from itertools import chain, repeat
+from unittest.mock import Mock
 
 import pytest
 import torch
@@ -15,7 +16,6 @@ from safetensors import safe_open
 from safetensors.torch import load_file, save_file
 
 from demo_t2v.core.errors import ClipError
-from demo_t2v.core.messages import warn_once
 from demo_t2v.core.signals import StopSignal
 from demo_t2v.data.clips import VideoClips, video_clips
 from demo_t2v.data.clips.shards import write_shards
@@ -24,11 +24,14 @@ from demo_t2v.training.data.feature_cache import cache_clip_features, prepare_fe
 from demo_t2v.training.data.features import FeatureExtractor
 from helpers.datasets import LATENTS, configure, dataset
 from helpers.numbered_videos import write_numbered
+from helpers.run_files import on_rename
 
 pytestmark = pytest.mark.usefixtures("cached_loading")
 
 SMALL = (*LATENTS, "num_frames=2", "resolution=16")
 CLIPS = 14
+PART = "*.parts/*"
+FULL_DISK = OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
 
 
 @pytest.fixture(autouse=True)
@@ -113,11 +116,9 @@ def test_stop_signal_keeps_every_encoded_clip(config, error):
 
 
 def test_full_disk_does_not_hide_a_stop_signal(config, monkeypatch):
-    def fill_disk(*_):
-        raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
-
-    monkeypatch.setattr(chunk_encoder, "save_file", fill_disk)
+    on_rename(monkeypatch, PART, fail := Mock(side_effect=FULL_DISK))
     assert encode(config, 3, KeyboardInterrupt) == 3
+    assert fail.called
 
 
 def test_slow_encoder_saves_parts_before_a_kill(config, monkeypatch):
@@ -127,8 +128,7 @@ def test_slow_encoder_saves_parts_before_a_kill(config, monkeypatch):
         FeatureExtractor, "__call__", lambda *args: encoded.append(args) or extract(*args)
     )
     monkeypatch.setattr(chunk_encoder, "PART_SIZE", 100)
-    clock = SimpleNamespace(monotonic=lambda: 8 * len(encoded))
-    monkeypatch.setattr(chunk_encoder, "time", clock)
+    monkeypatch.setattr("time.monotonic", lambda: 8 * len(encoded))
     encode(config, stop=11)
     assert encode(config) == CLIPS - 8
     assert_complete(config)
@@ -177,20 +177,14 @@ def test_writer_continues_after_another_one_deletes_the_parts(config):
 
 
 @pytest.mark.parametrize(
-    ("function", "calls", "left"), [("save_file", 4, CLIPS - 8), ("move_path", 1, CLIPS - 12)]
+    ("files", "written", "left"), [(PART, 4, CLIPS - 8), ("*.safetensors", 1, CLIPS - 12)]
 )
-def test_encoding_continues_after_a_full_disk(config, monkeypatch, function, calls, left):
-    write, allowed = getattr(chunk_encoder, function), iter(range(calls))
-
-    def fill_disk(*args):
-        if next(allowed, None) is None:
-            raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
-        write(*args)
-
-    monkeypatch.setattr(chunk_encoder, function, fill_disk)
-    with pytest.raises(OSError, match=r"No space left .* Free some space and rerun .*latents"):
-        encode(config)
-    monkeypatch.setattr(chunk_encoder, function, write)
+def test_encoding_continues_after_a_full_disk(config, monkeypatch, files, written, left):
+    with monkeypatch.context() as patch:
+        on_rename(patch, files, Mock(side_effect=chain([None] * written, repeat(FULL_DISK))))
+        with pytest.raises(OSError, match="rerun") as raised:
+            encode(config)
+    assert (raised.value.errno, raised.value.filename) == (errno.ENOSPC, str(config.latents))
     assert encode(config) == left
     assert_complete(config)
 
@@ -267,7 +261,7 @@ def test_new_captions_match_the_latents_if_a_replacement_changes(world, tmp_path
 
 
 @pytest.mark.parametrize("processes", [1, 2])
-def test_idle_gpus_get_one_warning(world, tmp_path, monkeypatch, caplog, processes):
+def test_idle_gpus_are_reported_once(world, tmp_path, monkeypatch, caplog, processes):
     monkeypatch.setattr(chunks, "CHUNK_SIZE", 3)
     monkeypatch.setattr(
         "demo_t2v.training.distributed.store.connect_to_store",
@@ -276,20 +270,18 @@ def test_idle_gpus_get_one_warning(world, tmp_path, monkeypatch, caplog, process
     for name, value in {"RANK": 0, "WORLD_SIZE": 2, "LOCAL_WORLD_SIZE": processes}.items():
         monkeypatch.setenv(name, str(value))
     for _ in range(2):
-        warn_once.cache_clear()
         prepare_feature_cache(configure(world, tmp_path, "webvid", *SMALL))
     assert caplog.text.count("data encode") == processes - 1
 
 
 @pytest.mark.parametrize(("buckets", "limit", "count"), [(True, 5, 1), (True, 6, 0), (False, 5, 0)])
-def test_large_table_warns_about_buckets(
+def test_large_table_with_buckets_is_advised_to_use_a_cache(
     world, tmp_path, monkeypatch, caplog, buckets, limit, count
 ):
     monkeypatch.setattr(samples, "_MAX_QUIETLY_PROBED_VIDEOS", limit)
-    warn_once.cache_clear()
     source = dataset(world, "webvid") | {"aspect_ratio_buckets": buckets}
     samples.open_samples(configure(world, tmp_path, source, *SMALL, "latents=null"))
-    assert caplog.text.count("Set `latents`") == count
+    assert caplog.text.count("`latents`") == count
 
 
 def downgrade_to_0_28(folder):

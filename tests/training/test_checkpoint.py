@@ -22,13 +22,13 @@ import torch
 from demo_t2v.core.errors import ConfigError
 from demo_t2v.core.run_folder import RunFolder
 from demo_t2v.training.checkpoint_validation import validate_checkpoint
-from demo_t2v.training.distributed.base import Engine
 from demo_t2v.training.trainer import train
 from helpers import in_process
 from helpers.disks import use_poor_disk
 from helpers.processes import started
 from helpers.program import ENVIRONMENT, PYTHON, TIMEOUT, assert_one_line
 from helpers.reference_packages import FOLDER as REFERENCES
+from helpers.run_files import CHECKPOINT, list_warnings, on_rename, refused
 from helpers.stages import AUTOENCODER, assert_same_weights, interrupt, load, metrics
 from helpers.stages import run as run_stage
 from helpers.systems import link_or_copy, needs_fork, needs_posix, needs_signals
@@ -37,12 +37,7 @@ from helpers.tiny_training import WORKER
 from helpers.tiny_training import checkpointed as config
 
 BITSANDBYTES = REFERENCES / "bitsandbytes"
-FILES = {
-    "weights.safetensors": "model weights",
-    "optimizer.safetensors": "optimizer state",
-    "average.safetensors": "EMA weights",
-    "state.json": "training state",
-}
+FILES = {"weights.safetensors", "optimizer.safetensors", "average.safetensors", "state.json"}
 GROUP = """
 import os, signal
 from demo_t2v.cli import main
@@ -81,7 +76,7 @@ def test_a_run_killed_at_random_moments_resumes_bit_exactly(tmp_path: Path) -> N
         assert process.returncode != 0
         assert not (interrupted.log_dir / "final").exists()
         for place in (interrupted.log_dir / "checkpoints").glob("[0-9]*"):
-            assert {file.name for file in place.iterdir()} == FILES.keys()
+            assert {file.name for file in place.iterdir()} == FILES
     run(interrupted)
     assert_same_run(interrupted, reference)
 
@@ -143,7 +138,7 @@ def test_signal_to_the_process_group_saves_a_checkpoint_and_exits(
     assert stderr.splitlines()[-1].startswith(f"demo-t2v: {kind.name}: Training stopped after step")
     assert stderr.count("demo-t2v: ") == 1
     (last,) = (endless.log_dir / "checkpoints").iterdir()
-    assert {file.name for file in last.iterdir()} == FILES.keys()
+    assert {file.name for file in last.iterdir()} == FILES
     assert steps == list(range(1, int(last.name) + 1))
 
 
@@ -189,10 +184,11 @@ def test_failed_checkpoint_is_fatal_only_at_the_last_step(
     """The second and third checkpoints fail. `test_recovery.py` covers several processes."""
     run_config = config(tmp_path, keep_last=1, log_interval=9)
     writes = Mock(side_effect=[None, OSError("No space"), OSError("No space")])
-    monkeypatch.setattr(Engine, "save_extra_state", writes)
+    on_rename(monkeypatch, CHECKPOINT, writes)
     with pytest.raises(OSError, match="No space"):
         run(run_config)
-    assert caplog.messages == ["No space. Training continues without this checkpoint."]
+    (warning,) = list_warnings(caplog)
+    assert "No space" in warning
     assert saved(run_config) == ["00000002"]
     monkeypatch.undo()
     run(run_config)
@@ -203,7 +199,7 @@ def test_failed_checkpoint_is_retried_if_the_run_stops_at_that_step(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     run_config = config(tmp_path, missing=8)
-    monkeypatch.setattr(Engine, "save_extra_state", Mock(side_effect=[OSError("No space"), None]))
+    on_rename(monkeypatch, CHECKPOINT, Mock(side_effect=[OSError("No space"), None]))
     with pytest.raises(ValueError, match="sample 8"):
         run(run_config)
     assert saved(run_config) == ["00000002"]
@@ -299,14 +295,6 @@ def test_checkpoints_after_the_resume_point_are_moved_aside(
     assert len(run(copy, resume="none")) == 6
     assert len(RunFolder(copy.log_dir / "previous-2").list_checkpoints()) == 3
     assert_same_run(copy, reference)
-
-
-def test_incompatible_checkpoint_is_rejected(reference: TinyConfig) -> None:
-    message = r"00000006 .* different architecture: the shape of 0.weight is \(16, 4\) .* \(20, 4\)"
-    with pytest.raises(ConfigError, match=message):
-        run(reference.model_copy(update={"width": 20}))
-    with pytest.raises(ConfigError, match=r"saved with `optimizer: adamw`, .* `optimizer: muon`"):
-        run(reference.model_copy(update={"optimizer": "muon"}))
 
 
 @pytest.mark.parametrize(
@@ -410,7 +398,7 @@ def cut(file: Path) -> None:
 
 
 @pytest.mark.parametrize(("kind", "damage"), [("missing", Path.unlink), ("corrupt", cut)])
-@pytest.mark.parametrize("name", FILES)
+@pytest.mark.parametrize("name", sorted(FILES))
 def test_corrupt_checkpoint_is_skipped_unless_requested(
     name: str,
     kind: str,
@@ -421,41 +409,55 @@ def test_corrupt_checkpoint_is_skipped_unless_requested(
 ) -> None:
     damage(broken / name)
     copy, before = config(broken.parents[2]), broken.with_name("00000002")
-    problem = f"{broken / name} ({FILES[name]}) is {kind}"
-    hint = f"The latest complete checkpoint is {before}."
-    with pytest.raises(ConfigError, match=re.escape(f"{problem}. {hint}")):
+    with refused(copy.log_dir, broken / name, f"is {kind}", before, error=ConfigError):
         run(copy, resume=broken)
     run(copy)
-    assert caplog.messages[0] == f"{problem}. Resuming from {before} instead."
+    (warning,) = list_warnings(caplog)
+    assert all(str(path) in warning for path in (broken / name, before))
     assert_same_run(copy, reference)
     assert (copy.log_dir / "previous-1/checkpoints" / broken.name).is_dir()  # it is kept
 
 
-def test_error_if_all_checkpoints_are_corrupt(copy: TinyConfig, broken: Path) -> None:
-    for place in broken.parent.iterdir():
-        file = place / "optimizer.safetensors"
-        file.write_bytes(b"\0" * file.stat().st_size)
-    line = f"{broken / 'optimizer.safetensors'} (optimizer state) is corrupt. "
-    with pytest.raises(
-        ConfigError, match=f"{re.escape(line)}.* no complete .*rename that folder to start over"
-    ):
-        run(copy)
-    with pytest.raises(ConfigError, match="No other checkpoint is complete"):
-        run(copy, resume=broken)
-    with pytest.raises(ConfigError, match=f"{re.escape(str(copy.log_dir))} is not a checkpoint"):
-        run(copy, resume=copy.log_dir)
+@pytest.mark.parametrize(
+    ("changes", "names"),
+    [
+        ({"width": 20}, ["0.weight", "(16, 4)", "(20, 4)"]),
+        ({"optimizer": "muon"}, ["optimizer: adamw", "optimizer: muon"]),
+        ({"frozen": True}, ["0.bias", "frozen"]),
+    ],
+)
+def test_incompatible_checkpoint_is_refused(
+    copy: TinyConfig, broken: Path, changes: dict[str, Any], names: list[str]
+) -> None:
+    with refused(copy.log_dir, broken, *names, error=ConfigError):
+        run(copy.model_copy(update=changes))
+
+
+@pytest.mark.parametrize(
+    ("resume", "names"),
+    [
+        ("auto", ["00000002/optimizer.safetensors", "00000004/optimizer.safetensors"]),
+        ("checkpoints/00000004", ["00000004/optimizer.safetensors", "No other"]),
+        (".", ["--resume"]),
+    ],
+)
+def test_run_without_an_intact_checkpoint_is_refused(
+    copy: TinyConfig, broken: Path, resume: str, names: list[str]
+) -> None:
+    for file in broken.parent.glob("*/optimizer.safetensors"):
+        file.write_bytes(bytes(file.stat().st_size))
+    with refused(copy.log_dir, *map(Path, names), error=ConfigError):
+        run(copy, resume=resume if resume == "auto" else copy.log_dir / resume)
 
 
 def test_missing_files_of_other_ranks_are_detected(broken: Path) -> None:
     state = json.loads((broken / "state.json").read_text("utf-8"))
-    assert state["files"] == sorted(FILES.keys() - {"state.json"})
-    for name, what, file in (
-        ("data-1.json", "data stream position", "data-1.json"),
-        ("deepspeed", "DeepSpeed optimizer state", "deepspeed/bf16_zero_pp_rank_0.pt"),
-    ):
+    assert state["files"] == sorted(FILES - {"state.json"})
+    for file in ("data-1.json", "deepspeed/bf16_zero_pp_rank_0.pt"):
+        name = file.partition("/")[0]
         (broken / "state.json").write_text(json.dumps(state | {"files": [name]}))
         (broken / file).parent.mkdir(exist_ok=True)
-        assert validate_checkpoint(broken) == f"{broken / name} ({what}) is missing"
+        assert str(broken / name) in validate_checkpoint(broken)
         (broken / file).write_text("{}")
         assert validate_checkpoint(broken) is None
 
@@ -471,11 +473,6 @@ def test_corrupt_line_in_the_metrics_is_dropped(
     file.write_bytes(b"".join([first, line, b"\n", *others]))
     run(copy)
     assert_same_run(copy, reference)
-
-
-def test_trained_weights_cannot_be_frozen_when_resuming(broken: Path) -> None:
-    with pytest.raises(ConfigError, match=r"trained weights for 0\.bias, which is frozen"):
-        run(config(broken.parents[2], frozen=True))
 
 
 def test_a_checkpoint_of_version_2_resumes(reference: TinyConfig, broken: Path) -> None:

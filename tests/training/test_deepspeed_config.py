@@ -61,8 +61,7 @@ def test_json_settings_override_the_config(
     on_gpu = torch.cuda.is_available()
     assert merged.mixed_precision == ("fp16" if on_gpu else "no")
     assert settings["fp16"]["enabled"] is on_gpu
-    warning = f"{file} enables fp16, which requires a GPU. Training in float32 instead."
-    assert (warning in caplog.messages) is not on_gpu
+    assert any(str(file) in text and "float32" in text for text in caplog.messages) is not on_gpu
 
 
 def test_overridden_yaml_keys_are_reported_in_one_warning(

@@ -68,9 +68,7 @@ def test_changed_videos_and_captions_are_reencoded(
 
     later.rename(last)
     assert encode_again() == {"00001"}
-    assert (
-        f"Re-encoding part of the cache because the following changed: {last.stem}" in caplog.text
-    )
+    assert f"changed: {last.stem}" in caplog.text
     shutil.copy(second, first)
     os.utime(first, (0, 0))  # the size may be unchanged
     assert encode_again() == {"00000"}

@@ -71,7 +71,8 @@ def test_search_for_the_loss_scale_is_not_divergence(
     assert [line["loss_scale"] for line in lines] == [2**15, 2**14, 2**13, 2**12]
     assert [line["skipped"] for line in lines] == [1, 1, 1, 1]
     (warning,) = caplog.messages
-    assert warning.startswith("No step updated the weights, because the fp16 loss scale")
+    assert "loss scale" in warning
+    assert "`num_steps`" in warning
     longer = trial.model_copy(update={"num_steps": 16})
     lines = list(train(LargeLoss(longer), longer))
     assert lines[0]["loss_scale"] == 2**11

@@ -4,23 +4,20 @@ import errno
 import os
 import re
 import shutil
-from contextlib import nullcontext, suppress
+import time
+from contextlib import nullcontext
 from pathlib import Path
 from unittest.mock import Mock
 
 import pytest
 
-from demo_t2v.training import checkpointing
-from demo_t2v.training.pruning import CheckpointPruner
 from demo_t2v.training.trainer import TrainingStopped, train
+from helpers.run_files import CHECKPOINT, list_warnings, on_rename
 from helpers.systems import needs_linux, needs_symlinks
 from helpers.tiny_task import TinyTask
 from helpers.tiny_training import config
 
-ADVICE = (
-    "Free other disk space first. If you cannot, resume with `keep_every=null`, which deletes "
-    "older checkpoints and their LoRAs."
-)
+ADVICE = {"keep_every": "null"}
 NO_ERRNO = OSError("Cannot write the optimizer state (unexpected pos)")
 OVER_QUOTA = OSError(errno.EDQUOT, "Over quota")
 
@@ -32,6 +29,15 @@ def run(root, num_steps, on_step=None, **settings):
     return sorted(int(path.name) for path in root.glob("run/checkpoints/0*"))
 
 
+def read_advice(caplog):
+    """Return the overrides that the warnings suggest."""
+    return dict(re.findall(r"(keep_\w+)=(\w+)", " ".join(list_warnings(caplog))))
+
+
+def fail_saves(monkeypatch, error):
+    on_rename(monkeypatch, CHECKPOINT, Mock(side_effect=error))
+
+
 def measure(folder):
     return sum(file.stat().st_size for file in folder.rglob("*") if file.is_file())
 
@@ -41,13 +47,13 @@ def limit_disk(monkeypatch, root, room, quota_error=None):
     folder = root / "run/checkpoints"
     capacity = measure(folder) + room * measure(max(folder.iterdir()))
 
-    def sync(_):
+    def save(_):
         if measure(folder) > capacity:
             raise quota_error or OSError(errno.ENOSPC, "No space left on device")
 
     size = 10**12 if quota_error else capacity
     monkeypatch.setattr(shutil, "disk_usage", lambda _: Mock(free=size - measure(folder)))
-    monkeypatch.setattr(checkpointing, "sync_tree", sync)
+    on_rename(monkeypatch, CHECKPOINT, save)
 
 
 def test_the_advice_comes_before_the_first_step_and_works(tmp_path, monkeypatch, caplog):
@@ -55,13 +61,18 @@ def test_the_advice_comes_before_the_first_step_and_works(tmp_path, monkeypatch,
     limit_disk(monkeypatch, tmp_path, 0.5)
     counts = []
     with pytest.raises(OSError, match="No space left"):
-        run(tmp_path, 12, lambda _: counts.append(caplog.text.count(ADVICE)), keep_every=1)
+        run(
+            tmp_path,
+            12,
+            lambda _: counts.append(caplog.text.count("keep_every=null")),
+            keep_every=1,
+        )
     assert counts == [1, 1, 2, 2]  # the save at step 10 repeats the advice
     assert run(tmp_path, 8) == [2, 4, 6, 8]
     caplog.clear()
     assert run(tmp_path, 12, keep_every=None) == [8, 10, 12]
     assert (tmp_path / "run/final").is_dir()
-    assert ADVICE not in caplog.text
+    assert not read_advice(caplog)
 
 
 def test_the_advice_works_under_a_quota_that_the_free_space_hides(tmp_path, monkeypatch):
@@ -87,7 +98,7 @@ def test_a_run_that_can_save_is_silent(tmp_path, monkeypatch, caplog, settings, 
     run(tmp_path, 8, **settings)
     limit_disk(monkeypatch, tmp_path, room)
     assert run(tmp_path, num_steps)[-1] == num_steps
-    assert ADVICE not in caplog.text
+    assert not read_advice(caplog)
 
 
 @pytest.mark.parametrize("is_linked", [False, pytest.param(True, marks=needs_symlinks)])
@@ -99,7 +110,7 @@ def test_no_advice_if_it_would_free_nothing(tmp_path, monkeypatch, caplog, is_li
     limit_disk(monkeypatch, tmp_path, 0.5)
     with pytest.raises(OSError, match="No space left"):
         run(tmp_path, 6, keep_every=1)
-    assert ADVICE not in caplog.text
+    assert not read_advice(caplog)
 
 
 @pytest.mark.parametrize(
@@ -117,10 +128,10 @@ def test_only_a_lack_of_space_gets_the_advice(
 ):
     run(tmp_path, 4, keep_every=1)
     monkeypatch.setattr(shutil, "disk_usage", lambda _: Mock(free=free))
-    monkeypatch.setattr(checkpointing, "sync_tree", Mock(side_effect=error))
+    fail_saves(monkeypatch, error)
     with pytest.raises(type(error)):
         run(tmp_path, 6, lambda _: caplog.clear(), keep_every=1, keep_last=1)
-    assert (ADVICE in caplog.text) == has_advice
+    assert read_advice(caplog) == (ADVICE if has_advice else {})
 
 
 @pytest.mark.parametrize("usage", [Mock(side_effect=OSError), Mock(return_value=(0, 0, 0))])
@@ -128,7 +139,7 @@ def test_unknown_free_space_stops_no_run(tmp_path, monkeypatch, caplog, usage):
     monkeypatch.setattr(shutil, "disk_usage", usage)
     run(tmp_path, 4, keep_every=1)
     assert run(tmp_path, 8, keep_every=1) == [2, 4, 6, 8]
-    assert "no room" not in caplog.text
+    assert not read_advice(caplog)
 
 
 @pytest.mark.parametrize(("num_steps", "expected"), [(14, [8, 10, 14]), (11, [8, 10, 11])])
@@ -136,7 +147,7 @@ def test_a_failure_without_an_errno_prunes(tmp_path, monkeypatch, caplog, num_st
     run(tmp_path, 10, keep_every=1)
     limit_disk(monkeypatch, tmp_path, 0.5, NO_ERRNO)
     assert run(tmp_path, num_steps, keep_every=None) == expected
-    assert "no room" not in caplog.text
+    assert not read_advice(caplog)
 
 
 @pytest.mark.parametrize("num_steps", [8, 12])  # at 8, the first save is also the last one
@@ -157,7 +168,7 @@ def test_the_advice_works_under_a_small_quota(
     limit_disk(monkeypatch, tmp_path, 0.5, OVER_QUOTA)
     with pytest.raises(OSError, match="Over quota"):
         run(tmp_path, num_steps, **settings)
-    assert dict(re.findall(r"(keep_\w+)=(\w+)", caplog.text)) == advice
+    assert read_advice(caplog) == advice
     overrides = {key: None if value == "null" else int(value) for key, value in advice.items()}
     assert run(tmp_path, num_steps, **settings | overrides) == [num_steps]
     assert (tmp_path / "run/final").is_dir()
@@ -168,15 +179,14 @@ def test_keep_last_is_not_advised_if_the_full_disk_overrides_it(tmp_path, monkey
     limit_disk(monkeypatch, tmp_path, 0.5)
     with pytest.raises(OSError, match="No space left"):
         run(tmp_path, 8, keep_every=1)
-    assert ADVICE in caplog.text
-    assert "`keep_last" not in caplog.text
+    assert read_advice(caplog) == ADVICE
 
 
 @pytest.mark.parametrize("error", [NO_ERRNO, OVER_QUOTA])
 def test_a_failed_save_keeps_the_last_intact_checkpoint(tmp_path, monkeypatch, error):
     run(tmp_path, 6)
     weights = tmp_path / "run/checkpoints/00000006/weights.safetensors"
-    monkeypatch.setattr(checkpointing, "sync_tree", Mock(side_effect=error))
+    fail_saves(monkeypatch, error)
     with pytest.raises(OSError, match=re.escape(str(error))):
         run(tmp_path, 8, lambda _: weights.write_bytes(b"cut"), keep_last=1)
     assert sorted(int(path.name) for path in weights.parents[1].iterdir()) == [4, 6]
@@ -196,7 +206,7 @@ def test_a_read_error_in_every_checkpoint_deletes_nothing(tmp_path, monkeypatch,
         monkeypatch.setattr(Path, "read_text", read)
         raise error
 
-    monkeypatch.setattr(checkpointing, "sync_tree", fail)
+    on_rename(monkeypatch, CHECKPOINT, fail)
     with pytest.raises(OSError, match=re.escape(str(error))):
         run(tmp_path, 12)
     assert len([*tmp_path.glob("run/checkpoints/0*")]) == 5
@@ -205,18 +215,18 @@ def test_a_read_error_in_every_checkpoint_deletes_nothing(tmp_path, monkeypatch,
 @pytest.mark.parametrize("code", [errno.EACCES, errno.ENOENT, errno.EIO])
 def test_a_listing_that_fails_once_deletes_nothing(tmp_path, monkeypatch, code):
     run(tmp_path, 10, keep_every=1)
-    folder = tmp_path / "run/checkpoints"
-    pruner = CheckpointPruner(config(tmp_path, keep_every=1))
     failure = Mock(side_effect=OSError(code, os.strerror(code)))
 
     def fail_once(function):
         return lambda *args: function(*args) if failure.called else failure()
 
-    for name in ("scandir", "listdir"):
-        monkeypatch.setattr(os, name, fail_once(getattr(os, name)))
-    with suppress(OSError):
-        pruner.prune(12)
-    assert sorted(int(path.name) for path in folder.iterdir()) == [2, 4, 6, 8, 10]
+    def fail_during_pruning(_):
+        for name in ("scandir", "listdir"):
+            monkeypatch.setattr(os, name, fail_once(getattr(os, name)))
+
+    on_rename(monkeypatch, CHECKPOINT, after=fail_during_pruning)
+    assert run(tmp_path, 12, keep_every=1) == [2, 4, 6, 8, 10, 12]
+    assert failure.called
 
 
 def test_a_read_error_during_a_save_deletes_no_protected_checkpoint(tmp_path, monkeypatch):
@@ -247,15 +257,15 @@ def test_a_full_disk_overrides_only_the_default_keep_last(tmp_path, monkeypatch,
 def test_saves_that_fail_for_over_an_hour_stop_the_run(
     tmp_path, monkeypatch, failing, last_step, kept
 ):
-    """Each step takes 20 minutes."""
+    """Each step takes about 17 minutes."""
     steps = []
 
-    def sync(_):
+    def save(_):
         if steps[-1] in failing:
             raise OSError(errno.EIO, "Input/output error")
 
-    monkeypatch.setattr(checkpointing, "sync_tree", sync)
-    monkeypatch.setattr(checkpointing, "time", Mock(monotonic=lambda: 1200 * steps[-1]))
+    on_rename(monkeypatch, CHECKPOINT, save)
+    monkeypatch.setattr(time, "monotonic", lambda now=time.monotonic: now() + 1000 * len(steps))
     with nullcontext() if last_step == 16 else pytest.raises(TrainingStopped) as stop:
         run(tmp_path, 16, steps.append)
     assert stop is None or (stop.value.code, "00000002" in str(stop.value)) == (1, True)
@@ -284,26 +294,24 @@ def test_the_last_save_uses_the_space_of_a_pruned_lora(tmp_path, monkeypatch):
 
 
 @pytest.mark.parametrize(
-    ("function", "error", "expected"),
+    ("moment", "error", "expected"),
     [
-        ("sync_tree", NO_ERRNO, [2, 4, 8]),
-        ("sync_tree", OVER_QUOTA, [2, 4, 8]),
-        ("move_path", None, [4, 6, 8]),  # the outage starts once the checkpoint is saved
+        ("before", NO_ERRNO, [2, 4, 8]),
+        ("before", OVER_QUOTA, [2, 4, 8]),
+        ("after", None, [4, 6, 8]),  # the outage starts once the checkpoint is saved
     ],
 )
-def test_training_continues_after_an_outage(tmp_path, monkeypatch, function, error, expected):
+def test_training_continues_after_an_outage(tmp_path, monkeypatch, moment, error, expected):
     run(tmp_path, 4)
-    original = getattr(checkpointing, function)
     down = Mock(side_effect=OSError(errno.EIO, "Input/output error"))
 
-    def start_outage(*paths):
-        original(*paths)
+    def start_outage(_):
         for name in ("stat", "lstat", "scandir", "listdir"):
             monkeypatch.setattr(os, name, down)
         if error:
             raise error
 
-    monkeypatch.setattr(checkpointing, function, start_outage)
+    on_rename(monkeypatch, CHECKPOINT, **{moment: start_outage})
     run_config = config(tmp_path, num_steps=8, save_ckp_interval=2, batch_size=1)
     try:
         for _ in train(TinyTask(run_config), run_config):

@@ -10,6 +10,7 @@ import pytest
 
 from demo_t2v.training.run import train_stage
 from demo_t2v.weights.model_folder import WEIGHT_NAME
+from helpers.run_files import read_files
 from helpers.short_runs import UNET, make_config
 from helpers.systems import needs_symlinks
 from helpers.tiny_task import run
@@ -22,11 +23,6 @@ WEIGHTS = Path("model.safetensors")
 
 def configure(**keys):
     return checkpointed(Path(), **keys)
-
-
-def read_files(folder):
-    files = filter(Path.is_file, folder.rglob("*"))
-    return {file.relative_to(folder): file.read_bytes() for file in files}
 
 
 @pytest.fixture(autouse=True)

@@ -24,7 +24,10 @@ from demo_t2v.training.recipe.runner import run_recipe
 from demo_t2v.training.tasks import make_task
 from helpers.datasets import LATENTS, configure
 from helpers.program import ROOT
+from helpers.run_files import list_warnings, refused
 from helpers.stages import assert_same_weights
+from helpers.tiny_task import run
+from helpers.tiny_training import config as tiny_config
 
 
 def read(name: str, out: Path, *overrides: str) -> Recipe:
@@ -33,6 +36,14 @@ def read(name: str, out: Path, *overrides: str) -> Recipe:
 
 def load_stages(recipe: Recipe) -> dict[str, Any]:
     return {stage.name: recipe.load_stage(stage) for stage in recipe.config.stages}
+
+
+def write_checkpoint(log_dir: Path, step: int) -> None:
+    """Give a stage an intact checkpoint of `step`."""
+    config = tiny_config(log_dir.parent, num_steps=1).model_copy(update={"log_dir": log_dir})
+    run(config)
+    shutil.rmtree(log_dir / "final")
+    (log_dir / "checkpoints/00000001").rename(log_dir / f"checkpoints/{step:08d}")
 
 
 @pytest.fixture
@@ -86,7 +97,7 @@ def test_stage_ends_on_time_with_a_decayed_learning_rate(
 
 @pytest.mark.parametrize("override", ["log_dir=again", "clips.log_dir=OUT/details/../poses"])
 def test_stages_cannot_share_a_folder(tmp_path: Path, override: str) -> None:
-    with pytest.raises(ConfigError, match=r"stages poses and \w+ have the same `log_dir`"):
+    with refused(tmp_path, "poses", "`log_dir`", error=ConfigError):
         read("tiny", tmp_path, override.replace("OUT", tmp_path.as_posix()))
 
 
@@ -104,7 +115,7 @@ def test_slow_encoding_is_reported_while_it_runs(
         for clip in range(3):
             now[0] += seconds
             on_clip(clip)
-            warnings.append(caplog.text.count("with a larger --minutes"))
+            warnings.append(sum("--minutes" in text for text in list_warnings(caplog)))
         raise KeyboardInterrupt
 
     monkeypatch.setattr("demo_t2v.training.data.feature_cache.prepare_feature_cache", encode)
@@ -126,14 +137,19 @@ def test_losing_most_of_the_time_logs_one_warning(tmp_path, caplog, spent, overr
     budget = TimeBudget(recipe, minutes=10, spent=spent, clock=lambda: 0.0)
     for stage in recipe.config.stages:
         budget.start_stage(stage)
-    assert caplog.text.count("--minutes is used up") == count
+    assert ["--minutes" in text for text in list_warnings(caplog)] == [True] * count
 
 
-def test_resuming_near_the_end_does_not_warn_about_the_time(tmp_path, caplog, monkeypatch):
-    monkeypatch.setattr(TimeBudget, "_get_remaining_fraction", lambda *_: 0.01)
+def test_resuming_near_the_end_does_not_warn_about_the_time(tmp_path, caplog):
     recipe = read("tiny", tmp_path)
-    TimeBudget(recipe, minutes=10, spent=20).start_stage(recipe.config.stages[-1])
-    assert not caplog.messages
+    *finished, last = recipe.config.stages
+    for stage in finished:
+        recipe.get_final_folder(stage.name).mkdir(parents=True)
+    write_checkpoint(tmp_path / last.name, recipe.load_stage(last).num_steps - 1)
+    budget = TimeBudget(recipe, minutes=10, spent=20)
+    budget.start_stage(last)
+    assert budget.get_remaining_seconds() == 0
+    assert not list_warnings(caplog)
 
 
 def test_advice_after_an_overrun_restores_the_time_of_later_stages(tmp_path, caplog):
@@ -154,12 +170,11 @@ def test_advice_after_an_overrun_restores_the_time_of_later_stages(tmp_path, cap
     assert budget.get_remaining_seconds() == pytest.approx(600 * sum(minutes[1:]) / sum(minutes))
 
 
-def test_deleted_stage_does_not_keep_its_planned_steps(tmp_path: Path, monkeypatch) -> None:
+def test_deleted_stage_does_not_keep_its_planned_steps(tmp_path: Path) -> None:
     recipe = read("tiny", tmp_path)
     plan = ["num_steps=3", "warmup_steps=0", "decay_steps=1"]
     (tmp_path / "plan.json").write_text(json.dumps({"poses": plan, "details": plan}))
-    (tmp_path / "poses/checkpoints/00000001").mkdir(parents=True)
-    monkeypatch.setattr(TimeBudget, "_get_remaining_fraction", lambda *_: 1)
+    write_checkpoint(tmp_path / "poses", 1)
     budget = TimeBudget(recipe, minutes=10)
     assert [budget.start_stage(stage) for stage in recipe.config.stages[:2]] == [plan, MEASURING]
 

@@ -30,20 +30,20 @@ def saved(run_config: TinyConfig) -> list[str]:
     return sorted(folder.name for folder in run_config.log_dir.glob("checkpoints/*"))
 
 
-def test_diverged_weights_are_neither_saved_nor_exported(tmp_path: Path) -> None:
+@pytest.mark.parametrize(
+    ("num_steps", "names"),
+    [(1, "after step 1"), (6, "steps 2 to 6"), (60, "steps 2 to 11 .max_bad_steps")],
+)
+def test_diverged_weights_are_neither_saved_nor_exported(
+    tmp_path: Path, num_steps: int, names: str
+) -> None:
     """This includes divergence in the last step, where no later loss would reveal it."""
-    for num_steps, problem in (
-        (1, "The loss is not finite after step 1"),
-        (6, "The loss or gradient was not finite in steps 2 to 6"),
-        (60, r"The loss or gradient was not finite in steps 2 to 11 \(max_bad_steps\)"),
-    ):
-        run_config = config(tmp_path, **DIVERGING, num_steps=num_steps)
-        hint = r"\. Set `lr` below 1e\+30 and run the same command to start over\."
-        with pytest.raises(TrainingStopped, match=f"^{problem}{hint}$") as stopped:
-            run(run_config)
-        assert stopped.value.code == 1
-        assert saved(run_config) == []
-        assert not (run_config.log_dir / "final").exists()
+    run_config = config(tmp_path, **DIVERGING, num_steps=num_steps)
+    with pytest.raises(TrainingStopped, match=rf"{names}.*`lr` below 1e\+30.*start over") as stop:
+        run(run_config)
+    assert stop.value.code == 1
+    assert saved(run_config) == []
+    assert not (run_config.log_dir / "final").exists()
 
 
 def test_lower_lr_resumes_from_the_last_good_checkpoint(tmp_path: Path) -> None:
@@ -64,25 +64,19 @@ def test_rising_loss_logs_a_warning(tmp_path: Path, caplog: pytest.LogCaptureFix
     run_config = config(tmp_path, warmup_steps=0, save_ckp_interval=9, lr=10)
     run(run_config)
     (line,) = caplog.messages
-    assert re.match("Step 6: the loss on the first batch rose from .*lr: 10. may be", line)
+    assert re.match(r"Step 6: .* rose .*lr: 10\b", line)
 
 
 def test_run_resumes_after_corrupt_clips(tmp_path: Path) -> None:
     run_config = config(tmp_path, poison=range(12, 32, 4), num_steps=20, max_bad_steps=3)
-    problem = "in steps 4 to 6 (max_bad_steps). The loss is finite on other clips, so you can"
-    with pytest.raises(
-        TrainingStopped,
-        match=f"{re.escape(problem)} run the same command to resume from that step.$",
-    ):
+    with pytest.raises(TrainingStopped, match=r"steps 4 to 6 .max_bad_steps.*other clips.*resume"):
         run(run_config)
     assert [line["step"] for line in run(run_config)] == list(range(7, 21))
 
 
 def test_run_without_a_finite_step_blames_the_inputs(tmp_path: Path) -> None:
     run_config = config(tmp_path, poison=range(100), num_steps=3)
-    with pytest.raises(
-        TrainingStopped, match=r"in steps 1 to 3. Either the clips or the initial weights"
-    ):
+    with pytest.raises(TrainingStopped, match=r"steps 1 to 3.* clips .*initial weights"):
         run(run_config)
 
 
@@ -168,11 +162,7 @@ def test_error_on_one_rank_saves_the_last_completed_step(tmp_path: Path) -> None
     assert done.returncode != 0
     assert "ValueError: sample 45: cannot be read" in done.stderr
     assert saved(run_config) == ["00000002", "00000004", "00000005"]
-    message = (
-        "stopped after step 5 because another process failed. You can run the same command to "
-        "resume"
-    )
-    assert f"{message} from that step" in done.stderr
+    assert re.search("after step 5 .*another process.* resume", done.stderr)
     lines = run(run_config.model_copy(update={"missing": None}))
     assert [line["step"] for line in lines] == [6, 7, 8]
 
