@@ -81,6 +81,15 @@ def test_random_seeds_are_recorded_and_no_video_is_replaced(session):
     assert [record["seed"] for record in read_records().values()] == [seed, seed]
 
 
+@pytest.mark.parametrize("tab", ["generate", "grid"])
+def test_a_repeated_request_leaves_the_folder_unchanged(session, tab):
+    page, contents = create_page(session, PRIVATE), []
+    for _ in range(2):
+        assert "Saved in" in submit(page, tab, "a car", "it falls", seed=3)
+        contents.append({file: file.read_bytes() for file in DEFAULT_FOLDER.iterdir()})
+    assert contents[0] == contents[1]
+
+
 def test_a_full_history_and_a_closed_page_delete_no_saved_video(session, monkeypatch):
     monkeypatch.setattr(history, "HISTORY_LENGTH", 1)
     monkeypatch.setattr(visitor, "_VISITOR_LIFETIME", -1)

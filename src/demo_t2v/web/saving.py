@@ -90,6 +90,9 @@ class VideoSaver:
             plan = plan_videos(request, self.folder, allow_variants=True)
             self.folder.prepare(plan.shared["settings"])
             for job, video in zip(request.jobs, videos, strict=True):
+                if plan.videos[job].action == "keep":  # an earlier request has saved this video
+                    self.files.append(self.folder.path / plan.videos[job].file)
+                    continue
                 outcome, record = runner.write(replace(video, job=job), self.folder, plan)
                 if outcome == "made":
                     self.folder.append_record(record)
