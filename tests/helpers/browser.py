@@ -23,6 +23,7 @@ needs_chromium = pytest.mark.skipif(
     CHROMIUM is None or find_spec("playwright") is None,
     reason="needs a browser: pip install playwright; apt-get install chromium",
 )
+MOTION_TABS = ("Motion control", "Attention maps")
 WAIT = 60_000  # timeout in milliseconds
 # Playback uses a lot of CPU, so stop the example videos and the result that the page opens with.
 PAUSE_AUTOPLAY = """(() => {
@@ -70,6 +71,55 @@ def served(folder, model_selector=False, max_queue=1, saving=None, **settings):
             page.close(verbose=False)
 
 
+@contextmanager
+def reset_after_failure(request, *visitors):
+    """If the test of a fixture fails, give the next tests an idle server and new visitors.
+
+    `visitors` are shared between tests. All other pages of their browser are closed.
+    """
+    failures = request.session.testsfailed
+    yield
+    if request.session.testsfailed == failures:
+        return
+    shared = [visitor.page for visitor in visitors]
+    for context in shared[0].context.browser.contexts:
+        context.set_offline(False)
+        for page in context.pages:
+            page.unroute_all(behavior="ignoreErrors")
+            if page.url == visitors[0].address:
+                page.evaluate("document.querySelector('button.stop')?.click()")
+                page.locator("button.stop").wait_for(state="hidden")
+            if page not in shared:
+                page.close()
+    for visitor in visitors:
+        visitor.reopen()
+        visitor.errors.clear()
+        visitor.foreign.clear()
+
+
+@contextmanager
+def delayed(visitor, url, text=""):
+    """Yield a function that waits for the first request to `url` with `text`, which is held."""
+    held = []
+
+    def handle(route):
+        if held or text not in route.request.post_data:
+            route.continue_()
+        else:
+            held.append(route)
+
+    def wait():
+        for _ in range(600):
+            if held:
+                return held[0]
+            visitor.page.wait_for_timeout(100)
+        pytest.fail(f"No request to {url}.")
+
+    visitor.page.route(re.compile(url), handle)
+    yield wait
+    visitor.page.unroute_all()
+
+
 def compute_contrast(*colors):
     """Return the approximate WCAG contrast ratio of two opaque CSS colors in `rgb()` notation."""
     luminances = []
@@ -107,7 +157,13 @@ class Visitor:
         self._old = []  # video URLs before the last `press`
         self.page.goto(self.address)
         self.page.get_by_label("Prompt", exact=True).wait_for()
-        self.page.locator("#result[data-earlier]").wait_for()  # the page has its visitor key
+        registered = self.page.locator("button.start:enabled, button.stop")
+        registered.first.wait_for(state="attached")
+
+    def reopen(self):
+        """Open the page as a new visitor."""
+        self.page.evaluate("addEventListener('pagehide', () => sessionStorage.clear())")
+        self.open()
 
     def popup(self, address):
         """Open a second visitor in a popup, which is cheaper than a new browser process."""
@@ -132,6 +188,11 @@ class Visitor:
             self.page.get_by_role("button", name=name, exact=True).last.click()
         opened = self.page.locator("button[role=tab][aria-selected=true]", has_text=name)
         opened.wait_for(state="attached")
+        # The tab's content and its prompt boxes follow a few frames later.
+        self.open_tab.locator("button.start, .history").wait_for()
+        boxes = {"#prompt": name != "Grid", "#motion-prompt": name in MOTION_TABS}
+        for box, is_shown in boxes.items():
+            self.page.locator(box).wait_for(state="visible" if is_shown else "hidden")
 
     def field(self, label):
         """Locate a text box by its label, which its help text may follow."""
@@ -143,17 +204,19 @@ class Visitor:
 
     def settings(self, **values):
         """Expand the settings and fill in fields by label."""
-        if not self.field("Steps").is_visible():
-            self.page.get_by_role("button", name=re.compile("^Settings")).click()
+        self._expand("Settings", self.field("Steps"))
         for label, value in values.items():
             self.field(label).fill(str(value))
 
     def advanced_settings(self):
         """Expand the advanced settings."""
-        scheduler = self.page.get_by_label("Scheduler")
-        if not scheduler.is_visible():
-            self.page.get_by_role("button", name="Advanced settings").click()
-            scheduler.wait_for()
+        self._expand("Advanced settings", self.page.get_by_label("Scheduler"))
+
+    def _expand(self, name, field):
+        header = self.page.get_by_role("button", name=re.compile(f"^{name}"))
+        if "open" not in header.get_attribute("class").split():
+            header.click()
+        field.wait_for()
 
     def press(self, button):
         """Click a button that will replace the result videos."""

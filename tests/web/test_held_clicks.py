@@ -10,7 +10,7 @@ from demo_t2v.core.shell import split_command
 from demo_t2v.data.video import read_video
 from demo_t2v.web.saving import SavePolicy
 from helpers import in_process
-from helpers.browser import Visitor, chromium, needs_chromium, served
+from helpers.browser import Visitor, chromium, needs_chromium, reset_after_failure, served
 
 expect = pytest.importorskip("playwright.sync_api").expect
 pytestmark = [needs_chromium, pytest.mark.slow]
@@ -35,7 +35,7 @@ def window(context, tmp_path_factory):
 
 
 @pytest.fixture
-def visitor(window):
+def visitor(window, request):
     """The shared page, in the Motion control tab with small settings and no motion prompt."""
     window.page.get_by_role("radio", name="Auto").check()
     window.tab("Motion control")
@@ -43,8 +43,10 @@ def visitor(window):
     click(window, "Reset settings")
     expect(window.field("Steps")).to_have_value("")
     window.settings(**SMALL, **{"Prompt": DOG, "Motion prompt": ""})
-    yield window
-    assert window.errors == []
+    with reset_after_failure(request, window):
+        yield window
+    errors, window.errors = window.errors, []
+    assert errors == []
 
 
 def type_into(visitor, label, text):

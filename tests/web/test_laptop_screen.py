@@ -2,7 +2,7 @@
 
 import pytest
 
-from helpers.browser import Visitor, chromium, needs_chromium, served
+from helpers.browser import Visitor, chromium, needs_chromium, reset_after_failure, served
 
 expect = pytest.importorskip("playwright.sync_api").expect
 pytestmark = [needs_chromium, pytest.mark.slow]
@@ -16,6 +16,12 @@ def visitor(tmp_path_factory):
         visitor = Visitor(page, address)
         visitor.pause()
         yield visitor
+
+
+@pytest.fixture(autouse=True)
+def _reset_page(request, visitor):
+    with reset_after_failure(request, visitor):
+        yield
 
 
 def test_motion_prompt_reaches_visible_maps_and_is_reported_elsewhere(visitor):

@@ -99,12 +99,6 @@ def visitor(tmp_path_factory):
         yield Visitor(browser.new_page(viewport={"width": 390, "height": 844}), url)
 
 
-def reopen(visitor):
-    """Open the page as a new visitor."""
-    visitor.page.evaluate("addEventListener('pagehide', () => sessionStorage.clear())")
-    visitor.open()
-
-
 def paste(visitor, label, text):
     """Replace the text of a box. Unlike `fill`, this is subject to the box's `maxlength`."""
     box = visitor.page.get_by_label(label, exact=True)
@@ -142,7 +136,7 @@ def test_a_prompt_at_the_limit_is_used_and_its_note_is_text_that_fits_a_phone(vi
 )
 def test_a_prompt_above_the_limit_is_refused_and_stays_in_its_box(visitor, tab, label, name):
     prompt = "a car " * 300 + "s"
-    reopen(visitor)
+    visitor.reopen()
     visitor.tab(tab)
     box = paste(visitor, label, prompt)
     visitor.open_tab.locator("button.start").click()
@@ -158,7 +152,7 @@ def test_a_prompt_above_the_limit_is_refused_and_stays_in_its_box(visitor, tab, 
 def test_a_timeline_row_with_an_overlong_prompt_can_be_removed(visitor, length):
     from playwright.sync_api import expect
 
-    reopen(visitor)
+    visitor.reopen()
     visitor.tab("Motion control")
     paste(visitor, "Prompt", "x" * length)
     visitor.page.get_by_role("button", name="Add motion").click()

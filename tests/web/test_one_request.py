@@ -2,7 +2,6 @@
 
 import re
 import threading
-from contextlib import contextmanager
 from urllib.parse import urlsplit
 
 import pytest
@@ -10,7 +9,7 @@ import pytest
 from demo_t2v.web import guard
 from demo_t2v.web.examples import PROMPTS, TOY_EXAMPLES
 from demo_t2v.web.generation import GenerationTask, StepUpdate
-from helpers.browser import Visitor, chromium, needs_chromium, served
+from helpers.browser import Visitor, chromium, delayed, needs_chromium, reset_after_failure, served
 
 expect = pytest.importorskip("playwright.sync_api").expect
 pytestmark = [needs_chromium, pytest.mark.slow]
@@ -72,6 +71,12 @@ def tabs(context, tmp_path_factory):
             tab.page.close()
 
 
+@pytest.fixture(autouse=True)
+def _reset_tabs(request, tabs):
+    with reset_after_failure(request, *tabs):
+        yield
+
+
 @pytest.fixture
 def tab(tabs):
     return tabs[0]
@@ -100,29 +105,6 @@ def expect_idle(tab, status):
     expect(tab.status).to_contain_text(status)
     expect(tab.panel.get_by_role("button", name="Stop")).to_be_hidden()
     expect(tab.page.locator(STARTS).and_(tab.page.locator(":disabled"))).to_have_count(0)
-
-
-@contextmanager
-def delayed(tab, url, text=""):
-    """Yield a function that waits for the first request to `url` with `text`, which is held."""
-    held = []
-
-    def handle(route):
-        if held or text not in route.request.post_data:
-            route.continue_()
-        else:
-            held.append(route)
-
-    def wait():
-        for _ in range(600):
-            if held:
-                return held[0]
-            tab.page.wait_for_timeout(100)
-        pytest.fail(f"No request to {url}.")
-
-    tab.page.route(re.compile(url), handle)
-    yield wait
-    tab.page.unroute_all()
 
 
 def test_nothing_submits_until_the_result_and_the_focus_returns(tab, model):
@@ -268,19 +250,23 @@ def test_stop_works_before_gradio_has_queued_the_request(tab, model):
     assert model.prompts == [SECOND]
 
 
-def test_a_refused_click_does_not_hide_the_error_of_the_first(tab, request):
+def test_a_refused_click_does_not_hide_the_error_of_the_first(tab):
     tab.tab("Motion control")
     seed = tab.page.get_by_label("Seed", exact=True)
-    request.addfinalizer(lambda: seed.fill(""))  # the other tests share this page
     seed.fill("-5")
-    tab.page.wait_for_timeout(2000)  # so that the click, and no earlier event, is delayed
     with delayed(tab, "/queue/join") as wait:
-        tab.page.locator("#motions button").evaluate_all("([a, b]) => [a.click(), b.click()]")
+        tab.page.wait_for_function(  # two clicks before the first one disables the buttons
+            """() => {
+                const [first, second] = document.querySelectorAll('#motions button:enabled');
+                return second && [first.click(), second.click()];
+            }"""
+        )
         expect(tab.panel.get_by_role("note")).to_contain_text("Ignored a click")
         wait().continue_()
     expect_idle(tab, "Seed must be")
     tab.page.wait_for_timeout(2000)  # a poll would replace the error
     expect_idle(tab, "Seed must be")
+    seed.fill("")
 
 
 def read_key(visitor):
@@ -394,17 +380,60 @@ def test_a_reload_while_queued_restores_the_buttons(tab, other, has_crashed):
     other.stop()
 
 
-def test_a_click_right_after_a_reload_is_refused_visibly(tab, model):
+def test_nothing_submits_until_the_server_has_answered_a_reload(tab, model):
     submit(tab, FIRST, RUNNING)
     with delayed(tab, "/run/", '"generate"') as wait:
         tab.page.reload()
         loading = wait()
-        tab.open_tab.locator("button.start").click()
-        expect(tab.panel.get_by_role("note")).to_contain_text("Ignored a click")
-        expect_busy(tab, RUNNING)
+        expect(tab.open_tab.locator("button.start")).to_be_disabled()
         loading.continue_()
+    expect_busy(tab, RUNNING)
     model.finish(tab)
     assert model.prompts == [FIRST]
+
+
+def test_a_tab_that_is_opened_right_after_a_reload_stays_open(tab):
+    tab.tab("Motion control")
+    with delayed(tab, "/run/", '"decompose"') as wait:
+        tab.page.reload()
+        loading = wait()
+        expect(tab.field("Motion prompt")).to_be_visible()
+        tab.tab("Grid")
+        loading.continue_()
+    expect(tab.open_tab.locator("button.start")).to_be_enabled()
+    expect(tab.open_tab.locator("button.start")).to_have_text("Generate grid")
+    tab.tab("Generate")
+
+
+def test_values_typed_before_the_next_frame_are_used(context, tab, model):
+    """A busy browser renders late, and so delays the end of Gradio's mounting of a field."""
+    visitor = Visitor(context.new_page(), tab.address)
+    page = visitor.page
+    page.evaluate(
+        """() => {
+            const request = requestAnimationFrame, held = [];
+            window.requestAnimationFrame = callback => held.push(callback);
+            window.renderFrames = () => new Promise(resolve => {
+                window.requestAnimationFrame = request;
+                held.forEach(callback => request(callback));
+                request(() => request(resolve));
+            });
+        }"""
+    )
+    visitor.tab("Grid")
+    visitor.settings(**{"Content prompts": SECOND})
+    visitor.tab("Motion control")
+    visitor.advanced_settings()
+    typed = {"Steps": "1", "Frames": "2", "Motion strength": "1.5", "Guidance interval": "0.5-1"}
+    visitor.settings(**typed, **{"Motion prompt": "0: it runs; 1: it sits"})
+    page.evaluate("renderFrames()")
+    typed |= {"Content prompts": SECOND, "Motion 2": "it sits"}
+    assert {label: visitor.field(label).input_value() for label in typed} == typed
+    visitor.open_tab.locator("button.start").click()
+    model.finish(visitor)
+    options = model.requests[0].options
+    assert (options["num_inference_steps"], options["motion_strength"]) == (1, 1.5)
+    page.close()
 
 
 def test_stop_after_a_reload_restores_the_buttons(tab, model):

@@ -3,7 +3,14 @@
 import pytest
 
 from demo_t2v.web.examples import EXAMPLES
-from helpers.browser import Visitor, chromium, compute_contrast, needs_chromium, served
+from helpers.browser import (
+    Visitor,
+    chromium,
+    compute_contrast,
+    needs_chromium,
+    reset_after_failure,
+    served,
+)
 
 expect = pytest.importorskip("playwright.sync_api").expect
 pytestmark = [needs_chromium, pytest.mark.slow]
@@ -29,6 +36,12 @@ def visitor(tmp_path_factory):
         visitor = Visitor(browser.new_page(reduced_motion="reduce"), address, autoplay=True)
         yield visitor
         assert visitor.errors == []
+
+
+@pytest.fixture(autouse=True)
+def _reset_page(request, visitor):
+    with reset_after_failure(request, visitor):
+        yield
 
 
 def assert_nothing_plays(page):

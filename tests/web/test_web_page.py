@@ -7,7 +7,7 @@ import pytest
 from diffusers import DPMSolverMultistepScheduler
 
 from demo_t2v.web.examples import EXAMPLE_SEED, EXAMPLES, PROMPTS, TINY_EXAMPLES
-from helpers.browser import Visitor, chromium, needs_chromium, served
+from helpers.browser import Visitor, chromium, needs_chromium, reset_after_failure, served
 
 expect = pytest.importorskip("playwright.sync_api").expect
 Axe = pytest.importorskip("axe_playwright_python.sync_playwright").Axe
@@ -27,16 +27,18 @@ def window(tmp_path_factory):
 
 
 @pytest.fixture
-def visitor(window):
+def visitor(window, request):
     """The shared page, reset to a light desktop viewport with all videos paused.
 
     Fails if the test causes a JavaScript error or a request to another host.
     """
     emulate(window, "desktop")
     window.pause()
-    yield window
-    assert window.foreign == []
-    assert window.errors == []
+    with reset_after_failure(request, window):
+        yield window
+    problems = [*window.foreign, *window.errors]
+    del window.foreign[:], window.errors[:]
+    assert problems == []
 
 
 def load_example(visitor, number=0):
@@ -51,9 +53,11 @@ def load_example(visitor, number=0):
 def steps(monkeypatch):
     """A semaphore that must be released once for each denoising step."""
     permits, step = threading.Semaphore(0), DPMSolverMultistepScheduler.step
+    earlier = threading.enumerate()  # a generation that an earlier test stopped may still be ending
 
     def permitted_step(*args, **kwargs):
-        permits.acquire()
+        if threading.current_thread() not in earlier:
+            permits.acquire()
         return step(*args, **kwargs)
 
     monkeypatch.setattr(DPMSolverMultistepScheduler, "step", permitted_step)
@@ -463,6 +467,7 @@ def test_requests_are_queued_and_rejected_when_the_queue_is_full(visitor, steps)
     expect(third.panel.get_by_role("button", name="Stop")).to_be_hidden()
     expect(third.open_tab.locator("button.start")).to_be_enabled()
     third.page.close()
+    other.stop()
     other.page.close()
     visitor.stop()
 

@@ -65,6 +65,16 @@ class FormEvents:
         prompts = [layout.prompt, layout.motion_prompt, *layout.grid_prompts]
         return [layout.tabs, layout.model, *prompts, *layout.fields.values()]
 
+    def keep_early_input(self, blocks: gr.Blocks) -> None:
+        """Stop Gradio from erasing what is typed right after an accordion or a tab first opens.
+
+        Gradio mounts their fields on demand, and resets their values at the next animation frame,
+        which is late on a busy machine. It skips the fields that have received a `visible` update.
+        """
+        fields = [*self.layout.settings, *self.layout.grid_prompts]
+        updates = [gr.update(visible=field.visible) for field in fields]
+        blocks.load(None, None, fields, js=_return(updates))
+
     def fill(self, request: GenerationRequest) -> Updates:
         """Fill the form with the values that the user submitted for `request`."""
         layout, form = self.layout, request.form

@@ -131,6 +131,8 @@ class PageLayout:
                         self._add_examples(model_config)
                     self.example_panels[name] = panel
         self.results.start_buttons = [*buttons, *self.example_prompts]
+        for button in self.results.start_buttons:
+            button.interactive = False  # until the server has registered the visitor
 
     @property
     def settings(self) -> list[Any]:

@@ -40,7 +40,7 @@
     });
     return [];
   };
-  // Returns the visitor key, the open tab and the form values.
+  // Returns the visitor key, the open tab, the update that selects that tab, and the form values.
   window.keptPage = (pageModel, pageIds) => {
     [model, ids] = [`${pageModel} ${pageIds}`, pageIds];
     document.querySelector("#result").toggleAttribute("data-earlier", true);
@@ -51,7 +51,7 @@
     const [savedModel, saved] = JSON.parse(tab.form ?? "[]");
     const unchanged = { __type__: "update" };
     form = savedModel === model ? saved : ids.map(() => unchanged);
-    return [tab.visitor, panel, ...form];
+    return [tab.visitor, panel, panel ? { ...unchanged, selected: panel } : unchanged, ...form];
   };
 })();
 
