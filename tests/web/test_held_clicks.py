@@ -297,7 +297,7 @@ def test_last_seed_keeps_the_typed_seed_if_history_is_empty(context, window):
     visitor.page.close()
 
 
-@pytest.mark.parametrize("target", ["result", "download"])
+@pytest.mark.parametrize("target", ["result", "download", "generate"])
 def test_videos_outlast_a_restart_and_the_page_says_where(context, tmp_path, monkeypatch, target):
     monkeypatch.chdir(tmp_path)
     options = {"model": "tiny", "saving": SavePolicy(is_private=True)}
@@ -309,7 +309,12 @@ def test_videos_outlast_a_restart_and_the_page_says_where(context, tmp_path, mon
     shutil.rmtree(tmp_path / "first")
     monkeypatch.setattr("gradio.http_server.INITIAL_PORT_VALUE", urlsplit(address).port)
     with served(tmp_path / "second", **options):
-        click(visitor, entry if target == "result" else visitor.panel.get_by_role("link").first)
+        if target == "generate":
+            visitor.settings(Steps=0)
+            visitor.field("Steps").press("Enter")
+            expect(visitor.status).to_contain_text("Steps must be")
+        else:
+            click(visitor, entry if target == "result" else visitor.panel.get_by_role("link").first)
         expect(visitor.status).to_contain_text("Your saved videos are in outputs/web.")
         assert visitor.errors == []
         visitor.page.close()

@@ -48,7 +48,7 @@ _ABANDONED: Final = (
 _QUEUE_POSITION_LOST: Final = (
     "The connection was lost while your request was queued. Submit it again."
 )
-_VISITOR_LOST: Final = "The server was restarted or your session expired, so History is empty."
+_VISITOR_LOST: Final = "The server was restarted or your session expired, so History was cleared."
 _RESULT_LOST: Final = "This result is no longer in History."
 _BUSY: Final = "Ignored a click, because a request was unfinished."
 _ACTION_REMOVED: Final = "Removed the action from the prompt, because this model would follow it."
@@ -79,7 +79,10 @@ class RequestEvents:
 
     def submit(self, request: gr.Request, key: str, notice: str = "") -> Updates:
         """Mark a request as queued, and give the page its ticket."""
+        is_lost = key not in self.visitors
         visitor = self.get_visitor(request, key)
+        if is_lost:  # a request replaces the notice, which the page has not shown yet
+            notice = f"{visitor.notice} {notice}".strip()
         if not (ticket := visitor.submit(notice)):  # the page has not disabled its buttons yet
             visitor.notify(_BUSY)
             raise gr.Error(_BUSY, print_exception=False)  # keeps the click out of the queue
