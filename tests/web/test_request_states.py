@@ -10,8 +10,7 @@ from demo_t2v.web.generation import StepUpdate
 from demo_t2v.web.history import GenerationResult
 from demo_t2v.web.request import GenerationRequest
 from demo_t2v.web.results_panel import ResultsPanel
-from demo_t2v.web.states import Event, State
-from demo_t2v.web.visitor import Visitor
+from demo_t2v.web.visitor import Event, State, Visitor
 
 # The state after each event. A dash marks an event that the state ignores.
 TABLE = """

@@ -5,17 +5,59 @@ from __future__ import annotations
 import secrets
 import threading
 import time
+from collections.abc import Collection, Mapping
 from dataclasses import dataclass, field, replace
+from enum import Enum, auto
 from typing import Final
 
 from demo_t2v.core.limits import MAX_VISITORS
 from demo_t2v.web.examples import ShownExample
 from demo_t2v.web.generation import StepUpdate
 from demo_t2v.web.history import GenerationResult, History
-from demo_t2v.web.states import BUSY_STATES, TRANSITIONS, Event, State
 
 _VISITOR_LIFETIME: Final = 3600.0
 """Seconds after which the state of a closed browser tab is discarded."""
+
+
+class State(Enum):
+    """The state of a visitor's latest request."""
+
+    IDLE = auto()
+    QUEUED = auto()
+    RUNNING = auto()
+    DONE = auto()
+    FAILED = auto()
+    STOPPED = auto()
+
+
+class Event(Enum):
+    """An action of the visitor, or a report from the queue or the generation."""
+
+    SUBMIT = auto()
+    DROP = auto()
+    """The queue refused or lost the request."""
+    START = auto()
+    PROGRESS = auto()
+    FINISH = auto()
+    FAIL = auto()
+    STOP = auto()
+    SHOW = auto()
+    """The visitor selected an example or an earlier result."""
+
+
+_BUSY_STATES: Final = frozenset({State.QUEUED, State.RUNNING})
+_RESTING_STATES: Final = frozenset(State) - _BUSY_STATES
+_TRANSITIONS: Final[Mapping[Event, tuple[Collection[State], State]]] = {
+    Event.SUBMIT: (_RESTING_STATES, State.QUEUED),
+    Event.DROP: ({State.QUEUED}, State.FAILED),
+    Event.START: ({State.QUEUED}, State.RUNNING),
+    Event.PROGRESS: ({State.RUNNING}, State.RUNNING),
+    Event.FINISH: ({State.RUNNING}, State.DONE),
+    Event.FAIL: ({State.RUNNING}, State.FAILED),
+    Event.STOP: (_BUSY_STATES, State.STOPPED),
+    Event.SHOW: (_RESTING_STATES, State.IDLE),
+}
+"""The states that accept each event, and the state that follows. Other states ignore the event."""
 
 
 @dataclass
@@ -47,7 +89,7 @@ class Visitor:
     @property
     def is_busy(self) -> bool:
         """True while a request is waiting or running."""
-        return self.state in BUSY_STATES
+        return self.state in _BUSY_STATES
 
     def is_running(self, ticket: str) -> bool:
         """Return True if the request with this ticket should keep generating."""
@@ -100,7 +142,7 @@ class Visitor:
 
     def _handle(self, event: Event, sender: str | None, **changes: object) -> bool:
         """Apply an event and `changes`, unless the state or the ticket `sender` rules it out."""
-        sources, target = TRANSITIONS[event]
+        sources, target = _TRANSITIONS[event]
         with self.lock:
             is_accepted = self.state in sources and sender in (None, self.ticket)
             if is_accepted:
