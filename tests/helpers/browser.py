@@ -189,7 +189,7 @@ class Visitor:
         opened = self.page.locator("button[role=tab][aria-selected=true]", has_text=name)
         opened.wait_for(state="attached")
         # The tab's content and its prompt boxes follow a few frames later.
-        self.open_tab.locator("button.start, .history").wait_for()
+        self.open_tab.locator("button.start, .history p").first.wait_for()
         boxes = {"#prompt": name != "Grid", "#motion-prompt": name in MOTION_TABS}
         for box, is_shown in boxes.items():
             self.page.locator(box).wait_for(state="visible" if is_shown else "hidden")

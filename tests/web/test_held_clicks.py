@@ -190,6 +190,18 @@ def test_history_stays_when_the_address_is_opened_again(visitor):
     expect(list_history(visitor).first).not_to_contain_text("1 steps")
 
 
+def test_a_timeline_that_is_loaded_in_another_tab_gets_its_rows(visitor):
+    visitor.settings(**{"Frames": 2, "Motion prompt": "0: it walks; 1: it sits"})
+    visitor.tab("Generate")
+    submit(visitor)
+    visitor.tab("Motion control")
+    type_into(visitor, "Motion prompt", "it jumps")
+    list_history(visitor).first.click()
+    expect(visitor.open_tab.locator("button.start")).to_have_text("Generate")
+    visitor.tab("Motion control")
+    expect_timeline(visitor, "0: it walks; 1: it sits")
+
+
 def test_compare_commands_work_after_a_change_of_steps(visitor, tmp_path):
     visitor.tab("Compare")
     visitor.settings(Seed=5, Frames=2)

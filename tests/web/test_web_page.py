@@ -116,6 +116,11 @@ def expect_values(visitor, values):
         expect(visitor.field(name)).to_have_value(value)
 
 
+def expect_stopped(visitor):
+    """Check the visible status. Gradio may mark the hidden queue position as failed."""
+    expect(visitor.status).to_have_text("Stopped.", use_inner_text=True)
+
+
 def wait_for_playback(visitor):
     """Wait until a result video is playing."""
     visitor.page.wait_for_function(
@@ -368,7 +373,7 @@ def test_stop_cancels_the_generation(visitor, steps):
     visitor.stop()
     wait_for_playback(visitor)
     visitor.page.wait_for_timeout(700)
-    expect(visitor.status).to_have_text("Stopped.")
+    expect_stopped(visitor)
     expect(video).to_have_count(1)  # the previous video remains
     emulate(visitor, "phone")
     visitor.request(PROMPT, Steps=1, Frames=2)
@@ -403,9 +408,9 @@ def test_progress_that_arrives_after_stop_is_not_an_error(visitor, steps):
     for route in reversed(delayed):  # the replies overtake each other
         route.fulfill(response=route.fetch())
     page.unroute_all()
-    expect(visitor.status).to_have_text("Stopped.")
+    expect_stopped(visitor)
     page.wait_for_timeout(1000)
-    expect(visitor.status).to_have_text("Stopped.")
+    expect_stopped(visitor)
 
 
 @pytest.mark.slow
@@ -457,7 +462,7 @@ def test_requests_are_queued_and_rejected_when_the_queue_is_full(visitor, steps)
     )
     other.stop()
     other.page.wait_for_timeout(700)
-    expect(other.status).to_have_text("Stopped.")
+    expect_stopped(other)
     assert "Too many" not in " ".join(other.page.evaluate("window.seen"))
     other.request(PROMPT)
     expect(other.status).to_contain_text("Waiting in the queue")

@@ -92,6 +92,14 @@ window.timeline = (() => {
     }
   };
 
+  // Gradio mounts the box whenever a tab shows it, before or after the rows, and reports no change.
+  let mounted;
+  new MutationObserver(() => {
+    if (mounted === getBox()) return;
+    mounted = getBox();
+    if (mounted) draw();
+  }).observe(document, { childList: true, subtree: true });
+
   addEventListener("input", ({ target }) => {
     delete find("#timeline [data-problem]")?.dataset.problem;
     if (target === getBox()) draw();
