@@ -34,8 +34,9 @@ def enter_lines(tmp_path, models, monkeypatch):
     def enter(lines, flags=(), **options):
         stdin = io.StringIO("\n".join(lines)) if isinstance(lines, list) else lines
         monkeypatch.setattr("sys.stdin", stdin)
-        command = typer.main.get_command(app).commands["generate"]
-        context = command.make_context("generate", [*flags])
+        root = typer.main.get_command(app)
+        parent = root.make_context("demo-t2v", ["generate"])  # the command caches its help flags
+        context = root.commands["generate"].make_context("generate", [*flags], parent)
         with pytest.raises(typer.Exit) as end:
             prompt_loop.run_interactive(context, InferenceConfig(**QUICK | options), False)
         assert end.value.exit_code == 0
