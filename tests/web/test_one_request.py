@@ -202,7 +202,7 @@ def test_a_queued_request_outlasts_an_example_and_a_history_entry(tabs, model):
 
 
 def test_a_queued_request_outlasts_a_slow_example(tab, other):
-    with delayed(tab, "/run/") as wait:
+    with delayed(tab, "/run/", '",null]') as wait:  # an example sends the key and no model
         tab.page.locator("#examples").get_by_role("button", name=TOY_EXAMPLES[0].name).click()
         reply = wait().fetch()
         submit(tab, FIRST, "queue: 1/1")
