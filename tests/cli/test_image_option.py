@@ -61,7 +61,6 @@ def test_video_size_follows_the_image(
     size: tuple[int, int],
     cut: str,
 ) -> None:
-    caplog.set_level("INFO", "demo_t2v")
     model, image = resolve(str(folder / "wan")), str(folder / "photos/wide.png")
     config = InferenceConfig(image=image, **given)
     jobs = make_jobs([("1", "a cat")], 1, 0, config)

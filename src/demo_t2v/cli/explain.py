@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import logging
 import os
 from pathlib import Path
 from typing import Annotated, Any, Final
@@ -19,7 +18,7 @@ from demo_t2v.config import InferenceConfig
 from demo_t2v.config.inference import IMPLIED_SETTINGS, get_inference_options
 from demo_t2v.core.atomic_io import atomic_write, make_unique_suffix, temporary_path
 from demo_t2v.core.errors import UserError
-from demo_t2v.core.messages import warn_once
+from demo_t2v.core.messages import inform, warn_once
 from demo_t2v.core.shell import join_command
 from demo_t2v.inference.jobs import check_prompt, join_motion_options, make_prompt_jobs
 from demo_t2v.inference.outputs import move_to_free_name
@@ -36,7 +35,6 @@ from demo_t2v.weights.resolve import resolve
 
 _DEFAULT_OUT: Final = Path("explanation.png")
 _UNSUPPORTED: Final = {"format", "cache", *IMPLIED_SETTINGS}
-_log = logging.getLogger(__name__)
 
 
 @add_config_options(
@@ -125,7 +123,7 @@ def _choose_model_and_prompts(
     model, first = route_prompt(prompt, motion, config, known, motions)
     _, second = route_prompt(first.prompt, against, config, model)
     if model.reason:
-        _log.info("%s", model.reason)
+        inform(model.reason)
     for line in filter(None, (first.message, second.message)):
         warn_once(line)
     changes: dict[str, Any] = {"model": get_built_in_model_option(model.name)}

@@ -13,7 +13,7 @@ from demo_t2v.cli.terminal import advise_on_device_errors, progress_bar, reserve
 from demo_t2v.conditioning.motion_tokens import check_token_name
 from demo_t2v.config import InferenceConfig, load
 from demo_t2v.core.limits import MAX_TRAINING_STEPS
-from demo_t2v.core.messages import get_rank_zero_logger, warn_once
+from demo_t2v.core.messages import inform, warn_once
 from demo_t2v.inference.routing import find_video_model
 from demo_t2v.inference.synthetic.default_model import (
     FALLBACK_MODEL,
@@ -27,8 +27,6 @@ from demo_t2v.weights.resolve import resolve
 
 if TYPE_CHECKING:
     from demo_t2v.training.config import MotionTokenTrainConfig
-
-_log = get_rank_zero_logger(__name__)
 
 
 @add_config_options("model", "seed")
@@ -122,5 +120,5 @@ def _choose_model_and_content(
     else:
         model = find_video_model(clips[0]) or ModelChoice(DEFAULT_MODEL)
     if model.reason:
-        _log.info("%s", model.reason)
+        inform(model.reason)
     return base.model_copy(update={"model": get_built_in_model_option(model.name)}), config

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import csv
-import logging
 import re
 from collections import defaultdict
 from collections.abc import Callable, Mapping, Sequence
@@ -20,7 +19,7 @@ from demo_t2v.config.schema import build_key_map, normalize_key
 from demo_t2v.core.errors import ConfigError, UserError
 from demo_t2v.core.file_names import compute_short_hash, get_public_name, slugify
 from demo_t2v.core.limits import MAX_COMPARED_VALUES
-from demo_t2v.core.messages import quote_value
+from demo_t2v.core.messages import inform, quote_value
 from demo_t2v.inference.jobs import Job
 from demo_t2v.inference.records import find_differences, get_effective_settings, make_record
 from demo_t2v.inference.routing import choose_model_for_requests, prepare_workloads
@@ -39,7 +38,6 @@ _PLAIN_VALUE: Final = re.compile(r"[a-z0-9_.-]{0,39}[a-z0-9]")
 """A value that can be part of a folder's name on every system."""
 _TRAINED_DEFAULTS: Final = ("num_frames", "height", "width", "fps", "negative_prompt")
 """The settings in which a trained model's defaults can differ from those of its base."""
-_log = logging.getLogger(__name__)
 
 
 @dataclass(frozen=True)
@@ -84,7 +82,7 @@ class Comparison:
         loaded: dict[str, Runner] = {}
         workloads = prepare_workloads(requests, overwrite, loaded, allow_variants=True)
         if not _have_same_seeds(workloads):
-            _log.info(
+            inform(
                 "Rows of the prompt file have moved. Generating their videos again, so that all "
                 "columns have the same seeds."
             )

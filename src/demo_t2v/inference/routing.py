@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Final
 
 from demo_t2v.conditioning.speed import NAMED_SPEEDS
 from demo_t2v.config import InferenceConfig
-from demo_t2v.core.messages import warn_once
+from demo_t2v.core.messages import inform, warn_once
 from demo_t2v.inference.jobs import Job
 from demo_t2v.inference.outputs import MANIFEST, read_manifest
 from demo_t2v.inference.synthetic.default_model import (
@@ -93,7 +93,7 @@ def choose_model_for_requests(
 def _log_choices(model: ModelChoice, substitutions: Iterable[str]) -> None:
     messages = [*filter(None, dict.fromkeys(substitutions))]
     if model.reason:
-        _log.log(logging.WARNING if model.is_compromise else logging.INFO, "%s", model.reason)
+        (_log.warning if model.is_compromise else inform)(model.reason)
     lines = messages[:_MAX_MESSAGES]
     if len(messages) > _MAX_MESSAGES:
         lines.append(

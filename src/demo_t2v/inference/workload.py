@@ -21,7 +21,7 @@ from demo_t2v.core.devices import resolve_device
 from demo_t2v.core.errors import ConfigError
 from demo_t2v.core.file_names import get_public_name
 from demo_t2v.core.launch import get_world_size, is_distributed_launch
-from demo_t2v.core.messages import format_examples, warn_once
+from demo_t2v.core.messages import format_examples, inform, warn_once
 from demo_t2v.core.operating_system import SUPPORTS_DEEPSPEED
 from demo_t2v.core.progress import report_phase
 from demo_t2v.data.video.audio import AUDIO_CODECS
@@ -285,14 +285,12 @@ class Workload:
     def _set_videos_aside(self) -> dict[str, str]:
         """Move all replaced videos at once, so that an interrupted run leaves no mixture."""
         if moved := self.folder.set_aside(self.plan.replaced):
-            _log.log(
-                logging.INFO if self.plan.marker else logging.WARNING,  # `overwrite` asks for this
-                "Moved the %s to %s (%d in all: %s).",
-                "replaced videos" if self.plan.marker else "edited, corrupt or unlisted videos",
-                self.folder.get_display_path(BACKUP_FOLDER),
-                len(moved),
-                format_examples([*moved]),
-            )
+            backup = self.folder.get_display_path(BACKUP_FOLDER)
+            where = f"to {backup} ({len(moved)} in all: {format_examples([*moved])})"
+            if self.plan.marker:  # `overwrite` asks for this
+                inform(f"Moved the replaced videos {where}.")
+            else:
+                _log.warning("Moved the edited, corrupt or unlisted videos %s.", where)
         if self.plan.marker:
             self.folder.set_marker(self.plan.marker, exists=True)
         return moved
@@ -300,7 +298,7 @@ class Workload:
     def _restore_videos(self, moved: Mapping[str, str]) -> None:
         with suppress(OSError):  # the error that ended the run matters more
             if sum(self.folder.rename(path, name) for name, path in moved.items()):
-                _log.info("Moved the videos back, because no new video was generated.")
+                inform("Moved the videos back, because no new video was generated.")
                 if self.plan.marker:
                     self.folder.set_marker(self.plan.marker, exists=False)
 

@@ -24,7 +24,7 @@ from demo_t2v.core.atomic_io import exists_uncached
 from demo_t2v.core.devices import resolve_device
 from demo_t2v.core.errors import CommandStopped, ConfigError, UserError
 from demo_t2v.core.launch import get_world_size
-from demo_t2v.core.messages import quote_value, warn_once
+from demo_t2v.core.messages import inform, quote_value, warn_once
 from demo_t2v.inference.backends.ray_cluster import (
     get_cluster_address,
     open_cluster,
@@ -56,7 +56,6 @@ _ADVICE: Final = (
     "were lost, run the command again."
 )
 _SHARING_ADVICE: Final = "Use a file system that all nodes share, or write to a bucket."
-_log = logging.getLogger(__name__)
 
 
 class GenerationActor:
@@ -235,7 +234,7 @@ def _run_actor_pool(
             )
     size = fit_batch_size(jobs, config.batch_size, min(config.workers or gpus, gpus))
     if size < config.batch_size:
-        _log.info("%s", describe_batch_size(size, config.batch_size))
+        inform(describe_batch_size(size, config.batch_size))
         config = config.model_copy(update={"batch_size": size})
     batches = len(batch_by_resolution(jobs, size))
     workers = min(config.workers or gpus or int(resources.get("CPU", 1)), batches)
