@@ -139,7 +139,7 @@ class GenerationTask:
         model = self.model.info
         config = get_model_info(self.pipeline).resolve_config(self.config)
         warnings: list[str] = []
-        warn_about_size(model, config, warnings.append, _quote_label)
+        warn_about_size(model, config, warnings.append, _quote_label, jobs)
         warn_about_unused_options(config, warnings.append, _quote_label)
         warn_about_negative_prompts(
             self.pipeline, jobs, config, warnings.append, _quote_label("guidance_scale")
