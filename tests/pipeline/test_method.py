@@ -13,7 +13,7 @@ from demo_t2v.diffusion.guidance import make_guidance
 from demo_t2v.diffusion.sampling import denoising_loop, sample
 from demo_t2v.models.autoencoder import decode_clips, encode_clips
 from demo_t2v.training.data import sources
-from demo_t2v.training.metrics import compute_validation_loss
+from demo_t2v.training.validation import compute_validation_loss
 
 
 class FakeVAE:
