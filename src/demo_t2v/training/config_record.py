@@ -20,7 +20,6 @@ from demo_t2v.config.schema import flatten_keys
 from demo_t2v.core.atomic_io import atomic_write
 from demo_t2v.core.errors import ConfigError
 from demo_t2v.core.file_names import compute_short_hash
-from demo_t2v.core.messages import inform
 from demo_t2v.core.run_folder import RunFolder
 from demo_t2v.training.config import TrainConfig
 from demo_t2v.training.config.redaction import describe_redacted_datasets, redact
@@ -344,7 +343,8 @@ def _write_config(run: RunFolder, values: dict[str, Any]) -> None:
     """Write the YAML file, under a numbered name if someone else has written to its usual name."""
     *edited, file = _iter_record_paths(run)
     if edited and not file.exists():
-        inform(f"{edited[-1]} was edited or is corrupt. Recording the config in {file} instead.")
+        notice = "%s was edited or is corrupt. Recording the config in %s instead."
+        _log.warning(notice, edited[-1], file)
     body = yaml.safe_dump(values, sort_keys=False, allow_unicode=True)
     with atomic_write(file) as partial:
         partial.write_text(f"{_build_header(body)}\n{body}", encoding="utf-8")
