@@ -2,6 +2,7 @@
 
 import json
 import re
+import shutil
 from pathlib import Path
 from unittest.mock import patch
 
@@ -216,8 +217,36 @@ def test_annotations_select_the_real_videos(command, ids, caplog):
     write_real(f"a/{ids[0]}", f"b/c/{ids[2]}", f"copy/{ids[0]}", "video0")
     prepared = prepare(command)
     assert [video.name for video in prepared.real] == [f"a/{ids[0]}.mp4", f"b/c/{ids[2]}.mp4"]
-    for part in ("Using the 2 of 4", "missing 1 of the 3", f"({ids[1]})", f"copy/{ids[0]}"):
+    for part in (
+        "Using the 2 of 4",
+        "missing 1 of the 3",
+        f"({ids[1]})",
+        str(Path("copy", ids[0])),
+    ):
         assert part in caplog.text
+
+
+@pytest.mark.parametrize("command", [MSR_VTT, WEBVID])
+def test_different_real_videos_with_one_id_are_refused(command):
+    write_real("a/11", "b/11", f"a/{IDS[0]}", f"b/{IDS[0]}")
+    for file in Path("real/a").iterdir():
+        write_video(255 - NOISE, file, 3)
+    with pytest.raises(UserError, match=r"a.(11|video7010)\.mp4.*b.\1\.mp4.*real=FOLDER"):
+        prepare(command)
+    shutil.rmtree("real/a")
+    assert len(prepare(command).real) == 1
+
+
+def test_webvids_page_and_the_best_format_decide_between_real_videos_with_one_id(caplog):
+    write_real("0_other/11", "1_50/11", "1_50/12", "13")
+    write_video(255 - NOISE, Path("real/0_other/11.mp4"), 3)
+    write_video(NOISE, Path("real/13.gif"), 3)
+    assert {video.name for video in prepare(WEBVID).real} == {
+        "1_50/11.mp4",
+        "1_50/12.mp4",
+        "13.mp4",
+    }
+    assert "WARNING" not in caplog.text
 
 
 @pytest.mark.parametrize(

@@ -7,8 +7,8 @@ from __future__ import annotations
 
 import hashlib
 from collections import defaultdict
-from collections.abc import Sequence
-from dataclasses import dataclass
+from collections.abc import Collection, Sequence
+from dataclasses import dataclass, replace
 from pathlib import Path, PureWindowsPath
 from typing import Final
 
@@ -18,9 +18,12 @@ from demo_t2v.core.errors import EvaluationError, UserError
 from demo_t2v.core.messages import format_examples, inform, warn_once
 from demo_t2v.core.text_files import read_json
 from demo_t2v.data.file_types import strip_media_extension
+from demo_t2v.data.pairing.columns import format_path
+from demo_t2v.data.pairing.tables import collect_columns
 from demo_t2v.evaluation.benchmark_config import Benchmark
 from demo_t2v.evaluation.measured_video import BenchmarkDesign
 from demo_t2v.evaluation.synthetic.prompts import list_prompts
+from demo_t2v.evaluation.video_selection import CopyFinder
 from demo_t2v.evaluation.videos import VideoSource, list_videos
 from demo_t2v.inference.jobs import PromptRow, check_prompt
 from demo_t2v.inference.prompt_files import is_webvid_row, read_prompt_records
@@ -43,6 +46,8 @@ class BenchmarkPrompts:
     """The IDs in the prompt file, which may be the names of real videos."""
     selects_videos: bool = False
     """True for a dataset's annotation file, whose IDs define the set of real videos."""
+    paths: Collection[str] = ()
+    """WebVid's `page_dir/videoid`, which tells apart the real videos that have one ID."""
 
 
 class _MsrVttVideo(BaseModel):
@@ -108,7 +113,8 @@ def _select_subset(prompts: BenchmarkPrompts, size: int, file: Path) -> Benchmar
     ranked = sorted(ids, key=lambda name: hashlib.sha256(f"subset/{name}".encode()).digest())
     chosen = set(ranked[:size])
     rows = [row for row in prompts.rows if get_video_id(row[0]) in chosen]
-    return BenchmarkPrompts(rows, [get_video_id(row[0]) for row in rows], selects_videos=True)
+    selected = [get_video_id(row[0]) for row in rows]
+    return replace(prompts, rows=rows, video_ids=selected, selects_videos=True)
 
 
 def _make_error(protocol: Benchmark, problem: str) -> EvaluationError:
@@ -126,7 +132,10 @@ def _read_table(file: Path, protocol: Benchmark) -> BenchmarkPrompts:
     if protocol.subset and ids:  # a repeated ID got a suffix, but still names only one video
         ids = [*{str(record.cells[1]).strip(): row[0] for row, record in records}.values()]
     is_webvid = is_webvid_row(records[0][1])
-    return BenchmarkPrompts([row for row, _ in records], ids, selects_videos=is_webvid)
+    columns = collect_columns([record for _, record in records])
+    cells = zip(columns.get("page_dir", ()), columns.get("videoid", ()), strict=False)
+    paths = {f"{format_path(page)}/{format_path(name)}" for page, name in cells}
+    return BenchmarkPrompts([row for row, _ in records], ids, is_webvid, paths)
 
 
 def _read_msr_vtt(file: Path, protocol: Benchmark) -> BenchmarkPrompts | None:
@@ -198,7 +207,7 @@ def list_real_videos(
         videos = [video for video in videos if not _is_output(video, out)]
     source = f"the subset of {protocol.prompts}" if protocol.subset else str(protocol.prompts)
     if prompts.selects_videos:
-        named = _select_named_videos(videos, prompts.video_ids, protocol.real, source)
+        named = _select_named_videos(videos, prompts, protocol.real, source)
     else:
         ids = {get_video_id(name) for name in prompts.video_ids}
         named = [video for video in videos if video.id in ids] or videos
@@ -228,17 +237,16 @@ def build_design(
 
 
 def _select_named_videos(
-    videos: Sequence[VideoSource], ids: Sequence[str], folder: Path, source: str
+    videos: Sequence[VideoSource], prompts: BenchmarkPrompts, folder: Path, source: str
 ) -> list[VideoSource]:
-    """Select one video per ID that `source` names, and warn about duplicate and missing videos."""
-    wanted = set(ids)
-    selected: dict[str, VideoSource] = {}
-    duplicates = []
+    """Select the videos that `source` names, each once, and warn about missing videos."""
+    ids = prompts.video_ids
+    by_id: dict[str, list[VideoSource]] = {name: [] for name in ids}
     for video in videos:
-        if video.id in selected:
-            duplicates.append(video.name)
-        elif video.id in wanted:
-            selected[video.id] = video
+        if video.id in by_id:
+            by_id[video.id].append(video)
+    chosen = {video for same in by_id.values() for video in _resolve_id(same, prompts.paths)}
+    selected = [video for video in videos if video in chosen]
     if not selected:
         found = format_examples([video.name for video in videos])
         raise EvaluationError(
@@ -246,12 +254,25 @@ def _select_named_videos(
             f"({format_examples(ids)}), but has {found}. Pass the videos of the same split with "
             "real=FOLDER, or real=none to skip the metrics that need real videos."
         )
-    if duplicates:
-        warn_once(f"Ignoring real videos with a duplicate ID ({format_examples(duplicates)}).")
-    if missing := [name for name in ids if name not in selected]:
+    if missing := [name for name in ids if not by_id[name]]:
         warn_once(
             f"{folder} is missing {len(missing):,} of the {len(ids):,} real videos that "
             f"{source} names ({format_examples(missing)}). FID, KID and FVD use the "
             f"remaining {len(selected):,}."
         )
-    return [*selected.values()]
+    return selected
+
+
+def _resolve_id(videos: Sequence[VideoSource], paths: Collection[str]) -> Sequence[VideoSource]:
+    """Return the video that an ID means. Raises EvaluationError if different videos have the ID."""
+    if len(videos) > 1:
+        videos = [v for v in videos if f"{Path(v.label).parent.name}/{v.id}" in paths] or videos
+    if len(videos) > 1:
+        videos = CopyFinder().drop_copies(videos)
+    if len(videos) > 1:
+        raise EvaluationError(
+            f"Different real videos have the ID {videos[0].id} "
+            f"({format_examples([video.label for video in videos])}). Pass real=FOLDER with a "
+            "folder that contains only one of them."
+        )
+    return videos
