@@ -1,5 +1,7 @@
 """Tests for numbered videos in one folder per prompt or per seed."""
 
+from itertools import product
+
 import pytest
 
 from demo_t2v.data.pairing import AmbiguityError, PairingOptions
@@ -57,7 +59,50 @@ def test_sample_numbers_do_not_select_prompts(attach, layout):
 def test_other_layouts_are_paired(attach, caplog, layout):
     actual, correct = attach(layout)
     assert actual == correct
-    assert ("share one prompt" in caplog.text) == layout.startswith("seed")
+    assert "WARNING" not in caplog.text
+
+
+def write_videos(tmp_path, layout, folders, files):
+    for folder, number in product(range(folders), range(files)):
+        video = tmp_path / "videos" / layout.format(folder, number)
+        video.parent.mkdir(parents=True, exist_ok=True)
+        video.touch()
+    return list_videos(tmp_path / "videos")
+
+
+@pytest.mark.parametrize("file", ["prompts.txt", "prompts.csv", "videos/prompts.txt"])
+@pytest.mark.parametrize(
+    ("layout", "folders", "files", "is_ambiguous"),
+    [
+        ("{}/{}.mp4", 4, 2, True),
+        ("{}/{}.mp4", 4, 4, True),
+        ("prompt_{}/sample_{}.mp4", 4, 3, True),
+        ("topic{}/{}.mp4", 2, 2, True),
+        ("{}/{}.mp4", 2, 4, False),
+        ("model{}/{}.mp4", 4, 4, False),
+        ("seed_{}/{}.mp4", 4, 2, False),
+    ],
+)
+def test_equal_file_numbers_share_a_prompt_unless_the_folders_may_be_prompts(
+    tmp_path, file, layout, folders, files, is_ambiguous
+):
+    videos = write_videos(tmp_path, layout, folders, files)
+    table = ["id,prompt", *(f"{n},{prompt}" for n, prompt in enumerate(PROMPTS[:4]))]
+    (tmp_path / file).write_text("\n".join(table if file.endswith(".csv") else PROMPTS[:4]))
+    path = None if file.startswith("videos") else tmp_path / file
+    options = PairingOptions()
+    if is_ambiguous:
+        with pytest.raises(AmbiguityError, match=r"`file_name`.*--first-number"):
+            attach_prompts(videos, path)
+        options = PairingOptions(first_number=0)
+    assert [v.prompt for v in attach_prompts(videos, path, options)] == PROMPTS[:files] * folders
+
+
+def test_listed_paths_may_share_a_name_and_a_prompt(tmp_path):
+    videos = write_videos(tmp_path, "{}/{}.mp4", 2, 1)
+    file = tmp_path / "prompts.csv"
+    file.write_text("file_name,prompt\n0/0.mp4,a dog\n1/0.mp4,a dog\n2/0.mp4,a cat")
+    assert [video.prompt for video in attach_prompts(videos, file)] == ["a dog"] * 2
 
 
 @pytest.mark.parametrize(

@@ -97,12 +97,11 @@ def test_ids_that_contradict_the_numbering_are_rejected(tmp_path: Path) -> None:
     assert attach(*arguments, first_number=0) == [DOG, CAT]
 
 
-def test_shared_and_missing_prompts_are_reported(
+def test_an_id_names_videos_in_all_folders_and_missing_prompts_are_reported(
     tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
     names = "x/cat.mp4|y/cat.mp4|dog.mp4"
     assert attach(tmp_path, names, f"id,prompt\ncat,{CAT}", "a.csv") == [CAT, CAT, ""]
-    assert "share one prompt (x/cat.mp4, y/cat.mp4)" in caplog.text
     assert "a.csv has no prompt for 1 of 3 videos (dog.mp4). List them" in caplog.text
 
 

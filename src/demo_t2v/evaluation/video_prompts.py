@@ -3,11 +3,12 @@
 from __future__ import annotations
 
 import logging
+import re
 from collections import Counter, defaultdict
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import replace
 from pathlib import Path, PureWindowsPath
-from typing import NamedTuple
+from typing import Final, NamedTuple
 
 from demo_t2v.core.errors import ClipError, UserError
 from demo_t2v.core.messages import format_examples, inform, quote_value
@@ -19,6 +20,7 @@ from demo_t2v.data.pairing import (
     VideoCaptionPair,
     pair_videos,
 )
+from demo_t2v.data.pairing.file_names import slugify
 from demo_t2v.data.pairing.pairs import SeveralTablesError
 from demo_t2v.data.pairing.tables import RowReader, collect_columns, read_records
 from demo_t2v.data.tables import Record
@@ -31,6 +33,10 @@ from demo_t2v.inference.records import join_timeline, normalize_text
 from demo_t2v.inference.upgrades import convert_float_id
 
 _Rows = list[tuple[PromptRow, Record]]
+_REPEAT_FOLDER: Final = re.compile(r"(?<![a-z])(seed|sample|repeat|run)[ _=-]?\d", re.IGNORECASE)
+_COUNTER: Final = re.compile(r"[a-z]* ?\d+")
+"""A file name such as `0` or `sample_3`, after `slugify`."""
+_ROW_FOLDER: Final = re.compile(r"(prompt|id|row|video|clip|p)? ?\d+")
 _log = logging.getLogger(__name__)
 
 
@@ -73,9 +79,14 @@ def attach_prompts(
 def _find_captions(folder: Path, names: Sequence[str], options: PairingOptions) -> dict[str, str]:
     """Look for captions in the video folder. Captions are optional, but must not be ambiguous."""
     try:
-        return (
-            _select_first_prompts(pair_videos(folder, None, options, clips=names)) if names else {}
-        )
+        if not names:
+            return {}
+        pairing = pair_videos(folder, None, options, clips=names)
+        prompts = _select_first_prompts(pairing)
+        if len(pairing.sources) == 1:
+            table = folder / pairing.sources[0]
+            _check_shared_names(table, prompts, read_records(table, options), options)
+        return prompts
     except UserError as error:
         if isinstance(error, SeveralTablesError):
             error.remedy = "Pass the path of one to --prompts."
@@ -118,7 +129,7 @@ def _read_prompts(
             raise
         except ClipError:
             raise error from None
-        return _select_reliable_prompts(pairing, videos, options)
+        return _select_reliable_prompts(pairing, videos, file, read_records(file, options), options)
     prompts: dict[str, str] = {}
     if options == PairingOptions():
         prompts = _match_recorded_videos([video for video in videos if video.prompt], file, rows)
@@ -139,7 +150,7 @@ def _read_prompts(
         if any(video.prompt not in captions for video in videos):
             raise
     else:
-        prompts |= _select_reliable_prompts(pairing, videos, options)
+        prompts |= _select_reliable_prompts(pairing, videos, file, records, options)
     remaining = [video for video in videos if video.name not in prompts]
     recorded = {v.name: captions[v.prompt] for v in remaining if v.prompt in captions}
     _log_matches(f"{file} by the prompts in {MANIFEST}", recorded)
@@ -158,13 +169,19 @@ def _match_recorded_videos(
 
 
 def _select_reliable_prompts(
-    pairing: PairingResult, videos: Sequence[VideoSource], options: PairingOptions
+    pairing: PairingResult,
+    videos: Sequence[VideoSource],
+    file: Path,
+    records: Iterable[Record],
+    options: PairingOptions,
 ) -> dict[str, str]:
     """Return the paired prompts. A row's position alone never replaces a recorded prompt."""
     prompts = _select_first_prompts(pairing)
+    recorded = {video.name: video.prompt for video in videos if video.prompt}
+    unconfirmed = {name: text for name, text in prompts.items() if name not in recorded}
+    _check_shared_names(file, unconfirmed, records, options)
     if not pairing.is_by_number or options.first_number is not None:
         return prompts
-    recorded = {video.name: video.prompt for video in videos if video.prompt}
     return {name: text for name, text in prompts.items() if recorded.get(name, text) == text}
 
 
@@ -195,6 +212,10 @@ def _log_matches(method: str, prompts: Mapping[str, str]) -> None:
         inform(PairingResult.from_pairs(method, pairs).describe())
 
 
+def _get_folder(name: str) -> str:
+    return name.rpartition("/")[0]
+
+
 def _get_stem(name: str) -> str:
     return strip_media_extension(name.rpartition("/")[2])
 
@@ -218,14 +239,47 @@ def _select_first_prompts(pairing: PairingResult) -> dict[str, str]:
     prompts: dict[str, str] = {}
     for pair in pairs:
         prompts.setdefault(pair.key, pair.captions[0])
-    counts = Counter((_get_stem(name), prompt) for name, prompt in prompts.items())
-    if shared := [name for name in prompts if counts[_get_stem(name), prompts[name]] > 1]:
-        _log.warning(
-            "Videos with the same name share one prompt (%s). If their prompts differ, list their "
-            "relative paths in a `file_name` column.",
-            format_examples(sorted(shared, key=_get_stem)),
-        )
     return prompts
+
+
+def _check_shared_names(
+    file: Path, prompts: Mapping[str, str], records: Iterable[Record], options: PairingOptions
+) -> None:
+    """Raise AmbiguityError if the numbers in `a/0.mp4` and `b/0.mp4` may count samples, not rows.
+
+    They count rows if the folders are named like `seed1`, or if they reach every row and the
+    folders do not.
+    """
+    if options.first_number is not None or options.path_column:
+        return
+    groups = defaultdict(list)
+    for name, prompt in prompts.items():
+        stem = _get_stem(name)
+        is_counter = _COUNTER.fullmatch(slugify(stem)) and slugify(prompt) not in slugify(stem)
+        if is_counter and not _REPEAT_FOLDER.search(_get_folder(name)):
+            groups[stem, prompt].append(name)
+    shared = {key: names for key, names in groups.items() if len({*map(_get_folder, names)}) > 1}
+    if not shared:
+        return
+    rows = [{slugify(str(cell)) for cell in record.values} for record in records]
+    cells = Counter(cell for row in rows for cell in row)
+    unlisted = [
+        names
+        for (stem, prompt), names in shared.items()
+        if 0 < cells[slugify(prompt)] < len(names)  # a table of paths has a row for each video
+        and (stem.isdecimal() or slugify(stem) not in cells)  # `video7010` is an ID
+    ]
+    folders = {_get_folder(name) for names in unlisted for name in names}
+    labels = [[*map(slugify, folder.split("/"))] for folder in folders]
+    are_rows = all(any(_ROW_FOLDER.fullmatch(part) or part in cells for part in p) for p in labels)
+    reached = len({*map(_get_stem, prompts)})
+    if unlisted and (reached < len(rows) or (are_rows and len(folders) == len(rows))):
+        raise AmbiguityError(
+            f"{file}: Cannot tell whether {format_examples(unlisted[0])} have the same prompt, or "
+            "whether each folder holds the samples of one prompt.",
+            remedy="List the videos' paths in a `file_name` column. If the file names select the "
+            "prompts, pass --first-number 0 or 1 for row positions, or --path-column for IDs.",
+        )
 
 
 class _Cells(NamedTuple):
