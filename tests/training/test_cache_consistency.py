@@ -5,6 +5,7 @@ import random
 import shutil
 from itertools import count
 from pathlib import Path
+from types import SimpleNamespace
 
 import pytest
 from safetensors import safe_open
@@ -249,7 +250,7 @@ def test_chunk_may_be_deleted_before_any_read(downloaded, monkeypatch, role):
         return safe_open(*args, **options)
 
     monkeypatch.setattr(feature_cache, "safe_open", delete_and_open)
-    monkeypatch.setattr("time.sleep", lambda _: write(new))
+    monkeypatch.setattr(feature_cache, "time", SimpleNamespace(sleep=lambda _: write(new)))
     for reads in count(1):
         countdown = reads
         if role == "encoder":
@@ -268,10 +269,10 @@ def test_chunk_may_be_deleted_before_any_read(downloaded, monkeypatch, role):
 def test_opening_waits_a_limited_time_for_a_missing_file(downloaded, monkeypatch):
     config = downloaded.configure("cache")
     (config.latents / "00000.flow.safetensors").unlink()
-    monkeypatch.setattr("time.sleep", lambda _: None)
+    monkeypatch.setattr(feature_cache, "time", SimpleNamespace(sleep=lambda _: None))
     with pytest.raises(ConfigError, match=r"00000\.flow\.safetensors is missing"):
         feature_cache.open_cache(config)
-    monkeypatch.setattr("time.sleep", lambda _: refresh(config))
+    monkeypatch.setattr(feature_cache, "time", SimpleNamespace(sleep=lambda _: refresh(config)))
     assert len(feature_cache.open_cache(config)) == 3
 
 
@@ -279,7 +280,7 @@ def test_waiting_reader_does_not_combine_old_and_new_files(downloaded, monkeypat
     config = downloaded.configure("cache")
     cache = feature_cache.open_cache(config)
     (config.latents / "00000.flow.safetensors").unlink()
-    monkeypatch.setattr("time.sleep", lambda _: refresh(config))
+    monkeypatch.setattr(feature_cache, "time", SimpleNamespace(sleep=lambda _: refresh(config)))
     caption, features = cache[0]
     assert caption == downloaded.rows[0][1]
     assert features["latents"].equal(features["flow"])
@@ -309,5 +310,7 @@ def test_encoder_does_not_wait_for_files_that_it_can_write(table, monkeypatch):
         return record_videos(self, number)
 
     monkeypatch.setattr(feature_cache.VideoChangeDetector, "record_videos", delete_and_build)
-    monkeypatch.setattr("time.sleep", lambda _: pytest.fail("The encoder waited."))
+    monkeypatch.setattr(
+        feature_cache, "time", SimpleNamespace(sleep=lambda _: pytest.fail("The encoder waited."))
+    )
     add_flow(table)

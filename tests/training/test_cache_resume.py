@@ -7,6 +7,7 @@ import shutil
 import signal
 from contextlib import suppress
 from itertools import chain, repeat
+from types import SimpleNamespace
 from unittest.mock import Mock
 
 import pytest
@@ -128,7 +129,7 @@ def test_slow_encoder_saves_parts_before_a_kill(config, monkeypatch):
         FeatureExtractor, "__call__", lambda *args: encoded.append(args) or extract(*args)
     )
     monkeypatch.setattr(chunk_encoder, "PART_SIZE", 100)
-    monkeypatch.setattr("time.monotonic", lambda: 8 * len(encoded))
+    monkeypatch.setattr(chunk_encoder, "time", SimpleNamespace(monotonic=lambda: 8 * len(encoded)))
     encode(config, stop=11)
     assert encode(config) == CLIPS - 8
     assert_complete(config)
