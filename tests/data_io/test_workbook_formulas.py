@@ -24,12 +24,18 @@ def test_formula_in_a_used_column_is_refused(tmp_path, caplog, column):
     assert "B2" in caplog.text
 
 
+def test_row_with_a_formula_as_its_prompt_is_not_skipped(tmp_path):
+    with pytest.raises(UserError, match=r"a\.xlsx, row 2 .*`prompt`"):
+        read(tmp_path, ["id", "prompt"], [1, "a dog"], [2, '=B2&" runs"'])
+
+
 @pytest.mark.parametrize(
     "rows",
     [
         [["prompt", "length"], ["a dog", "=LEN(A2)"]],
         [["prompt"], ["a dog", None, "=LEN(A2)"]],
         [["prompt"], ["a dog"], [], [None, "=COUNTA(A1:A2)"]],
+        [["a dog", "=LEN(A1)"]],
         [["=TODAY()"], ["id", "prompt"], [1, "a dog"]],
     ],
 )

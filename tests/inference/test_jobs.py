@@ -323,12 +323,39 @@ def test_unused_columns_warn_once(caplog: pytest.LogCaptureFixture) -> None:
     assert re.findall(r"a\.csv|`\w+`", message) == ["a.csv", "`Style`", "`size`"]
 
 
-def test_unquoted_comma_is_refused(caplog: pytest.LogCaptureFixture) -> None:
-    with pytest.raises(UserError, match=r"a\.csv, row 1 .*'slowly'.*`motion`"):
-        read("a.csv", "id,prompt,motion\n1,a frog falls, slowly\n")
-    read("a.csv", 'id,prompt,motion\n1,"a frog falls, slowly"\n2,a frog falls,slowly\n')
-    read("a.csv", "id,prompt,seed\n1,a frog falls, 7\n")
-    read("a.csv", "id, prompt, motion\n1, a frog, falls\n")
+@pytest.mark.parametrize("rows", ["1,a frog falls, slowly\n2,a", "2,a\n1,a frog falls, slowly"])
+def test_unquoted_comma_is_refused_if_rows_omit_the_column(rows: str) -> None:
+    with pytest.raises(UserError, match=r"a\.csv, row \d .*'slowly'.*`motion`"):
+        read("a.csv", f"id,prompt,motion\n{rows}\n")
+
+
+@pytest.mark.parametrize("others", [0, 2989])
+@pytest.mark.parametrize("row", [",a dog,runs", ",a dog, runs"])
+def test_space_before_a_column_that_all_rows_have_warns_once(caplog, others: int, row: str) -> None:
+    lines = ["id,prompt,motion", *(f"{n}{row}" for n in range(others)), "x,a frog, falls"]
+    rows = read("a.csv", "\n".join(lines))
+    assert (len(rows), rows[-1][1:3]) == (others + 1, ("a frog", "falls"))
+    (message,) = caplog.messages
+    assert "`motion`" in message
+
+
+@pytest.mark.parametrize(
+    "text",
+    [
+        "id, prompt, motion\n1, a frog, falls\n2, a",
+        "id,prompt, motion\n1,a frog, falls\n2,a",
+        'id,prompt,motion\n1,"a frog", falls\n2,a',
+        "id,prompt,motion\n1,a frog,falls\n2,a",
+        "id\tprompt\tmotion\n1\ta frog\t falls\n2\ta",
+        "id|prompt|motion\n1|a frog| falls\n2|a",
+        "id,prompt,seed\n1,a frog, 7\n2,a",
+        "id,prompt,image\n1,a frog, frog.png\n2,a",
+        "prompt,seed,motion\na frog,3, falls\na",
+        "prompt,negative_prompt,motion\na frog,, falls\na",
+    ],
+)
+def test_space_that_cannot_continue_a_sentence_is_ignored(caplog, text: str) -> None:
+    assert [row[1] for row in read("a.csv", text)] == ["a frog", "a"]
     assert not caplog.records
 
 

@@ -9,7 +9,7 @@ from itertools import chain, islice
 from typing import Any, BinaryIO, Final, TextIO
 
 from demo_t2v.core.errors import UserError
-from demo_t2v.core.messages import inform, quote_value
+from demo_t2v.core.messages import get_rank_zero_logger, inform, quote_value
 from demo_t2v.core.text_files import open_text, strip_code_fence
 from demo_t2v.data.tables import documents
 from demo_t2v.data.tables.columns import Columns, normalize_column_name
@@ -22,13 +22,19 @@ from demo_t2v.data.tables.delimited import (
 from demo_t2v.data.tables.header import MAX_HEADER_ROWS, Line, find_header, split_lines
 from demo_t2v.data.tables.lists import parse_list
 from demo_t2v.data.tables.records import (
+    MEDIA_FILE_NAME,
     NON_DATA,
     CheckCount,
     Record,
     report_comments,
     warn_about_spreadsheet_error,
 )
-from demo_t2v.data.tables.workbooks import Worksheet, convert_to_csv_value, read_worksheet
+from demo_t2v.data.tables.workbooks import (
+    NO_RESULT,
+    Worksheet,
+    convert_to_csv_value,
+    read_worksheet,
+)
 
 _WORKBOOK_SIGNATURES: Final = (b"PK\x03\x04", b"\xd0\xcf\x11\xe0")
 _PARQUET_SIGNATURE: Final = b"PAR1"
@@ -37,6 +43,7 @@ _JSON: Final = re.compile(r'\s*[\[{]\s*["\'\[{\]}]')
 """Matches the start of JSON or a Python list, but not a prompt such as `{big|small} car`."""
 _HEADER_SEPARATOR: Final = re.compile(r"(?=[|:+\s]*[=-])[|:+=\s-]+$")
 """Matches the separator line under the header of a Markdown table."""
+_log = get_rank_zero_logger(__name__)
 
 
 def iter_records(
@@ -101,6 +108,7 @@ def _read_sheet(
     sheet: Worksheet, name: str, columns: Columns, check_count: CheckCount
 ) -> Iterator[Record]:
     texts = [[str(convert_to_csv_value(cell)).strip() for cell in row] for row in sheet.rows]
+    texts = [["" if text == NO_RESULT else text for text in row] for row in texts]
     lines = [" ".join(filter(None, cells)) for cells in texts]
     numbers = [number for number, line in enumerate(lines, start=1) if line]
     rows = [Line(columns, n, lines[n - 1], texts[n - 1]) for n in numbers[:MAX_HEADER_ROWS]]
@@ -139,6 +147,8 @@ def _read_body(
     may_be_plain = not is_markdown and not header.columns.are_prompts
     number = 0
     comments: list[int] = []
+    fewest_cells = width
+    doubtful: list[tuple[str, list[str]]] = []
     for line, cells, text in rows:
         if not (cells and str(cells[0]).strip()) and not "".join(map(str, cells)).strip():
             continue
@@ -154,7 +164,11 @@ def _read_body(
             comments.append(line)
         else:
             values = _fit_cells(cells, text, header, where) if header.delimiter else cells
+            fewest_cells = min(fewest_cells, len(values))
+            if len(cells) <= width and _may_be_split(values, text, header):
+                doubtful.append((where, values))
             yield Record(where, values, number, written, found)
+    _check_split_rows(doubtful, fewest_cells, header)
     report_comments(name, comments)
 
 
@@ -170,13 +184,36 @@ def _fit_cells(cells: list[str], text: list[str], header: Line, where: str) -> l
             f"{where}: Expected {width} columns, but found {len(cells)}. Quote any cells that "
             f"contain {DELIMITERS.get(delimiter, delimiter)}."
         )
-    # A prompt that starts with a space can only be the rest of another text column.
-    may_be_split = len(cells) - 1 != found[0] or len(cells) - 2 in found[2:]
-    is_text = header.columns.are_prompts and re.search(r"[^\d\s]", cells[-1])
-    if is_text and may_be_split and has_unquoted_delimiter(text, delimiter):
-        column = header.cells[len(cells) - 1].strip()
-        raise UserError(
-            f"{where}: {quote_value(cells[-1])} could be the `{column}` column or the rest of the "
-            "previous cell. Remove the space before it, or put the whole cell in quotes."
-        )
     return cells
+
+
+def _may_be_split(cells: list[str], text: list[str], header: Line) -> bool:
+    """Return True if the last cell of a prompt file's row may be the rest of the cell before it."""
+    delimiter, found, last = header.delimiter, header.found, len(cells) - 1
+    return (
+        header.columns.are_prompts
+        and delimiter in (",", ";")
+        and has_unquoted_delimiter(text, delimiter)
+        and f"{delimiter} " not in header.text  # otherwise, the space is the author's style
+        and (last != found[0] or last - 1 in found[2:])  # a prompt can only continue a text column
+        and all(re.search(r"[^\d\s-]", cell) for cell in cells[-2:])
+        and not MEDIA_FILE_NAME.search(cells[-1])
+    )
+
+
+def _check_split_rows(rows: list[tuple[str, list[str]]], fewest_cells: int, header: Line) -> None:
+    """Refuse a row that may be split if other rows omit its last column, and else warn once."""
+    for where, cells in rows:
+        if len(cells) > fewest_cells:
+            raise UserError(
+                f"{where}: {quote_value(cells[-1])} could be the "
+                f"`{header.cells[len(cells) - 1].strip()}` column, which other rows omit, or the "
+                "rest of the previous cell. Remove the space before it, or put the whole cell in "
+                "quotes."
+            )
+    for where, cells in rows[:1]:
+        _log.warning(
+            f"{where}: {quote_value(cells[-1])} was read as the "
+            f"`{header.cells[len(cells) - 1].strip()}` column ({len(rows):,} in total). If it "
+            "belongs to the previous cell, put the whole cell in quotes."
+        )

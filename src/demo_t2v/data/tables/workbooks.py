@@ -22,7 +22,8 @@ _ENCRYPTED: Final = "EncryptedPackage".encode("utf-16-le")
 """Name of the internal stream whose presence indicates that a workbook is password-protected."""
 _ERROR_OR_FORMULA: Final = re.compile(rb"""t=["']e["']|[<:]f[\s/>]""")
 """Matches the XML of an error cell or a formula."""
-_NO_RESULT: Final = "#NO_RESULT!"
+NO_RESULT: Final = "#NO_RESULT!"
+"""Stands for a formula without a stored result. It is an error only in a column that is used."""
 _ROUNDED_FROM: Final = 1e16
 """Workbooks store numbers as doubles, so integers of this size have lost their last digits."""
 _log = get_rank_zero_logger(__name__)
@@ -138,10 +139,10 @@ def _find_error_cells(stream: BinaryIO, name: str, title: str) -> dict[Position,
     if formulas:
         _log.warning(
             f"{name}, row {formulas[0].row}: The formula in {formulas[0].coordinate} has no stored "
-            f"result and is read as {_NO_RESULT} ({len(formulas):,} in total). Open the workbook "
+            f"result and is read as {NO_RESULT} ({len(formulas):,} in total). Open the workbook "
             "in Excel or LibreOffice and save it."
         )
-    return errors | {(cell.row - 1, cell.column - 1): _NO_RESULT for cell in formulas}
+    return errors | {(cell.row - 1, cell.column - 1): NO_RESULT for cell in formulas}
 
 
 def _has_errors_or_formulas(stream: BinaryIO) -> bool:
