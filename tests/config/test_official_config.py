@@ -30,7 +30,7 @@ def files(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> tuple[Path, Path]:
 
 def list_ignored_keys(caplog: pytest.LogCaptureFixture, file: Path) -> list[str]:
     """Return the keys that the only warning names."""
-    (message,) = caplog.messages
+    (message,) = (record.message for record in caplog.records if record.levelname == "WARNING")
     assert message.startswith(f"{file}: ")
     return message.rpartition(": ")[2].split(", ")
 

@@ -37,6 +37,7 @@ REFUSED = {
     "infer_dataset.type": "`infer_dataset.type` must be",
     "scheduler.type": "Invalid scheduler.params for WarmupLR",
 }
+RECIPE_RATES = [1e-5, 5e-5, 1e-5, 1e-5]
 NO_EFFECT = {"optimizer.params.betas"}
 """OneCycle replaces both betas."""
 
@@ -214,17 +215,24 @@ def test_generation_json_selects_bf16(caplog, section, enabled, overrides, dtype
 @pytest.mark.parametrize("file", [GENERATE, TRAIN], ids=lambda file: file.name)
 def test_shipped_config_loads_without_a_warning(caplog, file):
     resolve(file)
-    assert not caplog.text
+    assert {record.levelname for record in caplog.records} <= {"INFO"}
+    assert ("num_steps 1000000 -> 250000" in caplog.text) == (file == TRAIN)
+
+
+def test_recipe_without_deepspeed_loads_without_a_warning(caplog):
+    load(AnyTrainConfig, TRAIN, ["deepspeed_config=null"])
+    assert {record.levelname for record in caplog.records} == {"INFO"}
+    assert "scheduler.type" in caplog.text
 
 
 @pytest.mark.parametrize(
     ("optimizer_lr", "overrides", "rates"),
     [
-        (None, [], [1e-5, 5e-5, 1e-5, 1e-5]),  # the official recipe
-        ("auto", [], [1e-5, 5e-5, 1e-5, 1e-5]),
-        (None, ["lr_schedule=constant"], [5e-5] * 4),
-        (None, ["lr=1e-4"], [2e-5, 1e-4, 2e-5, 2e-5]),
+        (None, [], [5e-5] * 4),
+        ("auto", [], [5e-5] * 4),
+        (None, ["lr=1e-4"], [1e-4] * 4),
         (2e-5, [], [2e-5] * 4),
+        (None, ["lr_schedule=one_cycle", "warmup_steps=2000", "lr_floor=0.2"], RECIPE_RATES),
     ],
 )
 def test_learning_rate_of_a_json_without_a_scheduler(caplog, optimizer_lr, overrides, rates):
@@ -234,7 +242,8 @@ def test_learning_rate_of_a_json_without_a_scheduler(caplog, optimizer_lr, overr
     config = load(AnyTrainConfig, TRAIN, overrides)
     factors = [compute_lr_multiplier(config, step) for step in (0, 2000, 4000, 9000)]
     assert [config.lr * factor for factor in factors] == pytest.approx(rates)
-    assert not caplog.text
+    assert {record.levelname for record in caplog.records} == {"INFO"}
+    assert ("lr_floor=0.2" in caplog.text) == (optimizer_lr != 2e-5 and rates != RECIPE_RATES)
 
 
 @pytest.mark.parametrize(("file", "key"), [(GENERATE, "model"), (TRAIN, "base")])

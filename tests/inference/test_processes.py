@@ -456,6 +456,7 @@ def test_launched_training_without_a_gpu(
         "No GPU found. Training on the CPU.",
         "Training on the CPU in float32 instead of float16.",
     ]
+    assert {record.levelname for record in caplog.records} == {"INFO"}
 
 
 @needs_launcher
