@@ -1,17 +1,24 @@
 """Edge cases of the upgrade functions, which the stored archives do not contain."""
 
 import json
+import os
+import shutil
+import time
 from unittest.mock import Mock
 
 import pytest
 
 from demo_t2v.config import load
-from demo_t2v.core.errors import ConfigError
+from demo_t2v.core.errors import ConfigError, UserError
+from demo_t2v.data.image_preprocessing import ImagePreprocessing
 from demo_t2v.evaluation.upgrades import READER_KEY, READER_RELEASE, do_readers_differ
 from demo_t2v.training.config import AnyTrainConfig
+from demo_t2v.training.config_record import ConfigRecord
+from demo_t2v.training.optimizers import compute_lr_multiplier
 from demo_t2v.training.settings import load_run
 from helpers import in_process
-from helpers.program import assert_one_line
+from helpers.program import ROOT, assert_one_line
+from helpers.stored_data import unpack
 
 CONFIG = """
 task: denoiser
@@ -121,3 +128,28 @@ def test_results_from_before_the_color_fix_are_not_tested_against_new_ones(name,
         return Mock(settings=settings, videos=[{"name": name}], versions={READER_KEY: reader})
 
     assert do_readers_differ(make(old, "0.10"), make(new, READER_RELEASE)) == differ
+
+
+def test_only_a_clip_that_was_trained_here_may_lack_its_preprocessor_config(tmp_path):
+    folder = unpack("0.1", tmp_path, "runs/clip/final") / "runs/clip/final/clip"
+    assert ImagePreprocessing.read(folder, 32) == ImagePreprocessing.from_resolution(32)
+    file = folder / "config.json"
+    config = json.loads(file.read_text("utf-8"))
+    config["text_config"]["vocab_size"] = 49408  # as in OpenAI's models
+    file.write_text(json.dumps(config), "utf-8")
+    with pytest.raises(UserError, match=r"preprocessor_config\.json"):
+        ImagePreprocessing.read(folder, 32)
+
+
+@pytest.mark.parametrize("is_edited", [False, True])
+def test_official_run_without_a_scheduler_keeps_its_constant_rate(tmp_path, monkeypatch, is_edited):
+    monkeypatch.chdir(tmp_path)
+    file = tmp_path / "train.yaml"
+    shutil.copy(ROOT / "configs/t2v_train_deepspeed.yaml", file)
+    overrides = [f"deepspeed_config={ROOT / 'configs/deepspeed/train_zero3.json'}"]
+    former = load(AnyTrainConfig, file, [*overrides, "lr_schedule=constant", "warmup_steps=0"])
+    (tmp_path / "workspace/checkpoints/00000001").mkdir(parents=True)
+    ConfigRecord(former, former, None, 0).write()
+    os.utime(file, (time.time() + (60 if is_edited else -60),) * 2)
+    config = load_run(file, overrides).config
+    assert [compute_lr_multiplier(config, step) for step in (1, 2000, 9000)] == [1, 1, 1]

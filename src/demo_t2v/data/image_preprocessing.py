@@ -11,12 +11,16 @@ import json
 from collections.abc import Sequence
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Any
+from typing import Any, Final
 
 from torch import Tensor
 from torch.nn import functional as F
 
 from demo_t2v.core.errors import UserError
+from demo_t2v.core.text_files import read_json
+
+_PRETRAINED_VOCAB_SIZE: Final = 49408
+"""The number of tokens of OpenAI's and OpenCLIP's models. The `clip` task trains its tokenizer."""
 
 
 @dataclass(frozen=True)
@@ -32,10 +36,12 @@ class ImagePreprocessing:
     def read(cls, folder: Path, side: int) -> ImagePreprocessing:
         """Load the folder's `preprocessor_config.json`, whose size defaults to `side`.
 
-        Raises UserError if the file is missing or its size is not square.
+        Raises UserError if a pretrained model lacks the file, or if its size is not square.
         """
         file = folder / "preprocessor_config.json"
         if not file.exists():
+            if _is_trained_here(folder):  # release 0.1 did not write the file
+                return cls.from_resolution(side)
             raise UserError(
                 f"{file} is missing, so the image normalization is unknown. Copy the file from "
                 "the CLIP model's repository."
@@ -78,6 +84,14 @@ class ImagePreprocessing:
         pixels = images[..., edge : edge + self.crop_size, edge : edge + self.crop_size] / 255
         mean, std = (pixels.new_tensor(v)[:, None, None] for v in (self.mean, self.std))
         return (pixels - mean) / std
+
+
+def _is_trained_here(folder: Path) -> bool:
+    """Return True if the CLIP model in `folder` is the output of the `clip` task."""
+    if not (folder.parent / "content_encoder").is_dir():
+        return False
+    text_config = read_json(folder / "config.json").get("text_config", {})
+    return bool(text_config.get("vocab_size", _PRETRAINED_VOCAB_SIZE) != _PRETRAINED_VOCAB_SIZE)
 
 
 def _parse_size(size: Any, file: Path) -> int:
