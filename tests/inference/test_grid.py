@@ -165,15 +165,17 @@ def test_videos_are_listed_even_if_the_sheet_fails(
 
 @pytest.mark.parametrize(
     ("override", "named"),
-    [("repeat=2", "repeat=1"), ("prompt=car", "--content"), ("prompts=a.csv", "--content")],
+    [("repeat=2", "--seed"), ("prompt=car", "--content"), ("prompts=a.csv", "--content")],
 )
 def test_options_that_a_grid_cannot_apply_are_refused(workdir: Path, override, named) -> None:
     words = (*WORDS, "--content", "a car", "--motion", "falls", override)
     in_process.assert_refused(workdir, named, *words)
+    (workdir / "shared.yaml").write_text("seed: 1")
+    in_process.assert_refused(workdir, named, *words, "--config", "shared.yaml")
 
 
 def test_each_grid_in_a_folder_keeps_its_own_sheet(workdir: Path) -> None:
-    (workdir / "shared.yaml").write_text("prompt: a hat")  # --content replaces it
+    (workdir / "shared.yaml").write_text("prompt: a hat\nrepeat: 5")  # the grid replaces both
     words = (*WORDS, "--frames", "2", "--motion", "a car falls", "--config", "shared.yaml")
     sheets = {}
     for content in ("a car", "a frog", "a car", "a frog"):

@@ -17,8 +17,9 @@ from demo_t2v.cli.options import (
 )
 from demo_t2v.cli.reporting import report_progress
 from demo_t2v.cli.terminal import progress_bar
-from demo_t2v.config import InferenceConfig, load
+from demo_t2v.config import InferenceConfig
 from demo_t2v.config.inference import get_inference_options
+from demo_t2v.config.loader import merge_config, read_yaml
 from demo_t2v.inference.grid import PromptGrid, check_grid, read_grid, save_contact_sheet
 from demo_t2v.inference.routing import prepare_workload
 from demo_t2v.inference.workload import Workload
@@ -60,11 +61,16 @@ def grid(
 
     Existing videos are skipped.
     """
-    settings: InferenceConfig = load(
-        InferenceConfig, config, overrides or [], collect_explicit_options(options)
+    merged = merge_config(
+        InferenceConfig,
+        read_yaml(config) if config else {},
+        config,
+        overrides or [],
+        collect_explicit_options(options),
     )
+    settings: InferenceConfig = merged.validate()
     videos = read_grid(content, motion)
-    check_grid(settings, has_config_file=config is not None)
+    check_grid(settings, merged.explicit_keys)
     jobs = videos.make_jobs(settings.seed, settings)
     with progress_bar("preparing", None, quiet):
         work = prepare_workload(settings, jobs, overwrite)

@@ -8,7 +8,7 @@ one motion prompt or timeline.
 from __future__ import annotations
 
 import re
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Collection, Sequence
 from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Final
@@ -140,8 +140,12 @@ def is_contact_sheet(name: str) -> bool:
     )
 
 
-def check_grid(config: InferenceConfig, has_config_file: bool = False) -> None:
-    """Raise ConfigError for unsupported options. The grid replaces a config file's prompts."""
+def check_grid(config: InferenceConfig, explicit_keys: Collection[str]) -> None:
+    """Raise ConfigError for unsupported options.
+
+    `explicit_keys` come from the command line. The grid replaces a config file's prompts and
+    repeat count, so that it can share the file with `generate`.
+    """
     if config.motion or config.motion_prompt is not None:
         raise ConfigError(
             "The motion prompts of a grid must be passed with --motion. Remove the `motion` or "
@@ -151,12 +155,13 @@ def check_grid(config: InferenceConfig, has_config_file: bool = False) -> None:
         raise ConfigError(
             f"A grid needs a local output folder, but got {get_public_name(config.out)}."
         )
-    if config.infer_dataset.repeat_times > 1:
+    if config.infer_dataset.repeat_times > 1 and "infer_dataset.repeat_times" in explicit_keys:
         raise ConfigError(
-            "A grid has one video for each --content and --motion, so it cannot repeat them. Pass "
-            "repeat=1, and use another --seed for each grid."
+            "A grid has one video for each --content and --motion, so it cannot repeat them. "
+            "Remove `repeat`, and use another --seed for each grid."
         )
-    if not has_config_file and (config.prompt, config.infer_dataset.csv_path) != (None, None):
+    prompts = {"prompt": config.prompt, "infer_dataset.csv_path": config.infer_dataset.csv_path}
+    if any(prompts.get(key) is not None for key in explicit_keys):
         raise ConfigError(
             "The prompts of a grid must be passed with --content. Remove the `prompt` or `prompts` "
             "config key."
