@@ -178,8 +178,10 @@ def test_decisions_are_no_warnings_and_quiet_hides_them(tmp_path: Path, quiet, c
     words = ("generate", "a frog bounces", "--steps", 1, "--overwrite", *["--quiet"] * quiet)
     logger = logging.getLogger("demo_t2v")
     in_process.run(tmp_path, *words)
-    assert [record.levelname for record in caplog.records] == ["INFO"]
+    assert [record.levelname for record in caplog.records] == ([] if quiet else ["INFO"])
     monkeypatch.setattr(logger, "propagate", False)  # bypass pytest's handlers
-    done = in_process.run(tmp_path, *words)
+    done = in_process.run(tmp_path, *words, "--max-memory", "4GB")
     assert done.returncode == 0, done.stderr
     assert ["Using sprites" in done.stderr, ".changed" in done.stderr] == [not quiet] * 2
+    assert bool(done.stderr) != quiet
+    assert logging.root.manager.disable == logging.NOTSET

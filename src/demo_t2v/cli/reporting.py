@@ -79,7 +79,7 @@ def show_progress(
         else:
             note = f"step 0 of {videos * steps}"
             bar.update(0, f"{note}, with compilation" if work.config.compile else note)
-        yield _ProgressObserver(bar, as_json, videos, steps, retries_overflow)
+        yield _ProgressObserver(bar, as_json, videos, steps, retries_overflow, quiet)
 
 
 @dataclass
@@ -93,11 +93,13 @@ class _ProgressObserver:
     """Number of denoising steps per video."""
     retries_overflow: bool = False
     """Whether the command switches to float32 by itself, so that the user does not have to."""
+    quiet: bool = False
     began: float = field(default_factory=time.monotonic)
     last_event: float = 0.0
 
     def message(self, line: str) -> None:
-        self.bar.print_line(line)
+        if not self.quiet:
+            self.bar.print_line(line)
 
     def progress(self, counts: ProgressCounts) -> None:
         now = time.monotonic()

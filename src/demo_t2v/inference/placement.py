@@ -45,9 +45,7 @@ class Placement:
         """The strategy to try next, if any is left."""
         return next(iter(self.offloads[self.level + 1 :]), None)
 
-    def attempt(
-        self, place: Callable[[Offload], R], notify: Callable[[str], object] = _log.warning
-    ) -> R:
+    def attempt(self, place: Callable[[Offload], R]) -> R:
         """Call `place` with the current strategy, and with the next ones while memory runs out."""
         while True:
             try:
@@ -56,11 +54,11 @@ class Placement:
                 if not (self.next_offload and is_out_of_memory(error)):
                     raise
             free_memory()
-            self._advance(notify)
+            self._advance()
 
     def offload_more(self, pipeline: VideoPipeline) -> None:
         """Switch a loaded pipeline to the next strategy."""
-        self._advance(_log.warning)
+        self._advance()
         self._move(pipeline)
 
     def restore(self, pipeline: VideoPipeline) -> None:
@@ -68,10 +66,10 @@ class Placement:
         self.level = 0
         self._move(pipeline)
 
-    def _advance(self, notify: Callable[[str], object]) -> None:
-        notify(
-            f"Out of memory. Retrying with {self.next_offload} offload, "
-            "which gives the same output."
+    def _advance(self) -> None:
+        _log.warning(
+            "Out of memory. Retrying with %s offload, which gives the same output.",
+            self.next_offload,
         )
         self.level += 1
 

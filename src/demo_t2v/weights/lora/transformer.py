@@ -24,7 +24,7 @@ from torch import Tensor, nn
 from torch.nn import functional as F
 
 from demo_t2v.core.errors import ModelError
-from demo_t2v.core.messages import inform
+from demo_t2v.core.messages import warn_once
 from demo_t2v.weights.lora.demo import adding_lora, require_peft
 from demo_t2v.weights.lora.effects import register_differences
 from demo_t2v.weights.lora.files import DOWN, UP, Lora, Parts, build_peft_settings, read_lora
@@ -150,7 +150,7 @@ def match_transformer_lora(
             raise mismatch(f"Layer {path}: {error}") from None
         states[component] |= {f"{path}.{part}".lstrip("."): w for part, w in weights.items()}
     if skipped:
-        inform(
+        warn_once(
             f"{lora.label}: Skipping {len(skipped)} layers for image embeddings, which "
             f"{model_name} does not use."
         )
