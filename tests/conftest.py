@@ -150,6 +150,14 @@ def _fixed_seed(_one_thread: None) -> Iterator[None]:
     torch.set_num_threads(1)  # training runs may change the thread count
 
 
+@pytest.fixture(autouse=True)
+def _forget_warnings() -> None:
+    """Let a test see the warnings that an earlier test in the same process has logged."""
+    from demo_t2v.core.messages import warn_once
+
+    warn_once.cache_clear()
+
+
 @pytest.fixture(autouse=True, scope="module")
 def _freeze_survivors() -> None:
     """Hide long-lived objects from the garbage collector, so that a full collection is fast."""

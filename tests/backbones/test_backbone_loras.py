@@ -15,7 +15,6 @@ from safetensors.torch import load_file, save_file
 from demo_t2v.config import InferenceConfig, load
 from demo_t2v.config.inference import LoraOptions
 from demo_t2v.core.errors import ConfigError, ModelError
-from demo_t2v.core.messages import warn_once
 from demo_t2v.inference.backends.ray_data import make_paths_absolute
 from demo_t2v.weights.lora import demo as demo_lora
 from demo_t2v.weights.lora.files import find_lora_file, is_lora, read_lora
@@ -39,11 +38,6 @@ def root(tmp_path_factory: pytest.TempPathFactory) -> Path:
         file = root / f"{name}.safetensors"
         save_lora(file, wide_transformer(), seed, layout="lightx2v", alpha=2.0)
     return root
-
-
-@pytest.fixture(autouse=True)
-def _repeat_warnings() -> None:
-    warn_once.cache_clear()
 
 
 def predict(transformer: Any) -> torch.Tensor:

@@ -16,7 +16,6 @@ from numpy.typing import NDArray
 from PIL import Image
 
 from demo_t2v.config import InferenceConfig
-from demo_t2v.core.messages import warn_once
 from demo_t2v.data.video import Audio, write_video
 from demo_t2v.inference.jobs import Job
 from demo_t2v.inference.runner import Runner
@@ -126,7 +125,6 @@ def test_eight_unguided_steps_use_the_distilled_schedule(runner: Runner) -> None
 def test_distilled_model_warns_if_it_loses_its_schedule(
     tmp_path: Path, caplog: pytest.LogCaptureFixture, distilled: bool, options: str, warnings: int
 ) -> None:
-    warn_once.cache_clear()
     model = save_ltx2(tmp_path / "model", distilled=distilled)
     size = ("--frames", 1, "--height", 64, "--width", 64)
     done = in_process.run(tmp_path, "generate", "a dog", "--model", model, *size, *options.split())

@@ -9,7 +9,6 @@ import pytest
 from demo_t2v.cli import app
 from demo_t2v.cli.terminal import advise_on_device_errors, handle_cli_errors
 from demo_t2v.core.errors import UserError
-from demo_t2v.core.messages import warn_once
 from demo_t2v.synthetic.prompts.grammar import get_grammar
 from demo_t2v.weights.model_folder import WEIGHT_NAME
 from helpers import in_process
@@ -45,7 +44,6 @@ def test_a_rerun_prints_the_existing_path(tmp_path, prompt):
 
 @pytest.mark.parametrize("options", [(), ("--model", "tiny")])
 def test_other_models_are_named_once(tmp_path, caplog, options):
-    warn_once.cache_clear()
     prompts = "a cat playing with a ball\na cat jumps on the bed\n"
     (tmp_path / "prompts.txt").write_text(prompts, encoding="utf-8")
     in_process.run(tmp_path, "generate", "--prompts", "prompts.txt", *QUICK, *options)

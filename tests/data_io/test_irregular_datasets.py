@@ -9,7 +9,6 @@ import pytest
 from PIL import Image
 
 from demo_t2v.core.errors import VideoError
-from demo_t2v.core.messages import warn_once
 from demo_t2v.data.clips import VideoClips
 from demo_t2v.data.clips.decoded import decode_videos, read_index
 from demo_t2v.data.clips.frame_folders import list_frames
@@ -23,11 +22,6 @@ from helpers import in_process
 EMPTY, FULL = [("", "")] * 1000, [("a dog", "runs")] * 2
 PNG = [f"frame{number}.png" for number in range(12)]
 JPEG = [f"frame{number}.jpg" for number in range(12)]
-
-
-@pytest.fixture(autouse=True)
-def _clear_warnings():
-    warn_once.cache_clear()
 
 
 def read_parts(table, rows):

@@ -14,7 +14,6 @@ from torch import Tensor
 
 from demo_t2v.config import InferenceConfig, SchedulerName
 from demo_t2v.core.errors import ConfigError
-from demo_t2v.core.messages import warn_once
 from demo_t2v.diffusion.schedulers import (
     check_scheduler,
     disable_clipping_in_config,
@@ -267,7 +266,6 @@ def test_invalid_eta_is_rejected() -> None:
 def test_many_leading_steps_warn_if_they_skip_the_noisiest_timesteps(
     caplog: pytest.LogCaptureFixture, name: Any, steps: int, first: int, warns: bool
 ) -> None:
-    warn_once.cache_clear()
     config = make_modelscope_scheduler().config
     scheduler = type(make_scheduler(name, config)).from_config(config, timestep_spacing="leading")
     set_timesteps(scheduler, steps, None, CPU)
@@ -276,7 +274,6 @@ def test_many_leading_steps_warn_if_they_skip_the_noisiest_timesteps(
 
 
 def test_default_scheduler_and_usual_steps_are_silent(caplog: pytest.LogCaptureFixture) -> None:
-    warn_once.cache_clear()
     official = make_modelscope_scheduler()
     for steps in (*range(1, 200), 400, 500, 1000):
         set_timesteps(official, steps, None, CPU)

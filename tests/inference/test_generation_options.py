@@ -19,7 +19,6 @@ from safetensors.torch import save_file
 
 from demo_t2v.conditioning.timeline import Timeline
 from demo_t2v.config.inference import get_flag, select_options
-from demo_t2v.core.messages import warn_once
 from demo_t2v.data.tables.columns import PROMPT_COLUMNS
 from demo_t2v.diffusion.guidance import ContentMotionGuidance, GuidanceScale
 from demo_t2v.diffusion.schedulers import make_scheduler
@@ -294,7 +293,6 @@ def test_other_families_refuse_the_option(get_folder, key, family):
 
 @pytest.mark.parametrize("family", ["wan", "ltx", pytest.param("ltx2", marks=pytest.mark.slow)])
 def test_other_families_warn_about_the_motion_strength(generate, family, caplog):
-    warn_once.cache_clear()
     assert np.array_equal(generate(family, PROMPT, "--motion-strength 0"), generate(family, PROMPT))
     assert "`motion_strength` has no effect with this model." in caplog.messages
 

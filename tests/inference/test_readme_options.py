@@ -9,7 +9,6 @@ from typing import Any
 
 import pytest
 
-from demo_t2v.core.messages import warn_once
 from demo_t2v.inference.outputs import read_manifest
 from demo_t2v.weights.resolve import resolve
 from helpers import in_process
@@ -31,11 +30,6 @@ MANUAL_OPTIONS = [
     "--preset best",
     "--max-memory 8GB",
 ]
-
-
-@pytest.fixture(autouse=True)
-def _repeat_warnings() -> None:
-    warn_once.cache_clear()
 
 
 @pytest.fixture(autouse=True, scope="module")

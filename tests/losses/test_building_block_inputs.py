@@ -7,7 +7,6 @@ from peft import LoraConfig, get_peft_model
 from torch.testing import assert_close
 from torch.utils._python_dispatch import TorchDispatchMode
 
-from demo_t2v.core.messages import warn_once
 from demo_t2v.data.clips import CaptionedClip
 from demo_t2v.diffusion.guidance import ContentMotionGuidance, make_guidance
 from demo_t2v.diffusion.noise import NoiseProcess
@@ -26,11 +25,6 @@ from demo_t2v.models.unet import DemoUNet
 from demo_t2v.training.config import DenoiserTrainConfig
 from demo_t2v.training.data.features import make_flow_feature
 from helpers.tiny_networks import tiny_unet
-
-
-@pytest.fixture(autouse=True)
-def _repeat_warnings():
-    warn_once.cache_clear()
 
 
 @pytest.fixture

@@ -123,7 +123,6 @@ def test_unsupported_argument_names_the_alternative(
 def test_own_negative_prompt_without_cfg_warns(
     pipeline: DemoPipeline, caplog: pytest.LogCaptureFixture, negative: str, scale: int, warns: bool
 ) -> None:
-    warn_once.cache_clear()
     pipeline = changed(pipeline, negative_prompt="snow")
     denoise(pipeline, negative_prompt=negative, guidance_scale=scale)
     assert ("negative prompt has no effect" in caplog.text) == warns
@@ -133,7 +132,6 @@ def test_own_negative_prompt_without_cfg_warns(
 def test_content_guidance_alone_uses_the_negative_prompt(
     pipeline: DemoPipeline, caplog: pytest.LogCaptureFixture, content_scale: int | None, warns: bool
 ) -> None:
-    warn_once.cache_clear()
     config = InferenceConfig(
         device="cpu", negative_prompt="car", guidance_scale=1, content_guidance_scale=content_scale
     )

@@ -6,7 +6,6 @@ import pytest
 
 from demo_t2v.config import InferenceConfig
 from demo_t2v.config.schema import build_key_map
-from demo_t2v.core.messages import warn_once
 from launch import get_command, split
 
 
@@ -25,7 +24,6 @@ from launch import get_command, split
     ],
 )
 def test_dropping_the_config_warns_unless_a_model_is_named(caplog, args, count):
-    warn_once.cache_clear()
     split(["generate", "official.yaml", "--", *shlex.split(args)])
     assert caplog.text.count("`--config official.yaml`") == count
 

@@ -5,7 +5,6 @@ import math
 import pytest
 from PIL import Image
 
-from demo_t2v.core.messages import warn_once
 from demo_t2v.data.clips import VideoClips
 from demo_t2v.training.distributed.base import Engine
 from demo_t2v.training.trainer import TrainingStopped, train
@@ -60,7 +59,6 @@ class FirstBatchOverflows(TinyTask):
 
 def test_healthy_weights_are_saved_if_the_probe_overflows(tmp_path, caplog):
     """The last step is skipped too, so its batch cannot stand in for the probe."""
-    warn_once.cache_clear()
     config, reference = (checkpointed(tmp_path / name, poison=(23,)) for name in "ab")
     list(train(FirstBatchOverflows(config), config))
     run(reference)

@@ -15,7 +15,6 @@ import torch
 from PIL import Image
 
 from demo_t2v.core.errors import ConfigError
-from demo_t2v.core.messages import warn_once
 from demo_t2v.data.video import write_video
 from demo_t2v.training.config import FolderDatasetConfig
 from demo_t2v.training.data import samples
@@ -62,7 +61,6 @@ def test_workers_deliver_batches_without_shared_memory(monkeypatch, free):
 @needs_fork
 @pytest.mark.filterwarnings("ignore::pytest.PytestUnraisableExceptionWarning")
 def test_batches_are_loaded_in_a_thread_if_workers_cannot_start(monkeypatch, caplog):
-    warn_once.cache_clear()
 
     def fail(*_, **__):  # a stored error would keep the loader alive until a later test
         raise OSError(errno.ENOSPC, "No space left on device")

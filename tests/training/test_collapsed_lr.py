@@ -5,7 +5,6 @@ import json
 import pytest
 
 from demo_t2v.config import load
-from demo_t2v.core.messages import warn_once
 from demo_t2v.synthetic.sprites.export import write_sprite_dataset
 from demo_t2v.training.config import AnyTrainConfig
 from demo_t2v.training.lora_config import write_lora_config
@@ -15,11 +14,6 @@ from demo_t2v.training.recipe.config import Recipe
 from demo_t2v.training.recipe.scratch_stages import SIZES, build_stage_configs
 from helpers.program import ROOT
 from helpers.systems import needs_deepspeed
-
-
-@pytest.fixture(autouse=True)
-def _clear_warnings():
-    warn_once.cache_clear()
 
 
 def read(*overrides):

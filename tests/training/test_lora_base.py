@@ -16,7 +16,6 @@ from safetensors.torch import save_file
 from demo_t2v.cli import training_display
 from demo_t2v.config import load
 from demo_t2v.core.errors import UserError
-from demo_t2v.core.messages import warn_once
 from demo_t2v.training.config import DenoiserTrainConfig, resolve_models
 from demo_t2v.training.networks import has_motion_branch
 from demo_t2v.training.preflight import prepare_config
@@ -82,7 +81,6 @@ def test_branch_is_added_if_the_run_needs_it(override: str) -> None:
 
 @pytest.mark.slow
 def test_warning_names_the_override_that_restores_a_motion_loss(caplog) -> None:
-    warn_once.cache_clear()
     prepare_config(configure())
     prepare_config(configure("video_motion_weight=1", "model.motion=true"))
     assert "ignores" not in caplog.text

@@ -7,7 +7,6 @@ import pytest
 
 from demo_t2v.conditioning.vocabulary import Vocabulary
 from demo_t2v.core.errors import ClipError
-from demo_t2v.core.messages import warn_once
 from demo_t2v.data.clips import VideoClips
 from demo_t2v.data.clips.shards import write_shards
 from demo_t2v.training.data.feature_cache import prepare_feature_cache
@@ -115,7 +114,6 @@ class OwnClips(VideoClips):
 def test_truncation_is_reported_once(
     world, tmp_path, caplog, monkeypatch, kind, rank, words, expected, is_cached
 ):
-    warn_once.cache_clear()
     for module in ("core.messages", "training.data.overview"):
         monkeypatch.setattr(f"demo_t2v.{module}.get_rank", lambda: rank)
     cache = f"latents={tmp_path / 'cache' if is_cached else 'null'}"
@@ -132,7 +130,6 @@ def test_truncation_is_reported_once(
 def test_clip_task_reports_truncation_on_another_rank(
     tmp_path, caplog, monkeypatch, kind, expected
 ):
-    warn_once.cache_clear()
     monkeypatch.setattr("demo_t2v.core.messages.get_rank", lambda: 1)
     stage = stages.CLIP | {"train_dataset": write_captioned(tmp_path, kind, 23)}
     task = make_task(stages.load(tmp_path, stage, "run"))

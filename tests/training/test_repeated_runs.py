@@ -11,7 +11,6 @@ from safetensors.torch import load_file, save_file
 
 from demo_t2v.core.checkpoint_state import SourceModel
 from demo_t2v.core.errors import ConfigError
-from demo_t2v.core.messages import warn_once
 from demo_t2v.data.video import write_video
 from demo_t2v.training.config import DenoiserTrainConfig, resolve_models
 from demo_t2v.training.provenance import check_sources, fingerprint_sources, pin_recorded_models
@@ -148,7 +147,6 @@ def test_lora_of_another_peft_version_is_kept_and_its_scale_cannot_change(tmp_pa
 
 @pytest.mark.slow
 def test_lora_run_resumes_next_to_a_run_named_like_its_base(tmp_path):
-    warn_once.cache_clear()
     (tmp_path / "clips").mkdir()
     write_video(np.full((2, 32, 32, 3), 120, np.uint8), tmp_path / "clips/a.mp4")
     (tmp_path / "clips/a.txt").write_text("a dog runs", "utf-8")

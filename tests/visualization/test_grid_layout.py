@@ -6,7 +6,6 @@ from typing import Any
 import numpy as np
 import pytest
 
-from demo_t2v.core.messages import warn_once
 from demo_t2v.inference.grid import MAX_GRID_SIZE
 from demo_t2v.visualization.grids import draw_label, wrap_text
 from demo_t2v.visualization.video_grid import VideoGrid
@@ -33,7 +32,6 @@ def test_labels_use_the_nearest_characters_of_the_font() -> None:
 
 
 def test_only_characters_without_a_replacement_cause_a_warning(caplog: Any) -> None:
-    warn_once.cache_clear()
     wrap_text("café", 400, 1)
     assert not caplog.text
     wrap_text("一只狗", 400, 1)
