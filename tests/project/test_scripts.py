@@ -135,8 +135,11 @@ def test_recipe_resumes_after_sigterm_and_writes_a_model_card(tmp_path: Path) ->
             if line.startswith("  step 3 of 2000"):
                 stopped.terminate()
     assert stopped.returncode == 143
-    assert {folder.name for folder in out.iterdir()} == {"autoencoder", "clip"}
-    done = subprocess.run([*command, "decoder.crop_steps=1"], **options)
+    trained = {file.parent.name for file in out.glob("*/metrics.jsonl")}
+    assert trained == {"autoencoder", "clip"}  # later stages have only their stored settings
+    saved = max(int(file.parent.name) for file in out.glob("clip/checkpoints/*/state.json"))
+    command += [f"clip.num_steps={saved + 1}", "decoder.crop_steps=1"]
+    done = subprocess.run(command, **options)
     assert done.returncode == 0, done.stderr
     for number, stage in enumerate(STAGES, start=1):
         head = f"stage {number} of {len(STAGES)}, {stage} ("
