@@ -7,10 +7,12 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+import torch
 from huggingface_hub import ModelCard
 from markdown_it import MarkdownIt
 from PIL import Image
 
+from demo_t2v import DemoPipeline
 from demo_t2v.evaluation.synthetic.score import (
     ScoreReport,
     SourceScores,
@@ -20,9 +22,10 @@ from demo_t2v.evaluation.synthetic.score import (
 )
 from demo_t2v.visualization.grids import CAPTION_WIDTH, FRAME_HEIGHT, GAP
 from demo_t2v.weights.fingerprint import compute_fingerprint
-from demo_t2v.weights.model_folder import BUILT_IN
+from demo_t2v.weights.model_folder import BUILT_IN, DTYPE
 from helpers import in_process
 from helpers.program import assert_one_line, slashes
+from helpers.tiny_pipeline import make_tiny_pipeline
 
 SPECIAL_CHARS = (
     'a car | <script>alert("1")</script> **falls** ![x](http://example.org/y.png) www.example `now`'
@@ -222,4 +225,59 @@ def test_scores_of_other_weights_are_refused(workspace, changes, code, name):
     done = in_process.run(workspace, "card", "model", "--overwrite", "--scores", name)
     file.unlink()
     assert done.returncode == code, done.stderr
-    assert ("has the scores of other weights" in done.stderr) == bool(code)
+    assert (name in slashes(done.stderr)) == bool(code)
+
+
+@pytest.fixture(scope="module")
+def scored_model(tmp_path_factory):
+    """A folder with a float16 model whose UNet config omits a default, and the model's scores."""
+    folder = tmp_path_factory.mktemp("scored")
+    make_tiny_pipeline().to(torch.float16).save_pretrained(folder / "model")
+    file = folder / "model/unet/config.json"
+    config = json.loads(file.read_bytes())
+    del config["patch_size"]
+    file.write_text(json.dumps(config))
+    options = ("--dataset", "sprites", "--trained", "1", "--held-out", "0", "--out", "score.json")
+    done = in_process.run(folder, "evaluate", "synthetic", "--model", "model", *options)
+    assert done.returncode == 0, done.stderr
+    return folder
+
+
+def nudge(network):
+    """Change one weight by less than float16 can represent."""
+    list(network.parameters())[-2].data.view(-1)[0] *= 1 + 1e-6
+
+
+@pytest.mark.parametrize(
+    ("change", "is_accepted"),
+    [
+        (lambda _: None, True),
+        (lambda pipe: pipe("a frog", num_inference_steps=1), True),
+        (lambda pipe: nudge(pipe.unet), False),
+        (lambda pipe: nudge(pipe.motion_encoder), False),
+        (lambda pipe: pipe.vae.register_to_config(scaling_factor=0.5), False),
+        (lambda pipe: pipe.scheduler.register_to_config(beta_end=0.5), False),
+        (lambda pipe: pipe.content_encoder.config.update({"hidden_act": "relu"}), False),
+        (lambda pipe: setattr(pipe.tokenizer, "pad_token", pipe.tokenizer.bos_token), False),
+        (lambda pipe: pipe.register_to_config(guidance_scale=1.5), False),
+    ],
+    ids=["same", "used", "unet", "encoder", "vae", "scheduler", "config", "tokenizer", "default"],
+)
+def test_scores_fit_a_saved_copy_unless_it_changed(scored_model, tmp_path, change, is_accepted):
+    pipeline = DemoPipeline.from_pretrained(scored_model / "model", **{DTYPE: torch.float32})
+    change(pipeline)
+    pipeline.save_pretrained(tmp_path / "copy", max_shard_size="100KB")
+    done = in_process.run(tmp_path, "card", "copy", "--scores", scored_model / "score.json")
+    assert done.returncode == (0 if is_accepted else 2), done.stderr
+    assert (tmp_path / "copy/README.md").exists() == is_accepted
+    assert ("score.json" in done.stderr) != is_accepted
+
+
+def test_scores_of_format_2_identify_the_model_by_its_files(scored_model, tmp_path):
+    tree = json.loads((scored_model / "score.json").read_bytes())
+    for subject in tree["subjects"]:
+        del subject["content_hash"]
+    (tmp_path / "old.json").write_text(json.dumps(tree | {"format": 2}))
+    shutil.copytree(scored_model / "model", tmp_path / "model")
+    metadata, _ = written(tmp_path, "--scores", "old.json")
+    assert metadata["model-index"][0]["results"]

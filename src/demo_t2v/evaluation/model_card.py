@@ -31,6 +31,7 @@ from demo_t2v.synthetic.dataset import find_model_dataset
 from demo_t2v.training.config import AnyTrainConfig
 from demo_t2v.training.config.redaction import redact
 from demo_t2v.visualization.grids import draw_contact_sheet
+from demo_t2v.weights.content_hash import compute_content_hash
 from demo_t2v.weights.fingerprint import compute_fingerprint, hash_file
 from demo_t2v.weights.lora.files import is_lora
 from demo_t2v.weights.lora.info import LoraInfo
@@ -225,9 +226,12 @@ def _check_scored_model(file: Path, report: ScoreReport, model: ModelInfo) -> No
     accepted = {model.fingerprint}
     if file.resolve().parent.parent == model.folder.resolve():  # the file changed the fingerprint
         accepted.add(compute_fingerprint(model.folder, replaced=[file.resolve().parent.name]))
-    for settings in (subject.settings for subject in report.subjects if subject.role == "model"):
-        scored = settings.get("model_hash")
-        if settings.get("lora") or (isinstance(scored, str) and scored not in accepted):
+    for subject in (subject for subject in report.subjects if subject.role == "model"):
+        scored = subject.settings.get("model_hash")
+        is_other = isinstance(scored, str) and scored not in accepted
+        if is_other and subject.content_hash:
+            is_other = subject.content_hash != compute_content_hash(model)
+        if is_other or subject.settings.get("lora"):
             command = ["demo-t2v", "evaluate", "synthetic", "--model", str(model.folder)]
             raise EvaluationError(
                 f"{file} has the scores of other weights or config files than those in "

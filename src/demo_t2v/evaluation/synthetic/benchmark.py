@@ -33,6 +33,7 @@ from demo_t2v.inference.jobs import make_jobs
 from demo_t2v.inference.runner import Runner
 from demo_t2v.synthetic import DatasetName
 from demo_t2v.synthetic.dataset import find_model_dataset
+from demo_t2v.weights.content_hash import compute_content_hash
 from demo_t2v.weights.model import ModelInfo
 from demo_t2v.weights.resolve import resolve
 
@@ -99,6 +100,7 @@ def evaluate(
     score = partial(compute_metrics, [metric], on_video=on_video)
     subjects = []
     for role, info in resolved.items():
+        content_hash = compute_content_hash(info) if role == "model" and info.is_demo else None
         runner = Runner.plan_and_load(info, configs[role], jobs)
         videos = (
             VideoSource(video.job.id, video.frames, video.job.prompt, fps=configs[role].fps)
@@ -106,7 +108,8 @@ def evaluate(
         )
         settings = {"model_hash": info.fingerprint, **get_video_settings(runner.config)}
         results = score(videos, subject=info.public_name, settings=settings)
-        subjects.append(SourceScores.from_results(role, prompts, results))
+        scores = SourceScores.from_results(role, prompts, results)
+        subjects.append(replace(scores, content_hash=content_hash))
         del runner, videos
         free_memory()  # before the next model loads
     num_frames, size = configs["model"].num_frames, configs["model"].height

@@ -90,6 +90,8 @@ class SourceScores:
     """IDs of prompts without a video."""
     settings: Mapping[str, Any] = field(default_factory=dict)
     """The model hash and the generation settings, if they are known."""
+    content_hash: str | None = None
+    """The result of `compute_content_hash`, which also identifies a copy of the scored model."""
 
     @classmethod
     def from_results(
@@ -154,6 +156,7 @@ class SourceScores:
             "role": self.role,
             "name": self.name,
             "settings": dict(self.settings),
+            "content_hash": self.content_hash,
             "missing": self.missing,
             **{
                 kind: {
