@@ -1,6 +1,7 @@
 """The web UI saves its owner's videos in an output folder, and by default nobody else's."""
 
 import errno
+import json
 import re
 import shutil
 from pathlib import Path
@@ -12,9 +13,10 @@ import pytest
 
 from demo_t2v.config import InferenceConfig
 from demo_t2v.data.video import read_video
-from demo_t2v.inference.outputs import OutputFolder
+from demo_t2v.inference.outputs import MANIFEST, OutputFolder
 from demo_t2v.inference.runner import Runner
-from demo_t2v.web import history, server, visitor
+from demo_t2v.web import server
+from demo_t2v.web.history import HISTORY_LENGTH
 from demo_t2v.web.request import TABS
 from demo_t2v.web.saving import DEFAULT_FOLDER, SavePolicy
 from helpers import in_process
@@ -90,15 +92,32 @@ def test_a_repeated_request_leaves_the_folder_unchanged(session, tab):
     assert contents[0] == contents[1]
 
 
-def test_a_full_history_and_a_closed_page_delete_no_saved_video(session, monkeypatch):
-    monkeypatch.setattr(history, "HISTORY_LENGTH", 1)
-    monkeypatch.setattr(visitor, "_VISITOR_LIFETIME", -1)
+def test_a_corrected_video_is_saved_next_to_that_of_an_earlier_release(model, tmp_path):
+    """Version 4 of the records corrected long videos whose windows do not overlap."""
+    config = InferenceConfig(model=model, device="cpu", window_frames=4, window_stride=4)
+    page = create_page(server.open_session(config, tmp_path / "served"), PRIVATE)
+    submit(page, seed=3, num_frames=6)
+    (record,) = read_records().values()
+    earlier = DEFAULT_FOLDER / record["file"]
+    corrected = earlier.read_bytes()
+    earlier.write_bytes(b"other frames")
+    record |= {"version": 3, "sha256": OutputFolder(DEFAULT_FOLDER).hash_file(earlier.name)}
+    (DEFAULT_FOLDER / MANIFEST).write_text(json.dumps(record) + "\n")
+    for _ in range(2):
+        assert "Saved in" in submit(page, seed=3, num_frames=6)
+        saved = [(DEFAULT_FOLDER / name).read_bytes() for name in read_records()]
+        assert saved == [b"other frames", corrected]
+        assert len((DEFAULT_FOLDER / MANIFEST).read_text().splitlines()) == 2
+
+
+def test_a_full_history_and_a_closed_page_delete_no_saved_video(session):
     page = create_page(session, PRIVATE)
-    for seed in (1, 2):
+    for seed in range(HISTORY_LENGTH + 1):
         submit(page, seed=seed)
+    page.requests.visitors[KEY].seen -= 3601
     page.requests.visitors.start_session("other", "other")
     assert not [*session.folder.rglob("*.mp4")]
-    assert len(read_records()) == 2
+    assert len(read_records()) == HISTORY_LENGTH + 1
 
 
 @pytest.mark.parametrize(

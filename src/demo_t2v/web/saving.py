@@ -90,13 +90,14 @@ class VideoSaver:
             plan = plan_videos(request, self.folder, allow_variants=True)
             self.folder.prepare(plan.shared["settings"])
             for job, video in zip(request.jobs, videos, strict=True):
-                if plan.videos[job].action == "keep":  # an earlier request has saved this video
-                    self.files.append(self.folder.path / plan.videos[job].file)
-                    continue
+                # Write it even if the plan keeps a file, which may be an earlier release's video.
                 outcome, record = runner.write(replace(video, job=job), self.folder, plan)
                 if outcome == "made":
-                    self.folder.append_record(record)
-                    self.files.append(self.folder.path / record["file"])
+                    name = record["file"]
+                    stored = self.folder.read_records(name).get(name, {})
+                    if stored.get("sha256") != record["sha256"]:  # not a repeated request
+                        self.folder.append_record(record)
+                    self.files.append(self.folder.path / name)
 
     def save_grid(self, sheet: Path) -> None:
         """Save a grid's contact sheet next to its videos."""
