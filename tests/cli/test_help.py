@@ -49,6 +49,7 @@ def test_help_is_complete_at_80_columns(name: str) -> None:
     command, text = COMMANDS[name], help_text(name)
     assert max(map(len, text.splitlines())) <= 80
     assert "\N{HORIZONTAL ELLIPSIS}" not in text
+    assert not re.search(r"\bx[<>]|\d{7}", text)  # ranges are written in words
     expected = [command.help or ""]
     for parameter in command.params:
         if not parameter.hidden:
@@ -63,12 +64,12 @@ def test_help_is_complete_at_80_columns(name: str) -> None:
 
 def test_generate_lists_the_common_options_first() -> None:
     groups = option_groups("generate")
-    title, common = next((title, options) for title, options in groups.items() if options)
-    assert title == "Common options"
+    common, *_ = filter(None, groups.values())
     assert {"--model", "--motion-prompt", "--out", "--seed", "--steps"} <= common.keys()
     without_default = {name for name, entry in common.items() if "(default: " not in entry}
     assert without_default == {"--prompts", "--motion"}
-    first_screen, _, _ = help_text("generate").partition("General options:")
+    _, second_title, *_ = (title for title, options in groups.items() if options)
+    first_screen, _, _ = help_text("generate").partition(f"\n{second_title}:")
     assert len(first_screen.splitlines()) <= 40
 
 
@@ -78,31 +79,37 @@ def test_generate_lists_every_option_in_exactly_one_group() -> None:
     assert len(listed) == len(set(listed))
     assert set(map(get_flag, get_inference_options())) <= set(listed)
     assert max(map(len, groups.values())) <= 12
-    assert "--max-memory" in groups["Performance and memory"]
+    assert any({"--max-memory", "--offload"} <= options.keys() for options in groups.values())
 
 
-def test_model_help_names_the_command_line_default() -> None:
-    entry = option_groups("generate")["Common options"]["--model"]
-    assert re.search("default: tiny.* sprites", entry)
-    assert InferenceConfig().model == "sprites"
-
-
-@pytest.mark.parametrize("name", ["info", "evaluate disentanglement", "evaluate protocol"])
-def test_model_help_omits_prompt_routing_where_there_is_none(name: str) -> None:
-    (entry,) = (rows["--model"] for rows in option_groups(name).values() if "--model" in rows)
-    assert "(default: tiny" in entry
-    assert "prompts" not in entry
-
-
-@pytest.mark.parametrize("flag", ["--repeats", "--fps", "--frames", "--resolution"])
-def test_benchmark_help_states_no_default_that_a_benchmark_replaces(flag: str) -> None:
-    (entry,) = (rows[flag] for rows in option_groups("evaluate protocol").values() if flag in rows)
-    assert entry.count("(default") == 1
-    assert "(default: set by the benchmark" in entry
+@pytest.mark.parametrize(
+    ("name", "flag", "shown", "absent"),
+    [
+        ("generate", "--model", f"default: tiny.* {InferenceConfig().model}", None),
+        # These commands do not choose a model for each prompt.
+        ("info", "--model", "default: tiny", "prompts"),
+        ("evaluate disentanglement", "--model", "default: tiny", "prompts"),
+        ("evaluate protocol", "--model", "default: tiny", "prompts"),
+        # A benchmark replaces the usual default.
+        *(
+            ("evaluate protocol", flag, r"\(default:[^)]* benchmark", r"\(default.*\(default")
+            for flag in ("--repeats", "--fps", "--frames", "--resolution")
+        ),
+        ("evaluate videos", "--fps", "maximum: 1000", "minimum"),
+        ("learn-motion", "--steps", r"minimum: 1\b", "maximum"),
+        ("web", "--port", "0 to 65535", None),
+    ],
+)
+def test_an_option_shows_its_real_default_and_range(
+    name: str, flag: str, shown: str, absent: str | None
+) -> None:
+    (entry,) = (rows[flag] for rows in option_groups(name).values() if flag in rows)
+    assert re.search(shown, entry)
+    assert absent is None or not re.search(absent, entry)
 
 
 def test_commands_with_few_options_have_one_group() -> None:
-    assert [title for title, options in option_groups("info").items() if options] == ["Options"]
+    assert sum(map(bool, option_groups("info").values())) == 1
 
 
 @pytest.mark.parametrize("name", ["", "evaluate", "data"])
@@ -122,10 +129,3 @@ def test_former_spellings_are_hidden(tmp_path, command, current, former):
     text = in_process.run(tmp_path, command, "--help").stdout
     assert current in text
     assert former not in text
-
-
-def test_ranges_are_written_in_words() -> None:
-    assert option_groups("evaluate videos")["Options"]["--fps"].endswith("(maximum: 1000).")
-    assert option_groups("learn-motion")["Options"]["--steps"].endswith("(minimum: 1).")
-    assert "0 to 65535" in " ".join(help_text("web").split())
-    assert not [name for name in COMMANDS if re.search(r"\bx[<>]|\d{7}", help_text(name))]

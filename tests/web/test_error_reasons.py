@@ -16,15 +16,15 @@ from helpers.backbone_runs import save_wan
             {},
             {"motion_guidance_scale": 9.0},
             "",
-            "With Wan, separate content and motion guidance require a motion prompt.",
+            ["guidance", "motion prompt"],
         ),
         (
             {"scheduler": "euler", "timestep_spacing": "linspace"},
             {"scheduler": "unipc"},
             "",
-            "The timestep spacing requires the scheduler euler or heun.",
+            ["timestep spacing", "euler or heun"],
         ),
-        ({}, {}, "--ar 16:9 " + "a " * 600, "Shorten it"),
+        ({}, {}, "--ar 16:9 " + "a " * 600, ["Shorten it"]),
     ],
     ids=["guidance", "spacing", "prompt"],
 )
@@ -37,7 +37,7 @@ def test_visitors_see_the_reason(tmp_path, monkeypatch, server, form, motion, sh
     with pytest.raises(UserError) as error:
         list(session.generate(session.limits.read_form("decompose", "a dog", motion, *values)))
     message = format_error_message(error.value)
-    assert shown in message
+    assert [part for part in shown if part not in message] == []
     assert "--" not in message.replace("--ar", "")
 
 

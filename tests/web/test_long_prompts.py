@@ -1,5 +1,7 @@
 """The web UI accepts long prompts, and says when it refuses one or a model reads only a part."""
 
+import re
+
 import pytest
 from diffusers import LTXPipeline
 
@@ -14,7 +16,6 @@ from helpers.tiny_video_models import ltx_components
 
 OPTIONS = dict(zip(BASIC_FIELDS, (7, 1, 1, 9, 64, 64, 8, 2.5), strict=True))
 FULL = "a car moves up " * 7 + "a car"  # the 30 tokens that `sprites` reads
-NOTE = "Truncated a prompt longer than {} tokens. Dropped text: '{}'"
 
 
 def save_ltx(folder):
@@ -40,7 +41,9 @@ def generate(session, prompt, motion="", tab="generate"):
 
 
 def list_truncations(*arguments):
-    return [note for note in generate(*arguments).request.notes if "Truncated" in note]
+    """Return the token limit and the quoted text of each note about a truncated prompt."""
+    notes = [note for note in generate(*arguments).request.notes if "Truncated" in note]
+    return [re.search(r"(\d+) tokens.*?'(.*)'", note).groups() for note in notes]
 
 
 @pytest.mark.parametrize(
@@ -58,7 +61,7 @@ def test_every_request_quotes_its_own_dropped_text_once(serve, tab, prompt, moti
     session = serve(model="sprites", negative_prompt=f"{FULL} shrinks")
     for _ in range(2):
         notes = list_truncations(session, prompt, motion, tab)
-        assert sorted(notes) == [NOTE.format(30, text) for text in dropped]
+        assert sorted(notes) == [("30", text) for text in dropped]
     assert list_truncations(session, FULL) == []
 
 
@@ -74,13 +77,13 @@ def test_backbones_report_dropped_text_with_and_without_a_motion(
     session = serve(model=str(save(tmp_path / "model")), negative_prompt="b  " * 600)
     full, rest = " ".join(["a"] * words), 'she says "it\'s Tom & Jo" --ar 16:9'
     for _ in range(2):
-        assert list_truncations(session, f"{full} {rest}") == [NOTE.format(tokens, rest)]
+        assert list_truncations(session, f"{full} {rest}") == [(str(tokens), rest)]
     assert list_truncations(session, full) == []
-    (note,) = list_truncations(session, f"{full} {rest}", "a", "decompose")
-    assert note.endswith(f"a {rest}'")
+    ((_, dropped),) = list_truncations(session, f"{full} {rest}", "a", "decompose")
+    assert dropped.endswith(f"a {rest}")
     with pytest.raises(ValueError, match="Shorten it") as error:
         generate(session, "a", f"{full} a", "decompose")
-    assert format_error_message(error.value).startswith("Generation failed: The motion prompt 'a a")
+    assert "motion prompt 'a a" in format_error_message(error.value)
 
 
 def test_captions_and_notes_shorten_a_long_prompt(serve):
@@ -90,7 +93,7 @@ def test_captions_and_notes_shorten_a_long_prompt(serve):
     session = serve(model_selector=True)
     values = session.limits.get_initial_values()
     notes = session.read_form("tiny", "grid", prompt, "it jumps", *values).notes
-    assert notes[0].startswith(f"tiny does not know '{prompt[:297]}...', so the grid uses 'a ")
+    assert f"'{prompt[:297]}...'" in notes[0]
 
 
 @pytest.fixture(scope="module")

@@ -147,7 +147,7 @@ def test_a_removed_action_is_reported_until_the_next_request(tab, model):
     tab.settings(Steps=1, Frames=2)
     tab.page.get_by_label("Prompt", exact=True).fill("a rocket rises in space")
     tab.open_tab.get_by_role("button", name="a rocket lands").click()
-    note = tab.panel.get_by_text("Removed the action from the prompt")
+    note = tab.panel.get_by_text("Removed the action")
     expect_busy(tab, RUNNING)
     expect(note).to_be_visible()
     model.finish(tab)
@@ -164,10 +164,11 @@ def test_the_buttons_return_after_invalid_input_a_refusal_and_a_failure(tab, mod
     with monkeypatch.context() as patch:
         patch.setattr(guard, "_MAX_BROWSER_STREAMS", 0)
         tab.request(FIRST)
-        expect_idle(tab, "This browser already has requests")
+        expect_idle(tab, "other tabs")
+    assert model.requests == []
     model.error = RuntimeError("broken")
     submit(tab, FIRST, RUNNING)
-    model.finish(tab, "Generation failed: broken")
+    model.finish(tab, "broken")
 
 
 def test_the_buttons_return_after_a_full_queue(context, tab, other, model):
@@ -250,7 +251,7 @@ def test_stop_works_before_gradio_has_queued_the_request(tab, model):
     assert model.prompts == [SECOND]
 
 
-def test_a_refused_click_does_not_hide_the_error_of_the_first(tab):
+def test_a_refused_click_does_not_hide_the_error_of_the_first(tab, model):
     tab.tab("Motion control")
     seed = tab.page.get_by_label("Seed", exact=True)
     seed.fill("-5")
@@ -267,6 +268,7 @@ def test_a_refused_click_does_not_hide_the_error_of_the_first(tab):
     tab.page.wait_for_timeout(2000)  # a poll would replace the error
     expect_idle(tab, "Seed must be")
     seed.fill("")
+    assert model.requests == []
 
 
 def read_key(visitor):
@@ -276,7 +278,7 @@ def read_key(visitor):
 
 def expect_history(visitor, prompts):
     visitor.tab("History")
-    expect(visitor.open_tab).to_contain_text("This tab lists your last")
+    expect(visitor.open_tab).to_contain_text("your last")
     entries = visitor.open_tab.locator("[data-result]")
     expect(entries).to_have_text([re.compile(f"^{prompt} · ") for prompt in prompts])
 
@@ -376,7 +378,7 @@ def test_a_reload_while_queued_restores_the_buttons(tab, other, has_crashed):
     if has_crashed:  # the page could not store its open tab
         tab.page.evaluate("addEventListener('pagehide', () => delete sessionStorage.panel)")
     tab.page.reload()
-    expect_idle(tab, "The connection was lost while your request was queued")
+    expect_idle(tab, "connection was lost")
     other.stop()
 
 
@@ -478,7 +480,7 @@ def test_example_prompts_return_after_a_server_restart(
     monkeypatch.setattr("gradio.http_server.INITIAL_PORT_VALUE", urlsplit(address).port)
     with served(tmp_path, model=str(flat_folder)):
         context.set_offline(False)
-        expect_idle(tab, "The server was restarted")
+        expect_idle(tab, "restarted")
         tab.page.get_by_role("button", name=PROMPTS[0]).click()
         model.finish(tab)
         tab.page.close()

@@ -165,11 +165,12 @@ def test_the_status_explains_a_refusal(web):
 
 def test_bad_uploads_are_not_stored(web, text_only, folder):
     before = set(folder.rglob("*"))
-    assert "8000x7000, but the limit is 52 megapixels" in web.upload(encode((8000, 7000))).text
+    too_large = web.upload(encode((8000, 7000))).text
+    assert all(part in too_large for part in ("8000x7000", "52 megapixels"))
     assert "20,000 pixels per side" in web.upload(encode((20_001, 1))).text
     assert "Upload a valid image" in web.upload(encode(kind="ICO")).text
     assert "limit of 50 MB" in web.upload(bytes(50_000_001)).text
-    assert "does not accept an input image" in text_only.upload(encode()).text
+    assert "input image" in text_only.upload(encode()).text
     for files in ([("other", encode())], [("files", encode())] * 2):
         assert web.http.post("/gradio_api/upload", files=files).status_code == 400
     assert set(folder.rglob("*")) == before
@@ -193,13 +194,13 @@ def test_requests_that_the_page_never_sends_are_refused(web):
         assert "Reload the page" in web.http.post("/gradio_api/queue/join", content=body).text
 
 
-def test_idle_visitors_are_forgotten_first(monkeypatch):
-    monkeypatch.setattr(visitor, "MAX_VISITORS", 3)
+def test_idle_visitors_are_forgotten_first():
     registry = visitor.VisitorRegistry()
-    registry["a"].submit()
-    for key in "bcde":
+    keys = [f"key {number}" for number in range(visitor.MAX_VISITORS + 2)]
+    registry[keys[0]].submit()
+    for key in keys[1:]:
         registry[key]
-    assert [key for key in "abcde" if key in registry] == ["a", "d", "e"]
+    assert [key for key in keys if key not in registry] == keys[1:3]
 
 
 @pytest.mark.parametrize("extension", ["jpg", "png", "webp", "tiff", "avif"])

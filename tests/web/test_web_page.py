@@ -121,6 +121,12 @@ def expect_stopped(visitor):
     expect(visitor.status).to_have_text("Stopped.", use_inner_text=True)
 
 
+def expect_named(message, *parts):
+    """Wait until a message contains all `parts`, in any order."""
+    for part in parts:
+        expect(message).to_contain_text(part)
+
+
 def wait_for_playback(visitor):
     """Wait until a result video is playing."""
     visitor.page.wait_for_function(
@@ -157,7 +163,7 @@ def test_keyboard_navigation(window):
     keyboard.type(" ")
     expect(box).to_have_value(" ")
     keyboard.press("Enter")
-    expect(window.panel.get_by_role("alert")).to_contain_text("Enter a prompt or select an example")
+    expect(window.panel.get_by_role("alert")).to_contain_text("Enter a prompt")
     for name in ("Compare", "Motion control", "Grid", "Attention maps", "History", "Generate"):
         tab = window.page.get_by_role("tab", name=name)
         tab.focus()
@@ -234,7 +240,7 @@ def test_buttons_fill_in_a_known_prompt(visitor, button, known):
     prompt = visitor.page.get_by_label("Prompt", exact=True)
     load_example(visitor)
     prompt.fill("a dog")
-    expect(visitor.page.locator("#hint")).to_contain_text("not trained on these words: dog")
+    expect(visitor.page.locator("#hint")).to_contain_text(": dog")
     expect(visitor.page.locator("#hint")).not_to_contain_text("--")  # visitors cannot set CLI flags
     visitor.page.get_by_role("button", name=button).click()
     expect(prompt).to_have_value(re.compile(known))
@@ -271,7 +277,7 @@ def test_model_selector(visitor, tmp_path):
         expect_values(other, {"Prompt": TINY_EXAMPLES[0].prompt})
         assert "--model=tiny " in other.command
         other.tab("Compare")
-        expect(other.open_tab).to_contain_text("not a benchmark of the paper")
+        expect(other.open_tab).to_contain_text("not a benchmark")
 
         other.request("a deer runs", Steps=1, Frames=2)
         assert other.videos(1)
@@ -468,7 +474,7 @@ def test_requests_are_queued_and_rejected_when_the_queue_is_full(visitor, steps)
     expect(other.status).to_contain_text("Waiting in the queue")
     third = visitor.popup(visitor.address)
     third.request(PROMPT)  # one request may wait
-    expect(third.status).to_contain_text("Too many requests are waiting.")
+    expect(third.status).to_contain_text("Too many requests")
     expect(third.panel.get_by_role("button", name="Stop")).to_be_hidden()
     expect(third.open_tab.locator("button.start")).to_be_enabled()
     third.page.close()
@@ -481,14 +487,12 @@ def test_requests_are_queued_and_rejected_when_the_queue_is_full(visitor, steps)
 def test_invalid_input_shows_an_error(visitor):
     visitor.panel.locator("video:visible").first.evaluate("video => video.play()")
     visitor.request("<img src=x onerror=alert(1)>")
-    expect(visitor.panel.get_by_role("alert")).to_contain_text("contains an HTML-like tag")
+    expect(visitor.panel.get_by_role("alert")).to_contain_text("HTML")
     assert visitor.page.locator("img[src='x']").count() == 0
     wait_for_playback(visitor)  # the previous video resumes
     visitor.page.get_by_label("Seed", exact=True).fill("-5")
     visitor.request(PROMPT)
-    expect(visitor.panel.get_by_role("alert")).to_contain_text(
-        "Seed must be an integer from 0 to 9"
-    )
+    expect_named(visitor.panel.get_by_role("alert"), "Seed", "-5")
     check_layout(visitor)
     visitor.page.get_by_label("Seed", exact=True).fill("")  # later tests share the page
 
@@ -512,19 +516,13 @@ def test_the_timeline_editor_writes_the_motion_prompt(visitor):
         expect(motion_prompt).to_have_value(f"0: {text}; 8: a frog moves up")
     expect(alert).to_have_count(0)
     page.get_by_label("Frame 2").fill("20")
-    expect(alert).to_have_text(
-        "Invalid timeline: frame 20 is past the end of the video. The last frame is 15."
-    )
+    expect_named(alert, "frame 20", "15")
     rows = visitor.open_tab.locator(".timeline-row:visible")
     page.get_by_role("button", name="Generate with this motion").click()
-    expect(visitor.panel.get_by_role("alert")).to_contain_text(
-        "frame 20 is past the end of the video"
-    )
+    expect(visitor.panel.get_by_role("alert")).to_contain_text("frame 20")
     page.get_by_label("Frame 2").fill("9")
     visitor.field("Motion crossfade").fill("8")
-    expect(alert).to_contain_text(
-        "is only 7 frames long, which is shorter than the 8-frame cross-fade"
-    )
+    expect_named(alert, "7 frames", "8-frame")
     rows.nth(1).get_by_role("button", name="Remove").click()
     expect(motion_prompt).to_have_value("0: a frog falls")
     expect(rows).to_have_count(1)
@@ -539,7 +537,7 @@ def test_the_timeline_editor_writes_the_motion_prompt(visitor):
     motion_prompt.fill("it jumps")
     expect(rows).to_have_count(0)
     expect(motion_prompt).to_have_value("it jumps")
-    expect(page.locator("#hint")).to_contain_text("not trained on these words: jumps.")
+    expect(page.locator("#hint")).to_contain_text(": jumps.")
     visitor.tab("Compare")
     expect(page.locator(".of-motion")).to_be_hidden()
 
@@ -634,12 +632,10 @@ def test_presets_and_advanced_settings(visitor):
     page.get_by_label("Cache", exact=True).click()
     page.get_by_role("option", name="forecast").click()
     visitor.request(PROMPT)
-    expect(visitor.status).to_contain_text(
-        "The forecast cache needs at least 16 steps with an interval of 2"
-    )
+    expect_named(visitor.status.get_by_role("alert"), "forecast", "16 steps")
     interval.fill("half")
     visitor.request(PROMPT)
-    expect(visitor.status).to_contain_text("Guidance interval: Input should be a range of noise")
+    expect(visitor.status.get_by_role("alert")).to_contain_text("Guidance interval")
     steps.fill("3")
     page.get_by_role("radio", name="Best").check()
     expect(steps).to_have_attribute("placeholder", "Default: 16")

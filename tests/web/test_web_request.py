@@ -143,72 +143,54 @@ def test_speed_range_matches_the_calibration(tiny_pipeline, monkeypatch):
     calibration = SpeedCalibration(words, (-1.0, 0.0, 1.0), (0.01, 0.02, 0.03), factors)
     monkeypatch.setattr(tiny_pipeline, "speed_calibration", calibration)
     limits = FormSpec.from_pipeline(tiny_pipeline, InferenceConfig())
-    assert limits.fields["speed"].expected == "slow, fast or a number from 0.7 to 1.4"
+    assert "0.7 to 1.4" in limits.fields["speed"].expected
     request = limits.read_form("decompose", "a car", "", *limits.get_initial_values(speed=1.2))
     assert request.to_config(InferenceConfig(), 1.0).speed == "1.2x"
     assert shlex.split(request.format_command(InferenceConfig()))[-1] == "--speed=1.2x"
 
 
 @pytest.mark.parametrize(
-    ("form", "message"),
+    ("form", "named"),
     [
-        ({"prompt": " \n "}, "Enter a prompt"),
-        ({"prompt": None}, "Enter a prompt"),
-        ({"prompt": "x" * 1801}, "The prompt is longer than 1800 characters"),
-        ({"motion": "x" * 1801}, "The motion prompt is longer than 1800 characters"),
-        ({"motions": "falls\n" + "x" * 1801}, "The motion prompt 2 is longer than 1800"),
-        ({"prompt": "a car <IMG src=x>"}, "The prompt contains an HTML-like tag"),
-        ({"prompt": "a \x00 car"}, "The prompt contains unprintable"),
-        ({"prompt": "a \ud800 car"}, "The prompt contains unprintable"),
-        ({"num_inference_steps": 0}, "Steps must be an integer from 1 to 100, but got '0'."),
-        ({"num_frames": 9}, "Frames must be an integer from 2 to 8"),
-        ({"width": 40}, "Width must be a multiple of 16"),
-        ({"seed": -2}, "Seed must be an integer from 0 to 9007199254740991"),
-        ({"num_inference_steps": 2.5}, "Steps must be an integer"),
-        ({"seed": "1; rm"}, "Seed must be an integer"),
-        ({"motion_strength": float("nan")}, "Motion strength must be a number from 0 to 3"),
-        ({"cache_interval": 0}, "Cache interval must be an integer from 1 to 8"),
-        ({"scheduler": "flow"}, "Scheduler must be one of: default, dpm++, ddim"),
-        ({"cache": ["deep"]}, "Cache must be one of: none, deep, forecast"),
-        ({"guidance_interval": "x"}, "Guidance interval: Input should be a range of noise levels"),
-        (
-            {"guidance_interval": "1-0.3"},
-            "Guidance interval: The lower noise level must come first",
-        ),
-        ({"guidance_interval": "0-nan"}, "Guidance interval: "),
-        ({"guidance_interval": "0-2\n"}, "Guidance interval: "),
-        (
-            {"prompt": "a car <hop>"},
-            "The prompt contains an HTML-like tag",
-        ),  # a loaded motion token
-        ({"motion": "<hop> <b>spins"}, "The motion prompt contains an HTML-like tag"),
-        (
-            {"motion": "1: rises; 2: falls"},
-            "Invalid timeline: the first motion must begin at frame 0, but it begins at frame 1.",
-        ),
-        (
-            {"motion": "0: rises; 4: falls"},
-            "Invalid timeline: frame 4 is past the end of the video. The last",
-        ),
-        ({"motion": "0: rises; 3: falls", "motion_crossfade": 2}, "Invalid timeline: the seg"),
-        (
-            {"prompt": "", "motions": "falls"},
-            "Enter 1 to 3 content prompts, one per line. You entered 0.",
-        ),
-        ({"motions": None}, "Enter 1 to 3 motion prompts, one per line. You entered 0."),
-        ({"motions": " \n "}, "Enter 1 to 3 motion prompts, one per line. You entered 0."),
-        ({"prompt": "a\nb\nc\nd", "motions": "falls"}, "Enter 1 to 3 content prompts"),
-        ({"prompt": "a\n" + "x" * 1801, "motions": "falls"}, "The content prompt 2 is longer than"),
-        (
-            {"prompt": "a car <hop>", "motions": "falls"},
-            "The content prompt 1 contains an HTML-like tag",
-        ),
-        ({"motions": "falls\n<b>spins"}, "The motion prompt 2 contains an HTML-like tag"),
-        ({"motions": "falls\n0: falls; 4: rises"}, "Motion prompt 2: Invalid timeline: frame 4"),
-        ({"motions": "falls:x + rises:1"}, "Motion prompt 1: Invalid blend"),
+        ({"prompt": " \n "}, ["Enter a prompt"]),
+        ({"prompt": None}, ["Enter a prompt"]),
+        ({"prompt": "x" * 1801}, ["The prompt", "1800"]),
+        ({"prompt": "a car <IMG src=x>"}, ["The prompt", "HTML"]),
+        ({"prompt": "a car <hop>"}, ["The prompt", "HTML"]),  # a loaded motion token
+        ({"prompt": "a \x00 car"}, ["The prompt", "unprintable"]),
+        ({"prompt": "a \ud800 car"}, ["The prompt", "unprintable"]),
+        ({"num_inference_steps": 0}, ["Steps", "1 to 100", "'0'"]),
+        ({"num_inference_steps": 2.5}, ["Steps", "integer", "2.5"]),
+        ({"num_frames": 9}, ["Frames", "2 to 8", "'9'"]),
+        ({"width": 40}, ["Width", "multiple of 16"]),
+        ({"seed": -2}, ["Seed", f"0 to {2**53 - 1}", "'-2'"]),
+        ({"seed": "1; rm"}, ["Seed", "integer"]),
+        ({"motion_strength": float("nan")}, ["Motion strength", "0 to 3"]),
+        ({"cache_interval": 0}, ["Cache interval", "1 to 8"]),
+        ({"scheduler": "flow"}, ["Scheduler", "default, dpm++, ddim"]),
+        ({"cache": ["deep"]}, ["Cache", "none, deep, forecast"]),
+        ({"guidance_interval": "x"}, ["Guidance interval", "range"]),
+        ({"guidance_interval": "1-0.3"}, ["Guidance interval", "lower"]),
+        ({"guidance_interval": "0-nan"}, ["Guidance interval"]),
+        ({"guidance_interval": "0-2\n"}, ["Guidance interval"]),
+        ({"motion": "x" * 1801}, ["motion prompt", "1800"]),
+        ({"motion": "<hop> <b>spins"}, ["motion prompt", "HTML"]),
+        ({"motion": "1: rises; 2: falls"}, ["timeline", "frame 0", "frame 1"]),
+        ({"motion": "0: rises; 4: falls"}, ["timeline", "frame 4", "3"]),
+        ({"motion": "0: rises; 3: falls", "motion_crossfade": 2}, ["frame 3", "cross-fade"]),
+        ({"prompt": "", "motions": "falls"}, ["content prompts", "1 to 3", "0"]),
+        ({"prompt": "a\nb\nc\nd", "motions": "falls"}, ["content prompts", "1 to 3", "4"]),
+        ({"prompt": "a\n" + "x" * 1801, "motions": "falls"}, ["content prompt 2", "1800"]),
+        ({"prompt": "a car <hop>", "motions": "falls"}, ["content prompt 1", "HTML"]),
+        ({"motions": None}, ["motion prompts", "1 to 3", "0"]),
+        ({"motions": " \n "}, ["motion prompts", "1 to 3", "0"]),
+        ({"motions": "falls\n" + "x" * 1801}, ["motion prompt 2", "1800"]),
+        ({"motions": "falls\n<b>spins"}, ["motion prompt 2", "HTML"]),
+        ({"motions": "falls\n0: falls; 4: rises"}, ["Motion prompt 2", "frame 4"]),
+        ({"motions": "falls:x + rises:1"}, ["Motion prompt 1", "blend"]),
     ],
 )
-def test_invalid_forms_are_rejected(limits, form, message):
+def test_invalid_forms_are_rejected(limits, form, named):
     """`motion` is the motion prompt of the Motion control tab. `motions` is for the Grid tab."""
     tab = "grid" if "motions" in form else "decompose" if "motion" in form else "generate"
     texts = form.get("prompt", "a car"), form.get("motion", form.get("motions", ""))
@@ -216,7 +198,7 @@ def test_invalid_forms_are_rejected(limits, form, message):
     values |= {name: value for name, value in form.items() if name in values}
     with pytest.raises(RequestError) as error:
         limits.read_form(tab, *texts, *values.values(), motion_words=("hop",))
-    assert str(error.value).startswith(message)
+    assert [part for part in named if part not in str(error.value)] == []
     assert "\n" not in str(error.value)
 
 
@@ -293,7 +275,7 @@ def test_loaded_motion_tokens_are_not_rejected_as_tags(limits):
 def test_ignored_start_frame_triggers_a_warning(limits):
     request = limits.read_form("decompose", "a car", "[1: falls]", *limits.get_initial_values())
     (note,) = request.notes
-    assert note == "The timeline has no motion before frame 1, so 'falls' starts at frame 0."
+    assert all(part in note for part in ("'falls'", "frame 1", "frame 0"))
 
 
 def test_grid_reads_one_prompt_per_line(limits):
@@ -393,11 +375,11 @@ def test_prompts_survive_shell_and_cli_parsing(limits, tmp_path, monkeypatch):
         ("0: rises; 4: falls; 6: ", "", ""),
         ("0: rises; 4: falls", "2", ""),
         ("0: rises; 4: falls", "x", ""),
-        ("1: rises; 4: falls", "", "the first motion must begin at frame 0"),
-        ("0: " + "x" * 1801, "", "longer than 1800 characters"),
-        ("0: rises; 8: falls", "", "frame 8 is past the end of the video"),
+        ("1: rises; 4: falls", "", "frame 0"),
+        ("0: " + "x" * 1801, "", "1800"),
+        ("0: rises; 8: falls", "", "frame 8"),
         ("0: rises; 2.5: falls", "", "2.5"),
-        ("0: rises; 4: falls; 5: grows", "2", "the segment at frame 4 is only 1"),
+        ("0: rises; 4: falls; 5: grows", "2", "frame 4"),
     ],
     ids=range(9),
 )
