@@ -11,7 +11,6 @@ from PIL import Image
 from transformers import CLIPModel
 
 from demo_t2v.data.video import write_video
-from demo_t2v.evaluation.extractors.image_encoders import ClipFidExtractor
 from demo_t2v.evaluation.results import read_results
 from helpers import in_process
 from helpers.program import assert_one_line
@@ -79,7 +78,7 @@ def test_only_its_own_option_computes_it_and_caches_stay_apart(folder):
     both, _ = evaluate(folder, "--clip net --clip-fid net --feature-cache cache")
     assert both["FID (net)"].value == pytest.approx(compute_reference(folder, slice(12)), rel=1e-4)
     assert estimates.items() <= both.items()
-    with patch.object(ClipFidExtractor, "embed", side_effect=AssertionError):
+    with patch("torch.nn.functional.conv2d", side_effect=AssertionError):
         assert evaluate(folder, "--clip net --clip-fid net --feature-cache cache")[0] == both
 
 

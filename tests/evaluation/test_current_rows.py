@@ -31,7 +31,7 @@ def attach(folder, text, **options):
 def test_the_videos_of_an_edited_row_are_skipped(folder, caplog):
     videos = attach(folder, ORIGINAL.replace("deer runs", "fox digs"))
     assert [video.prompt for video in videos] == ["a cat jumps"] * 4
-    assert "Skipping the videos that no current row" in caplog.text
+    assert "no current row" in caplog.text
 
 
 def test_the_videos_of_a_deleted_row_are_skipped(folder):

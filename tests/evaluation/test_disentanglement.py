@@ -223,13 +223,13 @@ def test_default_model_is_tiny_for_every_variant(tmp_path):
 @pytest.mark.parametrize(
     ("variant", "problem"),
     [
-        ("motion_guidance_scale=2", "The model has no motion branch"),
-        ("height=16", "The videos would be 32x16 pixels, but scoring needs at least 32x32."),
+        ("motion_guidance_scale=2", "no motion branch"),
+        ("height=16", "32x16"),
     ],
 )
 def test_variants_are_validated_before_generation(place, variant, problem):
     words = (*SMALL[:-1], "bad.json", "--variant", variant)
-    assert_one_line(run(place, "evaluate", "disentanglement", *words), 2, f"{variant}: {problem}")
+    assert_one_line(run(place, "evaluate", "disentanglement", *words), 2, f"{variant}: ", problem)
     assert not (place / "bad.json").exists()
 
 

@@ -360,9 +360,7 @@ def test_invalid_weight_files_raise(tmp_path):
             kind(tmp_path / "none.pt")
     torch.save(torch.ones(1), tmp_path / "tensor.pt")
     for name in ("text.pt", "tensor.pt"):
-        with pytest.raises(
-            EvaluationError, match=rf"{name} is not a PyTorch weights file.*torch-fidelity"
-        ):
+        with pytest.raises(EvaluationError, match=rf"{name}.*torch-fidelity"):
             InceptionV3(tmp_path / name)
 
 
@@ -447,10 +445,10 @@ def test_videomae_loads_the_official_checkpoint_format(tmp_path, monkeypatch):
 
 
 def test_videomae_without_a_classifier_needs_all_its_weights(tmp_path):
-    with pytest.raises(EvaluationError, match="Expected a VideoMAE model in Transformers format"):
+    with pytest.raises(EvaluationError, match=r"none.*VideoMAE"):
         VideoMAE(tmp_path / "none")
     (tmp_path / "config.json").write_text("no JSON")
-    with pytest.raises(UserError, match=r"config\.json is not a valid model config"):
+    with pytest.raises(UserError, match=r"config\.json.* not a valid"):
         VideoMAE(tmp_path)
     VideoMAEModel(VIDEOMAE).save_pretrained(tmp_path)
     assert VideoMAE(tmp_path).extract(np.zeros((4, 16, 16, 3), np.uint8)).shape == (1, 16)
@@ -540,7 +538,7 @@ def test_only_the_official_inception_file_skips_the_weights_check(tmp_path, monk
     monkeypatch.setattr(inception, "_import_inception_class", lambda: network)
     official = "6726825d0af5f729cebd5821db510b11b1cfad8faad88a03f1befd49fb9129b2"
     monkeypatch.setattr(inception, "hash_path", Mock(side_effect=[official[:-1] + "0", official]))
-    with pytest.raises(EvaluationError, match="is not a PyTorch weights file"):
+    with pytest.raises(EvaluationError, match=file.name):
         InceptionV3(file)
     network.assert_not_called()
     assert InceptionV3(file).sha256 == official

@@ -3,9 +3,11 @@
 import errno
 import io
 import json
+import os
 import re
 import sys
 import tracemalloc
+from pathlib import Path
 from unittest.mock import Mock
 
 import av
@@ -162,7 +164,7 @@ def test_video_with_changing_size_raises(tmp_path):
     joined = (tmp_path / ".a").read_bytes() + (tmp_path / ".b").read_bytes()
     (tmp_path / "one.mpg").write_bytes(joined)
     (video,) = list_videos(tmp_path)
-    with pytest.raises(EvaluationError, match=r"one\.mpg: All frames must have the same size"):
+    with pytest.raises(EvaluationError, match=r"one\.mpg: .*same size"):
         video.read()
 
 
@@ -172,10 +174,10 @@ def test_mismatched_or_corrupt_frames_raise(tmp_path):
     for number in range(3):
         Image.new("RGB", (32, 32 + number)).save(folder / f"{number}.png")
     (video,) = list_videos(tmp_path / "all")
-    with pytest.raises(EvaluationError, match="one: All frames must have the same size"):
+    with pytest.raises(EvaluationError, match=r"one: .*same size"):
         video.read()
     (folder / "1.png").write_bytes(b"no picture")
-    with pytest.raises(EvaluationError, match=r"one: 1\.png is truncated or is not a valid"):
+    with pytest.raises(EvaluationError, match=r"one: 1\.png .*truncated"):
         video.read()
 
 
@@ -312,18 +314,20 @@ def folders(tmp_path_factory):
 @pytest.mark.parametrize(
     ("words", "problem"),
     [
-        (["none"], "none is not a folder of videos"),
-        (["empty"], "empty contains no videos. Expected video files (avi, gif, m4v"),
-        (["videos", "--frames", "4"], "Pass --frames, --fps and --resolution together"),
+        (["none"], "none ... not a folder"),
+        (["empty"], "empty ... no videos ... gif"),
+        (["videos", "--frames", "4"], "--frames ... --fps ... --resolution"),
         (["videos", "--real", "empty"], "empty contains no videos"),
-        (["broken"], "broken/a.mp4: FFmpeg cannot read this file as a video"),
-        (["videos", "--frames", 9, "--fps", 8, "--resolution", 32], "8 frames, but a clip needs 9"),
+        (["broken"], "broken/a.mp4 ... cannot read"),
+        (["videos", "--frames", 9, "--fps", 8, "--resolution", 32], "8 frames ... needs 9"),
         (["videos", "--fps", "-1", "--frames", 2, "--resolution", 32], "must be positive"),
-        (["single"], "still is too short. Evaluation requires at least 2 frames, but got 1."),
+        (["single"], "still ... 2 frames ... got 1"),
     ],
 )
 def test_bad_input_prints_a_one_line_error(folders, words, problem):
-    assert_one_line(run(folders, "evaluate", "videos", *words), 2, problem)
+    done = run(folders, "evaluate", "videos", *words, "--out", "refused.json")
+    assert_one_line(done, 2, *problem.split(" ... "))
+    assert not (folders / "refused.json").exists()
 
 
 @pytest.mark.parametrize("device", ["cuda:99", "graphics card", "meta"])
@@ -353,11 +357,11 @@ def test_metrics_run_on_the_requested_device(tmp_path, monkeypatch, flat_folder,
     "problem", ["Conv3D is not supported on MPS", "\"addmm\" not implemented for 'Half'"]
 )
 def test_commands_without_a_device_option_do_not_recommend_it(
-    tmp_path, monkeypatch, command, problem
+    tmp_path, monkeypatch, flat_folder, command, problem
 ):
-    fail = Mock(side_effect=RuntimeError(problem))
-    monkeypatch.setattr("demo_t2v.evaluation.synthetic.benchmark.evaluate", fail)
-    done = run(tmp_path, "evaluate", command)
+    monkeypatch.setattr("torch.nn.functional.conv2d", Mock(side_effect=RuntimeError(problem)))
+    options = ("--model", flat_folder, "--dataset", "sprites", "--trained", 1, "--held-out", 0)
+    done = run(tmp_path, "evaluate", command, *options)
     assert_one_line(done, 2, "does not support", "--write-prompts")
     assert not re.search("--device|--dtype", done.stderr)
 
@@ -379,8 +383,13 @@ def test_scores_are_printed_if_the_disk_is_full(tmp_path, monkeypatch, flat_fold
     write(tmp_path / "videos", still=BLACK)
     scores = {"motion_smoothness": [0.5, [{"video_path": "a-0.mp4", "video_results": 0.5}]]}
     (tmp_path / "x_eval_results.json").write_text(json.dumps(scores))
-    full = Mock(side_effect=OSError(errno.ENOSPC, "No space left on device"))
-    monkeypatch.setattr("demo_t2v.evaluation.results.atomic_write", full)
+
+    def replace(old, new, replace=os.replace):
+        if "r.json" in (Path(new).name, Path(new).parent.name):
+            raise OSError(errno.ENOSPC, "No space left on device")
+        replace(old, new)
+
+    monkeypatch.setattr(os, "replace", replace)
     done = run(tmp_path, "evaluate", *command.split(), "--out", "r.json")
     assert done.returncode == 1
     assert "No space left" in done.stderr

@@ -268,11 +268,11 @@ def test_a_table_that_names_real_videos_selects_them(table, ids):
 @pytest.mark.parametrize(
     ("command", "problem"),
     [
-        ("msr-vtt prompts=train.json", "no videos of the test split.*test_videodatainfo.json"),
+        ("msr-vtt prompts=train.json", "test split.*test_videodatainfo.json"),
         ("msr-vtt prompts=silent.json", "no caption for video7010"),
         ("msr-vtt prompts=cut.json", "cut.json.*JSON"),
         ("webvid-10m prompts=val.csv", "expects 5000.*validation split"),
-        (MSR_VTT, "none of the real videos.*video7010.*but has video0.mp4"),
+        (MSR_VTT, "video7010.*video0.mp4"),
     ],
 )
 def test_wrong_data_is_refused_before_generation(command, problem):
@@ -408,7 +408,7 @@ def test_the_default_flow_works_with_a_read_only_cache(denied, caplog):
     with patch(denied, side_effect=PermissionError(13, "Permission denied")):
         flow = FlowStatisticsExtractor.from_lucas_kanade(feature_cache=Path("cache"))
         np.testing.assert_array_equal(flow.features(clip), expected)
-    assert caplog.text.count("Cannot write to the feature cache") == 1
+    assert caplog.text.count("feature cache") == 1
 
 
 def test_each_flow_version_has_its_own_cache(monkeypatch):

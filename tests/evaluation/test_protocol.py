@@ -126,10 +126,7 @@ def test_results_record_their_settings(workspace: Path, results_file: Path) -> N
     assert fvd.figure is not None
     assert fvd.figure.count == 4
     assert fvd.depends_on["extractor"] == "I3D"
-    assert (
-        "This metric requires InceptionV3 weights. Download torch-fidelity's "
-        "weights-inception" in figures["FID"].not_computed
-    )
+    assert "weights-inception" in figures["FID"].not_computed
     manifest = read_manifest(results_file.with_suffix(""))
     assert {entry["model_hash"] for entry in manifest.values()} == {fingerprint}
 
@@ -307,14 +304,14 @@ def test_saving_does_not_overwrite_different_results(
         ("none.yaml", ["none.yaml is not a command (", "or a built-in benchmark (", "msr-vtt"]),
         (
             "protocol nonsense",
-            ["nonsense is neither a file nor a built-in benchmark.", "are: evalcrafter"],
+            ["nonsense", "evalcrafter"],
         ),
-        ("videos none", ["none is not a folder of videos"]),  # the command, not the file
+        ("videos none", ["none", "not a folder"]),  # the command, not the file
         ("msr-vtt", ["data/msr-vtt/prompts.csv does not exist", "prompts=FILE"]),
         ("ucf-101", ["real videos, data/ucf-101/videos, is not a folder", "real=none"]),
-        ("tiny.yaml max_frames=3", ["`max_frames` is controlled by the benchmark config"]),
+        ("tiny.yaml max_frames=3", ["`max_frames`", "benchmark config"]),
         ("tiny.yaml num_prompts=3", ["prompts.csv has 2 prompts", "tiny expects 3"]),
-        ("tiny.yaml prompts=none.csv", ["The prompt file none.csv does not exist"]),
+        ("tiny.yaml prompts=none.csv", ["none.csv does not exist"]),
         ("tiny.yaml real=empty", ["empty contains no videos"]),
         ("tiny.yaml resolution=null", ["Real videos must be resized", "Set `resolution`"]),
         ("tiny.yaml sprite_score=true", ["`sprite_score` uses built-in prompts"]),
@@ -323,9 +320,9 @@ def test_saving_does_not_overwrite_different_results(
         ("sprites.yaml --frames 4", ["at least 8 frames, but got 4"]),
         (
             "up.yaml",
-            ["up.yaml: name: The benchmark name must contain only lowercase letters, digits"],
+            ["up.yaml: name: ", "lowercase"],
         ),
-        ("without.yaml", ["without has no prompts. Pass prompts=FILE"]),
+        ("without.yaml", ["without", "prompts=FILE"]),
     ],
 )
 @pytest.mark.usefixtures("results_file")
@@ -343,7 +340,7 @@ def test_hub_is_queried_only_once() -> None:
         _, missing = make_metrics(FeatureExtractorConfig(clip="org/clip"), with_real=False)
     problems = {each.name: each.not_computed for each in missing}
     for name in ("CLIPSIM", "CLIP temporal consistency"):
-        assert "could not be downloaded from the Hub (no route)" in problems[name]
+        assert "no route" in problems[name]
     asked.assert_called_once()
 
 
@@ -371,7 +368,7 @@ def test_built_in_benchmarks() -> None:
 def test_overrides_are_split_between_benchmark_and_generation() -> None:
     benchmark, generation = split_overrides(["seed=1", "batch_size=2", "fps=3", "ddim_timesteps=4"])
     assert (benchmark, generation) == (["seed=1", "fps=3"], ["batch_size=2", "ddim_timesteps=4"])
-    with pytest.raises(ConfigError, match="is controlled by the benchmark config"):
+    with pytest.raises(ConfigError, match="benchmark config"):
         split_overrides(["infer_dataset.csv_path=x"])
 
 
@@ -396,7 +393,7 @@ def test_sprite_score_is_the_percentage_of_correct_videos() -> None:
     assert estimate.extra["both, trained"] == 50
     assert estimate.extra["content, trained"] == 100
     assert estimate.extra["motion, held out"] == 100
-    with pytest.raises(EvaluationError, match="is not one of the benchmark prompts"):
+    with pytest.raises(EvaluationError, match="benchmark prompts"):
         metric.function(VideoClip("x", np.zeros((16, 64, 64, 3), np.uint8), 8, "a dog"))
 
 

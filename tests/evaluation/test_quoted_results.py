@@ -46,7 +46,7 @@ def test_the_papers_clip_shares_the_rows_under_any_name(tmp_path, names):
 def test_other_networks_get_their_own_rows(tmp_path):
     metrics = [*clip_metrics("google/siglip", "large", "ab"), metric("FVD (videomae)")]
     rows, notes = quote(tmp_path, "msr-vtt-2048", metrics)
-    assert f"FID ({HUB}), CLIPSIM ({HUB}): A measured value shares this row only if" in notes
+    assert f"FID ({HUB}), CLIPSIM ({HUB}): A measured value" in notes
     assert all("-" in row for row in rows.values())
     assert rows[f"CLIPSIM ({HUB})"] == ("-", "0.2965")
 

@@ -73,7 +73,7 @@ def test_text_that_cannot_be_backed_up_stays(tmp_path):
     file.write_bytes(b"mine")
     done = report(tmp_path, "first")
     done.stderr = done.stderr.splitlines()[-1] + "\n"  # after the note on missing sample videos
-    assert_one_line(done, 1, "report.html may hold your changes, but cannot be backed up")
+    assert_one_line(done, 1, "report.html", "backed up")
     assert ".changed" in done.stderr
     assert file.read_bytes() == b"mine"
     file.rename(file.with_name("paper.html"))  # as the error advises

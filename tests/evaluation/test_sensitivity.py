@@ -192,16 +192,11 @@ NOUNS, VERBS = {"noun": ("car", "bus")}, {"verb": ("falls", "grows")}
 @pytest.mark.parametrize(
     ("template", "content", "motion", "problem"),
     [
-        ("a {noun} {verb} {adverb}", NOUNS, VERBS, "uses 'adverb', which has no word list"),
-        (
-            "a {noun} {verb}",
-            {"noun": ("car", "car")},
-            VERBS,
-            "'noun' must contain at least 2 distinct words",
-        ),
-        ("a {noun}", NOUNS, VERBS, "No template uses the word list 'verb'"),
+        ("a {noun} {verb} {adverb}", NOUNS, VERBS, "'adverb'.*no word list"),
+        ("a {noun} {verb}", {"noun": ("car", "car")}, VERBS, "'noun'.* 2 distinct"),
+        ("a {noun}", NOUNS, VERBS, "No template.*'verb'"),
         ("a {noun", NOUNS, VERBS, "Write placeholders as {noun}"),
-        ("a {noun}", NOUNS, NOUNS, "'noun' is defined under both `content` and `motion`"),
+        ("a {noun}", NOUNS, NOUNS, "'noun'.*`content`.*`motion`"),
     ],
 )
 def test_bad_word_lists(template, content, motion, problem):

@@ -162,7 +162,7 @@ def test_model_is_scored_on_its_own_dataset(tmp_path: Path, words: list[str], na
 
 def test_model_with_an_unknown_dataset_needs_the_dataset_option(flat_folder: Path, tmp_path: Path):
     words = ("evaluate", "synthetic", "--model", flat_folder, "--trained", 1, "--held-out", 0)
-    assert_one_line(run(tmp_path, *words), 2, "Pass --dataset sprites or --dataset toys")
+    assert_one_line(run(tmp_path, *words), 2, "--dataset sprites", "--dataset toys")
     assert run(tmp_path, *words, "--dataset", "sprites", "--base", "").returncode == 0
 
 
@@ -294,26 +294,22 @@ def bad_folders(tmp_path_factory):
 @pytest.mark.parametrize(
     ("words", "problem"),
     [
-        (["--videos", "none"], "none is not a folder of videos"),
-        (
-            ["--videos", "others"],
-            "others contains no videos named after a benchmark prompt ID, such as trained-",
-        ),
-        (["--videos", "broken"], "trained-000.mp4: FFmpeg cannot read this file as a video"),
-        (
-            ["--videos", "twice"],
-            "a/trained-000 and b/trained-000 in twice both have the ID trained-000",
-        ),
-        (["--videos", "changed"], "from the prompt 'a dog', but benchmark version"),
-        (["--videos", "short"], "requires at least 8 frames, but got 7"),
-        (["--videos", "small"], "trained-000: Cannot classify a video of shape (8, 31, 40, 3)"),
-        (["--videos", "small", "--model", "sprites"], "cannot be combined with --model or --base"),
+        (["--videos", "none"], "none ... not a folder"),
+        (["--videos", "others"], "others ... prompt ID ... trained-"),
+        (["--videos", "broken"], "trained-000.mp4 ... cannot read"),
+        (["--videos", "twice"], "twice ... a/trained-000 ... b/trained-000"),
+        (["--videos", "changed"], "'a dog' ... benchmark version"),
+        (["--videos", "short"], "8 frames ... got 7"),
+        (["--videos", "small"], "trained-000 ... (8, 31, 40, 3)"),
+        (["--videos", "small", "--model", "sprites"], "--videos ... --model"),
         (["--write-prompts", "others"], "others is a folder."),
-        (["--write-prompts", "p.csv", "--trained", "461"], "only 460 trained pairs, but 461"),
+        (["--write-prompts", "p.csv", "--trained", "461"], "460 ... 461"),
     ],
 )
 def test_bad_input_prints_one_error_line(bad_folders, words, problem):
-    assert_one_line(run(bad_folders, "evaluate", "sprites", *words), 2, problem)
+    before = {*bad_folders.iterdir()}
+    assert_one_line(run(bad_folders, "evaluate", "sprites", *words), 2, *problem.split(" ... "))
+    assert {*bad_folders.iterdir()} == before
 
 
 @pytest.mark.slow

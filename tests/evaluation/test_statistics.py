@@ -126,14 +126,15 @@ def test_student_quantiles_match_published_tables() -> None:
 @pytest.mark.parametrize(
     ("values", "prompts", "note"),
     [
-        ([3], [], "no confidence interval because there is only one video"),
-        ([3, 4], ["a", "a"], "no confidence interval because there is only one prompt"),
-        ([0.1, 0.1, 0.1], [], "no confidence interval because all prompts have the same value"),
+        ([3], [], "one video"),
+        ([3, 4], ["a", "a"], "one prompt"),
+        ([0.1, 0.1, 0.1], [], "same value"),
     ],
 )
 def test_missing_interval_is_explained_in_a_note(values, prompts, note) -> None:
     estimate = estimate_mean(np.array(values, float), prompts)
-    assert (estimate.interval, estimate.notes) == (None, [note])
+    assert estimate.interval is None
+    assert [note in text for text in estimate.notes] == [True]
 
 
 def test_non_finite_values_are_excluded() -> None:
@@ -148,7 +149,7 @@ def test_non_finite_values_are_excluded() -> None:
         "skipped 1 video without a prompt",
         "skipped 2 videos with a non-finite value",
     ]
-    with pytest.raises(TooFewVideosError, match="NaN or infinite for every video"):
+    with pytest.raises(TooFewVideosError, match="NaN"):
         summarize_mean("blur", videos[1:2])
 
 

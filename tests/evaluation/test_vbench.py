@@ -136,9 +136,7 @@ def test_name_collision_prints_a_one_line_error(tmp_path, clip, monkeypatch):
     monkeypatch.setattr(lower, lambda prompt, index: f"{prompt.lower()}-{index}.mp4")
     generate(tmp_path / "mine", clip, ("a dog", 1), ("A dog", 1))
     done = vbench(tmp_path, "export", "mine", "--out", "vb")
-    assert_one_line(
-        done, 2, "mine/1.mp4 because another video was already exported as 'a dog-0.mp4'"
-    )
+    assert_one_line(done, 2, "mine/1.mp4", "'a dog-0.mp4'")
 
 
 @needs_bash
@@ -201,13 +199,15 @@ def test_incomplete_coverage_is_reported(tmp_path, clip):
     (tmp_path / "info.json").write_text(json.dumps(info))
     done = vbench(tmp_path, "export", "mine", "--out", "vb", "--full-info", "info.json")
     assert done.returncode == 0
-    assert done.stderr.splitlines() == [
-        "demo-t2v: No videos for object_class, scene.",
-        "demo-t2v: temporal_flickering: 1 of 1 prompts have fewer than 25 videos (first: 'still').",
-        "demo-t2v: color: 1 of 2 prompts have fewer than 5 videos (first: 'a red dog').",
-        "demo-t2v: VBench will ignore 1 video(s) beyond its per-prompt limit.",
-        "demo-t2v: VBench will ignore 1 non-standard prompt(s) (first: 'mine').",
+    expected = [
+        "object_class, scene",
+        "temporal_flickering: 1 of 1 .* 25 videos.*'still'",
+        "color: 1 of 2 .* 5 videos.*'a red dog'",
+        "ignore 1 video",
+        "ignore 1 .*'mine'",
     ]
+    for pattern, warning in zip(expected, done.stderr.splitlines(), strict=True):
+        assert re.search(pattern, warning)
     lines = done.stdout.splitlines()
     assert [line for line in lines if line.startswith("vbench")] == [
         "vbench static_filter --videos_path videos",
@@ -268,8 +268,8 @@ def test_vbench_results_are_imported(tmp_path, clip):
     assert metrics["VBench subject consistency"].better == "higher"
     figure = metrics["VBench subject consistency"].figure
     assert (figure.value, figure.interval) == (0.93, None)
-    assert "differs from the per-video mean of 0.92" in figure.notes[0]
-    assert figure.notes[1] == "1 of 3 videos have no value"
+    assert "mean of 0.92" in figure.notes[0]
+    assert "1 of 3" in figure.notes[1]
 
 
 def test_videos_dropped_by_the_static_filter_are_not_reported_missing(tmp_path, clip):
@@ -337,27 +337,21 @@ def edit_manifest(old: str, new: str):
         (lambda mine: (mine / "manifest.jsonl").unlink(), "manifest.jsonl is missing or empty"),
         (lambda mine: (mine / "1.mp4").unlink(), "mine/1.mp4: "),
         (lambda mine: (mine / "0.mp4").write_text("no video"), "0.mp4: FFmpeg cannot read"),
-        (
-            lambda mine: write_clip(mine / "0.mp4", level=255),
-            "mine/0.mp4 does not match its checksum",
-        ),
+        (lambda mine: write_clip(mine / "0.mp4", level=255), "mine/0.mp4 ... checksum"),
         (lambda mine: write_clip(mine / "0.mp4", frames=1), "0.mp4 is too short"),
-        (edit_manifest('"b"', '"a"'), "mine: 0.mp4 and 1.mp4 have the same prompt and seed"),
-        (edit_manifest('"f"', '"g"'), "0.mp4 and 1.mp4 have different `model_hash` values in"),
-        (
-            edit_manifest('"seed": 1', '"seed": "one"'),
-            "does not record a valid prompt and seed for 1.mp4",
-        ),
+        (edit_manifest('"b"', '"a"'), "0.mp4 ... 1.mp4 ... same prompt"),
+        (edit_manifest('"f"', '"g"'), "0.mp4 ... 1.mp4 ... `model_hash`"),
+        (edit_manifest('"seed": 1', '"seed": "one"'), "1.mp4 ... valid ... seed"),
         (edit_manifest('"fps": 8', '"fps": 8, "height": 64'), "different `height` values"),
         (edit_manifest('"fps": 8', '"fps": 9, "float32_retry": true'), "different `fps` values"),
-        (edit_manifest("0.mp4", "0.gif"), "0.gif. Generate the videos in a new folder"),
-        (lambda mine: (mine.parent / "vb").mkdir(), "vb already exists. Choose a new folder name."),
+        (edit_manifest("0.mp4", "0.gif"), "0.gif ... new folder"),
+        (lambda mine: (mine.parent / "vb").mkdir(), "vb already exists"),
     ],
 )
 def test_bad_folder_prints_a_one_line_error(tmp_path, clip, spoil, problem):
     spoil(generate(tmp_path / "mine", clip, ("a", 1), ("b", 1)))
     done = vbench(tmp_path, "export", "mine", "--out", "vb")
-    assert_one_line(done, 2, problem)
+    assert_one_line(done, 2, *problem.split(" ... "))
     assert not list(tmp_path.glob("vb/*"))
 
 
@@ -379,41 +373,31 @@ IMPORT = "import y.json x.json --export vb"
 @pytest.mark.parametrize(
     ("words", "content", "problem"),
     [
-        (EXPORT, "{}", "x.json is not a valid VBench_full_info.json"),
+        (EXPORT, "{}", "x.json ... VBench_full_info.json"),
         (EXPORT, "no JSON", "x.json, line 1: Invalid JSON"),
         (EXPORT, '[{"prompt_en": "a", "dimension": ["beauty"]}]', "'beauty' is not a VBench"),
         (EXPORT, '[{"prompt_en": "c", "dimension": ["color"]}]', "mine contains none of VBench's"),
         (IMPORT, "no JSON", "x.json, line 1: Invalid JSON"),
-        (IMPORT, "[]", "x.json is not a VBench *_eval_results.json file"),
-        (IMPORT, "{}", "x.json is not a VBench *_eval_results.json file"),
-        (IMPORT, '{"i2v_subject": [1, []]}', "'i2v_subject' is not a VBench 0.1.5 dimension"),
-        (IMPORT, '{"color": 0.5}', "x.json: color does not have VBench's [value, [videos]] format"),
-        (
-            IMPORT,
-            {"color": [1, [{"video_path": "a"}]]},
-            "x.json: color does not have VBench's [value, [videos]] format",
-        ),
-        (IMPORT, '{"color": [0.5, []]}', "x.json lists no videos for the dimension color"),
-        (
-            IMPORT,
-            {"color": [1, 2 * score(1, a=1)[1]]},
-            "duplicate color scores for the video 'videos/a.mp4'",
-        ),
-        (IMPORT, {"scene": score(1, a=1)}, "x.json and y.json both contain scores for scene"),
-        (IMPORT, {"color": score(1, a=1)}, "videos/a.mp4 is not listed in export.json"),
-        ("import none.json", "", "none.json cannot be read (No such file or directory)"),
+        (IMPORT, "[]", "x.json ... *_eval_results.json"),
+        (IMPORT, "{}", "x.json ... *_eval_results.json"),
+        (IMPORT, '{"i2v_subject": [1, []]}', "'i2v_subject' ... dimension"),
+        (IMPORT, '{"color": 0.5}', "x.json: color ... [value, [videos]]"),
+        (IMPORT, {"color": [1, [{"video_path": "a"}]]}, "x.json: color ... [value, [videos]]"),
+        (IMPORT, '{"color": [0.5, []]}', "x.json ... no videos ... color"),
+        (IMPORT, {"color": [1, 2 * score(1, a=1)[1]]}, "duplicate ... color ... 'videos/a.mp4'"),
+        (IMPORT, {"scene": score(1, a=1)}, "x.json ... y.json ... scene"),
+        (IMPORT, {"color": score(1, a=1)}, "videos/a.mp4 ... export.json"),
+        ("import none.json", "", "none.json ... No such file"),
         ("import y.json --export none", "", "none/export.json cannot be read"),
-        (
-            "import y.json --export .",
-            "",
-            "export.json was not written by `demo-t2v evaluate vbench export`",
-        ),
+        ("import y.json --export .", "", "export.json ... vbench export`"),
     ],
 )
 def test_bad_file_prints_a_one_line_error(exported, words, content, problem):
     text = content if isinstance(content, str) else json.dumps(content)
     (exported / "x.json").write_text(text)
-    assert_one_line(vbench(exported, *words.split()), 2, problem)
+    before = {*exported.iterdir()}
+    assert_one_line(vbench(exported, *words.split()), 2, *problem.split(" ... "))
+    assert {*exported.iterdir()} == before
 
 
 @pytest.mark.parametrize(

@@ -135,4 +135,4 @@ def test_synthetic_scores_refuse_a_mix_among_the_scored_videos(tmp_path):
     assert run(tmp_path, *command, "--videos", "clean", "--processes", 1).returncode == 0
     done = run(tmp_path, *command, "--videos", "mixed", "--processes", 1)
     assert done.returncode == 2
-    assert "mixes videos of different models or settings" in done.stderr
+    assert "different models" in done.stderr

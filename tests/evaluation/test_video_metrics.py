@@ -389,7 +389,7 @@ def test_clipsim_counts_videos_with_a_prompt(embedder):
         [VideoSource("one", moving_texture(1))],
     )
     (result,) = compute_metrics([metric], videos, subject="").metrics
-    assert "requires prompts, but no video has one" in result.not_computed
+    assert "prompts" in result.not_computed
     assert result.missing_option == "--prompts"
     found = estimate(metric, clip(moving_texture(1)), clip(moving_texture(1), prompt="a key"))
     notes = [
@@ -482,12 +482,12 @@ def test_raft_variant_is_inferred_from_the_weights(tmp_path, monkeypatch, size, 
 @pytest.mark.parametrize(
     ("words", "problem"),
     [
-        (["--clip", "nowhere"], "nowhere is neither a folder nor a Hub repository (org/name)"),
+        (["--clip", "nowhere"], "nowhere ... org/name"),
         (["--clip", "empty"], f"--clip: {Path('empty/config.json')} is missing"),
         (["--clip", "no-tokenizer"], "must contain either tokenizer.json"),
         (["--clip", "no-preprocessing"], "--clip no-preprocessing: "),
         (["--raft", "none.pth"], "--raft: Cannot read none.pth"),
-        (["--raft", "text.pth"], "--raft: text.pth does not contain weights for this RAFT model"),
+        (["--raft", "text.pth"], "--raft: text.pth ... RAFT model"),
     ],
 )
 def test_invalid_weights_print_a_one_line_error(tmp_path, clip_folder, words, problem):
@@ -499,4 +499,4 @@ def test_invalid_weights_print_a_one_line_error(tmp_path, clip_folder, words, pr
         for file in clip_folder.iterdir():
             if not file.name.startswith(missing):
                 link_or_copy(tmp_path / name / file.name, file)
-    assert_one_line(run(tmp_path, "evaluate", "videos", ".", *words), 2, problem)
+    assert_one_line(run(tmp_path, "evaluate", "videos", ".", *words), 2, *problem.split(" ... "))

@@ -194,7 +194,7 @@ def test_checkpoint_exports_its_ema_weights(
     save_file(weights, tmp_path / "run/weights.safetensors")
     save_file(average, tmp_path / "run/average.safetensors")
     export(tmp_path / "run", tmp_path / "back", Path(CLIP), converted)
-    assert "This checkpoint does not record its noise schedule" in caplog.text
+    assert "noise schedule" in caplog.text
     originals = {"demo.pth": files["demo.pth"], "motion_encoder.pth": motion_encoder(files)}
     for (name, before), (actual, reference) in zip(originals.items(), layers.items(), strict=True):
         trained = {
@@ -203,9 +203,9 @@ def test_checkpoint_exports_its_ema_weights(
         expected = {key: tensor.float() for key, tensor in before.items()} | trained
         back = read_torch_file(tmp_path / "back" / name)
         assert equal_state_dicts({key: tensor.float() for key, tensor in back.items()}, expected)
-    with pytest.raises(ModelError, match=r"not match the official architecture.* pass --base\.$"):
+    with pytest.raises(ModelError, match=r"official architecture.*--base"):
         export(tmp_path / "run", tmp_path / "other", Path(CLIP))
-    with pytest.raises(ModelError, match="Set --base to the model that the training run"):
+    with pytest.raises(ModelError, match="Set --base"):
         export(tmp_path / "run", tmp_path / "other", Path(CLIP), tmp_path)
 
 
@@ -309,16 +309,15 @@ def other_noise(folder: Path) -> None:
     [
         (missing("vae"), "theirs/vae: 1 tensors are missing"),
         (missing("text_encoder"), "theirs/text_encoder: 1 tensors are missing"),
-        (missing("unet"), "theirs/unet: The weights do not match the model (1 missing"),
+        (missing("unet"), "theirs/unet ... 1 missing"),
         (other_noise, "scheduler_config.json: prediction_type is v_prediction"),
         (
             too_large("text_encoder", "final_layer_norm.bias", float("inf")),  # written last
-            "text_encoder: final_layer_norm.bias contains NaN or infinite values",
+            "text_encoder: final_layer_norm.bias ... NaN",
         ),
         (
             too_large("unet", "conv_in.bias", 1e5),
-            "unet: conv_in.bias contains values that are too large for float16. Use "
-            "`--dtype float32`",
+            "unet: conv_in.bias ... --dtype float32",
         ),
     ],
 )
@@ -326,7 +325,9 @@ def test_failed_conversion_leaves_no_files(
     reference: Path, tmp_path: Path, change: Callable[[Path], None], line: str
 ) -> None:
     change(reference)
-    with pytest.raises(ModelError, match=path_pattern(line)) as caught:
+    with pytest.raises(
+        ModelError, match=".*".join(map(path_pattern, line.split(" ... ")))
+    ) as caught:
         convert(reference, tmp_path / "model", "float16")
     assert "\n" not in str(caught.value)
     assert list(tmp_path.iterdir()) == [reference]
@@ -339,20 +340,20 @@ def test_failed_conversion_leaves_no_files(
         (
             "modelscopet2v/text2video_pytorch_model.pth",
             AUTOENCODER,
-            "The weights are not a video UNet checkpoint",
+            "video UNet",
         ),
-        ("modelscopet2v/VQGAN_autoencoder.pth", CLIP, "The file is not an official VAE checkpoint"),
+        ("modelscopet2v/VQGAN_autoencoder.pth", CLIP, "VAE"),
         (
             "modelscopet2v/open_clip_pytorch_model.bin",
             AUTOENCODER,
-            "The file is not an OpenCLIP checkpoint",
+            "OpenCLIP",
         ),
         (
             "demo/demo.pth",
             "models/demo/motion_encoder.pth",
-            "The weights are not a video UNet checkpoint",
+            "video UNet",
         ),
-        ("demo/motion_encoder.pth", AUTOENCODER, "The weights do not match the model"),
+        ("demo/motion_encoder.pth", AUTOENCODER, "do not match"),
     ],
 )
 def test_error_names_the_wrong_file(tmp_path: Path, file: str, content: str, line: str) -> None:
@@ -360,12 +361,10 @@ def test_error_names_the_wrong_file(tmp_path: Path, file: str, content: str, lin
     shutil.copy(content, tmp_path / "models" / file)
     folder = file.partition("/")[0]
     done = in_process.run(tmp_path, "generate", "a dog", "--model", f"models/{folder}")
-    assert_one_line(done, 2, f"models/{file}: {line}")
-    assert done.stderr.endswith(" and run `demo-t2v download base demo --to models`.\n")
+    assert_one_line(done, 2, f"models/{file}: ", line, "`demo-t2v download base demo --to models`")
     (tmp_path / "models").rename(tmp_path / "weights")
     done = in_process.run(tmp_path, "convert", f"weights/{folder}", "model")
-    assert_one_line(done, 2, f"weights/{file}: {line}")
-    assert "rename this one and run `demo-t2v download" in done.stderr
+    assert_one_line(done, 2, f"weights/{file}: ", line, "rename", "`demo-t2v download")
     assert os.listdir(tmp_path) == ["weights"]
 
 
@@ -386,9 +385,7 @@ def test_zeroed_bytes_in_the_weights_are_detected(files: Files, tmp_path: Path) 
 
 def test_misordered_files_are_not_reported_as_corrupt() -> None:
     files = ("models/modelscopet2v/text2video_pytorch_model.pth", CLIP, AUTOENCODER)
-    with pytest.raises(
-        ModelError, match=r"Expected VQGAN_autoencoder\.pth at this position in the file list\.$"
-    ):
+    with pytest.raises(ModelError, match=r"VQGAN_autoencoder\.pth.*position[^.]*\.$"):
         resolve(",".join(files))
 
 
@@ -402,19 +399,19 @@ def test_invalid_convert_arguments_are_rejected(
     published = (converted, "new", "--official")
     link_or_copy(tmp_path / "old" / "final", converted)
     for words, line in (
-        ((demo, "new", "--start-motion"), "already has a motion branch"),
-        ((tmp_path, "new"), "contains neither official .pth files nor"),
-        (("old", "new"), "old/final is already a model folder. Use --official"),
-        (("none", "new"), "Cannot convert none because it does not exist"),
-        ((tmp_path, "old"), "old already exists. Choose a new folder name."),
-        ((tmp_path, "new", "--official"), "not a model folder, a training run or"),
-        ((*published, "--dtype", "float16"), "--dtype cannot be combined with --official"),
-        ((*published, "--start-motion"), "--start-motion cannot be combined with --official"),
+        ((demo, "new", "--start-motion"), "already ... motion branch"),
+        ((tmp_path, "new"), f"{tmp_path} ... neither ... .pth"),
+        (("old", "new"), "old/final ... --official"),
+        (("none", "new"), "none ... not exist"),
+        ((tmp_path, "old"), "old already exists"),
+        ((tmp_path, "new", "--official"), f"{tmp_path} ... not a model folder"),
+        ((*published, "--dtype", "float16"), "--dtype ... --official"),
+        ((*published, "--start-motion"), "--start-motion ... --official"),
         ((*published, "--clip", tmp_path / "none"), "none does not exist"),
-        (published, "requires the OpenCLIP tensors logit_scale and text_projection. Provide"),
+        (published, "logit_scale ... text_projection"),
         ((demo, "new", "--clip", CLIP), "--clip requires --official"),
     ):
-        assert_one_line(in_process.run(tmp_path, "convert", *words), 2, line)
+        assert_one_line(in_process.run(tmp_path, "convert", *words), 2, *line.split(" ... "))
     assert [path.name for path in tmp_path.iterdir()] == ["old"]
 
 

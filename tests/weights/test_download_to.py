@@ -111,7 +111,7 @@ def test_own_files_are_never_overwritten(tmp_path: Path, hub: type[Hub], kind: s
     done = in_process.run(tmp_path, *DOWNLOAD)
     assert (done.returncode, hub.sent) == (2, [])
     line = slashes(done.stderr.splitlines()[-1])
-    assert line.startswith("demo-t2v: models/demo/demo.pth already exists and is not the official")
+    assert "models/demo/demo.pth already exists" in line
     assert "Rename it" in line
     assert (own.lstat().st_ino, own.lstat().st_mtime_ns) == (before.st_ino, before.st_mtime_ns)
 

@@ -189,11 +189,7 @@ def test_official_download_resumes(tmp_path: Path, monkeypatch: pytest.MonkeyPat
     assert starts[1] > 0  # the partial file is resumed
     for command in (generate, ("convert", DEMO_REPOSITORY, "new")):
         done = in_process.run(tmp_path, *command)
-        assert_one_line(
-            done,
-            2,
-            "demo.pth: The weights are not a video UNet checkpoint. Missing keys: input_blocks",
-        )
+        assert_one_line(done, 2, "demo.pth: ", "video UNet", "input_blocks")
     stored = Path(constants.HF_HUB_CACHE)
     files = OfficialFiles.find(Hub.folder / DEMO_REPOSITORY)  # contains only DEMO's files
     assert files
@@ -220,7 +216,7 @@ def test_offline_errors_are_reported_in_one_line(tmp_path: Path) -> None:
                 assert_one_line(done, 1, "mine/adaptr", "not cached")
         with hub_at(address, tmp_path):
             done = in_process.run(tmp_path, "generate", "a car", "--model", "org/any")
-            assert_one_line(done, 1, "org/any ", "could not be downloaded from the Hub")
+            assert_one_line(done, 1, "org/any ", "not be downloaded")
             done = in_process.run(tmp_path, "download")
     assert done.returncode == 2
     last = done.stderr.splitlines()[-1]

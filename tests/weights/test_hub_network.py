@@ -195,22 +195,19 @@ def test_training_accepts_single_component_repositories(hub: Path, tmp_path: Pat
 @pytest.mark.parametrize(
     ("named", "line"),
     [
-        ("autoencoder=org/clip", "Expected org/clip to contain a model of type AutoencoderKL or "),
-        ("autoencoder=hub/org/clip", "hub/org/clip to contain a model of type AutoencoderKL or "),
-        (
-            "clip=org/vae",
-            "org/vae to contain a model of type clip or clip_text_model, but found AutoencoderKL",
-        ),
-        ("clip=hub/org/vae", "hub/org/vae to contain a model of type clip or clip_text_model"),
-        ("clip=org/empty", "org/empty is not a diffusers model"),
-        ("clip=org/removed", "org/removed is neither a local folder nor a Hugging Face Hub"),
+        ("autoencoder=org/clip", " org/clip ... AutoencoderKL"),
+        ("autoencoder=hub/org/clip", "hub/org/clip ... AutoencoderKL"),
+        ("clip=org/vae", " org/vae ... clip_text_model ... found AutoencoderKL"),
+        ("clip=hub/org/vae", "hub/org/vae ... clip_text_model"),
+        ("clip=org/empty", "org/empty ... diffusers model"),
+        ("clip=org/removed", "org/removed ... local folder"),
     ],
 )
 @pytest.mark.usefixtures("hub")
 def test_wrong_component_type_is_rejected(tmp_path: Path, named: str, line: str) -> None:
     (tmp_path / "train.yaml").write_text(TRAIN)
     done = in_process.run(tmp_path, "train", "--config", "train.yaml", named)
-    assert_one_line(done, 2, line)
+    assert_one_line(done, 2, *line.split(" ... "))
     assert not (tmp_path / "run/checkpoints").exists()
 
 

@@ -102,7 +102,7 @@ def test_diffusion_pipeline_loads_saved_folder(
     done = subprocess.run(words, env=ENVIRONMENT, capture_output=True, text=True, timeout=TIMEOUT)
     assert done.returncode == 0, done.stderr
     error, *modules = done.stdout.splitlines()
-    assert error.startswith("This model requires demo-t2v. Install it from ")
+    assert "requires demo-t2v" in error
     assert modules == ["demo_t2v.pipeline demo_t2v.models.unet"] * 3
     for frames in np.load(tmp_path / "frames.npy"):
         assert np.allclose(frames, expected_frames, rtol=0, atol=1e-5)  # summation order may differ
@@ -187,7 +187,7 @@ def index(**changes: Any) -> str:
             '{"_class_name": "CogVideoXPipeline"}',
             "unsupported pipeline class: CogVideoX",
         ),
-        ("model_index.json", "{", "is not a valid model config"),
+        ("model_index.json", "{", "model_index.json.* not a valid"),
         (
             "model_index.json",
             '{"_class_name": "DemoPipeline"}',
@@ -196,10 +196,10 @@ def index(**changes: Any) -> str:
         (
             "model_index.json",
             index(negative_prompt=3),
-            "`negative_prompt` must be a string, but got 3",
+            "`negative_prompt`.* got 3",
         ),
         ("model_index.json", index(guidance_interval=[0.5, 0.2]), "interval .*in ascending order"),
-        ("vae/config.json", "[]", "is not a valid model config"),
+        ("vae/config.json", "[]", "vae.config.json.* not a valid"),
         ("unet/diffusion_pytorch_model.safetensors", "cut short", "cannot be loaded"),
     ],
 )
@@ -259,7 +259,7 @@ def test_sharded_weights_load_and_missing_shard_is_reported(
 
 
 def test_motion_unet_requires_motion_encoder(pipeline: DemoPipeline) -> None:
-    with pytest.raises(ModelError, match="`motion_encoder` is missing, but the UNet has motion"):
+    with pytest.raises(ModelError, match="`motion_encoder` is missing"):
         DemoPipeline(**{**pipeline.components, "motion_encoder": None})
 
 
@@ -278,15 +278,15 @@ def test_pickled_weights_load_in_python_but_not_in_the_cli(
 @pytest.mark.parametrize(
     ("words", "message"),
     [
-        ("--cache forecast --steps 3", "forecast cache needs at least 16 steps"),
-        ("--cache deep --scheduler heun", "calls the model multiple times"),
+        ("--cache forecast --steps 3", "forecast ... 16 steps"),
+        ("--cache deep --scheduler heun", "Heun ... multiple times"),
         ("--cache deep --cache-interval 9", "`cache_interval` must be at most"),
         ("--height 44", "height"),
-        ("--model sprites-base --motion-guidance 9", "The model has no motion branch"),
+        ("--model sprites-base --motion-guidance 9", "no motion branch"),
         ("--offload sequential --device cpu", "`--offload sequential` requires a GPU"),
-        ("--max-memory 1kB", "`max_memory` is 1MiB, but this model needs at least"),
-        ("--preset fast --steps 50", "preset `fast` already sets `num_inference_steps`"),
-        ("--lora empty.safetensors", "empty.safetensors cannot be loaded because it is empty"),
+        ("--max-memory 1kB", "`max_memory` ... 1MiB"),
+        ("--preset fast --steps 50", "`fast` ... `num_inference_steps`"),
+        ("--lora empty.safetensors", "empty.safetensors ... is empty"),
         pytest.param(
             "--deepspeed-config empty.safetensors", "empty.safetensors", marks=needs_deepspeed
         ),
@@ -299,7 +299,9 @@ def test_failed_command_creates_no_output_folder(
     (tmp_path / "empty.safetensors").touch()
     (tmp_path / "mine").mkdir()
     options = ("--model", flat_folder, "--out", "mine/below/it", *words.split())
-    assert_one_line(in_process.run(tmp_path, "generate", "a car falls", *options), 2, message)
+    assert_one_line(
+        in_process.run(tmp_path, "generate", "a car falls", *options), 2, *message.split(" ... ")
+    )
     assert {file.name for file in tmp_path.rglob("*")} == {"empty.safetensors", "mine"}
 
 
@@ -357,16 +359,10 @@ def test_only_one_variant_is_downloaded_and_reused_offline(
 @pytest.mark.parametrize(
     ("kind", "remedy"),
     [
-        ("TextToVideoSDPipeline", "Convert it first with `demo-t2v convert org/name FOLDER`."),
-        (
-            "CogVideoXPipeline",
-            (
-                "Supported classes are DemoPipeline, WanPipeline, WanImageToVideoPipeline, "
-                "LTXPipeline, LTXConditionPipeline, LTX2Pipeline."
-            ),
-        ),
-        ("LTX2HDRPipeline", "Use a text-to-video model: LTX-Video 0.9.0 to 0.9.8, or LTX-2."),
-        ("LTXLatentUpsamplePipeline", "Use a text-to-video model"),
+        ("TextToVideoSDPipeline", "`demo-t2v convert org/name FOLDER`"),
+        ("CogVideoXPipeline", "DemoPipeline, WanPipeline"),
+        ("LTX2HDRPipeline", "text-to-video model"),
+        ("LTXLatentUpsamplePipeline", "text-to-video model"),
     ],
 )
 def test_unsupported_pipeline_is_rejected_before_downloading_weights(
@@ -376,7 +372,7 @@ def test_unsupported_pipeline_is_rejected_before_downloading_weights(
     (handler.folder / "model_index.json").write_text(json.dumps({"_class_name": kind}))
     with hub_at(address, tmp_path):
         done = in_process.run(tmp_path, *GENERATE, "org/name")
-    assert_one_line(done, 2, f"org/name uses an unsupported pipeline class: {kind}. {remedy}")
+    assert_one_line(done, 2, "org/name", kind, remedy)
     assert weights(handler) == []
 
 

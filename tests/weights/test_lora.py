@@ -289,7 +289,7 @@ def test_invalid_lora_source_is_rejected(
     ):
         with pytest.raises(UserError, match=message):
             pipeline.load_lora_weights(source)
-    with pytest.raises(UserError, match=r"pickle\.bin is not a PyTorch file containing"):
+    with pytest.raises(UserError, match=r"pickle\.bin.* PyTorch file"):
         pipeline.load_lora_weights(tmp_path, weight_name="pickle.bin")
     with pytest.raises(UserError, match=r"adapter_name=None. No LoRA is loaded"):
         pipeline.save_lora_weights(tmp_path)

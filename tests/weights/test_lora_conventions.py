@@ -94,7 +94,7 @@ def test_state_dict_keeps_alpha_and_loads_from_a_bin_file(
     torch.save(DemoPipeline.lora_state_dict(folder / "lora"), file)
     assert torch.equal(denoise(load(tmp_path)), expected)
     torch.save({"unet.conv_in.lora_A.weight": Path()}, file)
-    with pytest.raises(UserError, match="Use a LoRA in the safetensors format"):
+    with pytest.raises(UserError, match="safetensors format"):
         load(file)
 
 

@@ -58,7 +58,7 @@ def test_diffusers_pipeline_loads_the_shared_layers(
         up, down = (trained[f"{layer}.lora_{which}.default.weight"] for which in "BA")
         update = 1.5 * (up.flatten(1) @ down.flatten(1)).view(before.shape)
         torch.testing.assert_close(after, before + update, rtol=1e-3, atol=1e-5)
-    assert "layers that exist only in DEMO" in caplog.text
+    assert "only in DEMO" in caplog.text
 
 
 def test_comfyui_keys_cover_every_modelscope_layer(tmp_path: Path) -> None:
@@ -92,13 +92,10 @@ def test_incompatible_lora_cannot_be_exported(tmp_path: Path) -> None:
         add_lora(pipeline.unet, pipeline.motion_encoder, target)
         pipeline.save_lora_weights(tmp_path / target)
     for words, message in (
-        (
-            ["motion"],
-            "adapts only DEMO's motion branch, which other tools do not support. Train a LoRA",
-        ),
-        (["all"], "is not a LoRA for the ModelScopeT2V UNet. "),
-        (["all", "--start-motion"], "--start-motion requires a base model, but all is a LoRA"),
+        (["motion"], "motion branch"),
+        (["all"], "ModelScopeT2V UNet"),
+        (["all", "--start-motion"], "--start-motion"),
     ):
         done = in_process.run(tmp_path, "convert", words[0], "out", *words[1:])
-        assert_one_line(done, 2, message)
+        assert_one_line(done, 2, words[0], message)
     assert not (tmp_path / "out").exists()

@@ -111,7 +111,7 @@ def test_t2v_turbo_matrices_follow_the_diffusers_layer_order(
 ) -> None:
     folder, updates = turbo
     assert_adds(pipeline, folder, {n: w for n, w in updates.items() if n != GUIDANCE})
-    assert f"Skipping the LoRA's guidance scale embedding ({GUIDANCE})" in caplog.text
+    assert GUIDANCE in caplog.text
 
 
 @pytest.mark.slow
@@ -180,7 +180,7 @@ def test_invalid_third_party_lora_is_rejected(
         (matrices[:-4], rf"LoRA tensors for this UNet .* but got {len(matrices) - 4}"),
         ([*matrices[:2][::-1], *matrices[2:]], "matrices of conv_in have shapes"),
         ({"a": matrices[0]}, "has an unsupported layout"),
-        ([json.JSONDecoder], "not a PyTorch file containing a list"),
+        ([json.JSONDecoder], r"unet_lora\.pt.* PyTorch file"),
     ):
         torch.save(wrong, tmp_path / "unet_lora.pt")
         with pytest.raises(UserError, match=message):

@@ -9,6 +9,7 @@ from safetensors.torch import save_file
 from demo_t2v.config import InferenceConfig
 from demo_t2v.weights import memory
 from demo_t2v.weights.resolve import resolve
+from helpers.host_memory import limit_ram
 
 
 def test_lora_that_does_not_fit_selects_a_leaner_plan(
@@ -25,5 +26,5 @@ def test_lora_that_does_not_fit_selects_a_leaner_plan(
     before, after = (memory.estimate_activation_bytes(infos, *run) for infos in (plain, adapted))
     assert after["unet"] > before["unet"]
     limit = memory.estimate_peak_memory(plain, *run, "cpu")
-    monkeypatch.setattr(memory, "get_device_name_and_memory", lambda _: ("CPU", limit))
+    limit_ram(monkeypatch, limit)
     assert memory.limit_memory_to_device(model, config, 1).max_memory == limit

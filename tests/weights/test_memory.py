@@ -26,7 +26,6 @@ from demo_t2v.diffusion.caching import CacheConfig, CacheName, StepCache
 from demo_t2v.models.text import encode_penultimate_hidden_states
 from demo_t2v.models.unet import DemoUNet
 from demo_t2v.pipeline import DemoPipeline
-from demo_t2v.weights import memory as memory_plans
 from demo_t2v.weights.memory import (
     MemoryPlan,
     build_batch_spec,
@@ -42,6 +41,7 @@ from demo_t2v.weights.memory import (
 from demo_t2v.weights.model_folder import BUILT_IN
 from demo_t2v.weights.resolve import resolve
 from helpers import in_process
+from helpers.host_memory import limit_ram
 from helpers.live_bytes import live_bytes
 from helpers.pipelines import changed, latents_of
 from helpers.tiny_networks import TINY
@@ -163,7 +163,7 @@ def test_parameters_are_summed_across_shards(tiny_folder: Path, tmp_path: Path) 
     part = read_component_infos(folder)["unet"]
     assert (part.parameters, part.largest) == (3 * 5 + 2 + 4 * 6, 4 * 6)
     (folder / "unet" / "x-2.safetensors").write_bytes(b"\x08\0\0\0\0\0\0\0no json!")
-    with pytest.raises(ModelError, match="is not a valid safetensors file"):
+    with pytest.raises(ModelError, match=r"x-2\.safetensors.* not a valid"):
         read_component_infos(folder)
 
 
@@ -355,17 +355,16 @@ def test_low_device_memory_sets_max_memory(place: Path, monkeypatch: pytest.Monk
         estimate_peak_memory(networks, request, plan, "cpu") for plan in iter_plans(16, "cpu")
     )
     for memory, limit in ((whole, None), (whole - 1, whole - 1), (least, least), (least - 1, None)):
-        monkeypatch.setattr(
-            memory_plans, "get_device_name_and_memory", lambda _, size=memory: ("CPU", size)
-        )
+        limit_ram(monkeypatch, memory)
         assert limit_memory_to_device(model, config, 3).max_memory == limit
-    monkeypatch.setattr(memory_plans, "get_device_name_and_memory", lambda _: ("CPU", whole))
+    limit_ram(monkeypatch, whole)
     assert limit_memory_to_device(model, config, 9).max_memory == whole  # several batches overlap
     for own in ({"max_memory": 1}, {"offload": "model"}, {"compile": True}):
         chosen = config.model_copy(update=own)
         assert limit_memory_to_device(model, chosen, 3) == chosen
-    monkeypatch.setattr(memory_plans, "get_device_name_and_memory", lambda _: ("CPU", least))
+    limit_ram(monkeypatch, least)
     words = ("--prompts", "three.csv", "--model", "model", "--steps", 1, "--device", "cpu")
     done = in_process.run(place, "generate", *words)
     assert done.returncode == 0, done.stderr
-    assert "text encoders dropped after encoding, 1 frame decoded at once" in done.stderr
+    assert "encoders dropped" in done.stderr
+    assert "1 frame decoded" in done.stderr

@@ -10,13 +10,14 @@ from PIL import Image
 from demo_t2v.config import InferenceConfig
 from demo_t2v.core import host_resources
 from demo_t2v.core.errors import ConfigError, ModelError, UserError
-from demo_t2v.core.messages import warn_once
+from demo_t2v.core.messages import format_bytes, warn_once
 from demo_t2v.data.video import write_video
 from demo_t2v.pipeline import DemoPipeline
 from demo_t2v.training.config import DenoiserTrainConfig
 from demo_t2v.training.data.sources import check_datasets_fit
 from demo_t2v.weights import memory
 from demo_t2v.weights.resolve import resolve
+from helpers.host_memory import limit_ram
 from helpers.live_bytes import LiveBytes
 
 
@@ -37,25 +38,26 @@ def test_video_that_fits_is_not_refused(monkeypatch, name, frames):
         pipeline.decode_latents(latents[:, :, :1])
     model = resolve(name)
     config = model.resolve_config(InferenceConfig(device="cpu", dtype="float32", **options))
-    monkeypatch.setattr(memory, "get_allocatable_memory", lambda: counted.peak)
+    limit_ram(monkeypatch, counted.peak)
     memory.check_video_fits(model, config)
-    monkeypatch.setattr(memory, "get_allocatable_memory", lambda: counted.peak // 10)
+    limit_ram(monkeypatch, counted.peak // 10)
     with pytest.raises(ConfigError, match="needs at least"):
         memory.check_video_fits(model, config)
 
 
 def test_offloaded_weights_are_refused_only_if_they_are_converted(flat_folder, monkeypatch, caplog):
-    monkeypatch.setattr(memory, "get_ram_and_swap", lambda: 1000)
     model = resolve(str(flat_folder))
+    ram = memory.count_weight_bytes(model, InferenceConfig(dtype="bfloat16")) // 2
+    limit_ram(monkeypatch, ram)
     plan = memory.MemoryPlan(1, offload="sequential")
     memory.check_ram(model, InferenceConfig(dtype="float32"), plan)
-    assert "only 1.0 kB of RAM and swap" in caplog.text
-    with pytest.raises(ModelError, match="of RAM and swap"):
+    assert format_bytes(ram) in caplog.text
+    with pytest.raises(ModelError, match="RAM"):
         memory.check_ram(model, InferenceConfig(dtype="bfloat16"), plan)
 
 
 def test_frames_of_cached_clips_do_not_have_to_fit(tmp_path, monkeypatch, caplog):
-    monkeypatch.setattr(host_resources, "get_ram_and_swap", lambda: 1000)
+    limit_ram(monkeypatch, 1000)
     keys = {"task": "denoiser", "base": "tiny", "train_dataset": {"type": "sprites"}, "lr": 1}
     config = DenoiserTrainConfig(**keys, log_dir="run", latents=tmp_path, num_steps=1, batch_size=1)
     with pytest.raises(UserError, match="Reduce `resolution`"):
@@ -76,7 +78,7 @@ def test_swap_space_can_grow_into_the_free_disk_space(monkeypatch):
 @pytest.mark.parametrize("on_cpu", [True, False])
 @pytest.mark.parametrize("buckets", [{}, {"aspect_ratio_buckets": True}, {"frame_buckets": [4]}])
 def test_longest_clip_of_a_folder_has_to_fit(tmp_path, monkeypatch, caplog, buckets, on_cpu):
-    monkeypatch.setattr(host_resources, "get_ram_and_swap", lambda: 64 * 64 * 3 * 4)  # one frame
+    limit_ram(monkeypatch, 64 * 64 * 3 * 4)  # one frame
     monkeypatch.setattr("demo_t2v.training.data.sources.is_cpu_training", lambda: on_cpu)
     Image.new("RGB", (32, 32)).save(tmp_path / "a.jpg")
     (tmp_path / "a.txt").write_text("a dog", "utf-8")

@@ -65,10 +65,8 @@ def test_option_without_effect_is_logged_once(
             base("a car falls", motion_strength=2, output_type="latent")
     if way in ("flag", "file", "evaluation"):
         assert done.returncode == 0, done.stderr
-    assert caplog.messages.count("`motion_strength` has no effect with this model.") == 1
-    others = caplog.messages.count(
-        "Ignoring the motion prompts because this model has no motion branch."
-    )
+    assert sum("`motion_strength`" in text for text in caplog.messages) == 1
+    others = sum("motion prompts" in text for text in caplog.messages)
     assert others == (way == "evaluation")
 
 

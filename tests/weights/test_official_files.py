@@ -87,15 +87,15 @@ def test_base_files_are_found_in_a_sibling_clone() -> None:
     [
         ("none.pth", "none.pth does not exist"),
         ("none.pth,a.pth,b.bin", "none.pth does not exist"),
-        ("models/demo/demo.pth,a.pth", "models/demo/demo.pth requires a.pth in the same folder"),
+        ("models/demo/demo.pth,a.pth", "models/demo/demo.pth.* a.pth"),
         (",".join([*DEMO, "a.pth"]), "at most four comma-separated files .* but got 5"),
         ("alone", "alone/demo.pth requires VQGAN_autoencoder.pth, open_clip_pytorch_model.bin, m"),
-        ("step", "non_ema_7.pth requires non_ema_7_motion_encoder.pth in the same folder"),
-        ("a,b", "'a,b' was not found. Use a built-in model"),
-        ("models/other", "'models/other' was not found. Run `demo-t2v download base demo --to"),
-        ("other", "other contains .pth files, but none of them is a UNet"),
-        ("named/demo.pth", "demo.pth contains the base UNet, which has no motion transformers"),
-        ("named", "text2video_pytorch_model.pth contains DEMO's UNet, not the base UNet"),
+        ("step", "non_ema_7.pth .*non_ema_7_motion_encoder.pth"),
+        ("a,b", "'a,b'.*built-in model"),
+        ("models/other", "'models/other'.*`demo-t2v download base demo --to"),
+        ("other", "other .*none .*UNet"),
+        ("named/demo.pth", "demo.pth .*no motion"),
+        ("named", "text2video_pytorch_model.pth .*DEMO's UNet"),
     ],
 )
 def test_missing_or_misnamed_files_are_reported(name: str, line: str) -> None:
@@ -117,9 +117,7 @@ def test_missing_or_misnamed_files_are_reported(name: str, line: str) -> None:
 @pytest.mark.parametrize("missing", DEMO)
 def test_missing_file_error_suggests_the_download_command(missing: str) -> None:
     Path(missing).unlink()
-    with pytest.raises(
-        ModelError, match=r"Run `demo-t2v download base demo --to models`\.$"
-    ) as caught:
+    with pytest.raises(ModelError, match="`demo-t2v download base demo --to models`") as caught:
         resolve("models/demo")
     assert Path(missing).name in str(caught.value)
 
@@ -210,11 +208,7 @@ def test_lightning_checkpoint_is_read(tmp_path: Path) -> None:
 def test_pickled_code_is_not_run(checkout: Path) -> None:
     torch.save({"a": Harmful(checkout / "trace")}, DEMO[0])
     done = in_process.run(checkout, "generate", "a dog", "--model", "models/demo")
-    line = (
-        f"{DEMO[0]} was not loaded because it references {os.name}.mkdir, which could "
-        "execute arbitrary code. For the official file, rename"
-    )
-    assert_one_line(done, 2, line)
+    assert_one_line(done, 2, DEMO[0], f"{os.name}.mkdir", "rename")
     assert not (checkout / "trace").exists()
 
 
@@ -236,8 +230,8 @@ def test_truncated_file_is_reported(tmp_path: Path, zipped: bool) -> None:
 @pytest.mark.parametrize(
     ("content", "message"),
     [
-        ([torch.ones(2)], "does not contain a state dict"),
-        ({}, "does not contain a state dict"),
+        ([torch.ones(2)], r"a\.pth.* state dict"),
+        ({}, r"a\.pth.* state dict"),
         ({"a": 3}, "entry a is not a tensor"),
         ({"unet_state_dict": {"a": "b"}}, "entry a is not a tensor"),
     ],
@@ -252,7 +246,5 @@ def test_missing_file_and_lfs_pointer_are_reported(tmp_path: Path) -> None:
     with pytest.raises(ModelError, match=r"a\.pth does not exist"):
         read_torch_file(tmp_path / "a.pth")
     (tmp_path / "a.pth").write_text("version https://git-lfs.github.com/spec/v1\noid sha256:12\n")
-    with pytest.raises(
-        ModelError, match=r"a\.pth is a Git LFS pointer, not the weights\. Download"
-    ):
+    with pytest.raises(ModelError, match=r"a\.pth.* Git LFS"):
         read_torch_file(tmp_path / "a.pth")

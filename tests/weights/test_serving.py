@@ -107,9 +107,7 @@ def test_unknown_request_argument_is_reported(flat_folder: Path) -> None:
         parameters = inspect.signature(pipeline.__call__).parameters
         assert {"prompt", "num_frames", "num_videos_per_prompt", "motion_prompt"} <= {*parameters}
         assert any(each.kind is each.VAR_KEYWORD for each in parameters.values())
-        line = r"^The pipeline got an unexpected argument `motion_promt`; "
-        line += r"did you mean motion_prompt\?$"
-        with pytest.raises(TypeError, match=line):
+        with pytest.raises(TypeError, match=r"`motion_promt`.* motion_prompt"):
             pipeline(prompt=PROMPT, motion_promt=MOTION)
 
 
