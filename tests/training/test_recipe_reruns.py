@@ -1,13 +1,16 @@
 """Repeating a recipe trains what has changed, and keeps the earlier models."""
 
 import json
+import re
 import shutil
+import signal
 from pathlib import Path
 
 import pytest
 import yaml
 
 from helpers import in_process
+from helpers.run_files import on_rename, read_files
 from helpers.short_runs import UNET
 from helpers.stages import assert_same_weights
 
@@ -32,6 +35,14 @@ def write_recipe(folder, base, **keys):
     for name, source in (("one", str(base)), ("two", "out/one/final")):
         stage = UNET | {"base": source, "log_dir": f"out/{name}", "log_interval": 1}
         (folder / f"{name}.yaml").write_text(yaml.safe_dump(stage), "utf-8")
+
+
+def stop_at_step(folder, step, words):
+    """Press Ctrl-C so that the second stage stops after `step`."""
+    with pytest.MonkeyPatch.context() as patch:
+        checkpoint = f"two/checkpoints/{step - 1:08d}"
+        on_rename(patch, checkpoint, after=lambda _: signal.raise_signal(signal.SIGINT))
+        train(folder, f"two.save_ckp_interval=1 {words}", code=130)
 
 
 def read_models(folder):
@@ -66,6 +77,44 @@ def test_finished_recipe_refuses_other_settings_and_its_advice_works(out, tmp_pa
     assert read_rates(out / "two") == [0.005, 0.002]
     assert_same_weights(out / "final/unet", out / "two/final/unet")
     assert read_models(out / "final-previous-1") == {Path(WEIGHTS): before[Path("final", WEIGHTS)]}
+
+
+@pytest.mark.parametrize(
+    ("has_final", "options", "choice", "steps"),
+    [
+        (False, "", "keep", 3),
+        (True, "", "keep", 3),
+        (False, "", "continue", 5),
+        (False, "", "rename", 2),
+        pytest.param(False, "--minutes 9", "keep", 3, marks=pytest.mark.slow),
+    ],
+)
+def test_advice_works_for_a_stopped_stage_with_fewer_steps(
+    out, tmp_path, has_final, options, choice, steps
+):
+    old = read_models(out)[Path("final", WEIGHTS)]
+    if not has_final:
+        shutil.rmtree(out / "two")
+    stop_at_step(tmp_path, 3, f"{options} two.num_steps=5")
+    before = read_files(out)
+    message = train(tmp_path, f"{options} two.num_steps=2", code=2).splitlines()[-1]
+    assert read_files(out) == before
+    assert "stopped at step 3" in message
+    assert "log_dir" not in message
+    advice = {
+        "keep": "two.num_steps=" + re.search(r"value to (\d+)", message)[1],
+        "continue": re.search(r"`(two\.\S+)`", message)[1],
+        "rename": "two.num_steps=2",
+    }
+    if choice == "rename":
+        (tmp_path / re.search(r"rename (\S+)\.$", message)[1]).rename(tmp_path / "aside")
+    train(tmp_path, f"{options} {advice[choice]}")
+    assert len(read_rates(out / "two")) == steps
+    assert_same_weights(out / "final/unet", out / "two/final/unet")
+    models = read_models(out)
+    assert models[Path("final", WEIGHTS)] != old
+    train(tmp_path)
+    assert read_models(out) == models
 
 
 def test_later_stage_starts_over_after_an_earlier_one_is_extended(out, tmp_path):

@@ -22,6 +22,7 @@ from demo_t2v.training.settings import load_run
 from demo_t2v.weights.model_folder import WEIGHT_NAME
 from helpers import in_process
 from helpers.program import PYTHON, ROOT, free_port, run
+from helpers.run_files import read_files
 from helpers.run_model import CONFIG, WEIGHTS, SumTask, read_weight
 from helpers.systems import needs_deepspeed, needs_launcher
 
@@ -276,6 +277,22 @@ def test_both_pieces_of_advice_work(words, choice, weight):
     train()
     assert read_weight(RUN.final / WEIGHTS) == weight
     assert {*map(read_weight, RUN.path.rglob(WEIGHTS))} == {1.5, weight}
+
+
+@pytest.mark.parametrize(("choice", "steps"), [("keep", 4), ("continue", 9), ("start over", 2)])
+def test_advice_works_for_a_stopped_run_with_fewer_steps(monkeypatch, choice, steps):
+    stops = iter([4])
+    monkeypatch.setattr("demo_t2v.training.tasks.make_task", lambda *_: SumTask(next(stops, None)))
+    train("--steps 9", code=130)
+    before = read_files(RUN.path)
+    message = train("--steps 2", code=2)
+    assert read_files(RUN.path) == before
+    assert "stopped at step 4" in message
+    advice = dict(zip(("continue", "start over"), list_advice(message), strict=True))
+    advice["keep"] = "--steps " + re.search(r"value to (\d+)", message)[1]
+    train(advice[choice])
+    train()
+    assert read_weight(RUN.final / WEIGHTS) == steps
 
 
 @pytest.mark.usefixtures("sum_task")

@@ -26,7 +26,7 @@ from demo_t2v.core.signals import watch_signals
 from demo_t2v.core.supervisor import kill_trees, supervise
 from demo_t2v.pipeline import DemoPipeline
 from demo_t2v.training.config_record import SAMPLING_KEYS
-from demo_t2v.training.preflight import DEFAULT_SIZE_KEYS
+from demo_t2v.training.preflight import DEFAULT_SIZE_KEYS, FinishedRunError
 from demo_t2v.training.recipe.budget import MEASURING, PLANNED_KEYS, TimeBudget
 from demo_t2v.training.recipe.config import Recipe, Stage
 from demo_t2v.training.recipe.status import StageStatus
@@ -201,6 +201,9 @@ def _train(
     recipe: Recipe, stage: Stage, budget: TimeBudget | None, processes: int
 ) -> Iterator[tuple[int, Record]]:
     """Train one stage, yielding each log record together with the planned number of steps."""
+    status = StageStatus(recipe, stage)
+    if status.is_at_last_step and (budget is None or recipe.has_fixed_steps(stage)):
+        status.check_unchanged()  # before the budget replaces the stage's plan
     if processes > 1 and not stage.one_process:
         request = recipe.load_request(stage)
         try:
@@ -222,12 +225,15 @@ def _train(
             planned_keys={*(PLANNED_KEYS if budget else ()), *recipe.list_prepared_keys(stage)},
             shared_keys=recipe.list_shared_keys(stage),
         )
-        with closing(records):  # closing saves a checkpoint
-            for record in records:
-                if not is_measuring:
-                    yield config.num_steps, record
-                if budget and (plan := budget.update(stage, config, record)):
-                    break
+        try:
+            with closing(records):  # closing saves a checkpoint
+                for record in records:
+                    if not is_measuring:
+                        yield config.num_steps, record
+                    if budget and (plan := budget.update(stage, config, record)):
+                        break
+        except FinishedRunError as error:  # stopped after the last step of its plan
+            raise status.adapt_advice(error) from None
 
 
 def _train_in_processes(recipe: Recipe, stage: Stage, processes: int) -> Generator[Record]:

@@ -46,6 +46,8 @@ class StageStatus:
             config = config.model_copy(update={"num_steps": self._step})
             self.request = replace(self.request, config=config)
         self.is_finished = self.run.final.exists() and self._step >= config.num_steps
+        self.is_at_last_step = self._state is not None and self._step >= config.num_steps
+        """True if a checkpoint has reached `num_steps`, even if the stage was only stopped."""
         earlier = recipe.config.stages[: recipe.config.stages.index(stage)]
         self.inputs = {
             key: other.name
@@ -71,7 +73,7 @@ class StageStatus:
         return any(recorded[key].fingerprint != current[key].fingerprint for key in keys)
 
     def check_unchanged(self) -> None:
-        """Raise ConfigError if the finished stage was trained with other settings or data."""
+        """Raise ConfigError if a stage with no steps left had other settings or data."""
         requested = self.request.config
         config = adapt_config_to_device(apply_deepspeed_config(requested, world=1))
         checkpoint = self._checkpoint or self.run.get_checkpoint(self._step)
@@ -80,16 +82,22 @@ class StageStatus:
         try:
             check_finished_run(self.request, config, record, self._step, self._state, ignored)
         except FinishedRunError as error:
-            steps = f"{self._stage.name}.num_steps={error.num_steps}"
-            resume = f"To continue, append `{steps}`. " if error.num_steps and self._state else ""
-            restart = f"To train this stage again, rename {self.run.path}."
-            raise ConfigError(error.problem, remedy=resume + restart) from None
+            raise self.adapt_advice(error) from None
+
+    def adapt_advice(self, error: FinishedRunError) -> ConfigError:
+        """Return the error with the advice that works in a recipe."""
+        steps = f"{self._stage.name}.num_steps={error.num_steps}"
+        resume = f"To continue, append `{steps}`. " if error.num_steps and self._state else ""
+        restart = f"To train this stage again, rename {self.run.path}."
+        return ConfigError(error.problem, remedy=resume + restart)
 
     def needs_export(self) -> bool:
         """Return True if the finished stage's `final/` is damaged, or may be out of date."""
         if self._checkpoint is None:
             return False
         recorded = read_recorded_config(self.run)
+        if recorded.get("num_steps", 0) > self._step:  # stopped while it was being extended
+            return True
         current = self.request.config.model_dump(mode="json")
         keys = recorded.keys() & {*SAMPLING_KEYS, *MODEL_KEYS} - {*self.inputs}
         old, new = recorded.get("model", {}), current["model"]
