@@ -41,7 +41,7 @@ def test_small_dataset_uses_an_exact_limit() -> None:
         bad.record_attempt(str(number))
         if 300 <= number < 340:
             bad.add(str(number), ValueError("is damaged"))
-    with pytest.raises(ClipError, match=r"^clips: 41 of 341 videos could not be used, which"):
+    with pytest.raises(ClipError, match=r"^clips: 41 of 341 videos"):
         bad.add("340", ValueError("is damaged"))
 
 

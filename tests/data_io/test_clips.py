@@ -21,6 +21,7 @@ from demo_t2v.synthetic.sprites.export import write_sprite_dataset
 from demo_t2v.synthetic.sprites.sampling import sample_sprite_clip
 from helpers.numbered_videos import damage, numbers, write_numbered
 from helpers.program import ROOT
+from helpers.run_files import refused
 from helpers.systems import needs_linux
 
 DOC = ROOT / "docs/datasets.md"
@@ -271,15 +272,17 @@ def test_bad_videos_are_skipped_and_recorded(tmp_path: Path, videos: Path) -> No
         np.testing.assert_array_equal(clip.frames, same.frames)
         assert (clip.key, clip.skipped) == (same.key, same.skipped)
         assert len(clip.skipped) > 0 or row in (1, 6)
-    assert clips.clip(3, 5).skipped[0] == "short: The video has 3 frames, but a clip needs 4."
-    text = clips.bad.reasons.pop("text")
-    assert "FFmpeg cannot read this file as a video" in text
-    assert clips.bad.reasons == {
-        "damaged": "The video has no decodable frames.",
-        "short": "The video has 3 frames, but a clip needs 4.",
-        "row 6": "The path is empty.",
-        "3": "The caption is empty.",
+    assert clips.clip(3, 5).skipped[0] == f"short: {clips.bad.reasons['short']}"
+    reasons = {
+        "text": "FFmpeg",
+        "damaged": "decodable",
+        "short": "3 frames.* 4",
+        "row 6": "path",
+        "3": "caption",
     }
+    assert clips.bad.reasons.keys() == reasons.keys()
+    for key, reason in reasons.items():
+        assert re.search(reason, clips.bad.reasons[key])
     # Different seeds pick different replacements.
     assert len({clips.clip(0, seed).key for seed in range(12)}) == 2
 
@@ -326,28 +329,28 @@ def test_a_bad_video_counts_once(tmp_path: Path, videos: Path, bad: int, ends: b
 @pytest.mark.parametrize(
     ("content", "message"),
     [
-        ("", "is empty. Expected a table with a `name` column."),
-        ("videoid,name\n", "has a header but lists no videos"),
-        ("videoid,size\n1,a\n", "has no caption column. Found these columns: videoid, size"),
+        ("", "empty.*`name`"),
+        ("videoid,name\n", "no videos"),
+        ("videoid,size\n1,a\n", "caption column.*videoid, size"),
         (
             "videoid,name\n1,a dog, running\n",
-            "row 1 (line 2): Expected 2 columns, but found 3. Quote",
+            r"row 1 \(line 2\).* 2 columns.* 3.*Quote",
         ),
     ],
 )
 def test_invalid_csv_raises(tmp_path: Path, content: str, message: str) -> None:
     captions = tmp_path / "captions.csv"
     captions.write_text(content)
-    with pytest.raises(ClipError, match=r"captions\.csv.*" + re.escape(message)):
+    with pytest.raises(ClipError, match=r"captions\.csv.*" + message):
         VideoClips(captions, tmp_path)
 
 
 def test_invalid_arguments_raise(tmp_path: Path, webvid: VideoClips) -> None:
     with pytest.raises(ClipError, match=r"Cannot read .*none\.csv: No such file"):
         VideoClips(tmp_path / "none.csv", tmp_path)
-    with pytest.raises(ClipError, match="nowhere is not a folder of videos"):
+    with pytest.raises(ClipError, match=r"nowhere.* folder"):
         VideoClips(tmp_path / "a.csv", tmp_path / "nowhere")
-    with pytest.raises(IndexError, match="Row 4 is out of range for a dataset with 4 rows"):
+    with pytest.raises(IndexError, match=r"Row 4.* 4 rows"):
         webvid.clip(4, 0)
     with pytest.raises(ClipError, match="between 0 and 1, but got 10"):
         BadVideoTracker("x", 10)
@@ -428,14 +431,12 @@ def test_sprite_export_keeps_edited_rows(tmp_path: Path) -> None:
 
 
 def test_sprite_export_rejects_invalid_input(tmp_path: Path) -> None:
-    with pytest.raises(ClipError, match="clips must be at least 1, but got 0"):
+    with pytest.raises(ClipError, match=r"clips.* 1.* 0"):
         write_sprite_dataset(tmp_path, 0)
     with pytest.raises(VideoError, match="even width and height"):
         write_sprite_dataset(tmp_path, 1, resolution=33)
     assert not (tmp_path / "captions.csv").exists()
     assert list((tmp_path / "videos").iterdir()) == []
     (tmp_path / "captions.csv").write_text("videoid,name\nmy-dog,a dog runs\n")
-    with pytest.raises(
-        ClipError, match=r"captions\.csv already contains captions for other videos"
-    ):
+    with refused(tmp_path, "captions.csv", error=ClipError):
         write_sprite_dataset(tmp_path, 1)

@@ -181,12 +181,11 @@ def test_image_is_read_like_png(tmp_path, tmp_path_factory, extension):
 
 
 @pytest.mark.parametrize("mode", ["small", "large", "counted"])
-def test_repeated_theora_frames_are_found_by_seeking(monkeypatch, mode):
+def test_repeated_theora_frames_are_found_by_seeking(set_scanned, mode):
     with av.open(str(THEORA)) as container:
         sizes = [packet.size for packet in container.demux() if packet.pts is not None]
     assert sizes[1] == sizes[-1] == 0
-    if mode == "large":
-        monkeypatch.setattr("demo_t2v.data.video.decoding._MAX_SCANNED_BYTES", 0)
+    set_scanned(mode != "large")
     with closing(VideoReader(THEORA)) as video:
         if mode == "counted":
             video.ignore_timestamps()

@@ -195,7 +195,7 @@ def test_unusual_folder_entries_are_handled(tmp_path: Path, video: bytes, name: 
 def test_missing_folder_raises(tmp_path: Path) -> None:
     with pytest.raises(FileNotFoundError):
         list_files(tmp_path / "none")
-    with pytest.raises(ClipError, match="none is not a folder of videos"):
+    with pytest.raises(ClipError, match=r"none.* folder"):
         VideoClips(tmp_path / "none", tmp_path / "none")
 
 

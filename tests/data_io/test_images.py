@@ -124,7 +124,7 @@ def test_oversized_image_raises_a_clear_error(
 ) -> None:
     WIDE.save(tmp_path / "a.png")
     monkeypatch.setattr(Image, "MAX_IMAGE_PIXELS", 1000)
-    with pytest.raises(VideoError, match=r"^a\.png has more than 2,000 pixels\. Downscale it"):
+    with pytest.raises(VideoError, match=r"^a\.png.* 2,000 pixels"):
         read_rgb_image(tmp_path / "a.png")
 
 

@@ -39,13 +39,15 @@ def test_seeking_gives_the_frames_of_a_full_decode(tmp_path, kind, container, ga
 
 
 @pytest.mark.parametrize("is_scanned", [True, False])
-def test_clip_across_a_joint_keeps_its_speed(tmp_path, monkeypatch, is_scanned):
+def test_clip_across_a_joint_keeps_its_speed(tmp_path, set_scanned, is_scanned):
     """The joint hides frames 40 to 59."""
-    monkeypatch.setattr(decoding, "_MAX_SCANNED_BYTES", is_scanned << 30)
+    set_scanned(is_scanned)
     file = write_kind(tmp_path / "video", B_FRAMES)
     assert not has_overlapping_timestamps(file)
     remux(file, "mp4", join(2, 20))
     assert has_overlapping_timestamps(file)
+    with closing(decoding.VideoReader(file)) as video:
+        assert (video.overlaps is not None) == is_scanned
     clip = sample_video(file, ClipSamplingConfig(5, RATE / 16, 64), None)
     assert numbers(clip) == [0, 16, 32, 68, 84]
 

@@ -48,5 +48,6 @@ def test_table_without_sampled_videos_warns_and_is_still_packed(
     done = run(tmp_path, "data", "shards", "--csv", "a.csv", "--videos", "videos", "--out", "out")
     assert done.returncode == 0, done.stderr
     assert first in caplog.text
+    assert ("2 of 2 sampled" in caplog.text) == (first == "v0")
     with tarfile.open(tmp_path / "out/00000.tar") as tar:
         assert len(tar.getnames()) == 2

@@ -128,7 +128,7 @@ def start_at(start):
     "starts", [4, pytest.param(200, marks=[pytest.mark.slow, pytest.mark.extended])]
 )
 @pytest.mark.parametrize("name", slow_except(VIDEOS, *QUICK_VIDEOS))
-def test_seeking_never_changes_the_frames(tmp_path, monkeypatch, name, starts):
+def test_seeking_never_changes_the_frames(tmp_path, set_scanned, name, starts):
     kind = VIDEOS[name]
     if kind.codec not in av.codecs_available:
         pytest.skip(f"this FFmpeg has no encoder {kind.codec}")
@@ -144,7 +144,7 @@ def test_seeking_never_changes_the_frames(tmp_path, monkeypatch, name, starts):
             assert type(video.rate) is type(video.time_base) is Fraction  # not AVRational
     rng = np.random.default_rng([*name.encode()])
     for is_scanned in (True,) if name in SCANNED else (True, False):
-        monkeypatch.setattr(decoding, "_MAX_SCANNED_BYTES", is_scanned << 30)
+        set_scanned(is_scanned)
         probe = cache(probe_video_length)
         random_starts = rng.permutation(len(images))[:starts].tolist()
         clips = [(start, rng.choice([RATE, RATE, 10, 5])) for start in random_starts]
@@ -162,8 +162,8 @@ def test_seeking_never_changes_the_frames(tmp_path, monkeypatch, name, starts):
             assert np.abs(clip.astype(int) - images[indices]).max() <= 3, (is_scanned, start, fps)
 
 
-def test_disorder_inside_a_large_file_is_read_in_order(tmp_path, monkeypatch):
-    monkeypatch.setattr(decoding, "_MAX_SCANNED_BYTES", 0)
+def test_disorder_inside_a_large_file_is_read_in_order(tmp_path, set_scanned):
+    set_scanned(False)
     kind = remuxed(NO_B_FRAMES, "matroska", retime(lambda n: n ^ (n >= 40)))
     file = write_kind(tmp_path / "video", kind)
     sampling = ClipSamplingConfig(8, RATE, 64)
@@ -172,9 +172,9 @@ def test_disorder_inside_a_large_file_is_read_in_order(tmp_path, monkeypatch):
         assert numbers(sample_video(file, sampling, np.random.default_rng(seed))) == expected
 
 
-def test_long_recording_with_one_glitch_is_still_sampled_by_time(tmp_path, monkeypatch):
+def test_long_recording_with_one_glitch_is_still_sampled_by_time(tmp_path, set_scanned):
     """Frames 50 and 51 have swapped timestamps, and frame 55 is shown for two minutes."""
-    monkeypatch.setattr(decoding, "_MAX_SCANNED_BYTES", 0)
+    set_scanned(False)
     edit = retime(lambda n: (n ^ (n in (50, 51))) + 120 * RATE * (n > 55))
     file = write_kind(tmp_path / "video", remuxed(NO_B_FRAMES, "matroska", edit))
     clip = sample_video(file, ClipSamplingConfig(4, 5, 64), start_at(48))
@@ -221,7 +221,7 @@ def test_rounded_stride_keeps_the_segment_count_of_stored_runs():
 )
 @pytest.mark.parametrize("is_scanned", [True, False])
 def test_videos_that_older_versions_misread_are_recognized(
-    tmp_path, monkeypatch, name, expected, is_scanned
+    tmp_path, set_scanned, name, expected, is_scanned
 ):
-    monkeypatch.setattr(decoding, "_MAX_SCANNED_BYTES", is_scanned << 30)
+    set_scanned(is_scanned)
     assert was_misread_before_0_9(write_kind(tmp_path / "video", VIDEOS[name])) == expected

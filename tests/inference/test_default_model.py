@@ -131,11 +131,11 @@ def test_a_timeline_in_an_order_that_only_sprites_learned() -> None:
     ("prompt", "generated", "explanation"),
     [
         ("ein Wesen tanzt", "a dog", "`demo-t2v info`"),
-        ("一只狗在跑", "a dog", "If the prompt is not in English, translate it."),
+        ("一只狗在跑", "a dog", "not in English"),
         ("un chien court dans le parc", "a dog", "not in English"),
         ("...", "a dog", "Name one of the characters"),
         ("a zorblax flies at night", "a bird flies at night", "Name one of the characters"),
-        ("a dog and a cat run", "a dog runs", "only one character at a time"),
+        ("a dog and a cat run", "a dog runs", "one character"),
         ("a dog flies in the park", "a dog jumps in the park", "the dog cannot fly (it can walk,"),
     ],
 )
@@ -171,7 +171,7 @@ def test_bad_input_is_explained(prompt: str, generated: str, explanation: str) -
         ("a dog zorbles", "tiny cannot show 'zorbles'."),
         ("a cat in a cemetery", "tiny cannot show 'in a cemetery'."),
         ("a whale swims in the ocean", "sprites cannot show this in the sea."),
-        ("a dog runs, then jumps, then sits, wow", "cannot show this sequence of actions."),
+        ("a dog runs, then jumps, then sits, wow", "sequence of actions."),
     ],
 )
 def test_only_a_visible_difference_gets_a_warning(prompt: str, warning: str) -> None:

@@ -28,6 +28,7 @@ from helpers import in_process
 from helpers.community_files import original_weights, save_lora
 from helpers.pipelines import load_saved, seeded
 from helpers.program import assert_one_line
+from helpers.run_files import list_warnings
 from helpers.sensitive_model import (
     SPEEDS,
     save_random_lora,
@@ -71,7 +72,7 @@ class Case:
 
 
 CASES = {
-    "image": Case("--image red.png", ("ltx", "ltx2"), refusal="does not support an input image"),
+    "image": Case("--image red.png", ("ltx", "ltx2"), refusal="input image"),
     "lora": Case("--lora lora"),
     "lora_strength": Case("--lora-strength 0", given="--lora lora"),
     "motion_word": Case(
@@ -294,7 +295,7 @@ def test_other_families_refuse_the_option(get_folder, key, family):
 @pytest.mark.parametrize("family", ["wan", "ltx", pytest.param("ltx2", marks=pytest.mark.slow)])
 def test_other_families_warn_about_the_motion_strength(generate, family, caplog):
     assert np.array_equal(generate(family, PROMPT, "--motion-strength 0"), generate(family, PROMPT))
-    assert "`motion_strength` has no effect with this model." in caplog.messages
+    assert any("`motion_strength`" in line for line in list_warnings(caplog))
 
 
 def test_ltx_is_conditioned_on_the_frame_rate(generate):

@@ -25,6 +25,7 @@ from demo_t2v.inference.outputs import MANIFEST, make_file_name, read_manifest
 from demo_t2v.inference.storage import RemoteFolder
 from helpers.disks import use_poor_disk
 from helpers.folder_writer import FolderWriter
+from helpers.run_files import refused
 from helpers.systems import needs_fork
 
 SETTINGS = {"fps": 8, "format": "mp4", "height": 32, "width": 32, "guidance_scale": 7.5}
@@ -324,16 +325,14 @@ def test_read_only_manifest_is_rejected(tmp_path: Path, monkeypatch: pytest.Monk
     folder.prepare()
     (tmp_path / MANIFEST).touch()
     monkeypatch.setattr(os, "access", lambda file, _: Path(file).name != MANIFEST)
-    with pytest.raises(
-        UserError, match=r"manifest\.jsonl is not writable. Choose a different --out"
-    ):
+    with refused(tmp_path, MANIFEST, "--out", error=UserError):
         folder.prepare()
 
 
 def test_file_at_the_folder_path_is_rejected(tmp_path: Path) -> None:
     (tmp_path / "out").write_text("")
     for path in (tmp_path / "out", tmp_path / "out" / "deeper"):
-        with pytest.raises(UserError, match="a file exists at that path"):
+        with refused(tmp_path, path, "a file", error=UserError):
             FolderWriter(path, "sprites", SETTINGS).prepare()
 
 

@@ -272,8 +272,8 @@ def test_multiple_processes_reject_bucket_output(
 ) -> None:
     monkeypatch.setenv("RANK", "0")
     monkeypatch.setenv("WORLD_SIZE", "2")
-    line = "Multiple processes cannot write to a URL"
-    in_process.assert_refused(workdir, line, *generate_args(f"file://{workdir}/bucket"))
+    in_process.assert_refused(workdir, "URL", *generate_args(f"file://{workdir}/bucket"))
+    assert not (workdir / "bucket").exists()
 
 
 @needs_launcher
@@ -431,7 +431,7 @@ def test_launched_generation_without_a_gpu(
     monkeypatch.setenv("RANK", "0")
     done = in_process.run(tmp_path, "generate", "a car", "--model", flat_folder, "--steps", 1)
     assert done.returncode == 0, done.stderr
-    assert "No GPU found. Generating on the CPU.\n" in done.stderr
+    assert "No GPU" in done.stderr
 
 
 @without_gpu

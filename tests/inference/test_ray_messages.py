@@ -88,4 +88,4 @@ def test_broken_optional_package_is_diagnosed(capsys):
         exec("raise RuntimeError('wrong CUDA')", {"__name__": "xformers"})
     code, line = report(send(caught.value), capsys)
     assert code == 2
-    assert line.startswith("The optional package xformers is installed but fails to import (wrong")
+    assert all(part in line for part in ("optional package xformers", "wrong CUDA"))

@@ -383,7 +383,7 @@ def test_run_ends_if_a_node_is_lost_and_the_other_is_broken(workdir, nodes):
 
 @pytest.mark.parametrize(
     ("address", "code", "problem"),
-    [("127.0.0.1:{port}", 1, "Cannot connect to a Ray cluster"), ("127.0.0.1", 2, "is invalid")],
+    [("127.0.0.1:{port}", 1, "Cannot connect"), ("127.0.0.1", 2, "is invalid")],
 )
 def test_unusable_address_ends_the_run(workdir, address, code, problem):
     with socket.socket() as closed:

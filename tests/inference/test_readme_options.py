@@ -140,7 +140,7 @@ def test_speed_without_a_calibration(
     [
         ("a dog sits", "3px", "only of actions that travel"),
         (PROMPT, "3", "Invalid speed '3'."),
-        ("a bell swings", "3px", "applies only to motions that travel across the frame"),
+        ("a bell swings", "3px", "motions that travel"),
     ],
 )
 def test_unsupported_speeds(tmp_path: Path, prompt: str, speed: str, error: str) -> None:

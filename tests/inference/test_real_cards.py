@@ -16,6 +16,7 @@ from demo_t2v.training import lora_config
 from demo_t2v.weights import memory
 from demo_t2v.weights.resolve import resolve
 from helpers.program import ROOT
+from helpers.run_files import list_warnings
 from helpers.sensitive_model import save_sensitive_model
 from helpers.systems import needs_sparse_files
 
@@ -110,10 +111,9 @@ def test_batch_fits_the_free_memory_or_the_budget(plan):
         (1024, {"device": "cpu"}, None),
     ],
 )
-def test_gpu_without_a_fitting_plan_gets_only_a_warning(plan, mib, options, advice):
-    with patch.object(memory, "warn_once") as warn:
-        _, chosen, _ = plan(mib, **options)
-    warnings = {call.args[0] for call in warn.call_args_list}
+def test_gpu_without_a_fitting_plan_gets_only_a_warning(plan, caplog, mib, options, advice):
+    _, chosen, _ = plan(mib, **options)
+    warnings = list_warnings(caplog)
     assert [text.partition("`generate` with ")[2] for text in warnings] == (
         [advice] if advice else []
     )

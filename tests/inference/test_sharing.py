@@ -85,7 +85,7 @@ def test_lockstep_runs_equal_rounds_on_all_ranks(group: Group, count: int, round
 @pytest.mark.parametrize(
     ("change", "problem"),
     [
-        ({"settings": {"fps": 9}}, "was launched with different prompts or settings than rank 0"),
+        ({"settings": {"fps": 9}}, "prompts or settings"),
         (
             {"location": Path("elsewhere")},
             f"cannot access the output folder {Path('elsewhere').absolute()}",
@@ -148,7 +148,7 @@ def test_each_job_runs_once_and_is_reported_to_rank_0(group: Group) -> None:
 def test_waiting_for_a_lost_process_times_out(group: Group) -> None:
     for member in group[:-1]:
         member.finish()
-    with pytest.raises(LostProcessError, match="1 of 3 processes, which made no progress for 0 s"):
+    with pytest.raises(LostProcessError, match=r"1 of 3 processes.* 0 s"):
         replace(group[0], timeout=0.1).wait(lambda: None)
 
 

@@ -16,6 +16,7 @@ def small_scratch_model() -> Iterator[None]:
     def build_stage_configs(out, size, *args):
         configs = scratch_stages.build_stage_configs(out, replace(size, widths=(16,)), *args)
         configs["stills"]["model"] |= {"attention": [False], "attention_head_dim": 8}
+        assert configs["text"]["model"]["projection_dim"] == 16
         return configs
 
     with pytest.MonkeyPatch.context() as patch:

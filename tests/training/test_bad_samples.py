@@ -9,6 +9,7 @@ from demo_t2v.data.clips import VideoClips
 from demo_t2v.training.distributed.base import Engine
 from demo_t2v.training.trainer import TrainingStopped, train
 from helpers.numbered_videos import picture, write_numbered
+from helpers.run_files import list_warnings
 from helpers.stages import assert_same_weights
 from helpers.tiny_task import TinyTask, run
 from helpers.tiny_training import checkpointed
@@ -63,7 +64,7 @@ def test_healthy_weights_are_saved_if_the_probe_overflows(tmp_path, caplog):
     list(train(FirstBatchOverflows(config), config))
     run(reference)
     assert len(list(config.log_dir.glob("checkpoints/*"))) == 3
-    assert caplog.text.count("first batch is no longer finite") == 1
+    assert sum("first batch" in line for line in list_warnings(caplog)) == 1
     assert_same_weights(config.log_dir / "final", reference.log_dir / "final")
 
 

@@ -197,7 +197,7 @@ def test_corrupt_videos_after_a_long_one_are_refused_only_above_the_limit(config
     for video in videos[:2]:
         video.write_bytes(b"corrupt")
     for _ in range(2):  # resuming does not forget the corrupt videos
-        with pytest.raises(ClipError, match=r"2 of \d+ videos could not be used"):
+        with pytest.raises(ClipError, match=r"\b2 of \d+ videos"):
             encode(config)
     videos[1].write_bytes(intact)
     assert encode(config) == 11
@@ -214,6 +214,7 @@ def test_every_video_of_a_long_table_is_checked(world, tmp_path, monkeypatch, fr
     table.write_text("videoid,name\n" + "".join(f"v{n},car {n}\n" for n in range(21)))
     source = {"type": "webvid", "csv_path": str(table), "video_dir": str(video.parent)}
     config = configure(world, tmp_path, source, *SMALL)
+    assert "1 of 7 sampled" in VideoClips(table, video.parent).describe_missing()
     assert encode(config) == 21
     for file in list(config.latents.iterdir()) if from_0_28 else ():
         with safe_open(file, "pt", backend="pread") as stored:
@@ -259,6 +260,7 @@ def test_new_captions_match_the_latents_if_a_replacement_changes(world, tmp_path
 
     monkeypatch.setattr(FeatureExtractor, "__call__", extract_number)
     assert encode_table(12, "car") != encode_table(30, "bus")
+    assert len([*tmp_path.glob("latents/*.latents.safetensors")]) == 30 / 6
 
 
 @pytest.mark.parametrize("processes", [1, 2])

@@ -165,7 +165,7 @@ def test_run_folder_stands_for_its_latest_weights(caplog: pytest.LogCaptureFixtu
     assert done.returncode == 0, done.stderr
     with pytest.raises(ModelError, match=r"is corrupt\. Use another checkpoint"):
         resolve(str(LAST))
-    with pytest.raises(ModelError, match=r"not found\. The latest checkpoint of this run is run."):
+    with pytest.raises(ModelError, match=r"not found.* run.checkpoints"):
         resolve("run/checkpoints/00000000")
 
 
@@ -175,7 +175,7 @@ def test_new_run_can_start_from_a_checkpoint() -> None:
     continued = weights(resolve("next/checkpoints/00000001").folder)
     torch.testing.assert_close(continued, weights(Path("run/final")))
     done = train("base=run/checkpoints/00000000", "log_dir=next")
-    assert_one_line(done, 2, f"The latest checkpoint of this run is {LAST}")
+    assert_one_line(done, 2, "00000000", str(LAST))
 
 
 def test_python_loads_a_checkpoint() -> None:

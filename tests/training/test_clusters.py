@@ -34,6 +34,7 @@ from helpers.program import (
     free_port,
     run,
 )
+from helpers.run_files import refused
 from helpers.stages import AUTOENCODER, load, metrics, weights
 from helpers.stages import run as train
 from helpers.systems import needs_fork, needs_launcher
@@ -93,6 +94,7 @@ def test_workers_decode_the_clips_that_the_gpu_encodes(world, tmp_path, monkeypa
 def test_cache_is_refused_only_if_its_missing_files_do_not_fit(world, tmp_path, monkeypatch, kind):
     settings = configure(world, tmp_path, kind, *LATENTS)
     prepare_feature_cache(settings)
+    assert len([*settings.latents.glob("*.latents.safetensors")]) == 2
     size = sum(tensor.nbytes for tensor in weights(settings.latents).values())
     set_free_space(monkeypatch, 0.6 * size)
     for file in settings.latents.glob("00001.*"):
@@ -107,7 +109,7 @@ def test_cache_is_refused_only_if_its_missing_files_do_not_fit(world, tmp_path, 
 def test_cache_of_shards_is_refused_only_by_its_exact_size(world, tmp_path, monkeypatch, caplog):
     settings = configure(world, tmp_path, "shards", *LATENTS)
     set_free_space(monkeypatch, 100)
-    with pytest.raises(ConfigError, match=r"next part of the feature cache .* only 100 bytes"):
+    with refused(tmp_path, "next part", "100 bytes", error=ConfigError):
         prepare_feature_cache(settings)
     assert "may not fit" in caplog.text
     assert not any(settings.latents.iterdir())
@@ -130,6 +132,7 @@ def test_cache_of_a_video_and_photos_needs_only_its_own_size(world, tmp_path, mo
     settings = configure(world, tmp_path, "webvid", *LATENTS)
     settings = settings.model_copy(update={"train_dataset": dataset})
     prepare_feature_cache(settings)
+    assert len([*settings.latents.glob("*.latents.safetensors")]) == 1
     size = sum(tensor.nbytes for tensor in weights(settings.latents).values())
     shutil.rmtree(settings.latents)
     set_free_space(monkeypatch, size - 1)

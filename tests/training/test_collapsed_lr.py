@@ -21,16 +21,16 @@ def read(*overrides):
 
 
 @pytest.mark.parametrize(
-    ("override", "text"),
+    ("override", "rate", "steps"),
     [
-        ("warmup_steps=0", "at 1e-05 for the last 49,999 of 50,000 steps"),
-        ("lr_floor=0", "at 0 for the last 46,000 of 50,000 steps"),
+        ("warmup_steps=0", "1e-05", "49,999"),
+        ("lr_floor=0", "0", "46,000"),
     ],
 )
-def test_zero_is_reported_and_the_advice_restores_the_rate(caplog, override, text):
+def test_zero_is_reported_and_the_advice_restores_the_rate(caplog, override, rate, steps):
     warn_about_collapsed_lr(read(override))
     (message,) = caplog.messages
-    assert text in message
+    assert {rate, steps, "50,000"} <= {*message.split()}
     assert "`lr_schedule=cosine`" in message
     repaired = read(override, "lr_schedule=cosine")
     warn_about_collapsed_lr(repaired)

@@ -17,6 +17,7 @@ from demo_t2v.training.distributed.deepspeed_config import apply_deepspeed_confi
 from demo_t2v.training.preflight import prepare_config
 from helpers import in_process
 from helpers.program import ROOT, assert_one_line
+from helpers.run_files import list_warnings
 from helpers.stages import assert_same_weights
 
 pytestmark = pytest.mark.usefixtures("quick_models")
@@ -119,6 +120,8 @@ def test_record_does_not_conflict_with_its_deepspeed_schedule(start, caplog):
 def test_moved_folders_and_neutral_keys_give_no_warning(start, monkeypatch, move, limit):
     monkeypatch.setattr(fingerprints, "_MAX_LISTED_FILES", limit)
     start(0, "latents=run/latents")
+    (entry,) = json.loads(HISTORY.read_bytes())
+    assert bool(entry["fingerprints"]["train_dataset.folder"]) == (limit > 1)
     move("run", "moved")
     move("clips", "videos")
     moved = ("log_dir=moved", "latents=moved/latents", "base=elsewhere", "num_steps=9")
@@ -141,11 +144,13 @@ def test_corrupt_record_warns_once(start, file, content):
     assert not start(4)
 
 
-def test_edited_record_is_kept_and_its_changes_are_named(start):
+def test_edited_record_is_kept_and_its_changes_are_named(start, caplog):
     start(0)
     edited = RECORD.read_bytes().replace(b"lr: 0.001", b"lr: 0.5  # mine")
     RECORD.write_bytes(edited)
     assert "lr 0.001 -> 0.5" in start(2, "lr=0.5")
+    (warning,) = list_warnings(caplog)
+    assert RECORD.with_suffix(".2.yaml").name in warning
     start(0)
     assert RECORD.read_bytes() == edited
     assert load(AnyTrainConfig, RECORD.with_suffix(".2.yaml")).lr == 0.001
@@ -278,4 +283,4 @@ def test_added_loss_weight_is_reported_without_a_motion_branch(tmp_path, caplog)
 
     keys = {"base": "sprites-base", "log_dir": tmp_path, "focus_weight": 1}
     prepare_config(load(ForkConfig, None, ["train_dataset=[{type: sprites}]"], CONFIG | keys))
-    assert "ignores `focus_weight`, because its model has no motion branch" in caplog.text
+    assert any("`focus_weight`" in line and "branch" in line for line in list_warnings(caplog))

@@ -93,7 +93,7 @@ def test_unsupported_key_is_dropped_with_a_warning(tmp_path, caplog, settings, k
     [
         ({"bfloat16": True}, "`bfloat16` is ignored."),
         ({"gradient_cliping": 0}, "Did you mean `gradient_clipping`?"),
-        ({"bf16": ON, "fp16": ON}, "`bf16` is ignored, because `fp16` is also enabled."),
+        ({"bf16": ON, "fp16": ON}, "`bf16` is ignored"),
         (STAGE_0 | {"amp": ON}, "`amp` is not supported."),
         (STAGE_0 | {"gradient_allreduce_op": "sum"}, "gradient_allreduce_op has no effect"),
     ],

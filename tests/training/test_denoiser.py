@@ -358,7 +358,7 @@ def test_resolution_defaults_to_the_base(flat_folder: Path) -> None:
         (
             "bitsandbytes",
             {"optimizer": "adamw8bit"},
-            "pip install bitsandbytes` or set `optimizer: adamw`",
+            "pip install bitsandbytes`.*`optimizer: adamw`",
         ),
         ("torchvision", {"flow": "raft"}, "set `flow: lucas_kanade`"),
         ("deepspeed", {"deepspeed_config": "zero.json"}, "`deepspeed_config(: |=)null`"),

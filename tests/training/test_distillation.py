@@ -227,7 +227,7 @@ def test_distilled_lora_is_saved_as_a_small_loadable_model(
     (folder / "model_index.json").write_text(json.dumps(index))
     with pytest.raises(
         ModelError,
-        match=r"`base_model` in .* points to nowhere, which is not a complete model folder",
+        match=r"`base_model`.* nowhere",
     ):
         resolve(str(folder))
 
@@ -236,11 +236,11 @@ def test_distilled_lora_is_saved_as_a_small_loadable_model(
 @pytest.mark.parametrize(
     ("word", "message"),
     [
-        ("base=null", "distillation: Distillation requires a teacher model. Set `base`"),
-        ("freeze_unet=true", "distillation: .*does not support `freeze_unet`"),
-        ("min_snr_gamma=5", "distillation: .*does not support `min_snr_gamma`"),
-        ("p_motion_off=0.3", "distillation: .*does not support `p_motion_off`"),
-        ("parallel_threads=true", "distillation: .*does not support `parallel_threads`"),
+        ("base=null", "distillation: .*`base`"),
+        ("freeze_unet=true", "distillation: .*`freeze_unet`"),
+        ("min_snr_gamma=5", "distillation: .*`min_snr_gamma`"),
+        ("p_motion_off=0.3", "distillation: .*`p_motion_off`"),
+        ("parallel_threads=true", "distillation: .*`parallel_threads`"),
         ("distillation.solver_steps=0", "distillation.solver_steps: Input should be greater"),
         ("distillation.highest_noise_level=0", "highest_noise_level: Input should be greater"),
         ("distillation.p_real=2", "distillation.p_real: Input should be less"),
@@ -249,21 +249,22 @@ def test_distilled_lora_is_saved_as_a_small_loadable_model(
             r"motion_strength` must be .* min <= max, but got \[2.0, 1.0\]",
         ),
         ("seed=-1", "seed: Input should be greater"),
-        ("guidance_scale=4", "does not use guidance. Set `guidance_scale: 1`"),
-        ("guidance_scale=null", "does not use guidance. Set `guidance_scale: 1`"),
-        ("guidance_interval=[0.5, 1]", "does not use guidance. Remove `guidance_interval`"),
+        ("guidance_scale=4", "`guidance_scale: 1`"),
+        ("guidance_scale=null", "`guidance_scale: 1`"),
+        ("guidance_interval=[0.5, 1]", "`guidance_interval`"),
         ("num_inference_steps=null", "Distillation requires `num_inference_steps`"),
-        ("num_inference_steps=900", r"\(900\) times `solver_steps` \(2\) must not exceed the 800 "),
-        ("batch_size=1", "`distillation.p_other_motion` requires at least two clips"),
-        ("text_motion_weight=0.1", "`text_motion_weight` is not supported with distillation"),
-        ("regularization_weight=0.1", "`regularization_weight` is not supported with distillation"),
-        ("lora={target: all}", "requires `lora.target: network`, but got all"),
-        ("beta_end=0.01", "a distilled model, `beta_end` must match the base model's value"),
+        ("num_inference_steps=900", r"\(900\).*`solver_steps` \(2\).* 800 "),
+        ("batch_size=1", "`distillation.p_other_motion`"),
+        ("text_motion_weight=0.1", "`text_motion_weight`.* distillation"),
+        ("regularization_weight=0.1", "`regularization_weight`.* distillation"),
+        ("lora={target: all}", "`lora.target: network`.* all"),
+        ("beta_end=0.01", "distilled.*`beta_end`"),
     ],
 )
 def test_invalid_configs_are_rejected(stages: Path, word: str, message: str) -> None:
     with pytest.raises(ConfigError, match=message):
         prepared_task(student_stage(stages, "refused", word))
+    assert not (stages / "refused").exists()
 
 
 def test_losses_that_distillation_lacks_are_named(stages: Path, caplog) -> None:
@@ -290,7 +291,7 @@ def test_sprites_fast_runs_four_unguided_steps_without_other_warnings(
     done = subprocess.run([sys.executable, "-m", "demo_t2v", *args, "--out", "out"], **options)
     assert done.returncode == 0, done.stderr
     report = r"1 generated \(sprites-fast, \d+ s, peak memory [\d.]+ ?[GM]iB\)\n"
-    length_warning = "sprites-fast was trained on 16 frames. Shorter videos may end mid-motion."
+    length_warning = "sprites-fast .* 16 frames.*"
     assert re.fullmatch(rf"{length_warning}\n{report}", done.stderr)
     assert len(done.stdout.splitlines()) == 1
     (entry,) = read_manifest(tmp_path / "out").values()

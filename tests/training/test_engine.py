@@ -17,6 +17,7 @@ from demo_t2v.training.distributed.model_weights import list_repeated_blocks
 from demo_t2v.training.optimizers import compute_lr_multiplier, make_ema
 from demo_t2v.training.trainer import train
 from helpers.program import ROOT, TIMEOUT
+from helpers.run_files import read_files
 from helpers.stages import AUTOENCODER, load, metrics, prepared_task
 from helpers.systems import IS_WINDOWS, needs_launcher, needs_signals
 from helpers.tiny_task import TinyTask, run
@@ -238,7 +239,7 @@ def test_gradient_checkpointing_does_not_change_the_result(stages: Path) -> None
             {"optimizer": "muon", **ZERO["train_zero1"]},
             "`optimizer: muon` needs full weight matrices",
         ),
-        ({"optimizer_args": {"lr": 1}}, "lr` is not valid for adamw; set it as a top-level key"),
+        ({"optimizer_args": {"lr": 1}}, "lr`.* adamw.* top-level"),
         ({"optimizer": "sgd", "optimizer_args": {"momentun": 1}}, "did you mean momentum"),
         ({"optimizer": "sgd", "optimizer_args": {"nesterov": True}}, "requires a momentum"),
         (
@@ -246,16 +247,17 @@ def test_gradient_checkpointing_does_not_change_the_result(stages: Path) -> None
             "muon` does not support `optimizer_args`",
         ),
         ({"fsdp": True, **ZERO["train_zero1"]}, "`fsdp` and `deepspeed_config`"),
-        (ZERO["train_zero3"], "`ema_decay` is not supported with ZeRO stage 3"),
+        (ZERO["train_zero3"], "`ema_decay`.* stage 3"),
     ],
 )
 def test_invalid_settings_are_rejected(
     tmp_path: Path, settings: dict[str, Any], message: str
 ) -> None:
     if IS_WINDOWS and "deepspeed_config" in settings:
-        message = "DeepSpeed is not supported on Windows"
+        message = "DeepSpeed.* Windows"
     with pytest.raises(ConfigError, match=message):
         run(config(tmp_path, **settings))
+    assert not read_files(tmp_path)
 
 
 def test_ema_decay_warms_up(tmp_path: Path) -> None:

@@ -208,7 +208,7 @@ def test_missing_and_corrupt_files_are_reported(
     world: Path, shared_cache: Path, tmp_path: Path
 ) -> None:
     config = configure(world, tmp_path)
-    with pytest.raises(ConfigError, match=r"00000\..* is missing. Run `demo-t2v data encode"):
+    with pytest.raises(ConfigError, match=r"00000\..* missing.*`demo-t2v data encode"):
         open_cache(config)
     shutil.copytree(shared_cache, tmp_path / "latents")
     (tmp_path / "latents/00001.flow.safetensors").write_bytes(b"x")

@@ -31,7 +31,7 @@ from demo_t2v.training.recipe.scratch_stages import choose_size
 from demo_t2v.training.tasks import make_task
 from helpers import in_process, stages
 from helpers.program import COMMAND, ENVIRONMENT, assert_one_line
-from helpers.run_files import list_warnings
+from helpers.run_files import list_warnings, refused
 
 ROWS = [("a red box", "rises"), ("a red box", "falls"), ("a green box", "rises")]
 SHORT = ["num_steps=2", "batch_size=2", "tensorboard=off", "num_inference_steps=2"]
@@ -76,7 +76,7 @@ def test_killed_run_resumes_and_produces_a_working_model(clips: Path, tmp_path: 
     run = tmp_path / "runs/mine"
     assert (run / "stills/final").is_dir(), lines
     assert not (run / "final").exists()
-    plan = next(line for line in lines if "clips of 4 frames at 16x16 and 8 fps" in line)
+    plan = next(line for line in lines if all(map(line.count, ("4 frames", "16x16", "8 fps"))))
     assert " steps on clips" in plan  # fixed step counts ignore the time budget
 
     generate = ("generate", "a red box", "--steps", "1", "--out", "early", "--model")
@@ -234,9 +234,8 @@ def test_run_with_a_photo_prints_json_and_is_not_repeated(clips, tmp_path, capfd
 
 def test_existing_files_in_the_run_folder_are_kept(clips: Path, tmp_path: Path) -> None:
     videos = shutil.copytree(clips, tmp_path / "clips")
-    with pytest.raises(ConfigError, match="already used by another run or by other files"):
+    with refused(tmp_path, tmp_path, "already used", error=ConfigError):
         prepare_from_scratch(videos, tmp_path)
-    assert (videos / "0.mp4").is_file()
 
 
 def test_seeds_of_an_independent_run_reach_every_stage(tmp_path):
@@ -329,7 +328,7 @@ def test_decoding_of_4k_videos_stops_at_the_time_limit(
     videos = VideoClips(tmp_path, tmp_path, frames=2, fps=8, resolution=16)
     with caplog.at_level(logging.WARNING):
         decode_videos(videos, tmp_path / ".out", max_seconds=0)
-    assert "from 1 of 2 files. To use all footage, increase --minutes" in caplog.text
+    assert any("1 of 2" in line and "--minutes" in line for line in list_warnings(caplog))
     assert len(read_index(tmp_path / ".out")[1]) == 1
     assert (tmp_path / ".out/frames.bin").stat().st_size == 2 * 16 * 16 * 3
 
@@ -435,3 +434,11 @@ def test_motion_keys_warn_only_if_no_later_stage_gets_them(clips, flat_folder, t
     assert done.returncode == 0, done.stderr
     (warning,) = [message for message in caplog.messages if " ignores `" in message]
     assert "base ignores `video_motion_weight`, because" in warning
+
+
+def test_clip_without_an_image_encoder_disables_a_loss_with_a_warning(
+    clips, flat_folder, tmp_path, caplog
+):
+    prepare_from_scratch(clips, tmp_path / "run", 1, [f"clip={flat_folder}", "resolution=16"])
+    assert load(AnyTrainConfig, tmp_path / "run/configs/demo.yaml").regularization_weight == 0
+    assert sum("regularization" in line for line in list_warnings(caplog)) == 1

@@ -56,7 +56,7 @@ SCHEDULER = "scheduler/scheduler_config.json"
     [
         (drop("tokenizer/tokenizer.json"), "{base}/tokenizer must contain either tokenizer.json"),
         (drop("tokenizer"), "`clip` from {base}: tokenizer/tokenizer_config.json is missing"),
-        (drop("motion_encoder"), "its motion encoder is missing from {base}/motion_encoder"),
+        (drop("motion_encoder"), "missing from {base}/motion_encoder"),
         (drop("content_encoder/model.safetensors"), "{base}/content_encoder cannot be loaded"),
         (
             drop("content_encoder/config.json"),

@@ -1,7 +1,6 @@
 """Resume streamed shards without a saved position, as with another number of processes."""
 
 from collections.abc import Callable
-from unittest.mock import Mock
 
 import pytest
 
@@ -9,6 +8,7 @@ from demo_t2v.data.clips.shards import ShardedClips, write_shards
 from demo_t2v.data.clips.video_clips import VideoClips
 from demo_t2v.training.data import samples
 from helpers.numbered_videos import write_numbered
+from helpers.run_files import list_warnings
 
 
 @pytest.fixture
@@ -19,7 +19,6 @@ def open_rank(tmp_path, monkeypatch) -> Callable[[int], samples.StreamedSamples]
     shards = tmp_path / "shards"
     write_shards(VideoClips(tmp_path, tmp_path), shards, megabytes=1)
     monkeypatch.setattr(samples, "extract_sample", lambda _, clip: clip.caption)
-    monkeypatch.setattr(samples, "warn_once", Mock())
     monkeypatch.setattr(samples, "_MAX_REREAD_CLIPS", 3)
 
     def open_stream(rank: int) -> samples.StreamedSamples:
@@ -30,7 +29,7 @@ def open_rank(tmp_path, monkeypatch) -> Callable[[int], samples.StreamedSamples]
     return open_stream
 
 
-def test_late_resume_starts_the_same_new_epoch_on_all_ranks(open_rank) -> None:
+def test_late_resume_starts_the_same_new_epoch_on_all_ranks(open_rank, caplog) -> None:
     captions = []
     for rank in range(2):
         source = open_rank(rank)
@@ -40,11 +39,11 @@ def test_late_resume_starts_the_same_new_epoch_on_all_ranks(open_rank) -> None:
         resumed.load_state_dict(source.state_dict())
         captions.append(resumed.sample(11 + rank))
     assert sorted(captions) == [*"0123"]
-    assert samples.warn_once.call_count == 2
+    assert sum("new epoch" in line for line in list_warnings(caplog)) == 1
 
 
-def test_early_resume_rereads_the_shards(open_rank) -> None:
+def test_early_resume_rereads_the_shards(open_rank, caplog) -> None:
     source = open_rank(0)
     expected = [source.sample(number) for number in range(0, 8, 2)]
     assert open_rank(0).sample(6) == expected[-1]
-    samples.warn_once.assert_not_called()
+    assert not list_warnings(caplog)

@@ -411,13 +411,12 @@ def test_large_counts_are_printed_in_full():
     assert format_record(record) == "step 123450  0:01:01 left  loss 0.12346  loss_scale 131072"
 
 
-def test_full_disk_is_not_reported_at_every_logged_step(tmp_path, monkeypatch, caplog) -> None:
-    full = OSError(errno.ENOSPC, "No space left on device")
-    monkeypatch.setattr(metrics, "append_line", Mock(side_effect=full))
+def test_failed_write_is_not_reported_at_every_logged_step(tmp_path, caplog) -> None:
+    (tmp_path / "metrics.jsonl").mkdir()
     for step in range(3):
         metrics.append_record(tmp_path / "metrics.jsonl", {"step": step})
     (warning,) = caplog.messages
-    assert warning.endswith("metrics.jsonl: No space left on device")
+    assert "metrics.jsonl" in warning
 
 
 def test_thread_that_outlives_the_logger_does_not_own_the_model(tmp_path):

@@ -115,7 +115,7 @@ def test_lora_can_start_from_a_pretrained_lora(base: Path, tmp_path: Path) -> No
     assert all(torch.equal(ours[name], theirs[name]) for name in ours)
     for override, message in (
         ("lora.rank=3", r"lora\.pretrained`\) has rank 2, but .* 3\. Set `lora\.rank: 2`"),
-        ("lora.alpha=2", "has alpha 5, but the config specifies 2. Set `lora.alpha: 5`"),
+        ("lora.alpha=2", "alpha 5.* 2.*`lora.alpha: 5`"),
         ("lora.target=network", "with target motion, but .* network. Set `lora.target: motion`"),
         (f"lora.pretrained={tmp_path}/none", "none"),
     ):
@@ -158,10 +158,10 @@ def test_identical_lora_file_is_not_rewritten(base: Path, tmp_path: Path) -> Non
 @pytest.mark.parametrize(
     ("override", "message"),
     [
-        ("base=null", "lora: LoRA training requires a pretrained model. Set `base`"),
-        ("freeze_unet=true", "lora: .*does not support `freeze_unet`"),
-        ("stop_grad_index=1", "lora: .*does not support `stop_grad_index`"),
-        ("pretrained_motion_encoder=a", "lora: .*does not support `pretrained_motion_encoder`"),
+        ("base=null", "lora: .*`base`"),
+        ("freeze_unet=true", "lora: .*`freeze_unet`"),
+        ("stop_grad_index=1", "lora: .*`stop_grad_index`"),
+        ("pretrained_motion_encoder=a", "lora: .*`pretrained_motion_encoder`"),
     ],
 )
 def test_options_incompatible_with_lora_are_rejected(
@@ -179,7 +179,7 @@ def test_motion_losses_are_rejected_for_single_frames(base: Path, tmp_path: Path
         ("video_motion_weight", "data encode num_frames=1 latents=new"),
     ):
         done = in_process.run(tmp_path, *args.split(), "--config", "still.yaml")
-        assert_one_line(done, 2, f"`{key}` must be 0 when training on single frames")
+        assert_one_line(done, 2, f"`{key}`", "single frames")
     assert {file.name for file in tmp_path.iterdir()} == {"still.yaml"}
 
 

@@ -108,9 +108,9 @@ def test_validation_always_uses_the_motion_branch(stages: Path) -> None:
 @pytest.mark.parametrize(
     ("override", "message"),
     [
-        ("model={motion: false}", "`p_motion_off` requires a model with a motion branch"),
-        ("lora={target: motion}", "`p_motion_off` cannot be combined with `lora.target: motion`"),
-        ("freeze_unet=true", "`p_motion_off` cannot be combined with `freeze_unet`"),
+        ("model={motion: false}", "`p_motion_off`.* motion branch"),
+        ("lora={target: motion}", "`p_motion_off`.*`lora.target: motion`"),
+        ("freeze_unet=true", "`p_motion_off`.*`freeze_unet`"),
     ],
 )
 def test_p_motion_off_is_rejected_if_it_cannot_help(
@@ -192,9 +192,7 @@ def test_distractor_changes_only_the_noise() -> None:
     assert torch.equal(plain.latents, distracted.latents)
     assert torch.equal(plain.timesteps, distracted.timesteps)
     assert not torch.equal(plain.noise, distracted.noise)
-    with pytest.raises(
-        ConfigError, match="`p_distractor` requires a toys dataset with `decomposed"
-    ):
+    with pytest.raises(ConfigError, match=r"`p_distractor`.*`decomposed"):
         make_task(tiny_recipe("train_dataset.decomposed=false"))
 
 

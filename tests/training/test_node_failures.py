@@ -1,5 +1,6 @@
 """A failure on one of two nodes ends both, and the output says why."""
 
+import re
 import signal
 import socket
 from contextlib import ExitStack
@@ -15,7 +16,8 @@ from helpers.systems import needs_fork, needs_launcher
 pytestmark = [needs_launcher, needs_fork]
 slow = pytest.mark.slow
 WAITING = "Waiting for the other nodes."
-STOPPED = "Another process stopped before training began."
+STOPPED = "Another process stopped"
+FAILED = "others have joined"
 TRAIN = ("train", "--config", "run.yaml", "num_steps=4", "batch_size=2", "tensorboard=null")
 
 
@@ -59,7 +61,7 @@ def test_node_that_is_killed_in_the_preflight_stops_the_other(start):
 @pytest.mark.parametrize(("rank", "word"), [(0, "deepspeed_config=typo"), (1, "--config=typo")])
 def test_mistyped_path_is_printed_at_once_and_stops_a_late_node(start, rank, word):
     failing = start(rank, "", word)
-    failing.wait_until(lambda: "exits once the others have joined" in failing.read_log())
+    failing.wait_until(lambda: FAILED in failing.read_log())
     assert "typo" in failing.read_log()
     late = start(1 - rank)
     assert (failing.wait(), late.wait()) == (2, 1)
@@ -99,7 +101,7 @@ def test_failed_rank_under_torchrun_exits_although_no_node_joins(start):
     agent = {"MASTER_PORT": str(store.port), "TORCHELASTIC_USE_AGENT_STORE": "True"}
     failing = start(1, "", "--config=typo", **agent)
     assert failing.wait() == 2
-    assert "exits once the others have joined" in failing.read_log()
+    assert FAILED in failing.read_log()
 
 
 @slow
@@ -107,7 +109,7 @@ def test_failed_rank_under_torchrun_exits_although_no_node_joins(start):
 @pytest.mark.parametrize("state", ["alone", "failed", "joined"])
 def test_signal_ends_a_waiting_rank(start, state, signum, tmp_path):
     waiting = start(0, "", *["--config=typo"] * (state == "failed"))
-    message = "exits once the others have joined" if state == "failed" else WAITING
+    message = FAILED if state == "failed" else WAITING
     waiting.wait_until(lambda: message in waiting.read_log())
     if state == "joined":
         start(1, "stalled").wait_until((tmp_path / "stalled").exists)
@@ -121,7 +123,7 @@ def test_reason_is_printed_although_the_launcher_interrupts_wandb(start):
         start(rank, "nan", "wandb=project", "max_bad_steps=2", "num_steps=6") for rank in (0, 1)
     ]
     assert [rank.wait() for rank in ranks] == [1, 1]
-    assert f"{prefix(0)}The loss or gradient was not finite" in ranks[0].read_log()
+    assert re.search(f"{re.escape(prefix(0))}.*not finite", ranks[0].read_log())
 
 
 @slow
@@ -144,7 +146,7 @@ def test_data_error_is_printed_although_the_checkpoint_fails(start):
 @slow
 def test_corrected_node_joins_again(start):
     first, failing = start(0, "", "batch_size=3", WORLD_SIZE="3"), start(1, WORLD_SIZE="3")
-    failing.wait_until(lambda: "exits once the others have joined" in failing.read_log())
+    failing.wait_until(lambda: FAILED in failing.read_log())
     failing.send(signal.SIGINT)
     assert failing.wait() == 130
     others = [start(rank, "", "batch_size=3", WORLD_SIZE="3") for rank in (1, 2)]

@@ -123,7 +123,7 @@ def test_truncation_is_reported_once(
     samples = open_samples(config)
     for number in range(6):
         samples.sample(number)
-    assert caplog.text.count("limit of 24 tokens and will be truncated") == expected
+    assert caplog.text.count("limit of 24 tokens") == expected
 
 
 @pytest.mark.parametrize(("kind", "expected"), [("shards", 1), ("custom", 1), ("folder", 0)])

@@ -35,11 +35,11 @@ def _workspace(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
 @pytest.mark.parametrize(
     ("settings", "message"),
     [
-        ({"optimizer": {"type": "OneBitAdam"}}, "optimizer.type must be one of"),
+        ({"optimizer": {"type": "OneBitAdam"}}, "optimizer.type.*OneBitAdam"),
         ({"optimizer": {"type": "SGD", "params": {"betas": 1}}}, "betas is not supported by SGD"),
         ({"optimizer": {"type": "SGD", "params": {"momentum": -1}}}, "Invalid momentum"),
-        ({"scheduler": {"type": "Cosine"}}, "scheduler.type must be one of"),
-        ({"zero_optimization": {"stage": 3}}, "`ema_decay` is not supported with ZeRO stage 3"),
+        ({"scheduler": {"type": "Cosine"}}, "scheduler.type.*Cosine"),
+        ({"zero_optimization": {"stage": 3}}, "`ema_decay`.* stage 3"),
         ({"zero_optimization": {"stage": 2, "ofload": {}}}, "zero_optimization.ofload: extra"),
         ({"fp16": {"initial_scale_power": "high"}}, "fp16.initial_scale_power: input should"),
     ],

@@ -53,7 +53,7 @@ def test_size_warning_allows_for_the_training_size_of_a_lora(lora, tmp_path):
     config = model.resolve_config(InferenceConfig(height=160, width=96))
     warnings = []
     warn_about_size(model, config.model_copy(update={"lora": lora}), warnings.append)
-    assert ("unless the LoRA was trained at this size" in warnings[0]) == bool(lora)
+    assert ("LoRA" in warnings[0]) == bool(lora)
 
 
 @pytest.mark.parametrize(

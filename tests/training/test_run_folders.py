@@ -71,7 +71,7 @@ def test_own_runs_and_outputs_are_not_training_data(clips: Path) -> None:
 
 def test_progress_names_the_sheet_and_the_elapsed_time(clips: Path) -> None:
     stderr = (clips.parent / "stderr.txt").read_text("utf-8")
-    assert "first.jpg shows the clips as the model sees them" in stderr
+    assert "first.jpg" in stderr
     assert (clips / "runs/first.jpg").is_file()
     assert "0 s left in this stage, about 0 s in total\nFinished in " in stderr
 
@@ -155,7 +155,7 @@ def test_copied_lora_run_resumes_and_refreshes_only_misread_caches(
     succeed(tmp_path, *words, "c", "num_steps=1")
     make_old("c")
     succeed(tmp_path, *words, "c", "num_steps=2")
-    assert "Re-encoding part of the cache because the following changed: 1.mp4" in caplog.text
+    assert re.search(r"Re-encoding.*: 1\.mp4", caplog.text)
 
     write_packed(tmp_path / "0.mp4")
     succeed(tmp_path, *words, "d", "num_steps=1")
@@ -182,8 +182,8 @@ def test_captions_without_spaces_share_tokens(subjects: Any, actions: Any) -> No
 @pytest.mark.parametrize(
     ("kind", "message"),
     [
-        ("hands", "100% of the motion lies outside the center crop. REMEDY"),
-        ("pillarbox", "50% of the crop is black bars"),
+        ("hands", "100% .*motion.*REMEDY"),
+        ("pillarbox", "50% .*black bars"),
         ("centered", None),
         ("black background", None),
     ],
@@ -197,7 +197,7 @@ def test_bad_framing_is_reported(tmp_path: Path, caplog: Any, kind: str, message
     write_video(frames, tmp_path / "a.mp4", 8, "mp4")
     (tmp_path / "a.txt").write_text("a wave")
     warn_about_framing(VideoClips(tmp_path, tmp_path, frames=2, resolution=16), "REMEDY")
-    assert [message in line for line in caplog.messages] == [True] * bool(message)
+    assert [bool(re.search(message, line)) for line in caplog.messages] == [True] * bool(message)
 
 
 @pytest.mark.parametrize("name", ["a.mp4", "a.gif", "a.png", "a"])

@@ -22,7 +22,7 @@ from demo_t2v.training.settings import load_run
 from demo_t2v.weights.model_folder import WEIGHT_NAME
 from helpers import in_process
 from helpers.program import PYTHON, ROOT, free_port, run
-from helpers.run_files import read_files
+from helpers.run_files import list_warnings, on_rename, read_files
 from helpers.run_model import CONFIG, WEIGHTS, SumTask, read_weight
 from helpers.systems import needs_deepspeed, needs_launcher
 
@@ -306,12 +306,13 @@ def test_corrupt_history_stops_only_a_finished_run():
 
 @pytest.mark.usefixtures("sum_task")
 def test_settings_that_cannot_be_stored_stop_no_run(monkeypatch, caplog):
-    def fail(*_):
+    def fail(_):
         raise OSError("No space left on device")
 
-    monkeypatch.setattr("demo_t2v.training.settings.RunSettings.write", fail)
+    on_rename(monkeypatch, RUN.settings.name, before=fail)
     train()
-    assert caplog.text.count("cannot be stored") == 1
+    assert sum("No space" in line for line in list_warnings(caplog)) == 1
+    assert read_weight(RUN.final / WEIGHTS) == 2
 
 
 @pytest.mark.parametrize(("content", "word"), [(b"{", "corrupt"), (b'{"format": 99}', "newer")])

@@ -201,9 +201,7 @@ def test_each_rank_streams_different_samples(
         samples = open_samples(config)
         seen += [samples.sample(place).caption for place in range(rank, CLIPS, 2)]
     assert len(set(seen)) == CLIPS
-    with pytest.raises(
-        ConfigError, match=r"`batch_size` \(3\) must be a multiple of .* processes \(2\)"
-    ):
+    with pytest.raises(ConfigError, match=r"`batch_size` \(3\).* processes \(2\)"):
         open_samples(config.model_copy(update={"batch_size": 3}))
 
 
@@ -312,7 +310,7 @@ def test_data_error_from_a_worker_is_one_line(
 
 def test_workers_are_rejected_for_streamed_shards(world: Path, tmp_path: Path) -> None:
     shards = configure(world, tmp_path, "shards", "latents=null", "num_workers=2")
-    with pytest.raises(ConfigError, match="`num_workers` is not supported when streaming shards"):
+    with pytest.raises(ConfigError, match=r"`num_workers`.* shards"):
         prepared_task(shards)
 
 
@@ -363,7 +361,5 @@ def test_encode_in_step_uses_float32_in_a_bf16_run(stages: Path) -> None:
 def test_encode_in_step_cannot_be_combined_with_a_cache(stages: Path) -> None:
     config = load(stages, DENOISER, "both", "encode_in_step=true")
     for use in (prepared_task, cache_clip_features):
-        with pytest.raises(
-            ConfigError, match=r"^`encode_in_step` cannot be combined with `latents`"
-        ):
+        with pytest.raises(ConfigError, match=r"^`encode_in_step`.*`latents`"):
             use(config)

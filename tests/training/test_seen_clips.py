@@ -156,6 +156,7 @@ def test_video_files_are_covered(
     data = make_dataset(kind, folder, missing) | BUCKETS[buckets]
     seen = draw(make_config(data, cached), 30)
     assert_coverage(seen, kind == "folder" or not cached)
+    assert (folder.parent / "latents/00001.latents.safetensors").exists() == cached
     is_split = kind == "folder" and (cached or limit > len(LENGTHS))
     assert (", in 14 clips" in caplog.text) == is_split
 
@@ -170,12 +171,15 @@ def test_other_dataset_types_are_covered(make_config, folder, kind, cached, miss
 
 @pytest.mark.parametrize("fault", ["missing", "corrupt"])
 @pytest.mark.parametrize(("kind", "limit"), SPLIT_LIMITS)
-def test_replacements_vary_within_an_epoch(make_config, folder, monkeypatch, kind, limit, fault):
+def test_replacements_vary_within_an_epoch(
+    make_config, folder, monkeypatch, caplog, kind, limit, fault
+):
     monkeypatch.setattr(sources, "MAX_SPLIT_VIDEOS", limit)
     data = make_dataset(kind, folder, missing=37) | {"max_bad_share": 1}
     for video in range(3, 40) if fault == "corrupt" else ():
         (folder / f"v{video}.mp4").touch()
     seen = draw(make_config(data, False), 40)
+    assert (", in " in caplog.text) == (kind == "folder" and limit > len(LENGTHS))
     for video in LONG_VIDEOS:
         counts = Counter(clip.frames for clip in seen if clip.video == video)
         assert max(counts.values()) < counts.total() / 2

@@ -12,6 +12,7 @@ from safetensors import safe_open
 from safetensors.torch import load_file, save_file
 
 from demo_t2v.core.errors import ClipError, ConfigError
+from demo_t2v.data.clips.shards import hash_shard_captions
 from demo_t2v.training.data.feature_cache import cache_clip_features
 from helpers.datasets import LATENTS, configure, make_world
 
@@ -143,7 +144,9 @@ def test_last_caption_of_a_long_shard_is_checked(shards, monkeypatch, is_old):
     shards.cache()
     if is_old:
         shards.remove_versions()
+    first_captions = hash_shard_captions(shards.folder / "shards/0.tar")
     shards.write(0, {0: "a car", 1: "a bell"})
+    assert hash_shard_captions(shards.folder / "shards/0.tar") == first_captions
     assert shards.cache()[0].keys() == {"a car", "a bell", "a ball", "a star"}
 
 

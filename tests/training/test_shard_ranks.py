@@ -55,6 +55,7 @@ def test_saved_position_keeps_its_split_across_epochs_and_restarts(tmp_path, mon
         whole, stream = open_rank(tmp_path, 1), open_rank(tmp_path, 1)
     keys = read_keys(stream, 3)
     state = stream.state_dict()
+    assert state["strategy"] == ("auto" if is_old else "shards")
     if is_old:
         del state["strategy"], state["shards_checksum"]
     stream = open_rank(tmp_path, 1, state)
@@ -123,7 +124,7 @@ def test_changed_shards_start_a_new_epoch(tmp_path, caplog, before, after, chang
     keys = read_keys(stream, 1)
     keys += read_keys(open_rank(tmp_path, 0, stream.state_dict()))
     assert keys == read_keys(expected)
-    assert caplog.text.count("The shards have changed, so a new epoch starts.") == 1
+    assert caplog.text.count("new epoch") == 1
 
 
 def test_moved_shards_resume_at_the_same_sample(tmp_path):

@@ -24,6 +24,7 @@ from demo_t2v.training.data.sources import open_clip_source
 from helpers import program
 from helpers.datasets import LATENTS, configure
 from helpers.numbered_videos import damage, numbers, write_numbered
+from helpers.run_files import refused
 from helpers.systems import needs_fork
 
 pytestmark = pytest.mark.usefixtures("cached_loading", "small_chunks")
@@ -92,9 +93,9 @@ def test_custom_dataset_receives_repeat_frames(importable: Path, tmp_path: Path)
         (
             "custom",
             "class=own_clips.Rows",
-            "train_dataset.class: Expected the form package.module:Name",
+            "train_dataset.class: .*module:Name",
         ),
-        ("custom", "args={n: 1}", "own_clips:Rows with the arguments in `train_dataset.args`"),
+        ("custom", "args={n: 1}", "own_clips:Rows.*`train_dataset.args`"),
         ("custom", "args={videos: 0}", "own_clips:Rows contains no videos"),
         ("custom", "args={videos: 4, wrong: 2}", r"returned uint8 .*\(4, 16, 16.* video 2"),
         ({"type": "webvid", "csv_path": "a"}, "clips=3", "train_dataset.video_dir: Field required"),
@@ -108,6 +109,7 @@ def test_invalid_datasets_are_rejected(
         cache_clip_features(
             configure(importable, tmp_path, kind, f"train_dataset.{override}", *LATENTS)
         )
+    assert not [*tmp_path.glob("latents/*.safetensors")]
 
 
 SMALL = {"frames": 4, "fps": 10.0, "resolution": 32}
@@ -250,8 +252,8 @@ def test_unusable_samples_are_skipped_and_reported(tmp_path: Path) -> None:
     assert [c.caption for c in stream] == ["c", "c"]
     assert (stream.bad.tried, stream.bad.num_failed) == (5, 3)
     assert set(stream.bad.reasons) == {"damaged", "empty", "mute"}
-    assert stream.bad.reasons["mute"] == "The sample has no `caption` in its JSON."
-    assert stream.bad.reasons["empty"] == "The sample's .mp4 file is empty."
+    assert "`caption`" in stream.bad.reasons["mute"]
+    assert "empty" in stream.bad.reasons["empty"]
 
 
 def write_downloads(shard: Path, videos: list[bytes | None], extension: str = "mp4") -> None:
@@ -268,7 +270,7 @@ def test_dead_links_in_shards_are_skipped_with_one_warning(world, tmp_path, capl
     write_downloads(tmp_path / "a.tar", [None] * 110)
     write_downloads(tmp_path / "b.tar", [None, video, None, video, None])
     stream = ShardedClips(tmp_path, **SMALL, max_bad_share=0)
-    assert "b0: The sample has no .mp4 file." in next(iter(stream)).skipped
+    assert any(line.startswith("b0: ") and ".mp4" in line for line in next(iter(stream)).skipped)
     assert [clip.key for clip in chain(stream, stream)] == ["b3", "b1", "b3"]
     assert caplog.text.count("without an .mp4 file") == 1
     config = configure(world, tmp_path, {"type": "shards", "folder": str(tmp_path)}, *LATENTS)
@@ -296,16 +298,16 @@ def test_a_rank_continues_after_epochs_with_only_dead_links(tmp_path, monkeypatc
 def test_shards_without_any_mp4_file_are_refused(world, tmp_path, video) -> None:
     write_downloads(tmp_path / "a.tar", [video] * 2, "webm")
     for shards in (tmp_path, tmp_path / "a.tar"):
-        with pytest.raises(ClipError, match=r"No sample has an \.mp4 file"):
+        with pytest.raises(ClipError, match=r"No sample .*\.mp4"):
             list(ShardedClips(shards, **SMALL))
     config = configure(world, tmp_path, {"type": "shards", "folder": str(tmp_path)}, *LATENTS)
-    with pytest.raises(ClipError, match=r"No sample has an \.mp4 file"):
+    with pytest.raises(ClipError, match=r"No sample .*\.mp4"):
         cache_clip_features(config)
 
 
 def test_dead_links_do_not_hide_corrupt_videos(tmp_path: Path) -> None:
     write_downloads(tmp_path / "a.tar", [None, b""] * 100)
-    with pytest.raises(ClipError, match="100 of 100 videos could not be used"):
+    with pytest.raises(ClipError, match="100 of 100 videos"):
         list(ShardedClips(tmp_path, **SMALL, max_bad_share=0.6))
 
 
@@ -385,9 +387,7 @@ def test_missing_videos_are_skipped_when_writing_shards(clips: VideoClips, tmp_p
     assert [c.key for c in ShardedClips(tmp_path / "shards", **SMALL)] == ["a.b/3.x"]
     (tmp_path / "b.csv").write_text("videoid,name\ngone,a\n", encoding="utf-8")
     none = VideoClips(tmp_path / "b.csv", folder, **SMALL)
-    with pytest.raises(
-        ClipError, match=r"b\.csv: None of the videos could be read: gone \(No such file"
-    ):
+    with refused(tmp_path, "b.csv", "gone (No such file", error=ClipError):
         write_shards(none, tmp_path / "none")
     assert not (tmp_path / "none").exists()
 

@@ -118,10 +118,9 @@ def test_slow_work_between_steps_ends_the_command(tmp_path, ticks, exits):
             ticks.advance(61 if record["step"] == 5 else 59)
     ((code, message),) = [call.args for call in exits]
     assert code == 1
-    assert f"rank 0 on {socket.gethostname()} has finished no step for 60 s" in message
-    assert (
-        f"after step 5. The last checkpoint is {tmp_path / 'run/checkpoints/00000004'}." in message
-    )
+    checkpoint = tmp_path / "run/checkpoints/00000004"
+    for part in (f"rank 0 on {socket.gethostname()}", "60 s", "step 5", str(checkpoint)):
+        assert part in message
     assert "in test_slow_work_between_steps_ends_the_command" in message
 
 
@@ -226,7 +225,7 @@ def test_frozen_rank_ends_the_job(folder):
         job.wait_until((folder / "run/checkpoints/00000002").exists)
         frozen = max(job.list_alive(), key=lambda process: (process.create_time(), process.pid))
         frozen.send_signal(signal.SIGSTOP)
-        job.wait_until(lambda: "Another rank may be the cause." in job.read_log())
+        job.wait_until(lambda: "Another rank" in job.read_log())
         frozen.kill()  # the launcher would wait for 30 seconds
         assert job.wait() != 0
     assert_resumes(folder, job.read_log())

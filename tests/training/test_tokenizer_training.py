@@ -28,3 +28,5 @@ def test_all_ranks_train_the_tokenizer_of_a_single_process(world, tmp_path, monk
         monkeypatch.setattr(samples, "get_rank", lambda rank=rank: rank)
         vocabularies.append(clip.ClipTask(config).tokenizer.get_vocab())
     assert vocabularies[0] == vocabularies[1] == vocabularies[2]
+    monkeypatch.setattr(clip, "TOKENIZER_SAMPLES", 1)  # the choice of samples does matter
+    assert clip.ClipTask(config).tokenizer.get_vocab() != vocabularies[0]

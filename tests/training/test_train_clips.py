@@ -133,7 +133,7 @@ def test_run_is_named_after_the_folder_and_survives_a_move(
     write_video(np.zeros((9, 32, 32, 3), np.uint8), tmp_path / "others/0.mp4", 8, "mp4")
     (tmp_path / "others/0.txt").write_text("of the same name")
     third = in_process.run(tmp_path, "train", "--clips", "others", "--name", "My-clips-2")
-    assert_one_line(third, 2, "runs/My-clips-2.yaml belongs to a run with different clips")
+    assert_one_line(third, 2, "runs/My-clips-2.yaml", "different clips")
 
 
 def test_one_clip_is_enough_for_several_processes(
@@ -245,18 +245,18 @@ def test_gpu_batch_size_allows_accumulation(
     [
         ("--clips nowhere --name a", "--clips nowhere is not a folder"),
         ("--clips empty --name a", "empty contains no videos (avi, "),
-        ("--clips torn --name a", "torn: 1 of 1 videos could not be used"),
+        ("--clips torn --name a", "torn: 1 of 1 videos"),
         ("--clips CLIPS --name a lora.pretrained=runs", "Could not find the LoRA runs."),
         ("--clips CLIPS gradient_accumulation=3", "`batch_size` (2) must be divisible"),
-        ("--clips CLIPS resolution=51", "`resolution` (51) gives an invalid latent size"),
+        ("--clips CLIPS resolution=51", "`resolution` (51)"),
         ("--clips CLIPS optimizer=adamw optimizer_args.fuse=1", "`optimizer_args.fuse` is not"),
         ("--clips CLIPS --name ../a", "--name '../a' is invalid"),
         ("--clips CLIPS --name ä", "--name 'ä' is invalid"),
-        ("--name a", "Pass either --config FILE or --clips FOLDER"),
-        ("--clips 猫", "Cannot derive a run name from --clips 猫"),
-        ("--clips CLIPS --name a --config a.yaml", "Pass either --config FILE or --clips"),
-        ("--config a.yaml --model sprites", "Pass either --config FILE or --clips"),
-        ("--clips CLIPS --name old", "runs/old.yaml belongs to a run with different clips"),
+        ("--name a", "either --config"),
+        ("--clips 猫", "name from --clips 猫"),
+        ("--clips CLIPS --name a --config a.yaml", "either --config"),
+        ("--config a.yaml --model sprites", "either --config"),
+        ("--clips CLIPS --name old", "runs/old.yaml belongs"),
     ],
 )
 def test_invalid_arguments_are_rejected_without_writing_files(

@@ -296,7 +296,7 @@ def test_official_key_names_are_aliases(tmp_path: Path) -> None:
         (
             DENOISER | {"train_dataset": {"type": "webvid", "csv_path": "a.csv", "video_dir": "b"}},
             "p_motion_phrase=0.1",
-            "`p_motion_phrase` is only supported for the sprites and toys datasets",
+            "`p_motion_phrase`.* sprites",
         ),
     ],
 )

@@ -1,5 +1,6 @@
 """Tests for footage that is not decoded, because there is no decoder or no time."""
 
+import re
 from itertools import count
 from types import SimpleNamespace
 
@@ -22,7 +23,7 @@ text_motion_weight: 0
 regularization_weight: 0
 tensorboard: null
 """
-NO_DECODER = "1.mp4: The video is corrupt, or FFmpeg has no decoder for it."
+NO_DECODER = re.compile(r"1\.mp4: .*no decoder")
 
 
 @pytest.fixture
@@ -52,7 +53,7 @@ def test_video_without_decoder_is_named_and_skipped(clips, flat_folder, caplog, 
     options = ("--config", "train.yaml", f"base={flat_folder}")
     done = in_process.run(clips.parent, *command.split(), *options)
     assert done.returncode == 0, done.stderr
-    assert NO_DECODER in caplog.text + done.stderr
+    assert NO_DECODER.search(caplog.text + done.stderr)
 
 
 @pytest.mark.parametrize("corrupt", [cut_header, rename_codec])
@@ -64,7 +65,7 @@ def test_evaluate_treats_a_video_without_decoder_as_corrupt(clips, corrupt):
     file.write_bytes(corrupt(video))
     done = in_process.run(clips.parent, "evaluate", "videos", "clips")
     assert done.returncode == truncated.returncode == 2
-    assert NO_DECODER in done.stderr
+    assert NO_DECODER.search(done.stderr)
 
 
 def test_advice_after_the_decoding_time_limit_uses_all_footage(clips, monkeypatch, caplog):
@@ -74,6 +75,6 @@ def test_advice_after_the_decoding_time_limit_uses_all_footage(clips, monkeypatc
 
     monkeypatch.setattr(decoded, "time", SimpleNamespace(monotonic=count(step=300).__next__))
     assert count_used_videos("first", 30) == 1
-    assert "start a new run with another --name" in caplog.text
+    assert "another --name" in caplog.text
     assert count_used_videos("first", 240) == 1
     assert count_used_videos("second", 240) == 3

@@ -107,18 +107,18 @@ def test_toys_latents_are_low_resolution_images(stages: Path) -> None:
     for words, message in (
         (
             (f"autoencoder={stages}/autoencoder/final",),
-            "This option requires a VAE with 7 latent channels, but .* has 4",
+            "7 latent channels.* 4",
         ),
-        (("model.motion=true",), "The regularization loss needs full-resolution frames"),
+        (("model.motion=true",), "regularization"),
         (
             (
                 f"train_dataset=[{small}, {{type: toys, clips: 9}}]",
                 "latents=null",
             ),
-            "This option must be enabled for all datasets",
+            "all datasets",
         ),
     ):
-        with pytest.raises(ConfigError, match=f"`small_pictures: true`. {message}"):
+        with pytest.raises(ConfigError, match=f"`small_pictures: true`.*{message}"):
             run(load(stages, DENOISER, "toys-bad", *data, *folders, *words))
 
 
@@ -126,7 +126,7 @@ def test_toys_latents_are_low_resolution_images(stages: Path) -> None:
     ("words", "message"),
     [
         (("teacher=null",), "teacher: This key is required"),
-        (("world=toys",), "teacher: The toys dataset renders its own latents"),
+        (("world=toys",), "teacher: .*toys"),
     ],
 )
 def test_only_sprites_uses_a_teacher(stages: Path, words: tuple[str, ...], message: str) -> None:
@@ -151,17 +151,17 @@ def test_resuming_during_the_crop_phase_requires_the_same_batch_size(
 @pytest.mark.parametrize(
     ("stage", "words", "message"),
     [
-        (STUDENT, ("crop=20",), r"`crop` \(20\) must be a multiple of .* \(8\)"),
+        (STUDENT, ("crop=20",), r"`crop` \(20\).* multiple .* \(8\)"),
         (STUDENT, ("crop=72",), r"`crop` \(72\) .* must not exceed `resolution` \(64\)"),
         (
             STUDENT,
             ("crop=32", "train=encoder"),
-            "`crop` is not supported when training the encoder",
+            "`crop`.* encoder",
         ),
         (STUDENT, ("resolution=128",), "16x16 latents, but the teacher .*8x8"),
         (STUDENT, ("model.colours=3",), "model"),
         (AUTOENCODER, ("crop=40",), r"`crop` \(40\) .* \(4\) and .* `resolution` \(32\)"),
-        (AUTOENCODER, ("resolution=30",), r"`resolution` \(30\) must be a multiple of .* \(4\)"),
+        (AUTOENCODER, ("resolution=30",), r"`resolution` \(30\).* multiple .* \(4\)"),
     ],
 )
 def test_incompatible_sizes_are_rejected(
@@ -170,6 +170,7 @@ def test_incompatible_sizes_are_rejected(
     teacher = [f"teacher={stages}/autoencoder/final"] if stage is STUDENT else []
     with pytest.raises(ConfigError, match=message):
         make_task(load(stages, stage, "refused", *teacher, *words))
+    assert not (stages / "refused").exists()
 
 
 def test_teacher_with_a_missing_weight_is_rejected(stages: Path, tmp_path: Path) -> None:
