@@ -232,7 +232,7 @@ def test_extracted_lora_with_differences_equals_diffusers(
     adapted = with_lora(transformer, file)
     save_file(extra, file)  # Windows refuses to replace a mapped file
     assert torch.equal(predict(adapted), expected)
-    assert "Skipping 1 layers for image embeddings" in caplog.text
+    assert {r.levelname for r in caplog.records if "Skipping 1 layers" in r.message} == {"WARNING"}
 
 
 @pytest.mark.parametrize("fp8", [False, True])

@@ -73,7 +73,7 @@ def run_out_of_memory_twice(runner: Runner, network: torch.nn.Module) -> dict[st
     network.register_forward_hook(fail)
     logging.getLogger("demo_t2v").addHandler(handler := BufferingHandler(100))
     (video,) = runner.generate_videos(JOBS)
-    text = " ".join(record.getMessage() for record in handler.buffer)
+    text = " ".join(r.getMessage() for r in handler.buffer if r.levelno == logging.WARNING)
     retries = re.findall(r"Retrying with (\w+) offload", text)
     return {"retries": retries, "same_frames": np.array_equal(video.frames, expected.frames)}
 

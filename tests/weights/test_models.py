@@ -66,8 +66,8 @@ def test_option_without_effect_is_logged_once(
     if way in ("flag", "file", "evaluation"):
         assert done.returncode == 0, done.stderr
     assert sum("`motion_strength`" in text for text in caplog.messages) == 1
-    others = sum("motion prompts" in text for text in caplog.messages)
-    assert others == (way == "evaluation")
+    levels = [record.levelname for record in caplog.records if "motion prompts" in record.message]
+    assert levels == ["WARNING"] * (way == "evaluation")
 
 
 def test_invalid_size_is_rejected_before_loading_weights(tmp_path: Path, tiny_folder: Path) -> None:
