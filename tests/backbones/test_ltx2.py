@@ -225,6 +225,7 @@ def test_timeline_refines_existing_latents() -> None:
         ({"enable_prompt_enhancement": True}, ValueError, "Call `enhance_prompt` first"),
         ({"motion_prompt": "0: sits; 10: runs; 12: sits"}, MotionPromptError, "too short"),
         ({"motion_prompt": "barks and barks and barks"}, MotionPromptError, "at most 15"),
+        ({"distilled": True, "sigmas": [1.0, 0.5]}, ValueError, "`distilled`"),
         ({"motion_promt": "barks"}, TypeError, "did you mean motion_prompt"),
     ],
 )

@@ -11,6 +11,7 @@ import diffusers
 import numpy as np
 import pytest
 import torch
+from diffusers.pipelines.ltx2 import LTX2Vocoder
 from diffusers.pipelines.ltx2.utils import DEFAULT_NEGATIVE_PROMPT
 from numpy.typing import NDArray
 from PIL import Image
@@ -288,3 +289,13 @@ def test_distilled_model_keeps_its_schedule_with_cfg(tmp_path: Path) -> None:
     runner.denoise([Job("1", "a dog", 0, 0)])
     expected = [1000, 993.75, 987.5, 981.25, 975, 909.375, 725, 421.875]
     assert runner.pipeline.scheduler.timesteps.tolist() == pytest.approx(expected)
+
+
+def test_video_with_invalid_audio_is_kept_but_fails(model, tmp_path, monkeypatch):
+    forward = LTX2Vocoder.forward
+    monkeypatch.setattr(LTX2Vocoder, "forward", lambda *args: forward(*args) * np.nan)
+    size = ("--height", 64, "--width", 64, "--frames", 9, "--steps", 1)
+    done = in_process.run(tmp_path, "generate", "a dog", "--model", model, *size, "--out", "out")
+    assert done.returncode == 1
+    assert "audio" in done.stderr
+    assert len([*tmp_path.glob("out/*.mp4")]) == 1

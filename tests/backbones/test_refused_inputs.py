@@ -1,7 +1,5 @@
 """Wan and LTX honor an input or raise an error."""
 
-import math
-
 import pytest
 from tokenizers import Tokenizer
 from tokenizers.models import WordLevel
@@ -9,12 +7,10 @@ from transformers import PreTrainedTokenizerFast
 
 from demo_t2v.config import InferenceConfig
 from demo_t2v.core.errors import ModelError, MotionPromptError
-from demo_t2v.motion_pipelines import LTX2MotionPipeline, LTXMotionPipeline
+from demo_t2v.motion_pipelines import LTXMotionPipeline
 from demo_t2v.weights import memory
 from demo_t2v.weights.resolve import resolve
-from helpers import in_process
 from helpers.backbone_runs import save_wan
-from helpers.tiny_ltx2 import ltx2_components, save_ltx2
 from helpers.tiny_video_models import ltx_components
 
 
@@ -29,11 +25,6 @@ def test_prompt_in_an_unknown_script_is_refused():
     pipe.check_readable("a car with the sign 停")
 
 
-def test_distilled_schedule_cannot_be_replaced():
-    with pytest.raises(ValueError, match="`distilled`"):
-        LTX2MotionPipeline(**ltx2_components())("a dog", distilled=True, sigmas=[1.0, 0.5])
-
-
 def test_false_rules_out_a_lossy_option(tmp_path, monkeypatch):
     def estimate(_networks, _request, plan, _device):
         return 1 if plan.fp8 else 10**12
@@ -44,15 +35,3 @@ def test_false_rules_out_a_lossy_option(tmp_path, monkeypatch):
     assert memory.select_plan(model, config, 1)[0].fp8
     with pytest.raises(ModelError):
         memory.select_plan(model, config.model_copy(update={"fp8": False}), 1)
-
-
-def test_video_with_invalid_audio_is_kept_but_fails(tmp_path, monkeypatch):
-    model = save_ltx2(tmp_path / "model")
-    vocoder = type(ltx2_components()["vocoder"])
-    forward = vocoder.forward
-    monkeypatch.setattr(vocoder, "forward", lambda *args: forward(*args) * math.nan)
-    size = ("--height", 64, "--width", 64, "--frames", 9, "--steps", 1)
-    done = in_process.run(tmp_path, "generate", "a dog", "--model", model, *size, "--out", "out")
-    assert done.returncode == 1
-    assert "audio" in done.stderr
-    assert len([*tmp_path.glob("out/*.mp4")]) == 1
