@@ -48,6 +48,19 @@ def test_stochastic_sampling_follows_the_seed(pipe):
     assert "step" not in vars(pipe.scheduler)
 
 
+def test_scheduler_that_ignores_its_generator_gives_the_same_video(pipe):
+    """Before 0.39, diffusers draws the noise of a step with `torch.randn_like`."""
+    config = pipe.scheduler.config
+    pipe.scheduler = FlowMatchEulerDiscreteScheduler.from_config(config, stochastic_sampling=True)
+    expected = generate(pipe, 1, 2)
+    with mock.patch(
+        f"{FlowMatchEulerDiscreteScheduler.__module__}.randn_tensor",
+        lambda shape, **_: torch.randn_like(torch.empty(shape)),
+        create=True,
+    ):
+        assert torch.equal(generate(pipe, 1, 2), expected)
+
+
 def test_an_image_loses_fine_detail_but_keeps_its_colors(pipe):
     noise = np.random.default_rng(0).integers(0, 80, (32, 32, 3))
     image = Image.fromarray((noise + np.array([150, 60, 20])).astype(np.uint8))

@@ -118,10 +118,11 @@ def follow_authors(kind: Any) -> Any:
     from diffusers import LTXConditionPipeline
 
     from demo_t2v.backbones.ltx import compress_image
-    from demo_t2v.backbones.ltx2 import OFFICIAL_FLOW_SHIFT
 
     def call(self: Any, *args: Any, **options: Any) -> Any:
         if kind.__name__.startswith("LTX2"):
+            from demo_t2v.backbones.ltx2 import OFFICIAL_FLOW_SHIFT  # needs a newer diffusers
+
             fixed = {"use_dynamic_shifting": False, "shift": OFFICIAL_FLOW_SHIFT}
             self.scheduler = self.scheduler.from_config(self.scheduler.config, **fixed)
         elif "image" in options:
