@@ -1,7 +1,6 @@
 """Files and commands behave the same on every system. `make test-windows` runs this under Wine."""
 
 import json
-import os
 import shutil
 import subprocess
 import sys
@@ -231,15 +230,17 @@ def test_several_gpus_are_refused_without_nccl(work: Path, monkeypatch) -> None:
 @needs_windows
 @pytest.mark.parametrize("video_format", ["mp4", "png"])
 def test_overwriting_an_open_video_keeps_both(work: Path, video_format: str, caplog) -> None:
-    words = ("generate", "a car", *QUICK, "--format", video_format)
+    words = ("generate", "a car", *QUICK, "--format", video_format, "--out", "mine")
     old = work / succeed(work, *words).stdout.strip()
     before = hash_path(old)
     with (max(old.iterdir()) if old.is_dir() else old).open("rb"):
         new = work / succeed(work, *words, "--overwrite", "--steps", 2).stdout.strip()
-    assert "is open in another program" in caplog.text
+    assert [record.levelname for record in caplog.records if old.name in record.message] == [
+        "WARNING"
+    ]
     assert hash_path(old) == before
-    assert hash_path(new) == read_manifest(work / "outputs")[new.name]["sha256"] != before
-    assert len(os.listdir(work / "outputs")) == 3
+    assert hash_path(new) == read_manifest(work / "mine")[new.name]["sha256"] != before
+    assert {*work.glob("mine/*car*")} == {old, new}
     assert succeed(work, *words, "--steps", 2).stdout == ""
 
 
