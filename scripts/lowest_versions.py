@@ -4,7 +4,7 @@
 
 Creates a virtual environment in FOLDER and installs the lowest versions, or any versions given on
 the command line. It then generates a video with and without compilation, trains and loads a LoRA,
-evaluates, starts the web UI, and runs the tests of Wan, LTX, LoRAs and the optional file formats.
+evaluates, starts the web UI, and runs the tests of Wan, LTX, LoRAs, colors and optional formats.
 Prints the result of each check and the pinned versions.
 """
 
@@ -26,7 +26,11 @@ from version_checks import (
     install,
 )
 
-TESTS = ("backbones", "weights/test_lora.py", "data_io/test_images.py", "inference/test_jobs.py")
+TESTS = (
+    *("backbones", "weights/test_lora.py", "inference/test_jobs.py"),
+    *("data_io/test_images.py", "data_io/test_video.py::test_hdr_is_converted_to_sdr"),
+    "data_io/test_video.py::test_colors_survive_rounds_of_reading_and_writing",
+)
 LTX2_PINS = ("diffusers==0.42", "transformers==5.10.*")
 """LTX-2 has higher minimum versions, which `backbones/specs.py` checks at run time."""
 LTX2_TESTS = "ltx2 or ltx-2"

@@ -410,9 +410,7 @@ def test_hdr_is_converted_to_sdr(tmp_path: Path, curve: int, stored: list[Any]) 
         stream.width, stream.height, stream.pix_fmt = 96, 32, "yuv420p10le"
         stream.color_trc, stream.color_primaries, stream.colorspace = curve, 9, 9
         pixels = np.repeat(np.array([stored], np.uint8), 32, axis=1).repeat(32, axis=0)
-        frame = av.VideoFrame.from_ndarray(pixels).reformat(
-            format=stream.pix_fmt, dst_colorspace="bt2020"
-        )
+        frame = av.VideoFrame.from_ndarray(pixels).reformat(format=stream.pix_fmt, dst_colorspace=9)
         for packet in (*stream.encode(frame), *stream.encode()):
             out.mux(packet)
     expected = np.array([(255, 255, 255), (128, 128, 128), (255, 0, 0)])

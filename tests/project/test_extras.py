@@ -40,6 +40,19 @@ def test_conditional_requirements_name_their_packages() -> None:
     assert set(conditional) <= set(known)  # with the versions of their own extras
 
 
+@pytest.mark.parametrize(
+    "pins",
+    [
+        {"av": "16.1.0", "diffusers": "0.37.0", "torch": "2.14.1", "transformers": "5.19.0"},
+        {"diffusers": "0.40.0"},
+    ],
+    ids=["SGLang 0.5.23", "vLLM-Omni 0.30"],
+)
+def test_dependencies_allow_the_pins_of_the_documented_servers(pins):
+    allowed = {each.name: each.specifier for each in map(Requirement, PROJECT["dependencies"])}
+    assert [name for name, version in pins.items() if version not in allowed[name]] == []
+
+
 def test_repository_url_comes_from_package_metadata(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -16,6 +16,7 @@ import numpy as np
 from av.sidedata.sidedata import SideDataContainer
 from av.video.reformatter import Colorspace, Interpolation, VideoReformatter
 from numpy.typing import NDArray
+from packaging.version import Version
 from PIL import Image
 
 from demo_t2v.core.errors import VideoError, prefix_errors
@@ -30,7 +31,9 @@ _MAX_RATE: Final = Fraction(240)
 _RGB: Final[dict[str, Any]] = {"format": "rgb24", "dst_colorspace": Colorspace.DEFAULT}
 # Without ACCURATE_RND and FULL_CHR_H_INT, swscale darkens frames by up to 3/255.
 _EXACT_ROUNDING: Final = 0x40000 | 0x2000  # PyAV 17 has no names for these flags
-_SCALING: Final = _RGB | {"interpolation": Interpolation.AREA | _EXACT_ROUNDING, "threads": 1}
+_SCALING: Final = _RGB | {"interpolation": Interpolation.AREA | _EXACT_ROUNDING}
+if Version(av.__version__).major > 16:  # PyAV 16 always uses one thread
+    _SCALING["threads"] = 1
 
 
 def read_video(file: str | Path) -> tuple[NDArray[np.uint8], float]:
@@ -187,7 +190,7 @@ def iter_rgb_frames(video: VideoReader | AnimatedImageReader) -> Iterator[NDArra
     scaler = VideoReformatter()  # reused, since `to_ndarray` would create one per frame
     for frame in video.iter_frames():
         yield _prepare_for_display(
-            scaler.reformat(_flatten_alpha(frame), **_SCALING).to_ndarray(), frame
+            scaler.reformat(_flatten_alpha(frame), **_SCALING).to_ndarray(), frame, video
         )
 
 
@@ -234,7 +237,8 @@ def _resize_and_crop(
         image = _extract_top_field(image, width)
     scaled = scaler.reformat(image, width, height, **_SCALING)
     top, left = (height - rows) // 2, (width - columns) // 2
-    return _prepare_for_display(scaled.to_ndarray()[top : top + rows, left : left + columns], frame)
+    cropped = scaled.to_ndarray()[top : top + rows, left : left + columns]
+    return _prepare_for_display(cropped, frame, video)
 
 
 def _extract_top_field(frame: av.VideoFrame, width: int) -> av.VideoFrame:
@@ -281,9 +285,14 @@ def _is_transposed(frame: av.VideoFrame) -> bool:
     return get_orientation(frame)[0]
 
 
-def _prepare_for_display(rgb: NDArray[Any], frame: av.VideoFrame) -> NDArray[np.uint8]:
+def _prepare_for_display(
+    rgb: NDArray[Any], frame: av.VideoFrame, video: VideoReader | AnimatedImageReader
+) -> NDArray[np.uint8]:
     """Convert the pixels to SDR, and rotate or mirror them as the display matrix specifies."""
-    pixels: NDArray[np.uint8] = to_sdr(rgb, frame.color_trc)
+    curve = getattr(frame, "color_trc", None)
+    if curve is None:  # PyAV 16 has it only for the whole stream
+        curve = video.stream.codec_context.color_trc if isinstance(video, VideoReader) else 0
+    pixels: NDArray[np.uint8] = to_sdr(rgb, curve)
     is_transposed, flips_columns, flips_rows = get_orientation(frame)
     pixels = pixels.swapaxes(0, 1) if is_transposed else pixels
     return pixels[:: -1 if flips_rows else 1, :: -1 if flips_columns else 1]
