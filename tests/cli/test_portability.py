@@ -235,10 +235,11 @@ def test_overwriting_an_open_video_keeps_both(work: Path, video_format: str, cap
     before = hash_path(old)
     with (max(old.iterdir()) if old.is_dir() else old).open("rb"):
         new = work / succeed(work, *words, "--overwrite", "--steps", 2).stdout.strip()
-    assert [record.levelname for record in caplog.records if old.name in record.message] == [
-        "WARNING"
-    ]
-    assert hash_path(old) == before
+    is_moved = new == old  # unlike Windows, Wine moves a folder that contains an open file
+    assert video_format == "png" or not is_moved
+    levels = [record.levelname for record in caplog.records if old.name in record.message]
+    assert levels == ["INFO" if is_moved else "WARNING"]
+    assert hash_path(work / "mine/.changed/1" / old.name if is_moved else old) == before
     assert hash_path(new) == read_manifest(work / "mine")[new.name]["sha256"] != before
     assert {*work.glob("mine/*car*")} == {old, new}
     assert succeed(work, *words, "--steps", 2).stdout == ""

@@ -26,6 +26,7 @@ from demo_t2v.training.data.features import FeatureExtractor
 from helpers.datasets import LATENTS, configure, dataset
 from helpers.numbered_videos import write_numbered
 from helpers.run_files import on_rename
+from helpers.systems import needs_launcher
 
 pytestmark = pytest.mark.usefixtures("cached_loading")
 
@@ -263,6 +264,7 @@ def test_new_captions_match_the_latents_if_a_replacement_changes(world, tmp_path
     assert len([*tmp_path.glob("latents/*.latents.safetensors")]) == 30 / 6
 
 
+@needs_launcher
 @pytest.mark.parametrize("processes", [1, 2])
 def test_idle_gpus_are_reported_once(world, tmp_path, monkeypatch, caplog, processes):
     monkeypatch.setattr(chunks, "CHUNK_SIZE", 3)

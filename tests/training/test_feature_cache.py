@@ -13,7 +13,6 @@ import pytest
 import torch
 from diffusers import AutoencoderKL
 from safetensors.torch import load_file
-from torch.distributed import HashStore
 
 from demo_t2v.core.errors import ConfigError
 from demo_t2v.data.clips import VideoClips
@@ -31,6 +30,7 @@ from helpers.datasets import CLIPS, LATENTS, PARTS, configure, dataset
 from helpers.in_process import run
 from helpers.numbered_videos import write_numbered
 from helpers.program import assert_one_line, slashes
+from helpers.systems import needs_launcher
 
 pytestmark = pytest.mark.usefixtures("small_chunks")
 
@@ -232,10 +232,12 @@ def test_number_of_open_files_is_limited(
         assert cache._open_feature.cache_info().currsize == 1
 
 
+@needs_launcher
 def test_only_rank_0_checks_the_files_while_the_others_wait(world, tmp_path, monkeypatch):
     """Threads stand in for two nodes with two ranks each."""
     source = {"type": "folder", "folder": str(world / "data")}
-    config, store, own = configure(world, tmp_path, source, *LATENTS), HashStore(), local()
+    config, own = configure(world, tmp_path, source, *LATENTS), local()
+    store = torch.distributed.HashStore()
     for module in (feature_cache, rank_store):
         monkeypatch.setattr(module, "get_rank", lambda: own.rank)
     monkeypatch.setattr(feature_cache, "get_local_rank", lambda: own.rank % 2)
