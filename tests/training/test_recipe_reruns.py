@@ -117,6 +117,18 @@ def test_advice_works_for_a_stopped_stage_with_fewer_steps(
     assert read_models(out) == models
 
 
+def test_timed_stage_keeps_its_model_if_its_last_checkpoint_is_lost(out, tmp_path):
+    stage = yaml.safe_load((tmp_path / "two.yaml").read_bytes()) | {"num_steps": 2, "keep_last": 2}
+    (tmp_path / "two.yaml").write_text(yaml.safe_dump(stage), "utf-8")
+    train(tmp_path)
+    (out / "plan.json").write_text(json.dumps({"two": ["num_steps=2"]}), "utf-8")
+    shutil.rmtree(out / "two/checkpoints/00000002")
+    assert (out / "two/checkpoints/00000001").is_dir()
+    before = read_models(out)
+    train(tmp_path)
+    assert read_models(out) == before
+
+
 def test_later_stage_starts_over_after_an_earlier_one_is_extended(out, tmp_path):
     before = read_models(out)
     train(tmp_path, "one.num_steps=2")

@@ -96,8 +96,9 @@ class StageStatus:
         if self._checkpoint is None:
             return False
         recorded = read_recorded_config(self.run)
-        if recorded.get("num_steps", 0) > self._step:  # stopped while it was being extended
-            return True
+        # If the step count is free, an earlier step only means that the last checkpoint is lost.
+        if "num_steps" not in self.free_keys and recorded.get("num_steps", 0) > self._step:
+            return True  # stopped while it was being extended
         current = self.request.config.model_dump(mode="json")
         keys = recorded.keys() & {*SAMPLING_KEYS, *MODEL_KEYS} - {*self.inputs}
         old, new = recorded.get("model", {}), current["model"]
