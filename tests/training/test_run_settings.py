@@ -24,7 +24,7 @@ from helpers import in_process
 from helpers.program import PYTHON, ROOT, free_port, run
 from helpers.run_files import list_warnings, on_rename, read_files
 from helpers.run_model import CONFIG, WEIGHTS, SumTask, read_weight
-from helpers.systems import needs_deepspeed, needs_launcher
+from helpers.systems import needs_deepspeed, needs_fork, needs_launcher
 
 pytestmark = pytest.mark.usefixtures("quick_models")
 
@@ -137,7 +137,7 @@ def test_official_config_remembers_its_own_keys_and_units(commands, key, expecte
 
 @pytest.mark.usefixtures("official", "sum_task")
 def test_trial_of_the_official_config_does_not_count_as_finished(flat_folder):
-    command = f"--config {OFFICIAL} deepspeed_config=null"
+    command = f"--config {OFFICIAL.as_posix()} deepspeed_config=null"
     trial = f"{command} num_steps=8 pretrained={flat_folder.as_posix()} text_motion_weight=0"
     trial += " resolution=32 'train_dataset={type: folder, folder: clips}' tensorboard=off"
     trial += " flow=lucas_kanade regularization_weight=0 motion_lr=null UNet.use_checkpoint=false"
@@ -239,7 +239,7 @@ def test_flags_are_remembered_and_printed():
 @pytest.mark.parametrize(
     "words",
     [
-        "num_workers=1 threads=1",
+        pytest.param("num_workers=1 threads=1", marks=needs_fork),
         "log_interval=7 save_ckp_interval=9 tensorboard=logs keep_last=5",
         "train_dataset.folder=copy",
     ],
