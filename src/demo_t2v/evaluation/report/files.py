@@ -44,7 +44,7 @@ def write_report(sections: Sequence[Section], out: Path) -> list[Path]:
 def write_report_file(file: Path, text: str) -> None:
     """Write a text file with `replace_report_file`."""
     with replace_report_file(file) as partial:
-        partial.write_text(text, encoding="utf-8", errors="replace")
+        partial.write_text(text, encoding="utf-8", errors="replace", newline="\n")
 
 
 @contextmanager
