@@ -6,6 +6,7 @@ import pytest
 
 from helpers.in_process import run
 from helpers.numbered_videos import write_numbered
+from helpers.systems import needs_posix
 
 
 def pack(folder, present, uncaptioned=0):
@@ -37,7 +38,13 @@ def test_dataset_without_enough_usable_rows_is_refused(tmp_path, present, uncapt
     assert not (tmp_path / "out").exists()
 
 
-@pytest.mark.parametrize("first", ["v0", "v" * 300], ids=["missing", "name too long"])
+@pytest.mark.parametrize(
+    "first",
+    [
+        "v0",
+        pytest.param("v" * 300, id="name too long", marks=needs_posix("an error for long names")),
+    ],
+)
 def test_table_without_sampled_videos_warns_and_is_still_packed(
     tmp_path, monkeypatch, caplog, first
 ):

@@ -59,6 +59,7 @@ def read_losses(run):
     return pytest.approx([record["loss"] for record in read_records(Path(run, "metrics.jsonl"))])
 
 
+@needs_deepspeed
 @pytest.mark.usefixtures("quick_models")
 def test_trial_between_two_parts_of_a_run_gets_its_own_curve(flat_folder, caplog):
     keys = UNET | {"base": str(flat_folder), "deepspeed_config": str(write_json())}

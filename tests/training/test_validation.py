@@ -22,6 +22,7 @@ from demo_t2v.training.tasks import make_task
 from demo_t2v.training.trainer import train
 from helpers.datasets import LATENTS, configure
 from helpers.numbered_videos import write_numbered
+from helpers.systems import needs_symlinks
 from helpers.tiny_adapter import adapter_training
 
 pytestmark = pytest.mark.usefixtures("cached_loading")
@@ -112,7 +113,11 @@ def open_captions(world: Path, folder: Path, datasets: object, cached: bool, *ke
 
 @pytest.mark.parametrize("cached", [False, True])
 @pytest.mark.parametrize(
-    "spelling", ["same", "parent", "symlink", "hardlink", "replacement", "custom", "copy"]
+    "spelling",
+    [
+        *("same", "parent", "hardlink", "replacement", "custom", "copy"),
+        pytest.param("symlink", marks=needs_symlinks),
+    ],
 )
 def test_validation_videos_are_held_out_of_all_datasets(
     world: Path, tmp_path: Path, spelling: str, cached: bool
