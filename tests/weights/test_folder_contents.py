@@ -11,7 +11,7 @@ from demo_t2v.motion_pipelines import LTXMotionPipeline
 from demo_t2v.pipeline import DemoPipeline
 from demo_t2v.weights.model_folder import has_weights, infer_variant, list_unused_weights
 from demo_t2v.weights.resolve import load_pipeline
-from helpers.systems import needs_windows
+from helpers.systems import needs_linux, needs_windows
 from helpers.tiny_video_models import ltx_components
 
 SHARDED = {"max_shard_size": "10KB"}
@@ -66,6 +66,16 @@ def test_saving_over_a_model_replaces_its_weights(
     for name, model in models.items():
         assert all(map(torch.equal, model.parameters(), getattr(loaded, name).parameters())), name
     assert other_variant.exists()
+
+
+@needs_linux("the list of mapped files")
+def test_saving_releases_the_loaded_files_if_the_system_locks_them(tmp_path, monkeypatch):
+    monkeypatch.setattr("demo_t2v.weights.save_mixin.LOCKS_OPEN_FILES", True)
+    LTXMotionPipeline(**ltx_components()).save_pretrained(tmp_path)
+    pipeline, maps = LTXMotionPipeline.from_pretrained(tmp_path), Path("/proc/self/maps")
+    assert str(tmp_path) in maps.read_text()
+    pipeline.save_pretrained(tmp_path)
+    assert str(tmp_path) not in maps.read_text()
 
 
 @pytest.mark.parametrize(("before", "after"), [({}, {}), (SHARDED, {}), ({}, SHARDED)])

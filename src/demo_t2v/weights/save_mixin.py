@@ -94,11 +94,16 @@ def _unmap_weights(pipeline: Any, folder: Path) -> None:
     """Copy weights that are memory-mapped from `folder`, so that their files can be replaced."""
     if not pipeline.name_or_path or Path(pipeline.name_or_path).resolve() != folder.resolve():
         return
-    for model in pipeline.components.values():
-        if isinstance(model, nn.Module):
-            for tensor in (*model.parameters(), *model.buffers()):
-                if tensor.is_cpu and type(tensor) in (Tensor, nn.Parameter):
-                    tensor.data = tensor.data.clone()
+    models = (model for model in pipeline.components.values() if isinstance(model, nn.Module))
+    for model in models:
+        for tensor in model.parameters():
+            if tensor.is_cpu and type(tensor) is nn.Parameter:
+                tensor.data = tensor.data.clone()
+        # A buffer is a view, which would keep the mapped tensor alive even with other data.
+        for module in model.modules():
+            for name, buffer in [*module.named_buffers(recurse=False)]:
+                if buffer.is_cpu and type(buffer) is Tensor:
+                    setattr(module, name, buffer.clone())
 
 
 def _read_modification_times(pipeline: Any, folder: Path) -> dict[Path, int]:
