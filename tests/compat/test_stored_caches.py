@@ -91,6 +91,7 @@ def test_complete_cache_needs_neither_its_videos_nor_write_access(
         slow("0.7", "runs/my-motion.yaml", "runs/my-motion/latents"),
         slow("0.9", "cached.yaml", "runs/cached/latents"),
         ("0.28", "finished.yaml", "latents"),
+        ("0.29", "finished.yaml", "latents"),
     ],
 )
 def test_encoding_writes_nothing_into_a_complete_cache(release, config, cache, tmp_path) -> None:
@@ -100,15 +101,21 @@ def test_encoding_writes_nothing_into_a_complete_cache(release, config, cache, t
     assert read_all_times(stored / cache) == before
 
 
-@pytest.mark.slow
-def test_checking_unrecorded_shards_once_keeps_their_features(tmp_path: Path) -> None:
-    stored = unpack("0.11", tmp_path)
-    cache = stored / "runs/shards-cached/latents"
+@pytest.mark.parametrize(
+    ("release", "config", "folder"),
+    [
+        slow("0.11", "shards-cached.yaml", "runs/shards-cached/latents"),  # unrecorded shards
+        ("0.29", "ranges.yaml", "ranges-latents"),  # a copied table with time ranges
+    ],
+)
+def test_checking_the_inputs_once_keeps_the_features(release, config, folder, tmp_path) -> None:
+    stored = unpack(release, tmp_path)
+    cache = stored / folder
     features = read_times(cache, "*.safetensors")
-    succeed(stored, "data encode --config shards-cached.yaml")
+    succeed(stored, f"data encode --config {config}")
     assert read_times(cache, "*.safetensors") == features
     checked = read_all_times(cache)
-    succeed(stored, "data encode --config shards-cached.yaml")
+    succeed(stored, f"data encode --config {config}")
     assert read_all_times(cache) == checked
 
 

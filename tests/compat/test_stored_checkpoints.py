@@ -149,6 +149,10 @@ def test_runs_without_a_config_record_resume(release, name, options, losses, tmp
             "clips-unfinished",
             f"--clips clips --name clips-unfinished --model model num_steps=8 {LATER_OVERRIDES}",
         ),
+        # These overrides come from `settings.json`.
+        ("0.29", "unfinished", "--config unfinished.yaml"),
+        slow("0.29", "clips-unfinished", "--clips clips --name clips-unfinished"),
+        slow("0.29", "scratch/demo", "--clips clips --from-scratch --name scratch"),
     ],
 )
 def test_runs_with_a_config_record_resume(release, name, options, tmp_path, caplog) -> None:
@@ -215,6 +219,11 @@ def test_change_is_reported_and_an_edited_record_is_kept(tmp_path: Path) -> None
             "clips-finished",
             f"--clips clips --name clips-finished --model model num_steps=4 {LATER_OVERRIDES}",
         ),
+        ("0.29", "finished", "--config finished.yaml"),
+        *(
+            slow("0.29", name, f"--config {name}.yaml")
+            for name in ("restarted", "full", "distilled")
+        ),
     ],
 )
 def test_finished_run_stays_untouched(release, name, options, tmp_path) -> None:
@@ -223,6 +232,23 @@ def test_finished_run_stays_untouched(release, name, options, tmp_path) -> None:
     before = read_times(folder, *patterns), read_records(folder / "metrics.jsonl")
     succeed(stored, f"train {options}")
     assert (read_times(folder, *patterns), read_records(folder / "metrics.jsonl")) == before
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("name", "options", "earlier", "next_folder"),
+    [
+        ("finished", "--steps 5", "final-previous-1", "final-previous-2"),
+        ("restarted", "--resume none", "previous-1/final", "previous-2/final"),
+    ],
+)
+def test_earlier_models_are_kept_and_load(name, options, earlier, next_folder, tmp_path) -> None:
+    stored = unpack("0.29", tmp_path)
+    folder = stored / "runs" / name
+    loras = [(folder / each / LORA).read_bytes() for each in (earlier, "final")]
+    succeed(stored, f"train --config {name}.yaml {options}")
+    assert [(folder / each / LORA).read_bytes() for each in (earlier, next_folder)] == loras
+    assert succeed(stored, "generate 'a dog' --model model --lora", folder / earlier).stdout
 
 
 def test_finished_run_ignores_an_unrelated_file_in_a_copy_of_its_clips(tmp_path: Path) -> None:

@@ -10,6 +10,7 @@ from typing import Any
 import numpy as np
 import pytest
 import torch
+import yaml
 from diffusers import DiffusionPipeline
 from safetensors.torch import load, save
 
@@ -182,6 +183,31 @@ def test_lora_without_a_recorded_base_finds_its_built_in_model(release, tmp_path
     stored = unpack(release, tmp_path, "runs/for-sprites")
     succeed(stored, "generate 'a frog falls' --lora runs/for-sprites/final --steps 1 --frames 2")
     assert read_manifest(stored / "outputs")[0]["model"] == "sprites"
+
+
+def test_lora_reports_its_training(tmp_path: Path) -> None:
+    stored = unpack("0.29", tmp_path, "runs/finished")
+    lora = json.loads(succeed(stored, "info --lora runs/finished/final --json").stdout)["lora"]
+    expected = {"base": "model", "step": 4, "frames": 4, "height": 16, "width": 16, "fps": 8}
+    assert lora.items() >= expected.items()
+
+
+@pytest.mark.slow
+def test_distilled_model_generates_with_only_its_own_folder(tmp_path: Path) -> None:
+    stored = unpack("0.29", tmp_path, "runs/distilled/final", "outputs-distilled")
+    record = read_manifest(stored / "outputs-distilled")[0]
+    pipeline = DemoPipeline.from_pretrained(stored / "runs/distilled/final")
+    frames = generate(pipeline, record["prompt"], record["seed"], num_frames=4)
+    assert is_same(frames, read_frames(stored / "outputs-distilled" / record["file"]))
+
+
+@pytest.mark.slow
+def test_model_properties_set_the_defaults_of_a_lora_run(tmp_path: Path) -> None:
+    stored = unpack("0.29", tmp_path, "model", "clips", "properties.json")
+    (stored / "properties.json").rename(stored / "model/properties.json")
+    succeed(stored, "train --clips clips --name new --model model --steps 1 tensorboard=null")
+    config = yaml.safe_load((stored / "runs/new/effective_config.yaml").read_bytes())
+    assert (config["lr"], config["timestep_shift"], config["p_zero"]) == (0.007, 4, 0)
 
 
 @pytest.mark.slow

@@ -43,6 +43,7 @@ LOST_VIDEOS = {
     "0.9": (ALL, ()),
     "0.10": (ALL, ()),
     "0.28": (ALL, ()),
+    "0.29": (ALL, ()),
 }
 """For each release with finished folders: the videos to delete, and the folders to leave alone.
 
@@ -62,7 +63,7 @@ def read_manifests(stored: Path) -> dict[Path, bytes]:
 
 
 @pytest.mark.parametrize(
-    "release", [name if name == "0.28" else slow(name) for name in LOST_VIDEOS]
+    "release", [name if name == "0.29" else slow(name) for name in LOST_VIDEOS]
 )
 def test_finished_videos_are_not_generated_again(release: str, tmp_path: Path) -> None:
     stored = unpack(release, tmp_path)
@@ -118,7 +119,7 @@ def test_deleted_videos_come_back_the_same(release: str, tmp_path: Path) -> None
             assert is_same(found, frames[video]), video
             continue
         assert read_video(video)[1] == pytest.approx(rates[video], abs=0.01), video
-        if release in ("0.8", "0.28"):  # these videos come from built-in models
+        if release in ("0.8", "0.28", "0.29"):  # these videos come from built-in models
             assert new["model_hash"] == record["model_hash"], video
         elif release != "0.1":  # 0.1 used other codec settings
             assert np.abs(found - frames[video]).mean() < 1, video
@@ -217,6 +218,19 @@ def test_backup_of_an_edited_video_is_kept_and_not_evaluated(tmp_path: Path) -> 
     assert [file.read_bytes() for file in backups] == edits
     succeed(stored, "evaluate videos made --out new.json")
     assert [row["name"] for row in read_json(stored / "new.json")["videos"]] == [video.name]
+
+
+def test_replaced_videos_outlive_another_overwrite(tmp_path: Path) -> None:
+    stored = unpack("0.29", tmp_path, "commands.txt", "prompts.csv", "outputs")
+    out = stored / "outputs"
+
+    def read_videos(folder: str) -> dict[str, bytes]:
+        return {file.name: file.read_bytes() for file in (out / folder).glob("*.mp4")}
+
+    before = read_videos(".changed/1"), read_videos(".")
+    assert [*map(len, before)] == [2, 2]
+    succeed(stored, read_commands("0.29", stored)[0], "--steps", 1, "--overwrite")
+    assert (read_videos(".changed/1"), read_videos(".changed/2")) == before
 
 
 def test_mixed_folder_opens_but_gets_no_videos_of_one_model_only(tmp_path: Path) -> None:

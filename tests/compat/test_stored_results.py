@@ -90,6 +90,7 @@ def find_results(folder: Path) -> Path:
         ("0.4", "runs/model/final", "sprites.json"),
         ("0.5", "runs/model/final", "toys.json"),
         ("0.6", "converted", "tiny.json"),
+        ("0.29", "runs/full/final", "sprites.json"),
     ],
 )
 def test_synthetic_scores_go_into_cards_and_reports(release, model, scores, tmp_path) -> None:
@@ -112,6 +113,7 @@ def test_synthetic_scores_go_into_cards_and_reports(release, model, scores, tmp_
         slow("0.5", "videos.json one-prompt.json"),
         slow("0.6", "videos.json clips.json"),
         ("0.28", "videos.json"),
+        ("0.29", "videos.json comparison/*.json"),
     ],
 )
 def test_report_finds_the_evaluated_videos(release, patterns, tmp_path) -> None:
@@ -208,6 +210,7 @@ def test_cached_dino_features_are_reused(tmp_path: Path) -> None:
     [
         ("0.10", "clips", "clips.json", "--frames 4 --fps 10 --resolution 32"),
         ("0.28", "outputs", "videos.json", ""),
+        ("0.29", "outputs", "videos.json", ""),
     ],
 )
 def test_cached_flow_is_neither_rewritten_nor_stale(
@@ -225,6 +228,20 @@ def test_cached_flow_is_neither_rewritten_nor_stale(
     if all(old[name]["depends_on"] == fresh[name]["depends_on"] for name in old):
         assert len(list((stored / "features").iterdir())) == 1  # the estimator has the same key
     write_report(stored, results, "cached.json")
+
+
+@pytest.mark.slow
+def test_comparison_is_repeated_without_generating_a_video(tmp_path: Path) -> None:
+    stored = unpack("0.29", tmp_path)
+    out = stored / "comparison"
+    videos = read_times(out, "*/*.mp4", "*/manifest.jsonl")
+    scores = {file: read_values(file) for file in out.glob("*.json")}
+    succeed(stored, *(line for line in read_lines(stored / "scoring.txt") if "compare" in line))
+    assert read_times(out, "*/*.mp4", "*/manifest.jsonl") == videos
+    assert sorted(out.glob("*.json")) == sorted(scores)
+    for file, values in scores.items():
+        assert read_values(file) == pytest.approx(values, rel=0.02, abs=1e-4), file
+    assert not (out / ".changed").exists()  # the report is recognized as unedited
 
 
 @pytest.mark.slow

@@ -41,6 +41,7 @@ COMMITS = {
     "0.25": "b27eabb",
     "0.26": "3b4bf01",
     "0.28": "bfdd60cb",
+    "0.29": "56498079",
 }
 """The commit of each release that has stored data, which is also the name of its folder."""
 _ARCHIVE = "stored.tar.xz"
