@@ -9,8 +9,10 @@ from contextlib import redirect_stderr
 from importlib import import_module
 from io import StringIO
 from types import SimpleNamespace
+from unittest.mock import patch
 
 import pytest
+from rich.progress import Progress
 from tqdm import trange
 
 from demo_t2v.cli import app
@@ -57,7 +59,17 @@ def _environment(monkeypatch, tmp_path):
 
 
 def run_in_terminal(*words):
-    with redirect_stderr(Terminal()) as terminal, pytest.raises(SystemExit) as end:
+    """Return a command's output. Every step is drawn, even if it ends between two refreshes."""
+    update = Progress.update
+
+    def update_and_draw(self, task, **fields):
+        update(self, task, refresh="completed" in fields, **fields)
+
+    with (
+        patch.object(Progress, "update", update_and_draw),
+        redirect_stderr(Terminal()) as terminal,
+        pytest.raises(SystemExit) as end,
+    ):
         app([str(word) for word in words])
     assert end.value.code == 0, terminal.text
     return terminal.text
