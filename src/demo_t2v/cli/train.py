@@ -168,8 +168,8 @@ def train(
             from demo_t2v.cli.training_display import show_training
             from demo_t2v.training import lora_config
             from demo_t2v.training.checkpointing import parse_resume
-            from demo_t2v.training.preflight import FinishedRunError
             from demo_t2v.training.recipe.config import get_relocation_overrides
+            from demo_t2v.training.run_conflicts import RunConflictError
             from demo_t2v.training.settings import format_override, load_run
 
             source = {"--config": config, "--clips": clips, "--name": name, "--model": model}
@@ -191,7 +191,7 @@ def train(
                 request = load_run(config, [*implied, *previews, *overrides], parse_resume(resume))
         try:
             show_training(request, resume, clips, config, report if as_json else None)
-        except FinishedRunError as error:
+        except RunConflictError as error:
             words = [str(word) for pair in source.items() if pair[1] for word in pair]
             words += ["--device", device] * (device != "auto")
             words += ["--resume", resume] * (resume != "auto")

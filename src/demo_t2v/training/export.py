@@ -149,3 +149,20 @@ def _can_keep_index(old: Path, new: Path, config: TrainConfig) -> bool:
     requested = [key for key in defaults if any(item.get(key) is not None for item in configs)]
     is_current = all(stored.get(key) == exported.get(key) for key in requested)
     return required <= stored.keys() and is_current
+
+
+def is_damaged(model: Path) -> bool:
+    """Return True if a file is unreadable, or the weights of a component are missing."""
+    try:
+        configs = {file: json.loads(file.read_bytes()) for file in model.rglob("[!.]*.json")}
+        weights = [*model.rglob("[!.]*.safetensors")]
+        for file in weights:
+            with safe_open(file, "pt"):
+                pass
+    except (OSError, SafetensorError, ValueError):
+        return True
+    folders = {file.parent for file in configs if file.name == "config.json"}
+    components = iter_components(configs.get(model / MODEL_INDEX, {}))
+    is_missing = any(not (model / name).is_dir() for name, _, _ in components)
+    has_index = (model / MODEL_INDEX).exists() or not (model / "scheduler").exists()
+    return is_missing or not (weights and has_index) or folders > {file.parent for file in weights}

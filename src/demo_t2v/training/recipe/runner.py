@@ -26,12 +26,12 @@ from demo_t2v.core.signals import watch_signals
 from demo_t2v.core.supervisor import kill_trees, supervise
 from demo_t2v.pipeline import DemoPipeline
 from demo_t2v.training.config_record import SAMPLING_KEYS
-from demo_t2v.training.preflight import DEFAULT_SIZE_KEYS, FinishedRunError
 from demo_t2v.training.recipe.budget import MEASURING, PLANNED_KEYS, TimeBudget
 from demo_t2v.training.recipe.config import Recipe, Stage
 from demo_t2v.training.recipe.status import StageStatus
 from demo_t2v.training.requirements import check_requirements
 from demo_t2v.training.run import Record, train_stage
+from demo_t2v.training.run_conflicts import DEFAULT_SIZE_KEYS, RunConflictError
 from demo_t2v.training.run_lock import lock_run
 from demo_t2v.training.settings import RunSettings
 from demo_t2v.weights.model_folder import load_component
@@ -232,7 +232,7 @@ def _train(
                         yield config.num_steps, record
                     if budget and (plan := budget.update(stage, config, record)):
                         break
-        except FinishedRunError as error:  # stopped after the last step of its plan
+        except RunConflictError as error:  # stopped after the last step of its plan
             raise status.adapt_advice(error) from None
 
 

@@ -2,26 +2,22 @@
 
 from __future__ import annotations
 
-import json
 from collections.abc import Collection
 from dataclasses import replace
-from pathlib import Path
-
-from safetensors import SafetensorError, safe_open
 
 from demo_t2v.core.checkpoint_state import CheckpointState
 from demo_t2v.core.errors import ConfigError
-from demo_t2v.core.run_folder import MODEL_INDEX, RunFolder
+from demo_t2v.core.run_folder import RunFolder
 from demo_t2v.training.checkpointing import CheckpointManager
 from demo_t2v.training.config import adapt_config_to_device, resolve_models
 from demo_t2v.training.config_record import SAMPLING_KEYS, ConfigRecord, read_recorded_config
 from demo_t2v.training.distributed.deepspeed_config import apply_deepspeed_config
+from demo_t2v.training.export import is_damaged
 from demo_t2v.training.metrics import read_records
-from demo_t2v.training.preflight import DEFAULT_SIZE_KEYS, FinishedRunError, check_finished_run
 from demo_t2v.training.provenance import MODEL_KEYS, fingerprint_sources, list_source_paths
 from demo_t2v.training.recipe.budget import PLANNED_KEYS, read_plans
 from demo_t2v.training.recipe.config import Recipe, Stage
-from demo_t2v.weights.model_folder import iter_components
+from demo_t2v.training.run_conflicts import DEFAULT_SIZE_KEYS, RunConflictError, check_finished_run
 
 
 class StageStatus:
@@ -81,10 +77,10 @@ class StageStatus:
         ignored = self.free_keys | ({"resolution"} - requested.model_fields_set)  # from the base
         try:
             check_finished_run(self.request, config, record, self._step, self._state, ignored)
-        except FinishedRunError as error:
+        except RunConflictError as error:
             raise self.adapt_advice(error) from None
 
-    def adapt_advice(self, error: FinishedRunError) -> ConfigError:
+    def adapt_advice(self, error: RunConflictError) -> ConfigError:
         """Return the error with the advice that works in a recipe."""
         steps = f"{self._stage.name}.num_steps={error.num_steps}"
         resume = f"To continue, append `{steps}`. " if error.num_steps and self._state else ""
@@ -104,21 +100,4 @@ class StageStatus:
         old, new = recorded.get("model", {}), current["model"]
         is_resized = any(old.get(key) != new.get(key) for key in DEFAULT_SIZE_KEYS)
         is_edited = is_resized or any(recorded[key] != current[key] for key in keys)
-        return is_edited or _is_damaged(self.run.final)
-
-
-def _is_damaged(model: Path) -> bool:
-    """Return True if a file is unreadable, or the weights of a component are missing."""
-    try:
-        configs = {file: json.loads(file.read_bytes()) for file in model.rglob("[!.]*.json")}
-        weights = [*model.rglob("[!.]*.safetensors")]
-        for file in weights:
-            with safe_open(file, "pt"):
-                pass
-    except (OSError, SafetensorError, ValueError):
-        return True
-    folders = {file.parent for file in configs if file.name == "config.json"}
-    components = iter_components(configs.get(model / MODEL_INDEX, {}))
-    is_missing = any(not (model / name).is_dir() for name, _, _ in components)
-    has_index = (model / MODEL_INDEX).exists() or not (model / "scheduler").exists()
-    return is_missing or not (weights and has_index) or folders > {file.parent for file in weights}
+        return is_edited or is_damaged(self.run.final)
