@@ -80,13 +80,16 @@ def shards(
         float | None,
         typer.Option(
             help="Maximum fraction of rows that cannot be packed, not counting missing videos. "
-            "Videos are copied without being decoded. Default: 0.1."
+            "Corrupt videos are not detected. Default: 0.1."
         ),
     ] = None,
     megabytes: Annotated[float | None, typer.Option(help="Shard size in MB. Default: 64.")] = None,
     seed: Annotated[int | None, typer.Option(min=0, help="Shuffle seed. Default: 0.")] = None,
 ) -> None:
-    """Shuffle videos and captions and pack them into WebDataset shards."""
+    """Shuffle videos and captions and pack them into WebDataset shards.
+
+    Videos are not re-encoded. A row with a time range stores only that part of its video.
+    """
     from demo_t2v.data.clips import VideoClips
     from demo_t2v.data.clips.shards import MISSING_REASON, check_shard_options, write_shards
 

@@ -3,11 +3,11 @@
 from __future__ import annotations
 
 import struct
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Iterable, Iterator
 from contextlib import closing, suppress
 from copy import deepcopy
 from fractions import Fraction
-from itertools import islice, pairwise
+from itertools import islice
 from pathlib import Path
 from typing import Any, BinaryIO, Final
 
@@ -22,12 +22,18 @@ from PIL import Image
 from demo_t2v.core.errors import VideoError, prefix_errors
 from demo_t2v.data.video.containers import convert_ffmpeg_errors
 from demo_t2v.data.video.decoding import VideoReader
+from demo_t2v.data.video.frame_grids import (
+    CutOrigin,
+    VideoTiming,
+    has_spare_frames,
+    make_grid,
+    select_times,
+)
 from demo_t2v.data.video.hdr import to_sdr
 from demo_t2v.data.video.images import AnimatedImageReader, composite_on_white, requires_pillow
 from demo_t2v.data.video.sampling import ClipSamplingConfig, ConsecutiveSampling
-from demo_t2v.data.video.timestamps import TimestampError, compute_mean_fps
+from demo_t2v.data.video.timestamps import TimestampError
 
-_MAX_RATE: Final = Fraction(240)
 _RGB: Final[dict[str, Any]] = {"format": "rgb24", "dst_colorspace": Colorspace.DEFAULT}
 # Without ACCURATE_RND and FULL_CHR_H_INT, swscale darkens frames by up to 3/255.
 _EXACT_ROUNDING: Final = 0x40000 | 0x2000  # PyAV 17 has no names for these flags
@@ -117,14 +123,34 @@ def sample_clip(
     with convert_ffmpeg_errors(), closing(open_reader(source)) as video:
         if isinstance(sampling, ConsecutiveSampling) and isinstance(video, VideoReader):
             return _read_first_frames(video, sampling)
-        retry_rng = deepcopy(rng)  # the segments of a video must get the same random offset
-        try:
-            return _sample_by_time(video, sampling, rng)
-        except TimestampError:
-            assert isinstance(video, VideoReader)
-            if not video.scan_for_overlaps():
-                video.ignore_timestamps()
-            return _sample_by_time(video, sampling, retry_rng)
+        return _sample_with_retry(video, sampling, rng)
+
+
+def sample_cut(
+    source: BinaryIO, origin: CutOrigin, sampling: ClipSamplingConfig, rng: np.random.Generator
+) -> NDArray[np.uint8]:
+    """Sample the frames from a cut that `sample_video` would sample from the cut's source.
+
+    The time range of `sampling` refers to the cut.
+    """
+    with convert_ffmpeg_errors(), closing(open_reader(source)) as video:
+        return _sample_with_retry(video, sampling, rng, origin)[0]
+
+
+def _sample_with_retry(
+    video: VideoReader | AnimatedImageReader,
+    sampling: ClipSamplingConfig,
+    rng: np.random.Generator | None,
+    origin: CutOrigin | None = None,
+) -> tuple[NDArray[np.uint8], float]:
+    retry_rng = deepcopy(rng)  # the segments of a video must get the same random offset
+    try:
+        return _sample_by_time(video, sampling, rng, origin)
+    except TimestampError:
+        assert isinstance(video, VideoReader)
+        if not video.scan_for_overlaps():
+            video.ignore_timestamps()
+        return _sample_by_time(video, sampling, retry_rng, origin)
 
 
 def _read_first_frames(
@@ -140,12 +166,13 @@ def _sample_by_time(
     video: VideoReader | AnimatedImageReader,
     sampling: ClipSamplingConfig,
     rng: np.random.Generator | None,
+    origin: CutOrigin | None,
 ) -> tuple[NDArray[np.uint8], float]:
-    total, rate = get_frame_count_and_rate(video, sampling)
-    indices, fps = sampling.select_frames(total, rate, rng)
-    # Aim at the middle of each frame so that timestamp rounding cannot select its neighbor.
-    middles = [(index + Fraction(1, 2)) / rate for index in indices]
-    ticks = [video.first + int(time / video.time_base) for time in middles]
+    if origin:
+        times, fps = origin.select_times(sampling, rng)
+    else:
+        times, fps = select_times(get_frame_count_and_rate(video, sampling), sampling, rng)
+    ticks = [video.first + int(time / video.time_base) for time in times]
     return _stack_resized(video.iter_frames_at(ticks), sampling, video), fps
 
 
@@ -156,7 +183,7 @@ def _stack_resized(
 ) -> NDArray[np.uint8]:
     scaler = VideoReformatter()
     size = sampling.size or (sampling.resolution, sampling.resolution)
-    return np.stack([_resize_and_crop(frame, size, video, scaler) for frame in frames])
+    return np.stack([resize_and_crop(frame, size, video, scaler) for frame in frames])
 
 
 def probe_video_length(source: Path, sampling: ClipSamplingConfig) -> tuple[int, Fraction]:
@@ -204,24 +231,13 @@ def get_frame_count_and_rate(
     with pauses is treated as if it kept the rate of its moving parts throughout.
     """
     seconds = (video.last - video.first) * video.time_base
-    rate = video.rate
-    if rate and rate >= sampling.fps and seconds * Fraction(sampling.fps) >= sampling.frames:
-        return round(seconds * rate) + 1, rate
-    times = video.list_timestamps()
-    mean = compute_mean_fps(len(times), seconds, video.time_base, rate) or Fraction(sampling.fps)
-    if mean < sampling.fps and (peak := _find_peak_rate(times, video.time_base)) > 1.5 * mean:
-        return round(seconds * peak) + 1, peak
-    return len(times), mean
+    if video.rate and has_spare_frames(seconds, video.rate, sampling):
+        return make_grid(seconds, video.rate)
+    timing = VideoTiming.measure(video.list_timestamps(), video.time_base, seconds, video.rate)
+    return timing.choose_grid(sampling)
 
 
-def _find_peak_rate(times: Sequence[int | None], time_base: Fraction) -> Fraction:
-    """Return the frame rate that a quarter of the frames reach, or 0 if there are too few."""
-    known = sorted({time for time in times if time is not None})
-    gaps = sorted(later - time for time, later in pairwise(known))
-    return min(1 / (gaps[len(gaps) // 4] * time_base), _MAX_RATE) if gaps else Fraction(0)
-
-
-def _resize_and_crop(
+def resize_and_crop(
     frame: av.VideoFrame,
     size: tuple[int, int],
     video: VideoReader | AnimatedImageReader,
@@ -285,14 +301,19 @@ def _is_transposed(frame: av.VideoFrame) -> bool:
     return get_orientation(frame)[0]
 
 
+def get_transfer_function(frame: av.VideoFrame, video: VideoReader | AnimatedImageReader) -> int:
+    """Return FFmpeg's ID for the transfer function of a frame of `video`."""
+    curve: int | None = getattr(frame, "color_trc", None)
+    if curve is None:  # PyAV 16 has it only for the whole stream
+        curve = video.stream.codec_context.color_trc if isinstance(video, VideoReader) else 0
+    return curve
+
+
 def _prepare_for_display(
     rgb: NDArray[Any], frame: av.VideoFrame, video: VideoReader | AnimatedImageReader
 ) -> NDArray[np.uint8]:
     """Convert the pixels to SDR, and rotate or mirror them as the display matrix specifies."""
-    curve = getattr(frame, "color_trc", None)
-    if curve is None:  # PyAV 16 has it only for the whole stream
-        curve = video.stream.codec_context.color_trc if isinstance(video, VideoReader) else 0
-    pixels: NDArray[np.uint8] = to_sdr(rgb, curve)
+    pixels: NDArray[np.uint8] = to_sdr(rgb, get_transfer_function(frame, video))
     is_transposed, flips_columns, flips_rows = get_orientation(frame)
     pixels = pixels.swapaxes(0, 1) if is_transposed else pixels
     return pixels[:: -1 if flips_rows else 1, :: -1 if flips_columns else 1]

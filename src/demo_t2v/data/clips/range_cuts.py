@@ -1,0 +1,73 @@
+"""The cuts that shards store for rows with a time range."""
+
+from __future__ import annotations
+
+import json
+from dataclasses import asdict
+from fractions import Fraction
+from pathlib import Path
+from typing import Final
+
+from demo_t2v.core.errors import ClipError, NewerFormatError
+from demo_t2v.data.clips.video_clips import VideoClips
+from demo_t2v.data.video.cutting import Cut, cut_video
+from demo_t2v.data.video.frame_grids import CutOrigin, VideoTiming
+
+_ORIGIN_VERSION: Final = 1
+
+
+class RangeCuts:
+    """Cuts all ranges of a video when the first is requested, and keeps the others in `folder`.
+
+    Shards are written in random order. Opening a long video again for each of its ranges would
+    take quadratic time, and the cuts of all videos would not fit in memory.
+    """
+
+    def __init__(self, clips: VideoClips, folder: Path) -> None:
+        self._clips, self._folder = clips, folder
+        self._waiting: dict[int, CutOrigin | None] = {}
+
+    def pop(self, row: int, key: str, file: Path) -> Cut | None:
+        """Return a row's cut, or None if the row needs its whole video."""
+        if not self._clips.get_time_range(row):
+            return None
+        if row not in self._waiting:
+            self._cut_ranges(key, file)
+        if (origin := self._waiting.pop(row)) is None:
+            return None
+        stored = self._folder / str(row)
+        content = stored.read_bytes()
+        stored.unlink()
+        return Cut(content, origin)
+
+    def _cut_ranges(self, key: str, file: Path) -> None:
+        rows = self._clips.find_rows(key)
+        ranges = {row: found for row in rows if (found := self._clips.get_time_range(row))}
+        self._waiting |= dict.fromkeys(ranges)
+        for row, cut in cut_video(file, ranges):
+            (self._folder / str(row)).write_bytes(cut.content)
+            self._waiting[row] = cut.origin
+
+
+def format_origin(origin: CutOrigin) -> str:
+    """Return a cut's origin as JSON, with exact fractions such as "30000/1001"."""
+    fields = {"version": _ORIGIN_VERSION, "offset": origin.offset, **asdict(origin.timing)}
+    return json.dumps(fields, default=str)
+
+
+def parse_origin(text: str, where: str) -> CutOrigin:
+    """Read the result of `format_origin`. Raises UserError if it is invalid or newer."""
+    try:
+        fields = json.loads(text)
+        if (version := fields["version"]) <= _ORIGIN_VERSION:
+            offset, seconds, *rates = (
+                Fraction(fields[name])
+                for name in ("offset", "seconds", "rate", "mean_rate", "peak_rate")
+            )
+            return CutOrigin(offset, VideoTiming(seconds, int(fields["frames"]), *rates))
+    except (ValueError, LookupError, TypeError, ZeroDivisionError):
+        raise ClipError(
+            "The sample's JSON has an invalid `cut_origin`. Pack the videos again with "
+            "`demo-t2v data shards`."
+        ) from None
+    raise NewerFormatError(where, version, _ORIGIN_VERSION)
