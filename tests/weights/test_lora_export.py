@@ -98,4 +98,20 @@ def test_incompatible_lora_cannot_be_exported(tmp_path: Path) -> None:
     ):
         done = in_process.run(tmp_path, "convert", words[0], "out", *words[1:])
         assert_one_line(done, 2, words[0], message)
+        assert "shape" not in done.stderr
     assert not (tmp_path / "out").exists()
+
+
+@pytest.mark.slow
+def test_lora_of_a_built_in_model_is_refused_with_a_way_to_merge_it(tmp_path: Path) -> None:
+    config = {"task": "denoiser", "base": "sprites", "log_dir": "run", "lora": {"rank": 1}}
+    config |= {"train_dataset": {"type": "sprites", "clips": 1}, "num_frames": 2, "lr": 0.01}
+    config |= {"num_steps": 1, "batch_size": 1, "regularization_weight": 0, "tensorboard": None}
+    (tmp_path / "train.yaml").write_text(json.dumps(config))
+    done = in_process.run(tmp_path, "train", "--config", "train.yaml")
+    assert done.returncode == 0, done.stderr
+    for source in ("run/final", "run/checkpoints/00000001"):
+        done = in_process.run(tmp_path, "convert", source, "out")
+        assert_one_line(done, 2, "built-in model `sprites`", "`demo-t2v convert run out`")
+    assert in_process.run(tmp_path, "convert", "run", "out").returncode == 0
+    assert (tmp_path / "out/model_index.json").is_file()

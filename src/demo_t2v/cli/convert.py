@@ -69,7 +69,7 @@ def convert(
     text-to-video-ms-1.7b folder or repository, or a repository fetched by `demo-t2v download`. A
     training checkpoint or an unfinished run is converted to a self-contained model folder. With
     --official, SOURCE is a model folder, a training run's log_dir or a checkpoint. With
-    --for-servers, it is any model that `demo-t2v generate` accepts. If SOURCE is a LoRA, it is
+    --for-servers, it is any model that `demo-t2v generate` accepts. A LoRA of an official model is
     exported for diffusers and ComfyUI.
     """
     is_trained = is_training_output(source) and not is_lora(source)

@@ -22,13 +22,17 @@ from torch import Tensor
 
 from demo_t2v.core.atomic_io import atomic_write
 from demo_t2v.core.errors import UserError
+from demo_t2v.core.run_folder import RunFolder
+from demo_t2v.core.shell import join_command
 from demo_t2v.models.state_dicts import StateDictError, select_component
 from demo_t2v.models.unet import DemoUNet
+from demo_t2v.weights.base_model import find_built_in_base
 from demo_t2v.weights.convert.key_maps import map_official_names
 from demo_t2v.weights.lora.demo import get_layer_ranks
 from demo_t2v.weights.lora.demo_keys import KOHYA_PREFIX, DemoLora, is_motion_key
 from demo_t2v.weights.lora.files import PEFT_PREFIX
 from demo_t2v.weights.sources import PEFT_CONFIG
+from demo_t2v.weights.training_runs import list_checkpoint_models
 
 _log = logging.getLogger(__name__)
 
@@ -45,6 +49,8 @@ def export_lora(
         UserError: If the LoRA adapts only layers that are specific to DEMO, or if it was trained on
             a different architecture.
     """
+    if base := find_built_in_base(source):
+        raise UserError(_explain_other_base(source, f"the built-in model `{base}`", out))
     if unet is None:
         with torch.device("meta"):
             unet = DemoUNet(motion=False)
@@ -62,23 +68,37 @@ def export_lora(
             f"{label} adapts only DEMO's motion branch, which other tools do not support. Train a "
             "LoRA with `lora.target=all` instead."
         )
-    if len(shared) < len(tensors):
-        _log.warning(
-            "%s: Skipping %d of %d layers that exist only in DEMO.",
-            *(label, (len(tensors) - len(shared)) // 2, len(tensors) // 2),
-        )
     tensors = {
         name.removeprefix("unet."): tensor.to(getattr(torch, dtype)) if dtype else tensor
         for name, tensor in shared.items()
     }
     try:
         layers = get_layer_ranks(tensors, unet)
-    except StateDictError as error:
-        raise UserError(f"{label} is not a LoRA for the ModelScopeT2V UNet. {error}") from None
+    except StateDictError:
+        raise UserError(_explain_other_base(source, "another architecture", out)) from None
+    if skipped := len(lora.tensors) - len(shared):
+        _log.warning(
+            "%s: Skipping %d of %d layers that exist only in DEMO.",
+            *(label, skipped // 2, len(lora.tensors) // 2),
+        )
     with atomic_write(out, new_folder=True) as folder:
         _write_peft_adapter(folder, tensors, [*layers], lora.get_settings("unet"))
         scales = {layer: lora.alphas[f"unet.{layer}"] for layer in layers}
         save_file(_convert_to_comfyui(tensors, scales, unet), folder / "comfyui.safetensors")
+
+
+def _explain_other_base(source: Path, base: str, out: Path) -> str:
+    """Say why a LoRA of `base` cannot be exported, and what to do with it instead."""
+    usage = join_command(["demo-t2v", "generate", "PROMPT", "--lora", str(source)])
+    message = (
+        f"{source} is a LoRA of {base}, but diffusers and ComfyUI need a LoRA of the ModelScopeT2V "
+        f"UNet. Use it as it is, with `{usage}`."
+    )
+    run = RunFolder.containing(source)
+    if run and list_checkpoint_models(run.path):
+        command = join_command(["demo-t2v", "convert", str(run.path), str(out)])
+        message += f" To merge the run's latest LoRA into a full model, run `{command}`."
+    return message
 
 
 def _write_peft_adapter(
