@@ -102,10 +102,6 @@ def test_card_has_a_working_command_and_no_local_path(
     assert_one_line(refused, 2, "contains no videos generated")
 
 
-def test_card_of_a_run_folder_names_its_lora(run: Path) -> None:
-    assert_one_line(in_process.run(run, "card", run), 2, str(run / "final"))
-
-
 def test_card_links_a_base_on_the_hub(run: Path, tmp_path: Path) -> None:
     file = copy_lora(run, tmp_path / "walk.safetensors", base="Ryan-PR/DEMO")
     card = write_card(file, "--repo", "me/walk")

@@ -56,7 +56,8 @@ def workspace(tmp_path_factory: pytest.TempPathFactory, flat_folder: Path) -> Pa
     (folder / "train.yaml").write_text(
         "task: denoiser\nlog_dir: /home/somebody/runs\nautoencoder: a\nclip: b\nnum_steps: 7\n"
         "batch_size: 2\nlr: 1.0e-3\nlora: {rank: 4}\nbase: c\n"
-        "train_dataset: [{type: webvid, csv_path: /home/somebody/c.csv, video_dir: d}]\n"
+        "train_dataset: [{type: webvid, csv_path: /home/somebody/c.csv, video_dir: d},\n"
+        "  {type: sprites, clips: 16000}]\n"
     )
     return folder
 
@@ -100,7 +101,7 @@ def test_a_card_with_all_options(workspace: Path) -> None:
         "--model somebody/fish",
         "Ten *home* videos.",
         "    num_steps: 7",
-        "    train_dataset:\n    - type: webvid\n",
+        "    train_dataset:\n    - type: webvid\n    - type: sprites\n",
         "| this model | trained pairs | 3 | 0.0% (0% to 56%) |",
         "| base model | held-out pairs | 2 |",
     ):
@@ -172,6 +173,7 @@ def test_scores_are_attributed_to_the_dataset_of_the_model(workspace: Path, tmp_
         (("model", "--license", "My Own"), ["--license must be", "'My Own'"]),
         (("model", "--repo", "fish"), ["--repo must be", "'fish'", "org/name"]),
         (("model", "--data", " "), ["--data is empty"]),
+        (("model", "--prompt", " "), ["--prompt is empty"]),
     ],
 )
 def test_bad_input(workspace: Path, args: tuple[str, ...], parts: list[str]) -> None:

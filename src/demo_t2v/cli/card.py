@@ -11,9 +11,7 @@ import typer
 def card(
     folder: Annotated[
         Path,
-        typer.Argument(
-            help="Model folder (contains model_index.json), or a LoRA's folder or file."
-        ),
+        typer.Argument(help="Model folder, LoRA folder or file, or a run folder for its final/."),
     ],
     repo: Annotated[
         str | None, typer.Option(metavar="ORG/NAME", help="Hub repository ID of the model.")
@@ -29,7 +27,10 @@ def card(
         typer.Option(metavar="TEXT", help="Description of the training data, in Markdown."),
     ] = None,
     config: Annotated[
-        Path | None, typer.Option(metavar="FILE", help="Training config (YAML).")
+        Path | None,
+        typer.Option(
+            metavar="FILE", help="Training config (YAML), for weights outside their run folder."
+        ),
     ] = None,
     scores: Annotated[
         Path | None,
@@ -39,17 +40,21 @@ def card(
         Path | None,
         typer.Option(metavar="DIR", help="Folder of sample videos written by `generate`."),
     ] = None,
+    prompt: Annotated[
+        str | None,
+        typer.Option(metavar="TEXT", help="Example prompt. Defaults to that of the first sample."),
+    ] = None,
     overwrite: Annotated[
         bool, typer.Option("--overwrite", help="Overwrite an existing card.")
     ] = False,
 ) -> None:
     """Write a Hugging Face model card for a model or LoRA to FOLDER/README.md.
 
-    The card is built from the model's files and the options below, and empty sections are omitted.
-    Prints the paths of the written files.
+    The card is built from the model's files, the settings that its run recorded and the options
+    below. A config that contradicts the run is refused. Prints the paths of the written files.
     """
     from demo_t2v.evaluation.model_card import ModelCardInfo, write_model_card
 
-    info = ModelCardInfo(repo, license, base_model, data, config, scores, samples)
+    info = ModelCardInfo(repo, license, base_model, data, config, scores, samples, prompt)
     for file in write_model_card(folder, info, overwrite):
         typer.echo(file)

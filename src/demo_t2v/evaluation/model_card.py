@@ -1,11 +1,12 @@
 """Generate a Hugging Face model card (README.md with YAML front matter).
 
-The content comes from the model's files and a `ModelCardInfo`, and empty sections are omitted. The
-templates are `model_card.md` and `lora_card.md` in `assets/report`.
+The content comes from the model's files, its training run and a `ModelCardInfo`, and empty sections
+are omitted. The templates are `model_card.md` and `lora_card.md` in `assets/report`.
 """
 
 from __future__ import annotations
 
+import json
 import re
 import shlex
 from collections.abc import Mapping, Sequence
@@ -16,20 +17,20 @@ from typing import Any, Final
 import yaml
 from huggingface_hub import EvalResult, ModelCardData
 
-from demo_t2v.config import load
+from demo_t2v.config.inference import InferenceConfig, get_video_settings
 from demo_t2v.core.atomic_io import atomic_write
 from demo_t2v.core.errors import EvaluationError
-from demo_t2v.core.run_folder import MODEL_INDEX, RunFolder
+from demo_t2v.core.file_names import get_public_name
+from demo_t2v.core.run_folder import MODEL_INDEX, RunFolder, is_checkpoint
 from demo_t2v.core.shell import join_command
+from demo_t2v.evaluation.card_settings import summarize_training
 from demo_t2v.evaluation.statistics import Proportion
 from demo_t2v.evaluation.synthetic.score import PAIRS, ScoreReport, compute_accuracies, read_report
 from demo_t2v.evaluation.templates import render_template
 from demo_t2v.inference.outputs import read_manifest
-from demo_t2v.inference.records import SETTINGS, find_differences
+from demo_t2v.inference.records import SETTINGS, find_differences, get_setting
 from demo_t2v.synthetic import DEFAULT_DATASET
 from demo_t2v.synthetic.dataset import find_model_dataset
-from demo_t2v.training.config import AnyTrainConfig
-from demo_t2v.training.config.redaction import redact
 from demo_t2v.visualization.grids import draw_contact_sheet
 from demo_t2v.weights.content_hash import compute_content_hash
 from demo_t2v.weights.fingerprint import compute_fingerprint, hash_file
@@ -42,14 +43,16 @@ from demo_t2v.weights.model_folder import (
     WEIGHT_NAME,
     list_component_weight_files,
 )
+from demo_t2v.weights.resolve import resolve
 from demo_t2v.weights.sources import HUB_ID, OFFICIAL_REPOSITORIES
+from demo_t2v.weights.training_runs import list_checkpoint_models
 
 CARD: Final = "README.md"
 SAMPLES: Final = "samples.png"
 MAX_SAMPLES: Final = 8
 _FILE_SETTINGS: Final = ("lora", "motion_word", "image", "transformer", "transformer_2")
 """The generation settings that may be local paths."""
-_LOCAL_PATH: Final = re.compile(r"[/\\]|(~[\w.-]*|\.\.)[/\\]|[A-Za-z]:[/\\]|file:/")
+_SAMPLES_IMAGE: Final = f"![Sample videos, one per row, with frames in order]({SAMPLES})"
 
 
 @dataclass(frozen=True)
@@ -64,19 +67,21 @@ class ModelCardInfo:
     """Hub repository ID of the base model."""
     data: str | None = None
     """Description of the training data, in Markdown."""
-    recipe: Path | None = None
-    """The YAML training config."""
+    config: Path | None = None
+    """The YAML training config, which must agree with the run that trained the weights."""
     scores: Path | None = None
     """Score file written by `demo-t2v evaluate synthetic --out`."""
     samples: Path | None = None
     """Output folder of `demo-t2v generate`."""
+    prompt: str | None = None
+    """The prompt of the usage examples. Defaults to that of the first sample."""
 
 
 def write_model_card(folder: Path, info: ModelCardInfo, overwrite: bool = False) -> list[Path]:
     """Write a card into a model's or LoRA's folder, with a contact sheet of any sample videos.
 
     Args:
-        folder: The model folder, or a LoRA file or its folder.
+        folder: The model folder, a LoRA file or its folder, or a run folder for its `final/`.
         info: Details to include in the card.
         overwrite: Replace existing files.
 
@@ -84,11 +89,11 @@ def write_model_card(folder: Path, info: ModelCardInfo, overwrite: bool = False)
         The paths of the written files.
 
     Raises:
-        UserError: If the model, config, scores or samples are invalid, or a file already exists.
+        UserError: If the model, config, scores or samples are invalid, the config contradicts the
+            weights, or a file already exists.
         OSError: If a file cannot be written.
     """
-    if (final := RunFolder(folder).final).is_dir() and not (folder / MODEL_INDEX).exists():
-        raise EvaluationError(f"{folder} is a run folder. Pass its model or LoRA, {final}.")
+    folder = _find_weights(folder)
     lora = LoraInfo.read(folder) if folder.exists() and is_lora(folder) else None
     if lora:
         folder = lora.file.parent
@@ -99,20 +104,58 @@ def write_model_card(folder: Path, info: ModelCardInfo, overwrite: bool = False)
         if file.exists() and not overwrite:
             raise EvaluationError(f"{file} already exists. Pass --overwrite to replace it.")
     samples = values["samples"]
+    prompt = " ".join((info.prompt or (samples[0]["prompt"] if samples else "your prompt")).split())
     text = render_template(
         "lora_card.md" if lora else "model_card.md",
         {"yaml": lambda tree: yaml.safe_dump(tree, sort_keys=False, allow_unicode=True)},
         info=info,
-        picture=SAMPLES,
+        name=_choose_name(folder, info),
+        samples_image=_SAMPLES_IMAGE,
+        shell_prompt=shlex.quote(prompt) if re.search(r'["$`\\!]', prompt) else f'"{prompt}"',
+        python_prompt=json.dumps(prompt, ensure_ascii=False),
+        training=summarize_training(folder, lora, info.config),
         **values,
     )
     if samples:
         sheet = draw_contact_sheet((entry["path"], entry["prompt"]) for entry in samples)
         with atomic_write(folder / SAMPLES) as partial:
             sheet.save(partial, "PNG", optimize=True)
+    elif (folder / CARD).is_file() and _SAMPLES_IMAGE.encode() in (folder / CARD).read_bytes():
+        (folder / SAMPLES).unlink(missing_ok=True)  # its prompts would still be uploaded
     with atomic_write(folder / CARD) as partial:
         partial.write_text(text, encoding="utf-8", newline="\n")
     return files
+
+
+def _find_weights(path: Path) -> Path:
+    """Return a run folder's `final/`, or else `path`. A card needs a model or a LoRA."""
+    if (path / MODEL_INDEX).exists():
+        return path
+    if RunFolder(path).final.is_dir():
+        return RunFolder(path).final
+    if checkpoints := list_checkpoint_models(path):
+        command = join_command(["demo-t2v", "card", str(checkpoints[0])])
+        raise EvaluationError(
+            f"The run in {path} is unfinished. Finish it, or use its latest checkpoint with "
+            f"`{command}`."
+        )
+    if path.is_dir() and is_checkpoint(path) and not is_lora(path):
+        run = RunFolder.containing(path)  # a copy in the run folder still finds its settings
+        out = str(run.path / f"model-{path.name}" if run else f"{path}-model")
+        raise EvaluationError(
+            f"{path} is a checkpoint, which holds only part of a model. Run "
+            f"`{join_command(['demo-t2v', 'convert', str(path), out])}`, and then "
+            f"`{join_command(['demo-t2v', 'card', out])}`."
+        )
+    return path
+
+
+def _choose_name(folder: Path, info: ModelCardInfo) -> str:
+    """Return the card's title: the name of the repository, the run or else the folder."""
+    if info.repo:
+        return info.repo.rpartition("/")[2]
+    parts = (part for part in folder.resolve().parts if not re.fullmatch(r"previous-\d+", part))
+    return get_public_name(str(Path(*parts))).partition("/")[0]
 
 
 def _describe_model(folder: Path, info: ModelCardInfo) -> dict[str, Any]:
@@ -128,17 +171,17 @@ def _describe_model(folder: Path, info: ModelCardInfo) -> dict[str, Any]:
         _check_scored_model(info.scores, report, model)
     networks = read_component_infos(folder)
     dataset = find_model_dataset(folder) if report else None
+    samples = _find_samples(folder, info.samples) if info.samples else []
     return {
         "metadata": build_front_matter(info, report, dataset.name if dataset else DEFAULT_DATASET),
-        "name": (info.repo or folder.resolve().name).rpartition("/")[2],
         "defaults": model.defaults,
         "networks": networks,
         "sizes": {
             name: sum(file.stat().st_size for file in list_component_weight_files(folder / name))
             for name in networks
         },
-        "samples": _find_samples(folder, info.samples) if info.samples else [],
-        "recipe": info.recipe and _read_recipe(info.recipe),
+        "samples": samples,
+        "sample_settings": _select_sample_settings(samples, model),
         "report": report,
         "scores": _list_scores(report),
     }
@@ -151,26 +194,26 @@ def _describe_lora(lora: LoraInfo, info: ModelCardInfo) -> dict[str, Any]:
             "--scores needs a full model, because a score file does not identify its LoRA. Remove "
             "the option."
         )
-    folder = lora.file.parent.resolve()
     hub_base = info.base_model or (None if lora.model in BUILT_IN else lora.model)
     base = "BASE" if lora.needs_added_motion_branch else info.base_model or lora.model or "BASE"
     source = info.repo or "FOLDER"
     if lora.file.name != WEIGHT_NAME:
         source += f"/{lora.file.name}"
     options = ["--model", base, "--lora", source, *lora.list_generate_options()]
+    samples = _find_samples(lora.file, info.samples, of_lora=True) if info.samples else []
+    built_in = BUILT_IN.get(lora.model or "") if samples else None
     return {
         "metadata": build_front_matter(replace(info, base_model=hub_base), None, is_adapter=True),
-        "name": (
-            info.repo or (RunFolder.containing(folder) or RunFolder(folder)).path.name
-        ).rpartition("/")[2],
         "lora": lora,
         "base": base,
         "source": source,
         # `from_pretrained` reads neither the official files nor the models of other families.
         "shows_python": lora.base is not None and base not in OFFICIAL_REPOSITORIES,
-        "command": f'demo-t2v generate "your prompt" {shlex.join(options)}',
-        "samples": _find_samples(lora.file, info.samples, of_lora=True) if info.samples else [],
-        "recipe": info.recipe and _read_recipe(info.recipe),
+        "options": shlex.join(options),
+        "samples": samples,
+        "sample_settings": _select_sample_settings(
+            samples, resolve(str(built_in)) if built_in else None
+        ),
     }
 
 
@@ -252,6 +295,8 @@ def _validate_card_info(info: ModelCardInfo) -> None:
         )
     if info.data is not None and not info.data.strip():
         raise EvaluationError("--data is empty. Describe the training data or remove the option.")
+    if info.prompt is not None and not info.prompt.strip():
+        raise EvaluationError("--prompt is empty. Pass an example prompt or remove the option.")
 
 
 def _find_samples(weights: Path, outputs: Path, of_lora: bool = False) -> list[dict[str, Any]]:
@@ -279,27 +324,19 @@ def _find_samples(weights: Path, outputs: Path, of_lora: bool = False) -> list[d
         )
     first = entries[0]["settings"]
     same = [entry for entry in entries if not find_differences(first, entry["settings"], SETTINGS)]
-    shown = {key: value for key, value in first.items() if not (key in _FILE_SETTINGS and value)}
-    return [entry | {"settings": shown} for entry in same[:MAX_SAMPLES]]
+    return same[:MAX_SAMPLES]
 
 
-def _read_recipe(file: Path) -> dict[str, Any]:
-    """Read a training config without its file paths and credentials."""
-    settings = load(AnyTrainConfig, file).model_dump(exclude_unset=True, by_alias=True)
-    return {key: redact(value) for key, value in _remove_paths(settings).items()}
-
-
-def _remove_paths(settings: Any) -> Any:
-    """Convert settings to plain YAML types with string keys, and drop all file paths."""
-    if isinstance(settings, tuple | list):
-        return [_remove_paths(value) for value in settings if not _is_path(value)]
-    if isinstance(settings, dict):
-        return {  # any of a custom dataset's `args` may be a path
-            str(k): _remove_paths(v) for k, v in settings.items() if k != "args" and not _is_path(v)
-        }
-    return settings
-
-
-def _is_path(value: object) -> bool:
-    """Return True for a path. Options that also accept names store paths as strings."""
-    return isinstance(value, Path) or (isinstance(value, str) and bool(_LOCAL_PATH.match(value)))
+def _select_sample_settings(
+    samples: Sequence[Mapping[str, Any]], model: ModelInfo | None
+) -> dict[str, Any]:
+    """Return the samples' options without paths, hashes and the defaults of `model`, if known."""
+    if not samples:
+        return {}
+    defaults = get_video_settings(model.resolve_config(InferenceConfig())) if model else {}
+    defaults = {"negative_prompt": "", **defaults, "dtype": "float32", "lora_strength": 1.0}
+    return {
+        key: value
+        for key, value in samples[0]["settings"].items()
+        if key in SETTINGS and key not in _FILE_SETTINGS and value != get_setting(defaults, key)
+    }
