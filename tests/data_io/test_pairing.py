@@ -386,7 +386,7 @@ def test_table_that_names_few_files_is_reported(
 def test_table_that_names_no_file_fails_at_once(tmp_path: Path) -> None:
     build(tmp_path, "other.mp4", {"metadata.csv": csv("file_name,text", "a.mp4,@", "b.mp4,@")})
     clips = VideoClips(tmp_path, tmp_path)
-    for use in (lambda: clips.inspect_videos(0), lambda: clips.clip(0, 0)):
+    for use in (clips.describe_missing, lambda: clips.clip(0, 0)):
         with pytest.raises(
             ClipError, match=rf"2 of 2 videos are missing .*tried {re.escape(str(tmp_path))}.a.mp4"
         ):
@@ -578,18 +578,60 @@ def test_other_text_in_a_code_page_is_ignored(tmp_path):
 
 @pytest.mark.parametrize("default", [None, "x"])
 @pytest.mark.parametrize(("extension", "template"), [("txt", "{}"), ("json", '{{"text": "{}"}}')])
-def test_undecodable_caption_file_is_a_bad_clip(tmp_path, caplog, extension, template, default):
-    for name in "abc":
-        write_numbered(tmp_path / f"{name}.mp4", 4, 10)
-        write_code_page(tmp_path, f"{name}.{extension}", template.format(name.replace("a", "é")))
-    clips = VideoClips(tmp_path, tmp_path, **SMALL, default_caption=default)
-    assert f"a.{extension}, line 1" in caplog.text
-    assert clips.clip(0, 0).caption in ("b", "c")
-    assert "UTF-8" in clips.bad.reasons["a.mp4"]
-    for name in "bc":
-        write_code_page(tmp_path, f"{name}.{extension}", template.format("é"))
+@pytest.mark.parametrize("others", ["", "d.mp4", "labels/train.csv"])
+def test_undecodable_caption_files_stop_training(tmp_path, extension, template, default, others):
+    build(tmp_path, "a.mp4 b.mp4 c.mp4", {others: "file,text\na.mp4,x"} if others else {})
+    for name, text in zip("abc", ("é", "dog", "è"), strict=True):
+        write_code_page(tmp_path, f"{name}.{extension}", template.format(text))
+    message = rf"2 of 3 caption files \(a.{extension}, c.{extension}\).*line 1.*UTF-8"
+    with pytest.raises(ClipError, match=message):
+        VideoClips(tmp_path, tmp_path, default_caption=default, max_bad_share=1)
+
+
+def test_table_does_not_replace_undecodable_caption_files(tmp_path):
+    build(tmp_path, "a.mp4", {"metadata.csv": "file,text\na.mp4,old"})
+    write_code_page(tmp_path, "a.txt", "un café")
     with pytest.raises(ClipError, match="UTF-8"):
-        VideoClips(tmp_path, tmp_path, default_caption=default)
+        read(tmp_path)
+    assert read(tmp_path, "metadata.csv") == [("a.mp4", "old")]
+
+
+def test_evaluation_skips_undecodable_caption_files(tmp_path, caplog):
+    write_code_page(build(tmp_path, "a.mp4 b.mp4", {"b.txt": DOG}), "a.txt", "un café")
+    pairing = pair_videos(tmp_path, clips=["a.mp4", "b.mp4"])
+    assert [(pair.key, *pair.captions) for pair in pairing.pairs] == [("b.mp4", DOG)]
+    assert "Skipping 1 of 2 caption files (a.txt)" in caplog.text
+
+
+SHOT = {"shot_type": "wide shot", "content": DOG}
+
+
+@pytest.mark.parametrize("options", [{}, {"default_caption": "x"}])
+@pytest.mark.parametrize(
+    ("files", "captions"),
+    [
+        ({"t.jsonl": {"clip_id": "a.mp4", "caption": SHOT, "voiceover": "Hi all"}}, [DOG]),
+        ({"t.json": [{"video": "a.mp4", "captions": [SHOT, {"content": CAT}]}]}, [DOG, CAT]),
+        ({"a.json": {"caption": {"text": ""} | SHOT}}, [DOG]),
+        ({"t.csv": f'file,caption\na.mp4,"{SHOT}"'}, [DOG]),
+        ({"t.csv": f'file,caption\na.mp4,"{[SHOT]}"'}, [DOG]),
+        ({"a.txt": "{style} a content cat"}, ["{style} a content cat"]),
+        ({"a.txt": '{"mood": "content"}'}, ['{"mood": "content"}']),
+        (
+            {"t.json": [{"file": "a.mp4", "about": DOG, "chat": [{"role": "user", "content": CAT}]}]},
+            [DOG],
+        ),
+    ],
+)
+def test_caption_objects_give_their_content(tmp_path, files, captions, options):
+    assert read(build(tmp_path, "a.mp4", files), **options) == [("a.mp4", *captions)]
+
+
+def test_first_row_with_a_list_of_caption_objects_is_kept(tmp_path):
+    """ShareGPT4Video has such rows."""
+    rows = [{"video_id": key, "captions": [{"idx": "1", "content": DOG}]} for key in "ab"]
+    folder = build(tmp_path, "a.mp4 b.mp4", {"t.jsonl": "\n".join(map(json.dumps, rows))})
+    assert read(folder) == [("a", DOG), ("b", DOG)]
 
 
 def test_class_numbers_of_a_split_are_never_captions(tmp_path):

@@ -115,6 +115,8 @@ def _pair_with_folder_captions(finder: VideoFinder, options: PairingOptions) -> 
     if adjacent and not wants_table and not list_uncaptioned_clips(finder.clips, adjacent):
         try:
             return pair_with_sidecars(finder, {c: adjacent.get(c) for c in finder.clips}, options)
+        except CodePageError:
+            raise
         except ClipError as error:  # the files may be empty placeholders next to a table
             errors.append(error)
     tables = _list_tables(finder)
@@ -136,6 +138,8 @@ def _pair_with_folder_captions(finder: VideoFinder, options: PairingOptions) -> 
     if _is_complete(files):
         try:
             return pair_with_sidecars(finder, files, options)
+        except CodePageError:
+            raise
         except ClipError as error:  # the JSON files may hold only metadata
             errors.insert(0, error)
     others = [table for table in tables if table not in top_level]
@@ -382,8 +386,7 @@ def _pair_unlisted_clips(pairing: PairingResult, finder: VideoFinder) -> list[Vi
     for layout in layouts:
         files = {c: f for c, f in layout.items() if f and f not in tables and is_unpaired(c)}
         with suppress(MissingCaptionsError):  # JSON files may hold only metadata
-            lenient = VideoFinder(finder.folder, [*files])
-            pairs += pair_with_sidecars(lenient, files, PairingOptions()).pairs
+            pairs += pair_with_sidecars(finder, files, PairingOptions(), allows_missing=True).pairs
         paired.update(file for pair in pairs for file in finder.find_referenced_files(pair.key))
     uncaptioned = filter(is_unpaired, list_uncaptioned_clips(layouts[0], ()))
     pairs += [VideoCaptionPair(clip, ()) for clip in uncaptioned]

@@ -34,7 +34,7 @@ class SeveralTablesError(AmbiguityError):
 
 
 class CodePageError(AmbiguityError):
-    """Raised when a table is not in a Unicode encoding, so that it must not be passed over."""
+    """Raised when captions are not in a Unicode encoding, so that they must not be passed over."""
 
 
 class MissingCaptionsError(ClipError):
@@ -72,7 +72,7 @@ class VideoCaptionPair(NamedTuple):
     time_range: TimeRange | None = None
     """The part of the video that the captions describe, if the table gives one."""
     problem: str = ""
-    """Why the captions cannot be read. Such a video counts as unusable."""
+    """Why the row cannot be read. Such a row counts as unusable."""
 
 
 @dataclass(frozen=True)
@@ -99,7 +99,7 @@ class PairingResult:
         cls, method: str, pairs: Sequence[VideoCaptionPair], sources: Sequence[str] = ()
     ) -> PairingResult:
         """Build a result from a list of pairs. The video of every pair must exist."""
-        return cls(method, pairs, next((p for p in pairs if not p.problem), None), sources)
+        return cls(method, pairs, next(iter(pairs), None), sources)
 
     @property
     def has_captions(self) -> bool:
@@ -120,26 +120,43 @@ class PairingResult:
 
 
 def parse_captions(cell: Any) -> tuple[str, ...]:
-    """Return the non-empty captions in a cell, which may be a list or a stringified list."""
+    """Return the non-empty captions in a cell, which may be a list, an object or their string."""
     if isinstance(cell, str):
         text = cell.strip()
         if text[:1] == "[" and _STRING_LIST.fullmatch(text):
             return parse_captions([*map(_parse_string, _STRING.findall(text))])
+        if text.startswith(("{", "[{")) and "content" in text:  # as pandas writes it to a CSV
+            return _parse_objects(text) or (text,)
         return (text,) if text else ()
     if isinstance(cell, dict):
-        return parse_captions(next((cell[key] for key in _NESTED_KEYS if key in cell), None))
+        texts = [cell.get(key) for key in _NESTED_KEYS]
+        if isinstance(cell.get("content"), str) and "role" not in cell:  # not a chat message
+            texts.append(cell["content"])
+        return next(filter(None, map(parse_captions, texts)), ())
     if isinstance(cell, list | tuple):
         return tuple(caption for item in cell for caption in parse_captions(item))
     return () if cell is None else (str(cell),)
 
 
+def _parse_objects(text: str) -> tuple[str, ...]:
+    """Return the captions in the string of an object or of a list of objects."""
+    value = _parse_literal(text)
+    objects = value if isinstance(value, list) else [value]
+    return parse_captions([item for item in objects if isinstance(item, dict)])
+
+
 def _parse_string(literal: str) -> str:
     """Decode a JSON or Python string literal."""
-    if "\\" in literal:
-        for parse in (json.loads, ast.literal_eval):
-            with suppress(ValueError, SyntaxError):
-                return str(parse(literal))
-    return literal[1:-1]
+    decoded = _parse_literal(literal) if "\\" in literal else None
+    return literal[1:-1] if decoded is None else str(decoded)
+
+
+def _parse_literal(text: str) -> Any:
+    """Decode a JSON or Python literal, or return None if it is invalid."""
+    for parse in (json.loads, ast.literal_eval):
+        with suppress(ValueError, SyntaxError, TypeError, RecursionError):
+            return parse(text)
+    return None
 
 
 def choose_caption(count: int, key: str, seed: int) -> int:

@@ -174,42 +174,45 @@ def list_uncaptioned_clips(clips: Iterable[str], captioned: Collection[str]) -> 
 
 
 def pair_with_sidecars(
-    finder: VideoFinder, files: Mapping[str, str | None], options: PairingOptions
+    finder: VideoFinder,
+    files: Mapping[str, str | None],
+    options: PairingOptions,
+    allows_missing: bool = False,
 ) -> PairingResult:
-    """Read the caption file of each clip. Raises ClipError if a clip has no caption.
+    """Read the caption file of each clip.
 
-    A clip whose caption file is not UTF-8 gets a `problem` instead of captions.
+    Raises CodePageError if a file is not Unicode, and unless `allows_missing` is set,
+    MissingCaptionsError if a clip has no caption. A restricted `finder` skips both kinds of clips.
     """
     found = {clip: file for clip, file in files.items() if file}
     first = next(iter(found.values()), "")
     method = f"one caption file per clip, such as {finder.folder / first}"
     is_json = first.lower().endswith(JSON_EXTENSIONS)
     contents: dict[str, Any] = {}
-    texts: dict[str, VideoCaptionPair] = {}
+    undecodable: dict[str, EncodingError] = {}
     for clip, file in found.items():
         try:
             contents[clip] = (_read_record if is_json else read_text)(finder.folder / file)
         except EncodingError as error:
-            texts[clip] = VideoCaptionPair(clip, (), problem=str(error))
+            undecodable[file] = error
         except UserError as error:
             raise ClipError(str(error)) from None
-    if problems := [text.problem for text in texts.values()]:
-        if not contents and not finder.is_restricted:
-            raise CodePageError(problems[0])
-        names = format_examples([found[clip] for clip in texts])
-        warn_once(
-            f"Skipping {len(texts):,} of {len(found):,} caption files ({names}). {problems[0]}"
-        )
     if is_json and contents:
         records = [*contents.values()]
         reader = RowReader(records[0].where, collect_columns(records[:SAMPLE_ROWS]), (), options)
-        texts |= {c: pair._replace(key=c) for c in contents for pair in reader.read([contents[c]])}
+        texts = {c: pair._replace(key=c) for c in contents for pair in reader.read([contents[c]])}
         method += f" ({reader.describe()})"
     else:
-        texts |= {clip: VideoCaptionPair(clip, parse_captions(t)) for clip, t in contents.items()}
-    pairs = {c: texts[c] for c in found if c in texts and (texts[c].captions or texts[c].problem)}
+        texts = {clip: VideoCaptionPair(clip, parse_captions(t)) for clip, t in contents.items()}
+    if undecodable:
+        count = f"{len(undecodable):,} of {len(found):,} caption files"
+        names, example = format_examples([*undecodable]), next(iter(undecodable.values()))
+        if not finder.is_restricted:
+            raise CodePageError(f"{finder.folder}: Cannot decode {count} ({names}). {example}")
+        warn_once(f"Skipping {count} ({names}). {example}")
+    pairs = {clip: pair for clip, pair in texts.items() if pair.captions}
     pairing = PairingResult.from_pairs(method, [*pairs.values()], [*found.values()])
-    if finder.is_restricted:
+    if finder.is_restricted or allows_missing:
         return pairing
     if uncaptioned := list_uncaptioned_clips(files, pairs):
         path = Path(uncaptioned[0])

@@ -54,8 +54,10 @@ def unwrap_rows(
             yield from ({"id": key} | row for key, row in pairs)
         return
     is_row = all(isinstance(cell, str) for cell in cells[: len(columns.select_required(found))])
-    if not columns.are_prompts and not record_lists:  # a list of captions is a single cell
-        is_row |= any(isinstance(cell, str) for cell in first.values())
+    if not columns.are_prompts:  # a list of captions is a single cell
+        texts = [cell for cell in first.values() if isinstance(cell, str)]
+        may_wrap_rows = record_lists and not following
+        is_row |= any(map(MEDIA_FILE_NAME.search, texts)) if may_wrap_rows else bool(texts)
     entries = ([*c.values()] if isinstance(c, dict) else c for c in first.values())
     lists = [entry for entry in entries if isinstance(entry, list)]
     if is_row or not lists:
