@@ -36,12 +36,12 @@ def test_run_aborts_early_when_bad_fraction_exceeds_limit() -> None:
 
 def test_small_dataset_uses_an_exact_limit() -> None:
     """Up to 40 of 400 videos may be bad, regardless of their position."""
-    bad = BadVideoTracker("clips", 0.1, total=400)
+    bad = BadVideoTracker("clips", 0.1, lambda: 400)
     for number in range(341):
         bad.record_attempt(str(number))
         if 300 <= number < 340:
             bad.add(str(number), ValueError("is damaged"))
-    with pytest.raises(ClipError, match=r"^clips: 41 of 341 videos"):
+    with pytest.raises(ClipError, match=r"^clips: At least 41 of 400 videos.* 309 and 31 more\."):
         bad.add("340", ValueError("is damaged"))
 
 
@@ -55,17 +55,19 @@ def test_rereading_a_few_videos_does_not_make_one_failure_fatal(
 ) -> None:
     monkeypatch.setenv("RANK", "0")
     monkeypatch.setenv("WORLD_SIZE", str(ranks))
-    bad = BadVideoTracker("clips", 0.1, total=total)
+    bad = BadVideoTracker("clips", 0.1, lambda: total)
     for key in f"{reads}x":
         bad.record_attempt(key)
     assert bad.add("x", ValueError("is corrupt")) == "x: is corrupt"
 
 
-def test_missing_videos_do_not_raise_the_limit() -> None:
-    bad = BadVideoTracker("clips", 0.1, total=20)
-    for number in range(16):
-        bad.record_missing(str(number))
-    for key in "abcx" * 30:
-        bad.record_attempt(key)
-    with pytest.raises(ClipError, match="1 of 4 videos"):
-        bad.add("x", ValueError("is corrupt"))
+def test_order_of_bad_videos_does_not_matter_if_their_number_is_known() -> None:
+    bad = BadVideoTracker("clips", 0.29, lambda: 400)
+    for number in range(116):
+        bad.record_failure(str(number), ValueError("is corrupt"))
+
+
+def test_higher_limit_is_not_suggested_if_no_video_is_usable() -> None:
+    with pytest.raises(ClipError, match="1 of 1 videos") as caught:
+        BadVideoTracker("clips", 0.1, lambda: 1).record_failure("a", ValueError("is corrupt"))
+    assert not caught.value.remedy

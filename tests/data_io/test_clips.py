@@ -264,9 +264,10 @@ def test_bad_videos_are_skipped_and_recorded(tmp_path: Path, videos: Path) -> No
     names = ["damaged", "1", "text", "short", "missing", "", "2", "3"]
     rows = [(name, "" if name == "3" else f"caption {name}") for name in names]
     captions = write_csv(tmp_path / "a.csv", [("videoid", "name"), *rows])
-    clips = VideoClips(captions, videos, **SMALL)
+    options = SMALL | {"max_bad_share": 1}
+    clips = VideoClips(captions, videos, **options)
     for row in range(len(names)):
-        clip, same = clips.clip(row, 5), VideoClips(captions, videos, **SMALL).clip(row, 5)
+        clip, same = clips.clip(row, 5), VideoClips(captions, videos, **options).clip(row, 5)
         assert clip.key in ("1", "2")
         assert clip.caption == f"caption {clip.key}"
         np.testing.assert_array_equal(clip.frames, same.frames)
@@ -297,7 +298,7 @@ def test_missing_videos_are_counted_and_skipped(
         assert str(part) in clips.describe_missing()
     assert {clips.clip(row, 0).key for row in range(0, 400, 40)} == {"1"}
     assert clips.bad.reasons == {}
-    monkeypatch.setattr("demo_t2v.data.clips.video_clips._MAX_CHECKED_ROWS", 100)
+    monkeypatch.setattr("demo_t2v.data.clips.video_clips.MAX_COUNTED_VIDEOS", 100)
     assert "99 of 100 sampled videos are missing" in (clips.describe_missing() or "")
     with pytest.raises(ClipError, match=r"a\.csv: 100 of 100 .* are missing in .*Check the video"):
         VideoClips(captions, tmp_path, **SMALL).describe_missing()
@@ -311,7 +312,7 @@ def test_too_many_bad_videos_raise(tmp_path: Path, videos: Path) -> None:
     clips = VideoClips(captions, tmp_path, **SMALL)
     with pytest.raises(ClipError, match=r"a\.csv: .* 0\.1\b.* bad0 \(FFmpeg.* bad5 .* bad10 "):
         [clips.clip(row, 0) for row in range(200)]
-    assert clips.bad.tried > 80  # the limit is only checked after enough draws
+    assert clips.bad.num_failed == 40
 
 
 @pytest.mark.parametrize(("bad", "ends"), [(1, False), (2, True)])

@@ -618,7 +618,11 @@ SHOT = {"shot_type": "wide shot", "content": DOG}
         ({"a.txt": "{style} a content cat"}, ["{style} a content cat"]),
         ({"a.txt": '{"mood": "content"}'}, ['{"mood": "content"}']),
         (
-            {"t.json": [{"file": "a.mp4", "about": DOG, "chat": [{"role": "user", "content": CAT}]}]},
+            {
+                "t.json": [
+                    {"file": "a.mp4", "about": DOG, "chat": [{"role": "user", "content": CAT}]}
+                ]
+            },
             [DOG],
         ),
     ],

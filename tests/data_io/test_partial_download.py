@@ -48,7 +48,7 @@ def test_dataset_without_enough_usable_rows_is_refused(tmp_path, present, uncapt
 def test_table_without_sampled_videos_warns_and_is_still_packed(
     tmp_path, monkeypatch, caplog, first
 ):
-    monkeypatch.setattr("demo_t2v.data.clips.video_clips._MAX_CHECKED_ROWS", 2)
+    monkeypatch.setattr("demo_t2v.data.clips.video_clips.MAX_COUNTED_VIDEOS", 2)
     (tmp_path / "videos").mkdir()
     write_numbered(tmp_path / "videos/v1.mp4", 2)
     (tmp_path / "a.csv").write_text(f"videoid,name\n{first},a\nv1,b\nv2,c\n", encoding="utf-8")

@@ -97,6 +97,7 @@ def test_cache_stores_the_clips_of_the_first_epoch(
     world: Path, clips: Path, tmp_path: Path
 ) -> None:
     data: dict[str, Any] = {"type": "folder", "folder": str(clips), "sample_fps": 10}
+    data["max_bad_share"] = 1
     cached = cache_clip_features(configure(world, tmp_path, data, *LATENTS))
     computed = open_samples(configure(world, tmp_path, data, *LATENTS, "latents=null"))
     assert len(cached) == 13
@@ -131,6 +132,7 @@ def test_cache_from_an_earlier_release_keeps_its_clips(
 ) -> None:
     """Old caches have one clip per video, and features added later must use the same clips."""
     data: dict[str, Any] = {"type": "folder", "folder": str(clips), "sample_fps": 10}
+    data["max_bad_share"] = 1
     with monkeypatch.context() as earlier:
         earlier.setattr(
             feature_cache, "compute_cache_key", lambda *a: list_former_cache_keys(*a)[0]

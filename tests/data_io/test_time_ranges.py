@@ -1,5 +1,7 @@
 """Tables with start and end times give clips from inside each range."""
 
+from contextlib import nullcontext
+
 import numpy as np
 import pytest
 
@@ -56,6 +58,12 @@ TABLES = [
     "file,narration_start_sec,narration_end_sec,caption / @,0,3,night / @,3,7.5,day",
     "file,timestamp,caption / @,0:00-0:03,night / @,0:03-0:07,day",
     'file,cut,caption / @,"[0, 24]",night / @,"[24, 60]",day',
+    "file,start,duration,caption / @,0,3,night / @,0:03,4.5,day",
+    "file,start_ms,duration_ms,caption / @,0,3000,night / @,3000,4500,day",
+    "file,start,end,duration,caption / @,0,3,7.5,night / @,3,7.5,7.5,day",
+    "file,timestamp,caption / @,0 s to 3 s,night / @,3s to 7s,day",
+    "file;timestamp;caption / @;0:00:00,000 --> 0:00:02,900;night / @;3,1-7,5;day",
+    "file,timestamp,caption / @,[0. 3.],night / @,[3.  7.5],day",
     """video,timestamp,text / film,"[['0:00', '0:03'], ['0:03', '0:07']]",['night' 'day']""",
 ]
 
@@ -88,6 +96,9 @@ def test_segments_buckets_decoded_clips_and_shards_keep_the_ranges(open_table, t
         ("600,603", range(60)),
         ("0,0", range(60)),
         (",", range(60)),
+        ("NA,NA", range(60)),
+        ("0,-1", range(60)),
+        (",3", range(24)),
     ],
 )
 def test_single_range_applies_unless_the_clip_is_already_cut(open_table, times, frames):
@@ -98,9 +109,100 @@ def test_single_range_applies_unless_the_clip_is_already_cut(open_table, times, 
 
 @pytest.mark.parametrize("times", ["20,30", "5,4", "soon,4"])
 def test_row_with_an_impossible_range_is_a_bad_clip(open_table, times):
-    videos = open_table(f"file,start,end,caption / @,{times},day / @,0,3,night")
+    videos = open_table(f"file,start,end,caption / @,{times},day / @,0,3,night", max_bad_share=0.5)
     assert videos.clip(0, 0).caption == "night"
-    assert "time range" in videos.bad.reasons["film.mp4"]
+    ((name, reason),) = videos.bad.reasons.items()
+    assert name.startswith("film.mp4")
+    assert "time range" in reason
+
+
+@pytest.mark.parametrize("default", [None, "x"])
+@pytest.mark.parametrize(
+    ("columns", "cells"),
+    [
+        *(
+            ("start;end", cells)
+            for cells in ("00:00:02:00;00:00:04:00", "0m2s;0m4s", "2 sec;4 sec")
+        ),
+        *(("start;end", cells) for cells in ("2;#REF!", "#N/A;#N/A", "2;-1", "-2;4", "1m;2m")),
+        ("start;end", "2000ms;4000ms"),
+        ("start;end", "2;2"),
+        ("start;duration", "2;PT2S"),
+        ("start_ms;end_ms", "2,000;4,000"),
+        ("start_frame;end_frame", "0:02;0:30"),
+        *(
+            ("timestamp", cell)
+            for cell in ("0m2s-0m4s", "00:00:02:00-00:00:04:00", "2 sec - 4 sec")
+        ),
+        *(("cut", cell) for cell in ("[8, -1]", "[-8, 30]", "[8 -30]", "{'start': 8, 'end': 30}")),
+    ],
+)
+def test_only_range_of_a_video_is_not_ignored_if_unreadable(open_table, columns, cells, default):
+    videos = open_table(f"file;{columns};caption / @;{cells};day", default_caption=default)
+    with pytest.raises(ClipError, match=r"film\.mp4.*time range"):
+        videos.clip(0, 0)
+
+
+@pytest.mark.parametrize("cell", ["[0, -1]", "[ 0 -1]", "(0.0,-1.0)", "['0', '-1']"])
+@pytest.mark.parametrize("column", ["scene_cut", "cut"])
+def test_zero_to_minus_one_is_the_whole_video(open_table, column, cell):
+    videos = open_table(f"file;{column};caption / @;{cell};all / @;[0, 4];night")
+    assert videos.read_metadata(0).frames == 60
+    assert videos.read_metadata(1).frames < 60
+
+
+@pytest.mark.parametrize(
+    ("columns", "cells", "frames"),
+    [
+        ("start,duration", "2,2", 16),
+        ("start_time,duration", "2,7.5", 60),  # the clip is already cut
+        ("start_time,duration", "600,3", 60),
+        ("start_time,duration", "2024-05-01 10:00,3", 60),
+        ("start_time,duration", ",3", 60),
+        ("duration", "3", 60),
+        ("start,end_time,duration", "2,6,2", 60),
+        ("start,video_duration", "2,2", 60),
+    ],
+)
+def test_duration_needs_a_start_column_and_no_end_column(open_table, columns, cells, frames):
+    assert open_table(f"file,{columns},caption / @,{cells},day").read_metadata(0).frames == frames
+
+
+def test_duration_in_an_unclear_unit_is_refused(open_table):
+    table = "file,start_frame,duration,caption / @,8,16,day"
+    with pytest.raises(ClipError, match="rename `duration` to `duration_frames`"):
+        open_table(table)
+    assert open_table(table.replace("duration", "duration_frames")).read_metadata(0).frames == 16
+
+
+@pytest.mark.parametrize(
+    "date",
+    ["2024-05-01T10:00:00Z", "5/1/2024 10:00", "01.05.24", "May 1 2024", "1714557600", "9:30 AM"],
+)
+def test_rows_with_dates_are_used_whole(open_table, date):
+    dated = f"file,start,end,caption / @,{date},{date},day"
+    for table in (dated, f"{dated} / @,0,3,night"):
+        assert open_table(table).read_metadata(0).frames == 60
+
+
+def test_times_after_the_sampled_rows_are_read(open_table):
+    videos = open_table("file,start,end,caption" + " / @,,,all" * 1000 + " / @,0,3,night")
+    assert videos.read_metadata(1000).frames == 24
+
+
+@pytest.mark.parametrize(("unreadable", "is_refused"), [(1, False), (3, True)])
+def test_each_range_of_a_video_counts_separately(open_table, unreadable, is_refused):
+    rows = [f"@,0,{2 + n / 10}{' sec' * (n < unreadable)},day" for n in range(20)]
+    videos = open_table(" / ".join(["file,start,end,caption", *rows]))
+    message = r"3 of 20 .*film\.mp4 in row 2 .*'2\.1 sec' in `end`"
+    with pytest.raises(ClipError, match=message) if is_refused else nullcontext():
+        videos.check_videos()
+
+
+def test_unreadable_range_of_a_missing_video_does_not_count(open_table):
+    videos = open_table("file,start,end,caption / @,0,3,night / gone.mp4,soon,4,day")
+    assert len(videos.check_videos()) == 1
+    assert videos.clip(1, 0).caption == "night"
 
 
 @pytest.mark.parametrize(
@@ -129,6 +231,9 @@ def test_times_without_an_end_or_a_unit_are_refused(open_table, table):
         ("age_range", "2-5", "2-5"),
         ("start_x,end_x", "2,5", "2,5"),
         ("rating", "1", "2"),
+        ("start,end", "Paris,Rome", "Rome,Oslo"),
+        ("start_frame,end_frame", "1.png,2.png", "3.png,4.png"),
+        ("segment", "s01e02", "s01e03"),
     ],
 )
 def test_other_columns_are_not_ranges(open_table, column, first, second):

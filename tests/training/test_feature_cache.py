@@ -299,7 +299,7 @@ def test_data_commands_end_to_end(world: Path, tmp_path: Path) -> None:
     assert run(tmp_path, *encode).stderr == "4 clips cached (0 newly encoded).\n"
     refused = run(tmp_path, *encode, "num_frames=3")
     assert_one_line(refused, 2, "computed from different clips", "Delete kept")
-    done = run(tmp_path, "train", "--config", "train.yaml", "latents=kept", "num_steps=1")
+    done = run(tmp_path, "train", "--config", "train.yaml", "latents=kept", "num_steps=2")
     assert done.returncode == 0, done.stderr
     assert "step 1" in done.stderr
 

@@ -98,7 +98,7 @@ def test_image_replaces_videos_that_are_all_too_short(tmp_path, files, multiple)
 
 def test_too_many_corrupt_rows_are_refused(tmp_path, files):
     clips = open_table(tmp_path, files, ["corrupt.mp4", "a.png"])
-    with pytest.raises(ClipError, match=r"exceeds the allowed fraction.*corrupt\.mp4"):
+    with pytest.raises(ClipError, match=r"max_bad_share.*corrupt\.mp4"):
         [clips.clip(0, seed) for seed in range(100)]
 
 

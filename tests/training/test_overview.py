@@ -31,13 +31,11 @@ def write_clips(folder: Path, good: int, short: int = 0) -> dict[str, Any]:
 def test_too_many_short_videos_fail_before_the_first_step(
     world: Path, tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
-    """A run that is too short to reach all of them is allowed to start."""
     data = write_clips(tmp_path / "clips", good=17, short=3)
     words = (*LATENTS, "latents=null", "batch_size=2")
     with pytest.raises(ClipError, match=r"3 of 20 videos .*: 00\.mp4 \(The video has 2 frames"):
-        open_samples(configure(world, tmp_path, data, *words, "num_steps=50"))
+        open_samples(configure(world, tmp_path, data, *words))
     assert any("02.mp4" in text and "2 frames" in text for text in list_warnings(caplog))
-    open_samples(configure(world, tmp_path, data, *words, "num_steps=4"))
 
 
 def test_summary_describes_videos_and_suspicious_captions(

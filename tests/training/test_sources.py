@@ -381,7 +381,7 @@ def test_unreadable_shards_are_rejected(
 def test_missing_videos_are_skipped_when_writing_shards(clips: VideoClips, tmp_path: Path) -> None:
     (tmp_path / "a.csv").write_text("videoid,name\ngone,a\na.b/3.x,b\n,c\n", encoding="utf-8")
     folder = clips.get_video(0)[1].parent.parent
-    some = VideoClips(tmp_path / "a.csv", folder, **SMALL)
+    some = VideoClips(tmp_path / "a.csv", folder, **SMALL, max_bad_share=0.5)
     assert write_shards(some, tmp_path / "shards") == 1
     assert some.bad.reasons == {"gone": "No such file or directory", "row 3": "The path is empty."}
     assert [c.key for c in ShardedClips(tmp_path / "shards", **SMALL)] == ["a.b/3.x"]
@@ -397,7 +397,7 @@ def test_missing_videos_are_skipped_when_writing_shards(clips: VideoClips, tmp_p
 @pytest.mark.parametrize("latents", ["null", "latents"])
 def test_each_skipped_video_is_reported_once(world: Path, tmp_path: Path, latents: str) -> None:
     """This holds across epochs and when two workers encounter the same video."""
-    data = webvid(tmp_path, "good", "short", "gone", "lost")
+    data = webvid(tmp_path, "good", "short", "gone", "lost", max_bad_share=0.5)
     configure(world, tmp_path, data)
     words = (*LATENTS, f"latents={latents}", "num_steps=8", "num_workers=2")
     words += ("encode_in_step=true",) if latents == "null" else ()

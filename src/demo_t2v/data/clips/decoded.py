@@ -163,7 +163,6 @@ def decode_videos(videos: VideoClips, folder: Path, max_seconds: float = math.in
                     if not is_last:
                         opened.append((row, remaining))
                     break
-        videos.bad.check_limit()
         if not segments:
             raise ClipError(
                 f"{videos.bad.where}: None of the videos could be used: "
@@ -179,7 +178,7 @@ _Segments = Iterator[tuple[NDArray[np.uint8], float, bool]]
 def _iter_segments(videos: VideoClips, row: int) -> _Segments:
     """Yield `(frames, fps, is_last)` for the segments of one video, in random order."""
     sampling = replace(videos.sampling, time_range=videos.get_time_range(row))
-    name = videos.get_display_name(row)
+    name = videos.get_clip_name(row)
     try:
         file = videos.get_video(row)[1]
         _, total, rate = videos.read_metadata(row)
@@ -203,8 +202,7 @@ def _iter_segments(videos: VideoClips, row: int) -> _Segments:
     except FileNotFoundError:
         pass  # reported by `VideoClips.describe_missing`
     except (ClipError, VideoError, OSError) as error:
-        videos.bad.record_attempt(name)
-        videos.bad.add(name, error)
+        videos.bad.record_failure(name, error)
 
 
 def _read_frames(

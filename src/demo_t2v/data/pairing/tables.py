@@ -30,7 +30,7 @@ from demo_t2v.data.pairing.pairs import (
     VideoCaptionPair,
     parse_captions,
 )
-from demo_t2v.data.pairing.time_ranges import find_time_columns
+from demo_t2v.data.pairing.time_ranges import UNREADABLE, find_time_columns
 from demo_t2v.data.tables import Columns, Record, iter_records, normalize_column_name
 from demo_t2v.data.tables.columns import CAPTION_COLUMNS, PATH_COLUMNS, TEXT_COLUMNS
 from demo_t2v.data.tables.records import get_spreadsheet_error, warn_about_spreadsheet_error
@@ -142,14 +142,15 @@ class RowReader:
         columns: Cells,
         path: Sequence[str],
         options: PairingOptions,
-        reads_times: bool = False,
+        is_training: bool = False,
     ) -> None:
         self._table, self._path = table, path
         self._needs_captions = options.default_caption is None
         self._caption, self._alternatives = choose_caption_column(table, columns, path, options)
         self._text_parts = [name for name in _PARTS if any(map(is_text, columns.get(name, ())))]
         """In the other parts, only cells with text count, since `motion` may be a score."""
-        self._times = find_time_columns(table, columns, path) if reads_times else None
+        self._times = find_time_columns(table, columns, path) if is_training else None
+        self._keeps_error_rows = is_training and self._needs_captions
 
     def describe(self) -> str:
         """Describe the chosen caption column and its alternatives."""
@@ -160,7 +161,11 @@ class RowReader:
         return f"{times}captions in {format_names(names)}{hint}"
 
     def read(self, records: Iterable[Record], warn: bool = False) -> Iterator[VideoCaptionPair]:
-        """Yield a video-caption pair for each record, skipping records with a spreadsheet error."""
+        """Yield a video-caption pair for each record and time range.
+
+        A record with a spreadsheet error is skipped. If that loses a training clip, the record gets
+        a `problem` instead.
+        """
         header, uncaptioned = None, []
         for record in records:  # keep this loop fast: tables can have 10 million rows
             if record.header != header:
@@ -180,12 +185,16 @@ class RowReader:
             if (may_be_error or "Err:" in key) and (
                 error := get_spreadsheet_error(key) or get_spreadsheet_error(text)
             ):
-                if warn:
+                if self._keeps_error_rows:
+                    key = "" if get_spreadsheet_error(key) else _join_path(cells, folders, key)
+                    problem = f"{record.where}: A cell contains the error {error}."
+                    yield VideoCaptionPair(key, (), problem=problem)
+                elif warn:
                     warn_about_spreadsheet_error(record.where, error)
                 continue
             captions = parse_captions(text)
             if folders:
-                key = "/".join(filter(None, (*(format_path(cells[i]) for i in folders), key)))
+                key = _join_path(cells, folders, key)
             parts: Sequence[str] = ("", "")
             if has_parts:
                 parts = [
@@ -200,6 +209,9 @@ class RowReader:
                 uncaptioned.append(key or record.where)
             pair = VideoCaptionPair(key, captions, parts[0], parts[1])
             if self._times and (ranges := self._times.parse([cells[i] for i in times])):
+                if ranges == [UNREADABLE]:
+                    problem = self._times.describe_problem([cells[i] for i in times])
+                    pair = pair._replace(problem=problem)
                 yield from _split_by_range(pair, ranges)
             else:
                 yield pair
@@ -223,6 +235,11 @@ class RowReader:
             *([part] for part in _PARTS),
         ]
         return [next((names.index(n) for n in choice if n in names), -1) for choice in choices]
+
+
+def _join_path(cells: Sequence[Any], folders: Sequence[int], name: str) -> str:
+    """Prefix a file name with the cells at the indices `folders`."""
+    return "/".join(filter(None, (*(format_path(cells[i]) for i in folders), name)))
 
 
 def _split_by_range(

@@ -6,12 +6,18 @@ import math
 import re
 from collections.abc import Sequence
 from dataclasses import dataclass
-from functools import reduce
+from functools import cached_property, reduce
+from itertools import product
 from typing import Any, Final
 
+from demo_t2v.core.messages import quote_value
 from demo_t2v.data.pairing.columns import Cells, format_path
 from demo_t2v.data.pairing.pairs import AmbiguityError
+from demo_t2v.data.tables.records import MEDIA_FILE_NAME, get_spreadsheet_error
 from demo_t2v.data.video.sampling import TimeRange
+
+UNREADABLE: Final = TimeRange(-1.0, -1.0)
+"""Stands for times that cannot be read. No table gives this range."""
 
 _TIME_COLUMN: Final = re.compile(r"(^|_)(start|begin|end|timestamp|(cut|span|segment|range)$)")
 _TIME_NAME: Final = re.compile(
@@ -19,78 +25,188 @@ _TIME_NAME: Final = re.compile(
     r"|range|action|caption|clip|event|scene|shot|video|offset|ms|at|s|t)+"
 )
 """Matches `clip_start` or `narration_start_sec`, but not `start_x` or `age_range`."""
-_DATE: Final = r"\d{4}[-:]\d\d[-:]|\d{4}\.\d\d?\.|\d\d?([-.])\d\d?\1\d{4}|\d{8}[- ]\d{4}|\d{10}"
-_TIMES: Final = re.compile(rf"""(?!{_DATE})\W*+\d[\d\s.,:;'"()\[\]>\u2013eEms+-]*""")
-"""Matches positions in a video, such as `0:01.5` or `[30, 90]`, but not dates or Unix times."""
+_DURATION_NAME: Final = re.compile(r"duration[\W_]*(s|secs?|seconds|ms|frames)?\W*")
+_DATE: Final = re.compile(
+    r"\d{4}[-:]\d\d[-:]|\d{4}\.\d\d?\.|\d\d?([-.])\d\d?\1\d{4}|\d{8}[-_ T]\d{4}|\d{10}"
+    r"|(?!00)\d\d([-.])(?!00)\d\d\2\d\d\b|\d+/\d+/\d|\d{4}(-\d-|\s?[\u5e74\ub144])|.*\d\s*[ap]m\b"
+    r"|(.*[\W\d])?(jan|feb|mar|apr|may|jun|jul|aug|sep|oct|nov|dec)",
+    re.IGNORECASE,
+)
+"""Matches the start of a date, a Unix time or a time of day with AM or PM."""
+_TIMES: Final = re.compile(r"""\W*+\d[\d\s.,:;'"()\[\]>\u2013eEms+-]*""")
+"""Matches positions in a video, such as `0:01.5` or `[30, 90]`."""
 _TIME: Final = re.compile(r"\d+(?::\d+){0,2}(?:\.\d+)?(?:[eE][-+]?\d+)?")
+_DASH: Final = r"(?:(?<![eE])-+>?|[\u2013\u2014~]|to)"
+_SEPARATOR: Final = re.compile(rf"""(?:[\s,;'"()\[\]>/|]|{_DASH})+""")
+_WORDY_RANGE: Final = re.compile(
+    rf"\W*\d[\d:.,]*\s*[a-z]*\s*{_DASH}\s*\d[\d:.,]*\s*[a-z]*\W*|\[?\{{.*(start|begin).*"
+)
+"""Matches a range that `_TIMES` does not, such as `20 sec - 24 sec` or `{"start": 20, ...}`."""
+_NEGATIVE: Final = re.compile(r"""(^|[,;(\['"])\s*-\d|^\[.*\s-\d""")
+_WHOLE_VIDEO: Final = re.compile(r"""[\s(\['"]*0([.,]0+)?['",;\s]+-1([.,]0+)?[\s)\]'"]*""")
+_NO_TIME: Final = {"", "-", "[]", "na", "n/a", "nan", "none", "null"}
+"""Ways in which tables mark a missing value."""
 _START: Final = re.compile("start|begin")
+_END: Final = re.compile(r"(^|_)(end|stop)")
+_FORMATS: Final = {
+    "s": "times as seconds, MM:SS or HH:MM:SS",
+    "ms": "milliseconds as plain numbers",
+    "frames": "frames as plain numbers",
+}
 
 
 @dataclass(frozen=True)
 class TimeColumns:
-    """A start and an end column, or one column whose cells hold both times."""
+    """A start column with an end or duration column, or one column whose cells hold both times."""
 
     names: tuple[str, ...]
+    has_duration: bool = False
+
+    @cached_property
+    def _unit(self) -> str:
+        return _get_unit(self.names[0])
 
     def parse(self, cells: Sequence[Any]) -> list[TimeRange]:
-        """Return the ranges in a row's cells. Times that cannot be read give an empty range."""
+        """Return the ranges in a row's cells, or `[UNREADABLE]`. Dates give no range."""
         texts = [format_path(cell) for cell in cells]
-        if not any(texts):
+        positions = texts[:1] if self.has_duration else texts
+        if all(map(_lacks_position, positions)):
             return []
-        if len(texts) == 2:  # an empty cell leaves that side open
-            found = [_TIME.fullmatch(text.replace(",", ".").rstrip(" ms")) for text in texts]
-            times = [
-                _parse_time(match[0]) if match else default
-                for text, match, default in zip(texts, found, (0, math.inf), strict=True)
-                if match or not text
-            ]
-        else:
-            times = [*map(_parse_time, _TIME.findall(texts[0]))]
-        if not times or len(times) % 2:
-            return [TimeRange(0, 0)]
-        name = self.names[0]
-        scale = 1000 if re.search(r"(?<![a-z])ms(ec)?(?![a-z])|ms$|milli", name) else 1
-        in_frames = "frame" in name or name == "cut"  # as in Open-Sora-Plan
+        try:
+            times = self._parse_times(texts)
+        except ValueError:
+            return [UNREADABLE]
+        scale = 1000 if self._unit == "ms" else 1
         return [
-            TimeRange(start / scale, end / scale, in_frames)
+            TimeRange(start / scale, end / scale, self._unit == "frames")
             for start, end in zip(times[::2], times[1::2], strict=True)
         ]
 
+    def describe_problem(self, cells: Sequence[Any]) -> str:
+        """Explain why a row whose range is `UNREADABLE` cannot be used."""
+        found = " and ".join(
+            f"{quote_value(format_path(cell))} in `{name}`"
+            for name, cell in zip(self.names, cells, strict=True)
+        )
+        return f"Cannot read the time range from {found}. Write {_FORMATS[self._unit]}."
 
-def _parse_time(text: str) -> float:
-    """Convert `SECONDS`, `MM:SS` or `HH:MM:SS` to seconds."""
-    return reduce(lambda total, part: 60 * total + part, map(float, text.split(":")))
+    def _parse_times(self, texts: Sequence[str]) -> list[float]:
+        """Return alternating starts and ends. Raises ValueError if any part is not a time."""
+        if _WHOLE_VIDEO.fullmatch(" ".join(texts)):
+            return [0, math.inf]
+        if len(texts) == 2:  # an empty cell leaves that side open
+            start = self._parse_time(texts[0]) if texts[0] else 0
+            end = self._parse_time(texts[1]) if texts[1] else math.inf
+            return [start, start + end if self.has_duration else end]
+        text = re.sub(r"(?<=\d)\s+(?=m?s\b)", "", texts[0])
+        parts = re.split(rf"\s*{_DASH}\s*", text.strip("[]()"))  # keeps decimal commas
+        if len(parts) != 2 or any(re.search(r"[\s;'\"]", part) for part in parts):
+            parts = [*filter(None, _SEPARATOR.split(text))]
+        if not parts or len(parts) % 2 or _NEGATIVE.search(text):
+            raise ValueError(text)
+        return [*map(self._parse_time, parts)]
+
+    def _parse_time(self, text: str) -> float:
+        """Convert a number in the column's unit, or `MM:SS` or `HH:MM:SS` to seconds."""
+        number = text.removesuffix(self._unit).rstrip().replace(",", ".")
+        number = number.removesuffix(".")  # NumPy prints 4.0 as `4.`
+        # In frames or milliseconds, `0:03` has another unit, and `1,500` may be 1500.
+        is_unclear = self._unit != "s" and re.search(r":|,\d{3}\b", text)
+        if is_unclear or not _TIME.fullmatch(number):
+            raise ValueError(text)
+        return reduce(lambda total, part: 60 * total + part, map(float, number.split(":")))
+
+
+def _get_unit(name: str) -> str:
+    if "frame" in name or name == "cut":  # as in Open-Sora-Plan
+        return "frames"
+    return "ms" if re.search(r"(?<![a-z])ms(ec)?(?![a-z])|ms$|milli", name) else "s"
+
+
+def _lacks_position(text: str) -> bool:
+    """Return True if a cell is empty or holds a date."""
+    return text.lower() in _NO_TIME or _DATE.match(text) is not None
+
+
+def _list_filled_cells(columns: Cells, *names: str) -> list[str]:
+    """List the cells of the named columns that are neither empty nor dates."""
+    texts = (format_path(cell) for name in names for cell in columns[name])
+    return [text for text in texts if not _lacks_position(text)]
+
+
+def _may_hold_times(texts: Sequence[str]) -> bool:
+    """Return False for cells of another kind, such as place names or the files of first frames."""
+    others = sum(
+        not get_spreadsheet_error(text)
+        and (not re.search(r"\d", text) or MEDIA_FILE_NAME.search(text) is not None)
+        for text in texts
+    )
+    return not texts or 2 * others < len(texts) or any(map(_TIMES.fullmatch, texts))
+
+
+def _holds_ranges(texts: Sequence[str]) -> bool:
+    """Return True if most of the cells with times have a start and an end."""
+    texts = [text for text in texts if not re.match(r"\d+([-.])\d+\1", text)]  # dates
+    counts = [len(_TIME.findall(text)) for text in texts if _TIMES.fullmatch(text)]
+    if not counts:
+        return 2 * sum(bool(_WORDY_RANGE.fullmatch(text)) for text in texts) > len(texts)
+    return 2 * sum(count % 2 == 0 for count in counts) > len(counts)
+
+
+def _find_duration(table: str, columns: Cells, starts: Sequence[str]) -> TimeColumns | None:
+    """Combine a start column with a duration. Raises AmbiguityError if their units may differ."""
+    durations = [*filter(_DURATION_NAME.fullmatch, columns)]
+    starts = [
+        name
+        for name in starts
+        if (texts := _list_filled_cells(columns, name)) and _may_hold_times(texts)
+    ]
+    if not starts or not durations or any(map(_END.search, filter(_TIME_NAME.fullmatch, columns))):
+        return None
+    for start, duration in product(starts, durations):
+        if _get_unit(start) == _get_unit(duration):
+            return TimeColumns((start, duration), has_duration=True)
+    raise AmbiguityError(
+        f"{table}: `{starts[0]}` and `{durations[0]}` may have different units. If the units are "
+        f"equal, rename `{durations[0]}` to `duration_{_get_unit(starts[0])}`. Otherwise, add the "
+        "columns `start_time` and `end_time` in seconds."
+    )
 
 
 def find_time_columns(table: str, columns: Cells, path: Sequence[str]) -> TimeColumns | None:
-    """Find the columns of time ranges.
+    """Find the columns of time ranges, even if their times cannot be read.
 
-    Raises AmbiguityError if a video's rows have different times that do not form ranges.
+    Raises AmbiguityError if a video's rows have different times that do not form ranges, or if the
+    unit of a duration is unclear.
     """
-    times = {
-        name: texts
-        for name in sorted(filter(_TIME_COLUMN.search, columns), key=lambda name: "frame" in name)
-        if any(map(_TIMES.fullmatch, texts := [*map(format_path, columns[name])]))
-    }
-    certain = [*filter(_TIME_NAME.fullmatch, times)]
-    for name in filter(_START.search, certain):
-        for end in (_START.sub(word, name) for word in ("end", "stop")):
-            if end in columns:
-                return TimeColumns((name, end))
-    for name in certain:
-        texts = [text for text in times[name] if not re.match(r"\d+([-.])\d+\1", text)]  # dates
-        counts = [len(_TIME.findall(text)) for text in texts if _TIMES.fullmatch(text)]
-        if 2 * sum(count % 2 == 0 for count in counts) > len(counts):
-            return TimeColumns((name,))
+    names = sorted(filter(_TIME_COLUMN.search, columns), key=lambda name: "frame" in name)
+    times = [
+        name for name in names if any(map(_TIMES.fullmatch, _list_filled_cells(columns, name)))
+    ]
+    certain = sorted(filter(_TIME_NAME.fullmatch, names), key=lambda name: name not in times)
+    starts = [*filter(_START.search, certain)]
+    pairs = [
+        (start, end)
+        for start in starts
+        for end in (_START.sub(word, start) for word in ("end", "stop"))
+        if end in columns and _may_hold_times(_list_filled_cells(columns, start, end))
+    ]
+    singles = [(name,) for name in certain if _holds_ranges(_list_filled_cells(columns, name))]
+    choices: list[tuple[str, ...]] = [*pairs, *singles]
+    if filled := [choice for choice in choices if _list_filled_cells(columns, *choice)]:
+        return TimeColumns(min(filled, key=lambda choice: choice[0] not in times))
+    if found := _find_duration(table, columns, starts):
+        return found
     videos = [*zip(*(map(format_path, columns[name]) for name in path), strict=True)]
-    for name, texts in times.items():
-        rows = {
-            (v, t) for v, t in zip(videos, texts, strict=False) if any(v) and _TIMES.fullmatch(t)
-        }
+    for name in times:
+        cells = zip(videos, map(format_path, columns[name]), strict=False)
+        rows = {(v, t) for v, t in cells if any(v) and _TIMES.fullmatch(t) and not _DATE.match(t)}
         if len(rows) > len({video for video, _ in rows}):
             raise AmbiguityError(
                 f"{table}: The rows of a video have different times in `{name}`, but no clear "
                 "start and end. Add the columns `start_time` and `end_time` in seconds, or rename "
                 f"`{name}` if the captions describe the whole video."
             )
-    return None
+    # Only the first rows were sampled, so later rows may have times.
+    empty = [pair for pair in pairs if not any(map(format_path, columns[pair[0]]))]
+    return TimeColumns(empty[0]) if empty else None

@@ -42,17 +42,13 @@ class TimeRange(NamedTuple):
         if not self.is_uncut and start <= end:
             # A cut clip is as long as its range, whereas a source video reaches the range's end.
             misfit = max(end - total if end < math.inf else 0, _RANGE_TOLERANCE * rate)
-            if start >= total or start == end or abs(total - (end - start)) <= misfit:
+            if start >= total or not end or abs(total - (end - start)) <= misfit:
                 return range(total)
         if frames := range(math.ceil(start - 1e-3), math.ceil(min(end, total) - 1e-3)):
             return frames
-        if not self.start and not self.end:
-            raise VideoError(
-                "The time range is empty or unreadable. Write times as seconds, MM:SS or HH:MM:SS."
-            )
         unit = "frames" if self.in_frames else "s"
         raise VideoError(
-            f"The time range from {self.start:g} to {self.end:g} {unit} is invalid or outside the "
+            f"The time range from {self.start:g} to {self.end:g} {unit} is empty or outside the "
             f"video, which lasts {total / scale:g} {unit}."
         )
 

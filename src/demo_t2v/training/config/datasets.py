@@ -105,7 +105,8 @@ class StoredDatasetConfig(VideoDatasetConfig):
     """Options for datasets of captioned videos on disk, which may include unusable videos."""
 
     max_bad_share: Annotated[float, Field(ge=0, le=1)] = 0.1
-    """Fail if more than this fraction of the videos is unusable. Missing files are not counted."""
+    """Fail if more than this fraction of the videos is unusable. Each time range counts as a video,
+    and missing files are not counted."""
 
 
 class FileDatasetConfig(StoredDatasetConfig):

@@ -86,7 +86,7 @@ class ChunkEncoder:
                 clip, row, segment, hash_video(clip.key), _SEGMENT_VERSION, *time_range
             )
             if all(key in feature for feature in self._features.values()):
-                source.bad.record_attempt(clip.key)
+                source.bad.record_attempt(source.get_clip_name(row))
             else:
                 clip = source.clip(row, seed, segment)
                 if clip.skipped:

@@ -331,7 +331,7 @@ class _CacheWriter:
         return "Set `latents` to another folder."
 
     def write_missing_features(self, on_clip: OnClip | None) -> None:
-        """Compute and write all missing features."""
+        """Compute and write all missing features. Raises ClipError for too many bad videos."""
         make_folder(self.folder)
         if self.incomplete:  # a complete cache does not need the videos
             log_video_summary(self.chunks, self._base, clip=self._clip)
@@ -346,6 +346,12 @@ class _CacheWriter:
         self.extractor.unload()  # make room for training, or for the next dataset's encoders
         for folder in list_part_folders(self.folder, self.made_by):  # left by a killed process
             shutil.rmtree(folder, ignore_errors=True)
+        # Earlier runs and other processes may have encoded chunks, possibly with a higher limit.
+        self.chunks.check_cached_clips(self._read_cached_videos)
+
+    @_retry_if_deleted
+    def _read_cached_videos(self, number: int) -> list[str]:
+        return _read_videos_of_clips(get_feature_path(self.folder, number, "tokens"))
 
     def _complete_chunk(self, number: int, on_clip: OnClip | None) -> None:
         """Encode the features of a chunk that no other process has written by now."""
@@ -532,7 +538,7 @@ def _complete_caches(
     config: DenoiserTrainConfig, messages: RankMessages, on_clip: OnClip | None
 ) -> None:
     for cache in [_check_once(c, n, messages) for n, c in enumerate(config.split_by_dataset())]:
-        if cache.chunks.bad is not None:
+        if cache.chunks.bad is not None and cache.incomplete:
             log_bad_videos(cache.chunks.bad)
         if get_local_world_size() > 1 and len(cache.incomplete) > 1:
             inform(

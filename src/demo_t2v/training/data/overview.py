@@ -53,7 +53,6 @@ _log = logging.getLogger(__name__)
 def log_video_summary(
     source: ClipSource | Chunks,
     base: Path | None,
-    samples: int | None = None,
     clip: Path | None = None,
 ) -> None:
     """Log a summary of the videos on disk and warn about suspicious videos and captions.
@@ -62,12 +61,11 @@ def log_video_summary(
         source: The dataset. Nothing is logged unless it reads video files.
         base: Folder of the base model. If the model has a limited vocabulary, the captions are
             checked against that vocabulary.
-        samples: Number of clips that the run will sample. Defaults to one per video.
         clip: Folder with the tokenizer and text encoder, which are used to count how many captions
             will be truncated.
 
     Raises:
-        ClipError: If all videos are missing, or so many are unusable that the run would fail.
+        ClipError: If all videos are missing, or too many are unusable.
     """
     is_cached = isinstance(source, SourceChunks)
     source = source.source if isinstance(source, SourceChunks) else source
@@ -79,7 +77,7 @@ def log_video_summary(
     inform(source.pairing)
     if missing:
         _log.warning("%s", missing)
-    if usable := source.inspect_videos(len(source) if samples is None else samples):
+    if usable := source.check_videos():
         captions, files = zip(*usable, strict=True)
         vocabulary = Vocabulary.read(base) if base else None
         is_split = is_cached or is_split_without_cache(source)

@@ -212,6 +212,8 @@ class MisreadVideoFinder:
 
 def was_misread(source: VideoClips, row: int, reader: int) -> bool:
     """Return True if version `reader` of the video reader sampled wrong frames for a row."""
+    if reader < 4 and source.has_unreadable_range(row):
+        return not source.is_missing(row)
     try:
         file, sampling = source.get_video(row)[1], source.sampling
         if not file.exists():
