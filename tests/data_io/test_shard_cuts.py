@@ -266,6 +266,17 @@ def test_video_is_opened_once_for_all_of_its_shuffled_ranges(tmp_path, monkeypat
     assert shard.read_bytes() == (tmp_path / "again" / shard.name).read_bytes()
 
 
+def test_each_range_counts_toward_the_limit_of_unusable_rows(tmp_path):
+    file = write_kind(tmp_path / "film.mp4", Kind("mp4"))
+    with pytest.raises(ClipError, match="2 of 10 videos"):
+        pack(file, [*RANGES, ("soon", 1), ("later", 2)])
+
+
+def test_infinite_start_does_not_stop_the_other_ranges(tmp_path):
+    file = write_kind(tmp_path / "film.mp4", Kind("mp4"))
+    assert all(assert_same_clips(file, [(1, 2), ("1e999", "1e999")]))
+
+
 def test_full_disk_is_not_blamed_on_the_video(tmp_path, monkeypatch):
     def fail(*_):
         raise OSError(errno.ENOSPC, "No space left on device")

@@ -44,7 +44,7 @@ class TimeRange(NamedTuple):
             misfit = max(end - total if end < math.inf else 0, _RANGE_TOLERANCE * rate)
             if start >= total or not end or abs(total - (end - start)) <= misfit:
                 return range(total)
-        if frames := range(math.ceil(start - 1e-3), math.ceil(min(end, total) - 1e-3)):
+        if frames := range(*(math.ceil(min(time, total) - 1e-3) for time in (start, end))):
             return frames
         unit = "frames" if self.in_frames else "s"
         raise VideoError(
