@@ -9,12 +9,10 @@ weights are converted once rather than in every process.
 """
 
 import argparse
-import logging
 import re
 import socket
 import sys
-from collections.abc import Iterator, Sequence
-from contextlib import contextmanager
+from collections.abc import Sequence
 from itertools import islice, takewhile
 from pathlib import Path
 from typing import Any
@@ -159,40 +157,28 @@ def with_free_port(options: Sequence[str]) -> list[str]:
     return [*options[:index], "--master_port", port, *options[index + 2 * has_port :]]
 
 
-@contextmanager
-def log_only_conversions() -> Iterator[None]:
-    """Hide the warnings that rank 0 will repeat. It finds the weights already converted."""
-    from demo_t2v.weights.fingerprint import CONVERSION_LOG
-
-    package = logging.getLogger("demo_t2v")
-    package.setLevel(logging.CRITICAL)
-    CONVERSION_LOG.setLevel(logging.WARNING)
-    try:
-        yield
-    finally:
-        package.setLevel(logging.NOTSET)
-        CONVERSION_LOG.setLevel(logging.NOTSET)
-
-
 def check(command: str, *args: str) -> None:
     """Validate `command --config FILE [KEY=VALUE]...`, raising UserError if it would fail."""
     # These imports take seconds, so they run after the signal handlers are installed.
     from demo_t2v.inference.prompt_files import read_prompts
+    from demo_t2v.weights.fingerprint import log_only_conversions
     from demo_t2v.weights.resolve import resolve_for_config
 
     others, overrides, resume = extract_overrides(args)
     others = [arg for arg in others if arg != "--overwrite"]
     if len(others) != 2 or others[0] not in ("--config", "--cfg"):
         return  # other arguments are validated by the launched processes
-    with log_only_conversions():
+    with log_only_conversions():  # rank 0 repeats the warnings, but finds the weights converted
         if command == "train":
             from demo_t2v.training.checkpointing import parse_resume
             from demo_t2v.training.preflight import prepare_config
             from demo_t2v.training.settings import load_run
 
             source = parse_resume(resume[-1] if resume else "auto")
-            requested = load_run(Path(others[1]), overrides, source).config
-            prepare_config(requested, source, before_launch=True)
+            request = load_run(Path(others[1]), overrides, source)
+            prepare_config(
+                request.config, request.resume, before_launch=True, typed_keys=request.typed_keys
+            )
             return
         config = load(InferenceConfig, Path(others[1]), overrides)
         if config.infer_dataset.csv_path:

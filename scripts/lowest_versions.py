@@ -30,6 +30,7 @@ TESTS = (
     *("backbones", "weights/test_lora.py", "inference/test_jobs.py"),
     *("data_io/test_images.py", "data_io/test_video.py::test_hdr_is_converted_to_sdr"),
     "data_io/test_video.py::test_colors_survive_rounds_of_reading_and_writing",
+    "data_io/test_shard_cuts.py",
 )
 LTX2_PINS = ("diffusers==0.42", "transformers==5.10.*")
 """LTX-2 has higher minimum versions, which `backbones/specs.py` checks at run time."""

@@ -9,14 +9,19 @@ and the files are real. The rules are:
   differs is refused, and the refusal changes nothing.
 - Every model that was once in `final/` stays in the run folder, and so do the checkpoints and
   metrics of a run that started over.
-- The checkpoints are those that `keep_last` and `keep_every` protect.
+- The checkpoints are those that `keep_last` and `keep_every` protect, even after one of these keys
+  is removed from the config.
+- A run whose checkpoints were deleted keeps its model and settings until it is told to start over.
+- A requeued Slurm job continues the attempt that it started, whatever its `--resume`.
 - A run whose saves keep failing stops with exit code 1.
 """
 
 import errno
 import itertools
 import json
+import os
 import random
+import shutil
 import signal
 import time
 from dataclasses import dataclass, field
@@ -52,6 +57,7 @@ CHOICES = {
     "keep_last": (1, 2, 20),
     "keep_every": (None, 1, 2),
 }
+KEEP_DEFAULTS = {"keep_last": 3, "keep_every": None}
 WEIGHTS = "sum.safetensors"
 
 
@@ -97,6 +103,14 @@ class RunModel:
     """The `lr` and the data of each completed step."""
     checkpoints: set = field(default_factory=set)
     models: set = field(default_factory=set)
+    final: float | None = None
+    """The weight in `final/`."""
+    is_finished: bool = False
+    keep_defaults: dict = field(default_factory=KEEP_DEFAULTS.copy)
+    job: tuple = (1, 0)
+    """The ID and the restart count of the Slurm job that runs the commands."""
+    first_job: tuple | None = None
+    """The job that started the current attempt."""
     log: list = field(default_factory=list)
 
     def write_inputs(self):
@@ -107,26 +121,41 @@ class RunModel:
         config = CONFIG | self.config | {"base": str(self.base)}
         (self.folder / "train.yaml").write_text(yaml.safe_dump(config))
 
+    def delete_checkpoints(self):
+        """Free the disk space of a finished run."""
+        if self.is_finished and self.checkpoints:
+            self.log.append("delete the checkpoints")
+            shutil.rmtree(self.folder / "run/checkpoints")
+            self.checkpoints = set()
+
     def train(self, given, resume="auto", interrupt=False, disk_fails=False):
         """Run one command, and check it. `resume` is "auto", "none" or a step."""
+        option = resume if isinstance(resume, str) else f"run/checkpoints/{resume:08d}"
+        has_work = bool(self.checkpoints) or self.final is not None
+        if has_work and self.first_job[0] == self.job[0] and self.first_job[1] < self.job[1]:
+            resume = "auto"
         start = {"auto": len(self.steps), "none": 0}.get(resume, resume)
-        overrides = {k: v for k, v in self.overrides.items() if start and v[1] == self.config[k]}
-        overrides |= {key: (value, self.config[key]) for key, value in given.items()}
-        settings = self.config | {key: value for key, (value, _) in overrides.items()}
+        written = {key: self.config.get(key, "removed") for key in CHOICES}
+        overrides = {k: v for k, v in self.overrides.items() if start and v[1] == written[k]}
+        overrides |= {key: (value, written[key]) for key, value in given.items()}
+        settings = (self.keep_defaults if start else KEEP_DEFAULTS) | self.config
+        settings |= {key: value for key, (value, _) in overrides.items()}
         total, step = settings["num_steps"], (settings["lr"], self.number)
         is_trial = "num_steps" not in given and total < self.config["num_steps"]
         is_refused = start >= total and (start > total or is_trial or self.steps[start - 1] != step)
+        is_model_only = start > 0 and not self.checkpoints
+        is_refused |= is_model_only and start < total
         end = start + 2 if interrupt and start + 2 < total else total
         disk_fails = disk_fails and start + 2 < total
 
         words = [f"{key}={json.dumps(value)}" for key, value in given.items()]
-        words += ["--resume", resume if isinstance(resume, str) else f"run/checkpoints/{start:08d}"]
-        self.log.append(f"{self.config} data {self.number}: {words} {end=} {disk_fails=}")
+        words += ["--resume", option]
+        self.log.append(f"{self.config} {self.number} {self.job}: {words} {end=} {disk_fails=}")
         before = self._read_files()
         done = self._run(words, end if end < total and not disk_fails else None, disk_fails)
         code = 2 if is_refused else 1 if disk_fails else 130 if end < total else 0
         assert done.returncode == code, done.stderr
-        if is_refused:
+        if is_refused or is_model_only:
             assert self._read_files() == before
             return
         if disk_fails:
@@ -136,6 +165,15 @@ class RunModel:
         later = {step for step in self.checkpoints if step > start}
         self._check_kept_work(before, later, starts_over=start == 0)
         self.overrides, self.checkpoints = overrides, self.checkpoints - later
+        self.keep_defaults = {
+            "keep_last": max(settings["keep_last"], KEEP_DEFAULTS["keep_last"]),
+            "keep_every": settings["keep_every"],
+        }
+        self.is_finished = code == 0
+        if resume != "auto" or not has_work:
+            self.first_job = self.job
+        if start == 0 or (later and resume != "auto"):
+            self.final = None
         self.steps = self.steps[:start] + [step] * (end - start)
         for saved in range(start + 1, end + 1):
             self._save(saved, settings["keep_last"], settings["keep_every"])
@@ -146,6 +184,7 @@ class RunModel:
             assert read_weight(self.folder / "run/final" / WEIGHTS) == weight
             assert [record["lr"] for record in self._read_metrics()] == [s[0] for s in self.steps]
             self.models.add(weight)
+            self.final = weight
         assert {*map(read_weight, self.folder.glob(f"run/**/{WEIGHTS}"))} == self.models
 
     def _run(self, words, stop_after, disk_fails):
@@ -154,7 +193,9 @@ class RunModel:
                 raise OSError(errno.EIO, "Input/output error")
 
         clock, days = time.monotonic, itertools.count(step=86_400 * disk_fails)
+        job = {"SLURM_JOB_ID": str(self.job[0]), "SLURM_RESTART_COUNT": str(self.job[1])}
         with (
+            patch.dict(os.environ, job),
             patch("demo_t2v.training.tasks.make_task", lambda *_: SumTask(stop_after)),
             patch.object(Engine, "save_extra_state", save),
             patch.object(time, "monotonic", lambda: clock() + next(days)),
@@ -201,6 +242,12 @@ def check_sequence(seed, folder, base):
             model.config[key] = rng.choice(CHOICES[key])
         if rng.random() < 0.15:
             model.number = rng.choice([1, 3, 7])
+        if rng.random() < 0.15:
+            model.config.pop(rng.choice([*KEEP_DEFAULTS]), None)
+        if rng.random() < 0.2:
+            model.delete_checkpoints()
+        job, restarts = model.job
+        model.job = rng.choice([(job, restarts), (job, restarts + 1), (job + 1, rng.randrange(2))])
         model.write_inputs()
         keys = rng.sample([*CHOICES], rng.choice([0, 0, 1, 1, 2]))
         given = {key: rng.choice(CHOICES[key]) for key in keys}

@@ -82,10 +82,14 @@ SHORTCUTS = {
     "t2v_": "",  # the test provides small official configs
     "generate.*(--motion |outputs/frog)": SMALL,  # these need all frames
     "t2v (generate|compare|grid|explain)": f"{SMALL} --frames 2",
-    "learn-motion": "--steps 1",
+    "learn-motion": "--steps 2",
     "mine.yaml$": "--steps 1 num_frames=2 height=32 width=32",
-    "--from-scratch": "num_steps=1 batch_size=2 num_inference_steps=1 resolution=32 num_frames=2",
-    "t2v train": "num_steps=1 batch_size=2 resolution=64 num_frames=2 preview_prompts=[]",
+    "--from-scratch": (
+        "num_steps=1 warmup_steps=0 batch_size=2 num_inference_steps=1 resolution=32 num_frames=2"
+    ),
+    "t2v train": (
+        "num_steps=1 warmup_steps=0 batch_size=2 resolution=64 num_frames=2 preview_prompts=[]"
+    ),
     "data sprites": "--clips 4",
     "evaluate synthetic": "--base '' --trained 1 --held-out 1",
     "evaluate sensitivity": "--groups 2",

@@ -127,7 +127,7 @@ def test_launcher_reports_missing_deepspeed(tmp_path: Path) -> None:
 def test_recipe_resumes_after_sigterm_and_writes_a_model_card(tmp_path: Path) -> None:
     out = tmp_path / "sprites"
     command = [PYTHON, "scripts/train_sprites.py", "--out", str(out), "--score", "1", "1"]
-    command += ["num_steps=2", "batch_size=4", "num_frames=4", "log_interval=1", "warmup_steps=1"]
+    command += ["num_steps=2", "batch_size=4", "num_frames=4", "log_interval=1", "warmup_steps=0"]
     command += ["tensorboard=null", "fast.num_steps=1", "fast.distillation.solver_steps=1"]
     options = {"cwd": ROOT, "env": ENVIRONMENT, "stderr": subprocess.PIPE, "text": True}
     with subprocess.Popen([*command, "clip.num_steps=2000"], **options) as stopped:

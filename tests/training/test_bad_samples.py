@@ -21,7 +21,7 @@ def open_table(folder, *rows):
         Image.fromarray(picture(0)).save(folder / f"{name}.png")
     (folder / "corrupt.mp4").write_bytes(b"corrupt")
     (folder / "table.csv").write_text("\n".join(["videoid,name", *rows]))
-    return VideoClips(folder / "table.csv", folder, frames=4, resolution=16)
+    return VideoClips(folder / "table.csv", folder, frames=4, resolution=16, max_bad_share=1)
 
 
 @pytest.mark.parametrize("row", ["b.mp4,", "b.png,", ",a car"])

@@ -97,7 +97,7 @@ def test_log_dir_allows_one_run_at_a_time(tmp_path: Path) -> None:
         assert process.stdout.readline()  # the first run continues
         os.kill(program, signal.SIGKILL)
         process.wait(TIMEOUT)
-        done = in_process.run(tmp_path, *words, "num_steps=1", "--resume", "none")
+        done = in_process.run(tmp_path, *words, "num_steps=1", "warmup_steps=0", "--resume", "none")
         assert done.returncode == 0, done.stderr
     assert not (first.log_dir / ".lock").exists()
 
@@ -147,7 +147,7 @@ def test_full_disk_leaves_earlier_checkpoints_intact(tmp_path: Path) -> None:
     """A file size limit simulates a full disk: the write starts and then fails."""
     import resource
 
-    full = load(tmp_path, AUTOENCODER, "full", "num_steps=1")
+    full = load(tmp_path, AUTOENCODER, "full", "num_steps=1", "warmup_steps=0")
     run_stage(full)
     place = full.log_dir / "checkpoints/00000001"
     before = {file.name: file.read_bytes() for file in place.iterdir()}

@@ -146,7 +146,7 @@ def train_on_two_nodes(file, *folders):
     """Return the exit code and the error output of each node."""
     shared = {"MASTER_ADDR": "127.0.0.1", "MASTER_PORT": str(free_port()), "WORLD_SIZE": "2"}
     shared |= {"LOCAL_RANK": "0", "LOCAL_WORLD_SIZE": "1"}
-    command = [*COMMAND, "train", "--config", file, "log_dir=run", "num_steps=1"]
+    command = [*COMMAND, "train", "--config", file, "log_dir=run", "num_steps=1", "warmup_steps=0"]
     with ExitStack() as stack:
         nodes = []
         for rank, folder in enumerate(folders):

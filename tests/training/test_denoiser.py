@@ -274,7 +274,14 @@ def test_frame_interval_passes_frame_indices(stages: Path) -> None:
 
 
 def test_image_denoiser_trains_on_stills_and_initializes_the_video_model(stages: Path) -> None:
-    still = "stills=true", "model.temporal=false", "batch_size=6", "p_zero=0", "num_steps=1"
+    still = (
+        "stills=true",
+        "model.temporal=false",
+        "batch_size=6",
+        "p_zero=0",
+        "num_steps=1",
+        "warmup_steps=0",
+    )
     task = prepared_task(load(stages, DENOISER, "stills", *still))
     batch = task.batch(range(24, 30))
     frames = batch.latents

@@ -121,7 +121,7 @@ def test_last_step_is_logged(tmp_path: Path) -> None:
 def test_training_accepts_the_largest_inference_seed(tmp_path: Path) -> None:
     largest = 2**63 - 1
     assert InferenceConfig(seed=largest).seed == largest
-    (line,) = run(config(tmp_path, seed=largest, num_steps=1))
+    (line,) = run(config(tmp_path, seed=largest, num_steps=1, warmup_steps=0))
     assert math.isfinite(line["loss"])
 
 

@@ -62,22 +62,19 @@ def test_gradients_are_unscaled_before_clipping(tmp_path: Path, grad_clip: float
         assert half[step] == pytest.approx(loss_and_norm, rel=0.01)
 
 
-def test_search_for_the_loss_scale_is_not_divergence(
-    tmp_path: Path, caplog: pytest.LogCaptureFixture
-) -> None:
+def test_search_for_the_loss_scale_is_not_divergence(tmp_path: Path) -> None:
     """A short trial ends during the search, and resuming continues from the same scale."""
     trial = config(tmp_path, mixed_precision="fp16", num_steps=4, max_bad_steps=2)
-    lines = list(train(LargeLoss(trial), trial))
+    with pytest.raises(TrainingStopped, match=r"No step changed .* loss scale .* more steps"):
+        list(train(LargeLoss(trial), trial))
+    assert not (trial.log_dir / "final").exists()
+    lines = metrics(trial.log_dir)
     assert [line["loss_scale"] for line in lines] == [2**15, 2**14, 2**13, 2**12]
     assert [line["skipped"] for line in lines] == [1, 1, 1, 1]
-    (warning,) = caplog.messages
-    assert "loss scale" in warning
-    assert "`num_steps`" in warning
     longer = trial.model_copy(update={"num_steps": 16})
     lines = list(train(LargeLoss(longer), longer))
     assert lines[0]["loss_scale"] == 2**11
     assert sum(line["skipped"] for line in metrics(longer.log_dir)) > 8  # most of the steps
-    assert caplog.messages.count(warning) == 1
     final = load_file(longer.log_dir / "final/model.safetensors")
     assert not torch.equal(final["2.bias"], LargeLoss(longer).model[2].bias)
 
@@ -108,7 +105,10 @@ def test_non_finite_loss_is_a_bad_step_at_any_loss_scale(tmp_path: Path) -> None
 def test_stage_0_uses_the_loss_scale_of_the_json(tmp_path: Path) -> None:
     shared = {"mixed_precision": "fp16", "num_steps": 2, "max_bad_steps": 2}
     file = zero(tmp_path, zero_optimization={}, fp16={"enabled": True, "initial_scale_power": 32})
-    lines = run(config(tmp_path / "dynamic", deepspeed_config=file, **shared))
+    trial = config(tmp_path / "dynamic", deepspeed_config=file, **shared)
+    with pytest.raises(TrainingStopped, match="No step changed the weights"):
+        run(trial)
+    lines = metrics(trial.log_dir)
     assert [line["loss_scale"] for line in lines] == [2**31, 2**30]
     file = zero(tmp_path, zero_optimization={}, fp16={"enabled": True, "loss_scale": 2**32})
     with pytest.raises(TrainingStopped, match="not finite in steps 1 to 2"):

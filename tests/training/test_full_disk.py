@@ -11,6 +11,7 @@ from unittest.mock import Mock
 
 import pytest
 
+from demo_t2v.core.errors import ConfigError
 from demo_t2v.training.trainer import TrainingStopped, train
 from helpers.run_files import CHECKPOINT, list_warnings, on_rename
 from helpers.systems import needs_linux, needs_symlinks
@@ -38,6 +39,10 @@ def fail_saves(monkeypatch, error):
     on_rename(monkeypatch, CHECKPOINT, Mock(side_effect=error))
 
 
+def set_free_space(monkeypatch, free):
+    monkeypatch.setattr(shutil, "disk_usage", lambda _: Mock(free=free))
+
+
 def measure(folder):
     return sum(file.stat().st_size for file in folder.rglob("*") if file.is_file())
 
@@ -59,15 +64,8 @@ def limit_disk(monkeypatch, root, room, quota_error=None):
 def test_the_advice_comes_before_the_first_step_and_works(tmp_path, monkeypatch, caplog):
     run(tmp_path, 8, keep_every=1)
     limit_disk(monkeypatch, tmp_path, 0.5)
-    counts = []
-    with pytest.raises(OSError, match="No space left"):
-        run(
-            tmp_path,
-            12,
-            lambda _: counts.append(caplog.text.count("keep_every=null")),
-            keep_every=1,
-        )
-    assert counts == [1, 1, 2, 2]  # the save at step 10 repeats the advice
+    with pytest.raises(ConfigError, match="keep_every=null"):
+        run(tmp_path, 12, pytest.fail, keep_every=1)
     assert run(tmp_path, 8) == [2, 4, 6, 8]
     caplog.clear()
     assert run(tmp_path, 12, keep_every=None) == [8, 10, 12]
@@ -102,15 +100,15 @@ def test_a_run_that_can_save_is_silent(tmp_path, monkeypatch, caplog, settings, 
 
 
 @pytest.mark.parametrize("is_linked", [False, pytest.param(True, marks=needs_symlinks)])
-def test_no_advice_if_it_would_free_nothing(tmp_path, monkeypatch, caplog, is_linked):
+def test_no_advice_if_it_would_free_nothing(tmp_path, monkeypatch, is_linked):
     run(tmp_path, 4 if is_linked else 2, keep_every=1)
     if is_linked:
         first = tmp_path / "run/checkpoints/00000002"
         first.symlink_to(first.rename(tmp_path / "archive"), target_is_directory=True)
     limit_disk(monkeypatch, tmp_path, 0.5)
-    with pytest.raises(OSError, match="No space left"):
+    with pytest.raises(ConfigError, match="disk space") as refusal:
         run(tmp_path, 6, keep_every=1)
-    assert not read_advice(caplog)
+    assert "keep_" not in refusal.value.problem.rpartition("is free")[2]
 
 
 @pytest.mark.parametrize(
@@ -127,10 +125,9 @@ def test_only_a_lack_of_space_gets_the_advice(
     tmp_path, monkeypatch, caplog, error, free, has_advice
 ):
     run(tmp_path, 4, keep_every=1)
-    monkeypatch.setattr(shutil, "disk_usage", lambda _: Mock(free=free))
     fail_saves(monkeypatch, error)
     with pytest.raises(type(error)):
-        run(tmp_path, 6, lambda _: caplog.clear(), keep_every=1, keep_last=1)
+        run(tmp_path, 6, lambda _: set_free_space(monkeypatch, free), keep_every=1, keep_last=1)
     assert read_advice(caplog) == (ADVICE if has_advice else {})
 
 
@@ -174,12 +171,11 @@ def test_the_advice_works_under_a_small_quota(
     assert (tmp_path / "run/final").is_dir()
 
 
-def test_keep_last_is_not_advised_if_the_full_disk_overrides_it(tmp_path, monkeypatch, caplog):
+def test_keep_last_is_not_advised_if_the_full_disk_overrides_it(tmp_path, monkeypatch):
     run(tmp_path, 6, keep_every=1)
     limit_disk(monkeypatch, tmp_path, 0.5)
-    with pytest.raises(OSError, match="No space left"):
+    with pytest.raises(ConfigError, match="`keep_every=null`"):
         run(tmp_path, 8, keep_every=1)
-    assert read_advice(caplog) == ADVICE
 
 
 @pytest.mark.parametrize("error", [NO_ERRNO, OVER_QUOTA])
@@ -243,8 +239,7 @@ def test_a_read_error_during_a_save_deletes_no_protected_checkpoint(tmp_path, mo
 @pytest.mark.parametrize(("settings", "kept"), [({}, [8, 10]), ({"keep_last": 3}, [6, 8, 10])])
 def test_a_full_disk_overrides_only_the_default_keep_last(tmp_path, monkeypatch, settings, kept):
     run(tmp_path, 6, **settings)
-    monkeypatch.setattr(shutil, "disk_usage", lambda _: Mock(free=0))
-    assert run(tmp_path, 10, **settings) == kept
+    assert run(tmp_path, 10, lambda _: set_free_space(monkeypatch, 0), **settings) == kept
 
 
 @pytest.mark.parametrize(

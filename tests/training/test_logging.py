@@ -371,7 +371,7 @@ def test_remaining_time_includes_previews(
     monkeypatch.setattr(sample_videos, "make_previews", make)
     monkeypatch.setattr(sample_videos, "time", SimpleNamespace(monotonic=lambda: now))
     lines = trained(sampled(flat_folder, tmp_path))
-    assert [line["seconds_left"] // 100 for line in lines] == [2, 2, 1, 1]
+    assert [line["seconds_left"] // 100 for line in lines] == [2, 2, 1, 0]
 
 
 def test_logging_failures_do_not_stop_training(

@@ -149,6 +149,7 @@ def test_hub_id_points_to_the_downloaded_files(
 def _skip_training(monkeypatch: pytest.MonkeyPatch) -> None:
     def prepare(request: RunRequest, _: object, listener: RunListener) -> list[object]:
         listener.on_prepared(resolve_models(request.config))
+        listener.on_steps_ahead()
         return []
 
     monkeypatch.setattr(training_display, "train_stage", prepare)
@@ -164,9 +165,7 @@ def test_printed_prompt_is_a_preview_prompt_or_a_caption(
         (tmp_path / f"{name}.txt").write_text(caption, "utf-8")
     dataset = ("train_dataset.type=folder", f"train_dataset.folder={tmp_path}")
     config = configure("base=sprites", "num_frames=1", f"preview_prompts={previews}", *dataset)
-    training_display.show_training(
-        RunRequest.from_config(config), "auto", tmp_path, Path("run.yaml"), None
-    )
+    training_display.show_training(RunRequest.from_config(config), tmp_path, Path("run.yaml"), None)
     assert f"demo-t2v generate {prompt} --model" in capsys.readouterr().err
 
 
@@ -186,9 +185,7 @@ def test_printed_command_has_the_training_settings(
     capsys: pytest.CaptureFixture[str], override: str, options: str
 ) -> None:
     config = configure("base=sprites", override)
-    training_display.show_training(
-        RunRequest.from_config(config), "auto", None, Path("run.yaml"), None
-    )
+    training_display.show_training(RunRequest.from_config(config), None, Path("run.yaml"), None)
     assert capsys.readouterr().err.endswith(f"--model sprites --lora run/final{options}\n")
 
 
@@ -201,9 +198,7 @@ def test_old_run_that_removed_the_added_branch_prints_the_original_model(
     file.parent.mkdir(parents=True)
     file.write_text(json.dumps(STATE))
     config = configure(f"log_dir={tmp_path}", "model.motion=false")
-    training_display.show_training(
-        RunRequest.from_config(config), "auto", None, Path("run.yaml"), None
-    )
+    training_display.show_training(RunRequest.from_config(config), None, Path("run.yaml"), None)
     printed = capsys.readouterr().err
     assert "--model models/modelscopet2v --lora" in printed
     assert "--motion-strength" not in printed

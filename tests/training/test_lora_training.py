@@ -106,7 +106,7 @@ def test_base_is_named_without_its_path(name: str, folder: str, expected: str) -
 
 def test_lora_can_start_from_a_pretrained_lora(base: Path, tmp_path: Path) -> None:
     """The layers, rank and alpha must match."""
-    first = adapter_stage(base, tmp_path, "first", "num_steps=1")
+    first = adapter_stage(base, tmp_path, "first", "num_steps=1", "warmup_steps=0")
     list(train(stages.prepared_task(first), first))
     start = f"lora.pretrained={first.log_dir}/final"
     stages.prepared_task(adapter_stage(base, tmp_path, "second", start)).export(tmp_path)
@@ -201,7 +201,7 @@ def test_frozen_weights_are_stored_in_bf16_under_mixed_precision(
 
 @pytest.mark.parametrize("word", ["stills=true", "num_frames=1"])
 def test_lora_trains_on_single_frames(base: Path, tmp_path: Path, word: str) -> None:
-    single = ("video_motion_weight=0", "num_steps=1", word)
+    single = ("video_motion_weight=0", "num_steps=1", "warmup_steps=0", word)
     (line,) = stages.run(adapter_stage(base, tmp_path, "single", *single))
     assert line["step"] == 1
 

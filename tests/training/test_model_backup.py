@@ -138,6 +138,6 @@ def test_lora_without_checkpoints_is_kept(flat_folder):
     keys = UNET | {"base": str(flat_folder), "lora.target": "network", "tensorboard": None}
     for _ in range(2):
         shutil.rmtree(RUN / "checkpoints")
-        list(train_stage(make_config(keys, flat_folder, RUN)))
+        list(train_stage(make_config(keys, flat_folder, RUN), "none"))
     assert (RUN / "previous-1/final" / WEIGHTS).is_file()
     assert (RUN / "previous-2/final" / WEIGHT_NAME).is_file()

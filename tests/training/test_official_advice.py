@@ -138,11 +138,11 @@ def test_diverged_run_trains_with_lower_rates_in_the_json(tmp_path):
 @pytest.mark.parametrize(
     "fault", [{"lr": 1e30}, {"poison": range(24, 64, 4)}], ids=["diverged", "skipped"]
 )
-def test_renaming_the_checkpoints_starts_over(tmp_path, fault):
+def test_renaming_the_run_starts_over(tmp_path, fault):
     tiny_task.run(tiny_training.config(tmp_path, num_steps=2))
     with pytest.raises(TrainingStopped) as stopped:
         tiny_task.run(tiny_training.config(tmp_path, **fault))
-    Path(re.search("rename (.*checkpoints)", str(stopped.value))[1]).rename("old")
+    Path(re.search(r"rename (.+?)( to start over)?\.$", str(stopped.value))[1]).rename("old")
     assert len(tiny_task.run(tiny_training.config(tmp_path))) == 8
 
 

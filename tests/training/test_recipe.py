@@ -40,8 +40,8 @@ def load_stages(recipe: Recipe) -> dict[str, Any]:
 
 def write_checkpoint(log_dir: Path, step: int) -> None:
     """Give a stage an intact checkpoint of `step`."""
-    config = tiny_config(log_dir.parent, num_steps=1).model_copy(update={"log_dir": log_dir})
-    run(config)
+    config = tiny_config(log_dir.parent, num_steps=1, warmup_steps=0)
+    run(config.model_copy(update={"log_dir": log_dir}))
     shutil.rmtree(log_dir / "final")
     (log_dir / "checkpoints/00000001").rename(log_dir / f"checkpoints/{step:08d}")
 

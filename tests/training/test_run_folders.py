@@ -228,7 +228,8 @@ def test_text_stage_of_0_6_resumes_with_its_tokenizer(tmp_path, monkeypatch):
     monkeypatch.setattr(clip, "TOKENIZER_SAMPLES", 10)  # each one reads the same video
 
     def count_tokens(name, steps):
-        stages.run(stages.load(tmp_path, keys, name, f"num_steps={steps}", "batch_size=2"))
+        overrides = f"num_steps={steps}", "warmup_steps=0", "batch_size=2"
+        stages.run(stages.load(tmp_path, keys, name, *overrides))
         tokenizer = AutoTokenizer.from_pretrained(tmp_path / name / "final/tokenizer")
         return len(tokenizer.tokenize(CAPTIONS[1]))
 

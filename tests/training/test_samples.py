@@ -206,7 +206,7 @@ def test_each_rank_streams_different_samples(
 
 
 def test_a_stream_can_be_trained_on(world: Path, tmp_path: Path) -> None:
-    config = configure(world, tmp_path, "shards", "latents=null", "num_steps=1")
+    config = configure(world, tmp_path, "shards", "latents=null", "num_steps=1", "warmup_steps=0")
     (line,) = train(prepared_task(config), config)
     assert np.isfinite(line["loss"])
     assert not (tmp_path / "latents").exists()
@@ -343,7 +343,13 @@ def test_encode_in_step_matches_encoding_in_the_loader(
 
 @needs_fork
 def test_encode_in_step_uses_float32_in_a_bf16_run(stages: Path) -> None:
-    words = ["latents=null", "encode_in_step=true", "num_workers=2", "num_steps=1"]
+    words = [
+        "latents=null",
+        "encode_in_step=true",
+        "num_workers=2",
+        "num_steps=1",
+        "warmup_steps=0",
+    ]
     config = load(stages, DENOISER, "in-step", *words, "mixed_precision=bf16")
     task = prepared_task(config)
     encode, seen = task.encode_batch_frames, []

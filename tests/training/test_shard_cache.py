@@ -92,7 +92,7 @@ def test_unchanged_shards_are_not_read_and_copies_are_not_encoded(shards, monkey
     shards.cache()
     shutil.copytree(shards.folder / "shards", shards.folder / "copy", copy_function=shutil.copyfile)
     assert shards.cache("copy")[1] == 0
-    monkeypatch.setattr(tarfile, "open", Mock(side_effect=AssertionError))
+    monkeypatch.setattr(tarfile.TarFile, "extractfile", Mock(side_effect=AssertionError))
     assert shards.cache("copy")[1] == 0
     assert shards.cache()[1] == 0
     assert WARNING not in caplog.text

@@ -12,8 +12,6 @@ from helpers.forked_jobs import start_job
 from helpers.pdsh import install_pdsh
 from helpers.program import ROOT, TIMEOUT, assert_one_line
 from helpers.systems import needs_bash, needs_deepspeed
-from helpers.tiny_task import run
-from helpers.tiny_training import checkpointed
 from launch import check_launcher, split
 
 PROGRAMS = {
@@ -152,18 +150,6 @@ def test_only_independent_tasks_warn(tmp_path, monkeypatch, caplog, variables, c
         monkeypatch.setenv(*pair.split("="))
     assert in_process.run(tmp_path, "info", "--help").returncode == 0
     assert caplog.text.count("torchrun") == count
-
-
-def test_requeued_job_that_starts_over_says_where_its_work_went(tmp_path, monkeypatch, caplog):
-    settings = checkpointed(tmp_path)
-    monkeypatch.delenv("SLURM_RESTART_COUNT", raising=False)
-    run(settings, resume="none")
-    run(settings, resume="none")
-    monkeypatch.setenv("SLURM_RESTART_COUNT", "1")
-    run(settings, resume=settings.log_dir / "checkpoints/00000004")
-    for number, message in zip((1, 2), caplog.messages, strict=True):
-        assert str(settings.log_dir / f"previous-{number}") in message
-        assert ("--resume" in message) == (number == 2)
 
 
 @needs_deepspeed

@@ -326,7 +326,7 @@ def test_motion_token_learned_on_tiny_records_its_base(tmp_path: Path) -> None:
     clip, out, model = tmp_path / "clip.mp4", tmp_path / "hop.safetensors", resolve("tiny")
     write_video(np.zeros((16, 32, 32, 3), np.uint8), clip, 8, "mp4")
     config = MotionTokenTrainConfig(
-        name="hop", log_dir=tmp_path / "runs", num_steps=1, batch_size=1
+        name="hop", log_dir=tmp_path / "runs", num_steps=2, batch_size=1
     )
     assert not has_interrupted_run(config, model, [clip])
     for _ in learn_motion_token(config, model, [clip], out):

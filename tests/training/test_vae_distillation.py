@@ -181,6 +181,6 @@ def test_teacher_with_a_missing_weight_is_rejected(stages: Path, tmp_path: Path)
 
 
 def test_run_started_under_the_former_task_name_resumes(stages: Path) -> None:
-    run(student(stages, "task=student", "num_steps=1", log_dir="renamed"))
-    lines = run(student(stages, "num_steps=2", log_dir="renamed"))
+    run(student(stages, "task=student", "num_steps=1", "warmup_steps=0", log_dir="renamed"))
+    lines = run(student(stages, "num_steps=2", "warmup_steps=0", log_dir="renamed"))
     assert [line["step"] for line in lines] == [2]

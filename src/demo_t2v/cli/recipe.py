@@ -85,6 +85,7 @@ def train_recipe(
     """
     with progress_bar("starting", None):
         from demo_t2v.cli.memory_advice import explain_out_of_memory, suggest_memory_settings
+        from demo_t2v.training.disk_space import name_backups_if_disk_is_full
         from demo_t2v.training.distributed.deepspeed_config import apply_deepspeed_config
         from demo_t2v.training.recipe.runner import run_recipe
 
@@ -103,7 +104,12 @@ def train_recipe(
         config = apply_deepspeed_config(recipe.load_stage(stage), world=1)
         return suggest_memory_settings(config, f"{stage.name}.")
 
-    with progress_bar("training", _BAR_LENGTH) as bar, explain_out_of_memory(get_advice):
+    folders = [recipe.out, *(recipe.load_stage(item).log_dir for item in recipe.config.stages)]
+    with (
+        name_backups_if_disk_is_full(folders),
+        progress_bar("training", _BAR_LENGTH) as bar,
+        explain_out_of_memory(get_advice),
+    ):
         for event in run_recipe(recipe, minutes, processes, spent):
             stage, record = event.stage, event.record
             if record is None:

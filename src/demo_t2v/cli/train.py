@@ -21,6 +21,7 @@ from demo_t2v.core.nodes import join_nodes
 from demo_t2v.core.shell import join_command
 
 if TYPE_CHECKING:
+    from demo_t2v.training.run_conflicts import RunConflictError
     from demo_t2v.training.settings import RunRequest
 
 _EXAMPLES: Final = """Examples:
@@ -190,39 +191,51 @@ def train(
             if clips and (previews := lora_config.list_preview_overrides(request.config)):
                 request = load_run(config, [*implied, *previews, *overrides], parse_resume(resume))
         try:
-            show_training(request, resume, clips, config, report if as_json else None)
+            show_training(request, clips, config, report if as_json else None)
         except RunConflictError as error:
             words = [str(word) for pair in source.items() if pair[1] for word in pair]
-            words += ["--device", device] * (device != "auto")
-            words += ["--resume", resume] * (resume != "auto")
-            error.remedy = _suggest_next_commands(words, overrides, request, error.num_steps)
+            shared = ["--device", device] if device != "auto" else []
+            words += shared + ["--resume", resume] * (resume != "auto")
+            new_run = ["--config", config.as_posix(), *shared]
+            error.remedy = _suggest_next_commands(words, new_run, overrides, request, error)
             raise
 
 
 def _suggest_next_commands(
-    options: Sequence[str], overrides: Sequence[str], request: RunRequest, num_steps: int | None
+    options: Sequence[str],
+    new_run_options: Sequence[str],
+    overrides: Sequence[str],
+    request: RunRequest,
+    error: RunConflictError,
 ) -> str:
-    """Give the commands that continue a finished run and that start it over."""
+    """Give the commands that train a run's model further and that start the run over."""
     from demo_t2v.training.config.redaction import redact
+    from demo_t2v.training.distributed.deepspeed_conflicts import find_conflicts
     from demo_t2v.training.recipe.config import get_top_level_key
 
-    total = (num_steps or 0) * request.step_unit
-    skipped = ["num_steps"] * (request.config.num_steps < request.config_steps)  # only a trial
-    restart = [text for key, text in request.remembered.items() if key not in skipped]
-    restart += ["--resume", "none"]
+    total = (error.num_steps or 0) * request.step_unit
+    skipped = [*find_conflicts(request.config, request.remembered, get_world_size())]
+    if request.config.num_steps < request.config_steps:  # only a trial
+        skipped.append("num_steps")
+    remembered = [text for key, text in request.remembered.items() if key not in skipped]
     values = request.config.model_dump(mode="json")
     # The launcher's command is unknown, and a secret must not be printed.
     if get_world_size() > 1 or redact(values) != values:
-        verb, command, others = "append", [], []
-        steps = [f"num_steps={total}"]  # unlike --steps, this replaces an earlier override
+        verb = "append"
+        resume = [f"num_steps={total}"]  # unlike --steps, this replaces an earlier override
+        successor = [*remembered, *error.successor]
+        restart = [*remembered, "--resume", "none"]
     else:
-        verb, command = "run", ["demo-t2v", "train", *options]
+        verb, command = "run", ["demo-t2v", "train"]
         others = [item for item in overrides if get_top_level_key(item) != "num_steps"]
-        steps, restart = ["--steps", str(total)], [*overrides, *restart]
-    resume = f"To continue, {verb} `{join_command([*command, *others, *steps])}`. " if total else ""
-    return (
-        f"{resume}To start over and keep this model, {verb} `{join_command([*command, *restart])}`."
-    )
+        earlier = [item for item in remembered if get_top_level_key(item) != "num_steps"]
+        resume = [*command, *options, *others, "--steps", str(total)]
+        successor = [*command, *new_run_options, *earlier, *others, *error.successor]
+        restart = [*command, *options, *overrides, *remembered, "--resume", "none"]
+    advice = f"To start over and keep this model, {verb} `{join_command(restart)}`."
+    if error.successor:
+        return f"To train a new run from its model, {verb} `{join_command(successor)}`. {advice}"
+    return f"To continue, {verb} `{join_command(resume)}`. {advice}" if total else advice
 
 
 def _check_recipe_options(

@@ -94,7 +94,7 @@ def check_free_space(
         raise error_type(
             f"Not enough disk space in {folder}. {subject} needs {format_bytes(needed)}, but "
             f"only {format_bytes(free)} is free. {remedy}"
-        )
+        ) from OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
     return folder
 
 

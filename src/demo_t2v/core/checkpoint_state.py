@@ -31,6 +31,9 @@ class TrainState:
     all_skipped: int = 0
     """Total number of steps skipped because of a non-finite loss or gradient. Steps that were
     skipped only to lower the fp16 loss scale are not counted."""
+    idle: int = 0
+    """Total number of steps that changed no weight, because they were skipped or had a learning
+    rate of 0."""
     sums: dict[str, float] = field(default_factory=dict)
     """Sum of each metric over the optimizer steps applied since the last log record."""
 

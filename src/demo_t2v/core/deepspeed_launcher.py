@@ -29,6 +29,7 @@ from unittest.mock import patch
 import psutil
 
 from demo_t2v.core.errors import CommandStopped, UserError
+from demo_t2v.core.launch import SLURM_JOB_VARIABLES
 from demo_t2v.core.operating_system import block_shutdown_signals, is_stdout_disconnected
 from demo_t2v.core.signals import StopSignal, stop_on_signals, watch_signals
 from demo_t2v.core.supervisor import POLL_SECONDS, get_stop_code, kill_trees, supervise
@@ -38,10 +39,11 @@ _NODE_MODULE: Final = "deepspeed.launcher.launch"
 _SEPARATOR: Final = "\0"
 """Separates the result of `_print_command` from DeepSpeed's log."""
 _RETRY_SECONDS: Final = 5.0
-_CACHE_VARIABLES: Final = (
+_FORWARDED_VARIABLES: Final = (
     *("XDG_CACHE_HOME", "TORCH_HOME", "TORCH_EXTENSIONS_DIR", "TORCHINDUCTOR_CACHE_DIR"),
     *("TRITON_CACHE_DIR", "HF_HOME", "HF_HUB_CACHE", "HUGGINGFACE_HUB_CACHE"),
     *("HF_DATASETS_CACHE", "HF_MODULES_CACHE", "HF_HUB_OFFLINE"),
+    *SLURM_JOB_VARIABLES,
 )
 """Passed to the nodes on a command line that other users can see, so never list a token here."""
 
@@ -161,8 +163,10 @@ def _override(
 
 
 def _add_exports(command: Sequence[str]) -> list[str]:
-    """Make a pdsh command set PATH and the cache locations, which SSH does not pass on."""
-    values = {name: shlex.quote(os.environ[name]) for name in _CACHE_VARIABLES if os.getenv(name)}
+    """Make a pdsh command set PATH, the cache locations and the job, which SSH does not pass on."""
+    values = {
+        name: shlex.quote(os.environ[name]) for name in _FORWARDED_VARIABLES if os.getenv(name)
+    }
     values["PATH"] = shlex.quote(sysconfig.get_path("scripts")) + ':"$PATH"'  # ZeRO needs ninja
     exports = " ".join(f"export {name}={value};" for name, value in values.items())
     # These exports come first, so that `--venv_script` and `.deepspeed_env` override them.

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import errno
+import os
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from pathlib import Path
@@ -112,6 +114,16 @@ def is_out_of_memory(error: Exception) -> bool:
         return True
     has_message = any(words in str(error) for words in _OUT_OF_MEMORY_MESSAGES)
     return isinstance(error, RuntimeError) and has_message
+
+
+def is_out_of_space(error: BaseException) -> bool:
+    """Return True if `error`, or an error that led to it, reports a full disk or quota."""
+    if isinstance(error, OSError):
+        for code in (errno.ENOSPC, errno.EDQUOT):
+            if error.errno == code or os.strerror(code) in str(error):  # another rank's is text
+                return True
+    cause = error.__cause__ or error.__context__
+    return cause is not None and is_out_of_space(cause)
 
 
 def summarize_error(error: BaseException) -> str:

@@ -7,9 +7,11 @@ import logging
 import os
 import socket
 import sys
+from dataclasses import dataclass
 from datetime import timedelta
 from typing import Any, Final, NoReturn
 
+SLURM_JOB_VARIABLES: Final = ("SLURM_JOB_ID", "SLURM_RESTART_COUNT")
 _SINGLE_PROCESS: Final = {
     "RANK": "0",
     "LOCAL_RANK": "0",
@@ -17,6 +19,20 @@ _SINGLE_PROCESS: Final = {
     "MASTER_ADDR": "127.0.0.1",
     "MASTER_PORT": "29500",
 }
+
+
+@dataclass(frozen=True)
+class SlurmJob:
+    """One execution of a Slurm job. A requeued job keeps its ID."""
+
+    id: str
+    restart_count: int
+
+    @classmethod
+    def read_environment(cls) -> SlurmJob | None:
+        """Return the job that this process belongs to, or None outside of Slurm."""
+        job, count = (os.environ.get(name, "") for name in SLURM_JOB_VARIABLES)
+        return cls(job, int(count) if count.isdecimal() else 0) if job else None
 
 
 def get_rank() -> int:

@@ -112,6 +112,23 @@ class RunFolder:
         """List the checkpoints, latest first, including corrupt ones."""
         return [path for path in self.list_step_folders() if not contains_only_lora(path)]
 
+    def list_backups(self) -> list[Path]:
+        """List the `previous` folders, which hold earlier attempts and models."""
+        patterns = ("previous-[0-9]*", f"{FINAL_FOLDER}-previous-[0-9]*")
+        return sorted(folder for pattern in patterns for folder in self.path.glob(pattern))
+
+    def has_model(self) -> bool:
+        """Return True if `final/` holds weights."""
+        return any(self.final.glob("**/*.safetensors"))
+
+    def has_trained(self) -> bool:
+        """Return True if the run has a checkpoint or a model."""
+        return bool(self.list_checkpoints()) or self.has_model()
+
+    def get_folder_to_rename(self) -> Path:
+        """Return the folder without which the same command starts over."""
+        return self.path if self.has_model() else self.checkpoints
+
     def has_checkpoint(self, folder: Path) -> bool:
         """Return True if `folder` is one of this run's checkpoints, under any path."""
         return folder.resolve() in map(Path.resolve, self.list_step_folders())
@@ -135,7 +152,7 @@ class RunFolder:
             The new folder, or None if there was nothing to keep.
         """
         later = [folder for folder in self.list_step_folders() if parse_step(folder) > step]
-        with_model = with_model and any(self.final.glob("**/*.safetensors"))
+        with_model = with_model and self.has_model()
         if not later and not (with_model and step == 0):
             return None
         kept = RunFolder(choose_unused_path(self.path / "previous"))

@@ -13,9 +13,7 @@ about to load it. A marker file distinguishes such a folder from one that the us
 
 from __future__ import annotations
 
-import errno
 import logging
-import os
 import shutil
 from collections.abc import Collection
 from contextlib import suppress
@@ -24,6 +22,7 @@ from pathlib import Path
 from typing import Final
 
 from demo_t2v.core.atomic_io import get_free_space
+from demo_t2v.core.errors import is_out_of_space
 from demo_t2v.core.run_folder import LORA_WEIGHTS, RunFolder, contains_only_lora, parse_step
 from demo_t2v.training.checkpoint_validation import list_problems
 from demo_t2v.training.config import TrainConfig
@@ -58,16 +57,29 @@ class CheckpointPruner:
             self.prune(step, is_disk_full=True)
             self.delete_pruned_loras()
 
-    def warn_about_full_disk(self, step: int) -> None:
-        """Warn if the next checkpoint will not fit, and a setting prevents pruning."""
-        with suppress(OSError):
-            if not self._has_room():
-                self._advise_freeing_space(step)
+    def measure_deletable(self) -> int:
+        """Return the bytes that `free_disk_space` can free."""
+        deletable = self._list_unprotected(self._keep_last_on_full_disk, self.config.keep_every)
+        deletable.update(filter(_is_pruned_lora, self.run.list_step_folders()))
+        return sum(measure_size(folder) for folder in deletable if not is_link(folder))
+
+    def suggest_pruning(self, step: int) -> str:
+        """Name the settings that would delete older checkpoints, or return "" if none would."""
+        older = {folder for folder in self._list_superseded(step) if not is_link(folder)}
+        is_disk_full = self._is_nearly_full()  # unlike a quota
+        keep_last = self._keep_last_on_full_disk if is_disk_full else self.config.keep_last
+        rules = {"keep_every=null": (1, self.config.keep_every), "keep_last=1": (keep_last, None)}
+        fixes = [fix for fix, rule in rules.items() if older - self._list_unprotected(*rule)]
+        if not fixes:
+            return ""
+        return (
+            f"If you cannot, resume with `{' '.join(fixes)}`, which deletes older checkpoints and "
+            "their LoRAs."
+        )
 
     def handle_failed_save(self, step: int, error: OSError) -> bool:
         """Prune as usual if a save may have lacked space, and return True if this frees any."""
-        codes = (errno.ENOSPC, errno.EDQUOT)
-        is_full = any(error.errno == code or os.strerror(code) in str(error) for code in codes)
+        is_full = is_out_of_space(error)
         if not is_full and error.errno is not None:  # DeepSpeed reports a quota without an errno
             return False
         with suppress(OSError):  # the file system may be down
@@ -76,8 +88,12 @@ class CheckpointPruner:
             self.delete_pruned_loras()
             if self.run.list_step_folders() != before:
                 return True
-            if is_full or not self._has_room():
-                self._advise_freeing_space(step)
+            if (is_full or not self._has_room()) and (advice := self.suggest_pruning(step)):
+                _log.warning(
+                    "The disk or quota has no room for another checkpoint in %s, and the run keeps "
+                    "older checkpoints. Free other disk space first. %s",
+                    *(self.run.checkpoints, advice),
+                )
         return False
 
     def delete_pruned_loras(self, after: int = 0) -> None:
@@ -87,31 +103,13 @@ class CheckpointPruner:
                 shutil.rmtree(folder, ignore_errors=True)
 
     def _is_nearly_full(self) -> bool:
-        needed = sum(map(_measure_size, self.run.list_checkpoints()[:1]))
+        needed = sum(map(measure_size, self.run.list_checkpoints()[:1]))
         return get_free_space(self.run.checkpoints) < _SIZE_MARGIN * needed
 
     def _has_room(self) -> bool:
         """Return True unless a new checkpoint would not fit even after `free_disk_space`."""
-        saved = self.run.list_checkpoints()
-        if not saved:
-            return True
-        deletable = self._list_unprotected(self._keep_last_on_full_disk, self.config.keep_every)
-        deletable.update(filter(_is_pruned_lora, self.run.list_step_folders()))
-        freed = sum(_measure_size(folder) for folder in deletable if not is_link(folder))
-        return get_free_space(self.run.checkpoints) + freed >= _measure_size(saved[0])
-
-    def _advise_freeing_space(self, step: int) -> None:
-        older = {folder for folder in self._list_superseded(step) if not is_link(folder)}
-        is_disk_full = self._is_nearly_full()  # unlike a quota
-        keep_last = self._keep_last_on_full_disk if is_disk_full else self.config.keep_last
-        rules = {"keep_every=null": (1, self.config.keep_every), "keep_last=1": (keep_last, None)}
-        if fixes := [fix for fix, rule in rules.items() if older - self._list_unprotected(*rule)]:
-            _log.warning(
-                "The disk or quota has no room for another checkpoint in %s, and the run keeps "
-                "older checkpoints. Free other disk space first. If you cannot, resume with `%s`, "
-                "which deletes older checkpoints and their LoRAs.",
-                *(self.run.checkpoints, " ".join(fixes)),
-            )
+        needed = sum(map(measure_size, self.run.list_checkpoints()[:1]))
+        return get_free_space(self.run.checkpoints) + self.measure_deletable() >= needed
 
     def _list_superseded(self, step: int) -> set[Path]:
         """List the checkpoints before the latest intact one. One at `step` was just saved."""
@@ -146,7 +144,8 @@ def _is_pruned_lora(folder: Path) -> bool:
     return contains_only_lora(folder) and (folder / _PRUNED_MARKER).exists()
 
 
-def _measure_size(folder: Path) -> int:
+def measure_size(folder: Path) -> int:
+    """Return the total size of the files in a folder, in bytes."""
     return sum(file.stat().st_size for file in folder.rglob("*") if file.is_file())
 
 

@@ -1,14 +1,15 @@
 """Remember a run's overrides and defaults, and apply them to the commands that continue it.
 
 An override stays until a later override, or an edit of its key in the config file, replaces it. To
-notice such an edit, the run stores a hash of the file's value next to the override.
+notice such an edit, the run stores a hash of the file's value next to the override. Defaults and
+values of `auto` stay as they were when the run started. Starting over forgets all of them.
 """
 
 from __future__ import annotations
 
 import json
 import os
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Collection, Iterator, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field, replace
 from pathlib import Path
@@ -22,15 +23,22 @@ from demo_t2v.config.loader import MergedConfig, merge_config, read_yaml
 from demo_t2v.config.official import STEP_COUNT_KEYS, is_official_config
 from demo_t2v.config.schema import canonicalize_keys, expand_dotted_keys
 from demo_t2v.core.atomic_io import atomic_write
-from demo_t2v.core.errors import ConfigError, NewerFormatError
+from demo_t2v.core.errors import ConfigError, NewerFormatError, UserError
 from demo_t2v.core.file_names import compute_short_hash
+from demo_t2v.core.launch import SlurmJob
 from demo_t2v.core.run_folder import RunFolder
 from demo_t2v.core.shell import join_command
 from demo_t2v.training.checkpointing import Resume
 from demo_t2v.training.config import AnyTrainConfig
+from demo_t2v.training.config.derived import AUTO, STEP_FORMULAS
 from demo_t2v.training.config.redaction import redact
-from demo_t2v.training.config.upgrades import upgrade_config_file
-from demo_t2v.training.config_record import COMMAND_KEYS, is_current_record, prepare_recorded_config
+from demo_t2v.training.config.upgrades import list_derived_keys, upgrade_config_file
+from demo_t2v.training.config_record import (
+    COMMAND_KEYS,
+    is_current_record,
+    prepare_recorded_config,
+    read_recorded_config,
+)
 from demo_t2v.training.provenance import MODEL_KEYS
 from demo_t2v.training.upgrades import upgrade_settings
 
@@ -64,6 +72,10 @@ class RunSettings:
     """The time budget of the recipe that this run is a stage of."""
     config_minutes: float | None = None
     """The budget in the recipe file at that time. An edit of that value replaces `minutes`."""
+    derived: dict[str, int] = field(default_factory=dict)
+    """The values of the keys that followed `num_steps` when the run started."""
+    job: SlurmJob | None = None
+    """The Slurm job that started or rewound the run."""
     format: int = FORMAT
 
     @classmethod
@@ -86,10 +98,11 @@ class RunSettings:
 
     def write(self, run: RunFolder) -> None:
         """Store the settings in a run folder, unless they are already there."""
-        content = json.dumps(_SCHEMA.dump_python(self), indent=2).encode()
-        if not run.settings.is_file() or run.settings.read_bytes() != content:
-            with atomic_write(run.settings) as partial:
-                partial.write_bytes(content)
+        with suppress(UserError):  # starting over replaces an unusable file
+            if RunSettings.read(run) == self:
+                return
+        with atomic_write(run.settings) as partial:
+            partial.write_bytes(json.dumps(_SCHEMA.dump_python(self), indent=2).encode())
 
 
 _SCHEMA: Final = TypeAdapter(RunSettings)
@@ -111,6 +124,10 @@ class RunRequest:
     """The value of a `num_steps` override that stands for one optimizer step."""
     config_steps: int = 0
     """The config file's `num_steps` if a remembered override replaces it, and otherwise 0."""
+    typed_keys: Collection[str] = ()
+    """The dotted keys that this command sets."""
+    resume: Resume = "auto"
+    """Where to start from. A requeued Slurm job continues, whatever its command says."""
 
     @classmethod
     def from_config(cls, config: AnyTrainConfig) -> RunRequest:
@@ -154,6 +171,8 @@ def load_run(
     def hash_value(key: str) -> str:  # the record has the overrides, but nobody has edited it
         return "" if is_record else source.hash_value(key, plain)
 
+    if resume != "auto" and _was_started_before_requeue(run):
+        resume = "auto"
     origin = _find_origin(run, resume, is_stage=stage_overrides is not None)
     stored = RunSettings() if origin is None else RunSettings.read(origin)
     if stored is None:
@@ -188,6 +207,12 @@ def load_run(
         ) from None
     has_trained = origin is not None and (origin.list_checkpoints() or origin.final.exists())
     defaults = dict(stored.defaults) if has_trained else {}
+    pinned = stored.derived if has_trained else {}
+    numbers = [key for key in list_derived_keys(file, content) if key in pinned or not has_trained]
+    derived = _derive_values(config.num_steps, merged, numbers, pinned)
+    config = config.model_copy(update=derived)
+    recorded = read_recorded_config(origin) if origin and has_trained else {}
+    _protect_kept_checkpoints(config, defaults, recorded)
     config = _apply_defaults(config, defaults)
 
     # 3. Add this command's overrides
@@ -205,14 +230,17 @@ def load_run(
         if _normalize(_look_up(plain.tree, key)) != _normalize(_look_up(merged.tree, key))
     }
     steps = _normalize(_look_up(plain.tree, "num_steps")) if "num_steps" in changed else 0
+    job = stored.job if resume == "auto" and has_trained else SlurmJob.read_environment()
     return RunRequest(
         config,
-        replace(stored, overrides=kept, defaults=defaults),
+        replace(stored, overrides=kept, defaults=defaults, derived=derived, job=job),
         [*texts.values()],
         changed,
         is_official_config(source.content),
         unit,
         int(steps) if isinstance(steps, float) else 0,
+        [*keys],
+        resume,
     )
 
 
@@ -221,6 +249,42 @@ def format_override(key: str, value: Any, step_unit: int = 1) -> str:
     value = value * step_unit if key in STEP_COUNT_KEYS else value
     text = yaml.safe_dump([value], default_flow_style=True, width=float("inf"), allow_unicode=True)
     return f"{key}={text.strip()[1:-1]}"
+
+
+def _was_started_before_requeue(run: RunFolder) -> bool:
+    """Return True if this Slurm job started the run, saved work, and has been requeued since."""
+    job = SlurmJob.read_environment()
+    if job is None or not job.restart_count or not run.has_trained():
+        return False
+    try:
+        first = (RunSettings.read(run) or RunSettings()).job
+    except UserError:  # the job would have replaced an unusable file
+        return False
+    return first is not None and first.id == job.id and first.restart_count < job.restart_count
+
+
+def _derive_values(
+    num_steps: int, merged: MergedConfig, numbers: Collection[str], pinned: Mapping[str, int]
+) -> dict[str, int]:
+    """Derive the keys that are `auto`, and the keys in `numbers` that no override sets."""
+    derived = {}
+    for key, formula in STEP_FORMULAS.items():
+        if merged.tree.get(key) == AUTO or (key in numbers and key not in merged.explicit_keys):
+            derived[key] = pinned.get(key, formula(num_steps))
+    return derived
+
+
+def _protect_kept_checkpoints(
+    config: AnyTrainConfig, defaults: dict[str, Any], recorded: Mapping[str, Any]
+) -> None:
+    """Make the latest `keep_last` and `keep_every` the defaults, in case they are removed."""
+    for key in ("keep_last", "keep_every"):
+        if key in config.model_fields_set:
+            latest = getattr(config, key)
+        else:
+            latest = recorded.get(key, defaults.get(key))
+        default = type(config).model_fields[key].default
+        defaults[key] = latest if latest and latest > (default or 0) else default
 
 
 def _apply_defaults(config: Config, defaults: dict[str, Any]) -> Config:
@@ -305,9 +369,7 @@ def _find_origin(run: RunFolder, resume: Resume, is_stage: bool) -> RunFolder | 
     if isinstance(resume, Path):
         other = RunFolder.containing(resume)
         return other if other and not run.has_checkpoint(resume) else run
-    has_started = run.list_checkpoints() or (
-        is_stage and (run.settings.exists() or run.final.exists())
-    )
+    has_started = run.has_trained() or (is_stage and (run.settings.exists() or run.final.exists()))
     return run if resume == "auto" and has_started else None
 
 

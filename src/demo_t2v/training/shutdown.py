@@ -161,7 +161,7 @@ def explain_stop(
     if checkpoints.is_ruined:
         if isinstance(config, MotionTokenTrainConfig):  # another rate starts a new run
             return f"{problem}. Run again with --lr below {config.lr:g}.", 1
-        losses = _compare_losses(checkpoints.run.metrics, checkpoints.find("auto"))
+        losses = _compare_losses(checkpoints.run, checkpoints.find("auto"))
         return f"{problem}. {_suggest_lower_rate(config)} and {format_resume_hint()}{losses}.", 1
     if state.bad and not trained and not _has_finished_with_updates(state, config):
         if config.mixed_precision == "fp16":
@@ -182,7 +182,15 @@ def explain_stop(
         return (
             f"{state.all_skipped} of {state.step} steps were skipped because the loss or gradient "
             f"was not finite. The weights are saved in {checkpoints.find('auto')}. To start over, "
-            f"rename {checkpoints.run.checkpoints}."
+            f"rename {checkpoints.run.get_folder_to_rename()}."
+        ), 1
+    if state.idle == state.step:
+        cause = "the learning rate was still 0"
+        if config.mixed_precision == "fp16":
+            cause += ", or the fp16 loss scale was still being lowered"
+        return (
+            f"No step changed the weights, because {cause}. There is no model to export, so train "
+            "for more steps."
         ), 1
     return None
 
@@ -205,15 +213,15 @@ def _has_finished_with_updates(state: TrainState, config: TrainConfig) -> bool:
     return state.all_skipped < state.step
 
 
-def _compare_losses(metrics: Path, checkpoint: Path | None) -> str:
+def _compare_losses(run: RunFolder, checkpoint: Path | None) -> str:
     """Format the checkpoint's loss and the initial loss, so that users can spot divergence."""
     if checkpoint is None:
         return ""
-    lines, until = read_records(metrics), parse_step(checkpoint)
+    lines, until = read_records(run.metrics), parse_step(checkpoint)
     losses = [line["loss"] for line in lines if "loss" in line and line["step"] <= until]
     if not losses:
         return ""
-    restart = f"rename {checkpoint.parent} to start over"
+    restart = f"rename {run.get_folder_to_rename()} to start over"
     return f" (loss {losses[-1]:.3g}, initially {losses[0]:.3g}), or {restart}"
 
 

@@ -38,6 +38,14 @@ def read_recorded_name(log_dir: Path) -> str | None:
     return _read_path(log_dir / RECORD_FILE)
 
 
+def find_other_log_folder(config: TrainConfig) -> Path | None:
+    """Return the root folder with which the DeepSpeed JSON replaces `tensorboard`, if any."""
+    if config.tensorboard is None:
+        return None
+    root, _ = _get_default_location(config)
+    return None if root.resolve() == config.tensorboard.resolve() else root
+
+
 def claim_tensorboard_folder(config: TrainConfig, resume: str | Path) -> None:
     """Choose and record the run's folder. Call this on rank 0, before any writer opens."""
     log_dir = config.log_dir

@@ -7,8 +7,8 @@ import logging
 import os
 import re
 import time
-from collections.abc import Callable, Collection, Sequence
-from contextlib import AbstractContextManager, suppress
+from collections.abc import Callable, Collection, Iterator, Sequence
+from contextlib import AbstractContextManager, contextmanager, suppress
 from pathlib import Path
 from typing import Final
 
@@ -40,6 +40,20 @@ because writes in quick succession may leave the modification time unchanged.
 """
 CONVERSION_LOG: Final = logging.getLogger("demo_t2v.weights.conversions")
 """Announces conversions. A launcher must show these messages, because no rank repeats them."""
+
+
+@contextmanager
+def log_only_conversions() -> Iterator[None]:
+    """Hide the package's other messages, because another process or command reports them."""
+    package = logging.getLogger("demo_t2v")
+    level = package.level
+    CONVERSION_LOG.setLevel(package.getEffectiveLevel())
+    package.setLevel(logging.CRITICAL)
+    try:
+        yield
+    finally:
+        package.setLevel(level)
+        CONVERSION_LOG.setLevel(logging.NOTSET)
 
 
 def get_cache_root() -> Path:

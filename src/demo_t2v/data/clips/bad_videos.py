@@ -128,7 +128,7 @@ class BadVideoTracker:
         total = max(self._total or 0, self.tried)
         count = f"{'At least ' * (self.tried < total)}{self.num_failed:,} of {total:,} videos"
         remedy = (
-            "To go on without them, append train_dataset.max_bad_share=1 to `demo-t2v train` "
+            "To continue without them, append train_dataset.max_bad_share=1 to `demo-t2v train` "
             "(with several datasets, set the key in the config), or run "
             "`demo-t2v data shards --max-bad-share 1`."
         )

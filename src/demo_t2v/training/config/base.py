@@ -19,6 +19,7 @@ from demo_t2v.core.limits import (
     MAX_TRAINING_STEPS,
     MAX_VIDEOS,
 )
+from demo_t2v.training.config.derived import ACCEPTS_AUTO
 
 _WEIGHT_DECAY: Final = 0.01
 _COUPLED_OPTIMIZERS: Final = ("adam", "adamax", "nadam", "radam", "rmsprop")
@@ -76,11 +77,11 @@ class TrainConfig(StrictConfig):
     lr_schedule: Literal["cosine", "one_cycle", "constant"] = "cosine"
     """Schedule after warmup. `cosine` decays to zero, and `one_cycle` to nearly zero or
     `lr_floor`."""
-    warmup_steps: Annotated[int, Field(ge=0, le=MAX_TRAINING_STEPS)] = Field(
+    warmup_steps: Annotated[int, Field(ge=0, le=MAX_TRAINING_STEPS), ACCEPTS_AUTO] = Field(
         default_factory=lambda keys: min(100, keys.get("num_steps", 0) // 10),
         json_schema_extra={"default": 100},
     )
-    """Warmup steps. The default is at most a tenth of `num_steps`."""
+    """Warmup steps. `auto` is a tenth of `num_steps`, which also limits the default."""
     decay_steps: Annotated[int, Field(ge=0, le=MAX_TRAINING_STEPS)] = 0
     """With `constant`, decay linearly to zero over this many final steps."""
     lr_floor: Annotated[float, Field(ge=0, le=1)] | None = None
@@ -110,8 +111,9 @@ class TrainConfig(StrictConfig):
     """Steps between checkpoints."""
     keep_last: Annotated[int, Field(ge=1)] = 3
     """Recent checkpoints to keep. If unset, fewer are kept on a nearly full disk."""
-    keep_every: Annotated[int, Field(ge=1)] | None = None
-    """Also keep the first checkpoint at or after each multiple of this optimizer step count."""
+    keep_every: Annotated[Annotated[int, Field(ge=1)] | None, ACCEPTS_AUTO] = None
+    """Also keep the first checkpoint at or after each multiple of this optimizer step count.
+    `auto` is about a quarter of `num_steps`."""
     max_bad_steps: Annotated[int, Field(ge=1)] = 10
     """Stop after this many consecutive steps with a non-finite loss or gradient.
 

@@ -21,6 +21,7 @@ from demo_t2v.core.run_folder import RunFolder
 from demo_t2v.models.lora_targets import LoraTarget
 from demo_t2v.training.config.base import TrainConfig
 from demo_t2v.training.config.datasets import AnyDataset, OneOrMoreDatasets
+from demo_t2v.training.config.derived import ACCEPTS_AUTO
 
 
 class PromptSource(StrEnum):
@@ -269,8 +270,9 @@ class DenoiserTrainConfig(TrainConfig):
     ] = ()
     """Prompts for the preview videos in `log_dir/samples` and TensorBoard. `captions` uses the
     first two captions of a `folder` or `webvid` dataset."""
-    preview_interval: Annotated[int, Field(ge=1)] = 500
-    """Steps between previews, which wait for the next logging step."""
+    preview_interval: Annotated[int, Field(ge=1), ACCEPTS_AUTO] = 500
+    """Steps between previews, which wait for the next logging step. `auto` is about half of
+    `num_steps`."""
     num_inference_steps: Annotated[
         Annotated[int, Field(ge=1, le=MAX_INFERENCE_STEPS)] | None, Aliases("ddim_timesteps")
     ] = None

@@ -2,17 +2,21 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Iterable, Mapping
 from pathlib import Path
 from typing import Annotated, Any, Final
 
 from pydantic import Field, TypeAdapter, ValidationError
 
+from demo_t2v.config.field_types import resolve_scalars
 from demo_t2v.config.schema import normalize_key
 from demo_t2v.core.errors import ConfigError
+from demo_t2v.core.text_files import read_text
+from demo_t2v.training.config.derived import AUTO, AUTO_COMMENT, STEP_FORMULAS
 
 _RENAMED_TASKS: Final = {"student": "vae_distillation", "decoder": "vae_decoder_finetune"}
 """The task names of 0.5."""
+_KEYS_OF_CLIPS_RUNS: Final = {"lora", "latents", "encode_text", "ema_decay", "save_ckp_interval"}
 _PROBABILITY: Final = TypeAdapter[float](Annotated[float, Field(ge=0, le=1)])
 
 
@@ -58,6 +62,22 @@ def upgrade_config_file(file: Path, content: dict[str, Any], overridden: Iterabl
         return upgrade_config(content)
     except ValueError as error:
         raise ConfigError(f"{file}: {error}") from None
+
+
+def list_derived_keys(file: Path, content: Mapping[str, Any]) -> list[str]:
+    """List the keys whose numbers `train --clips` derived from the step count of this file.
+
+    Up to 0.29, the command wrote numbers instead of `auto`. Such a number counts as derived if it
+    equals the formula's value.
+    """
+    is_named_after_run = file.stem == Path(str(content.get("log_dir"))).name
+    if not (is_named_after_run and content.keys() >= _KEYS_OF_CLIPS_RUNS):
+        return []
+    values = {key: resolve_scalars(content.get(key)) for key in ("num_steps", *STEP_FORMULAS)}
+    steps = values["num_steps"]
+    if not isinstance(steps, int) or AUTO in values.values() or AUTO_COMMENT in read_text(file):
+        return []
+    return [key for key, formula in STEP_FORMULAS.items() if values[key] == formula(steps)]
 
 
 def _find_content_key(tree: dict[str, Any]) -> str | None:

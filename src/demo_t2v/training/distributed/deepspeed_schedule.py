@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import math
 from pathlib import Path
-from typing import Any
+from typing import Any, Final
 
 import torch
 
@@ -14,9 +14,68 @@ from demo_t2v.training.config import TrainConfig
 from demo_t2v.training.deepspeed_json import drop_auto_values
 from demo_t2v.training.distributed.base import Schedule
 
+_EQUIVALENT_SCHEDULES: Final = {
+    "OneCycle": "one_cycle",
+    "WarmupCosineLR": "cosine",
+    "WarmupLR": "constant",
+}
+
 
 def build_schedule(file: Path, section: dict[str, Any], config: TrainConfig) -> Schedule:
     """Wrap a DeepSpeed scheduler as a function of the step."""
+    scheduler = _build_scheduler(file, section, config)
+    (group,) = scheduler.optimizer.param_groups
+    if hasattr(scheduler, "max_lrs"):  # the scheduler has its own absolute rates
+        _warn_about_peak_lr(file, section["type"], _get_peak_lr(scheduler), config.lr)
+
+    def schedule(step: int) -> tuple[float, tuple[float, float]]:
+        scheduler.step(step - 1)
+        return group["lr"] / config.lr, group["betas"]
+
+    return schedule
+
+
+def find_scheduler_conflicts(
+    file: Path, section: dict[str, Any], config: TrainConfig
+) -> dict[str, str]:
+    """Map each config key whose value the scheduler does not follow to the JSON key to edit."""
+    scheduler, kind = _build_scheduler(file, section, config), section["type"]
+    params, conflicts = section.get("params", {}), {}
+    if config.lr_schedule != _EQUIVALENT_SCHEDULES.get(kind):
+        conflicts["lr_schedule"] = "scheduler.type"
+    if config.decay_steps:
+        conflicts["decay_steps"] = "scheduler.type"
+    if config.lr_floor is not None:
+        conflicts["lr_floor"] = "scheduler.type"
+
+    if kind == "OneCycle":
+        peak = _get_peak_lr(scheduler)
+        if not math.isclose(peak, config.lr):
+            conflicts["lr"] = "scheduler.params.cycle_max_lr"
+        if config.warmup_steps != scheduler.first_step_size:
+            conflicts["warmup_steps"] = "scheduler.params.cycle_first_step_size"
+        if config.lr_floor is not None:
+            conflicts["lr_floor"] = "scheduler.params.cycle_min_lr"
+            if math.isclose(config.lr_floor * peak, scheduler.min_lrs[0]):
+                del conflicts["lr_floor"]
+        if scheduler.cycle_momentum:
+            conflicts["betas"] = "scheduler.params.cycle_momentum"
+    elif kind == "LRRangeTest":
+        if not math.isclose(scheduler.min_lr[0], config.lr):
+            conflicts["lr"] = "scheduler.params.lr_range_test_min_lr"
+        if config.warmup_steps:
+            conflicts["warmup_steps"] = "scheduler.type"
+    else:
+        if hasattr(scheduler, "max_lrs") and not math.isclose(_get_peak_lr(scheduler), config.lr):
+            conflicts["lr"] = "scheduler.params.warmup_max_lr"
+        warmup = params.get("warmup_num_steps", scheduler.warmup_num_steps)
+        if warmup not in ("auto", config.warmup_steps):
+            conflicts["warmup_steps"] = "scheduler.params.warmup_num_steps"
+    return conflicts
+
+
+def _build_scheduler(file: Path, section: dict[str, Any], config: TrainConfig) -> Any:
+    """Build DeepSpeed's scheduler for a placeholder optimizer with one parameter group."""
     from deepspeed.runtime import lr_schedules
 
     kind, known = str(section.get("type")), lr_schedules.VALID_LR_SCHEDULES
@@ -35,20 +94,16 @@ def build_schedule(file: Path, section: dict[str, Any], config: TrainConfig) -> 
         explicit | {key: automatic[key] for key in automatic if explicit.get(key) == "auto"}
     )
     optimizer = torch.optim.AdamW([torch.zeros(1)], lr=config.lr, betas=config.betas)
-    (group,) = optimizer.param_groups
     try:
         scheduler = getattr(lr_schedules, kind)(optimizer, **params)
         scheduler.step(0)
     except (TypeError, ValueError, ZeroDivisionError) as error:
         raise ConfigError(f"{file}: Invalid scheduler.params for {kind}: {error}") from None
-    if hasattr(scheduler, "max_lrs"):  # the scheduler has its own absolute rates
-        _warn_about_peak_lr(file, kind, max(*scheduler.min_lrs, *scheduler.max_lrs), config.lr)
+    return scheduler
 
-    def schedule(step: int) -> tuple[float, tuple[float, float]]:
-        scheduler.step(step - 1)
-        return group["lr"] / config.lr, group["betas"]
 
-    return schedule
+def _get_peak_lr(scheduler: Any) -> float:
+    return float(max(*scheduler.min_lrs, *scheduler.max_lrs))
 
 
 def _warn_about_peak_lr(file: Path, kind: str, peak: float, lr: float) -> None:

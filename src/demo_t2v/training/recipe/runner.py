@@ -26,6 +26,7 @@ from demo_t2v.core.signals import watch_signals
 from demo_t2v.core.supervisor import kill_trees, supervise
 from demo_t2v.pipeline import DemoPipeline
 from demo_t2v.training.config_record import SAMPLING_KEYS
+from demo_t2v.training.distributed.deepspeed_conflicts import check_typed_keys
 from demo_t2v.training.recipe.budget import MEASURING, PLANNED_KEYS, TimeBudget
 from demo_t2v.training.recipe.config import Recipe, Stage
 from demo_t2v.training.recipe.status import StageStatus
@@ -88,7 +89,9 @@ def run_recipe(
     if minutes is not None and processes > 1:
         raise ConfigError("A time budget requires a single process.")
     for stage in stages:
-        check_requirements(recipe.load_stage(stage))
+        request = recipe.load_request(stage)
+        check_requirements(request.config)
+        check_typed_keys(request.config, request.typed_keys, 1 if stage.one_process else processes)
     with lock_run(recipe.out), ExitStack() as stack:
         pending = _list_pending_stages(recipe)
         is_timed = not all(map(recipe.has_fixed_steps, stages))
