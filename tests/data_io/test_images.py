@@ -169,6 +169,7 @@ def test_animated_images_are_read_as_videos(tmp_path: Path, name: str, clear: bo
     ("name", "container", "codec", "pixels"),
     [
         ("a.webm", "webm", "libvpx-vp9", "yuva420p"),
+        ("copied.webm", "webm", "libvpx-vp9", "yuva420p"),
         ("a.mov", "mov", "prores_ks", "yuva444p10le"),
         ("b.mov", "mov", "png", "rgba"),
     ],
@@ -180,6 +181,8 @@ def test_transparent_videos_are_on_white(
         stream = out.add_stream(codec, rate=10)
         assert isinstance(stream, av.VideoStream)
         stream.width, stream.height, stream.pix_fmt = 64, 64, pixels
+        if name == "copied.webm":  # FFmpeg copies its input's tag, and writes it in upper case
+            stream.metadata["alpha_mode"] = "1"
         for number, frame in enumerate(moving_bar(clear=True)):
             shown = av.VideoFrame.from_ndarray(np.asarray(frame), format="rgba")
             shown = shown.reformat(format=pixels)

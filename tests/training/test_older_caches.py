@@ -68,3 +68,17 @@ def test_features_of_a_clip_share_their_frames(config, tmp_path, rate, reader, d
             video.mux(stream.encode(frame))
         video.mux(stream.encode())
     assert list_recomputed(config, reader, deleted) == expected
+
+
+@pytest.mark.parametrize(
+    ("tags", "expected"), [({"alpha_mode": "1"}, {"latents", "flow", "tokens"}), ({}, set())]
+)
+def test_cache_of_0_29_is_recomputed_if_transparency_was_lost(config, tmp_path, tags, expected):
+    with av.open(str(tmp_path / "clips/a.webm"), "w") as video:
+        stream = video.add_stream("libvpx-vp9", 8, width=32, height=32, pix_fmt="yuva420p")
+        stream.metadata.update(tags)  # a copied tag is written in upper case
+        for number in range(30):
+            pixels = np.full((32, 32, 4), 8 * number, np.uint8)
+            video.mux(stream.encode(av.VideoFrame.from_ndarray(pixels, "rgba")))
+        video.mux(stream.encode())
+    assert list_recomputed(config, "4") == expected

@@ -80,13 +80,21 @@ def is_video_file(file: Path) -> bool:
         return False
 
 
+def has_side_alpha(stream: av.VideoStream) -> bool:
+    """Return True if Matroska stores an alpha channel next to the stream's packets.
+
+    The tag is in upper case if FFmpeg copied it from another file.
+    """
+    return "1" in (stream.metadata.get("alpha_mode"), stream.metadata.get("ALPHA_MODE"))
+
+
 def create_decoder(stream: av.VideoStream) -> av.VideoCodecContext:
     """Return a transparency-preserving decoder for the stream.
 
     FFmpeg's native VP8 and VP9 decoders drop the alpha channel.
     """
     name = {"vp8": "libvpx", "vp9": "libvpx-vp9"}.get(stream.codec_context.name)
-    if not name or stream.metadata.get("alpha_mode") != "1":
+    if not name or not has_side_alpha(stream):
         return stream.codec_context
     decoder = av.CodecContext.create(name, "r")
     assert isinstance(decoder, av.VideoCodecContext)

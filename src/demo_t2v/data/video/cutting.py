@@ -26,7 +26,7 @@ from av.packet import Packet
 from av.video.reformatter import VideoReformatter
 
 from demo_t2v.core.errors import VideoError
-from demo_t2v.data.video.containers import is_displayed
+from demo_t2v.data.video.containers import has_side_alpha, is_displayed
 from demo_t2v.data.video.decoding import Timing, VideoReader
 from demo_t2v.data.video.frame_grids import CutOrigin, VideoTiming, get_frame_time
 from demo_t2v.data.video.reading import (
@@ -239,7 +239,7 @@ def _mux(
         stream.time_base = video.time_base
         if aspect := video.stream.sample_aspect_ratio:  # the container may override the codec
             stream.codec_context.sample_aspect_ratio = aspect
-        if video.stream.metadata.get("alpha_mode") == "1":  # Matroska derives it from the format
+        if has_side_alpha(video.stream):  # Matroska derives it from the format
             stream.codec_context.pix_fmt = "yuva420p"
         for packet, time, slot in zip(packets, times, ordered, strict=True):
             # Muxing changes a packet's time base, and the next cut may use the same packet.

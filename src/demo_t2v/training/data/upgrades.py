@@ -222,11 +222,24 @@ def was_misread(source: VideoClips, row: int, reader: int) -> bool:
             return True
     except (ClipError, OSError):
         return False
+    if reader < 5 and _was_misread_before_0_30(file):
+        return True
     if reader < 1 and was_misread_before_0_7(file, sampling):
         return True
     if reader < 2 and was_misread_before_0_9(file):
         return True
     return reader < 3 and has_overlapping_timestamps(file)
+
+
+def _was_misread_before_0_30(file: Path) -> bool:
+    """Return True for a transparent video whose alpha tag is in upper case, which was ignored."""
+    if file.suffix.lower() not in {".webm", ".mkv"}:
+        return False
+    with suppress(VideoError, OSError), convert_ffmpeg_errors():
+        container, stream = open_video(file)
+        with container:
+            return stream.metadata.get("ALPHA_MODE") == "1"
+    return False
 
 
 def _was_misread_before_0_29(source: VideoClips, row: int, file: Path) -> bool:

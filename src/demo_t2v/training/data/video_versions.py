@@ -14,7 +14,7 @@ from demo_t2v.training.data.fingerprints import Input, Notes
 
 READER: Final = "reader"
 """The metadata key for the version of the video reader."""
-READER_VERSION: Final = 4
+READER_VERSION: Final = 5
 """The current version of the video reader. Increment it if other frames are sampled."""
 INPUTS: Final = "inputs"
 """The metadata key for the stamp and digest of each entry of `Chunks.list_inputs`."""
