@@ -257,6 +257,17 @@ def test_errors_about_disk_space_name_the_earlier_work(monkeypatch, place, errno
 
 
 @pytest.mark.usefixtures("sum_task")
+def test_full_disk_in_data_encode_names_the_earlier_work(monkeypatch):
+    train()
+    train("--steps 3")
+    target = "demo_t2v.training.data.feature_cache.cache_clip_features"
+    monkeypatch.setattr(target, Mock(side_effect=OSError(28, "Failed", "run")))
+    done = in_process.run(Path.cwd(), "data", "encode", "--config", FILE)
+    assert done.returncode == 1
+    assert str(RUN.path / "final-previous-1") in done.stderr
+
+
+@pytest.mark.usefixtures("sum_task")
 def test_run_in_which_no_step_changed_the_weights_exports_no_model():
     for _ in range(2):
         assert "more steps" in train("--steps 1 warmup_steps=1", code=1)

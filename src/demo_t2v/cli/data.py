@@ -135,11 +135,16 @@ def encode(
                 "configures a different task."
             )
         from demo_t2v.training.data.feature_cache import cache_clip_features
+        from demo_t2v.training.disk_space import name_backups_if_disk_is_full
 
         silence_library_logs()
     skipped: dict[str, None] = {}
     encoded = 0
-    with advise_on_device_errors(), progress_bar("encoding the clips", None) as bar:
+    with (
+        advise_on_device_errors(),
+        name_backups_if_disk_is_full([settings.log_dir]),
+        progress_bar("encoding the clips", None) as bar,
+    ):
 
         def count(clip: CaptionedClip) -> None:
             nonlocal encoded
