@@ -616,6 +616,7 @@ SHOT = {"shot_type": "wide shot", "content": DOG}
         ({"t.csv": f'file,caption\na.mp4,"{SHOT}"'}, [DOG]),
         ({"t.csv": f'file,caption\na.mp4,"{[SHOT]}"'}, [DOG]),
         ({"a.txt": "{style} a content cat"}, ["{style} a content cat"]),
+        ({"t.csv": "video,caption\na.mp4,{'caption': 'a dog'}"}, ["a dog"]),
         ({"a.txt": '{"mood": "content"}'}, ['{"mood": "content"}']),
         (
             {

@@ -99,6 +99,9 @@ def test_segments_buckets_decoded_clips_and_shards_keep_the_ranges(open_table, t
         ("NA,NA", range(60)),
         ("0,-1", range(60)),
         (",3", range(24)),
+        ("-0.007,3", range(24)),
+        (".5,3", range(4, 24)),
+        ("3,nan", range(24, 60)),
     ],
 )
 def test_single_range_applies_unless_the_clip_is_already_cut(open_table, times, frames):
@@ -134,6 +137,8 @@ def test_row_with_an_impossible_range_is_a_bad_clip(open_table, times):
             ("timestamp", cell)
             for cell in ("0m2s-0m4s", "00:00:02:00-00:00:04:00", "2 sec - 4 sec")
         ),
+        *(("timestamp", cell) for cell in ("from 2 to 4", "2-", "[2, None]")),
+        ("timestamp", "[np.float64(2.0), np.float64(4.0)]"),
         *(("cut", cell) for cell in ("[8, -1]", "[-8, 30]", "[8 -30]", "{'start': 8, 'end': 30}")),
     ],
 )
@@ -160,12 +165,25 @@ def test_zero_to_minus_one_is_the_whole_video(open_table, column, cell):
         ("start_time,duration", "2024-05-01 10:00,3", 60),
         ("start_time,duration", ",3", 60),
         ("duration", "3", 60),
-        ("start,end_time,duration", "2,6,2", 60),
+        ("start_time,duration", "-0.007000,7.5", 60),  # as ffprobe reports them
+        ("start_time,duration", "0.000000,N/A", 60),
         ("start,video_duration", "2,2", 60),
     ],
 )
 def test_duration_needs_a_start_column_and_no_end_column(open_table, columns, cells, frames):
     assert open_table(f"file,{columns},caption / @,{cells},day").read_metadata(0).frames == frames
+
+
+@pytest.mark.parametrize(
+    ("start", "end", "renamed"),
+    [("start_time", "end", "end_time"), ("start", "stop_time", "end")],
+)
+def test_start_and_end_with_unlike_names_are_refused(open_table, start, end, renamed):
+    table = "file,{},{},duration,caption / @,2,6,2,day"
+    with pytest.raises(ClipError, match=f"rename `{end}` to `{renamed}`"):
+        open_table(table.format(start, end))
+    assert open_table(table.format(start, renamed)).read_metadata(0).frames == 32
+    assert open_table(table.format("other", end)).read_metadata(0).frames == 60
 
 
 def test_duration_in_an_unclear_unit_is_refused(open_table):
@@ -177,7 +195,10 @@ def test_duration_in_an_unclear_unit_is_refused(open_table):
 
 @pytest.mark.parametrize(
     "date",
-    ["2024-05-01T10:00:00Z", "5/1/2024 10:00", "01.05.24", "May 1 2024", "1714557600", "9:30 AM"],
+    [
+        *("2024-05-01T10:00:00Z", "5/1/2024 10:00", "01.05.24", "May 1 2024", "1714557600"),
+        *("9:30 AM", "2019-03", "14:32:10Z", "14:32:10+02:00"),
+    ],
 )
 def test_rows_with_dates_are_used_whole(open_table, date):
     dated = f"file,start,end,caption / @,{date},{date},day"

@@ -127,6 +127,15 @@ def test_checkpoint_gets_the_settings_up_to_its_step(folder):
         assert list_rates(write_card(folder, output)) == expected
 
 
+def test_config_with_auto_fits_its_extended_run(tmp_path, flat_folder):
+    write_inputs(tmp_path, flat_folder, warmup_steps="auto", lora={"rank": 1})
+    succeed(tmp_path, "train --config train.yaml")
+    edit_config(tmp_path, num_steps=10)
+    succeed(tmp_path, "train --config train.yaml")
+    card = write_card(tmp_path, "run/final --config train.yaml")
+    assert [phase["num_steps"] for phase in read_phases(card)] == [1, 10]
+
+
 def test_stale_config_is_refused(folder):
     refused = in_process.run(folder, "card", "run/final", "--config", "train.yaml")
     assert_one_line(refused, 2, "`num_steps` is 1 instead of 3", "`lr` is 0.01", "Remove --config")

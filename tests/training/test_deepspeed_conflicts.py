@@ -59,6 +59,10 @@ def scheduler(kind, **params):
     ("words", "keys"),
     [
         ("lr=1e-4", ["optimizer.params.lr", "scheduler.params.cycle_max_lr"]),
+        (
+            "lr=1e-6",
+            ["optimizer.params.lr", *(f"scheduler.params.cycle_{n}_lr" for n in ("max", "min"))],
+        ),
         ("batch_size=8", BATCH),
         ("gradient_accumulation=2", BATCH),
         ("grad_clip=0", ["gradient_clipping"]),
@@ -101,6 +105,7 @@ def test_batch_size_counts_all_processes(world, keys):
     ("settings", "words", "key"),
     [
         (scheduler("WarmupLR", warmup_max_lr=0.1), "lr=0.2", "warmup_max_lr"),
+        (scheduler("WarmupLR", warmup_min_lr=0.3, warmup_max_lr=0.2), "lr=0.2", "warmup_min_lr"),
         (scheduler("WarmupLR", warmup_max_lr="auto"), "lr=0.2 lr_schedule=constant", None),
         (scheduler("WarmupDecayLR", total_num_steps=9), "lr=0.2", "warmup_max_lr"),
         (scheduler("WarmupCosineLR", total_num_steps="auto"), "lr=0.2 betas=[0.5,0.6]", None),

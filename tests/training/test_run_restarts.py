@@ -211,6 +211,10 @@ def test_numbers_in_a_file_of_an_earlier_release_are_derived_if_they_match(flat_
     assert start(file, "num_steps=2000", "none") == (200, 30, 500)
     assert start(file, "num_steps=4000", "auto") == (200, 30, 500)
     assert start(file, "num_steps=2000 warmup_steps=10", "none") == (10, 30, 500)
+    edit(file, num_steps=5000)
+    assert start(file, "", "auto") == (10, 30, 500)
+    edit(file, keep_every=100)
+    assert start(file, "", "auto") == (10, 30, 100)
 
 
 @pytest.mark.usefixtures("sum_task")

@@ -60,7 +60,7 @@ def test_one_broken_clip_of_six_stops_the_run(start, tmp_path, kind, is_cached):
     data = write_dataset(tmp_path, kind, 6, {5}, missing=20)
     with pytest.raises(ClipError, match=r"1 of 6 videos.*`max_bad_share`") as caught:
         start(data, is_cached=is_cached)
-    assert kind == "shards" or "05.mp4" in str(caught.value)
+    assert "05.mp4" in str(caught.value)
     if kind != "custom":
         assert LENIENT in str(caught.value)
         start(data, LENIENT, is_cached=is_cached)

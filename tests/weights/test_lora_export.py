@@ -1,6 +1,7 @@
 """Exporting LoRAs for the diffusers pipeline and for ComfyUI."""
 
 import json
+import shutil
 from copy import deepcopy
 from pathlib import Path
 from typing import Any
@@ -115,3 +116,6 @@ def test_lora_of_a_built_in_model_is_refused_with_a_way_to_merge_it(tmp_path: Pa
         assert_one_line(done, 2, "built-in model `sprites`", "`demo-t2v convert run out`")
     assert in_process.run(tmp_path, "convert", "run", "out").returncode == 0
     assert (tmp_path / "out/model_index.json").is_file()
+    shutil.rmtree(tmp_path / "run/checkpoints")
+    done = in_process.run(tmp_path, "convert", "run", "other")
+    assert_one_line(done, 2, "built-in model `sprites`")

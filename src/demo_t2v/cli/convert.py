@@ -12,6 +12,7 @@ from demo_t2v.cli.terminal import progress_bar
 from demo_t2v.core.atomic_io import check_path_unused
 from demo_t2v.core.errors import ModelError, UserError
 from demo_t2v.core.messages import silence_library_logs
+from demo_t2v.core.run_folder import LORA_WEIGHTS, RunFolder
 from demo_t2v.weights.hub_download import HubModel
 from demo_t2v.weights.readers import read_json_object
 from demo_t2v.weights.resolve import ModelFiles, resolve, resolve_training_output
@@ -72,6 +73,8 @@ def convert(
     --for-servers, it is any model that `demo-t2v generate` accepts. A LoRA of an official model is
     exported for diffusers and ComfyUI.
     """
+    if (RunFolder(source).final / LORA_WEIGHTS).is_file() and not is_training_output(source):
+        source = RunFolder(source).final  # a LoRA run whose checkpoints were deleted
     is_trained = is_training_output(source) and not is_lora(source)
     options: dict[str, object] = {"--clip": clip, "--base": None if is_trained else base}
     if published or for_servers:

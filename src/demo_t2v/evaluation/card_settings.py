@@ -16,6 +16,7 @@ from demo_t2v.core.messages import inform
 from demo_t2v.core.run_folder import RunFolder
 from demo_t2v.evaluation.card_history import RunOutput, find_run_output
 from demo_t2v.training.config import AnyTrainConfig, DenoiserTrainConfig, TrainConfig
+from demo_t2v.training.config.derived import STEP_FORMULAS
 from demo_t2v.training.config.redaction import redact
 from demo_t2v.training.config_record import (
     SCHEDULER_KEY,
@@ -23,6 +24,7 @@ from demo_t2v.training.config_record import (
     list_changes,
     read_recorded_config,
 )
+from demo_t2v.training.deepspeed_json import SCHEDULE_KEYS
 from demo_t2v.weights.lora.info import LoraInfo
 from demo_t2v.weights.model_folder import BUILT_IN
 from demo_t2v.weights.sources import OFFICIAL_REPOSITORIES
@@ -30,10 +32,9 @@ from demo_t2v.weights.sources import OFFICIAL_REPOSITORIES
 _PUBLIC_TEXT_KEYS: Final = ("train_dataset.class", "negative_prompt")
 """The keys with free text that a card shows. The others hold paths, captions and column names."""
 _LOCAL_PATH: Final = re.compile(r"[/\\]|(~[\w.-]*|\.\.)[/\\]|[A-Za-z]:[/\\]|file:/")
-_SCHEDULE_KEYS: Final = ("lr_schedule", "warmup_steps", "decay_steps", "lr_floor")
 _DEEPSPEED_KEYS: Final = (
     *("batch_size", "mixed_precision", "grad_clip", "optimizer", "optimizer_args"),
-    *("lr", "betas", "eps", "weight_decay", *_SCHEDULE_KEYS),
+    *("lr", "betas", "eps", "weight_decay", *SCHEDULE_KEYS),
 )
 """The keys whose values a DeepSpeed JSON may replace."""
 _EXPORT_KEYS: Final = ("negative_prompt", "model.sample_frames", "model.sample_size")
@@ -141,11 +142,13 @@ def _compare_with_run(config: AnyTrainConfig, output: RunOutput) -> Iterator[str
         if (is_set := getattr(config, section) is not None) != _has_section(trained, section):
             yield f"`{section}` is {'set, but was not' if is_set else 'missing, but was'} used"
     has_json = config.deepspeed_config or any(key.startswith(SCHEDULER_KEY) for key in trained)
+    derived = {key: formula(config.num_steps) for key, formula in STEP_FORMULAS.items()}
     for key, value in _list_config_values(config).items():
         used = trained.get(key, value)
         if (
             value != used
             and key not in _EXPORT_KEYS
+            and (key, value) not in derived.items()  # `auto` keeps its value in an extended run
             and not (has_json and _is_deepspeed_key(key))
             and (key, value) != ("num_steps", output.step)  # a stopped run was exported early
             and (key, value, used) != ("mixed_precision", "fp16", "no")  # a CPU uses float32
@@ -185,7 +188,7 @@ def _select_public(values: Mapping[str, Any], kind: type[TrainConfig]) -> dict[s
     hidden = (hidden - {*_PUBLIC_TEXT_KEYS}) | {SCHEDULER_KEY}
     if _has_section(values, SCHEDULER_KEY):
         keeps_warmup = values.get(f"{SCHEDULER_KEY}.params.warmup_num_steps") == "auto"
-        hidden |= {key for key in _SCHEDULE_KEYS if not (keeps_warmup and key == "warmup_steps")}
+        hidden |= {key for key in SCHEDULE_KEYS if not (keeps_warmup and key == "warmup_steps")}
     return {
         key: value
         for key, value in values.items()

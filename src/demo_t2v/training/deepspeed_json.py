@@ -19,6 +19,8 @@ from demo_t2v.config.schema import flatten_keys
 from demo_t2v.core.errors import ConfigError
 from demo_t2v.training.config import TrainConfig
 
+SCHEDULE_KEYS: Final = ("lr_schedule", "warmup_steps", "decay_steps", "lr_floor")
+"""The config keys that a scheduler in the JSON replaces."""
 _TRANSLATED: Final = (
     *("train_batch_size", "train_micro_batch_size_per_gpu", "gradient_accumulation_steps"),
     *("gradient_clipping", "optimizer", "scheduler", "fp16", "bf16", "zero_optimization"),

@@ -76,6 +76,7 @@ def check_run_without_checkpoints(
     recorded, logged = read_recorded_config(run), read_records(run.metrics)
     step = int(logged[-1]["step"]) if logged else recorded.get("num_steps", 0)
     record = ConfigRecord(config, request.config, run.get_checkpoint(step), step)
+    check_same_lora(config, record)
     if is_damaged(run.final):
         raise RunConflictError(
             f"{run.final} is corrupt, and the run has no checkpoint to export it from.", None

@@ -74,6 +74,8 @@ class RunSettings:
     """The budget in the recipe file at that time. An edit of that value replaces `minutes`."""
     derived: dict[str, int] = field(default_factory=dict)
     """The values of the keys that followed `num_steps` when the run started."""
+    derived_numbers: dict[str, Any] = field(default_factory=dict)
+    """The config file's numbers that counted as `auto`. They do until the user edits them."""
     job: SlurmJob | None = None
     """The Slurm job that started or rewound the run."""
     format: int = FORMAT
@@ -208,7 +210,10 @@ def load_run(
     has_trained = origin is not None and (origin.list_checkpoints() or origin.final.exists())
     defaults = dict(stored.defaults) if has_trained else {}
     pinned = stored.derived if has_trained else {}
-    numbers = [key for key in list_derived_keys(file, content) if key in pinned or not has_trained]
+    if has_trained:
+        numbers = {key: n for key, n in stored.derived_numbers.items() if content.get(key) == n}
+    else:
+        numbers = {key: content[key] for key in list_derived_keys(file, content)}
     derived = _derive_values(config.num_steps, merged, numbers, pinned)
     config = config.model_copy(update=derived)
     recorded = read_recorded_config(origin) if origin and has_trained else {}
@@ -231,9 +236,12 @@ def load_run(
     }
     steps = _normalize(_look_up(plain.tree, "num_steps")) if "num_steps" in changed else 0
     job = stored.job if resume == "auto" and has_trained else SlurmJob.read_environment()
+    settings = replace(
+        stored, overrides=kept, defaults=defaults, derived=derived, derived_numbers=numbers, job=job
+    )
     return RunRequest(
         config,
-        replace(stored, overrides=kept, defaults=defaults, derived=derived, job=job),
+        settings,
         [*texts.values()],
         changed,
         is_official_config(source.content),

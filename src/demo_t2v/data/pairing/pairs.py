@@ -125,7 +125,7 @@ def parse_captions(cell: Any) -> tuple[str, ...]:
         text = cell.strip()
         if text[:1] == "[" and _STRING_LIST.fullmatch(text):
             return parse_captions([*map(_parse_string, _STRING.findall(text))])
-        if text.startswith(("{", "[{")) and "content" in text:  # as pandas writes it to a CSV
+        if text.startswith(("{", "[{")):  # as pandas writes it to a CSV
             return _parse_objects(text) or (text,)
         return (text,) if text else ()
     if isinstance(cell, dict):

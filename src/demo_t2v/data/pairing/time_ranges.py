@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import math
 import re
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
 from functools import cached_property, reduce
 from itertools import product
@@ -29,21 +29,25 @@ _DURATION_NAME: Final = re.compile(r"duration[\W_]*(s|secs?|seconds|ms|frames)?\
 _DATE: Final = re.compile(
     r"\d{4}[-:]\d\d[-:]|\d{4}\.\d\d?\.|\d\d?([-.])\d\d?\1\d{4}|\d{8}[-_ T]\d{4}|\d{10}"
     r"|(?!00)\d\d([-.])(?!00)\d\d\2\d\d\b|\d+/\d+/\d|\d{4}(-\d-|\s?[\u5e74\ub144])|.*\d\s*[ap]m\b"
+    r"|(19|20)\d\d-(0[1-9]|1[0-2])$|[\d:.]+\s*(z|utc|gmt)\b|[\d:.]+\+\d\d:\d\d$"
     r"|(.*[\W\d])?(jan|feb|mar|apr|may|jun|jul|aug|sep|oct|nov|dec)",
     re.IGNORECASE,
 )
-"""Matches the start of a date, a Unix time or a time of day with AM or PM."""
+"""Matches the start of a date, a Unix time or a time of day with a zone, AM or PM."""
 _TIMES: Final = re.compile(r"""\W*+\d[\d\s.,:;'"()\[\]>\u2013eEms+-]*""")
 """Matches positions in a video, such as `0:01.5` or `[30, 90]`."""
 _TIME: Final = re.compile(r"\d+(?::\d+){0,2}(?:\.\d+)?(?:[eE][-+]?\d+)?")
 _DASH: Final = r"(?:(?<![eE])-+>?|[\u2013\u2014~]|to)"
 _SEPARATOR: Final = re.compile(rf"""(?:[\s,;'"()\[\]>/|]|{_DASH})+""")
 _WORDY_RANGE: Final = re.compile(
-    rf"\W*\d[\d:.,]*\s*[a-z]*\s*{_DASH}\s*\d[\d:.,]*\s*[a-z]*\W*|\[?\{{.*(start|begin).*"
+    rf"(from)?\W*\d[\d:.,]*\s*[a-z]*\s*{_DASH}\s*\d[\d:.,]*\s*[a-z]*\W*|\[?\{{.*(start|begin).*"
+    r"|[\[(](?=.*\d).*,.*[\])]"
 )
-"""Matches a range that `_TIMES` does not, such as `20 sec - 24 sec` or `{"start": 20, ...}`."""
+"""Matches a range that `_TIMES` does not, such as `20 sec - 24 sec` or `[20, None]`."""
 _NEGATIVE: Final = re.compile(r"""(^|[,;(\['"])\s*-\d|^\[.*\s-\d""")
 _WHOLE_VIDEO: Final = re.compile(r"""[\s(\['"]*0([.,]0+)?['",;\s]+-1([.,]0+)?[\s)\]'"]*""")
+_NEAR_ZERO: Final = re.compile(r"-0[.,][0-4]\d*")
+"""Matches the slightly negative start that ffprobe reports for many files."""
 _NO_TIME: Final = {"", "-", "[]", "na", "n/a", "nan", "none", "null"}
 """Ways in which tables mark a missing value."""
 _START: Final = re.compile("start|begin")
@@ -88,15 +92,19 @@ class TimeColumns:
             f"{quote_value(format_path(cell))} in `{name}`"
             for name, cell in zip(self.names, cells, strict=True)
         )
-        return f"Cannot read the time range from {found}. Write {_FORMATS[self._unit]}."
+        return (
+            f"Cannot read the time range from {found}. Write {_FORMATS[self._unit]}, or rename "
+            f"`{self.names[0]}` if the captions describe the whole video."
+        )
 
     def _parse_times(self, texts: Sequence[str]) -> list[float]:
         """Return alternating starts and ends. Raises ValueError if any part is not a time."""
         if _WHOLE_VIDEO.fullmatch(" ".join(texts)):
             return [0, math.inf]
         if len(texts) == 2:  # an empty cell leaves that side open
-            start = self._parse_time(texts[0]) if texts[0] else 0
-            end = self._parse_time(texts[1]) if texts[1] else math.inf
+            is_from_start = texts[0].lower() in _NO_TIME or _NEAR_ZERO.fullmatch(texts[0])
+            start = 0 if is_from_start else self._parse_time(texts[0])
+            end = math.inf if texts[1].lower() in _NO_TIME else self._parse_time(texts[1])
             return [start, start + end if self.has_duration else end]
         text = re.sub(r"(?<=\d)\s+(?=m?s\b)", "", texts[0])
         parts = re.split(rf"\s*{_DASH}\s*", text.strip("[]()"))  # keeps decimal commas
@@ -110,6 +118,7 @@ class TimeColumns:
         """Convert a number in the column's unit, or `MM:SS` or `HH:MM:SS` to seconds."""
         number = text.removesuffix(self._unit).rstrip().replace(",", ".")
         number = number.removesuffix(".")  # NumPy prints 4.0 as `4.`
+        number = f"0{number}" if number.startswith(".") else number
         # In frames or milliseconds, `0:03` has another unit, and `1,500` may be 1500.
         is_unclear = self._unit != "s" and re.search(r":|,\d{3}\b", text)
         if is_unclear or not _TIME.fullmatch(number):
@@ -147,7 +156,8 @@ def _may_hold_times(texts: Sequence[str]) -> bool:
 def _holds_ranges(texts: Sequence[str]) -> bool:
     """Return True if most of the cells with times have a start and an end."""
     texts = [text for text in texts if not re.match(r"\d+([-.])\d+\1", text)]  # dates
-    counts = [len(_TIME.findall(text)) for text in texts if _TIMES.fullmatch(text)]
+    times = filter(_TIMES.fullmatch, texts)
+    counts = [len(_TIME.findall(text)) + text.endswith("-") for text in times]  # as in `20-`
     if not counts:
         return 2 * sum(bool(_WORDY_RANGE.fullmatch(text)) for text in texts) > len(texts)
     return 2 * sum(count % 2 == 0 for count in counts) > len(counts)
@@ -173,11 +183,27 @@ def _find_duration(table: str, columns: Cells, starts: Sequence[str]) -> TimeCol
     )
 
 
+def _check_for_unpaired_ends(table: str, columns: Cells, starts: Iterable[str]) -> None:
+    """Raise AmbiguityError for a start and an end column whose names do not match."""
+    ends = [
+        name
+        for name in filter(_END.search, filter(_TIME_NAME.fullmatch, columns))
+        if any(map(_TIMES.fullmatch, _list_filled_cells(columns, name)))
+    ]
+    for start, end in product(starts, ends):
+        if start != end:
+            raise AmbiguityError(
+                f"{table}: `{start}` and `{end}` may or may not form a time range. If they do, "
+                f"rename `{end}` to `{_START.sub('end', start)}` and give both the same unit. If "
+                f"the captions describe the whole video, rename `{start}`."
+            )
+
+
 def find_time_columns(table: str, columns: Cells, path: Sequence[str]) -> TimeColumns | None:
     """Find the columns of time ranges, even if their times cannot be read.
 
-    Raises AmbiguityError if a video's rows have different times that do not form ranges, or if the
-    unit of a duration is unclear.
+    Raises AmbiguityError if a video's rows have different times that do not form ranges, if a start
+    and an end column do not match, or if the unit of a duration is unclear.
     """
     names = sorted(filter(_TIME_COLUMN.search, columns), key=lambda name: "frame" in name)
     times = [
@@ -197,6 +223,7 @@ def find_time_columns(table: str, columns: Cells, path: Sequence[str]) -> TimeCo
         return TimeColumns(min(filled, key=lambda choice: choice[0] not in times))
     if found := _find_duration(table, columns, starts):
         return found
+    _check_for_unpaired_ends(table, columns, [name for name in starts if name in times])
     videos = [*zip(*(map(format_path, columns[name]) for name in path), strict=True)]
     for name in times:
         cells = zip(videos, map(format_path, columns[name]), strict=False)

@@ -11,7 +11,7 @@ from demo_t2v.core.errors import ConfigError
 from demo_t2v.training.config import TrainConfig
 from demo_t2v.training.deepspeed_json import list_deepspeed_keys, read_deepspeed_config
 from demo_t2v.training.distributed.deepspeed_config import BATCH_KEYS, collect_overrides
-from demo_t2v.training.distributed.deepspeed_schedule import find_scheduler_conflicts
+from demo_t2v.training.distributed.deepspeed_schedule import iter_scheduler_conflicts
 from demo_t2v.training.optimizers import SHARED_ARGUMENTS
 from demo_t2v.training.tensorboard_folder import find_other_log_folder
 
@@ -71,7 +71,7 @@ def _iter_conflicts(config: TrainConfig, world: int | None) -> Iterator[tuple[st
             for json_key in _list_json_keys(key, config, overrides):
                 yield key, json_key
     if "scheduler" in settings:
-        yield from find_scheduler_conflicts(file, settings["scheduler"], config).items()
+        yield from iter_scheduler_conflicts(file, settings["scheduler"], config)
     if find_other_log_folder(config):
         yield "tensorboard", "tensorboard.output_path"
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import math
+from collections.abc import Iterator
 from pathlib import Path
 from typing import Any, Final
 
@@ -35,43 +36,40 @@ def build_schedule(file: Path, section: dict[str, Any], config: TrainConfig) -> 
     return schedule
 
 
-def find_scheduler_conflicts(
+def iter_scheduler_conflicts(
     file: Path, section: dict[str, Any], config: TrainConfig
-) -> dict[str, str]:
-    """Map each config key whose value the scheduler does not follow to the JSON key to edit."""
+) -> Iterator[tuple[str, str]]:
+    """Yield each config key whose value the scheduler does not follow, with a JSON key to edit."""
     scheduler, kind = _build_scheduler(file, section, config), section["type"]
-    params, conflicts = section.get("params", {}), {}
     if config.lr_schedule != _EQUIVALENT_SCHEDULES.get(kind):
-        conflicts["lr_schedule"] = "scheduler.type"
+        yield "lr_schedule", "scheduler.type"
     if config.decay_steps:
-        conflicts["decay_steps"] = "scheduler.type"
-    if config.lr_floor is not None:
-        conflicts["lr_floor"] = "scheduler.type"
+        yield "decay_steps", "scheduler.type"
+    if config.lr_floor is not None and kind != "OneCycle":
+        yield "lr_floor", "scheduler.type"
+    if hasattr(scheduler, "max_lrs") and not math.isclose(_get_peak_lr(scheduler), config.lr):
+        if not math.isclose(scheduler.max_lrs[0], config.lr):
+            yield "lr", f"scheduler.params.{_get_rate_prefix(kind)}_max_lr"
+        if scheduler.min_lrs[0] > config.lr:
+            yield "lr", f"scheduler.params.{_get_rate_prefix(kind)}_min_lr"
 
     if kind == "OneCycle":
-        peak = _get_peak_lr(scheduler)
-        if not math.isclose(peak, config.lr):
-            conflicts["lr"] = "scheduler.params.cycle_max_lr"
+        floor = scheduler.min_lrs[0] / (_get_peak_lr(scheduler) or 1)
         if config.warmup_steps != scheduler.first_step_size:
-            conflicts["warmup_steps"] = "scheduler.params.cycle_first_step_size"
-        if config.lr_floor is not None:
-            conflicts["lr_floor"] = "scheduler.params.cycle_min_lr"
-            if math.isclose(config.lr_floor * peak, scheduler.min_lrs[0]):
-                del conflicts["lr_floor"]
+            yield "warmup_steps", "scheduler.params.cycle_first_step_size"
+        if config.lr_floor is not None and not math.isclose(config.lr_floor, floor):
+            yield "lr_floor", "scheduler.params.cycle_min_lr"
         if scheduler.cycle_momentum:
-            conflicts["betas"] = "scheduler.params.cycle_momentum"
+            yield "betas", "scheduler.params.cycle_momentum"
     elif kind == "LRRangeTest":
         if not math.isclose(scheduler.min_lr[0], config.lr):
-            conflicts["lr"] = "scheduler.params.lr_range_test_min_lr"
+            yield "lr", "scheduler.params.lr_range_test_min_lr"
         if config.warmup_steps:
-            conflicts["warmup_steps"] = "scheduler.type"
+            yield "warmup_steps", "scheduler.type"
     else:
-        if hasattr(scheduler, "max_lrs") and not math.isclose(_get_peak_lr(scheduler), config.lr):
-            conflicts["lr"] = "scheduler.params.warmup_max_lr"
-        warmup = params.get("warmup_num_steps", scheduler.warmup_num_steps)
+        warmup = section.get("params", {}).get("warmup_num_steps", scheduler.warmup_num_steps)
         if warmup not in ("auto", config.warmup_steps):
-            conflicts["warmup_steps"] = "scheduler.params.warmup_num_steps"
-    return conflicts
+            yield "warmup_steps", "scheduler.params.warmup_num_steps"
 
 
 def _build_scheduler(file: Path, section: dict[str, Any], config: TrainConfig) -> Any:
@@ -102,6 +100,11 @@ def _build_scheduler(file: Path, section: dict[str, Any], config: TrainConfig) -
     return scheduler
 
 
+def _get_rate_prefix(kind: str) -> str:
+    """Return the first word of a scheduler's keys for its minimum and maximum rate."""
+    return "cycle" if kind == "OneCycle" else "warmup"
+
+
 def _get_peak_lr(scheduler: Any) -> float:
     return float(max(*scheduler.min_lrs, *scheduler.max_lrs))
 
@@ -110,7 +113,7 @@ def _warn_about_peak_lr(file: Path, kind: str, peak: float, lr: float) -> None:
     """Warn if a scheduler peaks at a rate other than `lr`, which rescales every parameter group."""
     if math.isclose(peak, lr):
         return
-    prefix = "cycle" if kind == "OneCycle" else "warmup"
+    prefix = _get_rate_prefix(kind)
     warn_once(
         f"{file}: {kind} peaks at a learning rate of {peak:g} rather than {lr:g}, and scales "
         f"`motion_lr` by the same factor ({peak / lr:.3g}). Give `{prefix}_max_lr` the same value "
