@@ -3,12 +3,20 @@
 import json
 import subprocess
 import sys
+from dataclasses import replace
 from unittest import mock
 
+import psutil
 import pytest
 
-from demo_t2v.core import allocator
+from demo_t2v.config import InferenceConfig
+from demo_t2v.core import allocator, host_resources
 from demo_t2v.core.operating_system import HAS_GLIBC
+from demo_t2v.inference import placement
+from demo_t2v.inference.jobs import make_jobs
+from demo_t2v.inference.runner import Runner
+from demo_t2v.weights import memory
+from demo_t2v.weights.resolve import resolve
 from helpers.systems import needs_package
 
 PROGRAM = """
@@ -75,6 +83,21 @@ else:
     sys.argv[1:] = ["generate", "--model", model, "--steps=1", "--device=cpu"]
     cli.main()
 """
+SWITCH_PROGRAM = """
+from pathlib import Path
+from demo_t2v.core import allocator
+
+def get_mib():
+    return int(Path("/proc/self/statm").read_text().split()[1]) // 256
+
+start = get_mib()
+allocator.allow_allocator_changes()
+for switch in (allocator.keep_freed_memory, allocator.stop_keeping_freed_memory):
+    switch()
+    print(get_mib() - start)
+    b"x" * (256 << 20)
+    print(get_mib() - start)
+"""
 needs_glibc = pytest.mark.skipif(not HAS_GLIBC, reason="other allocators are left unchanged")
 
 
@@ -108,11 +131,43 @@ def test_idle_process_returns_the_gib_that_a_video_needed(flat_folder, tmp_path,
     assert int((tmp_path / "growth").read_text("utf-8")) < 300
 
 
+@needs_glibc
+def test_setting_can_be_undone():
+    output = subprocess.check_output([sys.executable, "-c", SWITCH_PROGRAM], text=True)
+    assert [int(growth) > 100 for growth in output.split()] == [False, True, False, False]
+
+
+@pytest.mark.parametrize("limit", ["max_memory", "container", "other programs"])
+def test_memory_is_kept_only_for_batches_that_leave_room(flat_folder, monkeypatch, limit):
+    model = resolve(str(flat_folder))
+    small = model.resolve_config(InferenceConfig(device="cpu", num_inference_steps=1))
+    large = small.model_copy(update={"height": 64, "width": 64})
+    components = memory.collect_component_infos(model)
+    batch = memory.build_batch_spec(model, large, 1)
+    budget = memory.estimate_peak_memory(components, batch, memory.MemoryPlan(16), "cpu")
+    if limit == "max_memory":
+        small, large = (c.model_copy(update={"max_memory": budget}) for c in (small, large))
+    elif limit == "container":
+        monkeypatch.setattr(host_resources, "_read_limits", lambda *_: [budget])
+    else:
+        ram = psutil.virtual_memory()._replace(available=budget - 1000)
+        monkeypatch.setattr(psutil, "virtual_memory", lambda: ram)
+        monkeypatch.setattr(psutil.Process, "memory_info", lambda _: mock.Mock(rss=1000))
+    kept = []
+    monkeypatch.setattr(placement, "keep_freed_memory", lambda: kept.append(True))
+    monkeypatch.setattr(placement, "stop_keeping_freed_memory", lambda: kept.append(False))
+    runner = Runner.plan_and_load(model, small)
+    for config in (small, large, small):  # as the web UI does with one loaded model
+        replace(runner, config=config).denoise(make_jobs([("1", "a car")], 1, 0))
+    assert kept == [True, False, True]
+
+
 def test_nothing_is_called_without_glibc(monkeypatch):
     monkeypatch.setattr(allocator, "HAS_GLIBC", False)
     monkeypatch.setattr(allocator, "_is_allowed", None)
     with mock.patch("ctypes.CDLL") as library:
         allocator.allow_allocator_changes()
         allocator.keep_freed_memory()
+        allocator.stop_keeping_freed_memory()
         allocator.release_freed_memory()
     assert not library.called

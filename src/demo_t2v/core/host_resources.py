@@ -57,6 +57,14 @@ def get_allocatable_memory() -> int:
     return min([get_ram_and_swap(), *(limit for limit in limits if limit > 0)])
 
 
+def get_unused_ram() -> int:
+    """Return the RAM that this process can fill without swapping or exceeding a limit."""
+    import psutil
+
+    unused = psutil.virtual_memory().available + psutil.Process().memory_info().rss
+    return min(int(unused), get_ram(), get_allocatable_memory())
+
+
 def exceeds_memory(needed: int, available: int) -> bool:
     """Return True if `needed` bytes exceed `available` even after the system adds swap space."""
     if needed > available and HAS_GROWING_SWAP:

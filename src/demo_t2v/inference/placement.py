@@ -5,14 +5,16 @@ from __future__ import annotations
 import json
 import logging
 from collections.abc import Callable, Iterable, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from pathlib import Path
-from typing import TypeVar
+from typing import Self, TypeVar
 
+from demo_t2v.backbones.activations import ComponentInfos
 from demo_t2v.conditioning.speed import FILE as SPEED_FILE
 from demo_t2v.config import InferenceConfig
 from demo_t2v.config.inference import Offload, ResolvedConfig, select_options
-from demo_t2v.core.devices import free_memory
+from demo_t2v.core.allocator import keep_freed_memory, stop_keeping_freed_memory
+from demo_t2v.core.devices import free_memory, resolve_device
 from demo_t2v.core.errors import ModelError, is_out_of_memory
 from demo_t2v.inference.jobs import Job
 from demo_t2v.inference.prompt_embeds import count_embeddings
@@ -21,7 +23,7 @@ from demo_t2v.weights.fingerprint import hash_file
 from demo_t2v.weights.loading import move_to_device
 from demo_t2v.weights.lora.files import find_lora_file
 from demo_t2v.weights.memory import MemoryPlan
-from demo_t2v.weights.model import ModelInfo, VideoPipeline
+from demo_t2v.weights.model import ModelInfo, VideoPipeline, get_model_info
 from demo_t2v.weights.motion_tokens import find_motion_token_file
 from demo_t2v.weights.offloading import disable_offload
 from demo_t2v.weights.sources import PEFT_CONFIG
@@ -39,6 +41,15 @@ class Placement:
     device: str = "cpu"
     level: int = 0
     """The index of the current strategy."""
+    cpu_components: ComponentInfos = field(default_factory=dict)
+    """The sizes of the model's components, if it runs on the CPU."""
+
+    @classmethod
+    def for_model(cls, model: ModelInfo, config: InferenceConfig) -> Self:
+        """Return the placement of a model that `config` has loaded, without fallback strategies."""
+        device = resolve_device(config.device, config.dtype)[0]
+        components = memory.collect_component_infos(model, config) if device == "cpu" else {}
+        return cls(device=device, cpu_components=components)
 
     @property
     def next_offload(self) -> Offload | None:
@@ -65,6 +76,16 @@ class Placement:
         """Return a loaded pipeline to the planned strategy, or to the first one that still fits."""
         self.level = 0
         self._move(pipeline)
+
+    def set_allocator(self, pipeline: VideoPipeline, config: ResolvedConfig, videos: int) -> None:
+        """Keep freed memory during the next batch on the CPU, but only if there is room for it."""
+        if not self.cpu_components:
+            return
+        batch = memory.build_batch_spec(get_model_info(pipeline), config, videos)
+        if memory.has_room_for_freed_memory(self.cpu_components, batch, config):
+            keep_freed_memory()
+        else:
+            stop_keeping_freed_memory()
 
     def _advance(self) -> None:
         _log.warning(

@@ -36,7 +36,13 @@ from demo_t2v.core.devices import (
     resolve_device,
 )
 from demo_t2v.core.errors import ConfigError, ModelError
-from demo_t2v.core.host_resources import exceeds_memory, get_allocatable_memory, get_ram_and_swap
+from demo_t2v.core.host_resources import (
+    exceeds_memory,
+    get_allocatable_memory,
+    get_ram_and_swap,
+    get_unused_ram,
+)
+from demo_t2v.core.launch import get_local_world_size
 from demo_t2v.core.messages import format_bytes, warn_once
 from demo_t2v.core.weight_files import check_weight_file, read_safetensors_header
 from demo_t2v.diffusion.guidance import make_guidance
@@ -62,6 +68,12 @@ On the CPU, the ratio exceeds 1 because convolutions make reordered copies of te
 allocator retains freed memory. For the `sprites` model, the measured ratio is 2.2 on workloads
 ranging from 4 frames at 64x64 to four 16-frame videos at 128x128. The GPU value is an estimate and
 has not been measured.
+"""
+_UNET_FRAGMENTATION, _DIT_FRAGMENTATION = 1.0, 3.0
+"""The RAM that `keep_freed_memory` may add to the estimate, in multiples of the activations.
+
+DEMO models were measured to stay within the estimate. Wan's VAE exceeded it by up to 1.7 times the
+activations, and the amount varies from run to run.
 """
 _WARNING_FRACTION: Final = 0.4
 """Warn if even this fraction of the estimated activations does not fit."""
@@ -335,6 +347,18 @@ def limit_memory_to_device(
     leanest = (min(need for _, need in group) for _, group in groups)
     limit = max(free, next(need for need in leanest if need <= memory))
     return config.model_copy(update={"max_memory": limit})
+
+
+def has_room_for_freed_memory(
+    networks: ComponentInfos, request: BatchSpec, config: InferenceConfig
+) -> bool:
+    """Return True if a batch on the CPU fits the RAM and `max_memory` with `keep_freed_memory`."""
+    plan = MemoryPlan(config.decode_chunk_size).with_options(config.vae_tiling, config.fp8)
+    activations = sum(estimate_activation_bytes(networks, request, plan).values())
+    fragmentation = _UNET_FRAGMENTATION if "unet" in networks else _DIT_FRAGMENTATION
+    needed = estimate_peak_memory(networks, request, plan, "cpu") + fragmentation * activations
+    ram = get_unused_ram() // get_local_world_size()
+    return needed <= min(ram, config.max_memory or ram)
 
 
 def _warn_that_no_plan_fits(leanest: MemoryPlan, needed: int, available: int) -> None:
