@@ -232,7 +232,7 @@ def test_bf16_training_attention_matches_torch(extra_keys: int) -> None:
 
 
 @pytest.fixture(
-    params=[("AMD EPYC", "avx512_bf16"), ("AMD EPYC", "avx2"), ("Intel Xeon", "amx_bf16")],
+    params=[("AMD EPYC", "avx512_bf16"), ("AMD EPYC", "avx2"), ("Intel Xeon", "avx512_bf16")],
     ids=" ".join,
 )
 def cpu(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> tuple[str, str]:

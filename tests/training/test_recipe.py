@@ -243,18 +243,21 @@ def test_tiny_recipe_keeps_its_precision_and_losses(
         assert getattr(config, key) == getattr(shipped, key)
 
 
-@pytest.mark.parametrize("amx", [False, True])
+@pytest.mark.parametrize(
+    ("flags", "amx"),
+    [("avx512_bf16", False), ("amx_bf16", False), ("avx512_bf16 amx_bf16", True)],
+)
 def test_cpu_with_amx_trains_in_bf16(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, amx: bool
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, flags: str, amx: bool
 ) -> None:
-    monkeypatch.setattr(torch.cpu, "get_capabilities", lambda: {"amx_bf16": amx})
+    monkeypatch.setattr(torch.cpu, "get_capabilities", lambda: dict.fromkeys(flags.split(), True))
     stages = load_stages(read("sprites", tmp_path))
     in_bf16 = {name for name, config in stages.items() if config.mixed_precision == "bf16"}
     assert in_bf16 == (stages.keys() - {"clip", "motion-encoder"} if amx else set())
 
 
 @pytest.mark.parametrize(
-    ("capability", "precision"), [("amx_bf16", "bf16"), ("avx512_bf16", "bf16"), ("avx2", "no")]
+    ("capability", "precision"), [("amx_bf16", "no"), ("avx512_bf16", "bf16"), ("avx2", "no")]
 )
 def test_from_scratch_precision_follows_the_cpu(monkeypatch, capability, precision):
     monkeypatch.setattr(torch.cpu, "get_capabilities", lambda: {capability: True})

@@ -20,7 +20,7 @@ def use_cpu(monkeypatch, capability):
     ("capability", "requested", "expected"),
     [
         ("avx512_bf16", "auto", "bfloat16"),
-        ("amx_bf16", "auto", "bfloat16"),
+        ("amx_bf16", "auto", "float32"),  # oneDNN cannot use AMX without avx512_bf16
         ("avx512_f", "auto", "float32"),
         ("bf16", "auto", "float32"),  # Arm
         ("avx512_bf16", "float32", "float32"),
@@ -35,7 +35,7 @@ def test_dtype_of_the_official_size(monkeypatch, tiny_folder, capability, reques
 
 @pytest.mark.parametrize("name", ["tiny", "sprites", "sprites-fast", "toys"])
 def test_built_in_models_stay_in_float32(monkeypatch, name):
-    use_cpu(monkeypatch, "amx_bf16")
+    use_cpu(monkeypatch, "avx512_bf16")
     assert resolve(name).resolve_device("cpu", "auto") == ("cpu", "float32")
 
 
