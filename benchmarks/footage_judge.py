@@ -129,5 +129,5 @@ def generate_clips(
             output_type="pt",
             **options,
         ).frames
-        clips += (frames * 255).round().byte().cpu()
+        clips += (frames.movedim(2, -1) * 255).round().byte().cpu()
     return clips

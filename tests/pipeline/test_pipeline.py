@@ -67,7 +67,7 @@ def test_output_types_are_consistent(pipeline: DemoPipeline) -> None:
     assert (frames.dtype, frames.shape) == (np.float32, (2, 4, 32, 32, 3))
     assert 0 <= frames.min() < frames.max() <= 1
     tensor = call(output_type="pt").frames
-    assert np.array_equal(tensor.numpy(), frames)
+    assert np.array_equal(tensor.numpy(), frames.transpose(0, 1, 4, 2, 3))
     latents = call(output_type="latent").frames
     assert latents.shape == (2, 4, 4, 4, 4)
     assert np.array_equal(pipeline.decode_latents(latents).numpy(), frames)

@@ -111,11 +111,19 @@ def test_unknown_request_argument_is_reported(flat_folder: Path) -> None:
             pipeline(prompt=PROMPT, motion_promt=MOTION)
 
 
-def test_video_pipeline_supports_return_dict_false(tiny_pipeline: DemoPipeline) -> None:
-    pipeline = DemoVideoPipeline(**tiny_pipeline.components)
-    options = {"num_frames": 2, "num_inference_steps": 1, "output_type": "pt"}
-    (frames, *_) = pipeline(prompt="a car", return_dict=False, **options)
-    assert frames.shape == (1, 2, 3, 32, 32)
+@pytest.mark.parametrize("loader", [DemoPipeline, DemoVideoPipeline, DiffusionPipeline])
+def test_every_loader_returns_tensors_in_the_layout_of_diffusers(flat_folder: Path, loader) -> None:
+    remote = {"trust_remote_code": True} if loader is DiffusionPipeline else {}
+    pipeline = loader.from_pretrained(flat_folder, **remote)
+
+    def call(**options: Any) -> Any:
+        size = {"num_frames": 2, "height": 16, "width": 32, "num_inference_steps": 1}
+        return pipeline("a car", generator=torch.Generator().manual_seed(0), **size, **options)
+
+    array, tensor = call().frames, call(output_type="pt").frames
+    assert (array.shape, tensor.shape) == ((1, 2, 16, 32, 3), (1, 2, 3, 16, 32))
+    assert np.array_equal(tensor.permute(0, 1, 3, 4, 2).numpy(), array)
+    assert torch.equal(call(output_type="pt", return_dict=False)[0], tensor)
 
 
 @not_under_wine("does not identify hard links")
