@@ -175,8 +175,10 @@ def test_bad_input_is_explained(prompt: str, generated: str, explanation: str) -
     ],
 )
 def test_only_a_visible_difference_gets_a_warning(prompt: str, warning: str) -> None:
-    message = substitute_prompt(choose_model(prompt).name, prompt).message
-    assert message.endswith(warning) if warning else not message
+    substitute = substitute_prompt(choose_model(prompt).name, prompt)
+    assert substitute.differs == bool(warning)
+    assert substitute.message.endswith(warning)
+    assert (f"instead of '{prompt}'" in substitute.message) == (substitute.prompt != prompt)
 
 
 @pytest.mark.parametrize(

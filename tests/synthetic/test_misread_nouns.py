@@ -59,7 +59,7 @@ def test_noun_is_reported_as_a_missing_object(prompt, substitute, noun):
     ],
 )
 def test_intended_action_gets_no_warning(prompt):
-    assert route_prompt(prompt)[1].message == ""
+    assert not route_prompt(prompt)[1].differs
 
 
 def test_intended_action_that_is_impossible_is_still_named():

@@ -2,7 +2,7 @@
 #
 # Each value is a comma-separated list of phrases. `known` phrases occur in the training captions of
 # a built-in model. The others do not, and are replaced before a video is generated: `synonyms`
-# silently, and `similar` phrases with a warning, because the video shows something else.
+# with a note, and `similar` phrases with a warning, because the video shows something else.
 # Nouns are singular and verbs are in the base form; regular inflections are derived when the file is
 # loaded. If a phrase is listed twice in one section, the first entry wins.
 

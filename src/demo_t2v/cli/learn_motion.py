@@ -13,7 +13,7 @@ from demo_t2v.cli.terminal import advise_on_device_errors, progress_bar, reserve
 from demo_t2v.conditioning.motion_tokens import check_token_name
 from demo_t2v.config import InferenceConfig, load
 from demo_t2v.core.limits import MAX_TRAINING_STEPS
-from demo_t2v.core.messages import inform, warn_once
+from demo_t2v.core.messages import inform
 from demo_t2v.inference.routing import find_video_model
 from demo_t2v.inference.synthetic.default_model import (
     FALLBACK_MODEL,
@@ -115,8 +115,7 @@ def _choose_model_and_content(
     elif config.content:
         model, content = route_prompt(config.content, f"<{config.name}>", motions=())
         config = config.model_copy(update={"content": content.prompt})
-        if message := content.describe("Using"):
-            warn_once(message)
+        content.log("Using")
     else:
         model = find_video_model(clips[0]) or ModelChoice(DEFAULT_MODEL)
     if model.reason:

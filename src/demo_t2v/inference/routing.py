@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import logging
-from collections.abc import Iterable, Sequence
+from collections.abc import Callable, Collection, Hashable, Sequence
 from functools import cache, partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Final
@@ -16,7 +16,9 @@ from demo_t2v.inference.outputs import MANIFEST, read_manifest
 from demo_t2v.inference.synthetic.default_model import (
     OTHER_MODELS_HINT,
     ModelChoice,
+    SubstitutePrompts,
     choose_common_model,
+    describe_job_prompts,
     describe_limits,
     get_built_in_model_option,
     substitute_prompt,
@@ -27,8 +29,8 @@ from demo_t2v.weights.model_folder import BUILT_IN, DEFAULT_MODEL
 if TYPE_CHECKING:
     from demo_t2v.inference.runner import Runner
 
-_MAX_MESSAGES: Final = 20
-"""Maximum number of prompt substitutions that are logged individually."""
+_MAX_EXAMPLES: Final = 3
+"""Maximum number of rewritten prompts that are logged individually."""
 _log = logging.getLogger(__name__)
 
 
@@ -50,10 +52,15 @@ def prepare_workloads(
     allow_variants: bool = False,
 ) -> list[Workload]:
     """Prepare several (config, jobs) requests. If they set no model, choose one for all."""
+    substitutes: dict[Hashable, SubstitutePrompts] = {}
     if all("model" in config.model_fields_set for config, _ in requests):
         workloads = [
             Workload.prepare(*item, overwrite, loaded, allow_variants) for item in requests
         ]
+        for work in workloads:  # `speed` can add an adverb
+            substitutes |= _describe_missing_videos(work)
+        if workloads[0].coordinator.is_main:
+            _log_substitutes(substitutes.values())
         notes = [
             note
             for (config, _), work in zip(requests, workloads, strict=True)
@@ -64,7 +71,7 @@ def prepare_workloads(
             warn_once(note)
         return workloads
     model = choose_model_for_requests(requests)
-    workloads, messages = [], []
+    workloads = []
     for config, jobs in requests:
         substitute = cache(partial(substitute_prompt, model.name, config=config))
         pairs = ((job, substitute(job.prompt, job.motion)) for job in jobs)
@@ -72,9 +79,11 @@ def prepare_workloads(
         routed = config.model_copy(update={"model": get_built_in_model_option(model.name)})
         work = Workload.prepare(routed, replaced, overwrite, loaded, allow_variants, is_routed=True)
         workloads.append(work)
-        messages += [substitute(job.prompt, job.motion).message for job in work.missing]
-    if messages and workloads[0].coordinator.is_main:
-        _log_choices(model, messages)
+        substitutes |= _describe_missing_videos(work, substitute)
+    if substitutes and workloads[0].coordinator.is_main:
+        if model.reason:
+            (_log.warning if model.is_compromise else inform)(model.reason)
+        _log_substitutes(substitutes.values())
     return workloads
 
 
@@ -90,19 +99,39 @@ def choose_model_for_requests(
     return choose_common_model(prompts, strictest)
 
 
-def _log_choices(model: ModelChoice, substitutions: Iterable[str]) -> None:
-    messages = [*filter(None, dict.fromkeys(substitutions))]
-    if model.reason:
-        (_log.warning if model.is_compromise else inform)(model.reason)
-    lines = messages[:_MAX_MESSAGES]
-    if len(messages) > _MAX_MESSAGES:
-        lines.append(
-            f"{len(messages) - _MAX_MESSAGES:,} more videos differ from their prompts. {MANIFEST} "
-            "records each replaced prompt as `substitute`."
+def _describe_missing_videos(
+    work: Workload, substitute: Callable[[str, str | None], SubstitutePrompts] = SubstitutePrompts
+) -> dict[Hashable, SubstitutePrompts]:
+    """Describe the prompts of the videos to generate, once for all repeats."""
+    jobs = {
+        (job.prompt, job.motion, job.substitute, job.substitute_motion): job for job in work.missing
+    }
+    return {
+        key: describe_job_prompts(job, work.config, substitute(job.prompt, job.motion))
+        for key, job in jobs.items()
+    }
+
+
+def _log_substitutes(substitutes: Collection[SubstitutePrompts]) -> None:
+    """Log each rewrite in one line, or if there are many, their number and some examples."""
+    rewrites = [each for each in substitutes if each.changes]
+    if len(rewrites) > _MAX_EXAMPLES:
+        differing = sum(each.differs for each in rewrites)
+        effect = f", and {differing:,} of them will look different than described" * bool(differing)
+        inform(
+            f"Rewrote {len(rewrites):,} prompts{effect}. {MANIFEST} records each new prompt as "
+            "`substitute` or `substitute_motion`. For example:"
         )
-    for line in lines:
-        _log.warning("%s", line, extra={"each": True})
-    if messages:
+        rewrites = sorted(rewrites, key=lambda each: not each.differs)[:_MAX_EXAMPLES]
+    for each in rewrites:  # in interactive mode, a repeated prompt gets its line again
+        if each.differs:
+            _log.warning("%s", each.message, extra={"each": True})
+        else:
+            inform(each.message)
+    for each in substitutes:
+        if each.differs and not each.changes:
+            _log.warning("%s", each.message)
+    if any(each.differs for each in substitutes):
         warn_once(OTHER_MODELS_HINT)
 
 

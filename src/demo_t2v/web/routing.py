@@ -73,11 +73,13 @@ def route_form(
     config = request.to_config(InferenceConfig(), 1.0)
     if tab == "grid":
         prompt, motion_prompt, changes = _substitute_grid(request, model.name, config)
+        differs = any(changes)
     else:
         new = substitute_prompt(model.name, request.prompt, request.motion_prompt or None, config)
         prompt, motion_prompt = new.prompt, new.motion or ""
         changes = [new.describe("Generated", _CHARACTER_LIST)]  # notes appear with the result
-    if any(changes):
+        differs = new.differs
+    if differs:
         changes = [*changes, OTHER_MODELS_HINT]
     return replace(
         request,

@@ -7,7 +7,7 @@ alone and do not import torch. `inference.routing` applies them to the jobs of a
 from __future__ import annotations
 
 from collections.abc import Iterable, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from functools import cache
 from pathlib import Path
 from typing import Final
@@ -19,7 +19,8 @@ from demo_t2v.conditioning.timeline import MotionPrompt, Timeline
 from demo_t2v.conditioning.vocabulary import Vocabulary
 from demo_t2v.config import InferenceConfig
 from demo_t2v.core.errors import MotionPromptError
-from demo_t2v.core.messages import quote_value
+from demo_t2v.core.messages import inform, quote_value, warn_once
+from demo_t2v.inference.jobs import Job
 from demo_t2v.synthetic.prompts.grammar import get_grammar
 from demo_t2v.synthetic.prompts.prompt_parser import Motion, parse_prompt
 from demo_t2v.synthetic.prompts.substitution import PromptRewriter
@@ -55,19 +56,29 @@ class SubstitutePrompts:
     prompt: str
     motion: str | None
     changes: str = ""
-    """The replacements to report, such as `'a dog' instead of 'a wolf'`."""
+    """Every replacement, such as `'a dog' instead of 'a wolf'`."""
     reasons: Sequence[str] = ()
     """Sentences that explain how the video will differ from the request."""
     info_command: str = ""
     """The command that lists the model's characters, if the prompts name none of them."""
 
     @property
+    def differs(self) -> bool:
+        """Whether the video will differ from the request, which mere rewording does not cause."""
+        return bool(self.reasons or self.info_command)
+
+    @property
     def message(self) -> str:
-        """The CLI's warning if the video's character, action, color or scene will differ."""
+        """The CLI's line about the replacements and about what the video will lack."""
         return self.describe("Generating")
 
+    def log(self, verb: str = "Generating") -> None:
+        """Log the message, as a warning only if the video will differ from the request."""
+        if line := self.describe(verb):
+            (warn_once if self.differs else inform)(line)
+
     def describe(self, verb: str, character_list: str = "") -> str:
-        """Word the warning for a front end, or return "" if there is nothing to report.
+        """Word the message for a front end, or return "" if there is nothing to report.
 
         Args:
             verb: The word before the replacements, such as "Using".
@@ -213,7 +224,7 @@ def substitute_prompt(
             LoRA may have learned new words.
 
     Returns:
-        The prompts to use, plus a warning if the video will differ from the request.
+        The prompts to use, with the changes and their effects on the video.
     """
     config = config or InferenceConfig()
     parsed = None if motion is None else _try_parse_motion(motion, prompt, config)
@@ -224,24 +235,44 @@ def substitute_prompt(
     info_command = f"demo-t2v info{option}" if result.lacks_character else ""
     if not result.changed:
         return SubstitutePrompts(prompt, motion, "", result.reasons, info_command)
-    if not (result.reasons or result.lacks_character):
-        return SubstitutePrompts(result.prompt, result.motion)
-    pairs = [("", prompt, result.prompt)]
-    if parsed and result.motion:
-        rewritten = _try_parse_motion(result.motion, result.prompt, config) or result.motion
-        pairs.append(("the motion ", format_motion(parsed), format_motion(rewritten)))
-    changes = [
+    changes = _describe_changes((prompt, motion), (result.prompt, result.motion), config)
+    return SubstitutePrompts(result.prompt, result.motion, changes, result.reasons, info_command)
+
+
+def describe_job_prompts(
+    job: Job, config: InferenceConfig, substitute: SubstitutePrompts | None = None
+) -> SubstitutePrompts:
+    """Return the prompts that a job uses, with all changes, including an adverb for its speed.
+
+    `substitute` is the result of `substitute_prompt`, if the job got one.
+    """
+    used = job.with_substitutes_applied
+    changes = _describe_changes((job.prompt, job.motion), (used.prompt, used.motion), config)
+    substitute = substitute or SubstitutePrompts(job.prompt, job.motion)
+    return replace(substitute, prompt=used.prompt, motion=used.motion, changes=changes)
+
+
+def _describe_changes(
+    typed: tuple[str, str | None], used: tuple[str, str | None], config: InferenceConfig
+) -> str:
+    """Describe how a (prompt, motion) pair was rewritten, or return "" if it is unchanged."""
+    pairs = [("", typed[0], used[0])]
+    if typed[1] and used[1] and typed[1] != used[1]:
+        before = _try_parse_motion(typed[1], typed[0], config) or typed[1]
+        after = _try_parse_motion(used[1], used[0], config) or used[1]
+        motions = [(format_motion(before), format_motion(after))]
+        if max(map(len, motions[0])) > _MAX_PROMPT_SHOWN:  # truncation could hide the change
+            motions = [*zip(get_segment_texts(before), get_segment_texts(after), strict=False)]
+        pairs += [("the motion ", old, new) for old, new in dict.fromkeys(motions)]
+    return ", and ".join(
         f"{label}{_quote_truncated(new)} instead of {_quote_truncated(old)}"
         for label, old, new in pairs
-        if old and new and old != new
-    ]
-    return SubstitutePrompts(
-        result.prompt, result.motion, ", and ".join(changes), result.reasons, info_command
+        if old != new
     )
 
 
 def describe_limits(model: str, prompt: str) -> str:
-    """Describe the colors, weather and objects in `prompt` that a built-in model ignores."""
+    """Describe the parts of `prompt` that a built-in model ignores, such as colors and objects."""
     if get_built_in_folder(model) is None:
         return ""
     rewriter = _get_rewriter(model)

@@ -23,6 +23,7 @@ from demo_t2v.conditioning.lexicon import (
     get_word_list,
     look_up_phrase,
 )
+from demo_t2v.synthetic.prompts.camera import find_camera_phrases
 
 TRAVEL_ACTIONS: Final = frozenset(("move", "walk", "run", "fly", "swim", "drive", "ride"))
 """Locomotion actions, which move a character across the frame."""
@@ -121,6 +122,8 @@ class ParsedPrompt:
     """True if all other characters are only stand-ins for scenery, such as "autumn leaves"."""
     extra_verbs: tuple[tuple[LexiconEntry, str], ...] = ()
     """The meaning and wording of the verbs that `motions` omits, as in "runs and jumps"."""
+    camera_motion: str = ""
+    """A phrase such as "camera pans left". The other fields exclude all such phrases."""
 
 
 @dataclass(frozen=True)
@@ -138,7 +141,7 @@ class _PhraseMatch:
 @lru_cache(maxsize=4096)
 def parse_prompt(text: str) -> ParsedPrompt:
     """Parse a content prompt or a single motion prompt."""
-    tokens = list(_tokenize(text))
+    tokens, camera_motion = _remove_camera_motion(list(_tokenize(text)))
     matches = _match_phrases(tokens)
     characters = [match for match in matches if match.role == "character"]
     # A noun after a preposition is not the subject. The subject of "under a tree, a dog sits" is
@@ -187,7 +190,36 @@ def parse_prompt(text: str) -> ParsedPrompt:
             for match in _find_extra_verbs(words, matches)
             if match not in misread
         ),
+        camera_motion=camera_motion,
     )
+
+
+def _remove_camera_motion(tokens: list[tuple[str, int]]) -> tuple[list[tuple[str, int]], str]:
+    """Replace the words for the camera's motion with commas, and also return the first phrase."""
+    words = [word for word, _ in tokens]
+    phrases, removed = [], set()
+    spans = find_camera_phrases(words)
+    limits = [*(span.start for span in spans[1:]), len(words)]
+    for span, limit in zip(spans, limits, strict=False):
+        own = _match_phrases(tokens[span.start : span.stop])
+        indices = [*span] if any(map(_is_about_motion, own)) else []
+        # In "the camera pans across the park to the left", the direction follows an object.
+        end = span.stop
+        while end < limit and words[end].isalpha() and words[end] not in ("as", "while"):
+            end += 1
+        rest = _match_phrases(tokens[span.stop : end])
+        if all(match.role != "action" for match in rest):
+            for match in filter(_is_about_motion, rest):
+                indices += range(span.stop + match.first, span.stop + match.last + 1)
+        if indices:
+            removed.update(span, indices)
+            phrases.append(" ".join(words[span.start : indices[-1] + 1]))
+    kept = [("," if i in removed else word, end) for i, (word, end) in enumerate(tokens)]
+    return kept, re.sub(r" (?=[,:])", "", phrases[0]) if phrases else ""
+
+
+def _is_about_motion(match: _PhraseMatch) -> bool:
+    return match.role == "action" or match.meaning.concept in (*_DIRECTIONS, *_SPEEDS, *_SLOPES)
 
 
 def _find_extra_verbs(

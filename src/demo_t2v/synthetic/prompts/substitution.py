@@ -92,7 +92,7 @@ class PromptRewriter:
                 reasons += self._describe_extra_verbs(content, character, num_frames)
 
         replacements = {
-            text: self._write_caption(character, parse_prompt(text).motions or (Motion(),))
+            text: self._write_caption(character, _get_segment_motions(parse_prompt(text), content))
             for text in editable
             if not self._is_usable(text, character, reasons)
         }
@@ -107,6 +107,7 @@ class PromptRewriter:
         reasons = [*(reasons if changed else ()), *self.describe_limits(prompt, character)]
         for text in editable:
             reasons += self._describe_objects(parse_prompt(text), character)
+            reasons += self._describe_camera_motion(parse_prompt(text))
         for text in (prompt, *editable):
             reasons += self._describe_paths(parse_prompt(text), character, as_typed=True)
             nouns = [look_up_phrase((noun,)) for noun in _COUNTED_PLURAL.findall(text.lower())]
@@ -130,7 +131,7 @@ class PromptRewriter:
         )
 
     def describe_limits(self, prompt: str, character: str = "") -> list[str]:
-        """Describe the colors, weather and objects in `prompt` that the model ignores."""
+        """Describe what the model ignores in `prompt`: colors, weather, objects and the camera."""
         content, notes = parse_prompt(prompt), []
         character = character or (content.subject.concept if content.subject else "")
         own = [color for color, names in self.grammar.colors.items() if character in names]
@@ -138,7 +139,8 @@ class PromptRewriter:
             notes.append(f"In {self.name}, the {character} is always {own[0]}.")
         if content.weather:
             notes.append(f"{self.name} cannot show {quote_value(content.weather[0])}.")
-        return notes + self._describe_objects(content, character)
+        notes += self._describe_objects(content, character)
+        return notes + self._describe_camera_motion(content)
 
     def describe_misread_nouns(self, text: str) -> list[str]:
         """Describe the nouns that the model knows as verbs, in a text that is used as typed."""
@@ -176,6 +178,11 @@ class PromptRewriter:
             missing = [name for name in missing if name.split()[0] not in parsed.unknown_place]
         return self._describe_missing(missing[:_MAX_OBJECTS_SHOWN])
 
+    def _describe_camera_motion(self, parsed: ParsedPrompt) -> list[str]:
+        if not parsed.camera_motion:
+            return []
+        return [f"{self.name} cannot move the camera ({quote_value(parsed.camera_motion[:40])})."]
+
     def _describe_missing(self, phrases: Sequence[str]) -> list[str]:
         shown = " or ".join(quote_value(words[:30]) for words in dict.fromkeys(phrases))
         return [f"{self.name} cannot show {shown}."] if phrases else []
@@ -189,7 +196,7 @@ class PromptRewriter:
             for word in words.intersection(self._list_unknown_words(prompt))
             if not look_up_phrase((word,)) and not word.endswith("ing")
         ]
-        is_understood = parsed.motions or parsed.scene or parsed.weather
+        is_understood = parsed.motions or parsed.scene or parsed.weather or parsed.camera_motion
         return not is_understood and 3 * len(unknown) > 2 * len(words)
 
     def _describe_approximations(self, text: str, character: str, is_motion: bool) -> list[str]:
@@ -200,7 +207,7 @@ class PromptRewriter:
         ]
         if not is_motion and parsed.subject and parsed.subject.concept != character:
             missing = [parsed.subject.concept, *missing]
-        if not parsed.motions:  # an unknown word may have been the action
+        if not (parsed.motions or parsed.camera_motion):  # an unknown word may have been the action
             unknown = self._list_unknown_words(text)
             missing += [word for word in unknown if is_motion or self._is_verb(word, text)][:1]
         return self._describe_missing(missing)
@@ -298,6 +305,8 @@ class PromptRewriter:
         reasons += problems
         if self._list_unknown_words(text) or not 0 < len(tokenize(text)) <= _MAX_WORDS:
             return False
+        if parsed.camera_motion:  # the model would move the character instead
+            return False
         if grammar.accepts_any_phrase:
             return not parsed.has_other_characters
         if problems or has_unsupported_noun or parsed.has_other_characters:
@@ -314,3 +323,9 @@ class PromptRewriter:
         nearest = [self.grammar.find_nearest_motion(character, motion) for motion in motions]
         nearest = nearest[: self.grammar.max_actions]
         return nearest if self.grammar.supports_sequence(nearest) else nearest[:1]
+
+
+def _get_segment_motions(segment: ParsedPrompt, content: ParsedPrompt) -> Sequence[Motion]:
+    """Return a segment's motions. If it only moves the camera, the character keeps its action."""
+    inherited = content.motions if segment.camera_motion else ()
+    return segment.motions or inherited or (Motion(),)
