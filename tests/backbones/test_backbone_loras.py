@@ -160,6 +160,9 @@ def test_fp8_lora_equals_its_decoded_values(tmp_path: Path, dtype: torch.dtype) 
         ("a_high_noise.safetensors", None, ["transformer"], "high-noise expert because of its"),
         ("LowNoise/a.safetensors", None, ["transformer_2"], "low-noise expert because of its"),
         ("slow_noise.safetensors", None, ["transformer", "transformer_2"], "to both experts"),
+        ("a_HIGH_fp16.safetensors", None, ["transformer"], "high-noise expert because of its"),
+        ("a_HIGH_fp16.safetensors", "low", ["transformer_2"], "named for the high-noise expert"),
+        ("LOW_ANGLE_shot.safetensors", None, ["transformer", "transformer_2"], "to both experts"),
         ("low-noise.safetensors", "high", ["transformer"], "named for the low-noise expert, but"),
     ],
 )
@@ -312,7 +315,6 @@ def test_manifest_records_each_lora(root: Path, caplog: pytest.LogCaptureFixture
         done = generate(low, *flags)
         assert done.returncode == 2
         assert f"was generated with {key}" in done.stderr
-    assert "is applied to both experts of a14b" in caplog.text
 
 
 def test_lora_options_accept_one_value_or_a_list(tmp_path: Path) -> None:

@@ -11,7 +11,7 @@ import pytest
 import torch
 from diffusers import FlowMatchEulerDiscreteScheduler, LTXPipeline
 from PIL import Image
-from safetensors.torch import save_file
+from safetensors.torch import load_file, save_file
 
 from demo_t2v import motion_pipelines
 from demo_t2v.core.errors import ModelError
@@ -160,6 +160,18 @@ def test_ltx2_checkpoint_brings_its_own_connectors(tmp_path: Path, caplog: Any) 
     del tensors[projection]
     save_file(tensors, file := tmp_path / "partial.safetensors")
     with pytest.raises(ModelError, match="lacks 1 tensors of the text connectors"):
+        load_runner(model, transformer=str(file), **SMALL)
+
+    # Transformer-only files have both connectors, but not the text projection.
+    tensors = {key: weight for key, weight in tensors.items() if key.startswith(prefix)}
+    save_file(tensors, file := tmp_path / "transformer_only.safetensors")
+    own = load_file(model / "connectors" / SINGLE)
+    expected |= {key: weight for key, weight in own.items() if "text_proj_in" in key}
+    loaded = load_runner(model, transformer=str(file), **SMALL).pipeline.connectors.state_dict()
+    torch.testing.assert_close(loaded, expected, rtol=0, atol=0)
+    del tensors[f"{prefix}audio_embeddings_connector.learnable_registers"]
+    save_file(tensors, file := tmp_path / "corrupt.safetensors")
+    with pytest.raises(ModelError, match=r"lacks 1 tensors .* audio_connector.learnable_registers"):
         load_runner(model, transformer=str(file), **SMALL)
 
 

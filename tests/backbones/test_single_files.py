@@ -104,6 +104,9 @@ def test_gguf_experts_with_a_lora_equal_diffusers(root: Path, dtype: str) -> Non
         ("a14b", "transformer", "a_low_noise.gguf", True),
         ("a14b", "transformer_2", "HighNoise/a.gguf", True),
         ("a14b", "transformer_2", "a_low_noise.gguf", False),
+        ("a14b", "transformer", "Wan2_2-T2V-A14B-LOW_Q8_0.gguf", True),
+        ("a14b", "transformer_2", "Wan2_2-T2V-A14B-LOW_Q8_0.gguf", False),
+        ("a14b", "transformer", "LOW_ANGLE_shot.gguf", False),
         ("wan", "transformer", "a_low_noise.gguf", False),
     ],
 )

@@ -6,7 +6,6 @@ Importing this module imports torch.
 
 from __future__ import annotations
 
-import re
 from collections import defaultdict
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
@@ -24,9 +23,10 @@ from demo_t2v.config.inference import TRANSFORMERS, LoraOptions, get_flag
 from demo_t2v.core.errors import ConfigError, ModelError
 from demo_t2v.core.extras import get_install_command
 from demo_t2v.core.messages import inform, warn_once
+from demo_t2v.weights.expert_names import find_named_expert
 from demo_t2v.weights.lora.demo import require_peft
 from demo_t2v.weights.lora.effects import change_loras
-from demo_t2v.weights.lora.files import read_lora
+from demo_t2v.weights.lora.files import find_lora_file, read_lora
 from demo_t2v.weights.lora.transformer import TRANSFORMER, add_lora, match_transformer_lora
 from demo_t2v.weights.model_folder import iter_components
 from demo_t2v.weights.readers import read_json_object
@@ -37,7 +37,6 @@ if TYPE_CHECKING:
     from demo_t2v.backbones.motion_prompts import MotionPromptMixin
 
 _EXPERTS: Final = {"high": TRANSFORMERS[:1], "low": TRANSFORMERS[1:], "both": TRANSFORMERS}
-_EXPERT_NAME: Final = re.compile(r"(?<![a-z])(high|low)[ _-]?noise")
 
 
 @dataclass(frozen=True)
@@ -70,17 +69,26 @@ def find_custom_weights(
     has_experts = networks.keys() >= {*TRANSFORMERS}
     _check_options(model_name, has_experts, config)
     has_strength = "lora_strength" in config.model_fields_set
-    loras = [_read_lora(model_name, options, networks, has_strength) for options in config.loras]
+    lora_files = [find_lora_file(options.source) for options in config.loras]
+    loras = []
+    for options, file in zip(config.loras, lora_files, strict=True):
+        named = find_named_expert(file, lora_files)
+        expert = _select_expert(model_name, options, named) if has_experts else "both"
+        states = _read_lora(model_name, file, expert, networks, has_strength)
+        loras.append(ValidatedLora(file, options.strength, states))
+    paths = {
+        name: find_file(source, "transformer file", (), (".gguf", ".safetensors"))
+        for name, source in config.transformer_files.items()
+    }
     files: dict[str, TransformerFile] = {}
-    for name, source in config.transformer_files.items():
-        path = find_file(source, "transformer file", (), (".gguf", ".safetensors"))
-        expert = _find_named_expert(path)
+    for name, path in paths.items():
+        source, named = config.transformer_files[name], find_named_expert(path, [*paths.values()])
         # One expert's file may serve as both transformers.
         is_shared = [*config.transformer_files.values()].count(source) > 1
-        if has_experts and expert and name not in _EXPERTS[expert] and not is_shared:
+        if has_experts and named and name not in _EXPERTS[named] and not is_shared:
             raise ConfigError(
-                f"{source} is named for the {expert}-noise expert, but is used as "
-                f"{get_flag(name)}. Pass it as {get_flag(_EXPERTS[expert][0])}, or rename the file."
+                f"{source} is named for the {named}-noise expert, but is used as "
+                f"{get_flag(name)}. Pass it as {get_flag(_EXPERTS[named][0])}, or rename the file."
             )
         if path.suffix == ".gguf":
             _check_gguf_support(config)
@@ -152,13 +160,12 @@ def _build_meta_components(
 
 
 def _read_lora(
-    model_name: str, options: LoraOptions, networks: Mapping[str, Any], has_strength: bool
-) -> ValidatedLora:
-    lora = read_lora(options.source)
+    model_name: str, file: Path, expert: str, networks: Mapping[str, Any], has_strength: bool
+) -> dict[str, Mapping[str, torch.Tensor]]:
+    """Return the peft state dict of each component that a LoRA applies to."""
+    lora = read_lora(file)
     if not has_strength:
         lora.check_config("Restore the file, or pass the LoRA's alpha / rank as --lora-strength.")
-    file, has_experts = Path(lora.label), networks.keys() >= {*TRANSFORMERS}
-    expert = _select_expert(model_name, options, file) if has_experts else "both"
     states: dict[str, Mapping[str, torch.Tensor]] = {}
     for component, state in match_transformer_lora(lora, networks, model_name).items():
         names = _EXPERTS[expert] if component == TRANSFORMER else (component,)
@@ -166,18 +173,11 @@ def _read_lora(
     updates = (w for state in states.values() for key, w in state.items() if "_A." not in key)
     if not any(tensor.count_nonzero() for tensor in updates):
         raise ModelError(f"The LoRA {file} has no effect because it is untrained (all zeros).")
-    return ValidatedLora(file, options.strength, states)
+    return states
 
 
-def _find_named_expert(file: Path) -> str | None:
-    names = ({*_EXPERT_NAME.findall(name.lower())} for name in (file.name, file.parent.name))
-    found = next(filter(None, names), set[str]())
-    return found.pop() if len(found) == 1 else None
-
-
-def _select_expert(model_name: str, options: LoraOptions, file: Path) -> str:
+def _select_expert(model_name: str, options: LoraOptions, named: str | None) -> str:
     """Return the requested expert, or else the one that the file or its folder is named for."""
-    named = _find_named_expert(file)
     if options.expert is not None:
         if named not in (None, options.expert):
             warn_once(
@@ -186,9 +186,9 @@ def _select_expert(model_name: str, options: LoraOptions, file: Path) -> str:
             )
         return options.expert
     if named is None:
-        warn_once(
-            f"{options.source} is applied to both experts of {model_name}. If it was trained for "
-            "one expert, add --lora-expert high or --lora-expert low."
+        inform(
+            f"{options.source} is applied to both experts of {model_name}. Pass --lora-expert to "
+            "choose one."
         )
         return "both"
     inform(

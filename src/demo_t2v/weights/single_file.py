@@ -59,7 +59,7 @@ def inspect_single_file(
 ) -> TransformerFile:
     """Check that a file's header matches `transformer`, which may be on the meta device.
 
-    If the file includes LTX-2's text connectors, they must match `connectors`.
+    Each part of LTX-2's text connectors that the file includes must match `connectors`.
 
     Raises:
         ModelError: If the file is corrupt, belongs to another model or uses an unsupported
@@ -116,11 +116,18 @@ def _check_connectors(
                 f"The text connectors in {file} do not match those of {model_name} ({key}). Set "
                 "--model to the model that this file is based on."
             )
-    if missing := [key for key in expected if key not in tensors]:
+    parts = {*map(_get_connector_part, tensors)}
+    required = (key for key in expected if _get_connector_part(key) in parts)
+    if missing := [key for key in required if key not in tensors]:
         raise ModelError(
             f"{file} lacks {len(missing)} tensors of the text connectors, such as {missing[0]}. "
-            "Use a checkpoint with all of the connectors or none."
+            "Download it again, or use another file."
         )
+
+
+def _get_connector_part(key: str) -> str:
+    """Name the part that a file has entirely or not at all: a connector or the text projection."""
+    return "text projection" if "text_proj_in" in key else key.partition(".")[0]
 
 
 def _read_gguf_connectors(file: Path) -> dict[str, Tensor]:

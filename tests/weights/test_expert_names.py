@@ -1,0 +1,67 @@
+"""The names of Wan 2.2 files select an expert only if they are meant to."""
+
+from pathlib import Path
+
+import pytest
+
+from demo_t2v.weights.expert_names import find_named_expert
+
+PUBLIC_NAMES = {
+    "Wan2.2-Lightning_T2V-A14B-4steps-lora_HIGH_fp16.safetensors": "high",
+    "Wan2.2-Lightning_T2V-v1.1-A14B-4steps-lora_LOW_fp16.safetensors": "low",
+    "Wan2_2-I2V-A14B-HIGH_fp8_e4m3fn_scaled_KJ.safetensors": "high",
+    "Wan2_2-I2V-A14B-LOW_fp8_e4m3fn_scaled_KJ.safetensors": "low",
+    "Wan2_2-I2V-A14B-HIGH_bf16.safetensors": "high",
+    "Wan_2_2_I2V_A14B_HIGH_lightx2v_4step_lora_v1030_rank_64_bf16.safetensors": "high",
+    "Wan2.2-Fun-A14B-InP-HIGH-MPS_resized_dynamic_avg_rank_21_bf16.safetensors": "high",
+    "Wan2.2-Fun-A14B-InP-low-noise-HPS2.1.safetensors": "low",
+    "Wan2.2-I2V-A14B-LowNoise-Q4_K_M.gguf": "low",
+    "Wan2.2-I2V-A14B-4step-720p-high.safetensors": "high",
+    "Wan2.2-Lightning-High.safetensors": "high",
+    "wan2.2_t2v_lightx2v_4steps_lora_v1.1_high_noise.safetensors": "high",
+    "wan2.2_i2v_low_noise_14B_fp8_scaled.safetensors": "low",
+    "wan2.2_i2v_animestyle_v2_low.safetensors": "low",
+    "wan22RemixT2VI2V_i2vLowV30-Q5_K_M.gguf": "low",
+    "wanVideo22_i2vHighNoise14BFp8Sd.safetensors": "high",
+    "smoothMixWan22I2VT2V_i2vHigh.safetensors": "high",
+    "masked_world_lora_high.safetensors": "high",
+    "lightx2v_I2V_14B_480p_cfg_step_distill_rank64_bf16.safetensors": None,
+}
+"""Names from public workflows and download scripts."""
+
+
+@pytest.mark.parametrize(("name", "expert"), PUBLIC_NAMES.items())
+def test_public_names(name: str, expert: str | None) -> None:
+    assert find_named_expert(Path(name)) == expert
+
+
+@pytest.mark.parametrize(
+    "name",
+    [
+        *("high_contrast", "LOW_ANGLE_shot", "HIGH_CONTRAST", "Wan2.2_A14B_LOW_ANGLE_v2"),
+        *("sky_high", "KneeHigh_v1", "LowPoly", "low_rank_style", "low_3d", "HIGH_LOW_fp16"),
+        *("slow_motion", "slow_noise", "SLOW_fp16", "FLOW", "Highway_v2", "LOW_VRAM/style"),
+    ],
+)
+def test_other_uses_of_the_words_name_no_expert(name: str) -> None:
+    file = Path(f"{name}.safetensors")
+    assert find_named_expert(file, [file, Path("style_LOW.safetensors")]) is None
+
+
+@pytest.mark.parametrize(
+    ("high", "low"),
+    [
+        ("cloud-high.safetensors", "cloud-low.safetensors"),
+        ("Wan22-HIGH-Orbit_e20.safetensors", "Wan22-LOW-Orbit_e35.safetensors"),
+        ("orbit_high/adapter_model.safetensors", "orbit_low/adapter_model.safetensors"),
+    ],
+)
+def test_names_that_differ_only_in_the_word_are_a_pair(high: str, low: str) -> None:
+    files = [Path(high), Path(low)]
+    assert [find_named_expert(file, files) for file in files] == ["high", "low"]
+    assert [find_named_expert(file) for file in files] == [None, None]
+
+
+def test_file_name_precedes_the_folder_name() -> None:
+    assert find_named_expert(Path("HIGH/LOW_ANGLE_shot.safetensors")) == "high"
+    assert find_named_expert(Path("HIGH/LOW_ANGLE_shot_LOW.safetensors")) == "low"
