@@ -1,5 +1,6 @@
 """Every tensor of a model or LoRA is applied, or loading fails."""
 
+import logging
 import shutil
 from contextlib import nullcontext
 from copy import deepcopy
@@ -8,6 +9,7 @@ import pytest
 import torch
 from diffusers import DiffusionPipeline, WanPipeline, WanTransformer3DModel
 from safetensors.torch import load_file, save_file
+from transformers import PreTrainedModel
 
 from demo_t2v.config import InferenceConfig
 from demo_t2v.core.errors import ModelError
@@ -135,6 +137,26 @@ def test_rounded_copy_is_not_another_set_of_weights(tmp_path, dtype):
     save_file({"weight": (weight + 0.005).to(dtype)}, copy)
     with pytest.raises(ModelError, match="two different sets"):
         check_component_files(tmp_path, None)
+
+
+def test_missing_text_encoder_tensor_is_found_while_logging_is_disabled(tmp_path):
+    model, original = save_wan(tmp_path, experts=1), vars(PreTrainedModel)["from_pretrained"]
+    tensors = load_file(file := model / "text_encoder/model.safetensors", backend="pread")
+    del tensors[key := "encoder.block.0.layer.0.SelfAttention.v.weight"]
+    save_file(tensors, file, {"format": "pt"})
+    logging.disable(logging.WARNING)
+    try:
+        with pytest.raises(ModelError, match=f"text_encoder: 1 tensors are missing .{key}"):
+            WanMotionPipeline.from_pretrained(model)
+    finally:
+        logging.disable(logging.NOTSET)
+    assert vars(PreTrainedModel)["from_pretrained"] is original
+
+
+def test_loading_wan_does_not_warn_about_sharding(tmp_path, caplog, monkeypatch):
+    monkeypatch.setattr(logging.getLogger("transformers"), "handlers", [caplog.handler])
+    WanMotionPipeline.from_pretrained(save_wan(tmp_path, experts=1))
+    assert "not sharded" not in caplog.text
 
 
 def test_peft_lora_without_its_config_needs_a_strength(tmp_path):

@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-import logging
 import re
+import threading
 from collections.abc import Collection, Iterable, Iterator, Mapping
 from contextlib import contextmanager, suppress
 from pathlib import Path
@@ -12,6 +12,7 @@ from typing import Any, Final
 import torch
 from safetensors.torch import load_file
 from torch import Tensor
+from transformers import PreTrainedModel
 
 from demo_t2v.core.errors import ModelError
 from demo_t2v.core.weight_files import check_weight_file, read_safetensors_header
@@ -29,6 +30,7 @@ _OTHER_COMPONENT: Final = (
     r"^((audio_)?vae|vocoder|text_encoders|duration_head)\.|image_embedder\.(norm|ff)"
 )
 _RESTORE: Final = "Restore this folder from the model's diffusers repository."
+_PATCH_LOCK: Final = threading.RLock()
 
 
 def check_model_files(folder: Path, variant: str | None, without: Collection[str] = ()) -> None:
@@ -91,30 +93,29 @@ def list_unused_layers(keys: Iterable[str], denoiser: Any) -> list[str]:
 
 @contextmanager
 def refuse_random_weights() -> Iterator[None]:
-    """Raise ModelError if transformers reports that it initialized weights randomly.
+    """Raise ModelError if transformers' loading info lists missing tensors for a model.
 
-    Unlike a comparison of key names, its report allows for tied weights and renamed legacy keys.
+    Unlike a comparison of key names, this info allows for tied weights and renamed legacy keys.
+    diffusers' pipelines cannot request it, so `from_pretrained` is patched, for this thread only.
     """
-    problems = []
+    thread = threading.get_ident()
 
-    def read_report(record: logging.LogRecord) -> bool:
-        source = re.search(r"LOAD REPORT.* from: (.+)", record.getMessage())
-        missing = re.findall(r"(?m)^(.+?) *\| \S*MISSING", record.getMessage())
-        if source and missing:
-            problems.append(f"{source[1]}: Weights such as {min(missing)} are missing")
-        return True
+    def load(kind: type, folder: Any, *args: Any, **options: Any) -> Any:
+        from_pretrained = original.__get__(None, kind)
+        if threading.get_ident() != thread or "output_loading_info" in options:
+            return from_pretrained(folder, *args, **options)
+        network, info = from_pretrained(folder, *args, output_loading_info=True, **options)
+        check_no_missing_tensors(Path(folder), sorted(info["missing_keys"]))
+        return network
 
-    log = logging.getLogger("transformers.modeling_utils")
-    level = log.level
-    log.setLevel(min(log.getEffectiveLevel(), logging.WARNING))
-    log.filters.insert(0, read_report)  # before the filter of `silence_library_logs`
-    try:
-        yield
-    finally:
-        log.removeFilter(read_report)
-        log.setLevel(level)
-    if problems:
-        raise ModelError(f"{problems[0]} or have other names. {_RESTORE}")
+    patched: Any = PreTrainedModel
+    with _PATCH_LOCK:
+        original = vars(patched)["from_pretrained"]
+        patched.from_pretrained = classmethod(load)
+        try:
+            yield
+        finally:
+            patched.from_pretrained = original
 
 
 def _map_tensors(files: Collection[Path]) -> dict[str, Tensor]:
