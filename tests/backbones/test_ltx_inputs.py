@@ -1,5 +1,6 @@
 """LTX-Video reads texts, images and seeds as its authors' code does."""
 
+import os
 from unittest import mock
 
 import numpy as np
@@ -8,7 +9,9 @@ import torch
 from diffusers import FlowMatchEulerDiscreteScheduler, LTXVideoTransformer3DModel
 from PIL import Image
 
+from demo_t2v.backbones.image_compression import compress_with_h264
 from demo_t2v.backbones.ltx import compress_image
+from demo_t2v.inference.records import RECORD_VERSION
 from demo_t2v.motion_pipelines import LTXMotionPipeline
 from helpers import in_process
 from helpers.pipelines import seeded
@@ -73,13 +76,25 @@ def test_an_image_loses_fine_detail_but_keeps_its_colors(pipe):
     torch.testing.assert_close(generate(from_image, 0, image=image), expected)
 
 
+@pytest.mark.skipif(not hasattr(os, "sched_setaffinity"), reason="needs CPU affinity")
+def test_compressed_image_does_not_depend_on_the_number_of_cores():
+    image = Image.fromarray(np.random.default_rng(0).integers(256, size=(256, 256, 3), dtype="u1"))
+    expected, cores = compress_with_h264(image, 29), os.sched_getaffinity(0)
+    os.sched_setaffinity(0, [min(cores)])
+    try:
+        assert compress_with_h264(image, 29) == expected != image
+    finally:
+        os.sched_setaffinity(0, cores)
+
+
 def test_old_videos_stay_finished_but_get_no_company(pipe, tmp_path):
     pipe.save_pretrained(tmp_path / "ltx")
     words = ("generate", "a car", "--model", "ltx", "--out", "out", "--frames", 9, "--steps", 1)
     words += ("--height", 32, "--width", 32)
     assert in_process.run(tmp_path, *words).returncode == 0
     manifest = tmp_path / "out/manifest.jsonl"
-    manifest.write_text(manifest.read_text().replace('"version": 4', '"sampling_revision": 1'))
+    version = f'"version": {RECORD_VERSION}'
+    manifest.write_text(manifest.read_text().replace(version, '"sampling_revision": 1'))
     again = in_process.run(tmp_path, *words)
     assert (again.returncode, again.stdout) == (0, "")
     assert in_process.run(tmp_path, *words, "--repeat", 2).returncode == 2
