@@ -4,6 +4,8 @@ import json
 from pathlib import Path
 from typing import Any
 
+from PIL import Image
+
 from demo_t2v.config import InferenceConfig
 from demo_t2v.inference.jobs import make_prompt_jobs
 from demo_t2v.inference.records import RECORD_VERSION
@@ -37,6 +39,25 @@ def test_wan_videos_from_before_0_7_are_outdated_only_with_a_lora(tmp_path: Path
     assert is_outdated(model, 2, lora=str(file))
     assert not is_outdated(model, 2)
     assert not is_outdated(model, 3, lora=str(file))
+
+
+def test_only_a_newly_recognized_expert_outdates_a_lora(tmp_path: Path) -> None:
+    model = save_wan(tmp_path / "wan")
+    upper, noise, style = (
+        save_lora(tmp_path / f"{name}.safetensors", wide_transformer())
+        for name in ("a_LOW", "a_low_noise", "high_contrast")
+    )
+    assert is_outdated(model, 4, lora=upper)
+    assert not is_outdated(model, 4, lora=upper, lora_expert="low")
+    assert not is_outdated(model, 4, lora=[noise, style])
+    assert not is_outdated(save_wan(tmp_path / "single", experts=1), 4, lora=upper)
+
+
+def test_only_an_input_image_outdates_an_ltx_video_of_0_29(tmp_path: Path) -> None:
+    model = save_ltx2(tmp_path / "model")
+    Image.new("RGB", (64, 64)).save(tmp_path / "a.png")
+    assert is_outdated(model, 4, image=str(tmp_path / "a.png"))
+    assert not is_outdated(model, 4)
 
 
 def test_only_a_chosen_scheduler_outdates_a_model_with_leading_spacing(tmp_path: Path) -> None:

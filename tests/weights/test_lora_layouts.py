@@ -13,9 +13,12 @@ from peft import LoraConfig, get_peft_model
 from safetensors.torch import load_file, save_file
 from torch import Tensor, nn
 
+from demo_t2v.config import InferenceConfig
 from demo_t2v.core.errors import UserError
 from demo_t2v.pipeline import DemoPipeline
 from demo_t2v.weights.lora.demo_keys import list_adaptable_layers
+from demo_t2v.weights.resolve import resolve_for_config
+from helpers import in_process
 from helpers.http_server import serve
 from helpers.hub import FolderHub, hub_at
 from helpers.pipelines import changed, differ, in_one_step, latents_of
@@ -107,11 +110,36 @@ def assert_adds(pipeline: DemoPipeline, adapter: Path, updates: dict[str, Tensor
 
 
 def test_t2v_turbo_matrices_follow_the_diffusers_layer_order(
-    pipeline: DemoPipeline, turbo: tuple[Path, dict[str, Tensor]], caplog: pytest.LogCaptureFixture
+    pipeline: DemoPipeline, turbo: tuple[Path, dict[str, Tensor]]
 ) -> None:
     folder, updates = turbo
     assert_adds(pipeline, folder, {n: w for n, w in updates.items() if n != GUIDANCE})
-    assert GUIDANCE in caplog.text
+
+
+def test_t2v_turbo_defaults_to_no_guidance(
+    pipeline: DemoPipeline, turbo: tuple[Path, dict[str, Tensor]], tmp_path: Path, caplog: Any
+) -> None:
+    folder, updates = turbo
+    pipeline.register_to_config(guidance_scale=7.0)
+    pipeline.save_pretrained(model := tmp_path / "model")
+    done = in_process.run(
+        tmp_path, "generate", "a", "--model", model, "--lora", folder, "--steps", 1
+    )
+    assert done.returncode == 0, done.stderr
+    record = json.loads((tmp_path / "outputs/manifest.jsonl").read_bytes())
+    assert record["settings"]["guidance_scale"] == 1
+    assert caplog.text.count("is a T2V-Turbo LoRA, so it defaults to --guidance 1.") == 1
+    assert "WARNING" not in caplog.text
+
+    def get_scale(lora: Path, **options: Any) -> float:
+        config = InferenceConfig(model=str(model), lora=str(lora), **options)
+        return resolve_for_config(config).resolve_config(config).guidance_scale
+
+    assert get_scale(folder, guidance_scale=3.0) == 3
+    assert get_scale(folder, lora_strength=0.0) == 7
+    tensors, start = torch.load(folder / "unet_lora.pt"), 2 * [*updates].index(GUIDANCE)
+    torch.save(tensors[:start] + tensors[start + 2 :], tmp_path / "style.pt")
+    assert get_scale(tmp_path / "style.pt") == 7
 
 
 @pytest.mark.slow

@@ -18,7 +18,7 @@ from demo_t2v.config import InferenceConfig
 from demo_t2v.config.inference import IMPLIED_SETTINGS, get_inference_options
 from demo_t2v.core.atomic_io import atomic_write, make_unique_suffix, temporary_path
 from demo_t2v.core.errors import UserError
-from demo_t2v.core.messages import inform, warn_once
+from demo_t2v.core.messages import inform
 from demo_t2v.core.shell import join_command
 from demo_t2v.inference.jobs import check_prompt, join_motion_options, make_prompt_jobs
 from demo_t2v.inference.outputs import move_to_free_name
@@ -26,6 +26,7 @@ from demo_t2v.inference.request import check_speed
 from demo_t2v.inference.routing import find_video_model
 from demo_t2v.inference.synthetic.default_model import (
     choose_base_model,
+    describe_job_prompts,
     get_built_in_model_option,
     route_prompt,
 )
@@ -78,10 +79,14 @@ def explain(
         requested, text, against = _choose_model_and_prompts(requested, text, against, video)
     model = resolve(
         select_weights_version(requested.model, requested.adapter_sources), demo_only=True
-    )
+    ).with_custom_weights(requested)
+    if model.checkpoint_defaults:
+        model.checkpoint_defaults.report(requested)
     config = model.resolve_config(requested)
     jobs = make_prompt_jobs(text, config)
-    job = convert_speed_to_adverb(jobs, model, config)[0].with_substitutes_applied
+    job = convert_speed_to_adverb(jobs, model, config)[0]
+    describe_job_prompts(job, config).log()
+    job = job.with_substitutes_applied
     check_speed([job], model)
 
     with progress_bar("loading the model", None):
@@ -124,8 +129,8 @@ def _choose_model_and_prompts(
     _, second = route_prompt(first.prompt, against, config, model)
     if model.reason:
         inform(model.reason)
-    for line in filter(None, (first.message, second.message)):
-        warn_once(line)
+    first.log()
+    second.log()
     changes: dict[str, Any] = {"model": get_built_in_model_option(model.name)}
     if first.motion != motion:
         changes |= {"motion": None, "motion_prompt": first.motion}

@@ -5,6 +5,7 @@
 | 1 | Before 0.5 | The defaults of Wan and LTX-Video |
 | 2 | Before 0.7, and DEMO models up to 0.28 | LoRAs of Wan and LTX; LTX-2's noise schedule |
 | 3 | Wan and LTX up to 0.28 | Seeds, model choice, a shift, `_was_corrected_in_version_4` |
+| 4 | 0.29 | The defaults of recognized checkpoints, `_was_corrected_in_version_5` |
 """
 
 from __future__ import annotations
@@ -20,6 +21,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final, cast
 
 from demo_t2v.config import InferenceConfig, canonicalize_keys
+from demo_t2v.config.inference import TRANSFORMERS, get_video_settings
 from demo_t2v.core.errors import ConfigError
 from demo_t2v.inference.jobs import Job, derive_video_seed
 from demo_t2v.inference.records import (
@@ -47,6 +49,7 @@ SAMPLING: Final = "sampling"
 _GRID_COLUMN: Final = ", column "
 _FLOAT_ID: Final = re.compile(rf"((?:^|^row |{_GRID_COLUMN})-?\d+)\.0(?=(-\d+)?($|{_GRID_COLUMN}))")
 """Matches `1.0`, also in a renamed duplicate (`1.0-2`) or a grid cell (`row 1.0, column 2.0`)."""
+_FORMER_EXPERT_NAME: Final = re.compile(r"(?<![a-z])(high|low)[ _-]?noise")
 
 
 def upgrade_record(record: dict[str, Any]) -> VideoRecord:
@@ -111,7 +114,25 @@ def was_corrected(record: VideoRecord, request: Request, job: Job) -> bool:
         return True
     if _GRID_COLUMN in job.id and record.get("seed") != job.seed:  # a column shares its seed
         return True
+    if version < 5 and _was_corrected_in_version_5(request, job):
+        return True
     return version < 4 and _was_corrected_in_version_4(request, job)
+
+
+def _was_corrected_in_version_5(request: Request, job: Job) -> bool:
+    model = request.model
+    if model.spec.family in ("LTX-Video", "LTX-2"):  # the image compression depended on the cores
+        return job.image is not None
+    if not model.index.get("transformer_2", [None])[0] or request.config.lora_expert:
+        return False
+    return any(lora.states.keys() != _get_former_experts(lora.file) for lora in model.loras)
+
+
+def _get_former_experts(file: Path) -> set[str]:
+    """Return the transformers that a LoRA applied to when only `high_noise` named an expert."""
+    names = ({*_FORMER_EXPERT_NAME.findall(name.lower())} for name in (file.name, file.parent.name))
+    levels = next(filter(None, names), {"high", "low"})
+    return {TRANSFORMERS[level == "low"] for level in levels}
 
 
 def _was_corrected_in_version_4(request: Request, job: Job) -> bool:
@@ -154,6 +175,8 @@ def is_former_result(
         former |= {"num_inference_steps", "guidance_scale", "negative_prompt"}
     if record.get("version", 0) < 4 and _had_shift_of_480p(record, request):
         former.add("flow_shift")
+    if record.get("version", 0) < 5 and request.model.checkpoint_defaults:
+        former |= _find_unrecognized_defaults(record, request)
     former -= {key for key, value in request.given if value is not None and key != "model"}
     if request.model.folder != BUILT_IN[DEFAULT_MODEL]:
         former.discard("model")
@@ -163,6 +186,16 @@ def is_former_result(
             former |= {"model", "speed_calibration"}
             differences = find_differences(get_effective_settings(record), settings)
     return former.issuperset(differences)
+
+
+def _find_unrecognized_defaults(record: VideoRecord, request: Request) -> set[str]:
+    """Return the settings in which a record has the defaults of an unrecognized checkpoint."""
+    unrecognized = replace(request.model, checkpoint_defaults=None)
+    before, now = (
+        get_video_settings(model.resolve_config(request.given))
+        for model in (unrecognized, request.model)
+    )
+    return {key for key in before if record["settings"].get(key) == before[key] != now.get(key)}
 
 
 def _had_shift_of_480p(record: VideoRecord, request: Request) -> bool:

@@ -5,7 +5,7 @@ from __future__ import annotations
 import math
 import re
 from collections.abc import Collection, Iterator, Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from functools import reduce
 from pathlib import Path
 from typing import Any, Final, get_args
@@ -48,6 +48,7 @@ from demo_t2v.web.request import (
     Tab,
     get_option_key,
 )
+from demo_t2v.weights.checkpoint_defaults import CheckpointDefaults
 from demo_t2v.weights.model import ModelInfo, VideoPipeline, get_model_info
 
 _MARKUP: Final = re.compile(r"<\s*[a-z/!?]", re.IGNORECASE)
@@ -79,7 +80,11 @@ class FormSpec:
 
     @classmethod
     def from_pipeline(
-        cls, pipeline: VideoPipeline, config: InferenceConfig, has_adverbs: bool = False
+        cls,
+        pipeline: VideoPipeline,
+        config: InferenceConfig,
+        has_adverbs: bool = False,
+        checkpoint_defaults: CheckpointDefaults | None = None,
     ) -> FormSpec:
         """Build the form for a pipeline.
 
@@ -87,9 +92,9 @@ class FormSpec:
 
         The steps, size, frames and guidance scale default to the model's values. The other
         defaults come from `config`, if it sets them. `has_adverbs` says whether the model was
-        trained on "slowly" and "quickly".
+        trained on "slowly" and "quickly". `checkpoint_defaults` is that of its `ModelInfo`.
         """
-        model = get_model_info(pipeline)
+        model = replace(get_model_info(pipeline), checkpoint_defaults=checkpoint_defaults)
         defaults, latent, explicit = (
             model.defaults,
             model.frames_per_latent,

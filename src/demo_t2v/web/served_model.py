@@ -32,7 +32,7 @@ class ServedModel:
     ) -> ServedModel:
         """Wrap a pipeline, saving its current scheduler as the model's default scheduler."""
         has_adverbs = info.properties.grammar is not None and info.has_motion
-        limits = FormSpec.from_pipeline(pipeline, config, has_adverbs)
+        limits = FormSpec.from_pipeline(pipeline, config, has_adverbs, info.checkpoint_defaults)
         return cls(pipeline, info, config, limits, pipeline.scheduler)
 
     @property

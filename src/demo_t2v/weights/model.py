@@ -47,6 +47,11 @@ from demo_t2v.diffusion.guidance import (
     make_guidance,
 )
 from demo_t2v.weights.adapted import get_base_model_folder, read_adapted_defaults
+from demo_t2v.weights.checkpoint_defaults import (
+    CheckpointDefaults,
+    find_checkpoint_defaults,
+    find_lora_defaults,
+)
 from demo_t2v.weights.fingerprint import compute_fingerprint
 from demo_t2v.weights.model_folder import BUILT_IN, get_pipeline_class_name
 from demo_t2v.weights.model_properties import ModelProperties
@@ -106,6 +111,8 @@ class ModelInfo:
     """Single-file checkpoints that replace the model's transformer weights, by component name."""
     remote_sizes: Mapping[str, Mapping[str, int]] = field(default_factory=dict)
     """The tensor sizes of the components that have not been downloaded yet."""
+    checkpoint_defaults: CheckpointDefaults | None = None
+    """What a recognized checkpoint or LoRA changes in `defaults`. Pipelines do not store this."""
 
     @classmethod
     def read(cls, name: str, folder: Path, demo_only: bool = False) -> Self:
@@ -125,19 +132,22 @@ class ModelInfo:
         scheduler = read_json_object(scheduler_file) if spec.flow_matching else {}
         if spec is LTX and _needs_linear_quadratic_schedule(vae, scheduler):
             index = {**index, "_class_name": LTX_CONDITION.pipeline_class}
-        return cls(index, unet, vae, name, folder, base, scheduler)
+        recognized = find_checkpoint_defaults(index, name)
+        return cls(index, unet, vae, name, folder, base, scheduler, checkpoint_defaults=recognized)
 
     def with_custom_weights(self, config: InferenceConfig) -> ModelInfo:
         """Return a copy of this object that uses the LoRAs and transformer files in `config`.
 
-        The files are validated against the model first. A DEMO model is returned unchanged, because
-        `DemoPipeline` loads LoRAs itself.
+        The files are validated against the model first. A DEMO model gets only its LoRAs' defaults,
+        because `DemoPipeline` loads LoRAs itself.
 
         Raises:
             UserError: If a file is missing or does not fit the model.
         """
-        if self.is_demo or not (config.loras or config.transformer_files):
+        if not (config.loras or config.transformer_files):
             return self
+        if self.is_demo:
+            return replace(self, checkpoint_defaults=find_lora_defaults(config.loras))
         from demo_t2v.weights.custom_weights import find_custom_weights  # imports torch
 
         loras, files = find_custom_weights(self.name, self.folder, self.index, config)
@@ -147,7 +157,10 @@ class ModelInfo:
                     f"{file.path} includes a different VAE than {self.name}. Set --model to the "
                     "file's version of LTX-Video, or to version 0.9.5 for a later 2B file."
                 )
-        return replace(self, loras=loras, single_files=files)
+        transformer = files.get(self.spec.denoiser)
+        path = transformer.path if transformer else None
+        recognized = find_checkpoint_defaults(self.index, self.name, path)
+        return replace(self, loras=loras, single_files=files, checkpoint_defaults=recognized)
 
     @property
     def public_name(self) -> str:
@@ -216,10 +229,11 @@ class ModelInfo:
         """The default generation settings. Raises ModelError if the config is invalid."""
         spec = self.spec
         try:
-            return spec.defaults(self.index, self.denoiser, self.autoencoder, self.scheduler)
+            defaults = spec.defaults(self.index, self.denoiser, self.autoencoder, self.scheduler)
         except (KeyError, TypeError, ValueError) as error:
             problem = f"missing key {error}" if isinstance(error, KeyError) else error
             raise ModelError(f"{self.name} has an invalid config ({problem}).") from None
+        return self.checkpoint_defaults.apply(defaults) if self.checkpoint_defaults else defaults
 
     @cached_property
     def fingerprint(self) -> str:

@@ -174,9 +174,11 @@ def resolve_for_config(config: InferenceConfig) -> ModelInfo:
         model = model.with_custom_weights(config)
     files.check_resources(config, model)
     folder = files.fetch()
-    if model is not None and model.folder == folder:
-        return model
-    return ModelInfo.read(name, folder).with_custom_weights(config)
+    if model is None or model.folder != folder:
+        model = ModelInfo.read(name, folder).with_custom_weights(config)
+    if model.checkpoint_defaults:
+        model.checkpoint_defaults.report(config)
+    return model
 
 
 def _check_max_memory(model: ModelInfo, config: InferenceConfig) -> None:

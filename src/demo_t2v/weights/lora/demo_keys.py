@@ -11,7 +11,6 @@ The text encoder of a diffusers (`text_encoder.`) or kohya (`lora_te_`) LoRA is 
 
 from __future__ import annotations
 
-import logging
 import re
 from collections import Counter
 from collections.abc import Mapping, Sequence
@@ -30,6 +29,7 @@ from demo_t2v.weights.lora.files import (
     PEFT_PREFIX,
     SUPPORTED_LAYOUTS,
     build_peft_settings,
+    find_lora_file,
     read_lora,
 )
 
@@ -44,7 +44,6 @@ _SUPPORTED_KEY: Final = re.compile(
 )
 _GUIDANCE_EMBEDDING: Final = "time_embedding.cond_proj"
 _GUIDANCE_CHANNELS: Final = 256  # `time_cond_proj_dim` of T2V-Turbo
-_log = logging.getLogger(__name__)
 
 
 @dataclass(frozen=True)
@@ -150,6 +149,21 @@ def adapts_motion_branch(source: str | Path) -> bool:
     return any(map(is_motion_key, read_lora(source).layers))
 
 
+def is_t2v_turbo(source: str | Path) -> bool:
+    """Return True for a list of tensors that includes T2V-Turbo's guidance scale embedding.
+
+    That layer is the third in the list, and has as many output channels as the first, `conv_in`.
+    """
+    file = find_lora_file(source)
+    if file.suffix == ".safetensors":  # which cannot store a list
+        return False
+    layers = read_lora(file).layers
+    if not layers.keys() >= {"0", "4", "5"}:
+        return False
+    first_up, up, down = (layers[index][""] for index in ("0", "4", "5"))
+    return up.shape[:1] == first_up.shape[:1] and down.shape[1:] == (_GUIDANCE_CHANNELS,)
+
+
 def list_adaptable_layers(network: nn.Module) -> list[str]:
     """Return the names of all layers that LoRA can adapt (linear and convolution layers)."""
     kinds = nn.Linear | nn.Conv2d | nn.Conv3d
@@ -160,7 +174,7 @@ def _assign_layer_names(tensors: Sequence[Tensor], unet: DemoUNet) -> dict[str, 
     """Assign UNet layer names to a T2V-Turbo tensor list, or raise StateDictError.
 
     T2V-Turbo also adapts a guidance scale embedding layer that DemoUNet does not have. The tensors
-    for that layer are skipped with a warning.
+    for that layer are skipped.
     """
     layers = _get_diffusers_layer_shapes(unet)
     if len(tensors) != 2 * len(layers):
@@ -178,14 +192,8 @@ def _assign_layer_names(tensors: Sequence[Tensor], unet: DemoUNet) -> dict[str, 
                 f"The LoRA matrices of {name} have shapes {tuple(up.shape)} and "
                 f"{tuple(down.shape)}, which do not match the layer's weight shape {tuple(shape)}."
             )
-        if name == _GUIDANCE_EMBEDDING:
-            _log.warning(
-                "Skipping the LoRA's guidance scale embedding (%s) because this UNet has no such "
-                "layer. Use a guidance scale of 1.",
-                name,
-            )
-            continue
-        named |= {f"unet.{name}.lora_A.weight": down, f"unet.{name}.lora_B.weight": up}
+        if name != _GUIDANCE_EMBEDDING:
+            named |= {f"unet.{name}.lora_A.weight": down, f"unet.{name}.lora_B.weight": up}
     return named
 
 

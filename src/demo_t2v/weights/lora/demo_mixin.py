@@ -72,7 +72,8 @@ class LoraMixin(AdapterMixin, LoraBaseMixin):
 
         The diffusers, peft (MCM), kohya and T2V-Turbo formats are supported. Layers of their text
         encoder apply to the content encoder. If a LoRA has compatible shapes but was trained on a
-        different base model, it is loaded with a warning.
+        different base model, it is loaded with a warning. With T2V-Turbo, call the pipeline with
+        `guidance_scale=1`.
 
         To combine several LoRAs, load each one and then activate them together with `set_adapters`.
         LoRAs can be loaded before or after any offloading mode is enabled.

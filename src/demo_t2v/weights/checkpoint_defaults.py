@@ -1,0 +1,99 @@
+"""Recognize the official checkpoints whose defaults do not follow from their config files.
+
+The settings are those of `configs/*-distilled.yaml` in github.com/Lightricks/LTX-Video, of the
+distilled pipeline in github.com/Lightricks/LTX-2, and of the README of github.com/Wan-Video/Wan2.1.
+"""
+
+from __future__ import annotations
+
+import os
+import re
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass, replace
+from pathlib import Path
+from typing import Any, Final
+
+from demo_t2v.backbones.specs import LTX, LTX2, Config, ModelDefaults, get_spec
+from demo_t2v.config.inference import InferenceConfig, LoraOptions, get_flag
+from demo_t2v.core.messages import inform
+
+_FIELDS: Final = {
+    "num_inference_steps": "steps",
+    "guidance_scale": "guidance",
+    "height": "side",
+    "width": "width",
+}
+"""The field of `ModelDefaults` for each option."""
+_DISTILLED_SETTINGS: Final = {"num_inference_steps": 8, "guidance_scale": 1.0}
+_DISTILLED: Final = re.compile(r"(?<!un)(?<!de)(?<!non)(?<!(?:non|not)[_-])(?<![_-]de-)distil")
+_NOT_DISTILLED: Final = re.compile(r"distil|(?<![a-z])(dev|full|base)(?![a-z])|0[._]9")
+"""Matches what else an LTX-Video name may say. The early versions have no `dev` in their names."""
+_RESOLUTION: Final = re.compile(r"(?<!\d)(480|720)p")
+
+
+@dataclass(frozen=True)
+class CheckpointDefaults:
+    """The settings that a recognized checkpoint or LoRA needs instead of its model's defaults."""
+
+    reason: str
+    """A clause that says what was recognized."""
+    settings: Mapping[str, Any]
+    """The values by `InferenceConfig` key."""
+
+    def apply(self, defaults: ModelDefaults) -> ModelDefaults:
+        """Return `defaults` with these settings."""
+        return replace(defaults, **{_FIELDS[key]: value for key, value in self.settings.items()})
+
+    def report(self, config: InferenceConfig) -> None:
+        """Log the settings that apply because `config` does not set them."""
+        unset = [key for key in self.settings if getattr(config, key) is None]
+        if unset in (["height"], ["width"]):  # it follows the aspect ratio of the input image
+            return
+        if flags := " ".join(f"{get_flag(key)} {self.settings[key]:g}" for key in unset):
+            area = ", adapted to the image's aspect ratio" if "height" in unset else ""
+            inform(f"{self.reason}, so it defaults to {flags}{area}.")
+
+
+def find_checkpoint_defaults(
+    index: Config, model: str, transformer: Path | None = None
+) -> CheckpointDefaults | None:
+    """Return the defaults that the name of the transformer file, or else the model's, calls for.
+
+    A file whose name says nothing about the checkpoint is assumed to be based on the model.
+    """
+    spec = get_spec(index)
+    names = [transformer.name] if transformer else []
+    if spec is not LTX2:  # whose scheduler config says whether the model is distilled
+        names.append(_get_own_name(model))
+    for name in names:
+        if spec.family in (LTX.family, LTX2.family):
+            if _DISTILLED.search(name.lower()):
+                return CheckpointDefaults(f"{name} is named as distilled", _DISTILLED_SETTINGS)
+            if _NOT_DISTILLED.search(name.lower()):
+                return None
+        elif spec.requires_image and not index.get("boundary_ratio"):  # Wan 2.1 I2V
+            resolutions = {*_RESOLUTION.findall(name.lower())}
+            if resolutions == {"720"}:
+                size = {"height": 720, "width": 1280}
+                return CheckpointDefaults(f"{name} is named as a 720P model", size)
+            if resolutions:
+                return None
+    return None
+
+
+def find_lora_defaults(loras: Sequence[LoraOptions]) -> CheckpointDefaults | None:
+    """Return the defaults that a DEMO model's LoRAs call for. Raises UserError for a bad file."""
+    from demo_t2v.weights.lora.demo_keys import is_t2v_turbo  # imports torch
+
+    for lora in loras:
+        if lora.strength and is_t2v_turbo(lora.source):
+            return CheckpointDefaults(f"{lora.source} is a T2V-Turbo LoRA", {"guidance_scale": 1.0})
+    return None
+
+
+def _get_own_name(model: str) -> str:
+    """Return the name of a model's folder or repository, without its parents or owner."""
+    path = Path(os.path.abspath(model))  # noqa: PTH100  (`resolve` would follow a link)
+    repository = path.parent.parent.name
+    is_in_hub_cache = path.parent.name == "snapshots" and repository.startswith("models--")
+    return repository.rpartition("--")[2] if is_in_hub_cache else path.name
