@@ -1,10 +1,12 @@
 """Every change to a prompt is reported: in one line, or as a count with three examples."""
 
+import json
 import logging
 
 import pytest
 
 from demo_t2v.config import InferenceConfig
+from demo_t2v.core.errors import UserError
 from demo_t2v.inference.jobs import make_jobs
 from demo_t2v.inference.routing import prepare_workload
 from demo_t2v.inference.synthetic.default_model import OTHER_MODELS_HINT, substitute_prompt
@@ -60,3 +62,32 @@ def test_change_at_the_end_of_a_long_timeline_is_shown():
     motion = "; ".join([*(f"{frame}: it walks to the left" for frame in range(5)), "8: it ran lol"])
     message = substitute_prompt("tiny", "a dog", motion).message
     assert message == "Generating the motion 'a dog runs' instead of 'it ran lol'."
+
+
+@pytest.mark.parametrize(
+    ("prompt", "model", "substitute", "stays_finished"),
+    [
+        ("a dog runs, camera pans left", "tiny", "a dog runs to the left", True),
+        ("a car, camera tilts up", "sprites", "a car moves up on the grass", True),
+        ("a doggy ran", "tiny", "a dog runs to the left", False),  # 0.29 did not rewrite it so
+    ],
+)
+def test_video_of_0_29_with_misread_camera_motion_stays_finished(
+    tmp_path, prompt, model, substitute, stays_finished
+):
+    config = InferenceConfig(out=str(tmp_path), device="cpu")
+    jobs = make_jobs([("1", prompt)], 1, 0)
+    old = prepare_workload(config.model_copy(update={"model": model}), jobs)
+    (tmp_path / "old.mp4").write_bytes(b"video")
+    record = {**jobs[0].manifest_fields, **old.plan.shared, "substitute": substitute}
+    record |= {"file": "old.mp4", "sha256": old.folder.hash_file("old.mp4")}
+
+    def list_missing(version):
+        line = json.dumps(record | {"version": version})
+        (tmp_path / "manifest.jsonl").write_text(f"{line}\n", encoding="utf-8")
+        return prepare_workload(config, jobs).missing
+
+    if stays_finished:
+        assert not list_missing(4)
+    with pytest.raises(UserError, match="already exists"):
+        list_missing(5 if stays_finished else 4)

@@ -6,6 +6,7 @@ import json
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field, replace
+from functools import cached_property
 from math import prod
 from pathlib import Path
 from typing import Any, Final
@@ -31,6 +32,7 @@ from demo_t2v.inference.records import (
 )
 from demo_t2v.inference.synthetic.default_model import get_built_in_model_option
 from demo_t2v.inference.synthetic.limits import convert_speed_to_adverb
+from demo_t2v.synthetic.prompts.prompt_parser import parse_prompt
 from demo_t2v.weights.fingerprint import hash_file
 from demo_t2v.weights.model import ModelInfo
 from demo_t2v.weights.resolve import resolve, resolve_for_config
@@ -53,6 +55,12 @@ class Request:
     is_routed: bool = False
     """Whether the model was chosen from the prompts."""
     _settings: dict[str, dict[str, Any]] = field(default_factory=dict)
+
+    @cached_property
+    def has_camera_motion(self) -> bool:
+        """Whether any prompt or motion prompt asks a built-in model to move the camera."""
+        texts = {text for job in self.jobs for text in (job.prompt, job.motion) if text}
+        return any(parse_prompt(text).camera_motion for text in texts)
 
     def make_record(self, job: Job) -> VideoRecord:
         """Return the record of a requested video."""

@@ -5,7 +5,7 @@
 | 1 | Before 0.5 | The defaults of Wan and LTX-Video |
 | 2 | Before 0.7, and DEMO models up to 0.28 | LoRAs of Wan and LTX; LTX-2's noise schedule |
 | 3 | Wan and LTX up to 0.28 | Seeds, model choice, a shift, `_was_corrected_in_version_4` |
-| 4 | 0.29 | The defaults of recognized checkpoints, `_was_corrected_in_version_5` |
+| 4 | 0.29 | Checkpoint defaults, camera motion in prompts, `_was_corrected_in_version_5` |
 """
 
 from __future__ import annotations
@@ -180,7 +180,11 @@ def is_former_result(
     former -= {key for key, value in request.given if value is not None and key != "model"}
     if request.model.folder != BUILT_IN[DEFAULT_MODEL]:
         former.discard("model")
-    if request.is_routed and record.get("version", 0) < 4:
+    # The camera's motion used to count as the character's, also for choosing the model.
+    misread_camera = record.get("version", 0) < 5 and request.has_camera_motion
+    if misread_camera and request.given.speed is not None:  # the adverb followed the camera
+        former.update(SUBSTITUTES)
+    if request.is_routed and (record.get("version", 0) < 4 or misread_camera):
         former.update(SUBSTITUTES)
         if "model" in differences and (settings := _route_like_before(record, request, job)):
             former |= {"model", "speed_calibration"}
@@ -215,7 +219,8 @@ def _route_like_before(record: VideoRecord, request: Request, job: Job) -> dict[
     names = {str(folder): name for name, folder in BUILT_IN.items()} | {n: n for n in BUILT_IN}
     name = names.get(record.get("model", ""))
     is_single = all(other.text_inputs == job.text_inputs for other in request.jobs)
-    if name is None or (name == DEFAULT_MODEL and is_single):  # `tiny` was requested by name
+    was_named = name == DEFAULT_MODEL and is_single and record.get("version", 0) < 4
+    if name is None or was_named:
         return None
     defaults = request.resolve_settings(name)
     wanted = request.make_record(job)
