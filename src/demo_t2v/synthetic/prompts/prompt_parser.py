@@ -197,7 +197,7 @@ def parse_prompt(text: str) -> ParsedPrompt:
 def _remove_camera_motion(tokens: list[tuple[str, int]]) -> tuple[list[tuple[str, int]], str]:
     """Replace the words for the camera's motion with commas, and also return the first phrase."""
     words = [word for word, _ in tokens]
-    phrases, removed = [], set()
+    phrases, removed = [], set[int]()
     spans = find_camera_phrases(words)
     limits = [*(span.start for span in spans[1:]), len(words)]
     for span, limit in zip(spans, limits, strict=False):
