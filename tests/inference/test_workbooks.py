@@ -196,9 +196,9 @@ def test_merged_cells_apply_to_each_non_empty_row(write):
 def test_caption_tables_have_merged_and_error_cells(write, caplog):
     rows = [["video", "caption", "motion"], [1, "a dog", "runs"], [2, None, "#NUM!"], [3, "#REF!"]]
     pairs = read_pairs(write(rows, merged=["B2:B3"]))
-    assert [pair[:2] for pair in pairs] == [("1", ("a dog",)), ("2", ("a dog",))]
+    assert [pair[:2] for pair in pairs] == [("1", ("a dog",)), ("2", ("a dog",)), ("3", ())]
     assert re.search("line 3.*#NUM!", caplog.text)
-    assert re.search("line 4.*#REF!", caplog.text)
+    assert re.search("line 4.*#REF!", pairs[2].problem)
 
 
 def test_unreadable_cells_are_named(write, caplog):
