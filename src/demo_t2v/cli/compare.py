@@ -5,13 +5,13 @@ from __future__ import annotations
 import time
 from collections.abc import Sequence
 from contextlib import ExitStack, suppress
-from dataclasses import replace
 from functools import cache, partial
 from pathlib import Path
-from typing import TYPE_CHECKING, Annotated, Any, Final
+from typing import Annotated, Any, Final
 
 import typer
 
+from demo_t2v.cli.compare_results import make_scorer, write_results
 from demo_t2v.cli.flag_names import normalize_flag
 from demo_t2v.cli.options import ConfigFile, Overwrite, add_config_options
 from demo_t2v.cli.reporting import show_progress
@@ -20,7 +20,6 @@ from demo_t2v.cli.scoring import (
     RealVideos,
     Resolution,
     pop_metric_options,
-    print_scores,
 )
 from demo_t2v.cli.terminal import progress_bar
 from demo_t2v.cli.videos import (
@@ -32,7 +31,6 @@ from demo_t2v.cli.videos import (
 )
 from demo_t2v.config import InferenceConfig
 from demo_t2v.config.inference import get_inference_options
-from demo_t2v.core.devices import free_memory
 from demo_t2v.core.errors import CommandStopped, ConfigError, UserError
 from demo_t2v.core.file_names import get_public_name, slugify
 from demo_t2v.core.launch import get_world_size
@@ -48,10 +46,6 @@ from demo_t2v.inference.comparison import (
 from demo_t2v.inference.storage import is_local_folder
 from demo_t2v.inference.workload import Workload
 
-if TYPE_CHECKING:
-    from demo_t2v.evaluation.benchmark_config import FeatureExtractorConfig
-    from demo_t2v.evaluation.folder_scores import FolderScorer
-
 _EXAMPLES: Final = """Examples:
 
 demo-t2v compare --prompts prompts/examples.csv --run runs/backward
@@ -61,7 +55,6 @@ demo-t2v compare "a dog runs in the park" --vary guidance_scale=1,2,4
 demo-t2v compare --prompts prompts/examples.csv --vary model=tiny,toys"""
 SETTINGS: Final = {"epilog": _EXAMPLES}
 _MAX_BAR_LABEL: Final = 20
-_SIZE_REMEDY: Final = "Add --resolution PIXELS to score all columns at one size and frame rate."
 _OMITTED_OPTIONS: Final = ("out", "deepspeed_config")
 
 
@@ -120,11 +113,11 @@ def compare(
         stack.callback(_remove_empty_folders, new_folders)
         read = cache(read_prompt_file)  # stdin can be read only once
         workloads = comparison.prepare(folder, partial(build_jobs, read=read), overwrite)
-        scorer = _make_scorer(workloads, networks, real, resolution)
+        scorer = make_scorer(workloads, networks, real, resolution)
         comparison.check_models(workloads)
         stack.pop_all()
     _generate_columns(comparison, workloads)
-    _write_results(comparison, workloads, folder, scorer)
+    write_results(comparison, workloads, folder, scorer)
 
 
 def _make_comparison(
@@ -172,28 +165,6 @@ def _remove_empty_folders(folders: Sequence[Path]) -> None:
             folder.rmdir()
 
 
-def _make_scorer(
-    workloads: Sequence[Workload],
-    networks: FeatureExtractorConfig,
-    real: Path | None,
-    resolution: int | None,
-) -> FolderScorer:
-    """Create the scorer, and check it while no time has been spent on generation."""
-    from demo_t2v.data.video import ClipSamplingConfig
-    from demo_t2v.evaluation.folder_scores import FolderScorer  # imports torch
-
-    configs = [work.config for work in workloads]
-    frames, sampling = min(config.num_frames for config in configs), None
-    if resolution is not None:  # the longest clip that every column contains
-        fps = min(config.fps for config in configs)
-        frames = min(int((config.num_frames - 1) * fps / config.fps) + 1 for config in configs)
-        sampling = ClipSamplingConfig(frames, fps, resolution)
-    scorer = FolderScorer(networks, configs[0].device, real, sampling)
-    if any(work.missing for work in workloads):
-        scorer.check(frames)
-    return scorer
-
-
 def _generate_columns(comparison: Comparison, workloads: Sequence[Workload]) -> None:
     """Generate all columns, even if videos fail in some. Raises CommandStopped in that case."""
     problems = []
@@ -210,30 +181,3 @@ def _generate_columns(comparison: Comparison, workloads: Sequence[Workload]) -> 
             problems.append(f"{column.label}: {summary.problem}")
     if problems:
         raise CommandStopped(f"{problems[0]} The other videos are kept for the next command.")
-
-
-def _write_results(
-    comparison: Comparison, workloads: Sequence[Workload], folder: Path, scorer: FolderScorer
-) -> None:
-    """Write the side-by-side video, the scores and the report."""
-    from demo_t2v.data.folder import SIDE_BY_SIDE_NAME
-    from demo_t2v.evaluation.folder_scores import LabeledFolder, score_folders
-    from demo_t2v.evaluation.report.files import replace_report_file
-    from demo_t2v.visualization.video_grid import write_comparison_video
-
-    workloads[0].loaded.clear()  # the metric networks may need the memory
-    free_memory()
-    labels = [column.label for column in comparison.columns]
-    files = [[*work.list_files().values()] for work in workloads]
-    video = folder / SIDE_BY_SIDE_NAME
-    with progress_bar("tiling the videos", None), replace_report_file(video) as new:
-        prompts = [job.prompt for job in workloads[0].jobs]
-        rates = [work.config.fps for work in workloads]
-        write_comparison_video(prompts, labels, files, rates, new)
-    columns = [
-        LabeledFolder(label, work.folder.path, [file.name for file in own])
-        for label, work, own in zip(labels, workloads, files, strict=True)
-    ]
-    with progress_bar("scoring", None):
-        scores = score_folders(columns, folder, scorer, _SIZE_REMEDY)
-    print_scores(replace(scores, files=[video, *scores.files]))

@@ -1,0 +1,69 @@
+"""The results of `demo-t2v compare`: the side-by-side video, the scores and the report."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from dataclasses import replace
+from pathlib import Path
+from typing import TYPE_CHECKING, Final
+
+from demo_t2v.cli.scoring import print_scores
+from demo_t2v.cli.terminal import progress_bar
+from demo_t2v.core.devices import free_memory
+from demo_t2v.inference.comparison import Comparison
+from demo_t2v.inference.workload import Workload
+
+if TYPE_CHECKING:
+    from demo_t2v.evaluation.benchmark_config import FeatureExtractorConfig
+    from demo_t2v.evaluation.folder_scores import FolderScorer
+
+_SIZE_REMEDY: Final = "Add --resolution PIXELS to score all columns at one size and frame rate."
+
+
+def make_scorer(
+    workloads: Sequence[Workload],
+    networks: FeatureExtractorConfig,
+    real: Path | None,
+    resolution: int | None,
+) -> FolderScorer:
+    """Create the scorer, and check it while no time has been spent on generation."""
+    from demo_t2v.data.video import ClipSamplingConfig
+    from demo_t2v.evaluation.folder_scores import FolderScorer  # imports torch
+
+    configs = [work.config for work in workloads]
+    frames, sampling = min(config.num_frames for config in configs), None
+    if resolution is not None:  # the longest clip that every column contains
+        fps = min(config.fps for config in configs)
+        frames = min(int((config.num_frames - 1) * fps / config.fps) + 1 for config in configs)
+        sampling = ClipSamplingConfig(frames, fps, resolution)
+    scorer = FolderScorer(networks, configs[0].device, real, sampling)
+    if any(work.missing for work in workloads):
+        scorer.check(frames)
+    return scorer
+
+
+def write_results(
+    comparison: Comparison, workloads: Sequence[Workload], folder: Path, scorer: FolderScorer
+) -> None:
+    """Write the side-by-side video, the scores and the report."""
+    from demo_t2v.data.folder import SIDE_BY_SIDE_NAME
+    from demo_t2v.evaluation.folder_scores import LabeledFolder, score_folders
+    from demo_t2v.evaluation.report.files import replace_report_file
+    from demo_t2v.visualization.video_grid import write_comparison_video
+
+    workloads[0].loaded.clear()  # the metric networks may need the memory
+    free_memory()
+    labels = [column.label for column in comparison.columns]
+    files = [[*work.list_files().values()] for work in workloads]
+    video = folder / SIDE_BY_SIDE_NAME
+    with progress_bar("tiling the videos", None), replace_report_file(video) as new:
+        prompts = [job.prompt for job in workloads[0].jobs]
+        rates = [work.config.fps for work in workloads]
+        write_comparison_video(prompts, labels, files, rates, new)
+    columns = [
+        LabeledFolder(label, work.folder.path, [file.name for file in own])
+        for label, work, own in zip(labels, workloads, files, strict=True)
+    ]
+    with progress_bar("scoring", None):
+        scores = score_folders(columns, folder, scorer, _SIZE_REMEDY)
+    print_scores(replace(scores, files=[video, *scores.files]))
