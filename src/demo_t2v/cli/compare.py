@@ -113,7 +113,7 @@ def compare(
         stack.callback(_remove_empty_folders, new_folders)
         read = cache(read_prompt_file)  # stdin can be read only once
         workloads = comparison.prepare(folder, partial(build_jobs, read=read), overwrite)
-        scorer = make_scorer(workloads, networks, real, resolution)
+        scorer = make_scorer(workloads, networks, real, resolution, run)
         comparison.check_models(workloads)
         stack.pop_all()
     _generate_columns(comparison, workloads)

@@ -25,6 +25,7 @@ def make_scorer(
     networks: FeatureExtractorConfig,
     real: Path | None,
     resolution: int | None,
+    run: Path | None,
 ) -> FolderScorer:
     """Create the scorer, and check it while no time has been spent on generation."""
     from demo_t2v.data.video import ClipSamplingConfig
