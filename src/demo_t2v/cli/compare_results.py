@@ -12,6 +12,7 @@ from demo_t2v.cli.terminal import progress_bar
 from demo_t2v.core.devices import free_memory
 from demo_t2v.inference.comparison import Comparison
 from demo_t2v.inference.workload import Workload
+from demo_t2v.weights.run_snapshots import find_run
 
 if TYPE_CHECKING:
     from demo_t2v.evaluation.benchmark_config import FeatureExtractorConfig
@@ -30,6 +31,7 @@ def make_scorer(
     """Create the scorer, and check it while no time has been spent on generation."""
     from demo_t2v.data.video import ClipSamplingConfig
     from demo_t2v.evaluation.folder_scores import FolderScorer  # imports torch
+    from demo_t2v.evaluation.run_clips import find_run_references
 
     configs = [work.config for work in workloads]
     frames, sampling = min(config.num_frames for config in configs), None
@@ -37,7 +39,10 @@ def make_scorer(
         fps = min(config.fps for config in configs)
         frames = min(int((config.num_frames - 1) * fps / config.fps) + 1 for config in configs)
         sampling = ClipSamplingConfig(frames, fps, resolution)
-    scorer = FolderScorer(networks, configs[0].device, real, sampling)
+    references = None
+    if run is not None and real is None:
+        references = find_run_references(find_run(run))
+    scorer = FolderScorer(networks, configs[0].device, real, sampling, references)
     if any(work.missing for work in workloads):
         scorer.check(frames)
     return scorer

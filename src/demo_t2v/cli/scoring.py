@@ -23,6 +23,7 @@ from demo_t2v.core.limits import MAX_CLIP_FPS, MAX_CLIP_FRAMES, MAX_RESOLUTION
 from demo_t2v.core.messages import format_examples
 from demo_t2v.core.shell import join_command
 from demo_t2v.evaluation.benchmark_config import FeatureExtractorConfig
+from demo_t2v.evaluation.metrics import MOTION_SIMILARITY
 
 if TYPE_CHECKING:
     from demo_t2v.evaluation.folder_scores import FolderScores
@@ -35,7 +36,10 @@ _MAX_LABEL_WIDTH: Final = 30
 _NUMBER_WIDTH: Final = len("0.0001234 *")
 _CELL_PADDING: Final = 3
 RealVideos = Annotated[
-    Path | None, typer.Option(metavar="FOLDER", help="Real reference videos to compare with.")
+    Path | None,
+    typer.Option(
+        metavar="FOLDER", help="Reference videos for motion similarity, FID, KID and FVD."
+    ),
 ]
 Resolution = Annotated[
     int | None,
@@ -193,10 +197,17 @@ def print_scores(scores: FolderScores) -> None:
         for section in scores.sections:
             legend = f"* differs significantly from {section.columns[0].subject} (p < 0.05)."
             print_tables(*_build_tables(section), *[legend] * bool(section.tests))
-            print_tables(*section.untested)
+            print_tables(*_list_similarity_notes(scores), *section.untested)
         print_tables(*format_missing_metrics(m for item in scores.results for m in item.metrics))
     for file in scores.files:
         typer.echo(file)
+
+
+def _list_similarity_notes(scores: FolderScores) -> list[str]:
+    """Return the notes of motion similarity, without which its values are easy to misread."""
+    estimates = [item.estimates.get(MOTION_SIMILARITY) for item in scores.results]
+    notes = dict.fromkeys(note for found in estimates if found for note in found.notes)
+    return [f"{MOTION_SIMILARITY}: {'; '.join(notes)}."] if notes else []
 
 
 def _build_tables(section: Section) -> Iterator[Table]:

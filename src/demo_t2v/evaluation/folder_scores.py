@@ -6,7 +6,7 @@ import json
 import logging
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, field, replace
 from functools import cached_property
 from pathlib import Path
 from typing import Any, Final
@@ -17,13 +17,17 @@ from demo_t2v.core.errors import EvaluationError, UserError
 from demo_t2v.core.file_names import compute_short_hash, get_public_name, slugify
 from demo_t2v.core.messages import format_examples
 from demo_t2v.core.progress import report_phase
+from demo_t2v.data.clips.frame_folders import natural_sort
 from demo_t2v.data.folder import SCORE_TABLE
 from demo_t2v.data.video import ClipSamplingConfig
 from demo_t2v.evaluation.all_metrics import make_metrics
 from demo_t2v.evaluation.benchmark_config import FeatureExtractorConfig
 from demo_t2v.evaluation.generation_settings import build_generation_settings
+from demo_t2v.evaluation.measured_video import MeasuredVideo
 from demo_t2v.evaluation.measurement import check_videos, compute_metrics, hash_videos
+from demo_t2v.evaluation.metrics import MOTION_SIMILARITY
 from demo_t2v.evaluation.metrics.metric import Metric
+from demo_t2v.evaluation.motion_references import MotionReferences
 from demo_t2v.evaluation.report.comparable import suggest_common_rate
 from demo_t2v.evaluation.report.files import format_score_table, write_report, write_report_file
 from demo_t2v.evaluation.report.sections import Section, compare_with_baseline
@@ -35,10 +39,22 @@ from demo_t2v.evaluation.results import (
     replace_results,
 )
 from demo_t2v.evaluation.video_selection import LabeledFolder, VideoSet, select_videos
-from demo_t2v.evaluation.videos import build_encoding_settings, find_common_model, list_videos
+from demo_t2v.evaluation.videos import (
+    VideoSource,
+    build_encoding_settings,
+    find_common_model,
+    list_videos,
+)
 
 __all__ = ["FolderScorer", "FolderScores", "LabeledFolder", "score_folders", "score_sets"]
 _NAME_LENGTH: Final = 60
+_NO_REFERENCES: Final = MetricResult(
+    MOTION_SIMILARITY,
+    None,
+    {},
+    "This metric requires reference clips. Pass their folder with --real.",
+    missing_option="--real",
+)
 _log = logging.getLogger(__name__)
 
 
@@ -56,12 +72,18 @@ class FolderScores:
 
 @dataclass
 class FolderScorer:
-    """Scores sets of videos. The metric networks are loaded once, when they are first needed."""
+    """Scores sets of videos that have the same real videos.
+
+    The metric networks are loaded when they are first needed, and see each real video once.
+    """
 
     networks: FeatureExtractorConfig
     device: str = "auto"
     real: Path | None = None
     sampling: ClipSamplingConfig | None = None
+    references: MotionReferences | None = None
+    """The references of motion similarity. By default, they are selected from the real videos."""
+    _measured_real: dict[VideoSource, MeasuredVideo] = field(default_factory=dict, init=False)
 
     @cached_property
     def _metrics(self) -> tuple[list[Metric], list[MetricResult]]:
@@ -89,6 +111,8 @@ class FolderScorer:
         metrics, sampling = self._metrics[0], self.sampling
         compared = [metric for metric in metrics if metric.needs_real]
         videos, real = [video for item in sets for video in item.videos], sets[0].real
+        if real and not compared and (references := self._select_references(sets[0])):
+            real = [clip.video for clip in references.clips]  # the others are never read
         with report_phase("checking videos", len(videos) + len(real)) as advance:
             # The length of the real videos only matters for metrics that need real videos.
             real_sampling = sampling if compared else None
@@ -101,7 +125,12 @@ class FolderScorer:
     def score(self, item: VideoSet) -> EvaluationResults:
         """Compute all metrics for a set of videos. Raises EvaluationError on failure."""
         metrics, not_computed = self._metrics
-        with report_phase(f"scoring {item.label}", len(item.videos) + len(item.real)) as advance:
+        if references := self._select_references(item):
+            metrics = [references.make_metric(item.videos, self.sampling), *metrics]
+        else:
+            not_computed = [_NO_REFERENCES, *not_computed]
+        num_real = len(item.real) if any(metric.needs_real for metric in metrics) else 0
+        with report_phase(f"scoring {item.label}", len(item.videos) + num_real) as advance:
             return compute_metrics(
                 metrics,
                 item.videos,
@@ -112,6 +141,7 @@ class FolderScorer:
                 settings=self._collect_settings(item),
                 not_computed=not_computed,
                 on_video=lambda: advance(1),
+                measured_real=self._measured_real,
             )
 
     def read_if_current(self, item: VideoSet, file: Path) -> EvaluationResults | None:
@@ -126,10 +156,12 @@ class FolderScorer:
                 [(row.get("name"), row.get("prompt"), row.get("sha256")) for row in stored.videos],
             )
             real_hash = hash_videos(item.real) if uses_real else ""
+            references = self._select_references(item)
             expected = (
                 (item.label, self._real_name, real_hash, self._collect_settings(item)),
                 {metric.name: metric.depends_on for metric in metrics}
-                | {metric.name: {} for metric in not_computed},
+                | {metric.name: {} for metric in not_computed}
+                | {MOTION_SIMILARITY: references.depends_on if references else {}},
                 [(video.name, video.prompt, video.sha256) for video in item.videos],
             )
             is_equal = json.dumps(found, sort_keys=True) == json.dumps(expected, sort_keys=True)
@@ -138,6 +170,11 @@ class FolderScorer:
             if is_equal and is_current and folder and folder.samefile(stored.folder):
                 return stored
         return None
+
+    def _select_references(self, item: VideoSet) -> MotionReferences | None:
+        if self.references is None and item.real:
+            self.references = MotionReferences.from_videos(item.real)
+        return self.references
 
     @property
     def _real_name(self) -> str:
@@ -190,12 +227,20 @@ def score_sets(
         results.append(found or scorer.score(item))
         if files and found is None:
             replace_results(results[-1], files[index])
+    results = [_sort_rows(found, item.order) for found, item in zip(results, sets, strict=True)]
     with report_phase("comparing the results"):
         sections = [compare_with_baseline(results, size_remedy)]
     if out is not None:
         write_report_file(out / SCORE_TABLE, format_score_table(results))
         files += [out / SCORE_TABLE, *write_report(sections, out)]
     return FolderScores(results, sections, files)
+
+
+def _sort_rows(results: EvaluationResults, order: Sequence[str]) -> EvaluationResults:
+    """Put the videos in the given order, or else in natural order, in which 2 precedes 10."""
+    rows = {row["name"]: row for row in results.videos}
+    names = order or [path.as_posix() for path in natural_sort(map(Path, rows))]
+    return replace(results, videos=[rows[name] for name in names if name in rows])
 
 
 def _name_result_files(labels: Sequence[str]) -> list[str]:

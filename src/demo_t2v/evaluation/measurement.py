@@ -55,6 +55,7 @@ def compute_metrics(
     processes: int = 1,
     on_video: Callable[[], object] | None = None,
     design: BenchmarkDesign | None = None,
+    measured_real: dict[VideoSource, MeasuredVideo] | None = None,
 ) -> EvaluationResults:
     """Compute all metrics on `videos`.
 
@@ -73,6 +74,8 @@ def compute_metrics(
             that do not use a model.
         on_video: Progress callback, called after each video.
         design: Selects the resampling method. By default, the prompts are a random sample.
+        measured_real: The real videos that earlier calls measured with the same metrics and
+            sampling. This call reuses them, or adds its own.
 
     Returns:
         The summary of each metric and the per-video values.
@@ -87,7 +90,9 @@ def compute_metrics(
     features, folder = FeatureFile(), None
     first_label, first_size = "", ""
     rows: list[MeasuredVideo] = []
-    tasks = chain(((video, compared) for video in real), ((video, metrics) for video in videos))
+    reused = [(video, measured_real[video]) for video in real] if measured_real else []
+    real_tasks = [] if reused else [(video, compared) for video in real]
+    tasks = chain(real_tasks, ((video, metrics) for video in videos))
     measure_video = partial(_measure_video, sampling=sampling)
     measured = (
         map_in_processes(measure_video, list(tasks), processes)
@@ -96,7 +101,7 @@ def compute_metrics(
     )
     versions = get_package_versions()
     is_timed = sampling is not None and not isinstance(sampling, ConsecutiveSampling)
-    for video, row in measured:
+    for video, row in chain(reused, measured):
         if is_timed and isinstance(video.source, Path) and has_overlapping_timestamps(video.source):
             versions[OVERLAPS_KEY] = READER_RELEASE
         first_label, first_size = first_label or video.label, first_size or _format_size(row)
@@ -117,6 +122,8 @@ def compute_metrics(
         if on_video:
             on_video()
     real_rows, rows = rows[: len(real)], rows[len(real) :]
+    if measured_real is not None:
+        measured_real.update(zip(real, real_rows, strict=True))
     return EvaluationResults(
         subject,
         real_subject,

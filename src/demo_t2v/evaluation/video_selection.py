@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import hashlib
 from collections import Counter, defaultdict
-from collections.abc import Collection, Hashable, Iterable, Mapping, Sequence, Set
+from collections.abc import Hashable, Iterable, Mapping, Sequence, Set
 from contextlib import suppress
 from dataclasses import dataclass, field, replace
 from functools import cache
@@ -31,8 +31,8 @@ class LabeledFolder:
     label: str
     """The header of the folder's column in a report."""
     folder: Path
-    files: Collection[str] | None = None
-    """The names of the videos to score, or None for all videos."""
+    files: Sequence[str] | None = None
+    """The names of the videos to score, in the order of their prompts, or None for all videos."""
     prompts: Path | None = None
     """The prompt file. By default, the prompts come from the manifest or from captions."""
     pairing: PairingOptions = field(default_factory=PairingOptions)
@@ -45,6 +45,8 @@ class VideoSet:
     label: str
     videos: Sequence[VideoSource]
     real: Sequence[VideoSource] = ()
+    order: Sequence[str] = ()
+    """The names of the videos in the order of their prompts, if known."""
 
 
 def select_videos(folders: Sequence[LabeledFolder], real: Path | None = None) -> list[VideoSet]:
@@ -69,7 +71,7 @@ def select_videos(folders: Sequence[LabeledFolder], real: Path | None = None) ->
             label = ", ".join(filter(None, (item.label, group.label)))
             # A dataset that is compared with itself keeps its duplicates on both sides.
             unique = copies.drop_copies(group.videos) if generated else group.videos
-            sets.append(VideoSet(label, unique, real_videos))
+            sets.append(VideoSet(label, unique, real_videos, item.files or ()))
     labels = [item.label for item in sets]
     return [
         replace(item, label=f"{item.label} (column {number})")

@@ -1,4 +1,4 @@
-"""Rename metrics so that they share a row of a report exactly if they use the same extractor."""
+"""Rename metrics so that they share a row of a report exactly if they measure the same thing."""
 
 from __future__ import annotations
 
@@ -9,6 +9,7 @@ from pathlib import Path
 from typing import Final
 
 from demo_t2v.evaluation.extractors import DEFAULT_FLOW, FLOW_VERSION_KEY, PAPER_CLIP
+from demo_t2v.evaluation.metrics import MOTION_SIMILARITY
 from demo_t2v.evaluation.results import EvaluationResults, MetricResult
 
 _NAME_KEYS: Final = ("clip", "clip-fid", "dino", "weights")
@@ -73,9 +74,35 @@ def _get_flow_version(results: EvaluationResults) -> int:
 
 def _label_version(results: EvaluationResults, version: int) -> EvaluationResults:
     """Add the version to the flow metrics' names, as in `flow score v1 (Lucas-Kanade)`."""
+    return _replace_in_names(results, f" ({DEFAULT_FLOW})", f" v{version} ({DEFAULT_FLOW})")
 
+
+def separate_motion_references(
+    files: Sequence[tuple[Path, EvaluationResults]],
+) -> list[tuple[Path, EvaluationResults]]:
+    """Give motion similarity a row for each set of references, so the rest stays comparable."""
+    keys = [_identify_references(item) for _, item in files]
+    distinct = [key for key in dict.fromkeys(keys) if key]
+    separated = []
+    for (file, item), key in zip(files, keys, strict=True):
+        name = MOTION_SIMILARITY
+        if key and len(distinct) > 1:
+            name += f" to set {distinct.index(key) + 1}"
+        separated.append((file, _replace_in_names(item, MOTION_SIMILARITY, name)))
+    return separated
+
+
+def _identify_references(results: EvaluationResults) -> str:
+    """Return the settings of motion similarity as text, or "" if the metric has no value."""
+    for metric in results.metrics:
+        if metric.name == MOTION_SIMILARITY and metric.figure:
+            return json.dumps(metric.depends_on, sort_keys=True)
+    return ""
+
+
+def _replace_in_names(results: EvaluationResults, old: str, new: str) -> EvaluationResults:
     def rename(name: str) -> str:
-        return name.replace(f" ({DEFAULT_FLOW})", f" v{version} ({DEFAULT_FLOW})")
+        return name.replace(old, new)
 
     return replace(
         results,

@@ -11,6 +11,7 @@ from typing import Any, Final
 
 from demo_t2v.core.errors import EvaluationError
 from demo_t2v.data.file_types import strip_media_extension
+from demo_t2v.evaluation.metrics import AMONG_REFERENCES
 from demo_t2v.evaluation.metrics.metric import Better
 from demo_t2v.evaluation.paired_tests import (
     PairedTestResult,
@@ -28,14 +29,20 @@ from demo_t2v.evaluation.report.comparable import (
     merge_comparable_results,
     were_read_differently,
 )
-from demo_t2v.evaluation.report.metric_names import separate_flow_versions, unify_extractor_names
+from demo_t2v.evaluation.report.metric_names import (
+    separate_flow_versions,
+    separate_motion_references,
+    unify_extractor_names,
+)
 from demo_t2v.evaluation.report.published import quote_paper
 from demo_t2v.evaluation.report.setting_notes import describe_models, describe_setting_differences
 from demo_t2v.evaluation.results import (
     EvaluationResults,
+    MetricResult,
     group_notes_by_text,
     read_results,
 )
+from demo_t2v.evaluation.statistics import Estimate
 from demo_t2v.evaluation.synthetic.score import (
     BENCHMARK_VERSION,
     REAL_CLIPS,
@@ -45,6 +52,8 @@ from demo_t2v.evaluation.synthetic.score import (
 
 ARROWS: Final[Mapping[Better, str]] = {"higher": "↑", "lower": "↓", "": ""}
 """Arrows appended to metric names to show whether higher or lower is better."""
+_TARGET_TOLERANCE: Final = 1e-3
+"""Differences in the references' similarity that count as rounding errors."""
 
 
 @dataclass(frozen=True)
@@ -53,7 +62,7 @@ class Section:
 
     title: str
     columns: Sequence[EvaluationResults]
-    """The results in each column. Results quoted from a publication have no per-video values."""
+    """The results in each column. The references and quoted results have no per-video values."""
     tests: Sequence[tuple[str, str, PairedTestResult]]
     """A (metric, `A minus B` label, test result) tuple for each tested pair of columns."""
     notes: Sequence[str]
@@ -93,7 +102,7 @@ def make_sections(files: Sequence[Path], benchmark: str | None = None) -> list[S
                 f"{file} was passed more than once. Pass each result file only once."
             )
     found = [(file, item) for file in files for item in read_results_or_scores(file)]
-    found = unify_extractor_names(separate_flow_versions(found))
+    found = unify_extractor_names(separate_flow_versions(separate_motion_references(found)))
     found = [(file, hide_local_paths(item)) for file, item in found]
     check_real_clips(found)
     scores = merge_comparable_results(
@@ -218,7 +227,25 @@ def _build_section(
     quoted, quote_notes = quote_paper(results, benchmark or protocol, is_requested=bool(benchmark))
     notes += quote_notes
     title = f"{title}: {protocol}" if protocol else title
-    return Section(title, [*results, *quoted], tests, notes, mismatches)
+    columns = [*results, *_build_reference_column(metrics), *quoted]
+    return Section(title, columns, tests, notes, mismatches)
+
+
+def _build_reference_column(metrics: Sequence[MetricResult]) -> list[EvaluationResults]:
+    """Return a column with the references' motion similarity to each other, if it has one value.
+
+    The value depends on the length and size of the videos. If these differ, only notes state it.
+    """
+    targets: dict[str, list[float]] = {}
+    for metric in metrics:
+        if metric.figure and AMONG_REFERENCES in metric.figure.extra:
+            targets.setdefault(metric.name, []).append(metric.figure.extra[AMONG_REFERENCES])
+    shared = [
+        MetricResult(name, Estimate(values[0], None, 0), {})
+        for name, values in targets.items()
+        if max(values) - min(values) < _TARGET_TOLERANCE
+    ]
+    return [EvaluationResults("references", "", {}, shared, [], {})] if shared else []
 
 
 def _collect_paired_values(
