@@ -7,7 +7,7 @@ import numpy as np
 import pytest
 
 from demo_t2v.inference.grid import MAX_GRID_SIZE
-from demo_t2v.visualization.grids import draw_label, wrap_text
+from demo_t2v.visualization.text import draw_label, wrap_text
 from demo_t2v.visualization.video_grid import VideoGrid
 
 

@@ -9,7 +9,7 @@ from typing import Final
 from PIL import Image, ImageDraw
 
 from demo_t2v.evaluation.statistics import Estimate
-from demo_t2v.visualization.grids import load_label_font
+from demo_t2v.visualization.text import load_label_font
 
 CHART_COLORS: Final = (
     *("#0072B2", "#D55E00", "#009E73", "#CC79A7"),

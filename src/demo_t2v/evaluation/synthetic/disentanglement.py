@@ -34,7 +34,8 @@ from demo_t2v.synthetic.sprites.renderer import Trajectory
 from demo_t2v.synthetic.toys.captions import CaptionWriter, get_verb_phrase
 from demo_t2v.synthetic.toys.classifier import classify_toys
 from demo_t2v.synthetic.toys.renderer import ActionSegment
-from demo_t2v.visualization.grids import draw_label, draw_labeled_grid, make_image_grid, wrap_text
+from demo_t2v.visualization.grids import draw_labeled_grid, make_image_grid
+from demo_t2v.visualization.text import draw_label, wrap_text
 from demo_t2v.weights.model import is_demo_pipeline
 
 CONTENTS: Final = (
