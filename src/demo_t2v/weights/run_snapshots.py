@@ -51,7 +51,7 @@ def read_run_snapshots(path: Path) -> RunSnapshots:
 
     Raises ModelError if `path` is not a run that has saved a model or LoRA.
     """
-    run = _find_run(path)
+    run = find_run(path)
     folders = run.list_step_folders()
     is_lora = any((folder / LORA_WEIGHTS).is_file() for folder in (run.final, *folders))
     has_final = (run.final / (LORA_WEIGHTS if is_lora else MODEL_INDEX)).is_file()
@@ -75,7 +75,7 @@ def read_run_snapshots(path: Path) -> RunSnapshots:
     return RunSnapshots(snapshots, is_lora, state.get_source("base") if state else None)
 
 
-def _find_run(path: Path) -> RunFolder:
+def find_run(path: Path) -> RunFolder:
     """Return the run that owns `path`. A from-scratch run stands for its latest stage."""
     run = RunFolder.containing(path) or RunFolder.at(path)
     stages = [RunFolder(run.path / name) for name in ("demo", "base", "stills")]
