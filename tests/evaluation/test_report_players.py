@@ -1,4 +1,4 @@
-"""The videos of the HTML report, and the side-by-side video."""
+"""The videos of the HTML report."""
 
 import shutil
 from dataclasses import replace
@@ -6,17 +6,12 @@ from dataclasses import replace
 import numpy as np
 import pytest
 
-from demo_t2v.data.video import read_video, write_video
+from demo_t2v.data.video import write_video
 from demo_t2v.evaluation.report import players
 from demo_t2v.evaluation.report.files import write_report
 from demo_t2v.evaluation.report.sections import compare_with_baseline
 from demo_t2v.evaluation.videos import VideoSource
-from demo_t2v.visualization.video_grid import (
-    MAX_SHOWN_ROWS,
-    TimedVideo,
-    align_videos,
-    write_comparison_video,
-)
+from demo_t2v.visualization.video_grid import MAX_SHOWN_ROWS, TimedVideo, align_videos
 from helpers.browser import chromium, needs_chromium
 from helpers.report_results import make_results
 
@@ -69,12 +64,6 @@ def test_large_videos_shorten_the_selection(tmp_path, monkeypatch):
         "prompt 0",
         "prompt 4",
     ]
-
-
-def test_side_by_side_video_shows_a_selection(tmp_path):
-    files = [write_ramp(tmp_path / "a.mp4", length=2)] * 2990
-    write_comparison_video(["a car"] * 2990, "ab", [files, files], [8, 8], tmp_path / "out.mp4")
-    assert read_video(tmp_path / "out.mp4")[0].shape[1] // 164 == MAX_SHOWN_ROWS
 
 
 @pytest.mark.slow

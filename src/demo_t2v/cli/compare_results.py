@@ -1,4 +1,4 @@
-"""The results of `demo-t2v compare`: the side-by-side video, the scores and the report."""
+"""The results of `demo-t2v compare`: the side-by-side video, figure, scores and report."""
 
 from __future__ import annotations
 
@@ -51,25 +51,32 @@ def make_scorer(
 def write_results(
     comparison: Comparison, workloads: Sequence[Workload], folder: Path, scorer: FolderScorer
 ) -> None:
-    """Write the side-by-side video, the scores and the report."""
-    from demo_t2v.data.folder import SIDE_BY_SIDE_NAME
+    """Write the side-by-side video, the figure, the scores and the report."""
+    from demo_t2v.data.folder import FIGURE_NAME, SIDE_BY_SIDE_NAME
     from demo_t2v.evaluation.folder_scores import LabeledFolder, score_folders
     from demo_t2v.evaluation.report.files import replace_report_file
-    from demo_t2v.visualization.video_grid import write_comparison_video
+    from demo_t2v.visualization.comparison import (
+        ComparedColumn,
+        write_comparison_figure,
+        write_comparison_video,
+    )
 
     workloads[0].loaded.clear()  # the metric networks may need the memory
     free_memory()
-    labels = [column.label for column in comparison.columns]
-    files = [[*work.list_files().values()] for work in workloads]
-    video = folder / SIDE_BY_SIDE_NAME
-    with progress_bar("tiling the videos", None), replace_report_file(video) as new:
-        prompts = [job.prompt for job in workloads[0].jobs]
-        rates = [work.config.fps for work in workloads]
-        write_comparison_video(prompts, labels, files, rates, new)
+    jobs = [*workloads[0].list_files()]
     columns = [
-        LabeledFolder(label, work.folder.path, [file.name for file in own])
-        for label, work, own in zip(labels, workloads, files, strict=True)
+        ComparedColumn(column.label, [*work.list_files().values()], work.config.fps)
+        for column, work in zip(comparison.columns, workloads, strict=True)
+    ]
+    video, figure = folder / SIDE_BY_SIDE_NAME, folder / FIGURE_NAME
+    with progress_bar("tiling the videos", None), replace_report_file(video) as new:
+        write_comparison_video(jobs, columns, new)
+    with progress_bar("drawing the figure", None), replace_report_file(figure) as new:
+        write_comparison_figure(jobs, columns, new)
+    folders = [
+        LabeledFolder(column.label, work.folder.path, [file.name for file in column.files])
+        for column, work in zip(columns, workloads, strict=True)
     ]
     with progress_bar("scoring", None):
-        scores = score_folders(columns, folder, scorer, _SIZE_REMEDY)
-    print_scores(replace(scores, files=[video, *scores.files]))
+        scores = score_folders(folders, folder, scorer, _SIZE_REMEDY)
+    print_scores(replace(scores, files=[folder / "report.html", video, figure]))

@@ -10,7 +10,7 @@ from demo_t2v.data.clips.whole_clips import get_evenly_spaced_indices
 from demo_t2v.data.folder import SHEET_COMMENT
 from demo_t2v.training.config import DenoiserTrainConfig, ShardsDatasetConfig
 from demo_t2v.training.data.sources import derive_epoch_seed, open_clip_source
-from demo_t2v.visualization.grids import CAPTION_WIDTH, draw_labeled_grid, sample_thumbnails
+from demo_t2v.visualization.grids import draw_captioned_strips, sample_thumbnails
 
 _ROWS: Final = 12
 
@@ -40,7 +40,5 @@ def write_clip_sheet(config: DenoiserTrainConfig, file: Path) -> list[str]:
     unique = {(clip.key, clip.caption): clip for clip in clips}
     rows = [(clip.caption, sample_thumbnails(clip.frames)) for clip in unique.values()]
     with atomic_write(file) as partial:
-        draw_labeled_grid(rows, label_width=CAPTION_WIDTH).save(
-            partial, "JPEG", quality=90, comment=SHEET_COMMENT
-        )
+        draw_captioned_strips(rows).save(partial, "JPEG", quality=90, comment=SHEET_COMMENT)
     return [caption for caption, _ in rows]

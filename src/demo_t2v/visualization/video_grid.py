@@ -6,6 +6,7 @@ import math
 from collections.abc import Iterable, Iterator, Sequence
 from contextlib import closing
 from dataclasses import dataclass
+from functools import cached_property
 from itertools import chain, islice
 from pathlib import Path
 from typing import ClassVar, Final, TypeVar
@@ -22,11 +23,20 @@ from demo_t2v.data.video.reading import open_reader
 from demo_t2v.data.video.writing import Format
 from demo_t2v.inference.grid import PromptGrid
 from demo_t2v.inference.jobs import split_batches
-from demo_t2v.visualization.grids import draw_labeled_grid, resize_frame
+from demo_t2v.visualization.grids import (
+    LABEL_WIDTH,
+    MAX_HEADER_LINES,
+    draw_labeled_grid,
+    make_image_grid,
+    resize_frame,
+)
+from demo_t2v.visualization.labels import fit_labels
+from demo_t2v.visualization.text import count_label_lines
 
 MAX_GRID_RESOLUTION: Final = 4096
 """Approximate limit on a grid video's width and height, so that H.264 players can decode it."""
 _MIN_CELL_HEIGHT: Final = 160  # smaller videos are upscaled by an integer factor
+_BLOCK_GAP: Final = 16
 MAX_SHOWN_ROWS: Final = 12
 """Maximum number of videos per column in a side-by-side video or a report."""
 
@@ -45,34 +55,11 @@ def write_grid_video(
         OSError: If a file cannot be read or written.
     """
     videos = [LazyFrames(file) for file in files]
-    rows, columns = ([text for _, text in texts] for texts in (grid.rows, grid.columns))
-    write_video(
-        VideoGrid(split_batches(videos, len(columns)), rows, columns), out, fps, video_format
-    )
-
-
-def write_comparison_video(
-    prompts: Sequence[str],
-    labels: Sequence[str],
-    columns: Sequence[Sequence[Path]],
-    rates: Sequence[float],
-    out: Path,
-) -> None:
-    """Tile evenly spaced rows of a comparison into the mp4 file `out`.
-
-    Each column has a label, one video per prompt and a frame rate. Raises the same errors as
-    `write_grid_video`.
-    """
-    rows = select_evenly(range(len(prompts)), MAX_SHOWN_ROWS)
-    timed = [
-        TimedVideo.probe(files[row], fps)
-        for row in rows
-        for files, fps in zip(columns, rates, strict=True)
-    ]
-    videos = align_videos(timed)
-    title = f"{len(rows)} of {len(prompts):,} videos per column" * (len(rows) < len(prompts))
-    grid = VideoGrid(split_batches(videos, len(labels)), [prompts[n] for n in rows], labels, title)
-    write_video(grid, out, videos[0].fps, "mp4")
+    row_ids, rows = zip(*grid.rows, strict=True)
+    column_ids, columns = zip(*grid.columns, strict=True)
+    cells = split_batches(videos, len(columns))
+    tiled = VideoGrid(cells, rows, columns, row_ids=row_ids, column_ids=column_ids)
+    write_video(tiled, out, fps, video_format)
 
 
 def select_evenly(items: Sequence[T], count: int) -> list[T]:
@@ -85,14 +72,18 @@ class VideoGrid:
     """A frame sequence that tiles several videos into a labeled grid.
 
     `videos` holds one sequence of videos per row, and all videos have the same shape (F, H, W, 3).
-    `rows` and `columns` are the labels. Frames are rendered lazily during iteration. The width and
-    height are padded to even numbers, as H.264 requires.
+    `rows` and `columns` are the labels, which `fit_labels` shortens. Frames are rendered lazily
+    during iteration. The width and height are padded to even numbers, as H.264 requires.
     """
 
     videos: Sequence[Sequence[FrameSequence]]
     rows: Sequence[str]
     columns: Sequence[str]
     title: str = ""
+    row_ids: Sequence[str] = ()
+    column_ids: Sequence[str] = ()
+    blocks: int = 1
+    """The number of stacked blocks into which the columns are divided."""
     dtype: ClassVar[np.dtype[np.uint8]] = np.dtype(np.uint8)
 
     def __len__(self) -> int:
@@ -113,16 +104,36 @@ class VideoGrid:
 
     def _draw_frame(self, images: Sequence[Image.Image]) -> Image.Image:
         """Render one frame of the grid from its cells, given in row-major order."""
-        rows = zip(self.rows, split_batches(images, len(self.columns)), strict=True)
-        sheet = draw_labeled_grid(list(rows), self.columns, self.title)
+        labels, heads = self._labels
+        rows = [*zip(labels, split_batches(images, len(heads)), strict=True)]
+        blocks = []
+        for start in range(0, len(heads), self._block_width):
+            shown = slice(start, start + self._block_width)
+            block = [(label, cells[shown]) for label, cells in rows]
+            title = "" if start else self.title
+            blocks.append([draw_labeled_grid(block, heads[shown], title)])
+        sheet = make_image_grid(blocks, gap=_BLOCK_GAP)
         return ImageOps.expand(sheet, (0, 0, sheet.width % 2, sheet.height % 2), "white")
+
+    @cached_property
+    def _labels(self) -> tuple[list[str], list[str]]:
+        """The labels of the rows and of the columns, as they are drawn."""
+        width, height = self._cell_size
+        return (
+            fit_labels(self.rows, LABEL_WIDTH, count_label_lines(height), self.row_ids),
+            fit_labels(self.columns, width, MAX_HEADER_LINES, self.column_ids),
+        )
+
+    @property
+    def _block_width(self) -> int:
+        return math.ceil(len(self.columns) / self.blocks)
 
     @property
     def _cell_size(self) -> tuple[int, int]:
         """The width and height of one cell."""
         _, height, width, _ = self.videos[0][0].shape
-        cell = compute_cell_height(height, max(len(self.rows), len(self.columns)))
-        max_width = MAX_GRID_RESOLUTION // len(self.columns)
+        cell = compute_cell_height(height, max(len(self.rows) * self.blocks, self._block_width))
+        max_width = MAX_GRID_RESOLUTION // self._block_width
         if round(width * cell / height) > max_width:
             return max_width, max(1, round(height * max_width / width))
         return max(1, round(width * cell / height)), cell
