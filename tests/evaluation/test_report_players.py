@@ -17,6 +17,16 @@ from helpers.report_results import make_results
 
 READ_TILES = """canvases => canvases.map(canvas =>
     canvas.getContext('2d').getImageData(canvas.width / 2, canvas.height / 2, 1, 1).data[0])"""
+# Simulates the heaviest load: each read of the video gets another frame, which is one flat color.
+ADVANCE_ON_EVERY_READ = """{
+    const { drawImage } = CanvasRenderingContext2D.prototype;
+    let reads = 0;
+    CanvasRenderingContext2D.prototype.drawImage = function (source, ...position) {
+        if (!(source instanceof HTMLVideoElement)) return drawImage.call(this, source, ...position);
+        this.fillStyle = `rgb(${1 + (reads++ % 255)} 0 0)`;
+        this.fillRect(0, 0, this.canvas.width, this.canvas.height);
+    };
+}"""
 
 
 def write_ramp(file, length=8, fps=8, width=32):
@@ -92,3 +102,17 @@ def test_moved_page_plays_the_columns_in_step(tmp_path):
         assert not player.locator("video").evaluate("video => video.paused")
         assert page.evaluate("document.documentElement.scrollWidth") <= 390
         assert not problems
+
+
+@pytest.mark.slow
+@needs_chromium
+def test_tiles_show_the_same_frame_if_the_video_advances_during_a_draw(tmp_path):
+    write_report([compare_with_baseline([make_column(tmp_path / n) for n in "abcde"])], tmp_path)
+    with chromium() as browser:
+        page = browser.new_page()
+        page.add_init_script(ADVANCE_ON_EVERY_READ)
+        page.goto((tmp_path / "report.html").as_uri())
+        page.locator("output").filter(has_not_text="1 / 8").wait_for()
+        tiles = page.locator("canvas").evaluate_all(READ_TILES)
+    assert tiles[0] > 0
+    assert tiles == [tiles[0]] * 5

@@ -4,14 +4,19 @@ for (const player of document.querySelectorAll(".player")) {
     player.querySelector(name),
   );
   const canvases = player.querySelectorAll("canvas");
+  const frame = document.createElement("canvas");
+  frame.width = canvases[0].width * canvases.length;
+  frame.height = canvases[0].height;
   const fps = Number(player.dataset.fps);
   let isWanted = !matchMedia("(prefers-reduced-motion: reduce)").matches;
   let isVisible = false;
   let request = 0;
 
   const draw = () => {
+    // Read the video only once, because it can advance between two reads.
+    frame.getContext("2d").drawImage(video, 0, 0);
     canvases.forEach((canvas, index) => {
-      canvas.getContext("2d").drawImage(video, -index * canvas.width, 0);
+      canvas.getContext("2d").drawImage(frame, -index * canvas.width, 0);
     });
     if (!video.seeking) slider.value = Math.floor(video.currentTime * fps);
     counter.value = `${slider.valueAsNumber + 1} / ${Number(slider.max) + 1}`;
