@@ -64,6 +64,24 @@ def build_long():
     return columns
 
 
+def build_sweep(count, num_videos=12):
+    """The default metrics for checkpoints at two strengths, with the widest usual intervals."""
+    figures = {
+        "motion similarity": (-0.08123, -0.1234, -0.03912, "higher"),
+        "temporal flickering": (97.78, 97.12, 98.44, "higher"),
+        "flow score (Lucas-Kanade)": (0.7059, 0.5123, 0.9123, ""),
+        "dynamic degree (Lucas-Kanade)": (87.5, 52.91, 97.76, ""),
+        "warp error (Lucas-Kanade)": (0.0006601, 0.0003601, 0.0009601, "lower"),
+    }
+    metrics = [
+        MetricResult(name, Estimate(value, (low, high), num_videos), settings, better=better)
+        for name, (value, low, high, better) in figures.items()
+    ]
+    names = [f"step {50 * (n // 2 + 1)}, lora_strength={(0.5, 1)[n % 2]}" for n in range(count)]
+    rows = [{"name": f"{n}.mp4"} for n in range(num_videos)]
+    return [replace(item, metrics=metrics, videos=rows) for item in build("mine", names)]
+
+
 CASES = {
     "one model": lambda: build("msr-vtt-2048", MODELS[:1]),
     "msr-vtt": lambda: build("msr-vtt-2048", MODELS[:2]),
@@ -76,7 +94,11 @@ CASES = {
     "shared options": lambda: build("mine", [f"{name}, {OPTIONS}32" for name in ("tiny", "toys")]),
     "uneven": build_uneven,
     "long": build_long,
+    "sweep": lambda: build_sweep(11),
+    "32 columns": lambda: build_sweep(32),
+    "32 columns of one video": lambda: build_sweep(32, num_videos=1),
 }
+LARGE_CASES = ("seven models", "long", "sweep", "32 columns", "32 columns of one video")
 
 
 @pytest.fixture(scope="module")
@@ -148,11 +170,27 @@ def split_floats(section):
     return re.findall(r"(?s)\\begin\{table\}.*?\\end\{table\}", render_report("tex", [section]))
 
 
-@pytest.mark.parametrize("count", range(1, 8))
-def test_quoted_columns_share_a_part_and_later_parts_say_that_they_continue(count, tmp_path):
-    (section,) = make_sections(save_all(tmp_path, build("evalcrafter", MODELS[:count], 1)))
+def list_row_names(part):
+    return re.findall(r"(?m)^ +\\raggedright (.*?) &", part.replace(r"\allowbreak{}", ""))
+
+
+@pytest.mark.parametrize(
+    ("case", "num_parts"), [("sweep", 1), ("32 columns of one video", 1), ("32 columns", 3)]
+)
+def test_each_column_is_one_row_with_all_default_metrics(case, num_parts, get_section):
+    section = get_section(case)
+    parts = split_floats(section)
+    assert len(parts) == num_parts
+    names = [name for part in parts for name in list_row_names(part)]
+    assert names == [item.subject.replace("_", r"\_") for item in section.columns]
+
+
+def test_many_metrics_continue_in_parts_that_all_have_the_baseline(tmp_path):
+    (section,) = make_sections(save_all(tmp_path, build("evalcrafter", MODELS[:2], 1)))
     first, *others = floats = split_floats(section)
-    assert [part.count("(quoted)") for part in floats] == [0] * len(others) + [3]
+    assert list_row_names(first) == MODELS[:2]
+    assert all(list_row_names(part)[:2] == MODELS[:2] for part in others[:-1])
+    assert floats[-1].count("(quoted)") == 3
     assert "continued" not in first
     for number, part in enumerate(others, 2):
         assert f"part {number} of {len(floats)}" in part
@@ -164,10 +202,28 @@ def test_each_part_of_the_tests_names_its_models_once(get_section):
     assert {part.count("models/modelscopet2v minus models/demo") for part in parts} == {1}
 
 
-def test_each_part_has_the_video_counts_of_its_own_models(tmp_path):
-    (section,) = make_sections(save_all(tmp_path, build("table 5", MODELS[:5], 1)))
-    first, second, _ = (re.findall(r"\b1[78]\d\d\b", part) for part in split_floats(section))
-    assert (first, second) == (["1801", "1838", "1875"], ["1727", "1764"])
+def test_video_counts_get_a_row_only_if_they_differ(get_section, tmp_path):
+    (section,) = make_sections(save_all(tmp_path, build("table 5", MODELS[:2], 1)))
+    (part,) = split_floats(section)
+    assert list_row_names(part)[-1] == "videos"
+    assert "1838 or 1875" in part
+    assert "covers 12 videos" in split_floats(get_section("sweep"))[0]
+
+
+@pytest.mark.parametrize("ending", ["html", "md", "tex"])
+@pytest.mark.parametrize("count", [1, 2, 3])
+def test_stored_intervals_are_shown_from_three_videos(ending, count, tmp_path):
+    text = render_report(ending, make_sections(save_all(tmp_path, build_sweep(1, count))))
+    assert ("97.12" in text) == ("95" in re.findall(r"(95)\\?%", text)) == (count == 3)
+    assert ('<line class="interval' in text) == (count == 3 and ending == "html")
+
+
+@needs_latex
+def test_names_in_any_script_compile_and_differ(tmp_path):
+    columns = build("mine", ["negative=模糊", "negative=低质量"])
+    _, words = typeset(tmp_path, make_sections(save_all(tmp_path, columns)), ARTICLE)
+    text = "".join(word for word, *_ in words)
+    assert "1:negative=[...]minus2:negative=[...]" in text
 
 
 @pytest.mark.slow
@@ -177,12 +233,6 @@ def test_notes_follow_the_tables_of_the_previous_section(get_section, tmp_path):
     _, words = typeset(tmp_path, [get_section("five models"), second], ARTICLE)
     text = " ".join(word for word, *_ in words)
     assert text.rindex("minus") < text.index("Notes (Second) Remark")
-
-
-def test_all_parts_show_a_metric_that_only_one_model_has(get_section):
-    floats = split_floats(get_section("uneven"))
-    assert len(floats) > 1
-    assert all("folder/" in part for part in floats)
 
 
 def test_number_without_an_interval_stays_in_one_piece(tmp_path):
@@ -220,7 +270,7 @@ LIST_HIDDEN_CELLS = """() => [...document.querySelectorAll('.wide td, .wide th')
 @pytest.mark.parametrize(
     ("width", "media"), [(1366, "screen"), (1920, "screen"), (A4_WIDTH, "print")]
 )
-@pytest.mark.parametrize("case", [case for case in CASES if case not in ("seven models", "long")])
+@pytest.mark.parametrize("case", [case for case in CASES if case not in LARGE_CASES])
 def test_no_cell_is_hidden_on_screen_or_on_paper(case, width, media, get_section, browser):
     with open_report(browser, get_section(case), width, media) as page:
         assert page.evaluate(LIST_HIDDEN_CELLS) == []

@@ -137,6 +137,13 @@ def test_missing_interval_is_explained_in_a_note(values, prompts, note) -> None:
     assert [note in text for text in estimate.notes] == [True]
 
 
+@pytest.mark.parametrize("summarize", [summarize_mean, summarize_percentage])
+@pytest.mark.parametrize("count", [1, 2, 3])
+def test_an_interval_needs_three_videos(summarize, count: int) -> None:
+    videos = [MeasuredVideo(findings={"moves": MetricOutput(value)}) for value in (0, 100, 100)]
+    assert (summarize("moves", videos[:count]).interval is None) == (count < 3)
+
+
 def test_non_finite_values_are_excluded() -> None:
     values = (1.0, math.nan, 3.0, math.inf)
     videos = [
@@ -148,6 +155,7 @@ def test_non_finite_values_are_excluded() -> None:
     assert estimate.notes == [
         "skipped 1 video without a prompt",
         "skipped 2 videos with a non-finite value",
+        "no confidence interval because there are only two videos",
     ]
     with pytest.raises(TooFewVideosError, match="NaN"):
         summarize_mean("blur", videos[1:2])

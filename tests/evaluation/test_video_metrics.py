@@ -150,7 +150,8 @@ def test_flow_statistics_of_a_small_moving_region():
 
 def test_flow_interval_is_not_negative(flow):
     metric = FLOW_SCORE.with_extractor(flow)
-    assert estimate(metric, clip(moving_texture(0)), clip(moving_texture(3))).interval[0] == 0
+    clips = [clip(moving_texture(speed)) for speed in (0, 0, 3)]
+    assert estimate(metric, *clips).interval[0] == 0
 
 
 def test_a_still_video_has_no_flow_no_motion_and_no_warp_error(flow):
@@ -201,8 +202,8 @@ def test_a_video_moves_if_a_quarter_of_its_pairs_do():
 
     flow = FlowStatisticsExtractor("levels", estimator)
     assert [dynamic_degree(video(pairs), flow) for pairs in (3, 4)] == [0, 100]
-    found = estimate(DYNAMIC_DEGREE.with_extractor(flow), video(3), video(4))
-    assert (found.value, found.interval) == (50, pytest.approx((9.45, 90.55), abs=0.01))
+    found = estimate(DYNAMIC_DEGREE.with_extractor(flow), *map(video, (3, 3, 4, 4)))
+    assert (found.value, found.interval) == (50, pytest.approx((15.0, 85.0), abs=0.01))
 
 
 def test_warp_error_is_small_for_translation_and_large_for_unrelated_frames(flow):

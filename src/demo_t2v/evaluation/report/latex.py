@@ -7,18 +7,19 @@ from __future__ import annotations
 
 import math
 import re
-from collections.abc import Callable, Sequence
-from dataclasses import dataclass
+from collections.abc import Sequence
+from dataclasses import dataclass, replace
+from itertools import permutations
 from typing import Final
 
-from demo_t2v.evaluation.report.sections import Section
+from demo_t2v.evaluation.report.sections import Section, format_pair
 from demo_t2v.evaluation.report.text_width import (
     estimate_width,
     split_into_segments,
     split_to_fit,
     wrap_to_width,
 )
-from demo_t2v.evaluation.results import EvaluationResults
+from demo_t2v.inference.jobs import split_batches
 
 FONT_SIZE: Final = 8
 """The font size of the tables in points, as set in `report.tex`."""
@@ -47,13 +48,15 @@ _NON_LATIN_TEXT: Final = re.compile(
 _MAX_WORD_WIDTH: Final = 30.0
 """The widest word that fits on a line of a caption or note."""
 _TEXT_WIDTH: Final = 340 / FONT_SIZE  # of 345 pt, because each width is rounded up to whole points
-_MAX_HEIGHT: Final = 440 / FONT_SIZE  # leaves 110 pt of the page for the caption
+_PAGE_HEIGHT: Final = 550 / FONT_SIZE
+_METRIC_CAPTION_HEIGHT: Final = 60 / FONT_SIZE
+_TEST_CAPTION_HEIGHT: Final = 110 / FONT_SIZE
 _LINE_HEIGHT: Final = 9.5 / FONT_SIZE
 _ROW_GAP: Final = 3 / FONT_SIZE
 _COLUMN_GAP: Final = 7 / FONT_SIZE
 _INTERVAL_SCALE: Final = 0.94  # width of a 7 pt digit relative to an 8 pt digit
-_MIN_METRIC_WIDTH: Final = 9.0
-_PREFERRED_METRIC_WIDTH: Final = 16.0
+_MIN_NAME_WIDTH: Final = 9.0
+_PREFERRED_NAME_WIDTH: Final = 16.0
 _SHORT_TEXT_WIDTH: Final = 7.0
 """Text up to this width, such as any number, is never wrapped."""
 _MAX_SEGMENT_WIDTH: Final = 9.0
@@ -63,9 +66,7 @@ _MAX_HEAD_LINES: Final = 6
 _MAX_COLUMN_WIDTH: Final = 26.0
 
 Row = Sequence[str]
-"""The cells of a row. A cell's confidence interval, if any, is on its second line."""
-Tabulate = Callable[[Section, Sequence[EvaluationResults]], Sequence[Row]]
-"""Builds the header and one row per metric for some of a section's columns."""
+"""A name and its values. A value's confidence interval, if any, follows on further lines."""
 
 
 def escape_latex(text: str) -> str:
@@ -80,10 +81,15 @@ def format_latex_length(width: float) -> str:
 
 
 def format_latex_text(text: str, width: float = _MAX_WORD_WIDTH) -> str:
-    """Escape text, and let LaTeX break the words that are wider than `width`."""
+    r"""Escape text, and let LaTeX break the words that are wider than `width`.
+
+    pdfLaTeX gets a placeholder for text that it cannot typeset, such as Wan's Chinese negative
+    prompt. Only Unicode engines define `\Umathchar`.
+    """
     pieces = split_to_fit(text, width)
     joined = re.sub("(?<=[ -])\N{ZERO WIDTH SPACE}", "", "\N{ZERO WIDTH SPACE}".join(pieces))
-    return re.sub(r" (?=\$\\(up|down)arrow\$$)", "~", escape_latex(joined))
+    escaped = re.sub(r" (?=\$\\(up|down)arrow\$$)", "~", escape_latex(joined))
+    return _NON_LATIN_TEXT.sub(r"\\ifdefined\\Umathchar{}\g<0>\\else{[}...]\\fi{}", escaped)
 
 
 def format_latex_box(text: str, width: float, baseline: str) -> str:
@@ -99,22 +105,30 @@ def format_latex_box(text: str, width: float, baseline: str) -> str:
 
 def format_latex_value(text: str, width: float) -> str:
     """Format a cell with proper minus signs, and with its interval below its value."""
-    value, _, interval = text.partition("\n")
+    value, *interval = text.split("\n")
     if interval:
-        cell = rf"\reportvalue{{{escape_latex(value)}}}{{{escape_latex(interval)}}}"
+        lines = r"\\".join(map(escape_latex, interval))
+        cell = rf"\reportvalue{{{escape_latex(value)}}}{{{lines}}}"
     else:
         cell = format_latex_box(value, width, "t")
     return re.sub(r"(?<![\w}])-(?=\d)", "$-$", cell)
 
 
-def format_latex_note(text: str) -> str:
-    r"""Escape a note, and give pdfLaTeX a placeholder for the user's text that it cannot typeset.
-
-    Notes quote file names and prompts, such as Wan's Chinese negative prompt. Only Unicode engines
-    define `\Umathchar`.
-    """
-    guarded = r"\\ifdefined\\Umathchar{}\g<0>\\else{[}...]\\fi{}"
-    return _NON_LATIN_TEXT.sub(guarded, format_latex_text(text))
+def number_non_latin_names(section: Section) -> Section:
+    """Start the models' names with numbers if pdfLaTeX would show a placeholder in any of them."""
+    if not any(_NON_LATIN_TEXT.search(escape_latex(item.subject)) for item in section.columns):
+        return section
+    columns = [
+        replace(item, subject=f"{number}: {item.subject}") if item.videos else item
+        for number, item in enumerate(section.columns, 1)
+    ]
+    renamed = [*zip(section.columns, columns, strict=True)]
+    pairs = {
+        format_pair(one, other): format_pair(new_one, new_other)
+        for (one, new_one), (other, new_other) in permutations(renamed, 2)
+    }
+    tests = [(metric, pairs[pair], test) for metric, pair, test in section.tests]
+    return replace(section, columns=columns, tests=tests)
 
 
 @dataclass(frozen=True)
@@ -139,31 +153,52 @@ class TablePart:
         return _compute_heading_width(self.widths)
 
 
-def split_metric_table(section: Section, tabulate: Tabulate) -> list[TablePart]:
-    """Split a section's table of metrics. The quoted columns stay together."""
-    models = [column for column in section.columns if column.videos]
-    quoted = [column for column in section.columns if not column.videos]
-    for count in range(1, len(models) + 1):
-        size = math.ceil(len(models) / count)
-        parts = [models[start : start + size] for start in range(0, len(models), size)]
-        if all(_fits(tabulate(section, columns)) for columns in parts):
+def split_metric_table(section: Section, metric_rows: Sequence[Row]) -> list[TablePart]:
+    """Lay out a row for each of the section's columns, in as few tables as its metrics need.
+
+    Each of `metric_rows` has a metric's name, its number of videos, and its value in each column.
+    """
+    tables = []
+    for count in range(1, len(metric_rows) + 1):
+        batches = split_batches(metric_rows, math.ceil(len(metric_rows) / count))
+        tables = [_fit_metrics(section, batch) for batch in batches]
+        if all(_fits(*table) for table in tables):
             break
-    if quoted and _fits(tabulate(section, parts[-1] + quoted)):
-        parts[-1] += quoted
-    elif quoted:
-        parts.append(quoted)
-    found = []
-    for columns in parts:
-        table = tabulate(section, columns)
-        shown = {name for column in columns for name in column.estimates}
-        if columns is quoted:
-            table = [[metric, *cells] for metric, _, *cells in table]  # drop the empty counts
-        else:  # also show which metrics these models lack
-            shown |= {name for column in models for name in column.estimates}
-        head, *rows = table
-        rows = [row for name, row in zip(section.metrics, rows, strict=True) if name in shown]
-        found += _split_rows(head, [RowGroup("", rows)])
-    return found
+    return [part for table in tables for part in _split_rows(*table, _METRIC_CAPTION_HEIGHT)]
+
+
+def _fit_metrics(section: Section, metric_rows: Sequence[Row]) -> tuple[Row, list[RowGroup]]:
+    """Transpose some metrics, and break their intervals into two lines if they are too wide."""
+    table = _transpose_metrics(section, metric_rows)
+    if _fits(*table):
+        return table
+    broken = [
+        [name, count, *(cell.replace(" to ", "\nto ") for cell in cells)]
+        for name, count, *cells in metric_rows
+    ]
+    return _transpose_metrics(section, broken)
+
+
+def _transpose_metrics(section: Section, metric_rows: Sequence[Row]) -> tuple[Row, list[RowGroup]]:
+    """Return the header, and groups for the models, the other columns and the video counts."""
+    names, counts, *columns = zip(*metric_rows, strict=True)
+    models: list[Row] = []
+    others: list[Row] = []
+    for column, cells in zip(section.columns, columns, strict=True):
+        if column.videos:
+            models.append([column.subject, *cells])
+        elif set(cells) != {"-"}:
+            others.append([column.subject, *cells])
+    if not any(counts):  # only quoted metrics
+        models = []
+    footer = [["videos", *counts]] if models and not find_common_count(section) else []
+    return ["model", *names], [RowGroup("", rows) for rows in (models, others, footer) if rows]
+
+
+def find_common_count(section: Section) -> int | None:
+    """Return the number of videos behind each measured value, or None if the numbers differ."""
+    counts = {found.count for item in section.columns for found in item.estimates.values()} - {0}
+    return counts.pop() if len(counts) == 1 else None
 
 
 def split_test_table(head: Row, rows: Sequence[Row]) -> list[TablePart]:
@@ -171,7 +206,8 @@ def split_test_table(head: Row, rows: Sequence[Row]) -> list[TablePart]:
     by_models: dict[str, list[Row]] = {}
     for metric, models, *cells in rows:
         by_models.setdefault(models, []).append([metric, *cells])
-    return _split_rows([head[0], *head[2:]], [RowGroup(*item) for item in by_models.items()])
+    groups = [RowGroup(*item) for item in by_models.items()]
+    return _split_rows([head[0], *head[2:]], groups, _TEST_CAPTION_HEIGHT)
 
 
 def _compute_table_width(widths: Sequence[float]) -> float:
@@ -183,19 +219,21 @@ def _compute_heading_width(widths: Sequence[float]) -> float:
     return 0.9 * _compute_table_width(widths)
 
 
-def _fits(table: Sequence[Row]) -> bool:
+def _fits(head: Row, groups: Sequence[RowGroup]) -> bool:
+    table = [head, *(row for group in groups for row in group.rows)]
     return _compute_table_width(_list_min_widths(table)) <= _TEXT_WIDTH
 
 
 def _list_min_widths(table: Sequence[Row]) -> list[float]:
-    _, *columns = zip(*table, strict=True)
-    return [_MIN_METRIC_WIDTH, *(max(map(_estimate_min_width, column)) for column in columns)]
+    names, *columns = zip(*table, strict=True)
+    name_width = min(max(map(estimate_width, names)), _MIN_NAME_WIDTH)
+    return [name_width, *(max(map(_estimate_min_width, column)) for column in columns)]
 
 
 def _estimate_full_width(cell: str) -> float:
     """Estimate the width of a cell that is not wrapped."""
-    value, _, interval = re.sub(r"(?<!\w)-(?=\d)", "\N{MINUS SIGN}", cell).partition("\n")
-    return max(estimate_width(value), estimate_width(interval) * _INTERVAL_SCALE)
+    value, *interval = re.sub(r"(?<!\w)-(?=\d)", "\N{MINUS SIGN}", cell).split("\n")
+    return max([estimate_width(value), *(estimate_width(n) * _INTERVAL_SCALE for n in interval)])
 
 
 def _estimate_min_width(cell: str) -> float:
@@ -207,11 +245,11 @@ def _estimate_min_width(cell: str) -> float:
 
 
 def _choose_widths(table: Sequence[Row]) -> list[float]:
-    """Give each column its minimum width, and the rest to the metrics and then to wrapped names."""
+    """Give each column its minimum width, and the rest to the names and then to the headers."""
     widths = _list_min_widths(table)
     full = [max(map(_estimate_full_width, column)) for column in zip(*table, strict=True)]
-    available = _TEXT_WIDTH - _compute_table_width(widths[1:]) - _COLUMN_GAP  # for the metrics
-    widths[0] = min(full[0], available, _PREFERRED_METRIC_WIDTH)
+    available = _TEXT_WIDTH - _compute_table_width(widths[1:]) - _COLUMN_GAP  # for the names
+    widths[0] = min(full[0], available, _PREFERRED_NAME_WIDTH)
     needed = [high - low for low, high in zip(widths, full, strict=True)]
     spare = available - widths[0]
     if sum(needed) <= spare:
@@ -221,16 +259,16 @@ def _choose_widths(table: Sequence[Row]) -> list[float]:
 
 def _estimate_height(row: Row, widths: Sequence[float]) -> float:
     lines = (
-        2 if "\n" in cell else len(wrap_to_width(cell, width))
+        cell.count("\n") + 1 if "\n" in cell else len(wrap_to_width(cell, width))
         for cell, width in zip(row, widths, strict=True)
     )
     return max(lines) * _LINE_HEIGHT + _ROW_GAP
 
 
-def _split_rows(head: Row, groups: Sequence[RowGroup]) -> list[TablePart]:
+def _split_rows(head: Row, groups: Sequence[RowGroup], caption_height: float) -> list[TablePart]:
     """Fill pages with groups. Only a group that is longer than a page is split."""
     widths = _choose_widths([head, *(row for group in groups for row in group.rows)])
-    page_height = _MAX_HEIGHT - _estimate_height(head, widths)
+    page_height = _PAGE_HEIGHT - caption_height - _estimate_height(head, widths)
     heading_width = _compute_heading_width(widths)
     pages: list[list[RowGroup]] = []
     free = 0.0

@@ -3,19 +3,21 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from decimal import Decimal
 from functools import partial
 from typing import Any, Final
 
 from demo_t2v.evaluation.charts import compute_ticks
+from demo_t2v.evaluation.paired_tests import PairedTestResult
 from demo_t2v.evaluation.report.comparable import collect_comparison_settings
 from demo_t2v.evaluation.report.latex import (
+    find_common_count,
     format_latex_box,
     format_latex_length,
-    format_latex_note,
     format_latex_text,
     format_latex_value,
+    number_non_latin_names,
     split_metric_table,
     split_test_table,
 )
@@ -23,7 +25,7 @@ from demo_t2v.evaluation.report.players import Gallery
 from demo_t2v.evaluation.report.sections import Section
 from demo_t2v.evaluation.report.text_width import split_to_fit, wrap_to_width
 from demo_t2v.evaluation.results import EvaluationResults, drop_rounding_error, format_key
-from demo_t2v.evaluation.statistics import Estimate
+from demo_t2v.evaluation.statistics import MIN_INTERVAL_VIDEOS, Estimate
 from demo_t2v.evaluation.templates import render_template
 
 TEST_CAPTION: Final = (
@@ -61,12 +63,14 @@ def render_report(ending: str, sections: Sequence[Section], gallery: Gallery | N
             "latex_box": format_latex_box,
             "latex_value": format_latex_value,
             "latex_length": format_latex_length,
-            "latex_note": format_latex_note,
         },
         sections=sections,
         gallery=gallery or Gallery(),
         section_tables=build_section_tables,
-        split_metric_table=partial(split_metric_table, tabulate=_tabulate_metrics),
+        split_metric_table=split_metric_table,
+        find_common_count=find_common_count,
+        number_non_latin_names=number_non_latin_names,
+        has_intervals=any(map(_has_intervals, sections)),
         split_test_table=split_test_table,
         plot_figures=layout_interval_plot,
         split_name=partial(split_to_fit, width=_NAME_WIDTH),
@@ -79,13 +83,15 @@ def render_report(ending: str, sections: Sequence[Section], gallery: Gallery | N
 
 def build_section_tables(section: Section) -> list[TextTable]:
     """Build a section's table of metrics and, if it has paired tests, a table of test results."""
-    head, *rows = _tabulate_metrics(section, section.columns)
-    caption = f"{section.title}, with 95% confidence intervals in parentheses."
+    head, *rows = _tabulate_metrics(section)
+    caption = f"{section.title}."
+    if _has_intervals(section):
+        caption = f"{section.title}, with 95% confidence intervals in parentheses."
     tests = [
         [
             metric,
             models,
-            _format_with_interval(test.difference, test.interval),
+            _format_with_interval(test.difference, _get_shown_interval(test)),
             str(test.count),
             test.method,
             f"{test.p:.2g}" if test.p >= 0.001 else "< 0.001",
@@ -97,11 +103,11 @@ def build_section_tables(section: Section) -> list[TextTable]:
     return [metric_table, TextTable(TEST_CAPTION, TEST_HEAD, tests)] if tests else [metric_table]
 
 
-def _tabulate_metrics(section: Section, columns: Sequence[EvaluationResults]) -> list[list[str]]:
-    """Build the header and one row per metric for some of a section's columns."""
-    rows = [["metric", "videos", *(item.subject for item in columns)]]
+def _tabulate_metrics(section: Section) -> list[list[str]]:
+    """Build the header and one row per metric."""
+    rows = [["metric", "videos", *(item.subject for item in section.columns)]]
     for metric, arrow in section.metrics.items():
-        estimates = [item.estimates.get(metric) for item in columns]
+        estimates = [item.estimates.get(metric) for item in section.columns]
         counts = sorted({estimate.count for estimate in estimates if estimate and estimate.count})
         rows.append(
             [
@@ -114,7 +120,17 @@ def _tabulate_metrics(section: Section, columns: Sequence[EvaluationResults]) ->
 
 
 def _format_estimate(estimate: Estimate | None) -> str:
-    return "-" if estimate is None else _format_with_interval(estimate.value, estimate.interval)
+    return _format_with_interval(estimate.value, _get_shown_interval(estimate)) if estimate else "-"
+
+
+def _get_shown_interval(result: Estimate | PairedTestResult) -> tuple[float, float] | None:
+    """Return the interval, unless it is from too few videos, as in imported or older results."""
+    return result.interval if result.count >= MIN_INTERVAL_VIDEOS else None
+
+
+def _has_intervals(section: Section) -> bool:
+    estimates = (estimate for item in section.columns for estimate in item.estimates.values())
+    return any(map(_get_shown_interval, estimates))
 
 
 def _format_with_interval(value: float, interval: tuple[float, float] | None) -> str:
@@ -167,7 +183,11 @@ def layout_interval_plot(
         An (index, column, estimate) tuple for each column that has the metric, the axis ticks, and
         a function that maps a value to its pixel position.
     """
-    rows = [(n, c, c.estimates[metric]) for n, c in enumerate(columns) if metric in c.estimates]
+    rows = [
+        (index, column, replace(estimate, interval=_get_shown_interval(estimate)))
+        for index, column in enumerate(columns)
+        if (estimate := column.estimates.get(metric))
+    ]
     ends = [end for *_, estimate in rows for end in (estimate.value, *(estimate.interval or ()))]
     low, high = min(ends), max(ends)
     margin = (high - low) / 20 or abs(high) / 20 or 1.0
