@@ -227,7 +227,8 @@ def _build_tables(section: Section) -> Iterator[Table]:
             pair = format_pair(item, section.columns[0])
             values = {name: format_number(found.value) for name, found in item.estimates.items()}
             cells = (values.get(name, "-") + " *" * ((name, pair) in significant) for name in names)
-            table.add_row(item.subject, *cells)
+            if item.videos or values.keys() & names:  # the references have only one metric
+                table.add_row(item.subject, *cells)
         yield table
 
 

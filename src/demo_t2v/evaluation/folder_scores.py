@@ -6,7 +6,7 @@ import json
 import logging
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
-from dataclasses import dataclass, field, replace
+from dataclasses import dataclass, field
 from functools import cached_property
 from pathlib import Path
 from typing import Any, Final
@@ -17,7 +17,6 @@ from demo_t2v.core.errors import EvaluationError, UserError
 from demo_t2v.core.file_names import compute_short_hash, get_public_name, slugify
 from demo_t2v.core.messages import format_examples
 from demo_t2v.core.progress import report_phase
-from demo_t2v.data.clips.frame_folders import natural_sort
 from demo_t2v.data.folder import SCORE_TABLE
 from demo_t2v.data.video import ClipSamplingConfig
 from demo_t2v.evaluation.all_metrics import make_metrics
@@ -37,6 +36,7 @@ from demo_t2v.evaluation.results import (
     get_package_versions,
     read_results,
     replace_results,
+    sort_rows,
 )
 from demo_t2v.evaluation.video_selection import LabeledFolder, VideoSet, select_videos
 from demo_t2v.evaluation.videos import (
@@ -48,6 +48,8 @@ from demo_t2v.evaluation.videos import (
 
 __all__ = ["FolderScorer", "FolderScores", "LabeledFolder", "score_folders", "score_sets"]
 _NAME_LENGTH: Final = 60
+_REFERENCE_CHECK: Final = ClipSamplingConfig(16, 8, 64, repeat_frames=True)
+"""Decodes the start of a reference, which may have any length."""
 _NO_REFERENCES: Final = MetricResult(
     MOTION_SIMILARITY,
     None,
@@ -111,11 +113,10 @@ class FolderScorer:
         metrics, sampling = self._metrics[0], self.sampling
         compared = [metric for metric in metrics if metric.needs_real]
         videos, real = [video for item in sets for video in item.videos], sets[0].real
+        real_sampling = sampling
         if real and not compared and (references := self._select_references(sets[0])):
-            real = [clip.video for clip in references.clips]  # the others are never read
+            real, real_sampling = references.clips, _REFERENCE_CHECK  # the others are never read
         with report_phase("checking videos", len(videos) + len(real)) as advance:
-            # The length of the real videos only matters for metrics that need real videos.
-            real_sampling = sampling if compared else None
             real_rates = check_videos(compared, real, real_sampling, lambda: advance(1))
             rates = check_videos(metrics, videos, sampling, lambda: advance(1))
         if sampling:
@@ -131,7 +132,7 @@ class FolderScorer:
             not_computed = [_NO_REFERENCES, *not_computed]
         num_real = len(item.real) if any(metric.needs_real for metric in metrics) else 0
         with report_phase(f"scoring {item.label}", len(item.videos) + num_real) as advance:
-            return compute_metrics(
+            results = compute_metrics(
                 metrics,
                 item.videos,
                 subject=item.label,
@@ -143,6 +144,7 @@ class FolderScorer:
                 on_video=lambda: advance(1),
                 measured_real=self._measured_real,
             )
+        return sort_rows(results, item.order)
 
     def read_if_current(self, item: VideoSet, file: Path) -> EvaluationResults | None:
         """Return the results in `file` if scoring the videos again would give the same."""
@@ -153,7 +155,7 @@ class FolderScorer:
             found = (
                 (stored.subject, stored.real, stored.real_sha256, stored.settings),
                 {metric.name: metric.depends_on for metric in stored.metrics},
-                [(row.get("name"), row.get("prompt"), row.get("sha256")) for row in stored.videos],
+                {str(r.get("name")): (r.get("prompt"), r.get("sha256")) for r in stored.videos},
             )
             real_hash = hash_videos(item.real) if uses_real else ""
             references = self._select_references(item)
@@ -162,7 +164,7 @@ class FolderScorer:
                 {metric.name: metric.depends_on for metric in metrics}
                 | {metric.name: {} for metric in not_computed}
                 | {MOTION_SIMILARITY: references.depends_on if references else {}},
-                [(video.name, video.prompt, video.sha256) for video in item.videos],
+                {video.name: (video.prompt, video.sha256) for video in item.videos},
             )
             is_equal = json.dumps(found, sort_keys=True) == json.dumps(expected, sort_keys=True)
             folder = item.videos[0].folder
@@ -224,23 +226,15 @@ def score_sets(
         scorer.check_videos(missing)
     results = []
     for index, (item, found) in enumerate(zip(sets, stored, strict=True)):
-        results.append(found or scorer.score(item))
-        if files and found is None:
+        results.append(sort_rows(found, item.order) if found else scorer.score(item))
+        if files and results[-1] != found:
             replace_results(results[-1], files[index])
-    results = [_sort_rows(found, item.order) for found, item in zip(results, sets, strict=True)]
     with report_phase("comparing the results"):
         sections = [compare_with_baseline(results, size_remedy)]
     if out is not None:
         write_report_file(out / SCORE_TABLE, format_score_table(results))
         files += [out / SCORE_TABLE, *write_report(sections, out)]
     return FolderScores(results, sections, files)
-
-
-def _sort_rows(results: EvaluationResults, order: Sequence[str]) -> EvaluationResults:
-    """Put the videos in the given order, or else in natural order, in which 2 precedes 10."""
-    rows = {row["name"]: row for row in results.videos}
-    names = order or [path.as_posix() for path in natural_sort(map(Path, rows))]
-    return replace(results, videos=[rows[name] for name in names if name in rows])
 
 
 def _name_result_files(labels: Sequence[str]) -> list[str]:

@@ -22,6 +22,7 @@ from demo_t2v.core.atomic_io import atomic_write, move_to_backup
 from demo_t2v.core.errors import EvaluationError, NewerFormatError, UserError
 from demo_t2v.core.file_names import format_relative_path
 from demo_t2v.core.messages import inform
+from demo_t2v.data.clips.frame_folders import natural_sort
 from demo_t2v.evaluation.metrics.metric import Better
 from demo_t2v.evaluation.statistics import Estimate
 from demo_t2v.evaluation.upgrades import (
@@ -108,6 +109,16 @@ class EvaluationResults:
         """Return the subject's name and options. A subject renamed by hand has no options."""
         name = self.subject.removesuffix(format_subject("", self.subject_options))
         return name, self.subject_options if name != self.subject else {}
+
+
+def sort_rows(results: EvaluationResults, order: Sequence[str] = ()) -> EvaluationResults:
+    """Sort the videos by their names' positions in `order`, or else so that 2 precedes 10."""
+    if not order:
+        paths = natural_sort(Path(row["name"]) for row in results.videos)
+        order = [path.as_posix() for path in sorted(paths, key=lambda path: path.parent.parts)]
+    positions = {name: position for position, name in enumerate(order)}
+    rows = sorted(results.videos, key=lambda row: positions.get(row["name"], len(order)))
+    return replace(results, videos=rows)
 
 
 def format_subject(name: str, options: Mapping[str, Any]) -> str:
@@ -299,9 +310,8 @@ def keep_other_results(tree: dict[str, Any], file: Path) -> None:
 
 def _identify_videos(results: EvaluationResults) -> list[Any]:
     """Identify the videos by their content or, if that is unknown, by their scores."""
-    return [
-        (row.get("name"), row.get("prompt"), row.get("sha256") or row) for row in results.videos
-    ]
+    rows = sorted(results.videos, key=lambda row: row.get("name", ""))
+    return [(row.get("name"), row.get("prompt"), row.get("sha256") or row) for row in rows]
 
 
 def _as_json(value: Any) -> Any:

@@ -1,95 +1,124 @@
-"""Find the clips that a run was trained on, as the default references of motion similarity."""
+"""Sample the clips that a run was trained on, as the default references of motion similarity."""
 
 from __future__ import annotations
 
 import os
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
+from contextlib import suppress
+from dataclasses import replace
+from fractions import Fraction
+from functools import partial
 from itertools import islice
 from pathlib import Path
-from typing import Final
+from typing import Any, Final
 
-from pydantic import ValidationError
+import numpy as np
 
-from demo_t2v.core.errors import ClipError, UserError
+from demo_t2v.core.errors import UserError
 from demo_t2v.core.messages import inform
 from demo_t2v.core.run_folder import RunFolder
+from demo_t2v.data.clips.decoded import DecodedClips
 from demo_t2v.data.clips.video_clips import VideoClips
+from demo_t2v.data.clips.whole_clips import Frames, read_clip, read_frame_size
 from demo_t2v.data.folder import get_media_type
+from demo_t2v.data.video.sampling import ClipSamplingConfig
 from demo_t2v.evaluation.motion_references import (
     MAX_REFERENCES,
     MotionReferences,
-    Reference,
     iter_selection_order,
+    limit_read_size,
 )
 from demo_t2v.evaluation.videos import VideoSource
-from demo_t2v.training.config import FolderDatasetConfig
+from demo_t2v.training.config import DecodedDatasetConfig, FolderDatasetConfig
 from demo_t2v.training.config_record import read_recorded_config
 from demo_t2v.training.data.sources import list_videos
 
+_Dataset = FolderDatasetConfig | DecodedDatasetConfig
+_DATASET_TYPES: Final[dict[str, type[_Dataset]]] = {
+    "folder": FolderDatasetConfig,
+    "decoded": DecodedDatasetConfig,  # the folder of `train --from-scratch`
+}
 _REMEDY: Final = "To get motion similarity, pass a folder of videos with --real."
 
 
 def find_run_references(run: RunFolder) -> MotionReferences | None:
-    """Select from the clips that a run's captions name, with their time ranges.
+    """Sample a selection of a run's clips with the length, rate and time ranges of its training.
 
-    Returns None if the run was not trained on a single folder, or if that folder has no videos.
+    Returns None if the run was not trained on exactly one folder, or if its videos are gone.
     """
-    dataset = _read_dataset(run)
-    if dataset is None:
+    recorded = read_recorded_config(run)
+    entries = recorded.get("train_dataset", [])
+    entries = entries if isinstance(entries, list) else [entries]
+    entries = [entry for entry in entries if entry.get("type") in _DATASET_TYPES]
+    if len(entries) > 1:
+        inform(f"The run was trained on several folders. {_REMEDY}")
+    if len(entries) != 1:
         return None
-    if not dataset.folder.is_dir():
+    dataset = _read_dataset(entries[0], _find_training_directory(run, Path(recorded["log_dir"])))
+    if not os.path.isdir(dataset.folder):  # noqa: PTH112 (also False without permission)
         inform(f"The run's clips are no longer in {dataset.folder}. {_REMEDY}")
         return None
+    sampling = ClipSamplingConfig(
+        recorded["num_frames"], dataset.sample_fps, recorded["resolution"], dataset.repeat_frames
+    )
     try:
-        clips = list_videos(dataset)
+        total, read = _open_dataset(dataset, sampling)
     except (UserError, OSError) as error:
-        inform(f"Cannot list the run's clips: {error} {_REMEDY}")
+        inform(f"Cannot read the run's clips. {str(error).rstrip('.')}. {_REMEDY}")
         return None
-    selected = [*islice(_iter_videos(clips, dataset.sample_fps), MAX_REFERENCES)]
-    if not selected:
-        inform(f"The run's folder {dataset.folder} has only images, or no clips. {_REMEDY}")
+    clips = [*islice(_iter_videos(total, read), MAX_REFERENCES)]
+    if not clips:
+        inform(f"The run's clips in {dataset.folder} are images or are unreadable. {_REMEDY}")
         return None
-    inform(f"Motion similarity compares the videos with the run's clips in {dataset.folder}.")
-    total = len(clips) if len(selected) == MAX_REFERENCES else len(selected)
-    return MotionReferences(selected, total, dataset.sample_fps)
-
-
-def _read_dataset(run: RunFolder) -> FolderDatasetConfig | None:
-    """Return the run's folder dataset, with paths that are valid in the working directory."""
-    recorded = read_recorded_config(run)
-    entry = recorded.get("train_dataset")
-    if isinstance(entry, list) and len(entry) == 1:
-        (entry,) = entry
-    try:
-        dataset = FolderDatasetConfig.model_validate(entry)
-    except ValidationError:  # another type of dataset, or several
-        return None
-    origin = _find_training_directory(run, Path(recorded["log_dir"]))
-    if origin == Path.cwd() or not (origin / dataset.folder).is_dir():
-        return dataset
-    paths = {"folder": origin / dataset.folder}
-    if dataset.captions and not (paths["folder"] / dataset.captions).is_file():
-        paths["captions"] = origin / dataset.captions
-    return dataset.model_copy(update=paths)
+    inform(f"Motion similarity uses the run's clips in {dataset.folder}.")
+    total = total if len(clips) == MAX_REFERENCES else len(clips)
+    return MotionReferences(clips, total, are_training_clips=True)
 
 
 def _find_training_directory(run: RunFolder, log_dir: Path) -> Path:
     """Return the directory from which `log_dir` leads to the run, or else the working directory."""
-    if log_dir.is_absolute():
-        return Path.cwd()
+    if log_dir.is_absolute() or log_dir.resolve() == run.path.resolve():
+        return Path()
     path = Path(os.path.abspath(run.path))  # noqa: PTH100 (keeps links)
-    return next((parent for parent in path.parents if parent / log_dir == path), Path.cwd())
+    return next((parent for parent in path.parents if parent / log_dir == path), Path())
 
 
-def _iter_videos(clips: VideoClips, fps: float) -> Iterator[Reference]:
-    """Yield the rows in the order of selection, without images, missing files and bad rows."""
-    for row in iter_selection_order(len(clips)):
-        try:
-            key, file, _ = clips.get_video(row)
-            if not file.is_dir() and get_media_type(file) != "video":
-                continue
-            video = VideoSource(key, file, fps=fps)
-            _ = video.sha256  # raises if the file is missing or unreadable
-        except (ClipError, OSError):
-            continue
-        yield Reference(video, clips.get_time_range(row))
+def _read_dataset(entry: dict[str, Any], origin: Path) -> _Dataset:
+    """Parse a recorded dataset whose relative paths start at `origin`."""
+    paths = {"folder": origin / entry["folder"]}
+    if (captions := entry.get("captions")) and not os.path.isfile(paths["folder"] / captions):  # noqa: PTH113
+        paths["captions"] = origin / captions
+    return _DATASET_TYPES[entry["type"]].model_validate(entry | paths)
+
+
+def _open_dataset(
+    dataset: _Dataset, sampling: ClipSamplingConfig
+) -> tuple[int, Callable[[int], Frames | None]]:
+    """Return the number of clips, and a function that reads one by its index."""
+    if isinstance(dataset, DecodedDatasetConfig):
+        decoded = DecodedClips(dataset.folder, sampling)
+        return len(decoded), lambda index: decoded.clip(index, seed=0).frames
+    videos = list_videos(dataset)
+    return len(videos), partial(_read_row, videos, sampling, dataset.aspect_ratio_buckets)
+
+
+def _read_row(
+    videos: VideoClips, sampling: ClipSamplingConfig, keeps_aspect: bool, row: int
+) -> Frames | None:
+    """Sample a row's clip from a seeded random start, or return None for an image."""
+    _, file, _ = videos.get_video(row)
+    if not file.is_dir() and get_media_type(file) != "video":
+        return None
+    size = read_frame_size(file) if keeps_aspect else (sampling.resolution, sampling.resolution)
+    sampling = replace(sampling, size=limit_read_size(*size), time_range=videos.get_time_range(row))
+    return read_clip(file, sampling, Fraction(sampling.fps), np.random.default_rng(row))[0]
+
+
+def _iter_videos(total: int, read: Callable[[int], Frames | None]) -> Iterator[VideoSource]:
+    """Yield the clips in the order of selection. Like training, skip those that are unusable."""
+    for index in iter_selection_order(total):
+        frames = None
+        with suppress(UserError, OSError):
+            frames = read(index)
+        if frames is not None:
+            yield VideoSource(f"training clip {index}", frames)

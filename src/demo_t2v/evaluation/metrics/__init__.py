@@ -4,5 +4,5 @@ from typing import Final
 
 MOTION_SIMILARITY: Final = "motion similarity"
 """The metric's name. It is defined here so that reports can use it without importing torch."""
-AMONG_REFERENCES: Final = "references to each other"
+AMONG_REFERENCES: Final = "among references"
 """The key of `Estimate.extra` that holds the references' own motion similarity."""

@@ -10,6 +10,7 @@ from pathlib import Path
 from typing import Any, Final
 
 from demo_t2v.core.errors import EvaluationError
+from demo_t2v.core.file_names import sort_paths
 from demo_t2v.data.file_types import strip_media_extension
 from demo_t2v.evaluation.metrics import AMONG_REFERENCES
 from demo_t2v.evaluation.metrics.metric import Better
@@ -41,6 +42,7 @@ from demo_t2v.evaluation.results import (
     MetricResult,
     group_notes_by_text,
     read_results,
+    sort_rows,
 )
 from demo_t2v.evaluation.statistics import Estimate
 from demo_t2v.evaluation.synthetic.score import (
@@ -167,7 +169,10 @@ def read_results_or_scores(file: Path) -> list[EvaluationResults]:
         report = read_report(file)
         versions = report.versions if report.seed is None else {}  # only --videos reads files
         return [replace(subject.to_results(), versions=versions) for subject in report.subjects]
-    return [read_results(file)]
+    results = read_results(file)
+    paths = [Path(row.get("name", "")) for row in results.videos]
+    is_alphabetical = all(path.name for path in paths) and paths == sort_paths(paths)
+    return [sort_rows(results) if is_alphabetical else results]  # else it is the prompts' order
 
 
 def match_videos_across_results(
@@ -245,7 +250,7 @@ def _build_reference_column(metrics: Sequence[MetricResult]) -> list[EvaluationR
         for name, values in targets.items()
         if max(values) - min(values) < _TARGET_TOLERANCE
     ]
-    return [EvaluationResults("references", "", {}, shared, [], {})] if shared else []
+    return [EvaluationResults(AMONG_REFERENCES, "", {}, shared, [], {})] if shared else []
 
 
 def _collect_paired_values(
