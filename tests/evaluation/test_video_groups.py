@@ -5,13 +5,16 @@ import shlex
 import tarfile
 from pathlib import Path
 from tempfile import TemporaryDirectory
+from unittest.mock import patch
 
 import pytest
 
+from demo_t2v.evaluation import video_groups
 from demo_t2v.evaluation.results import read_results
 from demo_t2v.evaluation.video_groups import group_videos
 from demo_t2v.evaluation.videos import VideoSource
 from demo_t2v.inference.outputs import read_manifest
+from demo_t2v.inference.records import find_differences
 from helpers.in_process import run
 from helpers.program import ROOT
 from helpers.recorded_videos import USUAL, record, write_folder
@@ -136,3 +139,10 @@ def test_synthetic_scores_refuse_a_mix_among_the_scored_videos(tmp_path):
     done = run(tmp_path, *command, "--videos", "mixed", "--processes", 1)
     assert done.returncode == 2
     assert "different models" in done.stderr
+
+
+@pytest.mark.parametrize(("key", "count"), [("seed", 1), ("guidance_scale", 50)])
+def test_each_command_is_compared_with_few_others(key, count):
+    with patch.object(video_groups, "find_differences", wraps=find_differences) as compare:
+        assert len(group(*(record(settings={key: n}) for n in range(50)))) == count
+    assert compare.call_count <= 50

@@ -3,9 +3,10 @@
 from __future__ import annotations
 
 import json
-from collections.abc import Iterable, Mapping, Sequence
+from collections import defaultdict
+from collections.abc import Hashable, Iterable, Mapping, Sequence
 from dataclasses import dataclass
-from typing import Any, Final
+from typing import Any, Final, NamedTuple
 
 from demo_t2v.evaluation.generation_settings import format_setting, read_video_settings
 from demo_t2v.evaluation.videos import VideoSource
@@ -27,6 +28,9 @@ _KEYS: Final = (
     *(*_FILE_HASHES, "flow_shift"),
 )
 """What forms a group. A cause precedes the values that follow from it."""
+_OPEN_KEYS: Final = (LORA_SCALING, "vae_tiling", "fp8")
+"""The settings that a record can leave open, so that it matches any value."""
+_EXACT_KEYS: Final = tuple(key for key in _KEYS if key not in _OPEN_KEYS)
 _UNRECORDED: Final = "not in a manifest"
 
 
@@ -39,29 +43,40 @@ class VideoGroup:
     videos: Sequence[VideoSource]
 
 
+class _Group(NamedTuple):
+    variants: list[_Settings]
+    """The videos' settings, which differ only in what they leave open."""
+    videos: list[VideoSource]
+
+
 def group_videos(videos: Iterable[VideoSource]) -> list[VideoGroup]:
     """Group videos by the options of their commands. The values of a prompt's row form no group.
 
     Videos that `generate` did not record form the last group, because their origin is unknown.
     """
-    groups: list[tuple[list[_Settings], list[VideoSource]]] = []
+    groups: list[_Group] = []
+    candidates: dict[Hashable, list[_Group]] = defaultdict(list)
     members: dict[str, list[VideoSource]] = {}
     unrecorded: list[VideoSource] = []
     for video in videos:
         if not video.is_generated:
             unrecorded.append(video)
             continue
-        command = {key: video.record.get(key) for key in ("model", "model_hash", "settings")}
+        command = {key: video.record.get(key) for key in ("model", "model_hash")}
+        command["settings"] = {**video.record["settings"], "seed": 0}
         if (text := json.dumps(command)) not in members:  # few commands are distinct
             settings = _read_settings(command)
-            group = next((g for g in groups if _is_compatible(settings, g[0])), None)
+            similar = candidates[tuple(identify_setting(settings, key) for key in _EXACT_KEYS)]
+            group = next((g for g in similar if _is_compatible(settings, g.variants)), None)
             if group is None:
-                groups.append(group := ([], []))
-            group[0].append(settings)
-            members[text] = group[1]
+                groups.append(group := _Group([], []))
+                similar.append(group)
+            if all(_list_open_values(settings) != _list_open_values(v) for v in group.variants):
+                group.variants.append(settings)
+            members[text] = group.videos
         members[text].append(video)
-    labels = _label_groups([variants[0] for variants, _ in groups])
-    found = [VideoGroup(label, group) for label, (_, group) in zip(labels, groups, strict=True)]
+    labels = _label_groups([group.variants[0] for group in groups])
+    found = [VideoGroup(label, group.videos) for label, group in zip(labels, groups, strict=True)]
     return [*found, VideoGroup(_UNRECORDED if found else "", unrecorded)] if unrecorded else found
 
 
@@ -71,6 +86,10 @@ def _read_settings(command: Mapping[str, Any]) -> _Settings:
     settings["motion_prompt"] = join_timeline(settings.pop("motion"), settings["motion_prompt"])
     settings |= {key: command["settings"].get(key) for key in _FILE_HASHES}
     return settings | {key: command[key] for key in ("model", "model_hash")}
+
+
+def _list_open_values(settings: _Settings) -> list[Hashable]:
+    return [identify_setting(settings, key) for key in _OPEN_KEYS]
 
 
 def _is_compatible(settings: _Settings, variants: Sequence[_Settings]) -> bool:
