@@ -9,13 +9,11 @@ from unittest.mock import patch
 
 import pytest
 
-from demo_t2v.config import InferenceConfig
 from demo_t2v.data.folder import find_clips, list_dataset_files
 from demo_t2v.data.video import read_video
 from demo_t2v.evaluation.results import read_results
 from demo_t2v.evaluation.videos import list_videos
-from demo_t2v.inference.comparison import compare_values, parse_variation
-from demo_t2v.inference.outputs import read_manifest
+from demo_t2v.inference.outputs import OutputFolder, read_manifest
 from demo_t2v.inference.runner import Runner
 from demo_t2v.training.tasks import make_task
 from demo_t2v.training.trainer import train
@@ -105,7 +103,11 @@ def test_only_the_current_prompts_and_settings_are_scored(work):
         "a car falls",
         "a hat falls",
     ] * 2
-    assert len(read_files(work / "out/guidance-1")) == 5
+    assert sorted(read_files(work / "out/guidance-1")) == [
+        "1-a-car-falls-0.mp4",
+        "2-a-hat-falls-0.mp4",
+    ]
+    assert len(read_files(work / "out/guidance-1/.changed/1")) == 3
 
 
 def test_varied_paths_may_start_in_the_home_folder(work, monkeypatch):
@@ -151,14 +153,33 @@ def test_run_gives_its_base_checkpoints_and_final_weights(work, loads, lora):
     assert read_files(work / "base") != read_files(work / "final-step-3")
     refused = in_process.run(work, "compare", "a car", "--run", "run", "--out", "run")
     assert_one_line(refused, 2, "is the run itself")
+    vary = f"--vary={'lora' if lora else 'model'}=a,b"
+    assert_one_line(in_process.run(work, "compare", "a car", "--run=run", vary), 2, "varied twice")
+    vary = "--vary=seed=1,2,3,4,5,6,7,8,9"
+    assert_one_line(in_process.run(work, "compare", "a car", "--run=run", vary), 2, "36 comb")
+    if lora:
+        done = run(work, "compare 'a car' --steps 1 --run run --vary lora_strength=0,1 --out out")
+        assert "base: 1 reused" in done.stderr
+        assert list_columns(work / "out") == [
+            "base",
+            *(f"{step}, lora-strength=1" for step in ("step 1", "step 2", "final (step 3)")),
+        ]
+        assert read_files(work / "out/step-1_lora-strength-1") == read_files(work / "step-1")
 
 
 @pytest.mark.parametrize(
     ("options", "message"),
     [
-        ("", "Pass either one --vary"),
-        ("--vary seed=1,2 --vary fps=4,8", "Pass either one --vary"),
-        ("--vary seed=1,2 --run model", "Pass either one --vary"),
+        ("", "Pass --vary"),
+        ("--vary seed=1,2 --vary inference_seed=3,4", "varied twice"),
+        ("--vary resolution=32,48 --vary width=32,48", "varied twice"),
+        ("--vary motion=a,b --vary motion_prompt=c,d", "varied twice"),
+        ("--vary preset=fast,best --vary scheduler=ddim,euler", "one sets the other"),
+        ("--vary preset=fast,best", "one sets the other"),
+        ("--vary seed=1,2,3 --vary fps=1,2,3,4,5,6,7,8,9,10,11", "33 combinations"),
+        ("--vary seed=1,2 --vary fps=4,8 --repeat 100000", "4 columns of 300,000 videos"),
+        ("--vary seed=1,2 --vary lora_strength=0.5,1", "give the same videos"),
+        ("--vary negative=none,default --guidance 2", "give the same videos"),
         ("--run model", "holds no checkpoint"),
         ("--run missing", "holds no checkpoint"),
         ("--vary seed", "Expected an option and its values"),
@@ -166,7 +187,7 @@ def test_run_gives_its_base_checkpoints_and_final_weights(work, loads, lora):
         ("--vary prompt=a,b", "All columns have the same prompts"),
         ("--vary batch_size=1,2", "does not change a video"),
         ("--vary seed=1", "at least two values"),
-        (f"--vary seed={','.join(map(str, range(17)))}", "at most 16 values"),
+        (f"--vary seed={','.join(map(str, range(33)))}", "at most 32 values"),
         ("--vary guidance_scale=2,2.0", "twice"),
         ("--vary guidance_scale=2,high", "high"),
         ("--vary 'negative=\"a,b'", "Cannot split"),
@@ -195,14 +216,6 @@ def test_steps_that_the_scheduler_refuses_stop_all_columns(work):
     )
     assert_one_line(done, 2, "steps=1000")
     assert not (work / "outputs").exists()
-
-
-def test_values_can_contain_commas_and_equal_signs():
-    key, values = parse_variation('motion_prompt="it jumps, then falls",a=b,"say ""hi""",A=B')
-    assert values == ["it jumps, then falls", "a=b", 'say "hi"', "A=B"]
-    columns = compare_values(InferenceConfig(), key, values).columns
-    assert [column.config.motion_prompt for column in columns] == values
-    assert len({column.name.lower() for column in columns}) == 4
 
 
 def test_paths_can_contain_commas_and_equal_signs(work, tiny_folder):
@@ -241,12 +254,30 @@ def test_columns_keep_the_same_seeds_after_rows_move(work):
     seeds, messages = list_seeds("1,2")
     assert seeds < before
     assert "generated" not in messages
-    seeds, messages = list_seeds("1,2,3")
-    assert len(seeds) == 2
-    assert re.findall(r"(\d) generated", messages) == ["1", "1", "2"]
+    added, messages = list_seeds("1,2,3")
+    assert added == seeds
+    assert re.findall(r"(\d) generated", messages) == ["2"]
     again, messages = list_seeds("1,2,3")
     assert again == seeds
     assert "generated" not in messages
+
+
+def test_interrupted_overwrite_resumes_across_columns(work):
+    line = "compare 'a car' --model model --steps 1 --frames 2 --vary seed=1,2,3 --out out"
+    run(work, line)
+    write = OutputFolder.write
+
+    def write_or_stop(folder, *arguments):
+        if folder.path.name == "seed-2":
+            raise KeyboardInterrupt
+        return write(folder, *arguments)
+
+    with patch.object(OutputFolder, "write", write_or_stop):
+        assert in_process.run(work, *shlex.split(line), "--overwrite").returncode != 0
+    assert [file.parent.name for file in work.glob("out/seed-*/*.mp4")] == ["seed-1"]
+    for expected in (["2", "3"], ["1", "2", "3"]):
+        done = run(work, f"{line} --overwrite")
+        assert re.findall(r"seed=(\d): 1 generated", done.stderr) == expected
 
 
 def test_terminal_table_breaks_no_word(work, monkeypatch):

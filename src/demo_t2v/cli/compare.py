@@ -27,6 +27,7 @@ from demo_t2v.cli.videos import (
     PromptOption,
     build_inference_config,
     build_jobs,
+    list_typed_keys,
     read_prompt_file,
 )
 from demo_t2v.config import InferenceConfig
@@ -34,23 +35,20 @@ from demo_t2v.config.inference import get_inference_options
 from demo_t2v.core.errors import CommandStopped, ConfigError, UserError
 from demo_t2v.core.file_names import get_public_name, slugify
 from demo_t2v.core.launch import get_world_size
-from demo_t2v.core.limits import MAX_COMPARED_VALUES
+from demo_t2v.core.limits import MAX_COMPARED_COLUMNS
 from demo_t2v.core.messages import escape_control_characters, truncate_text
-from demo_t2v.inference.comparison import (
-    UNSET,
-    Comparison,
-    compare_run,
-    compare_values,
-    parse_variation,
-)
+from demo_t2v.inference.axes import UNSET, Axis, parse_axis
+from demo_t2v.inference.comparison import Comparison, resolve_columns
 from demo_t2v.inference.storage import is_local_folder
-from demo_t2v.inference.workload import Workload
+from demo_t2v.inference.sweep import Sweep
 
 _EXAMPLES: Final = """Examples:
 
 demo-t2v compare --prompts prompts/examples.csv --run runs/backward
 
 demo-t2v compare "a dog runs in the park" --vary guidance_scale=1,2,4
+
+demo-t2v compare "a tiger walks" --run runs/backward --vary lora_strength=0.5,1
 
 demo-t2v compare --prompts prompts/examples.csv --vary model=tiny,toys"""
 SETTINGS: Final = {"epilog": _EXAMPLES}
@@ -67,8 +65,9 @@ def compare(
         list[str] | None,
         typer.Option(
             metavar="OPTION=A,B,...",
-            help=f"An option of `generate` with 2 to {MAX_COMPARED_VALUES} values. Quote values "
-            f"that contain commas as in CSV. `{UNSET}` leaves the option unset.",
+            help="An option of `generate` and its values. Quote values that contain commas as in "
+            f"CSV. `{UNSET}` leaves the option unset. Repeat it or add --run to compare all "
+            f"combinations, up to {MAX_COMPARED_COLUMNS}.",
         ),
     ] = None,
     run: Annotated[
@@ -103,45 +102,37 @@ def compare(
     networks = pop_metric_options(options)
     settings = build_inference_config(config, words or [], prompt, options | {"out": out})
     with ExitStack() as stack, progress_bar("preparing", None):
-        comparison = _make_comparison(settings, vary or [], run, has_file=config is not None)
-        folder = _choose_folder(settings, comparison)
+        axes = [_parse_axis(text) for text in vary or []]
+        sweep = Sweep.create(settings, axes, run, list_typed_keys(words or [], options))
+        folder = _choose_folder(settings, sweep)
         _check_folder(folder, run, real)
-        new_folders = [folder / column.name for column in comparison.columns]
-        new_folders = [
-            path for path in (*new_folders, folder, *folder.parents) if not path.exists()
-        ]
-        stack.callback(_remove_empty_folders, new_folders)
         read = cache(read_prompt_file)  # stdin can be read only once
-        workloads = comparison.prepare(folder, partial(build_jobs, read=read), overwrite)
-        scorer = make_scorer(workloads, networks, real, resolution, run)
-        comparison.check_models(workloads)
+        source = settings.infer_dataset
+        prompts = len(read(source.csv_path, source.repeat_times)) if source.csv_path else 1
+        sweep.check_video_count(prompts * source.repeat_times)
+        columns = resolve_columns(sweep, partial(build_jobs, read=read))
+        paths = [*(folder / column.name for column in columns.columns), folder, *folder.parents]
+        stack.callback(_remove_empty_folders, [path for path in paths if not path.exists()])
+        comparison = Comparison.plan(columns, folder, overwrite)
+        scorer = make_scorer(comparison.workloads, networks, real, resolution, run)
+        comparison.check_models()
         stack.pop_all()
-    _generate_columns(comparison, workloads)
-    write_results(comparison, workloads, folder, scorer)
+    with comparison.replace_videos():
+        _generate_columns(comparison)
+    write_results(comparison, comparison.workloads, folder, scorer)
+    comparison.finish()
 
 
-def _make_comparison(
-    settings: InferenceConfig, vary: Sequence[str], run: Path | None, has_file: bool
-) -> Comparison:
-    if len(vary) + (run is not None) != 1:
-        raise ConfigError(
-            "Pass either one --vary, as in --vary guidance_scale=1,2,4, or --run with the folder "
-            "of a training run."
-        )
-    if run is not None:
-        return compare_run(settings, run)
-    name, equals, rest = vary[0].partition("=")
-    key, values = parse_variation(f"{normalize_flag(name.strip().lstrip('-'))}{equals}{rest}")
-    if not has_file and settings.model_fields_set & {key, *InferenceConfig.pairs.get(key, ())}:
-        raise ConfigError(f"{key} is both set and varied. Move its value into the list of --vary.")
-    return compare_values(settings, key, values)
+def _parse_axis(text: str) -> Axis:
+    name, equals, rest = text.partition("=")
+    return parse_axis(f"{normalize_flag(name.strip().lstrip('-'))}{equals}{rest}")
 
 
-def _choose_folder(settings: InferenceConfig, comparison: Comparison) -> Path:
+def _choose_folder(settings: InferenceConfig, sweep: Sweep) -> Path:
     if "out" not in settings.model_fields_set:
         file = settings.infer_dataset.csv_path
         prompts = settings.prompt or (file.stem if file else "")
-        return Path(settings.out, slugify(f"compare {comparison.name} {prompts}", 60))
+        return Path(settings.out, slugify(f"compare {sweep.name} {prompts}", 60))
     if not is_local_folder(settings.out):
         raise ConfigError(
             f"A comparison needs a local output folder, but got {get_public_name(settings.out)}."
@@ -165,10 +156,10 @@ def _remove_empty_folders(folders: Sequence[Path]) -> None:
             folder.rmdir()
 
 
-def _generate_columns(comparison: Comparison, workloads: Sequence[Workload]) -> None:
+def _generate_columns(comparison: Comparison) -> None:
     """Generate all columns, even if videos fail in some. Raises CommandStopped in that case."""
     problems = []
-    for column, work in zip(comparison.columns, workloads, strict=True):
+    for column, work in zip(comparison.columns, comparison.workloads, strict=True):
         label, began = escape_control_characters(column.label), time.monotonic()
         if work.missing:
             with show_progress(work, label=truncate_text(label, _MAX_BAR_LABEL)) as display:

@@ -15,6 +15,7 @@ from demo_t2v.cli.options import collect_explicit_options
 from demo_t2v.cli.reporting import report_progress
 from demo_t2v.cli.terminal import progress_bar
 from demo_t2v.config import InferenceConfig, load
+from demo_t2v.config.loader import merge_config
 from demo_t2v.config.schema import resembles_key
 from demo_t2v.core.errors import UserError
 from demo_t2v.core.messages import quote_value
@@ -67,6 +68,13 @@ def build_inference_config(
     flags = collect_explicit_options(options) | ({} if text is None else {"prompt": text})
     settings: InferenceConfig = load(InferenceConfig, earlier, overrides, flags)
     return settings
+
+
+def list_typed_keys(words: list[str], options: Mapping[str, Any]) -> Sequence[str]:
+    """Return the config keys that the command line sets, as opposed to a config file."""
+    overrides = [word for word in words if is_override(word)]
+    flags = collect_explicit_options(options)
+    return merge_config(InferenceConfig, {}, None, overrides, flags).explicit_keys
 
 
 def generate_videos(

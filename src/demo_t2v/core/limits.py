@@ -32,9 +32,9 @@ MAX_YAML_DEPTH: Final = 100
 """Nesting levels in YAML."""
 
 MAX_VIDEOS: Final = 1_000_000
-"""Videos per command, and batch sizes."""
-MAX_COMPARED_VALUES: Final = 16
-"""Values of `compare --vary`."""
+"""Videos per command, counting all columns of `compare`, and batch sizes."""
+MAX_COMPARED_COLUMNS: Final = 32
+"""Combinations of the values of `compare --vary` and `--run`."""
 MAX_RESOLUTION: Final = 8192
 """Height, width, resolution and crop size in pixels."""
 MAX_FRAMES: Final = 1025

@@ -45,7 +45,7 @@ from demo_t2v.inference.request import Request
 
 Action = Literal["keep", "generate", "overwrite"]
 """`overwrite` replaces the file without setting it aside, and is used only for `--out FILE`."""
-_MARKER_PREFIX: Final = ".overwrite-"
+MARKER_PREFIX: Final = ".overwrite-"
 _CELLS: Final = ("motion", "negative_prompt", "image_hash")
 
 
@@ -87,18 +87,23 @@ def plan_file(request: Request, folder: OutputFolder, name: str, overwrite: bool
 
 
 def plan_videos(
-    request: Request, folder: OutputFolder, overwrite: bool = False, allow_variants: bool = False
+    request: Request,
+    folder: OutputFolder,
+    overwrite: bool = False,
+    allow_variants: bool = False,
+    is_outdated: Callable[[VideoRecord], bool] | None = None,
 ) -> Plan:
     """Match the requested videos with the stored ones, and name the videos to generate.
+
+    `is_outdated` selects further videos to set aside, among those that are not reused.
 
     Raises UserError if a video exists with other settings, unless one of the two options is set.
     """
     files = folder.list_files()  # list before reading the manifest, as other runs may add videos
     records = {name: record for name, record in folder.read_records().items() if name in files}
     marker = ""
-    if overwrite or any(name.startswith(_MARKER_PREFIX) for name in files):
-        fields = [request.shared, [job.manifest_fields for job in request.jobs]]
-        marker = _MARKER_PREFIX + compute_short_hash(json.dumps(fields, sort_keys=True))
+    if overwrite or any(name.startswith(MARKER_PREFIX) for name in files):
+        marker = name_marker(request)
     is_resumed = marker in files
     is_intact = cache(lambda name: folder.hash_file(name) == records[name].get("sha256"))
 
@@ -124,6 +129,9 @@ def plan_videos(
 
     plan = Plan(request.shared, {}, marker=marker if overwrite or is_resumed else "")
     plan.replaced.update({match.file: records.pop(match.file) for match in replaced.values()})
+    if is_outdated:
+        unused = sorted(records.keys() - {match.file for match in kept.values()})
+        plan.replaced.update({n: records.pop(n) for n in unused if is_outdated(records[n])})
     names = {job: match.file for job, match in replaced.items() if match.keeps_name}
     records |= {name: request.make_record(job) for job, name in names.items()}
     for job in dict.fromkeys(request.jobs):
@@ -139,6 +147,18 @@ def plan_videos(
         if name in files:
             plan.replaced.setdefault(name, None)
     return plan
+
+
+def name_marker(request: Request) -> str:
+    """Return the name of the file that exists while a request's `--overwrite` is unfinished."""
+    fields = [request.shared, [job.manifest_fields for job in request.jobs]]
+    return MARKER_PREFIX + compute_short_hash(json.dumps(fields, sort_keys=True))
+
+
+def find_stored_ids(request: Request, records: dict[str, VideoRecord]) -> dict[Job, str]:
+    """Return the ID under which each job's row is among `records`, whatever the settings."""
+    matches = _Matcher(request, records).claim(lambda m: m.is_same_row and m.has_same_cells)
+    return {job: match.record.get("id", job.id) for job, match in matches.items()}
 
 
 @dataclass(frozen=True)

@@ -40,42 +40,47 @@ def prepare_workload(
     allow_variants: bool = False,
 ) -> Workload:
     """Call `Workload.prepare`, first choosing the model and prompts if no model is set."""
-    return prepare_workloads([(config, jobs)], overwrite, loaded, allow_variants)[0]
+    has_model = "model" in config.model_fields_set
+    model = None if has_model else choose_model_for_requests([(config, jobs)])
+    routed = route_request(model, config, jobs)
+    work = Workload.prepare(*routed, overwrite, loaded, allow_variants, is_routed=not has_model)
+    report_routing(model, [(config, work)])
+    return work
 
 
-def prepare_workloads(
-    requests: Sequence[tuple[InferenceConfig, Sequence[Job]]],
-    overwrite: bool = False,
-    loaded: dict[str, Runner] | None = None,
-    allow_variants: bool = False,
-) -> list[Workload]:
-    """Prepare several (config, jobs) requests. If they set no model, choose one for all."""
-    if all("model" in config.model_fields_set for config, _ in requests):
-        workloads = [
-            Workload.prepare(*item, overwrite, loaded, allow_variants) for item in requests
-        ]
+def route_request(
+    model: ModelChoice | None, config: InferenceConfig, jobs: Sequence[Job]
+) -> tuple[InferenceConfig, Sequence[Job]]:
+    """Adapt a request to the model that was chosen for it, if any."""
+    if model is None:
+        return config, jobs
+    substitute = cache(partial(substitute_prompt, model.name, config=config))
+    pairs = ((job, substitute(job.prompt, job.motion)) for job in jobs)
+    replaced = [job.with_substitute(new.prompt, new.motion) for job, new in pairs]
+    return config.model_copy(update={"model": get_built_in_model_option(model.name)}), replaced
+
+
+def report_routing(
+    model: ModelChoice | None, workloads: Sequence[tuple[InferenceConfig, Workload]]
+) -> None:
+    """Log the chosen model, if any, and which prompts of the missing videos a model cannot show."""
+    if model is None:
         notes = [
             note
-            for (config, _), work in zip(requests, workloads, strict=True)
+            for config, work in workloads
             for text in dict.fromkeys(job.prompt for job in work.missing if config.lora is None)
             if (note := describe_limits(config.model, text))
         ]
         for note in [*notes, OTHER_MODELS_HINT] if notes else ():
             warn_once(note)
-        return workloads
-    model = choose_model_for_requests(requests)
-    workloads, messages = [], []
-    for config, jobs in requests:
-        substitute = cache(partial(substitute_prompt, model.name, config=config))
-        pairs = ((job, substitute(job.prompt, job.motion)) for job in jobs)
-        replaced = [job.with_substitute(new.prompt, new.motion) for job, new in pairs]
-        routed = config.model_copy(update={"model": get_built_in_model_option(model.name)})
-        work = Workload.prepare(routed, replaced, overwrite, loaded, allow_variants, is_routed=True)
-        workloads.append(work)
-        messages += [substitute(job.prompt, job.motion).message for job in work.missing]
-    if messages and workloads[0].coordinator.is_main:
+        return
+    messages = [
+        substitute_prompt(model.name, prompt, motion, config).message
+        for config, work in workloads
+        for prompt, motion in dict.fromkeys((job.prompt, job.motion) for job in work.missing)
+    ]
+    if messages and workloads[0][1].coordinator.is_main:
         _log_choices(model, messages)
-    return workloads
 
 
 def choose_model_for_requests(

@@ -38,7 +38,7 @@ from demo_t2v.inference.jobs import (
 )
 from demo_t2v.inference.outputs import OutputFolder
 from demo_t2v.inference.planning import Plan, plan_file, plan_videos
-from demo_t2v.inference.request import resolve_request
+from demo_t2v.inference.request import Request, resolve_request
 from demo_t2v.inference.storage import open_folder, split_output
 from demo_t2v.inference.synthetic.limits import warn_about_size
 from demo_t2v.weights.memory import check_video_fits
@@ -135,7 +135,7 @@ class Workload:
             UserError: If the settings, prompts or model are invalid.
             OSError: If the Hub or the output folder cannot be accessed.
         """
-        _check_device(config)  # fail before downloading anything
+        check_device(config)  # fail before downloading anything
         warn_about_unused_options(config)
         if get_world_size() > 1 and "://" in config.out:  # a remote manifest allows one writer
             raise ConfigError(
@@ -146,13 +146,25 @@ class Workload:
             config = _use_format_of_file(config, file, len(jobs))
         folder = open_folder(location, has_manifest=not file)
         request = resolve_request(config, jobs, is_routed, extra_settings, model)
+        if file:
+            planner = partial(plan_file, request, folder, file, overwrite)
+        else:
+            planner = partial(plan_videos, request, folder, overwrite, allow_variants)
+        return cls.from_request(request, folder, planner, loaded)
+
+    @classmethod
+    def from_request(
+        cls,
+        request: Request,
+        folder: OutputFolder,
+        planner: Callable[[], Plan],
+        loaded: dict[str, Runner] | None = None,
+    ) -> Self:
+        """Continue `prepare` with a resolved request. Only rank 0 calls `planner`."""
         model, complete = request.model, request.config
 
         def make_plan() -> Plan:
-            if file:
-                plan = plan_file(request, folder, file, overwrite)
-            else:
-                plan = plan_videos(request, folder, overwrite, allow_variants)
+            plan = planner()
             if plan.missing:
                 folder.prepare(plan.shared["settings"])
             return plan
@@ -163,9 +175,9 @@ class Workload:
             plan = coordinator.share_plan(request, folder, make_plan)
         if plan.missing:
             warn_about_size(model, complete, jobs=plan.missing)
-            if model.spec.has_audio and config.format not in AUDIO_CODECS:
+            if model.spec.has_audio and complete.format not in AUDIO_CODECS:
                 warn_once(
-                    f"The {config.format} format cannot store the generated audio, so it is "
+                    f"The {complete.format} format cannot store the generated audio, so it is "
                     "discarded. Use --format mp4 or webm to keep it."
                 )
         cache = {} if loaded is None else loaded
@@ -410,10 +422,12 @@ def _use_format_of_file(config: InferenceConfig, file: str, videos: int) -> Infe
 
 
 def _identify_job(fields: Mapping[str, Any]) -> tuple[Any, ...]:
-    return tuple(fields[key] for key in ("id", "prompt", "repeat", "seed"))
+    # A moved row of a comparison keeps its ID and seed, which another row may now have too.
+    keys = ("id", "prompt", "repeat", "seed", "motion", "negative_prompt", "row_seed", "image_hash")
+    return tuple(map(fields.get, keys))
 
 
-def _check_device(config: InferenceConfig) -> None:
+def check_device(config: InferenceConfig) -> None:
     """Raise UserError if the device is unavailable or cannot run `compile` or DeepSpeed."""
     if config.compile and config.deepspeed_config:
         raise ConfigError(

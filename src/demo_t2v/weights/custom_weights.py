@@ -74,7 +74,7 @@ def find_custom_weights(
     files: dict[str, TransformerFile] = {}
     for name, source in config.transformer_files.items():
         path = find_file(source, "transformer file", (), (".gguf", ".safetensors"))
-        expert = _find_named_expert(path)
+        expert = find_named_expert(path)
         # One expert's file may serve as both transformers.
         is_shared = [*config.transformer_files.values()].count(source) > 1
         if has_experts and expert and name not in _EXPERTS[expert] and not is_shared:
@@ -169,7 +169,8 @@ def _read_lora(
     return ValidatedLora(file, options.strength, states)
 
 
-def _find_named_expert(file: Path) -> str | None:
+def find_named_expert(file: Path) -> str | None:
+    """Return `high` or `low` if a file or its folder is named for that expert."""
     names = ({*_EXPERT_NAME.findall(name.lower())} for name in (file.name, file.parent.name))
     found = next(filter(None, names), set[str]())
     return found.pop() if len(found) == 1 else None
@@ -177,7 +178,7 @@ def _find_named_expert(file: Path) -> str | None:
 
 def _select_expert(model_name: str, options: LoraOptions, file: Path) -> str:
     """Return the requested expert, or else the one that the file or its folder is named for."""
-    named = _find_named_expert(file)
+    named = find_named_expert(file)
     if options.expert is not None:
         if named not in (None, options.expert):
             warn_once(
