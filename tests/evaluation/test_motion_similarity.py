@@ -284,7 +284,7 @@ def test_run_without_usable_clips_gets_a_message(dataset, message):
 
 
 @pytest.mark.usefixtures("quick_models")
-def test_compare_uses_the_clips_of_its_run_while_they_exist(tmp_path, flat_folder):
+def test_compare_uses_the_clips_of_its_run_while_they_exist(tmp_path, flat_folder, caplog):
     clips = tmp_path / "private-clips"
     write_clips(clips, slide(), slide(seed=1))
     write_clips("other", slide(-2))
@@ -310,5 +310,7 @@ def test_compare_uses_the_clips_of_its_run_while_they_exist(tmp_path, flat_folde
     run(*command, "--real", "other")
     assert read_metric().depends_on["references"] == "1 of 1"
     shutil.rmtree(clips)
-    assert "no longer in" in run(*command).stderr
+    with caplog.at_level("INFO", "demo_t2v"):
+        run(*command)
+    assert "no longer in" in caplog.text
     assert read_metric().figure is None
