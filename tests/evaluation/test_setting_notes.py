@@ -500,3 +500,9 @@ def test_options_that_only_wan_or_demo_has_are_not_differences(tmp_path):
         succeed(tmp_path, "evaluate", "videos", f"{model}-videos", "--out", f"{model}.json")
     assert read_results(tmp_path / "wan.json").settings["generation"]["vae_tiling"] is True
     assert PREFIX not in succeed(tmp_path, "evaluate", "report", "demo.json", "wan.json")
+
+
+def test_names_with_commas_are_bracketed(compare):
+    steps = {"a, seed 1": 4, "a, seed 2": 4, "b": 8}
+    section = compare(*(column(name, {"num_inference_steps": n}) for name, n in steps.items()))
+    assert any("For [a, seed 1] and [a, seed 2]: " in note for note in section.notes)

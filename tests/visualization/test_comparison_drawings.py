@@ -67,7 +67,7 @@ def test_figure_has_evenly_spaced_frames_of_the_first_prompts_at_their_own_size(
         (column, row, frame) for row in range(3) for column in sizes for frame in range(0, 11, 2)
     ]
     assert all((width, height) == sizes[key[0]] for key, (*_, height, width) in frames.items())
-    assert [*drawn] == ["step 100", "step 200", "prompt 1", "prompt 2", "prompt 3"]
+    assert [*drawn] == ["prompt 1", "prompt 2", "prompt 3", "step 100", "step 200"]
 
 
 def test_figure_shows_each_prompt_once_and_a_single_frame_once(tmp_path):

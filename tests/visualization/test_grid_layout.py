@@ -77,3 +77,8 @@ def test_ordinary_captions_fill_their_lines() -> None:
         "a little girl is riding a bicycle in the city, and it starts to rain", 300, 4
     )
     assert lines == ["a little girl is riding a bicycle in", "the city, and it starts to rain"]
+
+
+def test_only_a_word_that_is_too_long_breaks_at_its_hyphen() -> None:
+    assert wrap_text("step 50, lora-strength=0.5", 160, 2) == ["step 50,", "lora-strength=0.5"]
+    assert wrap_text("lora-strength=0.5", 120, 2) == ["lora-", "strength=0.5"]

@@ -16,8 +16,8 @@ from demo_t2v.data.folder import FIGURE_COMMENT
 from demo_t2v.data.video import write_video
 from demo_t2v.inference.jobs import Job, split_batches
 from demo_t2v.visualization.grids import (
+    CAPTION_WIDTH,
     COLUMNS,
-    LABEL_WIDTH,
     draw_headers,
     draw_labeled_grid,
     make_image_grid,
@@ -83,7 +83,8 @@ def write_comparison_figure(
 ) -> None:
     """Draw a strip of frames for each column and each of the first prompts, into a PNG file.
 
-    The frames are not resized. Raises the same errors as `write_comparison_video`.
+    The frames are not resized. Each prompt gets a panel, and tall panels stand next to each other.
+    Raises the same errors as `write_comparison_video`.
     """
     videos = [TimedVideo.probe(column.files[0], column.fps) for column in columns]
     num_prompts, num_frames = _choose_figure_size(videos)
@@ -91,17 +92,22 @@ def write_comparison_figure(
     strip_width = num_frames * max(video.size[0] for video in videos)
     scale = max(1, round(strip_width / _STRIP_WIDTH_PER_SCALE))
     labels, label_width = _label_strips(columns, min(video.size[1] for video in videos) // scale)
+    title_width = max(strip_width // scale, CAPTION_WIDTH)
+    prompts, ids = [jobs[row].prompt for row in rows], _list_row_ids(jobs, rows)
+    titles = fit_labels(prompts, title_width, _MAX_TITLE_LINES, ids)
 
     panels = []
-    for row in rows:
+    for row, header in zip(rows, draw_headers(titles, title_width * scale, scale), strict=True):
         strips = [sample_strip(read_frames(column.files[row]), num_frames) for column in columns]
         labeled = [*zip(labels, strips, strict=True)]
-        panels.append(draw_labeled_grid(labeled, label_width=label_width, scale=scale))
-    prompts = [jobs[row].prompt for row in rows]
+        grid = draw_labeled_grid(labeled, label_width=label_width, scale=scale)
+        indent = Image.new("RGB", (max(0, grid.width - header.width), 1), "white")
+        panels.append(make_image_grid([[indent, header], [grid]]))
+    is_tall = panels[0].height > panels[0].width
+    layout = [panels] if is_tall else [[panel] for panel in panels]
     info = PngInfo()
     info.add_text("Comment", FIGURE_COMMENT.decode())
-    figure = _join_panels(panels, prompts, _list_row_ids(jobs, rows), scale)
-    figure.save(out, "PNG", pnginfo=info)
+    make_image_grid(layout, gap=_PANEL_GAP * scale).save(out, "PNG", pnginfo=info)
 
 
 def _choose_figure_size(videos: Sequence[TimedVideo]) -> tuple[int, int]:
@@ -114,23 +120,9 @@ def _choose_figure_size(videos: Sequence[TimedVideo]) -> tuple[int, int]:
 def _label_strips(columns: Sequence[ComparedColumn], height: int) -> tuple[list[str], int]:
     """Return the labels for strips of this height, and the width that the labels need."""
     lines = count_label_lines(height)
-    max_width = max(LABEL_WIDTH, _LABEL_LENGTH // lines)
+    max_width = max(CAPTION_WIDTH, _LABEL_LENGTH // lines)
     labels = fit_labels([column.label for column in columns], max_width, lines)
     return labels, min(max(map(measure_label, labels)), max_width)
-
-
-def _join_panels(
-    panels: Sequence[Image.Image], prompts: Sequence[str], ids: Sequence[str], scale: int
-) -> Image.Image:
-    """Put each panel below its prompt. Wide panels are stacked, and tall ones stand in a row."""
-    width = min(panel.width for panel in panels)
-    titles = draw_headers(fit_labels(prompts, width // scale, _MAX_TITLE_LINES, ids), width, scale)
-    titled = [
-        make_image_grid([[title], [panel]]) for title, panel in zip(titles, panels, strict=True)
-    ]
-    is_tall = panels[0].height > panels[0].width
-    layout = [titled] if is_tall else [[panel] for panel in titled]
-    return make_image_grid(layout, gap=_PANEL_GAP * scale)
 
 
 def _list_row_ids(jobs: Sequence[Job], rows: Sequence[int]) -> list[str]:

@@ -84,7 +84,14 @@ def wrap_text(text: str, width: int, most: int | None, margin: int = 0) -> list[
         warn_once("Some characters in the labels appear as boxes, because the font lacks them.")
     max_chars = (width - MARGIN) // _CHAR_WIDTH
     while True:  # capitals and digits are wider than the average
-        lines = textwrap.wrap(text, max_chars, max_lines=most, placeholder=_PLACEHOLDER)
+        is_narrow = any(len(word) > max_chars for word in text.split())
+        lines = textwrap.wrap(
+            text,
+            max_chars,
+            max_lines=most,
+            placeholder=_PLACEHOLDER,
+            break_on_hyphens=is_narrow,
+        )
         widest = max(map(load_label_font().getlength, lines), default=0)
         if widest <= width - margin or max_chars == 1:
             return lines
@@ -123,8 +130,8 @@ def draw_label(
     lines = "\n".join(wrap_text(text, width // scale, count_label_lines(height // scale), margin))
     inset = MARGIN * scale
     position = (width - inset, height / 2) if anchor == "rm" else (width / 2, height - inset / 2)
-    font = load_label_font(scale)
-    ImageDraw.Draw(image).text(position, lines, "black", font, anchor, align="center")
+    font, align = load_label_font(scale), "right" if anchor == "rm" else "center"
+    ImageDraw.Draw(image).text(position, lines, "black", font, anchor, align=align)
     return image
 
 

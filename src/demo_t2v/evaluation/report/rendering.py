@@ -84,7 +84,7 @@ def render_report(ending: str, sections: Sequence[Section], gallery: Gallery | N
 def build_section_tables(section: Section) -> list[TextTable]:
     """Build a section's table of metrics and, if it has paired tests, a table of test results."""
     head, *rows = _tabulate_metrics(section)
-    caption = f"{section.title}."
+    caption = f"{section.title}, without confidence intervals."
     if _has_intervals(section):
         caption = f"{section.title}, with 95% confidence intervals in parentheses."
     tests = [

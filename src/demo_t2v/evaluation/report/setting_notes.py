@@ -45,7 +45,7 @@ def describe_setting_differences(
                 groups.setdefault(identify_setting(settings, key), []).append(index)
         if len(groups) > 1:
             by_division.setdefault(tuple(map(tuple, groups.values())), []).append(key)
-    names = _number_repeated_names(short_names)
+    names = _format_names(short_names)
     notes = []
     for division, keys in by_division.items():
         sentences = ["Generation settings differ."]
@@ -63,7 +63,7 @@ def describe_models(results: Sequence[EvaluationResults], short_names: Sequence[
     do_loras_differ = len({identify_setting(s, "lora") for s in settings if "lora" in s}) > 1
     columns: dict[str, list[str]] = {}
     is_needed = False
-    for item, own, name in zip(results, settings, _number_repeated_names(short_names), strict=True):
+    for item, own, name in zip(results, settings, _format_names(short_names), strict=True):
         if model := item.settings.get("model"):
             loras = [] if do_loras_differ else own.get("lora") or []  # these get their own note
             sources = [model, *([loras] if isinstance(loras, str) else loras)]
@@ -78,7 +78,10 @@ def describe_models(results: Sequence[EvaluationResults], short_names: Sequence[
     return [" ".join(["Models.", *sentences])]
 
 
-def _number_repeated_names(names: Sequence[str]) -> list[str]:
+def _format_names(names: Sequence[str]) -> list[str]:
+    """Number repeated names, and bracket all names if commas would blur where one ends."""
+    if any("," in name for name in names):
+        names = [f"[{name}]" for name in names]
     return [
         name if names.count(name) == 1 else f"{name} (column {number})"
         for number, name in enumerate(names, 1)
