@@ -52,7 +52,7 @@ def test_static_and_blinking_videos(tmp_path):
     assert (done.returncode, done.stderr) == (0, "")
     assert "clips[old] a[/b]" in slashes(done.stdout)
     assert "temporal flickering" in done.stdout
-    assert done.stdout.splitlines()[-1].startswith("Not computed: the metrics of --clip, --dino, ")
+    assert done.stdout.splitlines()[-1].startswith("Not computed: the metrics of --real, --clip, ")
     assert not re.search("sides|visible|https", done.stdout)
     results = read_results(tmp_path / "r.json")
     assert slashes(results.subject) == "clips[old] a[/b]"
@@ -249,7 +249,7 @@ def test_corrupt_file_is_detected_before_evaluation_starts(tmp_path, option):
     assert_one_line(done, 2, "torn.mp4: FFmpeg", "worn.mp4")
 
 
-def test_short_real_video_is_ignored_if_no_metric_uses_it(tmp_path):
+def test_short_real_video_is_accepted_without_fid_and_fvd(tmp_path):
     write(tmp_path / "videos", fine=BLACK)
     write(tmp_path / "real", short=BLACK[:3])
     sizes = ("--frames", 4, "--fps", 8, "--resolution", 32)

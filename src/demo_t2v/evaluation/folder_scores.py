@@ -48,8 +48,6 @@ from demo_t2v.evaluation.videos import (
 
 __all__ = ["FolderScorer", "FolderScores", "LabeledFolder", "score_folders", "score_sets"]
 _NAME_LENGTH: Final = 60
-_REFERENCE_CHECK: Final = ClipSamplingConfig(16, 8, 64, repeat_frames=True)
-"""Decodes the start of a reference, which may have any length."""
 _NO_REFERENCES: Final = MetricResult(
     MOTION_SIMILARITY,
     None,
@@ -113,10 +111,11 @@ class FolderScorer:
         metrics, sampling = self._metrics[0], self.sampling
         compared = [metric for metric in metrics if metric.needs_real]
         videos, real = [video for item in sets for video in item.videos], sets[0].real
-        real_sampling = sampling
         if real and not compared and (references := self._select_references(sets[0])):
-            real, real_sampling = references.clips, _REFERENCE_CHECK  # the others are never read
+            real = references.clips  # the others are never read
         with report_phase("checking videos", len(videos) + len(real)) as advance:
+            # The length of the real videos only matters for metrics that need real videos.
+            real_sampling = sampling if compared else None
             real_rates = check_videos(compared, real, real_sampling, lambda: advance(1))
             rates = check_videos(metrics, videos, sampling, lambda: advance(1))
         if sampling:
