@@ -72,11 +72,9 @@ def select_videos(folders: Sequence[LabeledFolder], real: Path | None = None) ->
             # A dataset that is compared with itself keeps its duplicates on both sides.
             unique = copies.drop_copies(group.videos) if generated else group.videos
             sets.append(VideoSet(label, unique, real_videos, item.files or ()))
-    labels = [item.label for item in sets]
+    counts = Counter(item.label for item in sets)
     return [
-        replace(item, label=f"{item.label} (column {number})")
-        if labels.count(item.label) > 1
-        else item
+        replace(item, label=f"{item.label} (column {number})") if counts[item.label] > 1 else item
         for number, item in enumerate(sets, 1)
     ]
 
