@@ -112,7 +112,7 @@ def fits_label(text: str, width: int, lines: int) -> bool:
 
 def measure_label(text: str) -> int:
     """Return the width in pixels of a label that shows the text on one line."""
-    length = max(load_label_font().getlength(text), len(text) * _CHAR_WIDTH)
+    length: float = max(load_label_font().getlength(text), len(text) * _CHAR_WIDTH)
     return math.ceil(length) + 2 * MARGIN
 
 
