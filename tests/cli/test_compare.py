@@ -5,6 +5,7 @@ import re
 import shlex
 import shutil
 from html import escape
+from pathlib import Path
 from unittest.mock import patch
 
 import pytest
@@ -165,6 +166,13 @@ def test_run_gives_its_base_checkpoints_and_final_weights(work, loads, lora):
             *(f"{step}, lora-strength=1" for step in ("step 1", "step 2", "final (step 3)")),
         ]
         assert read_files(work / "out/step-1_lora-strength-1") == read_files(work / "step-1")
+        shutil.copytree(work / "run/final", work / "fast")
+        run(work, "compare 'a car' --steps 1 --run run --lora fast --model model --out out")
+        used = [
+            read_manifest(work / "out" / name)["1-a-car-0.mp4"]["settings"]["lora"]
+            for name in ("base", "final-step-3")
+        ]
+        assert used == ["fast", ["fast", str(Path("run/final"))]]
 
 
 @pytest.mark.parametrize(
