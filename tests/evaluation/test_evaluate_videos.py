@@ -60,7 +60,7 @@ def test_static_and_blinking_videos(tmp_path):
     assert rows == {"still": 100.0, "blinking": 0.0}
     (estimate,) = [each.figure for each in results.metrics if each.name == "temporal flickering"]
     assert (estimate.value, estimate.count) == (50, 2)
-    assert estimate.interval == (0, 100)
+    assert estimate.interval is None
 
 
 def test_prompts_and_ids_come_from_the_manifest(tmp_path):

@@ -182,6 +182,17 @@ def test_other_references_are_scored_again_and_get_their_own_row_in_a_report():
     assert not any(MOTION_SIMILARITY in metric for metric in tested)
 
 
+def test_columns_of_different_lengths_each_get_their_value_to_aim_for():
+    write_clips("short", slide(length=4, seed=2))
+    write_clips("long", slide(length=7, seed=3))
+    write_clips("real", slide(length=7), turn(slide(length=4)))
+    run("evaluate", "videos", "short", "long", "--real", "real", "--out", "out")
+    (section,) = make_sections([Path("out/short.json"), Path("out/long.json")])
+    values = {item.subject: item.estimates[MOTION_SIMILARITY].value for item in section.columns}
+    assert values[f"{AMONG_REFERENCES} for short"] > 0.95
+    assert values[f"{AMONG_REFERENCES} for long"] < 0.8
+
+
 def test_images_and_corrupt_files_are_refused_as_real_videos():
     write_clips("a", slide())
     Path("real").mkdir()

@@ -154,8 +154,8 @@ class MotionReferences:
         if pairs:
             extra = {AMONG_REFERENCES: fmean(pairs)}
             notes = [
-                f"aim for {fmean(pairs):.2f}, the similarity of the {len(references.motions)} "
-                "references to each other"
+                f"aim for the value {AMONG_REFERENCES}, which is the similarity of the "
+                f"{len(references.motions)} reference clips to each other"
             ]
         else:
             extra, notes = {}, ["there is only one reference, and therefore no value to aim for"]

@@ -54,8 +54,8 @@ from demo_t2v.evaluation.synthetic.score import (
 
 ARROWS: Final[Mapping[Better, str]] = {"higher": "↑", "lower": "↓", "": ""}
 """Arrows appended to metric names to show whether higher or lower is better."""
-_TARGET_TOLERANCE: Final = 1e-3
-"""Differences in the references' similarity that count as rounding errors."""
+_TARGET_DECIMALS: Final = 4
+"""Smaller differences in the references' similarity are rounding errors."""
 
 
 @dataclass(frozen=True)
@@ -232,25 +232,28 @@ def _build_section(
     quoted, quote_notes = quote_paper(results, benchmark or protocol, is_requested=bool(benchmark))
     notes += quote_notes
     title = f"{title}: {protocol}" if protocol else title
-    columns = [*results, *_build_reference_column(metrics), *quoted]
+    columns = [*results, *_build_reference_columns(results), *quoted]
     return Section(title, columns, tests, notes, mismatches)
 
 
-def _build_reference_column(metrics: Sequence[MetricResult]) -> list[EvaluationResults]:
-    """Return a column with the references' motion similarity to each other, if it has one value.
+def _build_reference_columns(results: Sequence[Column]) -> list[EvaluationResults]:
+    """Return a column for each value of the references' motion similarity to each other.
 
-    The value depends on the length and size of the videos. If these differ, only notes state it.
+    The value depends on the references, and on the length and size of the videos. If there are
+    several, each is named after the first column that it applies to.
     """
-    targets: dict[str, list[float]] = {}
-    for metric in metrics:
-        if metric.figure and AMONG_REFERENCES in metric.figure.extra:
-            targets.setdefault(metric.name, []).append(metric.figure.extra[AMONG_REFERENCES])
-    shared = [
-        MetricResult(name, Estimate(values[0], None, 0), {})
-        for name, values in targets.items()
-        if max(values) - min(values) < _TARGET_TOLERANCE
-    ]
-    return [EvaluationResults(AMONG_REFERENCES, "", {}, shared, [], {})] if shared else []
+    subjects: dict[tuple[str, float], str] = {}
+    for item in results:
+        for name, estimate in item.estimates.items():
+            if AMONG_REFERENCES in estimate.extra:
+                target = round(estimate.extra[AMONG_REFERENCES], _TARGET_DECIMALS)
+                subjects.setdefault((name, target), item.subject)
+    columns = []
+    for (name, target), subject in subjects.items():
+        label = AMONG_REFERENCES if len(subjects) == 1 else f"{AMONG_REFERENCES} for {subject}"
+        metric = MetricResult(name, Estimate(target, None, 0), {})
+        columns.append(EvaluationResults(label, "", {}, [metric], [], {}))
+    return columns
 
 
 def _collect_paired_values(
